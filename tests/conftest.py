@@ -10,6 +10,10 @@ import pytest
 
 # Has the asserts of the shared suites rewritten: before any test module imports one of them.
 import tests.conformance.assertions  # noqa: F401
+from embedq import Broker
+from embedq.broker.host import open_engine
+from embedq.clock import VirtualClock
+from tests import released
 
 IN_CI = bool(os.environ.get("CI"))
 
@@ -44,6 +48,40 @@ ALLOWED_SKIPS = ("only on ",)
 
 # What takes long runs first: else a run ends with one core at work and the others idle.
 LONG = ("slow", "reliability")
+
+
+@pytest.fixture
+def clock():
+    return VirtualClock()
+
+
+@pytest.fixture
+def path(tmp_path):
+    """The path of a database file that does not exist yet."""
+    return tmp_path / "q.db"
+
+
+@pytest.fixture
+def broker():
+    """A running in-memory broker on the system clock."""
+    with Broker(":memory:") as running:
+        yield running
+
+
+@pytest.fixture
+def engine(clock):
+    """An in-memory engine on the virtual clock, without its maintenance thread."""
+    with open_engine(":memory:", clock=clock, upkeep=False) as opened:
+        yield opened
+
+
+@pytest.fixture(scope="session")
+def released_env(tmp_path_factory):
+    """Environment variables that make a subprocess import release 0.1.0 instead of this tree.
+
+    Start the subprocess outside the checkout, because its working directory is searched first.
+    """
+    return released.environment(tmp_path_factory.mktemp("released"))
 
 
 @pytest.hookimpl(trylast=True)

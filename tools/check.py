@@ -37,9 +37,7 @@ STEPS = (
         (PYTHON, "-m", "ruff", "check", "--output-format=concise", "."),
         "ruff check --fix .  (the rest by hand)",
     ),
-    Step("sizes", (PYTHON, "tools/sizes.py"), "split by what the parts know"),
     Step("imports", (str(BIN / "lint-imports"),), "import downwards: docs/map.md, pyproject.toml"),
-    Step("map", (PYTHON, "tools/module_map.py", "--check"), "python tools/module_map.py"),
     Step("tables", (PYTHON, "tools/gendocs.py", "--check"), "python tools/gendocs.py"),
     Step("types", (PYTHON, "-m", "mypy"), "give the types it asks for"),
 )

@@ -220,7 +220,7 @@ class Welcome(Answer, frozen=True, tag=1):
     marks: int = 0
 
 
-class Stored_(Answer, frozen=True, tag=2):  # noqa: N801  # `Stored` is the row
+class Stored_(Answer, frozen=True, tag=2):  # `Stored` is the row
     """Put is durable: the messages have the seqs from `first` on."""
 
     n: int

@@ -6,12 +6,11 @@ from pathlib import Path
 
 import pytest
 
-import sizes
-from tests import processes
+from tests import checkout, processes
 
 #: Programs of others that the tests run.
 CLIENTS = ("curl", "chromium")
-SCRIPT = sizes.ROOT / ".ci" / "run"
+SCRIPT = checkout.ROOT / ".ci" / "run"
 
 
 @pytest.fixture

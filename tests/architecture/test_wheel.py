@@ -7,14 +7,14 @@ from pathlib import Path
 
 import pytest
 
-import sizes
+from tests import checkout
 
 
 @pytest.fixture(scope="module")
 def wheel(tmp_path_factory: pytest.TempPathFactory) -> Path:
     folder = tmp_path_factory.mktemp("wheel")
     build = [sys.executable, "-m", "hatchling", "build", "-t", "wheel", "-d", str(folder)]
-    subprocess.run(build, cwd=sizes.ROOT, check=True, capture_output=True, timeout=120)
+    subprocess.run(build, cwd=checkout.ROOT, check=True, capture_output=True, timeout=120)
     (built,) = folder.glob("embedq-*.whl")
     return built
 
@@ -36,7 +36,7 @@ def test_the_wheel_holds_the_packages_and_no_tests_or_tools(wheel: Path) -> None
 def test_every_module_of_the_product_is_in_the_wheel(wheel: Path) -> None:
     modules = {
         path.removeprefix("transports/")
-        for path in sizes.python_files(sizes.ROOT)
+        for path in checkout.python_files(checkout.ROOT)
         if path.startswith(("embedq/", "pyspark_embedq/", "transports/"))
     }
     packed = {name for name in zipfile.ZipFile(wheel).namelist() if name.endswith(".py")}

@@ -21,7 +21,6 @@ import bench_cells
 import bench_machine
 import bench_plan
 import bench_store
-import sizes
 from bench_figures import (
     Figure,
     Row,
@@ -38,11 +37,11 @@ from bench_figures import (
     table,
     value_table,
 )
-from tests import processes
+from tests import checkout, processes
 
 pytestmark = pytest.mark.slow
 
-BENCH = sizes.ROOT / "tools" / "bench.py"
+BENCH = checkout.ROOT / "tools" / "bench.py"
 ROW = Row("put", "put", "ours", "theirs", goal=1.0)
 
 

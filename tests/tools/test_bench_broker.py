@@ -19,15 +19,14 @@ import bench_broker_alone
 import bench_broker_cells
 import bench_broker_peers
 import bench_broker_plan as plan
-import sizes
 from bench_broker_sides import Host, Leased
 from bench_run import Options, Seen
-from tests import processes
+from tests import checkout, processes
 from tests.docs import markdown
 
 pytestmark = pytest.mark.slow
 
-BENCH = sizes.ROOT / "tools" / "bench.py"
+BENCH = checkout.ROOT / "tools" / "bench.py"
 OURS = sorted({*plan.KEYS} - plan.PEER_KEYS)
 ROWS = (*plan.ROWS, *plan.LATENCIES)
 

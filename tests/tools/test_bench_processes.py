@@ -20,16 +20,16 @@ import bench_process_cpu
 import bench_process_peers as peers
 import bench_process_plan as plan
 import bench_processes
-import sizes
 from bench_broker_peers import PeersMissing
 from bench_figures import Figure
 from bench_process_names import COUNTED
 from bench_process_sides import Program, WorkerDrain
 from bench_run import Options, Seen
+from tests import checkout
 from tests.docs import markdown
 from tests.workers.pooled import is_running, until
 
-BENCH = sizes.ROOT / "tools" / "bench.py"
+BENCH = checkout.ROOT / "tools" / "bench.py"
 ROWS = (*plan.ROWS, *plan.LATENCIES)
 OURS = ("producers", "latency", "idle")
 TINY = replace(plan.QUICK, backlog=40_000)

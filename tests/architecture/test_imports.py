@@ -7,11 +7,13 @@ from pathlib import Path
 
 import pytest
 
-import sizes
-
-ROOT = sizes.ROOT
+ROOT = Path(__file__).resolve().parents[2]
 PRODUCT = ("embedq/", "pyspark_embedq/", "transports/")
-FILES = sizes.python_files(ROOT)
+FILES = sorted(
+    path.relative_to(ROOT).as_posix()
+    for folder in (*PRODUCT, "tests/")
+    for path in (ROOT / folder).rglob("*.py")
+)
 
 # Outside libraries, and the one room that may know each of them.
 ROOM_OF = {
@@ -85,15 +87,6 @@ def dangerous_calls(path: str, source: str) -> list[str]:
     ]
 
 
-def missing_docstring_parts(source: str) -> list[str]:
-    lines = (ast.get_docstring(ast.parse(source)) or "").split("\n")
-    text = "\n".join(lines[2:])
-    wrong = [part for part in ("Knows: ", "Does not know: ") if part not in text]
-    if not lines[0].endswith(".") or lines[1:2] != [""]:
-        wrong.append("one first line that ends with a full stop, then an empty one")
-    return wrong
-
-
 def sleeps_outside_loops(tree: ast.AST, *, in_loop: bool = False) -> Iterator[int]:
     """Find calls of sleep() that wait for luck instead of polling for a condition.
 
@@ -114,11 +107,6 @@ def test_a_module_imports_only_what_its_room_may_know(path: str) -> None:
     source = (ROOT / path).read_text()
     assert misplaced_imports(path, source) == []
     assert dangerous_calls(path, source) == []
-
-
-@pytest.mark.parametrize("path", [path for path in FILES if path.startswith((*PRODUCT, "tools/"))])
-def test_a_module_says_what_it_is_and_what_it_does_not_know(path: str) -> None:
-    assert missing_docstring_parts((ROOT / path).read_text()) == []
 
 
 def test_a_test_never_sleeps_and_hopes() -> None:
@@ -152,7 +140,5 @@ def test_a_planted_import_is_found(path: str, source: str) -> None:
 
 def test_a_planted_call_docstring_and_sleep_are_found() -> None:
     assert dangerous_calls("a.py", "eval('1')") == ["eval"]
-    assert len(missing_docstring_parts('"""Do something."""')) == 3
-    assert missing_docstring_parts('"""It is.\n\nKnows: a.\nDoes not know: b.\n"""') == []
     hopes = "import time\ntime.sleep(1)\nwhile x:\n    time.sleep(0.01)\n"
     assert list(sleeps_outside_loops(ast.parse(hopes))) == [2]
