@@ -1,0 +1,81 @@
+"""Pin the wire schema of IPC version 2, which released processes depend on.
+
+`wire_v2.txt` was generated from release 0.1.0. It records what is transmitted: frame tags, the
+order, types and defaults of positional fields and arguments, the keys of maps, and RPC method
+names. Python names that are not transmitted are absent from it, so they can be renamed.
+"""
+
+import inspect
+from pathlib import Path
+from typing import get_args, get_type_hints
+
+import msgspec
+from msgspec import inspect as types
+
+from embedq.broker.office import Office
+from embedq.ipc import frames
+from embedq.ipc.calls import WORKER_DIED, WorkerDeath
+from embedq.ipc.verbs import forms
+
+
+def describe(name, info):
+    """Yield one line for a type and one for each of its parts."""
+    kind = type(info).__name__.removesuffix("Type")
+    if isinstance(info, types.UnionType):
+        for member in info.types:
+            yield from describe(name, member)
+    elif hasattr(info, "fields"):
+        positional = kind == "NamedTuple" or getattr(info, "array_like", False)
+        for index, field in enumerate(info.fields):
+            part = f"{name}[{index}]" if positional else f"{name}.{field.encode_name}"
+            yield from describe(part, field.type)
+            if field.required:
+                yield f"{part} required"
+            elif field.default is not msgspec.NODEFAULT:
+                yield f"{part} = {msgspec.json.encode(field.default).decode()}"
+    elif hasattr(info, "item_type"):
+        yield from describe(f"{name}[]", info.item_type)
+    elif hasattr(info, "item_types"):
+        for index, item in enumerate(info.item_types):
+            yield from describe(f"{name}[{index}]", item)
+    elif hasattr(info, "value_type"):
+        yield from describe(f"{name}.*", info.value_type)
+    else:
+        yield f"{name} {kind}"
+
+
+def current_schema():
+    for direction, union in (("request", frames.Requests), ("response", frames.Answers)):
+        for frame in map(types.type_info, get_args(union)):
+            yield from describe(f"{direction}{frame.tag}", frame)
+    yield from describe(WORKER_DIED, types.type_info(WorkerDeath))
+    for name, form in forms().items():
+        method = getattr(Office, name)
+        hints = get_type_hints(method)
+        yield f"{name} {'idempotent' if form.repeat else 'non-idempotent'}"
+        parameters = inspect.signature(method).parameters.values()
+        sent = [each for each in parameters if each.name not in {"self", "progress"}]
+        for index, parameter in enumerate(sent):
+            part = f"{name}[{index}]"
+            yield from describe(part, types.type_info(hints[parameter.name]))
+            required = parameter.default is parameter.empty
+            yield f"{part} required" if required else f"{part} = {parameter.default!r}"
+        yield from describe(f"{name}->", types.type_info(hints["return"]))
+
+
+def owner(line):
+    """Return the frame or method that a line belongs to."""
+    return line.split()[0].split("[")[0].split("->")[0]
+
+
+RELEASED = set(Path(__file__).with_name("wire_v2.txt").read_text().splitlines())
+
+
+def test_released_schema_is_unchanged():
+    assert sorted(RELEASED - set(current_schema())) == []
+
+
+def test_additions_to_released_frames_and_methods_are_optional():
+    owners = set(map(owner, RELEASED))
+    added = set(current_schema()) - RELEASED
+    assert [line for line in added if line.endswith(" required") and owner(line) in owners] == []
