@@ -261,7 +261,7 @@ class Connection:
         try:
             if data:
                 session.received(data)
-        except Exception:  # noqa: BLE001  # see _failed
+        except BaseException:  # noqa: BLE001  # see _failed
             self._failed()
         frames = session.frames
         if not (session.pending or self.channel.has_part) or self._closing:
@@ -325,7 +325,7 @@ class Connection:
         """Call the session; what it raises ends this connection only."""
         try:
             call()
-        except Exception:  # noqa: BLE001  # see _failed
+        except BaseException:  # noqa: BLE001  # see _failed
             self._failed()
 
     def _failed(self) -> None:
@@ -344,13 +344,13 @@ class Connection:
         if self._session is not None and not self._gone:
             try:
                 then(result)
-            except Exception:  # noqa: BLE001  # see _failed
+            except BaseException:  # noqa: BLE001  # see _failed
                 self._failed()
 
     async def _run(self, coroutine: Any) -> None:  # noqa: ANN401
         try:
             await coroutine
-        except Exception:  # noqa: BLE001  # as above
+        except (Exception, SystemExit):  # noqa: BLE001  # as above
             _log.exception("a task of %s failed; its connection is closed", self.site.url)
             self.abort("defect")
 

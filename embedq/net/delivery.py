@@ -190,7 +190,7 @@ def give_all(then: Callable[[Taken], object], got: Taken) -> None:
     """Tell who took them. Of what that raises nobody keeps the messages."""
     try:
         then(got)
-    except Exception:
+    except BaseException:
         release_all(got)
         raise
 

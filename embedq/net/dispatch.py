@@ -12,6 +12,7 @@ from __future__ import annotations
 import asyncio
 from collections import deque
 from collections.abc import Callable, Sequence
+from itertools import islice
 from typing import TYPE_CHECKING, Final, NamedTuple
 
 from embedq.broker.endings import RELEASED, Ending, Released
@@ -19,7 +20,7 @@ from embedq.broker.leases import Lease
 from embedq.broker.port import DeskPort, GroupPort
 from embedq.errors import EmbedqError, GroupNotFound, StaleLease
 from embedq.net.delivery import Delivery, Settled
-from embedq.net.failing import as_error
+from embedq.net.failing import as_error, log_callback_error
 
 if TYPE_CHECKING:
     from embedq.net.access import Access
@@ -121,7 +122,7 @@ class Subscription:
         """Call `deliver`. Of what that raises nobody keeps the message."""
         try:
             self.deliver(delivery)
-        except Exception:
+        except BaseException:
             delivery.release()
             raise
 
@@ -225,8 +226,12 @@ class Dispatcher:
                     return
                 else:
                     await self._something.wait()
+        except Exception:  # noqa: BLE001  # restarted below
+            log_callback_error()
+            await asyncio.sleep(_PAUSES_S[0])
         finally:
             self._pump = None
+        self.wake()
 
     def _tidy(self) -> None:
         gone = [each for each in self._subscriptions if not each.is_open]
@@ -243,6 +248,9 @@ class Dispatcher:
             self._hand_out(leases, ())
         except EmbedqError as error:
             self._fail(error)
+        except Exception:  # noqa: BLE001  # the main task claims again
+            log_callback_error()
+            await asyncio.sleep(_PAUSES_S[0])
         finally:
             self._claiming = None
             self._something.set()
@@ -295,11 +303,13 @@ class Dispatcher:
                 told = as_error(error)
                 if isinstance(error, GroupNotFound) and pairs and most:
                     most = 0  # what is held may be of use to nobody, but must end
-                elif told.retryable:
+                elif told.retryable or isinstance(error, MemoryError):
                     await asyncio.sleep(pause)
                     pause = min(2 * pause, _PAUSES_S[1])
                 else:
                     for each in ended:
+                        # Stop renewing the lease, so that the message is redelivered.
+                        self.desk.unkeep(each.delivery.lease)
                         self._answer(each, told)
                     raise told from error
             else:
@@ -314,31 +324,41 @@ class Dispatcher:
             return
         try:
             ended.then(result)
-        except Exception as error:  # noqa: BLE001  # told as that of any other call
-            told = {"message": "a call of the listeners failed", "exception": error}
-            self._network.loop.call_exception_handler(told)
+        except BaseException:  # noqa: BLE001
+            log_callback_error()
 
     def _hand_out(self, leases: Sequence[Lease], takes: Sequence[Take]) -> None:
+        """Distribute claimed messages. Those left over, also after an error, are released."""
+        rest, unanswered = deque(leases), deque(takes)
+        try:
+            self._distribute(rest, unanswered)
+        finally:
+            self._takes.extendleft(reversed(unanswered))
+            for lease in rest:
+                unused = self.held.get(lease.seq)
+                if unused is None or unused.lease is not lease:
+                    unused = Delivery(self, lease, self._network.nobody, None)
+                self.settle(unused, RELEASED, None)
+
+    def _distribute(self, leases: deque[Lease], takes: deque[Take]) -> None:
+        """Remove each lease and take request from its deque once it has been served."""
         alive = self._network.is_alive
         size = 0
         for lease in leases:
             self.desk.keep(lease, alive)
             size += len(lease.message.body)
         self._learn(len(leases), size)
-        rest = deque(leases)
-        for take in takes:
-            got = [rest.popleft() for _ in range(min(take.most, len(rest)))]
-            take.then([self._deliver(lease, take.access, None) for lease in got])
-        while rest:
-            subscription = self._next()
-            if subscription is None:
-                break
-            delivery = self._deliver(rest.popleft(), subscription.access, subscription)
+        while takes:
+            take = takes[0]
+            got = [self._deliver(lease, take.access, None) for lease in islice(leases, take.most)]
+            for _ in got:
+                leases.popleft()
+            takes.popleft().then(got)
+        while leases and (subscription := self._next()) is not None:
+            delivery = self._deliver(leases[0], subscription.access, subscription)
             subscription.took(delivery)
+            leases.popleft()
             subscription.access.hand(subscription, delivery)
-        for lease in rest:  # nobody wants them any more
-            back = Delivery(self, lease, self._network.nobody, None)
-            self.settle(back, RELEASED, None)
 
     def _deliver(
         self, lease: Lease, access: Access, subscription: Subscription | None

@@ -36,7 +36,7 @@ class Logins:
             found = await self._on_a_thread(credentials)
             if inspect.isawaitable(found):
                 found = await found
-        except Exception:  # noqa: BLE001  # what cannot be checked is not let in
+        except (Exception, SystemExit):  # noqa: BLE001  # what cannot be checked is not let in
             _log.exception("an authentication provider failed; the client is refused")
             found = None
         then(found if isinstance(found, Identity) else None)
@@ -51,7 +51,7 @@ class Logins:
         loop = asyncio.get_running_loop()
         future: asyncio.Future[object] = loop.create_future()
 
-        def settle(found: object, error: Exception | None) -> None:
+        def settle(found: object, error: BaseException | None) -> None:
             self._free.release()
             if future.cancelled():
                 if inspect.iscoroutine(found):
@@ -65,10 +65,14 @@ class Logins:
             found, error = None, None
             try:
                 found = self._auth.identify(credentials)
-            except Exception as raised:  # noqa: BLE001  # told on the loop
+            except (Exception, SystemExit) as raised:  # noqa: BLE001  # logged on the loop
                 error = raised
             with suppress(RuntimeError):  # the loop has ended meanwhile
                 loop.call_soon_threadsafe(settle, found, error)
 
-        threading.Thread(target=call, name="embedq-login", daemon=True).start()
+        try:
+            threading.Thread(target=call, name="embedq-login", daemon=True).start()
+        except BaseException:
+            self._free.release()
+            raise
         return await future

@@ -12,7 +12,7 @@ from typing import Any
 
 from embedq.broker.port import DeskPort, GroupPort, QueuePort
 from embedq.errors import EmbedqError
-from embedq.net.failing import as_error
+from embedq.net.failing import as_error, log_callback_error
 from embedq.net.making import Making
 
 _Key = tuple[str, str | None, Making | None, bool]
@@ -71,8 +71,8 @@ class Names:
         if waiting is not None:
             waiting.append(then)
             return
-        self._waiting[key] = [then]
         found = self._loop.run_in_executor(None, self._find, key)
+        self._waiting[key] = [then]
         found.add_done_callback(lambda future: self._found(key, future))
 
     def _find(self, key: _Key) -> QueuePort | GroupPort:
@@ -98,4 +98,7 @@ class Names:
             else:
                 self._groups[name, group] = future.result()
         for then in waiting:
-            then(answer)
+            try:
+                then(answer)
+            except BaseException:  # noqa: BLE001
+                log_callback_error()

@@ -12,6 +12,7 @@ import threading
 from collections import Counter
 from collections.abc import Callable, Coroutine
 from contextlib import suppress
+from time import sleep
 from typing import Any, Final, TypeVar
 
 from embedq.broker.port import DeskPort, GroupPort
@@ -20,7 +21,7 @@ from embedq.net.access import Access
 from embedq.net.channel import READ_MOST
 from embedq.net.dispatch import Dispatcher
 from embedq.net.doors import Doors
-from embedq.net.failing import as_error
+from embedq.net.failing import as_error, log_callback_error
 from embedq.net.limits import NET_LIMITS
 from embedq.net.making import Making
 from embedq.net.names import Names
@@ -34,6 +35,8 @@ T = TypeVar("T")
 #: Seconds that what is under way may take once the last connection is closed.
 _SETTLE_S: Final = 10.0
 _LAST_TURNS: Final = 10
+_MIN_RESTART_DELAY_S: Final = 0.01
+_MAX_RESTART_DELAY_S: Final = 1.0
 
 
 class _Nobody:
@@ -91,9 +94,9 @@ class Network:
 
     def _run(self) -> None:
         try:
-            # The loop first: there is a coroutine only when something will run it.
             with asyncio.Runner() as runner:
-                runner.run(self._serve())
+                self._set_up(runner.get_loop())
+                self._run_loop()
         except BaseException as error:
             if self._ready.is_set():
                 raise
@@ -101,8 +104,20 @@ class Network:
         finally:
             self._ready.set()
 
-    async def _serve(self) -> None:
-        self.loop = asyncio.get_running_loop()
+    def _run_loop(self) -> None:
+        """Run the loop until `stop`. Connections and tasks survive a restart of the loop."""
+        delay = _MIN_RESTART_DELAY_S
+        while not self._ending.done():
+            try:
+                self.loop.run_until_complete(self._ending)
+            except BaseException:  # noqa: BLE001  # such as MemoryError or SystemExit
+                with suppress(MemoryError):
+                    _log.exception("unexpected error in the listener event loop; restarting it")
+                sleep(delay)
+                delay = min(2 * delay, _MAX_RESTART_DELAY_S)
+
+    def _set_up(self, loop: asyncio.AbstractEventLoop) -> None:
+        self.loop = loop
         self.loop.set_exception_handler(self.doors.failed)
         self._ending = self.loop.create_future()
         self.names = Names(self.desk, self.loop)
@@ -113,7 +128,6 @@ class Network:
         #: Who has the accesses of those that are gone: it may do nothing.
         self.gone: Owner = _Nobody(making, None)
         self._ready.set()
-        await self._ending
 
     def is_alive(self) -> bool:
         """Whether the loop's thread lives: then leases of its clients are renewed."""
@@ -190,9 +204,8 @@ class Network:
         for call in calls:
             try:
                 call()
-            except Exception as error:  # noqa: BLE001  # as the loop does: the others go on
-                told = {"message": "a call of the listeners failed", "exception": error}
-                self.loop.call_exception_handler(told)
+            except BaseException:  # noqa: BLE001
+                log_callback_error()
 
     def dispatcher(self, group: GroupPort) -> Dispatcher:
         """Return who serves the clients of a group."""

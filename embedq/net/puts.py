@@ -15,7 +15,7 @@ from typing import Any, Protocol
 from embedq.broker.port import DeskPort, QueuePort
 from embedq.errors import EmbedqError, QueueFull
 from embedq.message import Draft, Receipt
-from embedq.net.failing import as_error
+from embedq.net.failing import as_error, log_callback_error
 
 #: What came of a put.
 Stored = Callable[[Receipt | EmbedqError], object]
@@ -98,8 +98,12 @@ class Puts:
             if self._lines:
                 rest = self._not_lined_up(queue, puts)
             while rest:
-                part = _part(rest, most, self._most_bytes)
-                self._start(self._store(queue, part))
+                try:
+                    part = _part(rest, most, self._most_bytes)
+                    self._start(self._store(queue, part))
+                except Exception as error:  # noqa: BLE001  # no put may stay unanswered
+                    self._tell(rest, as_error(error))
+                    break
                 rest = rest[len(part) :]
 
     def _start(self, coroutine: Coroutine[Any, Any, None]) -> asyncio.Task[None]:
@@ -163,7 +167,14 @@ class Puts:
             line.puts.append(put)
             return
         line = lines[queue] = _Line(put)
-        line.task = self._start(self._move_up(queue, line))
+        line.task = self._start(self._run_line(queue, line))
+
+    async def _run_line(self, queue: QueuePort, line: _Line) -> None:
+        try:
+            await self._move_up(queue, line)
+        except Exception as error:  # noqa: BLE001  # no put may stay unanswered
+            self._end(queue, line)
+            self._tell(line.puts, as_error(error))
 
     async def _move_up(self, queue: QueuePort, line: _Line) -> None:
         """Store a line in its order: as much at once as has room, or one, which waits for it.
@@ -201,9 +212,8 @@ class Puts:
         for (_, stored, _), each in zip(puts, results, strict=True):
             try:
                 stored(each)
-            except Exception as error:  # noqa: BLE001  # told as that of any other call
-                told = {"message": "a call of the listeners failed", "exception": error}
-                self._loop.call_exception_handler(told)
+            except BaseException:  # noqa: BLE001
+                log_callback_error()
 
 
 class _Line:

@@ -144,14 +144,14 @@ class Site:
         """Make a call of the transport's. What it raises is its defect: all others go on."""
         try:
             call()
-        except Exception:  # noqa: BLE001  # see _failed
+        except BaseException:  # noqa: BLE001  # see _failed
             self._failed()
 
     def answered(self, then: Callable[[Any], object], result: object) -> None:
         """Give the transport an answer."""
         try:
             then(result)
-        except Exception:  # noqa: BLE001  # see _failed
+        except BaseException:  # noqa: BLE001  # see _failed
             self._failed()
 
     def _failed(self) -> None:
@@ -179,7 +179,8 @@ class Site:
             self.address = (name[0], name[1])
         else:
             self.address = place.path
-            self._file = sockets.identity(place.path)
+            if sockets.provider is None:  # otherwise the provider removes the file
+                self._file = sockets.identity(place.path)
         self.url = place.at(self.address)
         self._bound = bound
         on_fork(self)
@@ -346,13 +347,13 @@ class Site:
 
     def _look(self) -> None:
         """Cut whoever is over a deadline."""
+        self._looking = self.later(_LOOK_S, self._look)
         now = self.now()
         for connection in list(self.connections):
             cause = connection.overdue(now)
             if cause is not None:
                 self.count("overdue", cause)
                 self.cut(connection, cause)
-        self._looking = self.later(_LOOK_S, self._look)
 
     def look(self) -> None:
         """Do it now: for tests with a clock of their own."""

@@ -11,7 +11,7 @@ import os
 import socket
 import stat
 import struct
-from collections.abc import Sequence
+from collections.abc import Callable, Sequence
 from pathlib import Path
 from typing import Any, Final
 
@@ -28,7 +28,15 @@ _MODE: Final = 0o600
 #: Seconds without a byte until the kernel asks whether a client is still there, seconds between
 #: two such questions, and how many stay unanswered: or who lost power would hold its messages for
 #: ever, where a protocol has no ping. Where the kernel has no such setting its own one counts.
-_ALIVE: Final = (("TCP_KEEPIDLE", 60), ("TCP_KEEPINTVL", 15), ("TCP_KEEPCNT", 4))
+_ALIVE: Final = (
+    ("TCP_KEEPIDLE", 60),
+    ("TCP_KEEPALIVE", 60),  # the macOS name of TCP_KEEPIDLE
+    ("TCP_KEEPINTVL", 15),
+    ("TCP_KEEPCNT", 4),
+)
+
+#: If set, supplies sockets that another process has bound. See `embedq.net.shared_sockets`.
+provider: Callable[[Place, int], list[socket.socket]] | None = None
 
 
 def bind(place: Place, port: int, *, resets: bool = False) -> list[socket.socket]:
@@ -37,6 +45,12 @@ def bind(place: Place, port: int, *, resets: bool = False) -> list[socket.socket
     Addresses of a family that this machine does not have are left out, if there are others.
     `resets`: see `reset_at_close`, of whatever connects; a Unix socket knows no reset.
     """
+    if provider is not None:
+        borrowed = provider(place, port)
+        if place.path is None:
+            for sock in borrowed:
+                reset_at_close(sock, on=resets)
+        return borrowed
     if place.path is not None:
         return [_bind_path(place.path)]
     found = socket.getaddrinfo(place.host, port, type=socket.SOCK_STREAM, flags=socket.AI_PASSIVE)

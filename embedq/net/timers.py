@@ -9,6 +9,8 @@ import asyncio
 import heapq
 from collections.abc import Callable
 
+from embedq.net.failing import log_callback_error
+
 
 class Timer:
     """Something to do later; `cancel` takes it back."""
@@ -48,7 +50,10 @@ class Timers:
         while self._heap and (self._heap[0][0] <= now or self._heap[0][2].call is None):
             call = heapq.heappop(self._heap)[2].call
             if call is not None:
-                call()
+                try:
+                    call()
+                except BaseException:  # noqa: BLE001
+                    log_callback_error()
         self._arm()
 
     def _arm(self) -> None:

@@ -39,7 +39,7 @@ def test_who_raises_when_it_is_told_of_a_settlement_keeps_nothing_from_the_other
     assert answers == ["OK", "MESSAGE", "MESSAGE"]
     assert queue.stats().stored == 2
     (record,) = (each for each in caplog.records if each.levelno == logging.ERROR)
-    assert record.message.startswith("a call of the listeners failed")
+    assert isinstance(record.exc_info[1], AttributeError)
 
 
 class Handing(LinesTransport):

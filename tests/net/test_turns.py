@@ -140,13 +140,11 @@ def test_what_has_no_answer_yet_is_acknowledged_to_the_client_at_once():
     assert putting.transport.done == ["written"]
 
 
-def test_a_call_that_fails_keeps_none_of_its_turn_from_being_made(listen):
+def test_a_call_that_fails_keeps_none_of_its_turn_from_being_made(listen, caplog):
     network = listen().inner._network
-    told: list[dict[str, Any]] = []
     made: list[str] = []
 
     async def call() -> None:
-        network.loop.set_exception_handler(lambda _, context: told.append(context))
         for name in ("one", "two"):
             network.soon(lambda: 1 // 0)
             network.soon(lambda name=name: made.append(name))
@@ -155,7 +153,7 @@ def test_a_call_that_fails_keeps_none_of_its_turn_from_being_made(listen):
 
     network.run(call())
     assert made == ["one", "two"]
-    assert [type(context["exception"]) for context in told] == [ZeroDivisionError] * 2
+    assert [record.exc_info[0] for record in caplog.records] == [ZeroDivisionError] * 2
 
 
 def test_a_client_that_was_gone_before_its_answer_was_over_is_no_defect():
