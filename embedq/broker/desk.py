@@ -358,6 +358,14 @@ class Desk(Engine):
         """
         self.store.record_crashes()
 
+    def abort(self, component: str, error: BaseException) -> None:
+        """Fail the broker because the internal thread `component` cannot continue.
+
+        Stops the store with StoreFailed and emits `store_failed`, so that `Broker.run()` raises.
+        Only the first error is kept. Does not take the writer lock.
+        """
+        self.upkeep.abort(component, error)
+
     def announce(self) -> None:
         """Tell that the host is open, and if its last one did not close the file."""
         epoch = self.store.epoch

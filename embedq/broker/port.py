@@ -235,6 +235,10 @@ class DeskPort(Protocol):
         """Let a crash of this process be written down, where that is of use."""
         ...
 
+    def abort(self, component: str, error: BaseException) -> None:
+        """Fail the broker because the internal thread `component` cannot continue."""
+        ...
+
     def announce(self) -> None:
         """Tell that the desk is open."""
         ...

@@ -12,6 +12,7 @@ import msgspec
 
 from embedq.broker.bounds import length
 from embedq.broker.state import GroupState, QueueState
+from embedq.errors import StoreCorrupt, StoreFailed
 
 if TYPE_CHECKING:
     from embedq.broker.desk import Desk
@@ -115,7 +116,14 @@ def of_group(desk: Desk, group: GroupState) -> GroupStats:
     )
 
 
+def _has_failed(desk: Desk) -> bool:
+    """Return whether the store has failed. Statistics must still be able to report that."""
+    return isinstance(desk.store.stopped, StoreFailed | StoreCorrupt)
+
+
 def _oldest_s(desk: Desk, group: GroupState) -> float | None:
+    if _has_failed(desk):
+        return None
     with desk.writer.entry, desk.writer.lock:
         desk.writer.settle()
         queue = group.queue
@@ -135,7 +143,7 @@ def of_queue(
     _count(desk)
     counts = desk.events.counts() if counts is None else counts
     groups = tuple(of_group(desk, group) for group in list(queue.groups))
-    if groups:
+    if groups or _has_failed(desk):
         oldest = max((g.oldest_s for g in groups if g.oldest_s is not None), default=None)
     else:
         rows = desk.store.range(queue.id, 0, 1)
@@ -161,14 +169,14 @@ def of_broker(desk: Desk, *, running: int = 0, stuck: int = 0) -> BrokerStats:
     events: dict[str, int] = {}
     for (name, _), count in counts.items():
         events[name] = events.get(name, 0) + count
-    trouble = desk.upkeep.trouble
+    trouble = desk.store.stopped or desk.upkeep.trouble
     path = getattr(desk.store, "path", None)
     return BrokerStats(
         path=None if path is None else str(path),
         epoch=desk.store.epoch,
         uptime_s=desk.monotonic() - desk.opened_at,
         exact=desk.counts_exact,
-        trouble=None if trouble is None else str(trouble),
+        trouble=None if trouble is None else str(trouble) or type(trouble).__name__,
         commits=desk.writer.groups,
         running=running,
         stuck=stuck,

@@ -16,7 +16,8 @@ from typing import TYPE_CHECKING
 
 from embedq.broker import changes, feeds, moves, removal, staging
 from embedq.broker.departed import Departed
-from embedq.errors import EmbedqError, StorageError, StoreCorrupt
+from embedq.broker.state import GroupState
+from embedq.errors import EmbedqError, StorageError, StoreCorrupt, StoreFailed
 from embedq.storage.ops import Forget
 from embedq.storage.port import Tally
 from embedq.storage.staged import ForgetSinks
@@ -53,7 +54,8 @@ class Upkeep:
         self._count_at = self._saved_at + ROUND_S
         #: What the last failed chore said; chores are tried again in the next round.
         self.trouble: Exception | None = None
-        self._told: str | None = None
+        self._told: tuple[str | None, bool] = (None, False)  # error code, store stopped
+        self._report_lock = threading.Lock()
         #: Checks the file in small steps, where nobody knows what the disk has kept.
         self.verifier: Verifier | None = None
 
@@ -65,6 +67,25 @@ class Upkeep:
         self._thread.start()
 
     def _run(self) -> None:
+        try:
+            self._loop()
+        except BaseException as error:  # noqa: BLE001  # without this thread no lease expires
+            self.abort(threading.current_thread().name, error)
+
+    def abort(self, component: str, error: BaseException) -> None:
+        """Stop the store because an internal thread failed; see `Engine.abort`."""
+        store = self._engine.store
+        if store.stopped is None:
+            reason = StoreFailed(
+                f"the broker stopped because {component} failed: {error!r}",
+                hint="confirmed messages are safe; restart the broker",
+            )
+            reason.__cause__ = error
+            store.stop(reason)
+        self._tell_trouble()
+        _log.error("%s failed", component, exc_info=error)
+
+    def _loop(self) -> None:
         engine = self._engine
         round_at = engine.monotonic()
         while not self._ending:
@@ -110,15 +131,18 @@ class Upkeep:
         engine = self._engine
         with engine.writer.entry, engine.writer.lock:
             engine.writer.settle()
-            now = engine.now_ms()
-            for group in engine.groups():
-                if not group.waiters or group.queue.paused:
-                    continue
-                index = group.index
-                ready = index.promote(now)
-                if not ready and (index.has_ready or index.hungry(1, now) is not None):
-                    ready = 1  # not lost, should a wake ever be
-                group.waiters.wake(ready)
+            engine.writer.change(self._promote_due)
+
+    def _promote_due(self) -> None:
+        now = self._engine.now_ms()
+        for group in self._engine.groups():
+            if not group.waiters or group.queue.paused:
+                continue
+            index = group.index
+            ready = index.promote(now)
+            if not ready and (index.has_ready or index.hungry(1, now) is not None):
+                ready = 1  # not lost, should a wake ever be
+            group.waiters.wake(ready)
 
     def stop(self) -> None:
         """End the thread after the chore it is at."""
@@ -133,7 +157,8 @@ class Upkeep:
         """Do every chore once. A chore that fails does not keep the others from being done."""
         self.trouble = None
         for chore in (
-            self._look_at_disk,
+            self._engine.store.look_around,
+            self._check_disk_space,
             self._engine.returns.again,  # before the leases end that nobody has
             self._engine.end_leases,
             self._expire,
@@ -150,23 +175,24 @@ class Upkeep:
     def _tell_trouble(self) -> None:
         """Emit what changed: puts are refused, accepted again, or nothing is stored any more."""
         engine = self._engine
-        stopped = engine.store.stopped
-        trouble = stopped or self.trouble
-        code = getattr(trouble, "code", None)
-        if code == self._told:
-            return
+        with self._report_lock:
+            stopped = engine.store.stopped
+            trouble = stopped or self.trouble
+            code = getattr(trouble, "code", None)
+            previous, self._told = self._told, (code, stopped is not None)
+            if previous == self._told:
+                return
         path = str(getattr(engine.store, "path", ":memory:"))
         if code == "store_full":
             engine.events.emit("store_full", path=path, detail=str(trouble))
         elif stopped is not None:
             engine.events.emit("store_failed", path=path, code=code, detail=str(stopped))
-        elif self._told == "store_full":
+        elif previous[0] == "store_full":
             engine.events.emit("store_recovered", path=path)
-        self._told = code
 
-    def _attempt(self, chore: Callable[[], object]) -> None:
+    def _attempt(self, chore: Callable[..., object], *args: object) -> None:
         try:
-            chore()
+            chore(*args)
         except EmbedqError as error:
             # The store says the same to every caller; a full disk or a busy file passes.
             self.trouble = error
@@ -175,10 +201,8 @@ class Upkeep:
             _log.exception("a chore of the host failed: %s", chore.__name__)
             self.trouble = error
 
-    def _look_at_disk(self) -> None:
-        store = self._engine.store
-        store.look_around()
-        space = getattr(store, "space", None)  # a store in memory has none
+    def _check_disk_space(self) -> None:
+        space = getattr(self._engine.store, "space", None)  # a store in memory has none
         if space is not None:
             space.check()
 
@@ -196,29 +220,30 @@ class Upkeep:
     def _collect(self) -> None:
         for queue in list(self._engine.queues.values()):
             if queue.untidy:
-                removal.collect(self._engine, queue)
+                self._attempt(removal.collect, self._engine, queue)
 
     def _retire(self) -> None:
-        engine = self._engine
-        for group in list(engine.groups()):
-            if group.queue.policy.retain_ms is None:
-                continue
-            for _ in range(_BATCHES):
-                task = changes.RetireHistory(engine, group, _MANY)
-                engine.writer.run(task)
-                if task.op.reached is None:
-                    break
+        for group in self._engine.groups():
+            if group.queue.policy.retain_ms is not None:
+                self._attempt(self._retire_group, group)
+
+    def _retire_group(self, group: GroupState) -> None:
+        for _ in range(_BATCHES):
+            task = changes.RetireHistory(self._engine, group, _MANY)
+            self._engine.writer.run(task)
+            if task.op.reached is None:
+                break
 
     def _let_go(self) -> None:
-        feeds.let_go(self._engine)
-        feeds.lapse(self._engine)
+        self._attempt(feeds.let_go, self._engine)
+        self._attempt(feeds.lapse, self._engine)
 
     def _sweep(self) -> None:
         now = self._engine.monotonic()
         if now - self._swept_at >= _SAVE_EVERY_S:
             self._swept_at = now
-            staging.sweep(self._engine)
-            self._departed.sweep()
+            self._attempt(staging.sweep, self._engine)
+            self._attempt(self._departed.sweep)
 
     def _rest(self) -> None:
         """Tidy up while nobody commits; save counts and prune dedup keys now and then."""
@@ -228,7 +253,7 @@ class Upkeep:
         now = engine.monotonic()
         due = now - self._saved_at >= _SAVE_EVERY_S and activity != self._saved
         if due or self._forgetting:
-            self._forget()
+            self._attempt(self._forget)
         if due:
             self._saved_at = now
             engine.writer.run(changes.SaveCounts(engine, exact=False))

@@ -11,9 +11,11 @@ from pathlib import Path
 
 import pytest
 
+from embedq import Broker
 from embedq.broker.desk import Desk
 from embedq.broker.host import open_engine
 from embedq.broker.state import GroupState, QueueState
+from embedq.broker.waiting import Waiter
 from embedq.clock import VirtualClock
 from embedq.errors import StoreBusy, StoreCorrupt, StoreFailed
 from embedq.lifecycle import Outcome, Reason
@@ -417,3 +419,64 @@ def test_the_thread_does_its_rounds_until_it_is_told_to_stop(
     desk.upkeep.stop()
     desk.upkeep.stop()
     assert not thread.is_alive()
+
+
+@pytest.mark.parametrize("failing", ["closed_sessions", "staged", "expired", "look_around"])
+def test_a_failing_step_skips_no_other_step(hosted, clock, monkeypatch, failing):
+    called = set()
+
+    def record(owner, name):
+        original = getattr(owner, name)
+
+        def wrapper(*args):
+            called.add(name)
+            if name == failing:
+                raise MemoryError
+            return original(*args)
+
+        monkeypatch.setattr(owner, name, wrapper)
+
+    names = {"closed_sessions", "staged", "expired", "look_around"}
+    for name in names:
+        record(hosted.store, name)
+    record(type(hosted.store.space), "check")
+    clock.advance(60)
+    hosted.upkeep.round()
+    assert called == names | {"check"}
+    assert hosted.office.stats().trouble == "MemoryError"
+
+
+def test_a_due_message_survives_an_error_while_it_is_promoted(
+    desk, queue, group, clock, monkeypatch
+):
+    desk.claim(group)
+    desk.put_drafts(queue, [draft(b"later", available_at_ms=desk.now_ms() + 1000)])
+    group.waiters.enlist(Waiter())
+    clock.advance(1)
+    with monkeypatch.context() as patched:
+        patched.setattr("heapq.heappush", raiser(MemoryError()))
+        desk.upkeep.round()
+    assert isinstance(desk.upkeep.trouble, MemoryError)
+    assert [lease.message.body for lease in desk.claim(group)] == [b"later"]
+
+
+@pytest.mark.parametrize("error", [MemoryError(), SystemExit()])
+def test_run_raises_if_the_maintenance_thread_fails(path, monkeypatch, error):
+    monkeypatch.setattr("embedq.broker.upkeep.Upkeep._pause", raiser(error))
+    with pytest.raises(StoreFailed) as caught:
+        Broker(path).run()
+    assert caught.value.__cause__ is error
+
+
+def test_abort_stops_the_store_and_reports_the_first_error_once(desk, queue, group):
+    desk.put(queue, b"body")
+    notices = []
+    desk.events.on("store_failed", notices.append)
+    desk.abort("embedq-loop", MemoryError())
+    desk.abort("embedq-ipc", ValueError())
+    assert "embedq-loop" in desk.office.stats().trouble
+    desk.upkeep.round()
+    desk.events.flush()
+    assert [notice.fields["code"] for notice in notices] == ["store_failed"]
+    with pytest.raises(StoreFailed, match="MemoryError"):
+        desk.put(queue, b"body")
