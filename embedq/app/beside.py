@@ -15,7 +15,7 @@ import subprocess
 import sys
 import threading
 from collections.abc import Callable, Iterator, Mapping
-from contextlib import contextmanager
+from contextlib import contextmanager, suppress
 from multiprocessing import spawn
 from typing import Any, Final
 
@@ -168,6 +168,7 @@ def _spawn(orders: Orders) -> subprocess.Popen[bytes]:
             stdout=subprocess.PIPE,
             stderr=None if _is_open(2) else subprocess.DEVNULL,
             env=_environment(os.environ),
+            cwd="/",
             start_new_session=True,
         )
     except OSError as error:
@@ -205,7 +206,10 @@ def _interpreter() -> str:
 
 def _environment(environment: Mapping[str, str]) -> dict[str, str]:
     """Return the environment with the import path of this process: its embedq is to be found."""
-    folders = [os.path.abspath(each) for each in sys.path]  # noqa: PTH100 - "" is a folder, too
+    folders = []
+    for entry in sys.path:
+        with suppress(FileNotFoundError):  # a relative entry, and the working directory is gone
+            folders.append(os.path.abspath(entry))  # noqa: PTH100
     found = [each for each in folders if os.pathsep not in each]
     return {**environment, "PYTHONPATH": os.pathsep.join(found)}
 

@@ -55,11 +55,12 @@ class Feeding:
             )
         self.broker.state_of(self.name)
         self.broker.backing.wait_until_served()
-        options: dict[str, str | None] = {"endpoint": place, "queue": self.name}
+        settings = self.broker._placed()  # noqa: SLF001
+        options: dict[str, str | None] = {"endpoint": settings.path, "queue": self.name}
         if is_address(place):
-            options["keys"] = None if settings.keys is None else os.path.abspath(settings.keys)  # noqa: PTH100
+            options["keys"] = settings.keys
         else:
-            options["endpoint"] = options["path"] = os.path.abspath(place)  # noqa: PTH100
+            options["path"] = settings.path
         if "," in self.name or self.name != self.name.strip():
             options["subscribePattern"] = re.escape(self.name)  # a comma would part two names
         else:

@@ -17,6 +17,7 @@ import os
 import stat
 import threading
 from collections.abc import Iterator
+from contextlib import suppress
 from fnmatch import fnmatchcase
 from pathlib import Path
 from typing import TYPE_CHECKING, Final, NamedTuple
@@ -100,11 +101,14 @@ class FolderWatch:
         try:
             while not self._closed.is_set():
                 self._rung.clear()
-                trouble = self._look()
-                self._tell_trouble(trouble)
-                self._pause(troubled=bool(trouble))
-        except Exception:  # noqa: BLE001 - told here, as nobody waits for this thread
-            _log.exception("the folder %s is no longer watched", self._wish.folder)
+                try:
+                    self._tell_trouble(self._look())
+                except Exception as error:  # noqa: BLE001 - the thread must keep running
+                    if repr(error) != self._trouble:
+                        _log.exception("scanning folder %s failed; retrying", self._wish.folder)
+                    with suppress(Exception):  # already logged
+                        self._tell_trouble(repr(error))
+                self._pause(troubled=bool(self._trouble))
         finally:
             self._close_eyes()
 
@@ -117,9 +121,9 @@ class FolderWatch:
             self._closed.wait(settle)
 
     def _tell_trouble(self, trouble: str) -> None:
-        if trouble and trouble != self._trouble:
+        previous, self._trouble = self._trouble, trouble
+        if trouble and trouble != previous:
             self._emit("folder_trouble", path=str(self._wish.folder), detail=trouble)
-        self._trouble = trouble
 
     def _emit(self, event: str, **fields: object) -> None:
         desk, _ = self._broker.state_of(self._queue)

@@ -137,8 +137,12 @@ def _host(settings: Settings, clock: Clock | None, limits: Limits) -> Hosted:
         limits=limits,
         survivors=sessions_left(settings.path),
     )
-    verbs = served(desk.office)
-    return Hosted(desk, Server(desk, settings.path, verbs=verbs, listening=listening))
+    try:
+        verbs = served(desk.office)
+        return Hosted(desk, Server(desk, settings.path, verbs=verbs, listening=listening))
+    except BaseException:
+        desk.close()  # otherwise the file lock would block every other process
+        raise
 
 
 def listening_at(endpoint: str | None, keys: str | None) -> Listening | None:
@@ -182,8 +186,12 @@ def _link(settings: Settings, clock: Clock | None, limits: Limits) -> Backing | 
 def _successor(settings: Settings, clock: Clock | None, limits: Limits) -> Hosted:
     """Become the next host; returns once the clients of the last one can find it."""
     host = _host(settings, clock, limits)
-    host.serve()
-    host.wait_until_served()
+    try:
+        host.serve()
+        host.wait_until_served()
+    except BaseException:
+        host.close()
+        raise
     return host
 
 
@@ -226,8 +234,9 @@ class Hosted:
         """Bind the socket. It takes 50 ms, most of it to load ZeroMQ, for which nobody waits."""
         if self._server is not None:
             name = "embedq-ipc-start"
-            self._starting = threading.Thread(target=self._start, name=name, daemon=True)
-            self._starting.start()
+            thread = threading.Thread(target=self._start, name=name, daemon=True)
+            thread.start()
+            self._starting = thread
 
     def _start(self) -> None:
         assert self._server is not None  # noqa: S101 - see serve
@@ -316,7 +325,8 @@ class Connected:
             return cls(desk)
 
         def cannot(error: Exception) -> None:
-            desk.events.emit("not_hosted", path=path, detail=str(error))
+            detail = str(error) if isinstance(error, EmbedqError) else repr(error)
+            desk.events.emit("not_hosted", path=path, detail=detail)
 
         succession = Succession(open_host, SystemClock().monotonic, cannot, host)
         desk = RemoteDesk(path, clock=clock, limits=limits, on_missing=succession.missing)

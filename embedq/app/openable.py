@@ -6,10 +6,8 @@ Does not know: consumers (broker.py), what stands behind an open file (hosting.p
 
 from __future__ import annotations
 
-import os
 import threading
 from collections.abc import Mapping
-from dataclasses import replace
 from typing import TYPE_CHECKING
 
 from embedq.app import settings as setting
@@ -34,7 +32,7 @@ class Openable:
         self._limits = limits
         self._lock = threading.RLock()
         self._settings: setting.Settings | None = None
-        self._place: str | None = None
+        self._place: setting.Settings | None = None
         self._declared: dict[str, dict[str, object]] = {}
         self._states: dict[str, QueuePort] = {}
         self._hearing = Hearing()
@@ -52,14 +50,13 @@ class Openable:
     @property
     def place(self) -> str:
         """The path as it was meant when the file was first opened, wherever this process is."""
-        return self.settings.path if self._place is None else self._place
+        return self.settings.path if self._place is None else self._place.path
 
     def _placed(self) -> setting.Settings:
         """Return the settings with a path that stays the same file from now on."""
         if self._place is None:
-            path = self.settings.path
-            self._place = path if setting.is_elsewhere(path) else os.path.abspath(path)  # noqa: PTH100
-        return replace(self.settings, path=self._place)
+            self._place = self.settings.with_absolute_paths()
+        return self._place
 
     def override(self, **given: object) -> None:
         """Replace settings while the file is not open: what a command line says wins."""

@@ -10,7 +10,7 @@ import os
 import re
 import tomllib
 from collections.abc import Callable, Mapping
-from dataclasses import dataclass
+from dataclasses import dataclass, replace
 from pathlib import Path
 from typing import Final, Literal, cast
 
@@ -56,6 +56,26 @@ class Settings:
     def grace_or(self, given: Duration | None) -> float:
         """Return the seconds of a drain: what is given with the call, else the setting."""
         return self.grace if given is None else parse_duration(given, "grace")
+
+    def with_absolute_paths(self) -> Settings:
+        """Return a copy that does not depend on the working directory."""
+        return replace(
+            self,
+            path=self.path if is_elsewhere(self.path) else absolute_path(self.path, "path"),
+            keys=None if self.keys is None else absolute_path(self.keys, "keys"),
+        )
+
+
+def absolute_path(path: str, argument: str) -> str:
+    """Return `path` made absolute, or raise InvalidOption if the working directory is gone."""
+    try:
+        return os.path.abspath(path)  # noqa: PTH100 - must not resolve symbolic links
+    except FileNotFoundError as error:
+        raise InvalidOption(
+            f"{argument} {path!r} is relative, but the working directory has been removed",
+            hint="use an absolute path",
+            argument=argument,
+        ) from error
 
 
 def _path(value: object, what: str) -> str:

@@ -82,7 +82,6 @@ def main() -> int:
         _report(failed(0, error))
         return CANNOT_START
     _report(None)
-    os.chdir("/")
     return sidecar.serve()
 
 

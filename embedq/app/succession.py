@@ -14,7 +14,7 @@ import threading
 from collections.abc import Callable
 from typing import Final, Protocol
 
-from embedq.errors import EmbedqError, StoreInUse
+from embedq.errors import StoreInUse
 
 _log = logging.getLogger("embedq")
 
@@ -60,25 +60,31 @@ class Succession:
             busy = self._thread is not None and self._thread.is_alive()
             if self._closed or busy or self._monotonic() < self._not_before:
                 return
-            self._thread = threading.Thread(
-                target=self._take_over, name="embedq-takeover", daemon=True
-            )
-            self._thread.start()
+            thread = threading.Thread(target=self._take_over, name="embedq-takeover", daemon=True)
+            try:
+                thread.start()
+            except (RuntimeError, MemoryError) as error:
+                self._failed(error)
+            else:
+                self._thread = thread
+
+    def _failed(self, error: Exception) -> None:
+        self._not_before = self._monotonic() + _PAUSE_S
+        self._tell(error)
 
     def _take_over(self) -> None:
         former, self.host = self.host, None
         try:
             if former is not None:  # its store has stopped, else it would be found
                 former.close()
-        except EmbedqError:
+        except Exception:  # noqa: BLE001 - must not prevent the takeover
             _log.debug("closing a host that serves no more failed", exc_info=True)
         try:
             host = self._open_host()
         except StoreInUse:
             return  # somebody was quicker
-        except EmbedqError as error:
-            self._not_before = self._monotonic() + _PAUSE_S
-            self._tell(error)
+        except Exception as error:  # noqa: BLE001 - reported, then retried
+            self._failed(error)
             return
         with self._lock:
             self._not_before = self._monotonic() + _PAUSE_S

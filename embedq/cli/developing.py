@@ -30,6 +30,7 @@ from embedq.cli.stopping import signal_is_for_consumers
 from embedq.clock import SystemClock
 from embedq.errors import EmbedqError, InvalidOption
 from embedq.events import Notice
+from embedq.net.shared_sockets import SocketHolder
 from embedq.printable import plain
 from embedq.workers.reload import Changes, Sources
 
@@ -106,6 +107,7 @@ class Developing:
         self._monotonic = SystemClock().monotonic
         self._host: Broker | None = None
         self._watching = ExitStack()
+        self._sockets = SocketHolder()
         self._path = ""
         self._current: Child | None = None
         self._coming: Child | None = None
@@ -133,6 +135,7 @@ class Developing:
                 for child in self._children:
                     child.kill()
                     child.wait()
+                self._sockets.close()
                 self._close()
         self._log("ended", "nothing is left running")
 
@@ -201,7 +204,7 @@ class Developing:
         self._again_at = None
         if self._coming is not None:
             self._coming.kill()
-        self._coming = Child(self._arguments, lambda *told: self._inbox.put(told))
+        self._coming = Child(self._arguments, lambda *told: self._inbox.put(told), self._sockets)
         self._children.add(self._coming)
 
     def _on_loaded(self, child: Child, note: dict[str, Any]) -> None:
@@ -268,6 +271,7 @@ class Developing:
         self._log("refused", f"{text}{f' ({hint})' if hint else ''}; {now}", trace)
 
     def _on_running(self, child: Child, note: dict[str, Any]) -> None:
+        self._sockets.close_unused()
         took = "" if self._changed_at is None else " with the new code"
         if self._changed_at is not None:
             took += f", {self._monotonic() - self._changed_at:.1f} s after the change was seen"

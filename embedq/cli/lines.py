@@ -78,8 +78,12 @@ def _of_stream(stream: BinaryIO) -> tuple[Callable[[], bytes], Callable[[], bool
     except (UnsupportedOperation, OSError):  # no file behind it: all of it is there
         return lambda: stream.read(_READ), lambda: True
 
+    poller = select.poll()  # select() fails for descriptors above 1023
+    poller.register(descriptor, select.POLLIN)
+
     def ready() -> bool:
-        return bool(select.select([descriptor], [], [], _PATIENCE_S)[0])
+        # macOS reports POLLNVAL for terminals, which must count as "no input yet".
+        return any(not flags & select.POLLNVAL for _, flags in poller.poll(_PATIENCE_S * 1000))
 
     # Not through the buffer of the stream: that would wait until it is full.
     return lambda: os.read(descriptor, _READ), ready

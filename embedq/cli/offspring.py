@@ -17,6 +17,7 @@ from contextlib import contextmanager, suppress
 from typing import Any, Final
 
 from embedq.cli.reloaded import GRACE_S
+from embedq.net.shared_sockets import SocketHolder
 
 #: Seconds beyond the grace, then between the last two signals.
 _PATIENCE_S: Final = 2.0
@@ -30,7 +31,7 @@ class Child:
     `told(child, note)` is called on a thread of the child's; its last note is {"what": "ended"}.
     """
 
-    def __init__(self, arguments: Sequence[str], told: Told) -> None:
+    def __init__(self, arguments: Sequence[str], told: Told, sockets: SocketHolder) -> None:
         self.loaded = False
         self.leaving = False
         self._told = told
@@ -39,9 +40,11 @@ class Child:
         self._words, words = os.pipe()
         command = [sys.executable, "-m", "embedq.cli.reloaded", str(orders), str(words)]
         try:
-            with _without_interrupts():
+            with _without_interrupts(), sockets.connect() as channel:
                 self._process = subprocess.Popen(  # noqa: S603 - this Python, our own module
-                    [*command, *arguments], pass_fds=(orders, words), env=_environment()
+                    [*command, str(channel.fileno()), *arguments],
+                    pass_fds=(orders, words, channel.fileno()),
+                    env=_environment(),
                 )
         finally:
             os.close(orders)
@@ -54,9 +57,12 @@ class Child:
         return self._process.pid
 
     def _listen(self) -> None:
-        with open(self._words) as words:  # noqa: PTH123 - a descriptor
-            for text in words:
-                self._told(self, json.loads(text))
+        try:
+            with open(self._words) as words:  # noqa: PTH123 - a descriptor
+                for text in words:
+                    self._told(self, json.loads(text))
+        except Exception:  # noqa: BLE001 - such as a partial line; the exit is reported below
+            self._process.kill()
         code = self._process.wait()
         if self._timer is not None:
             self._timer.cancel()

@@ -24,6 +24,7 @@ from embedq.cli.application import NoApplication, load
 from embedq.cli.running import consumer_lines
 from embedq.errors import EmbedqError
 from embedq.events import Notice
+from embedq.net.shared_sockets import borrow_sockets
 
 #: Seconds that handlers have to finish when other code takes over.
 GRACE_S: Final = 2.0
@@ -62,7 +63,8 @@ def main() -> None:
     """Run a child to its end: `reloaded ORDERS WORDS APPLICATION [DB]`, two open files first."""
     signal.signal(signal.SIGINT, signal.SIG_IGN)
     signal.pthread_sigmask(signal.SIG_UNBLOCK, {signal.SIGINT})  # blocked by the parent until here
-    orders, words, application, *db = sys.argv[1:]
+    orders, words, sockets, application, *db = sys.argv[1:]
+    borrow_sockets(int(sockets))
     with open(int(orders)) as reads, open(int(words), "w") as writes:  # noqa: PTH123 - descriptors
         _serve(Line(reads, writes), application, db)
 

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import os
 import signal
+import socket
 import subprocess
 import sys
 import time
@@ -20,6 +21,7 @@ from embedq.errors import StoreFailed
 from embedq.storage.owners import owner_of
 from embedq.storage.sqlite import SqliteStore
 from embedq.workers.reload import Sources
+from tests.ipc.abroad import free_port
 
 pytestmark = pytest.mark.slow
 
@@ -254,3 +256,22 @@ def test_it_ends_when_nothing_can_be_stored_any_more(tmp_path, monkeypatch):
     with pytest.raises(StoreFailed, match="the disk is gone"):
         dev.run()
     assert "running" in told
+
+
+def test_listener_port_stays_open_across_reloads_until_the_listener_is_removed(project):
+    address = ("127.0.0.1", free_port())
+    source = project.folder / "shop.py"
+    listen = f"broker.listen('sspq://127.0.0.1:{address[1]}?queue=orders')\n"
+    source.write_text(APP.format(version="v1", options="") + listen)
+    project.start()
+
+    def connect_and_check_reloaded():
+        socket.create_connection(address, PATIENCE_S).close()
+        return len(project.events("running")) == 2
+
+    source.write_text(APP.format(version="v2", options="") + listen)
+    until(connect_and_check_reloaded)
+    project.write("v3")
+    project.wait("running", 3)
+    with pytest.raises(ConnectionRefusedError):
+        socket.create_connection(address, PATIENCE_S)

@@ -1,6 +1,9 @@
 """`embedq put`: bodies from everywhere, options, lines, and errors that name the argument."""
 
+import fcntl
 import io
+import os
+import resource
 from dataclasses import replace
 from datetime import UTC, datetime, timedelta
 
@@ -196,3 +199,16 @@ def test_a_line_that_no_message_can_hold_is_named(monkeypatch):
     monkeypatch.setattr("embedq.cli.lines.LIMITS", replace(LIMITS, body_bytes=1000))
     with pytest.raises(LimitExceeded, match="line 2"):
         list(portions(io.BytesIO(b"first\n" + b"x" * 1001)))
+
+
+def test_lines_are_read_from_a_descriptor_above_1023(tmp_path):
+    (tmp_path / "lines").write_bytes(b"a\nb\n")
+    soft, hard = resource.getrlimit(resource.RLIMIT_NOFILE)
+    resource.setrlimit(resource.RLIMIT_NOFILE, (max(soft, 2048), hard))
+    try:
+        with (tmp_path / "lines").open("rb") as file:
+            descriptor = fcntl.fcntl(file, fcntl.F_DUPFD, 1024)
+    finally:
+        resource.setrlimit(resource.RLIMIT_NOFILE, (soft, hard))
+    with os.fdopen(descriptor, "rb") as stream:
+        assert [each.lines for each in portions(stream)] == [[b"a", b"b"]]

@@ -1,0 +1,103 @@
+"""Background threads survive unexpected errors, and a removed working directory does no harm."""
+
+import os
+import signal
+import threading
+from queue import SimpleQueue
+
+import pytest
+
+from embedq import Broker, InvalidOption, WatchedFile
+from embedq.app import folders, hosting, succession
+from tests.ipc.abroad import free_port, make_keys
+
+
+def fail_once(monkeypatch, owner, name):
+    """Make the first call of `owner.name` raise MemoryError."""
+    original = getattr(owner, name)
+
+    def failing(*_args, **_kwargs):
+        monkeypatch.setattr(owner, name, original)
+        raise MemoryError
+
+    monkeypatch.setattr(owner, name, failing)
+
+
+def subscribe(broker, event):
+    notices = SimpleQueue()
+    broker.on(event, notices.put)
+    return notices
+
+
+@pytest.fixture
+def remove_cwd(tmp_path, monkeypatch):
+    """Change into a scratch directory and return a function that removes it."""
+    scratch = tmp_path / "scratch"
+    scratch.mkdir()
+    monkeypatch.chdir(scratch)
+    return scratch.rmdir
+
+
+def test_folder_watch_reports_an_unexpected_error_and_continues(path, monkeypatch):
+    monkeypatch.setattr(folders, "_TROUBLED_LOOK_S", 0.01)
+    fail_once(monkeypatch, folders.FolderWatch, "_put")
+    path.with_name("a.csv").write_text("x")
+    broker = Broker(path)
+    files = broker.queue("files", WatchedFile)
+    files.watch_folder(path.parent, "*.csv", settle=0)
+    notices = subscribe(broker, "folder_trouble")
+    with broker:
+        assert "MemoryError" in notices.get(timeout=30).fields["detail"]
+        assert files.get(30).body.path.endswith("a.csv")
+
+
+def test_failover_reports_an_unexpected_error_and_retries(path, monkeypatch):
+    monkeypatch.setattr(succession, "_PAUSE_S", 0.2)
+    with Broker(path) as host, Broker(path) as client:
+        notices = subscribe(client, "not_hosted")
+        fail_once(monkeypatch, hosting, "_host")
+        host.stop()
+        assert "MemoryError" in notices.get(timeout=30).fields["detail"]
+        assert client.queue("orders").put("x").seq
+
+
+def test_failover_reports_a_thread_that_cannot_start(monkeypatch):
+    errors = []
+    failover = succession.Succession(pytest.fail, lambda: 0.0, errors.append)
+    fail_once(monkeypatch, threading.Thread, "start")
+    failover.missing()
+    failover.close()
+    assert [type(error) for error in errors] == [MemoryError]
+
+
+@pytest.mark.slow
+def test_sidecar_restarts_after_the_working_directory_is_removed(remove_cwd, monkeypatch):
+    monkeypatch.syspath_prepend("")
+    with Broker("../q.db", sidecar=True) as broker:
+        orders = broker.queue("orders")
+        orders.put("before")
+        remove_cwd()
+        os.kill(broker.desk.host_pid, signal.SIGKILL)
+        orders.put("after")
+        assert orders.stats().length == 2
+
+
+def test_failover_finds_relative_keys_after_the_working_directory_is_removed(path, monkeypatch):
+    scratch = path.parent / "a" / "b"
+    scratch.mkdir(parents=True)
+    make_keys(path.with_name("keys"), "ada")
+    monkeypatch.chdir(path.parent)
+    endpoint = f"tcp://127.0.0.1:{free_port()}"
+    with Broker(path) as host, Broker(path.name, endpoint=endpoint, keys="keys") as client:
+        os.chdir(scratch)
+        scratch.rmdir()
+        host.stop()
+        assert client.queue("orders").put("x").seq
+        assert client.queue("orders").spark_options()["path"] == str(path)
+
+
+def test_relative_path_is_refused_without_a_working_directory(remove_cwd):
+    remove_cwd()
+    with pytest.raises(InvalidOption) as raised:
+        Broker("q.db").start()
+    assert raised.value.details["argument"] == "path"
