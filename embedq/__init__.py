@@ -1,8 +1,7 @@
 """embedq: a durable message queue inside a Python process.
 
-Knows: what is public, and the version.
-Does not know: how anything works; importing this loads neither sqlite3 nor zmq nor asyncio. What
-needs them (Broker, Queue, Delivery, Batch) is loaded when it is first named.
+Importing this package does not load sqlite3, zmq or asyncio. The classes that need them are
+imported on first use.
 """
 
 from typing import TYPE_CHECKING
@@ -56,7 +55,7 @@ from embedq.errors import (
     UsageError,
     WrongVersion,
 )
-from embedq.later import later
+from embedq.lazy import lazy_getattr
 from embedq.limits import LIMITS, Limits
 from embedq.message import AttemptRecord, DeadLetter, ErrorInfo, Message, Receipt
 from embedq.policy import QueuePolicy, RetryPolicy
@@ -137,7 +136,7 @@ __all__ = [
     "__version__",
 ]
 
-_LATER = {
+_LAZY = {
     "Batch": "embedq.workers.batches",
     "Broker": "embedq.app.broker",
     "Delivery": "embedq.broker.delivery",
@@ -145,9 +144,9 @@ _LATER = {
     "WatchedFile": "embedq.app.watching",
 }
 
-__getattr__ = later(__name__, _LATER)
+__getattr__ = lazy_getattr(__name__, _LAZY)
 
 
 def __dir__() -> list[str]:
-    """List the public names, those not loaded yet, too."""
+    """List the public names, including those that are not imported yet."""
     return sorted(__all__)

@@ -1,8 +1,4 @@
-"""`python -m embedq`: the same as the command `embedq`.
-
-Knows: that it is a program when run and nothing when imported.
-Does not know: any command.
-"""
+"""Entry point for `python -m embedq`."""
 
 from embedq.cli import main
 

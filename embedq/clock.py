@@ -1,8 +1,4 @@
-"""Time: where it comes from and how durations are written.
-
-Knows: the wall clock, the monotonic clock, a virtual pair for tests, milliseconds, "1h30m".
-Does not know: what a time is used for, nor how anyone waits for it.
-"""
+"""The system clock, a virtual clock for tests, and duration parsing."""
 
 import math
 import re
@@ -12,26 +8,32 @@ from datetime import timedelta
 from functools import lru_cache
 from typing import Final, Protocol
 
-from embedq.errors import InvalidOption, shown
+from embedq.errors import InvalidOption, short_repr
 
-_UNIT_SECONDS: Final = {"d": 86_400.0, "h": 3_600.0, "m": 60.0, "s": 1.0, "ms": 0.001}
-_NUMBER: Final = r"[0-9]{1,18}(?:\.[0-9]{1,9})?"
-_DURATION: Final = re.compile(
-    rf"(?:(?P<d>{_NUMBER})d)?(?:(?P<h>{_NUMBER})h)?(?:(?P<m>{_NUMBER})m)?"
-    rf"(?:(?P<s>{_NUMBER})s)?(?:(?P<ms>{_NUMBER})ms)?",
-    re.ASCII,
-)
+_UNIT_SECONDS: Final = {
+    name: seconds
+    for seconds, names in (
+        (604_800.0, "w week weeks"),
+        (86_400.0, "d day days"),
+        (3_600.0, "h hr hrs hour hours"),
+        (60.0, "m min mins minute minutes"),
+        (1.0, "s sec secs second seconds"),
+        (0.001, "ms millisecond milliseconds"),
+    )
+    for name in names.split()
+}
+_TERM: Final = re.compile(r"([0-9]{1,18}(?:\.[0-9]{1,9})?) ?([A-Za-z]{1,12}) ?")
 
 
 class Clock(Protocol):
     """The only source of time in embedq."""
 
     def time(self) -> float:
-        """Wall clock: seconds since 1970, may jump."""
+        """Return the Unix time in seconds. The value can jump in either direction."""
         ...
 
     def monotonic(self) -> float:
-        """Seconds since an arbitrary moment; never goes back, so leases are measured with it."""
+        """Return seconds from a clock that never goes back. Leases use this clock."""
         ...
 
 
@@ -45,12 +47,11 @@ class SystemClock:
     monotonic = staticmethod(os_time.monotonic)
 
     def __repr__(self) -> str:
-        """Return the call that makes an equal clock."""
         return "SystemClock()"
 
 
 class VirtualClock:
-    """Clocks that stand still until a test moves them; safe to share between threads."""
+    """A thread-safe clock that only moves when a test advances it."""
 
     __slots__ = ("_lock", "_monotonic", "_wall")
 
@@ -58,48 +59,52 @@ class VirtualClock:
         """Start the wall clock at `start` seconds; the monotonic clock starts at 1000."""
         self._lock = threading.Lock()
         self._wall = float(start)
-        # Not the wall time: whoever mixes up the two clocks then fails a test at once.
+        # Far from the wall time, so that code that confuses the two clocks fails its tests.
         self._monotonic = 1000.0
 
     def time(self) -> float:
-        """Wall clock in seconds since 1970."""
+        """Return the virtual Unix time in seconds."""
         with self._lock:
             return self._wall
 
     def monotonic(self) -> float:
-        """Monotonic clock in seconds."""
+        """Return the virtual monotonic time in seconds."""
         with self._lock:
             return self._monotonic
 
     def advance(self, seconds: float) -> None:
-        """Let `seconds` pass on both clocks; InvalidOption when negative."""
+        """Move both clocks forward. Raises InvalidOption if `seconds` is negative."""
         if not 0 <= seconds < math.inf:
-            msg = f"advance({seconds!r}): time passes in finite steps, and only forwards"
+            msg = f"seconds must be finite and not negative, got {seconds!r}"
             raise InvalidOption(msg, hint="use jump() to move the wall clock back")
         with self._lock:
             self._wall += seconds
             self._monotonic += seconds
 
     def jump(self, seconds: float) -> None:
-        """Set the wall clock forwards or back, as an administrator or NTP would."""
+        """Move only the wall clock, in either direction, as NTP or an administrator would."""
         with self._lock:
             self._wall += seconds
 
     def __repr__(self) -> str:
-        """Show both clocks."""
         return f"VirtualClock(time={self.time()}, monotonic={self.monotonic()})"
 
 
 def to_ms(seconds: float) -> int:
-    """Seconds to whole milliseconds, rounded to the nearest: 1.001 s is 1001 ms."""
+    """Convert seconds to the nearest whole number of milliseconds."""
     return round(seconds * 1000)
 
 
 def parse_duration(value: str | float | timedelta, what: str) -> float:
-    """Return a duration in seconds; `what` names the argument in errors.
+    """Convert a duration to seconds.
 
-    Accepts "200ms", "30s", "1h30m" (units d h m s ms, each once, in this order), numbers of
-    seconds and timedelta. Raises InvalidOption for anything else, also for negative durations.
+    Args:
+        value: A number of seconds, a timedelta, or text such as "200ms", "5min", "1h 30m" or "1w".
+            Units are case-insensitive and go from largest to smallest.
+        what: The name of the argument, for error messages.
+
+    Raises:
+        InvalidOption: The value is negative or is not a duration.
     """
     seconds: float | None = None
     if isinstance(value, str):
@@ -112,26 +117,29 @@ def parse_duration(value: str | float | timedelta, what: str) -> float:
         except OverflowError:
             seconds = math.inf
     if seconds is None or not 0 <= seconds < math.inf:
-        raise _refused(value, what)
+        raise _invalid_duration(value, what)
     return seconds
 
 
-# Applications say the same few durations with every message.
+# Cached, because applications pass the same few durations with every message.
 @lru_cache(maxsize=256)
 def _parse_text(text: str) -> float | None:
-    match = _DURATION.fullmatch(text)
-    if match is None or not text:
-        return None
-    return math.fsum(
-        float(number) * _UNIT_SECONDS[unit]
-        for unit, number in match.groupdict().items()
-        if number is not None
-    )
+    text = text.strip()
+    terms: list[float] = []
+    position, previous = 0, math.inf
+    while match := _TERM.match(text, position):
+        unit = _UNIT_SECONDS.get(match[2].lower(), math.inf)
+        # A lone "1M" could mean a minute or a month.
+        if unit >= previous or (match[2] == "M" and match[0] == text):
+            return None
+        terms.append(float(match[1]) * unit)
+        position, previous = match.end(), unit
+    return math.fsum(terms) if terms and position == len(text) else None
 
 
-def _refused(value: object, what: str) -> InvalidOption:
+def _invalid_duration(value: object, what: str) -> InvalidOption:
     return InvalidOption(
-        f"{what}={shown(value)} is not a duration of zero or more",
-        hint='write "200ms", "30s", "5m", "1h30m" or "7d", a number of seconds, or a timedelta',
+        f"{what} must be a duration of zero or more, got {short_repr(value)}",
+        hint='use a number with a unit, such as "200ms", "30s", "5min", "1h 30m" or "7d"',
         argument=what,
     )

@@ -1,37 +1,34 @@
-"""What a handler raises or returns to decide about its message.
-
-DeliveryOutcome
-└── Retry                └── Reject
-
-Knows: what was decided. Does not know: what comes of it, the errors (errors.py).
-"""
+"""`Retry` and `Reject`: exceptions with which a handler settles its message."""
 
 from datetime import timedelta
 
 
 class DeliveryOutcome(Exception):
-    """Raised or returned by a handler to decide what happens to its message.
+    """Base class of the exceptions that a handler raises or returns to settle its message.
 
-    Outside the tree on purpose: `except EmbedqError` in a handler must not eat a decision.
+    This is not an `EmbedqError`, so `except EmbedqError` in a handler does not catch it.
     """
 
 
 class Retry(DeliveryOutcome):
-    """Deliver the message again; `delay` replaces the one of the retry policy.
+    """Fail this attempt and retry the message, if it has attempts left.
 
-    `delay` is a duration ("30s", seconds or timedelta), None leaves it to the policy.
+    Args:
+        delay: Time until the next attempt. By default, the retry policy decides.
     """
 
     def __init__(self, delay: str | float | timedelta | None = None) -> None:
-        """Keep the delay as it was given; the broker validates it when it settles."""
         super().__init__(delay)
         self.delay = delay
 
 
 class Reject(DeliveryOutcome):
-    """Dead-letter the message now, for this reason, whatever attempts are left."""
+    """Dead-letter the message immediately, even if it has attempts left.
+
+    Args:
+        reason: An explanation, stored with the dead letter.
+    """
 
     def __init__(self, reason: str = "") -> None:
-        """Keep the reason, shown with the dead letter."""
         super().__init__(reason)
         self.reason = reason

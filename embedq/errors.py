@@ -1,47 +1,20 @@
-"""The errors of embedq: one tree, drawn here.
-
-EmbedqError
-├── UsageError           the call is wrong; fix the program
-│   ├── InvalidName            ├── InvalidOption         ├── InvalidPayload
-│   ├── LimitExceeded          ├── NotRunning            ├── ForkedBroker
-│   ├── UnsupportedPlatform    ├── MissingExtra
-│   └── UnsupportedOption (an InvalidOption)
-├── DeliveryError        the message or its lease is not what the caller thinks
-│   └── StaleLease             └── UnknownMessage
-├── QueueError           an answer of a queue
-│   ├── Empty                  ├── QueueNotFound         ├── QueueFull (retryable)
-│   ├── QueuePaused (retryable)├── DuplicateConsumer     ├── GroupNotFound
-│   ├── StageLost              ├── NotRetained           └── MessagesGone
-├── SparkFailed          a pipeline did not get what it asked for
-├── NetworkError         a listener cannot listen, or one of its clients may not
-│   ├── ListenFailed           ├── TransportNotFound     ├── InsecureListener
-│   └── NotAllowed
-└── StorageError         the file or what is around it
-    ├── StoreBusy (retryable)  ├── StoreFull (retryable) ├── StoreInUse
-    ├── StoreFailed            ├── StoreCorrupt          ├── StoreClosed
-    ├── NoHost (retryable)     ├── HostGone (retryable)  ├── WrongVersion
-    ├── SchemaTooNew           ├── SchemaMissing         ├── NotAnEmbedqFile
-    └── InsecurePermissions    ├── NetworkFilesystem     └── KeyRefused
-
-Knows: the stable code of every error, whether repeating the call can help, and the next step.
-Does not know: who raises what, nor how an error is logged or sent to a client.
-"""
+"""The exception hierarchy. docs/reference/errors.md is generated from this module."""
 
 from datetime import timedelta
 from typing import ClassVar
 
 
-def shown(value: object, most: int = 40) -> str:
-    """Return `value` for an error text: its repr cut to `most` characters, or only its type.
+def short_repr(value: object, most: int = 40) -> str:
+    """Describe a value for an error message in about `most` characters.
 
-    Never fails and never is long, whatever a caller passed where something else was expected.
+    Only built-in scalars are shown by value, because an arbitrary `__repr__` can be slow or raise.
     """
     if isinstance(value, str | bytes):
         text = repr(value[: most + 1])
     elif value is None or isinstance(value, int | float | type | timedelta):
         try:
             text = repr(value)
-        except ValueError:  # an int with more digits than Python is willing to print
+        except ValueError:  # The int exceeds sys.get_int_max_str_digits().
             text = f"a huge {type(value).__name__}"
     else:
         text = f"a {type(value).__name__}"
@@ -49,10 +22,13 @@ def shown(value: object, most: int = 40) -> str:
 
 
 class EmbedqError(Exception):
-    """Root of the tree: `except EmbedqError` catches whatever embedq raises on purpose.
+    """Base class of all embedq errors.
 
-    `code` never changes once released; `retryable` says that the same call is worth repeating
-    after a pause; `hint` is the next step for the reader; `details` holds facts for programs.
+    Attributes:
+        code: A stable identifier for the kind of error.
+        retryable: Whether the same call may succeed later.
+        hint: What to do about the error.
+        details: Machine-readable context, such as the name of the invalid argument.
     """
 
     code: ClassVar[str] = "embedq"
@@ -60,7 +36,6 @@ class EmbedqError(Exception):
     hint: str | None = None
 
     def __init__(self, message: str, /, *, hint: str | None = None, **details: object) -> None:
-        """Keep the message; `hint` replaces the default hint of the class."""
         super().__init__(message)
         if hint is not None:
             self.hint = hint
@@ -68,7 +43,7 @@ class EmbedqError(Exception):
 
     @property
     def message(self) -> str:
-        """The sentence without its hint."""
+        """The error message without the hint."""
         return str(self.args[0])
 
     def __str__(self) -> str:
@@ -77,96 +52,96 @@ class EmbedqError(Exception):
 
 
 class UsageError(EmbedqError):
-    """The call itself is wrong: it fails the same way until the program changes."""
+    """The call is invalid, and retrying it will not help."""
 
     code = "usage"
 
 
 class InvalidName(UsageError):
-    """A queue, a group or a key has a name that breaks a rule."""
+    """A queue name, group name, header name or key is invalid."""
 
     code = "invalid_name"
     hint = "use 1 to 255 bytes of UTF-8 without control characters"
 
 
 class InvalidOption(UsageError):
-    """An argument or a setting has a value outside what it accepts."""
+    """An argument or setting has an invalid value."""
 
     code = "invalid_option"
     hint = "correct the argument named above"
 
 
 class UnsupportedOption(InvalidOption):
-    """An option that belongs to the product, but not to this release."""
+    """The installed version of embedq or of a dependency does not support an option."""
 
     code = "unsupported_option"
-    hint = "leave the option out, or upgrade embedq"
+    hint = "remove the option, or upgrade the package that lacks it"
 
 
 class InvalidPayload(UsageError):
-    """A body cannot be encoded, or not decoded to the type that was asked for."""
+    """A body cannot be encoded, or cannot be decoded to the requested type."""
 
     code = "invalid_payload"
-    hint = "use bytes, str, JSON-able values, dataclasses, msgspec structs or pydantic models"
+    hint = "use bytes, str, JSON values, dataclasses, msgspec structs or pydantic models"
 
 
 class LimitExceeded(UsageError):
-    """A message, a batch or an option is larger than the limit named in the text."""
+    """A message, batch or option exceeds a limit."""
 
     code = "limit_exceeded"
-    hint = "make it smaller; docs/limits.md lists every limit and its reason"
+    hint = "reduce its size; see docs/reference/limits.md"
 
 
 class NotRunning(UsageError):
-    """The broker has not been started, or is stopped already."""
+    """The broker has not been started, or has been stopped."""
 
     code = "not_running"
     hint = "start it first: `with broker:` or `broker.run()`"
 
 
 class ForkedBroker(UsageError):
-    """A child made by `fork` uses the broker or the store of its parent."""
+    """A forked child process used a broker that its parent had opened."""
 
     code = "forked_broker"
-    hint = "use it only after the fork, give the child a Broker of its own, or spawn processes"
+    hint = "open the broker after the fork, create a new Broker in the child, or use spawn"
 
 
 class UnsupportedPlatform(UsageError):
-    """The operating system lacks what the promises rest on."""
+    """The operating system lacks a feature that embedq requires."""
 
     code = "unsupported_platform"
-    hint = "embedq runs on Linux (macOS: not yet tested); on Windows use WSL 2, with a path in it"
+    hint = "use Linux or macOS; on Windows, use WSL 2 and a path on its Linux file system"
 
 
 class MissingExtra(UsageError):
-    """A part of embedq needs a package or a program that is not installed."""
+    """An optional dependency is not installed."""
 
     code = "missing_extra"
     hint = "install the extra named above"
 
 
 class DeliveryError(EmbedqError):
-    """A message or its lease is not, or no longer, what the caller takes it for."""
+    """Base class of errors about one message or its lease."""
 
     code = "delivery"
 
 
 class StaleLease(DeliveryError):
-    """The token is no longer the newest of its message: the call changed nothing."""
+    """The lease has expired or was already settled, so the call had no effect."""
 
     code = "stale_lease"
-    hint = "the message was or will be handed to another delivery; drop this one"
+    hint = "discard this delivery; the message is redelivered if it is still unsettled"
 
 
 class UnknownMessage(DeliveryError):
-    """No such message here: settled and gone, or the id was not issued by this store."""
+    """The message no longer exists, or its id belongs to another database."""
 
     code = "unknown_message"
-    hint = "compare the id and the queue; settled messages are kept only with retain="
+    hint = "check the id and the queue; settled messages are kept only if retain is set"
 
 
 class QueueError(EmbedqError):
-    """A queue cannot answer the call as it stands."""
+    """Base class of errors caused by the state of a queue."""
 
     code = "queue"
 
@@ -175,25 +150,25 @@ class Empty(QueueError):
     """No message became ready within the timeout."""
 
     code = "empty"
-    hint = "nothing is wrong: wait longer with timeout=, or register a consumer"
+    hint = "pass a longer timeout, or register a consumer"
 
 
 class QueueNotFound(QueueError):
-    """The queue was never declared and never received a message."""
+    """The queue does not exist."""
 
     code = "queue_not_found"
-    hint = "declare it or put a message; names are compared exactly"
+    hint = "check the name (it is case-sensitive), or declare the queue first"
 
 
 class GroupNotFound(QueueError):
     """The queue has no consumer group of that name."""
 
     code = "group_not_found"
-    hint = "a group exists once a consumer, a get or a declaration named it"
+    hint = "check the name, or create the group by declaring it or registering a consumer"
 
 
 class QueueFull(QueueError):
-    """The queue holds max_length messages and its policy is to refuse more."""
+    """The queue has reached its `max_length`."""
 
     code = "queue_full"
     retryable = True
@@ -201,7 +176,7 @@ class QueueFull(QueueError):
 
 
 class QueuePaused(QueueError):
-    """The queue is paused and does not do this until it is resumed."""
+    """The operation is not possible while the queue is paused."""
 
     code = "queue_paused"
     retryable = True
@@ -212,79 +187,82 @@ class DuplicateConsumer(QueueError):
     """A second, different handler was registered for the same group of a queue."""
 
     code = "duplicate_consumer"
-    hint = "name another group=, or pass compete=True to share the messages"
+    hint = "use a different group=, or pass compete=True to share the messages"
 
 
 class StageLost(QueueError):
-    """What the tasks of a sink have staged is not there, or not whole: nothing was published."""
+    """Staged data of a Spark sink is missing or incomplete, so nothing was published."""
 
     code = "stage_lost"
-    hint = "write the batch again; two writers at once need a sinkId each"
+    hint = "write the batch again, and give each concurrent writer its own sinkId"
 
 
 class NotRetained(QueueError):
-    """A stream would read from a queue that keeps nothing for it."""
+    """A Spark stream reads a queue that does not retain messages for it."""
 
     code = "not_retained"
-    hint = "set the option `group`, which holds messages for the stream, or give the queue retain="
+    hint = "set the `group` option on the stream, or set retain= on the queue"
 
 
 class MessagesGone(QueueError):
-    """What a reader is to read next has been removed, or was never in this file."""
+    """The requested offset has been deleted, or belongs to another database."""
 
     code = "messages_gone"
-    hint = "failOnDataLoss=false goes on with what there is; a new checkpoint begins anew"
+    hint = "set failOnDataLoss=false to skip the missing messages, or use a new checkpoint"
 
 
 class SparkFailed(EmbedqError):
-    """Spark did not start, or failed at something that is none of the other errors."""
+    """Spark could not start, or a Spark job failed."""
 
     code = "spark_failed"
-    hint = "repair the cause named above; EMBEDQ_DEBUG=1 shows all that Spark and its JVM print"
+    hint = "set EMBEDQ_DEBUG=1 to see the full output of Spark and the JVM"
 
 
 class NetworkError(EmbedqError):
-    """A listener cannot do what is asked of it."""
+    """Base class of listener errors."""
 
     code = "network"
 
 
 class ListenFailed(NetworkError):
-    """An address cannot be listened at."""
+    """A listener could not bind its address."""
 
     code = "listen_failed"
-    hint = "end whoever listens there, or choose another port (0 finds a free one)"
+    hint = "stop the process that uses the address, or choose another port (0 picks a free one)"
 
 
 class TransportNotFound(NetworkError):
-    """No installed package brings a protocol of that name."""
+    """No installed package provides the requested protocol."""
 
     code = "transport_not_found"
-    hint = "correct the first part of the address, or install the package of the protocol"
+    hint = "check the URL scheme, or install the package that provides the protocol"
 
 
 class InsecureListener(NetworkError):
-    """Other machines could reach a listener that asks nobody who they are."""
+    """A listener without authentication would be reachable from other machines."""
 
     code = "insecure_listener"
-    hint = "listen at 127.0.0.1, give auth= (in a file users=) or a ca=, or say insecure=True"
+    hint = (
+        "bind to 127.0.0.1, set auth= (users= in a configuration file) or ca=, "
+        "or pass insecure=True"
+    )
 
 
 class NotAllowed(NetworkError):
-    """A client of a listener has not logged in, or may not do this."""
+    """A network client is not authenticated or lacks the required permission."""
 
     code = "not_allowed"
-    hint = "log in, or give its user the right"
+    hint = "log in, or grant the user the permission"
 
 
 class StorageError(EmbedqError):
-    """The database file, or what surrounds it, prevents the call."""
+    """Base class of errors about the database file or its host process."""
 
     code = "storage"
 
 
 class StoreBusy(StorageError):
-    """Another program holds the lock of the database for longer than busy_timeout_s."""
+    """Another program held the database lock for longer than `busy_timeout_s`."""
 
     code = "store_busy"
     retryable = True
@@ -292,15 +270,15 @@ class StoreBusy(StorageError):
 
 
 class StoreFull(StorageError):
-    """The disk is so full that puts are refused; acks still pass."""
+    """The disk is nearly full. Puts are rejected, but acks still succeed."""
 
     code = "store_full"
     retryable = True
-    hint = "free disk space; the store resumes by itself within a second"
+    hint = "free disk space; puts are accepted again within a second"
 
 
 class StoreInUse(StorageError):
-    """A live process is the host of this file already; `pid` says which, when known."""
+    """Another process already hosts the database. `pid` is its process id, if known."""
 
     code = "store_in_use"
     hint = "connect to that host instead, or stop it first"
@@ -308,21 +286,20 @@ class StoreInUse(StorageError):
     def __init__(
         self, message: str, /, *, pid: int | None = None, hint: str | None = None, **facts: object
     ) -> None:
-        """Keep the message and the process id of the owner."""
         super().__init__(message, hint=hint, pid=pid, **facts)
         self.pid = pid
 
 
 class HostGone(StorageError):
-    """The host ended before it answered, and the call may or may not have been done."""
+    """The host exited before it responded, so the outcome of the call is unknown."""
 
     code = "host_gone"
     retryable = True
-    hint = "look whether it was done before you repeat it"
+    hint = "check whether the operation took effect before you retry it"
 
 
 class NoHost(StorageError):
-    """No process hosts the file, and this one must not."""
+    """No process hosts the database, and this process is configured as a client."""
 
     code = "no_host"
     retryable = True
@@ -330,38 +307,38 @@ class NoHost(StorageError):
 
 
 class WrongVersion(StorageError):
-    """This process and the host run releases that are too far apart."""
+    """This process and the host use incompatible IPC versions."""
 
     code = "wrong_version"
-    hint = "run neighbouring releases of embedq: one of the two processes has to be upgraded"
+    hint = "upgrade embedq in the older of the two processes"
 
 
 class KeyRefused(StorageError):
-    """The host on the other machine does not allow the key of this process."""
+    """The remote host did not accept this client's public key."""
 
     code = "key_refused"
-    hint = "on the host's machine: embedq keys allow NAME KEY, with what `embedq keys new` printed"
+    hint = "on the host, run `embedq keys allow NAME KEY` with the key from `embedq keys new`"
 
 
 class StoreFailed(StorageError):
-    """A write or a sync failed: the store has stopped rather than promise what it cannot keep."""
+    """The store stopped after an unrecoverable error, such as a failed write or sync."""
 
     code = "store_failed"
-    hint = "repair the cause named above (disk, quota, a moved file), then open the file again"
+    hint = "fix the cause (disk, quota, moved file), then open the database again"
 
 
 class StoreCorrupt(StorageError):
-    """The database contradicts itself or its checksums."""
+    """The database is inconsistent or fails a checksum."""
 
     code = "store_corrupt"
-    hint = "stop the host, copy the file aside, then salvage it or restore a backup"
+    hint = "stop the host, copy the file, then run `embedq salvage` or restore a backup"
 
 
 class StoreClosed(StorageError):
-    """The store was closed before the call or during it."""
+    """The store was closed before or during the call."""
 
     code = "store_closed"
-    hint = "the broker was stopped: start it again, or stop it when nobody waits"
+    hint = "start the broker again, or let pending calls finish before you stop it"
 
 
 class SchemaTooNew(StorageError):
@@ -372,21 +349,21 @@ class SchemaTooNew(StorageError):
 
 
 class SchemaMissing(StorageError):
-    """A file marked as embedq's lacks tables or indexes that this release needs."""
+    """The database lacks required tables or indexes."""
 
     code = "schema_missing"
-    hint = "something altered the file: restore a backup, or salvage it into a new one"
+    hint = "restore a backup, or run `embedq salvage` to rebuild the database"
 
 
 class NotAnEmbedqFile(StorageError):
-    """The path holds something else: another database, or no database at all."""
+    """The file is not an embedq database."""
 
     code = "not_an_embedq_file"
-    hint = "choose another path; embedq never writes into a file that is not its own"
+    hint = "choose another path; the file was not modified"
 
 
 class InsecurePermissions(StorageError):
-    """Someone else could read, replace or write the database."""
+    """Other users could read, modify or replace the database."""
 
     code = "insecure_permissions"
     hint = "chmod 600 the file, and keep it in a folder that only its owner can write"
@@ -397,3 +374,6 @@ class NetworkFilesystem(StorageError):
 
     code = "network_filesystem"
     hint = "choose a path on a local disk"
+
+
+shown = short_repr  # Compatibility alias (0.1.0). TEMP-ALIAS

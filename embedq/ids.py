@@ -1,7 +1,7 @@
-"""Message ids: 32 hex characters that contain seq and prove who issued them.
+"""Message ids.
 
-Knows: 12 hex digits of seq (48 bits, so ids sort like seq) and a keyed tag of 80 bits.
-Does not know: where the key is kept, nor whether a message of that seq still exists.
+An id has 32 hexadecimal digits: 12 for the sequence number, so that ids sort in put order, and 20
+for a keyed hash that ties the id to one database.
 """
 
 import hmac
@@ -9,7 +9,7 @@ import os
 from hashlib import blake2b
 from typing import Final
 
-from embedq.errors import InvalidOption, LimitExceeded, UnknownMessage, shown
+from embedq.errors import InvalidOption, LimitExceeded, UnknownMessage, short_repr
 
 SEQ_MAX: Final = (1 << 48) - 1
 KEY_BYTES: Final = 16
@@ -20,62 +20,57 @@ _HEX: Final = frozenset("0123456789abcdef")
 
 
 def new_store_key() -> bytes:
-    """Return 16 random bytes; a store draws them once, when its file is created."""
+    """Generate the random key that a new database uses for its message ids."""
     return os.urandom(KEY_BYTES)
 
 
-#: Where to find one, for who has passed something else.
-_IDS: Final = "pass what receipts, deliveries, peek and lists of dead letters show as id"
+_ID_HINT: Final = "use the id of a receipt, a delivery, a peeked message or a dead letter"
 
 
 class MessageIds:
-    """Turns seq into ids and back, for one store.
+    """Converts between sequence numbers and message ids for one database.
 
-    An id of another store, or a guessed one, does not decode: a client cannot settle by accident
-    what it was never given.
+    A guessed id, or one from another database, fails to decode. A client therefore cannot settle a
+    message that it never received.
     """
 
     __slots__ = ("_key",)
 
     def __init__(self, key: bytes) -> None:
-        """`key` is the store's 16 bytes; InvalidOption when it has another length."""
         if len(key) != KEY_BYTES:
-            msg = f"the store key has {len(key)} bytes instead of {KEY_BYTES}"
-            raise InvalidOption(msg, hint="use the key that the store keeps, or new_store_key()")
+            msg = f"store key must be {KEY_BYTES} bytes, got {len(key)}"
+            raise InvalidOption(msg, hint="use the store's key, or new_store_key()")
         self._key = bytes(key)
 
     def encode(self, seq: int) -> str:
-        """Return the id of `seq`; LimitExceeded beyond 48 bits."""
+        """Return the id for `seq`. Raises LimitExceeded if it needs more than 48 bits."""
         if not 0 <= seq <= SEQ_MAX:
             msg = f"seq {seq} does not fit in 48 bits"
-            raise LimitExceeded(msg, hint="start a new file: this one has issued every id")
+            raise LimitExceeded(msg, hint="create a new database; this one has used all its ids")
         return f"{seq:012x}{self._tag(seq)}"
 
     def decode(self, message_id: str) -> int:
-        """Return the seq inside `message_id`; UnknownMessage unless this store issued it."""
+        """Return the sequence number of an id. Raises UnknownMessage if the id is invalid."""
         if not _is_text(message_id) or len(message_id) != _ID_CHARS:
-            raise _unknown(message_id, "is not 32 hexadecimal characters", _IDS)
+            raise _unknown(message_id, "is not 32 hexadecimal characters", _ID_HINT)
         if not _HEX.issuperset(message_id):
-            raise _unknown(message_id, "has characters other than 0-9 and a-f", _IDS)
+            raise _unknown(message_id, "has characters other than 0-9 and a-f", _ID_HINT)
         seq = int(message_id[:_SEQ_DIGITS], 16)
         if not hmac.compare_digest(self._tag(seq), message_id[_SEQ_DIGITS:]):
             raise _unknown(message_id, "was not issued by this store")
         return seq
 
     def _tag(self, seq: int) -> str:
-        # One call: copying a hasher that has taken the key already is slower (measured).
+        # A single call is faster than copying a pre-keyed hasher.
         return blake2b(seq.to_bytes(8, "big"), key=self._key, digest_size=_TAG_BYTES).hexdigest()
 
     def __eq__(self, other: object) -> bool:
-        """Two of them are equal when they issue the same ids."""
         return isinstance(other, MessageIds) and hmac.compare_digest(self._key, other._key)
 
     def __hash__(self) -> int:
-        """Hash by key."""
         return hash(self._key)
 
     def __repr__(self) -> str:
-        """Say what it is without showing the key."""
         return "MessageIds(key=…)"
 
 
@@ -83,5 +78,5 @@ def _is_text(value: object) -> bool:
     return isinstance(value, str)
 
 
-def _unknown(message_id: object, why: str, hint: str | None = None) -> UnknownMessage:
-    return UnknownMessage(f"message id {shown(message_id)} {why}", hint=hint)
+def _unknown(message_id: object, problem: str, hint: str | None = None) -> UnknownMessage:
+    return UnknownMessage(f"message id {short_repr(message_id)} {problem}", hint=hint)

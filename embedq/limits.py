@@ -1,7 +1,7 @@
-"""Every bound of embedq in one frozen value.
+"""Size and time limits.
 
-Knows: the number, the unit and the reason of each limit; docs/limits.md is made from this file.
-Does not know: where a limit is enforced, nor the limits of the network transports.
+docs/reference/limits.md is generated from the field comments, which have the form `unit:
+description`.
 """
 
 from dataclasses import dataclass
@@ -13,84 +13,84 @@ MIB: Final = 1024 * KIB
 
 @dataclass(frozen=True, slots=True)
 class Limits:
-    """Bounds and tunables. Each comment is `unit: reason`; the docs are rendered from it."""
+    """Size limits and tuning parameters of a broker."""
 
-    # What one message may be
+    # Messages
 
-    #: bytes: one body. It is held in memory whole on both sides; larger data belongs in a file.
+    #: bytes: Size of a body. Bodies are held in memory, so keep larger data in files.
     body_bytes: int = 16 * MIB
-    #: headers: of one message. They are copied on every delivery and every retry.
+    #: headers: Headers per message. They are copied for every delivery.
     headers_count: int = 64
-    #: bytes: name and value of one header in UTF-8. What common HTTP servers accept, too.
+    #: bytes: Name and value of one header in UTF-8, as in common HTTP servers.
     header_bytes: int = 8 * KIB
-    #: bytes: all names and values of one message together.
+    #: bytes: All headers of one message.
     headers_bytes: int = 64 * KIB
-    #: bytes: queue, group and header names in UTF-8. One byte counts them on every wire.
+    #: bytes: Queue, group and header names in UTF-8. Some protocols use a one-byte length.
     name_bytes: int = 255
-    #: bytes: dedup keys and ordering keys in UTF-8. They are indexed, so every byte costs twice.
+    #: bytes: Dedup and ordering keys in UTF-8. They are also stored in an index.
     key_bytes: int = 255
-    #: level: highest priority; the lowest is 0. Each level has its own head in memory.
+    #: level: Highest priority; the lowest is 0. Each level has its own in-memory index.
     priority_max: int = 9
-    #: attempts: largest bound of one message. One byte carries it on the wires; 0 is endless.
+    #: attempts: Largest finite `max_attempts`. Some protocols send it in one byte.
     attempts_max: int = 255
-    #: seconds: farthest future of a delay or a time to live. More is a wrong unit, not a wish.
+    #: seconds: Longest delay or time to live. A larger value usually has the wrong unit.
     delay_max_s: float = 365 * 24 * 3600.0
 
-    # What one call may be
+    # Batches
 
-    #: messages: one put_many, get_many or settlement. It is one transaction.
+    #: messages: One `put_many`, `get_many` or batch settlement, which is one transaction.
     batch_messages: int = 10_000
-    #: bytes: the bodies of one batch together. It stays below the WAL limit with room to spare.
+    #: bytes: All bodies of one batch. This keeps a transaction well below the WAL limit.
     batch_bytes: int = 64 * MIB
 
     # Leases and attempts
 
-    #: seconds: shortest lease. Shorter ones end while the first answer is still being written.
+    #: seconds: Shortest lease. A shorter one could expire before the ack is written.
     lease_min_s: float = 0.1
-    #: seconds: longest lease. A dead worker must not hide its message for longer than a shift.
+    #: seconds: Longest lease. This bounds how long a lost consumer can block a message.
     lease_max_s: float = 12 * 3600.0
-    #: seconds: lease when nothing else is said. Leases are renewed while the worker lives.
+    #: seconds: Default lease. Leases are renewed while the worker is alive.
     lease_default_s: float = 30.0
-    #: deaths: of the worker or the host under one message before the message is dead.
+    #: crashes: Worker or host crashes during one message before it is dead-lettered.
     max_crashes: int = 3
-    #: bytes: one stored error (type, text and traceback). A 50 MB text must not fill the disk.
+    #: bytes: One stored error, including its traceback. Longer errors are truncated.
     error_bytes: int = 4 * KIB
-    #: rows: newest attempts copied to a dead letter. Endless retries would copy without bound.
+    #: rows: Most recent attempts that are kept with a dead letter.
     attempts_kept: int = 100
-    #: seconds: a second put with the same dedup key within this window is the same message.
+    #: seconds: Default period in which a repeated dedup key is treated as a duplicate.
     dedup_window_s: float = 600.0
 
-    # Batches of Spark, staged and then published in one transaction
+    # Spark sink batches, which are staged and then published in one transaction
 
-    #: bytes: one batch. Everybody waits while it is published, some seconds for this much.
+    #: bytes: One Spark sink batch. Publishing this much blocks other writes for seconds.
     publish_bytes: int = 256 * MIB
-    #: bytes: all that is staged and not published. Writers that died must not fill the disk.
+    #: bytes: All staged Spark data, so that failed writers cannot fill the disk.
     stage_bytes: int = 1024 * MIB
-    #: seconds: what was staged and not published by then leaves. Longer than any one Spark job.
+    #: seconds: Age at which unpublished staged data is deleted.
     stage_kept_s: float = 24 * 3600.0
 
-    # The disk
+    # Disk
 
-    #: bytes: free space below which puts are refused. Acks and checkpoints need what is left.
+    #: bytes: Free space below which puts are rejected, leaving space for acks and checkpoints.
     disk_watermark_bytes: int = 64 * MIB
-    #: bytes: given back when the disk is full, so that acks succeed. Room for a checkpoint, too.
+    #: bytes: Reserved space that is released on a full disk so that acks can commit.
     ballast_bytes: int = 4 * MIB
-    #: bytes: WAL size at which our own readers are dropped and the blocker is named.
+    #: bytes: WAL size at which embedq closes its readers and logs what blocks the checkpoint.
     wal_limit_bytes: int = 256 * MIB
-    #: pages: written between two passive checkpoints. Larger means fewer but longer stalls.
+    #: pages: Pages written between checkpoints. A larger value gives fewer, longer pauses.
     checkpoint_pages: int = 400
-    #: seconds: wait for another program's lock on the database before StoreBusy.
+    #: seconds: Time to wait for another program's database lock before `StoreBusy`.
     busy_timeout_s: float = 5.0
 
-    # One transaction, and the ready index
+    # Group commit and the ready index
 
-    #: operations: in one group commit. Enough to share a sync; more only adds waiting.
+    #: operations: Operations per group commit. A larger group only adds latency.
     group_max_ops: int = 512
-    #: bytes: bodies in one group commit. It bounds the stall a group can cause.
+    #: bytes: Body bytes per group commit, which bounds its duration.
     group_max_bytes: int = 4 * MIB
-    #: rows: read by one lazy load of the ready index. One short snapshot each.
+    #: rows: Rows loaded into the ready index per read transaction.
     load_chunk: int = 2_000
-    #: messages: kept per head of the ready index. More stay in the file until needed.
+    #: messages: Ready index entries kept in memory per group and priority.
     head_max: int = 20_000
 
 

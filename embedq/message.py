@@ -1,8 +1,4 @@
-"""The values that travel: a draft, a stored message, a receipt, an attempt, a dead letter.
-
-Knows: their fields and units, what a valid draft is, how error texts are kept small.
-Does not know: storage, delivery, or how a body was made from an object.
-"""
+"""Immutable value types: drafts, messages, receipts, attempts and dead letters."""
 
 from collections.abc import Mapping
 from types import TracebackType
@@ -10,7 +6,7 @@ from typing import Final, Self
 
 import msgspec
 
-from embedq.errors import InvalidOption, InvalidPayload, LimitExceeded, shown
+from embedq.errors import InvalidOption, InvalidPayload, LimitExceeded, short_repr
 from embedq.headers import checked_headers
 from embedq.ids import MessageIds
 from embedq.lifecycle import Outcome
@@ -22,22 +18,20 @@ _TIME_MAX: Final = 1 << 53
 _KIND_MAX: Final = 255
 _TYPE_BYTES: Final = 255
 _ERROR_FLOOR: Final = 64
-# MessagePack: one byte for the array and at most five before each text.
+# MessagePack needs one byte for the array and at most five for each string header.
 _ERROR_OVERHEAD: Final = 16
-_CUT: Final = "…".encode()
+_ELLIPSIS: Final = "…".encode()
 _FRAMES, _CAUSES = 20, 3
 
 
 class Draft(msgspec.Struct, frozen=True, gc=False):
-    """One new message, not stored yet. Building one checks nothing: draft() does.
+    """A message that is not stored yet. Use `draft()` to create a validated one.
 
-    Times are milliseconds of the wall clock. `available_at_ms` None is at once,
-    `expires_at_ms` None is never. `max_attempts`: None takes the queue's default, 0 is endless,
-    1 to 255 bound the deliveries started.
+    Times are Unix milliseconds. For `max_attempts`, None means the queue's default and 0 means
+    unlimited.
     """
 
-    # A msgspec struct and not a dataclass: put builds one per message, and a frozen dataclass
-    # of this width takes five times as long to build.
+    # Every put creates a Draft, and a frozen dataclass takes five times as long to create.
     body: bytes
     kind: int = 0
     headers: Mapping[str, str] | None = None
@@ -65,10 +59,10 @@ def draft(
     now_ms: int | None = None,
     limits: Limits = LIMITS,
 ) -> Draft:
-    """Return a checked Draft that shares nothing mutable with the caller.
+    """Validate the arguments and return a Draft that holds copies of mutable values.
 
-    With `now_ms` times farther away than delay_max_s are refused. Raises InvalidPayload,
-    InvalidOption, InvalidName (keys, header names) or LimitExceeded.
+    If `now_ms` is given, times more than `delay_max_s` ahead are rejected. Raises InvalidPayload,
+    InvalidOption, InvalidName or LimitExceeded.
     """
     if type(body) is not bytes or len(body) > limits.body_bytes:
         body = _checked_body(body, limits)
@@ -104,13 +98,13 @@ def _checked_body(body: object, limits: Limits) -> bytes:
     if not isinstance(body, bytes):
         if not isinstance(body, bytearray | memoryview):
             raise InvalidPayload(
-                f"a stored body is bytes, not {type(body).__name__}",
+                f"body must be bytes, got {type(body).__name__}",
                 hint="turn the object into bytes with embedq.payload.encode()",
             )
         body = bytes(body)
     if len(body) > limits.body_bytes:
         raise LimitExceeded(
-            f"the body has {len(body)} bytes, more than body_bytes={limits.body_bytes}",
+            f"body is {len(body)} bytes; the limit is {limits.body_bytes}",
             hint="store the data in a file and put its path",
             limit="body_bytes",
         )
@@ -118,19 +112,19 @@ def _checked_body(body: object, limits: Limits) -> bytes:
 
 
 def _check_int(value: object, what: str, low: int, high: int) -> None:
-    # type() and not isinstance(): True is no priority.
+    # isinstance() would accept a bool.
     if type(value) is not int or not low <= value <= high:
-        text = f"{what}={shown(value)} is not a whole number from {low} to {high}"
+        text = f"{what} must be an integer from {low} to {high}, got {short_repr(value)}"
         raise InvalidOption(text, argument=what)
 
 
 def _check_times(
     available_at_ms: int | None, expires_at_ms: int | None, now_ms: int | None, limits: Limits
 ) -> None:
-    farthest = _TIME_MAX if now_ms is None else now_ms + round(limits.delay_max_s * 1000)
+    latest = _TIME_MAX if now_ms is None else now_ms + round(limits.delay_max_s * 1000)
     for what, value in (("available_at_ms", available_at_ms), ("expires_at_ms", expires_at_ms)):
         if value is not None:
-            _check_int(value, what, 0, farthest)
+            _check_int(value, what, 0, latest)
     available = -1 if available_at_ms is None else available_at_ms
     if expires_at_ms is not None and expires_at_ms <= available:
         raise InvalidOption(
@@ -141,10 +135,10 @@ def _check_times(
 
 
 class _Identified(msgspec.Struct, frozen=True, eq=False):
-    """A value with an id that is computed when somebody asks for it.
+    """Base class for values whose message id is computed on demand.
 
-    `origin` is what issues the ids of the store, or the id itself. An id costs a hash, which is
-    as much as storing a small message; most ids are never looked at.
+    `origin` is the database's id encoder, or the id itself. Computing an id costs about as much as
+    storing a small message, and most ids are never read.
     """
 
     origin: MessageIds | str
@@ -160,12 +154,12 @@ class _Identified(msgspec.Struct, frozen=True, eq=False):
         return (self.id, *[getattr(self, name) for name in self.__struct_fields__[1:]])
 
     def __eq__(self, other: object) -> bool:
-        """Equal are values of one type with equal ids and fields, wherever the id comes from."""
+        """Compare by id and fields, regardless of the type of `origin`."""
         if not isinstance(other, _Identified) or type(self) is not type(other):
             return False
         return self._values() == other._values()
 
-    # Without it `!=` would be the one of msgspec, which compares identities here.
+    # msgspec's own __ne__ compares identity when eq=False.
     def __ne__(self, other: object) -> bool:
         return not self == other
 
@@ -173,7 +167,7 @@ class _Identified(msgspec.Struct, frozen=True, eq=False):
         return hash(self.seq)
 
     def __reduce__(self) -> tuple[type[Self], tuple[object, ...]]:
-        """Travel with the id instead of the store key."""
+        """Pickle the id instead of the store key."""
         return type(self), self._values()
 
     def __repr__(self) -> str:
@@ -182,27 +176,31 @@ class _Identified(msgspec.Struct, frozen=True, eq=False):
         return f"{type(self).__name__}({', '.join(_field(*field) for field in fields)})"
 
 
-def _field(name: str, value: object, most: int = 60) -> str:
-    if isinstance(value, bytes | str) and len(value) > most:
-        return f"{name}={value[:most]!r}… ({len(value)} in all)"
+def _field(name: str, value: object, limit: int = 60) -> str:
+    if isinstance(value, bytes | str) and len(value) > limit:
+        return f"{name}={value[:limit]!r}… ({len(value)} total)"
     if isinstance(value, tuple):
-        return f"{name}=({len(value)} in all)"
+        return f"{name}=({len(value)} total)"
     return f"{name}={value!r}"
 
 
 class Receipt(_Identified, frozen=True, eq=False):
-    """The answer to a put: Receipt(origin, seq, duplicate), and `.id`.
+    """The confirmation that a message was stored.
 
-    `duplicate`: the dedup key was known, so id and seq are those of the message stored earlier.
+    Attributes:
+        seq: The message's sequence number in the database.
+        duplicate: True if the dedup key matched an earlier message. `id` and `seq` then refer to
+            that message.
     """
 
     duplicate: bool = False
 
 
 class Message(_Identified, frozen=True, eq=False):
-    """A stored message as it is delivered: Message(origin, seq, queue, body, …), and `.id`.
+    """A stored message with its encoded body.
 
-    Times are milliseconds of the wall clock; `max_attempts` means what it means in Draft.
+    Times are Unix milliseconds. For `max_attempts`, None means the queue's default and 0 means
+    unlimited.
     """
 
     queue: str
@@ -218,7 +216,7 @@ class Message(_Identified, frozen=True, eq=False):
 
 
 class ErrorInfo(msgspec.Struct, frozen=True, array_like=True, gc=False):
-    """What went wrong in an attempt, small enough to be stored with it."""
+    """The exception type, message and traceback of a failed attempt."""
 
     type: str
     message: str = ""
@@ -228,34 +226,33 @@ class ErrorInfo(msgspec.Struct, frozen=True, array_like=True, gc=False):
     def capped(
         cls, type: str, message: str = "", traceback: str = "", *, limit: int = LIMITS.error_bytes
     ) -> Self:
-        """Return an ErrorInfo whose encode() has at most `limit` bytes (at least 64).
+        """Create an ErrorInfo that encodes to at most `limit` bytes (minimum 64).
 
-        The start of the message and the end of the traceback are kept: there the cause is.
+        Truncation keeps the start of the message and the end of the traceback.
         """
-        left = max(limit, _ERROR_FLOOR) - _ERROR_OVERHEAD
-        kind = _head(type, min(_TYPE_BYTES, left))
-        left -= len(kind)
-        tail = _tail(traceback, left)
-        text = _head(message, left - min(len(tail), left // 2))
-        tail = _tail(traceback, left - len(text))
+        remaining = max(limit, _ERROR_FLOOR) - _ERROR_OVERHEAD
+        kind = _head(type, min(_TYPE_BYTES, remaining))
+        remaining -= len(kind)
+        tail = _tail(traceback, remaining)
+        text = _head(message, remaining - min(len(tail), remaining // 2))
+        tail = _tail(traceback, remaining - len(text))
         return cls(kind.decode(), text.decode(), tail.decode())
 
     @classmethod
     def from_exception(cls, error: BaseException, *, limit: int = LIMITS.error_bytes) -> Self:
-        """Describe `error` with its newest frames and causes; never fails, never is large."""
-        frames = _traceback_of(error, limit)
-        return cls.capped(_type_name(error), _text_of(error), frames, limit=limit)
+        """Create an ErrorInfo from an exception, its innermost frames and its causes."""
+        frames = _format_chain(error, limit)
+        return cls.capped(_type_name(error), _safe_str(error), frames, limit=limit)
 
     def encode(self) -> bytes:
-        """Return MessagePack."""
+        """Serialize to MessagePack."""
         return msgspec.msgpack.encode(self)
 
     @classmethod
     def decode(cls, data: bytes) -> Self:
-        """Return what encode() stored.
+        """Deserialize the output of `encode()`.
 
-        Bytes that are damaged give an ErrorInfo that says so: a lost reason must not hide the
-        message it belongs to.
+        Corrupt data yields a placeholder, so that the dead letter itself remains readable.
         """
         try:
             return msgspec.msgpack.decode(data, type=cls)
@@ -267,21 +264,23 @@ def _utf8(text: str) -> bytes:
     return text.encode("utf-8", "backslashreplace")
 
 
-def _head(text: str, most: int) -> bytes:
-    # Sliced before it is encoded: a text of 50 MB is never copied whole.
-    data = _utf8(text[: most + 1])
-    if len(data) <= most:
+def _head(text: str, limit: int) -> bytes:
+    # Slice before encoding, to avoid copying a very large string.
+    data = _utf8(text[: limit + 1])
+    if len(data) <= limit:
         return data
-    kept = data[: max(most - len(_CUT), 0)].decode("utf-8", "ignore").encode()
-    return kept + _CUT if most >= len(_CUT) else kept
+    kept = data[: max(limit - len(_ELLIPSIS), 0)].decode("utf-8", "ignore").encode()
+    return kept + _ELLIPSIS if limit >= len(_ELLIPSIS) else kept
 
 
-def _tail(text: str, most: int) -> bytes:
-    data = _utf8(text[-most - 1 :]) if most > 0 else b""
-    if len(data) <= most:
+def _tail(text: str, limit: int) -> bytes:
+    data = _utf8(text[-limit - 1 :]) if limit > 0 else b""
+    if len(data) <= limit:
         return data
-    room = most - len(_CUT)
-    return _CUT + data[-room:].decode("utf-8", "ignore").encode() if room > 0 else b""
+    available = limit - len(_ELLIPSIS)
+    return (
+        _ELLIPSIS + data[-available:].decode("utf-8", "ignore").encode() if available > 0 else b""
+    )
 
 
 def _type_name(error: BaseException) -> str:
@@ -290,39 +289,41 @@ def _type_name(error: BaseException) -> str:
     return kind.__qualname__ if builtin else f"{kind.__module__}.{kind.__qualname__}"
 
 
-def _text_of(error: BaseException) -> str:
+def _safe_str(error: BaseException) -> str:
     try:
         return str(error)
-    except Exception as broken:  # noqa: BLE001 - user code; the failure becomes the text
-        return f"<its text cannot be made: {_type_name(broken)}>"
+    except Exception as broken:  # noqa: BLE001  # __str__ is user code.
+        return f"<str() raised {_type_name(broken)}>"
 
 
-def _traceback_of(error: BaseException, limit: int) -> str:
-    """Format error and causes, the oldest first, as Python prints them but bounded."""
+def _format_chain(error: BaseException, limit: int) -> str:
+    """Format the tracebacks of an exception and its causes, oldest first."""
     parts: list[str] = []
     current: BaseException | None = error
     for _ in range(_CAUSES + 1):
         if current is None:
             break
-        frames = _frames_of(current.__traceback__)
-        summary = "" if current is error else f"{_type_name(current)}: {_text_of(current)[:200]}\n"
+        frames = _format_frames(current.__traceback__)
+        summary = (
+            "" if current is error else f"{_type_name(current)}: {_safe_str(current)[:200]}\n"
+        )
         parts.append(f"{frames[-limit:]}{summary}")
         explicit = current.__cause__ is not None or current.__suppress_context__
         current = current.__cause__ if explicit else current.__context__
     return "then\n".join(reversed(parts))
 
 
-def _frames_of(traceback: TracebackType | None) -> str:
-    # Imported when something failed: it would be a tenth of the time to import embedq.
+def _format_frames(traceback: TracebackType | None) -> str:
+    # Imported on demand: it would add a tenth to the import time of embedq.
     import traceback as tracebacks  # noqa: PLC0415
 
     return "".join(tracebacks.format_tb(traceback, limit=-_FRAMES))
 
 
 class AttemptRecord(msgspec.Struct, frozen=True, array_like=True, gc=False):
-    """One delivery that was started: a row of the history.
+    """The history record of one delivery attempt.
 
-    Times are milliseconds of the wall clock; `ended_ms` and `outcome` are None while it runs.
+    Times are Unix milliseconds. `ended_ms` and `outcome` are None while the attempt is running.
     """
 
     attempt: int
@@ -334,10 +335,14 @@ class AttemptRecord(msgspec.Struct, frozen=True, array_like=True, gc=False):
 
 
 class DeadLetter(_Identified, frozen=True, eq=False):
-    """A message that will not be delivered again: DeadLetter(origin, seq, queue, …), and `.id`.
+    """A message in the dead-letter queue.
 
-    `reason` is a lifecycle.Reason, `detail` a sentence, `moved_by` who or what decided, `number`
-    its place among the dead; `attempts` the newest LIMITS.attempts_kept of them, oldest first.
+    Attributes:
+        reason: A `lifecycle.Reason` value, such as "max_attempts".
+        detail: A human-readable explanation.
+        moved_by: The consumer or operator that dead-lettered the message.
+        attempts: The most recent attempts, oldest first.
+        number: The sequence number in the dead-letter table.
     """
 
     queue: str

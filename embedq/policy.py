@@ -1,9 +1,4 @@
-"""What a queue does with failure, age and length: RetryPolicy and the persisted QueuePolicy.
-
-Knows: the settings with their units and bounds, the delay before an attempt, the stored JSON.
-Does not know: who applies them; delays are computed in the broker, exceptions judged where the
-handler runs.
-"""
+"""Retry policies and persistent queue settings."""
 
 from dataclasses import dataclass
 from datetime import timedelta
@@ -12,7 +7,7 @@ from typing import Final, Literal, Protocol, Self, cast, get_args
 import msgspec
 
 from embedq.clock import parse_duration
-from embedq.errors import InvalidOption, StoreCorrupt, shown
+from embedq.errors import InvalidOption, StoreCorrupt, short_repr
 from embedq.limits import LIMITS
 
 Duration = str | float | timedelta
@@ -25,7 +20,7 @@ _LENGTH_MAX: Final = (1 << 48) - 1
 
 
 class Rng(Protocol):
-    """Source of jitter; random.Random is one."""
+    """A source of jitter, such as `random.Random`."""
 
     def random(self) -> float:
         """Return a number from 0 up to, not including, 1."""
@@ -34,13 +29,23 @@ class Rng(Protocol):
 
 @dataclass(frozen=True, slots=True, init=False)
 class RetryPolicy:
-    """How a failed message is tried again; base, cap and max_age become seconds.
+    """When and how often a failed message is retried.
 
-    The delay before the next attempt is base * factor ** (attempt - 1), at most cap; jitter
-    "full" draws it from 0 up to that, "equal" from the upper half, "none" takes it as it is.
-    `max_attempts` bounds the deliveries started (None: endless). A failure of a message older
-    than `max_age` is its last. Exceptions of `give_up_on` are never tried again; with
-    `retry_on` only those are.
+    The backoff is `min(cap, base * factor ** (attempt - 1))`.
+
+    Args:
+        max_attempts: Total number of attempts, from 1 to 255, or None for unlimited.
+        base: The backoff after the first failure.
+        cap: The longest backoff.
+        factor: The multiplier for each further failure.
+        jitter: "full" waits a random time up to the backoff, "equal" at least half of it, and
+            "none" exactly the backoff.
+        max_age: Do not retry messages older than this.
+        retry_on: If given, retry only these exception types.
+        give_up_on: Never retry these exception types.
+
+    Raises:
+        InvalidOption: An argument is invalid.
     """
 
     max_attempts: int | None
@@ -64,23 +69,24 @@ class RetryPolicy:
         retry_on: Exceptions = (),
         give_up_on: Exceptions = (),
     ) -> None:
-        """Check every argument; InvalidOption names the one at fault."""
         if max_attempts is not None:
-            _whole("max_attempts", max_attempts, 1, LIMITS.attempts_max, hint="None is endless")
+            _check_int(
+                "max_attempts", max_attempts, 1, LIMITS.attempts_max, hint="None means unlimited"
+            )
         longest = LIMITS.delay_max_s
         cap_s = _seconds("cap", cap, longest)
         base_s = _seconds("base", base, longest)
         if base_s > cap_s:
-            raise _refused("base", base, f"at most cap={cap_s:g} seconds")
+            raise _invalid("base", base, f"at most cap={cap_s:g} seconds")
         if type(factor) not in (int, float) or not 1 <= factor <= _FACTOR_MAX:
-            raise _refused("factor", factor, f"a number from 1 to {_FACTOR_MAX:g}")
+            raise _invalid("factor", factor, f"a number from 1 to {_FACTOR_MAX:g}")
         if jitter not in get_args(Jitter):
-            raise _refused("jitter", jitter, '"full", "equal" or "none"')
+            raise _invalid("jitter", jitter, '"full", "equal" or "none"')
         retried = _exceptions("retry_on", retry_on)
-        refused = _exceptions("give_up_on", give_up_on)
+        fatal = _exceptions("give_up_on", give_up_on)
         for kind in retried:
-            if issubclass(kind, refused):
-                raise _refused("retry_on", kind, "outside give_up_on, which wins")
+            if issubclass(kind, fatal):
+                raise _invalid("retry_on", kind, "a type that give_up_on does not cover")
         values: dict[str, object] = {
             "max_attempts": max_attempts,
             "base": base_s,
@@ -89,24 +95,24 @@ class RetryPolicy:
             "jitter": jitter,
             "max_age": None if max_age is None else parse_duration(max_age, "max_age"),
             "retry_on": retried,
-            "give_up_on": refused,
+            "give_up_on": fatal,
         }
         for name, value in values.items():
             object.__setattr__(self, name, value)
 
     @property
     def stored_max_attempts(self) -> int:
-        """The bound as Draft and QueuePolicy write it: 0 is endless."""
+        """`max_attempts` in its stored form, where 0 means unlimited."""
         return self.max_attempts or 0
 
     def delay(self, attempt: int, rng: Rng) -> float:
         """Return the seconds to wait after attempt number `attempt` (1 is the first) failed."""
         if attempt < 1:
-            raise _refused("attempt", attempt, "1 or more")
+            raise _invalid("attempt", attempt, "1 or more")
         try:
             full = min(self.cap, self.base * self.factor ** (attempt - 1))
         except OverflowError:
-            # Endless retries get here after a thousand attempts, at the latest.
+            # Unlimited retries overflow after about a thousand attempts.
             full = self.cap if self.base else 0.0
         if self.jitter == "none":
             return full
@@ -115,24 +121,27 @@ class RetryPolicy:
         return full * rng.random()
 
     def gives_up(self, error: Exception) -> bool:
-        """Whether `error` ends the message whatever attempts are left."""
+        """Return whether `error` must not be retried."""
         if isinstance(error, self.give_up_on):
             return True
         return bool(self.retry_on) and not isinstance(error, self.retry_on)
 
     def too_old(self, age_s: float) -> bool:
-        """Whether a message put `age_s` seconds ago is past max_age."""
+        """Return whether a message of this age has exceeded `max_age`."""
         return self.max_age is not None and age_s > self.max_age
 
 
 class QueuePolicy(msgspec.Struct, frozen=True, kw_only=True):
-    """The settings of a queue, persisted as JSON with the queue.
+    """The settings that are stored with a queue.
 
-    `max_attempts`: deliveries started, for messages that do not say (0 is endless).
-    `max_crashes`: deaths of worker or host before a message is dead (0 is never).
-    `retain_ms`: how long settled messages and their history are kept (None: not at all).
-    `lease_ms`, `dedup_window_ms`: defaults of a delivery and of a dedup key.
-    `max_length`: messages held (None: no bound), and what a put does `when_full`.
+    Attributes:
+        max_attempts: Default number of attempts per message; 0 means unlimited.
+        max_crashes: Crashes before a message is dead-lettered; 0 means unlimited.
+        retain_ms: How long settled messages and their history are kept, if at all.
+        lease_ms: Default lease duration.
+        dedup_window_ms: How long a dedup key is remembered.
+        max_length: Maximum number of messages, or None for unlimited.
+        when_full: What a put does at `max_length`: "block", "reject" or "drop_oldest".
     """
 
     max_attempts: int = 5
@@ -144,61 +153,74 @@ class QueuePolicy(msgspec.Struct, frozen=True, kw_only=True):
     when_full: WhenFull = "block"
 
     def __post_init__(self) -> None:
-        """Check every setting; InvalidOption names the one at fault."""
         longest = round(LIMITS.delay_max_s * 1000)
         lease_min, lease_max = round(LIMITS.lease_min_s * 1000), round(LIMITS.lease_max_s * 1000)
-        _whole("max_attempts", self.max_attempts, 0, LIMITS.attempts_max, hint="0 is endless")
-        _whole("max_crashes", self.max_crashes, 0, LIMITS.attempts_max, hint="0 is never")
-        _whole("lease_ms", self.lease_ms, lease_min, lease_max)
-        _whole("dedup_window_ms", self.dedup_window_ms, 0, longest)
+        _check_int(
+            "0 means unlimited", self.max_attempts, 0, LIMITS.attempts_max, hint="0 is endless"
+        )
+        _check_int(
+            "0 means unlimited", self.max_crashes, 0, LIMITS.attempts_max, hint="0 is never"
+        )
+        _check_int("lease_ms", self.lease_ms, lease_min, lease_max)
+        _check_int("dedup_window_ms", self.dedup_window_ms, 0, longest)
         if self.retain_ms is not None:
-            _whole("retain_ms", self.retain_ms, 0, 100 * longest, hint="None keeps nothing")
+            _check_int(
+                "retain_ms", self.retain_ms, 0, 100 * longest, hint="omit it to keep no history"
+            )
         if self.max_length is not None:
-            _whole("max_length", self.max_length, 1, _LENGTH_MAX, hint="None is no bound")
+            _check_int(
+                "max_length",
+                self.max_length,
+                1,
+                _LENGTH_MAX,
+                hint="omit it for an unbounded queue",
+            )
         if self.when_full not in get_args(WhenFull):
-            raise _refused("when_full", self.when_full, '"block", "reject" or "drop_oldest"')
+            raise _invalid("when_full", self.when_full, '"block", "reject" or "drop_oldest"')
 
     def changed(self, **settings: object) -> Self:
-        """Return a copy with other settings; InvalidOption also for a setting unknown here."""
+        """Return a copy with the given settings. Raises InvalidOption for an invalid one."""
         unknown = settings.keys() - set(self.__struct_fields__)
         if unknown:
             name = min(unknown)
             known = ", ".join(self.__struct_fields__)
-            raise InvalidOption(f"a queue has no setting {name!r}", hint=f"there are {known}")
+            raise InvalidOption(f"unknown queue setting {name!r}", hint=f"use one of: {known}")
         return msgspec.structs.replace(self, **settings)
 
     def encode(self) -> bytes:
-        """Return JSON with every setting, so that new defaults never change an old queue."""
+        """Serialize all settings, so that changed defaults never affect an existing queue."""
         return msgspec.json.encode(self)
 
     @classmethod
     def decode(cls, data: bytes | str) -> Self:
-        """Return the policy that encode() stored.
+        """Deserialize the output of `encode()`.
 
-        Settings that a newer release added are left out, missing ones get their default.
-        Raises StoreCorrupt when the text is not a policy.
+        Unknown settings are ignored and missing ones get their defaults. Raises StoreCorrupt if
+        the data is invalid.
         """
         try:
             return msgspec.json.decode(data, type=cls)
         except (msgspec.MsgspecError, UnicodeError, InvalidOption, RecursionError) as error:
-            raise StoreCorrupt(f"the stored settings of a queue are damaged: {error}") from error
+            raise StoreCorrupt(f"stored queue settings are corrupt: {error}") from error
 
 
-def _refused(argument: str, value: object, wanted: str, hint: str | None = None) -> InvalidOption:
+def _invalid(
+    argument: str, value: object, expected: str, hint: str | None = None
+) -> InvalidOption:
     return InvalidOption(
-        f"{argument}={shown(value)} is not {wanted}", hint=hint, argument=argument
+        f"{argument} must be {expected}, got {short_repr(value)}", hint=hint, argument=argument
     )
 
 
-def _whole(argument: str, value: object, low: int, high: int, hint: str | None = None) -> None:
+def _check_int(argument: str, value: object, low: int, high: int, hint: str | None = None) -> None:
     if type(value) is not int or not low <= value <= high:
-        raise _refused(argument, value, f"a whole number from {low} to {high}", hint)
+        raise _invalid(argument, value, f"an integer from {low} to {high}", hint)
 
 
 def _seconds(argument: str, value: Duration, longest: float) -> float:
     seconds = parse_duration(value, argument)
     if seconds > longest:
-        raise _refused(argument, value, f"at most {longest:g} seconds")
+        raise _invalid(argument, value, f"at most {longest:g} seconds")
     return seconds
 
 
@@ -206,5 +228,5 @@ def _exceptions(argument: str, value: object) -> tuple[type[Exception], ...]:
     kinds = value if isinstance(value, tuple | list) else (value,)
     for kind in kinds:
         if not isinstance(kind, type) or not issubclass(kind, Exception):
-            raise _refused(argument, kind, "a class of exceptions, or a tuple of them")
+            raise _invalid(argument, kind, "an exception class or a tuple of them")
     return cast("tuple[type[Exception], ...]", tuple(kinds))

@@ -1,7 +1,4 @@
-"""Texts of others as no terminal obeys them: control characters become escapes.
-
-Knows: which characters are shown and which are obeyed. Does not know: who reads, colours, tables.
-"""
+"""Escaping of untrusted text for terminals and logs."""
 
 from typing import Final
 
@@ -10,12 +7,8 @@ _LATIN, _PLANE = 0x100, 0x10000
 _ESCAPED_BYTES: Final = range(0xDC80, 0xDD00)
 
 
-def plain(text: str, *, keep: str = "") -> str:
-    """Return `text` with everything escaped that a terminal could obey instead of show.
-
-    Control characters, and what hides or turns text around (zero width, right to left). `keep`:
-    characters that stay, like the line ends of a traceback.
-    """
+def escape_controls(text: str, *, keep: str = "") -> str:
+    """Escape control, zero-width and bidirectional characters, except those in `keep`."""
     if text.isprintable():
         return text
     return "".join(c if c.isprintable() or c in keep else _escaped(c) for c in text)
@@ -23,8 +16,11 @@ def plain(text: str, *, keep: str = "") -> str:
 
 def _escaped(character: str) -> str:
     code = ord(character)
-    if code in _ESCAPED_BYTES:  # a byte of the command line that is no UTF-8
+    if code in _ESCAPED_BYTES:  # A non-UTF-8 byte, decoded with surrogateescape.
         return f"\\x{code - 0xDC00:02x}"
     if code < _LATIN:
         return _ESCAPES.get(character, f"\\x{code:02x}")
     return f"\\u{code:04x}" if code < _PLANE else f"\\U{code:08x}"
+
+
+plain = escape_controls  # Compatibility alias (0.1.0). TEMP-ALIAS

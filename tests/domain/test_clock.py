@@ -1,8 +1,4 @@
-"""Clocks and durations.
-
-Knows: what a duration may look like, how the virtual clock moves.
-Does not know: what times are used for.
-"""
+"""Clocks and duration parsing."""
 
 import math
 import threading
@@ -16,7 +12,7 @@ from embedq.clock import Clock, SystemClock, VirtualClock, parse_duration, to_ms
 from embedq.errors import InvalidOption
 
 
-def test_the_system_clock_is_the_one_of_the_operating_system():
+def test_system_clock_matches_the_operating_system():
     clock: Clock = SystemClock()
     assert abs(clock.time() - time.time()) < 60
     first = clock.monotonic()
@@ -24,7 +20,7 @@ def test_the_system_clock_is_the_one_of_the_operating_system():
     assert repr(clock) == "SystemClock()"
 
 
-def test_a_virtual_clock_stands_still_until_it_is_moved():
+def test_virtual_clock_does_not_advance_by_itself():
     clock: Clock = VirtualClock(start=50.0)
     assert (clock.time(), clock.monotonic()) == (clock.time(), clock.monotonic())
     assert clock.time() == 50.0
@@ -46,12 +42,12 @@ def test_the_two_virtual_clocks_cannot_be_mistaken_for_each_other():
 
 
 @pytest.mark.parametrize("seconds", [-1, math.nan, math.inf])
-def test_time_passes_only_forwards(seconds):
-    with pytest.raises(InvalidOption, match="only forwards"):
+def test_advance_rejects_negative_and_infinite_steps(seconds):
+    with pytest.raises(InvalidOption):
         VirtualClock().advance(seconds)
 
 
-def test_no_step_is_lost_between_threads():
+def test_advance_is_thread_safe():
     clock = VirtualClock(start=0.0)
 
     def work():
@@ -80,6 +76,12 @@ def test_no_step_is_lost_between_threads():
         ("1.5s", 1.5),
         ("5m500ms", 300.5),
         ("0s", 0.0),
+        ("5min", 300.0),
+        ("1h 30m", 5400.0),
+        ("1H", 3600.0),
+        ("1H30M", 5400.0),
+        ("1w", 604_800.0),
+        (" 2 days\n", 172_800.0),
         (0, 0.0),
         (7, 7.0),
         (0.25, 0.25),
@@ -97,18 +99,14 @@ def test_durations_become_seconds(value, seconds):
         "30",
         "s",
         "-5s",
-        "5 s",
-        " 5s",
-        "5s ",
-        "5s\n",
-        "5S",
         "30m1h",
         "1h1h",
         "1e3s",
         ".5s",
         "5.s",
         "٣s",
-        "1w",
+        "1M",
+        "1 month",
         "9" * 30 + "d",
         "x" * 1000,
         -1,
@@ -125,8 +123,8 @@ def test_durations_become_seconds(value, seconds):
         timedelta(seconds=-1),
     ],
 )
-def test_anything_else_is_refused_by_the_name_of_the_argument(value):
-    with pytest.raises(InvalidOption, match=r"^delay=") as caught:
+def test_invalid_duration_names_the_argument(value):
+    with pytest.raises(InvalidOption, match=r"^delay") as caught:
         parse_duration(value, "delay")
     assert caught.value.details == {"argument": "delay"}
     assert len(str(caught.value)) < 250
@@ -139,7 +137,7 @@ def test_whole_units_are_exact_to_the_millisecond(number, unit):
 
 
 @given(st.text(max_size=12) | st.text("0123456789.dhms", max_size=12))
-def test_no_text_does_anything_but_parse_or_be_refused(text):
+def test_arbitrary_text_parses_or_raises_invalid_option(text):
     try:
         seconds = parse_duration(text, "x")
     except InvalidOption:

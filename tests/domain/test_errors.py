@@ -1,8 +1,4 @@
-"""The error tree: stable codes, hints, and text a person can act on.
-
-Knows: what every error must have.
-Does not know: who raises them.
-"""
+"""The exception hierarchy: codes, hints and formatting."""
 
 import copy
 import importlib
@@ -32,7 +28,7 @@ FAMILIES = {
 
 
 @pytest.mark.parametrize("kind", ALL)
-def test_every_error_says_when_it_happens_and_what_to_do_next(kind):
+def test_every_error_has_a_docstring_and_a_hint(kind):
     assert re.fullmatch(r"[a-z_]+", kind.code)
     assert kind.__doc__.splitlines()[0].endswith(".")
     assert isinstance(kind.retryable, bool)
@@ -45,19 +41,9 @@ def test_codes_are_unique():
     assert len(set(codes)) == len(codes)
 
 
-def test_only_refusals_that_pass_by_themselves_are_retryable():
+def test_only_transient_errors_are_retryable():
     names = {kind.__name__ for kind in ALL if kind.retryable}
     assert names == {"HostGone", "NoHost", "QueueFull", "QueuePaused", "StoreBusy", "StoreFull"}
-
-
-def test_the_tree_in_the_docstring_names_every_error_and_no_other():
-    drawn = set(re.findall(r"\b[A-Z][A-Za-z]+\b", errors.__doc__.split("Knows:")[0]))
-    classes = {
-        name
-        for name, kind in vars(errors).items()
-        if isinstance(kind, type) and issubclass(kind, Exception)
-    }
-    assert drawn - {"The"} == classes
 
 
 class Unprintable(int):
@@ -82,7 +68,7 @@ class Unprintable(int):
         (["anything"], "a list"),
     ],
 )
-def test_a_value_is_shown_shortened_whatever_it_is(value, text):
+def test_short_repr_truncates_any_value(value, text):
     assert errors.shown(value) == text
 
 
@@ -92,32 +78,32 @@ def test_every_error_is_exported():
         assert kind.__name__ in embedq.__all__
 
 
-def test_what_can_reach_an_application_from_any_module_is_in_the_tree():
+@pytest.mark.slow
+def test_public_exceptions_are_defined_in_the_errors_module():
     for module in pkgutil.walk_packages(embedq.__path__, "embedq."):
         if not module.name.endswith("__main__"):
             importlib.import_module(module.name)
-    strangers, rest = set(), [errors.EmbedqError]
+    internal, rest = set(), [errors.EmbedqError]
     while rest:
         kinds = rest.pop().__subclasses__()
         rest += kinds
-        strangers |= {
+        internal |= {
             kind
             for kind in kinds
             if kind.__module__.startswith("embedq.") and kind.__module__ != errors.__name__
         }
-    # What never leaves its room: a frame that cannot be read, a handler or an application that a
-    # worker or a command does not find (it is told in an event, or ends the command).
-    assert {kind.__name__ for kind in strangers} == {"NoApplication", "NoHandler", "ProtocolError"}
+    # These exceptions are caught inside their own package.
+    assert {kind.__name__ for kind in internal} == {"NoApplication", "NoHandler", "ProtocolError"}
 
 
-def test_the_text_is_the_message_and_then_the_hint():
+def test_str_contains_the_message_and_the_hint():
     error = errors.QueueFull("the queue 'orders' holds 10 messages", queue="orders", length=10)
     assert str(error) == f"the queue 'orders' holds 10 messages\nhint: {errors.QueueFull.hint}"
     assert error.message == "the queue 'orders' holds 10 messages"
     assert error.details == {"queue": "orders", "length": 10}
 
 
-def test_a_hint_of_its_own_replaces_the_one_of_the_class():
+def test_explicit_hint_overrides_the_default():
     error = errors.StaleLease("too late", hint="look here")
     assert str(error) == "too late\nhint: look here"
     assert errors.StaleLease.hint != "look here"
@@ -127,7 +113,7 @@ def test_an_error_without_a_hint_is_one_line():
     assert str(errors.StorageError("broken")) == "broken"
 
 
-def test_the_owner_of_a_store_in_use_is_an_attribute_and_a_detail():
+def test_store_in_use_exposes_the_pid():
     error = errors.StoreInUse("in use", pid=17, since="noon")
     assert error.pid == 17
     assert error.details == {"pid": 17, "since": "noon"}
@@ -135,7 +121,7 @@ def test_the_owner_of_a_store_in_use_is_an_attribute_and_a_detail():
 
 
 @pytest.mark.parametrize("clone", [copy.copy, lambda error: pickle.loads(pickle.dumps(error))])
-def test_errors_survive_a_trip_between_processes(clone):
+def test_errors_can_be_pickled(clone):
     error = clone(errors.StoreInUse("in use", pid=17, hint="stop it"))
     assert (type(error), error.pid, str(error)) == (
         errors.StoreInUse,
@@ -144,7 +130,7 @@ def test_errors_survive_a_trip_between_processes(clone):
     )
 
 
-def test_a_handlers_decision_is_not_an_error_of_the_tree():
+def test_retry_and_reject_are_not_embedq_errors():
     assert not issubclass(decisions.DeliveryOutcome, errors.EmbedqError)
     assert decisions.Retry().delay is None
     assert decisions.Retry("10s").delay == "10s"

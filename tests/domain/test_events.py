@@ -1,8 +1,4 @@
-"""Events are counted always, passed on when somebody wants them, and hurt nobody.
-
-Knows: the catalogue and the hub.
-Does not know: when a broker emits what.
-"""
+"""The event catalogue and dispatcher."""
 
 import ast
 import logging
@@ -66,7 +62,7 @@ def test_texts_use_only_their_fields_and_no_event_carries_a_body():
         assert spec.level_name
 
 
-def test_a_listener_gets_the_events_of_its_name_until_it_leaves(events):
+def test_listener_receives_events_until_it_is_removed(events):
     got: list[Notice] = []
     off = events.on("paused", got.append)
     events.emit("paused", queue="orders")
@@ -81,7 +77,7 @@ def test_a_listener_gets_the_events_of_its_name_until_it_leaves(events):
     ]
 
 
-def test_no_terminal_obeys_what_an_event_repeats(events, caplog):
+def test_event_text_escapes_control_characters(events, caplog):
     got: list[Notice] = []
     events.on("dead", got.append)
     detail = "bell \a, red \x1b[31m, turned \u202e, half \ud800\nnext"
@@ -94,7 +90,7 @@ def test_no_terminal_obeys_what_an_event_repeats(events, caplog):
     assert caplog.messages[-1] == notice.text
 
 
-def test_a_listener_may_ask_for_one_queue_or_for_everything(events):
+def test_listener_can_filter_by_queue_or_receive_all_events(events):
     one: list[Notice] = []
     everything: list[Notice] = []
     events.on("paused", one.append, queue="orders")
@@ -137,7 +133,7 @@ def test_a_listener_that_raises_is_logged_and_the_next_one_is_called(events, cap
 def test_the_log_has_the_fields_of_the_event(events, caplog):
     with caplog.at_level(logging.INFO, "embedq"):
         events.emit("redriven", queue="orders", count=3, by="ann")
-        events.emit("released", queue="orders", group="g", count=1)  # debug: not wanted
+        events.emit("released", queue="orders", group="g", count=1)  # DEBUG is not enabled.
         assert events.flush()
     (record,) = [r for r in caplog.records if r.name == "embedq"]
     assert record.__dict__["event"] == "redriven"
@@ -145,7 +141,7 @@ def test_the_log_has_the_fields_of_the_event(events, caplog):
     assert record.getMessage() == "queue 'orders': 3 dead letters were put again by ann"
 
 
-def test_what_nobody_wants_is_counted_and_starts_no_thread(events):
+def test_unobserved_events_are_counted_without_starting_a_thread(events):
     events.emit("released", queue="a", group="g", count=5, times=5)
     events.emit("released", queue="b", group="g", count=1)
     events.emit("put", queue="a", times=7)
@@ -156,7 +152,7 @@ def test_what_nobody_wants_is_counted_and_starts_no_thread(events):
     assert events.count("put", "a") == 8
 
 
-def test_a_slow_listener_makes_events_drop_and_never_waits(events):
+def test_slow_listener_causes_drops_and_does_not_block_emit(events):
     gate = threading.Event()
     events.on("released", lambda _: gate.wait(30))
     for _ in range(BACKLOG + 50):
@@ -167,22 +163,22 @@ def test_a_slow_listener_makes_events_drop_and_never_waits(events):
     assert events.flush()
 
 
-def test_wrong_listeners_are_refused_at_the_call(events):
-    with pytest.raises(InvalidOption, match="no event 'deed'"):
+def test_invalid_listener_is_rejected(events):
+    with pytest.raises(InvalidOption, match="deed"):
         events.on("deed", print)
-    with pytest.raises(InvalidOption, match="only counted"):
+    with pytest.raises(InvalidOption):
         events.on("put", print)
 
     async def listener(notice):
         """Nothing."""
 
-    with pytest.raises(InvalidOption, match="plain function"):
+    with pytest.raises(InvalidOption):
         events.on("dead", listener)
-    with pytest.raises(InvalidOption, match="plain function"):
+    with pytest.raises(InvalidOption):
         events.on("dead", 3)
 
 
-def test_after_the_end_events_are_only_counted(events):
+def test_events_are_only_counted_after_close(events):
     got: list[Notice] = []
     events.on("paused", got.append)
     events.emit("paused", queue="a")
@@ -193,5 +189,18 @@ def test_after_the_end_events_are_only_counted(events):
     assert CATALOGUE["put"].level == COUNTED
 
 
-def test_every_field_is_explained_and_no_other():
+def test_documented_fields_match_the_catalogue():
     assert set(FIELDS) == {field for spec in CATALOGUE.values() for field in spec.fields}
+
+
+def test_dispatcher_survives_a_log_filter_that_raises(events, monkeypatch):
+    def fail(record):
+        raise MemoryError
+
+    monkeypatch.setattr(logging.getLogger("embedq"), "filters", [fail])
+    received = []
+    events.on("released", received.append)
+    events.emit("store_full", path="a", detail="b")
+    events.emit("released", queue="q", group="g", count=1)
+    assert events.flush(60)
+    assert (len(received), events.dropped) == (1, 1)

@@ -1,8 +1,4 @@
-"""The rendered pages.
-
-Knows: that they are fresh, complete, and that a stale one is noticed.
-Does not know: other pages.
-"""
+"""The generated reference pages."""
 
 import importlib.util
 import shutil
@@ -26,7 +22,7 @@ def gendocs():
     return module
 
 
-def test_the_pages_are_fresh(gendocs):
+def test_generated_pages_are_up_to_date(gendocs):
     assert gendocs.main(["--check"]) == 0
 
 

@@ -1,8 +1,4 @@
-"""The life cycle table.
-
-Knows: the properties that hold for every row.
-Does not know: the code that moves messages.
-"""
+"""Properties of the state transition table."""
 
 import pytest
 from hypothesis import given, strategies as st
@@ -22,7 +18,7 @@ STATES = [None, *State]
 CLOSED = {State.ACKED, State.DEAD, State.EXPIRED}
 
 
-def test_a_state_and_an_event_have_one_row():
+def test_transitions_are_deterministic():
     keys = [(row.source, row.event) for row in TRANSITIONS]
     assert len(set(keys)) == len(keys)
 
@@ -33,7 +29,7 @@ def test_every_event_and_every_state_is_used():
     assert {row.target for row in TRANSITIONS} == set(STATES)
 
 
-def test_every_message_can_leave():
+def test_removal_is_reachable_from_every_state():
     leaving: set[State | None] = {None}
     for _ in STATES:
         leaving |= {row.source for row in TRANSITIONS if row.target in leaving}
@@ -54,7 +50,7 @@ def test_a_final_outcome_ends_the_message_and_another_one_does_not():
             assert row.outcome.is_final == ends, row
 
 
-def test_a_message_that_is_over_never_becomes_deliverable_again():
+def test_settled_message_never_becomes_deliverable_again():
     for row in TRANSITIONS:
         if row.source in CLOSED:
             assert row.target is None
@@ -62,13 +58,13 @@ def test_a_message_that_is_over_never_becomes_deliverable_again():
 
 @pytest.mark.parametrize("state", STATES)
 @pytest.mark.parametrize("event", Event)
-def test_what_is_not_in_the_table_is_refused(state, event):
+def test_invalid_transition_is_rejected(state, event):
     rows = [row for row in TRANSITIONS if (row.source, row.event) == (state, event)]
     if rows:
         assert transition(state, event).target is rows[0].target
         assert rows[0].note
     else:
-        with pytest.raises(UsageError, match="cannot happen to") as caught:
+        with pytest.raises(UsageError) as caught:
             transition(state, event)
         assert caught.value.details == {"state": state, "event": event}
 

@@ -1,8 +1,4 @@
-"""Drafts, messages, receipts, error texts and dead letters.
-
-Knows: what a valid draft is, that errors stay small, that ids are lazy but equal.
-Does not know: the store.
-"""
+"""Drafts, messages, receipts, stored errors and dead letters."""
 
 import pickle
 from dataclasses import replace
@@ -46,7 +42,7 @@ def raised(text, limit=LIMITS.error_bytes, kind=ValueError):
 # --- drafts --------------------------------------------------------------------------------------
 
 
-def test_a_draft_of_a_body_has_nothing_else():
+def test_draft_defaults():
     assert draft(b"x") == Draft(b"x")
     assert draft(b"x", 2) == Draft(b"x", 2)
 
@@ -64,7 +60,7 @@ def test_a_draft_of_a_body_has_nothing_else():
         {"max_attempts": 255},
     ],
 )
-def test_any_option_is_in_the_draft(more):
+def test_draft_keeps_each_option(more):
     made = draft(b"x", **more)
     assert made != Draft(b"x")
     for name, value in more.items():
@@ -79,10 +75,10 @@ def test_a_draft_cannot_be_changed_and_shares_nothing_with_the_caller():
     assert made.body == b"abc"
     assert made.headers == {"a": "b"}
     with pytest.raises(AttributeError):
-        setattr(made, "body", b"")  # noqa: B010 - the type checker knows it, too
+        setattr(made, "body", b"")  # noqa: B010
 
 
-def test_a_memoryview_is_a_body_and_no_headers_are_none():
+def test_draft_normalizes_memoryview_and_empty_headers():
     assert draft(memoryview(b"abcd")[::2], headers={}) == Draft(b"ac")
 
 
@@ -147,17 +143,17 @@ def test_a_bad_key_or_header_is_named(options, what):
         ({"headers": {"a": "x" * 15, "b": "é" * 8}}, "headers_bytes"),
     ],
 )
-def test_what_is_too_large_names_its_limit(options, limit):
+def test_oversized_draft_names_the_limit(options, limit):
     with pytest.raises(LimitExceeded) as caught:
         draft(**{"body": b"x", **options}, limits=SMALL)
     assert caught.value.details == {"limit": limit}
 
 
-def test_what_just_fits_is_accepted():
+def test_draft_at_the_limit_is_accepted():
     draft(b"x" * 10, headers={"a": "x" * 19, "b": "x" * 9}, limits=SMALL)
 
 
-def test_headers_obey_the_rules_one_by_one_also_where_all_together_do_not():
+def test_headers_that_miss_the_fast_path_are_validated_individually():
     long = {letter * 255: "x" * 4_000 for letter in "abc"}
     assert draft(b"", headers=long).headers == long
     assert draft(b"", headers={"a": "é", "ü": "b"}).headers == {"a": "é", "ü": "b"}
@@ -165,11 +161,11 @@ def test_headers_obey_the_rules_one_by_one_also_where_all_together_do_not():
         with pytest.raises(InvalidName):
             draft(b"", headers=broken)
     tight = replace(LIMITS, headers_bytes=10)
-    with pytest.raises(LimitExceeded, match="headers_bytes"):
+    with pytest.raises(LimitExceeded, match="total"):
         draft(b"", headers={"a": "x" * 10}, limits=tight)
 
 
-def test_with_the_time_of_day_a_delay_beyond_the_limit_is_refused():
+def test_delay_limit_applies_when_now_is_given():
     assert draft(b"x", available_at_ms=2000, now_ms=1000, limits=SMALL).available_at_ms == 2000
     with pytest.raises(InvalidOption, match="available_at_ms"):
         draft(b"x", available_at_ms=2001, now_ms=1000, limits=SMALL)
@@ -184,7 +180,7 @@ def test_a_receipt_computes_its_id_when_asked():
     lazy, known = Receipt(IDS, 7), Receipt(IDS.encode(7), 7)
     assert lazy.id == known.id == IDS.encode(7)
     assert lazy == known
-    assert not lazy != known  # noqa: SIM202 - the other operator, on purpose
+    assert not lazy != known  # noqa: SIM202  # Tests __ne__.
     assert hash(lazy) == hash(known)
     assert lazy != Receipt(IDS, 8)
     assert lazy != Receipt(IDS, 7, duplicate=True)
@@ -192,16 +188,16 @@ def test_a_receipt_computes_its_id_when_asked():
     assert lazy != "a receipt"
 
 
-def test_a_receipt_travels_with_its_id_and_without_the_store_key():
+def test_pickled_receipt_omits_the_store_key():
     data = pickle.dumps(Receipt(IDS, 7, duplicate=True))
     assert b"0123456789abcdef" not in data
     assert pickle.loads(data) == Receipt(IDS, 7, duplicate=True)
 
 
-def test_values_show_every_field_and_cut_long_ones():
+def test_repr_truncates_long_fields():
     shown = repr(Message(IDS, 7, "orders", b"x" * 1000, 0, {"a": "b"}, 5, ordering_key="k"))
     assert f"id='{IDS.encode(7)}', seq=7, queue='orders'" in shown
-    assert "(1000 in all)" in shown
+    assert "(1000 total)" in shown
     assert len(shown) < 400
     assert repr(Receipt(IDS, 7)) == f"Receipt(id='{IDS.encode(7)}', seq=7, duplicate=False)"
 
@@ -225,7 +221,7 @@ def test_a_dead_letter_keeps_its_attempts():
     )
     assert letter.id == IDS.encode(7)
     assert letter.attempts == (attempt,)
-    assert "attempts=(1 in all)" in repr(letter)
+    assert "attempts=(1 total)" in repr(letter)
 
 
 @given(st.integers(1, 255), st.sampled_from([None, *Outcome]), st.text(max_size=20))
@@ -265,19 +261,19 @@ def test_a_long_traceback_is_cut_at_its_start():
     assert LIMITS.error_bytes - 16 <= len(info.encode()) <= LIMITS.error_bytes
 
 
-def test_a_short_message_leaves_its_room_to_the_traceback():
+def test_short_message_leaves_more_space_for_the_traceback():
     info = ErrorInfo.capped("E", "m", "t" * 3000, limit=3200)
     assert info.traceback == "t" * 3000
 
 
-def test_causes_are_told_from_the_first_to_the_last():
+def test_causes_are_listed_oldest_first():
     with pytest.raises(ValueError, match="outer") as caught:
         fail(ValueError("outer"), cause=KeyError("inner"))
     traceback = ErrorInfo.from_exception(caught.value).traceback
     assert traceback.index("KeyError: 'inner'") < traceback.index("then") < len(traceback)
 
 
-def test_a_hidden_context_stays_hidden():
+def test_suppressed_context_is_omitted():
     for hidden in (False, True):
         error = ValueError("outer")
         error.__context__ = KeyError("inner")
@@ -285,7 +281,7 @@ def test_a_hidden_context_stays_hidden():
         assert ("inner" in ErrorInfo.from_exception(error).traceback) is not hidden
 
 
-def test_causes_that_run_in_a_circle_end():
+def test_cyclic_cause_chain_terminates():
     one, other = ValueError("one"), KeyError("other")
     one.__cause__, other.__cause__ = other, one
     assert ErrorInfo.from_exception(one).traceback.count("then") == 3
@@ -307,9 +303,9 @@ class SilentError(Exception):
         raise RuntimeError("no text today")
 
 
-def test_an_exception_without_a_text_is_described_by_what_broke():
+def test_exception_with_a_failing_str_is_described():
     info = ErrorInfo.from_exception(SilentError())
-    assert info.message == "<its text cannot be made: RuntimeError>"
+    assert info.message == "<str() raised RuntimeError>"
     assert info.type.endswith("SilentError")
 
 
@@ -330,7 +326,7 @@ def test_no_text_makes_a_stored_error_larger_than_its_limit(kind, message, trace
 
 @example("\ud800" * 5000)
 @given(st.text(any_text, max_size=5000))
-def test_no_exception_text_is_too_much(text):
+def test_any_exception_text_fits_the_limit(text):
     assert len(raised(text, limit=500).encode()) <= 500
 
 
@@ -339,11 +335,11 @@ def test_damaged_bytes_are_described_instead_of_raised(data):
     assert isinstance(ErrorInfo.decode(data), ErrorInfo)
 
 
-def test_what_a_newer_release_adds_to_an_error_is_left_out():
+def test_unknown_error_fields_are_ignored():
     data = msgspec.msgpack.encode(["E", "m", "t", {"notes": ["new"]}])
     assert ErrorInfo.decode(data) == ErrorInfo("E", "m", "t")
 
 
-def test_a_cap_that_does_not_cut_would_be_noticed():
+def test_uncapped_error_exceeds_the_limit():
     uncut = ErrorInfo("E", "x" * 5000, "")
     assert len(uncut.encode()) > LIMITS.error_bytes

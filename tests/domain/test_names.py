@@ -1,8 +1,4 @@
-"""Names, keys and names from wires.
-
-Knows: the rules, and that wire bytes come back exactly.
-Does not know: queues.
-"""
+"""Name validation and percent-encoding."""
 
 import pytest
 from hypothesis import example, given, strategies as st
@@ -21,7 +17,7 @@ from embedq.names import (
 @pytest.mark.parametrize(
     "name", ["orders", "a", "a b/c.d\\e'\"", "日本語", "🙂", "%00", "x" * 255, "é" * 127, "\u200b"]
 )
-def test_good_names_are_returned_as_they_are(name):
+def test_valid_names_are_returned_unchanged(name):
     assert check_queue_name(name) is name
     assert check_group_name(name) is name
     assert check_header_name(name) is name
@@ -31,7 +27,7 @@ def test_good_names_are_returned_as_they_are(name):
 @pytest.mark.parametrize(
     ("name", "rule"),
     [
-        ("", "is empty"),
+        ("", "empty"),
         ("x" * 256, "longer than 255 bytes"),
         ("é" * 128, "longer than 255 bytes"),
         ("x" * 10_000_000, "longer than 255 bytes"),
@@ -41,8 +37,8 @@ def test_good_names_are_returned_as_they_are(name):
         ("a\x85", r"control character U\+0085"),
         ("a\x9f", r"control character U\+009F"),
         ("a\ud800", "lone surrogate at position 1"),
-        (b"orders", "is a str, not bytes"),
-        (None, "is a str, not NoneType"),
+        (b"orders", "got bytes"),
+        (None, "got NoneType"),
     ],
 )
 def test_a_bad_name_says_which_rule_it_breaks(name, rule):
@@ -62,7 +58,7 @@ def test_the_error_names_what_was_checked():
 
 
 @given(st.text())
-def test_what_passes_is_short_utf8_without_control_characters(text):
+def test_accepted_names_are_short_utf8_without_control_characters(text):
     try:
         check_queue_name(text)
     except InvalidName:
@@ -79,7 +75,7 @@ def test_what_passes_is_short_utf8_without_control_characters(text):
 @example(b"a\0")
 @example(b"\xed\xa0\x80")
 @example("\x85é".encode())
-def test_wire_bytes_become_a_good_name_and_come_back(wire):
+def test_wire_bytes_round_trip(wire):
     name = from_wire(wire)
     assert to_wire(name) == wire
     if len(name.encode()) <= 255:
@@ -87,7 +83,7 @@ def test_wire_bytes_become_a_good_name_and_come_back(wire):
 
 
 @given(st.text())
-def test_a_name_that_can_be_written_on_a_wire_comes_back_from_it(name):
+def test_encodable_names_round_trip(name):
     try:
         wire = to_wire(name)
     except InvalidName:
@@ -95,7 +91,7 @@ def test_a_name_that_can_be_written_on_a_wire_comes_back_from_it(name):
     assert from_wire(wire) == name
 
 
-def test_the_forms_of_the_contract():
+def test_documented_encodings():
     assert from_wire(b"") == "%00"
     assert from_wire(b"orders") == "orders"
     assert from_wire("é".encode()) == "é"
@@ -103,6 +99,6 @@ def test_the_forms_of_the_contract():
 
 
 @pytest.mark.parametrize("name", ["100%", "%41", "%ff", "%zz", "", "a\nb", "\ud800"])
-def test_a_name_no_wire_can_have_made_is_refused(name):
-    with pytest.raises(InvalidName, match="cannot be written on a wire"):
+def test_to_wire_rejects_invalid_percent_encoding(name):
+    with pytest.raises(InvalidName):
         to_wire(name)

@@ -1,8 +1,4 @@
-"""The package as a whole.
-
-Knows: what importing it may load, and what is public.
-Does not know: what the names do.
-"""
+"""Imports and exports of the top-level package."""
 
 import re
 import subprocess
@@ -29,11 +25,11 @@ def test_the_probe_would_notice_a_heavy_import():
     assert {"sqlite3", "traceback"} <= loaded_by("import embedq, sqlite3, traceback")
 
 
-def test_public_names_exist_and_are_sorted_once():
+def test_public_names_exist_and_are_unique():
     assert len(set(embedq.__all__)) == len(embedq.__all__)
     for name in embedq.__all__:
         assert hasattr(embedq, name)
 
 
-def test_the_version_is_one():
+def test_version_has_three_components():
     assert re.fullmatch(r"\d+\.\d+\.\d+", embedq.__version__)

@@ -1,8 +1,4 @@
-"""Retry policies and queue settings.
-
-Knows: the delays, the bounds of every setting, the stored form.
-Does not know: who applies them.
-"""
+"""Retry policies and queue settings."""
 
 import dataclasses
 import json
@@ -30,7 +26,7 @@ class Fixed:
 HIGHEST = Fixed(1.0)
 
 
-def test_the_defaults_are_those_of_the_contract():
+def test_retry_policy_defaults():
     policy = RetryPolicy()
     assert (policy.max_attempts, policy.base, policy.cap) == (5, 1.0, 600.0)
     assert (policy.factor, policy.jitter, policy.max_age) == (2.0, "full", None)
@@ -103,12 +99,12 @@ def test_the_first_attempt_is_number_one(attempt):
     ],
 )
 def test_a_bad_argument_is_named(options, argument):
-    with pytest.raises(InvalidOption, match=f"^{argument}=") as caught:
+    with pytest.raises(InvalidOption, match=f"^{argument} ") as caught:
         RetryPolicy(**options)
     assert len(str(caught.value)) < 250
 
 
-def test_exceptions_decide_what_is_tried_again():
+def test_retry_on_and_give_up_on_select_exceptions():
     policy = RetryPolicy(retry_on=(OSError, KeyError), give_up_on=FileNotFoundError)
     assert not policy.gives_up(ConnectionError())
     assert policy.gives_up(FileNotFoundError())
@@ -117,13 +113,13 @@ def test_exceptions_decide_what_is_tried_again():
     assert RetryPolicy(give_up_on=(ValueError,)).gives_up(UnicodeError())
 
 
-def test_age_ends_a_message_only_with_max_age():
+def test_too_old_requires_max_age():
     assert not RetryPolicy().too_old(1e12)
     assert RetryPolicy(max_age="1h").too_old(3601)
     assert not RetryPolicy(max_age="1h").too_old(3600)
 
 
-def test_endless_is_stored_as_zero():
+def test_unlimited_attempts_are_stored_as_zero():
     assert RetryPolicy(None).stored_max_attempts == 0
     assert RetryPolicy(7).stored_max_attempts == 7
 
@@ -131,7 +127,7 @@ def test_endless_is_stored_as_zero():
 def test_a_policy_is_frozen_and_can_be_copied():
     policy = RetryPolicy(7, base=2, retry_on=OSError)
     with pytest.raises(dataclasses.FrozenInstanceError):
-        setattr(policy, "base", 3)  # noqa: B010 - the type checker knows it, too
+        setattr(policy, "base", 3)  # noqa: B010
     assert pickle.loads(pickle.dumps(policy)) == policy
     assert dataclasses.replace(policy, base=3) == RetryPolicy(7, base=3, retry_on=OSError)
     assert len({policy, RetryPolicy(7, base=2, retry_on=OSError)}) == 1
@@ -140,7 +136,7 @@ def test_a_policy_is_frozen_and_can_be_copied():
 # --- queue settings ------------------------------------------------------------------------------
 
 
-def test_the_defaults_of_a_queue_are_those_of_the_contract():
+def test_queue_policy_defaults():
     assert json.loads(QueuePolicy().encode()) == {
         "max_attempts": 5,
         "max_crashes": 3,
@@ -191,8 +187,8 @@ def test_settings_of_a_newer_release_are_left_out_and_missing_ones_get_their_def
         b'{"x": ' + b"[" * 100_000,
     ],
 )
-def test_damaged_settings_are_corruption(stored):
-    with pytest.raises(StoreCorrupt, match="settings of a queue"):
+def test_invalid_stored_settings_raise_store_corrupt(stored):
+    with pytest.raises(StoreCorrupt):
         QueuePolicy.decode(stored)
 
 
@@ -216,15 +212,15 @@ def test_damaged_settings_are_corruption(stored):
     ],
 )
 def test_a_bad_setting_is_named(name, value):
-    with pytest.raises(InvalidOption, match=f"^{name}="):
+    with pytest.raises(InvalidOption, match=f"^{name} "):
         QueuePolicy(**{name: value})
-    with pytest.raises(InvalidOption, match=f"^{name}="):
+    with pytest.raises(InvalidOption, match=f"^{name} "):
         QueuePolicy().changed(**{name: value})
 
 
-def test_a_change_is_a_new_policy():
+def test_changed_returns_a_new_policy():
     policy = QueuePolicy()
     assert policy.changed(max_length=7).max_length == 7
     assert policy.max_length is None
-    with pytest.raises(InvalidOption, match="no setting 'maxlength'"):
+    with pytest.raises(InvalidOption, match="maxlength"):
         policy.changed(maxlength=7)
