@@ -1,4 +1,4 @@
-"""What every test gets: how hypothesis runs, the order, and that nothing is skipped unseen."""
+"""Shared fixtures, test ordering and Hypothesis settings."""
 
 import faulthandler
 import os
@@ -8,7 +8,7 @@ import sys
 import hypothesis
 import pytest
 
-# Has the asserts of the shared suites rewritten: before any test module imports one of them.
+# Registers assertion rewriting for the conformance suites before any test imports them.
 import tests.conformance.assertions  # noqa: F401
 from embedq import Broker
 from embedq.broker.host import open_engine
@@ -17,18 +17,17 @@ from tests import released
 
 IN_CI = bool(os.environ.get("CI"))
 
-# Where nothing that was compiled may be kept, as in many images of containers, each of some
-# thousand processes compiles all that it imports: 0.36 s of CPU for an engine instead of 0.17.
+# Container images often disable bytecode caching, which doubles the start-up time of every
+# subprocess.
 if os.environ.pop("PYTHONDONTWRITEBYTECODE", None):
     sys.dont_write_bytecode = False
 
-# What a script starts in its background ignores SIGINT, and so would every program that a test
-# starts in order to interrupt it.
+# Background jobs of a shell ignore SIGINT, and subprocesses would inherit that.
 if signal.getsignal(signal.SIGINT) is signal.SIG_IGN:
     signal.signal(signal.SIGINT, signal.default_int_handler)
 
-# Timing on a shared machine says nothing about a test. In CI the examples are the same each time,
-# so that a failure there is one that anybody can repeat.
+# Deadlines are meaningless on a shared machine. CI uses fixed examples, so that its failures are
+# reproducible.
 hypothesis.settings.register_profile(
     "here", deadline=None, suppress_health_check=[hypothesis.HealthCheck.too_slow]
 )
@@ -37,16 +36,16 @@ hypothesis.settings.register_profile(
 )
 hypothesis.settings.load_profile("ci" if IN_CI else "here")
 
-# What programs catch, and a test that runs one inside its own process might leave caught.
-CAUGHT = {
+# Signal handlers that every test must restore.
+ORIGINAL_HANDLERS = {
     number: signal.getsignal(number)
     for number in (signal.SIGINT, signal.SIGTERM, signal.SIGHUP, signal.SIGCHLD)
 }
 
-# A skip with one of these first words depends on the machine, not on something left uninstalled.
+# Prefixes of skip reasons that describe the platform rather than a missing tool.
 ALLOWED_SKIPS = ("only on ",)
 
-# What takes long runs first: else a run ends with one core at work and the others idle.
+# Long tests run first, so that no core is idle at the end.
 LONG = ("slow", "reliability")
 
 
@@ -86,12 +85,11 @@ def released_env(tmp_path_factory):
 
 @pytest.hookimpl(trylast=True)
 def pytest_collection_modifyitems(items: list[pytest.Item]) -> None:
-    """Put the tests that take long before the others, Spark's first; all keep their order."""
-    items.sort(key=_place)
+    """Run Spark tests first, so that they share one JVM, and other long tests next."""
+    items.sort(key=_sort_key)
 
 
-def _place(item: pytest.Item) -> int:
-    """Return where a test runs: 0 comes first."""
+def _sort_key(item: pytest.Item) -> int:
     if item.get_closest_marker("spark"):
         return 0
     return 1 if any(item.get_closest_marker(name) for name in LONG) else 2
@@ -99,7 +97,7 @@ def _place(item: pytest.Item) -> int:
 
 @pytest.hookimpl(tryfirst=True)
 def pytest_runtest_setup(item: pytest.Item) -> None:
-    """Let a test that asks for more time have it: faulthandler would end the whole run."""
+    """Disable the global faulthandler timeout for a test with a longer timeout mark."""
     mark = item.get_closest_marker("timeout")
     if mark is not None and mark.args and mark.args[0] > float(item.config.getini("timeout")):
         faulthandler.cancel_dump_traceback_later()
@@ -107,9 +105,9 @@ def pytest_runtest_setup(item: pytest.Item) -> None:
 
 @pytest.hookimpl(wrapper=True)
 def pytest_runtest_teardown(item: pytest.Item):
-    """Let no test leave a signal handler to those after it."""
+    """Fail a test that leaves a signal handler installed."""
     result = yield
-    for number, before in CAUGHT.items():
+    for number, before in ORIGINAL_HANDLERS.items():
         if (left := signal.getsignal(number)) is not before:
             signal.signal(number, before)
             pytest.fail(f"{item.nodeid} left a handler of {number.name}: {left!r}")
@@ -118,7 +116,7 @@ def pytest_runtest_teardown(item: pytest.Item):
 
 @pytest.hookimpl(wrapper=True)
 def pytest_runtest_makereport(item: pytest.Item, call: pytest.CallInfo[None]):
-    """Turn a skip into a failure in CI: there, everything a test needs has been installed."""
+    """Turn skips into failures in CI, where all tools are installed."""
     report = yield
     if not (IN_CI and report.skipped) or hasattr(report, "wasxfail"):
         return report

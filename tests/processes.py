@@ -1,8 +1,4 @@
-"""Processes that tests start: none is waited for without a bound, none outlives what started it.
-
-Knows: how a program ends with all that it has started, how long a test waits for what it says.
-Does not know: which programs there are, what they say.
-"""
+"""Subprocess helpers that time out and kill the whole process group."""
 
 from __future__ import annotations
 
@@ -14,12 +10,12 @@ from collections.abc import Iterator, Sequence
 from contextlib import contextmanager, suppress
 from typing import Any, AnyStr
 
-#: Nothing that a test waits for takes longer, on however busy a machine.
-PATIENCE_S = 60.0
+#: Only detects hangs, so it is generous enough for a busy machine.
+TIMEOUT_S = 60.0
 
 
 def kill(process: subprocess.Popen[Any]) -> None:
-    """Kill a process that has not been waited for; if it leads a group, all of that."""
+    """Kill a process, and its process group if it leads one."""
     with suppress(ProcessLookupError):
         if process.returncode is None and os.getpgid(process.pid) == process.pid:
             os.killpg(process.pid, signal.SIGKILL)
@@ -27,48 +23,44 @@ def kill(process: subprocess.Popen[Any]) -> None:
 
 
 @contextmanager
-def patience(
-    process: subprocess.Popen[Any], seconds: float = PATIENCE_S, told: Sequence[object] = ()
+def kill_after(
+    process: subprocess.Popen[Any], seconds: float = TIMEOUT_S, output: Sequence[object] = ()
 ) -> Iterator[None]:
-    """Kill the process when the block takes longer, so that whatever waits for it comes back.
-
-    Raises AssertionError then, with what has been `told` so far.
-    """
-    over = threading.Event()
+    """Kill the process and raise AssertionError if the block takes longer than `seconds`."""
+    timed_out = threading.Event()
 
     def end() -> None:
-        over.set()
+        timed_out.set()
         kill(process)
 
-    watch = threading.Timer(seconds, end)
-    watch.daemon = True
-    watch.start()
+    timer = threading.Timer(seconds, end)
+    timer.daemon = True
+    timer.start()
     try:
         yield
     finally:
-        watch.cancel()
-        watch.join()
-        if over.is_set():
-            raise AssertionError(f"{process.args!r} took more than {seconds} s; said: {told!r}")
+        timer.cancel()
+        timer.join()
+        if timed_out.is_set():
+            raise AssertionError(
+                f"{process.args!r} took more than {seconds} s; output: {output!r}"
+            )
 
 
-def line_of(process: subprocess.Popen[AnyStr], seconds: float = PATIENCE_S) -> AnyStr:
-    """Return the next line that a process prints; an empty one if it ends."""
+def line_of(process: subprocess.Popen[AnyStr], seconds: float = TIMEOUT_S) -> AnyStr:
+    """Return the next line of a process's output, or an empty string at its end."""
     assert process.stdout is not None
-    with patience(process, seconds):
+    with kill_after(process, seconds):
         return process.stdout.readline()
 
 
 def lines_until(
-    process: subprocess.Popen[str], text: str, seconds: float = PATIENCE_S
+    process: subprocess.Popen[str], text: str, seconds: float = TIMEOUT_S
 ) -> list[str]:
-    """Return the lines that a process prints up to one that contains `text`, without their ends.
-
-    Raises AssertionError with what came, if none does.
-    """
+    """Read output lines up to the first that contains `text`, or raise AssertionError."""
     assert process.stdout is not None
     lines: list[str] = []
-    with patience(process, seconds, lines):
+    with kill_after(process, seconds, lines):
         for line in process.stdout:
             lines.append(line.rstrip("\n"))
             if text in line:
@@ -79,24 +71,20 @@ def lines_until(
 def run(
     command: Sequence[str | os.PathLike[str]],
     *,
-    timeout: float = PATIENCE_S,
+    timeout: float = TIMEOUT_S,
     check: bool = False,
     capture_output: bool = False,
     **options: Any,
 ) -> subprocess.CompletedProcess[Any]:
-    """Do what `subprocess.run` does; what the command has started is killed with it.
-
-    Raises TimeoutExpired, with what was printed, after `timeout` seconds. Then, as for any other
-    exception, nothing of the command runs on.
-    """
+    """Like `subprocess.run`, but kill the process group on a timeout or other exception."""
     if capture_output:
         options |= {"stdout": subprocess.PIPE, "stderr": subprocess.PIPE}
-    said = options.pop("input", None)
-    if said is not None:
+    stdin_data = options.pop("input", None)
+    if stdin_data is not None:
         options["stdin"] = subprocess.PIPE
     with subprocess.Popen(command, start_new_session=True, **options) as process:
         try:
-            out, err = process.communicate(said, timeout)
+            out, err = process.communicate(stdin_data, timeout)
         except BaseException as error:
             kill(process)
             out, err = process.communicate()
@@ -106,3 +94,7 @@ def run(
     if check:
         done.check_returncode()
     return done
+
+
+PATIENCE_S = TIMEOUT_S  # TEMP-ALIAS
+patience = kill_after  # TEMP-ALIAS

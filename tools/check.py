@@ -1,8 +1,4 @@
-"""Run the gate: every check a change must pass, as one table.
-
-Knows: the steps, their order in the table, the command that mends each, what runs beside what.
-Does not know: what the steps check; their rules stand in pyproject.toml and beside them.
-"""
+"""Run the formatter check, linters, type checker and tests, and print a summary."""
 
 from __future__ import annotations
 
@@ -23,11 +19,11 @@ BIN = Path(PYTHON).parent
 
 
 class Step(NamedTuple):
-    """One row of the table."""
+    """A check, and how to fix a failure."""
 
     name: str
     command: tuple[str, ...]
-    mend: str
+    fix: str
 
 
 STEPS = (
@@ -37,29 +33,29 @@ STEPS = (
         (PYTHON, "-m", "ruff", "check", "--output-format=concise", "."),
         "ruff check --fix .  (the rest by hand)",
     ),
-    Step("imports", (str(BIN / "lint-imports"),), "import downwards: docs/map.md, pyproject.toml"),
-    Step("tables", (PYTHON, "tools/gendocs.py", "--check"), "python tools/gendocs.py"),
-    Step("types", (PYTHON, "-m", "mypy"), "give the types it asks for"),
+    Step("imports", (str(BIN / "lint-imports"),), "follow the import contracts in pyproject.toml"),
+    Step("reference", (PYTHON, "tools/gendocs.py", "--check"), "python tools/gendocs.py"),
+    Step("types", (PYTHON, "-m", "mypy"), "correct the type errors above"),
 )
 TESTS = Step(
     "tests",
     (PYTHON, "-m", "pytest", *pytest_arguments([])),
     "python tools/dev.py test --last-failed",
 )
-#: Steps that run at the same time; the tests, which take all cores, run after them.
-AT_ONCE = 2
+#: Number of static checks that run concurrently.
+CONCURRENCY = 2
 
 
 class Result(NamedTuple):
-    """How a step ended."""
+    """The exit code and duration of a step."""
 
     step: Step
     code: int
     seconds: float
 
 
-def perform(step: Step, *, show: bool) -> Result:
-    """Run one step; its output is shown as it comes, or only if the step fails."""
+def run_step(step: Step, *, show: bool) -> Result:
+    """Run a step. Unless `show` is set, print its output only if it fails."""
     started = time.monotonic()
     try:
         done = subprocess.run(
@@ -77,25 +73,25 @@ def perform(step: Step, *, show: bool) -> Result:
     result = Result(step, code, time.monotonic() - started)
     if code != 0 and output:
         end = "" if output.endswith("\n") else "\n"
-        # In one piece: another step may have something to say, too.
+        # A single write, so that the output of concurrent steps does not interleave.
         print(f"--- {step.name} {'-' * (90 - len(step.name))}\n{output}{end}", end="", flush=True)
     return result
 
 
 def table(results: list[Result]) -> str:
-    """Write the table: what passed, what failed, and how to mend that."""
+    """Format the summary table."""
     lines = []
     for step, code, seconds in results:
         verdict = "ok" if code == 0 else "FAILED"
-        mend = "" if code == 0 else f"  mend: {step.mend}"
-        lines.append(f"{step.name:10} {verdict:6} {seconds:6.1f} s{mend}")
+        fix = "" if code == 0 else f"  fix: {step.fix}"
+        lines.append(f"{step.name:10} {verdict:6} {seconds:6.1f} s{fix}")
     return "\n".join(lines)
 
 
 def main(argv: list[str]) -> int:
     """Run the steps (all of them even if one fails); exit code 1 if any failed."""
-    parser = argparse.ArgumentParser(prog="check.py", description="Run the gate.")
-    parser.add_argument("--fast", action="store_true", help="leave the tests out")
+    parser = argparse.ArgumentParser(prog="check.py", description="Run all checks.")
+    parser.add_argument("--fast", action="store_true", help="skip the tests")
     parser.add_argument("steps", nargs="*", help="only these steps, by name")
     options = parser.parse_args(argv)
     if find_spec("ruff") is None:
@@ -106,11 +102,11 @@ def main(argv: list[str]) -> int:
         parser.error(f"no such step: {', '.join(sorted(unknown))}")
     chosen = [step for step in steps if not options.steps or step.name in options.steps]
     quick = [step for step in chosen if step is not TESTS]
-    with ThreadPoolExecutor(AT_ONCE) as pool:
-        # The types take longer than all others, which are done beside them: they begin first.
-        begun = {step: pool.submit(perform, step, show=False) for step in reversed(quick)}
-        results = [begun[step].result() for step in quick]
-    results += [perform(TESTS, show=True)] if TESTS in chosen else []
+    with ThreadPoolExecutor(CONCURRENCY) as pool:
+        # Reversed, so that mypy, the slowest step, starts first.
+        futures = {step: pool.submit(run_step, step, show=False) for step in reversed(quick)}
+        results = [futures[step].result() for step in quick]
+    results += [run_step(TESTS, show=True)] if TESTS in chosen else []
     print(table(results))
     return int(any(result.code for result in results))
 

@@ -1,8 +1,4 @@
-"""Make and keep the virtual environment of a work tree.
-
-Knows: venv, pip, dependency groups, the stamp that says what is installed, the lock beside it.
-Does not know: the commands, and nothing outside the standard library: it runs before the rest.
-"""
+"""Create and update the checkout's virtual environment, using only the standard library."""
 
 from __future__ import annotations
 
@@ -21,28 +17,26 @@ if TYPE_CHECKING:
     from collections.abc import Callable, Iterator, Mapping, Sequence
 
 ROOT = Path(__file__).resolve().parent.parent
+CONSTRAINTS = "constraints.txt"
 STAMP = "embedq-stamp.json"
 
-# Debian and Ubuntu keep what venv needs in a package of its own.
+# Debian and Ubuntu ship ensurepip in a separate package.
 VENV_HINT = "on Debian and Ubuntu: apt-get install python{0}.{1}-venv (or python3-venv)"
 
 
 class SetupError(Exception):
-    """Something the developer has to put right; the text says how."""
+    """The environment cannot be prepared."""
 
 
 class Needs(NamedTuple):
-    """What has to be installed beside the project itself."""
+    """The dependency groups and extras to install."""
 
     groups: tuple[str, ...] = ()
     extras: tuple[str, ...] = ()
 
 
-# --- what to install -----------------------------------------------------------------------------
-
-
 class Project(NamedTuple):
-    """What pyproject.toml says about installing: changing a lint rule installs nothing."""
+    """The parts of pyproject.toml that affect installation."""
 
     extras: Mapping[str, Sequence[str]]
     groups: Mapping[str, Sequence[object]]
@@ -50,10 +44,11 @@ class Project(NamedTuple):
 
     @classmethod
     def read(cls, path: Path) -> Project:
-        """Read a pyproject.toml."""
+        """Read a pyproject.toml and the constraints file in the same folder."""
         data: dict[str, Any] = tomllib.loads(path.read_text(encoding="utf-8"))
         parts = [data.get(table) for table in ("build-system", "project", "dependency-groups")]
         parts.append(data.get("tool", {}).get("hatch"))
+        parts.append(path.with_name(CONSTRAINTS).read_text(encoding="utf-8"))
         text = json.dumps(parts, sort_keys=True)
         return cls(
             extras=data["project"].get("optional-dependencies", {}),
@@ -77,10 +72,7 @@ class Project(NamedTuple):
     def requirements(self, groups: Sequence[str]) -> list[str]:
         """List the requirements of dependency groups, following `include-group`.
 
-        pip can do this since 25.1; Python 3.11 brings an older one, and this is the whole feature.
-
-        Raises:
-            SetupError: a group is not declared, or an entry is neither text nor an include.
+        pip supports groups from 25.1, but Python 3.11 bundles an older version.
         """
         found: set[str] = set()
         todo = list(groups)
@@ -102,9 +94,6 @@ class Project(NamedTuple):
         return sorted(found)
 
 
-# --- the environment -----------------------------------------------------------------------------
-
-
 class Environment:
     """The virtual environment of this work tree: `.venv`, or the folder in EMBEDQ_VENV."""
 
@@ -114,12 +103,9 @@ class Environment:
         self.python = folder / "bin" / "python"
 
     def prepare(self, needs: Needs) -> None:
-        """Make the environment have what is needed; do nothing if it already has.
+        """Install the dependencies, unless they are installed already.
 
-        Safe when several run at once: one works, the others wait and find it done.
-
-        Raises:
-            SetupError: the environment cannot be made, or pip failed.
+        Concurrent calls are serialized with a file lock. Raises SetupError on failure.
         """
         project = Project.read(ROOT / "pyproject.toml")
         if self.stamped(project, needs):
@@ -128,29 +114,26 @@ class Environment:
             if self.stamped(project, needs):
                 return
             installed = self.installed()
-            # What is there stays: a demo after a test run does not take the linters away.
+            # Keep the groups and extras that earlier commands installed.
             needs = Needs(
                 tuple(sorted({*needs.groups, *installed.groups})),
                 tuple(sorted({*needs.extras, *installed.extras})),
             )
             arguments = project.install_arguments(needs)
             if not self.usable():
-                self.report(f"making {self.folder} with Python {sys.version.split()[0]}")
+                self.report(f"creating {self.folder} with Python {sys.version.split()[0]}")
                 self.create()
             (self.folder / STAMP).unlink(missing_ok=True)
-            self.report(
-                "installing embedq and what the command needs (the first time takes a minute)"
-            )
+            self.report("installing embedq and its dependencies (the first time takes a minute)")
             if "spark" in needs.extras and "spark" not in installed.extras:
                 self.report(
-                    "PySpark is among it: 0.9 GB, built for some minutes without a word; "
-                    "pip keeps what it has built for other environments"
+                    "this includes PySpark (0.9 GB), whose first build takes a few minutes"
                 )
             self.install(arguments)
             self.write_stamp(project, needs)
 
     def read_stamp(self) -> dict[str, object]:
-        """Read what the last preparation left; empty if it is missing or damaged."""
+        """Return the record of the last installation, or an empty dict if it is unreadable."""
         try:
             stamp = json.loads((self.folder / STAMP).read_text(encoding="utf-8"))
         except (OSError, ValueError):
@@ -167,17 +150,14 @@ class Environment:
         )
 
     def stamped(self, project: Project, needs: Needs) -> bool:
-        """Tell whether the environment is known to fit this pyproject.toml and these needs."""
+        """Return whether the last installation is current and covers `needs`."""
         if self.read_stamp().get("pyproject") != project.digest or not self.usable():
             return False
         has = self.installed()
         return set(needs.groups) <= set(has.groups) and set(needs.extras) <= set(has.extras)
 
     def usable(self) -> bool:
-        """Tell whether the environment exists, for this Python version and this place.
-
-        An environment that was moved or copied still runs, but its scripts point to the old place.
-        """
+        """Return whether the environment was created at this path for this Python version."""
         if not self.python.exists():
             return False
         here = self.read_stamp().get("folder", str(self.folder))
@@ -197,21 +177,17 @@ class Environment:
         return None
 
     def create(self) -> None:
-        """Make the environment anew, with pip.
-
-        Raises:
-            SetupError: this Python lacks ensurepip, or venv failed.
-        """
-        # Inside the environment that is to be replaced, the Python it was made from does the work.
+        """Create an empty environment with pip. Raises SetupError on failure."""
+        # An environment cannot replace itself, so use its base interpreter.
         python = os.path.realpath(sys.executable) if self.is_running() else sys.executable
         if run([python, "-c", "import ensurepip, venv"], quiet=True) != 0:
             hint = VENV_HINT.format(*sys.version_info[:2])
             raise SetupError(f"{python} cannot make virtual environments; {hint}")
         if self.folder.exists() and not (self.folder / "pyvenv.cfg").exists():
-            # --clear below empties the folder: EMBEDQ_VENV may name one that is somebody's work.
+            # `venv --clear` would delete the contents of an unrelated folder.
             raise SetupError(f"{self.folder} is not a virtual environment; remove it yourself")
         if run([python, "-m", "venv", "--clear", str(self.folder)]) != 0:
-            raise SetupError(f"{python} -m venv failed; what it printed stands above")
+            raise SetupError(f"{python} -m venv failed (see its output above)")
 
     def install(self, arguments: Sequence[str]) -> None:
         """Install with pip.
@@ -224,18 +200,18 @@ class Environment:
         if run([*pip, "--version"], quiet=True) != 0:
             run([str(self.python), "-m", "ensurepip"], quiet=True)
         options = ["--quiet", "--no-input", "--disable-pip-version-check"]
+        options += ["--constraint", str(ROOT / CONSTRAINTS)]
         if not os.environ.get("PYTHONDONTWRITEBYTECODE"):
-            # Of 7,000 modules a fifth is ever imported, and each of those compiled by who does it:
-            # 20 s less.
+            # Most installed modules are never imported, so compile them on demand.
             options.append("--no-compile")
         if run([*pip, "install", *options, *arguments]) != 0:
             raise SetupError(
-                "pip failed; what it printed stands above. It needs the network once; "
-                f"to start afresh, remove {self.folder}"
+                "pip failed (see its output above). Check the network connection; "
+                f"to start over, remove {self.folder}"
             )
 
     def write_stamp(self, project: Project, needs: Needs) -> None:
-        """Record that the environment fits, in one step: a reader sees all of it or nothing."""
+        """Atomically record what was installed."""
         stamp = {
             "folder": str(self.folder),
             "pyproject": project.digest,
@@ -247,12 +223,12 @@ class Environment:
         fresh.replace(self.folder / STAMP)
 
     def is_running(self) -> bool:
-        """Tell whether this very process runs inside the environment."""
+        """Return whether this process runs inside the environment."""
         return Path(sys.prefix).resolve() == self.folder.resolve()
 
     @contextmanager
     def locked(self) -> Iterator[None]:
-        """Hold the lock on the environment; it lies beside the folder, which may be replaced."""
+        """Lock the environment. The lock file is outside the folder, which may be replaced."""
         self.folder.parent.mkdir(parents=True, exist_ok=True)
         with self.folder.with_name(self.folder.name + ".lock").open("a", encoding="utf-8") as lock:
             try:

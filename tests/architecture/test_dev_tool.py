@@ -1,13 +1,16 @@
-"""tools/dev.py: a newcomer's first contact has to work, or say what is missing."""
+"""Environment setup and command dispatch in tools/dev.py."""
 
 import ast
 import os
 import subprocess
 import sys
 import threading
+import tomllib
+from itertools import chain
 from pathlib import Path
 
 import pytest
+from packaging.requirements import Requirement
 
 import dev
 import environment
@@ -34,15 +37,16 @@ def project(tmp_path: Path) -> Project:
 
 def project_from(folder: Path, text: str) -> Project:
     (folder / "pyproject.toml").write_text(text)
+    (folder / "constraints.txt").touch()
     return Project.read(folder / "pyproject.toml")
 
 
-class Rehearsal(Environment):
-    """An environment that only counts what would be made and installed."""
+class FakeEnvironment(Environment):
+    """An environment that records installations instead of running pip."""
 
     def __init__(self, folder: Path) -> None:
-        self.said: list[str] = []
-        super().__init__(folder, self.said.append)
+        self.messages: list[str] = []
+        super().__init__(folder, self.messages.append)
         self.installs: list[list[str]] = []
 
     def create(self) -> None:
@@ -63,21 +67,21 @@ def test_dev_parses_on_a_python_that_is_too_old(version: tuple[int, int]) -> Non
     ast.parse(Path(dev.__file__).read_text(), feature_version=version)
 
 
-def stand_in(folder: Path, name: str, answer: str, code: int = 0) -> None:
+def fake_python(folder: Path, name: str, answer: str, code: int = 0) -> None:
     program = folder / name
     program.write_text(f"#!/bin/sh\necho {answer}\nexit {code}\n")
     program.chmod(0o755)
 
 
 def test_the_newest_python_that_really_runs_is_found(tmp_path: Path) -> None:
-    stand_in(tmp_path, "python3.14", "", code=127)  # a shim whose version is not installed
-    stand_in(tmp_path, "python3.12", "3 12")
-    stand_in(tmp_path, "python3", "3 9")
+    fake_python(tmp_path, "python3.14", "", code=127)  # a shim whose version is not installed
+    fake_python(tmp_path, "python3.12", "3 12")
+    fake_python(tmp_path, "python3", "3 9")
     assert dev.find_python(str(tmp_path)) == str(tmp_path / "python3.12")
 
 
 def test_no_python_is_found_where_all_are_too_old(tmp_path: Path) -> None:
-    stand_in(tmp_path, "python3", "3 10")
+    fake_python(tmp_path, "python3", "3 10")
     assert dev.find_python(str(tmp_path)) is None
 
 
@@ -108,37 +112,53 @@ def test_a_changed_lint_rule_installs_nothing_a_changed_dependency_does(tmp_path
     assert project_from(tmp_path, PROJECT.replace("pyspark", "pyspark>=4")).digest != before
 
 
+def test_changed_constraints_trigger_an_install(project, tmp_path):
+    (tmp_path / "constraints.txt").write_text("pytest==9.0\n")
+    assert Project.read(tmp_path / "pyproject.toml").digest != project.digest
+
+
+def test_constraints_pin_every_dependency_within_its_range():
+    lines = (dev.ROOT / "constraints.txt").read_text().splitlines()
+    pins = [Requirement(line) for line in lines if not line.startswith("#")]
+    versions = {pin.name: str(pin.specifier).removeprefix("==") for pin in pins}
+    project = Project.read(dev.ROOT / "pyproject.toml")
+    core = tomllib.loads((dev.ROOT / "pyproject.toml").read_text())["project"]["dependencies"]
+    for text in chain(core, project.requirements(list(project.groups)), *project.extras.values()):
+        requirement = Requirement(text)
+        assert versions[requirement.name] in requirement.specifier, "run tools/dev.py lock"
+
+
 # --- the environment -----------------------------------------------------------------------------
 
 
-def test_what_is_installed_is_installed_once_and_kept(tmp_path: Path) -> None:
-    place = Rehearsal(tmp_path / "env")
-    place.prepare(Needs(("dev",)))
-    place.prepare(Needs(("dev",)))
-    place.prepare(Needs())
-    assert len(place.installs) == 1
-    place.prepare(Needs(extras=("spark",)))
-    assert place.installed() == Needs(("dev",), ("spark",))
-    assert any(word.startswith("pytest") for word in place.installs[1])
+def test_installed_groups_are_reused(tmp_path: Path) -> None:
+    env = FakeEnvironment(tmp_path / "env")
+    env.prepare(Needs(("dev",)))
+    env.prepare(Needs(("dev",)))
+    env.prepare(Needs())
+    assert len(env.installs) == 1
+    env.prepare(Needs(extras=("spark",)))
+    assert env.installed() == Needs(("dev",), ("spark",))
+    assert any(word.startswith("pytest") for word in env.installs[1])
 
 
-def test_what_takes_minutes_is_announced_before_it_starts_and_only_then(tmp_path: Path) -> None:
-    place = Rehearsal(tmp_path / "env")
-    place.prepare(Needs(("dev",)))
-    assert not any("PySpark" in said for said in place.said)
-    place.prepare(Needs(("dev",), ("spark",)))
-    assert "built for some minutes" in place.said.pop()
-    place.prepare(Needs(("bench",), ("spark",)))
-    assert not any("PySpark" in said for said in place.said)
+def test_slow_pyspark_install_is_announced_once(tmp_path: Path) -> None:
+    env = FakeEnvironment(tmp_path / "env")
+    env.prepare(Needs(("dev",)))
+    assert not any("PySpark" in messages for messages in env.messages)
+    env.prepare(Needs(("dev",), ("spark",)))
+    assert "PySpark" in env.messages.pop()
+    env.prepare(Needs(("bench",), ("spark",)))
+    assert not any("PySpark" in messages for messages in env.messages)
 
 
-def test_tests_and_the_gate_have_spark_and_the_demo_does_without() -> None:
+def test_demo_does_not_install_spark() -> None:
     with_spark = {name for name, command in dev.COMMANDS.items() if "spark" in command.extras}
     assert with_spark == {"test", "check"}
 
 
 def test_two_preparations_at_once_install_once(tmp_path: Path) -> None:
-    first, second = Rehearsal(tmp_path / "env"), Rehearsal(tmp_path / "env")
+    first, second = FakeEnvironment(tmp_path / "env"), FakeEnvironment(tmp_path / "env")
     inside, waiting = threading.Event(), threading.Event()
 
     def slow_install(arguments) -> None:
@@ -147,10 +167,10 @@ def test_two_preparations_at_once_install_once(tmp_path: Path) -> None:
         first.installs.append(list(arguments))
 
     def note_waiting(text: str) -> None:
-        second.said.append(text)
+        second.messages.append(text)
         waiting.set()
 
-    first.install = slow_install  # type: ignore[method-assign]
+    first.install = slow_install
     second.report = note_waiting
     one = threading.Thread(target=first.prepare, args=(Needs(("dev",)),))
     two = threading.Thread(target=second.prepare, args=(Needs(("dev",)),))
@@ -161,13 +181,13 @@ def test_two_preparations_at_once_install_once(tmp_path: Path) -> None:
         thread.join(30)
         assert not thread.is_alive()
     assert (len(first.installs), len(second.installs)) == (1, 0)
-    assert "another dev.py is preparing" in second.said[0]
+    assert "another dev.py is preparing" in second.messages[0]
 
 
-def test_an_environment_is_made_anew_where_its_place_or_python_changed(tmp_path: Path) -> None:
-    Rehearsal(tmp_path / "env").prepare(Needs())
+def test_environment_is_recreated_after_a_move_or_python_change(tmp_path: Path) -> None:
+    FakeEnvironment(tmp_path / "env").prepare(Needs())
     (tmp_path / "env").rename(tmp_path / "moved")
-    moved = Rehearsal(tmp_path / "moved")
+    moved = FakeEnvironment(tmp_path / "moved")
     assert not moved.usable()
     moved.prepare(Needs())
     assert moved.usable()
@@ -177,28 +197,28 @@ def test_an_environment_is_made_anew_where_its_place_or_python_changed(tmp_path:
 
 @pytest.mark.parametrize("stamp", ["", "[1]", '{"pyproject": 3, "groups": "dev"}', "\x00"])
 def test_a_damaged_stamp_only_means_installing_again(tmp_path: Path, stamp: str) -> None:
-    place = Rehearsal(tmp_path / "env")
-    place.prepare(Needs())
-    (place.folder / environment.STAMP).write_text(stamp)
-    place.prepare(Needs())
-    assert len(place.installs) == 2
+    env = FakeEnvironment(tmp_path / "env")
+    env.prepare(Needs())
+    (env.folder / environment.STAMP).write_text(stamp)
+    env.prepare(Needs())
+    assert len(env.installs) == 2
 
 
 def test_a_failed_install_leaves_no_stamp(tmp_path: Path) -> None:
-    place = Rehearsal(tmp_path / "env")
-    place.prepare(Needs())
+    env = FakeEnvironment(tmp_path / "env")
+    env.prepare(Needs())
 
     def fail(arguments) -> None:
         raise SetupError("pip failed")
 
-    place.install = fail  # type: ignore[method-assign]
+    env.install = fail
     with pytest.raises(SetupError):
-        place.prepare(Needs(extras=("spark",)))
-    assert place.read_stamp() == {}
+        env.prepare(Needs(extras=("spark",)))
+    assert env.read_stamp() == {}
 
 
 @pytest.mark.parametrize(("forbidden", "compiles"), [("1", "by pip"), ("", "later")])
-def test_pip_compiles_only_where_nobody_else_may(
+def test_pip_compiles_only_if_bytecode_caching_is_disabled(
     tmp_path: Path, monkeypatch, forbidden: str, compiles: str
 ) -> None:
     ran: list[list[str]] = []
@@ -213,7 +233,7 @@ def test_pip_compiles_only_where_nobody_else_may(
     assert ("--no-compile" in ran[-1]) is (compiles == "later")
 
 
-def test_a_folder_that_is_no_environment_is_never_emptied(tmp_path: Path) -> None:
+def test_existing_folder_is_never_cleared(tmp_path: Path) -> None:
     (tmp_path / "work.txt").write_text("mine")
     with pytest.raises(SetupError, match="remove it yourself"):
         Environment(tmp_path, print).create()
@@ -221,7 +241,7 @@ def test_a_folder_that_is_no_environment_is_never_emptied(tmp_path: Path) -> Non
 
 
 def test_a_python_without_ensurepip_names_the_missing_package(tmp_path: Path, monkeypatch) -> None:
-    stand_in(tmp_path, "python3", "", code=1)
+    fake_python(tmp_path, "python3", "", code=1)
     monkeypatch.setattr(sys, "executable", str(tmp_path / "python3"))
     with pytest.raises(SetupError, match=r"apt-get install python3\.\d+-venv"):
         Environment(tmp_path / "env", print).create()
@@ -231,22 +251,22 @@ def test_a_python_without_ensurepip_names_the_missing_package(tmp_path: Path, mo
 
 
 @pytest.mark.parametrize("words", [["-k", "lease"], ["tests/domain", "-x"], []])
-def test_tests_are_spread_over_the_cores(words: list[str]) -> None:
-    assert dev.pytest_arguments(words) == ["-n", "auto", "--dist", "worksteal", *words]
+def test_tests_are_spread_over_the_cores(arguments: list[str]) -> None:
+    assert dev.pytest_arguments(arguments) == ["-n", "auto", "--dist", "worksteal", *arguments]
 
 
 @pytest.mark.parametrize("word", ["-n0", "--numprocesses=3", "--pdb", "-s", "-pno:xdist"])
-def test_a_caller_who_decides_or_debugs_is_left_alone(word: str) -> None:
+def test_explicit_parallelism_and_debug_options_are_respected(word: str) -> None:
     assert dev.pytest_arguments([word]) == [word]
 
 
 def run_dev(
-    script: Path, *words: str, cwd: Path | None = None, **variables: str
+    script: Path, *arguments: str, cwd: Path | None = None, **variables: str
 ) -> subprocess.CompletedProcess[str]:
     # The tests themselves may run in an environment that was chosen this way.
     inherited = {key: value for key, value in os.environ.items() if key != "EMBEDQ_VENV"}
     return processes.run(
-        [sys.executable, str(script), *words],
+        [sys.executable, str(script), *arguments],
         cwd=cwd,
         env={**inherited, **variables},
         capture_output=True,
@@ -273,11 +293,11 @@ def toy_tree(tmp_path: Path) -> Path:
         source = Path(module.__file__ or "")
         (tree / "tools" / source.name).write_text(source.read_text())
     project = project_from(tree, PROJECT)
-    place = Rehearsal(tree / ".venv")
-    place.create()
-    place.python.unlink()
-    place.python.symlink_to(sys.executable)
-    place.write_stamp(project, Needs(("bench", "dev")))
+    env = FakeEnvironment(tree / ".venv")
+    env.create()
+    env.python.unlink()
+    env.python.symlink_to(sys.executable)
+    env.write_stamp(project, Needs(("bench", "dev")))
     return tree
 
 
@@ -295,7 +315,7 @@ def test_the_program_gets_the_arguments_and_gives_the_exit_code(
 def test_a_program_that_is_absent_is_named(toy_tree: Path) -> None:
     done = run_dev(toy_tree / "tools" / "dev.py", "bench")
     assert done.returncode == 1
-    assert "tools/bench.py does not exist" in done.stderr
+    assert "tools/benchmarks does not exist" in done.stderr
 
 
 def test_a_shell_can_enter_the_environment(toy_tree: Path) -> None:
@@ -305,7 +325,7 @@ def test_a_shell_can_enter_the_environment(toy_tree: Path) -> None:
 
 def test_another_folder_can_be_chosen(toy_tree: Path) -> None:
     (toy_tree / ".venv").rename(toy_tree / ".venv-2")
-    place = Rehearsal(toy_tree / ".venv-2")
-    place.write_stamp(Project.read(toy_tree / "pyproject.toml"), Needs(("dev",)))
+    env = FakeEnvironment(toy_tree / ".venv-2")
+    env.write_stamp(Project.read(toy_tree / "pyproject.toml"), Needs(("dev",)))
     done = run_dev(toy_tree / "tools" / "dev.py", "shell-env", EMBEDQ_VENV=".venv-2")
     assert done.stdout == f". '{toy_tree}/.venv-2/bin/activate'\n"

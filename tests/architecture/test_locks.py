@@ -1,4 +1,4 @@
-"""Who takes the broker's lock says so first: a signal handler must not wait for its own thread."""
+"""The writer lock needs the re-entry guard, or a signal handler could deadlock on it."""
 
 from __future__ import annotations
 
@@ -7,10 +7,10 @@ from pathlib import Path
 
 PACKAGE = Path(__file__).parents[2] / "embedq"
 TAKEN = re.compile(r"with .*\bwriter\.lock\b.*:")
-WELL = re.compile(r"with (\S+\bwriter|writer)\.entry, \1\.lock:")
+GUARDED = re.compile(r"with (\S+\bwriter|writer)\.entry, \1\.lock:")
 
 
-def test_the_lock_is_taken_behind_its_entry() -> None:
+def test_writer_lock_is_always_taken_with_the_reentry_guard() -> None:
     taken = {
         f"{path.relative_to(PACKAGE)}: {line.strip()}"
         for path in PACKAGE.rglob("*.py")
@@ -18,4 +18,4 @@ def test_the_lock_is_taken_behind_its_entry() -> None:
         if TAKEN.search(line)
     }
     assert taken
-    assert {each for each in taken if not WELL.search(each)} == set()
+    assert {each for each in taken if not GUARDED.search(each)} == set()

@@ -1,4 +1,4 @@
-"""The order of the tests: what takes long comes first, and a run uses the cores it has."""
+"""Test ordering: long tests run first, to keep all cores busy."""
 
 from pathlib import Path
 from types import ModuleType
@@ -26,7 +26,7 @@ def conftest(request: pytest.FixtureRequest) -> ModuleType:
     return found
 
 
-def test_sparks_tests_come_first_then_slow_ones_and_those_that_kill(conftest):
+def test_spark_tests_run_first_and_slow_tests_second(conftest):
     items = [
         Item("a"),
         Item("b", "slow"),

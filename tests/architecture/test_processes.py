@@ -1,4 +1,4 @@
-"""What tests start: a program that hangs fails its test in time, and leaves nothing behind."""
+"""The subprocess helpers time out and leave no process behind."""
 
 from __future__ import annotations
 
@@ -12,7 +12,7 @@ import pytest
 
 from tests.processes import line_of, lines_until, run
 
-#: Starts a program of its own, tells its pid and hangs.
+#: Starts a child, prints its pid and hangs.
 HANGING = """
 import subprocess, sys, threading
 child = subprocess.Popen([sys.executable, "-c", "input()"], stdin=subprocess.PIPE)
@@ -24,7 +24,7 @@ SHORT_S = 0.2
 
 
 def ends(pid: int) -> bool:
-    """Wait until a process is gone, or a zombie that somebody will collect."""
+    """Wait until a process has exited."""
     for _ in range(3_000):
         try:
             state = Path(f"/proc/{pid}/stat").read_text().rpartition(")")[2].split()[0]
@@ -45,16 +45,16 @@ def hanging(*, group: bool) -> subprocess.Popen[str]:
 pytestmark = pytest.mark.skipif(sys.platform != "linux", reason="only on Linux there is /proc")
 
 
-def test_a_program_that_hangs_is_killed_with_all_it_started_and_what_it_said_is_told():
+def test_timeout_kills_the_process_group_and_reports_its_output():
     with hanging(group=True) as process:
         (said,) = lines_until(process, "started")
-        with pytest.raises(AssertionError, match=r"took more than 0\.2 s; said: \['waiting'\]"):
+        with pytest.raises(AssertionError, match=r"took more than 0\.2 s; output: \['waiting'\]"):
             lines_until(process, "ended", SHORT_S)
     assert process.returncode == -9
     assert ends(int(said.split()[1]))
 
 
-def test_a_line_that_never_comes_is_no_empty_line():
+def test_line_of_raises_on_timeout():
     with hanging(group=True) as process:
         assert line_of(process).startswith("started ")
         assert line_of(process) == "waiting\n"
@@ -62,7 +62,7 @@ def test_a_line_that_never_comes_is_no_empty_line():
             line_of(process, SHORT_S)
 
 
-def test_a_program_that_ends_without_the_text_shows_what_it_said():
+def test_lines_until_reports_the_output_of_an_early_exit():
     command = [sys.executable, "-c", "print('one'); print('two')"]
     with (
         subprocess.Popen(command, stdout=subprocess.PIPE, text=True) as process,
@@ -71,9 +71,9 @@ def test_a_program_that_ends_without_the_text_shows_what_it_said():
         lines_until(process, "three")
 
 
-def test_a_command_that_takes_too_long_ends_with_all_it_started():
+def test_run_kills_the_process_group_on_timeout():
     note = ""
-    for timeout in (0.5, 2.0, 8.0, 32.0):  # long enough for it to have started something
+    for timeout in (0.5, 2.0, 8.0, 32.0):  # Retry until the child has had time to start.
         with pytest.raises(subprocess.TimeoutExpired) as caught:
             run(COMMAND, timeout=timeout, capture_output=True, text=True)
         (note,) = caught.value.__notes__
@@ -82,7 +82,7 @@ def test_a_command_that_takes_too_long_ends_with_all_it_started():
     assert ends(int(note.split("started ")[1].split("\\n")[0]))
 
 
-def test_a_command_that_fails_is_told_as_by_the_standard_library():
+def test_run_reports_failure_like_subprocess_run():
     command = [sys.executable, "-c", "import sys; sys.exit(input())"]
     done = run(command, input="why\n", capture_output=True, text=True)
     assert (done.returncode, done.stdout, done.stderr) == (1, "", "why\n")

@@ -1,4 +1,4 @@
-"""What `import embedq` gives is small, documented and quick to load."""
+"""The public API is documented and imports quickly."""
 
 import importlib.metadata
 import inspect
@@ -17,7 +17,7 @@ def test_the_version_is_the_one_that_was_installed() -> None:
 
 
 @pytest.mark.parametrize("name", PUBLIC)
-def test_a_public_name_exists_and_says_what_it_does(name: str) -> None:
+def test_public_name_has_a_docstring(name: str) -> None:
     thing = getattr(embedq, name)
     if inspect.isclass(thing) or inspect.isroutine(thing):
         assert (thing.__doc__ or "").strip(), f"{name} has no docstring"

@@ -1,4 +1,4 @@
-"""A skipped test must not look like a passed one where everything is installed."""
+"""In CI, a test that skips because of a missing tool fails."""
 
 import os
 import sys

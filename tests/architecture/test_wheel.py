@@ -1,4 +1,4 @@
-"""What is built is what users get: the packages, typed, and nothing else."""
+"""Contents of the built wheel."""
 
 import subprocess
 import sys
@@ -35,9 +35,9 @@ def test_the_wheel_holds_the_packages_and_no_tests_or_tools(wheel: Path) -> None
 
 def test_every_module_of_the_product_is_in_the_wheel(wheel: Path) -> None:
     modules = {
-        path.removeprefix("transports/")
-        for path in checkout.python_files(checkout.ROOT)
-        if path.startswith(("embedq/", "pyspark_embedq/", "transports/"))
+        path.relative_to(checkout.ROOT).as_posix().removeprefix("transports/")
+        for folder in ("embedq", "pyspark_embedq", "transports")
+        for path in (checkout.ROOT / folder).rglob("*.py")
     }
     packed = {name for name in zipfile.ZipFile(wheel).namelist() if name.endswith(".py")}
     assert modules == packed

@@ -1,7 +1,7 @@
-"""Run the `console` blocks of a page: what stands behind a `$ ` is typed, the rest is printed.
+"""Run the `console` blocks of a page in one shell, in an empty folder.
 
-All blocks of a page are one session of a shell in an empty folder. `...` in what is printed stands
-for anything (times, sizes). A command that fails fails the page, unless it says so: `; echo $?`.
+Lines that start with `$ ` are commands. The other lines are the expected output, in which `...`
+matches anything.
 """
 
 import os
@@ -16,12 +16,12 @@ from tests.docs import transcript
 from tests.docs.markdown import ROOT, Block
 
 PROMPT = "$ "
-# What a program could print by itself ends no command: this control character does.
+# A control character marks the end of a command, because no command prints it.
 MARK = "\x1e"
 
 
 class Typed(NamedTuple):
-    """A command, the line of the page it stands on, what the page says it prints."""
+    """A command, its line number and its expected output."""
 
     command: str
     line: int
@@ -29,7 +29,7 @@ class Typed(NamedTuple):
 
 
 class Ran(NamedTuple):
-    """A command that was run: all it printed, and its exit code (None: the shell has ended)."""
+    """The output and exit code of a command. The code is None if the shell exited."""
 
     typed: Typed
     printed: str
@@ -37,7 +37,7 @@ class Ran(NamedTuple):
 
     @property
     def is_as_told(self) -> bool:
-        """Whether it did what the page says."""
+        """Whether the command succeeded and printed the expected output."""
         return self.code == 0 and transcript.fits(self.typed.output, self.printed)
 
 

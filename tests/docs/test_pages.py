@@ -1,4 +1,4 @@
-"""The documents say only true things: their code runs, their links lead somewhere."""
+"""The documentation's code runs and its links resolve."""
 
 import os
 import re
@@ -16,8 +16,9 @@ pytestmark = pytest.mark.slow
 PAGES = pages()
 IDS = [path.relative_to(ROOT).as_posix() for path in PAGES]
 
-# A page may show code that cannot run by itself as ```python no-run; it says why beside it.
+# Code that cannot run on its own is marked ```python no-run.
 RUN = "python"
+RUNNABLE = [path for path in PAGES if any(b.info == RUN for b in blocks(path.read_text()))]
 OUTPUT = "output"
 FIGURE = re.compile(r"(?<![\d.,])\d+[.,]\d+(?![.,]?\d)")
 SHELL = {"console", "sh", "shell", "bash"}
@@ -84,8 +85,8 @@ def unknown_commands(found: list[Block]) -> list[str]:
 
 
 def stale_figures(readme: str) -> list[str]:
-    """List the figures of "How fast" that are on none of the pages to which it links."""
-    _, _, section = readme.partition("\n## How fast\n")
+    """List the figures in the README's Performance section that no linked page contains."""
+    _, _, section = readme.partition("\n## Performance\n")
     section = section.partition("\n## ")[0]
     pages = [ROOT / link for link in links(section)]
     known = set(FIGURE.findall(" ".join(page.read_text() for page in pages)))
@@ -101,12 +102,10 @@ def names_of_tests() -> set[str]:
     return found
 
 
-@pytest.mark.parametrize("path", PAGES, ids=IDS)
-def test_the_code_of_a_page_runs_and_prints_what_it_says(path: Path, tmp_path: Path) -> None:
+@pytest.mark.parametrize("path", RUNNABLE, ids=lambda path: path.name)
+def test_python_blocks_print_the_documented_output(path: Path, tmp_path: Path) -> None:
     text = path.read_text()
     found = list(blocks(text))
-    if all(block.info != RUN for block in found):
-        return
     code, output, errors = run_page(text, tmp_path)
     assert code == 0, errors
     expected = "".join(block.text for block in found if block.info == OUTPUT)
@@ -114,7 +113,7 @@ def test_the_code_of_a_page_runs_and_prints_what_it_says(path: Path, tmp_path: P
 
 
 @pytest.mark.parametrize("path", PAGES, ids=IDS)
-def test_the_links_of_a_page_lead_somewhere(path: Path) -> None:
+def test_links_resolve(path: Path) -> None:
     assert broken_links(path, path.read_text()) == []
 
 
@@ -134,15 +133,15 @@ def test_the_tests_that_pages_name_exist() -> None:
     assert unknown == []
 
 
-def test_the_figures_of_the_readme_are_those_of_the_last_full_runs() -> None:
+def test_readme_figures_match_the_performance_page() -> None:
     readme = (ROOT / "README.md").read_text()
     assert stale_figures(readme) == []
-    assert stale_figures(readme.replace("3,741", "37,411")) == ["37,411"]
+    assert stale_figures("\n## Performance\n37,411 per second") == ["37,411"]
 
 
-def test_every_page_can_be_reached_from_the_index() -> None:
+def test_every_page_can_be_reached_from_the_readme() -> None:
     reached: set[Path] = set()
-    todo = [ROOT / "README.md", ROOT / "docs" / "index.md"]
+    todo = [ROOT / "README.md"]
     while todo:
         path = todo.pop().resolve()
         if path in reached or path.suffix != ".md" or not path.exists():
@@ -152,7 +151,7 @@ def test_every_page_can_be_reached_from_the_index() -> None:
     assert [path for path in PAGES if path.resolve() not in reached] == []
 
 
-# --- the checks above, shown something wrong -----------------------------------------------------
+# Self-tests of the checks
 
 
 def test_code_that_fails_is_reported_with_the_line_of_the_page(tmp_path: Path) -> None:

@@ -1,4 +1,4 @@
-"""Run what the file beside an example shows, and compare what is printed with it."""
+"""Run an example and compare its output with the transcript in its .txt file."""
 
 import doctest
 import os

@@ -1,0 +1,28 @@
+"""Regenerate constraints.txt from pyproject.toml. Arguments are passed to `uv pip compile`.
+
+uv is used because it resolves for all supported Python versions at once; pip resolves only for
+the running one. Existing pins are kept unless `--upgrade` is given.
+"""
+
+import subprocess
+import sys
+import venv
+from tempfile import TemporaryDirectory
+
+from environment import CONSTRAINTS, ROOT, Project
+
+OPTIONS = "--quiet --universal --python-version=3.11 --all-extras --no-annotate --no-header"
+
+
+def main() -> int:
+    """Install uv into a temporary environment and run it."""
+    groups = [f"--group={name}" for name in Project.read(ROOT / "pyproject.toml").groups]
+    with TemporaryDirectory() as folder:
+        venv.create(folder, with_pip=True)
+        subprocess.run([f"{folder}/bin/pip", "install", "--quiet", "uv"], check=True)
+        command = [f"{folder}/bin/uv", "pip", "compile", "pyproject.toml", "-o", CONSTRAINTS]
+        return subprocess.call([*command, *OPTIONS.split(), *groups, *sys.argv[1:]], cwd=ROOT)
+
+
+if __name__ == "__main__":
+    sys.exit(main())
