@@ -12,8 +12,8 @@ under its number after a reconnect is safe: the host answers, but does it once.
 
 from __future__ import annotations
 
-from collections.abc import Sequence
-from typing import Any, Final
+from collections.abc import Callable, Sequence
+from typing import Any, Final, TypeVar
 
 import msgspec
 
@@ -318,6 +318,8 @@ Answers = (
     | Refused
 )
 
+_F = TypeVar("_F", Request, Answer)
+_ENCODE_ERRORS: Final = (TypeError, ValueError, OverflowError, RecursionError)
 _encode = msgspec.msgpack.Encoder().encode
 _decode_requests = msgspec.msgpack.Decoder(list[Requests]).decode
 _decode_answers = msgspec.msgpack.Decoder(list[Answers]).decode
@@ -326,6 +328,23 @@ _decode_answers = msgspec.msgpack.Decoder(list[Answers]).decode
 def encode(frames: Sequence[Request] | Sequence[Answer]) -> bytes:
     """Return one message of the wire."""
     return _encode(frames)
+
+
+def encode_valid(frames: Sequence[_F], on_error: Callable[[_F, Exception], object]) -> bytes:
+    """Encode one message, omitting frames that cannot be encoded and reporting them to `on_error`.
+
+    MessagePack cannot represent, for example, lone surrogates or integers beyond 64 bits.
+    """
+    try:
+        return _encode(frames)
+    except _ENCODE_ERRORS:
+        valid = []
+    for frame in frames:
+        try:
+            valid.append(msgspec.Raw(_encode(frame)))
+        except _ENCODE_ERRORS as error:
+            on_error(frame, error)
+    return _encode(valid)
 
 
 def decode_requests(data: bytes | memoryview) -> list[Requests]:

@@ -6,7 +6,7 @@ Does not know: sockets, when anything changes at the host.
 
 from __future__ import annotations
 
-from _thread import allocate_lock
+import threading
 from collections.abc import Callable, Iterable
 from typing import TYPE_CHECKING, Final, cast
 
@@ -55,7 +55,7 @@ class RemoteQueue:
 class RemoteGroup:
     """A consumer group of the host. `leases`: what this process holds of it."""
 
-    __slots__ = ("id", "leases", "most", "name", "queue")
+    __slots__ = ("id", "leases", "max_attempts_override", "name", "queue")
 
     def __init__(self, info: GroupInfo, queue: RemoteQueue) -> None:
         self.id = info.id
@@ -63,16 +63,23 @@ class RemoteGroup:
         self.queue = queue
         self.leases: dict[int, Lease] = {}
         #: Attempts of a message that does not say, where a consumer has its own bound.
-        self.most: int | None = None
+        self.max_attempts_override: int | None = None
 
     @property
     def max_attempts(self) -> int:
         """How many attempts there may be of a message that does not say; 0 is endless."""
-        return self.queue.policy.max_attempts if self.most is None else self.most
+        return (
+            self.queue.policy.max_attempts
+            if self.max_attempts_override is None
+            else self.max_attempts_override
+        )
 
     def __repr__(self) -> str:
         """Show the names."""
         return f"<RemoteGroup {self.queue.name!r}/{self.name!r}>"
+
+
+RemoteGroup.most = RemoteGroup.max_attempts_override  # TEMP-ALIAS
 
 
 class RemoteLease(Lease):
@@ -103,7 +110,7 @@ class Holdings:
     """All leases of this process. Safe to use from any thread."""
 
     def __init__(self) -> None:
-        self._lock = allocate_lock()
+        self._lock = threading.Lock()
         self._by_counter: dict[int, RemoteLease] = {}
         self._shown: list[RemoteLease] = []
         self._kept: dict[Lease, Callable[[], bool]] = {}

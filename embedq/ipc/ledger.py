@@ -93,7 +93,13 @@ class Ledger:
 
         Ask before `number`: that request has not been answered.
         """
-        return next(iter(self._asked), self._last + 1) - 1
+        for n, asked in self._asked.items():
+            frame = asked.frame
+            # An idle consumer's claim can wait for days. Counting it would make the host store
+            # the result of every later request with each commit.
+            if not (isinstance(frame, frames.Exchange) and frame.most and frame.wait_ms != 0):
+                return n - 1
+        return self._last
 
     def enter(self, asked: Asked) -> None:
         """Enter a request, with the number that was given out last, and let it be sent."""

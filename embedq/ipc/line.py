@@ -7,8 +7,10 @@ Does not know: frames, sessions, what comes after the end of a host.
 from __future__ import annotations
 
 import secrets
+import select
 import socket
 import struct
+import threading
 from typing import Final, Self
 
 import zmq
@@ -38,6 +40,18 @@ _GONE: Final = (
 _NOT_UNDERSTOOD: Final = zmq.EVENT_HANDSHAKE_FAILED_NO_DETAIL | zmq.EVENT_HANDSHAKE_FAILED_PROTOCOL
 
 
+_EVENTS: Final = int(zmq.EVENTS)
+_READABLE: Final = int(zmq.POLLIN)
+_WRITABLE: Final = int(zmq.POLLOUT)
+
+
+class _PrivateContext(zmq.Context[zmq.Socket[bytes]]):
+    """A per-process context, separate from the global one that the application may terminate."""
+
+    _instance = None
+    _instance_lock = threading.Lock()
+
+
 class Line:
     """One socket to one host, and whether the host is still there."""
 
@@ -55,7 +69,7 @@ class Line:
         self.refusal: KeyRefused | None = None
         self._address = address
         self._keys = keys
-        self._socket: zmq.Socket[bytes] = zmq.Context.instance().socket(zmq.DEALER)
+        self._socket: zmq.Socket[bytes] = _PrivateContext.instance().socket(zmq.DEALER)
         line: zmq.Socket[bytes] = self._socket
         line.setsockopt(zmq.LINGER, _LINGER_MS)
         line.setsockopt(zmq.IDENTITY, secrets.token_bytes(16))
@@ -70,10 +84,12 @@ class Line:
             line.setsockopt(zmq.CURVE_SECRETKEY, keys.pair.secret)
             line.setsockopt(zmq.IPV6, int("[" in address))
         self._monitor = line.get_monitor_socket(_GONE)
-        self._wake = wake.fileno()  # how the poller names it
-        self._poller = zmq.Poller()
+        self._wake = wake.fileno()
+        # zmq.Poller blocks in C, which would stop every greenlet; gevent patches select.poll.
+        self._poller = select.poll()
         for each in (line, self._monitor, wake):
-            self._poller.register(each, zmq.POLLIN)
+            self._poller.register(each.fileno(), select.POLLIN)
+        self._listen()  # arms the monitor's edge-triggered descriptor
         line.connect(address)
 
     def __enter__(self) -> Self:
@@ -87,7 +103,7 @@ class Line:
     @property
     def can_send(self) -> bool:
         """Whether the socket takes more."""
-        return bool(_events(self._socket) & zmq.POLLOUT)
+        return bool(_events(self._socket) & _WRITABLE)
 
     def send(self, data: bytes) -> None:
         """Send one message, and never wait: ask `can_send` first.
@@ -101,13 +117,15 @@ class Line:
             self.is_gone = True
             self._listen()  # it hung up before anybody looked: why is known all the same
 
-    def poll(self, seconds: float | None, *, to_send: bool = False) -> bool:
+    def poll(self, seconds: float, *, to_send: bool = False) -> bool:
         """Wait for a message, for the end of the host, or to be woken; or until it can send.
 
-        Returns whether it was woken.
+        Returns whether it was woken. It may also return early for no reason.
         """
-        self._poller.modify(self._socket, zmq.POLLIN | zmq.POLLOUT if to_send else zmq.POLLIN)
-        found = self._poller.poll(None if seconds is None else max(1, round(seconds * 1000)))
+        # The socket's descriptor is edge-triggered, so check its state before blocking.
+        if _events(self._socket) & (_READABLE | _WRITABLE if to_send else _READABLE):
+            seconds = 0
+        found = self._poller.poll(seconds * 1000)
         self._listen()
         return any(each == self._wake for each, _ in found)
 
@@ -123,7 +141,7 @@ class Line:
 
     def _listen(self) -> None:
         """Take what the monitor tells."""
-        while _events(self._monitor) & zmq.POLLIN:
+        while _events(self._monitor) & _READABLE:
             self._hear(*_EVENT.unpack(self._monitor.recv_multipart(zmq.NOBLOCK)[0]))
 
     def _hear(self, event: int, value: int) -> None:
@@ -140,12 +158,12 @@ class Line:
     def received(self) -> list[bytes]:
         """Return the messages that have come."""
         found: list[bytes] = []
-        while _events(self._socket) & zmq.POLLIN:
+        while _events(self._socket) & _READABLE:
             found.append(self._socket.recv(zmq.NOBLOCK))
         return found
 
 
 def _events(of: zmq.Socket[bytes]) -> int:
-    events = of.getsockopt(zmq.EVENTS)
+    events = of.getsockopt(_EVENTS)
     assert isinstance(events, int)  # noqa: S101 - it is, for this option
     return events

@@ -12,15 +12,14 @@ from __future__ import annotations
 
 import logging
 import os
+import queue
 import threading
 import time
-from _thread import allocate_lock
 from collections.abc import Callable
-from queue import SimpleQueue
 from typing import TYPE_CHECKING, Final
 
 from embedq.clock import Clock, SystemClock
-from embedq.errors import EmbedqError, ForkedBroker, HostGone, StoreClosed
+from embedq.errors import EmbedqError, ForkedBroker, HostGone, StoreClosed, StoreFailed
 from embedq.ipc import frames
 from embedq.ipc.failures import no_host, raised
 from embedq.ipc.frames import VERSIONS, Answer, Hello, ProtocolError, Request
@@ -41,6 +40,8 @@ TICK_S: Final = 1.0
 #: Seconds, and how often, for which a caller lets the link's thread send what it has asked.
 _NAP_S: Final = 50e-6
 _NAPS: Final = 10
+#: Unexpected exceptions, without a successful tick in between, after which the client fails.
+_MAX_ERRORS: Final = 5
 
 Make = Callable[[int, int], Request]
 
@@ -68,6 +69,7 @@ class Link:
         on_lost: Callable[[], object] = lambda: None,
         on_tick: Callable[[], float] = lambda: TICK_S,
         on_missing: Callable[[], object] = lambda: None,
+        on_failure: Callable[[StoreFailed], object] = lambda _: None,
     ) -> None:
         self._find = find
         self._hello = hello
@@ -79,7 +81,9 @@ class Link:
         self._on_lost = on_lost
         self._on_tick = on_tick
         self._on_missing = on_missing
-        self._lock = allocate_lock()
+        self._on_failure = on_failure
+        self._errors = 0
+        self._lock = threading.Lock()
         self._ledger = Ledger()
         self._ending = False
         self._refused: Exception | None = None
@@ -122,14 +126,14 @@ class Link:
         """
         if progress is not None:
             return self._ask_with_progress(make, progress, repeat=repeat)
-        gate = allocate_lock()
+        gate = threading.Lock()
         gate.acquire()
         asked = self.send(make, lambda _: gate.release(), repeat=repeat)
         gate.acquire()
         return answer_of(asked)
 
     def _ask_with_progress(self, make: Make, progress: OnProgress, *, repeat: bool) -> Answer:
-        steps: SimpleQueue[tuple[int, int] | None] = SimpleQueue()
+        steps: queue.SimpleQueue[tuple[int, int] | None] = queue.SimpleQueue()
 
         def step(done: int, total: int) -> None:
             steps.put((done, total))
@@ -205,28 +209,54 @@ class Link:
     # ------------------------------------------------------------------- the thread
 
     def _run(self) -> None:
-        # 30 ms to import: only who connects pays for it, and not on the caller's thread.
-        from embedq.ipc.line import Line  # noqa: PLC0415
-
-        served_at = self._monotonic()
         try:
+            served_at = self._monotonic()
             while not self._ending:
-                host = self._find_one()
-                if host is None:
-                    self._on_missing()
-                else:
-                    with Line(host.endpoint, self._max_bytes, self._nudge.end, host.keys) as line:
-                        if self._understands(line):
-                            served_at = self._monotonic()
-                        self._nowhere = line.trouble
-                        if line.refusal is not None:
-                            self._refused, self._ending = line.refusal, True
+                try:
+                    if self._connect_once():
+                        served_at = self._monotonic()
+                except Exception:
+                    self._errors += 1
+                    if self._errors >= _MAX_ERRORS:
+                        raise
+                    _log.exception("unexpected error in the connection to the host; reconnecting")
+                    self._lost()
+                    served_at = self._monotonic()
                 self._lose_patience(served_at)
-        except Exception as error:  # noqa: BLE001 - whoever waits must learn of it
-            _log.exception("the connection to the host failed")
-            self._refused = error
+        except BaseException as error:  # noqa: BLE001  # reported to every caller
+            self.abort(self._thread.name, error)
         finally:
             self._end()
+
+    def _connect_once(self) -> bool:
+        """Connect and run until the connection ends. Return whether a host accepted it."""
+        from embedq.ipc.line import Line  # noqa: PLC0415  # zmq takes 30 ms to import
+
+        host = self._find_one()
+        if host is None:
+            self._on_missing()
+            return False
+        with Line(host.endpoint, self._max_bytes, self._nudge.end, host.keys) as line:
+            accepted = self._understands(line)
+            self._nowhere = line.trouble
+            if line.refusal is not None:
+                self._refused, self._ending = line.refusal, True
+        return accepted
+
+    def abort(self, component: str, error: BaseException) -> None:
+        """Disconnect because a thread failed. Pending and later requests raise StoreFailed."""
+        _log.error("%s failed", component, exc_info=error)
+        failure = StoreFailed(
+            f"the broker stopped because {component} failed: {error!r}",
+            hint="confirmed messages are safe; restart the broker",
+        )
+        failure.__cause__ = error
+        with self._lock:
+            if self._ending:
+                return
+            self._refused, self._ending = failure, True
+        self._on_failure(failure)
+        self._nudge.send()
 
     def _understands(self, line: Line) -> bool:
         """Talk with a host until it is gone; False: nobody serves there, or something else."""
@@ -266,7 +296,8 @@ class Link:
             left = until - self._monotonic()
             if left <= 0:
                 return False
-            line.poll(min(left, 0.1))
+            if line.poll(min(left, 0.1)):
+                self._nudge.clear()
             for data in line.received():
                 first, *rest = frames.decode_answers(data)
                 if isinstance(first, frames.Refused):
@@ -305,10 +336,16 @@ class Link:
             if self._monotonic() >= tick_at:
                 self._nudge.signalled = False  # whoever set it may have been interrupted there
                 pause = self._on_tick()
+                self._errors = 0
                 tick_at = self._monotonic() + pause
             for data in line.received():
                 for answer in frames.decode_answers(data):
-                    self._take(answer)
+                    if not isinstance(answer, frames.Refused):
+                        self._take(answer)
+                    elif answer.code == ProtocolError.code:
+                        raise ProtocolError(answer.message)
+                    else:
+                        line.is_gone = True  # the host dropped the session; open a new one
             self._flush(line)
         if self._ending:
             self._say_goodbye(line)
@@ -319,7 +356,14 @@ class Link:
         while line.can_send and self._ledger.outbox:
             with self._lock:
                 message = self._ledger.next_message()
-            line.send(frames.encode(message))
+            line.send(frames.encode_valid(message, self._fail_unencodable))
+
+    def _fail_unencodable(self, frame: Request, error: Exception) -> None:
+        def remove() -> list[Asked]:
+            asked = self._ledger.settle(getattr(frame, "n", 0))
+            return [] if asked is None else [asked]
+
+        self._fail(remove, lambda _: error)
 
     def _take(self, answer: Answer) -> None:
         n = getattr(answer, "n", None)
@@ -378,7 +422,8 @@ class Link:
         line.send(frames.encode([frames.Bye(n)]))
         until = self._monotonic() + 1.0
         while not line.is_gone and self._monotonic() < until:
-            line.poll(0.1)
+            if line.poll(0.1):
+                self._nudge.clear()
             for data in line.received():
                 for answer in frames.decode_answers(data):
                     if getattr(answer, "n", None) == n:
@@ -395,6 +440,6 @@ class Link:
 
     def forked_in_child(self) -> None:
         """Refuse everything in a child made by fork."""
-        self._lock = allocate_lock()
+        self._lock = threading.Lock()
         self._ending = True
         self._refused = ForkedBroker("this connection belongs to the parent process")

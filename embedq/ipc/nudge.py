@@ -33,7 +33,9 @@ class Nudge:
 
     def wait(self, seconds: float) -> None:
         """Wait to be woken, and be ready to be woken again."""
-        select.select([self.end], [], [], seconds)
+        poller = select.poll()  # select.select() rejects descriptors above 1023
+        poller.register(self.end, select.POLLIN)
+        poller.poll(seconds * 1000)
         self.clear()
 
     def clear(self) -> None:

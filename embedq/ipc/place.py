@@ -7,6 +7,7 @@ Does not know: sockets, frames, who is the host (it asks the lock file).
 from __future__ import annotations
 
 import errno
+import fcntl
 import hashlib
 import os
 import re
@@ -28,6 +29,7 @@ from embedq.storage.placement import os_failure
 LONGEST: Final = 103 if sys.platform == "darwin" else 107
 
 _FOLDER: Final = ".ipc"
+_POINTER: Final = "runtime-dir"
 _SOCKET: Final = ".sock"
 _SCHEME: Final = "ipc://"
 _PRIVATE: Final = 0o700
@@ -68,11 +70,38 @@ def folder_of(path: str | os.PathLike[str], env: Mapping[str, str] | None = None
     digest = hashlib.blake2b(os.fsencode(real), digest_size=10).hexdigest()
     for parent in _short_folders(env):
         if _fits(found := Path(parent) / f"embedq-{os.getuid()}" / digest):
-            return found
+            try:
+                return _agree_on(found, real, beside / _POINTER)
+            except (OSError, StoreFailed, InsecurePermissions):
+                return found  # the data folder is missing, full or not writable
     raise StoreFailed(
         f"database {real}: no folder for its socket has a path of {LONGEST} bytes or less",
         hint="set XDG_RUNTIME_DIR or TMPDIR to a folder with a short path",
     )
+
+
+def _agree_on(candidate: Path, database: Path, pointer: Path) -> Path:
+    """Return the directory recorded in `pointer`, recording `candidate` if there is none.
+
+    Processes can have different environments, but the next host must find the progress tables of
+    all clients. A record is replaced if it was copied from another database, or if its root has
+    disappeared (after a logout, for example) and no host is using it.
+    """
+    _make_private(pointer.parent)
+    fd = os.open(pointer, os.O_RDWR | os.O_CREAT | os.O_NOFOLLOW | os.O_CLOEXEC, 0o600)
+    try:
+        fcntl.flock(fd, fcntl.LOCK_EX)
+        recorded = Path(os.fsdecode(os.read(fd, LONGEST)))
+        if recorded.parts[-2:] == candidate.parts[-2:] and (
+            os.access(recorded.parent.parent, os.W_OK) or find_host(database) is not None
+        ):
+            return recorded
+        os.ftruncate(fd, 0)
+        os.pwrite(fd, os.fsencode(candidate), 0)
+        return candidate
+    finally:
+        fcntl.flock(fd, fcntl.LOCK_UN)  # a forked child may share the descriptor
+        os.close(fd)
 
 
 def _short_folders(env: Mapping[str, str]) -> Iterator[str]:

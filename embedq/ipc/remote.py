@@ -10,7 +10,7 @@ from __future__ import annotations
 
 import os
 import socket
-from _thread import allocate_lock
+import threading
 from collections.abc import Callable, Mapping
 from typing import TYPE_CHECKING, Final, cast
 
@@ -19,7 +19,7 @@ import msgspec
 from embedq.broker.endings import DONE, Released
 from embedq.broker.leases import Lease
 from embedq.clock import Clock, SystemClock
-from embedq.errors import GroupNotFound, StoreBusy
+from embedq.errors import GroupNotFound, StoreBusy, StoreFailed
 from embedq.events import Notice
 from embedq.ids import MessageIds
 from embedq.ipc import frames
@@ -80,7 +80,10 @@ class RemoteDesk(Traffic):
         self.redact: Redact | None = None
         self.token = session or os.urandom(16)
         self.session = 0
-        self.listeners = 0
+        self.listener_session = 0
+        self.listeners = 0  # TEMP-ALIAS listeners -> listener_session
+        #: Set when an internal thread of this process has failed; see `abort`.
+        self.failure: StoreFailed | None = None
         where = "" if keys is None else f"@{socket.gethostname()}"
         self._where = find or self._host
         self._name = name or f"client-{os.getpid()}{where}"
@@ -89,7 +92,7 @@ class RemoteDesk(Traffic):
         self._ahead_ms = 0
         self._marks: Marks | None = None
         #: Held while leases get new names, and while what became of one is noted under its name.
-        self._naming = allocate_lock()
+        self._naming = threading.Lock()
         super().__init__(
             Link(
                 self._find,
@@ -101,10 +104,12 @@ class RemoteDesk(Traffic):
                 on_told=self._told,
                 on_tick=self._let_go,
                 on_missing=on_missing,
+                on_failure=self._on_failure,
             )
         )
         self.events = RemoteEvents(self.clock, self._listen)
-        self.office: Office = remote(self._ask)
+        self.admin: Office = remote(self._ask)
+        self.office = self.admin  # TEMP-ALIAS office -> admin
 
     def open(self, timeout: float | None = None) -> None:
         """Connect. Raises NoHost, or why the host refused; InsecurePermissions, StoreFailed.
@@ -168,8 +173,10 @@ class RemoteDesk(Traffic):
         """Tell a new host what the last one was told and did not store."""
         for queue in self.queues.values():
             for group in queue.groups:
-                if group.most is not None:
-                    args = encoded("bound_attempts", queue.name, group.name, group.most)
+                if group.max_attempts_override is not None:
+                    args = encoded(
+                        "bound_attempts", queue.name, group.name, group.max_attempts_override
+                    )
                     self._link.send(_call("bound_attempts", args), _nothing)
 
     def _told(self, answer: frames.Answer) -> None:
@@ -246,7 +253,7 @@ class RemoteDesk(Traffic):
 
     def declare(self, name: str, changes: Mapping[str, object]) -> RemoteQueue:
         """Create a queue, or change what is said about it."""
-        info = self.office.declare(name, dict(changes))
+        info = self.admin.declare(name, dict(changes))
         known = self.queues.get(name)
         if known is None:
             known = self.queues[name] = RemoteQueue(info)
@@ -256,18 +263,18 @@ class RemoteDesk(Traffic):
 
     def existing_queue(self, name: str) -> RemoteQueue:
         """Return a queue that exists, as it is now. Raises QueueNotFound."""
-        info = self.office.info(name)
+        info = self.admin.info(name)
         known = self.queues.setdefault(name, RemoteQueue(info))
         known.update(info)
         return known
 
     def group(self, queue: RemoteQueue, name: str = "default", start: str = "auto") -> RemoteGroup:
         """Return a group, creating it if need be."""
-        return queue.add_group(self.office.group(queue.name, name, start))
+        return queue.add_group(self.admin.group(queue.name, name, start))
 
     def existing_group(self, queue: RemoteQueue, name: str) -> RemoteGroup:
         """Return a group that exists. Raises GroupNotFound."""
-        queue.update(self.office.info(queue.name))
+        queue.update(self.admin.info(queue.name))
         for known in queue.groups:
             if known.name == name:
                 return known
@@ -277,16 +284,26 @@ class RemoteDesk(Traffic):
         """Tell the host how a worker of this process ended. Nobody waits for that."""
         self._link.send(_call(WORKER_DIED, msgspec.msgpack.encode(death)), _nothing)
 
-    def bound_attempts(self, group: RemoteGroup, most: int) -> None:
+    def set_max_attempts(self, group: RemoteGroup, limit: int) -> None:
         """Bound the attempts of messages of a group that do not say; 0 is endless."""
-        group.most = most
-        self.office.bound_attempts(group.queue.name, group.name, most)
+        group.max_attempts_override = limit
+        self.admin.bound_attempts(group.queue.name, group.name, limit)
+
+    bound_attempts = set_max_attempts  # TEMP-ALIAS bound_attempts -> set_max_attempts
 
     # ------------------------------------------------------------------------------ end
 
     def announce(self) -> None:
         """Tell that this process is connected."""
         self.events.emit("connected", path=self.path, host=self.host_pid, epoch=self._epoch)
+
+    def abort(self, component: str, error: BaseException) -> None:
+        """Fail this client because the internal thread `component` cannot continue."""
+        self._link.abort(component, error)
+
+    def _on_failure(self, failure: StoreFailed) -> None:
+        self.failure = failure
+        self.events.emit("store_failed", path=self.path, code=failure.code, detail=str(failure))
 
     def record_crashes(self) -> None:
         """Do nothing: the host sees how its clients end."""

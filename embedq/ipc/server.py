@@ -12,6 +12,7 @@ import os
 import threading
 from collections.abc import Mapping
 from contextlib import suppress
+from functools import partial
 from typing import TYPE_CHECKING, Any, Final, NamedTuple
 
 import msgspec
@@ -20,6 +21,7 @@ from embedq.broker.desk import Desk
 from embedq.errors import StoreFailed
 from embedq.ipc import frames, place
 from embedq.ipc.calls import Verb, WorkerDeath
+from embedq.ipc.failures import failed
 from embedq.ipc.frames import ProtocolError
 from embedq.ipc.liveness import is_at
 from embedq.ipc.serving import Serving
@@ -181,14 +183,28 @@ class Server:
             if not self._started.is_set():
                 self._failure = error
             else:
-                _log.exception("the server of %s ended", self.endpoint)
+                self._desk.abort("embedq-ipc", error)
+                with suppress(StoreFailed):
+                    self._announce("")
         finally:
             self._started.set()
+
+    def _on_loop_error(self, loop: asyncio.AbstractEventLoop, context: dict[str, Any]) -> None:
+        """Stop the server, and with it the broker, when a callback raises.
+
+        The callback may have lost a request, a response, a timer or an edge-triggered wakeup,
+        so clients could otherwise wait forever.
+        """
+        if "handle" in context and "exception" in context and not self._ending.done():
+            self._ending.set_exception(context["exception"])
+        else:
+            loop.default_exception_handler(context)
 
     async def _serve(self) -> None:
         import zmq  # noqa: PLC0415  # 30 ms: only who serves pays for it, on this thread
 
         self._ending = asyncio.get_running_loop().create_future()
+        asyncio.get_running_loop().set_exception_handler(self._on_loop_error)
         self._sessions = Sessions(
             *(self._desk, self._send_one, self._flush_later),
             folder=self._folder,
@@ -269,10 +285,7 @@ class Server:
             if found is None:
                 break
             self.messages += 1
-            try:
-                self._take(door, *found)
-            except Exception:  # noqa: BLE001  # one message must not end the service of the others
-                _log.exception("a message could not be served")
+            self._take(door, *found)
         else:
             door.read_again()
         for session in list(self._blocked):
@@ -293,7 +306,10 @@ class Server:
             early = sessions.opening[address]
             early += requests[: _EARLY - len(early)]
         elif len(requests) == 1 and isinstance(requests[0], frames.Hello):
-            self._greet(door, address, parts[0], requests[0])
+            try:
+                self._greet(door, address, parts[0], requests[0])
+            except Exception:  # noqa: BLE001  # the client times out and sends Hello again
+                _log.exception("cannot process the Hello frame of a client")
         else:
             self._reject(address, None, "no_session", "the first frame must be Hello")
 
@@ -339,10 +355,7 @@ class Server:
     def _flush_all(self) -> None:
         sessions, self._flushing = self._flushing, {}
         for session in sessions:
-            try:
-                self._flush(session)
-            except Exception:  # noqa: BLE001  # nor one session
-                _log.exception("the answers to session %s could not be sent", session.name)
+            self._flush(session)
         if self._sessions.by_token:
             self._sessions.look()
 
@@ -354,7 +367,7 @@ class Server:
                 message = session.next_message()
                 if not message:
                     return
-                data = frames.encode(message)
+                data = frames.encode_valid(message, partial(_fail_unencodable, session))
             if not self._send(session.address, data):
                 self._blocked[session] = data
                 if session.unsent_bytes + len(data) > self.most_unsent:
@@ -383,6 +396,13 @@ class Server:
                 del self._blocked[session]
             else:
                 self._flush(session)
+
+
+def _fail_unencodable(session: Session, frame: frames.Answer, error: Exception) -> None:
+    _log.error("cannot encode %s for %s: %s", type(frame).__name__, session, error)
+    n = getattr(frame, "n", None)
+    if n is not None:
+        session.queue(failed(n, error))
 
 
 def _decoded(parts: list[Any]) -> list[frames.Requests]:

@@ -9,12 +9,12 @@ from __future__ import annotations
 import asyncio
 import logging
 from collections.abc import Callable, Coroutine, Mapping, Sequence
-from typing import Any, Final
+from typing import Any, Final, NamedTuple
 
 from embedq.broker import numbered
 from embedq.broker.awaiting import LoopWaiter, bridge
 from embedq.broker.desk import Desk
-from embedq.broker.endings import RELEASED, Ending
+from embedq.broker.endings import RELEASED, Ending, Settlement, Together
 from embedq.broker.leases import Lease
 from embedq.broker.state import GroupState, QueueState
 from embedq.errors import EmbedqError, GroupNotFound, InvalidOption, QueueNotFound, StaleLease
@@ -25,6 +25,8 @@ from embedq.ipc.endings import from_wire
 from embedq.ipc.failures import failed
 from embedq.ipc.session import Session
 from embedq.storage.answered import Answer
+from embedq.storage.ops import Op
+from embedq.storage.writer import Task
 
 _log = logging.getLogger("embedq.ipc")
 
@@ -38,6 +40,53 @@ _MOST_LARGE: Final = 4
 _PROGRAM_ENDS: Final = "cannot schedule new futures after "
 #: Bytes of a message beside body and headers, on the wire.
 _ENVELOPE: Final = 128
+
+
+#: Settlement results stored per session. The client's watermark normally keeps it to a few, but
+#: a 0.1.0 client does not advance the watermark while a claim is waiting.
+_MAX_RECORDED: Final = 1_024
+
+
+class _SettleRequest(NamedTuple):
+    """A request that only settles. `leases` has None for each token that is unknown."""
+
+    session: Session
+    n: int
+    leases: list[Lease | None]
+    counters: list[int]
+    task: Settlement
+
+    def stale_positions(self) -> list[int]:
+        stale = {None, *self.task.stale}
+        return [position for position, lease in enumerate(self.leases) if lease in stale]
+
+
+class _RecordedSettlements(Together):
+    """Commits settlements together with their results, in the same way as idempotent puts.
+
+    If the host exits before responding, the next host returns the stored result instead of
+    reporting a stale lease for a settlement that took effect.
+    """
+
+    __slots__ = ("requests",)
+
+    def __init__(self, requests: list[_SettleRequest]) -> None:
+        super().__init__([request.task for request in requests])
+        self.requests = requests
+
+    def prepare(self) -> Sequence[Op]:
+        ops = super().prepare()
+        if not ops:
+            return ops
+        for request in self.requests:
+            request.session.numbers.known[request.n] = (request.stale_positions(), [])
+        sessions = {request.session for request in self.requests}
+        return [*ops, *[session.numbers.remembering() for session in sessions]]
+
+    def undo(self) -> None:
+        super().undo()
+        for request in self.requests:
+            request.session.numbers.known.pop(request.n, None)
 
 
 class Serving:
@@ -60,10 +109,12 @@ class Serving:
         self._queues: dict[int, QueueState] = {}
         self._groups: dict[int, GroupState] = {}
         self._calls = Calls(desk, verbs, report, self.answer)
+        self._settlements: list[_SettleRequest] = []
+        self._start_claim = self._start(self._exchange)
         self._acts: dict[type[frames.Request], Callable[[Session, Any], object]] = {
             frames.Put: self._put,
             frames.PutRows: self._start(self._put_rows),
-            frames.Exchange: self._start(self._exchange),
+            frames.Exchange: self._settle_or_claim,
             frames.Extend: self._start(self._extend),
             frames.Call: self._start(self._calls.call),
             frames.Bye: self._start(self._bye),
@@ -74,7 +125,15 @@ class Serving:
 
     def handle(self, session: Session, request: frames.Request) -> None:
         """Do what a client asks; the answer follows now or later."""
-        self._acts[type(request)](session, request)
+        try:
+            self._acts[type(request)](session, request)
+        except Exception as error:
+            n = getattr(request, "n", None)
+            if n is None or session.is_open(n):
+                raise  # no response can report it
+            if not isinstance(error, EmbedqError):
+                _log.exception("a request of session %s failed", session.name)
+            self.answer(session, failed(n, error))
 
     def close(self) -> None:
         """Let no call begin any more."""
@@ -166,18 +225,21 @@ class Serving:
         if puts is None:
             puts = self._puts = numbered.NumberedPuts(self._desk)
             self._loop.call_soon(self._send_puts)
-        try:
-            queue = self.queue(request.queue)
-            check_put(request)
-            if queue.policy.max_length is not None:
-                rows = [numbered.plain_row(request.kind, body) for body in request.bodies]
-                as_rows = frames.PutRows(n, request.queue, rows, None, request.seen)
-                self._start(self._put_bounded)(session, as_rows)
-                return
-            puts.add(session.numbers, n, queue, request.kind, request.bodies)
-        except EmbedqError as error:
-            self.answer(session, failed(n, error))
+        queue = self.queue(request.queue)
+        check_put(request)
+        if queue.policy.max_length is not None:
+            rows = [numbered.plain_row(request.kind, body) for body in request.bodies]
+            as_rows = frames.PutRows(n, request.queue, rows, None, request.seen)
+            self._start(self._put_bounded)(session, as_rows)
             return
+        try:
+            puts.add(session.numbers, n, queue, request.kind, request.bodies)
+        except EmbedqError:
+            raise
+        except Exception as error:  # the batch may contain part of this put, so discard it
+            self._put_done(puts, self._putting, error)
+            self._puts, self._putting = None, []
+            raise
         session.putting.add(n)
         self._putting.append((session, n))
         limits = self._desk.limits
@@ -190,12 +252,16 @@ class Serving:
         self._puts, self._putting = None, []
         if puts is None or not putting:
             return
+        self._commit(puts, lambda error: self._put_done(puts, putting, error))
+
+    def _commit(self, task: Task, on_done: Callable[[BaseException | None], object]) -> None:
+        """Submit a task to the writer, then call `on_done` with its error on the event loop."""
         committed: asyncio.Future[None] = self._loop.create_future()
-        committed.add_done_callback(lambda _: self._put_done(puts, putting, puts.error))
+        committed.add_done_callback(lambda _: on_done(task.error))
         try:
-            self._desk.writer.send(puts, lambda: self._bridge.answer(committed))
-        except EmbedqError as refusal:
-            self._put_done(puts, putting, refusal)
+            self._desk.writer.send(task, lambda: self._bridge.answer(committed))
+        except EmbedqError as error:
+            on_done(error)
 
     def _put_done(
         self,
@@ -243,23 +309,66 @@ class Serving:
 
     # --------------------------------------------------------------------- claim and settle
 
+    def _settle_or_claim(self, session: Session, request: frames.Exchange) -> None:
+        if request.most > 0:
+            self._start_claim(session, request)
+        elif not session.is_open(request.n):
+            self._settle(session, request)
+
+    def _settle(self, session: Session, request: frames.Exchange) -> None:
+        n = request.n
+        session.seen(request.seen)
+        known = session.numbers.known.get(n)
+        if known is not None:
+            stale = known[0]
+            if isinstance(stale, int):
+                raise InvalidOption(f"request number {n} was already used for a put")
+            self.answer(session, frames.Exchanged(n, [], stale))
+            return
+        found, counters = session.take(request.endings)
+        try:
+            pairs = self._pairs(request.endings, found, [])
+            task = Settlement(self._desk, [(lease, ending) for _, lease, ending in pairs])
+        except BaseException:
+            session.kept(counters)
+            raise
+        if not self._settlements:
+            self._loop.call_soon(self._commit_settlements)
+        leases = [None if held is None else held.lease for held in found]
+        self._settlements.append(_SettleRequest(session, n, leases, counters, task))
+        session.putting.add(n)
+
+    def _commit_settlements(self) -> None:
+        batch, self._settlements = _RecordedSettlements(self._settlements), []
+        self._commit(batch, lambda error: self._settlements_done(batch, error))
+
+    def _settlements_done(self, batch: _RecordedSettlements, error: BaseException | None) -> None:
+        for request in batch.requests:
+            session, n = request.session, request.n
+            session.putting.discard(n)
+            if error is not None:
+                session.kept(request.counters)
+                self.answer(session, failed(n, error))
+                continue
+            session.dropped(request.counters)
+            session.recorded.append(n)
+            if len(session.recorded) > _MAX_RECORDED:
+                session.numbers.known.pop(session.recorded.popleft(), None)
+            self.answer(session, frames.Exchanged(n, [], request.stale_positions()))
+
     async def _exchange(self, session: Session, request: frames.Exchange) -> None:
         n = request.n
         session.seen(request.seen)
         earlier = session.remembered(n)
         found, taken = session.take(() if earlier is not None else request.endings)
         stale: list[int] = list(earlier) if isinstance(earlier, list) else []
-        leases: list[Lease] = []
         try:
             pairs = self._pairs(request.endings, found, stale)
-            if request.most > 0 and session.is_full:
+            if session.is_full:
                 await self._settled(pairs, stale)
                 pairs = []
                 await session.room()
-            if request.most > 0:
-                leases = await self._claimed(session, request, pairs, stale)
-            else:
-                await self._settled(pairs, stale)
+            leases = await self._claimed(session, request, pairs, stale)
         except BaseException:
             session.kept(taken)
             raise

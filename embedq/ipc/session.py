@@ -84,6 +84,8 @@ class Session:
         self.putting: set[int] = set()
         self._answered: OrderedDict[int, object] = OrderedDict()
         self._seen = 0
+        #: Request numbers of the latest settlements recorded in `numbers`.
+        self.recorded: deque[int] = deque()
         self.listening: dict[str, Callable[[], None]] = {}
         self._out: deque[tuple[Answer, int]] = deque()
         self.unsent_bytes = 0

@@ -6,7 +6,7 @@ Does not know: sockets (link.py), queues and groups beyond their numbers, handle
 
 from __future__ import annotations
 
-from _thread import allocate_lock
+import threading
 from collections.abc import Callable, Sequence
 from typing import TYPE_CHECKING, cast
 
@@ -48,7 +48,7 @@ class Fetch:
         self.pairs = pairs
         self.most = most
         self._take = take
-        self._gate = allocate_lock()
+        self._gate = threading.Lock()
         self._gate.acquire()
 
     def arrived(self, _asked: Asked) -> None:
@@ -56,7 +56,7 @@ class Fetch:
         self._gate.release()
 
     def result(self) -> list[Lease]:
-        """Wait for the host's answer and return the new leases. Once. Raises as `exchange`."""
+        """Wait for the host's answer and return the new leases. Once. Raises as `settle_and_claim`."""
         self._gate.acquire()
         return self._take().leases
 
@@ -68,7 +68,7 @@ class Traffic:
     limits: Limits
     monotonic: Callable[[], float]
     now_ms: Callable[[], int]
-    listeners: int
+    listener_session: int
     redact: Redact | None
 
     def __init__(self, link: Link) -> None:
@@ -76,7 +76,7 @@ class Traffic:
         self.holdings = Holdings()
         self._returns = Returns(link, self.holdings)
         self._waits: dict[Waiter, int] = {}
-        self._waits_lock = allocate_lock()
+        self._waits_lock = threading.Lock()
 
     # ------------------------------------------------------------------------------- put
 
@@ -124,7 +124,7 @@ class Traffic:
 
     def _stored(self, make: Make) -> Answer:
         """Ask for a put. An interrupted one may be stored all the same, but does not wait on."""
-        gate = allocate_lock()
+        gate = threading.Lock()
         gate.acquire()
         box: list[Asked] = []
         try:
@@ -164,28 +164,28 @@ class Traffic:
 
     # -------------------------------------------------------------------- claim, settle
 
-    def exchange(
+    def settle_and_claim(
         self,
         group: RemoteGroup,
         pairs: Pairs = (),
-        most: int = 1,
+        limit: int = 1,
         *,
         lease_s: float | None = None,
         timeout: float | None = 0.0,
         waiter: Waiter | None = None,
-        keep: bool = False,
+        auto_renew: bool = False,
         ahead: bool = False,
     ) -> Exchanged:
         """Settle deliveries and claim the next ones in one request; see Desk.exchange.
 
-        `keep`: the host renews the leases for as long as this process lives. `ahead`: nobody gets
+        `auto_renew`: the host renews the leases for as long as this process lives. `ahead`: nobody gets
         them yet; `started` will say when.
         """
         pairs = list(pairs)
         if waiter is not None and waiter.cancelled:
-            most = 0
-        make = self._exchange(group, pairs, most, lease_s, timeout, keep=keep)
-        gate = allocate_lock()
+            limit = 0
+        make = self._exchange(group, pairs, limit, lease_s, timeout, auto_renew=auto_renew)
+        gate = threading.Lock()
         gate.acquire()
         box: list[Asked] = []
         try:
@@ -203,32 +203,34 @@ class Traffic:
                     self._waits.pop(waiter, None)
 
     def fetch(self, group: RemoteGroup, pairs: Pairs, most: int) -> Fetch:
-        """Begin what `exchange` does with `keep` and `ahead`, and claim only what is there.
+        """Begin what `settle_and_claim` does with `auto_renew` and `ahead`, and claim only what is there.
 
         The caller goes on meanwhile, and must ask for the result.
         """
         pairs = list(pairs)
         box: list[Asked] = []
         fetch = Fetch(pairs, most, lambda: self._exchanged(group, pairs, box[0], ahead=True))
-        make = self._exchange(group, pairs, most, None, 0.0, keep=True)
+        make = self._exchange(group, pairs, most, None, 0.0, auto_renew=True)
         self._link.let_out(self._link.send(make, fetch.arrived, note=box.append))
         return fetch
 
-    async def aexchange(
+    async def asettle_and_claim(
         self,
         group: RemoteGroup,
         pairs: Pairs = (),
-        most: int = 1,
+        limit: int = 1,
         *,
         lease_s: float | None = None,
         timeout: float | None = 0.0,
         session: int | None = None,
-        keep: bool = False,
+        auto_renew: bool = False,
     ) -> Exchanged:
-        """Do the same as `exchange`, from a coroutine. Cancelling it loses nothing."""
+        """Do the same as `settle_and_claim`, from a coroutine. Cancelling it loses nothing."""
         pairs = list(pairs)
-        outside = session == self.listeners
-        make = self._exchange(group, pairs, most, lease_s, timeout, keep=keep, outside=outside)
+        outside = session == self.listener_session
+        make = self._exchange(
+            group, pairs, limit, lease_s, timeout, auto_renew=auto_renew, outside=outside
+        )
         loop, to_loop = _bridge()
         future: asyncio.Future[None] = loop.create_future()
         box: list[Asked] = []
@@ -250,7 +252,9 @@ class Traffic:
         waiter: Waiter | None = None,
     ) -> list[Lease]:
         """Lease up to `most` messages; wait for the first one for `timeout` seconds."""
-        done = self.exchange(*(group, (), most), lease_s=lease_s, timeout=timeout, waiter=waiter)
+        done = self.settle_and_claim(
+            *(group, (), most), lease_s=lease_s, timeout=timeout, waiter=waiter
+        )
         return done.leases
 
     async def await_claim(
@@ -261,7 +265,7 @@ class Traffic:
         lease_s: float | None = None,
     ) -> list[Lease]:
         """Do the same as `wait_claim`, from a coroutine."""
-        done = await self.aexchange(group, (), most, lease_s=lease_s, timeout=timeout)
+        done = await self.asettle_and_claim(group, (), most, lease_s=lease_s, timeout=timeout)
         return done.leases
 
     def settle(self, pairs: Pairs) -> list[Lease]:
@@ -269,7 +273,7 @@ class Traffic:
         pairs = list(pairs)
         if not pairs:
             return []
-        gate = allocate_lock()
+        gate = threading.Lock()
         gate.acquire()
         box: list[Asked] = []
         try:
@@ -312,11 +316,11 @@ class Traffic:
         lease_s: float | None,
         timeout: float | None,
         *,
-        keep: bool,
+        auto_renew: bool,
         outside: bool = False,
     ) -> Make:
         endings = self._endings(pairs)
-        terms = (group.id, most, _in_ms(timeout), _in_ms(lease_s), keep)
+        terms = (group.id, most, _in_ms(timeout), _in_ms(lease_s), auto_renew)
         return lambda n, seen: Exchange(n, endings, *terms, seen, outside)
 
     def _endings(self, pairs: Pairs) -> list[frames.WireEnding]:
@@ -371,15 +375,25 @@ class Traffic:
         self._link.ask(lambda n, _: frames.Extend(n, token, round(seconds * 1000)))
         lease.deadline = self.monotonic() + seconds
 
-    def keep(self, lease: Lease, alive: Callable[[], bool]) -> None:
+    def auto_renew(self, lease: Lease, alive: Callable[[], bool]) -> None:
         """Let the host renew a lease for as long as this process lives and `alive()` says so."""
         if self.holdings.keep(lease, alive):
             self._link.tell(frames.Keep(_token(lease), on=True))
 
-    def unkeep(self, lease: Lease) -> None:
+    def stop_auto_renew(self, lease: Lease) -> None:
         """Renew a lease no more: it ends when its time is over."""
         if self.holdings.unkeep(lease):
             self.unkeep_at_host(lease)
+
+    keep = auto_renew  # TEMP-ALIAS keep -> auto_renew
+    unkeep = stop_auto_renew  # TEMP-ALIAS unkeep -> stop_auto_renew
+
+    # ruff: noqa: ANN001, ANN003, ANN201, D102  # TEMP-ALIAS
+    def exchange(self, group, pairs=(), most=1, *, keep=False, **options):  # TEMP-ALIAS
+        return self.settle_and_claim(group, pairs, most, auto_renew=keep, **options)
+
+    def aexchange(self, group, pairs=(), most=1, *, keep=False, **options):  # TEMP-ALIAS
+        return self.asettle_and_claim(group, pairs, most, auto_renew=keep, **options)
 
     def unkeep_at_host(self, lease: Lease) -> None:
         """Tell the host that nobody needs a lease renewed."""

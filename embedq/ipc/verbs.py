@@ -79,7 +79,7 @@ def _form(method: Callable[..., Any]) -> Form:
         _arguments(tuple(hints.values()), least),
         msgspec.msgpack.Decoder(result).decode,
         has_progress,
-        not getattr(method, "once", False),
+        not (hasattr(method, "once") or hasattr(method, "non_idempotent")),
     )
 
 
@@ -116,7 +116,7 @@ def _verb(method: Callable[..., Any], form: Form) -> Verb:
         return _encode(method(**given))
 
     call.__dict__["repeat"] = form.repeat
-    call.__dict__["in_turn"] = getattr(method, "in_turn", False)
+    call.__dict__["in_turn"] = hasattr(method, "in_turn") or hasattr(method, "serialized")
     return call
 
 

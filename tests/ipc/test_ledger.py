@@ -114,3 +114,13 @@ def test_an_answer_is_returned_or_raised() -> None:
     asked.error = KeyError("first")
     with pytest.raises(KeyError):
         answer_of(asked)
+
+
+def test_waiting_claim_does_not_hold_back_the_watermark():
+    ledger = Ledger()
+    n = ledger.number()
+    ledger.enter(Asked(n, frames.Exchange(n, [], 1, 1, None), lambda _: None, repeat=True))
+    put = ask(ledger)
+    assert ledger.seen == put.n - 1
+    ledger.settle(put.n)
+    assert ledger.seen == put.n

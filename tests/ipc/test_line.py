@@ -32,8 +32,9 @@ def test_messages_go_to_and_fro(tmp_path: Path, wake: Wake) -> None:
     with ScriptedHost(tmp_path) as host, Line(host.endpoint, 1 << 20, wake[1]) as line:
         line.send(frames.encode([hello()]))
         host.welcome()
-        assert line.poll(10) is False
-        (data,) = line.received()
+        while not (messages := line.received()):
+            assert line.poll(10) is False
+        (data,) = messages
         assert isinstance(frames.decode_answers(data)[0], frames.Welcome)
         assert line.received() == []
 

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import errno
 import os
+import shutil
 import subprocess
 import sys
 import tempfile
@@ -28,7 +29,7 @@ def test_the_folder_is_beside_the_database_where_that_is_short_enough() -> None:
 @pytest.mark.parametrize("env", [{}, {"XDG_RUNTIME_DIR": "/run/user/4711"}])
 def test_a_long_path_is_hashed_and_the_socket_still_fits(env: dict[str, str]) -> None:
     for length in range(place.LONGEST - 30, 200):
-        path = "/" + "d" * length
+        path = "/dd-missing/" + "d" * (length - 11)
         socket = place.socket_path(place.folder_of(path, env), 10**12 - 1)
         assert len(os.fsencode(socket)) <= place.LONGEST
         if not str(socket).startswith("/dd"):
@@ -43,7 +44,7 @@ def test_every_name_of_a_database_has_the_same_folder(tmp_path: Path) -> None:
 
 
 def test_other_paths_have_other_folders() -> None:
-    first, second = place.folder_of("/" + "a" * 150, {}), place.folder_of("/" + "b" * 150, {})
+    first, second = place.folder_of("/missing/" + "a" * 150, {}), place.folder_of("/missing/" + "b" * 150, {})
     assert first != second
     assert first.parent == second.parent
 
@@ -64,8 +65,8 @@ def test_where_nothing_can_be_written_a_folder_that_is_named_counts(
 
     monkeypatch.setattr(tempfile, "gettempdir", read_only)
     named = {"XDG_RUNTIME_DIR": "/run/user/4711"}
-    assert place.folder_of("/" + "a" * 150, named).is_relative_to("/run/user/4711")
-    assert place.folder_of("/" + "a" * 150, {}).is_relative_to("/tmp")
+    assert place.folder_of("/missing/" + "a" * 150, named).is_relative_to("/run/user/4711")
+    assert place.folder_of("/missing/" + "a" * 150, {}).is_relative_to("/tmp")
 
 
 def test_only_its_owner_may_enter_the_folder(tmp_path: Path) -> None:
@@ -162,3 +163,40 @@ def test_a_host_is_found_by_its_lock_file(tmp_path: Path) -> None:
         desk.store.announce("")  # type: ignore[attr-defined]
         assert place.find_host(path) is None
     assert place.find_host(path) is None
+
+
+@pytest.fixture
+def long_path(tmp_path):
+    folder = tmp_path / ("d" * 110)
+    folder.mkdir()
+    return folder / "q.db"
+
+
+@pytest.fixture
+def runtime_roots():
+    with tempfile.TemporaryDirectory(dir="/tmp") as root:
+        yield [tempfile.mkdtemp(dir=root) for _ in range(2)]
+
+
+def test_next_host_finds_sessions_created_with_another_xdg_runtime_dir(
+    long_path, runtime_roots, monkeypatch
+):
+    monkeypatch.setenv("XDG_RUNTIME_DIR", runtime_roots[0])
+    marks = Marks.create(place.make_folder(place.folder_of(long_path)), bytes(16))
+    monkeypatch.setenv("XDG_RUNTIME_DIR", runtime_roots[1])
+    assert place.sessions_left(long_path) == {bytes(16)}
+    marks.close()
+
+
+def test_recorded_directory_is_replaced_when_its_root_is_gone(long_path, runtime_roots):
+    first, second = runtime_roots
+    place.folder_of(long_path, {"XDG_RUNTIME_DIR": first})
+    Path(first).rmdir()
+    assert place.folder_of(long_path, {"XDG_RUNTIME_DIR": second}).is_relative_to(second)
+    assert place.folder_of(long_path, {}).is_relative_to(second)
+
+
+def test_copied_data_folder_gets_its_own_directory(long_path):
+    original = place.folder_of(long_path, {})
+    copy = shutil.copytree(long_path.parent, long_path.parent.with_name("e" * 110))
+    assert place.folder_of(copy / "q.db", {}) != original

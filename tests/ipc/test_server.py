@@ -322,8 +322,8 @@ def test_the_server_survives_whatever_a_request_raises(served: Served) -> None:
     def broken(*_: object, **__: object) -> None:
         raise RuntimeError("planted")
 
-    served.desk.asettle = broken  # type: ignore[method-assign, assignment]
-    answer = peer.ask(lambda n: frames.Exchange(n, [], 0, 0))
+    served.server._serving.group = broken
+    answer = peer.ask(lambda n: frames.Exchange(n, [], 0, 1))
     assert isinstance(answer, frames.Failed)
     assert "planted" in answer.message
     peer.put(served.q, b"a")

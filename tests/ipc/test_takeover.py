@@ -213,3 +213,25 @@ def test_a_host_that_serves_nobody_takes_them_back_when_their_time_is_over(
     queue = hosts.desk.existing_queue("orders")
     (lease,) = hosts.desk.wait_claim(hosts.desk.group(queue), 9, 20)
     assert lease.attempt == 2
+
+
+@pytest.mark.parametrize("kind", range(4), ids=["ack", "nack", "reject", "release"])
+def test_settlement_resent_to_the_next_host_gets_its_original_result(hosts, kind):
+    group = hosts.open()
+    put(hosts, 2)
+    client = Client(hosts)
+    leases = client.claim(2, 2)
+    endings = [
+        frames.WireEnding(
+            group.id, each.message.seq, each.counter, kind, outcome=2, reason="rejected"
+        )
+        for each in leases
+    ]
+    hosts.desk.settle_by_id(group, leases[1].message.seq)  # the second lease is really stale
+    request = frames.Exchange(client.peer.n(), endings)
+    for _ in range(3):
+        client.peer.send(request)
+        assert client.peer.answer_to(request.n).stale == [1]
+        hosts.open()
+        assert client.again([shown(group, each) for each in leases]).tokens == []
+    assert client.peer.exchange(*endings).stale == [0, 1]

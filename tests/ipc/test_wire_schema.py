@@ -18,7 +18,7 @@ from embedq.ipc.calls import WORKER_DIED, WorkerDeath
 from embedq.ipc.verbs import forms
 
 
-def describe(name, info):
+def describe(name, info):  # noqa: C901
     """Yield one line for a type and one for each of its parts."""
     kind = type(info).__name__.removesuffix("Type")
     if isinstance(info, types.UnionType):

@@ -1,0 +1,108 @@
+"""Clients and hosts in applications that use gevent, many descriptors or their own ZeroMQ."""
+
+import os
+import resource
+import socket
+import subprocess
+import sys
+from concurrent.futures import ThreadPoolExecutor
+from http.client import HTTPConnection
+
+import pytest
+
+from embedq import Broker
+
+pytestmark = pytest.mark.slow
+
+CLIENT = """
+from embedq import Broker
+import sys
+with Broker(sys.argv[1]) as broker:
+    jobs = broker.queue("jobs")
+    jobs.put("before")
+    {between}
+    print("connected", flush=True)
+    sys.stdin.readline()
+    jobs.put("after")
+    for _ in range(2):
+        with jobs.get(20) as delivery:
+            print(delivery.body)
+"""
+GEVENT = "from gevent import monkey; monkey.patch_all()\n"
+PRELOAD = "import embedq.app.broker, embedq.ipc.remote, embedq.ipc.server\n"
+DESCRIPTORS = """
+import os, resource
+resource.setrlimit(resource.RLIMIT_NOFILE, (2048, resource.getrlimit(resource.RLIMIT_NOFILE)[1]))
+files = [os.open(os.devnull, os.O_RDONLY) for _ in range(1100)]
+"""
+needs_descriptors = pytest.mark.skipif(
+    0 < resource.getrlimit(resource.RLIMIT_NOFILE)[1] < 2048,
+    reason="only on systems that allow 2,048 descriptors",
+)
+
+
+@pytest.mark.parametrize(
+    ("setup", "between"),
+    [
+        pytest.param(GEVENT, "", id="gevent"),
+        pytest.param(PRELOAD + GEVENT, "", id="gevent patched after import"),
+        pytest.param(DESCRIPTORS, "", id="descriptors", marks=needs_descriptors),
+        pytest.param(GEVENT + DESCRIPTORS, "", id="gevent, descriptors", marks=needs_descriptors),
+        pytest.param("import zmq", "zmq.Context.instance().term()", id="global context"),
+    ],
+)
+def test_client_puts_and_takes_over(path, setup, between):
+    command = [sys.executable, "-c", setup + CLIENT.format(between=between), str(path)]
+    with Broker(path) as host:
+        host.queue("jobs").stats()
+        pipe = subprocess.PIPE
+        with subprocess.Popen(command, stdin=pipe, stdout=pipe, text=True) as client:
+            try:
+                assert client.stdout.readline() == "connected\n"
+                host.stop()
+                assert client.communicate("\n", timeout=40)[0] == "before\nafter\n"
+                assert client.returncode == 0
+            finally:
+                client.kill()
+
+
+WSGI = """
+from embedq import Broker
+jobs = Broker("q.db").queue("jobs")
+
+def application(environ, start_response):
+    jobs.put(environ["PATH_INFO"])
+    start_response("200 OK", [])
+    return []
+"""
+
+
+@pytest.mark.parametrize("options", [[], ["--preload"]], ids=["default", "preload"])
+def test_producers_under_gunicorn_with_gevent_workers(tmp_path, options):
+    (tmp_path / "shop.py").write_text(WSGI)
+    paths = [f"/{number}" for number in range(60)]
+
+    def request(target):
+        connection = HTTPConnection(*listener.getsockname(), timeout=30)
+        try:
+            connection.request("GET", target)
+            return connection.getresponse().status
+        finally:
+            connection.close()
+
+    with socket.create_server(("127.0.0.1", 0)) as listener:
+        fd = listener.fileno()
+        command = [sys.executable, "-m", "gunicorn", "-k", "gevent", "-w", "2", "-b", f"fd://{fd}"]
+        env = {**os.environ, "HOME": str(tmp_path)}
+        server = subprocess.Popen(
+            [*command, *options, "shop"], cwd=tmp_path, env=env, pass_fds=[fd]
+        )
+        try:
+            with ThreadPoolExecutor(10) as pool:
+                assert set(pool.map(request, paths)) == {200}
+            with Broker(tmp_path / "q.db", role="client") as broker:
+                bodies = [each.body for each in broker.queue("jobs").get_many(100)]
+            assert sorted(bodies) == sorted(paths)
+        finally:
+            server.terminate()
+            server.wait(60)

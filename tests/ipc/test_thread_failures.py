@@ -1,0 +1,127 @@
+"""An unexpected exception in an IPC thread fails one request, reconnects, or fails the broker."""
+
+import pytest
+
+from embedq.errors import StoreFailed
+from embedq.ipc import frames
+from embedq.ipc.door import Door
+from embedq.ipc.line import Line
+from embedq.ipc.link import Link
+from embedq.ipc.place import find_host
+from embedq.ipc.remote import RemoteDesk
+from embedq.ipc.session import Session
+from embedq.ipc.sessions import Sessions
+from embedq.ipc.verbs import served as rpc_handlers
+from embedq.storage import descriptors
+from tests.ipc.peer import eventually
+
+
+@pytest.fixture
+def fail_once(monkeypatch):
+    """Make the next call of a function raise, after it has had its effect."""
+
+    def patch(owner, name, error=MemoryError):
+        original = getattr(owner, name)
+
+        def failing(*args):
+            setattr(owner, name, original)
+            original(*args)
+            raise error
+
+        monkeypatch.setattr(owner, name, failing)
+
+    return patch
+
+
+@pytest.fixture
+def client(unstarted):
+    unstarted.start(verbs=rpc_handlers(unstarted.desk.office))
+    remote = RemoteDesk(unstarted.path)
+    remote.open(20)
+    yield remote
+    remote.close()
+
+
+@pytest.mark.parametrize(
+    "fault",
+    [
+        (Door, "receive"),
+        (Door, "receive", SystemExit),
+        (frames, "decode_requests"),
+        (Session, "next_message"),
+        (Sessions, "look"),
+        (descriptors, "are_free"),
+    ],
+)
+def test_server_error_that_loses_work_fails_the_broker(served, fail_once, fault):
+    events = []
+    served.desk.events.on("store_failed", events.append)
+    peer = served.peer()
+    fail_once(*fault)
+    peer.send(frames.Put(1, served.q, 0, [b"x"]))
+    eventually(lambda: events and find_host(served.path) is None)
+    with pytest.raises(StoreFailed) as caught:
+        served.desk.put(served.queue, b"y")
+    assert isinstance(caught.value.__cause__, MemoryError | SystemExit)
+
+
+def test_server_error_in_one_request_fails_only_that_request(served, fail_once):
+    peer = served.peer()
+    fail_once(Session, "seen")
+    assert "MemoryError" in peer.ask(lambda n: frames.Put(n, served.q, 0, [b"x"])).message
+    assert peer.put(served.q, b"y") == 1
+
+
+def test_unencodable_response_fails_only_its_request(unstarted):
+    def broken(*_):
+        raise ValueError("\udc80")
+
+    unstarted.start(verbs={"broken": broken})
+    peer = unstarted.peer()
+    assert isinstance(peer.ask(lambda n: frames.Call(n, "broken", [])), frames.Failed)
+    assert peer.put(unstarted.q, b"y") == 1
+
+
+@pytest.mark.parametrize(
+    "fault", [(frames, "decode_answers"), (Line, "send"), (Line, "received")], ids=lambda f: f[1]
+)
+def test_client_reconnects_after_an_error_and_stores_the_put_once(client, fail_once, fault):
+    orders = client.existing_queue("orders")
+    fail_once(*fault)
+    assert [client.put(orders, b"x"), client.put(orders, b"y")] == [1, 2]
+
+
+def test_unencodable_request_fails_only_itself(client):
+    with pytest.raises(UnicodeEncodeError):
+        client._link.ask(lambda n, _: frames.Call(n, "\udc80", []))
+    assert client.office.queues() == ["orders"]
+
+
+def test_persistent_client_error_fails_the_client(client, monkeypatch):
+    def broken(*_):
+        raise MemoryError
+
+    events = []
+    client.events.on("store_failed", events.append)
+    monkeypatch.setattr(Link, "_flush", broken)
+    with pytest.raises(StoreFailed) as caught:
+        client.office.queues()
+    assert caught.value is client.failure
+    eventually(lambda: events)
+
+
+def test_abort_fails_later_calls_with_the_first_error(client):
+    cause = MemoryError()
+    client.abort("embedq-loop", cause)
+    client.abort("embedq-loop", KeyError())
+    with pytest.raises(StoreFailed) as caught:
+        client.office.queues()
+    assert caught.value.__cause__ is cause
+
+
+def test_client_reconnects_when_the_host_drops_its_session(unstarted, client):
+    sessions = unstarted.server._sessions
+    session = sessions.by_token[client.token]
+    unstarted.server._loop.call_soon_threadsafe(sessions.drop, session, "too_slow", "")
+    assert client.office.queues() == ["orders"]
+    assert sessions.by_token[client.token] is not session
