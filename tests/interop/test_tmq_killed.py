@@ -119,10 +119,10 @@ Access.put = put
     "an acknowledgement is forgotten": (
         """
 from embedq.net import RELEASED
-from embedq_transports.tmq.handout import Handout
-def forget(handout, ending, then=None, end=Handout._end):
-    end(handout, RELEASED if handout.delivery.body.endswith(b"3") else ending, then)
-Handout._end = forget
+from embedq_transports.tmq.subscriptions import InFlightMessage
+def forget(message, ending, then=None, end=InFlightMessage._settle):
+    end(message, RELEASED if message.delivery.body.endswith(b"3") else ending, then)
+InFlightMessage._settle = forget
 """,
         "comes again",
     ),

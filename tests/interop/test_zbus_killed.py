@@ -96,17 +96,17 @@ def test_queues_and_channels_are_after_a_kill_what_they_were(tmp_path: Path) -> 
 PLANTED = {
     "nothing is kept": (
         """
-from embedq_transports.zbus.book import Book
-Book.write = lambda book, broker, entry, then: then(None)
+from embedq_transports.zbus.metadata import ZbusMetadata
+ZbusMetadata.write = lambda log, broker, entry, then: then(None)
 """,
         "mask of a queue",
     ),
     "removals are not kept": (
         """
-from embedq_transports.zbus.book import Book
-def write(book, broker, entry, then, write=Book.write):
-    then(None) if entry.removed else write(book, broker, entry, then)
-Book.write = write
+from embedq_transports.zbus.metadata import ZbusMetadata
+def write(log, broker, entry, then, write=ZbusMetadata.write):
+    then(None) if entry.removed else write(log, broker, entry, then)
+ZbusMetadata.write = write
 """,
         "a queue that was removed is there",
     ),

@@ -5,7 +5,7 @@ from msgspec.structs import replace
 
 from embedq_transports.tmq import answers, requests
 from embedq_transports.tmq.frames import Content, Frame, Kind, encode_frame
-from embedq_transports.tmq.hello import read_hello
+from embedq_transports.tmq.payloads import read_hello
 from tests.transports.tmq.vectors import BY_NAME
 
 PUSH = BY_NAME["V23"].frame
@@ -24,7 +24,7 @@ JOIN = BY_NAME["V14"].frame
     ("V26", answers.delivered(PUSH, first_acquirer=True, acknowledge=False, hide_source=True)),
     ("V30", answers.relayed(BY_NAME["V29"].frame)),
     ("V33", answers.relayed(BY_NAME["V32"].frame)),
-    ("V47", answers.pull_answer(
+    ("V47", answers.pull_response(
         BY_NAME["V46"].frame,
         Frame(Kind.CHANNEL, 300, b"m9", b"c1", b"ch-1", b"one", first_acquirer=True),
     )),
@@ -58,15 +58,15 @@ def test_a_hello_of_ours_is_read_back():
 
 def test_an_admitted_frame_has_a_source_and_needs_an_id_for_a_response():
     bare = Frame(Kind.CHANNEL, 1, response_required=True)
-    assert answers.admitted(bare, b"c1") == Frame(Kind.CHANNEL, 1, source=b"c1")
-    assert answers.admitted(JOIN, b"c1") == JOIN
+    assert answers.normalize(bare, b"c1") == Frame(Kind.CHANNEL, 1, source=b"c1")
+    assert answers.normalize(JOIN, b"c1") == JOIN
 
 
 @pytest.mark.parametrize(("source", "foreign"), [
     (b"", False), (b"c1", False), (b"C1", True), (b"c2", True),
 ])  # fmt: skip
 def test_a_foreign_source_is_told(source, foreign):
-    assert answers.is_foreign(replace(PUSH, source=source), b"c1") is foreign
+    assert answers.has_foreign_source(replace(PUSH, source=source), b"c1") is foreign
 
 
 def test_the_last_hop_is_not_passed_on_but_a_stored_message_is_delivered():
@@ -74,7 +74,7 @@ def test_the_last_hop_is_not_passed_on_but_a_stored_message_is_delivered():
     assert answers.relayed(replace(PUSH, ttl=2)) == replace(PUSH, ttl=1)
     last = answers.delivered(replace(PUSH, ttl=1), first_acquirer=False, acknowledge=False)
     assert last.ttl == 1
-    assert answers.pull_answer(BY_NAME["V46"].frame, replace(PUSH, ttl=1)).ttl == 1
+    assert answers.pull_response(BY_NAME["V46"].frame, replace(PUSH, ttl=1)).ttl == 1
 
 
 def test_the_server_may_give_a_delivery_its_own_id():
@@ -83,7 +83,7 @@ def test_the_server_may_give_a_delivery_its_own_id():
 
 
 def test_the_server_completes_a_waiting_producer():
-    assert answers.made_delivery(PUSH) == Frame(
+    assert answers.server_ack(PUSH) == Frame(
         Kind.DELIVERY, 101, b"m6", target=b"ch-1", first_acquirer=True
     )
 

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import pytest
 
-from embedq_transports.tmq.asked import Asked
+from embedq_transports.tmq.correlation import PendingRequests
 
 M, P = b"m1", b"p1"
 #: A message, as it is asked for and as it is pulled.
@@ -25,118 +25,120 @@ def now() -> Now:
 
 
 @pytest.fixture
-def asked(now) -> Asked:
-    asked = Asked(now, 30.0)
-    asked.asks(*MESSAGE)
-    return asked
+def pending(now) -> PendingRequests:
+    pending = PendingRequests(now, 30.0)
+    pending.add(*MESSAGE)
+    return pending
 
 
-def kept(asked: Asked) -> list[int]:
+def index_sizes(pending: PendingRequests) -> list[int]:
     """The sizes of all that it keeps."""
-    return [len(asked), len(asked._by_id), len(asked._pulled)]
+    return [len(pending), len(pending._by_id), len(pending._pulled)]
 
 
-def test_a_question_is_found_by_its_channel_and_id_until_it_is_answered(asked):
-    question = asked.of_channel("ch", M)
-    assert (question.message_id, question.producer) == (M, P)
-    assert asked.of_channel("other", M) is None
-    assert asked.of_channel("ch", b"m2") is None
-    asked.end(question)
-    assert asked.of_channel("ch", M) is None
-    assert kept(asked) == [0, 0, 0]
+def test_a_question_is_found_by_its_channel_and_id_until_it_is_answered(pending):
+    request = pending.find("ch", M)
+    assert (request.message_id, request.producer) == (M, P)
+    assert pending.find("other", M) is None
+    assert pending.find("ch", b"m2") is None
+    pending.remove(request)
+    assert pending.find("ch", M) is None
+    assert index_sizes(pending) == [0, 0, 0]
 
 
-def test_a_puller_finds_it_by_its_request_and_by_whatever_it_may_call_the_producer(asked):
-    asked.pulled(MESSAGE, "one", b"g1", P)
+def test_a_puller_finds_it_by_its_request_and_by_whatever_it_may_call_the_producer(pending):
+    pending.record_pull(MESSAGE, "one", b"g1", P)
     for target in ("ch", P):
-        assert asked.of_pull("one", b"g1", target) is asked.of_channel("ch", M)
+        assert pending.find_pulled("one", b"g1", target) is pending.find("ch", M)
     for wrong in (
         ("two", b"g1", "ch"),
         ("one", M, "ch"),
         ("one", b"g1", "p1"),
         ("one", b"g1", ""),
     ):
-        assert asked.of_pull(*wrong) is None
+        assert pending.find_pulled(*wrong) is None
 
 
-def test_nobody_is_asked_by_what_was_pulled_and_does_not_wait_for_a_response(asked):
-    asked.pulled(("ch", M, b"somebody else"), "one", b"g1", P)
-    assert kept(asked) == [1, 1, 0]
+def test_nobody_is_asked_by_what_was_pulled_and_does_not_wait_for_a_response(pending):
+    pending.record_pull(("ch", M, b"somebody else"), "one", b"g1", P)
+    assert index_sizes(pending) == [1, 1, 0]
 
 
 @pytest.mark.parametrize("after_s", [29.9, 30.0])
-def test_it_is_kept_for_its_time_and_no_longer(asked, now, after_s):
-    asked.pulled(MESSAGE, "one", b"g1", P)
+def test_it_is_kept_for_its_time_and_no_longer(pending, now, after_s):
+    pending.record_pull(MESSAGE, "one", b"g1", P)
     now.s += after_s
-    found = (asked.of_pull("one", b"g1", "ch"), asked.of_channel("ch", M))
+    found = (pending.find_pulled("one", b"g1", "ch"), pending.find("ch", M))
     is_late = after_s == 30.0
     assert [each is None for each in found] == [is_late] * 2
-    assert kept(asked) == ([0, 0, 0] if is_late else [1, 1, 1])
+    assert index_sizes(pending) == ([0, 0, 0] if is_late else [1, 1, 1])
 
 
-def test_a_pull_does_not_make_it_longer(asked, now):
+def test_a_pull_does_not_make_it_longer(pending, now):
     now.s += 20
-    asked.pulled(MESSAGE, "one", b"g1", P)
+    pending.record_pull(MESSAGE, "one", b"g1", P)
     now.s += 11
-    assert asked.of_pull("one", b"g1", P) is None
+    assert pending.find_pulled("one", b"g1", P) is None
 
 
-def test_asking_again_with_the_same_id_does(asked, now):
-    asked.pulled(MESSAGE, "one", b"g1", P)
+def test_asking_again_with_the_same_id_does(pending, now):
+    pending.record_pull(MESSAGE, "one", b"g1", P)
     now.s += 20
-    asked.asks(*MESSAGE)
+    pending.add(*MESSAGE)
     now.s += 20
-    asked.asks("ch", b"m2", P)
-    assert asked.of_pull("one", b"g1", "ch") is asked.of_channel("ch", M) is not None
-    assert len(asked) == 2
+    pending.add("ch", b"m2", P)
+    assert pending.find_pulled("one", b"g1", "ch") is pending.find("ch", M) is not None
+    assert len(pending) == 2
 
 
-def test_two_producers_with_the_same_id_are_answered_one_by_one_or_as_they_were_pulled(asked):
-    asked.asks("ch", M, b"p2")
-    asked.pulled(("ch", M, b"p2"), "one", b"g1", b"p2")
-    assert asked.of_pull("one", b"g1", "ch").producer == b"p2"
+def test_two_producers_with_the_same_id_are_answered_one_by_one_or_as_they_were_pulled(pending):
+    pending.add("ch", M, b"p2")
+    pending.record_pull(("ch", M, b"p2"), "one", b"g1", b"p2")
+    assert pending.find_pulled("one", b"g1", "ch").producer == b"p2"
     for producer in (P, b"p2"):
-        question = asked.of_channel("ch", M)
-        assert question.producer == producer
-        asked.end(question)
-    assert kept(asked) == [0, 0, 0]
+        request = pending.find("ch", M)
+        assert request.producer == producer
+        pending.remove(request)
+    assert index_sizes(pending) == [0, 0, 0]
 
 
-def test_of_several_pulls_under_one_id_the_oldest_is_meant_and_the_target_tells_them_apart(asked):
+def test_of_several_pulls_under_one_id_the_oldest_is_meant_and_the_target_tells_them_apart(
+    pending,
+):
     for id, channel in ((b"m2", "ch"), (b"m3", "other")):
-        asked.asks(channel, id, P)
-        asked.pulled((channel, id, P), "one", b"g1", b"")
-    asked.pulled(MESSAGE, "one", b"g1", b"")
+        pending.add(channel, id, P)
+        pending.record_pull((channel, id, P), "one", b"g1", b"")
+    pending.record_pull(MESSAGE, "one", b"g1", b"")
     meant = [("ch", b"m2"), ("other", b"m3"), (b"", M)]
     for target, id in meant:
-        question = asked.of_pull("one", b"g1", target)
-        assert question.message_id == id
-        asked.end(question)
-    assert kept(asked) == [0, 0, 0]
+        request = pending.find_pulled("one", b"g1", target)
+        assert request.message_id == id
+        pending.remove(request)
+    assert index_sizes(pending) == [0, 0, 0]
 
 
-def test_who_pulls_a_message_that_has_come_back_answers_instead_of_the_one_before(asked):
-    asked.pulled(MESSAGE, "one", b"g1", P)
-    asked.pulled(MESSAGE, "two", b"g1", P)
-    assert asked.of_pull("one", b"g1", "ch") is None
-    assert asked.of_pull("two", b"g1", "ch") is not None
-    asked.left("two")
-    asked.left("never there")
-    assert asked.of_pull("two", b"g1", "ch") is None
-    asked.pulled(MESSAGE, "three", b"g3", P)
-    asked.end(asked.of_pull("three", b"g3", "ch"))
-    assert kept(asked) == [0, 0, 0]
+def test_who_pulls_a_message_that_has_come_back_answers_instead_of_the_one_before(pending):
+    pending.record_pull(MESSAGE, "one", b"g1", P)
+    pending.record_pull(MESSAGE, "two", b"g1", P)
+    assert pending.find_pulled("one", b"g1", "ch") is None
+    assert pending.find_pulled("two", b"g1", "ch") is not None
+    pending.forget_consumer("two")
+    pending.forget_consumer("never there")
+    assert pending.find_pulled("two", b"g1", "ch") is None
+    pending.record_pull(MESSAGE, "three", b"g3", P)
+    pending.remove(pending.find_pulled("three", b"g3", "ch"))
+    assert index_sizes(pending) == [0, 0, 0]
 
 
-def test_no_more_are_kept_than_ten_thousand_however_they_are_pulled(asked):
+def test_no_more_are_kept_than_ten_thousand_however_they_are_pulled(pending):
     for number in range(20_000):
         id = b"%d" % number
-        asked.asks("ch", id, P)
-        asked.pulled(("ch", id, P), number % 7, id if number % 2 else b"same", P)
-    assert len(asked) == 10_000
-    assert len(asked._by_id) == 10_000
-    held = [each for names in asked._pulled.values() for each in names.values()]
+        pending.add("ch", id, P)
+        pending.record_pull(("ch", id, P), number % 7, id if number % 2 else b"same", P)
+    assert len(pending) == 10_000
+    assert len(pending._by_id) == 10_000
+    held = [each for names in pending._pulled.values() for each in names.values()]
     assert sum(map(len, held)) == 20_000  # each under two targets
-    for puller in range(7):
-        asked.left(puller)
-    assert kept(asked) == [10_000, 10_000, 0]
+    for consumer in range(7):
+        pending.forget_consumer(consumer)
+    assert index_sizes(pending) == [10_000, 10_000, 0]

@@ -4,16 +4,16 @@ import pytest
 from hypothesis import given, strategies as st
 
 from embedq_transports.tmq import requests
-from embedq_transports.tmq.commands import (
+from embedq_transports.tmq.frames import Content, Frame, Kind
+from embedq_transports.tmq.payloads import (
     Command,
+    InvalidCommand,
     QueueOptions,
     QueueStatus,
-    Unreadable,
     encode_options,
     read_command,
     read_options,
 )
-from embedq_transports.tmq.frames import Content, Frame, Kind
 from tests.transports.tmq.vectors import BY_NAME
 
 
@@ -52,7 +52,7 @@ def test_options_name_the_queue_and_are_kept():
 @pytest.mark.parametrize("content", [0, 101, 200, 605, 606, 607, 615, 616, 621, 631, 999, 65535])
 def test_anything_else_is_answered_404(content):
     found = asked(content)
-    assert isinstance(found, Unreadable)
+    assert isinstance(found, InvalidCommand)
     assert found.status == Content.NOT_FOUND
 
 
@@ -89,7 +89,7 @@ def test_an_option_line_is_read(line, expected):
 ])  # fmt: skip
 def test_a_value_that_an_option_cannot_have_is_answered_400(line):
     found = asked(Content.CREATE_QUEUE, line.encode())
-    assert isinstance(found, Unreadable)
+    assert isinstance(found, InvalidCommand)
     assert found.status == Content.BAD_REQUEST
     assert line.partition(":")[0] in found.text
     assert len(found.text) < 100
@@ -120,7 +120,7 @@ def test_options_are_read_as_they_were_written(options):
 @given(st.binary(max_size=60))
 def test_any_payload_is_a_command_or_unreadable(payload):
     found = asked(Content.UPDATE_QUEUE, b"Queue-Limit: " + payload)
-    assert isinstance(found, (Command, Unreadable))
+    assert isinstance(found, (Command, InvalidCommand))
 
 
 def test_a_queue_payload_has_either_form():

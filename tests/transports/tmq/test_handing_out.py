@@ -9,13 +9,10 @@ import pytest
 
 from embedq.net import DONE, RELEASED, Failed, Rejected
 from embedq.net.timers import Timer
-from embedq_transports.tmq.channels import Channel
-from embedq_transports.tmq.commands import QueueOptions, QueueStatus
-from embedq_transports.tmq.debts import Debts
-from embedq_transports.tmq.frames import LITTLE, Frame, encode_frame
-from embedq_transports.tmq.limits import TMQ_LIMITS
-from embedq_transports.tmq.queues import Queue
-from embedq_transports.tmq.terms import Terms
+from embedq_transports.tmq.frames import LITTLE, TMQ_LIMITS, Frame, encode_frame
+from embedq_transports.tmq.options import ListenerConfig
+from embedq_transports.tmq.payloads import QueueOptions, QueueStatus
+from embedq_transports.tmq.subscriptions import Channel, PendingAcks, Queue
 
 
 class Subscription:
@@ -82,13 +79,15 @@ class Delivery:
         self.body = body
         self.attempt = attempt
         self.headers = {name.replace("_", "-"): value for name, value in headers.items()}
-        self.endings: list[Any] = []
+        self.dispositions: list[Any] = []
 
-    def settle(self, ending: object, then: Callable[[None], object] | None = None) -> None:
-        assert not self.endings, "it is settled twice"
-        self.endings.append(ending)
-        if then is not None:
-            then(None)
+    def settle(
+        self, disposition: object, callback: Callable[[None], object] | None = None
+    ) -> None:
+        assert not self.dispositions, "it is settled twice"
+        self.dispositions.append(disposition)
+        if callback is not None:
+            callback(None)
 
     def release(self) -> None:
         self.settle(RELEASED)
@@ -103,7 +102,7 @@ class Client:
     def __init__(self, name: str) -> None:
         self.client_id = name.encode()
         self.peer = f"{name}.test"
-        self.debts = Debts()
+        self.pending_acks = PendingAcks()
         self.joined: dict[Channel, None] = {}
         self.got: list[bytes] = []
         self.unsent: list[Callable[[bool], object]] = []
@@ -118,10 +117,10 @@ class Client:
         self.got.append(data)
         self.unsent.append(left)
 
-    def reads(self, gone: bool = True) -> None:  # noqa: FBT001, FBT002
+    def reads(self, flushed: bool = True) -> None:  # noqa: FBT001, FBT002
         unsent, self.unsent = self.unsent, []
         for left in unsent:
-            left(gone)
+            left(flushed)
 
 
 @pytest.fixture
@@ -131,11 +130,13 @@ def site() -> Site:
 
 @pytest.fixture
 def make(site):
-    def make(*members: Any, terms: dict[str, Any] | None = None, **options: Any) -> Queue:
+    def make(*members: Any, config: dict[str, Any] | None = None, **options: Any) -> Queue:
         channel = Channel("ch", b"ch")
-        listener = Terms(TMQ_LIMITS, QueueOptions(acknowledge_timeout=15_000), **(terms or {}))
+        listener = ListenerConfig(
+            TMQ_LIMITS, QueueOptions(acknowledge_timeout=15_000), **(config or {})
+        )
         queue = channel.queues[1] = Queue(site, channel, 1, listener)
-        queue.change(QueueOptions(**options))
+        queue.set_options(QueueOptions(**options))
         for member in members:
             assert channel.join(member)
         return queue
@@ -143,7 +144,7 @@ def make(site):
     return make
 
 
-def give(site: Site, *deliveries: Delivery) -> Delivery:
+def deliver_all(site: Site, *deliveries: Delivery) -> Delivery:
     for delivery in deliveries:
         site.subscriptions[-1].deliver(delivery)
     return deliveries[0]
@@ -155,43 +156,43 @@ def give(site: Site, *deliveries: Delivery) -> Delivery:
 def test_the_first_copy_that_has_left_settles_the_message(site, make):
     one, two = Client("c1"), Client("c2")
     make(one, two)
-    delivery = give(site, Delivery(site))
-    assert delivery.endings == []
+    delivery = deliver_all(site, Delivery(site))
+    assert delivery.dispositions == []
     two.reads()
-    assert delivery.endings == [DONE]
+    assert delivery.dispositions == [DONE]
     one.reads()
 
 
 def test_a_message_of_which_no_copy_left_goes_back(site, make):
     one, two = Client("c1"), Client("c2")
     make(one, two)
-    delivery = give(site, Delivery(site))
-    one.reads(gone=False)
-    assert delivery.endings == []
-    two.reads(gone=False)
-    assert delivery.endings == [RELEASED]
+    delivery = deliver_all(site, Delivery(site))
+    one.reads(flushed=False)
+    assert delivery.dispositions == []
+    two.reads(flushed=False)
+    assert delivery.dispositions == [RELEASED]
 
 
 def test_what_a_member_has_read_but_not_acknowledged_is_still_its_own(site, make):
     one = Client("c1")
     queue = make(one, request_acknowledge=True)
-    delivery = give(site, Delivery(site, wire_id="m1"))
+    delivery = deliver_all(site, Delivery(site, wire_id="m1"))
     one.reads()
-    assert delivery.endings == []
-    handout = one.debts.find(queue, b"m1")
-    assert handout is not None
-    handout.acknowledged(lambda _: None)
-    assert delivery.endings == [DONE]
-    assert one.debts.all() == []
+    assert delivery.dispositions == []
+    in_flight = one.pending_acks.find(queue, b"m1")
+    assert in_flight is not None
+    in_flight.ack(lambda _: None)
+    assert delivery.dispositions == [DONE]
+    assert one.pending_acks.messages() == []
 
 
 def test_a_message_without_an_id_cannot_be_acknowledged_and_is_done_when_it_has_left(site, make):
     one = Client("c1")
     make(one, request_acknowledge=True, use_message_id=False)
-    delivery = give(site, Delivery(site))
-    assert one.debts.all() == []
+    delivery = deliver_all(site, Delivery(site))
+    assert one.pending_acks.messages() == []
     one.reads()
-    assert delivery.endings == [DONE]
+    assert delivery.dispositions == [DONE]
 
 
 def test_with_nobody_there_nothing_is_asked_for_and_what_comes_late_goes_back(site, make):
@@ -202,7 +203,7 @@ def test_with_nobody_there_nothing_is_asked_for_and_what_comes_late_goes_back(si
     assert not site.subscriptions[-1].is_open
     late = Delivery(site)
     deliver(late)
-    assert late.endings == [RELEASED]
+    assert late.dispositions == [RELEASED]
 
 
 # --- first acquirers ----------------------------------------------------------------------------
@@ -215,27 +216,27 @@ def flags(client: Client) -> list[bool]:
 def test_only_the_first_member_of_a_first_delivery_is_a_first_acquirer(site, make):
     one, two = Client("c1"), Client("c2")
     make(one, two)
-    give(site, Delivery(site), Delivery(site, attempt=2))
+    deliver_all(site, Delivery(site), Delivery(site, attempt=2))
     assert (flags(one), flags(two)) == ([True, False], [False, False])
 
 
-@pytest.mark.parametrize("asks", [True, False])
-@pytest.mark.parametrize("gone", [True, False])
-def test_what_had_left_and_came_back_has_no_first_acquirer(site, make, asks, gone):
+@pytest.mark.parametrize("needs_ack", [True, False])
+@pytest.mark.parametrize("flushed", [True, False])
+def test_what_had_left_and_came_back_has_no_first_acquirer(site, make, needs_ack, flushed):
     members: list[Any] = [Client("c1"), Client("c2")]
-    queue = make(*members, request_acknowledge=asks)
-    first = give(site, Delivery(site, wire_id="m"))
+    queue = make(*members, request_acknowledge=needs_ack)
+    first = deliver_all(site, Delivery(site, wire_id="m"))
     for each in members:
-        each.reads(gone)
+        each.reads(flushed)
     for each in members:
         queue.channel.leave(each)
-        for handout in each.debts.all():
-            handout.gone(each)
-    assert first.endings == [DONE if gone and not asks else RELEASED]
+        for in_flight in each.pending_acks.messages():
+            in_flight.remove_holder(each)
+    assert first.dispositions == [DONE if flushed and not needs_ack else RELEASED]
     three = Client("c3")
     queue.channel.join(three)
-    give(site, Delivery(site, wire_id="m"), Delivery(site, wire_id="m"))
-    assert flags(three) == [not (asks and gone), True]
+    deliver_all(site, Delivery(site, wire_id="m"), Delivery(site, wire_id="m"))
+    assert flags(three) == [not (needs_ack and flushed), True]
 
 
 # --- slow members -------------------------------------------------------------------------------
@@ -243,13 +244,13 @@ def test_what_had_left_and_came_back_has_no_first_acquirer(site, make, asks, gon
 
 def test_nothing_is_asked_for_while_all_members_read_too_slowly(site, make):
     one, two = Client("c1"), Client("c2")
-    make(one, two, terms={"window": 7})
+    make(one, two, config={"window": 7})
     (subscription,) = site.subscriptions
-    give(site, Delivery(site))
+    deliver_all(site, Delivery(site))
     one.is_clogged = True
     site.turn()
     assert subscription.window == 7
-    give(site, Delivery(site))
+    deliver_all(site, Delivery(site))
     two.is_clogged = True
     site.turn()
     assert subscription.window == 0
@@ -262,7 +263,7 @@ def test_it_stops_within_a_turn_before_a_member_would_be_cut(site, make):
     one = Client("c1")
     make(one)
     one.is_full = one.is_clogged = True
-    give(site, Delivery(site))
+    deliver_all(site, Delivery(site))
     assert site.subscriptions[-1].window == 0
     one.is_full = one.is_clogged = False
     one.reads()
@@ -273,19 +274,19 @@ def test_in_turn_a_member_that_is_full_is_passed_over(site, make):
     members = [Client(f"c{number}") for number in range(3)]
     make(*members, queue_status=QueueStatus.ROUND_ROBIN)
     members[1].is_full = True
-    give(site, *(Delivery(site) for _ in range(4)))
+    deliver_all(site, *(Delivery(site) for _ in range(4)))
     assert [len(member.got) for member in members] == [2, 0, 2]
     members[1].is_full = False
-    give(site, *(Delivery(site) for _ in range(3)))
+    deliver_all(site, *(Delivery(site) for _ in range(3)))
     assert [len(member.got) for member in members] == [3, 1, 3]
 
 
 def test_turns_go_on_behind_a_member_that_has_left(site, make):
     members = [Client(f"c{number}") for number in range(3)]
     queue = make(*members, queue_status=QueueStatus.ROUND_ROBIN)
-    give(site, Delivery(site))
+    deliver_all(site, Delivery(site))
     queue.channel.leave(members[0])
-    give(site, Delivery(site), Delivery(site))
+    deliver_all(site, Delivery(site), Delivery(site))
     assert [len(member.got) for member in members] == [1, 1, 1]
 
 
@@ -295,51 +296,53 @@ def test_turns_go_on_behind_a_member_that_has_left(site, make):
 def test_each_message_has_its_own_time_to_be_acknowledged_in(site, make):
     one = Client("c1")
     queue = make(one, request_acknowledge=True)
-    first = give(site, Delivery(site, wire_id="m1"))
+    first = deliver_all(site, Delivery(site, wire_id="m1"))
     site.advance(10)
     second, third = Delivery(site, wire_id="m2"), Delivery(site, wire_id="m3")
-    give(site, second, third)
-    handout = one.debts.find(queue, b"m2")
-    assert handout is not None
-    handout.acknowledged(lambda _: None)
+    deliver_all(site, second, third)
+    in_flight = one.pending_acks.find(queue, b"m2")
+    assert in_flight is not None
+    in_flight.ack(lambda _: None)
     site.advance(5)
-    assert isinstance(first.endings[0], Rejected)
-    assert first.endings[0].detail == "tmq c1.test (c1): no Delivery within 15 seconds"
-    assert (second.endings, third.endings) == ([DONE], [])
+    assert isinstance(first.dispositions[0], Rejected)
+    assert first.dispositions[0].detail == "tmq c1.test (c1): no Delivery within 15 seconds"
+    assert (second.dispositions, third.dispositions) == ([DONE], [])
     site.advance(10)
-    assert isinstance(third.endings[0], Rejected)
+    assert isinstance(third.dispositions[0], Rejected)
 
 
 def test_as_many_redeliveries_as_are_wanted_come_before_the_end(site, make):
     one, two = Client("c1"), Client("c2")
-    make(one, two, terms={"redeliveries": 1}, request_acknowledge=True)
+    make(one, two, config={"redeliveries": 1}, request_acknowledge=True)
     first, last = Delivery(site, wire_id="m"), Delivery(site, attempt=2, wire_id="n")
-    give(site, first, last)
+    deliver_all(site, first, last)
     site.advance(15)
-    assert isinstance(first.endings[0], Failed)
-    assert first.endings[0].error is not None
-    assert first.endings[0].error.message.startswith("c1.test (c1), c2.test (c2): no Delivery")
-    assert isinstance(last.endings[0], Rejected)
+    assert isinstance(first.dispositions[0], Failed)
+    assert first.dispositions[0].error is not None
+    assert first.dispositions[0].error.message.startswith(
+        "c1.test (c1), c2.test (c2): no Delivery"
+    )
+    assert isinstance(last.dispositions[0], Rejected)
 
 
 def test_a_shorter_time_does_not_wait_for_the_longer_one_of_those_before(site, make):
     queue = make(Client("c1"), request_acknowledge=True)
-    first = give(site, Delivery(site, wire_id="m1"))
-    queue.change(QueueOptions(request_acknowledge=True, acknowledge_timeout=1_000))
-    second = give(site, Delivery(site, wire_id="m2"))
+    first = deliver_all(site, Delivery(site, wire_id="m1"))
+    queue.set_options(QueueOptions(request_acknowledge=True, acknowledge_timeout=1_000))
+    second = deliver_all(site, Delivery(site, wire_id="m2"))
     site.advance(1)
-    assert isinstance(second.endings[0], Rejected)
-    assert first.endings == []
+    assert isinstance(second.dispositions[0], Rejected)
+    assert first.dispositions == []
     site.advance(14)
-    assert isinstance(first.endings[0], Rejected)
-    assert "within 15 seconds" in first.endings[0].detail
+    assert isinstance(first.dispositions[0], Rejected)
+    assert "within 15 seconds" in first.dispositions[0].detail
 
 
 def test_a_timeout_of_none_waits_for_ever(site, make):
     make(Client("c1"), request_acknowledge=True, acknowledge_timeout=0)
-    delivery = give(site, Delivery(site, wire_id="m"))
+    delivery = deliver_all(site, Delivery(site, wire_id="m"))
     site.advance(1_000_000)
-    assert delivery.endings == []
+    assert delivery.dispositions == []
 
 
 # --- headers that anybody may have written ------------------------------------------------------
@@ -359,5 +362,5 @@ def test_a_timeout_of_none_waits_for_ever(site, make):
 def test_headers_that_no_frame_can_carry_are_left_out(site, make, headers):
     one = Client("c1")
     make(one)
-    give(site, Delivery(site, **headers))
+    deliver_all(site, Delivery(site, **headers))
     assert one.got == [encode_frame(Frame(0x11, 1, b"f" * 32, b"", b"ch", b"x", True, ttl=15))]

@@ -3,8 +3,8 @@
 import pytest
 
 from embedq_transports.tmq import answers, requests
-from embedq_transports.tmq.commands import Command, read_command
 from embedq_transports.tmq.frames import PREAMBLE, Content, Frame, Kind, Order
+from embedq_transports.tmq.payloads import Command, read_command
 from embedq_transports.tmq.wire import ClientWire, Greeted, LoggedIn, Received, ServerWire
 
 
@@ -34,7 +34,7 @@ class Talk:
         assert data == self.swapped(text)
         (event,) = self.server.feed(data)
         assert isinstance(event, Received)
-        return answers.admitted(event.frame, self.name)
+        return answers.normalize(event.frame, self.name)
 
     def hears(self, frame: Frame | None, text: str) -> Frame:
         assert frame is not None

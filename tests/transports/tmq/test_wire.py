@@ -11,13 +11,14 @@ from embedq_transports.tmq.frames import (
     LITTLE,
     PING,
     PREAMBLE,
+    TMQ_LIMITS,
     Content,
     Frame,
     Kind,
+    TmqLimits,
     encode_frame,
 )
-from embedq_transports.tmq.hello import Hello, read_hello
-from embedq_transports.tmq.limits import TMQ_LIMITS, TmqLimits
+from embedq_transports.tmq.payloads import Hello, read_hello
 from embedq_transports.tmq.wire import (
     ClientWire,
     Dropped,
@@ -67,14 +68,14 @@ def test_a_client_that_waits_is_greeted_before_its_hello():
 @pytest.mark.parametrize("given", [b"TMQ/1.02", b"TMQ/1.00", b"TMQP/2.0", b"TMQ/2"])
 def test_another_version_is_told_ours(given):
     found = fault(ServerWire().feed(given))
-    assert (found.code, found.answer) == (FaultCode.OTHER_VERSION, PREAMBLE)
+    assert (found.code, found.response) == (FaultCode.OTHER_VERSION, PREAMBLE)
 
 
 @pytest.mark.parametrize("given", [b"tmq/1.01", b"GET / HTTP/1.1", b"\0", b"TM/", b"MMQP|"])
 def test_another_protocol_is_told_nothing(given):
     wire = ServerWire()
     found = fault(wire.feed(given))
-    assert (found.code, found.answer) == (FaultCode.BAD_PREAMBLE, b"")
+    assert (found.code, found.response) == (FaultCode.BAD_PREAMBLE, b"")
     assert wire.closed
     assert wire.feed(PREAMBLE) == wire.end() == []
 
@@ -160,7 +161,7 @@ def test_frames_without_a_hop_or_a_meaning_are_dropped_by_a_server():
 def test_a_client_receives_unknown_types_too():
     wire = ClientWire()
     assert wire.feed(PREAMBLE + encode_frame(Frame(0x3F))) == [Greeted(), Received(Frame(0x3F))]
-    assert fault(ClientWire().feed(b"TMQ/1.02")).answer == b""
+    assert fault(ClientWire().feed(b"TMQ/1.02")).response == b""
 
 
 def test_a_payload_at_the_limit_is_read_and_one_more_is_a_fault_before_it_comes():
@@ -239,14 +240,14 @@ def check_mutants(make, count, seed) -> Counter[str]:
     for data in wire_checks.mutated(SESSIONS[2:], count, seed):
         wire = make()
         events = wire.feed(data)
-        assert wire._frames.waiting <= SMALL_BOUND
+        assert wire._frames.buffered <= SMALL_BOUND
         events += wire.end()
         for event in events[:-1]:
             assert isinstance(event, (Greeted, LoggedIn, Received, Dropped))
         last = events[-1] if events else None
         if isinstance(last, Fault):
             assert wire.closed
-            assert last.answer in {b"", PREAMBLE}
+            assert last.response in {b"", PREAMBLE}
             limit = last.request is not None
             assert last.status in ({Content.LIMIT_EXCEEDED} if limit else {0, Content.BAD_REQUEST})
             assert not limit or last.code is FaultCode.TOO_LARGE

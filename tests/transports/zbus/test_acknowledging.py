@@ -76,7 +76,7 @@ def test_a_nack_is_tried_again_and_ends_as_a_dead_letter(broker, queue, ws):
     eventually(lambda: queue.stats().dead == 1)
     (letter,) = queue.dead.list()
     errors = [each.error.message for each in queue.dead.show(letter.id).attempts]
-    assert [each.split(": ", 1)[1] for each in errors] == ["nack of the client", "it is broken"]
+    assert [each.split(": ", 1)[1] for each in errors] == ["nack by the client", "it is broken"]
 
 
 def test_a_reject_is_dead_at_once(queue, ws):

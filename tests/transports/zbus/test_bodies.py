@@ -8,15 +8,15 @@ import msgspec
 import pytest
 
 from embedq.payload import BYTES, JSON, TEXT
-from embedq_transports.zbus.bodies import (
-    BadForm,
-    content_type_of,
+from embedq_transports.zbus.codec.bodies import (
+    InvalidBody,
     from_http,
     from_json,
+    parse_content_type,
     to_http,
     to_json,
 )
-from embedq_transports.zbus.limits import ZBUS_LIMITS, ZbusLimits
+from embedq_transports.zbus.codec.message import ZBUS_LIMITS, ZbusLimits
 
 PARTS = (
     b'preamble\r\n--B\r\nContent-Disposition: form-data; name="a"\r\n\r\nx\r\n--B\r\n'
@@ -78,7 +78,7 @@ def test_a_multipart_form_is_an_object_with_files_in_base64():
     ],
 )
 def test_a_body_that_is_not_its_content_type_is_refused(data, content_type):
-    with pytest.raises(BadForm):
+    with pytest.raises(InvalidBody):
         http(data, content_type)
 
 
@@ -86,11 +86,11 @@ def test_forms_of_too_many_parts_are_refused_before_they_are_kept():
     limits = ZbusLimits(form_parts=3)
     few, many = b"a&b&c", b"a&b&c&d"
     assert from_http(few, "application/x-www-form-urlencoded", limits)[0] == JSON
-    with pytest.raises(BadForm):
+    with pytest.raises(InvalidBody):
         from_http(many, "application/x-www-form-urlencoded", limits)
     part = b'--B\r\nContent-Disposition: form-data; name="a"\r\n\r\nx\r\n'
     assert from_http(part * 3 + b"--B--", "multipart/form-data; boundary=B", limits)[0] == JSON
-    with pytest.raises(BadForm):
+    with pytest.raises(InvalidBody):
         from_http(part * 4 + b"--B--", "multipart/form-data; boundary=B", limits)
 
 
@@ -153,9 +153,9 @@ def test_http_gets_bytes_as_they_are_and_text_in_its_charset(kind, body, content
 
 
 def test_a_content_type_is_read_whatever_stands_in_it():
-    assert content_type_of('Text/Plain ; Charset="a;b"; x') == (
+    assert parse_content_type('Text/Plain ; Charset="a;b"; x') == (
         "text/plain",
         {"charset": "a;b", "x": ""},
     )
-    assert content_type_of("a/b;\r\nc=d")[0] == "a/b"
-    assert content_type_of(None) == ("", {})
+    assert parse_content_type("a/b;\r\nc=d")[0] == "a/b"
+    assert parse_content_type(None) == ("", {})

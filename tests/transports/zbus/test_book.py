@@ -8,8 +8,8 @@ from typing import Any
 from embedq import Broker
 from embedq.errors import StoreBusy
 from embedq.net import TokenFile
-from embedq_transports.zbus import book, hub
-from embedq_transports.zbus.book import BOOK
+from embedq_transports.metadata_log import MetadataLog
+from embedq_transports.zbus.metadata import METADATA_QUEUE
 from tests.interop.speakers import until
 from tests.transports.zbus.conftest import URL
 from tests.transports.zbus.ends import Ws
@@ -31,7 +31,7 @@ def query(**headers: Any) -> dict[str, Any]:
 
 
 def entries(broker) -> int:
-    return len(broker.queue(BOOK).peek(100))
+    return len(broker.queue(METADATA_QUEUE).peek(100))
 
 
 def test_types_masks_filters_and_creators_are_what_they_were(tmp_path):
@@ -103,16 +103,16 @@ def test_what_is_known_already_is_not_written_again(broker, ws):
     for client in clients:
         client.do(**create(channel="c", mqMask=4))
         client.do(cmd="remove", mq="q", channel="nothing")
-    assert broker.queue(BOOK).stats().put == 1
+    assert broker.queue(METADATA_QUEUE).stats().put == 1
 
 
 def test_the_book_itself_is_no_queue_of_clients(broker, ws):
     client = ws()
     client.do(**create())
     for command in ("create", "remove"):
-        assert client.do(cmd=command, mq=BOOK, channel="c")["status"] == 403
+        assert client.do(cmd=command, mq=METADATA_QUEUE, channel="c")["status"] == 403
     for command in ("pub", "sub", "take", "query"):
-        assert client.do("x", cmd=command, mq=BOOK, channel="c")["status"] == 404
+        assert client.do("x", cmd=command, mq=METADATA_QUEUE, channel="c")["status"] == 404
     assert [each["name"] for each in client.do(cmd="query")["body"]] == ["q"]
     assert entries(broker) == 1
 
@@ -134,14 +134,14 @@ def test_who_may_not_remove_a_channel_changes_nothing_about_it(broker, tmp_path,
 def test_clients_wait_until_the_book_is_read(tmp_path, monkeypatch):
     path = tmp_path / "q.db"
     restarted(path, create(mqMask=4), {"cmd": "remove", "mq": "q"})
-    read, failures = book.read_book, iter([StoreBusy("not now")])
+    read, failures = MetadataLog._read, iter([StoreBusy("not now")])
 
-    def fails_first(broker):
+    def fails_first(log, broker):
         for failure in failures:
             raise failure
-        return read(broker)
+        return read(log, broker)
 
-    monkeypatch.setattr(hub, "read_book", fails_first)
+    monkeypatch.setattr(MetadataLog, "_read", fails_first)
     with Broker(path) as broker:
         listener = broker.listen(URL)
         with closing(Ws(listener)) as client:

@@ -7,7 +7,7 @@ import json
 import pytest
 
 from embedq_transports.zbus import ZBUS
-from embedq_transports.zbus.calls import _names_in
+from embedq_transports.zbus.rpc import _url_prefixes
 from tests.transports.zbus.conftest import URL
 from tests.transports.zbus.ends import Http, Ws
 
@@ -117,10 +117,10 @@ def test_the_longest_name_in_a_url_is_called(service, ws):
 
 
 def test_names_in_a_url_end_with_its_segments():
-    assert _names_in("/a/b?c/d") == ["/a/b", "a/b", "/a", "a"]
-    assert _names_in("a/b") == ["a/b", "a"]
-    assert _names_in("/") == ["/"]
-    assert len(_names_in("/a" * 1000)) <= 66
+    assert _url_prefixes("/a/b?c/d") == ["/a/b", "a/b", "/a", "a"]
+    assert _url_prefixes("a/b") == ["a/b", "a"]
+    assert _url_prefixes("/") == ["/"]
+    assert len(_url_prefixes("/a" * 1000)) <= 66
 
 
 def test_a_service_without_a_subscriber_is_a_bad_gateway(ws, http):

@@ -8,7 +8,7 @@ import pytest
 
 from embedq.net import NetLimits
 from embedq_transports.zbus import ZBUS, commands
-from embedq_transports.zbus.channels import tell_removed
+from embedq_transports.zbus.subscriptions import notify_removed
 from tests.conformance.transport_suite import PATIENCE_S, eventually
 from tests.transports.zbus.conftest import URL
 from tests.transports.zbus.ends import Ws
@@ -278,9 +278,9 @@ def test_more_subscriptions_than_allowed_are_told(broker, ends):
 def test_who_is_gone_when_a_removal_is_done_keeps_no_other_from_being_told(queue, ws, monkeypatch):
     def after_one_has_gone(watches):
         watches[0].session.connection.channel.connection_lost(None)
-        tell_removed(watches)
+        notify_removed(watches)
 
-    monkeypatch.setattr(commands, "tell_removed", after_one_has_gone)
+    monkeypatch.setattr(commands, "notify_removed", after_one_has_gone)
     subscribe(ws(), window=0)
     other = subscribe(ws(), window=0)
     assert ws().do(cmd="remove", mq="q", channel="c")["status"] == 200

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import pytest
 
-from embedq_transports.zbus.message import LONG, BadInteger, Message
+from embedq_transports.zbus.codec.message import LONG_MAX, BadInteger, Message
 
 
 @pytest.mark.parametrize(
@@ -25,9 +25,9 @@ def test_what_is_no_number_is_told_as_the_original_does(value):
 
 def test_the_number_of_a_message_may_be_larger_than_an_int():
     for value in (2**31, str(2**31), 2**63 - 1):
-        assert Message({}, {"offset": value}).number("offset", LONG) == int(value)
+        assert Message({}, {"offset": value}).number("offset", LONG_MAX) == int(value)
     with pytest.raises(BadInteger):
-        Message({}, {"offset": str(2**63)}).number("offset", LONG)
+        Message({}, {"offset": str(2**63)}).number("offset", LONG_MAX)
 
 
 def test_a_flag_is_true_in_any_case_and_all_else_is_false():

@@ -8,10 +8,10 @@ import json
 
 import pytest
 
-from embedq_transports.zbus.headers import read_headers
-from embedq_transports.zbus.limits import ZBUS_LIMITS
-from embedq_transports.zbus.requests import message_of_json, message_of_request
-from embedq_transports.zbus.signing import candidates, proof
+from embedq_transports.zbus.codec.http import read_headers
+from embedq_transports.zbus.codec.message import ZBUS_LIMITS
+from embedq_transports.zbus.codec.signing import candidates, verifier
+from embedq_transports.zbus.wire import parse_http_message, parse_json_message
 from tests.transports.zbus.vectors import API_KEY, SECRET
 
 A = '{"headers":{"cmd":"pub","mq":"MyMQ","id":"11111111-1111-4111-8111-111111111111"},"body":"hello"}'  # noqa: E501
@@ -112,45 +112,47 @@ def signed(text: str, fields: str | None, signature: str, **headers: object):
     found["headers"] |= {"apiKey": API_KEY, "signature": signature, **headers}
     if fields is not None:
         found["headers"]["signFields"] = fields
-    return message_of_json(json.dumps(found).encode(), keep_raw=True)
+    return parse_json_message(json.dumps(found).encode(), keep_raw=True)
 
 
 @pytest.mark.parametrize("case", SIGNED)
 def test_a_signature_of_a_real_client_is_that_of_its_message(case):
     message = signed(*SIGNED[case])
-    assert proof(message, constant=False)(SECRET.encode())
+    assert verifier(message, constant=False)(SECRET.encode())
 
 
 @pytest.mark.parametrize("case", SIGNED)
 def test_a_signature_counts_in_upper_case_as_the_document_says(case):
     text, fields, signature = SIGNED[case]
-    assert proof(signed(text, fields, signature.upper()), constant=False)(SECRET.encode())
+    assert verifier(signed(text, fields, signature.upper()), constant=False)(SECRET.encode())
 
 
 @pytest.mark.parametrize("case", SIGNED)
 def test_another_secret_proves_nothing(case):
-    assert not proof(signed(*SIGNED[case]), constant=True)(SECRET.encode() + b"x")
+    assert not verifier(signed(*SIGNED[case]), constant=True)(SECRET.encode() + b"x")
 
 
 @pytest.mark.parametrize("case", [each for each in SIGNED if "headers" in each or "2018" in each])
 def test_a_header_that_is_changed_breaks_the_signature(case):
     text, fields, signature = SIGNED[case]
-    assert not proof(signed(text, fields, signature, mq="Other"), constant=True)(SECRET.encode())
+    assert not verifier(signed(text, fields, signature, mq="Other"), constant=True)(
+        SECRET.encode()
+    )
 
 
 @pytest.mark.parametrize("case", ["A of all of 2018", "A body", "A all"])
 def test_a_body_that_is_changed_breaks_the_signature(case):
     text, fields, signature = SIGNED[case]
     forged = text.replace("hello", "hullo")
-    assert not proof(signed(forged, fields, signature), constant=True)(SECRET.encode())
+    assert not verifier(signed(forged, fields, signature), constant=True)(SECRET.encode())
 
 
 @pytest.mark.parametrize("fields", CONSTANT)
 @pytest.mark.parametrize("text", [A, B, D, G])
 def test_a_signature_of_nothing_counts_only_where_it_is_allowed(text, fields):
     message = signed(text, fields, CONSTANT[fields])
-    assert proof(message, constant=True)(SECRET.encode())
-    assert not proof(message, constant=False)(SECRET.encode())
+    assert verifier(message, constant=True)(SECRET.encode())
+    assert not verifier(message, constant=False)(SECRET.encode())
 
 
 def test_numbers_are_signed_as_they_were_written():
@@ -158,21 +160,21 @@ def test_numbers_are_signed_as_they_were_written():
         '{"body":{"a":1.0,"b":1e+20,"c":1E2},"headers":{"apiKey":"K","cmd":"pub",'
         '"signFields":"body"}}'
     )
-    message = message_of_json(raw.encode(), keep_raw=True)
+    message = parse_json_message(raw.encode(), keep_raw=True)
     wanted = '{"body":{"a":1.0,"b":1e+20,"c":1E2},"headers":{"apiKey":"K","signFields":"body"}}'
     assert wanted in list(candidates(message, constant=False))
 
 
 def test_java_escapes_control_characters_in_upper_case_and_more_of_them():
     raw = '{"body":"\\u001b\\u007f\\u2028\\n","headers":{"apiKey":"K","signFields":"body"}}'
-    texts = list(candidates(message_of_json(raw.encode(), keep_raw=True), constant=False))
+    texts = list(candidates(parse_json_message(raw.encode(), keep_raw=True), constant=False))
     assert any('"\\u001B\\u007F\\u2028\\n"' in text for text in texts)
     assert any('"\\u001b\x7f\u2028\\n"' in text for text in texts)
 
 
 def test_blanks_between_fields_are_none():
     raw = '{"headers":{"apiKey":"K","cmd":"pub","mq":"M","signFields":"h.cmd, h.mq"}}'
-    texts = list(candidates(message_of_json(raw.encode(), keep_raw=True), constant=False))
+    texts = list(candidates(parse_json_message(raw.encode(), keep_raw=True), constant=False))
     wanted = '{"headers":{"apiKey":"K","cmd":"pub","mq":"M","signFields":"h.cmd, h.mq"}}'
     assert wanted in texts
 
@@ -181,7 +183,7 @@ def test_a_request_over_http_is_signed_without_what_its_library_adds():
     headers = [(b"Host", b"x"), (b"cmd", b"pub"), (b"mq", b"M"), (b"apiKey", b"K")]
     headers += [(b"signFields", b"h.*,body"), (b"Content-Length", b"7")]
     headers += [(b"Content-Type", b"application/json"), (b"signature", b"00")]
-    message = message_of_request("POST", b"/", *read_headers(headers), b'{"a":1}', ZBUS_LIMITS)
+    message = parse_http_message("POST", b"/", *read_headers(headers), b'{"a":1}', ZBUS_LIMITS)
     texts = list(candidates(message, constant=False))
     wanted = (
         '{"body":{"a":1},"headers":{"Content-Type":"application/json","apiKey":"K","cmd":"pub",'
@@ -198,14 +200,14 @@ def test_a_name_that_is_added_in_another_case_breaks_the_signature():
                          hashlib.sha256).hexdigest()  # fmt: skip
     for added, proves in [("", True), (',"MQ":"mine"', True), (',"MQ":"other"', False)]:
         signed_text = wanted[:-2] + f',"signature":"{signature}"' + added + "}}"
-        message = message_of_json(signed_text.encode(), keep_raw=True)
-        assert proof(message, constant=False)(secret) is proves
+        message = parse_json_message(signed_text.encode(), keep_raw=True)
+        assert verifier(message, constant=False)(secret) is proves
 
 
 def test_what_is_called_over_http_has_to_be_signed():
     def texts(*headers: tuple[bytes, bytes]) -> list[str]:
         headers = ((b"apiKey", b"K"), (b"signature", b"00"), *headers)
-        message = message_of_request("GET", b"/svc", *read_headers(headers), b"", ZBUS_LIMITS)
+        message = parse_http_message("GET", b"/svc", *read_headers(headers), b"", ZBUS_LIMITS)
         return list(candidates(message, constant=False))
 
     assert '{"headers":{"apiKey":"K","cmd":"pub"}}' in texts((b"cmd", b"pub"))
@@ -214,8 +216,8 @@ def test_what_is_called_over_http_has_to_be_signed():
 
 def test_json_too_deep_to_be_read_proves_nothing():
     deep = b'{"headers":{"apiKey":"K"},"body":' + b"[" * 900 + b"]" * 900 + b"}"
-    message = message_of_json(deep, keep_raw=True)
-    assert not proof(message, constant=False)(b"secret")
+    message = parse_json_message(deep, keep_raw=True)
+    assert not verifier(message, constant=False)(b"secret")
 
 
 def test_the_candidates_are_a_handful():

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import pytest
 
-from embedq_transports.zbus.tags import BadFilter, Filter
+from embedq_transports.zbus.filters import BadFilter, Filter
 
 
 @pytest.mark.parametrize(
@@ -28,12 +28,12 @@ from embedq_transports.zbus.tags import BadFilter, Filter
 def test_a_filter_wants_what_its_grammar_says(text, wanted, unwanted):
     found = Filter(text)
     for tag in wanted:
-        assert found.wants(tag), tag
+        assert found.matches(tag), tag
     for tag in unwanted:
-        assert not found.wants(tag), tag
+        assert not found.matches(tag), tag
 
 
 def test_a_filter_has_at_most_127_bytes():
-    assert Filter("a" * 127).wants("a" * 127)
+    assert Filter("a" * 127).matches("a" * 127)
     with pytest.raises(BadFilter, match="127"):
         Filter("ä" * 64)

@@ -8,7 +8,7 @@ import pytest
 
 from embedq.net import TokenFile
 from embedq_transports.zbus import ZBUS
-from embedq_transports.zbus.visitors import Visitors
+from embedq_transports.zbus.codec.origins import OriginPolicy
 from tests.transports.zbus.conftest import URL
 from tests.transports.zbus.ends import Http, Ws
 from tests.transports.zbus.frames_of import UPGRADE
@@ -137,6 +137,6 @@ def test_pages_that_may_send_over_http_may_not_open_a_websocket_and_the_other_wa
 
 
 def test_programs_that_say_nothing_of_pages_are_left_alone():
-    own = Visitors(hosts=frozenset())
-    assert own.refuses(None, None, None, websocket=False) is None
-    assert own.refuses("localhost", None, None, websocket=True) is None
+    own = OriginPolicy(hosts=frozenset())
+    assert own.check(None, None, None, websocket=False) is None
+    assert own.check("localhost", None, None, websocket=True) is None

@@ -9,9 +9,17 @@ import pytest
 from websockets.frames import Opcode
 
 from embedq.payload import JSON
-from embedq_transports.zbus.limits import ZbusLimits
-from embedq_transports.zbus.message import Came, Ended, Fault, Malformed, Message, Opened, Write
-from embedq_transports.zbus.visitors import Visitors
+from embedq_transports.zbus.codec.message import (
+    Closed,
+    Fault,
+    Malformed,
+    Message,
+    Received,
+    Upgraded,
+    Write,
+    ZbusLimits,
+)
+from embedq_transports.zbus.codec.origins import OriginPolicy
 from embedq_transports.zbus.wire import ServerWire
 from tests.transports.zbus.frames_of import UPGRADE, frame, message
 from tests.transports.zbus.vectors import WEBSOCKET
@@ -28,14 +36,14 @@ def fed(data: bytes, wire: ServerWire | None = None) -> list[Any]:
 
 def only(data: bytes, wire: ServerWire | None = None) -> Message:
     (event,) = (wire or ServerWire()).feed(data)
-    assert isinstance(event, Came)
+    assert isinstance(event, Received)
     return event.message
 
 
 def opened(limits: ZbusLimits = SMALL, **options) -> ServerWire:
     wire = ServerWire(limits, **options)
     (event,) = wire.feed(UPGRADE)
-    assert isinstance(event, Opened)
+    assert isinstance(event, Upgraded)
     return wire
 
 
@@ -62,7 +70,7 @@ def test_each_recorded_websocket_message_is_read(vector):
 
 def test_any_path_opens_a_websocket_in_the_answer_that_clients_know():
     (event,) = fed(UPGRADE)
-    assert event == Opened(
+    assert event == Upgraded(
         b"HTTP/1.1 101 Switching Protocols\r\nupgrade: websocket\r\nconnection: upgrade\r\n"
         b"sec-websocket-accept: s3pPLMBiTxaQ9kYGzzhZRbK+xOo=\r\n\r\n"
     )
@@ -85,7 +93,7 @@ def test_extensions_and_subprotocols_are_offered_in_vain():
 )
 def test_a_handshake_that_is_none_is_refused(old, new, status):
     events = fed(UPGRADE.replace(old, new))
-    assert fault(events).answer.startswith(b"HTTP/1.1 " + status)
+    assert fault(events).response.startswith(b"HTTP/1.1 " + status)
 
 
 def test_a_wish_for_another_protocol_is_not_heard():
@@ -102,13 +110,15 @@ def test_pages_of_other_origins_are_refused_unless_they_are_named():
     good = UPGRADE.replace(b"Host:", b"Origin: http://good\r\nHost:")
 
     def picky() -> ServerWire:
-        return ServerWire(visitors=Visitors(frozenset({"http://good"})))
+        return ServerWire(origin_policy=OriginPolicy(frozenset({"http://good"})))
 
     for refused in (evil, older):
-        assert fault(picky().feed(refused)).answer.startswith(b"HTTP/1.1 403")
+        assert fault(picky().feed(refused)).response.startswith(b"HTTP/1.1 403")
     for welcome in (own, good, UPGRADE):  # the last one is of no page at all
-        assert isinstance(picky().feed(welcome)[0], Opened)
-    assert isinstance(ServerWire(visitors=Visitors(frozenset({"*"}))).feed(evil)[0], Opened)
+        assert isinstance(picky().feed(welcome)[0], Upgraded)
+    assert isinstance(
+        ServerWire(origin_policy=OriginPolicy(frozenset({"*"}))).feed(evil)[0], Upgraded
+    )
 
 
 def test_a_message_has_five_members_and_all_others_are_passed_over():
@@ -197,19 +207,19 @@ def test_headers_may_be_missing_or_null():
 def test_a_frame_that_breaks_the_protocol_ends_its_connection_with_a_code(data, code):
     wire = opened()
     found = fault(wire.feed(data + message(headers={})))
-    assert found.answer[:1] == b"\x88"
-    assert found.answer[2:4] == code
+    assert found.response[:1] == b"\x88"
+    assert found.response[2:4] == code
     assert wire.closed
     assert wire.feed(message(headers={})) == wire.end() == []
 
 
 def test_a_close_is_echoed():
     wire = opened()
-    assert wire.feed(frame(b"\x03\xe8", Opcode.CLOSE)) == [Ended(b"\x88\x02\x03\xe8")]
+    assert wire.feed(frame(b"\x03\xe8", Opcode.CLOSE)) == [Closed(b"\x88\x02\x03\xe8")]
     assert wire.closed
 
 
 def test_what_comes_before_a_fault_counts():
     first, second = opened().feed(message(headers={"mq": "q"}) + b"\x81\x02{}")
-    assert isinstance(first, Came)
+    assert isinstance(first, Received)
     assert isinstance(second, Fault)

@@ -1,28 +1,25 @@
-"""The frames that a TMQ server makes or changes on the way through.
+"""Builders for the frames that a TMQ server sends or forwards."""
 
-Knows: what it sets in each (docs/protocols/tmq.md, sections Rules, Statuses, Pull, Acknowledge).
-Does not know: queues, members, pending deliveries: it is told what to say.
-"""
+from __future__ import annotations
 
 from msgspec.structs import replace
 
 from embedq_transports.tmq.frames import Content, Frame, Kind
 
 
-def is_foreign(frame: Frame, client_id: bytes) -> bool:
-    """Tell whether the frame claims to come from somebody else: the connection is to be closed.
+def has_foreign_source(frame: Frame, client_id: bytes) -> bool:
+    """Return whether the frame's source is another client, which closes the connection.
 
-    Big-endian clients of the oldest kind send payloads from 253 bytes on without a marker; that
-    is read out of step, and shows up here.
+    This also catches Twino 2.0.1-beta, which omits the length marker for payloads of 253 bytes or
+    more and so desynchronizes the stream.
     """
     return bool(frame.source) and frame.source != client_id
 
 
-def admitted(frame: Frame, client_id: bytes) -> Frame:
-    """Return an inbound frame as the server works with it (section Rules).
+def normalize(frame: Frame, client_id: bytes) -> Frame:
+    """Fill in an inbound frame's empty source, and clear RS if it has no message id.
 
-    An empty source becomes the client's id. Without a message id nobody could match a response,
-    so none is required.
+    A client cannot match a response without a message id.
     """
     return replace(
         frame,
@@ -31,8 +28,11 @@ def admitted(frame: Frame, client_id: bytes) -> Frame:
     )
 
 
+admitted = normalize  # Compatibility alias (0.1.0).
+
+
 def relayed(frame: Frame) -> Frame | None:
-    """Return a frame as it is passed on: one hop less; None when its last hop is used up."""
+    """Return the frame with its TTL decremented, or None if the TTL is exhausted."""
     return replace(frame, ttl=frame.ttl - 1) if frame.ttl > 1 else None
 
 
@@ -44,10 +44,10 @@ def delivered(
     hide_source: bool = False,
     message_id: bytes | None = None,
 ) -> Frame:
-    """Return a push as a consumer gets it: the server alone decides about FA and AC.
+    """Build the frame that delivers a push to a consumer. The server sets FA and AC.
 
-    One hop less, but never none: the consumer would drop it, and a stored message is owed.
-    `message_id` replaces the producer's.
+    The TTL is decremented but stays at least 1, because clients drop frames with TTL 0.
+    `message_id` replaces the producer's id.
     """
     return replace(
         push,
@@ -61,19 +61,19 @@ def delivered(
 
 
 def accepted(client_id: bytes, message_id: bytes = b"") -> Frame:
-    """Return the answer to a Hello: the target is the id that the client has from now on."""
+    """Build the 202 response to a Hello. Its target is the client's assigned id."""
     return Frame(Kind.SERVER, Content.ACCEPTED, message_id, target=client_id, first_acquirer=True)
 
 
 def refused(status: int, message_id: bytes = b"") -> Frame:
-    """Return the answer to a Hello before closing: 400, 401, or 503 when the id is online."""
+    """Build the response that rejects a Hello: 400, 401, or 503 for a duplicate id."""
     return Frame(Kind.SERVER, status, message_id, first_acquirer=True)
 
 
 def status_for(request: Frame, status: int) -> Frame:
-    """Return a status answer: the request's id; the target is the channel for a push.
+    """Build a status response to a normalized request.
 
-    `request` is admitted(): its source is filled in.
+    Its target is the channel for a push, and the requesting client otherwise.
     """
     return Frame(
         Kind.RESPONSE,
@@ -84,8 +84,8 @@ def status_for(request: Frame, status: int) -> Frame:
     )
 
 
-def pull_answer(request: Frame, message: Frame, *, hide_source: bool = False) -> Frame:
-    """Return the message for a pull: a Response with the request's id (section Pull)."""
+def pull_response(request: Frame, message: Frame, *, hide_source: bool = False) -> Frame:
+    """Build the Response frame that carries a pulled message under the request's id."""
     return replace(
         message,
         kind=Kind.RESPONSE,
@@ -97,8 +97,8 @@ def pull_answer(request: Frame, message: Frame, *, hide_source: bool = False) ->
     )
 
 
-def made_delivery(push: Frame) -> Frame:
-    """Return the server's own acknowledgement of a push, which completes a waiting producer."""
+def server_ack(push: Frame) -> Frame:
+    """Build the server's own acknowledgement of a push."""
     return Frame(
         Kind.DELIVERY, push.content_type, push.message_id, target=push.target, first_acquirer=True
     )

@@ -1,200 +1,332 @@
-"""What a client wants of a TMQ server: Server frames read into commands.
+"""TMQ commands: join and leave channels, and create, update and remove channels and queues."""
 
-Knows: command codes, the two forms of a queue payload, option lines (docs/protocols/tmq.md,
-section Commands). Does not know: which channels exist or who may change them.
-"""
+from __future__ import annotations
 
-import re
-from enum import StrEnum
+from collections.abc import Callable, Sequence
+from functools import partial
 from typing import Final
 
-import msgspec
-
-from embedq_transports.tmq.frames import CONTENT_MOST, Content, Frame
-
-_ID_BYTES: Final = 2
-_NUMBER: Final = re.compile("[0-9]{1,10}")
-_TRUE: Final = frozenset({"1", "true"})
-_FALSE: Final = frozenset({"0", "false"})
-
-
-class QueueStatus(StrEnum):
-    """How a queue hands out its messages; the value is what stock clients write."""
-
-    ROUTE = "route"
-    PUSH = "push"
-    PULL = "pull"
-    ROUND_ROBIN = "roundrobin"
-    PAUSED = "pause"
-    STOPPED = "stop"
-
-
-_STATUSES: Final = {
-    **{status.value: status for status in QueueStatus},
-    "rr": QueueStatus.ROUND_ROBIN,
-    "round": QueueStatus.ROUND_ROBIN,
-    "robin": QueueStatus.ROUND_ROBIN,
-    "round-robin": QueueStatus.ROUND_ROBIN,
-    "paused": QueueStatus.PAUSED,
-    "stopped": QueueStatus.STOPPED,
-}
-
-
-class QueueOptions(msgspec.Struct, frozen=True, kw_only=True):
-    """Option lines; None is "not said". Times are milliseconds."""
-
-    content_type: int | None = None
-    only_first_acquirer: bool | None = None
-    request_acknowledge: bool | None = None
-    acknowledge_timeout: int | None = None
-    message_timeout: int | None = None
-    use_message_id: bool | None = None
-    wait_for_acknowledge: bool | None = None
-    hide_client_names: bool | None = None
-    queue_status: QueueStatus | None = None
-    allow_multiple_queues: bool | None = None
-    allowed_queues: tuple[int, ...] | None = None
-    destroy_when_empty: bool | None = None
-    client_limit: int | None = None
-    queue_limit: int | None = None
-    message_limit: int | None = None
-    message_size_limit: int | None = None
-    message_delivery_handler: str | None = None
-    channel_event_handler: str | None = None
-    channel_authenticator: str | None = None
-    #: Lines with a key that no program of the time knew, the key in lower case.
-    others: tuple[tuple[str, str], ...] = ()
-
-
-_WHOLE: Final = frozenset(
-    "acknowledge_timeout message_timeout client_limit queue_limit message_limit "
-    "message_size_limit".split()
+from embedq.errors import (
+    EmbedqError,
+    LimitExceeded,
+    NotAllowed,
+    QueueFull,
+    QueueNotFound,
+    StoreFull,
+    UsageError,
 )
-_TEXT: Final = frozenset(
-    {"message_delivery_handler", "channel_event_handler", "channel_authenticator"}
-)
-_KEYS: Final = {
-    name.replace("_", "-"): name for name in QueueOptions.__struct_fields__ if name != "others"
-}
+from embedq_transports.tmq.frames import Content, Frame
+from embedq_transports.tmq.mapping import channel_name, queue_name
+from embedq_transports.tmq.metadata import make_entry
+from embedq_transports.tmq.options import QueueConfig, merge_options, resolve_queue_config
+from embedq_transports.tmq.payloads import Command, QueueOptions, QueueStatus
+from embedq_transports.tmq.registry import Registry
+from embedq_transports.tmq.subscriptions import Channel, Member, Queue
 
-_Value = int | str | QueueStatus | tuple[int, ...]
-
-
-class Command(msgspec.Struct, frozen=True):
-    """A command of the frame's content type for the channel that is its target.
-
-    `queue` is the content type of the queue meant, None when the payload names none.
-    """
-
-    content: Content
-    channel: bytes
-    queue: int | None = None
-    options: QueueOptions = QueueOptions()
+Respond = Callable[[int], object]
+_MANAGE: Final = "manage"
 
 
-class Unreadable(msgspec.Struct, frozen=True):
-    """No command: `status` is the answer when the frame requires one, `text` says why."""
-
-    status: Content
-    text: str
-
-
-_PLAIN: Final = frozenset({Content.JOIN, Content.LEAVE, Content.REMOVE_CHANNEL})
-_WITH_OPTIONS: Final = frozenset(
-    {Content.CREATE_CHANNEL, Content.CREATE_QUEUE, Content.REMOVE_QUEUE, Content.UPDATE_QUEUE}
-)
-# A queue that such a payload does not name is the one of content type 0.
-_NEEDS_QUEUE: Final = _WITH_OPTIONS - {Content.CREATE_CHANNEL}
+def error_status(error: EmbedqError) -> int:
+    """Return the TMQ status code for an error."""
+    if isinstance(error, QueueNotFound):
+        return Content.NOT_FOUND
+    if isinstance(error, NotAllowed):
+        return Content.UNAUTHORIZED
+    if isinstance(error, QueueFull | StoreFull | LimitExceeded):
+        return Content.LIMIT_EXCEEDED
+    return Content.BAD_REQUEST if isinstance(error, UsageError) else Content.FAILED
 
 
-def read_command(frame: Frame) -> Command | Unreadable:
-    """Read a Server frame; every other content type is Unreadable with 404."""
-    try:
-        content = Content(frame.content_type)
-    except ValueError:
-        content = None
-    if content in _PLAIN:
-        return Command(content, frame.target)
-    if content not in _WITH_OPTIONS:
-        text = f"the server knows no command {frame.content_type}"
-        return Unreadable(Content.NOT_FOUND, text)
-    named = content in _NEEDS_QUEUE
-    # The id is little-endian in every release, also where the frame's own order is not.
-    if named and len(frame.payload) == _ID_BYTES:
-        return Command(content, frame.target, int.from_bytes(frame.payload, "little"))
-    try:
-        options = read_options(frame.payload)
-    except ValueError as error:
-        return Unreadable(Content.BAD_REQUEST, str(error))
-    queue = options.content_type
-    return Command(content, frame.target, (queue or 0) if named else queue, options)
+class CommandRunner:
+    """Executes one command and calls `respond` exactly once with its status."""
 
+    def __init__(
+        self, registry: Registry, client: Member, command: Command, respond: Respond
+    ) -> None:
+        self._registry = registry
+        self._client = client
+        self._command = command
+        self._respond = respond
 
-def read_options(payload: bytes) -> QueueOptions:
-    """Read option lines that end in CRLF or LF; the last of equal keys wins.
+    def run(self) -> None:
+        """Start the command. It may complete before this method returns."""
+        self._resolve(self._execute)
 
-    Raises ValueError, naming the line, for a value that its key cannot have.
-    """
-    found: dict[str, _Value] = {}
-    others: dict[str, str] = {}
-    for line in payload.decode("utf-8", "replace").replace("\r\n", "\n").split("\n"):
-        key, colon, value = (part.strip() for part in line.partition(":"))
-        if not colon:
-            continue
-        name = _KEYS.get(key.lower())
-        if name is None:
-            others[key.lower()] = value
+    def _resolve(self, callback: Callable[[], object]) -> None:
+        """Refresh the registry first if the channel or queue is unknown."""
+        command = self._command
+        channel = self._registry.channel(command.channel)
+        content_type = command.queue if command.content is not Content.CREATE_CHANNEL else None
+        if channel is not None and (content_type is None or content_type in channel.queues):
+            callback()
+            return
+
+        def on_refreshed(error: EmbedqError | None) -> None:
+            if error is None:
+                callback()
+            else:
+                self._respond(error_status(error))
+
+        self._registry.refresh(on_refreshed)
+
+    def _execute(self) -> None:
+        match self._command.content:
+            case Content.JOIN:
+                self._respond(self._join())
+            case Content.LEAVE:
+                self._respond(self._leave())
+            case Content.CREATE_CHANNEL:
+                self._create_channel()
+            case Content.REMOVE_CHANNEL:
+                self._remove_channel()
+            case Content.CREATE_QUEUE:
+                self._create_queue()
+            case Content.UPDATE_QUEUE:
+                self._update_queue()
+            case _:
+                self._remove_queue()
+
+    def _join(self) -> int:
+        if not self._registry.is_online(self._client):
+            return Content.FAILED  # A disconnected client would never leave the channel.
+        if not self._client.may("consume", None):
+            return Content.UNAUTHORIZED
+        registry = self._registry
+        channel = registry.channel(self._command.channel)
+        if channel is None and registry.config.create:
+            channel = self._ensure_channel()
+        if channel is None:
+            return Content.NOT_FOUND
+        if self._client not in channel.members and not self._client.may_join(channel):
+            registry.prune(channel)
+            return Content.LIMIT_EXCEEDED
+        if not channel.join(self._client):
+            return Content.LIMIT_EXCEEDED
+        registry.schedule_refresh()
+        return Content.OK
+
+    def _leave(self) -> int:
+        channel = self._registry.channel(self._command.channel)
+        if channel is None or not channel.leave(self._client):
+            return Content.NOT_FOUND
+        self._registry.prune(channel)
+        return Content.OK
+
+    def _ensure_channel(self) -> Channel | None:
+        name = channel_name(self._command.channel)
+        return None if name is None else self._registry.ensure_channel(name)
+
+    def _may_manage(self, queue: str | None = None) -> bool:
+        return self._client.may(_MANAGE, queue)
+
+    def _create_channel(self) -> None:
+        name = channel_name(self._command.channel)
+        if not self._may_manage():
+            self._respond(Content.UNAUTHORIZED)
+        elif name is None:
+            self._respond(Content.BAD_REQUEST)
+        elif (existing := self._registry.channel(self._command.channel)) is not None and (
+            existing.is_declared or existing.queues
+        ):
+            self._respond(Content.DUPLICATE)
         else:
-            found[name] = _read_value(name, value)
-    return msgspec.convert({**found, "others": tuple(others.items())}, QueueOptions)
+            options = self._command.options
+            self._registry.persist(
+                make_entry(name, None, options), partial(self._channel_written, name, options)
+            )
+
+    def _channel_written(
+        self, name: str, options: QueueOptions, error: EmbedqError | None
+    ) -> None:
+        if error is not None:
+            self._respond(error_status(error))
+            return
+        channel = self._registry.ensure_channel(name)
+        if channel is not None:
+            channel.is_declared = True
+            channel.options = options
+            for queue in channel.queues.values():
+                queue.set_options(queue.options)
+        self._respond(Content.OK)
+
+    def _remove_channel(self) -> None:
+        channel = self._registry.channel(self._command.channel)
+        if not self._may_manage():
+            self._respond(Content.UNAUTHORIZED)
+        elif channel is None:
+            self._respond(Content.NOT_FOUND)
+        else:
+            self._remove(list(channel.queues.values()), channel)
+
+    def _create_queue(self) -> None:
+        name = channel_name(self._command.channel)
+        content_type = self._command.queue or 0
+        if name is None:
+            self._respond(Content.BAD_REQUEST)
+            return
+        channel = self._registry.channel(self._command.channel)
+        name = name if channel is None else channel.name
+        if not self._may_manage(queue_name(name, content_type)):
+            self._respond(Content.UNAUTHORIZED)
+        elif channel is not None and content_type in channel.queues:
+            self._respond(Content.DUPLICATE)
+        elif (
+            channel is not None and (status := _check_new_queue(channel, content_type)) is not None
+        ):
+            self._respond(status)
+        else:
+            self._configure_queue(name, content_type, self._command.options, None)
+
+    def _update_queue(self) -> None:
+        queue = self._registry.queue(self._command.channel, self._command.queue or 0)
+        if queue is None:
+            self._respond(Content.NOT_FOUND)
+        elif not self._may_manage(queue.name):
+            self._respond(Content.UNAUTHORIZED)
+        else:
+            options = merge_options((self._command.options, queue.options))
+            self._configure_queue(queue.channel.name, queue.content_type, options, queue)
+
+    def _configure_queue(
+        self, channel: str, content_type: int, options: QueueOptions, queue: Queue | None
+    ) -> None:
+        """Apply the options to the broker queue, persist them, then respond."""
+        registry = self._registry
+        existing = registry.channel(self._command.channel)
+        layers = (
+            options,
+            *([] if existing is None else [existing.options]),
+            registry.config.options,
+        )
+        config = resolve_queue_config(layers, registry.config.deliveries)
+        previous = None if queue is None else queue.config
+        name = queue_name(channel, content_type) if queue is None else queue.name
+        office = registry.site.broker.office
+
+        def configure() -> None:
+            office.declare(name, _broker_settings(config, previous))
+            is_paused = config.status is QueueStatus.PAUSED
+            if is_paused or (previous is not None and previous.status is QueueStatus.PAUSED):
+                office.pause(name, paused=is_paused)
+            if config.status is QueueStatus.STOPPED:
+                office.purge(name)
+
+        def on_written(error: EmbedqError | None) -> None:
+            if error is None:
+                parent = registry.ensure_channel(channel)
+                if parent is not None:
+                    registry.ensure_queue(parent, content_type).set_options(options)
+            self._respond(Content.OK if error is None else error_status(error))
+
+        def on_configured(error: EmbedqError | None) -> None:
+            if error is None:
+                registry.persist(make_entry(channel, content_type, options), on_written)
+            else:
+                self._respond(error_status(error))
+
+        registry.site.broker.call(configure, on_configured)
+
+    def _remove_queue(self) -> None:
+        queue = self._registry.queue(self._command.channel, self._command.queue or 0)
+        if queue is None:
+            self._respond(Content.NOT_FOUND)
+        elif not self._may_manage(queue.name):
+            self._respond(Content.UNAUTHORIZED)
+        else:
+            self._remove([queue], None)
+
+    def _remove(self, queues: Sequence[Queue], channel: Channel | None) -> None:
+        """Remove the queues in turn, then `channel` if one is given."""
+        if queues:
+            queue, *rest = queues
+            self._remove_one(queue, lambda: self._remove(rest, channel))
+        elif channel is None:
+            self._respond(Content.OK)
+        else:
+            self._channel_removed(channel)
+
+    def _remove_one(self, queue: Queue, callback: Callable[[], object]) -> None:
+        registry, office = self._registry, self._registry.site.broker.office
+
+        def on_written(error: EmbedqError | None) -> None:
+            if error is None:
+                registry.remove_queue(queue)
+                callback()
+            else:
+                self._respond(error_status(error))
+
+        def on_purged(error: EmbedqError | None) -> None:
+            tombstone = make_entry(
+                queue.channel.name, queue.content_type, QueueOptions(), removed=True
+            )
+            if error is None:
+                registry.persist(tombstone, on_written)
+            else:
+                on_written(error)
+
+        def purge() -> None:
+            office.purge(queue.name)
+
+        registry.site.broker.call(purge, on_purged)
+
+    def _channel_removed(self, channel: Channel) -> None:
+        def on_written(error: EmbedqError | None) -> None:
+            if error is None:
+                channel.is_declared = False
+                channel.options = QueueOptions()
+                for member in list(channel.members):
+                    channel.leave(member)
+                self._registry.prune(channel)
+            self._respond(Content.OK if error is None else error_status(error))
+
+        tombstone = make_entry(channel.name, None, QueueOptions(), removed=True)
+        self._registry.persist(tombstone, on_written)
 
 
-def _read_value(name: str, value: str) -> _Value:
-    if name in _TEXT:
-        return value
-    if name in _WHOLE:
-        return _number(name, value)
-    if name == "content_type":
-        return _content_type(name, value)
-    if name == "allowed_queues":
-        return tuple(_content_type(name, part.strip()) for part in value.split(",") if part)
-    lower = value.lower()
-    if name == "queue_status" and lower in _STATUSES:
-        return _STATUSES[lower]
-    if name != "queue_status" and lower in _TRUE | _FALSE:
-        return lower in _TRUE
-    raise _wrong(name, value)
+def _broker_settings(config: QueueConfig, previous: QueueConfig | None) -> dict[str, object]:
+    """Return the broker queue settings that implement the options."""
+    if config.max_messages:
+        return {"max_length": config.max_messages, "when_full": "reject"}
+    return {"max_length": None} if previous is not None and previous.max_messages else {}
 
 
-def _number(name: str, value: str) -> int:
-    if not _NUMBER.fullmatch(value):
-        raise _wrong(name, value)
-    return int(value)
+def _check_new_queue(channel: Channel, content_type: int) -> int | None:
+    """Return an error status if the channel's options forbid this new queue."""
+    options = channel.options
+    if options.allowed_queues and content_type not in options.allowed_queues:
+        return Content.UNAUTHORIZED
+    limit = options.queue_limit or 0
+    if options.allow_multiple_queues is False:
+        limit = 1
+    return Content.LIMIT_EXCEEDED if limit and len(channel.queues) >= limit else None
 
 
-def _content_type(name: str, value: str) -> int:
-    number = _number(name, value)
-    if number > CONTENT_MOST:
-        raise _wrong(name, value)
-    return number
+def create_queue(
+    registry: Registry, client: Member, push: Frame, callback: Callable[[Queue | int], object]
+) -> None:
+    """Create the queue that a push names, and pass it or an error status to `callback`."""
+    name = channel_name(push.target)
+    if name is None:
+        callback(Content.NOT_FOUND)
+        return
+    existing = registry.channel(push.target)
+    name = name if existing is None else existing.name
+    content_type = push.content_type
+    if not client.may("put", queue_name(name, content_type)):
+        callback(Content.UNAUTHORIZED)
+    elif existing is not None and (status := _check_new_queue(existing, content_type)) is not None:
+        callback(status)
+    elif (channel := registry.ensure_channel(name)) is None:
+        callback(Content.NOT_FOUND)
+    elif not registry.was_removed(channel, content_type):
+        callback(registry.ensure_queue(channel, content_type))
+    else:
 
+        def on_written(error: EmbedqError | None) -> None:
+            if error is None:
+                callback(registry.ensure_queue(channel, content_type))
+            else:
+                callback(error_status(error))
 
-def _wrong(name: str, value: str) -> ValueError:
-    key = "-".join(part.capitalize() for part in name.split("_"))
-    return ValueError(f"the option {key} cannot be {value[:40]!r}")
-
-
-def encode_options(options: QueueOptions) -> bytes:
-    """Return the option lines of everything that is said."""
-    lines: list[str] = []
-    for key, name in _KEYS.items():
-        value = getattr(options, name)
-        if value is None:
-            continue
-        if isinstance(value, bool):
-            value = int(value)
-        elif isinstance(value, tuple):
-            value = ",".join(map(str, value))
-        lines.append(f"{key.title()}: {value}\r\n")
-    lines += [f"{key}: {value}\r\n" for key, value in options.others]
-    return "".join(lines).encode()
+        registry.persist(make_entry(name, content_type, QueueOptions()), on_written)

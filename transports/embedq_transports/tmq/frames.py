@@ -1,35 +1,50 @@
-"""One TMQ frame: its fields, its codes and its bytes in both byte orders.
+"""TMQ frame layout, codes and limits, with encoding and decoding in both byte orders."""
 
-Knows: the layout (docs/protocols/tmq.md, section Frame) and the defects of the old byte order.
-Does not know: what a frame means, where one begins in a stream, or who may send it.
-"""
+from __future__ import annotations
 
+from dataclasses import dataclass
 from enum import IntEnum
 from typing import Final, Literal
 
 import msgspec
 
 from embedq.errors import LimitExceeded
-from embedq_transports.tmq.limits import ID_BYTES
+from embedq.limits import KIB, LIMITS
+
+ID_BYTES: Final = 255
+"""Maximum length of a message id, source or target. Each has a one-byte length field."""
 
 PREAMBLE: Final = b"TMQ/1.01"
 HEADER_BYTES: Final = 8
 TTL_DEFAULT: Final = 16
-TTL_MOST: Final = 63
-CONTENT_MOST: Final = 0xFFFF
+TTL_MAX: Final = 63
+CONTENT_TYPE_MAX: Final = 0xFFFF
 
 _KIND_BITS: Final = 0x3F
-_HIGH: Final = 0x80  # FA in the first byte, RS in the second
-_NEXT: Final = 0x40  # PR in the first byte, AC in the second
-# The length byte is the length itself below 253; above, it says how many bytes carry it.
-_DIRECT: Final = 253
+_BIT_7: Final = 0x80  # FA in the first byte, RS in the second
+_BIT_6: Final = 0x40  # PR in the first byte, AC in the second
+# A length byte below 253 is the payload length. Higher values announce an extended length.
+_FIRST_LENGTH_MARKER: Final = 253
 _EXTENDED: Final = {253: 2, 254: 4, 255: 8}
 
 Order = Literal["little", "big"]
 
 
+@dataclass(frozen=True, slots=True)
+class TmqLimits:
+    """Decoder limits, checked before a payload is buffered."""
+
+    #: Maximum payload of a frame.
+    payload_bytes: int = LIMITS.body_bytes
+    #: Maximum payload of the Hello, which is read before authentication.
+    hello_bytes: int = 64 * KIB
+
+
+TMQ_LIMITS: Final = TmqLimits()
+
+
 class Kind(IntEnum):
-    """The type of a frame, six bits; other values are legal on the wire and mean nothing."""
+    """The six-bit frame type. Other values are valid on the wire and are ignored."""
 
     OTHER = 0x00
     TERMINATE = 0x08
@@ -38,13 +53,13 @@ class Kind(IntEnum):
     SERVER = 0x10
     CHANNEL = 0x11
     CLIENT = 0x12
-    DELIVERY = 0x13  # later called Acknowledge
+    DELIVERY = 0x13  # Called Acknowledge in later versions of the specification.
     RESPONSE = 0x14
-    REDIRECT = 0x15  # in the published text only: no program ever sent or read it
+    REDIRECT = 0x15  # Specified, but never implemented by Twino.
 
 
 class Content(IntEnum):
-    """Content types with a meaning: commands in Server frames, statuses in answers."""
+    """Reserved content types: command codes in Server frames, and response statuses."""
 
     HELLO = 101
     OK = 200
@@ -74,9 +89,9 @@ class Content(IntEnum):
 
 
 class Frame(msgspec.Struct, frozen=True, gc=False):
-    """A frame as it stands on the wire. Ids are bytes: they are echoed as they came.
+    """A decoded frame. Ids stay bytes so that they can be echoed unchanged.
 
-    `ttl` counts hops, not time, and is the value on the wire: a reader has not taken one off.
+    `ttl` is the hop count exactly as it appears on the wire.
     """
 
     kind: int
@@ -93,7 +108,7 @@ class Frame(msgspec.Struct, frozen=True, gc=False):
 
 
 class Dialect(msgspec.Struct, frozen=True):
-    """The byte orders of one connection, seen from one of its ends."""
+    """The byte orders that one end of a connection uses."""
 
     content: Order
     length_in: Order
@@ -102,53 +117,53 @@ class Dialect(msgspec.Struct, frozen=True):
 
 # 2.0.8-beta to 2.8.5: little-endian throughout.
 LITTLE: Final = Dialect("little", "little", "little")
-# Before that, clients wrote the content type and the extended length big-endian, but read the
-# length little-endian. So the two ends of such a connection write differently.
+# Earlier clients write the content type and extended length big-endian but read the extended
+# length little-endian, so client and server need different dialects.
 BIG_SERVER: Final = Dialect("big", "big", "little")
 BIG_CLIENT: Final = Dialect("big", "little", "big")
 
 PING: Final = Frame(
-    Kind.PING, first_acquirer=True, response_required=True, acknowledge=True, ttl=TTL_MOST
+    Kind.PING, first_acquirer=True, response_required=True, acknowledge=True, ttl=TTL_MAX
 )
 PONG: Final = Frame(
-    Kind.PONG, first_acquirer=True, response_required=True, acknowledge=True, ttl=TTL_MOST
+    Kind.PONG, first_acquirer=True, response_required=True, acknowledge=True, ttl=TTL_MAX
 )
 TERMINATE: Final = Frame(Kind.TERMINATE)
 
 
 class Header(msgspec.Struct, frozen=True, gc=False):
-    """The first bytes of a frame, decoded: what it is and how long its parts are."""
+    """A decoded frame header. `ids` and `payload` are lengths in bytes."""
 
     kind: int
     flags: int  # the two flag bits of byte 0, then those of byte 1
     ttl: int
     content_type: int
     ids: tuple[int, int, int]
-    start: int  # of the ids: 8 plus the extended length
+    start: int  # Offset of the ids: 8 plus the size of the extended length.
     payload: int
 
     @property
     def ids_end(self) -> int:
-        """Bytes of the frame without its payload."""
+        """The size of the frame without its payload."""
         return self.start + sum(self.ids)
 
 
 def header_bytes(buffer: bytes | bytearray, at: int) -> int:
-    """Return how long the header at `at` is; its first eight bytes must be there."""
+    """Return the size of the header at `at`. Its first eight bytes must be buffered."""
     return HEADER_BYTES + _EXTENDED.get(buffer[at + 7], 0)
 
 
 def read_header(buffer: bytes | bytearray, at: int, dialect: Dialect) -> Header:
-    """Decode the header at `at`, of which header_bytes() are there. Every value is legal."""
+    """Decode the complete header at `at`. Every bit pattern is valid."""
     first, second, *ids = buffer[at : at + 5]
     length = buffer[at + 7]
     start = header_bytes(buffer, at)
-    if length >= _DIRECT:
+    if length >= _FIRST_LENGTH_MARKER:
         length = int.from_bytes(buffer[at + 8 : at + start], dialect.length_in)
     return Header(
         kind=first & _KIND_BITS,
         flags=(first >> 6) << 2 | second >> 6,
-        ttl=second & TTL_MOST,
+        ttl=second & TTL_MAX,
         content_type=int.from_bytes(buffer[at + 5 : at + 7], dialect.content),
         ids=(ids[0], ids[1], ids[2]),
         start=start,
@@ -157,7 +172,7 @@ def read_header(buffer: bytes | bytearray, at: int, dialect: Dialect) -> Header:
 
 
 def read_frame(header: Header, buffer: bytes | bytearray, at: int, *, payload: bool) -> Frame:
-    """Build the frame whose header stands at `at`; without `payload`, leave it empty."""
+    """Decode the frame at `at`. If `payload` is false, the payload is left empty."""
     message_id, source, target = header.ids
     with memoryview(buffer) as view:
         begin = at + header.start
@@ -180,10 +195,10 @@ def read_frame(header: Header, buffer: bytes | bytearray, at: int, *, payload: b
 
 
 def encode_frame(frame: Frame, dialect: Dialect = LITTLE) -> bytes:
-    """Return the bytes of a frame, to be written in one call.
+    """Encode a frame. A `ttl` above 63 is clamped, as Twino does.
 
-    A `ttl` above 63 is sent as 63, as the original does. Raises LimitExceeded for an id above
-    255 bytes (the original wraps its length and loses step) and for numbers that do not fit.
+    Raises LimitExceeded if a number is out of range or an id exceeds 255 bytes. (Twino wraps the
+    id length, which desynchronizes the stream.)
     """
     for what, value in (
         ("message id", frame.message_id),
@@ -191,20 +206,22 @@ def encode_frame(frame: Frame, dialect: Dialect = LITTLE) -> bytes:
         ("target id", frame.target),
     ):
         if len(value) > ID_BYTES:
-            msg = f"the {what} of a TMQ frame has {len(value)} bytes, more than {ID_BYTES}"
+            msg = f"TMQ frame {what} must be at most {ID_BYTES} bytes, got {len(value)}"
             raise LimitExceeded(msg, what=what)
-    for what, number, most in (
+    for what, number, limit in (
         ("type", frame.kind, _KIND_BITS),
-        ("content type", frame.content_type, CONTENT_MOST),
-        ("ttl", min(frame.ttl, TTL_MOST), TTL_MOST),
+        ("content type", frame.content_type, CONTENT_TYPE_MAX),
+        ("ttl", min(frame.ttl, TTL_MAX), TTL_MAX),
     ):
-        if not 0 <= number <= most:
-            msg = f"the {what} {number} of a TMQ frame is not within 0 and {most}"
+        if not 0 <= number <= limit:
+            msg = f"TMQ frame {what} must be between 0 and {limit}, got {number}"
             raise LimitExceeded(msg, what=what)
     head = bytes(
         (
-            frame.kind | _HIGH * frame.first_acquirer | _NEXT * frame.priority,
-            min(frame.ttl, TTL_MOST) | _HIGH * frame.response_required | _NEXT * frame.acknowledge,
+            frame.kind | _BIT_7 * frame.first_acquirer | _BIT_6 * frame.priority,
+            min(frame.ttl, TTL_MAX)
+            | _BIT_7 * frame.response_required
+            | _BIT_6 * frame.acknowledge,
             len(frame.message_id),
             len(frame.source),
             len(frame.target),
@@ -224,7 +241,7 @@ def encode_frame(frame: Frame, dialect: Dialect = LITTLE) -> bytes:
 
 
 def _encode_length(length: int, order: Order) -> bytes:
-    if length < _DIRECT:
+    if length < _FIRST_LENGTH_MARKER:
         return bytes((length,))
     marker = next(
         (marker for marker, size in _EXTENDED.items() if length < 1 << 8 * size), max(_EXTENDED)

@@ -1,18 +1,15 @@
-"""The frames that TMQ clients send, as stock clients fill them.
+"""Builders for the frames that a TMQ client sends. Encode them with ClientWire."""
 
-Knows: which fields each request has (docs/protocols/tmq.md, sections Hello, Commands, Pull).
-Does not know: connections; tests and our own clients encode these with a ClientWire.
-"""
+from __future__ import annotations
 
-from embedq_transports.tmq.commands import QueueOptions, encode_options
 from embedq_transports.tmq.frames import Content, Frame, Kind
-from embedq_transports.tmq.hello import encode_hello
+from embedq_transports.tmq.payloads import QueueOptions, encode_hello, encode_options
 
 
 def hello(
     properties: tuple[tuple[str, str], ...], *, message_id: bytes = b"", source: bytes = b""
 ) -> Frame:
-    """Return the Hello with these properties, in this order."""
+    """Build a Hello with the given properties, in order."""
     return Frame(
         Kind.SERVER,
         Content.HELLO,
@@ -32,14 +29,14 @@ def command(
     payload: bytes = b"",
     response: bool = True,
 ) -> Frame:
-    """Return a command to the server about a channel: Join, Leave and the like."""
+    """Build a channel command such as Join or Leave."""
     return Frame(
         Kind.SERVER, content, message_id, source, channel, payload, response_required=response
     )
 
 
 def queue_payload(queue: int | QueueOptions) -> bytes:
-    """Return the payload of CreateQueue: two bytes for an id, lines for options."""
+    """Build a CreateQueue payload from a queue id or from options."""
     if isinstance(queue, int):
         return queue.to_bytes(2, "little")
     return encode_options(queue)
@@ -56,7 +53,7 @@ def push(
     acknowledge: bool = False,
     response: bool = False,
 ) -> Frame:
-    """Return a message for a queue of a channel."""
+    """Build a frame that publishes a message to a channel's queue."""
     return Frame(
         Kind.CHANNEL,
         queue,
@@ -71,7 +68,7 @@ def push(
 
 
 def pull(channel: bytes, queue: int, *, message_id: bytes, source: bytes = b"") -> Frame:
-    """Return the request for one message of a pull queue: an empty push with RS."""
+    """Build a pull request: an empty push with RS set."""
     return push(channel, queue, b"", message_id=message_id, source=source, response=True)
 
 
@@ -84,7 +81,7 @@ def peer(
     source: bytes = b"",
     response: bool = False,
 ) -> Frame:
-    """Return a message for another client, or for `@name:` or `@type:` and a text."""
+    """Build a direct message to a client id, `@name:NAME` or `@type:TYPE`."""
     return Frame(
         Kind.CLIENT,
         content_type,
@@ -97,7 +94,7 @@ def peer(
 
 
 def delivery(received: Frame, consumer: bytes) -> Frame:
-    """Return the acknowledgement of a received message, as 2.8.5 builds it."""
+    """Build the acknowledgement of a Channel or Client frame, as Twino 2.8.5 does."""
     is_peer = received.kind == Kind.CLIENT
     return Frame(
         Kind.DELIVERY,
@@ -111,10 +108,9 @@ def delivery(received: Frame, consumer: bytes) -> Frame:
 
 
 def response(request: Frame, content_type: int, payload: bytes, *, source: bytes = b"") -> Frame:
-    """Return the answer to a received message.
+    """Build a Response to a received message.
 
-    For a channel message stock clients name the channel as the target, not the producer: the
-    server has to remember who asked.
+    For a channel message, Twino clients target the channel rather than the producer.
     """
     return Frame(
         Kind.RESPONSE,

@@ -1,34 +1,59 @@
-"""One TMQ connection: its handshake, the order of what it asks for, its signs of life.
-
-Knows: who has to be known first, what waits for what, what an end means.
-Does not know: bytes of frames, what a frame does (traffic.py), sockets.
-
-Numbers and rules are those of docs/protocols/tmq.md.
-"""
+"""One TMQ connection: login, frame ordering, keep-alive, and the handling of each frame type."""
 
 from __future__ import annotations
 
 from collections import deque
-from collections.abc import Callable
+from collections.abc import Callable, Sequence
 from functools import partial
 from typing import Final
 
-from embedq.net import Connection, Credentials, Identity, Session
+from msgspec.structs import replace
+
+from embedq.errors import EmbedqError
+from embedq.message import Receipt
+from embedq.net import Connection, Credentials, Delivery, Identity, Session
 from embedq_transports.tmq.answers import (
     accepted,
-    admitted,
-    is_foreign,
+    has_foreign_source,
+    normalize,
+    pull_response,
     refused,
+    relayed,
+    server_ack,
     status_for,
 )
-from embedq_transports.tmq.channels import Channel
-from embedq_transports.tmq.debts import Debts
-from embedq_transports.tmq.frames import PING, PREAMBLE, TERMINATE, Content, Dialect, Frame, Kind
-from embedq_transports.tmq.hello import CLIENT_NAME, CLIENT_TOKEN, CLIENT_TYPE, Hello
-from embedq_transports.tmq.hub import Hub
-from embedq_transports.tmq.limits import ID_BYTES
-from embedq_transports.tmq.names import made_id
-from embedq_transports.tmq.traffic import Traffic
+from embedq_transports.tmq.commands import CommandRunner, create_queue, error_status
+from embedq_transports.tmq.correlation import PendingRequest
+from embedq_transports.tmq.frames import (
+    ID_BYTES,
+    PING,
+    PONG,
+    PREAMBLE,
+    TERMINATE,
+    Content,
+    Dialect,
+    Frame,
+    Kind,
+)
+from embedq_transports.tmq.mapping import channel_key, channel_name, generate_id, to_draft
+from embedq_transports.tmq.options import ProducerAck
+from embedq_transports.tmq.payloads import (
+    CLIENT_NAME,
+    CLIENT_TOKEN,
+    CLIENT_TYPE,
+    Hello,
+    InvalidCommand,
+    QueueStatus,
+    read_command,
+)
+from embedq_transports.tmq.registry import Registry, is_group
+from embedq_transports.tmq.subscriptions import (
+    Channel,
+    InFlightMessage,
+    Member,
+    PendingAcks,
+    Queue,
+)
 from embedq_transports.tmq.wire import (
     Dropped,
     Event,
@@ -40,101 +65,96 @@ from embedq_transports.tmq.wire import (
 )
 from embedq_transports.unstored import Unstored
 
-#: bytes: unsent, from which on a client gets nothing more until some of them have left.
-_FULL: Final = 1 << 20
-#: Seconds: a client that was pinged has at least so long to say anything.
-_GRACE_S: Final = 15.0
+#: Unsent bytes at which a client's send buffer counts as full.
+_SEND_BUFFER_LIMIT: Final = 1 << 20
+#: Minimum number of seconds that a client has to respond to a ping.
+_MIN_PONG_TIMEOUT_S: Final = 15.0
 
 
 class TmqSession(Session):
-    """Serves one client. Once it is logged in it is a Member, too."""
+    """One TMQ connection. Implements `Member` once the client has logged in."""
 
-    def __init__(self, connection: Connection, hub: Hub) -> None:
+    def __init__(self, connection: Connection, registry: Registry) -> None:
         self._connection = connection
-        self._hub = hub
-        self._wire = ServerWire(hub.terms.limits, order=hub.terms.order)
-        self._traffic: Traffic | None = None
-        self._waiting: deque[Event] = deque()
-        self._asking = False  # what follows waits for a login, a look or a command
-        self._has_ended = self._over = self._leaving = False
-        self._heard = connection.site.now()
+        self._registry = registry
+        self._wire = ServerWire(registry.config.limits, order=registry.config.order)
+        self._handler: FrameHandler | None = None
+        self._events: deque[Event] = deque()
+        self._suspended = False  # A login, refresh or command is running; later frames wait.
+        self._eof = self._closing = self._terminate_pending = False
+        self._last_activity = connection.site.now()
         self._pinged = False
         self.client_id = b""
-        self.debts = Debts(connection.limits.unacked)
-        #: What it has pushed and is not stored yet.
+        self.pending_acks = PendingAcks(connection.limits.unacked)
         self.unstored = Unstored(connection)
         self.joined: dict[Channel, None] = {}
 
-    # ------------------------------------------------------------------ called by the network
-
     def received(self, data: bytes) -> None:
-        """Do what has come, in order."""
-        self._heard = self._connection.site.now()
+        """Decode the data and process its frames in order."""
+        self._last_activity = self._connection.site.now()
         self._pinged = False
-        self._came(self._wire.feed(data))
+        self._enqueue(self._wire.feed(data))
 
     def ended(self) -> bool:
-        """No more comes: what is complete is done first."""
-        self._has_ended = True
-        self._came(self._wire.end())
-        return not self._over
+        """Handle EOF. Return True while complete frames remain to be processed."""
+        self._eof = True
+        self._enqueue(self._wire.end())
+        return not self._closing
 
     def draining(self) -> None:
-        """Say goodbye, once what has come is stored: a client that hears it reads no more."""
-        self._hub.drain()
-        self._waiting.clear()
-        self._over = True
-        self._say_goodbye()
+        """Stop processing frames, and send Terminate once pending puts are stored."""
+        self._registry.drain()
+        self._events.clear()
+        self._closing = True
+        self._send_terminate()
 
-    def lost(self, cause: str) -> None:  # noqa: ARG002  # each cause means the same
-        """Leave all channels; what nobody else can acknowledge goes back."""
-        self._over = True
-        self._hub.left(self)
-        for handout in self.debts.all():
-            handout.gone(self)
-        self._traffic = None
+    def lost(self, cause: str) -> None:  # noqa: ARG002
+        """Leave all channels and release messages that no other member holds."""
+        self._closing = True
+        self._registry.unregister(self)
+        for in_flight in self.pending_acks.messages():
+            in_flight.remove_holder(self)
+        self._handler = None
 
-    def _came(self, events: list[Event]) -> None:
-        self._waiting += events
+    def _enqueue(self, events: list[Event]) -> None:
+        self._events += events
         self.frames += len(events)
         self.pending = self._wire.pending
-        self.go_on()
+        self.process()
 
-    # ------------------------------------------------------------------------------ in order
-
-    def go_on(self) -> None:
-        """Do what can be done; what waits for an answer holds back what follows it."""
-        if self._leaving:
-            self._say_goodbye()
-        while self._waiting and not (self._asking or self._over):
-            event = self._waiting[0]
+    def process(self) -> None:
+        """Process queued events in order, until one has to wait."""
+        if self._terminate_pending:
+            self._send_terminate()
+        while self._events and not (self._suspended or self._closing):
+            event = self._events[0]
             if self.unstored and self._must_wait(event):
                 break
-            self._waiting.popleft()
-            self._do(event)
-        if self._waiting and not self._over:
+            self._events.popleft()
+            self._handle_event(event)
+        if self._events and not self._closing:
             self._connection.hold()
             return
         self._connection.unhold()
-        if self._has_ended and not (self._asking or self._over):
+        if self._eof and not (self._suspended or self._closing):
             self._finish("end")
 
     def _must_wait(self, event: Event) -> bool:
-        """Whether it must not overtake the messages that this client has put before.
+        """Return whether the event must wait for this client's earlier puts.
 
-        One that waits for room has no place yet, and this may make the room.
+        It does not wait for puts blocked on a full queue, because it may free that capacity.
         """
         return (
             isinstance(event, Received)
-            and self._traffic is not None
-            and self._traffic.follows_puts(event.frame)
-            and self.unstored.hold(self.go_on)
+            and self._handler is not None
+            and self._handler.waits_for_puts(event.frame)
+            and self.unstored.hold(self.process)
         )
 
-    def _do(self, event: Event) -> None:
+    def _handle_event(self, event: Event) -> None:
         match event:
             case Received(frame):
-                self._take(frame)
+                self._handle_frame(frame)
             case Dropped(frame, reason):
                 self._drop(frame, reason)
             case Greeted():
@@ -144,193 +164,458 @@ class TmqSession(Session):
             case Fault():
                 self._fail(event)
 
-    def _take(self, frame: Frame) -> None:
+    def _handle_frame(self, frame: Frame) -> None:
         if frame.kind == Kind.TERMINATE:
             self._finish("end")
-        elif not self._is_foreign(frame) and self._traffic is not None:
-            self._traffic.take(frame)
+        elif not self._reject_foreign_source(frame) and self._handler is not None:
+            self._handler.handle(frame)
 
     def _drop(self, frame: Frame, reason: str) -> None:
-        if reason == "ttl" or not self._is_foreign(frame):
+        if reason == "ttl" or not self._reject_foreign_source(frame):
             self._connection.site.count("dropped", reason)
 
-    def _is_foreign(self, frame: Frame) -> bool:
-        foreign = is_foreign(frame, self.client_id)
+    def _reject_foreign_source(self, frame: Frame) -> bool:
+        foreign = has_foreign_source(frame, self.client_id)
         if foreign:
-            self.fault("foreign_source", "a frame names another client as its source")
+            self.fault("foreign_source", "frame source must be empty or the sender's client id")
         return foreign
 
-    def fault(self, code: str, text: str, answer: bytes = b"") -> None:
-        """The client broke the protocol: what came before it still counts."""
-        if answer:
-            self._connection.write(answer)
+    def fault(self, code: str, text: str, response: bytes = b"") -> None:
+        """Close the connection after a protocol violation. Earlier frames still take effect."""
+        if response:
+            self._connection.write(response)
         self._connection.site.faulty(self._connection, code, text)
-        self._finish("protocol", linger=bool(answer))
+        self._finish("protocol", linger=bool(response))
 
     def _fail(self, fault: Fault) -> None:
-        if fault.request is None or not self._is_foreign(fault.request):
-            self.fault(fault.code.value, fault.text, self._told(fault))
+        if fault.request is None or not self._reject_foreign_source(fault.request):
+            self.fault(fault.code.value, fault.text, self._fault_response(fault))
 
-    def _told(self, fault: Fault) -> bytes:
-        """Return what its client hears of a fault, often nothing."""
+    def _fault_response(self, fault: Fault) -> bytes:
+        """Return the bytes to send for a fault, which may be empty."""
         if not fault.status:
-            return fault.answer
+            return fault.response
         if fault.request is None:
-            return self.encode(refused(fault.status, self._hub.new_id()))
-        request = admitted(fault.request, self.client_id)
-        is_answered = request.message_id and request.ttl
-        return self.encode(status_for(request, fault.status)) if is_answered else b""
+            return self.encode(refused(fault.status, self._registry.new_id()))
+        request = normalize(fault.request, self.client_id)
+        can_respond = request.message_id and request.ttl
+        return self.encode(status_for(request, fault.status)) if can_respond else b""
 
     def _finish(self, cause: str, *, linger: bool = False) -> None:
-        """`linger`: the client is to hear why, whatever it has sent meanwhile."""
-        self._over = True
-        self._waiting.clear()
-        # Messages that come while the rest is stored would go to somebody who reads no more.
-        self._hub.left(self)
+        """Close the connection. `linger` lets a client that is still sending read the error."""
+        self._closing = True
+        self._events.clear()
+        # Unregister first: the client no longer reads while its last puts are stored.
+        self._registry.unregister(self)
         self._connection.unhold()
         self._connection.finish(cause, linger=linger)
 
-    def asking(self) -> Callable[[Callable[[], object]], None]:
-        """Hold back what follows; call what is returned with what the answer sets off."""
-        self._asking = True
+    def suspend(self) -> Callable[[Callable[[], object]], None]:
+        """Suspend frame processing. The returned function runs a callback, then resumes."""
+        self._suspended = True
 
-        def answered(then: Callable[[], object]) -> None:
-            self._connection.called_back(partial(self._answered, then))
+        def resume(callback: Callable[[], object]) -> None:
+            self._connection.called_back(partial(self._resume, callback))
 
-        return answered
+        return resume
 
-    def _answered(self, then: Callable[[], object]) -> None:
-        self._asking = False
-        if not self._over:
-            then()
-            self.go_on()
-
-    # ---------------------------------------------------------------------------------- login
+    def _resume(self, callback: Callable[[], object]) -> None:
+        self._suspended = False
+        if not self._closing:
+            callback()
+            self.process()
 
     def _log_in(self, event: LoggedIn) -> None:
         if self._wire.dialect.content == "big":
-            # Clients of that time read naively: each frame has to come by itself.
+            # Big-endian clients cannot reassemble split frames, so write each separately.
             self._connection.gathers = False
-        answered = self.asking()
-        self._hub.when_ready(lambda: answered(partial(self._ask, event)))
+        resume = self.suspend()
+        self._registry.metadata.when_loaded(lambda: resume(partial(self._authenticate, event)))
 
-    def _ask(self, event: LoggedIn) -> None:
+    def _authenticate(self, event: LoggedIn) -> None:
         connection, hello = self._connection, event.hello
-        answered = self.asking()
+        resume = self.suspend()
 
-        def known(identity: Identity | None) -> None:
-            answered(partial(self._known, event, identity))
+        def on_identity(identity: Identity | None) -> None:
+            resume(partial(self._on_identity, event, identity))
 
         if connection.identity is not None and not connection.site.asks:
-            known(connection.identity)
+            on_identity(connection.identity)
             return
         name = hello.get(CLIENT_NAME) or event.client_id.decode("utf-8", "replace")
         token = hello.get(CLIENT_TOKEN).encode("utf-8", "surrogateescape")
-        connection.login(Credentials(name, token), known)
+        connection.login(Credentials(name, token), on_identity)
 
-    def _known(self, event: LoggedIn, identity: Identity | None) -> None:
-        client_id = event.client_id or made_id()
-        other = self._hub.client(client_id)
+    def _on_identity(self, event: LoggedIn, identity: Identity | None) -> None:
+        client_id = event.client_id or generate_id()
+        other = self._registry.client(client_id)
         if identity is None:
-            self._turn_away(Content.UNAUTHORIZED)
+            self._reject_login(Content.UNAUTHORIZED)
         elif len(client_id) > ID_BYTES:
-            self._turn_away(Content.BAD_REQUEST)
-        elif other is not None and not self._hub.terms.replace:
-            self._turn_away(Content.BUSY)
+            self._reject_login(Content.BAD_REQUEST)
+        elif other is not None and not self._registry.config.replace:
+            self._reject_login(Content.BUSY)
         else:
             if other is not None:
-                other.replaced()
-            self._begin(client_id, event.hello)
+                other.evict()
+            self._accept_login(client_id, event.hello)
 
-    def _turn_away(self, status: int) -> None:
-        self.send(refused(status, self._hub.new_id()))
+    def _reject_login(self, status: int) -> None:
+        self.send(refused(status, self._registry.new_id()))
         self._finish("refused", linger=True)
 
-    def _begin(self, client_id: bytes, hello: Hello) -> None:
+    def _accept_login(self, client_id: bytes, hello: Hello) -> None:
         self.client_id = client_id
-        self._traffic = Traffic(self, self._connection, self._hub)
+        self._handler = FrameHandler(self, self._connection, self._registry)
         name, kind = (
             hello.get(key).encode("utf-8", "surrogateescape") for key in (CLIENT_NAME, CLIENT_TYPE)
         )
-        self._hub.arrived(self, name, kind)
-        self.send(accepted(client_id, self._hub.new_id()))
-        self._watch()
+        self._registry.register(self, name, kind)
+        self.send(accepted(client_id, self._registry.new_id()))
+        self._check_idle()
 
-    def replaced(self) -> None:
-        """Another client has come with this id, and takes its place."""
-        self._hub.left(self)
-        self._over = True
-        self._say_goodbye()
+    def evict(self) -> None:
+        """Close the connection because another client has taken over its id."""
+        self._registry.unregister(self)
+        self._closing = True
+        self._send_terminate()
         self._connection.finish("replaced")
 
-    def _say_goodbye(self) -> None:
-        # A client that hears it closes at once: first what is being stored is answered.
-        self._leaving = bool(self._connection.broker.pending_puts)
-        if not self._leaving and self.client_id:
+    def _send_terminate(self) -> None:
+        # Clients close as soon as they read Terminate, so confirm pending puts first.
+        self._terminate_pending = bool(self._connection.broker.pending_puts)
+        if not self._terminate_pending and self.client_id:
             self.send(TERMINATE)
 
-    # ------------------------------------------------------------------------- signs of life
-
-    def _watch(self) -> None:
-        """Ping a client of which nothing was heard, and cut it if it stays silent."""
-        every = self._hub.terms.ping_s
-        if not every:
+    def _check_idle(self) -> None:
+        """Ping an idle client, and disconnect it if it does not respond."""
+        interval = self._registry.config.ping_s
+        if not interval:
             return
-        site, grace = self._connection.site, max(_GRACE_S, every / 4)
+        site, grace = self._connection.site, max(_MIN_PONG_TIMEOUT_S, interval / 4)
         now = site.now()
-        if self._waiting or self._connection.broker.pending or self._connection.is_clogged:
-            self._heard = now  # it is we who do not read, or it reads slowly
+        if self._events or self._connection.broker.pending or self._connection.is_clogged:
+            self._last_activity = now  # Backpressure does not count as idle time.
             self._pinged = False
         if self._pinged:
             site.cut(self._connection, "no_pong")
-        elif now - self._heard < every:
-            self._connection.later(self._heard + every - now, self._watch)
+        elif now - self._last_activity < interval:
+            self._connection.later(self._last_activity + interval - now, self._check_idle)
         else:
             self._pinged = True
             self.send(PING)
-            self._connection.later(grace, self._watch)
-
-    # ------------------------------------------------------------------------------ as Member
+            self._connection.later(grace, self._check_idle)
 
     @property
     def dialect(self) -> Dialect:
-        """Its byte orders."""
+        """The connection's byte orders."""
         return self._wire.dialect
 
     @property
     def peer(self) -> str:
-        """Its address in words."""
+        """The client's address as text."""
         return self._connection.peer
 
     @property
     def is_clogged(self) -> bool:
-        """Whether bytes for it wait."""
+        """Whether unsent data exceeds the listener's backpressure threshold."""
         return self._connection.is_clogged
 
     @property
     def is_full(self) -> bool:
-        """Whether so many wait that it must not get more now."""
+        """Whether the send buffer is too full to accept more messages."""
         return self._connection.unsent >= min(
-            _FULL, self._connection.limits.unsent_most_bytes // 2
+            _SEND_BUFFER_LIMIT, self._connection.limits.unsent_most_bytes // 2
         )
 
     def may_join(self, channel: Channel) -> bool:
-        """Whether it may hear the queues of one more channel; one without any counts, too."""
-        heard = sum(max(1, len(each.queues)) for each in (*self.joined, channel))
-        return heard <= self._connection.limits.subscriptions
+        """Check the subscription limit. A channel counts once per queue, and at least once."""
+        count = sum(max(1, len(each.queues)) for each in (*self.joined, channel))
+        return count <= self._connection.limits.subscriptions
 
     def may(self, right: str, queue: str | None) -> bool:
-        """Whether it may use a queue, or any."""
+        """Return whether the client has a permission on `queue` (None: on any queue)."""
         return self._connection.broker.may(right, queue)
 
     def encode(self, frame: Frame) -> bytes:
-        """Return a frame as it reads it."""
+        """Encode a frame in the connection's byte order."""
         return self._wire.encode(frame)
 
-    def write(self, data: bytes, left: Callable[[bool], object] | None = None) -> None:
+    def write(self, data: bytes, on_flushed: Callable[[bool], object] | None = None) -> None:
         """Send bytes; see Connection.write."""
-        self._connection.write(data, left)
+        self._connection.write(data, on_flushed)
 
     def send(self, frame: Frame) -> None:
         """Send a frame."""
         self._connection.write(self._wire.encode(frame))
+
+
+class FrameHandler:
+    """Handles the frames of one logged-in client."""
+
+    def __init__(self, session: TmqSession, connection: Connection, registry: Registry) -> None:
+        self._session = session
+        self._connection = connection
+        self._broker = connection.broker
+        self._registry = registry
+
+    def waits_for_puts(self, frame: Frame) -> bool:
+        """Return whether the frame is a command or pull, which runs after earlier puts."""
+        return frame.kind == Kind.SERVER or self._is_pull(frame)
+
+    def handle(self, frame: Frame) -> None:
+        """Dispatch a frame by its type."""
+        frame = normalize(frame, self._session.client_id)
+        match frame.kind:
+            case Kind.PING:
+                self._session.send(PONG)
+            case Kind.SERVER:
+                self._command(frame)
+            case Kind.CHANNEL:
+                self._channel(frame)
+            case Kind.CLIENT:
+                self._peer(frame)
+            case Kind.DELIVERY:
+                self._delivery(frame)
+            case Kind.RESPONSE:
+                self._response(frame)
+            case _:
+                pass  # A Pong only resets the idle timer.
+
+    def _respond(self, request: Frame, status: int) -> None:
+        """Send a status, or only count it if the request has no id to match it to."""
+        if request.message_id:
+            self._session.send(status_for(request, status))
+        else:
+            self._count("unanswered", status)
+
+    def _respond_if_required(self, request: Frame, status: int) -> None:
+        if request.response_required:
+            self._respond(request, status)
+
+    def _count(self, counter: str, label: object) -> None:
+        self._connection.site.count(
+            counter, str(int(label)) if isinstance(label, int) else str(label)
+        )
+
+    def _command(self, frame: Frame) -> None:
+        command = read_command(frame)
+        if isinstance(command, InvalidCommand):
+            self._respond_if_required(frame, command.status)
+            return
+        resume = self._session.suspend()
+
+        def reply(status: int) -> None:
+            resume(partial(self._respond_if_required, frame, status))
+
+        CommandRunner(self._registry, self._session, command, reply).run()
+
+    def _channel(self, frame: Frame) -> None:
+        """Handle a push or pull, refreshing the registry if the queue is unknown."""
+        queue = self._registry.queue(frame.target, frame.content_type)
+        if queue is not None:
+            self._to_queue(frame, queue)
+            return
+        if channel_name(frame.target) is None:
+            self._respond(frame, Content.NOT_FOUND)
+            return
+        resume = self._session.suspend()
+
+        def on_refreshed(error: EmbedqError | None) -> None:
+            resume(lambda: self._on_refreshed(frame, error))
+
+        self._registry.refresh(on_refreshed)
+
+    def _on_refreshed(self, frame: Frame, error: EmbedqError | None) -> None:
+        queue = self._registry.queue(frame.target, frame.content_type)
+        if error is not None:
+            self._respond(frame, error_status(error))
+        elif queue is not None:
+            self._to_queue(frame, queue)
+        elif not self._registry.config.create:
+            self._respond(frame, Content.NOT_FOUND)
+        else:
+            resume = self._session.suspend()
+
+            def created(result: Queue | int) -> None:
+                if isinstance(result, int):
+                    resume(lambda: self._respond(frame, result))
+                else:
+                    resume(lambda: self._to_queue(frame, result))
+
+            create_queue(self._registry, self._session, frame, created)
+
+    def _to_queue(self, frame: Frame, queue: Queue) -> None:
+        config = queue.config
+        if self._is_pull(frame):
+            self._pull(frame, queue)
+        elif not self._broker.may("put", queue.name):
+            self._respond(frame, Content.UNAUTHORIZED)
+        elif config.status is QueueStatus.STOPPED:
+            self._respond(frame, Content.UNACCEPTABLE)
+        elif config.message_bytes and len(frame.payload) > config.message_bytes:
+            self._respond(frame, Content.LIMIT_EXCEEDED)
+        elif config.status is QueueStatus.ROUTE and not queue.has_consumers:
+            self._count("dropped", "route")
+        else:
+            self._put(frame, queue)
+
+    def _put(self, frame: Frame, queue: Queue) -> None:
+        now = self._broker.now_ms()
+        expires = now + queue.config.ttl_ms if queue.config.ttl_ms else None
+        stored = partial(self._on_stored, frame, queue)
+        try:
+            draft = to_draft(frame, queue.channel.target, expires)
+        except EmbedqError as error:
+            self._respond(frame, error_status(error))
+            return
+        if frame.response_required:
+            self._registry.pending_requests.add(
+                channel_key(queue.channel.name), frame.message_id, frame.source
+            )
+        self._session.unstored.add(queue.name)
+        self._broker.put(queue.name, draft, stored)
+
+    def _on_stored(self, frame: Frame, queue: Queue, result: Receipt | EmbedqError) -> None:
+        """Report a failed put. A successful put is confirmed only if the push has AC set."""
+        self._session.unstored.done(queue.name)
+        if isinstance(result, EmbedqError):
+            self._respond(frame, error_status(result))
+        elif (
+            frame.acknowledge
+            and frame.message_id
+            and queue.config.deliveries is ProducerAck.STORED
+        ):
+            self._session.send(server_ack(frame))
+        self._session.process()
+
+    def _is_pull(self, frame: Frame) -> bool:
+        if frame.kind != Kind.CHANNEL or frame.payload:
+            return False
+        queue = self._registry.queue(frame.target, frame.content_type)
+        return (
+            frame.response_required
+            and bool(frame.message_id)
+            and queue is not None
+            and queue.config.status is QueueStatus.PULL
+        )
+
+    def _pull(self, frame: Frame, queue: Queue) -> None:
+        is_member = self._session in queue.channel.members
+        if not is_member or not self._broker.may("consume", queue.name):
+            self._respond(frame, Content.UNAUTHORIZED)
+            return
+
+        def on_claimed(result: list[Delivery] | EmbedqError) -> None:
+            if isinstance(result, EmbedqError):
+                self._respond(frame, error_status(result))
+            elif not result:
+                self._respond(frame, Content.NOT_FOUND)
+            else:
+                self._send_pulled(frame, queue, result[0])
+
+        self._broker.take(queue.name, 1, on_claimed, group=self._registry.config.group)
+
+    def _send_pulled(self, request: Frame, queue: Queue, delivery: Delivery) -> None:
+        if not self._registry.is_online(self._session):
+            delivery.release()  # The client disconnected during the claim.
+            return
+        message, in_flight = queue.prepare(delivery, request.message_id)
+        message = replace(
+            message,
+            first_acquirer=queue.is_first_delivery(delivery),
+            acknowledge=in_flight.needs_ack,
+        )
+        reply = pull_response(request, message, hide_source=queue.config.hide_names)
+        if message.response_required:
+            key = (channel_key(queue.channel.name), message.message_id, message.source)
+            self._registry.pending_requests.record_pull(
+                key, self._session, request.message_id, reply.source
+            )
+        queue.send(in_flight, [(self._session, reply)])
+
+    def _peer(self, frame: Frame) -> None:
+        found = self._registry.clients(frame.target)
+        if not self._broker.may("put", None):
+            self._respond(frame, Content.UNAUTHORIZED)
+        elif not found:
+            if frame.target and (frame.response_required or not is_group(frame.target)):
+                self._respond(frame, Content.NOT_FOUND)
+        elif not self._relay(frame, found[:1] if frame.first_acquirer else found):
+            self._respond(frame, Content.BUSY)
+
+    def _relay(self, frame: Frame, clients: Sequence[Member]) -> bool:
+        """Forward a frame. Return False if every recipient's send buffer was full."""
+        if not frame.message_id:
+            frame = replace(frame, message_id=self._registry.new_id())
+        forwarded = relayed(frame)
+        if forwarded is None:
+            self._count("dropped", "ttl")
+            return True
+        ready = [client for client in clients if not client.is_full]
+        for client in ready:
+            client.send(forwarded)
+        if len(ready) < len(clients):
+            self._count("dropped", "slow")
+        return bool(ready)
+
+    def _delivery(self, frame: Frame) -> None:
+        """Settle a queue message, or relay the acknowledgement of a direct message."""
+        channel = self._registry.channel(frame.target)
+        client = self._registry.client(frame.target)
+        if client is not None and (frame.priority or channel is None):
+            self._relay(frame, [client])
+        elif channel is not None:
+            queue = channel.queues.get(frame.content_type)
+            in_flight = None
+            if queue is not None:
+                in_flight = self._session.pending_acks.find(queue, frame.message_id)
+            if queue is not None and in_flight is not None:
+                in_flight.ack(self._notify_producer(frame, queue, in_flight))
+
+    def _notify_producer(
+        self, frame: Frame, queue: Queue, in_flight: InFlightMessage
+    ) -> Callable[[EmbedqError | None], object]:
+        registry, source = self._registry, in_flight.source
+        # The producer expects its own message id, not the id of a pull.
+        frame = replace(frame, message_id=in_flight.producer_message_id)
+        if queue.config.hide_names:
+            frame = replace(frame, source=b"")
+
+        def settled(error: EmbedqError | None) -> None:
+            producer = registry.client(source)
+            wanted = queue.config.deliveries is ProducerAck.ACKNOWLEDGED
+            if error is None and wanted and producer is not None:
+                forwarded = relayed(frame)
+                if forwarded is not None and not producer.is_full:
+                    producer.send(forwarded)
+
+        return settled
+
+    def _response(self, frame: Frame) -> None:
+        """Relay a Response to its target, or to the producer of the channel message."""
+        client = self._registry.client(frame.target)
+        request = self._find_request(frame, client)
+        if request is not None:
+            self._registry.pending_requests.remove(request)
+            client = self._registry.client(request.producer)
+            frame = replace(frame, message_id=request.message_id)
+        if client is not None:
+            self._relay(frame, [client])
+        else:
+            self._count("dropped", "response")
+
+    def _find_request(self, frame: Frame, client: Member | None) -> PendingRequest | None:
+        """Return the channel message that a Response refers to, if any.
+
+        A pulling client knows only the pull's id. It may target the channel or the message's
+        source, which is empty if client names are hidden.
+        """
+        pending_requests, session = self._registry.pending_requests, self._session
+        channel = self._registry.channel(frame.target)
+        key = "" if channel is None else channel_key(channel.name)
+        found = pending_requests.find_pulled(session, frame.message_id, frame.target)
+        found = found or pending_requests.find_pulled(session, frame.message_id, key)
+        if found is None and client is None and channel is not None and session in channel.members:
+            found = pending_requests.find(key, frame.message_id)
+        return found

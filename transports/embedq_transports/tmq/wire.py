@@ -1,8 +1,6 @@
-"""The TMQ wire: bytes in, events out, for either end of a connection.
+"""The sans-IO TMQ codec, which turns a byte stream into events for a server or client."""
 
-Knows: the preamble, the byte order told from the Hello, where frames begin and end, which frames
-every reader drops. Does not know: clients, channels, tokens, or what an event sets off.
-"""
+from __future__ import annotations
 
 from abc import ABC, abstractmethod
 from enum import StrEnum
@@ -16,27 +14,28 @@ from embedq_transports.tmq.frames import (
     HEADER_BYTES,
     LITTLE,
     PREAMBLE,
+    TMQ_LIMITS,
     Content,
     Dialect,
     Frame,
     Header,
     Kind,
     Order,
+    TmqLimits,
     encode_frame,
     header_bytes,
     read_frame,
     read_header,
 )
-from embedq_transports.tmq.hello import Hello, read_hello
-from embedq_transports.tmq.limits import TMQ_LIMITS, TmqLimits
+from embedq_transports.tmq.payloads import Hello, read_hello
 
-# Frames a server acts upon; the rest is dropped and counted (docs/protocols/tmq.md, Types).
-_KNOWN: Final = frozenset(Kind) - {Kind.OTHER, Kind.REDIRECT}
+# Frame types that the server handles. Others are dropped and counted.
+_HANDLED_KINDS: Final = frozenset(Kind) - {Kind.OTHER, Kind.REDIRECT}
 _FAMILY: Final = len(b"TMQ")
 
 
 class FaultCode(StrEnum):
-    """Why a connection cannot go on."""
+    """Protocol violations that close a connection."""
 
     BAD_PREAMBLE = "bad_preamble"
     OTHER_VERSION = "other_version"
@@ -46,45 +45,45 @@ class FaultCode(StrEnum):
 
 
 class Greeted(msgspec.Struct, frozen=True):
-    """The other end's preamble is right. A server answers PREAMBLE at once, in one write."""
+    """A valid preamble was received. A server replies with PREAMBLE in a single write."""
 
 
 class LoggedIn(msgspec.Struct, frozen=True):
-    """The Hello: `frame` is the frame that carried it."""
+    """The Hello was received in `frame`."""
 
     hello: Hello
     frame: Frame
 
     @property
     def client_id(self) -> bytes:
-        """The id the client asks for: its Client-Id, else the frame's source, else b""."""
+        """The requested id: Client-Id, else the frame's source, else b""."""
         return self.hello.client_id or self.frame.source
 
 
 class Received(msgspec.Struct, frozen=True, gc=False):
-    """A frame to act upon."""
+    """A frame was received."""
 
     frame: Frame
 
 
 class Dropped(msgspec.Struct, frozen=True, gc=False):
-    """A frame that every server passes over in silence: `reason` is for a counter."""
+    """A frame was ignored. `reason` labels the counter."""
 
     frame: Frame
     reason: Literal["ttl", "type"]
 
 
 class Fault(msgspec.Struct, frozen=True):
-    """The last event: write `answer` (often nothing), or tell of `status`; then close.
+    """A protocol violation. This is the last event; respond, then close the connection.
 
-    A status is what `answers.status_for` makes a frame of for `request`, which is what cannot be
-    read, without its payload; before the login there is none, and `answers.refused` does it.
-    Whoever has the connection makes the frame: the wire knows neither ids nor who the client is.
+    If `status` is 0, write `response`, which may be empty. Otherwise build the response with
+    `answers.status_for(request, status)`, or with `answers.refused` if `request` is None (before
+    login). `request` is the offending frame without its payload.
     """
 
     code: FaultCode
     text: str
-    answer: bytes = b""
+    response: bytes = b""
     status: int = 0
     request: Frame | None = None
 
@@ -93,14 +92,14 @@ Event = Greeted | LoggedIn | Received | Dropped | Fault
 
 
 class _Oversize(msgspec.Struct, frozen=True):
-    """A frame whose payload is above the limit: its header and ids only."""
+    """The header and ids of a frame whose payload exceeds the limit."""
 
     frame: Frame
     payload: int
 
 
-class _Frames:
-    """A stream cut into frames. It looks at a frame three times at most, however it arrives."""
+class _FrameBuffer:
+    """Splits a byte stream into frames in linear time, however it is fragmented."""
 
     def __init__(self, dialect: Dialect, payload_bytes: int) -> None:
         self.dialect = dialect
@@ -111,12 +110,12 @@ class _Frames:
         self._need = HEADER_BYTES
 
     @property
-    def waiting(self) -> int:
-        """Bytes that are here and not used."""
+    def buffered(self) -> int:
+        """The number of buffered bytes that have not been consumed."""
         return len(self.buffer) - self.at
 
     def compact(self, *, keep: bool) -> None:
-        """Give back the memory of what was used, or of everything."""
+        """Discard consumed bytes, or all bytes if `keep` is false."""
         if not keep:
             self.buffer = bytearray()
         elif self.at:
@@ -124,16 +123,16 @@ class _Frames:
         self.at = 0
 
     def next(self) -> Frame | _Oversize | None:
-        """Return the next frame, or None when bytes are missing."""
-        while self.waiting >= self._need:
+        """Return the next frame, or None if more data is needed."""
+        while self.buffered >= self._need:
             header = self._header
             if header is None:
                 size = header_bytes(self.buffer, self.at)
-                if self.waiting < size:
+                if self.buffered < size:
                     self._need = size
                     return None
                 self._header = header = read_header(self.buffer, self.at, self.dialect)
-                # Checked before a byte of the payload is kept; the ids are needed to answer.
+                # Do not buffer an oversized payload. The error response needs only the ids.
                 fits = header.payload <= self.payload_bytes
                 self._need = header.ids_end + (header.payload if fits else 0)
                 continue
@@ -146,22 +145,22 @@ class _Frames:
 
 
 class _Wire(ABC):
-    """What both ends share: the preamble, the frames, the end."""
+    """Preamble, framing and EOF handling shared by client and server."""
 
     def __init__(self, dialect: Dialect, payload_bytes: int) -> None:
-        self._frames = _Frames(dialect, payload_bytes)
-        self._greeted = False
+        self._frames = _FrameBuffer(dialect, payload_bytes)
+        self._has_preamble = False
         self._closed = False
 
     @property
     def closed(self) -> bool:
-        """Whether a Fault was given: bytes that still come are thrown away."""
+        """Whether a Fault has occurred. Further data is discarded."""
         return self._closed
 
     @property
     def pending(self) -> bool:
-        """Whether a frame, or the preamble, has begun and not ended."""
-        return self._frames.waiting > 0
+        """Whether a partial frame or preamble is buffered."""
+        return self._frames.buffered > 0
 
     @property
     def dialect(self) -> Dialect:
@@ -169,85 +168,85 @@ class _Wire(ABC):
         return self._frames.dialect
 
     def encode(self, frame: Frame) -> bytes:
-        """Return the bytes of a frame for this connection; raises LimitExceeded."""
+        """Encode a frame in this connection's byte order. Raises LimitExceeded."""
         return encode_frame(frame, self._frames.dialect)
 
     def feed(self, data: bytes | bytearray | memoryview) -> list[Event]:
-        """Take bytes as they arrive and return what they complete; never raises for content."""
+        """Decode data and return the completed events. Invalid data yields a Fault."""
         if self._closed:
             return []
         frames = self._frames
         frames.buffer += data
         events: list[Event] = []
-        if self._greeted or self._greet(events):
+        if self._has_preamble or self._read_preamble(events):
             self._read(events)
         frames.compact(keep=not self.closed)
         return events
 
     def end(self) -> list[Event]:
-        """Tell that no more bytes will come; what is left of a frame is a Fault."""
-        if self._closed or not self._frames.waiting:
+        """Signal EOF. A partial frame yields a Fault."""
+        if self._closed or not self._frames.buffered:
             return []
         self._closed = True
-        text = f"the connection ended within a frame, after {self._frames.waiting} bytes of it"
+        text = f"connection closed {self._frames.buffered} bytes into a frame"
         return [Fault(FaultCode.TRUNCATED, text)]
 
     def _fault(
         self,
         code: FaultCode,
         text: str,
-        answer: bytes = b"",
+        response: bytes = b"",
         *,
         status: int = 0,
         request: Frame | None = None,
     ) -> Fault:
         self._closed = True
-        return Fault(code, text, answer, status, request)
+        return Fault(code, text, response, status, request)
 
-    def _greet(self, events: list[Event]) -> bool:
+    def _read_preamble(self, events: list[Event]) -> bool:
         frames = self._frames
-        given = bytes(frames.buffer[: len(PREAMBLE)])
-        same = len(PREAMBLE)
-        for index, byte in enumerate(given):
+        prefix = bytes(frames.buffer[: len(PREAMBLE)])
+        matched = len(PREAMBLE)
+        for index, byte in enumerate(prefix):
             if byte != PREAMBLE[index]:
-                same = index
+                matched = index
                 break
-        if same < len(PREAMBLE):
-            events.append(self._wrong_preamble(same))
+        if matched < len(PREAMBLE):
+            events.append(self._wrong_preamble(matched))
             return False
-        if len(given) < len(PREAMBLE):
+        if len(prefix) < len(PREAMBLE):
             return False
         frames.at = len(PREAMBLE)
-        self._greeted = True
+        self._has_preamble = True
         events.append(Greeted())
         return True
 
-    def _wrong_preamble(self, same: int) -> Fault:
-        # Another version is told ours; another protocol is told nothing.
-        if same >= _FAMILY:
-            text = "the other end speaks a version of TMQ other than 1.01"
-            return self._fault(FaultCode.OTHER_VERSION, text, self._version_answer())
-        text = "the first bytes are no TMQ preamble"
+    def _wrong_preamble(self, matched: int) -> Fault:
+        # Report the supported version to TMQ clients only.
+        if matched >= _FAMILY:
+            text = "unsupported TMQ version: expected TMQ/1.01"
+            return self._fault(FaultCode.OTHER_VERSION, text, self._version_response())
+        text = "invalid preamble: expected TMQ/1.01"
         return self._fault(FaultCode.BAD_PREAMBLE, text)
 
-    def _version_answer(self) -> bytes:
+    def _version_response(self) -> bytes:
         return b""
 
-    def _too_large(self, found: _Oversize, status: int = 0, request: Frame | None = None) -> Fault:
-        most = self._frames.payload_bytes
-        text = f"a payload of {found.payload} bytes is announced, more than {most}"
+    def _too_large(self, frame: _Oversize, status: int = 0, request: Frame | None = None) -> Fault:
+        limit = self._frames.payload_bytes
+        text = f"payload of {frame.payload} bytes exceeds the limit of {limit}"
         return self._fault(FaultCode.TOO_LARGE, text, status=status, request=request)
 
     @abstractmethod
     def _read(self, events: list[Event]) -> None:
-        """Add what the frames say, behind the preamble."""
+        """Append the events for the buffered frames that follow the preamble."""
 
 
 class ServerWire(_Wire):
-    """The server's end: reads a preamble, a Hello, then frames.
+    """Server-side codec: decodes a preamble, a Hello, then frames.
 
-    `order` "auto" tells the byte order from the Hello, whose content type is 101: bytes 65 00
-    are little-endian, 00 65 big-endian.
+    With `order="auto"`, the Hello's content type (101) determines the byte order: 65 00 is
+    little-endian and 00 65 is big-endian.
     """
 
     def __init__(
@@ -262,44 +261,44 @@ class ServerWire(_Wire):
         self._checked = False
         self._logged_in = False
 
-    def _version_answer(self) -> bytes:
+    def _version_response(self) -> bytes:
         return PREAMBLE
 
     def _read(self, events: list[Event]) -> None:
         frames = self._frames
         if not self._logged_in and not self._log_in(events):
             return
-        while (found := frames.next()) is not None:
-            if isinstance(found, _Oversize):
-                events.append(self._too_large(found, Content.LIMIT_EXCEEDED, found.frame))
+        while (frame := frames.next()) is not None:
+            if isinstance(frame, _Oversize):
+                events.append(self._too_large(frame, Content.LIMIT_EXCEEDED, frame.frame))
                 return
-            if not found.ttl:
-                events.append(Dropped(found, "ttl"))
-            elif found.kind in _KNOWN:
-                events.append(Received(found))
+            if not frame.ttl:
+                events.append(Dropped(frame, "ttl"))
+            elif frame.kind in _HANDLED_KINDS:
+                events.append(Received(frame))
             else:
-                events.append(Dropped(found, "type"))
+                events.append(Dropped(frame, "type"))
 
     def _log_in(self, events: list[Event]) -> bool:
         frames = self._frames
         if not self._checked:
-            if frames.waiting < HEADER_BYTES:
+            if frames.buffered < HEADER_BYTES:
                 return False
             self._checked = True
             if not self._is_hello(bytes(frames.buffer[frames.at : frames.at + HEADER_BYTES])):
-                text = "the first frame is not a Hello"
+                text = "the first frame must be a Hello"
                 status = Content.BAD_REQUEST
                 events.append(self._fault(FaultCode.NOT_HELLO, text, status=status))
                 return False
-        found = frames.next()
-        if found is None:
+        frame = frames.next()
+        if frame is None:
             return False
-        if isinstance(found, _Oversize):
-            events.append(self._too_large(found, Content.BAD_REQUEST))
+        if isinstance(frame, _Oversize):
+            events.append(self._too_large(frame, Content.BAD_REQUEST))
             return False
         self._logged_in = True
         frames.payload_bytes = self._limits.payload_bytes
-        events.append(LoggedIn(read_hello(found.payload), found))
+        events.append(LoggedIn(read_hello(frame.payload), frame))
         return True
 
     def _is_hello(self, head: bytes) -> bool:
@@ -312,14 +311,14 @@ class ServerWire(_Wire):
 
 
 class ClientWire(_Wire):
-    """The client's end: reads a preamble, then frames; unknown types are received, too."""
+    """Client-side codec: decodes a preamble, then frames of any type."""
 
     def __init__(self, limits: TmqLimits = TMQ_LIMITS, *, order: Order = "little") -> None:
         super().__init__(BIG_CLIENT if order == "big" else LITTLE, limits.payload_bytes)
 
     def _read(self, events: list[Event]) -> None:
-        while (found := self._frames.next()) is not None:
-            if isinstance(found, _Oversize):
-                events.append(self._too_large(found))
+        while (frame := self._frames.next()) is not None:
+            if isinstance(frame, _Oversize):
+                events.append(self._too_large(frame))
                 return
-            events.append(Received(found) if found.ttl else Dropped(found, "ttl"))
+            events.append(Received(frame) if frame.ttl else Dropped(frame, "ttl"))

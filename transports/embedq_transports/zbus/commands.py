@@ -1,268 +1,301 @@
-"""The commands of zbus: what each asks of the broker, and the sentence that answers it.
-
-Knows: the names, the required fields and the answers of docs/protocols/zbus.md.
-Does not know: the order of answers (session.py), subscriptions (channels.py).
-"""
+"""zbus command dispatch, and the `pub`, `create`, `remove` and `query` commands."""
 
 from __future__ import annotations
 
 from collections.abc import Callable
 from functools import lru_cache, partial
-from typing import TYPE_CHECKING, ClassVar, Final
+from typing import TYPE_CHECKING, Any, ClassVar, Final
 
-from embedq.errors import EmbedqError, GroupNotFound, QueueNotFound
+import msgspec
+
+from embedq.errors import EmbedqError, GroupNotFound, InvalidName, QueueNotFound
 from embedq.limits import LIMITS
 from embedq.message import Receipt
-from embedq.names import from_wire
-from embedq.net import Access
-from embedq_transports.zbus.answers import shown, told
-from embedq_transports.zbus.book import BOOK, Then
-from embedq_transports.zbus.channels import tell_removed
-from embedq_transports.zbus.envelope import draft_of
-from embedq_transports.zbus.errors import failed, no_channel, no_mq
-from embedq_transports.zbus.making import Making
-from embedq_transports.zbus.query import describe
-from embedq_transports.zbus.taking import Taking
-from embedq_transports.zbus.task import Task
+from embedq.names import from_wire, to_wire
+from embedq.net import Access, Delivery
+from embedq_transports.metadata_log import Callback
+from embedq_transports.zbus.codec.message import LONG_MAX
+from embedq_transports.zbus.codec.responses import json_response, text_response
+from embedq_transports.zbus.context import (
+    Client,
+    RequestContext,
+    channel_not_found,
+    error_response,
+    queue_not_found,
+)
+from embedq_transports.zbus.filters import Filter
+from embedq_transports.zbus.mapping import WIRE_ID, to_draft
+from embedq_transports.zbus.metadata import METADATA_QUEUE
+from embedq_transports.zbus.registry import ChannelState, QueueState, Registry, Subscriber
+from embedq_transports.zbus.rpc import RpcHandler
+from embedq_transports.zbus.subscriptions import Subscriptions, TakeCommand, notify_removed
 
 if TYPE_CHECKING:
+    from embedq.broker.office import Office
     from embedq.broker.stats import QueueStats
-    from embedq_transports.zbus.hub import Watch
-    from embedq_transports.zbus.session import ZbusSession
 
-#: How commands that need them say that they are missing.
-_MISSING: Final = {
+#: The original server's error texts for a missing `mq` header.
+_MISSING_MQ: Final = {
     "create": "create command, missing mq field",
     "pub": "pub command, missing mq field",
     "remove": "remove command, missing mq field",
 }
 
+MEMORY, DISK, DB = "memory", "disk", "db"
+#: The offset that means the end of the queue.
+_AT_END: Final = -1
+_SKIP_BATCH: Final = 256
 
-class Commands:
-    """What one connection may ask for."""
 
-    def __init__(self, session: ZbusSession) -> None:
+class CommandHandler:
+    """Executes one connection's commands."""
+
+    def __init__(self, session: Client, registry: Registry) -> None:
         self._session = session
+        self._registry = registry
+        self._subscriptions = Subscriptions(session, registry)
+        self._rpc = RpcHandler(session, registry)
+        registry.reply_targets[session.source] = self._rpc.deliver_reply
+
+    def close(self) -> None:
+        """Unregister the connection and end its subscriptions."""
+        self._registry.reply_targets.pop(self._session.source, None)
+        self._subscriptions.close(self._auto_delete)
+
+    def _auto_delete(self, queue: str, group: str | None) -> None:
+        broker = self._session.connection.site.broker
+        if group is None:
+            self._remove_queue(broker, queue)
+        else:
+            self._remove_channel(broker, queue, group)
 
     @property
     def _broker(self) -> Access:
         return self._session.connection.broker
 
-    def run(self, task: Task) -> None:
-        """Do what a message says. Raises BadInteger, BadFilter, EmbedqError."""
-        command = task.message.text("cmd")
+    def run(self, request: RequestContext) -> None:
+        """Dispatch on `cmd`. Raises BadInteger, BadFilter or EmbedqError."""
+        command = request.message.text("cmd")
         if command is None:
-            if self._session.terms.monitor and not self._session.is_websocket:
-                self._show(task)
+            if self._session.config.monitor and not self._session.is_websocket:
+                self._monitor(request)
             else:
-                self._session.calls.enter(task)
+                self._rpc.call(request)
             return
-        do = self._KNOWN.get(command.lower())
-        if do is None:
-            task.say(404, f"Command({command}) Not Found")
+        handler = self._HANDLERS.get(command.lower())
+        if handler is None:
+            request.reply(404, f"Command({command}) Not Found")
         else:
-            do(self, task)
+            handler(self, request)
 
-    def _mq(self, task: Task, command: str = "") -> str | None:
-        """Return the queue that a message names; if it names none, or one that is gone, say so."""
-        mq = task.message.text("mq")
+    def _mq(self, request: RequestContext, command: str = "") -> str | None:
+        """Return the `mq` header, or send an error and return None if it cannot be used."""
+        mq = request.message.text("mq")
         if mq is None:
-            task.say(400, _MISSING.get(command, "Missing mq field"))
-        elif command in ("create", "remove") and _queue(mq) == BOOK:
-            task.say(403, f"MQ({mq}) is kept by the server for itself")
+            request.reply(400, _MISSING_MQ.get(command, "Missing mq field"))
+        elif command in ("create", "remove") and _queue(mq) == METADATA_QUEUE:
+            request.reply(403, f"MQ({mq}) is reserved by the server; use another name")
             return None
-        elif command not in ("create", "remove") and _queue(mq) in self._session.hub.removed:
-            task.done(failed(QueueNotFound(mq), task))
+        elif command not in ("create", "remove") and _queue(mq) in self._registry.removed:
+            request.complete(error_response(QueueNotFound(mq), request))
             return None
         return mq
 
-    def _route(self, task: Task) -> None:
-        self._session.calls.route(task)
+    def _route(self, request: RequestContext) -> None:
+        self._rpc.route(request)
 
-    def _settle(self, task: Task) -> None:
-        self._session.held.settle(task)
+    def _settle(self, request: RequestContext) -> None:
+        self._subscriptions.settle(request)
 
-    # -------------------------------------------------------------------------------- ping, pub
+    def _ping(self, request: RequestContext) -> None:
+        """Respond over HTTP, or if the ping has an id. The original server never responds."""
+        silent = self._session.is_websocket and request.message.text("id") is None
+        request.complete(None if silent else json_response(None, request.wire_id))
 
-    def _ping(self, task: Task) -> None:
-        """The original answers none. One with an id, or over HTTP, is answered here."""
-        silent = self._session.is_websocket and task.message.text("id") is None
-        task.done(None if silent else shown(None, task.wire_id))
-
-    def _pub(self, task: Task) -> None:
-        mq = self._mq(task, "pub")
+    def _pub(self, request: RequestContext) -> None:
+        mq = self._mq(request, "pub")
         if mq is None:
             return
         session, queue = self._session, _queue(mq)
-        ack = task.message.flag("ack", default=True)
-        draft = draft_of(task.message, task.wire_id, session.source, session.peer)
-        put = _Put(session, task, queue, mq, ack=ack)
-        task.puts(queue)
-        # A client of HTTP that waits for its answer sends nothing meanwhile.
+        ack = request.message.flag("ack", default=True)
+        draft = to_draft(request.message, request.wire_id, session.source, session.peer)
+        put = _PutCallback(
+            session, self._registry, self._subscriptions, request, queue, mq, ack=ack
+        )
+        request.track_put(queue)
+        # An HTTP client sends nothing more while it waits for the response.
         session.answers = ack and not session.is_websocket
         self._broker.put(queue, draft, put, create=False)
 
-    # ------------------------------------------------------------------------- create, remove
-
-    def _create(self, task: Task) -> None:
-        mq = self._mq(task, "create")
+    def _create(self, request: RequestContext) -> None:
+        mq = self._mq(request, "create")
         if mq is not None:
-            Making(self._session, task, mq).start()
+            CreateCommand(self._session, self._registry, request, mq).start()
 
-    def _remove(self, task: Task) -> None:
-        mq = self._mq(task, "remove")
+    def _remove(self, request: RequestContext) -> None:
+        mq = self._mq(request, "remove")
         if mq is None:
             return
-        channel = task.message.text("channel")
+        channel = request.message.text("channel")
         queue = _queue(mq)
-        task.later()
+        request.block()
         where = f"mq={mq}" if channel is None else f"mq={mq},channel={channel}"
 
-        def gone(error: EmbedqError | None) -> None:
+        def on_removed(error: EmbedqError | None) -> None:
             if error is None or isinstance(error, QueueNotFound | GroupNotFound):
-                task.say(200, f"OK, REMOVE ({where})")  # also if it was not there
+                request.reply(200, f"OK, REMOVE ({where})")  # Removal is idempotent.
             else:
-                task.done(failed(error, task))
+                request.complete(error_response(error, request))
 
         if channel is None:
-            self.remove_all(self._broker, queue, gone)
+            self._remove_queue(self._broker, queue, on_removed)
         else:
-            self.remove_channel(self._broker, queue, _queue(channel), gone)
+            self._remove_channel(self._broker, queue, _queue(channel), on_removed)
 
-    def remove_channel(
-        self, broker: Access, queue: str, group: str, then: Then = lambda _error: None
+    def _remove_channel(
+        self, broker: Access, queue: str, group: str, callback: Callback = lambda _error: None
     ) -> None:
-        """Remove a channel. What has begun goes on without its client."""
+        """Remove a channel. Once started, the removal completes even if the client leaves."""
         session = self._session
         if not broker.may("manage", queue):
-            broker.remove_group(queue, group, then)  # which tells it
+            broker.remove_group(queue, group, callback)  # Reports NotAllowed.
             return
-        watches = session.hub.forget(queue, group)
+        subscribers = self._registry.forget(queue, group)
 
         def removed(error: EmbedqError | None) -> None:
             if error is None or isinstance(error, QueueNotFound | GroupNotFound):
-                tell_removed(watches)
-                session.hub.keep(session.connection, queue, group, then)
+                notify_removed(subscribers)
+                self._registry.persist(session.connection, queue, group, callback)
             else:
-                session.connection.called_back(lambda: then(error))
+                session.connection.called_back(lambda: callback(error))
 
         session.connection.site.broker.remove_group(queue, group, removed)
 
-    def remove_all(self, broker: Access, queue: str, then: Then = lambda _error: None) -> None:
-        """Remove a queue with its channels and messages; the broker keeps its name.
+    def _remove_queue(
+        self, broker: Access, queue: str, callback: Callback = lambda _error: None
+    ) -> None:
+        """Remove a queue's channels and messages, and hide it. The broker keeps the name.
 
-        `broker` is asked whether this may be; what has begun goes on without its client.
+        Permissions are checked on `broker`. Once started, the removal completes even if the client
+        leaves.
         """
         session, office = self._session, broker.office
-        hub, listener = session.hub, session.connection.site.broker
-        watches: list[Watch] = []
+        registry, listener = self._registry, session.connection.site.broker
+        subscribers: list[Subscriber] = []
 
-        def found(groups: list[str] | EmbedqError) -> None:
+        def on_result(groups: list[str] | EmbedqError) -> None:
             if isinstance(groups, EmbedqError):
-                then(groups)
+                callback(groups)
                 return
-            watches.extend(hub.forget(queue))
+            subscribers.extend(registry.forget(queue))
             remove_next(groups)
 
         def remove_next(groups: list[str], _error: EmbedqError | None = None) -> None:
             if groups:
                 listener.remove_group(queue, groups[0], partial(remove_next, groups[1:]))
             else:
-                tell_removed(watches)
+                notify_removed(subscribers)
                 listener.call(lambda: office.purge(queue), purged)
 
         def purged(count: int | EmbedqError) -> None:
             if isinstance(count, EmbedqError):
-                session.connection.called_back(lambda: then(count))
+                session.connection.called_back(lambda: callback(count))
             else:
-                hub.keep(session.connection, queue, None, then)
+                registry.persist(session.connection, queue, None, callback)
 
         def names() -> list[str]:
             return [each.name for each in office.queue_stats(queue).groups]
 
-        broker.call(names, found, right="manage", queue=queue)
+        broker.call(names, on_result, right="manage", queue=queue)
 
-    # ------------------------------------------------------------------------------- sub, take
-
-    def _channel(self, task: Task) -> tuple[str, str] | None:
-        """Return the queue and the channel that a message names; if one is missing, say so."""
-        mq = self._mq(task)
+    def _channel(self, request: RequestContext) -> tuple[str, str] | None:
+        """Return the `mq` and `channel` headers, or send an error and return None."""
+        mq = self._mq(request)
         if mq is None:
             return None
-        channel = task.message.text("channel")
+        channel = request.message.text("channel")
         if channel is None:
-            task.say(400, "Missing channel field")
+            request.reply(400, "Missing channel field")
             return None
         return mq, channel
 
-    def _sub(self, task: Task) -> None:
-        named = self._channel(task)
-        if named is not None:
-            self._session.channels.subscribe(task, *named)
+    def _sub(self, request: RequestContext) -> None:
+        names = self._channel(request)
+        if names is not None:
+            self._subscriptions.subscribe(request, *names)
 
-    def _take(self, task: Task) -> None:
-        named = self._channel(task)
-        if named is None:
+    def _take(self, request: RequestContext) -> None:
+        names = self._channel(request)
+        if names is None:
             return
-        window = task.message.number("window")
+        window = request.message.number("window")
         if window is not None and window <= 0:
-            task.say(400, "window is not positive")
+            request.reply(400, f"window must be positive, got {window}")
             return
-        Taking(self._session, task, *named, 1 if window is None else window).start()
+        TakeCommand(
+            self._session,
+            self._registry,
+            self._subscriptions,
+            request,
+            *names,
+            limit=1 if window is None else window,
+        ).start()
 
-    # ---------------------------------------------------------------------------------- query
-
-    def _show(self, task: Task) -> None:
-        """Answer a path as the monitor of the original does."""
-        path, _, asked = (task.message.url or "").partition("?")
-        mq = dict(each.partition("=")[::2] for each in asked.split("&")).get("mq")
+    def _monitor(self, request: RequestContext) -> None:
+        """Serve the paths of the original server's monitor port."""
+        path, _, query = (request.message.url or "").partition("?")
+        mq = dict(each.partition("=")[::2] for each in query.split("&")).get("mq")
         if path == "/":
-            self._look(task, None)
+            self._describe(request, None)
         elif path == "/info" and mq is not None:
-            self._look(task, mq)
+            self._describe(request, mq)
         else:
-            task.say(400, "cmd key required")
+            request.reply(400, "cmd key required")
 
-    def _query(self, task: Task) -> None:
-        mq = task.message.text("mq")
-        if mq is None or self._mq(task, "query") is not None:
-            self._look(task, mq, task.message.text("channel"))
+    def _query(self, request: RequestContext) -> None:
+        mq = request.message.text("mq")
+        if mq is None or self._mq(request, "query") is not None:
+            self._describe(request, mq, request.message.text("channel"))
 
-    def _look(self, task: Task, mq: str | None, channel: str | None = None) -> None:
-        """Describe all queues, one of them, or one of its channels."""
-        hub, broker, office = self._session.hub, self._broker, self._broker.office
-        task.later()
+    def _describe(
+        self, request: RequestContext, mq: str | None, channel: str | None = None
+    ) -> None:
+        """Respond with a description of all queues, one queue, or one channel."""
+        registry, broker, office = self._registry, self._broker, self._broker.office
+        request.block()
 
-        def found(stats: list[QueueStats] | EmbedqError) -> None:
+        def on_result(stats: list[QueueStats] | EmbedqError) -> None:
             if isinstance(stats, QueueNotFound) and mq is not None:
                 stats = []
             if isinstance(stats, EmbedqError):
-                task.done(failed(stats, task))
+                request.complete(error_response(stats, request))
                 return
-            seen = [
-                describe(each, hub)
+            visible = [
+                _describe_queue(each, registry)
                 for each in stats
-                if each.name not in hub.removed and _may_look(broker, each.name)
+                if each.name not in registry.removed and _may_query(broker, each.name)
             ]
             if mq is None:
-                task.done(shown(seen, task.wire_id))
-            elif not seen:
-                task.say(404, no_mq(mq))
+                request.complete(json_response(visible, request.wire_id))
+            elif not visible:
+                request.reply(404, queue_not_found(mq))
             elif channel is None:
-                task.done(shown(seen[0], task.wire_id))
+                request.complete(json_response(visible[0], request.wire_id))
             else:
-                channels = [each for each in seen[0]["channels"] if each["name"] == channel]
-                answer = told(404, no_channel(channel), task.wire_id)
-                task.done(shown(channels[0], task.wire_id) if channels else answer)
+                channels = [each for each in visible[0]["channels"] if each["name"] == channel]
+                response = text_response(404, channel_not_found(channel), request.wire_id)
+                request.complete(
+                    json_response(channels[0], request.wire_id) if channels else response
+                )
 
-        def look() -> list[QueueStats]:
+        def read_stats() -> list[QueueStats]:
             names = office.queues() if mq is None else [_queue(mq)]
             return [office.queue_stats(name) for name in names]
 
-        broker.call(look, found)
+        broker.call(read_stats, on_result)
 
-    #: What each command does. A table of bound methods would know its own connection.
-    _KNOWN: ClassVar[dict[str, Callable[[Commands, Task], None]]] = {
+    #: Unbound methods, because bound methods would create a reference cycle.
+    _HANDLERS: ClassVar[dict[str, Callable[[CommandHandler, RequestContext], None]]] = {
         "create": _create,
         "pub": _pub,
         "sub": _sub,
@@ -277,48 +310,260 @@ class Commands:
     }
 
 
-class _Put:
-    """What waits for a message to be stored: one object, because many wait at once."""
+class _PutCallback:
+    """The completion callback of a `pub`. Cheaper than a closure when thousands are pending."""
 
-    __slots__ = ("_ack", "_comes_back", "_mq", "_queue", "_session", "_task")
+    __slots__ = (
+        "_ack",
+        "_may_echo",
+        "_mq",
+        "_queue",
+        "_registry",
+        "_request",
+        "_session",
+        "_subscriptions",
+    )
 
     def __init__(
-        self, session: ZbusSession, task: Task, queue: str, mq: str, *, ack: bool
+        self,
+        session: Client,
+        registry: Registry,
+        subscriptions: Subscriptions,
+        request: RequestContext,
+        queue: str,
+        mq: str,
+        *,
+        ack: bool,
     ) -> None:
         self._session = session
-        self._task = task
+        self._registry = registry
+        self._subscriptions = subscriptions
+        self._request = request
         self._queue = queue
         self._mq = mq
         self._ack = ack
-        # While puts are under way nothing else begins: who subscribes to nothing now does not
-        # before the answer.
-        self._comes_back = ack and bool(session.channels)
-        if self._comes_back:
-            session.channels.unanswered[task.wire_id] += 1
+        # `sub` waits for pending puts, so only an existing subscription can receive the message
+        # before the response.
+        self._may_echo = ack and bool(self._subscriptions)
+        if self._may_echo:
+            self._subscriptions.unconfirmed_ids[request.wire_id] += 1
 
     def __call__(self, result: Receipt | EmbedqError) -> None:
-        session, task = self._session, self._task
+        session, request = self._session, self._request
         if isinstance(result, EmbedqError):
-            task.done(failed(result, task))
+            request.complete(error_response(result, request))
         else:
-            session.hub.mq(self._queue).last_pub_ms = session.connection.broker.now_ms()
-            task.say(200, f"OK, PUB (mq={self._mq})", ack=self._ack)
-        if self._comes_back:
-            session.channels.answered(task.wire_id)
+            self._registry.queue(self._queue).last_pub_ms = session.connection.broker.now_ms()
+            request.reply(200, f"OK, PUB (mq={self._mq})", ack=self._ack)
+        if self._may_echo:
+            self._subscriptions.put_confirmed(request.wire_id)
 
 
-def _may_look(broker: Access, queue: str) -> bool:
+def _may_query(broker: Access, queue: str) -> bool:
     return any(broker.may(right, queue) for right in ("put", "consume", "manage"))
 
 
 def _queue(name: str) -> str:
-    """Return the broker's name for what a client says."""
-    return _remembered(name) if len(name) <= LIMITS.name_bytes else _name_of(name)
+    """Convert a client's queue or channel name to a broker name."""
+    return _cached_name(name) if len(name) <= LIMITS.name_bytes else _convert_name(name)
 
 
-def _name_of(name: str) -> str:
+def _convert_name(name: str) -> str:
     return from_wire(name.encode("utf-8", "surrogatepass"))
 
 
-#: Messages name the same queues again and again.
-_remembered: Final = lru_cache(512)(_name_of)
+_cached_name: Final = lru_cache(512)(_convert_name)
+
+
+class CreateCommand:
+    """Executes one `create`. Every queue type is durable; `memory` queues are bounded."""
+
+    def __init__(
+        self, session: Client, registry: Registry, request: RequestContext, mq: str
+    ) -> None:
+        message = request.message
+        self._session = session
+        self._registry = registry
+        self._request = request
+        self._mq = mq
+        self._channel = message.text("channel")
+        self._type = message.text("mqtype")
+        self._queue = from_wire(mq.encode())
+        self._group = None if self._channel is None else from_wire(self._channel.encode())
+        self._mask = message.number("mqmask")
+        self._channel_mask = message.number("channelmask")
+        self._offset = message.number("offset", LONG_MAX)
+        filter_text = message.text("filter")
+        self._filter = None if filter_text is None else Filter(filter_text)
+        self._checksum = message.text("checksum")
+
+    def start(self) -> None:
+        """Create the queue and channel if they are missing, and apply their settings."""
+        request, broker = self._request, self._session.connection.broker
+        if self._type not in (None, MEMORY, DISK, DB):
+            request.reply(500, f"mqType({self._type}) Not Support")
+            return
+        request.block()
+        office = broker.office
+        was_removed = self._queue in self._registry.removed
+        broker.call(
+            lambda: self._declare(office, was_removed),
+            self._on_declared,
+            right="manage",
+            queue=self._queue,
+        )
+
+    def _declare(self, office: Office, was_removed: bool) -> tuple[bool, bool]:  # noqa: FBT001 - a fact
+        """Run on a worker thread. Return (the queue is new, the checksum matches)."""
+        is_new = was_removed or self._queue not in office.queues()
+        if is_new:
+            office.declare(self._queue, self._settings())
+        if self._offset is not None and self._offset >= 0 and self._checksum is not None:
+            found = office.peek(self._queue, 1, self._offset - 1)
+            if found and (found[0].seq != self._offset or not _has_id(found[0], self._checksum)):
+                return is_new, False
+        if self._group is not None:
+            office.group(self._queue, self._group, self._start())
+        return is_new, True
+
+    def _settings(self) -> dict[str, Any]:
+        """Return the settings of a new queue."""
+        limit = self._session.config.memory
+        if self._type in (None, MEMORY) and limit is not None:
+            return {"max_length": limit, "when_full": "drop_oldest"}
+        return {}
+
+    def _start(self) -> str:
+        """Return the start position of a new channel."""
+        if self._offset is not None:
+            return "end" if self._offset == _AT_END else "beginning"
+        return "auto" if self._type in (None, MEMORY) else "beginning"
+
+    def _on_declared(self, result: tuple[bool, bool] | EmbedqError) -> None:
+        request, registry = self._request, self._registry
+        if isinstance(result, EmbedqError):
+            request.complete(error_response(result, request))
+            return
+        is_new, checksum_matches = result
+        registry.removed.discard(self._queue)
+        state = registry.queue(self._queue)
+        if is_new:
+            state.type = self._type or MEMORY
+            state.creator = self._session.peer
+            state.created_ms = self._session.connection.broker.now_ms()
+        if self._mask is not None:
+            state.mask = self._mask
+
+        def on_persisted(error: EmbedqError | None) -> None:
+            if error is not None:
+                request.complete(error_response(error, request))
+            elif not checksum_matches:
+                text = f"the message at offset {self._offset} does not have id {self._checksum}"
+                request.reply(400, text)
+            elif self._group is None:
+                request.reply(200, f"OK, CREATE (mq={self._mq})")
+            else:
+                self._set_channel(self._group)
+
+        registry.persist(self._session.connection, self._queue, None, on_persisted)
+
+    def _set_channel(self, group: str) -> None:
+        registry = self._registry
+        channel = registry.channel(self._queue, group)
+        if self._channel_mask is not None:
+            channel.mask = self._channel_mask
+        if self._filter is not None:
+            channel.filter = self._filter
+
+        def on_persisted(error: EmbedqError | None) -> None:
+            if error is None:
+                self._skip(group)
+            else:
+                self._request.complete(error_response(error, self._request))
+
+        registry.persist(self._session.connection, self._queue, group, on_persisted)
+
+    def _skip(self, group: str) -> None:
+        """Acknowledge the messages before the offset, then respond."""
+        offset = self._offset
+        if offset is None or offset <= 0:
+            self._request.reply(200, f"OK, CREATE (mq={self._mq},channel={self._channel})")
+            return
+        broker = self._session.connection.broker
+
+        def on_claimed(result: list[Delivery] | EmbedqError) -> None:
+            if isinstance(result, EmbedqError):
+                self._request.complete(error_response(result, self._request))
+                return
+            for delivery in result:
+                if delivery.seq < offset:
+                    delivery.ack()
+                else:
+                    delivery.release()
+            if result and result[-1].seq < offset:
+                broker.take(self._queue, _SKIP_BATCH, on_claimed, group=group)
+            else:
+                self._request.reply(200, f"OK, CREATE (mq={self._mq},channel={self._channel})")
+
+        broker.take(self._queue, _SKIP_BATCH, on_claimed, group=group)
+
+
+def _has_id(found: Any, checksum: str) -> bool:  # noqa: ANN401  # a row of the store
+    """Return whether a stored message has the given publisher id."""
+    headers = msgspec.msgpack.decode(found.headers) if found.headers else {}
+    return bool(headers.get(WIRE_ID) == checksum)
+
+
+def _describe_queue(stats: QueueStats, registry: Registry) -> dict[str, Any]:
+    """Describe a queue with the fields of both the 2018 and the 2020 server."""
+    state = registry.find_queue(stats.name) or QueueState()
+    channels = [
+        _describe_channel(each.name, state.channels.get(each.name) or ChannelState())
+        for each in stats.groups
+    ]
+    subscribed = [each.last_sub_ms for each in state.channels.values() if each.last_sub_ms]
+    return {
+        "name": _client_name(stats.name),
+        "type": state.type or (DISK if stats.max_length is None else MEMORY),
+        "mask": state.mask,
+        "size": stats.stored,
+        "messageDepth": stats.stored,
+        "channels": channels,
+        "channelList": channels,
+        "consumerCount": sum(1 for _ in state.subscribers()),
+        "creator": state.creator,
+        "createdAt": state.created_ms,
+        "lastPubTime": state.last_pub_ms,
+        "lastSubTime": max(subscribed, default=None),
+    }
+
+
+def _describe_channel(name: str, state: ChannelState) -> dict[str, Any]:
+    return {
+        "name": _client_name(name),
+        "mask": state.mask,
+        "filter": state.filter.text or None,
+        "offset": state.position,
+        "lastSubTime": state.last_sub_ms,
+        "subscriptions": [_describe_subscriber(each) for each in state.subscribers],
+    }
+
+
+def _describe_subscriber(subscriber: Subscriber) -> dict[str, Any]:
+    subscription = subscriber.subscription
+    return {
+        "mq": subscriber.mq,
+        "channel": subscriber.channel,
+        "clientId": subscriber.session.source,
+        "clientAddress": subscriber.session.peer,
+        "filters": [subscriber.filter.text] if subscriber.filter.text else [],
+        "window": None if subscription is None else subscription.credit,
+    }
+
+
+def _client_name(name: str) -> str:
+    """Convert a broker name to the name that clients use."""
+    try:
+        return to_wire(name).decode()
+    except (InvalidName, UnicodeDecodeError):
+        return name

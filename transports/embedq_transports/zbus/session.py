@@ -1,8 +1,4 @@
-"""One zbus connection: what comes is done in order, answers go out in order, pushes between them.
-
-Knows: who has to be known first, what waits for what, how an answer travels here.
-Does not know: what commands do (commands.py, channels.py, calls.py), sockets.
-"""
+"""One zbus connection: request ordering, authentication and shutdown."""
 
 from __future__ import annotations
 
@@ -14,294 +10,299 @@ from typing import Final
 from embedq.errors import EmbedqError
 from embedq.net import ANYBODY, Connection, Credentials, Identity, Session
 from embedq_transports.unstored import Unstored
-from embedq_transports.zbus.acknowledging import SETTLING, Held
-from embedq_transports.zbus.answers import Answer, to_frame, to_response, told
-from embedq_transports.zbus.calls import Calls
-from embedq_transports.zbus.channels import Channels
-from embedq_transports.zbus.commands import Commands
-from embedq_transports.zbus.errors import failed
-from embedq_transports.zbus.frames import close_frame
-from embedq_transports.zbus.hub import Hub
-from embedq_transports.zbus.icon import ICON
-from embedq_transports.zbus.message import (
+from embedq_transports.zbus.codec.message import (
     BadInteger,
-    Came,
-    Ended,
+    Closed,
     Event,
     Fault,
     Malformed,
-    Opened,
+    Received,
+    Upgraded,
     Write,
 )
-from embedq_transports.zbus.replies import Left, Replies
-from embedq_transports.zbus.signing import proof
-from embedq_transports.zbus.tags import BadFilter
-from embedq_transports.zbus.task import Task
-from embedq_transports.zbus.terms import Terms
+from embedq_transports.zbus.codec.responses import (
+    ICON,
+    Response,
+    encode_http,
+    encode_websocket,
+    text_response,
+)
+from embedq_transports.zbus.codec.signing import verifier
+from embedq_transports.zbus.codec.websocket import close_frame
+from embedq_transports.zbus.commands import CommandHandler
+from embedq_transports.zbus.context import (
+    FlushCallback,
+    RequestContext,
+    ResponseQueue,
+    error_response,
+)
+from embedq_transports.zbus.filters import BadFilter
+from embedq_transports.zbus.options import ListenerConfig
+from embedq_transports.zbus.registry import Registry
+from embedq_transports.zbus.subscriptions import SETTLE_COMMANDS
 from embedq_transports.zbus.wire import ServerWire
 
-#: Answers due, from which on nothing more is begun: calls over HTTP may wait long for theirs.
-_UNANSWERED: Final = 256
-#: The listener goes away.
-_GOING: Final = 1001
+#: Outstanding responses at which processing pauses. RPC calls over HTTP can wait a long time.
+_MAX_OUTSTANDING: Final = 256
+#: WebSocket close code for a server shutdown.
+_GOING_AWAY: Final = 1001
 
 
 class ZbusSession(Session):
-    """Puts overlap, everything else waits for what came before it.
+    """One zbus connection. Puts run concurrently; other commands wait for earlier ones.
 
-    `source`: the name by which a reply finds this connection, for as long as it lives.
+    `source` is the id that `route` uses to address this connection.
     """
 
-    def __init__(self, connection: Connection, terms: Terms, hub: Hub) -> None:
+    def __init__(self, connection: Connection, config: ListenerConfig, registry: Registry) -> None:
         self.connection = connection
-        self.terms = terms
-        self.hub = hub
+        self.config = config
         self.source = str(uuid.uuid4())
         self.peer = f"/{connection.peer}"
-        self.held = Held(self)
-        self.channels = Channels(self)
-        self.calls = Calls(self)
-        self.commands = Commands(self)
-        self._asks = connection.site.asks
+        self.commands = CommandHandler(self, registry)
+        self._requires_auth = connection.site.asks
         self._wire = ServerWire(
-            terms.limits, visitors=terms.visitors, keep_raw=self._asks, extra=terms.allowed
+            config.limits,
+            origin_policy=config.origin_policy,
+            keep_raw=self._requires_auth,
+            extra=config.cors_headers,
         )
-        #: The places of answers.
-        self.replies = Replies(connection.write, self._over)
-        self._due = self.replies.due
-        self._waiting: deque[Event] = deque()
-        #: Whether it is a WebSocket by now.
+        self.responses = ResponseQueue(connection.write, self._close)
+        self._outstanding = self.responses.pending
+        self._events: deque[Event] = deque()
+        #: Input switches to frames at the upgrade request, output after the 101 response.
         self.is_websocket = self._sends_frames = False
-        # Nothing more is read until what waits has begun.
-        self._holds = False
-        # Something is under way that all which follows waits for.
-        self._busy = not hub.is_ready
-        #: What was put and has no answer yet.
+        self._reading_paused = False
+        # Whether later requests must wait for a running operation.
+        self._suspended = not registry.metadata.is_loaded
         self.unstored = Unstored(connection)
         self._cause = "end"
-        self._has_ended = self._goes = self._is_over = False
-        hub.sessions[self.source] = self
-        if self._busy:
-            hub.when_ready(lambda: connection.called_back(self.finished))
-        if not self._asks:
+        self._eof = self._draining = self._closing = False
+        if self._suspended:
+            registry.metadata.when_loaded(lambda: connection.called_back(self.resume))
+        if not self._requires_auth:
             connection.admit(ANYBODY)
 
-    # ------------------------------------------------------------------ called by the network
-
     def received(self, data: bytes) -> None:
-        """Read messages, and do what can be done now."""
+        """Decode the data and process its requests in order."""
         self.answers = False
         events = self._wire.feed(data)
         self.frames += len(events)
         self.pending = self._wire.pending
-        self._waiting += events
-        self._go()
-        if self.answers:  # unless a request has begun behind it, or waits for its turn
-            self.answers = not (self.pending or self._waiting)
+        self._events += events
+        self._process()
+        if self.answers:  # The client is not waiting if it has sent more data.
+            self.answers = not (self.pending or self._events)
 
     def ended(self) -> bool:
-        """No more comes: what came is still done and answered."""
-        self._has_ended = True
-        self._waiting += self._wire.end()
-        self._go()
-        return bool(self._waiting or self._due or self._busy or self.unstored)
+        """Handle EOF. Return True while requests remain to be completed."""
+        self._eof = True
+        self._events += self._wire.end()
+        self._process()
+        return bool(self._events or self._outstanding or self._suspended or self.unstored)
 
     def draining(self) -> None:
-        """Take nothing more; say goodbye once all that is under way is answered."""
-        self._goes = True
-        self._waiting.clear()
-        self.settled()
+        """Stop accepting requests, and close once the running ones have completed."""
+        self._draining = True
+        self._events.clear()
+        self.advance()
 
     def lost(self, cause: str) -> None:
-        """Whoever waits for something of this connection waits in vain."""
+        """Unregister the session and end its subscriptions."""
         del cause
-        self.hub.sessions.pop(self.source, None)
-        self._waiting.clear()
-        self.channels.close()
-        self._wire.forget()
-        # They know this: together they would be kept until Python looks for circles. Whoever comes
-        # from elsewhere finds a session in the hub, or not.
-        del self.held, self.channels, self.calls, self.commands, self.replies
+        self._events.clear()
+        self.commands.close()
+        self._wire.close()
+        # Break reference cycles so that the session is freed without the garbage collector.
+        del self.commands, self.responses
 
-    # ------------------------------------------------------------------------------ in order
-
-    def _go(self) -> None:
-        """Begin what can begin."""
-        waiting, due = self._waiting, self._due
-        while waiting and not self._busy and not self._is_over and len(due) < _UNANSWERED:
-            event = waiting[0]
-            if self.unstored and not (_is_put(event) or self._passes(event)):
+    def _process(self) -> None:
+        """Process queued events in order, until one has to wait."""
+        events, outstanding = self._events, self._outstanding
+        while (
+            events
+            and not self._suspended
+            and not self._closing
+            and len(outstanding) < _MAX_OUTSTANDING
+        ):
+            event = events[0]
+            if self.unstored and not (_is_put(event) or self._may_overtake(event)):
                 break
-            waiting.popleft()
-            if isinstance(event, Came):
-                self._begin(event)
+            events.popleft()
+            if isinstance(event, Received):
+                self._handle_message(event)
             else:
-                self._say(event)
-        holds = (len(waiting) > 0 or len(due) >= _UNANSWERED) and not self._is_over
-        if holds is not self._holds:
-            self._holds = holds
-            if holds:
+                self._handle_event(event)
+        pause = (len(events) > 0 or len(outstanding) >= _MAX_OUTSTANDING) and not self._closing
+        if pause is not self._reading_paused:
+            self._reading_paused = pause
+            if pause:
                 self.connection.hold()
             else:
                 self.connection.unhold()
 
-    def _passes(self, event: Event) -> bool:
-        """Whether it may begin before what was put is stored, as it may be what makes the room."""
-        if isinstance(event, Fault | Ended | Opened):
+    def _may_overtake(self, event: Event) -> bool:
+        """Return whether the event may overtake pending puts, to free space in a full queue."""
+        if isinstance(event, Fault | Closed | Upgraded):
             return False
-        return _settles(event) or not self.unstored.hold(self.settled)
+        return _settles(event) or not self.unstored.hold(self.advance)
 
-    def settled(self) -> None:
-        """Something is done: go on, or end if that was all."""
-        if self._waiting or self._holds:
-            self._go()
-        if self._waiting or self._due or self._busy or self.unstored:
+    def advance(self) -> None:
+        """Continue after an operation completes, and close if nothing else remains."""
+        if self._events or self._reading_paused:
+            self._process()
+        if self._events or self._outstanding or self._suspended or self.unstored:
             return
-        if self._goes and not self._is_over and self._sends_frames:
-            self._is_over = True
-            self.connection.write(close_frame(_GOING))
-        elif self._has_ended and not self._is_over:
-            self._over()
+        if self._draining and not self._closing and self._sends_frames:
+            self._closing = True
+            self.connection.write(close_frame(_GOING_AWAY))
+        elif self._eof and not self._closing:
+            self._close()
 
-    def _say(self, event: Write | Opened | Malformed | Fault | Ended) -> None:
-        """Answer what is no message."""
+    def _handle_event(self, event: Write | Upgraded | Malformed | Fault | Closed) -> None:
+        """Handle an event other than a valid message."""
         match event:
             case Write(data):
-                self.replies.fill(self.replies.place(), data)
-            case Opened(data):
+                self.responses.fill(self.responses.reserve(), data)
+            case Upgraded(data):
                 self.is_websocket = True
-                reply = self.replies.place()
-                reply.then = self._opened
-                self.replies.fill(reply, data)
-            case Malformed(text, wire_id, last, status, bare, origin):
+                slot = self.responses.reserve()
+                slot.callback = self._on_upgraded
+                self.responses.fill(slot, data)
+            case Malformed(text, wire_id, last, status, head_only, origin):
                 if status == HTTPStatus.FORBIDDEN:
                     self.connection.site.count("refused", "page")
-                task = Task(self, last=last, bare=bare, origin=origin)
-                task.done(told(status, text, wire_id))
-            case Fault(code, text, answer):
+                request = RequestContext(self, last=last, head_only=head_only, origin=origin)
+                request.complete(text_response(status, text, wire_id))
+            case Fault(code, text, response):
                 self.connection.site.faulty(self.connection, code, text)
                 self._cause = "protocol"
-                self.replies.fill(self.replies.place(last=True), answer)
-            case Ended(answer):
-                self.replies.fill(self.replies.place(last=True), answer)
+                self.responses.fill(self.responses.reserve(last=True), response)
+            case Closed(response):
+                self.responses.fill(self.responses.reserve(last=True), response)
 
-    def _opened(self) -> None:
-        """The answer to the handshake is sent: pushes are frames from now on, and so are answers.
-
-        Those have ids, so each is sent once it is known.
-        """
+    def _on_upgraded(self) -> None:
+        """Switch to frames after the handshake. Clients match responses by id, in any order."""
         self._sends_frames = True
-        self.replies.in_order = False
+        self.responses.in_order = False
 
-    def _over(self) -> None:
-        """Nothing follows: close, so that the client can read what is written."""
-        if not self._is_over:
-            self._is_over = True
-            self._waiting.clear()
+    def _close(self) -> None:
+        """Close the connection after the client can read the remaining output."""
+        if not self._closing:
+            self._closing = True
+            self._events.clear()
             self.connection.finish(self._cause, linger=not self.is_websocket)
 
-    # ------------------------------------------------------------------------------ messages
-
-    def _begin(self, came: Came) -> None:
-        message = came.message
+    def _handle_message(self, event: Received) -> None:
+        message = event.message
         origin = message.text("origin") or ""
-        task = Task(self, message, last=came.last, bare=came.bare, origin=origin)
+        request = RequestContext(
+            self, message, last=event.last, head_only=event.head_only, origin=origin
+        )
         command = message.text("cmd")
         if command is None and not self.is_websocket:
-            if message.method == "OPTIONS" and self._preflight(task, origin):
+            if message.method == "OPTIONS" and self._preflight(request, origin):
                 return
             if message.url == "/favicon.ico" and not message.body:
-                task.done(Answer({"Content-Type": "image/x-icon"}, 0, ICON, 200))
+                request.complete(Response({"Content-Type": "image/x-icon"}, 0, ICON, 200))
                 return
-        if self._asks and command != "ping":
-            self._ask(task)
+        if self._requires_auth and command != "ping":
+            self._authenticate(request)
         else:
-            self._run(task)
+            self._run(request)
 
-    def _preflight(self, task: Task, origin: str) -> bool:
-        """Tell a browser what a page may send, if pages may at all."""
-        message = task.message
-        if not self.terms.allowed(origin) or message.text("access-control-request-method") is None:
+    def _preflight(self, request: RequestContext, origin: str) -> bool:
+        """Respond to a CORS preflight from an allowed origin. Return whether it was one."""
+        message = request.message
+        if (
+            not self.config.cors_headers(origin)
+            or message.text("access-control-request-method") is None
+        ):
             return False
         headers = {
             "access-control-allow-methods": "POST,GET,OPTIONS,PUT",
             "access-control-allow-headers": message.text("access-control-request-headers") or "",
             "access-control-max-age": "0",
         }
-        task.done(Answer(headers, 0, b"", 200))
+        request.complete(Response(headers, 0, b"", 200))
         return True
 
-    def _ask(self, task: Task) -> None:
-        """Every message says who it is of; what is missing is told in the original's order."""
-        message = task.message
+    def _authenticate(self, request: RequestContext) -> None:
+        """Verify a message's signature, checking headers in the original server's order."""
+        message = request.message
         key = message.text("apikey")
         for name, value in (("apiKey", key), ("signature", message.text("signature"))):
             if value is None:
-                task.done(told(403, f"missing {name} in request", message.text("id")))
+                request.complete(
+                    text_response(403, f"missing {name} in request", message.text("id"))
+                )
                 return
-        signed = proof(message, constant=self.terms.constant)
+        signed = verifier(message, constant=self.config.constant)
         tried: list[bytes] = []
 
-        def proves(secret: bytes) -> bool:
+        def verify(secret: bytes) -> bool:
             tried.append(secret)
             return signed(secret)
 
-        def known(identity: Identity | None) -> None:
-            self._busy = False
+        def on_identity(identity: Identity | None) -> None:
+            self._suspended = False
             if identity is not None:
-                self._run(task)
+                self._run(request)
             else:
                 text = "signature mismatched" if tried else "apiKey not exists"
-                task.done(told(403, text, message.text("id")))
-            self.settled()
+                request.complete(text_response(403, text, message.text("id")))
+            self.advance()
 
-        self._busy = True
-        self.connection.login(Credentials(key or "", b"", proves), known)
+        self._suspended = True
+        self.connection.login(Credentials(key or "", b"", verify), on_identity)
 
-    def _run(self, task: Task) -> None:
-        """Do what a message says; what it says wrongly is told."""
+    def _run(self, request: RequestContext) -> None:
+        """Execute a command and convert its errors to responses."""
         try:
-            self.commands.run(task)
+            self.commands.run(request)
         except BadInteger as error:
-            task.done(told(500, str(error), task.wire_id))
+            request.complete(text_response(500, str(error), request.wire_id))
         except BadFilter as error:
-            task.done(told(400, str(error), task.wire_id))
+            request.complete(text_response(400, str(error), request.wire_id))
         except EmbedqError as error:
-            task.done(failed(error, task))
+            request.complete(error_response(error, request))
 
-    # ------------------------------------------------------------------------- for the others
+    def suspend(self) -> None:
+        """Make later requests wait until resume() is called."""
+        self._suspended = True
 
-    def began(self) -> None:
-        """Something is under way that all which follows waits for."""
-        self._busy = True
-
-    def finished(self) -> None:
-        """It has been answered."""
-        self._busy = False
-        self.settled()
+    def resume(self) -> None:
+        """Resume processing after suspend()."""
+        self._suspended = False
+        self.advance()
 
     def encode(
         self,
-        answer: Answer,
+        response: Response,
         *,
         as_frame: bool,
-        keep: bool = True,
-        bare: bool = False,
+        keep_alive: bool = True,
+        head_only: bool = False,
         origin: str = "",
     ) -> bytes:
-        """Return an answer as it travels here."""
+        """Encode a response as a WebSocket frame or an HTTP response."""
         if as_frame:
-            return to_frame(answer)
-        return to_response(answer, keep=keep, bare=bare, extra=self.terms.allowed(origin))
+            return encode_websocket(response)
+        return encode_http(
+            response,
+            keep_alive=keep_alive,
+            head_only=head_only,
+            extra=self.config.cors_headers(origin),
+        )
 
-    def push(self, answer: Answer, left: Left | None = None) -> None:
-        """Send what was not asked for."""
-        self.connection.write(self.encode(answer, as_frame=self._sends_frames), left)
+    def push(self, response: Response, on_flushed: FlushCallback | None = None) -> None:
+        """Send an unsolicited message."""
+        self.connection.write(self.encode(response, as_frame=self._sends_frames), on_flushed)
 
 
 def _is_put(event: Event) -> bool:
-    return isinstance(event, Came) and event.message.text("cmd") == "pub"
+    return isinstance(event, Received) and event.message.text("cmd") == "pub"
 
 
 def _settles(event: Event) -> bool:
-    return isinstance(event, Came) and event.message.text("cmd") in SETTLING
+    return isinstance(event, Received) and event.message.text("cmd") in SETTLE_COMMANDS

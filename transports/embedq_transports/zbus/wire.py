@@ -1,72 +1,86 @@
-"""One zbus connection: HTTP/1.1, or a WebSocket once somebody asks for it. Bytes in, events out.
-
-Knows: which of the two it is now, what a message is in each, when nothing more is read.
-Does not know: commands, sockets, time.
-"""
+"""The sans-IO zbus codec, which turns HTTP requests and WebSocket frames into events."""
 
 from __future__ import annotations
 
+import re
 from collections.abc import Callable, Mapping
+from typing import Any, Final
+from urllib.parse import parse_qsl, unquote_plus
 
-from embedq_transports.zbus.frames import FrameReader, handshake, is_websocket
-from embedq_transports.zbus.http import HttpReader, Request, refusal
-from embedq_transports.zbus.limits import ZBUS_LIMITS, ZbusLimits
-from embedq_transports.zbus.message import (
-    Came,
+import msgspec
+
+from embedq.payload import TEXT
+from embedq_transports.zbus.codec.bodies import InvalidBody, from_http, from_json
+from embedq_transports.zbus.codec.http import HttpReader, Request, decode_text, encode_error
+from embedq_transports.zbus.codec.message import (
+    ZBUS_LIMITS,
     Event,
     Fault,
     Malformed,
-    Opened,
-    text_of,
+    Message,
+    Received,
+    Upgraded,
+    ZbusLimits,
+    header_text,
 )
-from embedq_transports.zbus.requests import NoMessage, message_of_json, message_of_request
-from embedq_transports.zbus.visitors import Visitors
+from embedq_transports.zbus.codec.origins import OriginPolicy
+from embedq_transports.zbus.codec.websocket import FrameReader, handshake, is_websocket
 
-#: Headers that the answer to a handshake gets beside its own, for an origin.
-Extra = Callable[[str], Mapping[str, str]]
-#: What a request says of host, origin and site.
-Visitor = tuple[object, object, object]
+#: Maps an origin to additional handshake response headers.
+ExtraHeaders = Callable[[str], Mapping[str, str]]
+#: The values of Host, Origin and Sec-Fetch-Site.
+OriginHeaders = tuple[object, object, object]
+
+#: The query parameter of `/` that supplies the body. Other parameters become headers.
+_BODY: Final = "body"
+#: An absolute-form request target, which HTTP/1.1 servers must accept.
+_ABSOLUTE: Final = re.compile(rb"(?i:https?)://([^/?]*)(.*)", re.DOTALL)
+#: Maximum nesting of a header value, which is decoded again for each consumer.
+_MAX_DEPTH: Final = 32
+#: The integer range that the JSON encoder supports.
+_MIN_INT, _MAX_INT = -(1 << 63), (1 << 64) - 1
 
 
 class ServerWire:
-    """Reads what a client sends. After Fault or Ended comes nothing more.
+    """Server-side codec. No events follow a Fault or `Closed`.
 
-    `visitors`: whose pages may send anything, None is everybody's. `keep_raw`: signatures are
-    checked.
+    Without an `origin_policy`, every origin is allowed. `keep_raw` retains each message's
+    JSON for signature checks. `extra` supplies additional handshake response headers.
     """
 
     def __init__(
         self,
         limits: ZbusLimits = ZBUS_LIMITS,
         *,
-        visitors: Visitors | None = None,
+        origin_policy: OriginPolicy | None = None,
+        visitors: OriginPolicy | None = None,  # Compatibility alias (0.1.0).
         keep_raw: bool = False,
-        extra: Extra = lambda _origin: {},
+        extra: ExtraHeaders = lambda _origin: {},
     ) -> None:
         self._limits = limits
-        self._visitors = visitors
+        self._origin_policy = origin_policy or visitors
         self._keep_raw = keep_raw
         self._extra = extra
         self._http: HttpReader | None = HttpReader(limits)
         self._frames: FrameReader | None = None
-        #: Who has sent over HTTP, and may: nearly always the same for a whole connection.
-        self._welcome: Visitor | None = None
-        #: Nothing more is read: the last event was Fault or Ended, or a Came with `last`.
+        #: The last accepted origin headers, which rarely change within a connection.
+        self._accepted: OriginHeaders | None = None
+        #: True after Fault, `Closed`, or a request without keep-alive.
         self.closed = False
 
     @property
     def is_websocket(self) -> bool:
-        """Whether it is a WebSocket by now."""
+        """Whether the connection has been upgraded."""
         return self._frames is not None
 
     @property
     def pending(self) -> bool:
-        """Whether something has begun and is not complete."""
+        """Whether a partial message is buffered."""
         reader = self._frames or self._http
         return not self.closed and reader is not None and reader.pending
 
     def feed(self, data: bytes) -> list[Event]:
-        """Return what the bytes complete, in order."""
+        """Decode data and return the completed events in order."""
         events: list[Event] = []
         while data and not self.closed:
             if self._frames is not None:
@@ -77,23 +91,27 @@ class ServerWire:
         return events
 
     def end(self) -> list[Event]:
-        """No more comes: what is incomplete is cut off."""
-        cut = self.pending
+        """Signal EOF. A partial message yields a Fault."""
+        truncated = self.pending
         self.closed = True
-        return [Fault("truncated", "the connection ended inside a message")] if cut else []
+        return (
+            [Fault("truncated", "connection closed in the middle of a message")]
+            if truncated
+            else []
+        )
 
-    def forget(self) -> None:
-        """Nothing is read any more, nor kept of what is incomplete."""
+    def close(self) -> None:
+        """Stop decoding and discard buffered data."""
         self.closed = True
         if self._http is not None:
-            self._http.forget()
+            self._http.close()
         self._http = self._frames = None
 
-    # ------------------------------------------------------------------------------- HTTP
+    forget = close  # Compatibility alias (0.1.0).
 
     def _feed_http(self, data: bytes, events: list[Event]) -> bytes:
         reader = self._http
-        assert reader is not None  # noqa: S101  # until there is a WebSocket
+        assert reader is not None  # noqa: S101  # checked by feed
         found, rest = reader.feed(data)
         for each in found:
             if isinstance(each, Request):
@@ -107,15 +125,15 @@ class ServerWire:
 
     def _request(self, request: Request, events: list[Event]) -> None:
         if request.upgrade and is_websocket(request.raw):
-            answer = self._handshake(request)
-            events.append(answer)
-            if isinstance(answer, Opened):
+            response = self._handshake(request)
+            events.append(response)
+            if isinstance(response, Upgraded):
                 self._http, self._frames = None, FrameReader(self._limits)
             else:
                 self.closed = True
             return
         try:
-            message = message_of_request(
+            message = parse_http_message(
                 request.method,
                 request.target,
                 request.headers,
@@ -123,45 +141,43 @@ class ServerWire:
                 request.body,
                 self._limits,
             )
-        except NoMessage as error:
+        except InvalidMessage as error:
             fields = request.fields
             wire_id, origin = (
-                None if (value := fields.get(name)) is None else text_of(value)
+                None if (value := fields.get(name)) is None else header_text(value)
                 for name in ("id", "origin")
             )
-            last, bare = not request.keep, request.method == "HEAD"
+            last, head_only = not request.keep_alive, request.method == "HEAD"
             events.append(
-                Malformed(str(error), wire_id, last=last, bare=bare, origin=origin or "")
+                Malformed(str(error), wire_id, last=last, head_only=head_only, origin=origin or "")
             )
             return
-        fields, last, bare = message.fields, not request.keep, request.method == "HEAD"
-        visitor = (fields.get("host"), fields.get("origin"), fields.get("sec-fetch-site"))
-        if visitor != self._welcome:
-            refused = self._refuses(visitor, websocket=False)
-            if refused is not None:
+        fields, last, head_only = message.fields, not request.keep_alive, request.method == "HEAD"
+        origin_headers = (fields.get("host"), fields.get("origin"), fields.get("sec-fetch-site"))
+        if origin_headers != self._accepted:
+            reason = self._check_origin(origin_headers, websocket=False)
+            if reason is not None:
                 wire_id = message.text("id")
-                events.append(Malformed(refused, wire_id, last=last, status=403, bare=bare))
+                events.append(
+                    Malformed(reason, wire_id, last=last, status=403, head_only=head_only)
+                )
                 return
-            self._welcome = visitor
-        events.append(Came(message, last=last, bare=bare))
+            self._accepted = origin_headers
+        events.append(Received(message, last=last, head_only=head_only))
 
-    def _handshake(self, request: Request) -> Opened | Fault:
-        """Answer the wish for a WebSocket."""
-        said = {name.lower(): value.decode("latin-1") for name, value in request.raw}
-        origin = said.get(b"origin")
-        named = said.get(b"sec-websocket-origin") if origin is None else origin
-        visitor = (said.get(b"host"), named, said.get(b"sec-fetch-site"))
-        refused = self._refuses(visitor, websocket=True)
-        if refused is not None:
-            return Fault("origin", refused, refusal(403, refused))
+    def _handshake(self, request: Request) -> Upgraded | Fault:
+        headers = {name.lower(): value.decode("latin-1") for name, value in request.raw}
+        origin = headers.get(b"origin")
+        effective_origin = headers.get(b"sec-websocket-origin") if origin is None else origin
+        origin_headers = (headers.get(b"host"), effective_origin, headers.get(b"sec-fetch-site"))
+        reason = self._check_origin(origin_headers, websocket=True)
+        if reason is not None:
+            return Fault("origin", reason, encode_error(403, reason))
         return handshake(request.method, request.raw, self._extra(origin or ""))
 
-    def _refuses(self, visitor: Visitor, *, websocket: bool) -> str | None:
-        """Say why a request may not come."""
-        visitors = self._visitors
-        return None if visitors is None else visitors.refuses(*visitor, websocket=websocket)
-
-    # -------------------------------------------------------------------------- WebSocket
+    def _check_origin(self, origin_headers: OriginHeaders, *, websocket: bool) -> str | None:
+        policy = self._origin_policy
+        return None if policy is None else policy.check(*origin_headers, websocket=websocket)
 
     def _feed_frames(self, data: bytes, events: list[Event]) -> None:
         reader = self._frames
@@ -171,7 +187,124 @@ class ServerWire:
                 events.append(each)
                 continue
             try:
-                events.append(Came(message_of_json(each, keep_raw=self._keep_raw)))
-            except NoMessage as error:
+                events.append(Received(parse_json_message(each, keep_raw=self._keep_raw)))
+            except InvalidMessage as error:
                 events.append(Malformed(str(error)))
         self.closed = reader.closed
+
+
+class InvalidMessage(ValueError):
+    """The input is not a valid zbus message."""
+
+
+class _Json(msgspec.Struct):
+    headers: dict[str, Any] | None = None
+    body: msgspec.Raw = msgspec.Raw(b"")
+    url: str | None = None
+    method: str | None = None
+    status: int | str | None = None
+
+
+_decode: Final = msgspec.json.Decoder(_Json).decode
+
+
+def parse_http_message(
+    method: str,
+    target: bytes,
+    headers: dict[str, Any],
+    fields: dict[str, Any],
+    body: bytes,
+    limits: ZbusLimits,
+) -> Message:
+    """Convert an HTTP request to a message. Raises `InvalidMessage` for an invalid body.
+
+    The message takes ownership of `headers` and `fields`.
+    """
+    if not target.startswith(b"/"):
+        target = _from_absolute(target, fields)
+    path, _, query = target.partition(b"?")
+    parameters: dict[str, str] = {}
+    query_body = None
+    if query and path == b"/" and "cmd" not in fields:
+        parameters = _command_parameters(query, limits)
+        query_body = parameters.pop(_BODY, None)
+        spelled = {name.lower(): name for name in headers}
+        for name, value in parameters.items():
+            lower = name.lower()
+            headers[spelled.setdefault(lower, name)] = fields[lower] = value
+    if query_body is not None:
+        kind, data = (TEXT, query_body.encode("utf-8", "surrogatepass"))
+    else:
+        content_type = fields.get("content-type")
+        try:
+            kind, data = from_http(
+                body, content_type if type(content_type) is str else None, limits
+            )
+        except InvalidBody as error:
+            raise InvalidMessage(str(error)) from error
+    # Drop a query that became headers: it may contain a signature, which must not be stored.
+    url = "/" if parameters or target == b"/" else unquote_plus(target.decode("utf-8", "replace"))
+    return Message(headers, fields, kind, data, url, method)
+
+
+def _from_absolute(target: bytes, fields: dict[str, Any]) -> bytes:
+    """Return the path and query of an absolute-form target, whose host overrides Host."""
+    found = _ABSOLUTE.fullmatch(target)
+    if found is None:
+        return target
+    fields["host"] = decode_text(found[1])
+    rest = found[2]
+    return rest if rest.startswith(b"/") else b"/" + rest
+
+
+def _command_parameters(query: bytes, limits: ZbusLimits) -> dict[str, str]:
+    """Return the query parameters if they include `cmd`, otherwise an empty dict."""
+    try:
+        pairs = parse_qsl(
+            query.decode("utf-8", "replace"),
+            keep_blank_values=True,
+            max_num_fields=limits.form_parts,
+        )
+    except ValueError as error:
+        raise InvalidMessage(f"the query has more than {limits.form_parts} parameters") from error
+    found = dict(pairs)
+    return found if any(name.lower() == "cmd" for name in found) else {}
+
+
+def parse_json_message(data: bytes, *, keep_raw: bool) -> Message:
+    """Parse a WebSocket message. Raises `InvalidMessage`.
+
+    `keep_raw` retains the JSON, because a signature covers numbers exactly as they were written.
+    """
+    try:
+        found = _decode(data)
+        headers = found.headers or {}
+        for value in headers.values():
+            _check_header(value, _MAX_DEPTH)
+        content_type = _field(headers, "content-type")
+        kind, body = from_json(found.body, content_type if isinstance(content_type, str) else None)
+    except (msgspec.MsgspecError, UnicodeError, RecursionError) as error:
+        raise InvalidMessage("json format required") from error
+    fields = {name.lower(): value for name, value in headers.items()}
+    raw = data if keep_raw else None
+    status = found.status
+    if isinstance(status, str):
+        status = int(status) if status.isascii() and status.isdecimal() else None
+    if status is not None and not 100 <= status <= 999:  # noqa: PLR2004
+        status = None
+    return Message(headers, fields, kind, body, found.url, found.method, status, raw)
+
+
+def _check_header(value: object, depth: int) -> None:
+    """Reject a header value that could not be encoded again for consumers."""
+    if isinstance(value, dict | list):
+        if not depth:
+            raise InvalidMessage(f"a header value is nested more than {_MAX_DEPTH} levels deep")
+        for each in value.values() if isinstance(value, dict) else value:
+            _check_header(each, depth - 1)
+    elif type(value) is int and not _MIN_INT <= value <= _MAX_INT:
+        raise InvalidMessage("an integer in a header must fit in 64 bits")
+
+
+def _field(headers: Mapping[str, Any], wanted: str) -> object:
+    return next((value for name, value in headers.items() if name.lower() == wanted), None)

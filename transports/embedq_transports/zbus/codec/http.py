@@ -1,26 +1,25 @@
-"""HTTP/1.1 on a zbus connection: bytes in, requests out, whatever the cuts.
-
-Knows: httptools, which reads HTTP; the limits it does not know; which requests are refused.
-Does not know: what a request means (requests.py), answers to commands (answers.py).
-"""
+"""An incremental HTTP/1.1 request parser, built on httptools, that enforces size limits."""
 
 from __future__ import annotations
 
+from collections.abc import Sequence
 from itertools import chain
 from typing import Any, Final, NamedTuple
 
 import httptools
 
-from embedq_transports.zbus.headers import read_headers
-from embedq_transports.zbus.limits import ZbusLimits
-from embedq_transports.zbus.message import Fault, Write
+from embedq_transports.zbus.codec.message import Fault, Write, ZbusLimits
+
+#: The longest cached header name, and the size of the cache.
+_MAX_CACHED_LENGTH, _CACHE_SIZE = 64, 512
+_name_cache: Final[dict[bytes, tuple[str, str]]] = {}
 
 CONTINUE: Final = b"HTTP/1.1 100 Continue\r\n\r\n"
-#: Bytes given to the parser at once: it keeps an unfinished header, however long, by itself.
+#: Bytes fed to the parser at once, so that limits are checked while it buffers a long header.
 _SLICE: Final = 16 * 1024
 _VERSIONS: Final = ("1.0", "1.1")
-#: What one line of a header has beside name and value.
-_AROUND: Final = 4
+#: Bytes in a header line besides name and value: ": " and CRLF.
+_HEADER_OVERHEAD: Final = 4
 _REASONS: Final = {
     400: "Bad Request",
     403: "Forbidden",
@@ -32,10 +31,62 @@ _REASONS: Final = {
 }
 
 
-class Request(NamedTuple):
-    """A whole request. `keep`: another may follow. `upgrade`: it asks for another protocol.
+def read_headers(raw: Sequence[tuple[bytes, bytes]]) -> tuple[dict[str, Any], dict[str, Any]]:
+    """Return the headers keyed by their original names, and keyed by lower-case names.
 
-    `raw`: its headers as they came. `headers` and `fields`: see read_headers.
+    As in the original server, a repeated header becomes a list under its first spelling.
+    """
+    headers: dict[str, Any] = {}
+    fields: dict[str, Any] = {}
+    for raw_name, raw_value in raw:
+        name, lower = _name_cache.get(raw_name) or _decode_name(raw_name)
+        try:
+            value = raw_value.decode()
+        except UnicodeDecodeError:
+            value = decode_text(raw_value)
+        if lower in fields:
+            name = list(headers)[list(fields).index(lower)]  # Both dicts have the same order.
+            add_value(headers, name, value)
+            fields[lower] = headers[name]
+        else:
+            headers[name] = fields[lower] = value
+    return headers, fields
+
+
+def _decode_name(raw: bytes) -> tuple[str, str]:
+    """Decode and cache a header name and its lower-case form."""
+    name = decode_text(raw)
+    named = name, name.lower()
+    if len(raw) <= _MAX_CACHED_LENGTH:
+        if len(_name_cache) >= _CACHE_SIZE:
+            _name_cache.clear()
+        _name_cache[raw] = named
+    return named
+
+
+def decode_text(raw: bytes) -> str:
+    """Decode UTF-8, falling back to Latin-1."""
+    try:
+        return raw.decode()
+    except UnicodeDecodeError:
+        return raw.decode("latin-1")
+
+
+def add_value(attributes: dict[str, Any], name: str, value: str) -> None:
+    """Set a value, collecting repeated names into a list."""
+    existing = attributes.get(name)
+    if existing is None:
+        attributes[name] = value
+    elif isinstance(existing, list):
+        existing.append(value)
+    else:
+        attributes[name] = [existing, value]
+
+
+class Request(NamedTuple):
+    """A complete HTTP request.
+
+    `raw` holds the undecoded headers; `headers` and `fields` are the result of read_headers().
     """
 
     method: str
@@ -44,12 +95,12 @@ class Request(NamedTuple):
     headers: dict[str, Any]
     fields: dict[str, Any]
     body: bytes
-    keep: bool
+    keep_alive: bool
     upgrade: bool
 
 
-def refusal(status: int, text: str, *extra: str) -> bytes:
-    """Return a response that is the last on its connection."""
+def encode_error(status: int, text: str, *extra: str) -> bytes:
+    """Encode an error response that closes the connection."""
     lines = (
         f"HTTP/1.1 {status} {_REASONS[status]}",
         "Connection: close",
@@ -61,7 +112,7 @@ def refusal(status: int, text: str, *extra: str) -> bytes:
 
 
 class HttpReader:
-    """Reads requests one after the other. After a Fault, an upgrade or a last one no more."""
+    """Parses pipelined requests until a Fault, an upgrade or a request without keep-alive."""
 
     def __init__(self, limits: ZbusLimits) -> None:
         self._limits = limits
@@ -71,26 +122,25 @@ class HttpReader:
         self._raw: list[tuple[bytes, bytes]] = []
         self._headers: dict[str, Any] = {}
         self._fields: dict[str, Any] = {}
-        #: What has come of a body: chunks may be tiny, each would take as much as fifty bytes.
+        #: One buffer rather than a list, because each tiny chunk would cost about 50 bytes.
         self._body: bytes | bytearray = b""
         self._in_head = self._in_body = False
-        # Bytes of the head so far, and of how many headers they are.
+        # Size of the head so far, headers counted in it, and bytes of an incomplete header.
         self._head = self._measured = self._unfinished = 0
-        #: Nothing more is read.
         self.closed = False
 
-    def forget(self) -> None:
-        """Read no more: the parser and this know each other."""
+    def close(self) -> None:
+        """Stop parsing and break the reference cycle with the parser."""
         self.closed = True
         del self._parser
 
     @property
     def pending(self) -> bool:
-        """Whether a request has begun and is not complete."""
+        """Whether a partial request is buffered."""
         return self._in_head or self._in_body
 
     def feed(self, data: bytes) -> tuple[list[Request | Write | Fault], bytes]:
-        """Return what the bytes complete, and those that belong to another protocol."""
+        """Return the completed events, and any data that follows an upgrade request."""
         self._out = []
         rest = b""
         at = 0
@@ -105,15 +155,12 @@ class HttpReader:
                 rest = piece[upgrade.args[0] :] + data[at:]
                 break
             except httptools.HttpParserError as error:
-                self._refuse(400, "malformed", f"no HTTP: {error}")
-            self._bound(head, len(piece))
+                self._refuse(400, "malformed", f"invalid HTTP request: {error}")
+            self._check_head_size(head, len(piece))
         return self._out, rest
 
-    def _bound(self, head: int, size: int) -> None:
-        """Refuse a head, or a header, that does not end.
-
-        The parser keeps a header that is not complete where nobody can see it.
-        """
+    def _check_head_size(self, head: int, size: int) -> None:
+        """Enforce the head limit, including an incomplete header that the parser buffers."""
         if not self._in_head:
             self._unfinished = 0
             return
@@ -123,10 +170,10 @@ class HttpReader:
             self._refuse_head()
 
     def _measure_head(self) -> bool:
-        """Count the headers that are new. False: the head is too large, and refused."""
+        """Count new headers. Reject the request and return False if a limit is exceeded."""
         new = self._raw[self._measured :]
         self._measured += len(new)
-        self._head += sum(map(len, chain.from_iterable(new))) + _AROUND * len(new)
+        self._head += sum(map(len, chain.from_iterable(new))) + _HEADER_OVERHEAD * len(new)
         if self._head > self._limits.head_bytes or self._measured > self._limits.headers:
             self._refuse_head()
             return False
@@ -136,12 +183,10 @@ class HttpReader:
         if not self.closed:
             self.closed = True
             self._in_head = self._in_body = False
-            self._out.append(Fault(code, text, refusal(status, text)))
-
-    # ------------------------------------------------------------------ called by the parser
+            self._out.append(Fault(code, text, encode_error(status, text)))
 
     def on_message_begin(self) -> None:
-        """A request begins."""
+        """Reset the per-request state (httptools callback)."""
         if self.closed:
             return
         self._in_head = True
@@ -151,26 +196,30 @@ class HttpReader:
         self._head = self._measured = self._unfinished = 0
 
     def on_url(self, part: bytes) -> None:
-        """A part of its target."""
+        """Append to the request target (httptools callback)."""
         self._target += part
         self._head += len(part)
         if self._head > self._limits.head_bytes:
             self._refuse_head()
 
     def on_header(self, name: bytes, value: bytes) -> None:
-        """A complete header. What stands behind a body in chunks is thrown away."""
+        """Collect a header, or count and discard a trailer (httptools callback)."""
         if self._in_head:
-            self._raw.append((name, value))  # measured with the others
+            self._raw.append((name, value))  # Counted later by _measure_head().
         elif self._in_body:
-            self._head += len(name) + len(value) + _AROUND
+            self._head += len(name) + len(value) + _HEADER_OVERHEAD
             if self._head > self._limits.head_bytes:
                 self._refuse_head()
 
     def _refuse_head(self) -> None:
-        self._refuse(431, "too_large", "the head of a request is too large")
+        self._refuse(
+            431,
+            "too_large",
+            f"headers exceed {self._limits.head_bytes} bytes or {self._limits.headers} lines",
+        )
 
     def on_headers_complete(self) -> None:
-        """The head is complete: refuse what would be too large before it comes."""
+        """Validate the head before the body arrives (httptools callback)."""
         if self.closed:
             return
         self._in_head, self._in_body = False, True
@@ -178,31 +227,30 @@ class HttpReader:
         if not self._measure_head():
             return
         if version not in _VERSIONS:
-            self._refuse(505, "malformed", "HTTP/1.1 is spoken here")
+            self._refuse(505, "malformed", "the HTTP version must be 1.0 or 1.1")
             return
         self._headers, self._fields = read_headers(self._raw)
         fields = self._fields
         coding = fields.get("transfer-encoding")
         if coding is not None and (type(coding) is not str or coding.lower() != "chunked"):
-            self._refuse(501, "malformed", "transfer codings other than chunked")
+            self._refuse(501, "malformed", "the only supported Transfer-Encoding is chunked")
         elif int(fields.get("content-length", 0)) > self._limits.body_bytes:
-            self._refuse(413, "too_large", "the body is too large")
+            self._refuse(413, "too_large", f"the body exceeds {self._limits.body_bytes} bytes")
         elif version == "1.1" and str(fields.get("expect")).lower() == "100-continue":
             self._out.append(Write(CONTINUE))
 
     def _is_body_announced(self) -> bool:
-        """Whether the head says that a body follows."""
         fields = self._fields
         return "transfer-encoding" in fields or int(fields.get("content-length", 0)) > 0
 
     def on_body(self, part: bytes) -> None:
-        """A part of the body."""
+        """Append to the body (httptools callback)."""
         if self.closed:
             return
         body = self._body
         if len(body) + len(part) > self._limits.body_bytes:
             self._body = b""
-            self._refuse(413, "too_large", "the body is too large")
+            self._refuse(413, "too_large", f"the body exceeds {self._limits.body_bytes} bytes")
         elif not body:
             self._body = part
         elif isinstance(body, bytearray):
@@ -211,16 +259,16 @@ class HttpReader:
             self._body = bytearray(body) + part
 
     def on_message_complete(self) -> None:
-        """The request is complete."""
+        """Emit the request (httptools callback)."""
         if self.closed:
             return
         self._in_body = False
         upgrade = self._parser.should_upgrade()
         if upgrade and self._is_body_announced():
-            # The parser takes such a body for the other protocol's: it would be read as a request.
-            self._refuse(501, "malformed", "an upgrade with a body")
+            # httptools leaves this body unparsed, so it would be read as another request.
+            self._refuse(501, "malformed", "an upgrade request must not have a body")
             return
-        keep = self._parser.should_keep_alive() or upgrade
+        keep_alive = self._parser.should_keep_alive() or upgrade
         method = self._parser.get_method().decode("ascii")
         request = Request(
             method,
@@ -229,9 +277,9 @@ class HttpReader:
             self._headers,
             self._fields,
             bytes(self._body),
-            keep,
+            keep_alive,
             upgrade,
         )
         self._body = b""
         self._out.append(request)
-        self.closed = not keep
+        self.closed = not keep_alive

@@ -1,11 +1,7 @@
-"""Signatures of zbus messages, of both generations, in every spelling that clients use.
+"""Verifies zbus message signatures in the 2018 and 2020 formats.
 
-Knows: which members are signed, how each client writes the JSON that is signed.
-Does not know: who has which secret.
-
-The texts that clients of the original sign differ for one and the same message
-(docs/protocols/zbus.md has the table): a handful of candidates is made, and the signature has to
-be that of one of them.
+Clients serialize the same message differently before they sign it, so a signature is accepted if
+it matches any known serialization.
 """
 
 from __future__ import annotations
@@ -18,15 +14,15 @@ from collections.abc import Callable, Iterator
 from typing import Any, Final
 
 from embedq.payload import BYTES
-from embedq_transports.zbus.answers import OF_HTTP
-from embedq_transports.zbus.bodies import to_json
-from embedq_transports.zbus.message import Message
+from embedq_transports.zbus.codec.bodies import to_json
+from embedq_transports.zbus.codec.message import Message
+from embedq_transports.zbus.codec.responses import TRANSPORT_HEADERS
 
-#: What newer JavaScript clients sign if they are not told.
+#: The fields that newer JavaScript clients sign by default.
 _DEFAULT_FIELDS: Final = "url,method,body,h.*"
 _JAVA_ESCAPED: Final = re.compile("[\x7f-\x9f\u2028\u2029]")
 _CONTROL: Final = re.compile('[\x00-\x1f"\\\\]')
-_SHORT: Final = {
+_SHORT_ESCAPES: Final = {
     "\b": "\\b",
     "\t": "\\t",
     "\n": "\\n",
@@ -38,55 +34,53 @@ _SHORT: Final = {
 
 
 class Number(str):
-    """A number as it was written: signatures are about its characters."""
+    """A JSON number literal, kept as text because signatures cover its exact characters."""
 
     __slots__ = ()
 
 
-def proof(message: Message, *, constant: bool) -> Callable[[bytes], bool]:
-    """Return whether a secret signed this message. `constant`: also if nothing of it is signed.
+def verifier(message: Message, *, constant: bool) -> Callable[[bytes], bool]:
+    """Return a function that checks whether a secret signed the message.
 
-    Either case of hexadecimal digits will do. A message that is no JSON proves nothing, nor does
-    one with a header in two spellings: one of them may be signed, and the other be read.
+    `constant` also accepts signatures that cover only the API key. A message whose headers differ
+    only in case and have different values is rejected, because the server might use the unsigned
+    one.
     """
     fields = message.fields
     if any(fields[name.lower()] != value for name, value in message.headers.items()):
         return lambda _secret: False
-    given = (message.text("signature") or "").lower().encode("ascii", "replace")
+    signature = (message.text("signature") or "").lower().encode("ascii", "replace")
 
-    def proves(secret: bytes) -> bool:
+    def verify(secret: bytes) -> bool:
         try:
             return any(
-                hmac.compare_digest(_sign(secret, text), given)
+                hmac.compare_digest(_sign(secret, text), signature)
                 for text in candidates(message, constant=constant)
             )
         except (ValueError, RecursionError):
             return False
 
-    return proves
+    return verify
 
 
 def _sign(secret: bytes, text: str) -> bytes:
-    made = hmac.new(secret, text.encode("utf-8", "surrogatepass"), hashlib.sha256)
-    return made.hexdigest().encode()
+    result = hmac.new(secret, text.encode("utf-8", "surrogatepass"), hashlib.sha256)
+    return result.hexdigest().encode()
 
 
 def candidates(message: Message, *, constant: bool) -> Iterator[str]:
-    """Yield every text that a client may have signed for this message, each once."""
+    """Yield each distinct text that a known client might sign for this message."""
     seen = set()
-    for chosen in _selections(_whole(message), message, constant=constant):
-        for form in _forms(chosen):
-            for text in _spellings(form):
+    for chosen in _selections(_unsigned_message(message), message, constant=constant):
+        for form in _variants(chosen):
+            for text in _serializations(form):
                 if text not in seen:
                     seen.add(text)
                     yield text
 
 
-# -------------------------------------------------------------------- what has been signed
-
-
-def _whole(message: Message) -> dict[str, Any]:
-    """Return the message with its numbers as they were written, without the signature."""
+def _unsigned_message(message: Message) -> dict[str, Any]:
+    """Return the message without its signature, preserving number literals."""
     if message.raw is not None:
         found: dict[str, Any] = json.loads(
             message.raw, parse_int=Number, parse_float=Number, parse_constant=Number
@@ -114,43 +108,49 @@ _MEMBERS: Final = ("body", "headers", "method", "status", "url")
 def _selections(
     whole: dict[str, Any], message: Message, *, constant: bool
 ) -> Iterator[dict[str, Any]]:
-    """Yield the members that may have been signed."""
+    """Yield each subset of fields that a client might sign."""
     headers: dict[str, Any] = whole["headers"]
-    # Over HTTP the library below the client adds headers after it has signed.
-    own = headers
+    # HTTP libraries add headers after the client has signed.
+    client_headers = headers
     if message.raw is None:
-        own = {name: value for name, value in headers.items() if name.lower() not in OF_HTTP}
+        client_headers = {
+            name: value for name, value in headers.items() if name.lower() not in TRANSPORT_HEADERS
+        }
     key = next((value for name, value in headers.items() if name.lower() == "apikey"), None)
     fields = message.text("signfields")
     if fields is None:
         yield whole
-        yield {"headers": own, **{n: v for n, v in whole.items() if n != "headers"}}
-        if message.raw is None and message.text("cmd") is not None:  # else the URL is the command
-            yield {"headers": own, **({"body": whole["body"]} if "body" in whole else {})}
+        yield {"headers": client_headers, **{n: v for n, v in whole.items() if n != "headers"}}
+        # An RPC call must sign its URL.
+        if message.raw is None and message.text("cmd") is not None:
+            yield {
+                "headers": client_headers,
+                **({"body": whole["body"]} if "body" in whole else {}),
+            }
         if constant:
             yield {"headers": {"apiKey": key}}
         return
     base = {"apiKey": key, "signFields": fields}
     for named in (fields,) if fields else (fields, _DEFAULT_FIELDS):
-        words = [word.strip() for word in named.split(",") if word.strip()]
-        if not words and not constant:
+        names = [word.strip() for word in named.split(",") if word.strip()]
+        if not names and not constant:
             continue
-        for all_headers in (headers, own):
-            yield _chosen(whole, all_headers, base, words, absent=False)
-        yield _chosen(whole, own, base, words, absent=True)
+        for all_headers in (headers, client_headers):
+            yield _select(whole, all_headers, base, names, absent=False)
+        yield _select(whole, client_headers, base, names, absent=True)
 
 
-def _chosen(
+def _select(
     whole: dict[str, Any],
     headers: dict[str, Any],
     base: dict[str, Any],
-    words: list[str],
+    names: list[str],
     *,
     absent: bool,
 ) -> dict[str, Any]:
-    """Return the members that a list names. `absent`: a header that is missing counts as null."""
+    """Select the fields listed in signFields. `absent` includes missing headers as null."""
     signed = dict(base)
-    for word in words:
+    for word in names:
         if word == "h.*":
             signed |= headers
         elif word.startswith("h."):
@@ -158,15 +158,15 @@ def _chosen(
             if name in headers or absent:
                 signed[name] = headers.get(name)
     chosen: dict[str, Any] = {"headers": signed}
-    for word in words:
+    for word in names:
         if word in ("url", "method", "body") and word in whole:
             chosen[word] = whole[word]
     return chosen
 
 
-def _forms(chosen: dict[str, Any]) -> Iterator[dict[str, Any]]:
-    """Yield what clients make of nulls, of header values that are no texts, of JSON in texts."""
-    for each in _nulls(chosen):
+def _variants(chosen: dict[str, Any]) -> Iterator[dict[str, Any]]:
+    """Yield the clients' variants for nulls, non-string headers and JSON string bodies."""
+    for each in _null_variants(chosen):
         yield each
         texts = {name: _as_text(value) for name, value in each["headers"].items()}
         yield {**each, "headers": texts}
@@ -180,7 +180,7 @@ def _forms(chosen: dict[str, Any]) -> Iterator[dict[str, Any]]:
             yield {**each, "body": parsed, "headers": texts}
 
 
-def _nulls(chosen: dict[str, Any]) -> Iterator[dict[str, Any]]:
+def _null_variants(chosen: dict[str, Any]) -> Iterator[dict[str, Any]]:
     yield chosen
     outer = {name: value for name, value in chosen.items() if value is not None}
     headers = {name: v for name, v in chosen["headers"].items() if v is not None}
@@ -189,14 +189,14 @@ def _nulls(chosen: dict[str, Any]) -> Iterator[dict[str, Any]]:
 
 
 def _without_nulls(value: Any) -> Any:  # noqa: ANN401  # any JSON
-    """Drop members that are null, at every depth; lists keep theirs."""
+    """Remove null object members recursively. Nulls in arrays are kept."""
     if isinstance(value, dict):
         return {n: _without_nulls(v) for n, v in value.items() if v is not None}
     return [_without_nulls(each) for each in value] if isinstance(value, list) else value
 
 
 def _as_text(value: Any) -> Any:  # noqa: ANN401  # any JSON
-    """Return the text that Java makes of a header."""
+    """Convert a header value to a string as the Java client does."""
     if type(value) is Number:
         return str(value)
     if isinstance(value, bool):
@@ -204,11 +204,8 @@ def _as_text(value: Any) -> Any:  # noqa: ANN401  # any JSON
     return value
 
 
-# --------------------------------------------------------------------------- how it is written
-
-
-def _spellings(form: dict[str, Any]) -> Iterator[str]:
-    """Yield a form as JSON: raw characters, Java's escapes, ASCII alone."""
+def _serializations(form: dict[str, Any]) -> Iterator[str]:
+    """Yield the JSON with minimal escapes, with Java's escapes, and as ASCII."""
     raw = _write(form, _quote_raw)
     yield raw
     java = _write(form, _quote_java)
@@ -242,14 +239,14 @@ def _quote_raw(text: str) -> str:
 
 def _escape_lower(match: re.Match[str]) -> str:
     char = match[0]
-    return _SHORT.get(char) or f"\\u{ord(char):04x}"
+    return _SHORT_ESCAPES.get(char) or f"\\u{ord(char):04x}"
 
 
 def _quote_java(text: str) -> str:
-    made = _CONTROL.sub(_escape_upper, text)
-    return '"' + _JAVA_ESCAPED.sub(lambda match: f"\\u{ord(match[0]):04X}", made) + '"'
+    result = _CONTROL.sub(_escape_upper, text)
+    return '"' + _JAVA_ESCAPED.sub(lambda match: f"\\u{ord(match[0]):04X}", result) + '"'
 
 
 def _escape_upper(match: re.Match[str]) -> str:
     char = match[0]
-    return _SHORT.get(char) or f"\\u{ord(char):04X}"
+    return _SHORT_ESCAPES.get(char) or f"\\u{ord(char):04X}"

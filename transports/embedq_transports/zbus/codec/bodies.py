@@ -1,9 +1,4 @@
-"""Bodies between the dialects: what a content type says, forms, base64.
-
-Knows: the tables of docs/protocols/zbus.md: which bodies are text, JSON or bytes, and how each is
-written.
-Does not know: where a body comes from or goes to.
-"""
+"""Converts message bodies between HTTP, WebSocket JSON and their stored form."""
 
 from __future__ import annotations
 
@@ -19,30 +14,30 @@ from urllib.parse import parse_qsl
 import msgspec
 
 from embedq.payload import BYTES, JSON, TEXT
-from embedq_transports.zbus.headers import add
-from embedq_transports.zbus.limits import ZbusLimits
+from embedq_transports.zbus.codec.http import add_value
+from embedq_transports.zbus.codec.message import ZbusLimits
 
 FORM: Final = "application/x-www-form-urlencoded"
 MULTIPART: Final = "multipart/form-data"
-#: Content types whose bodies are text in JSON.
-_TEXTS: Final = ("text", "application/json", "application/javascript", "application/xml")
-_PART_HEADERS: Final = 8
-#: Content types and charsets that are remembered, and how long one may be for that.
-_MANY, _SHORT = 256, 128
+#: Content types whose bodies are not base64-encoded in JSON.
+_TEXT_TYPES: Final = ("text", "application/json", "application/javascript", "application/xml")
+_MAX_PART_HEADERS: Final = 8
+#: Size of the content type and charset caches, and the longest cached key.
+_CACHE_SIZE, _MAX_CACHED_LENGTH = 256, 128
 
 
-class BadForm(ValueError):
-    """A body is not what its content type says."""
+class InvalidBody(ValueError):
+    """A body does not match its content type."""
 
 
 def from_http(data: bytes, content_type: str | None, limits: ZbusLimits) -> tuple[int, bytes]:
-    """Return kind and body of an HTTP request. JSON stays the text that it is.
+    """Return the body kind and bytes of an HTTP request. JSON is kept as text.
 
-    Raises BadForm for forms that are none, and for text that is not of its charset.
+    Raises `InvalidBody` for a malformed form, or for text that is invalid in its charset.
     """
     if not data:
         return BYTES, b""
-    name, parameters = content_type_of(content_type)
+    name, parameters = parse_content_type(content_type)
     if name.startswith(("text/", "application/json")):
         return TEXT, _text(data, parameters.get("charset"))
     if name == FORM:
@@ -53,9 +48,9 @@ def from_http(data: bytes, content_type: str | None, limits: ZbusLimits) -> tupl
 
 
 def from_json(value: msgspec.Raw, content_type: str | None) -> tuple[int, bytes]:
-    """Return kind and body of a WebSocket message: `value` is its body, as JSON text.
+    """Return the body kind and bytes for the raw JSON body of a WebSocket message.
 
-    A text whose content type says that it is none is base64 of bytes, if it can be.
+    A string with a non-text content type is decoded as base64 if possible.
     """
     raw = bytes(value)
     if not raw or raw == b"null":
@@ -63,22 +58,22 @@ def from_json(value: msgspec.Raw, content_type: str | None) -> tuple[int, bytes]
     if raw[:1] != b'"':
         return JSON, raw
     text = msgspec.json.decode(raw, type=str)
-    if content_type and not content_type.startswith(_TEXTS):
+    if content_type and not content_type.startswith(_TEXT_TYPES):
         try:
             return BYTES, base64.b64decode(text.encode("ascii"), validate=True)
         except (binascii.Error, UnicodeEncodeError):
-            pass  # not base64: then it is text
-    # An empty text is one, although no bytes at all are null.
+            pass  # Not base64, so keep it as text.
+    # Store an empty string as JSON, because an empty body means null.
     return (TEXT, text.encode("utf-8", "surrogatepass")) if text else (JSON, b'""')
 
 
 def to_json(kind: int, body: bytes) -> msgspec.Raw:
-    """Return a body as JSON text: bytes as base64, text as a string, JSON as it is."""
+    """Encode a body as JSON: bytes as base64, text as a string, JSON unchanged."""
     if kind == TEXT:
         try:
             return msgspec.Raw(msgspec.json.encode(body.decode()))
         except UnicodeDecodeError:
-            kind = BYTES  # whoever put it said so, and it is none
+            kind = BYTES  # The producer labelled invalid UTF-8 as text.
     if kind == JSON:
         return msgspec.Raw(body)
     if not body:
@@ -87,16 +82,16 @@ def to_json(kind: int, body: bytes) -> msgspec.Raw:
 
 
 def to_http(kind: int, body: bytes, content_type: str | None) -> bytes:
-    """Return a body as that of an HTTP response.
+    """Encode a body for an HTTP response. Text uses the declared charset.
 
-    With the content type of JSON a text becomes a JSON string, unless it is JSON already: what
-    an HTTP request brought as JSON is a text. A text is written in the charset it declares.
+    Text with a JSON content type becomes a JSON string unless it is already valid JSON, since JSON
+    published over HTTP is stored as text.
     """
     if kind == JSON:
         return body
     if kind != TEXT:
         return body
-    name, parameters = content_type_of(content_type)
+    name, parameters = parse_content_type(content_type)
     if name.startswith("application/json") and not _is_json(body):
         return bytes(to_json(TEXT, body))
     charset = parameters.get("charset")
@@ -106,24 +101,28 @@ def to_http(kind: int, body: bytes, content_type: str | None) -> bytes:
     try:
         return codec.encode(body.decode())[0]
     except (UnicodeError, ValueError):
-        return body  # it cannot be said in that charset
+        return body  # The charset cannot represent the text.
 
 
 def default_type(kind: int) -> str:
-    """Return the content type of a message that has none."""
+    """Return the default content type for a body kind."""
     if kind == TEXT:
         return "text/plain; charset=utf8"
     return "application/json; charset=utf8" if kind == JSON else "application/octet-stream"
 
 
-def content_type_of(value: str | None) -> tuple[str, Mapping[str, str]]:
-    """Return the type in lower case and its parameters."""
+def parse_content_type(value: str | None) -> tuple[str, Mapping[str, str]]:
+    """Return the lower-case media type and its parameters."""
     if not value:
         return "", {}
-    return _remembered(value) if len(value) <= _SHORT else _content_type_of(value)
+    return (
+        _cached_content_type(value)
+        if len(value) <= _MAX_CACHED_LENGTH
+        else _parse_content_type(value)
+    )
 
 
-def _content_type_of(value: str) -> tuple[str, Mapping[str, str]]:
+def _parse_content_type(value: str) -> tuple[str, Mapping[str, str]]:
     name, _, rest = value.partition(";")
     if not rest:
         return name.strip().lower(), {}
@@ -135,8 +134,7 @@ def _content_type_of(value: str) -> tuple[str, Mapping[str, str]]:
     return name.strip().lower(), parameters
 
 
-#: There are few, and each message has one.
-_remembered: Final = lru_cache(_MANY)(_content_type_of)
+_cached_content_type: Final = lru_cache(_CACHE_SIZE)(_parse_content_type)
 
 
 def _is_json(body: bytes) -> bool:
@@ -152,11 +150,11 @@ def _json(value: object) -> bytes:
 
 
 def _codec(charset: str | None) -> codecs.CodecInfo | None:
-    """Return a codec of text, None for a charset that is none or unknown."""
-    return _find_codec(charset) if charset is None or len(charset) <= _SHORT else None
+    """Return the text codec for a charset, or None if there is none."""
+    return _find_codec(charset) if charset is None or len(charset) <= _MAX_CACHED_LENGTH else None
 
 
-@lru_cache(_MANY)
+@lru_cache(_CACHE_SIZE)
 def _find_codec(charset: str | None) -> codecs.CodecInfo | None:
     try:
         codec = codecs.lookup(charset or "utf-8")
@@ -169,18 +167,15 @@ def _find_codec(charset: str | None) -> codecs.CodecInfo | None:
 
 
 def _text(data: bytes, charset: str | None) -> bytes:
-    """Return text as UTF-8, whatever charset it came in."""
+    """Transcode text from `charset` to UTF-8."""
     codec = _codec(charset)
     if codec is None:
-        raise BadForm(f"the charset {charset!r} is unknown")
+        raise InvalidBody(f"unknown charset {charset!r}")
     try:
         text = codec.decode(data)[0]
         return data if codec.name == "utf-8" else text.encode()
     except (UnicodeError, ValueError) as error:
-        raise BadForm(f"the body is not {codec.name}") from error
-
-
-# ------------------------------------------------------------------------------------- forms
+        raise InvalidBody(f"the body is not valid {codec.name}") from error
 
 
 def _form(data: bytes, charset: str | None, limits: ZbusLimits) -> dict[str, Any]:
@@ -194,30 +189,34 @@ def _form(data: bytes, charset: str | None, limits: ZbusLimits) -> dict[str, Any
             encoding="utf-8" if codec is None else codec.name,
             errors="replace",
         )
-    except ValueError as error:  # UnicodeDecodeError is one
-        raise BadForm("the body is no form, or has too many fields") from error
+    except ValueError as error:  # Includes UnicodeDecodeError.
+        raise InvalidBody(
+            f"a form must be UTF-8 with at most {limits.form_parts} fields"
+        ) from error
     for name, value in pairs:
-        add(attributes, name, value)
+        add_value(attributes, name, value)
     return {"attributes": attributes, "files": {}}
 
 
 def _multipart(data: bytes, boundary: str | None, limits: ZbusLimits) -> dict[str, Any]:
-    """Read a form of several parts: values of fields, and files as base64."""
+    """Parse a multipart form into field values and base64-encoded files."""
     if not boundary or not boundary.isascii():
-        raise BadForm("a multipart body without a boundary")
+        raise InvalidBody("a multipart Content-Type requires an ASCII boundary")
     attributes: dict[str, Any] = {}
     files: dict[str, list[dict[str, str]]] = {}
-    mark = b"--" + boundary.encode()
-    pieces = (b"\r\n" + data).split(b"\r\n" + mark, limits.form_parts + 1)
+    delimiter = b"--" + boundary.encode()
+    pieces = (b"\r\n" + data).split(b"\r\n" + delimiter, limits.form_parts + 1)
     if len(pieces) < 2 or not pieces[-1].startswith(b"--"):  # noqa: PLR2004  # preamble, end
-        raise BadForm("a multipart body that does not end, or has too many parts")
+        raise InvalidBody(
+            f"expected the closing multipart boundary within {limits.form_parts} parts"
+        )
     for piece in pieces[1:-1]:
         head, found, content = piece.partition(b"\r\n\r\n")
         if not found:
-            raise BadForm("a part without an empty line")
-        name, file_name, content_type = _part_of(head)
+            raise InvalidBody("expected an empty line after the headers of a form part")
+        name, file_name, content_type = _parse_part_headers(head)
         if file_name is None:
-            add(attributes, name, content.decode("utf-8", "replace"))
+            add_value(attributes, name, content.decode("utf-8", "replace"))
         else:
             entry = {
                 "fileName": file_name,
@@ -228,11 +227,11 @@ def _multipart(data: bytes, boundary: str | None, limits: ZbusLimits) -> dict[st
     return {"attributes": attributes, "files": files}
 
 
-def _part_of(head: bytes) -> tuple[str, str | None, str]:
-    """Return name, file name and content type of a part."""
+def _parse_part_headers(head: bytes) -> tuple[str, str | None, str]:
+    """Return the field name, file name and content type of a form part."""
     lines = head.decode("utf-8", "replace").split("\r\n")[1:]
-    if len(lines) > _PART_HEADERS:
-        raise BadForm("a part with too many headers")
+    if len(lines) > _MAX_PART_HEADERS:
+        raise InvalidBody(f"a form part may have at most {_MAX_PART_HEADERS} headers")
     mime = Mime()
     for line in lines:
         key, found, value = line.partition(":")
@@ -241,5 +240,5 @@ def _part_of(head: bytes) -> tuple[str, str | None, str]:
             mime[key] = value.strip().replace("\r", " ").replace("\n", " ")
     name = mime.get_param("name", header="content-disposition")
     if not isinstance(name, str):
-        raise BadForm("a part without a name")
+        raise InvalidBody("a form part requires a name in Content-Disposition")
     return name, mime.get_filename(), mime.get("content-type", "application/octet-stream")

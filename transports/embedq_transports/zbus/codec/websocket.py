@@ -1,8 +1,4 @@
-"""The WebSocket of a zbus connection: its handshake, then messages out of frames.
-
-Knows: websockets, whose part without I/O reads frames; the limits it does not know.
-Does not know: JSON, commands.
-"""
+"""The WebSocket handshake and framing, built on the sans-IO layer of websockets."""
 
 from __future__ import annotations
 
@@ -13,39 +9,42 @@ from websockets.frames import Close, CloseCode, Frame, Opcode
 from websockets.protocol import SERVER, Protocol, State
 from websockets.utils import accept_key
 
-from embedq_transports.zbus.http import refusal
-from embedq_transports.zbus.limits import ZbusLimits
-from embedq_transports.zbus.message import Ended, Fault, Opened, Write
+from embedq_transports.zbus.codec.http import encode_error
+from embedq_transports.zbus.codec.message import Closed, Fault, Upgraded, Write, ZbusLimits
 
 _VERSION: Final = b"13"
-#: Bytes of a Sec-WebSocket-Key: 16 in base64.
+#: Length of a Sec-WebSocket-Key: 16 bytes in base64.
 _KEY_BYTES: Final = 24
-#: Lengths above which a frame has two or eight bytes more for it.
-_SHORT, _MIDDLE = 125, 65_535
-#: What every frame of a client begins with: two bytes and the mask.
-_LEAST: Final = 6
-#: The first byte of a close.
+#: Largest payloads that fit the 7-bit and the 16-bit length field.
+_MAX_7_BIT, _MAX_16_BIT = 125, 65_535
+#: Minimum header of a client frame: two bytes and the mask.
+_MIN_HEADER_BYTES: Final = 6
+#: The first byte of a close frame.
 _CLOSE: Final = b"\x88"
 
 
 def is_websocket(headers: Sequence[tuple[bytes, bytes]]) -> bool:
-    """Whether a request that wants to upgrade wants this."""
-    wanted = (value for name, value in headers if name.lower() == b"upgrade")
-    return any(b"websocket" in (token.strip().lower() for token in v.split(b",")) for v in wanted)
+    """Return whether the Upgrade header requests a WebSocket."""
+    upgrades = (value for name, value in headers if name.lower() == b"upgrade")
+    return any(
+        b"websocket" in (token.strip().lower() for token in v.split(b",")) for v in upgrades
+    )
 
 
 def handshake(
     method: str, headers: Sequence[tuple[bytes, bytes]], extra: Mapping[str, str]
-) -> Opened | Fault:
-    """Answer the wish for a WebSocket. `extra`: headers that the answer gets beside its own."""
-    named = {name.lower(): value.strip() for name, value in headers}
-    key = named.get(b"sec-websocket-key", b"")
-    if named.get(b"sec-websocket-version") != _VERSION:
-        answer = refusal(426, "version 13 is spoken here", "sec-websocket-version: 13")
-        return Fault("handshake", "a version of WebSocket that is not 13", answer)
+) -> Upgraded | Fault:
+    """Respond to a WebSocket upgrade request, adding the `extra` headers."""
+    by_name = {name.lower(): value.strip() for name, value in headers}
+    key = by_name.get(b"sec-websocket-key", b"")
+    if by_name.get(b"sec-websocket-version") != _VERSION:
+        response = encode_error(
+            426, "Sec-WebSocket-Version must be 13", "sec-websocket-version: 13"
+        )
+        return Fault("handshake", "Sec-WebSocket-Version must be 13", response)
     if method != "GET" or len(key) != _KEY_BYTES:
-        text = "a WebSocket begins with GET and a key"
-        return Fault("handshake", text, refusal(400, text))
+        text = "a WebSocket handshake requires GET and a valid Sec-WebSocket-Key"
+        return Fault("handshake", text, encode_error(400, text))
     lines = [
         "HTTP/1.1 101 Switching Protocols",
         "upgrade: websocket",
@@ -53,11 +52,11 @@ def handshake(
         f"sec-websocket-accept: {accept_key(key.decode('latin-1'))}",
         *(f"{name}: {value}" for name, value in extra.items()),
     ]
-    return Opened(("\r\n".join(lines) + "\r\n\r\n").encode("latin-1"))
+    return Upgraded(("\r\n".join(lines) + "\r\n\r\n").encode("latin-1"))
 
 
 class FrameReader:
-    """Reads messages; pings are answered, a close is echoed. After Fault or Ended no more."""
+    """Reassembles messages and responds to ping and close. Stops after Fault or `Closed`."""
 
     def __init__(self, limits: ZbusLimits) -> None:
         self._protocol = Protocol(SERVER, max_size=limits.frame_bytes)
@@ -65,17 +64,16 @@ class FrameReader:
         self._parts: list[bytes] = []
         self._in_message = False
         self._unread = 0
-        #: Nothing more is read.
         self.closed = False
 
     @property
     def pending(self) -> bool:
-        """Whether a message has begun and is not complete."""
+        """Whether a partial message is buffered."""
         return not self.closed and (self._in_message or self._unread > 0)
 
-    def feed(self, data: bytes) -> list[bytes | Write | Fault | Ended]:
-        """Return what the bytes complete; a message is its bytes."""
-        out: list[bytes | Write | Fault | Ended] = []
+    def feed(self, data: bytes) -> list[bytes | Write | Fault | Closed]:
+        """Decode data and return the completed events. Messages are returned as bytes."""
+        out: list[bytes | Write | Fault | Closed] = []
         if self.closed:
             return out
         protocol = self._protocol
@@ -84,23 +82,23 @@ class FrameReader:
         for frame in protocol.events_received():
             if isinstance(frame, Frame):
                 self._unread -= _size(len(frame.data))
-                self._take(frame, out)
-        # Its pongs come behind all messages of these bytes; ours are where the pings were.
-        owed = b"".join(each for each in protocol.data_to_send() if each[:1] == _CLOSE)
+                self._handle_frame(frame, out)
+        # Discard the library's pongs: the events already contain them in stream order.
+        close_data = b"".join(each for each in protocol.data_to_send() if each[:1] == _CLOSE)
         if any(isinstance(each, Fault) for each in out) or protocol.state is State.OPEN:
             return out
         self.closed = True
         error = protocol.parser_exc
         if protocol.close_rcvd is not None and error is None:
-            out.append(Ended(owed))
+            out.append(Closed(close_data))
         else:
             too_large = (
                 protocol.close_sent and protocol.close_sent.code == CloseCode.MESSAGE_TOO_BIG
             )
-            out.append(Fault("too_large" if too_large else "frame", str(error), owed))
+            out.append(Fault("too_large" if too_large else "frame", str(error), close_data))
         return out
 
-    def _take(self, frame: Frame, out: list[bytes | Write | Fault | Ended]) -> None:
+    def _handle_frame(self, frame: Frame, out: list[bytes | Write | Fault | Closed]) -> None:
         if frame.opcode is Opcode.PING and not self.closed:
             out.append(Write(Frame(Opcode.PONG, bytes(frame.data)).serialize(mask=False)))
         if frame.opcode not in (Opcode.TEXT, Opcode.BINARY, Opcode.CONT) or self.closed:
@@ -117,16 +115,16 @@ class FrameReader:
 
 
 def _size(length: int) -> int:
-    """Return how many bytes a client's frame of this payload has."""
-    extra = 0 if length <= _SHORT else 2 if length <= _MIDDLE else 8
-    return _LEAST + extra + length
+    """Return the encoded size of a client frame with a payload of `length` bytes."""
+    extra = 0 if length <= _MAX_7_BIT else 2 if length <= _MAX_16_BIT else 8
+    return _MIN_HEADER_BYTES + extra + length
 
 
 def text_frame(payload: bytes) -> bytes:
-    """Return a text frame of a server."""
+    """Encode an unmasked text frame."""
     return Frame(Opcode.TEXT, payload).serialize(mask=False)
 
 
 def close_frame(code: int) -> bytes:
-    """Return a close frame of a server."""
+    """Encode an unmasked close frame."""
     return Frame(Opcode.CLOSE, Close(code, "").serialize()).serialize(mask=False)

@@ -1,0 +1,498 @@
+"""Delivery to TMQ channel members: fan-out, flow control, acknowledgements and timeouts."""
+
+from __future__ import annotations
+
+import sys
+from collections import OrderedDict, deque
+from collections.abc import Callable, Sequence
+from functools import partial
+from typing import TYPE_CHECKING, Final, Protocol
+
+from embedq.errors import EmbedqError
+from embedq.message import ErrorInfo
+from embedq.net import DONE, RELEASED, Delivery, Ending, Failed, Rejected, Site, Subscription
+from embedq_transports.tmq.answers import delivered
+from embedq_transports.tmq.frames import Dialect, Frame
+from embedq_transports.tmq.mapping import queue_name, to_frame
+from embedq_transports.tmq.options import (
+    PUSH_STATUSES,
+    ListenerConfig,
+    QueueConfig,
+    resolve_queue_config,
+)
+from embedq_transports.tmq.payloads import QueueOptions, QueueStatus
+
+if TYPE_CHECKING:
+    from embedq.net.timers import Timer
+
+
+_AckKey = tuple[object, bytes]
+
+#: With Wait-For-Acknowledge, only one message is in flight.
+_SERIAL_WINDOW: Final = 1
+_NEW: Final = object()
+
+
+class Member(Protocol):
+    """The part of a client's session that channels and queues use."""
+
+    client_id: bytes
+    pending_acks: PendingAcks
+    #: The channels that the client has joined, as an ordered set.
+    joined: dict[Channel, None]
+
+    @property
+    def dialect(self) -> Dialect:
+        """The connection's byte orders."""
+        ...
+
+    @property
+    def peer(self) -> str:
+        """The client's address as text."""
+        ...
+
+    @property
+    def is_clogged(self) -> bool:
+        """Whether unsent data exceeds the listener's backpressure threshold."""
+        ...
+
+    @property
+    def is_full(self) -> bool:
+        """Whether the send buffer is too full to accept more messages."""
+        ...
+
+    def may_join(self, channel: Channel) -> bool:
+        """Return whether joining the channel stays within the subscription limit."""
+        ...
+
+    def may(self, right: str, queue: str | None) -> bool:
+        """Return whether the client has a permission on `queue` (None: on any queue)."""
+        ...
+
+    def encode(self, frame: Frame) -> bytes:
+        """Encode a frame in the connection's byte order."""
+        ...
+
+    def write(self, data: bytes, on_flushed: Callable[[bool], object] | None = None) -> None:
+        """Send bytes; see Connection.write."""
+        ...
+
+    def send(self, frame: Frame) -> None:
+        """Send a frame."""
+        ...
+
+    def evict(self) -> None:
+        """Close the connection because another client has taken over its id."""
+        ...
+
+
+class InFlightMessage:
+    """A leased message that has been sent to one or more members.
+
+    If `needs_ack` is set, the first acknowledgement settles it; otherwise the first flushed copy
+    does. It is released if all holders disconnect first. `on_settled` is called in every case.
+    """
+
+    __slots__ = (
+        "_on_settled",
+        "_was_flushed",
+        "ack_timeout_s",
+        "delivery",
+        "holders",
+        "is_settled",
+        "message_id",
+        "needs_ack",
+        "producer_message_id",
+        "source",
+        "was_seen",
+    )
+
+    def __init__(
+        self,
+        delivery: Delivery,
+        message_id: bytes,
+        producer_message_id: bytes,
+        source: bytes,
+        *,
+        needs_ack: bool,
+        ack_timeout_s: float,
+        on_settled: Callable[[InFlightMessage], object],
+    ) -> None:
+        self.delivery = delivery
+        #: The id that consumers acknowledge. For a pull it can differ from the producer's id.
+        self.message_id = message_id
+        self.producer_message_id = producer_message_id
+        #: The producer's client id.
+        self.source = source
+        self.needs_ack = needs_ack
+        #: In seconds; 0 disables the timeout.
+        self.ack_timeout_s = ack_timeout_s
+        #: Whether the message was released after a consumer may have read it.
+        self.was_seen = False
+        self._was_flushed = False
+        #: Members that can still settle the message, in delivery order.
+        self.holders: dict[Member, None] = {}
+        self.is_settled = False
+        self._on_settled = on_settled
+
+    def send(self, queue: object, copies: Sequence[tuple[Member, Frame]]) -> None:
+        """Send each member its copy."""
+        self.holders = {member: None for member, _ in copies}
+        if self.needs_ack:
+            for member, _ in copies:
+                member.pending_acks.add(queue, self)
+        encoded: dict[tuple[int, Dialect], bytes] = {}
+        for member, frame in copies:
+            key = (id(frame), member.dialect)
+            data = encoded.get(key)
+            if data is None:
+                data = encoded[key] = member.encode(frame)
+            member.write(data, partial(self._on_flushed, member))
+
+    def _on_flushed(self, member: Member, flushed: bool) -> None:  # noqa: FBT001
+        self._was_flushed |= flushed
+        if not flushed:
+            self.remove_holder(member)
+        elif not self.needs_ack:
+            self._settle(DONE)
+            self._on_settled(self)
+
+    def remove_holder(self, member: Member) -> None:
+        """Remove a disconnected holder. The last one releases the message at no attempt cost."""
+        self.holders.pop(member, None)
+        if not self.holders and not self.is_settled:
+            self.was_seen = self._was_flushed
+            self._settle(RELEASED)
+            self._on_settled(self)
+
+    def ack(self, callback: Callable[[EmbedqError | None], object]) -> None:
+        """Acknowledge the message, and call `callback` once that is durable."""
+        self._settle(DONE, callback)
+        self._on_settled(self)
+
+    def expire(self, redeliveries: int) -> None:
+        """Handle an ack timeout: retry up to `redeliveries` times, then dead-letter."""
+        by = self.delivery.holder.protocol
+        who = ", ".join(
+            f"{member.peer} ({member.client_id.decode('utf-8', 'replace')})"
+            for member in self.holders
+        )
+        why = f"{who}: no Delivery within {self.ack_timeout_s:g} seconds"
+        if self.delivery.attempt <= redeliveries:
+            self._settle(Failed(ErrorInfo.capped(by, why)))
+        else:
+            self._settle(Rejected(detail=f"{by} {why}", by=by))
+        self._on_settled(self)
+
+    def _settle(
+        self, disposition: Ending, callback: Callable[[EmbedqError | None], object] | None = None
+    ) -> None:
+        if self.is_settled:
+            return
+        self.is_settled = True
+        self.delivery.settle(disposition, callback)
+        if self.needs_ack:
+            for member in self.holders:
+                was_full = member.pending_acks.at_limit
+                member.pending_acks.drop(self)
+                if was_full:
+                    for channel in member.joined:
+                        channel.update_window()
+        self.holders.clear()  # Break the reference cycle with the sessions.
+
+
+class PendingAcks:
+    """The messages that one client has yet to acknowledge, up to `limit`.
+
+    Producers choose message ids, so ids can repeat. An acknowledgement matches the oldest.
+    """
+
+    __slots__ = ("_by_key", "_keys", "_limit")
+
+    def __init__(self, limit: int = sys.maxsize) -> None:
+        self._limit = limit
+        self._by_key: dict[_AckKey, dict[InFlightMessage, None]] = {}
+        self._keys: dict[InFlightMessage, _AckKey] = {}
+
+    @property
+    def at_limit(self) -> bool:
+        """Whether the client must acknowledge a message before it gets another."""
+        return len(self._keys) >= self._limit
+
+    def add(self, queue: object, in_flight: InFlightMessage) -> None:
+        """Track a message that was sent to the client."""
+        key = (queue, in_flight.message_id)
+        self._by_key.setdefault(key, {})[in_flight] = None
+        self._keys[in_flight] = key
+
+    def find(self, queue: object, message_id: bytes) -> InFlightMessage | None:
+        """Return the oldest message that matches an acknowledgement."""
+        return next(iter(self._by_key.get((queue, message_id), ())), None)
+
+    def drop(self, in_flight: InFlightMessage) -> None:
+        """Stop tracking a settled message."""
+        key = self._keys.pop(in_flight, None)
+        if key is not None:
+            bucket = self._by_key[key]
+            del bucket[in_flight]
+            if not bucket:
+                del self._by_key[key]
+
+    def messages(self) -> Sequence[InFlightMessage]:
+        """Return a snapshot of the unacknowledged messages."""
+        return list(self._keys)
+
+
+class Queue:
+    """Delivers one broker queue, `name`, to the members of a channel."""
+
+    def __init__(
+        self,
+        site: Site,
+        channel: Channel,
+        content_type: int,
+        config: ListenerConfig,
+        name: str = "",
+    ) -> None:
+        self._site = site
+        self._listener = config
+        self.channel = channel
+        self.content_type = content_type
+        self.name = name or queue_name(channel.name, content_type)
+        self._subscription: Subscription | None = None
+        self._members: list[Member] = []  # Members that may consume, in join order.
+        self._last: Member | None = None  # The previous round-robin recipient.
+        self._window = 0
+        self._update_scheduled = False
+        self._deadlines: deque[tuple[float, InFlightMessage]] = deque()  # Earliest first.
+        self._timer: tuple[float, Timer] | None = None  # Fires at the earliest deadline.
+        # Seqs released after a consumer may have read them. They are redelivered without FA.
+        self._seen: OrderedDict[int, None] = OrderedDict()
+        self.options = QueueOptions()
+        self.config: QueueConfig = self._resolve_config()
+
+    def _resolve_config(self) -> QueueConfig:
+        layers = (self.options, self.channel.options, self._listener.options)
+        return resolve_queue_config(layers, self._listener.deliveries)
+
+    def set_options(self, options: QueueOptions) -> None:
+        """Apply new options. Also called when the channel's options change."""
+        self.options = options
+        self.config = self._resolve_config()
+        self.update_subscription()
+
+    @property
+    def has_consumers(self) -> bool:
+        """Whether any member may consume from this queue."""
+        return bool(self._members)
+
+    def update_subscription(self) -> None:
+        """Subscribe or unsubscribe to match the channel's members and the queue's status."""
+        self._members = [each for each in self.channel.members if each.may("consume", self.name)]
+        wanted = bool(self._members) and self.config.status in PUSH_STATUSES
+        if self._subscription is not None and not (wanted and self._subscription.is_open):
+            self.close()
+        if wanted and self._subscription is None and not self._site.is_draining:
+            self._window = self._full_window()
+            self._subscription = self._site.broker.subscribe(
+                self.name,
+                self._deliver,
+                group=self._listener.group,
+                window=self._window,
+                failed=self._on_subscribe_error,
+            )
+        self.update_window()
+
+    def close(self) -> None:
+        """Stop delivering."""
+        subscription, self._subscription = self._subscription, None
+        if subscription is not None:
+            subscription.close()
+
+    def _on_subscribe_error(self, error: EmbedqError) -> None:
+        # The next membership change or periodic refresh subscribes again.
+        self._site.count("not_subscribed", error.code)
+        if self._subscription is not None and not self._subscription.is_open:
+            self._subscription = None
+
+    def update_window(self) -> None:
+        """Pause deliveries if no member can accept a message; otherwise resume them."""
+        self._update_scheduled = False
+        if self._subscription is not None:
+            blocked = all(each.is_clogged or each.pending_acks.at_limit for each in self._members)
+            self._set_window(0 if blocked else self._full_window())
+
+    def _full_window(self) -> int:
+        return _SERIAL_WINDOW if self.config.wait_for_ack else self._listener.window
+
+    def _set_window(self, window: int) -> None:
+        if self._subscription is not None and window != self._window:
+            self._window = window
+            self._subscription.window = window
+
+    def _deliver(self, delivery: Delivery) -> None:
+        members = self._recipients()
+        if not members or self._subscription is None:
+            # The last available member left or reached its limit after the claim.
+            self._set_window(0)
+            delivery.release()
+            return
+        frame, in_flight = self.prepare(delivery)
+        is_first_delivery = self.is_first_delivery(delivery)
+        first, rest = (
+            delivered(
+                frame,
+                first_acquirer=is_first,
+                acknowledge=in_flight.needs_ack,
+                hide_source=self.config.hide_names,
+            )
+            for is_first in (is_first_delivery, False)
+        )
+        copies = [(member, rest if number else first) for number, member in enumerate(members)]
+        self.send(in_flight, copies)
+        if all(each.is_full or each.pending_acks.at_limit for each in self._members):
+            self._set_window(0)
+        if not self._update_scheduled:
+            self._update_scheduled = True
+            self._site.soon(self.update_window)
+
+    def is_first_delivery(self, delivery: Delivery) -> bool:
+        """Return whether this is the message's first delivery, as far as the listener knows."""
+        return self._seen.pop(delivery.seq, _NEW) is _NEW and delivery.attempt == 1
+
+    def prepare(self, delivery: Delivery, pull_id: bytes = b"") -> tuple[Frame, InFlightMessage]:
+        """Build a delivery's frame and its in-flight record.
+
+        `pull_id` is the id that the consumer acknowledges, if it is not the message's own.
+        """
+        config = self.config
+        frame = to_frame(
+            delivery, self.channel.target, self.content_type, generate_ids=config.generate_ids
+        )
+        # A message without an id cannot be acknowledged.
+        wire_id = pull_id or frame.message_id
+        needs_ack = config.needs_ack and bool(wire_id)
+        in_flight = InFlightMessage(
+            delivery,
+            message_id=wire_id,
+            producer_message_id=frame.message_id,
+            source=frame.source,
+            needs_ack=needs_ack,
+            ack_timeout_s=config.ack_timeout_s,
+            on_settled=self._on_settled,
+        )
+        return frame, in_flight
+
+    def send(self, in_flight: InFlightMessage, copies: Sequence[tuple[Member, Frame]]) -> None:
+        """Send the copies, and start the ack timeout if one applies."""
+        in_flight.send(self, copies)
+        if in_flight.needs_ack and in_flight.ack_timeout_s:
+            self._add_deadline(self._site.now() + in_flight.ack_timeout_s, in_flight)
+            self._schedule_timer()
+
+    def _on_settled(self, in_flight: InFlightMessage) -> None:
+        if in_flight.was_seen:
+            self._seen[in_flight.delivery.seq] = None
+            if len(self._seen) > self._listener.window:
+                self._seen.popitem(last=False)  # The oldest was probably consumed elsewhere.
+        if not self._window:
+            self.update_window()
+        while self._deadlines and self._deadlines[0][1].is_settled:
+            self._deadlines.popleft()
+
+    def _recipients(self) -> Sequence[Member]:
+        members = self._members
+        if self.config.status is not QueueStatus.ROUND_ROBIN:
+            available = [each for each in members if not each.pending_acks.at_limit]
+            return available[:1] if self.config.first_only else available
+        begin = 0
+        if self._last in members:
+            begin = members.index(self._last) + 1
+        rotation = members[begin:] + members[:begin]
+        rotation = [each for each in rotation if not each.pending_acks.at_limit]
+        if not rotation:
+            return ()
+        self._last = next((each for each in rotation if not each.is_full), rotation[0])
+        return (self._last,)
+
+    def _add_deadline(self, at: float, in_flight: InFlightMessage) -> None:
+        skip = 0  # Stays 0 unless the ack timeout was shortened.
+        while skip < len(self._deadlines) and self._deadlines[-1 - skip][0] > at:
+            skip += 1
+        self._deadlines.insert(len(self._deadlines) - skip, (at, in_flight))
+
+    def _schedule_timer(self) -> None:
+        if not self._deadlines:
+            return
+        at = self._deadlines[0][0]
+        if self._timer is not None:
+            if self._timer[0] <= at:
+                return
+            self._timer[1].cancel()
+        self._timer = (at, self._site.later(at - self._site.now(), self._expire_overdue))
+
+    def _expire_overdue(self) -> None:
+        self._timer = None
+        now = self._site.now()
+        while self._deadlines and (
+            self._deadlines[0][1].is_settled or self._deadlines[0][0] <= now
+        ):
+            _, in_flight = self._deadlines.popleft()
+            if not in_flight.is_settled:
+                in_flight.expire(self._listener.redeliveries)
+        self._schedule_timer()
+
+
+class Channel:
+    """A channel's queues by content type, and its members in join order.
+
+    `target` is the name as sent in frames. A declared channel exists even when it is empty.
+    """
+
+    def __init__(self, name: str, target: bytes) -> None:
+        self.name = name
+        self.target = target
+        self.options = QueueOptions()
+        self.is_declared = False
+        self.queues: dict[int, Queue] = {}
+        self.members: dict[Member, None] = {}
+
+    @property
+    def in_use(self) -> bool:
+        """Whether the channel is declared or has queues or members."""
+        return self.is_declared or bool(self.queues) or bool(self.members)
+
+    def join(self, member: Member) -> bool:
+        """Add a member (idempotent). Return False if the channel's client limit is reached."""
+        limit = self.options.client_limit
+        if member in self.members:
+            return True
+        if limit and len(self.members) >= limit:
+            return False
+        self.members[member] = None
+        member.joined[self] = None
+        self._members_changed()
+        return True
+
+    def leave(self, member: Member) -> bool:
+        """Remove a member. Return False if the client was not a member."""
+        if member not in self.members:
+            return False
+        del self.members[member]
+        member.joined.pop(self, None)
+        self._members_changed()
+        return True
+
+    def close(self) -> None:
+        """Stop delivering from all queues."""
+        for queue in self.queues.values():
+            queue.close()
+
+    def update_window(self) -> None:
+        """Recompute each queue's window after a member regains capacity."""
+        for queue in self.queues.values():
+            queue.update_window()
+
+    def _members_changed(self) -> None:
+        for queue in list(self.queues.values()):
+            queue.update_subscription()

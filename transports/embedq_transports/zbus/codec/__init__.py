@@ -1,0 +1,1 @@
+"""Sans-IO components of the zbus codec. The entry point is `zbus.wire.ServerWire`."""

@@ -1,0 +1,241 @@
+"""The context of a zbus request: its session, its place in the response order, its errors."""
+
+from __future__ import annotations
+
+import uuid
+from collections import deque
+from collections.abc import Callable
+from typing import Protocol
+
+from embedq.errors import (
+    EmbedqError,
+    GroupNotFound,
+    LimitExceeded,
+    NotAllowed,
+    QueueFull,
+    QueueNotFound,
+    StoreFull,
+    UsageError,
+)
+from embedq.net import Connection
+from embedq_transports.unstored import Unstored
+from embedq_transports.zbus.codec.message import Message
+from embedq_transports.zbus.codec.responses import Response, encode_http_text, text_response
+from embedq_transports.zbus.options import ListenerConfig
+
+FlushCallback = Callable[[bool], object]
+
+_EMPTY_MESSAGE = Message({}, {})
+
+
+class ResponseSlot:
+    """A reserved position in the response order. The connection closes after a `last` slot."""
+
+    __slots__ = ("callback", "data", "last", "on_flushed", "unordered")
+
+    def __init__(self, *, last: bool = False, unordered: bool = False) -> None:
+        self.unordered = unordered
+        self.data: bytes | None = None
+        self.on_flushed: FlushCallback | None = None
+        #: Called after the response is written.
+        self.callback: Callable[[], object] | None = None
+        self.last = last
+
+
+class ResponseQueue:
+    """Writes responses in request order, as HTTP pipelining requires."""
+
+    def __init__(
+        self, write: Callable[[bytes, FlushCallback | None], object], on_last: Callable[[], object]
+    ) -> None:
+        self._write = write
+        self._on_last = on_last
+        self.pending: deque[ResponseSlot] = deque()
+        #: False on a WebSocket, where only the last response waits for earlier ones.
+        self.in_order = True
+
+    def reserve(self, *, last: bool = False) -> ResponseSlot:
+        """Reserve the next position."""
+        slot = ResponseSlot(last=last, unordered=not (self.in_order or last))
+        if not slot.unordered:
+            self.pending.append(slot)
+        return slot
+
+    def fill(
+        self, slot: ResponseSlot, data: bytes, on_flushed: FlushCallback | None = None
+    ) -> None:
+        """Set a slot's data (empty for no response), and write every response that is ready."""
+        if slot.unordered:
+            if data:
+                self._write(data, on_flushed)
+            return
+        slot.data, slot.on_flushed = data, on_flushed
+        pending = self.pending
+        while pending and (data_ := pending[0].data) is not None:
+            sent = pending.popleft()
+            if data_:
+                self._write(data_, sent.on_flushed)
+            if sent.callback is not None:
+                sent.callback()
+            if sent.last:
+                self._on_last()
+
+
+class Client(Protocol):
+    """The part of a session that command handlers use. See ZbusSession."""
+
+    connection: Connection
+    config: ListenerConfig
+    source: str
+    peer: str
+    responses: ResponseQueue
+    unstored: Unstored
+    is_websocket: bool
+    answers: bool
+
+    def suspend(self) -> None:
+        """Make later requests wait until resume() is called."""
+        ...
+
+    def resume(self) -> None:
+        """Resume processing after suspend()."""
+        ...
+
+    def advance(self) -> None:
+        """Continue after an operation completes."""
+        ...
+
+    def encode(
+        self, response: Response, *, as_frame: bool, keep_alive: bool, head_only: bool, origin: str
+    ) -> bytes:
+        """Encode a response as a WebSocket frame or an HTTP response."""
+        ...
+
+    def push(self, response: Response, on_flushed: FlushCallback | None = None) -> None:
+        """Send an unsolicited message."""
+        ...
+
+
+class RequestContext:
+    """A request in progress, which is completed exactly once.
+
+    `wire_id` is the request's id, generated if it has none. `head_only` marks a HEAD request.
+    """
+
+    __slots__ = (
+        "_as_frame",
+        "_is_blocking",
+        "_origin",
+        "_put",
+        "_session",
+        "_slot",
+        "head_only",
+        "is_done",
+        "message",
+        "wire_id",
+    )
+
+    def __init__(
+        self,
+        session: Client,
+        message: Message = _EMPTY_MESSAGE,
+        *,
+        last: bool = False,
+        head_only: bool = False,
+        origin: str = "",
+    ) -> None:
+        self.message = message
+        self.wire_id = message.text("id") or str(uuid.uuid4())
+        self.is_done = False
+        self._session = session
+        self._as_frame = session.is_websocket
+        self.head_only = head_only
+        self._origin = origin
+        self._slot = session.responses.reserve(last=last)
+        self._is_blocking = False
+        self._put: str | None = None
+
+    def block(self) -> None:
+        """Make later requests wait until this one completes."""
+        self._is_blocking = True
+        self._session.suspend()
+
+    def track_put(self, queue: str) -> None:
+        """Record a pending put. Further puts may start before it completes."""
+        self._put = queue
+        self._session.unstored.add(queue)
+        if self._is_blocking:
+            self._is_blocking = False
+            self._session.resume()
+
+    def detach(self) -> None:
+        """Let later requests proceed, even if the response is still outstanding."""
+        if self._put is not None:
+            self._session.unstored.done(self._put)
+            self._put = None
+            self._session.advance()
+        elif self._is_blocking:
+            self._is_blocking = False
+            self._session.resume()
+
+    def complete(self, response: Response | None, on_flushed: FlushCallback | None = None) -> None:
+        """Complete the request, without a response if None. Later calls have no effect."""
+        if self.is_done:
+            return
+        data = b""
+        if response is not None:
+            data = self._session.encode(
+                response,
+                as_frame=self._as_frame,
+                keep_alive=not self._slot.last,
+                head_only=self.head_only,
+                origin=self._origin,
+            )
+        self._fill(data, on_flushed)
+
+    def _fill(self, data: bytes, on_flushed: FlushCallback | None = None) -> None:
+        self.is_done = True
+        self._session.responses.fill(self._slot, data, on_flushed)
+        self.detach()
+
+    def reply(self, status: int, text: str, *, ack: bool = True) -> None:
+        """Complete the request with a text response, or silently if `ack` is false."""
+        if not ack or self._as_frame or self.head_only or self._origin:
+            self.complete(text_response(status, text, self.wire_id) if ack else None)
+        elif not self.is_done:
+            self._fill(
+                encode_http_text(status, text, self.wire_id, keep_alive=not self._slot.last)
+            )
+
+
+def error_response(error: EmbedqError, request: RequestContext) -> Response:
+    """Build the response for a failed operation."""
+    message = request.message
+    if isinstance(error, QueueNotFound):
+        return text_response(404, queue_not_found(message.text("mq") or ""), request.wire_id)
+    if isinstance(error, GroupNotFound):
+        return text_response(
+            404, channel_not_found(message.text("channel") or ""), request.wire_id
+        )
+    return text_response(error_status(error), error.message, request.wire_id)
+
+
+def error_status(error: EmbedqError) -> int:
+    """Return the HTTP status for an error."""
+    if isinstance(error, NotAllowed):
+        return 403
+    if isinstance(error, LimitExceeded):
+        return 413
+    if isinstance(error, QueueFull | StoreFull):
+        return 503
+    return 400 if isinstance(error, UsageError) else 500
+
+
+def queue_not_found(name: str) -> str:
+    """Return the original server's error text for a missing queue."""
+    return f"MQ({name}) Not Found"
+
+
+def channel_not_found(name: str) -> str:
+    """Return the original server's error text for a missing channel."""
+    return f"Channel({name}) Not Found"

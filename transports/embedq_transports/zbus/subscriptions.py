@@ -1,0 +1,401 @@
+"""Consuming from zbus channels: `sub`, `take`, windows, filters and acknowledgements."""
+
+from __future__ import annotations
+
+import uuid
+from collections import Counter, deque
+from collections.abc import Callable, Iterable
+from typing import Final
+
+from embedq.errors import EmbedqError, GroupNotFound, QueueNotFound
+from embedq.limits import LIMITS, MIB
+from embedq.names import from_wire
+from embedq.net import Delivery
+from embedq_transports.zbus.codec.message import LONG_MAX
+from embedq_transports.zbus.codec.responses import (
+    NO_MESSAGES,
+    json_response,
+    message_list,
+    text_response,
+)
+from embedq_transports.zbus.context import (
+    Client,
+    RequestContext,
+    channel_not_found,
+    error_response,
+    error_status,
+    queue_not_found,
+)
+from embedq_transports.zbus.filters import Filter
+from embedq_transports.zbus.mapping import WIRE_ID, stored_headers, to_message
+from embedq_transports.zbus.registry import (
+    DELETE_ON_EXIT,
+    EXCLUSIVE,
+    ChannelState,
+    Registry,
+    Subscriber,
+)
+
+#: The `sub` and `take` header that enables explicit acknowledgements, an embedq extension.
+ACKNOWLEDGE: Final = "acknowledge"
+#: Commands that do not wait for earlier puts.
+SETTLE_COMMANDS: Final = frozenset({"ack", "nack", "reject"})
+_MAX_DELAY_S: Final = LIMITS.delay_max_s
+#: Maximum number of parked messages per channel. Claims pause at this limit to bound memory.
+_MAX_PARKED: Final = 256
+
+#: Messages per claim, and the total body size at which a `take` stops claiming.
+_TAKE_BATCH: Final = 16
+_TAKE_BYTES: Final = MIB
+
+
+class Subscriptions:
+    """One connection's subscriptions and the messages that it has yet to acknowledge."""
+
+    def __init__(self, session: Client, registry: Registry) -> None:
+        self._session = session
+        self._registry = registry
+        #: Unacknowledged messages by queue, channel and offset.
+        self._held: dict[tuple[str, str, int], Delivery] = {}
+        self._subscribers: dict[tuple[str, str], Subscriber] = {}
+        #: Ids of unconfirmed puts. Clients would mistake an earlier push for the response.
+        self.unconfirmed_ids: Counter[str] = Counter()
+        self._deferred: deque[tuple[Subscriber, Delivery]] = deque()
+
+    def __bool__(self) -> bool:
+        return bool(self._subscribers)
+
+    def subscribe(self, request: RequestContext, mq: str, channel: str) -> None:
+        """Create or update a subscription. Raises BadInteger or BadFilter."""
+        session, message = self._session, request.message
+        window = message.number("window")
+        filter_text = message.text("filter")
+        tag_filter = Filter(filter_text or "")
+        ack = message.flag("ack", default=True)
+        key = (from_wire(mq.encode()), from_wire(channel.encode()))
+        existing = self._subscribers.get(key)
+        if existing is not None:
+            request.reply(200, f"OK, SUB (mq={mq},channel={channel})", ack=ack)
+            # Clients renew the window automatically without repeating the other headers.
+            if filter_text is not None:
+                existing.filter = tag_filter
+            existing.acknowledges = message.flag(ACKNOWLEDGE, default=existing.acknowledges)
+            self._set_window(existing, window, self._registry.channel(*key))
+            return
+        request.block()
+
+        def on_found(error: EmbedqError | None) -> None:
+            if error is not None:
+                request.complete(error_response(error, request))
+                return
+            registry = self._registry
+            state = registry.channel(*key)
+            if state.subscribers and EXCLUSIVE & (state.mask | registry.queue(key[0]).mask):
+                request.reply(409, f"Channel({channel}) is exclusive and already has a subscriber")
+                return
+            subscriber = Subscriber(session, self, mq, channel, tag_filter)
+            subscriber.acknowledges = message.flag(ACKNOWLEDGE, default=False)
+            self._subscribers[key] = subscriber
+            state.subscribers.append(subscriber)
+            state.last_sub_ms = session.connection.broker.now_ms()
+            request.reply(200, f"OK, SUB (mq={mq},channel={channel})", ack=ack)
+            subscriber.subscription = session.connection.broker.subscribe(
+                key[0],
+                lambda delivery: self._on_delivery(subscriber, state, delivery),
+                group=key[1],
+                credit=None if window is None else max(0, window),
+                create=False,
+                failed=lambda error: self._on_error(subscriber, error),
+            )
+            _unpark(state)
+
+        session.connection.broker.find(*key, on_found)
+
+    def _set_window(self, subscriber: Subscriber, window: int | None, state: ChannelState) -> None:
+        if subscriber.subscription is not None:
+            subscriber.subscription.credit = None if window is None else max(0, window)
+        _unpark(state)
+
+    def _on_delivery(
+        self, subscriber: Subscriber, state: ChannelState, delivery: Delivery
+    ) -> None:
+        """Push a claimed message, or reassign it if the subscriber's filter rejects it."""
+        state.position = max(state.position, delivery.seq + 1)
+        tag = _tag(delivery)
+        if state.filter.matches(tag) and subscriber.filter.matches(tag):
+            self.push(subscriber, delivery)
+            return
+        subscription = subscriber.subscription
+        if subscription is not None and subscription.credit is not None:
+            subscription.credit += 1  # A filtered message does not use up the window.
+        _reassign(state, delivery, tag)
+
+    def push(self, subscriber: Subscriber, delivery: Delivery) -> None:
+        """Push a message, but not before the response to the `pub` that sent it."""
+        if self.unconfirmed_ids:
+            headers, fields = stored_headers(delivery)
+            if (
+                fields.source == self._session.source
+                and headers.get(WIRE_ID) in self.unconfirmed_ids
+            ):
+                self._deferred.append((subscriber, delivery))
+                return
+        window = subscriber.subscription.credit if subscriber.subscription is not None else None
+        response = to_message(delivery, subscriber.mq, subscriber.channel, window)
+        if subscriber.acknowledges:
+            response.headers["attempt"] = str(delivery.attempt)
+            self.hold(*subscriber.key, delivery)
+            self._session.push(response)
+        else:
+            self._session.push(response, delivery.left)
+
+    def put_confirmed(self, wire_id: str) -> None:
+        """Send the pushes that were deferred until this put was confirmed."""
+        self.unconfirmed_ids[wire_id] -= 1
+        if self.unconfirmed_ids[wire_id] <= 0:
+            del self.unconfirmed_ids[wire_id]
+        deferred, self._deferred = self._deferred, deque()
+        for subscriber, delivery in deferred:
+            self.push(subscriber, delivery)
+
+    def hold(self, queue: str, group: str, delivery: Delivery) -> None:
+        """Hold a delivery until the client settles it or disconnects."""
+        self._held[queue, group, delivery.seq] = delivery
+
+    @property
+    def is_full(self) -> bool:
+        """Whether the connection has reached its limit of unacknowledged messages."""
+        return len(self._held) >= self._session.connection.limits.unacked
+
+    def settle(self, request: RequestContext) -> None:
+        """Execute `ack`, `nack` or `reject`. Raises BadInteger."""
+        message = request.message
+        command = (message.text("cmd") or "").lower()
+        mq, channel = message.text("mq"), message.text("channel")
+        offset = message.number("offset", LONG_MAX)
+        if mq is None or channel is None or offset is None:
+            missing = "mq" if mq is None else "channel" if channel is None else "offset"
+            request.reply(400, f"{command} command, missing {missing} field")
+            return
+        delay_ms = message.number("delay") or 0
+        if not 0 <= delay_ms <= _MAX_DELAY_S * 1000:
+            request.reply(
+                400, f"delay must be 0 to {_MAX_DELAY_S * 1000:.0f} milliseconds, got {delay_ms}"
+            )
+            return
+        reply, was_full = message.flag("ack", default=True), self.is_full
+        delivery = self._held.pop(
+            (from_wire(mq.encode()), from_wire(channel.encode()), offset), None
+        )
+        if delivery is None:
+            request.reply(404, f"Offset({offset}) Not Held")
+            return
+        request.block()
+
+        def respond(error: EmbedqError | None) -> None:
+            if error is None:
+                where = f"mq={mq},channel={channel},offset={offset}"
+                request.reply(200, f"OK, {command.upper()} ({where})", ack=reply)
+            else:
+                request.complete(error_response(error, request))
+
+        connection = self._session.connection
+
+        def on_settled(error: EmbedqError | None) -> None:
+            connection.called_back(lambda: respond(error))  # Skipped if the connection closed.
+
+        reason = message.text("reason") or f"{command} by the client"
+        if command == "ack":
+            delivery.ack(on_settled)
+        elif command == "nack":
+            delivery.nack(reason, delay_s=delay_ms / 1000, then=on_settled)
+        else:
+            delivery.reject(reason, on_settled)
+        if was_full:
+            self._resume_parked()
+
+    def _resume_parked(self) -> None:
+        """Resume parked messages after dropping below the unacknowledged limit."""
+        for key in list(self._subscribers):
+            _unpark(self._registry.channel(*key))
+
+    def _on_error(self, subscriber: Subscriber, error: EmbedqError) -> None:
+        if isinstance(error, GroupNotFound | QueueNotFound):
+            self.removed(subscriber)
+        else:
+            self._cancel(subscriber, error_status(error), error.message)
+
+    def removed(self, subscriber: Subscriber) -> None:
+        """End a subscription whose channel or queue was removed."""
+        is_gone = subscriber.key[0] in self._registry.removed
+        self._cancel(
+            subscriber,
+            404,
+            queue_not_found(subscriber.mq) if is_gone else channel_not_found(subscriber.channel),
+        )
+
+    def _cancel(self, subscriber: Subscriber, status: int, text: str) -> None:
+        """End a subscription and notify the client once, regardless of its window."""
+        if self._subscribers.get(subscriber.key) is not subscriber:
+            return
+        del self._subscribers[subscriber.key]
+        self._registry.leave(subscriber)
+        if subscriber.subscription is not None:
+            subscriber.subscription.close()
+        # The .NET client fails on messages without an id.
+        response = text_response(status, text, str(uuid.uuid4()))
+        response.headers.update(mq=subscriber.mq, channel=subscriber.channel)
+        self._session.push(response)
+
+    def close(self, remove: Callable[[str, str | None], object]) -> None:
+        """End all subscriptions, and call `remove` for delete-on-exit queues and channels."""
+        session, registry = self._session, self._registry
+        subscribers, self._subscribers = self._subscribers, {}
+        self._deferred.clear()
+        for (queue, group), subscriber in subscribers.items():
+            state = registry.leave(subscriber)
+            if state is None:
+                continue
+            _unpark(state)
+            if session.connection.site.is_draining or state.subscribers:
+                continue
+            mask = registry.queue(queue).mask
+            if mask & DELETE_ON_EXIT and not registry.has_subscribers(queue):
+                remove(queue, None)
+            elif state.mask & DELETE_ON_EXIT:
+                remove(queue, group)
+
+
+def notify_removed(subscribers: Iterable[Subscriber]) -> None:
+    """Notify subscribers of a removal, which those with an empty window would not detect."""
+    for subscriber in subscribers:
+        subscriber.owner.removed(subscriber)
+
+
+def _tag(delivery: Delivery) -> str | None:
+    """Return a message's `tag` header, matched case-insensitively."""
+    headers = delivery.headers
+    tag = headers.get("tag")
+    if tag is None:
+        tag = next((value for name, value in headers.items() if name.lower() == "tag"), None)
+    return tag
+
+
+def _reassign(state: ChannelState, delivery: Delivery, tag: str | None) -> None:
+    """Pass a message to a matching subscriber, or drop it if none matches.
+
+    The message is parked while all matching subscribers are at capacity.
+    """
+    matching = [each for each in state.subscribers if each.filter.matches(tag)]
+    if not matching or not state.filter.matches(tag):
+        delivery.ack()
+        return
+    for subscriber in matching:
+        subscription = subscriber.subscription
+        if subscription is not None and subscriber.has_capacity():
+            delivery.move(subscription)
+            subscriber.owner.push(subscriber, delivery)
+            return
+    state.parked.append(delivery)
+    if len(state.parked) >= _MAX_PARKED:
+        _set_claim_window(state, 0)
+
+
+def _unpark(state: ChannelState) -> None:
+    """Reassign parked messages after the subscribers or their capacity changed."""
+    parked, state.parked = state.parked, deque()
+    for delivery in parked:
+        if not delivery.is_settled:
+            _reassign(state, delivery, _tag(delivery))
+    if len(state.parked) < _MAX_PARKED:
+        _set_claim_window(state, None)
+
+
+def _set_claim_window(state: ChannelState, window: int | None) -> None:
+    """Pause (0) or resume (None) claims for all subscribers of a channel."""
+    for subscriber in state.subscribers:
+        if subscriber.subscription is not None and subscriber.subscription.window != window:
+            subscriber.subscription.window = window
+
+
+class TakeCommand:
+    """Executes one `take`, which returns up to `limit` messages."""
+
+    def __init__(
+        self,
+        session: Client,
+        registry: Registry,
+        subscriptions: Subscriptions,
+        request: RequestContext,
+        mq: str,
+        channel: str,
+        *,
+        limit: int,
+    ) -> None:
+        self._session = session
+        self._registry = registry
+        self._subscriptions = subscriptions
+        self._request = request
+        self._mq = mq
+        self._channel = channel
+        self._key = (from_wire(mq.encode()), from_wire(channel.encode()))
+        self._limit = limit
+        #: A HEAD response has no body, so its messages are released.
+        self._head_only = request.head_only
+        self._acknowledges = not self._head_only and request.message.flag(
+            ACKNOWLEDGE, default=False
+        )
+        self._claimed: list[Delivery] = []
+        self._bytes = 0
+
+    def start(self) -> None:
+        """Check that the channel exists, because claiming would create it."""
+        self._request.block()
+        self._session.connection.broker.find(*self._key, self._on_found)
+
+    def _on_found(self, error: EmbedqError | None) -> None:
+        if error is None:
+            self._claim()
+        else:
+            self._request.complete(error_response(error, self._request))
+
+    def _claim(self) -> None:
+        limit = min(_TAKE_BATCH, self._limit - len(self._claimed))
+        queue, group = self._key
+        self._session.connection.broker.take(queue, limit, self._on_claimed, group=group)
+
+    def _on_claimed(self, result: list[Delivery] | EmbedqError) -> None:
+        if isinstance(result, EmbedqError):
+            for delivery in self._claimed:
+                delivery.release()
+            self._request.complete(error_response(result, self._request))
+            return
+        self._claimed += result
+        self._bytes += sum(len(each.body) for each in result)
+        if result and len(self._claimed) < self._limit and self._bytes < _TAKE_BYTES:
+            self._claim()
+        else:
+            self._respond()
+
+    def _respond(self) -> None:
+        claimed = self._claimed
+        if claimed:
+            channel = self._registry.channel(*self._key)
+            channel.position = max(channel.position, claimed[-1].seq + 1)
+
+        def on_flushed(flushed: bool) -> None:  # noqa: FBT001
+            for delivery in claimed:
+                if not self._acknowledges or not flushed:
+                    delivery.left(flushed and not self._head_only)
+
+        names = {"mq": self._mq, "channel": self._channel}
+        messages = [to_message(each, self._mq) for each in claimed]
+        if self._acknowledges:
+            for response, delivery in zip(messages, claimed, strict=True):
+                response.headers["attempt"] = str(delivery.attempt)
+                self._subscriptions.hold(*self._key, delivery)
+        value = message_list(messages)
+        status = 200 if claimed else NO_MESSAGES
+        self._request.complete(
+            json_response(value, self._request.wire_id, status, **names), on_flushed
+        )
