@@ -1,5 +1,1 @@
-"""The application's side: Broker, Queue, groups, settings, as people use them.
-
-Knows: what the names of the public API promise, and which room does the work.
-Does not know: how messages are stored, claimed or run.
-"""
+"""The application API: Broker and Queue, their settings, and the host and client roles."""

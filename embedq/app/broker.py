@@ -1,26 +1,25 @@
-"""The broker of an application: queues, consumers and the host of one database file.
-
-Knows: what is declared before the file is opened, when consumers start, drain and stop.
-Does not know: how a file is opened (openable.py), how messages are stored, delivered or run.
-"""
+"""The public Broker class: queue declarations, consumers, listeners, start and stop."""
 
 from __future__ import annotations
 
+import atexit
 import os
-from collections.abc import Callable, Mapping, Sequence
+import weakref
+from collections.abc import Callable, Iterable, Mapping, Sequence
 from contextlib import AbstractAsyncContextManager
 from typing import TYPE_CHECKING, Any, Self, TypeVar, Unpack, overload
 
-from embedq.app import settings as setting
-from embedq.app.listening import Listenable
+from embedq.app.backend import BackendHolder, OpenQueue
 from embedq.app.options import QueueOptions, policy_changes
 from embedq.app.queue import Queue
+from embedq.app.roles import Node
+from embedq.app.settings import Durability, Role, Settings
 from embedq.broker.redaction import Redact
 from embedq.broker.stats import BrokerStats
 from embedq.broker.twins import twin
 from embedq.clock import Clock
 from embedq.errors import UsageError
-from embedq.events import Listener
+from embedq.events import Listener, check_listener
 from embedq.limits import LIMITS, Limits
 from embedq.names import check_queue_name
 from embedq.policy import Duration, RetryPolicy
@@ -29,36 +28,55 @@ from embedq.workers.spec import Companion, Consumers, ConsumerSpec
 if TYPE_CHECKING:
     import asyncio
 
+    from embedq.app.listeners import BrokerListener, ListenerService
+    from embedq.broker.port import DeskPort
+    from embedq.net.limits import NetLimits
+    from embedq.net.port import Authenticator, Credentials, Transport
+    from embedq.net.tls import TLS
     from embedq.workers.crews import ConsumerRunner
     from embedq.workers.drain import Report
-    from embedq.workers.signals import Signals
+    from embedq.workers.signals import Drainable, Signals
 
 T = TypeVar("T")
 
 
-class Broker(Listenable):
-    """A durable message queue on a database file. Creating one is cheap: it opens nothing.
+class Broker:
+    """A durable message queue stored in a SQLite database file.
 
-    The first call that needs the file makes this process its host. Consumers run between `start`
-    and `stop`: inside `with broker:`, `async with broker:`, `broker.run()` or the ASGI lifespan.
+    Creating a broker opens nothing, so it is safe at module level. The first call that needs the
+    database opens it. The first process to open a file becomes its host, and later processes
+    connect to the host as clients. Consumers run only inside `with broker:`, `async with broker:`,
+    `run()` or the ASGI `lifespan`, or between `start()` and `stop()`.
 
-    Settings come from the argument, else EMBEDQ_PATH, EMBEDQ_DURABILITY, EMBEDQ_ROLE,
-    EMBEDQ_GRACE, EMBEDQ_REDACT, EMBEDQ_SIDECAR, EMBEDQ_ENDPOINT, EMBEDQ_KEYS, else [tool.embedq]
-    in the nearest pyproject.toml. `path` ":memory:" keeps nothing; "tcp://host:port" is a host on
-    another machine. `grace`: how long handlers may take to finish when the broker stops. `redact`:
-    regular expressions, or a function from str to str, that hide secrets in texts of errors before
-    they are stored and told, and in what dead letters show. `sidecar`: the host is a process of
-    its own, started where there is none: what this one does slows nobody down. `endpoint`:
-    "tcp://address:port", where the host serves other machines, too. `keys`: the folder of the keys
-    for that, or a client's secret key in it (docs/security.md).
+    A setting that is not passed is read from its environment variable (EMBEDQ_PATH,
+    EMBEDQ_DURABILITY and so on), then from [tool.embedq] in the nearest pyproject.toml.
+
+    Args:
+        path: The database file, ":memory:" for a non-persistent broker, or "tcp://host:port" for a
+            host on another machine.
+        durability: "full" (the default) survives power loss. "normal" is faster and survives only
+            process crashes.
+        role: "auto" (the default) becomes the host if there is none, "host" fails if there is one,
+            and "client" never becomes the host.
+        grace: How long running handlers may take to finish at shutdown (default 30 seconds).
+        redact: Regular expressions, or a function from str to str, that remove secrets from error
+            texts in the database, events, logs and dead-letter views.
+        sidecar: Run the host in a separate process, so that it does not share this process's GIL.
+        endpoint: A "tcp://address:port" on which the host also accepts remote clients.
+        keys: The key directory for TCP connections, or a client's secret key file in it.
+        clock: The time source. Tests can pass a `VirtualClock`.
+        limits: Size and resource limits.
+
+    Raises:
+        InvalidOption: An argument is invalid.
     """
 
     def __init__(
         self,
         path: str | os.PathLike[str] | None = None,
         *,
-        durability: setting.Durability | None = None,
-        role: setting.Role | None = None,
+        durability: Durability | None = None,
+        role: Role | None = None,
         grace: Duration | None = None,
         redact: Redact | Sequence[str] | None = None,
         sidecar: bool | None = None,
@@ -67,18 +85,51 @@ class Broker(Listenable):
         clock: Clock | None = None,
         limits: Limits = LIMITS,
     ) -> None:
-        given: dict[str, object] = {
+        arguments: dict[str, object] = {
             "path": path,
             "durability": durability,
             "role": role,
             "grace": grace,
+            "redact": redact,
+            "sidecar": sidecar,
+            "endpoint": endpoint,
+            "keys": keys,
         }
-        given |= {"redact": redact, "sidecar": sidecar, "endpoint": endpoint, "keys": keys}
-        super().__init__(given, clock, limits)
-        #: What is registered here: the consumers, and what runs beside them.
+        self.holder = BackendHolder(arguments, clock, limits)
+        #: The registered consumers and background services.
         self.consumers = Consumers(lambda: self.settings.redact)
+        self._lock = self.holder.lock
         self._runner: ConsumerRunner | None = None
         self._signals: Signals | None = None
+        self._listeners: ListenerService | None = None
+        _brokers.add(self)
+
+    @property
+    def settings(self) -> Settings:
+        """The effective settings and the source of each value."""
+        return self.holder.settings
+
+    def override(self, **settings: object) -> None:
+        """Replace settings that were passed to the constructor.
+
+        Args:
+            **settings: Constructor arguments other than `clock` and `limits`.
+
+        Raises:
+            UsageError: The database is already open.
+        """
+        self.holder.override(settings)
+
+    @property
+    def backend(self) -> DeskPort:
+        """The low-level engine, local or remote. Accessing it opens the database."""
+        return self.holder.backend
+
+    def wait_until_served(self) -> None:
+        """Open the database and wait until the host has started its server for clients."""
+        self.holder.node.wait_until_served()
+
+    # Declarations
 
     @overload
     def queue(
@@ -106,44 +157,116 @@ class Broker(Listenable):
         retry: RetryPolicy | None = None,
         **options: Unpack[QueueOptions],
     ) -> Queue[Any]:
-        """Declare a queue; it is created when the file is opened, or now if it is open.
+        """Declare a queue. It is created now if the database is open, otherwise when it opens.
 
-        `type`: what bodies are decoded to. `retry`: the policy of failures. Options: max_attempts
-        (None: endless), max_crashes, lease, retain (how long settled messages are kept),
-        dedup_window, max_length with when_full ("block", "reject" or "drop_oldest"). What is said
-        is stored with the queue and replaces what was stored (an event tells); what is not said
-        stays as it is.
+        Options are stored in the database. Those passed here replace the stored values, and the
+        others stay unchanged.
 
-        Raises InvalidName, InvalidOption.
+        Args:
+            name: The queue name: 1 to 255 bytes of UTF-8 without control characters.
+            type: The type that bodies are checked against and decoded to.
+            retry: The `RetryPolicy` for failed attempts.
+            **options: See Keyword Args.
+
+        Keyword Args:
+            max_attempts: The attempt limit per message. None means unlimited.
+            max_crashes: The number of process crashes after which a message is dead-lettered.
+            lease: How long a delivery is reserved for its consumer unless it is extended.
+            retain: How long to keep settled messages and their delivery history.
+            dedup_window: How long a `dedup_key` suppresses duplicates.
+            max_length: The maximum number of unsettled messages.
+            when_full: What `put` does at `max_length`: "block", "reject" or "drop_oldest".
+
+        Returns:
+            The `Queue`.
+
+        Raises:
+            InvalidName: The name is invalid.
+            InvalidOption: An option is invalid.
         """
         check_queue_name(name)
         changes = policy_changes(retry, options)
         queue: Queue[Any] = Queue(self, name, type, retry)
-        with self._lock:
-            self._declared.setdefault(name, {}).update(changes)
-            backing = self._backing
-            if backing is not None:
-                self._states[name] = backing.desk.declare(name, changes)
+        self.holder.declare(name, changes)
         return queue
 
     def add_consumer(self, spec: ConsumerSpec) -> None:
-        """Register a consumer; it starts at once if the others run. See Queue.consumer.
+        """Register a consumer, and start it if the broker is running. See `Queue.consumer`.
 
-        The same function again (a reloaded module, a notebook's cell) takes the former's place.
+        A redefinition of the same function, as after a module reload, replaces the earlier one.
         """
         with self._lock:
-            former = self.consumers.add(spec)
+            replaced = self.consumers.add(spec)
             runner = self._runner
         if runner is not None:
-            runner.add(spec, former)
+            runner.add(spec, replaced)
 
-    def accompany(self, companion: Companion) -> None:
-        """Let something start and stop with the consumers: at once if they run."""
+    def add_service(self, service: Companion) -> None:
+        """Register a background service that starts and stops with the consumers.
+
+        Args:
+            service: An object with non-blocking `start()` and `stop()` methods. It is started
+                immediately if the broker is running.
+        """
         with self._lock:
-            self.consumers.companions.append(companion)
+            self.consumers.companions.append(service)
             runner = self._runner
         if runner is not None:
-            runner.accompany(companion)
+            runner.accompany(service)
+
+    def listen(
+        self,
+        url: str,
+        *,
+        auth: Authenticator | Callable[[Credentials], object] | None = None,
+        tls: TLS | None = None,
+        allow: Iterable[str] | None = None,
+        insecure: bool = False,
+        limits: NetLimits | None = None,
+        transport: Transport | None = None,
+        **options: object,
+    ) -> BrokerListener:
+        """Serve the queues over a network protocol while the broker is running.
+
+        Args:
+            url: The protocol and address, such as "sspq://127.0.0.1:8888?queue=orders". Port 0
+                selects a free port. "sspq+unix:///path" is a Unix socket private to this user.
+            auth: A `TokenFile`, a `UsersFile`, or a function that checks `Credentials`.
+            tls: The `TLS` certificates.
+            allow: The IP addresses and networks that may connect.
+            insecure: Allow a non-loopback address without `auth` or client certificates.
+            limits: The `NetLimits` for connections and buffers.
+            transport: A `Transport` to use instead of the installed one that the URL names.
+            **options: Protocol options, as an alternative to the URL's query string.
+
+        Returns:
+            The listener. It is bound now if the broker is running, otherwise when it starts.
+
+        Raises:
+            InvalidOption: The URL or an option is invalid.
+            TransportNotFound: The protocol is not installed.
+            InsecureListener: Other machines could connect without authentication.
+            ListenFailed: The address cannot be bound.
+        """
+        from embedq.app import listeners  # noqa: PLC0415  # loads asyncio
+
+        config = listeners.ListenerConfig(
+            url,
+            transport=transport,
+            limits=limits,
+            auth=auth,
+            tls=tls,
+            allow=allow,
+            insecure=insecure,
+            options=options,
+        )
+        with self._lock:
+            if self._listeners is None:
+                self._listeners = listeners.ListenerService(lambda: self.backend)
+                self.add_service(self._listeners)
+        listener = listeners.BrokerListener(config)
+        self._listeners.add(listener)
+        return listener
 
     @overload
     def on(self, event: str, /, *, queue: str | None = None) -> Callable[[Listener], Listener]: ...
@@ -154,39 +277,56 @@ class Broker(Listenable):
     def on(
         self, event: str, listener: Listener | None = None, /, *, queue: str | None = None
     ) -> Callable[[Listener], Listener] | Callable[[], None]:
-        """Call `listener(notice)` after each event of that name ("*": all; docs/events.md).
+        """Subscribe to a broker event.
 
-        It runs on a thread of the broker's; what it raises is logged. Returns a function that
-        ends it; without a listener a decorator. Raises InvalidOption for an unknown event.
+        Args:
+            event: The event name, or "*" for all events.
+            listener: Called with a `Notice` on a background thread. Its exceptions are logged.
+            queue: Receive only the events of this queue.
+
+        Returns:
+            A function that cancels the subscription, or a decorator if `listener` is omitted.
+
+        Raises:
+            InvalidOption: The event name is unknown.
         """
-        if listener is None:
-            return self._hearing.decorator(event, queue)
-        return self._hearing.add(event, listener, queue)
+        if listener is not None:
+            return self.holder.subscriptions.add(event, listener, queue)
+        check_listener(event, print, queue)  # validate the event before the decorator is applied
 
-    # ---------------------------------------------------------------------------- running
+        def decorate(function: Listener) -> Listener:
+            self.holder.subscriptions.add(event, function, queue)
+            return function
+
+        return decorate
+
+    # Starting and stopping
 
     @property
     def running(self) -> bool:
-        """Whether consumers run."""
+        """Whether the consumers are running."""
         return self._runner is not None
 
     def start(self) -> None:
-        """Open the file and start the consumers, in the background.
+        """Open the database and start consumers and listeners in the background.
 
-        Raises UsageError if they run already, StoreInUse and why else the file cannot open.
+        Raises:
+            UsageError: The broker is already running.
+            StorageError: The database cannot be opened, or its host cannot be reached.
+            ListenFailed: A listener cannot bind its address.
         """
         self._start(None)
 
     def _start(self, loop: asyncio.AbstractEventLoop | None) -> ConsumerRunner:
         from embedq.workers.crews import ConsumerRunner  # noqa: PLC0415  # loads asyncio
 
-        self._origin.check(self._backing)
+        self.holder.check_fork()
         with self._lock:
             if self._runner is not None:
-                raise UsageError(f"{self!r} runs already", hint="start it once, in one place")
-            backing = self._open(again=True)
+                raise UsageError(f"{self!r} is already running", hint="start the broker only once")
+            node = self.holder.open(reopen=True)
             runner = self._runner = ConsumerRunner(
-                backing.desk, self.consumers, loop=loop, employer=backing
+                node.backend, self.consumers, loop=loop, employer=node
             )
         try:
             runner.start()
@@ -197,24 +337,31 @@ class Broker(Listenable):
         return runner
 
     def stop(self, grace: Duration | None = None) -> Report | None:
-        """Drain the consumers and close the file. Returns what came of it; None: none ran.
+        """Wait for running handlers to finish, then close the database.
 
-        `grace`: how long handlers may take to finish (default: the broker's), and clients of
-        listeners (default: 5 s, unless the broker has been given a grace). While `run` runs,
-        this makes it end, from any thread; it then returns at once, with None.
+        While `run` is active, this only asks it to shut down and returns immediately, which is
+        safe from any thread, message handler or signal handler.
 
-        Raises UsageError in a handler and on the loop of the handlers, which it would wait for; so
-        does a signal handler in the midst of a call of its thread. With `run` it never does.
+        Args:
+            grace: How long handlers and listener clients may take to finish. The default is the
+                broker's `grace`; if that is not set, handlers get 30 seconds and clients 5.
+
+        Returns:
+            A shutdown report, or None if the broker was not started or `run` is active.
+
+        Raises:
+            UsageError: The call would deadlock. It was made from a message handler, from the
+                handlers' event loop, or from a signal handler that interrupted a broker call.
         """
-        backing, signals = self._backing, self._signals  # another thread may be at its end, too
-        self._origin.check(backing)
+        node, signals = self.holder.current, self._signals  # another thread may be stopping too
+        self.holder.check_fork()
         if signals is not None:
             signals.stop()
             return None
-        if backing is not None:
-            backing.check_caller()
+        if node is not None:
+            node.check_caller()
         runner, seconds = self._runner, self.settings.grace_or(grace)
-        self._clients_have(grace)
+        self._set_listener_grace(grace)
         if runner is not None:
             runner.check_caller(blocks=True)
         try:
@@ -224,56 +371,90 @@ class Broker(Listenable):
             self._close()
 
     def run(self, grace: Duration | None = None) -> Report:
-        """Run the consumers until SIGTERM or SIGINT (or `stop`), then drain and close.
+        """Run the consumers until SIGTERM, SIGINT or `stop`, then shut down gracefully.
 
-        The first signal drains, a second one ends the grace. Handlers that the application has
-        set for these signals are called, too. Outside the main thread no signal is handled. It
-        also ends when the store has stopped, and raises why: StoreFailed, StoreCorrupt.
+        A second signal ends the grace period. The application's own handlers for these signals are
+        also called. Signals are handled only if `run` is called from the main thread.
+
+        Args:
+            grace: Overrides the broker's `grace` setting.
+
+        Returns:
+            A shutdown report.
+
+        Raises:
+            StoreFailed: The database or an internal thread failed.
+            StoreCorrupt: The database is corrupt.
         """
         from embedq.workers.signals import Signals, drain_at_signal  # noqa: PLC0415
 
         seconds = self.settings.grace_or(grace)
-        self._clients_have(grace)
+        self._set_listener_grace(grace)
         with Signals() as signals:
             runner = self._start(None)
             self._signals = signals
             try:
-                with self.backing.ending_on_failure(signals.stop):
-                    return drain_at_signal(self._leaving(runner), signals, seconds)
+                with self.holder.node.stop_on_failure(signals.stop):
+                    return drain_at_signal(self._with_listeners(runner), signals, seconds)
             finally:
                 self._signals = None
                 self._runner = None
                 self._close()
 
+    def _set_listener_grace(self, grace: Duration | None) -> None:
+        """Apply an explicit grace period to listeners, which have a shorter default."""
+        if self._listeners is not None:
+            explicit = grace is not None or self.settings.sources["grace"] != "default"
+            self._listeners.set_grace(self.settings.grace_or(grace) if explicit else None)
+
+    def _with_listeners(self, consumers: Drainable) -> Drainable:
+        if self._listeners is None:
+            return consumers
+        from embedq.app.listeners import CombinedDrain  # noqa: PLC0415
+
+        return CombinedDrain(consumers, self._listeners)
+
+    def _close(self) -> None:
+        try:
+            if self._listeners is not None:
+                self._listeners.close()
+        finally:
+            self.holder.close()
+
+    def close_at_exit(self) -> None:
+        """Close the database if this process still has it open. Runs at interpreter exit."""
+        if self.holder.current is not None and not self.holder.is_forked:
+            self._close()
+
     def __enter__(self) -> Self:
-        """Start; see `start`."""
+        """Start the broker."""
         self._start(None)
         return self
 
     def __exit__(self, *_: object) -> None:
-        """Drain and close. In a child made by fork the broker is the parent's, and left alone."""
-        if not self._origin.is_foreign:
+        """Stop the broker. A forked child leaves its parent's broker untouched."""
+        if not self.holder.is_forked:
             self.stop()
 
     async def __aenter__(self) -> Self:
-        """Start; handlers that are coroutines run on this loop."""
-        import asyncio  # noqa: PLC0415  # loaded already, by those who use coroutines
+        """Start the broker, running async handlers on the current event loop."""
+        import asyncio  # noqa: PLC0415
 
         loop = asyncio.get_running_loop()
-        await asyncio.to_thread(self._open, again=True)
+        await asyncio.to_thread(self.holder.open, reopen=True)
         self._start(loop)
         return self
 
     async def __aexit__(self, *_: object) -> None:
-        """Drain and close; being cancelled meanwhile ends the grace."""
-        await self._aleave()
+        """Stop the broker. Cancellation ends the grace period."""
+        await self._ashutdown()
 
-    async def _aleave(self, before: Callable[[ConsumerRunner], object] | None = None) -> None:
-        """Drain and close, having told `before` what is to be drained."""
-        import asyncio  # noqa: PLC0415  # loaded already, by those who use coroutines
+    async def _ashutdown(self, before: Callable[[ConsumerRunner], object] | None = None) -> None:
+        """Drain and close. `before` is called with the consumer runner before the drain."""
+        import asyncio  # noqa: PLC0415
 
         runner = self._runner
-        if self._origin.is_foreign:
+        if self.holder.is_forked:
             return
         try:
             if runner is not None:
@@ -286,26 +467,26 @@ class Broker(Listenable):
 
     @property
     def lifespan(self) -> Callable[[Any], AbstractAsyncContextManager[Mapping[str, Any]]]:
-        """What ASGI frameworks take as `lifespan=`: the broker runs while the application does."""
-        from embedq.app.lifespan import lifespan_of  # noqa: PLC0415
+        """An ASGI lifespan that runs the broker: `FastAPI(lifespan=broker.lifespan)`."""
+        from embedq.app.lifespan import make_lifespan  # noqa: PLC0415
 
-        return lifespan_of(self, self._aleave)
+        return make_lifespan(self, self._ashutdown)
 
     @property
     def queues(self) -> tuple[Queue[Any], ...]:
-        """All queues of the file, declared here or not."""
-        return tuple(self.queue(name) for name in self.desk.office.queues())
+        """All queues in the database, including those that this broker has not declared."""
+        return tuple(self.queue(name) for name in self.backend.office.queues())
 
     def stats(self) -> BrokerStats:
-        """Return the numbers of the host and all its queues."""
+        """Return the statistics of the host and all queues."""
         runner = self._runner
         running, stuck = (runner.running, runner.stuck) if runner else (0, 0)
-        return self.desk.office.stats(running=running, stuck=stuck)
+        return self.backend.office.stats(running=running, stuck=stuck)
 
     astats = twin(stats)
 
     async def astop(self, grace: Duration | None = None) -> Report | None:
-        """Do the same as `stop`, from a coroutine."""
+        """Async version of `stop`."""
         runner = self._runner
         if runner is not None and self._signals is None:
             runner.check_caller(blocks=False)
@@ -314,4 +495,43 @@ class Broker(Listenable):
     _astop = twin(stop)
 
     def __repr__(self) -> str:
-        return f"Broker({self._given['path']!r})" if "path" in self._given else "Broker()"
+        return self.holder.label
+
+    desk = backend  # Compatibility alias (0.1.0).
+
+    @property
+    def backing(self) -> Node:  # Compatibility alias (0.1.0).
+        """Alias of `holder.node`."""
+        return self.holder.node
+
+    @property
+    def place(self) -> str:  # Compatibility alias (0.1.0).
+        """Alias of `holder.path`."""
+        return self.holder.path
+
+    def accompany(self, companion: Companion) -> None:  # Compatibility alias (0.1.0).
+        """Alias of `add_service`."""
+        self.add_service(companion)
+
+    def state_of(self, name: str) -> OpenQueue:  # Compatibility alias (0.1.0).
+        """Alias of `holder.open_queue`."""
+        return self.holder.open_queue(name)
+
+    async def astate_of(self, name: str) -> OpenQueue:  # Compatibility alias (0.1.0).
+        """Alias of `holder.aopen_queue`."""
+        return await self.holder.aopen_queue(name)
+
+    def opened(self, name: str) -> OpenQueue | None:  # Compatibility alias (0.1.0).
+        """Alias of `holder.cached_queue`."""
+        return self.holder.cached_queue(name)
+
+    _listening = property(lambda self: self._listeners)  # TEMP-ALIAS _listening -> _listeners
+
+
+_brokers: weakref.WeakSet[Broker] = weakref.WeakSet()
+
+
+@atexit.register
+def _close_all() -> None:
+    for broker in list(_brokers):
+        broker.close_at_exit()

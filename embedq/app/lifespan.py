@@ -1,9 +1,4 @@
-"""A broker that runs while an ASGI application does.
-
-Knows: the lifespan protocol as frameworks ask for it: a context manager made for each start;
-that the server has heard the first signal, and that the next one is in a hurry.
-Does not know: any framework.
-"""
+"""ASGI lifespan integration: run a broker for the lifetime of an application."""
 
 from __future__ import annotations
 
@@ -15,49 +10,48 @@ from typing import TYPE_CHECKING, Any
 from embedq.workers.signals import Signals
 
 if TYPE_CHECKING:
-    from embedq.app.broker import Broker
     from embedq.workers.crews import ConsumerRunner
 
-#: Drains and closes a broker, having told somebody what is to be drained.
-Leave = Callable[[Callable[["ConsumerRunner"], object]], Awaitable[None]]
+#: Drains and closes a broker. Its argument is called with the consumer runner before the drain.
+Shutdown = Callable[[Callable[["ConsumerRunner"], object]], Awaitable[None]]
 
 
-def lifespan_of(
-    broker: Broker, leave: Leave
+def make_lifespan(
+    broker: AbstractAsyncContextManager[object], shutdown: Shutdown
 ) -> Callable[[Any], AbstractAsyncContextManager[Mapping[str, Any]]]:
-    """Return a lifespan: entering starts the broker, leaving drains it.
+    """Return a lifespan that runs the broker and exposes it as `request.state.broker`.
 
-    What it yields becomes part of the state of requests, as `request.state.broker`. While it
-    drains another SIGTERM or SIGINT ends the grace; so does a server that cancels it.
+    The server has already handled the first signal when shutdown on_drains, so any further SIGTERM
+    or SIGINT ends the grace period. Cancellation by the server has the same effect.
     """
 
     @asynccontextmanager
     async def lifespan(_application: Any) -> AsyncIterator[Mapping[str, Any]]:  # noqa: ANN401
         await broker.__aenter__()
-        is_forced = False
+        cancelled = False
         try:
             yield {"broker": broker}
         except asyncio.CancelledError:
-            is_forced = True
+            cancelled = True
             raise
         finally:
-            await _drained(leave, is_forced=is_forced)
+            await _drain(shutdown, cancelled=cancelled)
 
     return lifespan
 
 
-async def _drained(leave: Leave, *, is_forced: bool) -> None:
+async def _drain(shutdown: Shutdown, *, cancelled: bool) -> None:
     loop = asyncio.get_running_loop()
     draining: list[ConsumerRunner] = []
 
-    def hurry() -> None:
+    def end_grace() -> None:
         for consumers in draining:
             consumers.hurry()
 
-    def begin(consumers: ConsumerRunner) -> None:
+    def on_drain(consumers: ConsumerRunner) -> None:
         draining.append(consumers)
-        if is_forced:
-            hurry()
+        if cancelled:
+            end_grace()
 
-    with Signals(lambda: loop.call_soon_threadsafe(hurry)):
-        await leave(begin)
+    with Signals(lambda: loop.call_soon_threadsafe(end_grace)):
+        await shutdown(on_drain)

@@ -1,16 +1,12 @@
-"""The listeners of an application, which run while its consumers do.
-
-Knows: what may be said about a listener, when it begins and ends.
-Does not know: sockets and protocols (embedq.net).
-"""
+"""Network listeners that start and stop with a broker's consumers."""
 
 from __future__ import annotations
 
 from collections.abc import Callable, Iterable
 from typing import TYPE_CHECKING
 
-from embedq.app.options import check_flag
-from embedq.errors import InsecureListener, InvalidOption, shown
+from embedq.app.options import check_flag, invalid_value
+from embedq.errors import InsecureListener, InvalidOption
 from embedq.net.allow import AllowList, is_loopback
 from embedq.net.auth import authenticator
 from embedq.net.finding import check_transport, find_transport
@@ -29,8 +25,8 @@ if TYPE_CHECKING:
     from embedq.workers.signals import Drainable
 
 
-class Wish:
-    """What is to be listened at, checked as far as that goes without a socket."""
+class ListenerConfig:
+    """The arguments of `Broker.listen`, validated as far as possible without binding."""
 
     def __init__(
         self,
@@ -49,24 +45,26 @@ class Wish:
             transport = find_transport(self.place.transport)
         self.transport = check_transport(transport, "transport=")
         if limits is not None and not isinstance(limits, NetLimits):
-            raise InvalidOption(
-                f"limits={shown(limits)} is no NetLimits",
-                hint="write limits=NetLimits(connections=100), from embedq.net",
-                argument="limits",
+            raise invalid_value(
+                "limits",
+                limits,
+                "a NetLimits object",
+                "for example, limits=embedq.net.NetLimits(connections=100)",
             )
         if auth is not None and not self.transport.has_login:
             raise InvalidOption(
-                f"{url}: clients of {self.transport.name} cannot say who they are",
-                hint="use client certificates",
+                f"{url}: the {self.transport.name} protocol does not support authentication",
+                hint="use TLS client certificates instead of auth",
                 argument="auth",
             )
         self.limits = limits or NET_LIMITS
         self.auth = authenticator(auth)
         if tls is not None and not isinstance(tls, TLS):
-            raise InvalidOption(
-                f"tls={shown(tls)} is no TLS",
-                hint='write tls=TLS("cert.pem", "key.pem"), from embedq.net',
-                argument="tls",
+            raise invalid_value(
+                "tls",
+                tls,
+                "a TLS object",
+                'for example, tls=embedq.net.TLS("cert.pem", "key.pem")',
             )
         self.tls = tls
         self.allow = None if allow is None else AllowList(allow)
@@ -75,126 +73,132 @@ class Wish:
             self._check_secure(url)
         for name in options:
             if name in self.place.options:
-                text = f"{name} is in the URL and an argument"
+                text = f"option {name} is given both in the URL and as an argument"
                 raise InvalidOption(text, argument=name)
         self.options: dict[str, object] = {**self.place.options, **options}
         self.url = url
 
     def _check_secure(self, url: str) -> None:
-        """Raise InsecureListener if machines elsewhere can use it, whoever they are."""
+        """Raise InsecureListener if other machines could connect without authentication."""
         place = self.place
         if place.path is not None or is_loopback(place.host):
             return
         if self.auth is None and (self.tls is None or not self.tls.asks):
             raise InsecureListener(
-                f"{url} can be reached from other machines, and asks nobody who they are"
+                f"{url} is reachable from other machines but has no authentication"
             )
 
 
-class Listening:
-    """The listeners of one broker: a companion of its consumers. Safe from any thread."""
+class ListenerService:
+    """A background service that runs all listeners of one broker."""
 
-    def __init__(self, desk: Callable[[], DeskPort]) -> None:
+    def __init__(self, get_backend: Callable[[], DeskPort]) -> None:
         self._grace_s = GRACE_S
-        self._desk = desk
+        self._get_backend = get_backend
         self._network: Network | None = None
-        self._all: list[BrokerListener] = []
+        self._listeners: list[BrokerListener] = []
 
     def add(self, listener: BrokerListener) -> None:
-        """Let a listener run with the others."""
-        self._all.append(listener)
+        """Add a listener, and bind it immediately if the service is running."""
+        self._listeners.append(listener)
         if self._network is not None:
             try:
                 listener.begin(self._network)
             except BaseException:
-                self._all.remove(listener)
+                self._listeners.remove(listener)
                 raise
 
-    def have(self, grace_s: float | None) -> None:
-        """Let clients have so long to finish when the consumers end; None: GRACE_S."""
+    def set_grace(self, grace_s: float | None) -> None:
+        """Set the shutdown grace period for clients. None selects the default."""
         self._grace_s = GRACE_S if grace_s is None else grace_s
 
     def start(self) -> None:
-        """Listen at all of them, or at none. Raises why one cannot be."""
+        """Bind all listeners. If one fails, close the others and raise its error."""
         self.close()
-        self._network = Network(self._desk())
+        self._network = Network(self._get_backend())
         try:
-            for listener in self._all:
+            for listener in self._listeners:
                 listener.begin(self._network)
         except BaseException:
             self.close()
             raise
 
     def stop(self) -> None:
-        """Accept nobody any more, and let the clients go; `close` waits for them."""
-        for listener in self._all:
+        """Stop accepting connections and start draining clients, without waiting."""
+        for listener in self._listeners:
             if listener.inner is not None:
                 listener.inner.begin_drain(self._grace_s)
 
     def close(self) -> None:
-        """Wait until the clients are gone and what they did is settled. Safe to call twice."""
+        """Wait until all clients have disconnected and their work is settled. Idempotent."""
         network, self._network = self._network, None
         if network is None:
             return
-        for listener in self._all:
+        for listener in self._listeners:
             listener.end(self._grace_s)
         network.stop()
 
     def hurry(self) -> None:
-        """Cut the clients that have not finished: the grace is over."""
-        for listener in self._all:
+        """End the grace period and disconnect the remaining clients."""
+        for listener in self._listeners:
             if listener.inner is not None:
                 listener.inner.hurry()
 
 
-class Leaving:
-    """Consumers and listeners that end together: who is in a hurry cuts the clients, too."""
+class CombinedDrain:
+    """Drains consumers and listeners together, so that a second signal interrupts both."""
 
-    def __init__(self, consumers: Drainable, listening: Listening) -> None:
+    def __init__(self, consumers: Drainable, listeners: ListenerService) -> None:
         self._consumers = consumers
-        self._listening = listening
+        self._listeners = listeners
 
     def drain(self, grace_s: float, *, reason: str = "stop") -> Report:
-        """Drain the consumers, and wait until the clients are gone."""
+        """Drain the consumers, then wait for the listeners' clients to disconnect."""
         report = self._consumers.drain(grace_s, reason=reason)
-        self._listening.close()
+        self._listeners.close()
         return report
 
     def hurry(self) -> None:
-        """End the grace of both."""
+        """End the grace period of both consumers and listeners."""
         self._consumers.hurry()
-        self._listening.hurry()
+        self._listeners.hurry()
 
 
 class BrokerListener:
-    """One address at which clients of one protocol are served: see `Broker.listen`."""
+    """A network listener, returned by `Broker.listen`.
 
-    def __init__(self, wish: Wish) -> None:
-        self._wish = wish
+    Attributes:
+        cut: The number of clients that were forcibly disconnected at the last shutdown.
+    """
+
+    def __init__(self, config: ListenerConfig) -> None:
+        self._config = config
         self.inner: Listener | None = None
-        #: How many clients were cut when it ended last.
         self.cut = 0
 
     def begin(self, network: Network) -> None:
-        """Listen. Raises ListenFailed, and InvalidOption with the address that it is about."""
-        wish = self._wish
+        """Bind the listener. The broker calls this when it starts."""
+        config = self._config
         site = Site(
-            *(network, wish.transport, wish.place),
-            *(Options(wish.options), wish.limits),
-            auth=wish.auth,
-            tls=wish.tls,
-            allow=wish.allow,
+            network,
+            config.transport,
+            config.place,
+            Options(config.options),
+            config.limits,
+            auth=config.auth,
+            tls=config.tls,
+            allow=config.allow,
         )
         listener = Listener(network, site)
         try:
             listener.bind()
-        except InvalidOption as error:  # told at the start, when nobody remembers which one it is
-            error.args = (f"{wish.url}: {error.message}",)
+        except InvalidOption as error:  # raised long after listen(), so identify the listener
+            error.args = (f"{config.url}: {error.message}",)
             raise
         self.inner = listener
 
     def end(self, grace_s: float) -> None:
-        """Wait for the end of a drain, which may be hurried meanwhile."""
+        """Drain and unbind the listener. The broker calls this when it stops."""
         inner = self.inner
         if inner is not None:
             inner.close(grace_s)
@@ -202,48 +206,51 @@ class BrokerListener:
 
     def _running(self) -> Listener:
         if self.inner is None:
-            raise not_yet(self._wish.url)
+            raise not_yet(self._config.url)
         return self.inner
 
     @property
     def address(self) -> tuple[str, int] | str:
-        """Host and port, or the path of a Unix socket. Raises NotRunning before the start."""
+        """The bound (host, port) or Unix socket path. Raises NotRunning if not bound."""
         return self._running().address
 
     @property
     def url(self) -> str:
-        """The address as a URL, with the port that was found if it was 0."""
-        return self._wish.url if self.inner is None else self.inner.url
+        """The listener URL. After binding, it contains the actual port instead of 0."""
+        return self._config.url if self.inner is None else self.inner.url
 
     @property
     def protocol(self) -> str:
-        """The name of the protocol."""
-        return self._wish.transport.name
+        """The protocol name."""
+        return self._config.transport.name
 
     @property
     def stats(self) -> ListenerStats:
-        """The numbers so far. Raises NotRunning."""
+        """Connection and traffic statistics. Raises NotRunning if not bound."""
         return self._running().stats
 
     def reload(self) -> None:
-        """Read the certificates of TLS again. Raises InvalidOption; then the former ones stay."""
+        """Reload the TLS certificates for new connections.
+
+        Raises:
+            InvalidOption: The files are invalid. The previous certificates stay in use.
+        """
         self._running().reload()
 
-    def look(self) -> None:
-        """Look at all deadlines now; they are looked at anyway, twice a second."""
+    def check_timeouts(self) -> None:
+        """Check connection timeouts now, instead of at the next check (twice per second)."""
         self._running().look()
 
+    look = check_timeouts  # Compatibility alias (0.1.0).
+
     def close(self, grace: float = GRACE_S) -> None:
-        """Accept nobody any more, let clients finish for `grace` seconds, then cut them."""
+        """Stop accepting connections and disconnect the clients.
+
+        Args:
+            grace: Seconds that clients may take to finish before they are disconnected.
+        """
         if self.inner is not None:
             self.inner.close(grace)
 
     def __repr__(self) -> str:
         return f"<Listener {self.url}>"
-
-
-def listener_of(listening: Listening, wish: Wish) -> BrokerListener:
-    """Return a new listener of a broker; it listens already if the others do."""
-    listener = BrokerListener(wish)
-    listening.add(listener)
-    return listener

@@ -1,8 +1,4 @@
-"""From the options of a call to what the broker room understands.
-
-Knows: how durations and times are written, which options a queue and a put have.
-Does not know: what they do.
-"""
+"""Validation of queue, put and consumer options, and their conversion to engine values."""
 
 from __future__ import annotations
 
@@ -23,12 +19,12 @@ from embedq.message import Draft, draft
 from embedq.payload import encode
 from embedq.policy import Duration, QueuePolicy, RetryPolicy, WhenFull
 
-#: A time: a datetime with its zone, or seconds since 1970.
+#: A point in time: a timezone-aware datetime or a Unix timestamp.
 At = datetime | float
 
 
 class QueueOptions(TypedDict, total=False):
-    """Settings that are stored with a queue. `max_attempts` None is endless."""
+    """The keyword options of `Broker.queue`."""
 
     max_attempts: int | None
     max_crashes: int
@@ -40,7 +36,7 @@ class QueueOptions(TypedDict, total=False):
 
 
 class PutOptions(TypedDict, total=False):
-    """What a message may have beside its body. `max_attempts` None is endless."""
+    """The keyword options of `Queue.put`."""
 
     delay: Duration | None
     at: At | None
@@ -53,7 +49,7 @@ class PutOptions(TypedDict, total=False):
 
 
 class ConsumerOptions(TypedDict, total=False):
-    """How a consumer runs."""
+    """The keyword options of `Queue.consumer`."""
 
     group: str
     concurrency: int
@@ -70,140 +66,162 @@ class ConsumerOptions(TypedDict, total=False):
     spark: Callable[[], Any] | None
 
 
+def invalid_value(
+    argument: str, value: object, expected: str, hint: str | None = None
+) -> InvalidOption:
+    """Return the error for an argument whose value is not what was expected."""
+    return InvalidOption(
+        f"{argument} must be {expected}, got {shown(value)}", hint=hint, argument=argument
+    )
+
+
 def check_known(call: str, options: Mapping[str, object], known: type) -> None:
-    """Raise InvalidOption for an option that a call does not have."""
+    """Raise InvalidOption if `options` has a key that the TypedDict `known` does not declare."""
     names = known.__annotations__
     unknown = options.keys() - names.keys()
     if unknown:
         name = min(unknown)
-        near = get_close_matches(name, names, 1)
+        similar = get_close_matches(name, names, 1)
         raise InvalidOption(
             f"{call} has no option {name!r}",
-            hint=f"did you mean {near[0]}=?" if near else f"options are {', '.join(names)}",
+            hint=f"did you mean {similar[0]}=?"
+            if similar
+            else f"valid options: {', '.join(names)}",
             argument=name,
         )
 
 
-#: What fits into the fields of QueuePolicy that have other names: those with a time.
-_SPANS: Final = {
-    "lease": f"a lease has {LIMITS.lease_min_s:g} to {LIMITS.lease_max_s:g} seconds",
-    "dedup_window": "a key is kept for 365 days at most",
-    "retain": "messages are kept for 36500 days at most",
+#: Valid ranges of the duration options, for error messages.
+_DURATION_RANGES: Final = {
+    "lease": f"between {LIMITS.lease_min_s:g} and {LIMITS.lease_max_s:g} seconds",
+    "dedup_window": "at most 365 days",
+    "retain": "at most 36500 days",
 }
 
 
 def policy_changes(retry: RetryPolicy | None, options: QueueOptions) -> dict[str, object]:
-    """Return the fields of QueuePolicy that are said explicitly; errors name the option."""
+    """Validate queue options and return them as QueuePolicy fields."""
     check_known("broker.queue", options, QueueOptions)
     changes: dict[str, object] = {}
     if retry is not None:
         if not isinstance(retry, RetryPolicy):
-            raise InvalidOption(
-                f"retry={shown(retry)} is not a RetryPolicy",
-                hint="write retry=RetryPolicy(max_attempts=3)",
-                argument="retry",
+            raise invalid_value(
+                "retry", retry, "a RetryPolicy", "for example, retry=RetryPolicy(max_attempts=3)"
             )
         changes["max_attempts"] = retry.stored_max_attempts
     for name, value in options.items():
-        field, stored = _stored(name, value)
+        field, stored = _policy_field(name, value)
         try:
-            QueuePolicy().changed(**{field: stored})  # refuses what is wrong, here at the call
+            QueuePolicy().changed(**{field: stored})  # validate now, before the database is opened
         except InvalidOption as error:
-            # The policy has its own names and units: the caller knows neither.
-            told = error.message if field == name else f"{name}={shown(value)}: {_SPANS[name]}"
-            raise InvalidOption(told, hint=error.hint, argument=name) from error
+            if field == name:
+                raise InvalidOption(error.message, hint=error.hint, argument=name) from error
+            # Report the caller's option name and units instead of the policy's milliseconds.
+            raise invalid_value(name, value, _DURATION_RANGES[name], error.hint) from error
         changes[field] = stored
     return changes
 
 
-def _stored(name: str, value: object) -> tuple[str, object]:
-    """Return an option of a queue as its policy has it."""
+def _policy_field(name: str, value: object) -> tuple[str, object]:
+    """Return the QueuePolicy field name and value for a queue option."""
     if name in {"lease", "dedup_window"}:
-        return f"{name}_ms", _ms(value, name)
+        return f"{name}_ms", _to_ms(value, name)
     if name == "retain":
-        return "retain_ms", None if value is None else _ms(value, name)
+        return "retain_ms", None if value is None else _to_ms(value, name)
     if name == "max_attempts":
-        return name, _attempts(value)
+        return name, _stored_attempts(value)
     return name, value
 
 
-def _attempts(value: object) -> int:
-    """Return a bound of attempts as it is stored, where 0 is what None is here: endless."""
+def _stored_attempts(value: object) -> int:
+    """Return `max_attempts` in its stored form, where 0 means unlimited."""
     if value is None:
         return 0
     if type(value) is not int or not 1 <= value <= LIMITS.attempts_max:
-        raise InvalidOption(
-            f"max_attempts={shown(value)} is not a whole number from 1 to {LIMITS.attempts_max}",
-            hint="None is endless",
-            argument="max_attempts",
+        raise invalid_value(
+            "max_attempts",
+            value,
+            f"an integer from 1 to {LIMITS.attempts_max}",
+            "use None for unlimited attempts",
         )
     return value
 
 
-def _ms(value: object, what: str) -> int:
-    return round(parse_duration(value, what) * 1000)  # type: ignore[arg-type]  # it checks
+def _to_ms(value: object, argument: str) -> int:
+    return round(parse_duration(value, argument) * 1000)  # type: ignore[arg-type]
 
 
-def _until(value: object, what: str, now_ms: int) -> int:
-    """Return the time that lies a duration ahead, at most a year."""
-    ahead = _ms(value, what)
+def _deadline_ms(value: object, argument: str, now_ms: int) -> int:
+    """Return `now_ms` plus the duration `value`, which is limited to one year."""
+    ahead = _to_ms(value, argument)
     if ahead > LIMITS.delay_max_s * 1000:
-        raise _too_far(what, value)
+        raise _too_far(argument, value)
     return now_ms + ahead
 
 
-def _too_far(what: str, value: object) -> InvalidOption:
+def _too_far(argument: str, value: object) -> InvalidOption:
     days = LIMITS.delay_max_s / 86_400
-    return InvalidOption(
-        f"{what}={shown(value)} is farther away than {days:g} days",
-        hint="a larger one is mostly a wrong unit: numbers are seconds",
-        argument=what,
+    return invalid_value(
+        argument,
+        value,
+        f"at most {days:g} days in the future",
+        "check the unit: numbers are seconds",
     )
 
 
-def wait_s(timeout: Duration | None) -> float | None:
-    """Return how long to wait, in seconds; None is for ever."""
+def timeout_seconds(timeout: Duration | None) -> float | None:
+    """Convert a timeout to seconds. None means no timeout."""
     return None if timeout is None else parse_duration(timeout, "timeout")
 
 
-#: What somebody passes who means something else than the type of bodies.
-_VALUES: Final = (
-    *(str, bytes, int, float, dict, list, tuple, set, RetryPolicy),
-    msgspec.Struct,  # an object: the class is no instance of itself
+#: Instances of these classes are rejected where a body type is expected.
+_NON_TYPES: Final = (
+    str,
+    bytes,
+    int,
+    float,
+    dict,
+    list,
+    tuple,
+    set,
+    RetryPolicy,
+    msgspec.Struct,
 )
 
 
-def _is_value(wanted: object) -> bool:
-    """Whether it is a body, or a function, and no type of bodies."""
-    if isinstance(wanted, _VALUES) or inspect.isroutine(wanted):
+def _is_value(body_type: object) -> bool:
+    """Return True if `body_type` is an instance or a function instead of a type."""
+    if isinstance(body_type, _NON_TYPES) or inspect.isroutine(body_type):
         return True
-    # Dataclasses and models of pydantic: what has these is the class, so this is its object.
-    return hasattr(type(wanted), "__dataclass_fields__") or hasattr(type(wanted), "model_validate")
+    # Detect instances of dataclasses and pydantic models.
+    return hasattr(type(body_type), "__dataclass_fields__") or hasattr(
+        type(body_type), "model_validate"
+    )
 
 
 class Encoder:
-    """Makes bodies of objects, for a queue whose messages are of one type (or any)."""
+    """Checks message bodies against the type of a queue and serializes them."""
 
-    __slots__ = ("_kinds", "_wanted", "queue")
+    __slots__ = ("_body_type", "_classes", "queue")
 
-    def __init__(self, queue: str, wanted: object) -> None:
-        """Raise InvalidOption for a value, or a function, in the place of a type."""
-        if _is_value(wanted):
+    def __init__(self, queue: str, body_type: object) -> None:
+        if _is_value(body_type):
             raise InvalidOption(
-                f"queue {queue!r}: type={shown(wanted)} is not a type",
-                hint='write broker.queue("orders", Order): the class itself, dict, list[int], …',
+                f"queue {queue!r}: type must be a class or type annotation, got {shown(body_type)}",
+                hint='pass the class itself, as in broker.queue("orders", Order)',
                 argument="type",
             )
         self.queue = queue
-        self._wanted = wanted
-        self._kinds = _classes(wanted)
+        self._body_type = body_type
+        self._classes = _accepted_classes(body_type)
 
     def __call__(self, body: object) -> tuple[int, bytes]:
-        """Return (kind, bytes). Raises InvalidPayload for what is not of the queue's type."""
-        if self._kinds is not None and not isinstance(body, self._kinds):
+        """Return the content kind and the encoded body, or raise InvalidPayload."""
+        if self._classes is not None and not isinstance(body, self._classes):
             raise InvalidPayload(
-                f"queue {self.queue!r} takes {_name(self._wanted)}, not {type(body).__name__}",
-                hint="put an object of the queue's type, or declare the queue with another one",
+                f"queue {self.queue!r}: body must be {_type_name(self._body_type)}, "
+                f"got {type(body).__name__}",
+                hint="put an instance of the queue's type, or change the queue's type",
             )
         try:
             return encode(body)
@@ -212,15 +230,15 @@ class Encoder:
             raise InvalidPayload(text, hint=error.hint) from error
 
 
-def _name(kind: object) -> str:
+def _type_name(kind: object) -> str:
     return kind.__qualname__ if isinstance(kind, type) else shown(kind)
 
 
-def _classes(kind: object) -> tuple[type, ...] | None:
-    """Return what an object must be an instance of; None if only decoding can tell."""
+def _accepted_classes(kind: object) -> tuple[type, ...] | None:
+    """Return the classes for an isinstance() check, or None if `kind` does not allow one."""
     if kind is None or kind is object or not inspect.isclass(kind):
         return None
-    if hasattr(kind, "__origin__"):  # list[int]: its class says too little
+    if hasattr(kind, "__origin__"):  # a generic alias such as list[int]
         return None
     if kind is float:
         return (float, int)
@@ -230,24 +248,22 @@ def _classes(kind: object) -> tuple[type, ...] | None:
 
 
 def make_draft(kind: int, body: bytes, now_ms: int, window_ms: int, options: PutOptions) -> Draft:
-    """Return a checked draft, put at `now_ms`; errors name the option.
+    """Validate put options and return the message draft.
 
-    `window_ms`: how long a dedup key is remembered.
+    `now_ms` is the time of the put, and `window_ms` is the queue's deduplication window.
     """
     check_known("put", options, PutOptions)
     ttl = options.get("ttl")
-    available = _available(options.get("delay"), options.get("at"), now_ms)
-    expires = None if ttl is None else _until(ttl, "ttl", now_ms)
+    available = _available_at_ms(options.get("delay"), options.get("at"), now_ms)
+    expires = None if ttl is None else _deadline_ms(ttl, "ttl", now_ms)
     if expires == now_ms:
-        raise InvalidOption(
-            f"ttl={shown(ttl)}: the message would be dead at once",
-            hint="leave it out: None lets a message live for ever",
-            argument="ttl",
+        raise invalid_value(
+            "ttl", ttl, "at least 1 ms", "omit ttl for a message that never expires"
         )
     if expires is not None and available is not None and expires <= available:
         raise InvalidOption(
             "the message would expire before it is available",
-            hint="ttl counts from the put: choose one longer than the delay",
+            hint="ttl is measured from the put, so it must be longer than the delay",
             argument="ttl",
         )
     return draft(
@@ -260,34 +276,34 @@ def make_draft(kind: int, body: bytes, now_ms: int, window_ms: int, options: Put
         dedup_key=options.get("dedup_key"),
         dedup_window_ms=window_ms,
         ordering_key=options.get("ordering_key"),
-        max_attempts=_attempts(options["max_attempts"]) if "max_attempts" in options else None,
+        max_attempts=_stored_attempts(options["max_attempts"])
+        if "max_attempts" in options
+        else None,
         now_ms=now_ms,
     )
 
 
-def _available(delay: Duration | None, at: At | None, now_ms: int) -> int | None:
+def _available_at_ms(delay: Duration | None, at: At | None, now_ms: int) -> int | None:
     if delay is not None:
         if at is not None:
-            raise InvalidOption("delay= and at= were both given", hint="say one", argument="at")
-        return _until(delay, "delay", now_ms)
+            raise InvalidOption(
+                "delay and at cannot be used together", hint="pass only one", argument="at"
+            )
+        return _deadline_ms(delay, "delay", now_ms)
     if at is None:
         return None
     if isinstance(at, datetime):
         if at.tzinfo is None:
             raise InvalidOption(
-                f"at={at.isoformat()} has no time zone",
-                hint="use datetime.now(UTC), or give tzinfo=",
+                f"at must be timezone-aware, got {at.isoformat()}",
+                hint="use datetime.now(UTC), or set tzinfo",
                 argument="at",
             )
         seconds = at.timestamp()
     elif type(at) is int or (type(at) is float and math.isfinite(at)):
         seconds = at
     else:
-        raise InvalidOption(
-            f"at={shown(at)} is not a time",
-            hint="give a datetime with a time zone, or seconds since 1970",
-            argument="at",
-        )
+        raise invalid_value("at", at, "a timezone-aware datetime or a Unix timestamp")
     if seconds * 1000 > now_ms + LIMITS.delay_max_s * 1000:
         raise _too_far("at", at)
     return max(0, round(seconds * 1000))
@@ -301,24 +317,24 @@ def make_drafts(
     now_ms: int,
     window_ms: int,
 ) -> list[Draft]:
-    """Return the checked drafts of one put_many; errors name the queue and what is wrong."""
+    """Encode the bodies of one `put_many` call and return their validated drafts."""
     queue = encode_body.queue
     drafts: list[Draft] = []
     size = 0
     key = options.get("dedup_key")
-    for kind, data in _encoded(encode_body, bodies):
+    for kind, data in _encode_all(encode_body, bodies):
         if drafts and key is not None:
             raise InvalidOption(
-                f"queue {queue!r}: dedup_key={shown(key)} would make one message of them",
-                hint="a key belongs to one message: put each with its own",
+                f"queue {queue!r}: dedup_key={shown(key)} cannot be used with more than one body",
+                hint="put each message separately, with its own key",
                 argument="dedup_key",
             )
         size += len(data)
         if len(drafts) >= limits.batch_messages or size > limits.batch_bytes:
             raise LimitExceeded(
-                f"queue {queue!r}: one put_many is at most {limits.batch_messages} "
+                f"queue {queue!r}: put_many accepts at most {limits.batch_messages} "
                 f"messages and {limits.batch_bytes} bytes",
-                hint="put them in parts: each put_many is one transaction",
+                hint="split the messages across several calls; each call is one transaction",
             )
         if options or len(data) > limits.body_bytes:
             drafts.append(make_draft(kind, data, now_ms, window_ms, options))
@@ -327,16 +343,16 @@ def make_drafts(
     return drafts
 
 
-def _encoded(encode_body: Encoder, bodies: Iterable[object]) -> Iterator[tuple[int, bytes]]:
+def _encode_all(encode_body: Encoder, bodies: Iterable[object]) -> Iterator[tuple[int, bytes]]:
     try:
         stream = None if isinstance(bodies, str | bytes | Mapping) else iter(bodies)
     except TypeError:
         stream = None
     if stream is None:
         raise InvalidOption(
-            f"queue {encode_body.queue!r}: put_many takes an iterable of bodies, not one "
-            f"{type(bodies).__name__}",
-            hint="put_many([body]), or put(body)",
+            f"queue {encode_body.queue!r}: put_many expects an iterable of bodies, "
+            f"got {type(bodies).__name__}",
+            hint="use put(body) or put_many([body])",
             argument="bodies",
         )
     for number, body in enumerate(stream, 1):
@@ -345,38 +361,33 @@ def _encoded(encode_body: Encoder, bodies: Iterable[object]) -> Iterator[tuple[i
         except InvalidPayload as error:
             if number == 1:
                 raise
-            text = f"{error.message} (body number {number} of the call)"
+            text = f"{error.message} (body number {number})"
             raise InvalidPayload(text, hint=error.hint) from error
-
-
-# --------------------------------------------------------------------- small arguments
 
 
 def check_flag(value: object, argument: str) -> None:
     """Raise InvalidOption unless `value` is True or False."""
     if type(value) is not bool:
-        raise InvalidOption(
-            f"{argument}={shown(value)} is not True or False",
-            hint=f"write {argument}=True, or leave it out",
-            argument=argument,
-        )
+        raise invalid_value(argument, value, "True or False")
 
 
-def check_most(most: object, limits: Limits) -> None:
-    """Raise InvalidOption unless `most` is a number of messages that one call may have."""
-    if type(most) is not int or not 1 <= most <= limits.batch_messages:
-        raise InvalidOption(
-            f"most={shown(most)} is not a whole number from 1 to {limits.batch_messages}",
-            hint="ask again for more: each call takes so many at most",
-            argument="most",
+def check_count(count: object, limits: Limits) -> None:
+    """Raise InvalidOption unless `count` is a valid number of messages for one call."""
+    if type(count) is not int or not 1 <= count <= limits.batch_messages:
+        raise invalid_value(
+            "most",
+            count,
+            f"an integer from 1 to {limits.batch_messages}",
+            "use several calls to get more messages",
         )
 
 
 def check_after(after: object) -> None:
-    """Raise InvalidOption unless `after` is a seq, or 0."""
+    """Raise InvalidOption unless `after` is a message sequence number or 0."""
     if type(after) is not int or not 0 <= after <= SEQ_MAX:
-        raise InvalidOption(
-            f"after={shown(after)} is not the seq of a message",
-            hint="give message.seq of the last one seen, or 0",
-            argument="after",
+        raise invalid_value(
+            "after",
+            after,
+            "a message sequence number",
+            "pass the seq of the last message seen, or 0",
         )

@@ -1,96 +1,137 @@
-"""A queue, as applications use it: put, get, look, operate; with a twin for coroutines each.
-
-Knows: the type of its bodies, its retry policy, the broker it belongs to.
-Does not know: how anything is stored or delivered.
-"""
+"""The public Queue and Group classes."""
 
 from __future__ import annotations
 
+import logging
+import os
 from collections.abc import AsyncIterator, Callable, Iterable, Sequence
-from typing import TYPE_CHECKING, Any, Generic, ParamSpec, TypeVar, Unpack, overload
+from typing import TYPE_CHECKING, Any, Generic, ParamSpec, Protocol, TypeVar, Unpack, overload
 
-from embedq.app.feeding import Feeding
-from embedq.app.group import Group
+import msgspec
+
+from embedq.app.backend import BackendHolder, OpenQueue
 from embedq.app.letters import DeadLetters
 from embedq.app.options import (
     ConsumerOptions,
     Encoder,
     PutOptions,
     check_after,
+    check_count,
     check_flag,
     check_known,
-    check_most,
+    invalid_value,
     make_drafts,
-    wait_s,
+    timeout_seconds,
 )
-from embedq.app.stored import message_of
-from embedq.app.watching import Watching
+from embedq.app.spark_options import build_spark_options
 from embedq.broker.answers import Several
 from embedq.broker.delivery import Delivery
 from embedq.broker.endings import DONE
 from embedq.broker.leases import Lease
+from embedq.broker.office import Office, ending_of
 from embedq.broker.purge import Progress
 from embedq.broker.registry import check_start
-from embedq.broker.stats import QueueStats
+from embedq.broker.stats import GroupStats, QueueStats
 from embedq.broker.twins import twin
-from embedq.errors import Empty
+from embedq.errors import Empty, InvalidOption
+from embedq.ids import MessageIds
 from embedq.message import Draft, Message, Receipt
 from embedq.names import check_group_name
 from embedq.policy import Duration, QueuePolicy, RetryPolicy
-from embedq.workers.spec import make_spec
+from embedq.storage.rows import Stored
+from embedq.workers.spec import Companion, ConsumerSpec, make_spec
 
 if TYPE_CHECKING:
-    from embedq.app.broker import Broker
-    from embedq.broker.office import Office
     from embedq.broker.port import DeskPort, GroupPort, QueuePort
+
+_log = logging.getLogger("embedq")
+_decode_headers = msgspec.msgpack.Decoder(dict[str, str]).decode
 
 T = TypeVar("T")
 P = ParamSpec("P")
 R = TypeVar("R")
 
 
-class Queue(Watching, Feeding, Generic[T]):
-    """A queue of a broker. Made by `broker.queue(name, type)`; creating one opens nothing.
+class QueueOwner(Protocol):
+    """The part of `Broker` that a queue depends on."""
 
-    The first use that needs the file opens it. Calls block until they are done, those that begin
-    with `a` are for coroutines and never block the loop.
+    holder: BackendHolder
+
+    def add_consumer(self, spec: ConsumerSpec) -> None:
+        """Register a consumer."""
+
+    def add_service(self, service: Companion) -> None:
+        """Register a background service."""
+
+
+class Queue(Generic[T]):
+    """A named queue, returned by `Broker.queue`.
+
+    The database is opened by the first call that needs it. Methods block until they complete;
+    their async variants (`aput`, `aget` and so on) never block the event loop.
+
+    Attributes:
+        broker: The `Broker` that declared the queue.
+        name: The queue name.
+        type: The type that bodies are checked against and decoded to, or None.
+        retry: The default `RetryPolicy` of the queue's consumers, or None.
     """
 
     def __init__(
-        self, broker: Broker, name: str, type: object = None, retry: RetryPolicy | None = None
+        self, broker: QueueOwner, name: str, type: object = None, retry: RetryPolicy | None = None
     ) -> None:
-        self.broker = broker
+        self.broker: Any = broker  # Any, so that callers can use the whole Broker API
+        self._holder = broker.holder
         self.name = name
         self.type = type
         self.retry = retry
         self._encode = Encoder(name, type)
 
-    def _state(self) -> tuple[DeskPort, QueuePort]:
-        return self.broker.state_of(self.name)
+    def _state(self) -> OpenQueue:
+        return self._holder.open_queue(self.name)
 
-    async def _astate(self) -> tuple[DeskPort, QueuePort]:
-        return await self.broker.astate_of(self.name)
+    async def _astate(self) -> OpenQueue:
+        return await self._holder.aopen_queue(self.name)
 
-    # ------------------------------------------------------------------------------- put
+    # Producing
 
     def put(
         self, body: T, *, timeout: Duration | None = None, **options: Unpack[PutOptions]
     ) -> Receipt:
-        """Store a message; the receipt comes when it is as durable as promised.
+        """Store a message and return after it has been committed.
 
-        `delay` or `at`: when it may be delivered. `ttl`: after this it is dead as expired.
-        `priority`: 0 to 9, higher first. `dedup_key`: a second put with it within the queue's
-        dedup_window is the same message. `ordering_key`: one after another. `max_attempts`: of
-        this message, None is endless. `headers`: str to str. `timeout`: how long to wait for room
-        in a full queue.
+        Args:
+            body: bytes, str, a JSON-compatible value, a dataclass, a msgspec struct or a pydantic
+                model.
+            timeout: How long to wait for space in a full queue. None waits indefinitely.
+            **options: See Keyword Args.
 
-        Raises InvalidPayload, InvalidOption, LimitExceeded, QueueFull, StoreFull.
+        Keyword Args:
+            delay: How long to wait before the message can be delivered.
+            at: The earliest delivery time, as a timezone-aware datetime or a Unix timestamp.
+            ttl: Time to live, measured from the put. An expired message becomes a dead letter.
+            priority: 0 (the default) to 9. Higher priorities are delivered first.
+            dedup_key: Another put with this key within the queue's `dedup_window` stores nothing
+                and returns a receipt for the first message.
+            ordering_key: Messages with the same key are delivered one at a time, in order.
+            max_attempts: Overrides the queue's attempt limit. None means unlimited.
+            headers: A mapping of str to str.
+
+        Returns:
+            A `Receipt` with the message id.
+
+        Raises:
+            InvalidPayload: The body has the wrong type or cannot be serialized without loss.
+            InvalidOption: An option is invalid.
+            LimitExceeded: The body or the headers are too large.
+            QueueFull: The queue has reached its `max_length`.
+            StoreFull: The disk is full.
         """
         if options or timeout is not None:
             return self.put_many([body], timeout=timeout, **options)[0]
-        desk, state = self._state()
+        backend, state = self._state()
         kind, data = self._encode(body)
-        return Receipt(desk.ids, desk.put(state, data, kind))
+        return Receipt(backend.ids, backend.put(state, data, kind))
 
     def put_many(
         self,
@@ -99,37 +140,47 @@ class Queue(Watching, Feeding, Generic[T]):
         timeout: Duration | None = None,
         **options: Unpack[PutOptions],
     ) -> list[Receipt]:
-        """Store messages in one transaction, in this order; the options of `put` are for each.
+        """Store several messages, in order, in one transaction.
 
-        A `dedup_key` is refused for more than one: all but the first would be duplicates of it.
-        Raises LimitExceeded for more than batch_messages or batch_bytes, and what `put` raises.
+        Args:
+            bodies: The message bodies.
+            timeout: How long to wait for space in a full queue. None waits indefinitely.
+            **options: The options of `put`, applied to every message. `dedup_key` is allowed only
+                with a single body.
+
+        Returns:
+            One `Receipt` per body.
+
+        Raises:
+            LimitExceeded: The batch exceeds `batch_messages` or `batch_bytes`.
+            EmbedqError: Any error that `put` raises. No message is stored.
         """
-        desk, state = self._state()
-        drafts = self._drafts(desk, state, bodies, options)
-        seconds = wait_s(timeout)
+        backend, state = self._state()
+        drafts = self._drafts(backend, state, bodies, options)
+        seconds = timeout_seconds(timeout)
         if not drafts:
             return []
         kind = drafts[0].kind
         if not options and timeout is None and all(draft.kind == kind for draft in drafts):
-            seqs = desk.put_many(state, [draft.body for draft in drafts], kind)
-            return [Receipt(desk.ids, seq) for seq in seqs]
-        return desk.put_drafts(state, drafts, seconds)
+            seqs = backend.put_many(state, [draft.body for draft in drafts], kind)
+            return [Receipt(backend.ids, seq) for seq in seqs]
+        return backend.put_drafts(state, drafts, seconds)
 
     def _drafts(
-        self, desk: DeskPort, state: QueuePort, bodies: Iterable[T], options: PutOptions
+        self, backend: DeskPort, state: QueuePort, bodies: Iterable[T], options: PutOptions
     ) -> list[Draft]:
         window = state.policy.dedup_window_ms
-        return make_drafts(self._encode, bodies, options, desk.limits, desk.now_ms(), window)
+        return make_drafts(self._encode, bodies, options, backend.limits, backend.now_ms(), window)
 
     async def aput(
         self, body: T, *, timeout: Duration | None = None, **options: Unpack[PutOptions]
     ) -> Receipt:
-        """Do the same as `put`, from a coroutine."""
+        """Async version of `put`."""
         if options or timeout is not None:
             return (await self.aput_many([body], timeout=timeout, **options))[0]
-        desk, state = self.broker.opened(self.name) or await self._astate()
+        backend, state = self._holder.cached_queue(self.name) or await self._astate()
         kind, data = self._encode(body)
-        return Receipt(desk.ids, await desk.aput(state, data, kind))
+        return Receipt(backend.ids, await backend.aput(state, data, kind))
 
     async def aput_many(
         self,
@@ -138,13 +189,13 @@ class Queue(Watching, Feeding, Generic[T]):
         timeout: Duration | None = None,
         **options: Unpack[PutOptions],
     ) -> list[Receipt]:
-        """Do the same as `put_many`, from a coroutine."""
-        desk, state = await self._astate()
-        drafts = self._drafts(desk, state, bodies, options)
-        seconds = wait_s(timeout)
-        return await desk.aput_drafts(state, drafts, seconds) if drafts else []
+        """Async version of `put_many`."""
+        backend, state = await self._astate()
+        drafts = self._drafts(backend, state, bodies, options)
+        seconds = timeout_seconds(timeout)
+        return await backend.aput_drafts(state, drafts, seconds) if drafts else []
 
-    # ------------------------------------------------------------------------------- get
+    # Consuming
 
     def get(
         self,
@@ -153,10 +204,19 @@ class Queue(Watching, Feeding, Generic[T]):
         group: str = "default",
         auto_ack: bool = False,
     ) -> Delivery[T]:
-        """Take the next message; wait up to `timeout` (None: for ever, 0: not at all).
+        """Receive the next message.
 
-        Settle the delivery, or use it as a context: leaving acks, raising nacks. With `auto_ack`
-        it is settled already. Raises Empty when nothing came in time.
+        Args:
+            timeout: How long to wait. None waits indefinitely; 0 does not wait.
+            group: The consumer group. It is created if it does not exist.
+            auto_ack: Acknowledge the message before returning it.
+
+        Returns:
+            A `Delivery`. Settle it explicitly, or use it as a context manager, which acks on
+                success and nacks on an exception.
+
+        Raises:
+            Empty: No message became ready within the timeout.
         """
         found = self.get_many(1, timeout, group=group, auto_ack=auto_ack)
         if not found:
@@ -171,16 +231,26 @@ class Queue(Watching, Feeding, Generic[T]):
         group: str = "default",
         auto_ack: bool = False,
     ) -> list[Delivery[T]]:
-        """Take up to `most` messages; wait up to `timeout` for the first. Maybe none come."""
+        """Receive several messages.
+
+        Args:
+            most: The maximum number of messages.
+            timeout: How long to wait for the first message. None waits indefinitely.
+            group: The consumer group. It is created if it does not exist.
+            auto_ack: Acknowledge the messages before returning them.
+
+        Returns:
+            The deliveries, or an empty list if no message became ready within the timeout.
+        """
         check_flag(auto_ack, "auto_ack")
-        seconds = wait_s(timeout)
-        desk, state = self._state()
-        check_most(most, desk.limits)
-        members = self._group(desk, state, group)
-        leases = desk.wait_claim(members, most, seconds)
+        seconds = timeout_seconds(timeout)
+        backend, state = self._state()
+        check_count(most, backend.limits)
+        handle = self._group(backend, state, group)
+        leases = backend.wait_claim(handle, most, seconds)
         if auto_ack:
-            desk.settle([(lease, DONE) for lease in leases])
-        return self._deliveries(desk, leases, auto_ack=auto_ack)
+            backend.settle([(lease, DONE) for lease in leases])
+        return self._deliveries(backend, leases, auto_ack=auto_ack)
 
     async def aget(
         self,
@@ -189,7 +259,7 @@ class Queue(Watching, Feeding, Generic[T]):
         group: str = "default",
         auto_ack: bool = False,
     ) -> Delivery[T]:
-        """Do the same as `get`, from a coroutine."""
+        """Async version of `get`."""
         found = await self.aget_many(1, timeout, group=group, auto_ack=auto_ack)
         if not found:
             raise self._empty(group, timeout)
@@ -203,16 +273,16 @@ class Queue(Watching, Feeding, Generic[T]):
         group: str = "default",
         auto_ack: bool = False,
     ) -> list[Delivery[T]]:
-        """Do the same as `get_many`, from a coroutine."""
+        """Async version of `get_many`."""
         check_flag(auto_ack, "auto_ack")
-        seconds = wait_s(timeout)
-        desk, state = await self._astate()
-        check_most(most, desk.limits)
-        members = await self._agroup(desk, state, group)
-        leases = await desk.await_claim(members, most, seconds)
+        seconds = timeout_seconds(timeout)
+        backend, state = await self._astate()
+        check_count(most, backend.limits)
+        handle = await self._agroup(backend, state, group)
+        leases = await backend.await_claim(handle, most, seconds)
         if auto_ack:
-            await desk.asettle([(lease, DONE) for lease in leases])
-        return self._deliveries(desk, leases, auto_ack=auto_ack)
+            await backend.asettle([(lease, DONE) for lease in leases])
+        return self._deliveries(backend, leases, auto_ack=auto_ack)
 
     def settle(
         self,
@@ -222,14 +292,24 @@ class Queue(Watching, Feeding, Generic[T]):
         delay: Duration | None = None,
         reason: str = "",
     ) -> list[Delivery[T]]:
-        """Settle deliveries in one commit: "ack", "nack", "reject" or "release" all of them.
+        """Settle several deliveries in one transaction.
 
-        Returns those that no longer counted (their lease was over, or they were settled before):
-        nothing was changed for them. `delay` is for "nack", `reason` for "reject".
+        Args:
+            deliveries: Deliveries received from this queue.
+            how: "ack", "nack", "reject" or "release".
+            delay: With "nack", the time until the next attempt.
+            reason: With "reject", the text recorded in the dead letter.
+
+        Returns:
+            The deliveries that were skipped because their lease had expired or they were already
+                settled.
+
+        Raises:
+            InvalidOption: An argument is invalid. Nothing is settled.
         """
-        desk, _ = self._state()
-        several = Several(desk, self.name, deliveries, how, delay, reason)
-        return several.done(desk.settle(several.pairs))
+        backend, _ = self._state()
+        batch = Several(backend, self.name, deliveries, how, delay, reason)
+        return batch.done(backend.settle(batch.pairs))
 
     async def asettle(
         self,
@@ -239,51 +319,49 @@ class Queue(Watching, Feeding, Generic[T]):
         delay: Duration | None = None,
         reason: str = "",
     ) -> list[Delivery[T]]:
-        """Do the same as `settle`, from a coroutine."""
-        desk, _ = await self._astate()
-        several = Several(desk, self.name, deliveries, how, delay, reason)
-        return several.done(await desk.asettle(several.pairs))
+        """Async version of `settle`."""
+        backend, _ = await self._astate()
+        batch = Several(backend, self.name, deliveries, how, delay, reason)
+        return batch.done(await backend.asettle(batch.pairs))
 
     async def __aiter__(self) -> AsyncIterator[Delivery[T]]:
-        """Go through messages as they come, for ever: `async for delivery in queue`."""
+        """Yield deliveries of the default group indefinitely: `async for delivery in queue`."""
         while True:
             yield await self.aget()
 
     def _deliveries(
-        self, desk: DeskPort, leases: Sequence[Lease], *, auto_ack: bool
+        self, backend: DeskPort, leases: Sequence[Lease], *, auto_ack: bool
     ) -> list[Delivery[T]]:
-        made: list[Delivery[T]] = [
-            Delivery(desk, lease, self.type, retry=self.retry) for lease in leases
+        deliveries: list[Delivery[T]] = [
+            Delivery(backend, lease, self.type, retry=self.retry) for lease in leases
         ]
         if auto_ack:
-            for delivery in made:
+            for delivery in deliveries:
                 delivery.ending = DONE
-        return made
+        return deliveries
 
-    def _group(self, desk: DeskPort, state: QueuePort, name: str) -> GroupPort:
+    def _group(self, backend: DeskPort, state: QueuePort, name: str) -> GroupPort:
         found: GroupPort | None = next((g for g in state.groups if g.name == name), None)
-        return desk.group(state, name) if found is None else found
+        return backend.group(state, name) if found is None else found
 
-    async def _agroup(self, desk: DeskPort, state: QueuePort, name: str) -> GroupPort:
-        for known in state.groups:
-            if known.name == name:
-                return known
-        import asyncio  # noqa: PLC0415  # loaded already, by those who use coroutines
+    async def _agroup(self, backend: DeskPort, state: QueuePort, name: str) -> GroupPort:
+        for existing in state.groups:
+            if existing.name == name:
+                return existing
+        import asyncio  # noqa: PLC0415
 
-        return await asyncio.to_thread(desk.group, state, name)
+        return await asyncio.to_thread(backend.group, state, name)
 
     def _empty(self, group: str, timeout: Duration | None) -> Empty:
-        found = self.broker.opened(self.name)
+        found = self._holder.cached_queue(self.name)
         paused = found is not None and found[1].paused
         return Empty(
             f"queue {self.name!r}, group {group!r}: no message became ready within "
-            f"{wait_s(timeout):g} s",
+            f"{timeout_seconds(timeout):g} s",
             hint="the queue is paused: call queue.resume()" if paused else None,
             queue=self.name,
             group=group,
         )
-
-    # ------------------------------------------------------------------------- consumers
 
     @overload
     def consumer(self, function: Callable[P, R], /) -> Callable[P, R]: ...
@@ -294,16 +372,35 @@ class Queue(Watching, Feeding, Generic[T]):
     def consumer(
         self, function: Callable[..., Any] | None = None, /, **options: Unpack[ConsumerOptions]
     ) -> Callable[..., Any]:
-        """Let a function handle the messages of a group: a decorator, with or without options.
+        """Register the decorated function as a message handler.
 
-        The function stays what it was: calling it runs it. A `def` runs on `concurrency` threads,
-        an `async def` in as many tasks on an event loop. It is called with the body, decoded to
-        its annotation; a parameter annotated Delivery (or named delivery) gets the delivery.
-        `timeout`: the longest run. `batch`: call it with a Batch of up to so many, collected for
-        at most `linger`. `retry`: instead of the queue's policy. `compete`: share the group with
-        another function. `spark`: a function that returns the Spark session for its jobs.
+        Use it as `@queue.consumer` or `@queue.consumer(...)`. The handler receives the body,
+        decoded to the annotation of its parameter. A parameter annotated `Delivery`, or named
+        `delivery`, receives the delivery. Returning acks the message, and raising an exception
+        fails the attempt.
 
-        Raises InvalidOption, UnsupportedOption, DuplicateConsumer.
+        Keyword Args:
+            group: The consumer group (default "default"). Each group receives every message.
+            concurrency: The number of threads, asyncio tasks or worker processes.
+            pool: "process" runs the handler in worker processes. By default, a `def` handler runs
+                in threads and an `async def` handler runs on an event loop.
+            timeout: The time limit of one attempt.
+            batch: Call the handler with a `Batch` of up to this many messages.
+            linger: How long to wait for a batch to fill.
+            retry: A `RetryPolicy` that overrides the queue's.
+            compete: Allow a different handler to share the group.
+            name: The consumer name shown in logs and events.
+            max_messages: Replace a worker process after this many messages.
+            max_rss: Replace a worker process when its memory use exceeds this size.
+            max_age: Replace a worker process after this duration.
+            spark: A function that returns the Spark session for the handler's jobs.
+
+        Returns:
+            The function, unchanged, so it can still be called directly.
+
+        Raises:
+            InvalidOption: An option or the handler's signature is invalid.
+            DuplicateConsumer: The group already has a different handler and `compete` is not set.
         """
 
         def register(handler: Callable[..., Any]) -> Callable[..., Any]:
@@ -315,78 +412,166 @@ class Queue(Watching, Feeding, Generic[T]):
         check_known("consumer", options, ConsumerOptions)
         return register if function is None else register(function)
 
-    # ------------------------------------------------------------------ looking, operating
+    # Integrations
 
-    def _now(self) -> tuple[DeskPort, QueuePort]:
-        """Return the desk and the queue as it is now, with all its groups."""
-        desk, _ = self._state()
-        return desk, desk.existing_queue(self.name)
+    def watch_folder(
+        self,
+        path: str | os.PathLike[str],
+        pattern: str = "*",
+        *,
+        recursive: bool = False,
+        settle: Duration = "200ms",
+        existing: bool = True,
+    ) -> None:
+        """Put a `WatchedFile` for each new or changed file in a folder while the broker runs.
+
+        Each combination of path and content is put once, even across restarts and with several
+        watching processes. Changes made while the broker was stopped are found at the next
+        start. Hidden files, deletions and symbolic links to outside the folder are ignored.
+
+        Args:
+            path: The folder to watch.
+            pattern: A shell-style file name pattern, such as "*.csv".
+            recursive: Also watch subfolders.
+            settle: How long a file must stay unchanged before it is read.
+            existing: If False, skip the files that are present each time the broker starts.
+
+        Raises:
+            InvalidOption: An argument is invalid, or the queue has a type other than WatchedFile.
+        """
+        from embedq.app import folder_watch  # noqa: PLC0415
+
+        options = folder_watch.watch_options(
+            path, pattern, settle, recursive=recursive, existing=existing
+        )
+        if self.type not in {None, Any, object, folder_watch.WatchedFile}:
+            raise InvalidOption(
+                f"queue {self.name!r} must have the body type WatchedFile to watch a folder",
+                hint=f"declare it with broker.queue({self.name!r}, WatchedFile)",
+                argument="type",
+            )
+        self.broker.add_service(folder_watch.FolderWatch(self._holder, self.name, options))
+
+    def spark_options(self, **overrides: object) -> dict[str, str]:
+        """Return the options that Spark needs to read from or write to this queue.
+
+        Use them as in `spark.read.format("embedq").options(**queue.spark_options())`. When this
+        method returns, the queue exists and its host accepts connections.
+
+        Args:
+            **overrides: Options to add or replace, such as `group="archive"`. Numbers, booleans,
+                mappings and paths are converted to strings; None removes an option. For executors
+                on other machines, pass `endpoint="tcp://host:port", keys=..., path=None`.
+
+        Raises:
+            InvalidOption: An option cannot be converted, or the broker is in memory.
+        """
+        return build_spark_options(self._holder, self.name, overrides)
+
+    # Inspection and administration
+
+    def _refreshed(self) -> OpenQueue:
+        """Return the backend and an up-to-date queue handle that lists all groups."""
+        backend, _ = self._state()
+        return backend, backend.existing_queue(self.name)
 
     @property
     def dead(self) -> DeadLetters:
-        """The dead letters: `list`, `show`, `redrive`, `purge`."""
-        return DeadLetters(*self._now())
+        """The queue's dead letters, with the methods `list`, `show`, `redrive` and `purge`."""
+        return DeadLetters(*self._refreshed())
 
     @property
     def groups(self) -> tuple[Group, ...]:
-        """The consumer groups there are."""
-        return tuple(Group(self, known.name) for known in list(self._now()[1].groups))
+        """The existing consumer groups."""
+        return tuple(
+            Group(self, existing.name, self._holder)
+            for existing in list(self._refreshed()[1].groups)
+        )
 
     def group(self, name: str = "default", *, start: str | None = None) -> Group:
-        """Return a group; with `start` ("beginning", "end" or "auto") it is created if need be."""
+        """Return a consumer group, optionally creating it.
+
+        Args:
+            name: The group name.
+            start: If given, create a missing group at this position: "beginning", "end" or "auto"
+                (the beginning for the queue's first group, otherwise the end).
+
+        Raises:
+            InvalidName: The name is invalid.
+            InvalidOption: `start` is invalid.
+        """
         check_group_name(name)
         if start is not None:
             check_start(start)
-            desk, state = self._state()
-            desk.group(state, name, start)
-        return Group(self, name)
+            backend, state = self._state()
+            backend.group(state, name, start)
+        return Group(self, name, self._holder)
 
     @property
     def policy(self) -> QueuePolicy:
-        """The settings as they are stored."""
-        return self._now()[1].policy
+        """The queue settings stored in the database."""
+        return self._refreshed()[1].policy
 
     @property
     def paused(self) -> bool:
-        """Whether nothing is delivered from the queue."""
-        return self._now()[1].paused
+        """Whether delivery is paused."""
+        return self._refreshed()[1].paused
 
     @property
-    def _office(self) -> Office:
+    def _admin(self) -> Office:
         return self._state()[0].office
 
     def pause(self) -> None:
-        """Deliver nothing until `resume`, also after a restart. What runs goes on."""
-        self._office.pause(self.name, paused=True)
+        """Stop delivering messages until `resume` is called.
+
+        Puts and running handlers are not affected. The queue stays paused after a restart.
+        """
+        self._admin.pause(self.name, paused=True)
 
     def resume(self) -> None:
-        """Deliver again."""
-        self._office.pause(self.name, paused=False)
+        """Resume delivery after `pause`."""
+        self._admin.pause(self.name, paused=False)
 
     def purge(self, progress: Progress | None = None) -> int:
-        """Remove every message there is now, also what is being delivered; return how many.
+        """Delete all messages, including leased ones. Dead letters are kept.
 
-        Dead letters stay: `queue.dead.purge()`. `progress` gets (done, in all) now and then.
+        Args:
+            progress: Called periodically with the numbers of completed and total messages.
+
+        Returns:
+            The number of messages deleted.
         """
-        return self._office.purge(self.name, progress=progress)
+        return self._admin.purge(self.name, progress=progress)
 
     def cancel(self, *ids: str) -> list[str]:
-        """Withdraw messages that wait; return the ids of those that were there and not leased."""
+        """Delete waiting messages by id.
+
+        Args:
+            *ids: The message ids. Messages that are leased or no longer stored are skipped.
+
+        Returns:
+            The ids of the deleted messages.
+        """
         decode = self._state()[0].ids.decode
         seqs = {decode(each): each for each in ids}
-        return [seqs[seq] for seq in self._office.cancel(self.name, list(seqs))]
+        return [seqs[seq] for seq in self._admin.cancel(self.name, list(seqs))]
 
     def peek(self, most: int = 10, after: int = 0) -> list[Message]:
-        """Return messages in put order without touching them; `after`: the last seq seen."""
-        desk, _ = self._state()
-        check_most(most, desk.limits)
+        """Return stored messages in put order without consuming them.
+
+        Args:
+            most: The maximum number of messages.
+            after: Return only messages whose `seq` is greater than this.
+        """
+        backend, _ = self._state()
+        check_count(most, backend.limits)
         check_after(after)
-        rows = desk.office.peek(self.name, most, after)
-        return [message_of(desk.ids, self.name, row) for row in rows]
+        rows = backend.office.peek(self.name, most, after)
+        return [message_from_row(backend.ids, self.name, row) for row in rows]
 
     def stats(self) -> QueueStats:
-        """Return the numbers of the queue and its groups."""
-        return self._office.queue_stats(self.name)
+        """Return the statistics of the queue and its groups."""
+        return self._admin.queue_stats(self.name)
 
     agroup = twin(group)
     apause = twin(pause)
@@ -398,3 +583,100 @@ class Queue(Watching, Feeding, Generic[T]):
 
     def __repr__(self) -> str:
         return f"<Queue {self.name!r} of {self.broker!r}>"
+
+
+class Group:
+    """A consumer group of a queue, returned by `Queue.group`.
+
+    The group does not have to exist, and these methods never create it.
+    """
+
+    def __init__(self, queue: Queue[Any], name: str, holder: BackendHolder) -> None:
+        self._holder = holder
+        self.queue = queue
+        self.name = name
+
+    @property
+    def _admin(self) -> Office:
+        return self._holder.backend.office
+
+    def stats(self) -> GroupStats:
+        """Return the statistics of the group.
+
+        Raises:
+            GroupNotFound: The group does not exist.
+        """
+        return self._admin.group_stats(self.queue.name, self.name)
+
+    def purge(self, progress: Progress | None = None) -> int:
+        """Discard the unsettled messages of this group. Other groups keep theirs.
+
+        Args:
+            progress: Called periodically with the numbers of completed and total messages.
+
+        Returns:
+            The number of messages discarded.
+        """
+        return self._admin.purge(self.queue.name, self.name, progress=progress)
+
+    def remove(self) -> None:
+        """Delete the group, and the messages that no other group still needs.
+
+        Its dead letters are kept. Consumers that are still using the group get GroupNotFound.
+
+        Raises:
+            GroupNotFound: The group does not exist.
+        """
+        self._admin.remove_group(self.queue.name, self.name)
+
+    def settle_by_id(self, message_id: str, how: str = "ack", reason: str = "") -> None:
+        """Settle a message by id, regardless of which consumer holds its lease.
+
+        Args:
+            message_id: The id of the message.
+            how: "ack", "nack", "reject" or "release".
+            reason: The text recorded with a rejection.
+
+        Raises:
+            UnknownMessage: The group has no unsettled message with this id.
+        """
+        if not isinstance(reason, str):
+            raise invalid_value("reason", reason, "str")
+        ending_of(how, reason)  # validate before sending the request to the host
+        seq = self._holder.backend.ids.decode(message_id)
+        self._admin.settle_by_id(self.queue.name, self.name, seq, how, reason)
+
+    astats = twin(stats)
+    apurge = twin(purge)
+    aremove = twin(remove)
+    asettle_by_id = twin(settle_by_id)
+
+    def __repr__(self) -> str:
+        return f"<Group {self.queue.name!r}/{self.name!r}>"
+
+
+def message_from_row(ids: MessageIds, queue: str, row: Stored) -> Message:
+    """Convert a stored row to a Message. Corrupt headers are logged and omitted."""
+    return Message(
+        ids,
+        row.seq,
+        queue=queue,
+        body=row.body,
+        kind=row.kind,
+        headers=_headers(row),
+        put_at_ms=row.put_at,
+        priority=row.priority,
+        available_at_ms=row.due,
+        expires_at_ms=row.expires,
+        ordering_key=row.key,
+        max_attempts=row.max_attempts,
+    )
+
+
+def _headers(row: Stored) -> dict[str, str] | None:
+    try:
+        return None if row.headers is None else _decode_headers(row.headers)
+    except (msgspec.MsgspecError, UnicodeDecodeError, TypeError) as error:
+        # Corrupt headers must not hide this message or the following ones.
+        _log.warning("cannot decode the headers of message %s: %s", row.seq, error)
+        return None

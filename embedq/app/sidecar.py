@@ -1,10 +1,7 @@
-"""The program of a sidecar: the host of one database file, and nothing else.
+"""The sidecar process, which hosts one database: `python -m embedq.app.sidecar PATH`.
 
-Knows: what it is told at its start, for whom it stays, which signals it leaves to others.
-Does not know: the application, who starts it again (beside.py).
-
-It stays for as long as a process is connected. Signals that ask a whole terminal, service or
-machine to end do not end it before those whose messages it has: they still have to settle them.
+The sidecar runs while any client is connected. SIGINT, SIGHUP and SIGTERM do not stop it earlier,
+because they are often sent to a whole service whose clients still have messages to settle.
 """
 
 from __future__ import annotations
@@ -16,173 +13,160 @@ import sys
 import time
 from contextlib import suppress
 from queue import Empty, SimpleQueue
-from typing import TYPE_CHECKING, Any, Final, Literal
+from typing import Final, Literal
 
 import msgspec
 
+from embedq.app.host import open_server
+from embedq.broker.redaction import Patterns
 from embedq.clock import SystemClock
 from embedq.errors import EmbedqError
+from embedq.ipc.failures import failed
 from embedq.limits import Limits
 
-if TYPE_CHECKING:
-    from embedq.broker.desk import Desk
-    from embedq.ipc.server import Server
-
-#: Exit codes beside 0.
+#: Exit codes.
 CANNOT_START: Final = 70
 STORE_STOPPED: Final = 71
 
-#: Seconds that a sidecar waits for the process that started it to connect.
-FIRST_S: Final = 10.0
-#: Seconds that a sidecar stays when the last process has ended without leaving, or never came.
+#: How long to wait for the first client.
+FIRST_CLIENT_TIMEOUT_S: Final = 10.0
+#: How long to keep running after the last client, or the parent before connecting, was killed.
 LINGER_S: Final = 1.0
-_LOOK_S: Final = 0.1
-#: Seconds in which clients are told why the store has stopped.
-_TELL_S: Final = 0.2
+_POLL_S: Final = 0.1
+#: How long clients get to receive the `store_failed` event.
+_NOTIFY_S: Final = 0.2
 
-#: What ends the wait of the main thread: "empty" after the last process left in order, "gone" when
-#: it ended otherwise, "failed" with the store, "asked" by SIGTERM.
-Word = Literal["empty", "gone", "failed", "asked"]
+#: Why the main thread is woken: the last client disconnected cleanly ("empty") or was lost
+#: ("lost"), the store failed, or SIGTERM arrived.
+Wakeup = Literal["empty", "lost", "failed", "sigterm"]
 
 
-class Orders(msgspec.Struct, frozen=True):
-    """What a sidecar is told at its start, on one line of its standard input."""
+class SidecarConfig(msgspec.Struct, frozen=True):
+    """The configuration that a sidecar reads from standard input, as one line of JSON."""
 
     path: str
     durability: Literal["full", "normal"]
     limits: Limits
     redact: tuple[str, ...]
-    #: The process that starts it.
-    starter: int
+    # The JSON name is fixed: a running 0.1.0 application may start an upgraded sidecar.
+    parent_pid: int = msgspec.field(name="starter")
     endpoint: str | None = None
     keys: str | None = None
 
 
 def main() -> int:
-    """Host a file until nobody is connected; returns the exit code.
+    """Host the database until no client is connected, and return the exit code.
 
-    Standard output says one thing: `null` when it serves, or why it cannot.
+    Writes one JSON line to standard output: `null` once it is serving, or the startup error.
     """
     for number in (signal.SIGINT, signal.SIGHUP):
         signal.signal(number, signal.SIG_IGN)
-    words: SimpleQueue[Word] = SimpleQueue()
-    # The only thing that a signal handler may always call: it needs no lock that others hold.
-    signal.signal(signal.SIGTERM, lambda *_: words.put("asked"))
+    wakeups: SimpleQueue[Wakeup] = SimpleQueue()
+    # SimpleQueue.put is reentrant, so it is safe in a signal handler.
+    signal.signal(signal.SIGTERM, lambda *_: wakeups.put("sigterm"))
     logging.basicConfig(
         format="embedq sidecar %(process)d: %(levelname)s: %(message)s", level=logging.WARNING
     )
     line = sys.stdin.buffer.readline()
     if not line:
-        return CANNOT_START  # who started it is gone
+        return CANNOT_START  # the parent has exited
     try:
-        sidecar = Sidecar(msgspec.json.decode(line, type=Orders), words)
-    except Exception as error:  # noqa: BLE001 - raised by who started it
-        from embedq.ipc.failures import failed  # noqa: PLC0415 - as below
-
-        _report(failed(0, error))
+        sidecar = Sidecar(msgspec.json.decode(line, type=SidecarConfig), wakeups)
+    except Exception as error:  # noqa: BLE001 - the parent raises it
+        _report_startup(failed(0, error))
         return CANNOT_START
-    _report(None)
+    _report_startup(None)
     return sidecar.serve()
 
 
 class Sidecar:
-    """A host without an application. Raises what opening a file raises."""
+    """An engine and its IPC server, without consumers."""
 
-    def __init__(self, orders: Orders, words: SimpleQueue[Word]) -> None:
-        # Here: who only starts a sidecar needs none of this.
-        from embedq.app.hosting import listening_at  # noqa: PLC0415
-        from embedq.broker.host import open_engine  # noqa: PLC0415
-        from embedq.broker.redaction import Patterns  # noqa: PLC0415
-        from embedq.ipc.place import sessions_left  # noqa: PLC0415
-        from embedq.ipc.server import Server  # noqa: PLC0415
-        from embedq.ipc.verbs import served  # noqa: PLC0415
-
-        self._starter = orders.starter
-        self._words = words
-        listening = listening_at(orders.endpoint, orders.keys)
-        desk: Desk = open_engine(
-            orders.path,
-            durability=orders.durability,
-            limits=orders.limits,
-            survivors=sessions_left(orders.path),
+    def __init__(self, config: SidecarConfig, wakeups: SimpleQueue[Wakeup]) -> None:
+        self._parent_pid = config.parent_pid
+        self._wakeups = wakeups
+        engine, self._server = open_server(
+            config.path,
+            durability=config.durability,
+            limits=config.limits,
+            endpoint=config.endpoint,
+            keys=config.keys,
+            on_empty=self._on_empty,
         )
+        self._engine = engine
         try:
-            desk.redact = desk.events.hide = Patterns(orders.redact) if orders.redact else None
-            desk.events.on("store_failed", lambda _: words.put("failed"))
-            desk.record_crashes()
-            desk.announce()
-            server: Server = Server(
-                *(desk, orders.path),
-                verbs=served(desk.office),
-                listening=listening,
-                on_empty=self._on_empty,
-            )
-            self._desk, self._server = desk, server
-            server.start()
+            engine.redact = engine.events.hide = Patterns(config.redact) if config.redact else None
+            engine.events.on("store_failed", lambda _: wakeups.put("failed"))
+            engine.record_crashes()
+            engine.announce()
+            self._server.start()
         except BaseException:
-            desk.close()
+            engine.close()
             raise
 
     def serve(self) -> int:
-        """Serve until nobody is connected, or until the store has stopped."""
+        """Serve until no client is connected or the store fails, and return the exit code."""
         self._wait()
-        stopped = self._desk.store.stopped
+        stopped = self._engine.store.stopped
         if stopped is not None:
-            time.sleep(_TELL_S)
+            time.sleep(_NOTIFY_S)
         try:
             self._server.stop("" if stopped is None else stopped.message)
         finally:
-            with suppress(EmbedqError):  # it was told and logged when it happened
-                self._desk.close()
+            with suppress(EmbedqError):  # already reported when it occurred
+                self._engine.close()
         return 0 if stopped is None else STORE_STOPPED
 
-    def _on_empty(self, in_order: bool) -> None:  # noqa: FBT001 - as the server calls it
-        """The last process has gone. One that left in order waits for what the lock file says."""
-        if in_order:
+    def _on_empty(self, clean: bool) -> None:  # noqa: FBT001
+        """Handle the disconnect of the last client.
+
+        Clearing the endpoint in the lock file tells that client to wait for the sidecar's exit.
+        """
+        if clean:
             self._announce("")
-        self._words.put("empty" if in_order else "gone")
+        self._wakeups.put("empty" if clean else "lost")
 
     def _announce(self, endpoint: str) -> None:
-        with suppress(EmbedqError):  # the lock file is gone, and the store will notice
-            self._desk.store.announce(endpoint)  # type: ignore[attr-defined]  # it is a file
+        with suppress(EmbedqError):  # the store detects a missing lock file itself
+            self._engine.store.announce(endpoint)  # type: ignore[attr-defined]
 
     def _wait(self) -> None:
         monotonic = SystemClock().monotonic
         has_served = False
-        until: float | None = monotonic() + FIRST_S
+        deadline: float | None = monotonic() + FIRST_CLIENT_TIMEOUT_S
         while True:
-            word = self._word(None if until is None else _LOOK_S)
+            wakeup = self._next_wakeup(None if deadline is None else _POLL_S)
             now = monotonic()
-            if word == "failed":
+            if wakeup == "failed":
                 return
             if self._server.stats.sessions:
-                has_served, until = True, None
-                if word == "empty":  # somebody has come meanwhile, and must be found
+                has_served, deadline = True, None
+                if wakeup == "empty":  # a new client has connected, so publish the endpoint again
                     self._announce(self._server.endpoint)
                 continue
-            if word in {"empty", "asked"}:
+            if wakeup in {"empty", "sigterm"}:
                 return
-            if until is None or (not has_served and os.getppid() != self._starter):
-                until = min(until or now + LINGER_S, now + LINGER_S)
+            if deadline is None or (not has_served and os.getppid() != self._parent_pid):
+                deadline = min(deadline or now + LINGER_S, now + LINGER_S)
                 has_served = True
-            if now >= until:
+            if now >= deadline:
                 return
 
-    def _word(self, timeout: float | None) -> Word | None:
+    def _next_wakeup(self, timeout: float | None) -> Wakeup | None:
         try:
-            return self._words.get(timeout=timeout)
+            return self._wakeups.get(timeout=timeout)
         except Empty:
             return None
 
 
-def _report(failure: Any) -> None:  # noqa: ANN401 - a frame of the ipc room, or None
-    """Tell who started it, and let go of its pipe."""
-    with suppress(OSError):  # it is gone; without clients the sidecar ends soon
+def _report_startup(failure: object) -> None:
+    """Send the startup result to the parent, then detach from its pipes."""
+    with suppress(OSError):  # the parent has exited
         os.write(1, msgspec.json.encode(failure) + b"\n")
-    nothing = os.open(os.devnull, os.O_RDWR)
+    devnull = os.open(os.devnull, os.O_RDWR)
     for number in (0, 1):
-        os.dup2(nothing, number)
-    os.close(nothing)
+        os.dup2(devnull, number)
+    os.close(devnull)
 
 
 if __name__ == "__main__":

@@ -236,11 +236,11 @@ class Developing:
             )
         if self._host is None:
             self._host = Broker(path, durability=note["durability"])
-            self._host.backing.wait_until_served()
+            self._host.wait_until_served()
             self._path = path
             self._sources.database = str(Path(path).resolve())
             self._host.on("*", self._tell_alone)
-            self._watching.enter_context(self._host.backing.ending_on_failure(self._end))
+            self._watching.enter_context(self._host.holder.node.stop_on_failure(self._end))
             self._log("host", f"{path}; reloads on changes below {self._folders()}")
         elif path != self._path:
             raise InvalidOption(f"the database is {path} now", hint="start `embedq dev` again")

@@ -105,7 +105,7 @@ def _run(asked: Asked, broker: Broker, grace: str | None) -> None:
         with access.of_the_shell(asked.db):
             broker.override(path=asked.db)
     leave_to_application()
-    broker.accompany(Beginning(broker, as_json=asked.json))
+    broker.add_service(Beginning(broker, as_json=asked.json))
     signal_is_for_consumers()
     report = broker.run(wait_s)
     if asked.json:
@@ -141,7 +141,7 @@ class Beginning:
         from embedq.broker.desk import Desk  # noqa: PLC0415  # loaded by now, if at all
 
         broker = self._broker
-        role = "host" if isinstance(broker.desk, Desk) else "client"
+        role = "host" if isinstance(broker.backend, Desk) else "client"
         consumers = list(broker.consumers)
         if self._as_json:
             told = {"event": "running", "path": broker.settings.path, "role": role}

@@ -14,7 +14,7 @@ from pathlib import Path
 from typing import Any, Final, get_type_hints
 
 from embedq.app.options import QueueOptions
-from embedq.app.settings import check
+from embedq.app.settings import check_arguments
 from embedq.errors import EmbedqError, InvalidOption
 from embedq.net.auth import TokenFile, UsersFile
 from embedq.net.limits import NetLimits
@@ -52,7 +52,7 @@ def read_config(path: Path) -> Served:
     _check_keys(path, "", found, _TOP)
     served = Served(durability=found.get("durability"))
     with named(str(path)):
-        check({"durability": served.durability})
+        check_arguments({"durability": served.durability})
     if "path" in found:
         served.path = str(path.parent / _text(path, "path", found["path"]))
     for name, options in _table(path, "queues", found.get("queues", {})).items():

@@ -79,7 +79,7 @@ def serve(
     with _of_the_shell():
         listeners += [broker.listen(url, insecure=insecure) for url in urls]
     leave_to_application()
-    broker.accompany(Beginning(broker, listeners, as_json=asked.json))
+    broker.add_service(Beginning(broker, listeners, as_json=asked.json))
     signal_is_for_consumers()
     with Reloading(listeners, as_json=asked.json):
         report = broker.run(wait_s)
@@ -128,7 +128,7 @@ class Beginning:
         from embedq.broker.desk import Desk  # noqa: PLC0415  # loaded by now
 
         path = self._broker.settings.path
-        role = "host" if isinstance(self._broker.desk, Desk) else "client"
+        role = "host" if isinstance(self._broker.backend, Desk) else "client"
         if self._as_json:
             told = [{"protocol": each.protocol, "url": each.url} for each in self._listeners]
             output.line({"event": "running", "path": path, "role": role, "listeners": told})

@@ -32,7 +32,7 @@ path, endpoint, folder = sys.argv[1:]
 broker = Broker(path, role="host", endpoint=endpoint, keys=folder)
 broker.queue("orders")
 broker.on("reachable", lambda notice: print(notice.name, flush=True))
-broker.backing.wait_until_served()
+broker.wait_until_served()
 sys.stdin.read()
 """
 
@@ -89,7 +89,7 @@ def far(tmp_path: Path) -> Iterator[Far]:
 def here(far: Far) -> Iterator[Broker]:
     """A host in this process."""
     with Broker(far.path, endpoint=far.endpoint, keys=far.keys) as broker:
-        broker.backing.wait_until_served()
+        broker.wait_until_served()
         yield broker
 
 

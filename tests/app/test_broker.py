@@ -161,7 +161,7 @@ def test_the_last_explicit_declaration_wins_and_says_so(path: Path) -> None:
         assert orders.policy.max_length == 9
         assert orders.policy.lease_ms == 60_000
         broker.queue("orders", retry=RetryPolicy(2))
-        broker.desk.events.flush()
+        broker.backend.events.flush()
     assert [notice.fields["changes"] for notice in told] == [
         "max_length 5 -> 9",
         "max_attempts 5 -> 2",
@@ -181,7 +181,7 @@ def test_listeners_hear_from_the_start_to_the_end_and_can_leave(path: Path) -> N
     with broker:
         for name in ("a", "b"):
             broker.queue(name).pause()
-        broker.desk.events.flush()
+        broker.backend.events.flush()
         off()
         broker.queue("b").pause()
     assert [notice.queue for notice in paused] == ["b"]
@@ -303,7 +303,7 @@ def test_a_script_that_forgets_to_stop_leaves_a_clean_file(path: Path) -> None:
     subprocess.run([sys.executable, "-c", EXIT, str(path)], check=True, timeout=60)
     with Broker(path) as broker:
         assert broker.stats().events.get("unclean_start") is None
-        desk = broker.desk
+        desk = broker.backend
         assert isinstance(desk, Desk)
         assert desk.store.clean
 
@@ -318,7 +318,7 @@ def test_an_unclean_end_is_told(path: Path) -> None:
     broker = Broker(path)
     broker.on("unclean_start", lambda notice: told.append(notice.text))
     with broker:
-        broker.desk.events.flush()
+        broker.backend.events.flush()
     assert len(told) == 1
 
 
@@ -329,7 +329,7 @@ def test_an_unclean_end_is_told_once_however_short_those_are_who_come_after_it(p
         broker = Broker(path)
         broker.on("unclean_start", lambda notice: told.append(notice.text))
         broker.queue("orders").put("x")
-        broker.desk.events.flush()
+        broker.backend.events.flush()
         broker.stop()
     assert len(told) == 1
 

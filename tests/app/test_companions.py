@@ -22,7 +22,7 @@ class Beside:
             raise ValueError("no")
 
     def stop(self) -> None:
-        self.broker.desk.office.stats()  # the file is still open
+        self.broker.backend.office.stats()  # the file is still open
         self.story.append("stop")
 
 
@@ -33,7 +33,7 @@ def broker(tmp_path: Path) -> Broker:
 
 def test_it_starts_and_stops_with_the_consumers_each_time(broker):
     beside = Beside(broker)
-    broker.accompany(beside)
+    broker.add_service(beside)
     broker.queue("q").put("opening the file starts nothing")
     assert beside.story == []
     for _ in range(2):
@@ -45,14 +45,14 @@ def test_it_starts_and_stops_with_the_consumers_each_time(broker):
 def test_one_that_comes_later_starts_at_once_and_is_stopped_too(broker):
     with broker:
         beside = Beside(broker)
-        broker.accompany(beside)
+        broker.add_service(beside)
         assert beside.story == ["start True"]
     assert beside.story[-1] == "stop"
 
 
 def test_it_is_the_same_with_coroutines(broker):
     beside = Beside(broker)
-    broker.accompany(beside)
+    broker.add_service(beside)
 
     async def run() -> None:
         async with broker:
@@ -64,8 +64,8 @@ def test_it_is_the_same_with_coroutines(broker):
 
 def test_one_that_cannot_start_stops_the_rest(broker):
     first, second = Beside(broker), Beside(broker, fails=True)
-    broker.accompany(first)
-    broker.accompany(second)
+    broker.add_service(first)
+    broker.add_service(second)
     with pytest.raises(ValueError, match="no"):
         broker.start()
     assert not broker.running

@@ -51,7 +51,7 @@ class Scene:
 
     @property
     def desk(self) -> Desk:
-        desk = self.broker.desk
+        desk = self.broker.backend
         assert isinstance(desk, Desk)
         return desk
 
@@ -61,7 +61,7 @@ class Scene:
 
     def die(self) -> None:
         """Let go of the file as a killed process does."""
-        desk = self.desk
+        desk = self.backend
         desk.upkeep.stop()
         desk.writer.close()
         desk.store.close(clean=False)
@@ -77,9 +77,9 @@ class Scene:
             assert told.wait(SOON)
 
     def sql(self, statement: str) -> None:
-        assert isinstance(self.desk.store, SqliteStore)
-        with self.desk.writer.lock:
-            self.desk.store.connection.execute(statement)
+        assert isinstance(self.backend.store, SqliteStore)
+        with self.backend.writer.lock:
+            self.backend.store.connection.execute(statement)
 
 
 @pytest.fixture
@@ -93,21 +93,21 @@ def leave_open(scene: Scene) -> None:
     scene.put_and_get()
     scene.die()
     scene.again()
-    scene.desk.upkeep.count()
+    scene.backend.upkeep.count()
     scene.orders.get(0).ack()
 
 
 def end_a_lease(scene: Scene) -> None:
     scene.put_and_get()
     scene.clock.advance(60)
-    scene.desk.end_leases()
+    scene.backend.end_leases()
 
 
 def expire(scene: Scene) -> None:
     scene.orders.group(start="beginning")
     scene.orders.put("x", ttl="1s")
     scene.clock.advance(2)
-    scene.desk.upkeep.round()
+    scene.backend.upkeep.round()
 
 
 def damage(scene: Scene) -> None:
@@ -123,9 +123,9 @@ def redrive(scene: Scene) -> None:
 
 def let_go(scene: Scene) -> None:
     scene.orders.put("x")
-    scene.desk.office.feed_register("orders", "spark", max_hold_s=1.0)
+    scene.backend.office.feed_register("orders", "spark", max_hold_s=1.0)
     scene.clock.advance(2.0)
-    scene.desk.upkeep.round()
+    scene.backend.upkeep.round()
 
 
 def drop(scene: Scene) -> None:
@@ -137,9 +137,9 @@ def drop(scene: Scene) -> None:
 def stage(scene: Scene) -> None:
     scene.orders.put("x")
     chunk = encode(PlainBodies(0, [b"1"]))
-    scene.desk.office.stage_put("orders", "sink", "token", 0, chunk)
-    scene.clock.advance(scene.desk.limits.stage_kept_s + 1)
-    sweep(scene.desk)
+    scene.backend.office.stage_put("orders", "sink", "token", 0, chunk)
+    scene.clock.advance(scene.backend.limits.stage_kept_s + 1)
+    sweep(scene.backend)
 
 
 def strand(scene: Scene) -> None:
@@ -168,7 +168,7 @@ def fail(_body: object) -> None:
 
 
 def busy(scene: Scene) -> None:
-    store = scene.desk.store
+    store = scene.backend.store
     commit, left = store.commit, [1]
 
     def handler(_body: object) -> None:
@@ -212,15 +212,15 @@ def fill(scene: Scene) -> None:
         if full:
             raise full.pop()
 
-    scene.patch.setattr(scene.desk.store, "look_around", look)
-    scene.desk.upkeep.round()
-    scene.desk.upkeep.round()
+    scene.patch.setattr(scene.backend.store, "look_around", look)
+    scene.backend.upkeep.round()
+    scene.backend.upkeep.round()
 
 
 def break_down(scene: Scene) -> None:
     scene.orders.put("x")
-    scene.desk.store.stop(StoreFailed("the disk is gone"))
-    scene.desk.upkeep.round()
+    scene.backend.store.stop(StoreFailed("the disk is gone"))
+    scene.backend.upkeep.round()
 
 
 def work(scene: Scene) -> None:
@@ -336,7 +336,7 @@ def test_an_event_is_told_when_it_happens_with_all_its_fields(scene: Scene, name
     if spec.level == COUNTED:
         assert scene.orders.stats().events[name] == 1
         return
-    counted = scene.desk.events.count(name) if scene.broker.running else None
+    counted = scene.backend.events.count(name) if scene.broker.running else None
     scene.broker.stop()
     told = [notice for notice in scene.heard if notice.name == name]
     assert told, [notice.name for notice in scene.heard]

@@ -41,7 +41,7 @@ def begin():
 
 broker = Broker(sys.argv[1], role="host")
 broker.queue("orders", int).put(0)
-broker.backing.wait_until_served()
+broker.wait_until_served()
 pool = ProcessPoolExecutor(1, multiprocessing.get_context("fork"), begin)
 print(pool.submit(os.getpid).result(), flush=True)
 sys.stdin.read()
@@ -79,7 +79,7 @@ def test_a_forked_child_that_outlives_the_host_does_not_keep_its_place(tmp_path:
         host.wait()
         orders.put(2)
         assert is_running(child)
-        assert broker.desk.host_pid == os.getpid()  # type: ignore[attr-defined]
+        assert broker.backend.host_pid == os.getpid()  # type: ignore[attr-defined]
         assert [delivery.body for delivery in orders.get_many(10, 5)] == [0, 1, 2]
 
 

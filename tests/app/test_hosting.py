@@ -8,9 +8,9 @@ import threading
 from pathlib import Path
 
 import pytest
+from embedq.app.hosting import Backing, open_backing
 
 from embedq import Broker, StoreInUse
-from embedq.app.hosting import Backing, open_backing
 from embedq.broker.host import open_engine
 from embedq.errors import Empty, NoHost
 from tests.ipc.abroad import free_port, make_keys
@@ -21,7 +21,7 @@ from embedq import Broker
 with Broker(sys.argv[1]) as broker:
     orders = broker.queue("orders", int)
     receipt = orders.put(int(sys.argv[2]))
-    print(receipt.id, orders.stats().length, type(broker.desk).__name__)
+    print(receipt.id, orders.stats().length, type(broker.backend).__name__)
 """
 
 
@@ -44,7 +44,7 @@ def other_process(path: Path, number: int) -> list[str]:
 def test_a_second_process_puts_through_the_first(path: Path) -> None:
     with Broker(path) as broker:
         orders = broker.queue("orders", int)
-        broker.backing.wait_until_served()
+        broker.wait_until_served()
         ident, length, desk = other_process(path, 7)
         assert (length, desk) == ("1", "RemoteDesk")
         with orders.get(60) as delivery:
@@ -62,8 +62,8 @@ def hears(broker: Broker, event: str) -> bool:
     heard = threading.Event()
     broker.on(event, lambda _: heard.set())
     with broker:
-        broker.backing.wait_until_served()
-        broker.desk.events.flush(60)
+        broker.wait_until_served()
+        broker.backend.events.flush(60)
         return heard.is_set()
 
 

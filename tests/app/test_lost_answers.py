@@ -44,7 +44,7 @@ if sys.argv[2] == "forgetful":
     answered.decode = lambda data: {}
 broker = Broker(sys.argv[1], role="host")
 broker.queue("orders")
-broker.backing.wait_until_served()
+broker.wait_until_served()
 print("serving", flush=True)
 for line in sys.stdin:
     deadly[0] = line.strip()

@@ -5,6 +5,7 @@ from dataclasses import dataclass
 from typing import Any
 
 import pytest
+from embedq.app.hosting import Connected
 
 from embedq import (
     Broker,
@@ -20,7 +21,6 @@ from embedq import (
     StaleLease,
     UnknownMessage,
 )
-from embedq.app.hosting import Connected
 from embedq.clock import VirtualClock
 
 SOON = 20
@@ -44,9 +44,9 @@ def broker(clock: VirtualClock, tmp_path, request: pytest.FixtureRequest):
     if request.param != "client":
         yield host
     else:
-        host.backing.wait_until_served()
+        host.wait_until_served()
         client = Broker(path, role="client", clock=clock)
-        assert isinstance(client.backing, Connected)
+        assert isinstance(client.holder.node, Connected)
         yield client
         client.stop()
     host.stop()

@@ -77,7 +77,7 @@ def test_sidecar_restarts_after_the_working_directory_is_removed(remove_cwd, mon
         orders = broker.queue("orders")
         orders.put("before")
         remove_cwd()
-        os.kill(broker.desk.host_pid, signal.SIGKILL)
+        os.kill(broker.backend.host_pid, signal.SIGKILL)
         orders.put("after")
         assert orders.stats().length == 2
 

@@ -161,7 +161,7 @@ def test_cancelling_what_drains_ends_the_grace(path: Path) -> None:
     async def cancelled() -> None:
         task = asyncio.create_task(main())
         await apoll(lambda: seen)
-        await apoll(lambda: broker.desk.events.count("drain_started"))
+        await apoll(lambda: broker.backend.events.count("drain_started"))
         task.cancel()
         with pytest.raises(asyncio.CancelledError):
             await task
@@ -272,7 +272,7 @@ def test_a_service_whose_store_has_stopped_ends_with_the_reason(path: Path) -> N
 
     def break_down() -> None:
         poll(lambda: broker.running)
-        broker.desk.store.stop(StoreFailed("the disk is gone"))  # type: ignore[attr-defined]
+        broker.backend.store.stop(StoreFailed("the disk is gone"))  # type: ignore[attr-defined]
 
     breaker = threading.Thread(target=break_down)
     breaker.start()
@@ -285,11 +285,11 @@ def test_a_service_whose_store_has_stopped_ends_with_the_reason(path: Path) -> N
 def test_a_store_that_stops_before_the_service_waits_ends_it_all_the_same(path: Path) -> None:
     broker = Broker(path)
     broker.start()
-    broker.desk.store.stop(StoreFailed("the disk is gone"))  # type: ignore[attr-defined]
+    broker.backend.store.stop(StoreFailed("the disk is gone"))  # type: ignore[attr-defined]
     stopped: list[str] = []
     with (
         pytest.raises(StoreFailed, match="the disk is gone"),
-        broker.backing.ending_on_failure(lambda: stopped.append("yes")),
+        broker.holder.node.stop_on_failure(lambda: stopped.append("yes")),
     ):
         assert stopped == ["yes"]
     broker.stop()

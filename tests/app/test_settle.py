@@ -26,7 +26,7 @@ def broker(host: Broker, clock: VirtualClock, tmp_path, request: pytest.FixtureR
     if request.param == "host":
         yield host
     else:
-        host.backing.wait_until_served()
+        host.wait_until_served()
         with Broker(tmp_path / "q.db", role="client", clock=clock) as client:
             yield client
 
@@ -62,7 +62,7 @@ def test_each_way_to_settle(host: Broker, orders: Queue[Any], clock: VirtualCloc
     assert {letter.detail for letter in orders.dead.list()} == {"not these"}
     assert len(orders.dead.list()) == 5
     clock.advance(11)
-    host.backing.desk.upkeep.round()  # type: ignore[attr-defined]  # nobody waits: it is due
+    host.holder.node.backend.upkeep.round()  # type: ignore[attr-defined]  # nobody waits: it is due
     assert bodies(orders) == [5, 6, 7, 8, 9]
     clock.advance(55)
     assert set(bodies(orders)) >= {10, 11, 12, 13, 14}

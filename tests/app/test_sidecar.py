@@ -14,9 +14,9 @@ from queue import SimpleQueue
 
 import msgspec
 import pytest
+from embedq.app.beside import Beside, _orders
 
 from embedq import Broker, EmbedqError, InvalidOption, Limits, StoreFailed, StoreFull
-from embedq.app.beside import Beside, _orders
 from embedq.app.settings import check, resolve
 from embedq.app.sidecar import Orders, Sidecar, Word
 from embedq.clock import SystemClock, VirtualClock
@@ -44,7 +44,7 @@ def handle(number):
 
 go_on, done = threading.Event(), []
 orders.put(1)
-print(broker.desk.host_pid, flush=True)
+print(broker.backend.host_pid, flush=True)
 broker.run()
 print("done", done, flush=True)
 """
@@ -72,7 +72,7 @@ def application(path: Path) -> Iterator[subprocess.Popen[str]]:
 
 
 def host_of(broker: Broker) -> int:
-    pid = broker.desk.host_pid  # type: ignore[attr-defined]
+    pid = broker.backend.host_pid  # type: ignore[attr-defined]
     assert isinstance(pid, int)
     return pid
 
@@ -259,7 +259,7 @@ def test_what_a_process_of_its_own_cannot_do_is_refused(
 
 def test_the_clock_of_the_system_is_everybodys(path: Path) -> None:
     with Broker(path, sidecar=True, clock=SystemClock()) as broker:
-        assert isinstance(broker.backing, Beside)
+        assert isinstance(broker.holder.node, Beside)
 
 
 def test_events_of_the_host_are_heard_in_the_application(path: Path) -> None:
@@ -299,7 +299,7 @@ from embedq import Broker
 for line in sys.stdin:
     with Broker(line.strip(), sidecar=True) as broker:
         broker.queue("orders").put("x")
-        print(broker.desk.host_pid, flush=True)
+        print(broker.backend.host_pid, flush=True)
         sys.stdin.readline()
     print("left", flush=True)
 """

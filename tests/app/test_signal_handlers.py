@@ -42,7 +42,7 @@ def during(broker: Broker, monkeypatch: pytest.MonkeyPatch) -> Iterator[Callable
 
     def set_up(call: Callable[[Broker], object]) -> None:
         signal.signal(signal.SIGUSR1, lambda *_: call(broker))
-        store: Any = broker.desk.store  # type: ignore[attr-defined]
+        store: Any = broker.backend.store  # type: ignore[attr-defined]
         for name in ("put", "commit"):
             monkeypatch.setattr(store, name, strike(getattr(store, name)))
 
@@ -103,7 +103,7 @@ def get_all(queue: Queue[bytes]) -> None:
 
 
 def back_up(queue: Queue[bytes]) -> None:
-    desk = cast("Desk", queue.broker.desk)
+    desk = cast("Desk", queue.broker.backend)
     desk.backup(f"{desk.path}.copy", overwrite=True)
 
 
@@ -116,7 +116,7 @@ def put_into_full(queue: Queue[bytes]) -> None:
 
 def get_and_extend(queue: Queue[bytes]) -> None:
     delivery = queue.get(timeout=0)
-    queue.broker.desk.extend(delivery.lease, 100)
+    queue.broker.backend.extend(delivery.lease, 100)
     delivery.ack()
 
 
@@ -127,10 +127,10 @@ ANYWHERE: dict[str, Callable[[Queue[bytes]], object]] = {
     "get nothing": get_all,
     "put into a full queue": put_into_full,
     "purge": lambda queue: queue.purge(),
-    "stats": lambda queue: queue.broker.desk.office.queue_stats(queue.name),
-    "upkeep": lambda queue: cast("Desk", queue.broker.desk).upkeep.round(),
+    "stats": lambda queue: queue.broker.backend.office.queue_stats(queue.name),
+    "upkeep": lambda queue: cast("Desk", queue.broker.backend).upkeep.round(),
     "backup": back_up,
-    "count": lambda queue: cast("Desk", queue.broker.desk).upkeep.count(),
+    "count": lambda queue: cast("Desk", queue.broker.backend).upkeep.count(),
 }
 
 
@@ -160,13 +160,13 @@ def handling() -> Iterator[Callable[[Callable[[], object]], list[object]]]:
 def test_a_handler_is_refused_wherever_its_thread_has_the_lock(broker, handling, outer, inner):
     """None of these calls waits for ever, and what they interrupt is done all the same."""
     told = handling(lambda: INNER[inner](broker))
-    writer = broker.desk.writer
+    writer = broker.backend.writer
     lock = writer.lock
     for number in range(1, 200):
         queue = broker.queue(f"{outer} {number}", bytes)
         queue.put(b"body")
         queue.put(b"late", delay="1h")
-        broker.desk.group(broker.desk.queues[queue.name])
+        broker.backend.group(broker.backend.queues[queue.name])
         writer.lock = Striking(lock, number)
         ANYWHERE[outer](queue)
         left, writer.lock = writer.lock.left, lock
@@ -182,7 +182,7 @@ def test_a_handler_is_refused_what_its_thread_is_just_loading(broker, handling, 
     queue = broker.queue("loaded", bytes)
     queue.put(b"body", delay=delay)
     told = handling(lambda: queue.get(timeout=0))
-    group = broker.desk.group(broker.desk.queues["loaded"])
+    group = broker.backend.group(broker.backend.queues["loaded"])
     group.loading = Striking(group.loading, 1)
     if delay is None:
         queue.get(timeout=0).ack()

@@ -1,6 +1,7 @@
 """Stored rows are shown as messages, whatever is left of them."""
 
 from embedq.app.stored import message_of
+
 from embedq.ids import MessageIds
 from embedq.storage.rows import Stored
 

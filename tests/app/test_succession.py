@@ -11,9 +11,9 @@ from contextlib import contextmanager
 from pathlib import Path
 
 import pytest
+from embedq.app.succession import Succession
 
 from embedq import Broker, StoreFailed, StoreInUse
-from embedq.app.succession import Succession
 from embedq.ipc.server import Server
 from embedq.storage.owners import owner_of
 from tests.processes import line_of
@@ -23,7 +23,7 @@ import sys, threading
 from embedq import Broker
 broker = Broker(sys.argv[1])
 broker.queue("orders", int).put(0)
-broker.backing.wait_until_served()
+broker.wait_until_served()
 print("serving", flush=True)
 sys.stdin.read()
 broker.stop()
@@ -162,7 +162,7 @@ def test_a_client_takes_over_when_its_host_is_gone(tmp_path: Path, how: str) -> 
     with host_process(path) as host, Broker(path) as broker:
         orders = broker.queue("orders", int)
         orders.put(1)
-        assert broker.desk.host_pid == host.pid  # type: ignore[attr-defined]
+        assert broker.backend.host_pid == host.pid  # type: ignore[attr-defined]
         if how == "killed":
             host.kill()
         else:
@@ -170,7 +170,7 @@ def test_a_client_takes_over_when_its_host_is_gone(tmp_path: Path, how: str) -> 
             host.stdin.close()
         host.wait()
         orders.put(2)
-        assert broker.desk.host_pid == os.getpid()  # type: ignore[attr-defined]
+        assert broker.backend.host_pid == os.getpid()  # type: ignore[attr-defined]
         assert sorted(delivery.body for delivery in orders.get_many(10, 5)) == [0, 1, 2]
     with Broker(path, role="host") as again:
         assert again.queue("orders").stats().length == 3

@@ -29,7 +29,7 @@ import sys
 from embedq import Broker
 broker = Broker(sys.argv[1], role="host")
 broker.queue("orders")
-broker.backing.wait_until_served()
+broker.wait_until_served()
 print("serving", flush=True)
 sys.stdin.read()
 """
@@ -109,7 +109,7 @@ def test_a_host_killed_under_sixteen_threads_loses_and_doubles_no_put(
         stored = Counter(int(message.body) for message in everything(orders))
         assert set(stored.values()) == {1}
         assert set(stored) >= {body for each in confirmed for body in each}
-        hosted_here = broker.desk.host_pid == os.getpid()  # type: ignore[attr-defined]
+        hosted_here = broker.backend.host_pid == os.getpid()  # type: ignore[attr-defined]
         assert hosted_here == (role == "auto")
 
 
@@ -152,7 +152,7 @@ def test_a_consumer_that_waits_while_there_is_no_host_drains_at_once(hosts: Host
 
     broker.start()
     hosts.end(host)
-    eventually(lambda: broker.desk.host_pid is None)  # type: ignore[attr-defined]
+    eventually(lambda: broker.backend.host_pid is None)  # type: ignore[attr-defined]
     stopper = threading.Thread(target=broker.stop)
     stopper.start()
     stopper.join(20)
@@ -182,7 +182,7 @@ print("ready", flush=True)
 for line in sys.stdin:
     broker = Broker(line.strip())
     broker.queue("orders").put("x")
-    print(isinstance(broker.backing, Hosted), flush=True)
+    print(isinstance(broker.holder.node, Hosted), flush=True)
     sys.stdin.readline()
     broker.stop()
     print("stopped", flush=True)

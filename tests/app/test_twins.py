@@ -5,9 +5,9 @@ from collections.abc import Callable, Iterator
 from typing import Any
 
 import pytest
+from embedq.app.group import Group
 
 from embedq import Broker, Delivery, Queue
-from embedq.app.group import Group
 from embedq.app.letters import DeadLetters
 
 CLASSES: list[type] = [Broker, Queue, Group, DeadLetters, Delivery]

@@ -27,7 +27,7 @@ EMBEDQ = [sys.executable, "-W", "error", "-m", "embedq"]
 def app(embedq) -> Iterator[Broker]:
     """An application that is the host, in this process: commands run beside it, in their own."""
     with Broker(embedq.db) as broker:
-        broker.backing.wait_until_served()
+        broker.wait_until_served()
         yield broker
 
 
@@ -67,7 +67,7 @@ def test_a_get_that_waits_is_woken_by_the_host(embedq, app):
         target=lambda: found.append(embedq.ok("get", "orders", "--timeout", "20s"))
     )
     waiter.start()
-    group = app.desk.existing_queue("orders").groups[0]
+    group = app.backend.existing_queue("orders").groups[0]
     eventually(lambda: group.waiters)
     orders.put("here")
     waiter.join(20)
@@ -81,7 +81,7 @@ def test_a_command_that_is_interrupted_while_it_waits_leaves_nobody_waiting(embe
     command = [*EMBEDQ, "--db", str(embedq.db), "get", "orders", "--timeout", "60s"]
     process = subprocess.Popen(command, cwd=ROOT, stderr=subprocess.PIPE, stdout=subprocess.PIPE)
     try:
-        group = app.desk.existing_queue("orders").groups[0]
+        group = app.backend.existing_queue("orders").groups[0]
         eventually(lambda: group.waiters, 30)
         process.terminate()
         process.communicate(timeout=20)
@@ -144,7 +144,7 @@ import sys
 from embedq import Broker
 broker = Broker(sys.argv[1])
 broker.queue("orders").get_many(1)
-broker.backing.wait_until_served()
+broker.wait_until_served()
 print("serving", flush=True)
 sys.stdin.read()
 """
@@ -168,7 +168,7 @@ def test_a_command_that_waits_never_becomes_the_host_for_others(embedq, tmp_path
         host.kill()
         host.communicate()
         with Broker(embedq.db, role="host") as app:  # nobody holds the file
-            app.backing.wait_until_served()
+            app.wait_until_served()
             app.queue("orders").put("of the next host")
             out, _ = waiter.communicate(timeout=40)
         assert json.loads(out)["body"] == "of the next host"

@@ -242,7 +242,7 @@ def test_it_ends_when_nothing_can_be_stored_any_more(tmp_path, monkeypatch):
         def _on_running(self, child: Child, note: dict) -> None:
             super()._on_running(child, note)
             assert self._host is not None
-            desk = self._host.desk
+            desk = self._host.backend
             assert isinstance(desk, Desk)
             assert isinstance(desk.store, SqliteStore)
             desk.store._stopped = StoreFailed("the disk is gone")

@@ -20,7 +20,7 @@ def test_three_commands_set_up_two_machines(embedq, tmp_path):
     assert embedq.json("keys", "list", "--keys", here)["clients"] == {"ada": ada}
     endpoint = f"tcp://127.0.0.1:{free_port()}"
     with Broker(tmp_path / "q.db", endpoint=endpoint, keys=here) as broker:
-        broker.backing.wait_until_served()
+        broker.wait_until_served()
         with Broker(endpoint, keys=there) as client:
             client.queue("orders").put("from afar")
         assert [message.body for message in broker.queue("orders").peek()] == [b"from afar"]
@@ -33,7 +33,7 @@ def test_a_command_works_at_a_host_of_another_machine(embedq, tmp_path, monkeypa
     endpoint = f"tcp://127.0.0.1:{free_port()}"
     monkeypatch.setenv("EMBEDQ_KEYS", "keys")
     with Broker(tmp_path / "q.db", endpoint=endpoint) as broker:
-        broker.backing.wait_until_served()
+        broker.wait_until_served()
         embedq.ok("put", "orders", "one", "--db", endpoint)
         assert embedq.ok("get", "orders", "--db", endpoint) == "one"
         code, error = embedq.error("peek", "orders", "--db", endpoint)

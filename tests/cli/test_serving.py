@@ -198,7 +198,7 @@ def test_a_file_says_queues_listeners_users_and_limits(tmp_path, env):
         assert json.loads(process.communicate(timeout=PATIENCE_S)[0])["event"] == "ended"
     with Broker(tmp_path / "conf" / "data" / "q.db") as broker:
         assert broker.queue("orders").stats().stored == 1
-        assert broker.desk.existing_queue("orders").policy.max_attempts == 7
+        assert broker.backend.existing_queue("orders").policy.max_attempts == 7
 
 
 @pytest.mark.parametrize(

@@ -1,0 +1,223 @@
+"""Lazy opening, closing and reopening of a broker's backend."""
+
+from __future__ import annotations
+
+import os
+import threading
+from collections.abc import Callable, Mapping
+from typing import TYPE_CHECKING, TypeAlias
+
+from embedq.app.roles import Node, open_node
+from embedq.app.settings import Settings, check_arguments, check_clock_and_limits, resolve
+from embedq.clock import Clock
+from embedq.errors import ForkedBroker, NotRunning, UsageError
+from embedq.events import Events, Listener, check_listener
+from embedq.limits import Limits
+
+if TYPE_CHECKING:
+    from embedq.broker.port import DeskPort, QueuePort
+
+#: A backend and its handle for one queue. The pair is valid until the backend is closed.
+OpenQueue: TypeAlias = "tuple[DeskPort, QueuePort]"
+
+
+class BackendHolder:
+    """Owns a broker's settings and its backend, which it opens on first use.
+
+    Queues and services refer to the holder and never store the backend. Queue declarations and
+    event subscriptions are applied again on every open. A broker can therefore be closed, pointed
+    at another database and reopened without invalidating the application's module-level objects.
+    """
+
+    def __init__(
+        self, arguments: Mapping[str, object], clock: Clock | None, limits: Limits
+    ) -> None:
+        self._arguments = check_arguments(arguments)
+        check_clock_and_limits(clock, limits)
+        self.clock = clock
+        self.limits = limits
+        self.lock = threading.RLock()
+        self.subscriptions = EventSubscriptions()
+        #: The open host or client, or None while the database is closed.
+        self.current: Node | None = None
+        self._settings: Settings | None = None
+        self._pinned: Settings | None = None
+        self._declarations: dict[str, dict[str, object]] = {}
+        self._queues: dict[str, OpenQueue] = {}
+        self._stopped = False
+        self._pid = os.getpid()
+
+    @property
+    def label(self) -> str:
+        """The broker's name in error messages."""
+        return f"Broker({self._arguments['path']!r})" if "path" in self._arguments else "Broker()"
+
+    @property
+    def settings(self) -> Settings:
+        """The effective settings, resolved on first access."""
+        if self._settings is None:
+            self._settings = resolve(self._arguments)
+        return self._settings
+
+    @property
+    def pinned_settings(self) -> Settings:
+        """The settings with absolute paths, fixed at first use so that chdir() has no effect."""
+        if self._pinned is None:
+            self._pinned = self.settings.with_absolute_paths()
+        return self._pinned
+
+    @property
+    def path(self) -> str:
+        """The database path. It is absolute once the database has been opened."""
+        return (self._pinned or self.settings).path
+
+    def override(self, arguments: Mapping[str, object]) -> None:
+        """Replace settings for the next open. Raises UsageError if the database is open."""
+        with self.lock:
+            if self.current is not None:
+                raise UsageError(
+                    f"cannot change the settings of {self.label}: the database is already open",
+                    hint="do not put or get messages at import time",
+                )
+            self._arguments.update(check_arguments(arguments))
+            self._settings = self._pinned = None
+
+    @property
+    def is_forked(self) -> bool:
+        """Whether the caller is a forked child of the process that owns the broker."""
+        return os.getpid() != self._pid
+
+    def check_fork(self) -> None:
+        """Raise ForkedBroker in a child process that was forked while the database was open.
+
+        A child adopts a broker that is not open, which supports servers that import the
+        application before they fork.
+        """
+        if self.is_forked:
+            if self.current is not None:
+                raise ForkedBroker(f"{self.label} was opened by the parent process before fork()")
+            self._pid = os.getpid()
+
+    @property
+    def node(self) -> Node:
+        """The host or client, opened if necessary."""
+        return self.current or self.open()
+
+    @property
+    def backend(self) -> DeskPort:
+        """The local or remote engine, opened if necessary."""
+        return self.node.backend
+
+    def open(self, *, reopen: bool = False) -> Node:
+        """Open the database if necessary. After `close`, raises NotRunning unless `reopen`."""
+        with self.lock:
+            self.check_fork()
+            if self.current is not None:
+                return self.current
+            if self._stopped and not reopen:
+                raise NotRunning(f"{self.label} was stopped")
+            node = open_node(self.pinned_settings, self.clock, self.limits)
+            backend: DeskPort = node.backend
+            try:
+                backend.redact = self.settings.redact
+                self.subscriptions.attach(backend.events)  # first, to receive startup events
+                backend.announce()
+                queues = {
+                    name: (backend, backend.declare(name, changes))
+                    for name, changes in self._declarations.items()
+                }
+                node.serve()
+            except BaseException:
+                self.subscriptions.detach()
+                node.close()
+                raise
+            self.current = node
+            self._queues = queues
+            self._stopped = False
+            return node
+
+    def close(self) -> None:
+        """Close the database or the connection. Idempotent."""
+        with self.lock:
+            self._queues = {}
+            node, self.current = self.current, None
+            self.subscriptions.detach()
+            self._stopped = True
+        if node is not None:
+            node.close()
+
+    def declare(self, name: str, changes: dict[str, object]) -> None:
+        """Record a queue declaration, and apply it now if the database is open."""
+        with self.lock:
+            self._declarations.setdefault(name, {}).update(changes)
+            if self.current is not None:
+                backend = self.backend
+                self._queues[name] = backend, backend.declare(name, changes)
+
+    def cached_queue(self, name: str) -> OpenQueue | None:
+        """Return the result of `open_queue` if it is available without blocking."""
+        return self._queues.get(name)
+
+    def open_queue(self, name: str) -> OpenQueue:
+        """Return the backend and a queue handle, opening the database if necessary."""
+        found = self._queues.get(name)
+        if found is None:
+            with self.lock:
+                backend = self.backend
+                found = self._queues.get(name)
+                if found is None:
+                    handle = backend.declare(name, self._declarations.get(name, {}))
+                    found = self._queues[name] = backend, handle
+        return found
+
+    async def aopen_queue(self, name: str) -> OpenQueue:
+        """Async version of `open_queue`."""
+        found = self._queues.get(name)
+        if found is not None:
+            return found
+        import asyncio  # noqa: PLC0415
+
+        return await asyncio.to_thread(self.open_queue, name)
+
+
+class EventSubscriptions:
+    """Event subscriptions that are reattached each time the database is opened. Thread-safe."""
+
+    def __init__(self) -> None:
+        self._lock = threading.Lock()
+        self._last_id = 0
+        self._subscriptions: dict[int, tuple[str, Listener, str | None]] = {}
+        self._detachers: dict[int, Callable[[], None]] = {}
+        self._events: Events | None = None
+
+    def add(self, event: str, listener: Listener, queue: str | None) -> Callable[[], None]:
+        """Subscribe `listener` and return a function that cancels the subscription."""
+        check_listener(event, listener, queue)
+        with self._lock:
+            self._last_id += 1
+            key = self._last_id
+            self._subscriptions[key] = (event, listener, queue)
+            if self._events is not None:
+                self._detachers[key] = self._events.on(event, listener, queue=queue)
+
+        def unsubscribe() -> None:
+            with self._lock:
+                self._subscriptions.pop(key, None)
+                detach = self._detachers.pop(key, None)
+            if detach is not None:
+                detach()
+
+        return unsubscribe
+
+    def attach(self, events: Events) -> None:
+        """Attach all subscriptions to a newly opened backend."""
+        with self._lock:
+            self._events = events
+            for key, (event, listener, queue) in self._subscriptions.items():
+                self._detachers[key] = events.on(event, listener, queue=queue)
+
+    def detach(self) -> None:
+        """Drop the references to a closed backend."""
+        with self._lock:
+            self._events = None
+            self._detachers = {}

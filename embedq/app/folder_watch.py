@@ -1,0 +1,328 @@
+"""`Queue.watch_folder`: put one message for each new or changed file in a folder.
+
+Each message has a dedup key derived from the file's path and content, with a 100-year window. The
+key is committed with the message, so neither a crash nor a second watching process can create a
+duplicate. No other state is stored, which means that every file is hashed again at startup.
+"""
+
+from __future__ import annotations
+
+import hashlib
+import logging
+import os
+import stat
+import threading
+from collections.abc import Iterator
+from contextlib import suppress
+from dataclasses import dataclass
+from fnmatch import fnmatchcase
+from pathlib import Path
+from typing import TYPE_CHECKING, Final, NamedTuple
+
+from embedq.app.options import Encoder, check_flag, invalid_value
+from embedq.clock import SystemClock, parse_duration
+from embedq.errors import EmbedqError
+from embedq.message import Draft
+from embedq.policy import Duration
+from embedq.workers.watcher import Eyes
+
+if TYPE_CHECKING:
+    from embedq.app.backend import BackendHolder
+
+_log = logging.getLogger("embedq")
+
+DEDUP_WINDOW_MS: Final = 100 * 365 * 24 * 3600 * 1000
+#: Rescan intervals in the absence of file system events: normally, and after an error.
+_RESCAN_S: Final = 10.0
+_RETRY_S: Final = 1.0
+#: Files per transaction.
+_BATCH_SIZE: Final = 100
+_PUT_TIMEOUT_S: Final = 1.0
+_CHUNK_BYTES: Final = 1 << 20
+_JOIN_TIMEOUT_S: Final = 3.0
+_SETTLE_MAX_S: Final = 3600.0
+
+
+@dataclass(frozen=True, slots=True)
+class WatchedFile:
+    """The body of a message put by `Queue.watch_folder`.
+
+    The file may have changed or been deleted by the time the message is handled.
+
+    Attributes:
+        path: The absolute path.
+        size: The size in bytes.
+        mtime: The modification time as a Unix timestamp.
+        sha256: The SHA-256 digest of the content, in hexadecimal.
+    """
+
+    path: str
+    size: int
+    mtime: float
+    sha256: str
+
+
+@dataclass(frozen=True, slots=True)
+class WatchOptions:
+    """The validated arguments of `Queue.watch_folder`. `settle` is in seconds."""
+
+    folder: Path
+    pattern: str
+    recursive: bool
+    settle: float
+    existing: bool
+
+
+def watch_options(
+    path: object, pattern: object, settle: Duration, *, recursive: bool, existing: bool
+) -> WatchOptions:
+    """Validate the arguments of `Queue.watch_folder`."""
+    text = os.fspath(path) if isinstance(path, str | os.PathLike) else ""
+    if not isinstance(text, str) or not text or "\0" in text:
+        raise invalid_value("path", path, "a folder path")
+    if not isinstance(pattern, str) or not pattern or "/" in pattern:
+        raise invalid_value("pattern", pattern, 'a file name pattern such as "*.csv"')
+    seconds = parse_duration(settle, "settle")
+    if not 0 <= seconds <= _SETTLE_MAX_S:
+        raise invalid_value("settle", settle, f"at most {_SETTLE_MAX_S:g} seconds")
+    check_flag(recursive, "recursive")
+    check_flag(existing, "existing")
+    return WatchOptions(Path(text).absolute(), pattern, recursive, seconds, existing)
+
+
+class _FileState(NamedTuple):
+    """Metadata that reveals a content change. Unlike mtime, ctime cannot be set back."""
+
+    size: int
+    mtime_ns: int
+    ctime_ns: int
+    inode: int
+
+
+class _Unreadable(Exception):
+    """The file cannot be turned into a message."""
+
+
+class FolderWatch:
+    """A background service that scans one folder and puts messages into a queue."""
+
+    def __init__(self, holder: BackendHolder, queue: str, options: WatchOptions) -> None:
+        self._holder = holder
+        self._queue = queue
+        self._options = options
+        self._encode = Encoder(queue, WatchedFile)
+        self._monotonic = SystemClock().monotonic
+        self._changed = threading.Event()
+        self._closed = threading.Event()
+        self._thread: threading.Thread | None = None
+
+    def start(self) -> None:
+        """Start the scanning thread."""
+        self._changed, self._closed = threading.Event(), threading.Event()
+        #: Files that have been put or skipped, and files that are waiting for the settle time.
+        self._known: dict[str, _FileState] = {}
+        self._unsettled: dict[str, tuple[_FileState, float]] = {}
+        self._root = ""
+        self._initial_scan = True
+        self._last_error = ""
+        self._watcher: Eyes | None = None
+        self._inode = (0, 0)
+        self._skip_existing = not self._options.existing
+        name = f"embedq-folder-{self._queue}"
+        self._thread = threading.Thread(target=self._run, name=name, daemon=True)
+        self._thread.start()
+
+    def stop(self) -> None:
+        """Stop the thread. Files that have not been put yet are found at the next start."""
+        self._closed.set()
+        self._changed.set()
+        if self._thread is not None:
+            self._thread.join(_JOIN_TIMEOUT_S)
+
+    def _run(self) -> None:
+        try:
+            while not self._closed.is_set():
+                self._changed.clear()
+                try:
+                    self._report_error(self._scan())
+                except Exception as error:  # noqa: BLE001 - the thread must keep running
+                    if repr(error) != self._last_error:
+                        _log.exception("scanning folder %s failed; retrying", self._options.folder)
+                    with suppress(Exception):  # already logged
+                        self._report_error(repr(error))
+                self._wait(failed=bool(self._last_error))
+        finally:
+            self._close_watcher()
+
+    def _wait(self, *, failed: bool) -> None:
+        settle = self._options.settle
+        if self._unsettled:
+            self._closed.wait(settle)
+            return
+        if self._changed.wait(_RETRY_S if failed else _RESCAN_S):
+            self._closed.wait(settle)
+
+    def _report_error(self, detail: str) -> None:
+        previous, self._last_error = self._last_error, detail
+        if detail and detail != previous:
+            self._emit("folder_trouble", path=str(self._options.folder), detail=detail)
+
+    def _emit(self, event: str, **fields: object) -> None:
+        backend, _ = self._holder.open_queue(self._queue)
+        backend.events.emit(event, times=1, queue=self._queue, **fields)
+
+    def _scan(self) -> str:
+        """Put all files that are ready. Return an error description, or "" on success."""
+        skip_existing, self._skip_existing = self._skip_existing, False
+        try:
+            self._root = os.path.realpath(self._options.folder)
+            watch_error = self._open_watcher()
+            found = dict(self._list_files())
+        except OSError as error:
+            self._close_watcher()
+            return error.strerror or str(error)
+        if skip_existing:
+            self._known = found
+        self._known = {path: s for path, s in self._known.items() if path in found}
+        ready = self._ready(found)
+        try:
+            put = sum(
+                self._put(ready[n : n + _BATCH_SIZE]) for n in range(0, len(ready), _BATCH_SIZE)
+            )
+        except EmbedqError as error:
+            return "" if self._closed.is_set() else error.message
+        if self._initial_scan and not self._unsettled:
+            self._initial_scan = False
+            self._emit("folder_watched", path=self._root, count=put)
+        return watch_error
+
+    def _open_watcher(self) -> str:
+        """Start the file watcher if needed, and return an error description or "".
+
+        Raises OSError if the folder does not exist.
+        """
+        status = os.stat(self._root)  # noqa: PTH116
+        inode = (status.st_dev, status.st_ino)
+        if self._watcher is not None and inode == self._inode:
+            return ""
+        self._close_watcher()  # the folder may have been replaced
+        watcher = Eyes(
+            [Path(self._root)], lambda _: self._changed.set(), recursive=self._options.recursive
+        )
+        watch_error = watcher.open()
+        if watch_error is None:
+            self._watcher, self._inode = watcher, inode
+            return ""
+        watcher.close()
+        return f"file system events are unavailable, polling instead: {watch_error}"
+
+    def _close_watcher(self) -> None:
+        if self._watcher is not None:
+            self._watcher.close()
+            self._watcher = None
+
+    def _list_files(self) -> Iterator[tuple[str, _FileState]]:
+        """Yield the path and state of every matching file."""
+        database = os.path.realpath(self._holder.path)
+        folders = [self._root]
+        while folders:
+            with os.scandir(folders.pop()) as entries:
+                for entry in entries:
+                    name = entry.name
+                    if name.startswith(".") and not self._options.pattern.startswith("."):
+                        continue
+                    if entry.is_dir(follow_symlinks=False):
+                        if self._options.recursive and not name.startswith("."):
+                            folders.append(entry.path)
+                    elif fnmatchcase(name, self._options.pattern):
+                        state = self._state(entry)
+                        if state is not None and not entry.path.startswith(database):
+                            yield entry.path, state
+
+    def _state(self, entry: os.DirEntry[str]) -> _FileState | None:
+        """Return the state of a regular file inside the folder, or None for anything else."""
+        if entry.is_symlink() and not self._is_inside(entry.path):
+            return None
+        try:
+            return _state_of(entry.stat())
+        except OSError:
+            return None  # deleted during the scan, or a dangling link
+
+    def _is_inside(self, path: str) -> bool:
+        return Path(os.path.realpath(path)).is_relative_to(self._root)
+
+    def _ready(self, found: dict[str, _FileState]) -> list[tuple[str, _FileState]]:
+        """Return the changed files that have been stable for the settle time."""
+        now = self._monotonic()
+        ready: list[tuple[str, _FileState]] = []
+        waiting: dict[str, tuple[_FileState, float]] = {}
+        for path, state in found.items():
+            if self._known.get(path) == state:
+                continue
+            before, since = self._unsettled.get(path, (state, now))
+            since = since if before == state else now
+            if now - since >= self._options.settle:
+                ready.append((path, state))
+            else:
+                waiting[path] = (state, since)
+        self._unsettled = waiting
+        return ready
+
+    def _put(self, batch: list[tuple[str, _FileState]]) -> int:
+        """Put one message per file and return the number that were not duplicates."""
+        backend, queue = self._holder.open_queue(self._queue)
+        done: dict[str, _FileState] = {}
+        drafts: list[Draft] = []
+        for path, state in batch:
+            if self._closed.is_set():
+                return 0
+            try:
+                file = self._read(path, state)
+            except (OSError, _Unreadable) as error:
+                text = getattr(error, "strerror", None) or str(error)
+                done[path] = state  # skip it until its content or permissions change
+                if not isinstance(error, FileNotFoundError):
+                    self._emit(
+                        "file_unreadable",
+                        path=os.fsencode(path).decode(errors="backslashreplace"),
+                        error=text,
+                    )
+                continue
+            if file is not None:
+                done[path] = state
+                drafts.append(self._draft(file))
+        receipts = backend.put_drafts(queue, drafts, _PUT_TIMEOUT_S) if drafts else []
+        self._known |= done
+        return sum(not receipt.duplicate for receipt in receipts)
+
+    def _read(self, path: str, state: _FileState) -> WatchedFile | None:
+        """Hash a file. Return None if it changed during the read or the watch is stopping."""
+        try:
+            path.encode()
+        except UnicodeEncodeError as error:
+            raise _Unreadable("the file name is not valid UTF-8") from error
+        # O_NONBLOCK prevents a hang if the file has been replaced by a named pipe.
+        flags = os.O_RDONLY | os.O_NONBLOCK | os.O_NOFOLLOW | os.O_CLOEXEC
+        digest = hashlib.sha256()
+        with open(os.open(os.path.realpath(path), flags), "rb", buffering=0) as file:  # noqa: PTH123
+            if not stat.S_ISREG(os.fstat(file.fileno()).st_mode):
+                raise _Unreadable("not a regular file")
+            while data := file.read(_CHUNK_BYTES):
+                digest.update(data)
+                if self._closed.is_set():
+                    return None
+            if _state_of(os.fstat(file.fileno())) != state:
+                self._unsettled[path] = (state, self._monotonic())
+                return None
+        return WatchedFile(path, state.size, state.mtime_ns / 1e9, digest.hexdigest())
+
+    def _draft(self, file: WatchedFile) -> Draft:
+        kind, body = self._encode(file)
+        key = hashlib.sha256(f"{file.path}\0{file.sha256}".encode()).hexdigest()
+        return Draft(body, kind, dedup_key=f"file:{key}", dedup_window_ms=DEDUP_WINDOW_MS)
+
+
+def _state_of(found: os.stat_result) -> _FileState | None:
+    if not stat.S_ISREG(found.st_mode):
+        return None
+    return _FileState(found.st_size, found.st_mtime_ns, found.st_ctime_ns, found.st_ino)

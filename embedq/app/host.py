@@ -1,0 +1,149 @@
+"""The host role: this process owns the database and serves it to clients over IPC."""
+
+from __future__ import annotations
+
+import os
+import threading
+from collections.abc import Callable, Iterator
+from contextlib import contextmanager
+from typing import TYPE_CHECKING
+
+from embedq.app.settings import MEMORY, Durability, Settings
+from embedq.clock import Clock
+from embedq.errors import EmbedqError, StoreClosed
+from embedq.limits import Limits
+
+# The engine and the server are imported on demand: clients need neither, and the server loads
+# asyncio and ZeroMQ.
+if TYPE_CHECKING:
+    from embedq.broker.desk import Desk
+    from embedq.broker.leases import Lease
+    from embedq.ipc.abroad import Listening
+    from embedq.ipc.calls import WorkerDeath
+    from embedq.ipc.server import Server
+
+
+def open_server(
+    path: str,
+    *,
+    durability: Durability,
+    limits: Limits,
+    endpoint: str | None,
+    keys: str | None,
+    clock: Clock | None = None,
+    on_empty: Callable[[bool], object] | None = None,
+) -> tuple[Desk, Server]:
+    """Open the engine and create its IPC server without starting it.
+
+    Raises StoreInUse if the database already has a host.
+    """
+    from embedq.broker.host import open_engine  # noqa: PLC0415
+    from embedq.ipc.place import sessions_left  # noqa: PLC0415
+    from embedq.ipc.server import Server  # noqa: PLC0415
+    from embedq.ipc.verbs import served  # noqa: PLC0415
+
+    tcp = _tcp_config(endpoint, keys)
+    engine = open_engine(
+        path, durability=durability, clock=clock, limits=limits, survivors=sessions_left(path)
+    )
+    try:
+        server = Server(
+            engine, path, verbs=served(engine.office), listening=tcp, on_empty=on_empty
+        )
+    except BaseException:
+        engine.close()  # otherwise the file lock would block every other process
+        raise
+    return engine, server
+
+
+def _tcp_config(endpoint: str | None, keys: str | None) -> Listening | None:
+    if endpoint is None or keys is None:
+        return None
+    from embedq.ipc.abroad import Listening  # noqa: PLC0415
+    from embedq.ipc.keys import host_keys  # noqa: PLC0415
+
+    return Listening(endpoint, host_keys(keys))
+
+
+class Host:
+    """A local engine and its IPC server. Raises StoreInUse if the database has a host."""
+
+    def __init__(self, settings: Settings, clock: Clock | None, limits: Limits) -> None:
+        self._server: Server | None = None
+        if settings.path == MEMORY:
+            from embedq.broker.host import open_engine  # noqa: PLC0415
+
+            self.backend = open_engine(MEMORY, clock=clock, limits=limits)
+        else:
+            self.backend, self._server = open_server(
+                settings.path,
+                durability=settings.durability,
+                limits=limits,
+                endpoint=settings.endpoint,
+                keys=settings.keys,
+                clock=clock,
+            )
+        self.path = self.backend.path
+        #: Identifies this process as the supervisor of its worker processes.
+        self.token = os.urandom(16)
+        self._startup: threading.Thread | None = None
+
+    def serve(self) -> None:
+        """Start the server in the background, because loading ZeroMQ takes about 50 ms."""
+        if self._server is not None:
+            thread = threading.Thread(
+                target=self._start_server,
+                args=(self._server,),
+                name="embedq-ipc-start",
+                daemon=True,
+            )
+            thread.start()
+            self._startup = thread
+
+    def _start_server(self, server: Server) -> None:
+        try:
+            server.start()
+        except EmbedqError as error:
+            # The socket is unusable, but this process can still use its own queues.
+            self.backend.events.emit("not_served", path=self.path, detail=error.message)
+        except BaseException as error:  # noqa: BLE001 - Broker.run() raises it
+            self.backend.abort("embedq-ipc-start", error)
+
+    def wait_until_served(self) -> None:
+        """Wait until the server has started or failed to start."""
+        if self._startup is not None:
+            self._startup.join()
+
+    def report_death(self, death: WorkerDeath) -> None:
+        """Report the exit of one of this process's workers."""
+        if self._server is not None:
+            self._server.report(death)
+
+    def check_caller(self) -> None:
+        """Raise UsageError in a signal handler that interrupted a commit on the same thread."""
+        self.backend.writer.check_caller()
+
+    @contextmanager
+    def stop_on_failure(self, stop: Callable[[], object]) -> Iterator[None]:
+        """Call `stop` if the store fails, and raise the failure when the block exits."""
+        unsubscribe = self.backend.events.on("store_failed", lambda _: stop())
+        try:
+            if self.backend.store.stopped is not None:
+                stop()  # the store failed before the subscription
+            yield
+        finally:
+            unsubscribe()
+        failure = self.backend.store.stopped
+        if failure is not None and not isinstance(failure, StoreClosed):
+            raise failure
+
+    def close(self) -> None:
+        """Stop the server and close the database. Clients keep their leases for the next host."""
+        self.wait_until_served()
+        client_leases: frozenset[Lease] = frozenset()
+        try:
+            if self._server is not None:
+                self._server.stop()
+                client_leases = self._server.outlived
+        finally:
+            self.backend.close(keep=client_leases)

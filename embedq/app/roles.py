@@ -1,0 +1,165 @@
+"""Role selection: open a database as its host, as a client, or as the client of a sidecar."""
+
+from __future__ import annotations
+
+import os
+import time
+from collections.abc import Iterator
+from functools import partial
+from pathlib import Path
+from typing import Final
+
+from embedq.app.client import Client
+from embedq.app.host import Host
+from embedq.app.settings import MEMORY, Settings
+from embedq.clock import Clock, SystemClock
+from embedq.errors import EmbedqError, InvalidOption, StoreInUse
+from embedq.ipc.address import is_address
+from embedq.limits import Limits
+from embedq.storage.placement import os_failure
+from embedq.workers.here import HERE, check_opening, is_worker
+
+#: How long a client waits for a host.
+CONNECT_TIMEOUT_S: Final = 5.0
+#: Attempts to open a locked database whose host does not accept connections (about 20 seconds).
+OPEN_ATTEMPTS: Final = 100
+_BACKOFF_STEP_S: Final = 0.05
+_BACKOFF_MAX_S: Final = 0.2
+
+#: This process's access to an open database.
+Node = Host | Client
+
+
+def open_node(settings: Settings, clock: Clock | None, limits: Limits) -> Node:
+    """Become the host of the database or connect to its host, creating its directory if needed.
+
+    A new host accepts clients only after `serve` is called.
+
+    Raises:
+        StoreInUse: Another process holds the database and does not accept connections.
+        NoHost: This process can only be a client, and there is no host.
+    """
+    if settings.path == MEMORY:
+        return Host(settings, clock, limits)
+    if is_worker():
+        return _connect_from_worker(settings, limits)
+    if is_address(settings.path):
+        return _connect(settings, clock, limits)
+    _make_directory(Path(settings.path))
+    if settings.sidecar:
+        return _connect_to_sidecar(settings, clock, limits)
+    if settings.role == "client":
+        return _connect(settings, clock, limits)
+    return _host_or_connect(settings, clock, limits)
+
+
+def _backoff() -> Iterator[float]:
+    return (min(attempt * _BACKOFF_STEP_S, _BACKOFF_MAX_S) for attempt in range(OPEN_ATTEMPTS))
+
+
+def _connect(settings: Settings, clock: Clock | None, limits: Limits) -> Client:
+    """Connect to a local or remote host, without failover."""
+    keys = None
+    if is_address(settings.path):
+        from embedq.ipc.keys import client_keys  # noqa: PLC0415
+
+        keys = client_keys(settings.keys or "")
+    return Client.connect(settings.path, limits, CONNECT_TIMEOUT_S, clock=clock, keys=keys)
+
+
+def _connect_from_worker(settings: Settings, limits: Limits) -> Client:
+    """Reuse the worker process's connection if it leads to the same database."""
+    check_opening()
+    backend = HERE.desk
+    if backend is not None and _identity(settings.path) == _identity(backend.path):
+        return Client(backend, shared=True)
+    return _connect(settings, None, limits)
+
+
+def _identity(path: str) -> str:
+    return path if is_address(path) else os.path.realpath(path)
+
+
+def _host_or_connect(settings: Settings, clock: Clock | None, limits: Limits) -> Node:
+    from embedq.ipc.place import find_host  # noqa: PLC0415
+
+    start_host = partial(_start_host, settings, clock, limits)
+    for delay in _backoff():
+        try:
+            return Host(settings, clock, limits)
+        except StoreInUse as error:
+            if settings.role == "host":
+                raise
+            in_use = error
+        if find_host(settings.path) is not None:
+            try:
+                return Client.connect(
+                    settings.path, limits, timeout=1.0, clock=clock, start_host=start_host
+                )
+            except EmbedqError as error:
+                if not error.retryable:
+                    raise
+        time.sleep(delay)
+    raise in_use
+
+
+def _start_host(settings: Settings, clock: Clock | None, limits: Limits) -> Host:
+    """Become the host during failover, and return once clients can connect."""
+    host = Host(settings, clock, limits)
+    try:
+        host.serve()
+        host.wait_until_served()
+    except BaseException:
+        host.close()
+        raise
+    return host
+
+
+def _connect_to_sidecar(settings: Settings, clock: Clock | None, limits: Limits) -> Client:
+    """Connect to the host, starting a sidecar now and whenever there is no host."""
+    from embedq.app import sidecar_launcher  # noqa: PLC0415
+    from embedq.ipc.place import find_host  # noqa: PLC0415
+
+    if not isinstance(clock, SystemClock | None):
+        raise InvalidOption(
+            "sidecar=True cannot be used with a custom clock, because the host is another process",
+            hint="remove either sidecar or clock",
+            argument="clock",
+        )
+    start = partial(sidecar_launcher.start_sidecar, sidecar_launcher.make_config(settings, limits))
+    in_use = StoreInUse(f"cannot connect to database {settings.path}: its host keeps changing")
+    for delay in _backoff():
+        started = None
+        try:
+            if find_host(settings.path) is None:
+                started = start()
+            return sidecar_launcher.SidecarClient.connect(
+                settings.path,
+                limits,
+                CONNECT_TIMEOUT_S,
+                clock=clock,
+                start_host=start,
+                host=started,
+            )
+        except StoreInUse as error:
+            in_use = error  # the host is starting, stopping, or does not accept connections
+        except BaseException as error:
+            if started is not None:
+                started.close()
+            if started is not None or not getattr(error, "retryable", False):
+                raise
+        time.sleep(delay)
+    raise in_use
+
+
+def _make_directory(path: Path) -> None:
+    try:
+        path.parent.mkdir(mode=0o700, parents=True, exist_ok=True)
+    except (FileExistsError, NotADirectoryError) as error:
+        raise InvalidOption(
+            f"invalid database path {str(path)!r}: {path.parent} is not a directory",
+            hint="check that no parent of the path is a file",
+            argument="path",
+        ) from error
+    except OSError as error:
+        raise os_failure(path, "create its directory", error) from error

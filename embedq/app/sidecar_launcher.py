@@ -1,0 +1,212 @@
+"""Starting a sidecar host process and connecting to it.
+
+Every process with `sidecar=True` tries to start a sidecar when there is no host. The database lock
+guarantees a single host; a separate launch lock only avoids starting redundant interpreters.
+"""
+
+from __future__ import annotations
+
+import fcntl
+import os
+import subprocess
+import sys
+import threading
+import time
+from collections.abc import Callable, Iterator, Mapping
+from contextlib import contextmanager, suppress
+from multiprocessing import spawn
+from typing import Any, Final
+
+import msgspec
+
+from embedq.app.client import Client
+from embedq.app.settings import Settings
+from embedq.app.sidecar import SidecarConfig
+from embedq.broker.redaction import Patterns
+from embedq.clock import SystemClock
+from embedq.errors import EmbedqError, StoreFailed, StoreInUse
+from embedq.events import Notice
+from embedq.ipc.failures import raised
+from embedq.ipc.frames import Failed
+from embedq.ipc.place import folder_of, make_folder
+from embedq.limits import Limits
+from embedq.storage.owners import owner_of
+
+#: How long the last client waits for the sidecar to close the database.
+_EXIT_TIMEOUT_S: Final = 10.0
+_POLL_S: Final = 0.005
+_MODULE: Final = "embedq.app.sidecar"
+_LOCK_NAME: Final = "sidecar.lock"
+
+
+def make_config(settings: Settings, limits: Limits) -> SidecarConfig:
+    """Return the sidecar configuration for `settings`, whose paths must be absolute."""
+    return SidecarConfig(
+        path=settings.path,
+        durability=settings.durability,
+        limits=limits,
+        redact=settings.redact.texts if isinstance(settings.redact, Patterns) else (),
+        parent_pid=os.getpid(),
+        endpoint=settings.endpoint,
+        keys=settings.keys,
+    )
+
+
+class SidecarProcess:
+    """A sidecar that is a child of this process."""
+
+    def __init__(self, process: subprocess.Popen[bytes]) -> None:
+        self._process = process
+        # Reap the child whenever it exits, so that it does not remain a zombie.
+        thread = threading.Thread(target=process.wait, name="embedq-sidecar", daemon=True)
+        thread.start()
+
+    def close(self) -> None:
+        """Ask the sidecar to exit. It keeps running while other clients are connected."""
+        self._process.terminate()
+
+
+def start_sidecar(config: SidecarConfig) -> SidecarProcess:
+    """Start a sidecar and return once it accepts connections.
+
+    An error that prevents the sidecar from opening the database is raised again here.
+
+    Raises:
+        StoreInUse: The database has a host, or another process is starting a sidecar.
+        StoreFailed: The process could not be started.
+    """
+    with _launch_lock(config.path):
+        owner = owner_of(config.path)
+        if owner is not None and owner.alive:
+            raise StoreInUse(f"database {config.path} already has a host", pid=owner.pid)
+        process = _spawn(config)
+        try:
+            failure = _read_startup_error(process, config)
+        except BaseException:
+            process.kill()
+            process.wait()
+            raise
+    if failure:
+        process.wait()
+        raise raised(msgspec.json.decode(failure, type=Failed))
+    return SidecarProcess(process)
+
+
+@contextmanager
+def _launch_lock(path: str) -> Iterator[None]:
+    """Hold the launch lock, or raise StoreInUse if another process holds it.
+
+    This is a POSIX record lock, so forked children do not inherit it.
+    """
+    lock_path = make_folder(folder_of(path)) / _LOCK_NAME
+    try:
+        fd = os.open(lock_path, os.O_RDWR | os.O_CREAT | os.O_CLOEXEC | os.O_NOFOLLOW, 0o600)
+    except OSError as error:
+        raise StoreFailed(f"cannot open {lock_path}: {error.strerror}") from error
+    try:
+        try:
+            fcntl.lockf(fd, fcntl.LOCK_EX | fcntl.LOCK_NB)
+        except OSError as error:
+            raise StoreInUse(f"database {path}: another process is starting a sidecar") from error
+        yield
+    finally:
+        os.close(fd)
+
+
+def _spawn(config: SidecarConfig) -> subprocess.Popen[bytes]:
+    # A new session shields the sidecar from Ctrl-C, so that the application can still drain.
+    try:
+        process = subprocess.Popen(  # noqa: S603
+            [_interpreter(), "-P", "-m", _MODULE, config.path],
+            stdin=subprocess.PIPE,
+            stdout=subprocess.PIPE,
+            stderr=None if _is_open(2) else subprocess.DEVNULL,
+            env=_environment(os.environ),
+            cwd="/",
+            start_new_session=True,
+        )
+    except OSError as error:
+        raise StoreFailed(
+            f"database {config.path}: cannot start the sidecar: {error.strerror}",
+            hint="check the system's process and memory limits, or disable sidecar",
+        ) from error
+    assert process.stdin is not None  # noqa: S101
+    try:
+        process.stdin.write(msgspec.json.encode(config) + b"\n")
+        process.stdin.close()
+    except OSError:
+        pass  # the sidecar has exited; _read_startup_error reports why
+    return process
+
+
+def _read_startup_error(process: subprocess.Popen[bytes], config: SidecarConfig) -> bytes | None:
+    """Wait for startup, and return the encoded error or None on success."""
+    assert process.stdout is not None  # noqa: S101
+    with process.stdout as stdout:
+        line: bytes = stdout.readline().strip()
+    if not line:
+        code = process.wait()
+        raise StoreFailed(
+            f"database {config.path}: the sidecar exited during startup with "
+            + (f"signal {-code}" if code < 0 else f"exit code {code}"),
+            hint="see this process's standard error for the sidecar's output",
+        )
+    return None if line == b"null" else line
+
+
+def _interpreter() -> str:
+    return os.fsdecode(spawn.get_executable() or sys.executable)
+
+
+def _environment(environment: Mapping[str, str]) -> dict[str, str]:
+    """Return `environment` with this process's import path, so the same embedq is imported."""
+    folders = []
+    for entry in sys.path:
+        with suppress(FileNotFoundError):  # a relative entry, and the working directory is gone
+            folders.append(os.path.abspath(entry))  # noqa: PTH100
+    found = [each for each in folders if os.pathsep not in each]
+    return {**environment, "PYTHONPATH": os.pathsep.join(found)}
+
+
+def _is_open(descriptor: int) -> bool:
+    try:
+        os.fstat(descriptor)
+    except OSError:
+        return False
+    return True
+
+
+class SidecarClient(Client):
+    """A client that starts a sidecar when needed. An existing host is used as it is."""
+
+    @contextmanager
+    def stop_on_failure(self, stop: Callable[[], object]) -> Iterator[None]:
+        """Call `stop` if the host's store fails, and raise the failure when the block exits."""
+        failures: list[Mapping[str, Any]] = []
+
+        def on_failure(notice: Notice) -> None:
+            failures.append(notice.fields)
+            stop()
+
+        unsubscribe = self.backend.events.on("store_failed", on_failure)
+        try:
+            with super().stop_on_failure(stop):
+                yield
+        finally:
+            unsubscribe()
+        if failures:
+            message, _, hint = str(failures[0].get("detail")).partition("\nhint: ")
+            raise raised(Failed(0, str(failures[0].get("code")), message, hint or None, {}))
+
+    def close(self) -> None:
+        """Disconnect. The last client also waits until the sidecar has closed the database."""
+        super().close()
+        deadline = SystemClock().monotonic() + _EXIT_TIMEOUT_S
+        while SystemClock().monotonic() < deadline:
+            try:
+                owner = owner_of(self.path)
+            except EmbedqError:
+                return  # the lock file is missing or unreadable
+            if owner is None or not owner.alive or owner.socket:
+                return
+            time.sleep(_POLL_S)

@@ -1,0 +1,71 @@
+"""Build the Spark data source options that locate a queue.
+
+Spark runs readers and writers in other processes, so every option must be a string.
+"""
+
+from __future__ import annotations
+
+import json
+import os
+import re
+from collections.abc import Mapping
+from typing import Any, Final
+
+from embedq.app.backend import BackendHolder
+from embedq.app.options import invalid_value
+from embedq.app.settings import MEMORY
+from embedq.errors import InvalidOption
+from embedq.ipc.address import is_address
+
+_OPTION_NAME: Final = re.compile("[A-Za-z][A-Za-z0-9.]*")
+_EXPECTED: Final = "a string, number, boolean, path or JSON-compatible mapping"
+
+
+def build_spark_options(
+    holder: BackendHolder, queue: str, overrides: Mapping[str, object]
+) -> dict[str, str]:
+    """Implement `Queue.spark_options`."""
+    converted = {name: _to_string(name, value) for name, value in overrides.items()}
+    settings = holder.pinned_settings
+    if settings.path == MEMORY:
+        raise InvalidOption(
+            f"Spark cannot access queue {queue!r} because its broker is in memory",
+            hint="create the Broker with a file path",
+            argument="path",
+        )
+    holder.open_queue(queue)
+    holder.node.wait_until_served()
+    options: dict[str, str | None] = {"endpoint": settings.path, "queue": queue}
+    if is_address(settings.path):
+        options["keys"] = settings.keys
+    else:
+        options["path"] = settings.path
+    if "," in queue or queue != queue.strip():
+        options["subscribePattern"] = re.escape(queue)  # `subscribe` is a comma-separated list
+    else:
+        options["subscribe"] = queue
+    return {name: value for name, value in (options | converted).items() if value is not None}
+
+
+def _to_string(name: str, value: object) -> str | None:
+    if _OPTION_NAME.fullmatch(name) is None:
+        raise InvalidOption(
+            f"invalid Spark option name {name!r}",
+            hint="option names are camelCase, such as maxHold",
+            argument=name,
+        )
+    kind: Any = type(value)
+    if value is None or kind is str:
+        return value  # type: ignore[return-value]
+    if kind is bool:
+        return str(value).lower()
+    if kind is int or kind is float:
+        return str(value)
+    if isinstance(value, os.PathLike):
+        return os.path.abspath(os.fsdecode(value))  # noqa: PTH100
+    if isinstance(value, Mapping):
+        try:
+            return json.dumps(dict(value))
+        except (TypeError, ValueError) as error:
+            raise invalid_value(name, value, _EXPECTED) from error
+    raise invalid_value(name, value, _EXPECTED)
