@@ -24,10 +24,10 @@ from embedq.clock import SystemClock, parse_duration
 from embedq.errors import EmbedqError
 from embedq.message import Draft
 from embedq.policy import Duration
-from embedq.workers.watcher import Eyes
 
 if TYPE_CHECKING:
     from embedq.app.backend import BackendHolder
+    from embedq.workers.eyes import Eyes
 
 _log = logging.getLogger("embedq")
 
@@ -201,6 +201,8 @@ class FolderWatch:
 
         Raises OSError if the folder does not exist.
         """
+        from embedq.workers.eyes import Eyes  # noqa: PLC0415  # loads watchdog
+
         status = os.stat(self._root)  # noqa: PTH116
         inode = (status.st_dev, status.st_ino)
         if self._watcher is not None and inode == self._inode:

@@ -31,7 +31,7 @@ def open_server(
     endpoint: str | None,
     keys: str | None,
     clock: Clock | None = None,
-    on_empty: Callable[[bool], object] | None = None,
+    on_empty: Callable[[bool], None] = lambda _: None,
 ) -> tuple[Desk, Server]:
     """Open the engine and create its IPC server without starting it.
 

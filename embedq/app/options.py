@@ -12,7 +12,7 @@ from typing import Any, Final, TypedDict
 import msgspec
 
 from embedq.clock import parse_duration
-from embedq.errors import InvalidOption, InvalidPayload, LimitExceeded, shown
+from embedq.errors import InvalidOption, InvalidPayload, LimitExceeded, short_repr
 from embedq.ids import SEQ_MAX
 from embedq.limits import LIMITS, Limits
 from embedq.message import Draft, draft
@@ -71,7 +71,7 @@ def invalid_value(
 ) -> InvalidOption:
     """Return the error for an argument whose value is not what was expected."""
     return InvalidOption(
-        f"{argument} must be {expected}, got {shown(value)}", hint=hint, argument=argument
+        f"{argument} must be {expected}, got {short_repr(value)}", hint=hint, argument=argument
     )
 
 
@@ -207,7 +207,7 @@ class Encoder:
     def __init__(self, queue: str, body_type: object) -> None:
         if _is_value(body_type):
             raise InvalidOption(
-                f"queue {queue!r}: type must be a class or type annotation, got {shown(body_type)}",
+                f"queue {queue!r}: type must be a class or annotation, got {short_repr(body_type)}",
                 hint='pass the class itself, as in broker.queue("orders", Order)',
                 argument="type",
             )
@@ -231,7 +231,7 @@ class Encoder:
 
 
 def _type_name(kind: object) -> str:
-    return kind.__qualname__ if isinstance(kind, type) else shown(kind)
+    return kind.__qualname__ if isinstance(kind, type) else short_repr(kind)
 
 
 def _accepted_classes(kind: object) -> tuple[type, ...] | None:
@@ -325,7 +325,7 @@ def make_drafts(
     for kind, data in _encode_all(encode_body, bodies):
         if drafts and key is not None:
             raise InvalidOption(
-                f"queue {queue!r}: dedup_key={shown(key)} cannot be used with more than one body",
+                f"queue {queue!r}: dedup_key={short_repr(key)} cannot be used with more than one body",
                 hint="put each message separately, with its own key",
                 argument="dedup_key",
             )

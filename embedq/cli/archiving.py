@@ -14,7 +14,7 @@ from embedq.cli import output
 from embedq.cli.asked import Asked, pass_asked
 from embedq.cli.showing import counted
 from embedq.cli.spark import asks_spark, running, source_of
-from embedq.printable import plain
+from embedq.printable import escape_controls
 
 _FEEDS = ("history", "messages", "dead")
 
@@ -72,5 +72,5 @@ def archive(
         output.document({"folder": os.path.abspath(folder), "written": told})  # noqa: PTH100
         return
     for feed, one in done.items():
-        where = plain(os.path.join(folder, feed))  # noqa: PTH118  # as it was written
+        where = escape_controls(os.path.join(folder, feed))  # noqa: PTH118  # as it was written
         output.say(f"{counted(one.rows, 'new row')} in {where}")

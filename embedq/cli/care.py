@@ -16,7 +16,7 @@ from embedq.cli import access, output
 from embedq.cli.asked import Asked, asks, json_option, pass_asked
 from embedq.cli.exits import Exit
 from embedq.cli.showing import counted, number
-from embedq.printable import plain
+from embedq.printable import escape_controls
 
 if TYPE_CHECKING:
     from embedq.storage.inspect import Finding
@@ -29,8 +29,8 @@ _FEW: Final = 10
 def finding_text(finding: Finding) -> str:
     """Return a finding for people."""
     severity = str(finding.severity)
-    text = f"{click.style(severity, fg=_COLOURS[severity])}: {plain(finding.what)}"
-    return f"{text}\n  {plain(finding.hint)}" if finding.hint else text
+    text = f"{click.style(severity, fg=_COLOURS[severity])}: {escape_controls(finding.what)}"
+    return f"{text}\n  {escape_controls(finding.hint)}" if finding.hint else text
 
 
 def json_finding(finding: Finding) -> dict[str, str]:
@@ -70,7 +70,7 @@ def check(asked: Asked) -> int:
             output.say(finding_text(finding))
         verdict = "sound" if report.sound else "damaged"
         output.say(
-            f"{plain(report.path)} is {verdict}: {counted(report.pages, 'page')}, "
+            f"{escape_controls(report.path)} is {verdict}: {counted(report.pages, 'page')}, "
             f"{counted(report.messages, 'message')}, {counted(report.letters, 'dead letter')}"
         )
     return Exit.OK if report.sound else Exit.DAMAGE
@@ -101,7 +101,7 @@ def backup(asked: Asked, target: str, *, overwrite: bool) -> None:
         )
     else:
         output.say(
-            f"{plain(str(report.path))}: {counted(report.messages, 'message')}, "
+            f"{escape_controls(str(report.path))}: {counted(report.messages, 'message')}, "
             f"{counted(report.pages, 'page')}, {report.seconds:.1f} s"
         )
 
@@ -142,11 +142,11 @@ def salvage(asked: Asked, source: str, target: str) -> int:
     else:
         counts = saved.counts
         output.say(
-            f"{plain(str(saved.path))}: {counted(counts['msg'], 'message')}, "
+            f"{escape_controls(str(saved.path))}: {counted(counts['msg'], 'message')}, "
             f"{counted(counts['dead'], 'dead letter')} in {counted(counts['queue'], 'queue')}"
         )
         for text in (*_losses(saved.lost), *saved.notes):
-            output.say(plain(text))
+            output.say(escape_controls(text))
         if saved.damaged:
             output.say(f"{counted(saved.damaged, 'dead letter')} because of damaged content")
         if not lost:

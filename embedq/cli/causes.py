@@ -17,7 +17,7 @@ from embedq.cli.asked import Asked, pass_asked
 from embedq.cli.showing import ABSENT, counted, cut, iso, number, table, when
 from embedq.cli.spark import asks_spark, running, source_of
 from embedq.lifecycle import Reason
-from embedq.printable import plain
+from embedq.printable import escape_controls
 
 if TYPE_CHECKING:
     from embedq.message import Receipt
@@ -142,10 +142,10 @@ def redrive(
 
     options = source_of(asked, [queue])
     with running(asked, conf, quiet=quiet) as (spark, steps):
-        steps(f"redriving {plain(queue)}")
+        steps(f"redriving {escape_controls(queue)}")
         moved = move(spark, options, _AtTheHost(asked, queue), fingerprints, by=_BY)
     if asked.json:
         output.document({"queue": queue, "redriven": moved})
     else:
-        output.say(f"{counted(moved, 'dead letter')} put again into {plain(queue)}")
+        output.say(f"{counted(moved, 'dead letter')} put again into {escape_controls(queue)}")
     return 0 if moved else 1

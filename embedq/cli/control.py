@@ -13,7 +13,7 @@ import click
 from embedq.cli import access, output
 from embedq.cli.asked import Asked, asks, pass_asked
 from embedq.cli.showing import counted
-from embedq.printable import plain
+from embedq.printable import escape_controls
 
 
 @click.command()
@@ -46,7 +46,7 @@ def _set_paused(asked: Asked, queue: str, *, paused: bool) -> None:
         output.document({"queue": queue, "paused": paused, "changed": changed})
     else:
         before = "" if changed else " already"
-        output.say(f"{plain(queue)} is{before} {'paused' if paused else 'running'}")
+        output.say(f"{escape_controls(queue)} is{before} {'paused' if paused else 'running'}")
 
 
 @click.command()
@@ -64,7 +64,7 @@ def purge(asked: Asked, queue: str, group: str | None, *, yes: bool) -> None:
     confirm(f"Remove all messages {what}?", yes=yes)
     with (
         access.desk_of(asked) as desk,
-        output.Progress(f"purging {plain(queue)}", as_json=asked.json) as bar,
+        output.Progress(f"purging {escape_controls(queue)}", as_json=asked.json) as bar,
     ):
         access.queue_in(desk, queue)  # refuses a wrong name, naming the others
         removed = desk.office.purge(queue, group, progress=bar)
@@ -80,7 +80,7 @@ def confirm(question: str, *, yes: bool) -> None:
         return
     if not _can_ask():
         raise click.UsageError("this removes messages: say --yes")
-    if not click.confirm(plain(question), err=True):
+    if not click.confirm(escape_controls(question), err=True):
         raise click.Abort
 
 

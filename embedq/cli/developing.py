@@ -31,7 +31,7 @@ from embedq.clock import SystemClock
 from embedq.errors import EmbedqError, InvalidOption
 from embedq.events import Notice
 from embedq.net.shared_sockets import SocketHolder
-from embedq.printable import plain
+from embedq.printable import escape_controls
 from embedq.workers.reload import Changes, Sources
 
 #: Python looks at signals only when the main thread wakes.
@@ -88,9 +88,9 @@ class Log:
             told = {"event": event, "at": now.isoformat(timespec="milliseconds"), "text": text}
             output.line(told | ({"detail": below} if below else {}))
         else:
-            output.say(f"{now:%H:%M:%S}  {event:8}  {plain(text)}")
+            output.say(f"{now:%H:%M:%S}  {event:8}  {escape_controls(text)}")
             if below:
-                output.say(plain(below.rstrip(), keep="\n"))
+                output.say(escape_controls(below.rstrip(), keep="\n"))
         output.flush()
 
 

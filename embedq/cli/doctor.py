@@ -20,7 +20,7 @@ from embedq.cli.looking import host_for_json, host_text
 from embedq.cli.showing import counted, fields
 from embedq.errors import EmbedqError, NotAnEmbedqFile, SchemaTooNew, StoreCorrupt
 from embedq.limits import LIMITS
-from embedq.printable import plain
+from embedq.printable import escape_controls
 from embedq.storage.census import take
 from embedq.storage.inspect import Finding, Severity
 from embedq.storage.onlooker import Onlooker
@@ -74,7 +74,7 @@ def doctor(asked: Asked, *, skip_check: bool) -> int:
             _counted(sum(finding.severity is severity for finding in findings), severity)
             for severity in order
         )
-        output.say(f"{plain(path)}: {counts}")
+        output.say(f"{escape_controls(path)}: {counts}")
     damaged = any(finding.severity is Severity.DAMAGE for finding in findings)
     return Exit.DAMAGE if damaged else Exit.OK
 

@@ -16,7 +16,7 @@ from embedq.cli import output
 from embedq.cli.asked import Asked, asks, pass_asked
 from embedq.cli.showing import table
 from embedq.errors import EmbedqError, StoreFailed
-from embedq.printable import plain
+from embedq.printable import escape_controls
 
 if TYPE_CHECKING:
     from collections.abc import Callable, Iterator
@@ -96,7 +96,7 @@ def new(asked: Asked, name: str, host: str | None, folder: str | None) -> None:
         output.document({"name": name, "public": pair.public.hex(), "secret_file": str(secret)})
         return
     output.say(pair.public.hex())
-    text = f"the secret key is in {plain(str(secret))}: it never leaves this machine"
+    text = f"the secret key is in {escape_controls(str(secret))}: it never leaves this machine"
     output.note(text, as_json=False)
 
 
@@ -120,7 +120,7 @@ def allow(asked: Asked, name: str, key: str, folder: str | None) -> None:
     if asked.json:
         output.document({"name": name, "public": public.hex(), "file": str(file)})
         return
-    output.say(f"{name} may connect; remove {plain(str(file))} to take that back")
+    output.say(f"{name} may connect; remove {escape_controls(str(file))} to take that back")
 
 
 @click.command("list")

@@ -20,7 +20,7 @@ from embedq.cli.showing import age, body_text, counted, cut, fields, iso, previe
 from embedq.errors import UnknownMessage
 from embedq.lifecycle import Reason
 from embedq.payload import content_type
-from embedq.printable import plain
+from embedq.printable import escape_controls
 
 if TYPE_CHECKING:
     from embedq.broker.letters import Letters
@@ -179,7 +179,7 @@ def _letter_text(letter: DeadLetter) -> str:
                 ("priority", str(letter.priority)),
                 ("ordering key", letter.ordering_key or ""),
                 ("content type", content_type(letter.kind)),
-                *((f"header {plain(n)}", v) for n, v in (letter.headers or {}).items()),
+                *((f"header {escape_controls(n)}", v) for n, v in (letter.headers or {}).items()),
             ]
         )
     ]
@@ -193,12 +193,12 @@ def _attempt_text(record: AttemptRecord) -> str:
     took = None if record.ended_ms is None else (record.ended_ms - record.started_ms) / 1000
     head = f"attempt {record.attempt}: {outcome} after {age(took)}, {when(record.started_ms)}"
     if record.worker:
-        head += f", {plain(record.worker)}"
+        head += f", {escape_controls(record.worker)}"
     error = record.error
     if error is None:
         return head
-    text = f"{head}\n  {plain(error.type)}: {plain(error.message)}"
-    lines = [plain(line) for line in error.traceback.splitlines()]
+    text = f"{head}\n  {escape_controls(error.type)}: {escape_controls(error.message)}"
+    lines = [escape_controls(line) for line in error.traceback.splitlines()]
     return "\n".join([text, *(f"  | {line}" for line in lines)])
 
 
@@ -288,7 +288,7 @@ def redrive(
     from embedq.app.letters import DeadLetters  # noqa: PLC0415  # not for --help
 
     _check_choice(ids, filters, everything=everything)
-    label = f"redriving {plain(queue)}"
+    label = f"redriving {escape_controls(queue)}"
     with (
         access.desk_of(asked) as desk,
         output.Progress(label, as_json=asked.json) as bar,
@@ -306,7 +306,9 @@ def redrive(
         told = [{"id": receipt.id, "seq": receipt.seq} for receipt in receipts]
         output.document({"queue": queue, "redriven": len(receipts), "messages": told})
     else:
-        output.say(f"{counted(len(receipts), 'dead letter')} put again into {plain(queue)}")
+        output.say(
+            f"{counted(len(receipts), 'dead letter')} put again into {escape_controls(queue)}"
+        )
 
 
 @click.command("purge")
@@ -334,7 +336,9 @@ def purge(
     confirm(f"Remove dead letters of {queue!r}?", yes=yes)
     with (
         access.desk_of(asked) as desk,
-        output.Progress(f"purging dead letters of {plain(queue)}", as_json=asked.json) as bar,
+        output.Progress(
+            f"purging dead letters of {escape_controls(queue)}", as_json=asked.json
+        ) as bar,
     ):
         letters = DeadLetters(desk, access.queue_in(desk, queue))
         total = min(limit or len(letters), len(letters)) if everything else 0

@@ -20,7 +20,7 @@ import click
 
 from embedq.clock import Clock, SystemClock
 from embedq.errors import EmbedqError
-from embedq.printable import plain
+from embedq.printable import escape_controls
 
 _BAR: Final = 30
 _REDRAW_S: Final = 0.1
@@ -94,7 +94,7 @@ def note(text: str, *, as_json: bool) -> None:
     """Tell people something beside the result; nothing with --json."""
     if not as_json:
         with suppress(OSError):  # a note that nobody can read is no reason to fail
-            click.echo(plain(text), err=True)
+            click.echo(escape_controls(text), err=True)
 
 
 def complain(
@@ -105,9 +105,9 @@ def complain(
         told = {"code": code, "message": message, "hint": hint, **_plain_details(details)}
         text = _json({"error": told})
     else:
-        text = f"error: {plain(message)}"
+        text = f"error: {escape_controls(message)}"
         if hint:
-            text += f"\nhint: {plain(hint)}"
+            text += f"\nhint: {escape_controls(hint)}"
     with suppress(OSError):  # then only the exit code is left to tell
         click.echo(text, err=True)
 

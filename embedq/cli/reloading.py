@@ -16,7 +16,7 @@ from typing import TYPE_CHECKING, Any, Self
 
 from embedq.cli import output
 from embedq.errors import EmbedqError
-from embedq.printable import plain
+from embedq.printable import escape_controls
 
 if TYPE_CHECKING:
     from embedq.app.listeners import BrokerListener
@@ -77,7 +77,7 @@ class Reloading:
             output.line({"event": "reloaded", "listeners": reloaded, "kept": kept})
         else:
             for url, error in failed.items():
-                output.say(f"kept      {plain(url)}: {plain(error.message)}")
+                output.say(f"kept      {escape_controls(url)}: {escape_controls(error.message)}")
             for url in reloaded:
-                output.say(f"reloaded  {plain(url)}")
+                output.say(f"reloaded  {escape_controls(url)}")
         output.flush()

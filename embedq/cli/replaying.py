@@ -21,7 +21,7 @@ from embedq.cli.spark import asks_spark, running, source_of
 from embedq.errors import InvalidOption
 from embedq.lifecycle import Outcome
 from embedq.names import check_queue_name
-from embedq.printable import plain
+from embedq.printable import escape_controls
 
 _OUTCOMES = [outcome.name.lower() for outcome in Outcome]
 
@@ -91,7 +91,7 @@ def replay(
         _served(asked, target) as to,
         running(asked, conf, quiet=quiet) as (spark, steps),
     ):
-        doing = f"replaying into {plain(target)}"
+        doing = f"replaying into {escape_controls(target)}"
         steps(doing)
         done = put(
             spark,
@@ -104,7 +104,7 @@ def replay(
     if asked.json:
         output.document({"queue": target, **done._asdict()})
         return
-    output.say(f"{counted(done.put, 'message')} put into {plain(target)}")
+    output.say(f"{counted(done.put, 'message')} put into {escape_controls(target)}")
     before = done.found - done.gone - done.put
     if before:
         output.note(

@@ -14,7 +14,7 @@ from embedq.cli import output
 from embedq.cli.asked import Asked, pass_asked
 from embedq.cli.showing import number
 from embedq.cli.spark import asks_spark, running, source_of
-from embedq.printable import plain
+from embedq.printable import escape_controls
 
 
 @click.command()
@@ -63,4 +63,4 @@ def report(
         )
     else:
         deliveries = "delivery" if done.deliveries == 1 else "deliveries"
-        output.say(f"{number(done.deliveries)} {deliveries}: {plain(str(done.page))}")
+        output.say(f"{number(done.deliveries)} {deliveries}: {escape_controls(str(done.page))}")

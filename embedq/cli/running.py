@@ -17,7 +17,7 @@ from embedq.cli.asked import Asked, asks, pass_asked, seconds
 from embedq.cli.logs import leave_to_application
 from embedq.cli.stopping import signal_is_for_consumers
 from embedq.errors import QueueNotFound
-from embedq.printable import plain
+from embedq.printable import escape_controls
 from embedq.workers.spec import PROCESSES_MAX
 
 if TYPE_CHECKING:
@@ -82,7 +82,7 @@ def _loaded(application: str) -> Broker:
         return load(application)
     except NoApplication as error:
         if error.traceback:
-            click.echo(plain(error.traceback, keep="\n"), err=True, nl=False)
+            click.echo(escape_controls(error.traceback, keep="\n"), err=True, nl=False)
         raise
 
 
@@ -147,7 +147,7 @@ class Beginning:
             told = {"event": "running", "path": broker.settings.path, "role": role}
             output.line(told | {"consumers": [_as_json(spec) for spec in consumers]})
         else:
-            output.say(f"file      {plain(broker.settings.path)} ({role})")
+            output.say(f"file      {escape_controls(broker.settings.path)} ({role})")
             for line in consumer_lines(consumers):
                 output.say(line)
             output.say("running   Ctrl-C ends it; a second one ends it at once")
@@ -164,14 +164,14 @@ def consumer_lines(consumers: list[ConsumerSpec]) -> list[str]:
         return ["consumers none: the application declares none"]
     wide = max(len(_place(spec)) for spec in consumers)
     return [
-        f"consumer  {_place(spec):{wide}}  {plain(spec.name)}  {spec.concurrency} {_slots(spec)}"
+        f"consumer  {_place(spec):{wide}}  {escape_controls(spec.name)}  {spec.concurrency} {_slots(spec)}"
         for spec in consumers
     ]
 
 
 def _place(spec: ConsumerSpec) -> str:
     group = "" if spec.group == "default" else f"/{spec.group}"
-    return plain(f"{spec.queue}{group}")
+    return escape_controls(f"{spec.queue}{group}")
 
 
 def _slots(spec: ConsumerSpec) -> str:

@@ -20,7 +20,7 @@ from embedq.cli.reloading import Reloading
 from embedq.cli.running import numbers
 from embedq.cli.stopping import signal_is_for_consumers
 from embedq.errors import InsecureListener, InvalidOption
-from embedq.printable import plain
+from embedq.printable import escape_controls
 
 if TYPE_CHECKING:
     from embedq.app.broker import Broker
@@ -133,9 +133,9 @@ class Beginning:
             told = [{"protocol": each.protocol, "url": each.url} for each in self._listeners]
             output.line({"event": "running", "path": path, "role": role, "listeners": told})
         else:
-            output.say(f"file      {plain(path)} ({role})")
+            output.say(f"file      {escape_controls(path)} ({role})")
             for each in self._listeners:
-                output.say(f"listening {plain(each.url)}")
+                output.say(f"listening {escape_controls(each.url)}")
             output.say("running   Ctrl-C ends it; a second one ends it at once")
         output.flush()
 

@@ -11,7 +11,7 @@ from collections.abc import Sequence
 from datetime import UTC, datetime
 from typing import Final
 
-from embedq.printable import plain
+from embedq.printable import escape_controls
 
 #: Nothing: no value, or not known.
 ABSENT: Final = "–"
@@ -23,7 +23,7 @@ _EXACT_BELOW_S: Final = 10
 
 def body_text(body: bytes) -> str:
     """Return a body as text that no terminal obeys; bytes that are no UTF-8 are escaped."""
-    return plain(body.decode("utf-8", "backslashreplace"))
+    return escape_controls(body.decode("utf-8", "backslashreplace"))
 
 
 def preview(body: bytes, most: int = _PREVIEW) -> str:
@@ -101,7 +101,7 @@ def width(text: str) -> int:
 
 def table(head: Sequence[str], rows: Sequence[Sequence[str]], right: str = "") -> str:
     """Return lines in columns; cells are escaped. `right`: heads of columns that hold numbers."""
-    lines = [head, *[[plain(cell) for cell in row] for row in rows]]
+    lines = [head, *[[escape_controls(cell) for cell in row] for row in rows]]
     widths = [max(map(width, column)) for column in zip(*lines, strict=True)]
     numbers = {at for at, name in enumerate(head) if name in right.split()}
     return "\n".join(
@@ -121,4 +121,4 @@ def _padded(cell: str, room: int, *, right: bool) -> str:
 def fields(pairs: Sequence[tuple[str, str]]) -> str:
     """Return "name  value" lines, the names in one column; values are escaped."""
     room = max((len(name) for name, _ in pairs), default=0)
-    return "\n".join(f"{name:{room}}  {plain(value)}".rstrip() for name, value in pairs)
+    return "\n".join(f"{name:{room}}  {escape_controls(value)}".rstrip() for name, value in pairs)

@@ -242,7 +242,7 @@ def test_a_key_that_was_taken_back_ends_what_waits_at_the_next_connection(
     far: Far, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     # Until the next host has refused the key it is only not there, which is another error.
-    monkeypatch.setattr("embedq.app.hosting.PATIENCE_S", 60.0)
+    monkeypatch.setattr("embedq.app.roles.CONNECT_TIMEOUT_S", 60.0)
     host = far.host()
     with far.broker() as broker:
         orders = broker.queue("orders")
@@ -260,7 +260,7 @@ def test_a_key_that_was_taken_back_ends_what_waits_at_the_next_connection(
 def trouble_of(broker: Broker, monkeypatch: pytest.MonkeyPatch) -> str:
     """Return why a broker finds no host: it must have had the time to find that out."""
     for patience_s in (0.5, 4.0, 30.0):
-        monkeypatch.setattr("embedq.app.hosting.PATIENCE_S", patience_s)
+        monkeypatch.setattr("embedq.app.roles.CONNECT_TIMEOUT_S", patience_s)
         with pytest.raises(NoHost) as caught:
             broker.queue("orders").put("x")
         if "in time" not in str(caught.value):

@@ -16,7 +16,7 @@ from pathlib import Path
 import pytest
 
 from embedq import Broker, InvalidOption, Queue, WatchedFile
-from embedq.app import folders as module
+from embedq.app import folder_watch as module
 from embedq.message import Draft
 from tests.processes import line_of
 

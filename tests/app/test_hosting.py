@@ -8,9 +8,9 @@ import threading
 from pathlib import Path
 
 import pytest
-from embedq.app.hosting import Backing, open_backing
 
 from embedq import Broker, StoreInUse
+from embedq.app.roles import Node, open_node
 from embedq.broker.host import open_engine
 from embedq.errors import Empty, NoHost
 from tests.ipc.abroad import free_port, make_keys
@@ -51,11 +51,11 @@ def test_a_second_process_puts_through_the_first(path: Path) -> None:
             assert (delivery.id, delivery.body) == (ident, 7)
 
 
-def open_and_doze(*arguments: object) -> Backing:
+def open_and_doze(*arguments: object) -> Node:
     """Open a file, and go on only when others are served, as a thread that gets no processor."""
-    backing = open_backing(*arguments)  # type: ignore[arg-type]
-    backing.wait_until_served()
-    return backing
+    node = open_node(*arguments)  # type: ignore[arg-type]
+    node.wait_until_served()
+    return node
 
 
 def hears(broker: Broker, event: str) -> bool:
@@ -70,7 +70,7 @@ def hears(broker: Broker, event: str) -> bool:
 def test_what_happens_while_a_host_begins_to_serve_is_heard(
     path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    monkeypatch.setattr("embedq.app.openable.open_backing", open_and_doze)
+    monkeypatch.setattr("embedq.app.backend.open_node", open_and_doze)
     endpoint, keys = f"tcp://127.0.0.1:{free_port()}", make_keys(path.with_name("keys"), "ada")
     assert hears(Broker(path, endpoint=endpoint, keys=keys), "reachable")
     blocked = path.with_name("blocked.db")
@@ -145,6 +145,6 @@ def test_a_client_without_a_host_says_so(path: Path) -> None:
 
 
 def test_a_host_that_serves_nobody_is_in_use(path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr("embedq.app.hosting.PATIENCE_S", 0.2)
+    monkeypatch.setattr("embedq.app.roles.OPEN_ATTEMPTS", 3)
     with open_engine(path), pytest.raises(StoreInUse):
         Broker(path).queue("orders").put("x")

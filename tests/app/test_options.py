@@ -6,7 +6,7 @@ from typing import Any
 
 import pytest
 
-from embedq.app.options import Encoder, make_draft, policy_changes, wait_s
+from embedq.app.options import Encoder, make_draft, policy_changes, timeout_seconds
 from embedq.errors import EmbedqError, InvalidOption, InvalidPayload
 from embedq.policy import RetryPolicy
 
@@ -123,6 +123,6 @@ def test_bodies_of_the_queue_s_type_only() -> None:
 
 
 def test_waiting_times() -> None:
-    assert (wait_s(None), wait_s("2m"), wait_s(0)) == (None, 120, 0)
+    assert (timeout_seconds(None), timeout_seconds("2m"), timeout_seconds(0)) == (None, 120, 0)
     with pytest.raises(InvalidOption, match="timeout"):
-        wait_s(-1)
+        timeout_seconds(-1)

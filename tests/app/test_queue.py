@@ -5,7 +5,6 @@ from dataclasses import dataclass
 from typing import Any
 
 import pytest
-from embedq.app.hosting import Connected
 
 from embedq import (
     Broker,
@@ -21,6 +20,7 @@ from embedq import (
     StaleLease,
     UnknownMessage,
 )
+from embedq.app.client import Client
 from embedq.clock import VirtualClock
 
 SOON = 20
@@ -46,7 +46,7 @@ def broker(clock: VirtualClock, tmp_path, request: pytest.FixtureRequest):
     else:
         host.wait_until_served()
         client = Broker(path, role="client", clock=clock)
-        assert isinstance(client.holder.node, Connected)
+        assert isinstance(client.holder.node, Client)
         yield client
         client.stop()
     host.stop()

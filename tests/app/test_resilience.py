@@ -7,8 +7,9 @@ from queue import SimpleQueue
 
 import pytest
 
-from embedq import Broker, InvalidOption, WatchedFile
-from embedq.app import folders, hosting, succession
+from embedq import Broker, InvalidOption, StoreFailed, WatchedFile
+from embedq.app import failover, folder_watch, roles
+from embedq.ipc.server import Server
 from tests.ipc.abroad import free_port, make_keys
 
 
@@ -39,8 +40,8 @@ def remove_cwd(tmp_path, monkeypatch):
 
 
 def test_folder_watch_reports_an_unexpected_error_and_continues(path, monkeypatch):
-    monkeypatch.setattr(folders, "_TROUBLED_LOOK_S", 0.01)
-    fail_once(monkeypatch, folders.FolderWatch, "_put")
+    monkeypatch.setattr(folder_watch, "_RETRY_S", 0.01)
+    fail_once(monkeypatch, folder_watch.FolderWatch, "_put")
     path.with_name("a.csv").write_text("x")
     broker = Broker(path)
     files = broker.queue("files", WatchedFile)
@@ -52,10 +53,10 @@ def test_folder_watch_reports_an_unexpected_error_and_continues(path, monkeypatc
 
 
 def test_failover_reports_an_unexpected_error_and_retries(path, monkeypatch):
-    monkeypatch.setattr(succession, "_PAUSE_S", 0.2)
+    monkeypatch.setattr(failover, "_RETRY_S", 0.2)
     with Broker(path) as host, Broker(path) as client:
         notices = subscribe(client, "not_hosted")
-        fail_once(monkeypatch, hosting, "_host")
+        fail_once(monkeypatch, roles, "Host")
         host.stop()
         assert "MemoryError" in notices.get(timeout=30).fields["detail"]
         assert client.queue("orders").put("x").seq
@@ -63,10 +64,10 @@ def test_failover_reports_an_unexpected_error_and_retries(path, monkeypatch):
 
 def test_failover_reports_a_thread_that_cannot_start(monkeypatch):
     errors = []
-    failover = succession.Succession(pytest.fail, lambda: 0.0, errors.append)
+    takeover = failover.Failover(pytest.fail, lambda: 0.0, errors.append)
     fail_once(monkeypatch, threading.Thread, "start")
-    failover.missing()
-    failover.close()
+    takeover.trigger()
+    takeover.close()
     assert [type(error) for error in errors] == [MemoryError]
 
 
@@ -101,3 +102,28 @@ def test_relative_path_is_refused_without_a_working_directory(remove_cwd):
     with pytest.raises(InvalidOption) as raised:
         Broker("q.db").start()
     assert raised.value.details["argument"] == "path"
+
+
+def test_run_raises_if_the_server_startup_thread_fails(path, monkeypatch):
+    fail_once(monkeypatch, Server, "start")
+    broker = Broker(path)
+    broker.wait_until_served()
+    assert "MemoryError" in broker.stats().trouble
+    with pytest.raises(StoreFailed) as raised:
+        broker.run()
+    assert isinstance(raised.value.__cause__, MemoryError)
+
+
+@pytest.mark.parametrize("sidecar", [False, True])
+def test_run_of_a_client_raises_if_an_internal_thread_fails(path, sidecar):
+    with Broker(path) as host:
+        host.wait_until_served()
+        client = Broker(path, sidecar=sidecar)
+
+        @client.queue("orders").consumer
+        def abort(body):
+            client.backend.abort("embedq-loop", MemoryError())
+
+        host.queue("orders").put("x")
+        with pytest.raises(StoreFailed, match="embedq-loop"):
+            client.run()

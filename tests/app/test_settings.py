@@ -4,7 +4,7 @@ from pathlib import Path
 
 import pytest
 
-from embedq.app.settings import check, resolve
+from embedq.app.settings import check_arguments, resolve
 from embedq.errors import InvalidOption
 
 PROJECT = """
@@ -68,7 +68,7 @@ def test_patterns_come_from_everywhere(folder: Path, tmp_path: Path) -> None:
     hide = resolve({}, {"EMBEDQ_REDACT": "x"}, folder).redact
     assert hide is not None
     assert hide("xaab") == "[hidden]aab"
-    given = check({"redact": str.upper})
+    given = check_arguments({"redact": str.upper})
     assert resolve(given, {"EMBEDQ_REDACT": "x"}, folder).redact is str.upper
 
 
@@ -102,12 +102,12 @@ def test_where_no_project_can_be_there_is_none(
 )
 def test_a_wrong_argument_is_named(given: dict[str, object], said: str) -> None:
     with pytest.raises(InvalidOption, match=said):
-        check(given)
+        check_arguments(given)
 
 
 @pytest.mark.parametrize("path", ["~shop.db", "shop~/x.db", "a/~/x.db", "time: 12:30/x.db"])
 def test_an_odd_name_is_a_name(path: str) -> None:
-    assert check({"path": path}) == {"path": path}
+    assert check_arguments({"path": path}) == {"path": path}
 
 
 def test_a_wrong_variable_and_a_wrong_table_are_named(folder: Path, tmp_path: Path) -> None:

@@ -14,11 +14,11 @@ from queue import SimpleQueue
 
 import msgspec
 import pytest
-from embedq.app.beside import Beside, _orders
 
 from embedq import Broker, EmbedqError, InvalidOption, Limits, StoreFailed, StoreFull
-from embedq.app.settings import check, resolve
-from embedq.app.sidecar import Orders, Sidecar, Word
+from embedq.app.settings import check_arguments, resolve
+from embedq.app.sidecar import Sidecar, SidecarConfig, Wakeup
+from embedq.app.sidecar_launcher import SidecarClient, make_config
 from embedq.clock import SystemClock, VirtualClock
 from embedq.ipc.liveness import has_ended, watch_process
 from embedq.storage.owners import owner_of
@@ -149,10 +149,10 @@ def test_it_closes_the_file_when_its_application_was_killed(
 def test_one_whose_starter_is_gone_before_it_connects_does_not_stay(path: Path) -> None:
     starter = """
 import os, sys
-from embedq.app.beside import start_sidecar, _orders
+from embedq.app.sidecar_launcher import start_sidecar, make_config
 from embedq.app.settings import resolve
 from embedq import LIMITS
-start_sidecar(_orders(resolve({"path": sys.argv[1]}), LIMITS))
+start_sidecar(make_config(resolve({"path": sys.argv[1]}), LIMITS))
 os._exit(0)
 """
     processes.run([sys.executable, "-c", starter, str(path)], check=True, cwd=ROOT)
@@ -200,7 +200,7 @@ def test_a_sidecar_that_cannot_run_is_an_error_that_says_so(
     path: Path, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     broken = tmp_path / "python"
-    monkeypatch.setattr("embedq.app.beside._interpreter", lambda: str(broken))
+    monkeypatch.setattr("embedq.app.sidecar_launcher._interpreter", lambda: str(broken))
     with pytest.raises(StoreFailed, match="no sidecar can be started: No such file"):
         Broker(path, sidecar=True).queue("orders").put("x")
     broken.write_text("#!/bin/sh\nexit 3\n")
@@ -222,14 +222,14 @@ def test_what_a_sidecar_is_told_arrives_whole_and_counts(
     path: Path, monkeypatch: pytest.MonkeyPatch, tmp_path: Path
 ) -> None:
     monkeypatch.chdir(tmp_path)
-    given = check({"path": "app.db", "durability": "normal", "redact": ["secret"]})
-    orders = _orders(resolve(given), Limits(body_bytes=9))
-    assert msgspec.json.decode(msgspec.json.encode(orders), type=Orders) == orders
+    given = check_arguments({"path": "app.db", "durability": "normal", "redact": ["secret"]})
+    orders = make_config(resolve(given), Limits(body_bytes=9))
+    assert msgspec.json.decode(msgspec.json.encode(orders), type=SidecarConfig) == orders
     assert orders.path == str(path)
-    words: SimpleQueue[Word] = SimpleQueue()
+    words: SimpleQueue[Wakeup] = SimpleQueue()
     words.put("asked")
     sidecar = Sidecar(orders, words)
-    desk = sidecar._desk
+    desk = sidecar._engine
     synchronous = desk.store.connection.execute("PRAGMA synchronous")  # type: ignore[attr-defined]
     assert (desk.limits.body_bytes, synchronous.fetchone()[0]) == (9, 1)  # normal; full is 2
     assert desk.redact is not None
@@ -259,7 +259,7 @@ def test_what_a_process_of_its_own_cannot_do_is_refused(
 
 def test_the_clock_of_the_system_is_everybodys(path: Path) -> None:
     with Broker(path, sidecar=True, clock=SystemClock()) as broker:
-        assert isinstance(broker.holder.node, Beside)
+        assert isinstance(broker.holder.node, SidecarClient)
 
 
 def test_events_of_the_host_are_heard_in_the_application(path: Path) -> None:

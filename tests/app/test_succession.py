@@ -11,9 +11,9 @@ from contextlib import contextmanager
 from pathlib import Path
 
 import pytest
-from embedq.app.succession import Succession
 
 from embedq import Broker, StoreFailed, StoreInUse
+from embedq.app.failover import Failover
 from embedq.ipc.server import Server
 from embedq.storage.owners import owner_of
 from tests.processes import line_of
@@ -50,8 +50,8 @@ class Opened:
         self.closed += 1
 
 
-def settled(succession: Succession) -> None:
-    thread = succession._thread
+def settled(failover: Failover) -> None:
+    thread = failover._thread
     assert thread is not None
     thread.join(60)
 
@@ -77,12 +77,12 @@ def test_one_that_is_quicker_is_no_failure() -> None:
         raise StoreInUse("somebody was quicker")
 
     told: list[Exception] = []
-    succession = Succession(open_host, lambda: 0.0, told.append)
-    succession.missing()
-    settled(succession)
-    succession.missing()  # it tries again at once: that one may be gone, too
-    settled(succession)
-    assert (told, succession.host) == ([], None)
+    failover = Failover(open_host, lambda: 0.0, told.append)
+    failover.trigger()
+    settled(failover)
+    failover.trigger()  # it tries again at once: that one may be gone, too
+    settled(failover)
+    assert (told, failover.host) == ([], None)
 
 
 def test_what_keeps_it_from_taking_over_is_told_and_tried_again_in_a_second() -> None:
@@ -94,11 +94,11 @@ def test_what_keeps_it_from_taking_over_is_told_and_tried_again_in_a_second() ->
         raise StoreFailed("no disk")
 
     told: list[Exception] = []
-    succession = Succession(open_host, lambda: now[0], told.append)
+    failover = Failover(open_host, lambda: now[0], told.append)
     for moment in (0.0, 0.5, 1.0):
         now[0] = moment
-        succession.missing()
-        settled(succession)
+        failover.trigger()
+        settled(failover)
     assert tries == [0.0, 1.0]
     assert [str(error).split("\n")[0] for error in told] == ["no disk", "no disk"]
 
@@ -111,11 +111,11 @@ def test_a_host_that_was_just_opened_is_left_alone_until_it_could_have_been_foun
         opened.append(Opened())
         return opened[-1]
 
-    succession = Succession(open_host, lambda: now[0], lambda _: None)
+    failover = Failover(open_host, lambda: now[0], lambda _: None)
     for moment in (0.0, 0.5, 1.0):
         now[0] = moment
-        succession.missing()
-        settled(succession)
+        failover.trigger()
+        settled(failover)
     assert [host.closed for host in opened] == [1, 0]
 
 
@@ -146,10 +146,10 @@ def test_a_host_that_opens_while_the_broker_closes_is_closed() -> None:
         go_on.wait(60)
         return opened
 
-    succession = Succession(open_host, lambda: 0.0, lambda _: None)
-    succession.missing()
+    failover = Failover(open_host, lambda: 0.0, lambda _: None)
+    failover.trigger()
     opening.wait(60)
-    closer = threading.Thread(target=succession.close)
+    closer = threading.Thread(target=failover.close)
     closer.start()
     go_on.set()
     closer.join(60)

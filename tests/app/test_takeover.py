@@ -177,12 +177,12 @@ def test_listeners_hear_the_next_host_too(hosts: Hosts) -> None:
 TOGETHER = """
 import sys
 from embedq import Broker
-from embedq.app.hosting import Hosted
+from embedq.app.host import Host
 print("ready", flush=True)
 for line in sys.stdin:
     broker = Broker(line.strip())
     broker.queue("orders").put("x")
-    print(isinstance(broker.holder.node, Hosted), flush=True)
+    print(isinstance(broker.holder.node, Host), flush=True)
     sys.stdin.readline()
     broker.stop()
     print("stopped", flush=True)

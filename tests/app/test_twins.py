@@ -5,10 +5,10 @@ from collections.abc import Callable, Iterator
 from typing import Any
 
 import pytest
-from embedq.app.group import Group
 
 from embedq import Broker, Delivery, Queue
 from embedq.app.letters import DeadLetters
+from embedq.app.queue import Group
 
 CLASSES: list[type] = [Broker, Queue, Group, DeadLetters, Delivery]
 

@@ -18,7 +18,7 @@ import pytest
 from embedq.broker.host import open_engine
 from embedq.storage.owners import owner_of
 from tests import processes
-from tests.processes import line_of, patience
+from tests.processes import kill_after, line_of
 
 ROOT = Path(__file__).resolve().parents[2]
 EMBEDQ = [sys.executable, "-W", "error", "-m", "embedq"]
@@ -124,7 +124,7 @@ def test_a_reader_that_goes_away_is_quiet_and_costs_nothing(run, env, tmp_path):
     assert run("put", "q", "-", "--lines", input=lines).returncode == 0
     command = [*EMBEDQ, "get", "q", "--count", "100"]
     with started(env, *command, stderr=subprocess.PIPE) as process:
-        with patience(process):
+        with kill_after(process):
             assert process.stdout.read(10)
         process.stdout.close()
         assert process.wait(PATIENCE_S) == 141

@@ -18,7 +18,7 @@ from embedq.cli.showing import (
     when,
     width,
 )
-from embedq.printable import plain
+from embedq.printable import escape_controls
 
 HARMFUL = {"Cc", "Cf", "Cs", "Co", "Cn", "Zl", "Zp"}
 
@@ -29,9 +29,9 @@ def is_harmless(text: str) -> bool:
 
 @given(st.text(st.characters(exclude_categories=())))
 def test_no_control_character_passes(text):
-    shown = plain(text)
+    shown = escape_controls(text)
     assert is_harmless(shown)
-    assert plain(shown) == shown
+    assert escape_controls(shown) == shown
 
 
 @given(st.binary(max_size=300))
@@ -59,11 +59,11 @@ def test_the_check_of_harmlessness_finds_a_planted_escape():
     ],
 )
 def test_what_a_terminal_could_obey_is_escaped(text, shown):
-    assert plain(text) == shown
+    assert escape_controls(text) == shown
 
 
 def test_line_ends_can_be_kept():
-    assert plain("a\nb\x1b", keep="\n") == "a\nb\\x1b"
+    assert escape_controls("a\nb\x1b", keep="\n") == "a\nb\\x1b"
 
 
 def test_a_large_body_is_not_decoded_whole():
