@@ -250,7 +250,7 @@ def test_a_python_without_ensurepip_names_the_missing_package(tmp_path: Path, mo
 # --- the command line ----------------------------------------------------------------------------
 
 
-@pytest.mark.parametrize("words", [["-k", "lease"], ["tests/domain", "-x"], []])
+@pytest.mark.parametrize("arguments", [["-k", "lease"], ["tests/domain", "-x"], []])
 def test_tests_are_spread_over_the_cores(arguments: list[str]) -> None:
     assert dev.pytest_arguments(arguments) == ["-n", "auto", "--dist", "worksteal", *arguments]
 

@@ -69,7 +69,7 @@ class Unprintable(int):
     ],
 )
 def test_short_repr_truncates_any_value(value, text):
-    assert errors.shown(value) == text
+    assert errors.short_repr(value) == text
 
 
 def test_every_error_is_exported():
