@@ -1,0 +1,27 @@
+"""Smoke tests of the benchmarks. They check that cases run, never how fast."""
+
+import pytest
+
+from benchmarks import runner
+
+
+def test_ratios_are_computed_within_each_round():
+    table = runner.table({"a": [10, 40, 90], "b": [10, 10, 30]}, [("a", "b"), ("a", "missing")])
+    assert "| a ÷ b | 3.00 | 1.00–4.00 |" in table
+    assert "missing" not in table
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize(
+    ("suite", "case"),
+    [
+        ("producers", "put over IPC"),
+        ("consumers", "2 worker processes"),
+        ("scaling", "stats ms, 300 queues"),
+        ("listeners", "TMQ"),
+    ],
+)
+def test_case_prints_a_row(suite, case, tmp_path, capsys):
+    options = [f"--only={case}", "--rounds=1", "--scale=0.01", f"--dir={tmp_path}"]
+    assert runner.main([suite, *options]) == 0
+    assert f"| {case}" in capsys.readouterr().out

@@ -1,0 +1,1 @@
+"""Benchmarks. Run them with `python3 tools/dev.py bench`; see docs/performance.md."""

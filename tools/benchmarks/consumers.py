@@ -1,0 +1,112 @@
+"""Consumer throughput with handlers that do nothing, and put-to-handler latency."""
+
+from collections.abc import Callable
+from functools import partial
+from importlib import import_module
+from queue import SimpleQueue
+from statistics import median, quantiles
+from time import perf_counter, sleep
+from typing import Any
+
+from benchmarks import libraries, producers
+from benchmarks.measure import BODY, TIMEOUT_S, Case, Run, drain_rate, rate
+from embedq import Broker, Queue
+
+
+def handle(body: bytes) -> None:
+    """Do nothing."""
+
+
+async def handle_async(body: bytes) -> None:
+    """Do nothing."""
+
+
+def fill(queue: Queue[Any], total: int) -> None:
+    """Put `total` messages."""
+    for start in range(0, total, 1000):
+        queue.put_many([BODY] * min(1000, total - start))
+
+
+def drain(broker: Broker, total: int) -> float:
+    """Fill the queue, then start the broker's consumers and time them."""
+    queue = broker.queue("bench")
+    fill(queue, total)
+    with broker:
+        return drain_rate(lambda: queue.stats().length, total)
+
+
+def in_process(handler: Callable[[bytes], Any], run: Run) -> float:
+    """One consumer with default options."""
+    broker = Broker(run.path)
+    broker.queue("bench").consumer(handler)
+    return drain(broker, run.count(10_000))
+
+
+def worker_processes(run: Run) -> float:
+    """Two worker processes."""
+    return drain(import_module("benchmarks.embedq_app").broker, run.count(60_000))
+
+
+def huey_processes(run: Run) -> float:
+    """Two huey worker processes. huey deletes a task before it runs it, with no ack."""
+    app, total = import_module("benchmarks.huey_app"), run.count(3000)
+    for _ in range(total):
+        app.enqueue(BODY)
+    with app.consumer():
+        return drain_rate(app.huey.pending_count, total)
+
+
+def get_and_ack(library: libraries.Library, backlog: int, run: Run) -> float:
+    """Get and acknowledge one message at a time."""
+    with library(run) as operations:
+        operations.put_many(2 * run.count(backlog // 2))
+        return rate(operations.get_and_ack, run.count(500))
+
+
+def latency(run: Run) -> dict[str, float]:
+    """Time from the start of `put` to the handler, and of a put without a consumer."""
+    broker = Broker(run.path)
+    queue, unconsumed = broker.queue("bench"), broker.queue("unconsumed")
+    arrivals: SimpleQueue[float] = SimpleQueue()
+
+    @queue.consumer
+    def record(_: bytes) -> None:
+        arrivals.put(perf_counter())
+
+    deliveries, puts = [], []
+    with broker:
+        for _ in range(run.count(200)):
+            sleep(0.003)
+            started = perf_counter()
+            queue.put(BODY)
+            deliveries.append(1000 * (arrivals.get(timeout=TIMEOUT_S) - started))
+            sleep(0.003)
+            started = perf_counter()
+            unconsumed.put(BODY)
+            puts.append(1000 * (perf_counter() - started))
+    return {
+        "put to handler, p50 ms": median(deliveries),
+        "put to handler, p99 ms": quantiles(deliveries, n=100, method="inclusive")[-1],
+        "idle put, p50 ms": median(puts),
+    }
+
+
+PEERS = {name: library for name, library in producers.PEERS.items() if name != "sqlite3"}
+
+CASES: dict[str, Case] = {
+    "put": producers.CASES["put"],
+    "thread consumer": partial(in_process, handle),
+    "async consumer": partial(in_process, handle_async),
+    "2 worker processes": worker_processes,
+    "huey, 2 processes": huey_processes,
+    "get + ack": partial(get_and_ack, libraries.embedq, 1000),
+    **{f"{name} get + ack": partial(get_and_ack, peer, 1000) for name, peer in PEERS.items()},
+    "latency": latency,
+}
+RATIOS = [
+    ("thread consumer", "put"),
+    ("async consumer", "put"),
+    ("2 worker processes", "huey, 2 processes"),
+    *(("get + ack", f"{name} get + ack") for name in PEERS),
+    ("put to handler, p50 ms", "idle put, p50 ms"),
+]

@@ -1,0 +1,65 @@
+"""Put throughput, compared with raw sqlite3 and other SQLite queues."""
+
+import threading
+from functools import partial
+
+from benchmarks import libraries
+from benchmarks.libraries import Library
+from benchmarks.measure import Case, Run, rate
+
+
+def put(library: Library, run: Run, threads: int = 1) -> float:
+    """Put one message per call."""
+    with library(run) as operations:
+        return rate(operations.put, run.count(2000 if threads == 1 else 400), threads)
+
+
+def put_many(library: Library, size: int, run: Run) -> float:
+    """Put `size` messages per call."""
+    with library(run) as operations:
+        return size * rate(lambda: operations.put_many(size), run.count(20_000 // size))
+
+
+def put_with_busy_thread(library: Library, run: Run) -> float:
+    """Put while another thread competes for the GIL."""
+    stop = threading.Event()
+
+    def spin() -> None:
+        while not stop.is_set():
+            pass
+
+    with library(run) as operations:
+        threading.Thread(target=spin).start()
+        try:
+            return rate(operations.put, run.count(40))
+        finally:
+            stop.set()
+
+
+BULK_PEERS: dict[str, Library] = {
+    "sqlite3": libraries.raw_sqlite,
+    "localqueue": libraries.localqueue,
+    "simplebroker": libraries.simplebroker,
+}
+PEERS = {**BULK_PEERS, "persist-queue": libraries.persist_queue}
+
+CASES: dict[str, Case] = {
+    "put": partial(put, libraries.embedq),
+    **{f"{name} put": partial(put, library) for name, library in PEERS.items()},
+    "put over IPC": partial(put, partial(libraries.embedq, sidecar=True)),
+    "put, 16 threads": partial(put, libraries.embedq, threads=16),
+    "put, busy thread": partial(put_with_busy_thread, libraries.embedq),
+    "sqlite3 put, busy thread": partial(put_with_busy_thread, libraries.raw_sqlite),
+    "put_many(100)": partial(put_many, libraries.embedq, 100),
+    **{f"{name} bulk(100)": partial(put_many, peer, 100) for name, peer in BULK_PEERS.items()},
+    "put_many(500)": partial(put_many, libraries.embedq, 500),
+    "localqueue bulk(500)": partial(put_many, libraries.localqueue, 500),
+}
+RATIOS = [
+    *(("put", f"{name} put") for name in PEERS),
+    ("put over IPC", "put"),
+    ("put, 16 threads", "sqlite3 put"),
+    ("put, busy thread", "sqlite3 put, busy thread"),
+    *(("put_many(100)", f"{name} bulk(100)") for name in BULK_PEERS),
+    ("put_many(500)", "localqueue bulk(500)"),
+]

@@ -1,0 +1,108 @@
+"""Run benchmark suites and print Markdown tables.
+
+Every measurement runs in a new process with a new database. Rounds alternate the order of the
+cases, and ratios are computed within each round, so that drift affects both sides equally.
+"""
+
+import argparse
+import json
+import os
+import platform
+import re
+import sqlite3
+import subprocess
+import sys
+from collections import defaultdict
+from collections.abc import Sequence
+from importlib import import_module
+from pathlib import Path
+from statistics import median
+from tempfile import TemporaryDirectory
+
+from benchmarks.measure import TIMEOUT_S, Run
+
+PACKAGE = Path(__file__).resolve().parent
+DEFAULT_SUITES = ("producers", "consumers", "scaling", "listeners")
+SUITES = (*DEFAULT_SUITES, "spark")
+BASELINE = " [baseline]"
+
+Samples = dict[str, list[float]]
+
+
+def measure(
+    suite: str, case: str, checkout: Path, options: argparse.Namespace
+) -> dict[str, float]:
+    """Run one case in a child process that imports embedq from `checkout`."""
+    paths = os.pathsep.join(map(str, (checkout, checkout / "transports", PACKAGE.parent)))
+    with TemporaryDirectory(dir=options.dir) as folder:
+        subprocess.run(
+            [sys.executable, PACKAGE, suite, f"--child={case}", f"--scale={options.scale}"],
+            cwd=folder,
+            env={**os.environ, "PYTHONPATH": paths},
+            stdout=sys.__stderr__,
+            timeout=4 * TIMEOUT_S,
+            check=True,
+        )
+        result = json.loads(Path(folder, "result.json").read_text(encoding="utf-8"))
+    return result if isinstance(result, dict) else {case: result}
+
+
+def collect(suite: str, options: argparse.Namespace) -> Samples:
+    """Measure the selected cases of a suite once per round."""
+    checkouts = {"": PACKAGE.parents[1]}
+    if options.baseline:
+        checkouts[BASELINE] = options.baseline.resolve()
+    cases = import_module(f"benchmarks.{suite}").CASES
+    plan = [(case, tag) for case in cases if re.search(options.only, case) for tag in checkouts]
+    samples: Samples = defaultdict(list)
+    for _ in range(options.rounds):
+        for case, tag in plan:
+            for name, value in measure(suite, case, checkouts[tag], options).items():
+                samples[name + tag].append(value)
+        plan.reverse()
+    return samples
+
+
+def table(samples: Samples, ratios: Sequence[tuple[str, str]]) -> str:
+    """Format the median and range of each measurement and of each ratio that was measured."""
+    rows = dict(samples)
+    for top, bottom in [*ratios, *((name, name + BASELINE) for name in samples)]:
+        if top in samples and bottom in samples:
+            pairs = zip(samples[top], samples[bottom], strict=True)
+            rows[f"{top} ÷ {bottom}"] = [a / b for a, b in pairs]
+    lines = ["| measurement | median | range |", "| --- | ---: | ---: |"]
+    for name, values in rows.items():
+        spec = ",.0f" if median(values) >= 100 else ".2f"  # noqa: PLR2004
+        lines.append(
+            f"| {name} | {median(values):{spec}} | {min(values):{spec}}–{max(values):{spec}} |"
+        )
+    return "\n".join(lines)
+
+
+def main(argv: Sequence[str]) -> int:
+    """Run the command line."""
+    parser = argparse.ArgumentParser(prog="dev.py bench", description=__doc__)
+    parser.add_argument("suites", nargs="*", default=DEFAULT_SUITES, help=", ".join(SUITES))
+    parser.add_argument("--only", default="", metavar="REGEX", help="select cases by name")
+    parser.add_argument("--rounds", type=int, default=3, help="repetitions (default: 3)")
+    parser.add_argument("--scale", type=float, default=1.0, help="factor for all sizes")
+    parser.add_argument("--dir", type=Path, default=Path.cwd(), help="folder on the disk to test")
+    parser.add_argument("--baseline", type=Path, help="another checkout to compare with")
+    parser.add_argument("--child", help=argparse.SUPPRESS)
+    options = parser.parse_args(argv)
+    if unknown := set(options.suites) - set(SUITES):
+        parser.error(f"unknown suite {min(unknown)!r}; choose from {', '.join(SUITES)}")
+    if options.child:
+        case = import_module(f"benchmarks.{options.suites[0]}").CASES[options.child]
+        result = case(Run(Path.cwd(), options.scale))
+        Path("result.json").write_text(json.dumps(result), encoding="utf-8")
+        return 0
+    print(
+        f"Python {platform.python_version()}, SQLite {sqlite3.sqlite_version}, "
+        f"{os.cpu_count()} cores, load {os.getloadavg()[0]:.1f}, {options.rounds} rounds. "
+        "Values are messages per second unless the name gives a unit."
+    )
+    for suite in options.suites:
+        ratios = import_module(f"benchmarks.{suite}").RATIOS
+        print(f"\n## {suite}\n\n{table(collect(suite, options), ratios)}", flush=True)
+    return 0
