@@ -1,0 +1,48 @@
+"""Names, signatures, error codes, events and CLI flags of release 0.1.0 still exist."""
+
+import json
+import subprocess
+import sys
+from pathlib import Path
+
+import pytest
+
+
+def describe(folder, env=None):
+    command = [sys.executable, Path(__file__).with_name("describe_api.py")]
+    return json.loads(subprocess.check_output(command, cwd=folder, env=env, timeout=120))
+
+
+def breaking_changes(released, current):
+    for name, old in released.items():
+        if name not in current:
+            yield f"{name} was removed"
+        elif old is not None:
+            new = current[name] or {}
+            for key, parameter in old.items():
+                if key not in new or parameter["position"] not in {None, new[key]["position"]}:
+                    yield f"{name}: {key} was removed or moved"
+            for key, parameter in new.items():
+                if parameter["required"] and not old.get(key, {}).get("required"):
+                    yield f"{name}: {key} became required"
+
+
+@pytest.mark.slow
+def test_released_api_is_intact(tmp_path, released_env):
+    released, current = describe(tmp_path, released_env), describe(tmp_path)
+    assert released["file"] != current["file"]
+    assert list(breaking_changes(released["api"], current["api"])) == []
+
+
+@pytest.mark.parametrize(
+    "current",
+    [
+        {},
+        {"put": {}},
+        {"put": {"body": {"position": 1, "required": False}}},
+        {"put": {"body": {"position": 0, "required": True}}},
+    ],
+)
+def test_breaking_change_is_detected(current):
+    released = {"put": {"body": {"position": 0, "required": False}}}
+    assert len(list(breaking_changes(released, current))) == 1
