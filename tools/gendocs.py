@@ -1,13 +1,10 @@
-"""Renders the lifecycle, errors, limits, events and command line pages from the modules.
-
-Knows: the tables in embedq/lifecycle.py, errors.py, limits.py, catalogue.py and cli/exits.py,
-their comments, and the help of every command.
-Does not know: any other page; `--check` writes nothing and fails when a page is stale.
-"""
+"""Generate the pages in docs/reference from docstrings, comments and command help."""
 
 import argparse
 import ast
 import inspect
+import pkgutil
+import re
 import sys
 from collections.abc import Callable, Iterable, Sequence
 from pathlib import Path
@@ -27,6 +24,14 @@ from embedq.net import limits as net_limits  # noqa: E402
 FIX: Final = "python3 tools/gendocs.py"
 _ABSENT: Final = "-"
 _HELP_WIDTH: Final = 92
+_COMMON_OPTIONS: Final = re.compile(r"\n  (--db|--json|-h, --help) .*(\n {6,}\S.*)*")
+
+#: The classes and functions in the API reference.
+API: Final = """
+    embedq:Broker embedq:Queue embedq.app.queue:Group embedq.app.queue:DeadLetters
+    embedq:Delivery embedq:Batch embedq:RetryPolicy embedq:Retry embedq:Reject
+    embedq:Receipt embedq:Message embedq:DeadLetter embedq:AttemptRecord embedq:WatchedFile
+""".split()
 
 
 def comments_of(module: ModuleType, class_name: str) -> dict[str, str]:
@@ -62,7 +67,7 @@ def _table(head: Sequence[str], rows: Iterable[Sequence[str]]) -> str:
 
 
 def _page(title: str, source: str, *parts: str) -> str:
-    note = f"Made from `{source}` by `tools/gendocs.py`: change that file, not this page."
+    note = f"<!-- Generated from {source} by tools/gendocs.py. Do not edit. -->"
     return "\n\n".join([f"# {title}", note, *parts]) + "\n"
 
 
@@ -71,7 +76,7 @@ def _state(state: lifecycle.State | None) -> str:
 
 
 def render_lifecycle() -> str:
-    """Return docs/lifecycle.md."""
+    """Render lifecycle.md."""
     states = comments_of(lifecycle, "State")
     outcomes = comments_of(lifecycle, "Outcome")
     reasons = comments_of(lifecycle, "Reason")
@@ -95,24 +100,22 @@ def render_lifecycle() -> str:
         for row in lifecycle.TRANSITIONS
     ]
     return _page(
-        "The life cycle of a message",
+        "Message lifecycle",
         "embedq/lifecycle.py",
-        "A message has one state in each consumer group. `-` is a message that is not there: "
-        "not put yet, or gone.",
+        "A message has one state in each consumer group. `-` means that it does not exist.",
         _table(("state", "meaning"), [(f"`{s}`", states[s.name]) for s in lifecycle.State]),
         "## Transitions",
-        "What is not in this table cannot happen. *Attempt*: whether a delivery that ends this "
-        "way counts against `max_attempts`. *Outcome*: how the delivery is closed in the history.",
+        "No other transitions occur. *Attempt* shows whether the delivery counts towards "
+        "`max_attempts`, and *outcome* is the value recorded in the history.",
         _table(("event", "from", "to", "attempt", "outcome", "note"), rows),
         f"```mermaid\nstateDiagram-v2\n{diagram}\n```",
         "## Outcomes",
-        f"Stored with every closed delivery. From {lifecycle.FINAL} on the message is over in "
-        "its group; smaller ones lead to another attempt.",
+        f"Outcomes of {lifecycle.FINAL} and higher are final. Lower ones lead to a retry.",
         _table(
             ("number", "outcome", "meaning"),
             [(str(o.value), f"`{o.name.lower()}`", outcomes[o.name]) for o in lifecycle.Outcome],
         ),
-        "## Reasons of dead letters",
+        "## Dead-letter reasons",
         _table(("reason", "meaning"), [(f"`{r}`", reasons[r.name]) for r in lifecycle.Reason]),
     )
 
@@ -131,7 +134,7 @@ def _first_line(kind: type) -> str:
 
 
 def render_errors() -> str:
-    """Return docs/errors.md."""
+    """Render errors.md."""
     tree = tree_of(errors.EmbedqError)
     drawing = "\n".join(f"{'    ' * depth}{kind.__name__}" for depth, kind in tree)
     rows = [
@@ -140,7 +143,6 @@ def render_errors() -> str:
             f"`{kind.code}`",
             "yes" if kind.retryable else "no",
             _first_line(kind),
-            kind.hint or _ABSENT,
         )
         for _, kind in tree
         if issubclass(kind, errors.EmbedqError)
@@ -151,18 +153,17 @@ def render_errors() -> str:
     return _page(
         "Errors",
         "embedq/errors.py",
-        "Everything that embedq raises on purpose is an `EmbedqError` with a stable `code`, a "
-        "`hint` (the next step) and `details` (facts for programs). *Retryable*: the same call "
-        "is worth repeating after a pause.",
+        "Every embedq error is an `EmbedqError` with a stable `code`, a `hint` that says what"
+        " to do, and machine-readable `details`. A *retryable* call may succeed later.",
         f"```text\n{drawing}\n```",
-        _table(("error", "code", "retryable", "when", "hint"), rows),
-        "## Not errors: what a handler raises to decide",
+        _table(("error", "code", "retryable", "description"), rows),
+        "## Handler outcomes",
         _table(("exception", "meaning"), outcomes),
     )
 
 
 def render_limits() -> str:
-    """Return docs/limits.md."""
+    """Render limits.md."""
 
     def table(module: ModuleType, kind: str, values: object) -> str:
         rows = []
@@ -170,22 +171,23 @@ def render_limits() -> str:
             unit, _, reason = comment.partition(":")
             value = getattr(values, name)
             rows.append((f"`{name}`", _number(value), unit.strip(), reason.strip()))
-        return _table(("limit", "value", "unit", "what and why"), rows)
+        return _table(("limit", "value", "unit", "description"), rows)
 
     return _page(
         "Limits",
         "embedq/limits.py",
-        "Beyond a limit of a message or a call there is a `LimitExceeded`, `InvalidName` or "
-        "`InvalidOption` that names it. The others are bounds of the machinery.",
+        "A message or call that exceeds a limit raises `LimitExceeded`, `InvalidName` or "
+        "`InvalidOption`. Pass `Broker(limits=Limits(...))` to change limits.",
         table(limits, "Limits", limits.LIMITS),
-        "## Of a listener\n\n`embedq.net.NetLimits`, from embedq/net/limits.py. A client that is "
-        "over one of them pays with its own connection. A time of 0 is no bound.",
+        "## Listeners",
+        "These are the fields of `embedq.net.NetLimits`. A client that exceeds one affects "
+        "only its own connection. A timeout of 0 is unlimited.",
         table(net_limits, "NetLimits", net_limits.NET_LIMITS),
     )
 
 
 def render_events() -> str:
-    """Return docs/events.md."""
+    """Render events.md."""
     rows = [
         (
             f"`{name}`",
@@ -198,27 +200,28 @@ def render_events() -> str:
     return _page(
         "Events",
         "embedq/catalogue.py",
-        "`broker.on(name, listener)` calls `listener(notice)` after the fact, on a thread of its "
-        "own, one event after the other; `*` is every event. `notice.name`, `notice.at` (seconds "
-        "since 1970), `notice.fields` (a dict), `notice.text` (one sentence).",
-        "The logger `embedq` gets the same sentence at the level below, with `record.event` (the "
-        "name) and `record.embedq` (the fields). Events of the level *counted* happen for every "
-        "message: nobody can listen to them, `stats().events` says how often they and all others "
-        "have happened since the host opened.",
-        "No event carries a body. Names and fields are an API: none is renamed, fields are only "
-        "added.",
+        "`broker.on(name, listener)` calls `listener(notice)` for each event, in order, on a "
+        "dedicated thread. The name `*` selects all events. A notice has `name`, `at` (Unix "
+        "time), `fields` and `text`.",
+        "Events are also logged to the `embedq` logger, with the name in `record.event` and "
+        "the fields in `record.embedq`. *Counted* events are neither logged nor dispatched. "
+        "`stats().events` counts all events since the host started.",
+        "Events never contain message bodies. Names and fields are stable; fields may be added.",
         _table(("event", "level", "fields", "meaning"), rows),
         "## Fields",
         _table(
-            ("field", "what it holds"),
+            ("field", "description"),
             [(f"`{name}`", meaning) for name, meaning in catalogue.FIELDS.items()],
         ),
     )
 
 
 def help_texts(command: click.Command, context: click.Context) -> Iterable[tuple[str, str]]:
-    """Go through a command and those below it: (the words that call it, its help)."""
-    yield context.command_path, command.get_help(context)
+    """Yield the full name and help text of a command and of its subcommands."""
+    text = command.get_help(context)
+    if context.parent:
+        text = re.sub(r"\n\nOptions:(?=\n\n|$)", "", _COMMON_OPTIONS.sub("", text))
+    yield context.command_path, text
     if isinstance(command, click.Group):
         for name in command.list_commands(context):
             below = command.get_command(context, name)
@@ -227,7 +230,7 @@ def help_texts(command: click.Command, context: click.Context) -> Iterable[tuple
 
 
 def render_cli() -> str:
-    """Return docs/cli.md."""
+    """Render cli.md."""
     root = program.program
     settings = {**root.context_settings, "terminal_width": _HELP_WIDTH}
     context = click.Context(root, info_name="embedq", **settings)
@@ -241,57 +244,91 @@ def render_cli() -> str:
         for code, text in exits.MEANINGS.items()
     ]
     return _page(
-        "The command line",
+        "Command line",
         "embedq/cli/",
-        "`embedq`, or `python -m embedq`. The database is `--db PATH`, else what a broker in this "
-        "folder would use: the environment variable `EMBEDQ_PATH`, else `path` in `[tool.embedq]` "
-        "of the nearest `pyproject.toml`; `embedq config` shows which.",
-        "## Beside a running application",
-        "`peek`, `queues`, `stats`, `dead list`, `dead show`, `doctor`, `check` and `backup` read "
-        "the file from outside, in snapshots, while an application is its host; they change "
-        "nothing and are in nobody's way. What they count is exact at one moment, unless they say "
-        "otherwise: beyond 200,000 messages they count in several steps while the host goes on. "
-        "What only the memory of the host knows (deliveries per second, who waits) they cannot "
-        "say.\n\n"
-        "All other commands are connected to the application, which does what they ask; `get "
-        "--timeout` waits there and is woken. Where there is no host they have the file to "
-        "themselves for as long as they run, serve nobody, and never become the host for others: "
-        "a command whose application ends fails, or, if it is `get` and has time left, waits for "
-        "the next one. They wait up to three seconds for each command before them, and for an "
-        "application that is just starting; one that serves nobody at all makes them end with "
-        "3.\n\n"
-        "`pipeline archive`, `report` and `triage` read the file beside the host as well, in many "
-        "processes. `pipeline redrive` needs the host when it moves letters, and `pipeline "
-        "replay` all the time: where there is none, it is the host while it runs, and serves "
-        "Spark's processes and others. They need `pip install 'embedq[spark]'`, take some seconds "
-        "to start, and end everything that they have started, also at Ctrl-C "
-        "([guide-spark.md](guide-spark.md#pipelines)).",
-        "## Running an application",
-        "`run`, `worker` and `dev` import an application, named `module:broker` as Python would "
-        "import it from the current folder, and run its consumers until Ctrl-C or SIGTERM; then "
-        "handlers finish, what does not finish in time is given back, and the exit code is 0. A "
-        "second signal ends the grace. `run` becomes the host of the file, or is connected to the "
-        "process that is. `worker` adds consumers beside it, all or those of some queues, on "
-        "threads as they say or in `--processes`; it is connected wherever there is a host. "
-        "`dev` keeps the host in a process of its own and replaces the consumers when code has "
-        "changed: [guide.md](guide.md#developing). `--db` names another file than the broker's. "
-        "An application that cannot be found or imported ends `run` and `worker` with 2, after "
-        "its traceback; `dev` waits for a better one.",
-        "## `--json`",
-        "Every command takes it. Results are one JSON document on standard output; `get` and "
-        "`put --lines` print one line of JSON for each message, as they go. Times are UTC "
-        "(`2030-01-31T08:00:00.000Z`), spans are seconds (`…_s`). A body is text with `encoding` "
-        "`utf-8`, or else `base64`. Everything beyond ASCII is escaped. An error is one line on "
-        'standard error, `{"error": {"code", "message", "hint", "details"}}`, with '
-        "the codes of [errors.md](errors.md), and `usage`, `io`, `defect`. There are no progress "
-        "bars and no questions: what removes needs `--yes`. Fields are only added, never renamed.",
-        "## Bodies on a terminal",
-        "Control characters, and characters that hide or turn text around, are shown as escapes, "
-        "so that no message can make the terminal obey it. Into a file or a pipe `get` writes the "
-        "bytes as they are.",
+        "Run `embedq` or `python -m embedq`. The database is taken from `--db PATH`, then "
+        "`EMBEDQ_PATH`, then `path` under `[tool.embedq]` in the nearest `pyproject.toml`. "
+        "`--db`, `--json` and `--help` are omitted from the option lists below.",
+        "## While an application is running",
+        "`peek`, `queues`, `stats`, `dead list`, `dead show`, `doctor`, `check`, `backup` and"
+        " the `archive`, `report` and `triage` pipelines read snapshots of the file without "
+        "blocking the host. Above 200,000 messages, counts come from several snapshots and "
+        "are approximate.",
+        "Other commands connect to the host. Without one, they open the file exclusively and "
+        "do not serve other processes, except `pipeline replay`, which hosts it for Spark. "
+        "They wait up to three seconds for another command or a starting application. A "
+        "command fails if its host exits; `get --timeout` waits for the next host instead.",
+        "## Output",
+        "With `--json`, the result is one ASCII-only JSON document; `get` and `put --lines` "
+        "print one line per message. Times are ISO 8601 in UTC, and fields ending in `_s` are"
+        " seconds. A body has the `encoding` `utf-8` or `base64`. An error is one line on "
+        'stderr, `{"error": {"code", "message", "hint", "details"}}`, with an [error '
+        "code](errors.md) or `usage`, `io` or `defect`. There are no prompts, so destructive "
+        "commands need `--yes`. Fields may be added but are never renamed.",
+        "On a terminal, control characters in bodies are escaped. `get` writes the exact "
+        "bytes to a file or pipe.",
         "## Exit codes",
         _table(("code", "meaning", "errors"), rows),
         *parts,
+    )
+
+
+def _signature(function: Callable[..., object]) -> str:
+    parameters = [
+        parameter.replace(annotation=parameter.empty)
+        for parameter in inspect.signature(function).parameters.values()
+        if parameter.name not in {"self", "cls"}
+    ]
+    return re.sub(r"=(<[^>]*>|\w+\([^)]*\))", "=...", str(inspect.Signature(parameters)))
+
+
+def _markdown(member: object) -> str:
+    """Convert the sections of a Google-style docstring to Markdown lists."""
+
+    def section(match: re.Match[str]) -> str:
+        items = [" ".join(item.split()) for item in re.split(r"\n {4}(?=\S)", match[2])[1:]]
+        if match[1] in {"Returns", "Yields"}:
+            return f"{match[1]}: {' '.join(items)}"
+        rows = (re.sub(r"^([\w*, ]+):", r"`\1`:", item) for item in items)
+        return f"{match[1]}:\n" + "".join(f"\n* {row}" for row in rows)
+
+    pattern = r"(?m)^(Args|Attributes|Returns|Yields|Raises):((?:\n {4}.*)+)"
+    return re.sub(pattern, section, inspect.getdoc(member) or "")
+
+
+def _api_entry(target: Callable[..., object]) -> Iterable[str]:
+    name, text = target.__name__, _markdown(target)
+    yield f"## {name}"
+    # Classes that users do not construct have no Args section.
+    if "Args:" in text or not inspect.isclass(target):
+        yield f"`{name}{_signature(target)}`"
+    yield text
+    if fields := getattr(target, "__struct_fields__", ()):
+        yield "Fields: " + ", ".join(f"`{field}`" for field in fields if field != "origin")
+    members = dict(inspect.getmembers(target))
+    for attribute, member in members.items():
+        function = member.fget if isinstance(member, property) else member
+        is_async_variant = attribute.startswith("a") and attribute[1:] in members
+        is_alias = getattr(function, "__name__", "") != attribute
+        if attribute.startswith("_") or is_async_variant or is_alias:
+            continue
+        if inspect.isfunction(function) and function.__doc__:
+            call = _signature(function) if function is member else ""
+            variant = f" (async: `a{attribute}`)" if f"a{attribute}" in members else ""
+            yield f"### {name}.{attribute}"
+            if call:
+                yield f"`{attribute}{call}`{variant}"
+            yield _markdown(function)
+
+
+def render_api() -> str:
+    """Render the Python API reference."""
+    return _page(
+        "Python API",
+        "embedq/",
+        'A duration is a number of seconds, a `timedelta`, or text such as `"30s"` or `"1h 30m"`. '
+        "See also [errors](errors.md), [limits](limits.md) and the [engine API](engine.md).",
+        *(part for name in API for part in _api_entry(pkgutil.resolve_name(name))),
     )
 
 
@@ -304,6 +341,7 @@ def _number(value: float) -> str:
 
 
 PAGES: Final[dict[str, Callable[[], str]]] = {
+    "api.md": render_api,
     "lifecycle.md": render_lifecycle,
     "errors.md": render_errors,
     "limits.md": render_limits,
@@ -316,7 +354,9 @@ def main(arguments: Sequence[str] | None = None) -> int:
     """Write the pages, or with --check compare them; return 1 when one is stale."""
     parser = argparse.ArgumentParser(description=__doc__)
     parser.add_argument("--check", action="store_true", help="write nothing, fail if stale")
-    parser.add_argument("--out", type=Path, default=ROOT / "docs", help="folder of the pages")
+    parser.add_argument(
+        "--out", type=Path, default=ROOT / "docs/reference", help="folder of the pages"
+    )
     options = parser.parse_args(arguments)
     stale = []
     for name, render in PAGES.items():

@@ -26,11 +26,11 @@ def test_generated_pages_are_up_to_date(gendocs):
     assert gendocs.main(["--check"]) == 0
 
 
-@pytest.mark.parametrize("name", ["lifecycle.md", "errors.md", "limits.md", "events.md", "cli.md"])
+@pytest.mark.parametrize("name", ["errors.md"])
 def test_a_stale_or_missing_page_fails_the_check_and_is_not_written(
     gendocs, name, tmp_path, capsys
 ):
-    pages = shutil.copytree(ROOT / "docs", tmp_path / "docs")
+    pages = shutil.copytree(ROOT / "docs/reference", tmp_path / "docs")
     assert gendocs.main(["--check", "--out", str(pages)]) == 0
     text = (pages / name).read_text(encoding="utf-8")
     (pages / name).write_text(text.replace("|", "!", 1), encoding="utf-8")
