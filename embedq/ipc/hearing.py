@@ -39,11 +39,11 @@ class RemoteEvents(Events):
     def hear(self, notice: Notice) -> None:
         """Pass on an event of the host. One that is not known here comes from a newer version."""
         if notice.name in CATALOGUE and notice.name in self._listeners:
-            self._pass_on(_Heard(*notice))
+            self._enqueue(_Heard(*notice))
 
-    def _write(self, notice: Notice) -> None:
+    def _log_event(self, notice: Notice) -> None:
         if not isinstance(notice, _Heard):
-            super()._write(notice)
+            super()._log_event(notice)
 
 
 class _Heard(Notice):
