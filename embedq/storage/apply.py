@@ -163,8 +163,19 @@ class Applier:
             self._execute(sql.start_fresh(size), values)
         counter, closing = op.counter + len(fresh), self._closing_of(op.group)
         for number, again in enumerate(op.again, counter):
-            seq, attempt, crashes, *ended = again
-            self._execute(sql.CLOSE_EARLIER, (op.started, closing, seq, op.group, attempt, *ended))
+            seq, attempt, crashes, error, outcome = again
+            self._execute(
+                sql.CLOSE_EARLIER,
+                {
+                    "now": op.started,
+                    "closed": closing,
+                    "seq": seq,
+                    "grp": op.group,
+                    "attempt": attempt,
+                    "error": error,
+                    "outcome": outcome,
+                },
+            )
             self._execute(
                 sql.START_AGAIN,
                 (seq, op.group, attempt, self._epoch, number, crashes, op.session, op.started),
@@ -179,7 +190,17 @@ class Applier:
         closing = self._closing_of(op.group)
         self._execute(
             sql.FAIL,
-            (op.ended, op.outcome, op.due, op.error, closing, op.seq, op.group, op.attempt),
+            (
+                op.ended,
+                op.outcome,
+                op.due,
+                op.error,
+                closing,
+                op.outcome,
+                op.seq,
+                op.group,
+                op.attempt,
+            ),
         )
 
     def _release(self, op: Release) -> None:
@@ -194,11 +215,15 @@ class Applier:
         op.due = due = tail.due_of(op.priority, self._take_seqs(1))
         if op.outcome is not None:
             closing = self._closing_of(op.group)
-            self._execute(sql.FAIL, (op.ended, op.outcome, due, op.error, closing, *which))
+            self._execute(
+                sql.FAIL, (op.ended, op.outcome, due, op.error, closing, op.outcome, *which)
+            )
             return
         self._execute(sql.RELEASE, which)
-        if not self._execute(sql.KEEP_PLACE, (due, op.seq, op.group)).rowcount:
-            undelivered = (op.seq, op.group, self._epoch, op.ended, due)
+        if not self._execute(
+            sql.KEEP_PLACE, {"due": due, "seq": op.seq, "grp": op.group}
+        ).rowcount:
+            undelivered = (op.seq, op.group, self._epoch, op.ended, op.ended, due)
             self._execute(sql.KEEP_PLACE_UNDELIVERED, undelivered)
 
     def _set_expiry(self, op: tail.SetExpiry) -> None:
@@ -259,7 +284,7 @@ class Applier:
             return
         closing = self._closing_of(op.group)
         if open_row is None:
-            undelivered = (op.seq, op.group, self._epoch, op.ended, closing)
+            undelivered = (op.seq, op.group, self._epoch, op.ended, op.ended, closing)
             self._execute(sql.SETTLED_UNDELIVERED, undelivered)
         else:
             self._execute(
@@ -376,7 +401,7 @@ class Applier:
             if outcome >= FINAL:
                 over.append(seq)
         for size, part in sql.in_chunks(over):
-            gone = self._execute(sql.delete_retired(size), [op.cutoff, *part]).rowcount
+            gone = self._execute(sql.delete_retired(size), [*part, op.cutoff]).rowcount
             if gone:
                 self._execute(sql.delete_left_deliveries(size), part)
             op.removed += gone

@@ -20,14 +20,12 @@ if TYPE_CHECKING:
 
 _ADVANCE = "UPDATE consumer_group SET floor=? WHERE id=?"
 _LAPSE = (
-    "DELETE FROM msg WHERE queue=?1 AND seq>?2 AND seq<=?3 AND put_at<?4 "
+    "DELETE FROM msg WHERE queue=? AND seq>? AND seq<=? AND put_at<? "
     "AND NOT EXISTS (SELECT 1 FROM delivery d WHERE d.seq=msg.seq) "
-    f"AND EXISTS (SELECT 1 FROM consumer_group WHERE queue=?1) AND NOT {sql.UNSETTLED}"
+    f"AND EXISTS (SELECT 1 FROM consumer_group g WHERE g.queue=msg.queue) AND NOT {sql.UNSETTLED}"
 )
-_FIRST = (
-    "SELECT seq FROM msg NOT INDEXED WHERE queue=?1 AND seq>?2 AND seq<=?3 ORDER BY seq LIMIT 1"
-)
-_FIRST_SINCE = _FIRST.replace("ORDER", "AND put_at>=?4 ORDER")
+_FIRST = "SELECT seq FROM msg NOT INDEXED WHERE queue=? AND seq>? AND seq<=? ORDER BY seq LIMIT 1"
+_FIRST_SINCE = _FIRST.replace("ORDER", "AND put_at>=? ORDER")
 
 
 class HeldApplier:

@@ -13,11 +13,10 @@ from __future__ import annotations
 import errno
 import os
 import sqlite3
-import sys
 import time
 from _thread import get_ident
 from collections.abc import Callable, Iterator
-from contextlib import closing, contextmanager
+from contextlib import closing, contextmanager, suppress
 from dataclasses import dataclass
 from pathlib import Path
 from typing import Final, Protocol
@@ -34,11 +33,11 @@ from embedq.errors import (
     StoreFull,
 )
 from embedq.storage.connection import meaning
-from embedq.storage.folders import leads_to, sync_folder
-from embedq.storage.placement import PRIVATE
+from embedq.storage.folders import leads_to, sync_descriptor, sync_folder
+from embedq.storage.placement import PRIVATE, check_platform
 from embedq.storage.reentry import borrowers
 
-if sys.platform != "win32":  # a store cannot be opened there, so there is none to back up
+with suppress(ImportError):  # check_platform() raises before it is used
     import fcntl
 
 # A lock released and taken again at once mostly stays with the same thread; this long a waiting
@@ -96,6 +95,7 @@ def backup(
         StoreCorrupt: the database is damaged; `target` was not replaced.
         StoreFailed, StoreClosed: reading or writing failed, or the store was closed meanwhile.
     """
+    check_platform()
     if pages < 1:
         raise InvalidOption(f"pages={pages} is not 1 or more", argument="pages")
     clock = clock or SystemClock()
@@ -109,7 +109,7 @@ def backup(
         with _part_file(part) as fd:
             _copy(turn, part, pages)
             copied, messages = _inspect(part, source)
-            os.fsync(fd)
+            sync_descriptor(fd)
             _check_target(path, source, overwrite=overwrite)
             part.replace(path)
         _sync_folder(path)

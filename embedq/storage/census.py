@@ -24,7 +24,7 @@ _OPEN: Final = (
 #: Uses msg_due and delivery_due.
 _DELAYED: Final = (
     "SELECT g.id,count(*) FROM consumer_group g JOIN msg ON msg.queue=g.queue "
-    "WHERE msg.due IS NOT NULL AND msg.due>?1 AND msg.seq>g.floor "
+    "WHERE msg.due IS NOT NULL AND msg.due>? AND msg.seq>g.floor "
     "AND NOT EXISTS (SELECT 1 FROM delivery d WHERE d.seq=msg.seq AND d.grp=g.id) GROUP BY g.id"
 )
 _RETRIES: Final = (
@@ -32,9 +32,9 @@ _RETRIES: Final = (
     "WHERE d.due IS NOT NULL AND d.due>? GROUP BY g.id"
 )
 _OLDEST: Final = (
-    "SELECT put_at FROM msg NOT INDEXED WHERE queue=?1 AND seq>?2 AND seq<=?3 "
+    "SELECT put_at FROM msg NOT INDEXED WHERE queue=? AND seq>? AND seq<=? "
     "AND NOT EXISTS (SELECT 1 FROM delivery d "
-    "WHERE d.seq=msg.seq AND d.grp=?4 AND d.outcome>=10) ORDER BY seq LIMIT 1"
+    "WHERE d.seq=msg.seq AND d.grp=? AND d.outcome>=10) ORDER BY seq LIMIT 1"
 )
 _OLDEST_STORED: Final = "SELECT put_at FROM msg NOT INDEXED WHERE queue=? ORDER BY seq LIMIT 1"
 #: The first messages of a queue, and whether anybody has ever had them delivered.

@@ -8,7 +8,11 @@ from __future__ import annotations
 
 import errno
 import os
+from contextlib import suppress
 from pathlib import Path
+
+with suppress(ImportError):  # check_platform() raises before it is used
+    import fcntl
 
 
 def leads_to(path: Path, fd: int) -> bool:
@@ -19,11 +23,24 @@ def leads_to(path: Path, fd: int) -> bool:
         return False
 
 
+def sync_descriptor(fd: int) -> None:
+    """Flush an open file to stable storage. On macOS, fsync() leaves it in the drive's cache."""
+    if hasattr(fcntl, "F_FULLFSYNC"):
+        try:
+            fcntl.fcntl(fd, fcntl.F_FULLFSYNC)
+        except OSError as error:
+            if error.errno not in {errno.EINVAL, errno.ENOTSUP, errno.ENOTTY}:
+                raise
+        else:
+            return
+    os.fsync(fd)
+
+
 def sync_file(path: Path) -> None:
     """Make the content of a file durable, not its name. Raises OSError."""
     fd = os.open(path, os.O_RDONLY | os.O_CLOEXEC)
     try:
-        os.fsync(fd)
+        sync_descriptor(fd)
     finally:
         os.close(fd)
 
@@ -35,7 +52,7 @@ def sync_folder(folder: Path) -> None:
     """
     fd = os.open(folder, os.O_RDONLY | os.O_DIRECTORY | os.O_CLOEXEC)
     try:
-        os.fsync(fd)
+        sync_descriptor(fd)
     except OSError as error:
         # EINVAL: there is no such sync, so nothing failed that could have worked.
         if error.errno != errno.EINVAL:

@@ -24,7 +24,7 @@ from embedq.errors import InvalidOption, NotAnEmbedqFile, StoreCorrupt
 from embedq.ids import KEY_BYTES, SEQ_MAX
 from embedq.lifecycle import Outcome
 from embedq.policy import QueuePolicy
-from embedq.storage import schema
+from embedq.storage import schema, statements
 from embedq.storage.frames import read_log
 from embedq.storage.image import open_still
 from embedq.storage.verify import SOUND_COLUMNS, is_sound
@@ -103,6 +103,7 @@ def _open_beside_log(path: Path) -> sqlite3.Connection:
     address = f"file:{quote(os.fsencode(path))}?mode=ro"
     connection = sqlite3.connect(address, uri=True, isolation_level=None, timeout=5)
     connection.execute("PRAGMA query_only=1")
+    connection.execute("BEGIN")  # all checks see the same snapshot
     return connection
 
 
@@ -201,6 +202,12 @@ _PROMISES: Final[tuple[tuple[Severity, str, str, str], ...]] = (
         "SELECT count(*), min(seq) FROM msg WHERE priority NOT BETWEEN 0 AND 9",
         _SALVAGE,
     ),
+)
+
+#: Messages above the highest seq that the last host saved for their queue.
+_BEYOND_LAST: Final = (
+    "SELECT q.name, count(*), min(seq) FROM msg JOIN queue q ON q.id = msg.queue "
+    "WHERE seq > q.last GROUP BY q.id"
 )
 
 #: Where numbers of messages stand; none may be above the high-water mark.
@@ -308,9 +315,9 @@ class _Check:
         if not isinstance(key, bytes) or len(key) != KEY_BYTES:
             hint = f"message ids given out before are lost; {_SALVAGE}"
             self._find(Severity.DAMAGE, "the store key is missing or damaged", hint)
-        for name in ("epoch", "seq_reserved"):
+        for name, lowest in (("epoch", 1), ("seq_reserved", 0)):
             value = self._meta.get(name)
-            if not isinstance(value, int) or not 0 < value <= SEQ_MAX:
+            if not isinstance(value, int) or not lowest <= value <= SEQ_MAX:
                 self._find(Severity.DAMAGE, f"{name} in table meta is {value!r}", _SALVAGE)
 
     def _check_promises(self) -> None:
@@ -376,7 +383,26 @@ class _Check:
             text = f"{len(damaged)} {what} do not have the content that was put ({named}{more})"
             self._find(Severity.DAMAGE, text, hint)
 
+    def _find_stranded(self) -> None:
+        clean = bool(self._meta.get("clean"))
+        execute = self._connection.execute
+        found = [
+            (count, f"group {group!r} of queue {queue!r}", first)
+            for _, group, queue, count, first in execute(statements.STRANDED, {"clean": clean})
+        ]
+        if clean:
+            found += [(n, f"queue {name!r}", first) for name, n, first in execute(_BEYOND_LAST)]
+        for count, where, first in found:
+            self._find(
+                Severity.DAMAGE,
+                f"{count} messages in {where} are stranded: they are stored but will not be "
+                f"delivered (first seq: {first})",
+                "two hosts may have written to this file; stop the host and run `embedq salvage` "
+                "to recover the messages before you start it again",
+            )
+
     def _check_counts(self) -> None:
+        self._find_stranded()
         if not self._meta.get("clean"):
             return  # they are counted at the next opening
         for column, table in (("stored", "msg"), ("dead", "dead")):

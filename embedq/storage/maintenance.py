@@ -72,8 +72,8 @@ class Maintenance(Questions):
 
     def rest(self, pages: int) -> None:
         """See the port."""
-        if self._stopped is not None:
-            return
+        if self._stopped is not None or self.connection.in_transaction:
+            return  # executescript() would commit an interrupted transaction
         if self._wal.written:
             self.checkpoint()
         try:
@@ -94,8 +94,6 @@ class Maintenance(Questions):
         """See the port: stop if the file, or the lock file, was removed or replaced."""
         if self._stopped is not None:
             return
-        self.space.refresh()
-        self._look_at_log()
         try:
             check_still_there(self.placement, self._log_files)
             self._owner.confirm()
@@ -103,6 +101,9 @@ class Maintenance(Questions):
                 self._owner.mark(words=ELSEWHERE)
         except StorageError as error:
             self.stop(error)
+            return
+        self._look_at_log()
+        self.space.refresh()
 
     def _look_at_log(self) -> None:
         """Name who keeps the log from being rewound, once it has passed its limit."""

@@ -16,16 +16,16 @@ from pathlib import Path
 from typing import NamedTuple
 
 from embedq.errors import StoreInUse
+from embedq.storage import locks
 from embedq.storage.ownership import (
     _boot_id,
-    _holder,
     _identity,
     _owned,
     _read,
     _Record,
-    _try_lock,
+    _unlock_and_close,
 )
-from embedq.storage.placement import os_failure
+from embedq.storage.placement import check_platform, os_failure
 
 
 class Owner(NamedTuple):
@@ -52,6 +52,7 @@ def owner_of(path: str | os.PathLike[str]) -> Owner | None:
 
     Raises StoreFailed when the lock file cannot be read.
     """
+    check_platform()
     lock = _lock_path(path)
     try:
         with _owned.lock:
@@ -60,7 +61,7 @@ def owner_of(path: str | os.PathLike[str]) -> Owner | None:
                 return _told(own._record, os.getpid())  # noqa: SLF001 - one of the room
             fd = os.open(lock, os.O_RDONLY | os.O_NOFOLLOW | os.O_CLOEXEC)
             try:
-                return _told(_read(fd), _holder(fd))
+                return _told(_read(fd), locks.holder(fd))
             finally:
                 os.close(fd)
     except FileNotFoundError:
@@ -86,11 +87,11 @@ def owners_kept_out(path: str | os.PathLike[str]) -> Iterator[None]:
     except OSError as error:
         raise os_failure(Path(path), "take the lock", error) from error
     try:
-        if not _try_lock(fd):
+        if not locks.try_lock(fd):
             raise _in_use(path, owner_of(path))
         yield
     finally:
-        os.close(fd)
+        _unlock_and_close(fd)
 
 
 def _lock_path(path: str | os.PathLike[str]) -> Path:

@@ -11,8 +11,6 @@ are told apart by a table: to the kernel they would be one.
 import errno
 import json
 import os
-import struct
-import sys
 import threading
 from collections.abc import Iterator
 from contextlib import contextmanager
@@ -25,19 +23,14 @@ import msgspec
 import embedq
 from embedq.clock import Clock, to_ms
 from embedq.errors import ForkedBroker, InvalidOption, StoreClosed, StoreFailed, StoreInUse
-from embedq.storage import fork
-from embedq.storage.folders import leads_to
+from embedq.storage import fork, locks
+from embedq.storage.folders import leads_to, sync_descriptor
 from embedq.storage.placement import PRIVATE, Placement, check_still_there, os_failure
-
-if sys.platform != "win32":  # there placement.prepare says clearly that it cannot work
-    import fcntl
 
 _BOOT_ID: Final = Path("/proc/sys/kernel/random/boot_id")
 _RECORD_BYTES: Final = 4096  # more than any record: a socket path has at most 107 bytes
 _TRIES: Final = 10
 _LATEST_MS: Final = 253_402_300_799_999  # the end of the year 9999, the last datetime can show
-# struct flock, with native alignment, and where its type and its pid are.
-_FLOCK, _TYPE, _PID = ("qqihh", 3, 2) if sys.platform == "darwin" else ("hhqqi", 0, 4)
 
 _Identity = tuple[int, int]
 
@@ -99,6 +92,7 @@ class OwnerLock:
     def __init__(self, placement: Placement, clock: Clock) -> None:
         self._placement = placement
         self._clock = clock
+        self.guard = locks.DatabaseGuard(placement.path)
         self._fd = -1
         self._pid = 0
         self._record = _Record(pid=1, started_ms=0, clean=False)
@@ -129,10 +123,12 @@ class OwnerLock:
             self._refuse_hard_links()
             fd = self._open_locked()
             try:
+                self._claim_database()
                 self._record, self.previous = self._take_over(fd)
                 identities = (self._identity, _identity(os.fstat(fd)))
             except BaseException:
-                os.close(fd)
+                self.guard.close()
+                _unlock_and_close(fd)
                 raise
             self._fd, self._pid = fd, os.getpid()
             _owned.identities.update(dict.fromkeys(identities, self))
@@ -153,6 +149,11 @@ class OwnerLock:
             changes = {"epoch": epoch, "socket": socket, "words": words}
             self._rewrite({name: value for name, value in changes.items() if value is not None})
 
+    def protect_wal(self) -> None:
+        """Protect the WAL from other processes. The database must be open in WAL mode."""
+        with self._failures("lock the database"):
+            self.guard.protect_wal()
+
     def confirm(self) -> None:
         """Make sure that the lock still keeps others out; meant for about once a second.
 
@@ -163,7 +164,7 @@ class OwnerLock:
             self._require()
             if not leads_to(self._placement.lock_path, self._fd):
                 why = "was deleted or replaced"
-            elif not _try_lock(self._fd):
+            elif not locks.is_still_locked(self._fd):
                 # Some other code of this process opened and closed the lock file (a copy of the
                 # folder does that) and dropped our lock. Where nobody was faster, the try has
                 # just repaired it.
@@ -193,7 +194,8 @@ class OwnerLock:
                 fd, self._fd = self._fd, -1
                 for identity in [key for key, own in _owned.identities.items() if own is self]:
                     del _owned.identities[identity]
-                os.close(fd)
+                self.guard.close()
+                _unlock_and_close(fd)
 
     def forked_in_child(self) -> None:
         """Let go of the parent's descriptor; its lock is not the child's and stays.
@@ -236,6 +238,11 @@ class OwnerLock:
             if owner is not None:
                 raise self._in_use(os.getpid(), owner._record)  # noqa: SLF001 - one of us
 
+    def _claim_database(self) -> None:
+        other_host = self.guard.claim()
+        if other_host is not None:
+            raise self._in_use(other_host, None)
+
     def _refuse_hard_links(self) -> None:
         names = self._placement.path.stat().st_nlink
         if names > 1:
@@ -257,16 +264,16 @@ class OwnerLock:
                     os.fchmod(fd, PRIVATE)  # a umask can take bits of ours away
                     return fd
             except BaseException:
-                os.close(fd)
+                _unlock_and_close(fd)
                 raise
             # It became free, or another file took its name, between two calls: once more.
-            os.close(fd)
+            _unlock_and_close(fd)
         raise StoreInUse(f"database {self._placement.path}: its lock changes hands all the time")
 
     def _has_won(self, fd: int) -> bool:
-        if _try_lock(fd):
+        if locks.try_lock(fd):
             return leads_to(self._placement.lock_path, fd)
-        holder = _holder(fd)
+        holder = locks.holder(fd)
         if holder is not None:
             raise self._in_use(holder, _read(fd))
         return False
@@ -289,7 +296,7 @@ class OwnerLock:
         )
         _write(fd, record)
         # Before the database changes: after a power loss an old "clean" would hide the damage.
-        os.fsync(fd)
+        sync_descriptor(fd)
         return record, previous
 
     def _rewrite(self, changes: dict[str, object]) -> None:
@@ -325,25 +332,11 @@ def _identity(found: os.stat_result) -> _Identity:
     return (found.st_dev, found.st_ino)
 
 
-def _try_lock(fd: int) -> bool:
-    # Not flock: that one belongs to the open file, which a forked child keeps open.
+def _unlock_and_close(fd: int) -> None:
     try:
-        fcntl.lockf(fd, fcntl.LOCK_EX | fcntl.LOCK_NB)
-    except OSError as error:
-        if error.errno in {errno.EACCES, errno.EAGAIN}:
-            return False
-        raise
-    return True
-
-
-def _holder(fd: int) -> int | None:
-    """Return the pid that the kernel names: 0 when it is invisible here, None when it is free.
-
-    The content of the file names the previous owner until the new one has written.
-    """
-    question = struct.pack(_FLOCK, *(fcntl.F_WRLCK if at == _TYPE else 0 for at in range(5)))
-    answer = struct.unpack(_FLOCK, fcntl.fcntl(fd, fcntl.F_GETLK, question))
-    return None if answer[_TYPE] == fcntl.F_UNLCK else max(0, answer[_PID])
+        locks.unlock(fd)
+    finally:
+        os.close(fd)
 
 
 def _boot_id() -> str | None:

@@ -44,8 +44,7 @@ _MOUNTINFO: Final = Path("/proc/self/mountinfo")
 
 # File systems shared between kernels: their locks are missing, only local or only advisory in a
 # way SQLite cannot trust, and the -shm file is not the same memory everywhere. Unknown names are
-# accepted, since new local file systems appear more often than new network ones. Accepted on
-# purpose: virtiofs, whose locks and mapped memory agree within one guest.
+# accepted, since new local file systems appear more often than new network ones.
 _NETWORK: Final = frozenset(
     """
     9p acfs afs beegfs ceph cifs coda davfs drvfs fhgfs gfs gfs2 glusterfs gpfs lustre ncpfs nfs
@@ -181,9 +180,28 @@ def _identity(path: Path) -> tuple[int, int] | None:
 
 
 def check_platform(platform: str = sys.platform) -> None:
-    """Raise UnsupportedPlatform on Windows: it has neither record locks nor 0600."""
-    if platform in {"win32", "cygwin"}:
-        raise UnsupportedPlatform(f"embedq cannot keep its promises on {platform}")
+    """Raise UnsupportedPlatform if the system lacks POSIX file locks and permissions."""
+    try:
+        import fcntl  # noqa: F401, PLC0415
+    except ImportError:
+        pass
+    else:
+        if platform not in {"win32", "cygwin"}:
+            return
+    raise UnsupportedPlatform(
+        f"platform {platform!r} is not supported: embedq requires POSIX file locks (fcntl)",
+        hint="use Linux or macOS; on Windows, use WSL 2 or a Linux container",
+    )
+
+
+def filesystem_warning(filesystem: str | None) -> str | None:
+    """Return a warning if a file system type is accepted but not known to be safe."""
+    if filesystem not in {"virtiofs", "fuse.virtiofs", "fakeowner"}:
+        return None
+    return (
+        f"{filesystem} shares a directory with a virtual machine (such as a Docker Desktop bind "
+        "mount), where SQLite WAL corruption has been reported; use a named volume or a local disk"
+    )
 
 
 def read_mounts() -> tuple[Mount, ...] | None:

@@ -270,11 +270,12 @@ def catalogue(
 ) -> tuple[list[QueueRow], list[GroupRow]]:
     """Answer `Store.catalogue`; `bound` stands in for a highest seq that is not known."""
     queues = []
-    for id_, name, policy, paused, stored, dead_count, last in connection.execute(sql.QUEUES):
+    rows = connection.execute(sql.QUEUES).fetchall()
+    for id_, name, policy, paused, stored, dead_count, last in rows:
         bounded = bound if last is None else last
         row = QueueRow(id_, name, decode(policy), bool(paused), stored, dead_count, bounded)  # type: ignore[arg-type]
         queues.append(row)
-    groups = [GroupRow(*row) for row in connection.execute(sql.GROUPS)]
+    groups = [GroupRow(*row) for row in connection.execute(sql.GROUPS).fetchall()]
     return queues, groups
 
 

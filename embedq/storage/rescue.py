@@ -19,6 +19,7 @@ from embedq.errors import StoreCorrupt
 from embedq.ids import KEY_BYTES, SEQ_MAX, new_store_key
 from embedq.lifecycle import Outcome, Reason
 from embedq.policy import QueuePolicy
+from embedq.storage import statements
 from embedq.storage.records import Value
 from embedq.storage.wreck import GROUP_NAMES, NUMBERS, QUEUE_NAMES, Row, Shape
 
@@ -159,6 +160,16 @@ class Rescue:
             self._execute(self._insert["dead"], (None, *values[1:]))
 
     # ----------------------------------------------------------------------- finishing
+
+    def recover_stranded(self) -> None:
+        """Move each group back to the first message that it skipped without receiving it."""
+        found = self._execute(statements.STRANDED, {"clean": bool(self._meta.get("clean"))})
+        for id_, group, queue, count, first in found.fetchall():
+            self._execute("UPDATE consumer_group SET floor=? WHERE id=?", (first - 1, id_))
+            self.notes.append(
+                f"recovered {count} stranded messages for group {group!r} of queue {queue!r}; "
+                "stored messages that the group had already settled may be delivered again"
+            )
 
     def finish(self) -> None:
         """Make a store of what was added: nothing refers to nothing, and counts are right."""
@@ -309,8 +320,8 @@ class Rescue:
         return sorted({seq for seq in self._left_out if not self._is_taken(seq)})
 
     def _is_taken(self, seq: Value) -> bool:
-        query = "SELECT 1 FROM msg WHERE seq=?1 UNION ALL SELECT 1 FROM dead WHERE seq=?1"
-        return self._execute(query, (seq,)).fetchone() is not None
+        query = "SELECT 1 FROM msg WHERE seq=? UNION ALL SELECT 1 FROM dead WHERE seq=?"
+        return self._execute(query, (seq, seq)).fetchone() is not None
 
     def _write_meta(self) -> None:
         key, epoch = self._meta.get("store_key"), self._meta.get("epoch")
@@ -335,7 +346,7 @@ class Rescue:
         dead = self._execute("SELECT count(*), queue FROM dead GROUP BY queue")
         for row in dead.fetchall():
             self._execute("UPDATE queue SET dead=? WHERE id=?", row)
-        self._execute("UPDATE consumer_group SET settled=0")
+        self._execute(statements.RECOUNT_SETTLED)
         self._raise_numbers()
 
     def _raise_numbers(self) -> None:

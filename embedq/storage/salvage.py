@@ -25,7 +25,7 @@ from embedq.storage.connection import meaning
 from embedq.storage.folders import sync_file, sync_folder
 from embedq.storage.image import Image, make_image, open_still
 from embedq.storage.pages import Pages
-from embedq.storage.placement import PRIVATE, os_failure
+from embedq.storage.placement import PRIVATE, check_platform, os_failure
 from embedq.storage.records import BadText, Value
 from embedq.storage.rescue import Rescue
 from embedq.storage.wreck import NUMBERS, Range, Row, Shape, Wreck, gaps, roots_of, shapes_of
@@ -102,6 +102,7 @@ def salvage(
         StoreCorrupt: nothing of ours is readable.
         StoreFull, StoreFailed: no space for the new file, or reading and writing failed.
     """
+    check_platform()
     old, new = Path(source).absolute(), Path(target).absolute()
     report = progress or (lambda _doing, _rows: None)
     now = to_ms((clock or SystemClock()).time())
@@ -175,6 +176,8 @@ def _bring_over(image: Image, part: Path, new: Path, now: int, report: Progress)
         salvaged = Salvaged(new, whole=tables >= set(schema.tables_of(version)))
         read = _read_whole if salvaged.whole else _read_wreck
         missing = read(image, shapes, roots, _counting(rescue, report))
+        if salvaged.whole:
+            rescue.recover_stranded()
         rescue.finish()
         connection.execute("COMMIT")
         schema.migrate(connection, version)

@@ -8,6 +8,7 @@ Promises P1, P3, P4 and P7 rest on `SqliteStore.commit`: one transaction, answer
 
 from __future__ import annotations
 
+import logging
 import os
 import sqlite3
 from collections.abc import Sequence
@@ -35,12 +36,14 @@ from embedq.storage.fork import immortalise, on_fork
 from embedq.storage.maintenance import Maintenance
 from embedq.storage.ops import Ack, Op, PutPlain, Save
 from embedq.storage.ownership import OwnerLock, Previous
-from embedq.storage.placement import Placement, log_files, prepare
+from embedq.storage.placement import Placement, filesystem_warning, log_files, prepare
 from embedq.storage.readers import Readers
 from embedq.storage.rows import Death
 from embedq.storage.space import DiskSpace, make_room
 from embedq.storage.staged import STORING
 from embedq.storage.wal import WriteAheadLog, pages_each
+
+_log = logging.getLogger("embedq.storage")
 
 #: Seqs are reserved on disk in blocks, so that a single put writes one row and nothing else.
 SEQ_BLOCK = 10_000
@@ -79,6 +82,8 @@ def open_store(
     placement = prepare(path)
     owner = OwnerLock(placement, clock)
     previous = owner.acquire()
+    if warning := filesystem_warning(placement.filesystem):
+        _log.warning("database %s: %s", placement.path, warning)
     try:
         make_room(placement)
         connection = open_writer(
@@ -94,12 +99,14 @@ def open_store(
         raise
     try:
         version = schema.version_of(connection, str(placement.path))
+        owner.protect_wal()
         schema.migrate(connection, version)
         store = SqliteStore(connection, placement, owner, previous, clock, limits)
         # Without it NORMAL could lose the new epoch, or even the tables, with the power.
         connection.execute("PRAGMA wal_checkpoint(PASSIVE)")
         return store
     except BaseException as error:
+        owner.guard.allow_wal_removal()
         connection.close()
         owner.release(clean=previous.clean)
         if isinstance(error, ERRORS):
@@ -313,8 +320,9 @@ class SqliteStore(Maintenance):
         certain = self.connection.in_transaction or isinstance(error, ERRORS)
         try:
             self._roll_back()
-        except Exception as second:  # noqa: BLE001  # whatever it was
-            # Nobody knows now what the file holds, and what of it is in memory.
+        except ERRORS as second:
+            # Any other exception, such as a second one from a signal handler, propagates without
+            # being counted in `refused`, so the writer repeats the rollback on the next call.
             lost = StoreFailed(f"{self.path}: a failed commit could not be undone: {second}")
             self.stop(lost)
             raise self._stopped or lost from error
@@ -390,6 +398,7 @@ class SqliteStore(Maintenance):
         else:
             clean = False
         self._readers.close()
+        self._owner.guard.allow_wal_removal()
         self.connection.close()
         if not clean:
             code = "" if self._stopped is None else self._stopped.code

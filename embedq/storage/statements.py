@@ -26,9 +26,14 @@ ROLLBACK = "ROLLBACK"
 
 @cache
 def insert_plain(rows: int) -> str:
-    """Insert plain messages: ?1 first seq, ?2 queue, ?3 time, ?4 kind, then crc, body of each."""
-    values = ",".join(f"(?1+{n},?2,?3,?4,?{5 + 2 * n},?{6 + 2 * n})" for n in range(rows))
-    return f"INSERT INTO msg(seq,queue,put_at,kind,crc,body) VALUES {values}"
+    """Insert plain messages. Parameters: first seq, queue, time, kind, then each crc and body."""
+    if rows == 1:
+        return insert_singles(1)
+    values = ",".join(f"({n},?,?)" for n in range(rows))
+    return (
+        "INSERT INTO msg(seq,queue,put_at,kind,crc,body) "
+        f"SELECT ?+column1,?,?,?,column2,column3 FROM (VALUES {values})"
+    )
 
 
 @cache
@@ -63,48 +68,49 @@ DEDUP_FORGET = "DELETE FROM dedup WHERE queue=? AND key=?"
 
 @cache
 def start_fresh(rows: int) -> str:
-    """Open first deliveries: ?1 group, ?2 epoch, ?3 counter, ?4 session, ?5 time, then seqs."""
-    values = ",".join(f"(?{6 + n},?1,1,?2,?3+{n},?4,?5)" for n in range(rows))
-    return f"INSERT INTO delivery(seq,grp,attempt,epoch,counter,session,started) VALUES {values}"
+    """Open first deliveries. Parameters: group, epoch, counter, session, time, then the seqs."""
+    insert = "INSERT INTO delivery(grp,attempt,epoch,counter,session,started,seq)"
+    if rows == 1:
+        return f"{insert} VALUES (?,1,?,?,?,?,?)"
+    values = ",".join(f"({n},?)" for n in range(rows))
+    return f"{insert} SELECT ?,1,?,?+column1,?,?,column2 FROM (VALUES {values})"
 
 
-#: Close what earlier attempts left: ?1 time, ?2 closing number or NULL, ?3 seq, ?4 group,
-#: ?5 attempt, ?6 error of one that was open, or NULL, ?7 its outcome.
+#: Clear the retry times of earlier attempts, and close the one that is still open.
 CLOSE_EARLIER = (
-    "UPDATE delivery SET due=NULL, closed=CASE WHEN ended IS NULL THEN ?2 ELSE closed END, "
-    "outcome=CASE WHEN ended IS NULL THEN ?7 ELSE outcome END, "
-    "error=CASE WHEN ended IS NULL THEN ?6 ELSE error END, "
-    "crashes=crashes+(ended IS NULL AND ?7=3), ended=coalesce(ended,?1) "
-    "WHERE seq=?3 AND grp=?4 AND attempt<?5 AND (ended IS NULL OR due IS NOT NULL)"
+    "UPDATE delivery SET due=NULL, closed=CASE WHEN ended IS NULL THEN :closed ELSE closed END, "
+    "outcome=CASE WHEN ended IS NULL THEN :outcome ELSE outcome END, "
+    "error=CASE WHEN ended IS NULL THEN :error ELSE error END, "
+    "crashes=crashes+(ended IS NULL AND :outcome=3), ended=coalesce(ended,:now) "
+    "WHERE seq=:seq AND grp=:grp AND attempt<:attempt AND (ended IS NULL OR due IS NOT NULL)"
 )
 START_AGAIN = (
     "INSERT OR REPLACE INTO delivery(seq,grp,attempt,epoch,counter,crashes,session,started) "
     "VALUES (?,?,?,?,?,?,?,?)"
 )
 FAIL = (
-    "UPDATE delivery SET ended=?1,outcome=?2,due=?3,error=?4,closed=?5,crashes=crashes+(?2=3) "
-    "WHERE seq=?6 AND grp=?7 AND attempt=?8 AND ended IS NULL"
+    "UPDATE delivery SET ended=?,outcome=?,due=?,error=?,closed=?,crashes=crashes+(?=3) "
+    "WHERE seq=? AND grp=? AND attempt=? AND ended IS NULL"
 )
 RELEASE = "DELETE FROM delivery WHERE seq=? AND grp=? AND attempt=? AND ended IS NULL"
-#: ?1 time, ?2 seq, ?3 queue.
-SET_EXPIRY = "UPDATE msg SET expires=?1 WHERE seq=?2 AND queue=?3"
+SET_EXPIRY = "UPDATE msg SET expires=? WHERE seq=? AND queue=?"
 IS_OPEN = "SELECT 1 FROM delivery WHERE seq=? AND grp=? AND attempt=? AND ended IS NULL"
-#: ?1 place, ?2 seq, ?3 group: the latest delivery that is left of a message remembers it.
+#: place, seq, group: the latest delivery that is left of a message remembers it.
 KEEP_PLACE = (
-    "UPDATE delivery SET due=?1 WHERE seq=?2 AND grp=?3 AND attempt=("
-    "SELECT max(attempt) FROM delivery WHERE seq=?2 AND grp=?3)"
+    "UPDATE delivery SET due=:due WHERE seq=:seq AND grp=:grp AND attempt=("
+    "SELECT max(attempt) FROM delivery WHERE seq=:seq AND grp=:grp)"
 )
-#: The same for a message that has none left: ?1 seq, ?2 group, ?3 epoch, ?4 time, ?5 place.
+#: The same for a message that has none left: seq, group, epoch, time, place.
 KEEP_PLACE_UNDELIVERED = (
     "INSERT INTO delivery(seq,grp,attempt,epoch,counter,started,ended,due) "
-    "VALUES (?1,?2,0,?3,0,?4,?4,?5)"
+    "VALUES (?,?,0,?,0,?,?,?)"
 )
 
 # ------------------------------------------------------------------------- settlement
 
 
-def _in(size: int, first: int = 1) -> str:
-    return ",".join(f"?{n}" for n in range(first, first + size))
+def _in(size: int) -> str:
+    return ",".join("?" * size)
 
 
 @cache
@@ -121,10 +127,10 @@ def delete_deliveries(size: int) -> str:
 
 @cache
 def close_acked(size: int) -> str:
-    """Close open deliveries as acked: ?1 time, ?2 closing number or NULL, ?3 group, then seqs."""
+    """Close open deliveries as acked: time, closing number or NULL, group, then seqs."""
     return (
-        "UPDATE delivery SET ended=?1,outcome=10,closed=?2 "
-        f"WHERE grp=?3 AND ended IS NULL AND seq IN ({_in(size, 4)})"
+        "UPDATE delivery SET ended=?,outcome=10,closed=? "
+        f"WHERE grp=? AND ended IS NULL AND seq IN ({_in(size)})"
     )
 
 
@@ -148,11 +154,11 @@ def delete_settled(size: int) -> str:
 
 @cache
 def delete_retired(size: int) -> str:
-    """Delete those that every group has settled before a time: ?1 the time, then seqs."""
+    """Delete those that every group has settled before a time: seqs, then the time."""
     return (
-        f"DELETE FROM msg WHERE seq IN ({_in(size, 2)}) AND NOT {UNSETTLED} "
+        f"DELETE FROM msg WHERE seq IN ({_in(size)}) AND NOT {UNSETTLED} "
         "AND NOT EXISTS (SELECT 1 FROM delivery d WHERE d.seq=msg.seq AND d.outcome>=10 "
-        "AND d.closed IS NOT NULL AND d.ended>=?1)"
+        "AND d.closed IS NOT NULL AND d.ended>=?)"
     )
 
 
@@ -166,8 +172,8 @@ def delete_left_deliveries(size: int) -> str:
 
 
 COLLECT_MESSAGES = (
-    "DELETE FROM msg WHERE queue=?1 AND seq>?2 AND seq<=?3 "
-    f"AND EXISTS (SELECT 1 FROM consumer_group WHERE queue=?1) AND NOT {UNSETTLED}"
+    "DELETE FROM msg WHERE queue=? AND seq>? AND seq<=? "
+    f"AND EXISTS (SELECT 1 FROM consumer_group g WHERE g.queue=msg.queue) AND NOT {UNSETTLED}"
 )
 COLLECT_DELIVERIES = (
     "DELETE FROM delivery WHERE seq>? AND seq<=? "
@@ -196,7 +202,7 @@ CLOSE_DEAD = (
 )
 SETTLED_UNDELIVERED = (
     "INSERT OR REPLACE INTO delivery(seq,grp,attempt,epoch,counter,started,ended,outcome,closed) "
-    "VALUES (?1,?2,0,?3,0,?4,?4,11,?5)"
+    "VALUES (?,?,0,?,0,?,?,11,?)"
 )
 #: The plus sign keeps SQLite from going through every retry of the group (delivery_due).
 CLEAR_DUE = "UPDATE delivery SET due=NULL WHERE seq=? AND grp=? AND +due IS NOT NULL"
@@ -246,9 +252,9 @@ LOAD_TAIL = f"{_RETRIES}AND d.due<0 ORDER BY d.due,d.seq LIMIT ?"
 #: Uses msg_key.
 LOAD_KEY = (
     "SELECT seq,priority,due,max_attempts FROM msg "
-    "WHERE queue=?1 AND okey=?2 AND okey IS NOT NULL "
-    "AND seq>?3 AND NOT EXISTS (SELECT 1 FROM delivery d "
-    "WHERE d.seq=msg.seq AND d.grp=?4 AND d.outcome>=10) ORDER BY seq LIMIT 1"
+    "WHERE queue=? AND okey=? AND okey IS NOT NULL "
+    "AND seq>? AND NOT EXISTS (SELECT 1 FROM delivery d "
+    "WHERE d.seq=msg.seq AND d.grp=? AND d.outcome>=10) ORDER BY seq LIMIT 1"
 )
 WAITING = "SELECT seq,priority,okey,due,max_attempts FROM msg WHERE seq=?"
 
@@ -260,9 +266,9 @@ TOUCHED_BETWEEN = (
 
 @cache
 def touched_in(size: int) -> str:
-    """Read the deliveries of messages to a group: ?1 group, then seqs."""
+    """Read the deliveries of messages to a group: group, then seqs."""
     return (
-        f"SELECT {_TOUCHED} FROM delivery WHERE grp=?1 AND seq IN ({_in(size, 2)}) "
+        f"SELECT {_TOUCHED} FROM delivery WHERE grp=? AND seq IN ({_in(size)}) "
         "ORDER BY seq,attempt"
     )
 
@@ -365,6 +371,31 @@ SINK_SET = (
     "at=excluded.at, expires=excluded.expires"
 )
 SINK_FORGET = "DELETE FROM sink WHERE expires<=?"
+
+
+_SETTLED_BY_GROUP = (
+    "EXISTS (SELECT 1 FROM delivery d WHERE d.seq=m.seq AND d.grp=g.id AND d.outcome>=10)"
+)
+#: Find groups whose floor has passed messages that they never received, which happens when two
+#: hosts write to one file. Such a group has more messages below its floor than its saved `settled`
+#: count explains. That count is exact only after a clean close; otherwise only messages below the
+#: floors of all groups are considered. Columns: group id, group, queue, count, first seq.
+STRANDED = f"""
+SELECT id, name, queue, min(skipped, skipped + :clean * recorded - settled) AS stranded, first
+FROM (
+  SELECT g.id, g.name, q.name AS queue, g.settled, count(*) AS skipped, min(m.seq) AS first,
+    (SELECT count(DISTINCT seq) FROM delivery WHERE grp=g.id AND outcome>=10) AS recorded
+  FROM consumer_group g JOIN queue q ON q.id=g.queue
+  CROSS JOIN msg m ON m.queue=g.queue AND m.seq<=g.floor
+  WHERE NOT EXISTS (SELECT 1 FROM meta WHERE key='{HELD}'||g.id) AND NOT {_SETTLED_BY_GROUP}
+    AND (:clean OR m.seq<=(SELECT min(floor) FROM consumer_group WHERE queue=g.queue))
+  GROUP BY g.id
+) WHERE stranded>0
+"""
+RECOUNT_SETTLED = (
+    "UPDATE consumer_group AS g SET settled=(SELECT count(*) FROM msg m "
+    f"WHERE m.queue=g.queue AND (m.seq<=g.floor OR {_SETTLED_BY_GROUP}))"
+)
 
 
 def is_run(seqs: list[int]) -> bool:

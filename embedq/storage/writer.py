@@ -14,6 +14,7 @@ finds the mark of the interrupted commit and lets store and book settle what rea
 
 from __future__ import annotations
 
+import logging
 from _thread import allocate_lock, get_ident, start_new_thread
 from collections.abc import Callable, Iterable
 from contextlib import AbstractContextManager, suppress
@@ -30,6 +31,8 @@ from embedq.storage.task import Book, Task, parts
 __all__ = ["Task", "Writer"]
 
 T = TypeVar("T")
+
+_log = logging.getLogger("embedq.storage")
 
 #: Errors that say nothing about the single operation: the group is not tried one by one.
 _COMMON = frozenset({"store_busy", "store_failed", "store_corrupt", "store_closed"})
@@ -191,8 +194,8 @@ class Writer:
                     self._crowded = len(batch) > 1
                     if not self._crowded:
                         self._inside.clear()  # should an interrupted caller have stayed in it
-                    self._answer(batch)
-                    batch = []
+                    finished, batch = batch, []
+                    self._answer(finished)
                     self._store.after_commit()
                 self._ended = ended
         except BaseException as error:
@@ -244,11 +247,18 @@ class Writer:
 
     @staticmethod
     def _answer(batch: list[Task]) -> None:
+        """Notify each task's caller once, even if a callback raises."""
+        failure: BaseException | None = None
         for task in batch:
-            if task.gate is not None:
-                task.gate.release()
-            elif task.done is not None:
-                task.done()
+            try:
+                if task.gate is not None:
+                    task.gate.release()
+                elif task.done is not None:
+                    task.done()
+            except BaseException as error:  # noqa: BLE001  # raised after the loop
+                failure = failure or error
+        if failure is not None:
+            raise failure
 
     def _give_up(self, batch: list[Task], error: BaseException) -> None:
         """Answer everyone: without the writing thread nothing more will be committed."""
@@ -258,16 +268,22 @@ class Writer:
         self._ended = True
         for task in batch:
             task.error = task.error or reason
-        self._answer(batch)
-        self._refuse_rest()
+        self._store.stop(reason)
+        try:
+            self._answer(batch)
+        finally:
+            self._refuse_rest()
+            _log.error("the writer thread failed; the store has stopped", exc_info=error)
 
     def _refuse_rest(self) -> None:
+        rest = []
         with suppress(Empty):
             while True:
                 task = self._tasks.get_nowait()
                 if task is not None:
                     task.error = self._refusal
-                    self._answer([task])
+                    rest.append(task)
+        self._answer(rest)
 
     # -------------------------------------------------------------------- the commit
 

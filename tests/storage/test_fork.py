@@ -4,6 +4,7 @@ Knows: real forks in programs of their own, SQLite's write-ahead log.
 Does not know: how the store arranges its connections.
 """
 
+import fcntl
 import os
 import sqlite3
 from contextlib import closing
@@ -236,7 +237,7 @@ def test_after_its_children_ended_the_parent_still_owns_and_writes_the_store(tmp
         assert say(host) == {"children": [0, 0, 0]}
         told = rival(path)
         if bug == "planted bug":  # a lost lock: the rival is how it shows
-            assert told["code"] == "owner"
+            assert told["code"] == ("store_in_use" if hasattr(fcntl, "F_OFD_SETLK") else "owner")
             return
         assert (told["code"], told["pid"]) == ("store_in_use", host.pid)
         host.stdin.write("go on\n")

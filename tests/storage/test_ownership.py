@@ -14,7 +14,7 @@ import pytest
 
 from embedq.clock import SystemClock, VirtualClock
 from embedq.errors import InvalidOption, StoreClosed, StoreFailed, StoreFull, StoreInUse
-from embedq.storage import ownership
+from embedq.storage import locks, ownership
 from embedq.storage.ownership import OwnerLock
 from embedq.storage.placement import prepare
 from tests.storage.rivals import OWNER, program, rival, say
@@ -23,6 +23,12 @@ from tests.storage.rivals import OWNER, program, rival, say
 @pytest.fixture
 def placed(tmp_path):
     return prepare(tmp_path / "shop.db")
+
+
+@pytest.fixture
+def without_ofd_locks(monkeypatch):
+    monkeypatch.delattr(fcntl, "F_OFD_SETLK", raising=False)
+    monkeypatch.delattr(fcntl, "F_OFD_GETLK", raising=False)
 
 
 @pytest.fixture
@@ -51,7 +57,6 @@ def test_a_second_process_is_told_who_owns_the_store_since_when_and_what_to_do(p
 def test_a_refused_rival_leaves_no_trace(placed, lock):
     lock.acquire()
     before = placed.lock_path.read_bytes()
-    lock.confirm()  # reading the file has dropped the lock
     assert rival(placed.path)["code"] == "store_in_use"
     assert rival(placed.path)["code"] == "store_in_use"
     assert placed.lock_path.read_bytes() == before
@@ -135,6 +140,7 @@ def test_a_lock_nobody_holds_any_longer_by_name_still_counts(placed):
 # ------------------------------------------------------------------------ the lock itself
 
 
+@pytest.mark.usefixtures("without_ofd_locks")
 def test_the_rival_notices_a_lock_file_that_was_opened_and_closed_again(placed, lock):
     lock.acquire()
     assert rival(placed.path)["code"] == "store_in_use"
@@ -142,6 +148,7 @@ def test_the_rival_notices_a_lock_file_that_was_opened_and_closed_again(placed, 
     assert rival(placed.path)["code"] == "owner"
 
 
+@pytest.mark.usefixtures("without_ofd_locks")
 def test_confirm_takes_a_lost_lock_again(placed, lock):
     lock.acquire()
     os.close(os.open(placed.lock_path, os.O_RDONLY))
@@ -149,6 +156,7 @@ def test_confirm_takes_a_lost_lock_again(placed, lock):
     assert rival(placed.path)["code"] == "store_in_use"
 
 
+@pytest.mark.usefixtures("without_ofd_locks")
 def test_confirm_fails_when_another_process_has_taken_the_lost_lock(placed, lock):
     lock.acquire()
     os.close(os.open(placed.lock_path, os.O_RDONLY))
@@ -194,7 +202,7 @@ def test_the_lock_file_is_private_and_not_inherited(placed, lock):
 def test_a_lock_file_deleted_while_it_is_being_locked_is_not_taken_for_the_real_one(
     placed, lock, monkeypatch
 ):
-    real = ownership._try_lock
+    real = locks.try_lock
     seen: list[int] = []
 
     def late(fd):
@@ -203,14 +211,14 @@ def test_a_lock_file_deleted_while_it_is_being_locked_is_not_taken_for_the_real_
         seen.append(fd)
         return real(fd)
 
-    monkeypatch.setattr(ownership, "_try_lock", late)
+    monkeypatch.setattr(locks, "try_lock", late)
     lock.acquire()
     assert len(seen) == 2
     assert rival(placed.path)["code"] == "store_in_use"
 
 
 def test_a_lock_that_is_free_whenever_one_asks_but_never_taken_ends_in_an_error(lock, monkeypatch):
-    monkeypatch.setattr(ownership, "_try_lock", lambda _: False)
+    monkeypatch.setattr(locks, "try_lock", lambda _: False)
     with pytest.raises(StoreInUse, match="changes hands") as caught:
         lock.acquire()
     assert caught.value.pid is None
@@ -241,7 +249,7 @@ def test_an_owner_in_another_container_is_not_mistaken_for_ourselves(placed, loc
     lock.release()  # its record names our pid, as records of two containers may
     with program(OWNER + _SILENT, placed.path) as owner:
         say(owner)
-        monkeypatch.setattr(ownership, "_holder", lambda _: 0)
+        monkeypatch.setattr(locks, "holder", lambda _: 0)
         with pytest.raises(StoreInUse, match="another container, since 2023") as caught:
             lock.acquire()
     assert caught.value.pid is None

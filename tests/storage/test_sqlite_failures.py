@@ -10,6 +10,7 @@ from typing import Any
 
 import pytest
 
+from embedq.broker.host import open_engine
 from embedq.errors import (
     EmbedqError,
     GroupNotFound,
@@ -273,3 +274,35 @@ def test_the_log_is_copied_after_enough_was_written(store: SqliteStore) -> None:
             store.after_commit()
     assert store.wal.checkpoints > checkpoints
     assert store.wal.blocked == 0
+
+
+@pytest.mark.parametrize("statement", ["ROLLBACK", "SELECT value FROM meta"])
+@pytest.mark.parametrize("kind", [TimeoutError, ValueError, KeyboardInterrupt])
+def test_second_signal_exception_during_rollback_does_not_stop_the_store(path, statement, kind):
+    with open_engine(path, upkeep=False) as engine:
+        store, queue = engine.store, engine.queue("q")
+        execute = store._execute
+
+        def interrupted(text, *values):
+            if text == "COMMIT":
+                raise TimeoutError
+            if text.startswith(statement):
+                raise kind
+            return execute(text, *values)
+
+        store._execute = interrupted
+        for _ in range(2):  # the second call is interrupted while it recovers from the first
+            with pytest.raises(kind):
+                engine.put_many(queue, [b"interrupted"] * 5)
+        store._execute = execute
+        engine.put(queue, b"stored")
+        assert [row.body for row in store.range(queue.id, 0, 100)] == [b"stored"]
+
+
+def test_idle_maintenance_does_not_commit_an_interrupted_transaction(store):
+    store.connection.execute("INSERT INTO meta VALUES ('large', zeroblob(100000))")
+    store.connection.execute("BEGIN IMMEDIATE")
+    store.connection.execute("DELETE FROM meta WHERE key='large'")
+    store.rest(10)
+    store.settle_interrupted()
+    assert store._meta("large") is not None

@@ -7,6 +7,7 @@ import re
 import sqlite3
 from collections.abc import Iterator
 from contextlib import closing
+from pathlib import Path
 
 import pytest
 from hypothesis import given, strategies as st
@@ -30,6 +31,7 @@ NAMED = {
     if isinstance(text, str)
     and re.match(r"(SELECT|INSERT|UPDATE|DELETE) ", text)
     and not name.startswith("_")
+    and name != "RECOUNT_SETTLED"  # runs offline
 }
 STATEMENTS = NAMED | {
     f"{name}({size})": maker(size) for name, maker in MAKERS.items() for size in SIZES[name]
@@ -67,8 +69,7 @@ def database() -> Iterator[sqlite3.Connection]:
 
 def plan(database: sqlite3.Connection, text: str) -> list[str]:
     """Prepare a statement and return what SQLite would do."""
-    numbered = [int(number) for number in re.findall(r"\?(\d+)", text)]
-    values = [None] * (max(numbered) if numbered else text.count("?"))
+    values = dict.fromkeys(re.findall(r":(\w+)", text)) or [None] * text.count("?")
     steps = database.execute(f"EXPLAIN QUERY PLAN {text}", values)
     return [row[3].replace(" TABLE ", " ") for row in steps]  # the word of older SQLites
 
@@ -84,7 +85,7 @@ def test_a_statement_can_be_prepared_and_scans_nothing_large(
     database: sqlite3.Connection, name: str
 ) -> None:
     steps = plan(database, STATEMENTS[name])
-    scans = [step for step in steps if step.startswith("SCAN") and "CONSTANT ROW" not in step]
+    scans = [step for step in steps if re.match(r"SCAN [a-z]", step)]
     assert scans == ([SCANS[name]] if name in SCANS else [])
     sorts = [step for step in steps if "TEMP B-TREE" in step]
     assert bool(sorts) == (name in SORTS)
@@ -168,8 +169,8 @@ def test_the_numbers_in_statements_are_those_of_the_life_cycle() -> None:
     assert {int(number) for number in re.findall(r"outcome>=(\d+)", SOURCE)} == {FINAL}
     assert f"outcome={Outcome.ACKED}," in sql.close_acked(1)
     assert f"outcome={Outcome.DEAD}," in sql.CLOSE_DEAD
-    assert f"?7={Outcome.CRASHED}" in sql.CLOSE_EARLIER
-    assert f"?2={Outcome.CRASHED}" in sql.FAIL
+    assert f":outcome={Outcome.CRASHED}" in sql.CLOSE_EARLIER
+    assert f"?={Outcome.CRASHED}" in sql.FAIL
 
 
 # ------------------------------------------------------------------------------- cutting
@@ -198,3 +199,9 @@ def test_lists_are_cut_into_sizes_that_are_prepared_and_lose_nothing(values: lis
 )
 def test_a_run_has_no_gap(seqs: list[int], *, is_run: bool) -> None:
     assert sql.is_run(seqs) is is_run
+
+
+def test_no_statement_uses_numbered_placeholders():
+    # Python 3.12.0 to 3.12.3 mistake them for named placeholders and emit a DeprecationWarning.
+    sources = [file.read_text() for file in Path(sql.__file__).parent.rglob("*.py")]
+    assert re.findall(r"\?\d.*", "\n".join([*sources, *STATEMENTS.values()])) == []

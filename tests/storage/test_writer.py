@@ -413,3 +413,20 @@ def test_refusing_lets_through_what_was_handed_over(writer: Writer, store: FakeS
         with pytest.raises(InvalidOption, match="fork"):
             call()
     assert store.commits == [[1]]
+
+
+def test_failing_callback_stops_the_store_and_every_caller_is_notified(writer, store):
+    def fail():
+        raise MemoryError
+
+    first, _, last = meet(
+        writer,
+        lambda: writer.run(Step(1)),
+        lambda: writer.send(Step(2), fail),
+        lambda: writer.run(Step(3)),
+    )
+    assert (first.wait(), last.wait()) == (None, None)
+    wait_until(lambda: hasattr(store, "stopped"))
+    assert isinstance(store.stopped.__cause__, MemoryError)
+    with pytest.raises(StoreFailed):
+        writer.run(Step(4))

@@ -51,6 +51,9 @@ class FakeStore:
         self.commit((op,))
         return self.untidy
 
+    def stop(self, reason):
+        self.stopped = reason
+
     def after_commit(self) -> None:
         self.tidied += 1
         if self.fail_tidying is not None:
