@@ -62,8 +62,8 @@ from embedq.policy import QueuePolicy, RetryPolicy
 
 if TYPE_CHECKING:
     from embedq.app.broker import Broker
+    from embedq.app.folder_watch import WatchedFile
     from embedq.app.queue import Queue
-    from embedq.app.watching import WatchedFile
     from embedq.broker.delivery import Delivery
     from embedq.workers.batches import Batch
 
@@ -141,7 +141,7 @@ _LAZY = {
     "Broker": "embedq.app.broker",
     "Delivery": "embedq.broker.delivery",
     "Queue": "embedq.app.queue",
-    "WatchedFile": "embedq.app.watching",
+    "WatchedFile": "embedq.app.folder_watch",
 }
 
 __getattr__ = lazy_getattr(__name__, _LAZY)
