@@ -8,10 +8,9 @@ from __future__ import annotations
 
 import inspect
 import logging
+import queue as stdlib_queue
 import threading
-from _thread import allocate_lock
 from collections.abc import Callable, Mapping
-from queue import SimpleQueue
 from typing import Final, NamedTuple
 
 from embedq.catalogue import CATALOGUE, COUNTED, REDACTED_FIELDS
@@ -56,11 +55,14 @@ class Events:
 
     def __init__(self, clock: Clock | None = None) -> None:
         self.clock: Clock = clock or SystemClock()
-        self._lock = allocate_lock()
+        # Looked up at call time, because gevent may patch these modules after the import.
+        self._lock = threading.Lock()
         self._counts: Counts = {}
         self._sources: list[Callable[[], Counts]] = []
         self._listeners: dict[str, tuple[_Subscription, ...]] = {}
-        self._pending: SimpleQueue[Notice | threading.Event | None] = SimpleQueue()
+        self._pending: stdlib_queue.SimpleQueue[Notice | threading.Event | None] = (
+            stdlib_queue.SimpleQueue()
+        )
         self._thread: threading.Thread | None = None
         self._closed = False
         #: Number of events dropped because the backlog was full or the dispatcher was closed.
