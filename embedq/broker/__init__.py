@@ -1,5 +1,14 @@
-"""The broker room: who may have which message, and when.
+"""The queue engine: decides which consumer receives which message, and when.
 
-Knows: the ready index, leases, the life cycle; one store underneath.
-Does not know: SQL, handlers, processes, sockets.
+`host.open_engine` returns an `engine.Engine`. Each change is a writer task with three methods that
+run under the writer lock: `prepare` returns the storage operations, `apply` updates memory after
+the commit, and `undo` reverts `prepare` if the commit fails. An asynchronous exception such as
+KeyboardInterrupt can interrupt any of them; memory is then rebuilt from the store.
+
+Terms used throughout the package:
+
+- A *plain* message has no headers or options. A *fresh* message has not been delivered yet.
+- A *suspect* is a message that was being handled when its worker or host process died.
+- A group's *floor* is a seq at or below which the group has no unsettled messages.
+- P1 to P10 are the delivery guarantees in docs/guarantees.md.
 """

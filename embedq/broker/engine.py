@@ -1,58 +1,59 @@
-"""The engine: put, claim, settle, and everything a broker is made of, on one store.
-
-Knows: queues, groups, ready indexes, leases; that memory follows what was committed.
-Does not know: consumers, handlers, processes, sockets, how bodies are made.
-
-This is the host's core. Every method is safe to call from any thread, and blocks until what it
-did is durable. Promises P1 to P7 are kept here and below (docs/promises.md).
-"""
+"""The engine: the host's interface for putting, claiming and settling messages in one store."""
 
 from __future__ import annotations
 
 import os
-from collections.abc import Callable, Collection, Sequence
-from typing import Self
+from collections.abc import Awaitable, Callable, Collection, Iterator, Mapping, Sequence
+from typing import TYPE_CHECKING, Final, Self
 from zlib import crc32
 
-from embedq.broker import (
-    bounds,
-    changes,
-    deaths,
-    direct,
-    handover,
-    moves,
-    outsiders,
-    redaction,
-    settling,
-    supply,
-)
-from embedq.broker.inherited import Inheritance
-from embedq.broker.intake import check_batch, row_of, too_large
-from embedq.broker.leases import Deadlines, Lease, counter_before
-from embedq.broker.registry import Registry
-from embedq.broker.returns import Returns
-from embedq.broker.state import GroupState, QueueState
-from embedq.broker.telling import tell_dead
-from embedq.broker.upkeep import Upkeep
+from embedq.broker import registry
+from embedq.broker.acks import ReleaseTask
+from embedq.broker.admin import Admin
+from embedq.broker.claim import ClaimRequest, ClaimResult, abandon_claim, run_claim
+from embedq.broker.core import ExclusiveOpsTask
+from embedq.broker.crash_reports import host_crash_error, host_crash_summary
+from embedq.broker.dead_letters import record_dead_letter
+from embedq.broker.dispositions import ACK, RELEASED, Disposition, Nack, Rejected
+from embedq.broker.encoding import body_too_large, check_batch, row_from_draft
+from embedq.broker.leases import Deadlines, PendingReleases, RecoveredLeases, counter_before
+from embedq.broker.maintenance import Maintenance, SaveCounts
+from embedq.broker.purge import cancel_messages
+from embedq.broker.put import PlainPut, RowsPut, put_bounded
+from embedq.broker.redaction import Redact, safe_redactor
+from embedq.broker.refill import advance_key, rebuild_index
+from embedq.broker.retries import expire_leases
+from embedq.broker.settle import Settlement, SettlePairs, settle_by_seq
+from embedq.broker.state import GroupState, Lease, QueueState, Waiter
 from embedq.clock import Clock, SystemClock, parse_duration
-from embedq.errors import ForkedBroker, StaleLease
+from embedq.errors import ForkedBroker, GroupNotFound, StaleLease
+from embedq.events import Counts, Events
 from embedq.ids import MessageIds
-from embedq.lifecycle import Outcome, Reason
+from embedq.lifecycle import Outcome
 from embedq.limits import LIMITS, Limits
 from embedq.message import Draft, ErrorInfo, Receipt
+from embedq.policy import QueuePolicy
 from embedq.storage.backup import BackupReport
 from embedq.storage.fork import on_fork
-from embedq.storage.ops import Bury, OpenSession, PutPlain
+from embedq.storage.ops import OpenSession, PutPlain
 from embedq.storage.port import Store
 from embedq.storage.rows import Stored
-from embedq.storage.writer import Writer
+from embedq.storage.writer import Task, Writer
+
+if TYPE_CHECKING:
+    from embedq.broker.aio import LoopWaiter
+
+#: Stored token of the listener session, shared by all hosts of a database. It cannot collide with
+#: the token of an IPC client, which has 16 bytes.
+_LISTENER_TOKEN: Final = b"listeners"
 
 
-class Engine(Registry):
-    """The broker's core on one store. Takes the store over: `close` closes it.
+class Engine:
+    """The queues of one store. Use `embedq.broker.host.open_engine` to create one.
 
-    `head_max` bounds the seqs held in memory for each group and priority, `load_chunk` how many
-    are read at once.
+    All methods are thread-safe. A method that changes the store returns once the change is
+    durable, and raises a StorageError if the commit fails. The async variants never block the
+    event loop. The engine owns the store: `close` closes it.
     """
 
     def __init__(
@@ -63,7 +64,6 @@ class Engine(Registry):
         limits: Limits = LIMITS,
         session: str | None = None,
     ) -> None:
-        super().__init__()
         self.store = store
         self.limits = limits
         self.clock = clock or SystemClock()
@@ -72,10 +72,16 @@ class Engine(Registry):
         self.load_chunk = limits.load_chunk
         self.deadlines = Deadlines()
         self.ids = MessageIds(store.key)
+        self.events = Events(self.clock)
+        self.events.add_source(self._event_counts)
+        self.queues = registry.load_queues(store, limits)
         self.counts_exact = store.clean
         self.interruptions = 0
+        self.recovered_leases: RecoveredLeases | None = None
         self._counter = counter_before(store.epoch)
         self._closed = False
+        self._redact: Redact | None = None
+        self._aput: Callable[[QueueState, bytes, int], Awaitable[int]] | None = None
         self.writer = Writer(
             store,
             self,
@@ -83,93 +89,173 @@ class Engine(Registry):
             most_bytes=limits.group_max_bytes,
             clock=self.clock,
         )
-        self.returns = Returns(self)
-        self._read_catalogue()
-        name = session or f"host-{os.getpid()}"
-        own, others = OpenSession(name, self.now_ms()), outsiders.session(self.now_ms())
-        self.writer.run(moves.Change([own, others]))
-        #: Whose deliveries are: of consumers of this process, of clients of its listeners.
-        self.session, self.listeners = own.id, others.id
-        #: What clients of an earlier host hold, if there may be any.
-        self.inheritance: Inheritance | None = None
-        self.upkeep = Upkeep(self)
+        self.pending_releases = PendingReleases(self.writer)
+        own = OpenSession(session or f"host-{os.getpid()}", self.now_ms())
+        listeners = OpenSession("listeners", self.now_ms(), _LISTENER_TOKEN)
+        self.writer.run(ExclusiveOpsTask([own, listeners]))
+        self.session = own.id
+        self.listener_session = listeners.id
+        self.opened_at = self.monotonic()
+        self.maintenance: Maintenance = Maintenance(self)
+        self.admin = Admin(self)
         on_fork(self)
 
-    # ------------------------------------------------------------------------- small things
+    @property
+    def path(self) -> str:
+        """The database path, or ":memory:"."""
+        return str(getattr(self.store, "path", ":memory:"))
+
+    @property
+    def redact(self) -> Redact | None:
+        """The function that removes secrets from error text before it is stored or shown."""
+        return self._redact
+
+    @redact.setter
+    def redact(self, redact: Redact | None) -> None:
+        self._redact = redact
+        self.events.hide = None if redact is None else safe_redactor(redact)
 
     def now_ms(self) -> int:
-        """Return the wall clock in milliseconds."""
+        """Return the wall-clock time in milliseconds."""
         return int(self._time() * 1000)
 
     def next_counter(self, count: int) -> int:
-        """Reserve fencing tokens; return the first. The lock is held."""
+        """Reserve `count` fencing tokens and return the first. Requires the writer lock."""
         first = self._counter + 1
         self._counter += count
         return first
 
-    def forked_in_child(self) -> None:
-        """Refuse everything in a child made by fork: the file has one host, the parent."""
-        self.writer.forked(
-            ForkedBroker("this broker belongs to the parent process; the fork cannot use it")
-        )
-        self._closed = True  # there is nothing to close here, and no thread to wait for
+    def _event_counts(self) -> Counts:
+        counts: Counts = {}
+        for queue in list(self.queues.values()):
+            for name, count in queue.event_counts().items():
+                counts[name, queue.name] = count
+        return counts
 
-    # ------------------------------------------------------------------------------- put
+    # Queues and groups
+
+    def queue(self, name: str, policy: QueuePolicy | None = None) -> QueueState:
+        """Return a queue, creating it if necessary. A given policy replaces the stored one."""
+        return registry.ensure_queue(self, name, policy)
+
+    def declare(self, name: str, changes: Mapping[str, object]) -> QueueState:
+        """Return a queue, creating it if necessary, and update the given policy fields."""
+        return registry.declare_queue(self, name, changes)
+
+    def existing_queue(self, name: str) -> QueueState:
+        """Return an existing queue, or raise QueueNotFound."""
+        return registry.get_queue(self, name)
+
+    def group(self, queue: QueueState, name: str = "default", start: str = "auto") -> GroupState:
+        """Return a consumer group, creating it if necessary.
+
+        Args:
+            queue: The group's queue.
+            name: The group's name.
+            start: Where a new group starts: "beginning", "end" or "auto". With "auto", the first
+                consumer group starts at the beginning and later groups start at the end.
+
+        Raises:
+            InvalidOption: `start` is invalid, or the name belongs to an offset group.
+        """
+        return registry.ensure_group(self, queue, name, start)
+
+    def existing_group(self, queue: QueueState, name: str) -> GroupState:
+        """Return an existing group, or raise GroupNotFound."""
+        return registry.get_group(queue, name)
+
+    def groups(self) -> Iterator[GroupState]:
+        """Iterate over the groups of all queues."""
+        for queue in list(self.queues.values()):  # another thread may declare a queue
+            yield from list(queue.groups)
+
+    def set_max_attempts(self, group: GroupState, limit: int) -> None:
+        """Override the queue's default `max_attempts` for one group; 0 means unlimited."""
+        group.max_attempts_override = limit
+
+    def pause(self, queue: QueueState, *, paused: bool = True) -> None:
+        """Pause or resume deliveries from a queue. The state survives restarts."""
+        registry.pause_queue(self, queue, paused=paused)
+
+    # Putting
 
     def put(self, queue: QueueState, body: bytes, kind: int = 0) -> int:
-        """Store one message that has nothing but a body; return its seq once it is durable.
+        """Store a message without headers or options and return its seq.
 
-        Raises LimitExceeded, StoreFull, StoreBusy, StoreFailed.
+        Raises:
+            LimitExceeded: The body is too large.
+            QueueFull: The queue is full and its policy refuses new messages.
         """
         if len(body) > self.limits.body_bytes:
-            raise too_large(queue, len(body), self.limits)
+            raise body_too_large(queue, len(body), self.limits)
         if queue.policy.max_length is not None:
-            return bounds.put(self, queue, [Draft(body, kind)])[0].seq
+            return put_bounded(self, queue, [Draft(body, kind)])[0].seq
         op = PutPlain(queue.id, int(self._time() * 1000), kind, [crc32(body), body], 1)
-        if queue.attended or not self.writer.put(op, queue.put_applied):
-            self.writer.run(direct.PlainPut(self, queue, op, len(body)))
+        if queue.has_waiters or not self.writer.put(op, queue.put_applied):
+            self.writer.run(PlainPut(self, queue, op, len(body)))
         return op.first
 
     def put_many(self, queue: QueueState, bodies: Sequence[bytes], kind: int = 0) -> range:
-        """Store messages in one transaction, in this order; return their seqs."""
+        """Store messages in order, in one transaction, and return their seqs."""
         count = len(bodies)
         if not count:
             return range(0)
         check_batch(queue, list(map(len, bodies)), self.limits)
         if queue.policy.max_length is not None:
-            receipts = bounds.put(self, queue, [Draft(body, kind) for body in bodies])
+            receipts = put_bounded(self, queue, [Draft(body, kind) for body in bodies])
             return range(receipts[0].seq, receipts[0].seq + count)
         items: list[int | bytes] = [0] * (2 * count)
         items[::2] = map(crc32, bodies)
         items[1::2] = bodies
         op = PutPlain(queue.id, self.now_ms(), kind, items, count)
-        if queue.attended or not self.writer.put(op, queue.put_applied):
-            self.writer.run(direct.PlainPut(self, queue, op, sum(map(len, bodies))))
+        if queue.has_waiters or not self.writer.put(op, queue.put_applied):
+            self.writer.run(PlainPut(self, queue, op, sum(map(len, bodies))))
         return range(op.first, op.first + count)
 
     def put_drafts(
         self, queue: QueueState, drafts: Sequence[Draft], timeout: float | None = None
     ) -> list[Receipt]:
-        """Store messages of any kind in one transaction, in this order.
+        """Store messages with headers or options in order, in one transaction.
 
-        `timeout`: seconds to wait for room in a full queue, None: for ever. Raises QueueFull.
-        A draft with a dedup key that is known in the queue is not stored again: its receipt names
-        the earlier message.
+        Args:
+            queue: The target queue.
+            drafts: The messages.
+            timeout: Seconds to wait for capacity in a full queue; None waits indefinitely.
+
+        Returns:
+            One receipt per draft. A draft whose dedup key is already known is not stored, and
+            its receipt identifies the earlier message.
+
+        Raises:
+            LimitExceeded: The batch or one of its bodies is too large.
+            QueueFull: The queue is full and does not block, or the timeout expired.
         """
         check_batch(queue, [len(draft.body) for draft in drafts], self.limits)
         if queue.policy.max_length is not None:
-            return bounds.put(self, queue, drafts, timeout)
+            return put_bounded(self, queue, drafts, timeout)
         now = self.now_ms()
-        rows = [row_of(draft, now) for draft in drafts]
-        task = direct.PutMessages(self, queue, rows, now)
+        task = RowsPut(self, queue, [row_from_draft(draft, now) for draft in drafts], now)
         self.writer.run(task)
-        stored = set(task.op.stored)
-        return [
-            Receipt(self.ids, seq, position not in stored)
-            for position, seq in enumerate(task.op.seqs)
-        ]
+        return task.receipts()
 
-    # ----------------------------------------------------------------------------- claim
+    def aput(self, queue: QueueState, body: bytes, kind: int = 0) -> Awaitable[int]:
+        """Async variant of `put`. Puts from one event loop iteration share a commit."""
+        put = self._aput
+        if put is None:
+            from embedq.broker import aio  # noqa: PLC0415  # loads asyncio
+
+            put = self._aput = aio.PutBatcher(self).put
+        return put(queue, body, kind)
+
+    async def aput_drafts(
+        self, queue: QueueState, drafts: Sequence[Draft], timeout: float | None = None
+    ) -> list[Receipt]:
+        """Async variant of `put_drafts`."""
+        from embedq.broker import aio  # noqa: PLC0415  # loads asyncio
+
+        return await aio.aput_drafts(self, queue, drafts, timeout)
+
+    # Claiming
 
     def claim(
         self,
@@ -178,63 +264,142 @@ class Engine(Registry):
         lease_s: float | None = None,
         session: int | None = None,
     ) -> list[Lease]:
-        """Lease up to `most` of the next messages, without waiting for any to come.
+        """Lease up to `most` ready messages without waiting.
 
-        The attempt is on disk before this returns. Expired messages and those that do not match
-        their checksum are dead-lettered on the way. An empty list: nothing is ready.
+        The attempts are durable when this returns. Expired and corrupt messages are dead-lettered
+        instead of returned.
         """
-        seconds = group.queue.policy.lease_ms / 1000 if lease_s is None else lease_s
-        while True:
-            task = moves.Claim(self, group, most, seconds, session or self.session)
-            try:
-                self.writer.run(task)
-                leases = handover.with_messages(self, task)
-            except BaseException:
-                self.abandon(group, task)
-                raise
-            if leases:
-                return leases
-            if task.hungry is not None:
-                supply.feed(self, group, task.hungry, most)
-            elif not task.found:
-                return []
+        try:
+            return run_claim(ClaimRequest(self, group, (), most, lease_s, session))
+        except GroupNotFound:
+            return []
 
-    def abandon(self, group: GroupState, claim: moves.Claim) -> None:
-        """The claim's caller was interrupted: nobody will ever settle what it got, nor wait."""
-        claim.waiter = None  # the commit may be still to come
-        self.returns.send(changes.Abandoned(self, group, claim))
+    def wait_claim(
+        self,
+        group: GroupState,
+        most: int = 1,
+        timeout: float | None = None,
+        lease_s: float | None = None,
+        *,
+        waiter: Waiter | None = None,
+    ) -> list[Lease]:
+        """Lease up to `most` messages, waiting up to `timeout` seconds for the first.
 
-    # ---------------------------------------------------------------------------- settle
+        A timeout of None waits indefinitely. Returns an empty list if the timeout expires or the
+        waiter is cancelled.
+        """
+        return self.settle_and_claim(
+            group, (), most, lease_s=lease_s, timeout=timeout, waiter=waiter
+        ).leases
+
+    async def await_claim(
+        self,
+        group: GroupState,
+        most: int = 1,
+        timeout: float | None = None,
+        lease_s: float | None = None,
+    ) -> list[Lease]:
+        """Async variant of `wait_claim`. Cancellation releases any claimed messages."""
+        result = await self.asettle_and_claim(group, (), most, lease_s=lease_s, timeout=timeout)
+        return result.leases
+
+    def settle_and_claim(
+        self,
+        group: GroupState,
+        pairs: SettlePairs = (),
+        limit: int = 1,
+        *,
+        lease_s: float | None = None,
+        timeout: float | None = 0.0,
+        waiter: Waiter | None = None,
+        session: int | None = None,
+        auto_renew: bool = False,  # noqa: ARG002  # part of the Backend protocol
+    ) -> ClaimResult:
+        """Settle deliveries and claim the next messages in one commit.
+
+        Args:
+            group: The group to claim from.
+            pairs: The (lease, disposition) pairs to settle, from any groups.
+            limit: The maximum number of messages to claim.
+            lease_s: The lease duration in seconds; defaults to the queue's.
+            timeout: Seconds to wait for the first message; None waits indefinitely.
+            waiter: Lets `cancel_wait` end the wait. If it is already cancelled, the call only
+                settles. If it is cancelled during the call, messages may still be returned.
+            session: The session that owns the new leases; defaults to the host's.
+            auto_renew: Announces that the caller will call `auto_renew` on the new leases. It
+                saves a remote backend one request and has no effect here.
+
+        Returns:
+            The new leases, and the leases in `pairs` that were stale.
+
+        Raises:
+            GroupNotFound: The group was removed.
+        """
+        request = ClaimRequest(self, group, pairs, limit, lease_s, session)
+        if timeout is None or timeout > 0:
+            waiter = waiter or Waiter()
+            request.allow_wait(waiter, timeout)
+        return ClaimResult(run_claim(request, waiter), request.stale)
+
+    async def asettle_and_claim(
+        self,
+        group: GroupState,
+        pairs: SettlePairs = (),
+        limit: int = 1,
+        *,
+        lease_s: float | None = None,
+        timeout: float | None = 0.0,
+        waiter: LoopWaiter | None = None,
+        session: int | None = None,
+        auto_renew: bool = False,  # noqa: ARG002  # part of the Backend protocol
+    ) -> ClaimResult:
+        """Async variant of `settle_and_claim`. Cancellation releases any claimed messages."""
+        from embedq.broker import aio  # noqa: PLC0415  # loads asyncio
+
+        request = ClaimRequest(self, group, pairs, limit, lease_s, session)
+        if timeout is None or timeout > 0:
+            waiter = waiter or aio.LoopWaiter()
+            request.allow_wait(waiter, timeout)
+        else:
+            waiter = None
+        return ClaimResult(await aio.arun_claim(request, waiter), request.stale)
+
+    def cancel_wait(self, *waiters: Waiter) -> None:
+        """Cancel waiters, so that their current and future claims return immediately."""
+        with self.writer.entry, self.writer.lock:
+            for waiter in waiters:
+                waiter.cancelled = True
+                if waiter.claim_options is not None:
+                    waiter.claim_options.group.waiters.remove(waiter)
+                waiter.signal()
+
+    # Settling
+
+    def settle(self, pairs: SettlePairs) -> list[Lease]:
+        """Settle (lease, disposition) pairs from any groups in one commit.
+
+        Returns:
+            The stale leases, whose messages were left unchanged.
+        """
+        task = Settlement(self, pairs)
+        if task.tasks:
+            self.writer.run(task)
+        return task.stale
+
+    async def asettle(self, pairs: SettlePairs) -> list[Lease]:
+        """Async variant of `settle`."""
+        task = Settlement(self, pairs)
+        if task.tasks:
+            await self.arun(task)
+        return task.stale
 
     def ack(self, *leases: Lease) -> None:
-        """Settle deliveries as done: the messages are not delivered to their groups again.
-
-        Raises StaleLease if some no longer count; the others are settled all the same.
-        """
-        self._settle(settling.Acks, leases)
+        """Acknowledge deliveries. Raises StaleLease if any is stale, after settling the others."""
+        self._settle_all(leases, ACK)
 
     def release(self, leases: Sequence[Lease]) -> None:
-        """Give deliveries back: ready again at their old places, no attempt counted."""
-        self._settle(settling.Releases, leases)
-
-    def _settle(
-        self, kind: type[settling.Acks | settling.Releases], leases: Sequence[Lease]
-    ) -> None:
-        if not leases:
-            return
-        group = leases[0].group
-        by_group = {group: leases}
-        if any(lease.group is not group for lease in leases):
-            by_group = {
-                member: [lease for lease in leases if lease.group is member]
-                for member in {lease.group for lease in leases}
-            }
-        stale: list[Lease] = []
-        for member, theirs in by_group.items():
-            task = kind(self, member, theirs)
-            self.writer.run(task)
-            stale += task.stale
-        _raise_stale(stale)
+        """Requeue messages at their original positions without counting an attempt."""
+        self._settle_all(leases, RELEASED)
 
     def fail(
         self,
@@ -243,62 +408,77 @@ class Engine(Registry):
         delay_s: float = 0.0,
         outcome: Outcome = Outcome.FAILED,
     ) -> None:
-        """Close a failed attempt: the message may be tried again after `delay_s` seconds.
-
-        Without attempts left it is dead-lettered. Raises StaleLease.
-        """
-        text = redaction.stored(error, self.redact)
-        delay_ms = round(parse_duration(delay_s, "delay") * 1000)
-        task = settling.Failures(self, lease.group, [lease], outcome, text, delay_ms)
-        self.writer.run(task)
-        _raise_stale(task.stale)
+        """Retry a message after `delay_s` seconds, or dead-letter it if no attempts remain."""
+        self._settle_all([lease], Nack(error, parse_duration(delay_s, "delay"), outcome))
 
     def reject(
         self, lease: Lease, detail: str = "", error: ErrorInfo | None = None, by: str = ""
     ) -> None:
-        """Dead-letter a message now, whatever attempts are left. Raises StaleLease."""
-        task = settling.Rejections(self, lease.group, [lease], Reason.REJECTED, detail, by)
-        task.cause = redaction.stored(error, self.redact)
-        self.writer.run(task)
-        _raise_stale(task.stale)
+        """Dead-letter a message regardless of its remaining attempts."""
+        self._settle_all([lease], Rejected(detail=detail, error=error, by=by))
+
+    def _settle_all(self, leases: Sequence[Lease], disposition: Disposition) -> None:
+        stale = self.settle([(lease, disposition) for lease in leases])
+        if stale:
+            raise _stale_error(stale)
+
+    def settle_by_id(self, group: GroupState, seq: int, ending: Disposition = ACK) -> None:
+        """Settle a message for a group without presenting its lease.
+
+        If the message is not leased, Ack and Rejected still settle it; Nack and Released have no
+        effect.
+
+        Raises:
+            UnknownMessage: The message does not exist or the group has already settled it.
+        """
+        settle_by_seq(self, group, seq, ending)
+
+    async def arun(self, task: Task) -> None:
+        """Commit a writer task without blocking the event loop."""
+        from embedq.broker import aio  # noqa: PLC0415  # loads asyncio
+
+        await aio.commit(self.writer, task)
+
+    # Leases
 
     def extend(self, lease: Lease, seconds: float) -> None:
-        """Let a lease end `seconds` from now instead. Raises StaleLease."""
+        """Move a lease's deadline to `seconds` from now. Raises StaleLease if it is stale."""
         with self.writer.entry, self.writer.lock:
             self.writer.settle()
             if lease.is_held:
                 lease.deadline = self.monotonic() + seconds
                 self.deadlines.add(lease.deadline, [lease])
                 return
-        raise StaleLease(f"{lease!r} no longer counts")
+        raise _stale_error([lease])
 
-    def end_leases(self) -> int:
-        """Take back the leases whose time is over; each was an attempt. Returns how many."""
-        over: list[Lease] = []
-        with self.writer.entry, self.writer.lock:
-            self.writer.settle()
-            self.writer.change(lambda: over.extend(self.deadlines.over(self.monotonic())))
-        by_group: dict[int, list[Lease]] = {}
-        for lease in over:
-            by_group.setdefault(lease.group.id, []).append(lease)
-        for leases in by_group.values():
-            self.writer.run(settling.Timeouts(self, leases[0].group, leases))
-        return len(over)
+    def auto_renew(self, lease: Lease, alive: Callable[[], bool]) -> None:
+        """Renew a lease at each deadline while `alive()` returns true.
 
-    # ------------------------------------------------------------------ looking and removing
+        `alive` runs under the writer lock, so it must not block or call the engine.
+        `Thread.is_alive` is a typical choice.
+        """
+        lease.liveness_check = alive
+
+    def stop_auto_renew(self, lease: Lease) -> None:
+        """Stop renewing a lease. It expires at its current deadline."""
+        lease.liveness_check = None
+
+    def expire_leases(self) -> int:
+        """Fail the attempts whose leases have expired and return their number."""
+        return expire_leases(self)
+
+    # Inspection and removal
 
     def cancel(self, queue: QueueState, *seqs: int) -> list[int]:
-        """Remove messages for every group; return those that waited, none of them leased."""
-        task = moves.Cancels(self, queue, seqs)
-        self.writer.run(task)
-        return task.removed
+        """Remove messages that are not leased from all groups; return the removed seqs."""
+        return cancel_messages(self, queue, seqs)
 
     def peek(self, queue: QueueState, most: int = 10, after: int = 0) -> list[Stored]:
-        """Return messages of a queue in seq order without touching them."""
+        """Return up to `most` messages with seqs above `after`, in order, without leasing them."""
         return self.store.range(queue.id, after, most)
 
     def seq_of(self, message_id: str) -> int:
-        """Return the seq inside a message id. Raises UnknownMessage for one not issued here."""
+        """Return the seq in a message id. Raises UnknownMessage for an id from another store."""
         return self.ids.decode(message_id)
 
     def backup(
@@ -308,89 +488,183 @@ class Engine(Registry):
         overwrite: bool = False,
         progress: Callable[[int, int], object] | None = None,
     ) -> BackupReport:
-        """Copy the database into a new file while it is in use.
+        """Copy the live database, including every message confirmed before the call.
 
-        Holds every message confirmed before the call. `progress` gets (pages done, in all).
-        Raises InvalidOption for a target that exists, StoreFull, StoreBusy, StoreCorrupt.
+        Args:
+            target: The path of the copy.
+            overwrite: Whether to replace an existing file.
+            progress: Called with the number of pages copied and the total.
+
+        Raises:
+            InvalidOption: The target exists and `overwrite` is false.
         """
         writer = self.writer
         return self.store.backup(
             writer.lock, target, settle=writer.settle, overwrite=overwrite, progress=progress
         )
 
-    # ------------------------------------------------------------- what moves and upkeep call
+    # Startup, failure and shutdown
 
-    def words_of(self, epoch: int) -> bytes | None:
-        """Return what is stored of how an earlier host died; None for one that did not."""
-        death = self.store.deaths.get(epoch)
-        if death is None:
-            return None
-        return redaction.stored(deaths.describe(death), self.redact)
+    def record_crashes(self) -> None:
+        """Enable the crash log, from which the next host learns why this process died.
 
-    def end_of(self, epoch: int) -> str:
-        """Say how an earlier host died, in one line."""
-        death = self.store.deaths.get(epoch)
-        return "no cause is known" if death is None else deaths.summary(deaths.describe(death))
+        Consumers enable it when they start. It has no effect if faulthandler is already in use.
+        """
+        self.store.record_crashes()
 
-    def buried(self, group: GroupState, op: Bury, key: str | None) -> None:
-        """Count a dead letter and let the next message of its key move. The lock is held."""
-        if op.dead_id is not None:
-            group.queue.dead += 1
-            tell_dead(self, group, op)
-            group.count_settled(1, op.removed)
-        if key is not None:
-            self.key_settled(group, key, op.seq)
-
-    def key_settled(self, group: GroupState, key: str, seq: int) -> None:
-        """Let the next message of an ordering key move. The lock is held."""
-        supply.key_settled(self, group, key, seq)
-
-    def rebuild(self, group: GroupState) -> None:
-        """Forget what is ready in a group and look again. The lock is held."""
-        group.rebuild(self.store.open_deliveries(group.id, group.leases))
+    def announce(self) -> None:
+        """Emit `started`, and `unclean_start` if the previous host did not shut down cleanly."""
+        epoch = self.store.epoch
+        self.events.emit("started", path=self.path, epoch=epoch)
+        # `store.clean` is also false after a host that closed normally before it could recount.
+        if epoch - 1 in self.store.deaths:
+            cause = host_crash_summary(self, epoch - 1)
+            self.events.emit("unclean_start", path=self.path, epoch=epoch, cause=cause)
 
     def interrupted(self) -> None:
-        """See embedq.storage.writer.Book: counts are no longer exact, everything is read again."""
+        """Reload in-memory state from the store. Called by the writer after an interruption."""
         self.counts_exact = False
         self.interruptions += 1
         for group in self.groups():
-            self.rebuild(group)
-        self.deadlines.watch_only(
-            lease for group in self.groups() for lease in group.leases.values()
-        )
+            rebuild_index(self, group)
+        self.deadlines.reset(lease for group in self.groups() for lease in group.leases.values())
         for queue in self.queues.values():
             queue.last = max(queue.last, self.store.last_seq)
 
-    # ------------------------------------------------------------------------------ end
+    def forked_in_child(self) -> None:
+        """Disable the engine in a forked child, because the parent remains the only host."""
+        self.writer.forked(
+            ForkedBroker("this broker belongs to the parent process and cannot be used after fork")
+        )
+        self._closed = True  # the child has no threads to join and must not close the store
+
+    def abort(self, component: str, error: BaseException) -> None:
+        """Fail the broker because the internal thread `component` cannot continue.
+
+        Stops the store with StoreFailed and emits `store_failed`, so that `Broker.run()` raises.
+        Only the first error is kept. Does not take the writer lock.
+        """
+        self.maintenance.abort(component, error)
 
     def close(self, *, release: bool = True, keep: Collection[Lease] = ()) -> None:
-        """Give back what is leased, save the counts, close the store. Safe to call twice.
+        """Save the counts and close the store. Waiting calls raise StoreClosed. Idempotent.
 
-        `keep`: leases that stay open: their holders live on and show them to the next host.
+        Args:
+            release: Whether to release open leases, so that they do not count as attempts.
+            keep: Leases to leave open because their holders will present them to the next host.
+
+        Raises:
+            StorageError: A final commit failed. The store is still closed and unlocked, but the
+                next host sees an unclean shutdown.
         """
-        if self._closed:
-            return
-        self._closed = True
-        self.upkeep.stop()
+        first_call, self._closed = not self._closed, True
+        try:
+            if first_call:
+                self._close_store(self._final_tasks(keep, release=release))
+        finally:
+            with self.writer.entry, self.writer.lock:
+                for group in self.groups():
+                    group.waiters.wake_all()
+                for queue in self.queues.values():
+                    queue.blocked_puts.wake_all()
+            if first_call:
+                self.events.emit("stopped", path=self.path)
+                self.events.close()
+
+    def _close_store(self, final_tasks: Iterator[Task]) -> None:
+        self.maintenance.stop()
         clean = False
         try:
             if self.store.stopped is None:
-                self.writer.close(changes.last_tasks(self, keep, release=release))
+                self.writer.close(final_tasks)
                 clean = True
         finally:
             self.writer.close()
             self.store.close(clean=clean)
 
+    def _final_tasks(self, keep: Collection[Lease], *, release: bool) -> Iterator[Task]:
+        """Yield the tasks that the writer commits after it has stopped accepting others.
+
+        A claim committed after the releases would count as a crashed attempt, and any commit after
+        the counts would make the shutdown look unclean.
+        """
+        for group in self.groups() if release else ():
+            held = [lease for lease in group.leases.values() if lease not in keep]
+            yield ReleaseTask(self, group, held)
+        yield SaveCounts(self, exact=self.counts_exact, close_session=True)
+
     def __enter__(self) -> Self:
-        """Return the engine."""
         return self
 
     def __exit__(self, *_: object) -> None:
-        """Close it."""
         self.close()
 
+    # Compatibility aliases (0.1.0).
 
-def _raise_stale(stale: Sequence[Lease]) -> None:
-    if stale:
-        names = ", ".join(str(lease.seq) for lease in stale[:5])
-        raise StaleLease(f"{len(stale)} leases no longer count (messages {names})")
+    abandon = abandon_claim
+    buried = record_dead_letter
+    declared = registry.register_queue
+    end_leases = expire_leases  # TEMP-ALIAS end_leases -> expire_leases (keep this line)
+    end_of = host_crash_summary
+    keep = auto_renew  # TEMP-ALIAS keep -> auto_renew (keep this line)
+    key_settled = advance_key
+    rebuild = rebuild_index
+    unkeep = stop_auto_renew  # TEMP-ALIAS unkeep -> stop_auto_renew (keep this line)
+    words_of = host_crash_error
+    inheritance = property(lambda self: self.recovered_leases)
+    listeners = property(lambda self: self.listener_session)
+    office = property(lambda self: self.admin)  # TEMP-ALIAS office -> admin (keep this line)
+    returns = property(lambda self: self.pending_releases)
+    upkeep = property(lambda self: self.maintenance)
+    # TEMP-ALIAS upkeep -> maintenance
+    # TEMP-ALIAS inheritance -> recovered_leases
+    # TEMP-ALIAS exchange -> settle_and_claim
+    # TEMP-ALIAS aexchange -> asettle_and_claim
+    # TEMP-ALIAS bound_attempts -> set_max_attempts
+
+    def bound_attempts(self, group: GroupState, most: int) -> None:
+        """Alias of `set_max_attempts`."""
+        self.set_max_attempts(group, most)
+
+    def exchange(
+        self,
+        group: GroupState,
+        pairs: SettlePairs = (),
+        most: int = 1,
+        *,
+        lease_s: float | None = None,
+        timeout: float | None = 0.0,
+        waiter: Waiter | None = None,
+        session: int | None = None,
+        keep: bool = False,  # noqa: ARG002
+    ) -> ClaimResult:
+        """Alias of `settle_and_claim`."""
+        return self.settle_and_claim(
+            group, pairs, most, lease_s=lease_s, timeout=timeout, waiter=waiter, session=session
+        )
+
+    async def aexchange(
+        self,
+        group: GroupState,
+        pairs: SettlePairs = (),
+        most: int = 1,
+        *,
+        lease_s: float | None = None,
+        timeout: float | None = 0.0,
+        waiter: LoopWaiter | None = None,
+        session: int | None = None,
+        keep: bool = False,  # noqa: ARG002
+    ) -> ClaimResult:
+        """Alias of `asettle_and_claim`."""
+        return await self.asettle_and_claim(
+            group, pairs, most, lease_s=lease_s, timeout=timeout, waiter=waiter, session=session
+        )
+
+
+def _stale_error(stale: Sequence[Lease]) -> StaleLease:
+    if len(stale) == 1:
+        return StaleLease(f"lease on message {stale[0].seq} has expired or was already settled")
+    seqs = ", ".join(str(lease.seq) for lease in stale[:5])
+    return StaleLease(
+        f"{len(stale)} leases have expired or were already settled (including messages {seqs})"
+    )

@@ -1,16 +1,12 @@
-"""Become the host of a path: open its store, start the engine and its upkeep.
-
-Knows: which store belongs to which path, and what a host does beside answering.
-Does not know: consumers, clients, sockets.
-"""
+"""Opening of a database as its host."""
 
 from __future__ import annotations
 
 import os
 from collections.abc import Collection
 
-from embedq.broker.desk import Desk
-from embedq.broker.inherited import inherit
+from embedq.broker.engine import Engine
+from embedq.broker.lease_recovery import expect_sessions
 from embedq.clock import Clock, SystemClock
 from embedq.limits import LIMITS, Limits
 from embedq.storage.connection import Durability
@@ -29,12 +25,12 @@ def open_engine(
     limits: Limits = LIMITS,
     upkeep: bool = True,
     survivors: Collection[bytes] = (),
-) -> Desk:
+) -> Engine:
     """Become the host of a database file and return its engine. Close it when done.
 
     `durability`: "full" syncs every commit (promise P1 holds with the power cut); "normal" syncs
     at checkpoints. The path ":memory:" gives a store that ends with the process, for tests.
-    `upkeep=False` leaves `engine.upkeep.round()` to the caller. `survivors`: tokens of sessions
+    `upkeep=False` leaves `engine.maintenance.run_once()` to the caller. `survivors`: tokens of sessions
     that may outlive an earlier host: what they hold is kept until a server has settled it.
 
     Raises:
@@ -44,22 +40,22 @@ def open_engine(
     """
     clock = clock or SystemClock()
     if os.fspath(path) == MEMORY:
-        engine = Desk(MemoryStore(clock), clock=clock, limits=limits)
+        engine = Engine(MemoryStore(clock), clock=clock, limits=limits)
     else:
         engine = _open_file(path, durability, clock, limits)
     if survivors:
-        inherit(engine, survivors)
+        expect_sessions(engine, survivors)
     if upkeep:
-        engine.upkeep.start()
+        engine.maintenance.start()
     return engine
 
 
 def _open_file(
     path: str | os.PathLike[str], durability: Durability, clock: Clock, limits: Limits
-) -> Desk:
+) -> Engine:
     store = open_store(path, durability=durability, clock=clock, limits=limits)
     try:
-        engine = Desk(store, clock=clock, limits=limits)
+        engine = Engine(store, clock=clock, limits=limits)
     except BaseException:
         store.close(clean=False)
         raise
@@ -67,5 +63,5 @@ def _open_file(
     if not (store.placement.created or previous.clean or previous.same_boot):
         # The power may have failed: nobody knows what the disk kept. On the same boot the kernel
         # has everything, and SQLite's own recovery of the log is enough.
-        engine.upkeep.verifier = Verifier(store)
+        engine.maintenance.verifier = Verifier(store)
     return engine

@@ -1,27 +1,23 @@
-"""Leases: who holds which message until when, and the tokens that fence them.
+"""Lease bookkeeping: fencing tokens, deadlines, renewal and background releases.
 
-Knows: deadlines on the monotonic clock; that a lease counts only while the group's table has it.
-Does not know: the store, which message comes next.
+`Lease` itself is defined in `state`, next to the group that owns it.
 """
 
 from __future__ import annotations
 
 import heapq
-from collections.abc import Callable, Iterable
-from typing import TYPE_CHECKING, Final
+from collections import deque
+from collections.abc import Callable, Iterable, Mapping
+from typing import Final, NamedTuple
 
-from embedq.broker.entry import Entry
-from embedq.storage.rows import Stored
-
-if TYPE_CHECKING:
-    from embedq.broker.state import GroupState
+from embedq.broker.state import GroupState, Lease
+from embedq.errors import EmbedqError
+from embedq.storage.writer import Task, Writer
 
 #: Seqs watched before the first look for settled ones: a quarter of a megabyte.
-_SWEEP: Final = 8_000
-
+_SWEEP_THRESHOLD: Final = 8_000
 #: Seconds until a lease that has ended is named again, if nobody could end it.
-_AGAIN_S: Final = 1.0
-
+_EXPIRY_RETRY_S: Final = 1.0
 #: Bits of a counter that count within an epoch; the epoch is above them.
 _COUNT_BITS: Final = 36
 
@@ -31,7 +27,7 @@ def counter_before(epoch: int) -> int:
     return epoch << _COUNT_BITS
 
 
-def is_singular(counter: int) -> bool:
+def is_unique_counter(counter: int) -> bool:
     """Whether no other delivery of the file ever had this counter, but for its own later names.
 
     Hosts of earlier versions counted from 1 in each epoch.
@@ -39,71 +35,12 @@ def is_singular(counter: int) -> bool:
     return counter > 1 << _COUNT_BITS
 
 
-class Lease:
-    """The exclusive right of one consumer to one message, until `deadline`.
-
-    `counter` is the fencing token: a later delivery of the same message has a higher one, and
-    the next host goes on with the same one for a client that shows it. `attempt` counts
-    deliveries started, the first is 1.
-    """
-
-    __slots__ = ("attempt", "counter", "deadline", "entry", "group", "keeper", "message", "seq")
-
-    #: The message, from the moment the claim returns.
-    message: Stored
-
-    def __init__(
-        self, group: GroupState, seq: int, attempt: int, counter: int, deadline: float
-    ) -> None:
-        self.group = group
-        self.seq = seq
-        self.attempt = attempt
-        self.counter = counter
-        self.deadline = deadline
-        #: What the ready index knew of a message that was not plain and fresh.
-        self.entry: Entry | None = None
-        #: While it says yes, the lease is renewed when its time is over.
-        self.keeper: Callable[[], bool] | None = None
-
-    @property
-    def key(self) -> str | None:
-        """The ordering key that is blocked while the lease is held."""
-        return None if self.entry is None else self.entry.key
-
-    @property
-    def is_suspect(self) -> bool:
-        """Whether the message was being delivered when its worker or host died."""
-        return self.entry is not None and self.entry.suspect
-
-    @property
-    def max_attempts(self) -> int:
-        """How many attempts there may be; 0 is endless."""
-        own = self._own_attempts
-        return self.group.max_attempts if own is None else own
-
-    @property
-    def _own_attempts(self) -> int | None:
-        """What the message itself says about its attempts."""
-        # A claim that was interrupted before it read the message leaves leases without one.
-        message = getattr(self, "message", None)
-        if message is not None:
-            own: int | None = message.max_attempts
-            return own
-        return None if self.entry is None else self.entry.max_attempts
-
-    def entry_at(self, attempt: int) -> Entry:
-        """Return what the ready index must know of the message when it comes back."""
-        old = self.entry or Entry()
-        return Entry(old.priority, attempt, old.crashes, old.key, self._own_attempts)
-
-    @property
-    def is_held(self) -> bool:
-        """Whether the lease still counts. Only the broker's lock makes the answer last."""
-        return self.group.leases.get(self.seq) is self
-
-    def __repr__(self) -> str:
-        """Show what identifies the delivery."""
-        return f"<Lease of message {self.seq}, attempt {self.attempt}, token {self.counter}>"
+def leases_by_group(leases: Iterable[Lease]) -> dict[GroupState, list[Lease]]:
+    """Partition leases by consumer group."""
+    by_group: dict[GroupState, list[Lease]] = {}
+    for lease in leases:
+        by_group.setdefault(lease.group, []).append(lease)
+    return by_group
 
 
 class Deadlines:
@@ -119,7 +56,7 @@ class Deadlines:
         #: (deadline, number of the entry, group, newest token among its leases, their seqs)
         self._heap: list[tuple[float, int, GroupState, int, list[int]]] = []
         self._count = 0
-        self._sweep_at = _SWEEP
+        self._sweep_at = _SWEEP_THRESHOLD
         #: Seqs in all entries, settled ones among them.
         self.watched = 0
 
@@ -143,10 +80,10 @@ class Deadlines:
         heapq.heapify(swept)
         self._heap = swept
         self.watched = sum(len(entry[4]) for entry in swept)
-        self._sweep_at = max(_SWEEP, 2 * self.watched)
+        self._sweep_at = max(_SWEEP_THRESHOLD, 2 * self.watched)
 
-    def watch_only(self, leases: Iterable[Lease]) -> None:
-        """Forget what was watched: an exception from outside may have struck `add` or `over`."""
+    def reset(self, leases: Iterable[Lease]) -> None:
+        """Forget what was watched: an exception from outside may have struck `add` or `expired`."""
         self._heap.clear()
         self.watched = 0
         for lease in leases:
@@ -156,34 +93,98 @@ class Deadlines:
         """Return when to look again (monotonic seconds), None if nothing is leased."""
         return self._heap[0][0] if self._heap else None
 
-    def over(self, now: float) -> list[Lease]:
+    def expired(self, now: float) -> list[Lease]:
         """Return the leases that have ended, each once; in a second they come again if still held.
 
         An extended lease is left to the entry of its extension, one that is kept is extended.
         """
-        ended: dict[Lease, None] = {}
-        kept: list[Lease] = []
+        expired: dict[Lease, None] = {}
+        renewed: list[Lease] = []
         while self._heap and self._heap[0][0] <= now:
             _, _, group, newest, seqs = heapq.heappop(self._heap)
             self.watched -= len(seqs)
             for lease in _held(group, newest, seqs):
                 if lease.deadline > now:
                     continue
-                alive = lease.keeper  # one look: `unkeep` needs no lock
+                alive = lease.liveness_check  # one look: `stop_auto_renew` needs no lock
                 if alive is not None and alive():
                     lease.deadline = now + group.queue.policy.lease_ms / 1000
-                    kept.append(lease)
+                    renewed.append(lease)
                 else:
-                    ended[lease] = None
-        for lease in kept:
+                    expired[lease] = None
+        for lease in renewed:
             self.add(lease.deadline, [lease])
         # What ends them may fail, or be interrupted.
-        for lease in ended:
-            self.add(now + _AGAIN_S, [lease])
-        return list(ended)
+        for lease in expired:
+            self.add(now + _EXPIRY_RETRY_S, [lease])
+        return list(expired)
 
 
 def _held(group: GroupState, newest: int, seqs: list[int]) -> list[Lease]:
     """Return the leases that still count. A token after `newest` is that of a later delivery."""
     found = map(group.leases.get, seqs)
     return [lease for lease in found if lease is not None and lease.counter <= newest]
+
+
+class PendingReleases:
+    """Releases that nobody waits for. Safe to use from any thread.
+
+    Without one its message would stay away for as long as the lease, and use an attempt.
+    """
+
+    def __init__(self, writer: Writer) -> None:
+        self._writer = writer
+        self._failed: deque[Task] = deque()
+
+    def send(self, task: Task) -> None:
+        """Commit a release soon; if the disk is full or the file busy, once that is over."""
+        self._writer.send(task, lambda: self._keep_if_retryable(task))
+
+    def _keep_if_retryable(self, task: Task) -> None:
+        if isinstance(task.error, EmbedqError) and task.error.retryable:
+            self._failed.append(task)
+
+    def retry(self) -> None:
+        """Commit what could not be. Raises why that still fails: it is tried again next time."""
+        while self._failed:
+            task = self._failed.popleft()
+            task.error = None
+            try:
+                self._writer.run(task)
+            finally:
+                self._keep_if_retryable(task)
+
+
+class RecoveredLease(NamedTuple):
+    """A delivery of an earlier epoch, held as a lease now. `counter`: what it was given out as."""
+
+    session: int
+    lease: Lease
+    epoch: int
+    counter: int
+
+
+class RecoveredLeases:
+    """The sessions of previous hosts that may reconnect. Guarded by the writer lock."""
+
+    def __init__(self, sessions: Mapping[int, bytes]) -> None:
+        #: Maps session ids to their tokens.
+        self.sessions = dict(sessions)
+        self._buffered: list[RecoveredLease] = []
+        self.notify: Callable[[RecoveredLease], object] = self._buffered.append
+
+    def subscribe(self, callback: Callable[[RecoveredLease], object]) -> list[RecoveredLease]:
+        """Return the leases recovered so far and pass later ones to `callback`.
+
+        The callback runs under the writer lock, so it must not block or call the engine.
+        """
+        self.notify = callback
+        buffered, self._buffered = self._buffered, []
+        return buffered
+
+    listen = subscribe  # TEMP-ALIAS listen -> subscribe
+
+
+from embedq.broker.state import Lease as Lease  # noqa: E402, F811  # TEMP-ALIAS
+
+is_singular = is_unique_counter  # TEMP-ALIAS

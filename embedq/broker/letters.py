@@ -13,7 +13,7 @@ from typing import Final, Protocol, TypeVar
 
 import msgspec
 
-from embedq.broker.redaction import Redact, hider, redacted
+from embedq.broker.redaction import Redact, redact_error as redacted, safe_redactor as hider
 from embedq.clock import parse_duration
 from embedq.errors import InvalidOption, UnknownMessage, shown
 from embedq.ids import MessageIds

@@ -1,124 +1,238 @@
-"""Emptying a queue, or what one group has of it, in parts.
-
-Knows: that running deliveries find their lease stale, that others may put meanwhile.
-Does not know: who asked, dead letters (deadletters.py).
-"""
+"""Removal of messages and groups: cancel, purge, and collection of settled messages."""
 
 from __future__ import annotations
 
-from collections.abc import Callable, Sequence
-from typing import TYPE_CHECKING, Final
+from collections.abc import Sequence
+from typing import Final
 
-from embedq.broker import feeds
-from embedq.broker.byid import ById
-from embedq.broker.endings import DONE, AllAlone
-from embedq.broker.leases import Lease
-from embedq.broker.moves import Cancels
-from embedq.broker.state import GroupState, QueueState
-from embedq.errors import InvalidOption, shown
-from embedq.storage.ops import Cancel, Op
-
-if TYPE_CHECKING:
-    from embedq.broker.desk import Desk
+from embedq.broker.core import (
+    Core,
+    ExclusiveCompositeTask,
+    Progress,
+    RemoveSettledTask,
+    check_progress,
+)
+from embedq.broker.dispositions import ACK
+from embedq.broker.offsets import advance_offset
+from embedq.broker.ready import ReadyIndex
+from embedq.broker.refill import advance_key, rebuild_index
+from embedq.broker.settle import SettleByIdTask
+from embedq.broker.state import GroupState, Lease, QueueState
+from embedq.storage.held import Unhold
+from embedq.storage.ops import Cancel, Collect, Op, RemoveGroup
+from embedq.storage.writer import Task
 
 #: Messages in one commit: others are served between two.
-CHUNK: Final = 200
+PURGE_BATCH: Final = 200
+#: Seqs looked through in one commit.
+COLLECT_RANGE: Final = 5_000
 
-#: Called with (messages done, messages in all) after every part.
-Progress = Callable[[int, int], object]
+
+class CancelTask(Task):
+    """Remove waiting messages of a queue for every group; leased ones stay, in `leased`.
+
+    A message that is kept although every group has settled it is history, and stays, too.
+    """
+
+    __slots__ = ("_engine", "_op", "_queue", "_seqs", "_settled", "leased", "removed")
+
+    alone = True  # `prepare` asks the store who has settled what
+
+    def __init__(self, engine: Core, queue: QueueState, seqs: Sequence[int]) -> None:
+        super().__init__(16 * len(seqs))
+        self._engine = engine
+        self._queue = queue
+        self._seqs = list(dict.fromkeys(seqs))  # named twice is removed, and told, once
+        self.leased: list[int] = []
+        self.removed: list[int] = []
+
+    def prepare(self) -> Sequence[Op]:
+        """Leave out what is being delivered; see which groups had settled the rest."""
+        groups = self._queue.groups
+        self.leased = [seq for seq in self._seqs if any(seq in g.leases for g in groups)]
+        kept = set(self.leased)
+        removable = [seq for seq in self._seqs if seq not in kept]
+        self._settled: dict[int, set[int]] = {}
+        if groups and not groups[0].ack_deletes:
+            all_groups = {group.id for group in groups}
+            for seq in removable:
+                self._settled[seq] = all_groups - set(self._engine.store.unsettled(seq))
+            if self._queue.policy.retain_ms is not None:
+                removable = [seq for seq in removable if self._settled[seq] != all_groups]
+        self._op = Cancel(self._queue.id, removable)
+        return (self._op,) if removable else ()
+
+    def apply(self) -> None:
+        """Count, and let the next message of each key move."""
+        self.removed = list(self._op.removed)
+        queue = self._queue
+        queue.stored -= len(self.removed)
+        queue.blocked_puts.wake(len(self.removed))
+        for group in queue.groups:
+            for seq in self.removed:
+                if group.id in self._settled.get(seq, ()):
+                    group.settled -= 1
+                entry = group.index.entries.get(seq)
+                if entry is not None and entry.key is not None:
+                    advance_key(self._engine, group, entry.key, seq)
 
 
-class PurgeChunk(Cancels):
+def cancel_messages(engine: Core, queue: QueueState, seqs: Sequence[int]) -> list[int]:
+    """Remove messages that are not leased from all groups; return the removed seqs."""
+    task = CancelTask(engine, queue, seqs)
+    engine.writer.run(task)
+    return task.removed
+
+
+class PurgeTask(CancelTask):
     """Remove messages for every group, those that are being delivered, too."""
 
-    __slots__ = ("_ended",)
+    __slots__ = ("_revoked",)
 
     def prepare(self) -> Sequence[Op]:
         """See who is working at them, and which groups had settled the rest."""
         super().prepare()
         queue = self._queue
-        self._ended: list[Lease] = [
+        self._revoked: list[Lease] = [
             group.leases[seq]
             for group in queue.groups
             for seq in self._seqs
             if seq in group.leases
         ]
-        every = {group.id for group in queue.groups}
+        all_groups = {group.id for group in queue.groups}
         for seq in self.leased:
-            self._settled[seq] = every - set(self._engine.store.unsettled(seq))
+            self._settled[seq] = all_groups - set(self._engine.store.unsettled(seq))
         self.leased = []
         self._op = Cancel(queue.id, list(self._seqs))
         return (self._op,)
 
     def apply(self) -> None:
         """End the leases, and count."""
-        for lease in self._ended:
-            lease.group.end(lease)
+        for lease in self._revoked:
+            lease.group.remove_lease(lease)
             if lease.key is not None:
-                self._engine.key_settled(lease.group, lease.key, lease.seq)
+                advance_key(self._engine, lease.group, lease.key, lease.seq)
         super().apply()
 
 
-def check_progress(progress: object) -> None:
-    """Raise InvalidOption for what cannot be called: before anything is removed."""
-    if progress is not None and not callable(progress):
-        raise InvalidOption(
-            f"progress={shown(progress)} is not a function",
-            hint="give a function of two numbers: done, and in all",
-            argument="progress",
-        )
-
-
-def purge_queue(desk: Desk, queue: QueueState, progress: Progress | None = None) -> int:
+def purge_queue(engine: Core, queue: QueueState, progress: Progress | None = None) -> int:
     """Remove all messages that are in a queue now; return how many there were.
 
     Interrupted, it has removed some; called again, it removes the rest.
     """
     check_progress(progress)
-    with desk.writer.entry, desk.writer.lock:
-        desk.writer.settle()
+    with engine.writer.entry, engine.writer.lock:
+        engine.writer.settle()
         upto, total = queue.last, queue.stored
     removed = after = 0
     try:
-        while seqs := _seqs(desk, queue, after, upto):
-            task = PurgeChunk(desk, queue, seqs)
-            desk.writer.run(task)
+        while seqs := _next_batch(engine, queue, after, upto):
+            task = PurgeTask(engine, queue, seqs)
+            engine.writer.run(task)
             removed += len(task.removed)
             after = seqs[-1]
             if progress is not None:
                 progress(removed, max(total, removed))
     finally:
-        with desk.writer.entry, desk.writer.lock:
-            desk.writer.settle()
+        with engine.writer.entry, engine.writer.lock:
+            engine.writer.settle()
             for group in queue.groups:
-                desk.rebuild(group)
-        desk.events.emit("purged", queue=queue.name, group=None, what="messages", count=removed)
+                rebuild_index(engine, group)
+        engine.events.emit("purged", queue=queue.name, group=None, what="messages", count=removed)
     return removed
 
 
-def purge_group(desk: Desk, group: GroupState, progress: Progress | None = None) -> int:
+def purge_group(engine: Core, group: GroupState, progress: Progress | None = None) -> int:
     """Settle everything a group has not settled now, delivered or not; others keep it."""
     check_progress(progress)
     queue = group.queue
-    with desk.writer.entry, desk.writer.lock:
-        desk.writer.settle()
+    with engine.writer.entry, engine.writer.lock:
+        engine.writer.settle()
         upto, total = queue.last, group.waiting + len(group.leases)
     settled = after = 0
     try:
         if group.hold_ms is not None:  # a reader's: there are no deliveries to settle
-            settled, after = feeds.move(desk, group, upto), upto
-        while seqs := _seqs(desk, queue, after, upto):
-            tasks = [ById(desk, group, seq, DONE) for seq in seqs]
-            desk.writer.run(AllAlone(tasks))
+            settled, after = advance_offset(engine, group, upto), upto
+        while seqs := _next_batch(engine, queue, after, upto):
+            tasks = [SettleByIdTask(engine, group, seq, ACK) for seq in seqs]
+            engine.writer.run(ExclusiveCompositeTask(tasks))
             settled += sum(not task.missing for task in tasks)
             after = seqs[-1]
             if progress is not None:
                 progress(settled, max(total, settled))
     finally:
         name = group.name
-        desk.events.emit("purged", queue=queue.name, group=name, what="messages", count=settled)
+        engine.events.emit("purged", queue=queue.name, group=name, what="messages", count=settled)
     return settled
 
 
-def _seqs(desk: Desk, queue: QueueState, after: int, upto: int) -> list[int]:
-    return [row.seq for row in desk.store.range(queue.id, after, CHUNK) if row.seq <= upto]
+def _next_batch(engine: Core, queue: QueueState, after: int, upto: int) -> list[int]:
+    return [row.seq for row in engine.store.range(queue.id, after, PURGE_BATCH) if row.seq <= upto]
+
+
+class RemoveGroupTask(Task):
+    """Forget a group."""
+
+    __slots__ = ("_group",)
+
+    alone = True  # the number of groups decides what an ack of the same commit leaves behind
+
+    def __init__(self, group: GroupState) -> None:
+        super().__init__(64)
+        self._group = group
+
+    def prepare(self) -> Sequence[Op]:
+        """Return the operation, unless somebody else was quicker."""
+        group = self._group
+        if group not in group.queue.groups:
+            return ()
+        unhold = () if group.hold_ms is None else (Unhold(group.id),)
+        return (RemoveGroup(group.id), *unhold)
+
+    def apply(self) -> None:
+        """Take it out of its queue; its leases count no more."""
+        group = self._group
+        if group in group.queue.groups:
+            group.queue.groups.remove(group)
+            for other in group.queue.groups:
+                other.retired = 0  # what was passed over for this one's sake may go now
+        group.leases = {}
+        _empty_index(group.index, group.queue.last)
+        group.waiters.wake_all()
+
+
+def _empty_index(index: ReadyIndex, last: int) -> None:
+    """Have nothing to give from now on, and nothing to look for in the store."""
+    index.reset(last)
+    for stream in index.streams:
+        stream.live = True
+    index.delayed.complete = index.retries.complete = True
+
+
+def remove_group(engine: Core, group: GroupState) -> None:
+    """Forget a group; then remove, in parts, what only it waited for."""
+    engine.writer.run(RemoveGroupTask(group))
+    collect_settled(engine, group.queue)
+
+
+def collect_settled(engine: Core, queue: QueueState) -> None:
+    """Remove what every group has settled and nothing retains, in parts.
+
+    Acks do that as they go. It is needed when a group is gone, when a queue no longer retains,
+    and after a host that may have died in the middle of this.
+    """
+    with engine.writer.entry, engine.writer.lock:
+        engine.writer.settle()
+        queue.needs_collect = False
+        upto = queue.last
+    if queue.policy.retain_ms is not None or not queue.groups:
+        return
+    first = engine.store.range(queue.id, 0, 1)
+    after = first[0].seq - 1 if first else upto
+    while after < upto:
+        until = min(after + COLLECT_RANGE, upto)
+        engine.writer.run(RemoveSettledTask(queue, Collect(queue.id, after, until)))
+        after = until
+
+
+from embedq.broker.core import Progress as Progress  # noqa: E402, F811  # TEMP-ALIAS

@@ -1,13 +1,11 @@
-"""The ready index of one group: which message comes next, without asking the store.
+"""The ready index: the in-memory delivery order of one consumer group.
 
-Knows: an order (priority, then seq), due times, ordering keys, suspects, and its own bounds.
-Does not know: SQL, leases' deadlines, locks. Everything here happens under the writer's lock.
+Messages are ordered by priority, then seq. Only a bounded prefix of the backlog is kept in memory
+and `refill` loads the rest in chunks, so memory use does not grow with the backlog. A plain, fresh
+message is represented by its seq alone; other messages also have an `Entry`.
 
-Plain waiting messages are seqs in a deque for each priority: either the deque holds all that
-wait ("live"), or it holds the first ones and the store has the rest, in chunks loaded as the
-deque runs empty. So five million waiting messages cost as much memory as twenty thousand.
-Messages that are more than a seq (delivered before, with a key, waiting for a time) have an
-Entry. A message is in at most one place: a stream, `returned`, a timeline, the tail, a lease.
+A message is in at most one place: a stream, `requeued`, `suspects`, a timeline or a lease. All
+access requires the writer lock.
 """
 
 from __future__ import annotations
@@ -16,13 +14,156 @@ import heapq
 from collections import deque
 from collections.abc import Callable
 
-from embedq.broker.entry import Entry
-from embedq.broker.timeline import Tail, Timeline
+from embedq.lifecycle import Outcome
 from embedq.limits import LIMITS
+from embedq.storage import tail
 from embedq.storage.rows import Chunk, DueChunk, Waiting
 from embedq.storage.tail import is_place, priority_of
 
-LEVELS = LIMITS.priority_max + 1
+PRIORITY_LEVELS = LIMITS.priority_max + 1
+Position = tuple[int, int]
+#: Before every (due, seq) there is.
+START: Position = (-1, -1)
+
+
+class Entry:
+    """What must be known of a waiting message that is not plain and fresh.
+
+    `attempt` and `crashes` count what has been started so far.
+    """
+
+    __slots__ = (
+        "attempt",
+        "crashed_epoch",
+        "crashes",
+        "key",
+        "max_attempts",
+        "open_outcome",
+        "priority",
+        "suspect",
+    )
+
+    def __init__(
+        self,
+        priority: int = 0,
+        attempt: int = 0,
+        crashes: int = 0,
+        key: str | None = None,
+        max_attempts: int | None = None,
+    ) -> None:
+        self.priority = priority
+        self.attempt = attempt
+        self.crashes = crashes
+        self.key = key
+        self.max_attempts = max_attempts
+        self.suspect = False  # it was being delivered when its host or worker died
+        self.crashed_epoch = 0  # the epoch of the host that left its latest delivery open
+        self.open_outcome = Outcome.CRASHED  # what that delivery counts as
+
+
+class Timeline:
+    """A heap. Everything up to `after` is or was in it; `complete`: everything at all.
+
+    `limit` bounds it: it never holds more than twice as many. None: everything stays in memory.
+    """
+
+    __slots__ = ("_first_skipped", "_limit", "after", "complete", "heap")
+
+    def __init__(self, limit: int | None, after: Position = START) -> None:
+        self.heap: list[Position] = []
+        self.after = after
+        self.complete = limit is None
+        self._limit = limit
+        self._first_skipped: Position | None = None
+
+    def covers(self, due: int, seq: int) -> bool:
+        """Whether a message that waits until `due` belongs into memory now."""
+        return self.complete or (due, seq) <= self.after
+
+    def note_skipped(self, due: int, seq: int) -> None:
+        """Note a message that went into the store only: a chunk being read may lack it."""
+        if self._first_skipped is None or (due, seq) < self._first_skipped:
+            self._first_skipped = (due, seq)
+
+    def add(self, due: int, seq: int) -> list[int]:
+        """Take a message in; return those that had to make room (they stay in the store)."""
+        heapq.heappush(self.heap, (due, seq))
+        if self._limit is None or len(self.heap) <= 2 * self._limit:
+            return []
+        self.heap.sort()
+        evicted = self.heap[self._limit :]
+        del self.heap[self._limit :]
+        self.after = self.heap[-1]
+        self.complete = False
+        return [seq for _, seq in evicted]
+
+    def request(self) -> Position:
+        """Begin to read the store; return from where on."""
+        self._first_skipped = None
+        return self.after
+
+    def loaded(self, after: Position, *, complete: bool) -> None:
+        """Note how far the store has been read since `request`, as far as that still holds."""
+        if self._first_skipped is not None:
+            due, seq = self._first_skipped
+            after = min(after, (due, seq - 1))
+            complete = False
+        self.after = max(self.after, after)
+        self.complete = complete
+
+    def pop_due(self, now: int) -> int | None:
+        """Return a message whose time has come, None if there is none in memory."""
+        if self.heap and self.heap[0][0] <= now:
+            return heapq.heappop(self.heap)[1]
+        return None
+
+    def discard(self, seq: int) -> None:
+        """Take out a message that is settled otherwise."""
+        kept = [position for position in self.heap if position[1] != seq]
+        if len(kept) != len(self.heap):
+            heapq.heapify(kept)
+            self.heap = kept
+
+    def needs_load(self, now: int) -> bool:
+        """Whether messages whose time has come may still be in the store only."""
+        return not self.complete and self.after[0] <= now and not self.heap
+
+    def next_due(self) -> int | None:
+        """Return when something may become due (ms), None for never."""
+        if self.heap:
+            return self.heap[0][0]
+        return None if self.complete else max(self.after[0], 0)
+
+
+class Tail(Timeline):
+    """What was put behind all that waited: a timeline of places instead of times.
+
+    Its positions sort by priority, then place (storage/tail.py). A place compares with seqs: what
+    has a lower seq was put before it, what has a higher one after it.
+    """
+
+    __slots__ = ()
+
+    def __init__(self, limit: int) -> None:
+        super().__init__(limit, tail.START)
+
+    @property
+    def needs_read(self) -> bool:
+        """Whether only the store can tell what comes first."""
+        return not self.complete and not self.heap
+
+    def place(self, level: int) -> int | None:
+        """Return the place of the first message, if it is of this priority. There is one."""
+        due = self.heap[0][0]
+        return tail.place_of(due) if tail.priority_of(due) == level else None
+
+    def blocks(self, level: int) -> bool:
+        """Whether something of this priority comes before anything of a lower one."""
+        return self.place(level) is not None if self.heap else not self.complete
+
+    def pop(self) -> int:
+        """Take the first message."""
+        return heapq.heappop(self.heap)[1]
 
 
 class Stream:
@@ -57,18 +198,18 @@ class ReadyIndex:
     def reset(self, floor: int) -> None:
         """Forget everything; what waits will be loaded again from `floor` on."""
         self.generation += 1
-        self.streams = [Stream(floor) for _ in range(LEVELS)]
-        self.returned: list[list[int]] = [[] for _ in range(LEVELS)]
+        self.streams = [Stream(floor) for _ in range(PRIORITY_LEVELS)]
+        self.requeued: list[list[int]] = [[] for _ in range(PRIORITY_LEVELS)]
         self.entries: dict[int, Entry] = {}
         self.keys: dict[str, int] = {}  # ordering key -> the one message of it that may move
         self.suspects: list[int] = []  # delivered when their host died: one at a time
-        self.suspect_out = False
+        self.suspect_leased = False
         self.delayed = Timeline(self._head_max)
         self.retries = Timeline(self._head_max)
-        self.held = Timeline(None)  # with a key: always in memory, or the key would be stuck
+        self.keyed = Timeline(None)  # with a key: always in memory, or the key would be stuck
         self.tail = Tail(self._head_max)  # put behind all that waited then
-        self.top = LEVELS - 1  # no priority above it has anything
-        self._gone: set[int] | None = None  # settled while a chunk is being read
+        self.top = PRIORITY_LEVELS - 1  # no priority above it has anything
+        self._discarded: set[int] | None = None  # settled while a chunk is being read
 
     # ------------------------------------------------------------------------- arrivals
 
@@ -96,15 +237,15 @@ class ReadyIndex:
     ) -> None:
         """Take in one message of any kind that was just stored."""
         if key is None and due is not None:
-            self._park(self.delayed, due, seq, Entry(priority, max_attempts=max_attempts))
+            self._schedule(self.delayed, due, seq, Entry(priority, max_attempts=max_attempts))
             return
         stream = self.streams[priority]
         self.top = max(self.top, priority)
         if not stream.live or (key is not None and key in self.keys):
             return  # it is found in the store when its turn comes
         # Where memory has not looked an earlier message of the key may wait: loading finds out.
-        unsure = key is not None and not all(other.live for other in self.streams)
-        if unsure or len(stream.head) >= self._head_max:
+        earlier_may_exist = key is not None and not all(other.live for other in self.streams)
+        if earlier_may_exist or len(stream.head) >= self._head_max:
             stream.live = False
             stream.after = seq - 1
             return
@@ -112,25 +253,25 @@ class ReadyIndex:
             self.keys[key] = seq
             entry = Entry(priority, key=key, max_attempts=max_attempts)
             if due is not None and due > now:
-                self._park(self.held, due, seq, entry)
+                self._schedule(self.keyed, due, seq, entry)
                 return
             self.entries[seq] = entry
         stream.head.append(seq)
 
-    def give_back(self, seq: int, entry: Entry) -> None:
+    def requeue(self, seq: int, entry: Entry) -> None:
         """Make a message ready again, at its old place."""
         self.entries[seq] = entry
-        heapq.heappush(self.returned[entry.priority], seq)
+        heapq.heappush(self.requeued[entry.priority], seq)
         self.top = max(self.top, entry.priority)
 
     def retry_at(self, due: int, seq: int, entry: Entry) -> None:
         """Make a message wait for its next attempt."""
-        timeline = self.retries if entry.key is None else self.held
-        self._park(timeline, due, seq, entry)
+        timeline = self.retries if entry.key is None else self.keyed
+        self._schedule(timeline, due, seq, entry)
 
     def to_tail(self, due: int, seq: int, entry: Entry) -> None:
         """Make a message ready again behind others; `due` is its place, see storage/tail.py."""
-        self._park(self.tail, due, seq, entry)
+        self._schedule(self.tail, due, seq, entry)
         self.top = max(self.top, priority_of(due))
 
     def suspect(self, seq: int, entry: Entry) -> None:
@@ -139,20 +280,20 @@ class ReadyIndex:
         self.entries[seq] = entry
         heapq.heappush(self.suspects, seq)
 
-    def _park(self, timeline: Timeline, due: int, seq: int, entry: Entry) -> None:
+    def _schedule(self, timeline: Timeline, due: int, seq: int, entry: Entry) -> None:
         if timeline.covers(due, seq):
             self.entries[seq] = entry
-            for far in timeline.add(due, seq):
-                del self.entries[far]
+            for evicted in timeline.add(due, seq):
+                del self.entries[evicted]
         else:
-            timeline.pass_by(due, seq)
+            timeline.note_skipped(due, seq)
 
     # ------------------------------------------------------------------------- takings
 
-    def take(self, most: int, now: int) -> tuple[list[int], list[tuple[int, Entry]], list[int]]:
+    def take(self, limit: int, now: int) -> tuple[list[int], list[tuple[int, Entry]], list[int]]:
         """Remove and return what comes next: fresh plain seqs, others with their entries, order.
 
-        Fewer than `most` may come although more wait, unless `hungry` found nothing to load.
+        Fewer than `limit` may come although more wait, unless `needs_refill` found nothing to load.
         The order is that of all seqs together; it may be left empty when all of them are fresh.
         """
         fresh: list[int] = []
@@ -161,17 +302,17 @@ class ReadyIndex:
         self.promote(now)
         if self.top == 0 and not self.entries:
             head = self.streams[0].head
-            return [head.popleft() for _ in range(min(most, len(head)))], others, order
-        if self.suspects and not self.suspect_out:
+            return [head.popleft() for _ in range(min(limit, len(head)))], others, order
+        if self.suspects and not self.suspect_leased:
             seq = heapq.heappop(self.suspects)
             others.append((seq, self.entries.pop(seq)))
             order.append(seq)
-            self.suspect_out = True
+            self.suspect_leased = True
         for level in range(self.top, -1, -1):
-            self._merge(level, most - len(order), order, fresh, others)
+            self._merge(level, limit - len(order), order, fresh, others)
             stream = self.streams[level]
-            left = stream.head or self.returned[level] or not stream.live
-            if left or self.tail.holds_up(level):
+            left = stream.head or self.requeued[level] or not stream.live
+            if left or self.tail.blocks(level):
                 break  # enough, or the store must be asked before a lower priority's turn
             if level == self.top and level:
                 self.top -= 1
@@ -189,24 +330,24 @@ class ReadyIndex:
     def _merge(
         self,
         level: int,
-        wanted: int,
+        limit: int,
         order: list[int],
         fresh: list[int],
         others: list[tuple[int, Entry]],
     ) -> None:
         head = self.streams[level].head
-        back = self.returned[level]
+        requeued = self.requeued[level]
         tail = self.tail
-        for _ in range(wanted):
+        for _ in range(limit):
             place = tail.place(level) if tail.heap else None
-            came_back = back and (not head or back[0] < head[0])
-            first = back[0] if came_back else head[0] if head else None
+            requeued_first = requeued and (not head or requeued[0] < head[0])
+            first = requeued[0] if requeued_first else head[0] if head else None
             if place is not None and (first is None or place < first):
                 seq = tail.pop()
-            elif first is None or tail.is_unread:
+            elif first is None or tail.needs_read:
                 return  # nothing, or the store knows what comes next
             else:
-                seq = heapq.heappop(back) if came_back else head.popleft()
+                seq = heapq.heappop(requeued) if requeued_first else head.popleft()
             order.append(seq)
             entry = self.entries.pop(seq, None)
             if entry is not None:
@@ -220,13 +361,13 @@ class ReadyIndex:
     def promote(self, now: int) -> int:
         """Make messages ready whose time has come; return how many."""
         promoted = 0
-        for timeline in (self.delayed, self.retries, self.held):
+        for timeline in (self.delayed, self.retries, self.keyed):
             while timeline.heap:
                 seq = timeline.pop_due(now)
                 if seq is None:
                     break
                 entry = self.entries[seq]
-                heapq.heappush(self.returned[entry.priority], seq)
+                heapq.heappush(self.requeued[entry.priority], seq)
                 self.top = max(self.top, entry.priority)
                 promoted += 1
         return promoted
@@ -236,48 +377,48 @@ class ReadyIndex:
 
         Looks through everything in memory: for rare moves only.
         """
-        if self._gone is not None:
-            self._gone.add(seq)
+        if self._discarded is not None:
+            self._discarded.add(seq)
         entry = self.entries.pop(seq, None)
         for stream in self.streams:
             if stream.head and stream.head[0] == seq:
                 stream.head.popleft()
             elif seq in stream.head:
                 stream.head.remove(seq)
-        for heap in (*self.returned, self.suspects):
+        for heap in (*self.requeued, self.suspects):
             if seq in heap:
                 heap.remove(seq)
                 heapq.heapify(heap)
-        for timeline in (self.delayed, self.retries, self.held, self.tail):
+        for timeline in (self.delayed, self.retries, self.keyed, self.tail):
             timeline.discard(seq)
         return None if entry is None else entry.key
 
     # ------------------------------------------------------------------------- loading
 
-    def hungry(self, most: int, now: int) -> int | Timeline | None:
-        """Return what must be loaded before `take` can find the next `most` messages.
+    def needs_refill(self, limit: int, now: int) -> int | Timeline | None:
+        """Return what must be loaded before `take` can find the next `limit` messages.
 
         A priority (its stream), a timeline, or None.
         """
         self.promote(now)  # or what is in memory would hide that more is due
         for timeline in (self.delayed, self.retries):
             # Bounded by what is ready: what waits for a later time must not hold up the others.
-            if timeline.needs_load(now) and sum(map(len, self.returned)) < self._head_max:
+            if timeline.needs_load(now) and sum(map(len, self.requeued)) < self._head_max:
                 return timeline
         tail = self.tail
-        if not tail.complete and len(tail.heap) < min(most, self._head_max):
+        if not tail.complete and len(tail.heap) < min(limit, self._head_max):
             return tail
         found = 0  # the tail is left out: at worst more is loaded than needed
         for level in range(self.top, -1, -1):
             stream = self.streams[level]
             found += len(stream.head)
-            back = self.returned[level]
+            requeued = self.requeued[level]
             if stream.live:
-                found += len(back)
-            elif found < most:
+                found += len(requeued)
+            elif found < limit:
                 # What comes back from beyond `after` must wait for those before it.
-                found += sum(seq <= stream.after for seq in back)
-            if found >= most:
+                found += sum(seq <= stream.after for seq in requeued)
+            if found >= limit:
                 return None
             if not stream.live:
                 return level
@@ -285,7 +426,7 @@ class ReadyIndex:
 
     def begin_load(self) -> None:
         """A chunk is going to be read, without the lock: see to what happens meanwhile."""
-        self._gone = set()
+        self._discarded = set()
 
     def load(self, level: int, chunk: Chunk, last: int, admit: Callable[[Waiting], None]) -> None:
         """Take in a chunk of a stream. `last`: nothing of the queue has a higher seq.
@@ -295,10 +436,10 @@ class ReadyIndex:
         stream = self.streams[level]
         if chunk.fresh and level and self.top < level:
             self.top = level
-        known, gone = self.entries, self._gone or ()
-        if known or gone:
+        known, discarded = self.entries, self._discarded or ()
+        if known or discarded:
             # What memory has was given back after a rebuild.
-            fresh = [seq for seq in chunk.fresh if seq not in known and seq not in gone]
+            fresh = [seq for seq in chunk.fresh if seq not in known and seq not in discarded]
             stream.head.extend(fresh)
         else:
             stream.head.extend(chunk.fresh)
@@ -314,10 +455,10 @@ class ReadyIndex:
         self._admit([w for w in chunk.rows if timeline.covers(w.due or 0, w.seq)], admit)
 
     def _admit(self, found: list[Waiting], admit: Callable[[Waiting], None]) -> None:
-        gone, self._gone = self._gone or (), None
+        discarded, self._discarded = self._discarded or (), None
         for waiting in found:
             # Of a key the store is asked again who is the first.
-            if waiting.seq not in gone or waiting.key is not None:
+            if waiting.seq not in discarded or waiting.key is not None:
                 admit(waiting)
 
     def place(self, waiting: Waiting, entry: Entry, now: int) -> None:
@@ -328,12 +469,12 @@ class ReadyIndex:
             self.to_tail(waiting.due, waiting.seq, entry)
         elif waiting.due is not None and waiting.due > now:
             if entry.key is not None:
-                timeline = self.held
+                timeline = self.keyed
             else:
                 timeline = self.delayed if waiting.touched is None else self.retries
-            self._park(timeline, waiting.due, waiting.seq, entry)
+            self._schedule(timeline, waiting.due, waiting.seq, entry)
         else:
-            self.give_back(waiting.seq, entry)
+            self.requeue(waiting.seq, entry)
 
     # ------------------------------------------------------------------- ordering keys
 
@@ -377,17 +518,19 @@ class ReadyIndex:
     @property
     def has_ready(self) -> bool:
         """Whether something in memory could be taken now, apart from what a suspect holds up."""
-        if self.suspects and not self.suspect_out:
+        if self.suspects and not self.suspect_leased:
             return True
         if self.tail.heap:
             return True
-        return any(stream.head for stream in self.streams) or any(self.returned)
+        return any(stream.head for stream in self.streams) or any(self.requeued)
 
     def next_due(self) -> int | None:
         """Return when a waiting message may become ready (ms), None for never."""
         times = [
             due
-            for due in (self.delayed.next_due(), self.retries.next_due(), self.held.next_due())
+            for due in (self.delayed.next_due(), self.retries.next_due(), self.keyed.next_due())
             if due is not None
         ]
         return min(times, default=None)
+
+    hungry = needs_refill  # TEMP-ALIAS hungry -> needs_refill

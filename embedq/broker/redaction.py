@@ -1,8 +1,4 @@
-"""Hiding secrets in texts of errors: before they are stored, and when letters are shown.
-
-Knows: the function or the patterns an application gave for it, and that they may fail.
-Does not know: what a secret looks like.
-"""
+"""Removal of secrets from error text before it is stored or displayed."""
 
 from __future__ import annotations
 
@@ -17,7 +13,6 @@ from embedq.message import ErrorInfo
 Redact = Callable[[str], str]
 #: What is shown instead of what a pattern matched.
 HIDDEN: Final = "[hidden]"
-
 _log = logging.getLogger("embedq")
 
 
@@ -30,7 +25,7 @@ class Patterns:
     def __init__(self, texts: Sequence[str], what: str = "redact") -> None:
         """Compile them; `what` names the setting in errors."""
         self.texts = tuple(texts)
-        self._compiled = [_compiled(text, what) for text in texts]
+        self._compiled = [_compile(text, what) for text in texts]
 
     def __call__(self, text: str) -> str:
         """Return `text` with "[hidden]" for every match."""
@@ -42,7 +37,7 @@ class Patterns:
         return f"Patterns({list(self.texts)})"
 
 
-def _compiled(text: str, what: str) -> re.Pattern[str]:
+def _compile(text: str, what: str) -> re.Pattern[str]:
     try:
         return re.compile(text)
     except (re.error, OverflowError, RecursionError) as error:
@@ -53,7 +48,7 @@ def _compiled(text: str, what: str) -> re.Pattern[str]:
         ) from error
 
 
-def hider(redact: Redact | None) -> Redact:
+def safe_redactor(redact: Redact | None) -> Redact:
     """Return a function that hides what `redact` hides, and everything should that fail."""
     if redact is None:
         return str
@@ -68,15 +63,19 @@ def hider(redact: Redact | None) -> Redact:
     return hide
 
 
-def redacted(error: ErrorInfo | None, redact: Redact | None) -> ErrorInfo | None:
+def redact_error(error: ErrorInfo | None, redact: Redact | None) -> ErrorInfo | None:
     """Return an error with its message and traceback as `redact` leaves them."""
     if error is None or redact is None:
         return error
-    hide = hider(redact)
+    hide = safe_redactor(redact)
     return ErrorInfo.capped(error.type, hide(error.message), hide(error.traceback))
 
 
-def stored(error: ErrorInfo | None, redact: Redact | None) -> bytes | None:
+def encode_error(error: ErrorInfo | None, redact: Redact | None) -> bytes | None:
     """Return what is stored of an error."""
-    shown = redacted(error, redact)
+    shown = redact_error(error, redact)
     return None if shown is None else shown.encode()
+
+
+hider = safe_redactor  # TEMP-ALIAS
+stored = encode_error  # TEMP-ALIAS

@@ -1,161 +1,196 @@
-"""The queues and groups of a host: created when first named, kept for ever.
-
-Knows: their names, where a new group starts, that a policy given replaces the stored one.
-Does not know: messages, leases, when something is durable.
-"""
+"""Declaration and lookup of queues and consumer groups."""
 
 from __future__ import annotations
 
-from collections.abc import Iterable
+from collections.abc import Mapping, Sequence
 
-from embedq.broker import changes, moves
-from embedq.broker.redaction import Redact, hider
+from embedq.broker.core import Core, ExclusiveOpsTask
 from embedq.broker.state import GroupState, QueueState
 from embedq.errors import GroupNotFound, InvalidOption, QueueNotFound, shown
-from embedq.events import Events
 from embedq.limits import Limits
 from embedq.names import check_group_name, check_queue_name
 from embedq.policy import QueuePolicy
-from embedq.storage.ops import Pause
+from embedq.storage.ops import DeclareGroup, DeclareQueue, Op, Pause
 from embedq.storage.port import Store
 from embedq.storage.rows import QueueRow
-from embedq.storage.writer import Writer
+from embedq.storage.writer import Task
 
 
-class Registry:
-    """The queues and groups half of the engine."""
+class DeclareQueueTask(Task):
+    """Create a queue, or change its settings; without a policy, only if it is not there yet."""
 
-    store: Store
-    writer: Writer
-    limits: Limits
+    __slots__ = ("_engine", "_name", "_op", "_policy")
 
-    def __init__(self) -> None:
-        self.queues: dict[str, QueueState] = {}
-        self.events = Events()
-        self._redact: Redact | None = None
+    alone = True  # settings decide what a settlement of the same commit would leave behind
 
-    @property
-    def redact(self) -> Redact | None:
-        """Hides secrets in texts of errors before they are stored or told, and when shown."""
-        return self._redact
+    def __init__(self, engine: Core, name: str, policy: QueuePolicy | None) -> None:
+        super().__init__(64)
+        self._engine = engine
+        self._name = name
+        self._policy = policy
 
-    @redact.setter
-    def redact(self, redact: Redact | None) -> None:
-        self._redact = redact
-        self.events.hide = None if redact is None else hider(redact)
+    def prepare(self) -> Sequence[Op]:
+        """Look again: somebody else may have created it, with settings of its own."""
+        self._op = DeclareQueue(self._name, self._policy or QueuePolicy())
+        if self._policy is None and self._name in self._engine.queues:
+            return ()
+        return (self._op,)
 
-    def _read_catalogue(self) -> None:
-        queues, groups = self.store.catalogue()
-        by_id: dict[int, QueueState] = {}
-        for row in queues:
-            if not self.store.clean:
-                # What was saved may be older than the last put: nothing may be overlooked.
-                row.last = max(row.last, self.store.last_seq)
-            by_id[row.id] = self.queues[row.name] = QueueState(row)
-        for group in groups:
-            queue = by_id[group.queue]
-            queue.groups.append(GroupState(group, queue, self.store, self.limits.head_max))
-
-    def groups(self) -> Iterable[GroupState]:
-        """Go through the groups of all queues."""
-        for queue in list(self.queues.values()):  # one more may be declared meanwhile
-            yield from list(queue.groups)
-
-    # --------------------------------------------------------------------- queues and groups
-
-    def queue(self, name: str, policy: QueuePolicy | None = None) -> QueueState:
-        """Return a queue, creating it if need be; a policy given replaces the stored one.
-
-        Raises InvalidName, or what the store raises.
-        """
-        known = self.queues.get(name)
-        if known is not None and (policy is None or policy == known.policy):
-            return known
-        check_queue_name(name)
-        self.writer.run(changes.NewQueue(self, name, policy))
-        return self.queues[name]
-
-    def declared(self, row: QueueRow) -> None:
-        """A queue was created, or its settings were changed. The lock is held."""
-        state = self.queues.get(row.name)
-        if state is None:
-            self.queues[row.name] = QueueState(row)
-            self.events.emit("queue_declared", queue=row.name)
-            return
-        changed = _changes(state.policy, row.policy)
-        if row.policy.retain_ms is None and state.policy.retain_ms is not None:
-            state.untidy = True
-        state.policy = row.policy
-        if changed:
-            self.events.emit("settings_changed", queue=row.name, changes=changed)
-        state.space.wake_all()  # there may be more room than before
-
-    def existing_queue(self, name: str) -> QueueState:
-        """Return a queue that exists. Raises QueueNotFound."""
-        try:
-            return self.queues[name]
-        except KeyError:
-            raise QueueNotFound(f"there is no queue {name!r}") from None
-
-    def group(self, queue: QueueState, name: str = "default", start: str = "auto") -> GroupState:
-        """Return a consumer group, creating it if need be.
-
-        `start` says where a new one begins: "beginning", "end", or "auto": the first group of
-        consumers at the beginning, later ones at the end. Raises InvalidOption for a position
-        of a reader (feeds.py).
-        """
-        for known in queue.groups:
-            if known.name == name:
-                return _for_consumers(known)
-        check_group_name(name)
-        check_start(start)
-        self.writer.run(changes.NewGroup(self, queue, name, start))
-        return _for_consumers(self.existing_group(queue, name))
-
-    def existing_group(self, queue: QueueState, name: str) -> GroupState:
-        """Return a group that exists. Raises GroupNotFound."""
-        for known in queue.groups:
-            if known.name == name:
-                return known
-        raise GroupNotFound(f"queue {queue.name!r} has no group {name!r}")
-
-    def pause(self, queue: QueueState, *, paused: bool = True) -> None:
-        """Stop handing out messages of a queue, or go on; survives restarts."""
-
-        def then() -> None:
-            queue.paused = paused
-            for group in queue.groups:
-                group.waiters.wake_all()
-            self.events.emit("paused" if paused else "resumed", queue=queue.name)
-
-        self.writer.run(moves.Change([Pause(queue.id, paused)], then))
+    def apply(self) -> None:
+        """Tell the registry."""
+        if self._op.row is not None:
+            register_queue(self._engine, self._op.row)
 
 
-def _for_consumers(group: GroupState) -> GroupState:
-    """Raise InvalidOption for a group that is the position of a reader (feeds.py)."""
-    if group.hold_ms is None:
-        return group
-    raise InvalidOption(
-        f"group {group.name!r} of queue {group.queue.name!r} is the position of a reader",
-        hint="consume as another group; group.remove() ends it once nothing reads with it",
-        argument="group",
-    )
+class DeclareGroupTask(Task):
+    """Create a consumer group, unless somebody else just did."""
+
+    __slots__ = ("_engine", "_op", "_queue", "_start")
+
+    alone = True  # the number of groups decides what an ack of the same commit leaves behind
+
+    def __init__(self, engine: Core, queue: QueueState, name: str, start: str) -> None:
+        super().__init__(64)
+        self._engine = engine
+        self._queue = queue
+        self._start = start
+        self._op = DeclareGroup(queue.id, name, 0)
+
+    def prepare(self) -> Sequence[Op]:
+        """Fix the end of the queue: under the lock nothing can be put in between."""
+        # Readers (feeds.py) are no consumers: the first of those gets all that is still there.
+        others = any(group.hold_ms is None for group in self._queue.groups)
+        at_end = self._start == "end" or (self._start == "auto" and others)
+        self._op.floor = self._engine.store.last_seq if at_end else 0
+        return (self._op,)
+
+    def apply(self) -> None:
+        """Add the group to its queue."""
+        row = self._op.row
+        queue = self._queue
+        if row is not None and all(known.id != row.id for known in queue.groups):
+            store, head_max = self._engine.store, self._engine.limits.head_max
+            if row.floor and queue.stored and not queue.groups:
+                events, count = self._engine.events, queue.stored
+                events.emit("stranded", queue=queue.name, group=row.name, count=count)
+            queue.groups.append(GroupState(row, queue, store, head_max))
 
 
-def check_start(start: object) -> None:
-    """Raise InvalidOption unless `start` says where a group may begin."""
-    if start not in ("auto", "beginning", "end"):
-        raise InvalidOption(
-            f"start={shown(start)} is no place where a group can begin",
-            hint='write start="beginning", "end" or "auto"',
-            argument="start",
-        )
+def load_queues(store: Store, limits: Limits) -> dict[str, QueueState]:
+    """Read all queues and their groups from the store."""
+    queues, groups = store.catalogue()
+    by_id: dict[int, QueueState] = {}
+    for row in queues:
+        if not store.clean:  # the saved value may predate the last put
+            row.last = max(row.last, store.last_seq)
+        by_id[row.id] = QueueState(row)
+    for group in groups:
+        queue = by_id[group.queue]
+        queue.groups.append(GroupState(group, queue, store, limits.head_max))
+    return {queue.name: queue for queue in by_id.values()}
 
 
-def _changes(old: QueuePolicy, new: QueuePolicy) -> str:
+def get_queue(engine: Core, name: str) -> QueueState:
+    """Return an existing queue, or raise QueueNotFound."""
+    try:
+        return engine.queues[name]
+    except KeyError:
+        raise QueueNotFound(f"queue {name!r} does not exist") from None
+
+
+def ensure_queue(engine: Core, name: str, policy: QueuePolicy | None) -> QueueState:
+    """Return a queue, creating it if necessary. A given policy replaces the stored one."""
+    queue = engine.queues.get(name)
+    if queue is not None and (policy is None or policy == queue.policy):
+        return queue
+    check_queue_name(name)
+    engine.writer.run(DeclareQueueTask(engine, name, policy))
+    return engine.queues[name]
+
+
+def declare_queue(engine: Core, name: str, changes: Mapping[str, object]) -> QueueState:
+    """Return a queue, creating it if necessary, and update the given policy fields."""
+    queue = engine.queues.get(name)
+    policy = QueuePolicy() if queue is None else queue.policy
+    return ensure_queue(engine, name, policy.changed(**changes) if changes else None)
+
+
+def register_queue(engine: Core, row: QueueRow) -> None:
+    """Apply a committed queue declaration in memory. Requires the writer lock."""
+    queue = engine.queues.get(row.name)
+    if queue is None:
+        engine.queues[row.name] = QueueState(row)
+        engine.events.emit("queue_declared", queue=row.name)
+        return
+    changes = _describe_changes(queue.policy, row.policy)
+    if row.policy.retain_ms is None and queue.policy.retain_ms is not None:
+        queue.needs_collect = True
+    queue.policy = row.policy
+    if changes:
+        engine.events.emit("settings_changed", queue=row.name, changes=changes)
+    queue.blocked_puts.wake_all()  # max_length may have increased
+
+
+def _describe_changes(old: QueuePolicy, new: QueuePolicy) -> str:
     """Say which settings differ: "max_attempts 5 -> 9, retain_ms None -> 1000"."""
     return ", ".join(
         f"{name} {getattr(old, name)} -> {getattr(new, name)}"
         for name in QueuePolicy.__struct_fields__
         if getattr(old, name) != getattr(new, name)
     )
+
+
+def pause_queue(engine: Core, queue: QueueState, *, paused: bool) -> None:
+    """Pause or resume deliveries from a queue."""
+
+    def on_commit() -> None:
+        queue.paused = paused
+        for group in queue.groups:
+            group.waiters.wake_all()
+        engine.events.emit("paused" if paused else "resumed", queue=queue.name)
+
+    engine.writer.run(ExclusiveOpsTask([Pause(queue.id, paused)], on_commit))
+
+
+def find_group(queue: QueueState, name: str) -> GroupState | None:
+    """Return the named group, or None."""
+    for group in queue.groups:
+        if group.name == name:
+            return group
+    return None
+
+
+def get_group(queue: QueueState, name: str) -> GroupState:
+    """Return an existing group, or raise GroupNotFound."""
+    group = find_group(queue, name)
+    if group is None:
+        raise GroupNotFound(f"queue {queue.name!r} has no group {name!r}")
+    return group
+
+
+def ensure_group(engine: Core, queue: QueueState, name: str, start: str) -> GroupState:
+    """Return a consumer group, creating it if necessary. See `Engine.group`."""
+    group = find_group(queue, name)
+    if group is None:
+        check_group_name(name)
+        check_start(start)
+        engine.writer.run(DeclareGroupTask(engine, queue, name, start))
+        group = get_group(queue, name)
+    if group.hold_ms is not None:
+        raise InvalidOption(
+            f"group {name!r} of queue {queue.name!r} stores the offset of an external reader "
+            "and cannot have consumers",
+            hint="use another group name, or call group.remove() if the reader is no longer used",
+            argument="group",
+        )
+    return group
+
+
+def check_start(start: object, allowed: Sequence[str] = ("auto", "beginning", "end")) -> None:
+    """Raise InvalidOption unless `start` says where a group may begin."""
+    if start not in allowed:
+        raise InvalidOption(
+            f"start={shown(start)} is no place where a group can begin",
+            hint=f"use one of: {', '.join(allowed)}",
+            argument="start",
+        )

@@ -1,47 +1,170 @@
-"""Batches of Spark: tasks stage chunks of messages, a driver publishes them in one transaction.
+"""Two-phase writes for Spark: tasks stage chunks, then the driver publishes them atomically.
 
-Knows: which batch of a sink is new, which one a repetition; what a publishing does to memory.
-Does not know: Spark, how calls travel, SQL.
-
-A sink is whoever publishes batches into a queue under one name, one after another. Its newest
-batch is remembered in the commit that published it: the same batch again adds nothing. Whatever
-else it has staged then belongs to attempts that failed, and goes. See docs/decisions/0027.
+A sink is a named writer that publishes numbered batches to a queue in order. The batch number is
+stored in the publishing commit, so publishing the same batch again adds nothing. That commit also
+deletes the sink's other staged chunks, which belong to failed task attempts.
 """
 
 from __future__ import annotations
 
 from collections.abc import Sequence
-from typing import TYPE_CHECKING, Final
+from typing import Final, NamedTuple
+from zlib import crc32
 
 import msgspec
 
-from embedq.broker import bounds, chunks, moves
+from embedq.broker.core import Core, ExclusiveOpsTask, StoreOnlyTask
+from embedq.broker.encoding import Named, check_batch, checksum
+from embedq.broker.purge import CancelTask
+from embedq.broker.put import check_fits, excess_length, needs_recount, oldest_unleased, queue_full
 from embedq.broker.state import QueueState
-from embedq.errors import InvalidOption, LimitExceeded, QueueFull, StageLost, shown
+from embedq.errors import (
+    EmbedqError,
+    InvalidOption,
+    InvalidPayload,
+    LimitExceeded,
+    QueueFull,
+    StageLost,
+    shown,
+)
+from embedq.limits import LIMITS, Limits
+from embedq.message import draft
 from embedq.names import check_key
 from embedq.storage.ops import Op
 from embedq.storage.staged import (
+    Chunk,
     Fresh,
     Part,
+    PlainChunk,
     Publish,
+    RowChunk,
     SinkRow,
     Stage,
+    StagedRow,
     StageRow,
     Unstage,
     encode_chunk,
 )
 from embedq.storage.writer import Task
 
-if TYPE_CHECKING:
-    from embedq.broker.engine import Engine
-
 #: Sinks of such a name publish one batch in their life.
-ONCE: Final = "once:"
-
+SINGLE_USE_PREFIX: Final = "once:"
 #: Milliseconds for which a sink's newest batch is remembered: a year, and a day where a batch of
 #: another number cannot follow.
-SINK_KEPT_MS: Final = 365 * 24 * 3600 * 1000
-ONCE_KEPT_MS: Final = 24 * 3600 * 1000
+SINK_RETENTION_MS: Final = 365 * 24 * 3600 * 1000
+SINGLE_USE_RETENTION_MS: Final = 24 * 3600 * 1000
+_DEDUP_WINDOW_MS = round(LIMITS.dedup_window_s * 1000)
+
+
+class PlainBodies(msgspec.Struct, frozen=True, array_like=True, tag=0, gc=False):
+    """Messages that have nothing but a body, all of one kind (embedq.payload)."""
+
+    kind: int
+    bodies: list[bytes]
+
+
+class MessageSpec(NamedTuple):
+    """A message as a task wants it. Times are ms; `delay` counts from the publishing on."""
+
+    body: bytes
+    kind: int = 0
+    headers: dict[str, str] | None = None
+    priority: int = 0
+    delay: int | None = None
+    due: int | None = None
+    expires: int | None = None
+    dedup_key: str | None = None
+    ordering_key: str | None = None
+    max_attempts: int | None = None
+
+
+class MessageSpecs(msgspec.Struct, frozen=True, array_like=True, tag=1, gc=False):
+    """Messages of any kind."""
+
+    rows: list[MessageSpec]
+
+
+encode_messages = msgspec.msgpack.Encoder().encode
+_decode_messages = msgspec.msgpack.Decoder(PlainBodies | MessageSpecs).decode
+
+
+def decode_messages(
+    queue: Named, data: bytes, now: int, limits: Limits = LIMITS
+) -> tuple[PlainBodies | MessageSpecs, int]:
+    """Return the messages of a chunk, and how many they are.
+
+    Raises InvalidPayload for what is no chunk, and what `draft` and `check_batch` raise; the text
+    says which message of the chunk it is about.
+    """
+    try:
+        chunk = _decode_messages(data)
+    except (msgspec.ValidationError, msgspec.DecodeError) as error:
+        raise InvalidPayload(
+            f"queue {queue.name!r}: what was sent is no chunk of messages: {error}",
+            hint="write with the same release of embedq that hosts the queue",
+        ) from error
+    if isinstance(chunk, PlainBodies):
+        check_batch(queue, list(map(len, chunk.bodies)), limits)
+        if chunk.bodies:
+            draft(b"", chunk.kind, limits=limits)
+        return chunk, len(chunk.bodies)
+    check_batch(queue, [len(spec.body) for spec in chunk.rows], limits)
+    for number, spec in enumerate(chunk.rows):
+        try:
+            _check_spec(spec, now, limits)
+        except EmbedqError as error:
+            error.args = (f"queue {queue.name!r}, row {number} of a chunk: {error.message}",)
+            raise
+    return chunk, len(chunk.rows)
+
+
+def _check_spec(spec: MessageSpec, now: int, limits: Limits) -> None:
+    due = spec.due
+    if spec.delay is not None:
+        if spec.delay < 0:
+            raise InvalidOption(f"a delay of {spec.delay} ms is below 0", argument="delay")
+        due = now + spec.delay
+    draft(
+        spec.body,
+        spec.kind,
+        spec.headers,
+        priority=spec.priority,
+        available_at_ms=due,
+        expires_at_ms=spec.expires,
+        dedup_key=spec.dedup_key,
+        ordering_key=spec.ordering_key,
+        max_attempts=spec.max_attempts,
+        now_ms=now,
+        limits=limits,
+    )
+
+
+def _to_stored_chunk(chunk: PlainBodies | MessageSpecs) -> Chunk:
+    """Return a checked chunk as it is stored: with checksums, and headers encoded."""
+    if isinstance(chunk, PlainBodies):
+        items: list[int | bytes] = [0] * (2 * len(chunk.bodies))
+        items[::2] = map(crc32, chunk.bodies)
+        items[1::2] = chunk.bodies
+        return PlainChunk(chunk.kind, items)
+    return RowChunk([_to_staged_row(spec) for spec in chunk.rows])
+
+
+def _to_staged_row(spec: MessageSpec) -> StagedRow:
+    headers = msgspec.msgpack.encode(spec.headers) if spec.headers else None
+    return StagedRow(
+        kind=spec.kind,
+        crc=checksum(headers, spec.body),
+        priority=spec.priority,
+        due=spec.due,
+        delay=spec.delay,
+        expires=spec.expires,
+        key=spec.ordering_key,
+        max_attempts=spec.max_attempts,
+        headers=headers,
+        body=spec.body,
+        dedup_key=spec.dedup_key,
+        window=0 if spec.dedup_key is None else _DEDUP_WINDOW_MS,
+    )
 
 
 class Published(msgspec.Struct, frozen=True):
@@ -55,51 +178,31 @@ class Published(msgspec.Struct, frozen=True):
     stored: int
 
 
-class Staging(Task):
-    """Keep a chunk."""
-
-    __slots__ = ("_op",)
-
-    def __init__(self, op: Stage) -> None:
-        super().__init__(len(op.chunk))
-        self._op = op
-
-    def prepare(self) -> Sequence[Op]:
-        """Return the operation."""
-        return (self._op,)
-
-    def apply(self) -> None:
-        """Do nothing: memory knows nothing of what is staged."""
-
-    def undo(self) -> None:
-        """Do nothing."""
-
-
-class Publishing(Task):
+class PublishTask(Task):
     """Put what a batch has staged, unless it was published before.
 
-    `late`: staged in the same commit.
+    `stage`: staged in the same commit.
     """
 
-    __slots__ = ("_drop", "_engine", "_late", "_parts", "_queue", "_record", "full", "op")
+    __slots__ = ("_drop", "_engine", "_parts", "_queue", "_record", "_stage_ops", "full", "op")
 
     alone = True  # `prepare` asks the store what is there, and which messages are the oldest
 
     def __init__(
         self,
-        engine: Engine,
+        engine: Core,
         queue: QueueState,
         record: SinkRow,
         parts: Sequence[Part],
-        late: Stage | None = None,
+        stage: Stage | None = None,
     ) -> None:
         super().__init__(64)
-        self._late: list[Op] = [] if late is None else [late]
+        self._stage_ops: list[Op] = [] if stage is None else [stage]
         self._engine = engine
         self._queue = queue
         self._record = record
         self._parts = parts
-        self._drop: moves.Cancels | None = None
+        self._drop: CancelTask | None = None
         self.op: Publish | None = None
         self.full: QueueFull | None = None
 
@@ -109,23 +212,16 @@ class Publishing(Task):
         earlier = self._engine.store.sink(self._queue.id, self._record.name)
         if earlier is not None and self._record.batch <= earlier.batch:
             return (Unstage(self._record.name),)
-        missing = self._missing()
-        if missing > 0 and self._queue.policy.when_full != "drop_oldest":
-            self.full = bounds.full(self._queue)
+        excess = excess_length(self._queue, self._record.messages)
+        if excess > 0 and self._queue.policy.when_full != "drop_oldest":
+            self.full = queue_full(self._queue)
             return ()
         self.op = Publish(self._record, self._parts, self._record.at)
-        if missing <= 0:
-            return (*self._late, self.op)
-        oldest = bounds.oldest(self._engine, self._queue, missing)
-        self._drop = moves.Cancels(self._engine, self._queue, oldest)
-        return [*self._drop.prepare(), *self._late, self.op]
-
-    def _missing(self) -> int:
-        bound = self._queue.policy.max_length
-        if bound is None:
-            return 0
-        queue = self._queue
-        return bounds.length(queue) + queue.taken + self._record.messages - bound
+        if excess <= 0:
+            return (*self._stage_ops, self.op)
+        oldest = oldest_unleased(self._engine, self._queue, excess)
+        self._drop = CancelTask(self._engine, self._queue, oldest)
+        return [*self._drop.prepare(), *self._stage_ops, self.op]
 
     def apply(self) -> None:
         """Count, offer the messages to every group, and wake who waits for them."""
@@ -140,29 +236,26 @@ class Publishing(Task):
         queue.puts += op.stored
         queue.last = op.last
         now = self._engine.now_ms()
-        news: list[Fresh | tuple[int, int]] = [*op.runs, *op.others]
-        news.sort(key=_first)  # an index takes them in their order
+        added: list[Fresh | tuple[int, int]] = [*op.runs, *op.others]
+        added.sort(key=_first_seq)  # an index takes them in their order
         for group in queue.groups:
             index = group.index
-            for new in news:
-                if isinstance(new, Fresh):
-                    index.put_row(*new, now)
+            for item in added:
+                if isinstance(item, Fresh):
+                    index.put_row(*item, now)
                 else:
-                    index.put_plain(*new)
+                    index.put_plain(*item)
             if group.waiters:
                 group.waiters.wake(op.stored)
-                self._engine.upkeep.expect(index.next_due())
-
-    def undo(self) -> None:
-        """Nothing was stored."""
+                self._engine.maintenance.wake_at(index.next_due())
 
 
-def _first(new: Fresh | tuple[int, int]) -> int:
-    return new[0]
+def _first_seq(item: Fresh | tuple[int, int]) -> int:
+    return item[0]
 
 
 def stage_put(
-    engine: Engine, queue: QueueState, sink: str, token: str, number: int, data: bytes
+    engine: Core, queue: QueueState, sink: str, token: str, number: int, data: bytes
 ) -> None:
     """Keep a chunk until it is published. Staged again, it stays as it was.
 
@@ -173,38 +266,40 @@ def stage_put(
     if number < 0:
         raise InvalidOption(f"number={shown(number)} of a chunk is below 0", argument="number")
     now = engine.now_ms()
-    wanted, count = chunks.checked(queue, data, now, engine.limits)
-    chunk = encode_chunk(chunks.staged(wanted))
-    _check_room(engine, queue, sink, len(chunk))
+    messages, count = decode_messages(queue, data, now, engine.limits)
+    chunk = encode_chunk(_to_stored_chunk(messages))
+    _check_stage_limits(engine, queue, sink, len(chunk))
     op = Stage(queue.id, sink, token, number, count, now, chunk)
-    engine.writer.run(Staging(op))
+    engine.writer.run(StoreOnlyTask(op, len(chunk)))
 
 
 def put_through(
-    engine: Engine, queue: QueueState, token: str, number: int, data: bytes
+    engine: Core, queue: QueueState, token: str, number: int, data: bytes
 ) -> Published:
     """Put a chunk of a task at once; the same number again adds nothing. Numbers only rise.
 
     Raises what `stage_put` raises, and QueueFull.
     """
-    sink = f"{ONCE}{token}"
+    sink = f"{SINGLE_USE_PREFIX}{token}"
     check_key(sink, "token")
     now = engine.now_ms()
-    wanted, count = chunks.checked(queue, data, now, engine.limits)
-    record = SinkRow(queue.id, sink, number, count, now, now + ONCE_KEPT_MS)
-    chunk = encode_chunk(chunks.staged(wanted))
-    late = Stage(queue.id, sink, token, 0, count, now, chunk)
-    _count_if_bounded(engine, queue)
-    bounds.check_fits(queue, count)
-    return _run(engine, Publishing(engine, queue, record, [Part(token, 1, count)], late), count)
+    messages, count = decode_messages(queue, data, now, engine.limits)
+    record = SinkRow(queue.id, sink, number, count, now, now + SINGLE_USE_RETENTION_MS)
+    chunk = encode_chunk(_to_stored_chunk(messages))
+    stage = Stage(queue.id, sink, token, 0, count, now, chunk)
+    _recount_if_needed(engine, queue)
+    check_fits(queue, count)
+    return _run_publish(
+        engine, PublishTask(engine, queue, record, [Part(token, 1, count)], stage), count
+    )
 
 
-def _count_if_bounded(engine: Engine, queue: QueueState) -> None:
-    if queue.policy.max_length is not None and not engine.counts_exact:
-        engine.upkeep.count()
+def _recount_if_needed(engine: Core, queue: QueueState) -> None:
+    if needs_recount(engine, queue):
+        engine.maintenance.recount()
 
 
-def _run(engine: Engine, task: Publishing, count: int) -> Published:
+def _run_publish(engine: Core, task: PublishTask, count: int) -> Published:
     engine.writer.run(task)
     if task.full is not None:
         raise task.full
@@ -213,12 +308,12 @@ def _run(engine: Engine, task: Publishing, count: int) -> Published:
     return Published(repeated=False, rows=count, stored=task.op.stored)
 
 
-def _check_room(engine: Engine, queue: QueueState, sink: str, size: int) -> None:
+def _check_stage_limits(engine: Core, queue: QueueState, sink: str, size: int) -> None:
     limits = engine.limits
     rows = engine.store.staged()
-    mine = sum(row.size for row in rows if row.sink == sink)
-    if mine + size > 2 * limits.publish_bytes:  # twice: attempts that failed are in it, too
-        raise _too_large(queue, sink, mine + size, 2 * limits.publish_bytes)
+    sink_bytes = sum(row.size for row in rows if row.sink == sink)
+    if sink_bytes + size > 2 * limits.publish_bytes:  # twice: attempts that failed are in it, too
+        raise _batch_too_large(queue, sink, sink_bytes + size, 2 * limits.publish_bytes)
     if sum(row.size for row in rows) + size > limits.stage_bytes:
         raise LimitExceeded(
             f"queue {queue.name!r}: what sinks have staged would be more than "
@@ -229,9 +324,9 @@ def _check_room(engine: Engine, queue: QueueState, sink: str, size: int) -> None
         )
 
 
-def _too_large(queue: QueueState, sink: str, size: int, most: int) -> LimitExceeded:
+def _batch_too_large(queue: QueueState, sink: str, size: int, limit: int) -> LimitExceeded:
     return LimitExceeded(
-        f"queue {queue.name!r}: sink {sink!r} has staged {size} bytes, more than the {most} that "
+        f"queue {queue.name!r}: sink {sink!r} has staged {size} bytes, more than the {limit} that "
         "one batch may have, as everybody waits while it is published",
         hint="write smaller batches (streams: maxOffsetsPerTrigger), or with mode=direct",
         limit="publish_bytes",
@@ -239,7 +334,7 @@ def _too_large(queue: QueueState, sink: str, size: int, most: int) -> LimitExcee
 
 
 def stage_publish(
-    engine: Engine,
+    engine: Core,
     queue: QueueState,
     sink: str,
     batch: int,
@@ -260,33 +355,35 @@ def stage_publish(
     if batch < 0:
         raise InvalidOption(f"batch={shown(batch)} is below 0", argument="batch")
     count = sum(part.messages for part in parts)
-    _count_if_bounded(engine, queue)
+    _recount_if_needed(engine, queue)
     now = engine.now_ms()
-    kept = SINK_KEPT_MS if not sink.startswith(ONCE) else ONCE_KEPT_MS
-    record = SinkRow(queue.id, sink, batch, count, now, now + kept)
-    earlier = _newest(engine, queue, sink)
+    retention_ms = (
+        SINK_RETENTION_MS if not sink.startswith(SINGLE_USE_PREFIX) else SINGLE_USE_RETENTION_MS
+    )
+    record = SinkRow(queue.id, sink, batch, count, now, now + retention_ms)
+    earlier = _sink_record(engine, queue, sink)
     if earlier is None or batch > earlier.batch:
-        bounds.check_fits(queue, count)
-        _check_whole(engine, queue, sink, parts)
+        check_fits(queue, count)
+        _check_complete(engine, queue, sink, parts)
     else:
-        _check_same(queue, earlier, record, older)
-    return _run(engine, Publishing(engine, queue, record, parts), count)
+        _check_replay(queue, earlier, record, older)
+    return _run_publish(engine, PublishTask(engine, queue, record, parts), count)
 
 
-def newest_batch(engine: Engine, queue: QueueState, sink: str) -> int | None:
+def newest_batch(engine: Core, queue: QueueState, sink: str) -> int | None:
     """Return the number of the newest batch that a sink has published, None: there is none."""
     check_key(sink, "sink")
-    newest = _newest(engine, queue, sink)
+    newest = _sink_record(engine, queue, sink)
     return None if newest is None else newest.batch
 
 
-def _newest(engine: Engine, queue: QueueState, sink: str) -> SinkRow | None:
+def _sink_record(engine: Core, queue: QueueState, sink: str) -> SinkRow | None:
     with engine.writer.entry, engine.writer.lock:
         engine.writer.settle()
         return engine.store.sink(queue.id, sink)
 
 
-def _check_whole(engine: Engine, queue: QueueState, sink: str, parts: Sequence[Part]) -> None:
+def _check_complete(engine: Core, queue: QueueState, sink: str, parts: Sequence[Part]) -> None:
     """Raise StageLost unless everything of the parts is there, LimitExceeded if it is too much."""
     found: dict[str, list[StageRow]] = {}
     for row in engine.store.staged(sink):
@@ -304,23 +401,25 @@ def _check_whole(engine: Engine, queue: QueueState, sink: str, parts: Sequence[P
             )
         size += sum(row.size for row in rows)
     if size > engine.limits.publish_bytes:
-        raise _too_large(queue, sink, size, engine.limits.publish_bytes)
+        raise _batch_too_large(queue, sink, size, engine.limits.publish_bytes)
 
 
-def _check_same(queue: QueueState, earlier: SinkRow, record: SinkRow, older: str) -> None:
+def _check_replay(queue: QueueState, earlier: SinkRow, record: SinkRow, older: str) -> None:
     if older == "skip":
         return
     name = f"queue {queue.name!r}: sink {record.name!r}"
     if record.batch < earlier.batch:
-        raise _other_batch(f"{name} is at batch {earlier.batch} already, this is {record.batch}")
+        raise _batch_conflict(
+            f"{name} is at batch {earlier.batch} already, this is {record.batch}"
+        )
     if record.messages != earlier.messages:
-        raise _other_batch(
+        raise _batch_conflict(
             f"{name} has published batch {record.batch} with {earlier.messages} messages, and now "
             f"it has {record.messages}"
         )
 
 
-def _other_batch(message: str) -> InvalidOption:
+def _batch_conflict(message: str) -> InvalidOption:
     return InvalidOption(
         message,
         hint="with a new checkpoint use a new sinkId; to go on with an older checkpoint, whose "
@@ -329,30 +428,34 @@ def _other_batch(message: str) -> InvalidOption:
     )
 
 
-def stage_abort(engine: Engine, sink: str, tokens: Sequence[str] | None = None) -> int:
+def stage_abort(engine: Core, sink: str, tokens: Sequence[str] | None = None) -> int:
     """Remove what a sink has staged, or these tasks of it; return how many chunks there were."""
     op = Unstage(sink, tokens)
-    engine.writer.run(moves.Change([op]))
+    engine.writer.run(ExclusiveOpsTask([op]))
     return op.removed
 
 
-def sweep(engine: Engine) -> None:
+def sweep_staged(engine: Core) -> None:
     """Remove what was staged long ago and never published."""
-    over = engine.now_ms() - round(engine.limits.stage_kept_s * 1000)
+    cutoff = engine.now_ms() - round(engine.limits.stage_kept_s * 1000)
     newest: dict[tuple[str, str], list[StageRow]] = {}
     for row in engine.store.staged():
         newest.setdefault((row.sink, row.token), []).append(row)
     old: dict[str, list[StageRow]] = {}
     for (sink, _), rows in newest.items():
-        if max(row.at for row in rows) < over:
+        if max(row.at for row in rows) < cutoff:
             old.setdefault(sink, []).extend(rows)
     names = {queue.id: queue.name for queue in list(engine.queues.values())}
     for sink, rows in old.items():
         op = Unstage(sink, sorted({row.token for row in rows}))
-        engine.writer.run(moves.Change([op]))
+        engine.writer.run(ExclusiveOpsTask([op]))
         engine.events.emit(
             "stage_swept",
             queue=names.get(rows[0].queue, str(rows[0].queue)),
             sink=sink,
             count=sum(row.messages for row in rows),
         )
+
+
+ONCE = SINGLE_USE_PREFIX  # TEMP-ALIAS
+sweep = sweep_staged  # TEMP-ALIAS

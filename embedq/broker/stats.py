@@ -1,21 +1,13 @@
-"""What a host can say about its queues and groups, as values.
-
-Knows: where each number comes from, and which ones are bounds.
-Does not know: how they are shown.
-"""
+"""Statistics for the broker, its queues and their groups."""
 
 from __future__ import annotations
 
-from typing import TYPE_CHECKING
-
 import msgspec
 
-from embedq.broker.bounds import length
+from embedq.broker.core import Core
+from embedq.broker.put import queue_length
 from embedq.broker.state import GroupState, QueueState
 from embedq.errors import StoreCorrupt, StoreFailed
-
-if TYPE_CHECKING:
-    from embedq.broker.desk import Desk
 
 
 class GroupStats(msgspec.Struct, frozen=True, kw_only=True):
@@ -91,67 +83,67 @@ class BrokerStats(msgspec.Struct, frozen=True, kw_only=True):
         }
 
 
-def _count(desk: Desk) -> None:
+def _ensure_exact_counts(engine: Core) -> None:
     """Count now, should that still wait after an unclean end: who asks is told no rough numbers.
 
     "Nothing waits" would make a program stop that has messages left.
     """
-    if not desk.counts_exact and desk.store.stopped is None:
-        desk.upkeep.count()
+    if not engine.counts_exact and engine.store.stopped is None:
+        engine.maintenance.recount()
 
 
-def of_group(desk: Desk, group: GroupState) -> GroupStats:
+def group_stats(engine: Core, group: GroupState) -> GroupStats:
     """Return the numbers of one group."""
-    _count(desk)
+    _ensure_exact_counts(engine)
     index = group.index
     return GroupStats(
         name=group.name,
         waiting=group.waiting,
-        delayed=sum(len(line.heap) for line in (index.delayed, index.retries, index.held)),
+        delayed=sum(len(line.heap) for line in (index.delayed, index.retries, index.keyed)),
         leased=len(group.leases),
         delivered=group.delivered,
         acked=group.acked,
         waiters=len(group.waiters),
-        oldest_s=_oldest_s(desk, group),
+        oldest_s=_oldest_s(engine, group),
     )
 
 
-def _has_failed(desk: Desk) -> bool:
+def _has_failed(engine: Core) -> bool:
     """Return whether the store has failed. Statistics must still be able to report that."""
-    return isinstance(desk.store.stopped, StoreFailed | StoreCorrupt)
+    return isinstance(engine.store.stopped, StoreFailed | StoreCorrupt)
 
 
-def _oldest_s(desk: Desk, group: GroupState) -> float | None:
-    if _has_failed(desk):
+def _oldest_s(engine: Core, group: GroupState) -> float | None:
+    if _has_failed(engine):
         return None
-    with desk.writer.entry, desk.writer.lock:
-        desk.writer.settle()
+    with engine.writer.entry, engine.writer.lock:
+        engine.writer.settle()
         queue = group.queue
         if group.waiting + len(group.leases) <= 0:
             return None
         floor = group.index.floor(queue.last, min(group.leases, default=None))
         after = max(group.floor, floor or 0)
-    for row in desk.store.range(queue.id, after, 1):
-        return max(0, desk.now_ms() - row.put_at) / 1000
+    for row in engine.store.range(queue.id, after, 1):
+        return max(0, engine.now_ms() - row.put_at) / 1000
     return None
 
 
-def of_queue(
-    desk: Desk, queue: QueueState, counts: dict[tuple[str, str | None], int] | None = None
+def queue_stats(
+    engine: Core, queue: QueueState, counts: dict[tuple[str, str | None], int] | None = None
 ) -> QueueStats:
     """Return the numbers of one queue and its groups."""
-    _count(desk)
-    counts = desk.events.counts() if counts is None else counts
-    groups = tuple(of_group(desk, group) for group in list(queue.groups))
-    if groups or _has_failed(desk):
+    _ensure_exact_counts(engine)
+    counts = engine.events.counts() if counts is None else counts
+    groups = tuple(group_stats(engine, group) for group in list(queue.groups))
+    if groups or _has_failed(engine):
         oldest = max((g.oldest_s for g in groups if g.oldest_s is not None), default=None)
     else:
-        rows = desk.store.range(queue.id, 0, 1)
-        oldest = max(0, desk.now_ms() - rows[0].put_at) / 1000 if rows else None
+        rows = engine.store.range(queue.id, 0, 1)
+        oldest = max(0, engine.now_ms() - rows[0].put_at) / 1000 if rows else None
     return QueueStats(
         name=queue.name,
         paused=queue.paused,
-        length=length(queue),
+        length=queue_length(queue),
         stored=queue.stored,
         dead=queue.dead,
         max_length=queue.policy.max_length,
@@ -162,24 +154,24 @@ def of_queue(
     )
 
 
-def of_broker(desk: Desk, *, running: int = 0, stuck: int = 0) -> BrokerStats:
+def broker_stats(engine: Core, *, running: int = 0, stuck: int = 0) -> BrokerStats:
     """Return the numbers of a host; whoever runs handlers knows `running` and `stuck`."""
-    _count(desk)
-    counts = desk.events.counts()
+    _ensure_exact_counts(engine)
+    counts = engine.events.counts()
     events: dict[str, int] = {}
     for (name, _), count in counts.items():
         events[name] = events.get(name, 0) + count
-    trouble = desk.store.stopped or desk.upkeep.trouble
-    path = getattr(desk.store, "path", None)
+    trouble = engine.store.stopped or engine.maintenance.last_error
+    path = getattr(engine.store, "path", None)
     return BrokerStats(
         path=None if path is None else str(path),
-        epoch=desk.store.epoch,
-        uptime_s=desk.monotonic() - desk.opened_at,
-        exact=desk.counts_exact,
+        epoch=engine.store.epoch,
+        uptime_s=engine.monotonic() - engine.opened_at,
+        exact=engine.counts_exact,
         trouble=None if trouble is None else str(trouble) or type(trouble).__name__,
-        commits=desk.writer.groups,
+        commits=engine.writer.groups,
         running=running,
         stuck=stuck,
-        queues=tuple(of_queue(desk, queue, counts) for queue in list(desk.queues.values())),
+        queues=tuple(queue_stats(engine, queue, counts) for queue in list(engine.queues.values())),
         events=events,
     )

@@ -9,13 +9,11 @@ from __future__ import annotations
 import threading
 from collections.abc import Callable, Sequence
 
-from embedq.broker.desk import Desk
-from embedq.broker.direct import PlainPut, PutMessages
-from embedq.broker.intake import checksum, row_of
-from embedq.broker.leases import Lease
-from embedq.broker.moves import Claim
-from embedq.broker.state import GroupState, QueueState
-from embedq.broker.waiting import Waiter
+from embedq.broker.claim import ClaimTask
+from embedq.broker.encoding import checksum, row_from_draft
+from embedq.broker.engine import Engine
+from embedq.broker.put import PlainPut, RowsPut
+from embedq.broker.state import GroupState, Lease, QueueState, Waiter
 from embedq.storage.ops import PutPlain
 from embedq.storage.writer import Task
 
@@ -23,13 +21,13 @@ SOON = 20.0  # a hang fails, it does not pass
 LEASE_S = 100.0
 
 
-def wait(desk: Desk, group: GroupState, most: int = 1, session: int | None = None) -> Waiter:
+def wait(engine: Engine, group: GroupState, most: int = 1, session: int | None = None) -> Waiter:
     """Let somebody wait without a thread: see what it was handed in `handed()`."""
-    assert desk.claim(group) == []
+    assert engine.claim(group) == []
     waiter = Waiter()
-    task = Claim(desk, group, most, LEASE_S, session or desk.session, waiter=waiter)
-    desk.writer.run(task)
-    assert task.waits
+    task = ClaimTask(engine, group, most, LEASE_S, session or engine.session, waiter=waiter)
+    engine.writer.run(task)
+    assert task.enqueued
     return waiter
 
 
@@ -46,23 +44,23 @@ def poll(condition: Callable[[], object]) -> None:
     raise AssertionError("it did not happen")
 
 
-def plain(desk: Desk, queue: QueueState, body: bytes) -> PlainPut:
-    op = PutPlain(queue.id, desk.now_ms(), 0, [checksum(None, body), body], 1)
-    return PlainPut(desk, queue, op, len(body))
+def plain(engine: Engine, queue: QueueState, body: bytes) -> PlainPut:
+    op = PutPlain(queue.id, engine.now_ms(), 0, [checksum(None, body), body], 1)
+    return PlainPut(engine, queue, op, len(body))
 
 
-def rows(desk: Desk, queue: QueueState, *drafts) -> PutMessages:
-    now = desk.now_ms()
-    return PutMessages(desk, queue, [row_of(each, now) for each in drafts], now)
+def rows(engine: Engine, queue: QueueState, *drafts) -> RowsPut:
+    now = engine.now_ms()
+    return RowsPut(engine, queue, [row_from_draft(each, now) for each in drafts], now)
 
 
-def together(desk: Desk, *tasks: Task) -> None:
+def together(engine: Engine, *tasks: Task) -> None:
     """Commit tasks as one group."""
     left = threading.Semaphore(0)
-    with desk.writer.lock:
+    with engine.writer.lock:
         for task in tasks:
-            desk.writer.send(task, left.release)
+            engine.writer.send(task, left.release)
     for _ in tasks:
         assert left.acquire(timeout=SOON)
-    with desk.writer.lock:
+    with engine.writer.lock:
         pass

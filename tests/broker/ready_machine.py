@@ -12,9 +12,7 @@ from dataclasses import dataclass
 from hypothesis import strategies as st
 from hypothesis.stateful import RuleBasedStateMachine, invariant, precondition, rule
 
-from embedq.broker.entry import Entry
-from embedq.broker.ready import ReadyIndex
-from embedq.broker.timeline import Timeline
+from embedq.broker.ready import Entry, ReadyIndex, Timeline
 from embedq.storage import tail
 from embedq.storage.rows import Chunk, DueChunk, Touched, Waiting
 
@@ -145,7 +143,7 @@ class ReadyMachine(RuleBasedStateMachine):
     @rule(most=st.integers(1, MOST))
     def read(self, most: int) -> None:
         """Read what is wanted; it is taken in later."""
-        wanted = self.index.hungry(most, self.now)
+        wanted = self.index.needs_refill(most, self.now)
         if wanted is None:
             return
         self.index.begin_load()
@@ -200,7 +198,7 @@ class ReadyMachine(RuleBasedStateMachine):
         for _ in range(FAR):
             if self.reading is not None:
                 self.take_in()
-            elif self.index.hungry(most, self.now) is None:
+            elif self.index.needs_refill(most, self.now) is None:
                 return
             else:
                 self.read(most)
@@ -224,11 +222,11 @@ class ReadyMachine(RuleBasedStateMachine):
     @rule(most=st.integers(1, MOST))
     def claim(self, most: int) -> None:
         """Load what is wanted, then take: the order must be the right one."""
-        if self.index.hungry(most, self.now) is not None and self.reading is not None:
+        if self.index.needs_refill(most, self.now) is not None and self.reading is not None:
             self.take_in()
         self.load_all(most)
         expected = self.ready()
-        full = sum(map(len, self.index.returned)) >= HEAD_MAX
+        full = sum(map(len, self.index.requeued)) >= HEAD_MAX
         fresh, others, order = self.index.take(most, self.now)
         taken = order or fresh
         assert sorted(taken) == sorted([*fresh, *(seq for seq, _ in others)])
@@ -237,7 +235,7 @@ class ReadyMachine(RuleBasedStateMachine):
         else:
             # What the tail has in the store only is loaded by the next claim.
             assert taken == expected[: len(taken)]
-            assert len(taken) == min(most, len(expected)) or self.index.tail.is_unread
+            assert len(taken) == min(most, len(expected)) or self.index.tail.needs_read
         entries = dict(others)
         for seq in taken:
             self.messages[seq].leased = entries.get(seq) or Entry()
@@ -277,7 +275,7 @@ class ReadyMachine(RuleBasedStateMachine):
         message = self.leased(pick)
         if message is not None and message.leased is not None:
             entry, message.leased = message.leased, None
-            self.index.give_back(message.seq, entry)
+            self.index.requeue(message.seq, entry)
 
     @rule(delay=st.integers(0, 9), most=st.integers(1, 9))
     def fail(self, delay: int, most: int) -> None:

@@ -23,7 +23,7 @@ def test_what_a_queue_retained_leaves_when_it_no_longer_retains(tmp_path: Path) 
         waiting = engine.put(queue, b"d")
         assert queue.stored == 4
         engine.queue("orders", QueuePolicy())
-        engine.upkeep.round()
+        engine.maintenance.run_once()
         assert [message.seq for message in engine.peek(queue)] == [waiting]
         assert (queue.stored, queue.groups[0].settled) == (1, 0)
 
@@ -38,8 +38,8 @@ def test_a_host_that_died_while_it_collected_is_followed_by_one_that_does(tmp_pa
     first.writer.close()
     first.store.close(clean=False)
     with open_engine(path, clock=VirtualClock(), upkeep=False) as engine:
-        engine.upkeep.count()
-        engine.upkeep.round()
+        engine.maintenance.recount()
+        engine.maintenance.run_once()
         queue = engine.queue("orders")
         assert engine.peek(queue) == []
         assert (queue.stored, queue.groups[0].settled) == (0, 0)
@@ -53,8 +53,8 @@ def test_a_crash_alone_is_no_reason_to_look_through_a_queue(tmp_path: Path) -> N
     first.writer.close()
     first.store.close(clean=False)
     with open_engine(path, upkeep=False) as engine:
-        engine.upkeep.count()
-        assert not engine.queue("orders").untidy
+        engine.maintenance.recount()
+        assert not engine.queue("orders").needs_collect
         assert engine.queue("orders").stored == 2
 
 
@@ -63,4 +63,4 @@ def test_a_clean_start_collects_nothing(tmp_path: Path) -> None:
     with open_engine(path, upkeep=False) as engine:
         engine.put(engine.queue("orders"), b"a")
     with open_engine(path, upkeep=False) as engine:
-        assert not engine.queue("orders").untidy
+        assert not engine.queue("orders").needs_collect

@@ -2,7 +2,7 @@
 
 import pytest
 
-from embedq.broker.deaths import describe, summary
+from embedq.broker.crash_reports import crash_summary, describe_crash
 from embedq.limits import LIMITS
 from embedq.storage.lastwords import ANOTHER, ELSEWHERE, KEPT, UNABLE
 from embedq.storage.rows import Death
@@ -36,7 +36,7 @@ FRAMES = '  File "a.py", line 1 in <module>\n  File "a.py", line 5 in crash\n'
     ],
 )
 def test_the_end_of_a_host(death: Death, kind: str, words: str) -> None:
-    error = describe(death)
+    error = describe_crash(death)
     assert error.type == kind
     assert words in error.message
     assert ("(process 7)" in error.message) is (death.pid == 7)
@@ -56,15 +56,15 @@ def test_the_end_of_a_host(death: Death, kind: str, words: str) -> None:
     ],
 )
 def test_the_end_of_a_worker_whose_exit_code_is_known(death: Death, kind: str, words: str) -> None:
-    error = describe(death, "worker")
+    error = describe_crash(death, "worker")
     assert error.type == kind
     assert words in error.message
 
 
 def test_the_frames_are_told_and_fit_what_is_stored() -> None:
     death = HERE._replace(fatal="Segmentation fault", frames=FRAMES)
-    assert describe(death).traceback == FRAMES
-    huge = describe(death._replace(frames=FRAMES * 1_000))
+    assert describe_crash(death).traceback == FRAMES
+    huge = describe_crash(death._replace(frames=FRAMES * 1_000))
     assert len(huge.encode()) <= LIMITS.error_bytes
     assert huge.traceback.endswith("in crash\n")  # the newest are kept
 
@@ -86,4 +86,4 @@ def test_the_frames_are_told_and_fit_what_is_stored() -> None:
     ],
 )
 def test_a_summary_is_one_short_line(death: Death, text: str) -> None:
-    assert summary(describe(death)) == text
+    assert crash_summary(describe_crash(death)) == text

@@ -7,7 +7,7 @@ from dataclasses import dataclass
 import pytest
 
 from embedq.broker.delivery import CancelToken, Delivery
-from embedq.broker.desk import Desk
+from embedq.broker.engine import Engine
 from embedq.broker.host import open_engine
 from embedq.broker.state import GroupState, QueueState
 from embedq.clock import VirtualClock
@@ -31,39 +31,41 @@ def clock() -> VirtualClock:
 
 
 @pytest.fixture
-def desk(clock: VirtualClock):
+def engine(clock: VirtualClock):
     with open_engine(":memory:", clock=clock, upkeep=False) as opened:
         yield opened
 
 
 @pytest.fixture
-def queue(desk: Desk) -> QueueState:
-    return desk.queue("orders")
+def queue(engine: Engine) -> QueueState:
+    return engine.queue("orders")
 
 
 @pytest.fixture
-def group(desk: Desk, queue: QueueState) -> GroupState:
-    return desk.group(queue)
+def group(engine: Engine, queue: QueueState) -> GroupState:
+    return engine.group(queue)
 
 
 @pytest.fixture
-def delivery(desk: Desk, queue: QueueState, group: GroupState) -> Delivery[Order]:
+def delivery(engine: Engine, queue: QueueState, group: GroupState) -> Delivery[Order]:
     kind, body = encode(Order(7))
-    desk.put_drafts(queue, [draft(body, kind, {"a": "b"}, priority=2, ordering_key="k")])
-    (lease,) = desk.claim(group)
-    return Delivery(desk, lease, Order, retry=PLAIN)
+    engine.put_drafts(queue, [draft(body, kind, {"a": "b"}, priority=2, ordering_key="k")])
+    (lease,) = engine.claim(group)
+    return Delivery(engine, lease, Order, retry=PLAIN)
 
 
-def again(desk: Desk, group: GroupState) -> list[int]:
-    return [lease.attempt for lease in desk.claim(group)]
+def again(engine: Engine, group: GroupState) -> list[int]:
+    return [lease.attempt for lease in engine.claim(group)]
 
 
-def test_it_shows_its_message(desk: Desk, delivery: Delivery[Order], clock: VirtualClock) -> None:
+def test_it_shows_its_message(
+    engine: Engine, delivery: Delivery[Order], clock: VirtualClock
+) -> None:
     assert delivery.body == Order(7)
     assert delivery.body is delivery.body
     assert (delivery.raw, delivery.kind) == (b'{"number":7}', 2)
     assert (delivery.queue, delivery.group, delivery.seq) == ("orders", "default", 1)
-    assert delivery.id == desk.ids.encode(1)
+    assert delivery.id == engine.ids.encode(1)
     assert (delivery.headers, delivery.content_type) == ({"a": "b"}, "application/json")
     assert (delivery.priority, delivery.ordering_key) == (2, "k")
     assert (delivery.attempt, delivery.max_attempts, delivery.redelivered) == (1, 5, False)
@@ -75,11 +77,11 @@ def test_it_shows_its_message(desk: Desk, delivery: Delivery[Order], clock: Virt
 
 
 def test_a_body_of_another_type_is_told_when_it_is_asked_for(
-    desk: Desk, queue: QueueState, group: GroupState
+    engine: Engine, queue: QueueState, group: GroupState
 ) -> None:
-    desk.put(queue, b"\xff", 2)
-    (lease,) = desk.claim(group)
-    delivery: Delivery[Order] = Delivery(desk, lease, Order)
+    engine.put(queue, b"\xff", 2)
+    (lease,) = engine.claim(group)
+    delivery: Delivery[Order] = Delivery(engine, lease, Order)
     assert delivery.raw == b"\xff"
     with pytest.raises(InvalidPayload):
         _ = delivery.body
@@ -95,10 +97,10 @@ def test_it_is_settled_once(queue: QueueState, delivery: Delivery[Order]) -> Non
 
 
 def test_a_lease_that_ended_is_told(
-    desk: Desk, delivery: Delivery[Order], clock: VirtualClock
+    engine: Engine, delivery: Delivery[Order], clock: VirtualClock
 ) -> None:
     clock.advance(31)
-    desk.end_leases()
+    engine.expire_leases()
     with pytest.raises(StaleLease, match="no longer counts"):
         delivery.ack()
     assert not delivery.settled
@@ -116,27 +118,27 @@ def test_what_is_settled_cannot_be_extended_and_says_so(delivery: Delivery[Order
 
 
 def test_nack_without_a_delay_follows_the_policy(
-    desk: Desk, group: GroupState, delivery: Delivery[Order], clock: VirtualClock
+    engine: Engine, group: GroupState, delivery: Delivery[Order], clock: VirtualClock
 ) -> None:
     delivery.nack(error="not yet")
     clock.advance(9)
-    assert again(desk, group) == []
+    assert again(engine, group) == []
     clock.advance(1)
-    assert again(desk, group) == [2]
+    assert again(engine, group) == [2]
 
 
 def test_nack_with_a_delay_uses_it(
-    desk: Desk, group: GroupState, delivery: Delivery[Order], clock: VirtualClock
+    engine: Engine, group: GroupState, delivery: Delivery[Order], clock: VirtualClock
 ) -> None:
     delivery.nack("1m")
     clock.advance(59)
-    assert again(desk, group) == []
+    assert again(engine, group) == []
     clock.advance(1)
-    assert again(desk, group) == [2]
+    assert again(engine, group) == [2]
 
 
 def test_reject_release_and_extend(
-    desk: Desk,
+    engine: Engine,
     queue: QueueState,
     group: GroupState,
     delivery: Delivery[Order],
@@ -144,17 +146,17 @@ def test_reject_release_and_extend(
 ) -> None:
     delivery.extend("5m")
     clock.advance(200)
-    assert desk.end_leases() == 0
+    assert engine.expire_leases() == 0
     delivery.release()
-    (lease,) = desk.claim(group)
+    (lease,) = engine.claim(group)
     assert lease.attempt == 1
-    Delivery(desk, lease).reject("no good")
-    (dead,) = desk.store.dead(queue.id, 0, 9)
+    Delivery(engine, lease).reject("no good")
+    (dead,) = engine.store.dead(queue.id, 0, 9)
     assert (dead.reason, dead.detail) == ("rejected", "no good")
 
 
 def test_leaving_a_block_acks_and_raising_nacks(
-    desk: Desk,
+    engine: Engine,
     queue: QueueState,
     group: GroupState,
     delivery: Delivery[Order],
@@ -163,9 +165,9 @@ def test_leaving_a_block_acks_and_raising_nacks(
     with pytest.raises(ValueError, match="broken"), delivery:
         raise ValueError("broken")
     clock.advance(10)
-    (lease,) = desk.claim(group)
+    (lease,) = engine.claim(group)
     assert lease.attempt == 2
-    last: Delivery[object] = Delivery(desk, lease)
+    last: Delivery[object] = Delivery(engine, lease)
     with last as second:
         assert second.attempt == 2
     assert queue.stored == 0
@@ -193,7 +195,7 @@ def test_an_error_that_is_given_up_on_makes_a_dead_letter(
 
 
 def test_decisions_leave_a_block_quietly(
-    desk: Desk,
+    engine: Engine,
     queue: QueueState,
     group: GroupState,
     delivery: Delivery[Order],
@@ -202,48 +204,48 @@ def test_decisions_leave_a_block_quietly(
     with delivery:
         raise Retry("3s")
     clock.advance(3)
-    (lease,) = desk.claim(group)
-    with Delivery(desk, lease):
+    (lease,) = engine.claim(group)
+    with Delivery(engine, lease):
         raise Reject("enough")
-    (dead,) = desk.store.dead(queue.id, 0, 9)
+    (dead,) = engine.store.dead(queue.id, 0, 9)
     assert dead.detail == "enough"
 
 
 @pytest.mark.parametrize("end", [KeyboardInterrupt, SystemExit])
 def test_a_program_that_ends_gives_the_message_back(
-    desk: Desk, group: GroupState, delivery: Delivery[Order], end: type[BaseException]
+    engine: Engine, group: GroupState, delivery: Delivery[Order], end: type[BaseException]
 ) -> None:
     with pytest.raises(end), delivery:
         raise end
-    assert again(desk, group) == [1]
+    assert again(engine, group) == [1]
 
 
 def test_in_a_block_the_lease_is_renewed(
-    desk: Desk, delivery: Delivery[Order], clock: VirtualClock
+    engine: Engine, delivery: Delivery[Order], clock: VirtualClock
 ) -> None:
     with delivery:
         clock.advance(100)
-        assert desk.end_leases() == 0
+        assert engine.expire_leases() == 0
 
 
 def test_an_ack_that_comes_too_late_is_told_but_an_error_is_not_hidden(
-    desk: Desk, queue: QueueState, group: GroupState, delivery: Delivery[Order]
+    engine: Engine, queue: QueueState, group: GroupState, delivery: Delivery[Order]
 ) -> None:
     def mine() -> None:
         with delivery:
-            desk.settle_by_id(group, 1)
+            engine.settle_by_id(group, 1)
             raise ValueError("mine")
 
     with pytest.raises(ValueError, match="mine"):
         mine()
-    desk.put(queue, b"x")
-    (lease,) = desk.claim(group)
-    with pytest.raises(StaleLease), Delivery(desk, lease):
-        desk.settle_by_id(group, lease.seq)
+    engine.put(queue, b"x")
+    (lease,) = engine.claim(group)
+    with pytest.raises(StaleLease), Delivery(engine, lease):
+        engine.settle_by_id(group, lease.seq)
 
 
 def test_coroutines_have_twins_of_every_call(
-    desk: Desk,
+    engine: Engine,
     queue: QueueState,
     group: GroupState,
     delivery: Delivery[Order],
@@ -253,26 +255,26 @@ def test_coroutines_have_twins_of_every_call(
         await delivery.aextend("1m")
         await delivery.anack(0)
         clock.advance(0.001)
-        (lease,) = desk.claim(group)
-        await Delivery(desk, lease).arelease()
-        (lease,) = desk.claim(group)
+        (lease,) = engine.claim(group)
+        await Delivery(engine, lease).arelease()
+        (lease,) = engine.claim(group)
         with pytest.raises(ValueError, match="x"):
-            async with Delivery(desk, lease):
+            async with Delivery(engine, lease):
                 raise ValueError("x")
-        (lease,) = desk.claim(group)
-        async with Delivery(desk, lease):
+        (lease,) = engine.claim(group)
+        async with Delivery(engine, lease):
             assert lease.attempt == 3
-        desk.put(queue, b"x")
-        await Delivery(desk, desk.claim(group)[0]).areject("no")
-        desk.put(queue, b"x")
-        await Delivery(desk, desk.claim(group)[0]).aack()
+        engine.put(queue, b"x")
+        await Delivery(engine, engine.claim(group)[0]).areject("no")
+        engine.put(queue, b"x")
+        await Delivery(engine, engine.claim(group)[0]).aack()
 
     asyncio.run(main())
     assert (queue.stored, queue.dead) == (0, 1)
 
 
 def test_a_cancelled_coroutine_gives_the_message_back(
-    desk: Desk, group: GroupState, delivery: Delivery[Order]
+    engine: Engine, group: GroupState, delivery: Delivery[Order]
 ) -> None:
     async def main() -> None:
         entered = asyncio.Event()
@@ -288,7 +290,7 @@ def test_a_cancelled_coroutine_gives_the_message_back(
         await asyncio.wait([task])
 
     asyncio.run(main())
-    assert again(desk, group) == [1]
+    assert again(engine, group) == [1]
 
 
 @pytest.mark.parametrize(

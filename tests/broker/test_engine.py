@@ -8,8 +8,8 @@ from pathlib import Path
 
 import pytest
 
-from embedq.broker import moves
-from embedq.broker.desk import Desk
+from embedq.broker.claim import ClaimTask
+from embedq.broker.engine import Engine
 from embedq.broker.host import open_engine
 from embedq.broker.state import GroupState, QueueState
 from embedq.clock import VirtualClock
@@ -39,34 +39,34 @@ def path(tmp_path: Path) -> Path:
     return tmp_path / "q.db"
 
 
-def opened(path: Path | str, clock: VirtualClock) -> Desk:
+def opened(path: Path | str, clock: VirtualClock) -> Engine:
     return open_engine(path, durability="normal", clock=clock, upkeep=False)
 
 
 @pytest.fixture(params=["memory", "file"])
-def desk(request, clock: VirtualClock, path: Path) -> Iterator[Desk]:
+def engine(request, clock: VirtualClock, path: Path) -> Iterator[Engine]:
     with opened(":memory:" if request.param == "memory" else path, clock) as one:
         yield one
 
 
 @pytest.fixture
-def queue(desk: Desk) -> QueueState:
-    return desk.queue("orders")
+def queue(engine: Engine) -> QueueState:
+    return engine.queue("orders")
 
 
 @pytest.fixture
-def group(desk: Desk, queue: QueueState) -> GroupState:
-    return desk.group(queue)
+def group(engine: Engine, queue: QueueState) -> GroupState:
+    return engine.group(queue)
 
 
 # ---------------------------------------------------------------------------------- puts
 
 
 def test_a_message_comes_as_it_was_put(
-    desk: Desk, queue: QueueState, group: GroupState, clock: VirtualClock
+    engine: Engine, queue: QueueState, group: GroupState, clock: VirtualClock
 ) -> None:
-    seq = desk.put(queue, b"\x00body\xff", kind=7)
-    (lease,) = desk.claim(group)
+    seq = engine.put(queue, b"\x00body\xff", kind=7)
+    (lease,) = engine.claim(group)
     message = lease.message
     assert (message.seq, message.body, message.kind, message.headers) == (
         seq,
@@ -77,42 +77,44 @@ def test_a_message_comes_as_it_was_put(
     assert message.put_at == round(clock.time() * 1000)
 
 
-def test_seqs_rise_in_the_order_of_the_puts_over_all_queues(desk: Desk, queue: QueueState) -> None:
-    mail = desk.queue("mail")
-    seqs = [desk.put(queue, b"a"), *desk.put_many(mail, [b"b", b"c"]), desk.put(queue, b"d")]
+def test_seqs_rise_in_the_order_of_the_puts_over_all_queues(
+    engine: Engine, queue: QueueState
+) -> None:
+    mail = engine.queue("mail")
+    seqs = [engine.put(queue, b"a"), *engine.put_many(mail, [b"b", b"c"]), engine.put(queue, b"d")]
     assert seqs == [1, 2, 3, 4]
-    assert [found.seq for found in desk.peek(queue)] == [1, 4]
+    assert [found.seq for found in engine.peek(queue)] == [1, 4]
 
 
-def test_putting_nothing_commits_nothing(desk: Desk, queue: QueueState) -> None:
-    before = desk.writer.groups
-    assert list(desk.put_many(queue, [])) == []
-    assert desk.writer.groups == before
+def test_putting_nothing_commits_nothing(engine: Engine, queue: QueueState) -> None:
+    before = engine.writer.groups
+    assert list(engine.put_many(queue, [])) == []
+    assert engine.writer.groups == before
 
 
-def test_ids_lead_back_to_their_messages(desk: Desk, queue: QueueState) -> None:
-    seq = desk.put(queue, b"body")
-    (receipt,) = desk.put_drafts(queue, [draft(b"other")])
-    ident = desk.ids.encode(seq)
-    assert (len(ident), desk.seq_of(ident)) == (32, seq)
-    assert desk.seq_of(receipt.id) == receipt.seq
+def test_ids_lead_back_to_their_messages(engine: Engine, queue: QueueState) -> None:
+    seq = engine.put(queue, b"body")
+    (receipt,) = engine.put_drafts(queue, [draft(b"other")])
+    ident = engine.ids.encode(seq)
+    assert (len(ident), engine.seq_of(ident)) == (32, seq)
+    assert engine.seq_of(receipt.id) == receipt.seq
     with opened(":memory:", VirtualClock()) as stranger, pytest.raises(UnknownMessage):
         stranger.seq_of(ident)
 
 
 def test_ids_stay_the_same_from_host_to_host(path: Path, clock: VirtualClock) -> None:
-    with opened(path, clock) as desk:
-        ident = desk.ids.encode(desk.put(desk.queue("orders"), b"body"))
-    with opened(path, clock) as desk:
-        assert desk.seq_of(ident) == 1
+    with opened(path, clock) as engine:
+        ident = engine.ids.encode(engine.put(engine.queue("orders"), b"body"))
+    with opened(path, clock) as engine:
+        assert engine.seq_of(ident) == 1
 
 
-def test_looking_does_not_touch(desk: Desk, queue: QueueState, group: GroupState) -> None:
-    desk.put_many(queue, [b"a", b"b", b"c"])
-    assert [found.body for found in desk.peek(queue, 2)] == [b"a", b"b"]
-    assert [found.body for found in desk.peek(queue, after=2)] == [b"c"]
+def test_looking_does_not_touch(engine: Engine, queue: QueueState, group: GroupState) -> None:
+    engine.put_many(queue, [b"a", b"b", b"c"])
+    assert [found.body for found in engine.peek(queue, 2)] == [b"a", b"b"]
+    assert [found.body for found in engine.peek(queue, after=2)] == [b"c"]
     assert group.waiting == 3
-    assert desk.store.deliveries(1) == []
+    assert engine.store.deliveries(1) == []
 
 
 def test_hosts_that_gave_nothing_to_consumers_leave_no_session_behind(
@@ -120,37 +122,40 @@ def test_hosts_that_gave_nothing_to_consumers_leave_no_session_behind(
 ) -> None:
     worked = []
     for turn in range(4):
-        with opened(path, clock) as desk:
-            desk.put(desk.queue("orders"), b"body")
+        with opened(path, clock) as engine:
+            engine.put(engine.queue("orders"), b"body")
             if turn == 1:
-                desk.claim(desk.group(desk.queues["orders"]))
-                worked.append(desk.session)
-            last = desk.session
-    with opened(path, clock) as desk:
-        assert list(desk.store.session_names(range(1, last))) == [desk.listeners, *worked]
+                engine.claim(engine.group(engine.queues["orders"]))
+                worked.append(engine.session)
+            last = engine.session
+    with opened(path, clock) as engine:
+        assert list(engine.store.session_names(range(1, last))) == [
+            engine.listener_session,
+            *worked,
+        ]
 
 
 # ------------------------------------------------------------------------------- endings
 
 
 def test_a_failed_attempt_is_kept_with_its_error_until_the_last_one(
-    desk: Desk, clock: VirtualClock
+    engine: Engine, clock: VirtualClock
 ) -> None:
-    queue = desk.queue("orders", QueuePolicy(max_attempts=2))
-    group = desk.group(queue)
-    desk.put(queue, b"body")
-    started = desk.now_ms()
+    queue = engine.queue("orders", QueuePolicy(max_attempts=2))
+    group = engine.group(queue)
+    engine.put(queue, b"body")
+    started = engine.now_ms()
     error = ErrorInfo("ValueError", "no")
-    desk.fail(desk.claim(group)[0], error, delay_s=1.5)
-    assert desk.claim(group) == []
+    engine.fail(engine.claim(group)[0], error, delay_s=1.5)
+    assert engine.claim(group) == []
     clock.advance(1.5)
-    (lease,) = desk.claim(group)
+    (lease,) = engine.claim(group)
     assert lease.attempt == 2
-    desk.fail(lease, error, outcome=Outcome.TIMED_OUT)
-    (letter,) = desk.store.dead(queue.id, 0, 9)
+    engine.fail(lease, error, outcome=Outcome.TIMED_OUT)
+    (letter,) = engine.store.dead(queue.id, 0, 9)
     assert (letter.reason, letter.detail) == (Reason.MAX_ATTEMPTS, "attempt 2 of 2 failed")
-    now = desk.now_ms()
-    worker = desk.store.session_names([desk.session])[desk.session]
+    now = engine.now_ms()
+    worker = engine.store.session_names([engine.session])[engine.session]
     expected = [
         AttemptRecord(1, started, started, worker, Outcome.FAILED, error),
         AttemptRecord(2, now, now, worker, Outcome.TIMED_OUT, error),
@@ -160,70 +165,70 @@ def test_a_failed_attempt_is_kept_with_its_error_until_the_last_one(
 
 
 def test_a_rejected_message_is_dead_at_once_and_says_who_did_it(
-    desk: Desk, queue: QueueState, group: GroupState
+    engine: Engine, queue: QueueState, group: GroupState
 ) -> None:
-    desk.put(queue, b"body")
-    desk.reject(desk.claim(group)[0], "of no use", by="ann")
-    (letter,) = desk.store.dead(queue.id, 0, 9)
+    engine.put(queue, b"body")
+    engine.reject(engine.claim(group)[0], "of no use", by="ann")
+    (letter,) = engine.store.dead(queue.id, 0, 9)
     assert (letter.reason, letter.detail, letter.moved_by) == (Reason.REJECTED, "of no use", "ann")
 
 
 def test_stale_leases_are_named_and_do_not_keep_the_others_from_being_settled(
-    desk: Desk, queue: QueueState, group: GroupState
+    engine: Engine, queue: QueueState, group: GroupState
 ) -> None:
-    audit = desk.group(queue, "audit", "beginning")
-    desk.put_many(queue, [b"body"] * 2)
-    first, second = desk.claim(group, 2)
-    (other,) = desk.claim(audit)
-    desk.ack(first)
+    audit = engine.group(queue, "audit", "beginning")
+    engine.put_many(queue, [b"body"] * 2)
+    first, second = engine.claim(group, 2)
+    (other,) = engine.claim(audit)
+    engine.ack(first)
     with pytest.raises(StaleLease, match=r"1 leases no longer count \(messages 1\)") as caught:
-        desk.ack(second, first, other)
+        engine.ack(second, first, other)
     assert "drop this one" in str(caught.value)
     assert (group.leases, audit.leases) == ({}, {})
 
 
-def test_settling_nothing_is_fine(desk: Desk, group: GroupState) -> None:
-    before = desk.writer.groups
-    desk.ack()
-    desk.release([])
-    assert desk.writer.groups == before
+def test_settling_nothing_is_fine(engine: Engine, group: GroupState) -> None:
+    before = engine.writer.groups
+    engine.ack()
+    engine.release([])
+    assert engine.writer.groups == before
 
 
 def test_a_delay_that_is_none_is_refused_before_anything_is_settled(
-    desk: Desk, queue: QueueState, group: GroupState
+    engine: Engine, queue: QueueState, group: GroupState
 ) -> None:
-    desk.put(queue, b"body")
-    (lease,) = desk.claim(group)
+    engine.put(queue, b"body")
+    (lease,) = engine.claim(group)
     with pytest.raises(InvalidOption, match="delay=-1"):
-        desk.fail(lease, delay_s=-1)
+        engine.fail(lease, delay_s=-1)
     assert lease.is_held
 
 
 def test_after_a_failed_settlement_the_lease_still_counts(
-    desk: Desk, queue: QueueState, group: GroupState, monkeypatch: pytest.MonkeyPatch
+    engine: Engine, queue: QueueState, group: GroupState, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    desk.put_drafts(queue, [draft(b"", ordering_key="k")] * 2)
-    (lease,) = desk.claim(group)
+    engine.put_drafts(queue, [draft(b"", ordering_key="k")] * 2)
+    (lease,) = engine.claim(group)
 
     def busy(_batch: object) -> None:
-        desk.store.refused += 1
+        engine.store.refused += 1
         raise StoreBusy("somebody has the file")
 
     ways: list[Callable[[], None]] = [
-        lambda: desk.ack(lease),
-        lambda: desk.fail(lease),
-        lambda: desk.reject(lease),
-        lambda: desk.release([lease]),
+        lambda: engine.ack(lease),
+        lambda: engine.fail(lease),
+        lambda: engine.reject(lease),
+        lambda: engine.release([lease]),
     ]
     with monkeypatch.context() as patched:
-        patched.setattr(desk.store, "commit", busy)
+        patched.setattr(engine.store, "commit", busy)
         for way in ways:
             with pytest.raises(StoreBusy):
                 way()
             assert lease.is_held
-    assert desk.claim(group) == []  # its key is still blocked
-    desk.ack(lease)
-    assert [again.seq for again in desk.claim(group)] == [2]
+    assert engine.claim(group) == []  # its key is still blocked
+    engine.ack(lease)
+    assert [again.seq for again in engine.claim(group)] == [2]
 
 
 # ------------------------------------------------------------------------------- the end
@@ -232,95 +237,97 @@ def test_after_a_failed_settlement_the_lease_still_counts(
 def test_an_orderly_end_gives_back_what_is_leased_without_an_attempt(
     path: Path, clock: VirtualClock
 ) -> None:
-    with opened(path, clock) as desk:
-        queue = desk.queue("orders")
-        group, audit = desk.group(queue), desk.group(queue, "audit", "beginning")
-        desk.put_many(queue, [b"body"] * 3)
-        desk.claim(group, 2)
-        desk.claim(audit)
-    with opened(path, clock) as desk:
-        queue = desk.queue("orders")
-        assert desk.counts_exact
+    with opened(path, clock) as engine:
+        queue = engine.queue("orders")
+        group, audit = engine.group(queue), engine.group(queue, "audit", "beginning")
+        engine.put_many(queue, [b"body"] * 3)
+        engine.claim(group, 2)
+        engine.claim(audit)
+    with opened(path, clock) as engine:
+        queue = engine.queue("orders")
+        assert engine.counts_exact
         assert queue.stored == 3
         for name in ("default", "audit"):
-            leases = desk.claim(desk.group(queue, name), 9)
+            leases = engine.claim(engine.group(queue, name), 9)
             assert [(lease.seq, lease.attempt) for lease in leases] == [(1, 1), (2, 1), (3, 1)]
 
 
 def test_an_end_without_release_counts_what_was_in_work_as_crashed(
     path: Path, clock: VirtualClock
 ) -> None:
-    desk = opened(path, clock)
-    queue = desk.queue("orders")
-    desk.put(queue, b"body")
-    desk.claim(desk.group(queue))
-    desk.close(release=False)
-    with opened(path, clock) as desk:
-        (lease,) = desk.claim(desk.group(desk.queue("orders")))
+    engine = opened(path, clock)
+    queue = engine.queue("orders")
+    engine.put(queue, b"body")
+    engine.claim(engine.group(queue))
+    engine.close(release=False)
+    with opened(path, clock) as engine:
+        (lease,) = engine.claim(engine.group(engine.queue("orders")))
         assert (lease.attempt, lease.is_suspect) == (2, True)
 
 
 def test_a_consumer_that_settles_while_the_engine_closes_does_not_disturb_it(
     path: Path, clock: VirtualClock, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    desk = opened(path, clock)
-    queue = desk.queue("orders")
-    desk.put_many(queue, [b"body"] * 2)
-    first, _ = desk.claim(desk.group(queue), 2)
-    close = desk.writer.close
+    engine = opened(path, clock)
+    queue = engine.queue("orders")
+    engine.put_many(queue, [b"body"] * 2)
+    first, _ = engine.claim(engine.group(queue), 2)
+    close = engine.writer.close
 
     def slow(last: Iterable[Task] = ()) -> None:
-        monkeypatch.setattr(desk.writer, "close", close)
-        desk.ack(first)  # at the last moment: nobody else commits any more behind this
+        monkeypatch.setattr(engine.writer, "close", close)
+        engine.ack(first)  # at the last moment: nobody else commits any more behind this
         close(last)
 
-    monkeypatch.setattr(desk.writer, "close", slow)
-    desk.close()
-    with opened(path, clock) as desk:
-        assert desk.counts_exact
-        assert [lease.seq for lease in desk.claim(desk.group(desk.queue("orders")), 9)] == [2]
+    monkeypatch.setattr(engine.writer, "close", slow)
+    engine.close()
+    with opened(path, clock) as engine:
+        assert engine.counts_exact
+        assert [lease.seq for lease in engine.claim(engine.group(engine.queue("orders")), 9)] == [
+            2
+        ]
 
 
 def test_a_claim_that_comes_while_the_engine_closes_is_no_attempt_and_no_unclean_end(
     path: Path, clock: VirtualClock, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    desk = opened(path, clock)
-    group = desk.group(desk.queue("orders"))
-    desk.put_many(group.queue, [b"a", b"b"])
-    desk.claim(group)
-    commit = desk.store.commit
+    engine = opened(path, clock)
+    group = engine.group(engine.queue("orders"))
+    engine.put_many(group.queue, [b"a", b"b"])
+    engine.claim(group)
+    commit = engine.store.commit
 
     def then_another_comes(batch: Sequence[Op]) -> None:
         commit(batch)
         with suppress(StoreClosed):
-            desk.writer.send(moves.Claim(desk, group, 2, 30.0, desk.session))
+            engine.writer.send(ClaimTask(engine, group, 2, 30.0, engine.session))
 
-    monkeypatch.setattr(desk.store, "commit", then_another_comes)
-    desk.close()
-    with opened(path, clock) as desk:
-        assert desk.store.clean
-        again = desk.claim(desk.group(desk.queue("orders")), 2)
+    monkeypatch.setattr(engine.store, "commit", then_another_comes)
+    engine.close()
+    with opened(path, clock) as engine:
+        assert engine.store.clean
+        again = engine.claim(engine.group(engine.queue("orders")), 2)
         assert [(lease.seq, lease.attempt) for lease in again] == [(1, 1), (2, 1)]
 
 
 def test_a_closed_engine_refuses_everything_and_closes_once(
-    desk: Desk, queue: QueueState, group: GroupState
+    engine: Engine, queue: QueueState, group: GroupState
 ) -> None:
-    desk.put_many(queue, [b"body"] * 2)
-    (lease,) = desk.claim(group)
-    desk.close()
-    desk.close()
+    engine.put_many(queue, [b"body"] * 2)
+    (lease,) = engine.claim(group)
+    engine.close()
+    engine.close()
     calls: dict[str, Callable[[], object]] = {
-        "put": lambda: desk.put(queue, b"more"),
-        "put_many": lambda: desk.put_many(queue, [b"more"]),
-        "put_drafts": lambda: desk.put_drafts(queue, [draft(b"more")]),
-        "claim": lambda: desk.claim(group),
-        "ack": lambda: desk.ack(lease),
-        "cancel": lambda: desk.cancel(queue, 2),
-        "queue": lambda: desk.queue("new"),
-        "group": lambda: desk.group(queue, "new"),
-        "pause": lambda: desk.pause(queue),
-        "peek": lambda: desk.peek(queue),
+        "put": lambda: engine.put(queue, b"more"),
+        "put_many": lambda: engine.put_many(queue, [b"more"]),
+        "put_drafts": lambda: engine.put_drafts(queue, [draft(b"more")]),
+        "claim": lambda: engine.claim(group),
+        "ack": lambda: engine.ack(lease),
+        "cancel": lambda: engine.cancel(queue, 2),
+        "queue": lambda: engine.queue("new"),
+        "group": lambda: engine.group(queue, "new"),
+        "pause": lambda: engine.pause(queue),
+        "peek": lambda: engine.peek(queue),
     }
     for name, call in calls.items():
         with pytest.raises(StoreClosed) as caught:
@@ -331,54 +338,54 @@ def test_a_closed_engine_refuses_everything_and_closes_once(
 def test_an_engine_that_could_not_save_its_counts_closes_all_the_same(
     path: Path, clock: VirtualClock, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    desk = opened(path, clock)
-    desk.put(desk.queue("orders"), b"body")
+    engine = opened(path, clock)
+    engine.put(engine.queue("orders"), b"body")
 
     def busy(_batch: object) -> None:
         raise StoreBusy("somebody has the file")
 
-    monkeypatch.setattr(desk.store, "commit", busy)
+    monkeypatch.setattr(engine.store, "commit", busy)
     with pytest.raises(StoreBusy):
-        desk.close()
-    with opened(path, clock) as desk:
-        assert not desk.counts_exact
-        assert len(desk.peek(desk.queue("orders"))) == 1
+        engine.close()
+    with opened(path, clock) as engine:
+        assert not engine.counts_exact
+        assert len(engine.peek(engine.queue("orders"))) == 1
 
 
-def test_a_fork_is_refused_with_what_to_do(desk: Desk, queue: QueueState) -> None:
-    desk.forked_in_child()
+def test_a_fork_is_refused_with_what_to_do(engine: Engine, queue: QueueState) -> None:
+    engine.forked_in_child()
     with pytest.raises(ForkedBroker, match="belongs to the parent") as caught:
-        desk.put(queue, b"body")
+        engine.put(queue, b"body")
     assert "spawn" in (caught.value.hint or "")
-    desk.store.close(clean=False)  # nobody else does: only the desk took itself for a child
+    engine.store.close(clean=False)  # nobody else does: only the engine took itself for a child
 
 
 # ----------------------------------------------------------------------------- interrupts
 
 
 def test_after_an_interruption_everything_is_looked_at_again(
-    desk: Desk, queue: QueueState, group: GroupState
+    engine: Engine, queue: QueueState, group: GroupState
 ) -> None:
-    desk.put_many(queue, [b"body"] * 3)
-    (held,) = desk.claim(group)
-    interruptions, generation = desk.interruptions, group.index.generation
-    with desk.writer.lock:
-        desk.interrupted()
-    assert (desk.interruptions, desk.counts_exact) == (interruptions + 1, False)
+    engine.put_many(queue, [b"body"] * 3)
+    (held,) = engine.claim(group)
+    interruptions, generation = engine.interruptions, group.index.generation
+    with engine.writer.lock:
+        engine.interrupted()
+    assert (engine.interruptions, engine.counts_exact) == (interruptions + 1, False)
     assert group.index.generation > generation
     assert held.is_held
-    assert [lease.seq for lease in desk.claim(group, 9)] == [2, 3]
-    desk.ack(held)
+    assert [lease.seq for lease in engine.claim(group, 9)] == [2, 3]
+    engine.ack(held)
 
 
 def test_a_lease_that_nobody_watches_after_an_interruption_still_ends(
-    desk: Desk, queue: QueueState, group: GroupState, clock: VirtualClock
+    engine: Engine, queue: QueueState, group: GroupState, clock: VirtualClock
 ) -> None:
-    desk.put(queue, b"body")
-    desk.claim(group, lease_s=10)
-    desk.deadlines.watch_only([])
-    with desk.writer.lock:
-        desk.interrupted()
+    engine.put(queue, b"body")
+    engine.claim(group, lease_s=10)
+    engine.deadlines.reset([])
+    with engine.writer.lock:
+        engine.interrupted()
     clock.advance(10)
-    assert desk.end_leases() == 1
-    assert [lease.attempt for lease in desk.claim(group)] == [2]
+    assert engine.expire_leases() == 1
+    assert [lease.attempt for lease in engine.claim(group)] == [2]

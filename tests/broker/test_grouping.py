@@ -3,22 +3,24 @@
 import threading
 from pathlib import Path
 
-from embedq.broker.endings import DONE
+from embedq.broker.dispositions import ACK
 from embedq.broker.host import open_engine
-from embedq.broker.leases import Lease
+from embedq.broker.state import Lease
 
 
 def test_quick_consumers_do_not_queue_up_to_commit_one_by_one(tmp_path: Path) -> None:
-    with open_engine(tmp_path / "q.db", upkeep=False) as desk:
-        queue = desk.queue("q")
-        group = desk.group(queue)
+    with open_engine(tmp_path / "q.db", upkeep=False) as engine:
+        queue = engine.queue("q")
+        group = engine.group(queue)
         count, slots = 800, 4
-        desk.put_many(queue, [b"body"] * count)
-        before = desk.writer.groups
+        engine.put_many(queue, [b"body"] * count)
+        before = engine.writer.groups
 
         def consume() -> None:
             done: list[Lease] = []
-            while leases := desk.exchange(group, [(lease, DONE) for lease in done], 1).leases:
+            while leases := engine.settle_and_claim(
+                group, [(lease, ACK) for lease in done], 1
+            ).leases:
                 done = list(leases)
 
         threads = [threading.Thread(target=consume) for _ in range(slots)]
@@ -28,4 +30,4 @@ def test_quick_consumers_do_not_queue_up_to_commit_one_by_one(tmp_path: Path) ->
             thread.join(60)
         assert not queue.stored
         # Where a commit is fast some are alone; queued up at the lock all of them would be.
-        assert desk.writer.groups - before < 0.9 * count
+        assert engine.writer.groups - before < 0.9 * count

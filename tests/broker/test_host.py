@@ -9,8 +9,7 @@ from pathlib import Path
 
 import pytest
 
-from embedq.broker import host as module
-from embedq.broker.desk import Desk
+from embedq.broker.engine import Engine
 from embedq.broker.host import open_engine
 from embedq.clock import SystemClock, VirtualClock
 from embedq.errors import EmbedqError, NotAnEmbedqFile, SchemaTooNew, StoreFailed, StoreInUse
@@ -23,13 +22,13 @@ def path(tmp_path: Path) -> Path:
     return tmp_path / "q.db"
 
 
-def opened(path: Path | str, **more) -> Desk:
+def opened(path: Path | str, **more) -> Engine:
     return open_engine(path, durability="normal", upkeep=False, **more)
 
 
-def die(desk: Desk) -> None:
-    desk.writer.close()
-    desk.store.close(clean=False)
+def die(engine: Engine) -> None:
+    engine.writer.close()
+    engine.store.close(clean=False)
 
 
 def lock_file(path: Path) -> Path:
@@ -54,57 +53,57 @@ def test_the_path_memory_is_a_store_in_memory(
         assert isinstance(first.store, MemoryStore)
         first.put(first.queue("orders"), b"body")
         assert second.queues == {}
-        assert first.upkeep.verifier is None
+        assert first.maintenance.verifier is None
     assert list(tmp_path.iterdir()) == []
 
 
 def test_any_other_path_is_a_file(path: Path) -> None:
-    with opened(str(path)) as desk:
-        assert isinstance(desk.store, SqliteStore)
-        assert desk.store.path == str(path)
+    with opened(str(path)) as engine:
+        assert isinstance(engine.store, SqliteStore)
+        assert engine.store.path == str(path)
     assert path.exists()
 
 
 def test_a_file_has_one_host(path: Path) -> None:
-    with opened(path) as desk:
+    with opened(path) as engine:
         with pytest.raises(StoreInUse):
             opened(path)
-        desk.put(desk.queue("orders"), b"body")
+        engine.put(engine.queue("orders"), b"body")
 
 
 @pytest.mark.parametrize(("durability", "level"), [("full", 2), ("normal", 1)])
 def test_the_durability_is_that_of_the_store(path: Path, durability, level: int) -> None:
-    with open_engine(path, durability=durability, upkeep=False) as desk:
-        assert isinstance(desk.store, SqliteStore)
-        assert desk.store.connection.execute("PRAGMA synchronous").fetchone() == (level,)
+    with open_engine(path, durability=durability, upkeep=False) as engine:
+        assert isinstance(engine.store, SqliteStore)
+        assert engine.store.connection.execute("PRAGMA synchronous").fetchone() == (level,)
 
 
 def test_one_clock_serves_everybody(path: Path) -> None:
     clock = VirtualClock(start=5.0)
     for where in (":memory:", path):
-        with opened(where, clock=clock) as desk:
-            assert desk.clock is clock
-            assert desk.now_ms() == 5000
-    with opened(":memory:") as desk:
-        assert isinstance(desk.clock, SystemClock)
+        with opened(where, clock=clock) as engine:
+            assert engine.clock is clock
+            assert engine.now_ms() == 5000
+    with opened(":memory:") as engine:
+        assert isinstance(engine.clock, SystemClock)
 
 
 def test_upkeep_runs_unless_it_is_left_to_the_caller(path: Path) -> None:
-    with open_engine(path, durability="normal") as desk:
-        assert desk.upkeep._thread is not None
-        assert desk.upkeep._thread.is_alive()
-    assert not desk.upkeep._thread.is_alive()
-    with opened(path) as desk:
-        assert desk.upkeep._thread is None
+    with open_engine(path, durability="normal") as engine:
+        assert engine.maintenance._thread is not None
+        assert engine.maintenance._thread.is_alive()
+    assert not engine.maintenance._thread.is_alive()
+    with opened(path) as engine:
+        assert engine.maintenance._thread is None
 
 
 # ------------------------------------------------------------------------------ verifying
 
 
 def verifies(path: Path) -> bool:
-    desk = opened(path)
-    wanted = desk.upkeep.verifier is not None
-    desk.close()
+    engine = opened(path)
+    wanted = engine.maintenance.verifier is not None
+    engine.close()
     return wanted
 
 
@@ -184,12 +183,12 @@ def test_a_file_that_cannot_be_served_is_named_and_not_changed(
 def test_an_engine_that_cannot_begin_lets_go_of_the_file(
     path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    def broken(*_: object, **__: object) -> Desk:
+    def broken(*_: object, **__: object) -> Engine:
         raise StoreFailed("the disk is gone")
 
     with monkeypatch.context() as patched:
-        patched.setattr(module, "Desk", broken)
+        patched.setattr("embedq.broker.host.Engine", broken)
         with pytest.raises(StoreFailed, match="the disk is gone"):
             opened(path)
-    with opened(path) as desk:
-        assert desk.store.epoch == 2
+    with opened(path) as engine:
+        assert engine.store.epoch == 2

@@ -7,9 +7,9 @@ from pathlib import Path
 import msgspec
 import pytest
 
+from embedq.broker.encoding import checksum, row_from_draft
 from embedq.broker.engine import Engine
 from embedq.broker.host import open_engine
-from embedq.broker.intake import checksum, row_of
 from embedq.errors import LimitExceeded
 from embedq.limits import LIMITS
 from embedq.message import Draft, draft
@@ -55,12 +55,12 @@ def test_batches_at_the_limits_are_stored(engine: Engine) -> None:
 
 def test_what_is_stored_of_a_draft_can_be_checked() -> None:
     headers = {"a": "1", "b": "2"}
-    row = row_of(draft(b"body", 3, headers, priority=4, max_attempts=7), 1000)
+    row = row_from_draft(draft(b"body", 3, headers, priority=4, max_attempts=7), 1000)
     assert row.headers is not None
     assert msgspec.msgpack.decode(row.headers) == headers
     assert row.crc == zlib.crc32(row.headers + b"body") == checksum(row.headers, b"body")
     assert (row.kind, row.priority, row.max_attempts, row.body) == (3, 4, 7, b"body")
-    plain = row_of(draft(b"body"), 1000)
+    plain = row_from_draft(draft(b"body"), 1000)
     assert (plain.headers, plain.crc) == (None, zlib.crc32(b"body"))
     assert plain.crc == checksum(None, b"body")
 
@@ -69,10 +69,10 @@ def test_what_is_stored_of_a_draft_can_be_checked() -> None:
     ("due", "stored"), [(None, None), (999, None), (1000, None), (1001, 1001)]
 )
 def test_a_time_that_has_passed_is_no_delay(due: int | None, stored: int | None) -> None:
-    assert row_of(draft(b"", available_at_ms=due), 1000).due == stored
+    assert row_from_draft(draft(b"", available_at_ms=due), 1000).due == stored
 
 
 def test_a_dedup_window_begins_with_the_put() -> None:
-    row = row_of(draft(b"", dedup_key="k", dedup_window_ms=500), 1000)
+    row = row_from_draft(draft(b"", dedup_key="k", dedup_window_ms=500), 1000)
     assert (row.dedup_key, row.dedup_until) == ("k", 1500)
-    assert row_of(draft(b""), 1000).dedup_until == 0
+    assert row_from_draft(draft(b""), 1000).dedup_until == 0

@@ -5,12 +5,11 @@ import threading
 
 import pytest
 
-from embedq.broker import bounds
-from embedq.broker.desk import Desk
-from embedq.broker.endings import DONE, RELEASED, Rejected
+from embedq.broker.dispositions import ACK, RELEASED, Rejected
+from embedq.broker.engine import Engine
 from embedq.broker.host import open_engine
-from embedq.broker.purge import purge_group, purge_queue
-from embedq.broker.removal import remove_group
+from embedq.broker.purge import purge_group, purge_queue, remove_group
+from embedq.broker.put import put_bounded
 from embedq.errors import EmbedqError
 from embedq.message import draft
 from embedq.policy import QueuePolicy
@@ -23,43 +22,43 @@ class World:
     """A queue of two groups that is full, with one message leased by one of them."""
 
     def __init__(self, path) -> None:
-        self.desk = open_engine(path, upkeep=False)
+        self.engine = open_engine(path, upkeep=False)
         policy = QueuePolicy(max_length=4, when_full="drop_oldest")
-        self.queue = self.desk.queue("q", policy)
-        self.group = self.desk.group(self.queue, "a")
-        self.other = self.desk.group(self.queue, "b", "beginning")
-        self.desk.put_many(self.queue, [b"1", b"2", b"3", b"4"])
-        (self.lease,) = self.desk.claim(self.group)
+        self.queue = self.engine.queue("q", policy)
+        self.group = self.engine.group(self.queue, "a")
+        self.other = self.engine.group(self.queue, "b", "beginning")
+        self.engine.put_many(self.queue, [b"1", b"2", b"3", b"4"])
+        (self.lease,) = self.engine.claim(self.group)
 
     def ack(self) -> object:
-        return self.desk.settle([(self.lease, DONE)])
+        return self.engine.settle([(self.lease, ACK)])
 
     def reject(self) -> object:
-        return self.desk.settle([(self.lease, Rejected())])
+        return self.engine.settle([(self.lease, Rejected())])
 
     def release(self) -> object:
-        return self.desk.settle([(self.lease, RELEASED)])
+        return self.engine.settle([(self.lease, RELEASED)])
 
     def exchange(self) -> object:
-        return self.desk.exchange(self.group, [(self.lease, DONE)], 9)
+        return self.engine.settle_and_claim(self.group, [(self.lease, ACK)], 9)
 
     def by_id(self) -> None:
-        self.desk.settle_by_id(self.group, self.lease.seq)
+        self.engine.settle_by_id(self.group, self.lease.seq)
 
     def purge_group(self) -> object:
-        return purge_group(self.desk, self.group)
+        return purge_group(self.engine, self.group)
 
     def purge(self) -> object:
-        return purge_queue(self.desk, self.queue)
+        return purge_queue(self.engine, self.queue)
 
     def remove(self) -> None:
-        remove_group(self.desk, self.group)
+        remove_group(self.engine, self.group)
 
     def drop(self) -> object:
-        return bounds.put(self.desk, self.queue, [draft(b"5"), draft(b"6")])
+        return put_bounded(self.engine, self.queue, [draft(b"5"), draft(b"6")])
 
 
-def together(desk: Desk, *calls) -> None:
+def together(engine: Engine, *calls) -> None:
     """Let calls wait for the writer until all of them do, then let it go on."""
 
     class Gate(Task):
@@ -71,7 +70,7 @@ def together(desk: Desk, *calls) -> None:
             opened.wait(20)
 
     entered, opened = threading.Event(), threading.Event()
-    desk.writer.send(Gate())
+    engine.writer.send(Gate())
     entered.wait(20)
 
     def run(call) -> None:
@@ -87,7 +86,7 @@ def together(desk: Desk, *calls) -> None:
         pause = threading.Event()
         for _ in range(400):
             # purge and the removal look at the queue first, and wait for the lock there
-            if desk.writer._tasks.qsize() >= number or not thread.is_alive():
+            if engine.writer._tasks.qsize() >= number or not thread.is_alive():
                 break
             pause.wait(0.001)
     opened.set()
@@ -99,37 +98,37 @@ def together(desk: Desk, *calls) -> None:
 
 def wrong_counts(world: World) -> list[str]:
     """Compare the counts in memory with what the store has."""
-    desk, queue = world.desk, world.queue
-    rows = desk.store.range(queue.id, 0, 100)
+    engine, queue = world.engine, world.queue
+    rows = engine.store.range(queue.id, 0, 100)
     wrong = []
     if queue.stored != len(rows):
         wrong.append(f"stored {queue.stored}, there are {len(rows)}")
-    if queue.dead != len(desk.store.dead(queue.id, 0, 100)):
+    if queue.dead != len(engine.store.dead(queue.id, 0, 100)):
         wrong.append(f"dead {queue.dead}")
     for group in queue.groups:
-        open_ = sum(group.id in desk.store.unsettled(row.seq) for row in rows)
+        open_ = sum(group.id in engine.store.unsettled(row.seq) for row in rows)
         if group.waiting + len(group.leases) != open_:
             wrong.append(f"{group.name}: {group.waiting} + {len(group.leases)}, not {open_}")
-    if queue.taken:
-        wrong.append(f"taken {queue.taken}")
+    if queue.reserved:
+        wrong.append(f"taken {queue.reserved}")
     return wrong
 
 
 @pytest.mark.parametrize("names", list(itertools.product(NAMES, NAMES)), ids="-".join)
 def test_two_calls_in_one_commit_keep_the_counts_right(tmp_path, names) -> None:
     world = World(tmp_path / "q.db")
-    with world.desk as desk:
-        together(desk, *[getattr(world, name) for name in names])
+    with world.engine as engine:
+        together(engine, *[getattr(world, name) for name in names])
         assert wrong_counts(world) == []
         for group in list(world.queue.groups):
-            while leases := desk.claim(group, 2):
-                desk.settle([(lease, DONE) for lease in leases])
+            while leases := engine.claim(group, 2):
+                engine.settle([(lease, ACK) for lease in leases])
                 assert wrong_counts(world) == []
 
 
 def test_the_comparison_would_notice_a_count_that_drifts(tmp_path) -> None:
     world = World(tmp_path / "q.db")
-    with world.desk:
+    with world.engine:
         assert wrong_counts(world) == []
         world.queue.stored += 1
         world.group.settled += 1

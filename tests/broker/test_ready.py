@@ -6,9 +6,7 @@ import pytest
 from hypothesis import HealthCheck, Phase, settings
 from hypothesis.stateful import run_state_machine_as_test
 
-from embedq.broker.entry import Entry
-from embedq.broker.ready import LEVELS, ReadyIndex
-from embedq.broker.timeline import Timeline
+from embedq.broker.ready import PRIORITY_LEVELS, Entry, ReadyIndex, Timeline
 from embedq.storage import tail
 from embedq.storage.rows import Chunk, DueChunk, Waiting
 from tests.broker.ready_machine import ReadyMachine
@@ -32,7 +30,7 @@ def live(
 ) -> ReadyIndex:
     """Return an index that has looked at an empty store."""
     index = ReadyIndex(0, head_max=head_max, find_key=find_key)
-    while (wanted := index.hungry(1, NOW)) is not None:
+    while (wanted := index.needs_refill(1, NOW)) is not None:
         if isinstance(wanted, Timeline):
             index.load_due(wanted, DueChunk([], wanted.request(), complete=True), index_error)
         else:
@@ -62,7 +60,7 @@ def row(index: ReadyIndex, seq: int, priority: int = 0, due: int | None = None, 
 def test_a_new_index_asks_for_times_first_then_for_every_priority_from_the_top() -> None:
     index = ReadyIndex(5, head_max=10, find_key=nothing)
     asked: list[object] = []
-    while (wanted := index.hungry(1, NOW)) is not None:
+    while (wanted := index.needs_refill(1, NOW)) is not None:
         asked.append(wanted)
         if isinstance(wanted, Timeline):
             index.load_due(wanted, DueChunk([], wanted.request(), complete=True), index_error)
@@ -70,7 +68,7 @@ def test_a_new_index_asks_for_times_first_then_for_every_priority_from_the_top()
             assert index.streams[wanted].after == 5
             index.load(wanted, Chunk([], [], 5), 5, index_error)
             index.take(1, NOW)
-    assert asked == [index.delayed, index.retries, index.tail, *range(LEVELS - 1, -1, -1)]
+    assert asked == [index.delayed, index.retries, index.tail, *range(PRIORITY_LEVELS - 1, -1, -1)]
 
 
 def test_plain_messages_come_in_the_order_of_their_puts() -> None:
@@ -98,9 +96,9 @@ def test_what_comes_back_goes_to_its_old_place() -> None:
     index.put_plain(1, 4)
     row(index, 5, priority=3)
     assert take(index, 4) == [5, 1, 2, 3]
-    index.give_back(3, Entry())
-    index.give_back(5, Entry(3))
-    index.give_back(1, Entry())
+    index.requeue(3, Entry())
+    index.requeue(5, Entry(3))
+    index.requeue(1, Entry())
     assert index.has_ready
     assert take(index) == [5, 1, 3, 4]
 
@@ -119,10 +117,10 @@ def test_before_a_lower_priority_has_its_turn_the_store_is_asked_for_the_higher_
     row(index, 2, priority=5)  # no room: it is left to the store
     index.put_plain(3, 1)
     assert take(index) == [1]
-    assert index.hungry(1, NOW) == 5
+    assert index.needs_refill(1, NOW) == 5
     index.load(5, Chunk([2], [], 2), 3, index_error)
-    assert index.hungry(1, NOW) is None
-    assert index.hungry(2, NOW) == 5  # there may be more of it
+    assert index.needs_refill(1, NOW) is None
+    assert index.needs_refill(2, NOW) == 5  # there may be more of it
     index.load(5, Chunk([], [], 3), 3, index_error)
     assert take(index, 2) == [2, 3]
 
@@ -132,13 +130,13 @@ def test_what_comes_back_from_beyond_what_was_loaded_waits_for_those_before_it()
     index.put_plain(1, 2)
     assert take(index) == [1, 2]
     index.put_plain(3, 3)  # too many: from here on the store has them
-    index.give_back(2, Entry())
-    assert index.hungry(1, NOW) is None
+    index.requeue(2, Entry())
+    assert index.needs_refill(1, NOW) is None
     assert take(index, 1) == [2]
     index.load(0, Chunk([3], [], 3), 5, index_error)
-    index.give_back(5, Entry())
+    index.requeue(5, Entry())
     assert take(index, 1) == [3]
-    assert index.hungry(1, NOW) == 0
+    assert index.needs_refill(1, NOW) == 0
 
 
 # ------------------------------------------------------------------------------- bounds
@@ -151,8 +149,8 @@ def test_a_head_that_is_full_leaves_the_rest_to_the_store() -> None:
     row(index, 5)
     stream = index.streams[0]
     assert (list(stream.head), stream.live, stream.after) == ([1, 2, 3], False, 3)
-    assert index.hungry(3, NOW) is None
-    assert index.hungry(4, NOW) == 0
+    assert index.needs_refill(3, NOW) is None
+    assert index.needs_refill(4, NOW) == 0
 
 
 def test_a_put_of_more_than_a_head_holds_goes_to_the_store_whole() -> None:
@@ -171,13 +169,13 @@ def test_a_stream_is_live_again_when_a_chunk_reaches_the_last_message() -> None:
     index.load(0, Chunk([3, 4, 5, 6], [], 6), 6, index_error)
     index.put_plain(7, 1)
     assert take(index) == [1, 2, 3, 4, 5, 6]  # 7 found the head full
-    assert index.hungry(1, NOW) == 0
+    assert index.needs_refill(1, NOW) == 0
 
 
 def test_a_chunk_does_not_bring_what_memory_has() -> None:
     index = live(head_max=1)
     index.put_plain(1, 3)
-    index.give_back(2, Entry())  # it was leased when everything was read again
+    index.requeue(2, Entry())  # it was leased when everything was read again
     index.load(0, Chunk([1, 2, 3], [], 3), 3, index_error)
     assert take(index) == [1, 2, 3]
 
@@ -187,13 +185,13 @@ def test_what_is_settled_while_a_chunk_is_read_does_not_come_with_it() -> None:
     index.put_plain(1, 3)
     index.begin_load()
     assert index.discard(2) is None
-    index.load(0, Chunk([1, 2], [waiting(3)], 3), 3, lambda w: index.give_back(w.seq, Entry()))
+    index.load(0, Chunk([1, 2], [waiting(3)], 3), 3, lambda w: index.requeue(w.seq, Entry()))
     assert take(index) == [1, 3]
     index.begin_load()
     index.discard(4)
     timeline = index.delayed = Timeline(1)
     chunk = DueChunk([waiting(4, due=5), waiting(5, due=6)], (6, 5), complete=False)
-    index.load_due(timeline, chunk, lambda w: index.give_back(w.seq, Entry()))
+    index.load_due(timeline, chunk, lambda w: index.requeue(w.seq, Entry()))
     assert take(index) == [5]
 
 
@@ -216,7 +214,7 @@ def test_a_retry_waits_and_then_has_its_old_place() -> None:
     index.put_plain(1, 3)
     assert take(index, 2) == [1, 2]
     index.retry_at(NOW + 5, 1, Entry(0, 1))
-    assert not any(index.returned)
+    assert not any(index.requeued)
     assert index.promote(NOW + 5) == 1
     assert take(index, 9, NOW + 5) == [1, 3]
 
@@ -226,17 +224,17 @@ def test_due_messages_are_loaded_however_many_others_wait_for_a_later_time() -> 
     for seq in range(1, 5):
         index.retry_at(NOW + 900, seq, Entry(0, 1))
     index.delayed = Timeline(2)
-    assert index.hungry(1, NOW) is index.delayed
+    assert index.needs_refill(1, NOW) is index.delayed
 
 
 def test_no_more_is_loaded_while_enough_is_ready() -> None:
     index = live(head_max=2)
-    index.give_back(1, Entry())
-    index.give_back(2, Entry())
+    index.requeue(1, Entry())
+    index.requeue(2, Entry())
     index.delayed = Timeline(2)
-    assert index.hungry(1, NOW) is None
+    assert index.needs_refill(1, NOW) is None
     assert take(index, 1) == [1]
-    assert index.hungry(1, NOW) is index.delayed
+    assert index.needs_refill(1, NOW) is index.delayed
 
 
 def test_a_time_is_forgotten_when_its_message_is_taken_out() -> None:
@@ -285,7 +283,7 @@ def test_a_message_of_a_key_does_not_overtake_one_that_was_not_loaded_yet() -> N
     row(index, 3, key="a")  # in the store: its stream is not live
     row(index, 4, key="a", priority=5)
     assert index.keys == {}
-    assert index.hungry(1, NOW) == 5  # loading asks the store who is the first
+    assert index.needs_refill(1, NOW) == 5  # loading asks the store who is the first
 
 
 def test_a_key_is_not_stuck_however_many_wait_for_their_times() -> None:
@@ -307,7 +305,7 @@ def test_suspects_are_handed_out_one_at_a_time_and_first() -> None:
     assert (fresh, [seq for seq, _ in others], order) == ([1], [3], [3, 1])
     assert others[0][1].suspect
     assert (index.has_ready, take(index)) == (False, [])
-    index.suspect_out = False
+    index.suspect_leased = False
     assert take(index) == [5]
 
 
@@ -341,7 +339,7 @@ def test_what_the_tail_has_in_the_store_only_is_read_before_anything_is_taken() 
     assert len(index.tail.heap) <= 2
     index.put_plain(20, 1)
     assert take(index) == [1]
-    assert index.hungry(1, NOW) is index.tail
+    assert index.needs_refill(1, NOW) is index.tail
 
 
 def test_a_damaged_place_is_a_place_of_some_priority() -> None:
@@ -386,7 +384,7 @@ def test_the_short_way_takes_the_next_plain_message() -> None:
 
 
 def _returned(index: ReadyIndex) -> None:
-    index.give_back(1, Entry())
+    index.requeue(1, Entry())
 
 
 def _urgent(index: ReadyIndex) -> None:
@@ -442,8 +440,8 @@ class BoundsKeys(ReadyIndex):
 
     def reset(self, floor: int) -> None:
         super().reset(floor)
-        self.held = Timeline(self._head_max)
-        self.held.complete = True
+        self.keyed = Timeline(self._head_max)
+        self.keyed.complete = True
 
 
 class FloorsTooHigh(ReadyIndex):

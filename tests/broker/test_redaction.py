@@ -7,7 +7,7 @@ from pathlib import Path
 import pytest
 
 from embedq import Broker, InvalidOption, Queue
-from embedq.broker.redaction import HIDDEN, Patterns, hider
+from embedq.broker.redaction import HIDDEN, Patterns, safe_redactor
 from embedq.events import Notice
 
 SECRET = "s3cret-0f9a"
@@ -102,5 +102,5 @@ def test_patterns_hide_what_they_match() -> None:
 
 
 def test_a_function_that_fails_hides_everything(caplog: pytest.LogCaptureFixture) -> None:
-    assert SECRET not in hider(lambda text: str(1 / 0))(SECRET)
+    assert SECRET not in safe_redactor(lambda text: str(1 / 0))(SECRET)
     assert "redact= function failed" in caplog.text

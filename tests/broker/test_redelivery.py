@@ -8,7 +8,7 @@ import pytest
 from embedq import ErrorInfo, QueuePolicy, StaleLease
 from embedq.broker.engine import Engine
 from embedq.broker.host import open_engine
-from embedq.broker.leases import Lease
+from embedq.broker.state import Lease
 from embedq.clock import VirtualClock
 from embedq.lifecycle import Reason
 
@@ -35,14 +35,14 @@ def test_a_lease_that_is_over_is_delivered_again_in_the_next_round_and_not_befor
         engine.put(queue, b"1")
         (first,) = engine.claim(group, lease_s=30)
         clock.jump(86_400)  # the wall clock: leases do not look at it
-        engine.upkeep.round()
+        engine.maintenance.run_once()
         clock.jump(-2 * 86_400)
         clock.advance(29.9)
-        engine.upkeep.round()
+        engine.maintenance.run_once()
         assert first.is_held
         assert engine.claim(group) == []
         clock.advance(0.1)
-        engine.upkeep.round()
+        engine.maintenance.run_once()
         (second,) = engine.claim(group)
         assert (second.seq, second.attempt) == (first.seq, 2)
         assert second.counter > first.counter
@@ -57,7 +57,7 @@ def test_a_lease_that_is_over_changes_nothing(late: str) -> None:
         engine.put(queue, b"1")
         (first,) = engine.claim(group, lease_s=30)
         clock.advance(30)
-        engine.upkeep.round()
+        engine.maintenance.run_once()
         (second,) = engine.claim(group, lease_s=30)
         before = engine.store.deliveries(first.seq)
         with pytest.raises(StaleLease):

@@ -7,12 +7,11 @@ from pathlib import Path
 
 import pytest
 
-from embedq.broker.crashing import Crashes
-from embedq.broker.desk import Desk
-from embedq.broker.handover import with_messages
+from embedq.broker.acks import AckTask, SettleTask
+from embedq.broker.claim import ClaimTask, deliverable_leases
+from embedq.broker.engine import Engine
 from embedq.broker.host import open_engine
-from embedq.broker.moves import Claim
-from embedq.broker.settling import Acks, Settle
+from embedq.broker.retries import CrashTask
 from embedq.broker.state import GroupState, QueueState
 from embedq.errors import StoreFull
 from embedq.message import ErrorInfo
@@ -21,35 +20,35 @@ from tests.broker.handing import LEASE_S, plain, seqs, together
 
 
 @pytest.fixture
-def desk(tmp_path: Path) -> Iterator[Desk]:
+def engine(tmp_path: Path) -> Iterator[Engine]:
     with open_engine(tmp_path / "q.db", upkeep=False) as opened:
         yield opened
 
 
 @pytest.fixture
-def queue(desk: Desk) -> QueueState:
-    return desk.queue("orders")
+def queue(engine: Engine) -> QueueState:
+    return engine.queue("orders")
 
 
 @pytest.fixture
-def group(desk: Desk, queue: QueueState) -> GroupState:
-    return desk.group(queue)
+def group(engine: Engine, queue: QueueState) -> GroupState:
+    return engine.group(queue)
 
 
-def refuse_puts(desk: Desk, monkeypatch: pytest.MonkeyPatch) -> None:
+def refuse_puts(engine: Engine, monkeypatch: pytest.MonkeyPatch) -> None:
     """Let the store refuse every commit with a put, as it does where the disk is nearly full."""
-    commit = desk.store.commit
+    commit = engine.store.commit
 
     def refusing(batch: Sequence[Op]) -> None:
         if any(isinstance(op, PutPlain) for op in batch):
-            desk.store.refused += 1
+            engine.store.refused += 1
             raise StoreFull("no room")
         commit(batch)
 
-    monkeypatch.setattr(desk.store, "commit", refusing)
+    monkeypatch.setattr(engine.store, "commit", refusing)
 
 
-class Refused(Acks):
+class Refused(AckTask):
     """A settlement that the store refuses."""
 
     def ops(self) -> Sequence[Op]:
@@ -57,33 +56,37 @@ class Refused(Acks):
 
 
 def test_what_was_claimed_beside_a_refused_put_comes_once(
-    desk: Desk, queue: QueueState, group: GroupState, monkeypatch: pytest.MonkeyPatch
+    engine: Engine, queue: QueueState, group: GroupState, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    desk.put_many(queue, [b"body"] * 3)
-    refuse_puts(desk, monkeypatch)
-    held = desk.claim(group, 1)
-    claim = Claim(desk, group, 1, LEASE_S, desk.session)
-    together(desk, Acks(desk, group, held), claim, plain(desk, queue, b"refused"))
-    held += with_messages(desk, claim)
-    desk.ack(*held[1:])
-    while leases := desk.claim(group):
+    engine.put_many(queue, [b"body"] * 3)
+    refuse_puts(engine, monkeypatch)
+    held = engine.claim(group, 1)
+    claim = ClaimTask(engine, group, 1, LEASE_S, engine.session)
+    together(engine, AckTask(engine, group, held), claim, plain(engine, queue, b"refused"))
+    held += deliverable_leases(engine, claim)
+    engine.ack(*held[1:])
+    while leases := engine.claim(group):
         held += leases
-        desk.ack(*leases)
+        engine.ack(*leases)
     assert seqs(held) == [1, 2, 3]
     assert (queue.stored, group.leases) == (0, {})
 
 
 @pytest.mark.parametrize("kind", ["ack", "crash"])
 def test_a_settlement_is_judged_by_what_its_repeated_commit_found(
-    desk: Desk, queue: QueueState, group: GroupState, monkeypatch: pytest.MonkeyPatch, kind: str
+    engine: Engine,
+    queue: QueueState,
+    group: GroupState,
+    monkeypatch: pytest.MonkeyPatch,
+    kind: str,
 ) -> None:
-    desk.put(queue, b"body")
-    held = desk.claim(group)
-    first = Refused(desk, group, held)
-    second: Settle = Acks(desk, group, held)
+    engine.put(queue, b"body")
+    held = engine.claim(group)
+    first = Refused(engine, group, held)
+    second: SettleTask = AckTask(engine, group, held)
     if kind == "crash":
-        second = Crashes(desk, group, held, ErrorInfo("Killed", "", ""))
-    refuse_puts(desk, monkeypatch)
-    together(desk, first, second)
+        second = CrashTask(engine, group, held, ErrorInfo("Killed", "", ""))
+    refuse_puts(engine, monkeypatch)
+    together(engine, first, second)
     assert isinstance(first.error, StoreFull)
     assert (second.error, second.stale) == (None, [])

@@ -4,10 +4,11 @@ from collections.abc import Callable, Sequence
 
 import pytest
 
+from embedq.broker.acks import DropLeasesTask
 from embedq.broker.engine import Engine
 from embedq.broker.host import open_engine
-from embedq.broker.leases import Lease
-from embedq.broker.settling import Drops, Timeouts
+from embedq.broker.retries import LeaseExpiryTask
+from embedq.broker.state import Lease
 from embedq.clock import VirtualClock
 from embedq.message import draft
 from embedq.policy import QueuePolicy
@@ -57,7 +58,7 @@ def test_a_lease_that_was_extended_after_it_was_found_over_goes_on(
     over, extended = engine.claim(group, 2, lease_s=10)
     clock.advance(10)
     engine.extend(extended, 5)
-    engine.writer.run(Timeouts(engine, group, [over, extended]))
+    engine.writer.run(LeaseExpiryTask(engine, group, [over, extended]))
     assert (over.is_held, extended.is_held) == (False, True)
     assert [lease.attempt for lease in engine.claim(group, 9)] == [2]
 
@@ -68,8 +69,8 @@ def test_a_delivery_of_what_is_gone_ends_without_a_trace(engine: Engine) -> None
     engine.put_drafts(queue, [draft(b"", ordering_key="k")] * 2)
     (lease,) = engine.claim(group)
     engine.store.commit([Cancel(queue.id, [lease.seq])])
-    queue.removed(1)
-    engine.writer.run(Drops(engine, group, [lease]))
+    queue.count_removed(1)
+    engine.writer.run(DropLeasesTask(engine, group, [lease]))
     assert not lease.is_held
     assert [again.seq for again in engine.claim(group, 9)] == [2]  # the next of its key
 

@@ -4,9 +4,8 @@ from __future__ import annotations
 
 from typing import cast
 
-from embedq.broker.entry import Entry
-from embedq.broker.leases import Lease
-from embedq.broker.state import GroupState, QueueState
+from embedq.broker.ready import Entry
+from embedq.broker.state import GroupState, Lease, QueueState
 from embedq.policy import QueuePolicy
 from embedq.storage.memory import MemoryStore
 from embedq.storage.ops import PutPlain
@@ -31,7 +30,7 @@ def put(queue: QueueState, first: int, count: int) -> None:
 def hold(group: GroupState, seq: int, counter: int = 1, entry: Entry | None = None) -> Lease:
     lease = Lease(group, seq, 1, counter, 10.0)
     lease.entry = entry
-    group.hold(lease)
+    group.add_lease(lease)
     return lease
 
 
@@ -49,7 +48,7 @@ def test_a_settlement_of_the_only_group_leaves_no_count_behind() -> None:
     queue = queue_of("a")
     put(queue, 1, 3)
     (group,) = queue.groups
-    assert group.is_sole
+    assert group.ack_deletes
     group.count_settled(2, 2)
     assert (queue.stored, group.settled, group.waiting) == (1, 0, 1)
     group.count_settled(1, 0)  # it was gone already
@@ -73,7 +72,7 @@ def test_with_retention_even_the_only_group_keeps_what_it_settled() -> None:
     (group,) = queue.groups
     group.count_settled(2, 0)
     assert (queue.stored, group.settled, group.waiting) == (2, 2, 0)
-    queue.removed(1)
+    queue.count_removed(1)
     assert (queue.stored, group.settled) == (1, 1)
 
 
@@ -83,9 +82,9 @@ def test_what_is_leased_does_not_wait() -> None:
     (group,) = queue.groups
     lease = hold(group, 1)
     assert (group.waiting, lease.is_held) == (1, True)
-    group.end(lease)
+    group.remove_lease(lease)
     assert (group.waiting, lease.is_held) == (2, False)
-    group.end(lease)  # once more is harmless
+    group.remove_lease(lease)  # once more is harmless
 
 
 def test_a_consumer_s_own_bound_of_attempts_goes_before_that_of_the_queue() -> None:
@@ -93,7 +92,7 @@ def test_a_consumer_s_own_bound_of_attempts_goes_before_that_of_the_queue() -> N
     (group,) = queue.groups
     lease = hold(group, 1)
     assert (group.max_attempts, lease.max_attempts) == (4, 4)
-    group.most = 0
+    group.max_attempts_override = 0
     assert (group.max_attempts, lease.max_attempts) == (0, 0)
 
 
@@ -102,9 +101,9 @@ def test_a_held_lease_blocks_its_key_and_holds_up_other_suspects() -> None:
     entry = Entry(key="k")
     entry.suspect = True
     lease = hold(group, 7, entry=entry)
-    assert (group.index.keys, group.index.suspect_out) == ({"k": 7}, True)
-    group.end(lease)
-    assert not group.index.suspect_out
+    assert (group.index.keys, group.index.suspect_leased) == ({"k": 7}, True)
+    group.remove_lease(lease)
+    assert not group.index.suspect_leased
 
 
 def test_a_rebuild_keeps_the_leases_that_the_store_knows_under_the_same_token() -> None:

@@ -6,41 +6,41 @@ from pathlib import Path
 
 import pytest
 
-from embedq.broker.desk import Desk
+from embedq.broker.engine import Engine
 from embedq.broker.host import open_engine
-from embedq.broker.stats import of_broker, of_group, of_queue
+from embedq.broker.stats import broker_stats, group_stats, queue_stats
 
 
 @pytest.fixture
-def killed(tmp_path: Path) -> Iterator[Desk]:
+def killed(tmp_path: Path) -> Iterator[Engine]:
     """A host whose last one was killed with five messages, one of them being delivered."""
-    desk = open_engine(tmp_path / "q.db", upkeep=False)
-    queue = desk.queue("q")
-    desk.group(queue)
-    desk.put_many(queue, [b"%d" % n for n in range(5)])
-    desk.claim(queue.groups[0])
-    desk.writer.close()
-    desk.store.close(clean=False)
-    desk = open_engine(tmp_path / "q.db", upkeep=False)
-    yield desk
-    desk.close()
+    engine = open_engine(tmp_path / "q.db", upkeep=False)
+    queue = engine.queue("q")
+    engine.group(queue)
+    engine.put_many(queue, [b"%d" % n for n in range(5)])
+    engine.claim(queue.groups[0])
+    engine.writer.close()
+    engine.store.close(clean=False)
+    engine = open_engine(tmp_path / "q.db", upkeep=False)
+    yield engine
+    engine.close()
 
 
-ASKING: dict[str, Callable[[Desk], object]] = {
-    "queue": lambda desk: of_queue(desk, desk.queues["q"]).length,
-    "group": lambda desk: of_group(desk, desk.queues["q"].groups[0]).waiting,
-    "broker": lambda desk: of_broker(desk).queues[0].stored,
+ASKING: dict[str, Callable[[Engine], object]] = {
+    "queue": lambda engine: queue_stats(engine, engine.queues["q"]).length,
+    "group": lambda engine: group_stats(engine, engine.queues["q"].groups[0]).waiting,
+    "broker": lambda engine: broker_stats(engine).queues[0].stored,
 }
 
 
 @pytest.mark.parametrize("what", ASKING)
-def test_whoever_asks_gets_true_numbers(killed: Desk, what: str) -> None:
+def test_whoever_asks_gets_true_numbers(killed: Engine, what: str) -> None:
     assert not killed.counts_exact
     assert ASKING[what](killed) == 5
     assert killed.counts_exact
 
 
-def test_nobody_counts_twice(killed: Desk) -> None:
+def test_nobody_counts_twice(killed: Engine) -> None:
     """The upkeep may be at it while somebody asks: both must not add what they found."""
     begin, met = killed.store.begin_tally, threading.Barrier(2)
 
@@ -54,7 +54,7 @@ def test_nobody_counts_twice(killed: Desk) -> None:
         return counted
 
     killed.store.begin_tally = both  # type: ignore[method-assign,assignment]
-    threads = [threading.Thread(target=killed.upkeep.count) for _ in range(2)]
+    threads = [threading.Thread(target=killed.maintenance.recount) for _ in range(2)]
     for thread in threads:
         thread.start()
     for thread in threads:

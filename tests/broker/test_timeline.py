@@ -3,7 +3,7 @@
 import pytest
 from hypothesis import Phase, given, settings, strategies as st
 
-from embedq.broker.timeline import START, Timeline
+from embedq.broker.ready import START, Timeline
 
 
 def bounded(most: int = 2, *waiting: tuple[int, int]) -> Timeline:
@@ -65,9 +65,9 @@ def test_an_unbounded_timeline_keeps_everything() -> None:
 def test_a_chunk_counts_only_up_to_what_was_stored_while_it_was_read() -> None:
     timeline = Timeline(9)
     timeline.request()
-    timeline.pass_by(30, 7)
-    timeline.pass_by(20, 5)
-    timeline.pass_by(25, 6)
+    timeline.note_skipped(30, 7)
+    timeline.note_skipped(20, 5)
+    timeline.note_skipped(25, 6)
     timeline.loaded((40, 4), complete=True)
     assert (timeline.after, timeline.complete) == ((20, 4), False)
     assert timeline.request() == (20, 4)
@@ -78,14 +78,14 @@ def test_a_chunk_counts_only_up_to_what_was_stored_while_it_was_read() -> None:
 def test_what_was_stored_beyond_a_chunk_only_says_that_more_is_there() -> None:
     timeline = Timeline(9)
     timeline.request()
-    timeline.pass_by(50, 5)
+    timeline.note_skipped(50, 5)
     timeline.loaded((40, 4), complete=True)
     assert (timeline.after, timeline.complete) == ((40, 4), False)
 
 
 def test_what_was_stored_before_the_request_is_in_the_chunk() -> None:
     timeline = Timeline(9)
-    timeline.pass_by(20, 5)
+    timeline.note_skipped(20, 5)
     timeline.request()
     timeline.loaded((40, 4), complete=True)
     assert timeline.complete
@@ -123,7 +123,7 @@ def play(
                 if timeline.covers(*position):
                     timeline.add(*position)
                 else:
-                    timeline.pass_by(*position)
+                    timeline.note_skipped(*position)
             last = found[:chunk][-1] if found else after
             timeline.loaded(last, complete=len(found) <= chunk)
             for position in found[:chunk]:
@@ -153,7 +153,7 @@ def test_nothing_is_lost_between_memory_and_store(stored, added, most: int, chun
 class Forgetful(Timeline):
     """Does not note what went by while a chunk was read."""
 
-    def pass_by(self, due: int, seq: int) -> None:
+    def note_skipped(self, due: int, seq: int) -> None:
         pass
 
 

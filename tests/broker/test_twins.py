@@ -5,7 +5,7 @@ import threading
 
 import pytest
 
-from embedq.broker.twins import twin
+from embedq.broker.async_variant import async_variant
 
 
 class Clerk:
@@ -26,9 +26,9 @@ class Clerk:
         """Raise."""
         raise ValueError("no")
 
-    awork = twin(work)
-    aslow = twin(slow)
-    afails = twin(fails)
+    awork = async_variant(work)
+    aslow = async_variant(slow)
+    afails = async_variant(fails)
 
 
 def test_a_twin_returns_and_raises_what_its_method_does_elsewhere() -> None:

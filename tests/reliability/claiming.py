@@ -38,7 +38,7 @@ class ClaimCheck:
             if not taken:
                 break
             delivered = [seq for seq in taken if self.model.start(self.side, seq, now, deadline)]
-        assert self.got == delivered, f"claimed {self.got} instead of {delivered}"
+        assert self.got == delivered, f"claimed {self.handoff} instead of {delivered}"
 
     def _taken(self, now: int) -> list[int]:
         """Return what the engine took in this lap."""
@@ -55,7 +55,7 @@ class ClaimCheck:
         if last and out and not self.got:
             return []  # it waits for the others to end
         buried = any(seq not in self.got and self._was_taken(seq) for seq in suspects)
-        if self.got and self.got[0] in last and not buried:
+        if self.got and self.handoff[0] in last and not buried:
             assert not out, f"{self.got[0]} has one chance left, and is not alone"
             return self.got[:1]
         first = self._suspect_tried(suspects, ready[: self.most])

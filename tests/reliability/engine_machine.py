@@ -16,9 +16,9 @@ import msgspec
 from hypothesis import strategies as st
 from hypothesis.stateful import initialize, invariant, precondition, rule
 
-from embedq.broker.desk import Desk
+from embedq.broker.engine import Engine
 from embedq.broker.host import open_engine
-from embedq.broker.leases import Lease
+from embedq.broker.state import Lease
 from embedq.clock import VirtualClock
 from embedq.errors import StaleLease
 from embedq.limits import LIMITS
@@ -99,7 +99,7 @@ class EngineMachine(TailRules):
             self.put_plain("plain", backlog)
 
     def open(self) -> None:
-        self.engine: Desk = open_engine(
+        self.engine: Engine = open_engine(
             self.path(), durability="normal", clock=self.clock, limits=self.limits, upkeep=False
         )
         for name, setting in SETTINGS.items():
@@ -323,17 +323,17 @@ class EngineMachine(TailRules):
 
     @rule()
     def end_leases(self) -> None:
-        ended = self.engine.end_leases()
+        ended = self.engine.expire_leases()
         monotonic = self.clock.monotonic()
-        assert ended == sum(q.end_leases(self.now, monotonic) for q in self.model.values())
+        assert ended == sum(q.expire_leases(self.now, monotonic) for q in self.model.values())
 
     @rule(ticks=ticks)
     def upkeep(self, ticks: int) -> None:
         self.clock.advance(ticks * TICK_S)
-        self.engine.upkeep.round()
-        assert self.engine.upkeep.trouble is None
+        self.engine.maintenance.run_once()
+        assert self.engine.maintenance.last_error is None
         for model in self.model.values():
-            model.end_leases(self.now, self.clock.monotonic())
+            model.expire_leases(self.now, self.clock.monotonic())
             model.expire(self.now)
             model.retire(self.now)
 
@@ -367,7 +367,7 @@ class EngineMachine(TailRules):
             model.crashed()
         self.leases.clear()
         self.open()
-        self.engine.upkeep.count()
+        self.engine.maintenance.recount()
 
     # -------------------------------------------------------------------------- comparisons
 

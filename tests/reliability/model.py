@@ -116,7 +116,7 @@ class Queue:
 
     def suspects(self, group: Group, now: int) -> list[int]:
         """Return the messages that were being delivered when their host died, if one may go."""
-        if any(standing.suspect_out for standing in group.standings.values()):
+        if any(standing.suspect_leased for standing in group.standings.values()):
             return []
         return sorted(
             message.seq
@@ -174,7 +174,7 @@ class Queue:
         standing.place = None
         standing.token = object()
         standing.deadline = deadline
-        standing.suspect_out, standing.suspect = standing.suspect, False
+        standing.suspect_leased, standing.suspect = standing.suspect, False
         standing.cut_off = False
         if message.expires is not None and message.expires <= now:
             self.bury(group, seq, "expired", now)
@@ -186,7 +186,7 @@ class Queue:
     def settle(self, group: Group, seq: int, now: int) -> None:
         standing = group.of(seq)
         standing.token, standing.settled_at = None, now
-        standing.suspect_out = standing.suspect = False
+        standing.suspect_leased = standing.suspect = False
         if self.retain is None:
             self.drop_if_settled(seq)
 
@@ -211,20 +211,20 @@ class Queue:
             self.bury(group, seq, "max_attempts", now)
             return
         standing.token = None
-        standing.suspect_out = False
+        standing.suspect_leased = False
         standing.retry = now + delay
 
     def release(self, group: Group, seq: int) -> None:
         standing = group.of(seq)
         standing.token = None
         standing.attempt -= 1
-        standing.suspect, standing.suspect_out = standing.suspect_out, False
+        standing.suspect, standing.suspect_leased = standing.suspect_leased, False
         standing.cut_off = standing.suspect  # the last attempt that counts is the one cut off
 
     def to_tail(self, group: Group, seq: int, now: int, place: int, *, counts: bool) -> bool:
         """Give a message back behind all others; return whether it got that place."""
         standing = group.of(seq)
-        moves = self.messages[seq].key is None and (counts or not standing.suspect_out)
+        moves = self.messages[seq].key is None and (counts or not standing.suspect_leased)
         if counts:
             self.fail(group, seq, now, 0)
             moves = moves and not group.has_settled(seq)
@@ -304,7 +304,7 @@ class Queue:
                 if standing.token is not None:
                     standing.token, standing.retry = None, 0
                     standing.crashes += 1
-                    standing.cut_off, standing.suspect_out = True, False
+                    standing.cut_off, standing.suspect_leased = True, False
         self._reopened()
 
     def _reopened(self) -> None:

@@ -14,7 +14,7 @@ from pathlib import Path
 import msgspec
 
 from embedq import Broker
-from embedq.broker.desk import Desk
+from embedq.broker.engine import Engine
 from embedq.broker.host import open_engine
 from embedq.storage.rows import REDRIVEN_FROM
 from embedq.storage.sqlite import SqliteStore
@@ -36,40 +36,40 @@ def bury(path: Path, count: int) -> None:
     Every tenth has another reason, and must not be moved. They are buried with SQL: by rejecting
     each, a hundred thousand take a minute.
     """
-    with open_engine(path, durability="normal", upkeep=False) as desk:
-        queue = desk.queue(QUEUE)
-        group = desk.group(queue)
+    with open_engine(path, durability="normal", upkeep=False) as engine:
+        queue = engine.queue(QUEUE)
+        group = engine.group(queue)
         for first in range(0, count, _PART):
             numbers = range(first, min(first + _PART, count))
-            desk.put_many(queue, [b"%d" % number for number in numbers])
-        assert isinstance(desk.store, SqliteStore)
-        with desk.writer.lock:
-            desk.store.connection.execute("BEGIN")
-            desk.store.connection.execute(_BURY, (group.id,))
-            desk.store.connection.execute("DELETE FROM msg")
-            desk.store.connection.execute("COMMIT")
-            desk.rebuild(group)
-        desk.upkeep.count()
+            engine.put_many(queue, [b"%d" % number for number in numbers])
+        assert isinstance(engine.store, SqliteStore)
+        with engine.writer.lock:
+            engine.store.connection.execute("BEGIN")
+            engine.store.connection.execute(_BURY, (group.id,))
+            engine.store.connection.execute("DELETE FROM msg")
+            engine.store.connection.execute("COMMIT")
+            engine.rebuild(group)
+        engine.maintenance.recount()
 
 
-def problems(desk: Desk, count: int) -> list[str]:
+def problems(engine: Engine, count: int) -> list[str]:
     """Say which letters are lost, doubled, or moved though they did not fit."""
-    queue = desk.queues[QUEUE]
+    queue = engine.queues[QUEUE]
     found: Counter[int] = Counter()
     told: list[str] = []
     after = 0
-    while rows := desk.store.range(queue.id, after, _PART):
+    while rows := engine.store.range(queue.id, after, _PART):
         after = rows[-1].seq
         for row in rows:
             number = int(row.body)
             found[number] += 1
             headers = {} if row.headers is None else msgspec.msgpack.decode(row.headers)
-            if headers != {REDRIVEN_FROM: desk.ids.encode(number + 1)}:
+            if headers != {REDRIVEN_FROM: engine.ids.encode(number + 1)}:
                 told.append(f"{number} does not say where it comes from")
             if row.body.endswith(b"7"):
                 told.append(f"{number} was moved, though it did not fit")
     after = 0
-    while letters := desk.store.dead(queue.id, after, _PART):
+    while letters := engine.store.dead(queue.id, after, _PART):
         after = letters[-1].id
         found.update(int(letter.body) for letter in letters)
     told += [f"{number} is lost" for number in range(count) if not found[number]]

@@ -11,11 +11,11 @@ from typing import TYPE_CHECKING, Any
 from hypothesis import strategies as st
 from hypothesis.stateful import RuleBasedStateMachine, precondition, rule
 
-from embedq.broker.endings import RELEASED_TO_TAIL, Ending, Failed
+from embedq.broker.dispositions import RELEASED_TO_TAIL, Disposition, Nack
+from embedq.broker.engine import Engine
+from embedq.broker.state import Lease
 
 if TYPE_CHECKING:
-    from embedq.broker.desk import Desk
-    from embedq.broker.leases import Lease
     from tests.reliability.model import Queue
 
 picks = st.lists(st.integers(0, 30), min_size=1, max_size=5)
@@ -24,7 +24,7 @@ picks = st.lists(st.integers(0, 30), min_size=1, max_size=5)
 class TailRules(RuleBasedStateMachine):
     """The base of the machine."""
 
-    engine: Desk
+    engine: Engine
     model: dict[str, Queue]
     leases: list[Any]
 
@@ -39,7 +39,7 @@ class TailRules(RuleBasedStateMachine):
     @rule(numbers=picks, held=st.booleans(), counts=st.booleans())
     def to_tail(self, numbers: list[int], *, held: bool, counts: bool) -> None:
         leases, good, fresh = self.settle(numbers, held=held)
-        ending: Ending = Failed(tail=True) if counts else RELEASED_TO_TAIL
+        ending: Disposition = Nack(tail=True) if counts else RELEASED_TO_TAIL
         for lease, queue, side, _ in good:  # each in its own commit: the order is that of calls
             before = self.engine.store.last_seq
             assert self.engine.settle([(lease, ending)]) == []

@@ -69,13 +69,13 @@ def check_a_lease(host: Host, jump: float) -> None:
     (lease,) = host.claim(lease_s=30)
     host.clock.advance(10)
     host.clock.jump(jump)
-    host.engine.upkeep.round()
+    host.engine.maintenance.run_once()
     assert lease.is_held
     host.clock.advance(19)
-    host.engine.upkeep.round()
+    host.engine.maintenance.run_once()
     assert lease.is_held
     host.clock.advance(1)
-    host.engine.upkeep.round()
+    host.engine.maintenance.run_once()
     assert not lease.is_held
     with pytest.raises(StaleLease):
         host.engine.ack(lease)
@@ -102,7 +102,7 @@ def test_a_lease_is_extended_by_the_time_that_really_passes(host, jump):
     host.clock.jump(jump)
     host.engine.extend(lease, 30)
     host.clock.advance(29)
-    assert host.engine.end_leases() == 0
+    assert host.engine.expire_leases() == 0
     host.engine.ack(lease)
     assert host.queue.stored == 0
 
@@ -136,7 +136,7 @@ def test_a_time_to_live_moves_with_the_clock(host):
     host.put(expires_at_ms=host.hour)
     host.put(expires_at_ms=host.hour + 2 * 24 * HOUR_MS)
     host.clock.jump(DAY)
-    host.engine.upkeep.round()
+    host.engine.maintenance.run_once()
     assert host.seqs() == [2]
     assert host.engine.store.dead_letter(1, host.group.id).reason == "expired"
 
@@ -159,7 +159,7 @@ def test_history_and_dedup_keys_move_with_the_clock_and_lose_nothing(host, jump)
     host.engine.ack(*host.engine.claim(group))
     first = host.put(dedup_key="d")
     host.clock.jump(jump)
-    host.engine.upkeep.round()
+    host.engine.maintenance.run_once()
     assert kept.stored == (1 if jump < 0 else 0)
     assert (host.put(dedup_key="d") == first) == (jump < 0)
 
@@ -167,15 +167,15 @@ def test_history_and_dedup_keys_move_with_the_clock_and_lose_nothing(host, jump)
 @jumps
 def test_upkeep_does_not_run_in_circles(host, jump):
     """With what is due a day ago, or in a day, it still rests between two looks."""
-    upkeep = host.engine.upkeep
+    upkeep = host.engine.maintenance
     host.put(available_at_ms=host.hour)
     host.put()
     host.claim(lease_s=600)
     host.clock.jump(jump)
     for _ in range(3):
-        upkeep.round()
-        assert upkeep.trouble is None
-        assert upkeep._pause() >= 0.9
+        upkeep.run_once()
+        assert upkeep.last_error is None
+        assert upkeep._sleep_time() >= 0.9
 
 
 @pytest.mark.parametrize("seed", range(8))
@@ -202,14 +202,14 @@ def test_a_clock_that_is_never_right_loses_nothing(host, seed):
                 elif rng.random() < 0.5:
                     host.engine.fail(lease, None, rng.choice((0, 1, 60)))
         elif wish < 0.95:
-            host.engine.upkeep.round()
+            host.engine.maintenance.run_once()
         else:
             host.engine.close()
             host.open()
     host.clock.jump(30 * DAY)
     host.clock.advance(DAY)
     for _ in range(len(put)):
-        host.engine.upkeep.round()
+        host.engine.maintenance.run_once()
         for lease in host.claim():
             assert lease.seq not in acked
             acked.add(lease.seq)

@@ -79,8 +79,8 @@ def check_a_running_handler(world: World, jump: float) -> None:
     world.broker.start()
     world.until(lambda: world.seen)
     world.clock.ahead += jump
-    desk: Any = world.broker.desk
-    (lease,) = desk.queues["orders"].groups[0].leases.values()
+    engine: Any = world.broker.engine
+    (lease,) = engine.queues["orders"].groups[0].leases.values()
     first = lease.deadline
     # Renewed, not once but again and again, by the time that really passes.
     world.until(lambda: lease.deadline > first + 0.4 or len(world.seen) > 1)
@@ -164,7 +164,7 @@ def test_a_retry_moves_with_the_clock(world):
 
     orders.put("a")
     world.broker.start()
-    world.until(lambda: world.broker.desk.events.count("retried"))
+    world.until(lambda: world.broker.engine.events.count("retried"))
     world.clock.ahead += DAY
     world.until(world.done)
     assert world.seen == [("a", 1), ("a", 2)]

@@ -14,17 +14,15 @@ import pytest
 from hypothesis import Phase, settings
 from hypothesis.stateful import run_state_machine_as_test
 
-from embedq.broker import direct, engine as engine_room
-from embedq.broker.changes import NewGroup
-from embedq.broker.direct import Handing, PutMessages
-from embedq.broker.engine import Engine
-from embedq.broker.intake import row_of
-from embedq.broker.leases import Lease
-from embedq.broker.ready import ReadyIndex
-from embedq.broker.settling import Settle
-from embedq.broker.state import GroupState
-from embedq.broker.timeline import Timeline
-from embedq.broker.waiting import Waiters
+from embedq.broker.acks import SettleTask
+from embedq.broker.encoding import row_from_draft
+from embedq.broker import engine as engine_module, put as put_module
+from embedq.broker.claim import abandon_wait
+from embedq.broker.refill import advance_key
+from embedq.broker.put import Handoff, RowsPut
+from embedq.broker.ready import ReadyIndex, Timeline
+from embedq.broker.registry import DeclareGroupTask
+from embedq.broker.state import GroupState, Lease, Waiters
 from embedq.errors import EmbedqError
 from embedq.storage import tail
 from tests.reliability.engine_machine import EngineMachine
@@ -116,38 +114,38 @@ def _offer_it_too(handing, put, positions, now):
 
 
 def _old_place(index, _due, seq, entry):
-    index.give_back(seq, entry)
+    index.requeue(seq, entry)
 
 
 def _last_in_first_out(priority, place):
     return DUE_OF(priority, 10**15 - place)
 
 
-def _just_leave(desk, waiters, waiter):
-    waiters.leave(waiter)
+def _just_leave(engine, waiters, waiter):
+    waiters.remove(waiter)
 
 
-SHARE, DUE_OF = Handing.share, tail.due_of
-ENTRY_AT, PUT_PLAIN, SUSPECT = Lease.entry_at, ReadyIndex.put_plain, ReadyIndex.suspect
-ROW_OF, COUNT_SETTLED = row_of, GroupState.count_settled
+SHARE, DUE_OF = Handoff.assign, tail.due_of
+ENTRY_AT, PUT_PLAIN, SUSPECT = Lease.requeue_entry, ReadyIndex.put_plain, ReadyIndex.suspect
+ROW_OF, COUNT_SETTLED = row_from_draft, GroupState.count_settled
 
 MISTAKES = {
-    "a stale token counts": (Settle, "prepare", _every_lease_counts),
+    "a stale token counts": (SettleTask, "prepare", _every_lease_counts),
     "a message is ready before its time": (Timeline, "pop_due", _early_pop),
-    "an attempt is forgotten": (Lease, "entry_at", _count_one_less),
-    "a retry has no priority": (Lease, "entry_at", _forget_priority),
+    "an attempt is forgotten": (Lease, "requeue_entry", _count_one_less),
+    "a retry has no priority": (Lease, "requeue_entry", _forget_priority),
     "the last of a batch comes first": (ReadyIndex, "put_plain", _overtake),
-    "the next of a key never moves": (Engine, "key_settled", lambda *_: None),
+    "the next of a key never moves": (advance_key, "__code__", (lambda *_: None).__code__),
     "the short way overlooks what is not plain": (ReadyIndex, "take_plain", _only_plain),
     "a crash does not count": (ReadyIndex, "suspect", _blame_nobody),
-    "a dedup key is forgotten": (engine_room, "row_of", _no_window),
+    "a dedup key is forgotten": (engine_module, "row_from_draft", _no_window),
     "a settlement counts twice": (GroupState, "count_settled", _settle_twice),
-    "what is given back is lost": (ReadyIndex, "give_back", lambda *_: None),
-    "a group begins too early": (NewGroup, "prepare", _from_the_beginning),
-    "a put overtakes what waits": (direct, "is_next", lambda _, group, now: bool(group.waiters)),
-    "what is handed over is offered, too": (Handing, "share", _offer_it_too),
-    "two of a key are handed over": (PutMessages, "_fitting", _all_at_once),
-    "who leaves keeps what it was handed": (direct, "leave", _just_leave),
+    "what is given back is lost": (ReadyIndex, "requeue", lambda *_: None),
+    "a group begins too early": (DeclareGroupTask, "prepare", _from_the_beginning),
+    "a put overtakes what waits": (put_module, "_can_hand_off", lambda _, group, now: bool(group.waiters)),
+    "what is handed over is offered, too": (Handoff, "assign", _offer_it_too),
+    "two of a key are handed over": (RowsPut, "_deliverable", _all_at_once),
+    "who leaves keeps what it was handed": (abandon_wait, "__code__", _just_leave.__code__),
     "the tail is the old place": (ReadyIndex, "to_tail", _old_place),
     "the tail is turned round": (tail, "due_of", _last_in_first_out),
     "nobody hears of a put": (Waiters, "wake", lambda waiters, count=1: None),

@@ -11,7 +11,7 @@ from unittest.mock import Mock
 
 import pytest
 
-from embedq.broker.endings import RELEASED_TO_TAIL
+from embedq.broker.dispositions import RELEASED_TO_TAIL
 from embedq.broker.engine import Engine
 from embedq.broker.host import open_engine
 from embedq.clock import VirtualClock

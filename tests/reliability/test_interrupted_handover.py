@@ -15,10 +15,10 @@ from functools import partial
 
 import pytest
 
-from embedq.broker.direct import Handing, leave
+from embedq.broker.claim import ClaimTask, abandon_wait
 from embedq.broker.host import open_engine
-from embedq.broker.moves import Claim
-from embedq.broker.waiting import Waiter, Waiters
+from embedq.broker.put import Handoff
+from embedq.broker.state import Waiter, Waiters
 from embedq.clock import VirtualClock
 from embedq.errors import EmbedqError
 from embedq.message import draft
@@ -42,86 +42,86 @@ class Counter:
 
     def __init__(self, path) -> None:
         self.clock = VirtualClock()
-        self.desk = open_engine(path, durability="normal", clock=self.clock, upkeep=False)
-        self.queue = self.desk.queue("orders")
-        self.other = self.desk.queue("others")
-        self.group = self.desk.group(self.queue)
+        self.engine = open_engine(path, durability="normal", clock=self.clock, upkeep=False)
+        self.queue = self.engine.queue("orders")
+        self.other = self.engine.queue("others")
+        self.group = self.engine.group(self.queue)
         self.waiters: list[Waiter] = []
 
     def wait(self, *mosts: int) -> None:
         """Let consumers wait; their threads are what `go_on` does."""
-        desk = self.desk
-        assert desk.claim(self.group) == []
+        engine = self.engine
+        assert engine.claim(self.group) == []
         self.waiters = [Waiter() for _ in mosts]
         for waiter, most in zip(self.waiters, mosts, strict=True):
-            task = Claim(desk, self.group, most, LEASE_S, desk.session, waiter=waiter)
-            desk.writer.run(task)
-            assert task.waits
+            task = ClaimTask(engine, self.group, most, LEASE_S, engine.session, waiter=waiter)
+            engine.writer.run(task)
+            assert task.enqueued
 
     def check_locks(self) -> None:
-        lock = self.desk.writer.lock
+        lock = self.engine.writer.lock
         assert lock.acquire(timeout=60), "a lock is still held"
         lock.release()
 
     def go_on(self) -> list[int]:
         """Let everybody take what came, who was woken; return the messages, with attempt 1."""
-        desk, group, came = self.desk, self.group, []
+        engine, group, came = self.engine, self.group, []
         for waiter in self.waiters:
-            woken, leases = waiter.wait(0), waiter.handed()
+            woken, leases = waiter.wait(0), waiter.handed_leases()
             if not woken:
                 assert not leases, "it was handed something, and not woken"
                 assert waiter in group.waiters._queue, "nobody will ever wake it"
                 continue
-            while leases or (leases := desk.claim(group, 9, LEASE_S)):
+            while leases or (leases := engine.claim(group, 9, LEASE_S)):
                 assert [lease.attempt for lease in leases] == [1] * len(leases)
                 came += [lease.seq for lease in leases]
-                desk.ack(*leases)
+                engine.ack(*leases)
                 leases = []
         return came
 
     def check(self) -> None:
         """Whatever is stored comes to somebody, at once, and nobody else holds anything."""
-        stored = [message.seq for message in self.desk.peek(self.queue, 99)]
+        stored = [message.seq for message in self.engine.peek(self.queue, 99)]
         came = self.go_on()
         assert sorted(came) == stored, f"{came} came at once, of {stored}"
         self.check_empty()
 
     def check_empty(self) -> None:
-        desk, queue, group = self.desk, self.queue, self.group
-        if not desk.counts_exact:
-            desk.upkeep.count()
+        engine, queue, group = self.engine, self.queue, self.group
+        if not engine.counts_exact:
+            engine.maintenance.recount()
         assert (queue.stored, group.settled, group.leases) == (0, 0, {})
-        rows = desk.store.connection.execute("SELECT * FROM delivery")  # type: ignore[attr-defined]
+        rows = engine.store.connection.execute("SELECT * FROM delivery")  # type: ignore[attr-defined]
         assert rows.fetchall() == []
         for waiter in self.waiters:
-            leave(desk, group.waiters, waiter)
+            abandon_wait(engine, group.waiters, waiter)
         assert not group.waiters
 
     def quiet(self) -> None:
         """Wait until the writing thread has nothing to do."""
         pause = threading.Event()
         for _ in range(_LAPS):
-            if self.desk.writer._tasks.empty():
+            if self.engine.writer._tasks.empty():
                 break
             pause.wait(0.005)
         self.check_locks()
 
 
 PUTS: dict[str, Callable[[Counter], object]] = {
-    "put": lambda c: c.desk.put(c.queue, b"one"),
-    "put_many(5)": lambda c: c.desk.put_many(c.queue, [b"many"] * 5),
-    "put_drafts": lambda c: c.desk.put_drafts(
+    "put": lambda c: c.engine.put(c.queue, b"one"),
+    "put_many(5)": lambda c: c.engine.put_many(c.queue, [b"many"] * 5),
+    "put_drafts": lambda c: c.engine.put_drafts(
         c.queue, [draft(b"a", priority=3), draft(b"b", ordering_key="k")]
     ),
-    "put that only wakes": lambda c: c.desk.put(c.queue, b"one"),
+    "put that only wakes": lambda c: c.engine.put(c.queue, b"one"),
 }
 
 #: Who enters next, and therefore has to tidy up.
 NEXT: tuple[Callable[[Counter], object], ...] = (
-    lambda c: c.desk.put(c.other, b"next"),
-    lambda c: c.desk.upkeep.wake_due(),
-    lambda c: c.desk.put_many(c.other, [b"next"] * 5),
-    lambda c: c.desk.upkeep.round(),
+    lambda c: c.engine.put(c.other, b"next"),
+    lambda c: c.engine.maintenance.wake_due(),
+    lambda c: c.engine.put_many(c.other, [b"next"] * 5),
+    lambda c: c.engine.maintenance.run_once(),
 )
 
 
@@ -132,8 +132,8 @@ def interrupt_everywhere(counter: Counter, name: str, *, crowded: bool, step: in
         counter.wait(1, 9)
         if "wakes" in name:
             for waiter in counter.waiters:
-                waiter.terms = None
-        counter.desk.writer._crowded = crowded
+                waiter.claim_options = None
+        counter.engine.writer._crowded = crowded
         try:
             struck = strike.during(lambda: PUTS[name](counter))
             counter.quiet()
@@ -158,7 +158,7 @@ def silence():
 def counter(tmp_path):
     one = Counter(tmp_path / "q.db")
     yield one
-    one.desk.close()
+    one.engine.close()
 
 
 @pytest.mark.parametrize("crowded", [False, True], ids=["alone", "in a crowd"])
@@ -181,31 +181,31 @@ class Served(Waiter):
 
 
 def test_an_interrupted_consumer_loses_nothing(counter):
-    desk, group = counter.desk, counter.group
+    engine, group = counter.engine, counter.group
     for strike in strikes(1, 1 if EVERY_POINT else 3):
         waiter = Served(counter)
-        struck = strike.during(partial(desk.exchange, group, timeout=5.0, waiter=waiter))
+        struck = strike.during(partial(engine.settle_and_claim, group, timeout=5.0, waiter=waiter))
         counter.quiet()
-        desk.put(counter.other, b"next")
+        engine.put(counter.other, b"next")
         # What was about to be returned was lost on the way: its lease ends.
-        counter.clock.advance(LEASE_S + desk.queue("orders").policy.lease_ms)
-        desk.end_leases()
-        stored = [message.seq for message in desk.peek(counter.queue, 99)]
-        leases = desk.claim(group, 9)
+        counter.clock.advance(LEASE_S + engine.queue("orders").policy.lease_ms)
+        engine.expire_leases()
+        stored = [message.seq for message in engine.peek(counter.queue, 99)]
+        leases = engine.claim(group, 9)
         assert [lease.seq for lease in leases] == stored, strike.where
-        desk.ack(*leases)
+        engine.ack(*leases)
         counter.check_empty()
         if not struck:
             return
 
 
 def _enter_first(handing, message_at):
-    handed = [waiter for waiter, _ in handing._shares]
+    handed = [waiter for waiter, _ in handing._assignments]
     HAND_OVER(handing, message_at)
     for waiter in handed:
-        leases, waiter.got = waiter.got, ()
+        leases, waiter.handoff = waiter.handoff, ()
         len(leases)  # a point where an exception may come
-        waiter.got = leases
+        waiter.handoff = leases
 
 
 def _pop_first(waiters, count=1):
@@ -215,10 +215,10 @@ def _pop_first(waiters, count=1):
         waiter.signal()
 
 
-HAND_OVER = Handing.hand_over
+HAND_OVER = Handoff.deliver
 MISTAKES = {
-    "who was taken out is not put back": (Handing, "undo", lambda handing: None, "put"),
-    "leases come before their holders know": (Handing, "hand_over", _enter_first, "put"),
+    "who was taken out is not put back": (Handoff, "undo", lambda handing: None, "put"),
+    "leases come before their holders know": (Handoff, "deliver", _enter_first, "put"),
     "who is woken is taken out first": (Waiters, "wake", _pop_first, "put that only wakes"),
 }
 
@@ -230,5 +230,5 @@ def test_the_harness_notices(tmp_path, monkeypatch, mistake):
     counter = Counter(tmp_path / "q.db")
     with pytest.raises((AssertionError, EmbedqError)):
         interrupt_everywhere(counter, put, crowded=False, step=1)
-    counter.desk.writer.close()
-    counter.desk.store.close(clean=False)
+    counter.engine.writer.close()
+    counter.engine.store.close(clean=False)

@@ -20,8 +20,7 @@ from unittest.mock import Mock
 
 import pytest
 
-from embedq.broker.desk import Desk
-from embedq.broker.endings import DONE
+from embedq.broker.dispositions import ACK
 from embedq.broker.engine import Engine
 from embedq.broker.host import open_engine
 from embedq.clock import VirtualClock
@@ -49,7 +48,7 @@ EVERY_POINT = bool(os.environ.get("EMBEDQ_TEST_EVERY_POINT") or os.environ.get("
 class Ground:
     """One queue that is filled, used and emptied again and again."""
 
-    engine: Desk
+    engine: Engine
 
     def __init__(self, folder: Any) -> None:
         self.folder = folder
@@ -111,7 +110,7 @@ class Ground:
         self.held = engine.claim(self.group, 1, LEASE_S)
 
     def exchange(self) -> None:
-        self.engine.exchange(self.group, [(self.held[0], DONE)], lease_s=LEASE_S)
+        self.engine.settle_and_claim(self.group, [(self.held[0], ACK)], lease_s=LEASE_S)
 
     def later(self) -> Engine:
         self.clock.advance(LEASE_S)
@@ -134,7 +133,7 @@ class Ground:
 
     def check_counts(self, stored: int, settled: int, leased: int) -> None:
         if not self.engine.counts_exact:
-            self.engine.upkeep.count()
+            self.engine.maintenance.recount()
         assert self.engine.counts_exact
         assert self.queue.stored == stored
         assert self.group.settled == settled
@@ -162,7 +161,7 @@ class Ground:
         late = self.engine.put(self.queue, b"late")
         assert late in self.stored
         self.clock.advance(LEASE_S + 5)
-        self.engine.end_leases()
+        self.engine.expire_leases()
         self.check_counts(len(self.stored), 0, 0)
         self.drain()
 
@@ -177,7 +176,7 @@ def _exchange_plain(ground: Ground) -> Callable[[], object]:
     assert index.streams[0].head, "the next one is not in memory"
     assert not index.top, "the short way is not taken"
     assert not index.entries, "the short way is not taken"
-    return ground.exchange
+    return ground.settle_and_claim
 
 
 OPERATIONS: dict[str, Operation] = {
@@ -194,16 +193,16 @@ OPERATIONS: dict[str, Operation] = {
     "claim(9)": lambda g: lambda: g.engine.claim(g.group, 9, LEASE_S),
     "ack(1)": lambda g: lambda: g.engine.ack(g.held[0]),
     "ack(4)": lambda g: lambda: g.engine.ack(*g.held),
-    "exchange": lambda g: g.exchange,
+    "exchange": lambda g: g.settle_and_claim,
     "exchange of plain ones": _exchange_plain,
     "fail": lambda g: lambda: g.engine.fail(g.held[0], None, 2.0),
     "reject": lambda g: lambda: g.engine.reject(g.held[0], "no"),
     "release": lambda g: lambda: g.engine.release(g.held),
     "extend": lambda g: lambda: g.engine.extend(g.held[0], 5),
     "cancel": lambda g: lambda: g.engine.cancel(g.queue, *g.stored),
-    "end_leases": lambda g: g.later().end_leases,
-    "round": lambda g: g.later().upkeep.round,
-    "count": lambda g: g.engine.upkeep.count,
+    "end_leases": lambda g: g.later().expire_leases,
+    "round": lambda g: g.later().maintenance.run_once,
+    "count": lambda g: g.engine.maintenance.recount,
 }
 
 #: Who enters next, and therefore has to tidy up.
@@ -212,8 +211,8 @@ NEXT: tuple[Callable[[Ground], object], ...] = (
     lambda g: g.engine.claim(g.group, 3, LEASE_S),
     lambda g: g.engine.put_many(g.queue, [b"next"] * 5),
     lambda g: g.ack_last(),
-    lambda g: g.engine.upkeep.round(),
-    lambda g: g.engine.upkeep.count(),
+    lambda g: g.engine.maintenance.run_once(),
+    lambda g: g.engine.maintenance.recount(),
     lambda g: g.reopen_clean(),
     lambda g: g.reopen_crashed(),
 )

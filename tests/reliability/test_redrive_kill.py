@@ -11,8 +11,8 @@ from pathlib import Path
 import pytest
 
 from embedq import Broker
-from embedq.broker.deadletters import CHUNK, RedriveChunk
-from embedq.broker.desk import Desk
+from embedq.broker.dead_letters import DEAD_LETTER_BATCH, RedriveTask
+from embedq.broker.engine import Engine
 from embedq.broker.host import open_engine
 from embedq.storage.ops import Op, PutRows
 from tests.conformance.scenario import row
@@ -53,25 +53,25 @@ def test_a_killed_redrive_of_many_letters_goes_on_and_none_is_lost_or_doubled(
     redriving.bury(path, COUNT)
     for progress in (COUNT // 5, COUNT // 7):
         told = killed_at(path, progress)
-        with open_engine(path, upkeep=False) as desk:
-            desk.upkeep.count()
-            assert redriving.problems(desk, COUNT) == []
-            moved = desk.queues["orders"].stored
-            assert moved == COUNT - desk.queues["orders"].dead
+        with open_engine(path, upkeep=False) as engine:
+            engine.maintenance.recount()
+            assert redriving.problems(engine, COUNT) == []
+            moved = engine.queues["orders"].stored
+            assert moved == COUNT - engine.queues["orders"].dead
             assert moved >= told
-            assert moved % CHUNK == 0
+            assert moved % DEAD_LETTER_BATCH == 0
     broker = Broker(path, durability="normal")
     orders = broker.queue("orders")
     left = orders.stats().dead
     assert 0 < COUNT - left < FITTING
     assert len(orders.dead.redrive(reason="rejected")) == FITTING - (COUNT - left)
-    assert isinstance(broker.desk, Desk)
-    assert redriving.problems(broker.desk, COUNT) == []
+    assert isinstance(broker.engine, Engine)
+    assert redriving.problems(broker.engine, COUNT) == []
     assert (orders.stats().dead, orders.stats().stored) == (COUNT - FITTING, FITTING)
     broker.stop()
 
 
-class Careless(RedriveChunk):
+class Careless(RedriveTask):
     """Puts the messages again, and forgets to take the letters away."""
 
     __slots__ = ()
@@ -89,13 +89,13 @@ def test_the_check_notices_letters_that_are_doubled_lost_or_of_another_origin(
 ) -> None:
     path = tmp_path / "q.db"
     redriving.bury(path, 10)
-    with open_engine(path, upkeep=False) as desk:
-        queue = desk.queue("orders")
-        assert redriving.problems(desk, 10) == []
-        letters = desk.store.dead(queue.id, 0, 10)
-        desk.writer.run(Careless(desk, queue, letters[:1]))
-        found = redriving.problems(desk, 10)
+    with open_engine(path, upkeep=False) as engine:
+        queue = engine.queue("orders")
+        assert redriving.problems(engine, 10) == []
+        letters = engine.store.dead(queue.id, 0, 10)
+        engine.writer.run(Careless(engine, queue, letters[:1]))
+        found = redriving.problems(engine, 10)
         assert found == ["0 does not say where it comes from", "0 is there 2 times"]
-        desk.writer.run(RedriveChunk(desk, queue, letters[7:8]))
-        assert "7 was moved, though it did not fit" in redriving.problems(desk, 10)
-        assert "10 is lost" in redriving.problems(desk, 11)
+        engine.writer.run(RedriveTask(engine, queue, letters[7:8]))
+        assert "7 was moved, though it did not fit" in redriving.problems(engine, 10)
+        assert "10 is lost" in redriving.problems(engine, 11)

@@ -15,11 +15,9 @@ from typing import Any
 from hypothesis import strategies as st
 from hypothesis.stateful import precondition, rule
 
-from embedq.broker import direct
-from embedq.broker.endings import DONE
-from embedq.broker.leases import Lease
-from embedq.broker.moves import Claim
-from embedq.broker.waiting import Waiter
+from embedq.broker.claim import ClaimTask, abandon_wait
+from embedq.broker.dispositions import ACK
+from embedq.broker.state import Lease, Waiter
 from embedq.limits import LIMITS
 from tests.reliability.engine_machine import LEASE_S, EngineMachine, groups, most, picks, queues
 
@@ -52,7 +50,7 @@ class WaitingMachine(EngineMachine):
     @rule(queue=queues, group=groups, most=most)
     def wait_for_messages(self, queue: str, group: str, most: int) -> None:
         if not self.claims(queue, group, most):
-            self.enlist(Waiting(queue, group, most, self.group(queue, group), Waiter()))
+            self.enqueue(Waiting(queue, group, most, self.group(queue, group), Waiter()))
 
     @rule(most=most)
     def wait_by_default(self, most: int) -> None:
@@ -66,9 +64,9 @@ class WaitingMachine(EngineMachine):
     def enlist(self, one: Waiting) -> None:
         """Let somebody wait whose claim has just found nothing."""
         engine = self.engine
-        task = Claim(engine, one.state, one.most, LEASE_S, engine.session, waiter=one.waiter)
+        task = ClaimTask(engine, one.state, one.most, LEASE_S, engine.session, waiter=one.waiter)
         engine.writer.run(task)
-        assert task.waits
+        assert task.enqueued
         self.waiting.append(one)
 
     @precondition(lambda self: self.leases)
@@ -84,8 +82,8 @@ class WaitingMachine(EngineMachine):
             return
         good = [entry for entry in dict.fromkeys(entries) if self.counts(*entry)]
         group, queue = entries[0][0].group, entries[0][1]
-        pairs = [(entry[0], DONE) for entry in entries]
-        found = self.engine.exchange(group, pairs, most, lease_s=LEASE_S)
+        pairs = [(entry[0], ACK) for entry in entries]
+        found = self.engine.settle_and_claim(group, pairs, most, lease_s=LEASE_S)
         assert {*found.stale} == {entry[0] for entry in entries} - {entry[0] for entry in good}
         for lease, name, side, _ in good:
             self.model[name].settle(side, lease.seq, self.now)
@@ -99,7 +97,7 @@ class WaitingMachine(EngineMachine):
     def give_up(self, number: int) -> None:
         if self.waiting:
             one = self.waiting.pop(number % len(self.waiting))
-            direct.leave(self.engine, one.state.waiters, one.waiter)
+            abandon_wait(self.engine, one.state.waiters, one.waiter)
 
     # ------------------------------------------------------------------- what threads would do
 
@@ -109,7 +107,7 @@ class WaitingMachine(EngineMachine):
         if filled is None or self.model[filled].paused:
             return
         for _ in range(len(self.waiting)):
-            self.engine.upkeep.wake_due()  # what became ready as time went by
+            self.engine.maintenance.wake_due()  # what became ready as time went by
             self.serve_all()
         for one in self.waiting:
             if one.queue == filled:
@@ -125,27 +123,27 @@ class WaitingMachine(EngineMachine):
 
     def next_to_go(self) -> Waiting | None:
         """Return who was handed something first, else somebody who was woken."""
-        handed = [one for one in self.waiting if one.waiter.handed()]
+        handed = [one for one in self.waiting if one.waiter.handed_leases()]
         if handed:
-            return min(handed, key=lambda one: one.waiter.handed()[0].counter)
+            return min(handed, key=lambda one: one.waiter.handed_leases()[0].counter)
         asleep = [waiter for one in self.waiting for waiter in one.state.waiters._queue]
         return next((one for one in self.waiting if one.waiter not in asleep), None)
 
     def serve_one(self, one: Waiting) -> None:
         self.waiting.remove(one)
-        got = one.waiter.handed()
+        got = one.waiter.handed_leases()
         if got:
             self.check_claim(one.queue, one.group, got, one.most, LEASE_S)
         # What others hold in hand was theirs before anything is given back: they go first.
-        if self.impatient and not any(other.waiter.handed() for other in self.waiting):
+        if self.impatient and not any(other.waiter.handed_leases() for other in self.waiting):
             self.impatient = False
             self.leave(one, got)
         elif not got and not self.claims(one.queue, one.group, one.most):
-            self.enlist(one)
+            self.enqueue(one)
 
     def leave(self, one: Waiting, got: list[Lease]) -> None:
         """Give back, without an attempt, what was handed over; pass a wake on."""
-        direct.leave(self.engine, one.state.waiters, one.waiter)
+        abandon_wait(self.engine, one.state.waiters, one.waiter)
         pause = threading.Event()
         for _ in range(self.laps):
             if not any(lease.is_held for lease in got):
@@ -161,7 +159,7 @@ class WaitingMachine(EngineMachine):
         model = self.model[one.queue]
         side = model.groups[one.group]
         if not any(
-            standing.suspect or standing.suspect_out for standing in side.standings.values()
+            standing.suspect or standing.suspect_leased for standing in side.standings.values()
         ):
             ready = [message.seq for message in model.ready(side, self.now)]
             assert ready == [], f"{ready} are ready, and {one} waits"

@@ -1,48 +1,40 @@
-"""Load waiting messages from the store into the ready index of a group.
+"""Loading of waiting messages from the store into a group's ready index.
 
-Knows: what a loaded message was up to before, and what may have changed since it was read.
-Does not know: SQL, who will get the message.
-
-Chunks are read outside the writer's lock and taken in under it. What changed in between hardly
-concerns them: a message beyond what memory has seen moves only through here. The exceptions are
-noted (times that were passed by, messages settled by id) or looked up again under the lock (keys,
-deliveries opened since this epoch began).
+Chunks are read outside the writer lock and merged under it. This is safe because a message that
+has not been loaded rarely changes. The exceptions are either tracked during the read (new due
+times, messages settled by id) or checked again under the lock (ordering keys, open deliveries).
 """
 
 from __future__ import annotations
 
 from functools import partial
-from typing import TYPE_CHECKING
 
-from embedq.broker import outsiders
-from embedq.broker.entry import Entry
+from embedq.broker.core import Core, emit_message_event
+from embedq.broker.crash_reports import host_crash_summary
+from embedq.broker.lease_recovery import adopt_delivery, count_open_delivery
+from embedq.broker.ready import Entry, Timeline
 from embedq.broker.state import GroupState
-from embedq.broker.telling import tell
-from embedq.broker.timeline import Timeline
 from embedq.lifecycle import Outcome
 from embedq.storage import reentry
 from embedq.storage.port import Load, LoadDue
 from embedq.storage.rows import Touched, Waiting
 
-if TYPE_CHECKING:
-    from embedq.broker.engine import Engine
 
-
-def feed(engine: Engine, group: GroupState, hungry: int | Timeline, most: int) -> None:
-    """Load the next chunk of what `ReadyIndex.hungry(most)` named. Called without the lock."""
+def refill_index(engine: Core, group: GroupState, source: int | Timeline, limit: int) -> None:
+    """Load the next chunk of what `ReadyIndex.needs_refill(limit)` named. Called without the lock."""
     reentry.check(group.loader, group.loading)
     with group.loader, group.loading:
-        if isinstance(hungry, Timeline):
-            _feed_timeline(engine, group, hungry)
+        if isinstance(source, Timeline):
+            _refill_timeline(engine, group, source)
         else:
-            _feed_stream(engine, group, hungry, most)
+            _refill_stream(engine, group, source, limit)
 
 
-def _feed_stream(engine: Engine, group: GroupState, level: int, most: int) -> None:
+def _refill_stream(engine: Core, group: GroupState, level: int, limit: int) -> None:
     index = group.index
     with engine.writer.entry, engine.writer.lock:
         engine.writer.settle()
-        if engine.writer.change(lambda: index.hungry(most, engine.now_ms())) != level:
+        if engine.writer.change(lambda: index.needs_refill(limit, engine.now_ms())) != level:
             return  # somebody else has loaded it while we waited
         stream = index.streams[level]
         generation = index.generation
@@ -54,11 +46,11 @@ def _feed_stream(engine: Engine, group: GroupState, level: int, most: int) -> No
         engine.writer.settle()
         if index.generation != generation:
             return
-        one = partial(admit, engine, group, now=engine.now_ms())
-        engine.writer.change(lambda: index.load(level, chunk, group.queue.last, one))
+        admit_one = partial(admit, engine, group, now=engine.now_ms())
+        engine.writer.change(lambda: index.load(level, chunk, group.queue.last, admit_one))
 
 
-def _feed_timeline(engine: Engine, group: GroupState, timeline: Timeline) -> None:
+def _refill_timeline(engine: Core, group: GroupState, timeline: Timeline) -> None:
     index = group.index
     with engine.writer.entry, engine.writer.lock:
         engine.writer.settle()
@@ -67,18 +59,18 @@ def _feed_timeline(engine: Engine, group: GroupState, timeline: Timeline) -> Non
         generation = index.generation
         after = timeline.request()
         index.begin_load()
-        late, tails = timeline is not index.delayed, timeline is index.tail
-        request = LoadDue(group.id, late, after, engine.load_chunk, tails)
+        is_retry, is_tail = timeline is not index.delayed, timeline is index.tail
+        request = LoadDue(group.id, is_retry, after, engine.load_chunk, is_tail)
     chunk = engine.store.load_due(request)
     with engine.writer.entry, engine.writer.lock:
         engine.writer.settle()
         if index.generation != generation or timeline.after != after or timeline.complete:
             return
-        one = partial(admit, engine, group, now=engine.now_ms())
-        engine.writer.change(lambda: index.load_due(timeline, chunk, one))
+        admit_one = partial(admit, engine, group, now=engine.now_ms())
+        engine.writer.change(lambda: index.load_due(timeline, chunk, admit_one))
 
 
-def admit(engine: Engine, group: GroupState, waiting: Waiting, now: int) -> None:
+def admit(engine: Core, group: GroupState, waiting: Waiting, now: int) -> None:
     """Put a message that was read from the store where it belongs. The lock is held."""
     index = group.index
     if waiting.key is not None:
@@ -101,8 +93,7 @@ def admit(engine: Engine, group: GroupState, waiting: Waiting, now: int) -> None
         else:
             index.place(waiting, entry, now)
     elif touched.epoch != engine.store.epoch:
-        heirs = engine.inheritance
-        if heirs is not None and heirs.adopt(engine, group, waiting, entry):
+        if adopt_delivery(engine, group, waiting.seq, entry):
             return
         _admit_left_open(engine, group, waiting, touched, entry, now)
     else:
@@ -110,37 +101,44 @@ def admit(engine: Engine, group: GroupState, waiting: Waiting, now: int) -> None
 
 
 def _admit_left_open(
-    engine: Engine, group: GroupState, waiting: Waiting, touched: Touched, entry: Entry, now: int
+    engine: Core, group: GroupState, waiting: Waiting, touched: Touched, entry: Entry, now: int
 ) -> None:
     """Take back what was being delivered when its host died: that was an attempt."""
-    outsiders.found_open(engine, group, touched, entry)
+    count_open_delivery(engine, group, touched, entry)
     attempt, crashes = entry.attempt, entry.crashes
     if not crashes:
         group.index.place(waiting, entry, now)
-        tell(engine, "lease_expired", group, waiting.seq, attempt=attempt)
+        emit_message_event(engine, "lease_expired", group, waiting.seq, attempt=attempt)
         return
     # Perhaps its fault, this time or an earlier one from which it was not done yet.
     group.index.suspect(waiting.seq, entry)
-    if entry.left_as is not Outcome.CRASHED:
-        tell(engine, "lease_expired", group, waiting.seq, attempt=attempt)
+    if entry.open_outcome is not Outcome.CRASHED:
+        emit_message_event(engine, "lease_expired", group, waiting.seq, attempt=attempt)
         return
     wanted = engine.events.wanted("crashed_delivery")
-    cause = engine.end_of(touched.epoch) if wanted else ""
-    told = (engine, "crashed_delivery", group, waiting.seq)
-    tell(*told, attempt=attempt, crashes=crashes, cause=cause)
-    tell(engine, "suspect", group, waiting.seq, crashes=crashes)
+    cause = host_crash_summary(engine, touched.epoch) if wanted else ""
+    emit_message_event(
+        engine,
+        "crashed_delivery",
+        group,
+        waiting.seq,
+        attempt=attempt,
+        crashes=crashes,
+        cause=cause,
+    )
+    emit_message_event(engine, "suspect", group, waiting.seq, crashes=crashes)
 
 
-def _admit_orphan(engine: Engine, group: GroupState, touched: Touched, entry: Entry) -> None:
+def _admit_orphan(engine: Core, group: GroupState, touched: Touched, entry: Entry) -> None:
     """Take back a delivery that nobody holds: the claim was interrupted after its commit."""
     latest = engine.store.latest(group.id, touched.seq)
     if latest is None or latest.ended is not None:
         return  # settled or failed since it was read; whoever did that has placed it
     entry.attempt, entry.crashes = latest.attempt - 1, latest.crashes
-    group.index.give_back(touched.seq, entry)
+    group.index.requeue(touched.seq, entry)
 
 
-def key_settled(engine: Engine, group: GroupState, key: str, seq: int) -> None:
+def advance_key(engine: Core, group: GroupState, key: str, seq: int) -> None:
     """The message of a key that moved is settled: let the next one move. The lock is held."""
     head = group.index.close_key(key, seq)
     if head is None:
@@ -149,4 +147,9 @@ def key_settled(engine: Engine, group: GroupState, key: str, seq: int) -> None:
     admit(engine, group, head, engine.now_ms())
     if group.waiters:
         group.waiters.wake()
-        engine.upkeep.expect(group.index.next_due())
+        engine.maintenance.wake_at(group.index.next_due())
+
+
+def rebuild_index(engine: Core, group: GroupState) -> None:
+    """Rebuild the group's ready index from the store. Requires the writer lock."""
+    group.rebuild(engine.store.open_deliveries(group.id, group.leases))

@@ -1,0 +1,225 @@
+"""Writer tasks that acknowledge, reject or release deliveries. See `retries` for failures."""
+
+from __future__ import annotations
+
+from collections.abc import Sequence
+
+from embedq.broker.core import Core
+from embedq.broker.dead_letters import record_dead_letter
+from embedq.broker.encoding import truncate_text
+from embedq.broker.redaction import safe_redactor
+from embedq.broker.refill import advance_key
+from embedq.broker.state import GroupState, Lease
+from embedq.lifecycle import Outcome, Reason
+from embedq.storage.ops import Ack as AckOp, Bury, Op, Release
+from embedq.storage.tail import ToTail
+from embedq.storage.writer import Task
+
+
+class SettleTask(Task):
+    """End leases of one group that still count; the others are left in `stale`."""
+
+    __slots__ = ("_engine", "_group", "_leases", "_valid", "stale")
+
+    def __init__(self, engine: Core, group: GroupState, leases: Sequence[Lease]) -> None:
+        super().__init__(16 * len(leases))
+        self._engine = engine
+        self._group = group
+        # A lease named twice is settled, and counted, once.
+        self._leases = leases if len(leases) == 1 else list(dict.fromkeys(leases))
+        self._valid: list[Lease] = []
+        self.stale: list[Lease] = []
+
+    def prepare(self) -> Sequence[Op]:
+        """Take every lease out of the table: a stale one changes nothing (P6).
+
+        So of two settlements that meet in one commit the second finds its lease stale.
+        """
+        table = self._group.leases
+        leases = self._leases
+        self._valid = [lease for lease in leases if table.get(lease.seq) is lease]
+        self.stale = []  # an earlier try, whose commit failed, may have found others
+        if len(self._valid) != len(leases):
+            self.stale = [lease for lease in leases if table.get(lease.seq) is not lease]
+        for lease in self._valid:
+            del table[lease.seq]
+        return self.ops() if self._valid else ()
+
+    def undo(self) -> None:
+        """Put the leases back: they still count."""
+        for lease in self._valid:
+            self._group.add_lease(lease)
+
+    def ops(self) -> Sequence[Op]:
+        """Return what to commit for the valid leases."""
+        raise NotImplementedError
+
+
+class AckTask(SettleTask):
+    """The messages are done."""
+
+    __slots__ = ("_op",)
+
+    def ops(self) -> Sequence[Op]:
+        """Return one Ack."""
+        seqs = [lease.seq for lease in self._valid]
+        self._op = AckOp(self._group.id, self._engine.now_ms(), seqs)
+        return (self._op,)
+
+    def apply(self) -> None:
+        """End the leases, count, and let the next message of each key move."""
+        if not self._valid:
+            return
+        group = self._group
+        with_entry = [lease for lease in self._valid if lease.entry is not None]
+        group.acked += len(self._valid)
+        group.count_settled(len(self._valid), self._op.removed)
+        for lease in with_entry:
+            if lease.is_suspect:
+                group.suspect_ended()
+            if lease.key is not None:
+                advance_key(self._engine, group, lease.key, lease.seq)
+        if group.index.suspects:
+            group.waiters.wake()  # one may have waited for the last of the others to end
+
+
+class RejectTask(SettleTask):
+    """Dead-letter messages now, whatever attempts are left."""
+
+    __slots__ = ("_detail", "_moved_by", "_ops", "_reason", "cause", "outcome")
+
+    def __init__(
+        self,
+        engine: Core,
+        group: GroupState,
+        leases: Sequence[Lease],
+        reason: Reason,
+        detail: str,
+        moved_by: str,
+    ) -> None:
+        super().__init__(engine, group, leases)
+        self._reason = reason
+        # Written by handlers and clients: any text may come, of any size.
+        self._detail = truncate_text(safe_redactor(engine.redact)(detail))
+        self._moved_by = truncate_text(moved_by)
+        self.outcome = Outcome.FAILED
+        self.cause: bytes | None = None
+        self._ops: list[Bury] = []
+
+    def ops(self) -> Sequence[Op]:
+        """Return a Bury for each."""
+        now = self._engine.now_ms()
+        self._ops = [
+            Bury(
+                self._group.id,
+                lease.seq,
+                now,
+                self._reason,
+                self._detail,
+                self._moved_by,
+                outcome=self.outcome,
+                error=self.cause,
+            )
+            for lease in self._valid
+        ]
+        return self._ops
+
+    def apply(self) -> None:
+        """End the leases and count the dead."""
+        if not self._valid:
+            return
+        for lease, op in zip(self._valid, self._ops, strict=True):
+            self._group.remove_lease(lease)
+            record_dead_letter(self._engine, self._group, op, lease.key)
+
+
+class ReleaseTask(SettleTask):
+    """Give messages back as if they had never been delivered: no attempt is counted."""
+
+    __slots__ = ()
+
+    def ops(self) -> Sequence[Op]:
+        """Return one Release."""
+        deliveries = [(lease.seq, lease.attempt) for lease in self._valid]
+        return (Release(self._group.id, deliveries),)
+
+    def apply(self) -> None:
+        """Put them back, wake who waits, tell."""
+        if not self._valid:
+            return
+        group = self._group
+        for lease in self._valid:
+            group.remove_lease(lease)
+            self._requeue(lease)
+        count = len(self._valid)
+        if group.waiters:
+            group.waiters.wake(count)
+        self._engine.events.emit(
+            "released", times=count, queue=group.queue.name, group=group.name, count=count
+        )
+
+    def _requeue(self, lease: Lease) -> None:
+        """Put one back at its old place."""
+        entry = lease.requeue_entry(lease.attempt - 1)
+        if lease.is_suspect:
+            self._group.index.suspect(lease.seq, entry)
+        else:
+            self._group.index.requeue(lease.seq, entry)
+
+
+class ReleaseToTailTask(ReleaseTask):
+    """Give messages back behind all that wait now, in this order; no attempt is counted.
+
+    One with an ordering key keeps its place among its key, and one that was being delivered when
+    its host died waits for its turn to be tried alone.
+    """
+
+    __slots__ = ("_moved",)
+
+    def ops(self) -> Sequence[Op]:
+        """Return one operation for each that moves, and one Release for the others."""
+        group, now = self._group, self._engine.now_ms()
+        self._moved: dict[Lease, ToTail] = {}
+        in_place: list[tuple[int, int]] = []
+        for lease in self._valid:
+            if lease.key is None and not lease.is_suspect:
+                self._moved[lease] = tail_op(group, lease, now)
+            else:
+                in_place.append((lease.seq, lease.attempt))
+        release = [Release(group.id, in_place)] if in_place else []
+        return [*self._moved.values(), *release]
+
+    def _requeue(self, lease: Lease) -> None:
+        """Put one where it belongs."""
+        op = self._moved.get(lease)
+        if op is None:
+            super()._requeue(lease)
+        else:
+            requeue_at_tail(self._group, lease, op, lease.attempt - 1)
+
+
+class DropLeasesTask(ReleaseTask):
+    """End deliveries of messages that left the store meanwhile."""
+
+    __slots__ = ()
+
+    def apply(self) -> None:
+        """End the leases; nothing comes back, and the next message of each key may move."""
+        for lease in self._valid:
+            self._group.remove_lease(lease)
+            if lease.key is not None:
+                advance_key(self._engine, self._group, lease.key, lease.seq)
+
+
+def tail_op(group: GroupState, lease: Lease, now: int) -> ToTail:
+    priority = 0 if lease.entry is None else lease.entry.priority
+    return ToTail(group.id, lease.seq, lease.attempt, priority, now)
+
+
+def requeue_at_tail(group: GroupState, lease: Lease, op: ToTail, attempt: int) -> None:
+    """Make a message ready at the place it got; at its old one if the store did not know of it."""
+    entry = lease.requeue_entry(attempt)
+    if op.due is None:
+        group.index.requeue(lease.seq, entry)
+    else:
+        group.index.to_tail(op.due, lease.seq, entry)

@@ -1,0 +1,361 @@
+"""Async drivers for puts, claims and settlements. Imported lazily because it loads asyncio.
+
+Tasks are always committed by the writer thread, because an fsync would block the event loop.
+"""
+
+from __future__ import annotations
+
+import asyncio
+from _thread import allocate_lock
+from collections import deque
+from collections.abc import Callable, Sequence
+from typing import TypeVar
+from weakref import WeakKeyDictionary, ref
+from zlib import crc32
+
+from embedq.broker.claim import (
+    ClaimRequest,
+    abandon_claim,
+    abandon_wait,
+    check_messages,
+    deliverable_leases,
+    settle_undeliverable,
+)
+from embedq.broker.core import Core
+from embedq.broker.encoding import body_too_large, check_batch
+from embedq.broker.idempotence import ExclusiveIdempotentRowsPut, IdempotentRowsPut, RequestLog
+from embedq.broker.leases import leases_by_group
+from embedq.broker.put import BoundedPut, PlainPut, PutRequest, needs_recount, queue_full
+from embedq.broker.refill import refill_index
+from embedq.broker.retries import CrashTask
+from embedq.broker.state import Lease, QueueState, Waiter, Waiters
+from embedq.errors import EmbedqError
+from embedq.message import Draft, ErrorInfo, Receipt
+from embedq.storage import answered
+from embedq.storage.ops import PutPlain
+from embedq.storage.rows import Row
+from embedq.storage.writer import Task, Writer
+
+T = TypeVar("T")
+_PendingPut = tuple[bytes, "asyncio.Future[int]"]
+
+
+class LoopBridge:
+    """Brings answers to one loop: one wake-up for all that are answered together."""
+
+    __slots__ = ("__weakref__", "_lock", "_loop", "_pending", "_scheduled")
+
+    def __init__(self, loop: asyncio.AbstractEventLoop) -> None:
+        # Weakly: `_bridges` keeps a bridge for as long as its loop is there, and no longer.
+        self._loop = ref(loop)
+        self._lock = allocate_lock()
+        self._pending: deque[asyncio.Future[None]] = deque()
+        self._scheduled = False
+
+    def resolve(self, future: asyncio.Future[None]) -> None:
+        """Complete a future of the loop soon. Called from any thread; never fails."""
+        self._pending.append(future)
+        with self._lock:
+            if self._scheduled:
+                return
+            loop = self._loop()
+            try:
+                if loop is not None:
+                    loop.call_soon_threadsafe(self._complete)
+            except RuntimeError:
+                loop = None
+            if loop is None:
+                # The loop is closed: whoever waited there is gone, too.
+                self._pending.clear()
+                return
+            self._scheduled = True  # last: interrupted before, the next answer schedules again
+
+    def _complete(self) -> None:
+        with self._lock:
+            self._scheduled = False
+        while self._pending:
+            future = self._pending.popleft()
+            if not future.done():
+                future.set_result(None)
+
+    answer = resolve  # TEMP-ALIAS answer -> resolve
+
+
+_bridges: WeakKeyDictionary[asyncio.AbstractEventLoop, LoopBridge] = WeakKeyDictionary()
+
+
+def current_bridge() -> tuple[asyncio.AbstractEventLoop, LoopBridge]:
+    """Return the running loop and its bridge."""
+    loop = asyncio.get_running_loop()
+    bridge = _bridges.get(loop)
+    if bridge is None:
+        bridge = _bridges[loop] = LoopBridge(loop)
+    return loop, bridge
+
+
+async def commit(writer: Writer, task: Task) -> None:
+    """Commit a task; raises what the store raised. Cancelled, the task is committed all the same.
+
+    A cancelled caller gets its CancelledError at once, and cannot know the outcome (P10).
+    """
+    loop, bridge = current_bridge()
+    future: asyncio.Future[None] = loop.create_future()
+    writer.send(task, lambda: bridge.resolve(future))
+    await future
+    if task.error is not None:
+        raise task.error
+
+
+async def _in_executor(function: Callable[..., T], *arguments: object) -> T:
+    """Call what reads or writes the file on another thread."""
+    return await asyncio.get_running_loop().run_in_executor(None, function, *arguments)
+
+
+class LoopWaiter(Waiter):
+    """A coroutine that waits."""
+
+    __slots__ = ("_bridge", "_future", "_loop")
+
+    def __init__(self) -> None:
+        super().__init__()
+        self._loop, self._bridge = current_bridge()
+        self._future: asyncio.Future[None] = self._loop.create_future()
+
+    @property
+    def is_abandoned(self) -> bool:  # type: ignore[override]  # it is read only
+        """Whether its loop was closed while it waited."""
+        return self._loop.is_closed()
+
+    def signal(self) -> None:
+        """Let `await_signal` return."""
+        self._bridge.resolve(self._future)
+
+    async def await_signal(self, timeout: float | None) -> bool:
+        """Wait to be woken; False: `timeout` seconds are over."""
+        done, _ = await asyncio.wait([self._future], timeout=timeout)
+        return bool(done)
+
+    def rearm(self) -> None:
+        """Be ready for another wait. The lock is held, or the waiter is not enlisted."""
+        self._future = self._loop.create_future()
+
+
+async def _await_until(
+    engine: Core, waiters: Waiters, waiter: LoopWaiter, deadline: float | None
+) -> bool:
+    """Wait, enlisted in `waiters`, to be woken. False: the time is over."""
+    try:
+        remaining = None if deadline is None else max(0.0, deadline - engine.monotonic())
+        if await waiter.await_signal(remaining):
+            waiter.rearm()
+            return True
+    except BaseException:
+        abandon_wait(engine, waiters, waiter)
+        raise
+    with engine.writer.entry, engine.writer.lock:
+        waiters.remove(waiter)
+        waiter.rearm()
+    return False
+
+
+async def arun_claim(request: ClaimRequest, waiter: LoopWaiter | None) -> list[Lease]:
+    """Async variant of `claim.run_claim`."""
+    engine, group = request.engine, request.group
+    while waiter is None or not waiter.cancelled:
+        leases = await _acommit_claim(request)
+        if leases or request.exhausted:
+            return leases
+        if request.claim.needs_refill is not None:
+            await _in_executor(
+                refill_index, engine, group, request.claim.needs_refill, request.limit
+            )
+        elif request.claim.enqueued and waiter is not None:
+            woken = await _await_until(engine, group.waiters, waiter, request.deadline)
+            if leases := request.after_wait(waiter, woken=woken):
+                waiter.handoff = ()
+                return leases
+    if request.settlement is not None:
+        await commit(engine.writer, request.settlement)
+        request.committed()
+    abandon_wait(engine, group.waiters, waiter)
+    return []
+
+
+async def _acommit_claim(request: ClaimRequest) -> list[Lease]:
+    engine = request.engine
+    task = request.next_task()
+    claim = request.claim
+    try:
+        await commit(engine.writer, task)
+        request.committed()
+        if claim.leases and claim.messages is None:
+            return await _in_executor(deliverable_leases, engine, claim)
+        good, bad = check_messages(engine, claim)
+        for lease, message in bad:
+            await _in_executor(settle_undeliverable, engine, lease, message)
+        return good
+    except BaseException:
+        abandon_claim(engine, request.group, claim)
+        if request.waiter is not None:
+            abandon_wait(engine, request.group.waiters, request.waiter)
+        raise
+
+
+async def settle_crashed(engine: Core, leases: Sequence[Lease], cause: ErrorInfo) -> None:
+    """Record a crash for deliveries whose worker died. Each group is one transaction."""
+    for group, group_leases in leases_by_group(leases).items():
+        await commit(engine.writer, CrashTask(engine, group, group_leases, cause))
+
+
+async def _arun_put(
+    request: PutRequest, waiter: LoopWaiter, wrap: Callable[[BoundedPut], Task] | None = None
+) -> BoundedPut:
+    """Async variant of `put.put_bounded`. Returns the task that stored the messages."""
+    engine, queue = request.engine, request.queue
+    if needs_recount(engine, queue):
+        await asyncio.to_thread(engine.maintenance.recount)
+    while True:
+        task = request.next_task(waiter)
+        try:
+            await commit(engine.writer, task if wrap is None else wrap(task))
+        except BaseException:
+            request.abandon(task)
+            raise
+        if request.is_stored(task):
+            return task
+        if task.enqueued:
+            request.may_wait = await _await_until(
+                engine, queue.blocked_puts, waiter, request.deadline
+            )
+        if waiter.cancelled:
+            request.abandon(task)
+            raise queue_full(queue)
+
+
+async def aput_drafts(
+    engine: Core, queue: QueueState, drafts: Sequence[Draft], timeout: float | None = None
+) -> list[Receipt]:
+    """Store messages with headers or options. See `Engine.put_drafts`."""
+    check_batch(queue, [len(draft.body) for draft in drafts], engine.limits)
+    task = await _arun_put(PutRequest.from_drafts(engine, queue, drafts, timeout), LoopWaiter())
+    return task.receipts()
+
+
+async def aput_idempotent(
+    engine: Core,
+    queue: QueueState,
+    rows: Sequence[Row],
+    *,
+    numbers: RequestLog,
+    n: int,
+    timeout: float | None,
+    waiter: LoopWaiter | None = None,
+) -> tuple[list[int], list[int]]:
+    """Store messages and record the result as request `n` of a session, in one commit.
+
+    The call waits up to `timeout` seconds for capacity if it has a `waiter`. Cancelling the waiter
+    ends the wait with QueueFull. If the call raises an EmbedqError, nothing was stored.
+
+    Returns:
+        The seqs, and the indexes of the rows that were duplicates.
+    """
+
+    def wrap(put: BoundedPut) -> Task:
+        task_type = ExclusiveIdempotentRowsPut if put.alone else IdempotentRowsPut
+        return task_type(put, numbers, n)
+
+    check_batch(queue, [len(row.body) for row in rows], engine.limits)
+    request = PutRequest(engine, queue, rows, 0 if waiter is None else timeout)
+    task = await _arun_put(request, waiter or LoopWaiter(), wrap)
+    return answered.of_rows(task.op)
+
+
+class PutBatcher:
+    """The plain puts of coroutines, whatever loop they run on."""
+
+    def __init__(self, engine: Core) -> None:
+        self._engine = engine
+        self._buffers: WeakKeyDictionary[asyncio.AbstractEventLoop, _LoopPutBuffer] = (
+            WeakKeyDictionary()
+        )
+
+    async def put(self, queue: QueueState, body: bytes, kind: int) -> int:
+        """Store a plain message; return its seq once it is durable. Raises what `put` raises."""
+        engine = self._engine
+        if len(body) > engine.limits.body_bytes:
+            raise body_too_large(queue, len(body), engine.limits)
+        if queue.policy.max_length is not None:
+            return (await aput_drafts(engine, queue, [Draft(body, kind)]))[0].seq
+        buffer = self._buffers.get(asyncio.get_running_loop())
+        if buffer is None:
+            buffer = _LoopPutBuffer(engine)
+            self._buffers[asyncio.get_running_loop()] = buffer
+        return await buffer.add(queue, body, kind)
+
+
+class _LoopPutBuffer:
+    """The plain puts of one loop's coroutines. Belongs to the loop's thread, does not keep it."""
+
+    __slots__ = ("_bridge", "_engine", "_max_bytes", "_max_messages", "_waiting")
+
+    def __init__(self, engine: Core) -> None:
+        self._engine = engine
+        _, self._bridge = current_bridge()
+        self._max_messages = engine.limits.batch_messages
+        self._max_bytes = engine.limits.group_max_bytes
+        self._waiting: dict[tuple[QueueState, int], list[_PendingPut]] = {}
+
+    def add(self, queue: QueueState, body: bytes, kind: int) -> asyncio.Future[int]:
+        """Take a message in; its seq comes once it is durable."""
+        loop = asyncio.get_running_loop()
+        future: asyncio.Future[int] = loop.create_future()
+        waiting = self._waiting
+        if not waiting:
+            loop.call_soon(self._flush)
+        puts = waiting.get((queue, kind))
+        if puts is None:
+            waiting[queue, kind] = [(body, future)]
+        else:
+            puts.append((body, future))
+        return future
+
+    def _flush(self) -> None:
+        """Hand over what this turn has brought."""
+        waiting, self._waiting = self._waiting, {}
+        for (queue, kind), puts in waiting.items():
+            batch: list[_PendingPut] = []
+            size = 0
+            for put in puts:
+                batch.append(put)
+                size += len(put[0])
+                if len(batch) >= self._max_messages or size >= self._max_bytes:
+                    self._send_batch(queue, kind, batch, size)
+                    batch, size = [], 0
+            if batch:
+                self._send_batch(queue, kind, batch, size)
+
+    def _send_batch(
+        self, queue: QueueState, kind: int, puts: list[_PendingPut], size: int
+    ) -> None:
+        items: list[int | bytes] = []
+        for body, _ in puts:
+            items.append(crc32(body))
+            items.append(body)
+        op = PutPlain(queue.id, self._engine.now_ms(), kind, items, len(puts))
+        task = PlainPut(self._engine, queue, op, size)
+        committed: asyncio.Future[None] = asyncio.get_running_loop().create_future()
+        committed.add_done_callback(lambda _: _resolve_puts(puts, op, task.error))
+        try:
+            self._engine.writer.send(task, lambda: self._bridge.resolve(committed))
+        except EmbedqError as error:
+            _resolve_puts(puts, op, error)
+
+
+def _resolve_puts(puts: list[_PendingPut], op: PutPlain, error: BaseException | None) -> None:
+    for seq, (_, future) in enumerate(puts, op.first):
+        if future.done():
+            continue  # its coroutine was cancelled; the message is stored all the same
+        if error is None:
+            future.set_result(seq)
+        else:
+            future.set_exception(error)

@@ -1,0 +1,464 @@
+"""Claims: lease the next messages of a group, verify them, and wait if none are ready."""
+
+from __future__ import annotations
+
+from collections.abc import Sequence
+from typing import NamedTuple
+from zlib import crc32
+
+from embedq.broker.acks import DropLeasesTask, RejectTask, ReleaseTask
+from embedq.broker.core import CompositeTask, Core, emit_message_event
+from embedq.broker.crash_reports import host_crash_error, host_crash_summary
+from embedq.broker.dead_letters import record_dead_letter
+from embedq.broker.encoding import checksum
+from embedq.broker.ready import Entry, Timeline
+from embedq.broker.refill import rebuild_index, refill_index
+from embedq.broker.settle import Settlement, SettlePairs
+from embedq.broker.state import ClaimOptions, GroupState, Lease, Waiter, Waiters
+from embedq.errors import GroupNotFound
+from embedq.lifecycle import Outcome, Reason
+from embedq.storage.ops import Again, Bury, Op, Start
+from embedq.storage.rows import Stored
+from embedq.storage.writer import Task
+
+#: Bytes of a body from which on a queue's bodies are read outside the lock.
+LARGE_BODY_BYTES = 64 * 1024
+
+
+class ClaimResult(NamedTuple):
+    """What an exchange got, and which of the leases it was to settle no longer counted."""
+
+    leases: list[Lease]
+    stale: list[Lease]
+
+
+class ClaimTask(Task):
+    """Lease the next messages of a group."""
+
+    __slots__ = (
+        "_dead_letters",
+        "_engine",
+        "_group",
+        "_index_was_empty",
+        "_lease_s",
+        "_limit",
+        "_order",
+        "_others",
+        "_session",
+        "_start",
+        "enqueued",
+        "leases",
+        "needs_refill",
+        "should_retry",
+        "waiter",
+    )
+
+    _start: Start | None
+
+    def __init__(
+        self,
+        engine: Core,
+        group: GroupState,
+        limit: int,
+        lease_s: float,
+        session: int | None,
+        *,
+        waiter: Waiter | None = None,
+    ) -> None:
+        super().__init__(limit * 64)
+        self._engine = engine
+        self._group = group
+        self._limit = limit
+        self._lease_s = lease_s
+        self._session = session
+        self.leases: list[Lease] = []
+        #: Whether there was anything to do;
+        #: what to load: a priority, a timeline, None.
+        self.should_retry = False
+        self.needs_refill: int | Timeline | None = None
+        #: Who waits if there is nothing. None: nobody, or somebody who has given up meanwhile.
+        self.waiter = waiter
+        #: Whether nothing was ready and the waiter was enlisted.
+        self.enqueued = False
+
+    def prepare(self) -> Sequence[Op]:
+        """Take messages out of the ready index."""
+        group, engine = self._group, self._engine
+        self._dead_letters: list[tuple[Bury, Entry]] = []
+        self._others: list[tuple[int, Entry]] = []
+        self._order: list[int] = []
+        self.leases = []  # of an earlier try, whose commit failed: they count for nobody
+        self.should_retry = False
+        self._start = self.needs_refill = None
+        self._index_was_empty = False  # nothing is left in memory: what is there later, came later
+        if group.queue.paused:
+            return ()
+        now = engine.now_ms()
+        limit = self._limit
+        index = group.index
+        if group.isolated or index.suspects:
+            limit = group.limit_for_suspects(limit)
+            if not limit:
+                return ()
+        plain = index.take_plain(now) if limit == 1 else None
+        if plain is not None:
+            return self._start_deliveries([plain], [], now)
+        self.needs_refill = index.needs_refill(limit, now)
+        if self.needs_refill is not None:
+            return ()
+        fresh, others, self._order = index.take(limit, now)
+        if others:
+            others = self._drop_exhausted(others, now)
+        self._index_was_empty = not index.has_ready
+        return self._start_deliveries(fresh, others, now)
+
+    def _start_deliveries(
+        self, fresh: list[int], others: list[tuple[int, Entry]], now: int
+    ) -> Sequence[Op]:
+        self.should_retry = bool(fresh or others or self._dead_letters)
+        if not fresh and not others:
+            return [op for op, _ in self._dead_letters]
+        group, engine = self._group, self._engine
+        self._others = others
+        again = [
+            Again(
+                seq,
+                entry.attempt + 1,
+                entry.crashes,
+                host_crash_error(engine, entry.crashed_epoch),
+                entry.open_outcome,
+            )
+            for seq, entry in others
+        ]
+        counter = engine.next_counter(len(fresh) + len(again))
+        start = Start(group.id, now, self._session, counter, fresh, again)
+        start.reads = not group.queue.has_large_bodies
+        self._start = start
+        self._register(start)
+        return (self._start, *[op for op, _ in self._dead_letters])
+
+    def _drop_exhausted(
+        self, others: list[tuple[int, Entry]], now: int
+    ) -> list[tuple[int, Entry]]:
+        """Bury those whose attempts were used up by crashes; return the rest (P5)."""
+        group = self._group
+        policy = group.queue.policy
+        rest = []
+        for seq, entry in others:
+            max_attempts = group.max_attempts if entry.max_attempts is None else entry.max_attempts
+            crashed = bool(policy.max_crashes) and entry.crashes >= policy.max_crashes
+            if crashed or (max_attempts and entry.attempt >= max_attempts):
+                last_crashed = entry.crashes and entry.open_outcome is Outcome.CRASHED
+                reason = Reason.CRASHED if crashed or last_crashed else Reason.MAX_ATTEMPTS
+                detail = f"{entry.attempt} attempts started, {entry.crashes} crashes"
+                if entry.crashed_epoch:
+                    detail += (
+                        f"; the last: {host_crash_summary(self._engine, entry.crashed_epoch)}"
+                    )
+                op = Bury(self._group.id, seq, now, reason, detail, "host", entry.open_outcome)
+                op.error = host_crash_error(self._engine, entry.crashed_epoch)
+                self._dead_letters.append((op, entry))
+            else:
+                rest.append((seq, entry))
+        return rest
+
+    def _register(self, start: Start) -> None:
+        """Make the leases: from now on they count for the other tasks of the same commit."""
+        group = self._group
+        deadline = self._engine.monotonic() + self._lease_s
+        counter = start.counter
+        leases = [
+            Lease(group, seq, 1, number, deadline)
+            for number, seq in enumerate(start.fresh, counter)
+        ]
+        counter += len(leases)
+        for number, (seq, entry) in enumerate(self._others, counter):
+            lease = Lease(group, seq, entry.attempt + 1, number, deadline)
+            lease.entry = entry
+            leases.append(lease)
+        if self._order:
+            by_seq = {lease.seq: lease for lease in leases}
+            leases = [by_seq[seq] for seq in self._order if seq in by_seq]
+        self.leases = leases  # first: an interrupted caller gives back what it finds here
+        table = group.leases
+        for lease in leases:
+            table[lease.seq] = lease
+
+    def apply(self) -> None:
+        """Watch the leases."""
+        group = self._group
+        for op, entry in self._dead_letters:
+            if entry.suspect:
+                group.suspect_ended()
+            record_dead_letter(self._engine, group, op, entry.key)
+        start = self._start
+        if start is None:
+            waiter = self.waiter  # one look: `abandon` may clear it meanwhile, and then it leaves
+            if self._became_ready():
+                self.should_retry = True
+            elif waiter is not None and not self.should_retry and self.needs_refill is None:
+                self._enqueue(waiter)
+            return
+        group.delivered += len(self.leases)
+        self._engine.deadlines.add(self.leases[0].deadline, self.leases)
+
+    def _enqueue(self, waiter: Waiter) -> None:
+        group = self._group
+        if group not in group.queue.groups:
+            # It was removed since its claimant looked: nobody would ever wake who waits here.
+            self.should_retry = True
+            return
+        waiter.claim_options = ClaimOptions(group, self._limit, self._lease_s, self._session)
+        self.enqueued = group.waiters.enqueue(waiter)
+        group.queue.has_waiters = True
+        if self.enqueued:
+            self._engine.maintenance.wake_at(group.index.next_due())
+
+    def _became_ready(self) -> bool:
+        """Whether this very commit has brought a message, or the end of a suspect before others.
+
+        Whoever brought it could wake nobody: the claimant had looked, and did not wait yet.
+        """
+        group = self._group
+        if self.should_retry or group.queue.paused:
+            return False
+        if self._index_was_empty and self.waiter is not None and group.index.has_ready:
+            return True
+        return group.suspect_may_run and not group.leases
+
+    @property
+    def messages(self) -> list[Stored] | None:
+        """The messages, if the commit read them."""
+        return None if self._start is None else self._start.messages
+
+    def undo(self) -> None:
+        """Find what was taken again, from the store."""
+        rebuild_index(self._engine, self._group)
+
+
+class ClaimRequest:
+    """The state of one `settle_and_claim` call, shared by the sync and async drivers.
+
+    A call may need several commits. Only the first includes the settlement.
+    """
+
+    __slots__ = (
+        "claim",
+        "deadline",
+        "engine",
+        "group",
+        "lease_s",
+        "limit",
+        "session",
+        "settlement",
+        "stale",
+        "waiter",
+    )
+
+    def __init__(
+        self,
+        engine: Core,
+        group: GroupState,
+        pairs: SettlePairs,
+        limit: int,
+        lease_s: float | None,
+        session: int | None,
+    ) -> None:
+        self.engine = engine
+        self.group = group
+        self.limit = limit
+        self.lease_s = group.queue.policy.lease_ms / 1000 if lease_s is None else lease_s
+        self.session = session or engine.session
+        self.settlement: Settlement | None = Settlement(engine, pairs) if pairs else None
+        self.stale: list[Lease] = []
+        #: Enqueued if the next claim finds nothing. None if the call must not wait.
+        self.waiter: Waiter | None = None
+        self.deadline: float | None = None
+
+    def allow_wait(self, waiter: Waiter, timeout: float | None) -> None:
+        """Let the call wait up to `timeout` seconds for a message."""
+        self.waiter = waiter
+        self.deadline = None if timeout is None else self.engine.monotonic() + timeout
+
+    def next_task(self) -> Task:
+        """Return the next task to commit. Raises GroupNotFound if the group was removed."""
+        group = self.group
+        if group not in group.queue.groups:
+            raise GroupNotFound(f"group {group.name!r} of queue {group.queue.name!r} was removed")
+        claim = ClaimTask(
+            self.engine, group, self.limit, self.lease_s, self.session, waiter=self.waiter
+        )
+        self.claim = claim
+        return claim if self.settlement is None else CompositeTask([*self.settlement.tasks, claim])
+
+    def committed(self) -> None:
+        """Record the result of the settlement so that it is not committed again."""
+        if self.settlement is not None:
+            self.stale = self.settlement.stale
+            self.settlement = None
+
+    @property
+    def exhausted(self) -> bool:
+        """Whether an empty claim is final: there is no reason to retry, refill or wait."""
+        claim = self.claim
+        return not (claim.should_retry or claim.enqueued) and claim.needs_refill is None
+
+    def after_wait(self, waiter: Waiter, *, woken: bool) -> list[Lease]:
+        """Return the leases that a put handed off during the wait."""
+        if not woken:
+            self.waiter = None  # a wakeup may have raced with the timeout, so claim once more
+        return waiter.handed_leases()
+
+
+def run_claim(request: ClaimRequest, waiter: Waiter | None = None) -> list[Lease]:
+    """Run a claim request on the calling thread. `aio.arun_claim` is the async driver."""
+    if waiter is None:
+        return _claim_loop(request, None)
+    try:
+        leases = _claim_loop(request, waiter)
+    except BaseException:
+        abandon_wait(request.engine, request.group.waiters, waiter)
+        raise
+    waiter.woken = False
+    waiter.handoff = ()
+    return leases
+
+
+def _claim_loop(request: ClaimRequest, waiter: Waiter | None) -> list[Lease]:
+    engine, group = request.engine, request.group
+    while waiter is None or not waiter.cancelled:
+        leases = _commit_claim(request)
+        if leases or request.exhausted:
+            return leases
+        if request.claim.needs_refill is not None:
+            refill_index(engine, group, request.claim.needs_refill, request.limit)
+        elif request.claim.enqueued and waiter is not None:
+            woken = wait_until(engine, group.waiters, waiter, request.deadline)
+            if leases := request.after_wait(waiter, woken=woken):
+                return leases
+    if request.settlement is not None:
+        engine.writer.run(request.settlement)
+        request.committed()
+    abandon_wait(engine, group.waiters, waiter)
+    return []
+
+
+def _commit_claim(request: ClaimRequest) -> list[Lease]:
+    task = request.next_task()
+    try:
+        request.engine.writer.run(task)
+        request.committed()
+        return deliverable_leases(request.engine, request.claim)
+    except BaseException:
+        abandon_claim(request.engine, request.group, request.claim)
+        raise
+
+
+def wait_until(engine: Core, waiters: Waiters, waiter: Waiter, deadline: float | None) -> bool:
+    """Block until an enqueued waiter is woken. On timeout, dequeue it and return False."""
+    if waiter.wait(None if deadline is None else deadline - engine.monotonic()):
+        return True
+    with engine.writer.entry, engine.writer.lock:
+        if not waiters.remove(waiter):
+            waiter.reset()  # clear a signal that arrived after the timeout
+    return False
+
+
+def abandon_wait(engine: Core, waiters: Waiters, waiter: Waiter) -> None:
+    """A waiter gives up: whatever it was woken for, or handed, is for the next one."""
+    with engine.writer.entry, engine.writer.lock:
+        if not waiters.remove(waiter):
+            waiter.reset()
+            if waiter.woken:
+                waiter.woken = False
+                waiters.wake()
+        held, waiter.handoff = waiter.handed_leases(), ()
+    if held:
+        # Not waited for: who leaves may be a coroutine, or have been interrupted.
+        engine.pending_releases.send(ReleaseTask(engine, held[0].group, held))
+
+
+def abandon_claim(engine: Core, group: GroupState, claim: ClaimTask) -> None:
+    """Release the messages of a claim whose caller was interrupted."""
+    claim.waiter = None  # the claim may not have been committed yet
+    engine.pending_releases.send(ReleaseAbandonedTask(engine, group, claim))
+
+
+class ReleaseAbandonedTask(ReleaseTask):
+    """Release what a claim got whose caller was interrupted."""
+
+    __slots__ = ("_claim",)
+
+    def __init__(self, engine: Core, group: GroupState, claim: ClaimTask) -> None:
+        super().__init__(engine, group, ())
+        self._claim = claim
+
+    def prepare(self) -> Sequence[Op]:
+        """Look at the claim only now: it may have been waiting for the writer."""
+        self._leases: Sequence[Lease] = self._claim.leases
+        return super().prepare()
+
+
+def deliverable_leases(engine: Core, claim: ClaimTask) -> list[Lease]:
+    """Check the messages of new leases; settle those that cannot be delivered."""
+    good, bad = check_messages(engine, claim)
+    for lease, message in bad:
+        settle_undeliverable(engine, lease, message)
+    return good
+
+
+def check_messages(
+    engine: Core, claim: ClaimTask
+) -> tuple[list[Lease], list[tuple[Lease, Stored | None]]]:
+    """Give leases their messages; return them, and those that must not be delivered."""
+    leases = claim.leases
+    if not leases:
+        return leases, []
+    messages = claim.messages
+    if messages is None:
+        messages = engine.store.messages([lease.seq for lease in leases])
+    by_seq = {message[0]: message for message in messages}
+    now = engine.now_ms()
+    good: list[Lease] = []
+    bad: list[tuple[Lease, Stored | None]] = []
+    for lease in leases:
+        message = by_seq.get(lease.seq)
+        if message is None:
+            bad.append((lease, None))
+            continue
+        lease.message = message
+        body, headers = message.body, message.headers
+        expires = message.expires
+        try:
+            crc = crc32(body) if headers is None else crc32(body, crc32(headers))
+            valid = crc == message.crc and (expires is None or expires > now)
+        except TypeError:  # damaged in a way that makes a value one of another kind
+            valid = False
+        if not valid:
+            bad.append((lease, message))
+            continue
+        good.append(lease)
+        if len(body) > LARGE_BODY_BYTES:
+            lease.group.queue.has_large_bodies = True
+    return good, bad
+
+
+def _is_corrupt(message: Stored) -> bool:
+    try:
+        return message.crc != checksum(message.headers, message.body)
+    except TypeError:
+        return True
+
+
+def settle_undeliverable(engine: Core, lease: Lease, message: Stored | None) -> None:
+    """Settle a delivery that must not reach a consumer."""
+    group = lease.group
+    if message is None:  # cancelled meanwhile
+        engine.writer.run(DropLeasesTask(engine, group, [lease]))
+        return
+    if _is_corrupt(message):
+        emit_message_event(engine, "corrupt", group, lease.seq)
+        reason, detail = Reason.CORRUPT, "the stored checksum does not match the body"
+    else:
+        reason, detail = Reason.EXPIRED, "its time to live is over"
+    engine.writer.run(RejectTask(engine, group, [lease], reason, detail, "host"))

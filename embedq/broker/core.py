@@ -1,0 +1,198 @@
+"""The engine state, generic tasks and event helper that the modules of this package share."""
+
+from __future__ import annotations
+
+from collections.abc import Callable, Iterator, Sequence
+from typing import Protocol
+
+from embedq.broker.leases import Deadlines, PendingReleases, RecoveredLeases
+from embedq.broker.redaction import Redact
+from embedq.broker.state import GroupState, QueueState
+from embedq.errors import InvalidOption, shown
+from embedq.events import Events
+from embedq.ids import MessageIds
+from embedq.limits import Limits
+from embedq.storage.held import Lapse
+from embedq.storage.ops import Collect, Op
+from embedq.storage.port import Store
+from embedq.storage.writer import Task, Writer
+
+#: Called with (messages processed, total messages) after each batch.
+Progress = Callable[[int, int], object]
+
+
+class MaintenanceHooks(Protocol):
+    """The part of `Maintenance` that other modules call."""
+
+    last_error: Exception | None
+
+    def wake_at(self, due: int | None) -> None:
+        """Wake the maintenance thread by `due` (ms). Requires the writer lock."""
+
+    def recount(self) -> None:
+        """Recompute the message counts from the store."""
+
+
+class Core(Protocol):
+    """The engine's shared state. Modules in this package depend on it instead of on `Engine`."""
+
+    store: Store
+    writer: Writer
+    limits: Limits
+    events: Events
+    ids: MessageIds
+    queues: dict[str, QueueState]
+    deadlines: Deadlines
+    pending_releases: PendingReleases
+    monotonic: Callable[[], float]
+    opened_at: float
+    #: Number of messages that one refill reads from the store.
+    load_chunk: int
+    #: The session that owns deliveries to consumers in the host process.
+    session: int
+    #: The session that owns deliveries to listener clients.
+    listener_session: int
+    #: False from an unclean start or an interrupted commit until the next recount.
+    counts_exact: bool
+    #: Number of interrupted commits since the engine opened.
+    interruptions: int
+    #: Set after a failover if clients of the previous host may still be running.
+    recovered_leases: RecoveredLeases | None
+
+    @property
+    def maintenance(self) -> MaintenanceHooks:
+        """The maintenance scheduler."""
+
+    @property
+    def path(self) -> str:
+        """The database path, or ":memory:"."""
+
+    @property
+    def redact(self) -> Redact | None:
+        """The function that removes secrets from error text."""
+
+    def now_ms(self) -> int:
+        """Return the wall-clock time in milliseconds."""
+
+    def next_counter(self, count: int) -> int:
+        """Reserve `count` fencing tokens and return the first. Requires the writer lock."""
+
+    def groups(self) -> Iterator[GroupState]:
+        """Iterate over the groups of all queues."""
+
+
+class StoreOnlyTask(Task):
+    """Commit one operation that does not affect in-memory state."""
+
+    __slots__ = ("_op",)
+
+    def __init__(self, op: Op, size: int = 64) -> None:
+        super().__init__(size)
+        self._op = op
+
+    def prepare(self) -> Sequence[Op]:
+        """Return the operation."""
+        return (self._op,)
+
+    def apply(self) -> None:
+        """Do nothing."""
+
+
+class ExclusiveOpsTask(Task):
+    """Any other operations; `on_commit` brings memory up to date."""
+
+    __slots__ = ("_on_commit", "_ops")
+
+    alone = True  # settings decide what a settlement of the same commit would leave behind
+
+    def __init__(self, ops: Sequence[Op], on_commit: Callable[[], object] | None = None) -> None:
+        super().__init__(64 * len(ops))
+        self._ops = ops
+        self._on_commit = on_commit
+
+    def prepare(self) -> Sequence[Op]:
+        """Return the operations."""
+        return self._ops
+
+    def apply(self) -> None:
+        """Call `on_commit`."""
+        if self._on_commit is not None:
+            self._on_commit()
+
+
+class CompositeTask(Task):
+    """Several tasks in one commit, in order."""
+
+    __slots__ = ("tasks",)
+
+    def __init__(self, tasks: Sequence[Task]) -> None:
+        super().__init__(sum([task.size for task in tasks]))
+        self.tasks = tasks
+
+    def prepare(self) -> Sequence[Op]:
+        """Return what all of them commit."""
+        ops: list[Op] = []
+        for task in self.tasks:
+            ops += task.prepare()
+        return ops
+
+    def apply(self) -> None:
+        """Bring memory up to date, one after the other."""
+        for task in self.tasks:
+            task.apply()
+
+    def undo(self) -> None:
+        """Nothing was committed."""
+        for task in self.tasks:
+            task.undo()
+
+
+class ExclusiveCompositeTask(CompositeTask):
+    """Several tasks in a commit that has nothing else."""
+
+    __slots__ = ()
+
+    alone = True
+
+
+class RemoveSettledTask(Task):
+    """Commit an operation that deletes fully settled messages, and update the queue's counts."""
+
+    __slots__ = ("_op", "_queue")
+
+    def __init__(self, queue: QueueState, op: Collect | Lapse) -> None:
+        super().__init__(64)
+        self._queue = queue
+        self._op = op
+
+    def prepare(self) -> Sequence[Op]:
+        """Return the operation."""
+        return (self._op,)
+
+    def apply(self) -> None:
+        """Update the counts."""
+        if self._op.removed:
+            self._queue.count_removed(self._op.removed)
+
+
+def emit_message_event(
+    engine: Core, name: str, group: GroupState, seq: int, **fields: object
+) -> None:
+    """Emit an event about a message in a group. The lock may be held."""
+    events = engine.events
+    queue = group.queue.name
+    if events.wanted(name):
+        message_id = engine.ids.encode(seq)
+        events.emit(name, times=1, queue=queue, group=group.name, id=message_id, seq=seq, **fields)
+    else:
+        events.add(name, queue)
+
+
+def check_progress(progress: object) -> None:
+    """Raise InvalidOption for what cannot be called: before anything is removed."""
+    if progress is not None and not callable(progress):
+        raise InvalidOption(
+            f"progress={shown(progress)} is not a function",
+            hint="give a function of two numbers: done, and in all",
+            argument="progress",
+        )

@@ -1,0 +1,533 @@
+"""Dead letters: filtering, listing, redriving and purging."""
+
+from __future__ import annotations
+
+import logging
+import sys
+from collections.abc import Callable, Iterator, Sequence
+from datetime import datetime, timedelta
+from itertools import islice
+from typing import Final, Protocol, TypeVar
+
+import msgspec
+
+from embedq.broker.async_variant import async_variant
+from embedq.broker.core import Core, Progress, check_progress, emit_message_event
+from embedq.broker.redaction import Redact, redact_error, safe_redactor
+from embedq.broker.refill import advance_key
+from embedq.broker.state import GroupState, QueueState
+from embedq.clock import parse_duration
+from embedq.errors import InvalidOption, UnknownMessage, shown
+from embedq.ids import MessageIds
+from embedq.lifecycle import Reason
+from embedq.message import AttemptRecord, DeadLetter, ErrorInfo, Receipt
+from embedq.names import check_group_name
+from embedq.storage.ops import Bury, Op, PurgeDead, Redrive
+from embedq.storage.rows import DeadRow
+from embedq.storage.writer import Task
+
+#: Letters in one transaction, and the bytes after which one ends sooner.
+DEAD_LETTER_BATCH: Final = 100
+_BATCH_BYTES: Final = 4 << 20
+_PAGE_SIZE: Final = 200
+_EVENT_ERROR_CHARS: Final = 200
+T = TypeVar("T")
+Since = str | float | timedelta | datetime
+_log = logging.getLogger("embedq")
+_decode_attempts = msgspec.msgpack.Decoder(list[AttemptRecord]).decode
+_decode_headers = msgspec.msgpack.Decoder(dict[str, str]).decode
+
+
+class _Named(Protocol):
+    @property
+    def id(self) -> int: ...
+    @property
+    def name(self) -> str: ...
+
+
+class _Queue(_Named, Protocol):
+    @property
+    def groups(self) -> Sequence[_Named]: ...
+
+
+class DeadLetterSource(Protocol):
+    """Where letters lie: a store, or an onlooker."""
+
+    def dead(self, queue: int, after: int, limit: int) -> list[DeadRow]:
+        """Return dead letters of a queue in the order of dying, with id > after."""
+        ...
+
+    def dead_letter(self, seq: int, group: int) -> DeadRow | None:
+        """Return one dead letter."""
+        ...
+
+
+class DeadLetterFilter(msgspec.Struct, frozen=True):
+    """Selects dead letters that match all given fields. Field names are part of the IPC format."""
+
+    ids: tuple[str, ...] = ()
+    reason: str | None = None
+    #: Earliest time of dead-lettering.
+    since_ms: int | None = None
+    group: str | None = None
+    #: Substring of the last error's type or message.
+    error: str | None = None
+    limit: int | None = None
+
+    def validate(self) -> None:
+        """Raise InvalidOption or InvalidName if a field is invalid."""
+        if self.reason is not None and self.reason not in list(Reason):
+            raise InvalidOption(
+                f"reason={shown(self.reason)} is not a valid dead-letter reason",
+                hint=f"use one of: {', '.join(Reason)}",
+                argument="reason",
+            )
+        if self.error is not None and not isinstance(self.error, str):
+            raise InvalidOption(
+                f"error must be a str, got {shown(self.error)}",
+                hint="pass a substring of the last error's type or message",
+                argument="error",
+            )
+        if self.group is not None:
+            check_group_name(self.group)
+        if self.limit is not None:
+            check_limit(self.limit)
+
+    def select(
+        self, source: DeadLetterSource, queue: _Queue, ids: MessageIds, after: int = 0
+    ) -> Iterator[DeadRow]:
+        """Return the matching rows. Raises UnknownMessage immediately for an unknown id."""
+        self.validate()
+        groups = [group.id for group in list(queue.groups) if self.group in {None, group.name}]
+        by_id: dict[int, DeadRow] = {}
+        for message_id in self.ids:
+            seq = ids.decode(message_id)
+            found = {row.id: row for group in groups if (row := source.dead_letter(seq, group))}
+            if not found:
+                raise UnknownMessage(
+                    f"queue {queue.name!r} has no dead letter {message_id}",
+                    hint="it was redriven or purged, or belongs to another queue or group",
+                )
+            by_id |= found
+        rows = by_id.values() if self.ids else _scan(source, queue.id, after)
+        matching = (row for row in rows if self._matches(row, groups))
+        return islice(matching, min(self.limit or sys.maxsize, sys.maxsize))
+
+    def _matches(self, row: DeadRow, groups: list[int]) -> bool:
+        return (
+            (self.reason is None or row.reason == self.reason)
+            and (self.since_ms is None or row.died >= self.since_ms)
+            and (self.group is None or row.group in groups)
+            and (self.error is None or _last_error_contains(row, self.error))
+        )
+
+
+def _scan(source: DeadLetterSource, queue: int, after: int) -> Iterator[DeadRow]:
+    while rows := source.dead(queue, after, _PAGE_SIZE):
+        yield from rows
+        after = rows[-1].id
+
+
+def decode_attempts(row: DeadRow) -> list[AttemptRecord]:
+    """Return the attempts kept with a letter; none if what was kept cannot be read."""
+    return [] if row.attempts is None else _decode_or(row.attempts, _decode_attempts, [])
+
+
+def _decode_or(data: bytes, decode: Callable[[bytes], T], default: T) -> T:
+    try:
+        return decode(data)
+    except (msgspec.MsgspecError, UnicodeDecodeError, ValueError) as error:
+        # A damaged part must not hide the letter it belongs to.
+        _log.warning("part of a dead letter cannot be read: %s", error)
+        return default
+
+
+def _last_error_contains(row: DeadRow, text: str) -> bool:
+    attempts = decode_attempts(row)
+    error = attempts[-1].error if attempts else None
+    return error is not None and (text in error.type or text in error.message)
+
+
+def _since_ms(since: Since, now_ms: int) -> int:
+    if isinstance(since, datetime):
+        if since.tzinfo is None:
+            raise InvalidOption(
+                f"since={since.isoformat()} has no time zone",
+                hint='use datetime.now(UTC), or how long ago: "2h"',
+                argument="since",
+            )
+        return round(since.timestamp() * 1000)
+    return now_ms - round(parse_duration(since, "since") * 1000)
+
+
+def check_limit(limit: int) -> None:
+    """Raise InvalidOption unless `limit` is 1 or more."""
+    if type(limit) is not int or limit < 1:
+        raise InvalidOption(
+            f"limit={shown(limit)} is not a whole number of 1 or more",
+            hint="ask again with after= for more",
+            argument="limit",
+        )
+
+
+def _check_after(after: int) -> None:
+    """Raise InvalidOption unless `after` is the number of a letter, or 0."""
+    if type(after) is not int or not 0 <= after < 1 << 63:
+        raise InvalidOption(
+            f"after={shown(after)} is not the number of a letter",
+            hint="give letter.number of the last one seen, or 0",
+            argument="after",
+        )
+
+
+class DeadLetterReader:
+    """Read access to the dead letters of one queue. Also works on a database without a host."""
+
+    def __init__(
+        self,
+        queue: _Queue,
+        source: DeadLetterSource,
+        ids: MessageIds,
+        now_ms: Callable[[], int],
+        redact: Callable[[], Redact | None] = lambda: None,
+    ) -> None:
+        self._queue = queue
+        self._source = source
+        self._ids = ids
+        self._now_ms = now_ms
+        self._redact = redact
+
+    def list(
+        self,
+        *,
+        reason: str | None = None,
+        since: Since | None = None,
+        group: str | None = None,
+        error: str | None = None,
+        limit: int = 100,
+        after: int = 0,
+    ) -> list[DeadLetter]:
+        """Return the dead letters that match all given filters, oldest first.
+
+        Args:
+            reason: Why the message was dead-lettered, such as "max_attempts" or "rejected".
+            since: The earliest time of dead-lettering, as an aware datetime or an age ("2h").
+            group: The name of the consumer group.
+            error: A substring of the last error's type or message.
+            limit: The maximum number of results.
+            after: The `number` of the last dead letter on the previous page.
+
+        Raises:
+            InvalidOption: An argument is invalid.
+        """
+        check_limit(limit)
+        _check_after(after)
+        selection = self._filter((), reason, since, group, error, limit)
+        rows = selection.select(self._source, self._queue, self._ids, after)
+        return [self._decode(row) for row in rows]
+
+    def show(self, message_id: str, group: str | None = None) -> DeadLetter:
+        """Return one dead letter.
+
+        Args:
+            message_id: The id of the original message.
+            group: The consumer group. By default, the first group that has this dead letter.
+
+        Raises:
+            UnknownMessage: There is no such dead letter.
+        """
+        selection = DeadLetterFilter((message_id,), group=group)
+        return self._decode(next(selection.select(self._source, self._queue, self._ids)))
+
+    def _filter(
+        self,
+        ids: tuple[str, ...],
+        reason: str | None,
+        since: Since | None,
+        group: str | None,
+        error: str | None,
+        limit: int | None,
+    ) -> DeadLetterFilter:
+        since_ms = None if since is None else _since_ms(since, self._now_ms())
+        selection = DeadLetterFilter(ids, reason, since_ms, group, error, limit)
+        selection.validate()  # before an invalid value fails to serialize
+        return selection
+
+    def _decode(self, row: DeadRow) -> DeadLetter:
+        redact = self._redact()
+        hide = safe_redactor(redact)
+        names = {group.id: group.name for group in self._queue.groups}
+        no_headers: dict[str, str] = {}
+        headers = (
+            None if row.headers is None else _decode_or(row.headers, _decode_headers, no_headers)
+        )
+        return DeadLetter(
+            self._ids,
+            row.seq,
+            queue=self._queue.name,
+            group=names.get(row.group, f"(removed group {row.group})"),
+            reason=row.reason,
+            detail=hide(row.detail),
+            died_ms=row.died,
+            put_at_ms=row.put_at,
+            moved_by=row.moved_by,
+            body=row.body,
+            kind=row.kind,
+            headers=None if headers is None else {n: hide(v) for n, v in headers.items()},
+            priority=row.priority,
+            ordering_key=row.key,
+            attempts=tuple(
+                msgspec.structs.replace(record, error=redact_error(record.error, redact))
+                for record in decode_attempts(row)
+            ),
+            number=row.id,
+        )
+
+
+class _Admin(Protocol):
+    """The part of `Admin` that `DeadLetters` uses."""
+
+    def dead_count(self, queue: str) -> int: ...
+    def dead_rows(self, queue: int, after: int, limit: int) -> list[DeadRow]: ...
+    def dead_letter(self, seq: int, group: int) -> DeadRow | None: ...
+    def redrive(
+        self, queue: str, which: DeadLetterFilter, by: str, progress: Progress | None = None
+    ) -> list[int]: ...
+    def purge_dead(
+        self, queue: str, which: DeadLetterFilter, progress: Progress | None = None
+    ) -> int: ...
+
+
+class _Backend(Protocol):
+    """The part of `Backend` that `DeadLetters` uses."""
+
+    @property
+    def admin(self) -> _Admin: ...
+    @property
+    def ids(self) -> MessageIds: ...
+    @property
+    def redact(self) -> Redact | None: ...
+    def now_ms(self) -> int: ...
+
+
+class _AdminSource:
+    """Adapts `Admin` to `DeadLetterSource`."""
+
+    def __init__(self, admin: _Admin) -> None:
+        self.dead = admin.dead_rows
+        self.dead_letter = admin.dead_letter
+
+
+class DeadLetters(DeadLetterReader):
+    """The dead letters of one queue, available as `queue.dead`. `len()` returns their number."""
+
+    def __init__(self, backend: _Backend, queue: _Queue) -> None:
+        self._admin = backend.admin
+        super().__init__(
+            queue, _AdminSource(self._admin), backend.ids, backend.now_ms, lambda: backend.redact
+        )
+
+    def __len__(self) -> int:
+        return self._admin.dead_count(self._queue.name)
+
+    def redrive(
+        self,
+        *ids: str,
+        reason: str | None = None,
+        since: Since | None = None,
+        group: str | None = None,
+        error: str | None = None,
+        limit: int | None = None,
+        by: str = "program",
+        progress: Progress | None = None,
+    ) -> list[Receipt]:
+        """Put matching dead letters back on the queue as new messages.
+
+        Each batch is one transaction. If the call is interrupted, repeat it to move the rest.
+        Messages that are dead-lettered during the call are not moved.
+
+        Args:
+            *ids: Message ids. If none are given, all dead letters that match are moved.
+            reason: A filter; see `list`.
+            since: A filter; see `list`.
+            group: A filter; see `list`.
+            error: A filter; see `list`.
+            limit: The maximum number of dead letters to move.
+            by: Who requested the redrive, for the `redriven` event.
+            progress: Called with (done, total) after each batch. The total is not known in
+                advance, so both values are the number moved so far.
+
+        Returns:
+            The receipts of the new messages.
+
+        Raises:
+            InvalidOption: An argument is invalid.
+            UnknownMessage: An id does not identify a dead letter. Nothing was moved.
+        """
+        selection = self._filter(ids, reason, since, group, error, limit)
+        seqs = self._admin.redrive(self._queue.name, selection, by, progress=progress)
+        return [Receipt(self._ids, seq) for seq in seqs]
+
+    def purge(
+        self,
+        *ids: str,
+        reason: str | None = None,
+        since: Since | None = None,
+        group: str | None = None,
+        error: str | None = None,
+        limit: int | None = None,
+        progress: Progress | None = None,
+    ) -> int:
+        """Delete matching dead letters. The arguments and batching are those of `redrive`.
+
+        Returns:
+            The number of dead letters deleted.
+
+        Raises:
+            InvalidOption: An argument is invalid.
+            UnknownMessage: An id does not identify a dead letter. Nothing was deleted.
+        """
+        selection = self._filter(ids, reason, since, group, error, limit)
+        return self._admin.purge_dead(self._queue.name, selection, progress=progress)
+
+    alist = async_variant(DeadLetterReader.list)
+    ashow = async_variant(DeadLetterReader.show)
+    aredrive = async_variant(redrive)
+    apurge = async_variant(purge)
+
+
+class RedriveTask(Task):
+    """Put dead letters again as new messages."""
+
+    __slots__ = ("_engine", "_queue", "_rows", "op")
+
+    def __init__(self, engine: Core, queue: QueueState, rows: Sequence[DeadRow]) -> None:
+        super().__init__(sum(len(row.body) for row in rows))
+        self._engine = engine
+        self._queue = queue
+        self._rows = rows
+        origins = [engine.ids.encode(row.seq) for row in rows]
+        self.op = Redrive(queue.id, [row.id for row in rows], origins, engine.now_ms())
+
+    def prepare(self) -> Sequence[Op]:
+        """Return the operation."""
+        for group in self._queue.groups:
+            group.last_put_commit = self._engine.writer.groups  # see direct.py
+        return (self.op,)
+
+    def apply(self) -> None:
+        """Count, and offer the messages to every group."""
+        queue = self._queue
+        now = self._engine.now_ms()
+        for row, seq in zip(self._rows, self.op.seqs, strict=True):
+            if seq is None:
+                continue
+            queue.dead -= 1
+            queue.stored += 1
+            queue.puts += 1
+            queue.last = seq
+            for group in queue.groups:
+                group.index.put_row(seq, row.priority, None, row.key, row.max_attempts, now)
+                group.waiters.wake()
+
+
+class PurgeDeadTask(Task):
+    """Remove dead letters."""
+
+    __slots__ = ("_queue", "op")
+
+    def __init__(self, queue: QueueState, rows: Sequence[DeadRow]) -> None:
+        super().__init__(64)
+        self._queue = queue
+        self.op = PurgeDead(queue.id, [row.id for row in rows])
+
+    def prepare(self) -> Sequence[Op]:
+        """Return the operation."""
+        return (self.op,)
+
+    def apply(self) -> None:
+        """Count."""
+        self._queue.dead -= self.op.removed
+
+
+def redrive_dead_letters(
+    engine: Core,
+    queue: QueueState,
+    selection: DeadLetterFilter,
+    by: str,
+    progress: Progress | None,
+) -> list[int]:
+    """Run `DeadLetters.redrive` on the host and return the new seqs."""
+    if not isinstance(by, str):
+        raise InvalidOption(f"by must be a str, got {shown(by)}", argument="by")
+    check_progress(progress)
+    seqs: list[int] = []
+    try:
+        for rows in _batches(engine, queue, selection):
+            task = RedriveTask(engine, queue, rows)
+            engine.writer.run(task)
+            seqs += [seq for seq in task.op.seqs if seq is not None]
+            if progress is not None:
+                progress(len(seqs), len(seqs))
+    finally:
+        if count := len(seqs):
+            engine.events.emit("redriven", times=count, queue=queue.name, count=count, by=by)
+    return seqs
+
+
+def purge_dead_letters(
+    engine: Core, queue: QueueState, selection: DeadLetterFilter, progress: Progress | None
+) -> int:
+    """Run `DeadLetters.purge` on the host and return the number deleted."""
+    check_progress(progress)
+    removed = 0
+    for rows in _batches(engine, queue, selection):
+        task = PurgeDeadTask(queue, rows)
+        engine.writer.run(task)
+        removed += task.op.removed
+        if progress is not None:
+            progress(removed, removed)
+    engine.events.emit(
+        "purged", queue=queue.name, group=selection.group, what="dead letters", count=removed
+    )
+    return removed
+
+
+def _batches(
+    engine: Core, queue: QueueState, selection: DeadLetterFilter
+) -> Iterator[list[DeadRow]]:
+    started = engine.now_ms()
+    batch: list[DeadRow] = []
+    size = 0
+    for row in selection.select(engine.store, queue, engine.ids):
+        if row.died > started and not selection.ids:
+            break  # a redriven message that fails again must not be redriven in a loop
+        batch.append(row)
+        size += len(row.body)
+        if len(batch) == DEAD_LETTER_BATCH or size >= _BATCH_BYTES:
+            yield batch
+            batch, size = [], 0
+    if batch:
+        yield batch
+
+
+def record_dead_letter(engine: Core, group: GroupState, op: Bury, key: str | None) -> None:
+    """Count a committed dead letter and unblock its ordering key. Requires the writer lock."""
+    if op.dead_id is not None:
+        group.queue.dead += 1
+        _emit_dead(engine, group, op)
+        group.count_settled(1, op.removed)
+    if key is not None:
+        advance_key(engine, group, key, op.seq)
+
+
+def _emit_dead(engine: Core, group: GroupState, op: Bury) -> None:
+    """Emit that a message is dead. The lock may be held."""
+    detail = op.detail
+    if op.reason is Reason.MAX_ATTEMPTS and op.error is not None and engine.events.wanted("dead"):
+        # Its detail only counts attempts, and what each of them met is told below the level of
+        # warnings: without the last one nobody would see why.
+        error = ErrorInfo.decode(op.error)
+        first_line = error.message.partition("\n")[0][:_EVENT_ERROR_CHARS]
+        detail = f"{detail}: {error.type}: {first_line}"
+    emit_message_event(engine, "dead", group, op.seq, reason=str(op.reason), detail=detail)

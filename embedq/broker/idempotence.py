@@ -1,0 +1,196 @@
+"""Idempotent puts for IPC clients (P10).
+
+Each put carries a per-session request number. Its result is stored in the same commit as its
+messages, so a client that repeats the request after a failover receives the original result.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Sequence
+from zlib import crc32
+
+from embedq.broker.core import Core
+from embedq.broker.encoding import check_batch
+from embedq.broker.put import PlainPut, RowsPut
+from embedq.broker.state import QueueState
+from embedq.storage import answered
+from embedq.storage.answered import Answer
+from embedq.storage.ops import Op, PutPlain, PutRows, Remember
+from embedq.storage.writer import Task
+
+
+class RequestLog:
+    """The answered puts of one session whose answers may not have arrived.
+
+    Changed under the writer's lock only, but for `confirm`.
+    """
+
+    __slots__ = ("confirmed", "pending_plain", "pending_rows", "results", "session")
+
+    def __init__(self, session: int, results: dict[int, Answer] | None = None) -> None:
+        self.session = session
+        self.results: dict[int, Answer] = results or {}
+        self.confirmed = 0
+        # Those of the commit under way: each task of it must keep the others' answers, too.
+        self.pending_plain: dict[int, tuple[int, PutPlain, int, int]] = {}
+        self.pending_rows: dict[int, tuple[int, PutRows]] = {}
+
+    def save_op(self) -> Remember:
+        """Return the operation that keeps everything which may be asked for again."""
+        confirmed = self.confirmed
+        return Remember(
+            self.session,
+            {n: result for n, result in self.results.copy().items() if n > confirmed},
+            list(self.pending_plain.values()),
+            list(self.pending_rows.values()),
+        )
+
+    def clear_pending(self, n: int) -> None:
+        """Put `n` of the commit under way is over, one way or the other."""
+        self.pending_plain.pop(n, None)
+        self.pending_rows.pop(n, None)
+
+    def confirm(self, n: int) -> None:
+        """All answers up to number `n` have arrived: nobody will ask for them again."""
+        if n <= self.confirmed:
+            return
+        self.confirmed = n
+        for number in [number for number in list(self.results) if number <= n]:
+            self.results.pop(number, None)
+
+    see = confirm  # TEMP-ALIAS see -> confirm
+    remembering = save_op  # TEMP-ALIAS remembering -> save_op
+    # TEMP-ALIAS known -> results
+    known = property(lambda s: s.results, lambda s, v: setattr(s, "results", v))  # TEMP-ALIAS
+    # TEMP-ALIAS seen -> confirmed
+    seen = property(lambda s: s.confirmed, lambda s, v: setattr(s, "confirmed", v))  # TEMP-ALIAS
+
+
+class _Batch:
+    """Plain messages of one kind for one queue."""
+
+    __slots__ = ("count", "items", "kind", "op", "put", "puts", "queue")
+
+    op: PutPlain
+
+    def __init__(self, queue: QueueState, kind: int) -> None:
+        self.queue = queue
+        self.kind = kind
+        self.items: list[int | bytes] = []
+        self.count = 0
+        self.put: PlainPut | None = None  # the task of this part, once prepared
+        #: (numbers, n, position of the first message, how many)
+        self.puts: list[tuple[RequestLog, int, int, int]] = []
+
+
+class IdempotentPuts(Task):
+    """Plain puts of many sessions."""
+
+    __slots__ = ("_added", "_batches", "_engine", "_logs", "count")
+
+    def __init__(self, engine: Core) -> None:
+        super().__init__()
+        self._engine = engine
+        self._batches: dict[tuple[QueueState, int], _Batch] = {}
+        self._added: list[tuple[_Batch, int, int]] = []
+        self._logs: dict[RequestLog, None] = {}
+        self.count = 0
+
+    def add(
+        self, log: RequestLog, n: int, queue: QueueState, kind: int, bodies: Sequence[bytes]
+    ) -> None:
+        """Take in one put, before the task is sent. Raises LimitExceeded."""
+        check_batch(queue, list(map(len, bodies)), self._engine.limits)
+        batch = self._batches.get((queue, kind))
+        if batch is None:
+            batch = self._batches[queue, kind] = _Batch(queue, kind)
+        batch.puts.append((log, n, batch.count, len(bodies)))
+        self._added.append((batch, batch.count, len(bodies)))
+        self._logs[log] = None
+        for body in bodies:
+            batch.items.append(crc32(body))
+            batch.items.append(body)
+            self.size += len(body) + 64
+        batch.count += len(bodies)
+        self.count += len(bodies)
+
+    def prepare(self) -> Sequence[Op]:
+        """Return one put for each queue and kind."""
+        now = self._engine.now_ms()
+        ops: list[Op] = []
+        for batch in self._batches.values():
+            if batch.count:
+                batch.op = PutPlain(batch.queue.id, now, batch.kind, batch.items, batch.count)
+                batch.put = PlainPut(self._engine, batch.queue, batch.op, 0)
+                ops += batch.put.prepare()
+                for log, n, offset, count in batch.puts:
+                    log.pending_plain[n] = (n, batch.op, offset, count)
+        return [*ops, *[log.save_op() for log in self._logs]]
+
+    def apply(self) -> None:
+        """Count the messages, and keep the answers."""
+        for batch in self._batches.values():
+            if batch.put is not None:
+                batch.put.apply()
+            for log, n, offset, count in batch.puts:
+                log.clear_pending(n)
+                if n > log.confirmed:
+                    log.results[n] = (batch.op.first + offset, count) if count else (0, 0)
+
+    def undo(self) -> None:
+        """Nothing was stored."""
+        for batch in reversed(self._batches.values()):
+            if batch.put is not None:
+                batch.put.undo()
+            for log, n, _, _ in batch.puts:
+                log.clear_pending(n)
+
+    def first_seqs(self) -> list[int]:
+        """Return the seq of the first message of each put, in the order of `add`."""
+        return [batch.op.first + offset if count else 0 for batch, offset, count in self._added]
+
+    firsts = first_seqs  # TEMP-ALIAS firsts -> first_seqs
+
+
+class IdempotentRowsPut(Task):
+    """Another put, of any kind of messages, and its number."""
+
+    __slots__ = ("_log", "_n", "put")
+
+    def __init__(self, put: RowsPut, log: RequestLog, n: int) -> None:
+        super().__init__(put.size)
+        self.put = put
+        self._log = log
+        self._n = n
+
+    def prepare(self) -> Sequence[Op]:
+        """Return the put, and the note of its answer."""
+        ops = self.put.prepare()
+        if not ops:
+            return ops
+        self._log.pending_rows[self._n] = (self._n, self.put.op)
+        return [*ops, self._log.save_op()]
+
+    def apply(self) -> None:
+        """Keep the answer, if anything was stored."""
+        self._log.clear_pending(self._n)
+        self.put.apply()
+        if not getattr(self.put, "full", False) and self._n > self._log.confirmed:
+            self._log.results[self._n] = self.result()
+
+    def undo(self) -> None:
+        """Nothing was stored."""
+        self._log.clear_pending(self._n)
+        self.put.undo()
+
+    def result(self) -> tuple[list[int], list[int]]:
+        """Return the seqs, and the positions of those whose dedup key was known."""
+        return answered.of_rows(self.put.op)
+
+
+class ExclusiveIdempotentRowsPut(IdempotentRowsPut):
+    """One that wants a commit of its own."""
+
+    __slots__ = ()
+
+    alone = True

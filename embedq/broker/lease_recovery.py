@@ -1,0 +1,159 @@
+"""Recovery of deliveries that a previous host left open.
+
+If the client that holds a delivery may still be running, the delivery becomes a lease again, either
+when its message is loaded or when the client presents it. Otherwise it counts as a failed attempt.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Iterable, Sequence
+from typing import NamedTuple
+
+from embedq.broker.core import Core
+from embedq.broker.leases import RecoveredLease, RecoveredLeases, is_unique_counter
+from embedq.broker.ready import Entry
+from embedq.broker.state import GroupState, Lease
+from embedq.lifecycle import Outcome
+from embedq.storage.ops import Op, Reissue
+from embedq.storage.rows import DeliveryRow, Touched
+from embedq.storage.writer import Task
+
+
+class PresentedLease(NamedTuple):
+    """What a client says that it holds, from an earlier host."""
+
+    group: int
+    seq: int
+    counter: int
+
+
+def expect_sessions(engine: Core, tokens: Iterable[bytes]) -> None:
+    """Keep what the sessions with these tokens hold, from now on: before anything is claimed."""
+    found = engine.store.find_sessions(tokens)
+    engine.recovered_leases = RecoveredLeases({id_: token for token, id_ in found.items()})
+
+
+def adopt_delivery(engine: Core, group: GroupState, seq: int, entry: Entry) -> bool:
+    """Keep a previous host's open delivery leased if its client may reconnect.
+
+    Returns False if the caller must requeue the message. Requires the writer lock.
+    """
+    recovered = engine.recovered_leases
+    if recovered is None:
+        return False
+    row = engine.store.latest(group.id, seq)
+    if row is None or row.ended is not None or row.epoch == engine.store.epoch:
+        return True  # reissued or settled since the chunk was read
+    if row.session not in recovered.sessions:
+        return False
+    _restore_lease(engine, recovered, group, row, entry, _recovered_counter(engine, row))
+    return True
+
+
+def _restore_lease(
+    engine: Core,
+    recovered: RecoveredLeases,
+    group: GroupState,
+    row: DeliveryRow,
+    entry: Entry,
+    counter: int,
+) -> Lease:
+    deadline = engine.monotonic() + group.queue.policy.lease_ms / 1000
+    entry.attempt, entry.crashes = row.attempt, row.crashes
+    lease = Lease(group, row.seq, row.attempt, counter, deadline)
+    lease.entry = entry
+    group.add_lease(lease)
+    engine.deadlines.add(deadline, [lease])
+    recovered.notify(RecoveredLease(row.session or 0, lease, row.epoch, row.counter))
+    return lease
+
+
+def _recovered_counter(engine: Core, row: DeliveryRow) -> int:
+    """Return under which counter a delivery goes on: its own.
+
+    What its client has noted under it counts then, also for a host after a host that has died
+    before the client heard of it. That of a host of an earlier version may be in use here.
+    """
+    return row.counter if is_unique_counter(row.counter) else engine.next_counter(1)
+
+
+class ReissueTask(Task):
+    """Let a client keep what it shows and still holds: it counts under the present epoch."""
+
+    __slots__ = ("_engine", "_epoch", "_open", "_presented", "_recovered", "_session", "leases")
+
+    alone = True  # `prepare` asks the store what is open
+
+    def __init__(
+        self,
+        engine: Core,
+        recovered_leases: RecoveredLeases,
+        session: int,
+        epoch: int,
+        presented: Sequence[PresentedLease],
+    ) -> None:
+        super().__init__(64 * len(presented))
+        self._engine = engine
+        self._recovered = recovered_leases
+        self._session = session
+        self._epoch = epoch
+        self._presented = presented
+        #: The lease of each that still counts, by its position.
+        self.leases: dict[int, Lease] = {}
+
+    def prepare(self) -> Sequence[Op]:
+        """See what is still open as the client says."""
+        engine = self._engine
+        groups = {group.id: group for group in engine.groups()}
+        self._open: list[tuple[int, GroupState, DeliveryRow, int]] = []
+        for position, item in enumerate(self._presented):
+            group = groups.get(item.group)
+            if group is None:
+                continue
+            row = engine.store.latest(item.group, item.seq)
+            if row is not None and self._is_open(group, row, item):
+                held = group.leases.get(item.seq)
+                counter = _recovered_counter(engine, row) if held is None else held.counter
+                self._open.append((position, group, row, counter))
+        reissued = [
+            (row.seq, row.group, row.attempt, counter) for _, _, row, counter in self._open
+        ]
+        return (Reissue(reissued),) if reissued else ()
+
+    def _is_open(self, group: GroupState, row: DeliveryRow, presented: PresentedLease) -> bool:
+        if row.ended is not None or row.session != self._session:
+            return False
+        same_token = (row.epoch, row.counter) == (self._epoch, presented.counter)
+        # A host in between gave it anew and died before its client heard that: who has heard of
+        # no host of that epoch has got nothing else from it.
+        reissued_since = self._epoch < row.epoch < self._engine.store.epoch
+        # One that waits again was found by somebody who did not know of the client.
+        return (same_token or reissued_since) and row.seq not in group.index.entries
+
+    def apply(self) -> None:
+        """Make the leases, as far as the messages have not been met yet."""
+        for position, group, row, counter in self._open:
+            lease = group.leases.get(row.seq)
+            if lease is None:
+                (message,) = self._engine.store.messages([row.seq]) or (None,)
+                if message is None:
+                    continue
+                entry = Entry(message.priority, key=message.key)
+                entry.max_attempts = message.max_attempts
+                lease = _restore_lease(self._engine, self._recovered, group, row, entry, counter)
+            self.leases[position] = lease
+
+
+def open_delivery_outcome(engine: Core, row: DeliveryRow) -> Outcome:
+    """Return what a delivery counts as that an earlier host left open."""
+    return Outcome.TIMED_OUT if row.session == engine.listener_session else Outcome.CRASHED
+
+
+def count_open_delivery(engine: Core, group: GroupState, touched: Touched, entry: Entry) -> None:
+    """Enter what a delivery counts as that an earlier host left open. Needs the lock."""
+    row = engine.store.latest(group.id, touched.seq)
+    entry.crashed_epoch = touched.epoch
+    if row is not None:
+        entry.open_outcome = open_delivery_outcome(engine, row)
+    entry.attempt = touched.attempt
+    entry.crashes = touched.crashes + (entry.open_outcome is Outcome.CRASHED)

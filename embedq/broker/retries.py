@@ -1,0 +1,218 @@
+"""Failed attempts: retry or dead-letter a message after a nack, a lease expiry or a crash."""
+
+from __future__ import annotations
+
+from collections.abc import Sequence
+
+from embedq.broker.acks import SettleTask, requeue_at_tail, tail_op
+from embedq.broker.core import Core, emit_message_event
+from embedq.broker.crash_reports import crash_summary
+from embedq.broker.dead_letters import record_dead_letter
+from embedq.broker.leases import leases_by_group
+from embedq.broker.redaction import encode_error
+from embedq.broker.state import GroupState, Lease
+from embedq.lifecycle import Outcome, Reason
+from embedq.message import ErrorInfo
+from embedq.storage.ops import Bury, Fail, Op
+from embedq.storage.tail import ToTail
+
+
+class NackTask(SettleTask):
+    """The attempts failed: each message waits for its next one, or is dead.
+
+    With `tail` the next one comes behind all that wait now; a message with an ordering key keeps
+    its place, as it must not be overtaken by later ones of its key.
+    """
+
+    __slots__ = ("_delay_ms", "_error", "_outcome", "_planned", "_tail")
+
+    def __init__(
+        self,
+        engine: Core,
+        group: GroupState,
+        leases: Sequence[Lease],
+        outcome: Outcome,
+        error: bytes | None,
+        delay_ms: int,
+        *,
+        tail: bool = False,
+    ) -> None:
+        super().__init__(engine, group, leases)
+        self._outcome = outcome
+        self._error = error
+        self._delay_ms = 0 if tail else delay_ms
+        self._tail = tail
+        self._planned: list[tuple[Lease, Fail | Bury | ToTail]] = []
+
+    def ops(self) -> Sequence[Op]:
+        """Return a Fail, or a Bury for a message without attempts left."""
+        now = self._engine.now_ms()
+        group = self._group
+        self._planned = []
+        for lease in self._valid:
+            max_attempts = lease.max_attempts
+            op: Fail | Bury | ToTail
+            if max_attempts and lease.attempt >= max_attempts:
+                detail = f"attempt {lease.attempt} of {max_attempts} failed"
+                op = Bury(
+                    group.id,
+                    lease.seq,
+                    now,
+                    Reason.MAX_ATTEMPTS,
+                    detail,
+                    "host",
+                    outcome=self._outcome,
+                    error=self._error,
+                )
+            elif self._tail and lease.key is None:
+                op = tail_op(group, lease, now)
+                op.outcome, op.error = self._outcome, self._error
+            else:
+                due = now + self._delay_ms
+                op = Fail(group.id, lease.seq, lease.attempt, now, self._outcome, due, self._error)
+            self._planned.append((lease, op))
+        return [op for _, op in self._planned]
+
+    def apply(self) -> None:
+        """End the leases; what may be tried again waits for its time."""
+        if not self._valid:
+            return
+        group = self._group
+        for lease, op in self._planned:
+            group.remove_lease(lease)
+            if isinstance(op, Bury):
+                record_dead_letter(self._engine, group, op, lease.key)
+            elif isinstance(op, ToTail):
+                requeue_at_tail(group, lease, op, lease.attempt)
+                self._emit_retried(lease)
+            else:
+                group.index.retry_at(op.due, lease.seq, lease.requeue_entry(lease.attempt))
+                self._emit_retried(lease)
+        if group.waiters:
+            if self._delay_ms:
+                self._engine.maintenance.wake_at(group.index.next_due())
+            else:
+                group.waiters.wake(len(self._planned))
+
+    def _emit_retried(self, lease: Lease) -> None:
+        engine, group = self._engine, self._group
+        wanted = engine.events.wanted("retried")
+        emit_message_event(
+            engine,
+            "retried",
+            group,
+            lease.seq,
+            attempt=lease.attempt,
+            delay_s=self._delay_ms / 1000,
+            error=_error_type(self._error) if wanted else "",
+        )
+
+
+def _error_type(error: bytes | None) -> str:
+    """Return the type of a stored error, for the text of an event."""
+    return "no error given" if error is None else ErrorInfo.decode(error).type
+
+
+class LeaseExpiryTask(NackTask):
+    """The leases have ended without an answer: that was an attempt."""
+
+    __slots__ = ()
+
+    def __init__(self, engine: Core, group: GroupState, leases: Sequence[Lease]) -> None:
+        super().__init__(engine, group, leases, Outcome.TIMED_OUT, None, 0)
+
+    def apply(self) -> None:
+        """Tell, and go on as with any failure."""
+        for lease in self._valid:
+            emit_message_event(
+                self._engine, "lease_expired", self._group, lease.seq, attempt=lease.attempt
+            )
+        super().apply()
+
+    def prepare(self) -> Sequence[Op]:
+        """Look once more: a lease may have been extended since somebody found it over."""
+        now = self._engine.monotonic()
+        self._leases = [lease for lease in self._leases if lease.deadline <= now]
+        return super().prepare()
+
+
+def expire_leases(engine: Core) -> int:
+    """Fail the attempts whose leases have expired and return their number."""
+    with engine.writer.entry, engine.writer.lock:
+        engine.writer.settle()
+        expired = engine.writer.change(lambda: engine.deadlines.expired(engine.monotonic()))
+    for group, leases in leases_by_group(expired).items():
+        engine.writer.run(LeaseExpiryTask(engine, group, leases))
+    return len(expired)
+
+
+class CrashTask(SettleTask):
+    """The workers of these deliveries died: each message is suspected, or dead."""
+
+    __slots__ = ("_cause", "_error", "_planned")
+
+    def __init__(
+        self, engine: Core, group: GroupState, leases: Sequence[Lease], cause: ErrorInfo
+    ) -> None:
+        super().__init__(engine, group, leases)
+        self._cause = crash_summary(cause)
+        self._error = encode_error(cause, engine.redact)
+        self._planned: list[tuple[Lease, Fail | Bury]] = []
+
+    def ops(self) -> Sequence[Op]:
+        """Return a Fail, or a Bury for a message that has crashed too often."""
+        now = self._engine.now_ms()
+        self._planned = [(lease, self._op(lease, now)) for lease in self._valid]
+        return [op for _, op in self._planned]
+
+    def _op(self, lease: Lease, now: int) -> Fail | Bury:
+        group, crashes, max_attempts = self._group, _crash_count(lease), lease.max_attempts
+        max_crashes = group.queue.policy.max_crashes
+        if (max_crashes and crashes >= max_crashes) or (
+            max_attempts and lease.attempt >= max_attempts
+        ):
+            detail = (
+                f"{lease.attempt} attempts started, {crashes} crashes; the last: {self._cause}"
+            )
+            return Bury(
+                group.id,
+                lease.seq,
+                now,
+                Reason.CRASHED,
+                detail,
+                "host",
+                Outcome.CRASHED,
+                error=self._error,
+            )
+        return Fail(group.id, lease.seq, lease.attempt, now, Outcome.CRASHED, now, self._error)
+
+    def apply(self) -> None:
+        """End the leases; what may be tried again waits for its turn among the suspects."""
+        if not self._valid:
+            return
+        engine, group = self._engine, self._group
+        for lease, op in self._planned:
+            group.remove_lease(lease)
+            crashes = _crash_count(lease)
+            emit_message_event(
+                engine,
+                "crashed_delivery",
+                group,
+                lease.seq,
+                attempt=lease.attempt,
+                crashes=crashes,
+                cause=self._cause,
+            )
+            if isinstance(op, Bury):
+                record_dead_letter(engine, group, op, lease.key)
+                continue
+            entry = lease.requeue_entry(lease.attempt)
+            entry.crashes = crashes
+            group.index.suspect(lease.seq, entry)
+            emit_message_event(engine, "suspect", group, lease.seq, crashes=crashes)
+        if group.waiters:
+            group.waiters.wake(len(self._planned))
+
+
+def _crash_count(lease: Lease) -> int:
+    return 1 + (0 if lease.entry is None else lease.entry.crashes)

@@ -1,0 +1,195 @@
+"""Translation of dispositions into writer tasks, by lease or by message id."""
+
+from __future__ import annotations
+
+from collections.abc import Iterable, Sequence
+
+from embedq.broker.acks import AckTask, RejectTask, ReleaseTask, ReleaseToTailTask, SettleTask
+from embedq.broker.core import CompositeTask, Core
+from embedq.broker.crash_reports import host_crash_error
+from embedq.broker.dead_letters import record_dead_letter
+from embedq.broker.dispositions import ACK, Ack, Disposition, Nack, Rejected, Released
+from embedq.broker.encoding import truncate_text
+from embedq.broker.lease_recovery import open_delivery_outcome
+from embedq.broker.redaction import encode_error, safe_redactor
+from embedq.broker.refill import advance_key
+from embedq.broker.retries import NackTask
+from embedq.broker.state import GroupState, Lease
+from embedq.errors import UnknownMessage
+from embedq.storage.ops import Ack as AckOp, Again, Bury, Op, Start
+from embedq.storage.writer import Task
+
+SettlePairs = Iterable[tuple[Lease, Disposition]]
+
+
+class Settlement(CompositeTask):
+    """Settle deliveries of any groups, each in its own way.
+
+    A lease named twice is settled the way that was named first.
+    """
+
+    __slots__ = ()
+
+    tasks: Sequence[SettleTask]
+
+    def __init__(self, engine: Core, pairs: SettlePairs) -> None:
+        pairs = list(pairs)
+        group = pairs[0][0].group if pairs else None
+        acked = [lease for lease, how in pairs if how is ACK and lease.group is group]
+        if group is not None and len(acked) == len(pairs):  # fast path for the common case
+            super().__init__([AckTask(engine, group, acked)])
+        else:
+            super().__init__(_settle_tasks(engine, pairs))
+
+    @property
+    def stale(self) -> list[Lease]:
+        """The leases that no longer counted: nothing was changed for them."""
+        return [lease for task in self.tasks for lease in task.stale]
+
+
+def _settle_tasks(engine: Core, pairs: SettlePairs) -> list[SettleTask]:
+    """Make as few tasks as possible: acks and releases of a group go together."""
+    dispositions: dict[Lease, Disposition] = {}
+    for lease, disposition in pairs:
+        dispositions.setdefault(lease, disposition)
+    acked: dict[GroupState, list[Lease]] = {}
+    released: dict[tuple[GroupState, bool], list[Lease]] = {}
+    tasks: list[SettleTask] = []
+    for lease, disposition in dispositions.items():
+        group = lease.group
+        match disposition:
+            case Ack():
+                acked.setdefault(group, []).append(lease)
+            case Released(tail):
+                released.setdefault((group, tail), []).append(lease)
+            case Nack(error, delay_s, outcome, tail):
+                encoded = encode_error(error, engine.redact)
+                delay_ms = round(delay_s * 1000)
+                tasks.append(
+                    NackTask(engine, group, [lease], outcome, encoded, delay_ms, tail=tail)
+                )
+            case Rejected():
+                tasks.append(_reject_task(engine, lease, disposition))
+    tasks += [AckTask(engine, group, leases) for group, leases in acked.items()]
+    for (group, tail), leases in released.items():
+        tasks.append((ReleaseToTailTask if tail else ReleaseTask)(engine, group, leases))
+    return tasks
+
+
+def _reject_task(engine: Core, lease: Lease, disposition: Rejected) -> RejectTask:
+    group = lease.group
+    task = RejectTask(
+        engine, group, [lease], disposition.reason, disposition.detail, disposition.by
+    )
+    task.cause = encode_error(disposition.error, engine.redact)
+    task.outcome = disposition.outcome
+    return task
+
+
+class SettleByIdTask(Task):
+    """End a message for a group, wherever it is."""
+
+    __slots__ = (
+        "_ack",
+        "_dead_letter",
+        "_disposition",
+        "_engine",
+        "_group",
+        "_seq",
+        "_settlement",
+        "missing",
+    )
+
+    alone = True  # `prepare` asks the store where the message is
+
+    def __init__(
+        self, engine: Core, group: GroupState, seq: int, disposition: Disposition
+    ) -> None:
+        super().__init__(64)
+        self._engine = engine
+        self._group = group
+        self._seq = seq
+        self._disposition = disposition
+        self._settlement: Settlement | None = None
+
+    def prepare(self) -> Sequence[Op]:
+        """See where the message is."""
+        group, seq = self._group, self._seq
+        self._settlement = None
+        self._ack: AckOp | None = None
+        self._dead_letter: Bury | None = None
+        self.missing = False
+        lease = group.leases.get(seq)
+        if lease is not None:
+            self._settlement = Settlement(self._engine, [(lease, self._disposition)])
+            return self._settlement.prepare()
+        if group.id not in self._engine.store.unsettled(seq):
+            self.missing = True
+            return ()
+        now = self._engine.now_ms()
+        match self._disposition:
+            case Ack():
+                return self._ack_waiting(now)
+            case Rejected(reason, detail, error, by, outcome):
+                encoded = encode_error(error, self._engine.redact)
+                hide = safe_redactor(self._engine.redact)
+                self._dead_letter = Bury(
+                    group.id,
+                    seq,
+                    now,
+                    reason,
+                    detail=truncate_text(hide(detail)),
+                    moved_by=truncate_text(by),
+                    outcome=outcome,
+                    error=encoded,
+                )
+                return (self._dead_letter,)
+            case _:
+                return ()  # it waits already
+
+    def _ack_waiting(self, now: int) -> Sequence[Op]:
+        """Settling needs a delivery: one is opened and closed in the same commit."""
+        engine, group, seq = self._engine, self._group, self._seq
+        latest = engine.store.latest(group.id, seq)
+        counter = engine.next_counter(1)
+        fresh: list[int] = [seq]
+        again: list[Again] = []
+        if latest is not None:
+            error = host_crash_error(engine, latest.epoch)
+            outcome = open_delivery_outcome(engine, latest)
+            fresh, again = [], [Again(seq, latest.attempt + 1, latest.crashes, error, outcome)]
+        self._ack = AckOp(group.id, now, [seq])
+        return (Start(group.id, now, None, counter, fresh, again), self._ack)
+
+    def undo(self) -> None:
+        """Nothing was committed."""
+        if self._settlement is not None:
+            self._settlement.undo()
+
+    def apply(self) -> None:
+        """Take it out of the ready index, and count."""
+        engine, group, seq = self._engine, self._group, self._seq
+        if self._settlement is not None:
+            self._settlement.apply()
+            return
+        if self._ack is None and self._dead_letter is None:
+            return
+        key = group.index.discard(seq)
+        if self._dead_letter is not None:
+            record_dead_letter(engine, group, self._dead_letter, key)
+        elif self._ack is not None:
+            group.acked += 1
+            group.count_settled(1, self._ack.removed)
+            if key is not None:
+                advance_key(engine, group, key, seq)
+
+
+def settle_by_seq(engine: Core, group: GroupState, seq: int, disposition: Disposition) -> None:
+    """Settle a message without its lease. See `Engine.settle_by_id`."""
+    task = SettleByIdTask(engine, group, seq, disposition)
+    engine.writer.run(task)
+    if task.missing:
+        raise UnknownMessage(
+            f"group {group.name!r} of queue {group.queue.name!r} has no unsettled message "
+            f"{engine.ids.encode(seq)}"
+        )
