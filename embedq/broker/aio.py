@@ -6,7 +6,7 @@ Tasks are always committed by the writer thread, because an fsync would block th
 from __future__ import annotations
 
 import asyncio
-from _thread import allocate_lock
+import threading
 from collections import deque
 from collections.abc import Callable, Sequence
 from typing import TypeVar
@@ -48,7 +48,7 @@ class LoopBridge:
     def __init__(self, loop: asyncio.AbstractEventLoop) -> None:
         # Weakly: `_bridges` keeps a bridge for as long as its loop is there, and no longer.
         self._loop = ref(loop)
-        self._lock = allocate_lock()
+        self._lock = threading.Lock()
         self._pending: deque[asyncio.Future[None]] = deque()
         self._scheduled = False
 

@@ -8,7 +8,7 @@ from typing import Protocol
 from embedq.broker.leases import Deadlines, PendingReleases, RecoveredLeases
 from embedq.broker.redaction import Redact
 from embedq.broker.state import GroupState, QueueState
-from embedq.errors import InvalidOption, shown
+from embedq.errors import InvalidOption, short_repr
 from embedq.events import Events
 from embedq.ids import MessageIds
 from embedq.limits import Limits
@@ -192,7 +192,7 @@ def check_progress(progress: object) -> None:
     """Raise InvalidOption for what cannot be called: before anything is removed."""
     if progress is not None and not callable(progress):
         raise InvalidOption(
-            f"progress={shown(progress)} is not a function",
+            f"progress={short_repr(progress)} is not a function",
             hint="give a function of two numbers: done, and in all",
             argument="progress",
         )

@@ -17,7 +17,7 @@ from embedq.broker.redaction import Redact, redact_error, safe_redactor
 from embedq.broker.refill import advance_key
 from embedq.broker.state import GroupState, QueueState
 from embedq.clock import parse_duration
-from embedq.errors import InvalidOption, UnknownMessage, shown
+from embedq.errors import InvalidOption, UnknownMessage, short_repr
 from embedq.ids import MessageIds
 from embedq.lifecycle import Reason
 from embedq.message import AttemptRecord, DeadLetter, ErrorInfo, Receipt
@@ -78,13 +78,13 @@ class DeadLetterFilter(msgspec.Struct, frozen=True):
         """Raise InvalidOption or InvalidName if a field is invalid."""
         if self.reason is not None and self.reason not in list(Reason):
             raise InvalidOption(
-                f"reason={shown(self.reason)} is not a valid dead-letter reason",
+                f"reason={short_repr(self.reason)} is not a valid dead-letter reason",
                 hint=f"use one of: {', '.join(Reason)}",
                 argument="reason",
             )
         if self.error is not None and not isinstance(self.error, str):
             raise InvalidOption(
-                f"error must be a str, got {shown(self.error)}",
+                f"error must be a str, got {short_repr(self.error)}",
                 hint="pass a substring of the last error's type or message",
                 argument="error",
             )
@@ -164,7 +164,7 @@ def check_limit(limit: int) -> None:
     """Raise InvalidOption unless `limit` is 1 or more."""
     if type(limit) is not int or limit < 1:
         raise InvalidOption(
-            f"limit={shown(limit)} is not a whole number of 1 or more",
+            f"limit={short_repr(limit)} is not a whole number of 1 or more",
             hint="ask again with after= for more",
             argument="limit",
         )
@@ -174,7 +174,7 @@ def _check_after(after: int) -> None:
     """Raise InvalidOption unless `after` is the number of a letter, or 0."""
     if type(after) is not int or not 0 <= after < 1 << 63:
         raise InvalidOption(
-            f"after={shown(after)} is not the number of a letter",
+            f"after={short_repr(after)} is not the number of a letter",
             hint="give letter.number of the last one seen, or 0",
             argument="after",
         )
@@ -459,7 +459,7 @@ def redrive_dead_letters(
 ) -> list[int]:
     """Run `DeadLetters.redrive` on the host and return the new seqs."""
     if not isinstance(by, str):
-        raise InvalidOption(f"by must be a str, got {shown(by)}", argument="by")
+        raise InvalidOption(f"by must be a str, got {short_repr(by)}", argument="by")
     check_progress(progress)
     seqs: list[int] = []
     try:

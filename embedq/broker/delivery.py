@@ -23,7 +23,7 @@ from embedq.broker.dispositions import (
 from embedq.broker.state import Lease
 from embedq.clock import parse_duration
 from embedq.decisions import DeliveryOutcome, Reject, Retry
-from embedq.errors import InvalidOption, StaleLease, shown
+from embedq.errors import InvalidOption, StaleLease, short_repr
 from embedq.lifecycle import Reason
 from embedq.limits import LIMITS
 from embedq.message import ErrorInfo
@@ -442,7 +442,7 @@ def _check_deliveries(backend: Backend, queue: str, deliveries: Any) -> list[Any
         found = list(deliveries)
     except TypeError:
         raise InvalidOption(
-            f"deliveries= takes several of queue {queue!r}, not {shown(deliveries)}",
+            f"deliveries= takes several of queue {queue!r}, not {short_repr(deliveries)}",
             hint="pass what get_many returned, or [delivery]",
             argument="deliveries",
         ) from None
@@ -455,7 +455,7 @@ def _check_deliveries(backend: Backend, queue: str, deliveries: Any) -> list[Any
             same, what = False, "none"
         if not same or delivery.queue != queue:
             raise InvalidOption(
-                f"deliveries= takes deliveries of queue {queue!r}; {shown(delivery)} is {what}",
+                f"deliveries= takes deliveries of queue {queue!r}; {short_repr(delivery)} is {what}",
                 hint="pass what get_many of this queue returned",
                 argument="deliveries",
             )
@@ -470,7 +470,7 @@ def _error_info(error: BaseException | str | None) -> ErrorInfo | None:
         return ErrorInfo.capped("nack", error)
     if not isinstance(error, BaseException):
         raise InvalidOption(
-            f"error={shown(error)} is neither an exception nor a text",
+            f"error={short_repr(error)} is neither an exception nor a text",
             hint="pass what was caught, or a sentence",
             argument="error",
         )
@@ -481,7 +481,7 @@ def _rejection(reason: str, error: BaseException | str | None) -> Rejected:
     """Return the ending of a rejection. Raises InvalidOption for a reason that is no text."""
     if not isinstance(reason, str):
         raise InvalidOption(
-            f"reason={shown(reason)} is not a text",
+            f"reason={short_repr(reason)} is not a text",
             hint="the exception goes into error=",
             argument="reason",
         )

@@ -5,7 +5,7 @@ from __future__ import annotations
 from dataclasses import dataclass
 from typing import Final
 
-from embedq.errors import InvalidOption, shown
+from embedq.errors import InvalidOption, short_repr
 from embedq.lifecycle import Outcome, Reason
 from embedq.message import ErrorInfo
 
@@ -67,7 +67,7 @@ def parse_disposition(how: object, reason: str = "", by: str = BY_ID) -> Disposi
     disposition = dispositions.get(how) if isinstance(how, str) else None
     if disposition is None:
         raise InvalidOption(
-            f"how={shown(how)} is no way to settle",
+            f"how={short_repr(how)} is no way to settle",
             hint=f"it is one of {', '.join(map(str, dispositions))}",
             argument="how",
         )

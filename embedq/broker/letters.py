@@ -15,7 +15,7 @@ import msgspec
 
 from embedq.broker.redaction import Redact, redact_error as redacted, safe_redactor as hider
 from embedq.clock import parse_duration
-from embedq.errors import InvalidOption, UnknownMessage, shown
+from embedq.errors import InvalidOption, UnknownMessage, short_repr
 from embedq.ids import MessageIds
 from embedq.lifecycle import Reason
 from embedq.message import AttemptRecord, DeadLetter
@@ -184,13 +184,13 @@ class Filter:
     ) -> None:
         if reason is not None and str(reason) not in list(Reason):
             raise InvalidOption(
-                f"reason={shown(reason)} is no reason of dead letters",
+                f"reason={short_repr(reason)} is no reason of dead letters",
                 hint=f"reasons are {', '.join(Reason)}",
                 argument="reason",
             )
         if error is not None and not isinstance(error, str):
             raise InvalidOption(
-                f"error={shown(error)} is not a text",
+                f"error={short_repr(error)} is not a text",
                 hint="give a part of the type or the text of the last error",
                 argument="error",
             )
@@ -251,7 +251,7 @@ def check_limit(limit: int) -> None:
     """Raise InvalidOption unless `limit` is 1 or more."""
     if type(limit) is not int or limit < 1:
         raise InvalidOption(
-            f"limit={shown(limit)} is not a whole number of 1 or more",
+            f"limit={short_repr(limit)} is not a whole number of 1 or more",
             hint="ask again with after= for more",
             argument="limit",
         )
@@ -261,7 +261,7 @@ def check_number(after: int) -> None:
     """Raise InvalidOption unless `after` is the number of a letter, or 0."""
     if type(after) is not int or not 0 <= after < 1 << 63:
         raise InvalidOption(
-            f"after={shown(after)} is not the number of a letter",
+            f"after={short_repr(after)} is not the number of a letter",
             hint="give letter.number of the last one seen, or 0",
             argument="after",
         )

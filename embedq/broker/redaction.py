@@ -7,7 +7,7 @@ import re
 from collections.abc import Callable, Sequence
 from typing import Final
 
-from embedq.errors import InvalidOption, shown
+from embedq.errors import InvalidOption, short_repr
 from embedq.message import ErrorInfo
 
 Redact = Callable[[str], str]
@@ -42,7 +42,7 @@ def _compile(text: str, what: str) -> re.Pattern[str]:
         return re.compile(text)
     except (re.error, OverflowError, RecursionError) as error:
         raise InvalidOption(
-            f"{what}={shown(text)} is not a regular expression: {error}",
+            f"{what}={short_repr(text)} is not a regular expression: {error}",
             hint="see the module re of Python; in TOML write them in single quotes",
             argument=what,
         ) from error
@@ -73,8 +73,8 @@ def redact_error(error: ErrorInfo | None, redact: Redact | None) -> ErrorInfo | 
 
 def encode_error(error: ErrorInfo | None, redact: Redact | None) -> bytes | None:
     """Return what is stored of an error."""
-    shown = redact_error(error, redact)
-    return None if shown is None else shown.encode()
+    short_repr = redact_error(error, redact)
+    return None if short_repr is None else short_repr.encode()
 
 
 hider = safe_redactor  # TEMP-ALIAS

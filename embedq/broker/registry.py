@@ -6,7 +6,7 @@ from collections.abc import Mapping, Sequence
 
 from embedq.broker.core import Core, ExclusiveOpsTask
 from embedq.broker.state import GroupState, QueueState
-from embedq.errors import GroupNotFound, InvalidOption, QueueNotFound, shown
+from embedq.errors import GroupNotFound, InvalidOption, QueueNotFound, short_repr
 from embedq.limits import Limits
 from embedq.names import check_group_name, check_queue_name
 from embedq.policy import QueuePolicy
@@ -190,7 +190,7 @@ def check_start(start: object, allowed: Sequence[str] = ("auto", "beginning", "e
     """Raise InvalidOption unless `start` says where a group may begin."""
     if start not in allowed:
         raise InvalidOption(
-            f"start={shown(start)} is no place where a group can begin",
+            f"start={short_repr(start)} is no place where a group can begin",
             hint=f"use one of: {', '.join(allowed)}",
             argument="start",
         )

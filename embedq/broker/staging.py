@@ -25,7 +25,7 @@ from embedq.errors import (
     LimitExceeded,
     QueueFull,
     StageLost,
-    shown,
+    short_repr,
 )
 from embedq.limits import LIMITS, Limits
 from embedq.message import draft
@@ -264,7 +264,9 @@ def stage_put(
     check_key(sink, "sink")
     check_key(token, "token")
     if number < 0:
-        raise InvalidOption(f"number={shown(number)} of a chunk is below 0", argument="number")
+        raise InvalidOption(
+            f"number={short_repr(number)} of a chunk is below 0", argument="number"
+        )
     now = engine.now_ms()
     messages, count = decode_messages(queue, data, now, engine.limits)
     chunk = encode_chunk(_to_stored_chunk(messages))
@@ -350,10 +352,10 @@ def stage_publish(
     check_key(sink, "sink")
     if older not in {"error", "skip"}:
         raise InvalidOption(
-            f"older={shown(older)} is neither 'error' nor 'skip'", argument="older"
+            f"older={short_repr(older)} is neither 'error' nor 'skip'", argument="older"
         )
     if batch < 0:
-        raise InvalidOption(f"batch={shown(batch)} is below 0", argument="batch")
+        raise InvalidOption(f"batch={short_repr(batch)} is below 0", argument="batch")
     count = sum(part.messages for part in parts)
     _recount_if_needed(engine, queue)
     now = engine.now_ms()

@@ -5,7 +5,7 @@ Unless noted otherwise, this state changes only under the writer lock.
 
 from __future__ import annotations
 
-from _thread import allocate_lock
+import threading
 from collections import deque
 from collections.abc import Callable, Sequence
 from typing import NamedTuple
@@ -115,7 +115,7 @@ class Waiter:
     is_abandoned: bool = False
 
     def __init__(self) -> None:
-        self._signal = allocate_lock()
+        self._signal = threading.Lock()
         self._signal.acquire()
         #: It will not wait any more: claims return at once.
         self.cancelled = False
@@ -342,7 +342,7 @@ class GroupState:
         self.delivered = 0  # since the host opened
         self.acked = 0
         #: Held by the one who loads, so that others wait for the chunk instead of reading it too.
-        self.loading = allocate_lock()
+        self.loading = threading.Lock()
         self.loader = reentry.mine()
         self.index = ReadyIndex(
             row.floor,

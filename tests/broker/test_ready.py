@@ -430,9 +430,9 @@ def test_the_index_hands_out_what_it_must_whatever_happens() -> None:
 class ForgetsWhatPassed(ReadyIndex):
     """Believes a chunk that was read before a message was stored."""
 
-    def _park(self, timeline: Timeline, due: int, seq: int, entry: Entry) -> None:
+    def _schedule(self, timeline: Timeline, due: int, seq: int, entry: Entry) -> None:
         if timeline.covers(due, seq):
-            super()._park(timeline, due, seq, entry)
+            super()._schedule(timeline, due, seq, entry)
 
 
 class BoundsKeys(ReadyIndex):

@@ -50,7 +50,7 @@ def test_no_text_with_a_secret_reaches_the_file_the_log_or_a_listener(
     orders = broker.queue("orders")
     with caplog.at_level(logging.DEBUG, "embedq"):
         fail_in_every_way(orders)
-        broker.desk.events.flush()
+        broker.backend.events.flush()
     letters = orders.dead.list()
     assert len(letters) == 6  # the ways above
     assert SECRET not in repr(letters) + str([letter.attempts for letter in letters])
@@ -77,7 +77,7 @@ def test_what_a_handler_raises_is_hidden_in_events_and_letters(
     with broker:
         orders.put("x")
         assert died.wait(20)
-        broker.desk.events.flush()
+        broker.backend.events.flush()
     assert "handler_failed" in [notice.name for notice in heard]
     assert SECRET[:3] not in str(heard)
     assert SECRET.encode() not in files(tmp_path)

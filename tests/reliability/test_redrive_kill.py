@@ -16,7 +16,7 @@ from embedq.broker.engine import Engine
 from embedq.broker.host import open_engine
 from embedq.storage.ops import Op, PutRows
 from tests.conformance.scenario import row
-from tests.processes import line_of, patience
+from tests.processes import kill_after, line_of
 from tests.reliability import redriving
 
 pytestmark = pytest.mark.reliability
@@ -38,7 +38,7 @@ def killed_at(path: Path, progress: int) -> int:
                 told = int(line_of(process))
             process.send_signal(signal.SIGKILL)
             assert process.stdout is not None
-            with patience(process):
+            with kill_after(process):
                 told = max(told, *map(int, process.stdout.read().split()), 0)
         finally:
             process.kill()
