@@ -1,7 +1,6 @@
-"""Feed damaged inputs to the protocols of the listeners: `python tools/fuzz_transports.py`.
+"""Fuzz the network protocols with the harness in tests/fuzzing.
 
-Knows: how many, for how long, how figures are printed; that planted faults are found.
-Does not know: what is damaged and how it is judged (tests/fuzzing).
+Usage: `python tools/fuzz_transports.py`.
 """
 
 from __future__ import annotations
@@ -13,7 +12,7 @@ import time
 from pathlib import Path
 
 ROOT = Path(__file__).resolve().parent.parent
-# Runs from a checkout that is not installed, too.
+# Allow running from a checkout that is not installed.
 sys.path.insert(0, str(ROOT))
 
 from tests.fuzzing.campaign import Report, campaign  # noqa: E402
@@ -22,18 +21,22 @@ from tests.fuzzing.planted import FAULTS, missing  # noqa: E402
 
 
 def main(argv: list[str] | None = None) -> int:
-    """Run the campaigns, print a row for each; exit code 1 if anything was found."""
+    """Run one campaign per protocol. Return 1 if any found a problem."""
     parser = argparse.ArgumentParser(prog="fuzz_transports.py", description="Fuzz the protocols.")
-    parser.add_argument("protocols", nargs="*", help=f"of {', '.join(DIALECTS)}; all if left out")
-    parser.add_argument("--inputs", type=int, default=100_000, help="over all protocols together")
-    parser.add_argument("--seed", type=int, default=1, help="the same seed, the same inputs")
-    parser.add_argument("--minutes", type=float, default=60.0, help="at most")
-    parser.add_argument("--self-test", action="store_true", help="plant faults, and find them")
+    parser.add_argument(
+        "protocols", nargs="*", help=f"any of {', '.join(DIALECTS)} (default: all)"
+    )
+    parser.add_argument("--inputs", type=int, default=100_000, help="total number of inputs")
+    parser.add_argument("--seed", type=int, default=1, help="random seed")
+    parser.add_argument("time limit", type=float, default=60.0, help="at most")
+    parser.add_argument(
+        "--self-test", action="store_true", help="check that planted faults are found"
+    )
     options = parser.parse_args(argv)
     if unknown := set(options.protocols) - set(DIALECTS):
         parser.error(f"no such protocol: {', '.join(sorted(unknown))}")
     logging.getLogger("embedq").setLevel(logging.CRITICAL)
-    logging.getLogger("embedq.net").setLevel(logging.ERROR)  # it is listened to
+    logging.getLogger("embedq.net").setLevel(logging.ERROR)  # the harness collects these
     if options.self_test:
         return self_test()
     protocols = options.protocols or list(DIALECTS)
@@ -53,7 +56,7 @@ def main(argv: list[str] | None = None) -> int:
 
 
 def row(report: Report) -> str:
-    """Write one campaign as a row of a table."""
+    """Format a report as a table row."""
     outcomes = ", ".join(f"{name} {count:,}" for name, count in report.outcomes.most_common())
     cells = [
         report.protocol,
@@ -74,7 +77,7 @@ def self_test() -> int:
         instead = missing(name)
         missed += bool(instead)
         print(f"{name}: {'MISSED' if instead else 'found'}", flush=True)
-        # A fault that no longer fits what it replaces raises, and hides what it was planted for.
+        # An outdated planted fault raises an unrelated error, so show what was reported.
         for problem in instead:
             print(f"    {problem}", file=sys.stderr)
     return int(bool(missed))

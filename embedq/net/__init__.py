@@ -6,21 +6,12 @@ Does not know: any protocol. docs/guide-transports.md tells how to add one.
 
 from embedq.broker.endings import DONE, RELEASED, Done, Ending, Failed, Rejected, Released
 from embedq.net.access import Access
-from embedq.net.auth import TokenFile, UsersFile
-from embedq.net.connection import Connection
-from embedq.net.delivery import Delivery
-from embedq.net.dispatch import Subscription
+from embedq.net.auth import ANYBODY, Authenticator, Credentials, Identity, TokenFile, UsersFile
+from embedq.net.config import Options
+from embedq.net.dispatch import Delivery, Subscription
 from embedq.net.limits import NET_LIMITS, NetLimits
-from embedq.net.options import Options
-from embedq.net.port import (
-    ANYBODY,
-    Authenticator,
-    Credentials,
-    Identity,
-    Session,
-    Transport,
-)
-from embedq.net.site import Site
+from embedq.net.server import Connection, Session, Site, Transport
+from embedq.net.timers import Timer
 from embedq.net.tls import TLS
 
 __all__ = [
@@ -45,6 +36,7 @@ __all__ = [
     "Session",
     "Site",
     "Subscription",
+    "Timer",
     "TokenFile",
     "Transport",
     "UsersFile",

@@ -1,39 +1,260 @@
-"""Who gets the next message of a group: the subscriptions of all connections, in rotation.
-
-Knows: windows and credits, that settling and claiming share a commit, who takes at once.
-Does not know: bytes, connections beyond their being clogged, what a message means.
-
-One dispatcher serves all clients of a group: what they settle in one turn of the loop and what
-they get next is one commit. It claims only what somebody has room for.
-"""
+"""X."""
 
 from __future__ import annotations
 
+from embedq.net.compat import AliasOverrides
 import asyncio
 from collections import deque
-from collections.abc import Callable, Sequence
+from collections.abc import Callable, Coroutine, Mapping, Sequence
 from itertools import islice
-from typing import TYPE_CHECKING, Final, NamedTuple
+from typing import Any, Final, NamedTuple, Protocol
 
-from embedq.broker.endings import RELEASED, Ending, Released
+import msgspec
+
+from embedq.broker.endings import DONE, RELEASED, Ending, Failed, Rejected, Released
 from embedq.broker.leases import Lease
 from embedq.broker.port import DeskPort, GroupPort
 from embedq.errors import EmbedqError, GroupNotFound, StaleLease
-from embedq.net.delivery import Delivery, Settled
-from embedq.net.failing import as_error, log_callback_error
+from embedq.message import ErrorInfo
+from embedq.net.errors import as_error, log_callback_error
 
-if TYPE_CHECKING:
-    from embedq.net.access import Access
-    from embedq.net.network import Network
+#: What came of a settlement: None, or why it changed nothing (StaleLease, what the store says).
+SettleCallback = Callable[[EmbedqError | None], object]
+_decode_headers: Final = msgspec.msgpack.Decoder(dict[str, str]).decode
 
-_PAUSES_S: Final = (0.05, 2.0)
+
+class Subscriber(Protocol):
+    """The part of `Access` that deliveries and subscriptions use."""
+
+    held: set[Delivery]
+    subscriptions: set[Subscription]
+
+    @property
+    def protocol(self) -> str:
+        """The protocol name."""
+
+    @property
+    def peer(self) -> str:
+        """The client's address."""
+
+    @property
+    def capacity(self) -> int:
+        """The number of additional deliveries the client may hold."""
+
+    @property
+    def is_backpressured(self) -> bool:
+        """Whether deliveries to the client are suspended."""
+
+    def dispatch(self, subscription: Subscription, delivery: Delivery) -> None:
+        """Pass a delivery to the session."""
+
+    def subscription_failed(self, subscription: Subscription, error: EmbedqError) -> None:
+        """Notify the session that an error closed a subscription."""
+
+    def wake_dispatchers(self) -> None:
+        """Resume deliveries to all of the client's subscriptions."""
+
+
+class DispatcherContext(Protocol):
+    """The part of `Network` that dispatchers use."""
+
+    backend: DeskPort
+
+    def is_alive(self) -> bool:
+        """Return whether the listener thread is running."""
+
+    def soon(self, call: Callable[[], object]) -> None:
+        """Schedule a callback for the next loop iteration."""
+
+    def start(self, coroutine: Coroutine[Any, Any, None]) -> asyncio.Task[None]:
+        """Run a coroutine as a task."""
+
+    def forget(self, dispatcher: Dispatcher) -> None:
+        """Drop the dispatcher of a removed group."""
+
+
+class Delivery(AliasOverrides):
+    """One message, held by a client until it is settled. Its lease is renewed meanwhile."""
+
+    __slots__ = ("_dispatcher", "holder", "is_settled", "lease", "subscription")
+
+    def __init__(
+        self,
+        dispatcher: Dispatcher,
+        lease: Lease,
+        holder: Subscriber,
+        subscription: Subscription | None,
+    ) -> None:
+        self._dispatcher = dispatcher
+        self.lease = lease
+        #: Who holds it: the broker access of a connection, or of a listener.
+        self.holder = holder
+        #: Whose slot it takes; None: it was taken.
+        self.subscription = subscription
+        self.is_settled = False
+
+    @property
+    def body(self) -> bytes:
+        """The body."""
+        return self.lease.message.body
+
+    @property
+    def id(self) -> str:
+        """The message id: 32 hexadecimal characters, the same in every delivery."""
+        return self._dispatcher.backend.ids.encode(self.lease.seq)
+
+    @property
+    def seq(self) -> int:
+        """The message's number in the store."""
+        return self.lease.seq
+
+    @property
+    def queue(self) -> str:
+        """The name of its queue."""
+        return self.lease.group.queue.name
+
+    @property
+    def attempt(self) -> int:
+        """Which delivery this is, the first is 1."""
+        return self.lease.attempt
+
+    @property
+    def max_attempts(self) -> int | None:
+        """How many there may be; None is endless."""
+        return self.lease.max_attempts or None
+
+    @property
+    def headers(self) -> Mapping[str, str]:
+        """The headers; none if they cannot be read."""
+        raw = self.lease.message.headers
+        if raw is None:
+            return {}
+        try:
+            return _decode_headers(raw)
+        except (msgspec.MsgspecError, UnicodeDecodeError, TypeError):
+            return {}  # damage must not hide the message
+
+    @property
+    def priority(self) -> int:
+        """0 to 9."""
+        return self.lease.message.priority
+
+    @property
+    def ordering_key(self) -> str | None:
+        """The ordering key."""
+        return self.lease.message.key
+
+    @property
+    def put_at_ms(self) -> int:
+        """When it was put: milliseconds since 1970."""
+        return self.lease.message.put_at
+
+    @property
+    def expires_at_ms(self) -> int | None:
+        """When it expires, in the same unit; None is never."""
+        return self.lease.message.expires
+
+    @property
+    def kind(self) -> int:
+        """What kind of body it is (embedq.payload)."""
+        return self.lease.message.kind
+
+    def forget_content(self) -> None:
+        """Keep neither body nor headers: it is held for a while, and then only settled."""
+        self.lease.message = self.lease.message._replace(body=b"", headers=None)
+
+    def detach(self) -> None:
+        """Nobody holds it any more: its slot and its place in what one may hold are free."""
+        holder = self.holder
+        was_full = holder.capacity <= 0
+        holder.held.discard(self)
+        if self.subscription is not None:
+            self.subscription.held.pop(self.seq, None)
+        if was_full:
+            holder.wake_dispatchers()  # it may have waited for room in other queues
+
+    def move(self, subscription: Subscription) -> None:
+        """Let it belong to another client, that of a subscription: who claimed it may leave."""
+        self.detach()
+        self.holder, self.subscription = subscription.access, subscription
+        subscription.access.held.add(self)
+        subscription.track(self)
+
+    def settle(self, ending: Ending, then: SettleCallback | None = None) -> None:
+        """End it in some way (embedq.broker.endings); its slot is free at once.
+
+        `then` is called when that is durable. A second settlement changes nothing.
+        """
+        self._dispatcher.settle(self, ending, then)
+
+    def ack(self, then: SettleCallback | None = None) -> None:
+        """Done: it is not delivered again."""
+        self.settle(DONE, then)
+
+    def nack(
+        self,
+        why: str,
+        *,
+        delay_s: float = 0.0,
+        tail: bool = False,
+        then: SettleCallback | None = None,
+    ) -> None:
+        """The attempt failed: again after a while, or behind all that wait; else dead.
+
+        `why`: the cause, which with protocol and peer is stored with the attempt.
+        """
+        error = ErrorInfo.capped(self.holder.protocol, f"{self.holder.peer}: {why}")
+        self.settle(Failed(error, delay_s, tail=tail), then)
+
+    def reject(self, why: str, then: SettleCallback | None = None) -> None:
+        """Dead now, for a reason that also names protocol and peer."""
+        holder = self.holder
+        detail = f"{holder.protocol} {holder.peer}: {why}"
+        self.settle(Rejected(detail=detail, by=holder.protocol), then)
+
+    def release(self, then: SettleCallback | None = None) -> None:
+        """Give it back as if it had never been delivered."""
+        self.settle(RELEASED, then)
+
+    def auto_ack(self, gone: bool) -> None:  # noqa: FBT001 - what Connection.write says
+        """Auto-ack: `connection.write(data, delivery.auto_ack)` acks it once its bytes have left.
+
+        If they never will, it is released.
+        """
+        self.settle(DONE if gone else RELEASED)
+
+    left = auto_ack  # Compatibility alias (0.1.0).
+    let_go = detach  # Compatibility alias (0.1.0).
+
+
+#: What a take has brought.
+TakeResult = list[Delivery] | EmbedqError
+
+
+def pass_or_release(then: Callable[[TakeResult], object], result: TakeResult) -> None:
+    """Tell who took them. Of what that raises nobody keeps the messages."""
+    try:
+        then(result)
+    except BaseException:
+        release_all(result)
+        raise
+
+
+def release_all(result: TakeResult) -> None:
+    """Give back what nobody takes."""
+    if not isinstance(result, EmbedqError):
+        for delivery in result:
+            delivery.release()
+
+
+_RETRY_DELAYS_S: Final = (0.05, 2.0)
 #: Messages in one claim: at first, and at most while bodies are small.
-_FIRST, _MOST = 16, 256
+_INITIAL_CLAIM, _MAX_CLAIM = 16, 256
 #: Bytes of one claim from which on the next one is smaller, up to which it may be larger.
-_MUCH, _LITTLE = 4 << 20, 1 << 20
+_SHRINK_ABOVE_BYTES, _GROW_BELOW_BYTES = 4 << 20, 1 << 20
 
 
-class Subscription:
+class Subscription(AliasOverrides):
     """The interest of one client in a group. `deliver` is called for each message.
 
     `window`: how many it may hold unsettled (None: the limit of a connection). `credit`: how many
@@ -42,7 +263,7 @@ class Subscription:
 
     def __init__(
         self,
-        access: Access,
+        access: Subscriber,
         deliver: Callable[[Delivery], object],
         failed: Callable[[EmbedqError], object] | None,
         window: int | None,
@@ -63,8 +284,8 @@ class Subscription:
         return self._window
 
     @window.setter
-    def window(self, most: int | None) -> None:
-        self._window = most
+    def window(self, limit: int | None) -> None:
+        self._window = limit
         self._changed()
 
     @property
@@ -73,28 +294,28 @@ class Subscription:
         return self._credit
 
     @credit.setter
-    def credit(self, left: int | None) -> None:
-        self._credit = left
+    def credit(self, remaining: int | None) -> None:
+        self._credit = remaining
         self._changed()
 
     @property
     def free(self) -> int:
         """How many it can get now."""
-        if not self.is_open or self.access.is_clogged:
+        if not self.is_open or self.access.is_backpressured:
             return 0
-        most = self.access.room
+        limit = self.access.capacity
         if self._window is not None:
-            most = min(most, self._window - len(self.held))
+            limit = min(limit, self._window - len(self.held))
         if self._credit is not None:
-            most = min(most, self._credit)
-        return max(0, most)
+            limit = min(limit, self._credit)
+        return max(0, limit)
 
     def find(self, message_id: str) -> Delivery | None:
         """Return what it holds of a message, by its id; None if it does not hold it."""
         if self.dispatcher is None:
             return None
         try:
-            return self.held.get(self.dispatcher.desk.ids.decode(message_id))
+            return self.held.get(self.dispatcher.backend.ids.decode(message_id))
         except EmbedqError:
             return None  # no id of ours
 
@@ -110,15 +331,15 @@ class Subscription:
             self.access.subscriptions.discard(self)
             self._changed()
 
-    def forget(self) -> None:
+    def clear_callbacks(self) -> None:
         """Know nobody any more whom it could call: the client is gone."""
-        self.deliver, self.failed = _to_nobody, None
+        self.deliver, self.failed = _ignore, None
 
     def _changed(self) -> None:
         if self.dispatcher is not None:
             self.dispatcher.wake()
 
-    def give(self, delivery: Delivery) -> None:
+    def run_deliver(self, delivery: Delivery) -> None:
         """Call `deliver`. Of what that raises nobody keeps the message."""
         try:
             self.deliver(delivery)
@@ -126,49 +347,51 @@ class Subscription:
             delivery.release()
             raise
 
-    def took(self, delivery: Delivery) -> None:
+    def track(self, delivery: Delivery) -> None:
         """A message goes to it."""
         self.held[delivery.seq] = delivery
         if self._credit is not None:
             self._credit -= 1
 
+    give = run_deliver  # Compatibility alias (0.1.0).
+    took = track  # Compatibility alias (0.1.0).
+    forget = clear_callbacks  # Compatibility alias (0.1.0).
 
-def _to_nobody(delivery: Delivery) -> None:
+
+def _ignore(delivery: Delivery) -> None:
     """Take the place of what was called for a client."""
 
 
-class Take(NamedTuple):
-    """A request for what is there now: `then` gets up to `most` deliveries, or none."""
+class TakeRequest(NamedTuple):
+    """A request for what is there now: `then` gets up to `limit` deliveries, or none."""
 
-    access: Access
-    most: int
+    access: Subscriber
+    limit: int
     then: Callable[[list[Delivery] | EmbedqError], object]
 
 
-class _Ended(NamedTuple):
-    delivery: Delivery
-    ending: Ending
-    then: Settled | None
+class _Settlement(NamedTuple):
+    lease: Lease
+    disposition: Ending
+    then: SettleCallback | None
 
 
 class Dispatcher:
     """The clients of one group."""
 
-    def __init__(self, network: Network, group: GroupPort) -> None:
-        self.desk: DeskPort = network.desk
+    def __init__(self, network: DispatcherContext, group: GroupPort) -> None:
+        self.backend: DeskPort = network.backend
         self.group = group
         #: All deliveries that clients hold, by seq.
         self.held: dict[int, Delivery] = {}
         self._network = network
         self._subscriptions: deque[Subscription] = deque()
-        self._takes: deque[Take] = deque()
-        self._ended: list[_Ended] = []
-        self._most = _FIRST
-        self._something = asyncio.Event()
+        self._takes: deque[TakeRequest] = deque()
+        self._settlements: list[_Settlement] = []
+        self._claim_limit = _INITIAL_CLAIM
+        self._changed = asyncio.Event()
         self._claiming: asyncio.Task[None] | None = None
-        self._pump: asyncio.Task[None] | None = None
-
-    # ------------------------------------------------------------------- what clients do
+        self._task: asyncio.Task[None] | None = None
 
     def subscribe(self, subscription: Subscription) -> None:
         """Add a client."""
@@ -176,12 +399,12 @@ class Dispatcher:
         self._subscriptions.append(subscription)
         self.wake()
 
-    def take(self, take: Take) -> None:
+    def take(self, take: TakeRequest) -> None:
         """Get what is there now, without waiting for more."""
         self._takes.append(take)
         self.wake()
 
-    def settle(self, delivery: Delivery, ending: Ending, then: Settled | None) -> None:
+    def settle(self, delivery: Delivery, disposition: Ending, then: SettleCallback | None) -> None:
         """End a delivery; see Delivery.settle."""
         if delivery.is_settled:
             if then is not None:
@@ -190,32 +413,25 @@ class Dispatcher:
             return
         delivery.is_settled = True
         self.held.pop(delivery.seq, None)
-        delivery.let_go()
-        self._ended.append(_Ended(delivery, ending, then))
+        delivery.detach()
+        self._settlements.append(_Settlement(delivery.lease, disposition, then))
         self.wake()
 
     def wake(self) -> None:
         """Something has changed."""
-        self._something.set()
-        if self._pump is None:
-            self._pump = self._network.start(self._serve())
-
-    @property
-    def is_idle(self) -> bool:
-        """Whether nothing is to be done, nor waited for."""
-        return self._pump is None
-
-    # --------------------------------------------------------------------------- the pump
+        self._changed.set()
+        if self._task is None:
+            self._task = self._network.start(self._serve())
 
     async def _serve(self) -> None:
         try:
             while True:
                 # First the rest of this turn: what all connections have brought goes together.
                 await asyncio.sleep(0)
-                self._something.clear()
-                self._tidy()
-                free = self._free()
-                if self._ended or self._takes:
+                self._changed.clear()
+                self._remove_closed()
+                free = self._capacity()
+                if self._settlements or self._takes:
                     await self._step(0 if self._claiming else free)
                 elif free and self._claiming is None:
                     self._claiming = self._network.start(self._claim(free))
@@ -225,109 +441,111 @@ class Dispatcher:
                 elif not self._subscriptions and self._claiming is None:
                     return
                 else:
-                    await self._something.wait()
+                    await self._changed.wait()
         except Exception:  # noqa: BLE001  # restarted below
             log_callback_error()
-            await asyncio.sleep(_PAUSES_S[0])
+            await asyncio.sleep(_RETRY_DELAYS_S[0])
         finally:
-            self._pump = None
+            self._task = None
         self.wake()
 
-    def _tidy(self) -> None:
+    def _remove_closed(self) -> None:
         gone = [each for each in self._subscriptions if not each.is_open]
         for subscription in gone:
             self._subscriptions.remove(subscription)
 
-    def _free(self) -> int:
-        return min(self._most, sum(each.free for each in self._subscriptions))
+    def _capacity(self) -> int:
+        return min(self._claim_limit, sum(each.free for each in self._subscriptions))
 
-    async def _claim(self, most: int) -> None:
+    async def _claim(self, limit: int) -> None:
         """Wait for messages beside the pump, which settles meanwhile."""
         try:
-            leases = await self._exchange([], most, None)
-            self._hand_out(leases, ())
+            leases = await self._settle_and_claim([], limit, None)
+            self._dispatch(leases, ())
         except EmbedqError as error:
             self._fail(error)
         except Exception:  # noqa: BLE001  # the main task claims again
             log_callback_error()
-            await asyncio.sleep(_PAUSES_S[0])
+            await asyncio.sleep(_RETRY_DELAYS_S[0])
         finally:
             self._claiming = None
-            self._something.set()
+            self._changed.set()
 
     async def _step(self, free: int) -> None:
         """Settle what has ended and claim what somebody has room for, in one commit.
 
         What is given back goes first, alone: a claim of the same commit would pass it by.
         """
-        ended, self._ended = self._ended, []
-        takes: list[Take] = []
-        if any(isinstance(each.ending, Released) for each in ended):
+        settlements, self._settlements = self._settlements, []
+        takes: list[TakeRequest] = []
+        if any(isinstance(each.disposition, Released) for each in settlements):
             free = 0
-            self._something.set()
+            self._changed.set()
         else:
             takes, self._takes = list(self._takes), deque()
-        wanted = sum(take.most for take in takes)
-        pairs = [(each.delivery.lease, each.ending) for each in ended]
+        wanted = sum(take.limit for take in takes)
+        pairs = [(each.lease, each.disposition) for each in settlements]
         try:
-            leases = await self._exchange(pairs, wanted + free, 0.0, ended)
+            leases = await self._settle_and_claim(pairs, wanted + free, 0.0, settlements)
         except EmbedqError as error:
             for take in takes:
                 take.then(error)
             self._fail(error)
             return
-        self._hand_out(leases, takes)
+        self._dispatch(leases, takes)
 
-    async def _exchange(
+    async def _settle_and_claim(
         self,
         pairs: list[tuple[Lease, Ending]],
-        most: int,
+        limit: int,
         timeout: float | None,
-        ended: Sequence[_Ended] = (),
+        settlements: Sequence[_Settlement] = (),
     ) -> Sequence[Lease]:
         """Settle and claim; what fails for a while is tried again until it is done."""
-        pause = _PAUSES_S[0]
+        delay = _RETRY_DELAYS_S[0]
         while True:
             try:
-                if most:
-                    got = await self.desk.aexchange(
-                        *(self.group, pairs, most),
+                if limit:
+                    result = await self.backend.aexchange(
+                        self.group,
+                        pairs,
+                        limit,
                         timeout=timeout,
-                        session=self.desk.listeners,
+                        session=self.backend.listeners,
                         keep=True,
                     )
-                    leases, stale = got.leases, got.stale
+                    leases, stale = result.leases, result.stale
                 else:
-                    leases, stale = [], await self.desk.asettle(pairs)
+                    leases, stale = [], await self.backend.asettle(pairs)
             except Exception as error:
-                told = as_error(error)
-                if isinstance(error, GroupNotFound) and pairs and most:
-                    most = 0  # what is held may be of use to nobody, but must end
-                elif told.retryable or isinstance(error, MemoryError):
-                    await asyncio.sleep(pause)
-                    pause = min(2 * pause, _PAUSES_S[1])
+                failure = as_error(error)
+                if isinstance(error, GroupNotFound) and pairs and limit:
+                    limit = 0  # what is held may be of use to nobody, but must end
+                elif failure.retryable or isinstance(error, MemoryError):
+                    await asyncio.sleep(delay)
+                    delay = min(2 * delay, _RETRY_DELAYS_S[1])
                 else:
-                    for each in ended:
+                    for each in settlements:
                         # Stop renewing the lease, so that the message is redelivered.
-                        self.desk.unkeep(each.delivery.lease)
-                        self._answer(each, told)
-                    raise told from error
+                        self.backend.unkeep(each.lease)
+                        self._report(each, failure)
+                    raise failure from error
             else:
                 gone = set(stale)
-                for each in ended:
-                    self._answer(each, _stale(each) if each.delivery.lease in gone else None)
+                for each in settlements:
+                    self._report(each, _stale(each) if each.lease in gone else None)
                 return leases
 
-    def _answer(self, ended: _Ended, result: EmbedqError | None) -> None:
+    def _report(self, settlement: _Settlement, result: EmbedqError | None) -> None:
         """Tell how a settlement went. What that raises is one client's: the others go on."""
-        if ended.then is None:
+        if settlement.then is None:
             return
         try:
-            ended.then(result)
+            settlement.then(result)
         except BaseException:  # noqa: BLE001
             log_callback_error()
 
-    def _hand_out(self, leases: Sequence[Lease], takes: Sequence[Take]) -> None:
+    def _dispatch(self, leases: Sequence[Lease], takes: Sequence[TakeRequest]) -> None:
         """Distribute claimed messages. Those left over, also after an error, are released."""
         rest, unanswered = deque(leases), deque(takes)
         try:
@@ -337,38 +555,42 @@ class Dispatcher:
             for lease in rest:
                 unused = self.held.get(lease.seq)
                 if unused is None or unused.lease is not lease:
-                    unused = Delivery(self, lease, self._network.nobody, None)
-                self.settle(unused, RELEASED, None)
+                    self._settlements.append(_Settlement(lease, RELEASED, None))
+                    self.wake()
+                else:
+                    unused.release()
 
-    def _distribute(self, leases: deque[Lease], takes: deque[Take]) -> None:
+    def _distribute(self, leases: deque[Lease], takes: deque[TakeRequest]) -> None:
         """Remove each lease and take request from its deque once it has been served."""
         alive = self._network.is_alive
         size = 0
         for lease in leases:
-            self.desk.keep(lease, alive)
+            self.backend.keep(lease, alive)
             size += len(lease.message.body)
-        self._learn(len(leases), size)
+        self._adjust_claim_limit(len(leases), size)
         while takes:
             take = takes[0]
-            got = [self._deliver(lease, take.access, None) for lease in islice(leases, take.most)]
-            for _ in got:
+            result = [
+                self._deliver(lease, take.access, None) for lease in islice(leases, take.limit)
+            ]
+            for _ in result:
                 leases.popleft()
-            takes.popleft().then(got)
-        while leases and (subscription := self._next()) is not None:
+            takes.popleft().then(result)
+        while leases and (subscription := self._next_subscription()) is not None:
             delivery = self._deliver(leases[0], subscription.access, subscription)
-            subscription.took(delivery)
+            subscription.track(delivery)
             leases.popleft()
-            subscription.access.hand(subscription, delivery)
+            subscription.access.dispatch(subscription, delivery)
 
     def _deliver(
-        self, lease: Lease, access: Access, subscription: Subscription | None
+        self, lease: Lease, access: Subscriber, subscription: Subscription | None
     ) -> Delivery:
         delivery = Delivery(self, lease, access, subscription)
         self.held[lease.seq] = delivery
         access.held.add(delivery)
         return delivery
 
-    def _next(self) -> Subscription | None:
+    def _next_subscription(self) -> Subscription | None:
         """Return whose turn it is."""
         waiting = self._subscriptions
         for _ in range(len(waiting)):
@@ -378,12 +600,12 @@ class Dispatcher:
                 return subscription
         return None
 
-    def _learn(self, count: int, size: int) -> None:
+    def _adjust_claim_limit(self, count: int, size: int) -> None:
         """Claim fewer at once where bodies are large: they are all in memory."""
-        if size > _MUCH:
-            self._most = max(1, self._most // 4)
-        elif count >= self._most and size < _LITTLE:
-            self._most = min(_MOST, self._most * 2)
+        if size > _SHRINK_ABOVE_BYTES:
+            self._claim_limit = max(1, self._claim_limit // 4)
+        elif count >= self._claim_limit and size < _GROW_BELOW_BYTES:
+            self._claim_limit = min(_MAX_CLAIM, self._claim_limit * 2)
 
     def _fail(self, error: EmbedqError) -> None:
         """Nothing can be had from this group any more."""
@@ -395,5 +617,5 @@ class Dispatcher:
             subscription.access.subscription_failed(subscription, error)
 
 
-def _stale(ended: _Ended) -> StaleLease:
-    return StaleLease(f"the lease of message {ended.delivery.seq} no longer counts")
+def _stale(settlement: _Settlement) -> StaleLease:
+    return StaleLease(f"the lease of message {settlement.lease.seq} no longer counts")

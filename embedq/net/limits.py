@@ -75,16 +75,16 @@ class NetLimits:
 
 
 #: Counts and sizes that may be 0: then no queue is created, and bodies are empty.
-_FROM_ZERO: Final = frozenset({"created_queues", "message_bytes"})
+_ZERO_ALLOWED: Final = frozenset({"created_queues", "message_bytes"})
 
 
 def _check(name: str, value: object, *, is_time: bool) -> None:
-    least = 0 if is_time or name in _FROM_ZERO else 1
+    minimum = 0 if is_time or name in _ZERO_ALLOWED else 1
     kinds = (int, float) if is_time else (int,)
-    if type(value) not in kinds or not least <= value < math.inf:  # type: ignore[operator]
-        wanted = "a number of seconds" if is_time else "a whole number"
+    if type(value) not in kinds or not minimum <= value < math.inf:  # type: ignore[operator]
+        expected = "a number of seconds" if is_time else "a whole number"
         raise InvalidOption(
-            f"the limit {name}={shown(value)} is not {wanted} from {least} on",
+            f"the limit {name}={shown(value)} is not {expected} from {minimum} on",
             hint="a time of 0 is no bound; embedq/net/limits.py says what each of them is for",
             argument=name,
         )

@@ -17,9 +17,9 @@ import msgspec
 
 from embedq.errors import ListenFailed, NotRunning
 from embedq.net.network import Network
-from embedq.net.site import Site
+from embedq.net.server import Site
 
-_BIND_S: Final = 30.0
+_BIND_TIMEOUT_S: Final = 30.0
 #: What else than a busy address (the hint of ListenFailed) is in the way.
 _HINTS: Final = {
     errno.ENOENT: "make the folder of the socket first, or choose another path",
@@ -57,19 +57,19 @@ class Listener:
         self._network = network
         self._site = site
         self._draining: Future[int] | None = None
-        self._told = False
+        self._close_reported = False
         #: How many clients were cut, as they had not finished when the grace of the stop was over.
         self.cut = 0
 
     def bind(self) -> None:
         """Begin to listen. Raises ListenFailed, InvalidOption."""
-        place = self._site.place
-        where = place.path or f"{place.host}:{place.port}"
+        endpoint = self._site.endpoint
+        where = endpoint.path or f"{endpoint.host}:{endpoint.port}"
         try:
-            self._network.run(self._site.open(), _BIND_S)
+            self._network.run(self._site.open(), _BIND_TIMEOUT_S)
         except TimeoutError as error:
             raise ListenFailed(
-                f"{self._site.protocol}: {where} was not ready within {_BIND_S:g} seconds",
+                f"{self._site.protocol}: {where} was not ready within {_BIND_TIMEOUT_S:g} seconds",
                 hint="see why this process, or the machine's name service, is so busy; try again",
             ) from error
         except OSError as error:
@@ -81,7 +81,9 @@ class Listener:
 
     def _emit(self, event: str, **fields: Any) -> None:  # noqa: ANN401
         site = self._site
-        self._network.desk.events.emit(event, listener=site.url, protocol=site.protocol, **fields)
+        self._network.backend.events.emit(
+            event, listener=site.url, protocol=site.protocol, **fields
+        )
 
     @property
     def address(self) -> tuple[str, int] | str:
@@ -104,17 +106,23 @@ class Listener:
         site = self._site
         counts = site.counts.copy()
 
-        def of(what: str) -> dict[str, int]:
-            return {why: n for (kind, why), n in counts.items() if kind == what}
+        def by_reason(category: str) -> dict[str, int]:
+            return {reason: n for (kind, reason), n in counts.items() if kind == category}
 
         own = ("accepted", "refused", "closed", "fault")
         rest = {f"{k} {w}".rstrip(): n for (k, w), n in counts.items() if k not in own}
         open_now = list(site.connections)
         return ListenerStats(
-            *(site.url, site.protocol, len(open_now), counts["accepted", ""]),
-            *(of("refused"), of("closed"), of("fault"), rest),
-            site.bytes_in + sum(each.channel.bytes_in for each in open_now),
-            site.bytes_out + sum(each.channel.bytes_out for each in open_now),
+            url=site.url,
+            protocol=site.protocol,
+            connections=len(open_now),
+            accepted=counts["accepted", ""],
+            refused=by_reason("refused"),
+            closed=by_reason("closed"),
+            faults=by_reason("fault"),
+            counts=rest,
+            bytes_in=site.bytes_in + sum(each.stream.bytes_in for each in open_now),
+            bytes_out=site.bytes_out + sum(each.stream.bytes_out for each in open_now),
         )
 
     def reload(self) -> None:
@@ -125,14 +133,14 @@ class Listener:
         """
         self._site.context = self._site.read_certificates()
 
-    def look(self) -> None:
+    def check_timeouts(self) -> None:
         """Look at all deadlines and timers now; they are looked at anyway, twice a second."""
 
-        async def look() -> None:
-            self._network.timers.look()
-            self._site.look()
+        async def check_timeouts() -> None:
+            self._network.timers.run_due()
+            self._site.check_timeouts()
 
-        self._network.run(look())
+        self._network.run(check_timeouts())
 
     def begin_drain(self, grace: float = GRACE_S) -> None:
         """Accept nobody any more and let the clients go, in the background."""
@@ -140,10 +148,10 @@ class Listener:
             drain = self._site.drain(grace)
             self._draining = asyncio.run_coroutine_threadsafe(drain, self._network.loop)
 
-    def hurry(self) -> None:
+    def end_grace_period(self) -> None:
         """Cut who has not finished yet: the grace of a drain is over. From any thread."""
         with suppress(RuntimeError):  # the loop has ended, and with it the drain
-            self._network.post(self._site.hurry)
+            self._network.post(self._site.end_grace_period)
 
     def close(self, grace: float = GRACE_S) -> None:
         """Accept nobody any more, let the clients finish for `grace` seconds, then cut them.
@@ -155,8 +163,8 @@ class Listener:
         self.begin_drain(grace)
         if self._draining is not None:
             self.cut = self._draining.result()
-            if not self._told:
-                self._told = True
+            if not self._close_reported:
+                self._close_reported = True
                 self._emit("listener_closed", cut=self.cut)
 
     def __enter__(self) -> Self:
@@ -171,7 +179,13 @@ class Listener:
         """Show where it listens."""
         return f"<Listener {self.url}>"
 
+    look = check_timeouts  # TEMP-ALIAS look -> check_timeouts
+    hurry = end_grace_period  # TEMP-ALIAS hurry -> end_grace_period
 
-def not_yet(url: str) -> NotRunning:
+
+def not_listening(url: str) -> NotRunning:
     """Return the error of a listener whose broker does not run."""
     return NotRunning(f"{url} is not listened at", hint="start the broker first")
+
+
+not_yet = not_listening  # TEMP-ALIAS

@@ -1,15 +1,13 @@
-"""The network of a broker: one loop on one thread that serves all its listeners.
-
-Knows: the loop, what all connections share (names, puts, dispatchers, timers).
-Does not know: sockets and clients (site.py, connection.py), applications.
-"""
+"""X."""
 
 from __future__ import annotations
 
 import asyncio
+import errno
 import logging
+import socket
 import threading
-from collections import Counter
+from asyncio import AbstractEventLoop
 from collections.abc import Callable, Coroutine
 from contextlib import suppress
 from time import sleep
@@ -17,68 +15,89 @@ from typing import Any, Final, TypeVar
 
 from embedq.broker.port import DeskPort, GroupPort
 from embedq.errors import EmbedqError, ListenFailed
-from embedq.net.access import Access
-from embedq.net.channel import READ_MOST
 from embedq.net.dispatch import Dispatcher
-from embedq.net.doors import Doors
-from embedq.net.failing import as_error, log_callback_error
-from embedq.net.limits import NET_LIMITS
-from embedq.net.making import Making
-from embedq.net.names import Names
-from embedq.net.owner import Owner
-from embedq.net.port import ANYBODY, Identity
-from embedq.net.puts import Puts
+from embedq.net.errors import as_error, log_callback_error
+from embedq.net.puts import PutBatcher
+from embedq.net.queues import QueueCreator, QueueResolver
+from embedq.net.stream import MAX_READ_BYTES
 from embedq.net.timers import Timers
 
 _log = logging.getLogger("embedq.net")
+#: Seconds after which it is told again of a listener.
+LOG_INTERVAL_S: Final = 60.0
+_MEMORY_HINT: Final = "free some memory of this machine"
+#: What asyncio tries again at, and what helps.
+_ACCEPT_HINTS: Final = {
+    errno.EMFILE: "let this process have more open files (`ulimit -n`, LimitNOFILE=), or fewer "
+    "clients",
+    errno.ENFILE: "let this machine have more open files (`sysctl fs.file-max`)",
+    errno.ENOBUFS: _MEMORY_HINT,
+    errno.ENOMEM: _MEMORY_HINT,
+}
+
+
+class AcceptErrorHandler:
+    """The exception handler of the loop. Belongs to its thread."""
+
+    def __init__(self, monotonic: Callable[[], float]) -> None:
+        self._monotonic = monotonic
+        self._urls: dict[int, str] = {}
+        self._logged_at: dict[str, float] = {}
+
+    def register(self, sock: socket.socket, url: str) -> None:
+        """Know a socket that listens."""
+        self._urls[sock.fileno()] = url
+
+    def unregister(self, sock: socket.socket) -> None:
+        """Forget it: another one may get its number."""
+        url = self._urls.pop(sock.fileno(), "")
+        self._logged_at.pop(url, None)
+
+    def handle(self, loop: AbstractEventLoop, context: dict[str, Any]) -> None:
+        """Tell what the loop could not do: a full process in a line, all else as it would."""
+        error, sock = context.get("exception"), context.get("socket")
+        if isinstance(error, ValueError) and "._start_serving(" in context["message"]:
+            return  # it tries again, at a socket that was closed meanwhile
+        url = None if sock is None else self._urls.get(sock.fileno())
+        if url is None or not isinstance(error, OSError) or error.errno not in _ACCEPT_HINTS:
+            loop.default_exception_handler(context)
+            return
+        now = self._monotonic()
+        last = self._logged_at.get(url)
+        if last is None or now - last >= LOG_INTERVAL_S:
+            self._logged_at[url] = now
+            template = "%s cannot let clients in: %s. They wait; %s"
+            _log.warning(template, url, error.strerror, _ACCEPT_HINTS[error.errno])
+
+
 T = TypeVar("T")
 #: Seconds that what is under way may take once the last connection is closed.
-_SETTLE_S: Final = 10.0
-_LAST_TURNS: Final = 10
+_SHUTDOWN_TIMEOUT_S: Final = 10.0
+_FINAL_ITERATIONS: Final = 10
 _MIN_RESTART_DELAY_S: Final = 0.01
 _MAX_RESTART_DELAY_S: Final = 1.0
 
 
-class _Nobody:
-    """Who holds what was claimed for somebody who is gone, and whose access a closed one is."""
-
-    def __init__(self, making: Making, identity: Identity | None) -> None:
-        self.making = making
-        self.identity = identity
-        self.counts: Counter[tuple[str, str]] = Counter()
-
-    limits = NET_LIMITS
-    peer = "nobody"
-    protocol = ""
-    is_clogged = True
-
-    def called_back(self, call: Callable[[], object]) -> None:
-        """Nobody is called."""
-
-    def answered(self, then: Callable[[Any], object], result: object) -> None:
-        """Nobody is told."""
-
-    def ops_changed(self) -> None:
-        """Nothing depends on it."""
-
-
 class Network:
-    """The loop of the listeners of one desk. `run` is called from other threads.
+    """The loop of the listeners of one backend. `run` is called from other threads.
 
     Raises ListenFailed when there can be none: a loop takes three descriptors.
     """
 
-    def __init__(self, desk: DeskPort) -> None:
-        self.desk = desk
-        self.monotonic = desk.monotonic
+    def __init__(self, backend: DeskPort) -> None:
+        self.backend = backend
+        self.desk = backend  # Compatibility alias (0.1.0).
+        #: Used for closed connections, which must not create queues.
+        self.null_creator = QueueCreator(backend, 0)
+        self.monotonic = backend.monotonic
         #: What all connections read into, one after the other.
-        self.room = memoryview(bytearray(READ_MOST))
-        self.doors = Doors(desk.monotonic)
+        self.read_buffer = memoryview(bytearray(MAX_READ_BYTES))
+        self.accept_errors = AcceptErrorHandler(backend.monotonic)
         #: What sites of one protocol share, by its name.
         self.shared: dict[str, object] = {}
         self._tasks: set[asyncio.Task[Any]] = set()
         self._dispatchers: dict[GroupPort, Dispatcher] = {}
-        self._next: list[Callable[[], object]] = []
+        self._callbacks: list[Callable[[], object]] = []
         self._ready = threading.Event()
         self._failure: BaseException | None = None
         self._thread = threading.Thread(target=self._run, name="embedq-net", daemon=True)
@@ -86,11 +105,9 @@ class Network:
         self._ready.wait()
         if self._failure is not None:
             raise ListenFailed(
-                f"the listeners of {desk.path} cannot be served: {self._failure}",
+                f"the listeners of {backend.path} cannot be served: {self._failure}",
                 hint="let this process have more open files (`ulimit -n`), and start it again",
             ) from self._failure
-
-    # -------------------------------------------------------------------- the thread
 
     def _run(self) -> None:
         try:
@@ -107,9 +124,9 @@ class Network:
     def _run_loop(self) -> None:
         """Run the loop until `stop`. Connections and tasks survive a restart of the loop."""
         delay = _MIN_RESTART_DELAY_S
-        while not self._ending.done():
+        while not self._stopped.done():
             try:
-                self.loop.run_until_complete(self._ending)
+                self.loop.run_until_complete(self._stopped)
             except BaseException:  # noqa: BLE001  # such as MemoryError or SystemExit
                 with suppress(MemoryError):
                     _log.exception("unexpected error in the listener event loop; restarting it")
@@ -118,15 +135,11 @@ class Network:
 
     def _set_up(self, loop: asyncio.AbstractEventLoop) -> None:
         self.loop = loop
-        self.loop.set_exception_handler(self.doors.failed)
-        self._ending = self.loop.create_future()
-        self.names = Names(self.desk, self.loop)
-        self.puts = Puts(self.desk, self.loop)
+        self.loop.set_exception_handler(self.accept_errors.handle)
+        self._stopped = self.loop.create_future()
+        self.names = QueueResolver(self.backend, self.loop)
+        self.puts = PutBatcher(self.backend, self.loop)
         self.timers = Timers(self.loop, self.monotonic)
-        making = Making(self.desk, 0)
-        self.nobody = Access(self, _Nobody(making, ANYBODY))
-        #: Who has the accesses of those that are gone: it may do nothing.
-        self.gone: Owner = _Nobody(making, None)
         self._ready.set()
 
     def is_alive(self) -> bool:
@@ -149,7 +162,7 @@ class Network:
         """Call something on the loop soon. From any thread."""
         self.loop.call_soon_threadsafe(call)
 
-    async def _settled(self) -> None:
+    async def _wait_for_tasks(self) -> None:
         """Wait until what clients have left behind is stored and settled."""
         while True:
             busy = [*self._tasks, *self.puts.tasks]
@@ -158,36 +171,34 @@ class Network:
             await asyncio.wait(busy)
             await asyncio.sleep(0)
 
-    async def _end(self) -> None:
+    async def _shut_down(self) -> None:
         try:
-            await asyncio.wait_for(self._settled(), _SETTLE_S)
+            await asyncio.wait_for(self._wait_for_tasks(), _SHUTDOWN_TIMEOUT_S)
         except TimeoutError:
             _log.warning("the listeners ended before all that clients had sent was settled")
         for task in [*self._tasks, *self.puts.tasks]:
             task.cancel()
         # Connections that were being accepted when the doors closed are refused and closed.
-        for _ in range(_LAST_TURNS):
+        for _ in range(_FINAL_ITERATIONS):
             await asyncio.sleep(0)
-        if not self._ending.done():
-            self._ending.set_result(None)
+        if not self._stopped.done():
+            self._stopped.set_result(None)
 
     def stop(self) -> None:
         """End the loop; its sites are drained already. Safe to call twice."""
         if self._thread.is_alive():
             with suppress(RuntimeError):  # it has ended meanwhile
-                asyncio.run_coroutine_threadsafe(self._end(), self.loop)
+                asyncio.run_coroutine_threadsafe(self._shut_down(), self.loop)
             self._thread.join()
-
-    # ------------------------------------------------------------------- on the loop
 
     def start(self, coroutine: Coroutine[Any, Any, T]) -> asyncio.Task[T]:
         """Run a coroutine as a task that is waited for at the end."""
         task = self.loop.create_task(coroutine)
         self._tasks.add(task)
-        task.add_done_callback(self._ended)
+        task.add_done_callback(self._task_done)
         return task
 
-    def _ended(self, task: asyncio.Task[Any]) -> None:
+    def _task_done(self, task: asyncio.Task[Any]) -> None:
         self._tasks.discard(task)
         error = None if task.cancelled() else task.exception()
         if error is not None:
@@ -195,12 +206,12 @@ class Network:
 
     def soon(self, call: Callable[[], object]) -> None:
         """Call something in the next turn of the loop. All of a turn cost the loop one call."""
-        if not self._next:
-            self.loop.call_soon(self._do_next)
-        self._next.append(call)
+        if not self._callbacks:
+            self.loop.call_soon(self._run_callbacks)
+        self._callbacks.append(call)
 
-    def _do_next(self) -> None:
-        calls, self._next = self._next, []
+    def _run_callbacks(self) -> None:
+        calls, self._callbacks = self._callbacks, []
         for call in calls:
             try:
                 call()

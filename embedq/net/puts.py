@@ -1,9 +1,4 @@
-"""Puts of all connections: whatever one turn of the loop brings goes into one commit.
-
-Knows: messages, queues, who waits for which receipt; that a full queue makes its puts wait, and
-that the host of another process may have given a queue a bound meanwhile.
-Does not know: connections, sessions, how a commit is made.
-"""
+"""X."""
 
 from __future__ import annotations
 
@@ -15,96 +10,99 @@ from typing import Any, Protocol
 from embedq.broker.port import DeskPort, QueuePort
 from embedq.errors import EmbedqError, QueueFull
 from embedq.message import Draft, Receipt
-from embedq.net.failing import as_error, log_callback_error
+from embedq.net.errors import as_error, log_callback_error
 
 #: What came of a put.
-Stored = Callable[[Receipt | EmbedqError], object]
+PutCallback = Callable[[Receipt | EmbedqError], object]
 
 
-class Putter(Protocol):
+class Producer(Protocol):
     """Who puts. `is_closed`: it is gone, and waits for no room any more."""
 
     is_closed: bool
 
+    def put_done(self, then: PutCallback | None, result: Receipt | EmbedqError, size: int) -> None:
+        """Complete a put."""
 
-_Put = tuple[Draft, Stored, Putter]
+
+_Put = tuple[Draft, PutCallback, Producer]
 
 
-class Puts:
+class PutBatcher:
     """The puts of one loop. Belongs to its thread."""
 
-    def __init__(self, desk: DeskPort, loop: asyncio.AbstractEventLoop) -> None:
-        self._desk = desk
+    def __init__(self, backend: DeskPort, loop: asyncio.AbstractEventLoop) -> None:
+        self._backend = backend
         self._loop = loop
-        self._most = desk.limits.batch_messages
-        self._most_bytes = desk.limits.group_max_bytes
-        self._gathered: dict[QueuePort, list[_Put]] = {}
+        self._max_messages = backend.limits.batch_messages
+        self._max_bytes = backend.limits.group_max_bytes
+        self._buffered: dict[QueuePort, list[_Put]] = {}
         self._tasks: set[asyncio.Future[Any]] = set()
-        self._lines: dict[Putter, dict[QueuePort, _Line]] = {}
-        self._asking: set[QueuePort] = set()
+        self._backlogs: dict[Producer, dict[QueuePort, _Backlog]] = {}
+        self._refreshing: set[QueuePort] = set()
 
-    def add(self, queue: QueuePort, draft: Draft, stored: Stored, owner: Putter) -> None:
-        """Store a message; `stored` gets its receipt once it is durable, or why it is not.
+    def add(self, queue: QueuePort, draft: Draft, callback: PutCallback, owner: Producer) -> None:
+        """Store a message; `callback` gets its receipt once it is durable, or why it is not.
 
         `owner`: for whom. What comes for one that is closed is stored if there is room.
         """
-        if not self._gathered:
-            self._loop.call_soon(self._send)
-        puts = self._gathered.get(queue)
+        if not self._buffered:
+            self._loop.call_soon(self._flush)
+        puts = self._buffered.get(queue)
         if puts is None:
-            self._gathered[queue] = [(draft, stored, owner)]
+            self._buffered[queue] = [(draft, callback, owner)]
         else:
-            puts.append((draft, stored, owner))
+            puts.append((draft, callback, owner))
 
     def expect(self) -> asyncio.Future[None]:
         """Return what to complete once a put that is on its way is added, or refused.
 
         While its queue is looked for, it is under way already, whoever has gone meanwhile.
         """
-        coming: asyncio.Future[None] = self._loop.create_future()
-        self._tasks.add(coming)
-        coming.add_done_callback(self._tasks.discard)
-        return coming
+        placeholder: asyncio.Future[None] = self._loop.create_future()
+        self._tasks.add(placeholder)
+        placeholder.add_done_callback(self._tasks.discard)
+        return placeholder
 
-    def give_up(self, owner: Putter) -> None:
+    def cancel_blocked(self, owner: Producer) -> None:
         """Wait no longer for room for what somebody put who is gone: it would pile up.
 
-        What is being committed is not given up: `stored` will be told what becomes of it.
+        What is being committed is not given up: `callback` will be told what becomes of it.
         """
-        for queue, line in list(self._lines.get(owner, {}).items()):
-            if line.waits:
-                line.task.cancel()
-                self._end(queue, line)
-                why = f"queue {queue.name!r} had no room before its client was gone"
-                self._tell(line.puts, QueueFull(why))
+        for queue, backlog in list(self._backlogs.get(owner, {}).items()):
+            if backlog.is_blocked:
+                backlog.task.cancel()
+                self._remove_backlog(queue, backlog)
+                reason = f"queue {queue.name!r} had no room before its client was gone"
+                self._report(backlog.puts, QueueFull(reason))
 
     @property
     def tasks(self) -> Sequence[asyncio.Future[Any]]:
         """What is under way."""
         return list(self._tasks)
 
-    def _send(self) -> None:
-        gathered, self._gathered = self._gathered, {}
-        for queue, puts in gathered.items():
-            policy, most = queue.policy, self._most
+    def _flush(self) -> None:
+        buffered, self._buffered = self._buffered, {}
+        for queue, puts in buffered.items():
+            policy, limit = queue.policy, self._max_messages
             rest: Sequence[_Put] = puts
             if policy.max_length is not None:
                 if policy.when_full == "block":
                     for put in puts:
-                        self._line_up(queue, put)
+                        self._add_to_backlog(queue, put)
                     continue
                 # One by one: those for which there is no room are refused alone.
-                most = min(most, policy.max_length) if policy.when_full == "drop_oldest" else 1
-            if self._lines:
-                rest = self._not_lined_up(queue, puts)
+                limit = min(limit, policy.max_length) if policy.when_full == "drop_oldest" else 1
+            if self._backlogs:
+                rest = self._divert_to_backlogs(queue, puts)
             while rest:
                 try:
-                    part = _part(rest, most, self._most_bytes)
-                    self._start(self._store(queue, part))
+                    batch = _next_batch(rest, limit, self._max_bytes)
+                    self._start(self._store(queue, batch))
                 except Exception as error:  # noqa: BLE001  # no put may stay unanswered
-                    self._tell(rest, as_error(error))
+                    self._report(rest, as_error(error))
                     break
-                rest = rest[len(part) :]
+                rest = rest[len(batch) :]
 
     def _start(self, coroutine: Coroutine[Any, Any, None]) -> asyncio.Task[None]:
         task = self._loop.create_task(coroutine)
@@ -115,132 +113,152 @@ class Puts:
     async def _store(self, queue: QueuePort, puts: Sequence[_Put]) -> None:
         """Store what need not wait. If it must, as its queue has a bound now, it is lined up."""
         alone = len(puts) == 1 and queue.policy.max_length is not None
-        result = await self._answer(queue, puts, 0)
+        result = await self._commit(queue, puts, 0)
         if isinstance(result, QueueFull):
             if alone:
-                self._tell(puts, result)
+                self._report(puts, result)
             else:
                 for put in puts:
-                    self._line_up(queue, put)
-            await self._ask(queue)
+                    self._add_to_backlog(queue, put)
+            await self._refresh_policy(queue)
         else:
-            self._tell(puts, result)
+            self._report(puts, result)
 
-    async def _ask(self, queue: QueuePort) -> None:
+    async def _refresh_policy(self, queue: QueuePort) -> None:
         """Let the policy of a queue be the one of now, where another process is its host."""
-        if self._desk.listeners or queue in self._asking:
+        if self._backend.listeners or queue in self._refreshing:
             return
-        self._asking.add(queue)
+        self._refreshing.add(queue)
         try:
             # If that fails, so do the puts, which then tell it.
             with suppress(EmbedqError):
-                await self._loop.run_in_executor(None, self._desk.existing_queue, queue.name)
+                await self._loop.run_in_executor(None, self._backend.existing_queue, queue.name)
         finally:
-            self._asking.discard(queue)
+            self._refreshing.discard(queue)
 
-    async def _answer(
+    async def _commit(
         self, queue: QueuePort, puts: Sequence[_Put], timeout: float | None
     ) -> Sequence[Receipt] | EmbedqError:
         try:
             drafts = [draft for draft, _, _ in puts]
-            return await self._desk.aput_drafts(queue, drafts, timeout)
+            return await self._backend.aput_drafts(queue, drafts, timeout)
         except Exception as error:  # noqa: BLE001 - told to everyone who waits
             return as_error(error)
 
-    # ------------------------------------------------------------------ queues that may be full
-
-    def _not_lined_up(self, queue: QueuePort, puts: Sequence[_Put]) -> Sequence[_Put]:
+    def _divert_to_backlogs(self, queue: QueuePort, puts: Sequence[_Put]) -> Sequence[_Put]:
         """Line up what is of those who wait there, whatever the policy is now; return the rest."""
         rest: list[_Put] = []
         for put in puts:
-            if queue in self._lines.get(put[2], ()):
-                self._line_up(queue, put)
+            if queue in self._backlogs.get(put[2], ()):
+                self._add_to_backlog(queue, put)
             else:
                 rest.append(put)
         return rest
 
-    def _line_up(self, queue: QueuePort, put: _Put) -> None:
+    def _add_to_backlog(self, queue: QueuePort, put: _Put) -> None:
         """Put something behind all that its owner has put there, which may wait for room."""
-        lines = self._lines.setdefault(put[2], {})
-        line = lines.get(queue)
-        if line is not None:
-            line.puts.append(put)
+        backlogs = self._backlogs.setdefault(put[2], {})
+        backlog = backlogs.get(queue)
+        if backlog is not None:
+            backlog.puts.append(put)
             return
-        line = lines[queue] = _Line(put)
-        line.task = self._start(self._run_line(queue, line))
+        backlog = backlogs[queue] = _Backlog(put)
+        backlog.task = self._start(self._run_backlog(queue, backlog))
 
-    async def _run_line(self, queue: QueuePort, line: _Line) -> None:
+    async def _run_backlog(self, queue: QueuePort, backlog: _Backlog) -> None:
         try:
-            await self._move_up(queue, line)
+            await self._store_backlog(queue, backlog)
         except Exception as error:  # noqa: BLE001  # no put may stay unanswered
-            self._end(queue, line)
-            self._tell(line.puts, as_error(error))
+            self._remove_backlog(queue, backlog)
+            self._report(backlog.puts, as_error(error))
 
-    async def _move_up(self, queue: QueuePort, line: _Line) -> None:
+    async def _store_backlog(self, queue: QueuePort, backlog: _Backlog) -> None:
         """Store a line in its order: as much at once as has room, or one, which waits for it.
 
         It waits only after it was refused: who waits may be given up, and who is stored must not.
         """
-        puts, step = line.puts, self._most
+        puts, step = backlog.puts, self._max_messages
         while puts:
-            most = min(step, queue.policy.max_length or step)
-            part = _part(puts, most, self._most_bytes)
-            result = await self._answer(queue, part, None if line.waits else 0)
+            limit = min(step, queue.policy.max_length or step)
+            batch = _next_batch(puts, limit, self._max_bytes)
+            result = await self._commit(queue, batch, None if backlog.is_blocked else 0)
             is_full = isinstance(result, QueueFull)
-            if is_full and not line.waits and (len(part) > 1 or _blocks(queue)):
-                step, line.waits = 1, not line.owner.is_closed
-                if line.waits or len(part) > 1:
+            if is_full and not backlog.is_blocked and (len(batch) > 1 or _blocks(queue)):
+                step, backlog.is_blocked = 1, not backlog.owner.is_closed
+                if backlog.is_blocked or len(batch) > 1:
                     continue
-                part = list(puts)  # nobody is there to wait for room
-            step = 1 if is_full else min(2 * step, self._most)
-            line.waits = False
-            del puts[: len(part)]
-            self._tell(part, result)
-        self._end(queue, line)
+                batch = list(puts)  # nobody is there to wait for room
+            step = 1 if is_full else min(2 * step, self._max_messages)
+            backlog.is_blocked = False
+            del puts[: len(batch)]
+            self._report(batch, result)
+        self._remove_backlog(queue, backlog)
 
-    def _end(self, queue: QueuePort, line: _Line) -> None:
+    def _remove_backlog(self, queue: QueuePort, backlog: _Backlog) -> None:
         """Nothing is in a line any more."""
-        lines = self._lines[line.owner]
-        del lines[queue]
-        if not lines:
-            del self._lines[line.owner]
+        backlogs = self._backlogs[backlog.owner]
+        del backlogs[queue]
+        if not backlogs:
+            del self._backlogs[backlog.owner]
 
-    def _tell(self, puts: Sequence[_Put], result: Sequence[Receipt] | EmbedqError) -> None:
+    def _report(self, puts: Sequence[_Put], result: Sequence[Receipt] | EmbedqError) -> None:
         """Tell what came of puts. What that raises is one client's: the others are told."""
         results: Sequence[Receipt | EmbedqError]
         results = [result] * len(puts) if isinstance(result, EmbedqError) else result
-        for (_, stored, _), each in zip(puts, results, strict=True):
+        for (_, callback, _), each in zip(puts, results, strict=True):
             try:
-                stored(each)
+                callback(each)
             except BaseException:  # noqa: BLE001
                 log_callback_error()
 
 
-class _Line:
+class _Backlog:
     """What one client has put into one queue, while that may be full; the first one is next.
 
-    `waits`: the first one was refused, and waits for room.
+    `is_blocked`: the first one was refused, and waits for room.
     """
 
-    __slots__ = ("owner", "puts", "task", "waits")
+    __slots__ = ("is_blocked", "owner", "puts", "task")
 
     task: asyncio.Task[None]
 
     def __init__(self, put: _Put) -> None:
         self.puts = [put]
         self.owner = put[2]
-        self.waits = False
+        self.is_blocked = False
 
 
 def _blocks(queue: QueuePort) -> bool:
     return queue.policy.when_full == "block"
 
 
-def _part(puts: Sequence[_Put], most: int, most_bytes: int) -> Sequence[_Put]:
+def _next_batch(puts: Sequence[_Put], limit: int, max_bytes: int) -> Sequence[_Put]:
     """Return what of it goes into one commit; never nothing."""
     size = 0
-    for at, put in enumerate(puts[:most], 1):
+    for count, put in enumerate(puts[:limit], 1):
         size += len(put[0].body)
-        if size >= most_bytes:
-            return puts[:at]
-    return puts[:most]
+        if size >= max_bytes:
+            return puts[:count]
+    return puts[:limit]
+
+
+class PendingPut:
+    """Called with the receipt, or with the error.
+
+    One object and not a function with its cells: thousands wait at once, and Python's collector
+    looks at each of them again and again.
+    """
+
+    __slots__ = ("_owner", "_size", "_then")
+
+    def __init__(self, owner: Producer, then: PutCallback | None, size: int) -> None:
+        self._owner = owner
+        self._then = then
+        self._size = size
+
+    def __call__(self, result: Receipt | EmbedqError) -> None:
+        """Pass it on."""
+        self._owner.put_done(self._then, result, self._size)
+
+
+Puts = PutBatcher  # TEMP-ALIAS

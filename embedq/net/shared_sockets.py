@@ -17,7 +17,7 @@ from typing import Final
 import msgspec
 
 from embedq.net import sockets
-from embedq.net.url import Place
+from embedq.net.config import Endpoint
 
 _MAX_MESSAGE_BYTES: Final = 1 << 16
 _MAX_SOCKETS: Final = 64
@@ -31,10 +31,10 @@ class _Binding:
 
     def __init__(self, key: _Key) -> None:
         self.key = key
-        self.sockets = sockets.bind(Place(*key, options={}), key[2])
+        self.sockets = sockets.bind(Endpoint(*key, options={}), key[2])
         self.child: socket.socket | None = None
         path = key[3]
-        self._file = None if path is None else (path, sockets.identity(path))
+        self._file = None if path is None else (path, sockets.file_id(path))
 
     def close(self) -> None:
         if self._file is not None:
@@ -110,10 +110,10 @@ def borrow_sockets(descriptor: int) -> None:
     parent.set_inheritable(False)
     lock = threading.Lock()
 
-    def borrow(place: Place, port: int) -> list[socket.socket]:
-        key: _Key = (place.transport, place.host, port, None)
-        if place.path is not None:
-            key = (place.transport, "", 0, place.path)
+    def borrow(endpoint: Endpoint, port: int) -> list[socket.socket]:
+        key: _Key = (endpoint.transport, endpoint.host, port, None)
+        if endpoint.path is not None:
+            key = (endpoint.transport, "", 0, endpoint.path)
         with lock:
             parent.sendall(msgspec.json.encode(key))
             reply, descriptors, _, _ = socket.recv_fds(parent, _MAX_MESSAGE_BYTES, _MAX_SOCKETS)

@@ -15,20 +15,20 @@ from collections.abc import Callable, Sequence
 from pathlib import Path
 from typing import Any, Final
 
-from embedq.net.url import Place
+from embedq.net.config import Endpoint
 
 #: Connections that may wait to be accepted: of a whole crowd that comes at once.
 BACKLOG: Final = 512
 #: Bytes of a path: 107, less those that are added to it while the socket is made.
-_PATH_MOST: Final = 98
+_MAX_PATH_BYTES: Final = 98
 #: How often a free port is looked for that is free at all addresses of a host.
-_TRIES: Final = 20
-_NOT_HERE: Final = (errno.EADDRNOTAVAIL, errno.EAFNOSUPPORT)
+_BIND_ATTEMPTS: Final = 20
+_UNAVAILABLE: Final = (errno.EADDRNOTAVAIL, errno.EAFNOSUPPORT)
 _MODE: Final = 0o600
 #: Seconds without a byte until the kernel asks whether a client is still there, seconds between
 #: two such questions, and how many stay unanswered: or who lost power would hold its messages for
 #: ever, where a protocol has no ping. Where the kernel has no such setting its own one counts.
-_ALIVE: Final = (
+_KEEPALIVE_OPTIONS: Final = (
     ("TCP_KEEPIDLE", 60),
     ("TCP_KEEPALIVE", 60),  # the macOS name of TCP_KEEPIDLE
     ("TCP_KEEPINTVL", 15),
@@ -36,26 +36,28 @@ _ALIVE: Final = (
 )
 
 #: If set, supplies sockets that another process has bound. See `embedq.net.shared_sockets`.
-provider: Callable[[Place, int], list[socket.socket]] | None = None
+provider: Callable[[Endpoint, int], list[socket.socket]] | None = None
 
 
-def bind(place: Place, port: int, *, resets: bool = False) -> list[socket.socket]:
+def bind(endpoint: Endpoint, port: int, *, resets: bool = False) -> list[socket.socket]:
     """Return listening sockets: one for each address that the host means. Raises OSError.
 
     Addresses of a family that this machine does not have are left out, if there are others.
     `resets`: see `reset_at_close`, of whatever connects; a Unix socket knows no reset.
     """
     if provider is not None:
-        borrowed = provider(place, port)
-        if place.path is None:
+        borrowed = provider(endpoint, port)
+        if endpoint.path is None:
             for sock in borrowed:
                 reset_at_close(sock, on=resets)
         return borrowed
-    if place.path is not None:
-        return [_bind_path(place.path)]
-    found = socket.getaddrinfo(place.host, port, type=socket.SOCK_STREAM, flags=socket.AI_PASSIVE)
+    if endpoint.path is not None:
+        return [_bind_path(endpoint.path)]
+    found = socket.getaddrinfo(
+        endpoint.host, port, type=socket.SOCK_STREAM, flags=socket.AI_PASSIVE
+    )
     addresses = list(dict.fromkeys(found))
-    for _ in range(_TRIES - 1):
+    for _ in range(_BIND_ATTEMPTS - 1):
         try:
             return _bind_all(addresses, port, resets=resets)
         except OSError as error:
@@ -86,7 +88,7 @@ def _bind_all(
             try:
                 bound.append(_bind_one(family, kind, protocol, address, resets=resets))
             except OSError as error:
-                if error.errno not in _NOT_HERE:
+                if error.errno not in _UNAVAILABLE:
                     raise
                 missing = error
     except BaseException:
@@ -120,7 +122,7 @@ def _bind_one(
 def _keep_alive(sock: socket.socket) -> None:
     """Let the kernel notice that the machine of a client is gone; connections inherit it."""
     sock.setsockopt(socket.SOL_SOCKET, socket.SO_KEEPALIVE, 1)
-    for name, value in _ALIVE:
+    for name, value in _KEEPALIVE_OPTIONS:
         option = getattr(socket, name, None)
         if option is not None:
             sock.setsockopt(socket.IPPROTO_TCP, option, value)
@@ -132,22 +134,24 @@ def _listen(sock: socket.socket) -> None:
 
 
 def _bind_path(path: str) -> socket.socket:
-    if len(os.fsencode(path)) > _PATH_MOST:
-        raise OSError(errno.ENAMETOOLONG, f"a path of a socket has at most {_PATH_MOST} bytes")
-    _clear(path)
+    if len(os.fsencode(path)) > _MAX_PATH_BYTES:
+        raise OSError(
+            errno.ENAMETOOLONG, f"a path of a socket has at most {_MAX_PATH_BYTES} bytes"
+        )
+    _remove_stale_socket(path)
     sock = socket.socket(socket.AF_UNIX, socket.SOCK_STREAM)
     try:
         # Bound under another name and then renamed: the path never shows a socket that is open
         # to others, nor one at which nobody listens yet.
-        draft = f"{path}.{os.getpid()}"
-        Path(draft).unlink(missing_ok=True)
-        sock.bind(draft)
+        temporary = f"{path}.{os.getpid()}"
+        Path(temporary).unlink(missing_ok=True)
+        sock.bind(temporary)
         try:
-            os.chmod(draft, _MODE)  # noqa: PTH101  # a socket, by its path
+            os.chmod(temporary, _MODE)  # noqa: PTH101  # a socket, by its path
             _listen(sock)
-            os.rename(draft, path)  # noqa: PTH104
+            os.rename(temporary, path)  # noqa: PTH104
         except BaseException:
-            Path(draft).unlink(missing_ok=True)
+            Path(temporary).unlink(missing_ok=True)
             raise
     except BaseException:
         sock.close()
@@ -155,7 +159,7 @@ def _bind_path(path: str) -> socket.socket:
     return sock
 
 
-def _clear(path: str) -> None:
+def _remove_stale_socket(path: str) -> None:
     """Remove a socket at which nobody listens. Raises OSError for anything else."""
     try:
         mode = os.lstat(path).st_mode
@@ -173,16 +177,16 @@ def _clear(path: str) -> None:
             raise OSError(errno.EADDRINUSE, "somebody listens there")
 
 
-def identity(path: str) -> tuple[int, int]:
+def file_id(path: str) -> tuple[int, int]:
     """Return what tells whether a socket file is still the same."""
     found = os.lstat(path)
     return found.st_dev, found.st_ino
 
 
-def remove(path: str, known: tuple[int, int]) -> None:
+def remove(path: str, expected_id: tuple[int, int]) -> None:
     """Remove a socket file, unless another one has taken its place."""
     try:
-        if identity(path) == known:
+        if file_id(path) == expected_id:
             Path(path).unlink()
     except FileNotFoundError:
         pass

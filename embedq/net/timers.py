@@ -1,6 +1,6 @@
 """Things to do later, by the broker's clock.
 
-Knows: what is due next. Does not know: why. With a virtual clock somebody says `look`.
+Knows: what is due next. Does not know: why. With a virtual clock somebody says `run_due`.
 """
 
 from __future__ import annotations
@@ -9,7 +9,7 @@ import asyncio
 import heapq
 from collections.abc import Callable
 
-from embedq.net.failing import log_callback_error
+from embedq.net.errors import log_callback_error
 
 
 class Timer:
@@ -44,7 +44,7 @@ class Timers:
         self._arm()
         return timer
 
-    def look(self) -> None:
+    def run_due(self) -> None:
         """Do what is due."""
         now = self._monotonic()
         while self._heap and (self._heap[0][0] <= now or self._heap[0][2].call is None):
@@ -69,7 +69,7 @@ class Timers:
 
     def _due(self) -> None:
         self._armed = None
-        self.look()
+        self.run_due()
 
 
 def cancel_all(timers: set[Timer]) -> None:

@@ -17,9 +17,9 @@ from typing import Any, Final
 
 from embedq.errors import InvalidOption
 
-_READ: Final = 64 * 1024
+_READ_BYTES: Final = 64 * 1024
 #: Bytes before each record; the last two say how many follow.
-_HEADER: Final = 5
+_RECORD_HEADER_BYTES: Final = 5
 
 
 @dataclass(frozen=True, slots=True)
@@ -35,7 +35,12 @@ class TLS:
     ca: str | os.PathLike[str] | None = None
 
     @property
-    def asks(self) -> bool:
+    def requires_client_cert(self) -> bool:
+        """Whether clients must present a certificate."""
+        return self.asks  # subclasses may override the older name
+
+    @property
+    def asks(self) -> bool:  # Compatibility alias (0.1.0).
         """Whether clients must show a certificate."""
         return self.ca is not None
 
@@ -50,7 +55,7 @@ class TLS:
                 raise InvalidOption(f"tls: {name}={str(path)!r} is no file", argument=name)
         try:
             context.load_cert_chain(self.cert, self.key, _no_password)
-        except (OSError, ssl.SSLError, _Locked) as error:
+        except (OSError, ssl.SSLError, _EncryptedKey) as error:
             raise _unusable("certificate", self.cert, error) from error
         if self.ca is not None:
             try:
@@ -69,94 +74,96 @@ def _unusable(what: str, path: str | os.PathLike[str], error: Exception) -> Inva
     )
 
 
-class _Locked(Exception):
+class _EncryptedKey(Exception):
     """The key asks for a password."""
 
 
 def _no_password() -> str:
     # OpenSSL itself would ask at the terminal, and wait.
-    raise _Locked("its key has a password; a server needs one without")
+    raise _EncryptedKey("its key has a password; a server needs one without")
 
 
-class BrokenTLS(Exception):
+class TLSError(Exception):
     """What came is no TLS, or the client is not who it has to be."""
 
 
-class Tunnel:
-    """The TLS of one connection. `feed` what comes; send what `take` returns."""
+class TLSLayer:
+    """The TLS of one connection. `feed` what comes; send what `pending_output` returns."""
 
-    __slots__ = ("_header", "_in", "_missing", "_object", "_out", "is_ready", "is_shut")
+    __slots__ = ("_header", "_in", "_missing", "_out", "_ssl", "at_eof", "is_ready")
 
     def __init__(self, context: ssl.SSLContext) -> None:
         self._in, self._out = ssl.MemoryBIO(), ssl.MemoryBIO()
-        self._object = context.wrap_bio(self._in, self._out, server_side=True)
+        self._ssl = context.wrap_bio(self._in, self._out, server_side=True)
         # Where the client's records end: OpenSSL keeps the beginning of one for itself.
         self._missing = 0
         self._header = b""
         #: The handshake is over.
         self.is_ready = False
         #: The client sends no more.
-        self.is_shut = False
+        self.at_eof = False
 
     def feed(self, data: bytes) -> bytes:
         """Take in what came; return the plain bytes in it. Raises BrokenTLS."""
         self._in.write(data)
-        self._follow(data)
+        self._track_records(data)
         parts: list[bytes] = []
         try:
             if not self.is_ready:
-                self._object.do_handshake()
+                self._ssl.do_handshake()
                 self.is_ready = True
-            while not self.is_shut:
-                part = self._object.read(_READ)
+            while not self.at_eof:
+                part = self._ssl.read(_READ_BYTES)
                 if part:
                     parts.append(part)
                 else:
-                    self.is_shut = True
+                    self.at_eof = True
         except ssl.SSLWantReadError:
             pass
         except ssl.SSLZeroReturnError:
-            self.is_shut = True
+            self.at_eof = True
         except ssl.SSLError as error:
-            raise BrokenTLS(error.reason or str(error)) from error
+            raise TLSError(error.reason or str(error)) from error
         return b"".join(parts)
 
     def encrypt(self, data: bytes) -> bytes:
         """Return what plain bytes are on the wire."""
         if data:
-            self._object.write(data)
-        return self.take()
+            self._ssl.write(data)
+        return self.pending_output()
 
     @property
-    def has_part(self) -> bool:
+    def has_partial_record(self) -> bool:
         """Whether the beginning of a record has come: its rest follows."""
         return self._missing > 0 or bool(self._header)
 
-    def _follow(self, data: bytes) -> None:
+    def _track_records(self, data: bytes) -> None:
         """Note how much of the last record is missing."""
         at, end = self._missing, len(data)
         if self._header:
             data = self._header + data
             end = len(data)
-        while at + _HEADER <= end:
-            at += _HEADER + int.from_bytes(data[at + _HEADER - 2 : at + _HEADER])
+        while at + _RECORD_HEADER_BYTES <= end:
+            at += _RECORD_HEADER_BYTES + int.from_bytes(
+                data[at + _RECORD_HEADER_BYTES - 2 : at + _RECORD_HEADER_BYTES]
+            )
         self._missing = max(0, at - end)
         self._header = data[at:]
 
-    def take(self) -> bytes:
+    def pending_output(self) -> bytes:
         """Return what has to be sent by itself: handshakes, alerts."""
         return self._out.read()
 
-    def farewell(self) -> bytes:
+    def close_notify(self) -> bytes:
         """Return what says that no more follows."""
         with suppress(ssl.SSLError):  # the client's own farewell is not waited for
-            self._object.unwrap()
-        return self.take()
+            self._ssl.unwrap()
+        return self.pending_output()
 
     @property
     def name(self) -> str | None:
         """Who the client's certificate says it is: its common name, else its first name."""
-        found: Any = self._object.getpeercert()
+        found: Any = self._ssl.getpeercert()
         if not found:
             return None
         for part in found.get("subject", ()):

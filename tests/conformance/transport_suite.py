@@ -1,7 +1,7 @@
-"""What every transport keeps, whatever its bytes are: a suite that the tests of each one run.
+"""Conformance tests that every transport must pass.
 
-A transport's tests say how a client of its protocol puts, gets and settles (`Dialect`, `Caller`),
-subclass `TransportSuite` and give it a fixture `dialect`; nothing else is needed:
+Describe the protocol's client with a `Dialect` and a `Caller`, then subclass `TransportSuite` and
+provide the `dialect` fixture:
 
     class TestConformance(TransportSuite):
         @pytest.fixture
@@ -29,80 +29,80 @@ from embedq.app.listeners import BrokerListener
 from embedq.net import Connection, NetLimits, Session, Site
 from tests.transports.wire_checks import no_collector
 
-PATIENCE_S = 30.0
-_SHORT, _MUCH = 1_000, 8_000_000  # bytes; no kernel keeps so much for who reads nothing
+TIMEOUT_S = 30.0
+_SHORT, _HUGE = 1_000, 8_000_000  # bytes; the latter exceeds any socket buffer
 
 
 class Caller(Protocol):
-    """A client of the protocol, connected. Calls wait for the answer, at most PATIENCE_S."""
+    """A connected client. Calls wait up to TIMEOUT_S for a response."""
 
     socket: socket.socket
 
     def put(self, body: bytes) -> None:
-        """Put into the queue of the suite; return when it is confirmed, or sent."""
+        """Put a message, and wait for the confirmation if the protocol has one."""
         ...
 
     def get(self) -> bytes:
-        """Ask for one message, wait for it, hold it unsettled if the protocol can."""
+        """Receive one message, leaving it unacknowledged if the protocol allows."""
         ...
 
     def settle(self) -> None:
-        """Ack what `get` returned last; nothing where the protocol has no ack."""
+        """Ack the last message from `get`, if the protocol has acks."""
         ...
 
     def ask(self) -> None:
-        """Ask for one message, without waiting for it."""
+        """Request one message without waiting for it."""
         ...
 
     def close(self) -> None:
-        """Close in the way that clients of the protocol do."""
+        """Close the connection gracefully."""
         ...
 
 
 class Dialect:
-    """How the suite speaks a protocol."""
+    """Describes a protocol to the suite."""
 
-    #: A listener's address, with port 0.
+    #: The listener URL, with port 0.
     url: str
-    #: Arguments of `listen` beside the URL: the transport, if no entry point names it.
+    #: Additional arguments for `listen`, such as a transport that has no entry point.
     options: ClassVar[dict[str, object]] = {}
-    #: The queue of the suite, as the broker knows it.
+    #: The broker's name for the queue that the caller uses.
     queue = "q"
-    #: The client acks (or not: then messages are settled when their bytes have left).
+    #: False if the protocol uses auto-ack.
     acks = True
-    #: A put has an answer.
+    #: Whether the server confirms puts.
     confirms = True
-    #: Bytes that no client of the protocol would begin with: its connection ends.
+    #: Bytes that cannot start a valid frame.
     garbage: bytes | None = b"\x00\xff\x00\xff" * 64
-    #: The beginning of a frame, and no more of it.
+    #: An incomplete frame.
     fragment: bytes | None = None
-    #: An orderly end in the middle of a frame may be the end of a shorter one.
+    #: Whether EOF can turn part of `fragment` into a valid, shorter frame.
     end_completes = False
-    #: Bodies that come back byte for byte.
+    #: Bodies that the protocol must carry unchanged.
     bodies: tuple[bytes, ...] = (b"", b"x", b"\x00\xff\r\n|:", "Grüße".encode(), b"b" * 100_000)
 
     def connect(self, listener: BrokerListener) -> Caller:
-        """Connect a client, through its handshake."""
+        """Connect a client and complete its handshake."""
         raise NotImplementedError
 
 
-def eventually(what: Callable[[], object], seconds: float = PATIENCE_S) -> None:
-    """Wait until something is true."""
-    until = time.monotonic() + seconds
-    while not what():
-        assert time.monotonic() < until, "it did not become true in time"
-        time.sleep(0.01)
+def eventually(condition: Callable[[], object], seconds: float = TIMEOUT_S) -> None:
+    """Poll until a condition is true."""
+    deadline = time.monotonic() + seconds
+    while not condition():
+        assert time.monotonic() < deadline, "timed out waiting for the condition"
+        time.sleep(0.003)
 
 
 def dial(listener: BrokerListener) -> socket.socket:
-    """Open a connection to a listener, whatever its protocol."""
+    """Open a plain socket to a listener."""
     address = listener.address
     if isinstance(address, str):
         sock = socket.socket(socket.AF_UNIX)
-        sock.settimeout(PATIENCE_S)
+        sock.settimeout(TIMEOUT_S)
         sock.connect(address)
         return sock
-    return socket.create_connection(address, PATIENCE_S)
+    return socket.create_connection(address, TIMEOUT_S)
 
 
 def reset(caller: Caller) -> None:
@@ -112,28 +112,28 @@ def reset(caller: Caller) -> None:
     os.close(caller.socket.detach())
 
 
-def one_at_a_time(sock: socket.socket, data: bytes) -> None:
-    """Take the place of `sendall`: the other end reads a byte, or a few, at once."""
+def send_bytewise(sock: socket.socket, data: bytes) -> None:
+    """Replacement for `sendall` that sends each byte separately."""
     sock.setsockopt(socket.IPPROTO_TCP, socket.TCP_NODELAY, 1)
     for byte in data:
         sock.send(bytes((byte,)))
 
 
-def is_cut(sock: socket.socket) -> bool:
-    """Wait for the end of a connection; what comes before it is read and thrown away."""
-    sock.settimeout(PATIENCE_S)
+def is_disconnected(sock: socket.socket) -> bool:
+    """Discard incoming data until the server closes the connection."""
+    sock.settimeout(TIMEOUT_S)
     try:
         while sock.recv(65536):
             pass
     except ConnectionError:
         pass
     except TimeoutError:
-        raise AssertionError("it is still open: was it the beginning of a frame?") from None
+        raise AssertionError("the server did not close the connection") from None
     return True
 
 
 class TransportSuite:
-    """The rules. Each test has a broker with one listener of the dialect."""
+    """Each test runs against a new broker with a listener for the dialect."""
 
     @pytest.fixture
     def dialect(self) -> Dialect:
@@ -157,15 +157,15 @@ class TransportSuite:
 
     # ------------------------------------------------------------------- messages
 
-    def test_what_is_put_on_the_wire_is_got_in_python_byte_for_byte(self, broker, listen, dialect):
+    def test_body_sent_by_a_client_reaches_python_unchanged(self, broker, listen, dialect):
         caller = dialect.connect(listen())
         for body in dialect.bodies:
             caller.put(body)
-            with broker.queue(dialect.queue, bytes).get(timeout=PATIENCE_S) as delivery:
+            with broker.queue(dialect.queue, bytes).get(timeout=TIMEOUT_S) as delivery:
                 assert delivery.body == body
         caller.close()
 
-    def test_what_is_put_in_python_is_got_on_the_wire_byte_for_byte(self, broker, listen, dialect):
+    def test_body_put_in_python_reaches_a_client_unchanged(self, broker, listen, dialect):
         caller = dialect.connect(listen())
         queue = broker.queue(dialect.queue)
         for body in dialect.bodies:
@@ -175,7 +175,7 @@ class TransportSuite:
         eventually(lambda: queue.stats().stored == 0)
         caller.close()
 
-    def test_a_waiting_client_gets_what_comes_later(self, broker, listen, dialect):
+    def test_waiting_client_receives_a_later_message(self, broker, listen, dialect):
         caller = dialect.connect(listen())
         caller.put(b"first")
         assert caller.get() == b"first"
@@ -185,7 +185,7 @@ class TransportSuite:
         caller.settle()
         caller.close()
 
-    def test_what_is_confirmed_is_stored_when_the_host_ends(self, tmp_path, dialect):
+    def test_confirmed_put_survives_a_restart(self, tmp_path, dialect):
         path = tmp_path / "again.db"
         with Broker(path) as broker:
             broker.queue(dialect.queue)
@@ -198,9 +198,9 @@ class TransportSuite:
         with Broker(path) as broker:
             assert broker.queue(dialect.queue).stats().stored == 1
 
-    def test_bytes_that_come_one_at_a_time_mean_the_same(self, listen, dialect, monkeypatch):
+    def test_requests_may_arrive_byte_by_byte(self, listen, dialect, monkeypatch):
         caller = dialect.connect(listen())
-        monkeypatch.setattr(socket.socket, "sendall", one_at_a_time)
+        monkeypatch.setattr(socket.socket, "sendall", send_bytewise)
         for body in dialect.bodies:
             if len(body) < _SHORT:
                 caller.put(body)
@@ -208,13 +208,11 @@ class TransportSuite:
                 caller.settle()
         caller.close()
 
-    def test_a_body_of_exactly_the_limit_is_stored_and_a_longer_one_is_not(
-        self, broker, listen, dialect
-    ):
+    def test_body_size_limit_is_exact(self, broker, listen, dialect):
         listener = listen(message_bytes=_SHORT)
         first, second = (dialect.connect(listener) for _ in range(2))
         first.put(b"b" * _SHORT)
-        with suppress(Exception):  # however the protocol refuses it
+        with suppress(Exception):  # the form of the rejection depends on the protocol
             second.put(b"b" * (_SHORT + 1))
         first.close()
         second.close()
@@ -224,15 +222,15 @@ class TransportSuite:
 
     # ------------------------------------------------------------------ connections
 
-    def test_who_has_not_logged_in_puts_nothing(self, broker, dialect, monkeypatch):
+    def test_unauthenticated_client_cannot_put(self, broker, dialect, monkeypatch):
         made: list[Any] = []
         connect = socket.create_connection
 
-        def noted(*args: Any) -> socket.socket:
-            made.append(connect(*args))  # closed below, whoever drops it
+        def recording(*args: Any) -> socket.socket:
+            made.append(connect(*args))  # closed below, even if the handshake fails
             return made[-1]
 
-        monkeypatch.setattr(socket, "create_connection", noted)
+        monkeypatch.setattr(socket, "create_connection", recording)
         queue = broker.queue(dialect.queue)
         limits = NetLimits(login_s=0.3)
         try:
@@ -240,8 +238,8 @@ class TransportSuite:
                 dialect.url, auth=lambda _: None, limits=limits, **dialect.options
             )
         except InvalidOption:
-            return  # its clients cannot say who they are
-        with suppress(Exception):  # however the protocol refuses it
+            pytest.skip("the protocol has no authentication")
+        with suppress(Exception):  # the form of the rejection depends on the protocol
             made.append(dialect.connect(listener))
             made[-1].put(b"x")
         assert queue.stats().stored == 0
@@ -251,7 +249,7 @@ class TransportSuite:
             each.close()
 
     @pytest.mark.parametrize("end", ["close", "reset"])
-    def test_who_leaves_at_any_byte_of_a_frame_leaves_nothing(self, broker, listen, dialect, end):
+    def test_disconnect_within_a_frame_stores_nothing(self, broker, listen, dialect, end):
         listener = listen()
         healthy = dialect.connect(listener)
         for size in range(len(dialect.fragment or b"")):
@@ -269,23 +267,25 @@ class TransportSuite:
             healthy.settle()
         healthy.close()
 
-    def test_who_shuts_its_side_is_let_go_and_what_it_put_is_kept(self, broker, listen, dialect):
+    def test_half_close_keeps_earlier_puts(self, broker, listen, dialect):
         listener = listen()
         caller = dialect.connect(listener)
         caller.put(b"x")
-        with suppress(OSError):  # where each request has a connection, it is over already
+        with suppress(OSError):  # already closed if the protocol uses one connection per request
             caller.socket.shutdown(socket.SHUT_WR)
-        assert is_cut(caller.socket)
+        assert is_disconnected(caller.socket)
         eventually(lambda: listener.stats.connections == 0)
         assert broker.queue(dialect.queue).stats().stored == 1
         caller.close()
 
-    def test_who_reads_nothing_is_cut_and_holds_nothing_any_more(self, broker, listen, dialect):
+    def test_stalled_reader_is_disconnected_and_its_messages_released(
+        self, broker, listen, dialect
+    ):
         queue = broker.queue(dialect.queue)
         listener = listen(stall_s=0.2)
         caller = dialect.connect(listener)
         caller.socket.setsockopt(socket.SOL_SOCKET, socket.SO_RCVBUF, 4_096)
-        queue.put(b"b" * _MUCH)
+        queue.put(b"b" * _HUGE)
         caller.ask()
         eventually(lambda: listener.stats.counts.get("overdue stalled") == 1)
         eventually(lambda: not any(group.leased for group in queue.stats().groups))
@@ -293,11 +293,9 @@ class TransportSuite:
         caller.close()
 
     @pytest.mark.parametrize("end", ["close", "reset"])
-    def test_what_a_client_holds_at_its_end_goes_to_the_next_at_once(
-        self, broker, listen, dialect, end
-    ):
+    def test_held_message_is_redelivered_after_a_disconnect(self, broker, listen, dialect, end):
         if not dialect.acks:
-            return  # nothing is held
+            pytest.skip("the protocol uses auto-ack")
         listener = listen()
         first, second = dialect.connect(listener), dialect.connect(listener)
         first.put(b"mine")
@@ -311,18 +309,18 @@ class TransportSuite:
         second.settle()
         second.close()
 
-    def test_what_a_client_held_is_freed_at_its_end_and_not_when_python_looks_for_circles(
+    def test_closed_connection_is_freed_without_the_garbage_collector(
         self, listen, dialect, monkeypatch
     ):
         made: list[weakref.ref[object]] = []
         make_session = Site.make_session
 
-        def noted(site: Site, connection: Connection) -> Session:
+        def recording(site: Site, connection: Connection) -> Session:
             session = make_session(site, connection)
             made.extend((weakref.ref(connection), weakref.ref(session)))
             return session
 
-        monkeypatch.setattr(Site, "make_session", noted)
+        monkeypatch.setattr(Site, "make_session", recording)
         caller = dialect.connect(listen())
         caller.put(b"x")
         assert caller.get() == b"x"
@@ -330,42 +328,43 @@ class TransportSuite:
             reset(caller)
             eventually(lambda: made and not any(each() for each in made))
 
-    def test_garbage_ends_its_own_connection_only(self, listen, dialect):
+    def test_garbage_closes_only_its_own_connection(self, listen, dialect):
         listener = listen()
         healthy, hostile = dialect.connect(listener), dialect.connect(listener)
         hostile.socket.sendall(dialect.garbage)
-        assert is_cut(hostile.socket)
+        assert is_disconnected(hostile.socket)
         hostile.socket.close()
         healthy.put(b"still")
         assert healthy.get() == b"still"
         healthy.settle()
         healthy.close()
 
-    def test_a_frame_that_never_ends_is_cut_at_its_deadline(self, listen, dialect):
+    def test_incomplete_frame_times_out(self, listen, dialect):
         if dialect.fragment is None:
-            return
+            pytest.skip("the dialect defines no fragment")
         listener = listen(frame_s=0.05)
         slow = dialect.connect(listener)
         slow.socket.sendall(dialect.fragment)
-        assert is_cut(slow.socket)
+        assert is_disconnected(slow.socket)
         slow.socket.close()
         eventually(lambda: listener.stats.counts.get("overdue frame_timeout") == 1)
 
-    def test_more_connections_than_allowed_are_closed_at_once(self, listen, dialect):
+    def test_connections_over_the_limit_are_closed(self, listen, dialect):
         listener = listen(connections=1)
         first = dialect.connect(listener)
-        # Where an orderly end means success it is reset, maybe while it still connects.
+        # If a graceful close means success, the server resets the connection, possibly before
+        # `connect` returns.
         with (
             suppress(ConnectionResetError),
-            socket.create_connection(listener.address, PATIENCE_S) as second,
+            socket.create_connection(listener.address, TIMEOUT_S) as second,
         ):
-            assert is_cut(second)
+            assert is_disconnected(second)
         first.put(b"x")
         first.close()
         eventually(lambda: listener.stats.connections == 0)
         dialect.connect(listener).close()
 
-    def test_a_stop_with_clients_ends_in_time_and_loses_nothing(self, tmp_path, dialect):
+    def test_stop_with_connected_clients_loses_nothing(self, tmp_path, dialect):
         with Broker(tmp_path / "again.db") as broker:
             queue = broker.queue(dialect.queue)
             callers = [
@@ -377,24 +376,28 @@ class TransportSuite:
             callers[1].ask()
             del queue
         for caller in callers:
-            assert is_cut(caller.socket)
+            assert is_disconnected(caller.socket)
             caller.socket.close()
         with Broker(tmp_path / "again.db") as broker:
             stored = broker.queue(dialect.queue).stats().stored
             assert stored == 1 if dialect.acks else stored in (0, 1)
 
-    def test_connections_leave_nothing_behind(self, listen, dialect):
+    def test_connections_leak_no_descriptors(self, listen, dialect):
         listener = listen()
 
-        def leaves_nothing() -> bool:
-            before = len(list(Path("/proc/self/fd").iterdir()))
+        def leaks_nothing() -> bool:
+            before = len(list(Path("/dev/fd").iterdir()))
             for _ in range(20):
                 caller = dialect.connect(listener)
                 caller.put(b"x")
                 caller.close()
             eventually(lambda: listener.stats.connections == 0)
             gc.collect()
-            return len(list(Path("/proc/self/fd").iterdir())) <= before
+            return len(list(Path("/dev/fd").iterdir())) <= before
 
-        # What the broker opens once, perhaps only now, is not opened again; a leak is.
-        eventually(leaves_nothing)
+        # Repeated, because the broker opens some files lazily. A real leak fails every round.
+        eventually(leaks_nothing)
+
+
+PATIENCE_S = TIMEOUT_S  # TEMP-ALIAS
+is_cut = is_disconnected  # TEMP-ALIAS

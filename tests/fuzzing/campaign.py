@@ -1,8 +1,4 @@
-"""A campaign: so many inputs for a protocol, in rounds, and a report of what became of them.
-
-Knows: that the same seed gives the same inputs, how to find the one input that is to blame.
-Does not know: what is judged (arena.py, wires below), how a report is printed.
-"""
+"""Runs a reproducible fuzzing campaign for one protocol and reports the problems found."""
 
 from __future__ import annotations
 
@@ -15,22 +11,22 @@ from dataclasses import dataclass, field
 from itertools import islice
 from typing import Any, Final
 
-from tests.fuzzing.arena import Problem, Round
+from tests.fuzzing.harness import Problem, Round
 from tests.fuzzing.dialects import DIALECTS, Dialect
 from tests.fuzzing.mutations import mutated, pieces
 
 #: Inputs in one round.
-TOGETHER: Final = 100
-#: Inputs that only the wire gets, for each that a session gets, too.
-WIRES: Final = 3
-#: MiB by which a campaign may grow.
+ROUND_SIZE: Final = 100
+#: Inputs that go only to the decoder, per input that also goes to a session.
+DECODER_ONLY_RATIO: Final = 3
+#: Allowed memory growth during a campaign.
 GROWTH_MIB: Final = 64
-_MOST_PROBLEMS: Final = 20
+_MAX_PROBLEMS: Final = 20
 
 
 @dataclass
 class Report:
-    """What became of a campaign."""
+    """The results of a campaign."""
 
     protocol: str
     seed: int
@@ -43,24 +39,30 @@ class Report:
 
 
 def campaign(
-    protocol: str, count: int, seed: int, *, until: float | None = None, most: int = 20
+    protocol: str, count: int, seed: int, *, until: float | None = None, max_problems: int = 20
 ) -> Report:
-    """Fuzz a protocol with `count` inputs, or as many as there is time for (monotonic seconds).
+    """Fuzz a protocol with `count` inputs, stopping early at the monotonic time `until`.
 
-    `most`: problems after which it ends. With 1, nobody looks for the input that is to blame.
+    The campaign also stops after `max_problems`. If that is 1, the failing input is not isolated.
     """
     dialect = DIALECTS[protocol]()
     report = Report(protocol, seed)
     begin, base = time.process_time(), _peak_mib()
     inputs = mutated(dialect.seeds(), seed, count)
     number = 0
-    while batch := list(islice(inputs, TOGETHER * (1 + WIRES))):
+    while batch := list(islice(inputs, ROUND_SIZE * (1 + DECODER_ONLY_RATIO))):
         through_wires(dialect, batch, seed + number, report)
-        through_sessions(dialect, batch[:: 1 + WIRES], seed + number, report, blame=most > 1)
+        through_sessions(
+            dialect,
+            batch[:: 1 + DECODER_ONLY_RATIO],
+            seed + number,
+            report,
+            blame=max_problems > 1,
+        )
         report.inputs += len(batch)
         number += 1
         late = until is not None and time.monotonic() > until
-        if late or len(report.problems) >= most:
+        if late or len(report.problems) >= max_problems:
             break
     report.seconds = time.process_time() - begin
     report.grown_mib = _peak_mib() - base
@@ -72,7 +74,7 @@ def campaign(
 def through_sessions(
     dialect: Dialect, inputs: Sequence[bytes], seed: int, report: Report, *, blame: bool
 ) -> None:
-    """Let inputs be connections of one listener. Who is to blame is found by trying each alone."""
+    """Run inputs as concurrent connections. With `blame`, rerun them singly after a failure."""
     together = Round(dialect, inputs, seed)
     problems = together.run()
     report.sessions += len(inputs)
@@ -83,28 +85,28 @@ def through_sessions(
             found = Round(dialect, [each], seed).run()
             alone += [Problem(problem.what, each) for problem in found]
         problems = [*problems, *alone]
-    report.problems += [str(problem) for problem in problems[:_MOST_PROBLEMS]]
+    report.problems += [str(problem) for problem in problems[:_MAX_PROBLEMS]]
 
 
 def through_wires(dialect: Dialect, inputs: Sequence[bytes], seed: int, report: Report) -> None:
-    """Read inputs whole and cut: the same events, and no more kept than the limits allow."""
+    """Check that splitting an input changes no events and that buffering stays within limits."""
     rng = random.Random(seed)
     for data in inputs:
         try:
-            wrong = misreads(dialect, data, pieces(rng, data))
-        except Exception as error:  # noqa: BLE001  # whatever it is, it is what is looked for
+            wrong = check_decoder(dialect, data, pieces(rng, data))
+        except Exception as error:  # noqa: BLE001  # any exception is a finding
             wrong = f"raises {error!r}"
         if wrong is not None:
             report.problems.append(str(Problem(f"a wire {wrong}", data)))
 
 
-def misreads(dialect: Dialect, data: bytes, cut: Sequence[bytes]) -> str | None:
-    """Return what is wrong with how a wire reads an input."""
+def check_decoder(dialect: Dialect, data: bytes, cut: Sequence[bytes]) -> str | None:
+    """Return a description of the decoder's error on this input, or None."""
     wire = dialect.wire()
     events = wire.feed(data)
-    kept = kept_bytes(wire)
+    kept = buffered_bytes(wire)
     events = [*events, *wire.end()]
-    if kept > dialect.keeps:
+    if kept > dialect.max_buffered:
         return f"keeps {kept} bytes"
     if len(cut) > 1:
         other = dialect.wire()
@@ -117,14 +119,14 @@ def misreads(dialect: Dialect, data: bytes, cut: Sequence[bytes]) -> str | None:
     return None
 
 
-def kept_bytes(thing: object, depth: int = 2) -> int:
-    """Count the bytes that a wire holds."""
+def buffered_bytes(thing: object, depth: int = 2) -> int:
+    """Count the bytes that a decoder has buffered."""
     if isinstance(thing, bytes | bytearray):
         return len(thing)
     if isinstance(thing, list):
-        return sum(kept_bytes(each, depth - 1) for each in thing) if depth else 0
+        return sum(buffered_bytes(each, depth - 1) for each in thing) if depth else 0
     held = getattr(thing, "__dict__", None)
-    return sum(kept_bytes(each, depth - 1) for each in held.values()) if held and depth else 0
+    return sum(buffered_bytes(each, depth - 1) for each in held.values()) if held and depth else 0
 
 
 def _peak_mib() -> float:

@@ -1,9 +1,6 @@
-"""What is fuzzed: for each protocol its transport, what its clients send, how its answers read.
+"""Seed inputs, decoders and permitted outcomes for each fuzzed protocol.
 
-Knows: golden vectors, the clients of tests/interop, which outcomes a page of docs/protocols names.
-Does not know: mutations, connections. A new protocol is a class here and a line in the table.
-
-`MARK` stands for the id of a message that is there: whoever feeds an input puts a real one in.
+`MARK` in an input is replaced with the id of a stored message.
 """
 
 from __future__ import annotations
@@ -27,7 +24,14 @@ from embedq_transports.tmq.limits import TmqLimits
 from embedq_transports.zbus.limits import ZbusLimits
 from embedq_transports.zbus.visitors import Visitors
 from embedq_transports.zbus.wire import ServerWire as ZbusWire
-from tests.fuzzing.promises import Account, Heard, Owed, owed_by_mmqp, owed_by_phpmq, owed_by_sspq
+from tests.fuzzing.oracle import (
+    Transcript,
+    MmqpResponses,
+    Expected,
+    expected_for_mmqp,
+    expected_for_phpmq,
+    expected_for_sspq,
+)
 from tests.interop.mmqp_client import Mack, Poller, Reader
 from tests.interop.phpmq_client import PhpmqClient
 from tests.interop.sspq_client import CONFIRM, DEAD_RECEIVE, RECEIVE, SEND, packet
@@ -38,7 +42,7 @@ from tests.transports.tmq import vectors as tmq_vectors
 from tests.transports.zbus import frames_of as zbus_frames, vectors as zbus_vectors
 
 MARK: Final = b"m" * 32
-#: So small that inputs of some hundred bytes are on both sides of them.
+#: Small enough for inputs of a few hundred bytes to cross them.
 LIMITS: Final = NetLimits(
     message_bytes=400,
     frame_bytes=2_000,
@@ -58,52 +62,52 @@ class Wire(Protocol):
 
 
 class Dialect:
-    """One protocol."""
+    """Describes a protocol to the fuzzer."""
 
     name: ClassVar[str]
-    #: Of its listener.
+    #: Listener options.
     options: ClassVar[dict[str, str]]
-    #: Where messages wait for consumers.
+    #: The queue that is filled for consumers.
     queue: ClassVar[str] = "q"
-    #: It can be told how many messages are there. Not where clients may remove what others put.
+    #: Whether message counts can be checked. False if clients can remove messages.
     counts: ClassVar[bool] = True
-    #: Who goes early may have got the beginning of an answer.
-    answers_in_parts: ClassVar[bool] = False
-    #: What it delivers is settled then, and has its id.
-    tells_ids: ClassVar[bool] = False
-    #: Why a connection may end, beside "end", "reset" and "protocol".
+    #: Whether a client that disconnects early may have received a partial response.
+    streams_responses: ClassVar[bool] = False
+    #: Whether deliveries are auto-acked and carry the message id.
+    reports_ids: ClassVar[bool] = False
+    #: Permitted close causes other than "end", "reset" and "protocol".
     causes: ClassVar[frozenset[str]] = frozenset({"too_slow"})
-    #: bytes: what a wire may hold of a stream, under LIMITS.
-    keeps: ClassVar[int]
-    #: The codes of faults that its page names.
+    #: Maximum bytes that the decoder may buffer under LIMITS.
+    max_buffered: ClassVar[int]
+    #: The documented fault codes.
     faults: ClassVar[frozenset[str]]
 
     def wire(self) -> Wire:
-        """A wire as the session makes it, under LIMITS."""
+        """Return a decoder configured as the session's is under LIMITS."""
         raise NotImplementedError
 
     def seeds(self) -> Sequence[bytes]:
-        """What clients send."""
+        """Return valid client inputs."""
         raise NotImplementedError
 
-    def owes(self, account: Account) -> Owed | None:
-        """What has to be stored of what a client has sent. None: that is not counted."""
+    def expected_messages(self, transcript: Transcript) -> Expected | None:
+        """Return the messages that must be stored for a client, or None to skip the check."""
         return None
 
     def delivered(self, answer: bytes) -> list[str]:
-        """The ids of the messages in an answer, where it `tells_ids`."""
+        """Return the message ids in a response. Required if `reports_ids` is set."""
         raise NotImplementedError
 
-    def misread(self, answer: bytes, wire: Wire, *, ends: bool = True) -> str | None:
-        """What the client's own reader says is wrong; `wire` has read what the client sent.
+    def check_response(self, answer: bytes, wire: Wire, *, ends: bool = True) -> str | None:
+        """Return the client decoder's error for a response, or None.
 
-        `ends`: the answer has to be whole.
+        `wire` has decoded the client's input. If `ends` is true, the response must be complete.
         """
         raise NotImplementedError
 
 
 class Recorder:
-    """Takes the place of a socket: what a client sends is the session."""
+    """A fake socket that records what a client sends."""
 
     def __init__(self) -> None:
         self.sent = bytearray()
@@ -115,7 +119,7 @@ class Recorder:
 class SspqDialect(Dialect):
     name = "sspq"
     options: ClassVar = {"queue": "q"}
-    keeps = 400 + 8
+    max_buffered = 400 + 8
     faults = frozenset(map(str, sspq.FaultCode))
 
     def wire(self) -> Wire:
@@ -133,10 +137,10 @@ class SspqDialect(Dialect):
         ]
         return [*golden, *sessions]
 
-    def owes(self, account: Account) -> Owed:
-        return owed_by_sspq(self.queue, account)
+    def expected_messages(self, transcript: Transcript) -> Expected:
+        return expected_for_sspq(self.queue, transcript)
 
-    def misread(self, answer: bytes, _wire: Wire, *, ends: bool = True) -> str | None:
+    def check_response(self, answer: bytes, _wire: Wire, *, ends: bool = True) -> str | None:
         reader = sspq.ClientWire()
         for event in [*reader.feed(answer), *reader.end()]:
             if not isinstance(event, sspq.Send | sspq.NoReceive):
@@ -147,8 +151,8 @@ class SspqDialect(Dialect):
 class PhpmqDialect(Dialect):
     name = "phpmq"
     options: ClassVar = {"receipts": "1"}
-    keeps = 2_000
-    #: What cannot be stored or subscribed to closes the connection, with the code of the error.
+    max_buffered = 2_000
+    #: A failed put or subscription closes the connection with the error's code.
     faults = frozenset(map(str, phpmq.FaultCode)) | {"not_allowed", "invalid_name"}
 
     def wire(self) -> Wire:
@@ -166,7 +170,7 @@ class PhpmqDialect(Dialect):
     def _session(width: int, separator: bytes) -> bytes:
         client = object.__new__(PhpmqClient)
         client.width, client.separator, client.speaks_ttl = width, separator, width == 36
-        client.socket = recorder = Recorder()  # type: ignore[assignment]
+        client.socket = recorder = Recorder()
         client.publish(b"q", b"Hello World")
         client.consume(b"q", 3)
         client.ack(b"q", MARK)
@@ -177,10 +181,10 @@ class PhpmqDialect(Dialect):
         client.consume(b"q", 0)
         return bytes(recorder.sent)
 
-    def owes(self, account: Account) -> Owed:
-        return owed_by_phpmq(account)
+    def expected_messages(self, transcript: Transcript) -> Expected:
+        return expected_for_phpmq(transcript)
 
-    def misread(self, answer: bytes, wire: Wire, *, ends: bool = True) -> str | None:
+    def check_response(self, answer: bytes, wire: Wire, *, ends: bool = True) -> str | None:
         reader = phpmq.ClientWire(form=getattr(wire, "form", None) or phpmq.Form())
         for event in [*reader.feed(answer), *reader.end()]:
             if not isinstance(event, phpmq.Dispatch | phpmq.Receipt):
@@ -191,8 +195,8 @@ class PhpmqDialect(Dialect):
 class MmqpDialect(Dialect):
     name = "mmqp"
     options: ClassVar = {"create": "1", "answer_bytes": "1024"}
-    answers_in_parts = tells_ids = True
-    keeps = 8_192 + 400  # a request of HTTP may be longer than a message here
+    streams_responses = reports_ids = True
+    max_buffered = 8_192 + 400  # an HTTP request may be longer than a message
     causes = frozenset({"refused", "too_slow"})
     faults = frozenset(map(str, mmqp_faults.FaultCode))
 
@@ -215,13 +219,13 @@ class MmqpDialect(Dialect):
             mack.request("q", "x" * 400),
         ]
 
-    def owes(self, account: Account) -> Owed:
-        return owed_by_mmqp(account)
+    def expected_messages(self, transcript: Transcript) -> Expected:
+        return expected_for_mmqp(transcript)
 
     def delivered(self, answer: bytes) -> list[str]:
-        return Heard(answer).ids
+        return MmqpResponses(answer).ids
 
-    def misread(self, answer: bytes, _wire: Wire, *, ends: bool = True) -> str | None:
+    def check_response(self, answer: bytes, _wire: Wire, *, ends: bool = True) -> str | None:
         reader = mmqp_client.ClientWire()
         for event in [*reader.feed(answer), *(reader.end() if ends else ())]:
             if isinstance(event, mmqp_client.BadAnswer):
@@ -234,7 +238,7 @@ class TmqDialect(Dialect):
     options: ClassVar = {"create": "1", "acknowledge": "1", "duplicate": "replace"}
     queue = "q/1"
     counts = False
-    keeps = 64 * 1024 + 8 + 3 * 255  # a Hello, with everything around it
+    max_buffered = 64 * 1024 + 8 + 3 * 255  # a Hello frame with its header
     causes = frozenset({"too_slow", "refused", "replaced"})
     faults = frozenset(map(str, tmq.FaultCode)) | {"foreign_source"}
 
@@ -275,7 +279,7 @@ class TmqDialect(Dialect):
         ]
         return PREAMBLE + b"".join(map(client.encode, frames))
 
-    def misread(self, answer: bytes, wire: Wire, *, ends: bool = True) -> str | None:
+    def check_response(self, answer: bytes, wire: Wire, *, ends: bool = True) -> str | None:
         order = getattr(wire, "dialect", LITTLE).content
         reader = tmq.ClientWire(order=order)
         for event in [*reader.feed(answer), *reader.end()]:
@@ -288,7 +292,7 @@ class ZbusDialect(Dialect):
     name = "zbus"
     options: ClassVar = {"call_timeout": "1s"}
     counts = False
-    keeps = 16_384 + 2_000  # a head, and what has come of a body
+    max_buffered = 16_384 + 2_000  # HTTP headers and a partial body
     faults = frozenset({"malformed", "too_large", "handshake", "origin", "frame", "truncated"})
 
     def wire(self) -> ZbusWire:
@@ -323,7 +327,7 @@ class ZbusDialect(Dialect):
             zbus_frames.UPGRADE + b"".join(session),
         ]
 
-    def misread(self, answer: bytes, _wire: Wire, *, ends: bool = True) -> str | None:
+    def check_response(self, answer: bytes, _wire: Wire, *, ends: bool = True) -> str | None:
         while answer.startswith(b"HTTP/1.1 "):
             head, found, answer = answer.partition(b"\r\n\r\n")
             if not found:
@@ -342,7 +346,7 @@ class ZbusDialect(Dialect):
 
 
 def not_json(data: bytes) -> str | None:
-    """Say what is wrong with an answer that has to be JSON."""
+    """Return the JSON decoding error for a response, or None."""
     try:
         json.loads(data)
     except (ValueError, RecursionError) as error:

@@ -1,8 +1,4 @@
-"""Faults that a campaign must find. Planted in processes that exist for nothing else.
-
-Knows: how each is planted, and by which words of a report it is found.
-Does not know: how inputs are made and judged.
-"""
+"""Planted faults that the fuzzer must detect. Run them in a dedicated process."""
 
 from __future__ import annotations
 
@@ -18,18 +14,18 @@ from embedq_transports.mmqp.session import MmqpSession
 from embedq_transports.phpmq.session import PhpmqSession
 from embedq_transports.sspq import session as sspq_session
 from embedq_transports.sspq.wire import ServerWire, WireLimits, encode
-from tests.fuzzing import arena
+from tests.fuzzing import harness
 from tests.fuzzing.campaign import campaign
 
 
 class Fault(NamedTuple):
-    """`name` of `where` is replaced by `wrong`; a campaign of `protocol` says `words`."""
+    """Replacing `owner.name` must make a campaign report a problem that contains `expected`."""
 
     protocol: str
-    where: Any
+    owner: Any
     name: str
-    wrong: Any
-    words: str
+    replacement: Any
+    expected: str
 
 
 def _cannot_confirm(session: Any) -> None:
@@ -37,37 +33,37 @@ def _cannot_confirm(session: Any) -> None:
     session._held = None
 
 
-def _forgets(session: Any, event: Any, publish: Any = PhpmqSession._publish) -> None:
+def _drop_publish(session: Any, event: Any, publish: Any = PhpmqSession._publish) -> None:
     if not event.content.endswith(b"World"):
         publish(session, event)
 
 
-def _loses_one(session: Any, event: Any, put: Any = MmqpSession._put) -> None:
+def _drop_put(session: Any, event: Any, put: Any = MmqpSession._put) -> None:
     if event.body != b"hello4":
         put(session, event)
 
 
-def _mistakes(session: Any, event: Any, put: Any = MmqpSession._put) -> None:
+def _swap_body(session: Any, event: Any, put: Any = MmqpSession._put) -> None:
     put(session, Send(event.queue, b"p2", event.group) if event.body == b"p1" else event)
 
 
-def _closes(session: Any) -> None:
+def _close_early(session: Any) -> None:
     session._finish("end")
 
 
-def _leaves_out(records: Any, **how: bool) -> bytes:
+def _omit_record(records: Any, **how: bool) -> bytes:
     return encode_records(list(records)[:-1], **how)
 
 
-def _says_nothing(_code: Any, _detail: str = "") -> bytes:
+def _omit_error(_code: Any, _detail: str = "") -> bytes:
     return b""
 
 
-def _never_hears(_session: Any) -> bool:
+def _ignore_eof(_session: Any) -> bool:
     return True
 
 
-def _keeps(access: Any) -> None:
+def _keep_leases(access: Any) -> None:
     access.is_closed = True
     access.end_subscriptions()
 
@@ -76,7 +72,7 @@ def _unlimited(wire: Any, _limits: Any, init: Any = ServerWire.__init__) -> None
     init(wire, WireLimits(1 << 32))
 
 
-def _cut(packet: Any) -> bytes:
+def _truncate(packet: Any) -> bytes:
     return encode(packet)[:-1]
 
 
@@ -85,44 +81,44 @@ FAULTS: Final = {
         "sspq", sspq_session.SspqSession, "_confirm", _cannot_confirm, "'defect'"
     ),
     "a wire has no limit": Fault("sspq", ServerWire, "__init__", _unlimited, "a wire keeps"),
-    "an answer is cut short": Fault("sspq", sspq_session, "encode", _cut, "is answered with"),
-    "a message is forgotten": Fault("phpmq", PhpmqSession, "_publish", _forgets, "are stored"),
-    "silence hides a loss": Fault("mmqp", MmqpSession, "_put", _loses_one, "are stored"),
-    "a message takes another's place": Fault(
-        "mmqp", MmqpSession, "_put", _mistakes, "are not what was sent"
+    "an answer is cut short": Fault("sspq", sspq_session, "encode", _truncate, "is answered with"),
+    "a message is forgotten": Fault(
+        "phpmq", PhpmqSession, "_publish", _drop_publish, "are stored"
+    ),
+    "a confirmed put is lost": Fault("mmqp", MmqpSession, "_put", _drop_put, "are stored"),
+    "a body is replaced": Fault(
+        "mmqp", MmqpSession, "_put", _swap_body, "are not what was sent"
     ),
     "a session closes too early": Fault(
-        "mmqp", MmqpSession, "_idle", _closes, "though it sends more"
+        "mmqp", MmqpSession, "_idle", _close_early, "though it sends more"
     ),
     "a record is left out": Fault(
-        "mmqp", mmqp_session, "encode_records", _leaves_out, "neither there nor read"
+        "mmqp", mmqp_session, "encode_records", _omit_record, "neither stored nor delivered"
     ),
-    "a refusal is silent": Fault(
-        "mmqp", mmqp_session, "encode_error", _says_nothing, "is not told"
-    ),
-    "an end is not heard": Fault("mmqp", MmqpSession, "ended", _never_hears, "hangs"),
-    "a message stays held": Fault("phpmq", Access, "close", _keeps, "is still held"),
+    "a refusal is silent": Fault("mmqp", mmqp_session, "encode_error", _omit_error, "is not told"),
+    "EOF is ignored": Fault("mmqp", MmqpSession, "ended", _ignore_eof, "hangs"),
+    "a message stays held": Fault("phpmq", Access, "close", _keep_leases, "is still held"),
 }
 
 
 @contextmanager
 def planted(fault: Fault) -> Iterator[None]:
-    """Plant a fault for a while."""
-    right = getattr(fault.where, fault.name)
-    patience = arena.HANGS_S
-    setattr(fault.where, fault.name, fault.wrong)
-    arena.HANGS_S = 1.0  # type: ignore[misc]
+    """Plant a fault and shorten the timeouts that it runs into."""
+    original = getattr(fault.owner, fault.name)
+    timeouts = harness.HANG_TIMEOUT_S, harness.RELEASE_TIMEOUT_S
+    setattr(fault.owner, fault.name, fault.replacement)
+    harness.HANG_TIMEOUT_S = harness.RELEASE_TIMEOUT_S = 1.0
     try:
         yield
     finally:
-        setattr(fault.where, fault.name, right)
-        arena.HANGS_S = patience  # type: ignore[misc]
+        setattr(fault.owner, fault.name, original)
+        harness.HANG_TIMEOUT_S, harness.RELEASE_TIMEOUT_S = timeouts
 
 
 def missing(name: str, count: int = 1_200, seed: int = 7) -> list[str]:
-    """Let a campaign look for a fault. Returns what it says instead: nothing if it is found."""
+    """Return an empty list if a campaign detects the fault, otherwise what it reported."""
     fault = FAULTS[name]
     with planted(fault):
-        report = campaign(fault.protocol, count, seed, most=1)
-    is_found = any(fault.words in problem for problem in report.problems)
+        report = campaign(fault.protocol, count, seed, max_problems=1)
+    is_found = any(fault.expected in problem for problem in report.problems)
     return [] if is_found else report.problems or ["nothing"]

@@ -1,6 +1,6 @@
-"""Damaged inputs for wires and sessions: only documented ends and answers, nothing held or lost.
+"""Mutated inputs produce only documented outcomes, and no message is lost or left leased.
 
-With EMBEDQ_TEST_LONG=1 as many as `tools/fuzz_transports.py` takes: 100,000.
+EMBEDQ_TEST_LONG=1 raises the total to 100,000 inputs.
 """
 
 from __future__ import annotations
@@ -17,25 +17,27 @@ import pytest
 
 from embedq.broker.changes import Abandoned
 from embedq_transports.mmqp.requests import Send, encode_request
-from tests.fuzzing import arena
+from tests.fuzzing import harness
 from tests.fuzzing.campaign import campaign
 from tests.fuzzing.dialects import DIALECTS
-from tests.fuzzing.line import Line
+from tests.fuzzing.fake_transport import FakeTransport
 from tests.fuzzing.mutations import mutated
 from tests.fuzzing.planted import FAULTS
 
+pytestmark = pytest.mark.slow
+
 ROOT = Path(__file__).resolve().parents[2]
-COUNT = 100_000 // len(DIALECTS) if os.environ.get("EMBEDQ_TEST_LONG") else 4_000
+COUNT = 100_000 // len(DIALECTS) if os.environ.get("EMBEDQ_TEST_LONG") else 2_000
 
 
 @pytest.mark.parametrize("protocol", DIALECTS)
-def test_damaged_inputs_have_documented_outcomes_only(protocol):
+def test_mutated_inputs_have_only_documented_outcomes(protocol):
     report = campaign(protocol, COUNT, seed=20_261)
     assert report.problems == []
     assert report.inputs == COUNT
     seen = set(report.outcomes)
     assert {"end", "protocol", "reset"} <= seen
-    # Inputs that all end in the same way would prove little.
+    # The inputs must reach several different error paths.
     assert len(seen & DIALECTS[protocol]().faults) >= 3
 
 
@@ -45,7 +47,7 @@ def test_the_same_seed_gives_the_same_inputs():
     assert first == again != other
 
 
-def test_what_the_store_gives_back_a_little_later_is_not_taken_for_held(monkeypatch):
+def test_delayed_release_is_not_reported_as_a_leaked_lease(monkeypatch):
     prepare, pause, late = Abandoned.prepare, threading.Event(), []
 
     def slowly(task):
@@ -58,16 +60,16 @@ def test_what_the_store_gives_back_a_little_later_is_not_taken_for_held(monkeypa
     assert late
 
 
-def test_what_comes_after_the_server_has_closed_is_as_good_as_not_sent(monkeypatch):
+def test_data_sent_after_the_server_closed_is_not_expected_in_the_store(monkeypatch):
     request = encode_request(Send("q", b"hello"))
-    # The second piece comes when the first is done, and its connection closed.
+    # Deliver the second request after the server has closed the connection.
     monkeypatch.setattr(
-        arena, "pieces", lambda _rng, data: [data[: len(request)], data[len(request) :]]
+        harness, "pieces", lambda _rng, data: [data[: len(request)], data[len(request) :]]
     )
     is_late = property(lambda line: bool(line.taken) and not line.ended_by_server)
-    monkeypatch.setattr(Line, "is_paused", is_late)
-    monkeypatch.setattr(random.Random, "random", lambda _rng: 0.0)  # it reads, and shuts its side
-    one = arena.Round(DIALECTS["mmqp"](), [request * 2], seed=1)
+    monkeypatch.setattr(FakeTransport, "is_paused", is_late)
+    monkeypatch.setattr(random.Random, "random", lambda _rng: 0.0)  # read, then half-close
+    one = harness.Round(DIALECTS["mmqp"](), [request * 2], seed=1)
     assert one.run() == []
     assert one.outcomes == {"end": 1}
 

@@ -16,7 +16,7 @@ from typing import Final
 HEAD: Final = b"\x55\x99"
 SEND, RECEIVE, CONFIRM = 0x5E, 0xEC, 0xC0
 DEAD_RECEIVE, NO_RECEIVE = 0xDE, 0x0E
-PATIENCE_S: Final = 30.0
+TIMEOUT_S: Final = 30.0
 
 
 class ServerState(Exception):
@@ -35,8 +35,8 @@ def packet(kind: int, retries: int = 0, payload: bytes = b"") -> bytes:
 class Sspq:
     """One connection of the library."""
 
-    def __init__(self, address: tuple[str, int], timeout: float = PATIENCE_S) -> None:
-        self.socket = socket.create_connection(address, PATIENCE_S)
+    def __init__(self, address: tuple[str, int], timeout: float = TIMEOUT_S) -> None:
+        self.socket = socket.create_connection(address, TIMEOUT_S)
         self.socket.settimeout(timeout)
         self.has_received = False
         self.retries = 0

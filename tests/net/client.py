@@ -1,4 +1,4 @@
-"""A client of the protocol of the guide."""
+"""A client for the example protocol in lines.py."""
 
 from __future__ import annotations
 
@@ -25,12 +25,12 @@ class Client:
         line, self._rest = self._rest.split(b"\n", 1)
         return line.decode()
 
-    def say(self, text: str) -> str:
+    def request(self, text: str) -> str:
         self.socket.sendall(text.encode() + b"\n")
         return self.line()
 
     def put(self, body: bytes) -> None:
-        assert self.say(f"PUT q {body.decode()}").startswith("STORED ")
+        assert self.request(f"PUT q {body.decode()}").startswith("STORED ")
 
     def ask(self) -> None:
         self.socket.sendall(b"GET q\n")
@@ -45,7 +45,7 @@ class Client:
         return text.encode()
 
     def settle(self) -> None:
-        assert self.say(f"ACK {self._held}") == "OK"
+        assert self.request(f"ACK {self._held}") == "OK"
 
     def close(self) -> None:
         self.socket.close()

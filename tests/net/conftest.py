@@ -1,21 +1,17 @@
-"""A broker whose clock stands still, and a listener of the protocol of the guide."""
+"""A running broker with a virtual clock, and listeners for the example protocol."""
 
 from __future__ import annotations
 
 from collections.abc import Callable
+from dataclasses import replace
 
 import pytest
 
 from embedq import Broker
 from embedq.app.listeners import BrokerListener
 from embedq.clock import VirtualClock
-from embedq.net import NetLimits
+from embedq.net import NetLimits, sockets
 from tests.net.lines import LINES
-
-
-@pytest.fixture
-def clock() -> VirtualClock:
-    return VirtualClock()
 
 
 @pytest.fixture
@@ -27,13 +23,24 @@ def broker(tmp_path, clock):
 
 @pytest.fixture
 def listen(broker) -> Callable[..., BrokerListener]:
-    """Listen; words that are limits become NetLimits."""
+    """Start a listener. Keyword arguments that name limits are collected into NetLimits."""
 
     def listen(url: str = "lines://127.0.0.1:0", **given: object) -> BrokerListener:
         names = NetLimits.__dataclass_fields__.keys() & given.keys()
         limits = {name: given.pop(name) for name in names}
         if limits:
-            given["limits"] = NetLimits(**limits)  # type: ignore[arg-type]
+            given["limits"] = NetLimits(**limits)
         return broker.listen(url, transport=LINES, **given)
 
     return listen
+
+
+@pytest.fixture
+def loopback_only(monkeypatch):
+    """Bind to 127.0.0.1 whichever host the URL names."""
+    bind = sockets.bind
+
+    def bind_loopback(endpoint, port, **options):
+        return bind(replace(endpoint, host="127.0.0.1"), port, **options)
+
+    monkeypatch.setattr(sockets, "bind", bind_loopback)

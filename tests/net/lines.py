@@ -1,4 +1,4 @@
-"""LINES: the protocol of the guide, one line for each request and answer.
+"""LINES, the example protocol of docs/internals/transports.md. Each frame is one line.
 
     PUT queue text      STORED id
     GET queue           MESSAGE id text, as soon as there is one
@@ -19,11 +19,11 @@ from embedq.net import Connection, Credentials, Delivery, Identity, Session, Sit
 
 
 class LinesWire:
-    """Bytes in, lines out; knows nothing else."""
+    """Splits a byte stream into lines."""
 
-    def __init__(self, most: int) -> None:
+    def __init__(self, max_bytes: int) -> None:
         self._rest = b""
-        self._most = most
+        self._max_bytes = max_bytes
 
     @property
     def pending(self) -> bool:
@@ -31,7 +31,7 @@ class LinesWire:
 
     @property
     def too_long(self) -> bool:
-        return len(self._rest) > self._most
+        return len(self._rest) > self._max_bytes
 
     def feed(self, data: bytes) -> list[bytes]:
         *lines, self._rest = (self._rest + data).split(b"\n")
@@ -46,26 +46,26 @@ class LinesSession(Session):
         self.held: dict[str, Delivery] = {}
         self.subscriptions: dict[str, Subscription] = {}
         self.waiting: deque[bytes] = deque()
-        self.asking = self.has_ended = False
-        if not connection.site.asks:
+        self.authenticating = self.has_ended = False
+        if not connection.site.requires_auth:
             connection.admit()
 
     def received(self, data: bytes) -> None:
         self.waiting += self.wire.feed(data)
-        self.go_on()
+        self.process()
         self.pending = self.wire.pending
         if self.wire.too_long:
-            self.connection.fault("too_long", "a line has no end")
+            self.connection.fault("too_long", "line exceeds frame_bytes")
 
-    def go_on(self) -> None:
-        """Do what has come; what follows a login waits until that is answered."""
-        while self.waiting and not self.asking and not self.connection.is_closing:
+    def process(self) -> None:
+        """Handle queued requests. Requests that follow a login wait for its result."""
+        while self.waiting and not self.authenticating and not self.connection.is_closing:
             self.frames += 1
             self.request(self.waiting.popleft())
 
     def ended(self) -> bool:
         self.has_ended = True
-        return self.asking
+        return self.authenticating
 
     def request(self, line: bytes) -> None:
         match line.decode("utf-8", "replace").split(" ", 2):
@@ -77,10 +77,10 @@ class LinesSession(Session):
             case ["ACK", id] if id in self.held:
                 self.held.pop(id).ack(self.settled)
             case ["LOGIN", token]:
-                self.asking = True
-                self.connection.login(Credentials(secret=token.encode()), self.known)
+                self.authenticating = True
+                self.connection.login(Credentials(secret=token.encode()), self.logged_in)
             case _:
-                self.say("ERROR this is no request")
+                self.reply("ERROR unknown request")
                 self.connection.fault("request", "not a request")
 
     def get(self, queue: str) -> None:
@@ -96,30 +96,30 @@ class LinesSession(Session):
         if isinstance(result, EmbedqError):
             self.refuse(result)
         else:
-            self.say(f"STORED {result.id}")
+            self.reply(f"STORED {result.id}")
 
     def deliver(self, delivery: Delivery) -> None:
         self.held[delivery.id] = delivery
-        self.say(f"MESSAGE {delivery.id} {delivery.body.decode()}")
+        self.reply(f"MESSAGE {delivery.id} {delivery.body.decode()}")
 
     def settled(self, error: EmbedqError | None) -> None:
-        self.say("OK" if error is None else f"ERROR {error.code}")
+        self.reply("OK" if error is None else f"ERROR {error.code}")
 
-    def known(self, identity: Identity | None) -> None:
-        self.asking = False
+    def logged_in(self, identity: Identity | None) -> None:
+        self.authenticating = False
         if identity is None:
-            self.say("ERROR login")
+            self.reply("ERROR login")
             self.connection.close("login")
             return
-        self.say(f"HELLO {identity.name}")
-        self.go_on()
-        if self.has_ended and not self.asking:
+        self.reply(f"HELLO {identity.name}")
+        self.process()
+        if self.has_ended and not self.authenticating:
             self.connection.finish()
 
     def refuse(self, error: EmbedqError) -> None:
-        self.say(f"ERROR {error.code}")
+        self.reply(f"ERROR {error.code}")
 
-    def say(self, line: str) -> None:
+    def reply(self, line: str) -> None:
         self.connection.write(line.encode() + b"\n")
 
 

@@ -1,10 +1,7 @@
-"""Clients that misbehave, as a process of their own: `offenders.py PLACES COUNT MOST`.
+"""Misbehaving clients for a local test host: `offenders.py TARGETS COUNT PER_PEER_LIMIT`.
 
-Knows: ways to misbehave that the host has to end by itself, and what each protocol begins with.
-Does not know: embedq. Everything comes from 127.0.0.2, so that only their own place is taken.
-
-Prints a line of JSON with how many of each kind the host has closed, once it has closed all that
-it must; stays connected until its standard input ends.
+They connect from 127.0.0.2, so they do not use up the healthy clients' per-peer limit. Once the
+host has closed them, the process prints the counts by kind as JSON and waits for EOF on stdin.
 """
 
 from __future__ import annotations
@@ -23,13 +20,13 @@ from contextlib import suppress
 from typing import Final, NamedTuple
 
 SOURCE: Final = "127.0.0.2"
-#: Connections beyond the limit of one address.
+#: Connections opened beyond the per-peer limit.
 TOO_MANY: Final = 10
 HTTP: Final = b"GET /index.html HTTP/1.1\r\nHost: localhost\r\n\r\n"
 
 
-class Place(NamedTuple):
-    """A listener: where it is, the beginning of a frame, a request for more than anybody reads."""
+class Target(NamedTuple):
+    """A listener's address, an incomplete frame, and a request with a very large response."""
 
     address: tuple[str, int]
     fragment: bytes
@@ -37,7 +34,7 @@ class Place(NamedTuple):
 
 
 def tls_hello() -> bytes:
-    """What a client of TLS says first."""
+    """Return a TLS ClientHello."""
     incoming, outgoing = ssl.MemoryBIO(), ssl.MemoryBIO()
     wrapped = ssl.create_default_context().wrap_bio(
         incoming, outgoing, server_hostname="localhost"
@@ -46,22 +43,22 @@ def tls_hello() -> bytes:
         wrapped.do_handshake()
     except ssl.SSLWantReadError:
         return outgoing.read()
-    raise AssertionError("a handshake without an answer")
+    raise AssertionError("the handshake completed without a server")
 
 
-async def dial(place: Place, *, receives: int = 0) -> socket.socket:
-    """Connect. `receives`: bytes that the kernel may keep for who does not read."""
+async def dial(target: Target, *, receives: int = 0) -> socket.socket:
+    """Connect, optionally with a receive buffer of `receives` bytes."""
     sock = socket.socket()
     sock.setblocking(False)
     if receives:
         sock.setsockopt(socket.SOL_SOCKET, socket.SO_RCVBUF, receives)
     sock.bind((SOURCE, 0))
-    await asyncio.get_running_loop().sock_connect(sock, place.address)
+    await asyncio.get_running_loop().sock_connect(sock, target.address)
     return sock
 
 
 async def is_closed(sock: socket.socket) -> bool:
-    """Wait for the host to end it."""
+    """Wait for the host to close the connection."""
     loop = asyncio.get_running_loop()
     try:
         while await loop.sock_recv(sock, 65_536):
@@ -73,9 +70,9 @@ async def is_closed(sock: socket.socket) -> bool:
     return True
 
 
-async def says(place: Place, data: bytes) -> bool:
-    """Say something, and wait for the end."""
-    sock = await dial(place)
+async def send(target: Target, data: bytes) -> bool:
+    """Send data and wait for the host to close the connection."""
+    sock = await dial(target)
     try:
         await asyncio.get_running_loop().sock_sendall(sock, data)
     except ConnectionError:
@@ -84,58 +81,56 @@ async def says(place: Place, data: bytes) -> bool:
     return await is_closed(sock)
 
 
-async def slow_loris(place: Place) -> bool:
-    """A frame that grows by a byte now and then."""
-    sock = await dial(place)
+async def slow_loris(target: Target) -> bool:
+    """Send a frame one byte at a time, slowly."""
+    sock = await dial(target)
     loop = asyncio.get_running_loop()
     ending = asyncio.ensure_future(is_closed(sock))
     try:
-        for at in range(len(place.fragment)):
-            await loop.sock_sendall(sock, place.fragment[at : at + 1])
+        for at in range(len(target.fragment)):
+            await loop.sock_sendall(sock, target.fragment[at : at + 1])
             await asyncio.wait([ending], timeout=0.2)
             if ending.done():
                 break
     except OSError:
-        pass  # it has been closed meanwhile
+        pass  # the host has closed the connection
     return await ending
 
 
-async def half_close(place: Place) -> bool:
-    """Half a frame, and no more from this side."""
-    sock = await dial(place)
-    with suppress(OSError):  # it has been closed meanwhile: on a busy machine its time is over
-        await asyncio.get_running_loop().sock_sendall(sock, place.fragment)
+async def half_close(target: Target) -> bool:
+    """Send an incomplete frame, then half-close."""
+    sock = await dial(target)
+    with suppress(OSError):  # on a busy machine the connection may already have timed out
+        await asyncio.get_running_loop().sock_sendall(sock, target.fragment)
         sock.shutdown(socket.SHUT_WR)
     return await is_closed(sock)
 
 
-async def reset(place: Place) -> bool:
-    """Half a frame, then gone without a word."""
-    sock = await dial(place)
+async def reset(target: Target) -> bool:
+    """Send an incomplete frame, then reset the connection."""
+    sock = await dial(target)
     with suppress(OSError):  # as above
-        await asyncio.get_running_loop().sock_sendall(sock, place.fragment)
+        await asyncio.get_running_loop().sock_sendall(sock, target.fragment)
     sock.setsockopt(socket.SOL_SOCKET, socket.SO_LINGER, struct.pack("ii", 1, 0))
     os.close(sock.detach())
     return True
 
 
-async def garbage(place: Place) -> bool:
-    """Bytes that mean nothing."""
-    return await says(place, random.Random(4).randbytes(4_096))
+async def garbage(target: Target) -> bool:
+    return await send(target, random.Random(4).randbytes(4_096))
 
 
-async def http(place: Place) -> bool:
-    """A browser."""
-    return await says(place, HTTP)
+async def http(target: Target) -> bool:
+    return await send(target, HTTP)
 
 
-async def tls(place: Place) -> bool:
-    """A client of TLS at a port without."""
-    return await says(place, tls_hello())
+async def tls(target: Target) -> bool:
+    """Start a TLS handshake on a plaintext port."""
+    return await send(target, tls_hello())
 
 
-#: Those that the host must have closed before a report is made.
-KINDS: Final[dict[str, Callable[[Place], Awaitable[bool]]]] = {
+#: The host must close all of these before the report is printed.
+KINDS: Final[dict[str, Callable[[Target], Awaitable[bool]]]] = {
     "slow-loris": slow_loris,
     "half-closed": half_close,
     "reset": reset,
@@ -145,42 +140,41 @@ KINDS: Final[dict[str, Callable[[Place], Awaitable[bool]]]] = {
 }
 
 
-async def crowd(places: list[Place], count: int) -> Counter[str]:
-    """Let all of them misbehave at once."""
+async def run_all(targets: list[Target], count: int) -> Counter[str]:
+    """Run all kinds of offender concurrently."""
 
-    async def one(kind: str, place: Place) -> str:
-        await KINDS[kind](place)
+    async def one(kind: str, target: Target) -> str:
+        await KINDS[kind](target)
         return kind
 
-    every = [one(kind, place) for kind in KINDS for place in places for _ in range(count)]
+    every = [one(kind, target) for kind in KINDS for target in targets for _ in range(count)]
     return Counter(await asyncio.gather(*every))
 
 
-async def flood(place: Place, most: int) -> None:
-    """More connections than one address may have; until those that are too many are closed."""
-    every = [await dial(place) for _ in range(most + TOO_MANY)]
+async def flood(target: Target, limit: int) -> None:
+    """Exceed the per-peer limit and wait until the excess connections are closed."""
+    every = [await dial(target) for _ in range(limit + TOO_MANY)]
     waiting = {asyncio.ensure_future(is_closed(sock)) for sock in every}
-    while len(waiting) > most:
+    while len(waiting) > limit:
         _, waiting = await asyncio.wait(waiting, return_when=asyncio.FIRST_COMPLETED)
     for task in waiting:
         task.cancel()
     await asyncio.wait(waiting)
 
 
-async def never_read(place: Place) -> socket.socket:
-    """Ask for everything, and read nothing of it."""
-    sock = await dial(place, receives=4_096)
-    await asyncio.get_running_loop().sock_sendall(sock, place.greedy)
+async def never_read(target: Target) -> socket.socket:
+    """Request a large response and never read it."""
+    sock = await dial(target, receives=4_096)
+    await asyncio.get_running_loop().sock_sendall(sock, target.greedy)
     return sock
 
 
-async def main(places: list[Place], count: int, most: int) -> None:
-    """Misbehave, report, wait for the end of standard input."""
-    greedy = [place for place in places if place.greedy]
-    silent = [await never_read(place) for place in greedy]
-    closed = await crowd(places, count)
-    for place in places:
-        await flood(place, most)
+async def main(targets: list[Target], count: int, limit: int) -> None:
+    greedy = [target for target in targets if target.greedy]
+    silent = [await never_read(target) for target in greedy]
+    closed = await run_all(targets, count)
+    for target in targets:
+        await flood(target, limit)
     sys.stdout.write(json.dumps(closed) + "\n")
     sys.stdout.flush()
     await asyncio.get_running_loop().run_in_executor(None, sys.stdin.read)
@@ -189,9 +183,9 @@ async def main(places: list[Place], count: int, most: int) -> None:
 
 
 if __name__ == "__main__":
-    told = json.loads(sys.argv[1])
+    arguments = json.loads(sys.argv[1])
     found = [
-        Place(tuple(at), bytes.fromhex(fragment), bytes.fromhex(greedy))
-        for at, fragment, greedy in told
+        Target(tuple(at), bytes.fromhex(fragment), bytes.fromhex(greedy))
+        for at, fragment, greedy in arguments
     ]
     asyncio.run(main(found, int(sys.argv[2]), int(sys.argv[3])))

@@ -1,8 +1,4 @@
-"""A host among clients that misbehave, while others go on: what it cost whom.
-
-Knows: a real host with short deadlines, offenders in a process of their own, healthy clients here.
-Does not know: how offenders misbehave (offenders.py); nothing here judges how quick anything was.
-"""
+"""Runs healthy clients against a host process while the clients of offenders.py misbehave."""
 
 from __future__ import annotations
 
@@ -25,7 +21,7 @@ from tests.interop.phpmq_client import PhpmqClient
 from tests.interop.sspq_client import SEND, Whole, packet
 from tests.interop.tmq_client import CHANNEL, HELLO, JOIN, PREAMBLE, SERVER, Frame, TmqClient
 
-#: What only the greedy ask for, one of each protocol: more than a kernel keeps for a client.
+#: Messages for the clients that never read. Each queue holds more than a socket buffer.
 BULK: Final = {
     "phpmq-bulk": [b"b" * 200_000] * 70,
     "mmqp-bulk": [b"b" * 14_000_000],
@@ -38,16 +34,16 @@ URLS: Final = (
     "tmq://127.0.0.1:0?create=1&acknowledge=1",
 )
 LIMITS: Final = {"frame_s": 0.5, "stall_s": 0.5, "connections_per_peer": 200, "linger_s": 0.5}
-PATIENCE_S: Final = 30.0
+TIMEOUT_S: Final = 30.0
 
 
 class Sspq:
     """Puts, receives and confirms on one connection."""
 
     def __init__(self, address: Any) -> None:
-        self.client = Whole(address, PATIENCE_S)
+        self.client = Whole(address, TIMEOUT_S)
 
-    def turn(self, body: str) -> str:
+    def round_trip(self, body: str) -> str:
         self.client.send(body.encode())
         got = self.client.receive()
         self.client.confirm()
@@ -58,13 +54,13 @@ class Sspq:
 
 
 class Phpmq:
-    """Publishes, is sent the message and acks it on one connection."""
+    """Publishes, receives and acks on one connection."""
 
     def __init__(self, address: Any) -> None:
-        self.client = PhpmqClient(address, timeout=PATIENCE_S)
+        self.client = PhpmqClient(address, timeout=TIMEOUT_S)
         self.client.consume(b"phpmq", 1)
 
-    def turn(self, body: str) -> str:
+    def round_trip(self, body: str) -> str:
         self.client.publish(b"phpmq", body.encode())
         message = self.client.receive()
         self.client.ack(b"phpmq", message.id)
@@ -80,7 +76,7 @@ class Mmqp:
     def __init__(self, address: Any) -> None:
         self.mack, self.poller = Mack(address), Poller(address)
 
-    def turn(self, body: str) -> str:
+    def round_trip(self, body: str) -> str:
         assert self.mack.send("mmqp", body, "main") == ""
         (found,) = self.poller.poll("mmqp", 9)
         return found.body
@@ -90,14 +86,14 @@ class Mmqp:
 
 
 class Tmq:
-    """Pushes, is pushed the message and acknowledges it, which the pusher is told."""
+    """Pushes, receives, acknowledges, and waits for the producer's acknowledgement."""
 
     def __init__(self, address: Any) -> None:
-        self.client = TmqClient(address, timeout=PATIENCE_S)
+        self.client = TmqClient(address, timeout=TIMEOUT_S)
         self.client.accepted()
         self.client.join("tmq")
 
-    def turn(self, body: str) -> str:
+    def round_trip(self, body: str) -> str:
         id = self.client.push("tmq", 1, body.encode(), wants_delivery=True)
         got = self.client.message()
         self.client.ack(got)
@@ -110,23 +106,23 @@ class Tmq:
 
 @dataclass
 class Healthy:
-    """A client that does what it should until it is told to stop, and how long each turn took."""
+    """Runs round trips with a well-behaved client and records their durations."""
 
     client: Any
     pause_s: float
-    turns_s: list[float] = field(default_factory=list)
-    #: What went wrong for it: nothing may.
+    latencies_s: list[float] = field(default_factory=list)
+    #: The error that stopped the client, if any.
     broken: str = ""
 
     def run(self, stop: threading.Event) -> None:
         try:
             while not stop.wait(self.pause_s):
-                body = f"turn-{len(self.turns_s)}"
+                body = f"turn-{len(self.latencies_s)}"
                 begin = time.monotonic()
-                got = self.client.turn(body)
-                self.turns_s.append(time.monotonic() - begin)
+                got = self.client.round_trip(body)
+                self.latencies_s.append(time.monotonic() - begin)
                 assert got == body
-        except Exception as error:  # noqa: BLE001  # told by who looks at it
+        except Exception as error:  # noqa: BLE001  # checked by the caller
             self.broken = repr(error)
         finally:
             self.client.close()
@@ -134,7 +130,7 @@ class Healthy:
 
 @contextmanager
 def healthy(addresses: Sequence[Any], pause_s: float) -> Iterator[list[Healthy]]:
-    """Let a healthy client of each protocol work meanwhile."""
+    """Run one healthy client per protocol in the background."""
     kinds: Sequence[Callable[[Any], Any]] = (Sspq, Phpmq, Mmqp, Tmq)
     every = [Healthy(kind(at), pause_s) for kind, at in zip(kinds, addresses, strict=True)]
     stop = threading.Event()
@@ -151,19 +147,19 @@ def healthy(addresses: Sequence[Any], pause_s: float) -> Iterator[list[Healthy]]
 
 @dataclass
 class Outcome:
-    """What a swarm has done. `closed`: offenders that the host has ended, by kind."""
+    """The result of a round. `closed` counts the disconnected offenders by kind."""
 
     closed: dict[str, int]
-    #: Events of the host while it lasted.
+    #: Host events during the round.
     cut: int
     refused: int
     faulty: int
-    #: Afterwards, of the bulk.
+    #: BULK messages that are leased or missing afterwards.
     leased: int
     lost: int
-    #: MiB by which the host has grown.
+    #: Memory growth of the host.
     grown_mib: float
-    #: Seconds of processor time of the host, and of the offenders, until the report.
+    #: CPU time used until the report.
     host_cpu_s: float
     offenders_cpu_s: float
 
@@ -178,36 +174,35 @@ def sockets(host: Host) -> int:
 
 
 def resident_mib(host: Host) -> float:
-    """Return the memory of a host."""
     pages = int(Path(f"/proc/{host.process.pid}/statm").read_text().split()[1])
     return pages * 4_096 / (1 << 20)
 
 
 def cpu_s(pid: int) -> float:
-    """Return the seconds of processor time that a process has taken."""
+    """Return the CPU time that a process has used."""
     fields = Path(f"/proc/{pid}/stat").read_text().rpartition(")")[2].split()
     return (int(fields[11]) + int(fields[12])) / os.sysconf("SC_CLK_TCK")
 
 
-def eventually(what: Callable[[], object], patience_s: float) -> bool:
-    """Wait until something is true, but not for ever."""
-    until = time.monotonic() + patience_s
-    while not what():
-        if time.monotonic() > until:
+def eventually(condition: Callable[[], object], timeout: float) -> bool:
+    """Return whether a condition becomes true within the timeout."""
+    deadline = time.monotonic() + timeout
+    while not condition():
+        if time.monotonic() > deadline:
             return False
         time.sleep(0.02)
     return True
 
 
-def places(addresses: Sequence[Any]) -> str:
-    """Return what offenders have to know of the listeners."""
+def targets(addresses: Sequence[Any]) -> str:
+    """Return the TARGETS argument for offenders.py."""
     mack, poller = Mack(("", 0)), Poller(("", 0))
     phpmq = object.__new__(PhpmqClient)
     phpmq.width, phpmq.separator, phpmq.speaks_ttl = 32, b"", False
     wide = phpmq.message(2, (1, b"phpmq-bulk"), (4, b"1000"))
     hello = PREAMBLE + Frame(SERVER, HELLO, body=b"CONNECT /\r\n").bytes()
     rows = [
-        # A receiver that does not read one message is no offender: it holds it.
+        # An SSPQ consumer may legitimately hold its single message without reading it.
         (packet(SEND, 3, b"x" * 500)[:-1], b""),
         (phpmq.publishing(b"phpmq", b"x" * 500)[:-1], wide),
         (mack.request("mmqp", "x" * 200)[:-2], poller.head(b"P", "mmqp-bulk") + b"\xff"),
@@ -225,8 +220,8 @@ def places(addresses: Sequence[Any]) -> str:
 
 
 @contextmanager
-def besieged(folder: Path, planted: str = "") -> Iterator[tuple[Host, Broker]]:
-    """Start a host with the bulk in it, and look at it from another process, this one."""
+def loaded_host(folder: Path, planted: str = "") -> Iterator[tuple[Host, Broker]]:
+    """Start a host process, fill the BULK queues and connect to it as a client."""
     path = folder / "q.db"
     with (
         hosting(path, *URLS, planted=planted, limits=LIMITS) as host,
@@ -241,34 +236,34 @@ def swarm(
     host: Host,
     broker: Broker,
     count: int,
-    patience_s: float = PATIENCE_S,
+    timeout: float = TIMEOUT_S,
     *,
-    before_it: Sequence[str] = (),
+    command_prefix: Sequence[str] = (),
 ) -> Outcome:
-    """Let `count` offenders of each kind and protocol loose, wait for the host to end them.
+    """Start `count` offenders per kind and protocol, and wait until the host closes them.
 
-    `before_it`: what their command begins with, as `nice -n 19`.
+    `command_prefix` is prepended to their command line, for example `nice -n 19`.
     """
     memory, before, taken_s = resident_mib(host), events(broker), cpu_s(host.process.pid)
-    command = [sys.executable, "-m", "tests.net.offenders", places(host.addresses)]
+    command = [sys.executable, "-m", "tests.net.offenders", targets(host.addresses)]
     process = subprocess.Popen(
-        [*before_it, *command, str(count), str(LIMITS["connections_per_peer"])],
+        [*command_prefix, *command, str(count), str(LIMITS["connections_per_peer"])],
         cwd=ROOT,
         stdin=subprocess.PIPE,
         stdout=subprocess.PIPE,
     )
     assert process.stdin is not None
     assert process.stdout is not None
-    reader = Line(process.stdout.readline)
+    reader = LineReader(process.stdout.readline)
     try:
-        # Slow ones of each protocol, and the greedy, who do not read: cut by a deadline each.
+        # Each slow sender and each stalled reader runs into a timeout.
         awaited = before["connection_cut"] + len(URLS) * count + len(BULK)
 
         def are_ended() -> bool:
             return bool(reader.line) and events(broker)["connection_cut"] >= awaited
 
-        eventually(are_ended, patience_s)
-        eventually(lambda: not leased(broker), patience_s)
+        eventually(are_ended, timeout)
+        eventually(lambda: not leased(broker), timeout)
         after = events(broker)
         return Outcome(
             closed=json.loads(reader.line or b"{}"),
@@ -291,8 +286,8 @@ def swarm(
         process.stdout.close()
 
 
-class Line:
-    """A line that somebody writes at some time."""
+class LineReader:
+    """Reads one line in a background thread."""
 
     def __init__(self, read: Callable[[], bytes]) -> None:
         self.line = b""
@@ -304,13 +299,13 @@ class Line:
 
 
 def events(broker: Broker) -> dict[str, int]:
-    """Return how often the host has told of what swarms make it tell."""
+    """Return the host's connection event counts."""
     counts = broker.stats().events
     kinds = ("connection_cut", "connection_refused", "connection_faulty")
     return {kind: counts.get(kind, 0) for kind in kinds}
 
 
 def leased(broker: Broker) -> int:
-    """Return how many messages of the bulk somebody holds."""
+    """Return the number of leased BULK messages."""
     stats = [broker.queue(queue).stats() for queue in BULK]
     return sum(group.leased for each in stats for group in each.groups)

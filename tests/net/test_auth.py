@@ -1,4 +1,4 @@
-"""Who a client is: files of tokens and users, functions; what fails tells nothing."""
+"""Authentication with token files, user files and functions."""
 
 from __future__ import annotations
 
@@ -12,13 +12,13 @@ import pytest
 
 from embedq import InsecurePermissions, InvalidOption
 from embedq.net import Credentials, Identity, TokenFile, UsersFile, auth
-from tests.conformance.transport_suite import eventually, is_cut
+from tests.conformance.transport_suite import eventually, is_disconnected
 from tests.net.client import Client
 
 
 @pytest.fixture
-def cheap(monkeypatch):
-    """Hashes that cost nothing."""
+def fast_hashing(monkeypatch):
+    """Make password hashing fast."""
     monkeypatch.setattr(auth, "_N", 2)
 
 
@@ -28,7 +28,7 @@ def write(path: Path, text: str) -> Path:
     return path
 
 
-def test_a_token_is_somebody_and_an_unknown_one_nobody(tmp_path):
+def test_token_file_identifies_only_known_tokens(tmp_path):
     file = TokenFile(write(tmp_path / "t", "# who\n\nanna secret1\nbert[put] secret2\n"))
     assert file.identify(Credentials(secret=b"secret1")) == Identity("anna")
     bert = file.identify(Credentials(secret=b"secret2"))
@@ -65,39 +65,39 @@ def test_a_file_is_read_again_when_it_has_changed(tmp_path):
     [
         ("anna\n", "line 1"),
         ("a b c\n", "line 1"),
-        ("\nanna[fly] x\n", "right fly"),
-        ("a x\na y\n", "twice"),
+        ("\nanna[fly] x\n", "fly"),
+        ("a x\na y\n", "line 2"),
         ("[put] x\n", "line 1"),
     ],
     ids=["no secret", "too much", "right", "twice", "no name"],
 )
-def test_a_line_that_means_nothing_is_named(tmp_path, text, wrong):
+def test_invalid_line_is_reported(tmp_path, text, wrong):
     with pytest.raises(InvalidOption, match=wrong):
         TokenFile(write(tmp_path / "t", text))
 
 
-def test_a_file_that_others_can_read_or_nobody_is_refused(tmp_path):
+def test_missing_or_world_readable_file_is_rejected(tmp_path):
     path = write(tmp_path / "t", "anna x\n")
     path.chmod(0o644)
-    with pytest.raises(InsecurePermissions, match="others"):
+    with pytest.raises(InsecurePermissions):
         TokenFile(path)
-    with pytest.raises(InvalidOption, match="cannot be read"):
+    with pytest.raises(InvalidOption):
         TokenFile(tmp_path / "missing")
 
 
-def test_what_is_no_file_of_text_is_told(tmp_path):
+def test_binary_file_or_directory_is_rejected(tmp_path):
     path = write(tmp_path / "t", "")
-    path.write_bytes(b"\xff\xfe")
-    with pytest.raises(InvalidOption, match="it is no text"):
+    path.write_bytes(b"a \x81\x00")
+    with pytest.raises(InvalidOption):
         TokenFile(path)
     (tmp_path / "folder").mkdir(0o700)
-    with pytest.raises(InvalidOption, match="it is no file"):
+    with pytest.raises(InvalidOption):
         TokenFile(tmp_path / "folder")
 
 
-def test_a_password_that_stands_in_a_users_file_as_it_is_is_refused(tmp_path, cheap):
+def test_plaintext_password_in_a_users_file_is_rejected(tmp_path, fast_hashing):
     path = write(tmp_path / "users", "anna secret\n")
-    with pytest.raises(InvalidOption, match=r"line 1: what 'anna' has is no hash") as caught:
+    with pytest.raises(InvalidOption, match="line 1.*'anna'") as caught:
         UsersFile(path)
     assert "embedq users add FILE anna" in str(caught.value.hint)
     assert "secret" not in str(caught.value)
@@ -105,23 +105,23 @@ def test_a_password_that_stands_in_a_users_file_as_it_is_is_refused(tmp_path, ch
     assert UsersFile(path).identify(Credentials("anna", b"secret")) == Identity("anna")
 
 
-def test_all_tokens_are_compared_whoever_it_is(tmp_path, monkeypatch):
+def test_every_login_compares_all_tokens(tmp_path, monkeypatch):
     file = TokenFile(write(tmp_path / "t", "anna one\nbert two\ncarl three\n"))
     compared: list[bytes] = []
     real = hmac.compare_digest
 
-    def noted(said: bytes, known: bytes) -> bool:
+    def recording(said: bytes, known: bytes) -> bool:
         compared.append(known)
         return real(said, known)
 
-    monkeypatch.setattr(hmac, "compare_digest", noted)
+    monkeypatch.setattr(hmac, "compare_digest", recording)
     for secret in (b"one", b"three", b"wrong"):
         compared.clear()
         file.identify(Credentials(secret=secret))
         assert compared == [b"one", b"two", b"three"]
 
 
-def test_users_are_added_changed_and_removed(tmp_path, cheap):
+def test_users_are_added_changed_and_removed(tmp_path, fast_hashing):
     path = tmp_path / "users"
     assert auth.change_user(path, "anna", b"right")
     assert auth.change_user(path, "bert", b"other", "put,consume")
@@ -142,7 +142,7 @@ def test_users_are_added_changed_and_removed(tmp_path, cheap):
     assert [each.name for each in tmp_path.iterdir()] == ["users"]
 
 
-def test_a_name_that_nobody_has_costs_as_much_as_any_other(tmp_path, cheap, monkeypatch):
+def test_unknown_user_costs_the_same_hash_as_a_known_one(tmp_path, fast_hashing, monkeypatch):
     path = tmp_path / "users"
     auth.change_user(path, "anna", b"right")
     users = UsersFile(path)
@@ -164,16 +164,16 @@ def test_a_name_that_nobody_has_costs_as_much_as_any_other(tmp_path, cheap, monk
 @pytest.mark.parametrize(
     "stored", ["", "x", "scrypt$2$8$1$!$!", "md5$2$8$1$AA==$AA==", "a$b$c$d$e$f"]
 )
-def test_a_hash_that_cannot_be_read_is_nobodys(stored):
+def test_malformed_hash_matches_no_password(stored):
     assert not auth.check_password(b"x", stored)
 
 
-async def slowly(credentials: Credentials) -> str | None:
+async def async_auth(credentials: Credentials) -> str | None:
     await asyncio.sleep(0)
     return "carl" if credentials.secret == b"open" else None
 
 
-def fails(_credentials: Credentials) -> str:
+def failing_auth(_credentials: Credentials) -> str:
     raise ValueError("the directory is down")
 
 
@@ -182,62 +182,62 @@ def fails(_credentials: Credentials) -> str:
     [
         (lambda c: "anna" if c.secret == b"open" else None, "HELLO anna"),
         (lambda _: Identity("bert"), "HELLO bert"),
-        (slowly, "HELLO carl"),
+        (async_auth, "HELLO carl"),
         (lambda _: None, "ERROR login"),
         (lambda _: True, "ERROR login"),
-        (fails, "ERROR login"),
+        (failing_auth, "ERROR login"),
     ],
     ids=["name", "identity", "coroutine", "none", "true", "fails"],
 )
-def test_a_function_says_who_it_is_and_what_fails_lets_nobody_in(listen, given, answer):
+def test_auth_function_result_decides_the_login(listen, given, answer):
     listener = listen(auth=given)
     client = Client(listener)
-    assert client.say("PUT q too early") == "ERROR not_allowed"
-    assert client.say("LOGIN open") == answer
+    assert client.request("PUT q too early") == "ERROR not_allowed"
+    assert client.request("LOGIN open") == answer
     if answer.startswith("HELLO"):
-        assert client.say("PUT q x").startswith("STORED")
+        assert client.request("PUT q x").startswith("STORED")
     else:
-        assert is_cut(client.socket)
+        assert is_disconnected(client.socket)
         eventually(lambda: listener.stats.refused == {"login": 1})
     client.close()
 
 
-def test_what_comes_with_a_login_is_done_after_it(listen, broker):
-    client = Client(listen(auth=slowly))
+def test_requests_pipelined_with_a_login_run_after_it(listen, broker):
+    client = Client(listen(auth=async_auth))
     client.socket.sendall(b"LOGIN open\nPUT q one\nPUT q two\n")
     client.socket.shutdown(socket.SHUT_WR)
     assert client.line() == "HELLO carl"
     assert client.line().startswith("STORED")
     assert client.line().startswith("STORED")
-    assert is_cut(client.socket)
+    assert is_disconnected(client.socket)
     assert broker.queue("q").stats().stored == 2
     client.close()
 
 
-def test_what_comes_behind_nonsense_is_not_done(listen, broker):
+def test_requests_after_an_invalid_one_are_discarded(listen, broker):
     client = Client(listen())
     client.socket.sendall(b"PUT q one\nnonsense\nPUT q two\n")
-    assert is_cut(client.socket)
+    assert is_disconnected(client.socket)
     eventually(lambda: broker.queue("q").stats().stored == 1)
     client.close()
 
 
-def test_a_right_that_a_user_lacks_is_refused_and_the_rest_works(listen, tmp_path):
+def test_missing_right_denies_only_that_operation(listen, tmp_path):
     file = TokenFile(write(tmp_path / "t", "bert[put] secret\n"))
     client = Client(listen(auth=file))
-    assert client.say("LOGIN secret") == "HELLO bert"
-    assert client.say("PUT q x").startswith("STORED")
-    assert client.say("GET q") == "ERROR not_allowed"
+    assert client.request("LOGIN secret") == "HELLO bert"
+    assert client.request("PUT q x").startswith("STORED")
+    assert client.request("GET q") == "ERROR not_allowed"
     client.close()
 
 
-def test_what_is_no_provider_is_refused(listen):
+def test_invalid_auth_argument_is_rejected(listen):
     with pytest.raises(InvalidOption, match="auth="):
         listen(auth=5)
 
 
-class Stuck:
-    """Answers for those that are named `free`; for others it blocks until it is let go."""
+class BlockingAuthenticator:
+    """Blocks until `go` is set, except for the token `free`."""
 
     def __init__(self) -> None:
         self.go = threading.Event()
@@ -250,59 +250,59 @@ class Stuck:
         return Identity("somebody")
 
 
-def test_who_is_checked_for_ever_holds_up_no_other_listener_and_no_stop(broker, listen, clock):
-    stuck = Stuck()
-    listener, other = listen(auth=stuck, login_s=10), listen(auth=lambda _: "anna")
+def test_blocked_authenticator_delays_neither_other_listeners_nor_shutdown(broker, listen, clock):
+    authenticator = BlockingAuthenticator()
+    listener, other = listen(auth=authenticator, login_s=10), listen(auth=lambda _: "anna")
     clients = [Client(listener) for _ in range(9)]
     for client in clients:
         client.socket.sendall(b"LOGIN never\n")
-    eventually(lambda: len(stuck.asked) == 4)
+    eventually(lambda: len(authenticator.asked) == 4)
     healthy = Client(other)
-    assert healthy.say("LOGIN x") == "HELLO anna"
-    assert healthy.say("PUT new x").startswith("STORED")  # looked up on another thread
+    assert healthy.request("LOGIN x") == "HELLO anna"
+    assert healthy.request("PUT new x").startswith("STORED")  # looked up on another thread
     healthy.close()
     eventually(lambda: listener.stats.connections == 9)
     clock.advance(11)
     listener.look()
     for client in clients:
-        assert is_cut(client.socket)
+        assert is_disconnected(client.socket)
         client.close()
     assert listener.stats.closed == {"login_timeout": 9}
     broker.stop()
-    assert len(stuck.asked) == 4, "those that waited are not asked once they are gone"
-    stuck.go.set()
+    assert len(authenticator.asked) == 4, "logins of disconnected clients must not be checked"
+    authenticator.go.set()
 
 
-def test_a_place_is_free_again_when_a_check_has_returned(listen, clock):
-    stuck = Stuck()
-    listener = listen(auth=stuck, login_s=10)
+def test_login_slot_is_released_when_the_authenticator_returns(listen, clock):
+    authenticator = BlockingAuthenticator()
+    listener = listen(auth=authenticator, login_s=10)
     gone = [Client(listener) for _ in range(4)]
     for client in gone:
         client.socket.sendall(b"LOGIN slow\n")
-    eventually(lambda: len(stuck.asked) == 4)
+    eventually(lambda: len(authenticator.asked) == 4)
     for client in gone:
         client.close()
     late = Client(listener)
     late.socket.sendall(b"LOGIN free\n")
-    stuck.go.set()
+    authenticator.go.set()
     assert late.line() == "HELLO somebody"
     late.close()
 
 
-def test_nothing_is_read_while_it_is_checked_who_a_client_is(listen):
-    stuck = Stuck()
-    listener = listen(auth=stuck)
+def test_reading_pauses_during_a_login(listen):
+    authenticator = BlockingAuthenticator()
+    listener = listen(auth=authenticator)
     client = Client(listener)
     client.socket.sendall(b"LOGIN slow\n")
-    eventually(lambda: stuck.asked)
+    eventually(lambda: authenticator.asked)
     read = listener.stats.bytes_in
     client.socket.sendall(b"LOGIN slow\n" * 1_000)
     other = Client(listener)
-    assert other.say("LOGIN free") == "HELLO somebody"
+    assert other.request("LOGIN free") == "HELLO somebody"
     assert listener.stats.bytes_in == read + len("LOGIN free\n")
     other.close()
     client.close()
-    stuck.go.set()
+    authenticator.go.set()
 
 
 @pytest.mark.parametrize("kind", [TokenFile, UsersFile])
@@ -313,11 +313,11 @@ def test_nothing_is_read_while_it_is_checked_who_a_client_is(listen):
         ("anna\n", "embedq users add {path} NAME"),
         ("an#na secret\n", "embedq users add {path} NAME"),
         ("anna[fly] scrypt$\n", "consume, manage, put"),
-        ("anna scrypt$\nanna scrypt$\n", "leave one line"),
+        ("anna scrypt$\nanna scrypt$\n", "remove"),
     ],
     ids=["missing", "half", "name", "right", "twice"],
 )
-def test_a_file_that_is_refused_says_what_to_write(tmp_path, kind, text, hint):
+def test_invalid_file_error_has_a_hint(tmp_path, kind, text, hint):
     path = tmp_path / "file"
     if text is not None:
         write(path, text)

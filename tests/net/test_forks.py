@@ -1,4 +1,4 @@
-"""A child made by fork keeps neither the port nor the connections of its parent."""
+"""A forked child does not keep its parent's listening socket or connections open."""
 
 from __future__ import annotations
 
@@ -40,7 +40,7 @@ print("fine")
 """
 
 
-def test_clients_see_the_end_of_the_parent_and_its_port_is_free(tmp_path):
+def test_forked_child_closes_inherited_sockets(tmp_path):
     env = {**os.environ, "PYTHONPATH": str(ROOT)}
     done = subprocess.run(
         [sys.executable, "-W", "ignore", "-c", PROGRAM, tmp_path / "q.db"],

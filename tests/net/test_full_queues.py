@@ -1,4 +1,4 @@
-"""What one client puts into a full queue is stored in its order, however it comes and goes."""
+"""Puts into a full queue wait for capacity and keep their order."""
 
 from __future__ import annotations
 
@@ -11,10 +11,10 @@ import pytest
 from embedq import Broker
 from embedq.message import Draft
 from embedq.net import NetLimits
-from embedq.net.connection import Connection
-from embedq.net.names import Names
 from embedq.net.network import Network
-from tests.conformance.transport_suite import dial, eventually, is_cut, reset
+from embedq.net.queues import QueueResolver
+from embedq.net.server import Connection
+from tests.conformance.transport_suite import dial, eventually, is_disconnected, reset
 from tests.net.client import Client
 from tests.net.lines import LINES, LinesSession
 
@@ -33,18 +33,18 @@ def network_of(listener) -> Network:
 
 def only_connection(listener) -> Connection:
     eventually(lambda: listener.inner._site.connections)
-    (one,) = listener.inner._site.connections
-    return one
+    (connection,) = listener.inner._site.connections
+    return connection
 
 
-def test_what_comes_when_room_does_stays_behind_what_waits_already(broker, listen):
+def test_new_puts_do_not_overtake_blocked_ones(broker, listen):
     full = broker.queue("full", max_length=1)
     client = Client(listen(limits=NetLimits(pending_puts=2)))
     count = 300
     bodies: list[bytes] = []
     taker = threading.Thread(target=lambda: bodies.extend(take_all(full, count)))
     taker.start()
-    for number in range(count):  # each by itself: some meet room that is meant for others
+    for number in range(count):  # sent singly, so that some arrive just as capacity is freed
         client.socket.sendall(b"PUT full %d\n" % number)
     answers = [client.line() for _ in range(count)]
     taker.join(60)
@@ -53,10 +53,10 @@ def test_what_comes_when_room_does_stays_behind_what_waits_already(broker, liste
     client.close()
 
 
-def test_a_queue_with_room_stores_what_came_together_in_one_commit(broker, listen):
+def test_bounded_queue_with_capacity_batches_puts(broker, listen):
     wide = broker.queue("wide", max_length=1_000)
     client = Client(listen())
-    assert client.say("PUT wide first").startswith("STORED")
+    assert client.request("PUT wide first").startswith("STORED")
     before = broker.stats().commits
     client.socket.sendall(b"".join(b"PUT wide %d\n" % n for n in range(100)))
     assert all(client.line().startswith("STORED") for _ in range(100))
@@ -65,7 +65,7 @@ def test_a_queue_with_room_stores_what_came_together_in_one_commit(broker, liste
     client.close()
 
 
-def test_who_finds_room_for_a_part_stores_that_part(broker, listen):
+def test_part_of_a_batch_is_stored_if_only_that_part_fits(broker, listen):
     small = broker.queue("small", max_length=5)
     client = Client(listen())
     client.socket.sendall(b"".join(b"PUT small %d\n" % n for n in range(12)))
@@ -77,32 +77,30 @@ def test_who_finds_room_for_a_part_stores_that_part(broker, listen):
     client.close()
 
 
-def test_a_client_that_waits_for_room_holds_up_no_other_queue_and_no_other_client(broker, listen):
+def test_blocked_put_delays_no_other_queue_or_client(broker, listen):
     broker.queue("full", max_length=1)
     listener = listen()
-    waits, other = Client(listener), Client(listener)
-    assert waits.say("PUT full x").startswith("STORED")
-    waits.socket.sendall(b"PUT full y\nPUT full z\nPUT open a\n")
-    assert waits.line().startswith("STORED")
-    assert other.say("PUT open b").startswith("STORED")
+    blocked, other = Client(listener), Client(listener)
+    assert blocked.request("PUT full x").startswith("STORED")
+    blocked.socket.sendall(b"PUT full y\nPUT full z\nPUT open a\n")
+    assert blocked.line().startswith("STORED")
+    assert other.request("PUT open b").startswith("STORED")
     assert [each.body for each in broker.queue("open").peek(9)] == [b"a", b"b"]
-    reset(waits)  # in good order it would wait on
+    reset(blocked)  # after a graceful close the puts would keep waiting
     other.close()
 
 
 @pytest.fixture
 def second(broker, tmp_path) -> Iterator[Broker]:
-    """A process that is no host, as far as it knows queues."""
+    """A client broker, whose cached queue policies can be stale."""
     with Broker(tmp_path / "q.db", role="client") as client:
         yield client
 
 
-def test_what_comes_together_is_stored_as_room_comes_if_the_host_has_set_a_bound_meanwhile(
-    broker, second
-):
+def test_batch_blocks_on_a_limit_that_the_host_added_later(broker, second):
     listener = second.listen("lines://127.0.0.1:0", transport=LINES)
     client = Client(listener)
-    assert client.say("PUT q first").startswith("STORED")
+    assert client.request("PUT q first").startswith("STORED")
     small = broker.queue("q", max_length=6)
     client.socket.sendall(b"".join(b"PUT q %d\n" % n for n in range(20)))
     for _ in range(5):
@@ -116,31 +114,29 @@ def test_what_comes_together_is_stored_as_room_comes_if_the_host_has_set_a_bound
 
 
 @pytest.mark.parametrize("count", [1, 3])
-def test_who_is_refused_by_a_bound_of_which_this_process_has_not_heard_is_refused_alone(
-    broker, second, count
-):
+def test_limit_that_the_host_added_later_rejects_only_excess_puts(broker, second, count):
     client = Client(second.listen("lines://127.0.0.1:0", transport=LINES))
-    assert client.say("PUT q first").startswith("STORED")
+    assert client.request("PUT q first").startswith("STORED")
     broker.queue("q", max_length=2, when_full="reject")
     client.socket.sendall(b"PUT q x\n" * count)
     assert client.line().startswith("STORED")
     for _ in range(count - 1):
         assert client.line() == "ERROR queue_full"
-    assert client.say("PUT q y") == "ERROR queue_full"
+    assert client.request("PUT q y") == "ERROR queue_full"
     client.close()
 
 
 @pytest.mark.parametrize(
     "policy", [{"max_length": None}, {"max_length": 1_000, "when_full": "drop_oldest"}], ids=str
 )
-def test_what_waits_stays_before_what_comes_after_the_bound_is_lifted(broker, listen, policy):
+def test_order_is_kept_when_the_limit_is_lifted(broker, listen, policy):
     queue = broker.queue("q", max_length=1)
     queue.put(b"x")
     listener = listen()
     client = Client(listener)
     client.socket.sendall(b"".join(b"PUT q %d\n" % n for n in range(200)))
-    one = only_connection(listener)
-    eventually(lambda: one.broker.pending_puts == 200)
+    connection = only_connection(listener)
+    eventually(lambda: connection.broker.pending_puts == 200)
     broker.queue("q", **policy)
     client.socket.sendall(b"".join(b"PUT q %d\n" % n for n in range(200, 400)))
     assert all(client.line().startswith("STORED") for _ in range(400))
@@ -148,34 +144,30 @@ def test_what_waits_stays_before_what_comes_after_the_bound_is_lifted(broker, li
     client.close()
 
 
-def test_a_put_whose_queue_is_found_when_its_client_has_gone_waits_for_no_room(
-    broker, listen, monkeypatch
-):
-    go_on = threading.Event()
-    find = Names._find
+def test_put_does_not_block_if_its_client_left_during_the_lookup(broker, listen, monkeypatch):
+    proceed = threading.Event()
+    find = QueueResolver._look_up
 
     def slowly(names, key):
-        assert go_on.wait(60)
+        assert proceed.wait(60)
         return find(names, key)
 
-    monkeypatch.setattr(Names, "_find", slowly)
+    monkeypatch.setattr(QueueResolver, "_look_up", slowly)
     broker.queue("full", max_length=2).put(b"x")
     listener = listen()
     client = Client(listener)
     client.socket.sendall(b"".join(b"PUT full %d\n" % n for n in range(4)))
-    one = only_connection(listener)
-    eventually(lambda: one.broker.pending_puts == 4)
+    connection = only_connection(listener)
+    eventually(lambda: connection.broker.pending_puts == 4)
     reset(client)
     eventually(lambda: not listener.stats.connections)
-    go_on.set()
+    proceed.set()
     eventually(lambda: listener.stats.counts.get("put_failed gone") == 3)
     assert [each.body for each in broker.queue("full").peek(9)] == [b"x", b"0"]
     eventually(lambda: not network_of(listener).puts.tasks)
 
 
-def test_what_a_session_puts_when_its_client_has_gone_waits_for_no_room(
-    broker, listen, monkeypatch
-):
+def test_put_made_after_the_disconnect_does_not_block(broker, listen, monkeypatch):
     def lost(session, _cause):
         session.connection.broker.put("full", Draft(b"z"))
 
@@ -183,7 +175,7 @@ def test_what_a_session_puts_when_its_client_has_gone_waits_for_no_room(
     full = broker.queue("full", max_length=1)
     listener = listen()
     client = Client(listener)
-    assert client.say("PUT full x").startswith("STORED")
+    assert client.request("PUT full x").startswith("STORED")
     reset(client)
     eventually(lambda: listener.stats.counts.get("put_failed gone") == 1)
     eventually(lambda: not network_of(listener).puts.tasks)
@@ -193,40 +185,38 @@ def test_what_a_session_puts_when_its_client_has_gone_waits_for_no_room(
 
 
 @pytest.mark.parametrize("count", [1, 30])
-def test_a_put_that_is_being_committed_when_its_client_goes_is_not_counted_as_given_up(
-    broker, listen, count
-):
+def test_put_being_committed_at_disconnect_is_not_counted_as_failed(broker, listen, count):
     wide = broker.queue("wide", max_length=1_000)
     listener = listen()
     client = Client(listener)
-    assert client.say("PUT wide first").startswith("STORED")
-    one = only_connection(listener)
+    assert client.request("PUT wide first").startswith("STORED")
+    connection = only_connection(listener)
     with broker.desk.writer.lock:
         client.socket.sendall(b"".join(b"PUT wide %d\n" % n for n in range(count)))
-        eventually(lambda: one.broker.pending_puts == count)
+        eventually(lambda: connection.broker.pending_puts == count)
         reset(client)
         eventually(lambda: not listener.stats.connections)
     eventually(lambda: wide.stats().stored == count + 1)
     assert "put_failed gone" not in listener.stats.counts
 
 
-def test_who_has_ended_but_waits_for_room_takes_no_place_from_who_makes_it(broker, listen):
+def test_half_closed_connection_is_excluded_from_the_per_peer_limit(broker, listen):
     broker.queue("full", max_length=1)
     listener = listen(connections_per_peer=1)
     site = listener.inner._site
     producer = Client(listener)
     producer.socket.sendall(b"PUT full x\nPUT full y\n")
     assert producer.line().startswith("STORED")
-    (one,) = site.connections
+    (connection,) = site.connections
     producer.socket.shutdown(socket.SHUT_WR)
-    eventually(lambda: one.channel.has_ended)
+    eventually(lambda: connection.stream.has_ended)
     consumer, other = Client(listener), dial(listener)
-    assert is_cut(other)
-    word, held, text = consumer.say("GET full").split()
+    assert is_disconnected(other)
+    word, held, text = consumer.request("GET full").split()
     assert (word, text) == ("MESSAGE", "x")
-    assert consumer.say(f"ACK {held}") == "OK"
+    assert consumer.request(f"ACK {held}") == "OK"
     assert producer.line().startswith("STORED")
-    assert is_cut(producer.socket)
+    assert is_disconnected(producer.socket)
     eventually(lambda: len(site.connections) == 1)
     assert list(site.per_host.values()) == [1]
     consumer.close()

@@ -1,4 +1,4 @@
-"""Each limit of a listener, on both sides of it; whoever is over it pays alone."""
+"""Each listener limit at its boundary. Exceeding one affects only the offending client."""
 
 from __future__ import annotations
 
@@ -9,7 +9,7 @@ import pytest
 
 from embedq import InvalidOption
 from embedq.net import NetLimits, Session
-from tests.conformance.transport_suite import dial, eventually, is_cut, reset
+from tests.conformance.transport_suite import dial, eventually, is_disconnected, reset
 from tests.net.client import Client
 from tests.net.lines import LinesTransport
 
@@ -27,24 +27,24 @@ from tests.net.lines import LinesTransport
         ("pending_puts", 0),
     ],
 )
-def test_a_limit_that_cannot_be_meant_is_named(name, wrong):
-    with pytest.raises(InvalidOption, match=f"limit {name}="):
+def test_invalid_limit_is_named_in_the_error(name, wrong):
+    with pytest.raises(InvalidOption, match=name):
         NetLimits(**{name: wrong})
 
 
-def test_no_bound_no_queue_and_no_body_can_be_meant():
+def test_zero_is_valid_for_timeouts_queues_and_body_size():
     limits = NetLimits(login_s=0, idle_s=0, created_queues=0, message_bytes=0)
     assert limits.login_s == limits.created_queues == 0
 
 
 def alive(client: Client) -> bool:
-    return client.say("PUT q x").startswith("STORED")
+    return client.request("PUT q x").startswith("STORED")
 
 
-def test_as_many_connections_as_allowed_and_none_more(listen):
+def test_connection_limit(listen):
     listener = listen(connections=2)
     first, second, third = Client(listener), Client(listener), dial(listener)
-    assert is_cut(third)
+    assert is_disconnected(third)
     assert alive(first)
     assert alive(second)
     assert listener.stats.refused == {"connections": 1}
@@ -52,10 +52,10 @@ def test_as_many_connections_as_allowed_and_none_more(listen):
         each.close()
 
 
-def test_one_address_may_have_so_many_and_none_more(listen):
+def test_per_peer_connection_limit(listen):
     listener = listen(connections_per_peer=1)
     first, second = Client(listener), dial(listener)
-    assert is_cut(second)
+    assert is_disconnected(second)
     second.close()
     first.close()
     eventually(lambda: not listener.stats.connections)
@@ -64,38 +64,38 @@ def test_one_address_may_have_so_many_and_none_more(listen):
     third.close()
 
 
-def test_a_body_of_exactly_the_limit_is_stored_a_longer_one_refused(listen):
+def test_body_size_limit(listen):
     client = Client(listen(message_bytes=10))
-    assert client.say(f"PUT q {'x' * 10}").startswith("STORED")
-    assert client.say(f"PUT q {'x' * 11}") == "ERROR limit_exceeded"
+    assert client.request(f"PUT q {'x' * 10}").startswith("STORED")
+    assert client.request(f"PUT q {'x' * 11}") == "ERROR limit_exceeded"
     assert alive(client)
     client.close()
 
 
-def test_a_name_that_no_queue_can_have_is_an_answer_and_costs_nothing(listen):
+def test_invalid_queue_name_fails_only_that_request(listen):
     listener = listen()
     client = Client(listener)
-    assert client.say(f"PUT {'n' * 255} x").startswith("STORED")
-    assert client.say(f"PUT {'n' * 256} x") == "ERROR invalid_name"
-    assert client.say(f"GET {'n' * 256}") == "ERROR invalid_name"
+    assert client.request(f"PUT {'n' * 255} x").startswith("STORED")
+    assert client.request(f"PUT {'n' * 256} x") == "ERROR invalid_name"
+    assert client.request(f"GET {'n' * 256}") == "ERROR invalid_name"
     assert alive(client)
     assert not listener.stats.faults
     client.close()
 
 
-def test_a_frame_over_the_limit_ends_its_connection_before_it_is_complete(listen):
+def test_oversized_frame_is_rejected_before_it_is_complete(listen):
     listener = listen(frame_bytes=100)
     client, other = Client(listener), Client(listener)
     client.socket.sendall(b"PUT q " + b"x" * 94)
     client.socket.sendall(b"y")
-    assert is_cut(client.socket)
+    assert is_disconnected(client.socket)
     assert alive(other)
     assert listener.stats.faults == {"too_long": 1}
     client.close()
     other.close()
 
 
-def test_subscriptions_of_one_connection_are_counted(listen):
+def test_subscription_limit(listen):
     client = Client(listen(subscriptions=1))
     client.socket.sendall(b"GET a\nGET b\n")
     assert client.line() == "ERROR not_allowed"
@@ -103,30 +103,30 @@ def test_subscriptions_of_one_connection_are_counted(listen):
     client.close()
 
 
-def test_queues_that_clients_create_are_counted_for_the_listener(broker, listen):
+def test_created_queues_limit_applies_per_listener(broker, listen):
     listener = listen(created_queues=2)
     first, second = Client(listener), Client(listener)
-    assert first.say("PUT a x").startswith("STORED")
-    assert second.say("PUT b x").startswith("STORED")
-    assert first.say("PUT c x") == "ERROR limit_exceeded"
-    assert second.say("GET c") == "ERROR limit_exceeded"
-    assert alive(first)  # what is there can be used
-    assert second.say("PUT a x").startswith("STORED")
+    assert first.request("PUT a x").startswith("STORED")
+    assert second.request("PUT b x").startswith("STORED")
+    assert first.request("PUT c x") == "ERROR limit_exceeded"
+    assert second.request("GET c") == "ERROR limit_exceeded"
+    assert alive(first)  # existing queues remain usable
+    assert second.request("PUT a x").startswith("STORED")
     broker.queue("c").stats()
-    assert first.say("PUT c x").startswith("STORED")
+    assert first.request("PUT c x").startswith("STORED")
     assert {each.name for each in broker.stats().queues} == {"q", "a", "b", "c"}
     other = Client(listen(created_queues=1))
-    assert other.say("PUT d x").startswith("STORED")
-    assert other.say("PUT e x") == "ERROR limit_exceeded"
+    assert other.request("PUT d x").startswith("STORED")
+    assert other.request("PUT e x") == "ERROR limit_exceeded"
     for each in (first, second, other):
         each.close()
 
 
-def test_what_a_transport_creates_for_clients_is_counted_and_what_it_was_told_is_not(broker):
+def test_created_queues_limit_excludes_the_listeners_own_queues(broker):
     made: list[object] = []
     listener = broker.listen(
         "lines://127.0.0.1:0",
-        transport=Maker(made),
+        transport=CreatingTransport(made),
         limits=NetLimits(created_queues=1),
     )
     eventually(lambda: len(made) == 4)
@@ -136,8 +136,8 @@ def test_what_a_transport_creates_for_clients_is_counted_and_what_it_was_told_is
     listener.close()
 
 
-class Maker:
-    """Creates queues by the listener itself when it begins, and then as if a client had asked."""
+class CreatingTransport:
+    """Creates queues for the listener itself, then on behalf of clients."""
 
     name, default_port, has_login = "maker", 7777, False
 
@@ -145,24 +145,24 @@ class Maker:
         self.made = made
 
     def open(self, site):
-        office = site.broker.office
+        admin = site.broker.admin
         site.broker.declare("own", self.made.append)
         site.broker.declare("again", self.made.append)
 
         def make() -> None:
-            office.declare("a", {})
+            admin.declare("a", {})
 
         site.broker.call(make, lambda _: site.broker.call(refused, self.made.append))
 
         def refused() -> None:
-            self.made.append(office.declare("a", {}) and None)
-            office.declare("b", {})
+            self.made.append(admin.declare("a", {}) and None)
+            admin.declare("b", {})
 
         return lambda connection: Session()
 
 
-class Shared(LinesTransport):
-    """Subscribes to queues by the listener itself, for all its clients, and settles nothing."""
+class SubscribingTransport(LinesTransport):
+    """Subscribes through `site.broker` and settles nothing."""
 
     def __init__(self, *queues: str, window: int | None) -> None:
         self.queues = queues
@@ -172,26 +172,28 @@ class Shared(LinesTransport):
 
     def open(self, site):
         for queue in self.queues:
-            site.broker.subscribe(queue, self.came, window=self.window, failed=self.failed.append)
+            site.broker.subscribe(
+                queue, self.deliver, window=self.window, failed=self.failed.append
+            )
         return super().open(site)
 
-    def came(self, delivery) -> None:
+    def deliver(self, delivery) -> None:
         self.got.append(delivery.queue)
 
 
-def test_the_limits_of_one_connection_are_none_of_what_a_listener_does_for_all_of_its(broker):
-    shared = Shared("a", "b", "c", window=2)
+def test_per_connection_limits_do_not_apply_to_the_listener(broker):
+    shared = SubscribingTransport("a", "b", "c", window=2)
     for queue in shared.queues:
         broker.queue(queue).put_many(["x"] * 3)
     limits = NetLimits(subscriptions=1, unacked=1)
     broker.listen("lines://127.0.0.1:0", transport=shared, limits=limits)
     eventually(lambda: len(shared.got) == 6)
-    assert sorted(shared.got) == ["a", "a", "b", "b", "c", "c"]  # the window holds, of each
+    assert sorted(shared.got) == ["a", "a", "b", "b", "c", "c"]  # each window still applies
     assert not shared.failed
 
 
-def test_a_subscription_of_a_listener_without_a_window_has_that_of_one_connection(broker):
-    shared = Shared("a", "b", window=None)
+def test_listener_subscription_window_defaults_to_unacked(broker):
+    shared = SubscribingTransport("a", "b", window=None)
     for queue in shared.queues:
         broker.queue(queue).put_many(["x"] * 3)
     broker.listen("lines://127.0.0.1:0", transport=shared, limits=NetLimits(unacked=2))
@@ -200,28 +202,28 @@ def test_a_subscription_of_a_listener_without_a_window_has_that_of_one_connectio
     assert [broker.queue(queue).group("default").stats().leased for queue in "ab"] == [2, 2]
 
 
-def test_deliveries_that_are_held_are_counted(broker, listen):
+def test_unacked_limit(broker, listen):
     client = Client(listen(unacked=1))
     for _ in range(2):
         client.put(b"x")
     client.ask()
     client.ask()
     client.get()
-    assert client.say("PUT other y").startswith("STORED")  # the second message has not come
+    assert client.request("PUT other y").startswith("STORED")  # no second message arrived first
     first = client._held
     client.socket.sendall(f"ACK {first}\n".encode())
     assert sorted([client.line()[:7], client.line()[:7]]) == ["MESSAGE", "OK"]
     client.close()
 
 
-def test_what_is_settled_in_one_queue_makes_room_for_another_queue(broker, listen):
+def test_ack_in_one_queue_frees_capacity_for_another(broker, listen):
     client = Client(listen(unacked=1))
     broker.queue("a", str).put("x")
     client.socket.sendall(b"GET a\n")
     held = client.line().split()[1]
     client.socket.sendall(b"GET b\n")
     broker.queue("b", str).put("y")
-    assert client.say("PUT other z").startswith("STORED")  # the one of b has not come
+    assert client.request("PUT other z").startswith("STORED")  # no message from b arrived first
     client.socket.sendall(f"ACK {held}\n".encode())
     assert sorted([client.line()[:7], client.line()[:7]]) == ["MESSAGE", "OK"]
     client.close()
@@ -230,7 +232,7 @@ def test_what_is_settled_in_one_queue_makes_room_for_another_queue(broker, liste
 @pytest.mark.parametrize(
     ("limit", "what"), [("pending_puts", {"pending_puts": 1}), ("bytes", {"pending_bytes": 1})]
 )
-def test_with_one_put_under_way_a_socket_is_read_on_only_after_its_commit(listen, limit, what):
+def test_pipelined_puts_complete_with_minimal_pending_limits(listen, limit, what):
     client = Client(listen(**what))
     for _ in range(3):
         client.socket.sendall(b"PUT q x\n" * 50)
@@ -242,25 +244,25 @@ def test_with_one_put_under_way_a_socket_is_read_on_only_after_its_commit(listen
 # --------------------------------------------------------------------------------- deadlines
 
 
-def test_who_does_not_log_in_in_time_is_cut(listen, clock):
-    class Everybody:
+def test_login_timeout(listen, clock):
+    class RejectAll:
         def identify(self, _credentials):
             return None
 
-    listener = listen(auth=Everybody(), login_s=10)
+    listener = listen(auth=RejectAll(), login_s=10)
     client = Client(listener)
     eventually(lambda: listener.stats.connections == 1)
     clock.advance(9.9)
     listener.look()
-    assert client.say("PUT q x") == "ERROR not_allowed"
+    assert client.request("PUT q x") == "ERROR not_allowed"
     clock.advance(0.2)
     listener.look()
-    assert is_cut(client.socket)
+    assert is_disconnected(client.socket)
     assert listener.stats.closed == {"login_timeout": 1}
     client.close()
 
 
-def test_a_frame_has_no_deadline_while_it_is_we_who_do_not_read(broker, listen, clock):
+def test_frame_timeout_is_suspended_while_reading_is_paused(broker, listen, clock):
     full = broker.queue("full", max_length=1)
     listener = listen(frame_s=10, pending_puts=2)
     client = Client(listener)
@@ -280,11 +282,11 @@ def test_a_frame_has_no_deadline_while_it_is_we_who_do_not_read(broker, listen, 
     client.close()
 
 
-def test_a_frame_has_its_time_and_each_frame_begins_anew(listen, clock):
+def test_frame_timeout_restarts_with_each_frame(listen, clock):
     listener = listen(frame_s=10)
     client, other = Client(listener), Client(listener)
     for _ in range(3):
-        client.socket.sendall(b"PUT q x\nPUT q")  # always inside a frame, always another one
+        client.socket.sendall(b"PUT q x\nPUT q")  # always leaves a new incomplete frame
         client.line()
         clock.advance(6)
         listener.look()
@@ -293,17 +295,17 @@ def test_a_frame_has_its_time_and_each_frame_begins_anew(listen, clock):
     got = listener.stats.bytes_in
     client.socket.sendall(b"P")
     eventually(lambda: listener.stats.bytes_in == got + 1)
-    for letter in (b"U", b"T"):  # a byte now and then does not help
+    for letter in (b"U", b"T"):  # single bytes do not extend the timeout
         clock.advance(6)
         client.socket.sendall(letter)
     listener.look()
-    assert is_cut(client.socket)
+    assert is_disconnected(client.socket)
     assert alive(other)
     client.close()
     other.close()
 
 
-def test_an_idle_connection_is_cut_unless_it_waits_for_a_message(listen, clock):
+def test_idle_timeout_spares_waiting_consumers(listen, clock):
     listener = listen(idle_s=10)
     idle, waiting, busy = Client(listener), Client(listener), Client(listener)
     waiting.socket.sendall(b"GET q2\n")
@@ -313,15 +315,15 @@ def test_an_idle_connection_is_cut_unless_it_waits_for_a_message(listen, clock):
     eventually(lambda: listener.stats.connections == 3)
     clock.advance(2)
     listener.look()
-    assert is_cut(idle.socket)
-    assert busy.say("PUT q2 x").startswith("STORED")
+    assert is_disconnected(idle.socket)
+    assert busy.request("PUT q2 x").startswith("STORED")
     assert waiting.line().startswith("MESSAGE")
     for each in (idle, waiting, busy):
         each.close()
 
 
-def test_who_reads_nothing_is_not_read_either_and_cut_in_the_end(broker, listen, clock):
-    body = b"b" * 8_000_000  # more than any kernel takes for a client that reads nothing
+def test_stalled_reader_is_paused_then_disconnected(broker, listen, clock):
+    body = b"b" * 8_000_000  # larger than any socket buffer
     broker.queue("large").put(body)
     listener = listen(unsent_pause_bytes=2_000, stall_s=30)
     client, other = Client(listener), Client(listener)
@@ -346,23 +348,23 @@ def test_who_reads_nothing_is_not_read_either_and_cut_in_the_end(broker, listen,
     other.close()
 
 
-def test_who_leaves_while_a_full_queue_lets_it_wait_leaves_nothing(broker, listen):
+def test_reset_discards_blocked_puts(broker, listen):
     broker.queue("full", max_length=1)
     listener = listen()
     client = Client(listener)
-    assert client.say("PUT full x").startswith("STORED")
+    assert client.request("PUT full x").startswith("STORED")
     client.socket.sendall(b"PUT full y\n" * 10)
     eventually(lambda: listener.stats.bytes_in > 100)
     reset(client)
     eventually(lambda: not listener.stats.connections)
     broker.queue("full").purge()
     other = Client(listener)
-    assert other.say("PUT full z").startswith("STORED")
+    assert other.request("PUT full z").startswith("STORED")
     assert broker.queue("full").stats().stored == 1
     other.close()
 
 
-def test_who_shuts_its_side_while_a_full_queue_lets_it_wait_loses_nothing(broker, listen):
+def test_half_close_keeps_blocked_puts(broker, listen):
     full = broker.queue("full", max_length=1)
     listener = listen()
     client = Client(listener)
@@ -372,14 +374,14 @@ def test_who_shuts_its_side_while_a_full_queue_lets_it_wait_loses_nothing(broker
     with full.get(0):
         pass
     assert client.line().startswith("STORED")
-    assert is_cut(client.socket)
+    assert is_disconnected(client.socket)
     client.close()
 
 
-def test_what_comes_together_pushes_out_the_oldest_together(broker, listen):
+def test_drop_oldest_queue_batches_puts(broker, listen):
     newest = broker.queue("newest", max_length=4, when_full="drop_oldest")
     client = Client(listen())
-    assert client.say("PUT newest first").startswith("STORED")
+    assert client.request("PUT newest first").startswith("STORED")
     before = broker.stats().commits
     client.socket.sendall(b"".join(b"PUT newest %d\n" % n for n in range(40)))
     assert all(client.line().startswith("STORED") for _ in range(40))

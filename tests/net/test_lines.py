@@ -1,4 +1,4 @@
-"""A protocol of four requests on the port of transports: puts, deliveries, acks, disconnects."""
+"""The example protocol passes the conformance suite."""
 
 from __future__ import annotations
 

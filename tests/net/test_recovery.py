@@ -7,9 +7,9 @@ from contextlib import closing
 import pytest
 
 from embedq.net import Connection, Subscription, puts, sockets
+from embedq.net.config import parse_url
 from embedq.net.dispatch import Dispatcher
-from embedq.net.url import parse_url
-from tests.conformance.transport_suite import eventually, is_cut
+from tests.conformance.transport_suite import eventually, is_disconnected
 from tests.net.client import Client
 from tests.net.lines import LinesSession
 
@@ -49,12 +49,13 @@ def test_system_exit_in_a_session_closes_only_its_connection(listen, fail_once):
     fail_once(LinesSession, "received", SystemExit)
     with closing(Client(listener)) as first, closing(Client(listener)) as second:
         first.ask()
-        assert is_cut(first.socket)
+        assert is_disconnected(first.socket)
         second.put(b"x")
 
 
 @pytest.mark.parametrize(
-    ("owner", "name"), [(Dispatcher, "_free"), (Dispatcher, "_next"), (Subscription, "took")]
+    ("owner", "name"),
+    [(Dispatcher, "_capacity"), (Dispatcher, "_next_subscription"), (Subscription, "track")],
 )
 def test_message_is_delivered_after_a_dispatcher_error(listen, fail_once, owner, name):
     with closing(Client(listen())) as client:
@@ -76,8 +77,8 @@ def test_ack_is_retried_after_a_memory_error(broker, listen, fail_once):
 def test_put_fails_with_an_error_if_batching_raises(broker, listen, fail_once, policy):
     broker.queue("q", **policy).stats()
     with closing(Client(listen())) as client:
-        fail_once(puts, "_part")
-        assert client.say("PUT q x").startswith("ERROR")
+        fail_once(puts, "_next_batch")
+        assert client.request("PUT q x").startswith("ERROR")
         client.put(b"y")
 
 
@@ -88,11 +89,11 @@ def test_timeouts_are_enforced_after_a_timer_raises(listen, clock, fail_once):
         client.put(b"x")
         errors = fail_once(Connection, "overdue")
         clock.advance(1)
-        network.post(network.timers.look)
+        network.post(network.timers.run_due)
         eventually(lambda: not errors)
         clock.advance(20)
-        network.post(network.timers.look)
-        assert is_cut(client.socket)
+        network.post(network.timers.run_due)
+        assert is_disconnected(client.socket)
 
 
 def test_logins_work_after_threads_failed_to_start(listen, fail_once):
@@ -100,9 +101,9 @@ def test_logins_work_after_threads_failed_to_start(listen, fail_once):
     for _ in range(5):  # more than may run concurrently
         fail_once(threading.Thread, "start", RuntimeError)
         with closing(Client(listener)) as client:
-            assert client.say("LOGIN x") == "ERROR login"
+            assert client.request("LOGIN x") == "ERROR login"
     with closing(Client(listener)) as client:
-        assert client.say("LOGIN x") == "HELLO anna"
+        assert client.request("LOGIN x") == "HELLO anna"
 
 
 def test_keepalive_idle_time_is_set_under_its_macos_name(monkeypatch):

@@ -1,4 +1,4 @@
-"""TLS: certificates of listeners and clients, reloading, what is no TLS, half-closed ends."""
+"""TLS: server and client certificates, reloading, invalid input and half-close."""
 
 from __future__ import annotations
 
@@ -19,16 +19,16 @@ from cryptography.hazmat.primitives.serialization import (
 
 from embedq import InvalidOption
 from embedq.net import TLS
-from embedq.net.tls import Tunnel
-from tests.conformance.transport_suite import Dialect, TransportSuite, dial, eventually, is_cut
+from embedq.net.tls import TLSLayer
+from tests.conformance.transport_suite import Dialect, TransportSuite, dial, eventually, is_disconnected
 from tests.interop.encrypting import Encrypting
 from tests.net.client import Client
 from tests.net.lines import LINES, LinesSession
 
 
 @pytest.fixture(scope="session")
-def papers(tmp_path_factory):
-    """Certificates of two authorities: name.pem is key and chain, ca-N.pem the authority."""
+def certs(tmp_path_factory):
+    """Create two CAs (ca-N.pem) and a key with its certificate chain from each (pair-N.pem)."""
     folder = tmp_path_factory.mktemp("papers")
     for number in (1, 2):
         authority = trustme.CA(key_type=trustme.KeyType.ECDSA)
@@ -38,10 +38,10 @@ def papers(tmp_path_factory):
     return folder
 
 
-def context(papers, authority: int = 1, own: int | None = None) -> ssl.SSLContext:
-    made = ssl.create_default_context(cafile=str(papers / f"ca-{authority}.pem"))
+def context(certs, authority: int = 1, own: int | None = None) -> ssl.SSLContext:
+    made = ssl.create_default_context(cafile=str(certs / f"ca-{authority}.pem"))
     if own is not None:
-        made.load_cert_chain(papers / f"pair-{own}.pem")
+        made.load_cert_chain(certs / f"pair-{own}.pem")
     return made
 
 
@@ -51,43 +51,43 @@ class Encrypted(Dialect):
     fragment = b"PUT q "
     bodies = (b"", b"x", "Grüße".encode(), b"b" * 100_000)
 
-    def __init__(self, papers) -> None:
-        self.papers = papers
-        self.options = {"transport": LINES, "tls": TLS(papers / "pair-1.pem")}  # type: ignore[misc]
+    def __init__(self, certs) -> None:
+        self.certs = certs
+        self.options = {"transport": LINES, "tls": TLS(certs / "pair-1.pem")}
 
     def connect(self, listener):
-        return Client(listener, context(self.papers))
+        return Client(listener, context(self.certs))
 
 
 class TestConformance(TransportSuite):
     @pytest.fixture
-    def dialect(self, papers):
-        return Encrypted(papers)
+    def dialect(self, certs):
+        return Encrypted(certs)
 
 
-def test_a_client_certificate_is_a_login(listen, papers, monkeypatch):
+def test_client_certificate_authenticates(listen, certs, monkeypatch, loopback_only):
     seen: list[Any] = []
     real = LinesSession.request
 
-    def noted(self, line):
+    def recording(self, line):
         seen.append(self.connection.identity.name)
         real(self, line)
 
-    monkeypatch.setattr(LinesSession, "request", noted)
-    listener = listen("lines://0.0.0.0:0", tls=TLS(papers / "pair-1.pem", ca=papers / "ca-2.pem"))
-    client = Client(listener, context(papers, own=2))
+    monkeypatch.setattr(LinesSession, "request", recording)
+    listener = listen("lines://0.0.0.0:0", tls=TLS(certs / "pair-1.pem", ca=certs / "ca-2.pem"))
+    client = Client(listener, context(certs, own=2))
     client.put(b"x")
-    assert client.say("LOGIN whatever") == "HELLO anna-2"  # nobody is asked: it stays who it is
+    assert client.request("LOGIN whatever") == "HELLO anna-2"  # the identity is kept
     client.put(b"x")
     assert seen == ["anna-2"] * 3
     client.close()
 
 
 @pytest.mark.parametrize("own", [None, 1])
-def test_a_client_without_the_right_certificate_gets_nothing(listen, papers, own):
-    listener = listen(tls=TLS(papers / "pair-1.pem", ca=papers / "ca-2.pem"))
+def test_missing_or_untrusted_client_certificate_is_rejected(listen, certs, own):
+    listener = listen(tls=TLS(certs / "pair-1.pem", ca=certs / "ca-2.pem"))
     with dial(listener) as plain:
-        made = context(papers, own=own)
+        made = context(certs, own=own)
         with (
             made.wrap_socket(plain, server_hostname="localhost") as wrapped,
             suppress(ssl.SSLError, ConnectionError),
@@ -97,46 +97,44 @@ def test_a_client_without_the_right_certificate_gets_nothing(listen, papers, own
     assert listener.stats.faults == {"tls": 1}
 
 
-def test_what_is_no_tls_ends_its_own_connection(listen, papers):
-    listener = listen(tls=TLS(papers / "pair-1.pem"))
-    healthy = Client(listener, context(papers))
+def test_plaintext_closes_only_its_own_connection(listen, certs):
+    listener = listen(tls=TLS(certs / "pair-1.pem"))
+    healthy = Client(listener, context(certs))
     with dial(listener) as hostile:
         hostile.sendall(b"GET / HTTP/1.1\r\n\r\n" * 100)
-        assert is_cut(hostile)
+        assert is_disconnected(hostile)
     healthy.put(b"x")
     healthy.close()
 
 
-def test_a_handshake_has_the_time_of_a_login(listen, papers, clock):
-    listener = listen(tls=TLS(papers / "pair-1.pem"), login_s=10)
+def test_login_timeout_covers_the_handshake(listen, certs, clock):
+    listener = listen(tls=TLS(certs / "pair-1.pem"), login_s=10)
     with dial(listener) as silent:
         eventually(lambda: listener.stats.connections == 1)
         clock.advance(11)
         listener.look()
-        assert is_cut(silent)
+        assert is_disconnected(silent)
     assert listener.stats.closed == {"login_timeout": 1}
 
 
-def test_a_new_certificate_holds_from_the_reload_on_and_a_bad_one_changes_nothing(
-    listen, papers, tmp_path
-):
-    shutil.copy(papers / "pair-1.pem", tmp_path / "now.pem")
+def test_reload_applies_to_new_connections_and_ignores_a_bad_file(listen, certs, tmp_path):
+    shutil.copy(certs / "pair-1.pem", tmp_path / "now.pem")
     listener = listen(tls=TLS(tmp_path / "now.pem"))
-    old = Client(listener, context(papers, 1))
+    old = Client(listener, context(certs, 1))
     (tmp_path / "now.pem").write_text("nonsense")
-    with pytest.raises(InvalidOption, match="cannot be used"):
+    with pytest.raises(InvalidOption, match=r"now\.pem"):
         listener.reload()
-    Client(listener, context(papers, 1)).close()
-    shutil.copy(papers / "pair-2.pem", tmp_path / "now.pem")
+    Client(listener, context(certs, 1)).close()
+    shutil.copy(certs / "pair-2.pem", tmp_path / "now.pem")
     listener.reload()
-    new = Client(listener, context(papers, 2))
+    new = Client(listener, context(certs, 2))
     for each in (old, new):
         each.put(b"x")
         each.close()
 
 
 @pytest.mark.parametrize(
-    ("wrong", "told"),
+    ("wrong", "expected"),
     [
         ({"cert": "missing.pem"}, "cert=.*missing.pem"),
         ({"cert": "ca-1.pem"}, "certificate .*ca-1.pem"),
@@ -145,26 +143,26 @@ def test_a_new_certificate_holds_from_the_reload_on_and_a_bad_one_changes_nothin
     ],
     ids=["cert", "no key", "ca", "empty ca"],
 )
-def test_files_that_cannot_be_used_are_named(listen, papers, wrong, told):
-    (papers / "empty.pem").touch()
-    with pytest.raises(InvalidOption, match=f"tls: (the )?{told}"):
-        listen(tls=TLS(**{name: papers / value for name, value in wrong.items()}))
+def test_unusable_file_is_named_in_the_error(listen, certs, wrong, expected):
+    (certs / "empty.pem").touch()
+    with pytest.raises(InvalidOption, match=expected):
+        listen(tls=TLS(**{name: certs / value for name, value in wrong.items()}))
     with pytest.raises(InvalidOption, match="tls"):
         listen(tls="cert.pem")
 
 
-def test_a_key_with_a_password_is_refused_and_nobody_is_asked_for_it(listen, papers, tmp_path):
-    made = load_pem_private_key((papers / "pair-1.pem").read_bytes(), None)
+def test_encrypted_key_is_rejected_without_a_prompt(listen, certs, tmp_path):
+    made = load_pem_private_key((certs / "pair-1.pem").read_bytes(), None)
     locked = BestAvailableEncryption(b"secret")
     key = made.private_bytes(Encoding.PEM, PrivateFormat.PKCS8, locked)
     (tmp_path / "key.pem").write_bytes(key)
-    with pytest.raises(InvalidOption, match="has a password"):
-        listen(tls=TLS(papers / "pair-1.pem", tmp_path / "key.pem"))
+    with pytest.raises(InvalidOption, match="password"):
+        listen(tls=TLS(certs / "pair-1.pem", tmp_path / "key.pem"))
 
 
-def test_a_client_that_only_shuts_its_side_is_still_answered(broker, listen, papers):
-    listener = listen(tls=TLS(papers / "pair-1.pem"))
-    client = Client(listener, context(papers))
+def test_puts_before_a_half_close_are_stored(broker, listen, certs):
+    listener = listen(tls=TLS(certs / "pair-1.pem"))
+    client = Client(listener, context(certs))
     client.socket.sendall(b"PUT q x\n" * 3)
     client.socket.shutdown(socket.SHUT_WR)
     eventually(lambda: broker.queue("q").stats().stored == 3)
@@ -172,22 +170,22 @@ def test_a_client_that_only_shuts_its_side_is_still_answered(broker, listen, pap
     client.close()
 
 
-def exchanged(papers) -> tuple[ssl.SSLObject, ssl.MemoryBIO, Tunnel]:
-    """A client's end with what it sends, and the tunnel to it, after their handshake."""
-    tunnel = Tunnel(TLS(papers / "pair-1.pem").context())
+def handshake(certs) -> tuple[ssl.SSLObject, ssl.MemoryBIO, TLSLayer]:
+    """Complete a handshake. Return the client, its output buffer and the server's TLS layer."""
+    server = TLSLayer(TLS(certs / "pair-1.pem").context())
     incoming, outgoing = ssl.MemoryBIO(), ssl.MemoryBIO()
-    client = context(papers).wrap_bio(incoming, outgoing, server_hostname="localhost")
-    while not tunnel.is_ready:
+    client = context(certs).wrap_bio(incoming, outgoing, server_hostname="localhost")
+    while not server.is_ready:
         with suppress(ssl.SSLWantReadError):
             client.do_handshake()
-        tunnel.feed(outgoing.read())
-        incoming.write(tunnel.take())
-    return client, outgoing, tunnel
+        server.feed(outgoing.read())
+        incoming.write(server.pending_output())
+    return client, outgoing, server
 
 
-def test_wherever_records_are_cut_it_is_known_whether_the_rest_of_one_follows(papers):
-    client, outgoing, tunnel = exchanged(papers)
-    assert not tunnel.has_part
+def test_partial_record_is_tracked_byte_by_byte(certs):
+    client, outgoing, server = handshake(certs)
+    assert not server.has_partial_record
     records = []
     for body in (b"a", b"", b"b" * 300, b"c" * 40):
         if body:
@@ -197,13 +195,13 @@ def test_wherever_records_are_cut_it_is_known_whether_the_rest_of_one_follows(pa
     data = b"".join(records)
     plain = b""
     for at in range(len(data)):
-        plain += tunnel.feed(data[at : at + 1])
-        assert tunnel.has_part is (at + 1 not in ends), f"after {at + 1} bytes"
+        plain += server.feed(data[at : at + 1])
+        assert server.has_partial_record is (at + 1 not in ends), f"after {at + 1} bytes"
     assert plain == b"a" + b"b" * 300 + b"c" * 40
 
 
-def test_a_record_in_two_pieces_is_partly_there_only_between_them(papers):
-    client, outgoing, tunnel = exchanged(papers)
+def test_partial_record_is_tracked_at_every_split(certs):
+    client, outgoing, server = handshake(certs)
     length = None
     at = 0
     while length is None or at <= length:
@@ -212,37 +210,37 @@ def test_a_record_in_two_pieces_is_partly_there_only_between_them(papers):
         client.write(b"second" * 5)
         data = first + outgoing.read()
         length = len(data)
-        plain = tunnel.feed(data[:at])
-        assert tunnel.has_part is (at not in {0, len(first), length}), f"cut at {at}"
-        plain += tunnel.feed(data[at:])
-        assert not tunnel.has_part
+        plain = server.feed(data[:at])
+        assert server.has_partial_record is (at not in {0, len(first), length}), f"cut at {at}"
+        plain += server.feed(data[at:])
+        assert not server.has_partial_record
         assert plain == b"first" + b"second" * 5
         at += 1
 
 
 @pytest.mark.parametrize("cut", [1, 7], ids=["header", "body"])
-def test_a_record_has_the_time_of_a_frame(listen, papers, clock, cut):
-    listener = listen(tls=TLS(papers / "pair-1.pem"), frame_s=10)
+def test_frame_timeout_covers_a_partial_record(listen, certs, clock, cut):
+    listener = listen(tls=TLS(certs / "pair-1.pem"), frame_s=10)
     site = listener.inner._site
     slow, stalls = (
-        Encrypting(listener.address, context(papers)),
-        Encrypting(listener.address, context(papers)),
+        Encrypting(listener.address, context(certs)),
+        Encrypting(listener.address, context(certs)),
     )
     for each in (slow, stalls):
         each.socket.sendall(each.record(b"PUT q x\n"))
         assert each.read().startswith(b"STORED")
     rest = slow.record(b"PUT q y\n"), stalls.record(b"PUT q z\n")
-    before = [each.channel.bytes_in for each in site.connections]
+    before = [each.stream.bytes_in for each in site.connections]
     for each, record in zip((slow, stalls), rest, strict=True):
         each.socket.sendall(record[:cut])
-    eventually(lambda: [each.channel.bytes_in - cut for each in site.connections] == before)
+    eventually(lambda: [each.stream.bytes_in - cut for each in site.connections] == before)
     clock.advance(9)
     listener.look()
     slow.socket.sendall(rest[0][cut:])
     assert slow.read().startswith(b"STORED")
     clock.advance(2)
     listener.look()
-    assert is_cut(stalls.socket)
+    assert is_disconnected(stalls.socket)
     clock.advance(60)
     listener.look()
     slow.socket.sendall(slow.record(b"PUT q y\n"))

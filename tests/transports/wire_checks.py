@@ -1,8 +1,4 @@
-"""What every wire is put through: splits, mutations, time; each check is proved by a planted bug.
-
-Knows: a wire has feed(data) and end(), both returning lists of events.
-Does not know: any protocol.
-"""
+"""Helpers that feed whole, split and mutated input to any decoder with `feed` and `end`."""
 
 import gc
 import random
@@ -22,7 +18,7 @@ Make = Callable[[], Wire]
 
 @contextmanager
 def no_collector() -> Iterator[None]:
-    """Let nothing be freed that knows itself."""
+    """Disable the garbage collector, so that reference cycles stay alive."""
     gc.collect()
     gc.disable()
     try:
@@ -32,13 +28,13 @@ def no_collector() -> Iterator[None]:
 
 
 def whole(make: Make, data: bytes) -> list[Any]:
-    """Return the events of `data` in one piece, then the end."""
+    """Decode `data` as one chunk, followed by EOF."""
     wire = make()
     return [*wire.feed(data), *wire.end()]
 
 
 def split(make: Make, data: bytes, cuts: Iterable[int]) -> list[Any]:
-    """Return the events of `data` cut at these places, then the end."""
+    """Decode `data` split at the given offsets, followed by EOF."""
     wire = make()
     events: list[Any] = []
     at = 0
@@ -49,7 +45,7 @@ def split(make: Make, data: bytes, cuts: Iterable[int]) -> list[Any]:
 
 
 def mutated(seeds: Sequence[bytes], count: int, seed: int) -> Iterator[bytes]:
-    """Yield `count` inputs made of `seeds` by small damage, joins and cuts."""
+    """Yield `count` random mutations of `seeds`."""
     rng = random.Random(seed)
     numbers = (0, 1, 2, 4, 8, 9, 0x30, 0x3A, 0x40, 0x4D, 0x7C, 0x7F, 0x80, 0xFC, 0xFD, 0xFE, 0xFF)
     for _ in range(count):
@@ -73,12 +69,12 @@ def mutated(seeds: Sequence[bytes], count: int, seed: int) -> Iterator[bytes]:
 
 
 def cuts_of(data: bytes, rng: random.Random) -> list[int]:
-    """Return a few places to cut `data` at."""
+    """Return a few random offsets at which to split `data`."""
     return [rng.randrange(len(data) + 1) for _ in range(rng.randint(1, 5))]
 
 
 def seconds_per_byte(make: Make, data: bytes, times: int = 3) -> float:
-    """Return the least of some processor times for one byte at a time, per byte."""
+    """Return the best CPU time per byte when `data` is fed one byte at a time."""
     best = float("inf")
     for _ in range(times):
         wire = make()

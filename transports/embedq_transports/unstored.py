@@ -75,7 +75,7 @@ class Unstored:
 
     def _look(self, go_on: Callable[[], object]) -> None:
         names = self._asked = set(self._puts) - self._full
-        asked, office = sorted(names), self._connection.broker.office
+        asked, office = sorted(names), self._connection.broker.admin
 
         def looked(full: set[str] | EmbedqError) -> None:
             self._looks = self._waits = False

@@ -8,7 +8,7 @@ import time
 import pytest
 
 from embedq.app.listeners import BrokerListener
-from tests.conformance.transport_suite import PATIENCE_S, Dialect, TransportSuite
+from tests.conformance.transport_suite import TIMEOUT_S, Dialect, TransportSuite
 from tests.interop.mmqp_client import Mack, Poller, messages
 
 
@@ -22,7 +22,7 @@ class MmqpCaller:
         self.is_fresh = True
 
     def _connect(self) -> socket.socket:
-        return socket.create_connection(self.sender.address, PATIENCE_S)
+        return socket.create_connection(self.sender.address, TIMEOUT_S)
 
     def _send(self, request: bytes) -> None:
         if not self.is_fresh:
@@ -45,7 +45,7 @@ class MmqpCaller:
         self._send(self.poller.head(b"P", "q") + bytes([1]))
 
     def get(self) -> bytes:
-        until = time.monotonic() + PATIENCE_S
+        until = time.monotonic() + TIMEOUT_S
         while time.monotonic() < until:
             self.ask()
             if found := messages(self._read()):

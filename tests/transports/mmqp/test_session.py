@@ -11,7 +11,7 @@ import pytest
 
 from embedq.errors import InvalidOption
 from embedq.net import NetLimits
-from embedq.net.port import Identity
+from embedq.net.auth import Identity
 from embedq_transports.mmqp import MMQP
 from embedq_transports.mmqp.requests import GroupPoll, Ping, Poll, Send, encode_request
 from tests.interop.mmqp_client import Mack, Poller, Reader, Refused, messages

@@ -60,7 +60,7 @@ def pass_by(listener, clock, seconds: float) -> None:
     listener.look()
 
 
-def is_cut(listener, client, cause: str) -> bool:
+def is_disconnected(listener, client, cause: str) -> bool:
     """Whether it is reset: nothing else may look like success."""
     with pytest.raises(ConnectionResetError):
         client.recv(1)
@@ -72,7 +72,7 @@ def test_who_sends_nothing_is_cut(listener, client, clock):
     pass_by(listener, clock, 9.9)
     assert listener.stats.connections == 1
     pass_by(listener, clock, 0.2)
-    assert is_cut(listener, client, "login_timeout")
+    assert is_disconnected(listener, client, "login_timeout")
 
 
 def test_who_has_sent_a_byte_has_the_time_of_a_request(listener, client, clock):
@@ -81,7 +81,7 @@ def test_who_has_sent_a_byte_has_the_time_of_a_request(listener, client, clock):
     pass_by(listener, clock, 59)
     assert listener.stats.connections == 1
     pass_by(listener, clock, 2)
-    assert is_cut(listener, client, "frame_timeout")
+    assert is_disconnected(listener, client, "frame_timeout")
 
 
 def test_who_has_sent_something_in_time_may_go_on_later(listener, client, clock, broker):
@@ -104,7 +104,7 @@ def test_who_never_stops_sending_what_is_ignored_is_cut(listener, client, clock,
         assert listener.stats.connections == 1
         send(listener, client, b"\n" * 9_999)
     pass_by(listener, clock, 9)
-    assert is_cut(listener, client, "frame_timeout")
+    assert is_disconnected(listener, client, "frame_timeout")
 
 
 def test_who_does_not_say_who_it_is_is_cut_where_that_is_asked(broker, clock):
@@ -114,4 +114,4 @@ def test_who_does_not_say_who_it_is_is_cut_where_that_is_asked(broker, clock):
     with socket.create_connection(listener.address, 60) as client:
         send(listener, client, b"MMQP")
         pass_by(listener, clock, 10)
-        assert is_cut(listener, client, "login_timeout")
+        assert is_disconnected(listener, client, "login_timeout")

@@ -62,7 +62,7 @@ def gets_nothing(client: Sspq) -> bool:
     return False
 
 
-def is_cut(client: Sspq) -> bool:
+def is_disconnected(client: Sspq) -> bool:
     try:
         return client.socket.recv(1) == b""
     except ConnectionError:

@@ -9,7 +9,7 @@ import pytest
 
 from embedq.errors import InvalidOption, StoreBusy
 from embedq.net import NetLimits
-from embedq.net.puts import Puts
+from embedq.net.puts import PutBatcher
 from tests.interop.sspq_client import (
     CONFIRM,
     DEAD_RECEIVE,
@@ -20,7 +20,7 @@ from tests.interop.sspq_client import (
     Sspq,
     packet,
 )
-from tests.transports.sspq.ends import URL, every_end, gets_nothing, is_cut, reset, until
+from tests.transports.sspq.ends import URL, every_end, gets_nothing, is_disconnected, reset, until
 from tests.transports.sspq.vectors import BY_NAME
 
 # ---------------------------------------------------------------------------- dead letters
@@ -144,7 +144,7 @@ def test_who_holds_a_message_too_longis_cut(broker, orders, connect):
     client = connect(listener)
     client.send(b"x", 1)
     assert (client.receive(), client.retries) == (b"x", 1)
-    assert is_cut(client)
+    assert is_disconnected(client)
     with orders.get(timeout=60) as delivery:
         assert delivery.attempt == 2
 
@@ -154,7 +154,7 @@ def test_a_size_above_the_limit_closes_before_anything_is_read(broker, orders, n
     listener = broker.listen(URL, limits=NetLimits(message_bytes=1_000))
     client = connect(listener)
     client.socket.sendall(BY_NAME[name].data)
-    assert is_cut(client)
+    assert is_disconnected(client)
     assert listener.stats.faults == {"size": 1}
     assert orders.stats().stored == 0
 
@@ -173,14 +173,14 @@ def test_what_cannot_be_stored_now_is_stored_later_also_after_an_orderly_end(
     client = connect()
     client.send(b"first")
     until(lambda: orders.stats().stored == 1)
-    real, failures = Puts._answer, iter(range(3))
+    real, failures = PutBatcher._answer, iter(range(3))
 
     async def fail_thrice(*asked):
         if next(failures, None) is None:
             return await real(*asked)
         return StoreBusy("not now")
 
-    monkeypatch.setattr(Puts, "_answer", fail_thrice)
+    monkeypatch.setattr(PutBatcher, "_answer", fail_thrice)
     client.send(b"second")
     client.close()
     until(lambda: [each.body for each in orders.peek(9)] == [b"first", b"second"])

@@ -6,8 +6,8 @@ import pytest
 
 from embedq.errors import QueueFull
 from embedq.net import connection
-from embedq.net.port import Identity
-from embedq.net.puts import Puts
+from embedq.net.auth import Identity
+from embedq.net.puts import PutBatcher
 from embedq_transports.sspq import storing
 from tests.interop.sspq_client import (
     DEAD_RECEIVE,
@@ -28,7 +28,7 @@ def test_a_message_that_was_refused_is_not_overtaken_by_those_behind_it(
     broker, connect, monkeypatch
 ):
     orders = broker.queue("orders", bytes, max_length=100, when_full="reject")
-    real, failures = Puts._answer, iter(range(3))
+    real, failures = PutBatcher._answer, iter(range(3))
 
     async def refuse(puts, queue, part, timeout):
         # Somebody takes a message just behind it: the next one finds room.
@@ -36,7 +36,7 @@ def test_a_message_that_was_refused_is_not_overtaken_by_those_behind_it(
             return await real(puts, queue, part, timeout)
         return QueueFull("full")
 
-    monkeypatch.setattr(Puts, "_answer", refuse)
+    monkeypatch.setattr(PutBatcher, "_answer", refuse)
     client = connect(broker.listen(URL))
     client.socket.sendall(sends(9))
     client.close()

@@ -88,7 +88,7 @@ class Polling:
                 self._found.append(delivery)
         if full or not self._most:
             self._end(self._found)
-        elif got and self._broker.room > 0:
+        elif got and self._broker.capacity > 0:
             self._step = self._next_step(got)
             self._go_on()
         elif any(delivery.ordering_key for delivery in self._found):

@@ -80,7 +80,7 @@ class MmqpSession(Session):
     def received(self, data: bytes) -> None:
         """Read requests; those that may be complete are, unless more comes soon."""
         connection = self._connection
-        if connection.identity is None and not connection.site.asks:
+        if connection.identity is None and not connection.site.requires_auth:
             connection.admit(ANYBODY)  # only now: who sends nothing has login_s
         if self._quiet is not None:
             self._quiet.cancel()
@@ -144,9 +144,9 @@ class MmqpSession(Session):
                 self._waiting.popleft()
                 self._poll(event)
         if self._waiting and not self._over:
-            self._connection.hold()
+            self._connection.pause_reading()
             return
-        self._connection.unhold()
+        self._connection.resume_reading()
         if not (self._asking or self._puts or self._over):
             self._idle()
 
@@ -179,7 +179,7 @@ class MmqpSession(Session):
             self._finish("end")
             return
         connection = self._connection
-        connection.site.faulty(connection, event.code.value, event.text)
+        connection.site.report_fault(connection, event.code.value, event.text)
         # Who has cut its request off itself knows that it has not sent it: an end in good order
         # tells it nothing else.
         connection.write(event.answer)
@@ -194,7 +194,7 @@ class MmqpSession(Session):
     def _finish(self, cause: str) -> None:
         self._over = True
         self._waiting.clear()
-        self._connection.unhold()
+        self._connection.resume_reading()
         if self._connection.is_open:  # else it was cut
             self._must_reset(on=False)
         # Closing before the client has sent its last byte would reset the connection.
@@ -209,7 +209,7 @@ class MmqpSession(Session):
 
     def _must_ask(self, request: Send | Poll | GroupPoll) -> bool:
         who = (request.user, request.password)
-        return self._connection.site.asks and who != self._who
+        return self._connection.site.requires_auth and who != self._who
 
     def _ask(self, request: Send | Poll | GroupPoll) -> None:
         """Every request says who it is of; the queue is looked for afterwards."""
@@ -305,7 +305,7 @@ class MmqpSession(Session):
 
         def left(gone: bool) -> None:  # noqa: FBT001 - what Connection.write says
             for delivery in found:
-                delivery.left(gone)
+                delivery.auto_ack(gone)
             if gone and self._is_leaving:
                 self._asking = self._is_leaving = False
                 self._go()
@@ -313,7 +313,7 @@ class MmqpSession(Session):
         records = map(record_of, found)
         begins, self._is_within_list = not self._is_within_list, False
         self._connection.write(encode_records(records, begins=begins), left)
-        if self._connection.is_clogged:
+        if self._connection.is_backpressured:
             self._is_leaving = True  # what follows would be too much
         else:
             self._asking = False

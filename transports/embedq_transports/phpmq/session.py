@@ -94,7 +94,7 @@ class PhpmqSession(Session):
         # Of a first message that is not complete: whether more has come. None: nothing has.
         self._comes_more: bool | None = None
         # The client reads a header once and takes what came for the whole (4).
-        connection.gathers = False
+        connection.coalesce_writes = False
 
     # ------------------------------------------------------------------ called by the network
 
@@ -146,10 +146,10 @@ class PhpmqSession(Session):
             # Only a requeue waits for puts: all others, if nothing is to be settled, need no look.
             if (self._unsettled or isinstance(event, Requeue)) and self._must_wait(event):
                 self._is_waiting = True
-                self._connection.hold()
+                self._connection.pause_reading()
                 return
             self._take(waiting.popleft())
-        self._connection.unhold()
+        self._connection.resume_reading()
         if self._has_ended and not self._is_broken:
             self._connection.finish("end")
 
@@ -202,7 +202,7 @@ class PhpmqSession(Session):
         """Close, once what came before is done: there is no other way to say what failed (4)."""
         if not self._is_broken:
             self._is_broken = True
-            self._connection.site.faulty(self._connection, code, text)
+            self._connection.site.report_fault(self._connection, code, text)
             self._connection.finish("protocol")
 
     # ---------------------------------------------------------------------------------- put
@@ -286,7 +286,7 @@ class PhpmqSession(Session):
             delivery.settle(RELEASED_TO_TAIL, self._when_moved)
             return
         queue, seq = delivery.queue, delivery.seq
-        set_expiry = self._broker.office.set_expiry
+        set_expiry = self._broker.admin.set_expiry
 
         def done(result: object) -> None:
             error = result if isinstance(result, EmbedqError) else None
@@ -298,7 +298,7 @@ class PhpmqSession(Session):
         )
 
     def _when_moved(self, error: EmbedqError | None) -> None:
-        self._connection.called_back(partial(self._moved, error))
+        self._connection.run_callback(partial(self._moved, error))
 
     def _moved(self, error: EmbedqError | None) -> None:
         self._moving -= 1

@@ -13,7 +13,7 @@ from dataclasses import dataclass
 from embedq.errors import EmbedqError
 from embedq.message import draft
 from embedq.net import Connection, Delivery, Released, Session, Subscription
-from embedq.net.dead import Asking, HeldLetter, dead_desk
+from embedq.net.dead_letters import DeadLetterRequest, HeldDeadLetter, dead_letter_dispatcher
 from embedq_transports.sspq.storing import Storing
 from embedq_transports.sspq.wire import (
     Confirm,
@@ -55,8 +55,8 @@ class SspqSession(Session):
         self._connection = connection
         self._terms = terms
         self._wire = ServerWire(terms.limits)
-        self._held: Delivery | HeldLetter | None = None
-        self._waiting: Subscription | Asking | None = None
+        self._held: Delivery | HeldDeadLetter | None = None
+        self._waiting: Subscription | DeadLetterRequest | None = None
         self._storing = Storing(connection, terms.queue, self._not_stored, self._is_stored)
         self._has_ended = False
 
@@ -86,8 +86,8 @@ class SspqSession(Session):
         for _ in range(self._storing.lost()):
             self._count("put_failed", "gone")
         held, self._held = self._held, None
-        if isinstance(held, HeldLetter):
-            held.give_back()
+        if isinstance(held, HeldDeadLetter):
+            held.release()
         elif held is not None and self._connection.site.is_draining:
             held.settle(Released(tail=True))
         elif held is not None:
@@ -158,8 +158,8 @@ class SspqSession(Session):
             else:
                 self._count("ignored", "dead_receive")
         elif self._may_ask("dead_receive"):
-            desk = dead_desk(self._connection.site.network, self._terms.queue)
-            self._waiting = desk.ask(self._deliver_letter)
+            desk = dead_letter_dispatcher(self._connection.site.network, self._terms.queue)
+            self._waiting = desk.request(self._deliver_letter)
 
     def _confirm(self) -> None:
         held, self._held = self._held, None
@@ -183,13 +183,13 @@ class SspqSession(Session):
         self._connection.write(encode(Send(delivery.body, left)))
         self._watch(delivery)
 
-    def _deliver_letter(self, letter: HeldLetter) -> None:
+    def _deliver_letter(self, letter: HeldDeadLetter) -> None:
         self._waiting = None
         self._held = letter
         self._connection.write(encode(Send(letter.body, 0)))
         self._watch(letter)
 
-    def _watch(self, held: Delivery | HeldLetter) -> None:
+    def _watch(self, held: Delivery | HeldDeadLetter) -> None:
         """End the connection if it holds its message too long: a late CONFIRM hits another."""
 
         def over() -> None:

@@ -79,7 +79,7 @@ class Storing:
         while self._waiting and not self._pauses and not self._one_by_one:
             self._send(*heappop(self._waiting))
         if self._waiting:
-            self._connection.hold(_WHY)
+            self._connection.pause_reading(_WHY)
 
     def _send(self, number: int, message: Draft) -> None:
         # No closures: two that know each other are garbage that only the collector finds.
@@ -103,7 +103,7 @@ class Storing:
             self._go_on()
         elif not self._under_way:
             # Not before: whose client is gone is noticed by reading, and then nothing is tried.
-            self._connection.unhold(_WHY)
+            self._connection.resume_reading(_WHY)
         self._stored()
 
     def _again(self) -> None:

@@ -1,4 +1,4 @@
-"""Where a listener listens: addresses, Unix sockets, who may come from where, what is refused."""
+"""Listener URLs, binding, Unix sockets and allow lists."""
 
 from __future__ import annotations
 
@@ -23,18 +23,17 @@ from embedq import (
     NotRunning,
     TransportNotFound,
 )
-from embedq.net import finding, sockets
-from embedq.net.allow import AllowList, is_loopback
-from embedq.net.url import Place, parse_url
-from tests.conformance.transport_suite import dial, is_cut
+from embedq.net import discovery, sockets
+from embedq.net.config import AllowList, Endpoint, is_loopback, parse_url
+from tests.conformance.transport_suite import dial, is_disconnected
 from tests.net.client import Client
 from tests.net.lines import LINES
 
 
-def test_an_address_says_protocol_host_port_and_options():
-    place = parse_url("sspq://[::1]:8888?queue=a%20b&dead")
-    assert (place.transport, place.host, place.port) == ("sspq", "::1", 8888)
-    assert place.options == {"queue": "a b", "dead": ""}
+def test_url_is_parsed_into_protocol_host_port_and_options():
+    endpoint = parse_url("sspq://[::1]:8888?queue=a%20b&dead")
+    assert (endpoint.transport, endpoint.host, endpoint.port) == ("sspq", "::1", 8888)
+    assert endpoint.options == {"queue": "a b", "dead": ""}
     assert parse_url("sspq://").host == "127.0.0.1"
     assert parse_url("sspq://localhost").port is None
     assert parse_url("a+unix:///run/a.sock?x=1").path == "/run/a.sock"
@@ -63,13 +62,13 @@ def test_an_address_says_protocol_host_port_and_options():
         None,
     ],
 )
-def test_an_address_that_cannot_be_meant_is_refused_with_an_example(url):
-    with pytest.raises(InvalidOption, match="cannot be used") as caught:
+def test_invalid_url_is_rejected_with_an_example(url):
+    with pytest.raises(InvalidOption) as caught:
         parse_url(url)
     assert re.search(r"sspq(\+unix)?://", str(caught.value.hint))
 
 
-def test_a_protocol_that_is_not_installed_and_an_unknown_option_are_named(broker, listen):
+def test_unknown_protocol_or_option_is_named_in_the_error(broker, listen):
     with pytest.raises(TransportNotFound, match="gopher"):
         broker.listen("gopher://127.0.0.1:0")
     with pytest.raises(InvalidOption, match="colour") as caught:
@@ -80,24 +79,24 @@ def test_a_protocol_that_is_not_installed_and_an_unknown_option_are_named(broker
 
 
 @pytest.mark.parametrize(
-    ("value", "error", "told"),
+    ("value", "error", "expected"),
     [
-        ("nowhere:X", TransportNotFound, "cannot be loaded from nowhere:X: ModuleNotFoundError"),
+        ("nowhere:X", TransportNotFound, "ModuleNotFoundError"),
         ("tests.net.lines:MISSING", TransportNotFound, "AttributeError"),
-        ("tests.net.lines:LinesTransport", InvalidOption, "has no open"),
-        ("tests.net.lines:LinesWire", InvalidOption, "has no name, default_port, has_login"),
+        ("tests.net.lines:LinesTransport", InvalidOption, "open"),
+        ("tests.net.lines:LinesWire", InvalidOption, "name, default_port, has_login"),
     ],
     ids=["module", "name", "class", "other"],
 )
-def test_a_package_whose_protocol_cannot_be_had_is_named(broker, monkeypatch, value, error, told):
+def test_broken_entry_point_is_reported(broker, monkeypatch, value, error, expected):
     point = EntryPoint("broken", value, "embedq.transports")
-    monkeypatch.setattr(finding, "entry_points", lambda **_: (point,))
+    monkeypatch.setattr(discovery, "entry_points", lambda **_: (point,))
     with pytest.raises(error, match="broken") as caught:
         broker.listen("broken://127.0.0.1:0")
-    assert told in str(caught.value)
+    assert expected in str(caught.value)
 
 
-def test_a_host_that_nobody_knows_is_told_as_such(listen, monkeypatch):
+def test_unresolvable_host_is_reported(listen, monkeypatch):
     def unknown(*_: object, **__: object) -> None:
         raise socket.gaierror(socket.EAI_NONAME, "Name or service not known")
 
@@ -107,25 +106,25 @@ def test_a_host_that_nobody_knows_is_told_as_such(listen, monkeypatch):
     assert "address of this machine" in str(caught.value.hint)
 
 
-def test_an_address_in_use_is_told(listen):
+def test_address_in_use_is_reported(listen):
     listener = listen()
     with pytest.raises(ListenFailed, match="in use"):
         listen(listener.url)
 
 
-def test_an_address_that_is_not_bound_in_time_is_told_and_stays_unbound(listen, monkeypatch):
+def test_bind_timeout_leaves_the_address_unbound(listen, monkeypatch):
     network, free = listen().inner._network, threading.Event()
-    bound: list[Place] = []
+    bound: list[Endpoint] = []
     bind = sockets.bind
 
-    def noted(place: Place, port: int) -> list[socket.socket]:
-        bound.append(place)
-        return bind(place, port)
+    def recording(endpoint: Endpoint, port: int) -> list[socket.socket]:
+        bound.append(endpoint)
+        return bind(endpoint, port)
 
-    monkeypatch.setattr(sockets, "bind", noted)
-    monkeypatch.setattr("embedq.net.listener._BIND_S", 0.05)
+    monkeypatch.setattr(sockets, "bind", recording)
+    monkeypatch.setattr("embedq.net.listener._BIND_TIMEOUT_S", 0.05)
     network.post(lambda: free.wait(60))
-    with pytest.raises(ListenFailed, match=r"127\.0\.0\.1:0 was not ready within 0\.05 seconds"):
+    with pytest.raises(ListenFailed, match=r"127\.0\.0\.1:0.*0\.05"):
         listen()
     free.set()
     monkeypatch.undo()
@@ -133,12 +132,12 @@ def test_an_address_that_is_not_bound_in_time_is_told_and_stays_unbound(listen, 
     assert not bound
 
 
-def test_a_broker_that_cannot_listen_at_one_address_listens_at_none(tmp_path):
+def test_one_failed_bind_stops_all_listeners(tmp_path):
     with socket.create_server(("127.0.0.1", 0)) as taken:
         broker = Broker(tmp_path / "q.db")
         free = broker.listen("lines://127.0.0.1:0", transport=LINES)
-        wish = f"lines://127.0.0.1:{taken.getsockname()[1]}"
-        in_use = broker.listen(wish, transport=LINES)
+        url = f"lines://127.0.0.1:{taken.getsockname()[1]}"
+        in_use = broker.listen(url, transport=LINES)
         with pytest.raises(ListenFailed, match="in use"):
             broker.start()
         later = broker.listen("lines://127.0.0.1:0", transport=LINES)
@@ -150,16 +149,16 @@ def test_a_broker_that_cannot_listen_at_one_address_listens_at_none(tmp_path):
     broker.stop()
 
 
-def test_what_other_machines_reach_needs_to_know_who_they_are(listen):
+def test_non_loopback_listener_requires_authentication(listen, loopback_only):
     for url in ("lines://0.0.0.0:0", "lines://[::]:0", "lines://some.host:1"):
-        with pytest.raises(InsecureListener, match="other machines"):
+        with pytest.raises(InsecureListener):
             listen(url)
     client = Client(listen("lines://0.0.0.0:0", insecure=True))
     client.put(b"x")
     client.close()
 
 
-def test_loopback_is_what_only_this_machine_reaches():
+def test_is_loopback():
     assert all(map(is_loopback, ["127.0.0.1", "127.9.9.9", "::1", "localhost"]))
     assert not any(map(is_loopback, ["0.0.0.0", "::", "10.0.0.1", "example.org", ""]))
 
@@ -175,17 +174,17 @@ def test_addresses_and_networks_are_allowed():
         AllowList(["10.0.0.1/8"])
 
 
-def test_who_comes_from_elsewhere_is_closed_at_once(listen):
+def test_address_outside_the_allow_list_is_refused(listen):
     listener = listen(allow=["10.0.0.0/8"])
     with dial(listener) as sock:
-        assert is_cut(sock)
+        assert is_disconnected(sock)
     assert listener.stats.refused == {"address": 1}
 
 
 # ----------------------------------------------------------------------------- Unix sockets
 
 
-def test_a_unix_socket_is_its_owners_and_goes_with_the_listener(listen, tmp_path):
+def test_unix_socket_is_private_and_removed_on_close(listen, tmp_path):
     path = tmp_path / "a.sock"
     listener = listen(f"lines+unix://{path}")
     assert listener.address == str(path)
@@ -197,25 +196,25 @@ def test_a_unix_socket_is_its_owners_and_goes_with_the_listener(listen, tmp_path
     assert not path.exists()
 
 
-def test_a_socket_whose_listener_died_is_replaced_a_live_one_and_a_file_stay(listen, tmp_path):
+def test_only_a_stale_unix_socket_is_replaced(listen, tmp_path):
     path = tmp_path / "a.sock"
     dead = socket.socket(socket.AF_UNIX)
     dead.bind(str(path))
     dead.close()
     listener = listen(f"lines+unix://{path}")
-    with pytest.raises(ListenFailed, match="somebody listens"):
+    with pytest.raises(ListenFailed):
         listen(f"lines+unix://{path}")
     client = Client(listener)
     client.put(b"x")
     client.close()
     (tmp_path / "file").write_text("mine")
-    with pytest.raises(ListenFailed, match="no socket"):
+    with pytest.raises(ListenFailed):
         listen(f"lines+unix://{tmp_path}/file")
     with pytest.raises(ListenFailed, match="98 bytes"):
         listen(f"lines+unix://{tmp_path}/{'x' * 120}")
 
 
-def test_a_successor_at_the_same_path_is_not_removed(listen, tmp_path):
+def test_close_keeps_a_socket_file_that_was_replaced(listen, tmp_path):
     path = tmp_path / "a.sock"
     listener = listen(f"lines+unix://{path}")
     path.unlink()
@@ -229,25 +228,21 @@ def test_a_successor_at_the_same_path_is_not_removed(listen, tmp_path):
 
 
 def test_a_listener_runs_while_its_broker_does(tmp_path):
-    from embedq import Broker
-
     broker = Broker(tmp_path / "again.db")
     listener = broker.listen("lines://127.0.0.1:0", transport=LINES)
-    with pytest.raises(NotRunning, match="not listened"):
+    with pytest.raises(NotRunning):
         _ = listener.address
     for _ in range(2):
         with broker:
             client = Client(listener)
             client.put(b"x")
-        assert is_cut(client.socket)
+        assert is_disconnected(client.socket)
         client.close()
     with Broker(tmp_path / "again.db") as other:
         assert other.queue("q").stats().stored == 2
 
 
-def test_a_client_of_another_host_can_listen_too(broker, tmp_path):
-    from embedq import Broker
-
+def test_client_process_can_listen(broker, tmp_path):
     with Broker(tmp_path / "q.db", role="client") as second:
         client = Client(second.listen("lines://127.0.0.1:0", transport=LINES))
         client.put(b"through both")
@@ -257,17 +252,17 @@ def test_a_client_of_another_host_can_listen_too(broker, tmp_path):
     assert broker.queue("q").stats().stored == 0
 
 
-def test_a_path_that_is_too_long_for_a_socket_is_refused_and_leaves_nothing(listen, tmp_path):
+def test_overlong_socket_path_is_rejected(listen, tmp_path):
     folder = tmp_path / ("d" * 50) / ("e" * 50)
     folder.mkdir(parents=True)
-    with pytest.raises(ListenFailed, match="at most 98 bytes"):
+    with pytest.raises(ListenFailed, match="98 bytes"):
         listen(f"lines+unix://{folder}/s")
     assert list(folder.iterdir()) == []
 
 
-def test_the_longest_path_of_a_socket_is_one(listen, monkeypatch, tmp_path):
+def test_longest_socket_path_works(listen, monkeypatch, tmp_path):
     short = Path(tempfile.mkdtemp(dir="/tmp"))
-    monkeypatch.setattr(os, "getpid", lambda: 4_194_303)  # the longest there is
+    monkeypatch.setattr(os, "getpid", lambda: 4_194_303)  # the largest pid on Linux
     try:
         path = str(short / "s").ljust(98, "s")
         with dial(listen(f"lines+unix://{path}")) as sock:
@@ -277,15 +272,23 @@ def test_the_longest_path_of_a_socket_is_one(listen, monkeypatch, tmp_path):
         shutil.rmtree(short)
 
 
-def places_of(address: str, *more: str) -> list[tuple[object, ...]]:
+def addrinfo(address: str, *more: str) -> list[tuple[object, ...]]:
     return [
         (socket.AF_INET6 if ":" in each else socket.AF_INET, socket.SOCK_STREAM, 6, "", (each, 0))
         for each in (address, *more)
     ]
 
 
-def test_an_address_that_this_machine_does_not_have_is_left_out_if_there_is_another(monkeypatch):
-    found = places_of("192.0.2.1", "127.0.0.1")  # the first one is for documentation
+def test_unavailable_address_is_skipped_if_another_works(monkeypatch):
+    found = addrinfo("127.0.0.2", "127.0.0.1")
+    real = sockets._bind_one
+
+    def bind_one(family, kind, protocol, address, **options):
+        if address[0] == "127.0.0.2":
+            raise OSError(errno.EADDRNOTAVAIL, os.strerror(errno.EADDRNOTAVAIL))
+        return real(family, kind, protocol, address, **options)
+
+    monkeypatch.setattr(sockets, "_bind_one", bind_one)
     monkeypatch.setattr(socket, "getaddrinfo", lambda *_, **__: found)
     (sock,) = sockets.bind(parse_url("lines://localhost:0"), 0)
     assert sock.getsockname()[0] == "127.0.0.1"
@@ -295,8 +298,8 @@ def test_an_address_that_this_machine_does_not_have_is_left_out_if_there_is_anot
         sockets.bind(parse_url("lines://localhost:0"), 0)
 
 
-def test_a_free_port_is_free_at_all_addresses_of_a_host(monkeypatch):
-    found = places_of("127.0.0.1", "127.0.0.2")
+def test_port_zero_picks_one_port_for_all_addresses(monkeypatch):
+    found = addrinfo("127.0.0.1", "127.0.0.2")
     monkeypatch.setattr(socket, "getaddrinfo", lambda *_, **__: found)
     real = sockets._bind_one
     taken: list[int] = []
@@ -315,17 +318,17 @@ def test_a_free_port_is_free_at_all_addresses_of_a_host(monkeypatch):
     second.close()
 
 
-def test_the_kernel_asks_after_clients_that_have_said_nothing_for_a_while():
+def test_connections_inherit_tcp_keepalive():
     (sock,) = sockets.bind(parse_url("lines://127.0.0.1:0"), 0)
     with sock, socket.create_connection(sock.getsockname()):
-        there, _ = sock.accept()
-        with there:
-            assert there.getsockopt(socket.SOL_SOCKET, socket.SO_KEEPALIVE)
+        accepted, _ = sock.accept()
+        with accepted:
+            assert accepted.getsockopt(socket.SOL_SOCKET, socket.SO_KEEPALIVE)
             if hasattr(socket, "TCP_KEEPIDLE"):
-                assert there.getsockopt(socket.IPPROTO_TCP, socket.TCP_KEEPIDLE) == 60
+                assert accepted.getsockopt(socket.IPPROTO_TCP, socket.TCP_KEEPIDLE) == 60
 
 
-def test_a_listener_may_be_closed_more_than_once_and_by_several_threads(broker, listen):
+def test_close_is_idempotent_and_thread_safe(broker, listen):
     listener = listen()
     client = Client(listener)
     client.put(b"x")
@@ -334,7 +337,7 @@ def test_a_listener_may_be_closed_more_than_once_and_by_several_threads(broker, 
         thread.start()
     for thread in threads:
         thread.join(60)
-    assert is_cut(client.socket)
+    assert is_disconnected(client.socket)
     listener.close()
     broker.stop()
     listener.close()

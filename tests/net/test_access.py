@@ -1,80 +1,72 @@
-"""What a transport asks of groups: whether one is there, and its removal."""
+"""Group lookup, group removal and shared state, as transports use them."""
 
 from __future__ import annotations
-
-import threading
-
-import pytest
-
-from embedq import Broker
-from embedq.errors import GroupNotFound, NotAllowed, QueueNotFound
 from embedq.net import Connection, Identity, Session, Site
-from tests.conformance.transport_suite import PATIENCE_S, dial
+import threading
+import pytest
+from embedq import Broker
+from tests.conformance.transport_suite import TIMEOUT_S, dial
+from tests.net.lines import LinesTransport
+from embedq.errors import GroupNotFound, NotAllowed, QueueNotFound
 
 
-class Asked(Session):
+class ProbeSession(Session):
     def __init__(self, connection: Connection) -> None:
         self.connection = connection
 
     def received(self, data: bytes) -> None:
-        """Nothing: the tests ask."""
+        """Ignore input. The tests use the connection directly."""
 
 
-class Asking:
-    """A transport whose sessions the tests use."""
+class ProbeTransport:
+    """A transport that exposes its connections to the tests."""
 
     name = "asking"
     default_port = 7778
     has_login = False
 
     def __init__(self) -> None:
-        self.sessions: list[Asked] = []
-        self.came = threading.Event()
+        self.sessions: list[ProbeSession] = []
+        self.connected = threading.Event()
 
     def open(self, _site: Site):
         def make(connection: Connection) -> Session:
-            self.sessions.append(Asked(connection))
-            self.came.set()
+            self.sessions.append(ProbeSession(connection))
+            self.connected.set()
             return self.sessions[-1]
 
         return make
 
-    def ask(self, call) -> object:
-        """Return what `then` got; `call` gets the access and `then`, on the loop."""
+    def run(self, call) -> object:
+        """Run `call(connection, then)` on the loop and return the value passed to `then`."""
         connection = self.sessions[0].connection
         answers: list[object] = []
-        there = threading.Event()
+        done = threading.Event()
 
         def then(answer: object) -> None:
             answers.append(answer)
-            there.set()
+            done.set()
 
         connection.site.network.post(lambda: call(connection, then))
-        assert there.wait(PATIENCE_S)
+        assert done.wait(TIMEOUT_S)
         return answers[0]
 
 
 @pytest.fixture
-def broker():
-    with Broker(":memory:") as broker:
-        yield broker
-
-
-@pytest.fixture
-def asking(broker):
-    transport = Asking()
+def probe(broker):
+    transport = ProbeTransport()
     listener = broker.listen("asking://127.0.0.1:0", transport=transport)
     with dial(listener):
-        assert transport.came.wait(PATIENCE_S)
+        assert transport.connected.wait(TIMEOUT_S)
         yield transport
 
 
-def test_a_group_that_is_there_is_found_and_one_that_is_not_is_not_made(broker, asking):
+def test_find_does_not_create_a_group(broker, probe):
     queue = broker.queue("q")
     queue.put(b"x")
 
     def find(group: str, of: str = "q") -> object:
-        return asking.ask(lambda client, then: client.broker.find(of, group, then))
+        return probe.run(lambda client, then: client.broker.find(of, group, then))
 
     assert isinstance(find("g"), GroupNotFound)
     assert isinstance(find("g", "other"), QueueNotFound)
@@ -85,23 +77,23 @@ def test_a_group_that_is_there_is_found_and_one_that_is_not_is_not_made(broker, 
     assert [each.name for each in queue.groups] == ["g"]
 
 
-def test_a_group_that_was_removed_can_be_made_anew_at_once(broker, asking):
+def test_removed_group_can_be_recreated_immediately(broker, probe):
     queue = broker.queue("q")
     queue.group("keeper", start="auto")
     for _ in range(3):
         queue.group("g", start="auto")
-        assert asking.ask(lambda client, then: client.broker.find("q", "g", then)) is None
+        assert probe.run(lambda client, then: client.broker.find("q", "g", then)) is None
         queue.put(b"x")
-        taken = asking.ask(lambda client, then: client.broker.take("q", 9, then, group="g"))
+        taken = probe.run(lambda client, then: client.broker.take("q", 9, then, group="g"))
         assert isinstance(taken, list)
         assert [each.body for each in taken] == [b"x"]
-        removed = asking.ask(lambda client, then: client.broker.remove_group("q", "g", then))
+        removed = probe.run(lambda client, then: client.broker.remove_group("q", "g", then))
         assert removed is None
-        found = asking.ask(lambda client, then: client.broker.find("q", "g", then))
+        found = probe.run(lambda client, then: client.broker.find("q", "g", then))
         assert isinstance(found, GroupNotFound)
 
 
-def test_the_subscriptions_of_a_group_that_is_removed_fail(broker, asking):
+def test_removing_a_group_fails_its_subscriptions(broker, probe):
     queue = broker.queue("q")
     queue.group("g", start="auto")
 
@@ -109,10 +101,10 @@ def test_the_subscriptions_of_a_group_that_is_removed_fail(broker, asking):
         client.broker.subscribe("q", lambda _delivery: None, group="g", failed=then)
         client.broker.remove_group("q", "g")
 
-    assert isinstance(asking.ask(subscribe), GroupNotFound)
+    assert isinstance(probe.run(subscribe), GroupNotFound)
 
 
-def test_who_may_not_consume_does_not_learn_what_is_there(broker, asking):
+def test_find_and_remove_require_rights(broker, probe):
     broker.queue("q").group("g", start="auto")
 
     def find(client, then) -> None:
@@ -122,6 +114,26 @@ def test_who_may_not_consume_does_not_learn_what_is_there(broker, asking):
     def remove(client, then) -> None:
         client.broker.remove_group("q", "g", then)
 
-    assert isinstance(asking.ask(find), NotAllowed)
-    assert isinstance(asking.ask(remove), NotAllowed)
+    assert isinstance(probe.run(find), NotAllowed)
+    assert isinstance(probe.run(remove), NotAllowed)
     assert [each.name for each in broker.queue("q").groups] == ["g"]
+
+
+
+def test_listeners_of_a_protocol_share_state(broker):
+    made: list[object] = []
+    seen: list[object] = []
+
+    def make() -> object:
+        made.append(object())
+        return made[-1]
+
+    class Sharing(LinesTransport):
+        def open(self, site):
+            seen.append(site.share(make))
+            return super().open(site)
+
+    for _ in range(2):
+        broker.listen("lines://127.0.0.1:0", transport=Sharing())
+    assert len(made) == 1
+    assert seen == made * 2

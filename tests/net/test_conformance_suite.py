@@ -1,4 +1,4 @@
-"""The suite of transports notices a session that breaks its rules."""
+"""The conformance suite detects faulty sessions."""
 
 from __future__ import annotations
 
@@ -16,18 +16,18 @@ from tests.net.lines import LinesSession, LinesTransport
 from tests.net.test_lines import Lines
 
 
-class Cuts(LinesSession):
+class TruncatingSession(LinesSession):
     def deliver(self, delivery: Delivery) -> None:
         """Leave out the last byte."""
         self.held[delivery.id] = delivery
-        self.say(f"MESSAGE {delivery.id} {delivery.body[:-1].decode()}")
+        self.reply(f"MESSAGE {delivery.id} {delivery.body[:-1].decode()}")
 
 
-class Early(LinesSession):
+class EarlyConfirmSession(LinesSession):
     def request(self, line: bytes) -> None:
-        """Confirm, and never put."""
+        """Confirm puts without storing them."""
         if line.startswith(b"PUT"):
-            self.say("STORED " + "0" * 32)
+            self.reply("STORED " + "0" * 32)
         else:
             super().request(line)
 
@@ -37,60 +37,60 @@ def broken(session: type[LinesSession]) -> Any:
         def open(self, site: Site) -> Callable[[Connection], Session]:
             return lambda connection: session(connection, create=True)
 
-    class Speaks(Lines):
+    class BrokenDialect(Lines):
         options: ClassVar[dict[str, Any]] = {"transport": Broken()}
 
         def connect(self, listener: BrokerListener) -> Client:
-            """Remember the client: a test that fails does not close it."""
+            """Keep the client, because a failing test does not close it."""
             self.callers = [*getattr(self, "callers", []), super().connect(listener)]
             return self.callers[-1]
 
-    return Speaks()
+    return BrokenDialect()
 
 
-def test_a_body_that_is_changed_is_noticed(tmp_path):
-    dialect = broken(Cuts)
+def test_altered_body_is_detected(tmp_path):
+    dialect = broken(TruncatingSession)
     with Broker(tmp_path / "q.db") as broker, pytest.raises(AssertionError):
-        TransportSuite().test_what_is_put_in_python_is_got_on_the_wire_byte_for_byte(
+        TransportSuite().test_body_put_in_python_reaches_a_client_unchanged(
             broker, lambda: broker.listen(dialect.url, **dialect.options), dialect
         )
     dialect.callers[0].close()
 
 
-def test_a_confirmation_before_the_commit_is_noticed(tmp_path):
-    dialect = broken(Early)
+def test_confirmation_before_the_commit_is_detected(tmp_path):
+    dialect = broken(EarlyConfirmSession)
     with pytest.raises(AssertionError):
-        TransportSuite().test_what_is_confirmed_is_stored_when_the_host_ends(tmp_path, dialect)
+        TransportSuite().test_confirmed_put_survives_a_restart(tmp_path, dialect)
     dialect.callers[0].close()
 
 
-class Hasty(LinesSession):
-    """Takes what has come so far for a line."""
+class UnbufferedSession(LinesSession):
+    """Treats every chunk as a complete line."""
 
     def received(self, data: bytes) -> None:
         super().received(data if data.endswith(b"\n") else data + b"\n")
 
 
-class Trusting(LinesSession):
-    """Admits everybody."""
+class NoAuthSession(LinesSession):
+    """Admits clients without a login."""
 
     def __init__(self, connection: Connection, *, create: bool) -> None:
         super().__init__(connection, create=create)
         connection.admit()
 
 
-def test_a_session_that_knows_whole_lines_only_is_noticed(tmp_path, monkeypatch):
-    dialect = broken(Hasty)
+def test_missing_frame_reassembly_is_detected(tmp_path, monkeypatch):
+    dialect = broken(UnbufferedSession)
     noticed = pytest.raises((AssertionError, ConnectionError))
     with Broker(tmp_path / "q.db") as broker, noticed:
-        TransportSuite().test_bytes_that_come_one_at_a_time_mean_the_same(
+        TransportSuite().test_requests_may_arrive_byte_by_byte(
             lambda: broker.listen(dialect.url, **dialect.options), dialect, monkeypatch
         )
     dialect.callers[0].close()
 
 
-def test_a_session_that_admits_everybody_is_noticed(tmp_path, monkeypatch):
-    dialect = broken(Trusting)
+def test_missing_authentication_is_detected(tmp_path, monkeypatch):
+    dialect = broken(NoAuthSession)
     with Broker(tmp_path / "q.db") as broker, pytest.raises(AssertionError):
-        TransportSuite().test_who_has_not_logged_in_puts_nothing(broker, dialect, monkeypatch)
+        TransportSuite().test_unauthenticated_client_cannot_put(broker, dialect, monkeypatch)
     dialect.callers[0].close()

@@ -1,4 +1,4 @@
-"""A process without a free file descriptor says so once, and lets clients in when it has some."""
+"""Running out of descriptors is logged once, and accepting resumes when some are free."""
 
 from __future__ import annotations
 
@@ -12,12 +12,12 @@ from contextlib import ExitStack, contextmanager
 
 import pytest
 
-from embedq.net.doors import AGAIN_S
 from embedq.net.listener import Listener
+from embedq.net.network import LOG_INTERVAL_S
 from tests.brim import BRIM
 from tests.processes import kill, line_of
 
-FULL = (
+PROGRAM = (
     BRIM
     + """
 import asyncio, sys, time
@@ -26,10 +26,10 @@ from embedq import Broker
 
 def until(true):
     while not true():
-        time.sleep(0.01)  # the test ends us
+        time.sleep(0.01)  # the test has a timeout
 
 asyncio.constants.ACCEPT_RETRY_DELAY = 0.01
-broker = Broker(":memory:")  # serves no other process, which would tell of itself
+broker = Broker(":memory:")  # no IPC server, which would log its own errors
 broker.queue("q")
 broker.start()
 listeners = [broker.listen("sspq://127.0.0.1:0?queue=q") for _ in range(2)]
@@ -46,7 +46,7 @@ loop.set_exception_handler(count)
 taken = brim()
 print(*(each.url for each in listeners), flush=True)
 until(lambda: len(tried) == 2 and min(tried.values()) > 5)
-if sys.argv[1] == "goes on":
+if sys.argv[1] == "resumes":
     for each in taken:
         os.close(each)
     until(lambda: all(each.stats.accepted for each in listeners))
@@ -56,8 +56,8 @@ broker.stop()
 
 
 @contextmanager
-def full(end: str) -> Iterator[subprocess.Popen[str]]:
-    command = [sys.executable, "-c", FULL, end]
+def exhausted_host(end: str) -> Iterator[subprocess.Popen[str]]:
+    command = [sys.executable, "-c", PROGRAM, end]
     pipe = subprocess.PIPE
     with subprocess.Popen(command, stdout=pipe, stderr=pipe, text=True) as process:
         try:
@@ -66,24 +66,21 @@ def full(end: str) -> Iterator[subprocess.Popen[str]]:
             kill(process)
 
 
-@pytest.mark.parametrize("end", ["goes on", "stops"])
-def test_a_process_without_a_descriptor_tells_so_once_for_each_listener(end):
-    with full(end) as process, ExitStack() as clients:
+@pytest.mark.parametrize("end", ["resumes", "stops"])
+def test_descriptor_exhaustion_is_logged_once_per_listener(end):
+    with exhausted_host(end) as process, ExitStack() as clients:
         urls = line_of(process).split()
         for url in urls:
             port = int(url.partition("?")[0].rpartition(":")[2])
             clients.enter_context(socket.create_connection(("127.0.0.1", port)))
-        _, told = process.communicate(timeout=60)
-    assert process.returncode == 0, told
-    lines = told.splitlines()
-    assert len(lines) == len(urls), told
+        _, stderr = process.communicate(timeout=60)
+    assert process.returncode == 0, stderr
+    lines = stderr.splitlines()
+    assert len(lines) == len(urls), stderr
     for url in urls:
         (line,) = [line for line in lines if line.startswith(url)]
         assert "Too many open files" in line
         assert "(`ulimit -n`, LimitNOFILE=)" in line
-
-
-# --- how often, and what else there is -----------------------------------------------------------
 
 
 @pytest.fixture
@@ -94,7 +91,7 @@ def listener(listen) -> Listener:
 
 
 def fail(listener: Listener, **context: object) -> None:
-    """Let the loop hear of a failure."""
+    """Call the loop's exception handler."""
     network = listener._network
 
     async def call() -> None:
@@ -103,35 +100,35 @@ def fail(listener: Listener, **context: object) -> None:
     network.run(call())
 
 
-def no_room(listener: Listener, why: int = errno.EMFILE) -> None:
+def fail_accept(listener: Listener, why: int = errno.EMFILE) -> None:
     sock = listener._site._bound[0]
     fail(listener, exception=OSError(why, os.strerror(why)), socket=sock)
 
 
-def test_it_is_told_again_when_it_still_is_so_after_a_while(listener, clock, caplog):
+def test_warning_is_repeated_after_the_log_interval(listener, clock, caplog):
     for _ in range(3):
-        no_room(listener)
-        clock.advance(AGAIN_S / 2 - 1)
+        fail_accept(listener)
+        clock.advance(LOG_INTERVAL_S / 2 - 1)
     assert len(caplog.records) == 1
     clock.advance(10)
-    no_room(listener)
+    fail_accept(listener)
     assert len(caplog.records) == 2
     assert {record.levelname for record in caplog.records} == {"WARNING"}
 
 
 @pytest.mark.parametrize(
-    ("why", "hint"), [(errno.ENFILE, "this machine"), (errno.ENOMEM, "memory")]
+    ("why", "hint"), [(errno.ENFILE, "fs.file-max"), (errno.ENOMEM, "memory")]
 )
-def test_what_there_is_too_little_of_is_told(listener, caplog, why, hint):
-    no_room(listener, why)
+def test_warning_names_the_exhausted_resource(listener, caplog, why, hint):
+    fail_accept(listener, why)
     (record,) = caplog.records
     assert os.strerror(why) in record.message
     assert hint in record.message
 
 
-def test_other_failures_are_told_as_by_any_loop(listener, caplog):
+def test_other_errors_go_to_the_default_handler(listener, caplog):
     fail(listener, exception=ValueError("of a callback"))
-    no_room(listener, errno.EPERM)
+    fail_accept(listener, errno.EPERM)
     with socket.socket() as foreign:
         fail(listener, exception=OSError(errno.EMFILE, "of another"), socket=foreign)
     fail(listener)

@@ -1,7 +1,4 @@
-"""Stands for the socket of a client: what it has sent, what it was sent, who ended first.
-
-Knows: how asyncio speaks to a channel. Does not know: protocols, what ought to come of it.
-"""
+"""A fake asyncio transport that records the traffic and which side closed first."""
 
 from __future__ import annotations
 
@@ -9,35 +6,35 @@ import asyncio
 from typing import Any
 
 
-class Line(asyncio.Transport):
-    """Stands for a socket. Who does not read leaves everything in the write buffer."""
+class FakeTransport(asyncio.Transport):
+    """If `reads` is false, everything written stays in the write buffer."""
 
-    def __init__(self, channel: asyncio.BufferedProtocol, number: int, *, reads: bool) -> None:
+    def __init__(self, protocol: asyncio.BufferedProtocol, number: int, *, reads: bool) -> None:
         super().__init__({"peername": ("127.0.0.1", number)})
         self.sent = bytearray()
-        #: What came before the server closed: anything later is as good as not sent.
+        #: Bytes that arrived before the server closed. Later bytes count as not sent.
         self.taken = bytearray()
         self.is_over = False
-        #: Either side has said first that it sends no more.
+        #: Which side sent EOF first.
         self.ended_by_server = self.ended_by_client = False
-        self.reads_on = asyncio.Event()
-        self.reads_on.set()
-        self._channel = channel
+        self.reading = asyncio.Event()
+        self.reading.set()
+        self._protocol = protocol
         self._loop = asyncio.get_running_loop()
         self._closing = self._has_shut = False
         self._reads = reads
         self._unsent = 0
 
-    def give(self, data: bytes) -> None:
-        """The client's bytes arrive."""
+    def feed(self, data: bytes) -> None:
+        """Deliver bytes from the client."""
         if not self.ended_by_server:
             self.taken += data
-        self._channel.data_received(data)  # type: ignore[attr-defined]
+        self._protocol.data_received(data)
 
-    def give_end(self) -> None:
-        """The client sends no more."""
+    def feed_eof(self) -> None:
+        """Deliver the client's EOF."""
         self.ended_by_client = not self.ended_by_server
-        if not self._channel.eof_received():
+        if not self._protocol.eof_received():
             self.close()
 
     def write(self, data: Any) -> None:
@@ -47,13 +44,13 @@ class Line(asyncio.Transport):
             self.sent += data
             if data and not self._reads:
                 self._unsent += len(data)
-                self._channel.pause_writing()
+                self._protocol.pause_writing()
 
     def get_write_buffer_size(self) -> int:
         return self._unsent
 
     def set_write_buffer_limits(self, high: int | None = None, low: int | None = None) -> None:
-        """Told at once anyway."""
+        """Do nothing: `write` pauses the protocol as soon as any data is buffered."""
 
     def can_write_eof(self) -> bool:
         return True
@@ -67,14 +64,13 @@ class Line(asyncio.Transport):
 
     @property
     def is_paused(self) -> bool:
-        """Whether the server does not read now."""
-        return not self.reads_on.is_set()
+        return not self.reading.is_set()
 
     def pause_reading(self) -> None:
-        self.reads_on.clear()
+        self.reading.clear()
 
     def resume_reading(self) -> None:
-        self.reads_on.set()
+        self.reading.set()
 
     def is_closing(self) -> bool:
         return self._closing
@@ -92,7 +88,7 @@ class Line(asyncio.Transport):
         self._loop.call_soon(self._lost, None)
 
     def reset(self) -> None:
-        """The client is gone."""
+        """Simulate a connection reset by the client."""
         self._closing = True
         self._loop.call_soon(self._lost, ConnectionResetError("gone"))
 
@@ -100,4 +96,4 @@ class Line(asyncio.Transport):
         if not self.is_over:
             self.is_over = True
             self._unsent = 0
-            self._channel.connection_lost(error)
+            self._protocol.connection_lost(error)

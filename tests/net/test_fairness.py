@@ -1,4 +1,4 @@
-"""One turn of the loop: how much of it one client gets, so that the others have theirs."""
+"""The work done for one client per loop iteration is bounded."""
 
 from __future__ import annotations
 
@@ -11,17 +11,16 @@ from typing import Any, cast
 
 import pytest
 
-from embedq.net.above import Above
-from embedq.net.channel import READ_MOST, Channel
+from embedq.net.stream import MAX_READ_BYTES, Stream
 from tests.net.client import Client
 from tests.net.lines import LinesSession
 
-#: Frames that a connection may bring in its first turn, and in each later one.
+#: Maximum frames in a connection's first reads, and in later ones.
 FIRST, LATER = 512, 130
 
 
 class Transport:
-    """Stands for a connected socket, and notes what is done to it."""
+    """A fake transport and socket that records calls."""
 
     def __init__(self) -> None:
         self.done: list[str] = []
@@ -47,100 +46,102 @@ class Transport:
         return 0
 
     def set_write_buffer_limits(self, high: int) -> None:
-        """Nothing waits here."""
+        pass
 
     def is_closing(self) -> bool:
         return False
 
 
 class Reader:
-    """Whoever uses a channel; `answer` is written for all that comes, at once or `later`."""
+    """A stream handler that replies with `answer`, or only announces a reply if `later` is set."""
 
     def __init__(self, answer: bytes = b"", *, later: bool = False) -> None:
         self.answer = answer
         self.later = later
         self.transport = Transport()
         self.soon: list[Any] = []
-        room = memoryview(bytearray(READ_MOST))
-        self.channel = Channel(
-            cast("Above", self), now=lambda: 0.0, soon=self.soon.append, context=None, room=room
+        read_buffer = memoryview(bytearray(MAX_READ_BYTES))
+        self.stream = Stream(
+            self, now=lambda: 0.0, soon=self.soon.append, context=None, read_buffer=read_buffer
         )
-        self.channel.connection_made(cast("Any", self.transport))
+        self.stream.connection_made(cast("Any", self.transport))
 
-    def arrived(self) -> bool:
+    def on_connect(self) -> bool:
         return True
 
-    def opened(self, name: str | None) -> None:
-        """It begins."""
+    def on_ready(self, name: str | None) -> None:
+        pass
 
-    def gone(self, error: Exception | None) -> None:
-        """It ends."""
+    def on_close(self, error: Exception | None) -> None:
+        pass
 
-    def came(self, data: bytes) -> bool:
+    def on_data(self, data: bytes) -> bool:
         if self.answer and not self.later:
-            self.channel.write(self.answer)
+            self.stream.write(self.answer)
         return self.later
 
     def reads(self, frames: int = 0) -> int:
-        """Read as much as there is room for; return how much that is."""
-        size = len(self.channel.get_buffer(-1))
-        self.channel.buffer_updated(size)
-        self.channel.paced(frames)
+        """Simulate a full read and return its size."""
+        size = len(self.stream.get_buffer(-1))
+        self.stream.buffer_updated(size)
+        self.stream.adjust_read_size(frames)
         return size
 
 
-def test_a_client_with_many_small_requests_brings_a_few_in_each_turn(listen, broker, monkeypatch):
-    brought: list[int] = []
+def test_small_requests_are_read_in_bounded_batches(listen, broker, monkeypatch):
+    frames_per_read: list[int] = []
     received = LinesSession.received
 
-    def noting(session: LinesSession, data: bytes) -> None:
+    def recording(session: LinesSession, data: bytes) -> None:
         before = session.frames
         received(session, data)
-        brought.append(session.frames - before)
+        frames_per_read.append(session.frames - before)
 
-    monkeypatch.setattr(LinesSession, "received", noting)
+    monkeypatch.setattr(LinesSession, "received", recording)
     client = Client(listen())
     client.socket.sendall(b"PUT q x\n" * 4_000)
     assert all(client.line().startswith("STORED ") for _ in range(4_000))
     client.close()
-    assert broker.queue("q").stats().stored == sum(brought) == 4_000
-    assert max(brought) <= FIRST
-    # What a first turn shows, the next ones know.
-    assert max(brought[2:]) <= LATER
+    assert broker.queue("q").stats().stored == sum(frames_per_read) == 4_000
+    assert max(frames_per_read) <= FIRST
+    # The read size adapts after the first reads.
+    assert max(frames_per_read[2:]) <= LATER
 
 
-def test_a_client_with_few_large_requests_is_read_in_large_pieces():
+def test_read_size_grows_for_large_requests():
     reader = Reader()
     sizes = [reader.reads() for _ in range(10)]
     assert sizes == sorted(sizes)
-    assert sizes[-1] == READ_MOST
+    assert sizes[-1] == MAX_READ_BYTES
 
 
-def test_who_begins_to_send_small_requests_is_read_less_at_once_from_then_on():
+def test_read_size_shrinks_for_small_requests():
     reader = Reader()
     for _ in range(10):
         reader.reads()
-    assert reader.reads(frames=READ_MOST // 8) == READ_MOST
+    assert reader.reads(frames=MAX_READ_BYTES // 8) == MAX_READ_BYTES
     assert reader.reads() <= 8 * LATER
 
 
-@pytest.mark.skipif(not hasattr(socket, "TCP_QUICKACK"), reason="only Linux can be told so")
-def test_what_has_no_answer_yet_is_acknowledged_to_the_client_at_once():
+@pytest.mark.skipif(
+    not hasattr(socket, "TCP_QUICKACK"), reason="TCP_QUICKACK is only available on Linux"
+)
+def test_tcp_ack_is_sent_immediately_if_no_reply_follows():
     silent, answering, putting = Reader(), Reader(b"yes"), Reader(b"yes", later=True)
     for reader in (silent, answering, putting):
-        reader.channel.get_buffer(-1)
-        reader.channel.buffer_updated(10)
+        reader.stream.get_buffer(-1)
+        reader.stream.buffer_updated(10)
         for flush in reader.soon:
             flush()
     assert silent.transport.done == ["acknowledged"]
-    assert answering.transport.done == ["written"]  # which acknowledges it, too
+    assert answering.transport.done == ["written"]  # the reply carries the ACK
     assert putting.transport.done == []
-    putting.channel.write(putting.answer)
-    putting.channel.flush()
+    putting.stream.write(putting.answer)
+    putting.stream.flush()
     assert putting.transport.done == ["written"]
 
 
-def test_a_call_that_fails_keeps_none_of_its_turn_from_being_made(listen, caplog):
+def test_failing_callback_does_not_skip_the_others(listen, caplog):
     network = listen().inner._network
     made: list[str] = []
 
@@ -156,27 +157,27 @@ def test_a_call_that_fails_keeps_none_of_its_turn_from_being_made(listen, caplog
     assert [record.exc_info[0] for record in caplog.records] == [ZeroDivisionError] * 2
 
 
-def test_a_client_that_was_gone_before_its_answer_was_over_is_no_defect():
+def test_shutdown_after_a_client_reset_aborts_quietly():
     reader = Reader()
-    reader.channel.shut()
+    reader.stream.shutdown_write()
     assert reader.transport.done == ["aborted"]
 
 
-def test_a_crowd_waits_to_be_accepted_and_each_turn_takes_in_few(listen):
+def test_connection_burst_is_accepted_over_many_iterations(listen):
     listener = listen()
     network, free = listener.inner._network, threading.Event()
-    turns = [0]
+    accepted = [0]
 
     def count() -> None:
-        turns.append(listener.stats.accepted)
-        if turns[-1] < 200:
+        accepted.append(listener.stats.accepted)
+        if accepted[-1] < 200:
             network.loop.call_soon(count)
 
     network.post(lambda: free.wait(60))
     network.post(count)
     clients = []
     try:
-        # More than a hundred, which is what asyncio lets wait: the rest would be ignored.
+        # More than asyncio's default backlog of 100.
         for _ in range(200):
             clients.append(socket.create_connection(listener.address, 30))  # noqa: PERF401
     finally:
@@ -184,16 +185,16 @@ def test_a_crowd_waits_to_be_accepted_and_each_turn_takes_in_few(listen):
     clients[-1].sendall(b"PUT q x\n")
     assert clients[-1].recv(100).startswith(b"STORED ")
     assert listener.stats.accepted == 200
-    assert max(later - turn for turn, later in pairwise(turns)) <= 4
+    assert max(later - earlier for earlier, later in pairwise(accepted)) <= 4
     for client in clients:
         client.close()
 
 
-def test_what_a_channel_hears_after_its_end_concerns_nobody():
+def test_closed_stream_ignores_further_events():
     reader = Reader()
-    reader.channel.connection_lost(None)
-    reader.channel.data_received(b"late")
-    assert not reader.channel.eof_received()
-    reader.channel.resume_writing()
-    reader.channel.close()
+    reader.stream.connection_lost(None)
+    reader.stream.data_received(b"late")
+    assert not reader.stream.eof_received()
+    reader.stream.resume_writing()
+    reader.stream.close()
     assert reader.transport.done == []

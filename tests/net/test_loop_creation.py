@@ -1,4 +1,4 @@
-"""A process that is short of descriptors when it begins to serve: an error that says so."""
+"""Failure to create an event loop is reported with its cause."""
 
 from __future__ import annotations
 
@@ -17,28 +17,28 @@ from embedq.net.network import Network
 
 
 @pytest.fixture(autouse=True)
-def short(monkeypatch: pytest.MonkeyPatch) -> None:
+def no_descriptors(monkeypatch: pytest.MonkeyPatch) -> None:
     def refuse() -> asyncio.AbstractEventLoop:
         raise OSError(errno.EMFILE, os.strerror(errno.EMFILE))
 
     monkeypatch.setattr("asyncio.runners.events.new_event_loop", refuse)
 
 
-# A coroutine that nobody has awaited warns when it is collected, which fails the test.
+# An unawaited coroutine warns when it is collected, which fails the test.
 
 
-def test_listeners_that_can_have_no_loop_say_why_and_leave_no_coroutine_behind() -> None:
-    with open_engine(":memory:") as desk:
+def test_listener_reports_loop_creation_failure() -> None:
+    with open_engine(":memory:") as engine:
         with pytest.raises(ListenFailed, match="Too many open files") as caught:
-            Network(desk)
+            Network(engine)
         assert "ulimit -n" in str(caught.value)
         gc.collect()
 
 
-def test_a_host_that_can_have_no_loop_says_why_and_leaves_no_coroutine_behind(
+def test_ipc_server_reports_loop_creation_failure(
     tmp_path: Path,
 ) -> None:
-    with open_engine(tmp_path / "q.db") as desk:
+    with open_engine(tmp_path / "q.db") as engine:
         with pytest.raises(StoreFailed, match="Too many open files"):
-            Server(desk, tmp_path / "q.db").start()
+            Server(engine, tmp_path / "q.db").start()
         gc.collect()

@@ -1,7 +1,4 @@
-"""What sessions are told of failures: always an error of embedq.
-
-Knows: that anything else is a defect, which is logged. Does not know: who asked for what.
-"""
+"""X."""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""How much may wait in either direction, on both sides of each limit; how long a farewell is."""
+"""Backpressure in both directions, and lingering close."""
 
 from __future__ import annotations
 
@@ -8,114 +8,112 @@ from collections.abc import Callable
 import pytest
 
 from embedq.net import Connection, NetLimits, Session, Site
-from tests.conformance.transport_suite import dial, eventually, is_cut
+from tests.conformance.transport_suite import dial, eventually, is_disconnected
 from tests.net.client import Client
 from tests.net.lines import LinesSession, LinesTransport
 
 
-class Talker(LinesSession):
-    """Also writes so many pieces at once, or says goodbye."""
+class WritingSession(LinesSession):
+    """Adds SEND (write chunks of the given sizes) and BYE (lingering close)."""
 
     def request(self, line: bytes) -> None:
         match line.split():
             case [b"SEND", *sizes]:
                 for size in sizes:
-                    self.connection.write(b"x" * int(size), self.left)
+                    self.connection.write(b"x" * int(size), self.on_written)
             case [b"BYE"]:
-                self.say("BYE")
+                self.reply("BYE")
                 self.connection.finish("bye", linger=True)
             case _:
                 super().request(line)
 
-    def left(self, gone: bool) -> None:  # noqa: FBT001  # what Left says
-        self.connection.site.count("left", str(gone))
+    def on_written(self, written: bool) -> None:  # noqa: FBT001  # a WriteCallback
+        self.connection.site.count("left", str(written))
 
 
-class Talkers(LinesTransport):
+class WritingTransport(LinesTransport):
     def open(self, site: Site) -> Callable[[Connection], Session]:
         site.options.flag("create", default=True)
-        return lambda connection: Talker(connection, create=True)
+        return lambda connection: WritingSession(connection, create=True)
 
 
 @pytest.fixture
-def talk(broker):
-    def talk(**limits: float):
+def listen_writing(broker):
+    def listen_writing(**limits: float):
         return broker.listen(
             "lines://127.0.0.1:0",
-            transport=Talkers(),
-            limits=NetLimits(**limits),  # type: ignore[arg-type]
+            transport=WritingTransport(),
+            limits=NetLimits(**limits),
         )
 
-    return talk
+    return listen_writing
 
 
 @pytest.mark.parametrize(
     "limits",
     [
         {"pending_puts": 3},
-        # Two bodies of ten bytes, each with 64 for what is around it, are below it; three are not.
+        # Each put counts as 10 bytes of body and 64 of overhead, so the third reaches the limit.
         {"pending_bytes": 3 * 74},
     ],
     ids=str,
 )
-def test_with_so_many_puts_under_way_a_socket_is_not_read_until_one_is_stored(
-    broker, listen, limits
-):
+def test_reading_pauses_at_the_pending_put_limit(broker, listen, limits):
     full = broker.queue("full", bytes, max_length=1)
     full.put(b"in the way")
     listener = listen(**limits)
     client, other = Client(listener), Client(listener)
     client.socket.sendall(b"PUT full 123456789a\n" * 2)
-    assert client.say("PUT q read").startswith("STORED")
+    assert client.request("PUT q read").startswith("STORED")
     client.socket.sendall(b"PUT full 123456789b\n")
     read = len(b"PUT full 123456789a\n" * 3 + b"PUT q read\n")
     eventually(lambda: listener.stats.bytes_in == read)
     client.socket.sendall(b"PUT q later\n")
-    for number in range(1, 6):  # turns of the loop, which reads whom it may
-        assert other.say("PUT q x").startswith("STORED")
+    for number in range(1, 6):  # give the loop several chances to read
+        assert other.request("PUT q x").startswith("STORED")
         assert listener.stats.bytes_in == read + number * len(b"PUT q x\n")
     with full.get(0):
         pass
-    assert client.line().startswith("STORED")  # the first that waited, and with it a place is free
+    assert client.line().startswith("STORED")  # the first blocked put; reading resumes
     eventually(lambda: broker.queue("q").stats().stored == 7)
     for each in (client, other):
         each.close()
 
 
-def test_a_body_that_alone_is_more_than_may_be_pending_is_stored(listen):
+def test_body_larger_than_pending_bytes_is_stored(listen):
     client = Client(listen(pending_bytes=1))
     for _ in range(3):
-        assert client.say("PUT q " + "x" * 1_000).startswith("STORED")
+        assert client.request("PUT q " + "x" * 1_000).startswith("STORED")
     client.close()
 
 
-def test_who_has_so_many_bytes_unsent_may_have_one_message_more_and_is_cut_at_the_next(talk):
-    listener = talk(unsent_most_bytes=1_000)
+def test_unsent_limit_may_be_exceeded_by_one_write(listen_writing):
+    listener = listen_writing(unsent_most_bytes=1_000)
     client, other = Client(listener), Client(listener)
     client.socket.sendall(b"SEND 1000 50\n")
     got = b""
     while len(got) < 1_050:
         got += client.socket.recv(2_000)
     other.socket.sendall(b"SEND 1000 1 1\n")
-    assert is_cut(other.socket)
+    assert is_disconnected(other.socket)
     eventually(lambda: listener.stats.connections == 1)
     assert listener.stats.closed == {"too_slow": 1}
     assert listener.stats.counts["left False"] >= 1
-    assert client.say("PUT q x").startswith("STORED")
+    assert client.request("PUT q x").startswith("STORED")
     client.close()
     other.close()
 
 
-def test_deliveries_wait_while_so_many_bytes_are_unsent(broker, listen):
-    body = b"b" * 8_000_000  # more than any kernel takes for a client that reads nothing
+def test_deliveries_pause_while_the_client_is_backpressured(broker, listen):
+    body = b"b" * 8_000_000  # larger than any socket buffer
     for each in (body, b"next"):
         broker.queue("large").put(each)
     listener = listen(unsent_pause_bytes=2_000, unsent_most_bytes=1 << 30)
     client, other = Client(listener), Client(listener)
     client.socket.sendall(b"GET large\nGET large\n")
     assert client.socket.recv(1) == b"M"
-    assert other.say("PUT q x").startswith("STORED")
-    # The second message is ready, and was asked for; it goes to who reads.
+    assert other.request("PUT q x").startswith("STORED")
+    # The first client also requested the second message, but is not reading.
     other.socket.sendall(b"GET large\n")
     assert other.line().endswith(" next")
     rest = len(body)
@@ -125,12 +123,12 @@ def test_deliveries_wait_while_so_many_bytes_are_unsent(broker, listen):
     other.close()
 
 
-def test_who_is_said_goodbye_to_has_so_long_to_hang_up(talk, clock):
-    listener = talk(linger_s=2)
+def test_lingering_close_times_out(listen_writing, clock):
+    listener = listen_writing(linger_s=2)
     polite, silent = Client(listener), Client(listener)
     for each in (polite, silent):
-        assert each.say("BYE") == "BYE"
-        assert is_cut(each.socket)  # our side is shut, what it still sends is read
+        assert each.request("BYE") == "BYE"
+        assert is_disconnected(each.socket)  # half-closed: the server still reads
         each.socket.sendall(b"PUT q too late\n")
     polite.close()
     eventually(lambda: listener.stats.connections == 1)
@@ -144,10 +142,10 @@ def test_who_is_said_goodbye_to_has_so_long_to_hang_up(talk, clock):
     silent.close()
 
 
-def test_who_hangs_up_first_is_not_lingered_for(talk):
-    listener = talk(linger_s=3_600)
+def test_no_linger_after_the_clients_eof(listen_writing):
+    listener = listen_writing(linger_s=3_600)
     with dial(listener) as client:
         client.sendall(b"BYE\n")
         client.shutdown(socket.SHUT_WR)
-        assert is_cut(client)
+        assert is_disconnected(client)
     eventually(lambda: listener.stats.connections == 0)

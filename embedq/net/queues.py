@@ -1,0 +1,162 @@
+"""X."""
+
+from __future__ import annotations
+
+import asyncio
+from collections.abc import Callable, Mapping
+from threading import Lock
+from typing import Any, cast
+
+from embedq.broker.office import Office
+from embedq.broker.port import DeskPort, GroupPort, QueuePort
+from embedq.errors import EmbedqError, LimitExceeded, QueueNotFound
+from embedq.net.errors import as_error, log_callback_error
+
+
+class QueueCreator:
+    """Creates queues of a backend. `limit`: how many; None: no bound. Safe from any thread.
+
+    Its calls block.
+    """
+
+    def __init__(self, backend: DeskPort, limit: int | None) -> None:
+        self._backend = backend
+        self._limit = limit
+        self._created: set[str] = set()
+        self._lock = Lock()
+        self.admin = cast("Office", _CountingAdmin(self))
+
+    def declare(self, name: str, changes: Mapping[str, object]) -> QueuePort:
+        """Create a queue, or change what is said about it. Raises LimitExceeded."""
+        self.count(name)
+        return cast("QueuePort", self._backend.declare(name, changes))
+
+    def count(self, name: str) -> None:
+        """Count a queue that is about to be created. Raises LimitExceeded.
+
+        One that cannot be created after all is counted once.
+        """
+        if self._limit is None:
+            return
+        try:
+            self._backend.existing_queue(name)
+        except QueueNotFound:
+            with self._lock:
+                if name not in self._created and len(self._created) >= self._limit:
+                    raise LimitExceeded(
+                        f"queue {name!r} is not created: the clients of this listener have "
+                        f"created created_queues={self._limit} already",
+                        hint="create it in the application or with `embedq serve --config`, or "
+                        "raise created_queues in the limits of the listener",
+                        limit="created_queues",
+                    ) from None
+                self._created.add(name)
+
+    @property
+    def backend_admin(self) -> Office:
+        """The admin of the backend, which counts nothing."""
+        return self._backend.office
+
+
+class _CountingAdmin:
+    """An admin by which clients' requests are done: what it creates counts."""
+
+    def __init__(self, creator: QueueCreator) -> None:
+        self._creator = creator
+
+    def __getattr__(self, name: str) -> Any:  # noqa: ANN401  # of the backend's admin
+        return getattr(self._creator.backend_admin, name)
+
+    def declare(self, queue: str, changes: dict[str, Any]) -> object:
+        """See Office.declare."""
+        self._creator.count(queue)
+        return self._creator.backend_admin.declare(queue, changes)
+
+
+_Key = tuple[str, str | None, QueueCreator | None, bool]
+
+
+class QueueResolver:
+    """The queues and groups of a backend by name. Belongs to the loop's thread."""
+
+    def __init__(self, backend: DeskPort, loop: asyncio.AbstractEventLoop) -> None:
+        self._backend = backend
+        self._loop = loop
+        self._queues: dict[str, QueuePort] = {}
+        self._groups: dict[tuple[str, str], GroupPort] = {}
+        self._waiting: dict[_Key, list[Callable[[Any], object]]] = {}
+
+    def queue(
+        self,
+        name: str,
+        then: Callable[[QueuePort | EmbedqError], object],
+        *,
+        create: QueueCreator | None,
+    ) -> None:
+        """Find a queue; `then` is called at once if it is known. `create`: who makes it if not."""
+        known = self._queues.get(name)
+        if known is not None:
+            then(known)
+        else:
+            self._start_lookup((name, None, create, False), then)
+
+    def known(self, queue: str) -> QueuePort | None:
+        """Return a queue that was found before: then nobody waits for it."""
+        return self._queues.get(queue)
+
+    def group(
+        self,
+        queue: str,
+        group: str,
+        then: Callable[[GroupPort | EmbedqError], object],
+        *,
+        create: QueueCreator | None,
+        create_group: bool = True,
+    ) -> None:
+        """Find a group of a queue in the same way. `create`: the queue; `create_group`: the group."""
+        known = self._groups.get((queue, group))
+        if known is not None:
+            then(known)
+        else:
+            self._start_lookup((queue, group, create, create_group), then)
+
+    def forget(self, queue: str, group: str) -> None:
+        """A group was removed."""
+        self._groups.pop((queue, group), None)
+
+    def _start_lookup(self, key: _Key, then: Callable[[Any], object]) -> None:
+        waiting = self._waiting.get(key)
+        if waiting is not None:
+            waiting.append(then)
+            return
+        found = self._loop.run_in_executor(None, self._look_up, key)
+        self._waiting[key] = [then]
+        found.add_done_callback(lambda future: self._lookup_done(key, future))
+
+    def _look_up(self, key: _Key) -> QueuePort | GroupPort:
+        name, group, create, create_group = key
+        backend = self._backend
+        queue: QueuePort = create.declare(name, {}) if create else backend.existing_queue(name)
+        if group is None:
+            return queue
+        find = backend.group if create_group else backend.existing_group
+        found: GroupPort = find(queue, group)
+        return found
+
+    def _lookup_done(self, key: _Key, future: asyncio.Future[Any]) -> None:
+        waiting = self._waiting.pop(key)
+        error = None if future.cancelled() else future.exception()
+        if future.cancelled() or error is not None:
+            result: object = as_error(error)
+        else:
+            result = future.result()
+            name, group, _, _ = key
+            if group is None:
+                self._queues[name] = future.result()
+            else:
+                self._groups[name, group] = future.result()
+        for then in waiting:
+            try:
+                then(result)
+            except BaseException:  # noqa: BLE001
+                log_callback_error()

@@ -1,0 +1,108 @@
+"""Listener shutdown: grace periods and operations in flight."""
+
+from __future__ import annotations
+from embedq.app import listeners
+from embedq.app.listeners import BrokerListener
+import threading
+import pytest
+from tests.net.lines import LINES
+from tests.conformance.transport_suite import eventually, reset
+import socket
+from embedq import Broker
+from tests.net.client import Client
+from tests.conformance.transport_suite import dial, eventually
+from embedq.net.queues import QueueResolver
+
+HOUR = 3_600
+
+
+def stalled_client(broker: Broker) -> tuple[BrokerListener, socket.socket]:
+    """Connect a client that does not read a response larger than the socket buffer."""
+    broker.queue("large").put(b"b" * 8_000_000)
+    listener = broker.listen("lines://127.0.0.1:0", transport=LINES)
+    client = dial(listener)
+    client.setsockopt(socket.SOL_SOCKET, socket.SO_RCVBUF, 4096)
+    client.sendall(b"GET large\n")
+    assert client.recv(1) == b"M"
+    return listener, client
+
+
+def hurry(broker: Broker) -> None:
+    assert broker._listening is not None
+    broker._listening.hurry()
+
+
+@pytest.mark.parametrize("who", ["stop", "broker"])
+def test_explicit_grace_period_applies_to_clients(tmp_path, monkeypatch, who):
+    monkeypatch.setattr(listeners, "GRACE_S", HOUR)
+    broker = Broker(tmp_path / "q.db", grace=0.05 if who == "broker" else HOUR)
+    broker.start()
+    listener, client = stalled_client(broker)
+    broker.stop(0.05 if who == "stop" else None)
+    assert listener.cut == 1
+    client.close()
+
+
+def test_default_grace_period_is_the_listeners_own(tmp_path, monkeypatch):
+    monkeypatch.setattr(listeners, "GRACE_S", 0.05)
+    broker = Broker(tmp_path / "q.db")
+    broker.start()
+    broker.stop(HOUR)  # applies to this stop only
+    broker.start()
+    listener, client = stalled_client(broker)
+    broker.stop()
+    assert listener.cut == 1
+    client.close()
+
+
+def test_ending_the_grace_period_aborts_remaining_clients(tmp_path):
+    broker = Broker(tmp_path / "q.db")
+    broker.start()
+    listener, client = stalled_client(broker)
+    drained = threading.Thread(target=broker.stop, args=(HOUR,))
+    drained.start()
+    inner = listener.inner
+    assert inner is not None
+    eventually(lambda: inner._site.is_draining)
+    assert listener.stats.connections == 1
+    hurry(broker)
+    drained.join(60)
+    assert not drained.is_alive()
+    assert listener.cut == 1
+    client.close()
+
+
+def test_grace_period_can_be_ended_before_the_drain(tmp_path):
+    broker = Broker(tmp_path / "q.db")
+    broker.start()
+    listener, client = stalled_client(broker)
+    hurry(broker)
+    broker.stop(HOUR)
+    assert listener.cut == 1
+    client.close()
+
+
+
+def test_stop_waits_for_a_put_whose_queue_is_being_created(tmp_path, monkeypatch):
+    started, proceed = threading.Event(), threading.Event()
+    find = QueueResolver._look_up
+
+    def slowly(names, key):
+        started.set()
+        assert proceed.wait(60)
+        return find(names, key)
+
+    monkeypatch.setattr(QueueResolver, "_look_up", slowly)
+    with Broker(tmp_path / "q.db") as broker:
+        listener = broker.listen("lines://127.0.0.1:0", transport=LINES)
+        client = Client(listener)
+        client.socket.sendall(b"PUT new x\n")
+        assert started.wait(60)
+        reset(client)
+        eventually(lambda: not listener.stats.connections, 60)
+        # Let the stop begin first. The test also passes if the timer fires earlier.
+        timer = threading.Timer(0.1, proceed.set)
+        timer.start()
+    timer.join()
+    with Broker(tmp_path / "q.db") as broker:
+        assert broker.queue("new").stats().stored == 1
