@@ -17,7 +17,7 @@ ROOT = Path(__file__).resolve().parent.parent
 # Allow running from a checkout that is not installed.
 sys.path.insert(0, str(ROOT))
 
-from tests.net.swarm import Healthy, loaded_host, healthy, resident_mib, sockets, swarm  # noqa: E402
+from tests.net.swarm import Healthy, healthy, loaded_host, resident_mib, sockets, swarm  # noqa: E402
 
 NAMES = ("SSPQ", "PHPMQ", "MMQP", "TMQ")
 

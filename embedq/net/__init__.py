@@ -1,7 +1,6 @@
-"""Listeners: what all network protocols share, and the port by which one is added.
+"""The API for configuring listeners and writing transports.
 
-Knows: what a transport needs to import.
-Does not know: any protocol. docs/guide-transports.md tells how to add one.
+See docs/listeners.md and docs/internals/transports.md.
 """
 
 from embedq.broker.endings import DONE, RELEASED, Done, Ending, Failed, Rejected, Released

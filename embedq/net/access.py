@@ -1,20 +1,20 @@
-"""X."""
+"""Queue operations for one client, with its rights and limits enforced."""
 
 from __future__ import annotations
 
-from embedq.net.compat import AliasOverrides
 import sys
 from collections import Counter
 from collections.abc import Callable
 from functools import partial
 from typing import Any, Protocol, TypeVar
 
-from embedq.broker.office import Office
 from embedq.broker.endings import DONE, Ending, Rejected, Released
+from embedq.broker.office import Office
 from embedq.broker.port import GroupPort, QueuePort
 from embedq.errors import EmbedqError, LimitExceeded, NotAllowed
 from embedq.message import Draft, Receipt
 from embedq.net.auth import Identity
+from embedq.net.compat import AliasOverrides
 from embedq.net.dispatch import (
     Delivery,
     SettleCallback,
@@ -30,41 +30,34 @@ from embedq.net.queues import QueueCreator
 
 
 class Owner(Protocol):
-    """Whose access it is: a connection, or a listener."""
+    """The connection or listener that an `Access` belongs to."""
 
     limits: NetLimits
-    #: Creates the queues that its clients name.
     queue_creator: QueueCreator
     identity: Identity | None
-    #: What has happened, for the numbers of the listener.
+    #: The listener's statistics counters.
     counts: Counter[tuple[str, str]]
 
     @property
     def peer(self) -> str:
-        """Its address, in words."""
-        ...
+        """The client's address."""
 
     @property
     def protocol(self) -> str:
-        """The name of the protocol, for dead letters."""
-        ...
+        """The protocol name."""
 
     @property
     def is_backpressured(self) -> bool:
-        """Whether it takes nothing unasked now."""
-        ...
+        """Whether deliveries are suspended."""
 
     def run_callback(self, call: Callable[[], object]) -> None:
-        """Make a call of the session's, if it is still there."""
-        ...
+        """Run a session callback, unless the session has ended."""
 
     def pass_result(self, then: Callable[[Any], object], result: object) -> None:
-        """Give the session an answer it waits for, if it is still there."""
-        ...
+        """Call `then(result)`, unless the session has ended."""
 
     def ops_changed(self) -> None:
-        """More or less is under way."""
-        ...
+        """Handle a change in the number of pending operations."""
 
 
 class _ClosedOwner:
@@ -91,15 +84,21 @@ class _ClosedOwner:
 
 
 T = TypeVar("T")
-#: Bytes of a message beside its body, as far as limits count them.
+#: Added to the body size when a put is counted against `pending_bytes`.
 _MESSAGE_OVERHEAD_BYTES = 64
 
 
 class Access(AliasOverrides):
-    """The queues as one client may use them. Names of queues are those of embedq.names.
+    """The broker API of a connection (`connection.broker`) or a listener (`site.broker`).
 
-    `making`: of a listener's own access. All its clients share that, so that it has no limits of
-    one connection.
+    No method blocks. Each passes its result, or an `EmbedqError`, to the `then` callback. The
+    callback may run before the method returns, and never runs after the connection has closed.
+
+    Args:
+        network: The listener event loop.
+        owner: The connection or listener.
+        making: The queue creator of a listener's own access. If given, per-connection limits do
+            not apply.
     """
 
     def __init__(self, network: Network, owner: Owner, making: QueueCreator | None = None) -> None:
@@ -109,47 +108,50 @@ class Access(AliasOverrides):
         self._queue_creator = making or owner.queue_creator
         self.held: set[Delivery] = set()
         self.subscriptions: set[Subscription] = set()
-        #: Operations that have no answer yet, the puts among them, and the bytes of those.
+        #: Operations in flight, the puts among them, and the size of those puts.
         self.pending = self.pending_puts = self.pending_bytes = 0
-        #: Bytes that a body may have.
         self._max_body_bytes = min(owner.limits.message_bytes, network.backend.limits.body_bytes)
         self._counts = owner.counts
-        #: The client is gone: nothing is answered, and nobody waits for room.
+        #: Once set, no callbacks run and puts no longer wait for queue capacity.
         self.is_closed = False
 
     @property
     def admin(self) -> Office:
-        """Everything else that a host can be asked, with `call`: it blocks, so never here."""
+        """The broker's administration API. Its methods block, so run them with `call`."""
         return self._owner.queue_creator.admin
 
     @property
     def protocol(self) -> str:
-        """The name of the protocol."""
+        """The protocol name."""
         return self._owner.protocol
 
     @property
     def peer(self) -> str:
-        """The address of the client, in words."""
+        """The client's address."""
         return self._owner.peer
 
     def now_ms(self) -> int:
-        """Return the wall clock in milliseconds: for times in drafts."""
+        """Return the broker's wall-clock time in milliseconds since the epoch."""
         return self._network.backend.now_ms()
 
     def may(self, right: str, queue: str | None = None) -> bool:
-        """Whether the client may "put", "consume" or "manage". Nobody may before the login."""
+        """Return whether the client is logged in and may "put", "consume" or "manage"."""
         identity = self._owner.identity
         return identity is not None and identity.may(right, queue)
 
     def put(
         self, queue: str, draft: Draft, then: PutCallback | None = None, *, create: bool = True
     ) -> None:
-        """Store a message; `then` gets its receipt once it is durable, or the error.
+        """Store a message.
 
-        Puts of one turn of the loop, from all connections, are one commit; those of one client
-        into one queue keep their order. While a queue is full they wait, and with them the
-        reading of this connection. A draft that a client has a say in beyond its body ought to
-        be made by embedq.message.draft, which checks it.
+        All puts of one loop iteration share a commit. One client's puts to one queue keep their
+        order, also while they wait for capacity in a full queue.
+
+        Args:
+            queue: The queue name.
+            draft: The message. Build it with `embedq.message.draft` to validate client input.
+            then: Called with the receipt once the message is durable, or with the error.
+            create: Whether to create a missing queue.
         """
         size = len(draft.body)
         refusal = self._check_put(queue, size)
@@ -180,7 +182,7 @@ class Access(AliasOverrides):
         network.names.queue(queue, found, create=self._queue_creator if create else None)
 
     def put_done(self, then: PutCallback | None, result: Receipt | EmbedqError, size: int) -> None:
-        """A put is over; its bytes count no more."""
+        """Remove a finished put from the pending counts and report its result."""
         self.pending_puts -= 1
         self.pending_bytes -= size
         if self.is_closed and isinstance(result, EmbedqError):
@@ -190,7 +192,8 @@ class Access(AliasOverrides):
     def _check_put(self, queue: str, size: int) -> EmbedqError | None:
         if size > self._max_body_bytes:
             return LimitExceeded(
-                f"queue {queue!r}: a body of {size} bytes is more than message_bytes={self._max_body_bytes}",
+                f"queue {queue!r}: body of {size} bytes exceeds "
+                f"message_bytes={self._max_body_bytes}",
                 limit="message_bytes",
             )
         return self._check_right("put", queue)
@@ -199,17 +202,17 @@ class Access(AliasOverrides):
         if self.may(right, queue):
             return None
         identity = self._owner.identity
-        who = "a client that has not logged in" if identity is None else repr(identity.name)
-        return NotAllowed(f"{who} may not {right} in queue {queue!r}")
+        who = "an unauthenticated client" if identity is None else repr(identity.name)
+        return NotAllowed(f"{who} does not have the {right!r} right for queue {queue!r}")
 
     @property
     def capacity(self) -> int:
-        """How many more deliveries it may hold."""
+        """The number of additional deliveries that the client may hold."""
         return sys.maxsize if self._is_shared else self._owner.limits.unacked - len(self.held)
 
     @property
     def is_backpressured(self) -> bool:
-        """Whether it gets nothing unasked now."""
+        """Whether deliveries are suspended because the client reads too slowly."""
         return self._owner.is_backpressured
 
     def subscribe(
@@ -223,11 +226,19 @@ class Access(AliasOverrides):
         create: bool = True,
         failed: Callable[[EmbedqError], object] | None = None,
     ) -> Subscription:
-        """Get messages of a group as they come, each with a call of `deliver`.
+        """Subscribe to a consumer group. Its subscriptions are served round-robin.
 
-        `window`: how many may be held unsettled; `credit`: how many come at all until it is set
-        again. Both can be changed at any time. Subscriptions of a group take turns. `failed` is
-        called if the queue cannot be had, or its group is removed: then it is closed.
+        Args:
+            queue: The queue name.
+            deliver: Called with each delivery.
+            group: The consumer group.
+            window: The maximum number of unsettled deliveries.
+            credit: The total number of deliveries, until the credit is set again.
+            create: Whether to create a missing queue.
+            failed: Called if an error closes the subscription, such as removal of the group.
+
+        Returns:
+            The subscription. Its `window` and `credit` can be changed at any time.
         """
         if self._is_shared and window is None:
             window = self._owner.limits.unacked
@@ -235,7 +246,7 @@ class Access(AliasOverrides):
         refusal = self._check_right("consume", queue)
         limit = self._owner.limits.subscriptions
         if len(self.subscriptions) >= limit and not self._is_shared:
-            text = f"one connection may have subscriptions={limit}"
+            text = f"connection has reached the limit subscriptions={limit}"
             refusal = refusal or NotAllowed(text, limit="subscriptions")
         self.subscriptions.add(subscription)
 
@@ -263,9 +274,14 @@ class Access(AliasOverrides):
         group: str = "default",
         create: bool = False,
     ) -> None:
-        """Get what is there now, at most so many, without waiting; `then` gets a list.
+        """Claim messages that are ready now, without waiting for more.
 
-        They are held like others, and count for no window.
+        Args:
+            queue: The queue name.
+            most: The maximum number of messages. They count against no subscription window.
+            then: Called with a list of deliveries, which may be empty, or with the error.
+            group: The consumer group.
+            create: Whether to create a missing queue.
         """
         refusal = self._check_right("consume", queue)
         self._begin()
@@ -301,10 +317,17 @@ class Access(AliasOverrides):
         *,
         group: str = "default",
     ) -> None:
-        """Settle a message by its id, whoever holds it, and if nobody does (UnknownMessage).
+        """Settle a message by id, whether or not a client holds it.
 
-        Whose delivery it was gets its slot back. Costs no commit of its own while a client of a
-        listener of this process holds the message.
+        If a client of this process holds it, the settlement is batched with others and frees that
+        client's window slot.
+
+        Args:
+            queue: The queue name.
+            message_id: The message id.
+            ending: The disposition. The default is an ack.
+            then: Called with None once durable, or with an error such as `UnknownMessage`.
+            group: The consumer group.
         """
         network = self._network
         refusal = self._check_right("consume", queue)
@@ -327,7 +350,7 @@ class Access(AliasOverrides):
                 delivery.settle(ending, settled)
                 return
             admin = network.backend.office
-            network.call(lambda: settle_unheld(admin, queue, group, seq, ending), settled)
+            network.call(lambda: _settle_unheld(admin, queue, group, seq, ending), settled)
 
         if refusal is not None:
             network.soon(partial(found, refusal))
@@ -335,9 +358,12 @@ class Access(AliasOverrides):
             network.names.group(queue, group, found, create=None)
 
     def find(self, queue: str, group: str, then: Callable[[EmbedqError | None], object]) -> None:
-        """Tell whether a group is there, and make none: `then` gets None, or what is not found.
+        """Check that a group exists, without creating it. Successful lookups are cached.
 
-        Until it is removed, or the connection has ended, asking again costs nothing.
+        Args:
+            queue: The queue name.
+            group: The consumer group.
+            then: Called with None, or with an error such as `GroupNotFound`.
         """
         refusal = self._check_right("consume", queue)
         self._begin()
@@ -353,7 +379,13 @@ class Access(AliasOverrides):
     def remove_group(
         self, queue: str, group: str, then: Callable[[EmbedqError | None], object] | None = None
     ) -> None:
-        """Remove a group: its subscriptions fail, and what only it waited for leaves."""
+        """Remove a group, fail its subscriptions and delete messages no other group needs.
+
+        Args:
+            queue: The queue name.
+            group: The consumer group.
+            then: Called with None or the error.
+        """
         network, admin = self._network, self.admin
 
         def removed(error: EmbedqError | None) -> None:
@@ -369,7 +401,13 @@ class Access(AliasOverrides):
         then: Callable[[EmbedqError | None], object] | None = None,
         **changes: object,
     ) -> None:
-        """Create a queue, or change those of its settings that are named (QueuePolicy)."""
+        """Create a queue or change its settings.
+
+        Args:
+            queue: The queue name.
+            then: Called with None or the error.
+            **changes: The `QueuePolicy` fields to set.
+        """
         making = self._queue_creator
 
         def make() -> None:
@@ -385,9 +423,13 @@ class Access(AliasOverrides):
         right: str | None = None,
         queue: str | None = None,
     ) -> None:
-        """Call what blocks (`admin`) on another thread; `then` gets what it returns or raises.
+        """Run a blocking function, such as an `admin` method, in a worker thread.
 
-        `right`: what the client must be allowed to do.
+        Args:
+            function: The function to run.
+            then: Called on the loop with the return value or the error.
+            right: A right that the client must have.
+            queue: The queue for which it must have that right.
         """
         refusal = None if right is None else self._check_right(right, queue)
         self._begin()
@@ -402,7 +444,7 @@ class Access(AliasOverrides):
 
     @property
     def is_busy(self) -> bool:
-        """Whether something is held, waited for or under way: then it is not idle."""
+        """Whether there are pending operations, held deliveries or subscriptions."""
         return bool(self.pending or self.held or self.subscriptions)
 
     def _begin(self) -> None:
@@ -416,31 +458,31 @@ class Access(AliasOverrides):
         self._owner.ops_changed()
 
     def dispatch(self, subscription: Subscription, delivery: Delivery) -> None:
-        """Give a delivery to the session; one that nobody takes goes back."""
+        """Pass a delivery to the session, or release it if the connection has closed."""
         if self.is_closed:
             delivery.release()
         else:
             self._owner.run_callback(lambda: subscription.run_deliver(delivery))
 
     def subscription_failed(self, subscription: Subscription, error: EmbedqError) -> None:
-        """Tell that a subscription gets nothing any more."""
+        """Notify the session that an error closed a subscription."""
         failed = subscription.failed
         if failed is not None and not self.is_closed:
             self._owner.run_callback(lambda: failed(error))
 
     def wake_dispatchers(self) -> None:
-        """It takes messages again."""
+        """Resume deliveries to all subscriptions."""
         for subscription in self.subscriptions:
             if subscription.dispatcher is not None:
                 subscription.dispatcher.wake()
 
     def end_subscriptions(self) -> None:
-        """Get nothing more."""
+        """Close all subscriptions. Held deliveries stay leased."""
         for subscription in list(self.subscriptions):
             subscription.close()
 
     def close(self) -> None:
-        """The client is gone: what it holds is released, and its puts wait for no room."""
+        """Close all subscriptions, release held deliveries and cancel blocked puts."""
         self.is_closed = True
         for subscription in list(self.subscriptions):
             subscription.close()
@@ -458,15 +500,15 @@ class Access(AliasOverrides):
     unclogged = wake_dispatchers  # Compatibility alias (0.1.0).
 
 
-def settle_unheld(admin: Office, queue: str, group: str, seq: int, ending: Ending) -> None:
-    """Settle it on another thread than the loop's. Raises what Office.settle_by_id does."""
+def _settle_unheld(admin: Office, queue: str, group: str, seq: int, ending: Ending) -> None:
+    """Settle a message that no client of this process holds. Blocks."""
     action, why = _action_and_detail(ending)
     by = (ending.by,) if isinstance(ending, Rejected) else ()
     admin.settle_by_id(queue, group, seq, action, why, *by)
 
 
 def _action_and_detail(ending: Ending) -> tuple[str, str]:
-    """Return an ending as the admin takes it."""
+    """Convert a disposition to the arguments of `Admin.settle_by_id`."""
     if ending == DONE:
         return "ack", ""
     if isinstance(ending, Rejected):

@@ -1,4 +1,12 @@
-"""X."""
+"""Client authentication with token files, user files or application callbacks.
+
+Auth files are reloaded when they change. Blank lines and lines that start with # are ignored:
+
+    tokens:  name token
+    users:   name scrypt$n$r$p$salt$hash        (written by `embedq users add`)
+
+A name may be followed by its rights in brackets: `anna[put,consume]`.
+"""
 
 from __future__ import annotations
 
@@ -19,32 +27,45 @@ from dataclasses import dataclass, field
 from pathlib import Path
 from typing import Final, Protocol
 
-from embedq.errors import InsecurePermissions, InvalidOption, shown
+from embedq.errors import InsecurePermissions, InvalidOption, short_repr
+from embedq.textfile import expand_path, read_text
+
+_log = logging.getLogger("embedq.net")
 
 
 @dataclass(frozen=True, slots=True)
 class Identity:
-    """Who a client is. `rights`: of "put", "consume", "manage"; `queues`: None is all of them."""
+    """An authenticated client.
+
+    Attributes:
+        name: The user name.
+        rights: Any of "put", "consume" and "manage".
+        queues: The queues that the rights apply to, or None for all.
+    """
 
     name: str
     rights: frozenset[str] = frozenset({"put", "consume", "manage"})
     queues: frozenset[str] | None = None
 
     def may(self, right: str, queue: str | None = None) -> bool:
-        """Whether the client may do this to a queue."""
+        """Return whether the client has a right, optionally for a specific queue."""
         known = self.queues is None or queue is None or queue in self.queues
         return known and right in self.rights
 
 
-#: Whoever can connect, where nobody asks.
+#: The anonymous identity, with all rights, used by listeners without authentication.
 ANYBODY: Final = Identity("")
 
 
 @dataclass(frozen=True, slots=True)
 class Credentials:
-    """What a client says to prove who it is: a token, or a user and a password.
+    """The credentials that a client presented.
 
-    `proves`: for protocols that sign instead: whether a secret made the signature for the name.
+    Attributes:
+        name: The user name. Empty for a token.
+        secret: The password or token.
+        proves: For protocols that sign requests, a function that returns whether a given secret
+            produced the signature.
     """
 
     name: str = ""
@@ -53,36 +74,37 @@ class Credentials:
 
 
 class Authenticator(Protocol):
-    """Says who a client is. See embedq.net.auth for those that read files."""
+    """The interface of objects passed to `listen(auth=...)`."""
 
     def identify(self, credentials: Credentials) -> Identity | Awaitable[Identity | None] | None:
-        """Return who this is, None for nobody.
+        """Return the client's identity, or None to reject it.
 
-        Called on a thread of its own; a coroutine is awaited on the loop.
+        Runs in a separate thread. An awaitable result is awaited on the listener loop.
         """
-        ...
 
 
 RIGHTS: Final = frozenset({"put", "consume", "manage"})
 _NAME: Final = re.compile(r"([^\s\[\]#:]{1,255})(?:\[([a-z,]*)\])?")
 _N, _R, _P, _SALT, _LENGTH = 1 << 14, 8, 1, 16, 32
+_MAX_FILE_BYTES: Final = 64 << 20
 _SCRYPT_MAX_MEMORY: Final = 64 << 20
-#: What to do about a file that is refused.
 _FORMAT_HINT: Final = (
-    "`embedq users add {path} NAME` writes users; tokens are a name and a token on a line"
+    "add users with `embedq users add {path} NAME`; a token file has one 'NAME TOKEN' per line"
 )
-_RIGHTS_HINT: Final = f"rights are {', '.join(sorted(RIGHTS))}, as in anna[put,consume]"
+_RIGHTS_HINT: Final = (
+    f"valid rights are {', '.join(sorted(RIGHTS))}, for example anna[put,consume]"
+)
 
 
-#: Says what is wrong with a secret: gets the place of its line, its name and itself.
+#: Validates a secret. Called with the location in the file, the name and the secret.
 SecretCheck = Callable[[str, str, str], None]
 
 
 class _SecretsFile:
-    """A file of names and secrets, read again when it has changed."""
+    """A file of names and secrets that is reloaded when it changes."""
 
     def __init__(self, path: str | os.PathLike[str], check: SecretCheck | None = None) -> None:
-        self._path = Path(path)
+        self._path = expand_path(path)
         self._check = check
         self._lock = threading.Lock()
         self._version: tuple[int, int, int] | None = None
@@ -90,19 +112,19 @@ class _SecretsFile:
         self.entries()
 
     def entries(self) -> Mapping[str, tuple[Identity, str]]:
-        """Return what is in it. Raises InvalidOption, InsecurePermissions."""
+        """Return the current entries. Raises InvalidOption or InsecurePermissions."""
         with self._lock:
             try:
                 found = self._path.stat()
             except OSError as error:
                 raise _unreadable(self._path, error.strerror) from error
             if not stat.S_ISREG(found.st_mode):
-                raise _unreadable(self._path, "it is no file")
+                raise _unreadable(self._path, "not a regular file")
             version = (found.st_mtime_ns, found.st_size, found.st_ino)
             if version != self._version:
                 if found.st_mode & (stat.S_IRWXG | stat.S_IRWXO):
                     raise InsecurePermissions(
-                        f"{self._path} holds secrets, and others than its owner may read it",
+                        f"auth file '{self._path}' must be accessible only to its owner",
                         hint=f"chmod 600 {self._path}",
                     )
                 self._entries = _parse(self._path, self._check)
@@ -112,7 +134,7 @@ class _SecretsFile:
 
 def _unreadable(path: Path, reason: str | None) -> InvalidOption:
     return InvalidOption(
-        f"auth: {path} cannot be read: {reason}",
+        f"cannot read auth file '{path}': {reason}",
         hint=_FORMAT_HINT.format(path=path),
         argument="auth",
     )
@@ -120,101 +142,120 @@ def _unreadable(path: Path, reason: str | None) -> InvalidOption:
 
 def _invalid_line(path: Path, number: int, reason: str, hint: str = _FORMAT_HINT) -> InvalidOption:
     return InvalidOption(
-        f"auth: {path}, line {number}{reason}", hint=hint.format(path=path), argument="auth"
+        f"auth file '{path}', line {number}: {reason}",
+        hint=hint.format(path=path),
+        argument="auth",
     )
+
+
+def _read_lines(path: Path) -> list[str]:
+    try:
+        return read_text(path, "auth file", max_bytes=_MAX_FILE_BYTES).splitlines()
+    except InvalidOption as error:
+        raise InvalidOption(error.message, hint=error.hint, argument="auth") from error
 
 
 def _parse(path: Path, check: SecretCheck | None = None) -> dict[str, tuple[Identity, str]]:
     entries: dict[str, tuple[Identity, str]] = {}
-    try:
-        text = path.read_text("utf-8")
-    except OSError as error:
-        raise _unreadable(path, error.strerror) from error
-    except UnicodeDecodeError as error:
-        raise _unreadable(path, f"it is no text: {error}") from error
-    for number, line in enumerate(text.splitlines(), 1):
+    for number, line in enumerate(_read_lines(path), 1):
         words = line.split()
         if not words or words[0].startswith("#"):
             continue
         match = _NAME.fullmatch(words[0])
         if match is None or len(words) != 2:  # noqa: PLR2004  # a name and a secret
-            raise _invalid_line(path, number, ", is no name with a secret")
+            raise _invalid_line(path, number, "expected a name and a secret")
         rights = RIGHTS if match[2] is None else frozenset(match[2].split(",")) - {""}
         if not rights <= RIGHTS:
-            wrong = ", ".join(sorted(rights - RIGHTS))
-            raise _invalid_line(path, number, f": there is no right {wrong}", _RIGHTS_HINT)
+            unknown = ", ".join(sorted(rights - RIGHTS))
+            raise _invalid_line(path, number, f"unknown right {unknown}", _RIGHTS_HINT)
         if match[1] in entries:
             raise _invalid_line(
-                path, number, f": {match[1]!r} is there twice", "leave one line of it"
+                path, number, f"duplicate name {match[1]!r}", "remove one of the lines"
             )
         if check is not None:
-            check(f"auth: {path}, line {number}", match[1], words[1])
+            check(f"auth file '{path}', line {number}", match[1], words[1])
         entries[match[1]] = (Identity(match[1], rights), words[1])
     return entries
 
 
 class TokenFile:
-    """Clients with a token each; the token alone says who it is."""
+    """Authenticates clients by token.
+
+    Args:
+        path: A file with one `name token` per line. It is reloaded when it changes.
+
+    Raises:
+        InvalidOption: The file is unreadable or malformed.
+        InsecurePermissions: Other users have access to the file.
+    """
 
     def __init__(self, path: str | os.PathLike[str]) -> None:
         self._file = _SecretsFile(path)
 
     def identify(self, credentials: Credentials) -> Identity | None:
-        """Return whose token it is. All are compared, so that the time tells nothing."""
+        """Return the token's owner, or None. Compares all tokens, to prevent timing attacks."""
         found = None
         for identity, token in self._file.entries().values():
             if credentials.proves is not None:
-                # A name is no secret; a signature is checked with the secret of its name only.
+                # Names are not secret, so only the named user's token needs to be tried.
                 named = hmac.compare_digest(credentials.name.encode(), identity.name.encode())
-                right = named and credentials.proves(token.encode())
+                matches = named and credentials.proves(token.encode())
             else:
-                right = hmac.compare_digest(credentials.secret, token.encode())
-            if right:
+                matches = hmac.compare_digest(credentials.secret, token.encode())
+            if matches:
                 found = identity
         return found
 
 
 class UsersFile:
-    """Users with a password each, of which the file has hashes only."""
+    """Authenticates clients by user name and password.
+
+    Args:
+        path: A file of password hashes from `embedq users add`. It is reloaded when it changes.
+
+    Raises:
+        InvalidOption: The file is unreadable or malformed.
+        InsecurePermissions: Other users have access to the file.
+    """
 
     def __init__(self, path: str | os.PathLike[str]) -> None:
         self._file = _SecretsFile(path, _check_hash)
-        # What a name that nobody has is compared with: it costs as much as any other.
+        # Checked for unknown names, so that timing does not reveal which names exist.
         self._dummy_hash = hash_password(secrets.token_bytes(_SALT))
 
     def identify(self, credentials: Credentials) -> Identity | None:
-        """Return the user, if the password is right. A signature cannot be checked with hashes."""
+        """Return the user if the password matches. Hashes cannot verify request signatures."""
         identity, stored = self._file.entries().get(credentials.name, (None, self._dummy_hash))
-        right = check_password(credentials.secret, stored)
-        return identity if right else None
+        matches = check_password(credentials.secret, stored)
+        return identity if matches else None
 
 
 def _check_hash(location: str, name: str, stored: str) -> None:
-    """Refuse a password as it is: it would let nobody in, and lie there for all to read."""
+    """Reject a plaintext password, which would never match."""
     if not stored.startswith("scrypt$"):
         raise InvalidOption(
-            f"{location}: what {name!r} has is no hash of a password",
-            hint=f"write the line with `embedq users add FILE {name}`",
+            f"{location}: expected a password hash for {name!r}",
+            hint=f"set the password with `embedq users add FILE {name}`",
             argument="auth",
         )
 
 
 def hash_password(password: bytes) -> str:
-    """Return what a users file keeps of a password (scrypt, 16 MiB, some 50 ms)."""
+    """Return the salted scrypt hash of a password. Uses 16 MiB of memory."""
     salt = secrets.token_bytes(_SALT)
     digest = _scrypt(password, salt, _N, _R, _P)
     return f"scrypt${_N}${_R}${_P}${_base64(salt)}${_base64(digest)}"
 
 
 def check_password(password: bytes, stored: str) -> bool:
-    """Whether it is the password of a hash. A hash that cannot be read is nobody's."""
+    """Return whether a password matches a hash. A malformed hash matches nothing."""
     try:
         kind, n, r, p, salt, digest = stored.split("$")
-        right = base64.b64decode(digest, validate=True)
+        expected = base64.b64decode(digest, validate=True)
         actual = _scrypt(password, base64.b64decode(salt, validate=True), int(n), int(r), int(p))
     except ValueError:
         return False
-    return kind == "scrypt" and len(right) == _LENGTH and hmac.compare_digest(right, actual)
+    return kind == "scrypt" and len(expected) == _LENGTH and hmac.compare_digest(expected, actual)
 
 
 def _scrypt(password: bytes, salt: bytes, n: int, r: int, p: int) -> bytes:
@@ -230,15 +271,19 @@ def _base64(data: bytes) -> str:
 def change_user(
     path: str | os.PathLike[str], name: str, password: bytes | None, rights: str | None = None
 ) -> bool:
-    """Add a user to a file or give it a new password; None removes it. False: nobody to remove.
+    """Add or update a user, or remove it if `password` is None.
 
-    The file is replaced in one step, readable by its owner only. Raises InvalidOption.
+    The file is replaced atomically and gets mode 0600. Returns False if the user to remove does
+    not exist. Raises InvalidOption for an invalid name, right or file.
     """
-    location = Path(path)
+    location = expand_path(path)
     written = name if rights is None else f"{name}[{rights}]"
     if _NAME.fullmatch(written) is None:
-        raise InvalidOption(f"{name!r} is no name of a user", hint="no spaces, #, : or brackets")
-    lines = location.read_text("utf-8").splitlines() if location.exists() else []
+        raise InvalidOption(
+            f"invalid user name {written!r}",
+            hint="use 1 to 255 characters other than whitespace, #, : and brackets",
+        )
+    lines = _read_lines(location) if location.exists() else []
     kept = [line for line in lines if _name_of(line) != name]
     found = len(kept) < len(lines)
     if password is not None:
@@ -267,16 +312,13 @@ def _name_of(line: str) -> str | None:
 
 
 class FunctionAuthenticator:
-    """A function of the application's: it gets Credentials, returns an Identity, a name, or None.
-
-    It may be a coroutine function, and is called on another thread if it is not.
-    """
+    """Adapts a function that maps `Credentials` to an `Identity`, a user name or None."""
 
     def __init__(self, function: Callable[[Credentials], object]) -> None:
         self._function = function
 
     def identify(self, credentials: Credentials) -> Identity | Awaitable[Identity | None] | None:
-        """Ask it."""
+        """Call the function, which may be a coroutine function."""
         found = self._function(credentials)
         if inspect.isawaitable(found):
             return self._await_identity(found)
@@ -293,27 +335,26 @@ def _identity(found: object) -> Identity | None:
 
 
 def authenticator(given: object) -> Authenticator | None:
-    """Return what `auth=` means: an Authenticator, or a function. Raises InvalidOption."""
+    """Convert the `auth=` argument to an Authenticator. Raises InvalidOption."""
     if given is None:
         return None
     if callable(getattr(given, "identify", None)):
-        return given  # type: ignore[return-value]  # it has the one method
+        return given  # type: ignore[return-value]  # checked above
     if callable(given):
         return FunctionAuthenticator(given)
     raise InvalidOption(
-        f"auth={shown(given)} is neither a TokenFile, a UsersFile, nor a function of Credentials",
-        hint="all three are in embedq.net",
+        f"auth must be a TokenFile, a UsersFile or a function, got {short_repr(given)}",
+        hint="import TokenFile or UsersFile from embedq.net, or pass a function of Credentials",
         argument="auth",
     )
 
 
-_log = logging.getLogger("embedq.net")
-#: Logins that are checked at once: a check of a password takes memory, and is what a flood wants.
+#: Per listener. Bounds the memory that a flood of logins can use for password hashing.
 _MAX_CONCURRENT_LOGINS: Final = 4
 
 
 class LoginRunner:
-    """Asks an authenticator. Belongs to the loop's thread."""
+    """Runs an authenticator with bounded concurrency. Use it only on the listener thread."""
 
     def __init__(self, auth: Authenticator) -> None:
         self._auth = auth
@@ -322,21 +363,21 @@ class LoginRunner:
     async def authenticate(
         self, credentials: Credentials, then: Callable[[Identity | None], object]
     ) -> None:
-        """Ask who somebody is. Whoever cancels this waits no longer, though a thread may."""
+        """Pass the identity, or None, to `then`. Cancelling does not stop a running thread."""
         try:
             found = await self._identify_in_thread(credentials)
             if inspect.isawaitable(found):
                 found = await found
-        except (Exception, SystemExit):  # noqa: BLE001  # what cannot be checked is not let in
-            _log.exception("an authentication provider failed; the client is refused")
+        except (Exception, SystemExit):  # noqa: BLE001  # fail closed
+            _log.exception("the authenticator raised an exception; rejecting the client")
             found = None
         then(found if isinstance(found, Identity) else None)
 
     async def _identify_in_thread(self, credentials: Credentials) -> object:
-        """Call it on a thread of its own. Its place is free when it returns, not before.
+        """Run the authenticator in a new thread, which occupies a slot until it returns.
 
-        Those of the loop's pool are also needed to look up queues, and the loop cannot end
-        before they do.
+        The authenticator may block indefinitely, so it must not use the loop's executor: queue
+        lookups need that, and closing the loop waits for it.
         """
         await self._slots.acquire()
         loop = asyncio.get_running_loop()
@@ -358,7 +399,7 @@ class LoginRunner:
                 found = self._auth.identify(credentials)
             except (Exception, SystemExit) as raised:  # noqa: BLE001  # logged on the loop
                 error = raised
-            with suppress(RuntimeError):  # the loop has ended meanwhile
+            with suppress(RuntimeError):  # the loop is closed
                 loop.call_soon_threadsafe(complete, found, error)
 
         try:

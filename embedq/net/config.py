@@ -1,4 +1,4 @@
-"""X."""
+"""Listener configuration: URLs, transport options and address allow lists."""
 
 from __future__ import annotations
 
@@ -9,7 +9,7 @@ from typing import Final
 from urllib.parse import parse_qsl, unquote, urlsplit
 
 from embedq.clock import parse_duration
-from embedq.errors import InvalidOption, shown
+from embedq.errors import InvalidOption, short_repr
 
 _UNIX: Final = "+unix"
 _DEFAULT_HOST: Final = "127.0.0.1"
@@ -19,9 +19,10 @@ _UNIX_EXAMPLE: Final = "sspq+unix:///run/sspq.sock?queue=orders"
 
 @dataclass(frozen=True, slots=True)
 class Endpoint:
-    """Where a listener listens. `path`: a Unix socket; then host and port mean nothing.
+    """A parsed listener URL.
 
-    `port` None is the protocol's own, 0 one that is free.
+    If `path` is set, it names a Unix socket and `host` and `port` are unused. A `port` of None
+    means the protocol's default, and 0 means any free port.
     """
 
     transport: str
@@ -31,7 +32,7 @@ class Endpoint:
     options: Mapping[str, str]
 
     def url(self, address: tuple[str, int] | str) -> str:
-        """Return the URL of where it listens."""
+        """Return the URL of a bound address."""
         if isinstance(address, str):
             return f"{self.transport}{_UNIX}://{address}"
         host, port = address
@@ -39,9 +40,9 @@ class Endpoint:
 
 
 def parse_url(url: str) -> Endpoint:
-    """Return what a URL says. Raises InvalidOption, which names the part at fault."""
+    """Parse a listener URL. Raises InvalidOption."""
     if not isinstance(url, str):
-        raise _invalid_url(url, "it is a text such as 'sspq://127.0.0.1:8888'")
+        raise _invalid_url(url, "expected a string")
     try:
         parts = urlsplit(url)
         port = parts.port
@@ -49,48 +50,48 @@ def parse_url(url: str) -> Endpoint:
         raise _invalid_url(url, str(error)) from None
     scheme = parts.scheme
     if not scheme or "//" not in url:
-        raise _invalid_url(url, "it begins with a protocol and '://'")
+        raise _invalid_url(url, "expected a protocol name followed by '://'")
     if parts.fragment or parts.username is not None or parts.password is not None:
-        raise _invalid_url(url, "it has no user and no '#'")
+        raise _invalid_url(url, "credentials and '#' are not allowed")
     options = _parse_query(url, parts.query)
     is_unix = scheme.endswith(_UNIX)
     path = unquote(parts.path) if is_unix else options.pop("unix", None)
     if not is_unix and path is not None and (parts.netloc or port is not None):
-        raise _invalid_url(url, "it has an address and the path of a Unix socket")
+        raise _invalid_url(url, "expected either a host or a Unix socket path, got both")
     if is_unix and parts.netloc:
-        raise _invalid_url(url, "the path of a Unix socket follows three slashes", _UNIX_EXAMPLE)
+        raise _invalid_url(url, "expected three slashes before a Unix socket path", _UNIX_EXAMPLE)
     if path == "" or (is_unix and path == "/"):
-        raise _invalid_url(url, "the path of the Unix socket is missing", _UNIX_EXAMPLE)
+        raise _invalid_url(url, "the Unix socket path is missing", _UNIX_EXAMPLE)
     if not is_unix and parts.path not in ("", "/"):
-        raise _invalid_url(url, f"a path ({parts.path}) means nothing here")
+        raise _invalid_url(url, f"unexpected path {parts.path!r}")
     _check_bindable(url, parts.hostname or _DEFAULT_HOST, path)
     name = scheme.removesuffix(_UNIX)
     return Endpoint(name, parts.hostname or _DEFAULT_HOST, port, path, options)
 
 
 def _check_bindable(url: str, host: str, path: str | None) -> None:
-    """Refuse what the socket module would refuse in its own words."""
+    """Reject values for which the socket module would raise an obscure error."""
     if path is not None and "\0" in path:
-        raise _invalid_url(url, "the path of a Unix socket has no zero byte", _UNIX_EXAMPLE)
+        raise _invalid_url(url, "the Unix socket path contains a NUL byte", _UNIX_EXAMPLE)
     try:
         host.encode("idna")
     except UnicodeError:
-        raise _invalid_url(url, f"{shown(host)} is no name of a host") from None
+        raise _invalid_url(url, f"{short_repr(host)} is not a valid host name") from None
 
 
 def _parse_query(url: str, query: str) -> dict[str, str]:
     options: dict[str, str] = {}
     for name, value in parse_qsl(query, keep_blank_values=True):
         if name in options:
-            raise _invalid_url(url, f"the option {name!r} is there twice")
+            raise _invalid_url(url, f"duplicate option {name!r}")
         options[name] = value
     return options
 
 
 def _invalid_url(url: object, reason: str, example: str = _EXAMPLE) -> InvalidOption:
     return InvalidOption(
-        f"the listener address {shown(url, 80)} cannot be used: {reason}",
-        hint=f"write for example '{example}'",
+        f"invalid listener URL {short_repr(url, 80)}: {reason}",
+        hint=f"use a URL such as '{example}'",
         argument="url",
     )
 
@@ -100,10 +101,13 @@ _FALSE = frozenset({"0", "false", "no", "off"})
 
 
 class Options:
-    """Options by name: texts from a URL, or values from a call or a file.
+    """Typed access to the options of a listener.
 
-    Every method takes the name and the value that holds if nothing is given, and raises
-    InvalidOption for a value that cannot be meant.
+    Each getter takes the option name and a default, and raises `InvalidOption` for an invalid
+    value.
+
+    Args:
+        given: Strings from the URL, or values from keyword arguments or a configuration file.
     """
 
     def __init__(self, given: Mapping[str, object]) -> None:
@@ -111,36 +115,36 @@ class Options:
         self._known: dict[str, None] = {}
 
     def text(self, name: str, default: str | None = None) -> str | None:
-        """Return a text."""
+        """Return a non-empty string option."""
         value = self._get(name)
         if value is None:
             return default
         if not isinstance(value, str) or not value:
-            raise _invalid_value(name, value, "a text")
+            raise _invalid_value(name, value, "a non-empty string")
         return value
 
     def required(self, name: str, what: str) -> str:
-        """Return a text that has to be given; `what` says what it is."""
+        """Return a mandatory string option. `what` describes it in the error message."""
         value = self.text(name)
         if value is None:
             raise InvalidOption(
-                f"the listener needs {name}=, {what}", hint=f"add ?{name}=… to its URL"
+                f"missing listener option {name!r} ({what})", hint=f"add ?{name}=… to its URL"
             )
         return value
 
     def number(self, name: str, default: int, low: int, high: int) -> int:
-        """Return a whole number from `low` to `high`."""
+        """Return an integer option between `low` and `high` inclusive."""
         value = self._get(name)
         if value is None:
             return default
-        if isinstance(value, str) and value.isascii() and value.isdigit() and len(value) < 19:  # noqa: PLR2004  # what 64 bits hold
+        if isinstance(value, str) and value.isascii() and value.isdigit() and len(value) < 19:  # noqa: PLR2004  # fits in 64 bits
             value = int(value)
         if type(value) is not int or not low <= value <= high:
-            raise _invalid_value(name, value, f"a whole number from {low} to {high}")
+            raise _invalid_value(name, value, f"an integer from {low} to {high}")
         return value
 
     def flag(self, name: str, *, default: bool) -> bool:
-        """Return true or false; an option without a value is true."""
+        """Return a boolean option. An option without a value is true."""
         value = self._get(name)
         if value is None:
             return default
@@ -151,7 +155,7 @@ class Options:
         return value
 
     def choice(self, name: str, default: str, among: Collection[str]) -> str:
-        """Return one of the words of `among`."""
+        """Return an option whose value must be in `among`."""
         value = self._get(name)
         if value is None:
             return default
@@ -160,39 +164,39 @@ class Options:
         return value
 
     def seconds(self, name: str, default: float) -> float:
-        """Return a duration in seconds: "200ms", "30s", a number."""
+        """Return a duration option, such as "200ms" or 30, in seconds."""
         value = self._get(name)
         if value is None:
             return default
         if isinstance(value, str) and value.replace(".", "", 1).isdigit():
             value = float(value)
-        return parse_duration(value, name)  # type: ignore[arg-type]  # it checks
+        return parse_duration(value, name)  # type: ignore[arg-type]  # validates the type
 
     def _get(self, name: str) -> object:
         self._known[name] = None
         return self._given.get(name)
 
     def check_all_known(self) -> None:
-        """Raise InvalidOption for an option that nobody has asked for."""
+        """Raise InvalidOption if an option was given that the transport did not read."""
         unknown = [name for name in self._given if name not in self._known]
         if unknown:
             known = ", ".join(self._known) or "none"
             raise InvalidOption(
-                f"the listener has no option {shown(unknown[0])}",
-                hint=f"its options are: {known}",
+                f"unknown listener option {short_repr(unknown[0])}",
+                hint=f"valid options: {known}",
                 argument=unknown[0],
             )
 
 
 def _invalid_value(name: str, value: object, expected: str) -> InvalidOption:
-    return InvalidOption(f"{name}={shown(value)} is not {expected}", argument=name)
+    return InvalidOption(f"{name} must be {expected}, got {short_repr(value)}", argument=name)
 
 
 _Network = ipaddress.IPv4Network | ipaddress.IPv6Network
 
 
 class AllowList:
-    """Addresses such as "10.0.0.7" and networks such as "10.0.0.0/8" or "fd00::/8"."""
+    """The addresses ("10.0.0.7") and networks ("fd00::/8") that clients may connect from."""
 
     __slots__ = ("_networks",)
 
@@ -202,8 +206,8 @@ class AllowList:
             allowed = allowed.split(",")
         if not isinstance(allowed, Iterable):
             raise InvalidOption(
-                f"allow={shown(allowed)} is no list of addresses",
-                hint='write for example allow=["10.0.0.0/8"]',
+                f"allow must be a list of addresses, got {short_repr(allowed)}",
+                hint='use a list such as allow=["10.0.0.0/8"]',
                 argument="allow",
             )
         for text in allowed:
@@ -211,13 +215,13 @@ class AllowList:
                 self._networks.append(ipaddress.ip_network(text.strip()))
             except (ValueError, AttributeError) as error:
                 raise InvalidOption(
-                    f"allow: {shown(text)} is no address or network ({error})",
-                    hint='write for example allow=["10.0.0.0/8", "192.168.1.7"]',
+                    f"allow: invalid address or network {short_repr(text)} ({error})",
+                    hint='use a list such as allow=["10.0.0.0/8", "192.168.1.7"]',
                     argument="allow",
                 ) from None
 
     def has(self, host: str) -> bool:
-        """Whether a client may come from an address. A Unix socket has none, and is allowed."""
+        """Return whether an address is allowed. Unix socket clients (no address) always are."""
         if not host:
             return True
         try:
@@ -229,7 +233,7 @@ class AllowList:
 
 
 def is_loopback(host: str) -> bool:
-    """Whether only this machine can reach an address. A name is looked at as it is."""
+    """Return whether a host is "localhost" or a loopback address. Names are not resolved."""
     if host.lower() == "localhost":
         return True
     try:

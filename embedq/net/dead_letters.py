@@ -1,4 +1,9 @@
-"""X."""
+"""Delivers dead letters to network clients that confirm them one at a time.
+
+Which client holds a dead letter is tracked only in memory. The letter stays stored until it is
+confirmed, so it is available again after a restart. All of this runs on the listener thread,
+except for store queries.
+"""
 
 from __future__ import annotations
 
@@ -11,12 +16,12 @@ from embedq.errors import EmbedqError, QueueNotFound, UnknownMessage
 from embedq.net.network import Network
 from embedq.storage.rows import DeadRow
 
-#: Seconds after which an empty backend looks again, should it have heard of nothing.
+#: Fallback for a missed `dead` event while requests are waiting.
 _POLL_INTERVAL_S: Final = 1.0
 
 
 class HeldDeadLetter:
-    """A dead letter that one client holds, until it is removed or given back."""
+    """A dead letter reserved for one client until it is removed or released."""
 
     def __init__(self, dispatcher: DeadLetterDispatcher, row: DeadRow) -> None:
         self._dispatcher = dispatcher
@@ -30,20 +35,20 @@ class HeldDeadLetter:
         return self._dispatcher.id_of(self.seq)
 
     def remove(self, then: Callable[[EmbedqError | None], object] | None = None) -> None:
-        """The client is done with it: it is a dead letter no more. `then`: it is durable."""
+        """Delete the dead letter. `then` is called once that is durable."""
         if self._is_held:
             self._is_held = False
             self._dispatcher.remove(self, then)
 
     def release(self) -> None:
-        """Let others have it, behind all letters that are there now."""
+        """Make the dead letter available again, after all existing ones."""
         if self._is_held:
             self._is_held = False
             self._dispatcher.release(self.seq)
 
 
 class DeadLetterRequest:
-    """A client that waits for a letter."""
+    """A client's pending request for a dead letter."""
 
     def __init__(
         self, dispatcher: DeadLetterDispatcher, then: Callable[[HeldDeadLetter], object]
@@ -53,13 +58,13 @@ class DeadLetterRequest:
         self.is_open = True
 
     def cancel(self) -> None:
-        """It waits no more; no letter is spent on it."""
+        """Withdraw the request."""
         self.is_open = False
         self._dispatcher.unwatch_if_idle()
 
 
 class _Candidates(NamedTuple):
-    """What the store has: the next letter that nobody has had, and the first one given back."""
+    """A query result: the oldest undelivered letter and the first released one."""
 
     fresh: DeadRow | None = None
     released_seq: int | None = None
@@ -67,9 +72,9 @@ class _Candidates(NamedTuple):
 
 
 class DeadLetterDispatcher:
-    """Hands out the dead letters of one group, the oldest first. Use `dead_letter_dispatcher` to get it.
+    """Delivers the dead letters of one group, oldest first.
 
-    A letter that was given back comes after those that had died by then.
+    A released letter is ordered by its release time. Get instances from `dead_letter_dispatcher`.
     """
 
     def __init__(self, network: Network, queue: str, group: str) -> None:
@@ -77,18 +82,18 @@ class DeadLetterDispatcher:
         self._queue = queue
         self._group = group
         self._requests: deque[DeadLetterRequest] = deque()
-        self._released: deque[tuple[int, int]] = deque()  # (given back at, seq)
-        self._cursor = 0  # letters up to this number have been handed out
+        self._released: deque[tuple[int, int]] = deque()  # (release time, seq)
+        self._cursor = 0  # id of the last row delivered
         self._is_polling = False
-        self._notified = False  # of a letter, since the last look began
+        self._notified = False  # woken since the current query started
         self._cancel_watch: Callable[[], None] | None = None
 
     def id_of(self, seq: int) -> str:
-        """Return a message id."""
+        """Return the message id for a sequence number."""
         return self._network.backend.ids.encode(seq)
 
     def request(self, then: Callable[[HeldDeadLetter], object]) -> DeadLetterRequest:
-        """Wait for a letter: first come, first served. `then` gets it, held."""
+        """Call `then` with the next dead letter. Requests are served in order."""
         request = DeadLetterRequest(self, then)
         self._requests.append(request)
         self._poll()
@@ -97,7 +102,7 @@ class DeadLetterDispatcher:
     def remove(
         self, letter: HeldDeadLetter, then: Callable[[EmbedqError | None], object] | None
     ) -> None:
-        """Remove a letter; one that is gone already does not matter."""
+        """Delete a dead letter. It is not an error if it no longer exists."""
         admin = self._network.backend.office
         selection = Which((letter.id,), group=self._group)
 
@@ -113,7 +118,7 @@ class DeadLetterDispatcher:
         self._network.call(lambda: admin.purge_dead(self._queue, selection), done)
 
     def release(self, seq: int) -> None:
-        """Put a letter behind the others."""
+        """Queue a dead letter for redelivery."""
         self._released.append((self._network.backend.now_ms(), seq))
         self._poll()
 
@@ -123,13 +128,13 @@ class DeadLetterDispatcher:
         if self._next_request() is None:
             self._unwatch()
             return
-        self._watch()  # first, or what dies behind the look's back is heard by nobody
+        self._watch()  # before the query, so that a letter added during it is not missed
         self._is_polling, self._notified = True, False
         cursor, released_seq = self._cursor, self._released[0][1] if self._released else None
         self._network.call(lambda: self._query(cursor, released_seq), self._query_done)
 
     def _query(self, cursor: int, released_seq: int | None) -> _Candidates:
-        """Ask the store; on another thread."""
+        """Read the candidates from the store. Runs in a worker thread."""
         admin = self._network.backend.office
         try:
             info = admin.info(self._queue)
@@ -153,11 +158,11 @@ class DeadLetterDispatcher:
         request = self._next_request()
         if request is None:
             return
-        # What was given back before somebody looked is first in `_released`; more may have come since.
+        # `_released` only grew during the query, so its first entry is the one that was read.
         row = found.fresh
         if found.released_seq is not None and (row is None or self._released[0][0] < row.died):
             self._released.popleft()
-            row = found.released  # None: somebody else has removed it, or put it again
+            row = found.released  # None if it was purged or redriven in the meantime
             if row is None:
                 self._poll()
                 return
@@ -172,18 +177,18 @@ class DeadLetterDispatcher:
         self._poll()
 
     def _next_request(self) -> DeadLetterRequest | None:
-        """Return who is to have the next letter."""
+        """Return the oldest request that has not been cancelled."""
         while self._requests and not self._requests[0].is_open:
             self._requests.popleft()
         return self._requests[0] if self._requests else None
 
     def _poll_if_notified(self) -> None:
-        """There was nothing: look again if a message has died meanwhile, or else when one does."""
+        """After an empty result, query again if a letter may have been added since."""
         if self._notified:
             self._poll()
 
     def _watch(self) -> None:
-        """Look when a message dies, or after a while."""
+        """Schedule a query for the next `dead` event or the end of the poll interval."""
         network = self._network
         if self._cancel_watch is None:
             timer = network.timers.add(_POLL_INTERVAL_S, self._wake)
@@ -204,7 +209,7 @@ class DeadLetterDispatcher:
             self._poll()
 
     def unwatch_if_idle(self) -> None:
-        """Hear of no letters while nobody waits for one: the loop may end before the next."""
+        """Unsubscribe if no request is waiting, since the loop may stop before the next event."""
         if self._next_request() is None:
             self._unwatch()
 
@@ -217,9 +222,9 @@ class DeadLetterDispatcher:
 def dead_letter_dispatcher(
     network: Network, queue: str, group: str = "default"
 ) -> DeadLetterDispatcher:
-    """Return who hands out the dead letters of a group: one for all listeners of a broker."""
+    """Return the dispatcher for a group, which all listeners of a broker share."""
     dispatchers = network.shared.setdefault("dead letters", {})
-    assert isinstance(dispatchers, dict)  # noqa: S101  # the name is ours: no protocol can be called so
+    assert isinstance(dispatchers, dict)  # noqa: S101  # the key is not a valid protocol name
     found = dispatchers.get((queue, group))
     if found is None:
         found = dispatchers[queue, group] = DeadLetterDispatcher(network, queue, group)

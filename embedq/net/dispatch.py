@@ -1,8 +1,11 @@
-"""X."""
+"""Deliveries, subscriptions, and the dispatcher that connects them to a consumer group.
+
+One dispatcher serves all network clients of a group. It combines the settlements of one loop
+iteration and the next claim into one commit, and claims only what clients have capacity for.
+"""
 
 from __future__ import annotations
 
-from embedq.net.compat import AliasOverrides
 import asyncio
 from collections import deque
 from collections.abc import Callable, Coroutine, Mapping, Sequence
@@ -14,11 +17,12 @@ import msgspec
 from embedq.broker.endings import DONE, RELEASED, Ending, Failed, Rejected, Released
 from embedq.broker.leases import Lease
 from embedq.broker.port import DeskPort, GroupPort
-from embedq.errors import EmbedqError, GroupNotFound, StaleLease
+from embedq.errors import EmbedqError, GroupNotFound, NoHost, StaleLease
 from embedq.message import ErrorInfo
+from embedq.net.compat import AliasOverrides
 from embedq.net.errors import as_error, log_callback_error
 
-#: What came of a settlement: None, or why it changed nothing (StaleLease, what the store says).
+#: Called with None once a settlement is durable, or with an error such as StaleLease.
 SettleCallback = Callable[[EmbedqError | None], object]
 _decode_headers: Final = msgspec.msgpack.Decoder(dict[str, str]).decode
 
@@ -74,7 +78,7 @@ class DispatcherContext(Protocol):
 
 
 class Delivery(AliasOverrides):
-    """One message, held by a client until it is settled. Its lease is renewed meanwhile."""
+    """A message leased to a network client. The lease is renewed until it is settled."""
 
     __slots__ = ("_dispatcher", "holder", "is_settled", "lease", "subscription")
 
@@ -87,15 +91,15 @@ class Delivery(AliasOverrides):
     ) -> None:
         self._dispatcher = dispatcher
         self.lease = lease
-        #: Who holds it: the broker access of a connection, or of a listener.
+        #: The `Access` of the connection or listener that holds the delivery.
         self.holder = holder
-        #: Whose slot it takes; None: it was taken.
+        #: None if the delivery came from `Access.take`.
         self.subscription = subscription
         self.is_settled = False
 
     @property
     def body(self) -> bytes:
-        """The body."""
+        """The message body."""
         return self.lease.message.body
 
     @property
@@ -105,38 +109,38 @@ class Delivery(AliasOverrides):
 
     @property
     def seq(self) -> int:
-        """The message's number in the store."""
+        """The message's sequence number."""
         return self.lease.seq
 
     @property
     def queue(self) -> str:
-        """The name of its queue."""
+        """The queue name."""
         return self.lease.group.queue.name
 
     @property
     def attempt(self) -> int:
-        """Which delivery this is, the first is 1."""
+        """The attempt number, starting at 1."""
         return self.lease.attempt
 
     @property
     def max_attempts(self) -> int | None:
-        """How many there may be; None is endless."""
+        """The attempt limit, or None if there is none."""
         return self.lease.max_attempts or None
 
     @property
     def headers(self) -> Mapping[str, str]:
-        """The headers; none if they cannot be read."""
+        """The message headers. Empty if they cannot be decoded."""
         raw = self.lease.message.headers
         if raw is None:
             return {}
         try:
             return _decode_headers(raw)
         except (msgspec.MsgspecError, UnicodeDecodeError, TypeError):
-            return {}  # damage must not hide the message
+            return {}  # corrupt headers must not block the message
 
     @property
     def priority(self) -> int:
-        """0 to 9."""
+        """The priority, from 0 to 9."""
         return self.lease.message.priority
 
     @property
@@ -146,49 +150,52 @@ class Delivery(AliasOverrides):
 
     @property
     def put_at_ms(self) -> int:
-        """When it was put: milliseconds since 1970."""
+        """The put time in milliseconds since the epoch."""
         return self.lease.message.put_at
 
     @property
     def expires_at_ms(self) -> int | None:
-        """When it expires, in the same unit; None is never."""
+        """The expiry time in milliseconds since the epoch, or None."""
         return self.lease.message.expires
 
     @property
     def kind(self) -> int:
-        """What kind of body it is (embedq.payload)."""
+        """The body encoding, one of the constants in `embedq.payload`."""
         return self.lease.message.kind
 
     def forget_content(self) -> None:
-        """Keep neither body nor headers: it is held for a while, and then only settled."""
+        """Drop the body and headers to save memory. The delivery can still be settled."""
         self.lease.message = self.lease.message._replace(body=b"", headers=None)
 
     def detach(self) -> None:
-        """Nobody holds it any more: its slot and its place in what one may hold are free."""
+        """Remove the delivery from its holder and subscription, freeing their capacity."""
         holder = self.holder
         was_full = holder.capacity <= 0
         holder.held.discard(self)
         if self.subscription is not None:
             self.subscription.held.pop(self.seq, None)
         if was_full:
-            holder.wake_dispatchers()  # it may have waited for room in other queues
+            holder.wake_dispatchers()  # the `unacked` limit also blocked its other queues
 
     def move(self, subscription: Subscription) -> None:
-        """Let it belong to another client, that of a subscription: who claimed it may leave."""
+        """Transfer the delivery to another subscription, which may belong to another client."""
         self.detach()
         self.holder, self.subscription = subscription.access, subscription
         subscription.access.held.add(self)
         subscription.track(self)
 
     def settle(self, ending: Ending, then: SettleCallback | None = None) -> None:
-        """End it in some way (embedq.broker.endings); its slot is free at once.
+        """Settle the delivery and free its window slot immediately.
 
-        `then` is called when that is durable. A second settlement changes nothing.
+        Args:
+            ending: The disposition.
+            then: Called with None once the settlement is durable, or with the error. A second
+                settlement has no effect and reports `StaleLease`.
         """
         self._dispatcher.settle(self, ending, then)
 
     def ack(self, then: SettleCallback | None = None) -> None:
-        """Done: it is not delivered again."""
+        """Acknowledge the message. See `settle` for `then`."""
         self.settle(DONE, then)
 
     def nack(
@@ -199,27 +206,31 @@ class Delivery(AliasOverrides):
         tail: bool = False,
         then: SettleCallback | None = None,
     ) -> None:
-        """The attempt failed: again after a while, or behind all that wait; else dead.
+        """Fail this attempt. The message is retried, or dead-lettered after its last attempt.
 
-        `why`: the cause, which with protocol and peer is stored with the attempt.
+        Args:
+            why: The reason, stored together with the protocol and peer.
+            delay_s: Seconds until the retry.
+            tail: Whether to retry after all waiting messages.
+            then: See `settle`.
         """
         error = ErrorInfo.capped(self.holder.protocol, f"{self.holder.peer}: {why}")
         self.settle(Failed(error, delay_s, tail=tail), then)
 
     def reject(self, why: str, then: SettleCallback | None = None) -> None:
-        """Dead now, for a reason that also names protocol and peer."""
+        """Dead-letter the message, recording the reason `why`, the protocol and the peer."""
         holder = self.holder
         detail = f"{holder.protocol} {holder.peer}: {why}"
         self.settle(Rejected(detail=detail, by=holder.protocol), then)
 
     def release(self, then: SettleCallback | None = None) -> None:
-        """Give it back as if it had never been delivered."""
+        """Return the message to the queue without counting an attempt."""
         self.settle(RELEASED, then)
 
-    def auto_ack(self, gone: bool) -> None:  # noqa: FBT001 - what Connection.write says
-        """Auto-ack: `connection.write(data, delivery.auto_ack)` acks it once its bytes have left.
+    def auto_ack(self, gone: bool) -> None:  # noqa: FBT001  # a WriteCallback
+        """Ack the message if its bytes reached the kernel (`gone`), otherwise release it.
 
-        If they never will, it is released.
+        Use it as the write callback: `connection.write(data, delivery.auto_ack)`.
         """
         self.settle(DONE if gone else RELEASED)
 
@@ -227,12 +238,11 @@ class Delivery(AliasOverrides):
     let_go = detach  # Compatibility alias (0.1.0).
 
 
-#: What a take has brought.
 TakeResult = list[Delivery] | EmbedqError
 
 
 def pass_or_release(then: Callable[[TakeResult], object], result: TakeResult) -> None:
-    """Tell who took them. Of what that raises nobody keeps the messages."""
+    """Call `then(result)`, and release the deliveries if it raises."""
     try:
         then(result)
     except BaseException:
@@ -241,25 +251,23 @@ def pass_or_release(then: Callable[[TakeResult], object], result: TakeResult) ->
 
 
 def release_all(result: TakeResult) -> None:
-    """Give back what nobody takes."""
+    """Release the deliveries of a take, if there are any."""
     if not isinstance(result, EmbedqError):
         for delivery in result:
             delivery.release()
 
 
 _RETRY_DELAYS_S: Final = (0.05, 2.0)
-#: Messages in one claim: at first, and at most while bodies are small.
+#: The longest retry delay without a host, so that deliveries resume soon after a failover.
+_NO_HOST_DELAY_S: Final = 0.25
+#: Messages per claim.
 _INITIAL_CLAIM, _MAX_CLAIM = 16, 256
-#: Bytes of one claim from which on the next one is smaller, up to which it may be larger.
+#: Total body sizes of a claim at which the size of the next claim is adjusted.
 _SHRINK_ABOVE_BYTES, _GROW_BELOW_BYTES = 4 << 20, 1 << 20
 
 
 class Subscription(AliasOverrides):
-    """The interest of one client in a group. `deliver` is called for each message.
-
-    `window`: how many it may hold unsettled (None: the limit of a connection). `credit`: how many
-    more it may get at all, whatever it settles (None: no bound). Both can be set at any time.
-    """
+    """A client's subscription to a consumer group, as returned by `Access.subscribe`."""
 
     def __init__(
         self,
@@ -280,7 +288,7 @@ class Subscription(AliasOverrides):
 
     @property
     def window(self) -> int | None:
-        """How many messages it may hold."""
+        """The maximum number of unsettled deliveries, or None for the connection's limit."""
         return self._window
 
     @window.setter
@@ -290,7 +298,7 @@ class Subscription(AliasOverrides):
 
     @property
     def credit(self) -> int | None:
-        """How many more it may get."""
+        """The number of remaining deliveries, or None for no limit. Settling adds no credit."""
         return self._credit
 
     @credit.setter
@@ -300,7 +308,7 @@ class Subscription(AliasOverrides):
 
     @property
     def free(self) -> int:
-        """How many it can get now."""
+        """The number of deliveries that the subscription can accept now."""
         if not self.is_open or self.access.is_backpressured:
             return 0
         limit = self.access.capacity
@@ -311,28 +319,28 @@ class Subscription(AliasOverrides):
         return max(0, limit)
 
     def find(self, message_id: str) -> Delivery | None:
-        """Return what it holds of a message, by its id; None if it does not hold it."""
+        """Return the held delivery with this message id, or None."""
         if self.dispatcher is None:
             return None
         try:
             return self.held.get(self.dispatcher.backend.ids.decode(message_id))
         except EmbedqError:
-            return None  # no id of ours
+            return None  # malformed id, or one from another database
 
     def release(self) -> None:
-        """Give back all that it holds, which costs no attempt."""
+        """Release all held deliveries without counting an attempt."""
         for delivery in list(self.held.values()):
             delivery.release()
 
     def close(self) -> None:
-        """Get nothing more. What it holds stays held, until it is settled."""
+        """Stop deliveries. Held deliveries stay leased until they are settled."""
         if self.is_open:
             self.is_open = False
             self.access.subscriptions.discard(self)
             self._changed()
 
     def clear_callbacks(self) -> None:
-        """Know nobody any more whom it could call: the client is gone."""
+        """Drop the references to the session of a closed connection."""
         self.deliver, self.failed = _ignore, None
 
     def _changed(self) -> None:
@@ -340,7 +348,7 @@ class Subscription(AliasOverrides):
             self.dispatcher.wake()
 
     def run_deliver(self, delivery: Delivery) -> None:
-        """Call `deliver`. Of what that raises nobody keeps the message."""
+        """Call `deliver`, and release the delivery if it raises."""
         try:
             self.deliver(delivery)
         except BaseException:
@@ -348,7 +356,7 @@ class Subscription(AliasOverrides):
             raise
 
     def track(self, delivery: Delivery) -> None:
-        """A message goes to it."""
+        """Count a delivery against the window and the credit."""
         self.held[delivery.seq] = delivery
         if self._credit is not None:
             self._credit -= 1
@@ -359,11 +367,11 @@ class Subscription(AliasOverrides):
 
 
 def _ignore(delivery: Delivery) -> None:
-    """Take the place of what was called for a client."""
+    """Replace the `deliver` callback of a closed connection."""
 
 
 class TakeRequest(NamedTuple):
-    """A request for what is there now: `then` gets up to `limit` deliveries, or none."""
+    """A request for up to `limit` messages that are ready now."""
 
     access: Subscriber
     limit: int
@@ -377,7 +385,7 @@ class _Settlement(NamedTuple):
 
 
 class Dispatcher:
-    """The clients of one group."""
+    """Claims and settles messages for all network clients of one consumer group."""
 
     def __init__(self, network: DispatcherContext, group: GroupPort) -> None:
         self.backend: DeskPort = network.backend
@@ -394,21 +402,21 @@ class Dispatcher:
         self._task: asyncio.Task[None] | None = None
 
     def subscribe(self, subscription: Subscription) -> None:
-        """Add a client."""
+        """Add a subscription to the rotation."""
         subscription.dispatcher = self
         self._subscriptions.append(subscription)
         self.wake()
 
     def take(self, take: TakeRequest) -> None:
-        """Get what is there now, without waiting for more."""
+        """Queue a request for messages that are ready now."""
         self._takes.append(take)
         self.wake()
 
     def settle(self, delivery: Delivery, disposition: Ending, then: SettleCallback | None) -> None:
-        """End a delivery; see Delivery.settle."""
+        """Queue a settlement for the next commit."""
         if delivery.is_settled:
             if then is not None:
-                stale = StaleLease(f"message {delivery.seq} is settled already")
+                stale = StaleLease(f"message {delivery.seq} was already settled")
                 self._network.soon(lambda: then(stale))
             return
         delivery.is_settled = True
@@ -418,7 +426,7 @@ class Dispatcher:
         self.wake()
 
     def wake(self) -> None:
-        """Something has changed."""
+        """Make the main task check for work, starting it if necessary."""
         self._changed.set()
         if self._task is None:
             self._task = self._network.start(self._serve())
@@ -426,7 +434,7 @@ class Dispatcher:
     async def _serve(self) -> None:
         try:
             while True:
-                # First the rest of this turn: what all connections have brought goes together.
+                # Yield first, so that all requests of this loop iteration are batched.
                 await asyncio.sleep(0)
                 self._changed.clear()
                 self._remove_closed()
@@ -458,7 +466,7 @@ class Dispatcher:
         return min(self._claim_limit, sum(each.free for each in self._subscriptions))
 
     async def _claim(self, limit: int) -> None:
-        """Wait for messages beside the pump, which settles meanwhile."""
+        """Wait for messages in a separate task, so that the main task can keep settling."""
         try:
             leases = await self._settle_and_claim([], limit, None)
             self._dispatch(leases, ())
@@ -472,9 +480,10 @@ class Dispatcher:
             self._changed.set()
 
     async def _step(self, free: int) -> None:
-        """Settle what has ended and claim what somebody has room for, in one commit.
+        """Apply the queued settlements and claim messages in one commit.
 
-        What is given back goes first, alone: a claim of the same commit would pass it by.
+        If any settlement is a release, nothing is claimed: a claim in the same commit would skip
+        the released message and deliver out of order.
         """
         settlements, self._settlements = self._settlements, []
         takes: list[TakeRequest] = []
@@ -501,7 +510,7 @@ class Dispatcher:
         timeout: float | None,
         settlements: Sequence[_Settlement] = (),
     ) -> Sequence[Lease]:
-        """Settle and claim; what fails for a while is tried again until it is done."""
+        """Settle and claim, retrying transient errors with backoff."""
         delay = _RETRY_DELAYS_S[0]
         while True:
             try:
@@ -520,10 +529,11 @@ class Dispatcher:
             except Exception as error:
                 failure = as_error(error)
                 if isinstance(error, GroupNotFound) and pairs and limit:
-                    limit = 0  # what is held may be of use to nobody, but must end
+                    limit = 0  # the group is gone, but its leases must still be settled
                 elif failure.retryable or isinstance(error, MemoryError):
                     await asyncio.sleep(delay)
-                    delay = min(2 * delay, _RETRY_DELAYS_S[1])
+                    cap = _NO_HOST_DELAY_S if isinstance(error, NoHost) else _RETRY_DELAYS_S[1]
+                    delay = min(2 * delay, cap)
                 else:
                     for each in settlements:
                         # Stop renewing the lease, so that the message is redelivered.
@@ -537,7 +547,7 @@ class Dispatcher:
                 return leases
 
     def _report(self, settlement: _Settlement, result: EmbedqError | None) -> None:
-        """Tell how a settlement went. What that raises is one client's: the others go on."""
+        """Run a settlement's callback. An exception in it does not affect other clients."""
         if settlement.then is None:
             return
         try:
@@ -591,7 +601,7 @@ class Dispatcher:
         return delivery
 
     def _next_subscription(self) -> Subscription | None:
-        """Return whose turn it is."""
+        """Return the next subscription with capacity, in round-robin order."""
         waiting = self._subscriptions
         for _ in range(len(waiting)):
             subscription = waiting[0]
@@ -601,14 +611,14 @@ class Dispatcher:
         return None
 
     def _adjust_claim_limit(self, count: int, size: int) -> None:
-        """Claim fewer at once where bodies are large: they are all in memory."""
+        """Claim fewer messages when bodies are large, since a claim is held in memory."""
         if size > _SHRINK_ABOVE_BYTES:
             self._claim_limit = max(1, self._claim_limit // 4)
         elif count >= self._claim_limit and size < _GROW_BELOW_BYTES:
             self._claim_limit = min(_MAX_CLAIM, self._claim_limit * 2)
 
     def _fail(self, error: EmbedqError) -> None:
-        """Nothing can be had from this group any more."""
+        """Close all subscriptions after a permanent error."""
         if isinstance(error, GroupNotFound):
             self._network.forget(self)
         subscriptions, self._subscriptions = list(self._subscriptions), deque()
@@ -618,4 +628,6 @@ class Dispatcher:
 
 
 def _stale(settlement: _Settlement) -> StaleLease:
-    return StaleLease(f"the lease of message {settlement.lease.seq} no longer counts")
+    return StaleLease(
+        f"lease on message {settlement.lease.seq} has expired or was already settled"
+    )

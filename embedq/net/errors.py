@@ -1,4 +1,4 @@
-"""X."""
+"""Logging of unexpected exceptions, and their conversion to errors for sessions."""
 
 from __future__ import annotations
 
@@ -15,10 +15,10 @@ def log_callback_error() -> None:
 
 
 def as_error(error: BaseException | None) -> EmbedqError:
-    """Return an error for a session. None: it was cancelled, because the listener stops."""
+    """Convert an exception to an EmbedqError. None means cancelled during shutdown."""
     if isinstance(error, EmbedqError):
         return error
     if error is None:
         return NotRunning("the listener is stopping")
-    _log.error("an operation of a listener failed", exc_info=error)
-    return EmbedqError(f"an operation failed: {type(error).__name__}")
+    _log.error("unexpected error in a listener operation", exc_info=error)
+    return EmbedqError(f"internal error ({type(error).__name__}); see the server log")

@@ -1,14 +1,13 @@
-"""Every bound of a listener in one frozen value.
+"""Resource limits and timeouts of a listener.
 
-Knows: the number, the unit and the reason of each limit of the network.
-Does not know: where a limit is enforced; what a message may be at all (embedq.limits).
+The `unit: description` comments are the source of docs/reference/limits.md.
 """
 
 import math
 from dataclasses import dataclass, fields
 from typing import Final
 
-from embedq.errors import InvalidOption, shown
+from embedq.errors import InvalidOption, short_repr
 
 KIB: Final = 1024
 MIB: Final = 1024 * KIB
@@ -16,57 +15,56 @@ MIB: Final = 1024 * KIB
 
 @dataclass(frozen=True, slots=True)
 class NetLimits:
-    """Bounds of one listener. Each comment is `unit: reason`. A time of 0 is no bound.
+    """The limits of one listener. A timeout of 0 disables that timeout.
 
-    Raises InvalidOption for what cannot be meant: with 0 of most others nobody could do anything.
+    Raises:
+        InvalidOption: A value has the wrong type or is out of range.
     """
 
     # Connections
 
-    #: connections: open at once. Each costs a descriptor and some 10 KiB.
+    #: connections: open connections. Each uses a descriptor and about 10 KiB.
     connections: int = 4_096
-    #: connections: of one address at once, whose clients still send. One machine must not take all
-    #: places.
+    #: connections: open connections per client address, excluding half-closed ones.
     connections_per_peer: int = 1_024
-    #: subscriptions: of one connection.
+    #: subscriptions: per connection.
     subscriptions: int = 1_024
-    #: queues: created by all clients of the listener since it began. A queue stays for ever.
+    #: queues: created by clients since the listener started. Queues cannot be deleted.
     created_queues: int = 4_096
 
-    # What comes in
+    # Input
 
-    #: bytes: one body. Never more than embedq.limits.Limits.body_bytes.
+    #: bytes: message body size. The broker's `body_bytes` also applies.
     message_bytes: int = 16 * MIB
-    #: bytes: one frame, with all that goes around a body. What a wire may hold of a stream.
+    #: bytes: frame size including the body, which bounds a decoder's buffer.
     frame_bytes: int = 16 * MIB + 64 * KIB
-    #: bytes: a name on a wire whose protocol leaves its length open (PHPMQ, MMQP). A queue's
-    #: name has at most 255 in any case.
+    #: bytes: length of names in PHPMQ and MMQP. Queue names never exceed 255.
     name_bytes: int = 255
-    #: puts: of one connection that are not durable yet. With more, its socket is not read.
+    #: puts: uncommitted puts per connection at which reading pauses.
     pending_puts: int = 1_024
-    #: bytes: of these puts. One body may go beyond it.
+    #: bytes: size of uncommitted puts at which reading pauses. One body may exceed it.
     pending_bytes: int = 1 * MIB
 
-    # What goes out
+    # Output
 
-    #: bytes: unsent, from which on a connection gets no deliveries and is not read.
+    #: bytes: unsent data above which deliveries and reading pause.
     unsent_pause_bytes: int = 64 * KIB
-    #: bytes: unsent, from which on a connection is cut. One message may go beyond it.
+    #: bytes: unsent data above which the next write closes the connection.
     unsent_most_bytes: int = 4 * MIB
-    #: deliveries: held by one connection and not settled.
+    #: deliveries: unsettled deliveries per connection.
     unacked: int = 65_535
 
-    # Time
+    # Timeouts
 
-    #: seconds: from the connection to its login (or the end of its TLS handshake).
+    #: seconds: time to complete the TLS handshake and login.
     login_s: float = 10.0
-    #: seconds: from the first byte of a frame to its last.
+    #: seconds: time from the first byte of a frame to its last.
     frame_s: float = 60.0
-    #: seconds: without a byte either way, a subscription or a held message. 0: for ever.
+    #: seconds: time without traffic, subscriptions or held messages. Disabled by default.
     idle_s: float = 0.0
-    #: seconds: in which a connection reads nothing of what waits for it, before it is cut.
+    #: seconds: time that unsent data may wait for a client that does not read.
     stall_s: float = 30.0
-    #: seconds: that a connection which is closed in good order may take to read the rest.
+    #: seconds: time to wait for the client's EOF during a graceful close.
     linger_s: float = 2.0
 
     def __post_init__(self) -> None:
@@ -74,7 +72,6 @@ class NetLimits:
             _check(each.name, getattr(self, each.name), is_time=each.type is float)
 
 
-#: Counts and sizes that may be 0: then no queue is created, and bodies are empty.
 _ZERO_ALLOWED: Final = frozenset({"created_queues", "message_bytes"})
 
 
@@ -82,10 +79,10 @@ def _check(name: str, value: object, *, is_time: bool) -> None:
     minimum = 0 if is_time or name in _ZERO_ALLOWED else 1
     kinds = (int, float) if is_time else (int,)
     if type(value) not in kinds or not minimum <= value < math.inf:  # type: ignore[operator]
-        expected = "a number of seconds" if is_time else "a whole number"
+        expected = "a number of seconds" if is_time else "an integer"
         raise InvalidOption(
-            f"the limit {name}={shown(value)} is not {expected} from {minimum} on",
-            hint="a time of 0 is no bound; embedq/net/limits.py says what each of them is for",
+            f"limit {name} must be {expected} >= {minimum}, got {short_repr(value)}",
+            hint="a timeout of 0 disables it; see docs/reference/limits.md",
             argument=name,
         )
 

@@ -1,7 +1,4 @@
-"""A listener, as applications hold it: where it listens, its numbers, its end.
-
-Knows: that the loop runs on another thread. Does not know: connections, protocols.
-"""
+"""The handle through which other threads start, inspect and stop a listener."""
 
 from __future__ import annotations
 
@@ -20,22 +17,28 @@ from embedq.net.network import Network
 from embedq.net.server import Site
 
 _BIND_TIMEOUT_S: Final = 30.0
-#: What else than a busy address (the hint of ListenFailed) is in the way.
+#: Hints by errno. ListenFailed's default hint covers an address in use.
 _HINTS: Final = {
-    errno.ENOENT: "make the folder of the socket first, or choose another path",
-    errno.EACCES: "choose a port above 1023, or a folder that this user can write",
-    errno.EADDRNOTAVAIL: "this machine has no such address: 127.0.0.1, or one that it has",
-    socket.EAI_AGAIN: "the name service does not answer: write an address of this machine",
-    socket.EAI_NONAME: "nobody knows a host of that name: write an address of this machine",
+    errno.ENOENT: "create the socket's directory first, or choose another path",
+    errno.EACCES: "choose a port above 1023, or a directory that this user can write to",
+    errno.EADDRNOTAVAIL: "use 127.0.0.1 or another address of this machine",
+    socket.EAI_AGAIN: "DNS lookup failed; use an IP address of this machine",
+    socket.EAI_NONAME: "check the host name, or use an IP address of this machine",
 }
-#: Seconds that clients have to finish when a listener stops.
+#: Default time that clients get to finish when a listener stops.
 GRACE_S: Final = 5.0
 
 
 class ListenerStats(msgspec.Struct, frozen=True):
-    """The numbers of a listener since it began. `connections`: open now.
+    """Statistics since a listener started.
 
-    `refused`, `closed` and `faults` count by reason; bytes are those of ended connections.
+    Attributes:
+        connections: Currently open connections.
+        accepted: Connections accepted in total.
+        refused: Refused connections and logins, by reason.
+        closed: Closed connections, by cause.
+        faults: Protocol errors, by code.
+        counts: All other counters, including those of the transport.
     """
 
     url: str
@@ -51,30 +54,30 @@ class ListenerStats(msgspec.Struct, frozen=True):
 
 
 class Listener:
-    """One address at which clients of one protocol are served. Made by `Broker.listen`."""
+    """Controls a `Site` from outside the listener thread."""
 
     def __init__(self, network: Network, site: Site) -> None:
         self._network = network
         self._site = site
         self._draining: Future[int] | None = None
         self._close_reported = False
-        #: How many clients were cut, as they had not finished when the grace of the stop was over.
+        #: The number of connections aborted at the end of the grace period.
         self.cut = 0
 
     def bind(self) -> None:
-        """Begin to listen. Raises ListenFailed, InvalidOption."""
+        """Start listening. Raises ListenFailed or InvalidOption."""
         endpoint = self._site.endpoint
         where = endpoint.path or f"{endpoint.host}:{endpoint.port}"
         try:
             self._network.run(self._site.open(), _BIND_TIMEOUT_S)
         except TimeoutError as error:
             raise ListenFailed(
-                f"{self._site.protocol}: {where} was not ready within {_BIND_TIMEOUT_S:g} seconds",
-                hint="see why this process, or the machine's name service, is so busy; try again",
+                f"{self._site.protocol}: binding {where} timed out after {_BIND_TIMEOUT_S:g} s",
+                hint="check the load of this process and DNS resolution, then retry",
             ) from error
         except OSError as error:
             raise ListenFailed(
-                f"{self._site.protocol}: {where} cannot be listened at: {error.strerror or error}",
+                f"{self._site.protocol}: cannot listen on {where}: {error.strerror or error}",
                 hint=_HINTS.get(error.errno or 0),
             ) from error
         self._emit("listening")
@@ -92,17 +95,17 @@ class Listener:
 
     @property
     def url(self) -> str:
-        """The address as a URL, with the port that was found if it was 0."""
+        """The listener URL, with the actual port if port 0 was requested."""
         return self._site.url
 
     @property
     def protocol(self) -> str:
-        """The name of the protocol."""
+        """The protocol name."""
         return self._site.protocol
 
     @property
     def stats(self) -> ListenerStats:
-        """What has happened so far. Roughly: other threads do not wait for the loop."""
+        """Current statistics. They are read without a lock, so they may be inconsistent."""
         site = self._site
         counts = site.counts.copy()
 
@@ -126,15 +129,14 @@ class Listener:
         )
 
     def reload(self) -> None:
-        """Read the certificates again: they hold for connections from now on.
+        """Reload the TLS certificates for new connections.
 
-        Raises InvalidOption; then the former ones stay. Files of tokens and users are read again
-        by themselves.
+        Raises InvalidOption and keeps the current certificates if the new ones are unusable.
         """
         self._site.context = self._site.read_certificates()
 
     def check_timeouts(self) -> None:
-        """Look at all deadlines and timers now; they are looked at anyway, twice a second."""
+        """Run due timers and enforce timeouts now, for example after advancing a test clock."""
 
         async def check_timeouts() -> None:
             self._network.timers.run_due()
@@ -143,20 +145,20 @@ class Listener:
         self._network.run(check_timeouts())
 
     def begin_drain(self, grace: float = GRACE_S) -> None:
-        """Accept nobody any more and let the clients go, in the background."""
+        """Stop accepting and start closing connections, without waiting."""
         if self._draining is None:
             drain = self._site.drain(grace)
             self._draining = asyncio.run_coroutine_threadsafe(drain, self._network.loop)
 
     def end_grace_period(self) -> None:
-        """Cut who has not finished yet: the grace of a drain is over. From any thread."""
-        with suppress(RuntimeError):  # the loop has ended, and with it the drain
+        """Make the drain abort the remaining connections now. Thread-safe."""
+        with suppress(RuntimeError):  # the loop is closed, so the drain is over
             self._network.post(self._site.end_grace_period)
 
     def close(self, grace: float = GRACE_S) -> None:
-        """Accept nobody any more, let the clients finish for `grace` seconds, then cut them.
+        """Stop accepting, wait up to `grace` seconds for clients, then abort the rest.
 
-        Safe to call twice, and from any thread but that of the listeners.
+        Idempotent. Do not call it on the listener thread.
         """
         if not self._network.is_alive():
             return
@@ -168,15 +170,12 @@ class Listener:
                 self._emit("listener_closed", cut=self.cut)
 
     def __enter__(self) -> Self:
-        """Return it."""
         return self
 
     def __exit__(self, *_: object) -> None:
-        """Close it."""
         self.close()
 
     def __repr__(self) -> str:
-        """Show where it listens."""
         return f"<Listener {self.url}>"
 
     look = check_timeouts  # TEMP-ALIAS look -> check_timeouts
@@ -184,8 +183,8 @@ class Listener:
 
 
 def not_listening(url: str) -> NotRunning:
-    """Return the error of a listener whose broker does not run."""
-    return NotRunning(f"{url} is not listened at", hint="start the broker first")
+    """Return the error for using a listener before its broker has started."""
+    return NotRunning(f"listener {url} is not running", hint="start the broker first")
 
 
 not_yet = not_listening  # TEMP-ALIAS

@@ -1,4 +1,4 @@
-"""X."""
+"""The thread and event loop that serve all listeners of a broker."""
 
 from __future__ import annotations
 
@@ -23,21 +23,20 @@ from embedq.net.stream import MAX_READ_BYTES
 from embedq.net.timers import Timers
 
 _log = logging.getLogger("embedq.net")
-#: Seconds after which it is told again of a listener.
+#: Minimum interval between accept warnings for one listener.
 LOG_INTERVAL_S: Final = 60.0
-_MEMORY_HINT: Final = "free some memory of this machine"
-#: What asyncio tries again at, and what helps.
+_MEMORY_HINT: Final = "free memory on this machine"
+#: Hints for the accept errors that asyncio retries once a second.
 _ACCEPT_HINTS: Final = {
-    errno.EMFILE: "let this process have more open files (`ulimit -n`, LimitNOFILE=), or fewer "
-    "clients",
-    errno.ENFILE: "let this machine have more open files (`sysctl fs.file-max`)",
+    errno.EMFILE: "raise the open file limit (`ulimit -n`, LimitNOFILE=) or use fewer clients",
+    errno.ENFILE: "raise the system's open file limit (`sysctl fs.file-max`)",
     errno.ENOBUFS: _MEMORY_HINT,
     errno.ENOMEM: _MEMORY_HINT,
 }
 
 
 class AcceptErrorHandler:
-    """The exception handler of the loop. Belongs to its thread."""
+    """Loop exception handler that logs resource exhaustion as one rate-limited warning."""
 
     def __init__(self, monotonic: Callable[[], float]) -> None:
         self._monotonic = monotonic
@@ -45,19 +44,19 @@ class AcceptErrorHandler:
         self._logged_at: dict[str, float] = {}
 
     def register(self, sock: socket.socket, url: str) -> None:
-        """Know a socket that listens."""
+        """Record the URL of a listening socket."""
         self._urls[sock.fileno()] = url
 
     def unregister(self, sock: socket.socket) -> None:
-        """Forget it: another one may get its number."""
+        """Forget a socket before it is closed, because its descriptor may be reused."""
         url = self._urls.pop(sock.fileno(), "")
         self._logged_at.pop(url, None)
 
     def handle(self, loop: AbstractEventLoop, context: dict[str, Any]) -> None:
-        """Tell what the loop could not do: a full process in a line, all else as it would."""
+        """Log a failed accept, and pass all other errors to the default handler."""
         error, sock = context.get("exception"), context.get("socket")
         if isinstance(error, ValueError) and "._start_serving(" in context["message"]:
-            return  # it tries again, at a socket that was closed meanwhile
+            return  # asyncio retried on a socket that has since been closed
         url = None if sock is None else self._urls.get(sock.fileno())
         if url is None or not isinstance(error, OSError) or error.errno not in _ACCEPT_HINTS:
             loop.default_exception_handler(context)
@@ -66,12 +65,12 @@ class AcceptErrorHandler:
         last = self._logged_at.get(url)
         if last is None or now - last >= LOG_INTERVAL_S:
             self._logged_at[url] = now
-            template = "%s cannot let clients in: %s. They wait; %s"
+            template = "%s cannot accept connections: %s. Clients wait in the backlog; %s"
             _log.warning(template, url, error.strerror, _ACCEPT_HINTS[error.errno])
 
 
 T = TypeVar("T")
-#: Seconds that what is under way may take once the last connection is closed.
+#: Time allowed for pending operations after the last connection has closed.
 _SHUTDOWN_TIMEOUT_S: Final = 10.0
 _FINAL_ITERATIONS: Final = 10
 _MIN_RESTART_DELAY_S: Final = 0.01
@@ -79,9 +78,10 @@ _MAX_RESTART_DELAY_S: Final = 1.0
 
 
 class Network:
-    """The loop of the listeners of one backend. `run` is called from other threads.
+    """The listener thread, and the state that all connections of a broker share.
 
-    Raises ListenFailed when there can be none: a loop takes three descriptors.
+    Only `run`, `post`, `stop` and `is_alive` may be called from other threads. Raises ListenFailed
+    if the event loop, which needs three descriptors, cannot be created.
     """
 
     def __init__(self, backend: DeskPort) -> None:
@@ -90,10 +90,10 @@ class Network:
         #: Used for closed connections, which must not create queues.
         self.null_creator = QueueCreator(backend, 0)
         self.monotonic = backend.monotonic
-        #: What all connections read into, one after the other.
+        #: The receive buffer, shared by all connections.
         self.read_buffer = memoryview(bytearray(MAX_READ_BYTES))
         self.accept_errors = AcceptErrorHandler(backend.monotonic)
-        #: What sites of one protocol share, by its name.
+        #: State shared through `Site.share`, by protocol name.
         self.shared: dict[str, object] = {}
         self._tasks: set[asyncio.Task[Any]] = set()
         self._dispatchers: dict[GroupPort, Dispatcher] = {}
@@ -105,8 +105,8 @@ class Network:
         self._ready.wait()
         if self._failure is not None:
             raise ListenFailed(
-                f"the listeners of {backend.path} cannot be served: {self._failure}",
-                hint="let this process have more open files (`ulimit -n`), and start it again",
+                f"cannot start the listener event loop for {backend.path}: {self._failure}",
+                hint="raise the open file limit (`ulimit -n`) and restart the process",
             ) from self._failure
 
     def _run(self) -> None:
@@ -143,13 +143,13 @@ class Network:
         self._ready.set()
 
     def is_alive(self) -> bool:
-        """Whether the loop's thread lives: then leases of its clients are renewed."""
+        """Return whether the listener thread is running. Leases are renewed while it is."""
         return self._thread.is_alive()
 
     def run(self, coroutine: Coroutine[Any, Any, T], timeout: float | None = None) -> T:
-        """Run a coroutine on the loop and return what it returns. From any other thread.
+        """Run a coroutine on the loop from another thread and return its result.
 
-        Raises TimeoutError after `timeout` seconds; the coroutine is cancelled then.
+        After `timeout` seconds, cancels the coroutine and raises TimeoutError.
         """
         future = asyncio.run_coroutine_threadsafe(coroutine, self.loop)
         try:
@@ -159,11 +159,11 @@ class Network:
             raise
 
     def post(self, call: Callable[[], object]) -> None:
-        """Call something on the loop soon. From any thread."""
+        """Schedule a callback on the loop. Thread-safe."""
         self.loop.call_soon_threadsafe(call)
 
     async def _wait_for_tasks(self) -> None:
-        """Wait until what clients have left behind is stored and settled."""
+        """Wait until all pending puts and settlements have finished."""
         while True:
             busy = [*self._tasks, *self.puts.tasks]
             if not busy:
@@ -175,24 +175,24 @@ class Network:
         try:
             await asyncio.wait_for(self._wait_for_tasks(), _SHUTDOWN_TIMEOUT_S)
         except TimeoutError:
-            _log.warning("the listeners ended before all that clients had sent was settled")
+            _log.warning("listener shutdown timed out; cancelling pending puts and settlements")
         for task in [*self._tasks, *self.puts.tasks]:
             task.cancel()
-        # Connections that were being accepted when the doors closed are refused and closed.
+        # Let connections that were accepted during shutdown be refused and closed.
         for _ in range(_FINAL_ITERATIONS):
             await asyncio.sleep(0)
         if not self._stopped.done():
             self._stopped.set_result(None)
 
     def stop(self) -> None:
-        """End the loop; its sites are drained already. Safe to call twice."""
+        """Stop the loop and join its thread. Drain the listeners first. Idempotent."""
         if self._thread.is_alive():
-            with suppress(RuntimeError):  # it has ended meanwhile
+            with suppress(RuntimeError):  # the loop is closed
                 asyncio.run_coroutine_threadsafe(self._shut_down(), self.loop)
             self._thread.join()
 
     def start(self, coroutine: Coroutine[Any, Any, T]) -> asyncio.Task[T]:
-        """Run a coroutine as a task that is waited for at the end."""
+        """Run a coroutine as a task that `stop` waits for."""
         task = self.loop.create_task(coroutine)
         self._tasks.add(task)
         task.add_done_callback(self._task_done)
@@ -202,10 +202,10 @@ class Network:
         self._tasks.discard(task)
         error = None if task.cancelled() else task.exception()
         if error is not None:
-            _log.error("a task of the listeners failed", exc_info=error)
+            _log.error("unexpected error in a listener task", exc_info=error)
 
     def soon(self, call: Callable[[], object]) -> None:
-        """Call something in the next turn of the loop. All of a turn cost the loop one call."""
+        """Schedule a callback for the next iteration. All of them share one `call_soon`."""
         if not self._callbacks:
             self.loop.call_soon(self._run_callbacks)
         self._callbacks.append(call)
@@ -219,19 +219,19 @@ class Network:
                 log_callback_error()
 
     def dispatcher(self, group: GroupPort) -> Dispatcher:
-        """Return who serves the clients of a group."""
+        """Return the dispatcher of a group, creating it if necessary."""
         found = self._dispatchers.get(group)
         if found is None:
             found = self._dispatchers[group] = Dispatcher(self, group)
         return found
 
     def forget(self, dispatcher: Dispatcher) -> None:
-        """A group was removed."""
+        """Drop the dispatcher and cached handle of a removed group."""
         self._dispatchers.pop(dispatcher.group, None)
         self.names.forget(dispatcher.group.queue.name, dispatcher.group.name)
 
     def call(self, function: Callable[[], T], then: Callable[[T | EmbedqError], object]) -> None:
-        """Call what blocks on another thread; `then` gets its result, or its error, here."""
+        """Run a blocking function in the executor and pass its result or error to `then`."""
 
         def done(future: asyncio.Future[T]) -> None:
             error = None if future.cancelled() else future.exception()

@@ -1,4 +1,4 @@
-"""X."""
+"""Batches the puts of all connections, and keeps them in order when a queue is full."""
 
 from __future__ import annotations
 
@@ -12,12 +12,11 @@ from embedq.errors import EmbedqError, QueueFull
 from embedq.message import Draft, Receipt
 from embedq.net.errors import as_error, log_callback_error
 
-#: What came of a put.
 PutCallback = Callable[[Receipt | EmbedqError], object]
 
 
 class Producer(Protocol):
-    """Who puts. `is_closed`: it is gone, and waits for no room any more."""
+    """The part of `Access` that puts use. A closed producer does not wait for capacity."""
 
     is_closed: bool
 
@@ -29,7 +28,7 @@ _Put = tuple[Draft, PutCallback, Producer]
 
 
 class PutBatcher:
-    """The puts of one loop. Belongs to its thread."""
+    """Commits the puts of one loop iteration together. Use it only on the listener thread."""
 
     def __init__(self, backend: DeskPort, loop: asyncio.AbstractEventLoop) -> None:
         self._backend = backend
@@ -42,9 +41,9 @@ class PutBatcher:
         self._refreshing: set[QueuePort] = set()
 
     def add(self, queue: QueuePort, draft: Draft, callback: PutCallback, owner: Producer) -> None:
-        """Store a message; `callback` gets its receipt once it is durable, or why it is not.
+        """Queue a put. `callback` gets the receipt once the message is durable, or the error.
 
-        `owner`: for whom. What comes for one that is closed is stored if there is room.
+        A put of a closed `owner` is stored only if the queue has capacity.
         """
         if not self._buffered:
             self._loop.call_soon(self._flush)
@@ -55,9 +54,9 @@ class PutBatcher:
             puts.append((draft, callback, owner))
 
     def expect(self) -> asyncio.Future[None]:
-        """Return what to complete once a put that is on its way is added, or refused.
+        """Return a future that delays shutdown while the queue of a put is looked up.
 
-        While its queue is looked for, it is under way already, whoever has gone meanwhile.
+        The caller completes it after adding or rejecting the put.
         """
         placeholder: asyncio.Future[None] = self._loop.create_future()
         self._tasks.add(placeholder)
@@ -65,20 +64,20 @@ class PutBatcher:
         return placeholder
 
     def cancel_blocked(self, owner: Producer) -> None:
-        """Wait no longer for room for what somebody put who is gone: it would pile up.
+        """Fail a closed producer's puts that wait for capacity, so that they cannot pile up.
 
-        What is being committed is not given up: `callback` will be told what becomes of it.
+        Puts that are already being committed complete normally.
         """
         for queue, backlog in list(self._backlogs.get(owner, {}).items()):
             if backlog.is_blocked:
                 backlog.task.cancel()
                 self._remove_backlog(queue, backlog)
-                reason = f"queue {queue.name!r} had no room before its client was gone"
+                reason = f"queue {queue.name!r} was still full when the client disconnected"
                 self._report(backlog.puts, QueueFull(reason))
 
     @property
     def tasks(self) -> Sequence[asyncio.Future[Any]]:
-        """What is under way."""
+        """The operations in flight."""
         return list(self._tasks)
 
     def _flush(self) -> None:
@@ -91,7 +90,7 @@ class PutBatcher:
                     for put in puts:
                         self._add_to_backlog(queue, put)
                     continue
-                # One by one: those for which there is no room are refused alone.
+                # With "reject", commit singly so that only the excess puts fail.
                 limit = min(limit, policy.max_length) if policy.when_full == "drop_oldest" else 1
             if self._backlogs:
                 rest = self._divert_to_backlogs(queue, puts)
@@ -111,7 +110,7 @@ class PutBatcher:
         return task
 
     async def _store(self, queue: QueuePort, puts: Sequence[_Put]) -> None:
-        """Store what need not wait. If it must, as its queue has a bound now, it is lined up."""
+        """Commit without blocking. If the queue turns out to be full, use the backlogs."""
         alone = len(puts) == 1 and queue.policy.max_length is not None
         result = await self._commit(queue, puts, 0)
         if isinstance(result, QueueFull):
@@ -125,12 +124,12 @@ class PutBatcher:
             self._report(puts, result)
 
     async def _refresh_policy(self, queue: QueuePort) -> None:
-        """Let the policy of a queue be the one of now, where another process is its host."""
+        """In a client process, reload the queue's policy, which the host may have changed."""
         if self._backend.listeners or queue in self._refreshing:
             return
         self._refreshing.add(queue)
         try:
-            # If that fails, so do the puts, which then tell it.
+            # The puts run into the same error and report it.
             with suppress(EmbedqError):
                 await self._loop.run_in_executor(None, self._backend.existing_queue, queue.name)
         finally:
@@ -142,11 +141,11 @@ class PutBatcher:
         try:
             drafts = [draft for draft, _, _ in puts]
             return await self._backend.aput_drafts(queue, drafts, timeout)
-        except Exception as error:  # noqa: BLE001 - told to everyone who waits
+        except Exception as error:  # noqa: BLE001  # passed to the callbacks
             return as_error(error)
 
     def _divert_to_backlogs(self, queue: QueuePort, puts: Sequence[_Put]) -> Sequence[_Put]:
-        """Line up what is of those who wait there, whatever the policy is now; return the rest."""
+        """Append puts to their producer's backlog if it has one, and return the others."""
         rest: list[_Put] = []
         for put in puts:
             if queue in self._backlogs.get(put[2], ()):
@@ -156,7 +155,7 @@ class PutBatcher:
         return rest
 
     def _add_to_backlog(self, queue: QueuePort, put: _Put) -> None:
-        """Put something behind all that its owner has put there, which may wait for room."""
+        """Queue a put behind its producer's earlier puts to the same queue."""
         backlogs = self._backlogs.setdefault(put[2], {})
         backlog = backlogs.get(queue)
         if backlog is not None:
@@ -173,9 +172,10 @@ class PutBatcher:
             self._report(backlog.puts, as_error(error))
 
     async def _store_backlog(self, queue: QueuePort, backlog: _Backlog) -> None:
-        """Store a line in its order: as much at once as has room, or one, which waits for it.
+        """Store a backlog in order, in batches while there is capacity.
 
-        It waits only after it was refused: who waits may be given up, and who is stored must not.
+        A put blocks only after a non-blocking attempt has failed. That way `cancel_blocked` can
+        tell a waiting put from an ordinary commit, which must not be cancelled.
         """
         puts, step = backlog.puts, self._max_messages
         while puts:
@@ -187,7 +187,7 @@ class PutBatcher:
                 step, backlog.is_blocked = 1, not backlog.owner.is_closed
                 if backlog.is_blocked or len(batch) > 1:
                     continue
-                batch = list(puts)  # nobody is there to wait for room
+                batch = list(puts)  # the producer has disconnected: fail all of them
             step = 1 if is_full else min(2 * step, self._max_messages)
             backlog.is_blocked = False
             del puts[: len(batch)]
@@ -195,14 +195,13 @@ class PutBatcher:
         self._remove_backlog(queue, backlog)
 
     def _remove_backlog(self, queue: QueuePort, backlog: _Backlog) -> None:
-        """Nothing is in a line any more."""
         backlogs = self._backlogs[backlog.owner]
         del backlogs[queue]
         if not backlogs:
             del self._backlogs[backlog.owner]
 
     def _report(self, puts: Sequence[_Put], result: Sequence[Receipt] | EmbedqError) -> None:
-        """Tell what came of puts. What that raises is one client's: the others are told."""
+        """Run the callbacks of puts. An exception in one does not affect the others."""
         results: Sequence[Receipt | EmbedqError]
         results = [result] * len(puts) if isinstance(result, EmbedqError) else result
         for (_, callback, _), each in zip(puts, results, strict=True):
@@ -213,9 +212,9 @@ class PutBatcher:
 
 
 class _Backlog:
-    """What one client has put into one queue, while that may be full; the first one is next.
+    """One producer's pending puts to a bounded queue, oldest first.
 
-    `is_blocked`: the first one was refused, and waits for room.
+    `is_blocked` is true while the first put waits for capacity.
     """
 
     __slots__ = ("is_blocked", "owner", "puts", "task")
@@ -233,7 +232,7 @@ def _blocks(queue: QueuePort) -> bool:
 
 
 def _next_batch(puts: Sequence[_Put], limit: int, max_bytes: int) -> Sequence[_Put]:
-    """Return what of it goes into one commit; never nothing."""
+    """Return the leading puts that fit in one commit, at least one."""
     size = 0
     for count, put in enumerate(puts[:limit], 1):
         size += len(put[0].body)
@@ -243,10 +242,9 @@ def _next_batch(puts: Sequence[_Put], limit: int, max_bytes: int) -> Sequence[_P
 
 
 class PendingPut:
-    """Called with the receipt, or with the error.
+    """The completion callback of one put.
 
-    One object and not a function with its cells: thousands wait at once, and Python's collector
-    looks at each of them again and again.
+    A slotted object is used because thousands of closures would slow down garbage collection.
     """
 
     __slots__ = ("_owner", "_size", "_then")
@@ -257,8 +255,5 @@ class PendingPut:
         self._size = size
 
     def __call__(self, result: Receipt | EmbedqError) -> None:
-        """Pass it on."""
+        """Report the result to the producer."""
         self._owner.put_done(self._then, result, self._size)
-
-
-Puts = PutBatcher  # TEMP-ALIAS

@@ -1,4 +1,4 @@
-"""X."""
+"""Non-blocking lookup of queues and groups, and the limit on queues that clients create."""
 
 from __future__ import annotations
 
@@ -14,10 +14,7 @@ from embedq.net.errors import as_error, log_callback_error
 
 
 class QueueCreator:
-    """Creates queues of a backend. `limit`: how many; None: no bound. Safe from any thread.
-
-    Its calls block.
-    """
+    """Creates at most `limit` queues, or any number if it is None. Thread-safe and blocking."""
 
     def __init__(self, backend: DeskPort, limit: int | None) -> None:
         self._backend = backend
@@ -27,14 +24,14 @@ class QueueCreator:
         self.admin = cast("Office", _CountingAdmin(self))
 
     def declare(self, name: str, changes: Mapping[str, object]) -> QueuePort:
-        """Create a queue, or change what is said about it. Raises LimitExceeded."""
+        """Create a queue or change its settings. Raises LimitExceeded."""
         self.count(name)
         return cast("QueuePort", self._backend.declare(name, changes))
 
     def count(self, name: str) -> None:
-        """Count a queue that is about to be created. Raises LimitExceeded.
+        """Count a queue against the limit if it does not exist yet. Raises LimitExceeded.
 
-        One that cannot be created after all is counted once.
+        A name counts once, even if creating the queue then fails.
         """
         if self._limit is None:
             return
@@ -44,8 +41,8 @@ class QueueCreator:
             with self._lock:
                 if name not in self._created and len(self._created) >= self._limit:
                     raise LimitExceeded(
-                        f"queue {name!r} is not created: the clients of this listener have "
-                        f"created created_queues={self._limit} already",
+                        f"cannot create queue {name!r}: this listener has reached the limit "
+                        f"created_queues={self._limit}",
                         hint="create it in the application or with `embedq serve --config`, or "
                         "raise created_queues in the limits of the listener",
                         limit="created_queues",
@@ -54,21 +51,20 @@ class QueueCreator:
 
     @property
     def backend_admin(self) -> Office:
-        """The admin of the backend, which counts nothing."""
+        """The backend's own admin API, to which the limit does not apply."""
         return self._backend.office
 
 
 class _CountingAdmin:
-    """An admin by which clients' requests are done: what it creates counts."""
+    """A proxy for `Admin` that counts created queues against the limit."""
 
     def __init__(self, creator: QueueCreator) -> None:
         self._creator = creator
 
-    def __getattr__(self, name: str) -> Any:  # noqa: ANN401  # of the backend's admin
+    def __getattr__(self, name: str) -> Any:  # noqa: ANN401
         return getattr(self._creator.backend_admin, name)
 
     def declare(self, queue: str, changes: dict[str, Any]) -> object:
-        """See Office.declare."""
         self._creator.count(queue)
         return self._creator.backend_admin.declare(queue, changes)
 
@@ -77,7 +73,10 @@ _Key = tuple[str, str | None, QueueCreator | None, bool]
 
 
 class QueueResolver:
-    """The queues and groups of a backend by name. Belongs to the loop's thread."""
+    """Resolves and caches queue and group handles. Use it only on the listener thread.
+
+    Lookups run in the executor. Callbacks that wait for the same lookup run in call order.
+    """
 
     def __init__(self, backend: DeskPort, loop: asyncio.AbstractEventLoop) -> None:
         self._backend = backend
@@ -93,7 +92,7 @@ class QueueResolver:
         *,
         create: QueueCreator | None,
     ) -> None:
-        """Find a queue; `then` is called at once if it is known. `create`: who makes it if not."""
+        """Pass a queue to `then`, immediately if cached. `create` creates a missing queue."""
         known = self._queues.get(name)
         if known is not None:
             then(known)
@@ -101,7 +100,7 @@ class QueueResolver:
             self._start_lookup((name, None, create, False), then)
 
     def known(self, queue: str) -> QueuePort | None:
-        """Return a queue that was found before: then nobody waits for it."""
+        """Return a cached queue, or None."""
         return self._queues.get(queue)
 
     def group(
@@ -113,7 +112,7 @@ class QueueResolver:
         create: QueueCreator | None,
         create_group: bool = True,
     ) -> None:
-        """Find a group of a queue in the same way. `create`: the queue; `create_group`: the group."""
+        """Pass a group to `then`, immediately if cached. `create` creates a missing queue."""
         known = self._groups.get((queue, group))
         if known is not None:
             then(known)
@@ -121,7 +120,7 @@ class QueueResolver:
             self._start_lookup((queue, group, create, create_group), then)
 
     def forget(self, queue: str, group: str) -> None:
-        """A group was removed."""
+        """Drop a removed group from the cache."""
         self._groups.pop((queue, group), None)
 
     def _start_lookup(self, key: _Key, then: Callable[[Any], object]) -> None:

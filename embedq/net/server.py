@@ -1,8 +1,11 @@
-"""X."""
+"""The server side of a listener, and the interfaces that a protocol implements.
+
+A `Site` accepts sockets and creates a `Connection` for each. The site's `Transport` supplies a
+`Session` per connection. Everything here runs on the listener thread and must not block.
+"""
 
 from __future__ import annotations
 
-from embedq.net.compat import AliasOverrides
 import asyncio
 import logging
 import socket
@@ -16,6 +19,7 @@ from typing import Any, Final, Protocol, TypeVar, cast
 from embedq.net import sockets
 from embedq.net.access import Access
 from embedq.net.auth import ANYBODY, Authenticator, Credentials, Identity, LoginRunner
+from embedq.net.compat import AliasOverrides
 from embedq.net.config import AllowList, Endpoint, Options
 from embedq.net.limits import NetLimits
 from embedq.net.network import Network
@@ -25,78 +29,90 @@ from embedq.net.timers import Timer, cancel_all
 from embedq.net.tls import TLS
 from embedq.storage.fork import immortalise, on_fork
 
+_log = logging.getLogger("embedq.net")
+
 
 class Session:
-    """The state of one connection: bytes come in, operations follow, bytes go out.
+    """Base class for the protocol state of one connection.
 
-    Subclass it. An exception from any of its methods ends its connection and no other.
+    An exception in any method is logged and closes only this connection.
     """
 
-    #: The connection is inside a frame: its deadline runs. Set it after each `received`.
+    #: Whether a frame is incomplete, so that `frame_s` applies. Update it in `received`.
     pending: bool = False
-    #: Complete frames so far: when it rises, the deadline of the frame begins anew.
+    #: The number of complete frames. Each increase restarts the frame timeout.
     frames: int = 0
-    #: What was received last will be answered, and the client sends nothing before it has that:
-    #: an acknowledgement by the kernel would be a packet for nothing.
+    #: Set this if the client is waiting for a reply to the data just received. The TCP ACK is then
+    #: sent with the reply, which saves a packet.
     answers: bool = False
 
     def received(self, data: bytes) -> None:
-        """Bytes have come. They may end anywhere; not called again once the session closes."""
+        """Handle incoming bytes, split at any point. Not called once the connection closes."""
         raise NotImplementedError
 
     def ended(self) -> bool | None:
-        """The client will send no more, but may read on.
+        """Handle the client's EOF. The client may still be reading.
 
-        Returns True to keep the connection. Otherwise it is finished: what is being stored is
-        stored and answered, what is written leaves, then the connection is closed.
+        Returns:
+            True to keep the connection open. Otherwise `Connection.finish` is called.
         """
         return None
 
     def draining(self) -> None:
-        """The listener stops: say goodbye if the protocol can, and close soon.
+        """Handle listener shutdown, for example by notifying the client.
 
-        Without an answer here the connection is finished as after `ended`.
+        `Connection.finish` is called afterwards unless the session has closed the connection.
         """
 
     def lost(self, cause: str) -> None:
-        """The connection is gone, whatever ended it; what is written now goes nowhere.
+        """Handle the end of the connection. Further writes are discarded.
 
-        Deliveries may be settled here in the way of the protocol; all others are released
-        afterwards, which costs no attempt.
+        Held deliveries may be settled here. The rest are released without counting an attempt.
+
+        Args:
+            cause: Why the connection closed, such as "end", "reset" or "drain".
         """
 
 
 class Transport(Protocol):
-    """One protocol. An entry point in `embedq.transports` names an object like this."""
+    """A protocol implementation, registered in the entry point group `embedq.transports`."""
 
-    #: The scheme of its URLs and the name in events and dead letters.
+    #: The URL scheme, also used in events and dead letters.
     name: str
     default_port: int
-    #: Clients can prove who they are on the wire: without it listen(auth=) is refused, with it
-    #: the deadline of the login runs until Connection.admit or a login that succeeds.
+    #: Whether the protocol carries credentials. If true, `login_s` runs until a successful login
+    #: or `Connection.admit`. If false, `listen(auth=...)` is rejected.
     has_login: bool
 
     def open(self, site: Site) -> Callable[[Connection], Session]:
-        """Read the options of a listener; return what makes the session of a connection.
+        """Set up the transport for a new listener.
 
-        State that several connections share lives in what is returned (or in `site.share`).
-        Raises InvalidOption for an option it does not like.
+        Args:
+            site: The listener. Read the options from `site.options`.
+
+        Returns:
+            A function that creates the session for each connection.
+
+        Raises:
+            InvalidOption: An option is missing or invalid.
         """
-        ...
-
-
-_log = logging.getLogger("embedq.net")
 
 
 class Connection(AliasOverrides):
-    """A client. `peer`: its address in words. `broker`: what it may do with queues."""
+    """One client connection. After `Session.lost`, none of its callbacks run.
+
+    Attributes:
+        broker: The queue operations available to this client.
+        site: The listener.
+        limits: The listener's limits.
+    """
 
     def __init__(self, site: Site) -> None:
         self.site = site
         self.limits = site.limits
         self.queue_creator = site.queue_creator
         self.counts = site.counts
-        #: Who it is, once that is known; ANYBODY where nobody asks. None: not yet.
+        #: None until the client is admitted. ANYBODY if it is anonymous.
         self.identity: Identity | None = None
         self.broker = Access(site.network, self)
         self.stream = Stream(
@@ -107,37 +123,37 @@ class Connection(AliasOverrides):
             read_buffer=site.network.read_buffer,
         )
         self.connected_at = site.now()
-        #: Why it has ended, or is about to.
+        #: Why the connection closed or is closing.
         self.cause: str | None = None
         self._session: Session | None = None
         self._timers: set[Timer] = set()
         self._tasks: set[asyncio.Task[Any]] = set()
         self._frame_started_at: float | None = None
         self._frames = 0
-        self._closing = False  # no more bytes go to the session
-        self._paused_for_puts = False  # too many are under way: nothing is read
+        self._closing = False  # input is no longer passed to the session
+        self._paused_for_puts = False
         self._finishing: tuple[str, float] | None = None
         self._closed = False
         self._is_late = False
 
     @property
     def protocol(self) -> str:
-        """The name of the protocol."""
+        """The protocol name."""
         return self.site.transport.name
 
     @property
     def peer(self) -> str:
-        """The address of the client in words."""
+        """The client's address as "host:port", or "unix"."""
         return self.stream.peer
 
     @property
     def host(self) -> str:
-        """The address alone, without its port; empty for a Unix socket."""
+        """The client's IP address. Empty for a Unix socket."""
         return self.stream.host
 
     @property
     def coalesce_writes(self) -> bool:
-        """Whether what one turn of the loop writes is sent together. Else each write by itself."""
+        """Whether the writes of one loop iteration are sent together. True by default."""
         return self.stream.coalesce_writes
 
     @coalesce_writes.setter
@@ -146,35 +162,38 @@ class Connection(AliasOverrides):
 
     @property
     def is_open(self) -> bool:
-        """Whether it can still be written to."""
+        """Whether the connection accepts writes."""
         return self.stream.is_open and self.cause is None
 
     @property
     def is_closing(self) -> bool:
-        """Whether nothing more is taken in: what has come and is not done yet must not be."""
+        """Whether the connection is closing. The session must start no further requests."""
         return self._closing
 
     @property
     def unsent(self) -> int:
-        """Bytes that wait to be sent."""
+        """The number of bytes not yet passed to the kernel."""
         return self.stream.unsent
 
     @property
     def has_unread(self) -> bool:
-        """Whether the client has sent bytes that nobody has read: what is closed loses them."""
+        """Whether unread input exists, which closing would discard."""
         return self.stream.has_unread
 
     @property
     def is_backpressured(self) -> bool:
-        """Whether the client reads so slowly that it gets nothing unasked."""
+        """Whether deliveries are suspended because the client reads too slowly."""
         return self.stream.unsent > self.limits.unsent_pause_bytes
 
     def write(self, data: bytes, left: WriteCallback | None = None, *, ends: bool = False) -> None:
-        """Send bytes, in the order of the calls, each call's in one piece.
+        """Send bytes. Writes keep their order and are never interleaved.
 
-        `left(True)` is called when they have left for the kernel, `left(False)` when they never
-        will. A client that does not read is cut once more than unsent_most_bytes wait, unless
-        what is sent is a few bytes that end what has begun (`ends`).
+        If more than `unsent_most_bytes` are already waiting, the connection is aborted instead.
+
+        Args:
+            data: The bytes to send.
+            left: Called with True once the bytes reach the kernel, or False if they never will.
+            ends: Exempts a short write that terminates a response from `unsent_most_bytes`.
         """
         stream, limits = self.stream, self.limits
         slow = stream.unsent > limits.unsent_most_bytes and not ends
@@ -188,7 +207,7 @@ class Connection(AliasOverrides):
             self.site.disconnect(self, "too_slow")
 
     def later(self, seconds: float, call: Callable[[], object]) -> Timer:
-        """Call something after a while, unless the connection ends before. `.cancel()` it."""
+        """Schedule `call` after `seconds` and return a timer, which is cancelled on close."""
 
         def due() -> None:
             self._timers.discard(timer)
@@ -199,60 +218,67 @@ class Connection(AliasOverrides):
         return timer
 
     def pause_reading(self, why: str = "session") -> None:
-        """Read nothing more until `resume_reading` with the same reason.
+        """Stop reading until `resume_reading` is called with the same key `why`.
 
-        What `received` has brought already is the session's to keep back.
+        The session must buffer any requests that it has already received.
         """
         self.stream.pause_reading(why)
 
     def resume_reading(self, why: str = "session") -> None:
-        """Read on, if no other reason holds it."""
+        """Remove the pause with the key `why`. Reading resumes when no pause remains."""
         self.stream.resume_reading(why)
 
     def reset_if_killed(self, *, on: bool) -> None:
-        """Let the kernel reset the connection, not end it in order, if this process dies.
+        """Make the kernel reset the connection if this process dies.
 
-        For protocols in which an orderly end means success. Turn it off before `finish`. A Unix
-        socket knows no reset.
+        Use it for protocols in which a graceful close means success, and turn it off before
+        `finish`. It has no effect on Unix sockets.
         """
         self.stream.reset_if_killed(on=on)
 
     def admit(self, identity: Identity = ANYBODY) -> None:
-        """The client has shown who it is, or need not: the deadline of the login is over.
+        """Set the client's identity and stop the login timeout.
 
-        Who has shown a certificate is not made ANYBODY.
+        ANYBODY does not replace an existing identity, such as one from a client certificate.
         """
         if self.identity is None or identity is not ANYBODY:
             self.identity = identity
 
     def login(self, credentials: Credentials, then: Callable[[Identity | None], object]) -> None:
-        """Ask who this is; `then` gets the identity, which is admitted, or None.
+        """Authenticate the client, and admit it on success.
 
-        Where the listener does not ask, anybody is ANYBODY, or who its certificate names. While it
-        is asked nothing is read; what has come already is the session's to keep back.
+        Reading pauses meanwhile. The session must buffer any requests that it has already
+        received. A listener without `auth=` admits every client immediately.
+
+        Args:
+            credentials: The credentials that the client sent.
+            then: Called with the identity, or with None if the login failed.
         """
         self.site.identify(self, credentials, then)
 
-    def start(self, coroutine: Any) -> None:  # noqa: ANN401  # of any result
-        """Run a coroutine for the session; it ends with the connection."""
+    def start(self, coroutine: Any) -> None:  # noqa: ANN401
+        """Run a coroutine as a task that is cancelled when the connection closes."""
         task = asyncio.get_running_loop().create_task(self._run(coroutine))
         self._tasks.add(task)
         task.add_done_callback(self._tasks.discard)
 
     def fault(self, code: str, text: str = "") -> None:
-        """The client broke the protocol: count and tell it, send what is written, close."""
+        """Report a protocol error with a short `code` and a description, then `close`."""
         self.site.report_fault(self, code, text)
         self.close("protocol")
 
     def close(self, cause: str = "server") -> None:
-        """Take nothing more in, send what is written, close."""
+        """Stop processing input, flush the output and close. `cause` is counted in the stats."""
         self._finish(cause, 0.0)
 
     def finish(self, cause: str = "end", *, linger: bool = False) -> None:
-        """Take nothing more in; once what is being stored is answered and sent, close.
+        """Stop processing input, wait for pending operations, flush the output and close.
 
-        `linger`: shut down our side first and read on, for linger_s at most, until the client
-        closes: a client that is closed while it still sends sees a reset and not our answer.
+        Args:
+            cause: The close cause for the statistics.
+            linger: Half-close first and discard input until the client's EOF, for at most
+                `linger_s`. Otherwise a client that is still sending may get a reset instead of the
+                response.
         """
         self._closing = True
         self.broker.end_subscriptions()
@@ -263,7 +289,7 @@ class Connection(AliasOverrides):
             self._finish(cause, linger_s)
 
     def abort(self, cause: str) -> None:
-        """Close at once; what is not sent is lost."""
+        """Close immediately and discard unsent data."""
         self.cause = self.cause or cause
         self._closing = True
         self.stream.abort()
@@ -292,14 +318,14 @@ class Connection(AliasOverrides):
             self.stream.close()
 
     def on_connect(self) -> bool:
-        """Somebody has connected: the site may refuse it."""
+        """Register with the listener. Return False if it refuses the connection."""
         self._closed = self.site.add_connection(self) is not None
         if self._closed:
             self.broker.close()
         return not self._closed
 
     def on_ready(self, name: str | None) -> None:
-        """Make its session. Who a certificate names needs no login."""
+        """Create the session. A `name` from a client certificate counts as a login."""
         if name is not None:
             self.identity = Identity(name)
         elif not self.site.has_login:
@@ -310,7 +336,7 @@ class Connection(AliasOverrides):
         self._session = self.site.make_session(self)
 
     def on_data(self, data: bytes) -> bool:
-        """Give bytes to the session."""
+        """Pass input to the session and update the frame timeout."""
         session = self._session
         if session is None or self._closing:
             if data:
@@ -319,7 +345,7 @@ class Connection(AliasOverrides):
         try:
             if data:
                 session.received(data)
-        except BaseException:  # noqa: BLE001  # see _failed
+        except BaseException:  # noqa: BLE001
             self._session_failed()
         frames = session.frames
         if not (session.pending or self.stream.has_partial_record) or self._closing:
@@ -331,13 +357,13 @@ class Connection(AliasOverrides):
         return session.answers
 
     def _count_late_data(self) -> None:
-        """Count who is not told that it was too late: its connection ends as if all were well."""
+        """Count a client that sent data after a graceful close, which it may take for success."""
         if self.cause == "end" and not self._is_late:
             self._is_late = True
             self.site.count("late")
 
     def on_eof(self) -> None:
-        """The client sends no more; our side stays open for now."""
+        """Handle the client's EOF."""
         self.site.mark_half_closed(self)
         session = self._session
         self._frame_started_at = None
@@ -352,18 +378,18 @@ class Connection(AliasOverrides):
                 self.finish("end")
 
     def on_tls_error(self, why: str) -> None:
-        """It is no TLS, or no client that may come."""
+        """Abort after invalid TLS data or a rejected client certificate."""
         self.site.report_fault(self, "tls", why)
         self.abort("tls")
 
     def on_flushed(self) -> None:
-        """Everything that waited has left: read on, and get messages again."""
+        """Resume reading and deliveries after the write buffer has drained."""
         if not self.is_backpressured:
             self.resume_reading("unsent")
             self.broker.wake_dispatchers()
 
     def on_close(self, error: Exception | None) -> None:
-        """It is over."""
+        """Notify the session and free everything that the connection holds."""
         self._closed = self._closing = True
         if self.cause is None:
             self.cause = "end" if error is None else "reset"
@@ -378,40 +404,41 @@ class Connection(AliasOverrides):
         self._session = None
 
     def _guard(self, call: Callable[[], object]) -> None:
-        """Call the session; what it raises ends this connection only."""
+        """Run session code. An exception closes only this connection."""
         try:
             call()
-        except BaseException:  # noqa: BLE001  # see _failed
+        except BaseException:  # noqa: BLE001
             self._session_failed()
 
     def _session_failed(self) -> None:
-        """A session has raised something: a defect, which must not reach its neighbours."""
-        _log.exception("a session of %s failed; its connection is closed", self.site.url)
+        _log.exception(
+            "unexpected error in a session of %s; closing its connection", self.site.url
+        )
         self.site.report_fault(self, "defect", "")
         self.abort("defect")
 
     def run_callback(self, call: Callable[[], object]) -> None:
-        """Make a call of the session's, if it is still there."""
+        """Run a session callback, unless the session has ended."""
         if self._session is not None and not self._closed:
             self._guard(call)
 
     def pass_result(self, then: Callable[[Any], object], result: object) -> None:
-        """Give an answer to the session, if it is still there."""
+        """Call `then(result)`, unless the session has ended."""
         if self._session is not None and not self._closed:
             try:
                 then(result)
-            except BaseException:  # noqa: BLE001  # see _failed
+            except BaseException:  # noqa: BLE001
                 self._session_failed()
 
     async def _run(self, coroutine: Any) -> None:  # noqa: ANN401
         try:
             await coroutine
-        except (Exception, SystemExit):  # noqa: BLE001  # as above
-            _log.exception("a task of %s failed; its connection is closed", self.site.url)
+        except (Exception, SystemExit):  # noqa: BLE001
+            _log.exception("unexpected error in a session task of %s; closing it", self.site.url)
             self.abort("defect")
 
     def ops_changed(self) -> None:
-        """What is under way became more or less."""
+        """Apply the pending put limits, and complete `finish` once nothing is pending."""
         broker, limits = self.broker, self.limits
         if self._closed:
             return
@@ -426,7 +453,7 @@ class Connection(AliasOverrides):
             self._finish(*self._finishing)
 
     def drain(self) -> None:
-        """The listener stops."""
+        """Start closing because the listener is stopping."""
         session = self._session
         if session is None:
             self.abort("drain")
@@ -436,14 +463,14 @@ class Connection(AliasOverrides):
             self.finish("drain")
 
     def overdue(self, now: float) -> str | None:
-        """Return the deadline that has passed, if any."""
+        """Return the name of a timeout that has expired at monotonic time `now`, or None."""
         limits, stream = self.limits, self.stream
         if self._closed:
             return None
         if self.identity is None and limits.login_s and now - self.connected_at >= limits.login_s:
             return "login_timeout"
         if stream.is_paused and self._frame_started_at is not None:
-            self._frame_started_at = now  # it is we who do not read
+            self._frame_started_at = now  # the server paused reading, so the client is not late
         since = self._frame_started_at
         if since is not None and limits.frame_s and now - since >= limits.frame_s:
             return "frame_timeout"
@@ -474,15 +501,20 @@ class Connection(AliasOverrides):
 
 
 S = TypeVar("S")
-#: Seconds between two looks at the deadlines of all connections.
 _TIMEOUT_CHECK_INTERVAL_S: Final = 0.5
-#: Connections that one turn of the loop accepts for a listener: each costs a third of a
-#: millisecond until its first bytes are read, and all listeners of a crowd are busy at once.
+#: Setting up a connection is slow enough that accepting a whole burst at once would delay
+#: established connections.
 _MAX_ACCEPTS_PER_ITERATION: Final = 2
 
 
 class Site(AliasOverrides):
-    """What a transport knows of the listener that it serves, and the listener's own part of it."""
+    """One listener, as its transport sees it: sockets, connections, options and counters.
+
+    Attributes:
+        options: The options from the URL and from `Broker.listen`.
+        limits: The listener's limits.
+        broker: Queue operations for state that outlives connections.
+    """
 
     def __init__(
         self,
@@ -505,19 +537,18 @@ class Site(AliasOverrides):
         self._logins = None if auth is None else LoginRunner(auth)
         self.tls = tls
         self.allow = allow
-        #: Made of the certificates as they were read last.
+        #: The TLS context for new connections.
         self.context: ssl.SSLContext | None = None
-        #: What has happened: ("accepted", ""), ("refused", why), ("closed", why), …
+        #: Counters keyed by category and reason, such as ("closed", "idle").
         self.counts: Counter[tuple[str, str]] = Counter()
-        #: Creates what clients name. What the listener's own options name is not counted.
+        #: Creates queues for clients. Queues from the listener's options are not counted.
         self.queue_creator = QueueCreator(network.backend, limits.created_queues)
-        #: The queues, for what belongs to no single connection.
         self.broker = Access(network, self, QueueCreator(network.backend, None))
-        #: Who it is when it uses `broker`.
+        #: The identity under which `broker` operates.
         self.identity: Identity | None = ANYBODY
         self.peer = "listener"
-        #: An orderly end tells clients that all was done: nobody else is to see one. A transport
-        #: sets it in its `open`; its sessions turn resets off before they `finish`.
+        #: Set in `Transport.open` if a graceful close means success. Connections are then reset on
+        #: close unless the session calls `reset_if_killed(on=False)`.
         self.end_confirms = False
         self.connections: dict[Connection, None] = {}
         self.per_host: Counter[str] = Counter()
@@ -535,71 +566,70 @@ class Site(AliasOverrides):
 
     @property
     def protocol(self) -> str:
-        """The name of the protocol."""
+        """The protocol name."""
         return self.transport.name
 
     @property
     def has_login(self) -> bool:
-        """Whether clients have to say who they are before they are admitted."""
+        """Whether the protocol has a login step."""
         return self.transport.has_login
 
     @property
     def requires_auth(self) -> bool:
-        """Whether it is checked who clients are."""
+        """Whether the listener has an authenticator."""
         return self.auth is not None
 
     def share(self, make: Callable[[], S]) -> S:
-        """Return what all listeners of this protocol and broker share; made by the first."""
+        """Return state shared by the broker's listeners of this protocol, calling `make` once."""
         shared = self.network.shared
         if self.transport.name not in shared:
             shared[self.transport.name] = make()
         return cast("S", shared[self.transport.name])
 
     def now(self) -> float:
-        """Return the monotonic clock in seconds."""
+        """Return the broker's monotonic time in seconds."""
         return self.network.monotonic()
 
     def later(self, seconds: float, call: Callable[[], object]) -> Timer:
-        """Call something after a while. `.cancel()` takes it back."""
+        """Schedule `call` after `seconds` and return a cancellable timer."""
         return self.network.timers.add(seconds, call)
 
     def soon(self, call: Callable[[], object]) -> None:
-        """Call something in the next turn of the loop."""
+        """Schedule `call` for the next loop iteration."""
         self.network.soon(call)
 
     def count(self, what: str, of: str = "") -> None:
-        """Count something for the numbers of the listener."""
+        """Increment the statistics counter with category `what` and reason `of`."""
         self.counts[what, of] += 1
 
     @property
     def is_backpressured(self) -> bool:
-        """A listener itself takes everything."""
+        """Always false, because a listener has no write buffer."""
         return False
 
     def run_callback(self, call: Callable[[], object]) -> None:
-        """Make a call of the transport's. What it raises is its defect: all others go on."""
+        """Run a transport callback. An exception is logged and counted."""
         try:
             call()
-        except BaseException:  # noqa: BLE001  # see _failed
+        except BaseException:  # noqa: BLE001
             self._callback_failed()
 
     def pass_result(self, then: Callable[[Any], object], result: object) -> None:
-        """Give the transport an answer."""
+        """Call `then(result)`. An exception is logged and counted."""
         try:
             then(result)
-        except BaseException:  # noqa: BLE001  # see _failed
+        except BaseException:  # noqa: BLE001
             self._callback_failed()
 
     def _callback_failed(self) -> None:
-        """A transport has raised something: a defect, which is told and counted."""
-        _log.exception("a call of the listener %s failed; the others go on", self.url)
+        _log.exception("unexpected error in a transport callback of %s", self.url)
         self.count("fault", "defect")
 
     def ops_changed(self) -> None:
-        """Nothing depends on it."""
+        """Do nothing, because a listener has no limit on pending operations."""
 
     async def open(self) -> None:
-        """Let the transport read its options, then bind. Raises InvalidOption, OSError."""
+        """Open the transport and start accepting. Raises InvalidOption or OSError."""
         self._session_factory = self.transport.open(self)
         self.options.check_all_known()
         loop = asyncio.get_running_loop()
@@ -625,21 +655,21 @@ class Site(AliasOverrides):
                     lambda: Connection(self).stream, sock=sock, backlog=_MAX_ACCEPTS_PER_ITERATION
                 )
             )
-            sock.listen(sockets.BACKLOG)  # which asyncio has set to the same
+            sock.listen(sockets.BACKLOG)  # asyncio uses `backlog` for both purposes
         self.check_timeouts()
 
     def read_certificates(self) -> ssl.SSLContext | None:
-        """Read the files of TLS. Raises InvalidOption."""
+        """Return a new TLS context, or None without TLS. Raises InvalidOption."""
         return None if self.tls is None else self.tls.context()
 
     async def stop_accepting(self) -> None:
-        """Accept nobody any more."""
+        """Close the listening sockets."""
         loop = asyncio.get_running_loop()
         for server in self._servers:
             for sock in server.sockets:
                 loop.remove_reader(sock.fileno())
-        # What was accepted in this very turn becomes a connection first: asyncio forgets, and
-        # never closes, a socket whose server was closed meanwhile.
+        # Let sockets accepted in this iteration become connections first. asyncio leaks a socket
+        # whose server closes in between.
         await asyncio.sleep(0)
         await asyncio.sleep(0)
         for sock in self._bound:
@@ -652,15 +682,15 @@ class Site(AliasOverrides):
         self._bound = []
 
     def forked_in_child(self) -> None:
-        """Let go of the parent's sockets in a child: clients would not see the parent's end."""
-        immortalise(self)  # or sockets that are closed here would be closed again, as others
+        """Close inherited sockets, so that clients notice when the parent exits."""
+        immortalise(self)  # finalizers would close reused descriptor numbers
         for sock in self._bound:
             sock.close()
         for connection in list(self.connections):
             connection.stream.close_after_fork()
 
     async def drain(self, grace_s: float) -> int:
-        """Accept nobody, let clients go, cut those that stay. Returns how many were cut."""
+        """Close all connections. Return how many had to be aborted after `grace_s` seconds."""
         self.is_draining = True
         await self.stop_accepting()
         for connection in list(self.connections):
@@ -683,11 +713,11 @@ class Site(AliasOverrides):
         return aborted
 
     def end_grace_period(self) -> None:
-        """End the grace of a drain that is under way, or of the next one."""
+        """End the grace period of the current or next drain."""
         self._grace_ended.set()
 
     def add_connection(self, connection: Connection) -> str | None:
-        """Take a connection in, or return why not."""
+        """Register a connection, or return the reason for refusing it."""
         limits, host = self.limits, connection.host
         refusal = None
         if self.is_draining:
@@ -708,22 +738,22 @@ class Site(AliasOverrides):
         return None
 
     def make_session(self, connection: Connection) -> Session:
-        """Return the session of a new connection."""
+        """Create the session for a new connection."""
         make = cast("Callable[[Connection], Session]", self._session_factory)
         return make(connection)
 
     def mark_half_closed(self, connection: Connection) -> None:
-        """A client sends no more: it takes no place of its address from now on.
+        """Exclude a half-closed connection from the per-peer limit.
 
-        Its connection may stay for as long as a queue is full, and a consumer at that address is
-        who makes room.
+        It stays open while its puts wait on a full queue, and must not lock out a consumer from
+        the same address that would drain that queue.
         """
         self.per_host[connection.host] -= 1
         if not self.per_host[connection.host]:
             del self.per_host[connection.host]
 
     def remove_connection(self, connection: Connection, cause: str) -> None:
-        """A connection has ended."""
+        """Unregister a closed connection and update the statistics."""
         self.connections.pop(connection, None)
         if not connection.stream.has_ended:
             self.mark_half_closed(connection)
@@ -734,12 +764,12 @@ class Site(AliasOverrides):
             self._empty.set_result(None)
 
     def report_fault(self, connection: Connection, code: str, text: str) -> None:
-        """A client broke its protocol, or a session failed."""
+        """Count a protocol or session error and emit `connection_faulty`."""
         self.count("fault", code)
         self.emit("connection_faulty", connection, reason=code, detail=text)
 
     def disconnect(self, connection: Connection, cause: str) -> None:
-        """End a connection that is over a deadline, or does not read."""
+        """Abort a connection that timed out or reads too slowly, and emit `connection_cut`."""
         self.emit("connection_cut", connection, reason=cause)
         connection.abort(cause)
 
@@ -754,7 +784,7 @@ class Site(AliasOverrides):
         credentials: Credentials,
         then: Callable[[Identity | None], object],
     ) -> None:
-        """See Connection.login."""
+        """Implement `Connection.login`."""
         logins = self._logins
 
         def complete(identity: Identity | None) -> None:
@@ -778,7 +808,7 @@ class Site(AliasOverrides):
         connection.start(logins.authenticate(credentials, authenticated))
 
     def check_timeouts(self) -> None:
-        """Cut."""
+        """Disconnect clients that have timed out, and schedule the next check."""
         if self._timeout_timer is not None:
             self._timeout_timer.cancel()
         self._timeout_timer = self.later(_TIMEOUT_CHECK_INTERVAL_S, self.check_timeouts)

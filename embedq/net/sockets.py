@@ -1,8 +1,4 @@
-"""Bind the socket of a listener: an address, or a path that only its owner can use.
-
-Knows: that a socket file whose listener died is in the way, and that a live one must stay.
-Does not know: loops, who connects.
-"""
+"""Binds the TCP and Unix sockets of listeners."""
 
 from __future__ import annotations
 
@@ -17,17 +13,15 @@ from typing import Any, Final
 
 from embedq.net.config import Endpoint
 
-#: Connections that may wait to be accepted: of a whole crowd that comes at once.
 BACKLOG: Final = 512
-#: Bytes of a path: 107, less those that are added to it while the socket is made.
+#: The limit of 107 bytes, minus the temporary suffix used while binding.
 _MAX_PATH_BYTES: Final = 98
-#: How often a free port is looked for that is free at all addresses of a host.
+#: Attempts to find a port that is free on all addresses of a host.
 _BIND_ATTEMPTS: Final = 20
 _UNAVAILABLE: Final = (errno.EADDRNOTAVAIL, errno.EAFNOSUPPORT)
 _MODE: Final = 0o600
-#: Seconds without a byte until the kernel asks whether a client is still there, seconds between
-#: two such questions, and how many stay unanswered: or who lost power would hold its messages for
-#: ever, where a protocol has no ping. Where the kernel has no such setting its own one counts.
+#: Idle seconds, seconds between probes, and probe count. Without keepalive, a client that lost
+#: power would hold its messages indefinitely. Options that the platform lacks are skipped.
 _KEEPALIVE_OPTIONS: Final = (
     ("TCP_KEEPIDLE", 60),
     ("TCP_KEEPALIVE", 60),  # the macOS name of TCP_KEEPIDLE
@@ -40,10 +34,10 @@ provider: Callable[[Endpoint, int], list[socket.socket]] | None = None
 
 
 def bind(endpoint: Endpoint, port: int, *, resets: bool = False) -> list[socket.socket]:
-    """Return listening sockets: one for each address that the host means. Raises OSError.
+    """Return a listening socket for each address of the host. Raises OSError.
 
-    Addresses of a family that this machine does not have are left out, if there are others.
-    `resets`: see `reset_at_close`, of whatever connects; a Unix socket knows no reset.
+    Unavailable addresses are skipped if another one works. `resets` enables `reset_at_close` for
+    TCP connections.
     """
     if provider is not None:
         borrowed = provider(endpoint, port)
@@ -61,17 +55,16 @@ def bind(endpoint: Endpoint, port: int, *, resets: bool = False) -> list[socket.
         try:
             return _bind_all(addresses, port, resets=resets)
         except OSError as error:
-            # The port that was free at the first address is taken at another one.
+            # Retry only if the free port chosen for one address is in use on another.
             if error.errno != errno.EADDRINUSE or port or len(addresses) == 1:
                 raise
     return _bind_all(addresses, port, resets=resets)
 
 
 def reset_at_close(sock: socket.socket, *, on: bool) -> None:
-    """Let the kernel reset a connection that is closed, also by a death, not end it in order.
+    """Make closing the socket, also by process death, send RST instead of FIN.
 
-    Connections begin with what is set at the socket that listens: nobody, not even who is never
-    accepted as a client, is then ended in order unless that is meant.
+    Connections inherit this from the listening socket, so it also covers those not yet accepted.
     """
     sock.setsockopt(socket.SOL_SOCKET, socket.SO_LINGER, struct.pack("ii", on, 0))
 
@@ -120,7 +113,7 @@ def _bind_one(
 
 
 def _keep_alive(sock: socket.socket) -> None:
-    """Let the kernel notice that the machine of a client is gone; connections inherit it."""
+    """Enable TCP keepalive. Accepted connections inherit it."""
     sock.setsockopt(socket.SOL_SOCKET, socket.SO_KEEPALIVE, 1)
     for name, value in _KEEPALIVE_OPTIONS:
         option = getattr(socket, name, None)
@@ -135,19 +128,17 @@ def _listen(sock: socket.socket) -> None:
 
 def _bind_path(path: str) -> socket.socket:
     if len(os.fsencode(path)) > _MAX_PATH_BYTES:
-        raise OSError(
-            errno.ENAMETOOLONG, f"a path of a socket has at most {_MAX_PATH_BYTES} bytes"
-        )
+        raise OSError(errno.ENAMETOOLONG, f"socket path is longer than {_MAX_PATH_BYTES} bytes")
     _remove_stale_socket(path)
     sock = socket.socket(socket.AF_UNIX, socket.SOCK_STREAM)
     try:
-        # Bound under another name and then renamed: the path never shows a socket that is open
-        # to others, nor one at which nobody listens yet.
+        # Bind under a temporary name and rename, so that the socket is already private and
+        # listening when it appears at `path`.
         temporary = f"{path}.{os.getpid()}"
         Path(temporary).unlink(missing_ok=True)
         sock.bind(temporary)
         try:
-            os.chmod(temporary, _MODE)  # noqa: PTH101  # a socket, by its path
+            os.chmod(temporary, _MODE)  # noqa: PTH101
             _listen(sock)
             os.rename(temporary, path)  # noqa: PTH104
         except BaseException:
@@ -160,13 +151,13 @@ def _bind_path(path: str) -> socket.socket:
 
 
 def _remove_stale_socket(path: str) -> None:
-    """Remove a socket at which nobody listens. Raises OSError for anything else."""
+    """Remove a socket file that has no listener. Raises OSError for any other existing file."""
     try:
         mode = os.lstat(path).st_mode
     except FileNotFoundError:
         return
     if not stat.S_ISSOCK(mode):
-        raise OSError(errno.EEXIST, "there is a file that is no socket")
+        raise OSError(errno.EEXIST, "the path exists and is not a socket")
     with socket.socket(socket.AF_UNIX, socket.SOCK_STREAM) as probe:
         probe.settimeout(1.0)
         try:
@@ -174,17 +165,17 @@ def _remove_stale_socket(path: str) -> None:
         except ConnectionRefusedError:
             Path(path).unlink(missing_ok=True)
         else:
-            raise OSError(errno.EADDRINUSE, "somebody listens there")
+            raise OSError(errno.EADDRINUSE, "the socket is already in use")
 
 
 def file_id(path: str) -> tuple[int, int]:
-    """Return what tells whether a socket file is still the same."""
+    """Return the device and inode of a socket file."""
     found = os.lstat(path)
     return found.st_dev, found.st_ino
 
 
 def remove(path: str, expected_id: tuple[int, int]) -> None:
-    """Remove a socket file, unless another one has taken its place."""
+    """Remove a socket file, unless it has been replaced."""
     try:
         if file_id(path) == expected_id:
             Path(path).unlink()

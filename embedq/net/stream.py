@@ -1,4 +1,4 @@
-"""X."""
+"""The byte stream of one connection: flow control, write completion and optional TLS."""
 
 from __future__ import annotations
 
@@ -18,88 +18,79 @@ from embedq.net.tls import TLSError, TLSLayer
 
 
 class StreamHandler(Protocol):
-    """Who uses a channel."""
+    """Receives the events of a `Stream`."""
 
     def on_connect(self) -> bool:
-        """Somebody has connected. False: it is refused."""
-        ...
+        """Handle a new connection. Return False to refuse it."""
 
     def on_ready(self, name: str | None) -> None:
-        """Bytes can be exchanged. `name`: whom the client's certificate names."""
-        ...
+        """Handle completion of any TLS handshake. `name` is from the client certificate."""
 
     def on_data(self, data: bytes) -> bool:
-        """Bytes have come. True: they are answered soon, and until then nothing more comes.
+        """Handle input. Return True if the client now waits for a reply.
 
-        No bytes: a record of TLS has begun, or ended.
+        Empty `data` signals a change of `Stream.has_partial_record`.
         """
-        ...
 
     def on_eof(self) -> None:
-        """The client sends no more."""
-        ...
+        """Handle the client's EOF."""
 
     def on_tls_error(self, reason: str) -> None:
-        """What comes is no TLS, or no client that may come."""
-        ...
+        """Handle invalid TLS data or a rejected client certificate."""
 
     def on_flushed(self) -> None:
-        """Everything that waited has left."""
-        ...
+        """Handle the write buffer becoming empty."""
 
     def on_close(self, error: Exception | None) -> None:
-        """It is over; nothing follows."""
-        ...
+        """Handle the end of the connection. No further events follow."""
 
 
 class _NullHandler:
-    """Takes the place of a connection that has ended: nothing concerns it any more."""
+    """Ignores events that arrive after a connection has closed."""
 
     def on_connect(self) -> bool:
-        """Refuse."""
         return False
 
     def on_ready(self, name: str | None) -> None:
-        """Begin nothing."""
+        pass
 
     def on_data(self, data: bytes) -> bool:  # noqa: ARG002
-        """Throw it away."""
         return False
 
     def on_eof(self) -> None:
-        """It has ended before."""
+        pass
 
     def on_tls_error(self, reason: str) -> None:
-        """It does not matter."""
+        pass
 
     def on_flushed(self) -> None:
-        """Nothing waits."""
+        pass
 
     def on_close(self, error: Exception | None) -> None:
-        """It is gone already."""
+        pass
 
 
 _NULL_HANDLER: Final[StreamHandler] = _NullHandler()
 
 
-#: Bytes from which on a piece is not joined with others.
+#: Larger writes are not joined with others.
 _MAX_JOIN_BYTES: Final = 1 << 16
-#: Told True when the bytes have left our write buffer, False when they never will.
+#: Called with True when the bytes have reached the kernel, or False if they never will.
 WriteCallback = Callable[[bool], object]
 
 
 class WriteBuffer:
-    """The unsent bytes of one connection. `written` counts all that was handed to it.
+    """Buffers output and reports when each write has reached the kernel.
 
-    `is_blocked`: the transport has said that bytes wait in its buffer. Until then there are none, and
-    it need not be asked.
+    `written` counts all bytes added. `is_blocked` is true while asyncio's own buffer is not empty,
+    which saves querying its size at other times.
     """
 
     __slots__ = ("_buffered", "_callbacks", "_parts", "_transport", "is_blocked", "written")
 
     def __init__(self, transport: asyncio.WriteTransport) -> None:
         self._transport = transport
-        # The buffer must tell as soon as it is empty: that is when everything has left.
+        # With a limit of 0, asyncio calls `resume_writing` exactly when its buffer is empty.
         transport.set_write_buffer_limits(high=0)
         self._parts: list[bytes] = []
         self._buffered = 0
@@ -108,8 +99,8 @@ class WriteBuffer:
         self.written = 0
 
     def add(self, data: bytes, on_written: WriteCallback | None = None) -> None:
-        """Take bytes in; `flush` sends them. No bytes, and `on_written`: once all before have left."""
-        if data:  # nothing is sent for nothing: our side may be shut by then
+        """Buffer bytes until `flush`. With empty `data`, the callback awaits earlier writes."""
+        if data:  # even an empty write would fail after `write_eof`
             self._parts.append(data)
         size = len(data)
         self.written += size
@@ -119,13 +110,13 @@ class WriteBuffer:
 
     @property
     def unsent(self) -> int:
-        """Bytes that the kernel has not taken."""
+        """The number of bytes not yet passed to the kernel."""
         if self.is_blocked:
             return self._buffered + self._transport.get_write_buffer_size()
         return self._buffered
 
     def flush(self) -> None:
-        """Give what was taken in to the kernel, as far as that takes it."""
+        """Pass the buffered bytes to the transport."""
         parts = self._parts
         if parts:
             self._parts = []
@@ -137,10 +128,9 @@ class WriteBuffer:
         self.notify_written()
 
     def _write_separately(self, parts: list[bytes]) -> None:
-        """Write large pieces as they are, the small ones between them together.
+        """Write large parts without copying them, and join the small parts between them.
 
-        Memory that is touched for the first time costs more than all else: 14 MB, copied three
-        times, held the loop for 65 ms. asyncio copies what a memoryview shows once, if at all.
+        Copying many megabytes stalls the loop. asyncio copies a memoryview at most once.
         """
         small: list[bytes] = []
         for part in parts:
@@ -155,9 +145,9 @@ class WriteBuffer:
             self._transport.write(b"".join(small))
 
     def notify_written(self) -> None:
-        """Tell who waited for bytes that have left."""
+        """Run the callbacks of writes that have reached the kernel."""
         callbacks = self._callbacks
-        # A transport that gave up has thrown its buffer away: that is no leaving.
+        # An aborted transport has discarded its buffer, which must not count as sent.
         if not callbacks or self._transport.is_closing():
             return
         sent = self.written - self.unsent
@@ -165,27 +155,26 @@ class WriteBuffer:
             callbacks.popleft()[1](True)
 
     def discard(self) -> None:
-        """Nothing more will leave."""
+        """Drop the buffered bytes and fail their callbacks."""
         self._parts = []
         self._buffered = 0
         while self._callbacks:
             self._callbacks.popleft()[1](False)
 
 
-#: Bytes that one turn of the loop reads of a connection, at least, at first and at most.
+#: Bounds on the bytes read from one connection per loop iteration.
 _MIN_READ_BYTES, _INITIAL_READ_BYTES, MAX_READ_BYTES = 1 << 10, 1 << 12, 1 << 18
-#: Frames that one turn of the loop is to get from a connection: a millisecond or two of work.
+#: The target number of frames per read: a millisecond or two of work.
 _FRAMES_PER_READ: Final = 128
-#: Lets the kernel acknowledge at once what it has received. Only Linux has it.
+#: Linux only.
 _QUICKACK: Final[int | None] = getattr(socket, "TCP_QUICKACK", None)
 
 
 class Stream(asyncio.BufferedProtocol):
-    """A socket. Everything happens on the loop's thread.
+    """The asyncio protocol of one connection.
 
-    It reads so much in one turn of the loop as has about _FRAMES frames: who sends many small
-    ones shares the loop with the others. `read_buffer`: where bytes are read into; the channels of a loop
-    share it.
+    The read size adapts to about `_FRAMES_PER_READ` frames, so that a client with many small
+    frames cannot monopolize the loop. All streams of a loop share `read_buffer`.
     """
 
     def __init__(
@@ -208,13 +197,13 @@ class Stream(asyncio.BufferedProtocol):
         self._output: WriteBuffer | None = None
         self._pause_reasons: set[str] = set()
         self._flush_scheduled = False
-        #: Send what one turn of the loop writes together.
+        #: Whether the writes of one loop iteration are sent together.
         self.coalesce_writes = True
         self.host, self.peer = "", "?"
         self.bytes_in = self._written = 0
-        #: When something came, and when something left last (monotonic seconds).
+        #: Monotonic times of the last input and the last output progress.
         self.last_read_at = self.last_write_at = now()
-        #: The client sends no more.
+        #: Whether the client has sent EOF.
         self.has_ended = False
 
     @property
@@ -224,17 +213,17 @@ class Stream(asyncio.BufferedProtocol):
 
     @property
     def unsent(self) -> int:
-        """Bytes that the kernel has not taken."""
+        """The number of bytes not yet passed to the kernel."""
         return 0 if self._output is None else self._output.unsent
 
     @property
     def bytes_out(self) -> int:
-        """Bytes that were written."""
+        """The total number of bytes written."""
         return self._written if self._output is None else self._output.written
 
     @property
     def has_unread(self) -> bool:
-        """Whether the client has sent more than was read so far."""
+        """Whether input is waiting in the kernel or in a partial TLS record."""
         if self._transport is None or self.has_ended:
             return False
         if self.has_partial_record:
@@ -244,11 +233,11 @@ class Stream(asyncio.BufferedProtocol):
 
     @property
     def has_partial_record(self) -> bool:
-        """Whether the beginning of a record of TLS has come, and not its rest."""
+        """Whether an incomplete TLS record has been received."""
         return self._tls is not None and self._tls.has_partial_record
 
     def write(self, data: bytes, on_written: WriteCallback | None = None) -> int:
-        """Send bytes; see Connection.write. Returns how many the kernel has not taken."""
+        """Queue bytes for sending and return `unsent`."""
         output = self._output
         if output is None:
             if on_written is not None:
@@ -265,21 +254,21 @@ class Stream(asyncio.BufferedProtocol):
         return output.unsent
 
     def flush(self) -> None:
-        """Give to the kernel what was written."""
+        """Pass buffered output to the transport."""
         self._flush_scheduled = False
         output = self._output
         if output is not None:
             output.flush()
             if self._pause_reasons and not output.unsent:
-                self._handler.on_flushed()  # nothing waits, so that nobody else will tell
+                self._handler.on_flushed()  # asyncio will not call `resume_writing`
 
     def pause_writing(self) -> None:
-        """Bytes wait from now on: they are counted where it matters."""
+        """Record that asyncio has started to buffer output."""
         if self._output is not None:
             self._output.is_blocked = True
 
     def resume_writing(self) -> None:
-        """The kernel has taken everything."""
+        """Complete the pending writes, now that asyncio's buffer is empty."""
         self.last_write_at = self._now()
         if self._output is not None:
             self._output.is_blocked = False
@@ -287,13 +276,13 @@ class Stream(asyncio.BufferedProtocol):
         self._handler.on_flushed()
 
     def pause_reading(self, reason: str) -> None:
-        """Read nothing until `resume_reading` with the same reason."""
+        """Stop reading until `resume_reading` is called with the same reason."""
         if not self._pause_reasons and self._transport is not None and not self.has_ended:
             self._transport.pause_reading()
         self._pause_reasons.add(reason)
 
     def resume_reading(self, reason: str) -> None:
-        """Read on, if no other reason holds it."""
+        """Remove one reason for pausing, and resume reading if none remains."""
         if reason in self._pause_reasons:
             self._pause_reasons.discard(reason)
             if not self._pause_reasons and self._transport is not None and not self.has_ended:
@@ -301,40 +290,39 @@ class Stream(asyncio.BufferedProtocol):
 
     @property
     def is_paused(self) -> bool:
-        """Whether it is held for any reason."""
+        """Whether reading is paused."""
         return bool(self._pause_reasons)
 
-    def get_buffer(self, sizehint: int) -> memoryview:  # noqa: ARG002  # we know better
-        """Return where the next bytes are to be read into."""
+    def get_buffer(self, sizehint: int) -> memoryview:  # noqa: ARG002
+        """Return the buffer for the next read."""
         return self._read_buffer[: self._read_size]
 
     def buffer_updated(self, nbytes: int) -> None:
-        """Bytes have been read."""
+        """Process the bytes that were read into the buffer."""
         read_size = self._read_size
         will_reply = self.data_received(bytes(self._read_buffer[:nbytes]))
         if nbytes < read_size and not (will_reply or self._flush_scheduled):
             self._send_tcp_ack()
 
     def adjust_read_size(self, frames: int) -> None:
-        """So many frames were in what was read last: read as many bytes next as has _FRAMES."""
+        """Adapt the read size to the number of frames in the last read."""
         if frames > _FRAMES_PER_READ:
             self._read_size = max(_MIN_READ_BYTES, self._read_size * _FRAMES_PER_READ // frames)
         elif frames <= _FRAMES_PER_READ // 2:
             self._read_size = min(MAX_READ_BYTES, self._read_size * 2)
 
     def _send_tcp_ack(self) -> None:
-        """Let the kernel acknowledge what was read, as no answer goes along.
+        """Send a TCP ACK now, because no reply will carry it.
 
-        Clients that write twice before they read, as those that confirm one message and then ask
-        for the next, send the second piece only when the first is acknowledged: that takes 40 ms
-        if it is left to the kernel (Nagle's algorithm and delayed acknowledgements).
+        Otherwise Nagle's algorithm and delayed ACKs add 40 ms for clients that write twice before
+        reading, such as a confirmation followed by the next request.
         """
         if self._tcp_socket is not None and _QUICKACK is not None and self._transport is not None:
-            with suppress(OSError):  # it has been closed meanwhile
+            with suppress(OSError):  # the socket is closed
                 self._tcp_socket.setsockopt(socket.IPPROTO_TCP, _QUICKACK, 1)
 
     def data_received(self, data: bytes) -> bool:
-        """Bytes have come. True: see Above.came."""
+        """Process input. The result is that of `StreamHandler.on_data`."""
         self.bytes_in += len(data)
         self.last_read_at = self._now()
         if self._tls is None:
@@ -370,7 +358,7 @@ class Stream(asyncio.BufferedProtocol):
             self.flush()
 
     def eof_received(self) -> bool:
-        """The client sends no more; our side stays open until somebody closes it."""
+        """Report the client's EOF and keep the write side open."""
         self._handle_eof()
         return self._transport is not None and not self._transport.is_closing()
 
@@ -380,7 +368,7 @@ class Stream(asyncio.BufferedProtocol):
             self._handler.on_eof()
 
     def connection_made(self, transport: asyncio.BaseTransport) -> None:
-        """Somebody has connected."""
+        """Set up the stream, or abort if the handler refuses the connection."""
         connected = self._transport = cast("asyncio.Transport", transport)
         self.host, self.peer = _peer_of(connected)
         if not self._handler.on_connect():
@@ -395,13 +383,13 @@ class Stream(asyncio.BufferedProtocol):
             self._handler.on_ready(None)
 
     def shutdown_write(self) -> None:
-        """Say that no more follows; what the client still sends is read."""
+        """Send EOF and keep reading."""
         if self._transport is not None and self._output is not None:
             if self._tls is not None:
                 self._send(self._tls.close_notify())
             try:
                 self._transport.write_eof()
-            except OSError:  # the client has reset it, which nobody has read yet
+            except OSError:  # the client has already reset the connection
                 self._transport.abort()
                 return
             self._pause_reasons.clear()
@@ -409,32 +397,32 @@ class Stream(asyncio.BufferedProtocol):
                 self._transport.resume_reading()
 
     def close(self) -> None:
-        """Close, once all that was written has left."""
+        """Close after the transport has sent its buffer."""
         if self._transport is not None:
             if self._tls is not None and not self._transport.is_closing():
                 self._send(self._tls.close_notify())
             self._transport.close()
 
     def abort(self) -> None:
-        """Close now."""
+        """Close immediately."""
         if self._transport is not None:
             self._transport.abort()
 
     def reset_if_killed(self, *, on: bool) -> None:
-        """Let the kernel reset the connection if this process dies."""
+        """Make the kernel reset the connection if this process dies."""
         if self._tcp_socket is not None and self._transport is not None:
             reset_at_close(self._tcp_socket, on=on)
 
     def close_after_fork(self) -> None:
-        """Close the descriptor in a child made by fork, and nothing else."""
+        """Close the descriptor in a forked child without touching the event loop."""
         sock = None if self._transport is None else self._transport.get_extra_info("socket")
         if sock is not None and sock.fileno() >= 0:
             os.close(sock.fileno())
 
     def connection_lost(self, exc: Exception | None) -> None:
-        """It is over."""
+        """Fail the pending writes and notify the handler."""
         if self._transport is None:
-            return  # it was refused
+            return  # the connection was refused
         if self._output is not None:
             self._written = self._output.written
             output, self._output = self._output, None
@@ -444,17 +432,16 @@ class Stream(asyncio.BufferedProtocol):
         self._drop_handler()
 
     def _drop_handler(self) -> None:
-        """Know nobody any more, or the two would keep each other; see Access.close."""
+        """Break the reference cycle with the handler."""
         self._handler = _NULL_HANDLER
 
 
 def _has_readable_bytes(descriptor: int) -> bool:
-    """Return whether the kernel has bytes that can be read at once."""
     return any(fcntl.ioctl(descriptor, termios.FIONREAD, bytes(4)))
 
 
 def _peer_of(transport: asyncio.Transport) -> tuple[str, str]:
-    """Return the address of a client, and the same with its port in words."""
+    """Return the client's host and its "host:port" form."""
     sock = transport.get_extra_info("socket")
     if sock is not None and sock.family == socket.AF_UNIX:
         return "", "unix"

@@ -1,7 +1,4 @@
-"""Things to do later, by the broker's clock.
-
-Knows: what is due next. Does not know: why. With a virtual clock somebody says `run_due`.
-"""
+"""Timers that follow the broker's clock. With a virtual clock, tests call `run_due`."""
 
 from __future__ import annotations
 
@@ -13,7 +10,7 @@ from embedq.net.errors import log_callback_error
 
 
 class Timer:
-    """Something to do later; `cancel` takes it back."""
+    """A scheduled callback."""
 
     __slots__ = ("at", "call")
 
@@ -22,12 +19,12 @@ class Timer:
         self.call = call
 
     def cancel(self) -> None:
-        """Do not do it. Safe when it is done already."""
+        """Cancel the callback. Does nothing if it has already run."""
         self.call = None
 
 
 class Timers:
-    """The timers of one loop. Belongs to its thread."""
+    """The timers of one event loop. Use it only on the listener thread."""
 
     def __init__(self, loop: asyncio.AbstractEventLoop, monotonic: Callable[[], float]) -> None:
         self._loop = loop
@@ -37,7 +34,7 @@ class Timers:
         self._armed: tuple[float, asyncio.TimerHandle] | None = None
 
     def add(self, seconds: float, call: Callable[[], object]) -> Timer:
-        """Call something after `seconds`."""
+        """Schedule `call` after `seconds`."""
         timer = Timer(self._monotonic() + seconds, call)
         self._count += 1
         heapq.heappush(self._heap, (timer.at, self._count, timer))
@@ -45,7 +42,7 @@ class Timers:
         return timer
 
     def run_due(self) -> None:
-        """Do what is due."""
+        """Run all callbacks that are due."""
         now = self._monotonic()
         while self._heap and (self._heap[0][0] <= now or self._heap[0][2].call is None):
             call = heapq.heappop(self._heap)[2].call
@@ -73,7 +70,7 @@ class Timers:
 
 
 def cancel_all(timers: set[Timer]) -> None:
-    """Take all of them back, and forget them."""
+    """Cancel all timers and empty the set."""
     for timer in timers:
         timer.cancel()
     timers.clear()

@@ -1,10 +1,7 @@
-"""TLS of a connection: plain bytes on one side, encrypted ones on the other, no socket.
+"""TLS configuration and per-connection encryption.
 
-Knows: certificates, who must show one, that a new certificate holds for new connections.
-Does not know: sockets, sessions.
-
-Done with memory buffers instead of the loop's own TLS: that one keeps 256 KiB for each connection,
-and does not tell when bytes have left for the kernel, on which auto-ack rests.
+Memory BIOs are used instead of asyncio's TLS, which allocates 256 KiB per connection and does not
+report when bytes reach the kernel. Auto-ack depends on that.
 """
 
 from __future__ import annotations
@@ -18,16 +15,18 @@ from typing import Any, Final
 from embedq.errors import InvalidOption
 
 _READ_BYTES: Final = 64 * 1024
-#: Bytes before each record; the last two say how many follow.
+#: The last two bytes of the header hold the record length.
 _RECORD_HEADER_BYTES: Final = 5
 
 
 @dataclass(frozen=True, slots=True)
 class TLS:
-    """The certificate of a listener, and what its clients must show.
+    """The TLS settings of a listener. TLS 1.2 or newer is required.
 
-    `cert`, `key`: PEM files; a key may stand in the file of its certificate. `ca`: PEM file of
-    those who sign the certificates of clients; without one clients need none. TLS 1.2 or newer.
+    Attributes:
+        cert: A PEM file with the certificate chain, and optionally the key.
+        key: A PEM file with the unencrypted private key.
+        ca: A PEM file of CA certificates. If set, clients need a certificate signed by one.
     """
 
     cert: str | os.PathLike[str]
@@ -41,18 +40,24 @@ class TLS:
 
     @property
     def asks(self) -> bool:  # Compatibility alias (0.1.0).
-        """Whether clients must show a certificate."""
+        """The same as `requires_client_cert`."""
         return self.ca is not None
 
     def context(self) -> ssl.SSLContext:
-        """Read the files. Raises InvalidOption, which names the one at fault."""
+        """Load the files into a new server context.
+
+        Raises:
+            InvalidOption: A file is missing or unusable.
+        """
         context = ssl.SSLContext(ssl.PROTOCOL_TLS_SERVER)
         context.minimum_version = ssl.TLSVersion.TLSv1_2
         context.options |= ssl.OP_NO_RENEGOTIATION | ssl.OP_NO_COMPRESSION
         for name in ("cert", "key", "ca"):
             path = getattr(self, name)
-            if path is not None and not os.path.isfile(path):  # noqa: PTH113  # False if hidden
-                raise InvalidOption(f"tls: {name}={str(path)!r} is no file", argument=name)
+            if path is not None and not os.path.isfile(path):  # noqa: PTH113  # never raises
+                raise InvalidOption(
+                    f"tls: {name}={str(path)!r} is not an existing file", argument=name
+                )
         try:
             context.load_cert_chain(self.cert, self.key, _no_password)
         except (OSError, ssl.SSLError, _EncryptedKey) as error:
@@ -61,50 +66,50 @@ class TLS:
             try:
                 context.load_verify_locations(self.ca)
             except (OSError, ssl.SSLError) as error:
-                raise _unusable("authority", self.ca, error) from error
+                raise _unusable("certificate authority", self.ca, error) from error
             context.verify_mode = ssl.CERT_REQUIRED
         return context
 
 
 def _unusable(what: str, path: str | os.PathLike[str], error: Exception) -> InvalidOption:
     return InvalidOption(
-        f"tls: the {what} {str(path)!r} cannot be used: {error}",
-        hint="give PEM files, and a key that belongs to the certificate",
+        f"tls: cannot load the {what} {str(path)!r}: {error}",
+        hint="use PEM files, and a key that matches the certificate",
         argument="tls",
     )
 
 
 class _EncryptedKey(Exception):
-    """The key asks for a password."""
+    """The private key is protected by a password."""
 
 
 def _no_password() -> str:
-    # OpenSSL itself would ask at the terminal, and wait.
-    raise _EncryptedKey("its key has a password; a server needs one without")
+    # Without this callback, OpenSSL would prompt on the terminal and block.
+    raise _EncryptedKey("the key is protected by a password; use an unencrypted key")
 
 
 class TLSError(Exception):
-    """What came is no TLS, or the client is not who it has to be."""
+    """The input is not valid TLS, or the client certificate was rejected."""
 
 
 class TLSLayer:
-    """The TLS of one connection. `feed` what comes; send what `pending_output` returns."""
+    """The TLS state of one connection. After each `feed`, send `pending_output()`."""
 
     __slots__ = ("_header", "_in", "_missing", "_out", "_ssl", "at_eof", "is_ready")
 
     def __init__(self, context: ssl.SSLContext) -> None:
         self._in, self._out = ssl.MemoryBIO(), ssl.MemoryBIO()
         self._ssl = context.wrap_bio(self._in, self._out, server_side=True)
-        # Where the client's records end: OpenSSL keeps the beginning of one for itself.
+        # Record boundaries are tracked here because OpenSSL does not report partial records.
         self._missing = 0
         self._header = b""
-        #: The handshake is over.
+        #: Whether the handshake is complete.
         self.is_ready = False
-        #: The client sends no more.
+        #: Whether the client has sent close_notify.
         self.at_eof = False
 
     def feed(self, data: bytes) -> bytes:
-        """Take in what came; return the plain bytes in it. Raises BrokenTLS."""
+        """Decrypt input and return the plaintext. Raises TLSError."""
         self._in.write(data)
         self._track_records(data)
         parts: list[bytes] = []
@@ -127,18 +132,18 @@ class TLSLayer:
         return b"".join(parts)
 
     def encrypt(self, data: bytes) -> bytes:
-        """Return what plain bytes are on the wire."""
+        """Encrypt plaintext and return the bytes to send."""
         if data:
             self._ssl.write(data)
         return self.pending_output()
 
     @property
     def has_partial_record(self) -> bool:
-        """Whether the beginning of a record has come: its rest follows."""
+        """Whether an incomplete record has been received."""
         return self._missing > 0 or bool(self._header)
 
     def _track_records(self, data: bytes) -> None:
-        """Note how much of the last record is missing."""
+        """Update the number of bytes missing from the last record."""
         at, end = self._missing, len(data)
         if self._header:
             data = self._header + data
@@ -151,18 +156,18 @@ class TLSLayer:
         self._header = data[at:]
 
     def pending_output(self) -> bytes:
-        """Return what has to be sent by itself: handshakes, alerts."""
+        """Return the bytes waiting to be sent, such as handshake messages and alerts."""
         return self._out.read()
 
     def close_notify(self) -> bytes:
-        """Return what says that no more follows."""
-        with suppress(ssl.SSLError):  # the client's own farewell is not waited for
+        """Return the close_notify alert."""
+        with suppress(ssl.SSLError):  # do not wait for the client's close_notify
             self._ssl.unwrap()
         return self.pending_output()
 
     @property
     def name(self) -> str | None:
-        """Who the client's certificate says it is: its common name, else its first name."""
+        """The client certificate's common name, or else its first alternative name."""
         found: Any = self._ssl.getpeercert()
         if not found:
             return None

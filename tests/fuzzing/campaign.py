@@ -11,8 +11,8 @@ from dataclasses import dataclass, field
 from itertools import islice
 from typing import Any, Final
 
-from tests.fuzzing.harness import Problem, Round
 from tests.fuzzing.dialects import DIALECTS, Dialect
+from tests.fuzzing.harness import Problem, Round
 from tests.fuzzing.mutations import mutated, pieces
 
 #: Inputs in one round.

@@ -18,16 +18,23 @@ from embedq_transports.mmqp.wire import ServerWire as MmqpWire
 from embedq_transports.phpmq import wire as phpmq
 from embedq_transports.sspq import wire as sspq
 from embedq_transports.tmq import requests as tmq_requests, wire as tmq
-from embedq_transports.tmq.commands import QueueOptions, QueueStatus
-from embedq_transports.tmq.frames import LITTLE, PREAMBLE, TERMINATE, Content, Frame, Kind
-from embedq_transports.tmq.limits import TmqLimits
-from embedq_transports.zbus.limits import ZbusLimits
-from embedq_transports.zbus.visitors import Visitors
+from embedq_transports.tmq.frames import (
+    LITTLE,
+    PREAMBLE,
+    TERMINATE,
+    Content,
+    Frame,
+    Kind,
+    TmqLimits,
+)
+from embedq_transports.tmq.payloads import QueueOptions, QueueStatus
+from embedq_transports.zbus.codec.message import ZbusLimits
+from embedq_transports.zbus.codec.origins import OriginPolicy
 from embedq_transports.zbus.wire import ServerWire as ZbusWire
 from tests.fuzzing.oracle import (
-    Transcript,
-    MmqpResponses,
     Expected,
+    MmqpResponses,
+    Transcript,
     expected_for_mmqp,
     expected_for_phpmq,
     expected_for_sspq,
@@ -297,7 +304,7 @@ class ZbusDialect(Dialect):
 
     def wire(self) -> ZbusWire:
         limits = ZbusLimits(body_bytes=LIMITS.message_bytes, frame_bytes=2_000)
-        return ZbusWire(limits, visitors=Visitors(hosts=frozenset()))
+        return ZbusWire(limits, origin_policy=OriginPolicy(hosts=frozenset()))
 
     def seeds(self) -> Sequence[bytes]:
         golden = [b"".join(map(zbus_vectors.unescaped, each.sent)) for each in zbus_vectors.HTTP]

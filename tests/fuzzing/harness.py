@@ -25,7 +25,7 @@ from embedq.net.server import Connection, Site
 from tests.fuzzing.dialects import LIMITS, MARK, Dialect
 from tests.fuzzing.fake_transport import FakeTransport
 from tests.fuzzing.mutations import pieces
-from tests.fuzzing.oracle import Transcript, RecordingBatcher, Expected
+from tests.fuzzing.oracle import Expected, RecordingBatcher, Transcript
 
 #: Messages in the queue at the start of a round.
 WAITING: Final = 12
@@ -181,7 +181,11 @@ class Round:
         while active and time.monotonic() < deadline:
             rest = []
             for client in active:
-                if client.pieces and not client.transport.is_paused and not client.transport.is_closing():
+                if (
+                    client.pieces
+                    and not client.transport.is_paused
+                    and not client.transport.is_closing()
+                ):
                     client.transport.feed(client.pieces.pop(0))
                 if client.pieces and client.reads and not client.transport.is_closing():
                     rest.append(client)
@@ -244,7 +248,9 @@ class Round:
         wrong = dialect.check_response(answer, wire, ends=ends) if client.reads else None
         if wrong is not None:
             self._problems.append(Problem(f"is answered with {wrong}", data))
-        transcript = Transcript(events, answer, cause, has_stayed, transport.ended_by_server, is_within)
+        transcript = Transcript(
+            events, answer, cause, has_stayed, transport.ended_by_server, is_within
+        )
         expected = dialect.expected_messages(transcript)
         if expected is not None:
             self._expected[client.connection.broker] = expected, data

@@ -15,7 +15,7 @@ from embedq.broker.port import QueuePort
 from embedq.errors import EmbedqError, InvalidName
 from embedq.message import Draft, Receipt
 from embedq.names import check_queue_name, from_wire
-from embedq.net.puts import PutBatcher, Producer, PutCallback
+from embedq.net.puts import Producer, PutBatcher, PutCallback
 from embedq_transports.mmqp import client as mmqp_client, faults as mmqp_faults
 from embedq_transports.mmqp.answers import Record
 from embedq_transports.mmqp.requests import GroupPoll, Ping, Poll, Send as MmqpSend

@@ -86,9 +86,7 @@ FAULTS: Final = {
         "phpmq", PhpmqSession, "_publish", _drop_publish, "are stored"
     ),
     "a confirmed put is lost": Fault("mmqp", MmqpSession, "_put", _drop_put, "are stored"),
-    "a body is replaced": Fault(
-        "mmqp", MmqpSession, "_put", _swap_body, "are not what was sent"
-    ),
+    "a body is replaced": Fault("mmqp", MmqpSession, "_put", _swap_body, "are not what was sent"),
     "a session closes too early": Fault(
         "mmqp", MmqpSession, "_idle", _close_early, "though it sends more"
     ),

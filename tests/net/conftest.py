@@ -9,7 +9,6 @@ import pytest
 
 from embedq import Broker
 from embedq.app.listeners import BrokerListener
-from embedq.clock import VirtualClock
 from embedq.net import NetLimits, sockets
 from tests.net.lines import LINES
 

@@ -34,7 +34,7 @@ broker.queue("q")
 broker.start()
 listeners = [broker.listen("sspq://127.0.0.1:0?queue=q") for _ in range(2)]
 tried = Counter()
-loop = broker._listening._network.loop
+loop = broker._listeners._network.loop
 before = loop.get_exception_handler() or type(loop).default_exception_handler
 
 def count(loop, context):

@@ -1,13 +1,15 @@
 """Group lookup, group removal and shared state, as transports use them."""
 
 from __future__ import annotations
-from embedq.net import Connection, Identity, Session, Site
+
 import threading
+
 import pytest
-from embedq import Broker
+
+from embedq.errors import GroupNotFound, NotAllowed, QueueNotFound
+from embedq.net import Connection, Identity, Session, Site
 from tests.conformance.transport_suite import TIMEOUT_S, dial
 from tests.net.lines import LinesTransport
-from embedq.errors import GroupNotFound, NotAllowed, QueueNotFound
 
 
 class ProbeSession(Session):
@@ -117,7 +119,6 @@ def test_find_and_remove_require_rights(broker, probe):
     assert isinstance(probe.run(find), NotAllowed)
     assert isinstance(probe.run(remove), NotAllowed)
     assert [each.name for each in broker.queue("q").groups] == ["g"]
-
 
 
 def test_listeners_of_a_protocol_share_state(broker):

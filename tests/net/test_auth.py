@@ -97,7 +97,7 @@ def test_binary_file_or_directory_is_rejected(tmp_path):
 
 def test_plaintext_password_in_a_users_file_is_rejected(tmp_path, fast_hashing):
     path = write(tmp_path / "users", "anna secret\n")
-    with pytest.raises(InvalidOption, match="line 1.*'anna'") as caught:
+    with pytest.raises(InvalidOption, match=r"line 1.*'anna'") as caught:
         UsersFile(path)
     assert "embedq users add FILE anna" in str(caught.value.hint)
     assert "secret" not in str(caught.value)
@@ -232,7 +232,7 @@ def test_missing_right_denies_only_that_operation(listen, tmp_path):
 
 
 def test_invalid_auth_argument_is_rejected(listen):
-    with pytest.raises(InvalidOption, match="auth="):
+    with pytest.raises(InvalidOption, match="auth"):
         listen(auth=5)
 
 
@@ -325,3 +325,14 @@ def test_invalid_file_error_has_a_hint(tmp_path, kind, text, hint):
         kind(path)
     assert raised.value.hint is not None
     assert hint.format(path=path) in raised.value.hint
+
+
+@pytest.mark.parametrize("encoding", ["utf-8-sig", "utf-16"])
+def test_files_may_have_a_byte_order_mark(tmp_path, fast_hashing, encoding):
+    path = write(tmp_path / "file", "")
+    path.write_text("anna token\r\n", encoding)
+    assert TokenFile(path).identify(Credentials(secret=b"token")) == Identity("anna")
+    path.write_text(f"anna {auth.hash_password(b'password')}\r\n", encoding)
+    assert UsersFile(path).identify(Credentials("anna", b"password")) == Identity("anna")
+    assert auth.change_user(path, "anna", None)
+    assert path.read_bytes() == b""

@@ -7,15 +7,13 @@ from collections.abc import Callable, Iterator
 from typing import TypeVar
 
 import pytest
-from embedq.broker.office import Which
 
 from embedq.broker.desk import Desk
-from embedq.broker.host import open_engine
-from embedq.clock import VirtualClock
+from embedq.broker.office import Which
 from embedq.errors import EmbedqError, StoreBusy
 from embedq.net.dead_letters import (
-    DeadLetterRequest,
     DeadLetterDispatcher,
+    DeadLetterRequest,
     HeldDeadLetter,
     dead_letter_dispatcher,
 )

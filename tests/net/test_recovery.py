@@ -1,11 +1,13 @@
 """The listener thread keeps serving after an unexpected exception, and logs it."""
 
+import asyncio
 import socket
 import threading
 from contextlib import closing
 
 import pytest
 
+from embedq.errors import NoHost
 from embedq.net import Connection, Subscription, puts, sockets
 from embedq.net.config import parse_url
 from embedq.net.dispatch import Dispatcher
@@ -113,3 +115,26 @@ def test_keepalive_idle_time_is_set_under_its_macos_name(monkeypatch):
     (sock,) = sockets.bind(parse_url("lines://127.0.0.1:0"), 0)
     with sock:
         assert sock.getsockopt(socket.IPPROTO_TCP, option) == 60
+
+
+def test_retry_delay_stays_short_without_a_host(broker, listen, monkeypatch):
+    settle, sleep, delays = type(broker.desk).asettle, asyncio.sleep, []
+
+    async def failing(*args):
+        if len(delays) < 8:
+            raise NoHost("planted")
+        return await settle(*args)
+
+    async def recording(delay):
+        if delay and threading.current_thread().name == "embedq-net":
+            delays.append(delay)
+            delay = 0
+        await sleep(delay)
+
+    with closing(Client(listen())) as client:
+        client.put(b"x")
+        client.get()
+        monkeypatch.setattr(type(broker.desk), "asettle", failing)
+        monkeypatch.setattr(asyncio, "sleep", recording)
+        client.settle()
+    assert max(delays) == 0.25

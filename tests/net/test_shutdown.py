@@ -1,17 +1,19 @@
 """Listener shutdown: grace periods and operations in flight."""
 
 from __future__ import annotations
+
+import socket
+import threading
+
+import pytest
+
+from embedq import Broker
 from embedq.app import listeners
 from embedq.app.listeners import BrokerListener
-import threading
-import pytest
-from tests.net.lines import LINES
-from tests.conformance.transport_suite import eventually, reset
-import socket
-from embedq import Broker
-from tests.net.client import Client
-from tests.conformance.transport_suite import dial, eventually
 from embedq.net.queues import QueueResolver
+from tests.conformance.transport_suite import dial, eventually, reset
+from tests.net.client import Client
+from tests.net.lines import LINES
 
 HOUR = 3_600
 
@@ -28,8 +30,8 @@ def stalled_client(broker: Broker) -> tuple[BrokerListener, socket.socket]:
 
 
 def hurry(broker: Broker) -> None:
-    assert broker._listening is not None
-    broker._listening.hurry()
+    assert broker._listeners is not None
+    broker._listeners.hurry()
 
 
 @pytest.mark.parametrize("who", ["stop", "broker"])
@@ -80,7 +82,6 @@ def test_grace_period_can_be_ended_before_the_drain(tmp_path):
     broker.stop(HOUR)
     assert listener.cut == 1
     client.close()
-
 
 
 def test_stop_waits_for_a_put_whose_queue_is_being_created(tmp_path, monkeypatch):

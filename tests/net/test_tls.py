@@ -20,7 +20,13 @@ from cryptography.hazmat.primitives.serialization import (
 from embedq import InvalidOption
 from embedq.net import TLS
 from embedq.net.tls import TLSLayer
-from tests.conformance.transport_suite import Dialect, TransportSuite, dial, eventually, is_disconnected
+from tests.conformance.transport_suite import (
+    Dialect,
+    TransportSuite,
+    dial,
+    eventually,
+    is_disconnected,
+)
 from tests.interop.encrypting import Encrypting
 from tests.net.client import Client
 from tests.net.lines import LINES, LinesSession

@@ -9,9 +9,9 @@ import time
 from contextlib import ExitStack
 
 import pytest
-from embedq.broker.office import Office
 
 from embedq import Broker
+from embedq.broker.office import Office
 from embedq.errors import StoreFull
 from embedq.net import NetLimits
 from embedq_transports.phpmq import PHPMQ

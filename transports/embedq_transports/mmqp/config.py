@@ -12,7 +12,7 @@ from typing import Final
 
 import msgspec
 
-from embedq.errors import EmbedqError, InvalidOption, shown
+from embedq.errors import EmbedqError, InvalidOption, short_repr
 from embedq.names import check_queue_name, from_wire
 
 #: What `pending_mode` may be. It is about messages that become available later on, which no
@@ -51,7 +51,7 @@ def _name(path: str, at: int, entry: object) -> str:
         if not isinstance(entry.get(key), str):
             raise _wrong(path, f"entry {at} has no text {key!r}")
     if entry["pending_mode"] not in MODES:
-        mode = shown(entry["pending_mode"])
+        mode = short_repr(entry["pending_mode"])
         raise _wrong(path, f"entry {at} has the pending_mode {mode}, not one of {MODES}")
     name = from_wire(entry["name"].encode("utf-8", "surrogatepass"))
     try:
@@ -63,5 +63,5 @@ def _name(path: str, at: int, entry: object) -> str:
 
 def _wrong(path: str, why: str) -> InvalidOption:
     return InvalidOption(
-        f"the queues in {shown(path, 200)} are none: {why}", hint=_HINT, argument="config"
+        f"the queues in {short_repr(path, 200)} are none: {why}", hint=_HINT, argument="config"
     )

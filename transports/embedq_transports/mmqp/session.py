@@ -20,7 +20,7 @@ from embedq.errors import (
     QueueNotFound,
     StoreFull,
     UsageError,
-    shown,
+    short_repr,
 )
 from embedq.message import Draft, Receipt, draft
 from embedq.names import from_wire
@@ -293,7 +293,7 @@ class MmqpSession(Session):
         if not self._has_told:
             self._has_told = True
             text = "%s at %s asks for the group %s and then for %s: the first counts"
-            groups = shown(request.group), shown(request.second)
+            groups = short_repr(request.group), short_repr(request.second)
             _log.info(text, connection.peer, connection.site.url, *groups)
 
     def _answer(self, found: Sequence[Delivery]) -> None:
