@@ -29,11 +29,16 @@ from embedq.workers.board import Board, Order
 from embedq.workers.finding import find
 from embedq.workers.here import HERE, UNGUARDED
 from embedq.workers.memory import resident
+from embedq.workers.process_tree import descendants, send_signal
 from embedq.workers.reference import Reference
 from embedq.workers.reports import Note, Reports, WorkerEvents
 from embedq.workers.runner import Pairs, Runner, released
+from embedq.workers.signals import install_handler
 from embedq.workers.solo import SoloCrew
 from embedq.workers.spec import Consumers, ConsumerSpec
+from embedq.workers.supervision import (
+    supervised_thread,
+)
 
 #: Seconds that an orphan has to finish the message in work.
 ORPHAN_S: Final = 4.0
@@ -133,8 +138,8 @@ class Worker:
         desk.open(CONNECT_S)
         self._crew = self._make_crew(spec, desk)
         HERE.desk = desk
-        signal.signal(signal.SIGTERM, self._on_term)
-        signal.signal(signal.SIGUSR2, self._on_order)
+        install_handler(signal.SIGTERM, self._on_term)
+        install_handler(signal.SIGUSR2, self._on_order)
 
     def _make_desk(self, consumers: Consumers) -> WorkerDesk:
         orders = self._orders
@@ -160,7 +165,7 @@ class Worker:
 
     def run(self) -> None:
         """Handle messages until told to end, or until the application is gone."""
-        threading.Thread(target=self._listen, name="embedq-boss", daemon=True).start()
+        supervised_thread(self._listen, "embedq-parent-monitor").start()
         self._reports.tell(Note("ready"))
         try:
             self._crew.serve()
@@ -189,6 +194,7 @@ class Worker:
         self._crew.close()
         # A handler that has not ended by then is given back by the host, as that of any worker.
         self._patience.wait(ORPHAN_S)
+        send_signal(descendants([os.getpid()]), signal.SIGKILL)
         os._exit(ORPHANED)
 
     # ---------------------------------------------------------------------- recycling

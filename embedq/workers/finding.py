@@ -51,5 +51,5 @@ def _is_meant(spec: ConsumerSpec, reference: Reference) -> bool:
     if module == "__mp_main__":  # what another process sees of a program's own file
         module = "__main__"
     found = (module, getattr(function, "__qualname__", None))
-    where = (spec.queue, spec.group, spec.name)
+    where = (spec.queue, spec.group, spec.name, spec.ordinal)
     return found == reference[:2] and where == reference[2:]

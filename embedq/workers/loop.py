@@ -21,11 +21,15 @@ from embedq.broker.leases import Lease
 from embedq.broker.port import DeskPort
 from embedq.workers.bell import Bell
 from embedq.workers.runner import Pairs, Run, Runner, Why, released
+from embedq.workers.supervision import (
+    run_with_restart,
+)
 from embedq.workers.threads import NOTICE_S, guarded, running_loop
 
 #: Seconds without an answer after which a loop counts as blocked by a handler.
 BLOCKED_S: Final = 5.0
 _PAUSES_S: Final = (0.05, 5.0)
+_RECOVERY_S: Final = 0.25
 _STACK_FRAMES: Final = 12
 #: Seconds after which a loop whose tasks were all cancelled is not about to end.
 _TORN_DOWN_S: Final = 1.0
@@ -86,14 +90,17 @@ class LoopCrew:
         assert self._something is not None  # noqa: S101 - set by _begin
         try:
             while not (self.closed and not self._runs and not self._done):
-                self._something.clear()
-                free = 0 if self.closed or self._claiming else self._free()
-                if self._done:
-                    await self._settle_and_claim(free)
-                elif free:
-                    self._claiming = self._loop.create_task(self._claim(free))
-                else:
-                    await self._something.wait()
+                try:
+                    self._something.clear()
+                    free = 0 if self.closed or self._claiming else self._free()
+                    if self._done:
+                        await self._settle_and_claim(free)
+                    elif free:
+                        self._claiming = self._loop.create_task(self._claim(free))
+                    else:
+                        await self._something.wait()
+                except Exception as error:  # noqa: BLE001 - the consumer must keep running
+                    await self._recover(error)
         except asyncio.CancelledError:
             self._loop.call_later(_TORN_DOWN_S, self._tell_cancelled)
             raise
@@ -103,6 +110,11 @@ class LoopCrew:
             # Cancelled from outside it leaves something behind, for give_back().
             self.ended = not self._runs and not self._done
             self.bell.ring()
+
+    async def _recover(self, error: Exception) -> None:
+        with suppress(Exception):
+            self.runner.gone_wrong(error)
+        await asyncio.sleep(_RECOVERY_S)
 
     def _tell_cancelled(self) -> None:
         """Tell that the pump was cancelled on a loop that goes on: nobody would notice."""
@@ -114,12 +126,19 @@ class LoopCrew:
 
     async def _settle_and_claim(self, free: int) -> None:
         pairs, self._done = self._done, []
-        self._launch(await self._exchange(pairs, free, 0.0))
+        try:
+            leases = await self._exchange(pairs, free, 0.0)
+        except Exception:
+            self._done += pairs
+            raise
+        self._launch(leases)
 
     async def _claim(self, free: int) -> None:
         """Wait for messages beside the pump, which settles meanwhile."""
         try:
             self._launch(await self._exchange([], free, None))
+        except Exception as error:  # noqa: BLE001 - the dispatcher claims again
+            await self._recover(error)
         finally:
             self._claiming = None
             self._wake()
@@ -155,10 +174,14 @@ class LoopCrew:
             self._wake()
             return
         alive = self._pulse.thread.is_alive
-        for lease in leases:
-            self.desk.keep(lease, alive)
-            run = Run((lease,))
-            self._runs[run] = self._loop.create_task(self._handle(run))
+        for index, lease in enumerate(leases):
+            try:
+                self.desk.keep(lease, alive)
+                run = Run((lease,))
+                self._runs[run] = self._loop.create_task(self._handle(run))
+            except Exception:
+                self._done += [(unstarted, RELEASED) for unstarted in leases[index:]]
+                raise
         if leases:
             self.bell.wake_watch()
 
@@ -174,11 +197,11 @@ class LoopCrew:
         self._ended(pairs)
 
     def _ended(self, pairs: Pairs) -> None:
+        self._done += pairs
+        self._wake()
         given_back = released(pairs)
         self.released += given_back
         self.finished += len(pairs) - given_back
-        self._done += pairs
-        self._wake()
         self.bell.ring_if_waited_for()
 
     async def _run(self, run: Run) -> Pairs:
@@ -342,10 +365,13 @@ class LoopThread:
     def _run(self) -> None:
         asyncio.set_event_loop(self.loop)
         try:
-            while not self._ending:
-                self.loop.run_forever()  # a handler may stop the loop, but it is not its own
+            run_with_restart(self._run_until_stopped)
         finally:
             self._tidy()
+
+    def _run_until_stopped(self) -> None:
+        while not self._ending:
+            self.loop.run_forever()  # Resume if a handler calls loop.stop().
 
     def _tidy(self) -> None:
         tasks = asyncio.all_tasks(self.loop)
@@ -361,7 +387,8 @@ class LoopThread:
     def stop(self, timeout: float) -> bool:
         """End the loop and its thread; False: a handler blocks it, and it was left alone."""
         self._ending = True
-        self.loop.call_soon_threadsafe(self.loop.stop)
+        with suppress(RuntimeError):  # The loop is already closed.
+            self.loop.call_soon_threadsafe(self.loop.stop)
         self._thread.join(timeout)
         return not self._thread.is_alive()
 

@@ -11,14 +11,16 @@ goes when its successor is there.
 from __future__ import annotations
 
 import atexit
-import logging
-import multiprocessing.util  # noqa: F401 - its own end of the program must come after ours
+import multiprocessing.util  # Imported first so that its atexit hook runs after ours.
+import os
 import signal
 import threading
 import weakref
-from contextlib import suppress
+from collections.abc import Iterator
+from contextlib import contextmanager, suppress
 from multiprocessing import Pipe, resource_tracker
 from multiprocessing.connection import wait
+from pathlib import Path
 from typing import Any, Final, Protocol
 
 from embedq.ipc.calls import WorkerDeath
@@ -27,8 +29,11 @@ from embedq.workers.here import UNGUARDED
 from embedq.workers.reports import Note
 from embedq.workers.runner import Runner
 from embedq.workers.seat import Exit, Seat
+from embedq.workers.supervision import (
+    run_with_restart,
+)
 
-_log = logging.getLogger("embedq.workers")
+_spawn_lock = threading.Lock()
 
 #: Seconds between two looks at workers of whom nothing is expected.
 _LOOK_S: Final = 5.0
@@ -79,6 +84,10 @@ class ProcessCrew:
         self._monotonic = runner.desk.monotonic
         self._told = self._done = _GO_ON
         self._given_up = False
+        #: Where workers start if the application's working directory has been removed.
+        self._directories = [Path(employer.path).parent]
+        with suppress(FileNotFoundError):
+            self._directories.insert(0, Path.cwd())
         #: What workers have done that are gone.
         self._finished = self._released = 0
         self._seats = [self._seat(n + 1) for n in range(self.spec.concurrency)]
@@ -116,27 +125,30 @@ class ProcessCrew:
     def start(self) -> None:
         """Start the workers, in the background."""
         _pools.add(self)
+        # A multiprocessing child joins its own children before, or without, running atexit hooks.
+        multiprocessing.util.Finalize(
+            self._thread, _stop_at_exit, (weakref.ref(self),), exitpriority=0
+        )
         self._thread.start()
 
     def _watch(self) -> None:
         try:
-            while not (self._told and not any(seat.is_alive for seat in self._seats)):
-                self._obey()
-                self._fill()
-                self._wait()
-                for seat in list(self._seats):
-                    if seat.is_alive:
-                        self._look_at(seat)
-                self._replace_one()
-        except Exception:  # noqa: BLE001 - whatever it was, nobody may be left unwatched
-            _log.exception("the worker processes of %s are no longer watched over", self.spec)
-            for seat in self._seats:
-                seat.kill()
+            run_with_restart(self._supervise)
         finally:
             self.ended = True
             self._wake_ours.close()
             self._wake_theirs.close()
             self._bell.ring()
+
+    def _supervise(self) -> None:
+        while not (self._told and not any(seat.is_alive for seat in self._seats)):
+            self._obey()
+            self._fill()
+            self._wait()
+            for seat in list(self._seats):
+                if seat.is_alive:
+                    self._look_at(seat)
+            self._replace_one()
 
     def _obey(self) -> None:
         told = self._told
@@ -160,10 +172,11 @@ class ProcessCrew:
 
     def _start(self, seat: Seat) -> None:
         try:
-            _hold_back_interrupts()
-            seat.start()
-        except OSError as error:
-            self._refused(seat, f"the system cannot start it: {error}")
+            with _spawn_lock, _allow_children(), _valid_working_directory(self._directories):
+                _hold_back_interrupts()
+                seat.start()
+        except Exception as error:  # noqa: BLE001 - reported, then retried with backoff
+            self._refused(seat, f"cannot spawn the process: {type(error).__name__}: {error}")
             self._later(seat, failed=True)
 
     def _wait(self) -> None:
@@ -229,15 +242,15 @@ class ProcessCrew:
         end = seat.bury()
         self._finished += seat.board.finished
         self._released += seat.board.released
-        self._employer.report_death(end.death)
-        if not end.in_order:
-            self._explain(seat, end)
         self._later(seat, failed=end.code != 0 and not self._did_well(seat, end))
         heir = next((each for each in self._seats if each.instead_of is seat), None)
         if heir is not None:
             heir.instead_of = None
         if len(self._seats) > self.spec.concurrency:
             self._seats.remove(seat)
+        self._employer.report_death(end.death)
+        if not end.in_order:
+            self._explain(seat, end)
 
     def _did_well(self, seat: Seat, end: Exit) -> bool:
         return seat.board.finished > 0 or (end.was_ready and end.lived_s >= _SETTLED_S)
@@ -300,6 +313,39 @@ class ProcessCrew:
             self._thread.join(_EXIT_S)
 
 
+@contextmanager
+def _allow_children() -> Iterator[None]:
+    """Let a daemonic process, such as a hypercorn worker, start children.
+
+    multiprocessing forbids this to prevent orphans, but workers exit when their parent does.
+    """
+    current = multiprocessing.current_process()
+    was_daemon, current.daemon = current.daemon, False
+    try:
+        yield
+    finally:
+        current.daemon = was_daemon
+
+
+@contextmanager
+def _valid_working_directory(fallbacks: list[Path]) -> Iterator[None]:
+    """Temporarily leave a deleted working directory, in which multiprocessing cannot spawn."""
+    try:
+        Path.cwd()
+    except FileNotFoundError:
+        deleted = os.open(os.curdir, os.O_RDONLY)
+    else:
+        yield
+        return
+    try:
+        os.chdir(next(filter(Path.is_dir, fallbacks), fallbacks[-1]))
+        yield
+    finally:
+        with suppress(OSError):
+            os.fchdir(deleted)
+        os.close(deleted)
+
+
 def _hold_back_interrupts() -> None:
     """Let a Ctrl-C while a worker is being started not end it with a traceback.
 
@@ -316,5 +362,10 @@ _pools: weakref.WeakSet[ProcessCrew] = weakref.WeakSet()
 @atexit.register
 def _end_all() -> None:
     for pool in list(_pools):
-        if not pool.ended:
-            pool.end_with_program()
+        _stop_at_exit(weakref.ref(pool))
+
+
+def _stop_at_exit(reference: weakref.ref[ProcessCrew]) -> None:
+    pool = reference()
+    if pool is not None and not pool.ended:
+        pool.end_with_program()

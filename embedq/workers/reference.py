@@ -25,6 +25,7 @@ class Reference(NamedTuple):
     queue: str
     group: str
     name: str
+    ordinal: int = 0
 
     def __str__(self) -> str:
         return f"{self.module}:{self.qualname}"

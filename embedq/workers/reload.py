@@ -15,6 +15,9 @@ from pathlib import Path
 from typing import Final
 
 from embedq.workers.eyes import Eyes
+from embedq.workers.supervision import (
+    supervised_thread,
+)
 
 #: Seconds without a further change before what has changed is looked at.
 QUIET_S: Final = 0.3
@@ -111,7 +114,7 @@ class Changes:
         self._rung = threading.Event()
         self._closed = threading.Event()
         self._eyes = Eyes(sources.folders, self._see)
-        self._thread = threading.Thread(target=self._watch, name="embedq-changes", daemon=True)
+        self._thread = supervised_thread(self._watch, "embedq-changes")
         self._pause = _LOOK_S
 
     def open(self) -> str | None:

@@ -7,7 +7,6 @@ Does not know: what the other side does about it (pool.py), why something is tol
 from __future__ import annotations
 
 import logging
-import threading
 from collections.abc import Callable, Mapping
 from multiprocessing.connection import Connection
 from queue import SimpleQueue
@@ -19,6 +18,9 @@ from embedq.catalogue import CATALOGUE, COUNTED
 from embedq.clock import SystemClock
 from embedq.events import Listener, Notice, check_listener
 from embedq.ipc.hearing import RemoteEvents
+from embedq.workers.supervision import (
+    supervised_thread,
+)
 
 _log = logging.getLogger("embedq.workers")
 
@@ -48,7 +50,7 @@ class Reports:
         self._waiting: SimpleQueue[Note | None] = SimpleQueue()
         #: Notes that were dropped, as too many waited.
         self.dropped = 0
-        self._thread = threading.Thread(target=self._send_all, name="embedq-reports", daemon=True)
+        self._thread = supervised_thread(self._send_all, "embedq-reports")
         self._thread.start()
 
     def tell(self, note: Note) -> None:

@@ -9,6 +9,7 @@ from __future__ import annotations
 import os
 from _thread import allocate_lock
 from collections.abc import Callable, Sequence
+from contextlib import suppress
 from dataclasses import replace
 from types import AsyncGeneratorType, CoroutineType, GeneratorType, TracebackType
 from typing import Any, Final, Literal
@@ -216,7 +217,8 @@ class Runner:
 
     def defective(self, leases: Sequence[Lease], error: BaseException) -> Pairs:
         """Return the endings of messages that a defect of ours kept from being handled."""
-        self.gone_wrong(RuntimeError(f"running a handler failed: {error!r}"[:_TEXT_CHARS]))
+        with suppress(Exception):  # The messages must be settled even if reporting fails.
+            self.gone_wrong(RuntimeError(f"running a handler failed: {error!r}"[:_TEXT_CHARS]))
         return [(lease, Failed(describe(error), _DEFECT_S)) for lease in leases]
 
     def look_at_leases(self, run: Run) -> None:

@@ -11,7 +11,6 @@ import os
 import secrets
 import signal
 from collections.abc import Callable, Iterator
-from contextlib import suppress
 from multiprocessing.connection import Connection
 from pathlib import Path
 from typing import TYPE_CHECKING, Any, Final, NamedTuple
@@ -26,6 +25,7 @@ from embedq.workers import child
 from embedq.workers.board import CELLS, Board, Order
 from embedq.workers.here import PREFIX
 from embedq.workers.memory import resident
+from embedq.workers.process_tree import descendants, send_signal
 from embedq.workers.reference import refer
 from embedq.workers.reports import Note
 from embedq.workers.spec import ConsumerSpec
@@ -106,7 +106,9 @@ class Seat:
         name = f"{PREFIX}{spec.name}-{self.number}"
         orders = child.Orders(
             path=str(Path(desk.path).absolute()),
-            reference=refer(spec.function, spec.queue, spec.group, spec.name),
+            reference=refer(spec.function, spec.queue, spec.group, spec.name)._replace(
+                ordinal=spec.ordinal
+            ),
             name=name,
             session=self._session,
             boss=desk.token,
@@ -261,5 +263,6 @@ class Seat:
     def _send(self, number: signal.Signals) -> None:
         process = self._process
         if process is not None and process.exitcode is None:
-            with suppress(ProcessLookupError):
-                os.kill(process.pid, number)
+            # A killed worker cannot clean up, and its subprocesses are untraceable afterwards.
+            subprocesses = descendants([process.pid]) if number is signal.SIGKILL else ()
+            send_signal([process.pid, *subprocesses], number)

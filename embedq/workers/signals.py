@@ -23,6 +23,52 @@ _LOOK_S: Final = 0.5
 Handler = Callable[[int, FrameType | None], Any]
 
 
+#: Maps each (signal, handler) that embedq has installed to the handler it replaced.
+_installed: dict[tuple[signal.Signals, Handler], Any] = {}
+#: The signal mask of each thread that is currently forking.
+_masks_before_fork: dict[int, set[int | signal.Signals]] = {}
+
+
+def install_handler(number: signal.Signals, handler: Handler) -> None:
+    """Install a signal handler that forked children do not inherit.
+
+    A child that inherited it would survive SIGTERM, which hangs `multiprocessing.Pool.terminate`.
+    """
+    _installed[number, handler] = signal.getsignal(number) or signal.SIG_DFL
+    signal.signal(number, handler)
+
+
+def _block_signals() -> None:
+    # Python discards signals that reach a new child before its fork hooks have run.
+    if _installed:
+        numbers = {number for number, _ in list(_installed)}
+        _masks_before_fork[threading.get_ident()] = signal.pthread_sigmask(
+            signal.SIG_BLOCK, numbers
+        )
+
+
+def _unblock_signals() -> None:
+    mask = _masks_before_fork.pop(threading.get_ident(), None)
+    if mask is not None:
+        signal.pthread_sigmask(signal.SIG_SETMASK, mask)
+
+
+def _restore_handlers() -> None:
+    try:
+        while _installed:
+            (number, handler), previous = _installed.popitem()
+            if signal.getsignal(number) == handler:
+                signal.signal(number, previous)
+    finally:
+        _unblock_signals()
+
+
+if hasattr(os, "register_at_fork"):
+    os.register_at_fork(
+        before=_block_signals, after_in_parent=_unblock_signals, after_in_child=_restore_handlers
+    )
+
+
 class Signals:
     """A context in which SIGTERM and SIGINT are collected instead of ending the process.
 
@@ -33,7 +79,6 @@ class Signals:
 
     def __init__(self, told: Callable[[], object] | None = None) -> None:
         self._told = told
-        self._pid = os.getpid()
         # A signal handler may interrupt the main thread anywhere, even inside this queue: the
         # put of a SimpleQueue is made for that. A lock or an Event here could deadlock.
         self._came: SimpleQueue[int | None] = SimpleQueue()
@@ -54,7 +99,7 @@ class Signals:
                 # None: set by other means than Python, which could not be put back.
                 if before not in (signal.SIG_IGN, None):
                     self._before[number] = before
-                    signal.signal(number, self._handle)
+                    install_handler(number, self._handle)
         return self
 
     def __exit__(self, *_: object) -> None:
@@ -62,13 +107,11 @@ class Signals:
         for number, before in self._before.items():
             if signal.getsignal(number) == self._handle:
                 signal.signal(number, before)
+            _installed.pop((number, self._handle), None)
         self._before = {}
 
     def _handle(self, number: int, frame: FrameType | None) -> None:
         before = self._before.get(signal.Signals(number))
-        if os.getpid() != self._pid:
-            _handle_as(before, number, frame)
-            return
         self._came.put(number)
         if self._told is not None:
             self._told()
@@ -90,15 +133,6 @@ class Signals:
             # comes right before it falls asleep wakes nobody: hence the look now and then.
             with suppress(Empty):
                 return self._came.get(timeout=_LOOK_S)
-
-
-def _handle_as(before: Any, number: int, frame: FrameType | None) -> None:  # noqa: ANN401
-    """Do in a forked child what would have been done without us: it is not drained."""
-    if callable(before):
-        before(number, frame)
-    else:
-        signal.signal(number, signal.SIG_DFL)
-        os.kill(os.getpid(), number)
 
 
 class Drainable(Protocol):

@@ -9,16 +9,17 @@ from __future__ import annotations
 import functools
 import inspect
 import re
+import sys
 import types
 import typing
 from collections.abc import Callable, Sequence
+from contextlib import suppress
 from dataclasses import dataclass
 from inspect import Parameter
 from typing import Any, Final, Literal
 
-import msgspec
-
 from embedq.errors import InvalidOption
+from embedq.payload import resolve_alias, unsupported_type
 
 Role = Literal["body", "delivery", "batch", "bodies"]
 #: Calls the handler with a body (or a batch) and a delivery; what it does not want is left out.
@@ -58,7 +59,7 @@ def read_signature(function: Callable[..., object], *, batch: bool = False) -> S
     where = described(function)
     _refuse_what_is_no_function(function, where)
     try:
-        parameters = list(inspect.signature(function).parameters.values())
+        parameters = list(inspect_signature(function).parameters.values())
     except (TypeError, ValueError) as error:
         raise InvalidOption(
             f"the parameters of {where} cannot be read: {error}",
@@ -83,6 +84,32 @@ def read_signature(function: Callable[..., object], *, batch: bool = False) -> S
         wants_delivery=roles.wants_delivery,
         is_async=is_async(function),
     )
+
+
+def inspect_signature(function: Callable[..., object]) -> inspect.Signature:
+    """Like `inspect.signature`, but return annotations that use undefined names as strings.
+
+    Python 3.14 evaluates annotations on access, which fails for `TYPE_CHECKING` imports.
+    """
+    if sys.version_info >= (3, 14):
+        from annotationlib import Format  # noqa: PLC0415
+
+        try:
+            return inspect.signature(function)
+        except (NameError, AttributeError):
+            partial = inspect.signature(function, annotation_format=Format.FORWARDREF)
+            strings = inspect.signature(function, annotation_format=Format.STRING)
+        parameters = [
+            strings.parameters[name] if _has_forward_ref(parameter.annotation) else parameter
+            for name, parameter in partial.parameters.items()
+        ]
+        return strings.replace(parameters=parameters)
+    return inspect.signature(function)
+
+
+def _has_forward_ref(annotation: object) -> bool:
+    arguments = typing.get_args(annotation)
+    return isinstance(annotation, typing.ForwardRef) or any(map(_has_forward_ref, arguments))
 
 
 def is_async(function: Callable[..., object]) -> bool:
@@ -183,7 +210,7 @@ class _Roles:
             )
         if annotation in _ANYTHING or isinstance(annotation, typing.TypeVar):
             return
-        unreadable = unreadable_part(annotation)
+        unreadable = unsupported_type(annotation)
         if unreadable is not None:
             raise self._wrong(
                 name,
@@ -208,45 +235,6 @@ class _Roles:
             hint=hint or "give the parameter a default, or remove it",
             argument=name,
         )
-
-
-def unreadable_part(wanted: object) -> str | None:
-    """Return the name of a type inside `wanted` that no body can become; None if all can.
-
-    Without this check a handler with such an annotation would dead-letter every message.
-    """
-    if wanted in (bytes, str, bytearray, memoryview, None):
-        return None
-    if hasattr(wanted, "model_validate"):
-        return None
-    try:
-        info = msgspec.inspect.type_info(wanted)
-    except (TypeError, NameError) as error:
-        return f"{_shown(wanted)} ({error})"
-    return _custom_in(info, set())
-
-
-def _custom_in(info: object, seen: set[int]) -> str | None:
-    if id(info) in seen:
-        return None
-    seen.add(id(info))
-    if isinstance(info, msgspec.inspect.CustomType):
-        return None if hasattr(info.cls, "model_validate") else _shown(info.cls)
-    if isinstance(info, list | tuple):
-        parts = list(info)
-    elif isinstance(info, msgspec.inspect.Type | msgspec.inspect.Field):
-        parts = [
-            getattr(info, name)
-            for name in info.__struct_fields__
-            if name not in {"cls", "default", "default_factory"}
-        ]
-    else:
-        return None
-    return next((found for part in parts if (found := _custom_in(part, seen))), None)
-
-
-def _shown(wanted: object) -> str:
-    return wanted.__qualname__ if isinstance(wanted, type) else repr(wanted)
 
 
 def _refuse_what_is_no_function(function: object, where: str) -> None:
@@ -299,6 +287,8 @@ def _annotations_of(
         annotation = hints.get(parameter.name, parameter.annotation)
         if isinstance(annotation, str):
             annotation = _evaluated(annotation, space)
+        with suppress(NameError):  # An alias of an undefined name is reported by the caller.
+            annotation = resolve_alias(annotation)
         found[parameter.name] = annotation
     return found
 

@@ -23,6 +23,7 @@ from embedq.broker.waiting import Waiter
 from embedq.ipc.handles import RemoteGroup
 from embedq.ipc.remote import RemoteDesk
 from embedq.ipc.traffic import Fetch
+from embedq.workers.process_tree import SubprocessCleanup
 from embedq.workers.runner import Pairs, Run, Runner, released
 
 if TYPE_CHECKING:
@@ -76,6 +77,8 @@ class SoloCrew:
         self._sheet = sheet
         self._after = after
         self._waiter = Waiter()
+        self._subprocesses = SubprocessCleanup()
+        self._started_at = 0.0
         self._run: Run | None = None
         self._pace_s: float | None = None
         self._fetch: Fetch | None = None
@@ -166,7 +169,8 @@ class SoloCrew:
 
     def _call(self, leases: Sequence[Lease]) -> Pairs:
         timeout = self.spec.timeout
-        deadline = None if timeout is None else self.desk.monotonic() + timeout
+        self._started_at = self.desk.monotonic()
+        deadline = None if timeout is None else self._started_at + timeout
         self._sheet.started(leases, deadline)
         run = Run(leases, deadline)
         try:
@@ -174,6 +178,13 @@ class SoloCrew:
         except (HandlerTimeout, WorkerStopped):  # it struck just behind the handler
             self._run = None
             return self.runner.given_up(run, run.why or "drain")
+        finally:
+            if run.why is not None:
+                self._terminate_subprocesses()
+                self._subprocesses.kill_remaining()
+
+    def _terminate_subprocesses(self) -> None:
+        self._subprocesses.terminate(self.desk.monotonic() - self._started_at)
 
     def _interruptible(self, run: Run) -> Pairs:
         """Call the handler. From here on exceptions may strike anywhere, until there is no run."""
@@ -230,6 +241,7 @@ class SoloCrew:
             return  # the one that was meant has ended, and this is the next one
         self.runner.timed_out(run)
         run.cancel("timeout")
+        self._terminate_subprocesses()
         if not self._is_async:
             seconds = self.spec.timeout or 0.0
             raise HandlerTimeout(f"the handler ran for longer than {seconds:g} seconds")
@@ -244,6 +256,7 @@ class SoloCrew:
             run.cancel("drain")
         elif self._is_async:
             run.cancel(run.why)
+        self._terminate_subprocesses()
         if not self._is_async:
             if self.is_late:
                 seconds = self.spec.timeout or 0.0

@@ -6,6 +6,7 @@ Does not know: how a consumer runs, the engine, messages.
 
 from __future__ import annotations
 
+import inspect
 import random
 import re
 import threading
@@ -20,10 +21,11 @@ from embedq.clock import parse_duration
 from embedq.errors import DuplicateConsumer, InvalidOption, shown
 from embedq.limits import LIMITS
 from embedq.names import check_group_name, check_queue_name
+from embedq.payload import unsupported_type
 from embedq.policy import RetryPolicy
 from embedq.workers.harness import Harness, spark_harness
 from embedq.workers.reference import refer
-from embedq.workers.signature import Signature, described, read_signature, unreadable_part
+from embedq.workers.signature import Signature, described, read_signature
 
 Duration = str | float | timedelta
 
@@ -47,7 +49,7 @@ _DRAWN: Final = 16
 _UNTYPED: Final = (None, object, Any)
 
 
-@dataclass(frozen=True, slots=True, kw_only=True)
+@dataclass(eq=False, slots=True, kw_only=True)
 class ConsumerSpec:
     """One consumer. Built by make_spec(), which checks everything.
 
@@ -75,6 +77,9 @@ class ConsumerSpec:
     max_rss: int | None = None
     max_age: float | None = None
     harness: Harness | None = None
+    #: Set on registration. Distinguishes handlers that share a name, such as one method of two
+    #: objects, so that a worker process loads the right one.
+    ordinal: int = 0
 
     @property
     def body_type(self) -> object:
@@ -159,7 +164,7 @@ def _most_of(signature: Signature, batch: int | None, pool: str | None) -> int:
 
 def _check_type(kind: object, queue: str) -> None:
     """Refuse what would dead-letter every message of a handler that asks for nothing itself."""
-    unreadable = None if kind in _UNTYPED else unreadable_part(kind)
+    unreadable = None if kind in _UNTYPED else unsupported_type(kind)
     if unreadable is not None:
         raise InvalidOption(
             f"queue {queue!r} is of the type {unreadable}, and no body can become that",
@@ -308,6 +313,8 @@ class Consumers:
                 if not (spec.compete and other.compete):
                     raise _duplicate(spec, other)
             former = [known for known in members if _same(known.function, spec.function)]
+            used = {other.ordinal for other in others if _identity(other) == _identity(spec)}
+            spec.ordinal = min(set(range(len(used) + 1)) - used)
             members[:] = [*others, spec]
             return former
 
@@ -349,15 +356,25 @@ class Consumers:
             return sum(map(len, self._by_group.values()))
 
 
+def _qualified_name(function: object) -> tuple[str | None, str | None]:
+    return getattr(function, "__module__", None), getattr(function, "__qualname__", None)
+
+
+def _identity(spec: ConsumerSpec) -> tuple[object, ...]:
+    return spec.name, _qualified_name(spec.function)
+
+
 def _same(one: Callable[..., object], other: Callable[..., object]) -> bool:
-    """Whether two functions are one: a module or a notebook's cell that was run again."""
-    if one is other:
+    """Whether `other` is `one`, or its redefinition by a module reload or a notebook cell."""
+    if one is other or (inspect.ismethod(one) and one == other):
         return True
-    names = [
-        (getattr(f, "__module__", None), getattr(f, "__qualname__", None)) for f in (one, other)
-    ]
-    # Functions made inside a function, and lambdas, share a name although they differ.
-    return names[0] == names[1] and None not in names[0] and "<" not in str(names[0][1])
+    name = _qualified_name(one)
+    # Different lambdas and nested functions can share a name.
+    if name != _qualified_name(other) or None in name or "<" in str(name[1]):
+        return False
+    # One definition that is bound to two objects, or wrapped twice, makes two handlers.
+    first, second = inspect.unwrap(one), inspect.unwrap(other)
+    return getattr(first, "__func__", first) is not getattr(second, "__func__", second)
 
 
 def _duplicate(spec: ConsumerSpec, other: ConsumerSpec) -> DuplicateConsumer:

@@ -10,6 +10,7 @@ import asyncio
 import contextvars
 import threading
 from collections.abc import Callable, Sequence
+from contextlib import suppress
 from typing import Any, Final
 
 from embedq.broker.endings import RELEASED
@@ -18,6 +19,9 @@ from embedq.broker.port import DeskPort
 from embedq.broker.waiting import Waiter
 from embedq.workers.bell import Bell
 from embedq.workers.runner import Pairs, Run, Runner, Why, released
+from embedq.workers.supervision import (
+    run_with_restart,
+)
 
 #: Seconds that a handler with a Delivery has to notice that it was cancelled.
 NOTICE_S: Final = 1.0
@@ -148,11 +152,16 @@ class ThreadCrew:
 
         Libraries end what takes too long with an exception in its thread, and may be too late.
         """
-        self.runner.gone_wrong(RuntimeError(f"a thread was ended from outside by {error!r}"))
+        with suppress(Exception):  # The replacement matters more than the report.
+            self.runner.gone_wrong(RuntimeError(f"consumer thread failed with {error!r}"))
         self._closing.wait(_PAUSES_S[0])
-        with self._lock:
-            if slot in self._slots and not self.closed:
-                self._add_slot()
+
+        def replace() -> None:
+            with self._lock:
+                if slot in self._slots and not self.closed:
+                    self._add_slot()
+
+        run_with_restart(replace)
         self._leave(slot, pairs)
 
     def _handle(self, slot: Slot, leases: Sequence[Lease]) -> Pairs:
@@ -291,9 +300,9 @@ class ThreadCrew:
 
     def _give_up(self, slot: Slot, run: Run, why: Why) -> bool:
         """Settle what a slot is at and go on without its thread. False: it has just ended."""
+        pairs = self.runner.given_up(run, why)  # If this raises, the next check tries again.
         if not run.take():
             return False
-        pairs = self.runner.given_up(run, why)
         with self._lock:
             self._slots.remove(slot)
             self.stuck += 1

@@ -14,6 +14,9 @@ from collections.abc import Callable
 from typing import Final, Protocol
 
 from embedq.workers.bell import Bell
+from embedq.workers.supervision import (
+    supervised_thread,
+)
 
 _log = logging.getLogger("embedq.workers")
 
@@ -50,7 +53,7 @@ class Watch:
         if timeout is not None:
             self._tick = max(_TICK_S[0], min(self._tick, timeout / 10))
         if self._thread is None:
-            self._thread = threading.Thread(target=self._run, name="embedq-watch", daemon=True)
+            self._thread = supervised_thread(self._run, "embedq-watch")
             self._thread.start()
 
     def _run(self) -> None:

@@ -14,12 +14,14 @@ import uuid
 from dataclasses import dataclass
 from datetime import UTC, datetime
 from decimal import Decimal
-from typing import Annotated, Any
+from typing import Annotated, Any, NewType
+from zoneinfo import ZoneInfo
 
 import msgspec
 import pydantic
 import pytest
 from hypothesis import given, strategies as st
+from typing_extensions import TypeAliasType
 
 from embedq.errors import InvalidPayload
 from embedq.payload import BYTES, JSON, TEXT, content_type, decode, encode
@@ -305,3 +307,131 @@ def test_what_pydantic_says_is_one_line_without_the_values(wanted, body, said):
     assert "s3cret" not in message
     assert "\n" not in message
     assert "http" not in message
+
+
+def model(annotation, field=..., **config):
+    return pydantic.create_model("Record", value=(annotation, field), __config__=config)
+
+
+RECORD_FACTORIES = [
+    lambda annotation: dataclasses.make_dataclass("Record", [("value", annotation)]),
+    lambda annotation: msgspec.defstruct("Record", [("value", annotation)], rename="upper"),
+    model,
+    lambda annotation: model(annotation, pydantic.Field(None, alias="theValue")),
+    lambda annotation: model(
+        annotation, pydantic.Field(None, validation_alias="in", serialization_alias="out")
+    ),
+    lambda annotation: model(annotation, strict=True),
+]
+FIELD_VALUES = {
+    int: st.integers(),
+    str | None: st.text() | st.none(),
+    float: st.floats(allow_nan=False, allow_infinity=False),
+    datetime: st.datetimes(timezones=st.none() | st.just(UTC)),
+    uuid.UUID: st.uuids(),
+    Decimal: st.decimals(allow_nan=False, allow_infinity=False),
+    tuple[int, str]: st.tuples(st.integers(), st.text()),
+    frozenset[int]: st.frozensets(st.integers()),
+    dict[int, bool]: st.dictionaries(st.integers(0, 99), st.booleans()),
+    list[Account]: st.lists(st.builds(Account, mail=st.text()), max_size=2),
+}
+
+
+@pytest.mark.filterwarnings("ignore:Pydantic serializer warnings")
+@given(
+    st.sampled_from(RECORD_FACTORIES),
+    st.sampled_from([*FIELD_VALUES, Any]),
+    st.booleans(),
+    st.data(),
+)
+def test_typed_body_round_trips_or_is_refused_with_its_field(factory, annotation, in_list, data):
+    cls = factory(annotation)
+    well_typed = annotation is not Any and data.draw(st.booleans())
+    values = FIELD_VALUES[annotation] if well_typed else st.one_of(*FIELD_VALUES.values())
+    record = getattr(cls, "model_construct", cls)(value=data.draw(values))
+    body, type_ = ([record], list[cls]) if in_list else (record, cls)
+    field = None
+    try:
+        encoded = encode(body, type_)
+    except InvalidPayload as error:
+        field = error.details["field"]
+    if field is None:
+        assert decode(*encoded, type_) == body
+    else:
+        assert not well_typed
+        assert "value" in field.lower()
+
+
+@pytest.mark.parametrize("stored", [b'{"value":5}', b'{"theValue":5}'])
+def test_aliased_field_decodes_by_name_and_by_alias(stored):
+    cls = model(int, pydantic.Field(0, alias="theValue"))
+    assert decode(JSON, stored, cls).value == 5
+    assert decode(JSON, stored, cls | None).value == 5
+
+
+@dataclass
+class RushOrder(Order):
+    courier: str = "bike"
+
+
+SECRET = model(pydantic.SecretStr)(value="s3cret")
+
+
+@pytest.mark.parametrize(
+    ("body", "type_", "field"),
+    [
+        (SECRET, None, "$.value"),
+        ({"a": [SECRET]}, None, "$['a'][0].value"),
+        (model(type(SECRET))(value=SECRET), None, "$.value.value"),
+        (model(str, pydantic.Field("", exclude=True))(value="s3cret"), None, "$.value"),
+        (
+            model(Annotated[int, pydantic.AfterValidator(lambda n: n * 2)])(value=1),
+            None,
+            "$.value",
+        ),
+        (model(float)(value=math.nan), None, "$.value"),
+        (Order("s3cret", "x"), None, "$.number"),
+        (Order(1, object()), None, "$.customer"),
+        (RushOrder(1, "x"), Order, "$.courier"),
+        ({"a": (1, 2)}, dict[str, Any], "$['a']"),
+        ("5", int | None, "$"),
+    ],
+)
+def test_body_that_would_change_is_refused(body, type_, field):
+    with pytest.raises(InvalidPayload) as caught:
+        encode(body, type_)
+    assert caught.value.details["field"] == field
+    assert "s3cret" not in str(caught.value)
+
+
+def test_equivalent_values_that_compare_unequal_are_accepted():
+    cls = dataclasses.make_dataclass("Event", [("at", datetime)], eq=False)
+    ambiguous = datetime(2025, 10, 26, 2, 30, fold=1, tzinfo=ZoneInfo("Europe/Paris"))
+    assert decode(*encode(cls(ambiguous)), cls).at.timestamp() == ambiguous.timestamp()
+
+
+Blob = TypeAliasType("Blob", bytes)
+
+
+@pytest.mark.parametrize(
+    "type_",
+    [
+        bytes | None,
+        bytes | str,
+        Blob,
+        Blob | Order,
+        NewType("Raw", bytes),
+        Annotated[bytes, msgspec.Meta(max_length=9)],
+    ],
+)
+def test_annotation_that_includes_bytes_receives_raw_bodies(type_):
+    for body in (b"\xff\x00", b"null", b'"YQ=="', b""):
+        assert decode(*encode(body, type_), type_) == body
+
+
+def test_union_with_bytes_decodes_its_other_members():
+    type_ = bytes | str | Order | None
+    for body in ("abcd", Order(1, "x"), None):
+        assert decode(*encode(body, type_), type_) == body
+    assert decode(TEXT, b"abcd", bytes | None) == b"abcd"
+    assert decode(BYTES, b"abcd", str | None) == "abcd"

@@ -2,6 +2,8 @@
 
 from __future__ import annotations
 
+import ctypes
+import errno
 import logging
 import sys
 import threading
@@ -82,37 +84,35 @@ def test_eyes_that_are_closed_while_something_happens_tell_no_error(tmp_path, ob
     assert not caplog.records
 
 
-@only_linux
-def test_what_others_watch_and_other_errors_are_told_as_before(tmp_path, observers, caplog):
-    """The first is how we know that the test above meets the moment it is about."""
-    observer = Observer()
-    observer.schedule(Eyes([], lambda _: None), str(tmp_path))
-    observer.start()
-    held = hold(observer, tmp_path)
-    observer.stop()
-    observer.join(PATIENCE_S)
-    held.emitter.join(PATIENCE_S)
-    assert [record.message for record in caplog.records] == [INACTIVE]
-    caplog.clear()
-
-    eyes = Eyes([tmp_path], lambda _: None)
-    assert eyes.open() is None
-    mine = emitter_of(observers[0])
-    going_on = mine.queue_events
+def test_log_filter_drops_only_the_shutdown_error_of_stopped_emitters(monkeypatch, caplog):
     log = logging.getLogger(INOTIFY)
+    log.error(INACTIVE)
+    monkeypatch.setattr(module, "_ending", {threading.current_thread()})
+    log.error(INACTIVE)
+    log.error("another error")
+    assert caplog.messages == [INACTIVE, "another error"]
 
-    def tell(timeout: float) -> None:
-        log.error("the disk is on fire")
-        going_on(timeout)
 
-    vars(mine).update(queue_events=tell)
-    hold(observers[0], tmp_path)
-    log.error(INACTIVE)  # of no thread that was told to end
+@only_linux
+@pytest.mark.parametrize("at_watch_limit", [False, True])
+def test_closing_before_the_first_read_leaks_no_descriptors(tmp_path, monkeypatch, at_watch_limit):
+    from watchdog.observers import inotify_c
+    from watchdog.utils import BaseThread
+
+    def fail_to_add_watch(*_):
+        ctypes.set_errno(errno.ENOSPC)
+        return -1
+
+    monkeypatch.setattr(
+        BaseThread, "should_keep_running", lambda self: not self.stopped_event.wait()
+    )
+    if at_watch_limit:
+        monkeypatch.setattr(inotify_c, "inotify_add_watch", fail_to_add_watch)
+    before = len(list(Path("/proc/self/fd").iterdir()))
+    eyes = Eyes([tmp_path], lambda _: None)
+    assert (eyes.open() is not None) == at_watch_limit
     eyes.close()
-    mine.join(PATIENCE_S)
-    messages = [record.message for record in caplog.records]
-    assert messages.count(INACTIVE) == 1
-    assert "the disk is on fire" in messages
+    assert len(list(Path("/proc/self/fd").iterdir())) <= before
 
 
 @pytest.mark.parametrize("folders", [["nowhere"], ["", "nowhere"]])

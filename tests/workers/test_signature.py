@@ -2,6 +2,8 @@
 
 import dataclasses
 import functools
+import runpy
+import sys
 from collections.abc import Callable
 from typing import TYPE_CHECKING, Annotated, Any
 
@@ -10,8 +12,9 @@ import pytest
 
 from embedq.broker.delivery import Delivery
 from embedq.errors import InvalidOption
+from embedq.payload import unsupported_type
 from embedq.workers.batches import Batch
-from embedq.workers.signature import described, is_async, read_signature, unreadable_part
+from embedq.workers.signature import described, is_async, read_signature
 
 if TYPE_CHECKING:
     from typing import Optional
@@ -305,9 +308,25 @@ def test_async_is_seen_through_partial_and_objects():
 
 
 def test_a_recursive_type_is_readable():
-    assert unreadable_part(Node) is None
+    assert unsupported_type(Node) is None
 
 
 def test_the_place_of_a_handler_is_told():
     assert "test_signature.py:" in described(extra)
     assert "Counter" in described(Counter())
+
+
+@pytest.mark.skipif(sys.version_info < (3, 14), reason="only on Python 3.14+: lazy annotations")
+def test_lazy_annotations_may_use_type_checking_imports(tmp_path):
+    source = tmp_path / "handlers.py"
+    source.write_text(
+        "type Blob = bytes\n"
+        "def valid(body: Blob, d: Delivery[Blob], db: Session | None = None) -> Result: ...\n"
+        "def invalid(orders: list[Order]): ...\n"
+    )
+    handlers = runpy.run_path(str(source))
+    signature = read_signature(handlers["valid"])
+    assert (signature.type, signature.wants_delivery) == (bytes, True)
+    with pytest.raises(InvalidOption, match="TYPE_CHECKING") as caught:
+        read_signature(handlers["invalid"])
+    assert caught.value.details["argument"] == "orders"

@@ -1,0 +1,139 @@
+"""Process pools with subprocesses, forks, a daemonic parent and a deleted working directory."""
+
+import os
+import signal
+import subprocess
+import sys
+from pathlib import Path
+
+import pytest
+
+from embedq import DuplicateConsumer
+from embedq.workers import process_tree
+from tests import processes
+from tests.workers.pooled import HEAD, App, is_running, said, until
+
+pytestmark = pytest.mark.slow
+
+SUBPROCESSES = """
+import shlex, subprocess
+COMMAND = f"trap '' TERM; sleep 100 & echo $$ $! >> {shlex.quote(str(FOLDER / 'out'))}; wait"
+if is_worker():
+    shared = subprocess.Popen(["cat"], stdin=subprocess.PIPE)
+    (FOLDER / "shared").write_text(str(shared.pid))
+
+@broker.queue("jobs", max_attempts=1).consumer(pool="process", timeout=0.5)
+"""
+
+
+@pytest.mark.parametrize(
+    ("handler", "worker_survives"),
+    [
+        ("def work(): subprocess.run(COMMAND, shell=True)", True),
+        ("async def work(): await (await asyncio.create_subprocess_shell(COMMAND)).wait()", True),
+        ("def work(): os.system(COMMAND)", False),
+    ],
+)
+def test_timeout_kills_the_subprocesses_of_the_attempt(tmp_path, handler, worker_survives):
+    with App(tmp_path, SUBPROCESSES + handler) as app:
+        app.put("jobs", 1)
+        until(lambda: app.letters("jobs"))
+        (pids,) = app.said()
+        until(lambda: not any(is_running(int(pid)) for pid in pids), patience=20)
+        if worker_survives:
+            assert is_running(int((tmp_path / "shared").read_text()))
+
+
+@pytest.mark.skipif(not Path("/bin/ps").exists(), reason="only on systems with /bin/ps")
+def test_ps_fallback_finds_descendants(monkeypatch):
+    monkeypatch.setattr(process_tree, "_read_proc", process_tree._read_ps)
+    with subprocess.Popen(["cat"], stdin=subprocess.PIPE) as child:
+        assert child.pid in process_tree.descendants([os.getpid()], max_age_s=60)
+        assert not process_tree.descendants([child.pid])
+
+
+def test_forked_child_of_a_handler_exits_on_sigterm(tmp_path):
+    source = """
+import multiprocessing
+
+@broker.queue("jobs").consumer(pool="process")
+def work():
+    child = multiprocessing.get_context("fork").Process(target=time.sleep, args=(10,))
+    child.start()
+    child.terminate()
+    child.join()
+    note(child.exitcode)
+"""
+    with App(tmp_path, source) as app:
+        app.put("jobs", 1, 2, 3)
+        app.wait("jobs")
+        assert app.said() == [["-15"]] * 3
+
+
+def test_daemonic_process_runs_a_pool_and_exits_without_stopping_it(tmp_path):
+    source = """
+import multiprocessing
+jobs = broker.queue("jobs")
+
+@jobs.consumer(pool="process")
+def work():
+    note("handled")
+
+def serve():
+    broker.start()
+    jobs.put(1)
+    while jobs.stats().stored:
+        time.sleep(0.01)
+    note(multiprocessing.current_process().daemon)
+
+if __name__ == "__main__":
+    server = multiprocessing.get_context("spawn").Process(target=serve, daemon=True)
+    server.start()
+    server.join()
+"""
+    (tmp_path / "app.py").write_text(HEAD + source)
+    processes.run([sys.executable, str(tmp_path / "app.py")], timeout=60, check=True)
+    assert said(tmp_path) == [["handled"], ["True"]]
+
+
+def test_worker_is_replaced_after_the_working_directory_is_deleted(tmp_path, monkeypatch):
+    source = '@broker.queue("jobs").consumer(pool="process")\ndef work(): note(os.getcwd())'
+    scratch = tmp_path / "scratch"
+    scratch.mkdir()
+    monkeypatch.chdir(tmp_path)
+    with App(tmp_path, source) as app:
+        until(lambda: app.pids)
+        os.chdir(scratch)
+        scratch.rmdir()
+        os.kill(app.pids[0], signal.SIGKILL)
+        app.put("jobs", 1)
+        until(app.said)
+        assert app.said() == [[str(tmp_path)]]
+        with pytest.raises(FileNotFoundError):
+            Path.cwd()
+
+
+@pytest.mark.parametrize("pool", ["thread", "process"])
+def test_one_method_of_two_objects_makes_two_consumers(tmp_path, pool):
+    source = f"""
+class Mailer:
+    def __init__(self, name):
+        self.name = name
+
+    def send(self):
+        note(self.name)
+        while len((FOLDER / "out").read_text().split()) < 2:
+            time.sleep(0.01)
+
+jobs = broker.queue("jobs")
+first = Mailer("a")
+for mailer in (first, Mailer("b"), first):
+    jobs.consumer(pool={pool!r}, compete=True)(mailer.send)
+"""
+    with App(tmp_path, source) as app:
+        assert len(app.broker.consumers) == 2
+        app.put("jobs", 1, 2)
+        app.wait("jobs")
+        assert sorted(app.said()) == [["a"], ["b"]]
+        with pytest.raises(DuplicateConsumer):
+            app.module.jobs.consumer(app.module.Mailer("c").send)

@@ -1,0 +1,101 @@
+"""Background threads and tasks keep working after an unexpected exception."""
+
+import asyncio
+import threading
+
+import pytest
+
+from embedq.workers import loop, threads
+from embedq.workers.pool import ProcessCrew
+from embedq.workers.reload import Changes, Sources
+from embedq.workers.runner import Runner
+from embedq.workers.seat import Seat
+from embedq.workers.watch import Watch
+from tests.workers.pooled import App, until
+
+
+@pytest.fixture
+def fail_once(monkeypatch, caplog):
+    """Make the next call of a function raise MemoryError, and check that the error is logged."""
+
+    def plant(owner, name):
+        original = getattr(owner, name)
+
+        def fail(*_args, **_kwargs):
+            setattr(owner, name, original)
+            raise MemoryError
+
+        monkeypatch.setattr(owner, name, fail)
+        return lambda: until(lambda: "MemoryError" in caplog.text)
+
+    return plant
+
+
+@pytest.mark.parametrize(
+    ("owner", "name"),
+    [
+        (asyncio.BaseEventLoop, "_run_once"),
+        (loop.LoopCrew, "_free"),
+        (loop.LoopCrew, "_exchange"),
+        (loop, "Run"),
+    ],
+)
+def test_async_consumer_recovers(broker, fail_once, owner, name):
+    async def handle(body): ...
+
+    wait_for_log = fail_once(owner, name)
+    queue = broker.queue("jobs")
+    queue.put_many([1, 2, 3])
+    queue.consumer(concurrency=2)(handle)
+    until(lambda: not queue.stats().stored)
+    assert not queue.dead.list()
+    wait_for_log()
+
+
+def test_consumer_thread_is_replaced_even_if_the_first_replacement_fails(broker, fail_once):
+    queue = broker.queue("jobs")
+
+    @queue.consumer
+    def handle(body):
+        if body == 1:
+            fail_once(threads.ThreadCrew, "_next")
+            fail_once(threads, "Slot")
+
+    queue.put_many([1, 2])
+    until(lambda: not queue.stats().stored)
+
+
+@pytest.mark.parametrize(("owner", "name"), [(Watch, "round"), (Runner, "given_up")])
+def test_timeout_monitor_recovers(broker, fail_once, owner, name):
+    wait_for_log = fail_once(owner, name)
+    finish = threading.Event()
+    queue = broker.queue("jobs", max_attempts=1)
+    queue.consumer(timeout=0.02)(lambda _: finish.wait(60))
+    queue.put(1)
+    until(queue.dead.list)
+    finish.set()
+    wait_for_log()
+
+
+@pytest.mark.slow
+def test_process_supervisor_recovers(tmp_path, fail_once):
+    fail_once(Seat, "start")
+    wait_for_log = fail_once(ProcessCrew, "_look_at")
+    with App(
+        tmp_path, '@broker.queue("jobs").consumer(pool="process")\ndef work(n): note(n)'
+    ) as app:
+        app.put("jobs", 1)
+        until(app.said)
+    wait_for_log()
+
+
+@pytest.mark.slow
+def test_source_watcher_recovers(tmp_path, fail_once):
+    changed = []
+    watcher = Changes(Sources([tmp_path]), changed.extend)
+    wait_for_log = fail_once(Changes, "_rest")
+    watcher.open()
+    (tmp_path / "app.py").write_text("x = 1")
+    until(lambda: changed)
+    watcher.close()
+    wait_for_log()
