@@ -45,7 +45,9 @@ def refer(function: Callable[..., object], queue: str, group: str, name: str) ->
         raise _refused(f"{what} is made inside another function", hint)
     if module == "__main__" and not _is_program_a_file():
         raise _refused(f"{what} was typed into an interactive session", "put it into a file")
-    return Reference(module, qualname, queue, group, name)
+    return Reference(
+        "__main__" if module == "__mp_main__" else module, qualname, queue, group, name
+    )
 
 
 def _is_program_a_file() -> bool:

@@ -7,9 +7,9 @@ Does not know: what the other side does about it (pool.py), why something is tol
 from __future__ import annotations
 
 import logging
+import queue
 from collections.abc import Callable, Mapping
 from multiprocessing.connection import Connection
-from queue import SimpleQueue
 from typing import Final
 
 import msgspec
@@ -47,7 +47,7 @@ class Reports:
 
     def __init__(self, pipe: Connection) -> None:
         self._pipe = pipe
-        self._waiting: SimpleQueue[Note | None] = SimpleQueue()
+        self._waiting: queue.SimpleQueue[Note | None] = queue.SimpleQueue()
         #: Notes that were dropped, as too many waited.
         self.dropped = 0
         self._thread = supervised_thread(self._send_all, "embedq-reports")
@@ -100,8 +100,8 @@ class WorkerEvents(RemoteEvents):
     def hear(self, notice: Notice) -> None:
         """The host was not asked for anything."""
 
-    def _pass_on(self, notice: Notice) -> None:
-        fields = self._hidden(notice).fields
+    def _enqueue(self, notice: Notice) -> None:
+        fields = self._redact(notice).fields
         self._reports.tell(Note("event", notice.name, fields=dict(fields)))
 
 

@@ -7,7 +7,7 @@ Does not know: threads and loops, how messages are claimed, when endings are com
 from __future__ import annotations
 
 import os
-from _thread import allocate_lock
+import threading
 from collections.abc import Callable, Sequence
 from contextlib import suppress
 from dataclasses import replace
@@ -77,7 +77,7 @@ class Run:
         self.on_cancel: Callable[[], object] | None = None
         #: Seconds that it has to end once it was told to; None: as all have.
         self.notice_s: float | None = None
-        self._once = allocate_lock()
+        self._once = threading.Lock()
 
     def take(self) -> bool:
         """Be the one who settles. True for the first caller only."""

@@ -26,7 +26,7 @@ from embedq.events import Notice
 from embedq.workers.pool import ProcessCrew
 
 #: Seconds after which a test has failed that waits for something.
-PATIENCE = 90.0
+PATIENCE = 60.0
 
 HEAD = """
 import asyncio, ctypes, os, re, signal, socket, sys, threading, time
