@@ -24,18 +24,18 @@ PUBLIC: Final = ".public"
 HOST: Final = "host"
 CLIENTS: Final = "clients"
 
-_BYTES: Final = 32
+_KEY_BYTES: Final = 32
 _NAME: Final = re.compile("[A-Za-z0-9_][A-Za-z0-9._-]{0,63}")
 _PRIVATE_FILE: Final = 0o600
 _PRIVATE_FOLDER: Final = 0o700
 _OTHERS: Final = stat.S_IRWXG | stat.S_IRWXO
 _OTHERS_WRITE: Final = stat.S_IWGRP | stat.S_IWOTH
 #: A file of a key has one line; of anything longer no more than this is read.
-_MOST: Final = 256
+_MAX_FILE_BYTES: Final = 256
 
 
 @dataclass(frozen=True, slots=True)
-class Pair:
+class KeyPair:
     """The two keys of one end. The secret one is never shown."""
 
     public: bytes
@@ -46,7 +46,7 @@ class Pair:
 class HostKeys:
     """What a host needs: its own keys, and where the keys of its clients are."""
 
-    pair: Pair
+    pair: KeyPair
     clients: Path
 
 
@@ -54,7 +54,7 @@ class HostKeys:
 class ClientKeys:
     """What a client needs: its own keys, the file they are from, and the host's public one."""
 
-    pair: Pair
+    pair: KeyPair
     file: Path
     host: bytes
 
@@ -81,7 +81,7 @@ def check_name(name: str) -> str:
     return name
 
 
-def new_pair(folder: Path, name: str) -> Pair:
+def new_pair(folder: Path, name: str) -> KeyPair:
     """Make the keys NAME.secret and NAME.public in a folder, which is made if it is missing.
 
     Raises InvalidOption where such a key is there already, InsecurePermissions, OSError, and
@@ -98,15 +98,15 @@ def new_pair(folder: Path, name: str) -> Pair:
     public, secret = (z85.decode(key) for key in zmq.curve_keypair())
     try:
         # First the secret one, which must not be there: nobody may lose a key by a second call.
-        _write(secret_file, secret, exclusive=True)
+        _write_key(secret_file, secret, exclusive=True)
     except FileExistsError:
         raise InvalidOption(
             f"there is a key {secret_file} already",
             hint="choose another name; to replace the key, remove its two files first",
             argument="name",
         ) from None
-    _write(folder / f"{name}{PUBLIC}", public)
-    return Pair(public, secret)
+    _write_key(folder / f"{name}{PUBLIC}", public)
+    return KeyPair(public, secret)
 
 
 def allow(folder: Path, name: str, public: bytes) -> Path:
@@ -118,26 +118,26 @@ def allow(folder: Path, name: str, public: bytes) -> Path:
     clients.mkdir(_PRIVATE_FOLDER, parents=True, exist_ok=True)
     _check_folder(folder)
     file = clients / f"{check_name(name)}{PUBLIC}"
-    _write(file, public)
+    _write_key(file, public)
     return file
 
 
 def trust(folder: Path, public: bytes) -> Path:
     """Write down which host the clients of this folder talk to. Returns the file."""
     file = folder / f"{HOST}{PUBLIC}"
-    _write(file, public)
+    _write_key(file, public)
     return file
 
 
-def parse(text: str, what: str) -> bytes:
+def parse(text: str, source: str) -> bytes:
     """Return the key that a text writes down. Raises InvalidOption, which does not quote it."""
     try:
         key = bytes.fromhex(text.strip())
     except ValueError:
         key = b""
-    if len(key) != _BYTES:
+    if len(key) != _KEY_BYTES:
         raise InvalidOption(
-            f"{what} is no key: a key has {2 * _BYTES} hexadecimal digits",
+            f"{source} is no key: a key has {2 * _KEY_BYTES} hexadecimal digits",
             hint="copy the whole line that `embedq keys new` has printed",
             argument="keys",
         )
@@ -150,32 +150,32 @@ def host_keys(folder: str | os.PathLike[str]) -> HostKeys:
     folder = Path(folder)
     file = folder / f"{HOST}{SECRET}"
     _check_folder(folder)
-    return HostKeys(_pair_of(file, "embedq keys new host"), folder / CLIENTS)
+    return HostKeys(_read_pair(file, "embedq keys new host"), folder / CLIENTS)
 
 
-def client_keys(place: str | os.PathLike[str]) -> ClientKeys:
+def client_keys(path: str | os.PathLike[str]) -> ClientKeys:
     """Read the keys of a client: from a folder with one secret key, or from that very file.
 
     Raises InvalidOption, InsecurePermissions, UnsupportedPlatform.
     """
     check_curve()
-    place = Path(place)
-    file = _only_secret(place) if place.is_dir() else place
+    path = Path(path)
+    file = _find_client_secret(path) if path.is_dir() else path
     _check_folder(file.parent)
-    pair = _pair_of(file, "embedq keys new NAME --host KEY")
+    pair = _read_pair(file, "embedq keys new NAME --host KEY")
     host = file.with_name(f"{HOST}{PUBLIC}")
-    return ClientKeys(pair, file, _read(host, "embedq keys new NAME --host KEY"))
+    return ClientKeys(pair, file, _read_key(host, "embedq keys new NAME --host KEY"))
 
 
-def _only_secret(folder: Path) -> Path:
-    found = sorted(each for each in folder.glob(f"*{SECRET}") if each.stem != HOST)
-    if len(found) == 1:
-        return found[0]
-    names = ", ".join(each.name for each in found) or "none"
+def _find_client_secret(folder: Path) -> Path:
+    secrets = sorted(each for each in folder.glob(f"*{SECRET}") if each.stem != HOST)
+    if len(secrets) == 1:
+        return secrets[0]
+    names = ", ".join(each.name for each in secrets) or "none"
     raise InvalidOption(
         f"keys={str(folder)!r} must have one secret key of a client, and has {names}",
-        hint=f"name the file: keys={str(found[0])!r}"
-        if found
+        hint=f"name the file: keys={str(secrets[0])!r}"
+        if secrets
         else "make one: embedq keys new NAME --host KEY",
         argument="keys",
     )
@@ -189,36 +189,36 @@ def allowed(clients: Path) -> dict[bytes, str]:
     if not clients.exists():
         return {}
     _check_folder(clients)
-    found = {}
+    names = {}
     for file in clients.glob(f"*{PUBLIC}"):
         try:
-            _refuse_writers(file)
-            found[parse(_text(file), str(file))] = file.stem
+            _check_write_permissions(file)
+            names[parse(_read_text(file), str(file))] = file.stem
         except (InvalidOption, FileNotFoundError):
             continue  # half written, or just removed: the next connection sees
-    return found
+    return names
 
 
-def _pair_of(file: Path, how: str) -> Pair:
+def _read_pair(file: Path, command: str) -> KeyPair:
     import zmq  # noqa: PLC0415  # as above
     from zmq.utils import z85  # noqa: PLC0415  # as above
 
-    secret = _read(file, how)
+    secret = _read_key(file, command)
     mode = stat.S_IMODE(file.stat().st_mode)
     if mode & _OTHERS:
         raise InsecurePermissions(
             f"the secret key {file} has mode {mode:04o}: others can read it",
             hint=f"chmod 600 {file}; if somebody may have read it, make a new one",
         )
-    return Pair(z85.decode(zmq.curve_public(z85.encode(secret))), secret)
+    return KeyPair(z85.decode(zmq.curve_public(z85.encode(secret))), secret)
 
 
-def _read(file: Path, how: str) -> bytes:
+def _read_key(file: Path, command: str) -> bytes:
     try:
-        text = _text(file)
+        text = _read_text(file)
     except FileNotFoundError:
         raise InvalidOption(
-            f"there is no key {file}", hint=f"make it: {how}", argument="keys"
+            f"there is no key {file}", hint=f"make it: {command}", argument="keys"
         ) from None
     except OSError as error:
         raise InvalidOption(
@@ -227,21 +227,21 @@ def _read(file: Path, how: str) -> bytes:
     return parse(text, f"what is in {file}")
 
 
-def _text(file: Path) -> str:
+def _read_text(file: Path) -> str:
     with file.open("rb") as opened:
-        return opened.read(_MOST).decode("ascii", "replace")
+        return opened.read(_MAX_FILE_BYTES).decode("ascii", "replace")
 
 
-def _write(file: Path, key: bytes, *, exclusive: bool = False) -> None:
+def _write_key(file: Path, key: bytes, *, exclusive: bool = False) -> None:
     """Write a file that others cannot read; one that is there is replaced as a whole."""
-    made = file if exclusive else file.with_name(f".{file.name}.{os.getpid()}")
+    temporary = file if exclusive else file.with_name(f".{file.name}.{os.getpid()}")
     flags = os.O_WRONLY | os.O_CREAT | os.O_NOFOLLOW | os.O_CLOEXEC
     flags |= os.O_EXCL if exclusive else os.O_TRUNC
-    fd = os.open(made, flags, _PRIVATE_FILE)
+    fd = os.open(temporary, flags, _PRIVATE_FILE)
     with open(fd, "w", encoding="ascii") as opened:  # noqa: PTH123 - of a descriptor
         opened.write(f"{key.hex()}\n")
-    if made != file:
-        made.replace(file)
+    if temporary != file:
+        temporary.replace(file)
 
 
 def _check_folder(folder: Path) -> None:
@@ -251,20 +251,20 @@ def _check_folder(folder: Path) -> None:
             hint="embedq keys new makes it",
             argument="keys",
         )
-    _refuse_writers(folder)
+    _check_write_permissions(folder)
 
 
-def _refuse_writers(path: Path) -> None:
+def _check_write_permissions(path: Path) -> None:
     """Raise InsecurePermissions for what somebody else could replace or add to."""
-    found = path.stat()
-    mode = stat.S_IMODE(found.st_mode)
+    status = path.stat()
+    mode = stat.S_IMODE(status.st_mode)
     if mode & _OTHERS_WRITE:
         raise InsecurePermissions(
             f"{path} has mode {mode:04o}: others could put their own keys there",
             hint=f"chmod go-w {path}",
         )
-    if found.st_uid not in {os.geteuid(), 0}:
+    if status.st_uid not in {os.geteuid(), 0}:
         raise InsecurePermissions(
-            f"{path} belongs to user {found.st_uid}, who could put other keys there",
+            f"{path} belongs to user {status.st_uid}, who could put other keys there",
             hint=f"chown it to the user of this process ({os.geteuid()})",
         )

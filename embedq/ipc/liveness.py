@@ -22,10 +22,10 @@ _Owner = TypeVar("_Owner", bound=Hashable)
 #: pid, uid, gid, as Linux hands out.
 _CREDENTIALS: Final = struct.Struct("3i")
 #: Bytes of an address that ZeroMQ has chosen, with the mark of its door.
-_NAMED: Final = 6
+_GENERATED_ADDRESS_BYTES: Final = 6
 
 
-class Connections(Generic[_Owner]):
+class ConnectionTable(Generic[_Owner]):
     """The open connections of a socket. Read the monitor to its end before a first message.
 
     Messages of two connections that had the same descriptor may be read in any order, and some
@@ -38,9 +38,9 @@ class Connections(Generic[_Owner]):
     """
 
     def __init__(
-        self, came_before: Callable[[_Owner, _Owner], bool] = lambda _a, _b: False
+        self, connected_before: Callable[[_Owner, _Owner], bool] = lambda _a, _b: False
     ) -> None:
-        self._came_before = came_before
+        self._connected_before = connected_before
         self._owners: dict[int, _Owner | None] = {}
         self._fds: dict[_Owner, int] = {}
 
@@ -54,9 +54,9 @@ class Connections(Generic[_Owner]):
 
     def accepted(self, fd: int) -> _Owner | None:
         """Note a new connection. Returns whose the descriptor was, if its end was not told."""
-        before = self.closed(fd)
+        previous = self.closed(fd)
         self._owners[fd] = None
-        return before
+        return previous
 
     def closed(self, fd: int) -> _Owner | None:
         """Note that the connection of a descriptor is closed; return whose it was, if anyone's."""
@@ -73,14 +73,14 @@ class Connections(Generic[_Owner]):
         self.release(owner)
         if fd not in self._owners:
             return False, None
-        before = self._owners[fd]
-        if before is not None:
-            if self._came_before(owner, before):
+        previous = self._owners[fd]
+        if previous is not None:
+            if self._connected_before(owner, previous):
                 return False, None
-            del self._fds[before]
+            del self._fds[previous]
         self._owners[fd] = owner
         self._fds[owner] = fd
-        return True, before
+        return True, previous
 
     def release(self, owner: _Owner) -> None:
         """Forget an owner, whose connection may still be open."""
@@ -89,19 +89,22 @@ class Connections(Generic[_Owner]):
             self._owners[fd] = None
 
 
-def came_before(address: bytes, other: bytes) -> bool:
+def connected_before(address: bytes, other: bytes) -> bool:
     """Whether ZeroMQ has named the sender `address` before `other`; no, if that is not known.
 
     ROUTER counts in four bytes behind a zero, from any number on, round and round; ours have the
     mark of their door before that. Who chooses an address of its own must not begin with a zero.
     """
-    if not (len(address) == len(other) == _NAMED and address[:2] == other[:2]) or address[1]:
+    if (
+        not (len(address) == len(other) == _GENERATED_ADDRESS_BYTES and address[:2] == other[:2])
+        or address[1]
+    ):
         return False
-    behind = int.from_bytes(other[2:]) - int.from_bytes(address[2:])
-    return 0 < behind % (1 << 32) < 1 << 31
+    distance = int.from_bytes(other[2:]) - int.from_bytes(address[2:])
+    return 0 < distance % (1 << 32) < 1 << 31
 
 
-def peer_of(fd: int) -> int | None:
+def peer_pid(fd: int) -> int | None:
     """Return the process at the other end of a local connection, None if that is not known.
 
     The kernel says it, in this container's numbers: a client's own word may be from another one.
@@ -114,14 +117,14 @@ def peer_of(fd: int) -> int | None:
         return None
     with copy:
         try:
-            found = copy.getsockopt(socket.SOL_SOCKET, socket.SO_PEERCRED, _CREDENTIALS.size)
+            credentials = copy.getsockopt(socket.SOL_SOCKET, socket.SO_PEERCRED, _CREDENTIALS.size)
         except OSError:
             return None
-    pid: int = _CREDENTIALS.unpack(found)[0]
+    pid: int = _CREDENTIALS.unpack(credentials)[0]
     return pid if pid > 0 else None
 
 
-def is_at(fd: int, path: str, port: int | None = None) -> bool:
+def is_bound_to(fd: int, path: str, port: int | None = None) -> bool:
     """Whether a descriptor is a local socket of that path, or one of that port here.
 
     Numbers of descriptors are used again at once.
@@ -151,8 +154,8 @@ def watch_process(pid: int) -> int | None:
         return None
 
 
-def has_ended(watch: int) -> bool:
+def has_ended(pidfd: int) -> bool:
     """Whether the process of a descriptor from `watch_process` has ended."""
     poll = select.poll()
-    poll.register(watch, select.POLLIN)
+    poll.register(pidfd, select.POLLIN)
     return bool(poll.poll(0))

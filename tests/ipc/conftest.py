@@ -12,7 +12,7 @@ import pytest
 from embedq.broker.desk import Desk
 from embedq.broker.host import open_engine
 from embedq.broker.state import GroupState, QueueState
-from embedq.ipc.server import Server
+from embedq.ipc.host.server import Server
 from tests.ipc.peer import Peer
 
 
@@ -65,7 +65,7 @@ def served(unstarted: Served) -> Served:
 @pytest.fixture
 def without_heartbeats(monkeypatch: pytest.MonkeyPatch) -> None:
     """Hosts ask nobody for a sign of life: who does not read cannot give one, either."""
-    monkeypatch.setattr("embedq.ipc.router._HEARTBEAT_MS", 0)
+    monkeypatch.setattr("embedq.ipc.host.router._HEARTBEAT_MS", 0)
 
 
 Start = Callable[..., None]

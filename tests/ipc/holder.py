@@ -9,8 +9,8 @@ import os
 import sys
 from pathlib import Path
 
-from embedq.ipc import frames
-from embedq.ipc.marks import Marks, Progress
+from embedq.ipc import protocol
+from embedq.ipc.progress import Progress, ProgressTable
 from tests.ipc.peer import Peer
 
 
@@ -24,12 +24,12 @@ def main(
     endpoint: str, folder: str, group: str, most: str, started: str, boss: str | None = None
 ) -> None:
     peer = Peer(endpoint)
-    marks = Marks.create(Path(folder), peer.token)
+    marks = ProgressTable.create(Path(folder), peer.token)
     watcher = None if boss is None else bytes.fromhex(boss)
     welcome = peer.hello(name="holder", marks=str(marks.path), boss=watcher)
-    marks.renew(welcome.epoch)
+    marks.rewrite(welcome.epoch)
     say(peer.token.hex())
-    leases: list[frames.WireLease] = []
+    leases: list[protocol.WireLease] = []
     while len(leases) < int(most):
         leases += peer.exchange(group=int(group), most=int(most), wait_ms=None, keep=True).leases
     for lease in leases[: int(started)]:
@@ -46,7 +46,10 @@ def main(
             say("noted")
         if line == "answer\n":
             peer.exchange(
-                *[frames.WireEnding(int(group), each.message.seq, each.counter) for each in leases]
+                *[
+                    protocol.WireDisposition(int(group), each.message.seq, each.counter)
+                    for each in leases
+                ]
             )
             say("answered")
 

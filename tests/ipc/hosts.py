@@ -10,10 +10,10 @@ from embedq import QueuePolicy
 from embedq.broker.desk import Desk
 from embedq.broker.host import open_engine
 from embedq.broker.state import GroupState
-from embedq.ipc import frames
-from embedq.ipc.marks import Marks
-from embedq.ipc.place import folder_of, make_folder, sessions_left
-from embedq.ipc.server import Server
+from embedq.ipc import protocol
+from embedq.ipc.host.server import Server
+from embedq.ipc.progress import ProgressTable
+from embedq.ipc.runtime_dir import create_runtime_dir, previous_sessions, resolve_runtime_dir
 from tests.ipc.peer import Peer
 
 
@@ -33,7 +33,7 @@ class Hosts:
             self.desk.writer.close()
             self.desk.upkeep.stop()
             self.desk.store.close(clean=False)
-        left = sessions_left(self.path)
+        left = previous_sessions(self.path)
         self.desk = open_engine(self.path, survivors=left)
         self.queue = self.desk.queue("orders", QueuePolicy(max_attempts=9))
         self.group = self.desk.group(self.queue)
@@ -56,19 +56,21 @@ class Client:
         self.hosts = hosts
         self.numbers = itertools.count(1)
         self.peer = Peer(hosts.server.endpoint, numbers=self.numbers)
-        self.marks = Marks.create(make_folder(folder_of(hosts.path)), self.peer.token)
+        self.marks = ProgressTable.create(
+            create_runtime_dir(resolve_runtime_dir(hosts.path)), self.peer.token
+        )
         hosts.stack.callback(self.close)
         self.epoch = 0
         self.hello()
 
-    def hello(self, held: list[frames.Held] | None = None) -> frames.Welcome:
+    def hello(self, held: list[protocol.HeldLease] | None = None) -> protocol.Welcome:
         welcome = self.peer.hello(epoch=self.epoch, marks=str(self.marks.path), held=held or [])
         self.epoch = welcome.epoch
-        self.marks.renew(welcome.epoch)
+        self.marks.rewrite(welcome.epoch)
         return welcome
 
-    def claim(self, count: int, started: int) -> list[frames.WireLease]:
-        found: list[frames.WireLease] = []
+    def claim(self, count: int, started: int) -> list[protocol.WireLease]:
+        found: list[protocol.WireLease] = []
         while len(found) < count:
             found += self.peer.exchange(
                 group=self.hosts.group.id, most=count - len(found), wait_ms=20_000, keep=True
@@ -77,7 +79,7 @@ class Client:
             self.marks.start(lease.mark, lease.counter)
         return found
 
-    def again(self, held: list[frames.Held]) -> frames.Welcome:
+    def again(self, held: list[protocol.HeldLease]) -> protocol.Welcome:
         token = self.peer.token
         self.peer.close()
         self.peer = Peer(self.hosts.server.endpoint, session=token, numbers=self.numbers)
@@ -88,9 +90,13 @@ class Client:
         self.marks.close()
 
 
-def shown(group: GroupState, lease: frames.WireLease, *, started: bool = False) -> frames.Held:
+def shown(
+    group: GroupState, lease: protocol.WireLease, *, started: bool = False
+) -> protocol.HeldLease:
     seq = lease.message.seq
-    return frames.Held(group.id, seq, lease.counter, started=started, mark=lease.mark, keep=True)
+    return protocol.HeldLease(
+        group.id, seq, lease.counter, started=started, mark=lease.mark, keep=True
+    )
 
 
 def put(hosts: Hosts, count: int) -> list[int]:

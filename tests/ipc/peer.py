@@ -13,10 +13,10 @@ from typing import Any, Self, TypeVar
 
 import zmq
 
-from embedq.ipc import frames
-from embedq.ipc.line import DEAD_MS, HEARTBEAT_MS
+from embedq.ipc import protocol
+from embedq.ipc.client.dealer import HEARTBEAT_MS, HEARTBEAT_TIMEOUT_MS
 
-A = TypeVar("A", bound=frames.Answer)
+A = TypeVar("A", bound=protocol.Response)
 
 
 class Peer:
@@ -36,13 +36,13 @@ class Peer:
         self.socket.setsockopt(zmq.LINGER, 0)
         self.socket.setsockopt(zmq.RCVHWM, rcvhwm)
         self.socket.setsockopt(zmq.HEARTBEAT_IVL, HEARTBEAT_MS)
-        self.socket.setsockopt(zmq.HEARTBEAT_TIMEOUT, DEAD_MS)
-        self.socket.setsockopt(zmq.HEARTBEAT_TTL, DEAD_MS)
+        self.socket.setsockopt(zmq.HEARTBEAT_TIMEOUT, HEARTBEAT_TIMEOUT_MS)
+        self.socket.setsockopt(zmq.HEARTBEAT_TTL, HEARTBEAT_TIMEOUT_MS)
         prepare(self.socket)
         self.socket.connect(endpoint)
         self.token = session or secrets.token_bytes(16)
         self.numbers = numbers or itertools.count(1)
-        self.inbox: deque[frames.Answers] = deque()
+        self.inbox: deque[protocol.AnyResponse] = deque()
 
     def __enter__(self) -> Self:
         return self
@@ -57,41 +57,41 @@ class Peer:
 
     # ------------------------------------------------------------------------ sending
 
-    def send(self, *requests: frames.Request) -> None:
-        self.socket.send(frames.encode(requests))
+    def send(self, *requests: protocol.Request) -> None:
+        self.socket.send(protocol.encode(requests))
 
     def n(self) -> int:
         return next(self.numbers)
 
-    def hello(self, **fields: Any) -> frames.Welcome:
+    def hello(self, **fields: Any) -> protocol.Welcome:
         known: dict[str, Any] = {
-            "versions": list(frames.VERSIONS),
+            "versions": list(protocol.VERSIONS),
             "session": self.token,
             "name": "peer",
             "pid": os.getpid(),
         }
-        self.send(frames.Hello(**(known | fields)))
-        return self.get(frames.Welcome)
+        self.send(protocol.Hello(**(known | fields)))
+        return self.get(protocol.Welcome)
 
-    def ask(self, make: Callable[[int], frames.Request]) -> frames.Answers:
+    def ask(self, make: Callable[[int], protocol.Request]) -> protocol.AnyResponse:
         n = self.n()
         self.send(make(n))
         return self.answer_to(n)
 
     def put(self, queue: int, *bodies: bytes, seen: int = 0) -> int:
-        answer = self.ask(lambda n: frames.Put(n, queue, 0, list(bodies), seen))
-        assert isinstance(answer, frames.Stored_), answer
+        answer = self.ask(lambda n: protocol.Put(n, queue, 0, list(bodies), seen))
+        assert isinstance(answer, protocol.PutResult), answer
         return answer.first
 
     def exchange(
-        self, *endings: frames.WireEnding, group: int = 0, most: int = 0, **more: Any
-    ) -> frames.Exchanged:
-        answer = self.ask(lambda n: frames.Exchange(n, list(endings), group, most, **more))
-        assert isinstance(answer, frames.Exchanged), answer
+        self, *endings: protocol.WireDisposition, group: int = 0, most: int = 0, **more: Any
+    ) -> protocol.SettleAndClaimResult:
+        answer = self.ask(lambda n: protocol.SettleAndClaim(n, list(endings), group, most, **more))
+        assert isinstance(answer, protocol.SettleAndClaimResult), answer
         return answer
 
     def bye(self) -> None:
-        assert isinstance(self.ask(frames.Bye), frames.Done)
+        assert isinstance(self.ask(protocol.Bye), protocol.Ok)
 
     # ---------------------------------------------------------------------- receiving
 
@@ -99,10 +99,10 @@ class Peer:
         """Take in what has come, waiting for something; False: nothing came in time."""
         if not self.socket.poll(round(timeout * 1000)):
             return False
-        self.inbox.extend(frames.decode_answers(self.socket.recv()))
+        self.inbox.extend(protocol.decode_responses(self.socket.recv()))
         return True
 
-    def find(self, wanted: Callable[[frames.Answers], bool], timeout: float = 20.0) -> Any:
+    def find(self, wanted: Callable[[protocol.AnyResponse], bool], timeout: float = 20.0) -> Any:
         until = time.monotonic() + timeout
         while True:
             for answer in self.inbox:
@@ -117,22 +117,22 @@ class Peer:
         found: A = self.find(lambda answer: isinstance(answer, kind), timeout)
         return found
 
-    def answer_to(self, n: int, timeout: float = 20.0) -> frames.Answers:
-        found: frames.Answers = self.find(
+    def answer_to(self, n: int, timeout: float = 20.0) -> protocol.AnyResponse:
+        found: protocol.AnyResponse = self.find(
             lambda answer: (
-                getattr(answer, "n", None) == n and not isinstance(answer, frames.Progress)
+                getattr(answer, "n", None) == n and not isinstance(answer, protocol.CallProgress)
             ),
             timeout,
         )
         return found
 
 
-def done(lease: frames.WireLease, group: int) -> frames.WireEnding:
-    return frames.WireEnding(group, lease.message.seq, lease.counter)
+def done(lease: protocol.WireLease, group: int) -> protocol.WireDisposition:
+    return protocol.WireDisposition(group, lease.message.seq, lease.counter)
 
 
-def released(lease: frames.WireLease, group: int) -> frames.WireEnding:
-    return frames.WireEnding(group, lease.message.seq, lease.counter, 3)
+def released(lease: protocol.WireLease, group: int) -> protocol.WireDisposition:
+    return protocol.WireDisposition(group, lease.message.seq, lease.counter, 3)
 
 
 def eventually(check: Callable[[], object], timeout: float = 20.0) -> None:

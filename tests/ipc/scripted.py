@@ -14,11 +14,11 @@ from typing import Self, TypeVar
 
 import zmq
 
-from embedq.ipc import frames
-from embedq.ipc.link import Link
-from embedq.ipc.place import Found
+from embedq.ipc import protocol
+from embedq.ipc.client.connection import Connection
+from embedq.ipc.runtime_dir import HostInfo
 
-R = TypeVar("R", bound=frames.Request)
+R = TypeVar("R", bound=protocol.Request)
 
 SOON = 20.0
 
@@ -34,7 +34,7 @@ class ScriptedHost:
         self.socket.setsockopt(zmq.LINGER, 0)
         self.socket.bind(self.endpoint)
         self.client = b""
-        self.inbox: deque[frames.Requests] = deque()
+        self.inbox: deque[protocol.AnyRequest] = deque()
 
     def __enter__(self) -> Self:
         return self
@@ -51,8 +51,8 @@ class ScriptedHost:
     def raw(self, data: bytes) -> None:
         self.socket.send_multipart([self.client, data])
 
-    def say(self, *answers: frames.Answer) -> None:
-        self.raw(frames.encode(answers))
+    def say(self, *answers: protocol.Response) -> None:
+        self.raw(protocol.encode(answers))
 
     def get(self, kind: type[R], timeout: float = SOON) -> R:
         """Return the next request of a kind; those before it wait."""
@@ -66,20 +66,20 @@ class ScriptedHost:
             if left <= 0 or not self.socket.poll(round(left * 1000)):
                 raise AssertionError(f"no {kind.__name__} came; there is {list(self.inbox)}")
             self.client, data = self.socket.recv_multipart()
-            self.inbox.extend(frames.decode_requests(data))
+            self.inbox.extend(protocol.decode_requests(data))
 
-    def welcome(self, **fields: object) -> frames.Hello:
+    def welcome(self, **fields: object) -> protocol.Hello:
         """Wait for a client and welcome it."""
-        hello = self.get(frames.Hello)
+        hello = self.get(protocol.Hello)
         known = {
-            "version": frames.VERSIONS[0],
+            "version": protocol.VERSIONS[0],
             "epoch": self.epoch,
             "session": 7,
             "pid": 1,
             "key": bytes(16),
             "now_ms": 0,
         }
-        self.say(frames.Welcome(**(known | fields)))  # type: ignore[arg-type]
+        self.say(protocol.Welcome(**(known | fields)))  # type: ignore[arg-type]
         return hello
 
 
@@ -89,23 +89,23 @@ class Scene:
     def __init__(self, folder: Path) -> None:
         self.folder = folder
         self.hosts: list[ScriptedHost] = []
-        self.links: list[Link] = []
+        self.links: list[Connection] = []
 
     def host(self) -> ScriptedHost:
         made = ScriptedHost(self.folder, len(self.hosts) + 1)
         self.hosts.append(made)
         return made
 
-    def find(self) -> Found | None:
+    def find(self) -> HostInfo | None:
         if not self.hosts or self.hosts[-1].socket.closed:
             return None
-        return Found(1, self.hosts[-1].epoch, self.hosts[-1].endpoint)
+        return HostInfo(1, self.hosts[-1].epoch, self.hosts[-1].endpoint)
 
-    def link(self, **options: object) -> Link:
+    def link(self, **options: object) -> Connection:
         """Return a link that has been started, whether or not anybody serves it."""
-        made = Link(self.find, hello, **options)  # type: ignore[arg-type]
+        made = Connection(self.find, hello, **options)  # type: ignore[arg-type]
         self.links.append(made)
-        made.begin()
+        made.start_background()
         return made
 
     def close(self) -> None:
@@ -115,8 +115,8 @@ class Scene:
             link.close()
 
 
-def hello() -> frames.Hello:
-    return frames.Hello(list(frames.VERSIONS), b"s" * 16, "test", 1)
+def hello() -> protocol.Hello:
+    return protocol.Hello(list(protocol.VERSIONS), b"s" * 16, "test", 1)
 
 
 @contextmanager

@@ -16,9 +16,9 @@ import pytest
 import zmq
 
 from embedq.events import Notice
-from embedq.ipc import frames, keys
-from embedq.ipc.abroad import Listening
-from embedq.ipc.line import Line
+from embedq.ipc import keys, protocol
+from embedq.ipc.client.dealer import DealerSocket
+from embedq.ipc.host.router import TcpConfig
 from tests.ipc.abroad import free_port, make_keys
 from tests.ipc.conftest import Served
 from tests.ipc.peer import Peer, done, eventually
@@ -35,7 +35,7 @@ class Abroad(Served):
         self.desk.events.on("*", self.heard.append)
 
     def serve(self) -> None:
-        self.start(listening=Listening(self.endpoint, keys.host_keys(self.keys)))
+        self.start(tcp=TcpConfig(self.endpoint, keys.host_keys(self.keys)))
 
     def told(self, name: str) -> list[Notice]:
         return [notice for notice in self.heard if notice.name == name]
@@ -135,7 +135,7 @@ def test_a_far_client_that_comes_back_in_time_keeps_what_it_holds(abroad: Abroad
     (lease,) = far.exchange(group=abroad.g, most=1).leases
     far.close()
     back = abroad.far(hello=False, session=far.token, numbers=far.numbers)
-    held = frames.Held(abroad.g, lease.message.seq, lease.counter, True)
+    held = protocol.HeldLease(abroad.g, lease.message.seq, lease.counter, True)
     welcome = back.hello(epoch=abroad.desk.store.epoch, held=[held])
     assert welcome.tokens == [(0, lease.counter)]
     assert back.exchange(done(lease, abroad.g)).stale == []
@@ -148,14 +148,14 @@ def refused(abroad: Abroad, connect: Callable[[], Peer]) -> None:
     before = abroad.server.stats.refused
     peer = connect()
     with contextlib.suppress(zmq.Again):
-        peer.socket.send(frames.encode([hello(peer)]), zmq.NOBLOCK)
+        peer.socket.send(protocol.encode([hello(peer)]), zmq.NOBLOCK)
     eventually(lambda: abroad.server.stats.refused > before)
     assert not peer.receive(0.05)
     other.put(abroad.q, b"x")
 
 
-def hello(peer: Peer) -> frames.Hello:
-    return frames.Hello(list(frames.VERSIONS), peer.token, "peer", os.getpid())
+def hello(peer: Peer) -> protocol.Hello:
+    return protocol.Hello(list(protocol.VERSIONS), peer.token, "peer", os.getpid())
 
 
 def test_an_unknown_key_is_refused_and_counted(abroad: Abroad) -> None:
@@ -190,11 +190,11 @@ def test_why_a_host_serves_nobody_is_known_to_who_was_slower_than_its_end(abroad
     ada = keys.client_keys(abroad.keys / "ada.secret")
     wrong = replace(ada, host=ada.pair.public)
     ours, theirs = socket.socketpair()
-    with ours, theirs, Line(abroad.endpoint, 1_000, ours, wrong) as line:
+    with ours, theirs, DealerSocket(abroad.endpoint, 1_000, ours, wrong) as line:
         eventually(lambda: not line.can_send)  # it has hung up, and nobody has looked yet
         line.send(b"hello")
-        assert line.is_gone
-        assert "has not the key" in line.trouble
+        assert line.disconnected
+        assert "has not the key" in line.diagnosis
 
 
 def test_what_is_no_zeromq_at_all_costs_itself(abroad: Abroad) -> None:
@@ -238,11 +238,11 @@ import os, sys
 from pathlib import Path
 from embedq.broker.host import open_engine
 from embedq.ipc import keys
-from embedq.ipc.abroad import Listening
-from embedq.ipc.server import Server
+from embedq.ipc.host.router import TcpConfig
+from embedq.ipc.host.server import Server
 path, endpoint, folder = sys.argv[1:]
 desk = open_engine(path)
-server = Server(desk, path, listening=Listening(endpoint, keys.host_keys(folder)))
+server = Server(desk, path, tcp=TcpConfig(endpoint, keys.host_keys(folder)))
 server.start()
 desk.put(desk.queue("orders"), b"x")
 print("serving", flush=True)

@@ -5,8 +5,7 @@ from __future__ import annotations
 import pytest
 
 from embedq.errors import EmbedqError
-from embedq.ipc.checks import check_put, check_row
-from embedq.ipc.frames import Put
+from embedq.ipc.protocol import Put, check_put, check_row
 from embedq.limits import LIMITS
 from embedq.storage.rows import Row
 

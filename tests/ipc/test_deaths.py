@@ -16,10 +16,10 @@ import pytest
 from embedq import QueuePolicy
 from embedq.broker.host import open_engine
 from embedq.events import Notice
-from embedq.ipc import frames
-from embedq.ipc.calls import WORKER_DIED, WorkerDeath
-from embedq.ipc.marks import read_marks
-from embedq.ipc.place import folder_of
+from embedq.ipc import protocol
+from embedq.ipc.progress import read_slots
+from embedq.ipc.protocol import WORKER_DIED, WorkerExit
+from embedq.ipc.runtime_dir import resolve_runtime_dir
 from embedq.lifecycle import Outcome, Reason
 from embedq.message import ErrorInfo
 from tests.ipc.conftest import Served
@@ -33,7 +33,7 @@ class Holder:
     """A process that holds deliveries."""
 
     def __init__(self, served: Served, most: int, started: int, boss: bytes | None = None) -> None:
-        self.folder = folder_of(served.path)
+        self.folder = resolve_runtime_dir(served.path)
         arguments = [served.server.endpoint, str(self.folder), str(served.g), str(most)]
         arguments += [str(started), *([] if boss is None else [boss.hex()])]
         self.process = subprocess.Popen(
@@ -89,7 +89,7 @@ def test_marks_can_be_read_after_a_kill(served: Served, hold: Hold) -> None:
     holder = hold(3, 2)
     served.server.stop()  # so that nobody tidies up
     holder.end()
-    counters = sorted(word for word in read_marks(holder.marks) if word)
+    counters = sorted(word for word in read_slots(holder.marks) if word)
     assert counters == sorted(lease.counter for lease in served.group.leases.values())[:2]
 
 
@@ -149,9 +149,9 @@ def test_what_the_boss_says_about_a_death_is_kept_with_the_attempt(
     holder = hold(1, 1, boss.token)
     holder.end()
     frame = '  File "x.py", line 1\n'
-    death = WorkerDeath(holder.token, -11, 1 << 20, "Segmentation fault", frame)
+    death = WorkerExit(holder.token, -11, 1 << 20, "Segmentation fault", frame)
     args = msgspec.Raw(msgspec.msgpack.encode(death))
-    assert isinstance(boss.ask(lambda n: frames.Call(n, WORKER_DIED, args)), frames.Result)
+    assert isinstance(boss.ask(lambda n: protocol.Call(n, WORKER_DIED, args)), protocol.CallResult)
     (lease,) = boss.exchange(group=served.g, most=1, wait_ms=20_000).leases
     assert (lease.attempt, lease.suspect) == (2, True)
     error = served.desk.store.deliveries(seq)[0].error
@@ -164,7 +164,7 @@ def test_the_host_itself_may_be_the_boss(served: Served, hold: Hold) -> None:
     (seq,) = put(served, 1)
     holder = hold(1, 1, os.urandom(16))
     holder.end()
-    served.server.report(WorkerDeath(holder.token, -9))
+    served.server.report(WorkerExit(holder.token, -9))
     (lease,) = served.peer().exchange(group=served.g, most=1, wait_ms=20_000).leases
     assert lease.attempt == 2
     error = served.desk.store.deliveries(seq)[0].error
@@ -179,7 +179,7 @@ def test_who_went_as_it_was_told_has_not_died(served: Served, hold: Hold) -> Non
     idle, busy = hold(1, 0, os.urandom(16)), hold(1, 1, os.urandom(16))
     for holder in (idle, busy):  # neither has said goodbye
         holder.end()
-        served.server.report(WorkerDeath(holder.token, 0, in_order=True))
+        served.server.report(WorkerExit(holder.token, 0, in_order=True))
     eventually(lambda: told and not served.server.stats.sessions)
     assert [notice.fields["pid"] for notice in told] == [busy.process.pid]
     assert not idle.marks.exists()
@@ -233,12 +233,12 @@ def test_a_stopped_client_loses_what_it_holds_and_may_come_back(
     holder = hold(2, 1)
     os.kill(holder.process.pid, signal.SIGSTOP)
     peer = served.peer()
-    leases: list[frames.WireLease] = []
+    leases: list[protocol.WireLease] = []
     while len(leases) < 2:
         n = peer.n()
-        peer.send(frames.Exchange(n, [], served.g, 2, None))
+        peer.send(protocol.SettleAndClaim(n, [], served.g, 2, None))
         answer = peer.answer_to(n, 30)  # a heartbeat that is missed, then the grace
-        assert isinstance(answer, frames.Exchanged)
+        assert isinstance(answer, protocol.SettleAndClaimResult)
         leases += answer.leases
     assert {lease.message.seq: lease.attempt for lease in leases} == {first: 2, second: 1}
     eventually(lambda: told)
@@ -284,7 +284,7 @@ def test_a_dead_client_is_noticed_though_a_child_of_it_holds_the_connection(
 def test_a_worker_that_is_not_watched_by_its_process_is_noticed_by_its_lock(
     served: Served, hold: Hold, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    monkeypatch.setattr("embedq.ipc.sessions.watch_process", lambda _: None)
+    monkeypatch.setattr("embedq.ipc.host.session_manager.watch_process", lambda _: None)
     wait_for_ever(served)
     put(served, 1)
     holder = hold(1, 1)

@@ -11,17 +11,16 @@ from typing import Any
 
 import zmq
 
-from embedq.ipc.door import Door
-from embedq.ipc.router import local_door
+from embedq.ipc.host.router import RouterSocket, local_router
 
 LARGE = bytes(1 << 20)
 
 
 @contextmanager
-def opened(endpoint: str, read: Any) -> Iterator[Door]:
+def opened(endpoint: str, read: Any) -> Iterator[RouterSocket]:
     context: zmq.Context[zmq.Socket[bytes]] = zmq.Context()
-    door = local_door(context, 64 << 20)
-    door.open(endpoint, read, lambda door: list(door.arrivals()))
+    door = local_router(context, 64 << 20)
+    door.open(endpoint, read, lambda door: list(door.monitor_events()))
     try:
         yield door
     finally:
@@ -40,7 +39,7 @@ def dealer(endpoint: str) -> Iterator[zmq.Socket[bytes]]:
     context.term()
 
 
-async def filled(door: Door, address: bytes) -> None:
+async def filled(door: RouterSocket, address: bytes) -> None:
     """Send to somebody who does not read, until the door takes nothing more for a while."""
     refused = 0
     while refused < 10:
@@ -48,7 +47,7 @@ async def filled(door: Door, address: bytes) -> None:
         await asyncio.sleep(0.01)
 
 
-def is_signalled(door: Door) -> bool:
+def is_signalled(door: RouterSocket) -> bool:
     """Wait until ZeroMQ signals that something has come, without a turn of the loop."""
     poll = select.poll()
     poll.register(door._socket.fileno(), select.POLLIN)
@@ -61,7 +60,7 @@ def test_what_comes_while_another_client_takes_nothing_is_read(tmp_path: Path) -
     async def scene() -> None:
         came: asyncio.Queue[tuple[bytes, bytes]] = asyncio.Queue()
 
-        def read(door: Door) -> None:
+        def read(door: RouterSocket) -> None:
             while (found := door.receive()) is not None:
                 address, (body,) = found
                 came.put_nowait((address, body.bytes))

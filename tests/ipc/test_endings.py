@@ -6,10 +6,14 @@ import pytest
 
 from embedq.broker.endings import DONE, RELEASED, RELEASED_TO_TAIL, Ending, Failed, Rejected
 from embedq.broker.leases import Lease
-from embedq.ipc import frames
-from embedq.ipc.endings import from_wire, to_wire
-from embedq.ipc.frames import ProtocolError, WireEnding
-from embedq.ipc.handles import RemoteGroup, RemoteLease
+from embedq.ipc import protocol
+from embedq.ipc.client.handles import RemoteGroup, RemoteLease
+from embedq.ipc.protocol import (
+    ProtocolError,
+    WireDisposition,
+    disposition_from_wire,
+    disposition_to_wire,
+)
 from embedq.lifecycle import Outcome, Reason
 from embedq.message import ErrorInfo
 from tests.ipc.told import queue, wire_lease
@@ -38,14 +42,14 @@ def lease() -> Lease:
     ids=repr,
 )
 def test_an_ending_travels_unchanged(lease: Lease, ending: Ending) -> None:
-    asked = frames.Exchange(1, [to_wire(lease, ending, None)])
-    (request,) = frames.decode_requests(frames.encode([asked]))
-    assert isinstance(request, frames.Exchange)
-    assert from_wire(request.endings[0]) == ending
+    asked = protocol.SettleAndClaim(1, [disposition_to_wire(lease, ending, None)])
+    (request,) = protocol.decode_requests(protocol.encode([asked]))
+    assert isinstance(request, protocol.SettleAndClaim)
+    assert disposition_from_wire(request.endings[0]) == ending
 
 
 def test_secrets_are_hidden_before_they_travel(lease: Lease) -> None:
-    told = to_wire(lease, Failed(ERROR), lambda text: text.replace("hunter2", "***"))
+    told = disposition_to_wire(lease, Failed(ERROR), lambda text: text.replace("hunter2", "***"))
     assert told.error is not None
     assert b"hunter2" not in told.error
 
@@ -53,12 +57,12 @@ def test_secrets_are_hidden_before_they_travel(lease: Lease) -> None:
 @pytest.mark.parametrize(
     "told",
     [
-        WireEnding(1, 1, 1, 9),
-        WireEnding(1, 1, 1, 1, outcome=77),
-        WireEnding(1, 1, 1, 2, reason="boredom"),
-        WireEnding(1, 1, 1, 1, error=b"\xc1"),
+        WireDisposition(1, 1, 1, 9),
+        WireDisposition(1, 1, 1, 1, outcome=77),
+        WireDisposition(1, 1, 1, 2, reason="boredom"),
+        WireDisposition(1, 1, 1, 1, error=b"\xc1"),
     ],
 )
-def test_an_ending_that_cannot_be_is_refused(told: WireEnding) -> None:
+def test_an_ending_that_cannot_be_is_refused(told: WireDisposition) -> None:
     with pytest.raises(ProtocolError):
-        from_wire(told)
+        disposition_from_wire(told)

@@ -29,7 +29,7 @@ with Broker(sys.argv[1]) as broker:
             print(delivery.body)
 """
 GEVENT = "from gevent import monkey; monkey.patch_all()\n"
-PRELOAD = "import embedq.app.broker, embedq.ipc.remote, embedq.ipc.server\n"
+PRELOAD = "import embedq.app.broker, embedq.ipc.client.engine, embedq.ipc.host.server\n"
 DESCRIPTORS = """
 import os, resource
 resource.setrlimit(resource.RLIMIT_NOFILE, (2048, resource.getrlimit(resource.RLIMIT_NOFILE)[1]))

@@ -24,11 +24,10 @@ from embedq.errors import (
     QueueNotFound,
     StoreClosed,
 )
-from embedq.ipc import frames, keys
-from embedq.ipc.abroad import Listening
-from embedq.ipc.errands import open_office
-from embedq.ipc.link import Link
-from embedq.ipc.verbs import served as verbs_of
+from embedq.ipc import keys, protocol
+from embedq.ipc.client.admin import connect_admin
+from embedq.ipc.client.connection import Connection
+from embedq.ipc.host.router import TcpConfig
 from embedq.storage.staged import Part
 from tests.app.test_takeover import Hosts
 from tests.ipc.abroad import free_port, make_keys
@@ -41,7 +40,7 @@ ROOT = Path(__file__).parents[2]
 
 @pytest.fixture
 def host(unstarted: Served) -> Served:
-    unstarted.start(verbs=verbs_of(unstarted.desk.office))
+    unstarted.start()
     return unstarted
 
 
@@ -52,7 +51,7 @@ def hosts(tmp_path: Path) -> Iterator[Hosts]:
 
 
 def test_an_errand_asks_what_the_application_itself_could_ask(host: Served) -> None:
-    with open_office(host.path) as office:
+    with connect_admin(host.path) as office:
         assert office.info("orders") == host.desk.office.info("orders")
         with pytest.raises(QueueNotFound):
             office.info("nothing")
@@ -69,13 +68,13 @@ def test_errands_leave_no_row_behind_and_who_was_given_something_leaves_its_name
 
     before = named()
     for _ in range(3):
-        with open_office(host.path, name="errand") as office:
+        with connect_admin(host.path, name="errand") as office:
             office.info("orders")
     eventually(lambda: named() == before)
     worker = host.peer()
     worker.put(host.q, b"a")
     worker.exchange(group=host.g, most=1)
-    worker.ask(frames.Bye)
+    worker.ask(protocol.Bye)
     eventually(lambda: named() == [*before, "peer"])
 
 
@@ -83,22 +82,22 @@ def test_an_errand_at_another_machine_shows_its_key(unstarted: Served, tmp_path:
     folder = make_keys(tmp_path / "keys", "ada")
     keys.new_pair(folder, "eve")
     place = f"tcp://127.0.0.1:{free_port()}"
-    listening = Listening(place, keys.host_keys(folder))
-    unstarted.start(verbs=verbs_of(unstarted.desk.office), listening=listening)
-    with open_office(place, folder / "ada.secret") as office:
+    listening = TcpConfig(place, keys.host_keys(folder))
+    unstarted.start(tcp=listening)
+    with connect_admin(place, folder / "ada.secret") as office:
         assert office.queues() == ["orders"]
     with (
         pytest.raises(KeyRefused, match="or set `keys` to another"),
-        open_office(place, folder / "eve.secret"),
+        connect_admin(place, folder / "eve.secret"),
     ):
         pass
-    with pytest.raises(InvalidOption, match="set `keys` to the file"), open_office(place):
+    with pytest.raises(InvalidOption, match="set `keys` to the file"), connect_admin(place):
         pass
 
 
 def test_an_errand_waits_for_the_host_that_follows_a_killed_one(hosts: Hosts) -> None:
     first = hosts.start()
-    with open_office(hosts.path, patience_s=60.0) as office:
+    with connect_admin(hosts.path, host_timeout=60.0) as office:
         office.declare("letters", {})
         hosts.end(first)
         answers: list[list[str]] = []
@@ -114,7 +113,7 @@ def test_a_batch_is_published_once_though_its_hosts_are_killed(hosts: Hosts) -> 
     chunk = encode(PlainBodies(0, [b"a", b"b"]))
     part = Part("task", 1, 2)
     first = hosts.start()
-    with open_office(hosts.path, patience_s=60.0) as office:
+    with connect_admin(hosts.path, host_timeout=60.0) as office:
         office.stage_put("orders", "sink", "task", 0, chunk)
         hosts.end(first)
         second = hosts.start()
@@ -129,7 +128,7 @@ def test_a_batch_is_published_once_though_its_hosts_are_killed(hosts: Hosts) -> 
 def test_an_errand_that_finds_nobody_names_the_option(tmp_path: Path) -> None:
     with (
         pytest.raises(NoHost, match=r"there is no such file\nhint: .*`endpoint`") as caught,
-        open_office(tmp_path / "no.db", patience_s=0.1),
+        connect_admin(tmp_path / "no.db", host_timeout=0.1),
     ):
         pass
     assert caught.value.details == {"path": str(tmp_path / "no.db")}
@@ -137,7 +136,7 @@ def test_an_errand_that_finds_nobody_names_the_option(tmp_path: Path) -> None:
     place = f"tcp://127.0.0.1:{free_port()}"
     with (
         pytest.raises(NoHost, match=r"nobody answers at(.|\n)*`endpoint`"),
-        open_office(place, folder / "ada.secret", patience_s=0.1),
+        connect_admin(place, folder / "ada.secret", host_timeout=0.1),
     ):
         pass
 
@@ -145,16 +144,16 @@ def test_an_errand_that_finds_nobody_names_the_option(tmp_path: Path) -> None:
 def test_an_errand_whose_host_stays_away_is_told_so(
     hosts: Hosts, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    made: list[Link] = []
+    made: list[Connection] = []
 
-    def link(*args: Any, **options: Any) -> Link:
-        made.append(Link(*args, **options))
+    def link(*args: Any, **options: Any) -> Connection:
+        made.append(Connection(*args, **options))
         return made[0]
 
-    monkeypatch.setattr("embedq.ipc.errands.Link", link)
+    monkeypatch.setattr("embedq.ipc.client.admin.Connection", link)
     host = hosts.start()
-    with open_office(hosts.path) as office:
-        made[0]._patience_s = 0.1  # from here on: what connects may take its time
+    with connect_admin(hosts.path) as office:
+        made[0]._host_timeout = 0.1  # from here on: what connects may take its time
         hosts.end(host)
         with pytest.raises(NoHost, match=r"no process hosts .*app.db\n"):
             office.queues()
@@ -162,7 +161,7 @@ def test_an_errand_whose_host_stays_away_is_told_so(
 
 @pytest.mark.parametrize("place", ["", "tcp://nowhere", "tcp://*:1", "http://localhost:80"])
 def test_what_is_no_address_is_refused_at_once(place: str) -> None:
-    with pytest.raises(InvalidOption, match="is no address of a host"), open_office(place):
+    with pytest.raises(InvalidOption, match="is no address of a host"), connect_admin(place):
         pass
 
 
@@ -184,7 +183,7 @@ def test_an_errand_at_something_that_is_no_host_ends_with_an_error(tmp_path: Pat
         babbling.start()
         with (
             pytest.raises(NoHost, match=r"what listens at|nobody answers at"),
-            open_office(place, folder / "ada.secret", patience_s=0.3),
+            connect_admin(place, folder / "ada.secret", host_timeout=0.3),
         ):
             pass
         other.shutdown(socket.SHUT_RDWR)
@@ -194,16 +193,16 @@ def test_an_errand_at_something_that_is_no_host_ends_with_an_error(tmp_path: Pat
 
 FORKING = """
 import os, sys
-from embedq.ipc.errands import open_office
+from embedq.ipc.client.admin import connect_admin
 from embedq.errors import ForkedBroker
-with open_office(sys.argv[1]) as office:
+with connect_admin(sys.argv[1]) as office:
     office.queues()
     pid = os.fork()
     if not pid:
         try:
             office.queues()
         except ForkedBroker:
-            with open_office(sys.argv[1]) as own:
+            with connect_admin(sys.argv[1]) as own:
                 print(own.queues(), flush=True)
         os._exit(0)
     os.waitpid(pid, 0)
@@ -232,12 +231,12 @@ def test_large_answers_are_kept_only_where_a_call_must_not_be_done_twice(
         done.append("once")
         return msgspec.msgpack.encode(b"x" * 10_000)
 
-    large.__dict__["repeat"] = True
-    unstarted.start(verbs={"large": large, "once": once})
+    large.__dict__["idempotent"] = True
+    unstarted.start(handlers={"large": large, "once": once})
     peer = unstarted.peer()
     for verb in ("large", "once"):
-        request = frames.Call(peer.n(), verb, msgspec.Raw(b"\x90"))
+        request = protocol.Call(peer.n(), verb, msgspec.Raw(b"\x90"))
         for _ in range(2):
             peer.send(request)
-            assert isinstance(peer.answer_to(request.n), frames.Result)
+            assert isinstance(peer.answer_to(request.n), protocol.CallResult)
     assert done == ["large", "large", "once"]

@@ -7,8 +7,8 @@ from pathlib import Path
 import pytest
 
 from embedq.errors import EmbedqError, HostGone, LimitExceeded, NoHost, StoreInUse
-from embedq.ipc import frames
-from embedq.ipc.failures import failed, raised
+from embedq.ipc import protocol
+from embedq.ipc.protocol import error_from_wire, error_to_wire
 
 
 def kinds(of: type[EmbedqError] = EmbedqError) -> list[type[EmbedqError]]:
@@ -17,9 +17,9 @@ def kinds(of: type[EmbedqError] = EmbedqError) -> list[type[EmbedqError]]:
 
 
 def carried(error: BaseException) -> EmbedqError:
-    (answer,) = frames.decode_answers(frames.encode([failed(1, error)]))
-    assert isinstance(answer, frames.Failed)
-    return raised(answer)
+    (answer,) = protocol.decode_responses(protocol.encode([error_to_wire(1, error)]))
+    assert isinstance(answer, protocol.ErrorResponse)
+    return error_from_wire(answer)
 
 
 @pytest.mark.parametrize("kind", kinds(), ids=lambda kind: kind.__name__)
@@ -45,7 +45,9 @@ def test_details_that_cannot_travel_become_text() -> None:
 
 
 def test_a_code_that_is_not_known_here_is_an_error_of_the_family() -> None:
-    there = raised(frames.Failed(1, "of_a_later_release", "something new", "do this", {"a": 1}))
+    there = error_from_wire(
+        protocol.ErrorResponse(1, "of_a_later_release", "something new", "do this", {"a": 1})
+    )
     assert type(there) is EmbedqError
     assert (there.message, there.hint, there.details) == ("something new", "do this", {"a": 1})
 

@@ -16,7 +16,7 @@ HOST = """
 import os, sys
 from pathlib import Path
 from embedq.broker.host import open_engine
-from embedq.ipc.server import Server
+from embedq.ipc.host.server import Server
 from tests.ipc.peer import Peer, eventually
 
 path = Path(sys.argv[1])

@@ -5,6 +5,7 @@ EMBEDQ_TEST_LONG=1 sends a hundred times as much.
 
 from __future__ import annotations
 
+import itertools
 import logging
 import os
 import random
@@ -15,10 +16,10 @@ import msgspec
 import pytest
 import zmq
 
-from embedq.ipc import frames, verbs
+from embedq.ipc import protocol
 from embedq.storage.rows import Row
 from tests.ipc.conftest import Served
-from tests.ipc.peer import Peer
+from tests.ipc.peer import Peer, eventually
 
 MESSAGES = 1_000_000 if os.environ.get("EMBEDQ_TEST_LONG") else 10_000
 #: A greeting is a commit: so many messages follow each.
@@ -35,21 +36,21 @@ ODD: list[object] = [
 def messages(served: Served, chance: random.Random) -> Iterator[bytes | list[bytes]]:
     """Make messages of a client that breaks the rules, some only a little."""
     row = Row(0, 0, 7, None, None, None, 3, None, b"x", "once", 1 << 50)
-    token = frames.Token(served.g, 1, 1)
-    ending = frames.WireEnding(served.g, 1, 1)
+    token = protocol.LeaseToken(served.g, 1, 1)
+    ending = protocol.WireDisposition(served.g, 1, 1)
     sound = [
-        frames.Put(1, served.q + 1, 0, [b"x"]),
-        frames.PutRows(2, served.q + 1, [row]),
-        frames.Exchange(3, [ending], served.g, 0),
-        frames.Cancel(3),
-        frames.Extend(4, token, 5),
-        frames.Keep(token, on=True),
-        frames.Call(5, "info", msgspec.Raw(msgspec.msgpack.encode(["fuzz"]))),
-        frames.Listen(["paused"]),
-        frames.Hello(list(frames.VERSIONS), bytes(16), "twice", 1),
+        protocol.Put(1, served.q + 1, 0, [b"x"]),
+        protocol.PutRows(2, served.q + 1, [row]),
+        protocol.SettleAndClaim(3, [ending], served.g, 0),
+        protocol.Cancel(3),
+        protocol.Extend(4, token, 5),
+        protocol.AutoRenew(token, on=True),
+        protocol.Call(5, "info", msgspec.Raw(msgspec.msgpack.encode(["fuzz"]))),
+        protocol.Subscribe(["paused"]),
+        protocol.Hello(list(protocol.VERSIONS), bytes(16), "twice", 1),
     ]
     while True:
-        data = bytearray(frames.encode([chance.choice(sound)]))
+        data = bytearray(protocol.encode([chance.choice(sound)]))
         how = chance.random()
         if how < 0.4:
             yield msgspec.msgpack.encode(_bent(msgspec.msgpack.decode(data), chance))
@@ -93,7 +94,7 @@ def torment(served: Served, count: int, seed: int) -> None:
             bodies.append(b"%d" % number)
             good.put(served.q, bodies[-1])
     _drained(bad)
-    settled = good.exchange(frames.WireEnding(served.g, held.message.seq, held.counter))
+    settled = good.exchange(protocol.WireDisposition(served.g, held.message.seq, held.counter))
     assert settled.stale == []
     found = {message.body for message in served.desk.peek(served.queue, 100)}
     assert found >= set(bodies)
@@ -116,7 +117,7 @@ def defects(caplog: pytest.LogCaptureFixture) -> list[str]:
 @pytest.fixture
 def serving_all(unstarted: Served) -> Served:
     unstarted.desk.queue("fuzz")
-    unstarted.start(verbs=verbs.served(unstarted.desk.office))
+    unstarted.start()
     return unstarted
 
 
@@ -131,7 +132,9 @@ def test_whatever_a_raw_socket_sends_costs_itself_only(
 def test_a_host_that_does_not_expect_garbage_is_noticed(
     serving_all: Served, caplog: pytest.LogCaptureFixture, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    decode = msgspec.msgpack.Decoder(list[frames.Requests]).decode
-    monkeypatch.setattr(frames, "decode_requests", decode)
-    torment(serving_all, 200, seed=1)
-    assert defects(caplog) != []
+    decode = msgspec.msgpack.Decoder(list[protocol.AnyRequest]).decode
+    monkeypatch.setattr(protocol, "decode_requests", decode)
+    peer = serving_all.peer()
+    for message in itertools.islice(messages(serving_all, random.Random(1)), 20):
+        peer.socket.send_multipart(message if isinstance(message, list) else [message])
+    eventually(lambda: defects(caplog))

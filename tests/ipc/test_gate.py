@@ -8,7 +8,7 @@ import pytest
 
 from embedq.clock import VirtualClock
 from embedq.ipc import keys
-from embedq.ipc.gate import ALLOWED, BROKEN, DOMAIN, REFUSED, Gate
+from embedq.ipc.host.router import ALLOWED, DOMAIN, INTERNAL_ERROR, REFUSED, ZapAuthenticator
 from tests.ipc.abroad import make_keys
 
 Told = list[tuple[str, str, int]]
@@ -20,7 +20,7 @@ class Scene:
         self.key = keys.client_keys(self.folder).pair.public
         self.told: Told = []
         self.clock = VirtualClock()
-        self.gate = Gate(
+        self.gate = ZapAuthenticator(
             self.folder / "clients",
             lambda address, why, count: self.told.append((address, why, count)),
             self.clock.monotonic,
@@ -30,7 +30,7 @@ class Scene:
         """Return the status and the name."""
         said = {"version": b"1.0", "domain": DOMAIN, "mechanism": b"CURVE"} | other
         body = [said["version"], b"7", said["domain"], b"10.0.0.9", b"", said["mechanism"], key]
-        answer = self.gate.answer([b"\0route", b"", *body])
+        answer = self.gate.reply([b"\0route", b"", *body])
         assert answer[:4] == [b"\0route", b"", b"1.0", b"7"]
         return answer[4], answer[6]
 
@@ -59,12 +59,12 @@ def test_the_folder_counts_as_it_is_at_each_question(scene: Scene) -> None:
 )
 def test_whoever_comes_otherwise_is_refused(scene: Scene, other: dict[str, bytes]) -> None:
     assert scene.ask(scene.key, **other)[0] == REFUSED
-    assert scene.gate.answer([b"r", b"", b"1.0"])[4] == REFUSED
+    assert scene.gate.reply([b"r", b"", b"1.0"])[4] == REFUSED
 
 
 def test_a_folder_that_others_can_write_lets_nobody_in(scene: Scene) -> None:
     (scene.folder / "clients").chmod(0o777)
-    assert scene.ask(scene.key)[0] == BROKEN
+    assert scene.ask(scene.key)[0] == INTERNAL_ERROR
     assert "others could put" in scene.told[0][1]
 
 

@@ -6,7 +6,7 @@ import pytest
 
 from embedq.clock import SystemClock
 from embedq.events import Notice
-from embedq.ipc.hearing import RemoteEvents
+from embedq.ipc.client.engine import RemoteEvents
 
 
 @pytest.fixture
@@ -35,7 +35,7 @@ def test_an_event_of_the_host_is_told_but_not_logged_or_counted_again(
 ) -> None:
     heard: list[Notice] = []
     events.on("dead", heard.append)
-    events.hear(Notice("dead", 5.0, {"queue": "orders"}))
+    events.forward(Notice("dead", 5.0, {"queue": "orders"}))
     events.flush()
     assert [(notice.name, notice.queue) for notice in heard] == [("dead", "orders")]
     assert (events.count("dead"), caplog.records) == (0, [])
@@ -44,7 +44,7 @@ def test_an_event_of_the_host_is_told_but_not_logged_or_counted_again(
 def test_events_that_nobody_asked_for_or_knows_are_passed_over(events: RemoteEvents) -> None:
     heard: list[Notice] = []
     events.on("dead", heard.append)
-    events.hear(Notice("paused", 5.0, {}))
-    events.hear(Notice("of_a_later_release", 5.0, {}))
+    events.forward(Notice("paused", 5.0, {}))
+    events.forward(Notice("of_a_later_release", 5.0, {}))
     events.flush()
     assert heard == []

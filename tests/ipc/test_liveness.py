@@ -12,16 +12,16 @@ import pytest
 from hypothesis import given, strategies as st
 
 from embedq.ipc.liveness import (
-    Connections,
-    came_before,
+    ConnectionTable,
+    connected_before,
     has_ended,
-    peer_of,
+    peer_pid,
     watch_process,
 )
 
 
 def test_the_owner_of_a_closed_connection_is_named() -> None:
-    connections: Connections[str] = Connections()
+    connections: ConnectionTable[str] = ConnectionTable()
     assert connections.accepted(5) is None
     assert connections.claim(5, "a") == (True, None)
     assert len(connections) == 1
@@ -31,14 +31,14 @@ def test_the_owner_of_a_closed_connection_is_named() -> None:
 
 
 def test_a_message_of_a_closed_connection_is_known_as_one() -> None:
-    connections: Connections[str] = Connections()
+    connections: ConnectionTable[str] = ConnectionTable()
     connections.accepted(5)
     connections.closed(5)
     assert connections.claim(5, "late") == (False, None)
 
 
 def test_a_descriptor_that_is_used_again_is_another_connection() -> None:
-    connections: Connections[str] = Connections()
+    connections: ConnectionTable[str] = ConnectionTable()
     connections.accepted(5)
     connections.claim(5, "a")
     assert connections.closed(5) == "a"
@@ -48,14 +48,14 @@ def test_a_descriptor_that_is_used_again_is_another_connection() -> None:
 
 
 def test_the_end_of_a_connection_follows_from_the_next_one() -> None:
-    connections: Connections[str] = Connections()
+    connections: ConnectionTable[str] = ConnectionTable()
     connections.accepted(5)
     connections.claim(5, "a")
     assert connections.accepted(5) == "a"
 
 
 def test_a_late_message_gives_the_connection_up_to_its_true_owner() -> None:
-    connections: Connections[str] = Connections()
+    connections: ConnectionTable[str] = ConnectionTable()
     connections.accepted(5)
     connections.closed(5)
     connections.accepted(5)
@@ -65,7 +65,7 @@ def test_a_late_message_gives_the_connection_up_to_its_true_owner() -> None:
 
 
 def test_a_late_message_takes_nothing_from_an_owner_that_connected_after_its_sender() -> None:
-    connections: Connections[int] = Connections(lambda a, b: a < b)
+    connections: ConnectionTable[int] = ConnectionTable(lambda a, b: a < b)
     connections.accepted(5)
     connections.closed(5)
     connections.accepted(5)
@@ -92,11 +92,11 @@ def test_a_late_message_takes_nothing_from_an_owner_that_connected_after_its_sen
 def test_addresses_that_were_counted_tell_who_connected_first(
     address: bytes, other: bytes, *, before: bool
 ) -> None:
-    assert came_before(address, other) is before
+    assert connected_before(address, other) is before
 
 
 def test_an_owner_has_one_connection_and_may_leave_it() -> None:
-    connections: Connections[str] = Connections()
+    connections: ConnectionTable[str] = ConnectionTable()
     for fd in (5, 6):
         connections.accepted(fd)
         assert connections.claim(fd, "a") == (True, None)
@@ -119,7 +119,7 @@ def test_an_owner_has_one_connection_and_may_leave_it() -> None:
 def test_whoever_is_said_to_be_connected_is_told_when_that_ends(
     steps: list[tuple[str, int, str]],
 ) -> None:
-    connections: Connections[str] = Connections()
+    connections: ConnectionTable[str] = ConnectionTable()
     connected: set[str] = set()
     for act, fd, owner in steps:
         gone: str | None = None
@@ -146,10 +146,10 @@ def test_the_kernel_names_the_other_end() -> None:
     ours, theirs = socket.socketpair()
     with ours, theirs:
         expected = os.getpid() if sys.platform == "linux" else None
-        assert peer_of(ours.fileno()) == expected
-    assert peer_of(100_000) is None
+        assert peer_pid(ours.fileno()) == expected
+    assert peer_pid(100_000) is None
     with Path(os.devnull).open() as file:
-        assert peer_of(file.fileno()) is None
+        assert peer_pid(file.fileno()) is None
 
 
 def test_the_end_of_a_process_is_noticed() -> None:

@@ -3,33 +3,33 @@
 import select
 import threading
 
-from embedq.ipc.nudge import Nudge
+from embedq.ipc.client.connection import WakeupSocket
 
 
-def waits(nudge: Nudge) -> bool:
-    return not select.select([nudge.end], [], [], 0)[0]
+def waits(nudge: WakeupSocket) -> bool:
+    return not select.select([nudge.reader], [], [], 0)[0]
 
 
 def test_many_nudges_are_one_and_after_it_they_count_again() -> None:
-    nudge = Nudge()
+    nudge = WakeupSocket()
     assert waits(nudge)
     for _ in range(3):
-        nudge.give()
+        nudge.notify()
     assert not waits(nudge)
     nudge.clear()
     assert waits(nudge)
-    nudge.give()
+    nudge.notify()
     assert not waits(nudge)
     nudge.close()
     assert nudge.closed
 
 
 def test_a_nudge_ends_the_waiting() -> None:
-    nudge = Nudge()
+    nudge = WakeupSocket()
     waiter = threading.Thread(target=nudge.wait, args=(60.0,))
     waiter.start()
-    nudge.give()
+    nudge.notify()
     waiter.join(20)
     assert not waiter.is_alive()
     nudge.close()
-    nudge.give()  # nobody is there any more: nothing happens
+    nudge.notify()  # nobody is there any more: nothing happens

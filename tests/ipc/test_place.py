@@ -14,24 +14,24 @@ import pytest
 
 from embedq.broker.host import open_engine
 from embedq.errors import InsecurePermissions, InvalidOption, StoreFailed
-from embedq.ipc import place
-from embedq.ipc.marks import Marks
+from embedq.ipc import runtime_dir
+from embedq.ipc.progress import ProgressTable
 
 
 def test_the_folder_is_beside_the_database_where_that_is_short_enough() -> None:
-    assert place.folder_of("/data/shop.db") == Path("/data/shop.db.ipc")
-    longest = "/" + "d" * (place.LONGEST - len("/.ipc/123456789012.sock"))
-    assert place.folder_of(longest) == Path(longest + ".ipc")
-    socket = place.socket_path(place.folder_of(longest), 10**12 - 1)
-    assert len(os.fsencode(socket)) == place.LONGEST
+    assert runtime_dir.resolve_runtime_dir("/data/shop.db") == Path("/data/shop.db.ipc")
+    longest = "/" + "d" * (runtime_dir.MAX_SOCKET_PATH - len("/.ipc/123456789012.sock"))
+    assert runtime_dir.resolve_runtime_dir(longest) == Path(longest + ".ipc")
+    socket = runtime_dir.socket_path(runtime_dir.resolve_runtime_dir(longest), 10**12 - 1)
+    assert len(os.fsencode(socket)) == runtime_dir.MAX_SOCKET_PATH
 
 
 @pytest.mark.parametrize("env", [{}, {"XDG_RUNTIME_DIR": "/run/user/4711"}])
 def test_a_long_path_is_hashed_and_the_socket_still_fits(env: dict[str, str]) -> None:
-    for length in range(place.LONGEST - 30, 200):
+    for length in range(runtime_dir.MAX_SOCKET_PATH - 30, 200):
         path = "/dd-missing/" + "d" * (length - 11)
-        socket = place.socket_path(place.folder_of(path, env), 10**12 - 1)
-        assert len(os.fsencode(socket)) <= place.LONGEST
+        socket = runtime_dir.socket_path(runtime_dir.resolve_runtime_dir(path, env), 10**12 - 1)
+        assert len(os.fsencode(socket)) <= runtime_dir.MAX_SOCKET_PATH
         if not str(socket).startswith("/dd"):
             parent = env.get("XDG_RUNTIME_DIR") or tempfile.gettempdir()
             assert socket.parent.parent == Path(parent) / f"embedq-{os.getuid()}"
@@ -40,11 +40,16 @@ def test_a_long_path_is_hashed_and_the_socket_still_fits(env: dict[str, str]) ->
 def test_every_name_of_a_database_has_the_same_folder(tmp_path: Path) -> None:
     (tmp_path / "real").mkdir()
     (tmp_path / "link").symlink_to("real")
-    assert place.folder_of(tmp_path / "link/q.db") == place.folder_of(tmp_path / "real/q.db")
+    assert runtime_dir.resolve_runtime_dir(
+        tmp_path / "link/q.db"
+    ) == runtime_dir.resolve_runtime_dir(tmp_path / "real/q.db")
 
 
 def test_other_paths_have_other_folders() -> None:
-    first, second = place.folder_of("/missing/" + "a" * 150, {}), place.folder_of("/missing/" + "b" * 150, {})
+    first, second = (
+        runtime_dir.resolve_runtime_dir("/missing/" + "a" * 150, {}),
+        runtime_dir.resolve_runtime_dir("/missing/" + "b" * 150, {}),
+    )
     assert first != second
     assert first.parent == second.parent
 
@@ -52,9 +57,9 @@ def test_other_paths_have_other_folders() -> None:
 def test_no_short_folder_at_all_is_an_error_that_says_what_to_do(
     monkeypatch: pytest.MonkeyPatch,
 ) -> None:
-    monkeypatch.setattr(place, "LONGEST", 20)
+    monkeypatch.setattr(runtime_dir, "MAX_SOCKET_PATH", 20)
     with pytest.raises(StoreFailed, match="XDG_RUNTIME_DIR"):
-        place.folder_of("/data/shop.db", {})
+        runtime_dir.resolve_runtime_dir("/data/shop.db", {})
 
 
 def test_where_nothing_can_be_written_a_folder_that_is_named_counts(
@@ -65,26 +70,28 @@ def test_where_nothing_can_be_written_a_folder_that_is_named_counts(
 
     monkeypatch.setattr(tempfile, "gettempdir", read_only)
     named = {"XDG_RUNTIME_DIR": "/run/user/4711"}
-    assert place.folder_of("/missing/" + "a" * 150, named).is_relative_to("/run/user/4711")
-    assert place.folder_of("/missing/" + "a" * 150, {}).is_relative_to("/tmp")
+    assert runtime_dir.resolve_runtime_dir("/missing/" + "a" * 150, named).is_relative_to(
+        "/run/user/4711"
+    )
+    assert runtime_dir.resolve_runtime_dir("/missing/" + "a" * 150, {}).is_relative_to("/tmp")
 
 
 def test_only_its_owner_may_enter_the_folder(tmp_path: Path) -> None:
     folder = tmp_path / "q.db.ipc"
     before = os.umask(0o077)
     try:
-        place.make_folder(folder)
+        runtime_dir.create_runtime_dir(folder)
     finally:
         os.umask(before)
     assert folder.stat().st_mode & 0o777 == 0o700
     folder.chmod(0o755)
-    place.make_folder(folder)
+    runtime_dir.create_runtime_dir(folder)
     assert folder.stat().st_mode & 0o777 == 0o700
 
 
 def test_the_folder_of_a_hashed_path_is_private_and_so_is_the_one_above(tmp_path: Path) -> None:
     folder = tmp_path / f"embedq-{os.getuid()}" / "abc"
-    place.make_folder(folder)
+    runtime_dir.create_runtime_dir(folder)
     for each in (folder, folder.parent):
         assert each.stat().st_mode & 0o777 == 0o700
 
@@ -93,10 +100,10 @@ def test_a_link_in_its_place_is_refused(tmp_path: Path) -> None:
     (tmp_path / "elsewhere").mkdir(mode=0o700)
     (tmp_path / "q.db.ipc").symlink_to("elsewhere")
     with pytest.raises(InsecurePermissions, match="link"):
-        place.make_folder(tmp_path / "q.db.ipc")
+        runtime_dir.create_runtime_dir(tmp_path / "q.db.ipc")
     (tmp_path / "file").write_bytes(b"")
     with pytest.raises(InsecurePermissions, match="no folder"):
-        place.make_folder(tmp_path / "file")
+        runtime_dir.create_runtime_dir(tmp_path / "file")
 
 
 @pytest.mark.skipif(os.geteuid() != 0, reason="only on an account that may give files away")
@@ -105,12 +112,12 @@ def test_a_folder_of_somebody_else_is_refused(tmp_path: Path) -> None:
     folder.mkdir()
     os.chown(folder, 4711, 4711)
     with pytest.raises(InsecurePermissions, match="4711"):
-        place.make_folder(folder)
+        runtime_dir.create_runtime_dir(folder)
 
 
 def test_a_folder_that_cannot_be_made_is_an_error_of_ours(tmp_path: Path) -> None:
     with pytest.raises(StoreFailed, match="sockets"):
-        place.make_folder(tmp_path / "missing" / "q.db.ipc")
+        runtime_dir.create_runtime_dir(tmp_path / "missing" / "q.db.ipc")
 
 
 def test_a_folder_that_may_not_be_looked_into_is_an_error_of_ours(
@@ -122,23 +129,23 @@ def test_a_folder_that_may_not_be_looked_into_is_an_error_of_ours(
     with monkeypatch.context() as patched:
         patched.setattr(Path, "stat", refuse)
         with pytest.raises(StoreFailed, match="Permission denied") as caught:
-            place.sessions_left(tmp_path / "q.db")
+            runtime_dir.previous_sessions(tmp_path / "q.db")
     assert f"let user {os.geteuid()} write" in str(caught.value.hint)
 
 
 @pytest.mark.parametrize("path", ["/", "/.."])
 def test_the_root_of_everything_is_no_database(path: str) -> None:
     with pytest.raises(InvalidOption, match="it is a folder"):
-        place.folder_of(path)
+        runtime_dir.resolve_runtime_dir(path)
 
 
 def test_what_the_dead_left_is_removed_and_what_the_living_hold_stays(tmp_path: Path) -> None:
-    alive = Marks.create(tmp_path, bytes(16))
+    alive = ProgressTable.create(tmp_path, bytes(16))
     dead = tmp_path / f"{bytes(range(16)).hex()}.marks"
     dead.write_bytes(bytes(80))
     for name in ("3.sock", "4.sock", "other.txt"):
         (tmp_path / name).write_bytes(b"")
-    gone = place.tidy(tmp_path, 4)
+    gone = runtime_dir.remove_stale_files(tmp_path, 4)
     assert {each.name for each in gone} == {"3.sock", dead.name}
     assert {each.name for each in tmp_path.iterdir()} == {
         "4.sock",
@@ -150,19 +157,23 @@ def test_what_the_dead_left_is_removed_and_what_the_living_hold_stays(tmp_path: 
 
 def test_a_host_is_found_by_its_lock_file(tmp_path: Path) -> None:
     path = tmp_path / "q.db"
-    assert place.find_host(path) is None
+    assert runtime_dir.find_host(path) is None
     with open_engine(path) as desk:
-        assert place.find_host(path) is None
+        assert runtime_dir.find_host(path) is None
         desk.store.announce("ipc:///somewhere")  # type: ignore[attr-defined]
-        assert place.find_host(path) == place.Found(os.getpid(), 1, "ipc:///somewhere")
-        code = f"from embedq.ipc.place import find_host; print(*find_host({str(path)!r})[:3])"
+        assert runtime_dir.find_host(path) == runtime_dir.HostInfo(
+            os.getpid(), 1, "ipc:///somewhere"
+        )
+        code = (
+            f"from embedq.ipc.runtime_dir import find_host; print(*find_host({str(path)!r})[:3])"
+        )
         seen = subprocess.run(
             [sys.executable, "-c", code], capture_output=True, check=True, text=True
         )
         assert seen.stdout == f"{os.getpid()} 1 ipc:///somewhere\n"
         desk.store.announce("")  # type: ignore[attr-defined]
-        assert place.find_host(path) is None
-    assert place.find_host(path) is None
+        assert runtime_dir.find_host(path) is None
+    assert runtime_dir.find_host(path) is None
 
 
 @pytest.fixture
@@ -182,21 +193,25 @@ def test_next_host_finds_sessions_created_with_another_xdg_runtime_dir(
     long_path, runtime_roots, monkeypatch
 ):
     monkeypatch.setenv("XDG_RUNTIME_DIR", runtime_roots[0])
-    marks = Marks.create(place.make_folder(place.folder_of(long_path)), bytes(16))
+    marks = ProgressTable.create(
+        runtime_dir.create_runtime_dir(runtime_dir.resolve_runtime_dir(long_path)), bytes(16)
+    )
     monkeypatch.setenv("XDG_RUNTIME_DIR", runtime_roots[1])
-    assert place.sessions_left(long_path) == {bytes(16)}
+    assert runtime_dir.previous_sessions(long_path) == {bytes(16)}
     marks.close()
 
 
 def test_recorded_directory_is_replaced_when_its_root_is_gone(long_path, runtime_roots):
     first, second = runtime_roots
-    place.folder_of(long_path, {"XDG_RUNTIME_DIR": first})
+    runtime_dir.resolve_runtime_dir(long_path, {"XDG_RUNTIME_DIR": first})
     Path(first).rmdir()
-    assert place.folder_of(long_path, {"XDG_RUNTIME_DIR": second}).is_relative_to(second)
-    assert place.folder_of(long_path, {}).is_relative_to(second)
+    assert runtime_dir.resolve_runtime_dir(long_path, {"XDG_RUNTIME_DIR": second}).is_relative_to(
+        second
+    )
+    assert runtime_dir.resolve_runtime_dir(long_path, {}).is_relative_to(second)
 
 
 def test_copied_data_folder_gets_its_own_directory(long_path):
-    original = place.folder_of(long_path, {})
+    original = runtime_dir.resolve_runtime_dir(long_path, {})
     copy = shutil.copytree(long_path.parent, long_path.parent.with_name("e" * 110))
-    assert place.folder_of(copy / "q.db", {}) != original
+    assert runtime_dir.resolve_runtime_dir(copy / "q.db", {}) != original

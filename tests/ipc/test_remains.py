@@ -12,11 +12,11 @@ from embedq.broker.endings import DONE, RELEASED, Failed
 from embedq.broker.leases import Lease
 from embedq.broker.numbered import Numbers
 from embedq.broker.state import GroupState
-from embedq.ipc import frames
-from embedq.ipc.calls import WorkerDeath
-from embedq.ipc.marks import Marks, Progress
-from embedq.ipc.remains import Remains, sort_out
-from embedq.ipc.session import Session
+from embedq.ipc import protocol
+from embedq.ipc.host.recovery import OrphanedDeliveries, classify_deliveries
+from embedq.ipc.host.session import Session
+from embedq.ipc.progress import Progress, ProgressTable
+from embedq.ipc.protocol import WorkerExit
 from embedq.lifecycle import Outcome
 from embedq.message import ErrorInfo
 
@@ -35,9 +35,9 @@ class Client:
     """A session with five deliveries: one waits, one runs, the others have ended in some way."""
 
     def __init__(self, folder: Path, *, epoch: int = EPOCH, marked: bool = True) -> None:
-        self.marks = Marks.create(folder, os.urandom(16))
+        self.marks = ProgressTable.create(folder, os.urandom(16))
         path = str(self.marks.path) if marked else None
-        hello = frames.Hello(versions=[1], session=b"x" * 16, name="c", pid=1, marks=path)
+        hello = protocol.Hello(versions=[1], session=b"x" * 16, name="c", pid=1, marks=path)
         self.session = Session(hello, Numbers(1), 8)
         self.group = Group()
         for seq in range(1, 6):
@@ -52,10 +52,10 @@ class Client:
             if seq == 5:
                 self.marks.clear(mark)
         words = self.marks.words()
-        self.marks.renew(epoch, list(enumerate(words[1:])))
+        self.marks.rewrite(epoch, list(enumerate(words[1:])))
 
-    def left(self, report: WorkerDeath | None = None) -> Remains:
-        return sort_out(self.session, EPOCH, CAUSE, report)
+    def left(self, report: WorkerExit | None = None) -> OrphanedDeliveries:
+        return classify_deliveries(self.session, EPOCH, CAUSE, report)
 
 
 @pytest.fixture
@@ -80,7 +80,7 @@ def test_a_worker_that_was_killed_for_a_timeout_costs_an_attempt_and_no_crash(
     client: Client,
 ) -> None:
     left = client.left(
-        WorkerDeath(b"", -9, killed_for="timeout", timeout_s=2.0, delays_s=(1.0, 7.0))
+        WorkerExit(b"", -9, killed_for="timeout", timeout_s=2.0, delays_s=(1.0, 7.0))
     )
     assert left.crashed == []
     ending = {lease.seq: ending for lease, ending in left.pairs}[2]
@@ -93,7 +93,7 @@ def test_a_worker_that_was_killed_for_a_timeout_costs_an_attempt_and_no_crash(
 
 
 def test_a_worker_that_was_killed_to_end_a_drain_costs_nothing(client: Client) -> None:
-    left = client.left(WorkerDeath(b"", -9, killed_for="drain"))
+    left = client.left(WorkerExit(b"", -9, killed_for="drain"))
     assert left.crashed == []
     assert {lease.seq: ending for lease, ending in left.pairs}[2] is RELEASED
     assert left.released == 3
@@ -101,7 +101,7 @@ def test_a_worker_that_was_killed_to_end_a_drain_costs_nothing(client: Client) -
 
 
 def test_a_worker_that_crashed_by_itself_has_crashed_whatever_is_told(client: Client) -> None:
-    assert [each.seq for each in client.left(WorkerDeath(b"", -11)).crashed] == [2]
+    assert [each.seq for each in client.left(WorkerExit(b"", -11)).crashed] == [2]
     client.marks.close()
 
 
@@ -122,10 +122,10 @@ def test_what_clients_of_its_listeners_had_costs_an_attempt_and_is_under_no_susp
 ) -> None:
     client = Client(tmp_path, marked=False)
     leases = client.session.leases
-    leases.update({counter: held._replace(outside=True) for counter, held in leases.items()})
+    leases.update({counter: held._replace(for_listener=True) for counter, held in leases.items()})
     left = client.left()
     assert left.crashed == []
-    assert len(left.late) == 5
+    assert len(left.timed_out) == 5
     assert {(end.error, end.outcome) for _, end in left.pairs if isinstance(end, Failed)} == {
         (CAUSE, Outcome.TIMED_OUT)
     }
@@ -137,8 +137,8 @@ def test_what_they_had_before_another_host_came_is_under_no_suspicion_either(
 ) -> None:
     client = Client(tmp_path, marked=False)
     for counter, held in list(client.session.leases.items()):
-        told = frames.Held(1, held.lease.seq, counter, True, outside=True)
-        client.session.give_anew(held.lease, told)
+        told = protocol.HeldLease(1, held.lease.seq, counter, True, outside=True)
+        client.session.add_reissued(held.lease, told)
     assert client.left().crashed == []
     client.marks.close()
 
@@ -149,12 +149,12 @@ def test_what_the_marks_say_clients_had_is_under_no_suspicion_whoever_looks(
     """The host that handed it out, and knew, may be dead as well."""
     client = Client(tmp_path)
     (mark, counter) = next(
-        (held.mark, counter)
+        (held.slot, counter)
         for counter, held in client.session.leases.items()
         if held.lease.seq == 2
     )
-    client.marks.start(mark, counter, outside=True)
+    client.marks.start(mark, counter, for_listener=True)
     left = client.left()
     assert left.crashed == []
-    assert [lease.seq for lease in left.late] == [2]
+    assert [lease.seq for lease in left.timed_out] == [2]
     client.marks.close()

@@ -10,29 +10,29 @@ import msgspec
 import pytest
 
 from embedq.broker.endings import DONE, RELEASED, Ending
-from embedq.ipc import frames
-from embedq.ipc.marks import Marks, Progress, progress_of, read_marks
-from embedq.ipc.remote import RemoteDesk
+from embedq.ipc import protocol
+from embedq.ipc.client.engine import RemoteEngine
+from embedq.ipc.progress import Progress, ProgressTable, decode_words, read_slots
 from tests.ipc.told import queue, wire_lease
 
 OLD, NEW = 2, 17
 
 
-class Client(RemoteDesk):
+class Client(RemoteEngine):
     """A client that holds one lease of host 1, without a connection."""
 
     def __init__(self, folder: Path) -> None:
         super().__init__(folder / "q.db", find=lambda: None)
-        self._marks = self.marks = Marks.create(folder, self.token, 4)
-        self.marks.renew(1)
+        self._progress = self.marks = ProgressTable.create(folder, self.token, 4)
+        self.marks.rewrite(1)
         self._epoch = 1
-        (self.lease,) = self.holdings.add(queue().groups[0], [wire_lease(OLD)], 0.0)
+        (self.lease,) = self.held_leases.add(queue().groups[0], [wire_lease(OLD)], 0.0)
         self.started(self.lease)
 
     def meets_the_next_host(self) -> None:
         """Hear what the next host calls the lease."""
-        self.holdings.held()
-        self._welcomed(frames.Welcome(1, 2, 1, 1, bytes(16), 0, [(0, NEW)], 4))
+        self.held_leases.present()
+        self._on_welcome(protocol.Welcome(1, 2, 1, 1, bytes(16), 0, [(0, NEW)], 4))
 
 
 @pytest.fixture
@@ -42,11 +42,11 @@ def client(tmp_path: Path) -> Iterator[Client]:
     made.close()
 
 
-@pytest.mark.parametrize("moment", ["reissued", "marked"])
+@pytest.mark.parametrize("moment", ["apply_tokens", "progress_words"])
 def test_what_ends_while_its_lease_gets_a_new_name_is_noted_under_that(
     client: Client, moment: str, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    named = getattr(client.holdings, moment)
+    named = getattr(client.held_leases, moment)
     handler = threading.Thread(target=client.ended, args=([(client.lease, DONE)],))
 
     def while_it_ends(*arguments: object) -> object:
@@ -55,10 +55,10 @@ def test_what_ends_while_its_lease_gets_a_new_name_is_noted_under_that(
         handler.join(0.05)
         return found
 
-    monkeypatch.setattr(client.holdings, moment, while_it_ends)
+    monkeypatch.setattr(client.held_leases, moment, while_it_ends)
     client.meets_the_next_host()
     handler.join()
-    assert progress_of(read_marks(client.marks.path)) == {NEW: Progress.DONE}
+    assert decode_words(read_slots(client.marks.path)) == {NEW: Progress.DONE}
 
 
 @pytest.mark.parametrize("ending", [DONE, RELEASED])
@@ -66,9 +66,9 @@ def test_a_handler_that_lost_its_lease_notes_nothing_in_the_place_of_another(
     client: Client, ending: Ending
 ) -> None:
     told = msgspec.structs.replace(wire_lease(NEW, 2), mark=client.lease.mark)
-    (other,) = client.holdings.add(queue().groups[0], [told], 0.0)
+    (other,) = client.held_leases.add(queue().groups[0], [told], 0.0)
     client.started(other)
     client.ended([(client.lease, ending)])
-    assert progress_of(read_marks(client.marks.path)) == {NEW: Progress.STARTED}
+    assert decode_words(read_slots(client.marks.path)) == {NEW: Progress.STARTED}
     client.ended([(other, DONE)])
-    assert progress_of(read_marks(client.marks.path)) == {NEW: Progress.DONE}
+    assert decode_words(read_slots(client.marks.path)) == {NEW: Progress.DONE}

@@ -7,9 +7,9 @@ import time
 from pathlib import Path
 
 from embedq.broker.host import open_engine
-from embedq.ipc import frames
-from embedq.ipc.place import find_host
-from embedq.ipc.server import Server
+from embedq.ipc import protocol
+from embedq.ipc.host.server import Server
+from embedq.ipc.runtime_dir import find_host
 from embedq.storage.rows import Row
 from tests.ipc.conftest import Served
 from tests.ipc.peer import Peer, done, eventually, released
@@ -18,7 +18,7 @@ from tests.ipc.peer import Peer, done, eventually, released
 def test_a_welcome_says_whom_one_is_talking_to(served: Served) -> None:
     peer = served.peer(hello=False)
     welcome = peer.hello()
-    assert welcome.version == frames.VERSIONS[0]
+    assert welcome.version == protocol.VERSIONS[0]
     assert welcome.epoch == served.desk.store.epoch
     assert welcome.key == served.desk.store.key
     assert served.desk.store.session_names([welcome.session]) == {welcome.session: "peer"}
@@ -46,11 +46,11 @@ def test_what_is_put_is_stored_and_the_seq_comes_back(served: Served) -> None:
 def test_many_puts_of_many_clients_get_their_own_seqs(served: Served) -> None:
     peers = [served.peer() for _ in range(3)]
     for peer in peers:
-        peer.send(*[frames.Put(n, served.q, 0, [b"%d" % n]) for n in range(1, 21)])
+        peer.send(*[protocol.Put(n, served.q, 0, [b"%d" % n]) for n in range(1, 21)])
     seqs = []
     for peer in peers:
         answers = [peer.answer_to(n) for n in range(1, 21)]
-        mine = [a.first for a in answers if isinstance(a, frames.Stored_)]
+        mine = [a.first for a in answers if isinstance(a, protocol.PutResult)]
         assert mine == sorted(mine)
         seqs += mine
     assert sorted(seqs) == list(range(min(seqs), min(seqs) + 60))
@@ -59,8 +59,8 @@ def test_many_puts_of_many_clients_get_their_own_seqs(served: Served) -> None:
 def test_rows_keep_their_options(served: Served) -> None:
     peer = served.peer()
     row = Row(0, 0, 7, None, None, None, 3, None, b"urgent", "once", 1 << 50)
-    answer = peer.ask(lambda n: frames.PutRows(n, served.q, [row, row]))
-    assert isinstance(answer, frames.Receipts)
+    answer = peer.ask(lambda n: protocol.PutRows(n, served.q, [row, row]))
+    assert isinstance(answer, protocol.PutRowsResult)
     assert answer.seqs[0] == answer.seqs[1]
     assert answer.known == [1]
     (message,) = served.desk.peek(served.queue)
@@ -82,11 +82,11 @@ def test_a_claim_is_settled_with_the_next_one(served: Served) -> None:
 def test_a_claim_waits_for_a_message(served: Served) -> None:
     peer, other = served.peer(), served.peer()
     n = peer.n()
-    peer.send(frames.Exchange(n, [], served.g, 1, None))
+    peer.send(protocol.SettleAndClaim(n, [], served.g, 1, None))
     assert not peer.receive(0.1)
     other.put(served.q, b"late")
     answer = peer.answer_to(n)
-    assert isinstance(answer, frames.Exchanged)
+    assert isinstance(answer, protocol.SettleAndClaimResult)
     assert answer.leases[0].message.body == b"late"
 
 
@@ -102,9 +102,11 @@ def test_a_cancelled_claim_is_answered_and_what_it_settles_is_settled(served: Se
     peer.put(served.q, b"a")
     (lease,) = peer.exchange(group=served.g, most=1).leases
     n = peer.n()
-    peer.send(frames.Exchange(n, [done(lease, served.g)], served.g, 1, None), frames.Cancel(n))
+    peer.send(
+        protocol.SettleAndClaim(n, [done(lease, served.g)], served.g, 1, None), protocol.Cancel(n)
+    )
     answer = peer.answer_to(n)
-    assert isinstance(answer, frames.Exchanged)
+    assert isinstance(answer, protocol.SettleAndClaimResult)
     assert (answer.leases, answer.stale) == ([], [])
     assert served.group.acked == 1
     peer.put(served.q, b"b")
@@ -118,7 +120,7 @@ def test_a_stale_token_changes_nothing(served: Served) -> None:
     (lease,) = peer.exchange(group=served.g, most=1).leases
     token = done(lease, served.g)
     assert other.exchange(token).stale == [0]  # somebody else's
-    wrong = frames.WireEnding(served.g, lease.message.seq + 1, lease.counter)
+    wrong = protocol.WireDisposition(served.g, lease.message.seq + 1, lease.counter)
     assert peer.exchange(wrong, token).stale == [0]
     assert peer.exchange(token).stale == [0]
     assert served.group.acked == 1
@@ -128,12 +130,12 @@ def test_an_extended_lease_ends_later(served: Served) -> None:
     peer = served.peer()
     peer.put(served.q, b"a")
     (lease,) = peer.exchange(group=served.g, most=1, lease_ms=60_000).leases
-    token = frames.Token(served.g, lease.message.seq, lease.counter)
-    assert isinstance(peer.ask(lambda n: frames.Extend(n, token, 500_000)), frames.Done)
+    token = protocol.LeaseToken(served.g, lease.message.seq, lease.counter)
+    assert isinstance(peer.ask(lambda n: protocol.Extend(n, token, 500_000)), protocol.Ok)
     assert served.group.leases[lease.message.seq].deadline > served.desk.monotonic() + 400
     unknown = token.__class__(served.g, lease.message.seq, lease.counter + 1)
-    answer = peer.ask(lambda n: frames.Extend(n, unknown, 1))
-    assert isinstance(answer, frames.Failed)
+    answer = peer.ask(lambda n: protocol.Extend(n, unknown, 1))
+    assert isinstance(answer, protocol.ErrorResponse)
     assert answer.code == "stale_lease"
 
 
@@ -142,7 +144,7 @@ def test_a_kept_lease_is_renewed_and_another_one_is_lost(served: Served) -> None
     peer.put(served.q, b"kept", b"left")
     (kept,) = peer.exchange(group=served.g, most=1, lease_ms=100, keep=True).leases
     (left,) = peer.exchange(group=served.g, most=1, lease_ms=100).leases
-    assert peer.get(frames.Lost).counters == [left.counter]
+    assert peer.get(protocol.LeasesLost).counters == [left.counter]
     assert served.group.leases[kept.message.seq].counter == kept.counter
     assert peer.exchange(done(kept, served.g)).stale == []
 
@@ -151,17 +153,17 @@ def test_a_host_looks_at_leases_only_while_there_are_any(served: Served) -> None
     peer, sessions = served.peer(), served.server._sessions
     peer.put(served.q, b"x")
     (lease,) = peer.exchange(group=served.g, most=1).leases
-    assert sessions._looking
+    assert sessions._check_scheduled
     # As idle workers do: the last message is settled with the wait for the next one.
-    peer.send(frames.Exchange(peer.n(), [done(lease, served.g)], served.g, 1, None))
-    eventually(lambda: served.group.acked == 1 and not sessions._looking)
+    peer.send(protocol.SettleAndClaim(peer.n(), [done(lease, served.g)], served.g, 1, None))
+    eventually(lambda: served.group.acked == 1 and not sessions._check_scheduled)
 
 
 def test_bye_gives_everything_back_without_an_attempt(served: Served) -> None:
     peer = served.peer()
     peer.put(served.q, b"a", b"b")
     peer.exchange(group=served.g, most=2, keep=True)
-    peer.send(frames.Exchange(peer.n(), [], served.g, 1, None))
+    peer.send(protocol.SettleAndClaim(peer.n(), [], served.g, 1, None))
     peer.bye()
     assert served.group.leases == {}
     assert not served.group.waiters
@@ -172,13 +174,13 @@ def test_bye_gives_everything_back_without_an_attempt(served: Served) -> None:
 
 def test_a_repeated_number_is_one_message(served: Served) -> None:
     peer = served.peer()
-    put = frames.Put(peer.n(), served.q, 0, [b"once"])
+    put = protocol.Put(peer.n(), served.q, 0, [b"once"])
     peer.send(put)
     first = peer.answer_to(put.n)
     peer.send(put)
     assert peer.answer_to(put.n) == first
     row = Row(0, 0, 0, None, None, None, None, None, b"row")
-    rows = frames.PutRows(peer.n(), served.q, [row])
+    rows = protocol.PutRows(peer.n(), served.q, [row])
     peer.send(rows, rows)
     told = peer.answer_to(rows.n)
     peer.send(rows)
@@ -189,7 +191,7 @@ def test_a_repeated_number_is_one_message(served: Served) -> None:
 def test_a_session_goes_on_over_another_connection(served: Served) -> None:
     numbers = itertools.count(1)
     peer = served.peer(numbers=numbers)
-    put = frames.Put(peer.n(), served.q, 0, [b"a", b"b", b"c"])
+    put = protocol.Put(peer.n(), served.q, 0, [b"a", b"b", b"c"])
     peer.send(put)
     stored = peer.answer_to(put.n)
     kept, lost = peer.exchange(group=served.g, most=2, keep=True).leases
@@ -197,8 +199,8 @@ def test_a_session_goes_on_over_another_connection(served: Served) -> None:
     back = served.peer(session=peer.token, numbers=numbers, hello=False)
     epoch = served.desk.store.epoch
     held = [
-        frames.Held(served.g, 4711, 4711, started=False),
-        frames.Held(served.g, kept.message.seq, kept.counter, started=True),
+        protocol.HeldLease(served.g, 4711, 4711, started=False),
+        protocol.HeldLease(served.g, kept.message.seq, kept.counter, started=True),
     ]
     welcome = back.hello(epoch=epoch, held=held)
     assert welcome.tokens == [(1, kept.counter)]
@@ -218,36 +220,37 @@ def test_a_repeated_settlement_is_answered_as_before(served: Served) -> None:
     peer = served.peer(numbers=numbers)
     peer.put(served.q, b"a", b"b")
     first, second = peer.exchange(group=served.g, most=2).leases
-    settle = frames.Exchange(peer.n(), [done(first, served.g)], served.g, 1)
+    settle = protocol.SettleAndClaim(peer.n(), [done(first, served.g)], served.g, 1)
     peer.send(settle)
     peer.answer_to(settle.n)
     peer.close()
     back = served.peer(session=peer.token, numbers=numbers, hello=False)
     back.hello(
-        epoch=1, held=[frames.Held(served.g, second.message.seq, second.counter, started=True)]
+        epoch=1,
+        held=[protocol.HeldLease(served.g, second.message.seq, second.counter, started=True)],
     )
     back.send(settle)
     answer = back.answer_to(settle.n)
-    assert isinstance(answer, frames.Exchanged)
+    assert isinstance(answer, protocol.SettleAndClaimResult)
     assert answer.stale == []
     assert back.exchange(done(second, served.g)).stale == []
 
 
 def test_who_speaks_before_hello_is_refused_and_may_begin_anew(served: Served) -> None:
     peer = served.peer(hello=False)
-    peer.send(frames.Put(1, served.q, 0, [b"x"]))
-    assert peer.get(frames.Refused).code == "no_session"
+    peer.send(protocol.Put(1, served.q, 0, [b"x"]))
+    assert peer.get(protocol.Refused).code == "no_session"
     peer.hello()
     peer.put(served.q, b"x")
 
 
 def test_a_version_that_nobody_knows_is_refused(served: Served) -> None:
     peer = served.peer(hello=False)
-    peer.send(frames.Hello([4711], peer.token, "new", 1))
-    refused = peer.get(frames.Refused)
+    peer.send(protocol.Hello([4711], peer.token, "new", 1))
+    refused = peer.get(protocol.Refused)
     assert refused.code == "wrong_version"
-    assert refused.versions == list(frames.VERSIONS)
-    assert peer.hello(versions=[4711, *frames.VERSIONS]).version == frames.VERSIONS[0]
+    assert refused.versions == list(protocol.VERSIONS)
+    assert peer.hello(versions=[4711, *protocol.VERSIONS]).version == protocol.VERSIONS[0]
 
 
 def test_garbage_costs_its_own_session_and_no_other(served: Served) -> None:
@@ -255,11 +258,11 @@ def test_garbage_costs_its_own_session_and_no_other(served: Served) -> None:
     good.put(served.q, b"a")
     (held,) = bad.exchange(group=served.g, most=1, keep=True).leases
     bad.socket.send(b"\xc1 this is no MessagePack")
-    assert bad.get(frames.Refused).code == "protocol_error"
+    assert bad.get(protocol.Refused).code == "protocol_error"
     (again,) = good.exchange(group=served.g, most=1, wait_ms=20_000).leases
     assert again.message.seq == held.message.seq
     bad.socket.send_multipart([b"two", b"parts"])
-    assert bad.get(frames.Refused).code == "protocol_error"
+    assert bad.get(protocol.Refused).code == "protocol_error"
     bad.hello()
     assert bad.exchange(done(held, served.g)).stale == [0]
     assert good.exchange(done(again, served.g)).stale == []
@@ -269,33 +272,33 @@ def test_garbage_costs_its_own_session_and_no_other(served: Served) -> None:
 def test_a_message_that_is_too_large_costs_the_connection(served: Served) -> None:
     good, bad = served.peer(), served.peer(hello=False)
     bad.hello()
-    bad.socket.send(bytes(served.desk.limits.batch_bytes + frames.OVERHEAD + 1))
+    bad.socket.send(bytes(served.desk.limits.batch_bytes + protocol.OVERHEAD + 1))
     eventually(lambda: served.server.stats.sessions == 1)
     good.put(served.q, b"still served")
 
 
 def test_an_error_names_what_is_wrong_and_harms_nobody_else(served: Served) -> None:
     peer = served.peer()
-    unknown = peer.ask(lambda n: frames.Put(n, 4711, 0, [b"x"]))
-    assert isinstance(unknown, frames.Failed)
+    unknown = peer.ask(lambda n: protocol.Put(n, 4711, 0, [b"x"]))
+    assert isinstance(unknown, protocol.ErrorResponse)
     assert unknown.code == "queue_not_found"
     large = bytes(served.desk.limits.body_bytes + 1)
     peer.send(
-        frames.Put(101, served.q, 0, [large]),
-        frames.Put(102, served.q, 0, [b"small"]),
-        frames.Put(103, served.q, 1 << 40, [b"no kind"]),
+        protocol.Put(101, served.q, 0, [large]),
+        protocol.Put(102, served.q, 0, [b"small"]),
+        protocol.Put(103, served.q, 1 << 40, [b"no kind"]),
     )
     assert [type(peer.answer_to(n)).__name__ for n in (101, 102, 103)] == [
-        "Failed",
-        "Stored_",
-        "Failed",
+        "ErrorResponse",
+        "PutResult",
+        "ErrorResponse",
     ]
     bad = Row(0, 0, 99, None, None, None, None, None, b"priority 99")
-    answer = peer.ask(lambda n: frames.PutRows(n, served.q, [bad]))
-    assert isinstance(answer, frames.Failed)
+    answer = peer.ask(lambda n: protocol.PutRows(n, served.q, [bad]))
+    assert isinstance(answer, protocol.ErrorResponse)
     assert answer.code == "invalid_option"
-    gone = peer.ask(lambda n: frames.Exchange(n, [], 4711, 1))
-    assert isinstance(gone, frames.Failed)
+    gone = peer.ask(lambda n: protocol.SettleAndClaim(n, [], 4711, 1))
+    assert isinstance(gone, protocol.ErrorResponse)
     assert gone.code == "group_not_found"
 
 
@@ -313,7 +316,7 @@ def test_released_messages_come_again_as_the_first_attempt(served: Served) -> No
 def test_leaving_is_told_to_every_client(served: Served) -> None:
     peers = [served.peer() for _ in range(3)]
     served.server.stop("tests are over")
-    assert [peer.get(frames.Leaving).reason for peer in peers] == ["tests are over"] * 3
+    assert [peer.get(protocol.Shutdown).reason for peer in peers] == ["tests are over"] * 3
 
 
 def test_the_server_survives_whatever_a_request_raises(served: Served) -> None:
@@ -322,9 +325,9 @@ def test_the_server_survives_whatever_a_request_raises(served: Served) -> None:
     def broken(*_: object, **__: object) -> None:
         raise RuntimeError("planted")
 
-    served.server._serving.group = broken
-    answer = peer.ask(lambda n: frames.Exchange(n, [], 0, 1))
-    assert isinstance(answer, frames.Failed)
+    served.server._requests.group = broken
+    answer = peer.ask(lambda n: protocol.SettleAndClaim(n, [], 0, 1))
+    assert isinstance(answer, protocol.ErrorResponse)
     assert "planted" in answer.message
     peer.put(served.q, b"a")
 
@@ -339,9 +342,9 @@ def test_peers_close(served: Served) -> None:
 def test_a_put_whose_answer_was_lost_is_done_once_by_the_next_host(served: Served) -> None:
     numbers = itertools.count(1)
     peer = served.peer(numbers=numbers)
-    put = frames.Put(peer.n(), served.q, 0, [b"a", b"b"])
+    put = protocol.Put(peer.n(), served.q, 0, [b"a", b"b"])
     row = Row(0, 0, 5, None, None, None, None, None, b"row", "key", 1 << 50)
-    rows = frames.PutRows(peer.n(), served.q, [row, row])
+    rows = protocol.PutRows(peer.n(), served.q, [row, row])
     peer.send(put, rows)
     eventually(lambda: served.queue.stored == 3)
     peer.close()
@@ -356,8 +359,8 @@ def test_a_put_whose_answer_was_lost_is_done_once_by_the_next_host(served: Serve
                 back.send(put, rows)
                 stored = back.answer_to(put.n)
                 told = back.answer_to(rows.n)
-                assert isinstance(stored, frames.Stored_)
-                assert isinstance(told, frames.Receipts)
+                assert isinstance(stored, protocol.PutResult)
+                assert isinstance(told, protocol.PutRowsResult)
                 messages = {m.seq: m.body for m in desk.peek(desk.queue("orders"))}
                 assert messages == {
                     stored.first: b"a",
@@ -368,17 +371,17 @@ def test_a_put_whose_answer_was_lost_is_done_once_by_the_next_host(served: Serve
                 # Both answers have arrived: the next put says so, and they are forgotten.
                 back.put(desk.queue("orders").id, b"c", seen=rows.n)
                 (session,) = server._sessions.by_token.values()
-                assert len(session.numbers.known) == 1
+                assert len(session.results.known) == 1
         finally:
             server.stop()
 
 
 def test_what_follows_hello_at_once_is_served_after_the_welcome(served: Served) -> None:
     peer = served.peer(hello=False)
-    peer.send(frames.Hello(list(frames.VERSIONS), peer.token, "hasty", 1))
-    peer.send(frames.Put(1, served.q, 0, [b"early"]))
-    assert isinstance(peer.find(lambda _: True), frames.Welcome)
-    assert isinstance(peer.answer_to(1), frames.Stored_)
+    peer.send(protocol.Hello(list(protocol.VERSIONS), peer.token, "hasty", 1))
+    peer.send(protocol.Put(1, served.q, 0, [b"early"]))
+    assert isinstance(peer.find(lambda _: True), protocol.Welcome)
+    assert isinstance(peer.answer_to(1), protocol.PutResult)
 
 
 def test_nothing_stays_unread_however_requests_and_answers_meet(served: Served) -> None:
@@ -389,7 +392,7 @@ def test_nothing_stays_unread_however_requests_and_answers_meet(served: Served) 
         for at, peer in enumerate(peers):
             while sent[at] - got[at] < window and sent[at] < count:
                 sent[at] += 1
-                peer.send(frames.Exchange(sent[at], [], seen=got[at]))
+                peer.send(protocol.SettleAndClaim(sent[at], [], seen=got[at]))
             if got[at] < count and (peer.inbox or peer.receive(5.0)):
                 got[at] += len(peer.inbox)
                 peer.inbox.clear()

@@ -13,7 +13,7 @@ from pathlib import Path
 import pytest
 
 from embedq import Broker
-from embedq.ipc import place
+from embedq.ipc import runtime_dir
 from tests.ipc.conftest import Served
 from tests.ipc.peer import Peer, eventually
 
@@ -97,11 +97,11 @@ def test_what_a_killed_host_left_is_in_nobody_s_way(tmp_path: Path) -> None:
         assert host.stdout is not None
         assert host.stdout.readline() == b"serving\n"
         host.send_signal(signal.SIGKILL)
-    folder = place.folder_of(path)
+    folder = runtime_dir.resolve_runtime_dir(path)
     left = {each.name for each in folder.iterdir()}
     assert left == {"1.sock"}
     assert (tmp_path / "app.db.lock").stat().st_size > 0
-    assert place.find_host(path) is None
+    assert runtime_dir.find_host(path) is None
     with socket.socket(socket.AF_UNIX) as plain:
         plain.bind(str(folder / "2.sock"))  # even the name that the next host will use
     with Broker(path) as broker:
@@ -115,7 +115,7 @@ def test_what_a_killed_host_left_is_in_nobody_s_way(tmp_path: Path) -> None:
 
 def test_a_host_without_its_folder_serves_who_is_there_and_makes_it_anew(served: Served) -> None:
     near = served.peer()
-    folder = place.folder_of(served.path)
+    folder = runtime_dir.resolve_runtime_dir(served.path)
     shutil.rmtree(folder)
     near.put(served.q, b"the connection that is there stays")
     eventually(lambda: folder.is_dir() and any(folder.glob("*.sock")))
@@ -132,6 +132,6 @@ def test_a_socket_path_is_never_too_long(tmp_path: Path) -> None:
         with Broker(deep / "app.db", role="client") as client:
             client.queue("orders").put("x")
         assert len(host.queue("orders").peek()) == 1
-    at = place.folder_of(deep / "app.db")
-    assert len(os.fsencode(at)) < place.LONGEST
+    at = runtime_dir.resolve_runtime_dir(deep / "app.db")
+    assert len(os.fsencode(at)) < runtime_dir.MAX_SOCKET_PATH
     shutil.rmtree(at, ignore_errors=True)

@@ -10,8 +10,8 @@ import pytest
 
 from embedq import QueuePolicy
 from embedq.broker.host import open_engine
-from embedq.ipc import frames
-from embedq.ipc.place import sessions_left
+from embedq.ipc import protocol
+from embedq.ipc.runtime_dir import previous_sessions
 from embedq.lifecycle import Outcome
 from embedq.message import Draft
 from tests.ipc.hosts import Client, Hosts, put, shown
@@ -44,7 +44,7 @@ def test_a_client_keeps_what_it_shows_to_the_next_host(hosts: Hosts, loaded: boo
         assert sorted(group.leases) == seqs
         hosts.desk.release([last])
     held = [shown(group, lease, started=lease is leases[0]) for lease in leases[:3]]
-    welcome = client.again([frames.Held(group.id, 4711, 1, started=True), *held])
+    welcome = client.again([protocol.HeldLease(group.id, 4711, 1, started=True), *held])
     assert [position for position, _ in welcome.tokens] == [1, 2, 3]
     counters = dict(welcome.tokens)
     assert welcome.epoch == 2
@@ -57,7 +57,7 @@ def test_a_client_keeps_what_it_shows_to_the_next_host(hosts: Hosts, loaded: boo
         seqs[4]: (1, False),
     }
     endings = [
-        frames.WireEnding(group.id, lease.message.seq, counters[position])
+        protocol.WireDisposition(group.id, lease.message.seq, counters[position])
         for position, lease in enumerate(leases[:3], 1)
     ]
     assert client.peer.exchange(*endings).stale == []
@@ -93,7 +93,7 @@ def test_a_client_that_was_given_new_names_and_never_heard_them_keeps_what_it_ho
         told, epoch = client.again(held).tokens, client.epoch
         assert len(told) == 3
         client.epoch = 1
-        client.marks.renew(1, [(leases[0].mark, leases[0].counter)])
+        client.marks.rewrite(1, [(leases[0].mark, leases[0].counter)])
     assert epoch == 3
     group = hosts.open()
     client.again([shown(group, each, started=each is leases[0]) for each in leases])
@@ -111,10 +111,13 @@ def test_what_is_shown_again_and_again_is_kept_by_host_after_host(hosts: Hosts) 
     counter = lease.counter
     for _ in range(3):
         group = hosts.open()
-        held = frames.Held(group.id, lease.message.seq, counter, started=True, mark=lease.mark)
+        held = protocol.HeldLease(
+            group.id, lease.message.seq, counter, started=True, mark=lease.mark
+        )
         ((_, counter),) = client.again([held]).tokens
     assert (
-        client.peer.exchange(frames.WireEnding(group.id, lease.message.seq, counter)).stale == []
+        client.peer.exchange(protocol.WireDisposition(group.id, lease.message.seq, counter)).stale
+        == []
     )
 
 
@@ -170,7 +173,7 @@ def test_a_key_stays_blocked_by_what_a_client_holds(hosts: Hosts) -> None:
     assert hosts.desk.claim(group, 9) == []
     ((_, counter),) = client.again([shown(group, lease, started=True)]).tokens
     assert hosts.desk.claim(group, 9) == []
-    client.peer.exchange(frames.WireEnding(group.id, lease.message.seq, counter))
+    client.peer.exchange(protocol.WireDisposition(group.id, lease.message.seq, counter))
     (next_one,) = hosts.desk.claim(group, 9)
     assert next_one.seq == lease.message.seq + 1
 
@@ -209,7 +212,7 @@ def test_a_host_that_serves_nobody_takes_them_back_when_their_time_is_over(
     hosts.desk.writer.close()
     hosts.desk.upkeep.stop()
     hosts.desk.store.close(clean=False)
-    hosts.desk = open_engine(hosts.path, survivors=sessions_left(hosts.path))
+    hosts.desk = open_engine(hosts.path, survivors=previous_sessions(hosts.path))
     queue = hosts.desk.existing_queue("orders")
     (lease,) = hosts.desk.wait_claim(hosts.desk.group(queue), 9, 20)
     assert lease.attempt == 2
@@ -222,13 +225,13 @@ def test_settlement_resent_to_the_next_host_gets_its_original_result(hosts, kind
     client = Client(hosts)
     leases = client.claim(2, 2)
     endings = [
-        frames.WireEnding(
+        protocol.WireDisposition(
             group.id, each.message.seq, each.counter, kind, outcome=2, reason="rejected"
         )
         for each in leases
     ]
     hosts.desk.settle_by_id(group, leases[1].message.seq)  # the second lease is really stale
-    request = frames.Exchange(client.peer.n(), endings)
+    request = protocol.SettleAndClaim(client.peer.n(), endings)
     for _ in range(3):
         client.peer.send(request)
         assert client.peer.answer_to(request.n).stale == [1]

@@ -9,8 +9,8 @@ import pytest
 
 from embedq.broker.endings import DONE
 from embedq.broker.state import GroupState
-from embedq.ipc import frames
-from embedq.ipc.marks import Marks, Progress, word_of
+from embedq.ipc import protocol
+from embedq.ipc.progress import Progress, ProgressTable, encode_word
 from tests.ipc.hosts import Client, Hosts, put, shown
 from tests.ipc.peer import Peer
 
@@ -39,15 +39,17 @@ class DyingMarks:
             self.words[place] = word
 
     @classmethod
-    def writes(cls, marks: Marks, most: int, epoch: int, started: list[tuple[int, int]]) -> None:
+    def writes(
+        cls, marks: ProgressTable, most: int, epoch: int, started: list[tuple[int, int]]
+    ) -> None:
         """Renew marks up to the death: no more than `most` words are written."""
         whole = marks._words
         marks._words = cls(whole, most)  # type: ignore[assignment]
-        marks.renew(epoch, started)
+        marks.rewrite(epoch, started)
         marks._words = whole
 
 
-def noted(client: Client) -> dict[str, frames.WireLease]:
+def noted(client: Client) -> dict[str, protocol.WireLease]:
     """Claim four messages: one is done, one has failed, one runs, one waits."""
     done_, failed, runs, waits = client.claim(4, 3)
     client.marks.end(done_.mark, done_.counter, Progress.DONE)
@@ -67,12 +69,12 @@ def come_again(hosts: Hosts, group: GroupState, count: int) -> dict[int, tuple[i
     return found
 
 
-def expected(leases: dict[str, frames.WireLease]) -> dict[int, tuple[int, bool]]:
+def expected(leases: dict[str, protocol.WireLease]) -> dict[int, tuple[int, bool]]:
     as_noted = {"failed": (2, False), "runs": (2, True), "waits": (1, False)}
     return {leases[what].message.seq: how for what, how in as_noted.items()}
 
 
-def left(hosts: Hosts, leases: dict[str, frames.WireLease]) -> list[int]:
+def left(hosts: Hosts, leases: dict[str, protocol.WireLease]) -> list[int]:
     """Return which of these messages are still there."""
     assert hosts.desk is not None
     found = hosts.desk.store.messages([lease.message.seq for lease in leases.values()])
@@ -124,7 +126,7 @@ def test_a_host_that_does_not_read_what_was_noted_would_be_noticed(
     leases = noted(client)
     client.peer.close()
     client.marks.close(remove=False)
-    monkeypatch.setattr("embedq.ipc.session.read_all", lambda _: [])
+    monkeypatch.setattr("embedq.ipc.host.session.read_words", lambda _: [])
     group = hosts.open(grace_s=60)
     assert come_again(hosts, group, 4) != expected(leases)
 
@@ -144,7 +146,7 @@ def test_a_client_that_dies_while_it_renames_what_it_noted_has_noted_it(
     welcome = client.peer.hello(epoch=client.epoch, marks=str(client.marks.path), held=held)
     counters = dict(welcome.tokens)
     how = [Progress.DONE, Progress.FAILED, Progress.STARTED]
-    words = [(held[at].mark, word_of(counters[at], how[at])) for at in range(3)]
+    words = [(held[at].mark, encode_word(counters[at], how[at])) for at in range(3)]
     DyingMarks.writes(client.marks, renamed, welcome.epoch, words)
     client.peer.close()
     client.marks.close(remove=False)

@@ -3,15 +3,15 @@
 import pytest
 
 from embedq.errors import StoreFailed
-from embedq.ipc import frames
-from embedq.ipc.door import Door
-from embedq.ipc.line import Line
-from embedq.ipc.link import Link
-from embedq.ipc.place import find_host
-from embedq.ipc.remote import RemoteDesk
-from embedq.ipc.session import Session
-from embedq.ipc.sessions import Sessions
-from embedq.ipc.verbs import served as rpc_handlers
+from embedq.ipc import protocol
+from embedq.ipc.client.connection import Connection
+from embedq.ipc.client.dealer import DealerSocket
+from embedq.ipc.client.engine import RemoteEngine
+from embedq.ipc.host.router import RouterSocket
+from embedq.ipc.host.session import Session
+from embedq.ipc.host.session_manager import SessionManager
+from embedq.ipc.rpc import rpc_handlers as rpc_handlers
+from embedq.ipc.runtime_dir import find_host
 from embedq.storage import descriptors
 from tests.ipc.peer import eventually
 
@@ -35,8 +35,8 @@ def fail_once(monkeypatch):
 
 @pytest.fixture
 def client(unstarted):
-    unstarted.start(verbs=rpc_handlers(unstarted.desk.office))
-    remote = RemoteDesk(unstarted.path)
+    unstarted.start()
+    remote = RemoteEngine(unstarted.path)
     remote.open(20)
     yield remote
     remote.close()
@@ -45,11 +45,11 @@ def client(unstarted):
 @pytest.mark.parametrize(
     "fault",
     [
-        (Door, "receive"),
-        (Door, "receive", SystemExit),
-        (frames, "decode_requests"),
+        (RouterSocket, "receive"),
+        (RouterSocket, "receive", SystemExit),
+        (protocol, "decode_requests"),
         (Session, "next_message"),
-        (Sessions, "look"),
+        (SessionManager, "schedule_lease_check"),
         (descriptors, "are_free"),
     ],
 )
@@ -58,7 +58,7 @@ def test_server_error_that_loses_work_fails_the_broker(served, fail_once, fault)
     served.desk.events.on("store_failed", events.append)
     peer = served.peer()
     fail_once(*fault)
-    peer.send(frames.Put(1, served.q, 0, [b"x"]))
+    peer.send(protocol.Put(1, served.q, 0, [b"x"]))
     eventually(lambda: events and find_host(served.path) is None)
     with pytest.raises(StoreFailed) as caught:
         served.desk.put(served.queue, b"y")
@@ -67,8 +67,8 @@ def test_server_error_that_loses_work_fails_the_broker(served, fail_once, fault)
 
 def test_server_error_in_one_request_fails_only_that_request(served, fail_once):
     peer = served.peer()
-    fail_once(Session, "seen")
-    assert "MemoryError" in peer.ask(lambda n: frames.Put(n, served.q, 0, [b"x"])).message
+    fail_once(Session, "advance_watermark")
+    assert "MemoryError" in peer.ask(lambda n: protocol.Put(n, served.q, 0, [b"x"])).message
     assert peer.put(served.q, b"y") == 1
 
 
@@ -76,14 +76,16 @@ def test_unencodable_response_fails_only_its_request(unstarted):
     def broken(*_):
         raise ValueError("\udc80")
 
-    unstarted.start(verbs={"broken": broken})
+    unstarted.start(handlers={"broken": broken})
     peer = unstarted.peer()
-    assert isinstance(peer.ask(lambda n: frames.Call(n, "broken", [])), frames.Failed)
+    assert isinstance(peer.ask(lambda n: protocol.Call(n, "broken", [])), protocol.ErrorResponse)
     assert peer.put(unstarted.q, b"y") == 1
 
 
 @pytest.mark.parametrize(
-    "fault", [(frames, "decode_answers"), (Line, "send"), (Line, "received")], ids=lambda f: f[1]
+    "fault",
+    [(protocol, "decode_responses"), (DealerSocket, "send"), (DealerSocket, "receive_all")],
+    ids=lambda f: f[1],
 )
 def test_client_reconnects_after_an_error_and_stores_the_put_once(client, fail_once, fault):
     orders = client.existing_queue("orders")
@@ -93,8 +95,8 @@ def test_client_reconnects_after_an_error_and_stores_the_put_once(client, fail_o
 
 def test_unencodable_request_fails_only_itself(client):
     with pytest.raises(UnicodeEncodeError):
-        client._link.ask(lambda n, _: frames.Call(n, "\udc80", []))
-    assert client.office.queues() == ["orders"]
+        client._connection.request(lambda n, _: protocol.Call(n, "\udc80", []))
+    assert client.admin.queues() == ["orders"]
 
 
 def test_persistent_client_error_fails_the_client(client, monkeypatch):
@@ -103,9 +105,9 @@ def test_persistent_client_error_fails_the_client(client, monkeypatch):
 
     events = []
     client.events.on("store_failed", events.append)
-    monkeypatch.setattr(Link, "_flush", broken)
+    monkeypatch.setattr(Connection, "_flush", broken)
     with pytest.raises(StoreFailed) as caught:
-        client.office.queues()
+        client.admin.queues()
     assert caught.value is client.failure
     eventually(lambda: events)
 
@@ -115,7 +117,7 @@ def test_abort_fails_later_calls_with_the_first_error(client):
     client.abort("embedq-loop", cause)
     client.abort("embedq-loop", KeyError())
     with pytest.raises(StoreFailed) as caught:
-        client.office.queues()
+        client.admin.queues()
     assert caught.value.__cause__ is cause
 
 
@@ -123,5 +125,5 @@ def test_client_reconnects_when_the_host_drops_its_session(unstarted, client):
     sessions = unstarted.server._sessions
     session = sessions.by_token[client.token]
     unstarted.server._loop.call_soon_threadsafe(sessions.drop, session, "too_slow", "")
-    assert client.office.queues() == ["orders"]
+    assert client.admin.queues() == ["orders"]
     assert sessions.by_token[client.token] is not session

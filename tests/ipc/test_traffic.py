@@ -15,10 +15,10 @@ import pytest
 from embedq.broker.endings import DONE, RELEASED
 from embedq.broker.waiting import Waiter
 from embedq.errors import LimitExceeded, StaleLease, StoreClosed
-from embedq.ipc.handles import RemoteGroup, RemoteQueue
-from embedq.ipc.remote import RemoteDesk
-from embedq.ipc.server import Server
-from embedq.ipc.verbs import served
+from embedq.ipc.client.engine import RemoteEngine
+from embedq.ipc.client.handles import RemoteGroup, RemoteQueue
+from embedq.ipc.host.server import Server
+from embedq.ipc.rpc import rpc_handlers
 from embedq.message import draft
 from embedq.policy import QueuePolicy
 from tests.ipc.conftest import Served
@@ -32,18 +32,20 @@ class Client:
 
     def __init__(self, host: Served) -> None:
         self.host = host
-        self.desk = RemoteDesk(host.path)
+        self.desk = RemoteEngine(host.path)
         self.desk.open(20)
         self.queue: RemoteQueue = self.desk.declare("orders", {})
         self.group: RemoteGroup = self.desk.group(self.queue)
 
     def nothing_is_held(self) -> bool:
-        return not self.host.group.leases and not self.desk.holdings.held()
+        return not self.host.group.leases and not self.desk.held_leases.present()
 
 
 @pytest.fixture
 def client(unstarted: Served) -> Client:
-    unstarted.server = Server(unstarted.desk, unstarted.path, verbs=served(unstarted.desk.office))
+    unstarted.server = Server(
+        unstarted.desk, unstarted.path, handlers=rpc_handlers(unstarted.desk.office)
+    )
     unstarted.start()
     made = Client(unstarted)
     unstarted.stack.callback(made.desk.close)
@@ -79,7 +81,7 @@ def test_a_claim_that_is_interrupted_anywhere_gives_back_what_it_brings(client: 
     client.desk.put_many(client.queue, [b"x"] * 3)
 
     def claim() -> None:
-        leases[:] = client.desk.exchange(client.group, (), 2).leases
+        leases[:] = client.desk.settle_and_claim(client.group, (), 2).leases
 
     struck = 0
     for number in range(1, 500):
@@ -137,7 +139,7 @@ def test_a_waiter_that_is_cancelled_returns_at_once(client: Client) -> None:
     found: list = []
     thread = threading.Thread(
         target=lambda: found.append(
-            client.desk.exchange(client.group, timeout=None, waiter=waiter).leases
+            client.desk.settle_and_claim(client.group, timeout=None, waiter=waiter).leases
         )
     )
     thread.start()
@@ -145,7 +147,7 @@ def test_a_waiter_that_is_cancelled_returns_at_once(client: Client) -> None:
     client.desk.cancel_wait(waiter)
     thread.join(20)
     assert found == [[]]
-    again = client.desk.exchange(client.group, timeout=None, waiter=waiter)
+    again = client.desk.settle_and_claim(client.group, timeout=None, waiter=waiter)
     assert again.leases == []
 
 
@@ -222,7 +224,7 @@ def test_threads_and_coroutines_together_put_everything_once(client: Client) -> 
         thread.start()
     for thread in threads:
         thread.join(60)
-    rows = client.desk.office.peek("orders", 10_000, 0)
+    rows = client.desk.admin.peek("orders", 10_000, 0)
     assert len({row.body for row in rows}) == len(rows) == 8 * 53
 
 

@@ -11,8 +11,8 @@ from embedq.broker.desk import Desk
 from embedq.broker.host import open_engine
 from embedq.broker.office import Office
 from embedq.errors import InvalidPayload, QueueNotFound
-from embedq.ipc.calls import is_done_in_turn
-from embedq.ipc.verbs import encoded, forms, remote, served
+from embedq.ipc.host.calls import is_serialized
+from embedq.ipc.rpc import admin_proxy, encode_arguments, method_specs, rpc_handlers
 
 
 @pytest.fixture
@@ -23,12 +23,12 @@ def desk() -> Iterator[Desk]:
 
 @pytest.fixture
 def office(desk: Desk) -> Office:
-    verbs = served(desk.office)
+    verbs = rpc_handlers(desk.office)
 
     def ask(verb: str, args: bytes, _repeat: object, progress) -> bytes:
         return verbs[verb](args, progress or (lambda _done, _total: None))
 
-    return remote(ask)
+    return admin_proxy(ask)
 
 
 def test_results_are_what_the_office_itself_returns(desk: Desk, office: Office) -> None:
@@ -44,8 +44,8 @@ def test_results_are_what_the_office_itself_returns(desk: Desk, office: Office) 
 
 
 def test_only_the_parts_of_feeds_are_read_in_turn(desk: Desk) -> None:
-    verbs = served(desk.office)
-    assert [name for name, verb in verbs.items() if is_done_in_turn(verb)] == ["feed_part"]
+    verbs = rpc_handlers(desk.office)
+    assert [name for name, verb in verbs.items() if is_serialized(verb)] == ["feed_part"]
 
 
 def test_progress_is_passed_on(desk: Desk, office: Office) -> None:
@@ -64,7 +64,7 @@ def test_errors_pass_through(office: Office) -> None:
 @pytest.mark.parametrize("args", [b"", b"\xc1", b"\x90", msgspec.msgpack.encode([1, 2, 3])])
 def test_arguments_that_are_none_are_refused(desk: Desk, args: bytes) -> None:
     with pytest.raises(InvalidPayload, match="arguments of info"):
-        served(desk.office)["info"](args, lambda _done, _total: None)
+        rpc_handlers(desk.office)["info"](args, lambda _done, _total: None)
 
 
 def test_what_is_no_call_is_no_attribute(office: Office) -> None:
@@ -73,17 +73,19 @@ def test_what_is_no_call_is_no_attribute(office: Office) -> None:
 
 
 def test_what_moves_or_removes_what_others_may_have_put_since_is_not_repeated() -> None:
-    once = {name for name, form in forms().items() if not form.repeat}
+    once = {name for name, form in method_specs().items() if not form.idempotent}
     assert once == {"cancel", "settle_by_id", "redrive", "purge_dead"}
-    assert encoded("group", "orders", "audit") == encoded("group", "orders", "audit", "auto")
+    assert encode_arguments("group", "orders", "audit") == encode_arguments(
+        "group", "orders", "audit", "auto"
+    )
 
 
 def test_an_argument_with_its_default_is_not_sent_and_one_that_is_missing_has_it(
     desk: Desk, office: Office
 ) -> None:
     told = ("orders", "default", 1, "reject", "why")
-    assert msgspec.msgpack.decode(encoded("settle_by_id", *told)) == list(told)
-    assert msgspec.msgpack.decode(encoded("settle_by_id", *told, "ann")) == [*told, "ann"]
+    assert msgspec.msgpack.decode(encode_arguments("settle_by_id", *told)) == list(told)
+    assert msgspec.msgpack.decode(encode_arguments("settle_by_id", *told, "ann")) == [*told, "ann"]
     office.declare("orders", {})
     group = office.group("orders", "default")
     desk.put_many(desk.existing_queue("orders"), [b"a", b"b"])
@@ -95,6 +97,6 @@ def test_an_argument_with_its_default_is_not_sent_and_one_that_is_missing_has_it
 
 def test_arguments_that_are_too_few_are_refused(desk: Desk) -> None:
     with pytest.raises(InvalidPayload, match="arguments of settle_by_id"):
-        served(desk.office)["settle_by_id"](
+        rpc_handlers(desk.office)["settle_by_id"](
             msgspec.msgpack.encode(["orders", "default", 1]), lambda _done, _total: None
         )

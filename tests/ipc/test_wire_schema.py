@@ -13,9 +13,9 @@ import msgspec
 from msgspec import inspect as types
 
 from embedq.broker.office import Office
-from embedq.ipc import frames
-from embedq.ipc.calls import WORKER_DIED, WorkerDeath
-from embedq.ipc.verbs import forms
+from embedq.ipc import protocol
+from embedq.ipc.protocol import WORKER_DIED, WorkerExit
+from embedq.ipc.rpc import method_specs
 
 
 def describe(name, info):  # noqa: C901
@@ -45,14 +45,14 @@ def describe(name, info):  # noqa: C901
 
 
 def current_schema():
-    for direction, union in (("request", frames.Requests), ("response", frames.Answers)):
+    for direction, union in (("request", protocol.AnyRequest), ("response", protocol.AnyResponse)):
         for frame in map(types.type_info, get_args(union)):
             yield from describe(f"{direction}{frame.tag}", frame)
-    yield from describe(WORKER_DIED, types.type_info(WorkerDeath))
-    for name, form in forms().items():
+    yield from describe(WORKER_DIED, types.type_info(WorkerExit))
+    for name, form in method_specs().items():
         method = getattr(Office, name)
         hints = get_type_hints(method)
-        yield f"{name} {'idempotent' if form.repeat else 'non-idempotent'}"
+        yield f"{name} {'idempotent' if form.idempotent else 'non-idempotent'}"
         parameters = inspect.signature(method).parameters.values()
         sent = [each for each in parameters if each.name not in {"self", "progress"}]
         for index, parameter in enumerate(sent):

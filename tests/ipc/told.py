@@ -3,8 +3,8 @@
 from __future__ import annotations
 
 from embedq.broker.office import GroupInfo, QueueInfo
-from embedq.ipc.frames import WireLease
-from embedq.ipc.handles import RemoteQueue
+from embedq.ipc.client.handles import RemoteQueue
+from embedq.ipc.protocol import WireLease
 from embedq.policy import QueuePolicy
 from embedq.storage.rows import Stored
 

@@ -40,13 +40,14 @@ def work(number: int) -> None:
 PLANTED: Final = {
     "": "",
     # What was done and not yet told is done again.
-    "forgetful": "from embedq.ipc.marks import Marks\nMarks.end = lambda *_: None\n",
+    "forgetful": "from embedq.ipc.progress import ProgressTable\nProgressTable.end = lambda *_: None\n",
     # What only waited is taken for done.
     "hasty": """
-from embedq.ipc.marks import Marks, Progress
-def hasty(marks, mark, counter, start=Marks.start, **said):
+from embedq.ipc.progress import ProgressTable
+from embedq.ipc.progress import Progress
+def hasty(marks, mark, counter, start=ProgressTable.start, **said):
     start(marks, mark, counter | 1 << 63)
-Marks.start = hasty
+ProgressTable.start = hasty
 """,
 }
 

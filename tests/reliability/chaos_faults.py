@@ -8,14 +8,14 @@ from __future__ import annotations
 from collections.abc import Callable, Sequence
 from typing import Any, Final
 
-from embedq.ipc import place
-from embedq.ipc.serving import Serving
-from embedq.ipc.session import Session
+from embedq.ipc import runtime_dir
+from embedq.ipc.host.requests import RequestHandler
+from embedq.ipc.host.session import Session
 
 
 def forgetful() -> None:
     """A host that forgets at its takeover what the clients of the last one hold."""
-    place.sessions_left = lambda *_: set()
+    runtime_dir.previous_sessions = lambda *_: set()
 
 
 def blind() -> None:
@@ -32,13 +32,13 @@ def blind() -> None:
 
 def early() -> None:
     """A host that answers an ack before it is committed."""
-    settled = Serving._settled
+    settled = RequestHandler._settled
 
-    async def answered(serving: Serving, pairs: Sequence[Any], stale: list[int]) -> None:
+    async def answered(serving: RequestHandler, pairs: Sequence[Any], stale: list[int]) -> None:
         loop = serving._loop
         loop.call_later(0.1, lambda: loop.create_task(settled(serving, pairs, list(stale))))
 
-    setattr(Serving, "_settled", answered)  # noqa: B010  # as above
+    setattr(RequestHandler, "_settled", answered)  # noqa: B010  # as above
 
 
 FAULTS: Final[dict[str, Callable[[], None]]] = {

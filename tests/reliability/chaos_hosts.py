@@ -25,7 +25,7 @@ from typing import Final, NamedTuple
 
 from embedq import Broker
 from embedq.errors import EmbedqError
-from embedq.ipc.place import find_host
+from embedq.ipc.runtime_dir import find_host
 from tests.reliability.chaos_judge import DONE, Found, Note, judge, read_notes, read_numbers
 from tests.workers.pooled import is_running, until
 

@@ -19,7 +19,7 @@ from pathlib import Path
 from typing import Final, NamedTuple
 
 from embedq import Broker
-from embedq.ipc.place import sessions_left
+from embedq.ipc.runtime_dir import previous_sessions
 from tests.workers.pooled import until
 
 #: What is noted of a number whose handler was done with it.
@@ -143,8 +143,8 @@ def marks_left(path: Path) -> Iterator[str]:
 
     Who ends when there is no host any more, and has not heard that all is settled, leaves them.
     """
-    if sessions_left(path):
+    if previous_sessions(path):
         with Broker(path, role="host"), suppress(AssertionError):
-            until(lambda: not sessions_left(path), "the next host takes the marks in", 20)
-    if left := sessions_left(path):
+            until(lambda: not previous_sessions(path), "the next host takes the marks in", 20)
+    if left := previous_sessions(path):
         yield f"{len(left)} sessions have left marks behind"

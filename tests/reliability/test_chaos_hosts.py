@@ -12,8 +12,8 @@ from pathlib import Path
 import pytest
 
 from embedq import Broker
-from embedq.ipc.marks import Marks
-from embedq.ipc.place import folder_of, make_folder, sessions_left
+from embedq.ipc.progress import ProgressTable
+from embedq.ipc.runtime_dir import create_runtime_dir, previous_sessions, resolve_runtime_dir
 from tests.reliability.chaos_faults import FAULTS
 from tests.reliability.chaos_hosts import Pace, chaos_of_hosts
 from tests.reliability.chaos_judge import marks_left
@@ -44,9 +44,9 @@ def test_marks_of_one_that_ended_without_a_host_are_taken_in_by_the_next(tmp_pat
     path = tmp_path / "app.db"
     with Broker(path) as broker:
         broker.queue("numbers").put(1)
-    marks = Marks.create(make_folder(folder_of(path)), bytes(16))
+    marks = ProgressTable.create(create_runtime_dir(resolve_runtime_dir(path)), bytes(16))
     marks.close(remove=False)
-    assert len(sessions_left(path)) == 1
+    assert len(previous_sessions(path)) == 1
     assert list(marks_left(path)) == []
 
 

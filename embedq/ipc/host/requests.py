@@ -18,12 +18,11 @@ from embedq.broker.endings import RELEASED, Ending, Settlement, Together
 from embedq.broker.leases import Lease
 from embedq.broker.state import GroupState, QueueState
 from embedq.errors import EmbedqError, GroupNotFound, InvalidOption, QueueNotFound, StaleLease
-from embedq.ipc import frames
-from embedq.ipc.calls import Calls, Report, Verb
-from embedq.ipc.checks import check_put, check_row
-from embedq.ipc.endings import from_wire
-from embedq.ipc.failures import failed
-from embedq.ipc.session import Session
+from embedq.ipc import protocol
+from embedq.ipc.host.calls import CallHandler, OnWorkerExit
+from embedq.ipc.host.session import Session
+from embedq.ipc.protocol import check_put, check_row, disposition_from_wire, error_to_wire
+from embedq.ipc.rpc import Handler
 from embedq.storage.answered import Answer
 from embedq.storage.ops import Op
 from embedq.storage.writer import Task
@@ -31,13 +30,13 @@ from embedq.storage.writer import Task
 _log = logging.getLogger("embedq.ipc")
 
 #: Requests of one session that may be open at once.
-_OPEN_MOST: Final = 4_096
+_MAX_IN_FLIGHT: Final = 4_096
 #: Messages in one claim where some bodies are so large that they count by themselves.
-_MOST_LARGE: Final = 4
+_MAX_LARGE_CLAIM: Final = 4
 #: What executors say in a program that ends without having stopped its broker: Python's main
 #: thread is over, and a loop that still runs in another one can start no threads any more. They go
 #: on with "interpreter shutdown", or, once a thread of theirs has seen that end, with "shutdown".
-_PROGRAM_ENDS: Final = "cannot schedule new futures after "
+_EXECUTOR_SHUTDOWN: Final = "cannot schedule new futures after "
 #: Bytes of a message beside body and headers, on the wire.
 _ENVELOPE: Final = 128
 
@@ -79,113 +78,113 @@ class _RecordedSettlements(Together):
         if not ops:
             return ops
         for request in self.requests:
-            request.session.numbers.known[request.n] = (request.stale_positions(), [])
+            request.session.results.known[request.n] = (request.stale_positions(), [])
         sessions = {request.session for request in self.requests}
-        return [*ops, *[session.numbers.remembering() for session in sessions]]
+        return [*ops, *[session.results.remembering() for session in sessions]]
 
     def undo(self) -> None:
         super().undo()
         for request in self.requests:
-            request.session.numbers.known.pop(request.n, None)
+            request.session.results.known.pop(request.n, None)
 
 
-class Serving:
+class RequestHandler:
     """Answers the requests of all sessions, on the loop of its server."""
 
     def __init__(
         self,
-        desk: Desk,
-        verbs: Mapping[str, Verb],
-        report: Report,
+        engine: Desk,
+        handlers: Mapping[str, Handler],
+        on_worker_exit: OnWorkerExit,
         flush: Callable[[Session], object],
         leave: Callable[[Session], Coroutine[Any, Any, None]],
     ) -> None:
-        self._desk = desk
+        self._engine = engine
         self._flush = flush
-        self._leave = leave
+        self._close_session = leave
         self._loop, self._bridge = bridge()
         self._puts: numbered.NumberedPuts | None = None
-        self._putting: list[tuple[Session, int]] = []
+        self._put_requests: list[tuple[Session, int]] = []
         self._queues: dict[int, QueueState] = {}
         self._groups: dict[int, GroupState] = {}
-        self._calls = Calls(desk, verbs, report, self.answer)
+        self._calls = CallHandler(engine, handlers, on_worker_exit, self.respond)
         self._settlements: list[_SettleRequest] = []
-        self._start_claim = self._start(self._exchange)
-        self._acts: dict[type[frames.Request], Callable[[Session, Any], object]] = {
-            frames.Put: self._put,
-            frames.PutRows: self._start(self._put_rows),
-            frames.Exchange: self._settle_or_claim,
-            frames.Extend: self._start(self._extend),
-            frames.Call: self._start(self._calls.call),
-            frames.Bye: self._start(self._bye),
-            frames.Cancel: self._cancel,
-            frames.Keep: self._keep,
-            frames.Listen: self._calls.listen,
+        self._start_claim = self._as_task(self._settle_and_claim)
+        self._dispatch: dict[type[protocol.Request], Callable[[Session, Any], object]] = {
+            protocol.Put: self._put,
+            protocol.PutRows: self._as_task(self._put_rows),
+            protocol.SettleAndClaim: self._settle_or_claim,
+            protocol.Extend: self._as_task(self._extend),
+            protocol.Call: self._as_task(self._calls.call),
+            protocol.Bye: self._as_task(self._bye),
+            protocol.Cancel: self._cancel,
+            protocol.AutoRenew: self._auto_renew,
+            protocol.Subscribe: self._calls.subscribe,
         }
 
-    def handle(self, session: Session, request: frames.Request) -> None:
+    def handle(self, session: Session, request: protocol.Request) -> None:
         """Do what a client asks; the answer follows now or later."""
         try:
-            self._acts[type(request)](session, request)
+            self._dispatch[type(request)](session, request)
         except Exception as error:
             n = getattr(request, "n", None)
-            if n is None or session.is_open(n):
+            if n is None or session.is_in_flight(n):
                 raise  # no response can report it
             if not isinstance(error, EmbedqError):
                 _log.exception("a request of session %s failed", session.name)
-            self.answer(session, failed(n, error))
+            self.respond(session, error_to_wire(n, error))
 
     def close(self) -> None:
         """Let no call begin any more."""
         self._calls.close()
 
-    def answer(self, session: Session, answer: frames.Answer, size: int = 64) -> None:
+    def respond(self, session: Session, response: protocol.Response, size: int = 64) -> None:
         """Send an answer with whatever else this turn of the loop has for the session."""
         if session.address is not None:
-            session.queue(answer, size)
+            session.enqueue(response, size)
             self._flush(session)
 
-    def _start(
-        self, act: Callable[[Session, Any], Coroutine[Any, Any, None]]
+    def _as_task(
+        self, handler: Callable[[Session, Any], Coroutine[Any, Any, None]]
     ) -> Callable[[Session, Any], None]:
         """Return what begins a request that takes a while, once for each number."""
 
         def begin(session: Session, request: Any) -> None:  # noqa: ANN401  # any with a number
             n = request.n
-            if session.is_open(n):
+            if session.is_in_flight(n):
                 return  # repeated after a reconnect: the answer will come
-            if len(session.tasks) >= _OPEN_MOST:
-                refusal = InvalidOption(f"more than {_OPEN_MOST} requests are open")
-                self.answer(session, failed(n, refusal))
+            if len(session.tasks) >= _MAX_IN_FLIGHT:
+                refusal = InvalidOption(f"more than {_MAX_IN_FLIGHT} requests are open")
+                self.respond(session, error_to_wire(n, refusal))
                 return
             if getattr(request, "wait_ms", 0) != 0:
                 session.waiters[n] = LoopWaiter()  # now: a Cancel may come right behind
-            task = self._loop.create_task(self._guarded(session, n, act, request))
+            task = self._loop.create_task(self._run_request(session, n, handler, request))
             session.tasks[n] = task
 
         return begin
 
-    async def _guarded(
+    async def _run_request(
         self,
         session: Session,
         n: int,
-        act: Callable[[Session, Any], Coroutine[Any, Any, None]],
+        handler: Callable[[Session, Any], Coroutine[Any, Any, None]],
         request: Any,  # noqa: ANN401  # any with a number
     ) -> None:
         """Do a request; whatever it raises is the answer, and ends nothing else."""
         try:
-            await act(session, request)
+            await handler(session, request)
         except asyncio.CancelledError:
             if not session.ended:
                 raise
         except EmbedqError as error:
-            self.answer(session, failed(n, error))
+            self.respond(session, error_to_wire(n, error))
         except Exception as error:  # noqa: BLE001  # told to the client, and logged
-            if _PROGRAM_ENDS in str(error):
+            if _EXECUTOR_SHUTDOWN in str(error):
                 _log.info("a request of session %s is left to the next host", session.name)
                 return  # without an answer the client asks that one
             _log.exception("a request of session %s failed", session.name)
-            self.answer(session, failed(n, error))
+            self.respond(session, error_to_wire(n, error))
         finally:
             session.tasks.pop(n, None)
             session.waiters.pop(n, None)
@@ -194,7 +193,7 @@ class Serving:
         """Return a queue by its number. Raises QueueNotFound."""
         found = self._queues.get(number)
         if found is None:
-            self._queues = {queue.id: queue for queue in list(self._desk.queues.values())}
+            self._queues = {queue.id: queue for queue in list(self._engine.queues.values())}
             found = self._queues.get(number)
             if found is None:
                 raise QueueNotFound(f"there is no queue number {number}")
@@ -204,52 +203,50 @@ class Serving:
         """Return a group by its number. Raises GroupNotFound."""
         found = self._groups.get(number)
         if found is None or found not in found.queue.groups:
-            self._groups = {group.id: group for group in self._desk.groups()}
+            self._groups = {group.id: group for group in self._engine.groups()}
             found = self._groups.get(number)
             if found is None:
                 raise GroupNotFound(f"there is no group number {number}: it was removed")
         return found
 
-    # ------------------------------------------------------------------------------- puts
-
-    def _put(self, session: Session, request: frames.Put) -> None:
+    def _put(self, session: Session, request: protocol.Put) -> None:
         n = request.n
-        session.seen(request.seen)
-        known = session.numbers.known.get(n)
+        session.advance_watermark(request.seen)
+        known = session.results.known.get(n)
         if known is not None:
-            self.answer(session, _stored(n, known))
+            self.respond(session, _recorded_put_result(n, known))
             return
-        if session.is_open(n):
+        if session.is_in_flight(n):
             return
         puts = self._puts
         if puts is None:
-            puts = self._puts = numbered.NumberedPuts(self._desk)
-            self._loop.call_soon(self._send_puts)
+            puts = self._puts = numbered.NumberedPuts(self._engine)
+            self._loop.call_soon(self._commit_puts)
         queue = self.queue(request.queue)
         check_put(request)
         if queue.policy.max_length is not None:
             rows = [numbered.plain_row(request.kind, body) for body in request.bodies]
-            as_rows = frames.PutRows(n, request.queue, rows, None, request.seen)
-            self._start(self._put_bounded)(session, as_rows)
+            as_rows = protocol.PutRows(n, request.queue, rows, None, request.seen)
+            self._as_task(self._put_bounded)(session, as_rows)
             return
         try:
-            puts.add(session.numbers, n, queue, request.kind, request.bodies)
+            puts.add(session.results, n, queue, request.kind, request.bodies)
         except EmbedqError:
             raise
         except Exception as error:  # the batch may contain part of this put, so discard it
-            self._put_done(puts, self._putting, error)
-            self._puts, self._putting = None, []
+            self._put_done(puts, self._put_requests, error)
+            self._puts, self._put_requests = None, []
             raise
-        session.putting.add(n)
-        self._putting.append((session, n))
-        limits = self._desk.limits
+        session.committing.add(n)
+        self._put_requests.append((session, n))
+        limits = self._engine.limits
         if puts.count >= limits.batch_messages or puts.size >= limits.group_max_bytes:
-            self._send_puts()
+            self._commit_puts()
 
-    def _send_puts(self) -> None:
+    def _commit_puts(self) -> None:
         """Commit what this turn of the loop has brought."""
-        puts, putting = self._puts, self._putting
-        self._puts, self._putting = None, []
+        puts, putting = self._puts, self._put_requests
+        self._puts, self._put_requests = None, []
         if puts is None or not putting:
             return
         self._commit(puts, lambda error: self._put_done(puts, putting, error))
@@ -259,7 +256,7 @@ class Serving:
         committed: asyncio.Future[None] = self._loop.create_future()
         committed.add_done_callback(lambda _: on_done(task.error))
         try:
-            self._desk.writer.send(task, lambda: self._bridge.answer(committed))
+            self._engine.writer.send(task, lambda: self._bridge.answer(committed))
         except EmbedqError as error:
             on_done(error)
 
@@ -270,73 +267,75 @@ class Serving:
         error: BaseException | None,
     ) -> None:
         for session, n in putting:
-            session.putting.discard(n)
+            session.committing.discard(n)
         if error is not None:
             for session, n in putting:
-                self.answer(session, failed(n, error))
+                self.respond(session, error_to_wire(n, error))
             return
         for (session, n), first in zip(putting, puts.firsts(), strict=True):
-            self.answer(session, frames.Stored_(n, first))
+            self.respond(session, protocol.PutResult(n, first))
 
-    async def _put_bounded(self, session: Session, request: frames.PutRows) -> None:
+    async def _put_bounded(self, session: Session, request: protocol.PutRows) -> None:
         """Plain messages for a queue of bounded length: they wait for room as long as it takes."""
         seqs, _ = await self._store_rows(session, request)
-        self.answer(session, frames.Stored_(request.n, seqs[0] if seqs else 0))
+        self.respond(session, protocol.PutResult(request.n, seqs[0] if seqs else 0))
 
-    async def _put_rows(self, session: Session, request: frames.PutRows) -> None:
-        session.seen(request.seen)
-        known = session.numbers.known.get(request.n)
+    async def _put_rows(self, session: Session, request: protocol.PutRows) -> None:
+        session.advance_watermark(request.seen)
+        known = session.results.known.get(request.n)
         if known is not None:
-            self.answer(session, _receipts(request.n, known))
+            self.respond(session, _recorded_rows_result(request.n, known))
             return
         for row in request.rows:
-            check_row(row, self._desk.limits)
-        seqs, again = await self._store_rows(session, request)
-        self.answer(session, frames.Receipts(request.n, seqs, again), 64 + 9 * len(seqs))
+            check_row(row, self._engine.limits)
+        seqs, duplicates = await self._store_rows(session, request)
+        self.respond(
+            session, protocol.PutRowsResult(request.n, seqs, duplicates), 64 + 9 * len(seqs)
+        )
 
     async def _store_rows(
-        self, session: Session, request: frames.PutRows
+        self, session: Session, request: protocol.PutRows
     ) -> tuple[list[int], list[int]]:
         return await numbered.aput_rows(
-            self._desk,
+            self._engine,
             self.queue(request.queue),
             request.rows,
-            numbers=session.numbers,
+            numbers=session.results,
             n=request.n,
             timeout=None if request.wait_ms is None else request.wait_ms / 1000,
             waiter=session.waiters.get(request.n),
         )
 
-    # --------------------------------------------------------------------- claim and settle
-
-    def _settle_or_claim(self, session: Session, request: frames.Exchange) -> None:
+    def _settle_or_claim(self, session: Session, request: protocol.SettleAndClaim) -> None:
         if request.most > 0:
             self._start_claim(session, request)
-        elif not session.is_open(request.n):
+        elif not session.is_in_flight(request.n):
             self._settle(session, request)
 
-    def _settle(self, session: Session, request: frames.Exchange) -> None:
+    def _settle(self, session: Session, request: protocol.SettleAndClaim) -> None:
         n = request.n
-        session.seen(request.seen)
-        known = session.numbers.known.get(n)
+        session.advance_watermark(request.seen)
+        known = session.results.known.get(n)
         if known is not None:
             stale = known[0]
             if isinstance(stale, int):
                 raise InvalidOption(f"request number {n} was already used for a put")
-            self.answer(session, frames.Exchanged(n, [], stale))
+            self.respond(session, protocol.SettleAndClaimResult(n, [], stale))
             return
-        found, counters = session.take(request.endings)
+        found, counters = session.begin_settle(request.endings)
         try:
             pairs = self._pairs(request.endings, found, [])
-            task = Settlement(self._desk, [(lease, ending) for _, lease, ending in pairs])
+            task = Settlement(
+                self._engine, [(lease, disposition) for _, lease, disposition in pairs]
+            )
         except BaseException:
-            session.kept(counters)
+            session.abort_settle(counters)
             raise
         if not self._settlements:
             self._loop.call_soon(self._commit_settlements)
         leases = [None if held is None else held.lease for held in found]
         self._settlements.append(_SettleRequest(session, n, leases, counters, task))
-        session.putting.add(n)
+        session.committing.add(n)
 
     def _commit_settlements(self) -> None:
         batch, self._settlements = _RecordedSettlements(self._settlements), []
@@ -345,160 +344,170 @@ class Serving:
     def _settlements_done(self, batch: _RecordedSettlements, error: BaseException | None) -> None:
         for request in batch.requests:
             session, n = request.session, request.n
-            session.putting.discard(n)
+            session.committing.discard(n)
             if error is not None:
-                session.kept(request.counters)
-                self.answer(session, failed(n, error))
+                session.abort_settle(request.counters)
+                self.respond(session, error_to_wire(n, error))
                 continue
-            session.dropped(request.counters)
+            session.remove_leases(request.counters)
             session.recorded.append(n)
             if len(session.recorded) > _MAX_RECORDED:
-                session.numbers.known.pop(session.recorded.popleft(), None)
-            self.answer(session, frames.Exchanged(n, [], request.stale_positions()))
+                session.results.known.pop(session.recorded.popleft(), None)
+            self.respond(session, protocol.SettleAndClaimResult(n, [], request.stale_positions()))
 
-    async def _exchange(self, session: Session, request: frames.Exchange) -> None:
+    async def _settle_and_claim(self, session: Session, request: protocol.SettleAndClaim) -> None:
         n = request.n
-        session.seen(request.seen)
-        earlier = session.remembered(n)
-        found, taken = session.take(() if earlier is not None else request.endings)
-        stale: list[int] = list(earlier) if isinstance(earlier, list) else []
+        session.advance_watermark(request.seen)
+        cached = session.cached_result(n)
+        found, taken = session.begin_settle(() if cached is not None else request.endings)
+        stale: list[int] = list(cached) if isinstance(cached, list) else []
         try:
             pairs = self._pairs(request.endings, found, stale)
-            if session.is_full:
-                await self._settled(pairs, stale)
+            if session.is_backpressured:
+                await self._settle_now(pairs, stale)
                 pairs = []
-                await session.room()
-            leases = await self._claimed(session, request, pairs, stale)
+                await session.wait_writable()
+            leases = await self._claim(session, request, pairs, stale)
         except BaseException:
-            session.kept(taken)
+            session.abort_settle(taken)
             raise
-        session.dropped(taken)
-        session.remember(n, stale)
-        told, size = await self._hand_over(session, leases, request)
-        while leases and not told and session.address is not None:
+        session.remove_leases(taken)
+        session.cache_result(n, stale)
+        wire_leases, size = await self._deliver(session, leases, request)
+        while leases and not wire_leases and session.address is not None:
             # It does not read what it has asked for: that went to others.
-            await session.room()
-            leases = await self._claimed(session, request, (), stale)
-            told, size = await self._hand_over(session, leases, request)
-        self.answer(session, frames.Exchanged(n, told, sorted(stale)), size)
+            await session.wait_writable()
+            leases = await self._claim(session, request, (), stale)
+            wire_leases, size = await self._deliver(session, leases, request)
+        self.respond(session, protocol.SettleAndClaimResult(n, wire_leases, sorted(stale)), size)
 
     @staticmethod
     def _pairs(
-        endings: Sequence[frames.WireEnding], found: Sequence[Any], stale: list[int]
+        dispositions: Sequence[protocol.WireDisposition], found: Sequence[Any], stale: list[int]
     ) -> list[tuple[int, Lease, Ending]]:
         pairs = []
         for position, held in enumerate(found):
             if held is None:
                 stale.append(position)
             else:
-                pairs.append((position, held.lease, from_wire(endings[position])))
+                pairs.append((position, held.lease, disposition_from_wire(dispositions[position])))
         return pairs
 
-    async def _settled(self, pairs: Sequence[tuple[int, Lease, Ending]], stale: list[int]) -> None:
-        gone = await self._desk.asettle([(lease, ending) for _, lease, ending in pairs])
-        stale += [position for position, lease, _ in pairs if lease in gone]
+    async def _settle_now(
+        self, pairs: Sequence[tuple[int, Lease, Ending]], stale: list[int]
+    ) -> None:
+        stale_leases = await self._engine.asettle(
+            [(lease, disposition) for _, lease, disposition in pairs]
+        )
+        stale += [position for position, lease, _ in pairs if lease in stale_leases]
 
-    async def _claimed(
+    async def _claim(
         self,
         session: Session,
-        request: frames.Exchange,
+        request: protocol.SettleAndClaim,
         pairs: Sequence[tuple[int, Lease, Ending]],
         stale: list[int],
     ) -> list[Lease]:
-        desk, group = self._desk, self.group(request.group)
-        most = min(request.most, desk.limits.batch_messages)
+        engine, group = self._engine, self.group(request.group)
+        limit = min(request.most, engine.limits.batch_messages)
         if group.queue.large:
-            most = min(most, _MOST_LARGE)
-        done = await desk.aexchange(
+            limit = min(limit, _MAX_LARGE_CLAIM)
+        result = await engine.aexchange(
             group,
-            [(lease, ending) for _, lease, ending in pairs],
-            most,
+            [(lease, disposition) for _, lease, disposition in pairs],
+            limit,
             lease_s=None if request.lease_ms is None else request.lease_ms / 1000,
             timeout=None if request.wait_ms is None else request.wait_ms / 1000,
             session=session.id,
             waiter=session.waiters.get(request.n),
         )
-        if done.stale:
-            stale += [position for position, lease, _ in pairs if lease in done.stale]
-        return done.leases
+        if result.stale:
+            stale += [position for position, lease, _ in pairs if lease in result.stale]
+        return result.leases
 
-    async def _hand_over(
-        self, session: Session, leases: list[Lease], request: frames.Exchange
-    ) -> tuple[list[frames.WireLease], int]:
+    async def _deliver(
+        self, session: Session, leases: list[Lease], request: protocol.SettleAndClaim
+    ) -> tuple[list[protocol.WireLease], int]:
         """Make what is sent of new leases; those that do not fit, or find nobody, go back."""
-        told: list[frames.WireLease] = []
+        wire_leases: list[protocol.WireLease] = []
         size = 64
-        back: list[Lease] = []
-        desk, alive = self._desk, session.is_alive
-        now, most = desk.monotonic(), desk.limits.batch_bytes
-        reads = session.address is not None and not session.is_full
-        ends_at, left = 0.0, 0
+        undelivered: list[Lease] = []
+        engine, alive = self._engine, session.is_alive
+        now, limit = engine.monotonic(), engine.limits.batch_bytes
+        can_receive = session.address is not None and not session.is_backpressured
+        deadline, remaining_ms = 0.0, 0
         for lease in leases:
             message = lease.message
             size += len(message.body) + len(message.headers or b"") + _ENVELOPE
-            if not reads or (told and size > most):
-                back.append(lease)
+            if not can_receive or (wire_leases and size > limit):
+                undelivered.append(lease)
                 continue
             if request.keep:
-                desk.keep(lease, alive)
-            if lease.deadline != ends_at:  # those of one claim end together
-                ends_at = lease.deadline
-                left = max(0, round((ends_at - now) * 1000))
-            bound, suspect = lease.max_attempts, lease.is_suspect
-            mark = session.add(lease, outside=request.outside)
-            told.append(
-                frames.WireLease(lease.counter, lease.attempt, mark, left, bound, suspect, message)
+                engine.keep(lease, alive)
+            if lease.deadline != deadline:  # those of one claim end together
+                deadline = lease.deadline
+                remaining_ms = max(0, round((deadline - now) * 1000))
+            max_attempts, suspect = lease.max_attempts, lease.is_suspect
+            slot = session.add(lease, for_listener=request.outside)
+            wire_leases.append(
+                protocol.WireLease(
+                    lease.counter,
+                    lease.attempt,
+                    slot,
+                    remaining_ms,
+                    max_attempts,
+                    suspect,
+                    message,
+                )
             )
-        if back:
-            await self._desk.asettle([(lease, RELEASED) for lease in back])
-        return told, size
+        if undelivered:
+            await self._engine.asettle([(lease, RELEASED) for lease in undelivered])
+        return wire_leases, size
 
-    # ---------------------------------------------------------------------- small requests
-
-    def _cancel(self, session: Session, request: frames.Cancel) -> None:
+    def _cancel(self, session: Session, request: protocol.Cancel) -> None:
         waiter = session.waiters.get(request.n)
         if waiter is not None:
-            self._desk.cancel_wait(waiter)
+            self._engine.cancel_wait(waiter)
 
-    def _held(self, session: Session, token: frames.Token) -> Lease:
+    def _lease(self, session: Session, token: protocol.LeaseToken) -> Lease:
         held = session.find(token)
         if held is None:
             raise StaleLease(f"the lease of message {token.seq} no longer counts")
         return held.lease
 
-    async def _extend(self, session: Session, request: frames.Extend) -> None:
-        lease = self._held(session, request.token)
+    async def _extend(self, session: Session, request: protocol.Extend) -> None:
+        lease = self._lease(session, request.token)
         seconds = max(0, request.ms) / 1000
         # Not here: it waits for the broker's lock, under which others sync.
-        await self._loop.run_in_executor(None, self._desk.extend, lease, seconds)
-        self.answer(session, frames.Done(request.n))
+        await self._loop.run_in_executor(None, self._engine.extend, lease, seconds)
+        self.respond(session, protocol.Ok(request.n))
 
-    def _keep(self, session: Session, request: frames.Keep) -> None:
+    def _auto_renew(self, session: Session, request: protocol.AutoRenew) -> None:
         try:
-            lease = self._held(session, request.token)
+            lease = self._lease(session, request.token)
         except StaleLease:
             return  # it has no answer: Lost tells
         if request.on:
-            self._desk.keep(lease, session.is_alive)
+            self._engine.keep(lease, session.is_alive)
         else:
-            self._desk.unkeep(lease)
+            self._engine.unkeep(lease)
 
-    async def _bye(self, session: Session, request: frames.Bye) -> None:
+    async def _bye(self, session: Session, request: protocol.Bye) -> None:
         session.tasks.pop(request.n, None)  # the end of the session must not cancel this
-        await self._leave(session)
-        session.queue(frames.Done(request.n))
+        await self._close_session(session)
+        session.enqueue(protocol.Ok(request.n))
         self._flush(session)
 
 
-def _stored(n: int, known: Answer) -> frames.Stored_:
+def _recorded_put_result(n: int, known: Answer) -> protocol.PutResult:
     """Return the answer to a put that was done before."""
     first = known[0]
-    return frames.Stored_(n, first if isinstance(first, int) else next(iter(first), 0))
+    return protocol.PutResult(n, first if isinstance(first, int) else next(iter(first), 0))
 
 
-def _receipts(n: int, known: Answer) -> frames.Receipts:
+def _recorded_rows_result(n: int, known: Answer) -> protocol.PutRowsResult:
     """Return the answer to a put of rows that was done before."""
     first, second = known
     if isinstance(first, int) or isinstance(second, int):
         raise InvalidOption(f"request {n} was another one before")
-    return frames.Receipts(n, first, second)
+    return protocol.PutRowsResult(n, first, second)

@@ -17,88 +17,88 @@ from typing import Final, NamedTuple
 from embedq.broker.awaiting import LoopWaiter
 from embedq.broker.leases import Lease, is_singular
 from embedq.broker.numbered import Numbers
-from embedq.ipc import frames
-from embedq.ipc.frames import Answer, Hello, Token, WireEnding
-from embedq.ipc.marks import Progress, progress_of, read_all
+from embedq.ipc import protocol
+from embedq.ipc.progress import Progress, decode_words, read_words
+from embedq.ipc.protocol import Hello, LeaseToken, Response, WireDisposition
 from embedq.message import ErrorInfo
 
 _log = logging.getLogger("embedq.ipc")
 
 #: Bytes of answers that wait for a client that does not read; beyond, nothing is claimed for it.
-UNSENT_BYTES: Final = 8 << 20
+BACKPRESSURE_BYTES: Final = 8 << 20
 #: Answers that wait likewise.
-UNSENT_COUNT: Final = 1_000
+BACKPRESSURE_FRAMES: Final = 1_000
 #: Bytes beyond which the client is dropped.
-UNSENT_MOST: Final = 256 << 20
+MAX_UNSENT_BYTES: Final = 256 << 20
 
 #: Answers to other requests than puts that are remembered, should they have to be repeated.
-_REMEMBERED: Final = 1_024
+_MAX_CACHED_RESULTS: Final = 1_024
 
 #: Bytes of answers that go into one message of the wire, as far as there is more than one.
 _MESSAGE_BYTES: Final = 1 << 20
 _MESSAGE_FRAMES: Final = 1_000
 
 
-class Held(NamedTuple):
+class SessionLease(NamedTuple):
     """A lease of the session. `mark`: its place in the client's marks, -1 without one.
 
     `outside`: a client of a listener has it, and none of our code runs with it.
     """
 
     lease: Lease
-    mark: int
-    outside: bool = False
+    slot: int
+    for_listener: bool = False
 
 
 class Session:
     """One client, from its first Hello until it leaves or is given up."""
 
     def __init__(
-        self, hello: Hello, numbers: Numbers, places: int, *, expected: bool = False
+        self, hello: Hello, results: Numbers, slots: int, *, recovering: bool = False
     ) -> None:
         self.token = hello.session
-        self.numbers = numbers
-        self.id = numbers.session
+        self.results = results
+        self.id = results.session
         #: Where answers go; None while it is not connected.
         self.address: bytes | None = None
         self.ended = False
         #: An earlier host has left it: it has not said hello to this one.
-        self.expected = expected
+        self.recovering = recovering
         #: What came of it, once it has ended.
         self.cause: ErrorInfo | None = None
         self.update(hello)
-        self.leases: dict[int, Held] = {}
+        self.leases: dict[int, SessionLease] = {}
         #: Counters of leases that a request under way will end.
         self.settling: set[int] = set()
         #: Counters of which the client said that their handlers run.
         self.known_started: set[int] = set()
         #: What the leases of an earlier host were given out as: (epoch, counter), by counter.
-        self.inherited: dict[int, tuple[int, int]] = {}
+        self.recovered: dict[int, tuple[int, int]] = {}
         #: New counters of what was given anew, by the old ones, and the other way round.
-        self._renamed: dict[int, int] = {}
-        self._formerly: dict[int, int] = {}
+        self._new_counters: dict[int, int] = {}
+        self._old_counters: dict[int, int] = {}
         self._words: list[int] | None = None
-        self.provide(places)
+        self.allocate_slots(slots)
         self.tasks: dict[int, asyncio.Task[None]] = {}
         self.waiters: dict[int, LoopWaiter] = {}
-        self.putting: set[int] = set()
-        self._answered: OrderedDict[int, object] = OrderedDict()
-        self._seen = 0
+        self.committing: set[int] = set()
+        self._cached_results: OrderedDict[int, object] = OrderedDict()
+        self._watermark = 0
         #: Request numbers of the latest settlements recorded in `numbers`.
         self.recorded: deque[int] = deque()
-        self.listening: dict[str, Callable[[], None]] = {}
-        self._out: deque[tuple[Answer, int]] = deque()
+        self.subscriptions: dict[str, Callable[[], None]] = {}
+        self._outbox: deque[tuple[Response, int]] = deque()
         self.unsent_bytes = 0
-        self._room: asyncio.Event | None = None
+        self._writable: asyncio.Event | None = None
         #: Events that it missed because too much waited.
-        self.untold = 0
+        self.dropped_events = 0
 
     def update(self, hello: Hello) -> None:
         """Take over what the client says about itself."""
         self.name = hello.name
         self.pid = hello.pid
-        self.marks = hello.marks
-        self.boss = hello.boss
+        self.table_path = hello.marks
+        self.supervisor = hello.boss
 
     def __str__(self) -> str:
         """Name it for people."""
@@ -108,55 +108,57 @@ class Session:
         """Whether leases are renewed for it. Called under the broker's lock, from any thread."""
         return not self.ended
 
-    # -------------------------------------------------------------------------- leases
-
-    def provide(self, places: int) -> None:
+    def allocate_slots(self, slots: int) -> None:
         """Give out the places of a file of marks, before there are leases."""
-        self.places = places
-        self._free = list(range(places - 1, -1, -1))
+        self.slots = slots
+        self._free_slots = list(range(slots - 1, -1, -1))
 
-    def inherit(self, lease: Lease, epoch: int, counter: int) -> None:
+    def add_recovered(self, lease: Lease, epoch: int, counter: int) -> None:
         """Enter a lease of an earlier host, which had given it out as `counter`."""
-        self.leases[lease.counter] = Held(lease, -1)
-        self.inherited[lease.counter] = (epoch, counter)
+        self.leases[lease.counter] = SessionLease(lease, -1)
+        self.recovered[lease.counter] = (epoch, counter)
 
-    def give_anew(self, lease: Lease, told: frames.Held) -> None:
+    def add_reissued(self, lease: Lease, presented: protocol.HeldLease) -> None:
         """The client goes on holding a lease, under its new counter."""
-        mark = -1
-        if told.mark in self._free:
-            self._free.remove(told.mark)
-            mark = told.mark
-        self.leases[lease.counter] = Held(lease, mark, told.outside)
-        self.inherited.pop(lease.counter, None)
-        self._renamed[told.counter] = lease.counter
-        self._formerly[lease.counter] = told.counter
-        if told.started:
+        slot = -1
+        if presented.mark in self._free_slots:
+            self._free_slots.remove(presented.mark)
+            slot = presented.mark
+        self.leases[lease.counter] = SessionLease(lease, slot, presented.outside)
+        self.recovered.pop(lease.counter, None)
+        self._new_counters[presented.counter] = lease.counter
+        self._old_counters[lease.counter] = presented.counter
+        if presented.started:
             self.known_started.add(lease.counter)
 
-    def find(self, token: Token | WireEnding | frames.Held) -> Held | None:
+    def find(
+        self, token: LeaseToken | WireDisposition | protocol.HeldLease
+    ) -> SessionLease | None:
         """Return a lease by its token, as this host or the one before has given it out."""
         held = self.leases.get(token.counter)
-        if held is None or not _is_of(held, token):
-            held = self.leases.get(self._renamed.get(token.counter, 0))
-            if held is None or not _is_of(held, token):
+        if held is None or not _matches(held, token):
+            held = self.leases.get(self._new_counters.get(token.counter, 0))
+            if held is None or not _matches(held, token):
                 return None
         return held
 
-    def add(self, lease: Lease, *, outside: bool = False) -> int:
+    def add(self, lease: Lease, *, for_listener: bool = False) -> int:
         """Enter a lease; return its place for marks."""
-        mark = self._free.pop() if self._free else -1
-        self.leases[lease.counter] = Held(lease, mark, outside)
-        return mark
+        slot = self._free_slots.pop() if self._free_slots else -1
+        self.leases[lease.counter] = SessionLease(lease, slot, for_listener)
+        return slot
 
-    def take(self, endings: Iterable[WireEnding]) -> tuple[list[Held | None], list[int]]:
+    def begin_settle(
+        self, dispositions: Iterable[WireDisposition]
+    ) -> tuple[list[SessionLease | None], list[int]]:
         """Find the leases that are to end, None for those that no longer count.
 
         Also returns their counters, for `dropped` or `kept`: none of them can be taken twice.
         """
-        found: list[Held | None] = []
+        found: list[SessionLease | None] = []
         taken = []
-        for ending in endings:
-            held = self.find(ending)
+        for disposition in dispositions:
+            held = self.find(disposition)
             if held is None or held.lease.counter in self.settling:
                 found.append(None)
                 continue
@@ -165,160 +167,156 @@ class Session:
             found.append(held)
         return found, taken
 
-    def dropped(self, counters: Iterable[int]) -> None:
+    def remove_leases(self, counters: Iterable[int]) -> None:
         """Leases have ended: their places are free."""
         for counter in counters:
             self.settling.discard(counter)
             self.known_started.discard(counter)
-            self.inherited.pop(counter, None)
-            self._formerly.pop(counter, None)
+            self.recovered.pop(counter, None)
+            self._old_counters.pop(counter, None)
             held = self.leases.pop(counter, None)
-            if held is not None and held.mark >= 0:
-                self._free.append(held.mark)
+            if held is not None and held.slot >= 0:
+                self._free_slots.append(held.slot)
 
-    def kept(self, counters: Iterable[int]) -> None:
+    def abort_settle(self, counters: Iterable[int]) -> None:
         """What was to end these leases failed: they still count."""
         self.settling.difference_update(counters)
 
     @property
-    def holds(self) -> bool:
+    def holds_leases(self) -> bool:
         """Whether any lease is still held: one may be settled whose request waits for others."""
         return any(held.lease.is_held for held in self.leases.values())
 
-    def lost(self) -> list[int]:
+    def pop_lost(self) -> list[int]:
         """Drop the leases that somebody else has ended; return their counters."""
-        gone = [
+        lost = [
             counter
             for counter, held in self.leases.items()
             if counter not in self.settling and not held.lease.is_held
         ]
-        self.dropped(gone)
-        return gone
+        self.remove_leases(lost)
+        return lost
 
     def progress(self, epoch: int) -> Mapping[int, Progress]:
         """Return how far deliveries have come, by the client's marks; the others only wait.
 
         Where nobody can tell, they have started. `epoch`: of the host that gave them out.
         """
-        self.freeze()
+        self.snapshot_progress()
         if not self._words:
             return dict.fromkeys(self.leases, Progress.STARTED)
-        head, *words = self._words
-        noted = progress_of(words)
+        table_epoch, *words = self._words
+        states = decode_words(words)
         found: dict[int, Progress] = {}
         for counter, held in self.leases.items():
-            is_marked = held.mark >= 0 or counter in self.inherited
-            if counter in self._formerly:
-                progress = self._renamed_progress(words, counter, held.mark)
-            elif counter in self.inherited:
-                progress = self._inherited_progress(head, noted, counter)
+            has_slot = held.slot >= 0 or counter in self.recovered
+            if counter in self._old_counters:
+                progress = self._reissued_progress(words, counter, held.slot)
+            elif counter in self.recovered:
+                progress = self._recovered_progress(table_epoch, states, counter)
             else:
-                progress = noted.get(counter) if head in {0, epoch} else None
-            if progress is None and (not is_marked or counter in self.known_started):
+                progress = states.get(counter) if table_epoch in {0, epoch} else None
+            if progress is None and (not has_slot or counter in self.known_started):
                 progress = Progress.STARTED
             if progress is not None:
                 found[counter] = progress
         return found
 
-    def _renamed_progress(self, words: Sequence[int], counter: int, mark: int) -> Progress | None:
+    def _reissued_progress(self, words: Sequence[int], counter: int, slot: int) -> Progress | None:
         """Look at its own place: the client may have died before it wrote the new name there."""
-        noted = progress_of(words[mark : mark + 1] if mark >= 0 else ())
-        return noted.get(counter, noted.get(self._formerly[counter]))
+        states = decode_words(words[slot : slot + 1] if slot >= 0 else ())
+        return states.get(counter, states.get(self._old_counters[counter]))
 
-    def _inherited_progress(
-        self, head: int, noted: Mapping[int, Progress], counter: int
+    def _recovered_progress(
+        self, table_epoch: int, states: Mapping[int, Progress], counter: int
     ) -> Progress | None:
-        issued, as_counter = self.inherited[counter]
-        if 0 < head < issued:
+        issued_epoch, original_counter = self.recovered[counter]
+        if 0 < table_epoch < issued_epoch:
             # Given anew by a host that died with the client, before that wrote the new name.
-            if is_singular(as_counter):
-                return noted.get(as_counter)  # it was the old one
-            return Progress.STARTED if noted else None
-        return noted.get(as_counter) if head in {0, issued} else None
+            if is_singular(original_counter):
+                return states.get(original_counter)  # it was the old one
+            return Progress.STARTED if states else None
+        return states.get(original_counter) if table_epoch in {0, issued_epoch} else None
 
-    def freeze(self) -> None:
+    def snapshot_progress(self) -> None:
         """Read the marks for the last time: nobody writes them any more."""
-        if self._words is not None or self.marks is None:
+        if self._words is not None or self.table_path is None:
             return
         try:
-            self._words = list(read_all(self.marks))
+            self._words = list(read_words(self.table_path))
         except OSError as error:
-            _log.warning("the marks %s cannot be read: %s", self.marks, error)
+            _log.warning("the marks %s cannot be read: %s", self.table_path, error)
             self._words = []
 
-    # ------------------------------------------------------------------------- requests
-
-    def is_open(self, n: int) -> bool:
+    def is_in_flight(self, n: int) -> bool:
         """Whether request `n` is under way: its answer will come."""
-        return n in self.tasks or n in self.putting
+        return n in self.tasks or n in self.committing
 
-    def remember(self, n: int, answer: object) -> None:
+    def cache_result(self, n: int, result: object) -> None:
         """Keep what came of a request, should the client ask again."""
-        self._answered[n] = answer
-        if len(self._answered) > _REMEMBERED:
-            self._answered.popitem(last=False)
+        self._cached_results[n] = result
+        if len(self._cached_results) > _MAX_CACHED_RESULTS:
+            self._cached_results.popitem(last=False)
 
-    def remembered(self, n: int) -> object | None:
+    def cached_result(self, n: int) -> object | None:
         """Return what came of an earlier request of this number."""
-        return self._answered.get(n)
+        return self._cached_results.get(n)
 
-    def seen(self, n: int) -> None:
+    def advance_watermark(self, n: int) -> None:
         """All answers up to `n` have arrived."""
-        if n <= self._seen:
+        if n <= self._watermark:
             return
-        self._seen = n
-        self.numbers.see(n)
-        for number in [known for known in self._answered if known <= n]:
-            del self._answered[number]
+        self._watermark = n
+        self.results.see(n)
+        for number in [known for known in self._cached_results if known <= n]:
+            del self._cached_results[number]
 
-    # -------------------------------------------------------------------------- sending
-
-    def queue(self, answer: Answer, size: int = 64) -> None:
+    def enqueue(self, response: Response, size: int = 64) -> None:
         """Let an answer wait for the end of the loop's turn. `size`: roughly its bytes."""
-        self._out.append((answer, size))
+        self._outbox.append((response, size))
         self.unsent_bytes += size
 
-    def next_message(self) -> list[Answer]:
+    def next_message(self) -> list[Response]:
         """Take the answers that go into the next message; empty: nothing waits."""
-        message: list[Answer] = []
+        message: list[Response] = []
         size = 0
-        while self._out and size < _MESSAGE_BYTES and len(message) < _MESSAGE_FRAMES:
-            answer, bytes_ = self._out[0]
-            if message and size + bytes_ > _MESSAGE_BYTES:
+        while self._outbox and size < _MESSAGE_BYTES and len(message) < _MESSAGE_FRAMES:
+            response, frame_size = self._outbox[0]
+            if message and size + frame_size > _MESSAGE_BYTES:
                 break
-            self._out.popleft()
-            size += bytes_
-            message.append(answer)
+            self._outbox.popleft()
+            size += frame_size
+            message.append(response)
         self.unsent_bytes -= size
-        if self._room is not None and not self.is_full:
-            self._room.set()
-            self._room = None
+        if self._writable is not None and not self.is_backpressured:
+            self._writable.set()
+            self._writable = None
         return message
 
-    def discard(self) -> None:
+    def clear_outbox(self) -> None:
         """Nobody is there to send to: the client asks again when it is back."""
-        self._out.clear()
+        self._outbox.clear()
         self.unsent_bytes = 0
-        if self._room is not None:
-            self._room.set()
-            self._room = None
+        if self._writable is not None:
+            self._writable.set()
+            self._writable = None
 
     @property
-    def waiting(self) -> int:
+    def unsent_frames(self) -> int:
         """How many answers are unsent."""
-        return len(self._out)
+        return len(self._outbox)
 
     @property
-    def is_full(self) -> bool:
+    def is_backpressured(self) -> bool:
         """Whether so much is unsent that nothing more is claimed."""
-        return self.unsent_bytes > UNSENT_BYTES or len(self._out) > UNSENT_COUNT
+        return self.unsent_bytes > BACKPRESSURE_BYTES or len(self._outbox) > BACKPRESSURE_FRAMES
 
-    async def room(self) -> None:
+    async def wait_writable(self) -> None:
         """Wait until the client has read some of what waits."""
-        while self.is_full and not self.ended:
-            if self._room is None:
-                self._room = asyncio.Event()
-            await self._room.wait()
+        while self.is_backpressured and not self.ended:
+            if self._writable is None:
+                self._writable = asyncio.Event()
+            await self._writable.wait()
 
     def end(self) -> None:
         """The session is over: cancel what it waits for, tell it nothing more."""
@@ -327,12 +325,12 @@ class Session:
         for task in self.tasks.values():
             task.cancel()
         self.tasks.clear()
-        for off in self.listening.values():
-            off()
-        self.listening.clear()
-        self.discard()
+        for unsubscribe in self.subscriptions.values():
+            unsubscribe()
+        self.subscriptions.clear()
+        self.clear_outbox()
 
 
-def _is_of(held: Held, token: Token | WireEnding | frames.Held) -> bool:
+def _matches(held: SessionLease, token: LeaseToken | WireDisposition | protocol.HeldLease) -> bool:
     lease = held.lease
     return lease.seq == token.seq and lease.group.id == token.group

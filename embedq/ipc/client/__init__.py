@@ -1,0 +1,1 @@
+"""The client side of IPC. Importing these modules does not load asyncio."""

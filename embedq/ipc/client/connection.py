@@ -1,0 +1,684 @@
+"""What a client has asked and not been told yet: request numbers, answers, what to repeat.
+
+Knows: which request an answer belongs to, what goes out next, what is asked of the next host.
+Does not know: sockets, threads that wait, what a request means.
+
+Used under the lock of its link.
+"""
+
+from __future__ import annotations
+
+import logging
+import os
+import queue
+import select
+import socket
+import threading
+import time
+from collections import deque
+from collections.abc import Callable
+from contextlib import suppress
+from typing import TYPE_CHECKING, Final
+
+from embedq.clock import Clock, SystemClock
+from embedq.errors import EmbedqError, ForkedBroker, HostGone, StoreClosed, StoreFailed
+from embedq.ipc import protocol
+from embedq.ipc.protocol import (
+    VERSIONS,
+    Hello,
+    ProtocolError,
+    Request,
+    Response,
+    error_from_wire,
+    no_host,
+)
+from embedq.ipc.rpc import OnProgress
+from embedq.ipc.runtime_dir import HostInfo
+from embedq.storage.fork import on_fork
+
+if TYPE_CHECKING:
+    from embedq.ipc.client.dealer import DealerSocket
+
+
+OnResponse = Callable[["PendingRequest"], object]
+
+#: Bytes of bodies that go into one message of the wire, as far as there is more than one.
+_MESSAGE_BYTES: Final = 1 << 20
+_MESSAGE_FRAMES: Final = 1_000
+_log = logging.getLogger("embedq.ipc")
+_HANDSHAKE_TIMEOUT_S: Final = 2.0
+_RECONNECT_INTERVAL_S: Final = 0.05
+#: Seconds between two ticks, unless the owner says more.
+TICK_S: Final = 1.0
+#: Seconds, and how often, for which a caller lets the link's thread send what it has asked.
+_YIELD_S: Final = 50e-6
+_MAX_YIELDS: Final = 10
+#: Unexpected exceptions, without a successful tick in between, after which the client fails.
+_MAX_ERRORS: Final = 5
+BuildRequest = Callable[[int, int], Request]
+
+
+class PendingRequest:
+    """One request on its way. `answered` is called once, with `answer` or `error` set.
+
+    `repeat`: whether it may be sent again to the next host if this one ends before it answers.
+    `cancelled`: whoever asked does not want to wait any longer.
+    """
+
+    __slots__ = (
+        "response",
+        "on_response",
+        "cancelled",
+        "error",
+        "frame",
+        "n",
+        "progress",
+        "idempotent",
+        "sent",
+    )
+
+    def __init__(
+        self,
+        n: int,
+        frame: Request,
+        on_response: OnResponse,
+        *,
+        idempotent: bool,
+        progress: OnProgress | None = None,
+    ) -> None:
+        self.n = n
+        self.frame = frame
+        self.on_response = on_response
+        self.idempotent = idempotent
+        self.progress = progress
+        self.response: Response | None = None
+        self.error: Exception | None = None
+        self.sent = False
+        self.cancelled = False
+
+    def __repr__(self) -> str:
+        """Show the number and the kind."""
+        return f"<Asked {self.n}: {type(self.frame).__name__}>"
+
+
+class RequestTable:
+    """The requests of one session, in the order of their numbers, and what is to be sent."""
+
+    __slots__ = ("_pending", "_last", "_resend_up_to", "outbox")
+
+    def __init__(self) -> None:
+        self._pending: dict[int, PendingRequest] = {}
+        self._last = 0
+        self._resend_up_to = 0
+        self.outbox: deque[Request] = deque()
+
+    def __len__(self) -> int:
+        """How many wait for their answer."""
+        return len(self._pending)
+
+    def next_number(self) -> int:
+        """Return the next request number."""
+        self._last += 1
+        return self._last
+
+    @property
+    def watermark(self) -> int:
+        """All answers up to this number have arrived: the host need not remember them.
+
+        Ask before `number`: that request has not been answered.
+        """
+        for n, pending in self._pending.items():
+            frame = pending.frame
+            # An idle consumer's claim can wait for days. Counting it would make the host store
+            # the result of every later request with each commit.
+            if not (
+                isinstance(frame, protocol.SettleAndClaim) and frame.most and frame.wait_ms != 0
+            ):
+                return n - 1
+        return self._last
+
+    def add(self, pending: PendingRequest) -> None:
+        """Enter a request, with the number that was given out last, and let it be sent."""
+        self._pending[pending.n] = pending
+        self.outbox.append(pending.frame)
+
+    def get(self, n: int) -> PendingRequest | None:
+        """Return a request that waits for its answer."""
+        return self._pending.get(n)
+
+    def pop(self, n: int) -> PendingRequest | None:
+        """Take out the request that is answered; None: nobody waits for it any more."""
+        return self._pending.pop(n, None)
+
+    def cancel(self, n: int) -> None:
+        """Let a request be answered with what there is, by this host or by the next."""
+        pending = self._pending.get(n)
+        if pending is not None:
+            pending.cancelled = True
+            self.outbox.append(protocol.Cancel(n))
+
+    def next_message(self) -> list[Request]:
+        """Take out what goes into one message of the wire."""
+        message: list[Request] = []
+        size = 0
+        while self.outbox and len(message) < _MESSAGE_FRAMES and size < _MESSAGE_BYTES:
+            frame = self.outbox.popleft()
+            message.append(frame)
+            size += _size_of(frame)
+            pending = self._pending.get(getattr(frame, "n", 0))
+            if pending is not None:
+                pending.sent = True
+        return message
+
+    def pop_non_idempotent(self) -> list[PendingRequest]:
+        """Take out what the host may or may not have done, and what must not be asked twice."""
+        self.outbox.clear()  # what has no answer went with the host
+        unknown = [
+            pending
+            for pending in self._pending.values()
+            if pending.sent and not pending.idempotent
+        ]
+        for pending in unknown:
+            del self._pending[pending.n]
+        return unknown
+
+    def pop_sent(self) -> list[PendingRequest]:
+        """Take out what the host has been asked: one of these it may have misunderstood."""
+        self.outbox.clear()
+        sent = [pending for pending in self._pending.values() if pending.sent]
+        for pending in sent:
+            del self._pending[pending.n]
+        return sent
+
+    def begin_resend(self) -> None:
+        """There is a host: what is told from now on goes before what is repeated."""
+        self.outbox.clear()
+        self._resend_up_to = self._last
+
+    def resend(self) -> None:
+        """Let all that waits since before `restart` be sent to this host, in order."""
+        for pending in self._pending.values():
+            if pending.n > self._resend_up_to:
+                break
+            self.outbox.append(pending.frame)
+            if pending.cancelled:
+                self.outbox.append(protocol.Cancel(pending.n))
+
+    def pop_all(self) -> list[PendingRequest]:
+        """Take out everything: nobody will answer any more."""
+        self.outbox.clear()
+        everything = list(self._pending.values())
+        self._pending.clear()
+        return everything
+
+
+def result_of(pending: PendingRequest) -> Response:
+    """Return the answer to a request. Raises what it failed with."""
+    if pending.error is not None:
+        raise pending.error
+    response = pending.response
+    assert response is not None  # noqa: S101 - one of the two is set
+    if isinstance(response, protocol.ErrorResponse):
+        raise error_from_wire(response)
+    return response
+
+
+def _size_of(frame: Request) -> int:
+    if isinstance(frame, protocol.Put):
+        return sum(map(len, frame.bodies))
+    if isinstance(frame, protocol.PutRows):
+        return sum(len(row.body) for row in frame.rows)
+    return 64
+
+
+class WakeupSocket:
+    """Wakes one thread. `end`: what it waits for, beside whatever else."""
+
+    def __init__(self) -> None:
+        self.signalled = False
+        self._writer, self.reader = socket.socketpair()
+        for each in (self._writer, self.reader):
+            each.setblocking(False)
+
+    def notify(self) -> None:
+        """Wake the thread. From any thread."""
+        if not self.signalled:
+            self.signalled = True
+            self.send()
+
+    def send(self) -> None:
+        """Send the byte."""
+        with suppress(OSError):  # it has enough to read, or has just ended
+            self._writer.send(b"\0")
+
+    def wait(self, seconds: float) -> None:
+        """Wait to be woken, and be ready to be woken again."""
+        poller = select.poll()  # select.select() rejects descriptors above 1023
+        poller.register(self.reader, select.POLLIN)
+        poller.poll(seconds * 1000)
+        self.clear()
+
+    def clear(self) -> None:
+        """Take what has come: the next one who gives a nudge sends a byte again."""
+        with suppress(BlockingIOError):
+            self.reader.recv(4096)
+        # Last: who finds it set before is not waited for, but has put down what it wants sent.
+        self.signalled = False
+
+    @property
+    def closed(self) -> bool:
+        """Whether it wakes nobody any more."""
+        return self._writer.fileno() == -1
+
+    def close(self) -> None:
+        """Close both ends."""
+        self._writer.close()
+        self.reader.close()
+
+
+class Connection:
+    """One session with whoever is the host. Safe to use from any thread.
+
+    `find`: where the host is, None if there is none now. `hello`: what to say beside the session
+    and the versions. `patience_s`: how long requests wait for a host before they fail with
+    NoHost; None: for ever. `on_welcome(welcome)`, `on_told(answer)` (Told, Lost, Leaving),
+    `on_lost()`, `on_tick()` (now and then; returns in how many seconds again) and `on_missing()`
+    (again and again while there is no host) run on the thread of the link, and must not wait.
+    """
+
+    def __init__(
+        self,
+        find: Callable[[], HostInfo | None],
+        hello: Callable[[], Hello],
+        *,
+        host_timeout: float | None = 5.0,
+        max_bytes: int = 64 << 20,
+        clock: Clock | None = None,
+        on_welcome: Callable[[protocol.Welcome], object] = lambda _: None,
+        on_push: Callable[[Response], object] = lambda _: None,
+        on_lost: Callable[[], object] = lambda: None,
+        on_tick: Callable[[], float] = lambda: TICK_S,
+        on_missing: Callable[[], object] = lambda: None,
+        on_failure: Callable[[StoreFailed], object] = lambda _: None,
+    ) -> None:
+        self._find = find
+        self._hello = hello
+        self._host_timeout = host_timeout
+        self._max_bytes = max_bytes
+        self._monotonic = (clock or SystemClock()).monotonic
+        self._on_welcome = on_welcome
+        self._on_push = on_push
+        self._on_lost = on_lost
+        self._on_tick = on_tick
+        self._on_missing = on_missing
+        self._on_failure = on_failure
+        self._errors = 0
+        self._lock = threading.Lock()
+        self._requests = RequestTable()
+        self._closing = False
+        self._fatal_error: Exception | None = None
+        #: Why a host on another machine does not serve this process.
+        self._diagnosis = ""
+        self._pid = os.getpid()
+        self._wakeup = WakeupSocket()
+        self.welcome: protocol.Welcome | None = None
+        self._connected = threading.Event()
+        self._thread = threading.Thread(target=self._run, name="embedq-link", daemon=True)
+        on_fork(self)
+
+    def start(self, timeout: float | None = None) -> protocol.Welcome:
+        """Connect and return the host's welcome. Raises NoHost, or why the host refused."""
+        self.start_background()
+        self._connected.wait(timeout)
+        if self._fatal_error is not None:
+            raise self._fatal_error
+        if (welcome := self.welcome) is None:  # one look: the host may be gone before a second
+            raise no_host(self._diagnosis, ", or it has not answered in time")
+        return welcome
+
+    def start_background(self) -> None:
+        """Look for a host, in the background. What is asked meanwhile waits for one."""
+        self._thread.start()
+
+    @property
+    def closed(self) -> bool:
+        """Whether it has been closed, or was refused."""
+        return self._closing
+
+    def request(
+        self, build: BuildRequest, *, idempotent: bool = True, progress: OnProgress | None = None
+    ) -> Response:
+        """Send a request and wait for its answer; see `send`. Raises what the host raised.
+
+        `progress` is called here, on the caller's thread; what it raises ends the waiting.
+        """
+        if progress is not None:
+            return self._request_with_progress(build, progress, idempotent=idempotent)
+        done = threading.Lock()
+        done.acquire()
+        pending = self.send(build, lambda _: done.release(), idempotent=idempotent)
+        done.acquire()
+        return result_of(pending)
+
+    def _request_with_progress(
+        self, build: BuildRequest, progress: OnProgress, *, idempotent: bool
+    ) -> Response:
+        steps: queue.SimpleQueue[tuple[int, int] | None] = queue.SimpleQueue()
+
+        def step(done: int, total: int) -> None:
+            steps.put((done, total))
+
+        pending = self.send(build, lambda _: steps.put(None), idempotent=idempotent, progress=step)
+        while (update := steps.get()) is not None:
+            progress(*update)
+        return result_of(pending)
+
+    def send(
+        self,
+        build: BuildRequest,
+        on_response: OnResponse,
+        *,
+        idempotent: bool = True,
+        progress: OnProgress | None = None,
+        on_created: Callable[[PendingRequest], object] = lambda _: None,
+    ) -> PendingRequest:
+        """Send what `make(n, seen)` returns; `answered(asked)` is called on the link's thread.
+
+        `repeat`: it may be sent to the next host, too, if this one ends before it answers.
+        `note(asked)` is called before it can be sent: for those who may be interrupted here.
+        """
+        with self._lock:
+            self._check_open()
+            requests = self._requests
+            seen = requests.watermark
+            n = requests.next_number()
+            pending = PendingRequest(
+                n, build(n, seen), on_response, idempotent=idempotent, progress=progress
+            )
+            on_created(pending)
+            requests.add(pending)
+        self._wakeup.notify()
+        return pending
+
+    def wait_until_sent(self, pending: PendingRequest) -> None:
+        """Return once a request is on its way, or after a moment: for callers who compute on.
+
+        They would keep the interpreter from the link's thread for as long as a switch takes.
+        """
+        for _ in range(_MAX_YIELDS):
+            if pending.sent or self.welcome is None:
+                return
+            time.sleep(_YIELD_S)
+
+    def cancel(self, n: int) -> None:
+        """Let a request be answered with what there is: nobody waits any longer."""
+        with self._lock:
+            self._requests.cancel(n)
+        self._wakeup.notify()
+
+    def replace_callback(self, pending: PendingRequest, on_response: OnResponse) -> bool:
+        """Let somebody else have the answer: nobody waits for it any more. False: it has come."""
+        with self._lock:
+            pending.on_response = on_response
+            is_pending = self._requests.get(pending.n) is pending
+        if not is_pending:
+            on_response(pending)
+        return is_pending
+
+    def notify(self, frame: Request) -> None:
+        """Send something that has no answer. What is lost with a host is not repeated."""
+        with self._lock:
+            self._check_open()
+            self._requests.outbox.append(frame)
+        self._wakeup.notify()
+
+    def _check_open(self) -> None:
+        if os.getpid() != self._pid:
+            raise ForkedBroker("this connection belongs to the parent process")
+        if self._closing:
+            raise self._fatal_error or StoreClosed("the connection to the host is closed")
+
+    def _run(self) -> None:
+        try:
+            connected_at = self._monotonic()
+            while not self._closing:
+                try:
+                    if self._connect_once():
+                        connected_at = self._monotonic()
+                except Exception:
+                    self._errors += 1
+                    if self._errors >= _MAX_ERRORS:
+                        raise
+                    _log.exception("unexpected error in the connection to the host; reconnecting")
+                    self._handle_disconnect()
+                    connected_at = self._monotonic()
+                self._wait_before_reconnect(connected_at)
+        except BaseException as error:  # noqa: BLE001  # reported to every caller
+            self.abort(self._thread.name, error)
+        finally:
+            self._shut_down()
+
+    def _connect_once(self) -> bool:
+        """Connect and run until the connection ends. Return whether a host accepted it."""
+        from embedq.ipc.client.dealer import DealerSocket  # noqa: PLC0415  # zmq takes 30 ms to import
+
+        host = self._find_host()
+        if host is None:
+            self._on_missing()
+            return False
+        with DealerSocket(
+            host.endpoint, self._max_bytes, self._wakeup.reader, host.keys
+        ) as dealer:
+            accepted = self._run_session(dealer)
+            self._diagnosis = dealer.diagnosis
+            if dealer.refusal is not None:
+                self._fatal_error, self._closing = dealer.refusal, True
+        return accepted
+
+    def abort(self, component: str, error: BaseException) -> None:
+        """Disconnect because a thread failed. Pending and later requests raise StoreFailed."""
+        _log.error("%s failed", component, exc_info=error)
+        failure = StoreFailed(
+            f"the broker stopped because {component} failed: {error!r}",
+            hint="confirmed messages are safe; restart the broker",
+        )
+        failure.__cause__ = error
+        with self._lock:
+            if self._closing:
+                return
+            self._fatal_error, self._closing = failure, True
+        self._on_failure(failure)
+        self._wakeup.send()
+
+    def _run_session(self, dealer: DealerSocket) -> bool:
+        """Talk with a host until it is gone; False: nobody serves there, or something else."""
+        try:
+            if not self._handshake(dealer):
+                return False
+            self._serve(dealer)
+        except ProtocolError as invalid:
+            error = invalid  # `wrong` ends with this block
+            _log.warning("what answers for the host is not understood: %s", error)
+            self._handle_disconnect()
+            self._fail(self._requests.pop_sent, lambda _: error)
+            return False
+        return True
+
+    def _find_host(self) -> HostInfo | None:
+        try:
+            return self._find()
+        except (OSError, EmbedqError):
+            _log.debug("looking for the host failed", exc_info=True)
+            return None
+
+    def _wait_before_reconnect(self, connected_at: float) -> None:
+        """Wait a moment before the next look for a host; after too many of them give up."""
+        if self._closing:
+            return
+        timeout = self._host_timeout
+        if timeout is not None and self._monotonic() - connected_at > timeout:
+            self._fail_all(no_host(self._diagnosis))
+        self._wakeup.wait(_RECONNECT_INTERVAL_S)
+
+    def _handshake(self, dealer: DealerSocket) -> bool:
+        """Say hello and wait for the welcome; False: nobody serves there."""
+        dealer.send(protocol.encode([self._hello()]))
+        deadline = self._monotonic() + _HANDSHAKE_TIMEOUT_S
+        while not self._closing and not dealer.disconnected:
+            remaining = deadline - self._monotonic()
+            if remaining <= 0:
+                return False
+            if dealer.poll(min(remaining, 0.1)):
+                self._wakeup.clear()
+            for data in dealer.receive_all():
+                first, *rest = protocol.decode_responses(data)
+                if isinstance(first, protocol.Refused):
+                    self._handle_refusal(first)
+                    return False
+                if isinstance(first, protocol.Welcome):
+                    self._handle_welcome(first)
+                    for response in rest:
+                        self._dispatch(response)
+                    return True
+        return False
+
+    def _handle_refusal(self, response: protocol.Refused) -> None:
+        versions = f"this process speaks {list(VERSIONS)}, the host {response.versions}: "
+        hint = versions + "run neighbouring releases of embedq" if response.versions else None
+        self._fatal_error = error_from_wire(
+            protocol.ErrorResponse(0, response.code, response.message, hint)
+        )
+        self._closing = True
+
+    def _handle_welcome(self, welcome: protocol.Welcome) -> None:
+        with self._lock:
+            self._requests.begin_resend()
+        self.welcome = welcome
+        self._on_welcome(welcome)
+        with self._lock:
+            self._requests.resend()
+        self._connected.set()
+
+    def _serve(self, dealer: DealerSocket) -> None:
+        """Pass messages to and fro until the host is gone."""
+        interval = TICK_S
+        tick_at = self._monotonic() + interval
+        self._flush(dealer)
+        while not self._closing and not dealer.disconnected:
+            if dealer.poll(interval, to_send=bool(self._requests.outbox)):
+                self._wakeup.clear()
+            if self._monotonic() >= tick_at:
+                self._wakeup.signalled = False  # whoever set it may have been interrupted there
+                interval = self._on_tick()
+                self._errors = 0
+                tick_at = self._monotonic() + interval
+            for data in dealer.receive_all():
+                for response in protocol.decode_responses(data):
+                    if not isinstance(response, protocol.Refused):
+                        self._dispatch(response)
+                    elif response.code == ProtocolError.code:
+                        raise ProtocolError(response.message)
+                    else:
+                        dealer.disconnected = True  # the host dropped the session; open a new one
+            self._flush(dealer)
+        if self._closing:
+            self._send_bye(dealer)
+        else:
+            self._handle_disconnect()
+
+    def _flush(self, dealer: DealerSocket) -> None:
+        while dealer.can_send and self._requests.outbox:
+            with self._lock:
+                message = self._requests.next_message()
+            dealer.send(protocol.encode_valid(message, self._fail_unencodable))
+
+    def _fail_unencodable(self, frame: Request, error: Exception) -> None:
+        def remove() -> list[PendingRequest]:
+            pending = self._requests.pop(getattr(frame, "n", 0))
+            return [] if pending is None else [pending]
+
+        self._fail(remove, lambda _: error)
+
+    def _dispatch(self, response: Response) -> None:
+        n = getattr(response, "n", None)
+        if n is None:
+            self._on_push(response)
+            return
+        if isinstance(response, protocol.CallProgress):
+            pending = self._requests.get(n)
+            if pending is not None and pending.progress is not None:
+                pending.progress(response.done, response.total)
+            return
+        with self._lock:
+            pending = self._requests.pop(n)
+            if pending is None:
+                return
+            pending.response = response
+            on_response = pending.on_response
+        on_response(pending)
+
+    def _handle_disconnect(self) -> None:
+        self.welcome = None
+        self._on_lost()
+        self._fail(
+            self._requests.pop_non_idempotent,
+            lambda a: HostGone(f"the host ended before it answered {a}"),
+        )
+
+    def _fail_all(self, error: Exception) -> None:
+        self._fail(self._requests.pop_all, lambda _: error)
+
+    def _fail(
+        self,
+        remove: Callable[[], list[PendingRequest]],
+        error: Callable[[PendingRequest], Exception],
+    ) -> None:
+        with self._lock:
+            failed = [(pending, pending.on_response) for pending in remove()]
+            for pending, _ in failed:
+                pending.error = error(pending)
+        for pending, on_response in failed:
+            on_response(pending)
+
+    def close(self, timeout: float = 2.0) -> None:
+        """Leave in order: what is on its way out is sent, then the host is told. Not from a fork.
+
+        Requests that wait get StoreClosed.
+        """
+        if os.getpid() != self._pid or self._closing:
+            return
+        self._closing = True
+        self._wakeup.send()  # whatever is said to be on its way
+        if self._thread.ident is None:
+            self._shut_down()
+        elif self._thread is not threading.current_thread():
+            self._thread.join(timeout)
+
+    def _send_bye(self, dealer: DealerSocket) -> None:
+        self._flush(dealer)
+        with self._lock:
+            n = self._requests.next_number()
+        dealer.send(protocol.encode([protocol.Bye(n)]))
+        deadline = self._monotonic() + 1.0
+        while not dealer.disconnected and self._monotonic() < deadline:
+            if dealer.poll(0.1):
+                self._wakeup.clear()
+            for data in dealer.receive_all():
+                for response in protocol.decode_responses(data):
+                    if getattr(response, "n", None) == n:
+                        return
+                    self._dispatch(response)
+            self._flush(dealer)
+
+    def _shut_down(self) -> None:
+        self._closing = True
+        self.welcome = None
+        self._fail_all(self._fatal_error or StoreClosed("the broker has stopped meanwhile"))
+        self._connected.set()
+        self._wakeup.close()
+
+    def forked_in_child(self) -> None:
+        """Refuse everything in a child made by fork."""
+        self._lock = threading.Lock()
+        self._closing = True
+        self._fatal_error = ForkedBroker("this connection belongs to the parent process")

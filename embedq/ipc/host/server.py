@@ -1,0 +1,480 @@
+"""The socket of a host stays where others look for it, and is shut while nobody can be served.
+
+Knows: that its file may be removed, that libzmq ends the process where it cannot accept.
+Does not know: who is served, frames, sessions.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import logging
+import os
+import threading
+from collections.abc import Mapping
+from contextlib import suppress
+from functools import partial
+from pathlib import Path
+from typing import TYPE_CHECKING, Any, Final, NamedTuple
+
+import msgspec
+
+from embedq.broker.desk import Desk
+from embedq.errors import EmbedqError, StoreFailed
+from embedq.ipc import protocol, runtime_dir
+from embedq.ipc.host.requests import RequestHandler
+from embedq.ipc.host.session import MAX_UNSENT_BYTES, Session
+from embedq.ipc.host.session_manager import RECONNECT_GRACE_S, OnEmpty, SessionManager
+from embedq.ipc.liveness import is_bound_to
+from embedq.ipc.protocol import REQUIRED_DESCRIPTORS, ProtocolError, WorkerExit, error_to_wire
+from embedq.ipc.rpc import Handler, rpc_handlers
+from embedq.storage import descriptors
+from embedq.storage.fork import on_fork
+
+if TYPE_CHECKING:
+    from embedq.broker.leases import Lease
+    from embedq.ipc.host.router import RouterSocket, TcpConfig, TcpEndpoint
+
+
+_log = logging.getLogger("embedq.ipc")
+
+#: Seconds between two looks.
+_WATCHDOG_INTERVAL_S: Final = 0.25
+#: With fewer than these to spare nobody is let in: the application is to have them.
+_RESERVED_DESCRIPTORS: Final = 12
+#: Messages read in one turn of the loop: answers must leave between two.
+_MAX_READS: Final = 256
+_START_TIMEOUT_S: Final = 10.0
+_RETRY_S: Final = 0.05
+#: Characters of what a client calls itself.
+_MAX_NAME_LENGTH: Final = 200
+#: Frames kept for a client whose session is being opened.
+_MAX_EARLY_FRAMES: Final = 256
+
+
+class SocketWatchdog:
+    """Looks after one door, bound at a path, now and then. Lives on the loop."""
+
+    def __init__(self, router: RouterSocket, path: Path) -> None:
+        self._router = router
+        self._path = path
+        self._endpoint = runtime_dir.endpoint_of(path)
+        self._suspended = False
+        self._schedule()
+
+    def _schedule(self) -> None:
+        self._timer = asyncio.get_running_loop().call_later(_WATCHDOG_INTERVAL_S, self._check)
+
+    def stop(self) -> None:
+        """Look no more."""
+        self._timer.cancel()
+
+    def _check(self) -> None:
+        try:
+            if not descriptors.are_free(_RESERVED_DESCRIPTORS):
+                self._suspend()
+            elif self._suspended:
+                if descriptors.are_free(
+                    REQUIRED_DESCRIPTORS
+                ):  # more, or it would open and shut all the time
+                    self._rebind("descriptors are free again")
+            elif not self._path.exists():
+                self._rebind("it was removed while it was served")
+        except (OSError, EmbedqError) as error:
+            _log.warning("%s cannot be made anew: %s", self._path, error)
+        self._schedule()
+
+    def _suspend(self) -> None:
+        """Let nobody in. Connections that are there stay."""
+        if not self._suspended:
+            self._suspended = True
+            _log.warning(
+                "%s lets no other process in: fewer than %d file descriptors are free; %s",
+                self._path,
+                _RESERVED_DESCRIPTORS,
+                descriptors.HINT,
+            )
+            self._router.unbind(self._endpoint)
+            runtime_dir.remove(self._path)
+
+    def _rebind(self, reason: str) -> None:
+        _log.warning("%s is made anew: %s", self._path, reason)
+        runtime_dir.create_runtime_dir(self._path.parent)
+        self._router.rebind(self._endpoint)
+        self._suspended = False
+
+
+class ServerStats(NamedTuple):
+    """What a server has seen. `sessions` and `connections` are those of now."""
+
+    sessions: int
+    connections: int
+    messages: int
+    frames: int
+    refused: int
+
+
+class Server:
+    """Serves the desk of a host to the other processes of this machine and user.
+
+    `path`: the database, beside which the socket is. `verbs`: the calls that clients may make.
+    `listening`: where clients on other machines are served, too; None: nowhere. `on_empty`, called
+    on the loop: the last session has ended; True: its client left in order, and waits for that.
+    """
+
+    def __init__(
+        self,
+        engine: Desk,
+        path: str | os.PathLike[str],
+        *,
+        handlers: Mapping[str, Handler] | None = None,
+        grace_s: float = RECONNECT_GRACE_S,
+        tcp: TcpConfig | None = None,
+        on_empty: OnEmpty = lambda _: None,
+        verbs: Mapping[str, Handler] | None = None,  # TEMP-ALIAS
+        listening: TcpConfig | None = None,  # TEMP-ALIAS
+    ) -> None:
+        tcp = tcp or listening  # TEMP-ALIAS
+        handlers = handlers or verbs  # TEMP-ALIAS
+        self._engine = engine
+        self._folder = runtime_dir.resolve_runtime_dir(path)
+        self._handlers = rpc_handlers(engine.office) if handlers is None else handlers
+        self._grace_s = grace_s
+        self._socket_path = runtime_dir.socket_path(self._folder, engine.store.epoch)
+        self.endpoint = runtime_dir.endpoint_of(self._socket_path)
+        self._tcp_config = tcp
+        self._on_empty = on_empty
+        self._tcp: TcpEndpoint | None = None
+        self._watchdog: SocketWatchdog | None = None
+        self._routers: dict[bytes, RouterSocket] = {}
+        self._thread: threading.Thread | None = None
+        self._loop: asyncio.AbstractEventLoop | None = None
+        self._started = threading.Event()
+        self._failure: BaseException | None = None
+        self.surviving_leases: frozenset[Lease] = (
+            frozenset()
+        )  # what clients can show to the next host
+        self._pid = 0
+        self._listening_fds: list[int] = []
+        #: Bytes that may wait for a client that does not read, before it is dropped.
+        self.max_unsent_bytes = MAX_UNSENT_BYTES
+        self.messages = self.frames = 0
+        self._blocked: dict[Session, bytes] = {}
+        self._flushing: dict[Session, None] = {}
+        self._retrying = False
+
+    outlived = property(lambda s: s.surviving_leases)  # TEMP-ALIAS outlived -> surviving_leases
+
+    def start(self) -> None:
+        """Bind the socket and serve on a thread of its own; the lock file names the socket.
+
+        Raises InsecurePermissions, StoreFailed: then nobody is served.
+        """
+        runtime_dir.create_runtime_dir(self._folder)
+        self._pid = os.getpid()
+        self._thread = threading.Thread(target=self._run, name="embedq-ipc", daemon=True)
+        self._thread.start()
+        if not self._started.wait(_START_TIMEOUT_S):
+            raise StoreFailed(f"{self.endpoint}: the server did not start in {_START_TIMEOUT_S} s")
+        if self._failure is not None:
+            raise StoreFailed(
+                f"{self.endpoint}: the socket cannot be served: {self._failure}"
+            ) from self._failure
+        self._announce(self.endpoint)
+        on_fork(self)
+        try:
+            runtime_dir.remove_stale_files(self._folder, self._engine.store.epoch)
+        except (OSError, StoreFailed) as error:
+            _log.warning("what earlier hosts left in %s stays there: %s", self._folder, error)
+
+    def stop(self, reason: str = "") -> None:
+        """Say goodbye to the clients and serve no more. Safe to call twice; nothing in a fork."""
+        thread, loop = self._thread, self._loop
+        if thread is None or self._pid != os.getpid():
+            return
+        self._thread = None
+        self._announce("")
+        if loop is not None:
+            with suppress(RuntimeError):  # it has ended by itself
+                loop.call_soon_threadsafe(self._shut_down, reason)
+        thread.join()
+        runtime_dir.remove(self._socket_path)
+
+    def forked_in_child(self) -> None:
+        """Let go of the parent's connections in a child: they must not outlive the parent."""
+        path = str(self._socket_path)
+        sessions = getattr(self, "_sessions", None)
+        fds = [] if sessions is None else sessions.connections.fds()
+        port = None if self._tcp is None else self._tcp.port
+        for fd in [*self._listening_fds, *fds]:
+            if is_bound_to(fd, path, port):
+                os.close(fd)
+
+    def _announce(self, endpoint: str) -> None:
+        announce = getattr(self._engine.store, "announce", None)
+        if announce is not None:  # a store in memory has no lock file
+            announce(endpoint)
+
+    def report(self, report: WorkerExit) -> None:
+        """Take in how a process ended that this process watched over. From any thread."""
+        loop = self._loop
+        if loop is not None:
+            with suppress(RuntimeError):  # it serves no longer
+                loop.call_soon_threadsafe(self._sessions.on_worker_exit, report)
+
+    @property
+    def stats(self) -> ServerStats:
+        """What has happened so far. Roughly: other threads do not wait for the loop."""
+        if not self._started.is_set() or self._failure is not None:
+            return ServerStats(0, 0, 0, 0, 0)
+        sessions = self._sessions
+        unauthenticated = 0 if self._tcp is None else self._tcp.authenticator.refused
+        return ServerStats(
+            sessions=len(sessions.by_token),
+            connections=len(sessions.connections),
+            messages=self.messages,
+            frames=self.frames,
+            refused=sessions.refused + unauthenticated,
+        )
+
+    def _run(self) -> None:
+        try:
+            descriptors.check(REQUIRED_DESCRIPTORS)
+            with asyncio.Runner() as runner:  # first the loop: it may not be to be had
+                runner.run(self._serve())
+        except BaseException as error:  # noqa: BLE001  # told to who starts it
+            if not self._started.is_set():
+                self._failure = error
+            else:
+                self._engine.abort("embedq-ipc", error)
+                with suppress(StoreFailed):
+                    self._announce("")
+        finally:
+            self._started.set()
+
+    def _on_loop_error(self, loop: asyncio.AbstractEventLoop, context: dict[str, Any]) -> None:
+        """Stop the server, and with it the broker, when a callback raises.
+
+        The callback may have lost a request, a response, a timer or an edge-triggered wakeup,
+        so clients could otherwise wait forever.
+        """
+        if "handle" in context and "exception" in context and not self._stopped.done():
+            self._stopped.set_exception(context["exception"])
+        else:
+            loop.default_exception_handler(context)
+
+    async def _serve(self) -> None:
+        import zmq  # noqa: PLC0415  # 30 ms: only who serves pays for it, on this thread
+
+        self._stopped = asyncio.get_running_loop().create_future()
+        asyncio.get_running_loop().set_exception_handler(self._on_loop_error)
+        self._sessions = SessionManager(
+            self._engine,
+            send=self._send_one,
+            flush=self._flush_later,
+            folder=self._folder,
+            grace_s=self._grace_s,
+            on_empty=self._on_empty,
+        )
+        self._requests = RequestHandler(
+            self._engine,
+            self._handlers,
+            self._sessions.on_worker_exit,
+            self._flush_later,
+            self._sessions.close_session,
+        )
+        self._loop = asyncio.get_running_loop()  # last: from now on others call it
+        context = zmq.Context()
+        try:
+            self._bind(context)
+            self._sessions.recover()
+            self._started.set()
+            await self._stopped
+        finally:
+            if self._watchdog is not None:
+                self._watchdog.stop()
+            if self._tcp is not None:
+                self._tcp.close()
+            for router in self._routers.values():
+                router.close()
+            self._requests.close()
+            self.surviving_leases = self._sessions.close()
+            context.term()
+
+    def _bind(self, context: Any) -> None:  # noqa: ANN401  # of ZeroMQ, see `_serve`
+        from embedq.ipc.host.router import (
+            TcpEndpoint,  # noqa: PLC0415  # it loads ZeroMQ
+            local_router,  # noqa: PLC0415  # as above
+        )
+
+        limit = self._engine.limits.batch_bytes + protocol.OVERHEAD
+        router = local_router(context, limit)
+        self._routers[router.prefix] = router
+        router.open(self.endpoint, self._read, self._read_monitor)
+        self._watchdog = SocketWatchdog(router, self._socket_path)
+        if self._tcp_config is not None:
+            tcp = self._tcp = TcpEndpoint(context, limit, self._tcp_config, self._engine)
+            self._routers[tcp.router.prefix] = tcp.router
+            tcp.open(self._read, self._read_monitor)
+
+    def _shut_down(self, reason: str) -> None:
+        for session in list(self._sessions.by_token.values()):
+            if session.address is not None:
+                session.enqueue(protocol.Shutdown(reason))
+                self._flush(session)
+        if not self._stopped.done():
+            self._stopped.set_result(None)
+
+    def _read_monitor(self, router: RouterSocket) -> None:
+        connections = self._sessions.connections
+        for kind, fd in router.monitor_events():
+            disconnected = None
+            if kind == "listening":
+                self._listening_fds.append(fd)
+            elif kind == "accepted":
+                disconnected = connections.accepted(fd)
+            elif kind == "closed":
+                disconnected = connections.closed(fd)
+            elif self._tcp is not None:
+                self._tcp.on_handshake_failed(fd)
+            if disconnected is not None:
+                self._sessions.on_connection_closed(disconnected)
+
+    def _read(self, router: RouterSocket) -> None:
+        """Read what has come, as far as one turn of the loop goes."""
+        if self._stopped.done():
+            return
+        self._read_monitor(router)
+        for _ in range(_MAX_READS):
+            message = router.receive()
+            if message is None:
+                break
+            self.messages += 1
+            self._on_message(router, *message)
+        else:
+            router.schedule_read()
+        for session in list(self._blocked):
+            self._flush(session)
+
+    def _on_message(self, router: RouterSocket, address: bytes, parts: list[Any]) -> None:
+        sessions = self._sessions
+        session = sessions.by_address.get(address)
+        try:
+            requests = _decode(parts)
+        except ProtocolError as error:
+            self._reject(address, session, error.code, error.message)
+            return
+        self.frames += len(requests)
+        if session is not None:
+            self._handle(session, requests)
+        elif address in sessions.opening:
+            early = sessions.opening[address]
+            early += requests[: _MAX_EARLY_FRAMES - len(early)]
+        elif len(requests) == 1 and isinstance(requests[0], protocol.Hello):
+            try:
+                self._on_hello(router, address, parts[0], requests[0])
+            except Exception:  # noqa: BLE001  # the client times out and sends Hello again
+                _log.exception("cannot process the Hello frame of a client")
+        else:
+            self._reject(address, None, "no_session", "the first frame must be Hello")
+
+    def _on_hello(
+        self, router: RouterSocket, address: bytes, part: Any, hello: protocol.Hello
+    ) -> None:  # noqa: ANN401
+        from embedq.ipc.host.router import (
+            key_name,  # noqa: PLC0415  # it loads ZeroMQ
+            source_fd,  # noqa: PLC0415  # it loads ZeroMQ
+        )
+
+        self._read_monitor(router)
+        name = hello.name[:_MAX_NAME_LENGTH]
+        if self._tcp is not None and router is self._tcp.router:
+            # Its files are on another machine, and nothing here may be read because it says so.
+            hello = msgspec.structs.replace(hello, marks=None, name=f"{key_name(part)}/{name}")
+        elif name != hello.name:
+            hello = msgspec.structs.replace(hello, name=name)
+        self._sessions.on_hello(
+            address, source_fd(part), hello, lambda s: self._on_session_open(address, s)
+        )
+
+    def _on_session_open(self, address: bytes, session: Session) -> None:
+        early = self._sessions.opening.pop(address, [])
+        if early:
+            self._handle(session, early)
+
+    def _handle(self, session: Session, requests: list[protocol.AnyRequest]) -> None:
+        for request in requests:
+            if isinstance(request, protocol.Hello):
+                self._reject(session.address or b"", session, "protocol_error", "a second Hello")
+                return
+            self._requests.handle(session, request)
+
+    def _reject(self, address: bytes, session: Session | None, code: str, text: str) -> None:
+        if session is not None:
+            self._sessions.drop(session, code, text)
+        else:
+            self._sessions.opening.pop(address, None)
+            self._sessions.refuse(address, code, text)
+
+    def _flush_later(self, session: Session) -> None:
+        """Send what a session has to get once this turn of the loop is over."""
+        if not self._flushing:
+            asyncio.get_running_loop().call_soon(self._flush_all)
+        self._flushing[session] = None
+
+    def _flush_all(self) -> None:
+        sessions, self._flushing = self._flushing, {}
+        for session in sessions:
+            self._flush(session)
+        if self._sessions.by_token:
+            self._sessions.schedule_lease_check()
+
+    def _flush(self, session: Session) -> None:
+        """Send what a session has to get, as far as it takes it."""
+        data = self._blocked.pop(session, None)
+        while session.address is not None:
+            if data is None:
+                message = session.next_message()
+                if not message:
+                    return
+                data = protocol.encode_valid(message, partial(_fail_unencodable, session))
+            if not self._send(session.address, data):
+                self._blocked[session] = data
+                if session.unsent_bytes + len(data) > self.max_unsent_bytes:
+                    self._sessions.drop(session, "too_slow", "the client does not read")
+                self._retry_later()
+                return
+            data = None
+
+    def _send(self, address: bytes, data: bytes) -> bool:
+        """Send one message; False: the client does not take it now."""
+        return self._routers[address[:1]].send(address, data)
+
+    def _send_one(self, address: bytes, response: protocol.Response) -> None:
+        """Send an answer to somebody who has no session, if it takes it."""
+        self._send(address, protocol.encode([response]))
+
+    def _retry_later(self) -> None:
+        if not self._retrying:
+            self._retrying = True
+            asyncio.get_running_loop().call_later(_RETRY_S, self._retry)
+
+    def _retry(self) -> None:
+        self._retrying = False
+        for session in list(self._blocked):
+            if session.ended or session.address is None:
+                del self._blocked[session]
+            else:
+                self._flush(session)
+
+
+def _fail_unencodable(session: Session, frame: protocol.Response, error: Exception) -> None:
+    _log.error("cannot encode %s for %s: %s", type(frame).__name__, session, error)
+    n = getattr(frame, "n", None)
+    if n is not None:
+        session.enqueue(error_to_wire(n, error))
+
+
+def _decode(parts: list[Any]) -> list[protocol.AnyRequest]:
+    if len(parts) != 1:
+        raise ProtocolError(f"a message of {len(parts)} parts, not 1")
+    return protocol.decode_requests(parts[0].buffer)
