@@ -65,7 +65,7 @@ def test_what_ends_while_its_lease_gets_a_new_name_is_noted_under_that(
 def test_a_handler_that_lost_its_lease_notes_nothing_in_the_place_of_another(
     client: Client, ending: Ending
 ) -> None:
-    told = msgspec.structs.replace(wire_lease(NEW, 2), mark=client.lease.mark)
+    told = msgspec.structs.replace(wire_lease(NEW, 2), mark=client.lease.slot)
     (other,) = client.held_leases.add(queue().groups[0], [told], 0.0)
     client.started(other)
     client.ended([(client.lease, ending)])
