@@ -17,7 +17,7 @@ from embedq.storage.writer import Task
 
 
 class SettleTask(Task):
-    """End leases of one group that still count; the others are left in `stale`."""
+    """Base class for tasks that end leases of one group. Stale leases are listed in `stale`."""
 
     __slots__ = ("_engine", "_group", "_leases", "_valid", "stale")
 
@@ -25,20 +25,20 @@ class SettleTask(Task):
         super().__init__(16 * len(leases))
         self._engine = engine
         self._group = group
-        # A lease named twice is settled, and counted, once.
+        # Remove duplicates so that each lease is counted once.
         self._leases = leases if len(leases) == 1 else list(dict.fromkeys(leases))
         self._valid: list[Lease] = []
         self.stale: list[Lease] = []
 
     def prepare(self) -> Sequence[Op]:
-        """Take every lease out of the table: a stale one changes nothing (P6).
+        """Remove the valid leases from the group and ignore the stale ones (P6).
 
-        So of two settlements that meet in one commit the second finds its lease stale.
+        If two tasks in one commit settle the same lease, the second finds it stale.
         """
         table = self._group.leases
         leases = self._leases
         self._valid = [lease for lease in leases if table.get(lease.seq) is lease]
-        self.stale = []  # an earlier try, whose commit failed, may have found others
+        self.stale = []  # `prepare` runs again after a failed commit
         if len(self._valid) != len(leases):
             self.stale = [lease for lease in leases if table.get(lease.seq) is not lease]
         for lease in self._valid:
@@ -46,28 +46,28 @@ class SettleTask(Task):
         return self.ops() if self._valid else ()
 
     def undo(self) -> None:
-        """Put the leases back: they still count."""
+        """Restore the leases."""
         for lease in self._valid:
             self._group.add_lease(lease)
 
     def ops(self) -> Sequence[Op]:
-        """Return what to commit for the valid leases."""
+        """Return the operations for the valid leases."""
         raise NotImplementedError
 
 
 class AckTask(SettleTask):
-    """The messages are done."""
+    """Acknowledge deliveries."""
 
     __slots__ = ("_op",)
 
     def ops(self) -> Sequence[Op]:
-        """Return one Ack."""
+        """Return one operation for all leases."""
         seqs = [lease.seq for lease in self._valid]
         self._op = AckOp(self._group.id, self._engine.now_ms(), seqs)
         return (self._op,)
 
     def apply(self) -> None:
-        """End the leases, count, and let the next message of each key move."""
+        """Update the counts and unblock ordering keys and suspects."""
         if not self._valid:
             return
         group = self._group
@@ -80,11 +80,11 @@ class AckTask(SettleTask):
             if lease.key is not None:
                 advance_key(self._engine, group, lease.key, lease.seq)
         if group.index.suspects:
-            group.waiters.wake()  # one may have waited for the last of the others to end
+            group.waiters.wake()  # a suspect may be waiting for the last lease to end
 
 
 class RejectTask(SettleTask):
-    """Dead-letter messages now, whatever attempts are left."""
+    """Dead-letter messages regardless of their remaining attempts."""
 
     __slots__ = ("_detail", "_moved_by", "_ops", "_reason", "cause", "outcome")
 
@@ -99,7 +99,7 @@ class RejectTask(SettleTask):
     ) -> None:
         super().__init__(engine, group, leases)
         self._reason = reason
-        # Written by handlers and clients: any text may come, of any size.
+        # Handlers and clients may pass arbitrary text of any length.
         self._detail = truncate_text(safe_redactor(engine.redact)(detail))
         self._moved_by = truncate_text(moved_by)
         self.outcome = Outcome.FAILED
@@ -107,7 +107,7 @@ class RejectTask(SettleTask):
         self._ops: list[Bury] = []
 
     def ops(self) -> Sequence[Op]:
-        """Return a Bury for each."""
+        """Return one dead-letter operation per lease."""
         now = self._engine.now_ms()
         self._ops = [
             Bury(
@@ -125,7 +125,7 @@ class RejectTask(SettleTask):
         return self._ops
 
     def apply(self) -> None:
-        """End the leases and count the dead."""
+        """End the leases and record the dead letters."""
         if not self._valid:
             return
         for lease, op in zip(self._valid, self._ops, strict=True):
@@ -134,17 +134,17 @@ class RejectTask(SettleTask):
 
 
 class ReleaseTask(SettleTask):
-    """Give messages back as if they had never been delivered: no attempt is counted."""
+    """Requeue messages at their original positions without counting an attempt."""
 
     __slots__ = ()
 
     def ops(self) -> Sequence[Op]:
-        """Return one Release."""
+        """Return one operation for all leases."""
         deliveries = [(lease.seq, lease.attempt) for lease in self._valid]
         return (Release(self._group.id, deliveries),)
 
     def apply(self) -> None:
-        """Put them back, wake who waits, tell."""
+        """Requeue the messages, wake waiters and emit `released`."""
         if not self._valid:
             return
         group = self._group
@@ -159,7 +159,6 @@ class ReleaseTask(SettleTask):
         )
 
     def _requeue(self, lease: Lease) -> None:
-        """Put one back at its old place."""
         entry = lease.requeue_entry(lease.attempt - 1)
         if lease.is_suspect:
             self._group.index.suspect(lease.seq, entry)
@@ -168,16 +167,15 @@ class ReleaseTask(SettleTask):
 
 
 class ReleaseToTailTask(ReleaseTask):
-    """Give messages back behind all that wait now, in this order; no attempt is counted.
+    """Requeue messages at the tail, in order, without counting an attempt.
 
-    One with an ordering key keeps its place among its key, and one that was being delivered when
-    its host died waits for its turn to be tried alone.
+    Suspects and messages with an ordering key keep their positions.
     """
 
     __slots__ = ("_moved",)
 
     def ops(self) -> Sequence[Op]:
-        """Return one operation for each that moves, and one Release for the others."""
+        """Return one operation per moved message and one for those that keep their positions."""
         group, now = self._group, self._engine.now_ms()
         self._moved: dict[Lease, ToTail] = {}
         in_place: list[tuple[int, int]] = []
@@ -190,7 +188,6 @@ class ReleaseToTailTask(ReleaseTask):
         return [*self._moved.values(), *release]
 
     def _requeue(self, lease: Lease) -> None:
-        """Put one where it belongs."""
         op = self._moved.get(lease)
         if op is None:
             super()._requeue(lease)
@@ -199,12 +196,12 @@ class ReleaseToTailTask(ReleaseTask):
 
 
 class DropLeasesTask(ReleaseTask):
-    """End deliveries of messages that left the store meanwhile."""
+    """End the leases of messages that were deleted before they could be delivered."""
 
     __slots__ = ()
 
     def apply(self) -> None:
-        """End the leases; nothing comes back, and the next message of each key may move."""
+        """End the leases and unblock their ordering keys."""
         for lease in self._valid:
             self._group.remove_lease(lease)
             if lease.key is not None:
@@ -212,12 +209,13 @@ class DropLeasesTask(ReleaseTask):
 
 
 def tail_op(group: GroupState, lease: Lease, now: int) -> ToTail:
+    """Return the operation that moves a leased message to the tail of its priority."""
     priority = 0 if lease.entry is None else lease.entry.priority
     return ToTail(group.id, lease.seq, lease.attempt, priority, now)
 
 
 def requeue_at_tail(group: GroupState, lease: Lease, op: ToTail, attempt: int) -> None:
-    """Make a message ready at the place it got; at its old one if the store did not know of it."""
+    """Requeue a message at the place that `op` assigned, or else at its original position."""
     entry = lease.requeue_entry(attempt)
     if op.due is None:
         group.index.requeue(lease.seq, entry)

@@ -44,21 +44,21 @@ from embedq.storage.tail import SetExpiry
 
 F = TypeVar("F", bound=Callable[..., Any])
 T = TypeVar("T")
-#: Bytes of a column in one answer: the host holds a few of these at a time.
+#: Maximum bytes per column in a `feed_part` response. The host holds a few responses at once.
 PART_BYTES: Final = 4 << 20
-#: Rows of one answer, whatever is asked for.
+#: Maximum rows in a `feed_part` response.
 PART_ROWS: Final = 65_536
 
 
 class GroupInfo(msgspec.Struct, frozen=True):
-    """A consumer group, by name and number."""
+    """The id and name of a consumer group."""
 
     id: int
     name: str
 
 
 class QueueInfo(msgspec.Struct, frozen=True):
-    """A queue: its number, its stored settings, whether it is paused, its groups."""
+    """A snapshot of a queue's settings and groups."""
 
     id: int
     name: str
@@ -68,23 +68,23 @@ class QueueInfo(msgspec.Struct, frozen=True):
 
 
 def non_idempotent(method: F) -> F:
-    """Mark a call that must not be repeated when its answer was lost with the host."""
+    """Mark an RPC method that clients must not retry if its response is lost in a failover."""
     method.__dict__["non_idempotent"] = True
     return method
 
 
 def serialized(method: F) -> F:
-    """Mark a call of which a host does one at a time, whoever asks.
+    """Mark an RPC method of which the host runs only one call at a time.
 
-    All connections of a process share SQLite's account of memory: two that build long values at
-    once wait for it at each row, and take more CPU and no less time than one after the other.
+    SQLite connections in one process share an allocator mutex. Concurrent queries that build large
+    values contend for it on every row, using more CPU without finishing sooner.
     """
     method.__dict__["serialized"] = True
     return method
 
 
 class Admin:
-    """What a host answers by name. Raises QueueNotFound and GroupNotFound for wrong names."""
+    """Administrative operations. Unknown names raise QueueNotFound or GroupNotFound."""
 
     def __init__(self, engine: Core) -> None:
         self._engine = engine
@@ -95,14 +95,14 @@ class Admin:
     def _group(self, queue: str, name: str) -> GroupState:
         return get_group(self._queue(queue), name)
 
-    # ------------------------------------------------------------------ queues and groups
+    # Queues and groups
 
     def declare(self, queue: str, changes: dict[str, Any]) -> QueueInfo:
-        """Create a queue, or change those of its settings that are named (QueuePolicy)."""
+        """Create a queue if necessary and update the given `QueuePolicy` fields."""
         return _queue_info(declare_queue(self._engine, queue, changes))
 
     def info(self, queue: str) -> QueueInfo:
-        """Return a queue that exists."""
+        """Return the settings and groups of an existing queue."""
         return _queue_info(self._queue(queue))
 
     def queues(self) -> list[str]:
@@ -110,134 +110,135 @@ class Admin:
         return list(self._engine.queues)
 
     def group(self, queue: str, name: str, start: str = "auto") -> GroupInfo:
-        """Return a group, creating it if need be; see Registry.group."""
+        """Return a consumer group, creating it if necessary. See `Engine.group`."""
         found = ensure_group(self._engine, self._queue(queue), name, start)
         return GroupInfo(found.id, found.name)
 
     def bound_attempts(self, queue: str, group: str, limit: int) -> None:
-        """Bound the attempts of messages of a group that do not say; 0 is endless."""
+        """Override the queue's default `max_attempts` for one group; 0 means unlimited."""
         self._group(queue, group).max_attempts_override = limit
 
     def pause(self, queue: str, *, paused: bool) -> None:
-        """Stop handing out messages, or go on."""
+        """Pause or resume deliveries from a queue."""
         pause_queue(self._engine, self._queue(queue), paused=paused)
 
     def remove_group(self, queue: str, group: str) -> None:
-        """Forget a group; messages that only it waited for leave."""
+        """Remove a group and delete the messages that only this group had not settled."""
         remove_group(self._engine, self._group(queue, group))
 
-    # ---------------------------------------------------------------------------- messages
+    # Messages
 
     def purge(self, queue: str, group: str | None = None, progress: Progress | None = None) -> int:
-        """Remove all messages of a queue, or settle all for one group; return how many."""
+        """Delete a queue's messages, or acknowledge them for one group; return their number."""
         if group is None:
             return purge_queue(self._engine, self._queue(queue), progress)
         return purge_group(self._engine, self._group(queue, group), progress)
 
     @non_idempotent
     def cancel(self, queue: str, seqs: list[int]) -> list[int]:
-        """Withdraw messages that wait; return those that were there and not leased."""
+        """Delete messages that are not leased and return the deleted seqs."""
         return cancel_messages(self._engine, self._queue(queue), seqs)
 
     def peek(self, queue: str, limit: int, after: int) -> list[Stored]:
-        """Return messages in seq order without touching them."""
+        """Return messages with seqs above `after`, in order, without leasing them."""
         return self._engine.store.range(self._queue(queue).id, after, limit)
 
     @non_idempotent
     def settle_by_id(
         self, queue: str, group: str, seq: int, how: str, reason: str = "", by: str = BY_ID
     ) -> None:
-        """Settle a message whoever holds it: "ack", "nack", "reject" or "release".
+        """Settle a message without its lease. See `Engine.settle_by_id`.
 
-        `by`: who rejects it, for the dead letter.
+        `how` is "ack", "nack", "reject" or "release". A rejection records `reason` and `by`.
         """
         settle_by_seq(
             self._engine, self._group(queue, group), seq, parse_disposition(how, reason, by)
         )
 
     def set_expiry(self, queue: str, seq: int, expires_at_ms: int | None) -> bool:
-        """Change when a message expires, None is never; return whether it was there."""
+        """Set a message's expiry time, or clear it with None. Returns whether it exists."""
         op = SetExpiry(self._queue(queue).id, seq, expires_at_ms)
         self._engine.writer.run(StoreOnlyTask(op))
         return op.found
 
-    # ------------------------------------------------------------------------------- stats
+    # Statistics
 
     def queue_stats(self, queue: str) -> QueueStats:
-        """Return the numbers of a queue."""
+        """Return the statistics for a queue."""
         return queue_stats(self._engine, self._queue(queue))
 
     def group_stats(self, queue: str, group: str) -> GroupStats:
-        """Return the numbers of a group."""
+        """Return the statistics for a group."""
         return group_stats(self._engine, self._group(queue, group))
 
     def stats(self, running: int = 0, stuck: int = 0) -> BrokerStats:
-        """Return the numbers of the host; the caller knows what runs in its process."""
+        """Return the host's statistics with the caller's `running` and `stuck` counts."""
         return broker_stats(self._engine, running=running, stuck=stuck)
 
-    # ------------------------------------------------------------------------ dead letters
+    # Dead letters
 
     def dead_count(self, queue: str) -> int:
-        """Return how many dead letters a queue has."""
+        """Return the number of dead letters in a queue."""
         return self._queue(queue).dead
 
     def dead_rows(self, queue: int, after: int, limit: int) -> list[DeadRow]:
-        """Return dead letters in the order of dying, with id > after. By the queue's number."""
+        """Return dead letters with ids above `after`, oldest first. `queue` is a queue id."""
         return self._engine.store.dead(queue, after, limit)
 
     def dead_letter(self, seq: int, group: int) -> DeadRow | None:
-        """Return one dead letter, by the number of its group."""
+        """Return the dead letter of a message, or None. `group` is a group id."""
         return self._engine.store.dead_letter(seq, group)
 
     @non_idempotent
     def redrive(
-        self, queue: str, which: DeadLetterFilter, by: str, progress: Progress | None = None
+        self, queue: str, selection: DeadLetterFilter, by: str, progress: Progress | None = None
     ) -> list[int]:
-        """Put dead letters again as new messages; return their seqs. See DeadLetters."""
-        return redrive_dead_letters(self._engine, self._queue(queue), which, by, progress)
+        """Redrive dead letters and return the new seqs. See `DeadLetters.redrive`."""
+        return redrive_dead_letters(self._engine, self._queue(queue), selection, by, progress)
 
     @non_idempotent
     def purge_dead(
-        self, queue: str, which: DeadLetterFilter, progress: Progress | None = None
+        self, queue: str, selection: DeadLetterFilter, progress: Progress | None = None
     ) -> int:
-        """Remove dead letters; return how many. See DeadLetters."""
-        return purge_dead_letters(self._engine, self._queue(queue), which, progress)
+        """Delete dead letters and return their number. See `DeadLetters.purge`."""
+        return purge_dead_letters(self._engine, self._queue(queue), selection, progress)
 
-    # ------------------------------------------------------------- batches of Spark: staging
+    # Two-phase writes; see the `staging` module
 
     def stage_put(self, queue: str, sink: str, token: str, number: int, chunk: bytes) -> None:
-        """Keep a chunk of messages (chunks.py) until its batch is published; see staging."""
+        """Stage a chunk of messages until its batch is published."""
         stage_put(self._engine, self._queue(queue), sink, token, number, chunk)
 
     def stage_publish(
         self, queue: str, sink: str, batch: int, parts: list[Part], older: str = "error"
     ) -> Published:
-        """Put what the tasks of a batch have staged, once; see staging."""
+        """Publish a staged batch exactly once."""
         return stage_publish(self._engine, self._queue(queue), sink, batch, parts, older)
 
     def put_through(self, queue: str, token: str, number: int, chunk: bytes) -> Published:
-        """Put a chunk of messages at once, once for each token and number; see staging."""
+        """Publish a chunk immediately, exactly once per token and number."""
         return put_through(self._engine, self._queue(queue), token, number, chunk)
 
     def newest_batch(self, queue: str, sink: str) -> int | None:
-        """Return the number of the newest batch that a sink has published, None: there is none."""
+        """Return the number of the sink's latest published batch, or None."""
         return newest_batch(self._engine, self._queue(queue), sink)
 
     def stage_abort(self, sink: str, tokens: list[str] | None = None) -> int:
-        """Remove what a sink has staged, or some of its tasks; return how many chunks."""
+        """Delete a sink's staged chunks, optionally only those of `tokens`; return the count."""
         return stage_abort(self._engine, sink, tokens)
 
     # Range scans and committed offsets
 
     def feed_survey(self, source: feed.Feed) -> feed.Survey:
-        """Return what a reader must know before it chooses what to read; see storage/feed.py."""
+        """Return the metadata that a reader needs to plan a range scan."""
         return _read(self._engine, lambda db: feed.survey(db, source))
 
     @serialized
     def feed_part(self, request: feed.Wanted, groups: list[int]) -> feed.Part:
-        """Return the next part of a feed. Raises MessagesGone.
+        """Return the next rows of a range scan.
 
-        `groups`: positions, by number, of which nothing after `request.after` may be missing.
+        Raises MessagesGone if one of the offset groups with the ids `groups` no longer holds all
+        messages after `request.after`.
         """
         bounded = msgspec.structs.replace(request, rows=min(max(request.rows, 1), PART_ROWS))
 
@@ -248,7 +249,7 @@ class Admin:
         return _read(self._engine, part)
 
     def feed_first_since(self, source: feed.Feed, owners: list[int], since_ms: int) -> int | None:
-        """Return the position of the first row put, closed or died at a time or later."""
+        """Return the position of the first row with a timestamp at or after `since_ms`."""
         return _read(
             self._engine, lambda db: feed.first_since(db, source, tuple(owners), since_ms)
         )
@@ -256,7 +257,7 @@ class Admin:
     def feed_nth_after(
         self, source: feed.Feed, owners: list[int], after: int, rows: int
     ) -> int | None:
-        """Return the position of the row that is `rows` further; None: there are not so many."""
+        """Return the position `rows` rows past `after`, or None if there are fewer rows."""
         return _read(
             self._engine, lambda db: feed.nth_after(db, source, tuple(owners), after, rows)
         )
@@ -264,19 +265,26 @@ class Admin:
     def feed_register(
         self, queue: str, group: str, start: str = "beginning", max_hold_s: float | None = None
     ) -> int:
-        """Return the number of a group that is a position, creating it if need be.
+        """Return the id of an offset group, creating it if necessary.
 
-        `start`: where a new one begins, "beginning" or "end". `max_hold_s`: how long a message is
-        held for it at most, in seconds since its put; None: for ever. The last call wins.
-        Raises QueueNotFound, InvalidName, InvalidOption where the group has consumers.
+        Args:
+            queue: The queue name.
+            group: The group name.
+            start: Where a new group starts: "beginning" or "end".
+            max_hold_s: How many seconds after its put a message is held for the group; None means
+                unlimited. Each call replaces the previous value.
+
+        Raises:
+            InvalidOption: The name belongs to a consumer group.
         """
         return register_offset_group(self._engine, queue, group, start, max_hold_s)
 
     def feed_commit(self, queue: str, group: str, seq: int) -> None:
-        """Move a position: everything up to `seq` has been read. An earlier one changes nothing.
+        """Commit that a reader has processed all messages up to `seq`. Offsets never decrease.
 
-        In parts; others are served between two. Raises QueueNotFound, GroupNotFound, MessagesGone
-        for a seq that this database has never given out, InvalidOption for a group of consumers.
+        Raises:
+            MessagesGone: This database has not assigned `seq` yet.
+            InvalidOption: The name belongs to a consumer group.
         """
         commit_offset(self._engine, queue, group, seq)
 
@@ -290,6 +298,8 @@ def _read(engine: Core, query: Callable[[Any], T]) -> T:
     read = getattr(engine.store, "read", None)
     if read is None:
         raise InvalidOption(
-            "a database in memory has no feeds", hint="open the Broker on a path", argument="path"
+            "an in-memory database does not support range scans",
+            hint="open the Broker on a path",
+            argument="path",
         )
     return cast("T", read(query))

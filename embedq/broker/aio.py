@@ -41,19 +41,19 @@ _PendingPut = tuple[bytes, "asyncio.Future[int]"]
 
 
 class LoopBridge:
-    """Brings answers to one loop: one wake-up for all that are answered together."""
+    """Resolves one event loop's futures from other threads, with one loop wakeup per batch."""
 
     __slots__ = ("__weakref__", "_lock", "_loop", "_pending", "_scheduled")
 
     def __init__(self, loop: asyncio.AbstractEventLoop) -> None:
-        # Weakly: `_bridges` keeps a bridge for as long as its loop is there, and no longer.
+        # A strong reference would keep the loop's entry in `_bridges` alive.
         self._loop = ref(loop)
         self._lock = threading.Lock()
         self._pending: deque[asyncio.Future[None]] = deque()
         self._scheduled = False
 
     def resolve(self, future: asyncio.Future[None]) -> None:
-        """Complete a future of the loop soon. Called from any thread; never fails."""
+        """Schedule a future to be resolved. Thread-safe; does nothing if the loop is closed."""
         self._pending.append(future)
         with self._lock:
             if self._scheduled:
@@ -65,10 +65,9 @@ class LoopBridge:
             except RuntimeError:
                 loop = None
             if loop is None:
-                # The loop is closed: whoever waited there is gone, too.
                 self._pending.clear()
                 return
-            self._scheduled = True  # last: interrupted before, the next answer schedules again
+            self._scheduled = True  # set last, so the next call reschedules after an interrupt
 
     def _complete(self) -> None:
         with self._lock:
@@ -94,9 +93,9 @@ def current_bridge() -> tuple[asyncio.AbstractEventLoop, LoopBridge]:
 
 
 async def commit(writer: Writer, task: Task) -> None:
-    """Commit a task; raises what the store raised. Cancelled, the task is committed all the same.
+    """Commit a task on the writer thread and raise its error, if any.
 
-    A cancelled caller gets its CancelledError at once, and cannot know the outcome (P10).
+    If the caller is cancelled, the task is still committed but its outcome is not reported (P10).
     """
     loop, bridge = current_bridge()
     future: asyncio.Future[None] = loop.create_future()
@@ -107,12 +106,11 @@ async def commit(writer: Writer, task: Task) -> None:
 
 
 async def _in_executor(function: Callable[..., T], *arguments: object) -> T:
-    """Call what reads or writes the file on another thread."""
     return await asyncio.get_running_loop().run_in_executor(None, function, *arguments)
 
 
 class LoopWaiter(Waiter):
-    """A coroutine that waits."""
+    """A waiter for a coroutine."""
 
     __slots__ = ("_bridge", "_future", "_loop")
 
@@ -122,28 +120,28 @@ class LoopWaiter(Waiter):
         self._future: asyncio.Future[None] = self._loop.create_future()
 
     @property
-    def is_abandoned(self) -> bool:  # type: ignore[override]  # it is read only
-        """Whether its loop was closed while it waited."""
+    def is_abandoned(self) -> bool:  # type: ignore[override]  # never assigned
+        """Whether the event loop was closed."""
         return self._loop.is_closed()
 
     def signal(self) -> None:
-        """Let `await_signal` return."""
+        """Wake the coroutine."""
         self._bridge.resolve(self._future)
 
     async def await_signal(self, timeout: float | None) -> bool:
-        """Wait to be woken; False: `timeout` seconds are over."""
+        """Wait until signalled; return False on timeout."""
         done, _ = await asyncio.wait([self._future], timeout=timeout)
         return bool(done)
 
     def rearm(self) -> None:
-        """Be ready for another wait. The lock is held, or the waiter is not enlisted."""
+        """Prepare for another wait. Requires the writer lock if the waiter is enqueued."""
         self._future = self._loop.create_future()
 
 
 async def _await_until(
     engine: Core, waiters: Waiters, waiter: LoopWaiter, deadline: float | None
 ) -> bool:
-    """Wait, enlisted in `waiters`, to be woken. False: the time is over."""
+    """Async variant of `claim.wait_until`."""
     try:
         remaining = None if deadline is None else max(0.0, deadline - engine.monotonic())
         if await waiter.await_signal(remaining):
@@ -271,7 +269,10 @@ async def aput_idempotent(
 
 
 class PutBatcher:
-    """The plain puts of coroutines, whatever loop they run on."""
+    """Combines the plain puts of one event loop iteration into a single task.
+
+    This is several times faster than one task per put.
+    """
 
     def __init__(self, engine: Core) -> None:
         self._engine = engine
@@ -280,7 +281,7 @@ class PutBatcher:
         )
 
     async def put(self, queue: QueueState, body: bytes, kind: int) -> int:
-        """Store a plain message; return its seq once it is durable. Raises what `put` raises."""
+        """Store a plain message and return its seq once it is durable."""
         engine = self._engine
         if len(body) > engine.limits.body_bytes:
             raise body_too_large(queue, len(body), engine.limits)
@@ -294,7 +295,7 @@ class PutBatcher:
 
 
 class _LoopPutBuffer:
-    """The plain puts of one loop's coroutines. Belongs to the loop's thread, does not keep it."""
+    """The pending puts of one event loop. Used only on its thread and does not keep it alive."""
 
     __slots__ = ("_bridge", "_engine", "_max_bytes", "_max_messages", "_waiting")
 
@@ -306,7 +307,7 @@ class _LoopPutBuffer:
         self._waiting: dict[tuple[QueueState, int], list[_PendingPut]] = {}
 
     def add(self, queue: QueueState, body: bytes, kind: int) -> asyncio.Future[int]:
-        """Take a message in; its seq comes once it is durable."""
+        """Buffer a message and return a future for its seq."""
         loop = asyncio.get_running_loop()
         future: asyncio.Future[int] = loop.create_future()
         waiting = self._waiting
@@ -320,7 +321,7 @@ class _LoopPutBuffer:
         return future
 
     def _flush(self) -> None:
-        """Hand over what this turn has brought."""
+        """Submit the buffered puts in batches that respect the limits."""
         waiting, self._waiting = self._waiting, {}
         for (queue, kind), puts in waiting.items():
             batch: list[_PendingPut] = []
@@ -354,7 +355,7 @@ class _LoopPutBuffer:
 def _resolve_puts(puts: list[_PendingPut], op: PutPlain, error: BaseException | None) -> None:
     for seq, (_, future) in enumerate(puts, op.first):
         if future.done():
-            continue  # its coroutine was cancelled; the message is stored all the same
+            continue  # the caller was cancelled, which does not cancel the put
         if error is None:
             future.set_result(seq)
         else:

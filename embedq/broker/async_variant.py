@@ -14,19 +14,19 @@ R = TypeVar("R")
 def async_variant(
     method: Callable[Concatenate[S, P], R],
 ) -> Callable[Concatenate[S, P], Coroutine[Any, Any, R]]:
-    """Return a method that does the same without blocking the loop.
+    """Return a coroutine method that runs `method` in a thread.
 
-    The work goes on to its end if the caller is cancelled.
+    The method runs to completion even if the caller is cancelled.
     """
 
     @wraps(method)
-    async def awaited(self: S, /, *args: P.args, **kwargs: P.kwargs) -> R:
-        import asyncio  # noqa: PLC0415  # loaded already, by those who use coroutines
+    async def wrapper(self: S, /, *args: P.args, **kwargs: P.kwargs) -> R:
+        import asyncio  # noqa: PLC0415  # lazy import
 
         return await asyncio.shield(asyncio.to_thread(method, self, *args, **kwargs))
 
     name = method.__name__
-    awaited.__name__ = f"a{name}"
-    awaited.__qualname__ = method.__qualname__.removesuffix(name) + f"a{name}"
-    awaited.__doc__ = f"Do the same as `{name}`, from a coroutine."
-    return awaited
+    wrapper.__name__ = f"a{name}"
+    wrapper.__qualname__ = method.__qualname__.removesuffix(name) + f"a{name}"
+    wrapper.__doc__ = f"Async variant of `{name}`."
+    return wrapper

@@ -20,97 +20,94 @@ from embedq.policy import QueuePolicy
 
 
 class QueueHandle(Protocol):
-    """A queue."""
+    """A queue. In a client, the values are a cached copy of the host's."""
 
     @property
     def id(self) -> int:
-        """Its number in the store."""
+        """The queue's id in the store."""
 
     @property
     def name(self) -> str:
-        """Its name."""
+        """The queue name."""
 
     @property
     def policy(self) -> QueuePolicy:
-        """Its settings, as they are known here."""
+        """The queue's settings."""
 
     @property
     def paused(self) -> bool:
-        """Whether nothing is delivered from it, as far as is known here."""
+        """Whether deliveries are paused."""
 
     @property
     def groups(self) -> Sequence[GroupHandle]:
-        """The groups that are known here."""
+        """The queue's groups."""
 
 
 class GroupHandle(Protocol):
-    """A consumer group. `limit`: attempts of a message that does not say, set by its consumer."""
+    """A consumer group."""
 
     max_attempts_override: int | None
 
     @property
     def id(self) -> int:
-        """Its number in the store."""
+        """The group's id in the store."""
 
     @property
     def name(self) -> str:
-        """Its name."""
+        """The group name."""
 
     @property
     def queue(self) -> QueueHandle:
-        """Its queue."""
+        """The group's queue."""
 
 
 class Backend(Protocol):
-    """A desk. Every method is safe to call from any thread; those for coroutines never block."""
+    """A local or remote engine. All methods are thread-safe; `Engine` documents the details."""
 
     redact: Callable[[str], str] | None
     monotonic: Callable[[], float]
 
     @property
     def listener_session(self) -> int:
-        """The session of deliveries to clients of listeners; 0 where the host is another process.
-
-        Claims name it; a host elsewhere is told by a word in the request.
-        """
+        """The `session` to pass when claiming for a listener client. Always 0 in a client."""
 
     @property
     def ids(self) -> MessageIds:
-        """Makes message ids of seqs, and the other way round."""
+        """The converter between seqs and message ids."""
 
     @property
     def limits(self) -> Limits:
-        """The bounds that hold."""
+        """The limits in effect."""
 
     @property
     def events(self) -> Events:
-        """The hub of events."""
+        """The event dispatcher."""
 
     @property
     def path(self) -> str:
-        """Where the database is."""
+        """The database path."""
 
     @property
     def admin(self) -> Admin:
-        """Everything but the handling of messages."""
+        """The administrative operations."""
 
     def now_ms(self) -> int:
-        """Return the host's wall clock in milliseconds."""
+        """Return the host's wall-clock time in milliseconds."""
 
     def declare(self, name: str, changes: Mapping[str, object]) -> Any:
-        """Create a queue, or change what is said about it."""
+        """Return a queue, creating it if necessary, and update the given policy fields."""
 
     def existing_queue(self, name: str) -> Any:
-        """Return a queue that exists. Raises QueueNotFound."""
+        """Return an existing queue, or raise QueueNotFound."""
 
     def group(self, queue: Any, name: str = ..., start: str = ...) -> Any:
-        """Return a group, creating it if need be."""
+        """Return a consumer group, creating it if necessary."""
 
     def existing_group(self, queue: Any, name: str) -> Any:
-        """Return a group that exists. Raises GroupNotFound."""
+        """Return an existing group, or raise GroupNotFound."""
 
     def set_max_attempts(self, group: Any, limit: int) -> None:
-        """Bound the attempts of messages of a group that do not say; 0 is endless."""
+        """Override the queue's default `max_attempts` for one group; 0 means unlimited."""
 
     def put(self, queue: Any, body: bytes, kind: int = ...) -> int:
         """Store a plain message; return its seq once it is durable."""
@@ -121,23 +118,23 @@ class Backend(Protocol):
     def put_drafts(
         self, queue: Any, drafts: Sequence[Draft], timeout: float | None = ...
     ) -> list[Receipt]:
-        """Store messages of any kind; wait up to `timeout` seconds for room."""
+        """Store messages with options, waiting up to `timeout` seconds for capacity."""
 
     def aput(self, queue: Any, body: bytes, kind: int = ...) -> Awaitable[int]:
-        """Do the same as `put`, from a coroutine."""
+        """Async variant of `put`."""
 
     async def aput_drafts(
         self, queue: Any, drafts: Sequence[Draft], timeout: float | None = ...
     ) -> list[Receipt]:
-        """Do the same as `put_drafts`, from a coroutine."""
+        """Async variant of `put_drafts`."""
 
     def wait_claim(self, group: Any, most: int = ..., timeout: float | None = ...) -> list[Lease]:
-        """Lease up to `limit` messages; wait for the first one."""
+        """Lease up to `most` messages, waiting up to `timeout` seconds for the first."""
 
     async def await_claim(
         self, group: Any, most: int = ..., timeout: float | None = ...
     ) -> list[Lease]:
-        """Do the same as `wait_claim`, from a coroutine."""
+        """Async variant of `wait_claim`."""
 
     def settle_and_claim(
         self,
@@ -149,7 +146,7 @@ class Backend(Protocol):
         waiter: Waiter | None = ...,
         auto_renew: bool = ...,
     ) -> ClaimResult:
-        """Settle deliveries and claim the next ones together."""
+        """Settle deliveries and claim the next messages in one commit."""
 
     async def asettle_and_claim(
         self,
@@ -161,34 +158,34 @@ class Backend(Protocol):
         session: int | None = ...,
         auto_renew: bool = ...,
     ) -> ClaimResult:
-        """Do the same as `settle_and_claim`, from a coroutine."""
+        """Async variant of `settle_and_claim`."""
 
     def settle(self, pairs: SettlePairs) -> list[Lease]:
-        """Settle deliveries; return those that no longer counted."""
+        """Settle deliveries and return the stale leases."""
 
     async def asettle(self, pairs: SettlePairs) -> list[Lease]:
-        """Do the same as `settle`, from a coroutine."""
+        """Async variant of `settle`."""
 
     def extend(self, lease: Lease, seconds: float) -> None:
-        """Let a lease end `seconds` from now. Raises StaleLease."""
+        """Move a lease's deadline to `seconds` from now. Raises StaleLease if it is stale."""
 
     def auto_renew(self, lease: Lease, alive: Callable[[], bool]) -> None:
-        """Renew a lease for as long as `alive()` says so."""
+        """Renew a lease at each deadline while `alive()` returns true."""
 
     def stop_auto_renew(self, lease: Lease) -> None:
-        """Renew a lease no more."""
+        """Stop renewing a lease."""
 
     def cancel_wait(self, *waiters: Waiter) -> None:
-        """Let waiters wait no more."""
+        """Cancel waiters, so that their current and future claims return immediately."""
 
     def record_crashes(self) -> None:
-        """Let a crash of this process be written down, where that is of use."""
+        """Enable the crash log for this process, if the backend supports one."""
 
     def abort(self, component: str, error: BaseException) -> None:
         """Fail the broker because the internal thread `component` cannot continue."""
 
     def announce(self) -> None:
-        """Tell that the desk is open."""
+        """Emit the startup events."""
 
     def close(self) -> None:
-        """Give back what is held and end. Safe to call twice."""
+        """Release all leases and close the backend. Idempotent."""

@@ -21,12 +21,12 @@ from embedq.storage.ops import Again, Bury, Op, Start
 from embedq.storage.rows import Stored
 from embedq.storage.writer import Task
 
-#: Bytes of a body from which on a queue's bodies are read outside the lock.
+#: After one body exceeds this size, the queue's bodies are read outside the writer lock.
 LARGE_BODY_BYTES = 64 * 1024
 
 
 class ClaimResult(NamedTuple):
-    """What an exchange got, and which of the leases it was to settle no longer counted."""
+    """The result of `settle_and_claim`: the new leases and the stale leases it did not settle."""
 
     leases: list[Lease]
     stale: list[Lease]
@@ -72,25 +72,25 @@ class ClaimTask(Task):
         self._lease_s = lease_s
         self._session = session
         self.leases: list[Lease] = []
-        #: Whether there was anything to do;
-        #: what to load: a priority, a timeline, None.
+        #: Whether to claim again at once if this claim yields no deliverable message.
         self.should_retry = False
+        #: The priority or timeline to load before claiming again.
         self.needs_refill: int | Timeline | None = None
-        #: Who waits if there is nothing. None: nobody, or somebody who has given up meanwhile.
+        #: Enqueued if nothing is ready. Cleared if the caller is interrupted.
         self.waiter = waiter
-        #: Whether nothing was ready and the waiter was enlisted.
+        #: Whether the waiter was enqueued.
         self.enqueued = False
 
     def prepare(self) -> Sequence[Op]:
-        """Take messages out of the ready index."""
+        """Take messages from the ready index."""
         group, engine = self._group, self._engine
         self._dead_letters: list[tuple[Bury, Entry]] = []
         self._others: list[tuple[int, Entry]] = []
         self._order: list[int] = []
-        self.leases = []  # of an earlier try, whose commit failed: they count for nobody
+        self.leases = []  # `prepare` runs again after a failed commit
         self.should_retry = False
         self._start = self.needs_refill = None
-        self._index_was_empty = False  # nothing is left in memory: what is there later, came later
+        self._index_was_empty = False
         if group.queue.paused:
             return ()
         now = engine.now_ms()
@@ -140,7 +140,7 @@ class ClaimTask(Task):
     def _drop_exhausted(
         self, others: list[tuple[int, Entry]], now: int
     ) -> list[tuple[int, Entry]]:
-        """Bury those whose attempts were used up by crashes; return the rest (P5)."""
+        """Dead-letter messages at their attempt or crash limit and return the others (P5)."""
         group = self._group
         policy = group.queue.policy
         rest = []
@@ -153,7 +153,7 @@ class ClaimTask(Task):
                 detail = f"{entry.attempt} attempts started, {entry.crashes} crashes"
                 if entry.crashed_epoch:
                     detail += (
-                        f"; the last: {host_crash_summary(self._engine, entry.crashed_epoch)}"
+                        f"; last crash: {host_crash_summary(self._engine, entry.crashed_epoch)}"
                     )
                 op = Bury(self._group.id, seq, now, reason, detail, "host", entry.open_outcome)
                 op.error = host_crash_error(self._engine, entry.crashed_epoch)
@@ -163,7 +163,7 @@ class ClaimTask(Task):
         return rest
 
     def _register(self, start: Start) -> None:
-        """Make the leases: from now on they count for the other tasks of the same commit."""
+        """Create the leases now, so that later tasks in the same commit see them."""
         group = self._group
         deadline = self._engine.monotonic() + self._lease_s
         counter = start.counter
@@ -179,13 +179,13 @@ class ClaimTask(Task):
         if self._order:
             by_seq = {lease.seq: lease for lease in leases}
             leases = [by_seq[seq] for seq in self._order if seq in by_seq]
-        self.leases = leases  # first: an interrupted caller gives back what it finds here
+        self.leases = leases  # set first, so that an interrupted caller can release them
         table = group.leases
         for lease in leases:
             table[lease.seq] = lease
 
     def apply(self) -> None:
-        """Watch the leases."""
+        """Track the lease deadlines, or enqueue the waiter if nothing was claimed."""
         group = self._group
         for op, entry in self._dead_letters:
             if entry.suspect:
@@ -193,7 +193,7 @@ class ClaimTask(Task):
             record_dead_letter(self._engine, group, op, entry.key)
         start = self._start
         if start is None:
-            waiter = self.waiter  # one look: `abandon` may clear it meanwhile, and then it leaves
+            waiter = self.waiter  # read once: `abandon_claim` clears it without the lock
             if self._became_ready():
                 self.should_retry = True
             elif waiter is not None and not self.should_retry and self.needs_refill is None:
@@ -205,7 +205,7 @@ class ClaimTask(Task):
     def _enqueue(self, waiter: Waiter) -> None:
         group = self._group
         if group not in group.queue.groups:
-            # It was removed since its claimant looked: nobody would ever wake who waits here.
+            # The group was just removed, so the waiter would never be woken.
             self.should_retry = True
             return
         waiter.claim_options = ClaimOptions(group, self._limit, self._lease_s, self._session)
@@ -215,9 +215,9 @@ class ClaimTask(Task):
             self._engine.maintenance.wake_at(group.index.next_due())
 
     def _became_ready(self) -> bool:
-        """Whether this very commit has brought a message, or the end of a suspect before others.
+        """Return whether another task in this commit made a message deliverable.
 
-        Whoever brought it could wake nobody: the claimant had looked, and did not wait yet.
+        That task could not wake this claim, because its waiter was not enqueued yet.
         """
         group = self._group
         if self.should_retry or group.queue.paused:
@@ -232,7 +232,7 @@ class ClaimTask(Task):
         return None if self._start is None else self._start.messages
 
     def undo(self) -> None:
-        """Find what was taken again, from the store."""
+        """Rebuild the index to restore the messages that were taken."""
         rebuild_index(self._engine, self._group)
 
 
@@ -365,7 +365,7 @@ def wait_until(engine: Core, waiters: Waiters, waiter: Waiter, deadline: float |
 
 
 def abandon_wait(engine: Core, waiters: Waiters, waiter: Waiter) -> None:
-    """A waiter gives up: whatever it was woken for, or handed, is for the next one."""
+    """Dequeue a waiter and pass any wakeup or handed-off leases on to the next one."""
     with engine.writer.entry, engine.writer.lock:
         if not waiters.remove(waiter):
             waiter.reset()
@@ -374,7 +374,7 @@ def abandon_wait(engine: Core, waiters: Waiters, waiter: Waiter) -> None:
                 waiters.wake()
         held, waiter.handoff = waiter.handed_leases(), ()
     if held:
-        # Not waited for: who leaves may be a coroutine, or have been interrupted.
+        # Release in the background: the caller may be a coroutine or handling an interrupt.
         engine.pending_releases.send(ReleaseTask(engine, held[0].group, held))
 
 
@@ -385,7 +385,7 @@ def abandon_claim(engine: Core, group: GroupState, claim: ClaimTask) -> None:
 
 
 class ReleaseAbandonedTask(ReleaseTask):
-    """Release what a claim got whose caller was interrupted."""
+    """Release the leases of a claim whose caller was interrupted."""
 
     __slots__ = ("_claim",)
 
@@ -394,13 +394,13 @@ class ReleaseAbandonedTask(ReleaseTask):
         self._claim = claim
 
     def prepare(self) -> Sequence[Op]:
-        """Look at the claim only now: it may have been waiting for the writer."""
+        """Read the claim's leases only now, when the claim itself has been prepared."""
         self._leases: Sequence[Lease] = self._claim.leases
         return super().prepare()
 
 
 def deliverable_leases(engine: Core, claim: ClaimTask) -> list[Lease]:
-    """Check the messages of new leases; settle those that cannot be delivered."""
+    """Return the claim's deliverable leases and settle the others."""
     good, bad = check_messages(engine, claim)
     for lease, message in bad:
         settle_undeliverable(engine, lease, message)
@@ -410,7 +410,7 @@ def deliverable_leases(engine: Core, claim: ClaimTask) -> list[Lease]:
 def check_messages(
     engine: Core, claim: ClaimTask
 ) -> tuple[list[Lease], list[tuple[Lease, Stored | None]]]:
-    """Give leases their messages; return them, and those that must not be delivered."""
+    """Attach messages to the leases and split them into deliverable and undeliverable ones."""
     leases = claim.leases
     if not leases:
         return leases, []
@@ -432,7 +432,7 @@ def check_messages(
         try:
             crc = crc32(body) if headers is None else crc32(body, crc32(headers))
             valid = crc == message.crc and (expires is None or expires > now)
-        except TypeError:  # damaged in a way that makes a value one of another kind
+        except TypeError:  # corruption changed the type of a column
             valid = False
         if not valid:
             bad.append((lease, message))
@@ -451,14 +451,14 @@ def _is_corrupt(message: Stored) -> bool:
 
 
 def settle_undeliverable(engine: Core, lease: Lease, message: Stored | None) -> None:
-    """Settle a delivery that must not reach a consumer."""
+    """Settle the lease of a deleted, corrupt or expired message."""
     group = lease.group
-    if message is None:  # cancelled meanwhile
+    if message is None:  # cancelled after it was indexed
         engine.writer.run(DropLeasesTask(engine, group, [lease]))
         return
     if _is_corrupt(message):
         emit_message_event(engine, "corrupt", group, lease.seq)
         reason, detail = Reason.CORRUPT, "the stored checksum does not match the body"
     else:
-        reason, detail = Reason.EXPIRED, "its time to live is over"
+        reason, detail = Reason.EXPIRED, "its time to live expired"
     engine.writer.run(RejectTask(engine, group, [lease], reason, detail, "host"))

@@ -99,11 +99,11 @@ class StoreOnlyTask(Task):
 
 
 class ExclusiveOpsTask(Task):
-    """Any other operations; `on_commit` brings memory up to date."""
+    """Commit operations in a transaction of their own, then call `on_commit`."""
 
     __slots__ = ("_on_commit", "_ops")
 
-    alone = True  # settings decide what a settlement of the same commit would leave behind
+    alone = True  # the operations may change how other tasks must be applied
 
     def __init__(self, ops: Sequence[Op], on_commit: Callable[[], object] | None = None) -> None:
         super().__init__(64 * len(ops))
@@ -121,7 +121,7 @@ class ExclusiveOpsTask(Task):
 
 
 class CompositeTask(Task):
-    """Several tasks in one commit, in order."""
+    """Run several tasks in order, in one commit."""
 
     __slots__ = ("tasks",)
 
@@ -130,25 +130,25 @@ class CompositeTask(Task):
         self.tasks = tasks
 
     def prepare(self) -> Sequence[Op]:
-        """Return what all of them commit."""
+        """Return the operations of all tasks."""
         ops: list[Op] = []
         for task in self.tasks:
             ops += task.prepare()
         return ops
 
     def apply(self) -> None:
-        """Bring memory up to date, one after the other."""
+        """Apply all tasks."""
         for task in self.tasks:
             task.apply()
 
     def undo(self) -> None:
-        """Nothing was committed."""
+        """Undo all tasks."""
         for task in self.tasks:
             task.undo()
 
 
 class ExclusiveCompositeTask(CompositeTask):
-    """Several tasks in a commit that has nothing else."""
+    """A composite task that does not share its commit."""
 
     __slots__ = ()
 
@@ -178,7 +178,11 @@ class RemoveSettledTask(Task):
 def emit_message_event(
     engine: Core, name: str, group: GroupState, seq: int, **fields: object
 ) -> None:
-    """Emit an event about a message in a group. The lock may be held."""
+    """Emit an event about one message. Safe to call under the writer lock.
+
+    If the event is neither subscribed to nor logged, it is only counted, which avoids computing
+    the message id.
+    """
     events = engine.events
     queue = group.queue.name
     if events.wanted(name):
@@ -189,10 +193,10 @@ def emit_message_event(
 
 
 def check_progress(progress: object) -> None:
-    """Raise InvalidOption for what cannot be called: before anything is removed."""
+    """Raise InvalidOption unless `progress` is None or callable."""
     if progress is not None and not callable(progress):
         raise InvalidOption(
-            f"progress={short_repr(progress)} is not a function",
-            hint="give a function of two numbers: done, and in all",
+            f"progress must be callable, got {short_repr(progress)}",
+            hint="pass a function that takes (done, total)",
             argument="progress",
         )

@@ -11,7 +11,7 @@ from embedq.message import ErrorInfo
 from embedq.storage.lastwords import ANOTHER, ELSEWHERE, KEPT, UNABLE
 from embedq.storage.rows import Death
 
-#: What faulthandler calls the signals that it catches.
+#: Maps faulthandler's descriptions to signal names.
 _SIGNALS: Final = {
     "Bus error": "SIGBUS",
     "Illegal instruction": "SIGILL",
@@ -20,40 +20,49 @@ _SIGNALS: Final = {
     "Aborted": "SIGABRT",
     "Segmentation fault": "SIGSEGV",
 }
-#: What was seen of an end that was not recorded, and why, by what its lock file said. Up to the
-#: semicolon it is also the short form.
+#: Explanations for an empty crash log, keyed by the log status in the lock file. The text before
+#: the first semicolon is also used as the summary.
 _NO_CRASH_LOG: Final = {
-    KEPT: "ended without a word: SIGKILL (for example by the out-of-memory killer) or os._exit; "
-    "a signal without a handler, a stack overflow outside the main thread and a fatal error of "
-    "Python itself (see its standard error) leave none either",
-    ELSEWHERE: "ended, and left no record; the application had faulthandler in use itself: if it "
-    "was a crash, that has written where it was told to, else it was SIGKILL or os._exit",
-    ANOTHER: "ended, and left no record; if it was a crash, the record was kept beside another "
-    "database of that process, else it was SIGKILL or os._exit",
-    UNABLE: "ended, and left no record; the .fatal file beside the database could not be made, so "
-    "it may have been a crash, SIGKILL or os._exit",
-    "": "ended, and left no record; it ran no consumers, so it may have been a crash, SIGKILL or "
-    "os._exit",
+    KEPT: (
+        "died without a crash log, probably from SIGKILL (for example by the out-of-memory "
+        "killer) or os._exit; other possible causes are an unhandled signal, a stack overflow outside "
+        "the main thread, or a fatal Python error (check its standard error)"
+    ),
+    ELSEWHERE: (
+        "died without a crash log; the application had enabled faulthandler itself, so "
+        "check its output for a crash. Otherwise the cause was SIGKILL or os._exit"
+    ),
+    ANOTHER: (
+        "died without a crash log; check the .fatal file of another database opened by that "
+        "process. If it shows no crash, the cause was SIGKILL or os._exit"
+    ),
+    UNABLE: (
+        "died without a crash log; the .fatal file next to the database could not be "
+        "created, so the cause may have been a crash, SIGKILL or os._exit"
+    ),
+    "": (
+        "died without a crash log; it ran no consumers, so the log was disabled and the cause may "
+        "have been a crash, SIGKILL or os._exit"
+    ),
 }
-#: Of a worker whose end nobody waited for.
 _NO_EXIT_STATUS: Final = (
-    "ended, and nobody has seen how: it may have been a crash, SIGKILL (for example by the "
-    "out-of-memory killer) or os._exit"
+    "died with an unknown exit status: the cause may have been a crash, SIGKILL (for example by "
+    "the out-of-memory killer) or os._exit"
 )
 
 
 def describe_crash(crash: Death, role: str = "host") -> ErrorInfo:
-    """Say how a process ended. `role` is its part: "host" or "worker".
+    """Describe how a process died. `role` is "host" or "worker".
 
-    The type is the name of the signal where that is known (SIGSEGV, SIGKILL, ...), else
-    `Exited`, `Stopped`, `MachineRestarted`, `HostDied` or `WorkerDied`.
+    The error type is the signal name if it is known. Otherwise it is `FatalError`, `Exited`,
+    `Stopped`, `MachineRestarted`, `HostDied` or `WorkerDied`.
     """
     name = f"the {role}" if crash.pid is None else f"the {role} (process {crash.pid})"
     if crash.fatal:
         kind = _SIGNALS.get(crash.fatal, "FatalError")
         text = (
-            f"{name} crashed: {crash.fatal}; if other messages were in work too, nobody can tell "
-            "whose fault it was. The traceback is that of the thread it struck"
+            f"{name} crashed: {crash.fatal}; any message being handled at the time may have "
+            "caused it. The traceback shows the thread that crashed"
         )
         return ErrorInfo.capped(kind, text, crash.frames)
     if crash.code is not None:
@@ -65,38 +74,40 @@ def describe_crash(crash: Death, role: str = "host") -> ErrorInfo:
 
 
 def _describe_unknown(crash: Death, role: str, name: str) -> ErrorInfo:
-    """Say what follows from the little that is known."""
+    """Describe a process that left neither a crash log nor an exit code."""
     if crash.same_boot is False:
-        return ErrorInfo.capped("MachineRestarted", f"the machine restarted while {name} ran")
+        return ErrorInfo.capped(
+            "MachineRestarted", f"the machine restarted while {name} was running"
+        )
     kind = f"{role.capitalize()}Died"
     if role == "worker":
         return ErrorInfo.capped(kind, f"{name} {_NO_EXIT_STATUS}")
     if crash.pid is None:
         text = (
-            f"how {name} ended is not known; the lock file does not tell, as after a copy of the "
-            "database alone"
+            f"{name} died from an unknown cause; the lock file has no record of it, for example "
+            "because the database was copied without its lock file"
         )
         return ErrorInfo.capped(kind, text)
     text = f"{name} {_NO_CRASH_LOG.get(crash.record, _NO_CRASH_LOG[''])}"
     if crash.same_boot is None:
-        text += ". Or the machine restarted"
+        text += ". The machine may also have restarted"
     return ErrorInfo.capped(kind, text)
 
 
 def _describe_exit_code(name: str, code: int) -> ErrorInfo:
-    """Say what an exit code means, negative for a signal, as `subprocess` gives it."""
+    """Describe an exit code. As in `subprocess`, a negative code is a signal number."""
     if code >= 0:
-        return ErrorInfo.capped("Exited", f"{name} ended with exit code {code}")
+        return ErrorInfo.capped("Exited", f"{name} exited with code {code}")
     try:
         kind = signal.Signals(-code).name
     except ValueError:  # a real-time signal has no name
         kind = f"signal {-code}"
     hint = " (for example by the out-of-memory killer)" if kind == "SIGKILL" else ""
-    return ErrorInfo.capped(kind, f"{name} was ended by {kind}{hint}")
+    return ErrorInfo.capped(kind, f"{name} was killed by {kind}{hint}")
 
 
 def crash_summary(error: ErrorInfo) -> str:
-    """Return the type and the short form of the message, for details and events."""
+    """Return the error type and its message up to the first semicolon."""
     return f"{error.type}: {error.message.partition(';')[0]}"
 
 

@@ -26,7 +26,7 @@ from embedq.storage.ops import Bury, Op, PurgeDead, Redrive
 from embedq.storage.rows import DeadRow
 from embedq.storage.writer import Task
 
-#: Letters in one transaction, and the bytes after which one ends sooner.
+#: The maximum number of dead letters and of body bytes per transaction.
 DEAD_LETTER_BATCH: Final = 100
 _BATCH_BYTES: Final = 4 << 20
 _PAGE_SIZE: Final = 200
@@ -51,14 +51,14 @@ class _Queue(_Named, Protocol):
 
 
 class DeadLetterSource(Protocol):
-    """Where letters lie: a store, or an onlooker."""
+    """A store, or a read-only view of a database."""
 
     def dead(self, queue: int, after: int, limit: int) -> list[DeadRow]:
-        """Return dead letters of a queue in the order of dying, with id > after."""
+        """Return up to `limit` dead letters of a queue with ids above `after`, oldest first."""
         ...
 
     def dead_letter(self, seq: int, group: int) -> DeadRow | None:
-        """Return one dead letter."""
+        """Return the dead letter of a message in a group, or None."""
         ...
 
 
@@ -129,7 +129,7 @@ def _scan(source: DeadLetterSource, queue: int, after: int) -> Iterator[DeadRow]
 
 
 def decode_attempts(row: DeadRow) -> list[AttemptRecord]:
-    """Return the attempts kept with a letter; none if what was kept cannot be read."""
+    """Return a dead letter's attempts, or an empty list if they are missing or corrupt."""
     return [] if row.attempts is None else _decode_or(row.attempts, _decode_attempts, [])
 
 
@@ -137,8 +137,8 @@ def _decode_or(data: bytes, decode: Callable[[bytes], T], default: T) -> T:
     try:
         return decode(data)
     except (msgspec.MsgspecError, UnicodeDecodeError, ValueError) as error:
-        # A damaged part must not hide the letter it belongs to.
-        _log.warning("part of a dead letter cannot be read: %s", error)
+        # One corrupt field must not make the whole dead letter unreadable.
+        _log.warning("cannot decode a field of a dead letter: %s", error)
         return default
 
 
@@ -153,7 +153,7 @@ def _since_ms(since: Since, now_ms: int) -> int:
         if since.tzinfo is None:
             raise InvalidOption(
                 f"since={since.isoformat()} has no time zone",
-                hint='use datetime.now(UTC), or how long ago: "2h"',
+                hint='pass an aware datetime, such as datetime.now(UTC), or an age, such as "2h"',
                 argument="since",
             )
         return round(since.timestamp() * 1000)
@@ -161,21 +161,20 @@ def _since_ms(since: Since, now_ms: int) -> int:
 
 
 def check_limit(limit: int) -> None:
-    """Raise InvalidOption unless `limit` is 1 or more."""
+    """Raise InvalidOption unless `limit` is a positive integer."""
     if type(limit) is not int or limit < 1:
         raise InvalidOption(
-            f"limit={short_repr(limit)} is not a whole number of 1 or more",
-            hint="ask again with after= for more",
+            f"limit must be a positive integer, got {short_repr(limit)}",
+            hint="to list all dead letters, page through them with after=",
             argument="limit",
         )
 
 
 def _check_after(after: int) -> None:
-    """Raise InvalidOption unless `after` is the number of a letter, or 0."""
     if type(after) is not int or not 0 <= after < 1 << 63:
         raise InvalidOption(
-            f"after={short_repr(after)} is not the number of a letter",
-            hint="give letter.number of the last one seen, or 0",
+            f"after must be a dead letter's number or 0, got {short_repr(after)}",
+            hint="pass the `number` of the last dead letter on the previous page",
             argument="after",
         )
 
@@ -291,10 +290,10 @@ class _Admin(Protocol):
     def dead_rows(self, queue: int, after: int, limit: int) -> list[DeadRow]: ...
     def dead_letter(self, seq: int, group: int) -> DeadRow | None: ...
     def redrive(
-        self, queue: str, which: DeadLetterFilter, by: str, progress: Progress | None = None
+        self, queue: str, selection: DeadLetterFilter, by: str, progress: Progress | None = None
     ) -> list[int]: ...
     def purge_dead(
-        self, queue: str, which: DeadLetterFilter, progress: Progress | None = None
+        self, queue: str, selection: DeadLetterFilter, progress: Progress | None = None
     ) -> int: ...
 
 
@@ -397,7 +396,7 @@ class DeadLetters(DeadLetterReader):
 
 
 class RedriveTask(Task):
-    """Put dead letters again as new messages."""
+    """Move dead letters back to their queue as new messages."""
 
     __slots__ = ("_engine", "_queue", "_rows", "op")
 
@@ -412,11 +411,11 @@ class RedriveTask(Task):
     def prepare(self) -> Sequence[Op]:
         """Return the operation."""
         for group in self._queue.groups:
-            group.last_put_commit = self._engine.writer.groups  # see direct.py
+            group.last_put_commit = self._engine.writer.groups
         return (self.op,)
 
     def apply(self) -> None:
-        """Count, and offer the messages to every group."""
+        """Update the counts and add the messages to every group's index."""
         queue = self._queue
         now = self._engine.now_ms()
         for row, seq in zip(self._rows, self.op.seqs, strict=True):
@@ -432,7 +431,7 @@ class RedriveTask(Task):
 
 
 class PurgeDeadTask(Task):
-    """Remove dead letters."""
+    """Delete dead letters."""
 
     __slots__ = ("_queue", "op")
 
@@ -446,7 +445,7 @@ class PurgeDeadTask(Task):
         return (self.op,)
 
     def apply(self) -> None:
-        """Count."""
+        """Update the count."""
         self._queue.dead -= self.op.removed
 
 
@@ -522,11 +521,9 @@ def record_dead_letter(engine: Core, group: GroupState, op: Bury, key: str | Non
 
 
 def _emit_dead(engine: Core, group: GroupState, op: Bury) -> None:
-    """Emit that a message is dead. The lock may be held."""
     detail = op.detail
     if op.reason is Reason.MAX_ATTEMPTS and op.error is not None and engine.events.wanted("dead"):
-        # Its detail only counts attempts, and what each of them met is told below the level of
-        # warnings: without the last one nobody would see why.
+        # Retries are logged below warning level, so this may be the only log of the error.
         error = ErrorInfo.decode(op.error)
         first_line = error.message.partition("\n")[0][:_EVENT_ERROR_CHARS]
         detail = f"{detail}: {error.type}: {first_line}"

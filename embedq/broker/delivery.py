@@ -37,21 +37,20 @@ _decode_headers = msgspec.msgpack.Decoder(dict[str, str]).decode
 
 
 class CancelToken:
-    """Tells a handler to stop: false until somebody gives a reason. Safe between threads."""
+    """A thread-safe flag that becomes true when a handler should stop."""
 
     __slots__ = ("_event", "reason")
 
     def __init__(self) -> None:
-        #: Why: "timeout", "drain", "lease_lost", "request" (Spark jobs only), or None.
+        #: "timeout", "drain", "lease_lost", "request" (Spark jobs only), or None if not cancelled.
         self.reason: str | None = None
         self._event: threading.Event | None = None
 
     def __bool__(self) -> bool:
-        """Whether the handler ought to stop."""
         return self.reason is not None
 
     def set(self, reason: str) -> None:
-        """Ask for the end; the first reason stays."""
+        """Request cancellation. Only the first reason is kept."""
         if self.reason is None:
             self.reason = reason
         event = self._event
@@ -59,23 +58,30 @@ class CancelToken:
             event.set()
 
     def wait(self, timeout: float | None = None) -> bool:
-        """Sleep for `timeout` seconds or until the handler ought to stop; return whether so."""
+        """Block until cancellation or for `timeout` seconds; return whether it was requested."""
         if self._event is None:
             self._event = threading.Event()
         return self.reason is not None or self._event.wait(timeout)
 
     def __repr__(self) -> str:
-        """Show the reason."""
         return f"CancelToken({self.reason!r})"
 
 
 class Delivery(Generic[T]):
-    """One handing-over of a message: what it holds, and how it is settled, once.
+    """One delivery of a message to a consumer. A delivery can be settled only once.
 
-    In a `with` (or `async with`) block leaving acks, raising nacks, raising Retry or Reject does
-    what they say; the lease is renewed meanwhile. A program that is being ended
-    (KeyboardInterrupt, SystemExit, a cancelled coroutine) gives the message back, which costs no
-    attempt.
+    As a context manager (`with` or `async with`), a delivery renews its lease during the block and
+    is settled on exit:
+
+    - A normal exit acknowledges the message.
+    - `Retry` and `Reject` retry or reject the message and are not propagated.
+    - Any other exception fails the attempt and is propagated.
+    - KeyboardInterrupt, SystemExit and cancellation release the message without using an attempt.
+
+    Attributes:
+        cancelled: A `CancelToken` that becomes true when the handler should stop.
+        disposition: How the delivery was settled, or None if it is still open.
+        progress: The completed and total tasks of the handler's Spark jobs, or None.
     """
 
     __slots__ = (
@@ -103,14 +109,11 @@ class Delivery(Generic[T]):
         self._body: object = _NOT_DECODED
         self.lease = lease
         self.retry = retry
-        #: Turns true when a handler ought to stop; see CancelToken.
         self.cancelled = cancel or CancelToken()
-        #: How it was settled, None while it is not.
         self.disposition: Disposition | None = None
-        #: Tasks of its Spark jobs that are done, and all that are known; None without such jobs.
         self.progress: tuple[int, int] | None = None
 
-    # --------------------------------------------------------------------------- content
+    # Message properties
 
     @property
     def id(self) -> str:
@@ -119,7 +122,7 @@ class Delivery(Generic[T]):
 
     @property
     def seq(self) -> int:
-        """The message's number in the store, rising in put order."""
+        """The message's sequence number, which increases in put order."""
         return self.lease.seq
 
     @property
@@ -134,14 +137,15 @@ class Delivery(Generic[T]):
 
     @property
     def raw(self) -> bytes:
-        """The body as it is stored."""
+        """The stored body bytes."""
         return self.lease.message.body
 
     @property
     def body(self) -> T:
-        """The body as an object of the queue's type, decoded when first asked for.
+        """The body, decoded to the queue's type on first access.
 
-        Raises InvalidPayload if it is none.
+        Raises:
+            InvalidPayload: The body cannot be decoded to that type.
         """
         if self._body is _NOT_DECODED:
             message = self.lease.message
@@ -150,12 +154,12 @@ class Delivery(Generic[T]):
 
     @property
     def kind(self) -> int:
-        """The number of the content type, see embedq.payload."""
+        """The numeric code of the content type; see `embedq.payload`."""
         return self.lease.message.kind
 
     @property
     def content_type(self) -> str:
-        """The content type as MIME writes it."""
+        """The MIME type of the body."""
         return content_type(self.kind)
 
     @property
@@ -166,22 +170,22 @@ class Delivery(Generic[T]):
 
     @property
     def priority(self) -> int:
-        """0 to 9, higher first."""
+        """The priority from 0 to 9. Higher priorities are delivered first."""
         return self.lease.message.priority
 
     @property
     def ordering_key(self) -> str | None:
-        """Messages with the same key are delivered one after another."""
+        """The ordering key, or None. Messages that share a key are delivered one at a time."""
         return self.lease.message.key
 
     @property
     def attempt(self) -> int:
-        """Which attempt this is, the first is 1."""
+        """The attempt number, starting at 1."""
         return self.lease.attempt
 
     @property
     def max_attempts(self) -> int | None:
-        """How many attempts there may be; None is endless."""
+        """The maximum number of attempts, or None if unlimited."""
         return self.lease.max_attempts or None
 
     @property
@@ -206,36 +210,68 @@ class Delivery(Generic[T]):
 
     @property
     def lease_deadline(self) -> float:
-        """When the lease ends unless renewed, in seconds of the monotonic clock."""
+        """When the lease expires unless it is renewed, in seconds on the monotonic clock."""
         return self.lease.deadline
 
     @property
     def settled(self) -> bool:
-        """Whether it has been acked, nacked, rejected or released through this object."""
+        """Whether the delivery was acked, nacked, rejected or released through this object."""
         return self.disposition is not None
 
-    # -------------------------------------------------------------------------- settling
+    # Settling
 
     def ack(self) -> None:
-        """The message is done. Raises StaleLease if the lease no longer counts."""
+        """Acknowledge the message, so that it is not delivered to this group again.
+
+        Raises:
+            StaleLease: The lease has expired or the delivery is already settled.
+        """
         self._settle(ACK)
 
     def nack(
         self, delay: Duration | None = None, error: BaseException | str | None = None
     ) -> None:
-        """The attempt failed: again after `delay` (None: as the retry policy says), or dead."""
+        """Fail the attempt. The message is retried, or dead-lettered if no attempts remain.
+
+        Args:
+            delay: The time until the next attempt. By default, the retry policy decides.
+            error: An exception or description to record with the attempt.
+
+        Raises:
+            StaleLease: The lease has expired or the delivery is already settled.
+        """
         self._settle(self._nack_disposition(delay, error))
 
     def reject(self, reason: str = "", error: BaseException | str | None = None) -> None:
-        """Make it a dead letter now, whatever attempts are left."""
+        """Dead-letter the message regardless of its remaining attempts.
+
+        Args:
+            reason: An explanation, stored as the dead letter's `detail`.
+            error: An exception or description to record with the attempt.
+
+        Raises:
+            StaleLease: The lease has expired or the delivery is already settled.
+        """
         self._settle(_rejection(reason, error))
 
     def release(self) -> None:
-        """Give the message back as if it had not been delivered; costs no attempt."""
+        """Requeue the message at its original position without counting an attempt.
+
+        Raises:
+            StaleLease: The lease has expired or the delivery is already settled.
+        """
         self._settle(RELEASED)
 
     def extend(self, duration: Duration) -> None:
-        """Let the lease end `duration` from now. Raises StaleLease."""
+        """Set a new deadline for the lease.
+
+        Args:
+            duration: The time from now until the lease expires.
+
+        Raises:
+            InvalidOption: The duration is outside the allowed range.
+            StaleLease: The lease has expired or the delivery is already settled.
+        """
         seconds = _lease_seconds(duration)
         self._check_open()
         try:
@@ -244,26 +280,26 @@ class Delivery(Generic[T]):
             raise self._stale_error() from error
 
     async def aack(self) -> None:
-        """Do the same as `ack`, from a coroutine."""
+        """Async variant of `ack`."""
         await self._asettle(ACK)
 
     async def anack(
         self, delay: Duration | None = None, error: BaseException | str | None = None
     ) -> None:
-        """Do the same as `nack`, from a coroutine."""
+        """Async variant of `nack`."""
         await self._asettle(self._nack_disposition(delay, error))
 
     async def areject(self, reason: str = "", error: BaseException | str | None = None) -> None:
-        """Do the same as `reject`, from a coroutine."""
+        """Async variant of `reject`."""
         await self._asettle(_rejection(reason, error))
 
     async def arelease(self) -> None:
-        """Do the same as `release`, from a coroutine."""
+        """Async variant of `release`."""
         await self._asettle(RELEASED)
 
     async def aextend(self, duration: Duration) -> None:
-        """Do the same as `extend`, from a coroutine."""
-        import asyncio  # noqa: PLC0415  # loaded already, by those who use coroutines
+        """Async variant of `extend`."""
+        import asyncio  # noqa: PLC0415  # lazy import
 
         seconds = _lease_seconds(duration)
         self._check_open()
@@ -283,9 +319,9 @@ class Delivery(Generic[T]):
     def _check_open(self) -> None:
         if self.disposition is not None:
             raise StaleLease(
-                f"message {self.id} of queue {self.queue!r} is settled already "
+                f"message {self.id} of queue {self.queue!r} is already settled "
                 f"({type(self.disposition).__name__.lower()})",
-                hint="settle a delivery once; in a with block the block does it",
+                hint="settle each delivery only once; a with block settles it on exit",
             )
 
     def _record_result(self, disposition: Disposition, stale: list[Lease]) -> None:
@@ -295,7 +331,8 @@ class Delivery(Generic[T]):
 
     def _stale_error(self) -> StaleLease:
         return StaleLease(
-            f"attempt {self.attempt} of message {self.id} in queue {self.queue!r} no longer counts"
+            f"lease on message {self.id} in queue {self.queue!r} (attempt {self.attempt}) "
+            "has expired or was already settled"
         )
 
     def _nack_disposition(
@@ -308,16 +345,15 @@ class Delivery(Generic[T]):
         if policy is None:
             return Nack(info)
         if isinstance(error, Exception) and policy.gives_up(error):
-            return Rejected(detail=f"{type(error).__name__} is not tried again", error=info)
+            return Rejected(detail=f"{type(error).__name__} is not retried", error=info)
         if policy.too_old(self.age_s):
-            detail = f"it failed {self.age_s:.0f} seconds after it was put"
+            detail = f"failed {self.age_s:.0f} seconds after it was put, which exceeds max_age"
             return Rejected(Reason.AGE, detail, info)
         return Nack(info, policy.delay(self.attempt, _RNG))
 
-    # ---------------------------------------------------------------------------- blocks
+    # Context managers
 
     def _exit_disposition(self, error: BaseException | None) -> Disposition:
-        """Return what leaving a block with `error` means."""
         match error:
             case None:
                 return ACK
@@ -331,7 +367,7 @@ class Delivery(Generic[T]):
                 return RELEASED
 
     def __enter__(self) -> Self:
-        """Return the delivery; its lease is renewed while this thread lives."""
+        """Renew the lease for as long as the current thread is alive."""
         self._backend.auto_renew(self.lease, threading.current_thread().is_alive)
         return self
 
@@ -341,7 +377,7 @@ class Delivery(Generic[T]):
         error: BaseException | None,
         traceback: TracebackType | None,
     ) -> bool:
-        """Settle what is not settled. Raises StaleLease if that comes too late for an ack."""
+        """Settle the delivery if it is open. Raises StaleLease only if the block succeeded."""
         self._backend.stop_auto_renew(self.lease)
         if self.disposition is None:
             try:
@@ -352,8 +388,8 @@ class Delivery(Generic[T]):
         return isinstance(error, DeliveryOutcome)
 
     async def __aenter__(self) -> Self:
-        """Return the delivery; its lease is renewed while the loop is open."""
-        import asyncio  # noqa: PLC0415  # loaded already, by those who use coroutines
+        """Renew the lease for as long as the event loop is open."""
+        import asyncio  # noqa: PLC0415  # lazy import
 
         loop = asyncio.get_running_loop()
         self._backend.auto_renew(self.lease, lambda: not loop.is_closed())
@@ -365,7 +401,7 @@ class Delivery(Generic[T]):
         error: BaseException | None,
         traceback: TracebackType | None,
     ) -> bool:
-        """Settle what is not settled, as the `with` block does."""
+        """Async variant of `__exit__`."""
         self._backend.stop_auto_renew(self.lease)
         if self.disposition is None:
             try:
@@ -376,7 +412,6 @@ class Delivery(Generic[T]):
         return isinstance(error, DeliveryOutcome)
 
     def __repr__(self) -> str:
-        """Show what identifies it."""
         return f"<Delivery of {self.id} from {self.queue!r}, attempt {self.attempt}>"
 
     @property
@@ -390,10 +425,9 @@ class Delivery(Generic[T]):
 
 
 class BatchSettlement(Generic[T]):
-    """Deliveries of a queue that one call settles in the same way; checked when it is made.
+    """The validated arguments of `Queue.settle`, shared by its sync and async variants.
 
-    `pairs` is what to settle; `done` then says which of them no longer counted. Those that were
-    settled before are among these, and are not settled again.
+    Pass `pairs` to `Backend.settle`, then pass the result to `finish`.
     """
 
     def __init__(
@@ -406,7 +440,7 @@ class BatchSettlement(Generic[T]):
         reason: str,
     ) -> None:
         parse_disposition(how)
-        rejection = _rejection(reason, None)  # refuses a reason that is none, whatever is said
+        rejection = _rejection(reason, None)  # validates `reason` for every `how`
         if delay is not None:
             _delay_seconds(delay)
         same: dict[str, Disposition] = {"ack": ACK, "release": RELEASED, "reject": rejection}
@@ -414,12 +448,12 @@ class BatchSettlement(Generic[T]):
         self._dispositions: dict[Lease, Disposition] = {}
         for delivery in self._deliveries:
             if delivery.disposition is None:
-                disposition = same.get(how) or delivery._nack_disposition(delay, None)  # noqa: SLF001  # a nack
+                disposition = same.get(how) or delivery._nack_disposition(delay, None)  # noqa: SLF001
                 self._dispositions[delivery.lease] = disposition
         self.pairs: Sequence[tuple[Lease, Disposition]] = list(self._dispositions.items())
 
     def finish(self, stale: Sequence[Lease]) -> list[Delivery[T]]:
-        """Note what was settled; return the deliveries that no longer counted."""
+        """Mark the deliveries as settled and return those that were stale or already settled."""
         stale_leases = set(stale)
         unchanged: list[Delivery[T]] = []
         for delivery in self._deliveries:
@@ -437,74 +471,72 @@ class BatchSettlement(Generic[T]):
     done = finish  # TEMP-ALIAS done -> finish
 
 
-def _check_deliveries(backend: Backend, queue: str, deliveries: Any) -> list[Any]:  # noqa: ANN401  # whatever was passed
+def _check_deliveries(backend: Backend, queue: str, deliveries: Any) -> list[Any]:  # noqa: ANN401
     try:
         found = list(deliveries)
     except TypeError:
         raise InvalidOption(
-            f"deliveries= takes several of queue {queue!r}, not {short_repr(deliveries)}",
-            hint="pass what get_many returned, or [delivery]",
+            f"deliveries must be an iterable of deliveries from queue {queue!r}, "
+            f"got {short_repr(deliveries)}",
+            hint="pass the result of get_many(), or [delivery]",
             argument="deliveries",
         ) from None
     for delivery in found:
         if isinstance(delivery, Delivery):
-            # A lease means nothing to another broker: it would settle another message.
-            same = delivery._backend is backend  # noqa: SLF001  # nobody else needs to ask
-            what = f"of queue {delivery.queue!r}" if same else "of another broker"
+            # With another broker, the same seq would identify a different message.
+            same = delivery._backend is backend  # noqa: SLF001
+            what = f"from queue {delivery.queue!r}" if same else "from another broker"
         else:
-            same, what = False, "none"
+            same, what = False, "not a Delivery"
         if not same or delivery.queue != queue:
             raise InvalidOption(
-                f"deliveries= takes deliveries of queue {queue!r}; {short_repr(delivery)} is {what}",
-                hint="pass what get_many of this queue returned",
+                f"deliveries must come from queue {queue!r}, but {short_repr(delivery)} is {what}",
+                hint="pass the result of this queue's get_many()",
                 argument="deliveries",
             )
     return list(dict.fromkeys(found))
 
 
 def _error_info(error: BaseException | str | None) -> ErrorInfo | None:
-    """Return what is stored of an error. Raises InvalidOption for what is none."""
     if error is None:
         return None
     if isinstance(error, str):
         return ErrorInfo.capped("nack", error)
     if not isinstance(error, BaseException):
         raise InvalidOption(
-            f"error={short_repr(error)} is neither an exception nor a text",
-            hint="pass what was caught, or a sentence",
+            f"error must be an exception or a str, got {short_repr(error)}",
+            hint="pass the caught exception or a description",
             argument="error",
         )
     return ErrorInfo.from_exception(error)
 
 
 def _rejection(reason: str, error: BaseException | str | None) -> Rejected:
-    """Return the ending of a rejection. Raises InvalidOption for a reason that is no text."""
     if not isinstance(reason, str):
         raise InvalidOption(
-            f"reason={short_repr(reason)} is not a text",
-            hint="the exception goes into error=",
+            f"reason must be a str, got {short_repr(reason)}",
+            hint="pass an exception as error=",
             argument="reason",
         )
     return Rejected(Reason.REJECTED, reason, _error_info(error), "consumer")
 
 
 def _delay_seconds(delay: Duration) -> float:
-    """Return a delay in seconds. Raises InvalidOption."""
     seconds = parse_duration(delay, "delay")
     if seconds > LIMITS.delay_max_s:
         raise InvalidOption(
-            f"delay={seconds:g} seconds is more than {LIMITS.delay_max_s:g}", argument="delay"
+            f"delay must be at most {LIMITS.delay_max_s:g} seconds, got {seconds:g}",
+            argument="delay",
         )
     return seconds
 
 
 def _lease_seconds(duration: Duration) -> float:
-    """Return the length of a lease in seconds. Raises InvalidOption."""
     seconds = parse_duration(duration, "duration")
     if not LIMITS.lease_min_s <= seconds <= LIMITS.lease_max_s:
         raise InvalidOption(
-            f"a lease of {seconds:g} seconds is not between {LIMITS.lease_min_s:g} and "
-            f"{LIMITS.lease_max_s:g}",
+            f"lease duration must be between {LIMITS.lease_min_s:g} and {LIMITS.lease_max_s:g} "
+            f"seconds, got {seconds:g}",
             argument="duration",
         )
     return seconds

@@ -9,21 +9,25 @@ from embedq.errors import InvalidOption, short_repr
 from embedq.lifecycle import Outcome, Reason
 from embedq.message import ErrorInfo
 
-#: Who has rejected a message by its id where nobody is named.
+#: The default `moved_by` value of a message that was rejected by id.
 BY_ID: Final = "settle_by_id"
 
 
 @dataclass(frozen=True, slots=True)
 class Ack:
-    """The message is done."""
+    """The message was processed successfully."""
 
 
 @dataclass(frozen=True, slots=True)
 class Nack:
-    """The attempt failed: again after `delay_s` seconds, or dead without attempts left.
+    """The attempt failed. The message is retried, or dead-lettered if no attempts remain.
 
-    `tail`: again at once instead, behind all that wait now (a message with an ordering key keeps
-    its place).
+    Attributes:
+        error: The error to record for the attempt.
+        delay_s: Seconds until the next attempt.
+        outcome: The outcome to record for the attempt.
+        tail: Ignore the delay and requeue behind all waiting messages of the same priority. A
+            message with an ordering key keeps its position.
     """
 
     error: ErrorInfo | None = None
@@ -34,7 +38,15 @@ class Nack:
 
 @dataclass(frozen=True, slots=True)
 class Rejected:
-    """Dead now, whatever attempts are left. `by`: who decided."""
+    """The message is dead-lettered regardless of its remaining attempts.
+
+    Attributes:
+        reason: The dead letter's reason.
+        detail: A free-text explanation.
+        error: The error to record for the attempt.
+        by: Who rejected the message.
+        outcome: The outcome to record for the attempt.
+    """
 
     reason: Reason = Reason.REJECTED
     detail: str = ""
@@ -45,7 +57,12 @@ class Rejected:
 
 @dataclass(frozen=True, slots=True)
 class Released:
-    """Given back as if it had never been delivered; with `tail` behind all that wait now."""
+    """The message is requeued without counting an attempt.
+
+    Attributes:
+        tail: Requeue behind all waiting messages of the same priority instead of at the original
+            position. A message with an ordering key keeps its position.
+    """
 
     tail: bool = False
 
@@ -57,7 +74,7 @@ RELEASED_TO_TAIL: Final = Released(tail=True)
 
 
 def parse_disposition(how: object, reason: str = "", by: str = BY_ID) -> Disposition:
-    """Return how a message is settled by its id. Raises InvalidOption."""
+    """Convert "ack", "nack", "reject" or "release" to a disposition, or raise InvalidOption."""
     dispositions: dict[object, Disposition] = {
         "ack": ACK,
         "nack": Nack(),
@@ -67,8 +84,8 @@ def parse_disposition(how: object, reason: str = "", by: str = BY_ID) -> Disposi
     disposition = dispositions.get(how) if isinstance(how, str) else None
     if disposition is None:
         raise InvalidOption(
-            f"how={short_repr(how)} is no way to settle",
-            hint=f"it is one of {', '.join(map(str, dispositions))}",
+            f"how={short_repr(how)} is not a valid way to settle a message",
+            hint=f"use one of: {', '.join(map(str, dispositions))}",
             argument="how",
         )
     return disposition

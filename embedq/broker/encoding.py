@@ -17,11 +17,11 @@ _encode_headers = msgspec.msgpack.Encoder().encode
 
 
 class Named(Protocol):
-    """A queue, here or at the host."""
+    """A local or remote queue."""
 
     @property
     def name(self) -> str:
-        """Its name, for errors."""
+        """The queue name."""
         ...
 
 
@@ -31,7 +31,7 @@ def checksum(headers: bytes | None, body: bytes) -> int:
 
 
 def row_from_draft(draft: Draft, now: int) -> Row:
-    """Return what is stored of a draft that is put at `now` (ms)."""
+    """Return the storage row for a draft that is put at `now` (ms)."""
     headers = None if draft.headers is None else _encode_headers(dict(draft.headers))
     until = 0 if draft.dedup_key is None else now + draft.dedup_window_ms
     due = draft.available_at_ms
@@ -51,26 +51,25 @@ def row_from_draft(draft: Draft, now: int) -> Row:
 
 
 def plain_row(kind: int, body: bytes) -> Row:
-    """Return a message that has nothing but a body as one that could have more."""
+    """Return the storage row for a plain message."""
     return Row(kind, crc32(body), 0, None, None, None, None, None, body)
 
 
 def body_too_large(queue: Named, size: int, limits: Limits) -> LimitExceeded:
-    """Return the error for a body over the limit."""
+    """Return the error for a body that exceeds `body_bytes`."""
     return LimitExceeded(
-        f"queue {queue.name!r}: a body of {size} bytes is more than "
-        f"body_bytes={limits.body_bytes}",
+        f"queue {queue.name!r}: a body of {size} bytes exceeds body_bytes={limits.body_bytes}",
         limit="body_bytes",
     )
 
 
 def check_batch(queue: Named, sizes: Sequence[int], limits: Limits) -> None:
-    """Raise LimitExceeded if a batch, or a body in it, is over a limit. `sizes` are in bytes."""
+    """Raise LimitExceeded if a batch with these body sizes exceeds a limit."""
     if len(sizes) > limits.batch_messages:
         raise LimitExceeded(
-            f"queue {queue.name!r}: {len(sizes)} messages in one put are more than "
+            f"queue {queue.name!r}: a batch of {len(sizes)} messages exceeds "
             f"batch_messages={limits.batch_messages}",
-            hint="put them in several calls",
+            hint="split the batch into several calls",
             limit="batch_messages",
         )
     largest = max(sizes, default=0)
@@ -79,13 +78,13 @@ def check_batch(queue: Named, sizes: Sequence[int], limits: Limits) -> None:
     total = sum(sizes)
     if total > limits.batch_bytes:
         raise LimitExceeded(
-            f"queue {queue.name!r}: {total} bytes in one put are more than "
+            f"queue {queue.name!r}: a batch of {total} bytes exceeds "
             f"batch_bytes={limits.batch_bytes}",
-            hint="put them in several calls",
+            hint="split the batch into several calls",
             limit="batch_bytes",
         )
 
 
 def truncate_text(text: str, limit: int = LIMITS.error_bytes) -> str:
-    """Return the beginning of somebody's words: `limit` characters, and fit to be stored."""
+    """Truncate text to `limit` characters and escape any that UTF-8 cannot encode."""
     return text[:limit].encode("utf-8", "backslashreplace").decode()

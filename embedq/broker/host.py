@@ -26,17 +26,26 @@ def open_engine(
     upkeep: bool = True,
     survivors: Collection[bytes] = (),
 ) -> Engine:
-    """Become the host of a database file and return its engine. Close it when done.
+    """Open a database as its host.
 
-    `durability`: "full" syncs every commit (promise P1 holds with the power cut); "normal" syncs
-    at checkpoints. The path ":memory:" gives a store that ends with the process, for tests.
-    `upkeep=False` leaves `engine.maintenance.run_once()` to the caller. `survivors`: tokens of sessions
-    that may outlive an earlier host: what they hold is kept until a server has settled it.
+    Args:
+        path: The database file, or ":memory:" for a temporary store.
+        durability: "full" syncs every commit, so confirmed messages survive a power loss. "normal"
+            syncs only at checkpoints.
+        clock: The time source; defaults to the system clock.
+        limits: The size and time limits.
+        upkeep: Whether to start the maintenance thread. If false, the caller must call
+            `engine.maintenance.run_once()`.
+        survivors: Tokens of client sessions that may have outlived the previous host. Their open
+            deliveries stay leased until the IPC server resolves them.
+
+    Returns:
+        The engine, which the caller must close.
 
     Raises:
-        StoreInUse: a live process is the host already.
-        InsecurePermissions, NetworkFilesystem, NotAnEmbedqFile, SchemaTooNew, StoreCorrupt,
-        StoreFull: why the file cannot be served; it was not changed.
+        StoreInUse: Another live process is the host.
+        EmbedqError: The file cannot be used and was not changed: InsecurePermissions,
+            NetworkFilesystem, NotAnEmbedqFile, SchemaTooNew, StoreCorrupt or StoreFull.
     """
     clock = clock or SystemClock()
     if os.fspath(path) == MEMORY:
@@ -61,7 +70,7 @@ def _open_file(
         raise
     previous = store.previous
     if not (store.placement.created or previous.clean or previous.same_boot):
-        # The power may have failed: nobody knows what the disk kept. On the same boot the kernel
-        # has everything, and SQLite's own recovery of the log is enough.
+        # After a reboot, a power loss may have corrupted the file. Within the same boot the kernel
+        # has all writes, so SQLite's WAL recovery is sufficient.
         engine.maintenance.verifier = Verifier(store)
     return engine

@@ -20,9 +20,9 @@ from embedq.storage.writer import Task
 
 
 class RequestLog:
-    """The answered puts of one session whose answers may not have arrived.
+    """The results of one session's requests that the client has not confirmed receiving.
 
-    Changed under the writer's lock only, but for `confirm`.
+    All methods except `confirm` require the writer lock.
     """
 
     __slots__ = ("confirmed", "pending_plain", "pending_rows", "results", "session")
@@ -31,12 +31,12 @@ class RequestLog:
         self.session = session
         self.results: dict[int, Answer] = results or {}
         self.confirmed = 0
-        # Those of the commit under way: each task of it must keep the others' answers, too.
+        # Puts in the current commit. Each save replaces the session's row and must include all.
         self.pending_plain: dict[int, tuple[int, PutPlain, int, int]] = {}
         self.pending_rows: dict[int, tuple[int, PutRows]] = {}
 
     def save_op(self) -> Remember:
-        """Return the operation that keeps everything which may be asked for again."""
+        """Return the operation that stores all unconfirmed results."""
         confirmed = self.confirmed
         return Remember(
             self.session,
@@ -46,12 +46,12 @@ class RequestLog:
         )
 
     def clear_pending(self, n: int) -> None:
-        """Put `n` of the commit under way is over, one way or the other."""
+        """Remove request `n` from the current commit, whether it succeeded or failed."""
         self.pending_plain.pop(n, None)
         self.pending_rows.pop(n, None)
 
     def confirm(self, n: int) -> None:
-        """All answers up to number `n` have arrived: nobody will ask for them again."""
+        """Discard the results up to request `n`, which the client has received."""
         if n <= self.confirmed:
             return
         self.confirmed = n
@@ -78,13 +78,13 @@ class _Batch:
         self.kind = kind
         self.items: list[int | bytes] = []
         self.count = 0
-        self.put: PlainPut | None = None  # the task of this part, once prepared
-        #: (numbers, n, position of the first message, how many)
+        self.put: PlainPut | None = None  # set by `prepare`
+        #: (request log, request number, index of the first message, message count)
         self.puts: list[tuple[RequestLog, int, int, int]] = []
 
 
 class IdempotentPuts(Task):
-    """Plain puts of many sessions."""
+    """Store plain puts from any number of sessions, with their results, in one commit."""
 
     __slots__ = ("_added", "_batches", "_engine", "_logs", "count")
 
@@ -99,7 +99,7 @@ class IdempotentPuts(Task):
     def add(
         self, log: RequestLog, n: int, queue: QueueState, kind: int, bodies: Sequence[bytes]
     ) -> None:
-        """Take in one put, before the task is sent. Raises LimitExceeded."""
+        """Add request `n` before the task is submitted. Raises LimitExceeded if it is too big."""
         check_batch(queue, list(map(len, bodies)), self._engine.limits)
         batch = self._batches.get((queue, kind))
         if batch is None:
@@ -115,7 +115,7 @@ class IdempotentPuts(Task):
         self.count += len(bodies)
 
     def prepare(self) -> Sequence[Op]:
-        """Return one put for each queue and kind."""
+        """Return one put per queue and kind, and one save per session."""
         now = self._engine.now_ms()
         ops: list[Op] = []
         for batch in self._batches.values():
@@ -128,7 +128,7 @@ class IdempotentPuts(Task):
         return [*ops, *[log.save_op() for log in self._logs]]
 
     def apply(self) -> None:
-        """Count the messages, and keep the answers."""
+        """Apply the puts and record their results."""
         for batch in self._batches.values():
             if batch.put is not None:
                 batch.put.apply()
@@ -138,7 +138,7 @@ class IdempotentPuts(Task):
                     log.results[n] = (batch.op.first + offset, count) if count else (0, 0)
 
     def undo(self) -> None:
-        """Nothing was stored."""
+        """Undo the puts."""
         for batch in reversed(self._batches.values()):
             if batch.put is not None:
                 batch.put.undo()
@@ -146,14 +146,14 @@ class IdempotentPuts(Task):
                 log.clear_pending(n)
 
     def first_seqs(self) -> list[int]:
-        """Return the seq of the first message of each put, in the order of `add`."""
+        """Return the first seq of each request, in the order in which they were added."""
         return [batch.op.first + offset if count else 0 for batch, offset, count in self._added]
 
     firsts = first_seqs  # TEMP-ALIAS firsts -> first_seqs
 
 
 class IdempotentRowsPut(Task):
-    """Another put, of any kind of messages, and its number."""
+    """Run a `RowsPut` and store its result as request `n` of a session."""
 
     __slots__ = ("_log", "_n", "put")
 
@@ -164,7 +164,7 @@ class IdempotentRowsPut(Task):
         self._n = n
 
     def prepare(self) -> Sequence[Op]:
-        """Return the put, and the note of its answer."""
+        """Return the put and the save of its result."""
         ops = self.put.prepare()
         if not ops:
             return ops
@@ -172,24 +172,24 @@ class IdempotentRowsPut(Task):
         return [*ops, self._log.save_op()]
 
     def apply(self) -> None:
-        """Keep the answer, if anything was stored."""
+        """Apply the put and record its result, unless the queue was full."""
         self._log.clear_pending(self._n)
         self.put.apply()
         if not getattr(self.put, "full", False) and self._n > self._log.confirmed:
             self._log.results[self._n] = self.result()
 
     def undo(self) -> None:
-        """Nothing was stored."""
+        """Undo the put."""
         self._log.clear_pending(self._n)
         self.put.undo()
 
     def result(self) -> tuple[list[int], list[int]]:
-        """Return the seqs, and the positions of those whose dedup key was known."""
+        """Return the seqs and the indexes of the rows that were duplicates."""
         return answered.of_rows(self.put.op)
 
 
 class ExclusiveIdempotentRowsPut(IdempotentRowsPut):
-    """One that wants a commit of its own."""
+    """The variant for a put that cannot share its commit."""
 
     __slots__ = ()
 

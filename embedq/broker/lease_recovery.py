@@ -1,7 +1,7 @@
 """Recovery of deliveries that a previous host left open.
 
-If the client that holds a delivery may still be running, the delivery becomes a lease again, either
-when its message is loaded or when the client presents it. Otherwise it counts as a failed attempt.
+If the client that holds a delivery may still be running, the delivery becomes a lease again when
+its message is loaded or the client presents it. Otherwise it counts as a failed attempt.
 """
 
 from __future__ import annotations
@@ -20,7 +20,7 @@ from embedq.storage.writer import Task
 
 
 class PresentedLease(NamedTuple):
-    """What a client says that it holds, from an earlier host."""
+    """A lease from an earlier host that a reconnecting client claims to hold."""
 
     group: int
     seq: int
@@ -28,7 +28,7 @@ class PresentedLease(NamedTuple):
 
 
 def expect_sessions(engine: Core, tokens: Iterable[bytes]) -> None:
-    """Keep what the sessions with these tokens hold, from now on: before anything is claimed."""
+    """Preserve the open deliveries of these sessions. Must be called before the first claim."""
     found = engine.store.find_sessions(tokens)
     engine.recovered_leases = RecoveredLeases({id_: token for token, id_ in found.items()})
 
@@ -69,20 +69,20 @@ def _restore_lease(
 
 
 def _recovered_counter(engine: Core, row: DeliveryRow) -> int:
-    """Return under which counter a delivery goes on: its own.
+    """Return the fencing token for a recovered delivery.
 
-    What its client has noted under it counts then, also for a host after a host that has died
-    before the client heard of it. That of a host of an earlier version may be in use here.
+    The original token is kept, so that the progress a client recorded under it stays valid across
+    repeated failovers. A token that is not unique across epochs is replaced.
     """
     return row.counter if is_unique_counter(row.counter) else engine.next_counter(1)
 
 
 class ReissueTask(Task):
-    """Let a client keep what it shows and still holds: it counts under the present epoch."""
+    """Reissue a reconnecting client's valid leases under the current epoch."""
 
     __slots__ = ("_engine", "_epoch", "_open", "_presented", "_recovered", "_session", "leases")
 
-    alone = True  # `prepare` asks the store what is open
+    alone = True  # `prepare` reads the open deliveries from the store
 
     def __init__(
         self,
@@ -98,11 +98,11 @@ class ReissueTask(Task):
         self._session = session
         self._epoch = epoch
         self._presented = presented
-        #: The lease of each that still counts, by its position.
+        #: The valid leases, keyed by their index in `presented`.
         self.leases: dict[int, Lease] = {}
 
     def prepare(self) -> Sequence[Op]:
-        """See what is still open as the client says."""
+        """Find the presented deliveries that are still open."""
         engine = self._engine
         groups = {group.id: group for group in engine.groups()}
         self._open: list[tuple[int, GroupState, DeliveryRow, int]] = []
@@ -124,14 +124,14 @@ class ReissueTask(Task):
         if row.ended is not None or row.session != self._session:
             return False
         same_token = (row.epoch, row.counter) == (self._epoch, presented.counter)
-        # A host in between gave it anew and died before its client heard that: who has heard of
-        # no host of that epoch has got nothing else from it.
+        # An intermediate host reissued it and died before responding. The client never saw that
+        # epoch, so this cannot be a different delivery.
         reissued_since = self._epoch < row.epoch < self._engine.store.epoch
-        # One that waits again was found by somebody who did not know of the client.
+        # A message that has already been requeued cannot be reissued.
         return (same_token or reissued_since) and row.seq not in group.index.entries
 
     def apply(self) -> None:
-        """Make the leases, as far as the messages have not been met yet."""
+        """Create the leases that a refill has not already restored."""
         for position, group, row, counter in self._open:
             lease = group.leases.get(row.seq)
             if lease is None:
@@ -145,12 +145,17 @@ class ReissueTask(Task):
 
 
 def open_delivery_outcome(engine: Core, row: DeliveryRow) -> Outcome:
-    """Return what a delivery counts as that an earlier host left open."""
+    """Return the outcome to record for a delivery that an earlier host left open.
+
+    A handler may have crashed the host, so its message becomes a suspect (P5). A listener client
+    runs no code in the host, so its delivery counts as a timeout. It still costs an attempt,
+    because recording whether the message was sent would take one more commit per delivery.
+    """
     return Outcome.TIMED_OUT if row.session == engine.listener_session else Outcome.CRASHED
 
 
 def count_open_delivery(engine: Core, group: GroupState, touched: Touched, entry: Entry) -> None:
-    """Enter what a delivery counts as that an earlier host left open. Needs the lock."""
+    """Charge a delivery that an earlier host left open to `entry`. Requires the writer lock."""
     row = engine.store.latest(group.id, touched.seq)
     entry.crashed_epoch = touched.epoch
     if row is not None:

@@ -14,23 +14,23 @@ from embedq.broker.state import GroupState, Lease
 from embedq.errors import EmbedqError
 from embedq.storage.writer import Task, Writer
 
-#: Seqs watched before the first look for settled ones: a quarter of a megabyte.
+#: Number of tracked seqs (about 250 KB) that triggers the first sweep for settled leases.
 _SWEEP_THRESHOLD: Final = 8_000
-#: Seconds until a lease that has ended is named again, if nobody could end it.
+#: Seconds until an expired lease is reported again if its expiry was not committed.
 _EXPIRY_RETRY_S: Final = 1.0
-#: Bits of a counter that count within an epoch; the epoch is above them.
+#: A fencing token holds a per-epoch count in these low bits and the epoch in the high bits.
 _COUNT_BITS: Final = 36
 
 
 def counter_before(epoch: int) -> int:
-    """Return the counter before the first one of an epoch: none is given out in two of them."""
+    """Return the value just below the first fencing token of an epoch."""
     return epoch << _COUNT_BITS
 
 
 def is_unique_counter(counter: int) -> bool:
-    """Whether no other delivery of the file ever had this counter, but for its own later names.
+    """Return whether a fencing token is unique across epochs.
 
-    Hosts of earlier versions counted from 1 in each epoch.
+    Hosts of earlier versions restarted their tokens at 1 in each epoch.
     """
     return counter > 1 << _COUNT_BITS
 
@@ -44,24 +44,23 @@ def leases_by_group(leases: Iterable[Lease]) -> dict[GroupState, list[Lease]]:
 
 
 class Deadlines:
-    """When leases end. One entry serves all leases of a claim; an extension adds its own.
+    """A heap of lease deadlines, with one entry per claim or extension.
 
-    Entries name messages and do not hold leases: a settled lease must not keep its body in memory
-    until its time would have been over.
+    Entries hold seqs instead of leases, so that settled messages can be freed immediately.
     """
 
     __slots__ = ("_count", "_heap", "_sweep_at", "watched")
 
     def __init__(self) -> None:
-        #: (deadline, number of the entry, group, newest token among its leases, their seqs)
+        #: (deadline, tie-breaker, group, highest fencing token, seqs)
         self._heap: list[tuple[float, int, GroupState, int, list[int]]] = []
         self._count = 0
         self._sweep_at = _SWEEP_THRESHOLD
-        #: Seqs in all entries, settled ones among them.
+        #: Number of seqs in the heap, including settled ones.
         self.watched = 0
 
     def add(self, deadline: float, leases: list[Lease]) -> None:
-        """Watch leases of one group, at least one, that end together."""
+        """Track a non-empty list of leases that share a group and a deadline."""
         newest = max([lease.counter for lease in leases])
         seqs = [lease.seq for lease in leases]
         self._count += 1
@@ -71,7 +70,7 @@ class Deadlines:
             self._sweep()
 
     def _sweep(self) -> None:
-        """Drop what has been settled. Twice as many may gather next time: a constant cost each."""
+        """Drop settled seqs. Doubling the threshold keeps the amortized cost constant."""
         swept = []
         for deadline, number, group, newest, seqs in self._heap:
             held = [lease.seq for lease in _held(group, newest, seqs)]
@@ -83,21 +82,18 @@ class Deadlines:
         self._sweep_at = max(_SWEEP_THRESHOLD, 2 * self.watched)
 
     def reset(self, leases: Iterable[Lease]) -> None:
-        """Forget what was watched: an exception from outside may have struck `add` or `expired`."""
+        """Track only these leases, because an interruption may have left the heap inconsistent."""
         self._heap.clear()
         self.watched = 0
         for lease in leases:
             self.add(lease.deadline, [lease])
 
     def next(self) -> float | None:
-        """Return when to look again (monotonic seconds), None if nothing is leased."""
+        """Return the earliest tracked deadline in monotonic seconds, or None."""
         return self._heap[0][0] if self._heap else None
 
     def expired(self, now: float) -> list[Lease]:
-        """Return the leases that have ended, each once; in a second they come again if still held.
-
-        An extended lease is left to the entry of its extension, one that is kept is extended.
-        """
+        """Return the expired leases, and renew those whose liveness check passes."""
         expired: dict[Lease, None] = {}
         renewed: list[Lease] = []
         while self._heap and self._heap[0][0] <= now:
@@ -106,7 +102,7 @@ class Deadlines:
             for lease in _held(group, newest, seqs):
                 if lease.deadline > now:
                     continue
-                alive = lease.liveness_check  # one look: `stop_auto_renew` needs no lock
+                alive = lease.liveness_check  # read once: it is cleared without the lock
                 if alive is not None and alive():
                     lease.deadline = now + group.queue.policy.lease_ms / 1000
                     renewed.append(lease)
@@ -114,22 +110,22 @@ class Deadlines:
                     expired[lease] = None
         for lease in renewed:
             self.add(lease.deadline, [lease])
-        # What ends them may fail, or be interrupted.
+        # Keep tracking them, because committing the expiry may fail or be interrupted.
         for lease in expired:
             self.add(now + _EXPIRY_RETRY_S, [lease])
         return list(expired)
 
 
 def _held(group: GroupState, newest: int, seqs: list[int]) -> list[Lease]:
-    """Return the leases that still count. A token after `newest` is that of a later delivery."""
+    """Return the valid leases. A token above `newest` belongs to a later delivery."""
     found = map(group.leases.get, seqs)
     return [lease for lease in found if lease is not None and lease.counter <= newest]
 
 
 class PendingReleases:
-    """Releases that nobody waits for. Safe to use from any thread.
+    """Background releases on behalf of interrupted callers, retried on failure. Thread-safe.
 
-    Without one its message would stay away for as long as the lease, and use an attempt.
+    A lost release would block its message until the lease expired and cost an attempt.
     """
 
     def __init__(self, writer: Writer) -> None:
@@ -137,7 +133,7 @@ class PendingReleases:
         self._failed: deque[Task] = deque()
 
     def send(self, task: Task) -> None:
-        """Commit a release soon; if the disk is full or the file busy, once that is over."""
+        """Submit a release without waiting for its commit."""
         self._writer.send(task, lambda: self._keep_if_retryable(task))
 
     def _keep_if_retryable(self, task: Task) -> None:
@@ -145,7 +141,7 @@ class PendingReleases:
             self._failed.append(task)
 
     def retry(self) -> None:
-        """Commit what could not be. Raises why that still fails: it is tried again next time."""
+        """Retry failed releases. One that fails again raises and is kept for the next call."""
         while self._failed:
             task = self._failed.popleft()
             task.error = None
@@ -156,7 +152,7 @@ class PendingReleases:
 
 
 class RecoveredLease(NamedTuple):
-    """A delivery of an earlier epoch, held as a lease now. `counter`: what it was given out as."""
+    """A lease restored from an earlier host, with its original session, epoch and token."""
 
     session: int
     lease: Lease

@@ -30,12 +30,16 @@ _BATCH_SIZE = 500
 _BATCHES_PER_PASS = 20
 _VACUUM_PAGES = 200
 _VERIFY_PAUSE_S = 0.1
-#: Ended sessions for which all deliveries are read, and how many leave in one commit.
+#: The number of closed sessions that justifies scanning all deliveries; also the batch size.
 SESSION_BATCH: Final = 500
 
 
 class Maintenance:
-    """The chores of one engine."""
+    """Runs the maintenance steps of one engine.
+
+    The thread runs a full pass every second, and also wakes when a lease expires or a delayed
+    message with a waiting consumer becomes due. Tests call `run_once` instead.
+    """
 
     def __init__(self, engine: Core) -> None:
         self._engine = engine
@@ -43,24 +47,24 @@ class Maintenance:
         self._stopping = False
         self._thread: threading.Thread | None = None
         self._saved_at = engine.monotonic()
-        #: When the thread will look again at what becomes ready at a time (ms).
+        #: The wall-clock time at which the thread next checks for due messages.
         self._next_wake_ms = 0
         self._swept_at = self._saved_at
         self._session_sweeper = SessionSweeper(engine)
         self._last_activity = self._saved_activity = (-1, -1)
         self._pruning = False
         self._recount_at = self._saved_at + INTERVAL_S
-        #: What the last failed chore said; chores are tried again in the next round.
+        #: The latest error since the current pass began. Failed steps are retried on each pass.
         self.last_error: Exception | None = None
         self._reported: tuple[str | None, bool] = (None, False)  # error code, store stopped
         self._report_lock = threading.Lock()
-        #: Checks the file in small steps, where nobody knows what the disk has kept.
+        #: Verifies the database incrementally after a possible power loss.
         self.verifier: Verifier | None = None
 
-    # ------------------------------------------------------------------------- the thread
+    # The maintenance thread
 
     def start(self) -> None:
-        """Let a daemon thread do the rounds."""
+        """Start the maintenance thread."""
         self._thread = threading.Thread(target=self._run, name="embedq-upkeep", daemon=True)
         self._thread.start()
 
@@ -119,13 +123,13 @@ class Maintenance:
         return pause
 
     def wake_at(self, due: int | None) -> None:
-        """Somebody waits for a message that becomes ready at `due` (ms). The lock is held."""
+        """Wake the maintenance thread by `due` (ms). Requires the writer lock."""
         if due is not None and due < self._next_wake_ms:
             self._next_wake_ms = due
             self._wake.set()
 
     def wake_due(self) -> None:
-        """Make messages ready whose time has come, and wake those who wait for them."""
+        """Make due messages ready and wake their waiters."""
         engine = self._engine
         with engine.writer.entry, engine.writer.lock:
             engine.writer.settle()
@@ -139,25 +143,25 @@ class Maintenance:
             index = group.index
             ready = index.promote(now)
             if not ready and (index.has_ready or index.needs_refill(1, now) is not None):
-                ready = 1  # not lost, should a wake ever be
+                ready = 1  # a safety net for lost wakeups
             group.waiters.wake(ready)
 
     def stop(self) -> None:
-        """End the thread after the chore it is at."""
+        """Stop the thread and wait for its current pass to finish."""
         self._stopping = True
         self._wake.set()
         if self._thread is not None:
             self._thread.join()
 
-    # -------------------------------------------------------------------------- the round
+    # Maintenance steps
 
     def run_once(self) -> None:
-        """Do every chore once. A chore that fails does not keep the others from being done."""
+        """Run every maintenance step once. A failing step does not skip the others."""
         self.last_error = None
         for step in (
             self._engine.store.look_around,
             self._check_disk_space,
-            self._engine.pending_releases.retry,  # before the leases end that nobody has
+            self._engine.pending_releases.retry,  # before their leases can expire
             self._expire_leases,
             self._expire_messages,
             self._apply_retention,
@@ -171,7 +175,7 @@ class Maintenance:
         self._report_store_state()
 
     def _report_store_state(self) -> None:
-        """Emit what changed: puts are refused, accepted again, or nothing is stored any more."""
+        """Emit `store_full`, `store_recovered` or `store_failed` if the state has changed."""
         engine = self._engine
         with self._report_lock:
             stopped = engine.store.stopped
@@ -192,15 +196,14 @@ class Maintenance:
         try:
             step(*args)
         except EmbedqError as error:
-            # The store says the same to every caller; a full disk or a busy file passes.
+            # Not logged: callers get the same error, and a full disk or busy file is temporary.
             self.last_error = error
-        except Exception as error:  # noqa: BLE001  # logged, and shown as trouble
-            # A defect in one chore must not end the others for the life of the host.
-            _log.exception("a chore of the host failed: %s", step.__name__)
+        except Exception as error:  # noqa: BLE001  # a bug in one step must not stop the rest
+            _log.exception("maintenance step %s failed", step.__name__)
             self.last_error = error
 
     def _check_disk_space(self) -> None:
-        space = getattr(self._engine.store, "space", None)  # a store in memory has none
+        space = getattr(self._engine.store, "space", None)  # absent for an in-memory store
         if space is not None:
             space.check()
 
@@ -247,7 +250,7 @@ class Maintenance:
             self._run_step(self._session_sweeper.sweep)
 
     def _save_or_compact(self) -> None:
-        """Tidy up while nobody commits; save counts and prune dedup keys now and then."""
+        """Periodically save the counts and prune dedup keys; compact the database when idle."""
         engine = self._engine
         activity = (engine.writer.groups, engine.store.last_seq)
         idle = activity == self._last_activity
@@ -265,7 +268,7 @@ class Maintenance:
         self._last_activity = (engine.writer.groups, engine.store.last_seq)
 
     def _prune_dedup_keys(self) -> None:
-        """Remove dedup keys that are over; if there are too many, go on in the next round."""
+        """Delete expired dedup keys and sink records, continuing in the next pass if needed."""
         engine = self._engine
         for _ in range(_BATCHES_PER_PASS):
             forget = Forget(engine.now_ms(), _BATCH_SIZE)
@@ -274,12 +277,12 @@ class Maintenance:
             if not self._pruning:
                 break
 
-    # ------------------------------------------------------------------------- verifying
+    # Checks after an unclean start
 
     def verify(self) -> None:
-        """Check the next stretch of the file; damage of its structure stops the store.
+        """Verify the next part of the database. Structural corruption stops the store.
 
-        A message whose body is damaged needs nothing here: a claim dead-letters it as corrupt.
+        A corrupt message body needs no action here, because a claim dead-letters the message.
         """
         verifier = self.verifier
         if verifier is None:
@@ -288,29 +291,27 @@ class Maintenance:
             if verifier.step():
                 self.verifier = None
                 damaged = len(verifier.damaged_messages)
-                _log.info("the file was verified: %d damaged messages", damaged)
+                _log.info("database verification finished: %d damaged messages", damaged)
         except StoreCorrupt as error:
             self.verifier = None
             self._engine.store.stop(error)
             raise
 
-    # ------------------------------------------------------------------------- counting
-
     def recount_when_due(self) -> None:
-        """Count, if that is needed, once the first claims had the disk for themselves.
+        """Recount if the counts are inexact, but not during the first second after startup.
 
-        Counting reads every message. On a cold disk that made the first claim after a kill wait
-        for seconds (docs/performance.md); the counts can wait for one round.
+        A recount reads every message, which on a cold disk would delay the first claims by
+        seconds.
         """
         engine = self._engine
         if not engine.counts_exact and engine.monotonic() >= self._recount_at:
             self.recount()
 
     def recount(self) -> None:
-        """Count what is stored, after an opening that found no exact counts.
+        """Recompute the message counts from the store without blocking other calls.
 
-        The snapshot is fixed under the lock; what is committed while it is being counted is added
-        to the result, so the counts are exact although nobody waited.
+        A snapshot is opened under the lock and counted outside it. Changes committed in the
+        meantime are added to the result.
         """
         engine = self._engine
         with engine.writer.entry, engine.writer.lock:
@@ -327,9 +328,9 @@ class Maintenance:
         with engine.writer.entry, engine.writer.lock:
             engine.writer.settle()
             if engine.interruptions != interruptions:
-                return  # nobody knows what was counted meanwhile: the next round counts again
+                return  # the changes since the snapshot are unreliable; the next pass retries
             if engine.counts_exact:
-                return  # somebody else has counted meanwhile, and added what was missing
+                return  # another thread has already applied the correction
             for queue in engine.queues.values():
                 stored, dead = before.get(queue.id, (0, 0))
                 queue.stored += tally.stored.get(queue.id, 0) - stored
@@ -338,8 +339,7 @@ class Maintenance:
                 was = settled.get(group.id, 0)
                 group.settled += tally.settled.get(group.id, 0) - was
             for queue in engine.queues.values():
-                # Every group has settled some, perhaps the same: a host may have died while it
-                # removed them.
+                # Fully settled messages may remain if a host died during `collect_settled`.
                 if queue.groups and min(group.settled for group in queue.groups) > 0:
                     queue.needs_collect = True
             engine.counts_exact = True
@@ -354,14 +354,11 @@ class Maintenance:
 
 
 class SaveCounts(Task):
-    """Write counts, bounds and floors, so that the next opening need not look for them.
-
-    `close_session`: the host does nothing after it.
-    """
+    """Save counts and floors, so that the next host does not have to recompute them."""
 
     __slots__ = ("_close_session", "_engine", "_exact", "_op")
 
-    alone = True  # the floor must know what every other task leaves waiting
+    alone = True  # floors must reflect all earlier tasks
 
     def __init__(self, engine: Core, *, exact: bool, close_session: bool = False) -> None:
         super().__init__(64)
@@ -370,13 +367,13 @@ class SaveCounts(Task):
         self._close_session = close_session
 
     def prepare(self) -> Sequence[Op]:
-        """Take the counts as they are now."""
+        """Snapshot the counts and compute the floors."""
         queues = []
         groups = []
         for queue in self._engine.queues.values():
             queues.append((queue.id, queue.stored, queue.dead, queue.last))
             for group in queue.groups:
-                if group.hold_ms is not None:  # what is there says nothing of what was read
+                if group.hold_ms is not None:  # an offset group's floor is its committed offset
                     groups.append((group.id, group.floor, group.settled))
                     continue
                 lowest = min(group.leases, default=None)
@@ -388,18 +385,18 @@ class SaveCounts(Task):
         )
 
     def apply(self) -> None:
-        """Remember the floors."""
+        """Update the floors in memory."""
         floors = {id_: floor for id_, floor, _ in self._op.groups}
         for group in self._engine.groups():
             group.floor = max(group.floor, floors.get(group.id, 0))
 
 
 class ExpireMessagesTask(Task):
-    """Dead-letter messages whose time is over, in every group that waits for them."""
+    """Dead-letter expired messages in every group that has not settled them."""
 
     __slots__ = ("_cancels", "_dead_letters", "_engine", "_expired")
 
-    alone = True  # `prepare` asks the store who waits for what
+    alone = True  # `prepare` reads the settlements from the store
 
     def __init__(self, engine: Core, expired: Sequence[tuple[QueueState, int]]) -> None:
         super().__init__(64 * len(expired))
@@ -407,27 +404,27 @@ class ExpireMessagesTask(Task):
         self._expired = expired
 
     def prepare(self) -> Sequence[Op]:
-        """See who waits for each. Where one is leased the consumer may still finish."""
+        """Return the operations. Leased messages are skipped, so that consumers can finish."""
         now = self._engine.now_ms()
         self._cancels: list[tuple[QueueState, Cancel]] = []
         self._dead_letters: list[tuple[GroupState, Bury]] = []
         for queue, seq in self._expired:
-            if not queue.groups:  # nobody has ever asked for it
+            if not queue.groups:  # a dead letter needs a group, so delete the message
                 self._cancels.append((queue, Cancel(queue.id, [seq])))
                 continue
             waiting = set(self._engine.store.unsettled(seq))
             for group in queue.groups:
                 if group.hold_ms is not None:
-                    continue  # a reader sees it all the same: a range is the same every time
+                    continue  # a reader must get the same rows each time it reads a range
                 if group.id in waiting and seq not in group.leases:
-                    op = Bury(group.id, seq, now, Reason.EXPIRED, "its time to live is over")
+                    op = Bury(group.id, seq, now, Reason.EXPIRED, "its time to live expired")
                     op.moved_by = "host"
                     op.outcome = Outcome.EXPIRED
                     self._dead_letters.append((group, op))
         return [op for _, op in (*self._cancels, *self._dead_letters)]
 
     def apply(self) -> None:
-        """Count, and let the next message of each key move."""
+        """Update the counts and unblock ordering keys."""
         for queue, cancel in self._cancels:
             queue.stored -= len(cancel.removed)
             queue.blocked_puts.wake(len(cancel.removed))
@@ -438,7 +435,7 @@ class ExpireMessagesTask(Task):
 
 
 class RetentionTask(Task):
-    """Remove messages of a group's queue whose retention is over."""
+    """Delete messages that a group settled longer ago than the retention period."""
 
     __slots__ = ("_engine", "_group", "op")
 
@@ -454,7 +451,7 @@ class RetentionTask(Task):
         return (self.op,)
 
     def apply(self) -> None:
-        """Count, and go on from there next time."""
+        """Update the counts and the position at which the next scan resumes."""
         if self.op.removed:
             self._group.queue.count_removed(self.op.removed)
         if self.op.reached is not None:
@@ -462,17 +459,18 @@ class RetentionTask(Task):
 
 
 class SessionSweeper:
-    """The ended sessions of one file."""
+    """Deletes closed sessions that no delivery refers to."""
 
     def __init__(self, engine: Core) -> None:
         self._engine = engine
-        self._closed_before: set[int] = set()  # what had ended the last time
-        self._referenced: set[int] = set()  # what was named when all deliveries were read
+        self._closed_before: set[int] = set()  # as of the previous sweep
+        self._referenced: set[int] = set()  # as of the latest scan of all deliveries
 
     def sweep(self) -> None:
-        """Remove what had ended the last time and is named by nothing, if it may be many.
+        """Delete unreferenced closed sessions once enough have accumulated.
 
-        A claim that was on its way when its session ended is stored long before the next time.
+        A session must have been closed at the previous sweep, so that its last claims have been
+        committed.
         """
         engine = self._engine
         now = engine.store.closed_sessions()

@@ -18,14 +18,13 @@ from embedq.storage.held import Advance, Hold, Lapse
 from embedq.storage.ops import Op
 from embedq.storage.writer import Task
 
-#: Seqs that a position passes in one commit: others are served between two.
+#: The seq range covered by one commit, so that other calls can run in between.
 SEQS_PER_COMMIT: Final = 5_000
-#: Stretches of one round of the upkeep.
 _COMMITS_PER_PASS: Final = 20
 
 
 class DeclareOffsetGroupTask(DeclareGroupTask):
-    """Create a group that is a position, or change how long messages are held for it."""
+    """Create an offset group or change its maximum hold time."""
 
     __slots__ = ("_hold_ms",)
 
@@ -36,7 +35,7 @@ class DeclareOffsetGroupTask(DeclareGroupTask):
         self._hold_ms = hold_ms
 
     def prepare(self) -> Sequence[Op]:
-        """Look again: consumers may have got the name meanwhile, and they keep it."""
+        """Return the operations, unless a consumer group has just taken the name."""
         ops = super().prepare()
         existing = find_group(self._queue, self._op.name)
         if existing is not None and existing.hold_ms is None:
@@ -44,7 +43,7 @@ class DeclareOffsetGroupTask(DeclareGroupTask):
         return (*ops, Hold(self._op, self._hold_ms))
 
     def apply(self) -> None:
-        """Add the group, or tell the one that is there."""
+        """Register the group and its hold time."""
         super().apply()
         existing = find_group(self._queue, self._op.name)
         if existing is not None and self._op.row is not None:
@@ -52,11 +51,11 @@ class DeclareOffsetGroupTask(DeclareGroupTask):
 
 
 class AdvanceOffsetTask(Task):
-    """Move a position over a stretch of its queue."""
+    """Advance an offset group over one range of seqs."""
 
     __slots__ = ("_group", "op")
 
-    alone = True  # what others settle in the same commit would be counted twice
+    alone = True  # messages settled in the same commit would be counted twice
 
     def __init__(self, group: GroupState, floor: int) -> None:
         super().__init__(64)
@@ -64,7 +63,7 @@ class AdvanceOffsetTask(Task):
         self.op = Advance(group.id, floor)
 
     def prepare(self) -> Sequence[Op]:
-        """Return the operation, unless the group is gone or further already."""
+        """Return the operation, unless the group was removed or is already past the range."""
         self.op.passed = self.op.removed = 0
         group = self._group
         if group not in group.queue.groups or group.floor >= self.op.floor:
@@ -72,14 +71,14 @@ class AdvanceOffsetTask(Task):
         return (self.op,)
 
     def apply(self) -> None:
-        """Count, and let go what others have settled long ago."""
+        """Update the floor and the counts."""
         group, queue = self._group, self._group.queue
         group.floor = max(group.floor, self.op.floor)
         group.settled += self.op.passed
         if self.op.removed:
             queue.count_removed(self.op.removed)
         for other in queue.groups:
-            other.retired = 0  # what was passed over for this one's sake may go now
+            other.retired = 0  # retention must rescan messages that were held for this group
 
 
 def register_offset_group(
@@ -96,7 +95,7 @@ def register_offset_group(
         existing = get_group(state, group)
     if existing.hold_ms is None:
         raise InvalidOption(
-            f"group {group!r} of queue {queue!r} has consumers: no position of a reader",
+            f"group {group!r} of queue {queue!r} has consumers and cannot store a reader's offset",
             hint="set the option `group` to another name",
             argument="group",
         )
@@ -108,20 +107,20 @@ def commit_offset(engine: Core, queue: str, group: str, seq: int) -> None:
     state = get_group(get_queue(engine, queue), group)
     if state.hold_ms is None:
         raise InvalidOption(
-            f"group {group!r} of queue {queue!r} has consumers, who settle by themselves",
+            f"group {group!r} of queue {queue!r} has consumers and cannot commit an offset",
             argument="group",
         )
     last = engine.store.last_seq
     if seq > last:
         raise MessagesGone(
-            f"group {group!r} of queue {queue!r} is to be moved to {seq}, and this database "
-            f"ends at {last}: it is older than what was read",
+            f"cannot commit offset {seq} for group {group!r} of queue {queue!r}: the database "
+            f"ends at {last}, so it is older than the data that was read",
         )
     advance_offset(engine, state, seq)
 
 
 def advance_offset(engine: Core, group: GroupState, seq: int) -> int:
-    """Move a position up to `seq`, in parts; return how many messages it has passed."""
+    """Advance an offset group to `seq` in batches and return the number of messages passed."""
     passed = 0
     while group.floor < seq and group in group.queue.groups:
         task = AdvanceOffsetTask(group, min(seq, _range_end(engine, group.queue, group.floor)))
@@ -131,13 +130,13 @@ def advance_offset(engine: Core, group: GroupState, seq: int) -> int:
 
 
 def _range_end(engine: Core, queue: QueueState, after: int) -> int:
-    """Return where the next stretch ends; a long gap between seqs costs nothing."""
+    """Return the last seq of the next batch, skipping any gap that follows `after`."""
     following = engine.store.range(queue.id, after, 1)
     return (following[0].seq if following else engine.store.last_seq) + SEQS_PER_COMMIT - 1
 
 
 def enforce_max_hold(engine: Core) -> None:
-    """Move positions on that have held messages for too long. A chore of the upkeep."""
+    """Advance offset groups past messages that are older than their maximum hold time."""
     for group in list(engine.groups()):
         if not group.hold_ms:
             continue
@@ -149,13 +148,13 @@ def enforce_max_hold(engine: Core) -> None:
 
 
 def expire_read_messages(engine: Core) -> None:
-    """Remove what only positions have read and whose retention is over. A chore of the upkeep."""
+    """Delete messages that only offset groups have read, once their retention has expired."""
     for queue in list(engine.queues.values()):
         offset_group = next((group for group in queue.groups if group.hold_ms is not None), None)
         if queue.policy.retain_ms is None or offset_group is None:
             continue
         cutoff = engine.now_ms() - queue.policy.retain_ms
-        # Nothing is closed in a position: it remembers a seq there, and a move begins anew.
+        # An offset group has no history, so its `retired` field holds the last seq scanned.
         read = min(group.floor for group in queue.groups)
         upto = engine.store.put_before(queue.id, offset_group.retired, read, cutoff) or 0
         for _ in range(_COMMITS_PER_PASS):

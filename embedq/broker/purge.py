@@ -22,32 +22,33 @@ from embedq.storage.held import Unhold
 from embedq.storage.ops import Cancel, Collect, Op, RemoveGroup
 from embedq.storage.writer import Task
 
-#: Messages in one commit: others are served between two.
+#: Messages purged per commit, so that other calls can run in between.
 PURGE_BATCH: Final = 200
-#: Seqs looked through in one commit.
+#: Seqs scanned per commit by `collect_settled`.
 COLLECT_RANGE: Final = 5_000
 
 
 class CancelTask(Task):
-    """Remove waiting messages of a queue for every group; leased ones stay, in `leased`.
+    """Delete waiting messages from all groups.
 
-    A message that is kept although every group has settled it is history, and stays, too.
+    Leased messages are skipped and listed in `leased`. Retained messages that every group has
+    settled are also skipped.
     """
 
     __slots__ = ("_engine", "_op", "_queue", "_seqs", "_settled", "leased", "removed")
 
-    alone = True  # `prepare` asks the store who has settled what
+    alone = True  # `prepare` reads the settlements from the store
 
     def __init__(self, engine: Core, queue: QueueState, seqs: Sequence[int]) -> None:
         super().__init__(16 * len(seqs))
         self._engine = engine
         self._queue = queue
-        self._seqs = list(dict.fromkeys(seqs))  # named twice is removed, and told, once
+        self._seqs = list(dict.fromkeys(seqs))  # remove duplicates
         self.leased: list[int] = []
         self.removed: list[int] = []
 
     def prepare(self) -> Sequence[Op]:
-        """Leave out what is being delivered; see which groups had settled the rest."""
+        """Select the removable messages and record which groups have settled them."""
         groups = self._queue.groups
         self.leased = [seq for seq in self._seqs if any(seq in g.leases for g in groups)]
         kept = set(self.leased)
@@ -63,7 +64,7 @@ class CancelTask(Task):
         return (self._op,) if removable else ()
 
     def apply(self) -> None:
-        """Count, and let the next message of each key move."""
+        """Update the counts and unblock ordering keys."""
         self.removed = list(self._op.removed)
         queue = self._queue
         queue.stored -= len(self.removed)
@@ -85,12 +86,12 @@ def cancel_messages(engine: Core, queue: QueueState, seqs: Sequence[int]) -> lis
 
 
 class PurgeTask(CancelTask):
-    """Remove messages for every group, those that are being delivered, too."""
+    """Delete messages from all groups, including leased ones, whose leases become stale."""
 
     __slots__ = ("_revoked",)
 
     def prepare(self) -> Sequence[Op]:
-        """See who is working at them, and which groups had settled the rest."""
+        """Record the affected leases and which groups have settled each message."""
         super().prepare()
         queue = self._queue
         self._revoked: list[Lease] = [
@@ -107,7 +108,7 @@ class PurgeTask(CancelTask):
         return (self._op,)
 
     def apply(self) -> None:
-        """End the leases, and count."""
+        """End the leases and update the counts."""
         for lease in self._revoked:
             lease.group.remove_lease(lease)
             if lease.key is not None:
@@ -116,9 +117,9 @@ class PurgeTask(CancelTask):
 
 
 def purge_queue(engine: Core, queue: QueueState, progress: Progress | None = None) -> int:
-    """Remove all messages that are in a queue now; return how many there were.
+    """Delete all messages currently in a queue, in batches, and return their number.
 
-    Interrupted, it has removed some; called again, it removes the rest.
+    If the call is interrupted, repeat it to delete the rest.
     """
     check_progress(progress)
     with engine.writer.entry, engine.writer.lock:
@@ -143,7 +144,7 @@ def purge_queue(engine: Core, queue: QueueState, progress: Progress | None = Non
 
 
 def purge_group(engine: Core, group: GroupState, progress: Progress | None = None) -> int:
-    """Settle everything a group has not settled now, delivered or not; others keep it."""
+    """Acknowledge all current messages for one group, leased or not, and return their number."""
     check_progress(progress)
     queue = group.queue
     with engine.writer.entry, engine.writer.lock:
@@ -151,7 +152,7 @@ def purge_group(engine: Core, group: GroupState, progress: Progress | None = Non
         upto, total = queue.last, group.waiting + len(group.leases)
     settled = after = 0
     try:
-        if group.hold_ms is not None:  # a reader's: there are no deliveries to settle
+        if group.hold_ms is not None:  # an offset group has no deliveries
             settled, after = advance_offset(engine, group, upto), upto
         while seqs := _next_batch(engine, queue, after, upto):
             tasks = [SettleByIdTask(engine, group, seq, ACK) for seq in seqs]
@@ -171,18 +172,18 @@ def _next_batch(engine: Core, queue: QueueState, after: int, upto: int) -> list[
 
 
 class RemoveGroupTask(Task):
-    """Forget a group."""
+    """Remove a group."""
 
     __slots__ = ("_group",)
 
-    alone = True  # the number of groups decides what an ack of the same commit leaves behind
+    alone = True  # the number of groups decides whether an ack deletes its message
 
     def __init__(self, group: GroupState) -> None:
         super().__init__(64)
         self._group = group
 
     def prepare(self) -> Sequence[Op]:
-        """Return the operation, unless somebody else was quicker."""
+        """Return the operations, unless the group has already been removed."""
         group = self._group
         if group not in group.queue.groups:
             return ()
@@ -190,19 +191,19 @@ class RemoveGroupTask(Task):
         return (RemoveGroup(group.id), *unhold)
 
     def apply(self) -> None:
-        """Take it out of its queue; its leases count no more."""
+        """Detach the group from its queue and invalidate its leases."""
         group = self._group
         if group in group.queue.groups:
             group.queue.groups.remove(group)
             for other in group.queue.groups:
-                other.retired = 0  # what was passed over for this one's sake may go now
+                other.retired = 0  # retention must rescan messages that were held for this group
         group.leases = {}
         _empty_index(group.index, group.queue.last)
         group.waiters.wake_all()
 
 
 def _empty_index(index: ReadyIndex, last: int) -> None:
-    """Have nothing to give from now on, and nothing to look for in the store."""
+    """Clear an index and prevent further refills."""
     index.reset(last)
     for stream in index.streams:
         stream.live = True
@@ -210,16 +211,16 @@ def _empty_index(index: ReadyIndex, last: int) -> None:
 
 
 def remove_group(engine: Core, group: GroupState) -> None:
-    """Forget a group; then remove, in parts, what only it waited for."""
+    """Remove a group, then delete the messages that only this group had not settled."""
     engine.writer.run(RemoveGroupTask(group))
     collect_settled(engine, group.queue)
 
 
 def collect_settled(engine: Core, queue: QueueState) -> None:
-    """Remove what every group has settled and nothing retains, in parts.
+    """Delete, in batches, messages that every group has settled, unless the queue retains them.
 
-    Acks do that as they go. It is needed when a group is gone, when a queue no longer retains,
-    and after a host that may have died in the middle of this.
+    Acks normally do this. The scan is needed after a group is removed, after retention is turned
+    off, and after a crash that may have interrupted an earlier scan.
     """
     with engine.writer.entry, engine.writer.lock:
         engine.writer.settle()

@@ -23,7 +23,7 @@ from embedq.storage.writer import Task
 
 
 def _can_hand_off(engine: Core, group: GroupState, now: int) -> bool:
-    """Whether a plain message put now would be the next of a group, and somebody waits for it."""
+    """Return whether the group has a waiter and a new plain message would be delivered next."""
     index = group.index
     return (
         bool(group.waiters)
@@ -35,7 +35,7 @@ def _can_hand_off(engine: Core, group: GroupState, now: int) -> bool:
 
 
 class Handoff:
-    """What one put hands over to the waiters of one group."""
+    """The direct handoff of one put's messages to the waiters of one group."""
 
     __slots__ = ("_assignments", "_counter", "_engine", "group", "positions")
 
@@ -44,11 +44,11 @@ class Handoff:
         self._assignments: list[tuple[Waiter, Sequence[int]]] = []
         self._counter = 0
         self.group = group
-        #: Of the messages in their put.
+        #: Indexes within the put of the messages that are handed off.
         self.positions: Sequence[int] = ()
 
     def assign(self, put: PutPlain | PutRows, positions: Sequence[int], now: int) -> list[Start]:
-        """Share messages out among those who wait, the longest first; return their deliveries."""
+        """Assign messages to waiters in FIFO order and return the delivery operations."""
         waiters = self.group.waiters
         starts: list[Start] = []
         done = 0
@@ -59,7 +59,7 @@ class Handoff:
                 break
             _, limit, _, session = waiter.claim_options
             assigned = positions[done : done + limit]
-            self._assignments.append((waiter, assigned))  # first: `undo` finds it here
+            self._assignments.append((waiter, assigned))  # before removal, for `undo`
             waiters.remove(waiter)
             if starts and starts[-1].session == session:
                 starts[-1].fresh += assigned
@@ -72,29 +72,29 @@ class Handoff:
         return starts
 
     def undo(self) -> None:
-        """Nothing was stored: they wait on, in their order."""
+        """Restore the waiters in their original order."""
         for waiter, _ in reversed(self._assignments):
             self.group.waiters.restore(waiter)
         self.group.queue.has_waiters = True
 
     def deliver(self, message_at: Callable[[int], Stored | None]) -> None:
-        """Enter the leases and wake their holders."""
+        """Register the leases and wake the waiters."""
         group, counter = self.group, self._counter
         for waiter, positions in self._assignments:
-            assert waiter.claim_options is not None  # noqa: S101  # else it has no share
+            assert waiter.claim_options is not None  # noqa: S101  # checked by `assign`
             deadline = self._engine.monotonic() + waiter.claim_options.lease_s
             leases = []
             for message in map(message_at, positions):
                 if message is not None:
                     leases.append(_new_lease(group, message, counter, deadline))
                     counter += 1
-            if not leases:  # it was a duplicate
+            if not leases:  # the message was a duplicate
                 group.waiters.restore(waiter)
                 continue
             if max([len(lease.message.body) for lease in leases]) > LARGE_BODY_BYTES:
                 group.queue.has_large_bodies = True
-            # In this order: whoever settles an interruption keeps what the table has, and that
-            # must have reached its holder.
+            # Recovery from an interruption keeps every registered lease, so the waiter must have
+            # the leases before they are registered.
             waiter.handoff = leases
             for lease in leases:
                 group.add_lease(lease)
@@ -113,7 +113,7 @@ def _new_lease(group: GroupState, message: Stored, counter: int, deadline: float
 
 
 class PutTask(Task):
-    """A put that looks for waiters."""
+    """Base class for puts that support direct handoff."""
 
     __slots__ = ("_engine", "_handoffs", "_queue")
 
@@ -124,7 +124,7 @@ class PutTask(Task):
         self._handoffs: list[Handoff] = []
 
     def _with_handoffs(self, put: PutPlain | PutRows) -> Sequence[Op]:
-        """Return the put, and the deliveries that begin with it."""
+        """Return the put operation followed by the operations of its handoffs."""
         self._handoffs = []
         queue = self._queue
         if not queue.has_waiters or queue.paused:
@@ -147,28 +147,28 @@ class PutTask(Task):
         return ops
 
     def _deliverable(self, group: GroupState, now: int) -> Sequence[int]:
-        """Return the positions of what may be delivered at once to an idle group, in order."""
+        """Return the indexes of messages that an idle group can receive now, in delivery order."""
         raise NotImplementedError
 
     def _message_at(self, position: int) -> Stored | None:
-        """Return a message as it was stored; None for a duplicate."""
+        """Return the stored message at an index of the put, or None for a duplicate."""
         raise NotImplementedError
 
     def _deliver_handoffs(self) -> dict[GroupState, Sequence[int]]:
-        """Wake those who have got something; return which positions each group has handed."""
+        """Complete the handoffs and return the handed-off indexes for each group."""
         for handoff in self._handoffs:
             handoff.deliver(self._message_at)
         return {handoff.group: handoff.positions for handoff in self._handoffs}
 
     def undo(self) -> None:
-        """Nothing was stored."""
+        """Undo the handoffs."""
         for handoff in self._handoffs:
             handoff.undo()
         self._handoffs = []
 
 
 class PlainPut(PutTask):
-    """Store messages that have nothing but a body."""
+    """Store plain messages."""
 
     __slots__ = ("_op",)
 
@@ -177,7 +177,7 @@ class PlainPut(PutTask):
         self._op = op
 
     def prepare(self) -> Sequence[Op]:
-        """Return the put."""
+        """Return the put and its handoffs."""
         return self._with_handoffs(self._op)
 
     def _deliverable(self, group: GroupState, now: int) -> Sequence[int]:  # noqa: ARG002
@@ -203,7 +203,7 @@ class PlainPut(PutTask):
         )
 
     def apply(self) -> None:
-        """Hand over what somebody waits for, offer the rest to every group, and count."""
+        """Complete the handoffs, index the other messages and update the counts."""
         op, queue = self._op, self._queue
         if not self._handoffs:
             queue.put_applied(op)
@@ -222,7 +222,7 @@ class PlainPut(PutTask):
 
 
 class RowsPut(PutTask):
-    """Store messages of any kind."""
+    """Store messages that may have headers or options."""
 
     __slots__ = ("op",)
 
@@ -231,11 +231,10 @@ class RowsPut(PutTask):
         self.op = PutRows(queue.id, now, rows)
 
     def prepare(self) -> Sequence[Op]:
-        """Return the put."""
+        """Return the put and its handoffs."""
         ops = self._with_handoffs(self.op)
         number = self._engine.writer.groups
         for group in self._queue.groups:
-            # Another put of this commit cannot know what of this one comes before its own.
             group.last_put_commit = number
         return ops
 
@@ -247,9 +246,9 @@ class RowsPut(PutTask):
     def _deliverable(self, group: GroupState, now: int) -> Sequence[int]:
         rows, index = self.op.rows, group.index
         if len(rows) > 1 and any(row.dedup_key is not None for row in rows):
-            return ()  # which of them will be stored, and thereby come before others?
+            return ()  # the order depends on which rows turn out to be duplicates
         if not all(stream.live for stream in index.streams):
-            return ()  # the store may have earlier ones, of a key or another priority
+            return ()  # a message that is not loaded yet may be ahead
         heads: dict[str, int] = {}
         for position, row in enumerate(rows):
             if row.key is not None:
@@ -258,23 +257,23 @@ class RowsPut(PutTask):
         for position in sorted(range(len(rows)), key=lambda position: -rows[position].priority):
             row = rows[position]
             if row.due is not None:
-                continue  # it waits for its time
+                continue
             if row.key is not None and (row.key in index.keys or heads[row.key] != position):
-                continue  # it waits for an earlier one of its key
+                continue  # blocked by an earlier message with the same key
             if row.expires is not None and row.expires <= now:
-                return ()  # a claim would come across it
+                return ()  # leave it to a claim, which dead-letters expired messages
             deliverable.append(position)
         return deliverable
 
     def _message_at(self, position: int) -> Stored | None:
         op = self.op
         if not op.stored:
-            return None  # a duplicate, which comes alone
+            return None  # a put with a dedup key is only handed off if it has a single row
         message = Stored(op.seqs[position], op.queue, op.put_at, *op.rows[position][:9])
         return message._replace(body=bytes(message.body))
 
     def apply(self) -> None:
-        """Hand over what somebody waits for, offer the rest to every group, and count."""
+        """Complete the handoffs, index the other messages and update the counts."""
         op, queue = self.op, self._queue
         now = self._engine.now_ms()
         handed = {
@@ -297,7 +296,7 @@ class RowsPut(PutTask):
 
 
 def queue_length(queue: QueueState) -> int:
-    """Return how many messages a queue holds that some group is not done with."""
+    """Return the number of messages that at least one group has not settled."""
     if queue.policy.retain_ms is None or not queue.groups:
         return queue.stored
     return queue.stored - min(group.settled for group in queue.groups)
@@ -310,7 +309,7 @@ def excess_length(queue: QueueState, count: int) -> int:
 
 
 class BoundedPut(RowsPut):
-    """Store messages if there is room for all of them."""
+    """Store messages if all of them fit within the queue's `max_length`."""
 
     __slots__ = ("_reserved", "enqueued", "full", "waiter")
 
@@ -323,16 +322,16 @@ class BoundedPut(RowsPut):
         waiter: Waiter | None = None,
     ) -> None:
         super().__init__(engine, queue, rows, now)
-        #: Who waits if there is no room. None: nobody, or somebody who has given up meanwhile.
+        #: Enqueued if the queue is full. Cleared if the caller is interrupted.
         self.waiter = waiter
         self._reserved = 0
-        #: Nothing was stored: there was no room.
+        #: Whether the put was refused because the queue was full.
         self.full = False
-        #: And there still was none when the commit was over: the waiter was enlisted.
+        #: Whether the queue was still full after the commit and the waiter was enqueued.
         self.enqueued = False
 
     def prepare(self) -> Sequence[Op]:
-        """Take places, so that puts of the same commit do not count on the same ones."""
+        """Reserve capacity, so that other puts in the same commit cannot use it."""
         queue = self._queue
         excess = excess_length(self._queue, len(self.op.rows))
         self.full = self.enqueued = False
@@ -343,15 +342,15 @@ class BoundedPut(RowsPut):
         queue.reserved += self._reserved
         return [*ops, *super().prepare()]
 
-    def _handle_overflow(self, excess: int) -> list[Op]:  # noqa: ARG002  # the one who drops needs it
-        """Find no room."""
+    def _handle_overflow(self, excess: int) -> list[Op]:  # noqa: ARG002  # used by the subclass
+        """Refuse the put."""
         self.full = True
         return []
 
     def apply(self) -> None:
-        """Give the places back: the messages count by themselves now."""
+        """Convert the reservation into stored messages, or enqueue the waiter."""
         if self.full:
-            # One look: `give_up` may clear it meanwhile, and then lets it leave.
+            # Read once: `PutRequest.abandon` clears it without the lock.
             waiter = self.waiter
             if waiter is not None and excess_length(self._queue, len(self.op.rows)) > 0:
                 self.enqueued = self._queue.blocked_puts.enqueue(waiter)
@@ -360,7 +359,7 @@ class BoundedPut(RowsPut):
         super().apply()
 
     def undo(self) -> None:
-        """Nothing was stored."""
+        """Cancel the reservation and the handoffs."""
         self._unreserve()
         super().undo()
 
@@ -370,16 +369,16 @@ class BoundedPut(RowsPut):
 
 
 class DropOldestPut(BoundedPut):
-    """Store messages; the oldest ones make room."""
+    """Store messages, dropping the oldest ones if the queue is full."""
 
     __slots__ = ("_drop",)
 
     _drop: CancelTask | None
 
-    alone = True  # `prepare` asks the store which ones are the oldest
+    alone = True  # `prepare` reads the oldest messages from the store
 
     def prepare(self) -> Sequence[Op]:
-        """See what must go."""
+        """Return the drops and the put."""
         self._drop = None
         return super().prepare()
 
@@ -390,7 +389,7 @@ class DropOldestPut(BoundedPut):
         return list(self._drop.prepare())
 
     def apply(self) -> None:
-        """Count what went and what came."""
+        """Apply the drops, emit `dropped` and apply the put."""
         if self._drop is not None:
             self._drop.apply()
             count, name = len(self._drop.removed), self._queue.name
@@ -399,7 +398,7 @@ class DropOldestPut(BoundedPut):
 
 
 def oldest_unleased(engine: Core, queue: QueueState, count: int) -> list[int]:
-    """Find messages to push out: the oldest ones that nobody is working at."""
+    """Return the seqs of the `count` oldest unsettled messages that are not leased."""
     leased = {seq for group in queue.groups for seq in group.leases}
     sole = len(queue.groups) < 2 and queue.policy.retain_ms is None  # noqa: PLR2004
     found: list[int] = []
@@ -418,20 +417,21 @@ def oldest_unleased(engine: Core, queue: QueueState, count: int) -> list[int]:
 
 
 def check_fits(queue: QueueState, count: int) -> None:
-    """Raise QueueFull for a put of more messages than the queue may ever hold."""
+    """Raise QueueFull if `count` messages would not fit even in an empty queue."""
     max_length = queue.policy.max_length
     if max_length is not None and count > max_length:
         raise QueueFull(
-            f"queue {queue.name!r}: {count} messages in one put are more than max_length={max_length}",
-            hint="put them in parts, or raise max_length",
+            f"queue {queue.name!r}: a batch of {count} messages exceeds max_length={max_length}",
+            hint="split the batch, or increase max_length",
         )
 
 
 def queue_full(queue: QueueState) -> QueueFull:
-    """Return the error for a queue without room."""
+    """Return the error for a full queue."""
     policy = queue.policy
     return QueueFull(
-        f"queue {queue.name!r} holds {queue_length(queue)} messages, max_length={policy.max_length}"
+        f"queue {queue.name!r} is full: it holds {queue_length(queue)} messages, "
+        f"max_length={policy.max_length}"
     )
 
 

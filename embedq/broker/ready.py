@@ -22,14 +22,14 @@ from embedq.storage.tail import is_place, priority_of
 
 PRIORITY_LEVELS = LIMITS.priority_max + 1
 Position = tuple[int, int]
-#: Before every (due, seq) there is.
+#: Sorts before every (due, seq) pair.
 START: Position = (-1, -1)
 
 
 class Entry:
-    """What must be known of a waiting message that is not plain and fresh.
+    """Delivery state of a waiting message that is not both plain and fresh.
 
-    `attempt` and `crashes` count what has been started so far.
+    `attempt` and `crashes` count the deliveries started so far.
     """
 
     __slots__ = (
@@ -56,15 +56,16 @@ class Entry:
         self.crashes = crashes
         self.key = key
         self.max_attempts = max_attempts
-        self.suspect = False  # it was being delivered when its host or worker died
-        self.crashed_epoch = 0  # the epoch of the host that left its latest delivery open
-        self.open_outcome = Outcome.CRASHED  # what that delivery counts as
+        self.suspect = False
+        self.crashed_epoch = 0  # epoch of the host that left the latest delivery open
+        self.open_outcome = Outcome.CRASHED  # the outcome to record for that delivery
 
 
 class Timeline:
-    """A heap. Everything up to `after` is or was in it; `complete`: everything at all.
+    """A heap of (due, seq) pairs that keeps the earliest in memory and the rest in the store.
 
-    `limit` bounds it: it never holds more than twice as many. None: everything stays in memory.
+    All pairs up to `after` have been loaded, and `complete` means that none are left in the store.
+    The heap holds at most `2 * limit` pairs, or all of them if `limit` is None.
     """
 
     __slots__ = ("_first_skipped", "_limit", "after", "complete", "heap")
@@ -77,16 +78,16 @@ class Timeline:
         self._first_skipped: Position | None = None
 
     def covers(self, due: int, seq: int) -> bool:
-        """Whether a message that waits until `due` belongs into memory now."""
+        """Return whether the pair is within the range that is kept in memory."""
         return self.complete or (due, seq) <= self.after
 
     def note_skipped(self, due: int, seq: int) -> None:
-        """Note a message that went into the store only: a chunk being read may lack it."""
+        """Record a message that was stored but not added; a concurrent read may have missed it."""
         if self._first_skipped is None or (due, seq) < self._first_skipped:
             self._first_skipped = (due, seq)
 
     def add(self, due: int, seq: int) -> list[int]:
-        """Take a message in; return those that had to make room (they stay in the store)."""
+        """Add a message and return the seqs evicted from memory to stay within the limit."""
         heapq.heappush(self.heap, (due, seq))
         if self._limit is None or len(self.heap) <= 2 * self._limit:
             return []
@@ -98,12 +99,12 @@ class Timeline:
         return [seq for _, seq in evicted]
 
     def request(self) -> Position:
-        """Begin to read the store; return from where on."""
+        """Begin a read from the store and return its start position."""
         self._first_skipped = None
         return self.after
 
     def loaded(self, after: Position, *, complete: bool) -> None:
-        """Note how far the store has been read since `request`, as far as that still holds."""
+        """Advance `after` to the end of a read, but not past a message skipped during it."""
         if self._first_skipped is not None:
             due, seq = self._first_skipped
             after = min(after, (due, seq - 1))
@@ -112,34 +113,34 @@ class Timeline:
         self.complete = complete
 
     def pop_due(self, now: int) -> int | None:
-        """Return a message whose time has come, None if there is none in memory."""
+        """Pop a seq that is due, or return None if memory holds none."""
         if self.heap and self.heap[0][0] <= now:
             return heapq.heappop(self.heap)[1]
         return None
 
     def discard(self, seq: int) -> None:
-        """Take out a message that is settled otherwise."""
+        """Remove a message if it is present."""
         kept = [position for position in self.heap if position[1] != seq]
         if len(kept) != len(self.heap):
             heapq.heapify(kept)
             self.heap = kept
 
     def needs_load(self, now: int) -> bool:
-        """Whether messages whose time has come may still be in the store only."""
+        """Return whether the store may hold due messages that are not in memory."""
         return not self.complete and self.after[0] <= now and not self.heap
 
     def next_due(self) -> int | None:
-        """Return when something may become due (ms), None for never."""
+        """Return the earliest time (ms) at which a message may become due, or None."""
         if self.heap:
             return self.heap[0][0]
         return None if self.complete else max(self.after[0], 0)
 
 
 class Tail(Timeline):
-    """What was put behind all that waited: a timeline of places instead of times.
+    """Messages requeued at the tail of the queue.
 
-    Its positions sort by priority, then place (storage/tail.py). A place compares with seqs: what
-    has a lower seq was put before it, what has a higher one after it.
+    Here `due` encodes a priority and a place instead of a time. A place is comparable with seqs:
+    messages with lower seqs are ahead of the requeued message.
     """
 
     __slots__ = ()
@@ -149,27 +150,28 @@ class Tail(Timeline):
 
     @property
     def needs_read(self) -> bool:
-        """Whether only the store can tell what comes first."""
+        """Whether the store must be read to find the first message."""
         return not self.complete and not self.heap
 
     def place(self, level: int) -> int | None:
-        """Return the place of the first message, if it is of this priority. There is one."""
+        """Return the first message's place if it has priority `level`. Requires a message."""
         due = self.heap[0][0]
         return tail.place_of(due) if tail.priority_of(due) == level else None
 
     def blocks(self, level: int) -> bool:
-        """Whether something of this priority comes before anything of a lower one."""
+        """Return whether a message of priority `level` may be here, ahead of lower priorities."""
         return self.place(level) is not None if self.heap else not self.complete
 
     def pop(self) -> int:
-        """Take the first message."""
+        """Pop the first seq."""
         return heapq.heappop(self.heap)[1]
 
 
 class Stream:
-    """The waiting messages of one priority: the first ones in `head`, in seq order.
+    """The waiting messages of one priority. `head` holds the first of them in seq order.
 
-    Everything up to `after` has passed through memory; `live`: nothing waits in the store.
+    All seqs up to `after` have been loaded. If `live` is true, nothing is left to load and new
+    messages are appended directly.
     """
 
     __slots__ = ("after", "head", "live")
@@ -181,7 +183,10 @@ class Stream:
 
 
 class ReadyIndex:
-    """Who comes next in one group. `find_key` asks the store for the head of an ordering key."""
+    """The delivery order of one group.
+
+    `find_key(key, after)` reads the first unsettled message of an ordering key from the store.
+    """
 
     def __init__(
         self,
@@ -196,25 +201,25 @@ class ReadyIndex:
         self.reset(floor)
 
     def reset(self, floor: int) -> None:
-        """Forget everything; what waits will be loaded again from `floor` on."""
+        """Clear the index, so that messages above `floor` are loaded again."""
         self.generation += 1
         self.streams = [Stream(floor) for _ in range(PRIORITY_LEVELS)]
         self.requeued: list[list[int]] = [[] for _ in range(PRIORITY_LEVELS)]
         self.entries: dict[int, Entry] = {}
-        self.keys: dict[str, int] = {}  # ordering key -> the one message of it that may move
-        self.suspects: list[int] = []  # delivered when their host died: one at a time
+        self.keys: dict[str, int] = {}  # ordering key -> seq of its one deliverable message
+        self.suspects: list[int] = []  # a heap; suspects are delivered one at a time
         self.suspect_leased = False
         self.delayed = Timeline(self._head_max)
         self.retries = Timeline(self._head_max)
-        self.keyed = Timeline(None)  # with a key: always in memory, or the key would be stuck
-        self.tail = Tail(self._head_max)  # put behind all that waited then
-        self.top = PRIORITY_LEVELS - 1  # no priority above it has anything
-        self._discarded: set[int] | None = None  # settled while a chunk is being read
+        self.keyed = Timeline(None)  # never evicted, because the key would stay blocked
+        self.tail = Tail(self._head_max)
+        self.top = PRIORITY_LEVELS - 1  # all higher priorities are empty
+        self._discarded: set[int] | None = None  # seqs settled during a read from the store
 
-    # ------------------------------------------------------------------------- arrivals
+    # Adding messages
 
     def put_plain(self, first: int, count: int) -> None:
-        """Take in plain messages that were just stored."""
+        """Add `count` newly stored plain messages, starting at seq `first`."""
         stream = self.streams[0]
         if stream.live:
             head = stream.head
@@ -235,15 +240,15 @@ class ReadyIndex:
         max_attempts: int | None,
         now: int,
     ) -> None:
-        """Take in one message of any kind that was just stored."""
+        """Add one newly stored message with options."""
         if key is None and due is not None:
             self._schedule(self.delayed, due, seq, Entry(priority, max_attempts=max_attempts))
             return
         stream = self.streams[priority]
         self.top = max(self.top, priority)
         if not stream.live or (key is not None and key in self.keys):
-            return  # it is found in the store when its turn comes
-        # Where memory has not looked an earlier message of the key may wait: loading finds out.
+            return  # it is loaded from the store later
+        # An unloaded range may hold an earlier message with this key, so leave it to a refill.
         earlier_may_exist = key is not None and not all(other.live for other in self.streams)
         if earlier_may_exist or len(stream.head) >= self._head_max:
             stream.live = False
@@ -259,23 +264,23 @@ class ReadyIndex:
         stream.head.append(seq)
 
     def requeue(self, seq: int, entry: Entry) -> None:
-        """Make a message ready again, at its old place."""
+        """Make a message ready again at its original position."""
         self.entries[seq] = entry
         heapq.heappush(self.requeued[entry.priority], seq)
         self.top = max(self.top, entry.priority)
 
     def retry_at(self, due: int, seq: int, entry: Entry) -> None:
-        """Make a message wait for its next attempt."""
+        """Schedule a message's next attempt for `due` (ms)."""
         timeline = self.retries if entry.key is None else self.keyed
         self._schedule(timeline, due, seq, entry)
 
     def to_tail(self, due: int, seq: int, entry: Entry) -> None:
-        """Make a message ready again behind others; `due` is its place, see storage/tail.py."""
+        """Requeue a message at the tail. `due` encodes its place; see `Tail`."""
         self._schedule(self.tail, due, seq, entry)
         self.top = max(self.top, priority_of(due))
 
     def suspect(self, seq: int, entry: Entry) -> None:
-        """Make a message wait that was being delivered when its host or worker died."""
+        """Requeue a message as a crash suspect."""
         entry.suspect = True
         self.entries[seq] = entry
         heapq.heappush(self.suspects, seq)
@@ -288,13 +293,14 @@ class ReadyIndex:
         else:
             timeline.note_skipped(due, seq)
 
-    # ------------------------------------------------------------------------- takings
+    # Taking messages
 
     def take(self, limit: int, now: int) -> tuple[list[int], list[tuple[int, Entry]], list[int]]:
-        """Remove and return what comes next: fresh plain seqs, others with their entries, order.
+        """Remove up to `limit` messages. The result may be short if a refill is needed.
 
-        Fewer than `limit` may come although more wait, unless `needs_refill` found nothing to load.
-        The order is that of all seqs together; it may be left empty when all of them are fresh.
+        Returns:
+            The seqs of plain, fresh messages; the other seqs with their entries; and the delivery
+                order of all of them, which may be empty if all are plain and fresh.
         """
         fresh: list[int] = []
         others: list[tuple[int, Entry]] = []
@@ -313,15 +319,15 @@ class ReadyIndex:
             stream = self.streams[level]
             left = stream.head or self.requeued[level] or not stream.live
             if left or self.tail.blocks(level):
-                break  # enough, or the store must be asked before a lower priority's turn
+                break  # the limit is reached, or this priority needs a refill first
             if level == self.top and level:
                 self.top -= 1
         return fresh, others, order
 
     def take_plain(self, now: int) -> int | None:
-        """Take the next message as `take` would, if only plain ones are about; else None."""
+        """Fast path for `take(1)`. Returns None unless only plain, fresh messages are waiting."""
         head = self.streams[0].head
-        # Whatever came back, waits for a time in memory or is a suspect has an entry, too.
+        # Requeued, scheduled and suspect messages all have entries.
         if self.top or self.entries or not head:
             return None
         late = self.delayed.needs_load(now) or self.retries.needs_load(now)
@@ -345,7 +351,7 @@ class ReadyIndex:
             if place is not None and (first is None or place < first):
                 seq = tail.pop()
             elif first is None or tail.needs_read:
-                return  # nothing, or the store knows what comes next
+                return  # this priority is empty or needs a refill
             else:
                 seq = heapq.heappop(requeued) if requeued_first else head.popleft()
             order.append(seq)
@@ -353,13 +359,13 @@ class ReadyIndex:
             if entry is not None:
                 others.append((seq, entry))
             elif level:
-                # A fresh message of some priority: its lease must know it, should it come back.
+                # The lease needs the priority in case the message is requeued.
                 others.append((seq, Entry(level)))
             else:
                 fresh.append(seq)
 
     def promote(self, now: int) -> int:
-        """Make messages ready whose time has come; return how many."""
+        """Make due messages ready and return their number."""
         promoted = 0
         for timeline in (self.delayed, self.retries, self.keyed):
             while timeline.heap:
@@ -373,9 +379,9 @@ class ReadyIndex:
         return promoted
 
     def discard(self, seq: int) -> str | None:
-        """Take out a message that is settled otherwise; return the ordering key it blocked.
+        """Remove a message that was settled without a lease; return its ordering key, if any.
 
-        Looks through everything in memory: for rare moves only.
+        The cost is linear in the size of the index.
         """
         if self._discarded is not None:
             self._discarded.add(seq)
@@ -393,22 +399,19 @@ class ReadyIndex:
             timeline.discard(seq)
         return None if entry is None else entry.key
 
-    # ------------------------------------------------------------------------- loading
+    # Loading from the store
 
     def needs_refill(self, limit: int, now: int) -> int | Timeline | None:
-        """Return what must be loaded before `take` can find the next `limit` messages.
-
-        A priority (its stream), a timeline, or None.
-        """
-        self.promote(now)  # or what is in memory would hide that more is due
+        """Return the priority or timeline to load before `take(limit)`, or None."""
+        self.promote(now)  # `needs_load` is false until the due messages have left the heap
         for timeline in (self.delayed, self.retries):
-            # Bounded by what is ready: what waits for a later time must not hold up the others.
+            # Only ready messages count toward the bound, so future ones cannot block the load.
             if timeline.needs_load(now) and sum(map(len, self.requeued)) < self._head_max:
                 return timeline
         tail = self.tail
         if not tail.complete and len(tail.heap) < min(limit, self._head_max):
             return tail
-        found = 0  # the tail is left out: at worst more is loaded than needed
+        found = 0  # ignores the tail, which at worst causes an unnecessary load
         for level in range(self.top, -1, -1):
             stream = self.streams[level]
             found += len(stream.head)
@@ -416,7 +419,7 @@ class ReadyIndex:
             if stream.live:
                 found += len(requeued)
             elif found < limit:
-                # What comes back from beyond `after` must wait for those before it.
+                # Requeued messages beyond `after` may be behind messages that are not loaded.
                 found += sum(seq <= stream.after for seq in requeued)
             if found >= limit:
                 return None
@@ -425,20 +428,20 @@ class ReadyIndex:
         return None
 
     def begin_load(self) -> None:
-        """A chunk is going to be read, without the lock: see to what happens meanwhile."""
+        """Start tracking discarded messages while a chunk is read outside the lock."""
         self._discarded = set()
 
     def load(self, level: int, chunk: Chunk, last: int, admit: Callable[[Waiting], None]) -> None:
-        """Take in a chunk of a stream. `last`: nothing of the queue has a higher seq.
+        """Merge a chunk into a stream. `last` is an upper bound for the queue's seqs.
 
-        `admit` decides about each message that is not plain and fresh.
+        `admit` is called for each message that is not both plain and fresh.
         """
         stream = self.streams[level]
         if chunk.fresh and level and self.top < level:
             self.top = level
         known, discarded = self.entries, self._discarded or ()
         if known or discarded:
-            # What memory has was given back after a rebuild.
+            # A message may already be indexed if it was released after a rebuild.
             fresh = [seq for seq in chunk.fresh if seq not in known and seq not in discarded]
             stream.head.extend(fresh)
         else:
@@ -450,19 +453,19 @@ class ReadyIndex:
     def load_due(
         self, timeline: Timeline, chunk: DueChunk, admit: Callable[[Waiting], None]
     ) -> None:
-        """Take in a chunk of a timeline."""
+        """Merge a chunk into a timeline."""
         timeline.loaded(chunk.after, complete=chunk.complete)
         self._admit([w for w in chunk.rows if timeline.covers(w.due or 0, w.seq)], admit)
 
     def _admit(self, found: list[Waiting], admit: Callable[[Waiting], None]) -> None:
         discarded, self._discarded = self._discarded or (), None
         for waiting in found:
-            # Of a key the store is asked again who is the first.
+            # For a keyed message, `admit` looks up the key's current first message.
             if waiting.seq not in discarded or waiting.key is not None:
                 admit(waiting)
 
     def place(self, waiting: Waiting, entry: Entry, now: int) -> None:
-        """Put a loaded message where it belongs."""
+        """Add a loaded message to the tail, a timeline or the ready messages."""
         if waiting.seq in self.entries:
             return
         if is_place(waiting.due) and waiting.due is not None and entry.key is None:
@@ -476,10 +479,10 @@ class ReadyIndex:
         else:
             self.requeue(waiting.seq, entry)
 
-    # ------------------------------------------------------------------- ordering keys
+    # Ordering keys
 
     def open_key(self, key: str, after: int = 0) -> Waiting | None:
-        """Let the first message of a key move; None if there is none, or one moves already."""
+        """Activate a key and return its first message; None if it is active or has no messages."""
         if key in self.keys:
             return None
         head = self._find_key(key, after)
@@ -488,18 +491,18 @@ class ReadyIndex:
         return head
 
     def close_key(self, key: str, seq: int) -> Waiting | None:
-        """The message that moved is settled: let the next one of its key move."""
+        """Deactivate a key whose message `seq` is settled, then reopen it for its next message."""
         if self.keys.get(key) != seq:
             return None
         del self.keys[key]
         return self.open_key(key, seq)
 
-    # --------------------------------------------------------------------------- bounds
+    # Queries
 
     def floor(self, last: int, leased: int | None) -> int | None:
-        """Return a seq up to which nothing waits, None if memory cannot tell.
+        """Return a seq at or below which everything is settled, or None if that is unknown.
 
-        `leased` is the lowest seq with a lease. Used to start the next opening's search later.
+        `leased` is the lowest leased seq.
         """
         if not (self.delayed.complete and self.retries.complete and self.tail.complete):
             return None
@@ -517,7 +520,7 @@ class ReadyIndex:
 
     @property
     def has_ready(self) -> bool:
-        """Whether something in memory could be taken now, apart from what a suspect holds up."""
+        """Whether memory holds a ready message. Ignores the isolation of suspects."""
         if self.suspects and not self.suspect_leased:
             return True
         if self.tail.heap:
@@ -525,7 +528,7 @@ class ReadyIndex:
         return any(stream.head for stream in self.streams) or any(self.requeued)
 
     def next_due(self) -> int | None:
-        """Return when a waiting message may become ready (ms), None for never."""
+        """Return the earliest time (ms) at which a message may become ready, or None."""
         times = [
             due
             for due in (self.delayed.next_due(), self.retries.next_due(), self.keyed.next_due())

@@ -11,24 +11,21 @@ from embedq.errors import InvalidOption, short_repr
 from embedq.message import ErrorInfo
 
 Redact = Callable[[str], str]
-#: What is shown instead of what a pattern matched.
+#: The replacement for each match.
 HIDDEN: Final = "[hidden]"
 _log = logging.getLogger("embedq")
 
 
 class Patterns:
-    """Hides what regular expressions match: a function from str to str, made of settings.
-
-    Raises InvalidOption for one that is none.
-    """
+    """A redaction function built from regular expressions."""
 
     def __init__(self, texts: Sequence[str], what: str = "redact") -> None:
-        """Compile them; `what` names the setting in errors."""
+        """Compile the patterns. An invalid one raises InvalidOption for the option `what`."""
         self.texts = tuple(texts)
         self._compiled = [_compile(text, what) for text in texts]
 
     def __call__(self, text: str) -> str:
-        """Return `text` with "[hidden]" for every match."""
+        """Return `text` with every match replaced by "[hidden]"."""
         for pattern in self._compiled:
             text = pattern.sub(HIDDEN, text)
         return text
@@ -42,29 +39,29 @@ def _compile(text: str, what: str) -> re.Pattern[str]:
         return re.compile(text)
     except (re.error, OverflowError, RecursionError) as error:
         raise InvalidOption(
-            f"{what}={short_repr(text)} is not a regular expression: {error}",
-            hint="see the module re of Python; in TOML write them in single quotes",
+            f"{what}={short_repr(text)} is not a valid regular expression: {error}",
+            hint="use the syntax of Python's re module; in TOML, put patterns in single quotes",
             argument=what,
         ) from error
 
 
 def safe_redactor(redact: Redact | None) -> Redact:
-    """Return a function that hides what `redact` hides, and everything should that fail."""
+    """Wrap `redact` so that the entire text is hidden if it raises."""
     if redact is None:
         return str
 
     def hide(text: str) -> str:
         try:
             return str(redact(text))
-        except Exception:  # noqa: BLE001  # the application's code; nothing may be shown then
-            _log.exception("the redact= function failed; the text is hidden whole")
+        except Exception:  # noqa: BLE001  # application code
+            _log.exception("the redact= function failed; hiding the entire text")
             return "(hidden: the redact= function failed)"
 
     return hide
 
 
 def redact_error(error: ErrorInfo | None, redact: Redact | None) -> ErrorInfo | None:
-    """Return an error with its message and traceback as `redact` leaves them."""
+    """Return the error with its message and traceback redacted."""
     if error is None or redact is None:
         return error
     hide = safe_redactor(redact)
@@ -72,7 +69,7 @@ def redact_error(error: ErrorInfo | None, redact: Redact | None) -> ErrorInfo | 
 
 
 def encode_error(error: ErrorInfo | None, redact: Redact | None) -> bytes | None:
-    """Return what is stored of an error."""
+    """Redact an error and encode it for storage."""
     short_repr = redact_error(error, redact)
     return None if short_repr is None else short_repr.encode()
 

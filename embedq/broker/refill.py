@@ -21,7 +21,7 @@ from embedq.storage.rows import Touched, Waiting
 
 
 def refill_index(engine: Core, group: GroupState, source: int | Timeline, limit: int) -> None:
-    """Load the next chunk of what `ReadyIndex.needs_refill(limit)` named. Called without the lock."""
+    """Load one chunk from the `source` that `needs_refill` returned. Takes the writer lock."""
     reentry.check(group.loader, group.loading)
     with group.loader, group.loading:
         if isinstance(source, Timeline):
@@ -35,7 +35,7 @@ def _refill_stream(engine: Core, group: GroupState, level: int, limit: int) -> N
     with engine.writer.entry, engine.writer.lock:
         engine.writer.settle()
         if engine.writer.change(lambda: index.needs_refill(limit, engine.now_ms())) != level:
-            return  # somebody else has loaded it while we waited
+            return  # another thread has already loaded it
         stream = index.streams[level]
         generation = index.generation
         index.begin_load()
@@ -71,16 +71,16 @@ def _refill_timeline(engine: Core, group: GroupState, timeline: Timeline) -> Non
 
 
 def admit(engine: Core, group: GroupState, waiting: Waiting, now: int) -> None:
-    """Put a message that was read from the store where it belongs. The lock is held."""
+    """Index a loaded message according to its delivery history. Requires the writer lock."""
     index = group.index
     if waiting.key is not None:
         head = index.open_key(waiting.key)
         if head is not None:
             waiting = head
         elif waiting.key in index.keys or group.id not in engine.store.unsettled(waiting.seq):
-            return  # another message of the key moves; this one is found when that is settled
+            return  # already settled, or loaded later when its key is unblocked
         else:
-            waiting = waiting._replace(key=None)  # damaged: the store does not find it by its key
+            waiting = waiting._replace(key=None)  # corrupt: the key lookup does not find it
     if waiting.seq in group.leases or waiting.seq in index.entries:
         return
     entry = Entry(waiting.priority, key=waiting.key, max_attempts=waiting.max_attempts)
@@ -89,7 +89,7 @@ def admit(engine: Core, group: GroupState, waiting: Waiting, now: int) -> None:
         if touched is not None:
             entry.attempt, entry.crashes = touched.attempt, touched.crashes
         if touched is not None and touched.crashed:
-            index.suspect(waiting.seq, entry)  # its worker died, in this epoch or an earlier one
+            index.suspect(waiting.seq, entry)  # its worker died
         else:
             index.place(waiting, entry, now)
     elif touched.epoch != engine.store.epoch:
@@ -103,14 +103,14 @@ def admit(engine: Core, group: GroupState, waiting: Waiting, now: int) -> None:
 def _admit_left_open(
     engine: Core, group: GroupState, waiting: Waiting, touched: Touched, entry: Entry, now: int
 ) -> None:
-    """Take back what was being delivered when its host died: that was an attempt."""
+    """Requeue a message that was leased when its host died, counting the attempt."""
     count_open_delivery(engine, group, touched, entry)
     attempt, crashes = entry.attempt, entry.crashes
     if not crashes:
         group.index.place(waiting, entry, now)
         emit_message_event(engine, "lease_expired", group, waiting.seq, attempt=attempt)
         return
-    # Perhaps its fault, this time or an earlier one from which it was not done yet.
+    # The message was involved in this crash or an earlier one.
     group.index.suspect(waiting.seq, entry)
     if entry.open_outcome is not Outcome.CRASHED:
         emit_message_event(engine, "lease_expired", group, waiting.seq, attempt=attempt)
@@ -130,20 +130,20 @@ def _admit_left_open(
 
 
 def _admit_orphan(engine: Core, group: GroupState, touched: Touched, entry: Entry) -> None:
-    """Take back a delivery that nobody holds: the claim was interrupted after its commit."""
+    """Requeue a message whose claim was interrupted after the commit. No attempt is counted."""
     latest = engine.store.latest(group.id, touched.seq)
     if latest is None or latest.ended is not None:
-        return  # settled or failed since it was read; whoever did that has placed it
+        return  # settled or requeued since the chunk was read
     entry.attempt, entry.crashes = latest.attempt - 1, latest.crashes
     group.index.requeue(touched.seq, entry)
 
 
 def advance_key(engine: Core, group: GroupState, key: str, seq: int) -> None:
-    """The message of a key that moved is settled: let the next one move. The lock is held."""
+    """Unblock the message after `seq` with the same ordering key. Requires the writer lock."""
     head = group.index.close_key(key, seq)
     if head is None:
         return
-    del group.index.keys[key]  # `admit` opens it again, for the same message
+    del group.index.keys[key]  # `admit` reopens the key
     admit(engine, group, head, engine.now_ms())
     if group.waiters:
         group.waiters.wake()

@@ -17,11 +17,11 @@ from embedq.storage.writer import Task
 
 
 class DeclareQueueTask(Task):
-    """Create a queue, or change its settings; without a policy, only if it is not there yet."""
+    """Create a queue or replace its policy. With no policy, an existing queue is unchanged."""
 
     __slots__ = ("_engine", "_name", "_op", "_policy")
 
-    alone = True  # settings decide what a settlement of the same commit would leave behind
+    alone = True  # the retention setting decides whether an ack deletes its message
 
     def __init__(self, engine: Core, name: str, policy: QueuePolicy | None) -> None:
         super().__init__(64)
@@ -30,24 +30,24 @@ class DeclareQueueTask(Task):
         self._policy = policy
 
     def prepare(self) -> Sequence[Op]:
-        """Look again: somebody else may have created it, with settings of its own."""
+        """Return the operation, without overwriting a concurrently created queue with defaults."""
         self._op = DeclareQueue(self._name, self._policy or QueuePolicy())
         if self._policy is None and self._name in self._engine.queues:
             return ()
         return (self._op,)
 
     def apply(self) -> None:
-        """Tell the registry."""
+        """Register the queue."""
         if self._op.row is not None:
             register_queue(self._engine, self._op.row)
 
 
 class DeclareGroupTask(Task):
-    """Create a consumer group, unless somebody else just did."""
+    """Create a consumer group if it does not exist."""
 
     __slots__ = ("_engine", "_op", "_queue", "_start")
 
-    alone = True  # the number of groups decides what an ack of the same commit leaves behind
+    alone = True  # the number of groups decides whether an ack deletes its message
 
     def __init__(self, engine: Core, queue: QueueState, name: str, start: str) -> None:
         super().__init__(64)
@@ -57,8 +57,8 @@ class DeclareGroupTask(Task):
         self._op = DeclareGroup(queue.id, name, 0)
 
     def prepare(self) -> Sequence[Op]:
-        """Fix the end of the queue: under the lock nothing can be put in between."""
-        # Readers (feeds.py) are no consumers: the first of those gets all that is still there.
+        """Determine the start position under the lock, where no put can intervene."""
+        # Offset groups are ignored, so the first consumer group starts at the beginning.
         others = any(group.hold_ms is None for group in self._queue.groups)
         at_end = self._start == "end" or (self._start == "auto" and others)
         self._op.floor = self._engine.store.last_seq if at_end else 0
@@ -132,7 +132,7 @@ def register_queue(engine: Core, row: QueueRow) -> None:
 
 
 def _describe_changes(old: QueuePolicy, new: QueuePolicy) -> str:
-    """Say which settings differ: "max_attempts 5 -> 9, retain_ms None -> 1000"."""
+    """Describe a policy change, as in "max_attempts 5 -> 9, retain_ms None -> 1000"."""
     return ", ".join(
         f"{name} {getattr(old, name)} -> {getattr(new, name)}"
         for name in QueuePolicy.__struct_fields__
@@ -187,10 +187,10 @@ def ensure_group(engine: Core, queue: QueueState, name: str, start: str) -> Grou
 
 
 def check_start(start: object, allowed: Sequence[str] = ("auto", "beginning", "end")) -> None:
-    """Raise InvalidOption unless `start` says where a group may begin."""
+    """Raise InvalidOption unless `start` is an allowed start position."""
     if start not in allowed:
         raise InvalidOption(
-            f"start={short_repr(start)} is no place where a group can begin",
+            f"invalid start position {short_repr(start)}",
             hint=f"use one of: {', '.join(allowed)}",
             argument="start",
         )

@@ -18,10 +18,10 @@ from embedq.storage.tail import ToTail
 
 
 class NackTask(SettleTask):
-    """The attempts failed: each message waits for its next one, or is dead.
+    """Fail attempts: schedule a retry, or dead-letter messages that have no attempts left.
 
-    With `tail` the next one comes behind all that wait now; a message with an ordering key keeps
-    its place, as it must not be overtaken by later ones of its key.
+    With `tail`, the retry is queued behind all waiting messages. A message with an ordering key
+    keeps its position, because later messages with that key must not overtake it.
     """
 
     __slots__ = ("_delay_ms", "_error", "_outcome", "_planned", "_tail")
@@ -45,7 +45,7 @@ class NackTask(SettleTask):
         self._planned: list[tuple[Lease, Fail | Bury | ToTail]] = []
 
     def ops(self) -> Sequence[Op]:
-        """Return a Fail, or a Bury for a message without attempts left."""
+        """Return a retry or dead-letter operation for each lease."""
         now = self._engine.now_ms()
         group = self._group
         self._planned = []
@@ -74,7 +74,7 @@ class NackTask(SettleTask):
         return [op for _, op in self._planned]
 
     def apply(self) -> None:
-        """End the leases; what may be tried again waits for its time."""
+        """End the leases and schedule the retries."""
         if not self._valid:
             return
         group = self._group
@@ -109,12 +109,11 @@ class NackTask(SettleTask):
 
 
 def _error_type(error: bytes | None) -> str:
-    """Return the type of a stored error, for the text of an event."""
     return "no error given" if error is None else ErrorInfo.decode(error).type
 
 
 class LeaseExpiryTask(NackTask):
-    """The leases have ended without an answer: that was an attempt."""
+    """Fail the attempts of expired leases and retry them immediately."""
 
     __slots__ = ()
 
@@ -122,7 +121,7 @@ class LeaseExpiryTask(NackTask):
         super().__init__(engine, group, leases, Outcome.TIMED_OUT, None, 0)
 
     def apply(self) -> None:
-        """Tell, and go on as with any failure."""
+        """Emit `lease_expired` and schedule the retries."""
         for lease in self._valid:
             emit_message_event(
                 self._engine, "lease_expired", self._group, lease.seq, attempt=lease.attempt
@@ -130,7 +129,7 @@ class LeaseExpiryTask(NackTask):
         super().apply()
 
     def prepare(self) -> Sequence[Op]:
-        """Look once more: a lease may have been extended since somebody found it over."""
+        """Skip leases that were extended after they were found to be expired."""
         now = self._engine.monotonic()
         self._leases = [lease for lease in self._leases if lease.deadline <= now]
         return super().prepare()
@@ -147,7 +146,7 @@ def expire_leases(engine: Core) -> int:
 
 
 class CrashTask(SettleTask):
-    """The workers of these deliveries died: each message is suspected, or dead."""
+    """Fail attempts whose worker died. Each message becomes a suspect or a dead letter (P5)."""
 
     __slots__ = ("_cause", "_error", "_planned")
 
@@ -160,7 +159,7 @@ class CrashTask(SettleTask):
         self._planned: list[tuple[Lease, Fail | Bury]] = []
 
     def ops(self) -> Sequence[Op]:
-        """Return a Fail, or a Bury for a message that has crashed too often."""
+        """Return a retry or dead-letter operation for each lease."""
         now = self._engine.now_ms()
         self._planned = [(lease, self._op(lease, now)) for lease in self._valid]
         return [op for _, op in self._planned]
@@ -172,7 +171,7 @@ class CrashTask(SettleTask):
             max_attempts and lease.attempt >= max_attempts
         ):
             detail = (
-                f"{lease.attempt} attempts started, {crashes} crashes; the last: {self._cause}"
+                f"{lease.attempt} attempts started, {crashes} crashes; last crash: {self._cause}"
             )
             return Bury(
                 group.id,
@@ -187,7 +186,7 @@ class CrashTask(SettleTask):
         return Fail(group.id, lease.seq, lease.attempt, now, Outcome.CRASHED, now, self._error)
 
     def apply(self) -> None:
-        """End the leases; what may be tried again waits for its turn among the suspects."""
+        """End the leases and requeue the retried messages as suspects."""
         if not self._valid:
             return
         engine, group = self._engine, self._group

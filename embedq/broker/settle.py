@@ -23,9 +23,9 @@ SettlePairs = Iterable[tuple[Lease, Disposition]]
 
 
 class Settlement(CompositeTask):
-    """Settle deliveries of any groups, each in its own way.
+    """Settle (lease, disposition) pairs from any groups in one commit.
 
-    A lease named twice is settled the way that was named first.
+    If a lease appears twice, its first disposition is used.
     """
 
     __slots__ = ()
@@ -43,12 +43,12 @@ class Settlement(CompositeTask):
 
     @property
     def stale(self) -> list[Lease]:
-        """The leases that no longer counted: nothing was changed for them."""
+        """The stale leases, whose messages were left unchanged."""
         return [lease for task in self.tasks for lease in task.stale]
 
 
 def _settle_tasks(engine: Core, pairs: SettlePairs) -> list[SettleTask]:
-    """Make as few tasks as possible: acks and releases of a group go together."""
+    """Return the tasks for `pairs`, batching the acks and releases of each group."""
     dispositions: dict[Lease, Disposition] = {}
     for lease, disposition in pairs:
         dispositions.setdefault(lease, disposition)
@@ -87,7 +87,7 @@ def _reject_task(engine: Core, lease: Lease, disposition: Rejected) -> RejectTas
 
 
 class SettleByIdTask(Task):
-    """End a message for a group, wherever it is."""
+    """Settle a message for a group, whether or not it is leased."""
 
     __slots__ = (
         "_ack",
@@ -100,7 +100,7 @@ class SettleByIdTask(Task):
         "missing",
     )
 
-    alone = True  # `prepare` asks the store where the message is
+    alone = True  # `prepare` reads the message's state from the store
 
     def __init__(
         self, engine: Core, group: GroupState, seq: int, disposition: Disposition
@@ -113,7 +113,7 @@ class SettleByIdTask(Task):
         self._settlement: Settlement | None = None
 
     def prepare(self) -> Sequence[Op]:
-        """See where the message is."""
+        """Choose the operations according to the message's current state."""
         group, seq = self._group, self._seq
         self._settlement = None
         self._ack: AckOp | None = None
@@ -145,10 +145,10 @@ class SettleByIdTask(Task):
                 )
                 return (self._dead_letter,)
             case _:
-                return ()  # it waits already
+                return ()  # Nack and Released do not affect a waiting message
 
     def _ack_waiting(self, now: int) -> Sequence[Op]:
-        """Settling needs a delivery: one is opened and closed in the same commit."""
+        """Open and acknowledge a delivery in one commit, because an ack needs a delivery row."""
         engine, group, seq = self._engine, self._group, self._seq
         latest = engine.store.latest(group.id, seq)
         counter = engine.next_counter(1)
@@ -162,12 +162,12 @@ class SettleByIdTask(Task):
         return (Start(group.id, now, None, counter, fresh, again), self._ack)
 
     def undo(self) -> None:
-        """Nothing was committed."""
+        """Restore the lease, if there was one."""
         if self._settlement is not None:
             self._settlement.undo()
 
     def apply(self) -> None:
-        """Take it out of the ready index, and count."""
+        """Remove the message from the ready index and update the counts."""
         engine, group, seq = self._engine, self._group, self._seq
         if self._settlement is not None:
             self._settlement.apply()

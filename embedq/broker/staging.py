@@ -47,24 +47,23 @@ from embedq.storage.staged import (
 )
 from embedq.storage.writer import Task
 
-#: Sinks of such a name publish one batch in their life.
+#: Name prefix of sinks that are used for a single write.
 SINGLE_USE_PREFIX: Final = "once:"
-#: Milliseconds for which a sink's newest batch is remembered: a year, and a day where a batch of
-#: another number cannot follow.
+#: How long a sink's latest batch number is kept: one year, or one day for a single-use sink.
 SINK_RETENTION_MS: Final = 365 * 24 * 3600 * 1000
 SINGLE_USE_RETENTION_MS: Final = 24 * 3600 * 1000
 _DEDUP_WINDOW_MS = round(LIMITS.dedup_window_s * 1000)
 
 
 class PlainBodies(msgspec.Struct, frozen=True, array_like=True, tag=0, gc=False):
-    """Messages that have nothing but a body, all of one kind (embedq.payload)."""
+    """A chunk of plain messages that share one payload kind."""
 
     kind: int
     bodies: list[bytes]
 
 
 class MessageSpec(NamedTuple):
-    """A message as a task wants it. Times are ms; `delay` counts from the publishing on."""
+    """A message written by a Spark task. Times are in ms; `delay` starts at publication."""
 
     body: bytes
     kind: int = 0
@@ -79,7 +78,7 @@ class MessageSpec(NamedTuple):
 
 
 class MessageSpecs(msgspec.Struct, frozen=True, array_like=True, tag=1, gc=False):
-    """Messages of any kind."""
+    """A chunk of messages that may have headers or options."""
 
     rows: list[MessageSpec]
 
@@ -91,17 +90,16 @@ _decode_messages = msgspec.msgpack.Decoder(PlainBodies | MessageSpecs).decode
 def decode_messages(
     queue: Named, data: bytes, now: int, limits: Limits = LIMITS
 ) -> tuple[PlainBodies | MessageSpecs, int]:
-    """Return the messages of a chunk, and how many they are.
+    """Decode and validate a chunk; return it with its message count.
 
-    Raises InvalidPayload for what is no chunk, and what `draft` and `check_batch` raise; the text
-    says which message of the chunk it is about.
+    Raises InvalidPayload for a malformed chunk. The error for an invalid message names its row.
     """
     try:
         chunk = _decode_messages(data)
     except (msgspec.ValidationError, msgspec.DecodeError) as error:
         raise InvalidPayload(
-            f"queue {queue.name!r}: what was sent is no chunk of messages: {error}",
-            hint="write with the same release of embedq that hosts the queue",
+            f"queue {queue.name!r}: cannot decode a chunk of messages: {error}",
+            hint="use the same embedq version in the Spark tasks and in the host",
         ) from error
     if isinstance(chunk, PlainBodies):
         check_batch(queue, list(map(len, chunk.bodies)), limits)
@@ -122,7 +120,9 @@ def _check_spec(spec: MessageSpec, now: int, limits: Limits) -> None:
     due = spec.due
     if spec.delay is not None:
         if spec.delay < 0:
-            raise InvalidOption(f"a delay of {spec.delay} ms is below 0", argument="delay")
+            raise InvalidOption(
+                f"delay must not be negative, got {spec.delay} ms", argument="delay"
+            )
         due = now + spec.delay
     draft(
         spec.body,
@@ -140,7 +140,7 @@ def _check_spec(spec: MessageSpec, now: int, limits: Limits) -> None:
 
 
 def _to_stored_chunk(chunk: PlainBodies | MessageSpecs) -> Chunk:
-    """Return a checked chunk as it is stored: with checksums, and headers encoded."""
+    """Add checksums and encode the headers of a validated chunk."""
     if isinstance(chunk, PlainBodies):
         items: list[int | bytes] = [0] * (2 * len(chunk.bodies))
         items[::2] = map(crc32, chunk.bodies)
@@ -168,9 +168,12 @@ def _to_staged_row(spec: MessageSpec) -> StagedRow:
 
 
 class Published(msgspec.Struct, frozen=True):
-    """The answer to a publishing. `rows`: messages of the batch; `stored`: how many are new.
+    """The result of publishing a batch.
 
-    `repeated`: the batch had been published before, and nothing was added.
+    Attributes:
+        repeated: The batch had already been published, so nothing was added.
+        rows: The number of messages in the batch.
+        stored: The number of messages that were added.
     """
 
     repeated: bool
@@ -179,14 +182,14 @@ class Published(msgspec.Struct, frozen=True):
 
 
 class PublishTask(Task):
-    """Put what a batch has staged, unless it was published before.
+    """Publish a staged batch unless it has already been published.
 
-    `stage`: staged in the same commit.
+    If `stage` is given, that chunk is staged in the same commit.
     """
 
     __slots__ = ("_drop", "_engine", "_parts", "_queue", "_record", "_stage_ops", "full", "op")
 
-    alone = True  # `prepare` asks the store what is there, and which messages are the oldest
+    alone = True  # `prepare` reads the sink's record and the oldest messages from the store
 
     def __init__(
         self,
@@ -207,7 +210,7 @@ class PublishTask(Task):
         self.full: QueueFull | None = None
 
     def prepare(self) -> Sequence[Op]:
-        """See whether the batch is new, whole, and has room."""
+        """Check that the batch is new and fits in the queue."""
         self._drop = self.op = self.full = None
         earlier = self._engine.store.sink(self._queue.id, self._record.name)
         if earlier is not None and self._record.batch <= earlier.batch:
@@ -224,20 +227,20 @@ class PublishTask(Task):
         return [*self._drop.prepare(), *self._stage_ops, self.op]
 
     def apply(self) -> None:
-        """Count, offer the messages to every group, and wake who waits for them."""
+        """Update the counts, index the messages and wake waiters."""
         if self._drop is not None:
             self._drop.apply()
             count, name = len(self._drop.removed), self._queue.name
             self._engine.events.emit("dropped", times=count, queue=name, count=count)
         op, queue = self.op, self._queue
         if op is None or not op.stored:
-            return  # repeated, full, or all of it was known by dedup keys
+            return  # the batch was repeated, did not fit, or held only duplicates
         queue.stored += op.stored
         queue.puts += op.stored
         queue.last = op.last
         now = self._engine.now_ms()
         added: list[Fresh | tuple[int, int]] = [*op.runs, *op.others]
-        added.sort(key=_first_seq)  # an index takes them in their order
+        added.sort(key=_first_seq)  # the index requires seq order
         for group in queue.groups:
             index = group.index
             for item in added:
@@ -257,15 +260,12 @@ def _first_seq(item: Fresh | tuple[int, int]) -> int:
 def stage_put(
     engine: Core, queue: QueueState, sink: str, token: str, number: int, data: bytes
 ) -> None:
-    """Keep a chunk until it is published. Staged again, it stays as it was.
-
-    Raises InvalidPayload, InvalidOption, InvalidName, LimitExceeded, StoreFull.
-    """
+    """Validate and stage a chunk. Staging the same token and number again has no effect."""
     check_key(sink, "sink")
     check_key(token, "token")
     if number < 0:
         raise InvalidOption(
-            f"number={short_repr(number)} of a chunk is below 0", argument="number"
+            f"chunk number must not be negative, got {short_repr(number)}", argument="number"
         )
     now = engine.now_ms()
     messages, count = decode_messages(queue, data, now, engine.limits)
@@ -278,9 +278,9 @@ def stage_put(
 def put_through(
     engine: Core, queue: QueueState, token: str, number: int, data: bytes
 ) -> Published:
-    """Put a chunk of a task at once; the same number again adds nothing. Numbers only rise.
+    """Stage and publish a chunk in one commit.
 
-    Raises what `stage_put` raises, and QueueFull.
+    A task's chunk numbers must increase. Repeating a number adds nothing.
     """
     sink = f"{SINGLE_USE_PREFIX}{token}"
     check_key(sink, "token")
@@ -314,23 +314,23 @@ def _check_stage_limits(engine: Core, queue: QueueState, sink: str, size: int) -
     limits = engine.limits
     rows = engine.store.staged()
     sink_bytes = sum(row.size for row in rows if row.sink == sink)
-    if sink_bytes + size > 2 * limits.publish_bytes:  # twice: attempts that failed are in it, too
+    if sink_bytes + size > 2 * limits.publish_bytes:  # allow for chunks from failed attempts
         raise _batch_too_large(queue, sink, sink_bytes + size, 2 * limits.publish_bytes)
     if sum(row.size for row in rows) + size > limits.stage_bytes:
         raise LimitExceeded(
-            f"queue {queue.name!r}: what sinks have staged would be more than "
+            f"queue {queue.name!r}: the staged data of all sinks would exceed "
             f"stage_bytes={limits.stage_bytes}",
-            hint="write smaller batches, fewer at once, or with mode=direct; what writers that "
-            f"are gone have staged leaves after {limits.stage_kept_s:.0f} s",
+            hint="write smaller or fewer concurrent batches, or use mode=direct; abandoned "
+            f"chunks are deleted after {limits.stage_kept_s:.0f} s",
             limit="stage_bytes",
         )
 
 
 def _batch_too_large(queue: QueueState, sink: str, size: int, limit: int) -> LimitExceeded:
     return LimitExceeded(
-        f"queue {queue.name!r}: sink {sink!r} has staged {size} bytes, more than the {limit} that "
-        "one batch may have, as everybody waits while it is published",
-        hint="write smaller batches (streams: maxOffsetsPerTrigger), or with mode=direct",
+        f"queue {queue.name!r}: sink {sink!r} has staged {size} bytes, but a batch is limited to "
+        f"{limit} because publishing blocks other writes",
+        hint="write smaller batches (for streams, set maxOffsetsPerTrigger), or use mode=direct",
         limit="publish_bytes",
     )
 
@@ -343,19 +343,24 @@ def stage_publish(
     parts: Sequence[Part],
     older: str = "error",
 ) -> Published:
-    """Put what the tasks of a batch have staged, in one transaction, in the order of the parts.
+    """Publish the staged `parts` in order, in one transaction. A repeated batch adds nothing.
 
-    A batch that the sink has published already adds nothing. One that is older than its newest
-    raises InvalidOption, or with older="skip" adds nothing; so does the newest with another number
-    of messages. Raises StageLost, QueueFull, LimitExceeded, StoreFull; then nothing was put.
+    Raises:
+        InvalidOption: The batch is older than the sink's latest, or repeats it with a different
+            message count. With older="skip", such a batch is ignored instead.
+        StageLost: A staged chunk is missing.
+        QueueFull: The batch does not fit in the queue.
+        LimitExceeded: The batch exceeds `publish_bytes`.
     """
     check_key(sink, "sink")
     if older not in {"error", "skip"}:
         raise InvalidOption(
-            f"older={short_repr(older)} is neither 'error' nor 'skip'", argument="older"
+            f"older must be 'error' or 'skip', got {short_repr(older)}", argument="older"
         )
     if batch < 0:
-        raise InvalidOption(f"batch={short_repr(batch)} is below 0", argument="batch")
+        raise InvalidOption(
+            f"batch must not be negative, got {short_repr(batch)}", argument="batch"
+        )
     count = sum(part.messages for part in parts)
     _recount_if_needed(engine, queue)
     now = engine.now_ms()
@@ -373,7 +378,7 @@ def stage_publish(
 
 
 def newest_batch(engine: Core, queue: QueueState, sink: str) -> int | None:
-    """Return the number of the newest batch that a sink has published, None: there is none."""
+    """Return the number of the sink's latest published batch, or None."""
     check_key(sink, "sink")
     newest = _sink_record(engine, queue, sink)
     return None if newest is None else newest.batch
@@ -386,7 +391,7 @@ def _sink_record(engine: Core, queue: QueueState, sink: str) -> SinkRow | None:
 
 
 def _check_complete(engine: Core, queue: QueueState, sink: str, parts: Sequence[Part]) -> None:
-    """Raise StageLost unless everything of the parts is there, LimitExceeded if it is too much."""
+    """Raise StageLost if a chunk is missing, or LimitExceeded if the batch is too large."""
     found: dict[str, list[StageRow]] = {}
     for row in engine.store.staged(sink):
         if row.queue == queue.id:
@@ -399,7 +404,7 @@ def _check_complete(engine: Core, queue: QueueState, sink: str, parts: Sequence[
         ):
             raise StageLost(
                 f"queue {queue.name!r}: sink {sink!r} has {len(rows)} of the {part.chunks} chunks "
-                f"that task {part.token} has staged; nothing was published"
+                f"staged by task {part.token}; nothing was published"
             )
         size += sum(row.size for row in rows)
     if size > engine.limits.publish_bytes:
@@ -412,33 +417,33 @@ def _check_replay(queue: QueueState, earlier: SinkRow, record: SinkRow, older: s
     name = f"queue {queue.name!r}: sink {record.name!r}"
     if record.batch < earlier.batch:
         raise _batch_conflict(
-            f"{name} is at batch {earlier.batch} already, this is {record.batch}"
+            f"{name} has already published batch {earlier.batch}, got older batch {record.batch}"
         )
     if record.messages != earlier.messages:
         raise _batch_conflict(
-            f"{name} has published batch {record.batch} with {earlier.messages} messages, and now "
-            f"it has {record.messages}"
+            f"{name} has already published batch {record.batch} with {earlier.messages} messages, "
+            f"got the same batch with {record.messages}"
         )
 
 
 def _batch_conflict(message: str) -> InvalidOption:
     return InvalidOption(
         message,
-        hint="with a new checkpoint use a new sinkId; to go on with an older checkpoint, whose "
-        "batches are in the queue, set olderBatches=skip",
+        hint="use a new sinkId with a new checkpoint; to resume from an older checkpoint whose "
+        "batches are already in the queue, set olderBatches=skip",
         argument="sinkId",
     )
 
 
 def stage_abort(engine: Core, sink: str, tokens: Sequence[str] | None = None) -> int:
-    """Remove what a sink has staged, or these tasks of it; return how many chunks there were."""
+    """Delete a sink's staged chunks, optionally only those of `tokens`; return their number."""
     op = Unstage(sink, tokens)
     engine.writer.run(ExclusiveOpsTask([op]))
     return op.removed
 
 
 def sweep_staged(engine: Core) -> None:
-    """Remove what was staged long ago and never published."""
+    """Delete the chunks of tasks that have staged nothing for `stage_kept_s` seconds."""
     cutoff = engine.now_ms() - round(engine.limits.stage_kept_s * 1000)
     newest: dict[tuple[str, str], list[StageRow]] = {}
     for row in engine.store.staged():

@@ -19,11 +19,10 @@ from embedq.storage.rows import GroupRow, QueueRow, Stored
 
 
 class Lease:
-    """The exclusive right of one consumer to one message, until `deadline`.
+    """One consumer's exclusive right to one message until `deadline`.
 
-    `counter` is the fencing token: a later delivery of the same message has a higher one, and
-    the next host goes on with the same one for a client that shows it. `attempt` counts
-    deliveries started, the first is 1.
+    `counter` is the fencing token. A later delivery of the message has a higher one, and a lease
+    keeps its token across a failover. `attempt` starts at 1.
     """
 
     __slots__ = (
@@ -37,7 +36,7 @@ class Lease:
         "seq",
     )
 
-    #: The message, from the moment the claim returns.
+    #: Set before the claim returns.
     message: Stored
 
     def __init__(
@@ -48,9 +47,9 @@ class Lease:
         self.attempt = attempt
         self.counter = counter
         self.deadline = deadline
-        #: What the ready index knew of a message that was not plain and fresh.
+        #: The index entry, unless the message was plain and fresh.
         self.entry: Entry | None = None
-        #: While it says yes, the lease is renewed when its time is over.
+        #: The lease is renewed at each deadline while this returns true.
         self.liveness_check: Callable[[], bool] | None = None
 
     @property
@@ -60,19 +59,19 @@ class Lease:
 
     @property
     def is_suspect(self) -> bool:
-        """Whether the message was being delivered when its worker or host died."""
+        """Whether the message is being retried after a crash."""
         return self.entry is not None and self.entry.suspect
 
     @property
     def max_attempts(self) -> int:
-        """How many attempts there may be; 0 is endless."""
+        """The effective attempt limit; 0 means unlimited."""
         own = self._message_max_attempts
         return self.group.max_attempts if own is None else own
 
     @property
     def _message_max_attempts(self) -> int | None:
-        """What the message itself says about its attempts."""
-        # A claim that was interrupted before it read the message leaves leases without one.
+        """The message's own attempt limit, if it has one."""
+        # `message` is unset if the claim was interrupted before it read the message.
         message = getattr(self, "message", None)
         if message is not None:
             own: int | None = message.max_attempts
@@ -80,22 +79,21 @@ class Lease:
         return None if self.entry is None else self.entry.max_attempts
 
     def requeue_entry(self, attempt: int) -> Entry:
-        """Return what the ready index must know of the message when it comes back."""
+        """Return the index entry for requeueing the message after `attempt` attempts."""
         old = self.entry or Entry()
         return Entry(old.priority, attempt, old.crashes, old.key, self._message_max_attempts)
 
     @property
     def is_held(self) -> bool:
-        """Whether the lease still counts. Only the broker's lock makes the answer last."""
+        """Whether the lease is valid. The result is only stable under the writer lock."""
         return self.group.leases.get(self.seq) is self
 
     def __repr__(self) -> str:
-        """Show what identifies the delivery."""
         return f"<Lease of message {self.seq}, attempt {self.attempt}, token {self.counter}>"
 
 
 class ClaimOptions(NamedTuple):
-    """What a waiter would claim: how many messages, leased for how long, for which session."""
+    """The parameters of a waiting claim, which a put needs for a direct handoff."""
 
     group: GroupState
     limit: int
@@ -104,46 +102,47 @@ class ClaimOptions(NamedTuple):
 
 
 class Waiter:
-    """Somebody who waits: one for each thread, used again and again.
+    """A reusable wakeup signal for one thread that waits for a message or for capacity.
 
-    Everything but `wait` happens under the broker's lock.
+    A claim that finds nothing enqueues its waiter without releasing the writer lock, so no wakeup
+    is lost and no polling is needed.
     """
 
     __slots__ = ("_signal", "cancelled", "claim_options", "handoff", "woken")
 
-    #: Nobody can come back to it: what it were given would only come back with its lease.
+    #: The owner is gone, so a message handed to it would be stuck until its lease expired.
     is_abandoned: bool = False
 
     def __init__(self) -> None:
         self._signal = threading.Lock()
         self._signal.acquire()
-        #: It will not wait any more: claims return at once.
+        #: Claims with a cancelled waiter return immediately.
         self.cancelled = False
-        #: It was woken and has not got anything yet: if it must wait again, it is the first.
+        #: Woken but not yet served. If it must wait again, it goes to the front.
         self.woken = False
-        #: None: it can only be woken.
+        #: None if the waiter cannot accept a direct handoff.
         self.claim_options: ClaimOptions | None = None
-        #: What a put has handed over to it.
+        #: The leases received by direct handoff.
         self.handoff: Sequence[Lease] = ()
 
     def signal(self) -> None:
-        """Let `wait` return."""
-        # Asked, not remembered: a note of ours could be interrupted half-way, and no signal come.
+        """Wake the waiting thread."""
+        # Test the lock itself: an interruption could leave a separate flag inconsistent.
         if self._signal.locked():
             self._signal.release()
 
     def reset(self) -> None:
-        """Take back a signal for which nobody waits any more."""
+        """Clear a pending signal."""
         self._signal.acquire(blocking=False)
 
     def handed_leases(self) -> list[Lease]:
-        """Return what a put has handed over, as far as it still counts. Needs no lock."""
-        # A put that was interrupted half-way may have left leases that nobody has entered.
+        """Return the valid leases received by direct handoff. Does not require the lock."""
+        # An interrupted put may have left leases that were never added to the group.
         return [lease for lease in self.handoff if lease.is_held]
 
     def wait(self, timeout: float | None = None) -> bool:
-        """Wait to be woken or cancelled, without the lock. False: `timeout` seconds are over."""
-        # -1 is for ever; the operating system cannot count farther than a few centuries.
+        """Block until signalled; return False on timeout. Call without the writer lock."""
+        # -1 waits indefinitely. Very large timeouts would overflow.
         seconds = -1 if timeout is None else min(max(timeout, 0.0), 1e6)
         return self._signal.acquire(timeout=seconds)
 
@@ -151,7 +150,7 @@ class Waiter:
 
 
 class Waiters:
-    """The waiters of one group. False when nobody waits, which is all the hot path asks."""
+    """A FIFO queue of waiters."""
 
     __slots__ = ("_queue",)
 
@@ -159,26 +158,24 @@ class Waiters:
         self._queue: deque[Waiter] = deque()
 
     def __bool__(self) -> bool:
-        """Whether anybody waits."""
         return bool(self._queue)
 
     def __len__(self) -> int:
-        """How many wait."""
         return len(self._queue)
 
     def enqueue(self, waiter: Waiter) -> bool:
-        """Let a waiter wait its turn; False if it was cancelled."""
+        """Add a waiter. Returns False if it is cancelled."""
         if waiter.cancelled:
             return False
         waiter.handoff = ()
-        if waiter.woken:  # another one was quicker: its turn is still the next
+        if waiter.woken:  # another claim took its message, so it keeps its turn
             self._queue.appendleft(waiter)
         else:
             self._queue.append(waiter)
         return True
 
     def remove(self, waiter: Waiter) -> bool:
-        """Take a waiter out; False if it is not there: it has been woken."""
+        """Remove a waiter. Returns False if it is absent, for example because it was woken."""
         try:
             self._queue.remove(waiter)
         except ValueError:
@@ -186,7 +183,7 @@ class Waiters:
         return True
 
     def first(self) -> Waiter | None:
-        """Return the one who has waited longest."""
+        """Return the longest-waiting waiter, or None."""
         self._drop_abandoned()
         return self._queue[0] if self._queue else None
 
@@ -196,12 +193,12 @@ class Waiters:
             queue.popleft()
 
     def restore(self, waiter: Waiter) -> None:
-        """Let a waiter that was taken out wait on, as the first."""
+        """Put a removed waiter back at the front."""
         if waiter not in self._queue:
             self._queue.appendleft(waiter)
 
     def wake(self, count: int = 1) -> None:
-        """Wake those who have waited longest: `count` messages may have become ready."""
+        """Wake and remove the first `count` waiters."""
         queue = self._queue
         for _ in range(min(count, len(queue))):
             self._drop_abandoned()
@@ -210,17 +207,17 @@ class Waiters:
             waiter = queue[0]
             waiter.woken = True
             waiter.signal()
-            queue.popleft()  # last: interrupted here it is woken twice, and not never
+            queue.popleft()  # last, so an interruption repeats the wakeup instead of losing it
 
     def wake_all(self) -> None:
-        """Wake everybody."""
+        """Wake and remove all waiters."""
         self.wake(len(self._queue))
 
 
 class QueueState:
-    """A queue. `stored` counts messages in the store, `dead` its dead letters.
+    """A queue in the host's memory.
 
-    `last`: no message of the queue has a higher seq.
+    `stored` and `dead` count its messages and dead letters. `last` is an upper bound for its seqs.
     """
 
     __slots__ = (
@@ -248,18 +245,17 @@ class QueueState:
         self.stored = row.stored
         self.dead = row.dead
         self.last = row.last
-        #: Bodies are read outside the lock: some are so large that others would notice.
+        #: If true, claims read bodies outside the writer lock so that other calls are not delayed.
         self.has_large_bodies = False
         self.groups: list[GroupState] = []
         self.puts = 0  # messages stored since the host opened
-        self.blocked_puts = Waiters()  # puts that wait for room, where max_length bounds the queue
-        self.needs_collect = False  # there may be messages that every group has settled
-        self.reserved = 0  # places that puts of the commit under way have taken
-        #: Somebody may wait for messages: a put has to look. Without the lock it is a hint.
+        self.blocked_puts = Waiters()  # puts that wait for capacity
+        self.needs_collect = False  # fully settled messages may still be stored
+        self.reserved = 0  # capacity reserved by puts in the current commit
+        #: Puts must check for a direct handoff. Only a hint when read without the lock.
         self.has_waiters = False
 
     def __repr__(self) -> str:
-        """Show the name and the counts."""
         return f"<Queue {self.name!r}: {self.stored} stored, {self.dead} dead>"
 
     def event_counts(self) -> dict[str, int]:
@@ -271,7 +267,7 @@ class QueueState:
         }
 
     def put_applied(self, op: PutPlain) -> None:
-        """Count plain messages that were just stored and offer them to every group."""
+        """Count newly stored plain messages and add them to every group's index."""
         count, first = op.count, op.first
         self.stored += count
         self.last = first + count - 1
@@ -282,7 +278,7 @@ class QueueState:
                 group.waiters.wake(count)
 
     def count_removed(self, count: int) -> None:
-        """Note that messages left that every group had settled."""
+        """Update the counts after messages that every group had settled were deleted."""
         self.stored -= count
         for group in self.groups:
             group.settled -= count
@@ -300,7 +296,7 @@ class QueueState:
 
 
 class GroupState:
-    """A consumer group: its ready index, its leases, and `settled`, which it is done with."""
+    """A consumer group in the host's memory. `settled` counts stored messages it has settled."""
 
     __slots__ = (
         "acked",
@@ -327,21 +323,21 @@ class GroupState:
         self.name = row.name
         self.queue = queue
         self.floor = row.floor
-        #: Of a position (feeds.py): how long messages are held for it (ms), 0: for ever. None: the
-        #: group has consumers.
+        #: The maximum hold time of an offset group (0: unlimited). None for a consumer group.
         self.hold_ms = row.hold_ms
         self.settled = row.settled
-        self.retired = 0  # closing number up to which retained messages have been looked at
+        self.retired = 0  # how far retention has scanned the group's history
         self.leases: dict[int, Lease] = {}
         self.waiters = Waiters()
-        #: Attempts of a message that does not say, where a consumer has its own bound.
+        #: A consumer's replacement for the queue's default `max_attempts`.
         self.max_attempts_override: int | None = None
-        self.isolated = False  # a suspect is out beside which nothing else may run
-        #: The latest commit with a put of which something waits, and not in the index yet.
+        self.isolated = False  # a leased suspect must run alone
+        #: The latest commit that put messages with options. They are not indexed until it is
+        #: applied, so later puts in the same commit must not overtake them by direct handoff.
         self.last_put_commit = 0
         self.delivered = 0  # since the host opened
         self.acked = 0
-        #: Held by the one who loads, so that others wait for the chunk instead of reading it too.
+        #: Held during a refill, so that only one thread reads each chunk.
         self.loading = threading.Lock()
         self.loader = reentry.mine()
         self.index = ReadyIndex(
@@ -352,16 +348,15 @@ class GroupState:
 
     @property
     def waiting(self) -> int:
-        """Messages that the group has neither settled nor leased, delayed ones included."""
+        """The number of messages that are neither settled nor leased, including delayed ones."""
         return self.queue.stored - self.settled - len(self.leases)
 
     def __repr__(self) -> str:
-        """Show the names and what waits."""
         return f"<Group {self.queue.name!r}/{self.name!r}: {self.waiting} waiting>"
 
     @property
     def max_attempts(self) -> int:
-        """How many attempts there may be of a message that does not say; 0 is endless."""
+        """The attempt limit for messages without their own; 0 means unlimited."""
         return (
             self.queue.policy.max_attempts
             if self.max_attempts_override is None
@@ -370,17 +365,17 @@ class GroupState:
 
     @property
     def ack_deletes(self) -> bool:
-        """Whether an ack removes the message: no other group, nothing retained."""
+        """Whether an ack deletes the message: there is no other group and no retention."""
         return len(self.queue.groups) == 1 and self.queue.policy.retain_ms is None
 
     def count_settled(self, count: int, removed: int) -> None:
-        """Note that the group is done with messages, some of which thereby left the store."""
+        """Count settled messages, of which `removed` were deleted from the store."""
         self.settled += removed if self.ack_deletes else count
         if removed:
             self.queue.count_removed(removed)
 
     def add_lease(self, lease: Lease) -> None:
-        """Enter a lease that counts, and what it blocks."""
+        """Register a lease, blocking its ordering key and, for a suspect, other suspects."""
         self.leases[lease.seq] = lease
         if lease.is_suspect:
             self.index.suspect_leased = True
@@ -389,15 +384,15 @@ class GroupState:
             self.index.keys[key] = lease.seq
 
     def remove_lease(self, lease: Lease) -> None:
-        """Take a lease out of the table."""
+        """Unregister a lease."""
         self.leases.pop(lease.seq, None)
         if lease.is_suspect:
             self.suspect_ended()
         elif self.index.suspects:
-            self.waiters.wake()  # one may have waited for the last of the others to end
+            self.waiters.wake()  # a suspect may be waiting for the last lease to end
 
     def suspect_ended(self) -> None:
-        """Let the next message run that may have ended its host."""
+        """Allow the next suspect to be delivered."""
         self.index.suspect_leased = False
         if self.isolated:
             self.isolated = False
@@ -406,10 +401,10 @@ class GroupState:
             self.waiters.wake()
 
     def limit_for_suspects(self, limit: int) -> int:
-        """Return how many of `limit` messages may be taken now, given the suspects (P5).
+        """Reduce a claim's `limit` so that a suspect's final attempt runs alone (P5).
 
-        A suspect that one more crash would end runs alone in its group: so what is dead for its
-        crashes has been alone at the last of them, and no killer takes a neighbour with it.
+        As a result, a message is not dead-lettered for a crash that another message of the group
+        caused.
         """
         if self.isolated:
             if self.leases:
@@ -426,12 +421,12 @@ class GroupState:
 
     @property
     def suspect_may_run(self) -> bool:
-        """Whether it is the turn of a suspect."""
+        """Whether a suspect is waiting and no other suspect is leased."""
         index = self.index
         return bool(index.suspects) and not index.suspect_leased
 
     def _is_final_attempt(self, seq: int) -> bool:
-        """Whether one more crash would be its end. One that is at its end is not run at all."""
+        """Return whether exactly one more crash would dead-letter the message."""
         entry = self.index.entries[seq]
         limit = self.max_attempts if entry.max_attempts is None else entry.max_attempts
         crashes_left = (self.queue.policy.max_crashes or entry.crashes + 2) - entry.crashes
@@ -439,7 +434,7 @@ class GroupState:
         return min(crashes_left, attempts_left) == 1
 
     def rebuild(self, open_deliveries: dict[int, int]) -> None:
-        """Start again from what the store has; leases it does not know are gone."""
+        """Reset the index and drop leases that do not match `open_deliveries` (seq to token)."""
         previous = self.leases
         self.leases = {}
         self.isolated = False

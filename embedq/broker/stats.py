@@ -11,10 +11,17 @@ from embedq.errors import StoreCorrupt, StoreFailed
 
 
 class GroupStats(msgspec.Struct, frozen=True, kw_only=True):
-    """One consumer group. `waiting` includes `delayed`; what is neither is ready or blocked.
+    """Statistics for one consumer group.
 
-    `delayed` counts what memory knows of: at least so many. `oldest_s`: seconds since the put of
-    the oldest message the group is not done with. `waiters`: claims that wait for a message.
+    Attributes:
+        name: The group name.
+        waiting: Messages that are neither settled nor leased, including delayed ones.
+        delayed: A lower bound for the delayed messages; only those in memory are counted.
+        leased: Messages that are currently leased.
+        delivered: Deliveries since the host started.
+        acked: Acknowledgements since the host started.
+        waiters: Claims that are waiting for a message.
+        oldest_s: The age in seconds of the oldest unsettled message, or None.
     """
 
     name: str
@@ -28,9 +35,19 @@ class GroupStats(msgspec.Struct, frozen=True, kw_only=True):
 
 
 class QueueStats(msgspec.Struct, frozen=True, kw_only=True):
-    """One queue. `length`: messages that some group is not done with; `stored` all of them.
+    """Statistics for one queue.
 
-    `put` counts since the host opened; `events` are those of the queue, by name.
+    Attributes:
+        name: The queue name.
+        paused: Whether deliveries are paused.
+        length: Messages that at least one group has not settled.
+        stored: All stored messages, including retained ones.
+        dead: The number of dead letters.
+        max_length: The limit for `length`, or None.
+        put: Messages stored since the host started.
+        oldest_s: The age in seconds of the oldest unsettled message, or None.
+        groups: Statistics for each group.
+        events: The queue's event counts since the host started, by event name.
     """
 
     name: str
@@ -45,16 +62,24 @@ class QueueStats(msgspec.Struct, frozen=True, kw_only=True):
     events: dict[str, int]
 
     def group(self, name: str) -> GroupStats | None:
-        """Return the numbers of one group, None if there is no such group."""
+        """Return the statistics for the named group, or None if it does not exist."""
         return next((group for group in self.groups if group.name == name), None)
 
 
 class BrokerStats(msgspec.Struct, frozen=True, kw_only=True):
-    """One host. Counts are since it opened, `uptime_s` ago.
+    """Statistics for the host and all its queues.
 
-    `exact`: the counts of messages are exact; False when counting after an unclean end has failed.
-    `trouble`: what the last round of upkeep ran into, None if nothing. `running`: messages in
-    handlers of this process; `stuck`: handlers that nobody waits for any more.
+    Attributes:
+        path: The database path, or None for an in-memory broker.
+        epoch: Increases each time a host opens the database.
+        uptime_s: Seconds since the host started.
+        exact: False if the recount of messages after an unclean shutdown has failed.
+        trouble: Why the store stopped, or the error of the latest maintenance pass, or None.
+        commits: Group commits since the host started.
+        running: Messages being handled in this process.
+        stuck: Handlers that were abandoned, for example after a timeout, but are still running.
+        queues: Statistics for each queue.
+        events: Event counts since the host started, by event name.
     """
 
     path: str | None
@@ -69,11 +94,11 @@ class BrokerStats(msgspec.Struct, frozen=True, kw_only=True):
     events: dict[str, int]
 
     def queue(self, name: str) -> QueueStats | None:
-        """Return the numbers of one queue, None if there is no such queue."""
+        """Return the statistics for the named queue, or None if it does not exist."""
         return next((queue for queue in self.queues if queue.name == name), None)
 
     def rates(self, earlier: BrokerStats) -> dict[str, float]:
-        """Return what happened per second since an earlier look at the same host."""
+        """Return events per second, by name, since an `earlier` snapshot of the same host."""
         seconds = self.uptime_s - earlier.uptime_s
         if seconds <= 0:
             return {}
@@ -84,16 +109,13 @@ class BrokerStats(msgspec.Struct, frozen=True, kw_only=True):
 
 
 def _ensure_exact_counts(engine: Core) -> None:
-    """Count now, should that still wait after an unclean end: who asks is told no rough numbers.
-
-    "Nothing waits" would make a program stop that has messages left.
-    """
+    """Run a pending recount now, so that a queue with messages is never reported as empty."""
     if not engine.counts_exact and engine.store.stopped is None:
         engine.maintenance.recount()
 
 
 def group_stats(engine: Core, group: GroupState) -> GroupStats:
-    """Return the numbers of one group."""
+    """Return the statistics for one group."""
     _ensure_exact_counts(engine)
     index = group.index
     return GroupStats(
@@ -131,7 +153,7 @@ def _oldest_s(engine: Core, group: GroupState) -> float | None:
 def queue_stats(
     engine: Core, queue: QueueState, counts: dict[tuple[str, str | None], int] | None = None
 ) -> QueueStats:
-    """Return the numbers of one queue and its groups."""
+    """Return the statistics for one queue and its groups."""
     _ensure_exact_counts(engine)
     counts = engine.events.counts() if counts is None else counts
     groups = tuple(group_stats(engine, group) for group in list(queue.groups))
@@ -155,7 +177,7 @@ def queue_stats(
 
 
 def broker_stats(engine: Core, *, running: int = 0, stuck: int = 0) -> BrokerStats:
-    """Return the numbers of a host; whoever runs handlers knows `running` and `stuck`."""
+    """Return the host's statistics. The caller supplies its own `running` and `stuck` counts."""
     _ensure_exact_counts(engine)
     counts = engine.events.counts()
     events: dict[str, int] = {}
