@@ -25,8 +25,8 @@ _SIGNALS: Final = {
 _NO_CRASH_LOG: Final = {
     KEPT: (
         "died without a crash log, probably from SIGKILL (for example by the out-of-memory "
-        "killer) or os._exit; other possible causes are an unhandled signal, a stack overflow outside "
-        "the main thread, or a fatal Python error (check its standard error)"
+        "killer) or os._exit; other possible causes are an unhandled signal, a stack overflow "
+        "outside the main thread, or a fatal Python error (check its standard error)"
     ),
     ELSEWHERE: (
         "died without a crash log; the application had enabled faulthandler itself, so "

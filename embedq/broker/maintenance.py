@@ -23,7 +23,7 @@ from embedq.storage.staged import ForgetSinks
 from embedq.storage.verify import Verifier
 from embedq.storage.writer import Task
 
-_log = logging.getLogger("embedq.upkeep")
+_log = logging.getLogger("embedq.maintenance")
 INTERVAL_S = 1.0
 _SAVE_EVERY_S = 60.0
 _BATCH_SIZE = 500
@@ -65,7 +65,7 @@ class Maintenance:
 
     def start(self) -> None:
         """Start the maintenance thread."""
-        self._thread = threading.Thread(target=self._run, name="embedq-upkeep", daemon=True)
+        self._thread = threading.Thread(target=self._run, name="embedq-maintenance", daemon=True)
         self._thread.start()
 
     def _run(self) -> None:

@@ -296,7 +296,7 @@ def test_a_chore_that_fails_does_not_keep_the_others_from_being_done(
     engine.maintenance.run_once()
     assert isinstance(engine.maintenance.last_error, ZeroDivisionError)
     assert not group.leases
-    (record,) = [record for record in caplog.records if record.name == "embedq.upkeep"]
+    (record,) = [record for record in caplog.records if record.name == "embedq.maintenance"]
     assert "a chore of the host failed: _expire" in record.message
 
 
