@@ -13,39 +13,48 @@ from dataclasses import replace
 
 import msgspec
 
-from embedq.lifecycle import FINAL
+from embedq.errors import StageLost
+from embedq.lifecycle import FINAL, Outcome
+from embedq.limits import LIMITS
+from embedq.message import AttemptRecord, ErrorInfo
 from embedq.policy import QueuePolicy
-from embedq.storage import burial, reads, statements as sql, tail
-from embedq.storage.apply_held import HeldApplier
-from embedq.storage.apply_sessions import SessionApplier
-from embedq.storage.apply_staged import StagedApplier
+from embedq.storage import queries, statements as sql, tail
 from embedq.storage.ops import (
+    SESSION_TTL_MS,
     Ack,
-    Bury,
+    AdvanceOffset,
     Cancel,
-    Collect,
+    CloseSession,
     DeclareGroup,
     DeclareQueue,
     Fail,
-    Forget,
+    MarkOffsetGroup,
+    MoveToDead,
     Op,
+    OpenSession,
     Pause,
+    PruneDedup,
+    PruneRetained,
+    PruneScanned,
+    PruneSettled,
     PurgeDead,
+    PutPlain,
     PutRows,
     Redrive,
+    Reissue,
     Release,
     RemoveGroup,
-    Retire,
-    Save,
+    RemoveSessions,
+    Rewind,
+    SavePutResults,
+    SaveState,
+    SetExpiry,
     Start,
+    ToTail,
+    UnmarkOffsetGroup,
 )
-from embedq.storage.rows import (
-    REDRIVEN_FROM,
-    DeadRow,
-    DeliveryRow,
-    GroupRow,
-    QueueRow,
-)
+from embedq.storage.rows import REDRIVEN_FROM, DeadRow, DeliveryRow, GroupRow, QueueRow, Stored
+from embedq.storage.staged import Part, PruneSinks, Publish, Stage, Unstage
 
 _decode_headers = msgspec.msgpack.Decoder(dict[str, str]).decode
 
@@ -92,34 +101,43 @@ class Applier:
         self._epoch = epoch
         self._take_seqs = take_seqs
         self.closing = 0  # the closing number of the running commit
-        self._handlers: dict[type[Op], Callable[[Op], None]] = {
-            kind: getattr(self, name)
-            for kind, name in (
-                (PutRows, "_put_rows"),
-                (Start, "_start"),
-                (Fail, "_fail"),
-                (Release, "_release"),
-                (tail.ToTail, "_to_tail"),
-                (tail.SetExpiry, "_set_expiry"),
-                (Bury, "_bury"),
-                (Cancel, "_cancel"),
-                (Redrive, "_redrive"),
-                (PurgeDead, "_purge_dead"),
-                (DeclareQueue, "_declare_queue"),
-                (DeclareGroup, "_declare_group"),
-                (RemoveGroup, "_remove_group"),
-                (Pause, "_pause"),
-                (Collect, "_collect"),
-                (Retire, "_retire"),
-                (Forget, "_forget"),
-                (Save, "_save"),
-            )
+        self._last_session = 0  # highest id assigned; ids of removed sessions are not reused
+        #: Sessions of this epoch that have had no delivery, and can be deleted when they close.
+        self._unused_sessions: set[int | None] = set()
+        self._handlers: dict[type[Op], Callable[..., None]] = {
+            PutRows: self._put_rows,
+            Start: self._start,
+            Fail: self._fail,
+            Release: self._release,
+            ToTail: self._to_tail,
+            SetExpiry: self._set_expiry,
+            MoveToDead: self._bury,
+            Cancel: self._cancel,
+            Redrive: self._redrive,
+            PurgeDead: self._purge_dead,
+            DeclareQueue: self._declare_queue,
+            DeclareGroup: self._declare_group,
+            RemoveGroup: self._remove_group,
+            Rewind: self._rewind,
+            Pause: self._pause,
+            PruneSettled: self._collect,
+            PruneRetained: self._retire,
+            PruneDedup: self._forget,
+            SaveState: self._save,
+            OpenSession: self._open_session,
+            SavePutResults: self._remember,
+            CloseSession: self._close_session,
+            RemoveSessions: self._remove_ended,
+            Reissue: self._reissue,
+            MarkOffsetGroup: self._hold,
+            UnmarkOffsetGroup: self._unhold,
+            AdvanceOffset: self._advance,
+            PruneScanned: self._lapse,
+            Stage: self._stage,
+            Publish: self._publish,
+            Unstage: self._unstage,
+            PruneSinks: self._prune_sinks,
         }
-        sessions = SessionApplier(connection, epoch)
-        self._gives = sessions.gives
-        self._handlers.update(sessions.handlers)
-        self._handlers.update(HeldApplier(connection, catalogue).handlers)
-        self._handlers.update(StagedApplier(connection, take_seqs, self._put_rows).handlers)
 
     def apply(self, op: Op) -> None:
         """Do one operation other than PutPlain and Ack, which the store merges."""
@@ -154,7 +172,7 @@ class Applier:
         return self.closing if group in self.catalogue.retained else None
 
     def _start(self, op: Start) -> None:
-        self._gives(op.session)
+        self._unused_sessions.discard(op.session)
         head, fresh = (op.group, self._epoch), op.fresh_seqs()
         for start, size in sql.rungs(len(fresh)):
             counter = op.counter + start
@@ -184,7 +202,7 @@ class Applier:
             # The pages stay in this connection's cache, where the ack will need them: a reader
             # would fetch them from the file once more.
             seqs = [*fresh, *[again.seq for again in op.again]] if op.again else fresh
-            op.messages = reads.messages(self._connection, seqs)
+            op.messages = queries.messages(self._connection, seqs)
 
     def _fail(self, op: Fail) -> None:
         closing = self._closing_of(op.group)
@@ -207,7 +225,7 @@ class Applier:
         for seq, attempt in op.deliveries:
             self._execute(sql.RELEASE, (seq, op.group, attempt))
 
-    def _to_tail(self, op: tail.ToTail) -> None:
+    def _to_tail(self, op: ToTail) -> None:
         which = (op.seq, op.group, op.attempt)
         op.due = None
         if self._execute(sql.IS_OPEN, which).fetchone() is None:
@@ -226,7 +244,7 @@ class Applier:
             undelivered = (op.seq, op.group, self._epoch, op.ended, op.ended, due)
             self._execute(sql.KEEP_PLACE_UNDELIVERED, undelivered)
 
-    def _set_expiry(self, op: tail.SetExpiry) -> None:
+    def _set_expiry(self, op: SetExpiry) -> None:
         op.found = self._execute(sql.SET_EXPIRY, (op.expires, op.seq, op.queue)).rowcount > 0
 
     # ------------------------------------------------------------------- settlement
@@ -264,12 +282,12 @@ class Applier:
             removed += gone
         return removed
 
-    def _bury(self, op: Bury) -> None:
+    def _bury(self, op: MoveToDead) -> None:
         group = self.catalogue.groups.get(op.group)
-        op.dead_id, op.removed = None, 0
+        op.dead_id, op.removed, op.replaced = None, 0, 0
         if group is None or op.seq <= group.floor:
             return
-        found = reads.messages(self._connection, [op.seq])
+        found = queries.messages(self._connection, [op.seq])
         rows = [
             DeliveryRow._make(row) for row in self._execute(sql.DELIVERIES_OF, (op.seq, op.group))
         ]
@@ -277,7 +295,8 @@ class Applier:
             return
         message = found[0]
         open_row = rows[-1] if rows and rows[-1].ended is None else None
-        values = burial.dead_values(self._connection, op, message, rows)
+        values = dead_values(self._connection, op, message, rows)
+        op.replaced = self._execute(sql.DEAD_DELETE_ONE, (op.seq, op.group)).rowcount
         op.dead_id = self._execute(sql.BURY, values).lastrowid
         if op.group in self.catalogue.sole:
             op.removed = self._delete([op.seq])
@@ -369,13 +388,26 @@ class Applier:
         self.catalogue.groups.pop(op.group, None)
         self.catalogue.changed()
 
+    def _rewind(self, op: Rewind) -> None:
+        op.restored = 0
+        group = self.catalogue.groups.get(op.group)
+        if group is None:
+            return
+        after = max(op.seq - 1, 0)
+        (below,) = self._execute(sql.TALLY_FLOOR, (after, group.floor, group.queue)).fetchone()
+        window = (max(after, group.floor), group.id)
+        op.restored = below + self._execute(sql.GROUP_SETTLED_ABOVE, window).fetchone()[0]
+        self._execute(sql.GROUP_REWIND, {"seq": op.seq, "grp": group.id, "floor": group.floor})
+        group.floor = min(group.floor, after)
+        self._execute(sql.SET_FLOOR, (group.floor, group.id))
+
     def _pause(self, op: Pause) -> None:
         self._execute(sql.QUEUE_PAUSE, (int(op.paused), op.queue))
         self.catalogue.queues[op.queue].paused = op.paused
 
     # ----------------------------------------------------------------------- upkeep
 
-    def _collect(self, op: Collect) -> None:
+    def _collect(self, op: PruneSettled) -> None:
         op.removed = 0
         if self.catalogue.queues[op.queue].policy.retain_ms is not None:
             return
@@ -384,7 +416,7 @@ class Applier:
         if op.removed:
             self._execute(sql.COLLECT_DELIVERIES, stretch[1:])
 
-    def _retire(self, op: Retire) -> None:
+    def _retire(self, op: PruneRetained) -> None:
         op.removed, op.reached = 0, None
         rows = self._execute(sql.RETIRABLE, (op.group, op.after, op.limit)).fetchall()
         if len(rows) == op.limit:
@@ -403,15 +435,26 @@ class Applier:
         for size, part in sql.in_chunks(over):
             gone = self._execute(sql.delete_retired(size), [*part, op.cutoff]).rowcount
             if gone:
+                self._record_pruned(self.catalogue.groups[op.group].queue, part)
                 self._execute(sql.delete_left_deliveries(size), part)
             op.removed += gone
 
-    def _forget(self, op: Forget) -> None:
+    def _record_pruned(self, queue: int, seqs: list[int]) -> None:
+        """Save the highest positions that retention deleted, so that scans can detect a gap."""
+        rows = self._execute(sql.select_orphaned_deliveries(len(seqs)), seqs).fetchall()
+        highest = {f"deleted:messages:{queue}": max(row[0] for row in rows)}
+        for _, group, closed in rows:
+            if closed is not None:
+                key = f"deleted:history:{group}"
+                highest[key] = max(closed, highest.get(key, 0))
+        self._connection.executemany(sql.META_RAISE, highest.items())
+
+    def _forget(self, op: PruneDedup) -> None:
         over = self._execute(sql.DEDUP_OVER, (op.now, op.limit)).fetchall()
         self._connection.executemany(sql.DEDUP_FORGET, over)
         op.removed = len(over)
 
-    def _save(self, op: Save) -> None:
+    def _save(self, op: SaveState) -> None:
         for id_, stored, dead, last in op.queues:
             self._execute(sql.QUEUE_SAVE, (stored, dead, last, id_))
         for id_, floor, settled in op.groups:
@@ -423,3 +466,167 @@ class Applier:
                     self._execute(sql.GROUP_DELIVERIES_BELOW, below)
                 group.floor = floor
             group.settled = settled
+
+    def _open_session(self, op: OpenSession) -> None:
+        op.requests = b""
+        if op.token is not None:
+            self._execute(sql.SESSION_FORGET, (self._epoch - 1, op.opened - SESSION_TTL_MS))
+            found = self._execute(sql.SESSION_FIND, (op.token,)).fetchone()
+            if found is not None:
+                op.id, op.requests = found[0], found[1] or b""
+                self._execute(sql.SESSION_AGAIN, (op.name, self._epoch, op.opened, op.id))
+                return
+        row = (self._last_session, op.name, self._epoch, op.opened, op.token)
+        op.id = self._last_session = self._execute(sql.SESSION_ADD, row).lastrowid or 0
+        self._unused_sessions.add(op.id)
+
+    def _remember(self, op: SavePutResults) -> None:
+        self._execute(sql.SESSION_REMEMBER, (op.encode(), op.session))
+
+    def _close_session(self, op: CloseSession) -> None:
+        remove = op.session in self._unused_sessions
+        self._unused_sessions.discard(op.session)
+        self._execute(sql.SESSION_REMOVE if remove else sql.SESSION_CLOSE, (op.session,))
+
+    def _remove_ended(self, op: RemoveSessions) -> None:
+        rows = [(id_, self._epoch) for id_ in op.sessions]
+        op.removed = sum(self._execute(sql.SESSION_REMOVE_ENDED, row).rowcount for row in rows)
+
+    def _reissue(self, op: Reissue) -> None:
+        for seq, group, attempt, counter in op.deliveries:
+            self._execute(sql.REISSUE, (self._epoch, counter, seq, group, attempt))
+
+    def _hold(self, op: MarkOffsetGroup) -> None:
+        row = op.declared.row
+        if row is None:
+            return
+        self._execute(sql.META_SET, (f"{sql.HELD}{row.id}", op.hold_ms))
+        known = self.catalogue.groups[row.id]
+        known.hold_ms = op.hold_ms
+        op.declared.row = replace(known)
+
+    def _unhold(self, op: UnmarkOffsetGroup) -> None:
+        self._execute(sql.META_DELETE, (f"{sql.HELD}{op.group}",))
+
+    def _advance(self, op: AdvanceOffset) -> None:
+        op.passed = op.removed = 0
+        group = self.catalogue.groups.get(op.group)
+        if group is None or op.floor <= group.floor:
+            return
+        stretch = (group.floor, op.floor)
+        (op.passed,) = self._execute(sql.TALLY_FLOOR, (*stretch, group.queue)).fetchone()
+        self._execute(sql.SET_FLOOR, (op.floor, op.group))
+        if self.catalogue.queues[group.queue].policy.retain_ms is None:
+            op.removed = self._execute(sql.COLLECT_MESSAGES, (group.queue, *stretch)).rowcount
+            if op.removed:
+                self._execute(sql.COLLECT_DELIVERIES, stretch)
+        group.floor = op.floor
+
+    def _lapse(self, op: PruneScanned) -> None:
+        values = (op.queue, op.after, op.upto, op.cutoff)
+        op.removed = 0
+        (highest,) = self._execute(sql.LAST_SCANNED, values).fetchone()
+        if highest is not None:
+            op.removed = self._execute(sql.PRUNE_SCANNED, values).rowcount
+            self._execute(sql.META_RAISE, (f"deleted:messages:{op.queue}", highest))
+
+    def _stage(self, op: Stage) -> None:
+        key = (op.sink, op.token, op.number)
+        if self._execute(sql.STAGED_ONE, key).fetchone() is None:
+            values = (
+                op.queue,
+                *key,
+                op.messages,
+                len(op.chunk),
+                op.at,
+                zlib.crc32(op.chunk),
+                op.chunk,
+            )
+            self._execute(sql.STAGE_ADD, values)
+
+    def _publish(self, op: Publish) -> None:
+        op.begin()
+        for part in op.parts:
+            for number in range(part.chunks):
+                self._publish_chunk(op, part, number)
+        self._execute(sql.UNSTAGE, (op.record.name,))
+        self._execute(sql.SINK_SET, op.record)
+
+    def _publish_chunk(self, op: Publish, part: Part, number: int) -> None:
+        # Chunk by chunk, and removed at once: the memory of one, and its pages for the next.
+        key = (op.record.name, part.token, number)
+        found = self._execute(sql.STAGED_CHUNK, key).fetchone()
+        if found is None:
+            raise StageLost(f"chunk {number} that task {part.token} staged is gone")
+        id_, crc, data = found
+        put = op.puts(data, crc, part.token)
+        if isinstance(put, PutRows):
+            self._put_rows(put)
+        else:
+            self.put_plain(put)
+        op.took(put)
+        self._execute(sql.UNSTAGE_ONE, (id_,))
+
+    def put_plain(self, op: PutPlain) -> None:
+        """Insert plain messages with multi-row statements."""
+        op.first = first = self._take_seqs(op.count)
+        head = (op.queue, op.put_at, op.kind)
+        for start, size in sql.rungs(op.count):
+            items = op.items[2 * start : 2 * (start + size)]
+            self._execute(sql.insert_plain(size), (first + start, *head, *items))
+
+    def _unstage(self, op: Unstage) -> None:
+        if op.tokens is None:
+            op.removed = self._execute(sql.UNSTAGE, (op.sink,)).rowcount
+            return
+        op.removed = 0
+        for token in op.tokens:
+            op.removed += self._execute(sql.UNSTAGE_TOKEN, (op.sink, token)).rowcount
+
+    def _prune_sinks(self, op: PruneSinks) -> None:
+        op.removed = self._execute(sql.SINK_FORGET, (op.now,)).rowcount
+
+
+def dead_values(
+    connection: sqlite3.Connection, op: MoveToDead, message: Stored, rows: list[DeliveryRow]
+) -> tuple[object, ...]:
+    """Return the values of statements.BURY; `rows` are the deliveries to the group."""
+    return (
+        message.seq,
+        op.group,
+        message.queue,
+        op.ended,
+        op.reason,
+        op.detail,
+        op.moved_by,
+        _attempts(connection, op, [row for row in rows if row.attempt][-LIMITS.attempts_kept :]),
+        message.put_at,
+        message.kind,
+        message.crc,
+        message.priority,
+        message.key,
+        message.max_attempts,
+        message.headers,
+        message.body,
+    )
+
+
+def _attempts(connection: sqlite3.Connection, op: MoveToDead, rows: list[DeliveryRow]) -> bytes:
+    sessions = {row.session for row in rows if row.session is not None}
+    names = queries.session_names(connection, sessions)
+    records = []
+    for row in rows:
+        ended, outcome, error = row.ended, row.outcome, row.error
+        if ended is None:  # the attempt that was the last one
+            ended, outcome, error = op.ended, op.outcome, op.error
+        records.append(
+            AttemptRecord(
+                row.attempt,
+                row.started,
+                ended,
+                names.get(row.session or 0, ""),
+                None if outcome is None else Outcome(outcome),
+                None if error is None else ErrorInfo.decode(error),
+            )
+        )
+    return msgspec.msgpack.encode(records)

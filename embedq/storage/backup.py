@@ -32,9 +32,14 @@ from embedq.errors import (
     StoreFailed,
     StoreFull,
 )
-from embedq.storage.connection import meaning
-from embedq.storage.folders import leads_to, sync_descriptor, sync_folder
-from embedq.storage.placement import PRIVATE, check_platform
+from embedq.storage.connection import translate_error
+from embedq.storage.files import (
+    PRIVATE_MODE,
+    check_platform,
+    is_same_file,
+    sync_descriptor,
+    sync_folder,
+)
 from embedq.storage.reentry import borrowers
 
 with suppress(ImportError):  # check_platform() raises before it is used
@@ -220,15 +225,15 @@ def _inspect(part: Path, source: str) -> tuple[int, int]:
 @contextmanager
 def _part_file(part: Path) -> Iterator[int]:
     """Hold an empty part file, new or left by a killed backup; it is gone at the end."""
-    fd = os.open(part, os.O_RDWR | os.O_CREAT | os.O_NOFOLLOW | os.O_CLOEXEC, PRIVATE)
+    fd = os.open(part, os.O_RDWR | os.O_CREAT | os.O_NOFOLLOW | os.O_CLOEXEC, PRIVATE_MODE)
     try:
         _claim(part, fd)
         try:
-            os.fchmod(fd, PRIVATE)  # a umask can take bits of ours away
+            os.fchmod(fd, PRIVATE_MODE)  # a umask can take bits of ours away
             os.ftruncate(fd, 0)
             yield fd
         finally:
-            if leads_to(part, fd):  # else it has become the target
+            if is_same_file(part, fd):  # else it has become the target
                 part.unlink()
     finally:
         os.close(fd)
@@ -238,7 +243,9 @@ def _claim(part: Path, fd: int) -> None:
     try:
         # flock and not a record lock: two threads of one process must not share it.
         fcntl.flock(fd, fcntl.LOCK_EX | fcntl.LOCK_NB)
-        mine = leads_to(part, fd)  # else that backup ended just now, and the file is its target
+        mine = is_same_file(
+            part, fd
+        )  # else that backup ended just now, and the file is its target
     except BlockingIOError:
         mine = False
     if not mine:
@@ -293,7 +300,7 @@ def _meaning(error: Exception, what: str) -> StorageError | None:
         # Nothing else here could be misused: the connection was closed.
         return StoreClosed(f"{what}: the store was closed meanwhile")
     if isinstance(error, sqlite3.Error):
-        return meaning(error, what)
+        return translate_error(error, what)
     if isinstance(error, OSError):
         full = error.errno in {errno.ENOSPC, errno.EDQUOT}
         return (StoreFull if full else StoreFailed)(f"{what}: {error.strerror or error}")

@@ -8,8 +8,11 @@ from __future__ import annotations
 
 import os
 import sqlite3
+from collections import deque
 from collections.abc import Callable
-from typing import Literal
+from contextlib import suppress
+from pathlib import Path
+from typing import Literal, TypeVar
 from urllib.parse import quote
 
 from embedq.errors import (
@@ -24,6 +27,7 @@ from embedq.errors import (
     UnsupportedPlatform,
 )
 from embedq.storage import descriptors
+from embedq.storage.fork import immortalise
 
 Durability = Literal["full", "normal"]
 #: What questions are asked of, for rooms that do not know SQLite.
@@ -42,7 +46,7 @@ _OPENED = 4
 ERRORS = (sqlite3.Error, UnicodeDecodeError)
 
 #: What a question can raise besides: a stored value is not of the kind that was stored.
-DAMAGED = (TypeError, ValueError, LookupError)
+DECODE_ERRORS = (TypeError, ValueError, LookupError)
 
 
 def open_writer(
@@ -119,6 +123,20 @@ def _text(stored: bytes) -> str:
     return stored.decode("utf-8", "replace")
 
 
+def open_memory() -> sqlite3.Connection:
+    """Open a new in-memory database that releases its free pages on each commit."""
+    connection = sqlite3.connect(
+        ":memory:",
+        isolation_level=None,
+        check_same_thread=False,
+        cached_statements=_STATEMENTS_KEPT,
+    )
+    connection.execute("PRAGMA auto_vacuum=FULL")
+    connection.execute("PRAGMA secure_delete=0")
+    connection.execute("PRAGMA temp_store=MEMORY")
+    return connection
+
+
 def open_reader(path: str, *, busy_timeout_s: float = 1.0) -> sqlite3.Connection:
     """Open a connection that can only read; usable by one thread at a time."""
     connection = sqlite3.connect(
@@ -142,13 +160,13 @@ def open_reader(path: str, *, busy_timeout_s: float = 1.0) -> sqlite3.Connection
 
 def _opening_error(error: sqlite3.DatabaseError | UnicodeDecodeError, path: str) -> EmbedqError:
     if isinstance(error, UnicodeDecodeError):
-        return meaning(error, path)
+        return translate_error(error, path)
     if error.sqlite_errorcode & 0xFF == sqlite3.SQLITE_NOTADB:
         return NotAnEmbedqFile(
             f"{path} is not an SQLite database, or its first page is damaged",
             hint="choose another path; if it was embedq's, salvage it into a new file",
         )
-    return meaning(error, path)
+    return translate_error(error, path)
 
 
 #: What each primary result code means for the store: the class to raise, and what is said.
@@ -177,9 +195,9 @@ _EXTENDED: dict[int, tuple[type[StorageError], str]] = {
 }
 
 
-def meaning(error: Exception, path: str) -> StorageError:
-    """Translate one of ERRORS or DAMAGED; StoreFailed and StoreCorrupt must stop the store."""
-    if isinstance(error, DAMAGED):
+def translate_error(error: Exception, path: str) -> StorageError:
+    """Translate one of ERRORS or DECODE_ERRORS; StoreFailed and StoreCorrupt must stop the store."""
+    if isinstance(error, DECODE_ERRORS):
         return StoreCorrupt(f"{path}: the tables, or what is in them, are damaged ({error})")
     code = getattr(error, "sqlite_errorcode", None)
     name = getattr(error, "sqlite_errorname", type(error).__name__)
@@ -199,6 +217,82 @@ def meaning(error: Exception, path: str) -> StorageError:
     return kind(f"{path}: {what} ({name}: {error})", hint=hint)
 
 
-def is_no_database(error: Exception) -> bool:
+def is_not_a_database(error: Exception) -> bool:
     """Whether SQLite says that a file is none of its own."""
     return getattr(error, "sqlite_errorcode", 0) & 0xFF == sqlite3.SQLITE_NOTADB
+
+
+def open_immutable(path: Path) -> sqlite3.Connection:
+    """Open a file that nobody changes: without locks, and without leaving files beside it."""
+    return sqlite3.connect(
+        f"file:{quote(os.fsencode(path))}?mode=ro&immutable=1", uri=True, isolation_level=None
+    )
+
+
+T = TypeVar("T")
+
+_MAX_IDLE_READERS = 4
+
+
+class ReaderPool:
+    """Read-only connections to one database file; safe to use from any thread."""
+
+    def __init__(self, path: str) -> None:
+        self._path = path
+        # deque: append and pop are atomic, so no lock is needed (and none can stay locked).
+        self._idle: deque[sqlite3.Connection] = deque()
+        self._closed = False
+
+    def run(self, question: Callable[[sqlite3.Connection], T]) -> T:
+        """Return what `question` answers from one snapshot; the snapshot ends with it."""
+        try:
+            connection = self._idle.pop()
+        except IndexError:
+            connection = open_reader(self._path)
+        try:
+            connection.execute("BEGIN")
+            answer = question(connection)
+            connection.execute("COMMIT")
+        except BaseException:
+            # Also for an exception from outside: a snapshot left open would pin the log.
+            connection.close()
+            raise
+        if self._closed or len(self._idle) >= _MAX_IDLE_READERS:
+            connection.close()
+        else:
+            self._idle.append(connection)
+        return answer
+
+    def snapshot(self) -> sqlite3.Connection:
+        """Return a connection of the caller's own that sees this moment until it is closed."""
+        connection = open_reader(self._path)
+        try:
+            connection.execute("BEGIN")
+            connection.execute("SELECT count(*) FROM meta").fetchone()  # BEGIN alone fixes nothing
+        except BaseException:
+            connection.close()
+            raise
+        return connection
+
+    def close(self) -> None:
+        """Close what is idle now, and the others as they come back."""
+        self._closed = True
+        self.drop_idle()
+
+    def drop_idle(self) -> None:
+        """Close the connections that nobody uses; new ones are opened when needed."""
+        with suppress(IndexError):
+            while True:
+                self._idle.pop().close()
+
+    def forked_in_child(self) -> None:
+        """Leave the parent's connections alone for ever."""
+        for connection in self._idle:
+            immortalise(connection)
+        self._idle = deque()
+        self._closed = True
+
+
+DAMAGED = DECODE_ERRORS  # TEMP-ALIAS
+is_no_database = is_not_a_database  # TEMP-ALIAS
+meaning = translate_error  # TEMP-ALIAS

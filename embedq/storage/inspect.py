@@ -25,8 +25,8 @@ from embedq.ids import KEY_BYTES, SEQ_MAX
 from embedq.lifecycle import Outcome
 from embedq.policy import QueuePolicy
 from embedq.storage import schema, statements
-from embedq.storage.frames import read_log
-from embedq.storage.image import open_still
+from embedq.storage.connection import open_immutable
+from embedq.storage.fileformat import read_wal
 from embedq.storage.verify import SOUND_COLUMNS, is_sound
 
 _MOST_LINES: Final = 100
@@ -93,7 +93,7 @@ def check(
         raise InvalidOption(f"there is no file {path} to check", argument="path")
     log = path.with_name(f"{path.name}-wal")
     live = log.exists() and log.stat().st_size > 0
-    with closing(_open_beside_log(path) if live else open_still(path)) as connection:
+    with closing(_open_beside_log(path) if live else open_immutable(path)) as connection:
         found = _Check(connection, str(path))
         found.report.findings += _check_log(log) if live else []
         return found.run(progress)
@@ -114,7 +114,7 @@ def _path_of(connection: sqlite3.Connection) -> str:
 
 def _check_log(path: Path) -> list[Finding]:
     content = path.read_bytes()
-    log = read_log(content)
+    log = read_wal(content)
     believed = 0 if log is None else log.believed
     findings = [
         Finding(

@@ -9,19 +9,17 @@ All times are integer milliseconds of wall clock.
 
 from __future__ import annotations
 
-from collections.abc import Mapping, Sequence
+from collections.abc import Iterable, Mapping, Sequence
 from typing import Final, NamedTuple
 
 import msgspec
 
 from embedq.lifecycle import Outcome, Reason
 from embedq.policy import QueuePolicy
-from embedq.storage import answered
-from embedq.storage.answered import Answer
 from embedq.storage.rows import GroupRow, QueueRow, Row, Stored
 
 #: Milliseconds after which the token of a session of an earlier host is forgotten: a week.
-SESSION_KEPT_MS: Final = 7 * 24 * 3600 * 1000
+SESSION_TTL_MS: Final = 7 * 24 * 3600 * 1000
 
 
 class Op:
@@ -71,7 +69,7 @@ class PutRows(Op):
         self.stored: list[int] = []
 
 
-class Again(NamedTuple):
+class Redelivery(NamedTuple):
     """A further delivery of a message that has been delivered before.
 
     `words`, `outcome`: how the earlier delivery has ended, should that still be open.
@@ -119,7 +117,7 @@ class Start(Op):
         session: int | None,
         counter: int,
         fresh: list[int],
-        again: list[Again],
+        again: list[Redelivery],
     ) -> None:
         self.group = group
         self.started = started
@@ -185,7 +183,7 @@ class Release(Op, msgspec.Struct):
     deliveries: list[tuple[int, int]]
 
 
-class Bury(Op, msgspec.Struct):
+class MoveToDead(Op, msgspec.Struct):
     """Move a message to the group's dead letters, with its newest attempts, and settle it.
 
     An open delivery counts as the last attempt, with `outcome` and `error`; messages without one
@@ -204,6 +202,7 @@ class Bury(Op, msgspec.Struct):
     error: bytes | None = None
     dead_id: int | None = None
     removed: int = 0
+    replaced: int = 0  # 1 if a dead letter from before a `Rewind` was replaced
 
 
 class Cancel(Op, msgspec.Struct):
@@ -257,16 +256,28 @@ class DeclareGroup(Op, msgspec.Struct):
 
 
 class RemoveGroup(Op, msgspec.Struct):
-    """Forget a group and its deliveries. Its dead letters stay, and its id is not used again.
+    """PruneDedup a group and its deliveries. Its dead letters stay, and its id is not used again.
 
-    `Collect` then removes what only it waited for.
+    `PruneSettled` then removes what only it waited for.
     """
 
     group: int
 
 
+class Rewind(Op, msgspec.Struct):
+    """Make the stored messages from `seq` on that a group has settled deliverable again.
+
+    Their delivery rows are deleted, so attempts restart at 1. Open deliveries, pending retries and
+    dead letters are kept. Result: `restored`, the number of messages that are no longer settled.
+    """
+
+    group: int
+    seq: int
+    restored: int = 0
+
+
 class Pause(Op, msgspec.Struct):
-    """Remember that a queue is paused, or no longer."""
+    """SavePutResults that a queue is paused, or no longer."""
 
     queue: int
     paused: bool
@@ -276,7 +287,7 @@ class OpenSession(Op, msgspec.Struct):
     """Register a worker or process. Out: `id`, what deliveries refer to.
 
     With a `token` that is known it is the same session again, whoever is the host now: out:
-    `requests`, what `Remember` kept of it. Tokens of long ago are forgotten on the way.
+    `requests`, what `SavePutResults` kept of it. Tokens of long ago are forgotten on the way.
     """
 
     name: str
@@ -286,7 +297,7 @@ class OpenSession(Op, msgspec.Struct):
     requests: bytes = b""
 
 
-class Remember(Op):
+class SavePutResults(Op):
     """Keep with a session what its puts were answered: `known` ones, and puts of this commit.
 
     `plain`: (number, put, position of the first message, count); `rows`: (number, put). These
@@ -298,7 +309,7 @@ class Remember(Op):
     def __init__(
         self,
         session: int,
-        known: Mapping[int, Answer],
+        known: Mapping[int, PutResult],
         plain: Sequence[tuple[int, PutPlain, int, int]] = (),
         rows: Sequence[tuple[int, PutRows]] = (),
     ) -> None:
@@ -309,15 +320,15 @@ class Remember(Op):
 
     def encode(self) -> bytes:
         """Return what is kept, now that the puts have their seqs."""
-        fresh: list[tuple[int, Answer]] = [
-            (n, answered.of_plain(put, at, count)) for n, put, at, count in self.plain
+        fresh: list[tuple[int, PutResult]] = [
+            (n, plain_put_result(put, at, count)) for n, put, at, count in self.plain
         ]
-        fresh += [(n, answered.of_rows(put)) for n, put in self.rows]
-        return answered.merged(self.known, fresh)
+        fresh += [(n, rows_put_result(put)) for n, put in self.rows]
+        return encode_put_results([*self.known.items(), *fresh])
 
 
 class CloseSession(Op, msgspec.Struct):
-    """Forget a session, but for its name if it has shown up as a worker: that is displayed."""
+    """PruneDedup a session, but for its name if it has shown up as a worker: that is displayed."""
 
     session: int
 
@@ -331,12 +342,7 @@ class Reissue(Op, msgspec.Struct):
     deliveries: list[tuple[int, int, int, int]]
 
 
-def is_forgotten(epoch: int, opened: int, current: int, now: int) -> bool:
-    """Whether the token of a session counts no more: nobody can come back with it."""
-    return epoch < current - 1 and opened < now - SESSION_KEPT_MS
-
-
-class Collect(Op, msgspec.Struct):
+class PruneSettled(Op, msgspec.Struct):
     """Remove messages in (after, upto] that every group has settled (queues without retention).
 
     Does nothing for a queue without groups. Out: `removed`.
@@ -348,7 +354,7 @@ class Collect(Op, msgspec.Struct):
     removed: int = 0
 
 
-class Retire(Op, msgspec.Struct):
+class PruneRetained(Op, msgspec.Struct):
     """Remove retained messages whose closing in `group` lies after `after`, before `cutoff`.
 
     `cutoff` is a time: the first closing that ended then or later stops it. Looks at `limit`
@@ -366,7 +372,7 @@ class Retire(Op, msgspec.Struct):
     reached: int | None = None
 
 
-class Forget(Op, msgspec.Struct):
+class PruneDedup(Op, msgspec.Struct):
     """Remove dedup keys that ended at `now` or before, at most `limit`. Out: `removed`."""
 
     now: int
@@ -374,7 +380,7 @@ class Forget(Op, msgspec.Struct):
     removed: int = 0
 
 
-class Save(Op, msgspec.Struct):
+class SaveState(Op, msgspec.Struct):
     """Store counts, floors and upper bounds, so that the next opening need not look for them.
 
     `queues`: (id, stored, dead, last). `groups`: (id, floor, settled). Floors only rise.
@@ -385,3 +391,139 @@ class Save(Op, msgspec.Struct):
     queues: list[tuple[int, int, int, int]]
     groups: list[tuple[int, int, int]]
     exact: bool
+
+
+class ToTail(Op, msgspec.Struct):
+    """Close an open delivery and put its message behind all that wait now, at a place of its own.
+
+    With `outcome` it counts, as with `Fail`; None: as if it had never started, as with `Release`.
+    Of several in one commit the earlier ones are before the later ones. For messages without
+    ordering key. Changes nothing if this attempt is not open.
+    Out: `due`, the place as stored (`due_of`), None if nothing was changed.
+    """
+
+    group: int
+    seq: int
+    attempt: int
+    priority: int
+    ended: int
+    outcome: Outcome | None = None
+    error: bytes | None = None
+    due: int | None = None
+
+
+class SetExpiry(Op, msgspec.Struct):
+    """Change when a message expires, for every group; None is never.
+
+    The one column of a message that changes: for protocols that give back with a new time to live.
+    Out: `found`, whether it was there.
+    """
+
+    queue: int
+    seq: int
+    expires: int | None
+    found: bool = False
+
+
+#: Plain messages: the seq of the first one, and how many. Rows: their seqs, and the positions of
+#: those whose dedup key was known.
+PutResult = tuple[int, int] | tuple[list[int], list[int]]
+
+_Plain = tuple[int, int, int]
+_Rows = tuple[int, list[int], list[int]]
+_PUT_RESULTS: Final = msgspec.msgpack.Decoder(list[tuple[int, int | list[int], int | list[int]]])
+_encode = msgspec.msgpack.Encoder().encode
+
+
+def encode_put_results(answers: Iterable[tuple[int, PutResult]]) -> bytes:
+    """Return the bytes for (number, answer) pairs."""
+    entries: list[_Plain | _Rows] = []
+    for n, (first, second) in answers:
+        entries.append((n, first, second))  # type: ignore[arg-type]  # both ints or both lists
+    return _encode(entries)
+
+
+def decode_put_results(data: bytes | None) -> dict[int, PutResult]:
+    """Return the answers by number. What is damaged is not known: its puts may be repeated."""
+    if not data:
+        return {}
+    try:
+        entries = _PUT_RESULTS.decode(data)
+    except (msgspec.MsgspecError, TypeError):
+        return {}
+    return {
+        n: (first, second)  # type: ignore[misc]  # checked
+        for n, first, second in entries
+        if isinstance(first, int) == isinstance(second, int)
+    }
+
+
+def rows_put_result(put: PutRows) -> tuple[list[int], list[int]]:
+    """Return the answer to a put of rows that was stored."""
+    stored = set(put.stored)
+    return list(put.seqs), [at for at in range(len(put.seqs)) if at not in stored]
+
+
+def plain_put_result(put: PutPlain, at: int, count: int) -> tuple[int, int]:
+    """Return the answer to `count` messages of a stored put, from position `at` on."""
+    return (put.first + at if count else 0, count)
+
+
+class MarkOffsetGroup(Op, msgspec.Struct):
+    """Make the group that an operation before has declared a position.
+
+    `hold_ms`: how long a message may be held for it, 0: without a bound.
+    """
+
+    declared: DeclareGroup
+    hold_ms: int
+
+
+class UnmarkOffsetGroup(Op, msgspec.Struct):
+    """Forget that a group was a position: it was removed in the same commit."""
+
+    group: int
+
+
+class AdvanceOffset(Op, msgspec.Struct):
+    """Move a position up to `floor`; it never moves back. Needs a group that is one.
+
+    In a queue that does not retain, what every group has settled leaves. Out: `passed`, how many
+    messages it has moved over; `removed`, how many of the queue left.
+    """
+
+    group: int
+    floor: int
+    passed: int = 0
+    removed: int = 0
+
+
+class PruneScanned(Op, msgspec.Struct):
+    """Remove messages that only positions have settled, and that were put before `cutoff`.
+
+    For queues that retain: nothing closes there when a position moves on. Looks at (after, upto];
+    whatever was delivered to somebody stays for `Retire`. Out: `removed`.
+    """
+
+    queue: int
+    after: int
+    upto: int
+    cutoff: int
+    removed: int = 0
+
+
+class RemoveSessions(Op, msgspec.Struct):
+    """Remove ended sessions that nothing names. Out: `removed`; one that has not ended stays."""
+
+    sessions: list[int]
+    removed: int = 0
+
+
+Again = Redelivery  # TEMP-ALIAS
+Bury = MoveToDead  # TEMP-ALIAS
+Retire = PruneRetained  # TEMP-ALIAS
+Save = SaveState  # TEMP-ALIAS
+Remember = SavePutResults  # TEMP-ALIAS
+Collect = PruneSettled  # TEMP-ALIAS
+Forget = PruneDedup  # TEMP-ALIAS
+SESSION_KEPT_MS = SESSION_TTL_MS  # TEMP-ALIAS

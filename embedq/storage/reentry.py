@@ -16,7 +16,7 @@ from typing import Protocol, cast
 from embedq.errors import UsageError
 
 
-class Mine(AbstractContextManager[object], Protocol):
+class Guard(AbstractContextManager[object], Protocol):
     """Entered before a lock, to know whose that is. Like a lock it is entered and left in C.
 
     There no exception from outside can strike. Threads that wait, wait here; what enters it again
@@ -31,12 +31,12 @@ class Mine(AbstractContextManager[object], Protocol):
 borrowers: set[int] = set()
 
 
-def mine() -> Mine:
+def new_guard() -> Guard:
     """Return a new one."""
-    return cast("Mine", threading.RLock())
+    return cast("Guard", threading.RLock())
 
 
-def check(mine: Mine, lock: LockType, short: CodeType | None = None) -> None:
+def check(mine: Guard, lock: LockType, short: CodeType | None = None) -> None:
     """Raise UsageError if this thread holds the lock: it would wait for itself.
 
     That is a signal handler's, which has interrupted its thread there. `short`: a function that
@@ -59,3 +59,6 @@ def _is_in(function: CodeType) -> bool:
     while frame is not None and frame.f_code is not function:
         frame = frame.f_back
     return frame is not None
+
+
+mine = new_guard  # TEMP-ALIAS

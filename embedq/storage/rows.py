@@ -71,7 +71,7 @@ class DeliveryRow(NamedTuple):
     error: bytes | None
 
 
-class Touched(NamedTuple):
+class LastDelivery(NamedTuple):
     """A waiting message that has been delivered before, with its latest delivery."""
 
     seq: int
@@ -95,7 +95,7 @@ class Waiting(NamedTuple):
     key: str | None
     due: int | None
     max_attempts: int | None
-    touched: Touched | None
+    touched: LastDelivery | None
 
 
 class Chunk(NamedTuple):
@@ -140,7 +140,7 @@ class DeadRow(NamedTuple):
     body: bytes
 
 
-class Death(NamedTuple):
+class CrashReport(NamedTuple):
     """How a process ended without closing, as far as others can know; deaths.py makes words of it.
 
     `record`: who had its record of crashes (lastwords.py); "": nobody. `fatal`, `frames`: what it
@@ -184,3 +184,7 @@ class QueueRow:
     stored: int
     dead: int
     last: int
+
+
+Death = CrashReport  # TEMP-ALIAS
+Touched = LastDelivery  # TEMP-ALIAS

@@ -15,7 +15,7 @@ from collections.abc import Callable
 from typing import Final
 
 from embedq.errors import InvalidOption, StoreFull
-from embedq.storage.placement import PRIVATE, Placement, os_failure
+from embedq.storage.files import PRIVATE_MODE, DatabaseFiles, translate_os_error
 
 _MIB: Final = 1024 * 1024
 _CHUNK: Final = 64 * 1024
@@ -39,7 +39,7 @@ class DiskSpace:
 
     def __init__(
         self,
-        placement: Placement,
+        placement: DatabaseFiles,
         watermark_bytes: int,
         ballast_bytes: int,
         statvfs: Callable[[str], os.statvfs_result] | None = None,
@@ -88,7 +88,7 @@ class DiskSpace:
                 if self.free > 2 * self._watermark + self._ballast and self._keep_ballast():
                     self._exhausted = False
             except OSError as error:
-                raise os_failure(self._path, "watch the disk", error) from error
+                raise translate_os_error(self._path, "watch the disk", error) from error
             self.roomy = self.free > _ROOMY * self._watermark + self._ballast
             if self._exhausted or self.free < self._watermark:
                 self.low = True
@@ -124,7 +124,7 @@ class DiskSpace:
             except FileNotFoundError:
                 return False
             except OSError as error:
-                raise os_failure(self._path, "delete the ballast file", error) from error
+                raise translate_os_error(self._path, "delete the ballast file", error) from error
             return True
 
     def _keep_ballast(self) -> bool:
@@ -143,9 +143,9 @@ class DiskSpace:
 
     def _make_ballast(self) -> None:
         flags = os.O_WRONLY | os.O_CREAT | os.O_EXCL | os.O_CLOEXEC
-        fd = os.open(self._ballast_path, flags, PRIVATE)
+        fd = os.open(self._ballast_path, flags, PRIVATE_MODE)
         try:
-            os.fchmod(fd, PRIVATE)
+            os.fchmod(fd, PRIVATE_MODE)
             _allocate(fd, self._ballast)
             os.fsync(fd)
         finally:
@@ -160,7 +160,7 @@ class DiskSpace:
         return stat.S_ISREG(found.st_mode) and found.st_size == self._ballast
 
 
-def make_room(placement: Placement) -> None:
+def make_room(placement: DatabaseFiles) -> None:
     """Delete the ballast where a database could not even be opened for lack of room.
 
     Raises StoreFailed when the operating system refuses.
@@ -171,7 +171,7 @@ def make_room(placement: Placement) -> None:
         if found.f_bavail * found.f_frsize < _OPENING:
             placement.ballast_path.unlink(missing_ok=True)
     except OSError as error:
-        raise os_failure(path, "make room on the disk", error) from error
+        raise translate_os_error(path, "make room on the disk", error) from error
 
 
 def _allocate(fd: int, size: int) -> None:

@@ -136,7 +136,7 @@ class Stage(Op, msgspec.Struct):
         return 3 + (len(self.chunk) >> 12)
 
 
-class Fresh(NamedTuple):
+class Published(NamedTuple):
     """A published message that the ready index must know more of than its number."""
 
     seq: int
@@ -162,7 +162,7 @@ class Publish(Op, msgspec.Struct):
     stored: int = 0
     last: int = 0
     runs: list[tuple[int, int]] = msgspec.field(default_factory=list)
-    others: list[Fresh] = msgspec.field(default_factory=list)
+    others: list[Published] = msgspec.field(default_factory=list)
     size: int = 0
 
     def begin(self) -> None:
@@ -190,7 +190,7 @@ class Publish(Op, msgspec.Struct):
         for position in put.stored:
             row = put.rows[position]
             seq = put.seqs[position]
-            self.others.append(Fresh(seq, row.priority, row.due, row.key, row.max_attempts))
+            self.others.append(Published(seq, row.priority, row.due, row.key, row.max_attempts))
             self.last = seq
         self.stored += len(put.stored)
 
@@ -211,7 +211,7 @@ class Unstage(Op, msgspec.Struct):
     removed: int = 0
 
 
-class ForgetSinks(Op, msgspec.Struct):
+class PruneSinks(Op, msgspec.Struct):
     """Remove the records of sinks that ended at `now` or before. Out: `removed`."""
 
     now: int
@@ -219,4 +219,8 @@ class ForgetSinks(Op, msgspec.Struct):
 
 
 #: Operations that need room on the disk and free none: refused when it is full.
-STORING = (PutPlain, PutRows, Stage, Publish)
+PUT_OPS = (PutPlain, PutRows, Stage, Publish)
+
+
+Fresh = Published  # TEMP-ALIAS
+ForgetSinks = PruneSinks  # TEMP-ALIAS

@@ -171,6 +171,12 @@ def delete_left_deliveries(size: int) -> str:
     )
 
 
+@cache
+def select_orphaned_deliveries(size: int) -> str:
+    """Read the seq, group and closing number of deliveries whose message was deleted."""
+    return delete_left_deliveries(size).replace("DELETE", "SELECT seq,grp,closed")
+
+
 COLLECT_MESSAGES = (
     "DELETE FROM msg WHERE queue=? AND seq>? AND seq<=? "
     f"AND EXISTS (SELECT 1 FROM consumer_group g WHERE g.queue=msg.queue) AND NOT {UNSETTLED}"
@@ -179,6 +185,17 @@ COLLECT_DELIVERIES = (
     "DELETE FROM delivery WHERE seq>? AND seq<=? "
     "AND NOT EXISTS (SELECT 1 FROM msg WHERE msg.seq=delivery.seq)"
 )
+SET_FLOOR = "UPDATE consumer_group SET floor=? WHERE id=?"
+PRUNE_SCANNED = (
+    "DELETE FROM msg WHERE queue=? AND seq>? AND seq<=? AND put_at<? "
+    "AND NOT EXISTS (SELECT 1 FROM delivery d WHERE d.seq=msg.seq) "
+    f"AND EXISTS (SELECT 1 FROM consumer_group g WHERE g.queue=msg.queue) AND NOT {UNSETTLED}"
+)
+LAST_SCANNED = PRUNE_SCANNED.replace("DELETE", "SELECT max(seq)")
+FIRST_IN_RANGE = (
+    "SELECT seq FROM msg NOT INDEXED WHERE queue=? AND seq>? AND seq<=? ORDER BY seq LIMIT 1"
+)
+FIRST_IN_RANGE_SINCE = FIRST_IN_RANGE.replace("ORDER", "AND put_at>=? ORDER")
 #: Uses delivery_closed.
 RETIRABLE = (
     "SELECT closed,seq,ended,outcome FROM delivery "
@@ -210,6 +227,7 @@ DEAD_BY_ID = f"SELECT {DEAD_COLUMNS} FROM dead WHERE id=? AND queue=?"
 DEAD_LIST = f"SELECT {DEAD_COLUMNS} FROM dead WHERE queue=? AND id>? ORDER BY id LIMIT ?"
 DEAD_ONE = f"SELECT {DEAD_COLUMNS} FROM dead WHERE seq=? AND grp=?"
 DEAD_DELETE = "DELETE FROM dead WHERE id=? AND queue=?"
+DEAD_DELETE_ONE = "DELETE FROM dead WHERE seq=? AND grp=?"
 DEAD_COUNTS = "SELECT queue,count(*) FROM dead GROUP BY queue"
 
 # --------------------------------------------------------------------- reading messages
@@ -322,6 +340,11 @@ GROUP_SAVE = "UPDATE consumer_group SET floor=max(floor,?),settled=? WHERE id=?"
 GROUP_REMOVE = "DELETE FROM consumer_group WHERE id=?"
 GROUP_DELIVERIES_REMOVE = "DELETE FROM delivery WHERE grp=?"
 GROUP_DELIVERIES_BELOW = "DELETE FROM delivery WHERE seq>? AND seq<=? AND grp=?"
+GROUP_SETTLED_ABOVE = "SELECT count(*) FROM delivery WHERE seq>? AND grp=? AND outcome>=10"
+GROUP_REWIND = (
+    "DELETE FROM delivery WHERE seq>=:seq AND grp=:grp AND (seq<=:floor OR seq IN "
+    "(SELECT seq FROM delivery WHERE seq>=:seq AND grp=:grp AND outcome>=10))"
+)
 SESSION_ADD = (
     "INSERT INTO session(id,name,epoch,opened,token) "
     "VALUES (max(?,(SELECT ifnull(max(id),0) FROM session))+1,?,?,?,?)"
@@ -345,6 +368,11 @@ SESSION_NAME = "SELECT id,name FROM session WHERE id=?"
 META_DEATHS = "SELECT key,value FROM meta WHERE key>='death:' AND key<'death;'"
 META_DELETE = "DELETE FROM meta WHERE key=?"
 META_GET = "SELECT value FROM meta WHERE key=?"
+META_RANGE = "SELECT key,value FROM meta WHERE key>? AND key<?"
+META_RAISE = (
+    "INSERT INTO meta(key,value) VALUES (?,?) "
+    "ON CONFLICT(key) DO UPDATE SET value=max(value,excluded.value)"
+)
 META_SET = (
     "INSERT INTO meta(key,value) VALUES (?,?) ON CONFLICT(key) DO UPDATE SET value=excluded.value"
 )

@@ -13,11 +13,7 @@ from __future__ import annotations
 
 from typing import Final
 
-import msgspec
-
-from embedq.lifecycle import Outcome
 from embedq.limits import LIMITS
-from embedq.storage.ops import Op
 
 _PLACE_BITS: Final = 56
 _PLACE_MASK: Final = (1 << _PLACE_BITS) - 1
@@ -48,33 +44,5 @@ def is_place(due: int | None) -> bool:
     return due is not None and due < 0
 
 
-class ToTail(Op, msgspec.Struct):
-    """Close an open delivery and put its message behind all that wait now, at a place of its own.
-
-    With `outcome` it counts, as with `Fail`; None: as if it had never started, as with `Release`.
-    Of several in one commit the earlier ones are before the later ones. For messages without
-    ordering key. Changes nothing if this attempt is not open.
-    Out: `due`, the place as stored (`due_of`), None if nothing was changed.
-    """
-
-    group: int
-    seq: int
-    attempt: int
-    priority: int
-    ended: int
-    outcome: Outcome | None = None
-    error: bytes | None = None
-    due: int | None = None
-
-
-class SetExpiry(Op, msgspec.Struct):
-    """Change when a message expires, for every group; None is never.
-
-    The one column of a message that changes: for protocols that give back with a new time to live.
-    Out: `found`, whether it was there.
-    """
-
-    queue: int
-    seq: int
-    expires: int | None
-    found: bool = False
+from embedq.storage.ops import SetExpiry as SetExpiry  # noqa: E402, PLC0414, I001  # TEMP-ALIAS
+from embedq.storage.ops import ToTail as ToTail  # noqa: E402, PLC0414  # TEMP-ALIAS

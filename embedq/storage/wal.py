@@ -10,8 +10,10 @@ ones, so a log that is rewound and overwritten is the fastest log.
 
 from __future__ import annotations
 
+import os
 import sqlite3
 from dataclasses import dataclass, field
+from pathlib import Path
 from typing import Final
 
 from embedq.clock import Clock
@@ -105,3 +107,30 @@ class WriteAheadLog:
         self.next = self.pages_each << min(health.blocked, 6)
         self._since = self._clock.monotonic()
         return complete
+
+
+_LOCKS = Path("/proc/locks")
+
+#: Fields of a line of /proc/locks: number, POSIX, ADVISORY, READ, pid, maj:min:inode, start, end.
+_FIELDS = 8
+
+
+def readers_of(path: str, locks: Path = _LOCKS) -> list[int]:
+    """Return the pids of other processes that read the database now, as far as can be told.
+
+    Empty where the system lists no locks (macOS), which proves nothing.
+    """
+    try:
+        inode = Path(f"{path}-shm").stat().st_ino
+        lines = locks.read_text(encoding="ascii", errors="replace").splitlines()
+    except OSError:
+        return []
+    found = set()
+    for line in lines:
+        fields = line.split()
+        if len(fields) < _FIELDS or fields[1] != "POSIX" or fields[3] != "READ":
+            continue
+        # Compared by inode alone: device numbers are written differently by some file systems.
+        if fields[5].rpartition(":")[2] == str(inode) and fields[4].isdigit():
+            found.add(int(fields[4]))
+    return sorted(found - {os.getpid()})

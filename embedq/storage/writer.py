@@ -1,34 +1,75 @@
-"""Group commit: many callers, one transaction, one sync, then the answers.
+"""What the writer commits: tasks, and how a group of them is cut.
 
-Knows: who commits (a caller alone, or the writing thread for all who wait), and in what order.
-Does not know: SQL, what operations mean, which message is ready.
-
-A caller who finds nobody waiting commits on its own thread (1.4 to 2 times faster for one
-producer than handing over). Once callers meet, all of them hand over to the writing thread until
-a group of one shows that the crowd has gone: callers that commit in between would break up the
-groups (docs/decisions/0003).
-
-An exception from outside (Ctrl-C, a timeout) may strike at any instruction. Whoever enters next
-finds the mark of the interrupted commit and lets store and book settle what really happened.
+Knows: what a task does before and after its commit, that some want one of their own.
+Does not know: who commits (writer.py), SQL, what operations mean.
 """
 
 from __future__ import annotations
 
 import logging
+import threading
 from _thread import allocate_lock, get_ident, start_new_thread
-from collections.abc import Callable, Iterable
+from collections.abc import Callable, Iterable, Sequence
 from contextlib import AbstractContextManager, suppress
 from queue import Empty, SimpleQueue
-from typing import TypeVar
+from typing import ClassVar, Protocol, TypeVar
 
 from embedq.clock import Clock, SystemClock
 from embedq.errors import EmbedqError, StoreClosed, StoreFailed
 from embedq.storage import reentry
 from embedq.storage.ops import Op, PutPlain
-from embedq.storage.port import Store
-from embedq.storage.task import Book, Task, parts
+from embedq.storage.store import Store
 
-__all__ = ["Task", "Writer"]
+
+class Task:
+    """Work for the writer: operations to commit, what to do before and after under the lock."""
+
+    __slots__ = ("done", "error", "gate", "size")
+
+    #: Rough number of bytes to store; bounds a group.
+    size: int
+
+    #: Whether `prepare` must find every task that came before applied, and those that come later
+    #: what this one leaves: it then has a commit of its own.
+    alone: ClassVar[bool] = False
+
+    def __init__(self, size: int = 0) -> None:
+        self.size = size
+        self.gate: threading.Lock | None = None
+        self.error: BaseException | None = None
+        self.done: Callable[[], object] | None = None
+
+    def prepare(self) -> Sequence[Op]:
+        """Return the operations, as things stand now. Called again if a commit is repeated."""
+        raise NotImplementedError
+
+    def apply(self) -> None:
+        """Bring memory up to date: the operations are committed."""
+        raise NotImplementedError
+
+    def undo(self) -> None:
+        """Take back what `prepare` did: nothing was committed."""
+
+
+class RecoveryListener(Protocol):
+    """What is kept in memory beside the store, from the writer's point of view."""
+
+    def interrupted(self) -> None:
+        """Forget and look again: a commit was interrupted and may or may not have happened."""
+        ...
+
+
+def split_batch(batch: list[Task]) -> list[list[Task]]:
+    """Cut a group where a task wants a commit of its own."""
+    if len(batch) == 1 or not any(task.alone for task in batch):
+        return [batch]
+    found: list[list[Task]] = []
+    for task in batch:
+        if not found or task.alone or found[-1][-1].alone:
+            found.append([])
+        found[-1].append(task)
+    return found
+
 
 T = TypeVar("T")
 
@@ -47,18 +88,26 @@ class Writer:
     """The only way to a store's `commit`. Safe to use from any thread."""
 
     def __init__(
-        self, store: Store, book: Book, *, most: int, most_bytes: int, clock: Clock | None = None
+        self,
+        store: Store,
+        book: RecoveryListener,
+        *,
+        max_tasks: int = 0,
+        max_bytes: int = 0,
+        clock: Clock | None = None,
+        most: int = 0,  # TEMP-ALIAS
+        most_bytes: int = 0,  # TEMP-ALIAS
     ) -> None:
         self._store = store
         self._book = book
-        self._most = most
-        self._most_bytes = most_bytes
+        self._most = max_tasks or most
+        self._most_bytes = max_bytes or most_bytes
         self._monotonic = (clock or SystemClock()).monotonic
         #: Guards the store's commits and everything that is brought up to date after them. To be
         #: taken by `with writer.entry, writer.lock`.
         self.lock = allocate_lock()
         #: Taken before the lock, as it knows by whom.
-        self._mine = reentry.mine()
+        self._reentry_guard = reentry.new_guard()
         self._tasks: SimpleQueue[Task | None] = SimpleQueue()
         self._crowded = False
         #: Threads that commit or are about to. The lock alone does not show them: it counts as
@@ -85,7 +134,7 @@ class Writer:
             if self._refusal is not None:
                 raise self._refusal
             return False
-        with self.lock:  # what `_mine` costs would show here: see `check_caller`
+        with self.lock:  # what `_reentry_guard` costs would show here: see `check_caller`
             if self._inflight is not None or self._refusal is not None:
                 self.settle()
             self._inflight = op
@@ -122,7 +171,7 @@ class Writer:
             me = get_ident()
             try:
                 self._inside[me] = None
-                with self._mine, self.lock:
+                with self._reentry_guard, self.lock:
                     self.settle()
                     self._commit([task])
                     self._store.after_commit()
@@ -133,7 +182,7 @@ class Writer:
 
     def check_caller(self) -> None:
         """Raise UsageError in a signal handler that has interrupted the holder of the lock."""
-        reentry.check(self._mine, self.lock, _PUT)
+        reentry.check(self._reentry_guard, self.lock, _PUT)
 
     @property
     def entry(self) -> AbstractContextManager[object]:
@@ -142,7 +191,9 @@ class Writer:
         Both are entered and left in C: an exception from outside leaves none of them held.
         """
         self.check_caller()
-        return self._mine
+        return self._reentry_guard
+
+    _mine = property(lambda self: self._reentry_guard)  # TEMP-ALIAS _mine -> _reentry_guard
 
     def send(self, task: Task, done: Callable[[], object] | None = None) -> None:
         """Commit a task soon, without waiting. `done` is called from the writing thread."""
@@ -185,7 +236,7 @@ class Writer:
                 batch = [task]
                 if self._company > 1:
                     self._linger(batch)
-                with self._mine, self.lock:
+                with self._reentry_guard, self.lock:
                     ended = self._collect(batch)
                     began = self._monotonic()
                     self._commit_together(batch)
@@ -291,7 +342,7 @@ class Writer:
         """Commit a group, leaving each task's error with it. The lock is held."""
         if self._inflight is not None:
             self._recover()
-        for part in parts(batch):
+        for part in split_batch(batch):
             self._inflight = part
             self.groups += 1
             if not self._try(part) and len(part) > 1:
@@ -360,7 +411,7 @@ class Writer:
         """Refuse everything in a child made by fork, whoever held the locks at that moment."""
         self.refuse(reason)
         self.lock = allocate_lock()
-        self._mine = reentry.mine()
+        self._reentry_guard = reentry.new_guard()
         self._serving = allocate_lock()
         self._ended = True
 
@@ -376,7 +427,7 @@ class Writer:
         with self._serving:
             self._ended = True
         self._refuse_rest()
-        with self._mine, self.lock:
+        with self._reentry_guard, self.lock:
             for task in last:
                 self._commit([task])
                 if task.error is not None:

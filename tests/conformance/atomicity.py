@@ -12,28 +12,28 @@ from embedq.lifecycle import Outcome, Reason
 from embedq.policy import QueuePolicy
 from embedq.storage.ops import (
     Ack,
-    Again,
-    Bury,
     Cancel,
-    Collect,
     DeclareGroup,
     DeclareQueue,
     Fail,
-    Forget,
+    MoveToDead,
     Op,
     OpenSession,
     Pause,
+    PruneDedup,
+    PruneRetained,
+    PruneSettled,
     PurgeDead,
     PutRows,
+    Redelivery,
     Redrive,
     Release,
     RemoveGroup,
-    Retire,
-    Save,
+    SaveState,
     Start,
 )
-from embedq.storage.port import Store
 from embedq.storage.rows import Row
+from embedq.storage.store import Store
 from tests.conformance.scenario import (
     ENDED,
     EVERYTHING,
@@ -131,13 +131,13 @@ class Atomicity(Theme):
             plain(queue, b"alone"),
             plain(queue, *[b"many"] * 5),
             PutRows(queue, PUT_AT, [row(priority=2), row(dedup_key="d", dedup_until=9_999)]),
-            Start(group, STARTED, None, 90, [seqs[5]], [Again(seqs[0], 2, 1)]),
-            Start(group, STARTED, None, 90, [], [Again(seqs[3], 2, 0)]),
+            Start(group, STARTED, None, 90, [seqs[5]], [Redelivery(seqs[0], 2, 1)]),
+            Start(group, STARTED, None, 90, [], [Redelivery(seqs[3], 2, 0)]),
             Ack(group, ENDED, [seqs[0], seqs[2]]),
             Fail(group, seqs[0], 1, ENDED, Outcome.FAILED, RETRY_AT),
             Release(group, [(seqs[0], 1)]),
-            Bury(group, seqs[0], ENDED, Reason.REJECTED),
-            Bury(group, seqs[6], ENDED, Reason.EXPIRED),
+            MoveToDead(group, seqs[0], ENDED, Reason.REJECTED),
+            MoveToDead(group, seqs[6], ENDED, Reason.EXPIRED),
             Cancel(queue, seqs[:4]),
             Redrive(queue, [letter.id], ["origin"], PUT_AT),
             PurgeDead(queue, [letter.id]),
@@ -147,10 +147,10 @@ class Atomicity(Theme):
             RemoveGroup(audit),
             Pause(queue, paused=True),
             OpenSession("worker-1", STARTED),
-            Collect(queue, 0, EVERYTHING),
-            Retire(group, EVERYTHING, 0, 100),
-            Forget(EVERYTHING, 100),
-            Save([(queue, 77, 7, 777)], [(group, seqs[1], 5)], exact=True),
+            PruneSettled(queue, 0, EVERYTHING),
+            PruneRetained(group, EVERYTHING, 0, 100),
+            PruneDedup(EVERYTHING, 100),
+            SaveState([(queue, 77, 7, 777)], [(group, seqs[1], 5)], exact=True),
         ]
         before = self.snapshot(scene, queue)
         for op in operations:

@@ -2,8 +2,8 @@
 
 from __future__ import annotations
 
-from embedq.storage.ops import Save
-from embedq.storage.port import Tally
+from embedq.storage.ops import SaveState
+from embedq.storage.store import Tally
 from tests.conformance.scenario import EVERYTHING, Scenario, Theme, row
 
 
@@ -64,7 +64,7 @@ class Counts(Theme):
         for where in (audit, group):
             scene.start_and_ack(where, seqs[4])
             scene.bury(where, seqs[3])
-        scene.commit(Save([], [(group, seqs[3], 4), (late, seqs[4], 5)], exact=False))
+        scene.commit(SaveState([], [(group, seqs[3], 4), (late, seqs[4], 5)], exact=False))
         scene.put(queue, 3)
         found = count()
         assert found._replace(settled=without_zeros(found.settled)) == expected
@@ -74,8 +74,8 @@ class Counts(Theme):
         seqs = scene.put(queue, 20)
         scene.start_and_ack(group, *seqs[:10])
         before = scene.store.range(queue, 0, EVERYTHING)
-        scene.store.look_around()
-        scene.store.rest(100)
+        scene.store.check_health()
+        scene.store.compact(100)
         assert scene.store.range(queue, 0, EVERYTHING) == before
         assert scene.put(queue) == [21]
 

@@ -8,7 +8,7 @@ import pytest
 from embedq.lifecycle import Outcome, Reason
 from embedq.limits import LIMITS
 from embedq.message import AttemptRecord, ErrorInfo
-from embedq.storage.ops import Bury, Fail, PurgeDead, Redrive, Start
+from embedq.storage.ops import Fail, MoveToDead, PurgeDead, Redrive, Start
 from embedq.storage.rows import REDRIVEN_FROM
 from tests.conformance.scenario import (
     ENDED,
@@ -39,7 +39,7 @@ class DeadLetters(Theme):
         headers = msgspec.msgpack.encode({"a": "b"})
         columns = {"kind": 2, "priority": 5, "key": "c-3", "max_attempts": 7, "headers": headers}
         seq = scene.put_row(queue, b"hello", **columns, due=PUT_AT + 1, expires=PUT_AT + 2)
-        bury = scene.do(Bury(group, seq, ENDED, Reason.EXPIRED, "too late", "upkeep"))
+        bury = scene.do(MoveToDead(group, seq, ENDED, Reason.EXPIRED, "too late", "upkeep"))
         letter = scene.store.dead_letter(seq, group)
         assert letter is not None
         assert letter._asdict() == {
@@ -75,7 +75,7 @@ class DeadLetters(Theme):
         scene.start(group, seq, session=session)
         scene.commit(Fail(group, seq, 1, 2_100, Outcome.TIMED_OUT, 2_200, first.encode()))
         scene.again(group, seq, 2, now=2_300)
-        bury = Bury(group, seq, 2_400, Reason.MAX_ATTEMPTS, error=second.encode())
+        bury = MoveToDead(group, seq, 2_400, Reason.MAX_ATTEMPTS, error=second.encode())
         scene.commit(bury)
         (letter,) = scene.letters(queue)
         assert attempts_of(letter) == [
@@ -88,7 +88,7 @@ class DeadLetters(Theme):
         (seq,) = scene.put(queue)
         scene.start(group, seq)
         scene.again(group, seq, 2, crashes=1, now=2_300)
-        scene.commit(Bury(group, seq, ENDED, Reason.CRASHED, outcome=Outcome.CRASHED))
+        scene.commit(MoveToDead(group, seq, ENDED, Reason.CRASHED, outcome=Outcome.CRASHED))
         (letter,) = scene.letters(queue)
         outcomes = [(record.ended_ms, record.outcome) for record in attempts_of(letter)]
         assert outcomes == [(2_300, Outcome.CRASHED), (ENDED, Outcome.CRASHED)]
@@ -108,7 +108,7 @@ class DeadLetters(Theme):
         queue, group, audit = scene.queue_and_groups()
         (seq,) = scene.put(queue)
         scene.start(group, seq)
-        bury = scene.do(Bury(group, seq, ENDED, Reason.REJECTED, error=b"why"))
+        bury = scene.do(MoveToDead(group, seq, ENDED, Reason.REJECTED, error=b"why"))
         assert bury.removed == 0
         (found,) = scene.store.deliveries(seq)
         assert (found.attempt, found[-5:]) == (1, (ENDED, Outcome.DEAD, None, None, b"why"))
@@ -283,7 +283,8 @@ class DeadLetters(Theme):
         queue, group = scene.queue_and_group()
         (seq,) = scene.put(queue)
         scene.commit(
-            Start(group, STARTED, None, 1, [seq], []), Bury(group, seq, ENDED, reason, "dětail")
+            Start(group, STARTED, None, 1, [seq], []),
+            MoveToDead(group, seq, ENDED, reason, "dětail"),
         )
         (letter,) = scene.letters(queue)
         assert (letter.reason, letter.detail) == (reason.value, "dětail")

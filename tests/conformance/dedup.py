@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from embedq.storage.ops import Cancel, Forget, PutRows
+from embedq.storage.ops import Cancel, PruneDedup, PutRows
 from tests.conformance.scenario import PUT_AT, Scenario, Theme, row
 
 UNTIL = PUT_AT + 600
@@ -86,8 +86,8 @@ class Dedup(Theme):
         queue = scene.queue()
         for number, until in enumerate((UNTIL, UNTIL + 2, UNTIL + 4)):
             scene.put_row(queue, dedup_key=f"k{number}", dedup_until=until)
-        assert scene.do(Forget(UNTIL + 3, 100)).removed == 2
-        assert scene.do(Forget(UNTIL + 3, 100)).removed == 0
+        assert scene.do(PruneDedup(UNTIL + 3, 100)).removed == 2
+        assert scene.do(PruneDedup(UNTIL + 3, 100)).removed == 0
         # Asked as of an earlier time: what is forgotten is new again, what is not still counts.
         rows = [row(dedup_key=f"k{number}", dedup_until=UNTIL) for number in range(3)]
         assert scene.put_rows(queue, *rows) == [4, 5, 3]
@@ -96,7 +96,7 @@ class Dedup(Theme):
         queue = scene.queue()
         for number in range(5):
             scene.put_row(queue, dedup_key=f"k{number}", dedup_until=UNTIL)
-        assert [scene.do(Forget(UNTIL, 2)).removed for _ in range(4)] == [2, 2, 1, 0]
+        assert [scene.do(PruneDedup(UNTIL, 2)).removed for _ in range(4)] == [2, 2, 1, 0]
 
     def test_keys_are_known_after_reopening(self, scene: Scenario) -> None:
         queue = scene.queue()

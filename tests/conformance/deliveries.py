@@ -6,9 +6,9 @@ import pytest
 
 from embedq.errors import GroupNotFound
 from embedq.lifecycle import Outcome
-from embedq.storage.ops import Again, Fail, PutRows, Release, Start
-from embedq.storage.port import Load, LoadDue
+from embedq.storage.ops import Fail, PutRows, Redelivery, Release, Start
 from embedq.storage.rows import DeliveryRow
+from embedq.storage.store import Load, LoadDue
 from tests.conformance.scenario import (
     ENDED,
     PUT_AT,
@@ -41,13 +41,13 @@ class Deliveries(Theme):
         queue, group = scene.queue_and_group()
         seqs = scene.put(queue, count)
         scene.start(group, *seqs, now=STARTED)
-        scene.commit(Start(group, STARTED, None, 500, [], [Again(s, 2, 1) for s in seqs]))
+        scene.commit(Start(group, STARTED, None, 500, [], [Redelivery(s, 2, 1) for s in seqs]))
         assert scene.open_deliveries(group) == dict(zip(seqs, range(500, 999), strict=False))
         some = [seqs[-1] + 9, seqs[0]]
         assert scene.store.open_deliveries(group, some) == {seqs[0]: 500}
         assert scene.store.open_deliveries(group, []) == {}
         more = scene.put(queue, 2)
-        start = Start(group, STARTED, None, 900, more, [Again(seqs[0], 3, 2)])
+        start = Start(group, STARTED, None, 900, more, [Redelivery(seqs[0], 3, 2)])
         scene.commit(start)
         found = scene.open_deliveries(group)
         assert [found[seq] for seq in (*more, seqs[0])] == [900, 901, 902]
@@ -56,7 +56,7 @@ class Deliveries(Theme):
         queue, group = scene.queue_and_group()
         seqs = scene.put(queue, 5)
         scene.start(group, seqs[4])
-        start = Start(group, STARTED, None, 50, seqs[1:3], [Again(seqs[4], 2, 0)])
+        start = Start(group, STARTED, None, 50, seqs[1:3], [Redelivery(seqs[4], 2, 0)])
         start.reads = True
         scene.commit(start)
         assert scene.open_deliveries(group) == {seqs[1]: 50, seqs[2]: 51, seqs[4]: 52}

@@ -4,12 +4,13 @@ from __future__ import annotations
 
 from embedq.policy import QueuePolicy
 from embedq.storage.ops import (
-    Collect,
     DeclareGroup,
     DeclareQueue,
     Pause,
+    PruneSettled,
     RemoveGroup,
-    Save,
+    Rewind,
+    SaveState,
 )
 from embedq.storage.rows import GroupRow, QueueRow
 from tests.conformance.scenario import EVERYTHING, Scenario, Theme
@@ -63,7 +64,7 @@ class Groups(Theme):
         scene.commit(
             DeclareQueue("orders", QueuePolicy(max_attempts=9)),
             Pause(declared.id, paused=True),
-            Save([(declared.id, 1, 2, 3)], [(member.id, 4, 5)], exact=False),
+            SaveState([(declared.id, 1, 2, 3)], [(member.id, 4, 5)], exact=False),
         )
         assert (declared.policy, declared.paused, declared.stored) == (QueuePolicy(), False, 0)
         assert (member.floor, member.settled) == (0, 0)
@@ -154,7 +155,7 @@ class Groups(Theme):
         scene.start(group, done, leased)
         scene.ack(group, done)
         scene.commit(RemoveGroup(audit))
-        assert scene.do(Collect(queue, 0, EVERYTHING)).removed == 1
+        assert scene.do(PruneSettled(queue, 0, EVERYTHING)).removed == 1
         assert scene.seqs(queue) == [waiting, leased]
         assert scene.store.deliveries(done) == []
         assert list(scene.open_deliveries(group)) == [leased]
@@ -167,30 +168,30 @@ class Groups(Theme):
         foreign = scene.put(other, 1)
         last = scene.store.last_seq
         scene.commit(
-            Save([], [(group, last, 0), (elsewhere, last, 0)], exact=False),
+            SaveState([], [(group, last, 0), (elsewhere, last, 0)], exact=False),
         )
-        assert scene.do(Collect(queue, seqs[0], seqs[2])).removed == 2
+        assert scene.do(PruneSettled(queue, seqs[0], seqs[2])).removed == 2
         assert scene.seqs(queue) == [seqs[0], seqs[3]]
         assert scene.seqs(other) == foreign
 
     def test_a_queue_without_groups_keeps_its_messages(self, scene: Scenario) -> None:
         queue = scene.queue()
         seqs = scene.put(queue, 2)
-        assert scene.do(Collect(queue, 0, EVERYTHING)).removed == 0
+        assert scene.do(PruneSettled(queue, 0, EVERYTHING)).removed == 0
         assert scene.seqs(queue) == seqs
 
     def test_collecting_leaves_a_retained_queue_alone(self, scene: Scenario) -> None:
         queue, group = scene.queue_and_group(retain_ms=1_000)
         (seq,) = scene.put(queue)
         scene.start_and_ack(group, seq)
-        assert scene.do(Collect(queue, 0, EVERYTHING)).removed == 0
+        assert scene.do(PruneSettled(queue, 0, EVERYTHING)).removed == 0
         assert scene.seqs(queue) == [seq]
 
     def test_a_raised_floor_settles_what_lies_below(self, scene: Scenario) -> None:
         queue, group, audit = scene.queue_and_groups()
         first, second, third = scene.put(queue, 3)
         scene.start_and_ack(group, first, second)
-        scene.commit(Save([], [(group, second, 2)], exact=False))
+        scene.commit(SaveState([], [(group, second, 2)], exact=False))
         assert scene.store.unsettled(first) == [audit]
         assert scene.fresh(group) == [third]
         # The floor says it all now, so the deliveries need not be kept.
@@ -203,7 +204,7 @@ class Groups(Theme):
         (seq,) = scene.put(queue)
         scene.start_and_ack(group, seq)
         before = scene.store.deliveries(seq)
-        scene.commit(Save([], [(group, seq, 1)], exact=False))
+        scene.commit(SaveState([], [(group, seq, 1)], exact=False))
         assert scene.store.deliveries(seq) == before != []
 
     def test_a_raised_floor_leaves_other_groups_alone(self, scene: Scenario) -> None:
@@ -211,16 +212,34 @@ class Groups(Theme):
         (seq,) = scene.put(queue)
         scene.start_and_ack(group, seq)
         scene.start(audit, seq)
-        scene.commit(Save([], [(group, seq, 1)], exact=False))
+        scene.commit(SaveState([], [(group, seq, 1)], exact=False))
         assert [found.group for found in scene.store.deliveries(seq)] == [audit]
         assert list(scene.open_deliveries(audit)) == [seq]
 
     def test_floors_only_rise(self, scene: Scenario) -> None:
         queue, group = scene.queue_and_group()
         seqs = scene.put(queue, 4)
-        scene.commit(Save([], [(group, seqs[2], 3)], exact=False))
-        scene.commit(Save([], [(group, seqs[0], 1)], exact=False))
+        scene.commit(SaveState([], [(group, seqs[2], 3)], exact=False))
+        scene.commit(SaveState([], [(group, seqs[0], 1)], exact=False))
         assert self.groups_of(scene)[queue, "default"].floor == seqs[2]
         assert scene.fresh(group) == [seqs[3]]
         scene.reopen()
         assert self.groups_of(scene)[queue, "default"].floor == seqs[2]
+
+    def test_rewind_restores_settled_messages_and_keeps_unsettled_deliveries(self, scene):
+        queue, group, audit = scene.queue_and_groups(retain_ms=60_000)
+        before, below_floor, dead, leased, retrying = scene.put(queue, 5)
+        scene.start_and_ack(group, before, below_floor)
+        scene.start_and_ack(audit, below_floor)
+        scene.start(group, dead, leased, retrying)
+        scene.bury(group, dead)
+        scene.fail(group, retrying)
+        scene.commit(SaveState([], [(group, below_floor, 3)], exact=False))
+        assert scene.do(Rewind(group, below_floor)).restored == 2
+        assert scene.tally().settled == {group: 1, audit: 1}
+        assert scene.waiting(group)[0] == [below_floor, dead]
+        assert (list(scene.open_deliveries(group)), scene.retries(group)) == ([leased], [retrying])
+        scene.reopen()
+        scene.start_and_ack(group, below_floor)
+        assert scene.bury(group, dead).replaced == 1
+        assert (scene.tally().settled[group], len(scene.letters(queue))) == (3, 1)

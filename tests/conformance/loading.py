@@ -4,8 +4,8 @@ from __future__ import annotations
 
 import pytest
 
-from embedq.storage.port import Load
-from embedq.storage.rows import Touched, Waiting
+from embedq.storage.rows import LastDelivery, Waiting
+from embedq.storage.store import Load
 from tests.conformance.scenario import RETRY_AT, Scenario, Theme, row
 
 
@@ -79,7 +79,7 @@ class Loading(Theme):
         seq = scene.put_row(queue, max_attempts=4)
         scene.start(group, seq)
         counter = scene.again(group, seq, 2, crashes=1)
-        touched = Touched(seq, 2, 1, scene.store.epoch, counter, True, None)
+        touched = LastDelivery(seq, 2, 1, scene.store.epoch, counter, True, None)
         assert scene.waiting(group) == ([], [Waiting(seq, 0, None, None, 4, touched)])
 
     def test_what_a_crash_left_open_is_still_shown(self, scene: Scenario) -> None:
@@ -92,10 +92,20 @@ class Loading(Theme):
             [],
             [
                 Waiting(
-                    seqs[0], 0, None, None, None, Touched(seqs[0], 1, 0, epoch, first, True, None)
+                    seqs[0],
+                    0,
+                    None,
+                    None,
+                    None,
+                    LastDelivery(seqs[0], 1, 0, epoch, first, True, None),
                 ),
                 Waiting(
-                    seqs[1], 0, "a", None, None, Touched(seqs[1], 1, 0, epoch, second, True, None)
+                    seqs[1],
+                    0,
+                    "a",
+                    None,
+                    None,
+                    LastDelivery(seqs[1], 1, 0, epoch, second, True, None),
                 ),
             ],
         )
@@ -106,7 +116,7 @@ class Loading(Theme):
         (counter,) = scene.start(group, seq)
         scene.fail(group, seq, due=RETRY_AT)
         assert scene.waiting(group) == ([], [])
-        touched = Touched(seq, 1, 0, scene.store.epoch, counter, False, RETRY_AT)
+        touched = LastDelivery(seq, 1, 0, scene.store.epoch, counter, False, RETRY_AT)
         assert scene.timed(group, retries=True) == [Waiting(seq, 0, None, RETRY_AT, None, touched)]
         assert scene.delayed(group) == []
 
@@ -115,7 +125,7 @@ class Loading(Theme):
         seq = scene.put_row(queue, key="c-3")
         (counter,) = scene.start(group, seq)
         scene.fail(group, seq, due=RETRY_AT)
-        touched = Touched(seq, 1, 0, scene.store.epoch, counter, False, RETRY_AT)
+        touched = LastDelivery(seq, 1, 0, scene.store.epoch, counter, False, RETRY_AT)
         assert scene.waiting(group) == ([], [Waiting(seq, 0, "c-3", RETRY_AT, None, touched)])
         assert scene.retries(group) == []
 
@@ -126,7 +136,7 @@ class Loading(Theme):
         scene.fail(group, seq)
         scene.again(group, seq, 2)
         scene.release(group, seq, 2)
-        touched = Touched(seq, 1, 0, scene.store.epoch, counter, False, None)
+        touched = LastDelivery(seq, 1, 0, scene.store.epoch, counter, False, None)
         assert scene.waiting(group) == ([], [Waiting(seq, 0, None, None, None, touched)])
         assert scene.retries(group) == []
 
@@ -168,7 +178,7 @@ class Loading(Theme):
         (counter,) = scene.start(group, seq)
         epoch = scene.store.epoch
         scene.reopen()
-        touched = Touched(seq, 1, 0, epoch, counter, True, None)
+        touched = LastDelivery(seq, 1, 0, epoch, counter, True, None)
         assert scene.timed(group, retries=False) == [Waiting(seq, 2, None, 5_000, None, touched)]
         assert scene.waiting(group, 2) == ([], [])
         assert scene.retries(group) == []
@@ -228,7 +238,7 @@ class Loading(Theme):
         seq = scene.put_row(queue, key="k")
         (counter,) = scene.start(group, seq)
         scene.fail(group, seq, due=RETRY_AT)
-        touched = Touched(seq, 1, 0, scene.store.epoch, counter, False, RETRY_AT)
+        touched = LastDelivery(seq, 1, 0, scene.store.epoch, counter, False, RETRY_AT)
         found = scene.store.next_of_key(group, "k", 0)
         assert found == Waiting(seq, 0, "k", RETRY_AT, None, touched)
 

@@ -13,23 +13,23 @@ from embedq.lifecycle import Outcome, Reason
 from embedq.policy import QueuePolicy
 from embedq.storage.ops import (
     Ack,
-    Again,
-    Bury,
     Cancel,
-    Collect,
     DeclareGroup,
     DeclareQueue,
     Fail,
-    Forget,
+    MoveToDead,
     OpenSession,
     Pause,
+    PruneDedup,
+    PruneRetained,
+    PruneSettled,
     PurgeDead,
     PutRows,
+    Redelivery,
     Redrive,
     Release,
     RemoveGroup,
-    Retire,
-    Save,
+    SaveState,
     Start,
 )
 from embedq.storage.rows import Row
@@ -125,7 +125,7 @@ class StoresAgree(TailRules):
         seqs = [0, EVERYTHING, *self.pair.left.all_seqs()]
         first, last = sorted((pick(seqs, after), pick(seqs, upto)))
         self.submit(
-            lambda side: Collect(side.queues[number], first, last), lambda _, op: op.removed
+            lambda side: PruneSettled(side.queues[number], first, last), lambda _, op: op.removed
         )
 
     @rule(group=picks, floor=picks, exact=st.booleans())
@@ -135,10 +135,10 @@ class StoresAgree(TailRules):
         self.save_counts(number, pick(seqs, floor), exact=exact)
 
     def save_counts(self, number: int, floor: int, *, exact: bool) -> None:
-        def make(side: Side) -> Save:
+        def make(side: Side) -> SaveState:
             counts = side.store.begin_tally()()
             last = side.store.last_seq
-            return Save(
+            return SaveState(
                 [
                     (id_, counts.stored.get(id_, 0), counts.dead.get(id_, 0), last)
                     for id_ in side.queues
@@ -157,12 +157,12 @@ class StoresAgree(TailRules):
             found = [d for seq in side.all_seqs() for d in side.store.deliveries(seq)]
             before[side] = [d.closed for d in found if d.group == side.groups[number]]
 
-        def outcome(side: Side, op: Retire) -> object:
+        def outcome(side: Side, op: PruneRetained) -> object:
             if op.reached is None:
                 return op.removed, None
             return op.removed, sum(closed <= op.reached for closed in before[side] if closed)
 
-        self.submit(lambda side: Retire(side.groups[number], cutoff, 0, limit), outcome)
+        self.submit(lambda side: PruneRetained(side.groups[number], cutoff, 0, limit), outcome)
 
     @rule(clean=st.booleans())
     def reopen(self, *, clean: bool) -> None:
@@ -204,7 +204,7 @@ class StoresAgree(TailRules):
 
     @rule(limit=st.integers(1, 3))
     def forget(self, limit: int) -> None:
-        self.submit(lambda _: Forget(self.now, limit), lambda _, op: op.removed, [])
+        self.submit(lambda _: PruneDedup(self.now, limit), lambda _, op: op.removed, [])
 
     # ------------------------------------------------------------------- deliveries
 
@@ -228,7 +228,7 @@ class StoresAgree(TailRules):
                 same = is_open and session % 3 == 0
                 end = Outcome.TIMED_OUT if session % 5 == 0 else Outcome.CRASHED
                 crashes = latest.crashes + (is_open and end is Outcome.CRASHED)
-                again.append(Again(seq, latest.attempt + (not same), crashes, None, end))
+                again.append(Redelivery(seq, latest.attempt + (not same), crashes, None, end))
         first, self.counter = self.counter + 1, self.counter + len(seqs)
 
         def make(side: Side) -> Start:
@@ -345,7 +345,7 @@ class StoresAgree(TailRules):
         if self.of_another_queue(seq, number):
             return
         self.submit(
-            lambda side: Bury(
+            lambda side: MoveToDead(
                 side.groups[number], seq, self.now, reason, "detail", "test", error=error
             ),
             lambda _, op: (op.dead_id is None, op.removed),

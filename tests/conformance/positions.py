@@ -4,8 +4,16 @@ from __future__ import annotations
 
 import pytest
 
-from embedq.storage.held import Advance, Hold, Lapse, Unhold
-from embedq.storage.ops import DeclareGroup, PutRows, RemoveGroup, Retire
+from embedq.storage.ops import (
+    AdvanceOffset,
+    DeclareGroup,
+    MarkOffsetGroup,
+    PruneRetained,
+    PruneScanned,
+    PutRows,
+    RemoveGroup,
+    UnmarkOffsetGroup,
+)
 from tests.conformance.scenario import EVERYTHING, PUT_AT, Scenario, Theme, plain, row
 
 
@@ -14,7 +22,7 @@ class Positions(Theme):
         self, scene: Scenario, queue: int, *, name: str = "spark", hold_ms: int = 0
     ) -> int:
         declared = DeclareGroup(queue, name, 0)
-        scene.commit(declared, Hold(declared, hold_ms))
+        scene.commit(declared, MarkOffsetGroup(declared, hold_ms))
         assert declared.row is not None
         assert declared.row.hold_ms == hold_ms
         return declared.row.id
@@ -33,8 +41,8 @@ class Positions(Theme):
     def test_a_removed_position_leaves_nothing(self, scene: Scenario) -> None:
         queue = scene.queue()
         position = self.position(scene, queue)
-        scene.commit(RemoveGroup(position), Unhold(position))
-        assert scene.do(Advance(position, EVERYTHING)).passed == 0
+        scene.commit(RemoveGroup(position), UnmarkOffsetGroup(position))
+        assert scene.do(AdvanceOffset(position, EVERYTHING)).passed == 0
         scene.reopen()
         scene.group(queue, "spark")
         assert self.held(scene) == {"spark": None}
@@ -44,11 +52,11 @@ class Positions(Theme):
         position = self.position(scene, queue)
         first, second, third = scene.put(queue, 3)
         assert scene.start_and_ack(group, first, second) == 0
-        moved = scene.do(Advance(position, second))
+        moved = scene.do(AdvanceOffset(position, second))
         assert (moved.passed, moved.removed) == (2, 2)
         assert scene.seqs(queue) == [third]
         assert scene.store.deliveries(first) == []
-        moved = scene.do(Advance(position, third))
+        moved = scene.do(AdvanceOffset(position, third))
         assert (moved.passed, moved.removed) == (1, 0)
         assert scene.start_and_ack(group, third) == 1
 
@@ -56,9 +64,9 @@ class Positions(Theme):
         queue = scene.queue()
         position = self.position(scene, queue)
         seqs = scene.put(queue, 3)
-        assert scene.do(Advance(position, seqs[1])).passed == 2
+        assert scene.do(AdvanceOffset(position, seqs[1])).passed == 2
         for floor in (seqs[0], seqs[1]):
-            again = scene.do(Advance(position, floor))
+            again = scene.do(AdvanceOffset(position, floor))
             assert (again.passed, again.removed) == (0, 0)
         assert scene.store.unsettled(seqs[2]) == [position]
         scene.reopen()
@@ -71,7 +79,7 @@ class Positions(Theme):
         scene.put(other, 2)
         (seq,) = scene.put(queue)
         scene.put(other, 2)
-        moved = scene.do(Advance(position, EVERYTHING))
+        moved = scene.do(AdvanceOffset(position, EVERYTHING))
         assert (moved.passed, moved.removed) == (1, 1)
         assert len(scene.seqs(other)) == 4
         assert scene.seqs(queue) == []
@@ -82,10 +90,10 @@ class Positions(Theme):
         position = self.position(scene, queue)
         (seq,) = scene.put(queue)
         scene.start_and_ack(group, seq)
-        assert scene.do(Retire(group, EVERYTHING, 0, 10)).removed == 0
-        moved = scene.do(Advance(position, seq))
+        assert scene.do(PruneRetained(group, EVERYTHING, 0, 10)).removed == 0
+        moved = scene.do(AdvanceOffset(position, seq))
         assert (moved.passed, moved.removed) == (1, 0)
-        assert scene.do(Retire(group, EVERYTHING, 0, 10)).removed == 1
+        assert scene.do(PruneRetained(group, EVERYTHING, 0, 10)).removed == 1
 
     def test_what_nobody_but_positions_had_to_read_lapses_by_its_age(
         self, scene: Scenario
@@ -94,12 +102,12 @@ class Positions(Theme):
         position = self.position(scene, queue)
         old, unread = scene.put(queue, 2)
         young = scene.do(plain(queue, b"young", now=PUT_AT + 1)).first
-        scene.commit(Advance(position, old))
-        assert scene.do(Lapse(queue, 0, EVERYTHING, PUT_AT + 1)).removed == 1
+        scene.commit(AdvanceOffset(position, old))
+        assert scene.do(PruneScanned(queue, 0, EVERYTHING, PUT_AT + 1)).removed == 1
         assert scene.seqs(queue) == [unread, young]
-        scene.commit(Advance(position, young))
-        assert scene.do(Lapse(queue, unread, EVERYTHING, PUT_AT + 1)).removed == 0
-        assert scene.do(Lapse(queue, 0, unread, PUT_AT + 2)).removed == 1
+        scene.commit(AdvanceOffset(position, young))
+        assert scene.do(PruneScanned(queue, unread, EVERYTHING, PUT_AT + 1)).removed == 0
+        assert scene.do(PruneScanned(queue, 0, unread, PUT_AT + 2)).removed == 1
         assert scene.seqs(queue) == [young]
 
     def test_what_was_delivered_does_not_lapse(self, scene: Scenario) -> None:
@@ -107,8 +115,8 @@ class Positions(Theme):
         position = self.position(scene, queue)
         (seq,) = scene.put(queue)
         scene.start_and_ack(group, seq)
-        scene.commit(Advance(position, seq))
-        assert scene.do(Lapse(queue, 0, EVERYTHING, EVERYTHING)).removed == 0
+        scene.commit(AdvanceOffset(position, seq))
+        assert scene.do(PruneScanned(queue, 0, EVERYTHING, EVERYTHING)).removed == 0
 
     def test_messages_that_only_a_position_waits_for_do_not_expire(self, scene: Scenario) -> None:
         queue = scene.queue()

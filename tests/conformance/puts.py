@@ -6,7 +6,7 @@ import msgspec
 import pytest
 
 from embedq.lifecycle import Outcome
-from embedq.storage.ops import Again, PutRows, Start
+from embedq.storage.ops import PutRows, Redelivery, Start
 from embedq.storage.rows import Stored
 from tests.conformance.scenario import (
     EVERYTHING,
@@ -179,7 +179,7 @@ class Puts(Theme):
         before = scene.message(seq)
         scene.start(group, seq)
         scene.fail(group, seq)
-        scene.commit(Start(group, STARTED, None, 9, [], [Again(seq, 2, 0)]))
+        scene.commit(Start(group, STARTED, None, 9, [], [Redelivery(seq, 2, 0)]))
         scene.bury(group, seq)
         assert scene.message(seq) == before
         assert scene.store.deliveries(seq)[-1].outcome == Outcome.DEAD

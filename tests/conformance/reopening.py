@@ -5,8 +5,8 @@ from __future__ import annotations
 import pytest
 
 from embedq.errors import StoreClosed
-from embedq.storage.ops import Save
-from embedq.storage.port import Load, LoadDue, Store
+from embedq.storage.ops import SaveState
+from embedq.storage.store import Load, LoadDue, Store
 from tests.conformance.scenario import Scenario, Theme, plain, row
 
 
@@ -83,7 +83,7 @@ class Reopening(Theme):
     def test_counts_that_were_saved_last_are_trusted(self, scene: Scenario) -> None:
         queue, group = scene.queue_and_group()
         seqs = scene.put(queue, 3)
-        scene.commit(Save([(queue, 3, 0, seqs[-1])], [(group, seqs[0], 1)], exact=True))
+        scene.commit(SaveState([(queue, 3, 0, seqs[-1])], [(group, seqs[0], 1)], exact=True))
         scene.reopen(clean=True)
         assert scene.store.clean
         ((found,), (member,)) = scene.store.catalogue()
@@ -96,7 +96,7 @@ class Reopening(Theme):
     ) -> None:
         queue, group = scene.queue_and_group()
         (seq,) = scene.put(queue)
-        scene.commit(Save([(queue, 1, 0, seq)], [(group, 0, 0)], exact=exact))
+        scene.commit(SaveState([(queue, 1, 0, seq)], [(group, 0, 0)], exact=exact))
         scene.put(queue)
         scene.reopen(clean=False)
         assert not scene.store.clean
@@ -106,7 +106,7 @@ class Reopening(Theme):
     def test_counts_are_not_trusted_after_a_put_alone(self, scene: Scenario) -> None:
         queue, group = scene.queue_and_group()
         (seq,) = scene.put(queue)
-        scene.commit(Save([(queue, 1, 0, seq)], [(group, 0, 0)], exact=True))
+        scene.commit(SaveState([(queue, 1, 0, seq)], [(group, 0, 0)], exact=True))
         late = scene.put_alone(plain(queue, b"late")).first
         scene.reopen(clean=False)
         assert not scene.store.clean
@@ -116,7 +116,7 @@ class Reopening(Theme):
     def test_counts_that_were_not_exact_are_not_trusted(self, scene: Scenario) -> None:
         queue, group = scene.queue_and_group()
         (seq,) = scene.put(queue)
-        scene.commit(Save([(queue, 1, 0, seq)], [(group, 0, 0)], exact=False))
+        scene.commit(SaveState([(queue, 1, 0, seq)], [(group, 0, 0)], exact=False))
         scene.reopen(clean=False)
         assert not scene.store.clean
 
@@ -125,7 +125,7 @@ class Reopening(Theme):
     ) -> None:
         queue, group = scene.queue_and_group()
         (seq,) = scene.put(queue)
-        scene.commit(Save([(queue, 1, 0, seq)], [(group, 0, 0)], exact=True))
+        scene.commit(SaveState([(queue, 1, 0, seq)], [(group, 0, 0)], exact=True))
         scene.reopen(clean=True)
         scene.put(queue)
         scene.reopen(clean=False)

@@ -6,7 +6,7 @@ import pytest
 
 from embedq.lifecycle import Outcome, Reason
 from embedq.policy import QueuePolicy
-from embedq.storage.ops import Ack, Bury, DeclareQueue, Retire
+from embedq.storage.ops import Ack, DeclareQueue, MoveToDead, PruneRetained
 from tests.conformance.scenario import ENDED, EVERYTHING, Scenario, Theme
 
 
@@ -16,8 +16,8 @@ class Retention(Theme):
 
     def retire(
         self, scene: Scenario, group: int, cutoff: int, after: int = 0, limit: int = 100
-    ) -> Retire:
-        return scene.do(Retire(group, cutoff, after, limit))
+    ) -> PruneRetained:
+        return scene.do(PruneRetained(group, cutoff, after, limit))
 
     def test_an_acked_message_stays_with_its_delivery(self, scene: Scenario) -> None:
         queue, group = scene.queue_and_group(retain_ms=1_000)
@@ -51,7 +51,7 @@ class Retention(Theme):
         scene.fail(group, failed)
         scene.again(group, crashed, 2)
         scene.bury(group, dead)
-        scene.commit(Bury(group, expired, ENDED, Reason.EXPIRED))
+        scene.commit(MoveToDead(group, expired, ENDED, Reason.EXPIRED))
         numbers = [self.closings(scene, seq) for seq in (failed, crashed, dead, expired)]
         open_, closed = None, [number for row in numbers for number in row if number]
         assert numbers == [closed[:1], [closed[1], open_], closed[2:3], closed[3:]]

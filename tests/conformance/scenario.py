@@ -19,20 +19,21 @@ from embedq.policy import QueuePolicy
 from embedq.storage import tail
 from embedq.storage.ops import (
     Ack,
-    Again,
-    Bury,
     DeclareGroup,
     DeclareQueue,
     Fail,
+    MoveToDead,
     Op,
     OpenSession,
     PutPlain,
     PutRows,
+    Redelivery,
     Release,
     Start,
+    ToTail,
 )
-from embedq.storage.port import Load, LoadDue, Store, Tally
 from embedq.storage.rows import DeadRow, Row, Stored, Waiting
+from embedq.storage.store import Load, LoadDue, Store, Tally
 
 O = TypeVar("O", bound=Op)  # noqa: E741  # an operation
 
@@ -169,7 +170,7 @@ class Scenario:
     ) -> int:
         """Start a further delivery; return its counter."""
         counter = self._take_counters(1)
-        again = Again(seq, attempt, crashes, words, outcome)
+        again = Redelivery(seq, attempt, crashes, words, outcome)
         self.commit(Start(group, now, None, counter, [], [again]))
         return counter
 
@@ -192,13 +193,13 @@ class Scenario:
         self, group: int, seq: int, attempt: int = 1, *, counts: bool = True, priority: int = 0
     ) -> int | None:
         outcome = Outcome.FAILED if counts else None
-        return self.do(tail.ToTail(group, seq, attempt, priority, ENDED, outcome)).due
+        return self.do(ToTail(group, seq, attempt, priority, ENDED, outcome)).due
 
     def release(self, group: int, seq: int, attempt: int) -> None:
         self.commit(Release(group, [(seq, attempt)]))
 
-    def bury(self, group: int, seq: int, *, now: int = ENDED) -> Bury:
-        return self.do(Bury(group, seq, now, Reason.REJECTED))
+    def bury(self, group: int, seq: int, *, now: int = ENDED) -> MoveToDead:
+        return self.do(MoveToDead(group, seq, now, Reason.REJECTED))
 
     # --------------------------------------------------------------------- asking
 

@@ -3,17 +3,17 @@
 from __future__ import annotations
 
 from embedq.lifecycle import Outcome
-from embedq.storage import answered
-from embedq.storage.answered import Answer
-from embedq.storage.departed import RemoveSessions
+from embedq.storage import ops
 from embedq.storage.ops import (
-    SESSION_KEPT_MS,
+    SESSION_TTL_MS,
     CloseSession,
     Fail,
     OpenSession,
+    PutResult,
     PutRows,
     Reissue,
-    Remember,
+    RemoveSessions,
+    SavePutResults,
 )
 from tests.conformance.atomicity import commit_and_fail
 from tests.conformance.scenario import (
@@ -32,7 +32,7 @@ TOKEN = bytes(range(16))
 
 def again(scene: Scenario, token: bytes = TOKEN, *, now: int = STARTED) -> tuple[int, dict]:
     op = scene.do(OpenSession("again", now, token))
-    return op.id, answered.decode(op.requests)
+    return op.id, ops.decode_put_results(op.requests)
 
 
 class Sessions(Theme):
@@ -54,9 +54,9 @@ class Sessions(Theme):
         session = scene.do(OpenSession("client", STARTED, TOKEN)).id
         put, more = plain(queue, b"a", b"b", b"c"), plain(queue, b"d")
         rows = PutRows(queue, PUT_AT, [row(dedup_key="k", dedup_until=1 << 40)] * 2)
-        known: dict[int, Answer] = {3: (17, 2), 4: ([1, 2], [1])}
+        known: dict[int, PutResult] = {3: (17, 2), 4: ([1, 2], [1])}
         fresh = [(5, put, 0, 1), (6, put, 1, 2), (7, more, 0, 1), (8, put, 3, 0)]
-        scene.commit(put, more, rows, Remember(session, known, fresh, [(9, rows)]))
+        scene.commit(put, more, rows, SavePutResults(session, known, fresh, [(9, rows)]))
         scene.reopen()
         number, kept = again(scene)
         assert number == session
@@ -74,24 +74,26 @@ class Sessions(Theme):
         queue = scene.queue()
         session = scene.do(OpenSession("client", STARTED, TOKEN)).id
         put = plain(queue, b"a")
-        scene.commit(put, Remember(session, {}, [(1, put, 0, 1)]))
+        scene.commit(put, SavePutResults(session, {}, [(1, put, 0, 1)]))
         lost = plain(queue, b"b")
-        commit_and_fail(scene.store, [lost, Remember(session, {}, [(2, lost, 0, 1)])], ValueError)
+        commit_and_fail(
+            scene.store, [lost, SavePutResults(session, {}, [(2, lost, 0, 1)])], ValueError
+        )
         assert again(scene)[1] == {1: (put.first, 1)}
 
     def test_what_is_remembered_replaces_what_was(self, scene: Scenario) -> None:
         session = scene.do(OpenSession("client", STARTED, TOKEN)).id
-        scene.do(Remember(session, {1: (1, 1), 2: (2, 1)}))
-        scene.do(Remember(session, {2: (2, 1)}))
+        scene.do(SavePutResults(session, {1: (1, 1), 2: (2, 1)}))
+        scene.do(SavePutResults(session, {2: (2, 1)}))
         assert again(scene)[1] == {2: (2, 1)}
 
     def test_a_closed_session_is_not_found_again_and_keeps_its_name(self, scene: Scenario) -> None:
         queue, group = scene.queue_and_group()
         session = scene.do(OpenSession("client", STARTED, TOKEN)).id
         scene.start(group, *scene.put(queue), session=session)
-        scene.do(Remember(session, {1: (1, 1)}))
+        scene.do(SavePutResults(session, {1: (1, 1)}))
         scene.do(CloseSession(session))
-        scene.do(Remember(session, {2: (2, 1)}))  # too late
+        scene.do(SavePutResults(session, {2: (2, 1)}))  # too late
         scene.do(CloseSession(12_345))
         number, kept = again(scene)
         assert number != session
@@ -104,7 +106,7 @@ class Sessions(Theme):
             session = scene.do(OpenSession("task", STARTED, bytes([number]))).id
             scene.do(OpenSession("task", STARTED, bytes([number])))  # it reconnects
             scene.do(CloseSession(session))
-            scene.do(Remember(session, {1: (1, 1)}))  # too late
+            scene.do(SavePutResults(session, {1: (1, 1)}))  # too late
             sessions.append(session)
         assert len({host, *sessions}) == 4  # no number is given again
         assert scene.store.session_names([host, *sessions]) == {host: "host"}
@@ -145,7 +147,7 @@ class Sessions(Theme):
 
     def test_tokens_of_long_ago_are_forgotten(self, scene: Scenario) -> None:
         old = scene.do(OpenSession("old", STARTED, TOKEN)).id
-        later = STARTED + SESSION_KEPT_MS
+        later = STARTED + SESSION_TTL_MS
         for epoch in range(3):
             scene.do(OpenSession("new", later + 1, bytes([epoch])))
             if epoch < 2:
@@ -155,14 +157,14 @@ class Sessions(Theme):
     def test_tokens_of_the_last_host_are_kept_however_old(self, scene: Scenario) -> None:
         old = scene.do(OpenSession("old", STARTED, TOKEN)).id
         scene.reopen()
-        scene.do(OpenSession("new", STARTED + 2 * SESSION_KEPT_MS, bytes(16)))
+        scene.do(OpenSession("new", STARTED + 2 * SESSION_TTL_MS, bytes(16)))
         assert again(scene)[0] == old
 
     def test_young_tokens_are_kept_over_many_hosts(self, scene: Scenario) -> None:
         old = scene.do(OpenSession("old", STARTED, TOKEN)).id
         for epoch in range(4):
             scene.reopen()
-            scene.do(OpenSession("new", STARTED + SESSION_KEPT_MS, bytes([epoch])))
+            scene.do(OpenSession("new", STARTED + SESSION_TTL_MS, bytes([epoch])))
         assert again(scene)[0] == old
 
     def test_sessions_are_found_by_their_tokens(self, scene: Scenario) -> None:

@@ -9,10 +9,10 @@ from __future__ import annotations
 from collections.abc import Callable, Iterator
 from typing import Any, NamedTuple
 
-from embedq.storage.memory import MemoryStore
 from embedq.storage.ops import Op, PutPlain
 from embedq.storage.rows import DeadRow, DeliveryRow, Stored
 from tests.conformance.atomicity import commit_and_fail
+from tests.conformance.oracle import OracleStore
 from tests.conformance.scenario import EVERYTHING, Scenario, Stores, attempts_of
 
 KEYS = ("k", "l")
@@ -159,7 +159,7 @@ class Twin(NamedTuple):
 
 
 class Pair:
-    """Two stores that must not be told apart. The left one is a MemoryStore, the oracle."""
+    """Two stores that must not be told apart. The left one is a OracleStore, the oracle."""
 
     def __init__(self, left: Stores, right: Stores) -> None:
         self.left, self.right = Side(left), Side(right)
@@ -205,7 +205,7 @@ class Pair:
     def align(self) -> None:
         """Let the oracle skip the seqs that the other one does after a failure or a crash."""
         oracle, last_seq = self.left.store, self.right.store.last_seq
-        assert isinstance(oracle, MemoryStore)
+        assert isinstance(oracle, OracleStore)
         assert last_seq >= self._used, "a seq will be used twice"
         oracle.last_seq = oracle._state.last_seq = last_seq
 

@@ -8,11 +8,11 @@ from embedq.errors import StageLost
 from embedq.policy import QueuePolicy
 from embedq.storage.ops import DeclareGroup, DeclareQueue, PutPlain
 from embedq.storage.staged import (
-    ForgetSinks,
-    Fresh,
     Part,
     PlainChunk,
+    PruneSinks,
     Publish,
+    Published,
     RowChunk,
     SinkRow,
     Stage,
@@ -116,7 +116,7 @@ class Staging(Theme):
         assert [found[body].due for body in (b"1", b"2", b"3")] == [NOW + 50, NOW + 900, None]
         assert found[b"2"].expires == NOW + 1000
         assert (found[b"4"].key, found[b"4"].max_attempts, found[b"4"].kind) == ("k", 9, 1)
-        assert done.others[0] == Fresh(1, 7, None, None, None)
+        assert done.others[0] == Published(1, 7, None, None, None)
         assert [fresh.seq for fresh in done.others] == [1, 2, 3, 4, 5]
 
     def test_a_dedup_key_counts_from_the_publishing_on(self, scene: Scenario) -> None:
@@ -178,7 +178,7 @@ class Staging(Theme):
         queue = scene.queue()
         scene.do(publish(queue, sink="early"))
         scene.do(publish(queue, sink="late", now=NOW + 1))
-        assert scene.do(ForgetSinks(NOW + 100)).removed == 1
+        assert scene.do(PruneSinks(NOW + 100)).removed == 1
         assert scene.store.sink(queue, "early") is None
         assert scene.store.sink(queue, "late") is not None
 

@@ -10,7 +10,7 @@ from hypothesis import strategies as st
 from hypothesis.stateful import rule
 
 from embedq.lifecycle import Outcome
-from embedq.storage.tail import ToTail
+from embedq.storage.ops import ToTail
 from tests.conformance.draws import errors, pick, picks
 from tests.conformance.handing import Handing
 from tests.conformance.sides import Side

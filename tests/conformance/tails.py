@@ -6,8 +6,8 @@ import pytest
 
 from embedq.lifecycle import Outcome
 from embedq.storage import tail
-from embedq.storage.ops import Ack, Cancel
-from embedq.storage.rows import Touched
+from embedq.storage.ops import Ack, Cancel, SetExpiry
+from embedq.storage.rows import LastDelivery
 from tests.conformance.scenario import ENDED, EVERYTHING, Scenario, Theme, attempts_of, row
 
 
@@ -53,7 +53,7 @@ class Tails(Theme):
         (row,) = scene.store.deliveries(seq)
         assert (row.attempt, row.ended, row.outcome, row.due) == (1, ENDED, Outcome.FAILED, due)
         (found,) = scene.timed(group, retries=True, tails=True)
-        assert found.touched == Touched(seq, 1, 0, scene.store.epoch, 1, False, due)
+        assert found.touched == LastDelivery(seq, 1, 0, scene.store.epoch, 1, False, due)
 
     @pytest.mark.parametrize("attempt", [1, 2])
     def test_one_that_does_not_count_is_as_if_it_had_not_been(
@@ -151,17 +151,17 @@ class Tails(Theme):
     def test_a_new_time_to_expire_is_that_of_the_message(self, scene: Scenario) -> None:
         queue, _ = scene.queue_and_group()
         first, second = scene.put_rows(queue, row(expires=5_000), row(expires=5_000))
-        op = tail.SetExpiry(queue, first, None)
+        op = SetExpiry(queue, first, None)
         scene.commit(op)
         assert op.found
         assert [seq for seq, _ in scene.store.expired(6_000, 10)] == [second]
-        scene.commit(tail.SetExpiry(queue, first, 5_500))
+        scene.commit(SetExpiry(queue, first, 5_500))
         assert [seq for seq, _ in scene.store.expired(6_000, 10)] == [second, first]
 
     def test_a_message_that_is_not_there_gets_no_time_to_expire(self, scene: Scenario) -> None:
         queue, _ = scene.queue_and_group()
         (seq,) = scene.put(queue)
-        for op in (tail.SetExpiry(queue + 1, seq, 5), tail.SetExpiry(queue, seq + 1, 5)):
+        for op in (SetExpiry(queue + 1, seq, 5), SetExpiry(queue, seq + 1, 5)):
             scene.commit(op)
             assert not op.found
         assert scene.store.expired(6_000, 10) == []

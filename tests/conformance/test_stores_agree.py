@@ -15,13 +15,12 @@ from hypothesis.stateful import run_state_machine_as_test
 
 import tests.conformance.assertions  # noqa: F401  # before what it names
 from embedq.limits import LIMITS
-from embedq.storage.memory import MemoryStore
-from embedq.storage.memory_state import State
 from embedq.storage.ops import Op, Release, Start
-from embedq.storage.port import Store
 from embedq.storage.rows import DeliveryRow, GroupRow
 from embedq.storage.sqlite import SqliteStore, open_store
+from embedq.storage.store import Store
 from tests.conformance.machine import StoresAgree
+from tests.conformance.oracle import OracleStore, State
 from tests.conformance.scenario import Stores
 
 pytestmark = pytest.mark.slow
@@ -42,14 +41,14 @@ SEARCH = (Phase.generate,)
 
 
 class MemoryStores:
-    def __init__(self, make: Callable[[], MemoryStore] = MemoryStore) -> None:
+    def __init__(self, make: Callable[[], OracleStore] = OracleStore) -> None:
         self._make = make
 
-    def make_store(self) -> MemoryStore:
+    def make_store(self) -> OracleStore:
         return self._make()
 
-    def reopen(self, store: Store, *, clean: bool) -> MemoryStore:
-        assert isinstance(store, MemoryStore)
+    def reopen(self, store: Store, *, clean: bool) -> OracleStore:
+        assert isinstance(store, OracleStore)
         store.close(clean=clean)
         return store.reopen()
 
@@ -86,7 +85,7 @@ def test_the_sqlite_store_answers_like_the_one_in_memory(tmp_path: Path) -> None
 # ------------------------------------------------------- the machine notices what is wrong
 
 
-class CountsTooFar(MemoryStore):
+class CountsTooFar(OracleStore):
     """Takes the second attempt for the third, and so on."""
 
     def commit(self, batch: Sequence[Op]) -> None:
@@ -124,7 +123,7 @@ class FloorlessState(State):
         return super().is_settled(replace(group, floor=0), seq)
 
 
-class ReleasesEverything(MemoryStore):
+class ReleasesEverything(OracleStore):
     """Gives back what is not open."""
 
     def commit(self, batch: Sequence[Op]) -> None:
@@ -140,7 +139,7 @@ class ReleasesEverything(MemoryStore):
         self._state = draft
 
 
-class ForgetsSeqs(MemoryStore):
+class ForgetsSeqs(OracleStore):
     """Gives the seq of the last message to the next one when that one is gone."""
 
     def reopen(self) -> Self:
@@ -149,15 +148,15 @@ class ForgetsSeqs(MemoryStore):
         return store
 
 
-def with_state(kind: type[State]) -> Callable[[], MemoryStore]:
-    class Mutant(MemoryStore):
+def with_state(kind: type[State]) -> Callable[[], OracleStore]:
+    class Mutant(OracleStore):
         def _begin(self, state: State) -> None:
             super()._begin(kind(**{name: getattr(state, name) for name in State.__slots__}))
 
     return Mutant
 
 
-MUTANTS: dict[str, Callable[[], MemoryStore]] = {
+MUTANTS: dict[str, Callable[[], OracleStore]] = {
     "an attempt too many": CountsTooFar,
     "the second group ignored": with_state(OneGroupState),
     "the retry time kept": with_state(KeepsRetryTimeState),

@@ -26,8 +26,8 @@ from embedq.errors import (
     StoreInUse,
 )
 from embedq.limits import LIMITS
-from embedq.storage import placement
-from embedq.storage.placement import Mount
+from embedq.storage import files
+from embedq.storage.files import Mount
 from embedq.storage.schema import VERSION
 from tests.storage.rivals import program, run, say
 
@@ -219,7 +219,7 @@ def test_a_newer_schema_is_refused_and_left_alone(host):
 
 def test_a_network_file_system_is_refused_before_anything_is_created(tmp_path, monkeypatch):
     mounts = [Mount("/", "ext4"), Mount(str(tmp_path.resolve()), "nfs4")]
-    monkeypatch.setattr(placement, "read_mounts", lambda: mounts)
+    monkeypatch.setattr(files, "read_mounts", lambda: mounts)
     with pytest.raises(NetworkFilesystem, match="nfs4"):
         open_engine(tmp_path / "q.db")
     assert list(tmp_path.iterdir()) == []

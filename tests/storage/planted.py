@@ -13,8 +13,8 @@ from typing import Any
 
 from embedq.clock import VirtualClock
 from embedq.limits import LIMITS
-from embedq.storage.port import Store
 from embedq.storage.sqlite import SqliteStore, open_store
+from embedq.storage.store import Store
 from tests.conformance.scenario import plain
 
 SMALL = dataclasses.replace(

@@ -22,8 +22,8 @@ OWNER = """
 import json, os, sys
 from embedq.clock import SystemClock
 from embedq.errors import EmbedqError, ForkedBroker
-from embedq.storage.ownership import OwnerLock
-from embedq.storage.placement import prepare
+from embedq.storage.lockfile import OwnerLock
+from embedq.storage.files import prepare
 
 def line(**facts):
     print(json.dumps(facts), flush=True)

@@ -12,10 +12,8 @@ from pathlib import Path
 from embedq.policy import QueuePolicy
 from embedq.storage import schema
 from embedq.storage.connection import open_writer
-from embedq.storage.frames import read_log
-from embedq.storage.pages import Pages
-from embedq.storage.records import record
-from embedq.storage.wreck import roots_of
+from embedq.storage.fileformat import Pages, read_wal, record
+from embedq.storage.salvage.scanner import roots_of
 
 KEY = bytes(range(16))
 RESERVED = 20_000
@@ -43,7 +41,7 @@ class Sample:
     @property
     def whole_pages(self):
         """The pages of the database with its log applied."""
-        log = read_log(self.wal)
+        log = read_wal(self.wal)
         if log is None:
             return self.pages
         size = self.page_size

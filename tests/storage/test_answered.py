@@ -4,28 +4,28 @@ from __future__ import annotations
 
 from hypothesis import given, strategies as st
 
-from embedq.storage import answered
+from embedq.storage import ops
 
 NUMBERS = st.integers(0, (1 << 63) - 1)
 ANSWERS = st.tuples(NUMBERS, NUMBERS) | st.tuples(st.lists(NUMBERS), st.lists(NUMBERS))
 
 
 @given(st.dictionaries(NUMBERS, ANSWERS))
-def test_answers_are_found_again(answers: dict[int, answered.Answer]) -> None:
-    assert answered.decode(answered.encode(answers.items())) == answers
+def test_answers_are_found_again(answers: dict[int, ops.PutResult]) -> None:
+    assert ops.decode_put_results(ops.encode_put_results(answers.items())) == answers
 
 
 def test_fresh_answers_come_after_known_ones() -> None:
-    data = answered.merged({1: (5, 2)}, [(2, ([7], [0])), (1, (6, 1))])
-    assert answered.decode(data) == {1: (6, 1), 2: ([7], [0])}
+    data = ops.merged({1: (5, 2)}, [(2, ([7], [0])), (1, (6, 1))])
+    assert ops.decode_put_results(data) == {1: (6, 1), 2: ([7], [0])}
 
 
 @given(st.binary(max_size=40))
 def test_damage_makes_answers_unknown_and_nothing_worse(data: bytes) -> None:
-    for first, second in answered.decode(data).values():
+    for first, second in ops.decode_put_results(data).values():
         assert type(first) is type(second)
 
 
 def test_nothing_is_known_without_bytes() -> None:
-    assert answered.decode(None) == answered.decode(b"") == {}
-    assert answered.decode(b"\x91\x93\x01\x02\x90") == {}  # half plain, half rows
+    assert ops.decode_put_results(None) == ops.decode_put_results(b"") == {}
+    assert ops.decode_put_results(b"\x91\x93\x01\x02\x90") == {}  # half plain, half rows

@@ -10,20 +10,20 @@ import pytest
 
 from embedq.lifecycle import Outcome, Reason
 from embedq.policy import QueuePolicy
-from embedq.storage import departed, held, ops, reads, schema, staged, tail
+from embedq.storage import ops, queries, schema, staged, tail
 from embedq.storage.apply import Applier, Catalogue
 from embedq.storage.ops import (
     Ack,
-    Again,
-    Bury,
     Cancel,
     DeclareGroup,
     DeclareQueue,
     Fail,
+    MoveToDead,
     Op,
+    PruneRetained,
     PutRows,
-    Retire,
-    Save,
+    Redelivery,
+    SaveState,
     Start,
 )
 from embedq.storage.rows import GroupRow, QueueRow
@@ -144,7 +144,7 @@ def test_a_key_known_to_one_queue_is_unknown_to_another(bench: Bench) -> None:
 def test_counters_go_on_from_fresh_ones_to_further_ones(bench: Bench) -> None:
     bench.queue("a")
     seqs = bench.put(7)
-    bench.apply(Start(1, 5, None, 100, seqs[:5], [Again(6, 2, 1), Again(7, 3, 0)]))
+    bench.apply(Start(1, 5, None, 100, seqs[:5], [Redelivery(6, 2, 1), Redelivery(7, 3, 0)]))
     assert bench.ask(
         "SELECT seq, attempt, counter, epoch, crashes FROM delivery ORDER BY seq"
     ) == [
@@ -157,10 +157,10 @@ def test_counters_go_on_from_fresh_ones_to_further_ones(bench: Bench) -> None:
 def test_messages_are_read_with_the_start_only_when_that_is_wanted(bench: Bench) -> None:
     bench.queue("a")
     bench.put(3)
-    start = Start(1, 5, None, 1, [1, 3], [Again(2, 2, 0)])
+    start = Start(1, 5, None, 1, [1, 3], [Redelivery(2, 2, 0)])
     bench.apply(start)
     assert start.messages is None
-    reading = Start(1, 5, None, 1, [1, 3], [Again(2, 2, 0)])
+    reading = Start(1, 5, None, 1, [1, 3], [Redelivery(2, 2, 0)])
     reading.reads = True
     bench.apply(ops.Release(1, [(1, 1), (3, 1)]), reading)
     assert sorted(message.seq for message in reading.messages or []) == [1, 2, 3]
@@ -221,8 +221,8 @@ def test_closings_are_numbered_only_where_history_is_kept(bench: Bench) -> None:
     bench.apply(Start(1, 5, None, 1, [1, 2, 3], []))
     closing = bench.applier.closing
     bench.apply(Ack(1, 9, [1]))
-    bench.apply(Fail(1, 2, 1, 9, Outcome.FAILED, 20), Bury(1, 3, 9, Reason.REJECTED))
-    bench.apply(Bury(1, 4, 9, Reason.EXPIRED))
+    bench.apply(Fail(1, 2, 1, 9, Outcome.FAILED, 20), MoveToDead(1, 3, 9, Reason.REJECTED))
+    bench.apply(MoveToDead(1, 4, 9, Reason.EXPIRED))
     assert bench.ask("SELECT seq, closed FROM delivery ORDER BY seq") == [
         (1, closing + 1),
         (2, closing + 2),
@@ -236,11 +236,11 @@ def test_a_burial_of_what_is_gone_settled_or_of_no_group_changes_nothing(bench: 
     bench.put(2)
     bench.apply(Start(1, 5, None, 1, [1], []), Ack(1, 9, [1]))
     for group, seq in ((1, 1), (1, 9), (7, 2)):
-        bury = Bury(group, seq, 9, Reason.REJECTED)
+        bury = MoveToDead(group, seq, 9, Reason.REJECTED)
         bench.apply(bury)
         assert (bury.dead_id, bury.removed) == (None, 0)
-    bench.apply(Save([], [(1, 2, 2)], exact=False))
-    below = Bury(1, 2, 9, Reason.REJECTED)
+    bench.apply(SaveState([], [(1, 2, 2)], exact=False))
+    below = MoveToDead(1, 2, 9, Reason.REJECTED)
     bench.apply(below)
     assert below.dead_id is None
     assert bench.ask("SELECT count(*) FROM dead") == [(0,)]
@@ -265,9 +265,9 @@ def test_a_floor_only_rises_and_takes_the_deliveries_below_it_with_it(bench: Ben
     bench.put(4)
     bench.apply(Start(1, 5, None, 1, [1, 2, 3], []), Ack(1, 9, [1, 2, 3]))
     bench.apply(Start(2, 5, None, 9, [1], []))
-    bench.apply(Save([], [(1, 2, 2)], exact=False))
+    bench.apply(SaveState([], [(1, 2, 2)], exact=False))
     assert bench.ask("SELECT seq, grp FROM delivery ORDER BY seq, grp") == [(1, 2), (3, 1)]
-    bench.apply(Save([], [(1, 1, 3)], exact=False))
+    bench.apply(SaveState([], [(1, 1, 3)], exact=False))
     assert bench.ask("SELECT floor, settled FROM consumer_group WHERE id=1") == [(2, 3)]
     assert bench.applier.catalogue.groups[1].floor == 2
 
@@ -276,7 +276,7 @@ def test_where_history_is_kept_a_floor_takes_nothing(bench: Bench) -> None:
     bench.queue("a", policy=RETAINED)
     bench.put(2)
     bench.apply(Start(1, 5, None, 1, [1, 2], []), Ack(1, 9, [1, 2]))
-    bench.apply(Save([], [(1, 2, 2)], exact=False))
+    bench.apply(SaveState([], [(1, 2, 2)], exact=False))
     assert bench.ask("SELECT count(*) FROM delivery") == [(2,)]
 
 
@@ -285,11 +285,11 @@ def test_retiring_looks_at_no_more_than_it_is_told(bench: Bench) -> None:
     bench.put(9)
     for seq in range(1, 10):
         bench.apply(Start(1, 5, None, seq, [seq], []), Ack(1, 9, [seq]))
-    first = Retire(1, 10, 0, 4)
+    first = PruneRetained(1, 10, 0, 4)
     statements = bench.apply(first)
     assert first.removed == 4
     assert "LIMIT 4" in next(text for text in statements if "closed>" in text)
-    second = Retire(1, 10, first.reached or 0, 4)
+    second = PruneRetained(1, 10, first.reached or 0, 4)
     bench.apply(second)
     assert (second.removed, len(bench.ask("SELECT seq FROM msg"))) == (4, 1)
 
@@ -297,4 +297,4 @@ def test_retiring_looks_at_no_more_than_it_is_told(bench: Bench) -> None:
 def test_reads_beside_the_applier_see_what_it_did(bench: Bench) -> None:
     bench.queue("a")
     seqs = bench.put(2)
-    assert [message.seq for message in reads.messages(bench.connection, [*seqs, 99])] == seqs
+    assert [message.seq for message in queries.messages(bench.connection, [*seqs, 99])] == seqs

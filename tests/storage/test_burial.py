@@ -14,8 +14,8 @@ from embedq.lifecycle import Outcome, Reason
 from embedq.limits import LIMITS
 from embedq.message import AttemptRecord, ErrorInfo
 from embedq.storage import schema
-from embedq.storage.burial import dead_values
-from embedq.storage.ops import Bury
+from embedq.storage.apply import dead_values
+from embedq.storage.ops import MoveToDead
 from embedq.storage.rows import DeadRow, DeliveryRow, Stored
 
 MESSAGE = Stored(7, 3, 100, 2, 99, 4, 200, 300, "key", 5, b"headers", b"body")
@@ -49,14 +49,14 @@ def delivery(attempt: int, **columns: Any) -> DeliveryRow:
     return first._replace(**columns)
 
 
-def bury(**more: object) -> Bury:
-    op = Bury(1, 7, 900, Reason.MAX_ATTEMPTS, "the last one failed", "host")
+def bury(**more: object) -> MoveToDead:
+    op = MoveToDead(1, 7, 900, Reason.MAX_ATTEMPTS, "the last one failed", "host")
     for name, value in more.items():
         setattr(op, name, value)
     return op
 
 
-def buried(database: sqlite3.Connection, op: Bury, *rows: DeliveryRow) -> DeadRow:
+def buried(database: sqlite3.Connection, op: MoveToDead, *rows: DeliveryRow) -> DeadRow:
     return DeadRow._make((1, *dead_values(database, op, MESSAGE, list(rows))))
 
 

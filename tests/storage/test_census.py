@@ -10,14 +10,13 @@ from embedq.clock import VirtualClock
 from embedq.limits import LIMITS
 from embedq.message import draft
 from embedq.policy import QueuePolicy
-from embedq.storage import census
-from embedq.storage.census import take
-from embedq.storage.onlooker import Onlooker
+from embedq.storage import readonly
+from embedq.storage.readonly import ReadOnlyStore, collect_stats
 
 
 def differences(desk, path, clock):
     """List where the census differs from what the engine knows."""
-    counted = take(Onlooker(path, clock), alive=True)
+    counted = collect_stats(ReadOnlyStore(path, clock), alive=True)
     found = []
     for queue in counted.queues:
         state = desk.queues[queue.name]
@@ -57,10 +56,10 @@ def end(desk, lease, how):
         desk.release([lease])
 
 
-@pytest.mark.parametrize("span", [7, census.SPAN])
+@pytest.mark.parametrize("span", [7, readonly.SPAN])
 @pytest.mark.parametrize("seed", range(3))
 def test_the_census_agrees_with_the_engine(tmp_path, monkeypatch, seed, span):
-    monkeypatch.setattr(census, "SPAN", span)
+    monkeypatch.setattr(readonly, "SPAN", span)
     rng, clock, path = random.Random(seed), VirtualClock(), tmp_path / "q.db"
     limits = replace(LIMITS, ballast_bytes=0)
     with open_engine(path, upkeep=False, clock=clock, limits=limits) as desk:
@@ -74,7 +73,7 @@ def test_the_census_agrees_with_the_engine(tmp_path, monkeypatch, seed, span):
         assert found == []
         assert counted.exact  # nothing was written meanwhile
         stored = {queue.name: queue.stored for queue in counted.queues}
-    closed = take(Onlooker(path, clock), alive=False)
+    closed = collect_stats(ReadOnlyStore(path, clock), alive=False)
     assert closed.noted
     assert {queue.name: queue.stored for queue in closed.queues} == stored
     assert all(group.leased == 0 for queue in closed.queues for group in queue.groups)
@@ -92,12 +91,12 @@ def test_the_comparison_notices_a_wrong_number(tmp_path):
 
 
 def test_counts_of_several_steps_are_not_called_exact_when_the_host_goes_on(tmp_path, monkeypatch):
-    monkeypatch.setattr(census, "SPAN", 3)
+    monkeypatch.setattr(readonly, "SPAN", 3)
     path = tmp_path / "q.db"
     with open_engine(path, upkeep=False) as desk:
         queue = desk.queue("a")
         desk.put_many(queue, [b"x"] * 10)
-        onlooker = Onlooker(path)
+        onlooker = ReadOnlyStore(path)
         read = onlooker.read
 
         def busy(question):
@@ -105,13 +104,13 @@ def test_counts_of_several_steps_are_not_called_exact_when_the_host_goes_on(tmp_
             return read(question)
 
         monkeypatch.setattr(onlooker, "read", busy)
-        counted = take(onlooker, alive=True)
+        counted = collect_stats(onlooker, alive=True)
     assert not counted.exact
     assert counted.queues[0].stored >= 10
 
 
 def test_ages_are_those_of_the_oldest_message_a_group_is_not_done_with(tmp_path, monkeypatch):
-    monkeypatch.setattr(census, "SPAN", 3)
+    monkeypatch.setattr(readonly, "SPAN", 3)
     clock, path = VirtualClock(), tmp_path / "q.db"
     with open_engine(path, upkeep=False, clock=clock) as desk:
         queue, other = desk.queue("a"), desk.queue("b")
@@ -122,7 +121,7 @@ def test_ages_are_those_of_the_oldest_message_a_group_is_not_done_with(tmp_path,
         clock.advance(10)
         desk.put(queue, b"2")
         desk.ack(*desk.claim(groups[0], 1))
-        (a, b) = take(Onlooker(path, clock), alive=True).queues
+        (a, b) = collect_stats(ReadOnlyStore(path, clock), alive=True).queues
     assert [group.oldest_at for group in a.groups] == [first + 10_000, first]
     assert a.oldest_at == first
     assert b.oldest_at == first
@@ -138,7 +137,9 @@ def test_delayed_and_retried_messages_are_counted_until_they_are_due(tmp_path):
         desk.put_drafts(queue, [draft(b"delayed", available_at_ms=desk.now_ms() + 9000)])
 
         def delayed():
-            return take(Onlooker(path, clock), alive=True).queues[0].groups[0].delayed
+            return (
+                collect_stats(ReadOnlyStore(path, clock), alive=True).queues[0].groups[0].delayed
+            )
 
         counts = [delayed()]
         for _ in range(2):
@@ -152,7 +153,7 @@ def test_messages_for_nobody_are_counted_and_nothing_else_is(tmp_path, retain):
     path = tmp_path / "q.db"
 
     def stranded(alive):
-        return [queue.stranded for queue in take(Onlooker(path), alive=alive).queues]
+        return [queue.stranded for queue in collect_stats(ReadOnlyStore(path), alive=alive).queues]
 
     with open_engine(path, upkeep=False) as desk:
         queue, other = desk.queue("q", QueuePolicy(retain_ms=retain)), desk.queue("other")
@@ -174,9 +175,9 @@ def test_messages_for_nobody_are_counted_and_nothing_else_is(tmp_path, retain):
 
 
 def test_stranded_messages_are_counted_up_to_a_bound(tmp_path, monkeypatch):
-    monkeypatch.setattr(census, "STRANDED_MAX", 3)
+    monkeypatch.setattr(readonly, "STRANDED_MAX", 3)
     with open_engine(tmp_path / "q.db", upkeep=False) as desk:
         queue = desk.queue("q")
         desk.put_many(queue, [b"lost"] * 5)
         desk.group(queue, "late", start="end")
-        assert take(Onlooker(tmp_path / "q.db"), alive=True).queues[0].stranded == 3
+        assert collect_stats(ReadOnlyStore(tmp_path / "q.db"), alive=True).queues[0].stranded == 3

@@ -20,7 +20,7 @@ from embedq.errors import (
     UnsupportedPlatform,
 )
 from embedq.storage import connection as module
-from embedq.storage.connection import Durability, meaning, open_reader, open_writer
+from embedq.storage.connection import Durability, open_reader, open_writer, translate_error
 
 FULL, NORMAL = 2, 1
 
@@ -227,7 +227,7 @@ def test_the_primary_codes_are_all_there() -> None:
 @pytest.mark.parametrize("name", PRIMARY)
 @pytest.mark.parametrize("extended", [0, 1, 17])
 def test_every_code_has_a_meaning(name: str, extended: int) -> None:
-    found = meaning(error_of(PRIMARY[name] | extended << 8, name), "var/shop.db")
+    found = translate_error(error_of(PRIMARY[name] | extended << 8, name), "var/shop.db")
     assert type(found) is MEANINGS.get(name, StorageError)
     assert "var/shop.db" in found.message
     assert name in found.message
@@ -235,7 +235,7 @@ def test_every_code_has_a_meaning(name: str, extended: int) -> None:
 
 
 def test_shared_memory_that_cannot_grow_means_a_full_disk() -> None:
-    found = meaning(error_of(sqlite3.SQLITE_IOERR_SHMSIZE, "SQLITE_IOERR_SHMSIZE"), "q.db")
+    found = translate_error(error_of(sqlite3.SQLITE_IOERR_SHMSIZE, "SQLITE_IOERR_SHMSIZE"), "q.db")
     assert type(found) is StoreFull
 
 
@@ -247,6 +247,8 @@ def test_only_what_passes_is_worth_repeating_and_only_the_rest_stops_the_store()
 
 
 def test_an_error_without_a_code_is_told_with_its_type() -> None:
-    found = meaning(sqlite3.ProgrammingError("Cannot operate on a closed database."), "q.db")
+    found = translate_error(
+        sqlite3.ProgrammingError("Cannot operate on a closed database."), "q.db"
+    )
     assert type(found) is StorageError
     assert "ProgrammingError" in found.message

@@ -14,8 +14,8 @@ import pytest
 from embedq import Broker, QueuePolicy
 from embedq.broker.host import open_engine
 from embedq.errors import StoreFailed, StoreInUse, UnsupportedPlatform
-from embedq.storage import placement
-from embedq.storage.folders import sync_folder
+from embedq.storage import files
+from embedq.storage.files import sync_folder
 from embedq.storage.inspect import check
 from embedq.storage.salvage import salvage
 from embedq.storage.sqlite import open_store
@@ -170,7 +170,7 @@ def test_store_stops_when_its_directory_disappears(engine, path, tmp_path, actio
         shutil.rmtree(path.parent)
     else:
         (tmp_path / "app").rename(tmp_path / "moved")
-    engine.store.look_around()
+    engine.store.check_health()
     with pytest.raises(StoreFailed) as caught:
         engine.put(queue, b"2")
     assert str(path) in str(caught.value)
@@ -253,7 +253,7 @@ def test_missing_fcntl_raises_unsupported_platform(path, monkeypatch):
 
 
 def test_virtiofs_is_accepted_with_a_warning(path, monkeypatch, caplog):
-    monkeypatch.setattr(placement, "read_mounts", lambda: [placement.Mount("/", "virtiofs")])
+    monkeypatch.setattr(files, "read_mounts", lambda: [files.Mount("/", "virtiofs")])
     open_store(path).close(clean=True)
     (record,) = caplog.records
     assert record.levelname == "WARNING"

@@ -15,9 +15,9 @@ from embedq.broker.host import open_engine
 from embedq.lifecycle import Outcome
 from embedq.message import ErrorInfo, draft
 from embedq.policy import QueuePolicy
-from embedq.storage import feed
+from embedq.storage import scan
 from embedq.storage.connection import open_reader
-from embedq.storage.feed import Wanted
+from embedq.storage.scan import ScanRequest
 from tests import processes
 
 KEPT = QueuePolicy(retain_ms=86_400_000, max_attempts=2)
@@ -49,11 +49,11 @@ def everything(connection, wanted):
     rows = []
     after = wanted.after
     while after < wanted.through:
-        part = feed.read(connection, wanted)
+        part = scan.read(connection, wanted)
         assert part.reached > after
         rows += rows_of(wanted, part)
         after = part.reached
-        wanted = wanted.going_on(part)
+        wanted = wanted.remaining_after(part)
     return rows
 
 
@@ -77,13 +77,13 @@ def rows_of(wanted, part):
     return rows
 
 
-ALL = tuple(feed.NUMBERS["messages"]) + tuple(feed.TEXTS["messages"])
+ALL = tuple(scan.NUMBERS["messages"]) + tuple(scan.TEXTS["messages"])
 
 
 @pytest.mark.parametrize("rows", [1, 2, 3, 100])
 def test_every_message_comes_once_in_order_however_it_is_cut(connection, rows):
-    head = feed.extent(connection, "messages").head
-    got = everything(connection, Wanted("messages", (1,), 0, head, ALL, rows))
+    head = scan.extent(connection, "messages").head
+    got = everything(connection, ScanRequest("messages", (1,), 0, head, ALL, rows))
     assert [row["body"] for row in got] == BODIES
     assert [row["priority"] for row in got] == [n % 10 for n in range(len(BODIES))]
     assert [row["key"] for row in got] == [
@@ -101,85 +101,87 @@ def test_every_message_comes_once_in_order_however_it_is_cut(connection, rows):
 
 @pytest.mark.parametrize("rows", [1, 2, 3, 100])
 def test_columns_that_are_the_same_in_all_rows_come_as_one_value(connection, rows):
-    head = feed.extent(connection, "messages").head
-    wanted = Wanted("messages", (1,), 0, head, ALL, rows)
+    head = scan.extent(connection, "messages").head
+    wanted = ScanRequest("messages", (1,), 0, head, ALL, rows)
     listed = everything(connection, wanted)
     believed = msgspec.structs.replace(wanted, varying=())
     assert everything(connection, believed) == listed
-    part = feed.read(connection, believed)
+    part = scan.read(connection, believed)
     assert {"queue", "due_at", "seq"}.isdisjoint(part.numbers)
     assert (part.same["queue"], part.same["due_at"]) == (1, None)
 
 
 def test_a_column_that_begins_to_differ_is_listed_from_there_on(connection):
-    wanted = Wanted("messages", (1,), 0, 99, ("priority",), 1, varying=())
-    first = feed.read(connection, wanted)
+    wanted = ScanRequest("messages", (1,), 0, 99, ("priority",), 1, varying=())
+    first = scan.read(connection, wanted)
     assert (first.same, first.written) == ({"priority": 0}, ())
-    both = feed.read(connection, msgspec.structs.replace(wanted, rows=2))
+    both = scan.read(connection, msgspec.structs.replace(wanted, rows=2))
     assert (both.numbers["priority"], both.same) == (b"0\n1", {})
-    assert both.written == ("priority",) == wanted.going_on(both).varying
+    assert both.written == ("priority",) == wanted.remaining_after(both).varying
 
 
 def test_a_column_that_nobody_knows_is_left_out(connection):
-    wanted = Wanted("messages", (1,), 0, 99, ("seq", "colour"), 2, varying=())
-    part = feed.read(connection, wanted)
+    wanted = ScanRequest("messages", (1,), 0, 99, ("seq", "colour"), 2, varying=())
+    part = scan.read(connection, wanted)
     assert (part.rows, set(part.numbers), part.same) == (2, {"position"}, {})
 
 
 def test_a_column_where_only_some_rows_have_a_value_is_listed(connection):
-    wanted = Wanted("messages", (1,), 0, 99, ("key",), 2, varying=())
-    part = feed.read(connection, wanted)
+    wanted = ScanRequest("messages", (1,), 0, 99, ("key",), 2, varying=())
+    part = scan.read(connection, wanted)
     assert (part.numbers["key"], part.texts["key"], part.same) == (b"5\n", b"key,0", {})
 
 
 def test_ranges_that_follow_each_other_have_everything_of_several_queues(connection):
-    head = feed.extent(connection, "messages").head
+    head = scan.extent(connection, "messages").head
     cuts = [0, 3, 4, 9, head]
     got = []
     for after, through in pairwise(cuts):
-        got += everything(connection, Wanted("messages", (1, 2), after, through, ("seq",)))
+        got += everything(connection, ScanRequest("messages", (1, 2), after, through, ("seq",)))
     assert [row["seq"] for row in got] == list(range(1, head + 1))
 
 
 def test_old_sqlite_that_stops_at_a_zero_gives_the_same(connection, monkeypatch):
-    monkeypatch.setattr(feed, "_joining", [False])
-    got = everything(connection, Wanted("messages", (1,), 0, 99, ("body",), 2))
+    monkeypatch.setattr(scan, "_joining", [False])
+    got = everything(connection, ScanRequest("messages", (1,), 0, 99, ("body",), 2))
     assert [row["body"] for row in got] == BODIES
 
 
 def test_whether_sqlite_joins_zeros_is_asked_of_it(connection, monkeypatch):
-    monkeypatch.setattr(feed, "_joining", [])
+    monkeypatch.setattr(scan, "_joining", [])
     version = sqlite3.sqlite_version_info
-    assert feed.joins_blobs(connection) or version < (3, 40)
+    assert scan.joins_blobs(connection) or version < (3, 40)
 
 
 def test_large_bodies_are_read_in_smaller_parts(connection, monkeypatch):
-    monkeypatch.setattr(feed, "PART_BYTES", 5010)
-    wanted = Wanted("messages", (1,), 0, 99, ("body",), 64)
-    part = feed.read(connection, wanted)
+    monkeypatch.setattr(scan, "PART_BYTES", 5010)
+    wanted = ScanRequest("messages", (1,), 0, 99, ("body",), 64)
+    part = scan.read(connection, wanted)
     assert part.rows < len(BODIES)
     assert [row["body"] for row in everything(connection, wanted)] == BODIES
     assert connection.getlimit(sqlite3.SQLITE_LIMIT_LENGTH) > 5010  # it was put back
 
 
 def test_a_row_larger_than_a_part_is_a_part_of_its_own(connection, monkeypatch):
-    monkeypatch.setattr(feed, "PART_BYTES", 1000)
-    got = everything(connection, Wanted("messages", (1,), 0, 99, ("body",), 64))
+    monkeypatch.setattr(scan, "PART_BYTES", 1000)
+    got = everything(connection, ScanRequest("messages", (1,), 0, 99, ("body",), 64))
     assert [row["body"] for row in got] == BODIES
 
 
 def test_a_queue_without_messages_is_looked_through_in_steps(connection, monkeypatch):
-    monkeypatch.setattr(feed, "_SPAN", 5)
-    part = feed.read(connection, Wanted("messages", (3,), 0, 12, ("body",)))
-    assert part == feed.Part(5, 0, {"position": b"", "body": b""}, {"body": b""})
-    assert everything(connection, Wanted("messages", (3,), 0, 12, ("body",))) == []
+    monkeypatch.setattr(scan, "_SPAN", 5)
+    part = scan.read(connection, ScanRequest("messages", (3,), 0, 12, ("body",)))
+    assert part == scan.ScanResult(5, 0, {"position": b"", "body": b""}, {"body": b""})
+    assert everything(connection, ScanRequest("messages", (3,), 0, 12, ("body",))) == []
 
 
 def test_values_that_are_damaged_stay_within_their_row(path):
     with closing(sqlite3.connect(path)) as writer, writer:
         writer.execute("UPDATE msg SET put_at='1,2\n3', okey=x'ff' WHERE seq=3")
     with closing(open_reader(str(path))) as connection:
-        got = everything(connection, Wanted("messages", (1,), 0, 99, ("put_at", "key", "body")))
+        got = everything(
+            connection, ScanRequest("messages", (1,), 0, 99, ("put_at", "key", "body"))
+        )
     assert [row["body"] for row in got] == BODIES
     assert (got[1]["put_at"], got[1]["key"]) == (1, b"\xff")
 
@@ -202,15 +204,15 @@ def worked(tmp_path):
     return path
 
 
-HISTORY = tuple(feed.NUMBERS["history"]) + tuple(feed.TEXTS["history"])
-DEAD = tuple(feed.NUMBERS["dead"]) + tuple(feed.TEXTS["dead"])
+HISTORY = tuple(scan.NUMBERS["history"]) + tuple(scan.TEXTS["history"])
+DEAD = tuple(scan.NUMBERS["dead"]) + tuple(scan.TEXTS["dead"])
 
 
 @pytest.mark.parametrize("rows", [1, 2, 100])
 def test_the_history_has_each_closed_delivery_in_the_order_of_closing(worked, rows):
     with closing(open_reader(str(worked))) as connection:
-        reach = feed.extent(connection, "history")
-        got = everything(connection, Wanted("history", (1,), 0, reach.head, HISTORY, rows))
+        reach = scan.extent(connection, "history")
+        got = everything(connection, ScanRequest("history", (1,), 0, reach.head, HISTORY, rows))
     assert reach.head < reach.ceiling
     assert [row["closed"] for row in got] == sorted(row["closed"] for row in got)
     assert sorted((row["seq"], row["attempt"], row["outcome"]) for row in got) == [
@@ -233,9 +235,9 @@ def test_deliveries_that_one_commit_closed_are_never_parted(tmp_path):
         for _ in range(2):
             desk.ack(*desk.claim(group, 10))
         with closing(open_reader(str(path))) as connection:
-            head = feed.extent(connection, "history").head
-            wanted = Wanted("history", (1,), 0, head, ("seq",), 3)
-            part = feed.read(connection, wanted)
+            head = scan.extent(connection, "history").head
+            wanted = ScanRequest("history", (1,), 0, head, ("seq",), 3)
+            part = scan.read(connection, wanted)
             got = everything(connection, wanted)
     assert part.rows == 10
     assert [row["seq"] for row in got] == list(range(1, 21))
@@ -243,17 +245,17 @@ def test_deliveries_that_one_commit_closed_are_never_parted(tmp_path):
 
 def test_states_are_a_filter_of_the_history_and_of_dead_letters(worked):
     with closing(open_reader(str(worked))) as connection:
-        head = feed.extent(connection, "history").head
-        wanted = Wanted("history", (1,), 0, head, ("seq",), 1, (int(Outcome.ACKED),))
+        head = scan.extent(connection, "history").head
+        wanted = ScanRequest("history", (1,), 0, head, ("seq",), 1, (int(Outcome.ACKED),))
         assert [row["seq"] for row in everything(connection, wanted)] == [1]
-        wanted = Wanted("dead", (1,), 0, 99, ("seq",), 1, ("rejected",))
+        wanted = ScanRequest("dead", (1,), 0, 99, ("seq",), 1, ("rejected",))
         assert [row["seq"] for row in everything(connection, wanted)] == [3]
 
 
 def test_dead_letters_come_in_the_order_of_dying(worked):
     with closing(open_reader(str(worked))) as connection:
-        reach = feed.extent(connection, "dead")
-        got = everything(connection, Wanted("dead", (1,), 0, reach.head, DEAD, 1))
+        reach = scan.extent(connection, "dead")
+        got = everything(connection, ScanRequest("dead", (1,), 0, reach.head, DEAD, 1))
     assert (reach.head, reach.ceiling) == (2, 2)
     assert [(row["body"], row["reason"]) for row in got] == [
         (b"rejected", b"rejected"),
@@ -269,24 +271,24 @@ def test_an_empty_file_reaches_nowhere_but_knows_what_it_may_have_given(tmp_path
         desk.put_many(desk.queue("q"), [b"x"] * 3)
         desk.ack(*desk.claim(group, 3))
     with closing(open_reader(str(path))) as connection:
-        reach = feed.extent(connection, "messages")
+        reach = scan.extent(connection, "messages")
         assert reach.head == 0
         assert reach.ceiling >= 3
-        assert len(feed.store_key(connection)) == 16
+        assert len(scan.store_key(connection)) == 16
 
 
 def test_times_and_numbers_of_rows_become_positions(worked):
     with closing(open_reader(str(worked))) as connection:
-        assert feed.first_since(connection, "messages", (1,), 0) == 1
-        assert feed.first_since(connection, "messages", (1,), 1 << 52) is None
-        assert feed.first_since(connection, "dead", (1,), 0) == 1
-        first = feed.first_since(connection, "history", (1,), 0)
-        assert first == feed.nth_after(connection, "history", (1,), 0, 1)
+        assert scan.first_since(connection, "messages", (1,), 0) == 1
+        assert scan.first_since(connection, "messages", (1,), 1 << 52) is None
+        assert scan.first_since(connection, "dead", (1,), 0) == 1
+        first = scan.first_since(connection, "history", (1,), 0)
+        assert first == scan.nth_after(connection, "history", (1,), 0, 1)
         assert (
-            feed.nth_after(connection, "history", (1,), 0, 5)
-            == feed.extent(connection, "history").head
+            scan.nth_after(connection, "history", (1,), 0, 5)
+            == scan.extent(connection, "history").head
         )
-        assert feed.nth_after(connection, "history", (1,), 0, 6) is None
+        assert scan.nth_after(connection, "history", (1,), 0, 6) is None
 
 
 WRITER = """
@@ -314,11 +316,13 @@ def test_while_another_process_puts_ranges_stay_what_they_were(tmp_path):
                 heads = [0]
                 got: list[dict] = []
                 while len(got) < 1500:
-                    heads.append(feed.extent(connection, "messages").head)
-                    wanted = Wanted("messages", (1,), heads[-2], heads[-1], ("seq", "body"), 700)
+                    heads.append(scan.extent(connection, "messages").head)
+                    wanted = ScanRequest(
+                        "messages", (1,), heads[-2], heads[-1], ("seq", "body"), 700
+                    )
                     got += everything(connection, wanted)
                 again = everything(
-                    connection, Wanted("messages", (1,), 0, heads[-1], ("seq", "body"), 64)
+                    connection, ScanRequest("messages", (1,), 0, heads[-1], ("seq", "body"), 64)
                 )
         finally:
             writer.kill()

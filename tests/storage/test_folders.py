@@ -10,7 +10,7 @@ from pathlib import Path
 
 import pytest
 
-from embedq.storage import folders
+from embedq.storage import files
 
 
 @pytest.fixture
@@ -23,20 +23,20 @@ def opened(tmp_path):
 
 def test_a_name_leads_to_its_file_until_another_takes_it(opened):
     path, fd = opened
-    assert folders.leads_to(path, fd)
+    assert files.is_same_file(path, fd)
     other = path.with_name("other")
     other.write_text("another file")
     other.replace(path)
-    assert not folders.leads_to(path, fd)
+    assert not files.is_same_file(path, fd)
     path.unlink()
-    assert not folders.leads_to(path, fd)
+    assert not files.is_same_file(path, fd)
 
 
 def test_a_link_does_not_count_as_the_file(opened):
     path, fd = opened
     link = path.with_name("link")
     link.symlink_to(path)
-    assert not folders.leads_to(link, fd)
+    assert not files.is_same_file(link, fd)
 
 
 @pytest.mark.parametrize(
@@ -49,10 +49,10 @@ def test_a_folder_sync_may_be_missing_but_not_fail(tmp_path, monkeypatch, number
     before = len(list(Path("/dev/fd").iterdir()))
     monkeypatch.setattr(os, "fsync", fsync)
     if passes:
-        folders.sync_folder(tmp_path)
+        files.sync_folder(tmp_path)
     else:
         with pytest.raises(OSError, match=os.strerror(number)):
-            folders.sync_folder(tmp_path)
+            files.sync_folder(tmp_path)
     assert len(list(Path("/dev/fd").iterdir())) == before
 
 
@@ -60,11 +60,11 @@ def test_syncs_reach_the_file_and_its_folder(opened, monkeypatch):
     path, _ = opened
     synced = []
     monkeypatch.setattr(os, "fsync", lambda fd: synced.append(os.fstat(fd).st_ino))
-    folders.sync_file(path)
-    folders.sync_folder(path.parent)
+    files.sync_file(path)
+    files.sync_folder(path.parent)
     assert synced == [path.stat().st_ino, path.parent.stat().st_ino]
 
 
 def test_a_folder_sync_wants_a_folder(opened):
     with pytest.raises(NotADirectoryError):
-        folders.sync_folder(opened[0])
+        files.sync_folder(opened[0])

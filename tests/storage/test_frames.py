@@ -9,14 +9,14 @@ import pytest
 
 from embedq.storage import schema
 from embedq.storage.connection import open_writer
-from embedq.storage.frames import FRAME_BYTES, HEADER_BYTES, checksum, read_log
+from embedq.storage.fileformat import FRAME_BYTES, HEADER_BYTES, checksum, read_wal
 from tests.storage.sample_store import contents_of, sample
 
 FRAME = FRAME_BYTES + 4096
 
 
 def log_of(data, size=0):
-    log = read_log(data, size)
+    log = read_wal(data, size)
     assert log is not None
     return log
 
@@ -78,7 +78,7 @@ def test_of_a_log_with_a_damaged_header_every_frame_is_found():
         assert log.believed == 0
         assert log.committed == count
         assert log.damaged <= (at >= 24)
-    assert read_log(flip(wal, 0)) is None
+    assert read_wal(flip(wal, 0)) is None
 
 
 def test_a_frame_behind_a_damaged_head_is_believed_for_its_salts():
@@ -163,12 +163,12 @@ def test_no_bytes_make_the_reader_fail(seed):
     for _ in range(rng.randrange(50)):
         if content:
             content[rng.randrange(len(content))] = rng.randrange(256)
-    log = read_log(bytes(content), rng.choice([0, 4096]))
+    log = read_wal(bytes(content), rng.choice([0, 4096]))
     if log is not None:
         assert log.committed <= len(log.frames)
-    assert read_log(rng.randbytes(rng.randrange(56)), 512) is None
+    assert read_wal(rng.randbytes(rng.randrange(56)), 512) is None
 
 
 def test_a_log_too_short_for_a_frame_is_no_log():
-    assert read_log(b"") is None
-    assert read_log(sample(log=True).wal[: HEADER_BYTES + 10]) is None
+    assert read_wal(b"") is None
+    assert read_wal(sample(log=True).wal[: HEADER_BYTES + 10]) is None

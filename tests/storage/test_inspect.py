@@ -10,7 +10,7 @@ import pytest
 from embedq.errors import InvalidOption, NotAnEmbedqFile, SchemaTooNew
 from embedq.storage import schema
 from embedq.storage.connection import open_reader
-from embedq.storage.frames import FRAME_BYTES, HEADER_BYTES
+from embedq.storage.fileformat import FRAME_BYTES, HEADER_BYTES
 from embedq.storage.inspect import Severity, check
 from embedq.storage.sqlite import open_store
 from tests.storage.sample_store import HOW, damage, sample

@@ -11,11 +11,11 @@ from pathlib import Path
 import pytest
 
 from embedq.limits import LIMITS
-from embedq.storage import lastwords
-from embedq.storage.lastwords import KEPT, LastWords, Words, learn, parse, read
-from embedq.storage.ownership import UNKNOWN, Previous
-from embedq.storage.placement import Placement, prepare
-from embedq.storage.rows import Death
+from embedq.storage import crashlog
+from embedq.storage.crashlog import RECORDING, CrashLog, CrashRecord, crash_report, parse, read
+from embedq.storage.files import DatabaseFiles, prepare
+from embedq.storage.lockfile import UNKNOWN, PreviousOwner
+from embedq.storage.rows import CrashReport
 from tests.storage.rivals import program, run, say
 from tests.vanishing import vanishing
 
@@ -40,15 +40,15 @@ FRAMES = '  ...\n  File "/a/b.py", line 20 in run\n  File "/a/b.py", line 14 in 
 
 PROGRAM = """
 import ctypes, faulthandler, json, os, sys, threading
-from embedq.storage import lastwords
-from embedq.storage.lastwords import LastWords
-from embedq.storage.placement import prepare
+from embedq.storage import crashlog
+from embedq.storage.crashlog import CrashLog
+from embedq.storage.files import prepare
 
 def line(**facts):
     print(json.dumps(facts), flush=True)
 
 placed = prepare(sys.argv[1])
-words = LastWords(placed, 7)
+words = CrashLog(placed, 7)
 
 def content():
     return placed.words_path.read_text()
@@ -56,7 +56,7 @@ def content():
 
 
 @pytest.fixture
-def placed(tmp_path: Path) -> Placement:
+def placed(tmp_path: Path) -> DatabaseFiles:
     return prepare(tmp_path / "q.db")
 
 
@@ -66,18 +66,18 @@ def placed(tmp_path: Path) -> Placement:
 @pytest.mark.parametrize(
     ("data", "words"),
     [
-        (HEAD + CRASH, Words(7, 42, "Segmentation fault", FRAMES)),
-        (HEAD, Words(7, 42, "", "")),
-        (HEAD + CRASH[:20], Words(7, 42, "", "")),
-        (HEAD + CRASH.partition(b"\n")[0] + b"\n", Words(7, 42, "Segmentation fault", "")),
+        (HEAD + CRASH, CrashRecord(7, 42, "Segmentation fault", FRAMES)),
+        (HEAD, CrashRecord(7, 42, "", "")),
+        (HEAD + CRASH[:20], CrashRecord(7, 42, "", "")),
+        (HEAD + CRASH.partition(b"\n")[0] + b"\n", CrashRecord(7, 42, "Segmentation fault", "")),
         # Names of threads and a stack of C frames, as later versions of Python write them.
         (
             HEAD + b"Fatal Python error: Aborted\n\nCurrent thread 0x01 [embedq-a] (most recent "
             b'call first):\n  File "c.py", line 1 in f\n\nCurrent thread\'s C stack trace (most '
             b'recent call first):\n  Binary file "x", at _Py_Dump+0x22 [0x1]\n',
-            Words(7, 42, "Aborted", '  File "c.py", line 1 in f\n'),
+            CrashRecord(7, 42, "Aborted", '  File "c.py", line 1 in f\n'),
         ),
-        (HEAD + b"\xff\xfe\0" + CRASH, Words(7, 42, "", "")),
+        (HEAD + b"\xff\xfe\0" + CRASH, CrashRecord(7, 42, "", "")),
         (b"", None),
         (HEAD[:-1], None),
         (CRASH, None),
@@ -85,7 +85,7 @@ def placed(tmp_path: Path) -> Placement:
         (b"embedq last words, epoch 9999999999999999999999, process 1\n", None),
     ],
 )
-def test_what_is_understood(data: bytes, words: Words | None) -> None:
+def test_what_is_understood(data: bytes, words: CrashRecord | None) -> None:
     assert parse(data) == words
 
 
@@ -100,7 +100,9 @@ def test_the_frames_are_bounded_and_the_newest_are_kept() -> None:
     assert found.frames.endswith("line 1 in f\n" + '  File "/a/b.py", line 0 in f\n')
 
 
-def test_what_is_not_a_plain_file_of_ours_is_not_read(placed: Placement, tmp_path: Path) -> None:
+def test_what_is_not_a_plain_file_of_ours_is_not_read(
+    placed: DatabaseFiles, tmp_path: Path
+) -> None:
     path = placed.words_path
     assert read(path) is None
     (tmp_path / "elsewhere").write_bytes(HEAD)
@@ -114,49 +116,49 @@ def test_what_is_not_a_plain_file_of_ours_is_not_read(placed: Placement, tmp_pat
     assert read(path) is None  # and nobody waits for a writer
     path.unlink()
     path.write_bytes(HEAD + CRASH)
-    assert read(path) == Words(7, 42, "Segmentation fault", FRAMES)
+    assert read(path) == CrashRecord(7, 42, "Segmentation fault", FRAMES)
 
 
 @pytest.mark.parametrize(
     ("previous", "epoch", "fatal"),
     [
-        (Previous(False, True, 7, 42, KEPT), 7, "Segmentation fault"),
-        (Previous(False, False, 7, 42, KEPT), 7, "Segmentation fault"),
+        (PreviousOwner(False, True, 7, 42, RECORDING), 7, "Segmentation fault"),
+        (PreviousOwner(False, False, 7, 42, RECORDING), 7, "Segmentation fault"),
         (UNKNOWN, 7, "Segmentation fault"),
-        (Previous(False, True, 8, 42, KEPT), 8, ""),
-        (Previous(False, True, 7, 43, KEPT), 7, ""),
+        (PreviousOwner(False, True, 8, 42, RECORDING), 8, ""),
+        (PreviousOwner(False, True, 7, 43, RECORDING), 7, ""),
     ],
 )
 def test_the_words_of_another_epoch_or_process_are_not_the_last_hosts(
-    placed: Placement, previous: Previous, epoch: int, fatal: str
+    placed: DatabaseFiles, previous: PreviousOwner, epoch: int, fatal: str
 ) -> None:
     placed.words_path.write_bytes(HEAD + CRASH)
-    death = learn(placed, previous, epoch)
+    death = crash_report(placed, previous, epoch)
     assert (death.pid, death.same_boot) == (previous.pid, previous.same_boot)
     assert (death.fatal, bool(death.frames)) == (fatal, bool(fatal))
 
 
-def test_a_host_that_stopped_alive_is_told_apart(placed: Placement) -> None:
-    left = Previous(False, True, 3, 42, f"{lastwords.STOPPED}store_failed")
-    assert learn(placed, left, 3) == Death(42, True, stopped="store_failed")
+def test_a_host_that_stopped_alive_is_told_apart(placed: DatabaseFiles) -> None:
+    left = PreviousOwner(False, True, 3, 42, f"{crashlog.STOPPED}store_failed")
+    assert crash_report(placed, left, 3) == CrashReport(42, True, stopped="store_failed")
 
 
-def test_only_words_are_removed(placed: Placement) -> None:
+def test_only_words_are_removed(placed: DatabaseFiles) -> None:
     path = placed.words_path
     path.write_bytes(b"my own notes\n")
-    lastwords.forget(placed)
+    crashlog.remove_stale(placed)
     assert path.read_bytes() == b"my own notes\n"
     path.write_bytes(HEAD)
-    lastwords.forget(placed)
+    crashlog.remove_stale(placed)
     assert not path.exists()
-    lastwords.forget(placed)
+    crashlog.remove_stale(placed)
 
 
 # -------------------------------------------------------------------------------- listening
 
 
 @pytest.mark.reliability
-def test_a_crash_is_written_to_a_private_file(placed: Placement) -> None:
+def test_a_crash_is_written_to_a_private_file(placed: DatabaseFiles) -> None:
     body = """
 os.umask(0)
 line(who=words.listen(), again=words.listen(), mode=placed.words_path.stat().st_mode & 0o777)
@@ -174,7 +176,7 @@ crash()
 
 
 @pytest.mark.reliability
-def test_who_ends_in_order_leaves_no_file_and_no_faulthandler(placed: Placement) -> None:
+def test_who_ends_in_order_leaves_no_file_and_no_faulthandler(placed: DatabaseFiles) -> None:
     said, errors = run(
         PROGRAM + "words.listen(); words.end(remove=True); words.end(remove=True)\n"
         "line(enabled=faulthandler.is_enabled(), there=placed.words_path.exists())",
@@ -185,7 +187,7 @@ def test_who_ends_in_order_leaves_no_file_and_no_faulthandler(placed: Placement)
 
 
 @pytest.mark.reliability
-def test_who_only_exits_leaves_the_file_and_no_complaint(placed: Placement) -> None:
+def test_who_only_exits_leaves_the_file_and_no_complaint(placed: DatabaseFiles) -> None:
     said, errors = run(PROGRAM + "line(who=words.listen())", placed.path)
     assert said == {"who": "kept"}
     assert errors == ""
@@ -193,7 +195,7 @@ def test_who_only_exits_leaves_the_file_and_no_complaint(placed: Placement) -> N
 
 
 @pytest.mark.reliability
-def test_a_faulthandler_in_use_is_left_alone(placed: Placement) -> None:
+def test_a_faulthandler_in_use_is_left_alone(placed: DatabaseFiles) -> None:
     said, _ = run(
         PROGRAM + "faulthandler.enable()\nwho = words.listen(); words.end(remove=True)\n"
         "line(who=who, on=faulthandler.is_enabled(), there=placed.words_path.exists())",
@@ -204,7 +206,9 @@ def test_a_faulthandler_in_use_is_left_alone(placed: Placement) -> None:
 
 @pytest.mark.reliability
 @pytest.mark.parametrize(("change", "on"), [("enable", True), ("disable", False)])
-def test_who_takes_faulthandler_over_keeps_it(placed: Placement, change: str, *, on: bool) -> None:
+def test_who_takes_faulthandler_over_keeps_it(
+    placed: DatabaseFiles, change: str, *, on: bool
+) -> None:
     said, _ = run(
         PROGRAM
         + f"""
@@ -226,7 +230,7 @@ def test_of_two_databases_the_first_has_the_record_until_it_ends(tmp_path: Path)
     said, _ = run(
         PROGRAM
         + """
-other = LastWords(prepare(sys.argv[1] + "2"), 3)
+other = CrashLog(prepare(sys.argv[1] + "2"), 3)
 asked = [words.listen(), other.listen()]
 words.end(remove=True)
 asked.append(other.listen())
@@ -238,7 +242,7 @@ line(asked=asked)
 
 
 @pytest.mark.reliability
-def test_a_file_that_is_in_the_way_stays_as_it_is(placed: Placement, tmp_path: Path) -> None:
+def test_a_file_that_is_in_the_way_stays_as_it_is(placed: DatabaseFiles, tmp_path: Path) -> None:
     body = PROGRAM + "line(who=words.listen(), on=faulthandler.is_enabled())"
     placed.words_path.write_text("notes")
     assert run(body, placed.path)[0] == {"who": "unable", "on": False}
@@ -246,7 +250,7 @@ def test_a_file_that_is_in_the_way_stays_as_it_is(placed: Placement, tmp_path: P
 
 
 @pytest.mark.reliability
-def test_the_crash_of_a_forked_child_is_not_written(placed: Placement) -> None:
+def test_the_crash_of_a_forked_child_is_not_written(placed: DatabaseFiles) -> None:
     body = """
 words.listen()
 def fork(dropped=False):
@@ -272,7 +276,9 @@ ctypes.string_at(0)
 
 
 @pytest.mark.parametrize("looks", range(2))
-def test_it_may_end_while_somebody_asks_whether_it_listens(placed: Placement, looks: int) -> None:
-    words = vanishing(LastWords, "_ear", looks)(placed, 7)
+def test_it_may_end_while_somebody_asks_whether_it_listens(
+    placed: DatabaseFiles, looks: int
+) -> None:
+    words = vanishing(CrashLog, "_ear", looks)(placed, 7)
     words._ear = lambda: "an ear"  # type: ignore[assignment]
     assert words.listens == (looks > 0)

@@ -7,8 +7,9 @@ import inspect
 import pytest
 
 from embedq.lifecycle import Outcome, Reason
-from embedq.storage import memory_ops, ops
-from embedq.storage.ops import Bury, Cancel, Op, PutPlain, PutRows, Redrive, Start
+from embedq.storage import ops
+from embedq.storage.ops import Cancel, MoveToDead, Op, PutPlain, PutRows, Redrive, Start
+from tests.conformance import oracle
 
 KINDS = [
     kind
@@ -26,7 +27,7 @@ def test_an_operation_is_small_and_says_what_it_changes(kind: type[Op]) -> None:
 
 @pytest.mark.parametrize("kind", KINDS)
 def test_the_store_in_memory_knows_every_operation(kind: type[Op]) -> None:
-    assert memory_ops.apply.dispatch(kind) is not memory_ops.apply.dispatch(Op)
+    assert oracle.apply.dispatch(kind) is not oracle.apply.dispatch(Op)
 
 
 def test_before_the_commit_nothing_is_answered() -> None:
@@ -34,7 +35,7 @@ def test_before_the_commit_nothing_is_answered() -> None:
     rows = PutRows(1, 0, [])
     assert (rows.seqs, rows.stored) == ([], [])
     assert Start(1, 0, None, 1, [], []).messages is None
-    bury = Bury(1, 2, 3, Reason.EXPIRED)
+    bury = MoveToDead(1, 2, 3, Reason.EXPIRED)
     assert (bury.dead_id, bury.removed, bury.outcome) == (None, 0, Outcome.FAILED)
 
 

@@ -6,9 +6,8 @@ import pytest
 
 from embedq.clock import VirtualClock
 from embedq.errors import StoreInUse
-from embedq.storage.owners import owner_of, owners_kept_out
-from embedq.storage.ownership import OwnerLock
-from embedq.storage.placement import prepare
+from embedq.storage.files import prepare
+from embedq.storage.lockfile import OwnerLock, exclude_owners, owner_of
 from tests.storage.rivals import rival
 
 
@@ -62,7 +61,7 @@ def test_owners_are_kept_out_and_the_lock_file_stays_as_it_is(placed, lock):
     lock.acquire()
     lock.release(clean=False)
     before = placed.lock_path.read_bytes()
-    with owners_kept_out(placed.path):
+    with exclude_owners(placed.path):
         assert rival(placed.path)["code"] == "store_in_use"
     assert placed.lock_path.read_bytes() == before
     assert rival(placed.path)["code"] == "owner"
@@ -70,12 +69,12 @@ def test_owners_are_kept_out_and_the_lock_file_stays_as_it_is(placed, lock):
 
 def test_an_owner_is_not_kept_out_but_refused(placed, lock):
     lock.acquire()
-    with pytest.raises(StoreInUse) as caught, owners_kept_out(placed.path):
+    with pytest.raises(StoreInUse) as caught, exclude_owners(placed.path):
         raise AssertionError
     assert caught.value.pid == os.getpid()
     assert rival(placed.path)["code"] == "store_in_use"
 
 
 def test_where_there_never_was_an_owner_there_is_nothing_to_lock(placed):
-    with owners_kept_out(placed.path):
+    with exclude_owners(placed.path):
         assert not placed.lock_path.exists()

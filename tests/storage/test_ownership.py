@@ -14,9 +14,9 @@ import pytest
 
 from embedq.clock import SystemClock, VirtualClock
 from embedq.errors import InvalidOption, StoreClosed, StoreFailed, StoreFull, StoreInUse
-from embedq.storage import locks, ownership
-from embedq.storage.ownership import OwnerLock
-from embedq.storage.placement import prepare
+from embedq.storage import lockfile, locks
+from embedq.storage.files import prepare
+from embedq.storage.lockfile import OwnerLock
 from tests.storage.rivals import OWNER, program, rival, say
 
 
@@ -134,7 +134,7 @@ def test_a_lock_nobody_holds_any_longer_by_name_still_counts(placed):
     OwnerLock(placed, SystemClock()).acquire()  # dropped: its connections may live on
     with pytest.raises(StoreInUse):
         OwnerLock(placed, SystemClock()).acquire()
-    ownership._owned.identities[(placed.device, placed.inode)].release()
+    lockfile._owned.identities[(placed.device, placed.inode)].release()
 
 
 # ------------------------------------------------------------------------ the lock itself

@@ -8,7 +8,7 @@ import json
 
 import pytest
 
-from embedq.storage.placement import prepare
+from embedq.storage.files import prepare
 from tests.storage.rivals import OWNER, program, rival, run, say
 
 
@@ -102,10 +102,10 @@ def test_a_forked_child_can_become_the_owner_after_its_parent(placed):
 
 _LOCKED_WHILE_FORKING = """
 import threading
-from embedq.storage import ownership
+from embedq.storage import lockfile
 entered, leave = threading.Event(), threading.Event()
 def hold():
-    with ownership._owned.lock:
+    with lockfile._owned.lock:
         entered.set()
         leave.wait()
 thread = threading.Thread(target=hold)

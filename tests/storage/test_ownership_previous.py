@@ -12,9 +12,9 @@ import pytest
 import embedq
 from embedq.clock import VirtualClock
 from embedq.errors import StoreInUse
-from embedq.storage import ownership
-from embedq.storage.ownership import UNKNOWN, OwnerLock, Previous
-from embedq.storage.placement import prepare
+from embedq.storage import lockfile
+from embedq.storage.files import prepare
+from embedq.storage.lockfile import UNKNOWN, OwnerLock, PreviousOwner
 from tests.storage.rivals import OWNER, program, rival, say
 
 
@@ -46,7 +46,7 @@ def test_a_clean_end_is_remembered_with_its_epoch(placed, lock):
     assert left["clean"]
     assert left["socket"] is None
     assert left["version"] == embedq.__version__
-    assert lock.acquire() == Previous(clean=True, same_boot=True, epoch=3, pid=os.getpid())
+    assert lock.acquire() == PreviousOwner(clean=True, same_boot=True, epoch=3, pid=os.getpid())
 
 
 def test_while_it_is_owned_a_store_is_not_clean(placed, lock):
@@ -74,7 +74,7 @@ def test_a_killed_owner_frees_the_store_at_once_and_leaves_it_unclean(placed, lo
         owner.kill()
         owner.wait(60)
         left = lock.acquire()
-    assert left == Previous(clean=False, same_boot=True, epoch=9, pid=pid)
+    assert left == PreviousOwner(clean=False, same_boot=True, epoch=9, pid=pid)
 
 
 def test_an_owner_that_dies_before_it_has_an_epoch_does_not_lose_the_last_one(lock):
@@ -97,7 +97,7 @@ def test_a_restart_of_the_machine_is_told_from_one_of_the_process(
         file = tmp_path / f"boot-{name}"
         if name is not None:
             file.write_text(f"{name}\n")
-        monkeypatch.setattr(ownership, "_BOOT_ID", file)
+        monkeypatch.setattr(lockfile, "_BOOT_ID", file)
 
     boot(then)
     lock.acquire()
@@ -134,7 +134,7 @@ def test_a_damaged_lock_file_counts_as_an_unclean_end_of_unknown_time(placed, lo
 def test_a_record_of_a_later_release_is_understood(placed, lock):
     later = {"pid": 5, "started_ms": 0, "clean": True, "epoch": 2, "colour": "blue"}
     placed.lock_path.write_text(json.dumps(later))
-    assert lock.acquire() == Previous(clean=True, same_boot=None, epoch=2, pid=5)
+    assert lock.acquire() == PreviousOwner(clean=True, same_boot=None, epoch=2, pid=5)
 
 
 def test_a_record_overwritten_but_not_yet_shortened_is_read(placed, lock):

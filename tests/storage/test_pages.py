@@ -6,9 +6,8 @@ import sqlite3
 import pytest
 
 from embedq.storage import schema
-from embedq.storage.image import open_still
-from embedq.storage.pages import INDEX_LEAF, TABLE_INTERIOR, TABLE_LEAF, Pages
-from embedq.storage.records import record
+from embedq.storage.connection import open_immutable
+from embedq.storage.fileformat import INDEX_LEAF, TABLE_INTERIOR, TABLE_LEAF, Pages, record
 from tests.storage.sample_store import HOW, damage, sample
 
 WITHOUT_ROW_NUMBERS = ("meta", "delivery", "dedup")
@@ -46,7 +45,7 @@ def test_every_table_reads_as_sqlite_reads_it(size):
 def test_the_list_and_the_map_of_free_pages_agree(tmp_path, size):
     base = sample(size)
     path = base.write(tmp_path / "shop.db")
-    connection = open_still(path)
+    connection = open_immutable(path)
     count = connection.execute("PRAGMA freelist_count").fetchone()[0]
     connection.close()
     free, known = base.pages.mapped_free()

@@ -24,11 +24,7 @@ from embedq.errors import (
     StoreFull,
     UnsupportedPlatform,
 )
-from embedq.storage.placement import (
-    check_platform,
-    check_still_there,
-    prepare,
-)
+from embedq.storage.files import check_files_unchanged, check_platform, prepare
 
 
 def mode(path):
@@ -93,7 +89,7 @@ def test_a_relative_path_becomes_absolute(tmp_path, monkeypatch):
     placed = prepare("shop.db")
     monkeypatch.chdir("/")
     assert placed.path.is_absolute()
-    check_still_there(placed)
+    check_files_unchanged(placed)
 
 
 @pytest.mark.parametrize("exists", [True, False])
@@ -326,7 +322,7 @@ def locked(tmp_path):
 def test_looking_at_a_database_in_use_does_not_drop_its_locks(locked):
     locked.path.chmod(0o644)
     prepare(locked.path)
-    check_still_there(locked)
+    check_files_unchanged(locked)
     assert not rival_writes(locked.path)
 
 
@@ -377,10 +373,10 @@ def test_a_file_that_left_its_place_is_noticed(tmp_path, change, words):
     placed = prepare(tmp_path / "var" / "shop.db")
     holding = os.open(placed.path, os.O_RDONLY)  # as SQLite does: the inode stays taken
     try:
-        check_still_there(placed)
+        check_files_unchanged(placed)
         change(placed.path)
         with pytest.raises(StoreFailed, match=words) as caught:
-            check_still_there(placed)
+            check_files_unchanged(placed)
     finally:
         os.close(holding)
     assert caught.value.hint
@@ -394,4 +390,4 @@ def test_a_place_that_cannot_be_looked_at_is_a_failure(tmp_path, monkeypatch):
 
     monkeypatch.setattr(Path, "stat", refuse)
     with pytest.raises(StoreFailed, match="Permission denied"):
-        check_still_there(placed)
+        check_files_unchanged(placed)

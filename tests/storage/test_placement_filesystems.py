@@ -7,8 +7,8 @@ Does not know: modes and owners of files.
 import pytest
 
 from embedq.errors import InvalidOption, NetworkFilesystem
-from embedq.storage import placement
-from embedq.storage.placement import Mount, parse_mounts, prepare
+from embedq.storage import files
+from embedq.storage.files import Mount, parse_mounts, prepare
 from tests.storage.mounts import mounted, tmpfs
 
 
@@ -90,7 +90,7 @@ def test_the_mount_table_is_read_with_its_escapes_and_its_oddities():
 
 
 def test_without_a_mount_table_the_file_system_is_unknown(tmp_path, monkeypatch):
-    monkeypatch.setattr(placement, "_MOUNTINFO", tmp_path / "absent")
+    monkeypatch.setattr(files, "_MOUNTINFO", tmp_path / "absent")
     assert prepare(tmp_path / "shop.db").filesystem is None
 
 

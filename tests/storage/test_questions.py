@@ -11,10 +11,10 @@ import pytest
 
 from embedq.errors import GroupNotFound, StorageError, StoreClosed, StoreFailed
 from embedq.policy import QueuePolicy
-from embedq.storage import reads
-from embedq.storage.ops import Ack, DeclareGroup, DeclareQueue, PutRows, Save, Start
-from embedq.storage.port import Load, LoadDue
+from embedq.storage import queries
+from embedq.storage.ops import Ack, DeclareGroup, DeclareQueue, PutRows, SaveState, Start
 from embedq.storage.sqlite import SqliteStore
+from embedq.storage.store import Load, LoadDue
 from tests.conformance.scenario import row
 from tests.storage.planted import error_of, opened, put
 
@@ -109,7 +109,7 @@ def test_a_group_that_is_not_there_is_named(
 def test_the_longest_looks_are_cut_into_short_ones(
     store: SqliteStore, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    monkeypatch.setattr(reads, "SPAN", 10)
+    monkeypatch.setattr(queries, "SPAN", 10)
     store.commit([DeclareQueue("mail", QueuePolicy())])
     store.commit([PutRows(2, 0, [row() for _ in range(35)])])
     put(store, 3)
@@ -132,7 +132,7 @@ def test_the_longest_looks_are_cut_into_short_ones(
 def test_a_load_beyond_the_last_message_ends(store: SqliteStore) -> None:
     put(store)
     assert store.load(Load(1, 0, 5, 3, 9)) == ([], [], 5)
-    store.commit([Save([], [(1, 9, 1)], exact=False)])
+    store.commit([SaveState([], [(1, 9, 1)], exact=False)])
     assert store.load(Load(1, 0, 0, 5, 9)) == ([], [], 5)
 
 

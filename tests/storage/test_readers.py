@@ -1,4 +1,4 @@
-"""Readers are lent to one question at a time and never keep a snapshot open."""
+"""ReaderPool are lent to one question at a time and never keep a snapshot open."""
 
 from __future__ import annotations
 
@@ -10,9 +10,8 @@ from pathlib import Path
 
 import pytest
 
-from embedq.storage import readers as module, schema
-from embedq.storage.connection import open_writer
-from embedq.storage.readers import Readers
+from embedq.storage import connection as module, schema
+from embedq.storage.connection import ReaderPool, open_writer
 
 
 @pytest.fixture
@@ -30,8 +29,8 @@ def writer(path: Path) -> Iterator[sqlite3.Connection]:
 
 
 @pytest.fixture
-def readers(writer: sqlite3.Connection, path: Path) -> Iterator[Readers]:
-    lent = Readers(str(path))
+def readers(writer: sqlite3.Connection, path: Path) -> Iterator[ReaderPool]:
+    lent = ReaderPool(str(path))
     yield lent
     lent.close()
 
@@ -52,7 +51,7 @@ def pinned(writer: sqlite3.Connection) -> bool:
 
 
 def test_a_connection_is_used_again_and_sees_what_is_new(
-    readers: Readers, writer: sqlite3.Connection
+    readers: ReaderPool, writer: sqlite3.Connection
 ) -> None:
     first = readers.run(lambda connection: (connection, count(connection)))
     add(writer, "a")
@@ -61,7 +60,7 @@ def test_a_connection_is_used_again_and_sees_what_is_new(
     assert (first[1], second[1]) == (0, 1)
 
 
-def test_a_question_sees_one_moment(readers: Readers, writer: sqlite3.Connection) -> None:
+def test_a_question_sees_one_moment(readers: ReaderPool, writer: sqlite3.Connection) -> None:
     def ask(connection: sqlite3.Connection) -> tuple[int, int]:
         before = count(connection)
         add(writer, "a")
@@ -74,7 +73,7 @@ def test_a_question_sees_one_moment(readers: Readers, writer: sqlite3.Connection
 
 @pytest.mark.parametrize("error", [ValueError, KeyboardInterrupt])
 def test_a_question_that_fails_leaves_no_snapshot_behind(
-    readers: Readers, writer: sqlite3.Connection, error: type[BaseException]
+    readers: ReaderPool, writer: sqlite3.Connection, error: type[BaseException]
 ) -> None:
     failed: list[sqlite3.Connection] = []
 
@@ -93,7 +92,7 @@ def test_a_question_that_fails_leaves_no_snapshot_behind(
 
 
 def test_questions_at_the_same_time_have_connections_of_their_own_and_few_are_kept(
-    readers: Readers,
+    readers: ReaderPool,
 ) -> None:
     together = threading.Barrier(6)
     used: list[sqlite3.Connection] = []
@@ -112,7 +111,7 @@ def test_questions_at_the_same_time_have_connections_of_their_own_and_few_are_ke
 
 
 def test_a_snapshot_keeps_its_moment_until_it_is_closed(
-    readers: Readers, writer: sqlite3.Connection
+    readers: ReaderPool, writer: sqlite3.Connection
 ) -> None:
     with closing(readers.snapshot()) as snapshot:
         add(writer, "a")
@@ -127,11 +126,11 @@ def test_a_snapshot_that_cannot_be_taken_leaves_nothing_open(tmp_path: Path) -> 
     with closing(sqlite3.connect(empty)) as other:
         other.execute("CREATE TABLE t(a)")
     with pytest.raises(sqlite3.OperationalError, match="no such table"):
-        Readers(str(empty)).snapshot()
+        ReaderPool(str(empty)).snapshot()
 
 
 def test_idle_connections_can_be_dropped_and_closed_ones_are_not_kept(
-    readers: Readers, writer: sqlite3.Connection
+    readers: ReaderPool, writer: sqlite3.Connection
 ) -> None:
     before = readers.run(lambda connection: connection)
     readers.drop_idle()
@@ -142,7 +141,7 @@ def test_idle_connections_can_be_dropped_and_closed_ones_are_not_kept(
         last.execute("SELECT 1")
 
 
-def test_a_forked_child_never_touches_the_connections_of_its_parent(readers: Readers) -> None:
+def test_a_forked_child_never_touches_the_connections_of_its_parent(readers: ReaderPool) -> None:
     theirs = readers.run(lambda connection: connection)
     readers.forked_in_child()
     assert not readers._idle

@@ -8,8 +8,7 @@ from contextlib import closing
 import pytest
 from hypothesis import given, settings, strategies as st
 
-from embedq.storage.pages import Pages
-from embedq.storage.records import BadText, Malformed, record, signed, varint
+from embedq.storage.fileformat import BadText, Malformed, Pages, record, signed, varint
 
 INTEGERS = st.one_of(
     st.integers(-(2**63), 2**63 - 1),

@@ -10,8 +10,8 @@ from embedq.ids import SEQ_MAX
 from embedq.lifecycle import Reason
 from embedq.policy import QueuePolicy
 from embedq.storage import schema
-from embedq.storage.rescue import Rescue
-from embedq.storage.wreck import GROUP_NAMES, NUMBERS, QUEUE_NAMES, Row, shapes_of
+from embedq.storage.salvage.rebuilder import Rebuilder
+from embedq.storage.salvage.scanner import GROUP_NAMES, NUMBERS, QUEUE_NAMES, Row, shapes_of
 
 NOW = 1_700_000_000_000
 RESERVED = 500
@@ -26,7 +26,7 @@ def new():
 
 @pytest.fixture
 def rescue(new):
-    rescue = Rescue(new, shapes_of(new), NOW)
+    rescue = Rebuilder(new, shapes_of(new), NOW)
     rescue.add(Row("meta", ("store_key", b"k" * 16)))
     rescue.add(Row("meta", ("epoch", 4)))
     rescue.add(Row("meta", ("seq_reserved", RESERVED)))
@@ -193,7 +193,7 @@ def test_letters_that_claim_one_id_or_one_number_are_all_kept_but_doubles_are_no
 
 
 def test_without_a_mark_the_highest_number_that_is_there_counts(new):
-    rescue = Rescue(new, shapes_of(new), NOW)
+    rescue = Rebuilder(new, shapes_of(new), NOW)
     rescue.add(message(70))
     rescue.add(Row("meta", ("later", "release")))
     rescue.finish()

@@ -10,10 +10,9 @@ import pytest
 from hypothesis import Phase, given, settings, strategies as st
 
 from embedq.storage import schema
-from embedq.storage.frames import FRAME_BYTES, HEADER_BYTES, Log, read_log
-from embedq.storage.pages import Pages
-from embedq.storage.rescue import Rescue
-from embedq.storage.salvage import Salvaged, salvage
+from embedq.storage.fileformat import FRAME_BYTES, HEADER_BYTES, Pages, WalFile, read_wal
+from embedq.storage.salvage import SalvageReport, salvage
+from embedq.storage.salvage.rebuilder import Rebuilder
 from tests.storage.salvages import TABLES, Salvage, flip, may_come_back, page_of, same_tables
 from tests.storage.sample_store import HOW, damage, sample
 
@@ -68,7 +67,7 @@ def by_sql_alone(source, target):
                         new.execute(f"INSERT INTO {table} VALUES ({marks})", row)
                 except sqlite3.DatabaseError:
                     continue
-    return Salvaged(target, whole=False)
+    return SalvageReport(target, whole=False)
 
 
 def test_the_harness_sees_a_salvage_that_stops_at_the_first_damaged_page():
@@ -78,7 +77,7 @@ def test_the_harness_sees_a_salvage_that_stops_at_the_first_damaged_page():
 
 
 def test_the_harness_sees_a_salvage_that_believes_every_body(monkeypatch):
-    monkeypatch.setattr(Rescue, "_is_sound", lambda self, row: True)
+    monkeypatch.setattr(Rebuilder, "_is_sound", lambda self, row: True)
     leaves = sample().pages.walk(page_of(sample(), "msg")).leaves
     with pytest.raises(AssertionError, match="another content"):
         salvage_wreck(4096, [(leaf.page, "bits") for leaf in leaves[:10]], 1)
@@ -102,7 +101,7 @@ def test_what_is_only_in_the_log_comes_over(tmp_path):
 
 
 def frames_of(base):
-    log = read_log(base.wal)
+    log = read_wal(base.wal)
     assert log is not None
     return log.frames
 
@@ -151,8 +150,8 @@ def test_of_a_damaged_log_only_the_damaged_frames_are_lost(places, header, seed)
 def test_the_harness_sees_a_salvage_that_forgets_what_follows_a_damaged_frame(
     tmp_path, monkeypatch
 ):
-    monkeypatch.setattr(Log, "committed", Log.believed)
-    monkeypatch.setattr(Log, "strays", property(lambda self: []))
+    monkeypatch.setattr(WalFile, "committed", WalFile.believed)
+    monkeypatch.setattr(WalFile, "strays", property(lambda self: []))
     base = sample(log=True)
     wal = flip(base.wal, frame_start(3) + 2000)
     with pytest.raises(AssertionError, match="lost, though"):

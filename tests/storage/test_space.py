@@ -15,7 +15,7 @@ import pytest
 
 from embedq.errors import InvalidOption, StoreFailed, StoreFull
 from embedq.storage import space
-from embedq.storage.placement import prepare
+from embedq.storage.files import prepare
 from embedq.storage.space import DiskSpace
 from tests.storage.mounts import tmpfs
 

@@ -18,7 +18,16 @@ from embedq.errors import (
 )
 from embedq.lifecycle import Reason
 from embedq.policy import QueuePolicy
-from embedq.storage.ops import Bury, DeclareGroup, DeclareQueue, Pause, PutRows, Redrive, Save
+from embedq.storage import ops
+from embedq.storage.ops import (
+    DeclareGroup,
+    DeclareQueue,
+    MoveToDead,
+    Pause,
+    PutRows,
+    Redrive,
+    SaveState,
+)
 from embedq.storage.sqlite import SEQ_BLOCK, SqliteStore
 from tests.conformance.scenario import plain, row
 from tests.storage.planted import error_of, fail_at, meta, opened, put, seqs
@@ -69,7 +78,7 @@ def test_no_way_of_storing_passes_what_is_reserved(store: SqliteStore, kind: str
         store.commit([PutRows(1, 0, [row(), row()])])
     else:
         put(store)
-        bury = Bury(1, store.last_seq, 1, Reason.REJECTED)
+        bury = MoveToDead(1, store.last_seq, 1, Reason.REJECTED)
         store.commit([bury])
         store.last_seq = int(meta(store, "seq_reserved"))
         store.commit([Redrive(1, [bury.dead_id or 0], ["origin"], 2)])
@@ -91,7 +100,7 @@ def test_after_exact_counts_seqs_go_on_without_a_gap(path: Path) -> None:
     store = opened(path)
     store.commit([DeclareQueue("orders", QueuePolicy())])
     put(store, 3)
-    store.commit([Save([(1, 3, 0, 3)], [], exact=True)])
+    store.commit([SaveState([(1, 3, 0, 3)], [], exact=True)])
     store.close(clean=True)
     store = opened(path)
     assert (store.clean, store.last_seq) == (True, 3)
@@ -157,7 +166,7 @@ def test_an_interruption_that_cannot_be_settled_stops_the_store(store: SqliteSto
 
 
 def test_exact_counts_are_exact_until_the_next_commit(store: SqliteStore) -> None:
-    store.commit([Save([(1, 7, 1, 9)], [(1, 2, 3)], exact=True)])
+    store.commit([SaveState([(1, 7, 1, 9)], [(1, 2, 3)], exact=True)])
     assert meta(store, "clean") == 1
     put(store)
     assert meta(store, "clean") == 0
@@ -169,19 +178,19 @@ def test_exact_counts_are_exact_until_the_next_commit(store: SqliteStore) -> Non
 FOLLOWING: dict[str, Callable[[SqliteStore], object]] = {
     "a put": put,
     "a pause": lambda store: store.commit([Pause(1, paused=True)]),
-    "counts that may be wrong": lambda store: store.commit([Save([], [], exact=False)]),
+    "counts that may be wrong": lambda store: store.commit([SaveState([], [], exact=False)]),
 }
 
 
 @pytest.mark.parametrize("following", FOLLOWING)
 def test_whatever_follows_makes_them_inexact(store: SqliteStore, following: str) -> None:
-    store.commit([Save([], [], exact=True)])
+    store.commit([SaveState([], [], exact=True)])
     FOLLOWING[following](store)
     assert meta(store, "clean") == 0
 
 
 def test_a_commit_that_failed_leaves_them_exact(store: SqliteStore) -> None:
-    store.commit([Save([], [], exact=True)])
+    store.commit([SaveState([], [], exact=True)])
     fail_at(store, "COMMIT", error_of(sqlite3.SQLITE_BUSY))
     with pytest.raises(StoreBusy):
         store.commit([Pause(1, paused=True)])
@@ -256,3 +265,10 @@ def test_a_page_size_is_that_of_the_first_opening(path: Path) -> None:
     store = opened(path, page_size=4096)
     assert store.connection.execute("PRAGMA page_size").fetchone() == (8192,)
     store.close(clean=True)
+
+
+def test_offset_group_can_be_declared_after_a_rollback(store):
+    store.settle_interrupted()  # reloads the catalogue
+    declared = ops.DeclareGroup(1, "spark", 0)
+    store.commit([declared, ops.MarkOffsetGroup(declared, 5)])
+    assert declared.row.hold_ms == 5

@@ -9,16 +9,16 @@ import pytest
 
 from embedq.clock import VirtualClock
 from embedq.errors import StoreFailed
-from embedq.storage.lastwords import ELSEWHERE, KEPT
-from embedq.storage.ownership import OwnerLock
-from embedq.storage.placement import prepare
-from embedq.storage.rows import Death
+from embedq.storage.crashlog import RECORDING, USED_BY_APPLICATION
+from embedq.storage.files import prepare
+from embedq.storage.lockfile import OwnerLock
+from embedq.storage.rows import CrashReport
 from embedq.storage.sqlite import DEATHS_KEPT
 from tests.storage.killed import CRASH, FRAMES, leave
 from tests.storage.planted import opened
 from tests.storage.rivals import run
 
-HERE = Death(pid=os.getpid(), same_boot=True, record=KEPT)
+HERE = CrashReport(pid=os.getpid(), same_boot=True, record=RECORDING)
 
 
 @pytest.fixture
@@ -43,7 +43,7 @@ def test_a_clean_end_is_no_death_and_leaves_no_file(path: Path) -> None:
 def test_every_end_is_remembered_by_its_epoch(path: Path) -> None:
     die(path, crash=CRASH)
     die(path)
-    die(path, words=ELSEWHERE)
+    die(path, words=USED_BY_APPLICATION)
     opened(path).close(clean=True)
     die(path, boot="of another day")
     for _ in range(2):  # also after a clean end: deliveries may still wait to be met
@@ -51,7 +51,7 @@ def test_every_end_is_remembered_by_its_epoch(path: Path) -> None:
         assert store.deaths == {
             1: HERE._replace(fatal="Segmentation fault", frames=FRAMES),
             2: HERE,
-            3: HERE._replace(record=ELSEWHERE),
+            3: HERE._replace(record=USED_BY_APPLICATION),
             5: HERE._replace(same_boot=False),
         }
         assert not store.placement.words_path.exists()
@@ -131,10 +131,10 @@ words = lambda: store._owner.words
 said = [words()]
 store.record_crashes()
 said.append(words())
-store.look_around()
+store.check_health()
 said.append(words())
 faulthandler.enable()
-store.look_around()
+store.check_health()
 said.append(words())
 store.close(clean=True)
 said.append(faulthandler.is_enabled())
@@ -158,6 +158,6 @@ def test_a_backup_has_what_is_remembered_and_not_the_record_of_the_running_host(
     assert [file.name for file in path.parent.glob("copy.db*")] == ["copy.db"]
     restored = opened(copy)
     # Nobody saw the host of the copy end: it has no lock file, and did not.
-    assert restored.deaths[2] == Death()
+    assert restored.deaths[2] == CrashReport()
     assert restored.deaths[1].fatal == "Segmentation fault"
     restored.close(clean=True)

@@ -71,8 +71,8 @@ def test_after_a_failure_of_the_file_nothing_is_served(
             act()
         assert later.value is first.value
     assert not store.checkpoint()
-    store.rest(10)
-    store.look_around()
+    store.compact(10)
+    store.check_health()
 
 
 def test_a_put_alone_stops_the_store_too(store: SqliteStore) -> None:
@@ -303,6 +303,6 @@ def test_idle_maintenance_does_not_commit_an_interrupted_transaction(store):
     store.connection.execute("INSERT INTO meta VALUES ('large', zeroblob(100000))")
     store.connection.execute("BEGIN IMMEDIATE")
     store.connection.execute("DELETE FROM meta WHERE key='large'")
-    store.rest(10)
+    store.compact(10)
     store.settle_interrupted()
     assert store._meta("large") is not None

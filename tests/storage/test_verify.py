@@ -12,10 +12,9 @@ from embedq.clock import SystemClock, VirtualClock
 from embedq.errors import StoreCorrupt
 from embedq.policy import QueuePolicy
 from embedq.storage import schema
-from embedq.storage.connection import open_writer
-from embedq.storage.image import open_still
+from embedq.storage.connection import open_immutable, open_writer
+from embedq.storage.fileformat import Pages
 from embedq.storage.ops import DeclareQueue, PutPlain
-from embedq.storage.pages import Pages
 from embedq.storage.sqlite import open_store
 from embedq.storage.verify import Verifier, is_sound
 from tests.storage.sample_store import damage, sample
@@ -30,7 +29,7 @@ class File:
 
     def read(self, question):
         self.reads += 1
-        with closing(open_still(self.path)) as connection:
+        with closing(open_immutable(self.path)) as connection:
             connection.execute("BEGIN")
             return question(connection)
 
@@ -234,7 +233,7 @@ class Closed(File):
     """A store whose connection somebody closed."""
 
     def read(self, question):
-        connection = open_still(self.path)
+        connection = open_immutable(self.path)
         connection.close()
         return question(connection)
 

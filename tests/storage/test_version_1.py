@@ -95,7 +95,8 @@ def test_a_program_killed_in_the_middle_of_the_migration_leaves_version_1_whole(
 #: The child alone has a migration that ends it after its first statement.
 KILLED = """
 import os, signal, sys
-from embedq.storage import schema, sqlite
+from embedq.storage import schema
+from embedq.storage import sqlite
 
 def killed(database):
     schema.MIGRATIONS[1].run(database.conn)

@@ -7,9 +7,10 @@ import pytest
 from hypothesis import given, strategies as st
 
 from embedq.storage import schema
-from embedq.storage.image import guess_page_size, make_image, open_still
-from embedq.storage.records import BadText
-from embedq.storage.wreck import Range, Wreck, gaps, roots_of, shapes_of
+from embedq.storage.connection import open_immutable
+from embedq.storage.fileformat import BadText
+from embedq.storage.salvage.image import guess_page_size, make_image
+from embedq.storage.salvage.scanner import Range, RowScanner, gaps, roots_of, shapes_of
 from tests.storage.sample_store import sample
 
 
@@ -24,7 +25,7 @@ def shapes():
 def test_of_a_sound_file_exactly_its_rows_are_found(shapes, size):
     base = sample(size)
     found: dict[str, list] = {table: [] for table in schema.TABLES}
-    wreck = Wreck(base.pages, roots_of(base.pages), shapes)
+    wreck = RowScanner(base.pages, roots_of(base.pages), shapes)
     for row in wreck.rows():
         assert row.whole
         assert row.used
@@ -42,7 +43,7 @@ def test_of_a_sound_file_exactly_its_rows_are_found(shapes, size):
 def test_without_any_root_the_numbered_rows_and_deliveries_are_found_all_the_same(shapes, size):
     base = sample(size)
     found: dict[str, list] = {table: [] for table in schema.TABLES}
-    for row in Wreck(base.pages, {}, shapes).rows():
+    for row in RowScanner(base.pages, {}, shapes).rows():
         found[row.table].append(row.values)
     assert found.pop("meta") == []
     for table, rows in found.items():
@@ -111,6 +112,6 @@ def test_an_image_has_the_log_laid_over_it(tmp_path):
     assert image.page_size == 4096
     assert image.version == schema.VERSION
     assert image.application == schema.APPLICATION_ID
-    with closing(open_still(image.path)) as connection:
+    with closing(open_immutable(image.path)) as connection:
         assert connection.execute("SELECT * FROM msg").fetchall() == base.rows["msg"]
         assert connection.execute("PRAGMA integrity_check").fetchone() == ("ok",)

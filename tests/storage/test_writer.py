@@ -114,7 +114,7 @@ def test_a_task_that_is_sent_is_answered_from_the_writing_thread(
 
 
 def test_a_group_is_bounded_in_number_and_in_bytes(store: FakeStore, book: FakeBook) -> None:
-    writer = make(store, book, most=3, most_bytes=100)
+    writer = make(store, book, max_tasks=3, max_bytes=100)
     Sent(writer, *[Step(number) for number in range(5)])
     assert store.commits == [[0, 1, 2], [3, 4]]
     Sent(writer, Step(5, 60), Step(6, 60), Step(7, 60))

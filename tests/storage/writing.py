@@ -14,7 +14,7 @@ from unittest.mock import patch
 from embedq.clock import VirtualClock
 from embedq.errors import EmbedqError
 from embedq.storage.ops import Op, Pause, PutPlain
-from embedq.storage.port import Store
+from embedq.storage.store import Store
 from embedq.storage.writer import Task, Writer
 
 SOON = 20.0  # a hang fails, it does not pass
@@ -97,9 +97,9 @@ class Alone(Step):
     alone = True
 
 
-def make(store: FakeStore, book: FakeBook, most: int = 100, most_bytes: int = 1000) -> Writer:
+def make(store: FakeStore, book: FakeBook, max_tasks: int = 100, max_bytes: int = 1000) -> Writer:
     fake = cast("Store", store)
-    return Writer(fake, book, most=most, most_bytes=most_bytes, clock=VirtualClock())
+    return Writer(fake, book, max_tasks=max_tasks, max_bytes=max_bytes, clock=VirtualClock())
 
 
 def put(number: int) -> PutPlain:

@@ -1,21 +1,116 @@
-"""Read the pages of an SQLite file one by one, believing nothing that is written in them.
+"""Decode the rows of an SQLite file from their bytes.
 
-Knows: the documented format: b-tree pages, cells, overflow chains, free pages, pointer map.
-Does not know: which tables there are, how a row is encoded, how a log is applied.
-
-SQLite stops at the first page that contradicts another. A salvage must go on, so every number
-read here is checked before it is used, and whatever does not fit is left out and counted.
+Knows: variable-length integers, the types a record declares, the values that follow them.
+Does not know: pages, where a record lies, what a column is for.
 """
 
 from __future__ import annotations
 
 import struct
-from collections.abc import Iterator
+import sys
+from array import array
+from collections.abc import Iterator, Sequence
 from dataclasses import dataclass, field
 from mmap import mmap
 from typing import Final, NamedTuple
 
-from embedq.storage.records import Malformed, signed, varint
+_VARINT_BYTES: Final = 9
+_INT_BYTES: Final = (0, 1, 2, 3, 4, 6, 8)
+_REAL, _ZERO, _ONE, _BLOB = 7, 8, 9, 12
+
+Value = int | float | str | bytes | None
+
+
+class Malformed(ValueError):
+    """What was read cannot be what SQLite wrote."""
+
+
+class BadText(bytes):
+    """A text value that is no UTF-8."""
+
+
+def signed(value: int) -> int:
+    """Return the 64-bit number that a decoded varint stands for."""
+    return value - (1 << 64) if value >> 63 else value
+
+
+def varint(data: bytes, at: int) -> tuple[int, int]:
+    """Decode a variable-length integer; return it and the place after it. Raises Malformed."""
+    value = 0
+    for place in range(at, min(at + _VARINT_BYTES - 1, len(data))):
+        byte = data[place]
+        value = value << 7 | byte & 0x7F
+        if byte < 0x80:  # noqa: PLR2004 - the bit that says another byte follows
+            return value, place + 1
+    last = at + _VARINT_BYTES - 1
+    if last >= len(data):
+        raise Malformed
+    return value << 8 | data[last], last + 1
+
+
+def record(payload: bytes, *, whole: bool = True) -> list[Value]:
+    """Decode a row. Of a payload that is not whole the values that are there, the last one cut.
+
+    Raises Malformed.
+    """
+    size, at = varint(payload, 0)
+    if not at <= size <= len(payload):
+        raise Malformed
+    types: list[int] = []
+    while at < size:
+        code = payload[at]
+        if code < 0x80:  # noqa: PLR2004 - most types are one byte; a call would double the time
+            at += 1
+        else:
+            code, at = varint(payload, at)
+        types.append(code)
+    if at != size:
+        raise Malformed
+    values: list[Value] = []
+    for code in types:
+        length = _length_of(code)
+        if at + length > len(payload):
+            if whole:
+                raise Malformed
+            if code >= _BLOB and at < len(payload):
+                values.append(_value(code, payload[at:]))
+            break
+        values.append(_value(code, payload[at : at + length]))
+        at += length
+    else:
+        if at != len(payload):
+            raise Malformed
+    return values
+
+
+def _length_of(code: int) -> int:
+    if code >= _BLOB:
+        return (code - _BLOB) // 2
+    if code < _REAL:
+        return _INT_BYTES[code]
+    if code > _ONE:
+        raise Malformed
+    return 8 if code == _REAL else 0
+
+
+def _value(code: int, data: bytes) -> Value:
+    if code >= _BLOB:
+        return _text(data) if code % 2 else data
+    if code == 0:
+        return None
+    if code < _REAL:
+        return int.from_bytes(data, "big", signed=True)
+    if code == _REAL:
+        return float(struct.unpack(">d", data)[0])
+    return code - _ZERO
+
+
+def _text(data: bytes) -> str | BadText:
+    try:
+        return data.decode()
+    except UnicodeDecodeError:
+        return BadText(data)
+
 
 MAGIC: Final = b"SQLite format 3\0"
 PAGE_SIZES: Final = (512, 1024, 2048, 4096, 8192, 16384, 32768, 65536)
@@ -327,3 +422,195 @@ def _local_bytes(length: int, usable: int, *, table: bool) -> int:
     least = (usable - 12) * 32 // 255 - 23
     local = least + (length - least) % (usable - 4)
     return local if local <= most else least
+
+
+HEADER_BYTES: Final = 32
+FRAME_BYTES: Final = 24
+_WAL_MAGIC: Final = 0x377F0682  # the lowest bit set: checksums over big-endian words
+_WAL_VERSION: Final = 3007000
+_WORD: Final = 0xFFFF_FFFF
+_SAMPLE: Final = 100
+
+Checksum = tuple[int, int]
+
+
+class Frame(NamedTuple):
+    """One page in a log. `data` is where its bytes start, `commit` the pages of the database.
+
+    `commit` is 0 unless the frame ends a transaction. `good` says that the checksum holds, or
+    cannot be proved as the head of the frame before is damaged; `current` that the frame was
+    written since the log was last begun again.
+    """
+
+    page: int
+    commit: int
+    data: int
+    good: bool
+    current: bool
+
+
+@dataclass(slots=True)
+class WalFile:
+    """What a log holds. Frames up to the last commit count; damaged ones among them are lost."""
+
+    page_size: int
+    sound_header: bool
+    frames: list[Frame] = field(default_factory=list)
+
+    @property
+    def committed(self) -> int:
+        """The number of frames up to the last good one that ends a transaction."""
+        ends = (n for n in range(len(self.frames), 0, -1) if self._ends(self.frames[n - 1]))
+        return next(ends, 0)
+
+    @staticmethod
+    def _ends(frame: Frame) -> bool:
+        return frame.good and frame.commit > 0
+
+    @property
+    def pages(self) -> dict[int, int]:
+        """Where the newest committed version of each page is."""
+        return {f.page: f.data for f in self.frames[: self.committed] if f.good}
+
+    @property
+    def database_pages(self) -> int:
+        """The size of the database in pages after the last commit; 0 without one."""
+        return self.frames[self.committed - 1].commit if self.committed else 0
+
+    @property
+    def damaged(self) -> int:
+        """The number of frames that are not what was written; a torn end counts, too."""
+        end = self.committed
+        return sum(
+            not frame.good and (frame.current or n < end) for n, frame in enumerate(self.frames)
+        )
+
+    @property
+    def believed(self) -> int:
+        """The number of frames that SQLite itself would use."""
+        if not self.sound_header:
+            return 0
+        bad = next((n for n, frame in enumerate(self.frames) if not frame.good), len(self.frames))
+        return next((n for n in range(bad, 0, -1) if self.frames[n - 1].commit), 0)
+
+    @property
+    def strays(self) -> list[int]:
+        """Where pages are that no good frame replaced: damaged ones, and a torn end.
+
+        What is on them may be older or newer than the database, and only partly readable.
+        """
+        last = {frame.page: n for n, frame in enumerate(self.frames) if frame.good}
+        end = self.committed
+        tail = self.frames[end:]
+        broken_end = any(frame.current and not frame.good for frame in tail)
+        chosen = [
+            frame.data
+            for n, frame in enumerate(self.frames[:end])
+            if not frame.good and last.get(frame.page, -1) < n
+        ]
+        if broken_end:
+            chosen += [frame.data for frame in tail if frame.current]
+        return chosen
+
+
+def read_wal(data: bytes | memoryview, page_size: int = 0) -> WalFile | None:
+    """Return what is in a log; `page_size` counts when the header of the log is damaged.
+
+    None when there is not even one frame, or when nothing tells how long a frame is.
+    """
+    log = memoryview(data)
+    if len(log) < HEADER_BYTES + FRAME_BYTES:
+        return None
+    magic, version, size = struct.unpack_from(">III", log)
+    stored: Checksum = struct.unpack_from(">II", log, 24)
+    order = "big" if magic & 1 else "little"
+    sound = magic | 1 == _WAL_MAGIC | 1 and version == _WAL_VERSION
+    sound = sound and checksum(log[:24], (0, 0), order) == stored
+    if not sound:
+        size = page_size
+        order = _order_of(log, size)
+    if not size:
+        return None
+    found = WalFile(size, sound)
+    starts = range(HEADER_BYTES, len(log) - FRAME_BYTES - size + 1, FRAME_BYTES + size)
+    salts = bytes(log[16:24]) if sound else _salts_of(log, starts)
+    before = _ChecksumSeeds({stored}, sure=sound)
+    for start in starts:
+        frame, before = _frame(
+            log[start : start + FRAME_BYTES + size], start, salts, before, order
+        )
+        found.frames.append(frame)
+    _trim(found)
+    return found
+
+
+class _ChecksumSeeds(NamedTuple):
+    """What a frame's checksum goes on from; `sure` says that one of the seeds must be right."""
+
+    seeds: set[Checksum]
+    sure: bool
+
+
+def _frame(
+    data: memoryview, start: int, salts: bytes, before: _ChecksumSeeds, order: str
+) -> tuple[Frame, _ChecksumSeeds]:
+    page, commit = struct.unpack_from(">II", data)
+    stored: Checksum = struct.unpack_from(">II", data, 16)
+    if data[8:16] != salts:
+        # Left from before the log was begun again; or its head is damaged, of which the stored
+        # checksum is a part.
+        frame = Frame(page, commit, start + FRAME_BYTES, good=False, current=False)
+        return frame, _ChecksumSeeds({stored}, sure=False)
+    content = data[FRAME_BYTES:]
+    made = {checksum(content, checksum(data[:8], seed, order), order) for seed in before.seeds}
+    # Behind a damaged head nothing proves a frame. Its salts do not come about by chance, though.
+    good = page > 0 and (stored in made or not before.sure)
+    frame = Frame(page, commit, start + FRAME_BYTES, good=good, current=True)
+    # Not good: either the bytes or the stored checksum are wrong; the next frame shows which.
+    return frame, _ChecksumSeeds({stored} if good else {stored, *made}, sure=True)
+
+
+def _salts_of(log: memoryview, starts: Sequence[int]) -> bytes:
+    """Return the salts of the newest frames, which come first, though the header is damaged."""
+    found = [bytes(log[start + 8 : start + 16]) for start in starts[:_SAMPLE]]
+    header = bytes(log[16:24])
+    if header in found:
+        return header
+    return next((salts for salts in found if any(salts) and found.count(salts) > 1), found[0])
+
+
+def _trim(log: WalFile) -> None:
+    """Drop what was left from before the log was begun again."""
+    while log.frames and not log.frames[-1].current:
+        log.frames.pop()
+
+
+def _order_of(log: memoryview, size: int) -> str:
+    """Find out in which byte order checksums were made, from the second frame."""
+    second = HEADER_BYTES + FRAME_BYTES + size
+    if size and len(log) >= second + FRAME_BYTES + size:
+        seed: Checksum = struct.unpack_from(">II", log, HEADER_BYTES + 16)
+        stored: Checksum = struct.unpack_from(">II", log, second + 16)
+        data = log[second + FRAME_BYTES : second + FRAME_BYTES + size]
+        for order in ("little", "big"):
+            if checksum(data, checksum(log[second : second + 8], seed, order), order) == stored:
+                return order
+    return sys.byteorder
+
+
+def checksum(data: bytes | memoryview, seed: Checksum, order: str) -> Checksum:
+    """Return the checksum of a log's format, going on from `seed`."""
+    words = _words(data, order)
+    first, second = seed
+    for left, right in zip(words[::2], words[1::2], strict=True):
+        first = (first + left + second) & _WORD
+        second = (second + right + first) & _WORD
+    return first, second
+
+
+def _words(data: bytes | memoryview, order: str) -> array[int]:
+    words = array("I")
+    words.frombytes(data)
+    if order != sys.byteorder:
+        words.byteswap()
+    return words

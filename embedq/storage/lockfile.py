@@ -8,6 +8,8 @@ process that may own the lock opens the lock file a second time, and two owners 
 are told apart by a table: to the kernel they would be one.
 """
 
+from __future__ import annotations
+
 import errno
 import json
 import os
@@ -24,8 +26,15 @@ import embedq
 from embedq.clock import Clock, to_ms
 from embedq.errors import ForkedBroker, InvalidOption, StoreClosed, StoreFailed, StoreInUse
 from embedq.storage import fork, locks
-from embedq.storage.folders import leads_to, sync_descriptor
-from embedq.storage.placement import PRIVATE, Placement, check_still_there, os_failure
+from embedq.storage.files import (
+    PRIVATE_MODE,
+    DatabaseFiles,
+    check_files_unchanged,
+    check_platform,
+    is_same_file,
+    sync_descriptor,
+    translate_os_error,
+)
 
 _BOOT_ID: Final = Path("/proc/sys/kernel/random/boot_id")
 _RECORD_BYTES: Final = 4096  # more than any record: a socket path has at most 107 bytes
@@ -48,7 +57,7 @@ class _Record(msgspec.Struct, frozen=True):
     words: str = ""
 
 
-class Previous(NamedTuple):
+class PreviousOwner(NamedTuple):
     """What the last owner left behind.
 
     `clean`: it finished its work and said so. `same_boot`: the machine has not restarted since;
@@ -63,7 +72,7 @@ class Previous(NamedTuple):
     words: str = ""
 
 
-UNKNOWN: Final = Previous(clean=False, same_boot=None, epoch=None, pid=None)
+UNKNOWN: Final = PreviousOwner(clean=False, same_boot=None, epoch=None, pid=None)
 
 
 class _Owned:
@@ -89,7 +98,7 @@ class OwnerLock:
     must not slip in beside connections that may still be open.
     """
 
-    def __init__(self, placement: Placement, clock: Clock) -> None:
+    def __init__(self, placement: DatabaseFiles, clock: Clock) -> None:
         self._placement = placement
         self._clock = clock
         self.guard = locks.DatabaseGuard(placement.path)
@@ -108,7 +117,7 @@ class OwnerLock:
         """What `mark` noted about the end of this owner."""
         return self._record.words
 
-    def acquire(self) -> Previous:
+    def acquire(self) -> PreviousOwner:
         """Become the owner, before the database is opened, and return what the last one left.
 
         Does not wait. That this owner has not finished is on disk when it returns. Raises
@@ -119,7 +128,7 @@ class OwnerLock:
         fork.on_fork(_owned)
         with _owned.lock, self._failures("take the lock"):
             self._refuse_own()
-            check_still_there(self._placement)
+            check_files_unchanged(self._placement)
             self._refuse_hard_links()
             fd = self._open_locked()
             try:
@@ -162,7 +171,7 @@ class OwnerLock:
         """
         with _owned.lock, self._failures("check the lock"):
             self._require()
-            if not leads_to(self._placement.lock_path, self._fd):
+            if not is_same_file(self._placement.lock_path, self._fd):
                 why = "was deleted or replaced"
             elif not locks.is_still_locked(self._fd):
                 # Some other code of this process opened and closed the lock file (a copy of the
@@ -216,7 +225,7 @@ class OwnerLock:
         try:
             yield
         except OSError as error:
-            raise os_failure(self._placement.path, doing, error) from error
+            raise translate_os_error(self._placement.path, doing, error) from error
 
     def _require(self) -> None:
         if self._pid not in {0, os.getpid()}:
@@ -258,10 +267,10 @@ class OwnerLock:
         path = self._placement.lock_path
         flags = os.O_RDWR | os.O_CREAT | os.O_NOFOLLOW | os.O_CLOEXEC
         for _ in range(_TRIES):
-            fd = os.open(path, flags, PRIVATE)
+            fd = os.open(path, flags, PRIVATE_MODE)
             try:
                 if self._has_won(fd):
-                    os.fchmod(fd, PRIVATE)  # a umask can take bits of ours away
+                    os.fchmod(fd, PRIVATE_MODE)  # a umask can take bits of ours away
                     return fd
             except BaseException:
                 _unlock_and_close(fd)
@@ -272,19 +281,19 @@ class OwnerLock:
 
     def _has_won(self, fd: int) -> bool:
         if locks.try_lock(fd):
-            return leads_to(self._placement.lock_path, fd)
+            return is_same_file(self._placement.lock_path, fd)
         holder = locks.holder(fd)
         if holder is not None:
             raise self._in_use(holder, _read(fd))
         return False
 
-    def _take_over(self, fd: int) -> tuple[_Record, Previous]:
+    def _take_over(self, fd: int) -> tuple[_Record, PreviousOwner]:
         left, boot = _read(fd), _boot_id()
         previous = UNKNOWN
         if left is not None:
             known = left.boot_id is not None and boot is not None
             same = left.boot_id == boot if known else None
-            previous = Previous(left.clean, same, left.epoch, left.pid, left.words)
+            previous = PreviousOwner(left.clean, same, left.epoch, left.pid, left.words)
         record = _Record(
             pid=os.getpid(),
             started_ms=to_ms(self._clock.time()),
@@ -364,3 +373,100 @@ def _write(fd: int, record: _Record) -> None:
     if os.pwrite(fd, line, 0) != len(line):
         raise OSError(errno.ENOSPC, os.strerror(errno.ENOSPC))
     os.ftruncate(fd, len(line))
+
+
+class Owner(NamedTuple):
+    """What the lock file of a database tells.
+
+    `alive`: a process owns the file now; `pid` is None when it is in another container. Else the
+    rest is about the last owner: `clean` says that it finished its work, `same_boot` that the
+    machine has not restarted since (None: cannot be told). `started_ms` and `epoch` are None when
+    unknown. `socket`: where a live owner serves other processes.
+    """
+
+    alive: bool
+    pid: int | None
+    started_ms: int | None
+    epoch: int | None
+    version: str
+    clean: bool
+    same_boot: bool | None
+    socket: str | None = None
+
+
+def owner_of(path: str | os.PathLike[str]) -> Owner | None:
+    """Return who owns a database now, or did last; None if nobody ever did under this name.
+
+    Raises StoreFailed when the lock file cannot be read.
+    """
+    check_platform()
+    lock = _lock_path(path)
+    try:
+        with _owned.lock:
+            own = _owned.identities.get(_identity(lock.stat()))
+            if own is not None:
+                return _told(own._record, os.getpid())  # noqa: SLF001 - one of the room
+            fd = os.open(lock, os.O_RDONLY | os.O_NOFOLLOW | os.O_CLOEXEC)
+            try:
+                return _told(_read(fd), locks.holder(fd))
+            finally:
+                os.close(fd)
+    except FileNotFoundError:
+        return None
+    except OSError as error:
+        raise translate_os_error(Path(path), "read the lock file", error) from error
+
+
+@contextmanager
+def exclude_owners(path: str | os.PathLike[str]) -> Iterator[None]:
+    """Let no process become the owner inside the block; what the lock file says stays as it is.
+
+    Where there is no lock file nobody is kept out. Raises StoreInUse when there is an owner.
+    """
+    found = owner_of(path)
+    if found is None:
+        yield
+        return
+    if found.alive:
+        raise _in_use(path, found)
+    try:
+        fd = os.open(_lock_path(path), os.O_RDWR | os.O_NOFOLLOW | os.O_CLOEXEC)
+    except OSError as error:
+        raise translate_os_error(Path(path), "take the lock", error) from error
+    try:
+        if not locks.try_lock(fd):
+            raise _in_use(path, owner_of(path))
+        yield
+    finally:
+        _unlock_and_close(fd)
+
+
+def _lock_path(path: str | os.PathLike[str]) -> Path:
+    real = Path(os.path.realpath(path))
+    return real.with_name(f"{real.name}.lock")
+
+
+def _told(record: _Record | None, holder: int | None) -> Owner:
+    # A record with another pid is the previous owner's: the new one has not written yet.
+    known = record if record is not None and holder in {None, 0, record.pid} else None
+    boot = _boot_id()
+    same = None
+    if known is not None and known.boot_id is not None and boot is not None:
+        same = known.boot_id == boot
+    pid = holder if holder is not None else (known.pid if known is not None else None)
+    return Owner(
+        alive=holder is not None,
+        pid=pid or None,
+        started_ms=known.started_ms if known is not None else None,
+        epoch=known.epoch if known is not None else None,
+        version=known.version if known is not None else "",
+        clean=known is not None and known.clean,
+        same_boot=same,
+        socket=known.socket if known is not None and holder is not None else None,
+    )
+
+
+def _in_use(path: str | os.PathLike[str], owner: Owner | None) -> StoreInUse:
+    pid = owner.pid if owner is not None else None
+    who = "another process" if pid is None else f"process {pid}"
+    return StoreInUse(f"database {os.fspath(path)} is in use by {who}", pid=pid)

@@ -6,17 +6,13 @@ Does not know: tables and rows, what is done with the image.
 
 from __future__ import annotations
 
-import os
 import shutil
-import sqlite3
 import struct
 from dataclasses import dataclass, field
 from pathlib import Path
 from typing import BinaryIO, Final
-from urllib.parse import quote
 
-from embedq.storage.frames import Log, read_log
-from embedq.storage.pages import MAGIC, PAGE_SIZES, Pages
+from embedq.storage.fileformat import MAGIC, PAGE_SIZES, Pages, WalFile, read_wal
 
 _LARGEST: Final = 65536
 _SAMPLE: Final = 2_000
@@ -53,7 +49,7 @@ def make_image(source: Path, target: Path) -> Image:
         header = file.read(100)
         whole = header.startswith(MAGIC)
         size = _page_size(header) if whole else 0
-        log = read_log(log_bytes, size)
+        log = read_wal(log_bytes, size)
         size = size or (log.page_size if log is not None else 0) or guess_page_size(target)
         if log is not None and log.page_size != size:
             log = None
@@ -74,20 +70,13 @@ def make_image(source: Path, target: Path) -> Image:
     )
 
 
-def open_still(path: Path) -> sqlite3.Connection:
-    """Open a file that nobody changes: without locks, and without leaving files beside it."""
-    return sqlite3.connect(
-        f"file:{quote(os.fsencode(path))}?mode=ro&immutable=1", uri=True, isolation_level=None
-    )
-
-
 def _page_size(header: bytes) -> int:
     size: int = struct.unpack_from(">H", header, 16)[0]
     size = _LARGEST if size == 1 else size
     return size if size in PAGE_SIZES else 0
 
 
-def _lay_over(file: BinaryIO, log: Log, log_bytes: bytes, size: int) -> None:
+def _lay_over(file: BinaryIO, log: WalFile, log_bytes: bytes, size: int) -> None:
     for page, at in log.pages.items():
         file.seek((page - 1) * size)
         file.write(log_bytes[at : at + size])

@@ -21,14 +21,27 @@ from typing import Final, NamedTuple
 from embedq.clock import Clock, SystemClock, to_ms
 from embedq.errors import InvalidOption, NotAnEmbedqFile, SchemaTooNew, StoreCorrupt
 from embedq.storage import schema
-from embedq.storage.connection import meaning
-from embedq.storage.folders import sync_file, sync_folder
-from embedq.storage.image import Image, make_image, open_still
-from embedq.storage.pages import Pages
-from embedq.storage.placement import PRIVATE, check_platform, os_failure
-from embedq.storage.records import BadText, Value
-from embedq.storage.rescue import Rescue
-from embedq.storage.wreck import NUMBERS, Range, Row, Shape, Wreck, gaps, roots_of, shapes_of
+from embedq.storage.connection import open_immutable, translate_error
+from embedq.storage.fileformat import BadText, Pages, Value
+from embedq.storage.files import (
+    PRIVATE_MODE,
+    check_platform,
+    sync_file,
+    sync_folder,
+    translate_os_error,
+)
+from embedq.storage.salvage.image import Image, make_image
+from embedq.storage.salvage.rebuilder import Rebuilder
+from embedq.storage.salvage.scanner import (
+    NUMBERS,
+    Range,
+    Row,
+    RowScanner,
+    Shape,
+    gaps,
+    roots_of,
+    shapes_of,
+)
 
 Progress = Callable[[str, int], object]
 
@@ -60,7 +73,7 @@ class Missing(NamedTuple):
 
 
 @dataclass(slots=True)
-class Salvaged:
+class SalvageReport:
     """What was brought over.
 
     `counts`: rows by table in the new file. `damaged`: messages whose content or number is not
@@ -86,7 +99,7 @@ def salvage(
     *,
     progress: Progress | None = None,
     clock: Clock | None = None,
-) -> Salvaged:
+) -> SalvageReport:
     """Write what is readable of the database `source` into the new database `target`.
 
     Messages whose content has its checksum are messages again, with their number, deliveries and
@@ -121,9 +134,9 @@ def salvage(
             part.replace(new)
             sync_folder(new.parent)
     except OSError as error:
-        raise os_failure(new, f"salvage {old}", error) from error
+        raise translate_os_error(new, f"salvage {old}", error) from error
     except sqlite3.Error as error:
-        raise meaning(error, str(new)) from error
+        raise translate_error(error, str(new)) from error
     return salvaged
 
 
@@ -145,7 +158,7 @@ def _fresh(new: Path, suffix: str) -> Iterator[Path]:
     """Create an empty private file beside the target; remove it unless it was renamed."""
     path = new.with_name(new.name + suffix)
     try:
-        os.close(os.open(path, os.O_RDWR | os.O_CREAT | os.O_EXCL | os.O_CLOEXEC, PRIVATE))
+        os.close(os.open(path, os.O_RDWR | os.O_CREAT | os.O_EXCL | os.O_CLOEXEC, PRIVATE_MODE))
     except FileExistsError as error:
         raise InvalidOption(
             f"{path} exists: another salvage is at work, or was killed",
@@ -153,13 +166,13 @@ def _fresh(new: Path, suffix: str) -> Iterator[Path]:
             argument="target",
         ) from error
     try:
-        path.chmod(PRIVATE)
+        path.chmod(PRIVATE_MODE)
         yield path
     finally:
         path.unlink(missing_ok=True)
 
 
-def _bring_over(image: Image, part: Path, new: Path, now: int, report: Progress) -> Salvaged:
+def _bring_over(image: Image, part: Path, new: Path, now: int, report: Progress) -> SalvageReport:
     tables = _tables_if_whole(image)
     version = _version_of(image, tables)
     with closing(sqlite3.connect(str(part), isolation_level=None)) as connection:
@@ -172,8 +185,8 @@ def _bring_over(image: Image, part: Path, new: Path, now: int, report: Progress)
         shapes = shapes_of(connection)
         roots = dict(connection.execute("SELECT name, rootpage FROM sqlite_schema"))
         connection.execute("BEGIN")
-        rescue = Rescue(connection, shapes, now)
-        salvaged = Salvaged(new, whole=tables >= set(schema.tables_of(version)))
+        rescue = Rebuilder(connection, shapes, now)
+        salvaged = SalvageReport(new, whole=tables >= set(schema.tables_of(version)))
         read = _read_whole if salvaged.whole else _read_wreck
         missing = read(image, shapes, roots, _counting(rescue, report))
         if salvaged.whole:
@@ -188,7 +201,7 @@ def _bring_over(image: Image, part: Path, new: Path, now: int, report: Progress)
     return salvaged
 
 
-def _counting(rescue: Rescue, report: Progress) -> Callable[[Row], None]:
+def _counting(rescue: Rebuilder, report: Progress) -> Callable[[Row], None]:
     count = 0
 
     def add(row: Row) -> None:
@@ -206,7 +219,7 @@ def _tables_if_whole(image: Image) -> set[str]:
     if not image.sound:
         return set()
     try:
-        with closing(open_still(image.path)) as connection:
+        with closing(open_immutable(image.path)) as connection:
             connection.text_factory = _text  # damaged names come back in what SQLite says
             if connection.execute("PRAGMA integrity_check(1)").fetchone()[0] != "ok":
                 return set()
@@ -250,7 +263,7 @@ def _read_whole(
     """Let SQLite read the tables: the structure is sound, at most contents are not."""
     del roots
     missing = Missing({}, {})
-    with closing(open_still(image.path)) as connection:
+    with closing(open_immutable(image.path)) as connection:
         connection.text_factory = _text
         for table, shape in shapes.items():
             for values in connection.execute(f"SELECT * FROM {table}"):
@@ -281,7 +294,7 @@ def _read_wreck(
         pages = Pages(data, image.page_size)
         try:
             mixed = image.lost_frames > 0
-            wreck = Wreck(pages, roots | roots_of(pages), shapes, mixed=mixed)
+            wreck = RowScanner(pages, roots | roots_of(pages), shapes, mixed=mixed)
             for row in wreck.rows():
                 add(row)
             for row in wreck.stray_rows(image.strays):
@@ -292,7 +305,7 @@ def _read_wreck(
 
 
 def _conclude(
-    connection: sqlite3.Connection, rescue: Rescue, missing: Missing, salvaged: Salvaged
+    connection: sqlite3.Connection, rescue: Rebuilder, missing: Missing, salvaged: SalvageReport
 ) -> None:
     found = connection.execute("PRAGMA integrity_check(1)").fetchone()[0]
     if found != "ok":
@@ -314,7 +327,7 @@ def _conclude(
         salvaged.lost += [Lost(table, first or 1, last or end) for first, last in lost]
 
 
-def _refuse_nothing(old: Path, salvaged: Salvaged) -> None:
+def _refuse_nothing(old: Path, salvaged: SalvageReport) -> None:
     if not salvaged.whole:
         raise StoreCorrupt(
             f"nothing of embedq's could be read in {old}",

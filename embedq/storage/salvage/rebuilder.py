@@ -20,8 +20,8 @@ from embedq.ids import KEY_BYTES, SEQ_MAX, new_store_key
 from embedq.lifecycle import Outcome, Reason
 from embedq.policy import QueuePolicy
 from embedq.storage import statements
-from embedq.storage.records import Value
-from embedq.storage.wreck import GROUP_NAMES, NUMBERS, QUEUE_NAMES, Row, Shape
+from embedq.storage.fileformat import Value
+from embedq.storage.salvage.scanner import GROUP_NAMES, NUMBERS, QUEUE_NAMES, Row, Shape
 
 #: How far behind the stored high-water mark may be: the page that holds it can be an old one.
 _SLACK: Final = 1 << 24
@@ -37,7 +37,7 @@ _CONTENT: Final = "its content does not have its checksum"
 _PART: Final = "only the beginning of it could be read"
 
 
-class Rescue:
+class Rebuilder:
     """Takes rows with `add`, in any order but meta first, then completes the store in `finish`.
 
     `damaged`: messages that became dead letters, or dead letters found damaged. `dropped`: rows

@@ -14,18 +14,19 @@ from itertools import repeat
 
 from embedq.limits import LIMITS
 from embedq.storage import statements as sql
-from embedq.storage.port import Load, LoadDue, Tally
 from embedq.storage.rows import (
     Chunk,
     DeadRow,
     DeliveryRow,
     DueChunk,
     GroupRow,
+    LastDelivery,
     QueueRow,
     Stored,
-    Touched,
     Waiting,
 )
+from embedq.storage.staged import SinkRow, StageRow
+from embedq.storage.store import Load, LoadDue, Tally
 
 #: How many seqs one snapshot may look at; about 50 ms for a queue with few rows among many.
 SPAN = 200_000
@@ -36,7 +37,7 @@ EVERYTHING = 1 << 62
 _FINAL = 10
 _CRASHED = 3
 
-Latest = dict[int, Touched]
+Latest = dict[int, LastDelivery]
 
 _new_tuple: Callable[[type[Stored], Iterable[object]], Stored] = tuple.__new__
 
@@ -49,7 +50,9 @@ def _latest(rows: Iterable[tuple[int, ...]]) -> tuple[Latest, set[int]]:
         if (outcome or 0) >= _FINAL:
             settled.add(seq)
         crashed = outcome == _CRASHED
-        latest[seq] = Touched(seq, attempt, crashes, epoch, counter, ended is None, due, crashed)
+        latest[seq] = LastDelivery(
+            seq, attempt, crashes, epoch, counter, ended is None, due, crashed
+        )
     return latest, settled
 
 
@@ -100,7 +103,7 @@ def load(connection: sqlite3.Connection, request: Load, queue: int, floor: int) 
     return Chunk(fresh, others, end)
 
 
-def _waiting(connection: sqlite3.Connection, seq: int, touched: Touched | None) -> Waiting:
+def _waiting(connection: sqlite3.Connection, seq: int, touched: LastDelivery | None) -> Waiting:
     row = connection.execute(sql.WAITING, (seq,)).fetchone()
     _, priority, key, due, max_attempts = row
     if touched is not None:
@@ -114,7 +117,7 @@ def _sound(
     key: str | None,
     due: object,
     max_attempts: object,
-    touched: Touched | None,
+    touched: LastDelivery | None,
 ) -> Waiting:
     """Make a record in which damaged values do not get into the way of other messages."""
     level = priority if type(priority) is int and 0 <= priority <= LIMITS.priority_max else 0
@@ -135,7 +138,9 @@ def load_due(connection: sqlite3.Connection, request: LoadDue, queue: int, floor
                 None,
                 due,
                 most,
-                Touched(seq, attempt, crashes, epoch, counter, False, due, outcome == _CRASHED),
+                LastDelivery(
+                    seq, attempt, crashes, epoch, counter, False, due, outcome == _CRASHED
+                ),
             )
             for seq, priority, due, most, key, attempt, crashes, epoch, counter, outcome in found
             if key is None and seq > floor
@@ -265,6 +270,13 @@ def tally(
     return Tally(stored, last, settled, upto, {})
 
 
+def tally_all(connection: sqlite3.Connection) -> Tally:
+    """Count all messages and dead letters."""
+    groups = [GroupRow(*row) for row in connection.execute(sql.GROUPS)]
+    dead = dict(connection.execute(sql.DEAD_COUNTS).fetchall())
+    return tally(connection, groups, 0, EVERYTHING)._replace(dead=dead)
+
+
 def catalogue(
     connection: sqlite3.Connection, bound: int, decode: Callable[[str], object]
 ) -> tuple[list[QueueRow], list[GroupRow]]:
@@ -297,3 +309,38 @@ def find_sessions(connection: sqlite3.Connection, tokens: Iterable[bytes]) -> di
         if row is not None:
             found[token] = row[0]
     return found
+
+
+def closed_sessions(connection: sqlite3.Connection, epoch: int) -> set[int]:
+    """Return the sessions with which nobody can come back: closed ones, and earlier hosts."""
+    return {id_ for (id_,) in connection.execute(sql.SESSIONS_CLOSED, (epoch,))}
+
+
+def referenced_sessions(connection: sqlite3.Connection) -> set[int]:
+    """Return the sessions that deliveries name."""
+    return {id_ for (id_,) in connection.execute(sql.SESSIONS_NAMED)}
+
+
+def put_before(
+    connection: sqlite3.Connection, queue: int, after: int, upto: int, time_ms: int
+) -> int | None:
+    """Answer `Store.put_before`."""
+    first = connection.execute(sql.FIRST_IN_RANGE, (queue, after, upto)).fetchone()
+    if first is None:
+        return None
+    young = connection.execute(sql.FIRST_IN_RANGE_SINCE, (queue, after, upto, time_ms)).fetchone()
+    last: int = upto if young is None else young[0] - 1
+    return last if first[0] <= last else None
+
+
+def sink(connection: sqlite3.Connection, queue: int, name: str) -> SinkRow | None:
+    """Return the newest batch that a sink has published."""
+    row = connection.execute(sql.SINK_NEWEST, (queue, name)).fetchone()
+    return None if row is None else SinkRow._make(row)
+
+
+def staged(connection: sqlite3.Connection, name: str | None) -> list[StageRow]:
+    """Return what a sink has staged; None: what all have."""
+    which = (sql.STAGED_ALL, ()) if name is None else (sql.STAGED_BY, (name,))
+    found = connection.execute(*which)
+    return [StageRow._make(row) for row in found]

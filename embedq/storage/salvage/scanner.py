@@ -16,8 +16,17 @@ from dataclasses import dataclass
 from typing import Final, NamedTuple
 
 from embedq.storage import schema
-from embedq.storage.pages import TABLE_INTERIOR, Cell, Child, Pages, Walk
-from embedq.storage.records import BadText, Malformed, Value, record
+from embedq.storage.fileformat import (
+    TABLE_INTERIOR,
+    BadText,
+    Cell,
+    Child,
+    Malformed,
+    Pages,
+    Value,
+    Walk,
+    record,
+)
 
 #: Indexes that repeat what may be lost with the few pages of a small table.
 QUEUE_NAMES: Final = "sqlite_autoindex_queue_1"
@@ -115,7 +124,7 @@ def roots_of(pages: Pages) -> dict[str, int]:
     return found
 
 
-class Wreck:
+class RowScanner:
     """The image of a damaged database. `rows` finds what is there; then the rest is known.
 
     `holes`: numbers of a table's rows that were on parts of its tree that cannot be read.

@@ -1,0 +1,1155 @@
+"""What a store in memory holds, and the rules that both operations and questions rest on.
+
+Knows: the tables as plain dicts, when a message is settled, waiting, delayed or to be retried.
+Does not know: batches, epochs changing, errors; nothing here changes a table except `remove`.
+"""
+
+from __future__ import annotations
+
+import os
+import zlib
+from collections.abc import Callable, Iterable, Sequence
+from dataclasses import dataclass, field, replace
+from functools import singledispatch
+from typing import NamedTuple, Self
+from zlib import crc32
+
+import msgspec
+
+from embedq.clock import Clock, SystemClock
+from embedq.errors import (
+    EmbedqError,
+    GroupNotFound,
+    InvalidOption,
+    StageLost,
+    StorageError,
+    StoreClosed,
+)
+from embedq.ids import KEY_BYTES, new_store_key
+from embedq.lifecycle import FINAL, Outcome
+from embedq.limits import LIMITS
+from embedq.message import AttemptRecord, ErrorInfo
+from embedq.storage import ops, staged, tail
+from embedq.storage.backup import BackupReport, Lock
+from embedq.storage.ops import Op, PutPlain, RemoveSessions, SaveState, SetExpiry, ToTail
+from embedq.storage.rows import (
+    REDRIVEN_FROM,
+    Chunk,
+    CrashReport,
+    DeadRow,
+    DeliveryRow,
+    DueChunk,
+    GroupRow,
+    LastDelivery,
+    QueueRow,
+    Stored,
+    Waiting,
+)
+from embedq.storage.staged import SinkRow, StageRow
+from embedq.storage.store import Load, LoadDue, Tally
+
+
+class SessionRow(NamedTuple):
+    """A worker or process, and what is kept for it while it has a token.
+
+    `idle`: nothing was given to it since it was opened, in the epoch `epoch`.
+    """
+
+    name: str
+    epoch: int
+    opened: int
+    token: bytes | None = None
+    requests: bytes = b""
+    idle: bool = False
+
+
+@dataclass(slots=True)
+class State:
+    """All tables at one moment.
+
+    Every value in a table is replaced, never changed, so that `copy` need not go deeper than the
+    dicts. `messages` is in seq order because seqs only rise.
+    """
+
+    key: bytes
+    epoch: int
+    exact: bool = False  # nothing happened since the counts were saved
+    commits: int = 0  # within the epoch
+    last_seq: int = 0
+    last_id: int = 0  # of queues, groups, sessions and dead letters alike: none is ever reused
+    queues: dict[int, QueueRow] = field(default_factory=dict)
+    groups: dict[int, GroupRow] = field(default_factory=dict)
+    messages: dict[int, Stored] = field(default_factory=dict)
+    deliveries: dict[int, tuple[DeliveryRow, ...]] = field(default_factory=dict)  # by seq
+    dead: dict[int, DeadRow] = field(default_factory=dict)
+    dedup: dict[tuple[int, str], tuple[int, int]] = field(default_factory=dict)  # seq, until
+    sessions: dict[int, SessionRow] = field(default_factory=dict)
+    stages: dict[tuple[str, str, int], tuple[StageRow, bytes]] = field(default_factory=dict)
+    sinks: dict[tuple[int, str], SinkRow] = field(default_factory=dict)
+
+    def copy(self) -> State:
+        """Return a state of its own."""
+        return replace(
+            self,
+            queues=dict(self.queues),
+            groups=dict(self.groups),
+            messages=dict(self.messages),
+            deliveries=dict(self.deliveries),
+            dead=dict(self.dead),
+            dedup=dict(self.dedup),
+            sessions=dict(self.sessions),
+            stages=dict(self.stages),
+            sinks=dict(self.sinks),
+        )
+
+    def new_id(self) -> int:
+        """Return an id that nothing had before."""
+        self.last_id += 1
+        return self.last_id
+
+    def session_name(self, id_: int) -> str:
+        """Return the name of a session, "" for an unknown one."""
+        row = self.sessions.get(id_)
+        return "" if row is None else row.name
+
+    def gives(self, session: int | None) -> None:
+        """Note that something is given to a session."""
+        row = self.sessions.get(session or 0)
+        if row is not None and row.idle:
+            self.sessions[session or 0] = row._replace(idle=False)
+
+    # ------------------------------------------------------------------ queues and groups
+
+    def is_retained(self, queue: int) -> bool:
+        """Whether settled messages of the queue stay."""
+        return self.queues[queue].policy.retain_ms is not None
+
+    def groups_of(self, queue: int) -> list[GroupRow]:
+        """Return the groups of a queue by id."""
+        return [group for group in self.groups.values() if group.queue == queue]
+
+    def closing_number(self, queue: int) -> int | None:
+        """Return what a delivery of this queue gets when it is closed by the current commit."""
+        return (self.epoch << 40) | self.commits if self.is_retained(queue) else None
+
+    # ------------------------------------------------------------------------ deliveries
+
+    def rows_of(self, group: int, seq: int) -> list[DeliveryRow]:
+        """Return the deliveries of a message to a group, by attempt."""
+        return [row for row in self.deliveries.get(seq, ()) if row.group == group]
+
+    def latest(self, group: int, seq: int) -> DeliveryRow | None:
+        """Return the delivery with the highest attempt."""
+        rows = self.rows_of(group, seq)
+        return rows[-1] if rows else None
+
+    def open_row(self, group: int, seq: int) -> DeliveryRow | None:
+        """Return the delivery that nobody has closed."""
+        for row in reversed(self.rows_of(group, seq)):
+            if row.ended is None:
+                return row
+        return None
+
+    def set_rows(self, seq: int, rows: Iterable[DeliveryRow]) -> None:
+        """Make `rows` all the deliveries of a message."""
+        ordered = tuple(sorted(rows, key=lambda row: (row.group, row.attempt)))
+        if ordered:
+            self.deliveries[seq] = ordered
+        else:
+            self.deliveries.pop(seq, None)
+
+    def put_row(self, new: DeliveryRow) -> None:
+        """Add a delivery, in place of an earlier one of the same attempt."""
+        same = (new.group, new.attempt)
+        others = [r for r in self.deliveries.get(new.seq, ()) if (r.group, r.attempt) != same]
+        self.set_rows(new.seq, [*others, new])
+
+    # ------------------------------------------------------------------------ settlement
+
+    def is_settled(self, group: GroupRow, seq: int) -> bool:
+        """Whether the group is done with a message."""
+        if seq <= group.floor:
+            return True
+        return any(is_final(row) for row in self.rows_of(group.id, seq))
+
+    def unsettled(self, seq: int) -> list[int]:
+        """Return the groups that a message still waits for."""
+        message = self.messages.get(seq)
+        if message is None:
+            return []
+        groups = self.groups_of(message.queue)
+        return sorted(group.id for group in groups if not self.is_settled(group, seq))
+
+    def is_awaited(self, seq: int) -> bool:
+        """Whether consumers of a group wait for a message: not only a reader (held.py)."""
+        return any(self.groups[group].hold_ms is None for group in self.unsettled(seq))
+
+    def remove(self, seq: int) -> None:
+        """Remove a message with everything known about its deliveries."""
+        del self.messages[seq]
+        self.deliveries.pop(seq, None)
+
+    # --------------------------------------------------------------------------- waiting
+
+    def waiting_messages(self, group: int, after: int = 0) -> list[Stored]:
+        """Return what the group has not settled, in seq order."""
+        row = self.groups[group]
+        return [
+            message
+            for seq, message in self.messages.items()
+            if seq > after and message.queue == row.queue and not self.is_settled(row, seq)
+        ]
+
+    def retry_time(self, group: int, message: Stored) -> int | None:
+        """Return when a failed message without ordering key may be tried again, or its place."""
+        latest = self.latest(group, message.seq)
+        return latest.due if message.key is None and latest is not None else None
+
+    def delayed_time(self, group: int, message: Stored) -> int | None:
+        """Return when a message without ordering key becomes deliverable, unless it is a retry."""
+        if message.key is not None or self.retry_time(group, message) is not None:
+            return None
+        return message.due
+
+    def in_stream(self, group: int, message: Stored) -> bool:
+        """Whether a waiting message belongs to what `load` answers."""
+        if message.key is not None:
+            return True
+        return message.due is None and self.retry_time(group, message) is None
+
+    def describe(self, group: int, message: Stored) -> Waiting:
+        """Return what the ready index must know of a waiting message.
+
+        Its own due time has passed once it was delivered: then only the retry's counts.
+        """
+        latest = self.latest(group, message.seq)
+        due = message.due if latest is None else latest.due
+        return Waiting(
+            message.seq,
+            message.priority,
+            message.key,
+            due,
+            message.max_attempts,
+            None if latest is None else _touched(latest),
+        )
+
+
+def _touched(row: DeliveryRow) -> LastDelivery:
+    return LastDelivery(
+        *(row.seq, row.attempt, row.crashes, row.epoch, row.counter),
+        *(row.ended is None, row.due, row.outcome == Outcome.CRASHED),
+    )
+
+
+def is_final(row: DeliveryRow) -> bool:
+    """Whether a delivery ended the message for its group."""
+    return row.outcome is not None and row.outcome >= FINAL
+
+
+@singledispatch
+def apply(op: ops.Op, _state: State) -> None:
+    """Do one operation, setting its "out" fields; InvalidOption for something unknown."""
+    raise InvalidOption(
+        f"{type(op).__name__} is not an operation of the store port",
+        hint="use the operations of embedq.storage.ops",
+    )
+
+
+# ------------------------------------------------------------------------------- puts
+
+
+def _store(state: State, message: Stored) -> int:
+    """Store a message under the next seq, whatever its own says."""
+    state.last_seq += 1
+    state.messages[state.last_seq] = message._replace(seq=state.last_seq)
+    return state.last_seq
+
+
+@apply.register
+def _(op: ops.PutPlain, state: State) -> None:
+    op.first = state.last_seq + 1
+    for position in range(op.count):
+        crc, body = op.items[2 * position], op.items[2 * position + 1]
+        plain = (0, None, None, None, None, None)
+        _store(state, Stored(0, op.queue, op.put_at, op.kind, int(crc), *plain, bytes(body)))
+
+
+@apply.register
+def _(op: ops.PutRows, state: State) -> None:
+    op.seqs, op.stored = [], []
+    for position, row in enumerate(op.rows):
+        if row.dedup_key is not None:
+            seq, until = state.dedup.get((op.queue, row.dedup_key), (0, 0))
+            if until > op.put_at:
+                op.seqs.append(seq)
+                continue
+        seq = _store(
+            state,
+            Stored(
+                seq=0,
+                queue=op.queue,
+                put_at=op.put_at,
+                kind=row.kind,
+                crc=row.crc,
+                priority=row.priority,
+                due=row.due,
+                expires=row.expires,
+                key=row.key,
+                max_attempts=row.max_attempts,
+                headers=row.headers,
+                body=row.body,
+            ),
+        )
+        op.seqs.append(seq)
+        op.stored.append(position)
+        if row.dedup_key is not None:
+            state.dedup[op.queue, row.dedup_key] = (seq, row.dedup_until)
+
+
+@apply.register
+def _(op: ops.PruneDedup, state: State) -> None:
+    over = [key for key, (_, until) in state.dedup.items() if until <= op.now]
+    over.sort(key=lambda key: state.dedup[key][1])
+    for key in over[: op.limit]:
+        del state.dedup[key]
+    op.removed = len(over[: op.limit])
+
+
+# ------------------------------------------------------------------------- deliveries
+
+
+@apply.register
+def _(op: ops.Start, state: State) -> None:
+    state.gives(op.session)
+    deliveries = [*[ops.Redelivery(seq, 1, 0) for seq in op.fresh_seqs()], *op.again]
+    for position, again in enumerate(deliveries):
+        seq, attempt, crashes = again[:3]
+        message = state.messages.get(seq)
+        if message is None:
+            continue
+        for earlier in state.rows_of(op.group, seq):
+            if earlier.attempt < attempt:
+                state.put_row(_left_behind(state, earlier, op.started, message.queue, again))
+        counter = op.counter + position
+        where = (seq, op.group, attempt, state.epoch, counter, crashes, op.session, op.started)
+        state.put_row(DeliveryRow(*where, *(None,) * 5))
+    seqs = [each.seq for each in deliveries]
+    there = [state.messages[seq] for seq in seqs if seq in state.messages]
+    op.messages = there if op.reads else None
+
+
+def _left_behind(
+    state: State, row: DeliveryRow, now: int, queue: int, again: ops.Redelivery
+) -> DeliveryRow:
+    """Return a delivery as the start of the next one leaves it."""
+    if row.ended is not None:
+        return row._replace(due=None)
+    crashes = row.crashes + (again.outcome == Outcome.CRASHED)
+    counted = row._replace(due=None, crashes=crashes, error=again.words)
+    return closed(state, counted, queue, now, again.outcome)
+
+
+def closed(
+    state: State, row: DeliveryRow, queue: int, ended: int, outcome: Outcome
+) -> DeliveryRow:
+    """Return an open delivery closed; in a retained queue it takes its place in the history."""
+    number = state.closing_number(queue)
+    return row._replace(ended=ended, outcome=int(outcome), closed=number)
+
+
+@apply.register
+def _(op: ops.Fail, state: State) -> None:
+    row = state.open_row(op.group, op.seq)
+    if row is not None and row.attempt == op.attempt:
+        queue = state.messages[op.seq].queue
+        row = closed(state, row, queue, op.ended, op.outcome)
+        crashes = row.crashes + (op.outcome == Outcome.CRASHED)
+        state.put_row(row._replace(due=op.due, error=op.error, crashes=crashes))
+
+
+@apply.register
+def _(op: ops.Release, state: State) -> None:
+    for seq, attempt in op.deliveries:
+        row = state.open_row(op.group, seq)
+        if row is not None and row.attempt == attempt:
+            state.set_rows(seq, [r for r in state.deliveries[seq] if r is not row])
+
+
+# ------------------------------------------------------------------------- settlement
+
+
+@apply.register
+def _(op: ops.Ack, state: State) -> None:
+    op.removed = 0
+    for seq in op.seqs:
+        row = state.open_row(op.group, seq)
+        if row is not None:
+            queue = state.messages[seq].queue
+            state.put_row(closed(state, row, queue, op.ended, Outcome.ACKED))
+            op.removed += _leave(state, seq)
+
+
+def _leave(state: State, seq: int) -> int:
+    """Remove a message that nobody needs any more; return how many left."""
+    if state.is_retained(state.messages[seq].queue) or state.unsettled(seq):
+        return 0
+    state.remove(seq)
+    return 1
+
+
+@apply.register
+def _(op: ops.Cancel, state: State) -> None:
+    op.removed = []
+    for seq in op.seqs:
+        message = state.messages.get(seq)
+        if message is not None and message.queue == op.queue:
+            state.remove(seq)
+            op.removed.append(seq)
+
+
+@apply.register
+def _(op: ops.PruneSettled, state: State) -> None:
+    op.removed = 0
+    if not state.groups_of(op.queue):
+        return
+    for seq, message in list(state.messages.items()):
+        if message.queue == op.queue and op.after < seq <= op.upto:
+            op.removed += _leave(state, seq)
+
+
+@apply.register
+def _(op: ops.PruneRetained, state: State) -> None:
+    op.removed, op.reached = 0, None
+    # All that one commit closed share a number: they are looked at together or not at all.
+    for number in _closing_numbers(state, op):
+        rows = [
+            row
+            for rows in state.deliveries.values()
+            for row in rows
+            if row.group == op.group and row.closed == number
+        ]
+        if any(row.ended is not None and row.ended >= op.cutoff for row in rows):
+            break
+        for row in rows:
+            if is_final(row) and _is_over(state, row.seq, op.cutoff):
+                state.remove(row.seq)
+                op.removed += 1
+        op.reached = number
+
+
+def _is_over(state: State, seq: int, cutoff: int) -> bool:
+    """Whether every group has settled a message, and long enough ago.
+
+    A settlement from before the queue retained has no number; it keeps nothing, as it would
+    never be looked at.
+    """
+    if state.unsettled(seq):
+        return False
+    settled = [row for row in state.deliveries.get(seq, ()) if is_final(row) and row.closed]
+    return all(row.ended is not None and row.ended < cutoff for row in settled)
+
+
+def _closing_numbers(state: State, op: ops.PruneRetained) -> list[int]:
+    """Return the numbers of the next `limit` closings of a group, each once."""
+    numbers = sorted(
+        row.closed
+        for rows in state.deliveries.values()
+        for row in rows
+        if row.group == op.group and row.closed is not None and row.closed > op.after
+    )
+    return sorted(set(numbers[: op.limit]))
+
+
+# ------------------------------------------------------------------------ dead letters
+
+
+@apply.register
+def _(op: ops.MoveToDead, state: State) -> None:
+    op.dead_id, op.removed, op.replaced = None, 0, 0
+    if op.group not in state.unsettled(op.seq):
+        return
+    message = state.messages[op.seq]
+    rows = state.rows_of(op.group, op.seq)
+    attempts = [row for row in rows if row.ended is not None and row.attempt]
+    row = state.open_row(op.group, op.seq)
+    if row is not None:
+        attempts.append(row._replace(ended=op.ended, outcome=int(op.outcome), error=op.error))
+    for letter in list(state.dead.values()):
+        if (letter.seq, letter.group) == (op.seq, op.group):
+            del state.dead[letter.id]
+            op.replaced = 1
+    op.dead_id = state.new_id()
+    state.dead[op.dead_id] = _dead_letter(op, op.dead_id, message, _records(state, attempts))
+    for earlier in state.rows_of(op.group, op.seq):
+        state.put_row(earlier._replace(due=None))
+    if row is None:
+        nobody = (0, state.epoch, 0, 0, None, op.ended)
+        row = DeliveryRow(op.seq, op.group, *nobody, None, None, None, None, None)
+    else:
+        row = row._replace(error=op.error)
+    state.put_row(closed(state, row, message.queue, op.ended, Outcome.DEAD))
+    op.removed = _leave(state, op.seq)
+
+
+def _records(state: State, attempts: list[DeliveryRow]) -> bytes:
+    """Return what a dead letter keeps of its deliveries."""
+    records = [
+        AttemptRecord(
+            row.attempt,
+            row.started,
+            row.ended,
+            "" if row.session is None else state.session_name(row.session),
+            None if row.outcome is None else Outcome(row.outcome),
+            None if row.error is None else ErrorInfo.decode(row.error),
+        )
+        for row in attempts[-LIMITS.attempts_kept :]
+    ]
+    return msgspec.msgpack.encode(records)
+
+
+def _dead_letter(op: ops.MoveToDead, dead_id: int, message: Stored, attempts: bytes) -> DeadRow:
+    return DeadRow(
+        id=dead_id,
+        seq=op.seq,
+        group=op.group,
+        queue=message.queue,
+        died=op.ended,
+        reason=str(op.reason),
+        detail=op.detail,
+        moved_by=op.moved_by,
+        attempts=attempts,
+        put_at=message.put_at,
+        kind=message.kind,
+        crc=message.crc,
+        priority=message.priority,
+        key=message.key,
+        max_attempts=message.max_attempts,
+        headers=message.headers,
+        body=message.body,
+    )
+
+
+@apply.register
+def _(op: ops.Redrive, state: State) -> None:
+    op.seqs = []
+    for dead_id, origin in zip(op.dead_ids, op.origins, strict=True):
+        letter = state.dead.get(dead_id)
+        if letter is None or letter.queue != op.queue:
+            op.seqs.append(None)
+            continue
+        op.seqs.append(_store(state, _alive(letter, origin, op.put_at)))
+        del state.dead[dead_id]
+
+
+def _alive(letter: DeadRow, origin: str, now: int) -> Stored:
+    """Return the message that a dead letter becomes."""
+    headers: dict[str, str] = {}
+    if letter.headers is not None:
+        headers = msgspec.msgpack.decode(letter.headers, type=dict[str, str])
+    encoded = msgspec.msgpack.encode({**headers, REDRIVEN_FROM: origin})
+    return Stored(
+        seq=0,
+        queue=letter.queue,
+        put_at=now,
+        kind=letter.kind,
+        crc=zlib.crc32(letter.body, zlib.crc32(encoded)),
+        priority=letter.priority,
+        due=None,
+        expires=None,
+        key=letter.key,
+        max_attempts=letter.max_attempts,
+        headers=encoded,
+        body=letter.body,
+    )
+
+
+@apply.register
+def _(op: ops.PurgeDead, state: State) -> None:
+    op.removed = 0
+    for dead_id in op.dead_ids:
+        if dead_id in state.dead and state.dead[dead_id].queue == op.queue:
+            del state.dead[dead_id]
+            op.removed += 1
+
+
+# -------------------------------------------------------------------------- catalogue
+
+
+@apply.register
+def _(op: ops.DeclareQueue, state: State) -> None:
+    row = next((row for row in state.queues.values() if row.name == op.name), None)
+    if row is None:
+        row = QueueRow(state.new_id(), op.name, op.policy, False, 0, 0, 0)
+    state.queues[row.id] = replace(row, policy=op.policy)
+    op.row = replace(state.queues[row.id])
+
+
+@apply.register
+def _(op: ops.Pause, state: State) -> None:
+    if op.queue in state.queues:
+        state.queues[op.queue] = replace(state.queues[op.queue], paused=op.paused)
+
+
+@apply.register
+def _(op: ops.DeclareGroup, state: State) -> None:
+    row = next((row for row in state.groups_of(op.queue) if row.name == op.name), None)
+    if row is None:
+        below = [m for m in state.messages.values() if m.queue == op.queue and m.seq <= op.floor]
+        row = GroupRow(state.new_id(), op.queue, op.name, op.floor, len(below))
+        state.groups[row.id] = row
+    op.row = replace(row)
+
+
+@apply.register
+def _(op: ops.RemoveGroup, state: State) -> None:
+    state.groups.pop(op.group, None)
+    for seq, rows in list(state.deliveries.items()):
+        state.set_rows(seq, [row for row in rows if row.group != op.group])
+
+
+@apply.register
+def _(op: ops.SaveState, state: State) -> None:
+    for queue, stored, dead, last in op.queues:
+        if queue in state.queues:
+            state.queues[queue] = replace(state.queues[queue], stored=stored, dead=dead, last=last)
+    for group, floor, settled in op.groups:
+        if group in state.groups:
+            _raise_floor(state, state.groups[group], floor, settled)
+
+
+@apply.register
+def _(op: ops.Rewind, state: State) -> None:
+    op.restored = 0
+    group = state.groups.get(op.group)
+    if group is None:
+        return
+    for seq, message in state.messages.items():
+        if message.queue == group.queue and seq >= op.seq and state.is_settled(group, seq):
+            state.set_rows(seq, [r for r in state.deliveries.get(seq, ()) if r.group != group.id])
+            op.restored += 1
+    state.groups[group.id] = replace(group, floor=min(group.floor, max(op.seq - 1, 0)))
+
+
+def _raise_floor(state: State, group: GroupRow, floor: int, settled: int) -> None:
+    new = replace(group, floor=max(group.floor, floor), settled=settled)
+    state.groups[group.id] = new
+    if state.is_retained(group.queue):
+        return
+    for seq, rows in list(state.deliveries.items()):
+        if group.floor < seq <= new.floor:
+            state.set_rows(seq, [row for row in rows if row.group != group.id])
+
+
+@apply.register
+def _(op: ops.MarkOffsetGroup, state: State) -> None:
+    row = op.declared.row
+    if row is not None:
+        state.groups[row.id] = replace(state.groups[row.id], hold_ms=op.hold_ms)
+        op.declared.row = replace(state.groups[row.id])
+
+
+@apply.register
+def _(op: ops.UnmarkOffsetGroup, state: State) -> None:
+    """Nothing is kept apart from the group itself."""
+
+
+@apply.register
+def _(op: ops.AdvanceOffset, state: State) -> None:
+    op.passed = op.removed = 0
+    group = state.groups.get(op.group)
+    if group is None or op.floor <= group.floor:
+        return
+    passed = [
+        seq
+        for seq, message in state.messages.items()
+        if message.queue == group.queue and group.floor < seq <= op.floor
+    ]
+    op.passed = len(passed)
+    state.groups[op.group] = replace(group, floor=op.floor)
+    if state.is_retained(group.queue):
+        return
+    for seq in passed:
+        if not state.unsettled(seq):
+            state.remove(seq)
+            op.removed += 1
+
+
+@apply.register
+def _(op: ops.PruneScanned, state: State) -> None:
+    over = [
+        seq
+        for seq, message in state.messages.items()
+        if message.queue == op.queue and op.after < seq <= op.upto
+        if message.put_at < op.cutoff and not state.deliveries.get(seq)
+        if not state.unsettled(seq)
+    ]
+    for seq in over:
+        state.remove(seq)
+    op.removed = len(over)
+
+
+@apply.register
+def _(op: ops.OpenSession, state: State) -> None:
+    known = None
+    if op.token is not None:
+        _forget(state, op.opened)
+        known = next((id_ for id_, row in state.sessions.items() if row.token == op.token), None)
+    if known is None:
+        op.id, op.requests = state.new_id(), b""
+        row = SessionRow(op.name, state.epoch, op.opened, op.token, idle=True)
+        state.sessions[op.id] = row
+    else:
+        earlier = state.sessions[known]
+        op.id, op.requests = known, earlier.requests
+        row = SessionRow(op.name, state.epoch, op.opened, op.token, op.requests)
+        idle = earlier.idle and earlier.epoch == state.epoch
+        state.sessions[known] = row._replace(idle=idle)
+
+
+def _forget(state: State, now: int) -> None:
+    for id_, row in list(state.sessions.items()):
+        if (
+            row.token is not None
+            and row.epoch < state.epoch - 1
+            and row.opened < now - ops.SESSION_TTL_MS
+        ):
+            state.sessions[id_] = SessionRow(row.name, row.epoch, row.opened)
+
+
+@apply.register
+def _(op: ops.SavePutResults, state: State) -> None:
+    row = state.sessions.get(op.session)
+    if row is not None and row.token is not None:
+        state.sessions[op.session] = row._replace(requests=op.encode())
+
+
+@apply.register
+def _(op: ops.CloseSession, state: State) -> None:
+    row = state.sessions.get(op.session)
+    if row is not None and row.idle and row.epoch == state.epoch:
+        del state.sessions[op.session]
+    elif row is not None:
+        state.sessions[op.session] = row._replace(token=None, requests=b"", epoch=0)
+
+
+@apply.register
+def _(op: RemoveSessions, state: State) -> None:
+    gone = _closed_sessions(state).intersection(op.sessions)
+    for id_ in gone:
+        del state.sessions[id_]
+    op.removed = len(gone)
+
+
+def _closed_sessions(state: State) -> set[int]:
+    """Answer `Store.closed_sessions`."""
+    return {
+        id_ for id_, row in state.sessions.items() if row.token is None and row.epoch < state.epoch
+    }
+
+
+@apply.register
+def _(op: ops.Reissue, state: State) -> None:
+    for seq, group, attempt, counter in op.deliveries:
+        row = state.open_row(group, seq)
+        if row is not None and row.attempt == attempt:
+            state.put_row(row._replace(epoch=state.epoch, counter=counter))
+
+
+@apply.register
+def _(op: staged.Stage, state: State) -> None:
+    key = (op.sink, op.token, op.number)
+    if key not in state.stages:
+        row = staged.StageRow(*key, op.queue, op.messages, len(op.chunk), op.at)
+        state.stages[key] = (row, op.chunk)
+
+
+@apply.register
+def _(op: staged.Publish, state: State) -> None:
+    op.begin()
+    for part in op.parts:
+        for number in range(part.chunks):
+            found = state.stages.get((op.record.name, part.token, number))
+            if found is None:
+                raise StageLost(f"chunk {number} that task {part.token} staged is gone")
+            put = op.puts(found[1], crc32(found[1]), part.token)
+            apply(put, state)
+            op.took(put)
+    apply(staged.Unstage(op.record.name), state)
+    state.sinks[op.record.queue, op.record.name] = op.record
+
+
+@apply.register
+def _(op: staged.Unstage, state: State) -> None:
+    gone = [
+        key
+        for key in state.stages
+        if key[0] == op.sink and (op.tokens is None or key[1] in op.tokens)
+    ]
+    for key in gone:
+        del state.stages[key]
+    op.removed = len(gone)
+
+
+@apply.register
+def _(op: staged.PruneSinks, state: State) -> None:
+    over = [key for key, row in state.sinks.items() if row.expires <= op.now]
+    for key in over:
+        del state.sinks[key]
+    op.removed = len(over)
+
+
+@apply.register
+def _(op: ToTail, state: State) -> None:
+    row = state.open_row(op.group, op.seq)
+    op.due = None
+    if row is None or row.attempt != op.attempt:
+        return
+    state.last_seq += 1
+    op.due = tail.due_of(op.priority, state.last_seq)
+    queue = state.messages[op.seq].queue
+    if op.outcome is not None:
+        ended = closed(state, row, queue, op.ended, op.outcome)
+        crashes = row.crashes + (op.outcome == Outcome.CRASHED)
+        state.put_row(ended._replace(due=op.due, error=op.error, crashes=crashes))
+        return
+    state.set_rows(op.seq, [r for r in state.deliveries[op.seq] if r is not row])
+    left = state.latest(op.group, op.seq)
+    if left is None:
+        nobody = (0, state.epoch, 0, 0, None, op.ended, op.ended)
+        left = DeliveryRow(op.seq, op.group, *nobody, None, None, None, None)
+    state.put_row(left._replace(due=op.due))
+
+
+@apply.register
+def _(op: SetExpiry, state: State) -> None:
+    message = state.messages.get(op.seq)
+    op.found = message is not None and message.queue == op.queue
+    if message is not None and op.found:
+        state.messages[op.seq] = message._replace(expires=op.expires)
+
+
+class OracleStore:
+    """Everything in dicts, gone with the process. For tests, and to understand the store port.
+
+    Each commit works on a copy of the tables and swaps it in at the end: readers in other
+    threads see one moment, and an error leaves nothing behind. That costs time in proportion to
+    all that is stored.
+    """
+
+    def __init__(self, clock: Clock | None = None, *, key: bytes | None = None) -> None:
+        """Start empty, in epoch 1. `key` (16 bytes) makes message ids predictable.
+
+        The store itself never asks for the time; `clock` is kept for those who share it.
+        InvalidOption for a key of another length.
+        """
+        key = new_store_key() if key is None else key
+        if len(key) != KEY_BYTES:
+            raise InvalidOption(f"key has {len(key)} bytes instead of {KEY_BYTES}", argument="key")
+        self.clock: Clock = SystemClock() if clock is None else clock
+        self._failure: BaseException | None = None
+        self.refused = 0
+        self.deaths: dict[int, CrashReport] = {}  # nothing outlives the process
+        self._begin(State(key, epoch=1, exact=True))
+
+    def _begin(self, state: State) -> None:
+        self.key = state.key
+        self.epoch = state.epoch
+        self.clean = state.exact
+        self.last_seq = state.last_seq
+        state.exact = False  # of this epoch: nobody has saved yet
+        self._state = state
+        self._stopped: StorageError | None = None
+
+    # ------------------------------------------------------------------------ life cycle
+
+    def close(self, *, clean: bool) -> None:
+        """End this epoch; everything but `reopen` raises StoreClosed from now on.
+
+        `clean` saves exact counts first, if the caller has not.
+        """
+        if self._stopped is not None:
+            return
+        if clean and not self._state.exact:
+            self.commit([self._exact_counts()])
+        self._stopped = StoreClosed("this store in memory was closed", hint="call reopen() on it")
+
+    def _exact_counts(self) -> SaveState:
+        queues, groups = self.catalogue()
+        counts = self.begin_tally()()
+        return SaveState(
+            [
+                (row.id, counts.stored.get(row.id, 0), counts.dead.get(row.id, 0), self.last_seq)
+                for row in queues
+            ],
+            [(g.id, g.floor, counts.settled.get(g.id, 0)) for g in groups],
+            exact=True,
+        )
+
+    def reopen(self) -> Self:
+        """Return a store with the same content in the next epoch; this one is closed.
+
+        Without a close before, it is what follows a crash: the counts are not trusted (`clean`)
+        unless they were saved by the last commit.
+        """
+        self.close(clean=False)
+        state = self._state.copy()
+        state.epoch += 1
+        state.commits = 0
+        store = type(self)(self.clock, key=self.key)
+        store._begin(state)  # one of us
+        return store
+
+    def record_crashes(self) -> None:
+        """Do nothing: there is no next opening after a crash."""
+
+    @property
+    def stopped(self) -> EmbedqError | None:
+        """Why it serves no longer: it was closed or stopped."""
+        return self._stopped
+
+    def stop(self, reason: StorageError) -> None:
+        """Serve no longer."""
+        self._stopped = reason
+
+    # --------------------------------------------------------------------------- writing
+
+    def fail_next(self, error: BaseException) -> None:
+        """Let the next `commit` raise `error` and change nothing: for tests of what follows."""
+        self._failure = error
+
+    def commit(self, batch: Sequence[Op]) -> None:
+        """Do all operations in order, or none of them; raises what `fail_next` was given."""
+        try:
+            draft = self._open_state().copy()
+            self._fail_as_told()
+            draft.commits += 1
+            for op in batch:
+                apply(op, draft)
+                draft.exact = isinstance(op, SaveState) and op.exact
+        except Exception:
+            self.refused += 1
+            raise
+        self._state = draft
+        self.last_seq = draft.last_seq
+
+    def _fail_as_told(self) -> None:
+        failure, self._failure = self._failure, None
+        if failure is not None:
+            raise failure
+
+    def put(self, op: PutPlain) -> bool:
+        """Commit one put."""
+        self.commit((op,))
+        return False
+
+    def after_commit(self) -> None:
+        """Do nothing: there is no log to move."""
+
+    def check_health(self) -> None:
+        """Do nothing: there is neither a disk nor a file."""
+
+    def compact(self, pages: int) -> None:
+        """Do nothing: memory is tidy, whatever number of `pages` is asked for."""
+
+    def settle_interrupted(self) -> None:
+        """Do nothing: an interrupted commit never swapped its copy in."""
+
+    look_around = rest = compact  # TEMP-ALIAS
+
+    def backup(
+        self,
+        lock: Lock,
+        target: str | os.PathLike[str],
+        *,
+        settle: Callable[[], object],
+        overwrite: bool = False,
+        progress: Callable[[int, int], object] | None = None,
+    ) -> BackupReport:
+        """Refuse: there is no file."""
+        del lock, settle, overwrite, progress
+        raise InvalidOption(
+            f"a store in memory cannot be backed up to {os.fspath(target)!r}",
+            hint="open a Broker on a path",
+        )
+
+    def _open_state(self) -> State:
+        if self._stopped is not None:
+            raise self._stopped
+        return self._state
+
+    def _check_group(self, group: int) -> None:
+        if group not in self._open_state().groups:
+            raise GroupNotFound(f"the store in memory has no consumer group number {group}")
+
+    # ------------------------------------------------------------------- waiting messages
+
+    def load(self, request: Load) -> Chunk:
+        """Return waiting messages of one group and priority, in seq order."""
+        state = self._open_state()
+        group, priority, after, upto, limit = request
+        self._check_group(group)
+        fresh: list[int] = []
+        others: list[Waiting] = []
+        for message in state.waiting_messages(group, after):
+            if message.seq > upto or len(fresh) + len(others) == limit:
+                break
+            if message.priority == priority and state.in_stream(group, message):
+                after = message.seq
+                if message.key is None and state.latest(group, message.seq) is None:
+                    fresh.append(message.seq)
+                else:
+                    others.append(state.describe(group, message))
+        full = len(fresh) + len(others) == limit
+        return Chunk(fresh, others, after if full else max(after, upto))
+
+    def load_due(self, request: LoadDue) -> DueChunk:
+        """Return delayed messages or retries, in the order of their times."""
+        state = self._open_state()
+        group, retries, after, limit, tails = request
+        self._check_group(group)
+        time_of = state.retry_time if retries else state.delayed_time
+        timed = [
+            (due, message.seq, message)
+            for message in state.waiting_messages(group)
+            if (due := time_of(group, message)) is not None and (due, message.seq) > after
+            if tail.is_place(due) == tails
+        ]
+        timed.sort(key=lambda entry: entry[:2])
+        rows = [state.describe(group, m)._replace(due=due) for due, _, m in timed[:limit]]
+        last = timed[:limit][-1][:2] if rows else after
+        return DueChunk(rows, last, len(timed) <= limit)
+
+    def next_of_key(self, group: int, key: str, after: int) -> Waiting | None:
+        """Return the first unsettled message of an ordering key with seq > after."""
+        state = self._open_state()
+        self._check_group(group)
+        for message in state.waiting_messages(group, after):
+            if message.key == key:
+                return state.describe(group, message)
+        return None
+
+    # --------------------------------------------------------------------- one message
+
+    def latest(self, group: int, seq: int) -> DeliveryRow | None:
+        """Return the latest delivery of a message, None once it is settled or gone."""
+        state = self._open_state()
+        self._check_group(group)
+        return state.latest(group, seq) if group in state.unsettled(seq) else None
+
+    def unsettled(self, seq: int) -> list[int]:
+        """Return the groups a message still waits for."""
+        return self._open_state().unsettled(seq)
+
+    def deliveries(self, seq: int) -> list[DeliveryRow]:
+        """Return every recorded delivery of a message, by group and attempt."""
+        return list(self._open_state().deliveries.get(seq, ()))
+
+    def messages(self, seqs: Sequence[int]) -> list[Stored]:
+        """Return those of the messages that are there."""
+        messages = self._open_state().messages
+        return [messages[seq] for seq in dict.fromkeys(seqs) if seq in messages]
+
+    # -------------------------------------------------------------------- many messages
+
+    def open_deliveries(self, group: int, seqs: Iterable[int]) -> dict[int, int]:
+        """Return {seq: counter} of deliveries of `seqs` opened in this epoch and not closed."""
+        state = self._open_state()
+        return {
+            row.seq: row.counter
+            for seq in seqs
+            for row in state.deliveries.get(seq, ())
+            if row.group == group and row.epoch == state.epoch and row.ended is None
+        }
+
+    def expired(self, now: int, limit: int) -> list[tuple[int, int]]:
+        """Return (seq, queue) of messages whose time is over and that somebody may wait for."""
+        state = self._open_state()
+        over = [
+            (message.expires, message.seq, message.queue)
+            for message in state.messages.values()
+            if message.expires is not None and message.expires <= now
+            if state.is_awaited(message.seq) or not state.groups_of(message.queue)
+        ]
+        return [(seq, queue) for _, seq, queue in sorted(over)[:limit]]
+
+    def put_before(self, queue: int, after: int, upto: int, time_ms: int) -> int | None:
+        """Return the seq up to which everything after `after` was put before a time."""
+        messages = self._open_state().messages.values()
+        some = [m for m in messages if m.queue == queue and after < m.seq <= upto]
+        last = next((m.seq - 1 for m in some if m.put_at >= time_ms), upto)
+        return last if some and some[0].seq <= last else None
+
+    def range(self, queue: int, after: int, limit: int) -> list[Stored]:
+        """Return messages of a queue in seq order, whatever their state."""
+        messages = self._open_state().messages.values()
+        return [m for m in messages if m.queue == queue and m.seq > after][:limit]
+
+    def dead(self, queue: int, after: int, limit: int) -> list[DeadRow]:
+        """Return dead letters of a queue in the order of dying, with id > after."""
+        letters = self._open_state().dead.values()
+        return [row for row in letters if row.queue == queue and row.id > after][:limit]
+
+    def dead_letter(self, seq: int, group: int) -> DeadRow | None:
+        """Return one dead letter."""
+        letters = self._open_state().dead.values()
+        return next((row for row in letters if (row.seq, row.group) == (seq, group)), None)
+
+    def sink(self, queue: int, name: str) -> SinkRow | None:
+        """Return the newest batch that a sink has published into a queue."""
+        return self._open_state().sinks.get((queue, name))
+
+    def staged(self, name: str | None = None) -> list[StageRow]:
+        """Return what a sink has staged, None: what all have."""
+        stages = self._open_state().stages
+        return [stages[key][0] for key in sorted(stages) if name is None or key[0] == name]
+
+    # -------------------------------------------------------------- catalogue and counts
+
+    def catalogue(self) -> tuple[list[QueueRow], list[GroupRow]]:
+        """Return all queues and groups, with the counts that were saved last."""
+        state = self._open_state()
+        queues = [replace(row) for row in state.queues.values()]
+        return queues, [replace(row) for row in state.groups.values()]
+
+    def begin_tally(self) -> Callable[[], Tally]:
+        """Fix this moment; the function returned counts everything as it is now."""
+        state = self._open_state()
+        return lambda: _tally(state)
+
+    def find_sessions(self, tokens: Iterable[bytes]) -> dict[bytes, int]:
+        """Return the ids of the sessions that have these tokens."""
+        known = {row.token: id_ for id_, row in self._open_state().sessions.items()}
+        return {token: known[token] for token in tokens if token in known}
+
+    def closed_sessions(self) -> set[int]:
+        """Return the sessions with which nobody can come back."""
+        return _closed_sessions(self._open_state())
+
+    def named_sessions(self) -> set[int]:
+        """Return the sessions that deliveries name."""
+        found = self._open_state().deliveries.values()
+        return {row.session for rows in found for row in rows if row.session is not None}
+
+    def session_names(self, ids: Iterable[int]) -> dict[int, str]:
+        """Return the names of sessions."""
+        sessions = self._open_state().sessions
+        return {id_: sessions[id_].name for id_ in ids if id_ in sessions}
+
+
+def _tally(state: State) -> Tally:
+    counts = Tally({}, {}, {}, 0, _tally_dead(state))
+    for message in state.messages.values():
+        counts = counts._replace(upto=message.seq)
+        counts.stored[message.queue] = counts.stored.get(message.queue, 0) + 1
+        counts.last[message.queue] = message.seq
+        for group in state.groups_of(message.queue):
+            if state.is_settled(group, message.seq):
+                counts.settled[group.id] = counts.settled.get(group.id, 0) + 1
+    return counts
+
+
+def _tally_dead(state: State) -> dict[int, int]:
+    counts: dict[int, int] = {}
+    for letter in state.dead.values():
+        counts[letter.queue] = counts.get(letter.queue, 0) + 1
+    return counts
