@@ -13,8 +13,8 @@ from __future__ import annotations
 import errno
 import os
 import sqlite3
+import threading
 import time
-from _thread import get_ident
 from collections.abc import Callable, Iterator
 from contextlib import closing, contextmanager, suppress
 from dataclasses import dataclass
@@ -135,7 +135,7 @@ class _Turn:
         self.lock = lock
         self._settle = settle
         self._progress = progress
-        self.me = get_ident()
+        self.me = threading.get_ident()
         self.source = ""
         self.interrupted: BaseException | None = None
 

@@ -8,7 +8,6 @@ from __future__ import annotations
 
 import sys
 import threading
-from _thread import LockType, get_ident
 from contextlib import AbstractContextManager
 from types import CodeType, FrameType
 from typing import Protocol, cast
@@ -36,7 +35,7 @@ def new_guard() -> Guard:
     return cast("Guard", threading.RLock())
 
 
-def check(mine: Guard, lock: LockType, short: CodeType | None = None) -> None:
+def check(mine: Guard, lock: threading.Lock, short: CodeType | None = None) -> None:
     """Raise UsageError if this thread holds the lock: it would wait for itself.
 
     That is a signal handler's, which has interrupted its thread there. `short`: a function that
@@ -44,7 +43,7 @@ def check(mine: Guard, lock: LockType, short: CodeType | None = None) -> None:
     """
     if not lock.locked():
         return
-    owned = mine._is_owned() or get_ident() in borrowers  # noqa: SLF001  # Python's own name
+    owned = mine._is_owned() or threading.get_ident() in borrowers  # noqa: SLF001  # Python's own name
     if owned or (short is not None and _is_in(short)):
         raise UsageError(
             "a signal handler called the broker in the midst of another call of its thread",
@@ -53,7 +52,7 @@ def check(mine: Guard, lock: LockType, short: CodeType | None = None) -> None:
 
 
 def _is_in(function: CodeType) -> bool:
-    if get_ident() != threading.main_thread().ident:
+    if threading.get_ident() != threading.main_thread().ident:
         return False
     frame: FrameType | None = sys._getframe(1)  # noqa: SLF001  # there is no other way to ask
     while frame is not None and frame.f_code is not function:

@@ -6,12 +6,12 @@ Does not know: who commits (writer.py), SQL, what operations mean.
 
 from __future__ import annotations
 
+import _thread
 import logging
+import queue
 import threading
-from _thread import allocate_lock, get_ident, start_new_thread
 from collections.abc import Callable, Iterable, Sequence
 from contextlib import AbstractContextManager, suppress
-from queue import Empty, SimpleQueue
 from typing import ClassVar, Protocol, TypeVar
 
 from embedq.clock import Clock, SystemClock
@@ -105,10 +105,10 @@ class Writer:
         self._monotonic = (clock or SystemClock()).monotonic
         #: Guards the store's commits and everything that is brought up to date after them. To be
         #: taken by `with writer.entry, writer.lock`.
-        self.lock = allocate_lock()
+        self.lock = threading.Lock()
         #: Taken before the lock, as it knows by whom.
         self._reentry_guard = reentry.new_guard()
-        self._tasks: SimpleQueue[Task | None] = SimpleQueue()
+        self._tasks: queue.SimpleQueue[Task | None] = queue.SimpleQueue()
         self._crowded = False
         #: Threads that commit or are about to. The lock alone does not show them: it counts as
         #: free until the one who has got it also has the GIL, and then callers would queue up
@@ -119,7 +119,7 @@ class Writer:
         self._inflight: object = None
         self._refusal: EmbedqError | None = None
         #: Held by the writing thread while it serves.
-        self._serving = allocate_lock()
+        self._serving = threading.Lock()
         self._ended = False
         self.groups = 0
 
@@ -162,13 +162,13 @@ class Writer:
             raise self._refusal
         if self._crowded or self._inside or self.lock.locked():
             self.check_caller()
-            gate = allocate_lock()
+            gate = threading.Lock()
             gate.acquire()
             task.gate = gate
             self._hand_over(task)
             gate.acquire()
         else:
-            me = get_ident()
+            me = threading.get_ident()
             try:
                 self._inside[me] = None
                 with self._reentry_guard, self.lock:
@@ -207,7 +207,7 @@ class Writer:
         if not self._serving.locked():
             # Not by threading.Thread: an exception that strikes its start() can leave a thread
             # that waits for ever. If two are started, the second finds the lock taken, and ends.
-            start_new_thread(self._write_in_thread, ())
+            _thread.start_new_thread(self._write_in_thread, ())
         if self._ended:
             self._refuse_rest()  # nobody else will answer
 
@@ -275,7 +275,7 @@ class Writer:
         while left > 0 and len(batch) + self._tasks.qsize() < self._company:
             try:
                 task = self._tasks.get(timeout=left)
-            except Empty:
+            except queue.Empty:
                 return
             if task is None:
                 self._tasks.put(None)
@@ -328,7 +328,7 @@ class Writer:
 
     def _refuse_rest(self) -> None:
         rest = []
-        with suppress(Empty):
+        with suppress(queue.Empty):
             while True:
                 task = self._tasks.get_nowait()
                 if task is not None:
@@ -410,9 +410,9 @@ class Writer:
     def forked(self, reason: EmbedqError) -> None:
         """Refuse everything in a child made by fork, whoever held the locks at that moment."""
         self.refuse(reason)
-        self.lock = allocate_lock()
+        self.lock = threading.Lock()
         self._reentry_guard = reentry.new_guard()
-        self._serving = allocate_lock()
+        self._serving = threading.Lock()
         self._ended = True
 
     def close(self, last: Iterable[Task] = ()) -> None:

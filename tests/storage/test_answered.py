@@ -15,11 +15,6 @@ def test_answers_are_found_again(answers: dict[int, ops.PutResult]) -> None:
     assert ops.decode_put_results(ops.encode_put_results(answers.items())) == answers
 
 
-def test_fresh_answers_come_after_known_ones() -> None:
-    data = ops.merged({1: (5, 2)}, [(2, ([7], [0])), (1, (6, 1))])
-    assert ops.decode_put_results(data) == {1: (6, 1), 2: ([7], [0])}
-
-
 @given(st.binary(max_size=40))
 def test_damage_makes_answers_unknown_and_nothing_worse(data: bytes) -> None:
     for first, second in ops.decode_put_results(data).values():

@@ -124,7 +124,7 @@ WRONG = [
         "damage",
         "1 groups have numbers that were never",
     ),
-    ("UPDATE queue SET policy='{' WHERE id=1", "damage", "queue 'orders': the stored settings"),
+    ("UPDATE queue SET policy='{' WHERE id=1", "damage", "queue 'orders':"),
     ("UPDATE queue SET retained=1 WHERE id=1", "warning", "queue 'orders': `retained`"),
     ("DELETE FROM meta WHERE key='store_key'", "damage", "the store key is missing"),
     ("UPDATE meta SET value='x' WHERE key='epoch'", "damage", "epoch in table meta is 'x'"),

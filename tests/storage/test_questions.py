@@ -91,7 +91,7 @@ def test_a_closed_store_answers_nothing(path: Path, name: str) -> None:
 
 
 @pytest.mark.parametrize(
-    "ask",
+    "_query_writer",
     [
         pytest.param(lambda store: store.load(Load(7, 0, 0, 9, 9)), id="load"),
         pytest.param(lambda store: store.load_due(LoadDue(7, True, (0, 0), 9)), id="load_due"),
@@ -147,7 +147,7 @@ def test_an_error_of_the_file_while_reading_stops_the_store(store: SqliteStore) 
 
 
 def test_a_question_that_is_wrong_stops_nothing(store: SqliteStore) -> None:
-    for ask in (store.read, store.ask):
+    for ask in (store.read, store._query_writer):
         with pytest.raises(StorageError, match="no such table"):
             ask(lambda connection: connection.execute("SELECT * FROM lost"))
     assert put(store) > 0

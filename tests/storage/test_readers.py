@@ -107,7 +107,7 @@ def test_questions_at_the_same_time_have_connections_of_their_own_and_few_are_ke
     for thread in threads:
         thread.join(20)
     assert len({id(connection) for connection in used}) == 6
-    assert len(readers._idle) == module._KEPT
+    assert len(readers._idle) == module._MAX_IDLE_READERS
 
 
 def test_a_snapshot_keeps_its_moment_until_it_is_closed(
