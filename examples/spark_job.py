@@ -1,4 +1,4 @@
-"""Long Spark jobs as messages: retried, cancelled and dead-lettered like anything else."""
+"""Run Spark jobs from a queue, with retries, timeouts and dead letters."""
 
 import logging
 import tempfile
@@ -19,13 +19,13 @@ broker.on("dead", lambda _: ended.release())
 
 
 def start_spark() -> SparkSession:
-    """Return the session; called again if its JVM dies, which costs no message an attempt."""
+    """Return the session. This is called again if the JVM dies."""
     return session("reports", master="local[2,4]")
 
 
 @reports.consumer(spark=start_spark, concurrency=2, timeout="10m")
 def report(order: dict, spark: SparkSession, delivery: Delivery) -> None:
-    """Write one report. Its folder is named by the message: a second attempt overwrites it."""
+    """Write a report to a directory named after the message, so that a retry overwrites it."""
     table = spark.sql(order["query"])
     table.write.mode("overwrite").parquet(str(home / "reports" / delivery.id))
     delivery.ack()
@@ -34,7 +34,7 @@ def report(order: dict, spark: SparkSession, delivery: Delivery) -> None:
 
 with broker:
     good = reports.put({"query": "SELECT id % 3 AS shop, count(*) AS n FROM range(99) GROUP BY 1"})
-    bad = reports.put({"query": "SELECT shop FROM orders_of_nobody"})
+    bad = reports.put({"query": "SELECT shop FROM missing_table"})
     for _ in range(2):
         ended.acquire(timeout=300)
     table = start_spark().read.parquet(str(home / "reports" / good.id))

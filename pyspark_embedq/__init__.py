@@ -1,9 +1,8 @@
-"""Lets Spark find `format("embedq")` by itself: it looks into modules whose names begin like this.
+"""Entry point for Spark's data source discovery.
 
-Knows: the name that Spark looks for in such a module.
-Does not know: anything else. Every session of Spark imports this, whether it uses embedq or not.
+Every Spark session imports the modules named `pyspark_*` and registers their `DefaultSource`.
 """
 
-from embedq.spark.source import EmbedqDataSource as DefaultSource
+from embedq.spark.datasource.provider import EmbedqDataSource as DefaultSource
 
 __all__ = ["DefaultSource"]

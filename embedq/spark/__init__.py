@@ -1,43 +1,53 @@
-"""Spark: queues as sources and sinks of DataFrames, jobs on the driver, pipelines.
+"""Spark integration: queues as DataFrames, Spark jobs as consumers, and pipelines.
 
-Knows: what is public here. PySpark, pyarrow and Java come with the extra `embedq[spark]`.
-Does not know: how anything works; importing this loads no PySpark, which is asked for (and missed,
-with MissingExtra) when it is first used. Spark's Python workers import this, too: it stays light.
+Requires the `embedq[spark]` extra. Importing this package does not load PySpark; if PySpark is
+missing, the first use raises MissingExtra.
 """
 
 from typing import TYPE_CHECKING
 
-from embedq.later import later
+from embedq.lazy import lazy_getattr
 
 if TYPE_CHECKING:
+    from embedq.spark.dataframes import read, read_stream, write, write_stream
+    from embedq.spark.datasource.provider import EmbedqDataSource
     from embedq.spark.java import java_home
-    from embedq.spark.jobs import RunningJob, cancel_job, running_jobs
-    from embedq.spark.sessions import register, session
-    from embedq.spark.source import EmbedqDataSource
+    from embedq.spark.jobs.monitor import RunningJob, cancel_job, running_jobs
+    from embedq.spark.sessions import register, run_query, session
 
 __all__ = [
     "EmbedqDataSource",
     "RunningJob",
     "cancel_job",
     "java_home",
+    "read",
+    "read_stream",
     "register",
+    "run_query",
     "running_jobs",
     "session",
+    "write",
+    "write_stream",
 ]
 
-_LATER = {
-    "EmbedqDataSource": "embedq.spark.source",
-    "RunningJob": "embedq.spark.jobs",
-    "cancel_job": "embedq.spark.jobs",
-    "running_jobs": "embedq.spark.jobs",
+_LAZY_EXPORTS = {
+    "EmbedqDataSource": "embedq.spark.datasource.provider",
+    "RunningJob": "embedq.spark.jobs.monitor",
+    "cancel_job": "embedq.spark.jobs.monitor",
+    "running_jobs": "embedq.spark.jobs.monitor",
     "java_home": "embedq.spark.java",
     "register": "embedq.spark.sessions",
+    "read": "embedq.spark.dataframes",
+    "read_stream": "embedq.spark.dataframes",
+    "write": "embedq.spark.dataframes",
+    "write_stream": "embedq.spark.dataframes",
+    "run_query": "embedq.spark.sessions",
     "session": "embedq.spark.sessions",
 }
 
-__getattr__ = later(__name__, _LATER)
+__getattr__ = lazy_getattr(__name__, _LAZY_EXPORTS)
 
 
 def __dir__() -> list[str]:
-    """List the public names, those not loaded yet, too."""
+    """List the public names, including those that are not loaded yet."""
     return sorted(__all__)

@@ -1,145 +1,232 @@
-"""Spark sessions that start fast and quietly, with the source `embedq` known to them.
+"""Create, check and stop Spark sessions.
 
-Knows: the settings of a session on one machine, what must be in the environment before it.
-Does not know: sources, sinks and jobs.
+PySpark has no public API to detect or replace a dead JVM, or to set a thread's active session. All
+uses of its private attributes are confined to this module. PySpark is imported inside functions,
+so that the module loads without it.
 """
+
+# ruff: noqa: SLF001
 
 from __future__ import annotations
 
 import logging
 import os
+import re
+import shutil
 import signal
 import sys
+import tempfile
 import threading
-from collections.abc import Iterator
-from contextlib import contextmanager
+import warnings
+from collections.abc import Callable, Iterator
+from contextlib import contextmanager, suppress
 from pathlib import Path
-from typing import TYPE_CHECKING, Final
+from subprocess import TimeoutExpired
+from typing import TYPE_CHECKING, BinaryIO, Final
+from weakref import WeakSet
 
-from embedq.errors import InvalidOption, shown
+from embedq import errors
+from embedq.errors import EmbedqError, InvalidOption, SparkFailed, short_repr
+from embedq.spark.dependencies import require, require_data_source
 from embedq.spark.java import java_home
-from embedq.spark.life import forget_dead_jvm, living_session, make_active
-from embedq.spark.needs import need
 
 if TYPE_CHECKING:
     from pyspark.sql import SparkSession
+    from pyspark.sql.streaming.query import StreamingQuery
 
-#: Attempts of a task on one machine; plain `local[*]` never repeats one.
-_ATTEMPTS: Final = 4
+#: Part of Spark's error message when a Python worker does not start in time.
+WORKER_START_TIMEOUT: Final = "failed to connect back"
+_QUERY_ATTEMPTS: Final = 8
+_registered: WeakSet[SparkSession] = WeakSet()
+#: Task attempts in local mode. Plain `local[*]` never retries a task.
+_TASK_ATTEMPTS: Final = 4
 _LOOPBACK: Final = "127.0.0.1"
-_LOG: Final = Path(__file__).with_name("log4j2.properties")
+_LOG4J_CONFIG: Final = Path(__file__).with_name("log4j2.properties")
 _JAVA_OPTIONS: Final = "spark.driver.extraJavaOptions"
-#: What a session has unless it is told otherwise, wherever it runs.
-_EVERYWHERE: Final = {
+_DEFAULT_SETTINGS: Final = {
     "spark.sql.session.timeZone": "UTC",
     "spark.ui.showConsoleProgress": "false",
-    # What a cancelled job leaves is waited for before its message is tried again: 2 s by default.
+    # A retry waits this long for the workers of a cancelled job. Spark's default is 2 s.
     "spark.python.task.killTimeout": "500ms",
-    # Jobs of consumers share the cores fairly, each queue in a pool of its own.
+    # Each queue gets its own scheduler pool.
     "spark.scheduler.mode": "FAIR",
 }
-#: What it has besides on one machine.
-_HERE: Final = {
+_LOCAL_SETTINGS: Final = {
     "spark.ui.enabled": "false",
     "spark.driver.bindAddress": _LOOPBACK,
     "spark.driver.host": _LOOPBACK,
 }
 
+_log = logging.getLogger("embedq.spark")
+
+#: Serializes session creation, because a process has only one JVM.
+_SESSION_LOCK: Final = threading.RLock()
+_JVM_EXIT_TIMEOUT_S: Final = 20
+
+#: Matches an embedq error inside the message of a Spark exception.
+_EMBEDQ_ERROR: Final = re.compile(r"embedq\.errors\.(\w+): ([^\n]+)(?:\nhint: ([^\n]+))?")
+_MAX_ERROR_CHARS: Final = 500
+_MAX_OUTPUT_LINES: Final = 5
+
 
 def session(
     app_name: str = "embedq", *, master: str | None = None, **conf: object
 ) -> SparkSession:
-    """Return the Spark session that runs, with the settings of `conf` added, or start one.
+    """Return the running Spark session, or start one.
 
-    Without `master` it runs in this machine on all cores that the process may use; as many
-    partitions of shuffles, no web page, no progress bars, only errors in the log, loopback
-    addresses, a Java that is found (see `java_home`), FAIR scheduling, UTC. `conf` adds or
-    replaces settings of Spark: `session("etl", **{"spark.driver.memory": "2g"})`. A program that
-    spark-submit has started keeps what that says, and adds only what applies everywhere.
+    A new session uses UTC and FAIR scheduling, and logs only errors. A local session also binds to
+    loopback, has no web UI, and uses one shuffle partition per core. Under spark-submit, the
+    submitted master and JVM options are kept.
 
-    What the program does at SIGINT stays as it is (PySpark alone would cancel all jobs).
-    JAVA_HOME, SPARK_LOCAL_IP and PYSPARK_PYTHON are set in the environment of this process where
-    they are missing: Spark reads them when its JVM starts.
+    Sets JAVA_HOME (see `java_home`) and, if they are unset, PYSPARK_PYTHON and SPARK_LOCAL_IP. The
+    application's SIGINT handler is preserved.
+
+    Args:
+        app_name: The Spark application name.
+        master: The master URL. Defaults to local mode on all available cores.
+        **conf: Spark settings, such as `**{"spark.driver.memory": "2g"}`.
+
+    Returns:
+        The session, with `conf` applied.
 
     Raises:
-        MissingExtra: PySpark, pyarrow or a Java is not installed.
-        InvalidOption: a setting that is none of Spark's.
+        MissingExtra: PySpark, pyarrow or a suitable Java is not installed.
+        InvalidOption: A setting does not start with "spark.".
     """
     for key, value in conf.items():
         if not key.startswith("spark."):
             raise InvalidOption(
-                f"session({key}={shown(value)}): settings of Spark begin with 'spark.'",
+                f"session({key}={short_repr(value)}): setting names must start with 'spark.'",
                 hint='write **{"spark.driver.memory": "2g"}',
                 argument=key,
             )
-    need("pyspark", "pyarrow")
-    from pyspark.sql import SparkSession  # noqa: PLC0415  # loads half a second of PySpark
+    require("pyspark", "pyarrow")
+    from pyspark.sql import SparkSession  # noqa: PLC0415
 
     builder = SparkSession.Builder().appName(app_name)
-    if living_session() is not None:
+    if running_session() is not None:
         for key, value in conf.items():
-            builder = builder.config(key, _text(value))
+            builder = builder.config(key, _setting_value(value))
         return builder.getOrCreate()
-    forget_dead_jvm()
-    _quieten()
-    # Everything that makes a session: spark-submit has chosen a master and started the JVM.
+    discard_dead_jvm()
+    _silence_query_loggers()
+    # spark-submit has already chosen a master and started the JVM.
     submitted = "PYSPARK_GATEWAY_PORT" in os.environ
     if not submitted:
-        prepare_environment(master)
+        _prepare_environment(master)
     if master is not None or not submitted:
-        builder = builder.master(master or f"local[{_cores()},{_ATTEMPTS}]")
-    settings = dict(_EVERYWHERE)
+        builder = builder.master(master or f"local[{_cores()},{_TASK_ATTEMPTS}]")
+    settings = dict(_DEFAULT_SETTINGS)
     if not submitted and (master is None or master.startswith("local")):
-        settings |= _settings_here()
-    settings |= {key: _text(value) for key, value in conf.items()}
+        settings |= _local_settings()
+    settings |= {key: _setting_value(value) for key, value in conf.items()}
     if not submitted:
-        given = settings.get(_JAVA_OPTIONS, "")
-        settings[_JAVA_OPTIONS] = f"-Dlog4j2.configurationFile={_LOG.as_uri()} {given}".strip()
+        java_options = settings.get(_JAVA_OPTIONS, "")
+        settings[_JAVA_OPTIONS] = (
+            f"-Dlog4j2.configurationFile={_LOG4J_CONFIG.as_uri()} {java_options}".strip()
+        )
     for key, value in settings.items():
         builder = builder.config(key, value)
-    with _signals_kept():
+    with _preserve_sigint():
         return builder.getOrCreate()
 
 
-def prepare_environment(master: str | None = None) -> None:
-    """Set what Spark reads from the environment when its JVM starts, where it is missing.
-
-    Raises MissingExtra if there is no Java.
-    """
+def _prepare_environment(master: str | None = None) -> None:
+    """Set the environment variables that Spark reads when its JVM starts."""
     os.environ["JAVA_HOME"] = str(java_home())
     os.environ.setdefault("PYSPARK_PYTHON", sys.executable)
     if master is None or master.startswith("local"):
-        # Else Spark looks for an address of the machine that others can reach, and warns.
+        # Otherwise Spark looks for an external address and prints a warning.
         os.environ.setdefault("SPARK_LOCAL_IP", _LOOPBACK)
 
 
 def register(spark: SparkSession) -> None:
-    """Make `spark.read.format("embedq")` known to a session that does not find it by itself.
+    """Register the `embedq` format with a classic or Spark Connect session.
 
-    Where embedq is installed, Spark finds it. It does not in files that were only sent along
-    (`spark-submit --py-files`), and not for `df.write` on threads of your own: call it in each of
-    them. Handlers of consumers with `spark=` need not.
+    Spark discovers the format automatically if embedq is installed for its Python workers. Call
+    this function if embedq was shipped with `--py-files`, and in each thread of your own that uses
+    `df.write.format("embedq")`.
+
+    Args:
+        spark: The session.
+
+    Raises:
+        MissingExtra: PySpark 4.0 or later, or pyarrow, is not installed.
     """
-    need("pyspark", "pyarrow")
-    from embedq.spark.source import EmbedqDataSource  # noqa: PLC0415  # loads pyspark
+    require_data_source()
+    from embedq.spark.datasource.provider import EmbedqDataSource  # noqa: PLC0415
 
-    make_active(spark)
-    spark.dataSource.register(EmbedqDataSource)
+    set_active(spark)
+    if spark not in _registered:
+        if _uses_other_python(spark):
+            spark.sparkContext.pythonExec = sys.executable
+        spark.dataSource.register(EmbedqDataSource)
+        _registered.add(spark)
 
 
-def _quieten() -> None:
-    """Let PySpark not print what it also raises: a page of JSON for each query that is wrong."""
+def register_if_undiscoverable() -> None:
+    """Register the format with the running session if its workers cannot import embedq.
+
+    Called by `Queue.spark_options`, the only embedq code that runs before `format("embedq")`.
+    """
+    spark = running_session()
+    if spark is not None and _uses_other_python(spark):
+        register(spark)
+
+
+def _uses_other_python(spark: SparkSession) -> bool:
+    """Return whether local workers default to another Python, as in an unactivated venv."""
+    if is_connect(spark) or "PYSPARK_PYTHON" in os.environ:
+        return False
+    context = spark.sparkContext
+    if context.pythonExec != "python3" or not str(context.master).startswith("local"):
+        return False
+    return Path(shutil.which("python3") or "").parent != Path(sys.executable).parent
+
+
+def run_query(start: Callable[[], StreamingQuery]) -> StreamingQuery:
+    """Start a streaming query and wait until it ends, retrying slow worker starts.
+
+    Spark gives a stream's Python worker a fixed ten seconds to start, which a busy machine can
+    exceed. A query that fails for this reason is restarted from its checkpoint, up to seven times.
+
+    Args:
+        start: Starts the query; for example `writer.trigger(availableNow=True).start`.
+
+    Returns:
+        The finished query.
+
+    Raises:
+        StreamingQueryException: The query failed.
+    """
+    from pyspark.errors import StreamingQueryException  # noqa: PLC0415
+
+    for attempt in range(1, _QUERY_ATTEMPTS + 1):
+        query = start()
+        try:
+            query.awaitTermination()
+            break
+        except StreamingQueryException as error:
+            if WORKER_START_TIMEOUT not in str(error) or attempt == _QUERY_ATTEMPTS:
+                raise
+        finally:
+            query.stop()
+    return query
+
+
+def _silence_query_loggers() -> None:
+    """Stop PySpark from logging the query errors that it also raises."""
     for name in ("SQLQueryContextLogger", "DataFrameQueryContextLogger"):
         logger = logging.getLogger(name)
-        if logger.level == logging.NOTSET:  # else somebody wants to see it
+        if logger.level == logging.NOTSET:  # respect a level set by the application
             logger.setLevel(logging.CRITICAL)
 
 
 @contextmanager
-def _signals_kept() -> Iterator[None]:
-    """Leave SIGINT to whoever has it: PySpark would cancel all jobs, where a broker drains."""
+def _preserve_sigint() -> Iterator[None]:
+    """Restore the SIGINT handler: PySpark's would cancel all jobs instead of draining."""
     if threading.current_thread() is not threading.main_thread():
-        yield  # nor does PySpark touch it there
+        yield  # PySpark installs its handler only on the main thread
         return
     before = signal.getsignal(signal.SIGINT)
     try:
@@ -148,22 +235,265 @@ def _signals_kept() -> Iterator[None]:
         signal.signal(signal.SIGINT, before)
 
 
-def _settings_here() -> dict[str, str]:
+def _local_settings() -> dict[str, str]:
     cores = str(_cores())
     return {
-        **_HERE,
+        **_LOCAL_SETTINGS,
         "spark.sql.shuffle.partitions": cores,
         "spark.default.parallelism": cores,
     }
 
 
 def _cores() -> int:
-    """Count the cores that this process may use: at least two, so that jobs share them."""
+    """Return the number of usable cores, but at least two so that jobs can overlap."""
     try:
         return max(2, len(os.sched_getaffinity(0)))
     except AttributeError:  # not on Linux
         return max(2, os.cpu_count() or 1)
 
 
-def _text(value: object) -> str:
+def _setting_value(value: object) -> str:
     return str(value).lower() if isinstance(value, bool) else str(value)
+
+
+class SessionUnavailable(Exception):
+    """The session factory raised or returned a stopped session."""
+
+
+def is_connect(spark: SparkSession) -> bool:
+    """Return whether the session is a Spark Connect client, which has no local JVM."""
+    return any(cls.__module__.startswith("pyspark.sql.connect") for cls in type(spark).__mro__)
+
+
+def is_alive(spark: SparkSession) -> bool:
+    """Check with a round trip whether the session can still run jobs."""
+    try:
+        if is_connect(spark):
+            return not getattr(spark, "is_stopped", False) and bool(
+                spark.conf.get("spark.sql.session.timeZone")
+            )
+        return not spark.sparkContext._jsc.sc().isStopped()
+    except Exception:  # noqa: BLE001 - a lost connection raises many different types
+        return False
+
+
+def running_session() -> SparkSession | None:
+    """Return this process's classic session if its JVM is running."""
+    from pyspark.sql import SparkSession  # noqa: PLC0415
+
+    session: SparkSession | None = SparkSession._instantiatedSession
+    return session if session is not None and is_alive(session) else None
+
+
+def set_active(session: SparkSession) -> None:
+    """Make `session` the active session of the current thread in the JVM.
+
+    `df.write` looks up Python data sources only in the thread's active session. PySpark sets it in
+    some calls (`createDataFrame`) but not in others (`range`, `write`).
+    """
+    if not is_connect(session):
+        session._jvm.SparkSession.setActiveSession(session._jsparkSession)  # type: ignore[union-attr]
+
+
+class SessionProvider:
+    """Caches the result of the application's session factory until the session is lost."""
+
+    def __init__(self, factory: Callable[[], SparkSession]) -> None:
+        self._factory = factory
+        self._session: SparkSession | None = None
+
+    def get(self) -> SparkSession:
+        """Return a live session, calling the factory if needed. Raises SessionUnavailable."""
+        session = self._session
+        if session is not None and is_alive(session):
+            return session
+        with _SESSION_LOCK:
+            session = self._session
+            if session is not None and is_alive(session):
+                return session  # another thread created it
+            discard_dead_jvm()
+            try:
+                session = self._factory()
+            except Exception as error:
+                text = f"{type(error).__name__}: {error}"
+                raise SessionUnavailable(f"the session factory failed: {text}") from error
+            if not is_alive(session):
+                raise SessionUnavailable(
+                    "the session factory did not return a running session; it must call "
+                    "embedq.spark.session() or getOrCreate() each time"
+                )
+            self._session = session
+            return session
+
+
+def discard_dead_jvm() -> None:
+    """Clear PySpark's references to a JVM that no longer responds.
+
+    Otherwise `getOrCreate()` keeps using the dead gateway and always fails.
+    """
+    from pyspark.sql import SparkSession  # noqa: PLC0415
+
+    try:
+        from pyspark import SparkContext  # noqa: PLC0415
+    except ImportError:  # a Connect-only installation has no JVM
+        return
+
+    with _SESSION_LOCK:
+        gateway = SparkContext._gateway
+        if gateway is None or _responds(gateway):
+            return
+        context = SparkContext._active_spark_context
+        server = getattr(context, "_accumulatorServer", None)
+        if server is not None:
+            with suppress(Exception):
+                server.shutdown()
+        with suppress(Exception):
+            gateway.shutdown()
+        process = getattr(gateway, "proc", None)
+        if process is not None:
+            # An unresponsive JVM must release its ports and files.
+            with suppress(OSError):
+                process.kill()
+            with suppress(Exception):
+                process.wait(10)
+        SparkContext._gateway = None
+        SparkContext._jvm = None
+        SparkContext._active_spark_context = None
+        SparkSession._instantiatedSession = None
+        SparkSession._activeSession = None
+        _log.info("discarded the connection to a Spark JVM that has exited")
+
+
+def stop_jvm() -> None:
+    """Stop the session, its JVM and the JVM's child processes.
+
+    PySpark alone leaves the JVM running until after the Python process exits.
+    """
+    from pyspark import SparkContext  # noqa: PLC0415
+    from pyspark.sql import SparkSession  # noqa: PLC0415
+
+    session = SparkSession._instantiatedSession
+    if session is not None:
+        # PySpark raises or warns if the JVM has died or a call was interrupted.
+        with suppress(Exception), warnings.catch_warnings():
+            warnings.simplefilter("ignore")
+            session.stop()
+    gateway = SparkContext._gateway
+    process = getattr(gateway, "proc", None)
+    if process is not None:
+        with suppress(OSError):
+            process.stdin.close()  # the JVM exits at end of input
+        try:
+            process.wait(_JVM_EXIT_TIMEOUT_S)
+        except TimeoutExpired:
+            process.kill()
+            process.wait(_JVM_EXIT_TIMEOUT_S)
+    discard_dead_jvm()
+
+
+def _responds(gateway: object) -> bool:
+    try:
+        getattr(gateway.jvm, "java.lang.System").nanoTime()  # type: ignore[attr-defined]
+    except Exception:  # noqa: BLE001 - see is_alive
+        return False
+    return True
+
+
+@contextmanager
+def temporary_session(app_name: str, conf: dict[str, str]) -> Iterator[SparkSession]:
+    """Yield the running session, or start one that is stopped when the block exits.
+
+    A new session prints nothing unless EMBEDQ_DEBUG is set. embedq errors that Spark wrapped are
+    raised as their original class, and other Spark errors as SparkFailed.
+    """
+    require("pyspark", "pyarrow")
+    existing = running_session()
+    if existing is not None:
+        with _translate_errors():
+            yield existing
+        return
+    quiet = not os.environ.get("EMBEDQ_DEBUG")
+    with _silence_py4j(quiet=quiet), _translate_errors():
+        try:
+            spark = _start(app_name, conf, quiet=quiet)
+            yield spark
+        finally:
+            # This also stops a JVM that is still starting.
+            stop_jvm()
+
+
+def _start(app_name: str, conf: dict[str, str], *, quiet: bool) -> SparkSession:
+    if not quiet:
+        return session(app_name, **conf)
+    with tempfile.TemporaryFile() as captured:
+        try:
+            # The JVM and its Python workers inherit the redirected descriptor.
+            with _redirect_stderr(captured):
+                spark = session(app_name, **conf)
+        except EmbedqError:
+            raise
+        except Exception as error:
+            captured.seek(0)
+            lines = captured.read().decode("utf-8", "replace").strip().splitlines()
+            output = " / ".join(lines[-_MAX_OUTPUT_LINES:])
+            raise SparkFailed(f"Spark failed to start: {error}. Output: {output}") from error
+    # Failures are raised as exceptions, so the log would only repeat them.
+    spark.sparkContext.setLogLevel("OFF")
+    return spark
+
+
+@contextmanager
+def _redirect_stderr(file: BinaryIO) -> Iterator[None]:
+    """Redirect file descriptor 2 to `file` for the duration of the block."""
+    try:
+        saved = os.dup(2)
+    except OSError:  # stderr is closed
+        yield
+        return
+    try:
+        if sys.stderr is not None:
+            with suppress(OSError):
+                sys.stderr.flush()
+        os.dup2(file.fileno(), 2)
+        yield
+    finally:
+        os.dup2(saved, 2)
+        os.close(saved)
+
+
+@contextmanager
+def _silence_py4j(*, quiet: bool) -> Iterator[None]:
+    """Suppress the messages about interrupted calls that py4j sends to the root logger."""
+    root = logging.getLogger()
+
+    def not_from_py4j(record: logging.LogRecord) -> bool:
+        return "py4j" not in record.pathname
+
+    if quiet:
+        root.addFilter(not_from_py4j)
+    try:
+        yield
+    finally:
+        root.removeFilter(not_from_py4j)
+
+
+@contextmanager
+def _translate_errors() -> Iterator[None]:
+    from py4j.protocol import Py4JError  # noqa: PLC0415
+    from pyspark.errors import PySparkException  # noqa: PLC0415
+
+    try:
+        yield
+    except (PySparkException, Py4JError) as error:
+        raise _unwrap_error(error) from error
+
+
+def _unwrap_error(error: Exception) -> EmbedqError:
+    """Return the embedq error that a Spark exception wraps, or SparkFailed."""
+    text = str(error)
+    match = _EMBEDQ_ERROR.search(text)
+    kind = getattr(errors, match[1], None) if match else None
+    if match is not None and isinstance(kind, type) and issubclass(kind, EmbedqError):
+        return kind(match[2], hint=match[3])
+    first = text.strip().partition("\n")[0][:_MAX_ERROR_CHARS]
+    return SparkFailed(f"{type(error).__name__}: {first}")

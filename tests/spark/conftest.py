@@ -1,8 +1,7 @@
-"""One Spark session for all tests that need one, in one process.
+"""The shared Spark session.
 
-A test that asks for the fixture `spark` has the marker `spark` by itself; one that starts a JVM of
-its own says `@pytest.mark.spark`. No module here imports PySpark at its top: without it, all tests
-are still collected, those with the marker fail and say what to install, the others pass.
+Tests that use the `spark` fixture are marked automatically; other tests that need PySpark use
+`@pytest.mark.spark`. Modules import PySpark lazily, so that collection works without it.
 """
 
 from __future__ import annotations
@@ -20,26 +19,24 @@ if TYPE_CHECKING:
 
 HERE = Path(__file__).parent
 
-#: Quick to start, slow in the long run: half the CPU time of a start.
+#: Halves the JVM's startup CPU time at the cost of peak throughput.
 QUICK_JAVA = "-XX:TieredStopAtLevel=1 -XX:+UseSerialGC"
 
 
 @pytest.hookimpl(tryfirst=True)
 def pytest_collection_modifyitems(items: list[pytest.Item]) -> None:
-    """Mark what uses Spark, before markers are looked at, and keep it in one process."""
+    """Mark Spark tests as slow and group them, so that they share one JVM."""
     for item in items:
         if "spark" in getattr(item, "fixturenames", ()) and HERE in item.path.parents:
             item.add_marker(pytest.mark.spark)
         if item.get_closest_marker("spark"):
             item.add_marker(pytest.mark.xdist_group("spark"))
+            item.add_marker(pytest.mark.slow)
 
 
 @pytest.fixture(scope="session")
 def spark_settings(tmp_path_factory: pytest.TempPathFactory) -> dict[str, str]:
-    """Settings of a session for tests: two cores, four attempts, everything in a scratch folder.
-
-    Use them in processes that start a JVM of their own, too.
-    """
+    """Settings for every test session, including those in subprocesses."""
     scratch = tmp_path_factory.mktemp("spark")
     return {
         "spark.driver.memory": "1g",
@@ -48,27 +45,33 @@ def spark_settings(tmp_path_factory: pytest.TempPathFactory) -> dict[str, str]:
         "spark.sql.warehouse.dir": str(scratch / "warehouse"),
         "spark.sql.shuffle.partitions": "2",
         "spark.default.parallelism": "2",
+        "spark.connect.grpc.binding.address": "127.0.0.1",
+        "spark.connect.grpc.binding.port": "0",
+        # Compiling generated code takes longer than interpreting queries this small.
+        "spark.sql.codegen.wholeStage": "false",
     }
 
 
 @pytest.fixture(scope="session")
 def spark_java() -> str:
-    """The Java for tests: always the packaged one with its shim, which any machine can have."""
-    from embedq.spark.java import packaged_java_home
+    """The packaged Java with its shim or, if this PySpark cannot use it, the system's Java."""
+    from embedq.spark import java
 
-    return str(packaged_java_home())
+    home = java._from_package()
+    packaged = home and java.inspect_runtime(home)
+    return str(java.with_shim(packaged) if packaged else java.java_home())
 
 
 @pytest.fixture(scope="session")
 def spark(spark_settings: dict[str, str], spark_java: str) -> Iterator[SparkSession]:
-    """The session that all tests share. Do not stop it, and leave no setting, view or query."""
+    """The shared session. Tests must not stop it or leave settings, views or queries."""
     from embedq.spark import session
 
     before = dict(os.environ)
     os.environ["JAVA_HOME"] = spark_java
     os.environ["PYSPARK_PYTHON"] = sys.executable
     running = session("embedq-tests", master="local[2,4]", **spark_settings)
-    # Only the JVM needs them: other tests find the environment as it was.
+    # Only the JVM needs these variables.
     os.environ.clear()
     os.environ.update(before)
     yield running

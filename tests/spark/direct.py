@@ -1,8 +1,4 @@
-"""Readers and writers called as Spark calls them, in its order, but in this process: no JVM.
-
-Knows: how a source and a sink are made from options, that a reading is planned and then done.
-Does not know: what is read or written. A query through Spark costs seconds of CPU, this does not.
-"""
+"""Call readers and writers in this process, as Spark would, without the cost of a JVM."""
 
 from __future__ import annotations
 
@@ -10,35 +6,31 @@ from typing import Any
 
 
 def schema_of(feed: str, columns: str) -> Any:
-    """Return the schema that names some columns of a feed."""
     from pyspark.sql.types import StructType
 
-    from embedq.spark import columns as known
+    from embedq.spark.datasource.columns import schema_of as full_schema
 
-    every = known.schema_of(feed)  # type: ignore[arg-type]
+    every = full_schema(feed)
     return StructType([every[name] for name in columns.split()])
 
 
 def stream_of(options: dict[str, Any], columns: str = "seq") -> Any:
-    """Return the reader of a stream."""
-    from embedq.spark.reading import parse
-    from embedq.spark.streaming import StreamReader
+    from embedq.spark.datasource.options import parse_read_options
+    from embedq.spark.datasource.reader import create_stream_reader
 
-    reading = parse({name: str(value) for name, value in options.items()})
-    return StreamReader(reading, schema_of(reading.feed, columns))
+    parsed = parse_read_options({name: str(value) for name, value in options.items()})
+    return create_stream_reader(parsed, schema_of(parsed.feed, columns))
 
 
 def batch_of(options: dict[str, Any], columns: str = "seq") -> Any:
-    """Return the reader of a batch."""
-    from embedq.spark.batch import BatchReader
-    from embedq.spark.reading import parse
+    from embedq.spark.datasource.options import parse_read_options
+    from embedq.spark.datasource.reader import BatchReader
 
-    reading = parse({name: str(value) for name, value in options.items()})
-    return BatchReader(reading, schema_of(reading.feed, columns))
+    parsed = parse_read_options({name: str(value) for name, value in options.items()})
+    return BatchReader(parsed, schema_of(parsed.feed, columns))
 
 
 def rows_of(reader: Any, parts: list[Any]) -> list[dict[str, Any]]:
-    """Return what the tasks of a plan read, in their order."""
     return [row for part in parts for batch in reader.read(part) for row in batch.to_pylist()]
 
 
@@ -49,24 +41,20 @@ def read(options: dict[str, Any], columns: str = "seq") -> list[dict[str, Any]]:
 
 
 def seqs(reader: Any, parts: list[Any]) -> list[int]:
-    """Return the seqs that the tasks of a plan read."""
     return sorted(row["seq"] for row in rows_of(reader, parts))
 
 
 def writer_of(options: dict[str, Any]) -> Any:
-    """Return the writer of a batch of bodies, as its tasks and its commit get it."""
     from pyspark.sql.types import BinaryType, StructType
 
-    from embedq.spark.sink import BatchWriter
-    from embedq.spark.writing import parse
+    from embedq.spark.datasource.writer import BatchWriter, parse_write_options
 
     given = {name: str(value) for name, value in options.items()}
     schema = StructType().add("body", BinaryType())
-    return BatchWriter(parse(given, schema, streams=False, overwrite=False))
+    return BatchWriter(parse_write_options(given, schema, streaming=False, overwrite=False))
 
 
 def bodies(*values: bytes) -> Any:
-    """Return rows as a task gets them."""
     import pyarrow as pa
 
     return iter([pa.record_batch({"body": pa.array(values, pa.binary())})])

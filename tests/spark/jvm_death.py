@@ -1,7 +1,4 @@
-"""A program whose JVM is killed under two consumers at work: what it prints is what came of it.
-
-Run by test_jvm_death.py: `python jvm_death.py DATABASE SETTINGS` (JSON). It prints one JSON line.
-"""
+"""Driver for test_jvm_death.py: `python jvm_death.py DATABASE SETTINGS_JSON`."""
 
 from __future__ import annotations
 
@@ -15,7 +12,7 @@ from embedq import Broker, Delivery
 from embedq.events import Notice
 from embedq.spark import session
 
-SOON = 120.0
+TIMEOUT_S = 120.0
 
 
 def main(path: str, settings: dict[str, str]) -> None:
@@ -23,13 +20,13 @@ def main(path: str, settings: dict[str, str]) -> None:
     from pyspark import SparkContext
     from pyspark.sql import SparkSession
 
-    made: list[int] = []
+    jvm_pids: list[int] = []
 
     def factory() -> SparkSession:
         spark = session("jvm-death", master="local[2,4]", **settings)
         gateway = SparkContext._gateway
         assert gateway is not None
-        made.append(gateway.proc.pid)
+        jvm_pids.append(gateway.proc.pid)
         return spark
 
     broker = Broker(path)
@@ -47,10 +44,10 @@ def main(path: str, settings: dict[str, str]) -> None:
         attempts.append((body, delivery.attempt))
         if body in first:
             first.discard(body)
-            inside.wait(SOON)
-            # In the JVM alone: nothing in Python notices its end but the call that waits.
+            inside.wait(TIMEOUT_S)
+            # This job runs entirely in the JVM, so only the blocked call sees the kill.
             spark.range(1 << 60, numPartitions=2).selectExpr("sum(id * id % 7)").collect()
-            raise AssertionError("that job ends with its JVM only")
+            raise AssertionError("the job should run until the JVM is killed")
         assert spark.range(10).count() == 10
         ends.release()
 
@@ -59,12 +56,13 @@ def main(path: str, settings: dict[str, str]) -> None:
     with broker:
         for name in ("a", "b"):
             broker.queue(name, str).put(name)
-        inside.wait(SOON)
-        os.kill(made[0], signal.SIGKILL)
+        inside.wait(TIMEOUT_S)
+        os.kill(jvm_pids[0], signal.SIGKILL)
         for _ in range(2):
-            assert ends.acquire(timeout=SOON)
+            assert ends.acquire(timeout=TIMEOUT_S)
     json.dump(
-        {"attempts": sorted(attempts), "lost": sorted(lost), "made": len(set(made))}, sys.stdout
+        {"attempts": sorted(attempts), "lost": sorted(lost), "made": len(set(jvm_pids))},
+        sys.stdout,
     )
 
 

@@ -1,10 +1,7 @@
-"""A standalone cluster on this machine: a master, and workers that are different hosts to Spark.
+"""A local standalone cluster whose workers have distinct loopback addresses.
 
-Knows: how its processes are started, when they are ready, that none outlives its block.
-Does not know: what runs on it.
-
-Spark starts no second attempt of a task on the host of the first. Each worker therefore has an
-address of its own, of 127.0.0.0/8; those of `local-cluster` share one.
+Spark never starts a speculative attempt on the host of the first attempt, and the workers of
+`local-cluster` share one address.
 """
 
 from __future__ import annotations
@@ -21,7 +18,7 @@ from typing import Final
 from tests.processes import kill, lines_until
 from tests.spark.conftest import QUICK_JAVA
 
-#: What masters and workers log: what they say of themselves, on standard output.
+#: Sends the startup messages of the master and the workers to stdout.
 _LOG: Final = """\
 rootLogger.level = error
 rootLogger.appenderRef.stdout.ref = console
@@ -33,11 +30,11 @@ appender.console.target = SYSTEM_OUT
 appender.console.layout.type = PatternLayout
 appender.console.layout.pattern = %m%n
 """
-_PATIENCE_S: Final = 240.0
+_TIMEOUT_S: Final = 240.0
 
 
 def home_in(folder: Path) -> Path:
-    """Return PySpark as a folder of links: workers make theirs here, not where it is installed."""
+    """Create a SPARK_HOME of symlinks, so that workers do not write to site-packages."""
     spec = find_spec("pyspark")
     assert spec is not None
     assert spec.origin is not None
@@ -61,7 +58,7 @@ def environment_in(folder: Path, java: str) -> dict[str, str]:
 
 @contextmanager
 def cluster(folder: Path, environment: dict[str, str], hosts: list[str]) -> Iterator[str]:
-    """Start a master and a worker with one core for each host; give the master's address."""
+    """Start a master and one single-core worker per host, and yield the master's URL."""
     log = folder / "cluster.properties"
     log.write_text(_LOG)
     options = f"{QUICK_JAVA} -Dlog4j2.configurationFile={log.as_uri()}"
@@ -83,11 +80,11 @@ def cluster(folder: Path, environment: dict[str, str], hosts: list[str]) -> Iter
             return process
 
         master = start("127.0.0.1", "master.Master")
-        told = lines_until(master, "Starting Spark master at", _PATIENCE_S)[-1]
-        address = told.split()[-1]
+        line = lines_until(master, "Starting Spark master at", _TIMEOUT_S)[-1]
+        address = line.split()[-1]
         work = str(folder / "work")
         given = ["--cores", "1", "--memory", "700m", "--work-dir", work, address]
         workers = [start(host, "worker.Worker", *given) for host in hosts]
         for worker in workers:
-            lines_until(worker, "Successfully registered with master", _PATIENCE_S)
+            lines_until(worker, "Successfully registered with master", _TIMEOUT_S)
         yield address

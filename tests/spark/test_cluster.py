@@ -1,4 +1,4 @@
-"""On a cluster: executors are processes of their own, which reach the queue over tcp:// by key."""
+"""Executors in separate processes reach the queue over authenticated TCP."""
 
 from __future__ import annotations
 
@@ -37,16 +37,16 @@ def test_executors_of_a_cluster_write_and_read_over_tcp_with_keys(
         start_new_session=True,
     ) as process:
         try:
-            said, trouble = process.communicate(timeout=600)
+            stdout, stderr = process.communicate(timeout=600)
         finally:
             kill(process)
-    assert process.returncode == 0, trouble[-4_000:]
-    told = json.loads(said.splitlines()[-1])
-    assert (told["written"], told["whole"], told["stored"]) == (4_000, True, 4_000)
-    assert told["flowed"] == 300
-    assert told["tasks"] > 1
-    assert told["executors"]
-    assert process.pid not in told["executors"]
-    assert "does not allow the key" in told["stranger"]
-    assert "not-there" in told["elsewhere"]
+    assert process.returncode == 0, stderr[-4_000:]
+    result = json.loads(stdout.splitlines()[-1])
+    assert (result["written"], result["whole"], result["stored"]) == (4_000, True, 4_000)
+    assert result["streamed"] == 300
+    assert result["tasks"] > 1
+    assert result["executors"]
+    assert process.pid not in result["executors"]
+    assert "KeyRefused" in result["unauthorized"]
+    assert "not-there" in result["elsewhere"]
     assert any((tmp_path / "home" / "work").iterdir())

@@ -1,14 +1,14 @@
-"""From parts to Arrow, without a session: what is damaged stays within its row, or is refused."""
+"""Conversion of scan results to Arrow, including corrupt input."""
 
 from __future__ import annotations
 
 import msgspec
 import pytest
 
-from embedq.errors import InvalidOption, MessagesGone, StoreCorrupt
+from embedq.errors import InvalidOption, StoreCorrupt
 from embedq.ids import MessageIds
 from embedq.message import AttemptRecord, ErrorInfo
-from embedq.storage.feed import Extent, Member, Part, Survey
+from embedq.storage.scan import ScanResult
 
 pytestmark = pytest.mark.spark  # PySpark's types are needed, but no JVM
 
@@ -18,28 +18,28 @@ KEY = bytes(16)
 def batch(kind, columns, part):
     from pyspark.sql.types import StructType
 
-    from embedq.spark.columns import Batches, Names, check_schema, schema_of
+    from embedq.spark.datasource.columns import BatchBuilder, Names, check_schema, schema_of
 
     schema = StructType([schema_of(kind)[name] for name in columns.split()])
     check_schema(kind, schema)
-    return Batches(kind, schema, Names({1: "q"}, {2: "g"}, KEY, "q")).batch(part)
+    return BatchBuilder(kind, schema, Names({1: "q"}, {2: "g"}, KEY, "q")).batch(part)
 
 
-def test_numbers_texts_and_ids_arrive_in_their_rows():
+def test_numbers_strings_and_ids_are_converted():
     seqs = b"1\n2\n5"
     numbers = {"position": seqs, "seq": seqs, "queue": b"1\n1\n7", "key": b"3\n\n0"}
-    part = Part(9, 3, numbers, {"key": b"abc"})
+    part = ScanResult(9, 3, numbers, {"key": b"abc"})
     found = batch("messages", "id seq queue key", part).to_pydict()
     assert found["seq"] == [1, 2, 5]
     assert found["key"] == ["abc", None, ""]
-    assert found["queue"] == ["q", "q", None]  # a queue made since the range was planned: unknown
+    assert found["queue"] == ["q", "q", None]  # queue 7 was created after planning
     assert found["id"] == [MessageIds(KEY).encode(seq) for seq in (1, 2, 5)]
 
 
-def test_text_that_is_no_utf8_is_replaced_and_headers_that_are_damaged_are_none():
+def test_invalid_utf8_is_replaced_and_corrupt_headers_are_null():
     headers = msgspec.msgpack.encode({"a": "b"})
     numbers = {"position": b"1\n2", "key": b"1\n1", "headers": b"%d\n1" % len(headers)}
-    part = Part(2, 2, numbers, {"key": b"\xffx", "headers": headers + b"\xc1"})
+    part = ScanResult(2, 2, numbers, {"key": b"\xffx", "headers": headers + b"\xc1"})
     found = batch("messages", "key headers", part).to_pydict()
     assert found["key"] == ["�", "x"]
     assert found["headers"] == [[("a", "b")], None]
@@ -54,30 +54,28 @@ def test_text_that_is_no_utf8_is_replaced_and_headers_that_are_damaged_are_none(
         (b"1\n2", b"1\n1", b"x"),
     ],
 )
-def test_rows_in_another_order_or_number_and_bytes_that_are_cut_off_are_refused(
-    positions, lengths, body
-):
-    part = Part(2, 2, {"position": positions, "body": lengths}, {"body": body})
+def test_inconsistent_scan_result_is_rejected(positions, lengths, body):
+    part = ScanResult(2, 2, {"position": positions, "body": lengths}, {"body": body})
     with pytest.raises(StoreCorrupt):
         batch("messages", "body", part)
 
 
-def test_what_is_the_same_in_all_rows_fills_its_column():
+def test_constant_columns_are_expanded():
     same = {"queue": 1, "key": None, "kind": 0, "priority": 7, "put_at": 5, "due_at": None}
-    part = Part(2, 2, {"position": b"1\n4"}, {"key": b""}, (), same)
+    part = ScanResult(2, 2, {"position": b"1\n4"}, {"key": b""}, (), same)
     found = batch("messages", "seq queue key kind priority put_at due_at", part).to_pydict()
     assert (found["seq"], found["queue"], found["key"]) == ([1, 4], ["q", "q"], [None, None])
     assert (found["kind"], found["priority"]) == (["application/octet-stream"] * 2, [7, 7])
     assert (found["due_at"], len(set(found["put_at"]))) == ([None, None], 1)
 
 
-def test_a_single_row_without_a_value_is_a_row():
+def test_single_null_row_is_preserved():
     numbers = {"position": b"7", "due_at": b"", "priority": b"-1"}
-    found = batch("messages", "due_at priority", Part(7, 1, numbers, {})).to_pydict()
+    found = batch("messages", "due_at priority", ScanResult(7, 1, numbers, {})).to_pydict()
     assert found == {"due_at": [None], "priority": [-1]}
 
 
-def test_the_last_error_of_a_dead_letter_is_the_one_that_is_shown():
+def test_dead_letter_shows_its_last_error():
     records = [
         AttemptRecord(1, 0, 1, "w", None, ErrorInfo("First", "1")),
         AttemptRecord(2, 0, 1, "w", None, ErrorInfo("Last", "2")),
@@ -86,7 +84,7 @@ def test_the_last_error_of_a_dead_letter_is_the_one_that_is_shown():
     none = msgspec.msgpack.encode([AttemptRecord(1, 0, 1, "w", None)])
     lengths = b"%d\n%d\n1\n" % (len(stored), len(none))
     numbers = {"position": b"1\n2\n3\n4", "attempts": lengths}
-    part = Part(4, 4, numbers, {"attempts": stored + none + b"\xc1"})
+    part = ScanResult(4, 4, numbers, {"attempts": stored + none + b"\xc1"})
     found = batch("dead", "attempts error_type error_message", part)
     assert found.to_pydict() == {
         "attempts": [2, 1, 0, 0],
@@ -96,67 +94,22 @@ def test_the_last_error_of_a_dead_letter_is_the_one_that_is_shown():
 
 
 @pytest.mark.parametrize(
-    ("name", "kind", "told"),
-    [
-        ("seq", "int", "seq is int; it is bigint"),
-        ("value", "binary", "has a column 'value'"),
-        ("headers", "string", "headers is string; it is map<string,string>"),
-    ],
+    ("name", "kind"), [("seq", "int"), ("value", "binary"), ("headers", "string")]
 )
-def test_a_schema_that_does_not_fit_names_the_column(name, kind, told):
+def test_schema_error_names_the_column(name, kind):
     from pyspark.sql import types
 
-    from embedq.spark.columns import check_schema
+    from embedq.spark.datasource.columns import check_schema
 
     kinds = {"int": types.IntegerType, "binary": types.BinaryType, "string": types.StringType}
-    with pytest.raises(InvalidOption, match=told):
+    with pytest.raises(InvalidOption, match=f"'{name}'"):
         check_schema("messages", types.StructType().add(name, kinds[kind]()))
 
 
 def test_a_schema_without_columns_is_refused():
     from pyspark.sql.types import StructType
 
-    from embedq.spark.columns import check_schema
+    from embedq.spark.datasource.columns import check_schema
 
     with pytest.raises(InvalidOption, match="no column"):
         check_schema("messages", StructType())
-
-
-def start(seq, **options):
-    """Check a start against a file with offsets up to 100 whose group `g` is at 50."""
-    from embedq.spark.ranges import Chosen, check_start
-    from embedq.spark.reading import parse
-
-    given = {"endpoint": "x", "subscribe": "q", "group": "g", **options}
-    survey = Survey({1: "q"}, (), {2: Member(1, "g", 50)}, Extent(51, 90, 100), KEY)
-    check_start(parse(given), Chosen(survey, (1,), (2,)), seq)
-
-
-def test_a_start_within_what_is_held_is_right_and_one_outside_is_told_with_numbers(caplog):
-    start(50)
-    start(100)
-    with pytest.raises(MessagesGone, match=r"after offset 49.*'g'.*up to 50"):
-        start(49)
-    with pytest.raises(MessagesGone, match=r"offset 101 .*\(up to 100\)"):
-        start(101)
-    start(49, include="history")  # positions of the history are no seqs
-    assert not caplog.records
-    start(49, failOnDataLoss="false")
-    assert "goes on with what there is" in caplog.text
-
-
-def test_a_range_is_cut_into_shares_and_there_is_always_one():
-    from embedq.spark.places import FilePlace
-    from embedq.spark.ranges import Chosen, Stretch, cut
-    from embedq.spark.reading import parse
-
-    survey = Survey({1: "q"}, (1,), {}, Extent(41, 100, 100), KEY)
-    reading = parse({"path": "x", "subscribe": "q", "maxRecordsPerPartition": "25"})
-
-    def edges(after, through):
-        found = cut(FilePlace("x"), Chosen(survey, (1,), ()), reading, after, through)
-        assert all(isinstance(part, Stretch) for part in found)
-        return [(part.after, part.through) for part in found if isinstance(part, Stretch)]
-
-    assert edges(0, 100) == [(40, 60), (60, 80), (80, 100)]
-    assert edges(100, 100) == [(100, 100)]

@@ -1,4 +1,4 @@
-"""Which errors are taken for the same, without Spark."""
+"""Error fingerprints."""
 
 from __future__ import annotations
 
@@ -6,7 +6,12 @@ import traceback
 
 import pytest
 
-from embedq.spark.pipelines.fingerprints import LENGTH, alike, fingerprint, place
+from embedq.spark.pipelines.fingerprints import (
+    LENGTH,
+    error_location,
+    fingerprint,
+    normalize_message,
+)
 
 
 def raised(error):
@@ -20,29 +25,29 @@ def raised(error):
     raise AssertionError
 
 
-def test_errors_of_one_type_from_one_place_are_the_same_whatever_they_say():
+def test_message_does_not_affect_the_fingerprint():
     one = fingerprint("ValueError", "order 17", raised(ValueError("order 17")))
     other = fingerprint("ValueError", "order 18 of x", raised(ValueError("order 18 of x")))
     assert one == other
     assert len(one) == LENGTH
 
 
-def test_another_type_or_another_place_is_another_error():
+def test_type_and_function_affect_the_fingerprint():
     here = raised(ValueError("x"))
     assert fingerprint("ValueError", "x", here) != fingerprint("KeyError", "x", here)
     elsewhere = here.replace("in inner", "in outer")
     assert fingerprint("ValueError", "x", here) != fingerprint("ValueError", "x", elsewhere)
 
 
-def test_lines_and_folders_make_no_difference():
+def test_line_numbers_and_directories_are_ignored():
     here = 'File "/srv/a/app.py", line 7, in ship\n'
     moved = 'File "/opt/b/app.py", line 99, in ship\n'
     assert fingerprint("E", "", here) == fingerprint("E", "", moved)
-    assert place(here) == "app:ship"
+    assert error_location(here) == "app:ship"
 
 
-def test_without_a_traceback_the_message_counts_as_far_as_it_is_alike():
-    assert place(None) == ""
+def test_normalized_message_is_used_without_a_traceback():
+    assert error_location(None) == ""
     assert fingerprint("E", "order 1 is late", None) == fingerprint("E", "order 22 is late", "")
     assert fingerprint("E", "order 1 is late", None) != fingerprint("E", "no stock", None)
 
@@ -58,6 +63,6 @@ def test_without_a_traceback_the_message_counts_as_far_as_it_is_alike():
         ("\ud800 half a character", "\ud800 half a character"),
     ],
 )
-def test_what_differs_between_messages_is_taken_out(text, left):
-    assert alike(text) == left
+def test_message_normalization(text, left):
+    assert normalize_message(text) == left
     assert len(fingerprint("E", text, None)) == LENGTH

@@ -1,4 +1,4 @@
-"""The Java that Spark gets: found, or made whole by a shim. No JVM of Spark is started here."""
+"""Java discovery and the launcher shim, using fake runtimes."""
 
 from __future__ import annotations
 
@@ -15,12 +15,12 @@ from embedq import MissingExtra, UsageError
 from embedq.spark import java
 from tests import processes
 
-WHOLE = "java.base jdk.incubator.vector"
+COMPLETE = "java.base jdk.incubator.vector"
 TRIMMED = "java.base java.sql"
 
 
 def install(home: Path, version: str = "21.0.1", modules: str = TRIMMED) -> Path:
-    """Make a folder that looks like a Java, whose program prints its arguments."""
+    """Create a fake runtime whose `java` prints its arguments."""
     (home / "bin").mkdir(parents=True)
     (home / "lib").mkdir()
     (home / "release").write_text(f'JAVA_VERSION="{version}"\nMODULES="{modules}"\n')
@@ -32,23 +32,23 @@ def install(home: Path, version: str = "21.0.1", modules: str = TRIMMED) -> Path
 
 @pytest.fixture(autouse=True)
 def machine(tmp_path, monkeypatch):
-    """A machine without any Java, with a cache folder of its own."""
+    """Hide every real Java and use a private cache directory."""
     monkeypatch.delenv("JAVA_HOME", raising=False)
     monkeypatch.setenv("PATH", str(tmp_path / "nowhere"))
     monkeypatch.setenv("XDG_CACHE_HOME", str(tmp_path / "cache"))
     monkeypatch.setattr(tempfile, "tempdir", str(tmp_path / "temporary"))
-    monkeypatch.setattr(java, "_of_package", lambda: None)
+    monkeypatch.setattr(java, "_from_package", lambda: None)
 
 
-def test_a_whole_java_is_taken_as_it_is(tmp_path, monkeypatch):
-    home = install(tmp_path / "jdk", modules=WHOLE)
+def test_complete_runtime_needs_no_shim(tmp_path, monkeypatch):
+    home = install(tmp_path / "jdk", modules=COMPLETE)
     monkeypatch.setenv("JAVA_HOME", str(home))
     assert java.java_home() == home
     assert not (tmp_path / "cache").exists()
 
 
-def test_a_java_on_the_path_is_found_behind_its_links(tmp_path, monkeypatch):
-    home = install(tmp_path / "jdk", modules=WHOLE)
+def test_symlink_on_path_is_resolved(tmp_path, monkeypatch):
+    home = install(tmp_path / "jdk", modules=COMPLETE)
     (tmp_path / "bin").mkdir()
     (tmp_path / "bin" / "java").symlink_to(home / "bin" / "java")
     monkeypatch.setenv("PATH", str(tmp_path / "bin"))
@@ -56,28 +56,37 @@ def test_a_java_on_the_path_is_found_behind_its_links(tmp_path, monkeypatch):
 
 
 @pytest.mark.parametrize("version", ["1.8.0_392", "11.0.2", "16", ""])
-def test_a_java_that_is_too_old_is_passed_over_for_the_package(tmp_path, monkeypatch, version):
-    monkeypatch.setenv("JAVA_HOME", str(install(tmp_path / "old", version, WHOLE)))
-    packaged = install(tmp_path / "packaged", modules=WHOLE)
-    monkeypatch.setattr(java, "_of_package", lambda: packaged)
+def test_old_runtime_is_skipped(tmp_path, monkeypatch, version):
+    monkeypatch.setenv("JAVA_HOME", str(install(tmp_path / "old", version, COMPLETE)))
+    packaged = install(tmp_path / "packaged", modules=COMPLETE)
+    monkeypatch.setattr(java, "_from_package", lambda: packaged)
     assert java.java_home() == packaged
 
 
-def test_where_there_is_no_java_the_extra_is_named():
-    with pytest.raises(MissingExtra, match=r"there is none.*\n.*embedq\[spark\]"):
+@pytest.mark.parametrize(("pyspark", "expected"), [((4, 1), "21"), ((4, 2), "25")])
+def test_java_25_is_skipped_before_spark_4_2(tmp_path, monkeypatch, pyspark, expected):
+    monkeypatch.setenv("JAVA_HOME", str(install(tmp_path / "25", "25", COMPLETE)))
+    monkeypatch.setattr(java, "_from_package", lambda: install(tmp_path / "21", "21", COMPLETE))
+    monkeypatch.setattr(java, "is_installed", lambda _: True)
+    monkeypatch.setattr(java, "spark_version", lambda: pyspark)
+    assert java.java_home().name == expected
+
+
+def test_missing_java_names_the_extra():
+    with pytest.raises(MissingExtra, match=r"embedq\[spark\]"):
         java.java_home()
 
 
-def test_a_shim_leaves_out_one_argument_and_keeps_all_others(tmp_path, monkeypatch):
+def test_shim_drops_only_the_vector_module_argument(tmp_path, monkeypatch):
     monkeypatch.setenv("JAVA_HOME", str(install(tmp_path / 'a java\'s "home" $HOME')))
     home = java.java_home()
     assert home.is_relative_to(tmp_path / "cache" / "embedq")
     words = ["-cp", "a b", "", "--add-modules=jdk.incubator.vector", "--add-modules=java.sql", "*"]
-    said = subprocess.check_output([str(home / "bin" / "java"), *words], text=True, timeout=60)
-    assert said.splitlines() == ["-cp", "a b", "", "--add-modules=java.sql", "*"]
+    output = subprocess.check_output([str(home / "bin" / "java"), *words], text=True, timeout=60)
+    assert output.splitlines() == ["-cp", "a b", "", "--add-modules=java.sql", "*"]
 
 
-def test_a_shim_is_made_once_and_is_no_java_that_needs_one(tmp_path, monkeypatch):
+def test_shim_is_reused_and_not_wrapped_again(tmp_path, monkeypatch):
     monkeypatch.setenv("JAVA_HOME", str(install(tmp_path / "jre")))
     home = java.java_home()
     made = (home / "bin" / "java").stat().st_ino
@@ -88,7 +97,7 @@ def test_a_shim_is_made_once_and_is_no_java_that_needs_one(tmp_path, monkeypatch
 
 
 @pytest.mark.parametrize("damage", ["script", "link"])
-def test_a_shim_that_somebody_damaged_is_made_anew(tmp_path, monkeypatch, damage):
+def test_damaged_shim_is_recreated(tmp_path, monkeypatch, damage):
     monkeypatch.setenv("JAVA_HOME", str(install(tmp_path / "jre")))
     home = java.java_home()
     if damage == "script":
@@ -100,13 +109,13 @@ def test_a_shim_that_somebody_damaged_is_made_anew(tmp_path, monkeypatch, damage
     assert "exec" in (home / "bin" / "java").read_text()
 
 
-def test_a_home_that_cannot_be_written_is_replaced_by_a_temporary_folder(tmp_path, monkeypatch):
+def test_unwritable_cache_falls_back_to_the_temporary_directory(tmp_path, monkeypatch):
     (tmp_path / "cache").write_text("a file, where a folder is needed")
     monkeypatch.setenv("JAVA_HOME", str(install(tmp_path / "jre")))
     assert java.java_home().is_relative_to(tmp_path / "temporary")
 
 
-def test_where_nothing_can_be_written_both_places_are_named(tmp_path, monkeypatch):
+def test_error_names_both_unwritable_directories(tmp_path, monkeypatch):
     for name in ("cache", "temporary"):
         (tmp_path / name).write_text("a file, where a folder is needed")
     monkeypatch.setenv("JAVA_HOME", str(install(tmp_path / "jre")))
@@ -115,14 +124,15 @@ def test_where_nothing_can_be_written_both_places_are_named(tmp_path, monkeypatc
     assert "XDG_CACHE_HOME" in str(caught.value)
 
 
-def test_many_processes_at_once_make_one_shim(tmp_path):
+@pytest.mark.slow
+def test_concurrent_processes_create_one_shim(tmp_path):
     home = install(tmp_path / "jre")
     code = (
         "import sys; from pathlib import Path; from embedq.spark import java;"
-        "sys.stdin.readline(); print(java.shimmed(java.look_at(Path(sys.argv[1]))))"
+        "sys.stdin.readline(); print(java.with_shim(java.inspect_runtime(Path(sys.argv[1]))))"
     )
     with ExitStack() as stack:
-        everyone = []
+        children = []
         for _ in range(4):
             process = subprocess.Popen(
                 [sys.executable, "-c", code, str(home)],
@@ -131,14 +141,14 @@ def test_many_processes_at_once_make_one_shim(tmp_path):
                 text=True,
                 env={**os.environ, "XDG_CACHE_HOME": str(tmp_path / "shared")},
             )
-            everyone.append(stack.enter_context(process))
-            stack.enter_context(processes.patience(process))
-        for process in everyone:
+            children.append(stack.enter_context(process))
+            stack.enter_context(processes.kill_after(process))
+        for process in children:
             assert process.stdin is not None
             process.stdin.write("now\n")
             process.stdin.flush()
-        answers = {processes.line_of(process) for process in everyone}
-    (made,) = answers
+        homes = {processes.line_of(process) for process in children}
+    (made,) = homes
     assert [entry.name for entry in (tmp_path / "shared" / "embedq" / "java").iterdir()] == [
         Path(made.strip()).name
     ]

@@ -1,4 +1,4 @@
-"""A JVM that is killed under running jobs costs no attempt, and is made anew once for all."""
+"""Recovery from the death of the JVM."""
 
 from __future__ import annotations
 
@@ -15,7 +15,7 @@ PROGRAM = Path(__file__).with_name("jvm_death.py")
 
 
 @pytest.mark.spark
-def test_two_jobs_whose_jvm_is_killed_run_again_as_their_first_attempt(
+def test_jobs_restart_on_one_new_jvm_without_counting_an_attempt(
     tmp_path, spark_settings, spark_java
 ):
     done = processes.run(
@@ -26,7 +26,7 @@ def test_two_jobs_whose_jvm_is_killed_run_again_as_their_first_attempt(
         timeout=250,
     )
     assert done.returncode == 0, done.stderr[-3000:]
-    told = json.loads(done.stdout)
-    assert told["attempts"] == [["a", 1], ["a", 1], ["b", 1], ["b", 1]]
-    assert told["lost"] == ["a", "b"]
-    assert told["made"] == 2
+    result = json.loads(done.stdout)
+    assert result["attempts"] == [["a", 1], ["a", 1], ["b", 1], ["b", 1]]
+    assert result["lost"] == ["a", "b"]
+    assert result["made"] == 2

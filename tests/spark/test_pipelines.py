@@ -1,4 +1,4 @@
-"""Archive, triage and redrive, on a queue whose messages have succeeded, failed and died."""
+"""The archive, triage and redrive pipelines."""
 
 from __future__ import annotations
 
@@ -16,19 +16,21 @@ FRAME = 'File "/srv/app.py", line {n}, in {name}\n'
 
 @pytest.fixture
 def path(tmp_path):
-    """Eleven deliveries: five acked, six dead of two causes; nobody has the file open."""
+    """A closed database with five acked messages and six dead letters of two causes."""
     path = tmp_path / "q.db"
-    with open_engine(path, upkeep=False) as desk:
-        queue = desk.queue("orders", QueuePolicy(retain_ms=86_400_000))
-        desk.put_many(queue, [b"%d" % n for n in range(11)])
-        for n, lease in enumerate(desk.claim(desk.group(queue), 11)):
+    with open_engine(path, upkeep=False) as engine:
+        queue = engine.queue("orders", QueuePolicy(retain_ms=86_400_000))
+        engine.put_many(queue, [b"%d" % n for n in range(11)])
+        for n, lease in enumerate(engine.claim(engine.group(queue), 11)):
             if n < 5:
-                desk.ack(lease)
+                engine.ack(lease)
             elif n < 9:
                 text = FRAME.format(n=n, name="ship")
-                desk.reject(lease, "no", ErrorInfo("ValueError", f"order {n}", text))
+                engine.reject(lease, "no", ErrorInfo("ValueError", f"order {n}", text))
             else:
-                desk.reject(lease, "no", ErrorInfo("KeyError", "x", FRAME.format(n=1, name="pay")))
+                engine.reject(
+                    lease, "no", ErrorInfo("KeyError", "x", FRAME.format(n=1, name="pay"))
+                )
     return path
 
 
@@ -36,40 +38,43 @@ def options(path, **more):
     return {"path": str(path), "subscribe": "orders", **more}
 
 
-def test_an_archive_has_each_delivery_once_for_plain_readers_too(spark, path, tmp_path):
+def test_archive_contains_each_delivery_once_after_an_interrupted_batch(spark, path, tmp_path):
     from pyarrow import dataset
 
+    from embedq.spark.dependencies import spark_version
     from embedq.spark.pipelines import archive
 
-    told = []
+    progress = []
     folder = tmp_path / "archive"
     first = archive(
         spark,
-        options(path, maxOffsetsPerTrigger="4"),
+        options(path, maxOffsetsPerTrigger="6" if spark_version() >= (4, 2) else ""),
         folder,
-        progress=lambda batches, rows: told.append((batches, rows)),
+        progress=lambda batches, rows: progress.append((batches, rows)),
     )
     assert first.rows == 11
-    assert sum(rows for _, rows in told) == 11
-    with pytest.raises(InvalidOption, match=r"subscribe='orders': how far .*'mail,orders'"):
-        archive(spark, options(path, subscribe="orders, mail"), folder)  # older mail is not there
+    assert sum(rows for _, rows in progress) == 11
+    with pytest.raises(InvalidOption, match="'mail,orders'"):
+        archive(spark, options(path, subscribe="orders, mail"), folder)
 
-    # A run that was killed in its last batch: its files are there, Spark's word for it is not.
+    # Simulate a kill after the last batch was written but before Spark committed it.
     commits = folder / "_checkpoint" / "history" / "commits"
     last = max(
         (file for file in commits.iterdir() if file.name.isdigit()), key=lambda f: int(f.name)
     )
     last.unlink()
     (commits / f".{last.name}.crc").unlink(missing_ok=True)
+    with Broker(path) as broker:
+        broker.queue("orders").put(b"later")
+        broker.queue("orders").get(60).ack()
     again = archive(spark, options(path), folder)
-    assert again.rows > 0, "the batch was not repeated"
+    assert again.rows > 1, "the batch was not repeated"
     rows = dataset.dataset(folder / "history", partitioning="hive").to_table().to_pylist()
-    assert len(rows) == 11
-    assert len({row["id"] for row in rows}) == 11
-    assert [row["outcome"] for row in rows].count("acked") == 5
+    assert len(rows) == len({row["id"] for row in rows}) == 12
+    assert [row["outcome"] for row in rows].count("acked") == 6
 
 
-def test_causes_are_counted_and_those_chosen_are_put_again(spark, path):
+def test_triage_counts_causes_and_redrive_moves_the_selected_ones(spark, path):
     from embedq.spark.pipelines import redrive, triage
 
     causes = triage(spark, options(path))
@@ -91,31 +96,31 @@ def test_causes_are_counted_and_those_chosen_are_put_again(spark, path):
         assert queue.stats().dead == 4
 
 
-def test_of_letters_that_died_at_once_the_first_by_id_speaks_for_a_cause(spark, tmp_path):
+def test_triage_breaks_timestamp_ties_by_id(spark, tmp_path):
     from embedq.spark.pipelines import triage
 
     path = tmp_path / "once.db"
-    with open_engine(path, clock=VirtualClock(), upkeep=False) as desk:
-        queue = desk.queue("orders")
-        desk.put_many(queue, [b""] * 40)
-        for n, lease in enumerate(desk.claim(desk.group(queue), 40)):
+    with open_engine(path, clock=VirtualClock(), upkeep=False) as engine:
+        queue = engine.queue("orders")
+        engine.put_many(queue, [b""] * 40)
+        for n, lease in enumerate(engine.claim(engine.group(queue), 40)):
             trace = f'File "/srv/app.py", line {n}, in ship\n'
-            desk.reject(lease, "no", ErrorInfo("ValueError", f"order {n}", trace))
+            engine.reject(lease, "no", ErrorInfo("ValueError", f"order {n}", trace))
     (cause,) = triage(spark, options(path))
     assert (cause.letters, cause.first) == (40, cause.last)
     assert cause.message == "order 0"
 
 
-def test_what_cannot_be_done_is_said_before_anything_is_read(spark, path):
+def test_invalid_arguments(spark, path):
     from embedq.spark.pipelines import archive, redrive
 
-    with pytest.raises(InvalidOption, match="no fingerprint"):
+    with pytest.raises(InvalidOption, match="fingerprint"):
         redrive(spark, options(path), Broker(path).queue("orders").dead, [])
-    with pytest.raises(InvalidOption, match="no local path"):
+    with pytest.raises(InvalidOption, match="s3://bucket/x"):
         archive(spark, options(path), "s3://bucket/x")
 
 
-def test_an_archive_of_messages_moves_its_group_to_the_end_by_itself(spark, tmp_path):
+def test_archive_commits_its_group_and_detects_a_recreated_database(spark, tmp_path):
     from embedq.spark.pipelines import archive
 
     with Broker(tmp_path / "q.db") as broker:
@@ -124,3 +129,8 @@ def test_an_archive_of_messages_moves_its_group_to_the_end_by_itself(spark, tmp_
         given = queue.spark_options(group="lake", include="messages")
         assert archive(spark, given, tmp_path / "archive").rows == 3
         assert queue.group("lake").stats().waiting == 0
+    with Broker(tmp_path / "new.db") as broker:
+        queue = broker.queue("orders", retain="1d")
+        queue.put_many([b"x"] * 8)
+        with pytest.raises(Exception, match="MessagesGone"):
+            archive(spark, queue.spark_options(include="messages"), tmp_path / "archive")

@@ -1,4 +1,4 @@
-"""Replay: which messages come again, what they keep, and that a repetition adds nothing."""
+"""The replay pipeline."""
 
 from __future__ import annotations
 
@@ -19,23 +19,23 @@ BODIES = [b"acked", b"\xff\x00\xfe", b"failed once", b"", "dead ü".encode(), b"
 
 @pytest.fixture
 def path(tmp_path):
-    """Six messages that are kept: acked, acked, failed, delayed, dead, waiting."""
+    """Six retained messages: acked, acked, failed, delayed, dead and ready."""
     path = tmp_path / "q.db"
     with Broker(path) as broker:
         queue = broker.queue("orders", bytes, retain="1d", max_attempts=5)
-        broker.queue("fleeting", bytes)
+        broker.queue("unretained", bytes)
         queue.put_many(BODIES[:2])
         queue.put(BODIES[2], headers={"trace": "t1", "replayed-from": "elsewhere/1"})
         queue.put(BODIES[3], priority=7, delay="1h", headers={"a": "ä"})
         queue.put(BODIES[4], ordering_key="k", headers={"b": ""})
-    with open_engine(path, upkeep=False) as desk:
-        state = desk.existing_queue("orders")
-        group = desk.group(state)
-        acked, raw, failed, dying = desk.claim(group, 4)
-        desk.ack(acked, raw)
-        desk.fail(failed, ErrorInfo("OSError", "later", FRAME))
-        desk.reject(dying, "no", ErrorInfo("ValueError", "order 4", FRAME))
-        desk.put(state, BODIES[5])
+    with open_engine(path, upkeep=False) as engine:
+        state = engine.existing_queue("orders")
+        group = engine.group(state)
+        acked, raw, failed, dying = engine.claim(group, 4)
+        engine.ack(acked, raw)
+        engine.fail(failed, ErrorInfo("OSError", "later", FRAME))
+        engine.reject(dying, "no", ErrorInfo("ValueError", "order 4", FRAME))
+        engine.put(state, BODIES[5])
     return path
 
 
@@ -53,17 +53,18 @@ def copies(broker, name="again"):
     return broker.queue(name, bytes).peek(100)
 
 
-def test_copies_are_the_messages_byte_for_byte_and_a_repetition_adds_only_what_is_new(
-    spark, broker, monkeypatch
-):
+def test_copies_match_the_originals_and_a_rerun_adds_only_new_messages(spark, broker, monkeypatch):
     orders = broker.queue("orders", bytes)
-    told = []
-    monkeypatch.setattr(replaying, "PER_BATCH", 4)
+    progress = []
+    monkeypatch.setattr(replaying, "BATCH_ROWS", 4)
     done = replaying.replay(
-        spark, orders.spark_options(), target(broker), progress=lambda *two: told.append(two)
+        spark,
+        orders.spark_options(),
+        target(broker),
+        progress=lambda *counts: progress.append(counts),
     )
     assert (done.found, done.put, done.batches, done.gone) == (6, 6, 2, 0)
-    assert told == [(4, 4 + 2), (6, 6)]
+    assert progress == [(4, 4 + 2), (6, 6)]
     origins = orders.peek(100)
     for origin, copy in zip(origins, copies(broker), strict=True):
         assert (copy.body, copy.kind, copy.priority, copy.ordering_key) == (
@@ -83,29 +84,27 @@ def test_copies_are_the_messages_byte_for_byte_and_a_repetition_adds_only_what_i
     assert [copy.body for copy in copies(broker)] == [*BODIES, b"new"]
 
 
-def test_outcomes_fingerprints_dead_letters_and_times_choose(spark, broker):
+def test_filters(spark, broker):
     orders = broker.queue("orders", bytes)
     given = orders.spark_options()
 
-    def chosen(**choice):
+    def replayed(**choice):
         name = f"to-{len(list(broker.queues))}"
         done = replaying.replay(spark, given, target(broker, name), **choice)
         found = [copy.body for copy in copies(broker, name)]
         assert len(found) == done.put
         return found
 
-    assert chosen(outcomes=["failed"]) == [b"failed once"]
+    assert replayed(outcomes=["failed"]) == [b"failed once"]
     ship = fingerprint("ValueError", "order 4", FRAME)
-    assert chosen(fingerprints=[ship]) == [BODIES[4]]
+    assert replayed(fingerprints=[ship]) == [BODIES[4]]
     now = datetime.now(UTC)
-    assert chosen(since=now - timedelta(hours=1), until=now + timedelta(hours=1)) == BODIES
-    assert chosen(until=timedelta(hours=1)) == []
+    assert replayed(since=now - timedelta(hours=1), until=now + timedelta(hours=1)) == BODIES
+    assert replayed(until=timedelta(hours=1)) == []
 
 
-def test_a_run_that_is_interrupted_between_two_batches_goes_on_where_it_was(
-    spark, broker, monkeypatch
-):
-    monkeypatch.setattr(replaying, "PER_BATCH", 4)
+def test_interrupted_replay_resumes(spark, broker, monkeypatch):
+    monkeypatch.setattr(replaying, "BATCH_ROWS", 4)
     given = broker.queue("orders").spark_options()
 
     def interrupt(done, _):
@@ -119,20 +118,18 @@ def test_a_run_that_is_interrupted_between_two_batches_goes_on_where_it_was(
     assert [copy.body for copy in copies(broker)] == BODIES
 
 
-def test_an_archive_is_replayed_after_its_queue_is_empty_and_a_queue_into_itself_once(
-    spark, broker, tmp_path
-):
+def test_replay_from_an_archive_and_into_the_source_queue(spark, broker, tmp_path):
     from embedq.spark.pipelines import archive
 
     orders = broker.queue("orders", bytes)
     folder = tmp_path / "archive"
     for feed in ("messages", "history"):
         archive(spark, orders.spark_options(include=feed, startingOffsets="earliest"), folder)
-    with pytest.raises(InvalidOption, match="its own messages"):
+    with pytest.raises(InvalidOption, match="same_queue"):
         replaying.replay(spark, folder, orders.spark_options())
     done = replaying.replay(spark, folder, target(broker), outcomes=["failed"])
     assert [copy.body for copy in copies(broker)] == [b"failed once"]
-    with pytest.raises(InvalidOption, match="has no dead"):
+    with pytest.raises(InvalidOption, match="include=dead"):
         replaying.replay(spark, folder, target(broker), dead=True)
     assert done.gone == 0
 
@@ -140,29 +137,29 @@ def test_an_archive_is_replayed_after_its_queue_is_empty_and_a_queue_into_itself
         given = orders.spark_options()
         return replaying.replay(spark, given, given, same_queue=True, **more).put
 
-    # One has the header already: it counts as a copy here. What is put is not copied in its turn.
+    # One original already has the header, so it counts as a copy. Copies are not copied again.
     assert into_itself(name="twice") == 5
     assert into_itself(name="twice") == 0
 
 
-def test_what_cannot_be_replayed_is_said_before_anything_is_put(spark, broker, tmp_path):
+def test_invalid_arguments_put_nothing(spark, broker, tmp_path):
     given = broker.queue("orders").spark_options()
-    fleeting = broker.queue("fleeting").spark_options()
+    unretained = broker.queue("unretained").spark_options()
     for source, to, choice, error, text in (
-        (given, given, {}, InvalidOption, "its own messages"),
+        (given, given, {}, InvalidOption, "same_queue"),
         (given, {**given, "queue": "nobody"}, {}, QueueNotFound, "nobody"),
-        ({**given, "subscribe": "nobody"}, fleeting, {}, QueueNotFound, "nobody"),
-        (fleeting, given, {}, NotRetained, "keeps none that is settled"),
-        (fleeting, given, {"outcomes": ["failed"]}, NotRetained, "keeps no history"),
-        (given, fleeting, {"outcomes": ["lost"]}, InvalidOption, "is none of"),
-        (given, fleeting, {"queues": "orders"}, InvalidOption, "not several"),
-        (given, fleeting, {"queues": ["mail"]}, InvalidOption, "not among"),
-        (given, fleeting, {"since": datetime(2030, 1, 1)}, InvalidOption, "time zone"),  # noqa: DTZ001
-        (given, fleeting, {"dead": True, "outcomes": ["dead"]}, InvalidOption, "exclude"),
-        (given, {"endpoint": given["endpoint"]}, {}, InvalidOption, "which queue"),
-        (tmp_path / "none", given, {}, InvalidOption, "no folder"),
-        (tmp_path, given, {}, InvalidOption, "has no messages"),
+        ({**given, "subscribe": "nobody"}, unretained, {}, QueueNotFound, "nobody"),
+        (unretained, given, {}, NotRetained, "unretained"),
+        (unretained, given, {"outcomes": ["failed"]}, NotRetained, "unretained"),
+        (given, unretained, {"outcomes": ["lost"]}, InvalidOption, "'lost'"),
+        (given, unretained, {"queues": "orders"}, InvalidOption, "'orders'"),
+        (given, unretained, {"queues": ["mail"]}, InvalidOption, "'mail'"),
+        (given, unretained, {"since": datetime(2030, 1, 1)}, InvalidOption, "since"),  # noqa: DTZ001
+        (given, unretained, {"dead": True, "outcomes": ["dead"]}, InvalidOption, "outcomes"),
+        (given, {"endpoint": given["endpoint"]}, {}, InvalidOption, "to="),
+        (tmp_path / "none", given, {}, InvalidOption, "/none"),
+        (tmp_path, given, {}, InvalidOption, "include=messages"),
     ):
         with pytest.raises(error, match=text):
             replaying.replay(spark, source, to, **choice)
-    assert broker.queue("fleeting").stats().stored == 0
+    assert broker.queue("unretained").stats().stored == 0

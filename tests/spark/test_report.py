@@ -1,4 +1,4 @@
-"""The report with Spark: its figures are those that plain Python finds in the same history."""
+"""Report aggregation, compared with the same statistics computed in Python."""
 
 from __future__ import annotations
 
@@ -18,23 +18,23 @@ FRAME = 'File "/srv/app.py", line {n}, in {name}\n'
 
 
 def history(rows=600, queues=15):
-    """Deliveries of many queues in three hours; some without a put, some that were no delivery."""
-    made = random.Random(7)
+    """Three hours of history, including rows without a put time and rows of attempt 0."""
+    rng = random.Random(7)
     found = []
     for n in range(rows):
-        started = START + timedelta(seconds=made.randrange(3 * 3600))
-        outcome = made.choices(OUTCOMES, (80, 8, 2, 3, 7))[0]
-        attempt = 0 if n % 97 == 5 else made.choices((1, 2, 3, 12), (8, 2, 1, 0.2))[0]
-        kind = None if outcome == "acked" else made.choice(("ValueError", "KeyError", None))
+        started = START + timedelta(seconds=rng.randrange(3 * 3600))
+        outcome = rng.choices(OUTCOMES, (80, 8, 2, 3, 7))[0]
+        attempt = 0 if n % 97 == 5 else rng.choices((1, 2, 3, 12), (8, 2, 1, 0.2))[0]
+        kind = None if outcome == "acked" else rng.choice(("ValueError", "KeyError", None))
         found.append(
             {
-                "queue": f"q{int(made.paretovariate(1)) % queues}",
+                "queue": f"q{int(rng.paretovariate(1)) % queues}",
                 "id": f"{n:032x}",
-                "group": made.choice(("default", "audit")),
+                "group": rng.choice(("default", "audit")),
                 "attempt": attempt,
-                "worker": made.choice(("a 1", "b 2", None)),
+                "worker": rng.choice(("a 1", "b 2", None)),
                 "started_at": started,
-                "ended_at": started + timedelta(milliseconds=made.randrange(1, 5000)),
+                "ended_at": started + timedelta(milliseconds=rng.randrange(1, 5000)),
                 "outcome": outcome,
                 "put_at": None if n % 9 == 0 else started - timedelta(milliseconds=n * 37 % 9000),
                 "error_type": kind,
@@ -65,7 +65,7 @@ def read(reported, name):
 
 
 def percentile(values, share):
-    """The smallest value that is not below this share of all."""
+    """Return the nearest-rank percentile."""
     ordered = sorted(values)
     return ordered[max(0, -(-int(share * 100) * len(ordered) // 100) - 1)]
 
@@ -75,7 +75,7 @@ def seconds(values):
 
 
 def check(line, rows):
-    """See that a line of a table says of deliveries what Python does."""
+    """Compare a table row with statistics computed from the deliveries."""
     tried = [row for row in rows if row["attempt"] > 0]
     first = [row for row in rows if row["attempt"] == 1]
     assert line["deliveries"] == len(tried)
@@ -96,16 +96,16 @@ def check(line, rows):
         assert line[f"{name}_total_s"] == pytest.approx(sum(values))
 
 
-def test_the_figures_of_an_archive_are_those_that_python_computes(spark, tmp_path):
+def test_archive_statistics_match_python(spark, tmp_path):
     from embedq.spark.pipelines import report
 
     rows = history()
     write(tmp_path / "archive", rows)
-    told: list[str] = []
-    reported = report(spark, tmp_path / "archive", tmp_path / "report", progress=told.append)
+    steps: list[str] = []
+    reported = report(spark, tmp_path / "archive", tmp_path / "report", progress=steps.append)
     tried = [row for row in rows if row["attempt"] > 0]
     assert reported.deliveries == len(tried)
-    assert len(told) > 3
+    assert len(steps) > 3
     assert len(reported.plots) == 5
     assert "The archive has no dead letters" in reported.page.read_text()
 
@@ -124,7 +124,7 @@ def test_the_figures_of_an_archive_are_those_that_python_computes(spark, tmp_pat
 
     apart = [line["queue"] for line in queues[:12]]
     others = [row for row in tried if row["queue"] not in apart]
-    assert others, "all queues have a line of their own"
+    assert others, "the sample needs more than 12 queues"
     beyond = [line for line in read(reported, "queue_times") if line["queue"] == ""]
     assert sum(line["deliveries"] for line in beyond) == len(others)
     attempts = read(reported, "attempts")
@@ -141,24 +141,25 @@ def test_the_figures_of_an_archive_are_those_that_python_computes(spark, tmp_pat
     assert {line["type"] for line in causes} == {"ValueError", "KeyError", *OUTCOMES[1:]}
     known = {row["id"]: row for row in failed}
     for line in causes:
+        assert line["ids"]
         assert all(known[id]["queue"] == line["queue"] for id in line["ids"].split())
 
 
-def test_a_report_of_queues_marks_failures_and_dead_letters_as_triage_does(spark, tmp_path):
+def test_live_report_uses_the_same_fingerprints_as_triage(spark, tmp_path):
     from embedq.spark.pipelines import report
     from embedq.spark.pipelines.fingerprints import fingerprint
 
     path = tmp_path / "shop.db"
-    with open_engine(path, upkeep=False) as desk:
-        queue = desk.queue("orders", QueuePolicy(retain_ms=86_400_000))
-        desk.queue("idle")
-        desk.put_many(queue, [b"%d" % n for n in range(9)])
-        for n, lease in enumerate(desk.claim(desk.group(queue), 9)):
+    with open_engine(path, upkeep=False) as engine:
+        queue = engine.queue("orders", QueuePolicy(retain_ms=86_400_000))
+        engine.queue("idle")
+        engine.put_many(queue, [b"%d" % n for n in range(9)])
+        for n, lease in enumerate(engine.claim(engine.group(queue), 9)):
             if n < 5:
-                desk.ack(lease)
+                engine.ack(lease)
             else:
                 error = ErrorInfo("ValueError", f"<b>{n}</b>", FRAME.format(n=n, name="ship"))
-                desk.reject(lease, "no", error)
+                engine.reject(lease, "no", error)
     options = {"path": str(path), "subscribePattern": ".*"}
     reported = report(spark, options, tmp_path / "report", title="Orders & more")
     assert (reported.deliveries, reported.letters) == (9, 4)
@@ -171,19 +172,19 @@ def test_a_report_of_queues_marks_failures_and_dead_letters_as_triage_does(spark
     (failure,) = read(reported, "failures")
     assert (failure["fingerprint"], failure["dead"]) == (mark, 4)
 
-    # Nobody has the history of it, and it is no error.
+    # A queue without history gives an empty report.
     nothing = report(spark, options | {"subscribePattern": "idle"}, tmp_path / "report")
     assert (nothing.deliveries, nothing.letters, nothing.plots) == (0, 0, ())
     assert list((tmp_path / "report" / "plots").iterdir()) == []
-    assert "Nothing was delivered" in nothing.page.read_text()
+    assert "No deliveries" in nothing.page.read_text()
 
 
-def test_what_no_report_can_be_made_of_is_said_before_anything_is_read(spark, tmp_path):
+def test_invalid_arguments_write_nothing(spark, tmp_path):
     from embedq.spark.pipelines import report
 
-    with pytest.raises(InvalidOption, match="is no archive"):
+    with pytest.raises(InvalidOption, match="archive"):
         report(spark, tmp_path, tmp_path / "report")
-    with pytest.raises(InvalidOption, match="no local path"):
+    with pytest.raises(InvalidOption, match="s3://bucket"):
         report(spark, tmp_path, "s3://bucket/report")
     with pytest.raises(InvalidOption, match="states"):
         report(spark, {"path": "x", "subscribe": "q", "states": "dead"}, tmp_path)

@@ -1,4 +1,4 @@
-"""What a report shows, of figures that are made up: the page, the plots and the tables."""
+"""Rendering of the report's page, plots and tables from sample data."""
 
 from __future__ import annotations
 
@@ -8,10 +8,11 @@ from datetime import UTC, datetime
 from html.parser import HTMLParser
 
 import pytest
+from msgspec.structs import replace
 
-from embedq.spark.pipelines.reports import findings, wording
-from embedq.spark.pipelines.reports.figures import span_for
-from tests.spark import measured as samples
+from embedq.spark.pipelines.reports import findings, formatting
+from embedq.spark.pipelines.reports.model import interval_for
+from tests.spark import report_samples as samples
 
 pytestmark = pytest.mark.spark  # matplotlib and pyarrow are needed, but no JVM
 
@@ -22,8 +23,8 @@ CAUSES = 10
 MANY = [f"tenant-{n}/orders" for n in range(200)]
 
 
-class Read(HTMLParser):
-    """The page as a browser reads it: elements, their attributes, and the text."""
+class ParsedPage(HTMLParser):
+    """Collects the elements, attributes and text of a page."""
 
     def __init__(self, text):
         super().__init__()
@@ -49,17 +50,16 @@ class Read(HTMLParser):
 
 
 def plots(measured):
-    """Imported late, as all tests are collected without what Spark needs, too."""
     from embedq.spark.pipelines.reports.plots import plots
 
     return plots(measured)
 
 
-def shown(measured, title="Report"):
+def render(measured, title="Report"):
     from embedq.spark.pipelines.reports.page import Picture, page
 
     pictures = [Picture(plot.title, plot.alt, PNG, PNG) for plot in plots(measured)]
-    return page(measured, pictures, title=title, made=MADE)
+    return page(measured, pictures, title=title, created_at=MADE)
 
 
 @pytest.mark.parametrize(
@@ -67,9 +67,9 @@ def shown(measured, title="Report"):
     [samples.nothing(), samples.many(["orders"], hours=1), samples.many(MANY)],
     ids=["nothing", "one queue", "200 queues"],
 )
-def test_a_page_is_whole_small_and_in_order_whatever_there_is(measured):
-    text = shown(measured)
-    read = Read(text)
+def test_page_is_well_formed_and_bounded(measured):
+    text = render(measured)
+    read = ParsedPage(text)
     assert read.open == []
     assert len(text) < 200_000
     ids = [attributes["id"] for _, attributes in read.elements if "id" in attributes]
@@ -83,8 +83,8 @@ def test_a_page_is_whole_small_and_in_order_whatever_there_is(measured):
     assert len(read.all("tr")) < 10 * SHOWN
 
 
-def test_a_page_needs_no_script_and_nothing_from_elsewhere():
-    read = Read(shown(samples.many(MANY)))
+def test_page_has_no_scripts_or_external_resources():
+    read = ParsedPage(render(samples.many(MANY)))
     assert not read.all("script")
     for _, attributes in read.elements:
         assert not [name for name in attributes if name.startswith("on")]
@@ -92,53 +92,84 @@ def test_a_page_needs_no_script_and_nothing_from_elsewhere():
             assert attributes.get(name, "data:").startswith(("data:", "#"))
 
 
-def test_what_messages_say_is_text_and_never_a_part_of_the_page():
+def test_one_error_in_five_queues_is_listed_once_with_its_queues():
+    names = [f"shop-{n}" for n in range(5)]
+    data = samples.many(names)
+    data = replace(
+        data,
+        failures=[replace(data.failures[0], queue=n, group=None, deliveries=7) for n in names],
+        letters=[replace(data.letters[0], queue=n, group=None, letters=2) for n in names],
+    )
+    page = ParsedPage(render(data))
+    text = "".join(page.texts)
+    assert len(page.all("article")) == 1
+    assert text.count(data.failures[0].fingerprint) == 2  # failures and dead letters
+    assert "35 deliveries" in text
+    assert all(f"{name}: 7" in text and f"{name}: 2" in text for name in names)
+    assert [it.subject for it in findings.failing(data)].count(data.failures[0].type) == 1
+
+
+def test_legend_includes_a_queue_with_a_leading_underscore(monkeypatch):
+    from embedq.spark.pipelines.reports.plots import LIGHT, FigureCanvasAgg
+
+    figures = []
+    monkeypatch.setattr(
+        FigureCanvasAgg, "print_png", lambda self, *_, **__: figures.append(self.figure)
+    )
+    plots(samples.many(["_internal", "orders"]))[0].draw(LIGHT)
+    labels = figures[0].axes[0].get_legend().get_texts()
+    assert [label.get_text().strip() for label in labels] == ["_internal", "orders"]
+
+
+def test_untrusted_text_is_escaped():
     hostile = samples.many(list(samples.HOSTILE))
-    read = Read(shown(hostile, title=samples.HOSTILE[0]))
-    harmless = Read(shown(samples.many([f"queue {n}" for n in range(len(samples.HOSTILE))])))
+    read = ParsedPage(render(hostile, title=samples.HOSTILE[0]))
+    harmless = ParsedPage(
+        render(samples.many([f"queue {n}" for n in range(len(samples.HOSTILE))]))
+    )
     assert [tag for tag, _ in read.elements] == [tag for tag, _ in harmless.elements]
-    whole = "".join(read.texts)
-    assert "</td><script>alert(1)</script>" in whole
-    assert "{{ 7*7 }}{% raw %}" in whole
-    assert all(c.isprintable() or c == "\n" for c in whole if c != "\N{NO-BREAK SPACE}")
-    assert "\\u202e" in whole
+    text = "".join(read.texts)
+    assert "</td><script>alert(1)</script>" in text
+    assert "{{ 7*7 }}{% raw %}" in text
+    assert all(c.isprintable() or c == "\n" for c in text if c != "\N{NO-BREAK SPACE}")
+    assert "\\u202e" in text
 
 
-def test_what_is_left_out_of_a_table_is_counted_below_it():
+def test_omitted_rows_are_counted():
     measured = samples.many(MANY)
-    whole = "".join(Read(shown(measured)).texts)
+    text = "".join(ParsedPage(render(measured)).texts)
     rest = measured.total.deliveries - sum(one.deliveries for one in measured.queues[:SHOWN])
-    assert f"and 185 more, with {rest:,} deliveries" in whole
+    assert f"and 185 more, with {rest:,} deliveries" in text
     assert len(measured.failures) > CAUSES
-    assert "more failures have other causes" in whole
+    assert "more failures have other causes" in text
 
 
 @pytest.mark.filterwarnings("error")
-def test_plots_are_drawn_of_names_that_no_font_and_no_formula_can_take():
-    from embedq.spark.pipelines.reports.plots import BRIGHT
+def test_plots_handle_missing_glyphs_and_math_syntax():
+    from embedq.spark.pipelines.reports.plots import LIGHT
 
     measured = samples.many(list(samples.HOSTILE), hours=3)
     made = {plot.name: plot for plot in plots(measured)}
     assert list(made) == ["throughput", "durations", "queues", "failures", "attempts"]
     for name in ("throughput", "queues"):
-        png = made[name].draw(BRIGHT)
+        png = made[name].draw(LIGHT)
         width, height = struct.unpack(">II", png[16:24])
         assert png.startswith(PNG)
         assert width > 1000 < height * 2
 
 
-def test_there_is_no_plot_of_nothing_and_spans_without_deliveries_are_gaps():
-    from embedq.spark.pipelines.reports.plots import BRIGHT
+def test_empty_report_has_no_plots_and_empty_intervals_are_kept():
+    from embedq.spark.pipelines.reports.plots import LIGHT
 
     assert plots(samples.nothing()) == []
     measured = samples.many(["orders"], hours=30)
-    del measured.spans[3:25]
+    del measured.intervals[3:25]
     (throughput, *_) = plots(measured)
-    assert "30 in all" in throughput.alt
-    assert throughput.draw(BRIGHT).startswith(PNG)
+    assert "30 intervals" in throughput.alt
+    assert throughput.draw(LIGHT).startswith(PNG)
 
 
-def test_a_cell_of_a_table_is_no_formula_for_a_spreadsheet(tmp_path):
+def test_csv_cells_cannot_be_formulas(tmp_path):
     from pyarrow import parquet
 
     from embedq.spark.pipelines.reports.tables import write_tables
@@ -159,28 +190,22 @@ def test_a_cell_of_a_table_is_no_formula_for_a_spreadsheet(tmp_path):
     assert parquet.read_table(tmp_path / "queues.parquet").schema == exact.schema
 
 
-def test_the_first_words_say_which_queue_is_slow_and_which_error_is_most():
+def test_summary_names_the_slowest_queue_and_the_most_frequent_error():
     measured = samples.many(["orders", "mail", "invoices"])
     worst = max(measured.queues, key=lambda one: one.wait.total)
-    said = findings.slow(measured)
-    assert said[1].about == worst.queue
-    assert said[1].before.endswith("of all waiting is in")
-    said = findings.failing(measured)
-    assert said[0].before.startswith("12\N{NO-BREAK SPACE}% of the deliveries fail (")
-    assert said[1].about == measured.failures[0].type
-    assert said[1].more == measured.failures[0].message
-    assert said[-1].about == "max_attempts"
+    summary = findings.slow(measured)
+    assert summary[1].subject == worst.queue
+    assert "p99" in summary[1].after
+    summary = findings.failing(measured)
+    assert summary[0].before.startswith("12\N{NO-BREAK SPACE}%")
+    assert summary[1].subject == measured.failures[0].type
+    assert summary[1].detail == measured.failures[0].message
+    assert summary[-1].subject == "max_attempts"
 
 
-def test_the_first_words_of_a_quiet_history_claim_nothing():
-    assert [it.before for it in findings.slow(samples.nothing())] == [
-        "Nothing was delivered, so nothing was slow."
-    ]
-    assert [it.before for it in findings.failing(samples.nothing())] == [
-        "Nothing was delivered, so nothing failed."
-    ]
-    even = findings.slow(samples.many(MANY))
-    assert even[1].before.startswith("No queue stands out in waiting")
+def test_summary_names_no_queue_if_none_dominates():
+    assert len(findings.slow(samples.nothing())) == len(findings.failing(samples.nothing())) == 1
+    assert not any(finding.subject for finding in findings.slow(samples.many(MANY)))
 
 
 @pytest.mark.parametrize(
@@ -200,8 +225,8 @@ def test_the_first_words_of_a_quiet_history_claim_nothing():
         (40_000_000, "462 d 23 h"),
     ],
 )
-def test_times_are_read_with_their_two_largest_units(value, read):
-    assert wording.seconds(value).replace("\N{NO-BREAK SPACE}", " ") == read
+def test_duration_format(value, read):
+    assert formatting.seconds(value).replace("\N{NO-BREAK SPACE}", " ") == read
 
 
 @pytest.mark.parametrize(
@@ -216,13 +241,13 @@ def test_times_are_read_with_their_two_largest_units(value, read):
         (9, 9, "100 %"),
     ],
 )
-def test_a_share_is_neither_all_nor_nothing_unless_it_is(part, whole, read):
-    assert wording.share(part, whole).replace("\N{NO-BREAK SPACE}", " ") == read
+def test_percentage_is_never_rounded_to_zero_or_one_hundred(part, whole, read):
+    assert formatting.share(part, whole).replace("\N{NO-BREAK SPACE}", " ") == read
 
 
 @pytest.mark.parametrize(
     ("length", "span"), [(0, 1), (1999, 10), (11_000, 60), (7 * 86_400, 3600), (1e9, 1_814_400)]
 )
-def test_spans_of_time_are_an_hour_for_most_and_never_too_many(length, span):
-    assert span_for(length) == span
+def test_interval_length_bounds_the_number_of_intervals(length, span):
+    assert interval_for(length) == span
     assert length / span <= 1000

@@ -1,7 +1,7 @@
-"""Speculative attempts, by Spark itself: a standalone cluster, one task that never ends.
+"""Speculative execution on a standalone cluster.
 
-With EMBEDQ_TEST_LONG=1, as six JVMs take a minute of CPU. What Spark asks of the sink then,
-test_faults.py asks without a cluster.
+Runs only with EMBEDQ_TEST_LONG=1, because it starts six JVMs. test_faults.py covers duplicate
+attempts without a cluster.
 """
 
 from __future__ import annotations
@@ -14,20 +14,20 @@ from pathlib import Path
 import pytest
 
 from tests import processes
-from tests.spark import straggling
+from tests.spark import speculation_driver
 from tests.spark.conftest import QUICK_JAVA
 from tests.spark.standalone import cluster, environment_in
 
 ROOT = Path(__file__).parents[2]
 LONG = os.environ.get("EMBEDQ_TEST_LONG") == "1"
-#: Two addresses of this machine, two hosts to Spark.
+#: Spark treats these loopback addresses as two hosts.
 HOSTS = ["127.0.0.1", "127.0.0.2"]
 
 if LONG:
 
     @pytest.mark.spark
     @pytest.mark.timeout(1500)
-    def test_the_rows_of_a_task_that_spark_has_started_twice_count_once(
+    def test_speculative_attempt_does_not_duplicate_atomic_writes(
         spark_settings: dict[str, str], spark_java: str, tmp_path: Path
     ) -> None:
         environment = environment_in(tmp_path, spark_java)
@@ -39,7 +39,13 @@ if LONG:
             "spark.executor.extraJavaOptions": QUICK_JAVA,
         }
         with cluster(tmp_path, environment, HOSTS) as master:
-            program = [sys.executable, "-m", "tests.spark.straggling", str(tmp_path), master]
+            program = [
+                sys.executable,
+                "-m",
+                "tests.spark.speculation_driver",
+                str(tmp_path),
+                master,
+            ]
             done = processes.run(
                 [*program, json.dumps(settings)],
                 env=environment,
@@ -49,14 +55,14 @@ if LONG:
                 timeout=1200,
             )
         assert done.returncode == 0, done.stderr[-4_000:]
-        told = json.loads(done.stdout.splitlines()[-1])
-        assert sorted(told) == sorted(straggling.WAYS)
-        for way, found in told.items():
-            assert found["beside"] == "True", (way, "no attempt beside the first")
-            assert (found["missing"], found["strange"]) == (0, 0), way
-        assert told["atomic"]["again"] == told["stream"]["again"] == 0
-        # What the first attempt has put stays, as the guide says: rows of the second task only.
-        assert 10_000 <= told["direct"]["again"] <= straggling.TASK
-        assert told["direct"]["first_again"] >= straggling.TASK
-        # The planted bug, which counts whatever was staged, is seen.
-        assert told["careless"]["again"] >= 10_000
+        results = json.loads(done.stdout.splitlines()[-1])
+        assert sorted(results) == sorted(speculation_driver.MODES)
+        for mode, found in results.items():
+            assert found["beside"] == "True", (mode, "the attempts did not overlap")
+            assert (found["missing"], found["strange"]) == (0, 0), mode
+        assert results["atomic"]["again"] == results["stream"]["again"] == 0
+        # Direct mode keeps the rows of the losing attempt.
+        assert 10_000 <= results["direct"]["again"] <= speculation_driver.TASK
+        assert results["direct"]["first_again"] >= speculation_driver.TASK
+        # The planted fault must be detected.
+        assert results["faulty"]["again"] >= 10_000

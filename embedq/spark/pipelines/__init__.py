@@ -1,12 +1,8 @@
-"""Pipelines over the history of queues: archive, report, triage, redrive, replay.
-
-Knows: what is public here.
-Does not know: how anything works; importing this loads no PySpark.
-"""
+"""Pipelines over queue history: archive, report, triage, redrive and replay."""
 
 from typing import TYPE_CHECKING
 
-from embedq.later import later
+from embedq.lazy import lazy_getattr
 
 if TYPE_CHECKING:
     from embedq.spark.pipelines.archiving import Archived, archive
@@ -26,7 +22,7 @@ __all__ = [
     "triage",
 ]
 
-_LATER = {
+_LAZY_EXPORTS = {
     "Archived": "embedq.spark.pipelines.archiving",
     "archive": "embedq.spark.pipelines.archiving",
     "Cause": "embedq.spark.pipelines.causes",
@@ -38,4 +34,4 @@ _LATER = {
     "replay": "embedq.spark.pipelines.replaying",
 }
 
-__getattr__ = later(__name__, _LATER)
+__getattr__ = lazy_getattr(__name__, _LAZY_EXPORTS)

@@ -1,39 +1,37 @@
-"""Archive: the history of queues, or their messages, as Parquet that anybody can read.
-
-Knows: one folder for each batch, written anew when the batch is repeated; how a group is moved on.
-Does not know: offsets (Spark's checkpoint has them), how rows are read, reports.
-"""
+"""Incremental export of history, messages or dead letters to Parquet."""
 
 from __future__ import annotations
 
 import json
 from collections.abc import Callable, Mapping
 from pathlib import Path
-from typing import TYPE_CHECKING, Final, NamedTuple
+from typing import TYPE_CHECKING, Any, Final, NamedTuple
 
 from embedq.errors import InvalidOption
-from embedq.spark.needs import need
-from embedq.spark.pipelines.folders import local
-from embedq.spark.reading import parse
+from embedq.spark.datasource.options import parse_read_options
+from embedq.spark.dependencies import spark_version
+from embedq.spark.sessions import register, run_query
 
 if TYPE_CHECKING:
     from pyspark.sql import DataFrame, SparkSession
     from pyspark.sql.streaming.query import StreamingQuery
 
-#: What is read at once, unless the options say otherwise.
-PER_BATCH: Final = 500_000
-#: The options that say whose rows are read.
-_CHOICE: Final = ("subscribe", "subscribepattern", "states")
-#: How Spark tells that a process of its own has not come up in time, and how often that may be.
-TOO_LATE: Final = "failed to connect back"
-_TRIES: Final = 8
+#: Default for `maxOffsetsPerTrigger`.
+BATCH_ROWS: Final = 500_000
+#: Options that must stay the same for the lifetime of an archive.
+_SUBSCRIPTION_OPTIONS: Final = ("subscribe", "subscribepattern", "states")
 
-#: Called after each batch with its number and its rows.
 Progress = Callable[[int, int], None]
 
 
 class Archived(NamedTuple):
-    """What one run has written: batches, their rows, and the offset up to which all is there."""
+    """The result of `archive`.
+
+    Attributes:
+        batches: The number of batches written.
+        rows: The number of rows written.
+        offset: The offset up to which the archive is complete, or 0 if Spark reported none.
+    """
 
     batches: int
     rows: int
@@ -47,35 +45,43 @@ def archive(
     *,
     progress: Progress | None = None,
 ) -> Archived:
-    """Write what came since the last run to Parquet below `folder`, and return what that was.
+    """Write the rows that were added since the last run to Parquet.
 
-    `options`: those of the source, from `queue.spark_options(include="history")`; the default of
-    `include` is `history`, and everything is read from the start. There is one folder
-    `<include>/batch=<number>` for each batch; one that was interrupted is written anew by the next
-    run, so that readers without Spark, too, find each row once:
-    `pyarrow.dataset.dataset("<folder>/history", partitioning="hive")`. How far it is stands in
-    `<folder>/_checkpoint`: back up both together. One run at a time.
+    Each batch goes to `<folder>/<include>/batch=<number>`. The next run overwrites an interrupted
+    batch, so readers other than Spark also see each row once. Progress is stored in
+    `<folder>/_checkpoint`. Do not run two archives on one folder concurrently.
 
-    With the option `group` the group is moved up to the end of the last batch, when that is
-    written (for messages; the history stays as long as `retain=` says).
+    Args:
+        spark: The session.
+        options: Read options from `queue.spark_options()`. `include` defaults to "history" and
+            `startingOffsets` to "earliest". When archiving messages with a `group`, its offset is
+            committed after the last batch.
+        folder: A local directory.
+        progress: Called after each batch with the batch count and the rows in that batch.
 
-    Raises MissingExtra, InvalidOption for a `folder` that is no local path, or has the archive of
-    another choice of queues; and what Spark raises for errors of the source, whose text names the
-    option.
+    Returns:
+        The number of batches and rows written.
+
+    Raises:
+        MissingExtra: PySpark 4.0 or later is not installed.
+        InvalidOption: `folder` is a URL or contains an archive of different queues.
+        StreamingQueryException: The source failed, for example with MessagesGone.
     """
-    need("pyspark", "pyarrow")
-    from embedq.spark.ranges import commit  # noqa: PLC0415  # loads pyspark
+    register(spark)
+    from embedq.spark.datasource.reader import commit_offset  # noqa: PLC0415
 
-    target = local(folder)
-    given = {name.lower(): value for name, value in options.items()}
-    given = {"include": "history", "startingoffsets": "earliest"} | given
-    given.setdefault("maxoffsetspertrigger", str(PER_BATCH))
-    _check_choice(target / "_checkpoint" / f"{given['include']}.json", given)
-    into = target / given["include"]
+    target = local_folder(folder)
+    settings = {name.lower(): value for name, value in options.items()}
+    settings = {"include": "history", "startingoffsets": "earliest"} | settings
+    if spark_version() >= (4, 2):
+        settings.setdefault("maxoffsetspertrigger", str(BATCH_ROWS))
+    checkpoint = target / "_checkpoint" / settings["include"]
+    _check_subscription(target / "_checkpoint" / f"{settings['include']}.json", settings)
+    destination = target / settings["include"]
     written: list[int] = []
 
     def write(batch: DataFrame, number: int) -> None:
-        rows = _write(batch, into / f"batch={number:08}")
+        rows = _write(batch, destination / f"batch={number:08}")
         written.append(rows)
         if progress is not None:
             progress(len(written), rows)
@@ -83,85 +89,77 @@ def archive(
     def start() -> StreamingQuery:
         return (
             spark.readStream.format("embedq")
-            .options(**given)
+            .options(**settings)
             .load()
             .writeStream.foreachBatch(write)
-            .option("checkpointLocation", str(target / "_checkpoint" / given["include"]))
+            .option("checkpointLocation", str(checkpoint))
             .trigger(availableNow=True)
             .start()
         )
 
-    offset = _end(_finished(start))
+    if spark_version() < (4, 2) and _has_unfinished_batch(checkpoint):
+        run_query(start)  # these versions run only one batch per query
+    offset = _end_offset(run_query(start))
     if offset:
-        # Spark itself says so only when the next batch begins.
-        commit(parse(given), offset)
-    return Archived(len(written), sum(written), offset)
+        # Spark commits a batch to the source only when the next one begins.
+        commit_offset(parse_read_options(settings), offset)
+    return Archived(len(written), sum(written), offset.get("seq", 0))
 
 
-def _check_choice(note: Path, given: Mapping[str, str]) -> None:
-    """Refuse what this folder's position says nothing about: rows would be left out unseen."""
-    choice = {name: given[name] for name in _CHOICE if name in given}
-    if "subscribe" in choice:
-        names = sorted({name.strip() for name in choice["subscribe"].split(",")})
-        choice["subscribe"] = ",".join(names)
+def _check_subscription(path: Path, settings: Mapping[str, str]) -> None:
+    """Reject a changed subscription, because the stored offset would skip its older rows."""
+    requested = {name: settings[name] for name in _SUBSCRIPTION_OPTIONS if name in settings}
+    if "subscribe" in requested:
+        names = sorted({name.strip() for name in requested["subscribe"].split(",")})
+        requested["subscribe"] = ",".join(names)
     try:
-        before = json.loads(note.read_text("utf-8"))
+        stored = json.loads(path.read_text("utf-8"))
     except FileNotFoundError:
-        note.parent.mkdir(parents=True, exist_ok=True)
-        part = note.with_suffix(".part")
-        part.write_text(json.dumps(choice), "utf-8")
-        part.replace(note)
+        path.parent.mkdir(parents=True, exist_ok=True)
+        temporary = path.with_suffix(".part")
+        temporary.write_text(json.dumps(requested), "utf-8")
+        temporary.replace(path)
         return
-    if before != choice:
+    if stored != requested:
         raise InvalidOption(
-            f"the folder {str(note.parents[1])!r} has the archive of {_words(before)}: how far it "
-            f"is says nothing of {_words(choice)}",
-            hint="archive another choice of queues to a folder of its own",
+            f"{str(path.parents[1])!r} contains an archive of {_format_options(stored)}, "
+            f"but this run requests {_format_options(requested)}",
+            hint="use a separate folder for each set of queues",
             argument="folder",
         )
 
 
-def _words(choice: Mapping[str, str]) -> str:
-    return " ".join(f"{name}={value!r}" for name, value in choice.items())
+def _format_options(requested: Mapping[str, str]) -> str:
+    return " ".join(f"{name}={value!r}" for name, value in requested.items())
 
 
-def _finished(start: Callable[[], StreamingQuery]) -> StreamingQuery:
-    """Start a query and wait for its end; again, where Spark was too impatient with its start.
-
-    Spark gives the process that plans a stream ten seconds to come up, and has no option for it:
-    too few on a busy machine. A query that is started again goes on where it was.
-    """
-    from pyspark.errors import StreamingQueryException  # noqa: PLC0415  # was asked for above
-
-    for tries in range(_TRIES, 0, -1):
-        query = start()
-        try:
-            query.awaitTermination()
-        except StreamingQueryException as error:
-            if TOO_LATE not in str(error) or tries == 1:
-                raise
-        else:
-            break
-        finally:
-            query.stop()
-    return query
+def _has_unfinished_batch(checkpoint: Path) -> bool:
+    last = max((int(file.name) for file in checkpoint.glob("offsets/[0-9]*")), default=None)
+    return last is not None and not (checkpoint / "commits" / str(last)).exists()
 
 
-def _write(batch: DataFrame, into: Path) -> int:
-    """Write one batch, replacing what an interrupted run has left of it; return its rows."""
-    from pyspark.sql import Observation, functions  # noqa: PLC0415  # pyspark was asked for above
+def _write(batch: DataFrame, destination: Path) -> int:
+    """Write one batch, replacing partial output, and return its row count."""
+    from pyspark.sql import Observation, functions  # noqa: PLC0415
 
-    seen = Observation()
-    counted = batch.observe(seen, functions.count(functions.lit(1)).alias("rows"))
-    counted.write.mode("overwrite").parquet(str(into))
-    return int(seen.get["rows"])
+    observation = Observation()
+    counted = batch.observe(observation, functions.count(functions.lit(1)).alias("rows"))
+    counted.write.mode("overwrite").parquet(str(destination))
+    return int(observation.get["rows"])
 
 
-def _end(query: StreamingQuery) -> int:
-    """Return the offset up to which the query has read, 0 if there was nothing new."""
+def _end_offset(query: StreamingQuery) -> dict[str, Any]:
+    """Return the query's last end offset, or an empty dict if it has none."""
     last = query.lastProgress
-    if not last:
-        return 0
-    end = last["sources"][0]["endOffset"]
-    found = json.loads(end) if isinstance(end, str) else end
-    return int(found["seq"]) if found else 0
+    return (json.loads(last.json)["sources"][0]["endOffset"] or {}) if last else {}
+
+
+def local_folder(folder: str | Path) -> Path:
+    """Return an absolute local path. Raises InvalidOption for a URL."""
+    if "://" in str(folder):
+        raise InvalidOption(
+            f"folder must be a local path, got {str(folder)!r}",
+            hint="use a local or mounted directory",
+            argument="folder",
+        )
+    return Path(folder).resolve()

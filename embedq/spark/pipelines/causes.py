@@ -1,8 +1,4 @@
-"""Triage: why messages have died, cause by cause; and redrive of those that died of some.
-
-Knows: how failures are marked and dead letters counted by fingerprint, what is kept as a sample.
-Does not know: how fingerprints are made, how letters are moved.
-"""
+"""Group dead letters by error fingerprint (triage) and redrive selected causes."""
 
 from __future__ import annotations
 
@@ -11,15 +7,15 @@ from datetime import UTC, datetime, timedelta
 from typing import TYPE_CHECKING, Final, NamedTuple, Protocol
 
 from embedq.errors import InvalidOption
-from embedq.spark.needs import need
-from embedq.spark.pipelines.fingerprints import fingerprint, place
+from embedq.spark.pipelines.fingerprints import error_location, fingerprint
+from embedq.spark.sessions import register
 
 if TYPE_CHECKING:
     from pyspark.sql import Column, DataFrame, SparkSession
 
     from embedq.message import Receipt
 
-#: Ids that are kept of each cause.
+#: Sample message ids per cause.
 SAMPLES: Final = 3
 _COLUMNS: Final = (
     "queue string, id string, `group` string, died_at timestamp, reason string, detail string, "
@@ -28,13 +24,26 @@ _COLUMNS: Final = (
 
 
 class Cause(NamedTuple):
-    """Dead letters that died of the same. `message`, `ids`: of some of them; times are UTC."""
+    """Dead letters of one queue and group that share a fingerprint.
+
+    Attributes:
+        fingerprint: A hash of the error type and the innermost stack frames.
+        queue: The queue name.
+        group: The consumer group name, or None if the group was removed.
+        type: The error type, or the dead-letter reason if there was no error.
+        place: The innermost stack frame as `module:function`, or "".
+        message: The error message of the earliest dead letter.
+        letters: The number of dead letters.
+        first: When the earliest message was dead-lettered, in UTC.
+        last: When the latest message was dead-lettered, in UTC.
+        ids: Up to three message ids.
+    """
 
     fingerprint: str
     queue: str
     group: str | None
     type: str
-    place: str
+    error_location: str
     message: str
     letters: int
     first: datetime
@@ -42,28 +51,33 @@ class Cause(NamedTuple):
     ids: list[str]
 
 
-class Letters(Protocol):
-    """The dead letters of a queue: `queue.dead`."""
+class Redrivable(Protocol):
+    """The part of `queue.dead` that `redrive` uses."""
 
     def redrive(self, *ids: str, group: str | None = None, by: str = ...) -> Sequence[Receipt]:
-        """Put letters again as new messages."""
+        """Enqueue dead letters again as new messages."""
         ...
 
 
 def triage(spark: SparkSession, options: Mapping[str, str]) -> list[Cause]:
-    """Return why messages have died, the most frequent cause first.
+    """Count dead letters by cause, without reading their bodies.
 
-    `options`: those of the source, from `queue.spark_options()`; with `states` only letters of
-    those reasons. Letters with one type of error, raised in the same functions, are one cause;
-    without an error the reason and its detail count. Bodies are not read.
-    Raises MissingExtra, and what Spark raises for errors of the source.
+    Args:
+        spark: The session.
+        options: Read options from `queue.spark_options()`. `states` filters by reason.
+
+    Returns:
+        The causes, most frequent first.
+
+    Raises:
+        MissingExtra: PySpark 4.0 or later is not installed.
     """
-    from pyspark.sql import functions as f  # noqa: PLC0415  # asked for in _letters
+    letters = _read_dead_letters(spark, options)
+    from pyspark.sql import functions as f  # noqa: PLC0415
 
-    first = f.min_by(f.struct("type", "place", "message"), in_order("died_at", "id"))
+    first = f.min_by(f.struct("type", "place", "message"), sort_key("died_at", "id"))
     rows = (
-        _letters(spark, options)
-        .groupBy("fingerprint", "queue", "group")
+        letters.groupBy("fingerprint", "queue", "group")
         .agg(
             first.alias("one"),
             f.count(f.lit(1)).alias("letters"),
@@ -76,7 +90,13 @@ def triage(spark: SparkSession, options: Mapping[str, str]) -> list[Cause]:
         .collect()
     )
     return [
-        Cause(**{**row.asDict(), "first": moment(row["first"]), "last": moment(row["last"])})
+        Cause(
+            **{
+                **row.asDict(),
+                "first": from_micros(row["first"]),
+                "last": from_micros(row["last"]),
+            }
+        )
         for row in rows
     ]
 
@@ -84,69 +104,81 @@ def triage(spark: SparkSession, options: Mapping[str, str]) -> list[Cause]:
 def redrive(
     spark: SparkSession,
     options: Mapping[str, str],
-    letters: Letters,
+    letters: Redrivable,
     fingerprints: Sequence[str],
     *,
     by: str = "pipeline",
 ) -> int:
-    """Put the letters of one queue that died of some causes again; return how many.
+    """Redrive the dead letters of one queue that match the given fingerprints.
 
-    `letters`: `queue.dead` of the queue that the options name. Only ids go back: the host moves
-    the messages with what they were put with, and gives them the header `redriven-from`. Raises
-    InvalidOption without fingerprints, UnknownMessage where somebody else has moved a letter
-    meanwhile (then triage again), and as `triage` does.
+    Only ids pass through Spark. The host moves the messages and adds the header `redriven-from`.
+
+    Args:
+        spark: The session.
+        options: Read options from `queue.spark_options()`.
+        letters: `queue.dead` of the same queue.
+        fingerprints: Fingerprints from `triage`.
+        by: The actor to record for the redrive.
+
+    Returns:
+        The number of redriven messages.
+
+    Raises:
+        MissingExtra: PySpark 4.0 or later is not installed.
+        InvalidOption: `fingerprints` is empty.
+        UnknownMessage: A dead letter was removed concurrently. Run `triage` again.
     """
     if not fingerprints:
         raise InvalidOption(
-            "no fingerprint says which letters are put again",
-            hint="give some of those that triage() returns",
+            "redrive() requires at least one fingerprint",
+            hint="pass fingerprints returned by triage()",
             argument="fingerprints",
         )
-    found = _letters(spark, options)
-    chosen = found.where(found.fingerprint.isin(list(fingerprints))).select("id", "group")
+    dead_letters = _read_dead_letters(spark, options)
+    matching = dead_letters.where(dead_letters.fingerprint.isin(list(fingerprints))).select(
+        "id", "group"
+    )
     by_group: dict[str | None, list[str]] = {}
-    for row in chosen.collect():
+    for row in matching.collect():
         by_group.setdefault(row["group"], []).append(row["id"])
     return sum(len(letters.redrive(*ids, group=group, by=by)) for group, ids in by_group.items())
 
 
-def _letters(spark: SparkSession, options: Mapping[str, str]) -> DataFrame:
+def _read_dead_letters(spark: SparkSession, options: Mapping[str, str]) -> DataFrame:
     """Return the dead letters with their fingerprints; `type` and `message` are never NULL."""
-    need("pyspark", "pyarrow")
-    given = {name.lower(): value for name, value in options.items()} | {"include": "dead"}
-    read = spark.read.format("embedq").options(**given).schema(_COLUMNS).load()
-    return marked(read, "reason", "detail")
+    register(spark)
+    settings = {name.lower(): value for name, value in options.items()} | {"include": "dead"}
+    read = spark.read.format("embedq").options(**settings).schema(_COLUMNS).load()
+    return with_fingerprints(read, "reason", "detail")
 
 
-def marked(failed: DataFrame, otherwise: str, words: str) -> DataFrame:
-    """Add `type`, `message`, `place` and `fingerprint` to rows with the columns of an error.
+def with_fingerprints(failed: DataFrame, fallback_type: str, fallback_message: str) -> DataFrame:
+    """Add the columns `type`, `message`, `error_location` and `fingerprint`.
 
-    `otherwise`, `words`: columns that stand in for the type and the message where there was no
-    error; `type` is NULL only where the former is.
+    Rows without an error use the columns named by `fallback_type` and `fallback_message`.
     """
-    from pyspark.sql import functions as f  # noqa: PLC0415  # whoever has rows has pyspark
+    from pyspark.sql import functions as f  # noqa: PLC0415
 
-    mark = f.udf(fingerprint, "string", useArrow=False)
-    where = f.udf(place, "string", useArrow=False)
+    fingerprint_udf = f.udf(fingerprint, "string", useArrow=False)
+    where = f.udf(error_location, "string", useArrow=False)
     return (
-        failed.withColumn("type", f.coalesce("error_type", otherwise))
-        .withColumn("message", f.coalesce("error_message", words))
-        .withColumn("fingerprint", mark("type", "message", "error_traceback"))
+        failed.withColumn("type", f.coalesce("error_type", fallback_type))
+        .withColumn("message", f.coalesce("error_message", fallback_message))
+        .withColumn("fingerprint", fingerprint_udf("type", "message", "error_traceback"))
         .withColumn("place", where("error_traceback"))
     )
 
 
-def in_order(by: str, *then: str) -> Column:
-    """Return what orders rows by one column, and those that are equal in it by others.
+def sort_key(by: str, *tie_breakers: str) -> Column:
+    """Return a sort key with tie-breakers, so that results do not depend on task order.
 
-    Without the others Spark takes whichever of them its tasks bring first. Rows where `by` is NULL
-    have no place.
+    The key is NULL where `by` is NULL.
     """
-    from pyspark.sql import functions as f  # noqa: PLC0415  # whoever has rows has pyspark
+    from pyspark.sql import functions as f  # noqa: PLC0415
 
-    return f.when(f.col(by).isNotNull(), f.struct(by, *then))
+    return f.when(f.col(by).isNotNull(), f.struct(by, *tie_breakers))
 
 
-def moment(micros: int) -> datetime:
-    """Return the moment so many microseconds after 1970, exactly."""
+def from_micros(micros: int) -> datetime:
+    """Convert microseconds since the epoch to a UTC datetime without rounding."""
     return datetime(1970, 1, 1, tzinfo=UTC) + timedelta(microseconds=micros)

@@ -1,8 +1,4 @@
-"""What failures have in common: a fingerprint of the type of an error and of where it was raised.
-
-Knows: how Python writes tracebacks, which parts of a text differ from message to message.
-Does not know: Spark, queues, what is done with those that failed alike.
-"""
+"""Fingerprints that group errors by type and stack location."""
 
 from __future__ import annotations
 
@@ -12,9 +8,9 @@ from hashlib import sha256
 from pathlib import PurePath
 from typing import Final
 
-#: Innermost frames that count: the callers further out are the same for everything.
+#: Only the innermost frames count, because the outer ones are the same for all handlers.
 FRAMES: Final = 3
-#: Characters of a fingerprint: 48 bits, short enough to be typed.
+#: 48 bits in hex, short enough to type.
 LENGTH: Final = 12
 _TEXT_MAX: Final = 300
 
@@ -27,35 +23,35 @@ _VARYING: Final = (
 )
 
 
-def place(traceback: str | None) -> str:
-    """Return where an error was raised: `module:function` of the innermost frame, "" if unknown.
+def error_location(traceback: str | None) -> str:
+    """Return the innermost frame as `module:function`, or "" if there is none.
 
-    Lines are left out: they move with every release.
+    Line numbers are omitted because they change between releases.
     """
     frames = _frames(traceback)
     return frames[-1] if frames else ""
 
 
-def alike(message: str | None) -> str:
-    """Return a message without what differs from one to the next: numbers, ids, quotes."""
+def normalize_message(message: str | None) -> str:
+    """Replace numbers, ids and quoted strings with placeholders."""
     text = (message or "").strip()[:_TEXT_MAX]
-    for pattern, instead in _VARYING:
-        text = pattern.sub(instead, text)
+    for pattern, placeholder in _VARYING:
+        text = pattern.sub(placeholder, text)
     return text
 
 
 @lru_cache(maxsize=4096)
 def fingerprint(kind: str | None, message: str | None, traceback: str | None) -> str:
-    """Return 12 hex characters, the same for errors of one type that were raised at one place.
+    """Return a hash of the error type and its innermost frames.
 
-    `kind`: the type of the error, or the outcome or reason where there was none. Without a
-    traceback the message counts instead, as far as it is alike.
+    `kind` is the error type, or the outcome or reason if there was no error. Without a traceback,
+    the normalized message is used instead of the frames.
     """
     frames = _frames(traceback)[-FRAMES:]
-    parts = [kind or "", *(frames or [alike(message)])]
+    parts = [kind or "", *(frames or [normalize_message(message)])]
     return sha256("\n".join(parts).encode("utf-8", "replace")).hexdigest()[:LENGTH]
 
 
 def _frames(traceback: str | None) -> list[str]:
-    found = _FRAME.finditer(traceback or "")
-    return [f"{PurePath(each['file']).stem}:{each['name'].strip()}" for each in found]
+    matches = _FRAME.finditer(traceback or "")
+    return [f"{PurePath(match['file']).stem}:{match['name'].strip()}" for match in matches]

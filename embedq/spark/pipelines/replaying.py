@@ -1,43 +1,327 @@
-"""Replay: messages of the past put once more, into another queue.
-
-Knows: how they are cut into batches, that a batch is put once, what a copy keeps of its origin.
-Does not know: how messages are chosen (selecting.py), how a batch is published.
-"""
+"""Copy stored or archived messages into another queue, once per replay name."""
 
 from __future__ import annotations
 
 from collections.abc import Callable, Iterator, Mapping, Sequence
-from datetime import UTC, datetime
+from dataclasses import dataclass
+from datetime import UTC, datetime, timedelta
+from hashlib import sha256
 from itertools import pairwise
-from typing import TYPE_CHECKING, Final, NamedTuple
+from pathlib import Path
+from typing import TYPE_CHECKING, Final, NamedTuple, cast
 
 from embedq.clock import Clock, SystemClock
-from embedq.errors import InvalidOption, NotRetained
-from embedq.spark.needs import need
-from embedq.spark.pipelines.selecting import Choice, Moment, Past, Source, select
+from embedq.errors import InvalidOption, NotRetained, short_repr
+from embedq.lifecycle import Outcome
+from embedq.spark.datasource.options import invalid_option, parse_read_options
+from embedq.spark.datasource.scanner import open_scanner
+from embedq.spark.pipelines.causes import with_fingerprints
+from embedq.spark.sessions import register
+from embedq.storage.scan import ScanSource
 
 if TYPE_CHECKING:
     from pyspark.sql import DataFrame, SparkSession
 
-#: The header that says where a copy comes from: queue/id.
-ORIGIN: Final = "replayed-from"
-#: Messages of a batch, and bytes: everybody else waits while one is published.
-PER_BATCH: Final = 50_000
-BATCH_BYTES: Final = 64 << 20
-#: What a row takes beside its body and headers, about.
-_ROW_BYTES: Final = 200
-#: Positions that are counted together before batches are cut.
-_TOGETHER: Final = 1_000
+#: Read options, or an archive directory.
+Source = str | Path | Mapping[str, str]
+#: An absolute time, or a duration before now.
+TimeBound = datetime | timedelta
 
-#: Called after each batch with the messages that are put, and those that will be.
+#: Columns that a copy needs.
+_COPIED_COLUMNS: Final = "queue id key kind body headers priority".split()
+_TYPES: Final = {
+    "seq": "long",
+    "queue": "string",
+    "id": "string",
+    "key": "string",
+    "kind": "string",
+    "body": "binary",
+    "headers": "map<string,string>",
+    "priority": "int",
+    "put_at": "timestamp",
+    "closed": "long",
+    "number": "long",
+    "outcome": "string",
+    "reason": "string",
+    "detail": "string",
+    "error_type": "string",
+    "error_message": "string",
+    "error_traceback": "string",
+}
+_ERROR: Final = "error_type error_message error_traceback".split()
+_MESSAGE: Final = [*_COPIED_COLUMNS, "put_at"]
+
+#: The header that records a copy's origin as `queue/id`.
+ORIGIN: Final = "replayed-from"
+#: Batch limits. Publishing a batch blocks all other writes.
+BATCH_ROWS: Final = 50_000
+BATCH_BYTES: Final = 64 << 20
+#: Estimated overhead per row, excluding body and headers.
+_ROW_BYTES: Final = 200
+#: Positions per bucket when batch boundaries are computed.
+_BUCKET_SIZE: Final = 1_000
+
 Progress = Callable[[int, int], None]
 
 
-class Replayed(NamedTuple):
-    """What one run has done.
+@dataclass(frozen=True)
+class ReplayFilter:
+    """The filter arguments of `replay`, in normalized form."""
 
-    `found`: messages that were chosen; `put`: how many of them were new, in how many `batches`;
-    `gone`: those of which only the history is left. `name`: under which they were put.
+    queues: tuple[str, ...] = ()
+    since: TimeBound | None = None
+    until: TimeBound | None = None
+    dead: bool = False
+    outcomes: tuple[str, ...] = ()
+    fingerprints: tuple[str, ...] = ()
+
+    @classmethod
+    def of(
+        cls,
+        queues: Sequence[str],
+        since: TimeBound | None,
+        until: TimeBound | None,
+        *,
+        dead: bool,
+        outcomes: Sequence[str],
+        fingerprints: Sequence[str],
+    ) -> ReplayFilter:
+        """Validate and normalize the arguments. Raises InvalidOption."""
+        for name, texts in (
+            ("queues", queues),
+            ("outcomes", outcomes),
+            ("fingerprints", fingerprints),
+        ):
+            if isinstance(texts, str):
+                raise invalid_option(name, texts, "must be a sequence of strings")
+        known = [outcome.name.lower() for outcome in Outcome]
+        for outcome in outcomes:
+            if outcome not in known:
+                raise invalid_option("outcomes", outcome, f"must be one of {', '.join(known)}")
+        if dead and outcomes:
+            raise InvalidOption(
+                "dead=True and outcomes are mutually exclusive",
+                hint=(
+                    'use dead=True for current dead letters, or outcomes=["dead"] to search '
+                    "the history"
+                ),
+                argument="dead",
+            )
+        for name, value in (("since", since), ("until", until)):
+            _check_time(name, value)
+        # Fingerprints without outcomes refer to dead letters, as in triage().
+        return cls(
+            tuple(sorted(set(queues))),
+            since,
+            until,
+            dead or bool(fingerprints and not outcomes),
+            tuple(sorted(set(outcomes))),
+            tuple(sorted(set(fingerprints))),
+        )
+
+    @property
+    def feed(self) -> ScanSource:
+        """The table that the filter applies to."""
+        if self.outcomes:
+            return "history"
+        return "dead" if self.dead else "messages"
+
+    def name(self, place: str) -> str:
+        """Return the default replay name, which does not depend on the current time.
+
+        Target queues store this hash. Changing it would replay every message again.
+        """
+        identity = repr((place, self.queues, self.since, self.until, self.feed, self.outcomes))
+        return sha256(f"{identity}{self.fingerprints}".encode()).hexdigest()[:16]
+
+
+def _check_time(name: str, value: object) -> None:
+    if value is None or isinstance(value, timedelta):
+        return
+    if not isinstance(value, datetime) or value.tzinfo is None:
+        raise InvalidOption(
+            f"{name} must be a timezone-aware datetime or a timedelta, got {short_repr(value)}",
+            hint="use datetime(2027, 1, 31, tzinfo=UTC), or timedelta(hours=1) for an hour ago",
+            argument=name,
+        )
+
+
+def _ms(value: TimeBound | None, now: datetime) -> int | None:
+    if value is None:
+        return None
+    at = now - value if isinstance(value, timedelta) else value
+    return max(round(at.astimezone(UTC).timestamp() * 1000), 0)
+
+
+class ReplaySource:
+    """Reads messages, history and dead letters from a database or an archive."""
+
+    def __init__(self, spark: SparkSession, source: Source) -> None:
+        self._spark = spark
+        self._options: dict[str, str] | None = None
+        self._folder: Path | None = None
+        #: Source queues without `retain=`.
+        self.unretained: list[str] = []
+        if isinstance(source, Mapping):
+            self._options = {name.lower(): value for name, value in source.items()}
+        else:
+            self._folder = _folder(source)
+
+    @property
+    def place(self) -> str:
+        """A string that identifies the source in the default replay name."""
+        if self._options is None:
+            return str(self._folder)
+        settings = self._options
+        where = settings.get("endpoint") or settings.get("path", "")
+        return f"{where} {settings.get('subscribe') or settings.get('subscribepattern')}"
+
+    def queues(self, filters: ReplayFilter) -> list[str]:
+        """Return the queues that are read. Raises QueueNotFound, InvalidOption, NotRetained."""
+        if self._options is None:
+            return self._archived(filters)
+        from embedq.spark.datasource.reader import Subscription  # noqa: PLC0415
+
+        read_options = parse_read_options({**self._options, "include": filters.feed})
+        with open_scanner(read_options) as place:
+            subscription = Subscription(place, read_options)
+        names = {subscription.info.queues[number]: number for number in subscription.queues}
+        missing = set(filters.queues) - names.keys()
+        if missing:
+            raise invalid_option(
+                "queues", min(missing), "must name queues that the source subscribes to"
+            )
+        found = [name for name in names if not filters.queues or name in filters.queues]
+        self.unretained = [name for name in found if names[name] not in subscription.info.retained]
+        if filters.feed == "history" and self.unretained:
+            raise NotRetained(
+                f"cannot filter by outcome: queue {self.unretained[0]!r} retains no history",
+                hint="set retain= on the queue, or replay dead letters, which are always kept",
+            )
+        return found
+
+    def _archived(self, filters: ReplayFilter) -> list[str]:
+        from pyspark.sql import functions as f  # noqa: PLC0415
+
+        rows = self.feed(filters.feed, ["queue"])
+        found = rows.agg(f.collect_set("queue")).head()
+        assert found is not None  # noqa: S101  # an aggregate without groups has one row
+        names = sorted(found[0])
+        missing = set(filters.queues) - set(names)
+        if missing:
+            raise invalid_option(
+                "queues", min(missing), f"must name queues in {self._folder} ({', '.join(names)})"
+            )
+        return [name for name in names if not filters.queues or name in filters.queues]
+
+    def feed(
+        self, feed: ScanSource, columns: Sequence[str], since_ms: int | None = None
+    ) -> DataFrame:
+        """Read one table. Rows older than `since_ms` may be omitted."""
+        if self._options is None:
+            return self._parquet(feed).select(*columns)
+        settings = {**self._options, "include": feed}
+        if since_ms is not None:
+            settings["startingtimestamp"] = str(since_ms)
+        schema = ", ".join(f"`{name}` {_TYPES[name]}" for name in columns)
+        return self._spark.read.format("embedq").options(**settings).schema(schema).load()
+
+    def _parquet(self, feed: ScanSource) -> DataFrame:
+        folder = cast("Path", self._folder) / feed
+        if not any(folder.glob("batch=*")):
+            raise InvalidOption(
+                f"the archive {self._folder} has no batches for include={feed}",
+                hint=f'run archive() with the option include="{feed}", or correct the path',
+                argument="source",
+            )
+        return self._spark.read.parquet(str(folder))
+
+
+def _folder(source: object) -> Path:
+    if not isinstance(source, str | Path) or "://" in str(source):
+        raise InvalidOption(
+            f"source must be a local directory or read options, got {short_repr(source)}",
+            hint="pass queue.spark_options() or a directory written by archive()",
+            argument="source",
+        )
+    folder = Path(source).resolve()
+    if not folder.is_dir():
+        raise InvalidOption(
+            f"archive directory {folder} does not exist",
+            hint="pass a directory written by archive()",
+            argument="source",
+        )
+    return folder
+
+
+def select(reader: ReplaySource, filters: ReplayFilter, now: datetime) -> DataFrame:
+    """Return the matching messages with their `position` and `put_at`.
+
+    Messages that match the same filter later always have higher positions. `body` is NULL if the
+    history refers to a message that is no longer stored.
+    """
+    from pyspark.sql import functions as f  # noqa: PLC0415
+
+    since, until = _ms(filters.since, now), _ms(filters.until, now)
+    if filters.feed == "history":
+        rows = _delivered(reader, filters)
+    elif filters.feed == "dead":
+        columns = [*_MESSAGE, "number"]
+        if filters.fingerprints:
+            columns += ["reason", "detail", *_ERROR]
+        letters = reader.feed("dead", columns)
+        if filters.fingerprints:
+            found = with_fingerprints(letters, "reason", "detail")
+            letters = found.where(found.fingerprint.isin(list(filters.fingerprints)))
+        # A message that was dead-lettered in several groups is selected once.
+        first = [f.min_by(name, "number").alias(name) for name in _MESSAGE if name != "id"]
+        rows = letters.groupBy("id").agg(*first, f.min("number").alias("position"))
+    else:
+        rows = reader.feed("messages", ["seq", *_MESSAGE], since).withColumnRenamed(
+            "seq", "position"
+        )
+    if filters.queues:
+        rows = rows.where(f.col("queue").isin(list(filters.queues)))
+    if since is not None:
+        rows = rows.where(f.col("put_at") >= f.timestamp_millis(f.lit(since)))
+    if until is not None:
+        rows = rows.where(f.col("put_at") < f.timestamp_millis(f.lit(until)))
+    return rows.select("position", *_COPIED_COLUMNS, "put_at")
+
+
+def _delivered(reader: ReplaySource, filters: ReplayFilter) -> DataFrame:
+    """Return each message with a matching delivery, at the position of the first."""
+    from pyspark.sql import functions as f  # noqa: PLC0415
+
+    columns = [
+        "id",
+        "queue",
+        "closed",
+        "outcome",
+        "put_at",
+        *(_ERROR if filters.fingerprints else ()),
+    ]
+    ended = reader.feed("history", columns)
+    ended = ended.where(ended.outcome.isin(list(filters.outcomes)))
+    if filters.fingerprints:
+        found = with_fingerprints(ended, "outcome", "outcome")
+        ended = found.where(found.fingerprint.isin(list(filters.fingerprints)))
+    firsts = ended.groupBy("id", "queue").agg(
+        f.min("closed").alias("position"), f.min("put_at").alias("put_at")
+    )
+    bodies = reader.feed("messages", [name for name in _COPIED_COLUMNS if name != "queue"])
+    return firsts.join(bodies, "id", "left")
+
+
+class Replayed(NamedTuple):
+    """The result of `replay`.
+
+    Attributes:
+        found: The number of matching messages.
+        put: The number of messages copied by this run.
+        batches: The number of batches published.
+        gone: Matches that appear in the history but whose bodies are no longer stored.
+        name: The name under which progress is recorded.
     """
 
     found: int
@@ -61,8 +345,8 @@ def replay(
     to: Mapping[str, str],
     *,
     queues: Sequence[str] = (),
-    since: Moment | None = None,
-    until: Moment | None = None,
+    since: TimeBound | None = None,
+    until: TimeBound | None = None,
     dead: bool = False,
     outcomes: Sequence[str] = (),
     fingerprints: Sequence[str] = (),
@@ -71,73 +355,91 @@ def replay(
     progress: Progress | None = None,
     clock: Clock | None = None,
 ) -> Replayed:
-    """Put messages of the past into another queue; return how many.
+    """Copy stored or archived messages into another queue.
 
-    `source`: options, from `queue.spark_options()`, for what the file holds (with retain= also
-    what is settled), or the folder of an archive with `messages`. `to`: options of the queue that
-    gets them. `queues`: only of these. `since`, `until`: put then or later, and before; a
-    timedelta is so long ago. `dead`: dead letters, which stay. `outcomes`: messages with a
-    delivery that ended so, as the history says ("failed", "timed_out", …). `fingerprints`: of
-    causes, as `triage` gives them; with `outcomes` of the errors of those deliveries.
+    A copy keeps the body, content type, headers, ordering key and priority, and gains the header
+    `replayed-from`. Delay, expiry and dedup key are not copied. Copies are ordered by put, by
+    dead-lettering, or by the first matching delivery, depending on the filter.
 
-    A copy has the body, the kind, the headers, the key and the priority of its origin, and the
-    header `replayed-from`: queue/id. Delays, expiry and dedup keys stay behind. Copies come in
-    the order of the originals: of their puts, deaths, or first such endings.
+    The target queue records progress under `name` for a year, so repeating a call copies only new
+    messages, even after an interruption. Do not run one name concurrently.
 
-    The same call again puts only what has come since, also when a run was interrupted between two
-    batches: what was put under a `name` is remembered for a year by the queue `to`. The name
-    stands for what was said here, unless one is given: another name puts all of it again. One run
-    at a time under one name.
+    Args:
+        spark: The session.
+        source: Read options from `queue.spark_options()`, or an archive directory.
+        to: `spark_options()` of the target queue.
+        queues: Copy only from these queues.
+        since: Copy messages put at or after this time. A timedelta means that long ago.
+        until: Copy messages put before this time.
+        dead: Copy dead letters, leaving them in place.
+        outcomes: Copy messages that had a delivery with one of these outcomes.
+        fingerprints: Copy dead letters with these fingerprints or, with `outcomes`, messages whose
+            deliveries failed with them.
+        name: The replay name. Defaults to a hash of the source and the filters.
+        same_queue: Allow the target to be a source queue. Copies are then not copied again.
+        progress: Called after each batch with the copied and the total message count.
+        clock: The clock for relative times.
 
-    Raises MissingExtra; InvalidOption, also for a queue that would get its own messages, unless
-    `same_queue` says that this is meant (copies are not copied again then); QueueNotFound for
-    either queue; NotRetained where nothing is kept to choose from; NoHost where no process hosts
-    the queue `to`; QueueFull, and what Spark raises.
+    Returns:
+        The number of matching and copied messages.
+
+    Raises:
+        MissingExtra: PySpark 4.0 or later is not installed.
+        InvalidOption: An argument is invalid, or the target is a source without `same_queue`.
+        QueueNotFound: A source or target queue does not exist.
+        NotRetained: The source retains no messages or history to select from.
+        NoHost: No process hosts the target queue.
     """
-    need("pyspark", "pyarrow")
-    from embedq.spark.life import make_active  # noqa: PLC0415  # was asked for
-
-    choice = Choice.of(
+    register(spark)
+    filters = ReplayFilter.of(
         queues, since, until, dead=dead, outcomes=outcomes, fingerprints=fingerprints
     )
-    into = _Target(to, name or "")
-    past = Past(spark, source)
-    into.name = name or choice.name(past.place)
-    reached = into.reached()
-    read = past.queues(choice)
-    if into.queue in read and not same_queue:
+    target = _Target(to, name or "")
+    reader = ReplaySource(spark, source)
+    target.name = name or filters.name(reader.place)
+    last_position = target.last_position()
+    source_queues = reader.queues(filters)
+    if target.queue in source_queues and not same_queue:
         raise InvalidOption(
-            f"queue {into.queue!r} would get its own messages again",
-            hint="name another queue, or say same_queue=True (--same-queue) if that is meant",
+            f"queue {target.queue!r} is both a source and the target of the replay",
+            hint="choose another target, or pass same_queue=True (--same-queue)",
             argument="same_queue",
         )
-    make_active(spark)
     now = datetime.fromtimestamp((clock or SystemClock()).time(), UTC)
-    chosen = _copies(select(past, choice, now), again=into.queue not in read).persist()
+    selected = _copies(
+        select(reader, filters, now), include_copies=target.queue not in source_queues
+    ).persist()
     try:
-        found, gone = _count(chosen)
-        if not found and reached < 0 and choice.feed == "messages" and past.fleeting == read != []:
+        found, gone = _count(selected)
+        if (
+            not found
+            and last_position < 0
+            and filters.feed == "messages"
+            and reader.unretained == source_queues != []
+        ):
             raise NotRetained(
-                f"there is no message to replay: queue {read[0]!r} keeps none that is settled",
-                hint="give the queue retain= for the next time; dead letters (dead=True, --dead) "
-                "and archives have others",
+                f"nothing to replay: queue {source_queues[0]!r} does not retain settled messages",
+                hint=(
+                    "set retain= on the queue, or replay dead letters (dead=True, --dead) or "
+                    "an archive"
+                ),
             )
-        whole = chosen.where((chosen.position > reached) & chosen.body.isNotNull())
-        batches = list(_cut(whole))
+        pending = selected.where((selected.position > last_position) & selected.body.isNotNull())
+        batches = list(_plan_batches(pending))
         total = sum(batch.messages for batch in batches)
         put = 0
         for batch in batches:
-            into.write(whole, batch)
+            target.write(pending, batch)
             put += batch.messages
             if progress is not None:
                 progress(put, total)
     finally:
-        chosen.unpersist()
-    return Replayed(found, put, len(batches), gone, into.name)
+        selected.unpersist()
+    return Replayed(found, put, len(batches), gone, target.name)
 
 
 class _Target:
-    """The queue that gets the copies, and the name under which it knows them."""
+    """The target queue and the replay name."""
 
     def __init__(self, options: Mapping[str, str], name: str) -> None:
         self._options = {key.lower(): value for key, value in options.items()}
@@ -145,8 +447,8 @@ class _Target:
         self.name = name
         if not self.queue or not (self._options.get("endpoint") or self._options.get("path")):
             raise InvalidOption(
-                "to= does not say which queue gets the messages",
-                hint="give broker.queue(…).spark_options() of that queue",
+                "to= must contain the options queue and endpoint",
+                hint="pass spark_options() of the target queue",
                 argument="to",
             )
 
@@ -154,22 +456,22 @@ class _Target:
     def _sink(self) -> str:
         return f"replay:{self.name}"
 
-    def reached(self) -> int:
-        """Return the position up to which it has the copies. Raises QueueNotFound, NoHost."""
-        from embedq.ipc.errands import open_office  # noqa: PLC0415  # a choice needs no ZeroMQ
+    def last_position(self) -> int:
+        """Return the last replayed position, or -1. Raises QueueNotFound or NoHost."""
+        from embedq.ipc.client.admin import connect_admin  # noqa: PLC0415  # loads ZeroMQ
 
-        given = self._options
-        place = given.get("endpoint") or given["path"]
-        with open_office(place, given.get("keys") or None, name="spark-replay") as office:
-            office.info(self.queue)
-            newest = office.newest_batch(self.queue, self._sink)
+        settings = self._options
+        place = settings.get("endpoint") or settings["path"]
+        with connect_admin(place, settings.get("keys") or None, name="spark-replay") as admin:
+            admin.info(self.queue)
+            newest = admin.newest_batch(self.queue, self._sink)
         return -1 if newest is None else newest
 
     def write(self, rows: DataFrame, batch: _Batch) -> None:
-        """Put one batch, in the order of the positions, unless that was done before."""
+        """Publish one batch in position order, unless it is already published."""
         part = rows.where((rows.position > batch.after) & (rows.position <= batch.through))
-        # The number of a batch is the position up to which it goes: numbers rise, and the newest
-        # one says where the next run begins.
+        # The batch id is the batch's last position, so the newest id tells the next run where to
+        # resume.
         (
             part.orderBy("position", "id")
             .select("body", "kind", "headers", "key", "priority")
@@ -181,57 +483,57 @@ class _Target:
         )
 
 
-def _copies(chosen: DataFrame, *, again: bool) -> DataFrame:
-    """Add the origin to the headers, and what a row takes. `again`: copies are copied, too."""
-    from pyspark.sql import functions as f  # noqa: PLC0415  # was asked for
+def _copies(selected: DataFrame, *, include_copies: bool) -> DataFrame:
+    """Add the origin header and an estimated `size` column."""
+    from pyspark.sql import functions as f  # noqa: PLC0415
 
     headers = f.coalesce("headers", f.expr("cast(map() AS map<string,string>)"))
-    if not again:
-        chosen = chosen.where(~f.map_contains_key(headers, ORIGIN))
+    if not include_copies:
+        selected = selected.where(~f.map_contains_key(headers, ORIGIN))
     others = f.map_filter(headers, lambda header, _: header != ORIGIN)
     origin = f.create_map(f.lit(ORIGIN), f.concat_ws("/", "queue", "id"))
     size = f.coalesce(f.octet_length("body"), f.lit(0)) + f.octet_length(f.to_json("headers"))
-    return chosen.withColumn("headers", f.map_concat(others, origin)).withColumn(
+    return selected.withColumn("headers", f.map_concat(others, origin)).withColumn(
         "size", size + _ROW_BYTES
     )
 
 
-def _count(chosen: DataFrame) -> tuple[int, int]:
-    from pyspark.sql import functions as f  # noqa: PLC0415  # was asked for
+def _count(selected: DataFrame) -> tuple[int, int]:
+    from pyspark.sql import functions as f  # noqa: PLC0415
 
-    row = chosen.agg(f.count(f.lit(1)), f.count("body")).head()
+    row = selected.agg(f.count(f.lit(1)), f.count("body")).head()
     assert row is not None  # noqa: S101  # an aggregate without groups has one row
     return row[0], row[0] - row[1]
 
 
-def _cut(rows: DataFrame) -> Iterator[_Batch]:
-    """Cut rows into batches, between positions: a position is in one batch, whole."""
-    from pyspark.sql import functions as f  # noqa: PLC0415  # was asked for
+def _plan_batches(rows: DataFrame) -> Iterator[_Batch]:
+    """Split rows into batches. Rows with the same position stay together."""
+    from pyspark.sql import functions as f  # noqa: PLC0415
 
-    def counted(some: DataFrame, by: str) -> list[tuple[int, int, int, int]]:
-        sums = some.groupBy(by).agg(
+    def counted(frame: DataFrame, by: str) -> list[tuple[int, int, int, int]]:
+        sums = frame.groupBy(by).agg(
             f.max("position").alias("last"), f.count(f.lit(1)), f.sum("size")
         )
         return [(row[0], row[1], row[2], row[3]) for row in sums.orderBy("last").collect()]
 
-    bands = rows.withColumn("band", f.floor(rows.position / _TOGETHER))
-    parts = counted(bands, "band")
-    large = [band for band, _, count, size in parts if count > PER_BATCH or size > BATCH_BYTES]
+    buckets = rows.withColumn("band", f.floor(rows.position / _BUCKET_SIZE))
+    parts = counted(buckets, "band")
+    large = [band for band, _, count, size in parts if count > BATCH_ROWS or size > BATCH_BYTES]
     if large:
         parts = [part for part in parts if part[0] not in large]
-        parts += counted(bands.where(bands.band.isin(large)), "position")
+        parts += counted(buckets.where(buckets.band.isin(large)), "position")
         parts.sort(key=lambda part: part[1])
     ends = [-1]
     counts: list[int] = []
-    bytes_in = 0
+    batch_bytes = 0
     for _, last, count, size in parts:
-        if counts and counts[-1] + count <= PER_BATCH and bytes_in + size <= BATCH_BYTES:
+        if counts and counts[-1] + count <= BATCH_ROWS and batch_bytes + size <= BATCH_BYTES:
             ends[-1] = last
             counts[-1] += count
-            bytes_in += size
+            batch_bytes += size
         else:
             ends.append(last)
             counts.append(count)
-            bytes_in = size
+            batch_bytes = size
     for (after, through), messages in zip(pairwise(ends), counts, strict=True):
         yield _Batch(after, through, messages)

@@ -1,8 +1,4 @@
-"""Report: what is slow and why does it fail, as tables, plots and one page.
-
-Knows: the order of the work, where each file goes.
-Does not know: how anything is computed or shown.
-"""
+"""Generate a latency and failure report as an HTML page, plots and tables."""
 
 from __future__ import annotations
 
@@ -13,21 +9,29 @@ from pathlib import Path
 from typing import TYPE_CHECKING, Final, NamedTuple
 
 from embedq.clock import SystemClock
-from embedq.spark.needs import need
-from embedq.spark.pipelines.folders import local
+from embedq.spark.dependencies import require
+from embedq.spark.pipelines.archiving import local_folder
+from embedq.spark.sessions import register
 
 if TYPE_CHECKING:
     from pyspark.sql import SparkSession
 
-    from embedq.spark.pipelines.reports.figures import Measured
+    from embedq.spark.pipelines.reports.model import ReportData
 
 PAGE: Final = "report.html"
-#: Called with what comes next.
 Progress = Callable[[str], None]
 
 
 class Reported(NamedTuple):
-    """Where a report is, and of how many deliveries and dead letters it is made."""
+    """The result of `report`.
+
+    Attributes:
+        page: The HTML file.
+        plots: The PNG files.
+        tables: The CSV and Parquet files.
+        deliveries: The number of deliveries analyzed.
+        letters: The number of dead letters analyzed.
+    """
 
     page: Path
     plots: tuple[Path, ...]
@@ -44,59 +48,63 @@ def report(
     title: str = "Queue report",
     progress: Progress | None = None,
 ) -> Reported:
-    """Write what the history of queues says to `folder`: a page, plots and tables.
+    """Write a latency and failure report for the history of one or more queues.
 
-    `source`: the folder of an archive, or the options of the source, from
-    `queue.spark_options()`; with `startingTimestamp` and `endingTimestamp` of a time only. The
-    history is there as far back as `retain=` of each queue says. `folder` gets `report.html`,
-    which needs no other file, `plots/*.png`, and `tables/*.csv` and `*.parquet`; what an earlier
-    report has left there is replaced. The rows are read once and kept by Spark while it computes,
-    in memory or on disk. `progress` is called with what comes next, for people.
+    Creates a self-contained `report.html`, `plots/*.png`, `tables/*.csv` and `tables/*.parquet`,
+    replacing any earlier report.
 
-    Raises MissingExtra; InvalidOption for a source that is no archive, for `folder` that is no
-    local path, and for options that cannot be; and what Spark raises for errors of the source.
+    Args:
+        spark: The session.
+        source: An archive directory, or read options from `queue.spark_options()`. Use
+            `startingTimestamp` and `endingTimestamp` to limit the period.
+        folder: A local output directory.
+        title: The page title.
+        progress: Called with a description of each step before it starts.
+
+    Returns:
+        The paths of the files and the number of rows analyzed.
+
+    Raises:
+        MissingExtra: PySpark 4.0 or later, matplotlib or Jinja is not installed.
+        InvalidOption: `source` is not an archive, `folder` is a URL, or an option is invalid.
     """
-    need("pyspark", "pyarrow", "matplotlib", "jinja2")
-    from embedq.spark.pipelines.reports.evidence import evidence  # noqa: PLC0415  # loads pyspark
-    from embedq.spark.pipelines.reports.measuring import measure  # noqa: PLC0415  # loads pyspark
+    require("pyspark", "pyarrow", "matplotlib", "jinja2")
+    register(spark)
+    from embedq.spark.pipelines.reports.aggregation import aggregate, load_input  # noqa: PLC0415
 
-    target = local(folder)
-    tell = progress if progress is not None else _silent
-    measured = measure(evidence(spark, source), tell)
-    tell("writing tables, plots and the page")
-    return write_report(measured, target, title=title)
+    target = local_folder(folder)
+    notify = progress or (lambda _: None)
+    data = aggregate(load_input(spark, source), notify)
+    notify("writing tables, plots and the page")
+    return write_report(data, target, title=title)
 
 
-def write_report(measured: Measured, folder: Path, *, title: str) -> Reported:
-    """Write everything that is shown of figures; the page last."""
+def write_report(data: ReportData, folder: Path, *, title: str) -> Reported:
+    """Write the tables and plots, and then the page."""
     from embedq.spark.pipelines.reports import page, plots, tables  # noqa: PLC0415  # matplotlib
 
     folder.mkdir(parents=True, exist_ok=True)
-    written = tables.write_tables(measured, folder / "tables")
+    written = tables.write_tables(data, folder / "tables")
     images = folder / "plots"
     images.mkdir(exist_ok=True)
     for old in images.glob("*.png"):
         old.unlink()
     pictures, paths = [], []
-    for plot in plots.plots(measured):
-        bright = plot.draw(plots.BRIGHT)
+    for plot in plots.plots(data):
+        light = plot.draw(plots.LIGHT)
         paths.append(images / f"{plot.name}.png")
-        paths[-1].write_bytes(bright)
-        pictures.append(page.Picture(plot.title, plot.alt, bright, plot.draw(plots.DARK)))
-    made = datetime.fromtimestamp(SystemClock.time(), UTC)
-    whole = page.page(measured, pictures, title=title, made=made)
-    # Whoever has the page open while it is replaced sees one or the other.
-    beside = folder / f".{PAGE}.{os.getpid()}"
-    beside.write_text(whole, encoding="utf-8", errors="backslashreplace")
-    beside.replace(folder / PAGE)
+        paths[-1].write_bytes(light)
+        pictures.append(page.Picture(plot.title, plot.alt, light, plot.draw(plots.DARK)))
+    created_at = datetime.fromtimestamp(SystemClock.time(), UTC)
+    html = page.page(data, pictures, title=title, created_at=created_at)
+    # Replace the page atomically.
+    temporary = folder / f".{PAGE}.{os.getpid()}"
+    temporary.write_text(html, encoding="utf-8", errors="backslashreplace")
+    temporary.replace(folder / PAGE)
     return Reported(
         folder / PAGE,
         tuple(paths),
         written,
-        measured.total.deliveries,
-        measured.letter_count,
+        data.total.deliveries,
+        data.letter_count,
     )
-
-
-def _silent(_: str) -> None:
-    """Say nothing."""

@@ -1,181 +1,188 @@
-"""What a report says first: what is slow, and why deliveries fail, in a few sentences.
-
-Knows: which figures matter most, and how they are put in words.
-Does not know: how the rest is shown, where figures come from.
-"""
+"""The summary at the top of a report: the main latency and failure findings."""
 
 from __future__ import annotations
 
 from collections.abc import Callable, Iterable
 from typing import Final, NamedTuple
 
-from embedq.spark.pipelines.reports.figures import Failure, Figures, Measured
-from embedq.spark.pipelines.reports.wording import count, moment, seconds, share, span, text
+from embedq.spark.pipelines.reports.formatting import count, seconds, share, span, text, timestamp
+from embedq.spark.pipelines.reports.model import (
+    DeliveryStats,
+    Failure,
+    ReportData,
+    group_by_fingerprint,
+)
 
-#: A queue stands out with this share of all, and this many times its equal share.
-_MUCH: Final = 0.2
-_MORE: Final = 1.5
-#: How much slower a span must be than all together to be named.
-_WORSE: Final = 1.5
-_NAME: Final = 60
-_MESSAGE: Final = 140
+#: A queue is named if it has at least this share of the total, and this multiple of the mean.
+_MIN_SHARE: Final = 0.2
+_MIN_MEAN_RATIO: Final = 1.5
+#: An interval is named if its p50 wait is at least this multiple of the overall p50.
+_MIN_PEAK_RATIO: Final = 1.5
+_NAME_CHARS: Final = 60
+_MESSAGE_CHARS: Final = 140
 
 
 class Finding(NamedTuple):
-    """One sentence: what is found, what it is about in few words, and more about it.
-
-    `about` is a name or a text of others, shown as such between `before` and `after`.
-    """
+    """A sentence with an emphasized `subject` between `before` and `after`, plus details."""
 
     before: str
-    about: str = ""
+    subject: str = ""
     after: str = ""
-    more: str = ""
+    detail: str = ""
 
 
-def slow(measured: Measured) -> list[Finding]:
-    """Return what is slow, what matters most first; one sentence at least."""
-    total = measured.total
+def slow(data: ReportData) -> list[Finding]:
+    """Return at least one latency finding, most important first."""
+    total = data.total
     if not total.deliveries:
-        return [Finding("Nothing was delivered, so nothing was slow.")]
-    found = [_waiting_or_running(total)]
-    found += _most(measured, "waiting", _wait_total, _wait_detail)
-    found += _most(measured, "run time", _run_total, _run_detail)
-    found += _worst_span(measured)
-    return found
+        return [Finding("No deliveries in this period.")]
+    findings = [_waiting_or_running(total)]
+    findings += _dominant_queue(data, "wait time", _wait_total, _wait_detail)
+    findings += _dominant_queue(data, "run time", _run_total, _run_detail)
+    findings += _worst_span(data)
+    return findings
 
 
-def _waiting_or_running(total: Figures) -> Finding:
+def _waiting_or_running(total: DeliveryStats) -> Finding:
     wait, run = total.wait, total.run
     if wait.p99 is None or run.p99 is None or not total.waits:
         return Finding(
-            f"Half of the deliveries run {seconds(run.p50)} or less, "
-            f"1 of 100 longer than {seconds(run.p99)}.",
-            more="How long messages waited is not known: they are gone from the queue.",
+            f"Run time: p50 {seconds(run.p50)}, p99 {seconds(run.p99)}.",
+            detail="Wait times are unknown because the messages are no longer stored.",
         )
-    # Means: what a message costs in each.
-    waits, runs = wait.total / total.waits, run.total / total.deliveries
-    which = "Messages wait longer than they run." if waits > runs else "Running takes longest."
+    waits, mean_run = wait.total / total.waits, run.total / total.deliveries
+    headline = f"Messages spend most of their time {'waiting' if waits > mean_run else 'running'}."
     return Finding(
-        which,
-        more=f"Waiting: half up to {seconds(wait.p50)}, 1 of 100 over {seconds(wait.p99)}, the "
-        f"longest {seconds(wait.longest)}. Running: half up to {seconds(run.p50)}, 1 of 100 over "
-        f"{seconds(run.p99)}, the longest {seconds(run.longest)}.",
+        headline,
+        detail=(
+            f"Wait time: p50 {seconds(wait.p50)}, p99 {seconds(wait.p99)}, max "
+            f"{seconds(wait.longest)}. Run time: p50 {seconds(run.p50)}, p99 {seconds(run.p99)}, "
+            f"max {seconds(run.longest)}."
+        ),
     )
 
 
-def _most(
-    measured: Measured,
-    what: str,
-    of: Callable[[Figures], float],
-    detail: Callable[[Figures], str],
+def _dominant_queue(
+    data: ReportData,
+    label: str,
+    metric: Callable[[DeliveryStats], float],
+    detail: Callable[[DeliveryStats], str],
 ) -> list[Finding]:
-    """Name the queue that has the most of something, if there are several."""
-    whole = of(measured.total)
-    if not whole or measured.queue_count < 2:  # noqa: PLR2004  # one has all of it
+    """Name the queue with the largest share of a metric, if there are several queues."""
+    total = metric(data.total)
+    if not total or data.queue_count < 2:  # noqa: PLR2004
         return []
-    worst = max(measured.queues, key=of)
-    if of(worst) < max(_MUCH, _MORE / measured.queue_count) * whole:
+    worst = max(data.queues, key=metric)
+    if metric(worst) < max(_MIN_SHARE, _MIN_MEAN_RATIO / data.queue_count) * total:
         return [
             Finding(
-                f"No queue stands out in {what}: the first has {share(of(worst), whole)} of it."
+                f"No queue dominates {label}; the largest share is {share(metric(worst), total)}."
             )
         ]
     return [
         Finding(
-            f"{share(of(worst), whole)} of all {what} is in",
-            text(worst.queue, _NAME),
+            f"{share(metric(worst), total)} of total {label} is in",
+            text(worst.queue, _NAME_CHARS),
             f": {detail(worst)}.",
         )
     ]
 
 
-def _wait_total(figures: Figures) -> float:
-    return figures.wait.total
+def _wait_total(stats: DeliveryStats) -> float:
+    return stats.wait.total
 
 
-def _run_total(figures: Figures) -> float:
-    return figures.run.total
+def _run_total(stats: DeliveryStats) -> float:
+    return stats.run.total
 
 
-def _wait_detail(figures: Figures) -> str:
-    wait = figures.wait
-    return f"half wait up to {seconds(wait.p50)}, 1 of 100 over {seconds(wait.p99)}"
+def _wait_detail(stats: DeliveryStats) -> str:
+    wait = stats.wait
+    return f"p50 {seconds(wait.p50)}, p99 {seconds(wait.p99)}"
 
 
-def _run_detail(figures: Figures) -> str:
-    run = figures.run
-    return f"half run up to {seconds(run.p50)}, 1 of 100 over {seconds(run.p99)}"
+def _run_detail(stats: DeliveryStats) -> str:
+    run = stats.run
+    return f"p50 {seconds(run.p50)}, p99 {seconds(run.p99)}"
 
 
-def _worst_span(measured: Measured) -> list[Finding]:
-    spans = [one for one in measured.spans if one.wait.p50 is not None]
-    usual = measured.total.wait.p50
-    if len(spans) < 3 or not usual:  # noqa: PLR2004  # of two, one is always worse
+def _worst_span(data: ReportData) -> list[Finding]:
+    intervals = [item for item in data.intervals if item.wait.p50 is not None]
+    overall = data.total.wait.p50
+    if len(intervals) < 3 or not overall:  # noqa: PLR2004  # too few to show a peak
         return []
-    worst = max(spans, key=lambda one: one.wait.total)
-    if (worst.wait.p50 or 0) < _WORSE * usual:
+    worst = max(intervals, key=lambda item: item.wait.total)
+    if (worst.wait.p50 or 0) < _MIN_PEAK_RATIO * overall:
         return []
     return [
         Finding(
-            f"Most was waited in the {span(measured.span_s)} from {moment(worst.since)} UTC: half "
-            f"over {seconds(worst.wait.p50)}, while {count(worst.deliveries)} deliveries ended."
+            f"Wait time peaked in the {span(data.interval_s)} starting "
+            f"{timestamp(worst.since)} UTC: p50 {seconds(worst.wait.p50)} "
+            f"over {count(worst.deliveries)} deliveries."
         )
     ]
 
 
-def failing(measured: Measured) -> list[Finding]:
-    """Return why deliveries fail, what matters most first; one sentence at least."""
-    total = measured.total
-    found = [_rate(total)] if total.unsuccessful else []
-    found += [_cause(one, total.unsuccessful) for one in measured.failures[:2]]
-    found += _ended(measured)
-    if measured.letter_count:
-        found.append(_dead(measured))
-    if found:
-        return found
+def failing(data: ReportData) -> list[Finding]:
+    """Return at least one failure finding, most important first."""
+    total = data.total
+    findings = [_rate(total)] if total.unsuccessful else []
+    causes = group_by_fingerprint(data.failures, lambda row: row.deliveries)
+    findings += [_cause(rows, total.unsuccessful) for rows in causes[:2]]
+    findings += _crashes_and_timeouts(data)
+    if data.letter_count:
+        findings.append(_dead(data))
+    if findings:
+        return findings
     if not total.deliveries:
-        return [Finding("Nothing was delivered, so nothing failed.")]
-    return [Finding(f"Nothing failed in {count(total.deliveries)} deliveries.")]
+        return [Finding("No deliveries in this period.")]
+    return [Finding(f"No failures in {count(total.deliveries)} deliveries.")]
 
 
-def _rate(total: Figures) -> Finding:
-    tried = max(total.deliveries, total.unsuccessful)
-    once = share(total.acked_at_once, total.messages)
-    died = f"{count(total.dead)} died" if total.dead else "none died"
+def _rate(total: DeliveryStats) -> Finding:
+    attempted = max(total.deliveries, total.unsuccessful)
+    first_try_rate = share(total.acked_at_once, total.messages)
     return Finding(
-        f"{share(total.unsuccessful, tried)} of the deliveries fail "
-        f"({count(total.unsuccessful)} of {count(tried)}).",
-        more=f"{once} of the messages are done at the first attempt; {died}.",
+        f"{share(total.unsuccessful, attempted)} of deliveries failed "
+        f"({count(total.unsuccessful)} of {count(attempted)}).",
+        detail=(
+            f"{first_try_rate} of messages succeeded on the first attempt; "
+            f"{count(total.dead)} dead-lettered."
+        ),
     )
 
 
-def _cause(cause: Failure, all_of_them: int) -> Finding:
-    where = f" in {text(cause.place, _NAME)}" if cause.place else ""
+def _cause(rows: list[Failure], total_failures: int) -> Finding:
+    cause = max(rows, key=lambda row: row.last)
+    queues = {row.queue for row in rows}
+    scope = (
+        f"{len(queues)} queues" if len(queues) > 1 else f"queue {text(cause.queue, _NAME_CHARS)}"
+    )
+    where = f" in {text(cause.place, _NAME_CHARS)}" if cause.place else ""
     return Finding(
-        f"{share(cause.deliveries, all_of_them)} of the failures:",
-        text(cause.type, _NAME),
-        f"{where}, queue {text(cause.queue, _NAME)}; last at {moment(cause.last)} UTC.",
-        more=text(cause.message, _MESSAGE) if cause.message else "",
+        f"{share(sum(row.deliveries for row in rows), total_failures)} of failures:",
+        text(cause.type, _NAME_CHARS),
+        f"{where} ({scope}), last seen {timestamp(cause.last)} UTC.",
+        detail=text(cause.message, _MESSAGE_CHARS) if cause.message else "",
     )
 
 
-def _ended(measured: Measured) -> list[Finding]:
-    """Say what was not an error of a handler: workers that died, leases that ran out."""
-    total = measured.total
+def _crashes_and_timeouts(data: ReportData) -> list[Finding]:
+    """Summarize the failures that were not handler exceptions."""
+    total = data.total
     parts: Iterable[tuple[int, str]] = (
-        (total.crashed, "ended with their worker or host"),
-        (total.timed_out, "were not answered in time"),
+        (total.crashed, "interrupted by a worker or host crash"),
+        (total.timed_out, "timed out"),
     )
-    said = " and ".join(f"{count(number)} {what}" for number, what in parts if number)
-    return [Finding(f"{said[0].upper()}{said[1:]}.")] if said else []
+    summary = " and ".join(f"{count(number)} {label}" for number, label in parts if number)
+    return [Finding(f"Deliveries: {summary}.")] if summary else []
 
 
-def _dead(measured: Measured) -> Finding:
-    first = (measured.letters or [])[0]
+def _dead(data: ReportData) -> Finding:
+    first = (data.letters or [])[0]
     return Finding(
-        f"{count(measured.letter_count)} dead letters are kept, "
-        f"{share(first.letters, measured.letter_count)} of them as",
-        text(first.reason, _NAME),
-        f" in queue {text(first.queue, _NAME)}.",
+        f"Dead letters: {count(data.letter_count)}. The largest group "
+        f"({share(first.letters, data.letter_count)}) has the reason",
+        text(first.reason, _NAME_CHARS),
+        f" in queue {text(first.queue, _NAME_CHARS)}.",
     )

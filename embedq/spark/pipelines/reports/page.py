@@ -1,13 +1,9 @@
-"""The page of a report: one HTML file without scripts, that needs nothing from anywhere.
-
-Knows: which sections there are, in which order, which columns their tables have.
-Does not know: HTML (page.html has it, and escapes whatever it is given), Spark, files.
-"""
+"""Render a report as one self-contained HTML page. The template escapes all values."""
 
 from __future__ import annotations
 
 from base64 import b64encode
-from collections.abc import Callable, Iterable, Sequence
+from collections.abc import Sequence
 from datetime import datetime
 from functools import lru_cache
 from pathlib import Path
@@ -16,99 +12,103 @@ from typing import Final, NamedTuple
 from jinja2 import Environment, FileSystemLoader, StrictUndefined, Template
 
 from embedq.spark.pipelines.reports import findings
-from embedq.spark.pipelines.reports.figures import (
-    Failure,
-    Figures,
-    Letters,
-    Measured,
-    Slow,
-)
-from embedq.spark.pipelines.reports.wording import (
+from embedq.spark.pipelines.reports.formatting import (
     ABSENT,
     count,
-    ending,
-    moment,
     seconds,
     share,
     span,
+    tail,
     text,
+    timestamp,
+)
+from embedq.spark.pipelines.reports.model import (
+    DeadLetterStats,
+    DeliveryStats,
+    Failure,
+    ReportData,
+    SlowDelivery,
+    group_by_fingerprint,
 )
 
-#: Rows of a table on the page; the files have more.
-SHOWN: Final = 15
-#: Causes of failures on the page.
-CAUSES: Final = 10
-_NAME: Final = 120
-_MESSAGE: Final = 600
-_TRACEBACK: Final = 4000
+#: Rows per table on the page. The CSV and Parquet files contain more.
+_PAGE_ROWS: Final = 15
+_PAGE_CAUSES: Final = 10
+_NAME_CHARS: Final = 120
+_MESSAGE_CHARS: Final = 600
+_TRACEBACK_CHARS: Final = 4000
 
 
 class Picture(NamedTuple):
-    """A plot, twice: PNG for a bright page and for a dark one."""
+    """A plot as PNG data, for the light and the dark theme."""
 
     title: str
     alt: str
-    bright: bytes
+    light: bytes
     dark: bytes
 
     @property
     def sources(self) -> tuple[str, str]:
-        """Both as URLs that contain them."""
-        bright, dark = (b64encode(png).decode() for png in (self.bright, self.dark))
-        return f"data:image/png;base64,{bright}", f"data:image/png;base64,{dark}"
+        """Both images as data URLs."""
+        light, dark = (b64encode(png).decode() for png in (self.light, self.dark))
+        return f"data:image/png;base64,{light}", f"data:image/png;base64,{dark}"
 
 
 class Cell(NamedTuple):
-    """A cell of a table. `kind`: `name`, `number` or `code`; `part`: of a bar behind it, 0 to 1.
+    """A table cell.
 
-    `is_bad`: something that somebody should look at.
+    `kind` is its CSS class, `fraction` the length of a background bar from 0 to 1, and `is_bad`
+    highlights it.
     """
 
     text: str
     kind: str = "number"
-    part: float | None = None
+    fraction: float | None = None
     is_bad: bool = False
 
 
 class Table(NamedTuple):
-    """A table: what it shows, its columns with their kinds, its rows, what is left out."""
+    """A table. `footer` is a footer that describes omitted rows."""
 
     caption: str
     columns: Sequence[tuple[str, str]]
     rows: Sequence[Sequence[Cell]]
-    rest: str = ""
+    footer: str = ""
 
 
 class Tile(NamedTuple):
-    """A figure of the whole, and what it is."""
+    """A headline number with its label."""
 
     value: str
     label: str
-    more: str = ""
+    detail: str = ""
     is_bad: bool = False
 
 
-def page(measured: Measured, pictures: Sequence[Picture], *, title: str, made: datetime) -> str:
-    """Return the whole page. `made`: when the report was made, UTC."""
+def page(
+    data: ReportData, pictures: Sequence[Picture], *, title: str, created_at: datetime
+) -> str:
+    """Return the page as HTML."""
+    causes = group_by_fingerprint(data.failures, lambda row: row.deliveries)
     return _template().render(
-        title=text(title, _NAME),
-        source=text(measured.source, 2 * _NAME),
-        period=_period(measured.total),
-        made=moment(made),
-        slow=findings.slow(measured),
-        failing=findings.failing(measured),
-        tiles=_tiles(measured),
+        title=text(title, _NAME_CHARS),
+        source=text(data.source, 2 * _NAME_CHARS),
+        period=_period(data.total),
+        created_at=timestamp(created_at),
+        slow=findings.slow(data),
+        failing=findings.failing(data),
+        tiles=_tiles(data),
         pictures=pictures,
-        queues=_queues(measured),
-        consumers=_consumers(measured),
-        workers=_workers(measured),
-        causes=[_cause(one, measured) for one in measured.failures[:CAUSES]],
-        more_causes=_more_causes(measured),
-        letters=_letters(measured),
-        letters_known=measured.letters is not None,
-        runs=_slowest("Longest runs", measured.longest_runs, "run"),
-        waits=_slowest("Longest waits for the first start", measured.longest_waits, "wait"),
-        span=span(measured.span_s),
+        queues=_queues(data),
+        consumers=_consumers(data),
+        workers=_workers(data),
+        causes=[_cause(rows, data) for rows in causes[:_PAGE_CAUSES]],
+        more_causes=_more_causes(causes, data),
+        letters=_letters(data),
+        letters_known=data.letters is not None,
+        runs=_slowest("Longest runs", data.longest_runs, "run"),
+        waits=_slowest("Longest waits", data.longest_waits, "wait"),
+        span=span(data.interval_s),
     )
 
 
@@ -124,171 +124,173 @@ def _template() -> Template:
     return environment.get_template("page.html")
 
 
-def _period(total: Figures) -> str:
+def _period(total: DeliveryStats) -> str:
     if total.first is None or total.last is None:
         return "no deliveries"
     length = (total.last - total.first).total_seconds()
-    return f"{moment(total.first)} to {moment(total.last)} UTC ({seconds(length)})"
+    return f"{timestamp(total.first)} to {timestamp(total.last)} UTC ({seconds(length)})"
 
 
-def _tiles(measured: Measured) -> list[Tile]:
-    total = measured.total
-    tried = max(total.deliveries, total.unsuccessful)
-    waits = f"99 of 100 within {seconds(total.wait.p99)}"
+def _tiles(data: ReportData) -> list[Tile]:
+    total = data.total
+    attempted = max(total.deliveries, total.unsuccessful)
+    waits = f"p99 {seconds(total.wait.p99)}"
     if total.waits < total.messages:
-        waits += f"; known of {share(total.waits, total.messages)}"
+        waits += f"; known for {share(total.waits, total.messages)}"
     return [
         Tile(count(total.deliveries), "deliveries", f"of {count(total.messages)} messages"),
-        Tile(seconds(total.wait.p50), "wait, half within", waits),
+        Tile(seconds(total.wait.p50), "p50 wait time", waits),
         Tile(
             seconds(total.run.p50),
-            "run, half within",
-            f"99 of 100 within {seconds(total.run.p99)}",
+            "p50 run time",
+            f"p99 {seconds(total.run.p99)}",
         ),
         Tile(
-            share(total.unsuccessful, tried),
-            "of deliveries fail",
-            f"{share(total.acked_at_once, total.messages)} done at once",
+            share(total.unsuccessful, attempted),
+            "failure rate",
+            f"{share(total.acked_at_once, total.messages)} acked on first attempt",
             total.unsuccessful > 0,
         ),
         Tile(
-            ABSENT if measured.letters is None else count(measured.letter_count),
+            ABSENT if data.letters is None else count(data.letter_count),
             "dead letters",
-            "not in the archive" if measured.letters is None else "kept now",
-            measured.letter_count > 0,
+            "not archived" if data.letters is None else "stored",
+            data.letter_count > 0,
         ),
         Tile(
             count(total.crashed),
-            "crashes under a delivery",
+            "crashes",
             f"{count(total.timed_out)} timed out",
             total.crashed > 0,
         ),
     ]
 
 
-# -------------------------------------------------------------------------------------- tables
-
-_FIGURE_COLUMNS: Final = (
+_STATS_COLUMNS: Final = (
     ("deliveries", "number"),
-    ("fail", "number"),
+    ("failure rate", "number"),
     ("dead", "number"),
-    ("wait: half", "number"),
-    ("99 of 100", "number"),
-    ("longest", "number"),
-    ("run: half", "number"),
-    ("99 of 100", "number"),
-    ("longest", "number"),
-    ("of all run time", "number"),
+    ("wait p50", "number"),
+    ("wait p99", "number"),
+    ("wait max", "number"),
+    ("run p50", "number"),
+    ("run p99", "number"),
+    ("run max", "number"),
+    ("share of run time", "number"),
 )
 
 
-def _figure_cells(one: Figures, most: int, run_total: float) -> list[Cell]:
-    tried = max(one.deliveries, one.unsuccessful)
+def _stats_cells(item: DeliveryStats, largest: int, run_total: float) -> list[Cell]:
+    attempted = max(item.deliveries, item.unsuccessful)
     return [
-        Cell(count(one.deliveries), part=one.deliveries / most if most else 0),
-        Cell(share(one.unsuccessful, tried), is_bad=one.unsuccessful > 0),
-        Cell(count(one.dead), is_bad=one.dead > 0),
-        *(Cell(seconds(value)) for value in (one.wait.p50, one.wait.p99, one.wait.longest)),
-        *(Cell(seconds(value)) for value in (one.run.p50, one.run.p99, one.run.longest)),
-        Cell(share(one.run.total, run_total), part=one.run.total / run_total if run_total else 0),
+        Cell(count(item.deliveries), fraction=item.deliveries / largest if largest else 0),
+        Cell(share(item.unsuccessful, attempted), is_bad=item.unsuccessful > 0),
+        Cell(count(item.dead), is_bad=item.dead > 0),
+        *(Cell(seconds(value)) for value in (item.wait.p50, item.wait.p99, item.wait.longest)),
+        *(Cell(seconds(value)) for value in (item.run.p50, item.run.p99, item.run.longest)),
+        Cell(
+            share(item.run.total, run_total),
+            fraction=item.run.total / run_total if run_total else 0,
+        ),
     ]
 
 
-def _of_figures(
+def _stats_table(
     caption: str,
-    rows: Sequence[Figures],
-    measured: Measured,
+    rows: Sequence[DeliveryStats],
+    data: ReportData,
     keys: Sequence[str],
-    there_are: int,
+    row_count: int,
 ) -> Table:
-    shown = rows[:SHOWN]
-    most = max((one.deliveries for one in shown), default=0)
-    names: Callable[[Figures], list[Cell]] = lambda one: [  # noqa: E731  # three lines, one use
-        Cell(text(getattr(one, key), _NAME), "name") for key in keys
-    ]
-    left = there_are - len(shown)
-    done = sum(one.deliveries for one in shown)
-    rest = (
-        f"and {count(left)} more, with {count(measured.total.deliveries - done)} deliveries: "
-        "in the tables beside this page"
-        if left > 0
+    shown = rows[:_PAGE_ROWS]
+    largest = max((item.deliveries for item in shown), default=0)
+
+    def names(item: DeliveryStats) -> list[Cell]:
+        return [Cell(text(getattr(item, key), _NAME_CHARS), "name") for key in keys]
+
+    omitted = row_count - len(shown)
+    done = sum(item.deliveries for item in shown)
+    footer = (
+        f"and {count(omitted)} more, with {count(data.total.deliveries - done)} deliveries; "
+        "see tables/"
+        if omitted > 0
         else ""
     )
     return Table(
         caption,
-        [*((key, "name") for key in keys), *_FIGURE_COLUMNS],
-        [[*names(one), *_figure_cells(one, most, measured.total.run.total)] for one in shown],
-        rest,
+        [*((key, "name") for key in keys), *_STATS_COLUMNS],
+        [[*names(item), *_stats_cells(item, largest, data.total.run.total)] for item in shown],
+        footer,
     )
 
 
-def _queues(measured: Measured) -> Table:
-    caption = "Queues, the busiest first"
-    return _of_figures(caption, measured.queues, measured, ["queue"], measured.queue_count)
+def _queues(data: ReportData) -> Table:
+    caption = "Queues by delivery count"
+    return _stats_table(caption, data.queues, data, ["queue"], data.queue_count)
 
 
-def _consumers(measured: Measured) -> Table:
-    caption = "Consumer groups, those that ran longest first"
+def _consumers(data: ReportData) -> Table:
+    caption = "Consumer groups by total run time"
     keys = ["queue", "group"]
-    return _of_figures(caption, measured.consumers, measured, keys, measured.consumer_count)
+    return _stats_table(caption, data.consumers, data, keys, data.consumer_count)
 
 
-def _workers(measured: Measured) -> Table:
-    caption = "Workers, those that ran longest first"
+def _workers(data: ReportData) -> Table:
+    caption = "Workers by total run time"
     keys = ["worker", "queue", "group"]
-    return _of_figures(caption, measured.workers, measured, keys, measured.worker_count)
+    return _stats_table(caption, data.workers, data, keys, data.worker_count)
 
 
-def _letters(measured: Measured) -> Table:
-    def row(one: Letters) -> list[Cell]:
-        what = f"{one.type} in {one.place}" if one.place else one.type
-        return [
-            Cell(text(one.queue, _NAME), "name"),
-            Cell(text(one.reason, _NAME), "name"),
-            Cell(count(one.letters), part=one.letters / most),
-            Cell(text(what, _NAME), "name"),
-            Cell(text(one.message, _NAME) if one.message else ABSENT, "text"),
-            Cell(moment(one.first)),
-            Cell(moment(one.last)),
-            Cell(text(one.fingerprint, _NAME), "code"),
-        ]
-
-    shown = (measured.letters or [])[:SHOWN]
-    most = max((one.letters for one in shown), default=1)
-    left = measured.letter_count - sum(one.letters for one in shown)
+def _letters(data: ReportData) -> Table:
+    causes = group_by_fingerprint(data.letters or [], lambda row: row.letters)[:_PAGE_ROWS]
+    totals = [sum(row.letters for row in cause) for cause in causes]
+    rows = []
+    for cause, total in zip(causes, totals, strict=True):
+        latest = max(cause, key=lambda row: row.last)
+        error = f"{latest.type} in {latest.place}" if latest.place else latest.type
+        queues = ", ".join(f"{_scope(row)}: {count(row.letters)}" for row in cause)
+        rows.append(
+            [
+                Cell(text(error, _NAME_CHARS), "name"),
+                Cell(count(total), fraction=total / (totals[0] or 1)),
+                Cell(text(queues, _MESSAGE_CHARS), "name"),
+                Cell(text(", ".join(sorted({row.reason for row in cause})), _NAME_CHARS), "name"),
+                Cell(text(latest.message or None, _NAME_CHARS), "text"),
+                Cell(timestamp(min(row.first for row in cause))),
+                Cell(timestamp(latest.last)),
+                Cell(text(latest.fingerprint, _NAME_CHARS), "code"),
+            ]
+        )
     columns = (
-        ("queue", "name"),
-        ("reason", "name"),
-        ("letters", "number"),
         ("error", "name"),
-        ("message of the latest", "text"),
-        ("first died, UTC", "number"),
-        ("last died, UTC", "number"),
+        ("count", "number"),
+        ("queues", "name"),
+        ("reason", "name"),
+        ("latest message", "text"),
+        ("first seen, UTC", "number"),
+        ("last seen, UTC", "number"),
         ("fingerprint", "code"),
     )
-    rest = (
-        f"and {count(left)} more of other causes: in the tables beside this page" if left else ""
-    )
-    return Table(
-        "Dead letters by cause, the most frequent first", columns, list(map(row, shown)), rest
-    )
+    omitted = data.letter_count - sum(totals)
+    footer = f"and {count(omitted)} more with other causes; see tables/" if omitted else ""
+    return Table("Dead letters by cause", columns, rows, footer)
 
 
-def _slowest(caption: str, rows: Sequence[Slow], by: str) -> Table:
-    def row(one: Slow) -> list[Cell]:
-        value: float = getattr(one, by) or 0.0
+def _slowest(caption: str, rows: Sequence[SlowDelivery], by: str) -> Table:
+    def row(item: SlowDelivery) -> list[Cell]:
+        value: float = getattr(item, by) or 0.0
         return [
-            Cell(seconds(value), part=value / most if most else 0),
-            Cell(text(one.queue, _NAME), "name"),
-            Cell(text(one.id, _NAME), "code"),
-            Cell(text(one.group, _NAME), "name"),
-            Cell(count(one.attempt)),
-            Cell(text(one.outcome, _NAME).replace("_", " "), "name"),
-            Cell(moment(one.started)),
+            Cell(seconds(value), fraction=value / largest if largest else 0),
+            Cell(text(item.queue, _NAME_CHARS), "name"),
+            Cell(text(item.id, _NAME_CHARS), "code"),
+            Cell(text(item.group, _NAME_CHARS), "name"),
+            Cell(count(item.attempt)),
+            Cell(text(item.outcome, _NAME_CHARS).replace("_", " "), "name"),
+            Cell(timestamp(item.started)),
         ]
 
-    shown = rows[:SHOWN]
-    most = max((getattr(one, by) or 0.0 for one in shown), default=0.0)
+    shown = rows[:_PAGE_ROWS]
+    largest = max((getattr(item, by) or 0.0 for item in shown), default=0.0)
     columns = (
         (by, "number"),
         ("queue", "name"),
@@ -298,60 +300,60 @@ def _slowest(caption: str, rows: Sequence[Slow], by: str) -> Table:
         ("outcome", "name"),
         ("started, UTC", "number"),
     )
-    return Table(caption, columns, [row(one) for one in shown])
-
-
-# -------------------------------------------------------------------------------------- causes
+    return Table(caption, columns, [row(item) for item in shown])
 
 
 class Cause(NamedTuple):
-    """A cause of failures, in words."""
+    """The failures with one fingerprint, formatted for the page."""
 
     type: str
     place: str
-    where: str
-    part: float
-    often: str
-    kinds: str
+    fraction: float
+    frequency: str
+    queues: list[str]
     message: str
     traceback: str
-    seen: str
+    period: str
     ids: Sequence[str]
     fingerprint: str
 
 
-def _cause(one: Failure, measured: Measured) -> Cause:
-    all_of_them = measured.total.unsuccessful
-    group = f", group {text(one.group, _NAME)}" if one.group not in {None, "default"} else ""
+def _cause(rows: list[Failure], data: ReportData) -> Cause:
+    total = data.total.unsuccessful
+    deliveries = sum(row.deliveries for row in rows)
+    latest = max(rows, key=lambda row: row.last)
+    queues = [
+        f"{_scope(row)}: {count(row.deliveries)} ({_outcomes(row)})" for row in rows[:_PAGE_ROWS]
+    ]
+    if len(rows) > _PAGE_ROWS:
+        queues.append(f"and {count(len(rows) - _PAGE_ROWS)} more; see tables/")
     return Cause(
-        type=text(one.type, _NAME) if one.type else ABSENT,
-        place=text(one.place, _NAME) if one.place else "",
-        where=f"queue {text(one.queue, _NAME)}{group}",
-        part=min(1.0, one.deliveries / all_of_them) if all_of_them else 0.0,
-        often=f"{count(one.deliveries)} deliveries, {share(one.deliveries, all_of_them)}",
-        kinds=_kinds(one),
-        message=text(one.message, _MESSAGE) if one.message else "",
-        traceback=ending(one.traceback, _TRACEBACK),
-        seen=f"{moment(one.first)} to {moment(one.last)} UTC",
-        ids=[text(id, _NAME) for id in one.ids],
-        fingerprint=text(one.fingerprint, _NAME),
+        type=text(latest.type or None, _NAME_CHARS),
+        place=text(latest.place, _NAME_CHARS),
+        fraction=min(1.0, deliveries / total) if total else 0.0,
+        frequency=f"{count(deliveries)} deliveries, {share(deliveries, total)}",
+        queues=queues,
+        message=text(latest.message, _MESSAGE_CHARS),
+        traceback=tail(latest.traceback, _TRACEBACK_CHARS),
+        period=f"{timestamp(min(row.first for row in rows))} to {timestamp(latest.last)} UTC",
+        ids=[text(id, _NAME_CHARS) for id in latest.ids],
+        fingerprint=text(latest.fingerprint, _NAME_CHARS),
     )
 
 
-def _kinds(one: Failure) -> str:
-    kinds: Iterable[tuple[int, str]] = (
-        (one.dead, "ended their message (dead)"),
-        (one.crashed, "crashed"),
-        (one.timed_out, "timed out"),
-    )
-    said = [f"{count(number)} {what}" for number, what in kinds if number]
-    return ", ".join(said) if said else "all were to be tried again"
+def _scope(row: Failure | DeadLetterStats) -> str:
+    group = "" if row.group in {None, "default"} else f" (group {text(row.group, _NAME_CHARS)})"
+    return f"{text(row.queue, _NAME_CHARS)}{group}"
 
 
-def _more_causes(measured: Measured) -> str:
-    """Say what is not shown. Failures without a cause that is known are among them."""
-    shown = sum(one.deliveries for one in measured.failures[:CAUSES])
-    left = measured.total.unsuccessful - shown
-    if len(measured.failures) <= CAUSES or left <= 0:
+def _outcomes(row: Failure) -> str:
+    counts = {"dead-lettered": row.dead, "crashed": row.crashed, "timed out": row.timed_out}
+    return ", ".join(f"{count(n)} {name}" for name, n in counts.items() if n) or "all retried"
+
+
+def _more_causes(causes: list[list[Failure]], data: ReportData) -> str:
+    shown = sum(row.deliveries for rows in causes[:_PAGE_CAUSES] for row in rows)
+    omitted = data.total.unsuccessful - shown
+    if len(causes) <= _PAGE_CAUSES or omitted <= 0:
         return ""
-    return f"{count(left)} more failures have other causes: in the tables beside this page."
+    return f"{count(omitted)} more failures have other causes; see tables/."

@@ -1,8 +1,4 @@
-"""The tables of a report as files: CSV for people and sheets, Parquet for programs.
-
-Knows: which columns each table has, how a cell cannot become a formula.
-Does not know: Spark, what figures mean, the page.
-"""
+"""Write the report's tables as CSV and Parquet files."""
 
 from __future__ import annotations
 
@@ -15,21 +11,21 @@ from typing import Any, Final
 import pyarrow as pa
 from pyarrow import parquet
 
-from embedq.printable import plain
-from embedq.spark.pipelines.reports.figures import (
+from embedq.printable import escape_controls
+from embedq.spark.pipelines.reports.model import (
     Attempt,
+    DeadLetterStats,
+    DeliveryStats,
     Failure,
-    Figures,
-    Letters,
-    Measured,
-    Slow,
+    ReportData,
+    SlowDelivery,
 )
 
-#: With these a cell begins that a spreadsheet takes for a formula.
-_FORMULAS: Final = ("=", "+", "-", "@", "\t", "\r", "\n")
-_MOMENT: Final = pa.timestamp("us", tz="UTC")
+#: A spreadsheet treats a cell with one of these prefixes as a formula.
+_FORMULA_PREFIXES: Final = ("=", "+", "-", "@", "\t", "\r", "\n")
+_TIMESTAMP: Final = pa.timestamp("us", tz="UTC")
 
-#: A column: its type, and how its value is got from a row.
+#: Maps a column name to its Arrow type and a function that extracts its value from a row.
 Columns = Mapping[str, tuple[pa.DataType, Callable[[Any], object]]]
 
 
@@ -45,70 +41,70 @@ def _counts(*names: str) -> Columns:
     return {name: _get(name, pa.int64()) for name in names}
 
 
-def _moments(*names: str) -> Columns:
-    return {name: _get(name, _MOMENT) for name in names}
+def _timestamps(*names: str) -> Columns:
+    return {name: _get(name, _TIMESTAMP) for name in names}
 
 
-def _times(of: str) -> Columns:
+def _times(metric: str) -> Columns:
     def part(name: str) -> Callable[[Any], object]:
-        return lambda row: getattr(getattr(row, of), name)
+        return lambda row: getattr(getattr(row, metric), name)
 
     names = ("p50", "p90", "p99", "longest", "total")
-    return {f"{of}_{name}_s": (pa.float64(), part(name)) for name in names}
+    return {f"{metric}_{name}_s": (pa.float64(), part(name)) for name in names}
 
 
-_FIGURES: Final[Columns] = {
+_STATS: Final[Columns] = {
     **_counts("deliveries", "messages", "acked", "acked_at_once", "failed", "timed_out"),
     **_counts("crashed", "dead", "expired", "cancelled", "waits"),
     **_times("wait"),
     **_times("run"),
-    **_moments("first", "last"),
+    **_timestamps("first", "last"),
 }
 _IDS: Final[Columns] = {"ids": (pa.string(), lambda row: " ".join(row.ids))}
 _SLOW: Final[Columns] = {
     **_texts("queue", "group", "id", "worker"),
     **_counts("attempt"),
     **_texts("outcome"),
-    **_moments("started"),
+    **_timestamps("started"),
     "wait_s": (pa.float64(), lambda row: row.wait),
     "run_s": (pa.float64(), lambda row: row.run),
 }
 _TABLES: Final[Mapping[str, Columns]] = {
-    "queues": {**_texts("queue"), **_FIGURES},
-    "consumers": {**_texts("queue", "group"), **_FIGURES},
-    "workers": {**_texts("queue", "group", "worker"), **_FIGURES},
-    "times": {**_moments("since"), **_FIGURES},
-    "queue_times": {**_texts("queue"), **_moments("since"), **_FIGURES},
+    "queues": {**_texts("queue"), **_STATS},
+    "consumers": {**_texts("queue", "group"), **_STATS},
+    "workers": {**_texts("queue", "group", "worker"), **_STATS},
+    "times": {**_timestamps("since"), **_STATS},
+    "queue_times": {**_texts("queue"), **_timestamps("since"), **_STATS},
     "attempts": {**_texts("queue"), **_counts("attempt", "acked", "dead", "again")},
     "failures": {
         **_texts("fingerprint", "queue", "group", "type", "place", "message"),
         **_counts("deliveries", "timed_out", "crashed", "dead"),
-        **_moments("first", "last"),
+        **_timestamps("first", "last"),
         **_IDS,
     },
     "dead_letters": {
         **_texts("fingerprint", "queue", "group", "reason", "type", "place", "message"),
         **_counts("letters"),
-        **_moments("first", "last"),
+        **_timestamps("first", "last"),
         **_IDS,
     },
     "longest_runs": _SLOW,
     "longest_waits": _SLOW,
 }
-Row = Figures | Attempt | Failure | Letters | Slow
+Row = DeliveryStats | Attempt | Failure | DeadLetterStats | SlowDelivery
 
 
-def write_tables(measured: Measured, folder: Path) -> tuple[Path, ...]:
-    """Write each table as `<name>.csv` and `<name>.parquet`; return the paths.
+def write_tables(data: ReportData, folder: Path) -> tuple[Path, ...]:
+    """Write each table as `<name>.csv` and `<name>.parquet`, and return the paths.
 
-    Times are UTC, durations seconds; an empty queue name stands for all others. In CSV a cell
-    that a spreadsheet would take for a formula begins with an apostrophe, and what hides or turns
-    text around is an escape; Parquet has the values as they are.
+    Times are in UTC and durations in seconds. An empty queue name stands for all other queues. In
+    CSV, formula-like cells are prefixed with an apostrophe and control characters are escaped.
+    Parquet values are unchanged.
     """
     folder.mkdir(parents=True, exist_ok=True)
     written: list[Path] = []
     for name, columns in _TABLES.items():
-        rows = _rows(measured, name)
+        rows = _rows(data, name)
         values = {column: [get(row) for row in rows] for column, (_, get) in columns.items()}
         written += [folder / f"{name}.csv", folder / f"{name}.parquet"]
         _write_csv(written[-2], columns, zip(*values.values(), strict=True))
@@ -117,18 +113,18 @@ def write_tables(measured: Measured, folder: Path) -> tuple[Path, ...]:
     return tuple(written)
 
 
-def _rows(measured: Measured, name: str) -> Sequence[Row]:
+def _rows(data: ReportData, name: str) -> Sequence[Row]:
     special: dict[str, Sequence[Row]] = {
-        "times": measured.spans,
-        "queue_times": measured.queue_spans,
-        "dead_letters": measured.letters or [],
+        "times": data.intervals,
+        "queue_times": data.queue_intervals,
+        "dead_letters": data.letters or [],
     }
-    found: Sequence[Row] = special[name] if name in special else getattr(measured, name)
-    return found
+    rows: Sequence[Row] = special[name] if name in special else getattr(data, name)
+    return rows
 
 
 def _write_csv(path: Path, names: Iterable[str], rows: Iterable[tuple[object, ...]]) -> None:
-    # A surrogate of a damaged text must not end the report.
+    # A lone surrogate in corrupt text must not fail the report.
     with path.open("w", encoding="utf-8", errors="backslashreplace", newline="") as file:
         writer = csv.writer(file)
         writer.writerow(names)
@@ -137,8 +133,8 @@ def _write_csv(path: Path, names: Iterable[str], rows: Iterable[tuple[object, ..
 
 def _cell(value: object) -> object:
     if isinstance(value, str):
-        shown = plain(value, keep="\n\t\r")
-        return f"'{shown}" if shown.startswith(_FORMULAS) else shown
+        shown = escape_controls(value, keep="\n\t\r")
+        return f"'{shown}" if shown.startswith(_FORMULA_PREFIXES) else shown
     if isinstance(value, datetime):
         return value.isoformat(timespec="milliseconds")
     return value

@@ -1,0 +1,286 @@
+"""Read and write queues as DataFrames with one column per message field."""
+
+from __future__ import annotations
+
+import json
+import os
+from collections.abc import Mapping, Sequence
+from functools import reduce
+from operator import and_
+from typing import TYPE_CHECKING, Any, Final, cast, get_origin
+
+from embedq.errors import InvalidOption, short_repr
+from embedq.payload import CONTENT_TYPES, JSON
+from embedq.spark.datasource.options import invalid_option, parse_read_options
+from embedq.spark.dependencies import require_data_source
+from embedq.spark.sessions import register
+
+try:
+    from pyspark.sql import Column, DataFrame, SparkSession, functions as f, types as t
+
+    from embedq.spark import json_schema
+    from embedq.spark.datasource.columns import schema_of
+except ImportError:
+    require_data_source()  # names the missing packages
+    raise
+
+if TYPE_CHECKING:
+    from pyspark.sql.streaming.query import StreamingQuery
+
+    from embedq import Queue
+
+#: The struct column that holds message metadata.
+METADATA: Final = "_message"
+_CORRUPT: Final = "_embedq_corrupt_record"
+
+
+def read(
+    spark: SparkSession,
+    queue: Queue[Any] | Mapping[str, str],
+    *,
+    schema: str | t.StructType | type | None = None,
+    metadata: bool | Sequence[str] = False,
+    malformed: str | None = None,
+    **options: object,
+) -> DataFrame:
+    """Read a queue's JSON messages as typed columns, without consuming them.
+
+    The first action on the DataFrame fixes its range. Call `read` again to see later messages.
+
+    Args:
+        spark: A classic or Spark Connect session.
+        queue: The queue, or read options such as those from `queue.spark_options()`.
+        schema: A DDL string, StructType, dataclass, msgspec struct or pydantic model. Defaults to
+            the queue's type.
+        metadata: Source columns, such as "id" and "put_at", to add as the struct column
+            `_message`. True selects all except the body.
+        malformed: The name of an extra column for bodies that do not match the schema. It is NULL
+            for valid rows. By default a malformed body fails the query and names the message.
+        **options: Read options, such as `startingOffsets`.
+
+    Returns:
+        A DataFrame with one row per message.
+
+    Raises:
+        MissingExtra: PySpark 4.0 or later is not installed.
+        InvalidOption: No schema can be derived, or an argument is invalid.
+    """
+    register(spark)
+    shape = _shape(queue, schema)
+    return _load(spark.read, _options(queue, options), shape, metadata, malformed)
+
+
+def read_stream(
+    spark: SparkSession,
+    queue: Queue[Any] | Mapping[str, str],
+    *,
+    schema: str | t.StructType | type | None = None,
+    metadata: bool | Sequence[str] = False,
+    malformed: str | None = None,
+    **options: object,
+) -> DataFrame:
+    """Stream a queue's JSON messages as typed columns.
+
+    Args:
+        spark: A classic or Spark Connect session.
+        queue: The queue, or read options. The stream needs `retain=` or the option `group`.
+        schema: As for `read`.
+        metadata: As for `read`.
+        malformed: As for `read`.
+        **options: Read options. Without `group`, `startingOffsets` defaults to "latest".
+
+    Returns:
+        A streaming DataFrame with one row per message.
+
+    Raises:
+        MissingExtra: PySpark 4.0 or later is not installed.
+        InvalidOption: No schema can be derived, or an argument is invalid.
+    """
+    register(spark)
+    shape = _shape(queue, schema)
+    return _load(spark.readStream, _options(queue, options), shape, metadata, malformed)
+
+
+def write(
+    df: DataFrame,
+    queue: Queue[Any] | Mapping[str, str],
+    *,
+    schema: str | t.StructType | type | None = None,
+    metadata: Mapping[str, Column | str] | None = None,
+    **options: object,
+) -> None:
+    """Put each row as a JSON message. By default, all rows are published or none.
+
+    Args:
+        df: The rows. A column named `_message` is not part of the body.
+        queue: The queue, or write options such as those from `queue.spark_options()`.
+        schema: The type that the rows must match, as for `read`. Defaults to the queue's type or,
+            for an untyped queue, to the DataFrame's schema.
+        metadata: Message fields, such as "key" and "priority", mapped to columns or column names.
+        **options: Write options, such as `sinkId` and `batchId`.
+
+    Raises:
+        MissingExtra: PySpark 4.0 or later is not installed.
+        InvalidOption: The type has no Spark equivalent.
+        InvalidPayload: The columns do not match the type.
+    """
+    register(df.sparkSession)
+    writer = _to_messages(df, _shape(queue, schema), metadata).write.format("embedq")
+    writer.mode("append").options(**_options(queue, options)).save()
+
+
+def write_stream(
+    df: DataFrame,
+    queue: Queue[Any] | Mapping[str, str],
+    *,
+    checkpoint: str | os.PathLike[str],
+    trigger: Mapping[str, Any] | None = None,
+    output_mode: str = "append",
+    schema: str | t.StructType | type | None = None,
+    metadata: Mapping[str, Column | str] | None = None,
+    **options: object,
+) -> StreamingQuery:
+    """Start a query that puts each row of a stream as a JSON message, exactly once.
+
+    Args:
+        df: A streaming DataFrame.
+        queue: The queue, or write options.
+        checkpoint: The query's checkpoint location.
+        trigger: Arguments for `DataStreamWriter.trigger`, such as `{"availableNow": True}`.
+        output_mode: "append" or "update".
+        schema: As for `write`.
+        metadata: As for `write`.
+        **options: Write options.
+
+    Returns:
+        The running query.
+
+    Raises:
+        MissingExtra: PySpark 4.0 or later is not installed.
+        InvalidOption: The type has no Spark equivalent.
+        InvalidPayload: The columns do not match the type.
+    """
+    register(df.sparkSession)
+    writer = _to_messages(df, _shape(queue, schema), metadata).writeStream.format("embedq")
+    writer = writer.options(**_options(queue, options), checkpointLocation=os.fspath(checkpoint))
+    return (writer.trigger(**trigger) if trigger else writer).outputMode(output_mode).start()
+
+
+def _options(
+    queue: Queue[Any] | Mapping[str, str], options: Mapping[str, object]
+) -> dict[str, str]:
+    merged = {**queue, **options} if isinstance(queue, Mapping) else queue.spark_options(**options)
+    return {
+        name.lower(): json.dumps(value) if isinstance(value, dict) else str(value)
+        for name, value in merged.items()
+        if value is not None
+    }
+
+
+def _shape(queue: object, schema: object) -> json_schema.Shape | None:
+    """Describe the message body, or return None for an untyped queue."""
+    if not isinstance(queue, Mapping) and not hasattr(queue, "spark_options"):
+        raise InvalidOption(
+            f"queue must be a Queue or a mapping of options, got {short_repr(queue)}",
+            hint="pass broker.queue(name, type)",
+            argument="queue",
+        )
+    source = getattr(queue, "type", None) if schema is None else schema
+    if (get_origin(source) or source) in (None, dict, object, Any):
+        return None
+    if isinstance(source, str):
+        source = t.DataType.fromDDL(source)
+    if isinstance(source, t.DataType):
+        shape = json_schema.from_spark_type(source, nullable=False)
+    else:
+        shape = json_schema.from_python_type(source)
+    if not shape.fields:
+        raise InvalidOption(
+            f"typed columns require a message type with fields, got {shape.type.simpleString()}",
+            hint='pass schema=, or use format("embedq") for raw bodies',
+            argument="schema",
+        )
+    return shape
+
+
+def _load(
+    reader: Any,  # noqa: ANN401 - the batch and streaming readers have no common base class
+    options: dict[str, str],
+    shape: json_schema.Shape | None,
+    metadata: bool | Sequence[str],  # noqa: FBT001
+    malformed: str | None,
+) -> DataFrame:
+    if shape is None:
+        raise InvalidOption(
+            "the queue has no message type to derive columns from",
+            hint='declare one with broker.queue(name, type), or pass schema="id long, ..."',
+            argument="schema",
+        )
+    source = schema_of(parse_read_options(options).feed)
+    if "body" not in source.names:
+        raise invalid_option("include", options["include"], "must be messages or dead")
+    names = (
+        [name for name in source.names if name != "body"]
+        if metadata is True
+        else list(metadata or ())
+    )
+    if not set(names) <= set(source.names):
+        raise invalid_option("metadata", metadata, f"must be a list of {', '.join(source.names)}")
+    if malformed in {METADATA, *(field.name for field in shape.fields)}:
+        raise invalid_option("malformed", malformed, "must differ from the other column names")
+    needed = t.StructType([field for field in source if field.name in {"seq", "body", *names}])
+    messages: DataFrame = reader.format("embedq").schema(needed).options(**options).load()
+    return _parse(messages, shape, names, malformed)
+
+
+def _parse(
+    messages: DataFrame, shape: json_schema.Shape, metadata: list[str], malformed: str | None
+) -> DataFrame:
+    text, value = f.col("body").cast("string"), f.col("value")
+    keys = f.json_object_keys(text)  # parses again, so it is evaluated only for NULL fields
+    schema = cast("t.StructType", json_schema.json_type(shape))
+    invalid = value[_CORRUPT].isNotNull() | json_schema.is_incomplete(value, shape)
+    if not any(field.required and not field.shape.nullable for field in shape.fields):
+        # No field has to be present, so an unrelated object would become a row of NULLs.
+        all_null = reduce(and_, [value.getField(key).isNull() for key in schema.names])
+        unrelated = ~f.arrays_overlap(keys, f.lit(schema.names))
+        if not any(field.required for field in shape.fields):
+            unrelated &= f.size(keys) > 0  # {} is valid if every field has a default
+        invalid |= all_null & unrelated
+    columns = json_schema.decode_fields(value, shape, keys)
+    if metadata:
+        columns.append(f.struct(*metadata).alias(METADATA))
+    if malformed is None:
+        message = f.format_string(
+            "InvalidPayload: the body of the message with seq %d does not match %s; "
+            "pass malformed='column' to receive such bodies in a column",
+            f.col("seq"),
+            f.lit(shape.type.simpleString()),
+        )
+        row = f.when(invalid, f.raise_error(message)).otherwise(f.struct(*columns))
+    else:
+        row = f.struct(*columns, f.when(invalid, f.col("body")).alias(malformed))
+    parsed = f.from_json(
+        text,
+        t.StructType([*schema, t.StructField(_CORRUPT, t.StringType())]),
+        {**json_schema.READ_OPTIONS, "columnNameOfCorruptRecord": _CORRUPT},
+    )
+    # A generator keeps Spark from pushing the caller's filters below the check, which would parse
+    # each body several times and could drop malformed rows silently.
+    return messages.withColumn("value", parsed).select(f.inline(f.array(row)))
+
+
+def _to_messages(
+    df: DataFrame, shape: json_schema.Shape | None, metadata: Mapping[str, Column | str] | None
+) -> DataFrame:
+    schema = t.StructType([field for field in df.schema if field.name != METADATA])
+    row = f.struct(*(f"`{name.replace('`', '``')}`" for name in schema.names))
+    body = json_schema.encode_value(row, schema, shape or json_schema.from_spark_type(schema))
+    return df.select(
+        f.to_json(body, json_schema.WRITE_OPTIONS).alias("body"),
+        f.lit(CONTENT_TYPES[JSON]).alias("kind"),
+        *(
+            (f.col(column) if isinstance(column, str) else column).alias(name)
+            for name, column in (metadata or {}).items()
+        ),
+    )

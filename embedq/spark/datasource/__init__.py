@@ -1,0 +1,1 @@
+"""The `embedq` Spark data source. This code runs in Spark's Python workers."""

@@ -1,0 +1,459 @@
+"""Batch and streaming readers: offsets, data loss detection and partitioning.
+
+A row's position is its seq (messages), its closing number (history) or its dead-letter number.
+Positions are assigned in commit order, so a range never gains rows later. An owner is the id by
+which rows are selected: a queue id or, for the history, a group id.
+
+An offset is a JSON object with these keys:
+
+- `v`: the format version, 1.
+- `seq`: every position up to this one has been read.
+- `db`: identifies the database. Release 0.1.0 did not write it.
+- `gone`: deletion marks above `seq` that are not data loss, by owner. Retention can delete rows
+  out of order, so a new query may start below rows that were deleted before it existed.
+- `new`: marks the start of a new query, whose first batch reads whatever remains.
+"""
+
+from __future__ import annotations
+
+import logging
+from collections.abc import Iterator, Mapping
+from dataclasses import dataclass
+from hashlib import sha256
+from itertools import pairwise
+from typing import Any, Final, cast
+
+import pyarrow as pa
+from pyspark.sql.datasource import DataSourceReader, DataSourceStreamReader, InputPartition
+from pyspark.sql.types import StructType
+
+from embedq.errors import InvalidOption, MessagesGone, NotRetained, QueueNotFound
+from embedq.spark.datasource.columns import BatchBuilder, Names, raw_columns
+from embedq.spark.datasource.options import Offset, ReadOptions
+from embedq.spark.datasource.scanner import HostScanner, Scanner, open_host, open_scanner
+from embedq.spark.dependencies import spark_version
+from embedq.storage.scan import ScanRequest
+
+_log = logging.getLogger("embedq.spark")
+
+OffsetJson = dict[str, Any]
+_OFFSET_VERSION: Final = 1
+#: Columns that are rarely constant, so a scan does not test whether they are.
+_VARYING: Final = ("put_at", "body")
+
+
+@dataclass
+class RangePartition(InputPartition):
+    """The rows of `owners` with a position in (after, through].
+
+    Each scan verifies that `groups` have not released the rows, and that no deletion mark has
+    passed both the scan position and its value in `marks`.
+    """
+
+    owners: tuple[int, ...]
+    after: int
+    through: int
+    names: Names
+    groups: tuple[int, ...]
+    marks: dict[int, int]
+
+
+class Subscription:
+    """A snapshot of the subscribed queues. Raises QueueNotFound if a named queue is missing."""
+
+    def __init__(self, scanner: Scanner, options: ReadOptions) -> None:
+        self._scanner = scanner
+        self._options = options
+        self.info = info = scanner.info(options.feed)
+        self.queues = {id: name for id, name in info.queues.items() if options.subscribes_to(name)}
+        if missing := set(options.names) - set(self.queues.values()):
+            raise QueueNotFound(
+                f"queue {_quoted(missing)} does not exist",
+                hint="correct the option `subscribe`, declare the queue first, or use "
+                "subscribePattern to include queues that are created later",
+            )
+        self._groups = {id: g for id, g in info.groups.items() if g.queue in self.queues}
+        self._owners = tuple(self._groups if options.feed == "history" else self.queues)
+        self._own_groups = {id: g for id, g in self._groups.items() if g.name == options.group}
+        #: Names of the queues in which the query's group exists.
+        self.registered = {self.queues[group.queue] for group in self._own_groups.values()}
+        #: Names of the queues without `retain=`.
+        self.unretained = {name for id, name in self.queues.items() if id not in info.retained}
+        # A group's offset is a seq, so it says nothing about the history or dead letters.
+        self._holding = self._own_groups if options.feed == "messages" else {}
+        #: By owner, the highest position that retention deleted or the query's group released.
+        self._marks = {owner: info.deleted.get(owner, 0) for owner in self._owners}
+        for group in self._holding.values():
+            self._marks[group.queue] = max(self._marks[group.queue], group.floor)
+        self.head = max([info.extent.head, *self._marks.values()])
+        # Hashed, because the key authenticates message ids and Spark logs offsets.
+        self.database = sha256(info.key).hexdigest()[:16]
+
+    def offset(self, position: int) -> OffsetJson:
+        """Return the offset for a position, accepting all deletions so far."""
+        offset: OffsetJson = {"v": _OFFSET_VERSION, "seq": position, "db": self.database}
+        gone = {str(owner): mark for owner, mark in sorted(self._marks.items()) if mark > position}
+        return offset | {"gone": gone} if gone else offset
+
+    def starting_offset(self, default: str) -> OffsetJson:
+        """Resolve `startingTimestamp` or `startingOffsets`."""
+        start = self._options.start or default
+        if self._options.since_ms is not None:
+            position = self.position_before(self._options.since_ms)
+        elif isinstance(start, Offset):
+            return {"v": _OFFSET_VERSION, "seq": start.seq, "db": start.database or self.database}
+        elif start == "committed":
+            position = min((group.floor for group in self._own_groups.values()), default=0)
+        else:
+            position = self.head if start == "latest" else 0
+        return self.offset(position) | {"new": True}
+
+    def position_before(self, time_ms: int) -> int:
+        """Return the position before the first row at or after a time, or the head."""
+        feed = self._options.feed
+        firsts = [self._scanner.first_since(feed, owners, time_ms) for owners in self._scans()]
+        return min((first - 1 for first in firsts if first is not None), default=self.head)
+
+    def position_after(self, after: int, rows: int) -> int:
+        """Return the position of the nth subscribed row, or the head if no row follows that."""
+        feed, nth_after = self._options.feed, self._scanner.nth_after
+        last = nth_after(feed, self._owners, after, rows) if self._owners else None
+        if last is None or nth_after(feed, self._owners, last, 1) is None:
+            return self.head
+        return min(last, self.head)
+
+    def mismatch(self, offset: OffsetJson) -> str | None:
+        """Explain why an offset cannot belong to this database, or return None."""
+        position, ceiling = _position(offset), self.info.extent.ceiling
+        if offset.get("db", self.database) != self.database:
+            return (
+                f"offset {position} belongs to database {offset['db']}, but this is database "
+                f"{self.database}: the file was recreated or replaced"
+            )
+        if position > ceiling:
+            return (
+                f"offset {position} is beyond the end of this database ({ceiling}): the file "
+                "was replaced or restored from an older backup"
+            )
+        return None
+
+    def resume(self, offset: OffsetJson) -> int:
+        """Return the position after which to read. Raises MessagesGone if rows were lost."""
+        if mismatch := self.mismatch(offset):
+            _report_loss(self._options, mismatch)
+            return 0
+        position = _position(offset)
+        if offset.get("new"):
+            return position
+        for owner, mark in self._marks.items():
+            if mark > max(position, offset.get("gone", {}).get(str(owner), 0)):
+                expired = mark == self.info.deleted.get(owner)
+                cause = (
+                    "retention deleted" if expired else f"group {self._options.group!r} released"
+                )
+                _report_loss(
+                    self._options,
+                    f"queue {self._queue_name(owner)!r}: the query has read up to offset "
+                    f"{position}, but {cause} rows up to {mark}",
+                )
+        return position
+
+    def partitions(self, after: int, through: int, *, new: bool) -> list[InputPartition]:
+        """Split a range into tasks. The first range of a `new` query tolerates retention."""
+        checked = self._options.fail_on_data_loss
+        holding = tuple(id for id, g in self._holding.items() if checked and g.floor <= after)
+        group_names = {id: group.name for id, group in self._groups.items()}
+        names = Names(self.queues, group_names, self.info.key)
+        partitions: list[InputPartition] = []
+        for owners in self._scans():
+            marks = {owner: self._marks[owner] for owner in owners if checked and not new}
+            names = names._replace(queue=self._queue_name(owners[0]))
+            partitions += [
+                RangePartition(owners, low, high, names, holding, marks)
+                for low, high in pairwise(self._boundaries(owners, after, through))
+                if low < high
+            ]
+        # Spark would replace an empty list with a partition that has no range.
+        return partitions or [RangePartition((), through, through, names, (), {})]
+
+    def _boundaries(self, owners: tuple[int, ...], after: int, through: int) -> list[int]:
+        options = self._options
+        if options.feed == "messages":  # seqs are dense enough to split evenly
+            low = max(after, self.info.extent.first - 1)
+            span = max(through - low, 0)
+            count = max(-(-span // options.per_partition), options.min_partitions)
+            return [low + span * n // count for n in range(count + 1)]
+        edges = [after]
+        while edges[-1] < through:
+            edge = self._scanner.nth_after(options.feed, owners, edges[-1], options.per_partition)
+            edges.append(through if edge is None else min(edge, through))
+        return edges
+
+    def _scans(self) -> list[tuple[int, ...]]:
+        """Return the sets of owners whose rows one ordered scan can read."""
+        if self._options.feed == "messages" and self._owners:
+            return [self._owners]
+        return [(owner,) for owner in self._owners]
+
+    def _queue_name(self, owner: int) -> str:
+        return self.queues[self._groups[owner].queue if self._options.feed == "history" else owner]
+
+
+class _PartitionReader:
+    """The part of a reader that runs on executors."""
+
+    def __init__(self, options: ReadOptions, schema: StructType) -> None:
+        self._options = options
+        self._schema = schema
+
+    def read(self, partition: InputPartition) -> Iterator[pa.RecordBatch]:
+        """Yield a partition as Arrow batches, each from its own short snapshot."""
+        task, options = cast("RangePartition", partition), self._options
+        if task.after >= task.through:
+            return
+        builder = BatchBuilder(options.feed, self._schema, task.names)
+        request = ScanRequest(
+            options.feed,
+            task.owners,
+            task.after,
+            task.through,
+            raw_columns(options.feed, self._schema),
+            states=options.states,
+            varying=_VARYING if options.feed == "messages" else None,
+        )
+        with open_scanner(options) as scanner:
+            # A batch DataFrame can outlive its database.
+            if scanner.info(options.feed).key != task.names.key:
+                _report_loss(options, "the database was replaced after this read was planned")
+                return
+            while request.after < request.through:
+                part = scanner.read(request, task.groups)
+                _check_marks(part.deleted, task.marks, request.after)
+                if part.rows:
+                    yield builder.batch(part)
+                request = request.remaining_after(part)
+
+
+class BatchReader(_PartitionReader, DataSourceReader):
+    """The reader for `spark.read`."""
+
+    def partitions(self) -> list[InputPartition]:
+        """Fix the range to read and split it into tasks."""
+        options = self._options
+        with open_scanner(options) as scanner:
+            subscription = Subscription(scanner, options)
+            start = subscription.starting_offset("earliest")
+            end = options.end
+            if options.until_ms is not None:
+                end = subscription.position_before(options.until_ms)
+            through = subscription.head if end is None else min(end, subscription.head)
+            return subscription.partitions(subscription.resume(start), through, new="new" in start)
+
+
+class _StreamReader(_PartitionReader, DataSourceStreamReader):
+    """Plans the batches of one query. Spark keeps one instance in a process beside the driver."""
+
+    def __init__(self, options: ReadOptions, schema: StructType) -> None:
+        super().__init__(options, schema)
+        self._registered: set[str] = set()
+        self._initial: OffsetJson | None = None
+
+    def initialOffset(self) -> OffsetJson:  # noqa: N802
+        """Return the offset at which a new query starts. Raises NotRetained."""
+        options = self._options
+        if self._initial is None:
+            with open_scanner(options) as scanner:
+                subscription = Subscription(scanner, options)
+                at_end = options.start == "latest" and not subscription.registered
+                subscription = self._hold(scanner, subscription, at_end=at_end)
+                self._initial = subscription.starting_offset(
+                    "committed" if options.group else "latest"
+                )
+        return self._initial
+
+    def partitions(self, start: OffsetJson, end: OffsetJson) -> list[InputPartition]:
+        """Split a batch into tasks. Raises MessagesGone."""
+        with open_scanner(self._options) as scanner:
+            subscription, after = self._resume(scanner, start)
+            through = _position(end)
+            if mismatch := subscription.mismatch(end):
+                _report_loss(self._options, mismatch)
+                through = after
+            return subscription.partitions(after, through, new="new" in start)
+
+    def commit(self, end: OffsetJson) -> None:
+        """Release the rows of a finished batch. Spark calls this when the next batch begins."""
+        commit_offset(self._options, end)
+
+    def _resume(self, scanner: Scanner, start: OffsetJson) -> tuple[Subscription, int]:
+        options = self._options
+        subscription = Subscription(scanner, options)
+        after = subscription.resume(start)
+        removed = self._registered - subscription.registered
+        if options.group and options.names and after and not subscription.registered:
+            # An earlier run must have had the group, unless it relied on retain=.
+            removed |= subscription.unretained
+        if removed:
+            _report_loss(
+                options,
+                f"group {options.group!r} of queue {_quoted(removed)} was removed, so unread "
+                "messages may have been deleted",
+            )
+            self._registered -= removed
+        # Keep the snapshot that was checked: a newer one could hide a deletion.
+        self._hold(scanner, subscription)
+        return subscription, after
+
+    def _hold(
+        self, scanner: Scanner, subscription: Subscription, *, at_end: bool = False
+    ) -> Subscription:
+        """Ensure that every queue keeps unread messages, by a group or by retention."""
+        options = self._options
+        if options.group is None:
+            if subscription.unretained and options.feed != "dead":
+                raise NotRetained(
+                    f"cannot stream queue {_quoted(subscription.unretained)}: it deletes acked "
+                    "messages before the stream can read them"
+                )
+            return subscription
+        names = set(subscription.queues.values()) - self._registered
+        if not names:
+            return subscription
+        with open_host(options) as admin:
+            for name in sorted(names):
+                start = "end" if at_end else "beginning"
+                admin.feed_register(name, options.group, start, options.max_hold_s)
+        self._registered |= names
+        return Subscription(scanner, options)
+
+
+class UnlimitedStreamReader(_StreamReader):
+    """The streaming reader for Spark 4.0 and 4.1.
+
+    These versions request the latest offset before the initial one and do not pass the query's
+    current offset, so a batch cannot be limited.
+    """
+
+    _latest: OffsetJson | None = None
+
+    def latestOffset(self) -> OffsetJson:  # type: ignore[override]  # noqa: N802
+        """Return the head. It does not move back when the newest rows are deleted."""
+        with open_scanner(self._options) as scanner:
+            subscription = Subscription(scanner, self._options)
+            if subscription.registered:  # otherwise partitions() checks for a removed group first
+                self._hold(scanner, subscription)
+        head = subscription.head
+        if self._latest is not None and not subscription.mismatch(self._latest):
+            head = max(head, self._latest["seq"])
+        self._latest = subscription.offset(max(head, self._explicit_start()))
+        return self._latest
+
+    def initialOffset(self) -> OffsetJson:  # noqa: N802
+        """Return the starting offset, without moving the group past the first batch's end."""
+        with open_scanner(self._options) as scanner:
+            self._hold(scanner, Subscription(scanner, self._options))
+        return super().initialOffset()
+
+    def commit(self, end: OffsetJson) -> None:
+        """Commit at most the head, which after a restart can be below the checkpoint's offset."""
+        super().commit(end | {"seq": min(end["seq"], (self._latest or end)["seq"])})
+
+    def _explicit_start(self) -> int:
+        start = self._options.start
+        return start.seq if isinstance(start, Offset) else 0
+
+
+if spark_version() >= (4, 2):
+    from pyspark.sql.streaming.datasource import (
+        ReadAllAvailable,
+        ReadLimit,
+        ReadMaxRows,
+        SupportsTriggerAvailableNow,
+    )
+
+    class StreamReader(_StreamReader, SupportsTriggerAvailableNow):
+        """The streaming reader with admission control, for Spark 4.2 and later."""
+
+        _available: int | None = None
+
+        def latestOffset(self, start: OffsetJson, limit: ReadLimit) -> OffsetJson:  # noqa: N802
+            """Return the end of the next batch. Raises MessagesGone."""
+            with open_scanner(self._options) as scanner:
+                subscription, after = self._resume(scanner, start)
+                end = subscription.head
+                if isinstance(limit, ReadMaxRows):
+                    end = subscription.position_after(after, limit.max_rows)
+            if self._available is not None:
+                end = min(end, self._available)
+            return subscription.offset(max(after, end))
+
+        def getDefaultReadLimit(self) -> ReadLimit:  # noqa: N802
+            """Return the limit set by `maxOffsetsPerTrigger`."""
+            rows = self._options.per_trigger
+            return ReadAllAvailable() if rows is None else ReadMaxRows(rows)
+
+        def reportLatestOffset(self) -> OffsetJson:  # noqa: N802
+            """Return the head, which Spark shows in the query's progress."""
+            with open_scanner(self._options) as scanner:
+                subscription = Subscription(scanner, self._options)
+            return subscription.offset(subscription.head)
+
+        def prepareForTriggerAvailableNow(self) -> None:  # noqa: N802
+            """Record the position at which the query stops."""
+            self._available = self.reportLatestOffset()["seq"]
+
+
+def create_stream_reader(options: ReadOptions, schema: StructType) -> DataSourceStreamReader:
+    """Create the streaming reader for the installed Spark. Raises InvalidOption."""
+    if (version := spark_version()) >= (4, 2):
+        return StreamReader(options, schema)
+    if options.per_trigger is not None:
+        raise InvalidOption(
+            f"maxOffsetsPerTrigger requires Spark 4.2 or later, found {version[0]}.{version[1]}",
+            hint="remove the option or upgrade Spark",
+            argument="maxOffsetsPerTrigger",
+        )
+    return UnlimitedStreamReader(options, schema)
+
+
+def commit_offset(options: ReadOptions, offset: OffsetJson) -> None:
+    """Advance the query's group in every subscribed queue. Groups hold only messages."""
+    if options.group is None or options.feed != "messages":
+        return
+    with open_host(options) as admin:
+        subscription = Subscription(HostScanner(admin), options)
+        # An offset from another database would release messages that were never read.
+        if not subscription.mismatch(offset):
+            for name in subscription.registered:
+                admin.feed_commit(name, options.group, _position(offset))
+
+
+def _position(offset: OffsetJson) -> int:
+    position = offset.get("seq")
+    if offset.get("v") != _OFFSET_VERSION or not isinstance(position, int):
+        raise InvalidOption(
+            f"the checkpoint contains an offset in an unsupported format: {offset!r}",
+            hint="upgrade embedq, or use a new checkpointLocation",
+            argument="checkpointLocation",
+        )
+    return position
+
+
+def _check_marks(deleted: Mapping[int, int], planned: Mapping[int, int], after: int) -> None:
+    for owner, mark in planned.items():
+        if deleted.get(owner, 0) > max(mark, after):
+            raise MessagesGone(
+                f"a task has read up to offset {after}, but retention deleted rows up to "
+                f"{deleted[owner]}"
+            )
+
+
+def _report_loss(options: ReadOptions, message: str) -> None:
+    """Raise MessagesGone, or log a warning if failOnDataLoss=false."""
+    if options.fail_on_data_loss:
+        raise MessagesGone(message)
+    _log.warning("%s; continuing because failOnDataLoss=false", message)
+
+
+def _quoted(names: set[str]) -> str:
+    return ", ".join(map(repr, sorted(names)))

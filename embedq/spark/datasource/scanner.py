@@ -1,0 +1,176 @@
+"""Range scans for the data source, on the database file or through its host."""
+
+from __future__ import annotations
+
+import os
+from collections.abc import Callable, Iterator, Sequence
+from contextlib import closing, contextmanager
+from pathlib import Path
+from typing import TYPE_CHECKING, Final, Protocol, TypeVar
+
+from embedq.errors import InvalidOption, NotAnEmbedqFile, StorageError
+from embedq.spark.datasource.options import ReadOptions
+from embedq.storage import scan, schema
+from embedq.storage.connection import (
+    DECODE_ERRORS,
+    ERRORS,
+    Connection,
+    is_not_a_database,
+    open_reader,
+    translate_error,
+)
+from embedq.storage.scan import ScanInfo, ScanRequest, ScanResult, ScanSource
+
+if TYPE_CHECKING:
+    from embedq.broker.admin import Admin
+
+T = TypeVar("T")
+
+#: How long a reader waits while the host opens or recovers the database.
+_BUSY_TIMEOUT_S: Final = 30.0
+
+
+class Scanner(Protocol):
+    """Reads ranges of messages, history or dead letters. Not thread-safe."""
+
+    def info(self, kind: ScanSource) -> ScanInfo:
+        """Return the queues, the groups and the range of stored positions."""
+
+    def read(self, request: ScanRequest, groups: Sequence[int]) -> ScanResult:
+        """Return the next rows. Raises MessagesGone if one of `groups` released them."""
+
+    def first_since(self, kind: ScanSource, owners: tuple[int, ...], since_ms: int) -> int | None:
+        """Return the first position whose timestamp is at or after `since_ms`."""
+
+    def nth_after(
+        self, kind: ScanSource, owners: tuple[int, ...], after: int, rows: int
+    ) -> int | None:
+        """Return the position of the nth row after `after`, or None if there are fewer."""
+
+
+class _FileScanner(Scanner):
+    """Reads the database file directly, whether or not a host is running."""
+
+    def __init__(self, path: str) -> None:
+        self.path = path
+        self._connection: Connection | None = None
+
+    def close(self) -> None:
+        """Close the connection."""
+        if self._connection is not None:
+            self._connection.close()
+
+    def _query(self, query: Callable[[Connection], T]) -> T:
+        """Run a query in its own short read transaction."""
+        try:
+            connection = self._connection or self._open()
+            self._connection = connection
+            connection.execute("BEGIN")
+            try:
+                return query(connection)
+            finally:
+                connection.execute("ROLLBACK")
+        except (*ERRORS, *DECODE_ERRORS) as error:
+            raise self._translate_error(error) from error
+
+    def _open(self) -> Connection:
+        if not Path(self.path).is_file():
+            raise InvalidOption(
+                f"path={self.path!r} is not a file on this machine",
+                hint=(
+                    "correct the option `path`; if executors run on other machines, omit it "
+                    "and set `endpoint` to the host's tcp:// address"
+                ),
+                argument="path",
+            )
+        connection = open_reader(self.path, busy_timeout_s=_BUSY_TIMEOUT_S)
+        try:
+            version = schema.version_of(connection, self.path)
+        except BaseException:
+            connection.close()
+            raise
+        if version == 0:
+            connection.close()
+            raise NotAnEmbedqFile(
+                f"{self.path} is empty: no broker has initialized it",
+                hint="put a message into it first, or correct the option `path`",
+            )
+        return connection
+
+    def _translate_error(self, error: Exception) -> StorageError:
+        if is_not_a_database(error):
+            return NotAnEmbedqFile(
+                f"{self.path} is not an SQLite database", hint="correct the option `path`"
+            )
+        return translate_error(error, self.path)
+
+    def info(self, kind: ScanSource) -> ScanInfo:
+        return self._query(lambda db: scan.scan_info(db, kind))
+
+    def read(self, request: ScanRequest, groups: Sequence[int]) -> ScanResult:
+
+        def query(db: Connection) -> ScanResult:
+            scan.check_offsets(db, groups, request.after)
+            return scan.read(db, request)
+
+        return self._query(query)
+
+    def first_since(self, kind: ScanSource, owners: tuple[int, ...], since_ms: int) -> int | None:
+        return self._query(lambda db: scan.first_since(db, kind, owners, since_ms))
+
+    def nth_after(
+        self, kind: ScanSource, owners: tuple[int, ...], after: int, rows: int
+    ) -> int | None:
+        return self._query(lambda db: scan.nth_after(db, kind, owners, after, rows))
+
+
+class HostScanner(Scanner):
+    """Reads through the host over ZeroMQ."""
+
+    def __init__(self, admin: Admin) -> None:
+        self._admin = admin
+
+    def info(self, kind: ScanSource) -> ScanInfo:
+        """Return the queues, the groups and the range of stored positions."""
+        return self._admin.feed_survey(kind)
+
+    def read(self, request: ScanRequest, groups: Sequence[int]) -> ScanResult:
+        """Return the next rows of a range."""
+        return self._admin.feed_part(request, list(groups))
+
+    def first_since(self, kind: ScanSource, owners: tuple[int, ...], since_ms: int) -> int | None:
+        """Return the first position at or after a time."""
+        return self._admin.feed_first_since(kind, list(owners), since_ms)
+
+    def nth_after(
+        self, kind: ScanSource, owners: tuple[int, ...], after: int, rows: int
+    ) -> int | None:
+        """Return the position of the nth row after `after`."""
+        return self._admin.feed_nth_after(kind, list(owners), after, rows)
+
+
+@contextmanager
+def open_scanner(options: ReadOptions) -> Iterator[Scanner]:
+    """Open the database file if `path` is set; otherwise connect to `endpoint`."""
+    if options.path is not None:
+        with closing(_FileScanner(options.path)) as scanner:
+            yield scanner
+    else:
+        with open_host(options) as admin:
+            yield HostScanner(admin)
+
+
+@contextmanager
+def open_host(options: ReadOptions) -> Iterator[Admin]:
+    """Connect to the host at `endpoint`."""
+    from embedq.ipc.client.admin import connect_admin  # noqa: PLC0415  # loads ZeroMQ
+
+    endpoint = options.endpoint
+    if endpoint is None:
+        raise InvalidOption(
+            "a reader group requires a connection to the host",
+            hint="set the option `endpoint`",
+            argument="endpoint",
+        )
+    with connect_admin(endpoint, options.keys, name=f"spark-{os.getpid()}") as admin:
+        yield admin

@@ -1,0 +1,493 @@
+"""Batch and streaming writers: tasks stage rows, and one commit publishes them.
+
+Spark calls `write` on an executor for every task attempt. It calls `commit` or `abort` once per
+batch, in a separate Python process on the driver's machine.
+"""
+
+from __future__ import annotations
+
+import time
+from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
+from contextlib import AbstractContextManager
+from dataclasses import dataclass
+from difflib import get_close_matches
+from itertools import chain
+from typing import TYPE_CHECKING, Any, Final, Literal, NamedTuple, cast
+from uuid import uuid4
+
+import pyarrow as pa
+import pyarrow.compute as pc
+from pyspark import TaskContext
+from pyspark.sql.datasource import (
+    DataSourceArrowWriter,
+    DataSourceStreamWriter,
+    WriterCommitMessage,
+)
+from pyspark.sql.types import (
+    BinaryType,
+    ByteType,
+    DataType,
+    DecimalType,
+    DoubleType,
+    FloatType,
+    IntegerType,
+    LongType,
+    MapType,
+    ShortType,
+    StringType,
+    StructType,
+    TimestampType,
+)
+
+from embedq.broker.staging import (
+    SINGLE_USE_PREFIX,
+    MessageSpec,
+    MessageSpecs,
+    PlainBodies,
+    Published,
+    encode_messages,
+)
+from embedq.clock import SystemClock, parse_duration
+from embedq.errors import InvalidOption, InvalidPayload, QueueFull
+from embedq.limits import LIMITS
+from embedq.names import check_key, check_queue_name
+from embedq.payload import BYTES, CONTENT_TYPES, TEXT
+from embedq.spark.datasource.options import READ_OPTIONS, invalid_option
+from embedq.storage.staged import Part
+
+if TYPE_CHECKING:
+    from embedq.broker.admin import Admin
+
+_INTEGER_TYPES: Final = (ByteType, ShortType, IntegerType, LongType)
+_NUMERIC_TYPES: Final = (*_INTEGER_TYPES, FloatType, DoubleType, DecimalType)
+
+#: Writable columns, each with a description and the list of accepted types.
+COLUMNS: Final[Mapping[str, tuple[str, tuple[type[DataType], ...]]]] = {
+    "body": ("binary or string", (BinaryType, StringType)),
+    "value": ("binary or string", (BinaryType, StringType)),
+    "headers": ("map<string,string>", (MapType,)),
+    "kind": ("string", (StringType,)),
+    "key": ("string", (StringType,)),
+    "priority": ("an integer", _INTEGER_TYPES),
+    "delay_s": ("a number", _NUMERIC_TYPES),
+    "due_at": ("timestamp", (TimestampType,)),
+    "expires_at": ("timestamp", (TimestampType,)),
+    "dedup_key": ("string", (StringType,)),
+    "max_attempts": ("an integer", _INTEGER_TYPES),
+}
+#: Source columns that the broker assigns.
+_READ_ONLY_COLUMNS: Final = ("id", "seq", "queue", "put_at")
+
+_OPTION_NAMES: Final = (
+    "endpoint path keys queue sinkid batchid mode olderbatches puttimeout".split()
+)
+_BATCH_MAX: Final = (1 << 63) - 1
+
+#: Approximate body bytes per chunk: enough to amortize a request, and cheap to copy.
+CHUNK_BYTES: Final = 4 * 1024 * 1024
+
+#: Delay between attempts to write to a full queue.
+_RETRY_INTERVAL_S: Final = 0.5
+#: The task property that holds the streaming query's id.
+_QUERY_ID_PROPERTY: Final = "sql.streaming.queryId"
+
+
+class WriteOptions(NamedTuple):
+    """Validated write options.
+
+    `sink` and `batch` identify a batch for deduplication; None means that the streaming query
+    supplies the value. `body` is the name of the body column. `timeout_s` limits the wait for
+    space in a full queue.
+    """
+
+    endpoint: str
+    keys: str | None
+    queue: str
+    sink: str | None
+    batch: int | None
+    direct: bool
+    older: Literal["error", "skip"]
+    timeout_s: float
+    columns: tuple[str, ...]
+    body: str
+
+
+def parse_write_options(
+    options: Mapping[str, str], schema: StructType, *, streaming: bool, overwrite: bool
+) -> WriteOptions:
+    """Validate write options and columns. Raises InvalidOption or InvalidPayload."""
+    settings = {name.lower(): value for name, value in options.items()}
+    for name in settings:
+        suggestions = get_close_matches(name, _OPTION_NAMES, 1, 0.8)
+        if suggestions and name not in _OPTION_NAMES and name not in map(str.lower, READ_OPTIONS):
+            raise InvalidOption(
+                f"unknown write option {name!r}",
+                hint=f"did you mean `{suggestions[0]}`?",
+                argument=name,
+            )
+    if overwrite:
+        raise InvalidOption(
+            "a queue cannot be overwritten",
+            hint="use mode('append'), or for streams outputMode('append') or 'update'",
+            argument="mode",
+        )
+    endpoint = settings.get("endpoint") or settings.get("path")
+    if not endpoint:
+        raise InvalidOption(
+            "the option endpoint is required for writing",
+            hint="pass queue.spark_options(), or set `endpoint` to the argument of Broker",
+            argument="endpoint",
+        )
+    queue = settings.get("queue", "")
+    check_queue_name(queue)
+    mode, older = settings.get("mode", "atomic"), settings.get("olderbatches", "error")
+    if mode not in {"atomic", "direct"}:
+        raise invalid_option("mode", mode, "must be atomic or direct")
+    if older not in {"error", "skip"}:
+        raise invalid_option("olderBatches", older, "must be error or skip")
+    sink, batch = _parse_sink(settings, streaming=streaming)
+    columns, body = _check_columns(schema)
+    timeout = settings.get("puttimeout", "60s")
+    try:
+        timeout_s = parse_duration(float(timeout) if timeout.isdigit() else timeout, "putTimeout")
+    except InvalidOption as error:
+        raise invalid_option(
+            "putTimeout", timeout, "must be a duration such as 60s or 5m"
+        ) from error
+    return WriteOptions(
+        endpoint=endpoint,
+        keys=settings.get("keys") or None,
+        queue=queue,
+        sink=sink,
+        batch=batch,
+        direct=mode == "direct",
+        older=cast('Literal["error", "skip"]', older),
+        timeout_s=timeout_s,
+        columns=columns,
+        body=body,
+    )
+
+
+def _parse_sink(settings: Mapping[str, str], *, streaming: bool) -> tuple[str | None, int | None]:
+    sink, batch = settings.get("sinkid") or None, settings.get("batchid")
+    if sink is not None:
+        check_key(sink, "sinkId")
+        if sink.startswith(SINGLE_USE_PREFIX):
+            raise invalid_option(
+                "sinkId", sink, f"must not start with the reserved prefix {SINGLE_USE_PREFIX!r}"
+            )
+    if streaming:
+        if batch is not None:
+            raise invalid_option(
+                "batchId", batch, "is only allowed in batch writes such as foreachBatch"
+            )
+        return sink, None
+    if batch is None and sink is None:
+        return f"{SINGLE_USE_PREFIX}{uuid4().hex}", 0
+    if batch is None or sink is None:
+        missing, present = ("batchId", "sinkId") if batch is None else ("sinkId", "batchId")
+        raise InvalidOption(
+            f"{present} requires {missing}",
+            hint=(
+                "in foreachBatch, set batchId to the batch number and sinkId to a unique name "
+                "for this write; otherwise omit both"
+            ),
+            argument=missing,
+        )
+    if not batch.isdecimal() or int(batch) > _BATCH_MAX:
+        raise invalid_option("batchId", batch, "must be a non-negative integer")
+    return sink, int(batch)
+
+
+def _check_columns(schema: StructType) -> tuple[tuple[str, ...], str]:
+    names = tuple(field.name for field in schema.fields)
+    bodies = [name for name in names if name in {"body", "value"}]
+    if len(bodies) != 1:
+        raise _column_error(f"expected exactly one column named body or value, got {names}")
+    if "delay_s" in names and "due_at" in names:
+        raise _column_error("the columns delay_s and due_at are mutually exclusive")
+    for field in schema.fields:
+        if field.name not in COLUMNS:
+            problem = (
+                "is assigned by the broker"
+                if field.name in _READ_ONLY_COLUMNS
+                else "is not a message field"
+            )
+            raise _column_error(f"the column {field.name!r} {problem}")
+        text, kinds = COLUMNS[field.name]
+        kind = field.dataType
+        valid = isinstance(kind, kinds)
+        if isinstance(kind, MapType):
+            valid = isinstance(kind.keyType, StringType) and isinstance(kind.valueType, StringType)
+        if not valid:
+            raise _column_error(f"column {field.name!r} must be {text}, got {kind.simpleString()}")
+    return names, bodies[0]
+
+
+def _column_error(message: str) -> InvalidPayload:
+    return InvalidPayload(
+        message,
+        hint=(
+            "use embedq.spark.write() for ordinary rows, or select body (binary or string) and "
+            f"optionally {', '.join(name for name in COLUMNS if name not in {'body', 'value'})}"
+        ),
+    )
+
+
+class _Chunk(NamedTuple):
+    """An encoded chunk and its message count."""
+
+    data: bytes
+    messages: int
+
+
+def encode_chunks(
+    batches: Iterable[pa.RecordBatch], body: str, columns: Sequence[str]
+) -> Iterator[_Chunk]:
+    """Encode rows into chunks, in order. Raises InvalidPayload for a NULL body."""
+    plain = tuple(columns) == (body,)
+    kind = BYTES
+    pending: list[Any] = []
+    size = 0
+    for batch in batches:
+        if not batch.num_rows:
+            continue
+        column = batch.column(columns.index(body))
+        kind = (
+            BYTES
+            if pa.types.is_binary(column.type) or pa.types.is_large_binary(column.type)
+            else TEXT
+        )
+        rows, sizes = _bodies(column, body)
+        messages = rows if plain else _messages(batch, columns, rows, kind)
+        total = sum(sizes)
+        if size + total <= CHUNK_BYTES and len(pending) + len(rows) <= LIMITS.batch_messages:
+            pending += messages
+            size += total
+            continue
+        for row, length in zip(messages, sizes, strict=True):
+            if pending and (size + length > CHUNK_BYTES or len(pending) == LIMITS.batch_messages):
+                yield _encode_chunk(pending, kind, plain=plain)
+                pending, size = [], 0
+            pending.append(row)
+            size += length
+    if pending:
+        yield _encode_chunk(pending, kind, plain=plain)
+
+
+def _encode_chunk(rows: list[Any], kind: int, *, plain: bool) -> _Chunk:
+    return _Chunk(
+        encode_messages(PlainBodies(kind, rows) if plain else MessageSpecs(rows)), len(rows)
+    )
+
+
+def _bodies(column: pa.Array, name: str) -> tuple[list[bytes], list[int]]:
+    if column.null_count:
+        raise InvalidPayload(
+            f"column {name!r} is NULL in {column.null_count} of {len(column)} rows",
+            hint=f"filter out those rows, or use coalesce({name}, '')",
+        )
+    lengths: list[int] = pc.binary_length(column).to_pylist()
+    kind = pa.large_binary() if pa.types.is_large_string(column.type) else pa.binary()
+    values: list[bytes] = column.cast(kind).to_pylist()
+    return values, lengths
+
+
+def _messages(
+    batch: pa.RecordBatch, columns: Sequence[str], bodies: list[bytes], kind: int
+) -> list[MessageSpec]:
+    values = {name: batch.column(index) for index, name in enumerate(columns)}
+    count = len(bodies)
+    kinds = _kinds(values.get("kind"), kind, count)
+    priorities = _values(values.get("priority"), count)
+    return [
+        MessageSpec(*fields)
+        for fields in zip(
+            bodies,
+            kinds,
+            _headers(values.get("headers"), count),
+            [priority or 0 for priority in priorities],
+            _delays(values.get("delay_s"), count),
+            _times(values.get("due_at"), count),
+            _times(values.get("expires_at"), count),
+            _values(values.get("dedup_key"), count),
+            _values(values.get("key"), count),
+            _values(values.get("max_attempts"), count),
+            strict=True,
+        )
+    ]
+
+
+def _values(column: pa.Array | None, count: int) -> list[Any]:
+    return [None] * count if column is None else column.to_pylist()
+
+
+def _times(column: pa.Array | None, count: int) -> list[Any]:
+    if column is None:
+        return [None] * count
+    micros = column.cast(pa.timestamp("us", "UTC")).cast(pa.int64())
+    return [None if value is None else value // 1000 for value in micros.to_pylist()]
+
+
+def _delays(column: pa.Array | None, count: int) -> list[Any]:
+    if column is None:
+        return [None] * count
+    return [
+        None if value is None else round(value * 1000)
+        for value in column.cast(pa.float64()).to_pylist()
+    ]
+
+
+def _headers(column: pa.Array | None, count: int) -> list[dict[str, str] | None]:
+    if column is None:
+        return [None] * count
+    return [dict(pairs) if pairs else None for pairs in column.to_pylist()]
+
+
+def _kinds(column: pa.Array | None, kind: int, count: int) -> list[int]:
+    if column is None:
+        return [kind] * count
+    numbers: dict[str | None, int] = {name: number for number, name in CONTENT_TYPES.items()}
+    numbers[None] = kind
+    names = column.to_pylist()
+    unknown = set(names) - numbers.keys()
+    if unknown:
+        raise InvalidPayload(
+            f"column 'kind' contains the unknown content type {min(unknown)!r}",
+            hint=f"use one of {', '.join(CONTENT_TYPES.values())}, or NULL",
+        )
+    return [numbers[name] for name in names]
+
+
+@dataclass(frozen=True)
+class TaskResult(WriterCommitMessage):
+    """A task's result. `part` is None if the task staged no rows."""
+
+    sink: str | None
+    part: Part | None
+
+
+class Sink:
+    """Staging and publishing, shared by the batch and streaming writers."""
+
+    def __init__(self, options: WriteOptions) -> None:
+        self._options = options
+
+    def _connect(self, role: str) -> AbstractContextManager[Admin]:
+        from embedq.ipc.client.admin import connect_admin  # noqa: PLC0415  # loads ZeroMQ
+
+        options = self._options
+        return connect_admin(options.endpoint, options.keys, name=f"spark-{role}")
+
+    def write(self, iterator: Iterator[pa.RecordBatch]) -> WriterCommitMessage:
+        """Stage the rows of one task attempt, or put them immediately if mode=direct."""
+        options = self._options
+        sink = options.sink or _query_sink_id()
+        token = uuid4().hex
+        chunks = encode_chunks(iterator, options.body, options.columns)
+        first = next(chunks, None)
+        if first is None:
+            return TaskResult(sink, None)
+        count = number = 0
+        with self._connect("task") as admin:
+            for number, chunk in enumerate(chain([first], chunks)):
+                if options.direct:
+                    self._put(admin, token, number, chunk.data)
+                else:
+                    admin.stage_put(options.queue, sink, token, number, chunk.data)
+                count += chunk.messages
+        return TaskResult(sink, None if options.direct else Part(token, number + 1, count))
+
+    def _put(self, admin: Admin, token: str, number: int, data: bytes) -> Published:
+        queue = self._options.queue
+        return self._retry_while_full(admin, lambda: admin.put_through(queue, token, number, data))
+
+    def _retry_while_full(self, admin: Admin, call: Callable[[], Published]) -> Published:
+        """Retry `call` until `putTimeout` while a queue with when_full="block" is full."""
+        clock = SystemClock()
+        deadline = clock.monotonic() + self._options.timeout_s
+        while True:
+            try:
+                published: Published = call()
+            except QueueFull:
+                blocks = admin.info(self._options.queue).policy.when_full == "block"
+                if not blocks or clock.monotonic() > deadline:
+                    raise
+                time.sleep(_RETRY_INTERVAL_S)
+            else:
+                return published
+
+    def _publish(
+        self, batch: int, messages: Sequence[WriterCommitMessage | None]
+    ) -> Published | None:
+        """Publish a batch. Return None if there is nothing to publish."""
+        options = self._options
+        written = [message for message in messages if isinstance(message, TaskResult)]
+        sink = options.sink or next((result.sink for result in written if result.sink), None)
+        if options.direct or sink is None:
+            return None
+        parts = [result.part for result in written if result.part is not None]
+        with self._connect("commit") as admin:
+            return self._retry_while_full(
+                admin,
+                lambda: admin.stage_publish(options.queue, sink, batch, parts, options.older),
+            )
+
+    def _abort(self, messages: Sequence[WriterCommitMessage | None]) -> None:
+        """Discard everything staged for the sink, including the rows of failed tasks."""
+        written = [message for message in messages if isinstance(message, TaskResult)]
+        sink = self._options.sink or next((result.sink for result in written if result.sink), None)
+        if self._options.direct or sink is None:
+            return
+        with self._connect("abort") as admin:
+            admin.stage_abort(sink)
+
+
+class BatchWriter(Sink, DataSourceArrowWriter):
+    """The writer for `df.write`."""
+
+    def commit(self, messages: list[WriterCommitMessage | None]) -> None:
+        """Publish what the tasks have staged."""
+        self._publish(self._options.batch or 0, messages)
+
+    def abort(self, messages: list[WriterCommitMessage | None]) -> None:
+        """Discard the staged rows."""
+        self._abort(messages)
+
+
+class StreamWriter(Sink, DataSourceStreamWriter, DataSourceArrowWriter):
+    """The writer for `df.writeStream`.
+
+    Spark 4.0 lacks DataSourceStreamArrowWriter, but every version passes Arrow batches to an
+    instance of DataSourceArrowWriter.
+    """
+
+    def commit(  # type: ignore[override]
+        self,
+        messages: list[WriterCommitMessage | None],
+        batchId: int,  # noqa: N803 - Spark's name
+    ) -> None:
+        """Publish the staged rows, unless this batch is already published."""
+        self._publish(batchId, messages)
+
+    def abort(  # type: ignore[override]
+        self,
+        messages: list[WriterCommitMessage | None],
+        batchId: int,  # noqa: N803 - Spark's name
+    ) -> None:
+        """Discard the staged rows."""
+        del batchId
+        self._abort(messages)
+
+
+def _query_sink_id() -> str:
+    """Return the default sink id of a stream, which is derived from its query id."""
+    context = TaskContext.get()
+    query = None if context is None else context.getLocalProperty(_QUERY_ID_PROPERTY)
+    if not query:
+        raise InvalidOption(
+            "Spark did not provide the streaming query id, which is needed to deduplicate batches",
+            hint="set the option `sinkId` to a unique name",
+            argument="sinkId",
+        )
+    return f"query:{query}"

@@ -1,0 +1,1 @@
+"""Consumers that run Spark jobs on the driver."""

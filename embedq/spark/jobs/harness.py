@@ -1,0 +1,334 @@
+"""Run the handlers of `spark=` consumers and map Spark failures to message outcomes."""
+
+from __future__ import annotations
+
+import functools
+import inspect
+import threading
+from collections import OrderedDict
+from collections.abc import Callable
+from contextlib import suppress
+from typing import TYPE_CHECKING, Any, Final
+
+from embedq.broker.dispositions import Disposition, Nack, Rejected
+from embedq.errors import SparkFailed
+from embedq.lifecycle import Reason
+from embedq.spark.dependencies import require
+from embedq.spark.jobs.monitor import (
+    MONITOR,
+    STOP_TIMEOUT_S,
+    ConnectJob,
+    Job,
+    Progress,
+    labels_for,
+)
+from embedq.spark.sessions import (
+    SessionProvider,
+    SessionUnavailable,
+    is_alive,
+    is_connect,
+    set_active,
+)
+from embedq.workers.runner import Pairs, Run, Runner
+from embedq.workers.signature import inspect_signature
+from embedq.workers.verdict import describe
+
+if TYPE_CHECKING:
+    from pyspark.sql import SparkSession
+
+#: Concurrent handlers per core. Short jobs gain nothing from more than one per core, but long jobs
+#: leave cores idle between stages.
+_HANDLERS_PER_CORE: Final = 4
+#: JVM deaths during one message after which the attempt counts as failed. This limit dead-letters
+#: a job that always exhausts the JVM's memory.
+_MAX_JVM_DEATHS: Final = 3
+_MAX_TRACKED_MESSAGES: Final = 1_000
+#: Initial and maximum backoff after the session factory fails.
+_BACKOFF_S: Final = (1.0, 30.0)
+_SESSION_PARAMETER: Final = "spark"
+_MAX_DETAIL_CHARS: Final = 500
+
+#: Error messages that the JVM produces when the context is stopped during a job.
+_SHUTDOWN_MESSAGES: Final = (
+    "SparkContext was shut down",
+    "SparkContext has been shutdown",
+    "Cannot call methods on a stopped SparkContext",
+    "cancelled because SparkContext was shut down",
+)
+_MAX_CHAIN_LENGTH: Final = 10
+
+
+class ConcurrencyLimiter:
+    """Limits the number of handlers that use Spark concurrently in this process."""
+
+    def __init__(self) -> None:
+        self._condition = threading.Condition()
+        self._running = 0
+
+    def enter(self, limit: int, given_up: Callable[[], bool]) -> bool:
+        """Wait for a free slot. Return False if `given_up` becomes true first."""
+        with self._condition:
+            while self._running >= limit:
+                if given_up():
+                    return False
+                self._condition.wait(0.2)
+            self._running += 1
+            return True
+
+    def leave(self) -> None:
+        """Release a slot."""
+        with self._condition:
+            self._running -= 1
+            self._condition.notify()
+
+
+_LIMITER: Final = ConcurrencyLimiter()
+
+
+class SparkHarness:
+    """Calls one consumer's handler with a live session, job labels and monitoring."""
+
+    #: Seconds that a cancelled handler gets to return, including the wait for its tasks.
+    notice_s: float = STOP_TIMEOUT_S + 2
+
+    def __init__(self, factory: Callable[[], SparkSession]) -> None:
+        """Store the factory without calling it. Raises MissingExtra."""
+        require("pyspark", "pyarrow")
+        self.sessions = SessionProvider(factory)
+        self._local = threading.local()
+        self._deaths: OrderedDict[int, int] = OrderedDict()
+        self._backoff = _BACKOFF_S[0]
+
+    def adapt(self, function: Callable[..., object]) -> Callable[..., object]:
+        """Wrap a handler so that its `spark` parameter receives the session."""
+        parameters = list(inspect_signature(function).parameters.values())
+        names = [parameter.name for parameter in parameters]
+        if _SESSION_PARAMETER not in names:
+            return function
+        index = names.index(_SESSION_PARAMETER)
+        rest = [parameter for parameter in parameters if parameter.name != _SESSION_PARAMETER]
+        is_positional = parameters[index].kind is not inspect.Parameter.KEYWORD_ONLY
+
+        @functools.wraps(function)
+        def with_session(*args: Any, **kwargs: Any) -> object:  # noqa: ANN401
+            session = self._local.session
+            if is_positional and len(args) >= index:
+                return function(*args[:index], session, *args[index:], **kwargs)
+            return function(*args, **{_SESSION_PARAMETER: session}, **kwargs)
+
+        with_session.__signature__ = inspect.Signature(rest)  # type: ignore[attr-defined]
+        return with_session
+
+    def call(self, runner: Runner, run: Run, handler: Callable[[], object]) -> Pairs:
+        """Call the handler and return the disposition of each message."""
+        # Waiting for a session or a slot does not count toward the handler's timeout.
+        timeout, run.deadline = runner.spec.timeout, None
+        try:
+            session = self.sessions.get()
+            cores = 2 if is_connect(session) else session.sparkContext.defaultParallelism
+            self._backoff = _BACKOFF_S[0]
+        except SessionUnavailable as error:
+            return self._on_unavailable(runner, run, error)
+        except Exception as error:
+            if not is_session_lost(error):
+                raise
+            return self._on_unavailable(runner, run, error)
+        if not _LIMITER.enter(
+            _HANDLERS_PER_CORE * cores, lambda: run.why is not None or run.taken
+        ):
+            return runner.given_up(run, "drain")
+        try:
+            if timeout is not None:
+                run.deadline = runner.desk.monotonic() + timeout
+            return self._call(runner, run, handler, session)
+        finally:
+            _LIMITER.leave()
+
+    def _call(
+        self, runner: Runner, run: Run, handler: Callable[[], object], session: SparkSession
+    ) -> Pairs:
+        job = _create_job(runner, run, session)
+        run.notice_s = self.notice_s
+        run.on_cancel = lambda: MONITOR.cancel(job, run.why or "drain")
+        if run.why is not None:
+            MONITOR.cancel(job, run.why)  # cancelled before the callback was installed
+        self._local.session = session
+        MONITOR.add(job)
+        failure: BaseException | None = None
+        value: object = None
+        try:
+            set_active(session)
+            with job.track():
+                value = handler()
+        except BaseException as error:  # noqa: BLE001 - any exception fails the message
+            failure = error
+        finally:
+            MONITOR.remove(job)
+            self._local.session = None
+        if failure is None and job.query_stopped:
+            # awaitTermination() returns normally for a stopped query; that must not ack.
+            failure = SparkFailed(f"the job was cancelled ({job.cancelled})")
+        if failure is None:
+            return runner.returned(run, value)
+        return self._on_failure(runner, run, job, failure)
+
+    def _on_failure(self, runner: Runner, run: Run, job: Job, error: BaseException) -> Pairs:
+        # The handler may have replaced the error that shows the JVM's death.
+        if is_session_lost(error) or not is_alive(job.session):
+            return self._on_jvm_death(runner, run, error)
+        with suppress(Exception):  # if the JVM dies now, no task is left to wait for
+            MONITOR.wait_until_stopped(job)
+        if job.cancelled is not None:
+            _emit_job_event(runner, job, "job_cancelled", reason=job.cancelled)
+        if job.cancelled == "request":
+            pairs = runner.raised(run, error)
+            return [
+                (lease, _cancelled_by_operator(disposition, job.detail))
+                for lease, disposition in pairs
+            ]
+        if job.cancelled == "timeout" and run.batch is None and not _settled(run):
+            return runner.given_up(run, "timeout")
+        pairs = runner.raised(run, error)
+        if is_permanent(error) and not _is_retried(runner, error):
+            return [(lease, _rejected(disposition, error)) for lease, disposition in pairs]
+        return pairs
+
+    def _on_jvm_death(self, runner: Runner, run: Run, error: BaseException) -> Pairs:
+        """Release the messages without counting an attempt, up to `_MAX_JVM_DEATHS` deaths."""
+        _emit_spark_lost(runner, error)
+        seq = run.leases[0].seq
+        deaths = self._deaths.pop(seq, 0) + 1
+        if deaths >= _MAX_JVM_DEATHS:
+            return runner.raised(run, error)
+        self._deaths[seq] = deaths
+        while len(self._deaths) > _MAX_TRACKED_MESSAGES:
+            self._deaths.popitem(last=False)
+        return runner.given_up(run, "drain")
+
+    def _on_unavailable(self, runner: Runner, run: Run, error: Exception) -> Pairs:
+        """Release the messages after a backoff, since the next ones would fail too."""
+        _emit_spark_lost(runner, error)
+        cancelled = threading.Event()
+        run.on_cancel = cancelled.set
+        if run.why is None:
+            cancelled.wait(self._backoff)
+        self._backoff = min(2 * self._backoff, _BACKOFF_S[1])
+        return runner.given_up(run, "drain")
+
+
+def _create_job(runner: Runner, run: Run, session: SparkSession) -> Job:
+    spec, first = runner.spec, run.leases[0]
+    id = runner.desk.ids.encode(first.seq)
+    leases = list(run.leases)
+
+    def on_progress(progress: Progress) -> None:
+        for delivery in run.deliveries:
+            delivery.progress = (progress.done, progress.tasks)
+        _emit_job_event(runner, job, "job_progress", done=progress.done, tasks=progress.tasks)
+
+    def on_cancel(reason: str) -> None:
+        for delivery in run.deliveries:
+            delivery.cancelled.set(reason)
+
+    job = (ConnectJob if is_connect(session) else Job)(
+        session=session,
+        labels=labels_for(spec.queue, spec.group, id, first.attempt),
+        queue=spec.queue,
+        group=spec.group,
+        id=id,
+        attempt=first.attempt,
+        started=runner.desk.monotonic(),
+        is_held=lambda: any(lease.is_held for lease in leases) or _settled(run),
+        on_progress=on_progress,
+        on_cancel=on_cancel,
+    )
+    return job
+
+
+def _settled(run: Run) -> bool:
+    """Return whether the handler settled a message itself; it may then keep running."""
+    return any(delivery.settled for delivery in run.deliveries)
+
+
+def _is_retried(runner: Runner, error: BaseException) -> bool:
+    """Return whether the retry policy lists the error in `retry_on`."""
+    retry_on = runner.judge.policy.retry_on
+    return bool(retry_on) and isinstance(error, retry_on)
+
+
+def _rejected(disposition: Disposition, error: BaseException) -> Disposition:
+    if not isinstance(disposition, Nack):
+        return disposition
+    info = describe(error)
+    detail = f"{info.type} is not retryable: {info.message}"
+    return Rejected(Reason.REJECTED, detail[:_MAX_DETAIL_CHARS], info, "consumer")
+
+
+def _cancelled_by_operator(disposition: Disposition, why: str) -> Disposition:
+    if not isinstance(disposition, Nack | Rejected):
+        return disposition
+    detail = f"Spark job cancelled{': ' + why if why else ''}"
+    return Rejected(Reason.REJECTED, detail[:_MAX_DETAIL_CHARS], disposition.error, "operator")
+
+
+def _emit_job_event(runner: Runner, job: Job, event: str, **fields: object) -> None:
+    seq = runner.desk.ids.decode(job.id)
+    runner.tell(event, id=job.id, seq=seq, attempt=job.attempt, **fields)
+
+
+def _emit_spark_lost(runner: Runner, error: BaseException) -> None:
+    info = describe(error)
+    runner.tell("spark_lost", error=f"{info.type}: {info.message}"[:200])
+
+
+def is_session_lost(error: BaseException) -> bool:
+    """Return whether the error means that the JVM died or its context was stopped."""
+    from py4j.protocol import Py4JError, Py4JJavaError, Py4JNetworkError  # noqa: PLC0415
+
+    for cause in _exception_chain(error):
+        if isinstance(cause, Py4JNetworkError):
+            return True
+        if isinstance(cause, Py4JError) and not isinstance(cause, Py4JJavaError):
+            # A failed call that carries no Java exception received no response.
+            if "while calling" in str(cause) or "Answer from Java side is empty" in str(cause):
+                return True
+            continue
+        if any(text in str(cause) for text in _SHUTDOWN_MESSAGES):
+            return True
+    return False
+
+
+def is_permanent(error: BaseException) -> bool:
+    """Return whether a retry would fail in the same way, as with an invalid query.
+
+    This includes a missing table or path, because Spark raises AnalysisException for every
+    planning error. The retry policy's `retry_on` overrides this classification.
+    """
+    from pyspark.errors import (  # noqa: PLC0415
+        AnalysisException,
+        IllegalArgumentException,
+        PySparkAttributeError,
+        PySparkNotImplementedError,
+        PySparkTypeError,
+        PySparkValueError,
+    )
+
+    return isinstance(
+        error,
+        AnalysisException  # includes ParseException
+        | IllegalArgumentException
+        | PySparkAttributeError
+        | PySparkNotImplementedError
+        | PySparkTypeError
+        | PySparkValueError,
+    )
+
+
+def _exception_chain(error: BaseException) -> list[BaseException]:
+    """Return the error and its causes, including those that PySpark suppresses."""
+    chain: list[BaseException] = []
+    step: BaseException | None = error
+    while step is not None and step not in chain and len(chain) < _MAX_CHAIN_LENGTH:
+        chain.append(step)
+        step = step.__cause__ or step.__context__
+    return chain

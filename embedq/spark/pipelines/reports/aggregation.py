@@ -1,0 +1,464 @@
+"""Load deliveries, failures and dead letters, and aggregate them with Spark.
+
+Only bounded results reach the driver. Percentiles use `percentile_approx`, which is exact up to
+10,000 values and has a rank error of 0.01% beyond that.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Callable, Mapping
+from datetime import datetime
+from pathlib import Path
+from typing import TYPE_CHECKING, Any, Final, NamedTuple
+
+from msgspec.structs import replace
+from pyspark.sql import Observation, Window, functions as f
+
+from embedq.errors import InvalidOption
+from embedq.spark.datasource.options import ReadOptions, parse_read_options
+from embedq.spark.datasource.reader import Subscription
+from embedq.spark.datasource.scanner import open_scanner
+from embedq.spark.pipelines.causes import from_micros, sort_key, with_fingerprints
+from embedq.spark.pipelines.reports.model import (
+    MAX_ATTEMPT,
+    MAX_CAUSES,
+    MAX_ROWS,
+    MAX_SERIES,
+    MAX_SLOWEST,
+    OTHERS,
+    Attempt,
+    DeadLetterStats,
+    DeliveryStats,
+    Durations,
+    Failure,
+    ReportData,
+    SlowDelivery,
+    interval_for,
+)
+
+if TYPE_CHECKING:
+    from pyspark.sql import Column, DataFrame, Row, SparkSession
+
+_DELIVERY_SCHEMA: Final = (
+    "queue string, id string, `group` string, attempt int, worker string, "
+    "started_at timestamp, ended_at timestamp, outcome string, put_at timestamp"
+)
+_FAILURE_SCHEMA: Final = (
+    "queue string, id string, `group` string, ended_at timestamp, outcome string, "
+    "error_type string, error_message string, error_traceback string"
+)
+_DEAD_LETTER_SCHEMA: Final = (
+    "queue string, id string, `group` string, died_at timestamp, reason string, detail string, "
+    "error_type string, error_message string, error_traceback string"
+)
+_FAILURE_OUTCOMES: Final = ("failed", "timed_out", "crashed", "dead")
+#: Options whose meaning differs between the history and dead letters.
+_UNSUPPORTED_OPTIONS: Final = ("states", "startingOffsets", "endingOffsets")
+#: Options that a report ignores.
+_IGNORED_OPTIONS: Final = ("include", "group", "maxhold", "maxoffsetspertrigger")
+
+#: Sample ids per cause, and the number of recent rows they are taken from.
+_SAMPLE_IDS: Final = 3
+_RECENT_ROWS: Final = 20
+_MICRO: Final = 1_000_000
+_PERCENTILES: Final = (0.5, 0.9, 0.99)
+_OUTCOMES: Final = ("acked", "failed", "timed_out", "crashed", "dead", "expired", "cancelled")
+
+Progress = Callable[[str], None]
+
+
+class ReportInput(NamedTuple):
+    """The input of a report. `letters` is None if dead letters were not archived."""
+
+    deliveries: DataFrame
+    failures: DataFrame
+    letters: DataFrame | None
+    source: str
+
+
+def load_input(spark: SparkSession, source: str | Path | Mapping[str, str]) -> ReportInput:
+    """Create the input DataFrames without reading them. Raises InvalidOption."""
+    if isinstance(source, Mapping):
+        return _load_queues(spark, source)
+    return _load_archive(spark, Path(source).resolve())
+
+
+def _load_archive(spark: SparkSession, folder: Path) -> ReportInput:
+    history, dead = folder / "history", folder / "dead"
+    checkpoint = folder / "_checkpoint"
+    if not any(path.is_dir() for path in (history, dead, checkpoint)):
+        raise InvalidOption(
+            f"{str(folder)!r} is not an archive: it contains neither history/ nor dead/",
+            hint="pass a directory written by archive(), or queue.spark_options()",
+            argument="source",
+        )
+
+    def rows(path: Path, schema: str) -> DataFrame:
+        if not path.is_dir():  # the archive is empty
+            return spark.createDataFrame([], schema)
+        return spark.read.schema(schema).parquet(str(path))
+
+    failures = rows(history, _FAILURE_SCHEMA)
+    # Archived dead letters remain in the archive after a redrive.
+    has_dead_letters = dead.is_dir() or (checkpoint / "dead").is_dir()
+    return ReportInput(
+        rows(history, _DELIVERY_SCHEMA),
+        failures.where(failures.outcome.isin(*_FAILURE_OUTCOMES)),
+        rows(dead, _DEAD_LETTER_SCHEMA) if has_dead_letters else None,
+        f"archive {folder.name}",
+    )
+
+
+def _load_queues(spark: SparkSession, options: Mapping[str, str]) -> ReportInput:
+    settings = {name.lower(): value for name, value in options.items()}
+    for option in _UNSUPPORTED_OPTIONS:
+        if settings.get(option.lower()):
+            raise InvalidOption(
+                f"report() does not support {option}={settings[option.lower()]!r}, because "
+                "deliveries and dead letters have different states and offsets",
+                hint="remove it; use startingTimestamp and endingTimestamp to select a period",
+                argument=option,
+            )
+    settings = {name: value for name, value in settings.items() if name not in _IGNORED_OPTIONS}
+    read_options = parse_read_options({**settings, "include": "history"})
+    # Deliveries and failures are read separately, so pin both to the same end offset.
+    history = {
+        **settings,
+        "include": "history",
+        "endingoffsets": f'{{"seq": {_end_offset(read_options)}}}',
+    }
+
+    def rows(schema: str, **overrides: str) -> DataFrame:
+        return (
+            spark.read.format("embedq").options(**{**history, **overrides}).schema(schema).load()
+        )
+
+    return ReportInput(
+        rows(_DELIVERY_SCHEMA),
+        rows(_FAILURE_SCHEMA, states=",".join(_FAILURE_OUTCOMES)),
+        rows(_DEAD_LETTER_SCHEMA, include="dead", endingoffsets="latest"),
+        _describe_source(read_options),
+    )
+
+
+def _end_offset(read_options: ReadOptions) -> int:
+    with open_scanner(read_options) as scanner:
+        return Subscription(scanner, read_options).head
+
+
+def _describe_source(read_options: ReadOptions) -> str:
+    """Describe the source without its directory, because reports get shared."""
+    location = (
+        Path(read_options.path).name if read_options.path is not None else read_options.endpoint
+    )
+    if read_options.pattern is not None:
+        return f"queues matching {read_options.pattern} in {location}"
+    noun = "queue" if len(read_options.names) == 1 else "queues"
+    return f"{noun} {', '.join(read_options.names)} in {location}"
+
+
+def aggregate(result: ReportInput, progress: Progress) -> ReportData:
+    """Compute all statistics, reading each input once."""
+    deliveries = _with_durations(result.deliveries).persist()
+    try:
+        progress("reading deliveries")
+        total, queues = _by_queue(deliveries)
+        data = ReportData(source=result.source, total=total, queues=queues)
+        if queues:
+            progress("aggregating by consumer, worker and time")
+            data = replace(data, **_breakdowns(deliveries, total, queues))
+    finally:
+        deliveries.unpersist()
+    if total.unsuccessful:
+        progress("grouping failures")
+        data = replace(data, failures=_failures(result.failures))
+    if result.letters is not None:
+        progress("grouping dead letters")
+        letters, letter_count = _letters(result.letters)
+        data = replace(data, letters=letters, letter_count=letter_count)
+    return data
+
+
+def _breakdowns(
+    rows: DataFrame, total: DeliveryStats, queues: list[DeliveryStats]
+) -> dict[str, Any]:
+    """Return the `ReportData` fields that break deliveries down by various keys."""
+    counts = _counts(rows)
+    consumers, workers = _by_consumer(rows)
+    span, intervals, queue_intervals = _over_time(rows, total, queues)
+    runs, waits = _slowest(rows)
+    return {
+        "queue_count": counts["queues"],
+        "consumer_count": counts["consumers"],
+        "worker_count": counts["workers"],
+        "consumers": consumers,
+        "workers": workers,
+        "span_s": span,
+        "spans": intervals,
+        "queue_spans": queue_intervals,
+        "attempts": _attempts(rows, queues),
+        "longest_runs": runs,
+        "longest_waits": waits,
+    }
+
+
+def _with_durations(history: DataFrame) -> DataFrame:
+    """Compute wait and run times. Attempt 0 marks a message settled without a delivery."""
+    started, ended = f.unix_micros("started_at"), f.unix_micros("ended_at")
+    waited, ran = started - f.unix_micros("put_at"), ended - started
+    zero = f.lit(0).cast("long")
+    return history.select(
+        "queue",
+        "group",
+        "worker",
+        "id",
+        "attempt",
+        "outcome",
+        started.alias("started"),
+        ended.alias("ended"),
+        # A clock adjustment can make a duration negative.
+        f.when((f.col("attempt") == 1) & (waited < 0), zero)
+        .when(f.col("attempt") == 1, waited)
+        .alias("wait"),
+        f.when((f.col("attempt") > 0) & (ran < 0), zero)
+        .when(f.col("attempt") > 0, ran)
+        .alias("run"),
+    )
+
+
+def _aggregates() -> list[Column]:
+    outcome, attempt = f.col("outcome"), f.col("attempt")
+    return [
+        f.count_if(attempt > 0).alias("deliveries"),
+        f.count_if(attempt == 1).alias("messages"),
+        *(f.count_if(outcome == name).alias(name) for name in _OUTCOMES),
+        f.count_if((outcome == "acked") & (attempt == 1)).alias("acked_at_once"),
+        f.count("wait").alias("waits"),
+        *_times("wait"),
+        *_times("run"),
+        f.min("started").alias("first"),
+        f.max("ended").alias("last"),
+    ]
+
+
+def _times(name: str) -> list[Column]:
+    return [
+        f.percentile_approx(name, list(_PERCENTILES)).alias(f"{name}_shares"),
+        f.max(name).alias(f"{name}_longest"),
+        f.sum(name).alias(f"{name}_total"),
+    ]
+
+
+_COUNTED: Final = ("deliveries", "messages", *_OUTCOMES, "acked_at_once", "waits")
+
+
+def _stats(row: Row, *keys: str) -> DeliveryStats:
+    return DeliveryStats(
+        **{key: row[key] for key in keys},
+        **{name: row[name] for name in _COUNTED},
+        since=from_micros(row["since"]) if "since" in row else None,
+        wait=_read_times(row, "wait"),
+        run=_read_times(row, "run"),
+        first=_optional_time(row["first"]),
+        last=_optional_time(row["last"]),
+    )
+
+
+def _read_times(row: Row, name: str) -> Durations:
+    if row[f"{name}_longest"] is None:
+        return Durations()
+    p50, p90, p99 = (value / _MICRO for value in row[f"{name}_shares"])
+    return Durations(p50, p90, p99, row[f"{name}_longest"] / _MICRO, row[f"{name}_total"] / _MICRO)
+
+
+def _by_queue(rows: DataFrame) -> tuple[DeliveryStats, list[DeliveryStats]]:
+    """Return overall and per-queue statistics, busiest queue first."""
+    result = (
+        rows.rollup("queue")
+        .agg(f.grouping_id().alias("level"), *_aggregates())
+        .orderBy(f.desc("level"), f.desc("deliveries"), "queue")
+        .limit(MAX_ROWS + 1)
+        .collect()
+    )
+    # A rollup of an empty table has no total row.
+    total = _stats(result[0]) if result else DeliveryStats()
+    return total, [_stats(row, "queue") for row in result[1:]]
+
+
+def _counts(rows: DataFrame) -> Row:
+    """Count queues, consumer groups and workers."""
+    item = rows.select("queue", "group", "worker").distinct()
+    groups = item.groupBy("queue", "group").agg(f.count("worker").alias("workers"))
+    return groups.agg(
+        f.count_distinct("queue").alias("queues"),
+        f.count(f.lit(1)).alias("consumers"),
+        f.coalesce(f.sum("workers"), f.lit(0)).alias("workers"),
+    ).collect()[0]
+
+
+def _by_consumer(rows: DataFrame) -> tuple[list[DeliveryStats], list[DeliveryStats]]:
+    """Return statistics per group and per worker, by descending total run time."""
+    delivered = rows.where(f.col("attempt") > 0)
+
+    def grouped_by(*keys: str) -> list[DeliveryStats]:
+        result = (
+            delivered.groupBy(*keys)
+            .agg(*_aggregates())
+            .orderBy(f.desc("run_total"), *keys)
+            .limit(MAX_ROWS)
+            .collect()
+        )
+        return [_stats(row, *keys) for row in result]
+
+    return grouped_by("queue", "group"), grouped_by("queue", "group", "worker")
+
+
+def _over_time(
+    rows: DataFrame, total: DeliveryStats, queues: list[DeliveryStats]
+) -> tuple[int, list[DeliveryStats], list[DeliveryStats]]:
+    """Return the interval length, and overall and per-queue statistics per interval."""
+    if total.first is None or total.last is None:
+        return interval_for(0), [], []
+    span = interval_for((total.last - total.first).total_seconds())
+    width = f.lit(span * _MICRO).cast("long")
+    intervals = rows.where(f.col("attempt") > 0).withColumns(
+        {"since": f.col("ended") - f.pmod("ended", width), "queue": _series_name(queues)}
+    )
+    result = (
+        intervals.groupingSets([["since"], ["queue", "since"]], "queue", "since")
+        .agg(f.grouping("queue").alias("together"), *_aggregates())
+        .orderBy("since", "queue")
+        .collect()
+    )
+    overall = [_stats(row) for row in result if row["together"]]
+    return span, overall, [_stats(row, "queue") for row in result if not row["together"]]
+
+
+def _series_name(queues: list[DeliveryStats]) -> Column:
+    names = [item.queue for item in queues[:MAX_SERIES]]
+    return f.when(f.col("queue").isin(names), f.col("queue")).otherwise(f.lit(OTHERS))
+
+
+def _attempts(rows: DataFrame, queues: list[DeliveryStats]) -> list[Attempt]:
+    outcome = f.col("outcome")
+    result = (
+        rows.where(f.col("attempt") > 0)
+        .groupBy(
+            _series_name(queues).alias("queue"),
+            f.least("attempt", f.lit(MAX_ATTEMPT)).alias("attempt"),
+        )
+        .agg(
+            f.count_if(outcome == "acked").alias("acked"),
+            f.count_if(outcome == "dead").alias("dead"),
+            f.count_if(outcome.isin("failed", "timed_out", "crashed")).alias("again"),
+        )
+        .orderBy("queue", "attempt")
+        .collect()
+    )
+    return [Attempt(**row.asDict()) for row in result]
+
+
+def _slowest(rows: DataFrame) -> tuple[list[SlowDelivery], list[SlowDelivery]]:
+    """Return the deliveries with the longest run times and the longest wait times."""
+
+    def longest(column: str) -> list[SlowDelivery]:
+        order = [f.desc(name) for name in (column, "id", "group", "attempt")]
+        top = rows.where(f.col(column).isNotNull()).drop("ended").orderBy(*order)
+        return [_slow(row) for row in top.limit(MAX_SLOWEST).collect()]
+
+    return longest("run"), longest("wait")
+
+
+def _slow(row: Row) -> SlowDelivery:
+    values: dict[str, Any] = row.asDict()
+    for name in ("wait", "run"):
+        if values[name] is not None:
+            values[name] /= _MICRO
+    return SlowDelivery(**{**values, "started": from_micros(values["started"])})
+
+
+def _failures(rows: DataFrame) -> list[Failure]:
+    """Group failed deliveries by fingerprint, queue and group, most frequent first."""
+    outcome = f.col("outcome")
+    named = rows.withColumn("nothing", f.lit(None).cast("string"))
+    result = (
+        with_fingerprints(named, "outcome", "nothing")
+        .transform(_rank_by_recency, "ended_at", "fingerprint", "queue", "group")
+        .groupBy("fingerprint", "queue", "group")
+        .agg(
+            f.max_by(
+                f.struct("type", "place", "message", "error_traceback"),
+                sort_key("ended_at", "id", "message"),
+            ).alias("latest"),
+            f.count(f.lit(1)).alias("deliveries"),
+            *(f.count_if(outcome == o).alias(o) for o in ("timed_out", "crashed", "dead")),
+            f.unix_micros(f.min("ended_at")).alias("first"),
+            f.unix_micros(f.max("ended_at")).alias("last"),
+            _sample_ids(),
+        )
+        .orderBy(f.desc("deliveries"), "fingerprint", "queue", "group")
+        .limit(MAX_CAUSES)
+        .collect()
+    )
+    return [
+        Failure(
+            **_cause(row),
+            traceback=row["latest"]["error_traceback"] or "",
+            **{name: row[name] for name in ("deliveries", "timed_out", "crashed", "dead")},
+        )
+        for row in result
+    ]
+
+
+def _letters(rows: DataFrame) -> tuple[list[DeadLetterStats], int]:
+    """Return the dead letters grouped by cause, most frequent first, and their total."""
+    observation = Observation()
+    counted = rows.observe(observation, f.count(f.lit(1)).alias("letters"))
+    result = (
+        with_fingerprints(counted, "reason", "detail")
+        .transform(_rank_by_recency, "died_at", "reason", "fingerprint", "queue", "group")
+        .groupBy("reason", "fingerprint", "queue", "group")
+        .agg(
+            f.max_by(f.struct("type", "place", "message"), sort_key("died_at", "id")).alias(
+                "latest"
+            ),
+            f.count(f.lit(1)).alias("letters"),
+            f.unix_micros(f.min("died_at")).alias("first"),
+            f.unix_micros(f.max("died_at")).alias("last"),
+            _sample_ids(),
+        )
+        .orderBy(f.desc("letters"), "fingerprint", "reason", "queue", "group")
+        .limit(MAX_CAUSES)
+        .collect()
+    )
+    letters = [
+        DeadLetterStats(**_cause(row), reason=row["reason"], letters=row["letters"])
+        for row in result
+    ]
+    # Spark may optimize the observation away if the input is empty.
+    return letters, int(observation.get["letters"]) if letters else 0
+
+
+def _rank_by_recency(rows: DataFrame, time: str, *keys: str) -> DataFrame:
+    window = Window.partitionBy(*keys).orderBy(f.desc(time), f.desc("id"))
+    return rows.withColumn("recency", f.row_number().over(window))
+
+
+def _sample_ids() -> Column:
+    """Aggregate the distinct ids of the most recent rows."""
+    recent = f.collect_list(f.when(f.col("recency") <= _RECENT_ROWS, f.struct("recency", "id")))
+    return f.slice(f.array_distinct(f.sort_array(recent)["id"]), 1, _SAMPLE_IDS).alias("ids")
+
+
+def _cause(row: Row) -> dict[str, Any]:
+    latest = row["latest"]
+    return {
+        **{name: row[name] for name in ("fingerprint", "queue", "group", "ids")},
+        **{name: latest[name] or "" for name in ("type", "place", "message")},
+        "first": from_micros(row["first"]),
+        "last": from_micros(row["last"]),
+    }
+
+
+def _optional_time(micros: int | None) -> datetime | None:
+    return None if micros is None else from_micros(micros)

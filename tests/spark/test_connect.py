@@ -1,0 +1,70 @@
+"""Spark Connect. The shared JVM is the server, and this file run as a script is the client."""
+
+import sys
+from dataclasses import dataclass
+from pathlib import Path
+from queue import SimpleQueue
+
+import pytest
+
+import embedq.spark as eq
+from embedq import Broker, Delivery, RetryPolicy
+
+
+@dataclass
+class Order:
+    id: int
+    note: str | None
+
+
+@pytest.mark.timeout(600)
+def test_reads_writes_streams_and_jobs(spark, tmp_path):
+    from tests import processes
+
+    package = spark._jvm.org.apache.spark.sql.connect.service
+    service = getattr(getattr(package, "SparkConnectService$"), "MODULE$")
+    service.start(spark.sparkContext._jsc.sc())
+    command = [sys.executable, __file__, f"sc://127.0.0.1:{service.localPort()}"]
+    done = processes.run(command, cwd=tmp_path, capture_output=True, text=True, timeout=500)
+    assert done.returncode == 0, done.stderr[-4000:]
+
+
+def check_dataframes(spark, broker):
+    orders, copies = broker.queue("orders", Order), broker.queue("copies", Order)
+    eq.register(spark)
+    eq.write(spark.sql("SELECT 1 id, string(NULL) note"), orders)
+    assert eq.read(spark, orders, schema="id long, note string").collect() == [(1, None)]
+    stream, checkpoint = eq.read_stream(spark, orders, group="copy"), Path.cwd() / "checkpoint"
+    eq.run_query(
+        lambda: eq.write_stream(
+            stream, copies, checkpoint=checkpoint, trigger={"availableNow": True}
+        )
+    )
+    assert copies.get(0).body == Order(1, None)
+
+
+def check_jobs(spark, broker):
+    jobs, results = broker.queue("jobs", retry=RetryPolicy(9, base=0)), SimpleQueue()
+    empty = Path.cwd() / "empty"
+    empty.mkdir()
+
+    @jobs.consumer(spark=lambda: spark, timeout="3s")
+    def handle(body: int, delivery: Delivery) -> None:
+        if delivery.attempt == 1:
+            spark.readStream.text(str(empty)).writeStream.format("noop").start().awaitTermination()
+        else:
+            results.put((spark.streams.active, spark.range(body).count()))
+
+    jobs.put(7)
+    assert results.get(timeout=120) == ([], 7)
+    assert jobs.stats().dead == 0
+
+
+if __name__ == "__main__":
+    from pyspark.sql import SparkSession
+
+    client = SparkSession.builder.remote(sys.argv[1]).getOrCreate()
+    with Broker("q.db") as host:
+        check_dataframes(client, host)
+        check_jobs(client, host)
+    client.stop()

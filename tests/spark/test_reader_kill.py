@@ -1,0 +1,150 @@
+"""Exactly-once reads when the driver, the JVM or the host is killed.
+
+By default all are killed at once. EMBEDQ_TEST_LONG=1 also kills each one at random points.
+"""
+
+from __future__ import annotations
+
+import json
+import os
+import random
+import signal
+import subprocess
+import sys
+import threading
+import time
+from contextlib import ExitStack
+from pathlib import Path
+
+import pytest
+
+from embedq.spark import run_query
+from tests import processes
+from tests.spark import reader_kill_driver
+
+ROOT = Path(reader_kill_driver.__file__).parents[2]
+MESSAGES = 3_000
+LONG = os.environ.get("EMBEDQ_TEST_LONG") == "1"
+#: The processes to kill, and a random seed for the timing.
+SCENARIOS: list[tuple[tuple[str, ...], int]] = [(("both", "host"), 1)]
+if LONG:
+    SCENARIOS += [(("driver",), 2), (("jvm",), 3), (("host",), 4), (("both",), 5), (("jvm",), 6)]
+
+
+class Scenario:
+    """The host and the streaming driver of one scenario."""
+
+    def __init__(self, folder: Path, settings: dict[str, str], java: str) -> None:
+        self.path = str(folder / "q.db")
+        self.folder = folder
+        self._settings = settings
+        self._env = {**os.environ, "JAVA_HOME": java}
+        self._started: list[subprocess.Popen[str]] = []
+        self.jvm = 0
+
+    def _start(self, *words: str) -> subprocess.Popen[str]:
+        process = subprocess.Popen(
+            [sys.executable, "-m", "tests.spark.reader_kill_driver", *words],
+            stdin=subprocess.PIPE,
+            stdout=subprocess.PIPE,
+            text=True,
+            start_new_session=True,
+            env=self._env,
+            cwd=ROOT,
+        )
+        self._started.append(process)
+        return process
+
+    def host(self) -> subprocess.Popen[str]:
+        """Start the host and wait until everything is put."""
+        host = self._start("host", self.path, str(MESSAGES))
+        assert processes.line_of(host, 120) == "hosted\n"
+        return host
+
+    def stream(self) -> subprocess.Popen[str]:
+        """Start the stream and wait for its JVM."""
+        stream = self._start("stream", self.path, str(self.folder), json.dumps(self._settings))
+        self.jvm = int(processes.line_of(stream, 180))
+        return stream
+
+    def end(self) -> None:
+        """Kill the remaining processes and wait for the JVM to exit."""
+        for process in self._started:
+            processes.kill(process)
+            process.communicate()
+        wait_for_end(self.jvm)
+
+
+def wait_for_end(pid: int) -> None:
+    """Wait until a process is gone: a JVM whose driver was killed ends its jobs first."""
+    until = time.monotonic() + processes.TIMEOUT_S
+    while pid and time.monotonic() < until and Path(f"/proc/{pid}").exists():
+        time.sleep(0.05)
+
+
+@pytest.mark.reliability
+@pytest.mark.timeout(900)  # two JVMs start, on a machine that may be busy
+@pytest.mark.parametrize(("killed", "seed"), SCENARIOS)
+def test_every_message_is_in_the_files_once_after_a_kill(
+    spark, spark_settings, spark_java, tmp_path, killed, seed
+):
+    rng = random.Random(seed)
+    scenario = Scenario(tmp_path, spark_settings, spark_java)
+    with ExitStack() as stack:
+        stack.callback(scenario.end)
+        host, stream = scenario.host(), scenario.stream()
+        started = set()
+        while started != set(reader_kill_driver.QUERIES):
+            started.add(processes.line_of(stream, 180).split()[0])
+        for _ in range(rng.randrange(1, 7 if LONG else 2)):
+            assert processes.line_of(stream, 180)
+        threading.Event().wait(rng.random() if LONG else 0)  # kill in the middle of a batch
+        if "host" in killed:
+            os.kill(host.pid, signal.SIGKILL)
+            host.communicate()
+        if "driver" in killed or "both" in killed:
+            os.kill(stream.pid, signal.SIGKILL)
+        if "jvm" in killed or "both" in killed:
+            os.kill(scenario.jvm, signal.SIGKILL)
+        if "host" in killed:
+            host = scenario.host()
+        if killed == ("host",):  # the stream must survive the failover
+            for _ in range(3):
+                assert processes.line_of(stream, 180)
+        processes.kill(stream)
+        stream.communicate()
+        wait_for_end(scenario.jvm)
+        before = spark.read.parquet(str(tmp_path / "sink")).count()
+        assert 0 < before < MESSAGES
+        for name in reader_kill_driver.QUERIES:
+            run_query(
+                reader_kill_driver.writer_of(spark, name, scenario.path, tmp_path, ends=True).start
+            )
+        check(spark, tmp_path)
+
+
+def check(spark, folder: Path) -> None:
+    """Assert that Spark and pyarrow both find each message exactly once."""
+    import pyarrow.dataset as ds
+
+    expected = list(range(1, MESSAGES + 1))
+    by_spark = spark.read.parquet(str(folder / "sink")).select("seq").collect()
+    assert sorted(row.seq for row in by_spark) == expected
+    table = ds.dataset(str(folder / "archive"), format="parquet").to_table(["seq", "body"])
+    assert sorted(table.column("seq").to_pylist()) == expected
+    assert sorted(map(int, table.column("body").to_pylist())) == list(range(MESSAGES))
+
+
+def test_check_detects_duplicate_and_missing_rows(spark, tmp_path):
+    frame = spark.range(1, MESSAGES + 1).selectExpr(
+        "id as seq", "CAST(CAST(id - 1 AS STRING) AS BINARY) AS body"
+    )
+    frame.write.parquet(str(tmp_path / "sink"))
+    frame.write.parquet(str(tmp_path / "archive" / "batch=00000000"))
+    check(spark, tmp_path)
+    frame.limit(10).write.parquet(str(tmp_path / "archive" / "batch=00000001"))
+    with pytest.raises(AssertionError):
+        check(spark, tmp_path)
+    frame.where("seq > 1").write.mode("overwrite").parquet(str(tmp_path / "sink"))
+    with pytest.raises(AssertionError):
+        check(spark, tmp_path)

@@ -1,0 +1,59 @@
+"""Checkpoints, archives and replay progress written by release 0.1.0 remain usable."""
+
+import json
+import sys
+
+import pytest
+
+from embedq import Broker
+from tests import processes
+
+RELEASED = """
+import json, sys
+from embedq import Broker
+from embedq.spark import session
+from embedq.spark.pipelines import archive, replay
+
+spark = session(**json.loads(sys.argv[1]))
+with Broker("q.db") as broker:
+    orders = broker.queue("orders", bytes, retain="1d")
+    orders.put_many([b"1", b"2"])
+    orders.get(60).ack()
+    archive(spark, orders.spark_options(), "archive")
+    archive(spark, orders.spark_options(include="messages", group="lake"), "archive")
+    replay(spark, "archive", broker.queue("copies").spark_options())
+spark.stop()
+"""
+
+
+@pytest.mark.timeout(900)
+def test_released_archive_resumes_and_replays(
+    spark, spark_settings, spark_java, released_env, tmp_path
+):
+    from embedq.spark.pipelines import archive, replay, report
+
+    done = processes.run(
+        [sys.executable, "-c", RELEASED, json.dumps(spark_settings)],
+        env={**released_env, "JAVA_HOME": spark_java},
+        cwd=tmp_path,
+        capture_output=True,
+        text=True,
+        timeout=600,
+    )
+    assert done.returncode == 0, done.stderr[-3000:]
+    folder = tmp_path / "archive"
+    offset = (folder / "_checkpoint/messages/offsets/0").read_text().splitlines()[-1]
+    assert json.loads(offset) == {"v": 1, "seq": 2}
+    with Broker(tmp_path / "q.db") as broker:
+        orders, copies = broker.queue("orders", bytes), broker.queue("copies")
+        orders.put(b"3")
+        orders.get(60).ack()
+        assert archive(spark, orders.spark_options(), folder).rows == 1
+        assert archive(spark, orders.spark_options(include="messages", group="lake"), folder) == (
+            1,
+            1,
+            3,
+        )
+        replay(spark, folder, copies.spark_options())
+        assert [message.body for message in copies.peek(9)] == [b"1", b"2", b"3"]
+    assert report(spark, folder, tmp_path / "report").deliveries == 2

@@ -1,0 +1,100 @@
+"""Session defaults and data source discovery."""
+
+from __future__ import annotations
+
+import json
+import os
+import sys
+
+import pytest
+
+from embedq import InvalidOption
+from embedq.spark import session
+from tests import processes
+
+
+def test_local_session_defaults(spark):
+    assert spark.range(10).selectExpr("sum(id) as total").first().total == 45
+    settings = dict(spark.sparkContext.getConf().getAll())
+    assert settings["spark.scheduler.mode"] == "FAIR"
+    assert settings["spark.ui.enabled"] == "false"
+    assert settings["spark.driver.host"] == "127.0.0.1"
+    assert spark.conf.get("spark.sql.session.timeZone") == "UTC"
+
+
+def test_second_call_returns_the_running_session(spark):
+    assert session() is spark
+
+
+def test_the_format_is_found_without_being_registered(spark):
+    known = spark.newSession()._jsparkSession.sessionState().dataSourceManager()
+    assert known.dataSourceExists("embedq")
+
+
+def test_invalid_setting_is_rejected():
+    with pytest.raises(InvalidOption, match=r"session\(memory='2g'\).*'spark\.'"):
+        session(memory="2g")
+
+
+OWN_SESSION = """
+import json, sys
+from pyspark.sql import SparkSession
+from embedq import Broker
+
+settings = json.loads(sys.argv[1]) | {"spark.ui.enabled": "false"}
+spark = SparkSession.builder.master("local[1]").config(map=settings).getOrCreate()
+with Broker("q.db") as broker:
+    queue = broker.queue("orders")
+    queue.put(b"x")
+    print(len(spark.read.format("embedq").options(**queue.spark_options()).load().collect()))
+"""
+
+
+@pytest.mark.spark
+def test_own_session_works_in_an_unactivated_venv(spark_settings, spark_java, tmp_path):
+    python3 = tmp_path / "python3"  # an interpreter without the venv's packages
+    python3.write_text(f'#!/bin/sh\nexec "{sys.executable}" -S "$@"\n')
+    python3.chmod(0o755)
+    env = {name: value for name, value in os.environ.items() if "PYSPARK" not in name}
+    env |= {
+        "PATH": f"{tmp_path}:{os.defpath}",
+        "JAVA_HOME": spark_java,
+        "SPARK_LOCAL_IP": "127.0.0.1",
+    }
+    done = processes.run(
+        [sys.executable, "-c", OWN_SESSION, json.dumps(spark_settings)],
+        env=env,
+        cwd=tmp_path,
+        capture_output=True,
+        text=True,
+        timeout=250,
+    )
+    assert done.stdout.split()[-1:] == ["1"], done.stderr[-3000:]
+
+
+@pytest.mark.spark
+@pytest.mark.parametrize(
+    ("error", "starts"), [("Python worker failed to connect back", 8), ("other", 1)]
+)
+def test_run_query_retries_only_slow_worker_starts(error, starts):
+    from unittest.mock import Mock
+
+    from pyspark.errors import StreamingQueryException
+
+    from embedq.spark import run_query
+
+    start = Mock()
+    start.return_value.awaitTermination.side_effect = StreamingQueryException(error)
+    with pytest.raises(StreamingQueryException):
+        run_query(start)
+    assert start.call_count == start.return_value.stop.call_count == starts
+
+
+@pytest.mark.spark
+def test_data_source_names_the_version_it_needs(monkeypatch):
+    from embedq import MissingExtra
+    from embedq.spark import register
+
+    monkeypatch.setattr("embedq.spark.dependencies.spark_version", lambda: (3, 5))
+    with pytest.raises(MissingExtra, match=r"4\.0.*3\.5"):
+        register(None)

@@ -1,0 +1,166 @@
+"""Spark reads, writes, pipelines and cancellation. Each case starts one local JVM."""
+
+import logging
+import os
+from collections.abc import Callable
+from dataclasses import dataclass
+from itertools import count
+from queue import SimpleQueue
+from statistics import median
+from time import perf_counter
+
+from pyspark.sql import DataFrame, SparkSession, functions as f
+
+import embedq.spark
+from benchmarks.measure import TIMEOUT_S, Case, Run, wait_until
+from embedq import Broker
+from embedq.spark.pipelines import archive, report
+
+BATCH = 10_000
+SEVEN_COLUMNS = (
+    "seq long, queue string, key string, kind string, body binary, priority int, put_at timestamp"
+)
+
+
+@dataclass
+class Order:
+    """A message of about 200 bytes as JSON."""
+
+    id: int
+    customer: str
+    total: float
+    note: str | None
+
+
+def _session() -> SparkSession:
+    logging.getLogger("embedq").setLevel(logging.ERROR)
+    return embedq.spark.session("benchmark", **{"spark.driver.memory": "2g"})
+
+
+def _interleave(rows: int, passes: dict[str, Callable[[], object]]) -> dict[str, float]:
+    """Return the median rows per second of six alternating passes, after two warm-up passes."""
+    rates: dict[str, list[float]] = {name: [] for name in passes}
+    for turn in range(8):
+        for name in reversed(passes) if turn % 2 else passes:
+            started = perf_counter()
+            passes[name]()
+            rates[name].append(rows / (perf_counter() - started))
+    return {name: median(values[2:]) for name, values in rates.items()}
+
+
+def _fill(broker: Broker, rows: int) -> dict[str, str]:
+    queue = broker.queue("orders", Order, retain="1d")
+    for start in range(0, rows, BATCH):
+        # Random content, because Parquet would store a repeated value only once.
+        numbers = range(start, min(start + BATCH, rows))
+        queue.put_many([Order(n, f"c{n}", n / 4, os.urandom(70).hex()) for n in numbers])
+    return queue.spark_options()
+
+
+def _load(spark: SparkSession, options: dict[str, str], schema: str) -> DataFrame:
+    return spark.read.format("embedq").schema(schema).options(**options).load()
+
+
+def _scan(frame: DataFrame) -> Callable[[], None]:
+    return frame.write.format("noop").mode("overwrite").save
+
+
+def raw_read(run: Run) -> dict[str, float]:
+    """Read the same rows from the file, through the host, and from Parquet."""
+    spark, rows, parquet = _session(), run.count(1_000_000), str(run.folder / "parquet")
+    with Broker(run.path, durability="normal") as broker:
+        options = _fill(broker, rows)
+        by_path = _load(spark, options, SEVEN_COLUMNS)
+        by_path.write.parquet(parquet)
+        frames = {
+            "read by path": by_path,
+            "read by path, 2 columns": _load(spark, options, "seq long, body binary"),
+            "read by endpoint": _load(spark, options | {"path": ""}, SEVEN_COLUMNS),
+            "read Parquet": spark.read.parquet(parquet),
+        }
+        return _interleave(rows, {name: _scan(frame) for name, frame in frames.items()})
+
+
+def typed_read(run: Run) -> dict[str, float]:
+    """Compare `embedq.spark.read` with an unchecked `from_json` over the body column alone."""
+    spark, rows = _session(), run.count(1_000_000)
+    with Broker(run.path, durability="normal") as broker:
+        options = _fill(broker, rows)
+        schema = "id long, customer string, total double, note string"
+        parsed = f.from_json(f.col("body").cast("string"), schema).alias("row")
+        manual = _load(spark, options, "body binary").select(parsed).select("row.*")
+        typed = embedq.spark.read(spark, options, schema=Order)
+        return _interleave(rows, {"typed read": _scan(typed), "from_json": _scan(manual)})
+
+
+def write(run: Run) -> dict[str, float]:
+    """Write 200-byte bodies in both modes, each pass to a new queue."""
+    rows, numbers = run.count(100_000), count()
+    frame = _session().range(0, rows, 1, 4).selectExpr("lpad(string(id), 200, '0') AS body")
+    with Broker(run.path, durability="normal") as broker:
+
+        def save(mode: str) -> None:
+            options = broker.queue(f"q{next(numbers)}").spark_options(mode=mode)
+            frame.write.format("embedq").mode("append").options(**options).save()
+
+        return _interleave(
+            rows, {"atomic write": lambda: save("atomic"), "direct write": lambda: save("direct")}
+        )
+
+
+def pipelines(run: Run) -> dict[str, float]:
+    """Archive and report on a history in which 5% of the deliveries fail, on a cold JVM."""
+    spark, rows = _session(), run.count(200_000)
+    with Broker(run.path, durability="normal") as broker:
+        options, queue = _fill(broker, rows), broker.queue("orders", Order)
+        for number in range(rows):
+            delivery = queue.get(TIMEOUT_S)
+            if number % 20:
+                delivery.ack()
+            else:
+                delivery.reject(f"order {number} failed")
+        started = perf_counter()
+        archive(spark, options, run.folder / "archive")
+        archived = perf_counter()
+        report(spark, run.folder / "archive", run.folder / "report")
+        return {"archive s": archived - started, "report s": perf_counter() - archived}
+
+
+def cancel(run: Run) -> float:
+    """Return the longest time from `cancel_job` to the handler's exception, after a warm-up."""
+    spark, latencies = _session(), []
+    ended: SimpleQueue[float] = SimpleQueue()
+    with Broker(run.path, durability="normal") as broker:
+        queue = broker.queue("jobs", int)
+
+        @queue.consumer(spark=lambda: spark)
+        def endless(rows: int) -> None:
+            try:
+                spark.range(rows).where("id < 0").count()
+            finally:
+                ended.put(perf_counter())
+
+        for _ in range(run.count(11)):
+            receipt = queue.put(1 << 50)
+            wait_until(
+                lambda: any(j.tasks and not j.cancelled for j in embedq.spark.running_jobs())
+            )
+            started = perf_counter()
+            embedq.spark.cancel_job(receipt.id)
+            latencies.append(ended.get(timeout=TIMEOUT_S) - started)
+    return 1000 * max(latencies[1:])
+
+
+CASES: dict[str, Case] = {
+    "raw read": raw_read,
+    "typed read": typed_read,
+    "write": write,
+    "pipelines": pipelines,
+    "cancel ms": cancel,
+}
+RATIOS = [
+    ("read by path", "read Parquet"),
+    ("read by endpoint", "read by path"),
+    ("typed read", "from_json"),
+    ("atomic write", "direct write"),
+]
