@@ -1,8 +1,7 @@
-"""Install the first generation of the client of zbus into a folder of its own, and print which.
+"""Install zbuspy 1.0.20 into its own directory in this environment, and print the path.
 
-Knows: its version and where it goes: into the environment that runs this.
-Does not know: what runs it. The second generation has the same name and is a package of the
-environment; tests/interop/test_zbus_clients.py takes the folder from EMBEDQ_ZBUSPY.
+The environment already has zbuspy 1.2.0 under the same package name. The interoperability tests
+read the path from EMBEDQ_ZBUSPY.
 """
 
 from __future__ import annotations
@@ -17,11 +16,11 @@ FOLDER = Path(sys.prefix) / CLIENT.replace("==", "-")
 
 
 def main() -> int:
-    """Install it unless it is there: whole, or not at all."""
+    """Install the client atomically, unless it is already installed."""
     if not FOLDER.exists():
         with TemporaryDirectory(dir=sys.prefix) as folder:
             made = Path(folder) / "made"
-            # It needs websocket-client, which the environment has.
+            # Its dependency, websocket-client, is already installed.
             pip = [sys.executable, "-m", "pip", "install", "--quiet", "--no-deps"]
             done = subprocess.run(
                 [*pip, "--target", str(made), CLIENT], stdout=sys.stderr, check=False

@@ -1,7 +1,4 @@
-"""A client of TLS that decides itself which bytes leave when: records can be cut anywhere.
-
-Knows: sockets, TLS in memory. Does not know: protocols.
-"""
+"""A TLS client that encrypts in memory, so that tests can split records at any byte."""
 
 from __future__ import annotations
 
@@ -11,7 +8,7 @@ from contextlib import suppress
 
 
 class Encrypting:
-    """One connection, whose handshake is over."""
+    """A connection that has completed its handshake."""
 
     def __init__(self, address: tuple[str, int], context: ssl.SSLContext) -> None:
         self.socket = socket.create_connection(address, 60)
@@ -27,12 +24,12 @@ class Encrypting:
         self.socket.sendall(self._out.read())
 
     def record(self, data: bytes) -> bytes:
-        """Return the bytes that say something; nothing is sent."""
+        """Encrypt data without sending it."""
         self._tls.write(data)
         return self._out.read()
 
     def read(self) -> bytes:
-        """Wait for what comes next."""
+        """Receive and decrypt the next data."""
         while True:
             try:
                 return self._tls.read()
@@ -40,7 +37,7 @@ class Encrypting:
                 self._in.write(self.socket.recv(65_536))
 
     def ends(self) -> bytes:
-        """End in order, and return what comes until the listener has."""
+        """Close cleanly, and return the data received before the listener closes."""
         with suppress(ssl.SSLWantReadError):
             self._tls.unwrap()
         self.socket.sendall(self._out.read())

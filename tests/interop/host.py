@@ -1,7 +1,6 @@
-"""A host with listeners, in a process of its own that tests kill: `host.py DATABASE URL...`.
+"""A host process for kill tests: `host.py DATABASE URL...`.
 
-Prints a line of JSON with the addresses of its listeners, in their order, and serves until its
-standard input ends.
+It prints its listeners' addresses as one line of JSON, then serves until stdin is closed.
 """
 
 from __future__ import annotations
@@ -19,7 +18,7 @@ from typing import Any, NamedTuple
 from embedq import Broker
 from embedq.net import NetLimits
 
-#: The environment variables with statements that a host runs first, and with its NetLimits.
+#: Environment variables for fault-injection code and for NetLimits.
 PLANTED = "EMBEDQ_TEST_PLANTED"
 LIMITS = "EMBEDQ_TEST_NET_LIMITS"
 ROOT = Path(__file__).resolve().parents[2]
@@ -32,7 +31,7 @@ class Host(NamedTuple):
     addresses: Sequence[Any]
 
     def kill(self) -> None:
-        """Kill -9, and wait until it is gone."""
+        """Send SIGKILL and wait for the process to exit."""
         self.process.send_signal(signal.SIGKILL)
         self.process.wait(60)
 
@@ -41,7 +40,7 @@ class Host(NamedTuple):
 def hosting(
     path: Path | str, *urls: str, planted: str = "", limits: Mapping[str, float] | None = None
 ) -> Iterator[Host]:
-    """Start a host; it is ended with the context. `planted`: a fault that it begins with."""
+    """Run a host for the duration of the context. `planted` is code that injects a fault."""
     process = subprocess.Popen(
         [sys.executable, "-m", "tests.interop.host", str(path), *urls],
         cwd=ROOT,

@@ -1,8 +1,4 @@
-"""Everybody who can put into a queue and take from it, spoken to alike: one table, `SPEAKERS`.
-
-Knows: how a client of each protocol puts, takes and settles; that of Python, too.
-Does not know: what has to come of it. A new protocol is a class here and a line in the table.
-"""
+"""Adapters that give the Python API and each protocol's client a common test interface."""
 
 from __future__ import annotations
 
@@ -17,16 +13,16 @@ from tests.interop.sspq_client import Whole
 from tests.interop.tmq_client import Frame, TmqClient
 from tests.interop.zbus_client import ZbusClient
 
-#: The queue of all of them; for TMQ that of a content type in a channel.
+#: The shared queue. TMQ addresses it by channel and content type.
 CHANNEL, CONTENT = "q", 1
 QUEUE = f"{CHANNEL}/{CONTENT}"
 PATIENCE_S = 30.0
 
 
 class Taken(NamedTuple):
-    """A message as its consumer sees it. What its wire does not carry is None.
+    """A received message. Fields that the protocol does not carry are None.
 
-    `left`: how many deliveries may follow, 255 for endless; `before`: how many there were.
+    `left` counts the remaining deliveries (255: unlimited), and `before` the earlier ones.
     """
 
     body: bytes
@@ -37,13 +33,13 @@ class Taken(NamedTuple):
 
 
 class Speaker:
-    """A client. Calls wait for their answer where the wire has one, at most PATIENCE_S."""
+    """A client whose calls wait up to `PATIENCE_S` for a response, if the protocol has one."""
 
-    #: The listener it needs; None: it is Python itself.
+    #: The listener URL, or None for the Python API.
     url: ClassVar[str | None] = None
-    #: It says when it is done with a message; else messages are done once they are sent.
+    #: Whether the protocol has explicit acknowledgements.
     acks: ClassVar[bool] = True
-    #: It only carries bodies that are UTF-8.
+    #: Whether bodies must be UTF-8.
     is_text: ClassVar[bool] = False
 
     def __init__(self, broker: Broker, address: Any) -> None:
@@ -51,7 +47,7 @@ class Speaker:
         raise NotImplementedError
 
     def put(self, body: bytes) -> None:
-        """Put a message. Raises Refused if the protocol says that it cannot."""
+        """Put a message. Raises Refused if the server rejects it."""
         raise NotImplementedError
 
     def take(self) -> Taken:
@@ -59,16 +55,16 @@ class Speaker:
         raise NotImplementedError
 
     def done(self) -> None:
-        """Settle what was taken last."""
+        """Acknowledge the last message."""
         raise NotImplementedError
 
     def close(self) -> None:
-        """End, in the way that its clients do."""
+        """Disconnect as the protocol's original clients do."""
         raise NotImplementedError
 
 
 class Python(Speaker):
-    """The library."""
+    """The Python API."""
 
     def __init__(self, broker: Broker, _address: Any) -> None:
         self.queue = broker.queue(QUEUE, bytes)
@@ -94,7 +90,7 @@ class Python(Speaker):
 
 
 class SspqSpeaker(Speaker):
-    """SSPQ: nothing beside the body but the tries that are left."""
+    """SSPQ carries the body and the remaining attempts."""
 
     url = f"sspq://127.0.0.1:0?queue={QUEUE}"
 
@@ -116,7 +112,7 @@ class SspqSpeaker(Speaker):
 
 
 class PhpmqSpeaker(Speaker):
-    """PHPMQ: an id for each message."""
+    """PHPMQ carries the body and a message id."""
 
     url = "phpmq://127.0.0.1:0"
 
@@ -145,7 +141,7 @@ class PhpmqSpeaker(Speaker):
 
 
 class MmqpSpeaker(Speaker):
-    """MMQP: text, with an id, a group and how often it was received before."""
+    """MMQP carries text, an id, a group and the receive count."""
 
     url = "mmqp://127.0.0.1:0"
     acks = False
@@ -170,14 +166,14 @@ class MmqpSpeaker(Speaker):
         raise AssertionError("no message came")
 
     def done(self) -> None:
-        """Nothing: what has been sent is settled."""
+        """MMQP acknowledges automatically."""
 
     def close(self) -> None:
-        """Nothing: every request has a connection of its own."""
+        """Each request uses its own connection."""
 
 
 class TmqSpeaker(Speaker):
-    """TMQ: an id and a priority; members get messages by themselves, here one at a time."""
+    """TMQ carries an id and a priority. The server pushes one message at a time."""
 
     url = "tmq://127.0.0.1:0?acknowledge=1&deliveries=stored&window=1"
 
@@ -206,7 +202,7 @@ class TmqSpeaker(Speaker):
 
 
 class ZbusSpeaker(Speaker):
-    """zbus on a WebSocket: an id; a window of one for each message that is asked for."""
+    """zbus over WebSocket, with a window of one per requested message."""
 
     url = "zbus://127.0.0.1:0"
     acks = False
@@ -225,7 +221,7 @@ class ZbusSpeaker(Speaker):
         return Taken(self.client.body(message), message["headers"]["id"])
 
     def done(self) -> None:
-        """Nothing: what has been sent is settled."""
+        """zbus acknowledges automatically."""
 
     def close(self) -> None:
         self.client.close()
@@ -242,8 +238,8 @@ SPEAKERS: dict[str, type[Speaker]] = {
 
 
 def until(condition: Callable[[], object]) -> None:
-    """Wait until something is true."""
+    """Poll until the condition is true."""
     end = time.monotonic() + PATIENCE_S
     while not condition():
-        assert time.monotonic() < end, "it never happened"
+        assert time.monotonic() < end, "timed out waiting for the condition"
         time.sleep(0.005)

@@ -1,4 +1,4 @@
-"""Clients that make up names of queues are stopped at a limit, in the words of their protocol."""
+"""How each protocol reports the `created_queues` limit."""
 
 from __future__ import annotations
 
@@ -27,7 +27,7 @@ def names(broker: Broker) -> set[str]:
     return {each.name for each in broker.stats().queues}
 
 
-def test_phpmq_has_no_word_for_it_and_ends_the_connection(broker: Broker) -> None:
+def test_phpmq_closes_the_connection(broker: Broker) -> None:
     listener = broker.listen("phpmq://127.0.0.1:0", limits=LIMITS)
     client = PhpmqClient(listener.address)
     client.publish(b"first", b"x")
@@ -40,7 +40,7 @@ def test_phpmq_has_no_word_for_it_and_ends_the_connection(broker: Broker) -> Non
     client.close()
 
 
-def test_mmqp_answers_as_where_names_make_no_queue(broker: Broker) -> None:
+def test_mmqp_reports_a_missing_queue(broker: Broker) -> None:
     address = broker.listen("mmqp://127.0.0.1:0?create=1", limits=LIMITS).address
     assert isinstance(address, tuple)
     client = Mack(address)
@@ -50,7 +50,7 @@ def test_mmqp_answers_as_where_names_make_no_queue(broker: Broker) -> None:
     assert names(broker) == {"first"}
 
 
-def test_tmq_answers_with_its_status_of_limits(broker: Broker) -> None:
+def test_tmq_responds_with_limit_exceeded(broker: Broker) -> None:
     client = TmqClient(broker.listen("tmq://127.0.0.1:0", limits=LIMITS).address, "c")
     client.accepted()
     assert client.create("orders", 1) == OK

@@ -1,8 +1,4 @@
-"""How messages die under clients of listeners: the letter names protocol, peer and cause.
-
-Each protocol and each way: rejected, attempts used up by connections that ended, expired while it
-waited or while somebody held it. Where a protocol has no such way, the message does not die.
-"""
+"""Dead letters caused by network clients record the protocol, peer and cause."""
 
 from __future__ import annotations
 
@@ -56,7 +52,7 @@ def listen(broker: Broker) -> Callable[..., BrokerListener]:
 
 
 def letter_of(queue: Queue[bytes]) -> DeadLetter:
-    """Return the only dead letter, once it is there. Whoever looks finds what has expired."""
+    """Wait for the only dead letter. Polling also triggers expiry."""
 
     def is_dead() -> bool:
         with suppress(Empty):
@@ -80,7 +76,7 @@ def reset(client: Whole) -> None:
     os.close(client.socket.detach())
 
 
-#: How a client that holds a message ends, and what the letter says of it.
+#: Ways to disconnect while holding a message, and the cause recorded for each.
 ENDS: dict[str, tuple[Callable[[Whole], object], str]] = {
     "close": (Whole.close, "end"),
     "end of file": (lambda client: client.socket.shutdown(socket.SHUT_WR), "end"),
@@ -98,7 +94,7 @@ ENDS: dict[str, tuple[Callable[[Whole], object], str]] = {
 
 
 @pytest.mark.parametrize("end", ENDS)
-def test_the_letter_names_each_connection_that_ended_with_it_and_how(queue, listen, clock, end):
+def test_dead_letter_records_each_disconnect_and_its_cause(queue, listen, clock, end):
     ending, cause = ENDS[end]
     listener = listen("SSPQ", "&hold=5s" if cause == "held_too_long" else "", frame_s=7)
 
@@ -128,7 +124,7 @@ def test_the_letter_names_each_connection_that_ended_with_it_and_how(queue, list
 # ----------------------------------------------------- disconnects that cost nothing elsewhere
 
 
-def test_who_ends_with_a_message_of_phpmq_uses_no_attempt(queue, listen):
+def test_phpmq_disconnect_costs_no_attempt(queue, listen):
     listener = listen("PHPMQ")
     queue.put(b"x", max_attempts=1)
     for _ in range(4):
@@ -142,7 +138,7 @@ def test_who_ends_with_a_message_of_phpmq_uses_no_attempt(queue, listen):
     assert queue.dead.list() == []
 
 
-def test_who_ends_before_a_delivery_of_tmq_was_due_uses_no_attempt(queue, listen):
+def test_tmq_disconnect_before_the_ack_timeout_costs_no_attempt(queue, listen):
     listener = listen("TMQ")
     queue.put(b"x", max_attempts=1)
     for _ in range(4):
@@ -156,15 +152,15 @@ def test_who_ends_before_a_delivery_of_tmq_was_due_uses_no_attempt(queue, listen
     assert queue.dead.list() == []
 
 
-def test_a_poll_of_mmqp_whose_answer_never_left_uses_no_attempt(queue, listen):
-    body = b"b" * 15_000_000  # more than any kernel takes for a client that reads nothing
+def test_unsent_mmqp_poll_response_costs_no_attempt(queue, listen):
+    body = b"b" * 15_000_000  # Larger than any socket buffer.
     listener = listen("MMQP", unsent_most_bytes=1 << 25)
     queue.put(body, max_attempts=1)
     for _ in range(2):
         poller = Poller(listener.address)
         with socket.create_connection(listener.address, PATIENCE_S) as sock:
             sock.sendall(poller.head(b"P", QUEUE) + bytes([9]))
-            assert sock.recv(1) == b"M"  # it is being answered
+            assert sock.recv(1) == b"M"  # The response has started.
         until(lambda: not listener.stats.connections)
     with queue.get(timeout=PATIENCE_S) as delivery:
         assert delivery.attempt == 1
@@ -176,7 +172,7 @@ def test_a_poll_of_mmqp_whose_answer_never_left_uses_no_attempt(queue, listen):
 
 
 @pytest.mark.parametrize("held", [True, False])
-def test_a_rejection_by_phpmq_is_the_reason_with_who_did_it(queue, listen, held):
+def test_phpmq_rejection_records_the_peer(queue, listen, held):
     listener = listen("PHPMQ")
     id = queue.put(b"x").id.encode()
     client = PhpmqClient(listener.address)
@@ -190,7 +186,7 @@ def test_a_rejection_by_phpmq_is_the_reason_with_who_did_it(queue, listen, held)
     client.close()
 
 
-def test_what_nobody_of_tmq_acknowledges_in_time_names_all_who_could_have(queue, listen, clock):
+def test_tmq_ack_timeout_records_all_holders(queue, listen, clock):
     listener = listen("TMQ")
     clients = [TmqClient(listener.address, name) for name in ("c1", "c2")]
     for client in clients:
@@ -219,7 +215,7 @@ def buried(queue: Queue[bytes]) -> DeadLetter:
 
 
 def take(name: str, address: Any) -> str:
-    """Return the next text. The clock stands still, and so would a poll that a pause ends."""
+    """Return the next text body, without a poll that would wait on the virtual clock."""
     if name == "MMQP":
         (found,) = Poller(address).poll(QUEUE, 9)
         return found.body
@@ -230,7 +226,7 @@ def take(name: str, address: Any) -> str:
 
 
 @pytest.mark.parametrize("name", ["SSPQ", "PHPMQ", "MMQP", "TMQ"])
-def test_what_expires_while_it_waits_is_not_delivered_and_says_so(queue, listen, clock, name):
+def test_expired_message_is_dead_lettered_instead_of_delivered(queue, listen, clock, name):
     queue.put(b"late", ttl="10s")
     queue.put(b"in time")
     clock.advance(20)
@@ -240,7 +236,7 @@ def test_what_expires_while_it_waits_is_not_delivered_and_says_so(queue, listen,
     assert letter.detail == "its time to live is over"
 
 
-def test_what_a_program_of_phpmq_gave_a_time_to_live_dies_of_it(queue, listen, clock):
+def test_phpmq_ttl_expires_the_message(queue, listen, clock):
     client = PhpmqClient(listen("PHPMQ").address, speaks_ttl=True)
     client.publish(NAME, b"late", 10)
     until(lambda: queue.stats().stored == 1)
@@ -250,7 +246,7 @@ def test_what_a_program_of_phpmq_gave_a_time_to_live_dies_of_it(queue, listen, c
 
 
 @pytest.mark.parametrize("name", ["SSPQ", "PHPMQ", "TMQ"])
-def test_what_expires_while_a_client_holds_it_is_its_until_it_ends(queue, listen, clock, name):
+def test_held_message_expires_only_after_the_client_disconnects(queue, listen, clock, name):
     listener = listen(name)
     queue.put(b"x", ttl="10s")
     speaker = SPEAKERS[name](None, listener.address)  # type: ignore[arg-type]
@@ -267,7 +263,7 @@ def test_what_expires_while_a_client_holds_it_is_its_until_it_ends(queue, listen
 
 
 @pytest.mark.parametrize("name", ["SSPQ", "PHPMQ", "TMQ"])
-def test_what_expired_while_it_was_held_can_still_be_settled(queue, listen, clock, name):
+def test_held_message_can_be_acked_after_it_expires(queue, listen, clock, name):
     queue.put(b"x", ttl="10s")
     speaker = SPEAKERS[name](None, listen(name).address)  # type: ignore[arg-type]
     assert speaker.take().body == b"x"

@@ -1,4 +1,4 @@
-"""The host is killed while clients of listeners hold messages: an attempt each, and no crash."""
+"""A kill costs each message that a network client holds one attempt, but no crash."""
 
 from __future__ import annotations
 
@@ -15,13 +15,13 @@ from tests.interop.sspq_client import Whole
 from tests.ipc.abroad import free_port, make_keys
 
 URLS = ("sspq://127.0.0.1:0?queue=counted", "phpmq://127.0.0.1:0")
-#: Deliveries that a message may have: more than crashes (3).
+#: Higher than the default max_crashes of 3.
 MOST = 5
 BODIES = [b"first", b"second"]
 
 
 def hold_and_kill(path: Path | str, meanwhile: Callable[[], object] = lambda: None) -> None:
-    """Let a client of each protocol hold two messages, and kill the process that listens."""
+    """Hold two messages per protocol, then kill the listening process."""
     with hosting(path, *URLS) as host:
         sspq, phpmq = host.addresses
         receivers = [Whole(sspq), Whole(sspq)]
@@ -36,7 +36,7 @@ def hold_and_kill(path: Path | str, meanwhile: Callable[[], object] = lambda: No
         window.close()
 
 
-def test_what_clients_held_when_the_host_was_killed_has_used_an_attempt_and_is_no_suspect(
+def test_host_kill_costs_an_attempt_but_no_crash(
     tmp_path: Path,
 ) -> None:
     path = tmp_path / "q.db"
@@ -64,9 +64,7 @@ def test_what_clients_held_when_the_host_was_killed_has_used_an_attempt_and_is_n
 
 
 @pytest.mark.parametrize("takes_over", [True, False])
-def test_a_process_that_listens_is_killed_behind_its_host_and_suspects_nothing(
-    tmp_path: Path, *, takes_over: bool
-) -> None:
+def test_listener_process_kill_is_not_a_crash(tmp_path: Path, *, takes_over: bool) -> None:
     path = tmp_path / "q.db"
     with hosting(path) as first:
         with Broker(path, role="client") as broker:
@@ -77,7 +75,7 @@ def test_a_process_that_listens_is_killed_behind_its_host_and_suspects_nothing(
         def end_the_host() -> None:
             first.kill()
             if takes_over:
-                with Broker(path, role="client") as broker:  # served by the process that listens
+                with Broker(path, role="client") as broker:  # The listening process is the host.
                     assert broker.queue("endless").stats().length == len(BODIES)
 
         hold_and_kill(path, end_the_host)
@@ -91,7 +89,7 @@ def test_a_process_that_listens_is_killed_behind_its_host_and_suspects_nothing(
     assert not {"suspect", "crashed_delivery"} & set(told)
 
 
-def test_a_process_that_listens_for_a_host_on_another_machine_is_killed_and_suspects_nothing(
+def test_remote_listener_process_kill_is_not_a_crash(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     folder, endpoint = make_keys(tmp_path / "keys", "ada"), f"tcp://127.0.0.1:{free_port()}"

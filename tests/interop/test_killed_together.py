@@ -1,8 +1,8 @@
-"""The host is killed while clients of every protocol put and consume at once: nothing is lost.
+"""No message is lost when the host is killed under load from all protocols.
 
-What a protocol confirms is confirmed for good. Where it confirms nothing, messages of one
-connection are stored in their order, so that one that is there vouches for those before it. Each
-of them was had by a consumer, or is there afterwards. EMBEDQ_TEST_LONG=1 makes more kills.
+Each confirmed message must have been consumed or still be stored. For protocols without
+confirmations, a stored message implies that the connection's earlier messages were stored too.
+EMBEDQ_TEST_LONG=1 runs more kills.
 """
 
 from __future__ import annotations
@@ -24,11 +24,11 @@ from tests.interop.sspq_client import Sspq
 from tests.interop.tmq_client import Died as TmqDied, TmqClient
 
 KILLS = 20 if os.environ.get("EMBEDQ_TEST_LONG") else 1
-#: What every producer has put, and every consumer has had, before the kill.
+#: Minimum number of messages per client before the kill.
 ENOUGH = 20
-#: Of each producer: all of them can be looked at afterwards.
+#: Maximum number of messages per producer, so that all can be inspected afterwards.
 MOST = 2_000
-#: Messages that a kill may lose: an answer of MMQP that had left, and that its client never read.
+#: Allowed losses: one MMQP response that was sent but never read.
 IN_THE_KERNEL = 1
 URLS = (
     f"sspq://127.0.0.1:0?queue={QUEUE}",
@@ -40,26 +40,26 @@ GONE = (OSError, EOFError, Died, TmqDied, AssertionError)
 
 
 class Load:
-    """Everything that is under way, and what is known of it."""
+    """What the clients observed before the kill."""
 
     def __init__(self) -> None:
         self.over = threading.Event()
-        #: Puts that were confirmed; all that were sent, by connection and in order.
+        #: Confirmed puts, and all sent messages in order by connection.
         self.confirmed: set[bytes] = set()
         self.sent: dict[str, list[bytes]] = {}
-        #: What consumers were given.
+        #: Messages that consumers received.
         self.had: set[bytes] = set()
         self.busy: dict[str, int] = {}
         self._changed = threading.Condition()
 
     def turned(self, who: str) -> None:
-        """Somebody has done one more of what it does."""
+        """Count one operation of a client."""
         with self._changed:
             self.busy[who] = self.busy.get(who, 0) + 1
             self._changed.notify()
 
     def wait(self, workers: Sequence[str]) -> bool:
-        """Wait until everybody has done enough."""
+        """Wait until every client has reached the minimum count."""
 
         def enough() -> bool:
             return all(self.busy.get(who, 0) >= ENOUGH for who in workers)
@@ -72,7 +72,7 @@ Worker = Callable[[Any, str, Load], None]
 
 
 def bodies(load: Load, who: str) -> Iterator[bytes]:
-    """What a producer puts: each is known as sent before it is."""
+    """Yield a producer's bodies, recording each one before it is sent."""
     sent = load.sent.setdefault(who, [])
     for number in range(MOST):
         if load.over.is_set():
@@ -88,7 +88,7 @@ def put_sspq(address: Any, who: str, load: Load) -> None:
     with suppress(*GONE):
         for body in bodies(load, who):
             client.send(body, 255)
-            load.over.wait(0.002)  # nothing is answered, so nothing slows it down
+            load.over.wait(0.002)  # There are no responses to pace this producer.
     client.close()
 
 
@@ -165,7 +165,7 @@ def get_tmq(address: Any, who: str, load: Load) -> None:
     client.close()
 
 
-#: By the protocol of its URL: who puts, who gets.
+#: The producer and consumer for each URL scheme.
 WORKERS: dict[str, tuple[Worker, Worker]] = {
     "sspq": (put_sspq, get_sspq),
     "phpmq": (put_phpmq, get_phpmq),
@@ -175,7 +175,7 @@ WORKERS: dict[str, tuple[Worker, Worker]] = {
 
 
 def killed_under_load(folder: Path, planted: str) -> Load:
-    """Let all of them work until the host is killed; return what they have seen."""
+    """Run all clients until the host is killed, and return their observations."""
     load = Load()
     with hosting(folder / "q.db", *URLS, planted=planted) as host:
         threads = [
@@ -195,7 +195,7 @@ def killed_under_load(folder: Path, planted: str) -> Load:
 
 
 def judge(folder: Path, planted: str = "") -> list[str]:
-    """Return what is wrong after a kill."""
+    """Return the guarantee violations after a kill."""
     load = killed_under_load(folder, planted)
     with Broker(folder / "q.db") as broker:
         queue = broker.queue(QUEUE, bytes)
@@ -216,14 +216,14 @@ def judge(folder: Path, planted: str = "") -> list[str]:
     return wrong
 
 
-def test_a_kill_under_the_load_of_all_protocols_loses_nothing_confirmed(tmp_path: Path) -> None:
+def test_kill_under_mixed_load_loses_no_confirmed_message(tmp_path: Path) -> None:
     for attempt in range(KILLS):
         folder = tmp_path / str(attempt)
         folder.mkdir()
         assert judge(folder) == []
 
 
-# Receipts of PHPMQ come long before the commits.
+# Planted fault: PHPMQ confirms puts before they are committed.
 HASTY = """
 from embedq_transports.phpmq.session import PhpmqSession
 from embedq_transports.phpmq.wire import Receipt
@@ -234,5 +234,5 @@ PhpmqSession._publish = hasty
 """
 
 
-def test_a_host_that_confirms_before_the_commit_is_noticed(tmp_path: Path) -> None:
+def test_confirmation_before_commit_is_detected(tmp_path: Path) -> None:
     assert any("are lost" in each for each in judge(tmp_path, planted=HASTY))

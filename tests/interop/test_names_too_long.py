@@ -1,4 +1,4 @@
-"""`name_bytes` of a listener: where a protocol leaves the length of a name open, it bounds it."""
+"""The `name_bytes` limit applies to protocols that do not bound names themselves."""
 
 from __future__ import annotations
 
@@ -22,7 +22,7 @@ def put_phpmq(address: Any, queue: str) -> None:
         client.publish(queue.encode(), b"x")
         client.receipt()
     except (OSError, EOFError, Died):
-        return  # refused: the test looks at what is stored
+        return  # Rejected; the test checks what was stored.
     finally:
         client.close()
 
@@ -39,9 +39,7 @@ def put_mmqp(address: Any, queue: str) -> None:
     ],
     ids=["phpmq", "mmqp"],
 )
-def test_a_name_of_exactly_the_limit_counts_and_a_longer_one_does_not(
-    url: str, put: Callable[[Any, str], None]
-) -> None:
+def test_name_length_limit_is_inclusive(url: str, put: Callable[[Any, str], None]) -> None:
     with Broker(":memory:") as broker:
         listener = broker.listen(url, limits=NetLimits(name_bytes=MOST))
         put(listener.address, "n" * (MOST + 1))

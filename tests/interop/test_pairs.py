@@ -1,7 +1,4 @@
-"""Put by each, consumed and settled by each: the table in docs/listeners.md, cell by cell.
-
-The table is what is tested: a cell that says more than is true fails, and so does a missing one.
-"""
+"""Checks every producer and consumer pair in the table of docs/listeners.md."""
 
 from __future__ import annotations
 
@@ -30,7 +27,7 @@ BODIES = {
 
 
 def documented() -> dict[tuple[str, str], str]:
-    """Read the table: by who puts and who consumes, "bytes" or "text"."""
+    """Parse the table into {(producer, consumer): "bytes" or "text"}."""
     lines = iter(PAGE.read_text().splitlines())
     head = next(line for line in lines if line.startswith(FIRST))
     consumers = cells(head)[1:]
@@ -64,7 +61,7 @@ def listeners(broker: Broker) -> dict[str, BrokerListener]:
 
 @pytest.fixture
 def queue(broker: Broker, listeners: dict[str, BrokerListener]) -> Iterator[Queue[bytes]]:
-    """The queue; whatever a test does, the next one finds it empty, and nobody who waits."""
+    """The shared queue, left empty and without waiters after each test."""
     queue = broker.queue(QUEUE, bytes)
     queue.stats()
     yield queue
@@ -101,9 +98,7 @@ def test_the_table_has_a_cell_for_each_pair():
 @pytest.mark.parametrize("body", BODIES.values(), ids=BODIES)
 @pytest.mark.parametrize("consumer", SPEAKERS)
 @pytest.mark.parametrize("producer", SPEAKERS)
-def test_what_one_puts_the_other_gets_byte_for_byte_and_is_done_with(
-    speak, queue, producer, consumer, body
-):
+def test_body_is_unchanged_between_protocols(speak, queue, producer, consumer, body):
     if TABLE[producer, consumer] == "text" and not is_text(body):
         cannot_be(speak, queue, producer, consumer, body)
         return
@@ -120,7 +115,7 @@ def test_what_one_puts_the_other_gets_byte_for_byte_and_is_done_with(
 def cannot_be(
     speak: Callable[[str], Speaker], queue: Queue[bytes], producer: str, consumer: str, body: bytes
 ) -> None:
-    """What is no text: its producer is told, or it stays for those who can have it."""
+    """Check that a binary body is rejected, or stays queued for other consumers."""
     if SPEAKERS[producer].is_text:
         with pytest.raises(Refused, match="BAD_REQUEST"):
             speak(producer).put(body)
@@ -138,7 +133,7 @@ def cannot_be(
 
 
 @pytest.mark.parametrize("consumer", SPEAKERS)
-def test_a_higher_priority_comes_first_for_each_consumer(speak, queue, consumer):
+def test_every_consumer_receives_higher_priority_first(speak, queue, consumer):
     for priority in (0, 9, 5):
         queue.put(b"%d" % priority, priority=priority)
     taking = speak(consumer)
@@ -149,7 +144,7 @@ def test_a_higher_priority_comes_first_for_each_consumer(speak, queue, consumer)
     assert got == [b"9", b"5", b"0"]
 
 
-#: What each consumer sees of a message of Python with 5 attempts and an ordering key, by its wire.
+#: What each consumer sees of a Python message with 5 attempts and an ordering key.
 SEEN = {
     "Python": Taken(b"x", "its id", "c-3", 4, 0),
     "SSPQ": Taken(b"x", left=4),
@@ -161,7 +156,7 @@ SEEN = {
 
 
 @pytest.mark.parametrize("consumer", SPEAKERS)
-def test_each_consumer_sees_what_its_wire_carries(speak, queue, consumer):
+def test_consumer_receives_the_fields_of_its_protocol(speak, queue, consumer):
     receipt = queue.put(b"x", max_attempts=5, ordering_key="c-3", headers={"trace": "t-1"})
     taken = speak(consumer).take()
     if taken.id is not None:
@@ -170,7 +165,7 @@ def test_each_consumer_sees_what_its_wire_carries(speak, queue, consumer):
     assert taken == SEEN[consumer]
 
 
-#: What Python sees of a message of each producer: attempts (None: endless) and ordering key.
+#: The max_attempts (None: unlimited) and ordering key of each producer's messages.
 PUT = {
     "Python": (5, None),
     "SSPQ": (4, None),
@@ -179,7 +174,7 @@ PUT = {
     "TMQ": (5, None),
     "zbus": (5, None),
 }
-#: Headers that a producer's wire makes.
+#: Headers that each protocol adds.
 MADE = {
     "TMQ": {"wire-id", "tmq-source"},
     "zbus": {"wire-id", "zbus", "Content-Type"},
@@ -187,7 +182,7 @@ MADE = {
 
 
 @pytest.mark.parametrize("producer", SPEAKERS)
-def test_python_sees_what_each_producer_says(speak, queue, producer):
+def test_python_receives_the_fields_of_each_protocol(speak, queue, producer):
     speak(producer).put(b"x")
     with queue.get(timeout=PATIENCE_S) as delivery:
         assert (delivery.max_attempts, delivery.ordering_key) == PUT[producer]
@@ -196,7 +191,7 @@ def test_python_sees_what_each_producer_says(speak, queue, producer):
 
 
 @pytest.mark.parametrize("consumer", [name for name, each in SPEAKERS.items() if each.acks])
-def test_headers_key_and_priority_outlive_a_consumer_whose_wire_lacks_them(speak, queue, consumer):
+def test_fields_survive_delivery_over_a_protocol_that_lacks_them(speak, queue, consumer):
     put = queue.put(b"x", headers={"trace": "t-1"}, ordering_key="c-3", priority=7, max_attempts=9)
     taking = speak(consumer)
     assert taking.take().body == b"x"
@@ -206,11 +201,11 @@ def test_headers_key_and_priority_outlive_a_consumer_whose_wire_lacks_them(speak
         assert dict(delivery.headers) == {"trace": "t-1"}
         assert (delivery.ordering_key, delivery.priority) == ("c-3", 7)
         assert delivery.max_attempts == 9
-        # A connection of SSPQ that ends has used an attempt; elsewhere it has used none.
+        # Only an SSPQ disconnect costs an attempt.
         assert delivery.attempt == (2 if consumer == "SSPQ" else 1)
 
 
-def test_a_group_of_mmqp_is_the_ordering_key_that_python_sees(speak, queue, listeners):
+def test_mmqp_group_is_the_ordering_key(speak, queue, listeners):
     assert speak("MMQP").sender.send(QUEUE, "x", "c-3") == ""
     with queue.get(timeout=PATIENCE_S) as delivery:
         assert delivery.ordering_key == "c-3"
@@ -220,10 +215,10 @@ def test_a_group_of_mmqp_is_the_ordering_key_that_python_sees(speak, queue, list
     assert (found.body, found.group) == ("mine", "c-3")
 
 
-def test_a_time_to_live_of_python_is_seen_by_programs_of_phpmq_that_know_it(queue, listeners):
+def test_python_ttl_reaches_phpmq_clients_that_support_it(queue, listeners):
     queue.put(b"x", ttl="1h")
     client = PhpmqClient(listeners["PHPMQ"].address, speaks_ttl=True)
-    client.publish(b"other", b"", 0)  # so that it is known to speak of times to live
+    client.publish(b"other", b"", 0)  # Shows the server that this client supports TTLs.
     client.consume(QUEUE.encode(), 1)
     message = client.receive()
     client.close()

@@ -1,8 +1,6 @@
-"""The host of a TMQ listener is killed under load: what was confirmed is there.
+"""Kills a TMQ host under load: confirmed messages survive and acked ones are not repeated.
 
-What was not acknowledged comes again, what was does not. A put is confirmed by the server's
-Delivery. The acknowledgement of a consumer is answered by nobody, so that the last ones of each
-may not have been stored.
+The server does not confirm acks, so each consumer's last acks may not have been stored.
 """
 
 from __future__ import annotations
@@ -18,15 +16,15 @@ from embedq import Broker
 from tests.interop.host import hosting
 from tests.interop.tmq_client import Died, TmqClient
 
-# One message at a time: what comes after it tells that its acknowledgement was stored.
+# With one message in flight, the next delivery shows that the previous ack was stored.
 URL = "tmq://127.0.0.1:0?acknowledge=1&deliveries=stored&window=1&create=1"
 PRODUCERS, CONSUMERS, COUNT = 2, 2, 40
-#: Acknowledgements of one consumer that a kill may swallow: one under way and the one behind it.
+#: Acks per consumer that a kill may lose: the one being committed and the next.
 LATE = 2
 
 
 class Load:
-    """What is under way, until there was enough of it."""
+    """What the clients observed before the kill."""
 
     def __init__(self) -> None:
         self.room = threading.Semaphore(20)
@@ -60,7 +58,7 @@ class Load:
 
 
 def killed_under_load(folder: Path, planted: str) -> Load:
-    """Let clients work until the host is killed; return what they have seen."""
+    """Run the clients until the host is killed, and return their observations."""
     load = Load()
     with hosting(folder / "q.db", URL, planted=planted) as host, ExitStack() as stack:
         consumers = [TmqClient(host.addresses[0], f"c{number}") for number in range(CONSUMERS)]
@@ -83,7 +81,7 @@ def killed_under_load(folder: Path, planted: str) -> Load:
 
 
 def judge(folder: Path, planted: str = "") -> list[str]:
-    """Return what is wrong after a kill."""
+    """Return the guarantee violations after a kill."""
     load = killed_under_load(folder, planted)
     with Broker(folder / "q.db") as broker:
         left = Counter(each.body for each in broker.queue("ch/1", bytes).peek(10_000))
@@ -93,13 +91,13 @@ def judge(folder: Path, planted: str = "") -> list[str]:
         f"{body!r} was confirmed, and is lost"
         for body in {*load.confirmed, *load.held.values()} - acknowledged - set(left)
     ]
-    # What both have acknowledged long ago. One alone may have been the second to do so.
+    # Only the first ack counts, so require an old enough ack from both consumers.
     safe = set.intersection(*(set(bodies[:-LATE]) for bodies in load.acknowledged.values()))
     wrong += [f"{body!r} was acknowledged, and comes again" for body in safe & set(left)]
     return wrong
 
 
-def test_a_kill_loses_nothing_confirmed_and_repeats_nothing_acknowledged(tmp_path: Path) -> None:
+def test_kill_loses_no_confirmed_message_and_repeats_no_acked_message(tmp_path: Path) -> None:
     assert judge(tmp_path) == []
 
 
@@ -130,7 +128,7 @@ InFlightMessage._settle = forget
 
 
 @pytest.mark.parametrize("fault", PLANTED)
-def test_a_host_that_is_wrong_is_noticed(tmp_path: Path, fault: str) -> None:
+def test_planted_fault_is_detected(tmp_path: Path, fault: str) -> None:
     planted, word = PLANTED[fault]
 
     def is_noticed(attempt: int) -> bool:
@@ -138,11 +136,11 @@ def test_a_host_that_is_wrong_is_noticed(tmp_path: Path, fault: str) -> None:
         folder.mkdir()
         return any(word in each for each in judge(folder, planted))
 
-    # Where a kill falls decides what can be seen of it.
+    # Detection depends on the timing of the kill.
     assert any(is_noticed(attempt) for attempt in range(10)), fault
 
 
-def test_what_a_client_held_when_the_host_was_killed_comes_again_to_the_next(
+def test_held_message_is_redelivered_after_a_kill(
     tmp_path: Path,
 ) -> None:
     path = tmp_path / "q.db"

@@ -1,7 +1,6 @@
-"""Programs that were written for zbus, unmodified: the Python client of the registry, and curl.
+"""Runs the unmodified zbuspy client and curl against a zbus listener.
 
-EMBEDQ_ZBUSPY names folders of further versions of the Python client (separated by colons), into
-which `pip install --target` has put them.
+EMBEDQ_ZBUSPY is a colon-separated list of directories with other zbuspy versions.
 """
 
 from __future__ import annotations
@@ -66,14 +65,14 @@ def check_messages(told: dict[str, Any]) -> None:
 
 
 @pytest.mark.parametrize("folder", FOLDERS)
-def test_the_python_client_puts_gets_takes_and_calls(broker, folder):
+def test_zbuspy_messaging_and_rpc(broker, folder):
     told = zbuspy(folder, broker.listen("zbus://127.0.0.1:0"))
     check_messages(told)
     assert (told["sum"], told["form"], told["path"]) == (3, 7, 11)
 
 
 @pytest.mark.parametrize("folder", FOLDERS)
-def test_the_python_client_signs_everything_it_sends(broker, tmp_path, folder):
+def test_zbuspy_with_signatures(broker, tmp_path, folder):
     tokens = tmp_path / "tokens"
     tokens.touch(0o600)
     tokens.write_text("key secret\n")
@@ -116,7 +115,7 @@ def test_curl_puts_and_takes(broker):
     create = ask("cmd: create", "mq: q", "channel: c")
     assert create == b"OK, CREATE (mq=q,channel=c)"
     assert ask("cmd: pub", "mq: q", data="héllo".encode()) == b"OK, PUB (mq=q)"
-    much = bytes(range(256)) * 8_000  # more than curl sends without being asked to go on
+    much = bytes(range(256)) * 8_000  # Large enough for curl to send Expect: 100-continue.
     assert (
         ask("cmd: pub", "mq: q", data=much, kind="application/octet-stream") == b"OK, PUB (mq=q)"
     )
@@ -135,7 +134,7 @@ def test_curl_puts_and_takes(broker):
 
 
 @pytest.mark.parametrize("option", ["--http1.0", "--http1.1", "--head"])
-def test_curl_speaks_any_http_1(broker, option):
+def test_curl_http_variants(broker, option):
     listener = broker.listen("zbus://127.0.0.1:0")
     curl(listener, "-H", "cmd: create", "-H", "mq: q")
     answer = curl(listener, option, "-i", "-H", "cmd: query", "-H", "mq: q")

@@ -1,4 +1,4 @@
-"""The host of a zbus listener is killed: what was confirmed about queues and channels holds."""
+"""Confirmed zbus queue and channel settings survive a host kill."""
 
 from __future__ import annotations
 
@@ -32,7 +32,7 @@ def told(client: ZbusClient, **headers: Any) -> Any:
 
 
 def wrong_after_a_kill(path: Path, planted: str = "") -> list[str]:
-    """Say what queues are to be, kill the host, and return what the next one has wrong."""
+    """Configure queues, kill the host, and return the settings that the next host lost."""
     with hosting(path, URL, planted=planted) as host:
         client = connect(host.addresses[0])
         for headers in CREATED:
@@ -67,7 +67,7 @@ def _compare(client: ZbusClient, before: dict[str, Any]) -> list[str]:
 
 
 def _use(client: ZbusClient, address: Any) -> list[str]:
-    """Let masks and filters have their effect."""
+    """Check that masks and filters still take effect."""
     wrong = []
     others = [connect(address), connect(address)]
     found = [told(each, cmd="sub", mq="kept", channel="one") for each in others]
@@ -89,7 +89,7 @@ def _use(client: ZbusClient, address: Any) -> list[str]:
     return wrong
 
 
-def test_queues_and_channels_are_after_a_kill_what_they_were(tmp_path: Path) -> None:
+def test_settings_survive_a_kill(tmp_path: Path) -> None:
     assert wrong_after_a_kill(tmp_path / "q.db") == []
 
 
@@ -114,6 +114,6 @@ ZbusMetadata.write = write
 
 
 @pytest.mark.parametrize("fault", PLANTED)
-def test_a_host_that_forgets_is_noticed(tmp_path: Path, fault: str) -> None:
+def test_planted_fault_is_detected(tmp_path: Path, fault: str) -> None:
     planted, word = PLANTED[fault]
     assert any(word in each for each in wrong_after_a_kill(tmp_path / "q.db", planted)), fault

@@ -1,7 +1,4 @@
-"""A page with some lines of JavaScript, in a real browser without a window, speaks to zbus.
-
-Chromium is Debian's package; .ci/run installs it. It is told to know no host but this one.
-"""
+"""Runs a JavaScript page against a zbus listener in headless Chromium, on loopback only."""
 
 from __future__ import annotations
 
@@ -28,9 +25,9 @@ BODIES = ["hello", "héllo 你好 😀", {"b": [1, 2.5, None]}, 5, "by HTTP"]
 
 @contextmanager
 def browsing(listener: BrokerListener, folder: Path) -> Iterator[None]:
-    """Show the page; the browser and all of its processes are ended with the context.
+    """Open the page in a browser that is terminated when the context exits.
 
-    `folder`: everything that it writes. It keeps a socket there, whose path must be short.
+    The browser creates a Unix socket in `folder`, so that path must be short.
     """
     program = shutil.which("chromium")
     if program is None:
@@ -50,7 +47,7 @@ def browsing(listener: BrokerListener, folder: Path) -> Iterator[None]:
                 "--no-first-run",
                 "--host-resolver-rules=MAP * ~NOTFOUND, EXCLUDE 127.0.0.1",
                 f"--user-data-dir={folder / 'profile'}",
-                "--remote-debugging-port=0",  # without it, it ends as soon as the page is there
+                "--remote-debugging-port=0",  # Keeps the browser running after the page loads.
                 f"{PAGE.as_uri()}?{address[0]}:{address[1]}",
             ],
             env={**os.environ, "HOME": str(folder), "TMPDIR": str(folder)},
@@ -62,7 +59,7 @@ def browsing(listener: BrokerListener, folder: Path) -> Iterator[None]:
         try:
             yield
         finally:
-            process.terminate()  # it ends the others of its group
+            process.terminate()  # Chromium terminates its child processes.
             try:
                 process.wait(PATIENCE_S)
             finally:
@@ -79,13 +76,13 @@ def broker():
 
 @pytest.fixture
 def folder():
-    # What is killed may still be writing.
+    # Killed processes may still be writing.
     with TemporaryDirectory(ignore_cleanup_errors=True) as name:
         yield Path(name)
 
 
 def told(broker: Broker, listener: BrokerListener, folder: Path) -> dict[str, Any]:
-    """Show the page, and return what it puts into the queue of its results."""
+    """Open the page and return the results that it publishes."""
     results = broker.queue("told", bytes)
     results.put(b"the queue is there")
     with browsing(listener, folder):
@@ -98,7 +95,7 @@ def told(broker: Broker, listener: BrokerListener, folder: Path) -> dict[str, An
     return found
 
 
-def test_a_page_puts_gets_and_takes_over_websocket_and_http(broker, folder):
+def test_browser_publishes_subscribes_and_takes(broker, folder):
     assert told(broker, broker.listen("zbus://127.0.0.1:0?cors=*&origins=*"), folder) == {
         "created": "OK, CREATE (mq=q,channel=c)",
         "subscribed": "OK, SUB (mq=q,channel=c)",
@@ -111,6 +108,6 @@ def test_a_page_puts_gets_and_takes_over_websocket_and_http(broker, folder):
     }
 
 
-def test_a_page_of_another_origin_sends_nothing_over_http_unless_it_may(broker, folder):
+def test_cross_origin_fetch_requires_the_cors_option(broker, folder):
     found = told(broker, broker.listen("zbus://127.0.0.1:0?origins=null"), folder)
     assert found == {"failed": "TypeError: Failed to fetch"}

@@ -1,7 +1,4 @@
-"""The original Python client of zbus, unmodified, comes back to a host that was killed.
-
-EMBEDQ_ZBUSPY names further versions, as in test_zbus_clients.py.
-"""
+"""The unmodified zbuspy client reconnects after a host kill."""
 
 from __future__ import annotations
 
@@ -22,14 +19,14 @@ from tests.processes import PATIENCE_S, line_of
 
 PROGRAM = Path(__file__).with_name("zbuspy_returning.py")
 FOLDERS = ["", *filter(None, os.environ.get("EMBEDQ_ZBUSPY", "").split(":"))]
-#: An address of this process: while nobody listens there, nothing else is given the same port.
+#: A loopback address unique to this process, so that no other test takes the port meanwhile.
 OWN = f"127.77.{os.getpid() // 250 % 250}.{1 + os.getpid() % 250}"
 AFTER = ["one", "two", "three", "four", "five"]
 
 
 @contextmanager
 def staying(address: tuple[str, int], folder: str) -> Iterator[Callable[[], Any]]:
-    """Run the program; what is given waits for its next line."""
+    """Run the client program, and yield a function that reads its next line."""
     host, port = address
     process = subprocess.Popen(
         [sys.executable, str(PROGRAM), f"{host}:{port}"],
@@ -52,7 +49,7 @@ def staying(address: tuple[str, int], folder: str) -> Iterator[Callable[[], Any]
 
 
 def ask(address: tuple[str, int], body: object = None, **headers: Any) -> dict[str, Any]:
-    """Ask once, as another client."""
+    """Send one request on a new connection."""
     client = ZbusClient(address, PATIENCE_S)
     try:
         return client.ask(body, mq="q", **headers)
@@ -65,7 +62,7 @@ def put(address: tuple[str, int], text: str) -> None:
 
 
 @pytest.mark.parametrize("folder", FOLDERS)
-def test_the_python_client_comes_back_to_a_host_that_was_killed(tmp_path, folder):
+def test_zbuspy_reconnects_after_a_host_kill(tmp_path, folder):
     path = tmp_path / "q.db"
     with hosting(path, f"zbus://{OWN}:0") as host:
         address = host.addresses[0]
@@ -79,7 +76,7 @@ def test_the_python_client_comes_back_to_a_host_that_was_killed(tmp_path, folder
                 assert line() == ["subscribed", [200, 200]]
                 for text in AFTER:
                     put(address, text)
-                    # It may have been killed before it wrote down that it had sent this one.
+                    # The host may have been killed before it stored this message's auto-ack.
                     while (told := line()) == ["message", "before"]:
                         pass
                     assert told == ["message", text]

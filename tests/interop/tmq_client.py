@@ -1,12 +1,7 @@
-"""A client of TMQ, written from the published document and from what its programs do.
+"""A TMQ test client, written from the specification, that shares no code with embedq.
 
-Knows: frames in both byte orders, the handshake, what stock clients of 2.8.5 put into each frame.
-Does not know: embedq; it shares no code with it.
-
-It is as strict as the originals: it reads eight bytes once and takes them for the whole preamble,
-it drops what comes with no hop left, it leaves when it is told to; it never waits for the answer
-to its Hello. `old`: a client of 2.0.1-beta, which writes the content type and the length of a
-payload big-endian, reads that length little-endian, and dies when a header comes in pieces.
+Like Twino, it reads the preamble in one call, drops frames with TTL 0, obeys Terminate, and does
+not wait for the response to its Hello. `old` selects the byte order of the early betas.
 """
 
 from __future__ import annotations
@@ -46,7 +41,7 @@ class Frame:
     ttl: int = 16
 
     def bytes(self, order: Any = "little") -> bytes:
-        """Return what is sent."""
+        """Encode the frame."""
         return b"".join(
             (
                 bytes((self.kind | self.first << 7 | self.urgent << 6,)),
@@ -69,15 +64,14 @@ def _length(size: int, order: Any) -> bytes:
 
 
 class Died(Exception):
-    """What ends the original's client."""
+    """A condition that would disconnect a Twino client."""
 
 
 class TmqClient:
-    """One connection, through its handshake.
+    """A connection that has sent its Hello.
 
-    `hello`: further lines, as in {"Client-Name": "bob"}. `waits`: it waits for the preamble of
-    the server before its Hello, as the first program did. `says_source`: it names itself in its
-    frames, as all but the oldest do.
+    `hello` holds additional properties. With `waits`, the client reads the server's preamble
+    before it sends the Hello. `says_source` puts the client id in each frame.
     """
 
     def __init__(
@@ -113,15 +107,13 @@ class TmqClient:
         if answer != PREAMBLE:
             raise Died(f"the server answers {answer!r}")
 
-    # --- what is sent --------------------------------------------------------------------------
-
     @property
     def source(self) -> bytes:
-        """What its frames say of whom they are."""
+        """The source field of outgoing frames."""
         return self.id if self.says_source else b""
 
     def new_id(self) -> bytes:
-        """A message id: 32 hexadecimal digits, as a GUID has."""
+        """Return a new message id of 32 hexadecimal digits."""
         return b"%032x" % next(self._numbers)
 
     def send(self, frame: Frame) -> None:
@@ -129,7 +121,7 @@ class TmqClient:
         self.socket.sendall(frame.bytes(self.order))
 
     def command(self, content: int, channel: str, body: bytes = b"") -> int:
-        """Tell the server something and return the status that it answers."""
+        """Send a command and return its status."""
         id = self.new_id()
         self.send(
             Frame(SERVER, content, id, self.source, channel.encode(), body, wants_response=True)
@@ -137,15 +129,13 @@ class TmqClient:
         return self.answer(id).content
 
     def join(self, channel: str) -> int:
-        """Consume the queues of a channel from now on."""
         return self.command(JOIN, channel)
 
     def leave(self, channel: str) -> int:
-        """Consume them no more."""
         return self.command(LEAVE, channel)
 
     def create(self, channel: str, queue: int, **options: object) -> int:
-        """Make a queue: by its number alone, or with option lines."""
+        """Create a queue from its id, or with option lines."""
         if not options:
             return self.command(CREATE_QUEUE, channel, queue.to_bytes(2, "little"))
         return self.command(CREATE_QUEUE, channel, lines(content_type=queue, **options))
@@ -155,7 +145,7 @@ class TmqClient:
         return self.command(UPDATE_QUEUE, channel, lines(content_type=queue, **options))
 
     def pushing(self, channel: str, queue: int, body: bytes, **more: Any) -> Frame:
-        """Return the frame of a message; `more` are its fields."""
+        """Build a push. `more` overrides frame fields."""
         id = more.pop("id", None)
         id = self.new_id() if id is None else id
         return Frame(CHANNEL, queue, id, self.source, channel.encode(), body, **more)
@@ -173,7 +163,7 @@ class TmqClient:
         return id
 
     def pull(self, channel: str, queue: int) -> Frame:
-        """Ask for one message, and return what is answered."""
+        """Pull one message and return the Response."""
         return self.answer(self.push(channel, queue, b"", wants_response=True))
 
     def tell(self, client: str, content: int, body: bytes, **more: Any) -> bytes:
@@ -184,25 +174,23 @@ class TmqClient:
         return id
 
     def ack(self, got: Frame, **more: Any) -> None:
-        """Acknowledge what was received, as 2.8.5 does."""
+        """Acknowledge a frame. Queue messages are acknowledged to their channel."""
         peer = got.kind == CLIENT
         target = got.source if peer else got.target
         fields = {"first": got.first, "urgent": peer, **more}
         self.send(Frame(DELIVERY, got.content, got.id, self.source, target, **fields))
 
     def respond(self, got: Frame, content: int, body: bytes) -> None:
-        """Answer a message: stock clients name the channel as the target, not the producer."""
+        """Respond to a frame. Like Twino, target the channel for a Channel frame."""
         target = got.target if got.kind == CHANNEL else got.source
         self.send(Frame(RESPONSE, content, got.id, self.source, target, body, first=got.first))
 
-    # --- what is read --------------------------------------------------------------------------
-
     def receive(self) -> Frame:
-        """Wait for a frame that is not of the connection itself. Raises Died."""
+        """Return the next frame other than Ping or Pong. Raises Died."""
         return self.inbox.popleft() if self.inbox else self._read()
 
     def message(self) -> Frame:
-        """Wait for a message of a channel."""
+        """Wait for a Channel frame."""
         return self._wait(lambda frame: frame.kind == CHANNEL)
 
     def delivery(self, id: bytes) -> Frame:
@@ -214,7 +202,7 @@ class TmqClient:
         return self._wait(lambda frame: (frame.kind, frame.id) == (RESPONSE, id))
 
     def accepted(self) -> bytes:
-        """Wait for the answer to the Hello; return the id that it names."""
+        """Wait for the response to the Hello, and return the assigned id."""
         frame = self._wait(lambda frame: frame.kind == SERVER)
         if frame.content != ACCEPTED:
             raise Died(f"the server answers {frame.content}")
@@ -280,19 +268,19 @@ class TmqClient:
             raise Died("nothing came")
 
     def hears_nothing(self, seconds: float = 0.2) -> bool:
-        """Whether nothing comes for a while, not even the end."""
+        """Return whether neither data nor EOF arrives for a while."""
         return not self.inbox and not select.select([self.socket], [], [], seconds)[0]
 
     def is_closed(self) -> bool:
-        """Wait for the end; whatever else comes is an error."""
+        """Return whether the next read is EOF or a reset."""
         try:
             return self.socket.recv(1) == b""
         except ConnectionResetError:
             return True
 
     def close(self) -> None:
-        """Close as stock clients do: a Terminate, then the socket."""
-        with suppress(OSError):  # it may be gone already
+        """Send Terminate and close the socket, as Twino does."""
+        with suppress(OSError):  # Already disconnected.
             self.send(Frame(TERMINATE, id=self.new_id(), source=self.source))
             self.socket.shutdown(socket.SHUT_RDWR)
         self.socket.close()

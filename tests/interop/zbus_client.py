@@ -1,4 +1,4 @@
-"""A client of zbus on a WebSocket, as those of the original speak: JSON, bytes as base64."""
+"""A minimal zbus WebSocket client for the interoperability tests."""
 
 from __future__ import annotations
 
@@ -18,7 +18,7 @@ _UPGRADE: Final = (
 
 
 class ZbusClient:
-    """One connection. Calls wait for their answer, at most `timeout` seconds."""
+    """A connection whose calls wait up to `timeout` seconds for a response."""
 
     def __init__(self, address: Any, timeout: float) -> None:
         self.socket = socket.create_connection(address, timeout)
@@ -49,7 +49,7 @@ class ZbusClient:
         return message
 
     def ask(self, body: object = None, **headers: Any) -> dict[str, Any]:
-        """Send a message and return its answer."""
+        """Send a message and return the response."""
         self.say(body, **headers)
         return self.next()
 
@@ -60,7 +60,7 @@ class ZbusClient:
 
     @staticmethod
     def body(message: dict[str, Any]) -> bytes:
-        """Return a body: of bytes it is base64, of text the text."""
+        """Decode a message's base64 or text body."""
         text = message["body"]
         if text is None:
             return b""

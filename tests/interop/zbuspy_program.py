@@ -1,7 +1,6 @@
-"""A program of users: the original Python client of zbus, unmodified, against one server.
+"""Exercises zbuspy 1.0.20 or 1.2.0 against a server and prints the results as JSON.
 
-Run it with the address, and a key and a secret if messages are to be signed. It writes what came
-of each step as JSON. It knows both generations: 1.0.20 and 1.2.0. Not a test.
+Arguments: the address and, to sign messages, a key and a secret.
 """
 
 from __future__ import annotations
@@ -32,7 +31,7 @@ PATIENCE_S = 30
 
 
 class Spec(NamedTuple):
-    """What services of the client ask of a function, in a way that Python 3.11 has no more."""
+    """The result of inspect.getargspec, which zbuspy uses and Python 3.11 removed."""
 
     args: list[str]
     varargs: str | None
@@ -41,7 +40,7 @@ class Spec(NamedTuple):
 
     @classmethod
     def of(cls, function: Callable[..., Any]) -> Spec:
-        """Return what inspect.getargspec did."""
+        """Replace inspect.getargspec."""
         return cls(*inspect.getfullargspec(function)[:4])
 
 
@@ -49,7 +48,7 @@ class Adder:
     """A service."""
 
     def add(self, a: Any, b: Any) -> int:
-        """Add what may be texts of a form."""
+        """Add two numbers, which are strings if they come from a form."""
         return int(a) + int(b)
 
 
@@ -58,7 +57,7 @@ def client_of(address: str, signing: list[str]) -> Any:
     client.log.setLevel("ERROR")
     if signing:
         client.enable_auth(*signing)
-        client.sign_fields = ALL  # 1.0.20 knows no fields: it signs all there is
+        client.sign_fields = ALL  # 1.0.20 ignores this and signs the whole message.
 
         def prepare(message: Any) -> None:
             # 1.2.0 removes a signature before it signs, and fails if there is none.
@@ -98,7 +97,8 @@ def messages(address: str, signing: list[str]) -> dict[str, Any]:
     publisher = client_of(address, signing)
     publisher.connect()
     told["pub"] = [ask(publisher, body, cmd="pub", mq="z", tag="a.b") for body in BODIES[:-1]]
-    ask(publisher, "not wanted", cmd="pub", mq="z", tag="b")  # the window was set anew by now
+    # The client has renewed its window by now.
+    ask(publisher, "not wanted", cmd="pub", mq="z", tag="b")
     told["pub"].append(ask(publisher, BODIES[-1], cmd="pub", mq="z", tag="a.b"))
     pushes = [came.get(timeout=PATIENCE_S) for _ in BODIES]
     told["pushed"] = [each["body"] for each in pushes]
@@ -134,7 +134,7 @@ def calls(address: str) -> dict[str, Any]:
 
 
 def main(address: str, *signing: str) -> None:
-    """Do it all; threads of the client never end by themselves."""
+    """Run all steps, then exit explicitly because zbuspy's threads never stop."""
     told = messages(address, list(signing))
     if not signing:
         told |= calls(address)

@@ -1,7 +1,6 @@
-"""A program of users: the original Python client of zbus, which comes back when its server does.
+"""A zbuspy subscriber that reconnects to the address given as its argument.
 
-Run it with the address. It writes a line of JSON each time it has subscribed and for each message,
-and ends with its standard input. Not a test.
+It prints a line of JSON for each subscription and message, and exits when stdin is closed.
 """
 
 from __future__ import annotations
@@ -18,7 +17,7 @@ PATIENCE_S = 60
 
 
 def tell(what: str, value: object) -> None:
-    """Write a line at once: threads of the client do, too."""
+    """Print a line in one write, because several threads print."""
     sys.stdout.write(json.dumps([what, value]) + "\n")
     sys.stdout.flush()
 
@@ -35,7 +34,7 @@ def subscribe(client: Any) -> None:
 
 
 def main(address: str) -> None:
-    """Connect, and stay."""
+    """Connect and run until stdin is closed."""
     client = zbus.MqClient(address)
     client.log.setLevel("CRITICAL")
     client.reconnect_delay = 0.1
@@ -44,8 +43,8 @@ def main(address: str) -> None:
         mq="q", channel="c", handler=lambda message: tell("message", message["body"]), window=2
     )
     if int(websocket.__version__.split(".")[0]) >= 1:
-        # These tell why a connection was closed, which the client of 2018 does not expect: it
-        # would stay away for ever.
+        # Newer websocket-client versions pass close arguments that zbuspy does not accept, which
+        # would prevent it from reconnecting.
         closed = client._on_close
         client._on_close = lambda socket, *_why: closed(socket)
     client.connect()

@@ -1,4 +1,4 @@
-"""A broker whose clock stands still, TMQ listeners, and clients that are closed at the end."""
+"""A broker on the virtual clock, with factories for TMQ listeners and clients."""
 
 from __future__ import annotations
 
@@ -33,7 +33,7 @@ def orders(broker):
 
 @pytest.fixture
 def listen(broker):
-    """Return the listener with some options; the same ones are the same listener."""
+    """Return a listener factory. Equal options return the same listener."""
     listeners: dict[str, BrokerListener] = {}
 
     def listen(**options: object) -> BrokerListener:
@@ -47,7 +47,7 @@ def listen(broker):
 
 @pytest.fixture
 def connect(listen):
-    """Connect clients, through their login: `connect("c1", acknowledge=True)`."""
+    """Return a factory for logged-in clients. Its keyword arguments are listener options."""
     with ExitStack() as stack:
 
         def connect(id: str = "", client: dict | None = None, **options: object) -> TmqClient:

@@ -1,4 +1,4 @@
-"""The frames that TMQ servers and clients make, against the golden vectors."""
+"""The server and client frame builders, checked against the golden vectors."""
 
 import pytest
 from msgspec.structs import replace
@@ -29,7 +29,7 @@ JOIN = BY_NAME["V14"].frame
         Frame(Kind.CHANNEL, 300, b"m9", b"c1", b"ch-1", b"one", first_acquirer=True),
     )),
 ])  # fmt: skip
-def test_what_a_server_makes_is_the_vector(name, made):
+def test_server_frames_match_the_vectors(name, made):
     assert encode_frame(made) == BY_NAME[name].data
 
 
@@ -47,16 +47,16 @@ def test_what_a_server_makes_is_the_vector(name, made):
     ("V34", requests.response(BY_NAME["V33"].frame, 777, b"pong!", source=b"c2")),
     ("V46", requests.pull(b"ch-1", 300, message_id=b"g1", source=b"c1")),
 ])  # fmt: skip
-def test_what_a_client_makes_is_the_vector(name, made):
+def test_client_frames_match_the_vectors(name, made):
     assert encode_frame(made) == BY_NAME[name].data
 
 
-def test_a_hello_of_ours_is_read_back():
+def test_hello_round_trips():
     made = requests.hello((("Client-Token", "t"), ("Client-Id", "c1")))
     assert read_hello(made.payload).properties == (("client-token", "t"), ("client-id", "c1"))
 
 
-def test_an_admitted_frame_has_a_source_and_needs_an_id_for_a_response():
+def test_normalize_fills_the_source_and_clears_rs_without_an_id():
     bare = Frame(Kind.CHANNEL, 1, response_required=True)
     assert answers.normalize(bare, b"c1") == Frame(Kind.CHANNEL, 1, source=b"c1")
     assert answers.normalize(JOIN, b"c1") == JOIN
@@ -65,11 +65,11 @@ def test_an_admitted_frame_has_a_source_and_needs_an_id_for_a_response():
 @pytest.mark.parametrize(("source", "foreign"), [
     (b"", False), (b"c1", False), (b"C1", True), (b"c2", True),
 ])  # fmt: skip
-def test_a_foreign_source_is_told(source, foreign):
+def test_foreign_source_is_detected(source, foreign):
     assert answers.has_foreign_source(replace(PUSH, source=source), b"c1") is foreign
 
 
-def test_the_last_hop_is_not_passed_on_but_a_stored_message_is_delivered():
+def test_ttl_1_stops_a_relay_but_not_a_stored_message():
     assert answers.relayed(replace(PUSH, ttl=1)) is None
     assert answers.relayed(replace(PUSH, ttl=2)) == replace(PUSH, ttl=1)
     last = answers.delivered(replace(PUSH, ttl=1), first_acquirer=False, acknowledge=False)
@@ -77,22 +77,22 @@ def test_the_last_hop_is_not_passed_on_but_a_stored_message_is_delivered():
     assert answers.pull_response(BY_NAME["V46"].frame, replace(PUSH, ttl=1)).ttl == 1
 
 
-def test_the_server_may_give_a_delivery_its_own_id():
+def test_delivery_id_can_be_overridden():
     made = answers.delivered(PUSH, first_acquirer=False, acknowledge=False, message_id=b"own")
     assert made.message_id == b"own"
 
 
-def test_the_server_completes_a_waiting_producer():
+def test_server_ack_matches_the_push():
     assert answers.server_ack(PUSH) == Frame(
         Kind.DELIVERY, 101, b"m6", target=b"ch-1", first_acquirer=True
     )
 
 
-def test_the_acknowledgement_of_a_peer_message_goes_to_its_sender():
+def test_direct_message_ack_targets_the_sender():
     made = requests.delivery(BY_NAME["V33"].frame, b"c2")
     assert (made.target, made.priority, made.source) == (b"c1", True, b"c2")
 
 
-def test_the_response_to_a_channel_message_names_the_channel():
+def test_channel_message_response_targets_the_channel():
     made = requests.response(BY_NAME["V24"].frame, 9, b"")
     assert (made.kind, made.target, made.message_id) == (Kind.RESPONSE, b"ch-1", b"m6")

@@ -1,4 +1,4 @@
-"""Questions: who waits for a Response, under which ids, for how long, and how many are kept."""
+"""Lookup, expiry and eviction of requests that await a Response."""
 
 from __future__ import annotations
 
@@ -7,7 +7,7 @@ import pytest
 from embedq_transports.tmq.correlation import PendingRequests
 
 M, P = b"m1", b"p1"
-#: A message, as it is asked for and as it is pulled.
+#: The key of a request: channel, message id and producer.
 MESSAGE = ("ch", M, P)
 
 
@@ -32,11 +32,10 @@ def pending(now) -> PendingRequests:
 
 
 def index_sizes(pending: PendingRequests) -> list[int]:
-    """The sizes of all that it keeps."""
     return [len(pending), len(pending._by_id), len(pending._pulled)]
 
 
-def test_a_question_is_found_by_its_channel_and_id_until_it_is_answered(pending):
+def test_request_is_found_by_channel_and_id_until_removed(pending):
     request = pending.find("ch", M)
     assert (request.message_id, request.producer) == (M, P)
     assert pending.find("other", M) is None
@@ -46,7 +45,7 @@ def test_a_question_is_found_by_its_channel_and_id_until_it_is_answered(pending)
     assert index_sizes(pending) == [0, 0, 0]
 
 
-def test_a_puller_finds_it_by_its_request_and_by_whatever_it_may_call_the_producer(pending):
+def test_pulled_request_is_found_by_pull_id_and_either_target(pending):
     pending.record_pull(MESSAGE, "one", b"g1", P)
     for target in ("ch", P):
         assert pending.find_pulled("one", b"g1", target) is pending.find("ch", M)
@@ -59,13 +58,13 @@ def test_a_puller_finds_it_by_its_request_and_by_whatever_it_may_call_the_produc
         assert pending.find_pulled(*wrong) is None
 
 
-def test_nobody_is_asked_by_what_was_pulled_and_does_not_wait_for_a_response(pending):
+def test_pull_of_an_untracked_message_is_ignored(pending):
     pending.record_pull(("ch", M, b"somebody else"), "one", b"g1", P)
     assert index_sizes(pending) == [1, 1, 0]
 
 
 @pytest.mark.parametrize("after_s", [29.9, 30.0])
-def test_it_is_kept_for_its_time_and_no_longer(pending, now, after_s):
+def test_request_expires_at_its_timeout(pending, now, after_s):
     pending.record_pull(MESSAGE, "one", b"g1", P)
     now.s += after_s
     found = (pending.find_pulled("one", b"g1", "ch"), pending.find("ch", M))
@@ -74,14 +73,14 @@ def test_it_is_kept_for_its_time_and_no_longer(pending, now, after_s):
     assert index_sizes(pending) == ([0, 0, 0] if is_late else [1, 1, 1])
 
 
-def test_a_pull_does_not_make_it_longer(pending, now):
+def test_pull_does_not_renew_the_timeout(pending, now):
     now.s += 20
     pending.record_pull(MESSAGE, "one", b"g1", P)
     now.s += 11
     assert pending.find_pulled("one", b"g1", P) is None
 
 
-def test_asking_again_with_the_same_id_does(pending, now):
+def test_repeated_request_renews_the_timeout(pending, now):
     pending.record_pull(MESSAGE, "one", b"g1", P)
     now.s += 20
     pending.add(*MESSAGE)
@@ -91,7 +90,7 @@ def test_asking_again_with_the_same_id_does(pending, now):
     assert len(pending) == 2
 
 
-def test_two_producers_with_the_same_id_are_answered_one_by_one_or_as_they_were_pulled(pending):
+def test_producers_can_share_a_message_id(pending):
     pending.add("ch", M, b"p2")
     pending.record_pull(("ch", M, b"p2"), "one", b"g1", b"p2")
     assert pending.find_pulled("one", b"g1", "ch").producer == b"p2"
@@ -102,7 +101,7 @@ def test_two_producers_with_the_same_id_are_answered_one_by_one_or_as_they_were_
     assert index_sizes(pending) == [0, 0, 0]
 
 
-def test_of_several_pulls_under_one_id_the_oldest_is_meant_and_the_target_tells_them_apart(
+def test_duplicate_pull_ids_match_by_target_then_age(
     pending,
 ):
     for id, channel in ((b"m2", "ch"), (b"m3", "other")):
@@ -117,7 +116,7 @@ def test_of_several_pulls_under_one_id_the_oldest_is_meant_and_the_target_tells_
     assert index_sizes(pending) == [0, 0, 0]
 
 
-def test_who_pulls_a_message_that_has_come_back_answers_instead_of_the_one_before(pending):
+def test_latest_pull_replaces_the_previous_consumer(pending):
     pending.record_pull(MESSAGE, "one", b"g1", P)
     pending.record_pull(MESSAGE, "two", b"g1", P)
     assert pending.find_pulled("one", b"g1", "ch") is None
@@ -130,7 +129,7 @@ def test_who_pulls_a_message_that_has_come_back_answers_instead_of_the_one_befor
     assert index_sizes(pending) == [0, 0, 0]
 
 
-def test_no_more_are_kept_than_ten_thousand_however_they_are_pulled(pending):
+def test_at_most_10000_requests_are_tracked(pending):
     for number in range(20_000):
         id = b"%d" % number
         pending.add("ch", id, P)

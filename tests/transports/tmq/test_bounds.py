@@ -1,4 +1,4 @@
-"""What bounds one member leaves the others alone: what it holds, and how many queues it hears."""
+"""The per-connection `unacked` and `subscriptions` limits do not affect other members."""
 
 from __future__ import annotations
 
@@ -18,7 +18,7 @@ def synced(client: TmqClient) -> TmqClient:
 
 
 def nothing_more(client: TmqClient) -> None:
-    """What was handed out before this question would come before its answer."""
+    """Use a round trip to check that no message is on its way."""
     assert CHANNEL not in [frame.kind for frame in synced(client).inbox]
 
 
@@ -28,7 +28,7 @@ def bodies(client: TmqClient, count: int) -> list[bytes]:
 
 @pytest.fixture
 def greedy(connect) -> TmqClient:
-    """A member that holds as much as it may, in the first queue of its channel."""
+    """Return a member that has reached its limit of unacknowledged messages."""
     client = connect("greedy", **TWO)
     client.join("mine")
     for body in (b"a", b"b"):
@@ -37,7 +37,7 @@ def greedy(connect) -> TmqClient:
     return client
 
 
-def test_who_holds_as_much_as_it_may_gets_no_copy_until_it_acknowledges(connect, greedy):
+def test_member_at_the_limit_gets_no_copy_until_it_acks(connect, greedy):
     other = connect("other", **TWO)
     assert other.join("mine") == OK
     for body in (b"c", b"d"):
@@ -50,7 +50,7 @@ def test_who_holds_as_much_as_it_may_gets_no_copy_until_it_acknowledges(connect,
     assert bodies(greedy, 1) == bodies(other, 1) == [b"e"]
 
 
-def test_in_turn_those_get_it_that_may_hold_more(connect, greedy):
+def test_round_robin_skips_members_at_the_limit(connect, greedy):
     assert greedy.create("turns", 1, queue_status="roundrobin") == OK
     assert greedy.join("turns") == OK
     other = connect("other", **TWO)
@@ -63,9 +63,7 @@ def test_in_turn_those_get_it_that_may_hold_more(connect, greedy):
     nothing_more(greedy)
 
 
-def test_where_nobody_may_hold_more_the_queue_waits_until_somebody_acknowledges(
-    broker, connect, greedy
-):
+def test_queue_pauses_while_all_members_are_at_the_limit(broker, connect, greedy):
     for number in range(5):
         greedy.push("mine", 2, b"%d" % number)
     queue = broker.queue("mine/2")
@@ -82,7 +80,7 @@ def test_where_nobody_may_hold_more_the_queue_waits_until_somebody_acknowledges(
     nothing_more(greedy)
 
 
-def test_who_joins_gets_what_waited_as_nobody_might_hold_more(connect, greedy):
+def test_new_member_resumes_a_paused_queue(connect, greedy):
     greedy.push("mine", 2, b"x")
     synced(greedy)
     other = connect("other", **TWO)
@@ -91,14 +89,14 @@ def test_who_joins_gets_what_waited_as_nobody_might_hold_more(connect, greedy):
     nothing_more(greedy)
 
 
-def test_what_it_holds_goes_to_the_others_when_it_leaves(connect, greedy):
+def test_held_messages_move_to_other_members_on_disconnect(connect, greedy):
     other = connect("other", **TWO)
     assert other.join("mine") == OK
     greedy.close()
     assert sorted(bodies(other, 2)) == [b"a", b"b"]
 
 
-def test_a_join_beyond_the_queues_that_one_may_hear_is_refused(broker, connect):
+def test_join_beyond_the_subscription_limit_is_rejected(broker, connect):
     for name in ("two/1", "two/2", "four/1", "four/2", "four/3", "four/4"):
         broker.queue(name)
     client = connect("c", create=True, limits=NetLimits(subscriptions=3))

@@ -1,4 +1,4 @@
-"""TMQ commands: what Server frames ask for, option lines in and out."""
+"""Parsing and encoding of TMQ commands and option lines."""
 
 import pytest
 from hypothesis import given, strategies as st
@@ -27,7 +27,7 @@ def asked(content, payload=b""):
     ("V16", Command(Content.LEAVE, b"ch-1")),
     ("V17", Command(Content.CREATE_QUEUE, b"ch-1", 257)),
 ])  # fmt: skip
-def test_vectors_are_commands(name, expected):
+def test_command_vectors_are_parsed(name, expected):
     assert read_command(BY_NAME[name].frame) == expected
 
 
@@ -38,19 +38,19 @@ def test_two_bytes_are_a_little_endian_id_in_queue_commands_only():
     assert asked(Content.REMOVE_CHANNEL, b"\x2c\x01") == Command(Content.REMOVE_CHANNEL, b"ch-1")
 
 
-def test_an_empty_payload_names_the_queue_of_content_type_0():
+def test_empty_payload_selects_queue_0():
     assert asked(Content.CREATE_QUEUE) == Command(Content.CREATE_QUEUE, b"ch-1", 0)
     assert asked(Content.CREATE_CHANNEL) == Command(Content.CREATE_CHANNEL, b"ch-1", None)
 
 
-def test_options_name_the_queue_and_are_kept():
+def test_option_lines_select_the_queue():
     found = asked(Content.CREATE_QUEUE, b"Content-Type: 12\r\nQueue-Status: rr\r\n")
     options = QueueOptions(content_type=12, queue_status=QueueStatus.ROUND_ROBIN)
     assert found == Command(Content.CREATE_QUEUE, b"ch-1", 12, options)
 
 
 @pytest.mark.parametrize("content", [0, 101, 200, 605, 606, 607, 615, 616, 621, 631, 999, 65535])
-def test_anything_else_is_answered_404(content):
+def test_unknown_command_is_404(content):
     found = asked(content)
     assert isinstance(found, InvalidCommand)
     assert found.status == Content.NOT_FOUND
@@ -78,7 +78,7 @@ def test_anything_else_is_answered_404(content):
     ("Queue-Status: stopped", QueueOptions(queue_status=QueueStatus.STOPPED)),
     ("no colon\n\nOwn: x", QueueOptions(others=(("own", "x"),))),
 ])  # fmt: skip
-def test_an_option_line_is_read(line, expected):
+def test_option_line_is_parsed(line, expected):
     assert read_options(line.encode()) == expected
 
 
@@ -87,7 +87,7 @@ def test_an_option_line_is_read(line, expected):
     "Content-Type: 65536", "Allowed-Queues: 1,x", "Use-Message-Id: yes", "Queue-Status: cache",
     "Message-Limit: ٣", "Queue-Limit:", "Content-Type: " + "9" * 5_000,
 ])  # fmt: skip
-def test_a_value_that_an_option_cannot_have_is_answered_400(line):
+def test_invalid_option_value_is_400(line):
     found = asked(Content.CREATE_QUEUE, line.encode())
     assert isinstance(found, InvalidCommand)
     assert found.status == Content.BAD_REQUEST
@@ -113,16 +113,16 @@ OPTIONS = st.builds(
 
 
 @given(OPTIONS)
-def test_options_are_read_as_they_were_written(options):
+def test_options_round_trip(options):
     assert read_options(encode_options(options)) == options
 
 
 @given(st.binary(max_size=60))
-def test_any_payload_is_a_command_or_unreadable(payload):
+def test_parser_accepts_arbitrary_bytes(payload):
     found = asked(Content.UPDATE_QUEUE, b"Queue-Limit: " + payload)
     assert isinstance(found, (Command, InvalidCommand))
 
 
-def test_a_queue_payload_has_either_form():
+def test_queue_payload_is_an_id_or_option_lines():
     assert requests.queue_payload(300) == b"\x2c\x01"
     assert requests.queue_payload(QueueOptions(content_type=3)) == b"Content-Type: 3\r\n"

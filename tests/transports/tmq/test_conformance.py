@@ -1,4 +1,4 @@
-"""TMQ keeps what every transport keeps."""
+"""Runs the transport conformance suite against TMQ."""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""A TMQ session that is cut at any byte: what was complete counts, and nothing else."""
+"""When a TMQ stream is truncated at any byte, only complete frames take effect."""
 
 from __future__ import annotations
 
@@ -30,7 +30,7 @@ def holds(queue: Queue[bytes], count: int) -> None:
 
 
 @pytest.mark.parametrize("order", ["little", "big"])
-def test_a_session_cut_at_any_byte_stores_what_was_complete(orders, listen, order):
+def test_only_complete_pushes_are_stored(orders, listen, order):
     data, listener = session(order), listen()
     ends = []
     at = len(PREAMBLE) + len(HELLO.bytes())
@@ -39,7 +39,7 @@ def test_a_session_cut_at_any_byte_stores_what_was_complete(orders, listen, orde
         if frame.kind == 0x11:
             ends.append(at)
     expected = 0
-    # Inside long bodies one byte is like the other.
+    # Positions inside a long body are equivalent.
     for cut in [*range(ends[0] + 60), *range(ends[1] - 3, ends[1] + 1)]:
         with socket.create_connection(listener.address, 30) as sock:
             sock.sendall(data[:cut])
@@ -55,7 +55,7 @@ def test_a_session_cut_at_any_byte_stores_what_was_complete(orders, listen, orde
     assert orders.stats().put == expected
 
 
-def test_an_acknowledgement_cut_at_any_byte_is_none_until_it_is_complete(orders, connect, listen):
+def test_truncated_ack_has_no_effect(orders, connect, listen):
     listener = listen(acknowledge=True)
     orders.put(b"x")
     ack = Frame(0x13, 1, b"", b"c", b"orders")
@@ -70,5 +70,5 @@ def test_an_acknowledgement_cut_at_any_byte_is_none_until_it_is_complete(orders,
         client.socket.sendall(done[:cut])
         client.socket.close()
         until(lambda: listener.stats.connections == 0)
-        # An acknowledgement that should be none is noticed by the next client, which waits.
+        # If a truncated ack took effect, the next client would time out.
         holds(orders, 1 if cut < size else 0)

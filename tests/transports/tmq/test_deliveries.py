@@ -1,4 +1,4 @@
-"""Acknowledgements, Responses and messages between clients: who gets them, what they settle."""
+"""Routing and settlement of acknowledgements, Responses and direct messages."""
 
 from __future__ import annotations
 
@@ -15,12 +15,7 @@ def synced(client: TmqClient) -> TmqClient:
     return client
 
 
-# --- to the producer ------------------------------------------------------------------------
-
-
-def test_a_producer_that_asks_gets_a_delivery_of_the_servers_once_its_message_is_stored(
-    orders, connect
-):
+def test_server_acks_a_push_once_it_is_stored(orders, connect):
     client = connect("p")
     id = client.push("orders", 1, b"x", wants_delivery=True)
     assert client.delivery(id) == Frame(DELIVERY, 1, id, b"", b"orders", first=True)
@@ -30,7 +25,7 @@ def test_a_producer_that_asks_gets_a_delivery_of_the_servers_once_its_message_is
     assert not client.inbox
 
 
-def test_where_consumers_are_asked_the_first_delivery_goes_to_the_producer(orders, connect):
+def test_first_consumer_ack_is_forwarded_to_the_producer(orders, connect):
     producer, first, second = (connect(name, acknowledge=True) for name in "pcd")
     first.join("orders")
     second.join("orders")
@@ -46,7 +41,7 @@ def test_where_consumers_are_asked_the_first_delivery_goes_to_the_producer(order
 
 
 @pytest.mark.parametrize("policy", ["never", "stored", "acknowledged"])
-def test_a_listener_can_say_when_producers_get_a_delivery(orders, connect, policy):
+def test_deliveries_option_selects_the_producer_ack(orders, connect, policy):
     options = {"acknowledge": True, "deliveries": policy}
     producer, consumer = connect("p", **options), connect("c", **options)
     consumer.join("orders")
@@ -61,7 +56,7 @@ def test_a_listener_can_say_when_producers_get_a_delivery(orders, connect, polic
     assert not producer.inbox
 
 
-def test_hidden_names_are_hidden_in_deliveries(connect):
+def test_forwarded_ack_hides_the_consumer_name(connect):
     producer, consumer = connect("p", acknowledge=True), connect("c", acknowledge=True)
     producer.create("ch", 1, hide_client_names=True)
     consumer.join("ch")
@@ -70,7 +65,7 @@ def test_hidden_names_are_hidden_in_deliveries(connect):
     assert producer.delivery(id).source == b""
 
 
-def test_a_delivery_reaches_a_producer_that_has_connected_again(orders, connect, listen):
+def test_ack_reaches_a_reconnected_producer(orders, connect, listen):
     producer, consumer = connect("p", acknowledge=True), connect("c", acknowledge=True)
     consumer.join("orders")
     id = producer.push("orders", 1, b"x")
@@ -82,10 +77,7 @@ def test_a_delivery_reaches_a_producer_that_has_connected_again(orders, connect,
     assert again.delivery(id).source == b"c"
 
 
-# --- what settles ----------------------------------------------------------------------------
-
-
-def test_what_is_not_acknowledged_stays_with_its_consumer(orders, connect):
+def test_unacked_message_stays_leased(orders, connect):
     consumer = connect("c", acknowledge=True)
     consumer.join("orders")
     orders.put(b"x")
@@ -115,7 +107,7 @@ def test_messages_with_the_same_id_are_acknowledged_one_by_one(orders, connect):
     until(lambda: orders.stats().stored == 0)
 
 
-def test_a_message_goes_back_when_the_last_of_its_consumers_is_gone(orders, connect):
+def test_message_is_released_when_its_last_holder_disconnects(orders, connect):
     first, second, third = (connect(name, acknowledge=True) for name in "cde")
     first.join("orders")
     second.join("orders")
@@ -130,7 +122,7 @@ def test_a_message_goes_back_when_the_last_of_its_consumers_is_gone(orders, conn
     assert third.message().body == b"x"
 
 
-def test_a_pull_is_acknowledged_under_the_id_of_its_request(connect, broker):
+def test_pulled_message_is_acked_with_the_pull_id(connect, broker):
     client = connect("c")
     client.create("jobs", 1, queue_status="pull", request_acknowledge=True)
     client.join("jobs")
@@ -141,7 +133,7 @@ def test_a_pull_is_acknowledged_under_the_id_of_its_request(connect, broker):
     until(lambda: broker.queue("jobs/1").stats().stored == 0)
 
 
-def test_a_producer_hears_of_a_pulled_message_under_its_own_id(connect):
+def test_ack_of_a_pulled_message_is_forwarded_with_the_producer_id(connect):
     client, producer = connect("c"), connect("p")
     client.create("jobs", 1, queue_status="pull", request_acknowledge=True)
     client.join("jobs")
@@ -152,7 +144,7 @@ def test_a_producer_hears_of_a_pulled_message_under_its_own_id(connect):
     assert producer.delivery(id).source == b"c"
 
 
-def test_the_next_message_waits_for_the_delivery_of_the_last_one_if_the_queue_says_so(connect):
+def test_wait_for_acknowledge_delivers_one_message_at_a_time(connect):
     client = connect("c")
     client.create("ch", 1, request_acknowledge=True, wait_for_acknowledge=True)
     client.join("ch")
@@ -165,10 +157,7 @@ def test_the_next_message_waits_for_the_delivery_of_the_last_one_if_the_queue_sa
     assert client.message().body == b"b"
 
 
-# --- nobody acknowledges ------------------------------------------------------------------------
-
-
-def test_without_a_delivery_in_time_a_message_is_dead_and_says_why(orders, connect, clock, listen):
+def test_ack_timeout_dead_letters_the_message(orders, connect, clock, listen):
     client = connect("c7", acknowledge=True)
     client.join("orders")
     orders.put(b"x")
@@ -184,7 +173,7 @@ def test_without_a_delivery_in_time_a_message_is_dead_and_says_why(orders, conne
     assert orders.stats().dead == 1
 
 
-def test_it_comes_again_as_often_as_the_listener_says(orders, connect, clock, listen):
+def test_redeliveries_option_retries_after_an_ack_timeout(orders, connect, clock, listen):
     options = {"acknowledge": True, "redeliveries": 1, "ack_timeout": "3s"}
     client = connect("c", **options)
     client.join("orders")
@@ -199,10 +188,7 @@ def test_it_comes_again_as_often_as_the_listener_says(orders, connect, clock, li
     until(lambda: orders.stats().dead == 1)
 
 
-# --- Responses --------------------------------------------------------------------------------
-
-
-def test_the_first_response_to_a_message_of_a_channel_goes_to_its_producer(orders, connect):
+def test_first_channel_response_is_forwarded_to_the_producer(orders, connect):
     producer, first, second = connect("p"), connect("c"), connect("d")
     first.join("orders")
     second.join("orders")
@@ -220,12 +206,12 @@ def test_the_first_response_to_a_message_of_a_channel_goes_to_its_producer(order
     assert not producer.inbox
 
 
-def test_a_response_is_waited_for_no_longer_than_its_producer_does(orders, connect, clock, listen):
+def test_late_response_is_dropped(orders, connect, clock, listen):
     client, other = connect("c"), connect("d")
     client.join("orders")
     id = client.push("orders", 1, b"ask", wants_response=True)
     got = client.message()
-    other.send(Frame(RESPONSE, 5, id, b"d", b"orders"))  # it is no member
+    other.send(Frame(RESPONSE, 5, id, b"d", b"orders"))  # Not a member.
     synced(other)
     clock.advance(31)
     client.respond(got, 777, b"late")
@@ -234,10 +220,7 @@ def test_a_response_is_waited_for_no_longer_than_its_producer_does(orders, conne
     assert listen().stats.counts["dropped response"] == 2
 
 
-# --- between clients --------------------------------------------------------------------------
-
-
-def test_clients_send_each_other_messages_answers_and_deliveries(connect):
+def test_direct_messages_responses_and_acks_are_relayed(connect):
     one, other = connect("c1"), connect("c2", {"old": True})
     id = one.tell("c2", 55, b"ask", wants_response=True, wants_delivery=True, urgent=True)
     got = other.receive()
@@ -249,7 +232,7 @@ def test_clients_send_each_other_messages_answers_and_deliveries(connect):
     assert (answer.content, answer.body, answer.ttl) == (777, b"pong!", 15)
 
 
-def test_a_delivery_means_a_client_or_a_channel_first_as_its_priority_says(orders, connect):
+def test_priority_flag_selects_client_or_channel_for_an_ambiguous_ack(orders, connect):
     orders_client, consumer = connect("orders", acknowledge=True), connect("c", acknowledge=True)
     consumer.join("orders")
     orders.put(b"x")
@@ -261,7 +244,7 @@ def test_a_delivery_means_a_client_or_a_channel_first_as_its_priority_says(order
     until(lambda: orders.stats().stored == 0)
 
 
-def test_a_message_to_nobody_is_not_found(connect):
+def test_unknown_recipient_is_404(connect):
     client = connect("c")
     answer = client.answer(client.tell("nobody", 5, b"x"))
     assert (answer.content, answer.target) == (NOT_FOUND, b"c")
@@ -273,7 +256,7 @@ def test_a_message_to_nobody_is_not_found(connect):
     assert client.answer(id).content == NOT_FOUND
 
 
-def test_names_and_types_mean_all_who_have_them_or_the_first_one(connect):
+def test_name_and_type_targets_select_all_matches_or_the_first(connect):
     bob = {"hello": {"Client-Name": "bob", "Client-Type": "app"}}
     app = {"hello": {"Client-Type": "app"}}
     clients = [connect("c1", bob), connect("c2", bob), connect("c3", app)]
@@ -298,10 +281,10 @@ def test_a_frame_on_its_last_hop_is_not_relayed(connect, listen):
     assert listen().stats.counts["dropped ttl"] == 1
 
 
-def test_a_client_that_does_not_read_gets_no_more_messages_of_others(connect, listen):
+def test_slow_client_gets_no_more_direct_messages(connect, listen):
     sender, deaf = connect("s"), connect("deaf")
     answers = []
-    for _ in range(400):  # 25 MB: more than any kernel keeps for a socket
+    for _ in range(400):  # 25 MB, more than any socket buffer.
         id = sender.tell("deaf", 1, bytes(65_536), wants_response=True)
         if sender.command(602, "x") and sender.inbox:
             answers.append(sender.answer(id).content)

@@ -1,4 +1,4 @@
-"""How TMQ connections end: what they held, what they had sent, what still comes to them."""
+"""What happens to held and pending messages when a TMQ connection closes."""
 
 from __future__ import annotations
 
@@ -12,9 +12,6 @@ from tests.interop.speakers import until
 from tests.interop.tmq_client import Died, Frame, TmqClient
 
 NOT_FOUND = 404
-
-
-# --- ends ---------------------------------------------------------------------------------------
 
 
 def reset(client: TmqClient) -> None:
@@ -32,7 +29,7 @@ ENDS = {
 
 
 @pytest.mark.parametrize("end", ENDS.values(), ids=ENDS)
-def test_whatever_ends_a_client_what_it_did_not_acknowledge_goes_to_the_next(orders, connect, end):
+def test_unacked_messages_are_redelivered_after_any_disconnect(orders, connect, end):
     first = connect("c1", acknowledge=True)
     first.join("orders")
     orders.put(b"x")
@@ -41,12 +38,12 @@ def test_whatever_ends_a_client_what_it_did_not_acknowledge_goes_to_the_next(ord
     second = connect("c2", acknowledge=True)
     second.join("orders")
     again = second.message()
-    assert (again.body, again.first) == (b"x", False)  # another has had it
+    assert (again.body, again.first) == (b"x", False)  # A redelivery has no FA.
     second.ack(again)
     until(lambda: orders.stats().stored == 0)
 
 
-def test_what_was_sent_before_a_terminate_is_stored(orders, connect):
+def test_pushes_before_terminate_are_stored(orders, connect):
     client = connect("p")
     frames = [client.pushing("orders", 1, b"%d" % number) for number in range(200)]
     client.socket.sendall(b"".join(frame.bytes() for frame in frames) + Frame(0x08).bytes())
@@ -62,9 +59,7 @@ def nobody_is(asking: TmqClient, name: str) -> bool:
 
 
 @pytest.mark.parametrize("end", ["terminate", "end of file"])
-def test_who_has_ended_gets_nothing_more_while_what_it_sent_is_stored(
-    broker, orders, connect, end
-):
+def test_closing_client_receives_no_more_messages(broker, orders, connect, end):
     full = broker.queue("full/1", bytes, max_length=1)
     full.put(b"a")
     going, next_one = connect("c1"), connect("c2")
@@ -77,12 +72,12 @@ def test_who_has_ended_gets_nothing_more_while_what_it_sent_is_stored(
     assert next_one.message().body == b"x"
     with full.get(timeout=60):
         pass
-    until(lambda: not going.socket.recv(65_536))  # the end, which comes once it is stored
+    until(lambda: not going.socket.recv(65_536))  # EOF follows once the push is stored.
     assert full.get(timeout=60).body == b"b"
 
 
 @pytest.mark.parametrize("end", ["terminate", "end of file"])
-def test_a_pull_right_in_front_of_an_end_takes_nothing(broker, connect, end):
+def test_pull_just_before_a_disconnect_consumes_nothing(broker, connect, end):
     client = connect("c1")
     client.create("jobs", 1, queue_status="pull")
     client.join("jobs")
@@ -97,7 +92,7 @@ def test_a_pull_right_in_front_of_an_end_takes_nothing(broker, connect, end):
     assert broker.queue("jobs/1", bytes).get(timeout=60).attempt == 1
 
 
-def test_clients_are_told_when_a_listener_stops(orders, connect, listen):
+def test_listener_shutdown_sends_terminate(orders, connect, listen):
     client = connect("c", acknowledge=True)
     client.join("orders")
     orders.put(b"x")

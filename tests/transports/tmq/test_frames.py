@@ -52,7 +52,7 @@ def only_frame(events) -> Frame:
     return event.frame
 
 
-def test_there_are_38_vectors_and_each_has_the_digest_of_the_specification():
+def test_vectors_match_the_digests_in_the_specification():
     found = {vector.name: vector.data for vector in VECTORS} | {"V01": hexed(PREAMBLE_HEX)}
     assert len(found) == len(DIGESTS) == 38
     assert {name: hashlib.sha256(data).hexdigest()[:12] for name, data in found.items()} == DIGESTS
@@ -60,12 +60,12 @@ def test_there_are_38_vectors_and_each_has_the_digest_of_the_specification():
 
 
 @pytest.mark.parametrize("vector", VECTORS, ids=lambda vector: vector.name)
-def test_a_vector_is_what_its_frame_encodes_to(vector: Vector):
+def test_frame_encodes_to_its_vector(vector: Vector):
     assert encode_frame(vector.frame) == vector.data
 
 
 @pytest.mark.parametrize("vector", VECTORS, ids=lambda vector: vector.name)
-def test_a_vector_is_read_as_its_frame_by_both_ends(vector: Vector):
+def test_client_and_server_decode_each_vector(vector: Vector):
     assert only_frame(client().feed(vector.data)) == vector.frame
     assert only_frame(logged_in().feed(vector.data)) == vector.frame
 
@@ -85,7 +85,7 @@ def test_the_old_byte_order_swaps_the_content_type(vector: Vector):
 
 
 @pytest.mark.parametrize(("what", "text", "frame"), READ_ONLY, ids=[row[0] for row in READ_ONLY])
-def test_a_length_in_a_longer_form_than_needed_is_read(what, text, frame):
+def test_non_minimal_length_is_accepted(what, text, frame):
     assert only_frame(logged_in().feed(hexed(text))) == frame
     assert encode_frame(frame) != hexed(text)
 
@@ -107,14 +107,14 @@ def test_the_shortest_form_of_a_length_is_written(length, little, big):
         assert data[7 : len(data) - length].hex() == text
 
 
-def test_a_client_of_the_old_order_reads_300_and_70000_bytes():
+def test_big_endian_client_reads_extended_lengths():
     for length in (300, 70_000):
         frame = Frame(Kind.CHANNEL, 258, b"m", target=b"ch", payload=b"x" * length)
         assert only_frame(client("big").feed(encode_frame(frame, BIG_SERVER))) == frame
 
 
 @pytest.mark.parametrize("field", ["message_id", "source", "target"])
-def test_an_id_of_255_bytes_is_written_and_one_more_refused(field):
+def test_ids_are_limited_to_255_bytes(field):
     frame = Frame(Kind.CHANNEL)
     assert encode_frame(replace(frame, **{field: b"x" * 255}))
     with pytest.raises(LimitExceeded, match="256"):
@@ -124,7 +124,7 @@ def test_an_id_of_255_bytes_is_written_and_one_more_refused(field):
 @pytest.mark.parametrize(
     "changed", [{"kind": 64}, {"kind": -1}, {"content_type": 65536}, {"ttl": -1}]
 )
-def test_a_number_that_does_not_fit_is_refused(changed):
+def test_out_of_range_number_is_rejected(changed):
     with pytest.raises(LimitExceeded):
         encode_frame(replace(Frame(Kind.CHANNEL), **changed))
 
@@ -150,7 +150,7 @@ FRAMES = st.builds(
 )
 
 
-# Drawn apart from the frame, so that a failure is printed in a few lines.
+# Generated separately from the frame to keep failure output short.
 ZEROS = st.just(0) | st.sampled_from([*range(250, 260), 300, 65_535, 65_536])
 
 
@@ -159,7 +159,7 @@ def check_round_trip(frame: Frame, writer: Dialect, reader: ClientWire | ServerW
 
 
 @given(FRAMES, ZEROS, st.sampled_from(["little", "big"]))
-def test_what_either_end_writes_is_what_the_other_reads(frame, zeros, order):
+def test_frames_round_trip_in_both_directions(frame, zeros, order):
     frame = replace(frame, payload=frame.payload + bytes(zeros))
     to_server, to_client = (BIG_CLIENT, BIG_SERVER) if order == "big" else (LITTLE, LITTLE)
     check_round_trip(frame, to_server, logged_in(order))
@@ -176,6 +176,6 @@ def test_a_swapped_byte_order_is_caught(planted):
         frame = replace(frame, payload=frame.payload + bytes(zeros))
         check_round_trip(frame, planted, logged_in())
 
-    # Lengths read the wrong way round are too large, or wait for bytes that never come.
+    # A byte-swapped length is too large, or leaves the frame incomplete.
     with pytest.raises((AssertionError, ValueError)):
         round_trip()

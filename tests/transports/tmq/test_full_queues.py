@@ -1,4 +1,4 @@
-"""A push that waits for room holds back nothing of its own client that would make room."""
+"""A push that blocks on a full queue does not delay the frames that would free space."""
 
 from __future__ import annotations
 
@@ -15,14 +15,14 @@ from tests.transports.tmq.test_queues import OK
 
 @pytest.fixture
 def broker() -> Iterator[Broker]:
-    """A broker whose clock goes, other than that of the other tests."""
+    """A broker on the system clock, because detecting a blocked put uses a timer."""
     with Broker(":memory:") as broker:
         yield broker
 
 
 @pytest.fixture
 def queue(broker):
-    """A queue that one message fills."""
+    """A queue with a capacity of one message."""
     return broker.queue("mine/1", bytes, max_length=1)
 
 
@@ -38,7 +38,7 @@ def command(client, content: int, body: bytes = b"") -> bytes:
     [(Content.JOIN, b""), (Content.CREATE_QUEUE, b"\x02\x00")],
     ids=["join", "create"],
 )
-def test_what_makes_room_is_done_behind_a_command(queue, connect, content, body):
+def test_ack_after_a_command_unblocks_a_push(queue, connect, content, body):
     client = connect("c", create=True, acknowledge=True)
     assert client.join("mine") == OK
     client.push("mine", 1, b"a")
@@ -51,7 +51,7 @@ def test_what_makes_room_is_done_behind_a_command(queue, connect, content, body)
     assert queue.stats().put == 2
 
 
-def test_a_join_that_lets_come_what_makes_room_does_not_wait_for_it(queue, connect):
+def test_join_overtakes_a_blocked_push(queue, connect):
     client = connect("c", create=True)
     queue.put(b"a")
     client.push("mine", 1, b"b")
@@ -60,16 +60,16 @@ def test_a_join_that_lets_come_what_makes_room_does_not_wait_for_it(queue, conne
     assert client.answer(id).content == OK
 
 
-def test_a_pull_makes_room_for_the_push_before_it(queue, connect):
+def test_pull_unblocks_an_earlier_push(queue, connect):
     client = connect("c", status="pull")
     queue.put(b"a")
     assert client.join("mine") == OK
     client.push("mine", 1, b"b")
     assert client.pull("mine", 1).body == b"a"
-    eventually(lambda: client.pull("mine", 1).body == b"b")  # a moment later there is room
+    eventually(lambda: client.pull("mine", 1).body == b"b")  # The push completes asynchronously.
 
 
-def test_a_pull_is_behind_a_push_for_which_there_is_room(broker, connect):
+def test_pull_waits_for_a_push_that_is_not_blocked(broker, connect):
     broker.queue("mine/2", bytes, max_length=100)
     client = connect("c", status="pull")
     assert client.join("mine") == OK

@@ -1,4 +1,4 @@
-"""How messages are handed out, without sockets: to members that read slowly, go, ack late."""
+"""Delivery to slow, disconnected and late members, using fakes instead of sockets."""
 
 from __future__ import annotations
 
@@ -16,7 +16,7 @@ from embedq_transports.tmq.subscriptions import Channel, PendingAcks, Queue
 
 
 class Subscription:
-    """What a broker gives for `subscribe`."""
+    """A fake broker subscription."""
 
     def __init__(self, deliver: Callable[[Any], object], window: int) -> None:
         self.deliver = deliver
@@ -28,7 +28,7 @@ class Subscription:
 
 
 class Site:
-    """A listener whose clock stands still and whose turns are taken by hand."""
+    """A fake listener with a manual clock and event loop."""
 
     is_draining = False
     protocol, peer = "tmq", "listener"
@@ -94,7 +94,7 @@ class Delivery:
 
 
 class Client:
-    """A member. What is written stays unsent until `reads`."""
+    """A fake member. Writes are flushed by `reads`."""
 
     dialect = LITTLE
     is_clogged = is_full = False
@@ -150,10 +150,7 @@ def deliver_all(site: Site, *deliveries: Delivery) -> Delivery:
     return deliveries[0]
 
 
-# --- who settles --------------------------------------------------------------------------------
-
-
-def test_the_first_copy_that_has_left_settles_the_message(site, make):
+def test_first_flushed_copy_acks_the_message(site, make):
     one, two = Client("c1"), Client("c2")
     make(one, two)
     delivery = deliver_all(site, Delivery(site))
@@ -163,7 +160,7 @@ def test_the_first_copy_that_has_left_settles_the_message(site, make):
     one.reads()
 
 
-def test_a_message_of_which_no_copy_left_goes_back(site, make):
+def test_message_is_released_if_no_copy_is_flushed(site, make):
     one, two = Client("c1"), Client("c2")
     make(one, two)
     delivery = deliver_all(site, Delivery(site))
@@ -173,7 +170,7 @@ def test_a_message_of_which_no_copy_left_goes_back(site, make):
     assert delivery.dispositions == [RELEASED]
 
 
-def test_what_a_member_has_read_but_not_acknowledged_is_still_its_own(site, make):
+def test_flushed_message_stays_leased_until_acked(site, make):
     one = Client("c1")
     queue = make(one, request_acknowledge=True)
     delivery = deliver_all(site, Delivery(site, wire_id="m1"))
@@ -186,7 +183,7 @@ def test_what_a_member_has_read_but_not_acknowledged_is_still_its_own(site, make
     assert one.pending_acks.messages() == []
 
 
-def test_a_message_without_an_id_cannot_be_acknowledged_and_is_done_when_it_has_left(site, make):
+def test_message_without_an_id_is_acked_on_flush(site, make):
     one = Client("c1")
     make(one, request_acknowledge=True, use_message_id=False)
     delivery = deliver_all(site, Delivery(site))
@@ -195,7 +192,7 @@ def test_a_message_without_an_id_cannot_be_acknowledged_and_is_done_when_it_has_
     assert delivery.dispositions == [DONE]
 
 
-def test_with_nobody_there_nothing_is_asked_for_and_what_comes_late_goes_back(site, make):
+def test_last_leave_unsubscribes_and_releases_late_claims(site, make):
     one = Client("c1")
     queue = make(one)
     deliver = site.subscriptions[-1].deliver
@@ -204,9 +201,6 @@ def test_with_nobody_there_nothing_is_asked_for_and_what_comes_late_goes_back(si
     late = Delivery(site)
     deliver(late)
     assert late.dispositions == [RELEASED]
-
-
-# --- first acquirers ----------------------------------------------------------------------------
 
 
 def flags(client: Client) -> list[bool]:
@@ -222,7 +216,7 @@ def test_only_the_first_member_of_a_first_delivery_is_a_first_acquirer(site, mak
 
 @pytest.mark.parametrize("needs_ack", [True, False])
 @pytest.mark.parametrize("flushed", [True, False])
-def test_what_had_left_and_came_back_has_no_first_acquirer(site, make, needs_ack, flushed):
+def test_released_message_loses_fa_if_it_was_flushed(site, make, needs_ack, flushed):
     members: list[Any] = [Client("c1"), Client("c2")]
     queue = make(*members, request_acknowledge=needs_ack)
     first = deliver_all(site, Delivery(site, wire_id="m"))
@@ -239,10 +233,7 @@ def test_what_had_left_and_came_back_has_no_first_acquirer(site, make, needs_ack
     assert flags(three) == [not (needs_ack and flushed), True]
 
 
-# --- slow members -------------------------------------------------------------------------------
-
-
-def test_nothing_is_asked_for_while_all_members_read_too_slowly(site, make):
+def test_claims_pause_while_all_members_are_backpressured(site, make):
     one, two = Client("c1"), Client("c2")
     make(one, two, config={"window": 7})
     (subscription,) = site.subscriptions
@@ -259,7 +250,7 @@ def test_nothing_is_asked_for_while_all_members_read_too_slowly(site, make):
     assert subscription.window == 7
 
 
-def test_it_stops_within_a_turn_before_a_member_would_be_cut(site, make):
+def test_claims_pause_immediately_when_send_buffers_are_full(site, make):
     one = Client("c1")
     make(one)
     one.is_full = one.is_clogged = True
@@ -270,7 +261,7 @@ def test_it_stops_within_a_turn_before_a_member_would_be_cut(site, make):
     assert site.subscriptions[-1].window > 0
 
 
-def test_in_turn_a_member_that_is_full_is_passed_over(site, make):
+def test_round_robin_skips_a_full_member(site, make):
     members = [Client(f"c{number}") for number in range(3)]
     make(*members, queue_status=QueueStatus.ROUND_ROBIN)
     members[1].is_full = True
@@ -281,7 +272,7 @@ def test_in_turn_a_member_that_is_full_is_passed_over(site, make):
     assert [len(member.got) for member in members] == [3, 1, 3]
 
 
-def test_turns_go_on_behind_a_member_that_has_left(site, make):
+def test_round_robin_continues_after_a_member_leaves(site, make):
     members = [Client(f"c{number}") for number in range(3)]
     queue = make(*members, queue_status=QueueStatus.ROUND_ROBIN)
     deliver_all(site, Delivery(site))
@@ -290,10 +281,7 @@ def test_turns_go_on_behind_a_member_that_has_left(site, make):
     assert [len(member.got) for member in members] == [1, 1, 1]
 
 
-# --- late members -------------------------------------------------------------------------------
-
-
-def test_each_message_has_its_own_time_to_be_acknowledged_in(site, make):
+def test_ack_timeout_is_per_message(site, make):
     one = Client("c1")
     queue = make(one, request_acknowledge=True)
     first = deliver_all(site, Delivery(site, wire_id="m1"))
@@ -311,7 +299,7 @@ def test_each_message_has_its_own_time_to_be_acknowledged_in(site, make):
     assert isinstance(third.dispositions[0], Rejected)
 
 
-def test_as_many_redeliveries_as_are_wanted_come_before_the_end(site, make):
+def test_message_is_dead_lettered_after_its_redeliveries(site, make):
     one, two = Client("c1"), Client("c2")
     make(one, two, config={"redeliveries": 1}, request_acknowledge=True)
     first, last = Delivery(site, wire_id="m"), Delivery(site, attempt=2, wire_id="n")
@@ -325,7 +313,7 @@ def test_as_many_redeliveries_as_are_wanted_come_before_the_end(site, make):
     assert isinstance(last.dispositions[0], Rejected)
 
 
-def test_a_shorter_time_does_not_wait_for_the_longer_one_of_those_before(site, make):
+def test_shortened_timeout_overtakes_earlier_deadlines(site, make):
     queue = make(Client("c1"), request_acknowledge=True)
     first = deliver_all(site, Delivery(site, wire_id="m1"))
     queue.set_options(QueueOptions(request_acknowledge=True, acknowledge_timeout=1_000))
@@ -338,14 +326,11 @@ def test_a_shorter_time_does_not_wait_for_the_longer_one_of_those_before(site, m
     assert "within 15 seconds" in first.dispositions[0].detail
 
 
-def test_a_timeout_of_none_waits_for_ever(site, make):
+def test_zero_disables_the_ack_timeout(site, make):
     make(Client("c1"), request_acknowledge=True, acknowledge_timeout=0)
     delivery = deliver_all(site, Delivery(site, wire_id="m"))
     site.advance(1_000_000)
     assert delivery.dispositions == []
-
-
-# --- headers that anybody may have written ------------------------------------------------------
 
 
 @pytest.mark.parametrize(
@@ -359,7 +344,7 @@ def test_a_timeout_of_none_waits_for_ever(site, make):
         {"tmq_ttl": "²"},
     ],
 )
-def test_headers_that_no_frame_can_carry_are_left_out(site, make, headers):
+def test_invalid_headers_are_ignored(site, make, headers):
     one = Client("c1")
     make(one)
     deliver_all(site, Delivery(site, **headers))

@@ -1,4 +1,4 @@
-"""Message ids that the server makes: of its own frames, and of what clients send each other."""
+"""Server-generated message ids in login responses and relayed frames."""
 
 from __future__ import annotations
 
@@ -17,13 +17,13 @@ MADE = re.compile(rb"[0-9a-f]{32}")
 
 
 def greeting(client_id: bytes = b"", more: bytes = b"") -> bytes:
-    """What a client sends before it has heard anything."""
+    """Return a preamble and a Hello."""
     text = b"CONNECT /\r\nClient-Id: " + client_id + b"\r\n" + more
     return PREAMBLE + Frame(0x10, 101, b"m1", body=text, first=True).bytes()
 
 
 NO_HELLO = PREAMBLE + Frame(0x11, 1, b"id", target=b"ch", body=b"x").bytes()
-#: What is sent first, and the status that it is turned away with.
+#: Invalid openings and the status of each rejection.
 TURNED_AWAY = {
     "no hello": (NO_HELLO, BAD_REQUEST),
     "id too long": (greeting(b"x" * 256), BAD_REQUEST),
@@ -33,7 +33,7 @@ TURNED_AWAY = {
 
 
 def said(address: Any, sent: bytes) -> bytes:
-    """All that is said behind the preamble, until the end."""
+    """Read everything between the preamble and EOF."""
     with socket.create_connection(address, 30) as sock:
         sock.sendall(sent)
         parts = []
@@ -56,10 +56,7 @@ def tokens(tmp_path):
     return TokenFile(file)
 
 
-# --- answers to the Hello ---------------------------------------------------------------------
-
-
-def test_who_is_accepted_hears_it_in_a_message_with_an_id(listen):
+def test_accepted_frame_has_an_id(listen):
     client = TmqClient(listen().address, "c1")
     got = client.receive()
     assert MADE.fullmatch(got.id)
@@ -67,7 +64,7 @@ def test_who_is_accepted_hears_it_in_a_message_with_an_id(listen):
     client.close()
 
 
-def test_every_client_is_accepted_under_another_id(listen):
+def test_accepted_frames_have_distinct_ids(listen):
     clients = [TmqClient(listen().address, name) for name in ("c1", "c2")]
     assert len({each.receive().id for each in clients}) == 2
     for each in clients:
@@ -75,50 +72,44 @@ def test_every_client_is_accepted_under_another_id(listen):
 
 
 @pytest.mark.parametrize(("sent", "status"), TURNED_AWAY.values(), ids=TURNED_AWAY)
-def test_who_is_turned_away_hears_it_in_a_message_with_an_id(listen, connect, sent, status):
+def test_rejection_has_an_id(listen, connect, sent, status):
     connect("taken")
     got = said(listen().address, sent)
     assert MADE.fullmatch(got[8:])
     assert got == turned_away(status, got[8:])
 
 
-def test_who_has_a_wrong_token_hears_it_in_a_message_with_an_id(listen, tokens):
+def test_wrong_token_rejection_has_an_id(listen, tokens):
     got = said(listen(auth=tokens).address, greeting(b"c1", b"Client-Token: wrong\r\n"))
     assert MADE.fullmatch(got[8:])
     assert got == turned_away(UNAUTHORIZED, got[8:])
 
 
-def test_old_clients_get_the_id_in_their_byte_order(listen):
+def test_big_endian_accepted_frame_has_an_id(listen):
     client = TmqClient(listen().address, "c1", old=True)
     got = client.receive()
     assert (got.content, bool(MADE.fullmatch(got.id))) == (ACCEPTED, True)
     client.close()
 
 
-# --- a listener that makes none ---------------------------------------------------------------
-
-
-def test_a_listener_that_makes_no_ids_makes_none_for_its_own_answers(listen):
+def test_accepted_frame_has_no_id_when_ids_are_disabled(listen):
     client = TmqClient(listen(ids=False).address, "c1")
     assert client.receive() == Frame(0x10, ACCEPTED, target=b"c1", first=True)
     client.close()
 
 
 @pytest.mark.parametrize(("sent", "status"), TURNED_AWAY.values(), ids=TURNED_AWAY)
-def test_nor_for_those_whom_it_turns_away(listen, connect, sent, status):
+def test_rejection_has_no_id_when_ids_are_disabled(listen, connect, sent, status):
     connect("taken", ids=False)
     assert said(listen(ids=False).address, sent) == turned_away(status)
 
 
-def test_nor_for_a_wrong_token(listen, tokens):
+def test_wrong_token_rejection_has_no_id_when_ids_are_disabled(listen, tokens):
     sent = greeting(b"c1", b"Client-Token: wrong\r\n")
     assert said(listen(auth=tokens, ids=False).address, sent) == turned_away(UNAUTHORIZED)
 
 
-# --- frames that have no id, whatever the listener makes --------------------------------------
-
-
-def test_a_ping_its_answer_and_a_goodbye_have_no_id(connect, clock, listen):
+def test_ping_pong_and_terminate_have_no_id(connect, clock, listen):
     client, listener = connect("c", ping=40), listen(ping=40)
     client.socket.sendall(b"\x09\x10" + bytes(6))
     assert client.socket.recv(8) == b"\x8a\xff" + bytes(6)
@@ -129,9 +120,7 @@ def test_a_ping_its_answer_and_a_goodbye_have_no_id(connect, clock, listen):
     assert client.socket.recv(8) == b"\x08\x10" + bytes(6)
 
 
-# --- between clients ---------------------------------------------------------------------------
-
-#: What is sent to another client: a message, a Delivery of one, a Response to one.
+#: The frame types that are relayed between clients.
 KINDS = pytest.mark.parametrize(
     "kind", [0x12, 0x13, 0x14], ids=["message", "delivery", "response"]
 )
@@ -144,9 +133,7 @@ def sent(kind: int, target: bytes = b"c2", *, wants_response: bool = True) -> Fr
 
 
 @KINDS
-def test_what_a_client_sends_another_without_an_id_gets_one_and_asks_for_no_response(
-    connect, kind
-):
+def test_relayed_frame_without_an_id_gets_one_and_loses_rs(connect, kind):
     one, other = connect("c1"), connect("c2")
     one.send(sent(kind))
     got = other.receive()
@@ -155,7 +142,7 @@ def test_what_a_client_sends_another_without_an_id_gets_one_and_asks_for_no_resp
 
 
 @KINDS
-def test_where_none_are_made_it_has_none_and_asks_for_no_response_either(connect, kind):
+def test_relayed_frame_gets_no_id_when_ids_are_disabled(connect, kind):
     one, other = connect("c1", ids=False), connect("c2", ids=False)
     one.send(sent(kind))
     assert other.receive() == replace(sent(kind, wants_response=False), ttl=8)
@@ -163,13 +150,13 @@ def test_where_none_are_made_it_has_none_and_asks_for_no_response_either(connect
 
 @KINDS
 @pytest.mark.parametrize("ids", [True, False])
-def test_an_id_that_it_has_is_kept_with_all_its_flags(connect, kind, ids):
+def test_relayed_frame_keeps_its_id_and_flags(connect, kind, ids):
     one, other = connect("c1", ids=ids), connect("c2", ids=ids)
     one.send(replace(sent(kind), id=b"\xff1"))
     assert other.receive() == replace(sent(kind), id=b"\xff1", ttl=8)
 
 
-def test_all_of_a_name_get_a_message_under_the_same_id_and_every_message_another(connect):
+def test_copies_of_a_group_message_share_one_generated_id(connect):
     bob = {"hello": {"Client-Name": "bob"}}
     one, *others = connect("c1"), connect("c2", bob), connect("c3", bob)
     for _ in range(2):
@@ -179,7 +166,7 @@ def test_all_of_a_name_get_a_message_under_the_same_id_and_every_message_another
     assert second[0] == second[1] != first[0]
 
 
-def test_who_sent_no_id_is_not_answered_under_one_that_the_server_has_made(connect, listen):
+def test_request_without_an_id_gets_no_status(connect, listen):
     client = connect("c1")
     client.send(sent(0x12, b"nobody"))
     client.send(Frame(0x11, 1, source=b"c1", target=b"nowhere", body=b"x", wants_response=True))

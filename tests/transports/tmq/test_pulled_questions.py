@@ -1,4 +1,4 @@
-"""Responses to messages that were pulled: they reach their producer, under its own id, once."""
+"""A Response to a pulled message reaches the producer once, with the producer's id."""
 
 from __future__ import annotations
 
@@ -52,7 +52,7 @@ def dropped(listen) -> int:
     return listen().stats.counts.get("dropped response", 0)
 
 
-def test_the_bytes_are_those_of_the_specification(jobs, member):
+def test_bytes_match_the_specification(jobs, member):
     consumer = member("c2")
     jobs.socket.sendall(bytes.fromhex("11900202042c01026d70633163682d31713f"))
     synced(jobs)
@@ -63,9 +63,7 @@ def test_the_bytes_are_those_of_the_specification(jobs, member):
 
 
 @pytest.mark.parametrize("target", [b"ch-1", b"CH-1", b"c1"])
-def test_it_reaches_the_producer_whether_it_names_the_channel_or_the_producer(
-    jobs, member, target
-):
+def test_response_may_target_the_channel_or_the_producer(jobs, member, target):
     consumer = member("c2")
     asks(jobs, b"mp")
     pull(consumer, b"g1")
@@ -74,7 +72,7 @@ def test_it_reaches_the_producer_whether_it_names_the_channel_or_the_producer(
 
 
 @pytest.mark.parametrize("target", [b"ch-1", b""])
-def test_it_reaches_a_producer_whose_name_is_hidden(jobs, member, target):
+def test_response_reaches_a_hidden_producer(jobs, member, target):
     consumer = member("c2")
     jobs.update("ch-1", 300, hide_client_names=True)
     asks(jobs, b"mp")
@@ -83,7 +81,7 @@ def test_it_reaches_a_producer_whose_name_is_hidden(jobs, member, target):
     assert jobs.answer(b"mp").body == b"!"
 
 
-def test_consumers_that_pull_under_the_same_id_answer_what_they_have_pulled(jobs, connect, member):
+def test_pull_ids_are_scoped_to_the_consumer(jobs, connect, member):
     other, first, second = connect("c9"), member("c2"), member("c3")
     asks(jobs, b"m1", b"a")
     asks(other, b"m1", b"b")
@@ -108,7 +106,7 @@ def test_only_the_first_response_goes_to_the_producer(jobs, member, listen):
     assert dropped(listen) == 1
 
 
-def test_whoever_has_not_pulled_it_cannot_answer_for_its_puller(jobs, member, listen):
+def test_other_client_cannot_respond_with_the_pull_id(jobs, member, listen):
     consumer, other = member("c2"), member("c3")
     asks(jobs, b"mp")
     pull(consumer, b"g1")
@@ -118,7 +116,7 @@ def test_whoever_has_not_pulled_it_cannot_answer_for_its_puller(jobs, member, li
     assert jobs.answer(b"mp").body == b"mine"
 
 
-def test_a_message_that_nobody_wants_answered_sends_no_response_to_anybody(jobs, member, listen):
+def test_response_to_a_message_without_rs_is_dropped(jobs, member, listen):
     consumer = member("c2")
     jobs.push("ch-1", 300, b"x", id=b"mp")
     synced(jobs)
@@ -129,7 +127,7 @@ def test_a_message_that_nobody_wants_answered_sends_no_response_to_anybody(jobs,
     assert dropped(listen) == 1
 
 
-def test_when_its_puller_has_gone_the_next_one_answers(jobs, connect, member, listen):
+def test_next_consumer_responds_after_a_disconnect(jobs, connect, member, listen):
     jobs.update("ch-1", 300, request_acknowledge=True)
     first, second = member("c2"), member("c3")
     asks(jobs, b"mp")
@@ -144,9 +142,7 @@ def test_when_its_puller_has_gone_the_next_one_answers(jobs, connect, member, li
     assert dropped(listen) == 1
 
 
-def test_a_producer_that_has_gone_is_answered_when_it_is_there_again(
-    jobs, connect, member, listen
-):
+def test_response_reaches_a_reconnected_producer(jobs, connect, member, listen):
     consumer = member("c2")
     for id in (b"m1", b"m2"):
         asks(jobs, id)
@@ -162,9 +158,7 @@ def test_a_producer_that_has_gone_is_answered_when_it_is_there_again(
 
 
 @pytest.mark.parametrize(("after_s", "is_late"), [(29, False), (31, True)])
-def test_it_is_waited_for_no_longer_than_its_producer_does(
-    jobs, member, clock, listen, after_s, is_late
-):
+def test_late_response_is_dropped(jobs, member, clock, listen, after_s, is_late):
     consumer = member("c2")
     asks(jobs, b"mp")
     pull(consumer, b"g1")
@@ -175,9 +169,7 @@ def test_it_is_waited_for_no_longer_than_its_producer_does(
     assert dropped(listen) == is_late
 
 
-def test_a_response_to_another_client_under_the_id_of_a_pull_is_that_clients(
-    jobs, connect, member
-):
+def test_direct_response_with_a_pull_id_reaches_its_target(jobs, connect, member):
     other, consumer = connect("c9"), member("c2")
     asks(jobs, b"mp")
     pull(consumer, b"g1")

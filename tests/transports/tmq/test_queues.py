@@ -1,4 +1,4 @@
-"""Who gets a message: route, push, in turn, pull, paused and stopped queues; first acquirers."""
+"""Queue statuses, first acquirers, and the channel and queue commands."""
 
 from __future__ import annotations
 
@@ -24,17 +24,12 @@ def counted(listener: BrokerListener, what: str) -> int:
 
 
 def synced(client: TmqClient) -> TmqClient:
-    """Wait until all is done that a client has sent: a command waits for its puts."""
+    """Wait for the client's pushes to be stored, by sending a command after them."""
     assert client.command(602, "no such channel") == NOT_FOUND
     return client
 
 
-# --- push -----------------------------------------------------------------------------------
-
-
-def test_a_push_goes_to_all_members_and_the_first_who_joined_is_the_first_acquirer(
-    orders, connect
-):
+def test_push_reaches_all_members_and_only_the_first_has_fa(orders, connect):
     first, second, producer = connect("c1"), connect("c2"), connect("p")
     assert first.join("orders") == second.join("orders") == OK
     id = producer.push("orders", 1, b"hello")
@@ -44,7 +39,7 @@ def test_a_push_goes_to_all_members_and_the_first_who_joined_is_the_first_acquir
     until(lambda: orders.stats().stored == 0)
 
 
-def test_what_was_pushed_with_nobody_there_comes_when_somebody_joins_urgent_ones_first(connect):
+def test_backlog_is_delivered_on_join_in_priority_order(connect):
     producer = connect("p")
     assert producer.create("orders", 1) == OK
     for body, urgent in [(b"n0", False), (b"u0", True), (b"n1", False), (b"u1", True)]:
@@ -65,7 +60,7 @@ def test_a_producer_that_has_joined_gets_its_own_messages(orders, connect):
     assert client.message().body == b"mine"
 
 
-def test_channels_are_the_same_in_any_case_and_keep_the_spelling_of_the_producer(orders, connect):
+def test_channel_names_ignore_case_and_keep_the_producer_spelling(orders, connect):
     consumer, producer = connect("c"), connect("p")
     assert consumer.join("ORDERS") == OK
     producer.push("Orders", 1, b"x")
@@ -74,7 +69,7 @@ def test_channels_are_the_same_in_any_case_and_keep_the_spelling_of_the_producer
     assert consumer.message().target == b"orders"
 
 
-def test_who_has_joined_twice_gets_one_copy(orders, connect):
+def test_second_join_does_not_duplicate_messages(orders, connect):
     client = connect("c")
     assert client.join("orders") == client.join("Orders") == OK
     orders.put(b"a")
@@ -82,7 +77,7 @@ def test_who_has_joined_twice_gets_one_copy(orders, connect):
     assert bodies(client, 2) == [b"a", b"b"]
 
 
-def test_who_has_left_gets_nothing_and_cannot_leave_twice(orders, connect):
+def test_leave_stops_deliveries_and_a_second_leave_fails(orders, connect):
     client, other = connect("c"), connect("d")
     client.join("orders")
     other.join("orders")
@@ -94,7 +89,7 @@ def test_who_has_left_gets_nothing_and_cannot_leave_twice(orders, connect):
     assert not client.inbox
 
 
-def test_only_the_first_acquirer_gets_it_if_the_queue_says_so(connect):
+def test_only_first_acquirer_option(connect):
     first, second = connect("c1"), connect("c2")
     assert first.create("orders", 1, only_first_acquirer=True) == OK
     first.join("orders")
@@ -114,7 +109,7 @@ def test_names_of_producers_can_be_hidden(connect):
     assert client.message().source == b""
 
 
-def test_a_message_without_an_id_gets_one_unless_the_queue_makes_none(orders, connect):
+def test_missing_id_is_generated_unless_disabled(orders, connect):
     client = connect("c")
     client.create("plain", 1, use_message_id=False)
     client.join("orders")
@@ -125,7 +120,7 @@ def test_a_message_without_an_id_gets_one_unless_the_queue_makes_none(orders, co
     assert client.message().id == b""
 
 
-def test_the_flags_of_a_producer_that_are_not_the_servers_come_through(orders, connect):
+def test_producer_flags_are_preserved(orders, connect):
     client = connect("c")
     client.join("orders")
     client.push("orders", 1, b"x", wants_response=True, wants_delivery=True, first=True, ttl=40)
@@ -134,14 +129,14 @@ def test_the_flags_of_a_producer_that_are_not_the_servers_come_through(orders, c
 
 
 @pytest.mark.parametrize("ttl", [1, 2])
-def test_a_stored_message_reaches_its_consumer_with_a_hop_left(orders, connect, ttl):
+def test_delivered_ttl_is_at_least_1(orders, connect, ttl):
     client = connect("c")
     client.join("orders")
     client.push("orders", 1, b"x", ttl=ttl)
     assert client.message().ttl == 1
 
 
-def test_a_push_with_no_hop_left_is_dropped(orders, connect, listen):
+def test_push_with_ttl_0_is_dropped(orders, connect, listen):
     client = connect("c")
     client.push("orders", 1, b"x", ttl=0)
     synced(client)
@@ -149,10 +144,7 @@ def test_a_push_with_no_hop_left_is_dropped(orders, connect, listen):
     assert counted(listen(), "dropped ttl") == 1
 
 
-# --- route ----------------------------------------------------------------------------------
-
-
-def test_a_route_with_nobody_there_is_dropped_and_counted(connect, listen, broker):
+def test_route_queue_without_members_drops_and_counts(connect, listen, broker):
     producer, consumer = connect("p"), connect("c")
     producer.create("news", 7, queue_status="route")
     producer.push("news", 7, b"lost")
@@ -162,9 +154,6 @@ def test_a_route_with_nobody_there_is_dropped_and_counted(connect, listen, broke
     producer.push("news", 7, b"heard")
     assert bodies(consumer, 1) == [b"heard"]
     until(lambda: broker.queue("news/7").stats().stored == 0)
-
-
-# --- in turn --------------------------------------------------------------------------------
 
 
 def test_round_robin_begins_with_the_first_member_and_gives_each_message_to_one(connect):
@@ -193,10 +182,7 @@ def test_round_robin_without_members_keeps_its_messages(connect):
     assert bodies(member, 1) == [b"x"]
 
 
-# --- pull -----------------------------------------------------------------------------------
-
-
-def test_a_pull_gets_one_message_under_the_id_of_its_request(connect):
+def test_pull_returns_one_message_with_the_pull_id(connect):
     producer, member = connect("p"), connect("c")
     assert producer.create("jobs", 300, queue_status="pull") == OK
     member.join("jobs")
@@ -211,7 +197,7 @@ def test_a_pull_gets_one_message_under_the_id_of_its_request(connect):
     assert producer.pull("jobs", 300).content == UNAUTHORIZED
 
 
-def test_what_a_client_has_pushed_it_can_pull_behind_it(connect):
+def test_pull_sees_an_earlier_pipelined_push(connect):
     client = connect("c")
     client.create("jobs", 1, queue_status="pull")
     client.join("jobs")
@@ -220,17 +206,14 @@ def test_what_a_client_has_pushed_it_can_pull_behind_it(connect):
     assert client.answer(frames[1].id).body == b"x"
 
 
-def test_on_a_queue_of_another_kind_an_empty_push_is_a_push(orders, connect):
+def test_empty_push_is_not_a_pull_on_other_queues(orders, connect):
     client = connect("c")
     client.join("orders")
     client.push("orders", 1, b"", wants_response=True)
     assert client.message().body == b""
 
 
-# --- paused and stopped -----------------------------------------------------------------------
-
-
-def test_a_paused_queue_keeps_what_comes_until_it_is_something_else(connect, broker):
+def test_paused_queue_keeps_messages_until_resumed(connect, broker):
     client = connect("c")
     client.create("orders", 1)
     client.join("orders")
@@ -243,7 +226,7 @@ def test_a_paused_queue_keeps_what_comes_until_it_is_something_else(connect, bro
     assert bodies(client, 1) == [b"x"]
 
 
-def test_a_stopped_queue_is_empty_and_takes_nothing(connect, broker):
+def test_stopped_queue_is_purged_and_rejects_pushes(connect, broker):
     client = connect("c")
     client.create("orders", 1, queue_status="pull")
     client.push("orders", 1, b"x")
@@ -253,10 +236,7 @@ def test_a_stopped_queue_is_empty_and_takes_nothing(connect, broker):
     assert (answer.content, answer.target, answer.ttl) == (UNACCEPTABLE, b"orders", 16)
 
 
-# --- what there is ------------------------------------------------------------------------------
-
-
-def test_a_push_to_what_is_not_there_is_refused_if_it_has_an_id(connect, listen):
+def test_push_to_a_missing_queue_is_404_if_it_has_an_id(connect, listen):
     client = connect("c")
     client.push("nowhere", 1, b"x", id=b"")
     answer = client.answer(client.push("nowhere", 1, b"x"))
@@ -266,14 +246,14 @@ def test_a_push_to_what_is_not_there_is_refused_if_it_has_an_id(connect, listen)
 
 
 @pytest.mark.parametrize("name", ["", "@name:x", "n" * 250])
-def test_there_are_names_that_no_channel_has(connect, name):
+def test_invalid_channel_names_are_rejected(connect, name):
     client = connect("c", create=True)
     assert client.answer(client.push(name, 1, b"x")).content == NOT_FOUND
     assert client.join(name) == NOT_FOUND
     assert client.create(name, 1) == 400
 
 
-def test_a_listener_can_make_what_is_named(connect, broker):
+def test_create_option_creates_channels_and_queues(connect, broker):
     consumer, producer = connect("c", create=True), connect("p", create=True)
     assert consumer.join("new") == OK
     producer.push("new", 5, b"x")
@@ -281,9 +261,7 @@ def test_a_listener_can_make_what_is_named(connect, broker):
     assert [queue.name for queue in broker.queues if queue.name[0] != "@"] == ["new/5"]
 
 
-def test_a_queue_that_python_makes_is_there_for_pushes_at_once_and_for_members_soon(
-    connect, broker, clock, listen
-):
+def test_queue_created_in_python_is_discovered(connect, broker, clock, listen):
     client = connect("c", create=True)
     client.join("late")
     broker.queue("late/1").put(b"x")
@@ -295,7 +273,7 @@ def test_a_queue_that_python_makes_is_there_for_pushes_at_once_and_for_members_s
     assert broker.queue("other/1").stats().stored == 1
 
 
-def test_who_goes_while_its_join_is_under_way_is_no_member(broker, connect, listen, monkeypatch):
+def test_disconnect_during_a_join_leaves_no_member(broker, connect, listen, monkeypatch):
     gone, here = connect("c1"), connect("c2")
     broker.queue("late/1", bytes).stats()
     office, asked, go = broker.desk.office, threading.Event(), threading.Event()
@@ -319,7 +297,7 @@ def test_who_goes_while_its_join_is_under_way_is_no_member(broker, connect, list
     assert bodies(here, 1) == [b"x"]
 
 
-def test_commands_answer_what_the_originals_leave_open(connect):
+def test_commands_respond_where_twino_is_silent(connect):
     client = connect("c")
     assert client.command(603, "ch") == OK
     assert client.command(603, "CH") == DUPLICATE
@@ -337,7 +315,7 @@ def test_commands_answer_what_the_originals_leave_open(connect):
     assert client.command(611, "empty", bytes(2)) == OK
 
 
-def test_a_channel_says_which_queues_it_may_have_and_for_how_many(connect):
+def test_channel_options_limit_queues_and_members(connect):
     client, other = connect("c"), connect("d")
     client.command(603, "few", b"Allowed-Queues: 1,2\r\nQueue-Limit: 1\r\nClient-Limit: 1\r\n")
     assert client.create("few", 3) == UNAUTHORIZED
@@ -351,7 +329,7 @@ def test_a_channel_says_which_queues_it_may_have_and_for_how_many(connect):
     assert other.join("few") == OK
 
 
-def test_limits_of_a_queue_refuse_pushes(connect):
+def test_queue_limits_reject_pushes(connect):
     client = connect("c")
     client.create("few", 1, queue_status="pull", message_limit=1, message_size_limit=3)
     assert client.answer(client.push("few", 1, b"long")).content == LIMIT
@@ -372,9 +350,7 @@ def test_a_message_timeout_is_a_time_to_live(connect, broker, clock):
     assert message.expires_at_ms - message.put_at_ms == 1500
 
 
-def test_a_removed_queue_is_gone_with_its_messages_and_its_channel_with_its_members(
-    connect, broker
-):
+def test_removal_deletes_messages_and_memberships(connect, broker):
     client = connect("c")
     client.create("ch", 1, queue_status="pull")
     client.push("ch", 1, b"x")

@@ -1,4 +1,4 @@
-"""TMQ sessions: the handshake in both byte orders, ids, signs of life, every kind of end."""
+"""TMQ sessions: handshake, client ids, authentication, keep-alive and restarts."""
 
 from __future__ import annotations
 
@@ -17,7 +17,7 @@ OK, UNAUTHORIZED, NOT_FOUND, BUSY = 200, 401, 404, 503
 
 @pytest.fixture
 def dial(listen):
-    """Connect a socket that speaks for itself."""
+    """Return a factory for raw sockets."""
     sockets: list[socket.socket] = []
 
     def dial(**options: object) -> socket.socket:
@@ -40,10 +40,7 @@ def everything(sock: socket.socket) -> bytes:
     return b"".join(parts)
 
 
-# --- handshake ------------------------------------------------------------------------------
-
-
-def test_a_preamble_is_answered_before_the_hello_is_there(dial):
+def test_preamble_is_sent_before_the_hello_arrives(dial):
     sock = dial()
     sock.sendall(PREAMBLE[:3])
     sock.sendall(PREAMBLE[3:])
@@ -52,7 +49,7 @@ def test_a_preamble_is_answered_before_the_hello_is_there(dial):
 
 @pytest.mark.parametrize("old", [False, True])
 @pytest.mark.parametrize("waits", [False, True])
-def test_both_byte_orders_and_both_ways_to_begin_are_served(orders, connect, old, waits):
+def test_handshake_in_both_byte_orders_with_and_without_waiting(orders, connect, old, waits):
     client = connect("c1", {"old": old, "waits": waits})
     assert client.id == b"c1"
     assert client.join("orders") == OK
@@ -71,7 +68,7 @@ def test_clients_of_different_byte_orders_share_a_queue(orders, connect, old, ot
     assert (got.content, got.source) == (1, b"p")
 
 
-def test_another_version_is_told_ours_and_another_protocol_nothing(dial):
+def test_only_other_tmq_versions_receive_the_preamble(dial):
     other, foreign = dial(), dial()
     other.sendall(b"TMQP/2.0")
     assert everything(other) == PREAMBLE
@@ -79,7 +76,7 @@ def test_another_version_is_told_ours_and_another_protocol_nothing(dial):
     assert foreign.recv(1) == b""
 
 
-def test_who_does_not_say_hello_is_told_that_the_request_is_bad(dial):
+def test_missing_hello_is_400(dial):
     sock = dial(ids=False)
     sock.sendall(PREAMBLE + Frame(0x11, 1, b"id", b"", b"ch", b"x").bytes())
     answer = PREAMBLE + Frame(0x10, 400, first=True).bytes()
@@ -95,14 +92,14 @@ def test_who_does_not_say_hello_is_told_that_the_request_is_bad(dial):
     ],
     ids=["taken", "no hello", "version"],
 )
-def test_who_is_refused_hears_why_however_much_it_has_sent_already(dial, connect, first, answer):
+def test_rejected_client_can_read_the_status_while_still_sending(dial, connect, first, answer):
     connect("taken", ids=False)
     sock = dial(ids=False)
     sock.sendall(first + bytes(400_000))
     assert everything(sock) == answer
 
 
-def test_commands_may_come_right_behind_the_hello(orders, dial):
+def test_commands_can_be_pipelined_after_the_hello(orders, dial):
     sock = dial(ids=False)
     hello = Frame(0x10, 101, b"h", b"", b"", b"CONNECT /\r\nClient-Id: c1\r\n", first=True)
     join = Frame(0x10, 601, b"j", b"c1", b"orders", wants_response=True)
@@ -115,10 +112,7 @@ def test_commands_may_come_right_behind_the_hello(orders, dial):
     until(lambda: orders.stats().put == 1)
 
 
-# --- ids --------------------------------------------------------------------------------------
-
-
-def test_a_client_without_an_id_gets_one_and_may_go_on_naming_none(orders, connect):
+def test_client_without_an_id_is_assigned_one(orders, connect):
     client = connect("", {"says_source": False})
     assert len(client.id) == 32
     client.join("orders")
@@ -126,7 +120,7 @@ def test_a_client_without_an_id_gets_one_and_may_go_on_naming_none(orders, conne
     assert client.message().source == client.id
 
 
-def test_a_source_of_another_client_ends_the_connection_without_a_word(orders, connect, listen):
+def test_foreign_source_closes_the_connection_silently(orders, connect, listen):
     client, healthy = connect("c1"), connect("c2")
     client.send(Frame(0x11, 1, b"m", b"c2", b"orders", b"x"))
     assert client.is_closed()
@@ -135,7 +129,7 @@ def test_a_source_of_another_client_ends_the_connection_without_a_word(orders, c
     assert listen().stats.faults == {"foreign_source": 1}
 
 
-def test_an_id_that_is_online_is_refused(connect, listen):
+def test_duplicate_client_id_is_rejected(connect, listen):
     first = connect("same")
     second = TmqClient(listen().address, "same")
     with pytest.raises(Died, match=str(BUSY)):
@@ -148,7 +142,7 @@ def test_an_id_that_is_online_is_refused(connect, listen):
     assert connect("same").id == b"same"
 
 
-def test_a_listener_can_let_the_newer_one_take_an_id_over(orders, connect):
+def test_duplicate_replace_evicts_the_older_client(orders, connect):
     first = connect("same", duplicate="replace")
     first.join("orders")
     second = connect("same", duplicate="replace")
@@ -160,21 +154,18 @@ def test_a_listener_can_let_the_newer_one_take_an_id_over(orders, connect):
     assert second.message().body == b"x"
 
 
-def test_an_id_that_no_frame_can_carry_is_refused(listen):
+def test_oversized_client_id_is_rejected(listen):
     with socket.create_connection(listen(ids=False).address, 30) as sock:
         text = b"CONNECT /\r\nClient-Id: " + b"x" * 256
         sock.sendall(PREAMBLE + Frame(0x10, 101, body=text, first=True).bytes())
         assert everything(sock) == PREAMBLE + Frame(0x10, 400, first=True).bytes()
 
 
-def test_ids_that_are_not_utf8_come_through_unchanged(orders, connect):
+def test_non_utf8_ids_are_preserved(orders, connect):
     client = connect("c")
     client.join("orders")
     client.push("orders", 1, b"x", id=b"\xff\xfe\x00%")
     assert client.message().id == b"\xff\xfe\x00%"
-
-
-# --- who is it ----------------------------------------------------------------------------------
 
 
 @pytest.fixture
@@ -193,7 +184,7 @@ def test_a_wrong_token_is_refused(tokens, listen):
     client.close()
 
 
-def test_a_token_says_what_its_client_may_do(orders, tokens, connect):
+def test_token_determines_permissions(orders, tokens, connect):
     full, reader, writer = (
         connect(f"c{number}", {"hello": {"Client-Token": f"secret-{number}"}}, auth=tokens)
         for number in (1, 2, 3)
@@ -208,16 +199,13 @@ def test_a_token_says_what_its_client_may_do(orders, tokens, connect):
     assert [full.message().body, reader.message().body] == [b"y", b"y"]
 
 
-# --- signs of life ------------------------------------------------------------------------------
-
-
 def test_a_ping_is_answered(connect):
     client = connect("c")
     client.socket.sendall(b"\x09\x10" + bytes(6))
     assert client.socket.recv(8) == b"\x8a\xff" + bytes(6)
 
 
-def test_a_silent_client_is_pinged_and_cut_if_it_stays_silent(connect, clock, listen):
+def test_idle_client_is_pinged_then_disconnected(connect, clock, listen):
     silent, alive = connect("s", ping=40), connect("a", ping=40)
     listener = listen(ping=40)
     clock.advance(39)
@@ -236,7 +224,7 @@ def test_a_silent_client_is_pinged_and_cut_if_it_stays_silent(connect, clock, li
     assert listener.stats.closed == {"no_pong": 1}
 
 
-def test_a_client_that_answers_a_ping_stays(connect, clock, listen):
+def test_pong_keeps_the_connection_open(connect, clock, listen):
     client, listener = connect("c", ping=40), listen(ping=40)
     for _ in range(3):
         clock.advance(41)
@@ -247,16 +235,13 @@ def test_a_client_that_answers_a_ping_stays(connect, clock, listen):
     assert client.hears_nothing()
 
 
-# --- what is passed over, and what is not ------------------------------------------------------
-
-
-def test_a_type_without_a_meaning_in_the_name_of_another_ends_the_connection(connect):
+def test_unknown_type_with_a_foreign_source_closes_the_connection(connect):
     client = connect("c")
     client.send(Frame(0x15, source=b"d"))
     assert client.is_closed()
 
 
-def test_unknown_types_are_passed_over(connect, listen):
+def test_unknown_types_are_ignored(connect, listen):
     client = connect("c")
     for kind in (0x00, 0x15, 0x2A, 0x3F):
         client.send(Frame(kind, source=b"c"))
@@ -273,16 +258,14 @@ def test_a_payload_beyond_the_limit_is_refused_before_it_is_read(orders, connect
 
 
 def beyond(kind: int, *, id: bytes = b"mm", source: bytes = b"", ttl: int = 16) -> bytes:
-    """The head of a frame whose payload is larger than any limit, and none of that."""
+    """Return the header of a frame that announces an oversized payload."""
     whole = Frame(kind, 1, id, source, b"c9", bytes(70_000), ttl=ttl).bytes()
     return whole[:8] + b"\0\0\0\x7f" + whole[12:-70_000]
 
 
 @pytest.mark.parametrize("kind", [0x10, 0x12], ids=["server", "client"])
 @pytest.mark.parametrize("source", [b"", b"big"])
-def test_who_asks_beyond_the_limit_is_told_in_its_name_whether_it_says_it_or_not(
-    connect, kind, source
-):
+def test_oversize_status_targets_the_client_with_or_without_a_source(connect, kind, source):
     client = connect("big")
     client.socket.sendall(beyond(kind, source=source))
     assert client.receive() == Frame(0x14, 482, b"mm", target=b"big", first=True)
@@ -290,7 +273,7 @@ def test_who_asks_beyond_the_limit_is_told_in_its_name_whether_it_says_it_or_not
 
 
 @pytest.mark.parametrize("id", ["big", ""])
-def test_also_right_behind_its_hello_and_with_an_id_that_it_was_given(dial, id):
+def test_oversize_status_uses_an_assigned_client_id(dial, id):
     sock = dial(ids=False)
     sock.sendall(PREAMBLE + hello(id.encode()).bytes() + beyond(0x12))
     said = everything(sock)[len(PREAMBLE) :]
@@ -308,17 +291,14 @@ def test_also_right_behind_its_hello_and_with_an_id_that_it_was_given(dial, id):
     ],
     ids=["no id", "no hop", "foreign"],
 )
-def test_what_is_never_answered_is_not_beyond_the_limit_either(connect, listen, frame, fault):
+def test_oversized_frame_that_cannot_be_matched_gets_no_status(connect, listen, frame, fault):
     client = connect("big")
     client.socket.sendall(frame)
     assert client.is_closed()
     assert listen().stats.faults == {fault: 1}
 
 
-# --- a restart ----------------------------------------------------------------------------------
-
-
-def test_queues_and_channels_are_what_they_were_after_a_restart(tmp_path):
+def test_options_survive_a_restart(tmp_path):
     path = tmp_path / "q.db"
     with Broker(path) as broker:
         client = TmqClient(broker.listen("tmq://127.0.0.1:0").address, "c")
@@ -345,7 +325,7 @@ def test_queues_and_channels_are_what_they_were_after_a_restart(tmp_path):
         other.close()
 
 
-def test_only_the_last_word_about_each_queue_is_kept(connect, listen, broker):
+def test_metadata_log_is_compacted(connect, listen, broker):
     client = connect("c")
     client.create("ch", 1)
     for limit in range(1, 6):
@@ -353,14 +333,11 @@ def test_only_the_last_word_about_each_queue_is_kept(connect, listen, broker):
     book = broker.queue("@tmq", bytes)
     until(lambda: book.stats().stored == 1)
     (kept,) = book.peek(9)
-    book.put_many([kept.body] * 3)  # as if the host had died before it removed older ones
+    book.put_many([kept.body] * 3)  # Simulate a crash before compaction.
     book.put(b"no entry")
     again = connect("d", ping=0)  # another listener
     until(lambda: book.stats().stored == 2)
     assert again.answer(again.push("ch", 1, b"123456")).content == 482
-
-
-# --- options ------------------------------------------------------------------------------------
 
 
 @pytest.mark.parametrize(
@@ -380,7 +357,7 @@ def test_options_are_checked(listen, wrong):
         listen(**wrong)
 
 
-def test_a_byte_order_can_be_the_only_one(connect, listen):
+def test_order_option_rejects_the_other_byte_order(connect, listen):
     assert connect("c", {"old": True}, order="big").command(602, "x") == NOT_FOUND
     client = TmqClient(listen(order="big").address, "d")
     with pytest.raises(Died):

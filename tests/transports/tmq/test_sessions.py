@@ -1,4 +1,4 @@
-"""TMQ sessions as real clients and servers held them, in both byte orders."""
+"""Replays captured Twino sessions through the codec in both byte orders."""
 
 import pytest
 
@@ -9,7 +9,7 @@ from embedq_transports.tmq.wire import ClientWire, Greeted, LoggedIn, Received, 
 
 
 class Talk:
-    """One client and its server: what one writes the other reads, and both bytes are checked."""
+    """A connected client and server codec that checks the bytes in both directions."""
 
     def __init__(self, name: bytes, order: Order) -> None:
         self.name, self.order = name, order
@@ -22,7 +22,7 @@ class Talk:
         assert self.client.feed(PREAMBLE) == [Greeted()]
 
     def swapped(self, text: str) -> bytes:
-        """Return the bytes of a capture of little-endian peers, as this client has them."""
+        """Convert a little-endian capture to this client's byte order."""
         head, _, rest = text.partition(" ")
         data = bytearray.fromhex(head)
         if self.order == "big":
@@ -48,7 +48,7 @@ class Talk:
 @pytest.mark.parametrize(("one", "other"), [
     ("little", "little"), ("big", "big"), ("little", "big"), ("big", "little"),
 ])  # fmt: skip
-def test_clients_of_either_byte_order_talk_to_each_other(one, other):
+def test_captured_session_in_each_byte_order(one, other):
     producer, consumer = Talk(b"cli-a", one), Talk(b"cli-b", other)
     producer.hears(answers.accepted(b"cli-a", b"srvmid1"), "9010070005ca0000 srvmid1cli-a")
     join = consumer.says(

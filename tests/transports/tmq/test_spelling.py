@@ -1,4 +1,4 @@
-"""Channels are the same in any case, however others have spelled their queues."""
+"""Channel names are case-insensitive even if their broker queues differ in case."""
 
 from __future__ import annotations
 
@@ -10,7 +10,7 @@ def queues(broker):
     return [broker.queue(name, bytes) for name in ("Ch/1", "ch/2", "CH/1")]
 
 
-def test_each_queue_of_a_channel_keeps_the_name_under_which_it_was_made(queues, connect):
+def test_queue_keeps_its_original_broker_name(queues, connect):
     client = connect("c")
     client.put("cH", 1, b"a")
     client.put("cH", 2, b"b")
@@ -21,7 +21,7 @@ def test_each_queue_of_a_channel_keeps_the_name_under_which_it_was_made(queues, 
     assert client.message().body == b"c"
 
 
-def test_what_changes_or_ends_such_a_queue_changes_or_ends_that_one(broker, queues, connect):
+def test_update_and_remove_use_the_original_broker_name(broker, queues, connect):
     client = connect("c")
     assert client.update("ch", 2, message_limit=5) == 200
     assert broker.queue("ch/2").policy.max_length == 5

@@ -1,4 +1,4 @@
-"""The TMQ wire: preamble, Hello, byte order, limits, drops, faults, and time."""
+"""The TMQ codec: preamble, Hello, byte order, limits, faults and fragmentation."""
 
 import random
 from collections import Counter
@@ -35,7 +35,7 @@ from tests.transports.tmq.vectors import BY_NAME, VECTORS, hello
 HELLO = BY_NAME["V06"].data
 BIG_HELLO = encode_frame(BY_NAME["V06"].frame, BIG_CLIENT)
 SMALL = TmqLimits(payload_bytes=300, hello_bytes=200)
-# A frame that the wire keeps whole at most: header, extended length, three ids, payload.
+# The most that the codec may buffer: header, extended length, three ids and payload.
 SMALL_BOUND = 8 + 8 + 3 * 255 + 300
 
 
@@ -44,7 +44,7 @@ def fault(events) -> Fault:
     return events[-1]
 
 
-def test_a_session_gives_its_events_in_order():
+def test_events_are_in_stream_order():
     wire = ServerWire()
     data = PREAMBLE + HELLO + BY_NAME["V14"].data + BY_NAME["V23"].data + BY_NAME["V04"].data
     assert wire.feed(data) == [
@@ -58,7 +58,7 @@ def test_a_session_gives_its_events_in_order():
     assert wire.dialect == LITTLE
 
 
-def test_a_client_that_waits_is_greeted_before_its_hello():
+def test_preamble_event_precedes_the_hello():
     wire = ServerWire()
     assert wire.feed(PREAMBLE[:4]) == []
     assert wire.feed(PREAMBLE[4:]) == [Greeted()]
@@ -66,13 +66,13 @@ def test_a_client_that_waits_is_greeted_before_its_hello():
 
 
 @pytest.mark.parametrize("given", [b"TMQ/1.02", b"TMQ/1.00", b"TMQP/2.0", b"TMQ/2"])
-def test_another_version_is_told_ours(given):
+def test_other_version_receives_the_preamble(given):
     found = fault(ServerWire().feed(given))
     assert (found.code, found.response) == (FaultCode.OTHER_VERSION, PREAMBLE)
 
 
 @pytest.mark.parametrize("given", [b"tmq/1.01", b"GET / HTTP/1.1", b"\0", b"TM/", b"MMQP|"])
-def test_another_protocol_is_told_nothing(given):
+def test_other_protocol_receives_nothing(given):
     wire = ServerWire()
     found = fault(wire.feed(given))
     assert (found.code, found.response) == (FaultCode.BAD_PREAMBLE, b"")
@@ -80,7 +80,7 @@ def test_another_protocol_is_told_nothing(given):
     assert wire.feed(PREAMBLE) == wire.end() == []
 
 
-def test_the_byte_order_is_told_from_the_hello():
+def test_byte_order_is_detected_from_the_hello():
     for data, dialect in ((HELLO, LITTLE), (BIG_HELLO, BIG_SERVER)):
         wire = ServerWire()
         wire.feed(PREAMBLE + data)
@@ -111,10 +111,10 @@ def test_hello_of_eight_bytes_in_either_order_is_read():
 
 @pytest.mark.parametrize("first", [
     BY_NAME["V02"].data, BY_NAME["V14"].data, BY_NAME["V23"].data,
-    bytes.fromhex("9000000000650000"),  # a Hello that has no hop left
+    bytes.fromhex("9000000000650000"),  # A Hello with TTL 0.
     bytes.fromhex("11100000006500ff"),  # not a Server frame: its length does not matter
 ], ids=["ping", "join", "push", "ttl 0", "long"])  # fmt: skip
-def test_anything_but_a_hello_is_answered_400(first):
+def test_first_frame_must_be_a_hello(first):
     found = fault(ServerWire().feed(PREAMBLE + first))
     assert (found.code, found.status) == (FaultCode.NOT_HELLO, Content.BAD_REQUEST)
 
@@ -126,7 +126,7 @@ def test_anything_but_a_hello_is_answered_400(first):
     (b"client-ID:a\nClient-Id: b\rX", b"src", b"b"),
     (b"Client-Id: \xff\xfe\n", b"", b"\xff\xfe"),
 ])  # fmt: skip
-def test_a_client_has_the_id_it_names(properties, source, client_id):
+def test_client_id_precedence(properties, source, client_id):
     data = encode_frame(hello(b"", source, properties))
     event = ServerWire().feed(PREAMBLE + data)[-1]
     assert isinstance(event, LoggedIn)
@@ -146,7 +146,7 @@ def test_hello_text_is_read_leniently(payload, expected):
     assert read_hello(payload) == expected
 
 
-def test_frames_without_a_hop_or_a_meaning_are_dropped_by_a_server():
+def test_server_drops_ttl_0_and_unknown_types():
     wire = ServerWire()
     wire.feed(PREAMBLE + HELLO)
     assert wire.feed(BY_NAME["V48"].data) == [Dropped(BY_NAME["V48"].frame, "ttl")]
@@ -164,7 +164,7 @@ def test_a_client_receives_unknown_types_too():
     assert fault(ClientWire().feed(b"TMQ/1.02")).response == b""
 
 
-def test_a_payload_at_the_limit_is_read_and_one_more_is_a_fault_before_it_comes():
+def test_payload_limit_is_checked_from_the_header():
     wire = ServerWire(SMALL)
     wire.feed(PREAMBLE + HELLO)
     push = Frame(Kind.CHANNEL, 1, b"m1", b"c1", b"ch", bytes(300))
@@ -177,7 +177,7 @@ def test_a_payload_at_the_limit_is_read_and_one_more_is_a_fault_before_it_comes(
     assert "301 bytes" in found.text
 
 
-def test_a_length_that_no_frame_has_is_too_large_for_either_end():
+def test_huge_length_is_a_fault_for_client_and_server():
     wire = ServerWire(SMALL)
     wire.feed(PREAMBLE + HELLO)
     found = fault(wire.feed(bytes.fromhex("11100000000100ff") + b"\xff" * 8))
@@ -187,7 +187,7 @@ def test_a_length_that_no_frame_has_is_too_large_for_either_end():
     assert (found.code, found.status, found.request) == (FaultCode.TOO_LARGE, 0, None)
 
 
-def test_a_hello_at_its_limit_is_read_and_one_more_answered_400():
+def test_hello_size_limit_is_inclusive():
     frame = hello(b"", b"", bytes(200))
     assert isinstance(ServerWire(SMALL).feed(PREAMBLE + encode_frame(frame))[-1], LoggedIn)
     frame = hello(b"", b"", bytes(201))
@@ -197,7 +197,7 @@ def test_a_hello_at_its_limit_is_read_and_one_more_answered_400():
 
 
 @pytest.mark.parametrize("left", ["89ff0000", "1110000002010002636841", "11100000020100fd", ""])
-def test_an_end_within_a_frame_is_told_once(left):
+def test_eof_inside_a_frame_is_one_fault(left):
     wire = ServerWire()
     wire.feed(PREAMBLE + HELLO)
     wire.feed(bytes.fromhex(left))
@@ -214,7 +214,7 @@ SESSIONS = [
     PREAMBLE + HELLO + BY_NAME["V14"].data + BY_NAME["V23"].data,
     PREAMBLE + BIG_HELLO + encode_frame(BY_NAME["V32"].frame, BIG_CLIENT),
     PREAMBLE + HELLO + bytes.fromhex("11100000020100fd05006368") + b"A" * 5 + BY_NAME["V41"].data,
-    # Long enough to show a reader that believes a damaged length.
+    # Long enough to expose a decoder that trusts a corrupt length.
     PREAMBLE + HELLO + bytes.fromhex("11100000020100fd05006368") + BY_NAME["V40"].data * 8,
 ]
 
@@ -234,7 +234,7 @@ def test_any_split_gives_the_same_events():
 
 
 def check_mutants(make, count, seed) -> Counter[str]:
-    """Feed damaged sessions: documented events only, bounded memory, the same when split."""
+    """Check that mutated streams yield valid events in bounded memory, however they are split."""
     rng = random.Random(seed)
     seen: Counter[str] = Counter()
     for data in wire_checks.mutated(SESSIONS[2:], count, seed):
@@ -256,7 +256,7 @@ def check_mutants(make, count, seed) -> Counter[str]:
     return seen
 
 
-def test_twenty_thousand_damaged_sessions_have_only_documented_outcomes():
+def test_mutated_streams_have_only_documented_outcomes():
     seen = check_mutants(lambda: ServerWire(SMALL), 20_000, seed=20260)
     assert set(FaultCode) <= set(seen)
     assert seen.total() == 20_000
@@ -264,7 +264,7 @@ def test_twenty_thousand_damaged_sessions_have_only_documented_outcomes():
 
 
 class Forgetful(ServerWire):
-    """Takes every read for whole frames: what is left of one is lost."""
+    """Planted fault: discards a partial frame after each read."""
 
     def feed(self, data):
         events = super().feed(data)
@@ -273,7 +273,7 @@ class Forgetful(ServerWire):
 
 
 class Rereading(ServerWire):
-    """Goes through all it has at each read, often enough to show."""
+    """Planted fault: parses the header again on each read."""
 
     def feed(self, data):
         events = super().feed(data)

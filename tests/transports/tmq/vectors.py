@@ -1,7 +1,7 @@
-"""TMQ frames as bytes and as fields, in little-endian form.
+"""Golden TMQ frames in little-endian form, numbered as in the specification.
 
-The numbers are those of the specification; it has gaps. `hexed()` reads the short form: words are
-hex, `xx*n` repeats a byte. Swapping bytes 5 and 6 gives the big-endian form of payloads up to 252.
+In `hexed()`, `xx*n` repeats a byte. For payloads of up to 252 bytes, swapping bytes 5 and 6 gives
+the big-endian form.
 """
 
 from typing import Final, NamedTuple
@@ -170,7 +170,7 @@ VECTORS: Final = [
     ),
 ]
 
-# The first 12 hex digits of the SHA-256 of each, from the specification: a typing error shows.
+# SHA-256 prefixes from the specification, which catch transcription errors.
 DIGESTS: Final = dict(
     pair.split("=")
     for pair in """
@@ -187,7 +187,7 @@ DIGESTS: Final = dict(
 
 BY_NAME: Final = {vector.name: vector for vector in VECTORS}
 
-# Legal forms that are read and never written: decoded, they are these frames.
+# Valid encodings that are accepted but never produced.
 READ_ONLY: Final = [
     ("a length of 5 after marker 253", "11100000020100fd05006368 41*5", sized(5)),
     ("65536 in eight bytes", "11100000020100ff 00000100 00000000 6368 41*65536", sized(65536)),

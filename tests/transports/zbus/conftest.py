@@ -1,4 +1,4 @@
-"""A broker with a zbus listener, and clients of it."""
+"""A zbus listener, with factories for HTTP and WebSocket clients."""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""Clients of zbus on real sockets: a WebSocket, and HTTP as it is written."""
+"""Raw HTTP and WebSocket test clients for zbus."""
 
 from __future__ import annotations
 
@@ -21,7 +21,7 @@ class Response(NamedTuple):
 
 
 class Http:
-    """One connection; requests are written as they are, responses read one by one."""
+    """An HTTP connection that supports pipelining."""
 
     def __init__(self, listener) -> None:
         self.socket: socket.socket = dial(listener)
@@ -67,7 +67,7 @@ class Http:
         return Response(int(first.split(" ")[1]), headers, body, head + body)
 
     def query(self, body: bytes = b"", **headers: str) -> Response:
-        """Ask and return the response."""
+        """Send a request and return the response."""
         self.request(body, **headers)
         return self.response()
 
@@ -76,7 +76,7 @@ class Http:
 
 
 class Ws(Http):
-    """A WebSocket, opened as clients of the original do."""
+    """A WebSocket connection."""
 
     def __init__(self, listener, upgrade: bytes = UPGRADE) -> None:
         super().__init__(listener)
@@ -92,7 +92,7 @@ class Ws(Http):
         self.send(frame(json.dumps(message, ensure_ascii=False)))
 
     def frame(self) -> Frame:
-        """Return the next frame, whatever it is."""
+        """Return the next frame of any type."""
         while not self._frames:
             if not self.rest:
                 self.read_more()
@@ -109,6 +109,6 @@ class Ws(Http):
         return json.loads(bytes(found.data))
 
     def do(self, body: object = None, **headers: Any) -> Any:
-        """Ask and return the answer."""
+        """Send a command and return the next message."""
         self.say(body, **headers)
         return self.next()

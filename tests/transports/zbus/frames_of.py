@@ -1,4 +1,4 @@
-"""What a client writes on a WebSocket, and how it reads what comes back."""
+"""Client-side WebSocket frame encoding and decoding."""
 
 from __future__ import annotations
 
@@ -25,7 +25,7 @@ def message(**members: Any) -> bytes:
 
 
 class Reader:
-    """Reads what a server sends on a WebSocket."""
+    """Decodes a server's frames."""
 
     def __init__(self) -> None:
         self._protocol = Protocol(CLIENT, max_size=None)
@@ -35,6 +35,6 @@ class Reader:
         return [each for each in self._protocol.events_received() if isinstance(each, Frame)]
 
     def fault(self) -> str | None:
-        """Return what is wrong with what has come."""
+        """Return the protocol error in the received data, if any."""
         error = self._protocol.parser_exc
         return None if error is None or self._protocol.close_rcvd is not None else repr(error)

@@ -1,4 +1,4 @@
-"""Signed messages on a listener that asks who clients are."""
+"""Authentication and permissions on a zbus listener."""
 
 from __future__ import annotations
 
@@ -37,7 +37,7 @@ def guarded(broker, tokens, ends):
 
 
 def signed(message, key: str = API_KEY, secret: str = SECRET):
-    """Sign as clients of 2018 do: the whole message, keys sorted, without blanks."""
+    """Sign the whole message as compact JSON with sorted keys, like the 2018 clients."""
     message["headers"]["apiKey"] = key
     text = json.dumps(message, sort_keys=True, separators=(",", ":"), ensure_ascii=False)
     made = hmac.new(secret.encode(), text.encode(), hashlib.sha256)
@@ -50,7 +50,7 @@ def ask(client: Ws, message) -> int:
     return client.next()["status"]
 
 
-def test_what_is_missing_is_told_in_the_original_s_order_and_without_an_id(guarded):
+def test_missing_credentials_are_reported_like_the_original_server(guarded):
     client = guarded()
     client.tell({"headers": {"cmd": "query"}})
     answer = client.next()
@@ -65,7 +65,7 @@ def test_what_is_missing_is_told_in_the_original_s_order_and_without_an_id(guard
         assert (answer["status"], answer["body"], answer["headers"]["id"]) == (403, text, "1")
 
 
-def test_a_signed_message_is_done_and_a_forged_one_is_not(broker, guarded):
+def test_valid_signature_is_accepted_and_forgery_is_rejected(broker, guarded):
     client = guarded()
     create = {"headers": {"cmd": "create", "mq": "q", "channel": "c", "id": "1"}}
     assert ask(client, signed(create)) == 200
@@ -75,13 +75,13 @@ def test_a_signed_message_is_done_and_a_forged_one_is_not(broker, guarded):
     assert [each.body.decode() for each in broker.queue("q").peek(9)] == ["hé😀"]
 
 
-def test_every_message_is_asked_for_its_signature(guarded):
+def test_every_message_needs_a_signature(guarded):
     client = guarded()
     assert ask(client, signed({"headers": {"cmd": "create", "mq": "q"}})) == 200
     assert ask(client, {"headers": {"cmd": "query", "mq": "q"}}) == 403
 
 
-def test_a_ping_and_the_icon_need_none(guarded):
+def test_ping_and_favicon_need_no_signature(guarded):
     client = guarded()
     assert client.do(cmd="ping", id="1")["status"] == 200
     browser = guarded(Http)
@@ -89,7 +89,7 @@ def test_a_ping_and_the_icon_need_none(guarded):
     assert browser.response().status == 200
 
 
-def test_rights_are_those_of_the_key(guarded):
+def test_api_key_determines_permissions(guarded):
     client = guarded()
     reader = ("reader", "reading")
     create = {"cmd": "create", "mq": "q", "channel": "c"}
@@ -101,7 +101,7 @@ def test_rights_are_those_of_the_key(guarded):
     assert ask(client, signed({"headers": {"cmd": "remove", "mq": "q"}}, *reader)) == 403
 
 
-def test_a_signature_of_nothing_counts_where_it_is_allowed(guarded):
+def test_constant_signature_requires_the_option(guarded):
     headers = {
         "cmd": "create",
         "mq": "q",
@@ -113,7 +113,7 @@ def test_a_signature_of_nothing_counts_where_it_is_allowed(guarded):
     assert ask(guarded(constant=True), {"headers": headers}) == 200
 
 
-def test_pipelined_messages_are_done_in_order_whoever_sent_them(broker, guarded):
+def test_pipelined_signed_messages_run_in_order(broker, guarded):
     client = guarded()
     client.tell(signed({"headers": {"cmd": "create", "mq": "q", "channel": "c", "id": "0"}}))
     for n in range(1, 20):
@@ -140,7 +140,7 @@ def test_hashed_passwords_cannot_check_signatures(tmp_path, ends):
         (set(), "httptools and websockets, which are not installed"),
     ],
 )
-def test_what_is_not_installed_is_named(broker, monkeypatch, there, told):
+def test_missing_dependency_is_named(broker, monkeypatch, there, told):
     monkeypatch.setattr(zbus, "find_spec", lambda name: name if name in there else None)
     with pytest.raises(TransportNotFound, match=told):
         broker.listen(URL, transport=ZBUS)

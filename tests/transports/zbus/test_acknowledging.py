@@ -1,4 +1,4 @@
-"""Acknowledgements on zbus: what is held, acked, tried again, dead."""
+"""The zbus acknowledgement extension: `ack`, `nack` and `reject`."""
 
 from __future__ import annotations
 
@@ -28,7 +28,7 @@ def settle(client, command: str, push, **headers: object):
     return client.do(cmd=command, mq="q", channel="c", offset=offset, **headers)
 
 
-def test_what_is_pushed_is_held_until_it_is_acked(queue, ws):
+def test_pushed_message_is_held_until_acked(queue, ws):
     client = subscribed(ws())
     queue.put("x")
     push = client.next()
@@ -42,7 +42,7 @@ def test_what_is_pushed_is_held_until_it_is_acked(queue, ws):
     assert (again["status"], again["body"]) == (404, f"Offset({offset}) Not Held")
 
 
-def test_who_subscribes_anew_may_acknowledge_from_then_on_or_no_more(queue, ws):
+def test_resubscribing_can_toggle_acknowledgements(queue, ws):
     client, stored = subscribed(ws()), lambda: queue.stats().stored
     for wanted, kept in (({}, 1), ({"acknowledge": False}, 0), ({"acknowledge": "true"}, 1)):
         assert client.do(cmd="sub", mq="q", channel="c", **wanted)["status"] == 200
@@ -55,7 +55,7 @@ def test_who_subscribes_anew_may_acknowledge_from_then_on_or_no_more(queue, ws):
         eventually(lambda: stored() == 0)
 
 
-def test_what_is_not_acked_goes_to_the_next_and_costs_no_attempt(queue, ws):
+def test_disconnect_releases_messages_without_an_attempt(queue, ws):
     first, second = subscribed(ws(), window=1), ws()
     queue.put("x")
     assert first.next()["body"] == "x"
@@ -65,7 +65,7 @@ def test_what_is_not_acked_goes_to_the_next_and_costs_no_attempt(queue, ws):
     assert (push["body"], push["headers"]["attempt"]) == ("x", "1")
 
 
-def test_a_nack_is_tried_again_and_ends_as_a_dead_letter(broker, queue, ws):
+def test_nack_retries_then_dead_letters(broker, queue, ws):
     client = subscribed(ws())
     queue.put("x", max_attempts=2)
     assert settle(client, "nack", client.next())["status"] == 200
@@ -79,7 +79,7 @@ def test_a_nack_is_tried_again_and_ends_as_a_dead_letter(broker, queue, ws):
     assert [each.split(": ", 1)[1] for each in errors] == ["nack by the client", "it is broken"]
 
 
-def test_a_reject_is_dead_at_once(queue, ws):
+def test_reject_dead_letters_immediately(queue, ws):
     client = subscribed(ws())
     queue.put("x")
     assert settle(client, "reject", client.next(), reason="no use")["status"] == 200
@@ -99,7 +99,7 @@ def test_a_take_can_be_acked_over_http(queue, http):
     assert queue.stats().stored == 3
     assert client.query(cmd="ack", mq="q", channel="c", offset=offset).status == 200
     client.close()
-    # One is given back, and may come behind the one that nobody has had.
+    # The released message may follow the undelivered one.
     assert {queue.get(timeout=60, group="c").body for _ in range(2)} == {1, 2}
 
 
@@ -115,13 +115,13 @@ def test_a_take_can_be_acked_over_http(queue, http):
         ({"mq": "q", "channel": "other", "offset": 1}, 404),
     ],
 )
-def test_what_cannot_be_settled_is_told(queue, ws, headers, status):
+def test_invalid_settlement_is_reported(queue, ws, headers, status):
     client = ws()
     for command in ("ack", "nack", "reject"):
         assert client.do(cmd=command, **headers)["status"] == status
 
 
-def test_who_is_gone_before_it_hears_of_its_ack_takes_nothing_from_the_others(
+def test_disconnect_during_an_ack_does_not_affect_other_clients(
     listener, queue, ws, caplog, monkeypatch
 ):
     first, second = subscribed(ws(), window=1), subscribed(ws(), window=1)

@@ -1,4 +1,4 @@
-"""What a zbus server writes, in both dialects."""
+"""Encoding of zbus responses for HTTP and WebSocket."""
 
 from __future__ import annotations
 
@@ -37,17 +37,17 @@ def response(*lines: str, body: str = "") -> bytes:
         ("H48", 403, "48"),
     ],
 )
-def test_a_sentence_over_http_is_that_of_the_original_as_plain_text(name, status, wire_id):
+def test_http_text_response_matches_the_original(name, status, wire_id):
     (vector,) = [each for each in HTTP if each.name == name]
     wanted = unescaped(vector.came[0])
     text = wanted.split(b"\r\n\r\n")[1].decode()
-    # The type is that of 2018: a text that repeats what a client said must be no HTML.
+    # text/plain as in the 2018 server: text that echoes client input must not be HTML.
     wanted = wanted.replace(PLAIN[0].encode(), PLAIN[1].encode())
     assert encode_http(text_response(status, text, wire_id)) == wanted
 
 
 @pytest.mark.parametrize("name", ["W01", "W04", "W16", "W21", "W53"])
-def test_a_sentence_on_a_websocket_is_that_of_the_original_as_plain_text(name):
+def test_websocket_text_response_matches_the_original(name):
     (vector,) = [each for each in WEBSOCKET if each.name == name]
     wanted = vector.came[0].removeprefix("[text] ").replace(*PLAIN)
     found = json.loads(wanted)
@@ -56,7 +56,7 @@ def test_a_sentence_on_a_websocket_is_that_of_the_original_as_plain_text(name):
     assert bytes(frame.data).decode() == wanted
 
 
-def test_nothing_to_take_has_its_own_status_and_no_name_for_it():
+def test_empty_take_has_status_604():
     answer = json_response([], "19", NO_MESSAGES, channel="c1", mq="q1")
     assert encode_http(answer) == response(
         "HTTP/1.1 604 Unknown Status (604)",
@@ -70,7 +70,7 @@ def test_nothing_to_take_has_its_own_status_and_no_name_for_it():
     )
 
 
-def test_a_push_over_http_is_a_response_with_the_status_200_or_its_own():
+def test_http_push_defaults_to_status_200():
     headers = {"mq": "q", "channel": "c", "Tag": "t", "window": "1", "offset": "4", "id": "x"}
     push = Response(headers, BYTES, b"\x00\xff")
     assert encode_http(push).startswith(
@@ -83,7 +83,7 @@ def test_a_push_over_http_is_a_response_with_the_status_200_or_its_own():
 
 
 @pytest.mark.parametrize("status", [100, 101, 199, 204, 304])
-def test_a_status_that_means_another_frame_of_http_is_none_for_a_body(status):
+def test_status_that_breaks_http_framing_becomes_200(status):
     data = encode_http(Response({}, TEXT, b"body", status))
     assert data.startswith(b"HTTP/1.1 200 OK\r\n")
     assert data.endswith(b"Content-Length: 4\r\n\r\nbody")
@@ -97,7 +97,7 @@ def test_no_content_has_no_length():
     assert encode_http(Response({}, BYTES, b"", 102)).startswith(b"HTTP/1.1 200 OK\r\n")
 
 
-def test_messages_in_an_answer_have_five_members_each():
+def test_taken_messages_have_five_fields():
     found = message_list([Response({"b": 1, "a": None}, TEXT, b"x", None, "/u", "GET")])
     answer = json_response(found, "1")
     assert answer.body == (
@@ -110,21 +110,21 @@ def test_head_has_the_length_and_not_the_body():
     assert encode_http(answer, head_only=True) + b"hello" == encode_http(answer)
 
 
-def test_the_last_answer_says_so():
+def test_last_response_has_connection_close():
     assert b"\r\nConnection: close\r\n" in encode_http(
         text_response(200, "x", None), keep_alive=False
     )
 
 
 @pytest.mark.parametrize("value", ["a\r\nSet-Cookie: x", "a\nb", "a\x00b", "a\x7f"])
-def test_no_header_value_makes_a_line_of_its_own(value):
+def test_header_values_cannot_inject_lines(value):
     data = encode_http(Response({"x": value, "Content-Type": value}, TEXT, b""))
     assert len(data.split(b"\r\n")) == 7
     assert data.isascii()
     assert not {0, 0x7F} & set(data)
 
 
-def test_what_http_cannot_say_in_its_head_is_left_out():
+def test_invalid_http_headers_are_omitted():
     headers = {
         "a b": "x", "a\r\nb": "x", "": "x", "ä": "x", "null": None, "list": ["1", None, 2],
         "dict": {"a": "é"}, "Content-Length": "999", "transfer-encoding": "chunked",
@@ -138,18 +138,18 @@ def test_what_http_cannot_say_in_its_head_is_left_out():
 
 
 @pytest.mark.parametrize("value", [["a", "b"], None, 5, "", "text/plain; charset=utf8"])
-def test_there_is_one_content_type(value):
+def test_content_type_is_sent_once(value):
     data = encode_http(Response({"Content-Type": value, "content-type": ""}, TEXT, b"x"))
     assert data.lower().count(b"content-type") == 1
     assert b"\r\nContent-Type: text/plain; charset=utf8\r\n" in data
 
 
-def test_a_large_frame_is_one_frame():
+def test_large_message_is_not_fragmented():
     (frame,) = Reader().feed(encode_websocket(Response({}, TEXT, b"x" * 70_000)))
     assert json.loads(bytes(frame.data))["body"] == "x" * 70_000
 
 
-def test_json_stays_as_it_was_written():
+def test_json_body_is_not_reformatted():
     (frame,) = Reader().feed(encode_websocket(Response({}, JSON, b'{"z":1.50,"a":[null]}')))
     assert b'{"body":{"z":1.50,"a":[null]},' in bytes(frame.data)
 
@@ -163,6 +163,6 @@ def test_json_stays_as_it_was_written():
         (604, "", "ü\x00"),
     ],
 )
-def test_a_sentence_is_what_the_long_way_makes_of_it(status, text, wire_id, keep):
+def test_text_fast_path_matches_the_general_encoder(status, text, wire_id, keep):
     long_way = encode_http(text_response(status, text, wire_id), keep_alive=keep)
     assert encode_http_text(status, text, wire_id, keep_alive=keep) == long_way

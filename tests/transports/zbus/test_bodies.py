@@ -1,4 +1,4 @@
-"""Bodies: what each dialect brings, and what each gets of it."""
+"""Body conversion between HTTP, WebSocket JSON and the stored form."""
 
 from __future__ import annotations
 
@@ -44,7 +44,7 @@ def http(data: bytes, content_type: str | None) -> tuple[int, bytes]:
         (b"", "text/plain", (BYTES, b"")),
     ],
 )
-def test_a_body_over_http_is_what_its_content_type_says(data, content_type, found):
+def test_content_type_determines_the_http_body_kind(data, content_type, found):
     assert http(data, content_type) == found
 
 
@@ -77,12 +77,12 @@ def test_a_multipart_form_is_an_object_with_files_in_base64():
         (b"--B\r\n" + b"X: 1\r\n" * 20 + b"\r\nx\r\n--B--", "multipart/form-data; boundary=B"),
     ],
 )
-def test_a_body_that_is_not_its_content_type_is_refused(data, content_type):
+def test_body_that_contradicts_its_content_type_is_rejected(data, content_type):
     with pytest.raises(InvalidBody):
         http(data, content_type)
 
 
-def test_forms_of_too_many_parts_are_refused_before_they_are_kept():
+def test_form_part_limit():
     limits = ZbusLimits(form_parts=3)
     few, many = b"a&b&c", b"a&b&c&d"
     assert from_http(few, "application/x-www-form-urlencoded", limits)[0] == JSON
@@ -97,7 +97,7 @@ def test_forms_of_too_many_parts_are_refused_before_they_are_kept():
 @pytest.mark.parametrize(
     ("value", "content_type", "found"),
     [
-        ('"test"', None, (TEXT, b"test")),  # it would be base64: nobody wants three bytes of it
+        ('"test"', None, (TEXT, b"test")),  # Valid base64, but text without a content type.
         ('"dGVzdA=="', None, (TEXT, b"dGVzdA==")),
         ('"dGVzdA=="', "text/plain", (TEXT, b"dGVzdA==")),
         ('"dGVzdA=="', "application/octet-stream", (BYTES, b"test")),
@@ -113,7 +113,7 @@ def test_forms_of_too_many_parts_are_refused_before_they_are_kept():
         ('""', None, (JSON, b'""')),
     ],
 )
-def test_a_body_of_a_websocket_is_text_json_or_bytes(value, content_type, found):
+def test_websocket_body_is_text_json_or_bytes(value, content_type, found):
     assert from_json(msgspec.Raw(value.encode()), content_type) == found
     if content_type is None and value:
         assert json.loads(bytes(to_json(*found))) == json.loads(value)
@@ -127,11 +127,11 @@ def test_a_body_of_a_websocket_is_text_json_or_bytes(value, content_type, found)
         (BYTES, b"", None),
         (TEXT, b'{"a": 1}', '{"a": 1}'),
         (TEXT, b"", ""),
-        (TEXT, b"\xff", "/w=="),  # what says that it is text, and is none
+        (TEXT, b"\xff", "/w=="),  # Invalid UTF-8 labelled as text.
         (JSON, b'{"a":[1]}', {"a": [1]}),
     ],
 )
-def test_a_websocket_gets_bytes_as_base64_and_all_else_as_it_is(kind, body, value):
+def test_websocket_encodes_only_bytes_as_base64(kind, body, value):
     assert json.loads(bytes(to_json(kind, body))) == value
 
 
@@ -148,11 +148,11 @@ def test_a_websocket_gets_bytes_as_base64_and_all_else_as_it_is(kind, body, valu
         (JSON, b'{"a":1}', None, b'{"a":1}'),
     ],
 )
-def test_http_gets_bytes_as_they_are_and_text_in_its_charset(kind, body, content_type, found):
+def test_http_encodes_text_in_its_charset(kind, body, content_type, found):
     assert to_http(kind, body, content_type) == found
 
 
-def test_a_content_type_is_read_whatever_stands_in_it():
+def test_malformed_content_type_is_tolerated():
     assert parse_content_type('Text/Plain ; Charset="a;b"; x') == (
         "text/plain",
         {"charset": "a;b", "x": ""},

@@ -1,4 +1,4 @@
-"""What queues and channels were told to be holds after a restart."""
+"""Queue and channel settings survive a restart."""
 
 from __future__ import annotations
 
@@ -17,7 +17,7 @@ from tests.transports.zbus.test_access import ask, signed
 
 
 def restarted(path, *commands):
-    """Open the file, do commands as a client, and close it; return the answers."""
+    """Start a broker, run the commands, stop it, and return the responses."""
     with Broker(path) as broker, closing(Ws(broker.listen(URL))) as client:
         return [client.do(each.pop("body", None), **each) for each in commands]
 
@@ -34,7 +34,7 @@ def entries(broker) -> int:
     return len(broker.queue(METADATA_QUEUE).peek(100))
 
 
-def test_types_masks_filters_and_creators_are_what_they_were(tmp_path):
+def test_type_mask_filter_and_creator_are_restored(tmp_path):
     path = tmp_path / "q.db"
     made = create(mqType="db", mqMask=5, channel="c", channelMask=6, filter="a.*")
     _, before = restarted(path, made, query())
@@ -46,14 +46,14 @@ def test_types_masks_filters_and_creators_are_what_they_were(tmp_path):
     assert (channel["mask"], channel["filter"]) == (6, "a.*")
 
 
-def test_a_queue_of_the_type_memory_is_one_again(tmp_path):
+def test_memory_type_is_restored(tmp_path):
     path = tmp_path / "q.db"
     restarted(path, create())
     (found,) = restarted(path, query())
     assert found["body"]["type"] == "memory"
 
 
-def test_what_was_removed_is_not_there_and_can_be_made_anew(tmp_path):
+def test_removed_queue_stays_removed_until_recreated(tmp_path):
     path = tmp_path / "q.db"
     pub = {"cmd": "pub", "mq": "q", "body": "x"}
     restarted(path, create(channel="c", filter="a"), pub, {"cmd": "remove", "mq": "q"})
@@ -64,7 +64,7 @@ def test_what_was_removed_is_not_there_and_can_be_made_anew(tmp_path):
     assert (found["body"]["type"], found["body"]["channels"][0]["filter"]) == ("disk", None)
 
 
-def test_a_queue_that_was_removed_under_its_subscribers_stays_removed(tmp_path):
+def test_queue_removed_with_subscribers_stays_removed(tmp_path):
     path = tmp_path / "q.db"
     with Broker(path) as broker:
         listener = broker.listen(URL)
@@ -77,7 +77,7 @@ def test_a_queue_that_was_removed_under_its_subscribers_stays_removed(tmp_path):
     assert found["status"] == 404
 
 
-def test_a_channel_that_was_removed_begins_without_its_settings(tmp_path):
+def test_recreated_channel_has_default_settings(tmp_path):
     path = tmp_path / "q.db"
     restarted(path, create(channel="c", channelMask=2, filter="a"))
     restarted(path, {"cmd": "remove", "mq": "q", "channel": "c"})
@@ -86,7 +86,7 @@ def test_a_channel_that_was_removed_begins_without_its_settings(tmp_path):
     assert (found["body"]["mask"], found["body"]["filter"]) == (0, None)
 
 
-def test_entries_that_count_no_more_are_removed(broker, listener, ws):
+def test_obsolete_entries_are_deleted(broker, listener, ws):
     client = ws()
     for mask in range(9):
         client.do(**create(mqMask=mask, channel="c", channelMask=mask + 1))
@@ -98,7 +98,7 @@ def test_entries_that_count_no_more_are_removed(broker, listener, ws):
     until(lambda: entries(broker) == 1)
 
 
-def test_what_is_known_already_is_not_written_again(broker, ws):
+def test_unchanged_settings_are_not_rewritten(broker, ws):
     clients = [ws() for _ in range(5)]
     for client in clients:
         client.do(**create(channel="c", mqMask=4))
@@ -106,7 +106,7 @@ def test_what_is_known_already_is_not_written_again(broker, ws):
     assert broker.queue(METADATA_QUEUE).stats().put == 1
 
 
-def test_the_book_itself_is_no_queue_of_clients(broker, ws):
+def test_metadata_queue_is_hidden_from_clients(broker, ws):
     client = ws()
     client.do(**create())
     for command in ("create", "remove"):
@@ -117,7 +117,7 @@ def test_the_book_itself_is_no_queue_of_clients(broker, ws):
     assert entries(broker) == 1
 
 
-def test_who_may_not_remove_a_channel_changes_nothing_about_it(broker, tmp_path, ends):
+def test_forbidden_removal_changes_nothing(broker, tmp_path, ends):
     tokens = tmp_path / "tokens"
     tokens.touch(0o600)
     tokens.write_text("admin one\nreader[consume] two\n")
@@ -131,7 +131,7 @@ def test_who_may_not_remove_a_channel_changes_nothing_about_it(broker, tmp_path,
     assert client.next()["body"]["mask"] == 2
 
 
-def test_clients_wait_until_the_book_is_read(tmp_path, monkeypatch):
+def test_clients_wait_until_the_metadata_is_loaded(tmp_path, monkeypatch):
     path = tmp_path / "q.db"
     restarted(path, create(mqMask=4), {"cmd": "remove", "mq": "q"})
     read, failures = MetadataLog._read, iter([StoreBusy("not now")])

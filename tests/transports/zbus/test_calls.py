@@ -1,4 +1,4 @@
-"""Calls of services: who is called, where the reply goes, what happens without one."""
+"""zbus RPC: URL matching, reply routing and timeouts."""
 
 from __future__ import annotations
 
@@ -34,7 +34,7 @@ def test_a_caller_on_a_websocket_gets_its_reply(service, ws):
     assert (found["status"], found["body"], found["headers"]["id"]) == (200, 3, "1")
 
 
-def test_a_caller_may_also_put_without_wanting_an_answer(service, ws):
+def test_pub_with_ack_false_is_a_call(service, ws):
     caller = ws()
     message = {"cmd": "pub", "mq": "/svc", "ack": False, "id": "1"}
     caller.tell({"url": "/svc/add", "headers": message, "body": "x"})
@@ -59,7 +59,7 @@ def test_a_caller_over_http_gets_the_reply_as_its_response(service, http):
     ("given", "told"),
     [({}, ""), ({"Content-Type": "text/x"}, "text/x"), ({"content-type": "a/b"}, "a/b")],
 )
-def test_the_type_of_what_is_called_with_is_told_in_lower_case_too(service, ws, given, told):
+def test_call_has_a_lower_case_content_type(service, ws, given, told):
     ws().tell({"url": "/svc", "headers": given, "body": [1]})
     headers = service.next()["headers"]
     assert headers["content-type"] == told
@@ -86,7 +86,7 @@ def test_calls_with_the_same_id_are_answered_one_by_one(service, http):
     assert [caller.response().body for _ in range(2)] == [b"/svc/0", b"/svc/1"]
 
 
-def test_a_service_over_http_is_called_and_routes(ws, http):
+def test_service_can_subscribe_and_route_over_http(ws, http):
     service, caller = http(), ws()
     service.query(cmd="create", mq="/h", channel="c")
     service.query(cmd="sub", mq="/h", channel="c")
@@ -98,7 +98,7 @@ def test_a_service_over_http_is_called_and_routes(ws, http):
 
 
 @pytest.mark.parametrize("path", ["/svc2/x", "/nothing", "/", "/sv", "/nothing?a=/svc"])
-def test_a_url_of_no_queue_is_not_found(service, http, path):
+def test_unmatched_url_is_404(service, http, path):
     caller = http()
     caller.request(path=path)
     found = caller.response()
@@ -106,7 +106,7 @@ def test_a_url_of_no_queue_is_not_found(service, http, path):
     assert found.body == f"{path.partition('?')[0]} Not Found".encode()
 
 
-def test_the_longest_name_in_a_url_is_called(service, ws):
+def test_longest_matching_queue_name_wins(service, ws):
     special, caller = ws(), ws()
     special.do(cmd="create", mq="/svc/special", channel="c")
     special.do(cmd="sub", mq="/svc/special", channel="c")
@@ -116,7 +116,7 @@ def test_the_longest_name_in_a_url_is_called(service, ws):
     assert service.next()["url"] == "/svc/specials"
 
 
-def test_names_in_a_url_end_with_its_segments():
+def test_prefixes_end_at_segment_boundaries():
     assert _url_prefixes("/a/b?c/d") == ["/a/b", "a/b", "/a", "a"]
     assert _url_prefixes("a/b") == ["a/b", "a"]
     assert _url_prefixes("/") == ["/"]
@@ -129,7 +129,7 @@ def test_a_service_without_a_subscriber_is_a_bad_gateway(ws, http):
     assert (found.status, found.body) == (502, b"MQ(/idle) has no subscriber")
 
 
-def test_a_service_that_is_silent_is_a_timeout_and_what_follows_is_answered(broker, ends):
+def test_call_times_out_and_later_requests_proceed(broker, ends):
     listener = broker.listen(URL, transport=ZBUS, call_timeout="10ms")
     service, caller = Ws(listener), Http(listener)
     ends.extend([service, caller])
@@ -143,7 +143,7 @@ def test_a_service_that_is_silent_is_a_timeout_and_what_follows_is_answered(brok
     assert service.do("late", **late)["status"] == 404
 
 
-def test_a_caller_that_sends_no_more_gets_its_reply_and_an_end(service, http):
+def test_half_closed_caller_receives_its_reply(service, http):
     caller = http()
     caller.request(path="/svc/x", id="1")
     caller.socket.shutdown(1)
@@ -152,7 +152,7 @@ def test_a_caller_that_sends_no_more_gets_its_reply_and_an_end(service, http):
     assert caller.socket.recv(1) == b""
 
 
-def test_a_caller_with_very_many_calls_waits_and_gets_all_its_replies(service, http):
+def test_calls_beyond_the_outstanding_limit_all_complete(service, http):
     caller = http()
     for _ in range(400):
         caller.request(path="/svc/x")
@@ -161,7 +161,7 @@ def test_a_caller_with_very_many_calls_waits_and_gets_all_its_replies(service, h
     assert [caller.response().body for _ in range(400)] == [b"%d" % n for n in range(400)]
 
 
-def test_only_who_wants_it_is_told_that_a_target_is_gone(service, ws):
+def test_missing_route_target_is_reported_only_with_ack(service, ws):
     service.say("x", cmd="route", target="nobody")
     answer = service.do("x", cmd="route", target="nobody", ack="true", id="1")
     assert (answer["status"], answer["body"]) == (404, "Target=nobody Not Found")
@@ -172,7 +172,7 @@ def test_only_who_wants_it_is_told_that_a_target_is_gone(service, ws):
     assert service.do("x", cmd="route", target=source, ack=True, id="3")["body"] == "OK"
 
 
-def test_a_message_without_a_command_or_a_url_is_told(ws):
+def test_message_without_cmd_or_url_is_400(ws):
     client = ws()
     assert client.do()["body"] == "cmd key required"
     client.tell({})

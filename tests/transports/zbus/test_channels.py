@@ -1,4 +1,4 @@
-"""Subscriptions: windows that are set, filters, several on one connection, masks, removal."""
+"""zbus subscriptions: windows, filters, masks and removal."""
 
 from __future__ import annotations
 
@@ -27,7 +27,7 @@ def subscribe(client, **headers: object):
 
 
 def nothing_more(client) -> None:
-    """Whatever would have been pushed would come before this answer."""
+    """Use a round trip to check that no push is on its way."""
     assert client.do(cmd="ping", id="nothing")["headers"]["id"] == "nothing"
 
 
@@ -35,7 +35,7 @@ def bodies(client, count: int) -> list[Any]:
     return [client.next()["body"] for _ in range(count)]
 
 
-def test_a_push_has_the_names_and_texts_that_every_client_needs(queue, ws):
+def test_push_has_the_string_headers_that_clients_need(queue, ws):
     client = subscribe(ws(), window=5)
     queue.put("hello")
     push = client.next()
@@ -47,7 +47,7 @@ def test_a_push_has_the_names_and_texts_that_every_client_needs(queue, ws):
     assert isinstance(headers["source"], str)
 
 
-def test_a_window_is_what_is_left_and_is_set_anew(queue, ws):
+def test_window_counts_down_and_can_be_renewed(queue, ws):
     client = subscribe(ws(), window=2)
     for n in range(9):
         queue.put(n)
@@ -62,7 +62,7 @@ def test_a_window_is_what_is_left_and_is_set_anew(queue, ws):
     eventually(lambda: queue.stats().stored == 0)
 
 
-def test_a_window_that_is_set_while_some_is_left_is_not_added(queue, ws):
+def test_new_window_replaces_the_remaining_credit(queue, ws):
     client = subscribe(ws(), window=3)
     subscribe(client, window=2)
     for n in range(9):
@@ -71,7 +71,7 @@ def test_a_window_that_is_set_while_some_is_left_is_not_added(queue, ws):
     nothing_more(client)
 
 
-def test_subscribers_of_one_channel_share_and_each_channel_gets_all(broker, queue, ws):
+def test_subscribers_compete_and_channels_fan_out(broker, queue, ws):
     admin = ws()
     admin.do(cmd="create", mq="q", channel="d")
     first, second = subscribe(ws(), window=50), subscribe(ws(), window=50)
@@ -82,7 +82,7 @@ def test_subscribers_of_one_channel_share_and_each_channel_gets_all(broker, queu
     assert bodies(other, 100) == list(range(100))
 
 
-def test_one_connection_has_any_number_of_subscriptions(broker, ws):
+def test_connection_can_have_several_subscriptions(broker, ws):
     client = ws()
     for name in "abc":
         client.do(cmd="create", mq=name, channel=name)
@@ -93,7 +93,7 @@ def test_one_connection_has_any_number_of_subscriptions(broker, ws):
     assert got == {"a": "to a", "b": "to b", "c": "to c"}
 
 
-def test_a_filter_lets_through_what_it_wants_and_drops_what_nobody_wants(queue, ws):
+def test_messages_that_match_no_filter_are_dropped(queue, ws):
     client = subscribe(ws(), filter="a.*;z")
     for tag in ("a.b", "b", None, "z", "a.b.c"):
         queue.put(str(tag), headers={} if tag is None else {"tag": tag})
@@ -102,9 +102,9 @@ def test_a_filter_lets_through_what_it_wants_and_drops_what_nobody_wants(queue, 
     eventually(lambda: queue.stats().stored == 0)
 
 
-def test_a_window_that_clients_set_anew_leaves_the_filter_alone(queue, ws):
+def test_window_renewal_keeps_the_filter(queue, ws):
     client = subscribe(ws(), filter="a", window=1)
-    subscribe(client, window=9, ack="true")  # as clients do by themselves: it names no filter
+    subscribe(client, window=9, ack="true")  # Like an automatic renewal, without a filter.
     for tag in ("b", "a"):
         queue.put(tag, headers={"tag": tag})
     assert bodies(client, 1) == ["a"]
@@ -113,7 +113,7 @@ def test_a_window_that_clients_set_anew_leaves_the_filter_alone(queue, ws):
     assert bodies(client, 1) == ["c"]
 
 
-def test_subscribers_with_different_filters_each_get_their_own(queue, ws):
+def test_each_subscriber_receives_its_matching_messages(queue, ws):
     even, odd = subscribe(ws(), filter="even"), subscribe(ws(), filter="odd")
     for n in range(40):
         queue.put(n, headers={"tag": "odd" if n % 2 else "even"})
@@ -121,7 +121,7 @@ def test_subscribers_with_different_filters_each_get_their_own(queue, ws):
     assert sorted(bodies(odd, 20)) == list(range(1, 40, 2))
 
 
-def test_what_waits_for_the_room_of_one_is_not_given_to_another(queue, ws):
+def test_parked_message_waits_for_the_matching_subscriber(queue, ws):
     slow, other = subscribe(ws(), filter="s", window=1), subscribe(ws(), filter="o")
     for n in range(6):
         queue.put(n, headers={"tag": "s"})
@@ -134,7 +134,7 @@ def test_what_waits_for_the_room_of_one_is_not_given_to_another(queue, ws):
     eventually(lambda: queue.stats().stored == 0)
 
 
-def test_what_waited_for_one_goes_to_another_that_wants_it_by_now(queue, ws):
+def test_parked_message_moves_to_a_newly_matching_subscriber(queue, ws):
     slow, other = subscribe(ws(), filter="s", window=1), subscribe(ws(), filter="o")
     for n in range(3):
         queue.put(n, headers={"tag": "s"})
@@ -144,7 +144,7 @@ def test_what_waited_for_one_goes_to_another_that_wants_it_by_now(queue, ws):
     assert sorted([*bodies(slow, 1), *bodies(other, 2)]) == [0, 1, 2]
 
 
-def test_no_more_is_held_back_for_one_without_room_than_fits_the_memory(queue, ws):
+def test_parked_messages_are_bounded(queue, ws):
     slow, other = subscribe(ws(), filter="s", window=0), subscribe(ws(), filter="o")
     queue.put_many([b"%d" % n for n in range(600)], headers={"tag": "s"})
     queue.put("for the other", headers={"tag": "o"})
@@ -157,7 +157,7 @@ def test_no_more_is_held_back_for_one_without_room_than_fits_the_memory(queue, w
     assert bodies(other, 1) == ["for the other"]
 
 
-def test_what_waited_for_one_who_left_and_nobody_else_wants_is_dropped(queue, ws):
+def test_parked_message_is_dropped_when_its_subscriber_leaves(queue, ws):
     slow, other = subscribe(ws(), filter="s", window=1), subscribe(ws(), filter="o")
     for n in range(3):
         queue.put(n, headers={"tag": "s"})
@@ -167,7 +167,7 @@ def test_what_waited_for_one_who_left_and_nobody_else_wants_is_dropped(queue, ws
     eventually(lambda: queue.stats().stored == 0)
 
 
-def test_a_filter_of_the_channel_holds_for_all_its_subscribers(queue, ws):
+def test_channel_filter_applies_to_all_subscribers(queue, ws):
     admin = ws()
     admin.do(cmd="create", mq="q", channel="c", filter="a.#")
     client = subscribe(ws())
@@ -177,7 +177,7 @@ def test_a_filter_of_the_channel_holds_for_all_its_subscribers(queue, ws):
     eventually(lambda: queue.stats().stored == 0)
 
 
-def test_a_filter_too_long_is_told(queue, ws):
+def test_oversized_filter_is_rejected(queue, ws):
     client = ws()
     for command in ("sub", "create"):
         assert client.do(cmd=command, mq="q", channel="c", filter="a" * 128)["status"] == 400
@@ -189,7 +189,7 @@ def test_an_exclusive_channel_has_one_subscriber(queue, ws, mask):
     admin.do(cmd="create", mq="q", channel="c", **mask)
     first = subscribe(ws())
     assert second.do(cmd="sub", mq="q", channel="c")["status"] == 409
-    subscribe(first, window=7)  # its own may be set anew
+    subscribe(first, window=7)  # The existing subscriber may renew its window.
     first.close()
     eventually(lambda: second.do(cmd="sub", mq="q", channel="c")["status"] == 200)
 
@@ -221,7 +221,7 @@ def test_a_channel_is_deleted_with_its_last_subscriber(queue, ws):
     ("what", "text"), [({}, "MQ(q) Not Found"), ({"channel": "c"}, "Channel(c) Not Found")]
 )
 @pytest.mark.parametrize("window", [None, 0])
-def test_subscribers_are_told_of_a_removal_and_can_come_back(queue, ws, what, text, window):
+def test_subscribers_are_notified_of_removal_and_can_resubscribe(queue, ws, what, text, window):
     admin, client = ws(), subscribe(ws(), window=window)
     assert admin.do(cmd="remove", mq="q", **what)["status"] == 200
     told = client.next()
@@ -246,7 +246,7 @@ def test_a_push_over_http_is_a_response(queue, http):
     assert second.headers["content-type"] == "application/json; charset=utf8"
 
 
-def test_what_a_client_does_not_read_is_not_lost(broker, ends):
+def test_unsent_messages_survive_a_disconnect(broker, ends):
     listener = broker.listen(URL, transport=ZBUS, limits=NetLimits(unsent_pause_bytes=1000))
     slow = Ws(listener)
     ends.append(slow)
@@ -263,7 +263,7 @@ def test_what_a_client_does_not_read_is_not_lost(broker, ends):
     assert len(got) == 2
 
 
-def test_more_subscriptions_than_allowed_are_told(broker, ends):
+def test_subscription_limit_is_reported(broker, ends):
     client = Ws(broker.listen(URL, transport=ZBUS, limits=NetLimits(subscriptions=1)))
     ends.append(client)
     for name in "cd":
@@ -275,7 +275,7 @@ def test_more_subscriptions_than_allowed_are_told(broker, ends):
     assert told["headers"]["channel"] == "d"
 
 
-def test_who_is_gone_when_a_removal_is_done_keeps_no_other_from_being_told(queue, ws, monkeypatch):
+def test_disconnect_during_removal_does_not_stop_other_notifications(queue, ws, monkeypatch):
     def after_one_has_gone(watches):
         watches[0].session.connection.channel.connection_lost(None)
         notify_removed(watches)

@@ -1,4 +1,4 @@
-"""zbus keeps what every transport keeps: on a WebSocket, and over HTTP."""
+"""Runs the transport conformance suite against zbus over WebSocket and HTTP."""
 
 from __future__ import annotations
 
@@ -17,7 +17,7 @@ BYTES = "application/octet-stream"
 
 
 class WsCaller(Ws):
-    """Puts, and subscribes with a window of one for each message that it asks for."""
+    """Subscribes with a window of one per requested message."""
 
     def __init__(self, listener: BrokerListener) -> None:
         super().__init__(listener)
@@ -43,11 +43,11 @@ class WsCaller(Ws):
         return b"" if found["body"] is None else base64.b64decode(found["body"])
 
     def settle(self) -> None:
-        """Nothing: what has been sent is settled."""
+        """zbus acknowledges automatically."""
 
 
 class HttpCaller(Http):
-    """Puts, and subscribes: messages come as responses nobody has asked for."""
+    """Receives pushes as unsolicited HTTP responses."""
 
     def __init__(self, listener: BrokerListener) -> None:
         super().__init__(listener)
@@ -69,7 +69,7 @@ class HttpCaller(Http):
         return self.response().body
 
     def settle(self) -> None:
-        """Nothing: what has been sent is settled."""
+        """zbus acknowledges automatically."""
 
 
 class ZbusDialect(Dialect):

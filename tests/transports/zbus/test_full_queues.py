@@ -1,4 +1,4 @@
-"""A pub that waits for room holds back nothing of its own client that would make room."""
+"""A `pub` that blocks on a full queue does not delay the commands that would free space."""
 
 from __future__ import annotations
 
@@ -13,14 +13,14 @@ from tests.transports.zbus.frames_of import frame
 
 @pytest.fixture
 def queue(broker, ws):
-    """A queue that one message fills."""
+    """A queue with a capacity of one message."""
     queue = broker.queue("q", max_length=1)
     ws().do(cmd="create", mq="q", channel="c")
     return queue
 
 
 def holder(queue, client, **headers: object) -> str:
-    """Let a client hold what fills the queue, and wait for room behind it; return the offset."""
+    """Hold the only message, start a `pub` that blocks, and return the held offset."""
     told = client.do(cmd="sub", mq="q", channel="c", acknowledge=True, **headers)
     assert told["status"] == 200
     queue.put("a")
@@ -34,7 +34,7 @@ def settle(client, command: str, offset: str) -> None:
 
 
 def answers(client, *ids: str) -> dict[str, dict]:
-    """Return the next messages, by id; those of pushes are what they carry."""
+    """Return the next responses and pushes as a dict."""
     found = [client.next() for _ in ids]
     told = {each["headers"]["id"] if each["status"] else each["body"]: each for each in found}
     assert set(told) == set(ids)
@@ -42,7 +42,7 @@ def answers(client, *ids: str) -> dict[str, dict]:
 
 
 @pytest.mark.parametrize("command", ["ack", "reject"])
-def test_what_makes_room_is_done_while_a_pub_waits_for_it(queue, ws, command):
+def test_settlement_unblocks_a_pub(queue, ws, command):
     client = ws()
     settle(client, command, holder(queue, client))
     told = answers(client, "pub", "settle", "b")
@@ -59,7 +59,7 @@ BETWEEN = {
 
 
 @pytest.mark.parametrize("between", BETWEEN.values(), ids=BETWEEN.keys())
-def test_so_it_is_behind_anything_else(broker, queue, ws, between):
+def test_settlement_after_another_command_unblocks_a_pub(broker, queue, ws, between):
     client = ws()
     client.do(cmd="create", mq="r", channel="c")
     offset = holder(queue, client)
@@ -69,7 +69,7 @@ def test_so_it_is_behind_anything_else(broker, queue, ws, between):
 
 
 @pytest.mark.parametrize("between", [("{", Opcode.TEXT), ("hello", Opcode.PING)])
-def test_so_it_is_behind_what_is_no_message(queue, ws, between):
+def test_settlement_after_a_malformed_message_unblocks_a_pub(queue, ws, between):
     client = ws()
     offset = holder(queue, client)
     client.send(frame(*between))
@@ -79,7 +79,7 @@ def test_so_it_is_behind_what_is_no_message(queue, ws, between):
     assert any(b"OK, ACK" in each for each in bodies)
 
 
-def test_a_window_that_lets_come_what_makes_room_does_not_wait_for_it(queue, ws):
+def test_window_renewal_overtakes_a_blocked_pub(queue, ws):
     client = ws()
     client.do(cmd="sub", mq="q", channel="c", window=0)
     queue.put("a")
@@ -88,7 +88,7 @@ def test_a_window_that_lets_come_what_makes_room_does_not_wait_for_it(queue, ws)
     assert answers(client, "pub", "sub", "a", "b")["pub"]["status"] == 200
 
 
-def test_a_take_makes_room_for_the_pub_before_it(queue, ws):
+def test_take_unblocks_an_earlier_pub(queue, ws):
     client = ws()
     queue.put("a")
     client.say("b", cmd="pub", mq="q", id="pub")
@@ -97,7 +97,7 @@ def test_a_take_makes_room_for_the_pub_before_it(queue, ws):
     assert [each["body"] for each in told["take"]["body"]] == ["a"]
 
 
-def test_what_makes_room_is_done_while_a_call_waits_for_it(queue, ws):
+def test_settlement_unblocks_a_call(queue, ws):
     client = ws()
     assert client.do(cmd="sub", mq="q", channel="c", acknowledge=True)["status"] == 200
     queue.put("a")
@@ -107,7 +107,7 @@ def test_what_makes_room_is_done_while_a_call_waits_for_it(queue, ws):
     answers(client, "settle", "b")
 
 
-def test_answers_over_http_keep_the_order_of_their_requests(queue, http):
+def test_http_responses_stay_in_request_order(queue, http):
     client = http()
     queue.put("a")
     client.request(cmd="take", mq="q", channel="c", acknowledge="true")
@@ -121,7 +121,7 @@ def test_answers_over_http_keep_the_order_of_their_requests(queue, http):
     assert third.body.startswith(b"OK, ACK")
 
 
-def test_a_take_is_behind_a_pub_for_which_there_is_room(broker, ws):
+def test_take_waits_for_a_pub_that_is_not_blocked(broker, ws):
     queue = broker.queue("r", max_length=100)
     client = ws()
     client.do(cmd="create", mq="r", channel="c")
@@ -133,7 +133,7 @@ def test_a_take_is_behind_a_pub_for_which_there_is_room(broker, ws):
     assert queue.stats().put == 20
 
 
-def test_who_ends_its_side_while_a_pub_waits_is_answered_when_there_is_room(queue, ws):
+def test_blocked_pub_completes_after_a_half_close(queue, ws):
     client = ws()
     queue.put("a")
     client.say("b", cmd="pub", mq="q", id="pub")

@@ -1,4 +1,4 @@
-"""What one subscriber has claimed and another gets is the other's, whoever of them leaves."""
+"""A message that a filter reassigns belongs to its recipient, not to the claimer."""
 
 from __future__ import annotations
 
@@ -54,12 +54,12 @@ def settle(client: Ws, push: dict, command: str = "ack", **headers: object) -> d
 
 
 def nothing_more(client: Ws) -> None:
-    """Whatever would have been pushed would come before this answer."""
+    """Use a round trip to check that no push is on its way."""
     assert client.do(cmd="ping", id="nothing")["headers"]["id"] == "nothing"
 
 
 def both(queue, ws, *, parked: bool) -> tuple[Ws, Ws, list[dict]]:
-    """Return who claims, who gets, its messages: the first has claimed some, or all."""
+    """Return the claimer, the recipient, and the messages that the recipient received."""
     claims, gets = sub(ws(), "a"), sub(ws(), "b", window=0 if parked else COUNT)
     fill(queue)
     if parked:
@@ -71,9 +71,9 @@ def both(queue, ws, *, parked: bool) -> tuple[Ws, Ws, list[dict]]:
 
 
 @pytest.mark.parametrize("parked", [False, True])
-def test_what_it_got_comes_again_at_once_when_it_leaves(queue, ws, leave, parked):
+def test_recipient_disconnect_releases_the_messages(queue, ws, leave, parked):
     _claims, gets, _ = both(queue, ws, parked=parked)
-    again = sub(ws(), "b", window=0)  # what nobody wants would be dropped
+    again = sub(ws(), "b", window=0)  # Without a matching subscriber they would be dropped.
     leave(gets)
     again.say(cmd="sub", mq="q", channel="c", ack=False)
     pushes = pushed(again)
@@ -83,20 +83,18 @@ def test_what_it_got_comes_again_at_once_when_it_leaves(queue, ws, leave, parked
 
 
 @pytest.mark.parametrize("parked", [False, True])
-def test_what_it_got_stays_its_own_when_the_one_that_claimed_it_leaves(
-    listener, queue, ws, leave, parked
-):
+def test_claimer_disconnect_does_not_release_the_messages(listener, queue, ws, leave, parked):
     claims, gets, pushes = both(queue, ws, parked=parked)
     gone = listener.stats.closed.copy()
     leave(claims)
     eventually(lambda: listener.stats.closed != gone)
-    gets.say(cmd="sub", mq="q", channel="c", ack=False)  # it has room for more
+    gets.say(cmd="sub", mq="q", channel="c", ack=False)  # Remove the window limit.
     assert {settle(gets, each)["status"] for each in pushes} == {200}
     nothing_more(gets)
     assert queue.stats().stored == 0
 
 
-def test_what_waits_for_room_comes_again_when_the_one_that_claimed_it_leaves(queue, ws, leave):
+def test_parked_message_survives_a_claimer_disconnect(queue, ws, leave):
     claims, gets = sub(ws(), "a;b", window=0), sub(ws(), "b", window=0)
     claims.say(cmd="sub", mq="q", channel="c", filter="a", ack=False)
     fill(queue)
@@ -108,7 +106,7 @@ def test_what_waits_for_room_comes_again_when_the_one_that_claimed_it_leaves(que
     nothing_more(gets)
 
 
-def test_what_was_handed_on_dies_by_the_hand_of_the_one_that_got_it(queue, ws):
+def test_dead_letter_names_the_recipient(queue, ws):
     _, gets, pushes = both(queue, ws, parked=True)
     port = gets.socket.getsockname()[1]
     assert settle(gets, pushes[0], "reject", reason="no use")["status"] == 200
@@ -116,7 +114,7 @@ def test_what_was_handed_on_dies_by_the_hand_of_the_one_that_got_it(queue, ws):
     assert f":{port}: " in letter.detail
 
 
-def test_who_holds_as_much_as_it_may_is_handed_nothing_until_it_acks(broker, ends):
+def test_reassignment_respects_the_unacked_limit(broker, ends):
     listener = broker.listen(URL, transport=ZBUS, limits=NetLimits(unacked=2))
     claims, gets, other = (Ws(listener) for _ in range(3))
     ends += [claims, gets, other]

@@ -1,7 +1,4 @@
-"""The recorded conversations with the original, held again with embedq.
-
-What embedq answers otherwise is named here, and nothing else may differ.
-"""
+"""Replays sessions recorded from the original server. All differences are listed here."""
 
 from __future__ import annotations
 
@@ -15,9 +12,9 @@ from tests.transports.zbus.ends import Ws
 from tests.transports.zbus.frames_of import frame
 from tests.transports.zbus.vectors import HTTP, WEBSOCKET, Vector, unescaped
 
-#: What the vectors of the authenticated port, of CORS and of damaged requests need is not here.
+#: Vectors for authentication, CORS, malformed requests and queries, which other tests cover.
 ELSEWHERE = {"H40", "H41", "H48", "H49", "H50", "H25", "H26", "W06", "W24", "W25", "W26"}
-#: Numbers that differ: theirs count in the queue, ours in the file; ports and times.
+#: Headers whose values vary or that embedq does not store.
 _HEADERS = {"remote-addr", "source", "offset", "Content-Length", "Host"}
 
 
@@ -26,7 +23,7 @@ def plain(text: str) -> str:
 
 
 def without(message: Any) -> Any:
-    """Return a message without what differs each time, or is never kept here."""
+    """Remove the headers that are expected to differ."""
     if isinstance(message, list):
         return [without(each) for each in message]
     if isinstance(message, dict) and "headers" in message:
@@ -39,7 +36,7 @@ def without(message: Any) -> Any:
 
 
 def parts(data: bytes) -> tuple[list[str], object]:
-    """Return the head of a response without its length, and its body as JSON if it is."""
+    """Return a response's header lines without Content-Length, and its decoded body."""
     head, _, body = data.partition(b"\r\n\r\n")
     lines = [line for line in head.decode().split("\r\n") if not line.startswith("Content-Length")]
     lines = [re.sub(r"^id: .{36}$", "id: <uuid>", line) for line in lines]
@@ -48,14 +45,14 @@ def parts(data: bytes) -> tuple[list[str], object]:
     return lines, body.decode()
 
 
-def test_the_recorded_conversation_over_http(http):
+def test_recorded_http_session(http):
     client = http()
     client.request(b"hello", cmd="create", mq="q1", channel="c1")
     client.response()
     for vector in HTTP:
         if vector.name in ELSEWHERE:
             continue
-        if vector.name == "H08":  # not among the vectors, but the first that H17 takes
+        if vector.name == "H08":  # H17 takes this message, whose `pub` has no vector.
             client.request(b"hello", cmd="pub", mq="q1", id="m1", Content_Type="text/plain")
             assert client.response().status == 200
         if vector.name == "H12":
@@ -63,10 +60,10 @@ def test_the_recorded_conversation_over_http(http):
             assert client.response().status == 200
         client.send(b"".join(unescaped(line) for line in vector.sent))
         came = plain("".join(vector.came))
-        if vector.name == "H05":  # a type that embedq has
+        if vector.name == "H05":  # embedq supports mqType=db.
             assert client.response().body == b"OK, CREATE (mq=q2)"
             continue
-        if vector.name == "H34":  # silence would look like a server that hangs
+        if vector.name == "H34":  # embedq responds to a ping over HTTP.
             assert client.response().body == b"null"
             continue
         if came == "(nothing)":
@@ -76,7 +73,7 @@ def test_the_recorded_conversation_over_http(http):
             assert parts(client.response().raw) == parts(wanted), vector.name
 
 
-#: What is answered where the original closed the connection, or was silent, or refused.
+#: embedq's responses where the original closed the connection, was silent or failed.
 OTHERWISE = {
     "W04": "OK, CREATE (mq=w2)",
     "W32": 'For input string: "abc"',
@@ -89,18 +86,18 @@ OTHERWISE = {
 }
 
 
-#: Their own tests, or what the original kept and embedq has no longer: W34 reads what is settled.
+#: Covered by other tests. W34 replays acknowledged messages, which requires `retain`.
 SKIPPED = ELSEWHERE | {"W34", "W44", "W45", "W53", "W54", "W61", "W62"}
 
 
-def test_the_recorded_conversation_on_a_websocket(ws):
+def test_recorded_websocket_session(ws):
     client, publisher = ws(), ws()
     for vector in WEBSOCKET:
         if vector.name in SKIPPED:
             continue
-        if vector.name in ("W20", "W28"):  # steps that are not among the vectors
+        if vector.name in ("W20", "W28"):  # Setup steps that have no vectors.
             assert client.do(cmd="take", mq="w1", channel="c1", window=99)["status"] in (200, 604)
-        if vector.name == "W52":  # the first removal is none of the vectors; subscribers are told
+        if vector.name == "W52":  # The first removal has no vector.
             assert publisher.do(cmd="remove", mq="w1")["status"] == 200
             assert client.next()["body"] == "MQ(w1) Not Found"
         if vector.name == "W29":
@@ -133,7 +130,7 @@ def wanted_of(vector: Vector) -> list[Any]:
     return [without(json.loads(line)) for line in lines]
 
 
-def test_the_recorded_call_of_a_service(ws, http):
+def test_recorded_rpc_session(ws, http):
     service, caller, browser = ws(), ws(), http()
     assert service.do(cmd="create", mq="/svc", channel="/svc", mqMask=1)["status"] == 200
     assert service.do(cmd="sub", mq="/svc", channel="/svc")["status"] == 200

@@ -1,4 +1,4 @@
-"""zbus sessions on real sockets: what is stored, what is answered, and in which order."""
+"""zbus commands over real sockets: stored messages, responses and their order."""
 
 from __future__ import annotations
 
@@ -25,10 +25,7 @@ def created(ws):
     return client
 
 
-# --- puts ----------------------------------------------------------------------------------------
-
-
-def test_a_put_over_http_is_a_message_of_the_queue_with_its_headers(broker, http, created):
+def test_http_pub_stores_body_and_headers(broker, http, created):
     body = "héllo".encode()
     answer = http().query(body, cmd="pub", mq="q", id="m1", Content_Type="text/plain", X_My="1")
     assert (answer.status, answer.body) == (200, b"OK, PUB (mq=q)")
@@ -39,7 +36,7 @@ def test_a_put_over_http_is_a_message_of_the_queue_with_its_headers(broker, http
         assert not {"cmd", "mq", "id", "Host", "Content-Length"} & set(delivery.headers)
 
 
-def test_json_on_a_websocket_is_json_in_python_and_back(broker, created):
+def test_json_round_trips_between_websocket_and_python(broker, created):
     value = {"b": [1, 2.5, None, True], "a": "x"}
     assert created.do(value, cmd="pub", mq="q")["status"] == 200
     assert broker.queue("q").get(timeout=60, group="c").body == value
@@ -50,7 +47,7 @@ def test_json_on_a_websocket_is_json_in_python_and_back(broker, created):
     assert len(found["headers"]["id"]) == 32
 
 
-def test_bytes_of_python_say_that_they_are_bytes(broker, created):
+def test_python_bytes_get_a_binary_content_type(broker, created):
     broker.queue("q").put(b"\x00\xff")
     broker.queue("q").put("text")
     first, second = created.do(cmd="take", mq="q", channel="c", window=2)["body"]
@@ -76,20 +73,20 @@ def test_credentials_in_a_query_are_never_stored(broker, http, created):
     assert not any(word in str(stored.headers) for word in ("KEY", "SIGN"))
 
 
-def test_headers_of_any_type_travel(created):
+def test_headers_of_any_json_type_are_preserved(created):
     created.do("x", cmd="pub", mq="q", n=5, flag=False, many=["a", 1], deep={"a": None}, nil=None)
     (found,) = created.do(cmd="take", mq="q", channel="c")["body"]
     kept = {name: found["headers"][name] for name in ("n", "flag", "many", "deep", "nil")}
     assert kept == {"n": 5, "flag": False, "many": ["a", 1], "deep": {"a": None}, "nil": None}
 
 
-def test_the_id_of_a_publisher_is_its_own_whatever_else_it_says(created):
+def test_publisher_id_cannot_be_overridden_by_another_header(created):
     created.do("x", cmd="pub", mq="q", id="mine", **{"wire-id": "other", "zbus": "z"})
     (found,) = created.do(cmd="take", mq="q", channel="c")["body"]
     assert (found["headers"]["id"], found["headers"]["zbus"]) == ("mine", "z")
 
 
-def test_status_method_and_url_of_a_publisher_travel(created):
+def test_status_method_and_url_are_preserved(created):
     created.tell(
         {"headers": {"cmd": "pub", "mq": "q"}, "url": "/u", "method": "PUT", "status": 418}
     )
@@ -106,7 +103,7 @@ def test_pipelined_puts_are_answered_in_order_and_stored_in_order(broker, http, 
     assert [int(each.body) for each in broker.queue("q").peek(999)] == list(range(200))
 
 
-def test_answers_over_http_keep_the_order_whatever_takes_longer(http, created):
+def test_http_responses_are_in_request_order(http, created):
     client = http()
     client.request(cmd="query", mq="q", id="1")
     client.request(b"x", cmd="pub", mq="q", id="2")
@@ -118,7 +115,7 @@ def test_answers_over_http_keep_the_order_whatever_takes_longer(http, created):
     assert [each.status for each in got] == [200, 200, 404, 200, 404]
 
 
-def test_a_put_that_wants_no_answer_gets_none_unless_it_fails(http, created):
+def test_pub_with_ack_false_reports_only_errors(http, created):
     client = http()
     client.request(b"x", cmd="pub", mq="q", id="1", ack="FALSE")
     client.request(b"x", cmd="pub", mq="nowhere", id="2", ack="false")
@@ -127,7 +124,7 @@ def test_a_put_that_wants_no_answer_gets_none_unless_it_fails(http, created):
     assert json.loads(client.response().body)[0]["body"] == "eA=="
 
 
-def test_the_answer_to_a_put_comes_before_its_own_push(created):
+def test_pub_response_precedes_its_own_push(created):
     created.do(cmd="sub", mq="q", channel="c")
     for n in range(100):
         created.say(n, cmd="pub", mq="q", id=f"m{n}")
@@ -141,7 +138,7 @@ def test_the_answer_to_a_put_comes_before_its_own_push(created):
     assert [each["body"] for each in came if each["status"] is None] == list(range(100))
 
 
-def test_a_body_too_large_is_told_and_the_connection_lives(broker, ends):
+def test_oversized_body_is_rejected_without_closing(broker, ends):
     listener = broker.listen(URL, transport=ZBUS, limits=NetLimits(message_bytes=100))
     client = Http(listener)
     ends.append(client)
@@ -150,19 +147,16 @@ def test_a_body_too_large_is_told_and_the_connection_lives(broker, ends):
     assert client.response().status == 413
 
 
-def test_a_header_that_cannot_be_stored_is_told(created):
+def test_unstorable_header_is_rejected(created):
     answer = created.do("x", cmd="pub", mq="q", **{"a\u0000b": "x"})
     assert answer["status"] == 400
     assert created.do("x", cmd="pub", mq="q")["status"] == 200
 
 
-# --- connections ---------------------------------------------------------------------------------
-
-
 @pytest.mark.parametrize(
     "head", [b"GET / HTTP/1.0\r\n", b"GET / HTTP/1.1\r\nConnection: close\r\n"]
 )
-def test_who_wants_one_answer_gets_it_and_an_end(http, created, head):
+def test_connection_closes_after_a_request_without_keep_alive(http, created, head):
     client = http()
     client.send(head + b"cmd: query\r\nmq: q\r\n\r\n")
     answer = client.response()
@@ -171,7 +165,7 @@ def test_who_wants_one_answer_gets_it_and_an_end(http, created, head):
     assert client.socket.recv(1) == b""
 
 
-def test_a_client_that_sends_no_more_gets_all_its_answers(http, created):
+def test_half_closed_client_receives_all_responses(http, created):
     client = http()
     for n in range(5):
         client.request(b"x", cmd="pub", mq="q", id=str(n))
@@ -181,7 +175,7 @@ def test_a_client_that_sends_no_more_gets_all_its_answers(http, created):
     assert client.socket.recv(1) == b""
 
 
-def test_a_websocket_is_opened_behind_requests_on_the_same_connection(http, ws, created):
+def test_upgrade_can_follow_pipelined_requests(http, ws, created):
     client = http()
     client.request(cmd="query", mq="nowhere", id="1")
     client.send(UPGRADE + message(headers={"cmd": "query", "mq": "nowhere", "id": "2"}))
@@ -190,7 +184,7 @@ def test_a_websocket_is_opened_behind_requests_on_the_same_connection(http, ws, 
     assert b'"id":"2"' in client.until(b'"url":null}')
 
 
-def test_head_gets_the_head(http, created):
+def test_head_response_has_no_body(http, created):
     client = http()
     client.send(b"HEAD /?cmd=query&mq=nowhere HTTP/1.1\r\n\r\n")
     answer = client.response(bare=True)
@@ -202,14 +196,14 @@ def test_head_gets_the_head(http, created):
     ("head", "status"),
     [("Host: evil.example", 403), ("Content-Type: multipart/form-data", 400)],
 )
-def test_head_gets_the_head_of_a_refusal(http, head, status):
+def test_head_error_response_has_no_body(http, head, status):
     client = http()
     client.send(f"HEAD / HTTP/1.1\r\n{head}\r\nContent-Length: 1\r\n\r\nx".encode())
     assert client.response(bare=True).status == status
     assert client.query(cmd="query", mq="nowhere").status == 404
 
 
-def test_head_takes_nothing_that_it_does_not_get(broker, http, created):
+def test_head_take_consumes_nothing(broker, http, created):
     broker.queue("q").put("x")
     client = http()
     for more in ("", "&acknowledge=true"):
@@ -220,14 +214,14 @@ def test_head_takes_nothing_that_it_does_not_get(broker, http, created):
         created.do(cmd="nack", mq="q", channel="c", offset=offset)
 
 
-def test_a_query_of_the_root_is_a_command(broker, http, created):
+def test_root_query_string_is_a_command(broker, http, created):
     client = http()
     client.send(b"GET /?cmd=pub&mq=q&body=h%C3%A9 HTTP/1.1\r\n\r\n")
     assert client.response().body == b"OK, PUB (mq=q)"
     assert broker.queue("q").get(timeout=60, group="c").body == "hé"
 
 
-def test_browsers_find_an_icon(http):
+def test_favicon_is_served(http):
     client = http()
     client.send(b"GET /favicon.ico HTTP/1.1\r\n\r\n")
     answer = client.response()
@@ -236,13 +230,13 @@ def test_browsers_find_an_icon(http):
     assert "id" not in answer.headers
 
 
-def test_a_ping_is_answered_if_it_can_be(http, created):
+def test_ping_gets_a_response_with_an_id_or_over_http(http, created):
     created.say(cmd="ping")
     assert created.do(cmd="ping", id="7")["headers"] == {"id": "7"}
     assert http().query(cmd="ping").body == b"null"
 
 
-def test_a_goodbye_is_said_to_websockets(ends):
+def test_shutdown_sends_a_close_frame(ends):
 
     with Broker(":memory:") as broker:
         client = Ws(broker.listen(URL))
@@ -254,15 +248,12 @@ def test_a_goodbye_is_said_to_websockets(ends):
 @pytest.mark.parametrize(
     "option", [{"memory": -1}, {"call_timeout": "soon"}, {"constant": "maybe"}, {"colour": "red"}]
 )
-def test_an_option_that_cannot_be_meant_is_refused(broker, option):
+def test_invalid_option_is_rejected(broker, option):
     with pytest.raises(InvalidOption):
         broker.listen(URL, transport=ZBUS, **option)
 
 
-# --- create, query, remove -----------------------------------------------------------------------
-
-
-def test_what_was_not_created_is_not_found_and_not_made(broker, created):
+def test_commands_do_not_create_missing_queues_or_channels(broker, created):
     assert created.do(cmd="take", mq="q", channel="other")["body"] == "Channel(other) Not Found"
     assert created.do(cmd="sub", mq="other", channel="c")["body"] == "MQ(other) Not Found"
     assert created.do("x", cmd="pub", mq="other")["status"] == 404
@@ -270,7 +261,7 @@ def test_what_was_not_created_is_not_found_and_not_made(broker, created):
     assert [each.name for each in broker.queue("q").groups] == ["c"]
 
 
-def test_a_query_tells_what_both_generations_told(created):
+def test_query_has_the_2018_and_2020_fields(created):
     created.do("x", cmd="pub", mq="q")
     created.do(cmd="sub", mq="q", channel="c", window=0, filter="a.*")
     created.do(cmd="create", mq="q", channel="c", channelMask=2, mqMask=1)
@@ -290,7 +281,7 @@ def test_a_query_tells_what_both_generations_told(created):
     assert [each["name"] for each in created.do(cmd="query")["body"]] == ["q"]
 
 
-def test_a_monitor_shows_queues_by_their_paths(broker, created, ends):
+def test_monitor_describes_queues(broker, created, ends):
     client = Http(broker.listen(URL, transport=ZBUS, monitor=True))
     ends.append(client)
     created.do(cmd="sub", mq="q", channel="c", window=3)
@@ -312,7 +303,7 @@ def test_a_monitor_shows_queues_by_their_paths(broker, created, ends):
     assert get("/?cmd=query&mq=q").status == 200
 
 
-def test_a_queue_in_memory_keeps_its_last_thousand_messages_only(broker, created):
+def test_memory_queue_drops_the_oldest_messages(broker, created):
     assert broker.queue("q").policy.max_length == 1000
     created.do(cmd="create", mq="disk", mqType="disk")
     created.do(cmd="create", mq="db", mqType="db")
@@ -323,14 +314,14 @@ def test_a_queue_in_memory_keeps_its_last_thousand_messages_only(broker, created
     )
 
 
-def test_a_queue_of_python_keeps_its_settings(broker, created):
+def test_create_keeps_the_settings_of_a_python_queue(broker, created):
     broker.queue("mine").put("x")
     assert created.do(cmd="create", mq="mine", channel="c", mqType="memory")["status"] == 200
     assert broker.queue("mine").policy.max_length is None
     assert created.do(cmd="take", mq="mine", channel="c")["body"][0]["body"] == "x"
 
 
-def test_a_channel_begins_where_it_is_told(created):
+def test_new_channel_start_positions(created):
     for n in range(3):
         created.do(n, cmd="pub", mq="q")
 
@@ -349,7 +340,7 @@ def test_a_channel_begins_where_it_is_told(created):
     assert begin("far", offset=second + 99) == []
 
 
-def test_a_checksum_that_is_not_that_of_the_message_is_refused(created):
+def test_wrong_checksum_is_rejected(created):
     created.do("x", cmd="pub", mq="q", id="one")
     created.do("y", cmd="pub", mq="q", id="two")
     offset = created.do(cmd="take", mq="q", channel="c")["body"][0]["headers"]["offset"]
@@ -361,7 +352,7 @@ def test_a_checksum_that_is_not_that_of_the_message_is_refused(created):
     assert created.do(cmd="take", mq="q", channel="c")["body"][0]["body"] == "y"
 
 
-def test_what_is_removed_is_gone_and_can_be_made_anew(broker, created):
+def test_removed_queue_can_be_recreated(broker, created):
     created.do("x", cmd="pub", mq="q")
     assert created.do(cmd="remove", mq="q")["status"] == 200
     for command in ("pub", "take", "sub", "query"):
@@ -373,7 +364,7 @@ def test_what_is_removed_is_gone_and_can_be_made_anew(broker, created):
 
 
 @pytest.mark.parametrize("mq", ["", "/a/b", "a b", "你好", "x\u0001y", "%41", "a\r\nb"])
-def test_any_name_names_one_queue(created, mq):
+def test_arbitrary_names_map_to_distinct_queues(created, mq):
     assert (
         created.do(cmd="create", mq=mq, channel=mq)["body"] == f"OK, CREATE (mq={mq},channel={mq})"
     )
@@ -383,7 +374,7 @@ def test_any_name_names_one_queue(created, mq):
     assert found["headers"]["mq"] == mq
 
 
-def test_a_take_gets_as_many_as_it_wants_and_no_more(broker, created):
+def test_take_returns_at_most_its_window(broker, created):
     for n in range(40):
         broker.queue("q").put(n)
 
@@ -401,15 +392,13 @@ def test_a_take_gets_as_many_as_it_wants_and_no_more(broker, created):
 
 
 @pytest.mark.parametrize("name", ["mqMask", "channelMask", "offset", "window"])
-def test_a_number_that_is_none_is_told(created, name):
+def test_invalid_integer_is_reported(created, name):
     command = "take" if name == "window" else "create"
     answer = created.do(cmd=command, mq="q", channel="c", **{name: "abc"})
     assert (answer["status"], answer["body"]) == (500, 'For input string: "abc"')
 
 
-def test_only_the_answer_to_a_whole_put_over_http_stands_for_an_acknowledgement(
-    created, http, monkeypatch
-):
+def test_response_is_announced_only_for_a_complete_http_pub(created, http, monkeypatch):
     noted: list[bool] = []
     received = ZbusSession.received
 
@@ -435,7 +424,7 @@ def test_only_the_answer_to_a_whole_put_over_http_stands_for_an_acknowledgement(
 
     assert send(put) == [True]
     assert send(put[:-1], put[-1:]) == [False, True]
-    assert send(put + put[:-1]) == [False]  # the rest is waited for
+    assert send(put + put[:-1]) == [False]  # The second request is incomplete.
     assert send(put.replace(b"cmd: pub", b"cmd: query")) == [False]
     silent = put.replace(b"mq: q", b"mq: q\r\nack: false")
     assert send(silent + put) == [True]

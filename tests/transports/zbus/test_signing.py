@@ -1,4 +1,4 @@
-"""Signatures: what clients of both generations made of the same messages, and forgeries."""
+"""Signature verification, with vectors from the 2018 and 2020 clients."""
 
 from __future__ import annotations
 
@@ -23,7 +23,7 @@ F = '{"url":"/example/plus","method":"POST","headers":{"cmd":"pub","mq":"MyRpc",
 G = '{"headers":{"cmd":"create","mq":"MyMQ","mqType":null,"mqMask":1,"id":"77777777-7777-4777-8777-777777777777"},"body":null}'  # noqa: E501
 ALL = "url,method,body,h.*"
 
-#: Message, signFields (None: the header is absent), signature; the producers are in the id.
+#: Message, signFields (None if absent) and signature, by the clients that produced it.
 SIGNED = {
     "A of all of 2018": (
         A,
@@ -106,8 +106,8 @@ CONSTANT = {
 
 
 def signed(text: str, fields: str | None, signature: str, **headers: object):
-    """Return a message as a client sends it, signed."""
-    # Numbers stay as they are written: json reads and writes them alike here.
+    """Return a message with signature headers."""
+    # The json module preserves these vectors' number literals.
     found = json.loads(text)
     found["headers"] |= {"apiKey": API_KEY, "signature": signature, **headers}
     if fields is not None:
@@ -116,19 +116,19 @@ def signed(text: str, fields: str | None, signature: str, **headers: object):
 
 
 @pytest.mark.parametrize("case", SIGNED)
-def test_a_signature_of_a_real_client_is_that_of_its_message(case):
+def test_real_client_signatures_are_accepted(case):
     message = signed(*SIGNED[case])
     assert verifier(message, constant=False)(SECRET.encode())
 
 
 @pytest.mark.parametrize("case", SIGNED)
-def test_a_signature_counts_in_upper_case_as_the_document_says(case):
+def test_upper_case_signature_is_accepted(case):
     text, fields, signature = SIGNED[case]
     assert verifier(signed(text, fields, signature.upper()), constant=False)(SECRET.encode())
 
 
 @pytest.mark.parametrize("case", SIGNED)
-def test_another_secret_proves_nothing(case):
+def test_wrong_secret_is_rejected(case):
     assert not verifier(signed(*SIGNED[case]), constant=True)(SECRET.encode() + b"x")
 
 
@@ -149,7 +149,7 @@ def test_a_body_that_is_changed_breaks_the_signature(case):
 
 @pytest.mark.parametrize("fields", CONSTANT)
 @pytest.mark.parametrize("text", [A, B, D, G])
-def test_a_signature_of_nothing_counts_only_where_it_is_allowed(text, fields):
+def test_constant_signature_requires_the_option(text, fields):
     message = signed(text, fields, CONSTANT[fields])
     assert verifier(message, constant=True)(SECRET.encode())
     assert not verifier(message, constant=False)(SECRET.encode())
@@ -165,21 +165,21 @@ def test_numbers_are_signed_as_they_were_written():
     assert wanted in list(candidates(message, constant=False))
 
 
-def test_java_escapes_control_characters_in_upper_case_and_more_of_them():
+def test_java_escapes_are_accepted():
     raw = '{"body":"\\u001b\\u007f\\u2028\\n","headers":{"apiKey":"K","signFields":"body"}}'
     texts = list(candidates(parse_json_message(raw.encode(), keep_raw=True), constant=False))
     assert any('"\\u001B\\u007F\\u2028\\n"' in text for text in texts)
     assert any('"\\u001b\x7f\u2028\\n"' in text for text in texts)
 
 
-def test_blanks_between_fields_are_none():
+def test_spaces_in_sign_fields_are_ignored():
     raw = '{"headers":{"apiKey":"K","cmd":"pub","mq":"M","signFields":"h.cmd, h.mq"}}'
     texts = list(candidates(parse_json_message(raw.encode(), keep_raw=True), constant=False))
     wanted = '{"headers":{"apiKey":"K","cmd":"pub","mq":"M","signFields":"h.cmd, h.mq"}}'
     assert wanted in texts
 
 
-def test_a_request_over_http_is_signed_without_what_its_library_adds():
+def test_http_transport_headers_need_not_be_signed():
     headers = [(b"Host", b"x"), (b"cmd", b"pub"), (b"mq", b"M"), (b"apiKey", b"K")]
     headers += [(b"signFields", b"h.*,body"), (b"Content-Length", b"7")]
     headers += [(b"Content-Type", b"application/json"), (b"signature", b"00")]
@@ -192,7 +192,7 @@ def test_a_request_over_http_is_signed_without_what_its_library_adds():
     assert wanted in texts
 
 
-def test_a_name_that_is_added_in_another_case_breaks_the_signature():
+def test_duplicate_header_in_another_case_is_rejected():
     text = '{"headers":{"apiKey":"K","signFields":"h.mq"%s}}'
     secret = b"secret"
     wanted = text % ',"mq":"mine"'
@@ -204,7 +204,7 @@ def test_a_name_that_is_added_in_another_case_breaks_the_signature():
         assert verifier(message, constant=False)(secret) is proves
 
 
-def test_what_is_called_over_http_has_to_be_signed():
+def test_http_call_must_sign_its_url():
     def texts(*headers: tuple[bytes, bytes]) -> list[str]:
         headers = ((b"apiKey", b"K"), (b"signature", b"00"), *headers)
         message = parse_http_message("GET", b"/svc", *read_headers(headers), b"", ZBUS_LIMITS)
@@ -214,12 +214,12 @@ def test_what_is_called_over_http_has_to_be_signed():
     assert all('"url":"/svc"' in text for text in texts())
 
 
-def test_json_too_deep_to_be_read_proves_nothing():
+def test_deeply_nested_json_is_rejected():
     deep = b'{"headers":{"apiKey":"K"},"body":' + b"[" * 900 + b"]" * 900 + b"}"
     message = parse_json_message(deep, keep_raw=True)
     assert not verifier(message, constant=False)(b"secret")
 
 
-def test_the_candidates_are_a_handful():
+def test_number_of_candidates_is_bounded():
     for text, fields, signature in SIGNED.values():
         assert len(list(candidates(signed(text, fields, signature), constant=True))) <= 40

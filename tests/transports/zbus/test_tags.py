@@ -1,4 +1,4 @@
-"""Filters of tags."""
+"""Tag filters."""
 
 from __future__ import annotations
 
@@ -25,7 +25,7 @@ from embedq_transports.zbus.filters import BadFilter, Filter
         ("grün.*", ["grün.ü"], ["gruen.x"]),
     ],
 )
-def test_a_filter_wants_what_its_grammar_says(text, wanted, unwanted):
+def test_filter_matching(text, wanted, unwanted):
     found = Filter(text)
     for tag in wanted:
         assert found.matches(tag), tag

@@ -1,4 +1,4 @@
-"""Pages of strangers in a browser do nothing here, whatever they call this machine."""
+"""Protection against cross-origin browser requests and DNS rebinding."""
 
 from __future__ import annotations
 
@@ -14,7 +14,7 @@ from tests.transports.zbus.ends import Http, Ws
 from tests.transports.zbus.frames_of import UPGRADE
 
 EVIL = {"Origin": "http://evil.com"}
-#: What a picture or a link on another page sends: no origin.
+#: An image or link on another site sends no Origin.
 PICTURE = {"Sec-Fetch-Site": "cross-site"}
 PREFLIGHT = (
     b"OPTIONS / HTTP/1.1\r\nHost: localhost\r\nOrigin: http://e.com\r\n"
@@ -24,7 +24,7 @@ PREFLIGHT = (
 
 @pytest.fixture
 def asking(broker, ends):
-    """Return a client of a listener with options, which asks with headers."""
+    """Return a factory for clients of a listener with the given options."""
 
     def asking(**options: Any) -> Http:
         ends.append(Http(broker.listen(URL, transport=ZBUS, **options)))
@@ -40,15 +40,15 @@ def ask(client: Http, headers: dict[str, str], host: str = "localhost") -> int:
 
 
 @pytest.mark.parametrize("headers", [EVIL, PICTURE, {"Origin": "null"}, {**EVIL, **PICTURE}])
-def test_a_page_of_another_origin_makes_nothing_over_http(broker, asking, headers):
+def test_cross_origin_http_request_is_forbidden(broker, asking, headers):
     client = asking()
     assert ask(client, headers) == 403
     assert broker.stats().queues == ()
-    assert ask(client, {}) == 200  # the connection lives
+    assert ask(client, {}) == 200  # The connection stays open.
 
 
 @pytest.mark.parametrize("name", ["Origin", "Sec-Fetch-Site"])
-def test_what_is_said_twice_is_said_by_nobody(asking, name):
+def test_repeated_origin_headers_are_forbidden(asking, name):
     client = asking(cors="http://e.com")
     twice = f"{name}: http://e.com\r\n" * 2
     client.send(f"GET /?cmd=query HTTP/1.1\r\nHost: localhost\r\n{twice}\r\n".encode())
@@ -64,11 +64,11 @@ def test_what_is_said_twice_is_said_by_nobody(asking, name):
         {"Origin": "http://LOCALHOST:80", "Sec-Fetch-Site": "same-origin"},
     ],
 )
-def test_a_page_of_this_origin_and_an_address_that_was_typed_may_come(asking, headers):
+def test_same_origin_and_user_initiated_requests_are_allowed(asking, headers):
     assert ask(asking(), headers) == 200
 
 
-def test_a_name_that_was_made_to_mean_this_machine_is_refused_unless_it_is_listed(asking):
+def test_unlisted_host_is_forbidden(asking):
     client = asking(hosts="mq.example,other")
     for host in (
         "evil.com",
@@ -87,7 +87,7 @@ def test_a_name_that_was_made_to_mean_this_machine_is_refused_unless_it_is_liste
     assert client.response().status == 403
 
 
-def test_any_name_will_do_where_that_is_said_or_messages_are_signed(asking, tmp_path):
+def test_any_host_is_allowed_with_a_wildcard_or_authentication(asking, tmp_path):
     assert ask(asking(hosts="*"), {}, "evil.com") == 200
     tokens = tmp_path / "tokens"
     tokens.touch(0o600)
@@ -97,7 +97,7 @@ def test_any_name_will_do_where_that_is_said_or_messages_are_signed(asking, tmp_
     assert client.response().body == b"missing apiKey in request"
 
 
-def test_a_page_that_is_named_sends_over_http_and_reads_answers(asking):
+def test_cors_origin_can_send_and_read(asking):
     client = asking(cors="http://e.com,http://f.com")
     client.request(Origin="http://e.com", cmd="create", mq="made")
     answer = client.response()
@@ -114,7 +114,7 @@ def test_a_page_that_is_named_sends_over_http_and_reads_answers(asking):
     assert "cors" in answer.body.decode()
 
 
-def test_a_page_that_is_named_reads_what_is_wrong_with_its_form(asking):
+def test_error_response_has_cors_headers(asking):
     client = asking(cors="http://e.com")
     form = {"Origin": "http://e.com", "Content-Type": "multipart/form-data"}
     answer = client.query(b"x", **form)
@@ -122,7 +122,7 @@ def test_a_page_that_is_named_reads_what_is_wrong_with_its_form(asking):
     assert answer.headers["access-control-allow-origin"] == "http://e.com"
 
 
-def test_pages_that_may_send_over_http_may_not_open_a_websocket_and_the_other_way_round(broker):
+def test_cors_and_origins_options_are_independent(broker):
     upgrade = UPGRADE.replace(b"Host:", b"Origin: http://e.com\r\nHost:")
     client = Http(broker.listen(URL, transport=ZBUS, cors="http://e.com"))
     client.send(upgrade)
@@ -136,7 +136,7 @@ def test_pages_that_may_send_over_http_may_not_open_a_websocket_and_the_other_wa
     client.close()
 
 
-def test_programs_that_say_nothing_of_pages_are_left_alone():
+def test_requests_without_browser_headers_are_allowed():
     own = OriginPolicy(hosts=frozenset())
     assert own.check(None, None, None, websocket=False) is None
     assert own.check("localhost", None, None, websocket=True) is None

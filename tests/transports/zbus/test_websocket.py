@@ -1,4 +1,4 @@
-"""The zbus wire as a WebSocket: the handshake, messages in frames, what ends a connection."""
+"""The zbus WebSocket codec: handshake, messages and closing."""
 
 from __future__ import annotations
 
@@ -60,7 +60,7 @@ def test_each_recorded_websocket_message_is_read(vector):
             continue
         opcode = Opcode.TEXT if kind == "[text]" else Opcode.BINARY
         (event,) = fed(frame(payload, opcode), opened())
-        if vector.name in ("W56", "W57", "W58", "W60"):  # the original closed: see the document
+        if vector.name in ("W56", "W57", "W58", "W60"):  # The original closed the connection.
             assert event == Malformed("json format required")
         else:
             sent = json.loads(payload)
@@ -68,7 +68,7 @@ def test_each_recorded_websocket_message_is_read(vector):
             assert event.message.url == sent.get("url")
 
 
-def test_any_path_opens_a_websocket_in_the_answer_that_clients_know():
+def test_handshake_succeeds_on_any_path():
     (event,) = fed(UPGRADE)
     assert event == Upgraded(
         b"HTTP/1.1 101 Switching Protocols\r\nupgrade: websocket\r\nconnection: upgrade\r\n"
@@ -76,7 +76,7 @@ def test_any_path_opens_a_websocket_in_the_answer_that_clients_know():
     )
 
 
-def test_extensions_and_subprotocols_are_offered_in_vain():
+def test_extensions_and_subprotocols_are_declined():
     offer = b"Sec-WebSocket-Extensions: permessage-deflate\r\nSec-WebSocket-Protocol: mqtt\r\n\r\n"
     (event,) = fed(UPGRADE[:-2] + offer)
     assert b"extensions" not in event.data
@@ -91,19 +91,19 @@ def test_extensions_and_subprotocols_are_offered_in_vain():
         (b"GET ", b"POST ", b"400 Bad Request"),
     ],
 )
-def test_a_handshake_that_is_none_is_refused(old, new, status):
+def test_invalid_handshake_is_rejected(old, new, status):
     events = fed(UPGRADE.replace(old, new))
     assert fault(events).response.startswith(b"HTTP/1.1 " + status)
 
 
-def test_a_wish_for_another_protocol_is_not_heard():
+def test_other_upgrades_are_ignored():
     data = b"GET /x HTTP/1.1\r\nUpgrade: h2c\r\nConnection: Upgrade, HTTP2-Settings\r\n\r\n"
     first, second = fed(data + CREATE)
     assert first.message.url == "/x"
     assert second.message.text("cmd") == "create"
 
 
-def test_pages_of_other_origins_are_refused_unless_they_are_named():
+def test_unlisted_origin_is_rejected():
     own = UPGRADE.replace(b"Host:", b"Origin: http://127.0.0.1\r\nHost:")
     evil = UPGRADE.replace(b"Host:", b"Origin: http://evil\r\nHost:")
     older = UPGRADE.replace(b"Host:", b"Sec-WebSocket-Origin: http://evil\r\nHost:")
@@ -114,14 +114,14 @@ def test_pages_of_other_origins_are_refused_unless_they_are_named():
 
     for refused in (evil, older):
         assert fault(picky().feed(refused)).response.startswith(b"HTTP/1.1 403")
-    for welcome in (own, good, UPGRADE):  # the last one is of no page at all
+    for welcome in (own, good, UPGRADE):  # The last has no Origin.
         assert isinstance(picky().feed(welcome)[0], Upgraded)
     assert isinstance(
         ServerWire(origin_policy=OriginPolicy(frozenset({"*"}))).feed(evil)[0], Upgraded
     )
 
 
-def test_a_message_has_five_members_and_all_others_are_passed_over():
+def test_unknown_fields_are_ignored():
     data = message(
         url="/u", method="GET", status=201, headers={"Cmd": "pub", "id": 7}, body=[1], x=1
     )
@@ -133,12 +133,12 @@ def test_a_message_has_five_members_and_all_others_are_passed_over():
     assert found.raw is None
 
 
-def test_what_is_signed_is_kept_where_signatures_are_checked():
+def test_keep_raw_retains_the_json():
     raw = '{"headers":{},"body":1.0}'
     assert only(frame(raw), opened(keep_raw=True)).raw == raw.encode()
 
 
-def test_a_message_may_come_in_frames_with_pings_between():
+def test_pings_may_interleave_with_fragments():
     wire = opened()
     data = frame('{"headers":', fin=False) + frame(b"hey", Opcode.PING)
     (pong,) = wire.feed(data)
@@ -167,20 +167,20 @@ def test_a_message_may_come_in_frames_with_pings_between():
     ],
     ids=range(13),
 )
-def test_what_is_no_message_is_told_and_the_connection_lives(payload):
+def test_malformed_message_does_not_close_the_connection(payload):
     wire = opened(ZbusLimits())
     assert wire.feed(frame(payload)) == [Malformed("json format required")]
     assert only(message(headers={"mq": "q"}), wire).text("mq") == "q"
 
 
 @pytest.mark.parametrize("value", ["[" * 33 + "]" * 33, '{"a":' * 33 + "1" + "}" * 33, "1" * 30])
-def test_a_header_that_could_not_be_written_again_is_refused(value):
+def test_unencodable_header_is_rejected(value):
     (event,) = fed(frame('{"headers":{"x":' + value + "}}"), opened())
     assert isinstance(event, Malformed)
     assert only(frame('{"headers":{"x":' + "[" * 32 + "]" * 32 + "}}"), opened()).headers["x"]
 
 
-def test_half_a_character_is_none():
+def test_partial_character_is_rejected():
     assert fed(frame('{"headers":{"mq":"\\ud800"}}'), opened()) == [Malformed()]
 
 
@@ -193,10 +193,10 @@ def test_headers_may_be_missing_or_null():
     ("data", "code"),
     [
         (b"\x81\x02{}", b"\x03\xea"),  # not masked: 1002
-        (b"\xc1\x82abcd{}", b"\x03\xea"),  # compressed, which nobody has agreed to
+        (b"\xc1\x82abcd{}", b"\x03\xea"),  # compression was not negotiated
         (b"\x83\x80abcd", b"\x03\xea"),  # an opcode that does not exist
         (frame("x", Opcode.CONT), b"\x03\xea"),  # nothing to continue
-        (b"\x81\xfe\x01\x2dabcd", b"\x03\xf1"),  # 301 bytes: 1009, before they come
+        (b"\x81\xfe\x01\x2dabcd", b"\x03\xf1"),  # 301 bytes announced: 1009
         (b"\x81\xff" + b"\x7f" + b"\xff" * 7 + b"abcd", b"\x03\xf1"),
         (frame("a" * 200, fin=False) + frame("a" * 101, Opcode.CONT), b"\x03\xf1"),
         (frame("a", fin=False) + frame("", Opcode.CONT, fin=False) * 5, b"\x03\xf1"),
@@ -204,7 +204,7 @@ def test_headers_may_be_missing_or_null():
     ],
     ids=range(9),
 )
-def test_a_frame_that_breaks_the_protocol_ends_its_connection_with_a_code(data, code):
+def test_invalid_frame_closes_with_a_status_code(data, code):
     wire = opened()
     found = fault(wire.feed(data + message(headers={})))
     assert found.response[:1] == b"\x88"
@@ -219,7 +219,7 @@ def test_a_close_is_echoed():
     assert wire.closed
 
 
-def test_what_comes_before_a_fault_counts():
+def test_messages_before_a_fault_are_delivered():
     first, second = opened().feed(message(headers={"mq": "q"}) + b"\x81\x02{}")
     assert isinstance(first, Received)
     assert isinstance(second, Fault)

@@ -1,4 +1,4 @@
-"""The zbus wire: what bytes mean in both dialects, at any cut, and what is refused."""
+"""The zbus HTTP codec: parsing, limits and fragmentation."""
 
 from __future__ import annotations
 
@@ -55,14 +55,11 @@ def fault(events) -> Fault:
     return events[-1]
 
 
-# --- golden vectors ------------------------------------------------------------------------------
-
-
 @pytest.mark.parametrize("vector", HTTP, ids=lambda each: each.name)
 def test_each_recorded_request_is_read(vector):
     data = b"".join(unescaped(line) for line in vector.sent)
     events = fed(data)
-    if vector.name == "H40":  # the original answered 404 and went on: a damaged request is refused
+    if vector.name == "H40":  # The original responded to this malformed request with 404.
         assert fault(events).response.startswith(b"HTTP/1.1 400 Bad Request\r\nConnection: close")
         return
     assert all(isinstance(each, Received) for each in events)
@@ -76,10 +73,7 @@ def test_each_recorded_request_is_read(vector):
             assert command is None
 
 
-# --- HTTP ----------------------------------------------------------------------------------------
-
-
-def test_headers_are_members_of_the_message_and_their_names_have_no_case():
+def test_header_names_are_case_insensitive():
     found = only(CREATE)
     assert found.headers["CMD"] == "create"
     assert found.text("cmd") == "create"
@@ -88,23 +82,23 @@ def test_headers_are_members_of_the_message_and_their_names_have_no_case():
     assert (found.kind, found.body) == (BYTES, b"")
 
 
-def test_path_and_query_are_decoded_and_kept_beside_a_command():
+def test_url_is_decoded_and_kept_with_a_command():
     found = only(PUB)
     assert found.url == "/a b?c=d e"
     assert (found.kind, found.body) == (TEXT, b"hi")
 
 
-def test_the_query_of_the_root_is_a_command_if_no_header_is_one():
+def test_root_query_is_a_command_without_a_cmd_header():
     found = only(b"GET /?cmd=pub&MQ=q%201&body=h%C3%A9 HTTP/1.1\r\nmq: other\r\n\r\n")
     assert (found.text("cmd"), found.text("mq")) == ("pub", "q 1")
     assert (found.kind, found.body) == (TEXT, "hé".encode())
-    assert found.url == "/"  # what the query said are headers now
+    assert found.url == "/"  # The query became headers.
     assert only(b"GET /?cmd=pub HTTP/1.1\r\ncmd: query\r\n\r\n").text("cmd") == "query"
     assert only(b"GET /x?cmd=pub HTTP/1.1\r\n\r\n").text("cmd") is None
     assert only(b"GET /?a=b HTTP/1.1\r\n\r\n").text("a") is None
 
 
-def test_a_target_may_name_the_host():
+def test_absolute_form_target():
     found = only(b"GET http://h:1/?cmd=pub&mq=q HTTP/1.1\r\nHost: x\r\n\r\n")
     assert (found.text("cmd"), found.text("mq"), found.text("host")) == ("pub", "q", "h:1")
     found = only(b"GET HTTP://h/a?b HTTP/1.1\r\n\r\n")
@@ -114,7 +108,7 @@ def test_a_target_may_name_the_host():
     assert only(b"OPTIONS * HTTP/1.1\r\n\r\n").url == "*"
 
 
-def test_a_header_that_comes_twice_is_a_list():
+def test_repeated_header_is_a_list():
     found = only(b"GET / HTTP/1.1\r\nX-Dup: 1\r\nx-dup: 2\r\nX-DUP: 3\r\n\r\n")
     assert found.headers == {"X-Dup": ["1", "2", "3"]}
     assert (
@@ -127,12 +121,12 @@ def test_names_are_utf8_or_latin_1():
     assert only(b"GET / HTTP/1.1\r\nmq: caf\xe9\r\n\r\n").text("mq") == "café"
 
 
-def test_a_body_in_chunks_is_whole_and_what_stands_behind_it_is_no_header():
+def test_chunked_body_is_joined_and_trailers_are_ignored():
     found = only(CHUNKED)
     assert (found.text("cmd"), found.body) == ("pub", b"abcde")
 
 
-def test_a_body_in_tiny_chunks_takes_no_more_memory_than_it_has():
+def test_tiny_chunks_have_no_memory_overhead():
     wire, count = ServerWire(), 20_000
     assert wire.feed(CHUNKED.partition(b"3\r\n")[0]) == []
     tracemalloc.start()
@@ -146,7 +140,7 @@ def test_a_body_in_tiny_chunks_takes_no_more_memory_than_it_has():
     assert only(b"0\r\n\r\n", wire).body == b"ab" * count
 
 
-def test_a_client_that_waits_for_leave_to_send_its_body_gets_it():
+def test_expect_100_continue():
     wire = ServerWire()
     head = b"POST / HTTP/1.1\r\nExpect: 100-Continue\r\nContent-Length: 2\r\n\r\n"
     assert wire.feed(head) == [Write(b"HTTP/1.1 100 Continue\r\n\r\n")]
@@ -163,7 +157,7 @@ def test_a_client_that_waits_for_leave_to_send_its_body_gets_it():
         b"GET / HTTP/1.1\r\nconnection: Close\r\n",
     ],
 )
-def test_who_wants_one_answer_is_believed(head):
+def test_request_without_keep_alive_is_the_last(head):
     wire = ServerWire()
     (event,) = fed(head + b"\r\n" + CREATE, wire)
     assert event.last
@@ -171,13 +165,13 @@ def test_who_wants_one_answer_is_believed(head):
     assert wire.feed(CREATE) == []
 
 
-def test_a_client_of_http_1_0_may_keep_its_connection():
+def test_http_1_0_keep_alive():
     first, second = fed(b"GET / HTTP/1.0\r\nConnection: keep-alive\r\n\r\n" * 2)
     assert not first.last
     assert not second.last
 
 
-def test_head_is_told_apart():
+def test_head_request_is_flagged():
     head, get = fed(b"HEAD / HTTP/1.1\r\n\r\nGET / HTTP/1.1\r\n\r\n")
     assert (head.head_only, get.head_only) == (True, False)
 
@@ -192,7 +186,7 @@ def test_head_is_told_apart():
     ],
 )
 @pytest.mark.parametrize("size", [1, 7, 200])
-def test_a_head_that_grows_too_large_is_refused_before_it_ends(data, size):
+def test_oversized_head_is_rejected_early(data, size):
     wire = ServerWire(SMALL)
     pieces = [data[at : at + size] for at in range(0, len(data), size)]
     events = [event for piece in pieces for event in wire.feed(piece)]
@@ -231,7 +225,7 @@ def test_a_head_that_grows_too_large_is_refused_before_it_ends(data, size):
         (b"GET / HTTP/1.1\r\n" + b"a: b\r\n" * 9 + b"\r\n", 431),
     ],
 )
-def test_a_damaged_request_is_refused_and_no_command_runs_from_it(data, status):
+def test_malformed_request_runs_no_command(data, status):
     wire = ServerWire(SMALL)
     events = wire.feed(CREATE + data + CREATE)
     assert [type(each) for each in events] == [Received, Fault]
@@ -242,7 +236,7 @@ def test_a_damaged_request_is_refused_and_no_command_runs_from_it(data, status):
     assert wire.feed(CREATE) == wire.end() == []
 
 
-def test_a_header_that_never_ends_is_refused_at_its_bound():
+def test_unterminated_header_is_bounded():
     wire = ServerWire(SMALL)
     fed = 0
     events = wire.feed(b"GET / HTTP/1.1\r\nmq: ")
@@ -253,7 +247,7 @@ def test_a_header_that_never_ends_is_refused_at_its_bound():
     assert fault(events).code == "too_large"
 
 
-def test_a_trailer_that_never_ends_is_refused_at_its_bound():
+def test_unterminated_trailer_is_bounded():
     wire = ServerWire(SMALL)
     events = wire.feed(b"POST / HTTP/1.1\r\nTransfer-Encoding: chunked\r\n\r\n0\r\n")
     for _ in range(100):
@@ -261,7 +255,7 @@ def test_a_trailer_that_never_ends_is_refused_at_its_bound():
     assert fault(events).code == "too_large"
 
 
-def test_a_form_that_is_none_is_answered_with_its_id_and_the_connection_lives():
+def test_invalid_form_is_reported_without_closing():
     data = (
         b"POST / HTTP/1.1\r\nid: 7\r\nContent-Type: multipart/form-data\r\n"
         b"Content-Length: 1\r\n\r\nx"
@@ -272,7 +266,7 @@ def test_a_form_that_is_none_is_answered_with_its_id_and_the_connection_lives():
     assert came.message.text("cmd") == "create"
 
 
-def test_an_end_inside_a_request_is_no_request():
+def test_eof_inside_a_request_is_a_fault():
     for cut in range(1, len(PUB)):
         wire = ServerWire()
         assert wire.feed(PUB[:cut]) == []
@@ -280,8 +274,6 @@ def test_an_end_inside_a_request_is_no_request():
         assert fault(wire.end()).code == "truncated"
     assert ServerWire().end() == []
 
-
-# --- any cut, any damage -------------------------------------------------------------------------
 
 SEEDS = [
     CREATE,
@@ -298,7 +290,7 @@ SEEDS = [
 
 
 def joined(events):
-    """Pongs that are owed at once are written at once: only their bytes count."""
+    """Merge adjacent writes, whose grouping depends on how the input is split."""
     out: list[object] = []
     for event in events:
         if isinstance(event, Write) and out and isinstance(out[-1], Write):
@@ -309,14 +301,14 @@ def joined(events):
 
 
 @pytest.mark.parametrize("data", SEEDS, ids=range(len(SEEDS)))
-def test_the_events_do_not_depend_on_the_cuts(data):
+def test_events_do_not_depend_on_fragmentation(data):
     whole = wire_checks.whole(ServerWire, data)
     for cut in range(len(data) + 1):
         assert joined(wire_checks.split(ServerWire, data, [cut])) == joined(whole)
     assert joined(wire_checks.split(ServerWire, data, range(len(data)))) == joined(whole)
 
 
-def test_damage_gives_events_and_nothing_else():
+def test_mutated_input_never_raises():
     rng = random.Random(6)
     for data in wire_checks.mutated(SEEDS, 3_000, 6):
         for event in wire_checks.split(
@@ -326,7 +318,7 @@ def test_damage_gives_events_and_nothing_else():
 
 
 @pytest.mark.parametrize("data", [b"", PUB[:-1], UPGRADE + frame("{}")[:-1]])
-def test_a_wire_that_is_over_is_freed_with_what_was_incomplete(data):
+def test_closed_codec_is_freed_without_the_garbage_collector(data):
     wire = ServerWire(SMALL)
     wire.feed(data)
     gone = [weakref.ref(each) for each in (wire, wire._http) if each is not None]

@@ -1,8 +1,7 @@
-r"""The golden vectors: what clients sent to the original server, and its answers.
+r"""Golden vectors recorded from the original server in one run.
 
-`golden/*.txt` have them as they were recorded, in one run from an empty server: "> " is what the
-client sent, "< " what came back; \r, \n and \xNN are escaped over HTTP; <uuid>, <port>, <ms>
-and <accept> stand for what differs each time.
+In `golden/*.txt`, "> " marks client data and "< " server data. HTTP lines escape \r, \n and \xNN.
+<uuid>, <port>, <ms> and <accept> are placeholders for values that vary.
 """
 
 from __future__ import annotations
@@ -34,7 +33,7 @@ def read(name: str) -> list[Vector]:
 
 
 def unescaped(text: str) -> bytes:
-    """Return the bytes of a line over HTTP."""
+    """Unescape an HTTP vector line."""
     parts = _ESCAPES.split(text)
     out = []
     for at, part in enumerate(parts):
@@ -51,4 +50,4 @@ HTTP = read("http")
 WEBSOCKET = read("websocket")
 
 API_KEY = "2ba912a8-4a8d-49d2-1a22-198fd285cb06"
-SECRET = "461277322-943d-4b2f-b9b6-3f860d746ffd"  # the sample pair of the original's settings
+SECRET = "461277322-943d-4b2f-b9b6-3f860d746ffd"  # From the original's sample configuration.
