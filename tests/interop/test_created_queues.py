@@ -2,25 +2,15 @@
 
 from __future__ import annotations
 
-from collections.abc import Iterator
-
-import pytest
-
 from embedq import Broker
 from embedq.net import NetLimits
+from tests.interop.adapters import until
 from tests.interop.mmqp_client import Mack
 from tests.interop.phpmq_client import PhpmqClient
-from tests.interop.speakers import until
 from tests.interop.tmq_client import TmqClient
 
 LIMITS = NetLimits(created_queues=1)
 OK, LIMIT = 200, 482
-
-
-@pytest.fixture
-def broker() -> Iterator[Broker]:
-    with Broker(":memory:") as broker:
-        yield broker
 
 
 def names(broker: Broker) -> set[str]:

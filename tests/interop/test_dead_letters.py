@@ -15,18 +15,13 @@ from embedq import Broker, DeadLetter, Empty, Queue
 from embedq.app.listeners import BrokerListener
 from embedq.clock import VirtualClock
 from embedq.net import NetLimits
+from tests.interop.adapters import ADAPTERS, CHANNEL, QUEUE, TIMEOUT_S, until
 from tests.interop.mmqp_client import Poller
 from tests.interop.phpmq_client import PhpmqClient
-from tests.interop.speakers import CHANNEL, PATIENCE_S, QUEUE, SPEAKERS, until
 from tests.interop.sspq_client import SEND, Whole, packet
 from tests.interop.tmq_client import TmqClient
 
 NAME = QUEUE.encode()
-
-
-@pytest.fixture
-def clock() -> VirtualClock:
-    return VirtualClock()
 
 
 @pytest.fixture
@@ -46,12 +41,12 @@ def queue(broker: Broker) -> Queue[bytes]:
 def listen(broker: Broker) -> Callable[..., BrokerListener]:
     def listen(name: str, options: str = "", **limits: float) -> BrokerListener:
         made = NetLimits(**limits) if limits else None  # type: ignore[arg-type]
-        return broker.listen(f"{SPEAKERS[name].url}{options}", limits=made)
+        return broker.listen(f"{ADAPTERS[name].url}{options}", limits=made)
 
     return listen
 
 
-def letter_of(queue: Queue[bytes]) -> DeadLetter:
+def wait_for_dead_letter(queue: Queue[bytes]) -> DeadLetter:
     """Wait for the only dead letter. Polling also triggers expiry."""
 
     def is_dead() -> bool:
@@ -77,7 +72,7 @@ def reset(client: Whole) -> None:
 
 
 #: Ways to disconnect while holding a message, and the cause recorded for each.
-ENDS: dict[str, tuple[Callable[[Whole], object], str]] = {
+DISCONNECTS: dict[str, tuple[Callable[[Whole], object], str]] = {
     "close": (Whole.close, "end"),
     "end of file": (lambda client: client.socket.shutdown(socket.SHUT_WR), "end"),
     "reset": (reset, "reset"),
@@ -93,9 +88,9 @@ ENDS: dict[str, tuple[Callable[[Whole], object], str]] = {
 }
 
 
-@pytest.mark.parametrize("end", ENDS)
+@pytest.mark.parametrize("end", DISCONNECTS)
 def test_dead_letter_records_each_disconnect_and_its_cause(queue, listen, clock, end):
-    ending, cause = ENDS[end]
+    ending, cause = DISCONNECTS[end]
     listener = listen("SSPQ", "&hold=5s" if cause == "held_too_long" else "", frame_s=7)
 
     def is_gone() -> bool:
@@ -106,13 +101,13 @@ def test_dead_letter_records_each_disconnect_and_its_cause(queue, listen, clock,
     queue.put(b"x", max_attempts=2)
     peers = []
     for _ in range(2):
-        client = Whole(listener.address, PATIENCE_S)
+        client = Whole(listener.address, TIMEOUT_S)
         assert client.receive() == b"x"
         peers.append(address_of(client.socket))
         ending(client)
         until(is_gone)
         client.close()
-    letter = letter_of(queue)
+    letter = wait_for_dead_letter(queue)
     assert (letter.reason, letter.detail) == ("max_attempts", "attempt 2 of 2 failed")
     told = [each.error for each in letter.attempts if each.error is not None]
     assert [each.type for each in told] == ["sspq", "sspq"]
@@ -133,7 +128,7 @@ def test_phpmq_disconnect_costs_no_attempt(queue, listen):
         assert client.receive().content == b"x"
         client.close()
     until(lambda: not listener.stats.connections)
-    with queue.get(timeout=PATIENCE_S) as delivery:
+    with queue.get(timeout=TIMEOUT_S) as delivery:
         assert delivery.attempt == 1
     assert queue.dead.list() == []
 
@@ -147,7 +142,7 @@ def test_tmq_disconnect_before_the_ack_timeout_costs_no_attempt(queue, listen):
         assert client.message().body == b"x"
         client.close()
     until(lambda: not listener.stats.connections)
-    with queue.get(timeout=PATIENCE_S) as delivery:
+    with queue.get(timeout=TIMEOUT_S) as delivery:
         assert delivery.attempt == 1
     assert queue.dead.list() == []
 
@@ -158,11 +153,11 @@ def test_unsent_mmqp_poll_response_costs_no_attempt(queue, listen):
     queue.put(body, max_attempts=1)
     for _ in range(2):
         poller = Poller(listener.address)
-        with socket.create_connection(listener.address, PATIENCE_S) as sock:
+        with socket.create_connection(listener.address, TIMEOUT_S) as sock:
             sock.sendall(poller.head(b"P", QUEUE) + bytes([9]))
             assert sock.recv(1) == b"M"  # The response has started.
         until(lambda: not listener.stats.connections)
-    with queue.get(timeout=PATIENCE_S) as delivery:
+    with queue.get(timeout=TIMEOUT_S) as delivery:
         assert delivery.attempt == 1
         assert len(delivery.body) == len(body)
     assert queue.dead.list() == []
@@ -180,7 +175,7 @@ def test_phpmq_rejection_records_the_peer(queue, listen, held):
         client.consume(NAME, 1)
         assert client.receive().id == id
     client.bury(NAME, id)
-    letter = letter_of(queue) if held else buried(queue)
+    letter = wait_for_dead_letter(queue) if held else dead_letter(queue)
     assert letter.reason == "rejected"
     assert letter.detail == f"phpmq {address_of(client.socket)}: dead letter (006)"
     client.close()
@@ -196,7 +191,7 @@ def test_tmq_ack_timeout_records_all_holders(queue, listen, clock):
         assert client.message().body == b"x"
     clock.advance(16)
     listener.look()
-    letter = buried(queue)
+    letter = dead_letter(queue)
     peers = [address_of(client.socket) for client in clients]
     assert letter.reason == "rejected"
     assert letter.detail == (
@@ -206,7 +201,7 @@ def test_tmq_ack_timeout_records_all_holders(queue, listen, clock):
         client.close()
 
 
-def buried(queue: Queue[bytes]) -> DeadLetter:
+def dead_letter(queue: Queue[bytes]) -> DeadLetter:
     until(lambda: queue.stats().dead == 1)
     return queue.dead.list()[0]
 
@@ -219,9 +214,9 @@ def take(name: str, address: Any) -> str:
     if name == "MMQP":
         (found,) = Poller(address).poll(QUEUE, 9)
         return found.body
-    speaker = SPEAKERS[name](None, address)  # type: ignore[arg-type]
-    body = speaker.take().body
-    speaker.close()
+    adapter = ADAPTERS[name](None, address)  # type: ignore[arg-type]
+    body = adapter.take().body
+    adapter.close()
     return body.decode()
 
 
@@ -231,7 +226,7 @@ def test_expired_message_is_dead_lettered_instead_of_delivered(queue, listen, cl
     queue.put(b"in time")
     clock.advance(20)
     assert take(name, listen(name).address) == "in time"
-    letter = buried(queue)
+    letter = dead_letter(queue)
     assert (letter.body, letter.reason) == (b"late", "expired")
     assert letter.detail == "its time to live is over"
 
@@ -241,7 +236,7 @@ def test_phpmq_ttl_expires_the_message(queue, listen, clock):
     client.publish(NAME, b"late", 10)
     until(lambda: queue.stats().stored == 1)
     clock.advance(20)
-    assert letter_of(queue).reason == "expired"
+    assert wait_for_dead_letter(queue).reason == "expired"
     client.close()
 
 
@@ -249,13 +244,13 @@ def test_phpmq_ttl_expires_the_message(queue, listen, clock):
 def test_held_message_expires_only_after_the_client_disconnects(queue, listen, clock, name):
     listener = listen(name)
     queue.put(b"x", ttl="10s")
-    speaker = SPEAKERS[name](None, listener.address)  # type: ignore[arg-type]
-    assert speaker.take().body == b"x"
+    adapter = ADAPTERS[name](None, listener.address)  # type: ignore[arg-type]
+    assert adapter.take().body == b"x"
     clock.advance(20)
     assert queue.dead.list() == []
-    peer = address_of(speaker.client.socket)  # type: ignore[attr-defined]
-    speaker.close()
-    letter = letter_of(queue)
+    peer = address_of(adapter.client.socket)  # type: ignore[attr-defined]
+    adapter.close()
+    letter = wait_for_dead_letter(queue)
     assert (letter.reason, letter.detail) == ("expired", "its time to live is over")
     told = [each.error for each in letter.attempts if each.error is not None]
     expected = [f"{peer}: the connection ended without a CONFIRM (end)"]
@@ -265,10 +260,10 @@ def test_held_message_expires_only_after_the_client_disconnects(queue, listen, c
 @pytest.mark.parametrize("name", ["SSPQ", "PHPMQ", "TMQ"])
 def test_held_message_can_be_acked_after_it_expires(queue, listen, clock, name):
     queue.put(b"x", ttl="10s")
-    speaker = SPEAKERS[name](None, listen(name).address)  # type: ignore[arg-type]
-    assert speaker.take().body == b"x"
+    adapter = ADAPTERS[name](None, listen(name).address)  # type: ignore[arg-type]
+    assert adapter.take().body == b"x"
     clock.advance(20)
-    speaker.done()
+    adapter.done()
     until(lambda: queue.stats().stored == 0)
     assert queue.dead.list() == []
-    speaker.close()
+    adapter.close()

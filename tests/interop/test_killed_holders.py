@@ -14,9 +14,11 @@ from tests.interop.phpmq_client import PhpmqClient
 from tests.interop.sspq_client import Whole
 from tests.ipc.abroad import free_port, make_keys
 
+pytestmark = pytest.mark.slow
+
 URLS = ("sspq://127.0.0.1:0?queue=counted", "phpmq://127.0.0.1:0")
 #: Higher than the default max_crashes of 3.
-MOST = 5
+MAX_ATTEMPTS = 5
 BODIES = [b"first", b"second"]
 
 
@@ -42,15 +44,15 @@ def test_host_kill_costs_an_attempt_but_no_crash(
     path = tmp_path / "q.db"
     with Broker(path) as broker:
         for body in BODIES:
-            broker.queue("counted").put(body, max_attempts=MOST)
+            broker.queue("counted").put(body, max_attempts=MAX_ATTEMPTS)
             broker.queue("endless", max_attempts=None).put(body)
-    for _ in range(MOST):
+    for _ in range(MAX_ATTEMPTS):
         hold_and_kill(path)
-    told: list[str] = []
+    events: list[str] = []
     with Broker(path) as broker:
-        broker.on("*", lambda event: told.append(event.name))
+        broker.on("*", lambda event: events.append(event.name))
         held = broker.queue("endless").get_many(2)
-        assert [each.attempt for each in held] == [MOST + 1] * 2
+        assert [each.attempt for each in held] == [MAX_ATTEMPTS + 1] * 2
         queue = broker.queue("counted")
         assert queue.get_many(2) == []
         shown = [queue.dead.show(letter.id) for letter in queue.dead.list()]
@@ -58,9 +60,9 @@ def test_host_kill_costs_an_attempt_but_no_crash(
         (body, "max_attempts") for body in BODIES
     ]
     ends = {(each.outcome, each.error and each.error.type) for each in shown[0].attempts}
-    assert len(shown[0].attempts) == MOST
+    assert len(shown[0].attempts) == MAX_ATTEMPTS
     assert ends == {(Outcome.TIMED_OUT, "HostDied")}
-    assert not {"suspect", "crashed_delivery"} & set(told)
+    assert not {"suspect", "crashed_delivery"} & set(events)
 
 
 @pytest.mark.parametrize("takes_over", [True, False])
@@ -69,24 +71,24 @@ def test_listener_process_kill_is_not_a_crash(tmp_path: Path, *, takes_over: boo
     with hosting(path) as first:
         with Broker(path, role="client") as broker:
             for body in BODIES:
-                broker.queue("counted").put(body, max_attempts=MOST)
+                broker.queue("counted").put(body, max_attempts=MAX_ATTEMPTS)
                 broker.queue("endless", max_attempts=None).put(body)
 
-        def end_the_host() -> None:
+        def stop_host() -> None:
             first.kill()
             if takes_over:
                 with Broker(path, role="client") as broker:  # The listening process is the host.
                     assert broker.queue("endless").stats().length == len(BODIES)
 
-        hold_and_kill(path, end_the_host)
-    told: list[str] = []
+        hold_and_kill(path, stop_host)
+    events: list[str] = []
     with Broker(path) as broker:
-        broker.on("*", lambda event: told.append(event.name))
+        broker.on("*", lambda event: events.append(event.name))
         for name in ("counted", "endless"):
             got = [broker.queue(name).get(60) for _ in BODIES]
             assert sorted(each.body for each in got) == sorted(BODIES)
             assert {each.attempt for each in got} == {2}
-    assert not {"suspect", "crashed_delivery"} & set(told)
+    assert not {"suspect", "crashed_delivery"} & set(events)
 
 
 def test_remote_listener_process_kill_is_not_a_crash(
@@ -94,17 +96,17 @@ def test_remote_listener_process_kill_is_not_a_crash(
 ) -> None:
     folder, endpoint = make_keys(tmp_path / "keys", "ada"), f"tcp://127.0.0.1:{free_port()}"
     monkeypatch.setenv("EMBEDQ_KEYS", str(folder))
-    told: list[str] = []
+    events: list[str] = []
     with Broker(tmp_path / "q.db", endpoint=endpoint) as broker:
         broker.backing.wait_until_served()
-        broker.on("*", lambda event: told.append(event.name))
+        broker.on("*", lambda event: events.append(event.name))
         for body in BODIES:
-            broker.queue("counted").put(body, max_attempts=MOST)
+            broker.queue("counted").put(body, max_attempts=MAX_ATTEMPTS)
             broker.queue("endless", max_attempts=None).put(body)
         hold_and_kill(endpoint)
         for name in ("counted", "endless"):
             got = [broker.queue(name).get(60) for _ in BODIES]
             assert sorted(each.body for each in got) == sorted(BODIES)
             assert {each.attempt for each in got} == {2}
-    assert "client_lost" in told
-    assert not {"suspect", "crashed_delivery"} & set(told)
+    assert "client_lost" in events
+    assert not {"suspect", "crashed_delivery"} & set(events)

@@ -2,6 +2,8 @@
 
 Each confirmed message must have been consumed or still be stored. For protocols without
 confirmations, a stored message implies that the connection's earlier messages were stored too.
+pytestmark = pytest.mark.slow
+
 EMBEDQ_TEST_LONG=1 runs more kills.
 """
 
@@ -16,27 +18,27 @@ from pathlib import Path
 from typing import Any
 
 from embedq import Broker
+from tests.interop.adapters import CHANNEL, CONTENT, QUEUE, TIMEOUT_S
 from tests.interop.host import hosting
 from tests.interop.mmqp_client import Mack, Poller, messages
 from tests.interop.phpmq_client import Died, PhpmqClient
-from tests.interop.speakers import CHANNEL, CONTENT, PATIENCE_S, QUEUE
 from tests.interop.sspq_client import Sspq
 from tests.interop.tmq_client import Died as TmqDied, TmqClient
 
 KILLS = 20 if os.environ.get("EMBEDQ_TEST_LONG") else 1
 #: Minimum number of messages per client before the kill.
-ENOUGH = 20
+MIN_MESSAGES = 20
 #: Maximum number of messages per producer, so that all can be inspected afterwards.
-MOST = 2_000
+MAX_MESSAGES = 2_000
 #: Allowed losses: one MMQP response that was sent but never read.
-IN_THE_KERNEL = 1
+ALLOWED_LOSSES = 1
 URLS = (
     f"sspq://127.0.0.1:0?queue={QUEUE}",
     "phpmq://127.0.0.1:0?receipts=1",
     "mmqp://127.0.0.1:0?create=1",
     "tmq://127.0.0.1:0?acknowledge=1&deliveries=stored&window=1",
 )
-GONE = (OSError, EOFError, Died, TmqDied, AssertionError)
+DISCONNECT_ERRORS = (OSError, EOFError, Died, TmqDied, AssertionError)
 
 
 class Load:
@@ -52,7 +54,7 @@ class Load:
         self.busy: dict[str, int] = {}
         self._changed = threading.Condition()
 
-    def turned(self, who: str) -> None:
+    def count_operation(self, who: str) -> None:
         """Count one operation of a client."""
         with self._changed:
             self.busy[who] = self.busy.get(who, 0) + 1
@@ -62,7 +64,7 @@ class Load:
         """Wait until every client has reached the minimum count."""
 
         def enough() -> bool:
-            return all(self.busy.get(who, 0) >= ENOUGH for who in workers)
+            return all(self.busy.get(who, 0) >= MIN_MESSAGES for who in workers)
 
         with self._changed:
             return self._changed.wait_for(enough, 60)
@@ -74,18 +76,18 @@ Worker = Callable[[Any, str, Load], None]
 def bodies(load: Load, who: str) -> Iterator[bytes]:
     """Yield a producer's bodies, recording each one before it is sent."""
     sent = load.sent.setdefault(who, [])
-    for number in range(MOST):
+    for number in range(MAX_MESSAGES):
         if load.over.is_set():
             return
         body = b"%s-%d" % (who.encode(), number)
         sent.append(body)
         yield body
-        load.turned(who)
+        load.count_operation(who)
 
 
 def put_sspq(address: Any, who: str, load: Load) -> None:
     client = Sspq(address)
-    with suppress(*GONE):
+    with suppress(*DISCONNECT_ERRORS):
         for body in bodies(load, who):
             client.send(body, 255)
             load.over.wait(0.002)  # There are no responses to pace this producer.
@@ -93,8 +95,8 @@ def put_sspq(address: Any, who: str, load: Load) -> None:
 
 
 def put_phpmq(address: Any, who: str, load: Load) -> None:
-    client = PhpmqClient(address, timeout=PATIENCE_S)
-    with suppress(*GONE):
+    client = PhpmqClient(address, timeout=TIMEOUT_S)
+    with suppress(*DISCONNECT_ERRORS):
         for body in bodies(load, who):
             client.publish(QUEUE.encode(), body)
             client.receipt()
@@ -103,15 +105,15 @@ def put_phpmq(address: Any, who: str, load: Load) -> None:
 
 
 def put_mmqp(address: Any, who: str, load: Load) -> None:
-    with suppress(*GONE):
+    with suppress(*DISCONNECT_ERRORS):
         for body in bodies(load, who):
             assert Mack(address).send(QUEUE, body.decode(), "main") == ""
             load.confirmed.add(body)
 
 
 def put_tmq(address: Any, who: str, load: Load) -> None:
-    client = TmqClient(address, timeout=PATIENCE_S)
-    with suppress(*GONE):
+    client = TmqClient(address, timeout=TIMEOUT_S)
+    with suppress(*DISCONNECT_ERRORS):
         client.accepted()
         for body in bodies(load, who):
             client.put(CHANNEL, CONTENT, body)
@@ -121,23 +123,23 @@ def put_tmq(address: Any, who: str, load: Load) -> None:
 
 def get_sspq(address: Any, who: str, load: Load) -> None:
     client = Sspq(address)
-    with suppress(*GONE):
+    with suppress(*DISCONNECT_ERRORS):
         body = client.receive()
         while True:
             load.had.add(body)
-            load.turned(who)
+            load.count_operation(who)
             body = client.confirm_and_receive()
     client.close()
 
 
 def get_phpmq(address: Any, who: str, load: Load) -> None:
-    client = PhpmqClient(address, timeout=PATIENCE_S)
-    with suppress(*GONE):
+    client = PhpmqClient(address, timeout=TIMEOUT_S)
+    with suppress(*DISCONNECT_ERRORS):
         client.consume(QUEUE.encode(), 1)
         while True:
             message = client.receive()
             load.had.add(message.content)
-            load.turned(who)
+            load.count_operation(who)
             client.ack(QUEUE.encode(), message.id)
     client.close()
 
@@ -145,22 +147,22 @@ def get_phpmq(address: Any, who: str, load: Load) -> None:
 def get_mmqp(address: Any, who: str, load: Load) -> None:
     poller = Poller(address)
     one = poller.head(b"P", QUEUE) + b"\x01\0"
-    with suppress(*GONE):
+    with suppress(*DISCONNECT_ERRORS):
         while not load.over.is_set():
             for found in messages(poller.ask(one)):
                 load.had.add(found.body.encode())
-                load.turned(who)
+                load.count_operation(who)
 
 
 def get_tmq(address: Any, who: str, load: Load) -> None:
-    client = TmqClient(address, timeout=PATIENCE_S)
-    with suppress(*GONE):
+    client = TmqClient(address, timeout=TIMEOUT_S)
+    with suppress(*DISCONNECT_ERRORS):
         client.accepted()
         assert client.join(CHANNEL) == 200
         while True:
             message = client.message()
             load.had.add(message.body)
-            load.turned(who)
+            load.count_operation(who)
             client.ack(message)
     client.close()
 
@@ -194,12 +196,12 @@ def killed_under_load(folder: Path, planted: str) -> Load:
     return load
 
 
-def judge(folder: Path, planted: str = "") -> list[str]:
+def violations(folder: Path, planted: str = "") -> list[str]:
     """Return the guarantee violations after a kill."""
     load = killed_under_load(folder, planted)
     with Broker(folder / "q.db") as broker:
         queue = broker.queue(QUEUE, bytes)
-        stored = Counter(message.body for message in queue.peek(len(WORKERS) * MOST))
+        stored = Counter(message.body for message in queue.peek(len(WORKERS) * MAX_MESSAGES))
         dead = queue.stats().dead
     wrong = [f"{body!r} is there twice" for body, times in stored.items() if times > 1]
     if dead:
@@ -211,7 +213,7 @@ def judge(folder: Path, planted: str = "") -> list[str]:
     for sent in load.sent.values():
         last = max((at for at, body in enumerate(sent) if body in seen), default=-1)
         lost |= set(sent[:last]) - seen
-    if len(lost) > IN_THE_KERNEL:
+    if len(lost) > ALLOWED_LOSSES:
         wrong.append(f"{len(lost)} messages are lost: {sorted(lost)[:5]}")
     return wrong
 
@@ -220,11 +222,11 @@ def test_kill_under_mixed_load_loses_no_confirmed_message(tmp_path: Path) -> Non
     for attempt in range(KILLS):
         folder = tmp_path / str(attempt)
         folder.mkdir()
-        assert judge(folder) == []
+        assert violations(folder) == []
 
 
 # Planted fault: PHPMQ confirms puts before they are committed.
-HASTY = """
+EARLY_CONFIRMATION = """
 from embedq_transports.phpmq.session import PhpmqSession
 from embedq_transports.phpmq.wire import Receipt
 def hasty(session, event, publish=PhpmqSession._publish):
@@ -235,4 +237,4 @@ PhpmqSession._publish = hasty
 
 
 def test_confirmation_before_commit_is_detected(tmp_path: Path) -> None:
-    assert any("are lost" in each for each in judge(tmp_path, planted=HASTY))
+    assert any("are lost" in each for each in violations(tmp_path, planted=EARLY_CONFIRMATION))

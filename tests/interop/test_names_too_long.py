@@ -13,7 +13,7 @@ from tests.conformance.transport_suite import eventually
 from tests.interop.mmqp_client import Mack
 from tests.interop.phpmq_client import Died, PhpmqClient
 
-MOST = 10
+LIMIT = 10
 
 
 def put_phpmq(address: Any, queue: str) -> None:
@@ -41,8 +41,8 @@ def put_mmqp(address: Any, queue: str) -> None:
 )
 def test_name_length_limit_is_inclusive(url: str, put: Callable[[Any, str], None]) -> None:
     with Broker(":memory:") as broker:
-        listener = broker.listen(url, limits=NetLimits(name_bytes=MOST))
-        put(listener.address, "n" * (MOST + 1))
-        put(listener.address, "n" * MOST)
+        listener = broker.listen(url, limits=NetLimits(name_bytes=LIMIT))
+        put(listener.address, "n" * (LIMIT + 1))
+        put(listener.address, "n" * LIMIT)
         eventually(lambda: not listener.stats.connections)
-        assert [queue.name for queue in broker.stats().queues] == ["n" * MOST]
+        assert [queue.name for queue in broker.stats().queues] == ["n" * LIMIT]

@@ -10,9 +10,9 @@ import pytest
 
 from embedq import Broker, Queue
 from embedq.app.listeners import BrokerListener
+from tests.interop.adapters import ADAPTERS, QUEUE, TIMEOUT_S, Adapter, Received, until
 from tests.interop.mmqp_client import Reader, Refused
 from tests.interop.phpmq_client import PhpmqClient
-from tests.interop.speakers import PATIENCE_S, QUEUE, SPEAKERS, Speaker, Taken, until
 
 PAGE = Path(__file__).resolve().parents[2] / "docs" / "listeners.md"
 FIRST = "| put by, consumed by |"
@@ -56,7 +56,7 @@ def broker() -> Iterator[Broker]:
 
 @pytest.fixture(scope="module")
 def listeners(broker: Broker) -> dict[str, BrokerListener]:
-    return {name: broker.listen(each.url) for name, each in SPEAKERS.items() if each.url}
+    return {name: broker.listen(each.url) for name, each in ADAPTERS.items() if each.url}
 
 
 @pytest.fixture
@@ -70,16 +70,16 @@ def queue(broker: Broker, listeners: dict[str, BrokerListener]) -> Iterator[Queu
 
 
 @pytest.fixture
-def speak(broker, listeners, queue) -> Iterator[Callable[[str], Speaker]]:
+def connect(broker, listeners, queue) -> Iterator[Callable[[str], Adapter]]:
     with ExitStack() as stack:
 
-        def speak(name: str) -> Speaker:
+        def connect(name: str) -> Adapter:
             at = listeners[name].address if name in listeners else None
-            speaker = SPEAKERS[name](broker, at)
-            stack.callback(speaker.close)
-            return speaker
+            adapter = ADAPTERS[name](broker, at)
+            stack.callback(adapter.close)
+            return adapter
 
-        yield speak
+        yield connect
 
 
 def is_text(body: bytes) -> bool:
@@ -91,18 +91,18 @@ def is_text(body: bytes) -> bool:
 
 
 def test_the_table_has_a_cell_for_each_pair():
-    assert TABLE.keys() == {(put, take) for put in SPEAKERS for take in SPEAKERS}
+    assert TABLE.keys() == {(put, take) for put in ADAPTERS for take in ADAPTERS}
     assert set(TABLE.values()) == {"bytes", "text"}
 
 
 @pytest.mark.parametrize("body", BODIES.values(), ids=BODIES)
-@pytest.mark.parametrize("consumer", SPEAKERS)
-@pytest.mark.parametrize("producer", SPEAKERS)
-def test_body_is_unchanged_between_protocols(speak, queue, producer, consumer, body):
+@pytest.mark.parametrize("consumer", ADAPTERS)
+@pytest.mark.parametrize("producer", ADAPTERS)
+def test_body_is_unchanged_between_protocols(connect, queue, producer, consumer, body):
     if TABLE[producer, consumer] == "text" and not is_text(body):
-        cannot_be(speak, queue, producer, consumer, body)
+        check_unsupported_body(connect, queue, producer, consumer, body)
         return
-    putting, taking = speak(producer), speak(consumer)
+    putting, taking = connect(producer), connect(consumer)
     putting.put(body)
     taken = taking.take()
     assert taken.body == body
@@ -112,31 +112,35 @@ def test_body_is_unchanged_between_protocols(speak, queue, producer, consumer, b
     until(lambda: queue.stats().stored == 0)
 
 
-def cannot_be(
-    speak: Callable[[str], Speaker], queue: Queue[bytes], producer: str, consumer: str, body: bytes
+def check_unsupported_body(
+    connect: Callable[[str], Adapter],
+    queue: Queue[bytes],
+    producer: str,
+    consumer: str,
+    body: bytes,
 ) -> None:
     """Check that a binary body is rejected, or stays queued for other consumers."""
-    if SPEAKERS[producer].is_text:
+    if ADAPTERS[producer].is_text:
         with pytest.raises(Refused, match="BAD_REQUEST"):
-            speak(producer).put(body)
+            connect(producer).put(body)
         assert queue.stats().stored == 0
         return
-    speak(producer).put(body)
+    connect(producer).put(body)
     until(lambda: queue.stats().stored == 1)
-    speak("Python").put(b"behind it")
-    assert speak(consumer).take().body == b"behind it"
-    with queue.get(timeout=PATIENCE_S) as delivery:
+    connect("Python").put(b"behind it")
+    assert connect(consumer).take().body == b"behind it"
+    with queue.get(timeout=TIMEOUT_S) as delivery:
         assert (delivery.body, delivery.attempt) == (body, 1)
 
 
 # ------------------------------------------------------------------ what surrounds the body
 
 
-@pytest.mark.parametrize("consumer", SPEAKERS)
-def test_every_consumer_receives_higher_priority_first(speak, queue, consumer):
+@pytest.mark.parametrize("consumer", ADAPTERS)
+def test_every_consumer_receives_higher_priority_first(connect, queue, consumer):
     for priority in (0, 9, 5):
         queue.put(b"%d" % priority, priority=priority)
-    taking = speak(consumer)
+    taking = connect(consumer)
     got = []
     for _ in range(3):
         got.append(taking.take().body)
@@ -146,19 +150,19 @@ def test_every_consumer_receives_higher_priority_first(speak, queue, consumer):
 
 #: What each consumer sees of a Python message with 5 attempts and an ordering key.
 SEEN = {
-    "Python": Taken(b"x", "its id", "c-3", 4, 0),
-    "SSPQ": Taken(b"x", left=4),
-    "PHPMQ": Taken(b"x", "its id"),
-    "MMQP": Taken(b"x", "its id", "c-3", before=0),
-    "TMQ": Taken(b"x", "its id"),
-    "zbus": Taken(b"x", "its id"),
+    "Python": Received(b"x", "its id", "c-3", 4, 0),
+    "SSPQ": Received(b"x", left=4),
+    "PHPMQ": Received(b"x", "its id"),
+    "MMQP": Received(b"x", "its id", "c-3", before=0),
+    "TMQ": Received(b"x", "its id"),
+    "zbus": Received(b"x", "its id"),
 }
 
 
-@pytest.mark.parametrize("consumer", SPEAKERS)
-def test_consumer_receives_the_fields_of_its_protocol(speak, queue, consumer):
+@pytest.mark.parametrize("consumer", ADAPTERS)
+def test_consumer_receives_the_fields_of_its_protocol(connect, queue, consumer):
     receipt = queue.put(b"x", max_attempts=5, ordering_key="c-3", headers={"trace": "t-1"})
-    taken = speak(consumer).take()
+    taken = connect(consumer).take()
     if taken.id is not None:
         assert taken.id == receipt.id
         taken = taken._replace(id="its id")
@@ -175,28 +179,28 @@ PUT = {
     "zbus": (5, None),
 }
 #: Headers that each protocol adds.
-MADE = {
+ADDED_HEADERS = {
     "TMQ": {"wire-id", "tmq-source"},
     "zbus": {"wire-id", "zbus", "Content-Type"},
 }
 
 
-@pytest.mark.parametrize("producer", SPEAKERS)
-def test_python_receives_the_fields_of_each_protocol(speak, queue, producer):
-    speak(producer).put(b"x")
-    with queue.get(timeout=PATIENCE_S) as delivery:
+@pytest.mark.parametrize("producer", ADAPTERS)
+def test_python_receives_the_fields_of_each_protocol(connect, queue, producer):
+    connect(producer).put(b"x")
+    with queue.get(timeout=TIMEOUT_S) as delivery:
         assert (delivery.max_attempts, delivery.ordering_key) == PUT[producer]
         assert (delivery.priority, delivery.attempt) == (0, 1)
-        assert set(delivery.headers) == MADE.get(producer, set())
+        assert set(delivery.headers) == ADDED_HEADERS.get(producer, set())
 
 
-@pytest.mark.parametrize("consumer", [name for name, each in SPEAKERS.items() if each.acks])
-def test_fields_survive_delivery_over_a_protocol_that_lacks_them(speak, queue, consumer):
+@pytest.mark.parametrize("consumer", [name for name, each in ADAPTERS.items() if each.acks])
+def test_fields_survive_delivery_over_a_protocol_that_lacks_them(connect, queue, consumer):
     put = queue.put(b"x", headers={"trace": "t-1"}, ordering_key="c-3", priority=7, max_attempts=9)
-    taking = speak(consumer)
+    taking = connect(consumer)
     assert taking.take().body == b"x"
     taking.close()
-    with queue.get(timeout=PATIENCE_S) as delivery:
+    with queue.get(timeout=TIMEOUT_S) as delivery:
         assert delivery.id == put.id
         assert dict(delivery.headers) == {"trace": "t-1"}
         assert (delivery.ordering_key, delivery.priority) == ("c-3", 7)
@@ -205,9 +209,9 @@ def test_fields_survive_delivery_over_a_protocol_that_lacks_them(speak, queue, c
         assert delivery.attempt == (2 if consumer == "SSPQ" else 1)
 
 
-def test_mmqp_group_is_the_ordering_key(speak, queue, listeners):
-    assert speak("MMQP").sender.send(QUEUE, "x", "c-3") == ""
-    with queue.get(timeout=PATIENCE_S) as delivery:
+def test_mmqp_group_is_the_ordering_key(connect, queue, listeners):
+    assert connect("MMQP").sender.send(QUEUE, "x", "c-3") == ""
+    with queue.get(timeout=TIMEOUT_S) as delivery:
         assert delivery.ordering_key == "c-3"
     queue.put(b"of another", ordering_key="c-4")
     queue.put(b"mine", ordering_key="c-3")

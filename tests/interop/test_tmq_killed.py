@@ -17,10 +17,12 @@ from tests.interop.host import hosting
 from tests.interop.tmq_client import Died, TmqClient
 
 # With one message in flight, the next delivery shows that the previous ack was stored.
+pytestmark = pytest.mark.slow
+
 URL = "tmq://127.0.0.1:0?acknowledge=1&deliveries=stored&window=1&create=1"
 PRODUCERS, CONSUMERS, COUNT = 2, 2, 40
 #: Acks per consumer that a kill may lose: the one being committed and the next.
-LATE = 2
+UNSTORED_ACKS = 2
 
 
 class Load:
@@ -80,7 +82,7 @@ def killed_under_load(folder: Path, planted: str) -> Load:
     return load
 
 
-def judge(folder: Path, planted: str = "") -> list[str]:
+def violations(folder: Path, planted: str = "") -> list[str]:
     """Return the guarantee violations after a kill."""
     load = killed_under_load(folder, planted)
     with Broker(folder / "q.db") as broker:
@@ -92,13 +94,15 @@ def judge(folder: Path, planted: str = "") -> list[str]:
         for body in {*load.confirmed, *load.held.values()} - acknowledged - set(left)
     ]
     # Only the first ack counts, so require an old enough ack from both consumers.
-    safe = set.intersection(*(set(bodies[:-LATE]) for bodies in load.acknowledged.values()))
+    safe = set.intersection(
+        *(set(bodies[:-UNSTORED_ACKS]) for bodies in load.acknowledged.values())
+    )
     wrong += [f"{body!r} was acknowledged, and comes again" for body in safe & set(left)]
     return wrong
 
 
 def test_kill_loses_no_confirmed_message_and_repeats_no_acked_message(tmp_path: Path) -> None:
-    assert judge(tmp_path) == []
+    assert violations(tmp_path) == []
 
 
 PLANTED = {
@@ -131,13 +135,13 @@ InFlightMessage._settle = forget
 def test_planted_fault_is_detected(tmp_path: Path, fault: str) -> None:
     planted, word = PLANTED[fault]
 
-    def is_noticed(attempt: int) -> bool:
+    def is_detected(attempt: int) -> bool:
         folder = tmp_path / str(attempt)
         folder.mkdir()
-        return any(word in each for each in judge(folder, planted))
+        return any(word in each for each in violations(folder, planted))
 
     # Detection depends on the timing of the kill.
-    assert any(is_noticed(attempt) for attempt in range(10)), fault
+    assert any(is_detected(attempt) for attempt in range(10)), fault
 
 
 def test_held_message_is_redelivered_after_a_kill(

@@ -7,6 +7,7 @@ from __future__ import annotations
 
 import json
 import os
+import shutil
 import subprocess
 import sys
 from pathlib import Path
@@ -14,8 +15,9 @@ from typing import Any
 
 import pytest
 
-from embedq import Broker
 from embedq.net import TokenFile
+
+pytestmark = pytest.mark.slow
 
 PROGRAM = Path(__file__).with_name("zbuspy_program.py")
 BODIES: list[Any] = [
@@ -31,12 +33,6 @@ FOLDERS = ["", *filter(None, os.environ.get("EMBEDQ_ZBUSPY", "").split(":"))]
 OK = {"status": 200}
 
 
-@pytest.fixture
-def broker():
-    with Broker(":memory:") as broker:
-        yield broker
-
-
 def zbuspy(folder: str, listener, *signing: str) -> dict[str, Any]:
     """Run the program, and return what it prints."""
     host, port = listener.address
@@ -48,27 +44,27 @@ def zbuspy(folder: str, listener, *signing: str) -> dict[str, Any]:
         timeout=120,
     )
     assert done.returncode == 0, done.stderr.decode()
-    told: dict[str, Any] = json.loads(done.stdout)
-    return told
+    results: dict[str, Any] = json.loads(done.stdout)
+    return results
 
 
-def check_messages(told: dict[str, Any]) -> None:
-    assert told["create"] == {"status": 200, "body": "OK, CREATE (mq=z,channel=c)"}
-    assert told["sub"] == {"status": 200, "body": "OK, SUB (mq=z,channel=c)"}
-    assert told["pub"] == [{"status": 200, "body": "OK, PUB (mq=z)"}] * len(BODIES)
-    assert told["pushed"] == told["taken"] == BODIES
-    assert told["tags"] == ["a.b"]
-    assert told["nothing"] == {"status": 604, "body": []}
-    assert told["query"] == "z"
-    assert told["remove"] == {"status": 200, "body": "OK, REMOVE (mq=z)"}
-    assert told["told"] == 404
+def check_messages(results: dict[str, Any]) -> None:
+    assert results["create"] == {"status": 200, "body": "OK, CREATE (mq=z,channel=c)"}
+    assert results["sub"] == {"status": 200, "body": "OK, SUB (mq=z,channel=c)"}
+    assert results["pub"] == [{"status": 200, "body": "OK, PUB (mq=z)"}] * len(BODIES)
+    assert results["pushed"] == results["taken"] == BODIES
+    assert results["tags"] == ["a.b"]
+    assert results["nothing"] == {"status": 604, "body": []}
+    assert results["query"] == "z"
+    assert results["remove"] == {"status": 200, "body": "OK, REMOVE (mq=z)"}
+    assert results["told"] == 404
 
 
 @pytest.mark.parametrize("folder", FOLDERS)
 def test_zbuspy_messaging_and_rpc(broker, folder):
-    told = zbuspy(folder, broker.listen("zbus://127.0.0.1:0"))
-    check_messages(told)
-    assert (told["sum"], told["form"], told["path"]) == (3, 7, 11)
+    results = zbuspy(folder, broker.listen("zbus://127.0.0.1:0"))
+    check_messages(results)
+    assert (results["sum"], results["form"], results["path"]) == (3, 7, 11)
 
 
 @pytest.mark.parametrize("folder", FOLDERS)
@@ -82,6 +78,8 @@ def test_zbuspy_with_signatures(broker, tmp_path, folder):
 
 
 def curl(listener, *arguments: str, data: bytes = b"") -> bytes:
+    if shutil.which("curl") is None:
+        pytest.skip("curl is not installed")
     host, port = listener.address
     done = subprocess.run(
         [

@@ -11,8 +11,10 @@ import pytest
 from tests.interop.host import hosting
 from tests.interop.zbus_client import ZbusClient
 
+pytestmark = pytest.mark.slow
+
 URL = "zbus://127.0.0.1:0"
-PATIENCE_S = 60.0
+TIMEOUT_S = 60.0
 CREATED: tuple[dict[str, Any], ...] = (
     {"mq": "kept", "mqType": "disk", "mqMask": 4, "channel": "c", "filter": "a.#"},
     {"mq": "kept", "channel": "one", "channelMask": 2},
@@ -23,7 +25,7 @@ CREATED: tuple[dict[str, Any], ...] = (
 
 
 def connect(address: Any) -> ZbusClient:
-    return ZbusClient(address, PATIENCE_S)
+    return ZbusClient(address, TIMEOUT_S)
 
 
 def told(client: ZbusClient, **headers: Any) -> Any:
@@ -31,7 +33,7 @@ def told(client: ZbusClient, **headers: Any) -> Any:
     return answer["body"] if answer["status"] == 200 else answer["status"]
 
 
-def wrong_after_a_kill(path: Path, planted: str = "") -> list[str]:
+def violations_after_kill(path: Path, planted: str = "") -> list[str]:
     """Configure queues, kill the host, and return the settings that the next host lost."""
     with hosting(path, URL, planted=planted) as host:
         client = connect(host.addresses[0])
@@ -81,7 +83,7 @@ def _use(client: ZbusClient, address: Any) -> list[str]:
     told(others[1], cmd="sub", mq="leaving", channel="c")
     for each in others:
         each.close()
-    end = monotonic() + PATIENCE_S
+    end = monotonic() + TIMEOUT_S
     while told(client, cmd="query", mq="leaving") != 404:
         if monotonic() > end:
             return [*wrong, "a queue that is deleted with its last subscriber stays"]
@@ -90,7 +92,7 @@ def _use(client: ZbusClient, address: Any) -> list[str]:
 
 
 def test_settings_survive_a_kill(tmp_path: Path) -> None:
-    assert wrong_after_a_kill(tmp_path / "q.db") == []
+    assert violations_after_kill(tmp_path / "q.db") == []
 
 
 PLANTED = {
@@ -116,4 +118,4 @@ ZbusMetadata.write = write
 @pytest.mark.parametrize("fault", PLANTED)
 def test_planted_fault_is_detected(tmp_path: Path, fault: str) -> None:
     planted, word = PLANTED[fault]
-    assert any(word in each for each in wrong_after_a_kill(tmp_path / "q.db", planted)), fault
+    assert any(word in each for each in violations_after_kill(tmp_path / "q.db", planted)), fault

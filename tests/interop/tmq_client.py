@@ -71,7 +71,7 @@ class TmqClient:
     """A connection that has sent its Hello.
 
     `hello` holds additional properties. With `waits`, the client reads the server's preamble
-    before it sends the Hello. `says_source` puts the client id in each frame.
+    before it sends the Hello. `sends_source` puts the client id in each frame.
     """
 
     def __init__(
@@ -82,13 +82,13 @@ class TmqClient:
         hello: dict[str, str] | None = None,
         old: bool = False,
         waits: bool = False,
-        says_source: bool = True,
+        sends_source: bool = True,
         timeout: float = 30.0,
     ) -> None:
         self.order = "big" if old else "little"
         self.timeout = timeout
         self.id = id.encode()
-        self.says_source = says_source
+        self.sends_source = sends_source
         self.inbox: deque[Frame] = deque()
         self._numbers = itertools.count(1)
         self.socket = socket.create_connection(address, timeout)
@@ -110,7 +110,7 @@ class TmqClient:
     @property
     def source(self) -> bytes:
         """The source field of outgoing frames."""
-        return self.id if self.says_source else b""
+        return self.id if self.sends_source else b""
 
     def new_id(self) -> bytes:
         """Return a new message id of 32 hexadecimal digits."""
@@ -267,7 +267,7 @@ class TmqClient:
         if not select.select([self.socket], [], [], self.timeout)[0]:
             raise Died("nothing came")
 
-    def hears_nothing(self, seconds: float = 0.2) -> bool:
+    def is_silent(self, seconds: float = 0.2) -> bool:
         """Return whether neither data nor EOF arrives for a while."""
         return not self.inbox and not select.select([self.socket], [], [], seconds)[0]
 

@@ -32,7 +32,7 @@ class ZbusClient:
         self._protocol = Protocol(CLIENT, max_size=None)
         self._frames: list[Frame] = []
 
-    def say(self, body: object = None, **headers: Any) -> None:
+    def send_command(self, body: object = None, **headers: Any) -> None:
         """Send a message."""
         text = json.dumps({"headers": headers, "body": body}, ensure_ascii=False)
         self.socket.sendall(Frame(Opcode.TEXT, text.encode()).serialize(mask=True))
@@ -50,7 +50,7 @@ class ZbusClient:
 
     def ask(self, body: object = None, **headers: Any) -> dict[str, Any]:
         """Send a message and return the response."""
-        self.say(body, **headers)
+        self.send_command(body, **headers)
         return self.next()
 
     def put(self, mq: str, body: bytes) -> dict[str, Any]:

@@ -27,7 +27,7 @@ BODIES: list[Any] = [
     5,
     None,
 ]
-PATIENCE_S = 30
+TIMEOUT_S = 30
 
 
 class Spec(NamedTuple):
@@ -73,12 +73,12 @@ def ask(client: Any, body: Any = None, **headers: Any) -> dict[str, Any]:
     message.headers.update(headers)
     if body is not None:
         message.body = body
-    answer = client.invoke(message, timeout=PATIENCE_S)
+    answer = client.invoke(message, timeout=TIMEOUT_S)
     return {"status": answer["status"], "body": answer["body"]}
 
 
 def wait_for(condition: Callable[[], object]) -> None:
-    until = time.monotonic() + PATIENCE_S
+    until = time.monotonic() + TIMEOUT_S
     while not condition():
         assert time.monotonic() < until, "the service did not come"
         time.sleep(0.02)
@@ -100,7 +100,7 @@ def messages(address: str, signing: list[str]) -> dict[str, Any]:
     # The client has renewed its window by now.
     ask(publisher, "not wanted", cmd="pub", mq="z", tag="b")
     told["pub"].append(ask(publisher, BODIES[-1], cmd="pub", mq="z", tag="a.b"))
-    pushes = [came.get(timeout=PATIENCE_S) for _ in BODIES]
+    pushes = [came.get(timeout=TIMEOUT_S) for _ in BODIES]
     told["pushed"] = [each["body"] for each in pushes]
     told["tags"] = sorted({each["headers"]["tag"] for each in pushes})
     taken = ask(client, cmd="take", mq="z", channel="d", window=99)
@@ -108,7 +108,7 @@ def messages(address: str, signing: list[str]) -> dict[str, Any]:
     told["nothing"] = ask(client, cmd="take", mq="z", channel="d")
     told["query"] = ask(client, cmd="query", mq="z")["body"]["name"]
     told["remove"] = ask(publisher, cmd="remove", mq="z")
-    told["told"] = came.get(timeout=PATIENCE_S)["status"]
+    told["told"] = came.get(timeout=TIMEOUT_S)["status"]
     return told
 
 
@@ -125,11 +125,11 @@ def calls(address: str) -> dict[str, Any]:
     wait_for(lambda: ask(there, cmd="query", mq="/svc")["status"] == 200)
     wait_for(lambda: ask(there, cmd="query", mq="/svc")["body"]["consumerCount"])
     caller = zbus.RpcClient(address, url_prefix="/svc/m")
-    form = urlopen(f"http://{address}/svc/m/add", b"a=3&b=4", PATIENCE_S)
+    form = urlopen(f"http://{address}/svc/m/add", b"a=3&b=4", TIMEOUT_S)
     return {
         "sum": caller.invoke(method="add", params=[1, 2], url_prefix="/svc/m"),
         "form": json.loads(form.read()),
-        "path": json.loads(urlopen(f"http://{address}/svc/m/add/5/6", None, PATIENCE_S).read()),
+        "path": json.loads(urlopen(f"http://{address}/svc/m/add/5/6", None, TIMEOUT_S).read()),
     }
 
 

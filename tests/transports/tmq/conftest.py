@@ -9,14 +9,8 @@ import pytest
 
 from embedq import Broker
 from embedq.app.listeners import BrokerListener
-from embedq.clock import VirtualClock
 from embedq_transports.tmq import TMQ
 from tests.interop.tmq_client import TmqClient
-
-
-@pytest.fixture
-def clock() -> VirtualClock:
-    return VirtualClock()
 
 
 @pytest.fixture

@@ -13,7 +13,7 @@ from embedq.net import TokenFile
 from tests.interop.tmq_client import PREAMBLE, Frame, TmqClient
 
 ACCEPTED, BAD_REQUEST, UNAUTHORIZED, BUSY = 202, 400, 401, 503
-MADE = re.compile(rb"[0-9a-f]{32}")
+GENERATED_ID = re.compile(rb"[0-9a-f]{32}")
 
 
 def greeting(client_id: bytes = b"", more: bytes = b"") -> bytes:
@@ -24,7 +24,7 @@ def greeting(client_id: bytes = b"", more: bytes = b"") -> bytes:
 
 NO_HELLO = PREAMBLE + Frame(0x11, 1, b"id", target=b"ch", body=b"x").bytes()
 #: Invalid openings and the status of each rejection.
-TURNED_AWAY = {
+REJECTED = {
     "no hello": (NO_HELLO, BAD_REQUEST),
     "id too long": (greeting(b"x" * 256), BAD_REQUEST),
     "hello too large": (greeting(b"c1", b"x" * 65_536)[:1_000], BAD_REQUEST),
@@ -32,7 +32,7 @@ TURNED_AWAY = {
 }
 
 
-def said(address: Any, sent: bytes) -> bytes:
+def read_to_eof(address: Any, sent: bytes) -> bytes:
     """Read everything between the preamble and EOF."""
     with socket.create_connection(address, 30) as sock:
         sock.sendall(sent)
@@ -44,7 +44,7 @@ def said(address: Any, sent: bytes) -> bytes:
     return whole[8:]
 
 
-def turned_away(status: int, id: bytes = b"") -> bytes:
+def rejection(status: int, id: bytes = b"") -> bytes:
     return Frame(0x10, status, id, first=True).bytes()
 
 
@@ -59,7 +59,7 @@ def tokens(tmp_path):
 def test_accepted_frame_has_an_id(listen):
     client = TmqClient(listen().address, "c1")
     got = client.receive()
-    assert MADE.fullmatch(got.id)
+    assert GENERATED_ID.fullmatch(got.id)
     assert got == Frame(0x10, ACCEPTED, got.id, target=b"c1", first=True)
     client.close()
 
@@ -71,24 +71,24 @@ def test_accepted_frames_have_distinct_ids(listen):
         each.close()
 
 
-@pytest.mark.parametrize(("sent", "status"), TURNED_AWAY.values(), ids=TURNED_AWAY)
+@pytest.mark.parametrize(("sent", "status"), REJECTED.values(), ids=REJECTED)
 def test_rejection_has_an_id(listen, connect, sent, status):
     connect("taken")
-    got = said(listen().address, sent)
-    assert MADE.fullmatch(got[8:])
-    assert got == turned_away(status, got[8:])
+    got = read_to_eof(listen().address, sent)
+    assert GENERATED_ID.fullmatch(got[8:])
+    assert got == rejection(status, got[8:])
 
 
 def test_wrong_token_rejection_has_an_id(listen, tokens):
-    got = said(listen(auth=tokens).address, greeting(b"c1", b"Client-Token: wrong\r\n"))
-    assert MADE.fullmatch(got[8:])
-    assert got == turned_away(UNAUTHORIZED, got[8:])
+    got = read_to_eof(listen(auth=tokens).address, greeting(b"c1", b"Client-Token: wrong\r\n"))
+    assert GENERATED_ID.fullmatch(got[8:])
+    assert got == rejection(UNAUTHORIZED, got[8:])
 
 
 def test_big_endian_accepted_frame_has_an_id(listen):
     client = TmqClient(listen().address, "c1", old=True)
     got = client.receive()
-    assert (got.content, bool(MADE.fullmatch(got.id))) == (ACCEPTED, True)
+    assert (got.content, bool(GENERATED_ID.fullmatch(got.id))) == (ACCEPTED, True)
     client.close()
 
 
@@ -98,15 +98,15 @@ def test_accepted_frame_has_no_id_when_ids_are_disabled(listen):
     client.close()
 
 
-@pytest.mark.parametrize(("sent", "status"), TURNED_AWAY.values(), ids=TURNED_AWAY)
+@pytest.mark.parametrize(("sent", "status"), REJECTED.values(), ids=REJECTED)
 def test_rejection_has_no_id_when_ids_are_disabled(listen, connect, sent, status):
     connect("taken", ids=False)
-    assert said(listen(ids=False).address, sent) == turned_away(status)
+    assert read_to_eof(listen(ids=False).address, sent) == rejection(status)
 
 
 def test_wrong_token_rejection_has_no_id_when_ids_are_disabled(listen, tokens):
     sent = greeting(b"c1", b"Client-Token: wrong\r\n")
-    assert said(listen(auth=tokens, ids=False).address, sent) == turned_away(UNAUTHORIZED)
+    assert read_to_eof(listen(auth=tokens, ids=False).address, sent) == rejection(UNAUTHORIZED)
 
 
 def test_ping_pong_and_terminate_have_no_id(connect, clock, listen):
@@ -137,7 +137,7 @@ def test_relayed_frame_without_an_id_gets_one_and_loses_rs(connect, kind):
     one, other = connect("c1"), connect("c2")
     one.send(sent(kind))
     got = other.receive()
-    assert MADE.fullmatch(got.id)
+    assert GENERATED_ID.fullmatch(got.id)
     assert got == replace(sent(kind, wants_response=False), id=got.id, ttl=8)
 
 

@@ -9,7 +9,7 @@ import threading
 import pytest
 
 from embedq.app.listeners import BrokerListener
-from tests.interop.speakers import until
+from tests.interop.adapters import until
 from tests.interop.tmq_client import JOIN, SERVER, Frame, TmqClient
 
 OK, NOT_FOUND, UNAUTHORIZED, UNACCEPTABLE, DUPLICATE, LIMIT = 200, 404, 401, 406, 481, 482
@@ -23,7 +23,7 @@ def counted(listener: BrokerListener, what: str) -> int:
     return listener.stats.counts.get(what, 0)
 
 
-def synced(client: TmqClient) -> TmqClient:
+def sync(client: TmqClient) -> TmqClient:
     """Wait for the client's pushes to be stored, by sending a command after them."""
     assert client.command(602, "no such channel") == NOT_FOUND
     return client
@@ -44,7 +44,7 @@ def test_backlog_is_delivered_on_join_in_priority_order(connect):
     assert producer.create("orders", 1) == OK
     for body, urgent in [(b"n0", False), (b"u0", True), (b"n1", False), (b"u1", True)]:
         producer.push("orders", 1, body, urgent=urgent)
-    synced(producer)
+    sync(producer)
     consumer = connect("c")
     consumer.join("orders")
     got = [consumer.message() for _ in range(4)]
@@ -85,7 +85,7 @@ def test_leave_stops_deliveries_and_a_second_leave_fails(orders, connect):
     assert client.leave("orders") == NOT_FOUND
     orders.put(b"x")
     assert other.message().body == b"x"
-    synced(client)
+    sync(client)
     assert not client.inbox
 
 
@@ -97,7 +97,7 @@ def test_only_first_acquirer_option(connect):
     for body in (b"a", b"b"):
         second.push("orders", 1, body)
     assert bodies(first, 2) == [b"a", b"b"]
-    synced(second)
+    sync(second)
     assert not second.inbox
 
 
@@ -139,7 +139,7 @@ def test_delivered_ttl_is_at_least_1(orders, connect, ttl):
 def test_push_with_ttl_0_is_dropped(orders, connect, listen):
     client = connect("c")
     client.push("orders", 1, b"x", ttl=0)
-    synced(client)
+    sync(client)
     assert orders.stats().stored == 0
     assert counted(listen(), "dropped ttl") == 1
 
@@ -148,7 +148,7 @@ def test_route_queue_without_members_drops_and_counts(connect, listen, broker):
     producer, consumer = connect("p"), connect("c")
     producer.create("news", 7, queue_status="route")
     producer.push("news", 7, b"lost")
-    synced(producer)
+    sync(producer)
     assert counted(listen(), "dropped route") == 1
     consumer.join("news")
     producer.push("news", 7, b"heard")
@@ -188,7 +188,7 @@ def test_pull_returns_one_message_with_the_pull_id(connect):
     member.join("jobs")
     for body, urgent in [(b"one", False), (b"two", True)]:
         producer.push("jobs", 300, body, urgent=urgent)
-    synced(producer)
+    sync(producer)
     got = member.pull("jobs", 300)
     assert (got.content, got.body, got.source, got.urgent) == (300, b"two", b"p", True)
     assert (got.target, got.ttl) == (b"jobs", 15)
@@ -219,7 +219,7 @@ def test_paused_queue_keeps_messages_until_resumed(connect, broker):
     client.join("orders")
     assert client.update("orders", 1, queue_status="pause") == OK
     client.push("orders", 1, b"x")
-    synced(client)
+    sync(client)
     assert broker.queue("orders/1").stats().stored == 1
     assert not client.inbox
     assert client.update("orders", 1, queue_status="push") == OK
@@ -345,7 +345,7 @@ def test_a_message_timeout_is_a_time_to_live(connect, broker, clock):
     client = connect("c")
     client.create("short", 1, queue_status="pull", message_timeout=1500)
     client.push("short", 1, b"x")
-    synced(client)
+    sync(client)
     (message,) = broker.queue("short/1").peek(1)
     assert message.expires_at_ms - message.put_at_ms == 1500
 

@@ -9,7 +9,7 @@ import pytest
 from embedq import Broker
 from embedq.errors import InvalidOption
 from embedq.net import TokenFile
-from tests.interop.speakers import until
+from tests.interop.adapters import until
 from tests.interop.tmq_client import PREAMBLE, Died, Frame, TmqClient
 
 OK, UNAUTHORIZED, NOT_FOUND, BUSY = 200, 401, 404, 503
@@ -113,7 +113,7 @@ def test_commands_can_be_pipelined_after_the_hello(orders, dial):
 
 
 def test_client_without_an_id_is_assigned_one(orders, connect):
-    client = connect("", {"says_source": False})
+    client = connect("", {"sends_source": False})
     assert len(client.id) == 32
     client.join("orders")
     client.push("orders", 1, b"x")
@@ -232,7 +232,7 @@ def test_pong_keeps_the_connection_open(connect, clock, listen):
         assert client.socket.recv(8) == b"\x89\xff" + bytes(6)
         client.socket.sendall(b"\x8a\xff" + bytes(6))
         assert client.command(602, "x") == NOT_FOUND
-    assert client.hears_nothing()
+    assert client.is_silent()
 
 
 def test_unknown_type_with_a_foreign_source_closes_the_connection(connect):

@@ -1,6 +1,8 @@
 """The TMQ codec: preamble, Hello, byte order, limits, faults and fragmentation."""
 
+import os
 import random
+import tracemalloc
 from collections import Counter
 
 import pytest
@@ -207,6 +209,7 @@ def test_eof_inside_a_frame_is_one_fault(left):
     assert wire.end() == []
 
 
+MUTATIONS = 20_000 if os.environ.get("EMBEDQ_TEST_LONG") else 3_000
 SEEDS = [vector.data for vector in VECTORS if len(vector.data) < 300]
 SESSIONS = [
     PREAMBLE + HELLO + b"".join(SEEDS),
@@ -256,10 +259,11 @@ def check_mutants(make, count, seed) -> Counter[str]:
     return seen
 
 
+@pytest.mark.slow
 def test_mutated_streams_have_only_documented_outcomes():
-    seen = check_mutants(lambda: ServerWire(SMALL), 20_000, seed=20260)
+    seen = check_mutants(lambda: ServerWire(SMALL), MUTATIONS, seed=20260)
     assert set(FaultCode) <= set(seen)
-    assert seen.total() == 20_000
+    assert seen.total() == MUTATIONS
     assert seen["Received"] > 100
 
 
@@ -272,20 +276,18 @@ class Forgetful(ServerWire):
         return events
 
 
-class Rereading(ServerWire):
-    """Planted fault: parses the header again on each read."""
+class Copying(ServerWire):
+    """Planted fault: copies the whole buffer on each read, which takes quadratic time."""
 
     def feed(self, data):
-        events = super().feed(data)
-        for _ in range(4):
-            self._frames.buffer.hex()
-        return events
+        self._frames.buffer = bytearray(self._frames.buffer)
+        return super().feed(data)
 
 
 def test_a_reader_without_a_length_check_is_caught():
     unlimited = TmqLimits(payload_bytes=1 << 62, hello_bytes=1 << 62)
     with pytest.raises(AssertionError):
-        check_mutants(lambda: ServerWire(unlimited), 20_000, seed=20260)
+        check_mutants(lambda: ServerWire(unlimited), MUTATIONS, seed=20260)
 
 
 def test_a_reader_that_needs_whole_frames_is_caught():
@@ -293,18 +295,23 @@ def test_a_reader_that_needs_whole_frames_is_caught():
         check_splits(Forgetful)
 
 
-def growth(make, times=3) -> float:
-    """Compare the time per byte of a frame eight times as long, one byte at a time."""
-    begin = PREAMBLE + HELLO
-    short, long = (
-        wire_checks.seconds_per_byte(
-            make, begin + encode_frame(Frame(Kind.CHANNEL, 1, payload=bytes(size))), times
-        )
-        for size in (4_000, 32_000)
-    )
-    return long / short
+def bytes_allocated_per_read(make) -> float:
+    """Feed the end of a 100 kB frame one byte at a time, and return the mean allocation."""
+    data = PREAMBLE + HELLO + encode_frame(Frame(Kind.CHANNEL, 1, payload=bytes(100_000)))
+    wire, total = make(), 0
+    wire.feed(data[:-1_000])
+    tracemalloc.start()
+    try:
+        for byte in data[-1_000:]:
+            tracemalloc.reset_peak()
+            before = tracemalloc.get_traced_memory()[0]
+            events = wire.feed(bytes((byte,)))
+            total += tracemalloc.get_traced_memory()[1] - before
+    finally:
+        tracemalloc.stop()
+    assert len(events) == 1
+    return total / 1_000
 
 
-def test_one_byte_at_a_time_takes_linear_time():
-    assert growth(ServerWire) < 3
-    assert growth(Rereading, times=1) > 3
+def test_small_reads_do_not_copy_the_buffer():
+    assert bytes_allocated_per_read(ServerWire) < 10_000 < bytes_allocated_per_read(Copying)

@@ -6,17 +6,10 @@ from collections.abc import Callable, Iterator
 
 import pytest
 
-from embedq import Broker
 from embedq_transports.zbus import ZBUS
-from tests.transports.zbus.ends import Http, Ws
+from tests.transports.zbus.clients import Http, Ws
 
 URL = "zbus://127.0.0.1:0"
-
-
-@pytest.fixture
-def broker() -> Iterator[Broker]:
-    with Broker(":memory:") as broker:
-        yield broker
 
 
 @pytest.fixture
@@ -25,27 +18,27 @@ def listener(broker):
 
 
 @pytest.fixture
-def ends() -> Iterator[list[Http]]:
-    ends: list[Http] = []
-    yield ends
-    for end in ends:
+def open_clients() -> Iterator[list[Http]]:
+    open_clients: list[Http] = []
+    yield open_clients
+    for end in open_clients:
         end.close()
 
 
 @pytest.fixture
-def http(listener, ends) -> Callable[[], Http]:
+def http(listener, open_clients) -> Callable[[], Http]:
     def http() -> Http:
-        ends.append(Http(listener))
-        return ends[-1]
+        open_clients.append(Http(listener))
+        return open_clients[-1]
 
     return http
 
 
 @pytest.fixture
-def ws(listener, ends) -> Callable[[], Ws]:
+def ws(listener, open_clients) -> Callable[[], Ws]:
     def ws() -> Ws:
         end = Ws(listener)
-        ends.append(end)
+        open_clients.append(end)
         return end
 
     return ws

@@ -10,7 +10,7 @@ import pytest
 from embedq.app.listeners import BrokerListener
 from embedq_transports.zbus import ZBUS
 from tests.conformance.transport_suite import Dialect, TransportSuite
-from tests.transports.zbus.ends import Http, Ws
+from tests.transports.zbus.clients import Http, Ws
 from tests.transports.zbus.frames_of import frame
 
 BYTES = "application/octet-stream"
@@ -22,16 +22,16 @@ class WsCaller(Ws):
     def __init__(self, listener: BrokerListener) -> None:
         super().__init__(listener)
         self.asked = False
-        answer = self.do(cmd="create", mq="q", mqType="disk", channel="default")
+        answer = self.invoke(cmd="create", mq="q", mqType="disk", channel="default")
         assert answer["status"] == 200, answer
 
     def put(self, body: bytes) -> None:
         text = base64.b64encode(body).decode()
-        answer = self.do(text, **{"cmd": "pub", "mq": "q", "Content-Type": BYTES})
+        answer = self.invoke(text, **{"cmd": "pub", "mq": "q", "Content-Type": BYTES})
         assert answer["status"] == 200, answer
 
     def ask(self) -> None:
-        self.say(cmd="sub", mq="q", channel="default", window=1, ack=False)
+        self.send_command(cmd="sub", mq="q", channel="default", window=1, ack=False)
         self.asked = True
 
     def get(self) -> bytes:

@@ -15,22 +15,22 @@ from tests.transports.zbus.frames_of import frame
 def queue(broker, ws):
     """A queue with a capacity of one message."""
     queue = broker.queue("q", max_length=1)
-    ws().do(cmd="create", mq="q", channel="c")
+    ws().invoke(cmd="create", mq="q", channel="c")
     return queue
 
 
 def holder(queue, client, **headers: object) -> str:
     """Hold the only message, start a `pub` that blocks, and return the held offset."""
-    told = client.do(cmd="sub", mq="q", channel="c", acknowledge=True, **headers)
+    told = client.invoke(cmd="sub", mq="q", channel="c", acknowledge=True, **headers)
     assert told["status"] == 200
     queue.put("a")
     offset = client.next()["headers"]["offset"]
-    client.say("b", cmd="pub", mq="q", id="pub")
+    client.send_command("b", cmd="pub", mq="q", id="pub")
     return offset
 
 
 def settle(client, command: str, offset: str) -> None:
-    client.say(cmd=command, mq="q", channel="c", offset=offset, id="settle")
+    client.send_command(cmd=command, mq="q", channel="c", offset=offset, id="settle")
 
 
 def answers(client, *ids: str) -> dict[str, dict]:
@@ -61,7 +61,7 @@ BETWEEN = {
 @pytest.mark.parametrize("between", BETWEEN.values(), ids=BETWEEN.keys())
 def test_settlement_after_another_command_unblocks_a_pub(broker, queue, ws, between):
     client = ws()
-    client.do(cmd="create", mq="r", channel="c")
+    client.invoke(cmd="create", mq="r", channel="c")
     offset = holder(queue, client)
     client.send(frame(between))
     settle(client, "ack", offset)
@@ -81,28 +81,28 @@ def test_settlement_after_a_malformed_message_unblocks_a_pub(queue, ws, between)
 
 def test_window_renewal_overtakes_a_blocked_pub(queue, ws):
     client = ws()
-    client.do(cmd="sub", mq="q", channel="c", window=0)
+    client.invoke(cmd="sub", mq="q", channel="c", window=0)
     queue.put("a")
-    client.say("b", cmd="pub", mq="q", id="pub")
-    client.say(cmd="sub", mq="q", channel="c", window=5, id="sub")
+    client.send_command("b", cmd="pub", mq="q", id="pub")
+    client.send_command(cmd="sub", mq="q", channel="c", window=5, id="sub")
     assert answers(client, "pub", "sub", "a", "b")["pub"]["status"] == 200
 
 
 def test_take_unblocks_an_earlier_pub(queue, ws):
     client = ws()
     queue.put("a")
-    client.say("b", cmd="pub", mq="q", id="pub")
-    client.say(cmd="take", mq="q", channel="c", id="take")
+    client.send_command("b", cmd="pub", mq="q", id="pub")
+    client.send_command(cmd="take", mq="q", channel="c", id="take")
     told = answers(client, "pub", "take")
     assert [each["body"] for each in told["take"]["body"]] == ["a"]
 
 
 def test_settlement_unblocks_a_call(queue, ws):
     client = ws()
-    assert client.do(cmd="sub", mq="q", channel="c", acknowledge=True)["status"] == 200
+    assert client.invoke(cmd="sub", mq="q", channel="c", acknowledge=True)["status"] == 200
     queue.put("a")
     offset = client.next()["headers"]["offset"]
-    client.tell({"url": "/q/x", "headers": {"id": "call"}, "body": "b"})
+    client.send_json({"url": "/q/x", "headers": {"id": "call"}, "body": "b"})
     settle(client, "ack", offset)
     answers(client, "settle", "b")
 
@@ -124,10 +124,10 @@ def test_http_responses_stay_in_request_order(queue, http):
 def test_take_waits_for_a_pub_that_is_not_blocked(broker, ws):
     queue = broker.queue("r", max_length=100)
     client = ws()
-    client.do(cmd="create", mq="r", channel="c")
+    client.invoke(cmd="create", mq="r", channel="c")
     for n in range(20):
-        client.say(n, cmd="pub", mq="r", ack=False)
-        client.say(cmd="take", mq="r", channel="c", id="take")
+        client.send_command(n, cmd="pub", mq="r", ack=False)
+        client.send_command(cmd="take", mq="r", channel="c", id="take")
         told = client.next()
         assert [each["body"] for each in told["body"]] == [n]
     assert queue.stats().put == 20
@@ -136,8 +136,8 @@ def test_take_waits_for_a_pub_that_is_not_blocked(broker, ws):
 def test_blocked_pub_completes_after_a_half_close(queue, ws):
     client = ws()
     queue.put("a")
-    client.say("b", cmd="pub", mq="q", id="pub")
-    client.say("c", cmd="pub", mq="q", id="another")
+    client.send_command("b", cmd="pub", mq="q", id="pub")
+    client.send_command("c", cmd="pub", mq="q", id="another")
     client.socket.shutdown(socket.SHUT_WR)
     for body in "abc":
         with queue.get(timeout=60, group="c") as delivery:

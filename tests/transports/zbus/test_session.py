@@ -13,15 +13,15 @@ from embedq.net import NetLimits
 from embedq_transports.zbus import ZBUS
 from embedq_transports.zbus.session import ZbusSession
 from tests.conformance.transport_suite import eventually
+from tests.transports.zbus.clients import Http, Response, Ws
 from tests.transports.zbus.conftest import URL
-from tests.transports.zbus.ends import Http, Response, Ws
 from tests.transports.zbus.frames_of import UPGRADE, message
 
 
 @pytest.fixture
 def created(ws):
     client = ws()
-    assert client.do(cmd="create", mq="q", channel="c")["status"] == 200
+    assert client.invoke(cmd="create", mq="q", channel="c")["status"] == 200
     return client
 
 
@@ -38,10 +38,10 @@ def test_http_pub_stores_body_and_headers(broker, http, created):
 
 def test_json_round_trips_between_websocket_and_python(broker, created):
     value = {"b": [1, 2.5, None, True], "a": "x"}
-    assert created.do(value, cmd="pub", mq="q")["status"] == 200
+    assert created.invoke(value, cmd="pub", mq="q")["status"] == 200
     assert broker.queue("q").get(timeout=60, group="c").body == value
     broker.queue("q").put({"from": "python"}, headers={"x": "1"})
-    (found,) = created.do(cmd="take", mq="q", channel="c")["body"]
+    (found,) = created.invoke(cmd="take", mq="q", channel="c")["body"]
     assert found["body"] == {"from": "python"}
     assert found["headers"]["x"] == "1"
     assert len(found["headers"]["id"]) == 32
@@ -50,7 +50,7 @@ def test_json_round_trips_between_websocket_and_python(broker, created):
 def test_python_bytes_get_a_binary_content_type(broker, created):
     broker.queue("q").put(b"\x00\xff")
     broker.queue("q").put("text")
-    first, second = created.do(cmd="take", mq="q", channel="c", window=2)["body"]
+    first, second = created.invoke(cmd="take", mq="q", channel="c", window=2)["body"]
     assert first["body"] == "AP8="
     assert first["headers"]["Content-Type"] == "application/octet-stream"
     assert second["body"] == "text"
@@ -59,7 +59,7 @@ def test_python_bytes_get_a_binary_content_type(broker, created):
 
 def test_credentials_are_never_stored(broker, created):
     secret = {"apiKey": "K", "signature": "S", "signFields": "body", "SIGNATURE": "T"}
-    assert created.do("x", cmd="pub", mq="q", **secret)["status"] == 200
+    assert created.invoke("x", cmd="pub", mq="q", **secret)["status"] == 200
     (stored,) = broker.queue("q").peek(9)
     assert not {"K", "S", "T"} & set(stored.headers.values())
     assert '"K"' not in stored.headers["zbus"]
@@ -74,24 +74,26 @@ def test_credentials_in_a_query_are_never_stored(broker, http, created):
 
 
 def test_headers_of_any_json_type_are_preserved(created):
-    created.do("x", cmd="pub", mq="q", n=5, flag=False, many=["a", 1], deep={"a": None}, nil=None)
-    (found,) = created.do(cmd="take", mq="q", channel="c")["body"]
+    created.invoke(
+        "x", cmd="pub", mq="q", n=5, flag=False, many=["a", 1], deep={"a": None}, nil=None
+    )
+    (found,) = created.invoke(cmd="take", mq="q", channel="c")["body"]
     kept = {name: found["headers"][name] for name in ("n", "flag", "many", "deep", "nil")}
     assert kept == {"n": 5, "flag": False, "many": ["a", 1], "deep": {"a": None}, "nil": None}
 
 
 def test_publisher_id_cannot_be_overridden_by_another_header(created):
-    created.do("x", cmd="pub", mq="q", id="mine", **{"wire-id": "other", "zbus": "z"})
-    (found,) = created.do(cmd="take", mq="q", channel="c")["body"]
+    created.invoke("x", cmd="pub", mq="q", id="mine", **{"wire-id": "other", "zbus": "z"})
+    (found,) = created.invoke(cmd="take", mq="q", channel="c")["body"]
     assert (found["headers"]["id"], found["headers"]["zbus"]) == ("mine", "z")
 
 
 def test_status_method_and_url_are_preserved(created):
-    created.tell(
+    created.send_json(
         {"headers": {"cmd": "pub", "mq": "q"}, "url": "/u", "method": "PUT", "status": 418}
     )
     assert created.next()["status"] == 200
-    (found,) = created.do(cmd="take", mq="q", channel="c")["body"]
+    (found,) = created.invoke(cmd="take", mq="q", channel="c")["body"]
     assert (found["url"], found["method"], found["status"]) == ("/u", "PUT", 418)
 
 
@@ -125,9 +127,9 @@ def test_pub_with_ack_false_reports_only_errors(http, created):
 
 
 def test_pub_response_precedes_its_own_push(created):
-    created.do(cmd="sub", mq="q", channel="c")
+    created.invoke(cmd="sub", mq="q", channel="c")
     for n in range(100):
-        created.say(n, cmd="pub", mq="q", id=f"m{n}")
+        created.send_command(n, cmd="pub", mq="q", id=f"m{n}")
     came = [created.next() for _ in range(200)]
     answered = set()
     for each in came:
@@ -138,19 +140,19 @@ def test_pub_response_precedes_its_own_push(created):
     assert [each["body"] for each in came if each["status"] is None] == list(range(100))
 
 
-def test_oversized_body_is_rejected_without_closing(broker, ends):
+def test_oversized_body_is_rejected_without_closing(broker, open_clients):
     listener = broker.listen(URL, transport=ZBUS, limits=NetLimits(message_bytes=100))
     client = Http(listener)
-    ends.append(client)
+    open_clients.append(client)
     client.query(cmd="create", mq="q")
     client.request(b"x" * 101, cmd="pub", mq="q", Content_Type="text/plain")
     assert client.response().status == 413
 
 
 def test_unstorable_header_is_rejected(created):
-    answer = created.do("x", cmd="pub", mq="q", **{"a\u0000b": "x"})
+    answer = created.invoke("x", cmd="pub", mq="q", **{"a\u0000b": "x"})
     assert answer["status"] == 400
-    assert created.do("x", cmd="pub", mq="q")["status"] == 200
+    assert created.invoke("x", cmd="pub", mq="q")["status"] == 200
 
 
 @pytest.mark.parametrize(
@@ -187,7 +189,7 @@ def test_upgrade_can_follow_pipelined_requests(http, ws, created):
 def test_head_response_has_no_body(http, created):
     client = http()
     client.send(b"HEAD /?cmd=query&mq=nowhere HTTP/1.1\r\n\r\n")
-    answer = client.response(bare=True)
+    answer = client.response(head_only=True)
     assert (answer.status, answer.headers["content-length"]) == (404, "21")
     assert client.query(cmd="query", mq="q").status == 200
 
@@ -199,7 +201,7 @@ def test_head_response_has_no_body(http, created):
 def test_head_error_response_has_no_body(http, head, status):
     client = http()
     client.send(f"HEAD / HTTP/1.1\r\n{head}\r\nContent-Length: 1\r\n\r\nx".encode())
-    assert client.response(bare=True).status == status
+    assert client.response(head_only=True).status == status
     assert client.query(cmd="query", mq="nowhere").status == 404
 
 
@@ -208,10 +210,10 @@ def test_head_take_consumes_nothing(broker, http, created):
     client = http()
     for more in ("", "&acknowledge=true"):
         client.send(f"HEAD /?cmd=take&mq=q&channel=c{more} HTTP/1.1\r\n\r\n".encode())
-        assert client.response(bare=True).status == 200
-        (found,) = created.do(cmd="take", mq="q", channel="c", acknowledge=True)["body"]
+        assert client.response(head_only=True).status == 200
+        (found,) = created.invoke(cmd="take", mq="q", channel="c", acknowledge=True)["body"]
         offset = found["headers"]["offset"]
-        created.do(cmd="nack", mq="q", channel="c", offset=offset)
+        created.invoke(cmd="nack", mq="q", channel="c", offset=offset)
 
 
 def test_root_query_string_is_a_command(broker, http, created):
@@ -231,17 +233,17 @@ def test_favicon_is_served(http):
 
 
 def test_ping_gets_a_response_with_an_id_or_over_http(http, created):
-    created.say(cmd="ping")
-    assert created.do(cmd="ping", id="7")["headers"] == {"id": "7"}
+    created.send_command(cmd="ping")
+    assert created.invoke(cmd="ping", id="7")["headers"] == {"id": "7"}
     assert http().query(cmd="ping").body == b"null"
 
 
-def test_shutdown_sends_a_close_frame(ends):
+def test_shutdown_sends_a_close_frame(open_clients):
 
     with Broker(":memory:") as broker:
         client = Ws(broker.listen(URL))
-        ends.append(client)
-        client.do(cmd="query")
+        open_clients.append(client)
+        client.invoke(cmd="query")
     assert client.frame().data[:2] == b"\x03\xe9"  # 1001: going away
 
 
@@ -254,18 +256,20 @@ def test_invalid_option_is_rejected(broker, option):
 
 
 def test_commands_do_not_create_missing_queues_or_channels(broker, created):
-    assert created.do(cmd="take", mq="q", channel="other")["body"] == "Channel(other) Not Found"
-    assert created.do(cmd="sub", mq="other", channel="c")["body"] == "MQ(other) Not Found"
-    assert created.do("x", cmd="pub", mq="other")["status"] == 404
+    assert (
+        created.invoke(cmd="take", mq="q", channel="other")["body"] == "Channel(other) Not Found"
+    )
+    assert created.invoke(cmd="sub", mq="other", channel="c")["body"] == "MQ(other) Not Found"
+    assert created.invoke("x", cmd="pub", mq="other")["status"] == 404
     assert [each.name for each in broker.stats().queues] == ["q", "@zbus"]
     assert [each.name for each in broker.queue("q").groups] == ["c"]
 
 
 def test_query_has_the_2018_and_2020_fields(created):
-    created.do("x", cmd="pub", mq="q")
-    created.do(cmd="sub", mq="q", channel="c", window=0, filter="a.*")
-    created.do(cmd="create", mq="q", channel="c", channelMask=2, mqMask=1)
-    found = created.do(cmd="query", mq="q")["body"]
+    created.invoke("x", cmd="pub", mq="q")
+    created.invoke(cmd="sub", mq="q", channel="c", window=0, filter="a.*")
+    created.invoke(cmd="create", mq="q", channel="c", channelMask=2, mqMask=1)
+    found = created.invoke(cmd="query", mq="q")["body"]
     assert {name: found[name] for name in ("name", "type", "mask", "size", "messageDepth")} == {
         "name": "q", "type": "memory", "mask": 1, "size": 1, "messageDepth": 1,
     }  # fmt: skip
@@ -277,14 +281,14 @@ def test_query_has_the_2018_and_2020_fields(created):
     assert (channel["name"], channel["mask"]) == ("c", 2)
     (subscription,) = channel["subscriptions"]
     assert (subscription["filters"], subscription["window"]) == (["a.*"], 0)
-    assert created.do(cmd="query", mq="q", channel="c")["body"] == channel
-    assert [each["name"] for each in created.do(cmd="query")["body"]] == ["q"]
+    assert created.invoke(cmd="query", mq="q", channel="c")["body"] == channel
+    assert [each["name"] for each in created.invoke(cmd="query")["body"]] == ["q"]
 
 
-def test_monitor_describes_queues(broker, created, ends):
+def test_monitor_describes_queues(broker, created, open_clients):
     client = Http(broker.listen(URL, transport=ZBUS, monitor=True))
-    ends.append(client)
-    created.do(cmd="sub", mq="q", channel="c", window=3)
+    open_clients.append(client)
+    created.invoke(cmd="sub", mq="q", channel="c", window=3)
 
     def get(path: str) -> Response:
         client.send(f"GET {path} HTTP/1.1\r\nHost: localhost\r\n\r\n".encode())
@@ -298,39 +302,40 @@ def test_monitor_describes_queues(broker, created, ends):
     assert [get(f"/info?mq={each}").status for each in ("other", "%40zbus")] == [404, 404]
     assert get("/info?mq=other").body == b"MQ(other) Not Found"
     assert [get(path).status for path in ("/info", "/q/x")] == [400, 400]
-    created.do(cmd="create", mq="50%25 + é")
+    created.invoke(cmd="create", mq="50%25 + é")
     assert json.loads(get("/info?mq=50%2525+%2B+%C3%A9").body)["name"] == "50%25 + é"
     assert get("/?cmd=query&mq=q").status == 200
 
 
 def test_memory_queue_drops_the_oldest_messages(broker, created):
     assert broker.queue("q").policy.max_length == 1000
-    created.do(cmd="create", mq="disk", mqType="disk")
-    created.do(cmd="create", mq="db", mqType="db")
+    created.invoke(cmd="create", mq="disk", mqType="disk")
+    created.invoke(cmd="create", mq="db", mqType="db")
     assert broker.queue("disk").policy.max_length is None
     assert broker.queue("db").policy.max_length is None
     assert (
-        created.do(cmd="create", mq="x", mqType="Memory")["body"] == "mqType(Memory) Not Support"
+        created.invoke(cmd="create", mq="x", mqType="Memory")["body"]
+        == "mqType(Memory) Not Support"
     )
 
 
 def test_create_keeps_the_settings_of_a_python_queue(broker, created):
     broker.queue("mine").put("x")
-    assert created.do(cmd="create", mq="mine", channel="c", mqType="memory")["status"] == 200
+    assert created.invoke(cmd="create", mq="mine", channel="c", mqType="memory")["status"] == 200
     assert broker.queue("mine").policy.max_length is None
-    assert created.do(cmd="take", mq="mine", channel="c")["body"][0]["body"] == "x"
+    assert created.invoke(cmd="take", mq="mine", channel="c")["body"][0]["body"] == "x"
 
 
 def test_new_channel_start_positions(created):
     for n in range(3):
-        created.do(n, cmd="pub", mq="q")
+        created.invoke(n, cmd="pub", mq="q")
 
     def begin(channel: str, **headers: object) -> list[int]:
-        created.do(cmd="create", mq="q", channel=channel, **headers)
-        answer = created.do(cmd="take", mq="q", channel=channel, window=9)
+        created.invoke(cmd="create", mq="q", channel=channel, **headers)
+        answer = created.invoke(cmd="take", mq="q", channel=channel, window=9)
         return [each["body"] for each in answer["body"]]
 
-    first = created.do(cmd="take", mq="q", channel="c")["body"][0]
+    first = created.invoke(cmd="take", mq="q", channel="c")["body"][0]
     assert begin("end", offset=-1) == []
     assert begin("later") == []
     assert begin("disk", mqType="disk") == [1, 2]
@@ -341,36 +346,37 @@ def test_new_channel_start_positions(created):
 
 
 def test_wrong_checksum_is_rejected(created):
-    created.do("x", cmd="pub", mq="q", id="one")
-    created.do("y", cmd="pub", mq="q", id="two")
-    offset = created.do(cmd="take", mq="q", channel="c")["body"][0]["headers"]["offset"]
+    created.invoke("x", cmd="pub", mq="q", id="one")
+    created.invoke("y", cmd="pub", mq="q", id="two")
+    offset = created.invoke(cmd="take", mq="q", channel="c")["body"][0]["headers"]["offset"]
     nxt = int(offset) + 1
-    wrong = created.do(cmd="create", mq="q", channel="c", offset=nxt, checksum="one")
+    wrong = created.invoke(cmd="create", mq="q", channel="c", offset=nxt, checksum="one")
     assert wrong["status"] == 400
-    right = created.do(cmd="create", mq="q", channel="c", offset=nxt, checksum="two")
+    right = created.invoke(cmd="create", mq="q", channel="c", offset=nxt, checksum="two")
     assert right["status"] == 200
-    assert created.do(cmd="take", mq="q", channel="c")["body"][0]["body"] == "y"
+    assert created.invoke(cmd="take", mq="q", channel="c")["body"][0]["body"] == "y"
 
 
 def test_removed_queue_can_be_recreated(broker, created):
-    created.do("x", cmd="pub", mq="q")
-    assert created.do(cmd="remove", mq="q")["status"] == 200
+    created.invoke("x", cmd="pub", mq="q")
+    assert created.invoke(cmd="remove", mq="q")["status"] == 200
     for command in ("pub", "take", "sub", "query"):
-        assert created.do("x", cmd=command, mq="q", channel="c")["status"] == 404
-    assert created.do(cmd="query")["body"] == []
+        assert created.invoke("x", cmd=command, mq="q", channel="c")["status"] == 404
+    assert created.invoke(cmd="query")["body"] == []
     assert broker.queue("q").stats().stored == 0
-    assert created.do(cmd="create", mq="q", channel="c")["status"] == 200
-    assert created.do(cmd="take", mq="q", channel="c")["status"] == 604
+    assert created.invoke(cmd="create", mq="q", channel="c")["status"] == 200
+    assert created.invoke(cmd="take", mq="q", channel="c")["status"] == 604
 
 
 @pytest.mark.parametrize("mq", ["", "/a/b", "a b", "你好", "x\u0001y", "%41", "a\r\nb"])
 def test_arbitrary_names_map_to_distinct_queues(created, mq):
     assert (
-        created.do(cmd="create", mq=mq, channel=mq)["body"] == f"OK, CREATE (mq={mq},channel={mq})"
+        created.invoke(cmd="create", mq=mq, channel=mq)["body"]
+        == f"OK, CREATE (mq={mq},channel={mq})"
     )
-    assert created.do("x", cmd="pub", mq=mq)["status"] == 200
-    assert created.do(cmd="query", mq=mq)["body"]["name"] == mq
-    (found,) = created.do(cmd="take", mq=mq, channel=mq)["body"]
+    assert created.invoke("x", cmd="pub", mq=mq)["status"] == 200
+    assert created.invoke(cmd="query", mq=mq)["body"]["name"] == mq
+    (found,) = created.invoke(cmd="take", mq=mq, channel=mq)["body"]
     assert found["headers"]["mq"] == mq
 
 
@@ -379,22 +385,22 @@ def test_take_returns_at_most_its_window(broker, created):
         broker.queue("q").put(n)
 
     def take(window: object) -> list[int]:
-        answer = created.do(cmd="take", mq="q", channel="c", window=window)
+        answer = created.invoke(cmd="take", mq="q", channel="c", window=window)
         return [each["body"] for each in answer["body"]]
 
     assert take(None) == [0]
     assert take("2") == [1, 2]
     assert take(30) == list(range(3, 33))
     assert take(99) == list(range(33, 40))
-    assert created.do(cmd="take", mq="q", channel="c")["status"] == 604
-    assert created.do(cmd="take", mq="q", channel="c", window=0)["status"] == 400
+    assert created.invoke(cmd="take", mq="q", channel="c")["status"] == 604
+    assert created.invoke(cmd="take", mq="q", channel="c", window=0)["status"] == 400
     assert broker.queue("q").stats().stored == 0
 
 
 @pytest.mark.parametrize("name", ["mqMask", "channelMask", "offset", "window"])
 def test_invalid_integer_is_reported(created, name):
     command = "take" if name == "window" else "create"
-    answer = created.do(cmd=command, mq="q", channel="c", **{name: "abc"})
+    answer = created.invoke(cmd=command, mq="q", channel="c", **{name: "abc"})
     assert (answer["status"], answer["body"]) == (500, 'For input string: "abc"')
 
 
@@ -430,5 +436,5 @@ def test_response_is_announced_only_for_a_complete_http_pub(created, http, monke
     assert send(silent + put) == [True]
     assert send(put + silent) == [False]
     noted.clear()
-    assert created.do(cmd="pub", mq="q")["status"] == 200
+    assert created.invoke(cmd="pub", mq="q")["status"] == 200
     assert not any(noted)

@@ -109,13 +109,13 @@ def test_unlisted_origin_is_rejected():
     older = UPGRADE.replace(b"Host:", b"Sec-WebSocket-Origin: http://evil\r\nHost:")
     good = UPGRADE.replace(b"Host:", b"Origin: http://good\r\nHost:")
 
-    def picky() -> ServerWire:
+    def restricted() -> ServerWire:
         return ServerWire(origin_policy=OriginPolicy(frozenset({"http://good"})))
 
     for refused in (evil, older):
-        assert fault(picky().feed(refused)).response.startswith(b"HTTP/1.1 403")
+        assert fault(restricted().feed(refused)).response.startswith(b"HTTP/1.1 403")
     for welcome in (own, good, UPGRADE):  # The last has no Origin.
-        assert isinstance(picky().feed(welcome)[0], Upgraded)
+        assert isinstance(restricted().feed(welcome)[0], Upgraded)
     assert isinstance(
         ServerWire(origin_policy=OriginPolicy(frozenset({"*"}))).feed(evil)[0], Upgraded
     )

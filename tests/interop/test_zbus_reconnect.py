@@ -17,15 +17,17 @@ from tests.interop.host import hosting
 from tests.interop.zbus_client import ZbusClient
 from tests.processes import PATIENCE_S, line_of
 
-PROGRAM = Path(__file__).with_name("zbuspy_returning.py")
+pytestmark = pytest.mark.slow
+
+PROGRAM = Path(__file__).with_name("zbuspy_reconnect.py")
 FOLDERS = ["", *filter(None, os.environ.get("EMBEDQ_ZBUSPY", "").split(":"))]
 #: A loopback address unique to this process, so that no other test takes the port meanwhile.
-OWN = f"127.77.{os.getpid() // 250 % 250}.{1 + os.getpid() % 250}"
+ADDRESS = f"127.77.{os.getpid() // 250 % 250}.{1 + os.getpid() % 250}"
 AFTER = ["one", "two", "three", "four", "five"]
 
 
 @contextmanager
-def staying(address: tuple[str, int], folder: str) -> Iterator[Callable[[], Any]]:
+def subscriber(address: tuple[str, int], folder: str) -> Iterator[Callable[[], Any]]:
     """Run the client program, and yield a function that reads its next line."""
     host, port = address
     process = subprocess.Popen(
@@ -64,15 +66,15 @@ def put(address: tuple[str, int], text: str) -> None:
 @pytest.mark.parametrize("folder", FOLDERS)
 def test_zbuspy_reconnects_after_a_host_kill(tmp_path, folder):
     path = tmp_path / "q.db"
-    with hosting(path, f"zbus://{OWN}:0") as host:
+    with hosting(path, f"zbus://{ADDRESS}:0") as host:
         address = host.addresses[0]
-        with staying(address, folder) as line:
+        with subscriber(address, folder) as line:
             assert line() == ["subscribed", [200, 200]]
             assert ask(address, cmd="create", channel="other")["status"] == 200
             put(address, "before")
             assert line() == ["message", "before"]
             host.kill()
-            with hosting(path, f"zbus://{OWN}:{address[1]}"):
+            with hosting(path, f"zbus://{ADDRESS}:{address[1]}"):
                 assert line() == ["subscribed", [200, 200]]
                 for text in AFTER:
                     put(address, text)

@@ -5,21 +5,21 @@ from __future__ import annotations
 import pytest
 
 from embedq.net import NetLimits
-from tests.interop.speakers import until
+from tests.interop.adapters import until
 from tests.interop.tmq_client import CHANNEL, TmqClient
 
 OK, NOT_FOUND, LIMIT = 200, 404, 482
 TWO = {"acknowledge": True, "create": True, "limits": NetLimits(unacked=2)}
 
 
-def synced(client: TmqClient) -> TmqClient:
+def sync(client: TmqClient) -> TmqClient:
     assert client.command(602, "no such channel") == NOT_FOUND
     return client
 
 
-def nothing_more(client: TmqClient) -> None:
+def assert_no_more(client: TmqClient) -> None:
     """Use a round trip to check that no message is on its way."""
-    assert CHANNEL not in [frame.kind for frame in synced(client).inbox]
+    assert CHANNEL not in [frame.kind for frame in sync(client).inbox]
 
 
 def bodies(client: TmqClient, count: int) -> list[bytes]:
@@ -27,7 +27,7 @@ def bodies(client: TmqClient, count: int) -> list[bytes]:
 
 
 @pytest.fixture
-def greedy(connect) -> TmqClient:
+def member_at_limit(connect) -> TmqClient:
     """Return a member that has reached its limit of unacknowledged messages."""
     client = connect("greedy", **TWO)
     client.join("mine")
@@ -37,22 +37,22 @@ def greedy(connect) -> TmqClient:
     return client
 
 
-def test_member_at_the_limit_gets_no_copy_until_it_acks(connect, greedy):
+def test_member_at_the_limit_gets_no_copy_until_it_acks(connect, member_at_limit):
     other = connect("other", **TWO)
     assert other.join("mine") == OK
     for body in (b"c", b"d"):
         other.push("mine", 1, body)
         other.ack(other.message())
-    nothing_more(greedy)
-    greedy.ack(greedy.held[0])
-    synced(greedy)
+    assert_no_more(member_at_limit)
+    member_at_limit.ack(member_at_limit.held[0])
+    sync(member_at_limit)
     other.push("mine", 1, b"e")
-    assert bodies(greedy, 1) == bodies(other, 1) == [b"e"]
+    assert bodies(member_at_limit, 1) == bodies(other, 1) == [b"e"]
 
 
-def test_round_robin_skips_members_at_the_limit(connect, greedy):
-    assert greedy.create("turns", 1, queue_status="roundrobin") == OK
-    assert greedy.join("turns") == OK
+def test_round_robin_skips_members_at_the_limit(connect, member_at_limit):
+    assert member_at_limit.create("turns", 1, queue_status="roundrobin") == OK
+    assert member_at_limit.join("turns") == OK
     other = connect("other", **TWO)
     assert other.join("turns") == OK
     for number in range(4):
@@ -60,39 +60,39 @@ def test_round_robin_skips_members_at_the_limit(connect, greedy):
         got = other.message()
         assert got.body == b"%d" % number
         other.ack(got)
-    nothing_more(greedy)
+    assert_no_more(member_at_limit)
 
 
-def test_queue_pauses_while_all_members_are_at_the_limit(broker, connect, greedy):
+def test_queue_pauses_while_all_members_are_at_the_limit(broker, connect, member_at_limit):
     for number in range(5):
-        greedy.push("mine", 2, b"%d" % number)
+        member_at_limit.push("mine", 2, b"%d" % number)
     queue = broker.queue("mine/2")
     until(lambda: queue.stats().put == 5)
-    nothing_more(greedy)
+    assert_no_more(member_at_limit)
     until(lambda: queue.group("default").stats().leased == 0)
     seen: list[bytes] = []
     while len(seen) < 5:
-        greedy.ack(greedy.held.pop(0))
-        got = greedy.message()
-        greedy.held.append(got)
+        member_at_limit.ack(member_at_limit.held.pop(0))
+        got = member_at_limit.message()
+        member_at_limit.held.append(got)
         seen.append(got.body)
     assert seen == [b"%d" % number for number in range(5)]
-    nothing_more(greedy)
+    assert_no_more(member_at_limit)
 
 
-def test_new_member_resumes_a_paused_queue(connect, greedy):
-    greedy.push("mine", 2, b"x")
-    synced(greedy)
+def test_new_member_resumes_a_paused_queue(connect, member_at_limit):
+    member_at_limit.push("mine", 2, b"x")
+    sync(member_at_limit)
     other = connect("other", **TWO)
     assert other.join("mine") == OK
     assert bodies(other, 1) == [b"x"]
-    nothing_more(greedy)
+    assert_no_more(member_at_limit)
 
 
-def test_held_messages_move_to_other_members_on_disconnect(connect, greedy):
+def test_held_messages_move_to_other_members_on_disconnect(connect, member_at_limit):
     other = connect("other", **TWO)
     assert other.join("mine") == OK
-    greedy.close()
+    member_at_limit.close()
     assert sorted(bodies(other, 2)) == [b"a", b"b"]
 
 

@@ -9,13 +9,13 @@ import pytest
 from embedq.net import TokenFile
 from embedq_transports.zbus import ZBUS
 from embedq_transports.zbus.codec.origins import OriginPolicy
+from tests.transports.zbus.clients import Http, Ws
 from tests.transports.zbus.conftest import URL
-from tests.transports.zbus.ends import Http, Ws
 from tests.transports.zbus.frames_of import UPGRADE
 
 EVIL = {"Origin": "http://evil.com"}
 #: An image or link on another site sends no Origin.
-PICTURE = {"Sec-Fetch-Site": "cross-site"}
+IMAGE_REQUEST = {"Sec-Fetch-Site": "cross-site"}
 PREFLIGHT = (
     b"OPTIONS / HTTP/1.1\r\nHost: localhost\r\nOrigin: http://e.com\r\n"
     b"Access-Control-Request-Method: POST\r\nAccess-Control-Request-Headers: cmd,mq\r\n\r\n"
@@ -23,14 +23,14 @@ PREFLIGHT = (
 
 
 @pytest.fixture
-def asking(broker, ends):
+def connect(broker, open_clients):
     """Return a factory for clients of a listener with the given options."""
 
-    def asking(**options: Any) -> Http:
-        ends.append(Http(broker.listen(URL, transport=ZBUS, **options)))
-        return ends[-1]
+    def connect(**options: Any) -> Http:
+        open_clients.append(Http(broker.listen(URL, transport=ZBUS, **options)))
+        return open_clients[-1]
 
-    return asking
+    return connect
 
 
 def ask(client: Http, headers: dict[str, str], host: str = "localhost") -> int:
@@ -39,17 +39,19 @@ def ask(client: Http, headers: dict[str, str], host: str = "localhost") -> int:
     return client.response().status
 
 
-@pytest.mark.parametrize("headers", [EVIL, PICTURE, {"Origin": "null"}, {**EVIL, **PICTURE}])
-def test_cross_origin_http_request_is_forbidden(broker, asking, headers):
-    client = asking()
+@pytest.mark.parametrize(
+    "headers", [EVIL, IMAGE_REQUEST, {"Origin": "null"}, {**EVIL, **IMAGE_REQUEST}]
+)
+def test_cross_origin_http_request_is_forbidden(broker, connect, headers):
+    client = connect()
     assert ask(client, headers) == 403
     assert broker.stats().queues == ()
     assert ask(client, {}) == 200  # The connection stays open.
 
 
 @pytest.mark.parametrize("name", ["Origin", "Sec-Fetch-Site"])
-def test_repeated_origin_headers_are_forbidden(asking, name):
-    client = asking(cors="http://e.com")
+def test_repeated_origin_headers_are_forbidden(connect, name):
+    client = connect(cors="http://e.com")
     twice = f"{name}: http://e.com\r\n" * 2
     client.send(f"GET /?cmd=query HTTP/1.1\r\nHost: localhost\r\n{twice}\r\n".encode())
     assert client.response().status == 403
@@ -64,12 +66,12 @@ def test_repeated_origin_headers_are_forbidden(asking, name):
         {"Origin": "http://LOCALHOST:80", "Sec-Fetch-Site": "same-origin"},
     ],
 )
-def test_same_origin_and_user_initiated_requests_are_allowed(asking, headers):
-    assert ask(asking(), headers) == 200
+def test_same_origin_and_user_initiated_requests_are_allowed(connect, headers):
+    assert ask(connect(), headers) == 200
 
 
-def test_unlisted_host_is_forbidden(asking):
-    client = asking(hosts="mq.example,other")
+def test_unlisted_host_is_forbidden(connect):
+    client = connect(hosts="mq.example,other")
     for host in (
         "evil.com",
         "evil.com:15555",
@@ -87,18 +89,18 @@ def test_unlisted_host_is_forbidden(asking):
     assert client.response().status == 403
 
 
-def test_any_host_is_allowed_with_a_wildcard_or_authentication(asking, tmp_path):
-    assert ask(asking(hosts="*"), {}, "evil.com") == 200
+def test_any_host_is_allowed_with_a_wildcard_or_authentication(connect, tmp_path):
+    assert ask(connect(hosts="*"), {}, "evil.com") == 200
     tokens = tmp_path / "tokens"
     tokens.touch(0o600)
     tokens.write_text("key secret\n")
-    client = asking(auth=TokenFile(tokens))
+    client = connect(auth=TokenFile(tokens))
     client.request(host="any.example", cmd="query")
     assert client.response().body == b"missing apiKey in request"
 
 
-def test_cors_origin_can_send_and_read(asking):
-    client = asking(cors="http://e.com,http://f.com")
+def test_cors_origin_can_send_and_read(connect):
+    client = connect(cors="http://e.com,http://f.com")
     client.request(Origin="http://e.com", cmd="create", mq="made")
     answer = client.response()
     assert answer.status == 200
@@ -114,8 +116,8 @@ def test_cors_origin_can_send_and_read(asking):
     assert "cors" in answer.body.decode()
 
 
-def test_error_response_has_cors_headers(asking):
-    client = asking(cors="http://e.com")
+def test_error_response_has_cors_headers(connect):
+    client = connect(cors="http://e.com")
     form = {"Origin": "http://e.com", "Content-Type": "multipart/form-data"}
     answer = client.query(b"x", **form)
     assert answer.status == 400

@@ -10,15 +10,15 @@ import pytest
 from embedq.net import NetLimits
 from embedq_transports.zbus import ZBUS
 from tests.conformance.transport_suite import eventually, reset
+from tests.transports.zbus.clients import Ws
 from tests.transports.zbus.conftest import URL
-from tests.transports.zbus.ends import Ws
 
 COUNT = 4
 
 
 @pytest.fixture
 def queue(broker, ws):
-    ws().do(cmd="create", mq="q", channel="c")
+    ws().invoke(cmd="create", mq="q", channel="c")
     return broker.queue("q")
 
 
@@ -28,7 +28,7 @@ def leave(request) -> Callable[[Any], None]:
 
 
 def sub(client: Ws, tag: str, **headers: object) -> Ws:
-    told = client.do(cmd="sub", mq="q", channel="c", filter=tag, acknowledge=True, **headers)
+    told = client.invoke(cmd="sub", mq="q", channel="c", filter=tag, acknowledge=True, **headers)
     assert told["status"] == 200
     return client
 
@@ -50,12 +50,12 @@ def numbers(pushes: list[dict]) -> list[int]:
 
 def settle(client: Ws, push: dict, command: str = "ack", **headers: object) -> dict:
     headers["offset"] = push["headers"]["offset"]
-    return client.do(cmd=command, mq="q", channel="c", **headers)
+    return client.invoke(cmd=command, mq="q", channel="c", **headers)
 
 
-def nothing_more(client: Ws) -> None:
+def assert_no_more(client: Ws) -> None:
     """Use a round trip to check that no push is on its way."""
-    assert client.do(cmd="ping", id="nothing")["headers"]["id"] == "nothing"
+    assert client.invoke(cmd="ping", id="nothing")["headers"]["id"] == "nothing"
 
 
 def both(queue, ws, *, parked: bool) -> tuple[Ws, Ws, list[dict]]:
@@ -64,7 +64,7 @@ def both(queue, ws, *, parked: bool) -> tuple[Ws, Ws, list[dict]]:
     fill(queue)
     if parked:
         eventually(lambda: queue.group("c").stats().leased == COUNT)
-        gets.say(cmd="sub", mq="q", channel="c", window=COUNT, ack=False)
+        gets.send_command(cmd="sub", mq="q", channel="c", window=COUNT, ack=False)
     pushes = pushed(gets)
     assert numbers(pushes) == list(range(COUNT))
     return claims, gets, pushes
@@ -75,7 +75,7 @@ def test_recipient_disconnect_releases_the_messages(queue, ws, leave, parked):
     _claims, gets, _ = both(queue, ws, parked=parked)
     again = sub(ws(), "b", window=0)  # Without a matching subscriber they would be dropped.
     leave(gets)
-    again.say(cmd="sub", mq="q", channel="c", ack=False)
+    again.send_command(cmd="sub", mq="q", channel="c", ack=False)
     pushes = pushed(again)
     assert numbers(pushes) == list(range(COUNT))
     assert {settle(again, each)["status"] for each in pushes} == {200}
@@ -88,22 +88,22 @@ def test_claimer_disconnect_does_not_release_the_messages(listener, queue, ws, l
     gone = listener.stats.closed.copy()
     leave(claims)
     eventually(lambda: listener.stats.closed != gone)
-    gets.say(cmd="sub", mq="q", channel="c", ack=False)  # Remove the window limit.
+    gets.send_command(cmd="sub", mq="q", channel="c", ack=False)  # Remove the window limit.
     assert {settle(gets, each)["status"] for each in pushes} == {200}
-    nothing_more(gets)
+    assert_no_more(gets)
     assert queue.stats().stored == 0
 
 
 def test_parked_message_survives_a_claimer_disconnect(queue, ws, leave):
     claims, gets = sub(ws(), "a;b", window=0), sub(ws(), "b", window=0)
-    claims.say(cmd="sub", mq="q", channel="c", filter="a", ack=False)
+    claims.send_command(cmd="sub", mq="q", channel="c", filter="a", ack=False)
     fill(queue)
     eventually(lambda: queue.group("c").stats().leased == COUNT)
     leave(claims)
     eventually(lambda: queue.group("c").stats().leased == 0)
-    gets.say(cmd="sub", mq="q", channel="c", ack=False)
+    gets.send_command(cmd="sub", mq="q", channel="c", ack=False)
     assert numbers(pushed(gets)) == list(range(COUNT))
-    nothing_more(gets)
+    assert_no_more(gets)
 
 
 def test_dead_letter_names_the_recipient(queue, ws):
@@ -114,22 +114,22 @@ def test_dead_letter_names_the_recipient(queue, ws):
     assert f":{port}: " in letter.detail
 
 
-def test_reassignment_respects_the_unacked_limit(broker, ends):
+def test_reassignment_respects_the_unacked_limit(broker, open_clients):
     listener = broker.listen(URL, transport=ZBUS, limits=NetLimits(unacked=2))
     claims, gets, other = (Ws(listener) for _ in range(3))
-    ends += [claims, gets, other]
-    other.do(cmd="create", mq="q", channel="c")
+    open_clients += [claims, gets, other]
+    other.invoke(cmd="create", mq="q", channel="c")
     queue = broker.queue("q")
     sub(claims, "a")
     sub(gets, "b")
     fill(queue, 8)
     held = pushed(gets, 2)
     eventually(lambda: queue.group("c").stats().leased == 4)
-    nothing_more(gets)
+    assert_no_more(gets)
     seen = numbers(held)
     for _ in range(6):
         offset = held.pop(0)["headers"]["offset"]
-        gets.say(cmd="ack", mq="q", channel="c", offset=offset)
+        gets.send_command(cmd="ack", mq="q", channel="c", offset=offset)
         told, push = sorted([gets.next(), gets.next()], key=lambda each: each["status"] is None)
         assert told["status"] == 200
         held.append(push)

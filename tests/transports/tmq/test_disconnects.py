@@ -8,7 +8,7 @@ import struct
 
 import pytest
 
-from tests.interop.speakers import until
+from tests.interop.adapters import until
 from tests.interop.tmq_client import Died, Frame, TmqClient
 
 NOT_FOUND = 404
@@ -19,7 +19,7 @@ def reset(client: TmqClient) -> None:
     os.close(client.socket.detach())
 
 
-ENDS = {
+DISCONNECTS = {
     "terminate": lambda client: client.send(Frame(0x08)),
     "close": lambda client: client.socket.close(),
     "reset": reset,
@@ -28,7 +28,7 @@ ENDS = {
 }
 
 
-@pytest.mark.parametrize("end", ENDS.values(), ids=ENDS)
+@pytest.mark.parametrize("end", DISCONNECTS.values(), ids=DISCONNECTS)
 def test_unacked_messages_are_redelivered_after_any_disconnect(orders, connect, end):
     first = connect("c1", acknowledge=True)
     first.join("orders")
@@ -65,7 +65,7 @@ def test_closing_client_receives_no_more_messages(broker, orders, connect, end):
     going, next_one = connect("c1"), connect("c2")
     going.join("orders")
     going.push("full", 1, b"b")
-    ENDS[end](going)
+    DISCONNECTS[end](going)
     until(lambda: nobody_is(next_one, "c1"))
     orders.put(b"x")
     next_one.join("orders")

@@ -4,13 +4,13 @@ from __future__ import annotations
 
 import pytest
 
-from tests.interop.speakers import until
+from tests.interop.adapters import until
 from tests.interop.tmq_client import DELIVERY, RESPONSE, Frame, TmqClient
 
 OK, NOT_FOUND, UNAUTHORIZED, BUSY = 200, 404, 401, 503
 
 
-def synced(client: TmqClient) -> TmqClient:
+def sync(client: TmqClient) -> TmqClient:
     assert client.command(602, "no such channel") == NOT_FOUND
     return client
 
@@ -21,7 +21,7 @@ def test_server_acks_a_push_once_it_is_stored(orders, connect):
     assert client.delivery(id) == Frame(DELIVERY, 1, id, b"", b"orders", first=True)
     assert orders.stats().stored == 1
     client.push("orders", 1, b"y")
-    synced(client)
+    sync(client)
     assert not client.inbox
 
 
@@ -33,9 +33,9 @@ def test_first_consumer_ack_is_forwarded_to_the_producer(orders, connect):
     first.message()
     second.ack(second.message())
     assert producer.delivery(id) == Frame(DELIVERY, 1, id, b"d", b"orders", ttl=15)
-    synced(first).ack(Frame(0x11, 1, id, b"p", b"orders"))
-    synced(first)
-    synced(producer)
+    sync(first).ack(Frame(0x11, 1, id, b"p", b"orders"))
+    sync(first)
+    sync(producer)
     assert not producer.inbox
     until(lambda: orders.stats().stored == 0)
 
@@ -52,7 +52,7 @@ def test_deliveries_option_selects_the_producer_ack(orders, connect, policy):
     if policy == "acknowledged":
         assert producer.delivery(id).source == b"c"
     until(lambda: orders.stats().stored == 0)
-    synced(producer)
+    sync(producer)
     assert not producer.inbox
 
 
@@ -88,7 +88,7 @@ def test_unacked_message_stays_leased(orders, connect):
         Frame(DELIVERY, 1, message.id, b"c", b"elsewhere"),
     ):
         consumer.send(wrong)
-    synced(consumer)
+    sync(consumer)
     assert orders.stats().stored == 1
     consumer.ack(message)
     until(lambda: orders.stats().stored == 0)
@@ -116,7 +116,7 @@ def test_message_is_released_when_its_last_holder_disconnects(orders, connect):
     second.message()
     first.close()
     third.join("orders")
-    synced(third)
+    sync(third)
     assert not third.inbox
     second.close()
     assert third.message().body == b"x"
@@ -138,7 +138,7 @@ def test_ack_of_a_pulled_message_is_forwarded_with_the_producer_id(connect):
     client.create("jobs", 1, queue_status="pull", request_acknowledge=True)
     client.join("jobs")
     id = producer.push("jobs", 1, b"x", wants_delivery=True)
-    synced(producer)
+    sync(producer)
     got = client.pull("jobs", 1)
     client.send(Frame(DELIVERY, 1, got.id, b"c", b"jobs"))
     assert producer.delivery(id).source == b"c"
@@ -151,7 +151,7 @@ def test_wait_for_acknowledge_delivers_one_message_at_a_time(connect):
     for body in (b"a", b"b"):
         client.push("ch", 1, body)
     first = client.message()
-    synced(client)
+    sync(client)
     assert [each.kind for each in client.inbox] == []
     client.ack(first)
     assert client.message().body == b"b"
@@ -169,7 +169,7 @@ def test_ack_timeout_dead_letters_the_message(orders, connect, clock, listen):
     port = client.socket.getsockname()[1]
     assert letter.detail == f"tmq 127.0.0.1:{port} (c7): no Delivery within 15 seconds"
     client.ack(message)  # too late
-    synced(client)
+    sync(client)
     assert orders.stats().dead == 1
 
 
@@ -200,9 +200,9 @@ def test_first_channel_response_is_forwarded_to_the_producer(orders, connect):
     answer = producer.answer(id)
     assert answer.content == 777
     assert answer.body in {b"by c", b"by d"}
-    synced(first)
-    synced(second)
-    synced(producer)
+    sync(first)
+    sync(second)
+    sync(producer)
     assert not producer.inbox
 
 
@@ -212,10 +212,10 @@ def test_late_response_is_dropped(orders, connect, clock, listen):
     id = client.push("orders", 1, b"ask", wants_response=True)
     got = client.message()
     other.send(Frame(RESPONSE, 5, id, b"d", b"orders"))  # Not a member.
-    synced(other)
+    sync(other)
     clock.advance(31)
     client.respond(got, 777, b"late")
-    synced(client)
+    sync(client)
     assert not client.inbox
     assert listen().stats.counts["dropped response"] == 2
 
@@ -250,7 +250,7 @@ def test_unknown_recipient_is_404(connect):
     assert (answer.content, answer.target) == (NOT_FOUND, b"c")
     client.tell("@name:nobody", 5, b"x")
     client.tell("", 5, b"x")
-    synced(client)
+    sync(client)
     assert not client.inbox
     id = client.tell("@type:none", 5, b"x", wants_response=True)
     assert client.answer(id).content == NOT_FOUND
@@ -268,15 +268,15 @@ def test_name_and_type_targets_select_all_matches_or_the_first(connect):
     for client, contents in zip(clients, expected, strict=True):
         assert [client.receive().content for _ in contents] == contents
     for client in clients:
-        synced(client)
+        sync(client)
         assert not client.inbox
 
 
 def test_a_frame_on_its_last_hop_is_not_relayed(connect, listen):
     one, other = connect("c1"), connect("c2")
     one.tell("c2", 5, b"x", ttl=1)
-    synced(one)
-    synced(other)
+    sync(one)
+    sync(other)
     assert not other.inbox
     assert listen().stats.counts["dropped ttl"] == 1
 

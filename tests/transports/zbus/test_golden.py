@@ -8,12 +8,12 @@ from typing import Any
 
 from websockets.frames import Opcode
 
-from tests.transports.zbus.ends import Ws
+from tests.transports.zbus.clients import Ws
 from tests.transports.zbus.frames_of import frame
 from tests.transports.zbus.vectors import HTTP, WEBSOCKET, Vector, unescaped
 
 #: Vectors for authentication, CORS, malformed requests and queries, which other tests cover.
-ELSEWHERE = {"H40", "H41", "H48", "H49", "H50", "H25", "H26", "W06", "W24", "W25", "W26"}
+COVERED_ELSEWHERE = {"H40", "H41", "H48", "H49", "H50", "H25", "H26", "W06", "W24", "W25", "W26"}
 #: Headers whose values vary or that embedq does not store.
 _HEADERS = {"remote-addr", "source", "offset", "Content-Length", "Host"}
 
@@ -22,16 +22,16 @@ def plain(text: str) -> str:
     return text.replace("text/html", "text/plain")
 
 
-def without(message: Any) -> Any:
+def normalize(message: Any) -> Any:
     """Remove the headers that are expected to differ."""
     if isinstance(message, list):
-        return [without(each) for each in message]
+        return [normalize(each) for each in message]
     if isinstance(message, dict) and "headers" in message:
         headers = {n: v for n, v in message["headers"].items() if n not in _HEADERS}
         if "window" in headers:
             headers["window"] = str(headers["window"])
         body = message["body"]
-        return {**message, "headers": headers, "body": without(body)}
+        return {**message, "headers": headers, "body": normalize(body)}
     return message
 
 
@@ -41,7 +41,7 @@ def parts(data: bytes) -> tuple[list[str], object]:
     lines = [line for line in head.decode().split("\r\n") if not line.startswith("Content-Length")]
     lines = [re.sub(r"^id: .{36}$", "id: <uuid>", line) for line in lines]
     if b"application/json" in head:
-        return lines, without(json.loads(body))
+        return lines, normalize(json.loads(body))
     return lines, body.decode()
 
 
@@ -50,7 +50,7 @@ def test_recorded_http_session(http):
     client.request(b"hello", cmd="create", mq="q1", channel="c1")
     client.response()
     for vector in HTTP:
-        if vector.name in ELSEWHERE:
+        if vector.name in COVERED_ELSEWHERE:
             continue
         if vector.name == "H08":  # H17 takes this message, whose `pub` has no vector.
             client.request(b"hello", cmd="pub", mq="q1", id="m1", Content_Type="text/plain")
@@ -74,7 +74,7 @@ def test_recorded_http_session(http):
 
 
 #: embedq's responses where the original closed the connection, was silent or failed.
-OTHERWISE = {
+DIFFERENCES = {
     "W04": "OK, CREATE (mq=w2)",
     "W32": 'For input string: "abc"',
     "W36": None,
@@ -87,7 +87,7 @@ OTHERWISE = {
 
 
 #: Covered by other tests. W34 replays acknowledged messages, which requires `retain`.
-SKIPPED = ELSEWHERE | {"W34", "W44", "W45", "W53", "W54", "W61", "W62"}
+SKIPPED = COVERED_ELSEWHERE | {"W34", "W44", "W45", "W53", "W54", "W61", "W62"}
 
 
 def test_recorded_websocket_session(ws):
@@ -96,45 +96,48 @@ def test_recorded_websocket_session(ws):
         if vector.name in SKIPPED:
             continue
         if vector.name in ("W20", "W28"):  # Setup steps that have no vectors.
-            assert client.do(cmd="take", mq="w1", channel="c1", window=99)["status"] in (200, 604)
+            assert client.invoke(cmd="take", mq="w1", channel="c1", window=99)["status"] in (
+                200,
+                604,
+            )
         if vector.name == "W52":  # The first removal has no vector.
-            assert publisher.do(cmd="remove", mq="w1")["status"] == 200
+            assert publisher.invoke(cmd="remove", mq="w1")["status"] == 200
             assert client.next()["body"] == "MQ(w1) Not Found"
         if vector.name == "W29":
             for at in range(3):
-                publisher.do(f"msg-{at}!", cmd="pub", mq="w1", id=f"p{at}")
+                publisher.invoke(f"msg-{at}!", cmd="pub", mq="w1", id=f"p{at}")
             two = [client.next(), client.next()]
-            say(client, vector)
-            assert [without(each) for each in (*two, client.next())] == wanted_of(vector)
+            send_command(client, vector)
+            assert [normalize(each) for each in (*two, client.next())] == expected_messages(vector)
             continue
-        say(client, vector)
-        if vector.name in OTHERWISE:
+        send_command(client, vector)
+        if vector.name in DIFFERENCES:
             body = client.next()["body"]
-            assert OTHERWISE[vector.name] in (None, body), vector.name
+            assert DIFFERENCES[vector.name] in (None, body), vector.name
             continue
-        for wanted in wanted_of(vector):
-            found = without(client.next())
+        for wanted in expected_messages(vector):
+            found = normalize(client.next())
             if wanted["headers"].get("id") == "<uuid>":
                 wanted["headers"]["id"] = found["headers"]["id"]
             assert found == wanted, vector.name
 
 
-def say(client: Ws, vector: Vector) -> None:
+def send_command(client: Ws, vector: Vector) -> None:
     for line in vector.sent:
         kind, _, payload = line.partition(" ")
         client.send(frame(payload, Opcode.BINARY if kind == "[binary]" else Opcode.TEXT))
 
 
-def wanted_of(vector: Vector) -> list[Any]:
+def expected_messages(vector: Vector) -> list[Any]:
     lines = [plain(line.removeprefix("[text] ")) for line in vector.came if line != "(nothing)"]
-    return [without(json.loads(line)) for line in lines]
+    return [normalize(json.loads(line)) for line in lines]
 
 
 def test_recorded_rpc_session(ws, http):
     service, caller, browser = ws(), ws(), http()
-    assert service.do(cmd="create", mq="/svc", channel="/svc", mqMask=1)["status"] == 200
-    assert service.do(cmd="sub", mq="/svc", channel="/svc")["status"] == 200
-    caller.tell({"url": "/svc/add", "headers": {"id": "44"}, "body": [1, 2]})
+    assert service.invoke(cmd="create", mq="/svc", channel="/svc", mqMask=1)["status"] == 200
+    assert service.invoke(cmd="sub", mq="/svc", channel="/svc")["status"] == 200
+    caller.send_json({"url": "/svc/add", "headers": {"id": "44"}, "body": [1, 2]})
     call = service.next()
     assert call["body"] == [1, 2]
     assert call["url"] == "/svc/add"
@@ -149,7 +152,7 @@ def test_recorded_rpc_session(ws, http):
         "status": 200,
         "body": 3,
     }
-    service.tell(reply)
+    service.send_json(reply)
     came = caller.next()
     remote = came["headers"].pop("remote-addr")
     assert remote.startswith("/127.0.0.1:")
@@ -164,7 +167,7 @@ def test_recorded_rpc_session(ws, http):
     call = service.next()
     assert (call["url"], call["method"], call["body"]) == ("/svc/add/1/2", "GET", None)
     reply["headers"] |= {"target": call["headers"]["source"], "id": call["headers"]["id"]}
-    service.tell(reply)
+    service.send_json(reply)
     answer = browser.response()
     assert (answer.status, answer.body) == (200, b"3")
     assert answer.headers["id"] == call["headers"]["id"]

@@ -13,19 +13,19 @@ from tests.conformance.transport_suite import eventually, reset
 
 @pytest.fixture
 def queue(broker, ws):
-    ws().do(cmd="create", mq="q", channel="c")
+    ws().invoke(cmd="create", mq="q", channel="c")
     return broker.queue("q")
 
 
 def subscribed(client, **headers: object):
-    told = client.do(cmd="sub", mq="q", channel="c", acknowledge=True, **headers)
+    told = client.invoke(cmd="sub", mq="q", channel="c", acknowledge=True, **headers)
     assert told["status"] == 200
     return client
 
 
 def settle(client, command: str, push, **headers: object):
     offset = push["headers"]["offset"]
-    return client.do(cmd=command, mq="q", channel="c", offset=offset, **headers)
+    return client.invoke(cmd=command, mq="q", channel="c", offset=offset, **headers)
 
 
 def test_pushed_message_is_held_until_acked(queue, ws):
@@ -45,7 +45,7 @@ def test_pushed_message_is_held_until_acked(queue, ws):
 def test_resubscribing_can_toggle_acknowledgements(queue, ws):
     client, stored = subscribed(ws()), lambda: queue.stats().stored
     for wanted, kept in (({}, 1), ({"acknowledge": False}, 0), ({"acknowledge": "true"}, 1)):
-        assert client.do(cmd="sub", mq="q", channel="c", **wanted)["status"] == 200
+        assert client.invoke(cmd="sub", mq="q", channel="c", **wanted)["status"] == 200
         queue.put("x")
         push = client.next()
         assert ("attempt" in push["headers"]) is bool(kept)
@@ -72,7 +72,9 @@ def test_nack_retries_then_dead_letters(broker, queue, ws):
     push = client.next()
     assert push["headers"]["attempt"] == "2"
     offset = push["headers"]["offset"]
-    client.say(cmd="nack", mq="q", channel="c", offset=offset, reason="it is broken", ack=False)
+    client.send_command(
+        cmd="nack", mq="q", channel="c", offset=offset, reason="it is broken", ack=False
+    )
     eventually(lambda: queue.stats().dead == 1)
     (letter,) = queue.dead.list()
     errors = [each.error.message for each in queue.dead.show(letter.id).attempts]
@@ -118,7 +120,7 @@ def test_a_take_can_be_acked_over_http(queue, http):
 def test_invalid_settlement_is_reported(queue, ws, headers, status):
     client = ws()
     for command in ("ack", "nack", "reject"):
-        assert client.do(cmd=command, **headers)["status"] == status
+        assert client.invoke(cmd=command, **headers)["status"] == status
 
 
 def test_disconnect_during_an_ack_does_not_affect_other_clients(
@@ -142,7 +144,7 @@ def test_disconnect_during_an_ack_does_not_affect_other_clients(
 
     for call in (Desk.asettle, Desk.aexchange):
         monkeypatch.setattr(Desk, call.__name__, slowly(call))
-    first.say(cmd="ack", mq="q", channel="c", offset=offset)
+    first.send_command(cmd="ack", mq="q", channel="c", offset=offset)
     assert committed.wait(60)
     reset(first)
     eventually(lambda: listener.stats.closed)

@@ -13,10 +13,10 @@ from typing import Any
 import websocket
 import zbus  # type: ignore[import-untyped]
 
-PATIENCE_S = 60
+TIMEOUT_S = 60
 
 
-def tell(what: str, value: object) -> None:
+def emit(what: str, value: object) -> None:
     """Print a line in one write, because several threads print."""
     sys.stdout.write(json.dumps([what, value]) + "\n")
     sys.stdout.flush()
@@ -28,9 +28,9 @@ def subscribe(client: Any) -> None:
     for command in ({"cmd": "create"}, {"cmd": "sub", "window": 2}):
         message = zbus.Message()
         message.headers.update(command, mq="q", channel="c")
-        answer = client.invoke(message, timeout=PATIENCE_S)
+        answer = client.invoke(message, timeout=TIMEOUT_S)
         answers.append(answer and answer["status"])
-    tell("subscribed", answers)
+    emit("subscribed", answers)
 
 
 def main(address: str) -> None:
@@ -40,7 +40,7 @@ def main(address: str) -> None:
     client.reconnect_delay = 0.1
     client.onopen = subscribe
     client.add_mq_handler(
-        mq="q", channel="c", handler=lambda message: tell("message", message["body"]), window=2
+        mq="q", channel="c", handler=lambda message: emit("message", message["body"]), window=2
     )
     if int(websocket.__version__.split(".")[0]) >= 1:
         # Newer websocket-client versions pass close arguments that zbuspy does not accept, which

@@ -7,7 +7,7 @@ import socket
 import pytest
 
 from embedq import Queue
-from tests.interop.speakers import until
+from tests.interop.adapters import until
 from tests.interop.tmq_client import PREAMBLE, Frame, TmqClient
 
 NOT_FOUND = 404

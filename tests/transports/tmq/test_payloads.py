@@ -17,7 +17,7 @@ from embedq_transports.tmq.payloads import (
 from tests.transports.tmq.vectors import BY_NAME
 
 
-def asked(content, payload=b""):
+def parse(content, payload=b""):
     return read_command(Frame(Kind.SERVER, content, target=b"ch-1", payload=payload))
 
 
@@ -33,25 +33,25 @@ def test_command_vectors_are_parsed(name, expected):
 
 def test_two_bytes_are_a_little_endian_id_in_queue_commands_only():
     for content in (Content.CREATE_QUEUE, Content.REMOVE_QUEUE, Content.UPDATE_QUEUE):
-        assert asked(content, b"\x2c\x01") == Command(content, b"ch-1", 300)
-    assert asked(Content.CREATE_CHANNEL, b"\x2c\x01") == Command(Content.CREATE_CHANNEL, b"ch-1")
-    assert asked(Content.REMOVE_CHANNEL, b"\x2c\x01") == Command(Content.REMOVE_CHANNEL, b"ch-1")
+        assert parse(content, b"\x2c\x01") == Command(content, b"ch-1", 300)
+    assert parse(Content.CREATE_CHANNEL, b"\x2c\x01") == Command(Content.CREATE_CHANNEL, b"ch-1")
+    assert parse(Content.REMOVE_CHANNEL, b"\x2c\x01") == Command(Content.REMOVE_CHANNEL, b"ch-1")
 
 
 def test_empty_payload_selects_queue_0():
-    assert asked(Content.CREATE_QUEUE) == Command(Content.CREATE_QUEUE, b"ch-1", 0)
-    assert asked(Content.CREATE_CHANNEL) == Command(Content.CREATE_CHANNEL, b"ch-1", None)
+    assert parse(Content.CREATE_QUEUE) == Command(Content.CREATE_QUEUE, b"ch-1", 0)
+    assert parse(Content.CREATE_CHANNEL) == Command(Content.CREATE_CHANNEL, b"ch-1", None)
 
 
 def test_option_lines_select_the_queue():
-    found = asked(Content.CREATE_QUEUE, b"Content-Type: 12\r\nQueue-Status: rr\r\n")
+    found = parse(Content.CREATE_QUEUE, b"Content-Type: 12\r\nQueue-Status: rr\r\n")
     options = QueueOptions(content_type=12, queue_status=QueueStatus.ROUND_ROBIN)
     assert found == Command(Content.CREATE_QUEUE, b"ch-1", 12, options)
 
 
 @pytest.mark.parametrize("content", [0, 101, 200, 605, 606, 607, 615, 616, 621, 631, 999, 65535])
 def test_unknown_command_is_404(content):
-    found = asked(content)
+    found = parse(content)
     assert isinstance(found, InvalidCommand)
     assert found.status == Content.NOT_FOUND
 
@@ -88,7 +88,7 @@ def test_option_line_is_parsed(line, expected):
     "Message-Limit: ٣", "Queue-Limit:", "Content-Type: " + "9" * 5_000,
 ])  # fmt: skip
 def test_invalid_option_value_is_400(line):
-    found = asked(Content.CREATE_QUEUE, line.encode())
+    found = parse(Content.CREATE_QUEUE, line.encode())
     assert isinstance(found, InvalidCommand)
     assert found.status == Content.BAD_REQUEST
     assert line.partition(":")[0] in found.text
@@ -119,7 +119,7 @@ def test_options_round_trip(options):
 
 @given(st.binary(max_size=60))
 def test_parser_accepts_arbitrary_bytes(payload):
-    found = asked(Content.UPDATE_QUEUE, b"Queue-Limit: " + payload)
+    found = parse(Content.UPDATE_QUEUE, b"Queue-Limit: " + payload)
     assert isinstance(found, (Command, InvalidCommand))
 
 

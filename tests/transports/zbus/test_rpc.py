@@ -8,26 +8,28 @@ import pytest
 
 from embedq_transports.zbus import ZBUS
 from embedq_transports.zbus.rpc import _url_prefixes
+from tests.transports.zbus.clients import Http, Ws
 from tests.transports.zbus.conftest import URL
-from tests.transports.zbus.ends import Http, Ws
 
 
 @pytest.fixture
 def service(ws):
     client = ws()
-    client.do(cmd="create", mq="/svc", channel="/svc", mqMask=1, mqType=None)
-    assert client.do(cmd="sub", mq="/svc", channel="/svc")["status"] == 200
+    client.invoke(cmd="create", mq="/svc", channel="/svc", mqMask=1, mqType=None)
+    assert client.invoke(cmd="sub", mq="/svc", channel="/svc")["status"] == 200
     return client
 
 
 def answer(service: Ws, call, body: object, **headers: object) -> None:
     target = {"target": call["headers"]["source"], "id": call["headers"]["id"]}
-    service.tell({"headers": {"cmd": "route", **target, **headers}, "status": 200, "body": body})
+    service.send_json(
+        {"headers": {"cmd": "route", **target, **headers}, "status": 200, "body": body}
+    )
 
 
 def test_a_caller_on_a_websocket_gets_its_reply(service, ws):
     caller = ws()
-    caller.tell({"url": "/svc/add", "headers": {"id": "1"}, "body": [1, 2]})
+    caller.send_json({"url": "/svc/add", "headers": {"id": "1"}, "body": [1, 2]})
     call = service.next()
     answer(service, call, 3)
     found = caller.next()
@@ -37,7 +39,7 @@ def test_a_caller_on_a_websocket_gets_its_reply(service, ws):
 def test_pub_with_ack_false_is_a_call(service, ws):
     caller = ws()
     message = {"cmd": "pub", "mq": "/svc", "ack": False, "id": "1"}
-    caller.tell({"url": "/svc/add", "headers": message, "body": "x"})
+    caller.send_json({"url": "/svc/add", "headers": message, "body": "x"})
     answer(service, service.next(), "y")
     assert caller.next()["body"] == "y"
 
@@ -60,7 +62,7 @@ def test_a_caller_over_http_gets_the_reply_as_its_response(service, http):
     [({}, ""), ({"Content-Type": "text/x"}, "text/x"), ({"content-type": "a/b"}, "a/b")],
 )
 def test_call_has_a_lower_case_content_type(service, ws, given, told):
-    ws().tell({"url": "/svc", "headers": given, "body": [1]})
+    ws().send_json({"url": "/svc", "headers": given, "body": [1]})
     headers = service.next()["headers"]
     assert headers["content-type"] == told
     assert given.items() <= headers.items()
@@ -90,7 +92,7 @@ def test_service_can_subscribe_and_route_over_http(ws, http):
     service, caller = http(), ws()
     service.query(cmd="create", mq="/h", channel="c")
     service.query(cmd="sub", mq="/h", channel="c")
-    caller.tell({"url": "/h", "headers": {"id": "1"}, "body": "x"})
+    caller.send_json({"url": "/h", "headers": {"id": "1"}, "body": "x"})
     call = service.response()
     route = {"cmd": "route", "target": call.headers["source"], "id": call.headers["id"]}
     service.request(b"y", Content_Type="text/plain", **route)
@@ -108,11 +110,11 @@ def test_unmatched_url_is_404(service, http, path):
 
 def test_longest_matching_queue_name_wins(service, ws):
     special, caller = ws(), ws()
-    special.do(cmd="create", mq="/svc/special", channel="c")
-    special.do(cmd="sub", mq="/svc/special", channel="c")
-    caller.tell({"url": "/svc/special/x", "headers": {}})
+    special.invoke(cmd="create", mq="/svc/special", channel="c")
+    special.invoke(cmd="sub", mq="/svc/special", channel="c")
+    caller.send_json({"url": "/svc/special/x", "headers": {}})
     assert special.next()["url"] == "/svc/special/x"
-    caller.tell({"url": "/svc/specials", "headers": {}})
+    caller.send_json({"url": "/svc/specials", "headers": {}})
     assert service.next()["url"] == "/svc/specials"
 
 
@@ -124,23 +126,23 @@ def test_prefixes_end_at_segment_boundaries():
 
 
 def test_a_service_without_a_subscriber_is_a_bad_gateway(ws, http):
-    ws().do(cmd="create", mq="/idle", channel="c")
+    ws().invoke(cmd="create", mq="/idle", channel="c")
     found = http().query(path="/idle/x")
     assert (found.status, found.body) == (502, b"MQ(/idle) has no subscriber")
 
 
-def test_call_times_out_and_later_requests_proceed(broker, ends):
+def test_call_times_out_and_later_requests_proceed(broker, open_clients):
     listener = broker.listen(URL, transport=ZBUS, call_timeout="10ms")
     service, caller = Ws(listener), Http(listener)
-    ends.extend([service, caller])
-    service.do(cmd="create", mq="/svc", channel="c")
-    service.do(cmd="sub", mq="/svc", channel="c")
+    open_clients.extend([service, caller])
+    service.invoke(cmd="create", mq="/svc", channel="c")
+    service.invoke(cmd="sub", mq="/svc", channel="c")
     caller.request(path="/svc/x", id="1")
     caller.request(cmd="query", mq="nothing", id="2")
     assert [caller.response().status for _ in range(2)] == [504, 404]
     call = service.next()
     late = {"cmd": "route", "target": call["headers"]["source"], "id": "1", "ack": True}
-    assert service.do("late", **late)["status"] == 404
+    assert service.invoke("late", **late)["status"] == 404
 
 
 def test_half_closed_caller_receives_its_reply(service, http):
@@ -162,18 +164,18 @@ def test_calls_beyond_the_outstanding_limit_all_complete(service, http):
 
 
 def test_missing_route_target_is_reported_only_with_ack(service, ws):
-    service.say("x", cmd="route", target="nobody")
-    answer = service.do("x", cmd="route", target="nobody", ack="true", id="1")
+    service.send_command("x", cmd="route", target="nobody")
+    answer = service.invoke("x", cmd="route", target="nobody", ack="true", id="1")
     assert (answer["status"], answer["body"]) == (404, "Target=nobody Not Found")
-    assert service.do("x", cmd="route", id="2")["status"] == 400
+    assert service.invoke("x", cmd="route", id="2")["status"] == 400
     other = ws()
-    other.tell({"url": "/svc", "headers": {"id": "1"}})
+    other.send_json({"url": "/svc", "headers": {"id": "1"}})
     source = service.next()["headers"]["source"]
-    assert service.do("x", cmd="route", target=source, ack=True, id="3")["body"] == "OK"
+    assert service.invoke("x", cmd="route", target=source, ack=True, id="3")["body"] == "OK"
 
 
 def test_message_without_cmd_or_url_is_400(ws):
     client = ws()
-    assert client.do()["body"] == "cmd key required"
-    client.tell({})
+    assert client.invoke()["body"] == "cmd key required"
+    client.send_json({})
     assert client.next()["status"] == 400

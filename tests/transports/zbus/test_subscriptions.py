@@ -10,25 +10,25 @@ from embedq.net import NetLimits
 from embedq_transports.zbus import ZBUS, commands
 from embedq_transports.zbus.subscriptions import notify_removed
 from tests.conformance.transport_suite import PATIENCE_S, eventually
+from tests.transports.zbus.clients import Ws
 from tests.transports.zbus.conftest import URL
-from tests.transports.zbus.ends import Ws
 
 
 @pytest.fixture
 def queue(broker, ws):
-    ws().do(cmd="create", mq="q", channel="c")
+    ws().invoke(cmd="create", mq="q", channel="c")
     return broker.queue("q")
 
 
 def subscribe(client, **headers: object):
-    answer = client.do(cmd="sub", mq="q", **{"channel": "c", **headers})
+    answer = client.invoke(cmd="sub", mq="q", **{"channel": "c", **headers})
     assert answer["status"] == 200, answer
     return client
 
 
-def nothing_more(client) -> None:
+def assert_no_more(client) -> None:
     """Use a round trip to check that no push is on its way."""
-    assert client.do(cmd="ping", id="nothing")["headers"]["id"] == "nothing"
+    assert client.invoke(cmd="ping", id="nothing")["headers"]["id"] == "nothing"
 
 
 def bodies(client, count: int) -> list[Any]:
@@ -52,12 +52,12 @@ def test_window_counts_down_and_can_be_renewed(queue, ws):
     for n in range(9):
         queue.put(n)
     assert bodies(client, 2) == [0, 1]
-    nothing_more(client)
-    client.say(cmd="sub", mq="q", channel="c", window="3", ack="false")
+    assert_no_more(client)
+    client.send_command(cmd="sub", mq="q", channel="c", window="3", ack="false")
     assert [client.next()["headers"]["window"] for _ in range(3)] == ["2", "1", "0"]
-    client.say(cmd="sub", mq="q", channel="c", window=0, ack=False)
-    nothing_more(client)
-    client.say(cmd="sub", mq="q", channel="c", ack=False)
+    client.send_command(cmd="sub", mq="q", channel="c", window=0, ack=False)
+    assert_no_more(client)
+    client.send_command(cmd="sub", mq="q", channel="c", ack=False)
     assert bodies(client, 4) == [5, 6, 7, 8]
     eventually(lambda: queue.stats().stored == 0)
 
@@ -68,12 +68,12 @@ def test_new_window_replaces_the_remaining_credit(queue, ws):
     for n in range(9):
         queue.put(n)
     assert bodies(client, 2) == [0, 1]
-    nothing_more(client)
+    assert_no_more(client)
 
 
 def test_subscribers_compete_and_channels_fan_out(broker, queue, ws):
     admin = ws()
-    admin.do(cmd="create", mq="q", channel="d")
+    admin.invoke(cmd="create", mq="q", channel="d")
     first, second = subscribe(ws(), window=50), subscribe(ws(), window=50)
     other = subscribe(ws(), channel="d")
     for n in range(100):
@@ -85,8 +85,8 @@ def test_subscribers_compete_and_channels_fan_out(broker, queue, ws):
 def test_connection_can_have_several_subscriptions(broker, ws):
     client = ws()
     for name in "abc":
-        client.do(cmd="create", mq=name, channel=name)
-        client.do(cmd="sub", mq=name, channel=name, window=1)
+        client.invoke(cmd="create", mq=name, channel=name)
+        client.invoke(cmd="sub", mq=name, channel=name, window=1)
     for name in "abc":
         broker.queue(name).put(f"to {name}")
     got = {push["headers"]["mq"]: push["body"] for push in (client.next() for _ in "abc")}
@@ -98,7 +98,7 @@ def test_messages_that_match_no_filter_are_dropped(queue, ws):
     for tag in ("a.b", "b", None, "z", "a.b.c"):
         queue.put(str(tag), headers={} if tag is None else {"tag": tag})
     assert bodies(client, 2) == ["a.b", "z"]
-    nothing_more(client)
+    assert_no_more(client)
     eventually(lambda: queue.stats().stored == 0)
 
 
@@ -128,8 +128,8 @@ def test_parked_message_waits_for_the_matching_subscriber(queue, ws):
     queue.put("last", headers={"tag": "o"})
     assert bodies(other, 1) == ["last"]
     assert bodies(slow, 1) == [0]
-    nothing_more(slow)
-    slow.say(cmd="sub", mq="q", channel="c", filter="s", ack=False)
+    assert_no_more(slow)
+    slow.send_command(cmd="sub", mq="q", channel="c", filter="s", ack=False)
     assert sorted(bodies(slow, 5)) == [1, 2, 3, 4, 5]
     eventually(lambda: queue.stats().stored == 0)
 
@@ -140,7 +140,7 @@ def test_parked_message_moves_to_a_newly_matching_subscriber(queue, ws):
         queue.put(n, headers={"tag": "s"})
     queue.put("last", headers={"tag": "o"})
     assert bodies(other, 1) == ["last"]
-    other.say(cmd="sub", mq="q", channel="c", filter="o;s", ack=False)
+    other.send_command(cmd="sub", mq="q", channel="c", filter="o;s", ack=False)
     assert sorted([*bodies(slow, 1), *bodies(other, 2)]) == [0, 1, 2]
 
 
@@ -149,10 +149,10 @@ def test_parked_messages_are_bounded(queue, ws):
     queue.put_many([b"%d" % n for n in range(600)], headers={"tag": "s"})
     queue.put("for the other", headers={"tag": "o"})
     eventually(lambda: queue.group("c").stats().leased >= 256)
-    nothing_more(slow)
-    nothing_more(other)
+    assert_no_more(slow)
+    assert_no_more(other)
     assert queue.group("c").stats().leased < 600
-    slow.say(cmd="sub", mq="q", channel="c", filter="s", ack=False)
+    slow.send_command(cmd="sub", mq="q", channel="c", filter="s", ack=False)
     assert len({slow.next()["body"] for _ in range(600)}) == 600
     assert bodies(other, 1) == ["for the other"]
 
@@ -169,7 +169,7 @@ def test_parked_message_is_dropped_when_its_subscriber_leaves(queue, ws):
 
 def test_channel_filter_applies_to_all_subscribers(queue, ws):
     admin = ws()
-    admin.do(cmd="create", mq="q", channel="c", filter="a.#")
+    admin.invoke(cmd="create", mq="q", channel="c", filter="a.#")
     client = subscribe(ws())
     queue.put(1, headers={"tag": "b"})
     queue.put(2, headers={"Tag": "a.x.y"})
@@ -180,41 +180,41 @@ def test_channel_filter_applies_to_all_subscribers(queue, ws):
 def test_oversized_filter_is_rejected(queue, ws):
     client = ws()
     for command in ("sub", "create"):
-        assert client.do(cmd=command, mq="q", channel="c", filter="a" * 128)["status"] == 400
+        assert client.invoke(cmd=command, mq="q", channel="c", filter="a" * 128)["status"] == 400
 
 
 @pytest.mark.parametrize("mask", [{"mqMask": 2}, {"channelMask": 2}])
 def test_an_exclusive_channel_has_one_subscriber(queue, ws, mask):
     admin, second = ws(), ws()
-    admin.do(cmd="create", mq="q", channel="c", **mask)
+    admin.invoke(cmd="create", mq="q", channel="c", **mask)
     first = subscribe(ws())
-    assert second.do(cmd="sub", mq="q", channel="c")["status"] == 409
+    assert second.invoke(cmd="sub", mq="q", channel="c")["status"] == 409
     subscribe(first, window=7)  # The existing subscriber may renew its window.
     first.close()
-    eventually(lambda: second.do(cmd="sub", mq="q", channel="c")["status"] == 200)
+    eventually(lambda: second.invoke(cmd="sub", mq="q", channel="c")["status"] == 200)
 
 
 def test_a_queue_is_deleted_with_its_last_subscriber(broker, ws):
     admin, first, second = ws(), ws(), ws()
-    admin.do(cmd="create", mq="q", channel="c", mqMask=1)
+    admin.invoke(cmd="create", mq="q", channel="c", mqMask=1)
     subscribe(first)
     subscribe(second)
-    admin.say("x", cmd="pub", mq="q", ack=False)
+    admin.send_command("x", cmd="pub", mq="q", ack=False)
     first.close()
-    nothing_more(admin)
-    assert admin.do(cmd="query", mq="q")["status"] == 200
+    assert_no_more(admin)
+    assert admin.invoke(cmd="query", mq="q")["status"] == 200
     second.close()
-    eventually(lambda: admin.do(cmd="query", mq="q")["status"] == 404)
+    eventually(lambda: admin.invoke(cmd="query", mq="q")["status"] == 404)
     eventually(lambda: broker.queue("q").groups == ())
 
 
 def test_a_channel_is_deleted_with_its_last_subscriber(queue, ws):
     admin, client = ws(), ws()
-    admin.do(cmd="create", mq="q", channel="d", channelMask=1)
+    admin.invoke(cmd="create", mq="q", channel="d", channelMask=1)
     subscribe(client, channel="d")
     client.close()
-    eventually(lambda: admin.do(cmd="query", mq="q", channel="d")["status"] == 404)
-    assert admin.do(cmd="query", mq="q", channel="c")["status"] == 200
+    eventually(lambda: admin.invoke(cmd="query", mq="q", channel="d")["status"] == 404)
+    assert admin.invoke(cmd="query", mq="q", channel="c")["status"] == 200
 
 
 @pytest.mark.parametrize(
@@ -223,15 +223,15 @@ def test_a_channel_is_deleted_with_its_last_subscriber(queue, ws):
 @pytest.mark.parametrize("window", [None, 0])
 def test_subscribers_are_notified_of_removal_and_can_resubscribe(queue, ws, what, text, window):
     admin, client = ws(), subscribe(ws(), window=window)
-    assert admin.do(cmd="remove", mq="q", **what)["status"] == 200
+    assert admin.invoke(cmd="remove", mq="q", **what)["status"] == 200
     told = client.next()
     assert (told["status"], told["body"]) == (404, text)
     assert (told["headers"]["mq"], told["headers"]["channel"]) == ("q", "c")
-    admin.do(cmd="create", mq="q", channel="c")
+    admin.invoke(cmd="create", mq="q", channel="c")
     subscribe(client)
-    admin.do("again", cmd="pub", mq="q")
+    admin.invoke("again", cmd="pub", mq="q")
     assert bodies(client, 1) == ["again"]
-    nothing_more(client)
+    assert_no_more(client)
 
 
 def test_a_push_over_http_is_a_response(queue, http):
@@ -246,11 +246,11 @@ def test_a_push_over_http_is_a_response(queue, http):
     assert second.headers["content-type"] == "application/json; charset=utf8"
 
 
-def test_unsent_messages_survive_a_disconnect(broker, ends):
+def test_unsent_messages_survive_a_disconnect(broker, open_clients):
     listener = broker.listen(URL, transport=ZBUS, limits=NetLimits(unsent_pause_bytes=1000))
     slow = Ws(listener)
-    ends.append(slow)
-    slow.do(cmd="create", mq="q", channel="c")
+    open_clients.append(slow)
+    slow.invoke(cmd="create", mq="q", channel="c")
     subscribe(slow)
     queue = broker.queue("q")
     for n in range(40):
@@ -263,13 +263,13 @@ def test_unsent_messages_survive_a_disconnect(broker, ends):
     assert len(got) == 2
 
 
-def test_subscription_limit_is_reported(broker, ends):
+def test_subscription_limit_is_reported(broker, open_clients):
     client = Ws(broker.listen(URL, transport=ZBUS, limits=NetLimits(subscriptions=1)))
-    ends.append(client)
+    open_clients.append(client)
     for name in "cd":
-        client.do(cmd="create", mq="q", channel=name)
+        client.invoke(cmd="create", mq="q", channel=name)
     subscribe(client)
-    assert client.do(cmd="sub", mq="q", channel="d")["status"] == 200
+    assert client.invoke(cmd="sub", mq="q", channel="d")["status"] == 200
     told = client.next()
     assert told["status"] == 403
     assert told["headers"]["channel"] == "d"
@@ -283,5 +283,5 @@ def test_disconnect_during_removal_does_not_stop_other_notifications(queue, ws, 
     monkeypatch.setattr(commands, "notify_removed", after_one_has_gone)
     subscribe(ws(), window=0)
     other = subscribe(ws(), window=0)
-    assert ws().do(cmd="remove", mq="q", channel="c")["status"] == 200
+    assert ws().invoke(cmd="remove", mq="q", channel="c")["status"] == 200
     assert other.next()["body"] == "Channel(c) Not Found"

@@ -56,14 +56,14 @@ class Http:
             raise EOFError(f"the connection ended behind {self.rest!r}")
         self.rest += data
 
-    def response(self, *, bare: bool = False) -> Response:
+    def response(self, *, head_only: bool = False) -> Response:
         head = self.until(b"\r\n\r\n")
         first, *lines = head.decode().rstrip("\r\n").split("\r\n")
         headers = {}
         for line in lines:
             name, _, value = line.partition(": ")
             headers[name.lower()] = value
-        body = b"" if bare else self.read(int(headers.get("content-length", "0")))
+        body = b"" if head_only else self.read(int(headers.get("content-length", "0")))
         return Response(int(first.split(" ")[1]), headers, body, head + body)
 
     def query(self, body: bytes = b"", **headers: str) -> Response:
@@ -85,10 +85,10 @@ class Ws(Http):
         self._protocol = Protocol(CLIENT, max_size=None)
         self._frames: list[Frame] = []
 
-    def say(self, body: object = None, **headers: Any) -> None:
-        self.tell({"headers": headers, "body": body})
+    def send_command(self, body: object = None, **headers: Any) -> None:
+        self.send_json({"headers": headers, "body": body})
 
-    def tell(self, message: object) -> None:
+    def send_json(self, message: object) -> None:
         self.send(frame(json.dumps(message, ensure_ascii=False)))
 
     def frame(self) -> Frame:
@@ -108,7 +108,7 @@ class Ws(Http):
         assert found.opcode is Opcode.TEXT, found
         return json.loads(bytes(found.data))
 
-    def do(self, body: object = None, **headers: Any) -> Any:
+    def invoke(self, body: object = None, **headers: Any) -> Any:
         """Send a command and return the next message."""
-        self.say(body, **headers)
+        self.send_command(body, **headers)
         return self.next()

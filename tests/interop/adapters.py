@@ -16,10 +16,10 @@ from tests.interop.zbus_client import ZbusClient
 #: The shared queue. TMQ addresses it by channel and content type.
 CHANNEL, CONTENT = "q", 1
 QUEUE = f"{CHANNEL}/{CONTENT}"
-PATIENCE_S = 30.0
+TIMEOUT_S = 30.0
 
 
-class Taken(NamedTuple):
+class Received(NamedTuple):
     """A received message. Fields that the protocol does not carry are None.
 
     `left` counts the remaining deliveries (255: unlimited), and `before` the earlier ones.
@@ -32,8 +32,8 @@ class Taken(NamedTuple):
     before: int | None = None
 
 
-class Speaker:
-    """A client whose calls wait up to `PATIENCE_S` for a response, if the protocol has one."""
+class Adapter:
+    """A client whose calls wait up to `TIMEOUT_S` for a response, if the protocol has one."""
 
     #: The listener URL, or None for the Python API.
     url: ClassVar[str | None] = None
@@ -50,7 +50,7 @@ class Speaker:
         """Put a message. Raises Refused if the server rejects it."""
         raise NotImplementedError
 
-    def take(self) -> Taken:
+    def take(self) -> Received:
         """Wait for a message and hold it, if the protocol can."""
         raise NotImplementedError
 
@@ -63,7 +63,7 @@ class Speaker:
         raise NotImplementedError
 
 
-class Python(Speaker):
+class Python(Adapter):
     """The Python API."""
 
     def __init__(self, broker: Broker, _address: Any) -> None:
@@ -73,10 +73,10 @@ class Python(Speaker):
     def put(self, body: bytes) -> None:
         self.queue.put(body)
 
-    def take(self) -> Taken:
-        self.held = held = self.queue.get(timeout=PATIENCE_S)
+    def take(self) -> Received:
+        self.held = held = self.queue.get(timeout=TIMEOUT_S)
         left = 255 if held.max_attempts is None else held.max_attempts - held.attempt
-        return Taken(held.body, held.id, held.ordering_key, left, held.attempt - 1)
+        return Received(held.body, held.id, held.ordering_key, left, held.attempt - 1)
 
     def done(self) -> None:
         assert self.held is not None
@@ -89,20 +89,20 @@ class Python(Speaker):
             held.release()
 
 
-class SspqSpeaker(Speaker):
+class SspqAdapter(Adapter):
     """SSPQ carries the body and the remaining attempts."""
 
     url = f"sspq://127.0.0.1:0?queue={QUEUE}"
 
     def __init__(self, _broker: Broker, address: Any) -> None:
-        self.client = Whole(address, PATIENCE_S)
+        self.client = Whole(address, TIMEOUT_S)
 
     def put(self, body: bytes) -> None:
         self.client.send(body)
 
-    def take(self) -> Taken:
+    def take(self) -> Received:
         body = self.client.receive()
-        return Taken(body, left=self.client.retries)
+        return Received(body, left=self.client.retries)
 
     def done(self) -> None:
         self.client.confirm()
@@ -111,26 +111,26 @@ class SspqSpeaker(Speaker):
         self.client.close()
 
 
-class PhpmqSpeaker(Speaker):
+class PhpmqAdapter(Adapter):
     """PHPMQ carries the body and a message id."""
 
     url = "phpmq://127.0.0.1:0"
 
     def __init__(self, _broker: Broker, address: Any) -> None:
-        self.client = PhpmqClient(address, timeout=PATIENCE_S)
+        self.client = PhpmqClient(address, timeout=TIMEOUT_S)
         self.held: bytes | None = None
         self.asks = False
 
     def put(self, body: bytes) -> None:
         self.client.publish(QUEUE.encode(), body)
 
-    def take(self) -> Taken:
+    def take(self) -> Received:
         if not self.asks:
             self.client.consume(QUEUE.encode(), 1)
         self.asks = True
         message = self.client.receive()
         self.held = message.id
-        return Taken(message.content, message.id.decode())
+        return Received(message.content, message.id.decode())
 
     def done(self) -> None:
         assert self.held is not None
@@ -140,7 +140,7 @@ class PhpmqSpeaker(Speaker):
         self.client.close()
 
 
-class MmqpSpeaker(Speaker):
+class MmqpAdapter(Adapter):
     """MMQP carries text, an id, a group and the receive count."""
 
     url = "mmqp://127.0.0.1:0"
@@ -157,12 +157,12 @@ class MmqpSpeaker(Speaker):
         if answer:
             raise Refused(answer.decode().split("|", 3)[3])
 
-    def take(self) -> Taken:
-        until = time.monotonic() + PATIENCE_S
+    def take(self) -> Received:
+        until = time.monotonic() + TIMEOUT_S
         while time.monotonic() < until:
             for found in self.poller.poll(QUEUE, 1):
                 id = found.id.rstrip(b"\0").decode()
-                return Taken(found.body.encode(), id, found.group, before=found.receive_count)
+                return Received(found.body.encode(), id, found.group, before=found.receive_count)
         raise AssertionError("no message came")
 
     def done(self) -> None:
@@ -172,13 +172,13 @@ class MmqpSpeaker(Speaker):
         """Each request uses its own connection."""
 
 
-class TmqSpeaker(Speaker):
+class TmqAdapter(Adapter):
     """TMQ carries an id and a priority. The server pushes one message at a time."""
 
     url = "tmq://127.0.0.1:0?acknowledge=1&deliveries=stored&window=1"
 
     def __init__(self, _broker: Broker, address: Any) -> None:
-        self.client = TmqClient(address, timeout=PATIENCE_S)
+        self.client = TmqClient(address, timeout=TIMEOUT_S)
         self.client.accepted()
         self.held: Frame | None = None
         self.is_member = False
@@ -186,12 +186,12 @@ class TmqSpeaker(Speaker):
     def put(self, body: bytes) -> None:
         self.client.put(CHANNEL, CONTENT, body)
 
-    def take(self) -> Taken:
+    def take(self) -> Received:
         if not self.is_member:
             assert self.client.join(CHANNEL) == 200
         self.is_member = True
         self.held = held = self.client.message()
-        return Taken(held.body, held.id.decode())
+        return Received(held.body, held.id.decode())
 
     def done(self) -> None:
         assert self.held is not None
@@ -201,24 +201,24 @@ class TmqSpeaker(Speaker):
         self.client.close()
 
 
-class ZbusSpeaker(Speaker):
+class ZbusAdapter(Adapter):
     """zbus over WebSocket, with a window of one per requested message."""
 
     url = "zbus://127.0.0.1:0"
     acks = False
 
     def __init__(self, _broker: Broker, address: Any) -> None:
-        self.client = ZbusClient(address, PATIENCE_S)
+        self.client = ZbusClient(address, TIMEOUT_S)
         assert self.client.ask(cmd="create", mq=QUEUE, channel="default")["status"] == 200
 
     def put(self, body: bytes) -> None:
         answer = self.client.put(QUEUE, body)
         assert answer["status"] == 200, answer
 
-    def take(self) -> Taken:
-        self.client.say(cmd="sub", mq=QUEUE, channel="default", window=1, ack=False)
+    def take(self) -> Received:
+        self.client.send_command(cmd="sub", mq=QUEUE, channel="default", window=1, ack=False)
         message = self.client.next()
-        return Taken(self.client.body(message), message["headers"]["id"])
+        return Received(self.client.body(message), message["headers"]["id"])
 
     def done(self) -> None:
         """zbus acknowledges automatically."""
@@ -227,19 +227,19 @@ class ZbusSpeaker(Speaker):
         self.client.close()
 
 
-SPEAKERS: dict[str, type[Speaker]] = {
+ADAPTERS: dict[str, type[Adapter]] = {
     "Python": Python,
-    "SSPQ": SspqSpeaker,
-    "PHPMQ": PhpmqSpeaker,
-    "MMQP": MmqpSpeaker,
-    "TMQ": TmqSpeaker,
-    "zbus": ZbusSpeaker,
+    "SSPQ": SspqAdapter,
+    "PHPMQ": PhpmqAdapter,
+    "MMQP": MmqpAdapter,
+    "TMQ": TmqAdapter,
+    "zbus": ZbusAdapter,
 }
 
 
 def until(condition: Callable[[], object]) -> None:
     """Poll until the condition is true."""
-    end = time.monotonic() + PATIENCE_S
+    end = time.monotonic() + TIMEOUT_S
     while not condition():
         assert time.monotonic() < end, "timed out waiting for the condition"
         time.sleep(0.005)

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import pytest
 
-from tests.interop.speakers import until
+from tests.interop.adapters import until
 from tests.interop.tmq_client import RESPONSE, Frame, TmqClient
 
 NOT_FOUND = 404
@@ -28,14 +28,14 @@ def member(connect):
     return member
 
 
-def synced(client: TmqClient) -> TmqClient:
+def sync(client: TmqClient) -> TmqClient:
     assert client.command(602, "no such channel") == NOT_FOUND
     return client
 
 
-def asks(producer: TmqClient, id: bytes, body: bytes = b"?") -> None:
+def push_request(producer: TmqClient, id: bytes, body: bytes = b"?") -> None:
     producer.push("ch-1", 300, body, id=id, wants_response=True)
-    synced(producer)
+    sync(producer)
 
 
 def pull(client: TmqClient, id: bytes) -> Frame:
@@ -43,9 +43,9 @@ def pull(client: TmqClient, id: bytes) -> Frame:
     return client.answer(id)
 
 
-def answers(client: TmqClient, id: bytes, body: bytes, target: bytes = b"ch-1") -> None:
+def respond(client: TmqClient, id: bytes, body: bytes, target: bytes = b"ch-1") -> None:
     client.send(Frame(RESPONSE, 777, id, client.id, target, body))
-    synced(client)
+    sync(client)
 
 
 def dropped(listen) -> int:
@@ -55,7 +55,7 @@ def dropped(listen) -> int:
 def test_bytes_match_the_specification(jobs, member):
     consumer = member("c2")
     jobs.socket.sendall(bytes.fromhex("11900202042c01026d70633163682d31713f"))
-    synced(jobs)
+    sync(jobs)
     consumer.socket.sendall(bytes.fromhex("11900202042c01006739633263682d31"))
     assert consumer.answer(b"g9").wants_response
     consumer.socket.sendall(bytes.fromhex("1410020204bc02026739633263682d316121"))
@@ -65,9 +65,9 @@ def test_bytes_match_the_specification(jobs, member):
 @pytest.mark.parametrize("target", [b"ch-1", b"CH-1", b"c1"])
 def test_response_may_target_the_channel_or_the_producer(jobs, member, target):
     consumer = member("c2")
-    asks(jobs, b"mp")
+    push_request(jobs, b"mp")
     pull(consumer, b"g1")
-    answers(consumer, b"g1", b"!", target)
+    respond(consumer, b"g1", b"!", target)
     assert jobs.receive() == Frame(RESPONSE, 777, b"mp", b"c2", target, b"!", ttl=15)
 
 
@@ -75,21 +75,21 @@ def test_response_may_target_the_channel_or_the_producer(jobs, member, target):
 def test_response_reaches_a_hidden_producer(jobs, member, target):
     consumer = member("c2")
     jobs.update("ch-1", 300, hide_client_names=True)
-    asks(jobs, b"mp")
+    push_request(jobs, b"mp")
     assert pull(consumer, b"g1").source == b""
-    answers(consumer, b"g1", b"!", target)
+    respond(consumer, b"g1", b"!", target)
     assert jobs.answer(b"mp").body == b"!"
 
 
 def test_pull_ids_are_scoped_to_the_consumer(jobs, connect, member):
     other, first, second = connect("c9"), member("c2"), member("c3")
-    asks(jobs, b"m1", b"a")
-    asks(other, b"m1", b"b")
-    asks(jobs, b"m2", b"c")
+    push_request(jobs, b"m1", b"a")
+    push_request(other, b"m1", b"b")
+    push_request(jobs, b"m2", b"c")
     assert [pull(each, b"g").body for each in (first, second, first)] == [b"a", b"b", b"c"]
-    answers(second, b"g", b"to b")
-    answers(first, b"g", b"to a")
-    answers(first, b"g", b"to c")
+    respond(second, b"g", b"to b")
+    respond(first, b"g", b"to a")
+    respond(first, b"g", b"to c")
     assert other.receive().body == b"to b"
     got = [jobs.receive() for _ in range(2)]
     assert [(each.id, each.body) for each in got] == [(b"m1", b"to a"), (b"m2", b"to c")]
@@ -97,32 +97,32 @@ def test_pull_ids_are_scoped_to_the_consumer(jobs, connect, member):
 
 def test_only_the_first_response_goes_to_the_producer(jobs, member, listen):
     consumer = member("c2")
-    asks(jobs, b"mp")
+    push_request(jobs, b"mp")
     pull(consumer, b"g1")
     for body in (b"first", b"second"):
-        answers(consumer, b"g1", body)
-    assert synced(jobs).inbox.popleft().body == b"first"
+        respond(consumer, b"g1", body)
+    assert sync(jobs).inbox.popleft().body == b"first"
     assert not jobs.inbox
     assert dropped(listen) == 1
 
 
 def test_other_client_cannot_respond_with_the_pull_id(jobs, member, listen):
     consumer, other = member("c2"), member("c3")
-    asks(jobs, b"mp")
+    push_request(jobs, b"mp")
     pull(consumer, b"g1")
-    answers(other, b"g1", b"not mine")
+    respond(other, b"g1", b"not mine")
     assert dropped(listen) == 1
-    answers(consumer, b"g1", b"mine")
+    respond(consumer, b"g1", b"mine")
     assert jobs.answer(b"mp").body == b"mine"
 
 
 def test_response_to_a_message_without_rs_is_dropped(jobs, member, listen):
     consumer = member("c2")
     jobs.push("ch-1", 300, b"x", id=b"mp")
-    synced(jobs)
+    sync(jobs)
     assert not pull(consumer, b"g1").wants_response
-    answers(consumer, b"g1", b"!")
-    synced(jobs)
+    respond(consumer, b"g1", b"!")
+    sync(jobs)
     assert not jobs.inbox
     assert dropped(listen) == 1
 
@@ -130,14 +130,14 @@ def test_response_to_a_message_without_rs_is_dropped(jobs, member, listen):
 def test_next_consumer_responds_after_a_disconnect(jobs, connect, member, listen):
     jobs.update("ch-1", 300, request_acknowledge=True)
     first, second = member("c2"), member("c3")
-    asks(jobs, b"mp")
+    push_request(jobs, b"mp")
     pull(first, b"g1")
     first.close()
     until(lambda: listen().stats.connections == 2)
     again = member("c2")
-    answers(again, b"g1", b"of another connection")
+    respond(again, b"g1", b"of another connection")
     until(lambda: pull(second, b"g2").body == b"?")
-    answers(second, b"g2", b"!")
+    respond(second, b"g2", b"!")
     assert jobs.receive().body == b"!"
     assert dropped(listen) == 1
 
@@ -145,14 +145,14 @@ def test_next_consumer_responds_after_a_disconnect(jobs, connect, member, listen
 def test_response_reaches_a_reconnected_producer(jobs, connect, member, listen):
     consumer = member("c2")
     for id in (b"m1", b"m2"):
-        asks(jobs, id)
+        push_request(jobs, id)
     pull(consumer, b"g1")
     pull(consumer, b"g2")
     jobs.close()
     until(lambda: listen().stats.connections == 1)
-    answers(consumer, b"g1", b"to nobody")
+    respond(consumer, b"g1", b"to nobody")
     again = connect("c1")
-    answers(consumer, b"g2", b"!")
+    respond(consumer, b"g2", b"!")
     assert again.receive().id == b"m2"
     assert dropped(listen) == 1
 
@@ -160,20 +160,20 @@ def test_response_reaches_a_reconnected_producer(jobs, connect, member, listen):
 @pytest.mark.parametrize(("after_s", "is_late"), [(29, False), (31, True)])
 def test_late_response_is_dropped(jobs, member, clock, listen, after_s, is_late):
     consumer = member("c2")
-    asks(jobs, b"mp")
+    push_request(jobs, b"mp")
     pull(consumer, b"g1")
     clock.advance(after_s)
-    answers(consumer, b"g1", b"!")
-    synced(jobs)
+    respond(consumer, b"g1", b"!")
+    sync(jobs)
     assert [each.id for each in jobs.inbox] == ([] if is_late else [b"mp"])
     assert dropped(listen) == is_late
 
 
 def test_direct_response_with_a_pull_id_reaches_its_target(jobs, connect, member):
     other, consumer = connect("c9"), member("c2")
-    asks(jobs, b"mp")
+    push_request(jobs, b"mp")
     pull(consumer, b"g1")
-    answers(consumer, b"g1", b"for c9", b"c9")
+    respond(consumer, b"g1", b"for c9", b"c9")
     assert other.receive().id == b"g1"
-    answers(consumer, b"g1", b"!")
+    respond(consumer, b"g1", b"!")
     assert jobs.answer(b"mp").body == b"!"

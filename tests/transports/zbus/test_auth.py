@@ -13,8 +13,8 @@ from embedq.net import TokenFile, UsersFile
 from embedq.net.auth import change_user
 from embedq_transports import zbus
 from embedq_transports.zbus import ZBUS
+from tests.transports.zbus.clients import Http, Ws
 from tests.transports.zbus.conftest import URL
-from tests.transports.zbus.ends import Http, Ws
 from tests.transports.zbus.vectors import API_KEY, SECRET
 
 
@@ -27,10 +27,10 @@ def tokens(tmp_path):
 
 
 @pytest.fixture
-def guarded(broker, tokens, ends):
+def guarded(broker, tokens, open_clients):
     def guarded(kind: type[Http] = Ws, **options: object):
         end = kind(broker.listen(URL, transport=ZBUS, auth=tokens, **options))
-        ends.append(end)
+        open_clients.append(end)
         return end
 
     return guarded
@@ -46,13 +46,13 @@ def signed(message, key: str = API_KEY, secret: str = SECRET):
 
 
 def ask(client: Ws, message) -> int:
-    client.tell(message)
+    client.send_json(message)
     return client.next()["status"]
 
 
 def test_missing_credentials_are_reported_like_the_original_server(guarded):
     client = guarded()
-    client.tell({"headers": {"cmd": "query"}})
+    client.send_json({"headers": {"cmd": "query"}})
     answer = client.next()
     assert (answer["status"], answer["body"]) == (403, "missing apiKey in request")
     assert "id" not in answer["headers"]
@@ -61,7 +61,7 @@ def test_missing_credentials_are_reported_like_the_original_server(guarded):
         ({"apiKey": "k", "signature": "00"}, "apiKey not exists"),
         ({"apiKey": API_KEY, "signature": "00"}, "signature mismatched"),
     ]:
-        answer = client.do(cmd="query", id="1", **headers)
+        answer = client.invoke(cmd="query", id="1", **headers)
         assert (answer["status"], answer["body"], answer["headers"]["id"]) == (403, text, "1")
 
 
@@ -83,7 +83,7 @@ def test_every_message_needs_a_signature(guarded):
 
 def test_ping_and_favicon_need_no_signature(guarded):
     client = guarded()
-    assert client.do(cmd="ping", id="1")["status"] == 200
+    assert client.invoke(cmd="ping", id="1")["status"] == 200
     browser = guarded(Http)
     browser.send(b"GET /favicon.ico HTTP/1.1\r\n\r\n")
     assert browser.response().status == 200
@@ -115,21 +115,21 @@ def test_constant_signature_requires_the_option(guarded):
 
 def test_pipelined_signed_messages_run_in_order(broker, guarded):
     client = guarded()
-    client.tell(signed({"headers": {"cmd": "create", "mq": "q", "channel": "c", "id": "0"}}))
+    client.send_json(signed({"headers": {"cmd": "create", "mq": "q", "channel": "c", "id": "0"}}))
     for n in range(1, 20):
-        client.tell(signed({"headers": {"cmd": "pub", "mq": "q", "id": str(n)}, "body": n}))
+        client.send_json(signed({"headers": {"cmd": "pub", "mq": "q", "id": str(n)}, "body": n}))
     assert [client.next()["headers"]["id"] for _ in range(20)] == [str(n) for n in range(20)]
     assert [each.body for each in broker.queue("q").peek(99)] == [b"%d" % n for n in range(1, 20)]
 
 
-def test_hashed_passwords_cannot_check_signatures(tmp_path, ends):
+def test_hashed_passwords_cannot_check_signatures(tmp_path, open_clients):
     path = tmp_path / "users"
     change_user(path, "anna", b"secret")
     with Broker(":memory:") as broker:
         client = Ws(broker.listen(URL, auth=UsersFile(path)))
-        ends.append(client)
+        open_clients.append(client)
         message = signed({"headers": {"cmd": "query"}}, "anna", "secret")
-        client.tell(message)
+        client.send_json(message)
         assert client.next()["body"] == "apiKey not exists"
 
 

@@ -18,13 +18,15 @@ import pytest
 from embedq import Broker, Empty
 from embedq.app.listeners import BrokerListener
 
+pytestmark = pytest.mark.slow
+
 PAGE = Path(__file__).with_name("zbus_page.html")
-PATIENCE_S = 120.0
+TIMEOUT_S = 120.0
 BODIES = ["hello", "héllo 你好 😀", {"b": [1, 2.5, None]}, 5, "by HTTP"]
 
 
 @contextmanager
-def browsing(listener: BrokerListener, folder: Path) -> Iterator[None]:
+def browser(listener: BrokerListener, folder: Path) -> Iterator[None]:
     """Open the page in a browser that is terminated when the context exits.
 
     The browser creates a Unix socket in `folder`, so that path must be short.
@@ -61,17 +63,11 @@ def browsing(listener: BrokerListener, folder: Path) -> Iterator[None]:
         finally:
             process.terminate()  # Chromium terminates its child processes.
             try:
-                process.wait(PATIENCE_S)
+                process.wait(TIMEOUT_S)
             finally:
                 with suppress(ProcessLookupError):
                     os.killpg(process.pid, signal.SIGKILL)
-                process.wait(PATIENCE_S)
-
-
-@pytest.fixture
-def broker():
-    with Broker(":memory:") as broker:
-        yield broker
+                process.wait(TIMEOUT_S)
 
 
 @pytest.fixture
@@ -81,14 +77,14 @@ def folder():
         yield Path(name)
 
 
-def told(broker: Broker, listener: BrokerListener, folder: Path) -> dict[str, Any]:
+def run_page(broker: Broker, listener: BrokerListener, folder: Path) -> dict[str, Any]:
     """Open the page and return the results that it publishes."""
     results = broker.queue("told", bytes)
     results.put(b"the queue is there")
-    with browsing(listener, folder):
-        results.get(timeout=PATIENCE_S).ack()
+    with browser(listener, folder):
+        results.get(timeout=TIMEOUT_S).ack()
         try:
-            with results.get(timeout=PATIENCE_S) as message:
+            with results.get(timeout=TIMEOUT_S) as message:
                 found: dict[str, Any] = json.loads(message.body)
         except Empty:
             raise AssertionError((folder / "browser.log").read_text()) from None
@@ -96,7 +92,7 @@ def told(broker: Broker, listener: BrokerListener, folder: Path) -> dict[str, An
 
 
 def test_browser_publishes_subscribes_and_takes(broker, folder):
-    assert told(broker, broker.listen("zbus://127.0.0.1:0?cors=*&origins=*"), folder) == {
+    assert run_page(broker, broker.listen("zbus://127.0.0.1:0?cors=*&origins=*"), folder) == {
         "created": "OK, CREATE (mq=q,channel=c)",
         "subscribed": "OK, SUB (mq=q,channel=c)",
         "put": [200, 200, 200, 200],
@@ -109,5 +105,5 @@ def test_browser_publishes_subscribes_and_takes(broker, folder):
 
 
 def test_cross_origin_fetch_requires_the_cors_option(broker, folder):
-    found = told(broker, broker.listen("zbus://127.0.0.1:0?origins=null"), folder)
+    found = run_page(broker, broker.listen("zbus://127.0.0.1:0?origins=null"), folder)
     assert found == {"failed": "TypeError: Failed to fetch"}

@@ -10,16 +10,16 @@ from embedq.errors import StoreBusy
 from embedq.net import TokenFile
 from embedq_transports.metadata_log import MetadataLog
 from embedq_transports.zbus.metadata import METADATA_QUEUE
-from tests.interop.speakers import until
+from tests.interop.adapters import until
+from tests.transports.zbus.clients import Ws
 from tests.transports.zbus.conftest import URL
-from tests.transports.zbus.ends import Ws
-from tests.transports.zbus.test_access import ask, signed
+from tests.transports.zbus.test_auth import ask, signed
 
 
 def restarted(path, *commands):
     """Start a broker, run the commands, stop it, and return the responses."""
     with Broker(path) as broker, closing(Ws(broker.listen(URL))) as client:
-        return [client.do(each.pop("body", None), **each) for each in commands]
+        return [client.invoke(each.pop("body", None), **each) for each in commands]
 
 
 def create(**headers: Any) -> dict[str, Any]:
@@ -69,9 +69,9 @@ def test_queue_removed_with_subscribers_stays_removed(tmp_path):
     with Broker(path) as broker:
         listener = broker.listen(URL)
         with closing(Ws(listener)) as admin, closing(Ws(listener)) as client:
-            admin.do(**create(channel="c"))
-            client.do(cmd="sub", mq="q", channel="c")
-            admin.do(cmd="remove", mq="q")
+            admin.invoke(**create(channel="c"))
+            client.invoke(cmd="sub", mq="q", channel="c")
+            admin.invoke(cmd="remove", mq="q")
             assert client.next()["status"] == 404
     (found,) = restarted(path, query())
     assert found["status"] == 404
@@ -89,45 +89,45 @@ def test_recreated_channel_has_default_settings(tmp_path):
 def test_obsolete_entries_are_deleted(broker, listener, ws):
     client = ws()
     for mask in range(9):
-        client.do(**create(mqMask=mask, channel="c", channelMask=mask + 1))
+        client.invoke(**create(mqMask=mask, channel="c", channelMask=mask + 1))
     until(lambda: entries(broker) == 2)
-    client.do(cmd="remove", mq="q", channel="c")
+    client.invoke(cmd="remove", mq="q", channel="c")
     until(lambda: entries(broker) == 1)
-    client.do(**create(channel="c", channelMask=1))
-    client.do(cmd="remove", mq="q")
+    client.invoke(**create(channel="c", channelMask=1))
+    client.invoke(cmd="remove", mq="q")
     until(lambda: entries(broker) == 1)
 
 
 def test_unchanged_settings_are_not_rewritten(broker, ws):
     clients = [ws() for _ in range(5)]
     for client in clients:
-        client.do(**create(channel="c", mqMask=4))
-        client.do(cmd="remove", mq="q", channel="nothing")
+        client.invoke(**create(channel="c", mqMask=4))
+        client.invoke(cmd="remove", mq="q", channel="nothing")
     assert broker.queue(METADATA_QUEUE).stats().put == 1
 
 
 def test_metadata_queue_is_hidden_from_clients(broker, ws):
     client = ws()
-    client.do(**create())
+    client.invoke(**create())
     for command in ("create", "remove"):
-        assert client.do(cmd=command, mq=METADATA_QUEUE, channel="c")["status"] == 403
+        assert client.invoke(cmd=command, mq=METADATA_QUEUE, channel="c")["status"] == 403
     for command in ("pub", "sub", "take", "query"):
-        assert client.do("x", cmd=command, mq=METADATA_QUEUE, channel="c")["status"] == 404
-    assert [each["name"] for each in client.do(cmd="query")["body"]] == ["q"]
+        assert client.invoke("x", cmd=command, mq=METADATA_QUEUE, channel="c")["status"] == 404
+    assert [each["name"] for each in client.invoke(cmd="query")["body"]] == ["q"]
     assert entries(broker) == 1
 
 
-def test_forbidden_removal_changes_nothing(broker, tmp_path, ends):
+def test_forbidden_removal_changes_nothing(broker, tmp_path, open_clients):
     tokens = tmp_path / "tokens"
     tokens.touch(0o600)
     tokens.write_text("admin one\nreader[consume] two\n")
     listener = broker.listen(URL, auth=TokenFile(tokens))
     client = Ws(listener)
-    ends.append(client)
+    open_clients.append(client)
     assert ask(client, signed({"headers": create(channel="c", channelMask=2)}, "admin", "one"))
     remove = {"headers": {"cmd": "remove", "mq": "q", "channel": "c"}}
     assert ask(client, signed(remove, "reader", "two")) == 403
-    client.tell(signed({"headers": query(channel="c")}, "admin", "one"))
+    client.send_json(signed({"headers": query(channel="c")}, "admin", "one"))
     assert client.next()["body"]["mask"] == 2
 
 
@@ -145,5 +145,5 @@ def test_clients_wait_until_the_metadata_is_loaded(tmp_path, monkeypatch):
     with Broker(path) as broker:
         listener = broker.listen(URL)
         with closing(Ws(listener)) as client:
-            assert client.do(**query())["status"] == 404
+            assert client.invoke(**query())["status"] == 404
         assert listener.stats.counts["not_read store_busy"] == 1
