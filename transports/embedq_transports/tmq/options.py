@@ -40,6 +40,8 @@ class ListenerConfig:
     order: Literal["auto", "little", "big"] = "auto"
     group: str = "default"
     create: bool = False
+    #: Deliver pulled messages as Channel frames, for Twino 2.1.8 and earlier.
+    pull_as_channel: bool = False
     replace: bool = False
     deliveries: ProducerAck = ProducerAck.AUTO
     redeliveries: int = 0
@@ -119,6 +121,7 @@ def parse_config(options: Options, site: Site) -> ListenerConfig:
         order=cast("Literal['auto', 'little', 'big']", order),
         group=options.text("group") or "default",
         create=options.flag("create", default=False),
+        pull_as_channel=options.choice("pull", "response", ("response", "channel")) == "channel",
         replace=options.choice("duplicate", "refuse", ("refuse", "replace")) == "replace",
         deliveries=ProducerAck(options.choice("deliveries", "auto", list(ProducerAck))),
         redeliveries=options.number("redeliveries", 0, 0, LIMITS.attempts_max),

@@ -69,6 +69,8 @@ from embedq_transports.unstored import Unstored
 _SEND_BUFFER_LIMIT: Final = 1 << 20
 #: Minimum number of seconds that a client has to respond to a ping.
 _MIN_PONG_TIMEOUT_S: Final = 15.0
+#: Payloads that make a Delivery frame a negative acknowledgement (Twino 2.8).
+_NACK_PAYLOADS: Final = (b"FAILED", b"TIMEOUT")
 
 
 class TmqSession(Session):
@@ -83,7 +85,7 @@ class TmqSession(Session):
         self._suspended = False  # A login, refresh or command is running; later frames wait.
         self._eof = self._closing = self._terminate_pending = False
         self._last_activity = connection.site.now()
-        self._pinged = False
+        self._pinged = self._processing = False
         self.client_id = b""
         self.pending_acks = PendingAcks(connection.limits.unacked)
         self.unstored = Unstored(connection)
@@ -124,14 +126,20 @@ class TmqSession(Session):
 
     def process(self) -> None:
         """Process queued events in order, until one has to wait."""
+        if self._processing:
+            return  # A command completed synchronously. Recursing would overflow the stack.
         if self._terminate_pending:
             self._send_terminate()
-        while self._events and not (self._suspended or self._closing):
-            event = self._events[0]
-            if self.unstored and self._must_wait(event):
-                break
-            self._events.popleft()
-            self._handle_event(event)
+        self._processing = True
+        try:
+            while self._events and not (self._suspended or self._closing):
+                event = self._events[0]
+                if self.unstored and self._must_wait(event):
+                    break
+                self._events.popleft()
+                self._handle_event(event)
+        finally:
+            self._processing = False
         if self._events and not self._closing:
             self._connection.hold()
             return
@@ -357,6 +365,9 @@ class FrameHandler:
         self._session = session
         self._connection = connection
         self._broker = connection.broker
+        # Twino 2.1.8 and earlier ignore a pulled message in a Response frame. Clients do not
+        # announce their version, so only the big-endian ones can be recognized.
+        self._pull_as_channel = registry.config.pull_as_channel or session.dialect.content == "big"
         self._registry = registry
 
     def waits_for_puts(self, frame: Frame) -> bool:
@@ -509,16 +520,19 @@ class FrameHandler:
         def on_claimed(result: list[Delivery] | EmbedqError) -> None:
             if isinstance(result, EmbedqError):
                 self._respond(frame, error_status(result))
-            elif not result:
-                self._respond(frame, Content.NOT_FOUND)
-            else:
+            elif result:
                 self._send_pulled(frame, queue, result[0])
+            elif not self._pull_as_channel:
+                self._respond(frame, Content.NOT_FOUND)
 
         self._broker.take(queue.name, 1, on_claimed, group=self._registry.config.group)
 
     def _send_pulled(self, request: Frame, queue: Queue, delivery: Delivery) -> None:
         if not self._registry.is_online(self._session):
             delivery.release()  # The client disconnected during the claim.
+            return
+        if self._pull_as_channel:
+            queue.deliver_to([self._session], delivery)
             return
         message, in_flight = queue.prepare(delivery, request.message_id)
         message = replace(
@@ -532,6 +546,7 @@ class FrameHandler:
             self._registry.pending_requests.record_pull(
                 key, self._session, request.message_id, reply.source
             )
+        in_flight.pull_target = (reply.source, reply.content_type)
         queue.send(in_flight, [(self._session, reply)])
 
     def _peer(self, frame: Frame) -> None:
@@ -561,17 +576,28 @@ class FrameHandler:
 
     def _delivery(self, frame: Frame) -> None:
         """Settle a queue message, or relay the acknowledgement of a direct message."""
+        pending = self._session.pending_acks
+        pulled = pending.find((frame.target, frame.content_type), frame.message_id)
+        if pulled is not None:
+            self._settle(
+                replace(frame, target=pulled.queue.channel.target, priority=False), pulled
+            )
+            return
         channel = self._registry.channel(frame.target)
         client = self._registry.client(frame.target)
         if client is not None and (frame.priority or channel is None):
             self._relay(frame, [client])
         elif channel is not None:
-            queue = channel.queues.get(frame.content_type)
-            in_flight = None
-            if queue is not None:
-                in_flight = self._session.pending_acks.find(queue, frame.message_id)
-            if queue is not None and in_flight is not None:
-                in_flight.ack(self._notify_producer(frame, queue, in_flight))
+            in_flight = pending.find(channel.queues.get(frame.content_type), frame.message_id)
+            if in_flight is not None:
+                self._settle(frame, in_flight)
+
+    def _settle(self, frame: Frame, in_flight: InFlightMessage) -> None:
+        if frame.payload in _NACK_PAYLOADS:
+            # Not forwarded: producers before Twino 2.8 take any Delivery frame for success.
+            in_flight.nack(self._session, frame.payload.decode())
+        else:
+            in_flight.ack(self._notify_producer(frame, in_flight.queue, in_flight))
 
     def _notify_producer(
         self, frame: Frame, queue: Queue, in_flight: InFlightMessage

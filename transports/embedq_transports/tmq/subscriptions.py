@@ -94,6 +94,7 @@ class InFlightMessage:
     """
 
     __slots__ = (
+        "_nack_error",
         "_on_settled",
         "_was_flushed",
         "ack_timeout_s",
@@ -103,12 +104,15 @@ class InFlightMessage:
         "message_id",
         "needs_ack",
         "producer_message_id",
+        "pull_target",
+        "queue",
         "source",
         "was_seen",
     )
 
     def __init__(
         self,
+        queue: Queue,
         delivery: Delivery,
         message_id: bytes,
         producer_message_id: bytes,
@@ -118,7 +122,12 @@ class InFlightMessage:
         ack_timeout_s: float,
         on_settled: Callable[[InFlightMessage], object],
     ) -> None:
+        self.queue = queue
         self.delivery = delivery
+        #: The source and content type of the Response frame that carried a pulled message. Twino
+        #: addresses its acknowledgement to that source instead of the channel.
+        self.pull_target: tuple[bytes, int] | None = None
+        self._nack_error: ErrorInfo | None = None
         #: The id that consumers acknowledge. For a pull it can differ from the producer's id.
         self.message_id = message_id
         self.producer_message_id = producer_message_id
@@ -135,12 +144,12 @@ class InFlightMessage:
         self.is_settled = False
         self._on_settled = on_settled
 
-    def send(self, queue: object, copies: Sequence[tuple[Member, Frame]]) -> None:
+    def send(self, copies: Sequence[tuple[Member, Frame]]) -> None:
         """Send each member its copy."""
         self.holders = {member: None for member, _ in copies}
         if self.needs_ack:
             for member, _ in copies:
-                member.pending_acks.add(queue, self)
+                member.pending_acks.add(self)
         encoded: dict[tuple[int, Dialect], bytes] = {}
         for member, frame in copies:
             key = (id(frame), member.dialect)
@@ -158,11 +167,11 @@ class InFlightMessage:
             self._on_settled(self)
 
     def remove_holder(self, member: Member) -> None:
-        """Remove a disconnected holder. The last one releases the message at no attempt cost."""
+        """Remove a holder. After the last one, the message is nacked if any did, else released."""
         self.holders.pop(member, None)
         if not self.holders and not self.is_settled:
             self.was_seen = self._was_flushed
-            self._settle(RELEASED)
+            self._settle(RELEASED if self._nack_error is None else Failed(self._nack_error))
             self._on_settled(self)
 
     def ack(self, callback: Callable[[EmbedqError | None], object]) -> None:
@@ -170,18 +179,24 @@ class InFlightMessage:
         self._settle(DONE, callback)
         self._on_settled(self)
 
+    def nack(self, member: Member, reason: str) -> None:
+        """Record a negative acknowledgement. Other holders can still acknowledge the message."""
+        text = f"{_describe(member)}: negative acknowledgement {reason}"
+        self._nack_error = ErrorInfo.capped(self.delivery.holder.protocol, text)
+        self._untrack(member)
+        self.remove_holder(member)
+
     def expire(self, redeliveries: int) -> None:
         """Handle an ack timeout: retry up to `redeliveries` times, then dead-letter."""
-        by = self.delivery.holder.protocol
-        who = ", ".join(
-            f"{member.peer} ({member.client_id.decode('utf-8', 'replace')})"
-            for member in self.holders
-        )
-        why = f"{who}: no Delivery within {self.ack_timeout_s:g} seconds"
-        if self.delivery.attempt <= redeliveries:
-            self._settle(Failed(ErrorInfo.capped(by, why)))
+        protocol = self.delivery.holder.protocol
+        holders = ", ".join(map(_describe, self.holders))
+        reason = f"{holders}: no Delivery within {self.ack_timeout_s:g} seconds"
+        if self._nack_error is not None:
+            self._settle(Failed(self._nack_error))
+        elif self.delivery.attempt <= redeliveries:
+            self._settle(Failed(ErrorInfo.capped(protocol, reason)))
         else:
-            self._settle(Rejected(detail=f"{by} {why}", by=by))
+            self._settle(Rejected(detail=f"{protocol} {reason}", by=protocol))
         self._on_settled(self)
 
     def _settle(
@@ -193,12 +208,19 @@ class InFlightMessage:
         self.delivery.settle(disposition, callback)
         if self.needs_ack:
             for member in self.holders:
-                was_full = member.pending_acks.at_limit
-                member.pending_acks.drop(self)
-                if was_full:
-                    for channel in member.joined:
-                        channel.update_window()
+                self._untrack(member)
         self.holders.clear()  # Break the reference cycle with the sessions.
+
+    def _untrack(self, member: Member) -> None:
+        was_at_limit = member.pending_acks.at_limit
+        member.pending_acks.drop(self)
+        if was_at_limit:
+            for channel in member.joined:
+                channel.update_window()
+
+
+def _describe(member: Member) -> str:
+    return f"{member.peer} ({member.client_id.decode('utf-8', 'replace')})"
 
 
 class PendingAcks:
@@ -212,27 +234,30 @@ class PendingAcks:
     def __init__(self, limit: int = sys.maxsize) -> None:
         self._limit = limit
         self._by_key: dict[_AckKey, dict[InFlightMessage, None]] = {}
-        self._keys: dict[InFlightMessage, _AckKey] = {}
+        self._keys: dict[InFlightMessage, list[_AckKey]] = {}
 
     @property
     def at_limit(self) -> bool:
         """Whether the client must acknowledge a message before it gets another."""
         return len(self._keys) >= self._limit
 
-    def add(self, queue: object, in_flight: InFlightMessage) -> None:
+    def add(self, in_flight: InFlightMessage) -> None:
         """Track a message that was sent to the client."""
-        key = (queue, in_flight.message_id)
-        self._by_key.setdefault(key, {})[in_flight] = None
-        self._keys[in_flight] = key
+        keys: list[_AckKey] = [(in_flight.queue, in_flight.message_id)]
+        if in_flight.pull_target is not None:
+            keys.append((in_flight.pull_target, in_flight.message_id))
+        self._keys[in_flight] = keys
+        for key in keys:
+            self._by_key.setdefault(key, {})[in_flight] = None
 
-    def find(self, queue: object, message_id: bytes) -> InFlightMessage | None:
-        """Return the oldest message that matches an acknowledgement."""
-        return next(iter(self._by_key.get((queue, message_id), ())), None)
+    def find(self, target: object, message_id: bytes) -> InFlightMessage | None:
+        """Return the oldest message with this id. `target` is its queue or its `pull_target`."""
+        bucket = self._by_key.get((target, message_id))
+        return None if bucket is None else next(iter(bucket))
 
     def drop(self, in_flight: InFlightMessage) -> None:
-        """Stop tracking a settled message."""
-        key = self._keys.pop(in_flight, None)
-        if key is not None:
+        """Stop tracking a message."""
+        for key in self._keys.pop(in_flight, ()):
             bucket = self._by_key[key]
             del bucket[in_flight]
             if not bucket:
@@ -337,6 +362,15 @@ class Queue:
             self._set_window(0)
             delivery.release()
             return
+        self.deliver_to(members, delivery)
+        if all(each.is_full or each.pending_acks.at_limit for each in self._members):
+            self._set_window(0)
+        if not self._update_scheduled:
+            self._update_scheduled = True
+            self._site.soon(self.update_window)
+
+    def deliver_to(self, members: Sequence[Member], delivery: Delivery) -> None:
+        """Send a message to each member as a Channel frame."""
         frame, in_flight = self.prepare(delivery)
         is_first_delivery = self.is_first_delivery(delivery)
         first, rest = (
@@ -350,11 +384,6 @@ class Queue:
         )
         copies = [(member, rest if number else first) for number, member in enumerate(members)]
         self.send(in_flight, copies)
-        if all(each.is_full or each.pending_acks.at_limit for each in self._members):
-            self._set_window(0)
-        if not self._update_scheduled:
-            self._update_scheduled = True
-            self._site.soon(self.update_window)
 
     def is_first_delivery(self, delivery: Delivery) -> bool:
         """Return whether this is the message's first delivery, as far as the listener knows."""
@@ -373,6 +402,7 @@ class Queue:
         wire_id = pull_id or frame.message_id
         needs_ack = config.needs_ack and bool(wire_id)
         in_flight = InFlightMessage(
+            self,
             delivery,
             message_id=wire_id,
             producer_message_id=frame.message_id,
@@ -385,7 +415,7 @@ class Queue:
 
     def send(self, in_flight: InFlightMessage, copies: Sequence[tuple[Member, Frame]]) -> None:
         """Send the copies, and start the ack timeout if one applies."""
-        in_flight.send(self, copies)
+        in_flight.send(copies)
         if in_flight.needs_ack and in_flight.ack_timeout_s:
             self._add_deadline(self._site.now() + in_flight.ack_timeout_s, in_flight)
             self._schedule_timer()

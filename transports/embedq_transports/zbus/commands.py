@@ -8,10 +8,10 @@ from typing import TYPE_CHECKING, Any, ClassVar, Final
 
 import msgspec
 
-from embedq.errors import EmbedqError, GroupNotFound, InvalidName, QueueNotFound
+from embedq.errors import EmbedqError, GroupNotFound, QueueNotFound
 from embedq.limits import LIMITS
 from embedq.message import Receipt
-from embedq.names import from_wire, to_wire
+from embedq.names import from_wire
 from embedq.net import Access, Delivery
 from embedq_transports.metadata_log import Callback
 from embedq_transports.zbus.codec.message import LONG_MAX
@@ -24,7 +24,7 @@ from embedq_transports.zbus.context import (
     queue_not_found,
 )
 from embedq_transports.zbus.filters import Filter
-from embedq_transports.zbus.mapping import WIRE_ID, to_draft
+from embedq_transports.zbus.mapping import WIRE_ID, client_name, to_draft
 from embedq_transports.zbus.metadata import METADATA_QUEUE
 from embedq_transports.zbus.registry import ChannelState, QueueState, Registry, Subscriber
 from embedq_transports.zbus.rpc import RpcHandler
@@ -36,6 +36,7 @@ if TYPE_CHECKING:
 
 #: The original server's error texts for a missing `mq` header.
 _MISSING_MQ: Final = {
+    "bind": "bind command, missing mq field",
     "create": "create command, missing mq field",
     "pub": "pub command, missing mq field",
     "remove": "remove command, missing mq field",
@@ -100,6 +101,11 @@ class CommandHandler:
             request.complete(error_response(QueueNotFound(mq), request))
             return None
         return mq
+
+    def _bind(self, request: RequestContext) -> None:
+        mq = self._mq(request, "bind")
+        if mq is not None:
+            self._rpc.bind(request, mq)
 
     def _route(self, request: RequestContext) -> None:
         self._rpc.route(request)
@@ -302,6 +308,7 @@ class CommandHandler:
         "take": _take,
         "query": _query,
         "remove": _remove,
+        "bind": _bind,
         "route": _route,
         "ping": _ping,
         "ack": _settle,
@@ -389,6 +396,8 @@ class CreateCommand:
         self._channel = message.text("channel")
         self._type = message.text("mqtype")
         self._queue = from_wire(mq.encode())
+        existing = registry.find_queue(self._queue)
+        self._existing_type = None if existing is None else existing.type
         self._group = None if self._channel is None else from_wire(self._channel.encode())
         self._mask = message.number("mqmask")
         self._channel_mask = message.number("channelmask")
@@ -407,17 +416,21 @@ class CreateCommand:
         office = broker.office
         was_removed = self._queue in self._registry.removed
         broker.call(
-            lambda: self._declare(office, was_removed),
+            lambda: self._declare(office, was_removed=was_removed),
             self._on_declared,
             right="manage",
             queue=self._queue,
         )
 
-    def _declare(self, office: Office, was_removed: bool) -> tuple[bool, bool]:  # noqa: FBT001 - a fact
+    def _declare(self, office: Office, *, was_removed: bool) -> tuple[bool, bool]:
         """Run on a worker thread. Return (the queue is new, the checksum matches)."""
         is_new = was_removed or self._queue not in office.queues()
         if is_new:
-            office.declare(self._queue, self._settings())
+            settings = self._settings()
+            policy = office.declare(self._queue, settings).policy
+            if not settings and policy.when_full == "drop_oldest":
+                # The broker kept the bound of a removed `memory` queue with this name.
+                office.declare(self._queue, {"max_length": None})
         if self._offset is not None and self._offset >= 0 and self._checksum is not None:
             found = office.peek(self._queue, 1, self._offset - 1)
             if found and (found[0].seq != self._offset or not _has_id(found[0], self._checksum)):
@@ -437,7 +450,7 @@ class CreateCommand:
         """Return the start position of a new channel."""
         if self._offset is not None:
             return "end" if self._offset == _AT_END else "beginning"
-        return "auto" if self._type in (None, MEMORY) else "beginning"
+        return "beginning" if {self._type, self._existing_type} & {DISK, DB} else "auto"
 
     def _on_declared(self, result: tuple[bool, bool] | EmbedqError) -> None:
         request, registry = self._request, self._registry
@@ -523,7 +536,7 @@ def _describe_queue(stats: QueueStats, registry: Registry) -> dict[str, Any]:
     ]
     subscribed = [each.last_sub_ms for each in state.channels.values() if each.last_sub_ms]
     return {
-        "name": _client_name(stats.name),
+        "name": client_name(stats.name),
         "type": state.type or (DISK if stats.max_length is None else MEMORY),
         "mask": state.mask,
         "size": stats.stored,
@@ -540,7 +553,7 @@ def _describe_queue(stats: QueueStats, registry: Registry) -> dict[str, Any]:
 
 def _describe_channel(name: str, state: ChannelState) -> dict[str, Any]:
     return {
-        "name": _client_name(name),
+        "name": client_name(name),
         "mask": state.mask,
         "filter": state.filter.text or None,
         "offset": state.position,
@@ -559,11 +572,3 @@ def _describe_subscriber(subscriber: Subscriber) -> dict[str, Any]:
         "filters": [subscriber.filter.text] if subscriber.filter.text else [],
         "window": None if subscription is None else subscription.credit,
     }
-
-
-def _client_name(name: str) -> str:
-    """Convert a broker name to the name that clients use."""
-    try:
-        return to_wire(name).decode()
-    except (InvalidName, UnicodeDecodeError):
-        return name

@@ -7,7 +7,9 @@ from typing import Any, Final
 
 import msgspec
 
+from embedq.errors import InvalidName
 from embedq.message import Draft, draft
+from embedq.names import to_wire
 from embedq.net import Delivery
 from embedq.payload import BYTES
 from embedq_transports.zbus.codec.message import Message, header_text
@@ -113,3 +115,11 @@ def _content_type(headers: dict[str, Any]) -> str:
     """Return the Content-Type header, matched case-insensitively, or an empty string."""
     found = (value for name, value in headers.items() if name.lower() == "content-type")
     return next((value for value in found if isinstance(value, str)), "")
+
+
+def client_name(name: str) -> str:
+    """Convert a broker name to the name that clients use."""
+    try:
+        return to_wire(name).decode()
+    except (InvalidName, UnicodeDecodeError):
+        return name

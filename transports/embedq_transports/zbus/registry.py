@@ -107,6 +107,8 @@ class Registry:
         #: Broker queues that clients cannot see: removed queues and the metadata log.
         self.removed: set[str] = {METADATA_QUEUE}
         self._queues: dict[str, QueueState] = {}
+        #: Queue names by URL prefix, without outer slashes. Services bind on every connect.
+        self.bindings: dict[str, str] = {}
         self.metadata = ZbusMetadata()
 
     def load(self, site: Site) -> None:
@@ -176,6 +178,7 @@ class Registry:
         """Remove a queue or one of its channels, and return the subscribers to notify."""
         if group is None:
             self.removed.add(queue)
+            self.bindings = {url: name for url, name in self.bindings.items() if name != queue}
             state = self._queues.pop(queue, None)
             return [] if state is None else list(state.subscribers())
         state = self._queues.get(queue)

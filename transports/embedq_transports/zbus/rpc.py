@@ -2,17 +2,23 @@
 
 from __future__ import annotations
 
+from typing import Annotated
+
+import msgspec
+
 from embedq.errors import EmbedqError
 from embedq.message import Receipt
-from embedq.names import from_wire
+from embedq.names import check_queue_name, from_wire
 from embedq.net.timers import Timer
 from embedq_transports.zbus.codec.responses import TRANSPORT_HEADERS, Response
 from embedq_transports.zbus.context import Client, RequestContext, error_response
-from embedq_transports.zbus.mapping import to_draft
+from embedq_transports.zbus.mapping import client_name, to_draft
 from embedq_transports.zbus.registry import Registry
 
 #: Maximum number of URL segments in a matched prefix.
 _MAX_SEGMENTS = 32
+#: Maximum number of bound URLs per broker, and the maximum length of each.
+_MAX_BINDINGS, _MAX_URL_LENGTH = 10_000, 1_024
 #: Headers that are stripped from a routed reply.
 _ROUTING_HEADERS = TRANSPORT_HEADERS | {
     "cmd",
@@ -24,6 +30,14 @@ _ROUTING_HEADERS = TRANSPORT_HEADERS | {
     "signature",
     "signfields",
 }
+
+
+class _Binding(msgspec.Struct):
+    url: Annotated[str, msgspec.Meta(max_length=_MAX_URL_LENGTH)]
+    mq: str
+
+
+_Bindings = Annotated[list[_Binding], msgspec.Meta(max_length=_MAX_BINDINGS)]
 
 
 class RpcHandler:
@@ -42,28 +56,73 @@ class RpcHandler:
             request.reply(400, "cmd key required")
             return
         broker = session.connection.broker
-        names = _url_prefixes(url)
-        removed = self._registry.removed
         request.block()
 
-        def found(known: list[str] | EmbedqError) -> None:
-            if isinstance(known, EmbedqError):
-                request.complete(error_response(known, request))
+        def on_queues(queues: list[str] | EmbedqError) -> None:
+            if isinstance(queues, EmbedqError):
+                request.complete(error_response(queues, request))
                 return
-            there = set(known) - removed
-            name = next((each for each in names if from_wire(each.encode()) in there), None)
-            if name is None:
-                path = url.partition("?")[0]
-                request.reply(404, f"{path} Not Found")
-            elif not self._registry.has_subscribers(from_wire(name.encode())):
-                request.reply(502, f"MQ({name}) has no subscriber")
+            queue = self._resolve(url, set(queues) - self._registry.removed)
+            if queue is None:
+                request.reply(404, f"{url.partition('?')[0]} Not Found")
+            elif not self._registry.has_subscribers(queue):
+                request.reply(502, f"MQ({client_name(queue)}) has no subscriber")
             else:
-                self._publish(request, name)
+                self._publish(request, queue)
 
-        broker.call(broker.office.queues, found)
+        broker.call(broker.office.queues, on_queues)
 
-    def _publish(self, request: RequestContext, name: str) -> None:
+    def _resolve(self, url: str, queues: set[str]) -> str | None:
+        """Return the queue whose binding or name is the URL's longest prefix."""
+        bindings = self._registry.bindings
+        for prefix in _url_prefixes(url):
+            for queue in (bindings.get(prefix.strip("/")), from_wire(prefix.encode())):
+                if queue in queues:
+                    return queue
+        root = bindings.get("")
+        return root if root in queues else None
+
+    def bind(self, request: RequestContext, mq: str) -> None:
+        """Execute `bind`: send calls for the URLs in the body to a queue. Raises InvalidName."""
+        queue = check_queue_name(from_wire(mq.encode()))
+        urls = _parse_bindings(request, mq)
+        if urls is None:
+            return
+        broker, registry = self._session.connection.broker, self._registry
+        clear = request.message.flag("clearbind", default=True)
+        request.block()
+
+        def on_queues(queues: list[str] | EmbedqError) -> None:
+            if isinstance(queues, EmbedqError):
+                request.complete(error_response(queues, request))
+                return
+            visible = set(queues) - registry.removed
+            for url in urls:
+                # A binding must not divert the calls of a queue that the client cannot manage.
+                if not broker.may("manage", self._resolve(f"/{url}", visible) or queue):
+                    request.reply(
+                        403, f"binding /{url} requires the manage permission on its current queue"
+                    )
+                    return
+            bindings = {
+                url: name for url, name in registry.bindings.items() if name != queue or not clear
+            }
+            bindings.update(dict.fromkeys(urls, queue))
+            if len(bindings) > _MAX_BINDINGS:
+                request.reply(
+                    413, f"at most {_MAX_BINDINGS} URLs can be bound; bind a common prefix"
+                )
+            else:
+                registry.bindings = bindings
+                request.reply(200, f"OK, BIND URL (mq={mq})")
+
+        broker.call(broker.office.queues, on_queues, right="manage", queue=queue)
+
+    def _publish(self, request: RequestContext, queue: str) -> None:
         session, message = self._session, request.message
+        # The original server turns a call into a `pub` with `ack: false`, which services can see.
+        headers = {name: value for name, value in message.headers.items() if name.lower() != "ack"}
+        message = msgspec.structs.replace(message, headers={**headers, "ack": False})
         try:
             draft = to_draft(message, request.wire_id, session.source, session.peer)
         except EmbedqError as error:
@@ -81,7 +140,6 @@ class RpcHandler:
 
         if not session.is_websocket:
             self._wait(request)
-        queue = from_wire(name.encode())
         session.connection.broker.put(queue, draft, on_stored, create=False)
         request.track_put(queue)
 
@@ -143,6 +201,26 @@ class RpcHandler:
         request.complete(response)
         session.advance()
         return True
+
+
+def _parse_bindings(request: RequestContext, mq: str) -> list[str] | None:
+    """Return the URLs of a `bind` without outer slashes, or send an error and return None."""
+    if not request.message.body:
+        request.reply(400, "bind command, missing url entry list data in body")
+        return None
+    try:
+        entries = msgspec.json.decode(request.message.body, type=_Bindings)
+    except (msgspec.MsgspecError, UnicodeError, RecursionError) as error:
+        request.reply(400, f"bind body must be a JSON array of objects with url and mq: {error}")
+        return None
+    urls = [entry.url.strip("/") for entry in entries]
+    if any(entry.mq != mq for entry in entries):
+        request.reply(500, f"every bind entry must have mq={mq}")  # The original server's status.
+    elif any(url.count("/") >= _MAX_SEGMENTS for url in urls):
+        request.reply(400, f"a bound URL may have at most {_MAX_SEGMENTS} segments")
+    else:
+        return urls
+    return None
 
 
 def _url_prefixes(url: str) -> list[str]:

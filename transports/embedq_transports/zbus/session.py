@@ -72,7 +72,7 @@ class ZbusSession(Session):
         self._events: deque[Event] = deque()
         #: Input switches to frames at the upgrade request, output after the 101 response.
         self.is_websocket = self._sends_frames = False
-        self._reading_paused = False
+        self._reading_paused = self._processing = False
         # Whether later requests must wait for a running operation.
         self._suspended = not registry.metadata.is_loaded
         self.unstored = Unstored(connection)
@@ -118,21 +118,27 @@ class ZbusSession(Session):
 
     def _process(self) -> None:
         """Process queued events in order, until one has to wait."""
+        if self._processing:
+            return  # A command completed synchronously. Recursing would overflow the stack.
         events, outstanding = self._events, self._outstanding
-        while (
-            events
-            and not self._suspended
-            and not self._closing
-            and len(outstanding) < _MAX_OUTSTANDING
-        ):
-            event = events[0]
-            if self.unstored and not (_is_put(event) or self._may_overtake(event)):
-                break
-            events.popleft()
-            if isinstance(event, Received):
-                self._handle_message(event)
-            else:
-                self._handle_event(event)
+        self._processing = True
+        try:
+            while (
+                events
+                and not self._suspended
+                and not self._closing
+                and len(outstanding) < _MAX_OUTSTANDING
+            ):
+                event = events[0]
+                if self.unstored and not (_is_put(event) or self._may_overtake(event)):
+                    break
+                events.popleft()
+                if isinstance(event, Received):
+                    self._handle_message(event)
+                else:
+                    self._handle_event(event)
+        finally:
+            self._processing = False
         pause = (len(events) > 0 or len(outstanding) >= _MAX_OUTSTANDING) and not self._closing
         if pause is not self._reading_paused:
             self._reading_paused = pause

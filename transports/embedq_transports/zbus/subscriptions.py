@@ -98,7 +98,6 @@ class Subscriptions:
             self._subscribers[key] = subscriber
             state.subscribers.append(subscriber)
             state.last_sub_ms = session.connection.broker.now_ms()
-            request.reply(200, f"OK, SUB (mq={mq},channel={channel})", ack=ack)
             subscriber.subscription = session.connection.broker.subscribe(
                 key[0],
                 lambda delivery: self._on_delivery(subscriber, state, delivery),
@@ -107,6 +106,8 @@ class Subscriptions:
                 create=False,
                 failed=lambda error: self._on_error(subscriber, error),
             )
+            # Replying starts the next pipelined command, which must see the subscription.
+            request.reply(200, f"OK, SUB (mq={mq},channel={channel})", ack=ack)
             _unpark(state)
 
         session.connection.broker.find(*key, on_found)
