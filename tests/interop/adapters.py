@@ -221,7 +221,7 @@ class ZbusAdapter(Adapter):
         return Received(self.client.body(message), message["headers"]["id"])
 
     def done(self) -> None:
-        """zbus acknowledges automatically."""
+        """The server acknowledges automatically."""
 
     def close(self) -> None:
         self.client.close()

@@ -95,7 +95,7 @@ def test_dead_letter_records_each_disconnect_and_its_cause(queue, listen, clock,
 
     def is_gone() -> bool:
         clock.advance(1)
-        listener.look()
+        listener.check_timeouts()
         return not listener.stats.connections
 
     queue.put(b"x", max_attempts=2)
@@ -190,7 +190,7 @@ def test_tmq_ack_timeout_records_all_holders(queue, listen, clock):
     for client in clients:
         assert client.message().body == b"x"
     clock.advance(16)
-    listener.look()
+    listener.check_timeouts()
     letter = dead_letter(queue)
     peers = [address_of(client.socket) for client in clients]
     assert letter.reason == "rejected"

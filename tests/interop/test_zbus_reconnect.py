@@ -15,7 +15,7 @@ import pytest
 
 from tests.interop.host import hosting
 from tests.interop.zbus_client import ZbusClient
-from tests.processes import PATIENCE_S, line_of
+from tests.processes import TIMEOUT_S, line_of
 
 pytestmark = pytest.mark.slow
 
@@ -43,16 +43,16 @@ def subscriber(address: tuple[str, int], folder: str) -> Iterator[Callable[[], A
     finally:
         process.stdin.close()
         try:
-            process.wait(PATIENCE_S)
+            process.wait(TIMEOUT_S)
         finally:
             process.kill()
-            process.wait(PATIENCE_S)
+            process.wait(TIMEOUT_S)
             process.stdout.close()
 
 
 def ask(address: tuple[str, int], body: object = None, **headers: Any) -> dict[str, Any]:
     """Send one request on a new connection."""
-    client = ZbusClient(address, PATIENCE_S)
+    client = ZbusClient(address, TIMEOUT_S)
     try:
         return client.ask(body, mq="q", **headers)
     finally:

@@ -96,11 +96,11 @@ class MetadataLog(Generic[E]):
 
     def _read(self, broker: Access) -> tuple[list[str], list[tuple[int, E]]]:
         """Return the queue names and all valid entries in order. This call blocks."""
-        queues = broker.office.queues()
+        queues = broker.admin.queues()
         records: list[tuple[int, E]] = []
         after = 0
         while self._queue in queues and (
-            rows := broker.office.peek(self._queue, _PAGE_SIZE, after)
+            rows := broker.admin.peek(self._queue, _PAGE_SIZE, after)
         ):
             for row in rows:
                 with suppress(msgspec.MsgspecError, UnicodeDecodeError):
@@ -121,5 +121,5 @@ class MetadataLog(Generic[E]):
     def _delete(self, broker: Access, seqs: list[int]) -> None:
         # A failure is harmless: the latest entry still wins, and the next load tries again.
         if seqs:
-            office = broker.office
-            broker.call(lambda: office.cancel(self._queue, seqs))
+            admin = broker.admin
+            broker.call(lambda: admin.cancel(self._queue, seqs))

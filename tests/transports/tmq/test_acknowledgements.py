@@ -163,7 +163,7 @@ def test_ack_timeout_dead_letters_the_message(orders, connect, clock, listen):
     orders.put(b"x")
     message = client.message()
     clock.advance(16)
-    listen(acknowledge=True).look()
+    listen(acknowledge=True).check_timeouts()
     until(lambda: orders.stats().dead == 1)
     (letter,) = orders.dead.list()
     port = client.socket.getsockname()[1]
@@ -180,11 +180,11 @@ def test_redeliveries_option_retries_after_an_ack_timeout(orders, connect, clock
     orders.put(b"x")
     assert client.message().first
     clock.advance(4)
-    listen(**options).look()
+    listen(**options).check_timeouts()
     again = client.message()
     assert (again.body, again.first) == (b"x", False)
     clock.advance(4)
-    listen(**options).look()
+    listen(**options).check_timeouts()
     until(lambda: orders.stats().dead == 1)
 
 

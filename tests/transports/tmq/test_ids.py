@@ -114,7 +114,7 @@ def test_ping_pong_and_terminate_have_no_id(connect, clock, listen):
     client.socket.sendall(b"\x09\x10" + bytes(6))
     assert client.socket.recv(8) == b"\x8a\xff" + bytes(6)
     clock.advance(41)
-    listener.look()
+    listener.check_timeouts()
     assert client.socket.recv(8) == b"\x89\xff" + bytes(6)
     listener.close()
     assert client.socket.recv(8) == b"\x08\x10" + bytes(6)

@@ -7,6 +7,7 @@ from dataclasses import replace
 
 import pytest
 
+from embedq.net import NetLimits
 from tests.interop import tmq_client as tmq
 from tests.interop.adapters import until
 from tests.interop.tmq_client import CHANNEL, CLIENT, DELIVERY, PING, PONG, RESPONSE, SERVER, Frame
@@ -14,8 +15,8 @@ from tests.interop.tmq_client import CHANNEL, CLIENT, DELIVERY, PING, PONG, RESP
 pytestmark = pytest.mark.slow
 
 COUNT = 2_000
-#: For commands that commit. 300 nested calls would still exceed the recursion limit.
-COMMITS = COUNT if os.environ.get("EMBEDQ_TEST_LONG") else 300
+#: For commands that use a worker thread. 300 nested calls would still exceed the recursion limit.
+BLOCKING_COUNT = COUNT if os.environ.get("EMBEDQ_TEST_LONG") else 300
 
 
 def command(code, channel=b"orders", body=b""):
@@ -55,7 +56,9 @@ def pipeline(client, frames):
 @pytest.mark.parametrize("name", CYCLES)
 def test_every_frame_gets_its_response_in_order(orders, connect, name):
     cycle = CYCLES[name]
-    steps = cycle * ((COMMITS if name == "management" else COUNT) // len(cycle))
+    steps = cycle * (
+        (BLOCKING_COUNT if name in ("management", "missing channel") else COUNT) // len(cycle)
+    )
     responses = pipeline(connect("c"), [frame for frame, _ in steps])
     assert [(int(each.id), each.content) for each in responses] == [
         (n, content) for n, (_, content) in enumerate(steps)
@@ -74,6 +77,14 @@ def test_pulls(orders, connect, form):
     client.join("orders")
     pull = Frame(CHANNEL, 1, target=b"orders", wants_response=True)
     assert [each.body for each in pipeline(client, [pull] * COUNT)] == bodies
+
+
+def test_pulls_stop_at_the_unacked_limit(orders, connect):
+    orders.put_many([b"x"] * 100)
+    client = connect("c", status="pull", acknowledge=True, limits=NetLimits(unacked=32))
+    client.join("orders")
+    pull = Frame(CHANNEL, 1, target=b"orders", wants_response=True)
+    assert 32 <= sum(bool(each.body) for each in pipeline(client, [pull] * COUNT)) < 32 + 16
 
 
 def test_nacks_then_acks(orders, connect):

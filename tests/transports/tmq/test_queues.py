@@ -266,7 +266,7 @@ def test_queue_created_in_python_is_discovered(connect, broker, clock, listen):
     client.join("late")
     broker.queue("late/1").put(b"x")
     clock.advance(6)
-    listen(create=True).look()
+    listen(create=True).check_timeouts()
     assert bodies(client, 1) == [b"x"]
     broker.queue("other/1")
     client.put("other", 1, b"y")
@@ -276,15 +276,15 @@ def test_queue_created_in_python_is_discovered(connect, broker, clock, listen):
 def test_disconnect_during_a_join_leaves_no_member(broker, connect, listen, monkeypatch):
     gone, here = connect("c1"), connect("c2")
     broker.queue("late/1", bytes).stats()
-    office, asked, go = broker.desk.office, threading.Event(), threading.Event()
-    queues = office.queues
+    admin, asked, go = broker.backend.admin, threading.Event(), threading.Event()
+    queues = admin.queues
 
     def slow() -> list[str]:
         asked.set()
         assert go.wait(60)
         return queues()
 
-    monkeypatch.setattr(office, "queues", slow)
+    monkeypatch.setattr(admin, "queues", slow)
     gone.send(Frame(SERVER, JOIN, gone.new_id(), gone.source, b"late", wants_response=True))
     assert asked.wait(60)
     gone.socket.setsockopt(socket.SOL_SOCKET, socket.SO_LINGER, struct.pack("ii", 1, 0))

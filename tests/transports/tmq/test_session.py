@@ -209,16 +209,16 @@ def test_idle_client_is_pinged_then_disconnected(connect, clock, listen):
     silent, alive = connect("s", ping=40), connect("a", ping=40)
     listener = listen(ping=40)
     clock.advance(39)
-    listener.look()
+    listener.check_timeouts()
     assert alive.command(602, "x") == NOT_FOUND
     clock.advance(2)
-    listener.look()
+    listener.check_timeouts()
     assert silent.socket.recv(8) == b"\x89\xff" + bytes(6)
     clock.advance(14)
-    listener.look()
+    listener.check_timeouts()
     assert alive.command(602, "x") == NOT_FOUND
     clock.advance(2)
-    listener.look()
+    listener.check_timeouts()
     assert silent.is_closed()
     assert alive.command(602, "x") == NOT_FOUND
     assert listener.stats.closed == {"no_pong": 1}
@@ -228,7 +228,7 @@ def test_pong_keeps_the_connection_open(connect, clock, listen):
     client, listener = connect("c", ping=40), listen(ping=40)
     for _ in range(3):
         clock.advance(41)
-        listener.look()
+        listener.check_timeouts()
         assert client.socket.recv(8) == b"\x89\xff" + bytes(6)
         client.socket.sendall(b"\x8a\xff" + bytes(6))
         assert client.command(602, "x") == NOT_FOUND

@@ -97,7 +97,7 @@ class Client:
     """A fake member. Writes are flushed by `reads`."""
 
     dialect = LITTLE
-    is_clogged = is_full = False
+    is_backpressured = is_full = False
 
     def __init__(self, name: str) -> None:
         self.client_id = name.encode()
@@ -238,14 +238,14 @@ def test_claims_pause_while_all_members_are_backpressured(site, make):
     make(one, two, config={"window": 7})
     (subscription,) = site.subscriptions
     deliver_all(site, Delivery(site))
-    one.is_clogged = True
+    one.is_backpressured = True
     site.turn()
     assert subscription.window == 7
     deliver_all(site, Delivery(site))
-    two.is_clogged = True
+    two.is_backpressured = True
     site.turn()
     assert subscription.window == 0
-    two.is_clogged = False
+    two.is_backpressured = False
     two.reads()
     assert subscription.window == 7
 
@@ -253,10 +253,10 @@ def test_claims_pause_while_all_members_are_backpressured(site, make):
 def test_claims_pause_immediately_when_send_buffers_are_full(site, make):
     one = Client("c1")
     make(one)
-    one.is_full = one.is_clogged = True
+    one.is_full = one.is_backpressured = True
     deliver_all(site, Delivery(site))
     assert site.subscriptions[-1].window == 0
-    one.is_full = one.is_clogged = False
+    one.is_full = one.is_backpressured = False
     one.reads()
     assert site.subscriptions[-1].window > 0
 

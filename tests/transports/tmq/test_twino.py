@@ -133,6 +133,7 @@ def test_2_8_5_nack_retries_then_dead_letters(start, queue, status, reason):
     producer, consumer = start(status=status, acknowledge=True)
     for attempt in range(3):
         if status == "pull":
+            until(lambda: not any(group.leased for group in queue.stats().groups))
             send(consumer, *PULL)
         frame = consumer.receive()
         assert (frame.body, frame.first) == (b"one", attempt == 0)

@@ -7,7 +7,7 @@ import threading
 
 import pytest
 
-from embedq.broker.desk import Desk
+from embedq.broker.engine import Engine
 from tests.conformance.transport_suite import eventually, reset
 
 
@@ -142,8 +142,8 @@ def test_disconnect_during_an_ack_does_not_affect_other_clients(
 
         return answering
 
-    for call in (Desk.asettle, Desk.aexchange):
-        monkeypatch.setattr(Desk, call.__name__, slowly(call))
+    for call in (Engine.asettle, Engine.asettle_and_claim):
+        monkeypatch.setattr(Engine, call.__name__, slowly(call))
     first.send_command(cmd="ack", mq="q", channel="c", offset=offset)
     assert committed.wait(60)
     reset(first)

@@ -119,7 +119,7 @@ def test_invalid_bind_changes_nothing(service, mq, body, status):
 def test_bind_requires_manage_on_every_affected_queue(broker, service, mq, url, status):
     class OnlyQueueB:
         def identify(self, credentials):
-            return Identity("key", queues=("b",))
+            return Identity("key", queues=frozenset("b"))
 
     bind(service, "a", "/x")
     request = {"headers": {"cmd": "bind", "mq": mq}, "body": [{"url": url, "mq": mq}]}

@@ -43,7 +43,7 @@ class WsCaller(Ws):
         return b"" if found["body"] is None else base64.b64decode(found["body"])
 
     def settle(self) -> None:
-        """zbus acknowledges automatically."""
+        """The server acknowledges automatically."""
 
 
 class HttpCaller(Http):
@@ -69,7 +69,7 @@ class HttpCaller(Http):
         return self.response().body
 
     def settle(self) -> None:
-        """zbus acknowledges automatically."""
+        """The server acknowledges automatically."""
 
 
 class ZbusDialect(Dialect):

@@ -9,7 +9,7 @@ import pytest
 from embedq.net import NetLimits
 from embedq_transports.zbus import ZBUS, commands
 from embedq_transports.zbus.subscriptions import notify_removed
-from tests.conformance.transport_suite import PATIENCE_S, eventually
+from tests.conformance.transport_suite import TIMEOUT_S, eventually
 from tests.transports.zbus.clients import Ws
 from tests.transports.zbus.conftest import URL
 
@@ -258,7 +258,7 @@ def test_unsent_messages_survive_a_disconnect(broker, open_clients):
     got = {slow.next()["body"][:6]}
     slow.close()
     eventually(lambda: listener.stats.connections == 0)
-    with queue.get(timeout=PATIENCE_S, group="c") as delivery:
+    with queue.get(timeout=TIMEOUT_S, group="c") as delivery:
         got.add(delivery.body[:6])
     assert len(got) == 2
 

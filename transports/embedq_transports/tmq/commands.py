@@ -202,15 +202,15 @@ class CommandRunner:
         config = resolve_queue_config(layers, registry.config.deliveries)
         previous = None if queue is None else queue.config
         name = queue_name(channel, content_type) if queue is None else queue.name
-        office = registry.site.broker.office
+        admin = registry.site.broker.admin
 
         def configure() -> None:
-            office.declare(name, _broker_settings(config, previous))
+            admin.declare(name, _broker_settings(config, previous))
             is_paused = config.status is QueueStatus.PAUSED
             if is_paused or (previous is not None and previous.status is QueueStatus.PAUSED):
-                office.pause(name, paused=is_paused)
+                admin.pause(name, paused=is_paused)
             if config.status is QueueStatus.STOPPED:
-                office.purge(name)
+                admin.purge(name)
 
         def on_written(error: EmbedqError | None) -> None:
             if error is None:
@@ -247,7 +247,7 @@ class CommandRunner:
             self._channel_removed(channel)
 
     def _remove_one(self, queue: Queue, callback: Callable[[], object]) -> None:
-        registry, office = self._registry, self._registry.site.broker.office
+        registry, admin = self._registry, self._registry.site.broker.admin
 
         def on_written(error: EmbedqError | None) -> None:
             if error is None:
@@ -266,7 +266,7 @@ class CommandRunner:
                 on_written(error)
 
         def purge() -> None:
-            office.purge(queue.name)
+            admin.purge(queue.name)
 
         registry.site.broker.call(purge, on_purged)
 

@@ -118,7 +118,7 @@ class Registry:
             self._next_waiters.append(callback)  # The running refresh may miss a new queue.
             return
         self._refresh_waiters.append(callback)
-        self.site.broker.call(self.site.broker.office.queues, self._on_refreshed)
+        self.site.broker.call(self.site.broker.admin.queues, self._on_refreshed)
 
     def _on_refreshed(self, result: Sequence[str] | EmbedqError) -> None:
         error = result if isinstance(result, EmbedqError) else None

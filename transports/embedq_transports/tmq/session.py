@@ -69,6 +69,8 @@ from embedq_transports.unstored import Unstored
 _SEND_BUFFER_LIMIT: Final = 1 << 20
 #: Minimum number of seconds that a client has to respond to a ping.
 _MIN_PONG_TIMEOUT_S: Final = 15.0
+#: Pipelined pulls that may claim at once. Each one holds a message body in memory.
+_MAX_CONCURRENT_PULLS: Final = 16
 #: Payloads that make a Delivery frame a negative acknowledgement (Twino 2.8).
 _NACK_PAYLOADS: Final = (b"FAILED", b"TIMEOUT")
 
@@ -141,9 +143,9 @@ class TmqSession(Session):
         finally:
             self._processing = False
         if self._events and not self._closing:
-            self._connection.hold()
+            self._connection.pause_reading()
             return
-        self._connection.unhold()
+        self._connection.resume_reading()
         if self._eof and not (self._suspended or self._closing):
             self._finish("end")
 
@@ -192,7 +194,7 @@ class TmqSession(Session):
         """Close the connection after a protocol violation. Earlier frames still take effect."""
         if response:
             self._connection.write(response)
-        self._connection.site.faulty(self._connection, code, text)
+        self._connection.site.report_fault(self._connection, code, text)
         self._finish("protocol", linger=bool(response))
 
     def _fail(self, fault: Fault) -> None:
@@ -215,7 +217,7 @@ class TmqSession(Session):
         self._events.clear()
         # Unregister first: the client no longer reads while its last puts are stored.
         self._registry.unregister(self)
-        self._connection.unhold()
+        self._connection.resume_reading()
         self._connection.finish(cause, linger=linger)
 
     def suspend(self) -> Callable[[Callable[[], object]], None]:
@@ -223,7 +225,7 @@ class TmqSession(Session):
         self._suspended = True
 
         def resume(callback: Callable[[], object]) -> None:
-            self._connection.called_back(partial(self._resume, callback))
+            self._connection.run_callback(partial(self._resume, callback))
 
         return resume
 
@@ -236,7 +238,7 @@ class TmqSession(Session):
     def _log_in(self, event: LoggedIn) -> None:
         if self._wire.dialect.content == "big":
             # Big-endian clients cannot reassemble split frames, so write each separately.
-            self._connection.gathers = False
+            self._connection.coalesce_writes = False
         resume = self.suspend()
         self._registry.metadata.when_loaded(lambda: resume(partial(self._authenticate, event)))
 
@@ -247,7 +249,7 @@ class TmqSession(Session):
         def on_identity(identity: Identity | None) -> None:
             resume(partial(self._on_identity, event, identity))
 
-        if connection.identity is not None and not connection.site.asks:
+        if connection.identity is not None and not connection.site.requires_auth:
             on_identity(connection.identity)
             return
         name = hello.get(CLIENT_NAME) or event.client_id.decode("utf-8", "replace")
@@ -302,11 +304,11 @@ class TmqSession(Session):
             return
         site, grace = self._connection.site, max(_MIN_PONG_TIMEOUT_S, interval / 4)
         now = site.now()
-        if self._events or self._connection.broker.pending or self._connection.is_clogged:
+        if self._events or self._connection.broker.pending or self._connection.is_backpressured:
             self._last_activity = now  # Backpressure does not count as idle time.
             self._pinged = False
         if self._pinged:
-            site.cut(self._connection, "no_pong")
+            site.disconnect(self._connection, "no_pong")
         elif now - self._last_activity < interval:
             self._connection.later(self._last_activity + interval - now, self._check_idle)
         else:
@@ -325,9 +327,9 @@ class TmqSession(Session):
         return self._connection.peer
 
     @property
-    def is_clogged(self) -> bool:
+    def is_backpressured(self) -> bool:
         """Whether unsent data exceeds the listener's backpressure threshold."""
-        return self._connection.is_clogged
+        return self._connection.is_backpressured
 
     @property
     def is_full(self) -> bool:
@@ -365,6 +367,7 @@ class FrameHandler:
         self._session = session
         self._connection = connection
         self._broker = connection.broker
+        self._running_pulls = 0
         # Twino 2.1.8 and earlier ignore a pulled message in a Response frame. Clients do not
         # announce their version, so only the big-endian ones can be recognized.
         self._pull_as_channel = registry.config.pull_as_channel or session.dialect.content == "big"
@@ -516,14 +519,19 @@ class FrameHandler:
         if not is_member or not self._broker.may("consume", queue.name):
             self._respond(frame, Content.UNAUTHORIZED)
             return
+        self._running_pulls += 1
+        resume = self._session.suspend() if self._running_pulls >= _MAX_CONCURRENT_PULLS else None
 
         def on_claimed(result: list[Delivery] | EmbedqError) -> None:
+            self._running_pulls -= 1
             if isinstance(result, EmbedqError):
                 self._respond(frame, error_status(result))
             elif result:
                 self._send_pulled(frame, queue, result[0])
             elif not self._pull_as_channel:
                 self._respond(frame, Content.NOT_FOUND)
+            if resume is not None:
+                resume(lambda: None)
 
         self._broker.take(queue.name, 1, on_claimed, group=self._registry.config.group)
 

@@ -52,7 +52,7 @@ class Member(Protocol):
         ...
 
     @property
-    def is_clogged(self) -> bool:
+    def is_backpressured(self) -> bool:
         """Whether unsent data exceeds the listener's backpressure threshold."""
         ...
 
@@ -344,7 +344,9 @@ class Queue:
         """Pause deliveries if no member can accept a message; otherwise resume them."""
         self._update_scheduled = False
         if self._subscription is not None:
-            blocked = all(each.is_clogged or each.pending_acks.at_limit for each in self._members)
+            blocked = all(
+                each.is_backpressured or each.pending_acks.at_limit for each in self._members
+            )
             self._set_window(0 if blocked else self._full_window())
 
     def _full_window(self) -> int:

@@ -31,7 +31,7 @@ from embedq_transports.zbus.rpc import RpcHandler
 from embedq_transports.zbus.subscriptions import Subscriptions, TakeCommand, notify_removed
 
 if TYPE_CHECKING:
-    from embedq.broker.office import Office
+    from embedq.broker.admin import Admin
     from embedq.broker.stats import QueueStats
 
 #: The original server's error texts for a missing `mq` header.
@@ -173,7 +173,7 @@ class CommandHandler:
                 notify_removed(subscribers)
                 self._registry.persist(session.connection, queue, group, callback)
             else:
-                session.connection.called_back(lambda: callback(error))
+                session.connection.run_callback(lambda: callback(error))
 
         session.connection.site.broker.remove_group(queue, group, removed)
 
@@ -185,7 +185,7 @@ class CommandHandler:
         Permissions are checked on `broker`. Once started, the removal completes even if the client
         leaves.
         """
-        session, office = self._session, broker.office
+        session, admin = self._session, broker.admin
         registry, listener = self._registry, session.connection.site.broker
         subscribers: list[Subscriber] = []
 
@@ -201,16 +201,16 @@ class CommandHandler:
                 listener.remove_group(queue, groups[0], partial(remove_next, groups[1:]))
             else:
                 notify_removed(subscribers)
-                listener.call(lambda: office.purge(queue), purged)
+                listener.call(lambda: admin.purge(queue), purged)
 
         def purged(count: int | EmbedqError) -> None:
             if isinstance(count, EmbedqError):
-                session.connection.called_back(lambda: callback(count))
+                session.connection.run_callback(lambda: callback(count))
             else:
                 registry.persist(session.connection, queue, None, callback)
 
         def names() -> list[str]:
-            return [each.name for each in office.queue_stats(queue).groups]
+            return [each.name for each in admin.queue_stats(queue).groups]
 
         broker.call(names, on_result, right="manage", queue=queue)
 
@@ -267,7 +267,7 @@ class CommandHandler:
         self, request: RequestContext, mq: str | None, channel: str | None = None
     ) -> None:
         """Respond with a description of all queues, one queue, or one channel."""
-        registry, broker, office = self._registry, self._broker, self._broker.office
+        registry, broker, admin = self._registry, self._broker, self._broker.admin
         request.block()
 
         def on_result(stats: list[QueueStats] | EmbedqError) -> None:
@@ -295,8 +295,8 @@ class CommandHandler:
                 )
 
         def read_stats() -> list[QueueStats]:
-            names = office.queues() if mq is None else [_queue(mq)]
-            return [office.queue_stats(name) for name in names]
+            names = admin.queues() if mq is None else [_queue(mq)]
+            return [admin.queue_stats(name) for name in names]
 
         broker.call(read_stats, on_result)
 
@@ -413,30 +413,30 @@ class CreateCommand:
             request.reply(500, f"mqType({self._type}) Not Support")
             return
         request.block()
-        office = broker.office
+        admin = broker.admin
         was_removed = self._queue in self._registry.removed
         broker.call(
-            lambda: self._declare(office, was_removed=was_removed),
+            lambda: self._declare(admin, was_removed=was_removed),
             self._on_declared,
             right="manage",
             queue=self._queue,
         )
 
-    def _declare(self, office: Office, *, was_removed: bool) -> tuple[bool, bool]:
+    def _declare(self, admin: Admin, *, was_removed: bool) -> tuple[bool, bool]:
         """Run on a worker thread. Return (the queue is new, the checksum matches)."""
-        is_new = was_removed or self._queue not in office.queues()
+        is_new = was_removed or self._queue not in admin.queues()
         if is_new:
             settings = self._settings()
-            policy = office.declare(self._queue, settings).policy
+            policy = admin.declare(self._queue, settings).policy
             if not settings and policy.when_full == "drop_oldest":
                 # The broker kept the bound of a removed `memory` queue with this name.
-                office.declare(self._queue, {"max_length": None})
+                admin.declare(self._queue, {"max_length": None})
         if self._offset is not None and self._offset >= 0 and self._checksum is not None:
-            found = office.peek(self._queue, 1, self._offset - 1)
+            found = admin.peek(self._queue, 1, self._offset - 1)
             if found and (found[0].seq != self._offset or not _has_id(found[0], self._checksum)):
                 return is_new, False
         if self._group is not None:
-            office.group(self._queue, self._group, self._start())
+            admin.group(self._queue, self._group, self._start())
         return is_new, True
 
     def _settings(self) -> dict[str, Any]:

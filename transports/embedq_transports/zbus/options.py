@@ -63,11 +63,13 @@ def parse_config(options: Options, site: Site) -> ListenerConfig:
 def _origin_policy(options: Options, site: Site) -> OriginPolicy:
     hosts = _words((options.text("hosts") or "").lower())
     # DNS rebinding cannot bypass authentication or reach a Unix socket.
-    any_host = WILDCARD in hosts or site.place.path is not None or (site.asks and not hosts)
+    any_host = (
+        WILDCARD in hosts or site.endpoint.path is not None or (site.requires_auth and not hosts)
+    )
     return OriginPolicy(
         origins=_words(options.text("origins") or ""),
         cors=_words(options.text("cors") or ""),
-        hosts=None if any_host else hosts | {site.place.host.lower()},
+        hosts=None if any_host else hosts | {site.endpoint.host.lower()},
     )
 
 

@@ -156,7 +156,7 @@ class Registry:
         self.metadata.write(
             connection.site.broker,
             entry,
-            lambda error: connection.called_back(lambda: callback(error)),
+            lambda error: connection.run_callback(lambda: callback(error)),
         )
 
     def queue(self, queue: str) -> QueueState:

@@ -70,7 +70,7 @@ class RpcHandler:
             else:
                 self._publish(request, queue)
 
-        broker.call(broker.office.queues, on_queues)
+        broker.call(broker.admin.queues, on_queues)
 
     def _resolve(self, url: str, queues: set[str]) -> str | None:
         """Return the queue whose binding or name is the URL's longest prefix."""
@@ -116,7 +116,7 @@ class RpcHandler:
                 registry.bindings = bindings
                 request.reply(200, f"OK, BIND URL (mq={mq})")
 
-        broker.call(broker.office.queues, on_queues, right="manage", queue=queue)
+        broker.call(broker.admin.queues, on_queues, right="manage", queue=queue)
 
     def _publish(self, request: RequestContext, queue: str) -> None:
         session, message = self._session, request.message

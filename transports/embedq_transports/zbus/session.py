@@ -60,7 +60,7 @@ class ZbusSession(Session):
         self.source = str(uuid.uuid4())
         self.peer = f"/{connection.peer}"
         self.commands = CommandHandler(self, registry)
-        self._requires_auth = connection.site.asks
+        self._requires_auth = connection.site.requires_auth
         self._wire = ServerWire(
             config.limits,
             origin_policy=config.origin_policy,
@@ -79,7 +79,7 @@ class ZbusSession(Session):
         self._cause = "end"
         self._eof = self._draining = self._closing = False
         if self._suspended:
-            registry.metadata.when_loaded(lambda: connection.called_back(self.resume))
+            registry.metadata.when_loaded(lambda: connection.run_callback(self.resume))
         if not self._requires_auth:
             connection.admit(ANYBODY)
 
@@ -143,9 +143,9 @@ class ZbusSession(Session):
         if pause is not self._reading_paused:
             self._reading_paused = pause
             if pause:
-                self.connection.hold()
+                self.connection.pause_reading()
             else:
-                self.connection.unhold()
+                self.connection.resume_reading()
 
     def _may_overtake(self, event: Event) -> bool:
         """Return whether the event may overtake pending puts, to free space in a full queue."""
@@ -181,7 +181,7 @@ class ZbusSession(Session):
                 request = RequestContext(self, last=last, head_only=head_only, origin=origin)
                 request.complete(text_response(status, text, wire_id))
             case Fault(code, text, response):
-                self.connection.site.faulty(self.connection, code, text)
+                self.connection.site.report_fault(self.connection, code, text)
                 self._cause = "protocol"
                 self.responses.fill(self.responses.reserve(last=True), response)
             case Closed(response):

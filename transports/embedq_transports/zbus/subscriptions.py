@@ -148,7 +148,7 @@ class Subscriptions:
             self.hold(*subscriber.key, delivery)
             self._session.push(response)
         else:
-            self._session.push(response, delivery.left)
+            self._session.push(response, delivery.auto_ack)
 
     def put_confirmed(self, wire_id: str) -> None:
         """Send the pushes that were deferred until this put was confirmed."""
@@ -203,7 +203,7 @@ class Subscriptions:
         connection = self._session.connection
 
         def on_settled(error: EmbedqError | None) -> None:
-            connection.called_back(lambda: respond(error))  # Skipped if the connection closed.
+            connection.run_callback(lambda: respond(error))  # Skipped if the connection closed.
 
         reason = message.text("reason") or f"{command} by the client"
         if command == "ack":
@@ -387,7 +387,7 @@ class TakeCommand:
         def on_flushed(flushed: bool) -> None:  # noqa: FBT001
             for delivery in claimed:
                 if not self._acknowledges or not flushed:
-                    delivery.left(flushed and not self._head_only)
+                    delivery.auto_ack(flushed and not self._head_only)
 
         names = {"mq": self._mq, "channel": self._channel}
         messages = [to_message(each, self._mq) for each in claimed]
