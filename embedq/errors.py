@@ -208,7 +208,10 @@ class MessagesGone(QueueError):
     """The requested offset has been deleted, or belongs to another database."""
 
     code = "messages_gone"
-    hint = "set failOnDataLoss=false to skip the missing messages, or use a new checkpoint"
+    hint = (
+        "set failOnDataLoss=false (--allow-data-loss on the command line) to skip the missing "
+        "messages, or use a new checkpoint"
+    )
 
 
 class SparkFailed(EmbedqError):
