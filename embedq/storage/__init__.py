@@ -1,5 +1,1 @@
-"""The storage room: a narrow port, a store in a SQLite file and one in memory.
-
-Knows: what a message is on disk and how batches become durable.
-Does not know: when a message may move; that is the broker's.
-"""
+"""Message storage in SQLite: the `Store` interface, group commit, locking and recovery tools."""

@@ -1,8 +1,4 @@
-"""What each operation of the port changes, in SQL, inside a transaction of the writer.
-
-Knows: the statements, which messages a settlement removes, the queues and groups there are.
-Does not know: transactions and their errors, seq numbers, files, locks.
-"""
+"""Execute store operations as SQL inside the writer's transaction."""
 
 from __future__ import annotations
 
@@ -60,7 +56,7 @@ _decode_headers = msgspec.msgpack.Decoder(dict[str, str]).decode
 
 
 class Catalogue:
-    """The queues and groups as the store knows them, and what follows for settlements."""
+    """The store's cached copy of the queue and consumer group tables."""
 
     def __init__(self, queues: list[QueueRow], groups: list[GroupRow]) -> None:
         self.queues = {row.id: row for row in queues}
@@ -68,7 +64,7 @@ class Catalogue:
         self.changed()
 
     def changed(self) -> None:
-        """Work out again which groups settle by deleting, and which keep history."""
+        """Recompute which groups retain history and which delete messages on ack."""
         members: dict[int, int] = {}
         for group in self.groups.values():
             members[group.queue] = members.get(group.queue, 0) + 1
@@ -77,7 +73,7 @@ class Catalogue:
             for group in self.groups.values()
             if self.queues[group.queue].policy.retain_ms is not None
         }
-        #: An ack in one of these deletes the message: one group, nothing to keep.
+        #: Groups that are alone in a queue without retention. Their acks delete the message.
         self.sole = {
             group.id
             for group in self.groups.values()
@@ -86,7 +82,7 @@ class Catalogue:
 
 
 class Applier:
-    """Applies operations through one connection. Used with the writer's lock held."""
+    """Executes operations on one connection. The caller must hold the writer lock."""
 
     def __init__(
         self,
@@ -100,7 +96,7 @@ class Applier:
         self.catalogue = catalogue
         self._epoch = epoch
         self._take_seqs = take_seqs
-        self.closing = 0  # the closing number of the running commit
+        self.closing = 0  # value of `delivery.closed` for the current commit
         self._last_session = 0  # highest id assigned; ids of removed sessions are not reused
         #: Sessions of this epoch that have had no delivery, and can be deleted when they close.
         self._unused_sessions: set[int | None] = set()
@@ -111,7 +107,7 @@ class Applier:
             Release: self._release,
             ToTail: self._to_tail,
             SetExpiry: self._set_expiry,
-            MoveToDead: self._bury,
+            MoveToDead: self._move_to_dead,
             Cancel: self._cancel,
             Redrive: self._redrive,
             PurgeDead: self._purge_dead,
@@ -120,19 +116,19 @@ class Applier:
             RemoveGroup: self._remove_group,
             Rewind: self._rewind,
             Pause: self._pause,
-            PruneSettled: self._collect,
-            PruneRetained: self._retire,
-            PruneDedup: self._forget,
-            SaveState: self._save,
+            PruneSettled: self._prune_settled,
+            PruneRetained: self._prune_retained,
+            PruneDedup: self._prune_dedup,
+            SaveState: self._save_state,
             OpenSession: self._open_session,
-            SavePutResults: self._remember,
+            SavePutResults: self._save_put_results,
             CloseSession: self._close_session,
-            RemoveSessions: self._remove_ended,
+            RemoveSessions: self._remove_sessions,
             Reissue: self._reissue,
-            MarkOffsetGroup: self._hold,
-            UnmarkOffsetGroup: self._unhold,
-            AdvanceOffset: self._advance,
-            PruneScanned: self._lapse,
+            MarkOffsetGroup: self._mark_offset_group,
+            UnmarkOffsetGroup: self._unmark_offset_group,
+            AdvanceOffset: self._advance_offset,
+            PruneScanned: self._prune_scanned,
             Stage: self._stage,
             Publish: self._publish,
             Unstage: self._unstage,
@@ -140,7 +136,7 @@ class Applier:
         }
 
     def apply(self, op: Op) -> None:
-        """Do one operation other than PutPlain and Ack, which the store merges."""
+        """Execute one operation other than PutPlain and Ack, which the store batches itself."""
         self._handlers[type(op)](op)
 
     # ------------------------------------------------------------------------- puts
@@ -159,11 +155,11 @@ class Applier:
             seq = self._take_seqs(1)
             if row.dedup_key is not None:
                 keep = (op.queue, row.dedup_key, seq, row.dedup_until)
-                self._execute(sql.DEDUP_KEEP, keep)
+                self._execute(sql.DEDUP_SET, keep)
             op.seqs.append(seq)
             op.stored.append(position)
             flat += (seq, op.queue, op.put_at, *row[:9])
-        for start, size in sql.rungs(len(op.stored)):
+        for start, size in sql.split_rows(len(op.stored)):
             self._execute(sql.insert_rows(size), flat[12 * start : 12 * (start + size)])
 
     # ------------------------------------------------------------------- deliveries
@@ -174,7 +170,7 @@ class Applier:
     def _start(self, op: Start) -> None:
         self._unused_sessions.discard(op.session)
         head, fresh = (op.group, self._epoch), op.fresh_seqs()
-        for start, size in sql.rungs(len(fresh)):
+        for start, size in sql.split_rows(len(fresh)):
             counter = op.counter + start
             seqs = fresh[start : start + size]
             values = [*head, counter, op.session, op.started, *seqs]
@@ -199,8 +195,7 @@ class Applier:
                 (seq, op.group, attempt, self._epoch, number, crashes, op.session, op.started),
             )
         if op.reads:
-            # The pages stay in this connection's cache, where the ack will need them: a reader
-            # would fetch them from the file once more.
+            # Reading here loads the pages into the writer's cache, where the ack will need them.
             seqs = [*fresh, *[again.seq for again in op.again]] if op.again else fresh
             op.messages = queries.messages(self._connection, seqs)
 
@@ -226,23 +221,23 @@ class Applier:
             self._execute(sql.RELEASE, (seq, op.group, attempt))
 
     def _to_tail(self, op: ToTail) -> None:
-        which = (op.seq, op.group, op.attempt)
+        key = (op.seq, op.group, op.attempt)
         op.due = None
-        if self._execute(sql.IS_OPEN, which).fetchone() is None:
+        if self._execute(sql.IS_OPEN, key).fetchone() is None:
             return
         op.due = due = tail.due_of(op.priority, self._take_seqs(1))
         if op.outcome is not None:
             closing = self._closing_of(op.group)
             self._execute(
-                sql.FAIL, (op.ended, op.outcome, due, op.error, closing, op.outcome, *which)
+                sql.FAIL, (op.ended, op.outcome, due, op.error, closing, op.outcome, *key)
             )
             return
-        self._execute(sql.RELEASE, which)
+        self._execute(sql.RELEASE, key)
         if not self._execute(
-            sql.KEEP_PLACE, {"due": due, "seq": op.seq, "grp": op.group}
+            sql.SET_TAIL_POSITION, {"due": due, "seq": op.seq, "grp": op.group}
         ).rowcount:
             undelivered = (op.seq, op.group, self._epoch, op.ended, op.ended, due)
-            self._execute(sql.KEEP_PLACE_UNDELIVERED, undelivered)
+            self._execute(sql.ADD_TAIL_POSITION, undelivered)
 
     def _set_expiry(self, op: SetExpiry) -> None:
         op.found = self._execute(sql.SET_EXPIRY, (op.expires, op.seq, op.queue)).rowcount > 0
@@ -250,7 +245,7 @@ class Applier:
     # ------------------------------------------------------------------- settlement
 
     def ack(self, ops: list[Ack]) -> None:
-        """Settle the messages of acks of one group at one time."""
+        """Apply acks that have the same group and timestamp."""
         first = ops[0]
         seqs = first.seqs if len(ops) == 1 else [seq for op in ops for seq in op.seqs]
         if first.group in self.catalogue.sole:
@@ -276,13 +271,13 @@ class Applier:
     def _delete_settled(self, seqs: list[int]) -> int:
         removed = 0
         for size, part in sql.in_chunks(seqs):
-            gone = self._execute(sql.delete_settled(size), part).rowcount
-            if gone:
-                self._execute(sql.delete_left_deliveries(size), part)
-            removed += gone
+            deleted = self._execute(sql.delete_settled(size), part).rowcount
+            if deleted:
+                self._execute(sql.delete_orphaned_deliveries(size), part)
+            removed += deleted
         return removed
 
-    def _bury(self, op: MoveToDead) -> None:
+    def _move_to_dead(self, op: MoveToDead) -> None:
         group = self.catalogue.groups.get(op.group)
         op.dead_id, op.removed, op.replaced = None, 0, 0
         if group is None or op.seq <= group.floor:
@@ -295,9 +290,9 @@ class Applier:
             return
         message = found[0]
         open_row = rows[-1] if rows and rows[-1].ended is None else None
-        values = dead_values(self._connection, op, message, rows)
+        values = _dead_letter_values(self._connection, op, message, rows)
         op.replaced = self._execute(sql.DEAD_DELETE_ONE, (op.seq, op.group)).rowcount
-        op.dead_id = self._execute(sql.BURY, values).lastrowid
+        op.dead_id = self._execute(sql.DEAD_ADD, values).lastrowid
         if op.group in self.catalogue.sole:
             op.removed = self._delete([op.seq])
             return
@@ -335,9 +330,19 @@ class Applier:
             encoded = msgspec.msgpack.encode(headers | {REDRIVEN_FROM: origin})
             crc = zlib.crc32(letter.body, zlib.crc32(encoded))
             seq = self._take_seqs(1)
-            message = (
-                *(seq, op.queue, op.put_at, letter.kind, crc, letter.priority, None, None),
-                *(letter.key, letter.max_attempts, encoded, letter.body),
+            message = Stored(
+                seq=seq,
+                queue=op.queue,
+                put_at=op.put_at,
+                kind=letter.kind,
+                crc=crc,
+                priority=letter.priority,
+                due=None,
+                expires=None,
+                key=letter.key,
+                max_attempts=letter.max_attempts,
+                headers=encoded,
+                body=letter.body,
             )
             self._execute(sql.insert_rows(1), message)
             self._execute(sql.DEAD_DELETE, (dead_id, op.queue))
@@ -364,7 +369,7 @@ class Applier:
             assert id_ is not None  # noqa: S101  # an INSERT has a rowid
             row = QueueRow(id_, op.name, policy, False, 0, 0, 0)
             self.catalogue.queues[id_] = row
-        op.row = replace(row)  # the caller's own: ours must follow the file alone
+        op.row = replace(row)  # a copy, so that the caller cannot modify the cache
         self.catalogue.changed()
 
     def _declare_group(self, op: DeclareGroup) -> None:
@@ -405,39 +410,41 @@ class Applier:
         self._execute(sql.QUEUE_PAUSE, (int(op.paused), op.queue))
         self.catalogue.queues[op.queue].paused = op.paused
 
-    # ----------------------------------------------------------------------- upkeep
+    # ---------------------------------------------------------------------- maintenance
 
-    def _collect(self, op: PruneSettled) -> None:
+    def _prune_settled(self, op: PruneSettled) -> None:
         op.removed = 0
         if self.catalogue.queues[op.queue].policy.retain_ms is not None:
             return
-        stretch = (op.queue, op.after, op.upto)
-        op.removed = self._execute(sql.COLLECT_MESSAGES, stretch).rowcount
+        window = (op.queue, op.after, op.upto)
+        op.removed = self._execute(sql.COLLECT_MESSAGES, window).rowcount
         if op.removed:
-            self._execute(sql.COLLECT_DELIVERIES, stretch[1:])
+            self._execute(sql.COLLECT_DELIVERIES, window[1:])
 
-    def _retire(self, op: PruneRetained) -> None:
+    def _prune_retained(self, op: PruneRetained) -> None:
         op.removed, op.reached = 0, None
         rows = self._execute(sql.RETIRABLE, (op.group, op.after, op.limit)).fetchall()
         if len(rows) == op.limit:
-            # Rows closed by one commit share a number: take all of the last number or none.
+            # Deliveries closed by one commit share a closing number and are processed together.
             last = rows[-1][0]
             rows = [row for row in rows if row[0] != last]
             rows += self._execute(sql.RETIRABLE_AT, (op.group, last)).fetchall()
-        young = min((closed for closed, _, ended, _ in rows if ended >= op.cutoff), default=None)
-        over: list[int] = []
+        first_retained = min(
+            (closed for closed, _, ended, _ in rows if ended >= op.cutoff), default=None
+        )
+        expired: list[int] = []
         for closed, seq, _, outcome in rows:
-            if young is not None and closed >= young:
+            if first_retained is not None and closed >= first_retained:
                 break
             op.reached = closed
             if outcome >= FINAL:
-                over.append(seq)
-        for size, part in sql.in_chunks(over):
-            gone = self._execute(sql.delete_retired(size), [*part, op.cutoff]).rowcount
-            if gone:
+                expired.append(seq)
+        for size, part in sql.in_chunks(expired):
+            deleted = self._execute(sql.delete_retired(size), [*part, op.cutoff]).rowcount
+            if deleted:
                 self._record_pruned(self.catalogue.groups[op.group].queue, part)
-                self._execute(sql.delete_left_deliveries(size), part)
-            op.removed += gone
+                self._execute(sql.delete_orphaned_deliveries(size), part)
+            op.removed += deleted
 
     def _record_pruned(self, queue: int, seqs: list[int]) -> None:
         """Save the highest positions that retention deleted, so that scans can detect a gap."""
@@ -449,12 +456,12 @@ class Applier:
                 highest[key] = max(closed, highest.get(key, 0))
         self._connection.executemany(sql.META_RAISE, highest.items())
 
-    def _forget(self, op: PruneDedup) -> None:
-        over = self._execute(sql.DEDUP_OVER, (op.now, op.limit)).fetchall()
-        self._connection.executemany(sql.DEDUP_FORGET, over)
-        op.removed = len(over)
+    def _prune_dedup(self, op: PruneDedup) -> None:
+        expired = self._execute(sql.DEDUP_EXPIRED, (op.now, op.limit)).fetchall()
+        self._connection.executemany(sql.DEDUP_DELETE, expired)
+        op.removed = len(expired)
 
-    def _save(self, op: SaveState) -> None:
+    def _save_state(self, op: SaveState) -> None:
         for id_, stored, dead, last in op.queues:
             self._execute(sql.QUEUE_SAVE, (stored, dead, last, id_))
         for id_, floor, settled in op.groups:
@@ -470,25 +477,25 @@ class Applier:
     def _open_session(self, op: OpenSession) -> None:
         op.requests = b""
         if op.token is not None:
-            self._execute(sql.SESSION_FORGET, (self._epoch - 1, op.opened - SESSION_TTL_MS))
+            self._execute(sql.SESSION_EXPIRE_TOKENS, (self._epoch - 1, op.opened - SESSION_TTL_MS))
             found = self._execute(sql.SESSION_FIND, (op.token,)).fetchone()
             if found is not None:
                 op.id, op.requests = found[0], found[1] or b""
-                self._execute(sql.SESSION_AGAIN, (op.name, self._epoch, op.opened, op.id))
+                self._execute(sql.SESSION_RESUME, (op.name, self._epoch, op.opened, op.id))
                 return
         row = (self._last_session, op.name, self._epoch, op.opened, op.token)
         op.id = self._last_session = self._execute(sql.SESSION_ADD, row).lastrowid or 0
         self._unused_sessions.add(op.id)
 
-    def _remember(self, op: SavePutResults) -> None:
-        self._execute(sql.SESSION_REMEMBER, (op.encode(), op.session))
+    def _save_put_results(self, op: SavePutResults) -> None:
+        self._execute(sql.SESSION_SAVE_RESULTS, (op.encode(), op.session))
 
     def _close_session(self, op: CloseSession) -> None:
         remove = op.session in self._unused_sessions
         self._unused_sessions.discard(op.session)
         self._execute(sql.SESSION_REMOVE if remove else sql.SESSION_CLOSE, (op.session,))
 
-    def _remove_ended(self, op: RemoveSessions) -> None:
+    def _remove_sessions(self, op: RemoveSessions) -> None:
         rows = [(id_, self._epoch) for id_ in op.sessions]
         op.removed = sum(self._execute(sql.SESSION_REMOVE_ENDED, row).rowcount for row in rows)
 
@@ -496,7 +503,7 @@ class Applier:
         for seq, group, attempt, counter in op.deliveries:
             self._execute(sql.REISSUE, (self._epoch, counter, seq, group, attempt))
 
-    def _hold(self, op: MarkOffsetGroup) -> None:
+    def _mark_offset_group(self, op: MarkOffsetGroup) -> None:
         row = op.declared.row
         if row is None:
             return
@@ -505,24 +512,24 @@ class Applier:
         known.hold_ms = op.hold_ms
         op.declared.row = replace(known)
 
-    def _unhold(self, op: UnmarkOffsetGroup) -> None:
+    def _unmark_offset_group(self, op: UnmarkOffsetGroup) -> None:
         self._execute(sql.META_DELETE, (f"{sql.HELD}{op.group}",))
 
-    def _advance(self, op: AdvanceOffset) -> None:
+    def _advance_offset(self, op: AdvanceOffset) -> None:
         op.passed = op.removed = 0
         group = self.catalogue.groups.get(op.group)
         if group is None or op.floor <= group.floor:
             return
-        stretch = (group.floor, op.floor)
-        (op.passed,) = self._execute(sql.TALLY_FLOOR, (*stretch, group.queue)).fetchone()
+        window = (group.floor, op.floor)
+        (op.passed,) = self._execute(sql.TALLY_FLOOR, (*window, group.queue)).fetchone()
         self._execute(sql.SET_FLOOR, (op.floor, op.group))
         if self.catalogue.queues[group.queue].policy.retain_ms is None:
-            op.removed = self._execute(sql.COLLECT_MESSAGES, (group.queue, *stretch)).rowcount
+            op.removed = self._execute(sql.COLLECT_MESSAGES, (group.queue, *window)).rowcount
             if op.removed:
-                self._execute(sql.COLLECT_DELIVERIES, stretch)
+                self._execute(sql.COLLECT_DELIVERIES, window)
         group.floor = op.floor
 
-    def _lapse(self, op: PruneScanned) -> None:
+    def _prune_scanned(self, op: PruneScanned) -> None:
         values = (op.queue, op.after, op.upto, op.cutoff)
         op.removed = 0
         (highest,) = self._execute(sql.LAST_SCANNED, values).fetchone()
@@ -545,7 +552,7 @@ class Applier:
             self._execute(sql.STAGE_ADD, values)
 
     def _publish(self, op: Publish) -> None:
-        op.begin()
+        op.reset()
         for part in op.parts:
             for number in range(part.chunks):
                 self._publish_chunk(op, part, number)
@@ -553,25 +560,25 @@ class Applier:
         self._execute(sql.SINK_SET, op.record)
 
     def _publish_chunk(self, op: Publish, part: Part, number: int) -> None:
-        # Chunk by chunk, and removed at once: the memory of one, and its pages for the next.
+        # Deleting each chunk at once bounds memory use and frees its pages for the next one.
         key = (op.record.name, part.token, number)
         found = self._execute(sql.STAGED_CHUNK, key).fetchone()
         if found is None:
-            raise StageLost(f"chunk {number} that task {part.token} staged is gone")
+            raise StageLost(f"chunk {number} staged by task {part.token} is missing")
         id_, crc, data = found
-        put = op.puts(data, crc, part.token)
+        put = op.to_put(data, crc, part.token)
         if isinstance(put, PutRows):
             self._put_rows(put)
         else:
             self.put_plain(put)
-        op.took(put)
+        op.add_result(put)
         self._execute(sql.UNSTAGE_ONE, (id_,))
 
     def put_plain(self, op: PutPlain) -> None:
         """Insert plain messages with multi-row statements."""
         op.first = first = self._take_seqs(op.count)
         head = (op.queue, op.put_at, op.kind)
-        for start, size in sql.rungs(op.count):
+        for start, size in sql.split_rows(op.count):
             items = op.items[2 * start : 2 * (start + size)]
             self._execute(sql.insert_plain(size), (first + start, *head, *items))
 
@@ -587,10 +594,10 @@ class Applier:
         op.removed = self._execute(sql.SINK_FORGET, (op.now,)).rowcount
 
 
-def dead_values(
+def _dead_letter_values(
     connection: sqlite3.Connection, op: MoveToDead, message: Stored, rows: list[DeliveryRow]
 ) -> tuple[object, ...]:
-    """Return the values of statements.BURY; `rows` are the deliveries to the group."""
+    """Return the parameters of `DEAD_ADD`, given the message's deliveries to the group."""
     return (
         message.seq,
         op.group,
@@ -617,7 +624,7 @@ def _attempts(connection: sqlite3.Connection, op: MoveToDead, rows: list[Deliver
     records = []
     for row in rows:
         ended, outcome, error = row.ended, row.outcome, row.error
-        if ended is None:  # the attempt that was the last one
+        if ended is None:  # the final attempt is still open
             ended, outcome, error = op.ended, op.outcome, op.error
         records.append(
             AttemptRecord(

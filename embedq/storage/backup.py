@@ -1,11 +1,8 @@
-"""Copy the database of a running store into one whole file, while puts and acks go on.
+"""Online backup of a running store into a single file.
 
-Knows: SQLite's backup in steps, how the writer's lock is lent between them, the finished file.
-Does not know: what the messages mean, who holds the lock meanwhile, how long copies are kept.
-
-The steps run on the writing connection: what it commits between two steps SQLite carries into
-the copy by itself, so a backup ends however busy the store is. A second connection would have to
-start again after each commit.
+The backup runs in steps on the write connection. SQLite applies commits made on that connection
+between steps to the copy, so the backup finishes under any load. A second connection would have to
+restart after each commit.
 """
 
 from __future__ import annotations
@@ -40,32 +37,38 @@ from embedq.storage.files import (
     sync_descriptor,
     sync_folder,
 )
-from embedq.storage.reentry import borrowers
+from embedq.storage.reentry import unguarded_holders
 
 with suppress(ImportError):  # check_platform() raises before it is used
     import fcntl
 
-# A lock released and taken again at once mostly stays with the same thread; this long a waiting
-# put needs to get in. At 200 pages a step it costs 0.6 s in a gigabyte.
-_TURN_S: Final = 0.0005
+# Pause between steps, so that a waiting put can take the lock. Adds 0.6 s per gigabyte.
+_STEP_PAUSE_S: Final = 0.0005
 _RETRY_S: Final = 0.01
 
 
 class Lock(Protocol):
-    """The writer's lock: whoever holds it may use the writing connection."""
+    """The writer lock, which guards the write connection."""
 
     def acquire(self) -> bool:
-        """Wait for the lock."""
+        """Block until the lock is acquired."""
         ...
 
     def release(self) -> None:
-        """Let the next one have it."""
+        """Release the lock."""
         ...
 
 
 @dataclass(frozen=True, slots=True)
 class BackupReport:
-    """What was copied: the file, its pages, the messages in it, and the seconds it took."""
+    """The result of a backup.
+
+    Attributes:
+        path: The backup file.
+        pages: Its size in database pages.
+        messages: The number of messages in it.
+        seconds: The duration of the backup.
+    """
 
     path: Path
     pages: int
@@ -84,35 +87,43 @@ def backup(
     settle: Callable[[], object] | None = None,
     clock: Clock | None = None,
 ) -> BackupReport:
-    """Copy the database into `target`, checked, synced and with mode 0600.
+    """Copy the database to `target`, then verify and sync the copy.
 
-    The copy holds everything committed before the last step, hence everything confirmed before
-    the call. `lock` is taken for each step of `pages` pages and is free in between. `progress`
-    gets (pages done, pages in all) without the lock. `settle` undoes what an interrupted commit
-    left open on the connection (SqliteStore.settle_interrupted). Until it is whole the copy is
-    named `<target>.part`; on any error that file is removed and `target` stays as it was, unless
-    the very last step failed, which makes the name of the finished copy durable.
+    The copy has mode 0600 and contains every message confirmed before the call. It is written to
+    `<target>.part` and then renamed. An error leaves `target` unchanged, unless only the final
+    directory sync fails.
+
+    Args:
+        connection: The connection to copy from.
+        lock: Held during each step and released between steps.
+        target: The path of the backup file.
+        pages: The number of pages per step.
+        overwrite: Whether to replace an existing file.
+        progress: Called without the lock with (pages copied, total pages).
+        settle: Rolls back a transaction that an interrupted commit left open.
+        clock: Measures the duration.
 
     Raises:
-        InvalidOption: `target` exists and `overwrite` is not set, or it cannot be a copy.
-        StoreFull: no space for the copy; the store itself is not affected.
-        StoreBusy: another backup writes the same target, or a transaction is open.
-        StoreCorrupt: the database is damaged; `target` was not replaced.
-        StoreFailed, StoreClosed: reading or writing failed, or the store was closed meanwhile.
+        InvalidOption: `target` is not usable, or exists and `overwrite` is false.
+        StoreFull: The target disk is full. The store is not affected.
+        StoreBusy: Another backup is writing to `target`, or a transaction is open.
+        StoreCorrupt: The database is damaged.
+        StoreFailed: An I/O error occurred.
+        StoreClosed: The store was closed during the backup.
     """
     check_platform()
     if pages < 1:
-        raise InvalidOption(f"pages={pages} is not 1 or more", argument="pages")
+        raise InvalidOption(f"pages must be at least 1, got {pages}", argument="pages")
     clock = clock or SystemClock()
     started = clock.monotonic()
     path = Path(target).absolute()
     part = path.with_name(f"{path.name}.part")
-    turn = _Turn(connection, lock, settle, progress)
-    with _named_errors(turn, path), turn.ending():
-        source = turn.find_source()
+    step = _StepCallback(connection, lock, settle, progress)
+    with _translate_errors(step, path), step.cleanup():
+        source = step.find_source()
         _check_target(path, source, overwrite=overwrite)
         with _part_file(part) as fd:
-            _copy(turn, part, pages)
+            _copy(step, part, pages)
             copied, messages = _inspect(part, source)
             sync_descriptor(fd)
             _check_target(path, source, overwrite=overwrite)
@@ -121,8 +132,8 @@ def backup(
     return BackupReport(path, copied, messages, clock.monotonic() - started)
 
 
-class _Turn:
-    """Called between two steps: lends the lock to whoever waits for it."""
+class _StepCallback:
+    """SQLite's progress callback. Releases the writer lock between backup steps."""
 
     def __init__(
         self,
@@ -135,88 +146,88 @@ class _Turn:
         self.lock = lock
         self._settle = settle
         self._progress = progress
-        self.me = threading.get_ident()
+        self.thread_id = threading.get_ident()
         self.source = ""
         self.interrupted: BaseException | None = None
 
-    def take(self) -> None:
-        """Wait for the lock."""
-        borrowers.add(self.me)
+    def acquire(self) -> None:
+        """Acquire the writer lock and register this thread as its holder."""
+        unguarded_holders.add(self.thread_id)
         self.lock.acquire()
 
     @contextmanager
-    def ending(self) -> Iterator[None]:
-        """See to it that the thread is no borrower afterwards, whatever has interrupted it."""
+    def cleanup(self) -> Iterator[None]:
+        """Unregister this thread as a lock holder on exit, even after an interruption."""
         try:
             yield
         finally:
-            borrowers.discard(self.me)
+            unguarded_holders.discard(self.thread_id)
 
     def find_source(self) -> str:
-        """Return the path of the database; empty for one in memory."""
-        self.take()
+        """Return the database path, or "" for an in-memory database."""
+        self.acquire()
         try:
             rows = self.connection.execute("PRAGMA database_list").fetchall()
         finally:
             self.lock.release()
-            borrowers.discard(self.me)
+            unguarded_holders.discard(self.thread_id)
         self.source = next((file for _, name, file in rows if name == "main"), "")
         return self.source
 
     def __call__(self, _status: int, remaining: int, total: int) -> None:
         self.lock.release()
         try:
-            borrowers.discard(self.me)
+            unguarded_holders.discard(self.thread_id)
             if self._progress is not None:
                 self._progress(total - remaining, total)
-            time.sleep(_TURN_S)
+            time.sleep(_STEP_PAUSE_S)
         except BaseException as error:  # noqa: BLE001 - raised below, with the lock held
             self.interrupted = error
         while True:
             try:
-                self.take()
+                self.acquire()
                 break
-            except BaseException as error:  # noqa: BLE001 - likewise: Ctrl-C while waiting
+            except BaseException as error:  # noqa: BLE001 - Ctrl-C while waiting; raised below
                 self.interrupted = error
         if self.interrupted is not None:
             raise self.interrupted
         self.require_no_transaction()
 
     def require_no_transaction(self) -> None:
-        """Settle an open transaction: its pages would be copied although not committed."""
+        """Roll back an open transaction, whose uncommitted pages would otherwise be copied."""
         if self.connection.in_transaction and self._settle is not None:
             self._settle()
         if self.connection.in_transaction:
             raise StoreBusy(
-                "a transaction was left open on the writing connection; a copy would contain it",
-                hint="back up again once the store has settled it",
+                "cannot back up while an interrupted transaction is open",
+                hint="retry the backup",
             )
 
 
-def _copy(turn: _Turn, part: Path, pages: int) -> None:
-    # nolock: nobody else knows the part file, and a target on a network share may have no locks.
-    address = f"file:{quote(os.fsencode(part))}?nolock=1"
-    with closing(sqlite3.connect(address, uri=True, isolation_level=None)) as copy:
-        # The last step commits with the writer's lock held. It must not wait for the disk there:
-        # the file is synced at the end, and before that nobody takes it for a backup.
+def _copy(step: _StepCallback, part: Path, pages: int) -> None:
+    # nolock: the partial file is private, and a network share may not support locks.
+    uri = f"file:{quote(os.fsencode(part))}?nolock=1"
+    with closing(sqlite3.connect(uri, uri=True, isolation_level=None)) as copy:
+        # The last step commits while holding the writer lock, so it must not wait for the disk.
+        # The file is synced before it is renamed.
         copy.execute("PRAGMA synchronous=OFF")
         copy.execute("PRAGMA journal_mode=OFF")
-        turn.take()
+        step.acquire()
         try:
-            turn.require_no_transaction()
-            turn.connection.backup(copy, pages=pages, progress=turn, sleep=_RETRY_S)
+            step.require_no_transaction()
+            step.connection.backup(copy, pages=pages, progress=step, sleep=_RETRY_S)
         finally:
-            turn.lock.release()
-            borrowers.discard(turn.me)
+            step.lock.release()
+            unguarded_holders.discard(step.thread_id)
 
 
 def _inspect(part: Path, source: str) -> tuple[int, int]:
-    """Return the pages and messages of the finished copy; StoreCorrupt if it is not sound."""
-    address = f"file:{quote(os.fsencode(part))}?mode=ro&immutable=1"
-    with closing(sqlite3.connect(address, uri=True, isolation_level=None)) as copy:
+    """Verify the finished copy and return its page and message counts."""
+    uri = f"file:{quote(os.fsencode(part))}?mode=ro&immutable=1"
+    with closing(sqlite3.connect(uri, uri=True, isolation_level=None)) as copy:
         found: str = copy.execute("PRAGMA quick_check(1)").fetchone()[0]
         if found != "ok":
-            raise StoreCorrupt(f"{source} is damaged, and so would be its backup: {found}")
+            raise StoreCorrupt(f"cannot back up {source}: the database is damaged: {found}")
         pages: int = copy.execute("PRAGMA page_count").fetchone()[0]
         messages: int = copy.execute("SELECT count(*) FROM msg").fetchone()[0]
     return pages, messages
@@ -224,16 +235,16 @@ def _inspect(part: Path, source: str) -> tuple[int, int]:
 
 @contextmanager
 def _part_file(part: Path) -> Iterator[int]:
-    """Hold an empty part file, new or left by a killed backup; it is gone at the end."""
+    """Lock and empty the partial file, which a killed backup may have left. Remove it on exit."""
     fd = os.open(part, os.O_RDWR | os.O_CREAT | os.O_NOFOLLOW | os.O_CLOEXEC, PRIVATE_MODE)
     try:
         _claim(part, fd)
         try:
-            os.fchmod(fd, PRIVATE_MODE)  # a umask can take bits of ours away
+            os.fchmod(fd, PRIVATE_MODE)  # the umask may have cleared owner bits
             os.ftruncate(fd, 0)
             yield fd
         finally:
-            if is_same_file(part, fd):  # else it has become the target
+            if is_same_file(part, fd):  # otherwise it was renamed to the target
                 part.unlink()
     finally:
         os.close(fd)
@@ -241,14 +252,12 @@ def _part_file(part: Path) -> Iterator[int]:
 
 def _claim(part: Path, fd: int) -> None:
     try:
-        # flock and not a record lock: two threads of one process must not share it.
+        # Unlike a record lock, flock also excludes other threads of this process.
         fcntl.flock(fd, fcntl.LOCK_EX | fcntl.LOCK_NB)
-        mine = is_same_file(
-            part, fd
-        )  # else that backup ended just now, and the file is its target
+        acquired = is_same_file(part, fd)  # False if another backup has just renamed it
     except BlockingIOError:
-        mine = False
-    if not mine:
+        acquired = False
+    if not acquired:
         raise StoreBusy(
             f"another backup is writing {part}", hint="wait for it, or choose another target"
         )
@@ -256,49 +265,51 @@ def _claim(part: Path, fd: int) -> None:
 
 def _check_target(path: Path, source: str, *, overwrite: bool) -> None:
     if not path.parent.is_dir():
-        raise _unusable(path, f"its folder {path.parent} does not exist", "mkdir -p it first")
+        raise _invalid_path(
+            path, f"its folder {path.parent} does not exist", "create the folder first"
+        )
     if path.is_symlink() or (path.exists() and not path.is_file()):
-        raise _unusable(path, "it is not a plain file", "name a file")
+        raise _invalid_path(path, "it is not a regular file", "pass a file path")
     if not path.exists():
         return
     if source and path.samefile(source):
-        raise _unusable(path, "it is the database itself", "choose another name")
+        raise _invalid_path(path, "it is the database itself", "choose another name")
     if not overwrite:
-        raise _unusable(path, "it exists", "choose another name, or ask to overwrite it")
+        raise _invalid_path(path, "it exists", "choose another name, or enable overwrite")
     for suffix in ("-wal", "-journal"):
-        beside = path.with_name(path.name + suffix)
-        if beside.exists():
-            # SQLite would replay that log into the new file, and so destroy it.
-            why = f"{beside.name} beside it shows that it is a database in use"
-            raise _unusable(path, why, "choose another name")
+        sibling = path.with_name(path.name + suffix)
+        if sibling.exists():
+            # SQLite would replay that log into the new file and corrupt it.
+            reason = f"{sibling.name} exists, so the file is a database that may be in use"
+            raise _invalid_path(path, reason, "choose another name")
 
 
-def _unusable(path: Path, why: str, hint: str) -> InvalidOption:
-    return InvalidOption(f"backup target {path}: {why}", hint=hint, argument="target")
+def _invalid_path(path: Path, reason: str, hint: str) -> InvalidOption:
+    return InvalidOption(f"backup target {path}: {reason}", hint=hint, argument="target")
 
 
 @contextmanager
-def _named_errors(turn: _Turn, path: Path) -> Iterator[None]:
+def _translate_errors(step: _StepCallback, path: Path) -> Iterator[None]:
     try:
         yield
     except Exception as error:
-        if error is turn.interrupted:  # the caller's own, from `progress`
+        if error is step.interrupted:  # raised by the caller's `progress`
             raise
-        what = _meaning(error, f"{turn.source} to {path}")
+        what = _translate(error, f"{step.source} to {path}")
         if what is None:
             raise
-        hint = "the store itself goes on; nothing was left at the target"
+        hint = "no backup was written; the store is not affected"
         if isinstance(what, StoreFull):
-            hint = f"free space in {path.parent}, or choose another disk; the store itself goes on"
+            hint = f"free space in {path.parent} or choose another disk; the store is not affected"
         elif isinstance(what, StoreCorrupt):
-            hint = "check the store; the backups made before are untouched"
+            hint = "run `embedq check` on the database; earlier backups are unchanged"
         raise type(what)(f"backup of {what.message}", hint=hint) from error
 
 
-def _meaning(error: Exception, what: str) -> StorageError | None:
+def _translate(error: Exception, what: str) -> StorageError | None:
     if isinstance(error, sqlite3.ProgrammingError):
-        # Nothing else here could be misused: the connection was closed.
-        return StoreClosed(f"{what}: the store was closed meanwhile")
+        # A closed connection is the only possible cause here.
+        return StoreClosed(f"{what}: the store was closed during the backup")
     if isinstance(error, sqlite3.Error):
         return translate_error(error, what)
     if isinstance(error, OSError):
@@ -308,11 +319,11 @@ def _meaning(error: Exception, what: str) -> StorageError | None:
 
 
 def _sync_folder(path: Path) -> None:
-    """Make the new name of a whole copy durable. Raises StoreFailed; the copy is there then."""
+    """Make the rename durable. The backup file exists even if this raises StoreFailed."""
     try:
         sync_folder(path.parent)
     except OSError as error:
         raise StoreFailed(
             f"backup {path}: syncing its folder failed: {error.strerror}",
-            hint="the copy is whole, but a power loss may take its name: check the disk",
+            hint="the backup is complete but may not survive a power loss; check the disk",
         ) from error

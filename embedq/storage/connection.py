@@ -1,8 +1,4 @@
-"""Open SQLite connections the one right way, and say what an SQLite error means.
-
-Knows: pragmas and their reasons, which SQLite errors stop the store and which pass.
-Does not know: tables, messages, who owns the file.
-"""
+"""Open and pool SQLite connections, and translate SQLite errors."""
 
 from __future__ import annotations
 
@@ -30,22 +26,22 @@ from embedq.storage import descriptors
 from embedq.storage.fork import immortalise
 
 Durability = Literal["full", "normal"]
-#: What questions are asked of, for rooms that do not know SQLite.
+#: For annotations in packages that must not import sqlite3.
 Connection = sqlite3.Connection
 
-#: Upserts, partial indexes and NOT INDEXED exist from here on; RHEL 9 has 3.34.
+#: The version in RHEL 9. It supports upserts, partial indexes and NOT INDEXED.
 OLDEST_SQLITE = (3, 34, 0)
 
-_STATEMENTS_KEPT = 256
+_CACHED_STATEMENTS = 256
 
-#: What a connection opens: the file, its log, its shared memory; and one more for SQLite.
-_OPENED = 4
+#: Descriptors that a connection needs: database, WAL, shared memory and one spare.
+_DESCRIPTORS_NEEDED = 4
 
-#: What a statement can raise. Where the schema is damaged, SQLite's words quote it, and Python
-#: cannot read them.
+#: Errors that a statement can raise. An SQLite message that quotes a damaged schema may not be
+#: valid UTF-8.
 ERRORS = (sqlite3.Error, UnicodeDecodeError)
 
-#: What a question can raise besides: a stored value is not of the kind that was stored.
+#: Errors raised while decoding a row whose values have unexpected types.
 DECODE_ERRORS = (TypeError, ValueError, LookupError)
 
 
@@ -57,17 +53,15 @@ def open_writer(
     busy_timeout_s: float,
     inspect: Callable[[sqlite3.Connection], object] | None = None,
 ) -> sqlite3.Connection:
-    """Open the one writing connection; it is also the only one that checkpoints.
+    """Open the write connection. The caller must hold the owner lock.
 
-    `inspect` sees the connection before anything is written: what it raises leaves the file as it
-    was.
-
-    SQLite before 3.51.3 can damage a WAL when one connection writes while another checkpoints.
-    The caller holds the owner lock, so there is no second party.
+    This is also the only connection that checkpoints: SQLite before 3.51.3 can corrupt the WAL if
+    one connection writes while another checkpoints. `inspect` is called before anything is
+    written, and may raise to leave the file unchanged.
     """
     if sqlite3.sqlite_version_info < OLDEST_SQLITE:
         raise UnsupportedPlatform(
-            f"this Python comes with SQLite {sqlite3.sqlite_version}; embedq needs 3.34 or later"
+            f"embedq requires SQLite 3.34 or later; this Python uses {sqlite3.sqlite_version}"
         )
     try:
         connection = sqlite3.connect(
@@ -75,7 +69,7 @@ def open_writer(
             timeout=busy_timeout_s,
             isolation_level=None,
             check_same_thread=False,
-            cached_statements=_STATEMENTS_KEPT,
+            cached_statements=_CACHED_STATEMENTS,
         )
     except sqlite3.DatabaseError as error:
         raise _opening_error(error, path) from error
@@ -107,11 +101,11 @@ def _configure(
     execute(f"PRAGMA synchronous={'FULL' if durability == 'full' else 'NORMAL'}")
     # macOS: a plain fsync leaves the data in the drive's cache. No effect elsewhere.
     execute("PRAGMA fullfsync=1")
-    # An error in an automatic checkpoint is reported to nobody; ours are explicit (D6).
+    # Checkpoint explicitly, because errors in automatic checkpoints are not reported.
     execute("PRAGMA wal_autocheckpoint=0")
-    # Debian compiles it on: nearly twice the WAL for each ack.
+    # Debian enables this by default, which nearly doubles the WAL writes per ack.
     execute("PRAGMA secure_delete=0")
-    execute("PRAGMA mmap_size=0")  # an I/O error in a mapped file is a signal, not an error
+    execute("PRAGMA mmap_size=0")  # with mmap, an I/O error would raise SIGBUS
     execute("PRAGMA cache_size=-16384")
     execute("PRAGMA temp_store=MEMORY")
     execute("PRAGMA trusted_schema=0")
@@ -119,7 +113,7 @@ def _configure(
 
 
 def _text(stored: bytes) -> str:
-    """Read a text. One that is damaged must not be in the way of its row, and of all others."""
+    """Decode text leniently, so that one damaged value does not fail the whole query."""
     return stored.decode("utf-8", "replace")
 
 
@@ -129,7 +123,7 @@ def open_memory() -> sqlite3.Connection:
         ":memory:",
         isolation_level=None,
         check_same_thread=False,
-        cached_statements=_STATEMENTS_KEPT,
+        cached_statements=_CACHED_STATEMENTS,
     )
     connection.execute("PRAGMA auto_vacuum=FULL")
     connection.execute("PRAGMA secure_delete=0")
@@ -138,7 +132,7 @@ def open_memory() -> sqlite3.Connection:
 
 
 def open_reader(path: str, *, busy_timeout_s: float = 1.0) -> sqlite3.Connection:
-    """Open a connection that can only read; usable by one thread at a time."""
+    """Open a read-only connection, for use by one thread at a time."""
     connection = sqlite3.connect(
         f"file:{quote(os.fsencode(path))}?mode=ro",
         uri=True,
@@ -164,19 +158,19 @@ def _opening_error(error: sqlite3.DatabaseError | UnicodeDecodeError, path: str)
     if error.sqlite_errorcode & 0xFF == sqlite3.SQLITE_NOTADB:
         return NotAnEmbedqFile(
             f"{path} is not an SQLite database, or its first page is damaged",
-            hint="choose another path; if it was embedq's, salvage it into a new file",
+            hint="check the path; if this was an embedq database, run `embedq salvage`",
         )
     return translate_error(error, path)
 
 
-#: What each primary result code means for the store: the class to raise, and what is said.
-_MEANINGS: dict[int, tuple[type[StorageError], str]] = {
+#: The exception class and description for each primary result code.
+_PRIMARY_CODES: dict[int, tuple[type[StorageError], str]] = {
     sqlite3.SQLITE_FULL: (StoreFull, "the disk is full"),
     sqlite3.SQLITE_BUSY: (StoreBusy, "another program holds the write lock"),
     sqlite3.SQLITE_LOCKED: (StoreBusy, "another program holds the write lock"),
-    sqlite3.SQLITE_NOMEM: (StoreBusy, "SQLite got no memory"),
+    sqlite3.SQLITE_NOMEM: (StoreBusy, "SQLite is out of memory"),
     sqlite3.SQLITE_INTERRUPT: (StoreBusy, "the operation was interrupted"),
-    # After a failed write or sync nobody knows what the disk holds: the store stops (D6).
+    # After a failed write or sync the state of the disk is unknown, so the store must stop.
     sqlite3.SQLITE_IOERR: (StoreFailed, "reading or writing the file failed"),
     sqlite3.SQLITE_CANTOPEN: (StoreFailed, "the file or its WAL cannot be opened"),
     sqlite3.SQLITE_READONLY: (StoreFailed, "the file cannot be written"),
@@ -184,46 +178,46 @@ _MEANINGS: dict[int, tuple[type[StorageError], str]] = {
     sqlite3.SQLITE_PROTOCOL: (StoreFailed, "SQLite's locking protocol failed"),
     sqlite3.SQLITE_CORRUPT: (StoreCorrupt, "the database is damaged"),
     sqlite3.SQLITE_NOTADB: (StoreCorrupt, "the database is damaged"),
-    sqlite3.SQLITE_SCHEMA: (StoreFailed, "somebody changed the tables"),
+    sqlite3.SQLITE_SCHEMA: (StoreFailed, "another program changed the schema"),
 }
 
 
-#: Extended result codes that say more than their primary one.
-_EXTENDED: dict[int, tuple[type[StorageError], str]] = {
-    # Not a bad disk: the shared memory beside the log could not grow.
+#: Extended result codes that override their primary code.
+_EXTENDED_CODES: dict[int, tuple[type[StorageError], str]] = {
+    # The -shm file could not grow.
     sqlite3.SQLITE_IOERR_SHMSIZE: (StoreFull, "the disk is full"),
 }
 
 
 def translate_error(error: Exception, path: str) -> StorageError:
-    """Translate one of ERRORS or DECODE_ERRORS; StoreFailed and StoreCorrupt must stop the store."""
+    """Convert one of ERRORS or DECODE_ERRORS to a StorageError."""
     if isinstance(error, DECODE_ERRORS):
-        return StoreCorrupt(f"{path}: the tables, or what is in them, are damaged ({error})")
+        return StoreCorrupt(f"{path}: the schema or a stored value is damaged ({error})")
     code = getattr(error, "sqlite_errorcode", None)
     name = getattr(error, "sqlite_errorname", type(error).__name__)
-    known = None if code is None else _EXTENDED.get(code) or _MEANINGS.get(code & 0xFF)
+    known = None if code is None else _EXTENDED_CODES.get(code) or _PRIMARY_CODES.get(code & 0xFF)
     if known is None:
         return StorageError(
             f"{path}: SQLite refused the operation: {error} ({name})",
-            hint="check the file; if it is sound, this is a defect of embedq: please report it",
+            hint="run `embedq check`; if it finds no damage, report this as an embedq bug",
         )
-    kind, what = known
+    kind, description = known
     hint = None
-    if code == sqlite3.SQLITE_CANTOPEN and not descriptors.are_free(_OPENED):
-        # Nothing is wrong with the file: with a descriptor the same call succeeds.
-        kind, what, hint = StoreBusy, "no file descriptor is free", descriptors.HINT
+    if code == sqlite3.SQLITE_CANTOPEN and not descriptors.are_free(_DESCRIPTORS_NEEDED):
+        # The file is intact, and the call can be retried once a descriptor is free.
+        kind, description, hint = StoreBusy, "no file descriptor is free", descriptors.HINT
     if code == sqlite3.SQLITE_READONLY_DIRECTORY:
-        hint = f"let the user of this process write the folder {os.path.dirname(path)}"  # noqa: PTH120
-    return kind(f"{path}: {what} ({name}: {error})", hint=hint)
+        hint = f"give this user write access to the folder {os.path.dirname(path)}"  # noqa: PTH120
+    return kind(f"{path}: {description} ({name}: {error})", hint=hint)
 
 
 def is_not_a_database(error: Exception) -> bool:
-    """Whether SQLite says that a file is none of its own."""
+    """Return whether the error is SQLITE_NOTADB."""
     return getattr(error, "sqlite_errorcode", 0) & 0xFF == sqlite3.SQLITE_NOTADB
 
 
 def open_immutable(path: Path) -> sqlite3.Connection:
-    """Open a file that nobody changes: without locks, and without leaving files beside it."""
+    """Open a file that no process is writing, without taking locks or creating WAL files."""
     return sqlite3.connect(
         f"file:{quote(os.fsencode(path))}?mode=ro&immutable=1", uri=True, isolation_level=None
     )
@@ -235,58 +229,58 @@ _MAX_IDLE_READERS = 4
 
 
 class ReaderPool:
-    """Read-only connections to one database file; safe to use from any thread."""
+    """A thread-safe pool of read-only connections to one database file."""
 
     def __init__(self, path: str) -> None:
         self._path = path
-        # deque: append and pop are atomic, so no lock is needed (and none can stay locked).
+        # deque.append and deque.pop are atomic, so no lock is needed.
         self._idle: deque[sqlite3.Connection] = deque()
         self._closed = False
 
-    def run(self, question: Callable[[sqlite3.Connection], T]) -> T:
-        """Return what `question` answers from one snapshot; the snapshot ends with it."""
+    def run(self, query: Callable[[sqlite3.Connection], T]) -> T:
+        """Run `query` in its own read transaction and return the result."""
         try:
             connection = self._idle.pop()
         except IndexError:
             connection = open_reader(self._path)
         try:
             connection.execute("BEGIN")
-            answer = question(connection)
+            result = query(connection)
             connection.execute("COMMIT")
         except BaseException:
-            # Also for an exception from outside: a snapshot left open would pin the log.
+            # An open read transaction would block checkpoints, so close it on any exception.
             connection.close()
             raise
         if self._closed or len(self._idle) >= _MAX_IDLE_READERS:
             connection.close()
         else:
             self._idle.append(connection)
-        return answer
+        return result
 
     def snapshot(self) -> sqlite3.Connection:
-        """Return a connection of the caller's own that sees this moment until it is closed."""
+        """Return a new connection with an open read transaction. The caller must close it."""
         connection = open_reader(self._path)
         try:
             connection.execute("BEGIN")
-            connection.execute("SELECT count(*) FROM meta").fetchone()  # BEGIN alone fixes nothing
+            connection.execute("SELECT count(*) FROM meta").fetchone()  # starts the snapshot
         except BaseException:
             connection.close()
             raise
         return connection
 
     def close(self) -> None:
-        """Close what is idle now, and the others as they come back."""
+        """Close idle connections now, and busy ones when their query finishes."""
         self._closed = True
         self.drop_idle()
 
     def drop_idle(self) -> None:
-        """Close the connections that nobody uses; new ones are opened when needed."""
+        """Close idle connections. New ones are opened on demand."""
         with suppress(IndexError):
             while True:
                 self._idle.pop().close()
 
     def forked_in_child(self) -> None:
-        """Leave the parent's connections alone for ever."""
+        """Abandon the parent's connections without closing them."""
         for connection in self._idle:
             immortalise(connection)
         self._idle = deque()

@@ -1,10 +1,7 @@
-"""What Python writes while it crashes, kept in a file beside the database for the next host.
+"""The crash log: faulthandler output saved next to the database for the next host to read.
 
-Knows: faulthandler and who has it, the file and its first line, which thread crashed.
-Does not know: messages, what the words mean for them (broker.deaths), when consumers start.
-
-faulthandler writes to one file for a whole process. It is taken only while nobody else has it,
-and let go only while it still writes here: it may belong to the application from any moment on.
+faulthandler has one output file per process. embedq enables it only if it is unused, and disables
+it only if it still writes to the crash log, because the application may take it over at any time.
 """
 
 import faulthandler
@@ -23,26 +20,28 @@ from embedq.storage.files import PRIVATE_MODE, DatabaseFiles
 from embedq.storage.lockfile import PreviousOwner
 from embedq.storage.rows import CrashReport
 
-#: What `CrashLog.listen` answers, and the lock file then tells the next host.
-RECORDING: Final = "kept"  # here
-USED_BY_APPLICATION: Final = "elsewhere"  # the application has faulthandler
-USED_BY_OTHER_STORE: Final = "another"  # the host of another database in this process has it
-UNAVAILABLE: Final = "unable"  # the file could not be made
-#: Before the code of the error for which a living host gave its store up.
+#: Results of `CrashLog.listen`. These values are stored in the lock file.
+RECORDING: Final = "kept"
+USED_BY_APPLICATION: Final = "elsewhere"
+USED_BY_OTHER_STORE: Final = "another"  # another database in this process uses faulthandler
+UNAVAILABLE: Final = "unable"  # the file could not be created
+#: Prefix of the error code that is stored when a running host closes a failed store.
 STOPPED: Final = "stopped:"
 
-#: A hundred threads of a hundred frames fit; what comes after is not read.
-_MOST: Final = 1 << 20
-_HEAD: Final = "embedq last words, epoch {epoch}, process {pid}\n"
-_HEADED: Final = re.compile(r"embedq last words, epoch (\d{1,18}), process (\d{1,18})\n")
+#: Read limit, enough for 100 threads with 100 frames each.
+_MAX_BYTES: Final = 1 << 20
+# Compatibility alias (0.1.0). The header text is part of the file format.
+_HEADER: Final = "embedq last words, epoch {epoch}, process {pid}\n"
+_HEADER_PATTERN: Final = re.compile(r"embedq last words, epoch (\d{1,18}), process (\d{1,18})\n")
 _FATAL: Final = re.compile(r"^Fatal Python error: (.{1,200})$", re.MULTILINE)
 _CURRENT: Final = re.compile(r"^Current thread .*\(most recent call first\):\n", re.MULTILINE)
 
 
 class CrashRecord(NamedTuple):
-    """What stands in the file: whose it is, the error ("" for none), and the frames.
+    """A parsed crash log.
 
-    `frames` are those of the crashing thread, the newest last, as in any traceback.
+    `fatal` is the error, or "" if there was none. `frames` is the stack of the crashing thread,
+    most recent call last.
     """
 
     epoch: int
@@ -52,9 +51,9 @@ class CrashRecord(NamedTuple):
 
 
 class _Output:
-    """What faulthandler is given, and alone keeps alive: once it is gone, somebody else listens.
+    """The file object passed to faulthandler, which holds the only strong reference to it.
 
-    A descriptor would do, but nobody could tell then whether it is still in use.
+    A dead weak reference therefore shows that faulthandler was disabled or redirected.
     """
 
     def __init__(self, fd: int) -> None:
@@ -65,48 +64,47 @@ class _Output:
         return self._fd
 
     def flush(self) -> None:
-        """Do nothing: faulthandler asks for it, before it writes without buffers."""
+        """Do nothing. faulthandler requires this method but writes unbuffered."""
 
 
 class _Process:
-    """Who of this process listens."""
+    """Tracks which crash log of this process is attached to faulthandler."""
 
     def __init__(self) -> None:
         self.lock = threading.Lock()
-        self.ear: weakref.ref[_Output] | None = None
+        self.output: weakref.ref[_Output] | None = None
 
     def forked_in_child(self) -> None:
-        """Write nothing about a child's crash: the parent lives, and so do its deliveries."""
+        """Detach faulthandler, so that a child's crash is not attributed to the host."""
         self.lock = threading.Lock()
-        ear, self.ear = None if self.ear is None else self.ear(), None
-        if ear is not None:
+        output, self.output = None if self.output is None else self.output(), None
+        if output is not None:
             faulthandler.disable()
-            os.close(ear.fileno())
+            os.close(output.fileno())
 
 
 _process = _Process()
 
 
 class CrashLog:
-    """The file of one host: made by `listen`, ended by `end`."""
+    """The crash log of one host."""
 
-    def __init__(self, placement: DatabaseFiles, epoch: int) -> None:
-        self._path = placement.words_path
+    def __init__(self, files: DatabaseFiles, epoch: int) -> None:
+        self._path = files.crash_log_path
         self._epoch = epoch
         self._fd = -1
-        self._ear: weakref.ref[_Output] | None = None
+        self._output: weakref.ref[_Output] | None = None
 
     def listen(self) -> str:
-        """Let a crash of this process be written to the file; return who keeps the record.
+        """Attach faulthandler to the crash log if possible, and return one of the status values.
 
-        One of RECORDING, USED_BY_APPLICATION, USED_BY_OTHER_STORE, UNAVAILABLE. Safe to call again. Never raises for what the
-        operating system refuses: consumers must run all the same.
+        This is idempotent. It does not raise OSError, because consumers must start regardless.
         """
         fork.on_fork(_process)
         with _process.lock:
-            if self.listens:
+            if self.is_attached:
                 return RECORDING
-            if _process.ear is not None and _process.ear() is not None:
+            if _process.output is not None and _process.output() is not None:
                 return USED_BY_OTHER_STORE
             if faulthandler.is_enabled() or self._fd >= 0:
                 return USED_BY_APPLICATION
@@ -114,49 +112,49 @@ class CrashLog:
                 self._fd = self._create()
             except OSError:
                 return UNAVAILABLE
-            ear = _Output(self._fd)
-            self._ear = _process.ear = weakref.ref(ear)
+            output = _Output(self._fd)
+            self._output = _process.output = weakref.ref(output)
             fork.on_fork(self)
-            faulthandler.enable(ear, all_threads=True)
+            faulthandler.enable(output, all_threads=True)
             return RECORDING
 
     @property
-    def listens(self) -> bool:
-        """Whether a crash would be written here: the application may have changed that."""
-        ear = self._ear  # one look: `end` may clear it meanwhile
-        return ear is not None and ear() is not None
+    def is_attached(self) -> bool:
+        """Whether faulthandler currently writes to this log."""
+        output = self._output  # read once: `end` may clear it concurrently
+        return output is not None and output() is not None
 
     @property
     def is_lost(self) -> bool:
-        """Whether it listened once, and somebody has taken faulthandler over since."""
-        return self._fd >= 0 and not self.listens
+        """Whether the application took over faulthandler after this log was attached."""
+        return self._fd >= 0 and not self.is_attached
 
     def end(self, *, remove: bool) -> None:
-        """Listen no longer. `remove`: there is nothing to tell to the next host."""
+        """Detach faulthandler, and delete the file if `remove` is true."""
         with _process.lock:
             fd, self._fd = self._fd, -1
             if fd < 0:
                 return
-            if self.listens:
+            if self.is_attached:
                 faulthandler.disable()
-            self._ear = None
+            self._output = None
             os.close(fd)
             if remove:
-                with suppress(OSError):  # stale words are known by their epoch
+                with suppress(OSError):  # a stale log is recognized by its epoch
                     self._path.unlink()
 
     def forked_in_child(self) -> None:
-        """Forget the file: it is the parent's."""
-        self._fd, self._ear = -1, None
+        """Drop the reference to the parent's file."""
+        self._fd, self._output = -1, None
 
     def _create(self) -> int:
         flags = os.O_WRONLY | os.O_CREAT | os.O_EXCL | os.O_NOFOLLOW | os.O_APPEND | os.O_CLOEXEC
         fd = os.open(self._path, flags, PRIVATE_MODE)
         try:
-            os.fchmod(fd, PRIVATE_MODE)  # a umask can take bits of ours away
-            head = _HEAD.format(epoch=self._epoch, pid=os.getpid()).encode("ascii")
-            if os.write(fd, head) != len(head):
-                raise OSError("no room for one line")  # noqa: TRY301 - closed and removed below
+            os.fchmod(fd, PRIVATE_MODE)  # the umask may have cleared owner bits
+            header = _HEADER.format(epoch=self._epoch, pid=os.getpid()).encode("ascii")
+            if os.write(fd, header) != len(header):
+                raise OSError("incomplete write")  # noqa: TRY301 - closed and removed below
         except BaseException:
             os.close(fd)
             with suppress(OSError):
@@ -165,34 +163,38 @@ class CrashLog:
         return fd
 
 
-def crash_report(placement: DatabaseFiles, previous: PreviousOwner, epoch: int) -> CrashReport:
-    """Return what can be known about the end of the last host, whose epoch is given."""
-    words = read(placement.words_path)
-    # Of another epoch or process: left by somebody who died earlier, or copied here.
-    ours = words is not None and words.epoch == epoch and previous.pid in {None, words.pid}
-    stopped = previous.words.startswith(STOPPED)
+def crash_report(files: DatabaseFiles, previous: PreviousOwner, epoch: int) -> CrashReport:
+    """Describe how the previous host, which had the given epoch, terminated."""
+    crash_log = read(files.crash_log_path)
+    # Ignore a log from another epoch or process: it is stale or was copied here.
+    matches = (
+        crash_log is not None
+        and crash_log.epoch == epoch
+        and previous.pid in {None, crash_log.pid}
+    )
+    stopped = previous.crash_log.startswith(STOPPED)
     return CrashReport(
         pid=previous.pid,
         same_boot=previous.same_boot,
-        record="" if stopped else previous.words,
-        stopped=previous.words.removeprefix(STOPPED) if stopped else "",
-        fatal=words.fatal if words is not None and ours else "",
-        frames=words.frames if words is not None and ours else "",
+        record="" if stopped else previous.crash_log,
+        stopped=previous.crash_log.removeprefix(STOPPED) if stopped else "",
+        fatal=crash_log.fatal if crash_log is not None and matches else "",
+        frames=crash_log.frames if crash_log is not None and matches else "",
     )
 
 
-def remove_stale(placement: DatabaseFiles) -> None:
-    """Remove the words of an earlier host; a file with other content stays."""
-    path = placement.words_path
+def remove_stale(files: DatabaseFiles) -> None:
+    """Delete the crash log of an earlier host, unless the file is not a crash log."""
+    path = files.crash_log_path
     if read(path) is not None:
-        with suppress(OSError):  # the next host of ours will say that it keeps no record
+        with suppress(OSError):  # `listen` then reports UNAVAILABLE
             path.unlink()
 
 
 def read(path: Path) -> CrashRecord | None:
-    """Return the words in a file; None where there are none of ours, or they cannot be read."""
+    """Read a crash log. Return None if the file is missing, unreadable or not a crash log."""
     try:
-        # Never waits for whoever may hold the other end of a pipe.
+        # O_NONBLOCK: do not block if the path is a FIFO.
         fd = os.open(path, os.O_RDONLY | os.O_NOFOLLOW | os.O_NONBLOCK | os.O_CLOEXEC)
     except OSError:
         return None
@@ -200,7 +202,7 @@ def read(path: Path) -> CrashRecord | None:
         found = os.fstat(fd)
         if not stat.S_ISREG(found.st_mode) or found.st_uid != os.geteuid():
             return None
-        return parse(os.pread(fd, _MOST, 0))
+        return parse(os.pread(fd, _MAX_BYTES, 0))
     except OSError:
         return None
     finally:
@@ -208,22 +210,22 @@ def read(path: Path) -> CrashRecord | None:
 
 
 def parse(data: bytes) -> CrashRecord | None:
-    """Understand the content of the file; None if its first line is not ours."""
+    """Parse a crash log. Return None if the header is missing."""
     text = data.decode("utf-8", "backslashreplace")
-    head = _HEADED.match(text)
-    if head is None:
+    header = _HEADER_PATTERN.match(text)
+    if header is None:
         return None
-    return CrashRecord(int(head[1]), int(head[2]), *parse_fatal_error(text))
+    return CrashRecord(int(header[1]), int(header[2]), *parse_fatal_error(text))
 
 
 def parse_fatal_error(text: str) -> tuple[str, str]:
-    """Return the error and the frames in what faulthandler has written, "" for none."""
+    """Extract the error and the stack from faulthandler output. Missing parts are ""."""
     error = _FATAL.search(text)
     return ("", "") if error is None else (error[1].strip(), _frames(text))
 
 
 def _frames(text: str) -> str:
-    """Return the frames of the thread that crashed, turned round: the newest last."""
+    """Return the stack of the crashing thread, most recent call last."""
     current = _CURRENT.search(text)
     if current is None:
         return ""

@@ -1,9 +1,6 @@
-"""File descriptors: whether this process can still have some.
+"""Check for free file descriptors.
 
-Knows: that those a process may have are counted, and how many a moment's look costs: none.
-Does not know: what they are needed for, what else has become of an error.
-
-SQLite only says that it "cannot open" a file. libzmq ends the whole process where it gets none.
+When none is left, SQLite reports only that it cannot open a file, and libzmq aborts the process.
 """
 
 from __future__ import annotations
@@ -13,12 +10,11 @@ import os
 from typing import Final
 
 _NONE_LEFT: Final = (errno.EMFILE, errno.ENFILE)
-#: What a program can do about it.
 HINT: Final = "close files and connections, or raise the limit (ulimit -n, LimitNOFILE=)"
 
 
 def are_free(count: int) -> bool:
-    """Whether this process could open so many files now. Nothing stays open."""
+    """Return whether this process can open `count` more files."""
     taken: list[int] = []
     try:
         while len(taken) < count:
@@ -32,6 +28,6 @@ def are_free(count: int) -> bool:
 
 
 def check(count: int) -> None:
-    """Raise OSError if they are not."""
+    """Raise OSError unless `count` descriptors are free."""
     if not are_free(count):
         raise OSError(errno.EMFILE, f"fewer than {count} file descriptors are free")

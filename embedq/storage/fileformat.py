@@ -1,7 +1,11 @@
-"""Decode the rows of an SQLite file from their bytes.
+"""Parse SQLite records, b-tree pages and WAL frames that may be damaged.
 
-Knows: variable-length integers, the types a record declares, the values that follow them.
-Does not know: pages, where a record lies, what a column is for.
+SQLite stops at the first inconsistent page. These parsers validate every value, and skip and count
+what they cannot read.
+
+SQLite also ignores the WAL from the first bad checksum on, although later frames may contain
+confirmed messages. Each frame stores the checksum that seeds the next one, so those frames can
+still be verified.
 """
 
 from __future__ import annotations
@@ -22,26 +26,26 @@ Value = int | float | str | bytes | None
 
 
 class Malformed(ValueError):
-    """What was read cannot be what SQLite wrote."""
+    """The bytes are not valid in the SQLite file format."""
 
 
 class BadText(bytes):
-    """A text value that is no UTF-8."""
+    """A text value that is not valid UTF-8."""
 
 
 def signed(value: int) -> int:
-    """Return the 64-bit number that a decoded varint stands for."""
+    """Interpret a decoded varint as a signed 64-bit integer."""
     return value - (1 << 64) if value >> 63 else value
 
 
 def varint(data: bytes, at: int) -> tuple[int, int]:
-    """Decode a variable-length integer; return it and the place after it. Raises Malformed."""
+    """Decode a varint and return it with the next offset. Raises Malformed."""
     value = 0
-    for place in range(at, min(at + _VARINT_BYTES - 1, len(data))):
-        byte = data[place]
+    for index in range(at, min(at + _VARINT_BYTES - 1, len(data))):
+        byte = data[index]
         value = value << 7 | byte & 0x7F
-        if byte < 0x80:  # noqa: PLR2004 - the bit that says another byte follows
-            return value, place + 1
+        if byte < 0x80:  # noqa: PLR2004 - continuation bit
+            return value, index + 1
     last = at + _VARINT_BYTES - 1
     if last >= len(data):
         raise Malformed
@@ -49,9 +53,9 @@ def varint(data: bytes, at: int) -> tuple[int, int]:
 
 
 def record(payload: bytes, *, whole: bool = True) -> list[Value]:
-    """Decode a row. Of a payload that is not whole the values that are there, the last one cut.
+    """Decode a record. Raises Malformed.
 
-    Raises Malformed.
+    If `whole` is false, return the values that are present; the last may be truncated.
     """
     size, at = varint(payload, 0)
     if not at <= size <= len(payload):
@@ -59,7 +63,7 @@ def record(payload: bytes, *, whole: bool = True) -> list[Value]:
     types: list[int] = []
     while at < size:
         code = payload[at]
-        if code < 0x80:  # noqa: PLR2004 - most types are one byte; a call would double the time
+        if code < 0x80:  # noqa: PLR2004 - fast path for one-byte types
             at += 1
         else:
             code, at = varint(payload, at)
@@ -123,17 +127,17 @@ _INTERIOR: Final = frozenset({INDEX_INTERIOR, TABLE_INTERIOR})
 _BTREE: Final = frozenset({INDEX_INTERIOR, TABLE_INTERIOR, INDEX_LEAF, TABLE_LEAF})
 _TABLE: Final = frozenset({TABLE_INTERIOR, TABLE_LEAF})
 
-# What the pointer map says a page is used for; only the first two have no parent.
+# Page types in the pointer map. Root and free pages have no parent.
 _ROOT, _FREE, _CHILD = 1, 2, 5
 
 _FILE_HEADER: Final = 100
 _PENDING_BYTE: Final = 0x4000_0000
 _CELL_MIN: Final = 4
-_NO_CONTENT: Final = 65536  # what a 0 means where a place in a page of that size is stored
+_NO_CONTENT: Final = 65536  # a stored content offset of 0 means 65536
 
 
 class Cell(NamedTuple):
-    """An entry of a b-tree page. `rowid` is None in an index; `whole` says the chain held."""
+    """A b-tree entry. `rowid` is None in an index; `whole` is false if it is truncated."""
 
     rowid: int | None
     payload: bytes
@@ -142,7 +146,7 @@ class Cell(NamedTuple):
 
 
 class Child(NamedTuple):
-    """A subtree: its page (0: not known) and the keys it holds, after `low` up to `high`."""
+    """A subtree: its page (0 if unknown) and its key range (low, high]."""
 
     page: int
     low: int | None
@@ -151,7 +155,7 @@ class Child(NamedTuple):
 
 @dataclass(slots=True)
 class Walk:
-    """What a walk from a root found: pages in key order with their bounds, and dead ends."""
+    """The result of a b-tree traversal: pages in key order, and unreadable subtrees (`holes`)."""
 
     leaves: list[Child] = field(default_factory=list)
     interior: list[int] = field(default_factory=list)
@@ -164,7 +168,7 @@ class Walk:
 
 
 class Pages:
-    """The pages of one file image. Pages are numbered from 1; what lies outside reads as zeros."""
+    """The pages of a database image, numbered from 1. Pages out of range read as zeros."""
 
     def __init__(self, data: bytes | mmap, page_size: int) -> None:
         self._data = memoryview(data)
@@ -172,11 +176,11 @@ class Pages:
         self.count = -(-len(self._data) // page_size)
 
     def close(self) -> None:
-        """Let go of the data, so that a mapped file can be closed."""
+        """Release the buffer, so that a memory-mapped file can be closed."""
         self._data.release()
 
     def page(self, number: int) -> bytes:
-        """Return the bytes of a page; a last page that is cut off is filled up with zeros."""
+        """Return the bytes of a page, padded with zeros if the file is truncated."""
         start = (number - 1) * self.size
         if number < 1:
             return bytes(self.size)
@@ -188,11 +192,11 @@ class Pages:
         return None if header is None else header.kind
 
     def cells(self, number: int, data: bytes = b"") -> tuple[list[Cell], int]:
-        """Return the entries of a page that can be read, in order, and how many cannot.
+        """Return the readable cells of a page in order, and the number of unreadable ones.
 
-        The count is at least 1 when the space of the page does not add up: then its head may
-        hide entries. Of interior pages only those of an index have entries. `data` stands for
-        the page where the image does not have it; overflow chains are followed in the image.
+        That number is at least 1 if the page's space accounting is inconsistent, because a damaged
+        header can hide cells. Interior table pages yield no cells. `data` supplies a page that is
+        not in the image; overflow chains are still followed in the image.
         """
         data = data or self.page(number)
         header = _header_of(data, number)
@@ -211,7 +215,7 @@ class Pages:
         return found, bad or int(used != header.allocated(data))
 
     def _cell(self, data: bytes, offset: int, kind: int, number: int) -> tuple[Cell, int]:
-        """Return the entry at an offset and where its bytes on this page end."""
+        """Return the cell at an offset, and the offset at which it ends on this page."""
         at = offset + 4 if kind == INDEX_INTERIOR else offset
         length, at = varint(data, at)
         rowid = None
@@ -230,7 +234,7 @@ class Pages:
         return self._chain(cell, length, int.from_bytes(data[end : end + 4], "big")), end + 4
 
     def _chain(self, cell: Cell, length: int, following: int) -> Cell:
-        """Add what a chain of overflow pages holds, as far as it leads."""
+        """Append the readable part of a cell's overflow chain to its payload."""
         parts, pages = [cell.payload], list(cell.pages)
         missing = length - len(cell.payload)
         seen: set[int] = set()
@@ -246,7 +250,7 @@ class Pages:
     # ------------------------------------------------------------------------- trees
 
     def walk(self, root: int) -> Walk:
-        """Go through a tree from its root, in key order, around what cannot be read."""
+        """Traverse a b-tree in key order, skipping unreadable pages."""
         found = Walk()
         seen: set[int] = set()
         family = _TABLE if self.kind(root) in _TABLE else _BTREE - _TABLE
@@ -278,7 +282,7 @@ class Pages:
                 continue
             page, key = found
             if lost:
-                # Somewhere between the last good key and this one there was another subtree.
+                # A subtree between the last valid key and this one is unreadable.
                 yield Child(0, low, key)
                 lost = False
             yield Child(page, low, key)
@@ -287,10 +291,10 @@ class Pages:
             yield Child(0, low, parent.high)
         yield Child(header.right, low, parent.high)
 
-    # ------------------------------------------------------------------- what is free
+    # ------------------------------------------------------------------- free pages
 
     def free(self) -> tuple[set[int], bool]:
-        """Return the pages that the list of free pages names, and whether it is whole."""
+        """Return the pages on the freelist, and whether the freelist is intact."""
         header = self.page(1)
         trunk, left = struct.unpack_from(">II", header, 32)
         if not header.startswith(MAGIC):
@@ -311,20 +315,20 @@ class Pages:
         return found, not trunk and not left
 
     def is_map(self, number: int) -> bool:
-        """Whether a page of this number belongs to the pointer map, if the file has one."""
+        """Return whether this page number is a pointer map page in an auto-vacuum file."""
         return number > 1 and self._map_of(number) == number
 
     def _map_of(self, number: int) -> int:
         group = self.size // 5 + 1
         page = (number - 2) // group * group + 2
         if page == _PENDING_BYTE // self.size + 1:
-            page += 1  # SQLite's locks live there, so it holds nothing
+            page += 1  # skip the lock-byte page
         return page
 
     def mapped_free(self) -> tuple[set[int], set[int]]:
-        """Return the pages that the pointer map calls free, and those it can be asked about.
+        """Return the pages that the pointer map marks as free, and all pages that it covers.
 
-        A map page with one impossible entry is not believed at all.
+        A map page with any invalid entry is ignored.
         """
         free: set[int] = set()
         known: set[int] = set()
@@ -332,9 +336,9 @@ class Pages:
         while number <= self.count:
             data, group = self.page(number), self.size // 5
             covered = range(number + 1, min(number + group, self.count) + 1)
-            entries = [struct.unpack_from(">BI", data, 5 * place) for place in range(len(covered))]
+            entries = [struct.unpack_from(">BI", data, 5 * index) for index in range(len(covered))]
             lock_page = _PENDING_BYTE // self.size + 1
-            possible = (self._possible(*entry) for entry in entries)
+            possible = (self._is_valid_entry(*entry) for entry in entries)
             if all(
                 fits or page == lock_page for page, fits in zip(covered, possible, strict=True)
             ):
@@ -345,14 +349,14 @@ class Pages:
             number = self._map_of(number + group + 1)
         return free, known
 
-    def _possible(self, kind: int, parent: int) -> bool:
+    def _is_valid_entry(self, kind: int, parent: int) -> bool:
         if kind in {_ROOT, _FREE}:
             return parent == 0
         return _FREE < kind <= _CHILD and 0 < parent <= self.count
 
 
 class _Header(NamedTuple):
-    """The head of a b-tree page."""
+    """The header of a b-tree page."""
 
     kind: int
     start: int
@@ -360,10 +364,10 @@ class _Header(NamedTuple):
     right: int
 
     def pointers(self, data: bytes) -> Iterator[int]:
-        """Return where the cells are; what points outside the page is returned as the end."""
-        for place in range(self.cells):
+        """Yield the cell offsets, replacing invalid ones with the page size."""
+        for index in range(self.cells):
             offset = int.from_bytes(
-                data[self.start + 2 * place : self.start + 2 * place + 2], "big"
+                data[self.start + 2 * index : self.start + 2 * index + 2], "big"
             )
             first = self.start + 2 * self.cells
             yield offset if first <= offset < len(data) else len(data)
@@ -371,7 +375,7 @@ class _Header(NamedTuple):
     def child_at(
         self, data: bytes, offset: int, low: int | None, high: int | None
     ) -> tuple[int, int | None] | None:
-        """Return page and last key of the subtree at an offset, None if they cannot be right."""
+        """Return the page and highest key of the subtree at an offset, or None if invalid."""
         if offset + 4 > len(data):
             return None
         page = int.from_bytes(data[offset : offset + 4], "big")
@@ -386,15 +390,15 @@ class _Header(NamedTuple):
         return page, key
 
     def allocated(self, data: bytes) -> int:
-        """Return how many bytes of the page belong to cells; -1 when its list is broken."""
+        """Return the bytes occupied by cells, or -1 if the freeblock list is invalid."""
         at = _FILE_HEADER if self.start - (12 if self.kind in _INTERIOR else 8) else 0
         block, _, content, fragments = struct.unpack_from(">HHHB", data, at + 1)
         left: int = len(data) - (content or _NO_CONTENT) - fragments
-        least = 0
+        minimum = 0
         while block:
-            if block <= least or block + 4 > len(data):
+            if block <= minimum or block + 4 > len(data):
                 return -1
-            least = block
+            minimum = block
             block, size = struct.unpack_from(">HH", data, block)
             left -= size
         return left
@@ -415,18 +419,18 @@ def _header_of(data: bytes, number: int) -> _Header | None:
 
 
 def _local_bytes(length: int, usable: int, *, table: bool) -> int:
-    """How much of a payload of this length is in the cell itself."""
-    most = usable - 35 if table else (usable - 12) * 64 // 255 - 23
-    if length <= most:
+    """Return how many payload bytes are stored in the cell rather than on overflow pages."""
+    max_local = usable - 35 if table else (usable - 12) * 64 // 255 - 23
+    if length <= max_local:
         return length
-    least = (usable - 12) * 32 // 255 - 23
-    local = least + (length - least) % (usable - 4)
-    return local if local <= most else least
+    minimum = (usable - 12) * 32 // 255 - 23
+    local = minimum + (length - minimum) % (usable - 4)
+    return local if local <= max_local else minimum
 
 
 HEADER_BYTES: Final = 32
 FRAME_BYTES: Final = 24
-_WAL_MAGIC: Final = 0x377F0682  # the lowest bit set: checksums over big-endian words
+_WAL_MAGIC: Final = 0x377F0682  # the lowest bit selects big-endian checksums
 _WAL_VERSION: Final = 3007000
 _WORD: Final = 0xFFFF_FFFF
 _SAMPLE: Final = 100
@@ -435,11 +439,13 @@ Checksum = tuple[int, int]
 
 
 class Frame(NamedTuple):
-    """One page in a log. `data` is where its bytes start, `commit` the pages of the database.
+    """One WAL frame.
 
-    `commit` is 0 unless the frame ends a transaction. `good` says that the checksum holds, or
-    cannot be proved as the head of the frame before is damaged; `current` that the frame was
-    written since the log was last begun again.
+    Attributes:
+        commit: The database size in pages if the frame ends a transaction, otherwise 0.
+        data: The offset of the page content in the WAL.
+        good: The checksum matches, or cannot be verified because the previous header is damaged.
+        current: The frame was written after the last WAL reset.
     """
 
     page: int
@@ -451,7 +457,7 @@ class Frame(NamedTuple):
 
 @dataclass(slots=True)
 class WalFile:
-    """What a log holds. Frames up to the last commit count; damaged ones among them are lost."""
+    """A parsed WAL. Only undamaged frames up to the last commit are applied."""
 
     page_size: int
     sound_header: bool
@@ -469,7 +475,7 @@ class WalFile:
 
     @property
     def pages(self) -> dict[int, int]:
-        """Where the newest committed version of each page is."""
+        """The offset of the latest committed version of each page."""
         return {f.page: f.data for f in self.frames[: self.committed] if f.good}
 
     @property
@@ -479,14 +485,14 @@ class WalFile:
 
     @property
     def damaged(self) -> int:
-        """The number of frames that are not what was written; a torn end counts, too."""
+        """The number of damaged frames, including a torn write at the end."""
         end = self.committed
         return sum(
             not frame.good and (frame.current or n < end) for n, frame in enumerate(self.frames)
         )
 
     @property
-    def believed(self) -> int:
+    def usable_frames(self) -> int:
         """The number of frames that SQLite itself would use."""
         if not self.sound_header:
             return 0
@@ -495,9 +501,9 @@ class WalFile:
 
     @property
     def strays(self) -> list[int]:
-        """Where pages are that no good frame replaced: damaged ones, and a torn end.
+        """The offsets of damaged or torn frames that no valid frame supersedes.
 
-        What is on them may be older or newer than the database, and only partly readable.
+        Their content may be older or newer than the database, and only partly readable.
         """
         last = {frame.page: n for n, frame in enumerate(self.frames) if frame.good}
         end = self.committed
@@ -514,9 +520,9 @@ class WalFile:
 
 
 def read_wal(data: bytes | memoryview, page_size: int = 0) -> WalFile | None:
-    """Return what is in a log; `page_size` counts when the header of the log is damaged.
+    """Parse a WAL, falling back on `page_size` if its header is damaged.
 
-    None when there is not even one frame, or when nothing tells how long a frame is.
+    Return None if there are no frames or the page size is unknown.
     """
     log = memoryview(data)
     if len(log) < HEADER_BYTES + FRAME_BYTES:
@@ -534,7 +540,7 @@ def read_wal(data: bytes | memoryview, page_size: int = 0) -> WalFile | None:
     found = WalFile(size, sound)
     starts = range(HEADER_BYTES, len(log) - FRAME_BYTES - size + 1, FRAME_BYTES + size)
     salts = bytes(log[16:24]) if sound else _salts_of(log, starts)
-    before = _ChecksumSeeds({stored}, sure=sound)
+    before = _ChecksumSeeds({stored}, certain=sound)
     for start in starts:
         frame, before = _frame(
             log[start : start + FRAME_BYTES + size], start, salts, before, order
@@ -545,10 +551,10 @@ def read_wal(data: bytes | memoryview, page_size: int = 0) -> WalFile | None:
 
 
 class _ChecksumSeeds(NamedTuple):
-    """What a frame's checksum goes on from; `sure` says that one of the seeds must be right."""
+    """Candidate seeds for a frame's checksum. If `certain`, one of them is correct."""
 
     seeds: set[Checksum]
-    sure: bool
+    certain: bool
 
 
 def _frame(
@@ -557,21 +563,20 @@ def _frame(
     page, commit = struct.unpack_from(">II", data)
     stored: Checksum = struct.unpack_from(">II", data, 16)
     if data[8:16] != salts:
-        # Left from before the log was begun again; or its head is damaged, of which the stored
-        # checksum is a part.
+        # The frame predates the last WAL reset, or its header (with the checksum) is damaged.
         frame = Frame(page, commit, start + FRAME_BYTES, good=False, current=False)
-        return frame, _ChecksumSeeds({stored}, sure=False)
+        return frame, _ChecksumSeeds({stored}, certain=False)
     content = data[FRAME_BYTES:]
-    made = {checksum(content, checksum(data[:8], seed, order), order) for seed in before.seeds}
-    # Behind a damaged head nothing proves a frame. Its salts do not come about by chance, though.
-    good = page > 0 and (stored in made or not before.sure)
+    computed = {checksum(content, checksum(data[:8], seed, order), order) for seed in before.seeds}
+    # After a damaged header the checksum cannot be verified, so matching salts are accepted.
+    good = page > 0 and (stored in computed or not before.certain)
     frame = Frame(page, commit, start + FRAME_BYTES, good=good, current=True)
-    # Not good: either the bytes or the stored checksum are wrong; the next frame shows which.
-    return frame, _ChecksumSeeds({stored} if good else {stored, *made}, sure=True)
+    # In a bad frame either the content or the stored checksum is wrong: try both as seeds.
+    return frame, _ChecksumSeeds({stored} if good else {stored, *computed}, certain=True)
 
 
 def _salts_of(log: memoryview, starts: Sequence[int]) -> bytes:
-    """Return the salts of the newest frames, which come first, though the header is damaged."""
+    """Infer the current salts from the first frames when the WAL header is damaged."""
     found = [bytes(log[start + 8 : start + 16]) for start in starts[:_SAMPLE]]
     header = bytes(log[16:24])
     if header in found:
@@ -580,13 +585,13 @@ def _salts_of(log: memoryview, starts: Sequence[int]) -> bytes:
 
 
 def _trim(log: WalFile) -> None:
-    """Drop what was left from before the log was begun again."""
+    """Drop trailing frames that predate the last WAL reset."""
     while log.frames and not log.frames[-1].current:
         log.frames.pop()
 
 
 def _order_of(log: memoryview, size: int) -> str:
-    """Find out in which byte order checksums were made, from the second frame."""
+    """Infer the checksum byte order from the second frame."""
     second = HEADER_BYTES + FRAME_BYTES + size
     if size and len(log) >= second + FRAME_BYTES + size:
         seed: Checksum = struct.unpack_from(">II", log, HEADER_BYTES + 16)
@@ -599,7 +604,7 @@ def _order_of(log: memoryview, size: int) -> str:
 
 
 def checksum(data: bytes | memoryview, seed: Checksum, order: str) -> Checksum:
-    """Return the checksum of a log's format, going on from `seed`."""
+    """Compute the WAL checksum of `data`, starting from `seed`."""
     words = _words(data, order)
     first, second = seed
     for left, right in zip(words[::2], words[1::2], strict=True):

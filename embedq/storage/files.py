@@ -1,11 +1,7 @@
-"""Decide whether a path is a safe place for a database, and prepare the file.
+"""Validate the database path, create the file, and sync files and directories.
 
-Knows: links, modes and owners of files, mount tables, the files that stand beside a database.
-Does not know: SQL, what is in the file, which process may use it.
-
-The database is never opened here once it exists: POSIX drops every lock a process has on a file
-when it closes any descriptor of it, and SQLite's locks are of that kind. stat and chmod by path
-are harmless.
+This module never opens an existing database, because closing any descriptor of a file drops the
+process's POSIX locks on it, including SQLite's. stat and chmod by path are safe.
 """
 
 from __future__ import annotations
@@ -38,19 +34,18 @@ with suppress(ImportError):  # check_platform() raises before it is used
 PRIVATE_MODE: Final = 0o600
 _LOCK: Final = ".lock"
 _BALLAST: Final = ".ballast"
-_WORDS: Final = ".fatal"
-_LOG: Final = ("-wal", "-shm")
-_BESIDE: Final = ("-journal", *_LOG, _LOCK, _BALLAST, _WORDS)
-_LONGEST_SUFFIX: Final = max(map(len, _BESIDE))
+_CRASH_LOG: Final = ".fatal"
+_WAL_SUFFIXES: Final = ("-wal", "-shm")
+AUXILIARY_SUFFIXES: Final = ("-journal", *_WAL_SUFFIXES, _LOCK, _BALLAST, _CRASH_LOG)
+_LONGEST_SUFFIX: Final = max(map(len, AUXILIARY_SUFFIXES))
 _NAME_MAX: Final = 255
-# SQLite refuses longer paths with no better words than "unable to open database file"; the
-# suffix of its journal counts (504 bytes open, 505 do not: 3.40.1).
+# SQLite rejects longer paths with only "unable to open database file". The limit includes the
+# journal suffix (in 3.40.1, a path of 504 bytes opens and one of 505 does not).
 _PATH_MAX: Final = 512
 _MOUNTINFO: Final = Path("/proc/self/mountinfo")
 
-# File systems shared between kernels: their locks are missing, only local or only advisory in a
-# way SQLite cannot trust, and the -shm file is not the same memory everywhere. Unknown names are
-# accepted, since new local file systems appear more often than new network ones.
+# File systems shared between kernels, where locks are unreliable and the -shm file is not
+# coherent. Unknown types are accepted, because most new file systems are local.
 _NETWORK: Final = frozenset(
     """
     9p acfs afs beegfs ceph cifs coda davfs drvfs fhgfs gfs gfs2 glusterfs gpfs lustre ncpfs nfs
@@ -71,11 +66,10 @@ class Mount(NamedTuple):
 
 @dataclass(frozen=True, slots=True)
 class DatabaseFiles:
-    """A database file that was found safe, and the names of what stands beside it.
+    """A validated database file and the paths of its auxiliary files.
 
-    `path` has no symbolic link left in it. `device` and `inode` identify the file whatever its
-    name. `created` says that `prepare` made it. `filesystem` is None where there is no mount
-    table to ask.
+    `path` has its symbolic links resolved. `created` is true if `prepare` created the file.
+    `filesystem` is None on systems without a mount table.
     """
 
     path: Path
@@ -86,67 +80,72 @@ class DatabaseFiles:
 
     @property
     def lock_path(self) -> Path:
-        """The file whose record lock means ownership."""
-        return _beside(self.path, _LOCK)
+        """The lock file that the host holds."""
+        return _sibling(self.path, _LOCK)
 
     @property
     def ballast_path(self) -> Path:
-        """The file that is deleted when the disk is full."""
-        return _beside(self.path, _BALLAST)
+        """The file that reserves disk space for acks."""
+        return _sibling(self.path, _BALLAST)
 
     @property
-    def words_path(self) -> Path:
-        """The file that Python writes to while it crashes."""
-        return _beside(self.path, _WORDS)
+    def crash_log_path(self) -> Path:
+        """The file that receives faulthandler output."""
+        return _sibling(self.path, _CRASH_LOG)
 
 
 def prepare(
     path: str | os.PathLike[str], *, mounts: Iterable[Mount] | None = None
 ) -> DatabaseFiles:
-    """Return where the database is, having created it (empty, mode 0600) if it did not exist.
+    """Validate a database path, create an empty file if needed, and set the mode to 0600.
 
-    A file that others may read is closed to them. `mounts` replaces the mount table of the
-    system. Raises UnsupportedPlatform on Windows, InvalidOption when the path cannot name a
-    database, NetworkFilesystem, InsecurePermissions when other users could write or replace the
-    file, StoreFull or StoreFailed when the operating system refuses.
+    Args:
+        path: The database path.
+        mounts: Overrides the system's mount table.
+
+    Raises:
+        UnsupportedPlatform: The system has no POSIX file locks.
+        InvalidOption: The path cannot be used for a database.
+        NetworkFilesystem: The path is on a network file system.
+        InsecurePermissions: Other users could write or replace the file.
+        StoreFull, StoreFailed: A system call failed.
     """
     check_platform()
     real = _resolve(path)
     try:
         folder = _stat(real.parent)
         if folder is None:
-            raise _unusable(real, f"its folder {real.parent} does not exist", "mkdir -p it first")
+            raise _invalid_path(
+                real, f"its folder {real.parent} does not exist", "create the folder first"
+            )
         if not stat.S_ISDIR(folder.st_mode):
-            raise _unusable(real, f"{real.parent} is not a folder", "correct the path")
-        # After the stat: it is what makes an automounter mount, and the table show, the truth.
+            raise _invalid_path(real, f"{real.parent} is not a folder", "correct the path")
+        # Read the mount table after the stat call, which triggers any automount.
         filesystem = _check_mount(real, read_mounts() if mounts is None else mounts)
         _check_folder(real.parent, folder)
         found, created = _find_or_create(real)
-        for suffix in _BESIDE:
-            neighbour = _beside(real, suffix)
-            _check_file(neighbour, _stat(neighbour, follow=False))
+        for suffix in AUXILIARY_SUFFIXES:
+            sibling = _sibling(real, suffix)
+            _check_file(sibling, _stat(sibling, follow=False))
     except OSError as error:
         raise translate_os_error(real, "prepare the file", error) from error
     return DatabaseFiles(real, found.st_dev, found.st_ino, created, filesystem)
 
 
 def filesystem_of(path: str | os.PathLike[str]) -> str | None:
-    """Return the kind of file system a path is on, None where there is no mount table to ask.
+    """Return the file system type of a path, or None if there is no mount table.
 
-    Raises InvalidOption for what cannot name a database, and NetworkFilesystem.
+    Raises InvalidOption or NetworkFilesystem like `prepare`.
     """
     mounts = read_mounts()
     return None if mounts is None else _check_mount(_resolve(path), mounts)
 
 
-def wal_file_ids(placement: DatabaseFiles) -> dict[Path, tuple[int, int]]:
-    """Identify the log and its shared memory, which SQLite has open while the database is used.
-
-    Raises StoreFailed when the operating system cannot answer.
-    """
+def wal_file_ids(files: DatabaseFiles) -> dict[Path, tuple[int, int]]:
+    """Return the (device, inode) of the -wal and -shm files. Raises StoreFailed on OS errors."""
     found = {}
-    for suffix in _LOG:
-        path = _beside(placement.path, suffix)
+    for suffix in _WAL_SUFFIXES:
+        path = _sibling(files.path, suffix)
         identity = _identity(path)
         if identity is not None:
             found[path] = identity
@@ -154,28 +153,26 @@ def wal_file_ids(placement: DatabaseFiles) -> dict[Path, tuple[int, int]]:
 
 
 def check_files_unchanged(
-    placement: DatabaseFiles, log: Mapping[Path, tuple[int, int]] | None = None
+    files: DatabaseFiles, log: Mapping[Path, tuple[int, int]] | None = None
 ) -> None:
-    """Raise StoreFailed when a path no longer leads to the file that was prepared.
+    """Raise StoreFailed if the database or a file in `log` was deleted, moved or replaced.
 
-    Someone deleted, moved or replaced it, or one of the `wal_file_ids`. SQLite would go on writing
-    into the nameless old file without any error, and all of that would be gone at the end of the
-    process.
+    SQLite would keep writing to an unlinked file without an error, and lose that data at exit.
     """
-    path = placement.path
-    _check_same(path, (placement.device, placement.inode), f"database {path}: the file")
-    for beside, identity in (log or {}).items():
-        _check_same(beside, identity, f"database {path}: its file {beside.name}")
+    path = files.path
+    _check_same(path, (files.device, files.inode), f"database {path}: the file")
+    for sibling, identity in (log or {}).items():
+        _check_same(sibling, identity, f"database {path}: its file {sibling.name}")
 
 
-def _check_same(path: Path, identity: tuple[int, int], what: str) -> None:
+def _check_same(path: Path, identity: tuple[int, int], subject: str) -> None:
     now = _identity(path)
     if now == identity:
         return
     happened = "was deleted or moved" if now is None else "was replaced by another file"
     raise StoreFailed(
-        f"{what} {happened} while it was in use",
-        hint="put the original file back, if it still exists, with its -wal file; then restart",
+        f"{subject} {happened} while it was in use",
+        hint="restore the original file together with its -wal file, then restart",
     )
 
 
@@ -183,7 +180,7 @@ def _identity(path: Path) -> tuple[int, int] | None:
     try:
         found = _stat(path, follow=False)
     except OSError as error:
-        raise translate_os_error(path, "look at the file", error) from error
+        raise translate_os_error(path, "stat the file", error) from error
     return None if found is None else (found.st_dev, found.st_ino)
 
 
@@ -213,10 +210,9 @@ def filesystem_warning(filesystem: str | None) -> str | None:
 
 
 def read_mounts() -> tuple[Mount, ...] | None:
-    """Return the mount table of this process, or None where there is none (macOS).
+    """Return the mount table of this process, or None if it is unavailable (macOS).
 
-    There the only guard is SQLite's own: write-ahead logging needs shared memory, and opening
-    must check that the journal mode it answers is "wal".
+    Without it, a network file system is detected only if SQLite refuses WAL mode.
     """
     try:
         text = _MOUNTINFO.read_text("utf-8", "surrogateescape")
@@ -226,9 +222,9 @@ def read_mounts() -> tuple[Mount, ...] | None:
 
 
 def parse_mounts(mountinfo: str) -> tuple[Mount, ...]:
-    """Read the text of /proc/self/mountinfo; lines that do not look like it are left out."""
+    """Parse /proc/self/mountinfo, skipping malformed lines."""
     mounts: list[Mount] = []
-    # Only at newlines: splitlines() would also cut at characters a mount point may contain.
+    # splitlines() would also split at characters that are valid in a mount point.
     for line in mountinfo.split("\n"):
         left, separator, right = line.partition(" - ")
         fields = left.split(" ")
@@ -237,47 +233,51 @@ def parse_mounts(mountinfo: str) -> tuple[Mount, ...]:
     return tuple(mounts)
 
 
-def translate_os_error(path: Path, doing: str, error: OSError) -> StorageError:
-    """Return the StorageError that an error of the operating system means for `path`."""
-    text = f"database {path}: cannot {doing}: {error.strerror or error}"
+def translate_os_error(path: Path, action: str, error: OSError) -> StorageError:
+    """Convert an OSError raised while trying `action` to a StorageError."""
+    text = f"database {path}: cannot {action}: {error.strerror or error}"
     if error.errno in {errno.ENOSPC, errno.EDQUOT}:
         return StoreFull(text)
     if error.errno in {errno.EACCES, errno.EPERM, errno.EROFS}:
         user = os.geteuid()
-        return StoreFailed(text, hint=f"let user {user} write the file and its folder, or move it")
+        return StoreFailed(text, hint=f"give user {user} write access to the file and its folder")
     return StoreFailed(text)
 
 
-def _beside(path: Path, suffix: str) -> Path:
+def _sibling(path: Path, suffix: str) -> Path:
     return path.with_name(path.name + suffix)
 
 
-def _unusable(path: object, why: str, hint: str) -> InvalidOption:
-    return InvalidOption(f"database path {str(path)!r}: {why}", hint=hint, argument="path")
+def _invalid_path(path: object, reason: str, hint: str) -> InvalidOption:
+    return InvalidOption(f"database path {str(path)!r}: {reason}", hint=hint, argument="path")
 
 
 def _resolve(path: str | os.PathLike[str]) -> Path:
     try:
         text = os.fsdecode(path)
     except TypeError:
-        raise _unusable(path, "it is not a path", 'pass a str or a Path: "var/shop.db"') from None
+        raise _invalid_path(
+            path, "it is not a path", 'pass a str or a Path: "var/shop.db"'
+        ) from None
     if not text:
-        raise _unusable(text, "it is empty", 'name a file: "var/shop.db"')
+        raise _invalid_path(text, "it is empty", 'pass a file path such as "var/shop.db"')
     if "\0" in text:
-        raise _unusable(text, "it contains a NUL character", "correct the path")
+        raise _invalid_path(text, "it contains a NUL character", "correct the path")
     if text.startswith(":memory:"):
-        raise _unusable(text, "a durable queue needs a file", "name a file, in tests a temporary")
+        raise _invalid_path(text, "a durable queue needs a file", "pass a file path")
     if text.startswith("file:"):
-        raise _unusable(text, "SQLite URIs are not taken", "pass the plain path")
+        raise _invalid_path(text, "SQLite URIs are not supported", "pass the plain path")
     if text.endswith(os.sep):
-        raise _unusable(text, "it names a folder", "add a file name")
+        raise _invalid_path(text, "it names a folder", "add a file name")
     real = Path(os.path.realpath(text))
     name = os.fsencode(real.name)
     too_long = len(name) + _LONGEST_SUFFIX > _NAME_MAX
     if too_long or len(os.fsencode(real)) + _LONGEST_SUFFIX > _PATH_MAX:
-        raise _unusable(real, "it is too long for SQLite", "choose a shorter path")
-    if real.name.endswith(_BESIDE):
-        raise _unusable(real, "names of this form belong to a neighbour", "choose another name")
+        raise _invalid_path(real, "it is too long for SQLite", "choose a shorter path")
+    if real.name.endswith(AUXILIARY_SUFFIXES):
+        raise _invalid_path(
+            real, "its suffix is reserved for auxiliary files", "choose another name"
+        )
     return real
 
 
@@ -293,7 +293,7 @@ def _check_mount(path: Path, mounts: Iterable[Mount] | None) -> str | None:
         return None
     best: Mount | None = None
     for mount in mounts:
-        # ">=": of several mounts at one point the last one is on top.
+        # ">=": the last of several mounts at the same point is the visible one.
         if _contains(mount.point, str(path)) and (
             best is None or len(mount.point) >= len(best.point)
         ):
@@ -302,15 +302,14 @@ def _check_mount(path: Path, mounts: Iterable[Mount] | None) -> str | None:
         return None
     if _is_network(best):
         raise NetworkFilesystem(
-            f"database {path} is on {best.filesystem}, mounted at {best.point}: its locks do not "
-            "keep other machines out",
+            f"database {path} is on {best.filesystem}, mounted at {best.point}: network file "
+            "systems do not provide reliable locks",
             filesystem=best.filesystem,
             mount=best.point,
         )
     if best.point == str(path):
-        # The lock and the -wal would stand beside this name only: a container that sees the file
-        # under another name would see neither.
-        raise _unusable(path, "the file itself is a mount point", "mount its folder instead")
+        # Another container that mounts only this file would not share the lock file or the WAL.
+        raise _invalid_path(path, "the file itself is a mount point", "mount its folder instead")
     return best.filesystem
 
 
@@ -321,8 +320,8 @@ def _contains(point: str, path: str) -> bool:
 def _is_network(mount: Mount) -> bool:
     kind = mount.filesystem.lower()
     if kind == "9p" and mount.point == "/":
-        # The root of a sandboxed container, which no second machine sees. Elsewhere 9p is a
-        # folder of the machine outside (Windows drives in WSL), whose programs our locks miss.
+        # A 9p root belongs to one sandboxed container. Other 9p mounts, such as Windows drives in
+        # WSL, are shared with programs that do not see these locks.
         return False
     return kind.removeprefix("fuse.") in _NETWORK
 
@@ -330,7 +329,7 @@ def _is_network(mount: Mount) -> bool:
 def _check_folder(folder: Path, found: os.stat_result) -> None:
     if found.st_mode & stat.S_IWOTH and not found.st_mode & stat.S_ISVTX:
         raise InsecurePermissions(
-            f"folder {folder} is writable by everybody: anyone could replace the database",
+            f"folder {folder} is world-writable, so any user could replace the database",
             hint=f"chmod o-w {folder}",
         )
 
@@ -341,35 +340,35 @@ def _find_or_create(path: Path) -> tuple[os.stat_result, bool]:
         _check_file(path, found)
         return found, False
     try:
-        # O_EXCL: never through a link, never an existing file. SQLite gives -wal and -shm the
-        # mode of this file, so that all of them are private from their first byte.
+        # O_EXCL refuses symbolic links and existing files. SQLite copies this file's mode to the
+        # -wal and -shm files.
         fd = os.open(path, os.O_RDWR | os.O_CREAT | os.O_EXCL | os.O_CLOEXEC, PRIVATE_MODE)
     except FileExistsError:
-        # Another process was faster; the file is as good as one that had been there.
+        # Another process created it first.
         found = path.stat(follow_symlinks=False)
         _check_file(path, found)
         return found, False
     try:
-        os.fchmod(fd, PRIVATE_MODE)  # a umask can take bits of ours away
+        os.fchmod(fd, PRIVATE_MODE)  # the umask may have cleared owner bits
         found = os.fstat(fd)
     finally:
-        os.close(fd)  # no SQLite handle can exist yet: the file is a moment old
+        os.close(fd)  # safe: SQLite has not opened the new file yet
     sync_folder(path.parent)
     return found, True
 
 
 def _check_file(path: Path, found: os.stat_result | None) -> None:
-    """Refuse what others control; close to others what they could only read."""
+    """Reject a file that other users own or can write, and remove their read access."""
     if found is None:
         return
     mode = stat.S_IMODE(found.st_mode)
     if not stat.S_ISREG(found.st_mode):
         kind = "a folder" if stat.S_ISDIR(found.st_mode) else "not a regular file"
-        raise _unusable(path, f"it is {kind}", "choose a path where a plain file can be")
+        raise _invalid_path(path, f"it is {kind}", "choose the path of a regular file")
     if found.st_uid != os.geteuid():
         raise InsecurePermissions(
             f"file {path} belongs to user {found.st_uid}, this process is user {os.geteuid()}",
-            hint=f"run as user {found.st_uid}, or chown the database and the files beside it",
+            hint=f"run as user {found.st_uid}, or chown the database and its auxiliary files",
         )
     if mode & (stat.S_IWGRP | stat.S_IWOTH):
         raise InsecurePermissions(
@@ -377,7 +376,7 @@ def _check_file(path: Path, found: os.stat_result | None) -> None:
             hint=f"chmod 600 {path}",
         )
     if not mode & stat.S_IWUSR:
-        # Somebody's decision, and not overruled like a mode that is only too open.
+        # A read-only mode is probably deliberate, so do not override it.
         raise StoreFailed(
             f"file {path} has mode {mode:04o}: it is read-only", hint=f"chmod 600 {path}"
         )
@@ -391,7 +390,7 @@ def _unescape(field: str) -> str:
 
 
 def is_same_file(path: Path, fd: int) -> bool:
-    """Tell whether a name is that of an open file: not replaced, not a link, not gone."""
+    """Return whether `path`, without following links, refers to the open file `fd`."""
     try:
         return os.path.samestat(path.stat(follow_symlinks=False), os.fstat(fd))
     except FileNotFoundError:
@@ -412,7 +411,7 @@ def sync_descriptor(fd: int) -> None:
 
 
 def sync_file(path: Path) -> None:
-    """Make the content of a file durable, not its name. Raises OSError."""
+    """Flush a file's content to stable storage. Use `sync_folder` for its directory entry."""
     fd = os.open(path, os.O_RDONLY | os.O_CLOEXEC)
     try:
         sync_descriptor(fd)
@@ -421,15 +420,12 @@ def sync_file(path: Path) -> None:
 
 
 def sync_folder(folder: Path) -> None:
-    """Make the names in a folder durable: a synced file without a name is lost all the same.
-
-    Does nothing where the file system has no such sync. Raises OSError.
-    """
+    """Flush a directory's entries to stable storage, if the file system supports that."""
     fd = os.open(folder, os.O_RDONLY | os.O_DIRECTORY | os.O_CLOEXEC)
     try:
         sync_descriptor(fd)
     except OSError as error:
-        # EINVAL: there is no such sync, so nothing failed that could have worked.
+        # EINVAL: directory sync is not supported.
         if error.errno != errno.EINVAL:
             raise
     finally:

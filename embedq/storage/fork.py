@@ -1,10 +1,7 @@
-"""Tell the objects of a process that they have woken up in a forked child.
+"""Notify objects when they are inherited by a forked child.
 
-Knows: who asked to be told, and how to keep an object from ever being destroyed.
-Does not know: what the objects are, nor what they do about it.
-
-Workers are spawned, never forked; this is for applications that fork by themselves (daemons,
-`multiprocessing`, web servers with a preloaded application) after a broker was started.
+embedq spawns its workers. These hooks are for applications that fork after starting a broker, such
+as daemons, `multiprocessing` and preloading web servers.
 """
 
 import ctypes
@@ -15,32 +12,32 @@ from typing import Protocol
 
 
 class ForkAware(Protocol):
-    """What can be registered; it must also be weakly referable."""
+    """An object that can be passed to `on_fork`. It must support weak references."""
 
     def forked_in_child(self) -> None:
-        """Become harmless. Runs in the child, on its only thread, before `os.fork` returns.
+        """Disable the object. Runs in the child before `os.fork` returns.
 
-        Must not wait for a lock of the parent: the thread that holds it does not exist here.
+        It must not wait for an inherited lock, because the thread that held it no longer exists.
         """
         ...
 
 
-# By identity, not in a WeakSet: equality and hash of a registered object are its own affair, and
-# copying a dict's values is one step, safe while another thread registers.
+# Keyed by id, because objects may define their own equality. Unlike iterating over a WeakSet,
+# copying a dict's values is atomic.
 _registered: dict[int, weakref.ref[ForkAware]] = {}
 _installing = threading.Lock()
 _installed = False
 
 
 def on_fork(obj: ForkAware) -> None:
-    """Call `obj.forked_in_child()` in every later child made by fork, as long as `obj` lives.
+    """Call `obj.forked_in_child()` in every child that is forked while `obj` is alive.
 
-    Only a weak reference is kept. Registering the same object again changes nothing.
+    Only a weak reference is kept. Registering an object twice has no effect.
     """
-    global _installed  # noqa: PLW0603 - a fact about the process: os has no way to unregister
+    global _installed  # noqa: PLW0603 - fork hooks are process-wide and permanent
     key = id(obj)
-    # The callback is told the dead reference, so that an id used again is not deleted for it.
-    reference = weakref.ref(obj, lambda dead: _forget(key, dead))
+    # The callback compares references, because the id may have been reused.
+    reference = weakref.ref(obj, lambda dead: _unregister(key, dead))
     _registered[key] = reference
     with _installing:
         if not _installed and hasattr(os, "register_at_fork"):  # Windows has no fork
@@ -49,22 +46,22 @@ def on_fork(obj: ForkAware) -> None:
 
 
 def immortalise(obj: object) -> None:
-    """Keep `obj` from being destroyed for the rest of this process, even at its end.
+    """Prevent `obj` from being finalized, even at interpreter exit.
 
-    For the SQLite connections of the parent, in the child: closing one there would roll back in
-    memory that the parent still uses, or checkpoint and delete a live write-ahead log.
-    A module-level list would not do: the interpreter empties modules when it exits.
+    A forked child must not close inherited SQLite connections: that could modify shared memory
+    that the parent uses, or delete the live WAL. A module-level list is not enough, because the
+    interpreter clears modules at exit.
     """
     ctypes.pythonapi.Py_IncRef(ctypes.py_object(obj))
 
 
-def _forget(key: int, dead: weakref.ref[ForkAware]) -> None:
+def _unregister(key: int, dead: weakref.ref[ForkAware]) -> None:
     if _registered.get(key) is dead:
         del _registered[key]
 
 
 def _in_child() -> None:
-    global _installing  # noqa: PLW0603 - the old one may be held by a thread that is gone
+    global _installing  # noqa: PLW0603 - the inherited lock may be held
     _installing = threading.Lock()
     failures: list[Exception] = []
     for reference in list(_registered.values()):
@@ -73,10 +70,9 @@ def _in_child() -> None:
             continue
         try:
             obj.forked_in_child()
-        except Exception as failure:  # noqa: BLE001 - the others must become harmless all the same
+        except Exception as failure:  # noqa: BLE001 - the remaining hooks must still run
             failures.append(failure)
     if failures:
-        # Our caller is the interpreter: it prints this, without the parts of a group, and lets
-        # the child go on.
-        told = "; ".join(map(repr, failures))
-        raise ExceptionGroup(f"after fork, in the child: {told}", failures)
+        # The interpreter prints only the group's message and then continues.
+        details = "; ".join(map(repr, failures))
+        raise ExceptionGroup(f"fork hooks failed in the child process: {details}", failures)

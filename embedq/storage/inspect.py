@@ -1,11 +1,7 @@
-"""Check a database file completely and say what is wrong with it, in words.
+"""The full read-only integrity check behind `embedq check`.
 
-Knows: what SQLite can check, what our tables promise each other, checksums, the log.
-Does not know: how to repair anything, who owns the file.
-
-`check` reads only. A file that nobody has open is read without leaving anything beside it. On a
-live store it reads one snapshot for as long as it takes; `embedq.storage.verify` does the same
-in small steps.
+On a running store the check holds one snapshot for its whole duration. `embedq.storage.verify` is
+the incremental check that the host runs.
 """
 
 from __future__ import annotations
@@ -27,30 +23,32 @@ from embedq.policy import QueuePolicy
 from embedq.storage import schema, statements
 from embedq.storage.connection import open_immutable
 from embedq.storage.fileformat import read_wal
-from embedq.storage.verify import SOUND_COLUMNS, is_sound
+from embedq.storage.verify import CHECKSUM_COLUMNS, is_intact
 
-_MOST_LINES: Final = 100
-_MOST_NAMED: Final = 5
+_MAX_INTEGRITY_ERRORS: Final = 100
+_MAX_LISTED: Final = 5
 
-_SALVAGE: Final = "stop the host and salvage the file into a new one, or restore a backup"
-_BURIED: Final = "a host that reads the message makes it a dead letter; nothing else is affected"
-_BUG: Final = "keep a copy of the file and report it; salvaging drops such rows"
+_SALVAGE: Final = "stop the host and run `embedq salvage`, or restore a backup"
+_DEAD_LETTERED: Final = (
+    "the host dead-letters these messages when it reads them; others are unaffected"
+)
+_BUG: Final = "keep a copy of the file and report a bug; `embedq salvage` removes these rows"
 
 
-#: Called with (what is checked now, parts that are done, parts in all).
+#: Called with (current step, steps completed, total steps).
 Progress = Callable[[str, int, int], object]
 
 
 class Severity(StrEnum):
-    """How bad a finding is."""
+    """The severity of a finding."""
 
-    DAMAGE = "damage"  # something is lost or contradicts itself
-    WARNING = "warning"  # the store works, but something is not as it should be
-    NOTE = "note"  # good to know
+    DAMAGE = "damage"  # data is lost or inconsistent
+    WARNING = "warning"  # unexpected, but the store works
+    NOTE = "note"  # informational
 
 
 class Finding(NamedTuple):
-    """One thing that was found, and what to do about it."""
+    """One finding of a check: a description (`what`) and a suggested action (`hint`)."""
 
     severity: Severity
     what: str
@@ -59,7 +57,15 @@ class Finding(NamedTuple):
 
 @dataclass(slots=True)
 class CheckReport:
-    """The result of a check: findings, the worst first, and what was looked at."""
+    """The result of `check`.
+
+    Attributes:
+        path: The database file.
+        findings: The findings, most severe first.
+        pages: The number of pages checked.
+        messages: The number of messages checked.
+        letters: The number of dead letters checked.
+    """
 
     path: str
     findings: list[Finding] = field(default_factory=list)
@@ -69,39 +75,45 @@ class CheckReport:
 
     @property
     def sound(self) -> bool:
-        """Whether nothing is damaged."""
+        """Whether no finding has severity `damage`."""
         return all(finding.severity is not Severity.DAMAGE for finding in self.findings)
 
 
 def check(
     file: str | os.PathLike[str] | sqlite3.Connection, *, progress: Progress | None = None
 ) -> CheckReport:
-    """Check a file, or the database of an open (read-only) connection, from end to end.
+    """Check a database for corruption, inconsistent rows and stranded messages.
 
-    Takes about a second for each 100 MB. A path is opened for reading, with its -wal file.
-    `progress` gets (what is checked now, parts that are done, parts in all).
+    The database is not modified.
+
+    Args:
+        file: A path or an open connection. With a path, the -wal file is checked too.
+        progress: Called with (current step, steps completed, total steps).
+
+    Returns:
+        A report with all findings.
 
     Raises:
-        InvalidOption: there is no such file.
-        NotAnEmbedqFile: it is a sound database of somebody else.
-        SchemaTooNew: a later embedq wrote it.
+        InvalidOption: The file does not exist.
+        NotAnEmbedqFile: The database belongs to another application.
+        SchemaTooNew: A newer version of embedq wrote the file.
     """
     if isinstance(file, sqlite3.Connection):
         return _Check(file, _path_of(file)).run(progress)
     path = Path(file).absolute()
     if not path.is_file():
-        raise InvalidOption(f"there is no file {path} to check", argument="path")
+        raise InvalidOption(f"cannot check {path}: no such file", argument="path")
     log = path.with_name(f"{path.name}-wal")
     live = log.exists() and log.stat().st_size > 0
-    with closing(_open_beside_log(path) if live else open_immutable(path)) as connection:
+    with closing(_open_with_wal(path) if live else open_immutable(path)) as connection:
         found = _Check(connection, str(path))
-        found.report.findings += _check_log(log) if live else []
+        found.report.findings += _check_wal(log) if live else []
         return found.run(progress)
 
 
-def _open_beside_log(path: Path) -> sqlite3.Connection:
-    address = f"file:{quote(os.fsencode(path))}?mode=ro"
-    connection = sqlite3.connect(address, uri=True, isolation_level=None, timeout=5)
+def _open_with_wal(path: Path) -> sqlite3.Connection:
+    uri = f"file:{quote(os.fsencode(path))}?mode=ro"
+    connection = sqlite3.connect(uri, uri=True, isolation_level=None, timeout=5)
     connection.execute("PRAGMA query_only=1")
     connection.execute("BEGIN")  # all checks see the same snapshot
     return connection
@@ -112,24 +124,24 @@ def _path_of(connection: sqlite3.Connection) -> str:
     return next((file for _, name, file in files if name == "main"), "") or "the database"
 
 
-def _check_log(path: Path) -> list[Finding]:
+def _check_wal(path: Path) -> list[Finding]:
     content = path.read_bytes()
     log = read_wal(content)
-    believed = 0 if log is None else log.believed
+    usable_frames = 0 if log is None else log.usable_frames
     findings = [
         Finding(
             Severity.NOTE,
-            f"{path.name} holds {believed} pages that may not be in the database file yet",
-            "a host is running, or the last one did not end cleanly: keep both files together",
+            f"{path.name} holds {usable_frames} pages that may not be in the database file yet",
+            "a host is running or did not shut down cleanly; keep both files together",
         )
     ]
-    # A host that writes at this moment makes any log look torn: then it does not stay the same.
-    if log is not None and believed < log.committed and path.read_bytes() == content:
+    # A concurrent write also looks like damage, so report it only if the WAL is unchanged.
+    if log is not None and usable_frames < log.committed and path.read_bytes() == content:
         findings.append(
             Finding(
                 Severity.DAMAGE,
-                f"{path.name} is damaged after frame {believed}: SQLite will forget the "
-                f"{log.committed - believed} frames up to the last commit",
+                f"{path.name} is damaged after frame {usable_frames}: SQLite will discard the next "
+                f"{log.committed - usable_frames} committed frames",
                 f"opening the store would drop them; {_SALVAGE}",
             )
         )
@@ -138,8 +150,8 @@ def _check_log(path: Path) -> list[Finding]:
 
 _OUTCOMES: Final = ", ".join(str(int(outcome)) for outcome in Outcome)
 
-#: Statements that count rows which break a promise and name one of them.
-_PROMISES: Final[tuple[tuple[Severity, str, str, str], ...]] = (
+#: (severity, description, query, hint). Each query counts violations and returns the first.
+_INVARIANTS: Final[tuple[tuple[Severity, str, str, str], ...]] = (
     (
         Severity.DAMAGE,
         "messages belong to no queue",
@@ -160,10 +172,10 @@ _PROMISES: Final[tuple[tuple[Severity, str, str, str], ...]] = (
     ),
     (
         Severity.DAMAGE,
-        "deliveries have an outcome that cannot be",
+        "deliveries have an invalid outcome",
         (
             "SELECT count(*), min(seq) FROM delivery "
-            # Attempt 0 without an outcome is none: it remembers a place at the tail.
+            # A row with attempt 0 and no outcome only records a tail position.
             "WHERE (outcome IS NULL) <> (ended IS NULL) AND attempt > 0 "
             f"OR outcome NOT IN ({_OUTCOMES})"
         ),
@@ -198,7 +210,7 @@ _PROMISES: Final[tuple[tuple[Severity, str, str, str], ...]] = (
     ),
     (
         Severity.DAMAGE,
-        "messages have a priority that cannot be",
+        "messages have an invalid priority",
         "SELECT count(*), min(seq) FROM msg WHERE priority NOT BETWEEN 0 AND 9",
         _SALVAGE,
     ),
@@ -210,8 +222,8 @@ _BEYOND_LAST: Final = (
     "WHERE seq > q.last GROUP BY q.id"
 )
 
-#: Where numbers of messages stand; none may be above the high-water mark.
-_NUMBERS: Final = (
+#: Columns that contain seqs, which must not exceed `seq_reserved`.
+_SEQ_COLUMNS: Final = (
     ("messages", "seq", "msg", 1),
     ("dead letters", "seq", "dead", 1),
     ("deliveries", "seq", "delivery", 1),
@@ -220,12 +232,12 @@ _NUMBERS: Final = (
 )
 
 
-def _name(part: Callable[[], bool | None]) -> str:
-    return part.__name__.removeprefix("_check_")
+def _name(step: Callable[[], bool | None]) -> str:
+    return step.__name__.removeprefix("_check_")
 
 
 class _Check:
-    """One check of one open database."""
+    """The state of a running check."""
 
     def __init__(self, connection: sqlite3.Connection, path: str) -> None:
         self.report = CheckReport(path)
@@ -234,40 +246,40 @@ class _Check:
 
     def run(self, progress: Progress | None = None) -> CheckReport:
         before = self._connection.text_factory
-        # What is no UTF-8 is shown as far as it can be, instead of ending the check.
+        # Invalid UTF-8 must not abort the check.
         self._connection.text_factory = lambda data: data.decode(errors="replace")
         try:
-            if self._part(self._check_identity):
-                parts = (
+            if self._run_step(self._check_identity):
+                steps = (
                     self._check_structure,
                     self._check_schema,
                     self._check_meta,
-                    self._check_promises,
-                    self._check_numbers,
+                    self._check_invariants,
+                    self._check_seqs,
                     self._check_settings,
                     self._check_bodies,
                     self._check_counts,
                 )
-                for done, part in enumerate(parts):
+                for done, step in enumerate(steps):
                     if progress is not None:
-                        progress(_name(part), done, len(parts))
-                    self._part(part)
+                        progress(_name(step), done, len(steps))
+                    self._run_step(step)
         finally:
             self._connection.text_factory = before
         order = list(Severity)
         self.report.findings.sort(key=lambda finding: order.index(finding.severity))
         return self.report
 
-    def _part(self, part: Callable[[], bool | None]) -> bool:
+    def _run_step(self, step: Callable[[], bool | None]) -> bool:
         try:
-            return part() is not False
+            return step() is not False
         except (sqlite3.DatabaseError, UnicodeDecodeError) as error:
-            # The second: SQLite quotes a damaged name, and Python cannot make a text of it.
-            text = f"the check of {_name(part)} came to an end: {error}"
-            self._find(Severity.DAMAGE, text, _SALVAGE)
+            # UnicodeDecodeError: SQLite's message quotes a damaged name.
+            text = f"the {_name(step)} check could not finish: {error}"
+            self._report(Severity.DAMAGE, text, _SALVAGE)
             return False
 
-    def _find(self, severity: Severity, what: str, hint: str = "") -> None:
+    def _report(self, severity: Severity, what: str, hint: str = "") -> None:
         self.report.findings.append(Finding(severity, what, hint))
 
     def _one(self, sql: str) -> tuple[object, ...]:
@@ -281,62 +293,68 @@ class _Check:
         except NotAnEmbedqFile:
             if not names >= set(schema.FIRST_TABLES):
                 raise
-            self._find(Severity.DAMAGE, "the mark of an embedq file is damaged", _SALVAGE)
+            self._report(Severity.DAMAGE, "the application id in the header is damaged", _SALVAGE)
             return True
         if version == 0:
-            self._find(Severity.NOTE, "the file is empty: it has not been opened as a store yet")
+            self._report(Severity.NOTE, "the file is empty: it has not been opened as a store yet")
         return version > 0
 
     def _check_structure(self) -> None:
         self.report.pages = int(str(self._one("PRAGMA page_count")[0]))
-        for (line,) in self._connection.execute(f"PRAGMA integrity_check({_MOST_LINES})"):
+        for (line,) in self._connection.execute(
+            f"PRAGMA integrity_check({_MAX_INTEGRITY_ERRORS})"
+        ):
             if line != "ok":
-                self._find(Severity.DAMAGE, f"SQLite finds: {line}", _SALVAGE)
+                self._report(Severity.DAMAGE, f"SQLite integrity check: {line}", _SALVAGE)
 
     def _check_schema(self) -> None:
         version = int(str(self._one("PRAGMA user_version")[0]))
         listing = "SELECT type || ' ' || name, sql FROM sqlite_schema"
-        there = dict(self._connection.execute(listing))
+        actual = dict(self._connection.execute(listing))
         with closing(sqlite3.connect(":memory:", isolation_level=None)) as fresh:
             schema.migrate(fresh, 0, schema.MIGRATIONS[:version] or schema.MIGRATIONS)
-            wanted = dict(fresh.execute(listing))
-        for name in sorted(wanted.keys() - there.keys()):
-            self._find(Severity.DAMAGE, f"{name} is missing", _SALVAGE)
-        for name in sorted(there.keys() - wanted.keys()):
-            hint = "drop it: what others add to the file can make the store fail"
-            self._find(Severity.WARNING, f"{name} is not one of embedq's", hint)
-        for name in sorted(wanted.keys() & there.keys()):
-            if wanted[name] != there[name]:
-                self._find(Severity.WARNING, f"{name} is not as embedq makes it", _SALVAGE)
+            expected = dict(fresh.execute(listing))
+        for name in sorted(expected.keys() - actual.keys()):
+            self._report(Severity.DAMAGE, f"{name} is missing", _SALVAGE)
+        for name in sorted(actual.keys() - expected.keys()):
+            hint = "drop it: additional schema objects can make the store fail"
+            self._report(Severity.WARNING, f"{name} is not part of the embedq schema", hint)
+        for name in sorted(expected.keys() & actual.keys()):
+            if expected[name] != actual[name]:
+                self._report(Severity.WARNING, f"{name} has an unexpected definition", _SALVAGE)
 
     def _check_meta(self) -> None:
         self._meta = dict(self._connection.execute("SELECT key, value FROM meta"))
         key = self._meta.get("store_key")
         if not isinstance(key, bytes) or len(key) != KEY_BYTES:
-            hint = f"message ids given out before are lost; {_SALVAGE}"
-            self._find(Severity.DAMAGE, "the store key is missing or damaged", hint)
+            hint = f"existing message ids are no longer valid; {_SALVAGE}"
+            self._report(Severity.DAMAGE, "the store key is missing or damaged", hint)
         for name, lowest in (("epoch", 1), ("seq_reserved", 0)):
             value = self._meta.get(name)
             if not isinstance(value, int) or not lowest <= value <= SEQ_MAX:
-                self._find(Severity.DAMAGE, f"{name} in table meta is {value!r}", _SALVAGE)
+                self._report(
+                    Severity.DAMAGE,
+                    f"{name} in table meta has the invalid value {value!r}",
+                    _SALVAGE,
+                )
 
-    def _check_promises(self) -> None:
-        for severity, what, sql, hint in _PROMISES:
+    def _check_invariants(self) -> None:
+        for severity, what, sql, hint in _INVARIANTS:
             count, first = self._one(sql)
             if count:
-                self._find(severity, f"{count} {what} (the first is number {first})", hint)
+                self._report(severity, f"{count} {what} (the first is number {first})", hint)
 
-    def _check_numbers(self) -> None:
+    def _check_seqs(self) -> None:
         reserved = self._meta.get("seq_reserved")
-        most = reserved if isinstance(reserved, int) else SEQ_MAX
-        for what, column, table, least in _NUMBERS:
+        highest = reserved if isinstance(reserved, int) else SEQ_MAX
+        for what, column, table, lowest in _SEQ_COLUMNS:
             count, first = self._one(
                 f"SELECT count(*), min({column}) FROM {table} "
-                f"WHERE {column} NOT BETWEEN {least} AND {most}"
+                f"WHERE {column} NOT BETWEEN {lowest} AND {highest}"
             )
             if count:
-                text = f"{count} {what} have numbers that were never given out, like {first}"
-                self._find(Severity.DAMAGE, text, _SALVAGE)
+                text = f"{count} {what} have a seq that was never assigned, such as {first}"
+                self._report(Severity.DAMAGE, text, _SALVAGE)
 
     def _check_settings(self) -> None:
         for name, text, retained in self._connection.execute(
@@ -345,43 +363,45 @@ class _Check:
             try:
                 policy = QueuePolicy.decode(text)
             except StoreCorrupt as error:
-                self._find(Severity.DAMAGE, f"queue {name!r}: {error.message}", _SALVAGE)
+                self._report(Severity.DAMAGE, f"queue {name!r}: {error.message}", _SALVAGE)
                 continue
             if retained != int(policy.retain_ms is not None):
-                what = f"queue {name!r}: `retained` does not agree with its settings"
-                self._find(Severity.WARNING, what, "declare the queue again")
+                what = f"queue {name!r}: column `retained` does not match the queue settings"
+                self._report(Severity.WARNING, what, "declare the queue again")
 
     def _check_bodies(self) -> None:
         self.report.messages, damaged, _ = self._read_bodies("msg", "seq", "0")
-        self._find_bodies("messages", damaged, _BURIED)
+        self._report_bodies("messages", damaged, _DEAD_LETTERED)
         self.report.letters, damaged, known = self._read_bodies("dead", "id", "reason = 'corrupt'")
-        self._find_bodies("dead letters", damaged, "redrive them only after a look at the body")
+        self._report_bodies(
+            "dead letters", damaged, "inspect their bodies before you redrive them"
+        )
         if known:
-            text = f"{known} dead letters are there because their content is damaged"
-            self._find(Severity.NOTE, text)
+            text = f"{known} dead letters have the reason 'corrupt'"
+            self._report(Severity.NOTE, text)
 
     def _read_bodies(self, table: str, key: str, known: str) -> tuple[int, list[int], int]:
-        """Return the number of rows, the damaged ones, and how many were known as such."""
-        count = buried = 0
+        """Return the row count, the newly damaged ids, and the count already marked corrupt."""
+        count = already_marked = 0
         damaged: list[int] = []
         for number, expected, *content in self._connection.execute(
-            f"SELECT {key}, {known}, {SOUND_COLUMNS} FROM {table} NOT INDEXED"
+            f"SELECT {key}, {known}, {CHECKSUM_COLUMNS} FROM {table} NOT INDEXED"
         ):
             count += 1
-            if is_sound(*content):
+            if is_intact(*content):
                 continue
             if expected:
-                buried += 1
+                already_marked += 1
             else:
                 damaged.append(number)
-        return count, damaged, buried
+        return count, damaged, already_marked
 
-    def _find_bodies(self, what: str, damaged: list[int], hint: str) -> None:
+    def _report_bodies(self, what: str, damaged: list[int], hint: str) -> None:
         if damaged:
-            named = ", ".join(map(str, damaged[:_MOST_NAMED]))
-            more = ", …" if len(damaged) > _MOST_NAMED else ""
-            text = f"{len(damaged)} {what} do not have the content that was put ({named}{more})"
-            self._find(Severity.DAMAGE, text, hint)
+            named = ", ".join(map(str, damaged[:_MAX_LISTED]))
+            more = ", …" if len(damaged) > _MAX_LISTED else ""
+            text = f"{len(damaged)} {what} have a checksum mismatch ({named}{more})"
+            self._report(Severity.DAMAGE, text, hint)
 
     def _find_stranded(self) -> None:
         clean = bool(self._meta.get("clean"))
@@ -393,7 +413,7 @@ class _Check:
         if clean:
             found += [(n, f"queue {name!r}", first) for name, n, first in execute(_BEYOND_LAST)]
         for count, where, first in found:
-            self._find(
+            self._report(
                 Severity.DAMAGE,
                 f"{count} messages in {where} are stranded: they are stored but will not be "
                 f"delivered (first seq: {first})",
@@ -404,11 +424,13 @@ class _Check:
     def _check_counts(self) -> None:
         self._find_stranded()
         if not self._meta.get("clean"):
-            return  # they are counted at the next opening
+            return  # the next host recounts
         for column, table in (("stored", "msg"), ("dead", "dead")):
             counted = f"(SELECT count(*) FROM {table} WHERE {table}.queue = queue.id)"
-            for name, noted, count in self._connection.execute(
+            for name, saved, count in self._connection.execute(
                 f"SELECT name, {column}, {counted} FROM queue WHERE {column} <> {counted}"
             ):
-                text = f"queue {name!r} is noted with {noted} rows in {table}, but has {count}"
-                self._find(Severity.WARNING, text, "a crash and a restart count again")
+                text = (
+                    f"queue {name!r} has {count} rows in {table}, but its saved count is {saved}"
+                )
+                self._report(Severity.WARNING, text, "`embedq salvage` recomputes the counts")

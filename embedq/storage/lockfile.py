@@ -1,11 +1,8 @@
-"""Make one process at a time the owner of a database file.
+"""The lock file, which makes one process at a time the host of a database.
 
-Knows: the record lock on the lock file, what the last owner left in it, boots and forks.
-Does not know: SQL, sockets, what an owner does with its database.
-
-POSIX drops a record lock when its process closes *any* descriptor of the file. So nothing in a
-process that may own the lock opens the lock file a second time, and two owners inside one process
-are told apart by a table: to the kernel they would be one.
+It also records the host's pid, epoch and socket, and whether it shut down cleanly. A registry
+tracks the locks of this process, because classic POSIX locks do not exclude their own process and
+are dropped if it reopens and closes the file. See `embedq.storage.locks`.
 """
 
 from __future__ import annotations
@@ -39,7 +36,7 @@ from embedq.storage.files import (
 _BOOT_ID: Final = Path("/proc/sys/kernel/random/boot_id")
 _RECORD_BYTES: Final = 4096  # more than any record: a socket path has at most 107 bytes
 _TRIES: Final = 10
-_LATEST_MS: Final = 253_402_300_799_999  # the end of the year 9999, the last datetime can show
+_LATEST_MS: Final = 253_402_300_799_999  # the end of year 9999, the limit of datetime
 
 _Identity = tuple[int, int]
 
@@ -54,29 +51,32 @@ class _Record(msgspec.Struct, frozen=True):
     boot_id: str | None = None
     version: str = ""
     socket: str | None = None
-    words: str = ""
+    crash_log: str = msgspec.field(default="", name="words")
 
 
 class PreviousOwner(NamedTuple):
-    """What the last owner left behind.
+    """The lock file record of the previous host.
 
-    `clean`: it finished its work and said so. `same_boot`: the machine has not restarted since;
-    None when that cannot be told, as on macOS. `epoch` and `pid` are None when unknown. `words`:
-    what it said about its own end, see `OwnerLock.mark`.
+    Attributes:
+        clean: Whether it shut down cleanly.
+        same_boot: False if the machine has restarted since; None if unknown, as on macOS.
+        epoch: Its epoch, if known.
+        pid: Its process id, if known.
+        crash_log: Its crash log status; see `embedq.storage.crashlog`.
     """
 
     clean: bool
     same_boot: bool | None
     epoch: int | None
     pid: int | None
-    words: str = ""
+    crash_log: str = ""
 
 
 UNKNOWN: Final = PreviousOwner(clean=False, same_boot=None, epoch=None, pid=None)
 
 
 class _Owned:
-    """The files this process owns, by identity of the database and of the lock file."""
+    """The locks held by this process, by (device, inode) of the database and the lock file."""
 
     def __init__(self) -> None:
         self.lock = threading.Lock()
@@ -91,17 +91,16 @@ _owned = _Owned()
 
 
 class OwnerLock:
-    """The right to be the host of one database, held from `acquire` to `release`.
+    """The exclusive lock that the host of a database holds.
 
-    It ends with the process at the latest, however that ends. A child made by fork does not have
-    it. Dropping the object without `release` keeps the lock: another Broker in the same process
-    must not slip in beside connections that may still be open.
+    It is released when the process exits, and forked children do not own it. Garbage collection
+    does not release it, because the store's connections may still be open.
     """
 
-    def __init__(self, placement: DatabaseFiles, clock: Clock) -> None:
-        self._placement = placement
+    def __init__(self, files: DatabaseFiles, clock: Clock) -> None:
+        self._files = files
         self._clock = clock
-        self.guard = locks.DatabaseGuard(placement.path)
+        self.guard = locks.DatabaseGuard(files.path)
         self._fd = -1
         self._pid = 0
         self._record = _Record(pid=1, started_ms=0, clean=False)
@@ -113,22 +112,24 @@ class OwnerLock:
         return self._fd >= 0 and self._pid == os.getpid()
 
     @property
-    def words(self) -> str:
-        """What `mark` noted about the end of this owner."""
-        return self._record.words
+    def crash_log(self) -> str:
+        """The crash log status that was last passed to `mark`."""
+        return self._record.crash_log
 
     def acquire(self) -> PreviousOwner:
-        """Become the owner, before the database is opened, and return what the last one left.
+        """Take the lock without waiting, and return the previous host's record.
 
-        Does not wait. That this owner has not finished is on disk when it returns. Raises
-        StoreInUse with the pid of a live owner, in whatever process; InvalidOption when the
-        database has further names (hard links); StoreFull or StoreFailed when the lock file
-        cannot be written.
+        Call this before opening the database. The new record is synced with `clean` set to false.
+
+        Raises:
+            StoreInUse: This or another process holds the lock.
+            InvalidOption: The database has more than one hard link.
+            StoreFull, StoreFailed: The lock file cannot be written.
         """
         fork.on_fork(_owned)
-        with _owned.lock, self._failures("take the lock"):
-            self._refuse_own()
-            check_files_unchanged(self._placement)
+        with _owned.lock, self._translate_errors("take the lock"):
+            self._check_not_owned()
+            check_files_unchanged(self._files)
             self._refuse_hard_links()
             fd = self._open_locked()
             try:
@@ -145,55 +146,53 @@ class OwnerLock:
         return self.previous
 
     def mark(
-        self, *, epoch: int | None = None, socket: str | None = None, words: str | None = None
+        self, *, epoch: int | None = None, socket: str | None = None, crash_log: str | None = None
     ) -> None:
-        """Note in the lock file what is not None; whoever finds the file in use reads it there.
+        """Write the given fields to the lock file, where other processes read them.
 
-        `words`: where the next owner finds out how this one ended, should it not end well.
-
-        Raises ForkedBroker in a forked child, StoreClosed when not held, StoreFull, StoreFailed.
+        Raises:
+            ForkedBroker: This process is a forked child of the owner.
+            StoreClosed: The lock is not held.
+            StoreFull, StoreFailed: The lock file cannot be written.
         """
-        with _owned.lock, self._failures("write the lock file"):
-            self._require()
-            changes = {"epoch": epoch, "socket": socket, "words": words}
+        with _owned.lock, self._translate_errors("write the lock file"):
+            self._require_held()
+            changes = {"epoch": epoch, "socket": socket, "crash_log": crash_log}
             self._rewrite({name: value for name, value in changes.items() if value is not None})
 
     def protect_wal(self) -> None:
         """Protect the WAL from other processes. The database must be open in WAL mode."""
-        with self._failures("lock the database"):
+        with self._translate_errors("lock the database"):
             self.guard.protect_wal()
 
     def confirm(self) -> None:
-        """Make sure that the lock still keeps others out; meant for about once a second.
+        """Verify that the lock is still effective. Called about once a second.
 
-        Raises StoreFailed when the lock file was deleted or replaced, or when the lock was lost
-        and another process has taken it; ForkedBroker and StoreClosed like `mark`.
+        Raises StoreFailed if the lock file was deleted or replaced, or another process holds it.
         """
-        with _owned.lock, self._failures("check the lock"):
-            self._require()
-            if not is_same_file(self._placement.lock_path, self._fd):
-                why = "was deleted or replaced"
+        with _owned.lock, self._translate_errors("check the lock"):
+            self._require_held()
+            if not is_same_file(self._files.lock_path, self._fd):
+                reason = "was deleted or replaced"
             elif not locks.is_still_locked(self._fd):
-                # Some other code of this process opened and closed the lock file (a copy of the
-                # folder does that) and dropped our lock. Where nobody was faster, the try has
-                # just repaired it.
-                why = "was taken over by another process"
+                # Possible only without OFD locks, after the application opened and closed the
+                # file.
+                reason = "was taken over by another process"
             else:
                 return
             raise StoreFailed(
-                f"database {self._placement.path}: its lock file {self._placement.lock_path} "
-                f"{why} while the store was open",
-                hint="never delete, copy over or open the .lock file of a running store; restart",
+                f"database {self._files.path}: its lock file {self._files.lock_path} "
+                f"{reason} while the store was open",
+                hint="restart; do not delete, replace or open the .lock file of a running host",
             )
 
     def release(self, *, clean: bool = True) -> None:
-        """Stop being the owner. Comes last, when every connection of the store is closed.
+        """Release the lock, if held, after all connections of the store are closed.
 
-        With `clean` the next owner is told that nothing was left undone. Does nothing when not
-        held, and nothing in a forked child. The lock is free afterwards even when this raises
-        StoreFull or StoreFailed because the file could not be written.
+        `clean` records a clean shutdown. The lock is released even if writing that record raises
+        StoreFull or StoreFailed.
         """
-        with _owned.lock, self._failures("write the lock file"):
+        with _owned.lock, self._translate_errors("write the lock file"):
             if not self.held:
                 return
             try:
@@ -207,10 +206,9 @@ class OwnerLock:
                 _unlock_and_close(fd)
 
     def forked_in_child(self) -> None:
-        """Let go of the parent's descriptor; its lock is not the child's and stays.
+        """Close the inherited descriptor. The parent keeps its lock.
 
-        Left open, it would drop the child's own lock on the day it was closed, should the child
-        become the owner after the parent's death.
+        Closing it later would drop the child's own lock if the child had become the host.
         """
         fd, self._fd = self._fd, -1
         if fd >= 0:
@@ -218,34 +216,33 @@ class OwnerLock:
 
     @property
     def _identity(self) -> _Identity:
-        return (self._placement.device, self._placement.inode)
+        return (self._files.device, self._files.inode)
 
     @contextmanager
-    def _failures(self, doing: str) -> Iterator[None]:
+    def _translate_errors(self, action: str) -> Iterator[None]:
         try:
             yield
         except OSError as error:
-            raise translate_os_error(self._placement.path, doing, error) from error
+            raise translate_os_error(self._files.path, action, error) from error
 
-    def _require(self) -> None:
+    def _require_held(self) -> None:
         if self._pid not in {0, os.getpid()}:
             raise ForkedBroker(
-                f"database {self._placement.path} is owned by process {self._pid}, of which this "
-                f"process {os.getpid()} is a forked child"
+                f"database {self._files.path} is owned by process {self._pid} and cannot be "
+                f"used by its forked child {os.getpid()}"
             )
         if not self.held:
-            raise StoreClosed(f"database {self._placement.path} is not owned by this process")
+            raise StoreClosed(f"database {self._files.path} is not owned by this process")
 
-    def _refuse_own(self) -> None:
+    def _check_not_owned(self) -> None:
         identities = [self._identity]
-        # Also by the lock file: a replaced database has a new identity but the old lock file,
-        # and opening and closing that once more would free it for the whole machine.
-        if self._placement.lock_path.exists():
-            identities.append(_identity(self._placement.lock_path.stat()))
+        # A replaced database has a new inode but the same lock file, which must not be reopened.
+        if self._files.lock_path.exists():
+            identities.append(_identity(self._files.lock_path.stat()))
         for identity in identities:
             owner = _owned.identities.get(identity)
             if owner is not None:
-                raise self._in_use(os.getpid(), owner._record)  # noqa: SLF001 - one of us
+                raise self._in_use(os.getpid(), owner._record)  # noqa: SLF001
 
     def _claim_database(self) -> None:
         other_host = self.guard.claim()
@@ -253,58 +250,58 @@ class OwnerLock:
             raise self._in_use(other_host, None)
 
     def _refuse_hard_links(self) -> None:
-        names = self._placement.path.stat().st_nlink
-        if names > 1:
-            # Lock file and -wal stand beside one name; opened through another name the same
-            # database would have neither.
+        links = self._files.path.stat().st_nlink
+        if links > 1:
+            # A process that used another link would not share the lock file or the WAL.
             raise InvalidOption(
-                f"database {self._placement.path} has {names} names (hard links)",
-                hint=f"keep one: find them with `find -samefile {self._placement.path}`",
+                f"database {self._files.path} has {links} hard links, expected 1",
+                hint=f"remove the others; `find -samefile {self._files.path}` lists them",
                 argument="path",
             )
 
     def _open_locked(self) -> int:
-        path = self._placement.lock_path
+        path = self._files.lock_path
         flags = os.O_RDWR | os.O_CREAT | os.O_NOFOLLOW | os.O_CLOEXEC
         for _ in range(_TRIES):
             fd = os.open(path, flags, PRIVATE_MODE)
             try:
-                if self._has_won(fd):
-                    os.fchmod(fd, PRIVATE_MODE)  # a umask can take bits of ours away
+                if self._try_acquire(fd):
+                    os.fchmod(fd, PRIVATE_MODE)  # the umask may have cleared owner bits
                     return fd
             except BaseException:
                 _unlock_and_close(fd)
                 raise
-            # It became free, or another file took its name, between two calls: once more.
+            # The lock was released or the file was replaced between two calls. Retry.
             _unlock_and_close(fd)
-        raise StoreInUse(f"database {self._placement.path}: its lock changes hands all the time")
+        raise StoreInUse(f"database {self._files.path}: the lock holder keeps changing")
 
-    def _has_won(self, fd: int) -> bool:
+    def _try_acquire(self, fd: int) -> bool:
         if locks.try_lock(fd):
-            return is_same_file(self._placement.lock_path, fd)
+            return is_same_file(self._files.lock_path, fd)
         holder = locks.holder(fd)
         if holder is not None:
             raise self._in_use(holder, _read(fd))
         return False
 
     def _take_over(self, fd: int) -> tuple[_Record, PreviousOwner]:
-        left, boot = _read(fd), _boot_id()
+        last, boot = _read(fd), _boot_id()
         previous = UNKNOWN
-        if left is not None:
-            known = left.boot_id is not None and boot is not None
-            same = left.boot_id == boot if known else None
-            previous = PreviousOwner(left.clean, same, left.epoch, left.pid, left.words)
+        if last is not None:
+            known = last.boot_id is not None and boot is not None
+            same = last.boot_id == boot if known else None
+            previous = PreviousOwner(last.clean, same, last.epoch, last.pid, last.crash_log)
         record = _Record(
             pid=os.getpid(),
             started_ms=to_ms(self._clock.time()),
             clean=False,
-            epoch=previous.epoch,  # stays known should we die before we have one
+            epoch=previous.epoch,  # preserved in case this process dies while opening
             boot_id=boot,
             version=embedq.__version__,
-            words=previous.words,  # likewise
+            crash_log=previous.crash_log,
         )
         _write(fd, record)
-        # Before the database changes: after a power loss an old "clean" would hide the damage.
+        # Sync before the database changes, or a stale `clean` could hide damage after a power
+        # loss.
         sync_descriptor(fd)
         return record, previous
 
@@ -314,26 +311,25 @@ class OwnerLock:
         self._record = record
 
     def _in_use(self, pid: int, record: _Record | None) -> StoreInUse:
-        who, hint = f"process {pid}", None
+        holder, hint = f"process {pid}", None
         if pid == 0:
-            # Its own word about its pid counts where it lives, which is not here: two containers
-            # both have a process 1.
-            who = "a process of another container"
+            # The recorded pid is meaningless in this pid namespace.
+            holder = "a process in another container"
         elif pid == os.getpid():
-            who, hint = "this process already", "share one Broker, or close the first one"
-        # A record with another pid is the previous owner's: the new one has not written yet.
-        mine = record if record is not None and pid in {0, record.pid} else None
+            holder, hint = "this process", "share one Broker, or close the first one"
+        # A different pid means that the new owner has not written its record yet.
+        current = record if record is not None and pid in {0, record.pid} else None
         when = ""
-        if mine is not None:
-            started = datetime.fromtimestamp(mine.started_ms / 1000, UTC)
+        if current is not None:
+            started = datetime.fromtimestamp(current.started_ms / 1000, UTC)
             when = f", since {started:%Y-%m-%d %H:%M:%S} UTC"
         return StoreInUse(
-            f"database {self._placement.path} is in use by {who}{when}",
+            f"database {self._files.path} is in use by {holder}{when}",
             pid=pid or None,
             hint=hint,
-            started_ms=mine.started_ms if mine else None,
-            epoch=mine.epoch if mine else None,
-            socket=mine.socket if mine else None,
+            started_ms=current.started_ms if current else None,
+            epoch=current.epoch if current else None,
+            socket=current.socket if current else None,
         )
 
 
@@ -351,37 +347,34 @@ def _unlock_and_close(fd: int) -> None:
 def _boot_id() -> str | None:
     try:
         return _BOOT_ID.read_text("ascii").strip()
-    except FileNotFoundError:  # not Linux: then every unclean end counts as one of another boot
+    except FileNotFoundError:  # not Linux: every unclean shutdown is treated as a reboot
         return None
 
 
 def _read(fd: int) -> _Record | None:
-    # The first line only: between the write and the truncation of a shorter record the file ends
-    # in the rest of the longer one.
+    # Read only the first line: the end of a longer record remains until the file is truncated.
     line = os.pread(fd, _RECORD_BYTES, 0).partition(b"\n")[0]
     try:
         return msgspec.convert(json.loads(line), type=_Record)
-    except (ValueError, RecursionError):  # empty, torn, or not ours: as good as nothing
+    except (ValueError, RecursionError):  # empty or invalid
         return None
 
 
 def _write(fd: int, record: _Record) -> None:
     # json, not msgspec: a socket path may contain bytes that are not UTF-8.
     line = json.dumps(msgspec.to_builtins(record)).encode("ascii") + b"\n"
-    # In place and in one call, never through a new file: the lock belongs to this inode. Within
-    # a block the disk gave long ago, a full disk does not matter either.
+    # Overwrite in place, because the lock belongs to this inode. Reusing the allocated block also
+    # works on a full disk.
     if os.pwrite(fd, line, 0) != len(line):
         raise OSError(errno.ENOSPC, os.strerror(errno.ENOSPC))
     os.ftruncate(fd, len(line))
 
 
 class Owner(NamedTuple):
-    """What the lock file of a database tells.
+    """The current host of a database or, if `alive` is false, the last one.
 
-    `alive`: a process owns the file now; `pid` is None when it is in another container. Else the
-    rest is about the last owner: `clean` says that it finished its work, `same_boot` that the
-    machine has not restarted since (None: cannot be told). `started_ms` and `epoch` are None when
-    unknown. `socket`: where a live owner serves other processes.
+    Unknown values are None, including the `pid` of a host in another container. `socket` is the
+    IPC endpoint of a live host. See `PreviousOwner` for `clean` and `same_boot`.
     """
 
     alive: bool
@@ -395,9 +388,9 @@ class Owner(NamedTuple):
 
 
 def owner_of(path: str | os.PathLike[str]) -> Owner | None:
-    """Return who owns a database now, or did last; None if nobody ever did under this name.
+    """Return the current or last host of a database, or None if there is no lock file.
 
-    Raises StoreFailed when the lock file cannot be read.
+    Raises StoreFailed if the lock file cannot be read.
     """
     check_platform()
     lock = _lock_path(path)
@@ -405,10 +398,10 @@ def owner_of(path: str | os.PathLike[str]) -> Owner | None:
         with _owned.lock:
             own = _owned.identities.get(_identity(lock.stat()))
             if own is not None:
-                return _told(own._record, os.getpid())  # noqa: SLF001 - one of the room
+                return _describe_owner(own._record, os.getpid())  # noqa: SLF001
             fd = os.open(lock, os.O_RDONLY | os.O_NOFOLLOW | os.O_CLOEXEC)
             try:
-                return _told(_read(fd), locks.holder(fd))
+                return _describe_owner(_read(fd), locks.holder(fd))
             finally:
                 os.close(fd)
     except FileNotFoundError:
@@ -419,9 +412,9 @@ def owner_of(path: str | os.PathLike[str]) -> Owner | None:
 
 @contextmanager
 def exclude_owners(path: str | os.PathLike[str]) -> Iterator[None]:
-    """Let no process become the owner inside the block; what the lock file says stays as it is.
+    """Prevent any process from becoming the host, without changing the lock file.
 
-    Where there is no lock file nobody is kept out. Raises StoreInUse when there is an owner.
+    Does nothing if there is no lock file. Raises StoreInUse if a host is running.
     """
     found = owner_of(path)
     if found is None:
@@ -446,8 +439,8 @@ def _lock_path(path: str | os.PathLike[str]) -> Path:
     return real.with_name(f"{real.name}.lock")
 
 
-def _told(record: _Record | None, holder: int | None) -> Owner:
-    # A record with another pid is the previous owner's: the new one has not written yet.
+def _describe_owner(record: _Record | None, holder: int | None) -> Owner:
+    # A different pid means that the new owner has not written its record yet.
     known = record if record is not None and holder in {None, 0, record.pid} else None
     boot = _boot_id()
     same = None
@@ -468,5 +461,5 @@ def _told(record: _Record | None, holder: int | None) -> Owner:
 
 def _in_use(path: str | os.PathLike[str], owner: Owner | None) -> StoreInUse:
     pid = owner.pid if owner is not None else None
-    who = "another process" if pid is None else f"process {pid}"
-    return StoreInUse(f"database {os.fspath(path)} is in use by {who}", pid=pid)
+    holder = "another process" if pid is None else f"process {pid}"
+    return StoreInUse(f"database {os.fspath(path)} is in use by {holder}", pid=pid)

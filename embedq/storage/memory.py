@@ -72,7 +72,7 @@ class MemoryStore(SqlStore):
         tally = self._read(queries.tally_all)
         return lambda: tally
 
-    def _remember(self, last: int) -> None:
+    def _load_crash_reports(self, last: int) -> None:
         """Do nothing: there was no previous host."""
 
     def record_crashes(self) -> None:

@@ -1,10 +1,6 @@
-"""The operations a store commits: what each must change, and what it answers.
+"""The operations that a store commits, with their effects and results.
 
-Knows: the exact effect of every operation, in words.
-Does not know: SQL, how operations are grouped, when a message may move.
-
-A batch of operations happens wholly or not at all; tests/conformance holds every store to it.
-All times are integer milliseconds of wall clock.
+A batch of operations is atomic. All times are wall-clock milliseconds since the Unix epoch.
 """
 
 from __future__ import annotations
@@ -18,25 +14,23 @@ from embedq.lifecycle import Outcome, Reason
 from embedq.policy import QueuePolicy
 from embedq.storage.rows import GroupRow, QueueRow, Row, Stored
 
-#: Milliseconds after which the token of a session of an earlier host is forgotten: a week.
+#: How long the session tokens of earlier hosts remain valid: one week.
 SESSION_TTL_MS: Final = 7 * 24 * 3600 * 1000
 
 
 class Op:
-    """An operation. Fields under "out" are set by `commit` and mean something afterwards only.
+    """Base class of operations. Fields described under "Result" are set by `Store.commit`.
 
-    Those that are no more than their fields are structs, not dataclasses: to make such a class
-    takes a tenth of the time, and each process that starts makes them all.
+    Most are msgspec structs, which are ten times faster to define at import than dataclasses.
     """
 
     __slots__ = ()
 
 
 class PutPlain(Op):
-    """Store messages that have nothing but body and kind, in this order.
+    """Store plain messages, which have only a body and a kind, in order.
 
-    `items` is flat: crc, body, crc, body, … Out: `first`, the seq of the first one; the others
-    follow without a gap.
+    `items` alternates crc and body. Result: `first`, the first of their consecutive seqs.
     """
 
     __slots__ = ("count", "first", "items", "kind", "put_at", "queue")
@@ -53,10 +47,10 @@ class PutPlain(Op):
 
 
 class PutRows(Op):
-    """Store messages of any kind, in this order; one with a living dedup key is not stored again.
+    """Store messages with options in order, skipping those whose dedup key is still active.
 
-    Out: `seqs`, one for each row (of the earlier message for a duplicate), and `stored`, the
-    positions of those that were stored.
+    Result: `seqs` has one seq per row (the original's for a duplicate), and `stored` has the
+    indexes of the inserted rows.
     """
 
     __slots__ = ("put_at", "queue", "rows", "seqs", "stored")
@@ -70,32 +64,30 @@ class PutRows(Op):
 
 
 class Redelivery(NamedTuple):
-    """A further delivery of a message that has been delivered before.
+    """A new attempt for a message that was delivered before.
 
-    `words`, `outcome`: how the earlier delivery has ended, should that still be open.
+    If the previous delivery is still open, it is closed with `outcome` and `error`.
     """
 
     seq: int
     attempt: int
     crashes: int
-    words: bytes | None = None
+    error: bytes | None = None
     outcome: Outcome = Outcome.CRASHED
 
 
 class Start(Op):
-    """Open deliveries: `fresh` ones with attempt 1, `again` with theirs.
+    """Open deliveries: first attempts for the seqs in `fresh`, and the redeliveries in `again`.
 
-    The first one (fresh first) gets counter `counter`, the next `counter` + 1 and so on. The
-    caller starts only messages that are there and not settled. An earlier delivery of an `again`
-    message that is still open is closed with `outcome` and `words`, and if it crashed with one
-    more in its `crashes`; its retry time is cleared. Starting an attempt anew replaces its row.
+    They get consecutive fencing counters from `counter`, `fresh` first. The messages must exist
+    and be unsettled. A redelivery clears earlier retry times, closes an earlier open delivery
+    (counting a crash if that is the outcome), and replaces any row with the same attempt number.
 
-    With `reads` a store may answer with the messages themselves, out: `messages`, those that are
-    there; None: ask for them with `Store.messages`.
+    If `put` is set to an earlier operation of the batch, `fresh` contains indexes into it instead
+    of seqs. Duplicates get no delivery and no counter.
 
-    With `put`, an operation before this one in the same batch, `fresh` holds positions in it
-    instead of seqs: these deliveries begin with their messages. A position that was not stored,
-    being a duplicate, opens no delivery and takes no counter.
+    Result: if `reads` is set, the store may return the `messages`. If that field is None, the
+    caller reads them with `Store.messages`.
     """
 
     __slots__ = (
@@ -110,7 +102,7 @@ class Start(Op):
         "started",
     )
 
-    def __init__(  # one argument for each column of the row
+    def __init__(
         self,
         group: int,
         started: int,
@@ -130,7 +122,7 @@ class Start(Op):
         self.messages: list[Stored] | None = None
 
     def fresh_seqs(self) -> list[int]:
-        """Return the seqs of `fresh`. For stores, once they have done `put`."""
+        """Return `fresh` as seqs. The store calls this after applying `put`."""
         put = self.put
         if put is None:
             return self.fresh
@@ -141,10 +133,10 @@ class Start(Op):
 
 
 class Ack(Op):
-    """Settle messages whose delivery is open; those that are gone already do not matter.
+    """Settle open deliveries, ignoring messages that no longer exist.
 
-    A message leaves when every group has settled it and its queue does not retain.
-    Out: `removed`, how many left.
+    A message is deleted once every group has settled it, unless its queue has retention. Result:
+    `removed`, the number of deleted messages.
     """
 
     __slots__ = ("ended", "group", "removed", "seqs")
@@ -157,10 +149,9 @@ class Ack(Op):
 
 
 class Fail(Op, msgspec.Struct):
-    """Close an open delivery without settling: the message may be tried again from `due` on.
+    """Close an open delivery and schedule a retry at `due`.
 
-    With outcome CRASHED it has one more in its `crashes`. Changes nothing if this attempt is not
-    open.
+    Outcome CRASHED increments the crash count. Does nothing if the attempt is not open.
     """
 
     group: int
@@ -173,10 +164,9 @@ class Fail(Op, msgspec.Struct):
 
 
 class Release(Op, msgspec.Struct):
-    """Give open deliveries back as if they had never started: (seq, attempt) each.
+    """Delete open deliveries, given as (seq, attempt), so that they do not count as attempts.
 
-    The retry time of an attempt before it has been cleared by its start: the message is ready at
-    its old place. `ToTail`, which moves it behind the others, is in tail.py.
+    Each message becomes ready at its original position. See also `ToTail`.
     """
 
     group: int
@@ -184,12 +174,13 @@ class Release(Op, msgspec.Struct):
 
 
 class MoveToDead(Op, msgspec.Struct):
-    """Move a message to the group's dead letters, with its newest attempts, and settle it.
+    """Copy a message and its latest attempts to the group's dead letters, and settle it.
 
-    An open delivery counts as the last attempt, with `outcome` and `error`; messages without one
-    can be buried too. If the message stays for others, the group's settlement is the delivery's
-    row with outcome DEAD, or a row with attempt 0.
-    Out: `dead_id`, None if the message is gone or settled; `removed`, 1 if it left `msg`.
+    An open delivery, if any, is recorded as the last attempt with `outcome` and `error`. If the
+    message remains stored, its delivery row (or a new row with attempt 0) gets outcome DEAD.
+
+    Result: `dead_id`, or None if the message is missing or already settled; `removed`, 1 if the
+    message was deleted.
     """
 
     group: int
@@ -206,10 +197,7 @@ class MoveToDead(Op, msgspec.Struct):
 
 
 class Cancel(Op, msgspec.Struct):
-    """Remove messages for every group, whatever their state.
-
-    Out: `removed`, the seqs that were there.
-    """
+    """Delete messages in any state for all groups. Result: `removed`, the deleted seqs."""
 
     queue: int
     seqs: list[int]
@@ -217,10 +205,10 @@ class Cancel(Op, msgspec.Struct):
 
 
 class Redrive(Op, msgspec.Struct):
-    """Put dead letters again as new messages (header `redriven-from`) and remove them.
+    """Replace dead letters with new messages that have the header `redriven-from`.
 
-    `origins` gives the id text of each letter, for the header. Out: `seqs` of the new messages
-    in the order of `dead_ids`, None where there is no such letter.
+    `origins` has the header value for each of `dead_ids`. Result: `seqs`, the new seqs in the same
+    order, with None for a missing dead letter.
     """
 
     queue: int
@@ -231,7 +219,7 @@ class Redrive(Op, msgspec.Struct):
 
 
 class PurgeDead(Op, msgspec.Struct):
-    """Remove dead letters. Out: `removed`, how many there were."""
+    """Delete dead letters. Result: `removed`, their number."""
 
     queue: int
     dead_ids: list[int]
@@ -239,7 +227,7 @@ class PurgeDead(Op, msgspec.Struct):
 
 
 class DeclareQueue(Op, msgspec.Struct):
-    """Create a queue, or change the settings of an existing one. Out: `row`."""
+    """Create a queue or update its settings. Result: `row`."""
 
     name: str
     policy: QueuePolicy
@@ -247,7 +235,7 @@ class DeclareQueue(Op, msgspec.Struct):
 
 
 class DeclareGroup(Op, msgspec.Struct):
-    """Create a group unless it exists. Messages up to `floor` are not for it. Out: `row`."""
+    """Create a group that starts after seq `floor`, unless it exists. Result: `row`."""
 
     queue: int
     name: str
@@ -256,9 +244,9 @@ class DeclareGroup(Op, msgspec.Struct):
 
 
 class RemoveGroup(Op, msgspec.Struct):
-    """PruneDedup a group and its deliveries. Its dead letters stay, and its id is not used again.
+    """Delete a group and its deliveries. Its dead letters remain and its id is never reused.
 
-    `PruneSettled` then removes what only it waited for.
+    Use `PruneSettled` afterwards to delete the messages that only this group needed.
     """
 
     group: int
@@ -277,17 +265,17 @@ class Rewind(Op, msgspec.Struct):
 
 
 class Pause(Op, msgspec.Struct):
-    """SavePutResults that a queue is paused, or no longer."""
+    """Set or clear the paused flag of a queue."""
 
     queue: int
     paused: bool
 
 
 class OpenSession(Op, msgspec.Struct):
-    """Register a worker or process. Out: `id`, what deliveries refer to.
+    """Register a worker or client session, or resume the one with the same `token`.
 
-    With a `token` that is known it is the same session again, whoever is the host now: out:
-    `requests`, what `SavePutResults` kept of it. Tokens of long ago are forgotten on the way.
+    Expired tokens are cleared first. Result: the session `id`, and the `requests` that
+    `SavePutResults` last stored.
     """
 
     name: str
@@ -298,10 +286,11 @@ class OpenSession(Op, msgspec.Struct):
 
 
 class SavePutResults(Op):
-    """Keep with a session what its puts were answered: `known` ones, and puts of this commit.
+    """Store the results of a session's recent puts, so that retries are idempotent.
 
-    `plain`: (number, put, position of the first message, count); `rows`: (number, put). These
-    stand before it in the batch. Replaces what was kept. Changes nothing without a token.
+    The stored results are replaced by `known` plus those of earlier puts in the same batch:
+    `plain` has (request number, put, index of first message, count), and `rows` has (request
+    number, put). Does nothing for a session without a token.
     """
 
     __slots__ = ("known", "plain", "rows", "session")
@@ -319,7 +308,7 @@ class SavePutResults(Op):
         self.rows = rows
 
     def encode(self) -> bytes:
-        """Return what is kept, now that the puts have their seqs."""
+        """Encode all results. The puts must have been applied."""
         fresh: list[tuple[int, PutResult]] = [
             (n, plain_put_result(put, at, count)) for n, put, at, count in self.plain
         ]
@@ -328,24 +317,24 @@ class SavePutResults(Op):
 
 
 class CloseSession(Op, msgspec.Struct):
-    """PruneDedup a session, but for its name if it has shown up as a worker: that is displayed."""
+    """Close a session. If it had deliveries, its name is kept for the delivery history."""
 
     session: int
 
 
 class Reissue(Op, msgspec.Struct):
-    """Let open deliveries of an earlier epoch count as given out now, under new counters.
+    """Move open deliveries of an earlier epoch to the current one, with new counters.
 
-    `deliveries`: (seq, group, attempt, counter) each. One that is not open is left as it is.
+    Each entry is (seq, group, attempt, counter). Closed deliveries are not changed.
     """
 
     deliveries: list[tuple[int, int, int, int]]
 
 
 class PruneSettled(Op, msgspec.Struct):
-    """Remove messages in (after, upto] that every group has settled (queues without retention).
+    """Delete the messages in (after, upto] that every group has settled.
 
-    Does nothing for a queue without groups. Out: `removed`.
+    Does nothing if the queue has retention or no groups. Result: `removed`, their number.
     """
 
     queue: int
@@ -355,13 +344,14 @@ class PruneSettled(Op, msgspec.Struct):
 
 
 class PruneRetained(Op, msgspec.Struct):
-    """Remove retained messages whose closing in `group` lies after `after`, before `cutoff`.
+    """Delete retained messages that `group` settled before the time `cutoff`.
 
-    `cutoff` is a time: the first closing that ended then or later stops it. Looks at `limit`
-    deliveries in closing order, and at all that one commit closed or at none of them; a message
-    stays that another group still waits for, or has settled at `cutoff` or later (its closing
-    there comes again). Out: `removed` messages, `reached`: the closing number looked at last
-    (None: nothing more to do).
+    Examines about `limit` deliveries in closing order, starting after closing number `after`, and
+    stops at the first that ended at or after `cutoff`. Deliveries closed by one commit are
+    processed together. A message is kept unless all other groups also settled it before `cutoff`.
+
+    Result: `removed`, the number of deleted messages; `reached`, the last closing number examined,
+    or None if there was nothing to do.
     """
 
     group: int
@@ -373,7 +363,7 @@ class PruneRetained(Op, msgspec.Struct):
 
 
 class PruneDedup(Op, msgspec.Struct):
-    """Remove dedup keys that ended at `now` or before, at most `limit`. Out: `removed`."""
+    """Delete up to `limit` dedup keys that expired by `now`. Result: `removed`."""
 
     now: int
     limit: int
@@ -381,11 +371,11 @@ class PruneDedup(Op, msgspec.Struct):
 
 
 class SaveState(Op, msgspec.Struct):
-    """Store counts, floors and upper bounds, so that the next opening need not look for them.
+    """Save counts, floors and highest seqs, so that the next host need not recompute them.
 
-    `queues`: (id, stored, dead, last). `groups`: (id, floor, settled). Floors only rise.
-    `exact` marks the counts as trustworthy until the next operation. In a queue that does not
-    retain, deliveries of the group up to its new floor are no longer needed and leave.
+    `queues` has (id, stored, dead, last) and `groups` has (id, floor, settled). Floors are never
+    lowered. `exact` marks the counts as valid until the next commit. Without retention, a group's
+    delivery rows up to its new floor are deleted.
     """
 
     queues: list[tuple[int, int, int, int]]
@@ -394,12 +384,11 @@ class SaveState(Op, msgspec.Struct):
 
 
 class ToTail(Op, msgspec.Struct):
-    """Close an open delivery and put its message behind all that wait now, at a place of its own.
+    """Close an open delivery and requeue its message behind all messages that are waiting.
 
-    With `outcome` it counts, as with `Fail`; None: as if it had never started, as with `Release`.
-    Of several in one commit the earlier ones are before the later ones. For messages without
-    ordering key. Changes nothing if this attempt is not open.
-    Out: `due`, the place as stored (`due_of`), None if nothing was changed.
+    With an `outcome` the attempt counts, as in `Fail`; with None it does not, as in `Release`.
+    Operations in one commit keep their order. The message must not have an ordering key. Result:
+    `due`, the encoded tail position, or None if the attempt was not open.
     """
 
     group: int
@@ -413,10 +402,10 @@ class ToTail(Op, msgspec.Struct):
 
 
 class SetExpiry(Op, msgspec.Struct):
-    """Change when a message expires, for every group; None is never.
+    """Change a message's expiry time for all groups. None means that it never expires.
 
-    The one column of a message that changes: for protocols that give back with a new time to live.
-    Out: `found`, whether it was there.
+    This is the only update of a message row; protocols use it to requeue with a new TTL. Result:
+    `found`, whether the message exists.
     """
 
     queue: int
@@ -425,8 +414,7 @@ class SetExpiry(Op, msgspec.Struct):
     found: bool = False
 
 
-#: Plain messages: the seq of the first one, and how many. Rows: their seqs, and the positions of
-#: those whose dedup key was known.
+#: (first seq, count) for plain messages, otherwise (seqs, indexes of duplicates).
 PutResult = tuple[int, int] | tuple[list[int], list[int]]
 
 _Plain = tuple[int, int, int]
@@ -435,16 +423,16 @@ _PUT_RESULTS: Final = msgspec.msgpack.Decoder(list[tuple[int, int | list[int], i
 _encode = msgspec.msgpack.Encoder().encode
 
 
-def encode_put_results(answers: Iterable[tuple[int, PutResult]]) -> bytes:
-    """Return the bytes for (number, answer) pairs."""
+def encode_put_results(results: Iterable[tuple[int, PutResult]]) -> bytes:
+    """Encode (request number, result) pairs."""
     entries: list[_Plain | _Rows] = []
-    for n, (first, second) in answers:
+    for n, (first, second) in results:
         entries.append((n, first, second))  # type: ignore[arg-type]  # both ints or both lists
     return _encode(entries)
 
 
 def decode_put_results(data: bytes | None) -> dict[int, PutResult]:
-    """Return the answers by number. What is damaged is not known: its puts may be repeated."""
+    """Decode results by request number. Damaged entries are dropped, so their puts may repeat."""
     if not data:
         return {}
     try:
@@ -459,20 +447,21 @@ def decode_put_results(data: bytes | None) -> dict[int, PutResult]:
 
 
 def rows_put_result(put: PutRows) -> tuple[list[int], list[int]]:
-    """Return the answer to a put of rows that was stored."""
+    """Return the result of a committed `PutRows`."""
     stored = set(put.stored)
     return list(put.seqs), [at for at in range(len(put.seqs)) if at not in stored]
 
 
 def plain_put_result(put: PutPlain, at: int, count: int) -> tuple[int, int]:
-    """Return the answer to `count` messages of a stored put, from position `at` on."""
+    """Return the result for `count` messages of a committed `PutPlain`, from index `at`."""
     return (put.first + at if count else 0, count)
 
 
 class MarkOffsetGroup(Op, msgspec.Struct):
-    """Make the group that an operation before has declared a position.
+    """Turn the group declared earlier in the batch into an offset group.
 
-    `hold_ms`: how long a message may be held for it, 0: without a bound.
+    An offset group has no deliveries. Its floor is the committed offset of a reader such as Spark,
+    and later messages are kept for up to `hold_ms` (0: indefinitely).
     """
 
     declared: DeclareGroup
@@ -480,16 +469,16 @@ class MarkOffsetGroup(Op, msgspec.Struct):
 
 
 class UnmarkOffsetGroup(Op, msgspec.Struct):
-    """Forget that a group was a position: it was removed in the same commit."""
+    """Delete the offset marker of a group that is removed in the same commit."""
 
     group: int
 
 
 class AdvanceOffset(Op, msgspec.Struct):
-    """Move a position up to `floor`; it never moves back. Needs a group that is one.
+    """Advance an offset group to `floor`. A lower value is ignored.
 
-    In a queue that does not retain, what every group has settled leaves. Out: `passed`, how many
-    messages it has moved over; `removed`, how many of the queue left.
+    Without retention, messages that every group has settled are deleted. Result: `passed`, the
+    number of messages in the range; `removed`, the number deleted.
     """
 
     group: int
@@ -499,10 +488,10 @@ class AdvanceOffset(Op, msgspec.Struct):
 
 
 class PruneScanned(Op, msgspec.Struct):
-    """Remove messages that only positions have settled, and that were put before `cutoff`.
+    """Delete settled messages in (after, upto] that have no deliveries and predate `cutoff`.
 
-    For queues that retain: nothing closes there when a position moves on. Looks at (after, upto];
-    whatever was delivered to somebody stays for `Retire`. Out: `removed`.
+    This applies retention to messages that only offset groups have read, which `PruneRetained`
+    cannot find. Result: `removed`.
     """
 
     queue: int
@@ -513,7 +502,7 @@ class PruneScanned(Op, msgspec.Struct):
 
 
 class RemoveSessions(Op, msgspec.Struct):
-    """Remove ended sessions that nothing names. Out: `removed`; one that has not ended stays."""
+    """Delete the given sessions if they are closed. Result: `removed`."""
 
     sessions: list[int]
     removed: int = 0

@@ -6,4 +6,4 @@ from embedq.storage.files import PRIVATE_MODE as PRIVATE
 from embedq.storage.files import filesystem_of as filesystem_of
 from embedq.storage.files import Mount as Mount
 from embedq.storage.files import prepare as prepare
-from embedq.storage.files import _BESIDE as _BESIDE
+from embedq.storage.files import AUXILIARY_SUFFIXES as _BESIDE

@@ -1,10 +1,4 @@
-"""The questions of the store port, answered with SQL.
-
-Knows: the statements and how their rows become records.
-Does not know: the writing connection's transactions, locks, pools of connections.
-
-Each function takes a connection and answers from one snapshot of it.
-"""
+"""SQL implementations of the read methods of `Store`. Each uses its connection's snapshot."""
 
 from __future__ import annotations
 
@@ -28,10 +22,10 @@ from embedq.storage.rows import (
 from embedq.storage.staged import SinkRow, StageRow
 from embedq.storage.store import Load, LoadDue, Tally
 
-#: How many seqs one snapshot may look at; about 50 ms for a queue with few rows among many.
+#: The maximum range of seqs scanned in one snapshot, which takes about 50 ms.
 SPAN = 200_000
 
-#: A limit that no table reaches.
+#: A limit larger than any table.
 EVERYTHING = 1 << 62
 
 _FINAL = 10
@@ -56,20 +50,20 @@ def _latest(rows: Iterable[tuple[int, ...]]) -> tuple[Latest, set[int]]:
     return latest, settled
 
 
-def _touched_in(
+def _latest_deliveries(
     connection: sqlite3.Connection, group: int, seqs: list[int]
 ) -> tuple[Latest, set[int]]:
     latest: Latest = {}
     settled: set[int] = set()
     for size, part in sql.in_chunks(seqs):
-        some, done = _latest(connection.execute(sql.touched_in(size), [group, *part]))
-        latest.update(some)
+        found, done = _latest(connection.execute(sql.touched_in(size), [group, *part]))
+        latest.update(found)
         settled |= done
     return latest, settled
 
 
 def load(connection: sqlite3.Connection, request: Load, queue: int, floor: int) -> Chunk:
-    """Answer `Store.load` for one snapshot of at most SPAN seqs; the caller goes on from there."""
+    """Implement `Store.load` for at most SPAN seqs. The caller repeats it for longer ranges."""
     group, priority, after, upto, limit = request
     after = max(after, floor)
     end = min(upto, after + SPAN)
@@ -77,7 +71,7 @@ def load(connection: sqlite3.Connection, request: Load, queue: int, floor: int) 
         window = (after, end, queue, limit)
         found = connection.execute(sql.LOAD_PLAIN, window).fetchall()
     else:
-        end = upto  # an index leads straight to the rows
+        end = upto  # the priority index avoids a scan
         found = connection.execute(
             sql.LOAD_PRIORITY, (after, end, queue, priority, limit)
         ).fetchall()
@@ -89,78 +83,78 @@ def load(connection: sqlite3.Connection, request: Load, queue: int, floor: int) 
         rows = connection.execute(sql.TOUCHED_BETWEEN, (found[0][0], found[-1][0], group))
         latest, settled = _latest(rows)
     else:
-        latest, settled = _touched_in(connection, group, [seq for seq, _ in found])
+        latest, settled = _latest_deliveries(connection, group, [seq for seq, _ in found])
     fresh: list[int] = []
     others: list[Waiting] = []
     for seq, key in found:
-        touched = latest.get(seq)
-        if touched is None and key is None:
+        previous = latest.get(seq)
+        if previous is None and key is None:
             fresh.append(seq)
         elif seq in settled:
             continue
-        elif touched is None or touched.open or touched.due is None or key is not None:
-            others.append(_waiting(connection, seq, touched))
+        elif previous is None or previous.open or previous.due is None or key is not None:
+            others.append(_waiting(connection, seq, previous))
     return Chunk(fresh, others, end)
 
 
-def _waiting(connection: sqlite3.Connection, seq: int, touched: LastDelivery | None) -> Waiting:
+def _waiting(connection: sqlite3.Connection, seq: int, previous: LastDelivery | None) -> Waiting:
     row = connection.execute(sql.WAITING, (seq,)).fetchone()
     _, priority, key, due, max_attempts = row
-    if touched is not None:
-        due = touched.due
-    return _sound(seq, priority, key, due, max_attempts, touched)
+    if previous is not None:
+        due = previous.due
+    return _sanitized(seq, priority, key, due, max_attempts, previous)
 
 
-def _sound(
+def _sanitized(
     seq: int,
     priority: object,
     key: str | None,
     due: object,
     max_attempts: object,
-    touched: LastDelivery | None,
+    previous: LastDelivery | None,
 ) -> Waiting:
-    """Make a record in which damaged values do not get into the way of other messages."""
+    """Build a `Waiting`, replacing damaged values so that they cannot block other messages."""
     level = priority if type(priority) is int and 0 <= priority <= LIMITS.priority_max else 0
     bound = max_attempts if type(max_attempts) is int else None
-    return Waiting(seq, level, key, due if type(due) is int else None, bound, touched)
+    return Waiting(seq, level, key, due if type(due) is int else None, bound, previous)
 
 
 def load_due(connection: sqlite3.Connection, request: LoadDue, queue: int, floor: int) -> DueChunk:
-    """Answer `Store.load_due`."""
+    """Implement `Store.load_due`."""
     group, retries, (after_due, after_seq), limit, tails = request
     if retries:
         statement = sql.LOAD_TAIL if tails else sql.LOAD_RETRIES
         found = connection.execute(statement, (group, after_due, after_seq, limit)).fetchall()
         rows = [
-            _sound(
+            _sanitized(
                 seq,
                 priority,
                 None,
                 due,
-                most,
+                bound,
                 LastDelivery(
                     seq, attempt, crashes, epoch, counter, False, due, outcome == _CRASHED
                 ),
             )
-            for seq, priority, due, most, key, attempt, crashes, epoch, counter, outcome in found
+            for seq, priority, due, bound, key, attempt, crashes, epoch, counter, outcome in found
             if key is None and seq > floor
         ]
     else:
         found = connection.execute(
             sql.LOAD_DELAYED, (queue, after_due, after_seq, limit)
         ).fetchall()
-        latest, settled = _touched_in(connection, group, [row[0] for row in found])
+        latest, settled = _latest_deliveries(connection, group, [row[0] for row in found])
         rows = []
-        for seq, priority, due, most, key in found:
-            touched = latest.get(seq)
+        for seq, priority, due, bound, key in found:
+            previous = latest.get(seq)
             if key is not None or seq in settled or seq <= floor:
                 continue
-            if touched is not None and not touched.open and touched.due is not None:
-                continue  # its retry time counts, see LOAD_RETRIES
-            rows.append(_sound(seq, priority, None, due, most, touched))
+            if previous is not None and not previous.open and previous.due is not None:
+                continue  # loaded by LOAD_RETRIES instead
+            rows.append(_sanitized(seq, priority, None, due, bound, previous))
     last = (after_due, after_seq)
     if found:
-        # What is damaged into another kind of value comes after all numbers.
+        # SQLite sorts a damaged, non-numeric value after all numbers.
         due = found[-1][2]
         last = (due if type(due) is int else EVERYTHING, found[-1][0])
     return DueChunk(rows, last, len(found) < limit)
@@ -169,22 +163,22 @@ def load_due(connection: sqlite3.Connection, request: LoadDue, queue: int, floor
 def next_of_key(
     connection: sqlite3.Connection, group: int, queue: int, key: str, after: int
 ) -> Waiting | None:
-    """Answer `Store.next_of_key`; `after` is at least the group's floor."""
+    """Implement `Store.next_of_key`; `after` is at least the group's floor."""
     row = connection.execute(sql.LOAD_KEY, (queue, key, after, group)).fetchone()
     if row is None:
         return None
     seq, priority, due, max_attempts = row
-    latest, _ = _touched_in(connection, group, [seq])
-    touched = latest.get(seq)
-    if touched is not None:
-        due = touched.due
-    return _sound(seq, priority, key, due, max_attempts, touched)
+    latest, _ = _latest_deliveries(connection, group, [seq])
+    previous = latest.get(seq)
+    if previous is not None:
+        due = previous.due
+    return _sanitized(seq, priority, key, due, max_attempts, previous)
 
 
 def latest(
     connection: sqlite3.Connection, group: int, seq: int, queue: int, floor: int
 ) -> DeliveryRow | None:
-    """Answer `Store.latest`."""
+    """Implement `Store.latest`."""
     present = connection.execute(sql.PRESENT, (seq, queue)).fetchone()
     if present is None or seq <= floor:
         return None
@@ -198,17 +192,17 @@ def latest(
 def open_among(
     connection: sqlite3.Connection, group: int, epoch: int, seqs: list[int]
 ) -> dict[int, int]:
-    """Answer `Store.open_deliveries`."""
-    latest, _ = _touched_in(connection, group, seqs)
+    """Implement `Store.open_deliveries`."""
+    latest, _ = _latest_deliveries(connection, group, seqs)
     return {
-        seq: touched.counter
-        for seq, touched in latest.items()
-        if touched.open and touched.epoch == epoch
+        seq: previous.counter
+        for seq, previous in latest.items()
+        if previous.open and previous.epoch == epoch
     }
 
 
 def messages(connection: sqlite3.Connection, seqs: Sequence[int]) -> list[Stored]:
-    """Answer `Store.messages`."""
+    """Implement `Store.messages`."""
     wanted = list(seqs)
     if sql.is_run(wanted):
         ends = (wanted[0], wanted[-1])
@@ -220,29 +214,29 @@ def messages(connection: sqlite3.Connection, seqs: Sequence[int]) -> list[Stored
 
 
 def _stored(rows: list[tuple[object, ...]]) -> list[Stored]:
-    # Not `_make`: that is a Python function, called for each message.
+    # Faster than `_make`, which makes a Python call per row.
     return list(map(_new_tuple, repeat(Stored), rows))
 
 
 def message_range(
     connection: sqlite3.Connection, queue: int, after: int, limit: int
 ) -> list[Stored]:
-    """Answer `Store.range`."""
+    """Implement `Store.range`."""
     return [Stored._make(row) for row in connection.execute(sql.RANGE, (queue, after, limit))]
 
 
 def deliveries(connection: sqlite3.Connection, seq: int) -> list[DeliveryRow]:
-    """Answer `Store.deliveries`."""
+    """Implement `Store.deliveries`."""
     return [DeliveryRow._make(row) for row in connection.execute(sql.DELIVERIES, (seq,))]
 
 
 def dead(connection: sqlite3.Connection, queue: int, after: int, limit: int) -> list[DeadRow]:
-    """Answer `Store.dead`."""
+    """Implement `Store.dead`."""
     return [DeadRow._make(row) for row in connection.execute(sql.DEAD_LIST, (queue, after, limit))]
 
 
 def dead_letter(connection: sqlite3.Connection, seq: int, group: int) -> DeadRow | None:
-    """Answer `Store.dead_letter`."""
+    """Implement `Store.dead_letter`."""
     row = connection.execute(sql.DEAD_ONE, (seq, group)).fetchone()
     return None if row is None else DeadRow._make(row)
 
@@ -250,8 +244,8 @@ def dead_letter(connection: sqlite3.Connection, seq: int, group: int) -> DeadRow
 def tally(
     connection: sqlite3.Connection, groups: Iterable[GroupRow], after: int, limit: int
 ) -> Tally:
-    """Count one stretch of messages: what is stored, and settled by each of `groups`."""
-    upto: int | None = connection.execute(sql.STRETCH, (after, limit)).fetchone()[0]
+    """Count stored and settled messages among the `limit` messages after seq `after`."""
+    upto: int | None = connection.execute(sql.RANGE_END, (after, limit)).fetchone()[0]
     if upto is None:
         return Tally({}, {}, {}, after, {})
     stored: dict[int, int] = {}
@@ -280,7 +274,7 @@ def tally_all(connection: sqlite3.Connection) -> Tally:
 def catalogue(
     connection: sqlite3.Connection, bound: int, decode: Callable[[str], object]
 ) -> tuple[list[QueueRow], list[GroupRow]]:
-    """Answer `Store.catalogue`; `bound` stands in for a highest seq that is not known."""
+    """Implement `Store.catalogue`, using `bound` where a queue's highest seq is unknown."""
     queues = []
     rows = connection.execute(sql.QUEUES).fetchall()
     for id_, name, policy, paused, stored, dead_count, last in rows:
@@ -292,7 +286,7 @@ def catalogue(
 
 
 def session_names(connection: sqlite3.Connection, ids: Iterable[int]) -> dict[int, str]:
-    """Answer `Store.session_names`."""
+    """Implement `Store.session_names`."""
     names: dict[int, str] = {}
     for id_ in ids:
         row = connection.execute(sql.SESSION_NAME, (id_,)).fetchone()
@@ -302,7 +296,7 @@ def session_names(connection: sqlite3.Connection, ids: Iterable[int]) -> dict[in
 
 
 def find_sessions(connection: sqlite3.Connection, tokens: Iterable[bytes]) -> dict[bytes, int]:
-    """Answer `Store.find_sessions`."""
+    """Implement `Store.find_sessions`."""
     found: dict[bytes, int] = {}
     for token in tokens:
         row = connection.execute(sql.SESSION_FIND, (token,)).fetchone()
@@ -312,35 +306,37 @@ def find_sessions(connection: sqlite3.Connection, tokens: Iterable[bytes]) -> di
 
 
 def closed_sessions(connection: sqlite3.Connection, epoch: int) -> set[int]:
-    """Return the sessions with which nobody can come back: closed ones, and earlier hosts."""
+    """Implement `Store.closed_sessions`."""
     return {id_ for (id_,) in connection.execute(sql.SESSIONS_CLOSED, (epoch,))}
 
 
 def referenced_sessions(connection: sqlite3.Connection) -> set[int]:
-    """Return the sessions that deliveries name."""
+    """Implement `Store.named_sessions` with a full scan; an index would slow down every claim."""
     return {id_ for (id_,) in connection.execute(sql.SESSIONS_NAMED)}
 
 
 def put_before(
     connection: sqlite3.Connection, queue: int, after: int, upto: int, time_ms: int
 ) -> int | None:
-    """Answer `Store.put_before`."""
+    """Implement `Store.put_before`."""
     first = connection.execute(sql.FIRST_IN_RANGE, (queue, after, upto)).fetchone()
     if first is None:
         return None
-    young = connection.execute(sql.FIRST_IN_RANGE_SINCE, (queue, after, upto, time_ms)).fetchone()
-    last: int = upto if young is None else young[0] - 1
+    first_recent = connection.execute(
+        sql.FIRST_IN_RANGE_SINCE, (queue, after, upto, time_ms)
+    ).fetchone()
+    last: int = upto if first_recent is None else first_recent[0] - 1
     return last if first[0] <= last else None
 
 
 def sink(connection: sqlite3.Connection, queue: int, name: str) -> SinkRow | None:
-    """Return the newest batch that a sink has published."""
+    """Implement `Store.sink`."""
     row = connection.execute(sql.SINK_NEWEST, (queue, name)).fetchone()
     return None if row is None else SinkRow._make(row)
 
 
 def staged(connection: sqlite3.Connection, name: str | None) -> list[StageRow]:
-    """Return what a sink has staged; None: what all have."""
-    which = (sql.STAGED_ALL, ()) if name is None else (sql.STAGED_BY, (name,))
-    found = connection.execute(*which)
+    """Implement `Store.staged`."""
+    query = (sql.STAGED_ALL, ()) if name is None else (sql.STAGED_BY, (name,))
+    found = connection.execute(*query)
     return [StageRow._make(row) for row in found]

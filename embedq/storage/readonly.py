@@ -1,10 +1,7 @@
-"""Look into a database that somebody else may have open, without changing anything.
+"""Read-only access and offline statistics for a database that may have a running host.
 
-Knows: when a file can be read as it lies there and when only through SQLite's locks.
-Does not know: who owns the file (owners.py), what is asked (reads.py, census.py).
-
-Every answer comes from one snapshot. A file without a log is read without leaving anything
-beside it, and read again if somebody began to write meanwhile.
+Each query sees one snapshot. A file without a WAL is read without creating auxiliary files, and is
+read again if a writer started in the meantime.
 """
 
 from __future__ import annotations
@@ -28,30 +25,28 @@ from embedq.storage.rows import DeadRow, GroupRow, QueueRow, Stored
 
 T = TypeVar("T")
 
-_STILL_TRIES: Final = 3
+_IMMUTABLE_READ_TRIES: Final = 3
 _Signature = tuple[int, ...]
 
 
 class ReadOnlyStore:
-    """A database seen from outside. Any number of them may look at once; none is in the way.
+    """A read-only view of a database file, for processes other than the host.
 
-    Not for the process that is the host: closing a file read without locks drops its locks.
-
-    Raises InvalidOption when there is no such file; reading raises NotAnEmbedqFile, SchemaTooNew,
-    StoreCorrupt, StoreBusy or StoreFailed.
+    The constructor raises InvalidOption if the file does not exist. Reads can raise
+    NotAnEmbedqFile, SchemaTooNew, StoreCorrupt, StoreBusy or StoreFailed.
     """
 
     def __init__(self, path: str | os.PathLike[str], clock: Clock | None = None) -> None:
         real = Path(os.path.realpath(path))
         if not real.is_file():
             raise InvalidOption(
-                f"there is no database file {real}",
-                hint="correct the path, or put a message: that creates the file",
+                f"database file {real} does not exist",
+                hint="check the path, or put a message to create the file",
                 argument="path",
             )
         self.path = str(real)
         self._file = real
-        self._log = real.with_name(f"{real.name}-wal")
+        self._wal_path = real.with_name(f"{real.name}-wal")
         self._clock = clock or SystemClock()
         self.meta: dict[str, Any] = self.read(self._identify)
         key = self.meta.get("store_key")
@@ -73,61 +68,61 @@ class ReadOnlyStore:
 
     # --------------------------------------------------------------------------- reading
 
-    def read(self, question: Callable[[sqlite3.Connection], T]) -> T:
-        """Return what `question` answers from one snapshot; keep it short beside a live host."""
+    def read(self, query: Callable[[sqlite3.Connection], T]) -> T:
+        """Run `query` on one snapshot. A long query delays the checkpoints of a running host."""
         try:
-            return self._read(question)
+            return self._read(query)
         except sqlite3.Error as error:
-            raise self._meaning(error) from error
+            raise self._translate(error) from error
         except UnicodeDecodeError as error:
-            raise StoreCorrupt(f"{self.path}: a text in it is not UTF-8") from error
+            raise StoreCorrupt(f"{self.path}: stored text is not valid UTF-8") from error
 
-    def _read(self, question: Callable[[sqlite3.Connection], T]) -> T:
-        for _ in range(_STILL_TRIES):
+    def _read(self, query: Callable[[sqlite3.Connection], T]) -> T:
+        for _ in range(_IMMUTABLE_READ_TRIES):
             before = self._signature()
             if before[0]:
                 break
             with closing(open_immutable(self._file)) as connection:
-                answer = question(connection)
-            # Whoever writes needs a log first: no log before and after, and nothing was written.
+                result = query(connection)
+            # Every write goes through the WAL, so an unchanged signature rules out a write.
             if self._signature() == before:
-                return answer
-        return self._read_beside_log(question)
+                return result
+        return self._read_with_wal(query)
 
-    def _read_beside_log(self, question: Callable[[sqlite3.Connection], T]) -> T:
+    def _read_with_wal(self, query: Callable[[sqlite3.Connection], T]) -> T:
         with closing(open_reader(self.path)) as connection:
             connection.execute("BEGIN")
-            return question(connection)
+            return query(connection)
 
     def _signature(self) -> _Signature:
-        """Return what changes when somebody writes; the first number is the size of the log."""
+        """Return the WAL size, followed by the inode, size and mtime of the database."""
         try:
-            log = self._log.stat().st_size
+            log = self._wal_path.stat().st_size
         except FileNotFoundError:
             log = 0
         found = self._file.stat()
         return (log, found.st_ino, found.st_size, found.st_mtime_ns)
 
     def signature(self) -> _Signature:
-        """Return a value that is another one once somebody has written."""
+        """Return a value that changes whenever the database is written."""
         try:
-            log = self._log.stat().st_mtime_ns
+            log = self._wal_path.stat().st_mtime_ns
         except FileNotFoundError:
             log = 0
         return (*self._signature(), log)
 
-    def _meaning(self, error: sqlite3.Error) -> Exception:
+    def _translate(self, error: sqlite3.Error) -> Exception:
         if getattr(error, "sqlite_errorcode", 0) & 0xFF == sqlite3.SQLITE_NOTADB:
             return NotAnEmbedqFile(
                 f"{self.path} is not an SQLite database, or its first page is damaged",
-                hint="choose another path; if it was embedq's, salvage it into a new file",
+                hint="check the path; if this was an embedq database, run `embedq salvage`",
             )
         return translate_error(error, self.path)
 
-    # ------------------------------------------------------------------------- questions
+    # ------------------------------------------------------------------------- queries
 
     def catalogue(self) -> tuple[list[QueueRow], list[GroupRow]]:
-        """Return the queues and groups. Counts and bounds in them are those of the last close."""
+        """Return the queues and groups with their last saved counts."""
         return self.read(lambda db: queries.catalogue(db, 0, QueuePolicy.decode))
 
     def range(self, queue: int, after: int, limit: int) -> list[Stored]:
@@ -135,16 +130,16 @@ class ReadOnlyStore:
         return self.read(lambda db: queries.message_range(db, queue, after, limit))
 
     def dead(self, queue: int, after: int, limit: int) -> list[DeadRow]:
-        """Return dead letters of a queue in the order of dying, with id > after."""
+        """Return a queue's dead letters with an id above `after`, oldest first."""
         return self.read(lambda db: queries.dead(db, queue, after, limit))
 
     def dead_letter(self, seq: int, group: int) -> DeadRow | None:
         """Return one dead letter."""
         return self.read(lambda db: queries.dead_letter(db, seq, group))
 
-    def quick_check(self, most: int = 10) -> list[str]:
-        """Return what SQLite's quick check finds, an empty list if nothing."""
-        sql = f"PRAGMA quick_check({int(most)})"
+    def quick_check(self, limit: int = 10) -> list[str]:
+        """Return the errors found by `PRAGMA quick_check`."""
+        sql = f"PRAGMA quick_check({int(limit)})"
         found = self.read(lambda db: [row[0] for row in db.execute(sql)])
         return [] if found == ["ok"] else found
 
@@ -157,14 +152,14 @@ class ReadOnlyStore:
         overwrite: bool = False,
         progress: Callable[[int, int], object] | None = None,
     ) -> BackupReport:
-        """Copy the database as it is now into a new file, while a host may go on writing.
+        """Copy the current snapshot to a new file; see `embedq.storage.backup.backup`.
 
-        The log of that host is not rewound meanwhile. Raises what storage.backup.backup raises.
+        A running host can keep writing, but cannot reset its WAL until the backup finishes.
         """
         try:
             with closing(self._open_for_backup()) as connection:
-                # A statement that is not at its end keeps its snapshot, so that the copy does not
-                # begin anew with each commit of the host.
+                # An unfinished statement holds the snapshot, so the host's commits do not restart
+                # the copy.
                 held = connection.execute("SELECT key FROM meta")
                 held.fetchone()
                 with closing(held):
@@ -177,17 +172,17 @@ class ReadOnlyStore:
                         clock=self._clock,
                     )
         except sqlite3.Error as error:
-            raise self._meaning(error) from error
+            raise self._translate(error) from error
 
     def _open_for_backup(self) -> sqlite3.Connection:
-        # SQLite makes files beside one that has a log. Where it may not, there is no host either.
+        # A WAL reader must create files. If the folder is read-only, no host can be running.
         if self._signature()[0] == 0 and not os.access(self._file.parent, os.W_OK):
             return open_immutable(self._file)
         return open_reader(self.path)
 
 
 class _NoLock:
-    """Nobody else uses the onlooker's connection."""
+    """A no-op lock for a connection that is not shared."""
 
     def acquire(self) -> bool:
         return True
@@ -201,7 +196,7 @@ def sqlite_version() -> tuple[int, ...]:
     return sqlite3.sqlite_version_info
 
 
-#: Messages counted in one snapshot: a quarter of a second at most, so that no log is pinned.
+#: Messages counted per snapshot. This limits the delay of checkpoints to about 0.25 s.
 SPAN: Final = 200_000
 
 _OPEN: Final = (
@@ -223,22 +218,22 @@ _OLDEST: Final = (
     "WHERE d.seq=msg.seq AND d.grp=? AND d.outcome>=10) ORDER BY seq LIMIT 1"
 )
 _OLDEST_STORED: Final = "SELECT put_at FROM msg NOT INDEXED WHERE queue=? ORDER BY seq LIMIT 1"
-#: The first messages of a queue, and whether anybody has ever had them delivered.
+#: Whether each of the first messages of a queue has a delivery.
 _FIRST: Final = (
     "SELECT EXISTS (SELECT 1 FROM delivery d WHERE d.seq=msg.seq) FROM msg NOT INDEXED "
     "WHERE queue=? AND seq<=? ORDER BY seq LIMIT ?"
 )
-#: Stranded messages are counted up to here: whoever has so many needs no exact number.
+#: Counting of stranded messages stops at this number.
 STRANDED_MAX: Final = 10_000
 _LAST: Final = "SELECT max(seq) FROM msg"
 
 
 @dataclass(slots=True)
 class GroupCount:
-    """One group. `waiting` includes `delayed` and `interrupted`.
+    """Statistics of one group. Times are wall-clock milliseconds, or None if not applicable.
 
-    `leased`: deliveries of a live host, the oldest begun at `leased_at`; `interrupted`: those
-    that a dead host left open. Times are milliseconds of wall clock; None: there is nothing.
+    `waiting` includes `delayed` and `interrupted` (left open by a dead host). `leased` counts the
+    open deliveries of a live host, the oldest of which started at `leased_at`.
     """
 
     name: str
@@ -252,10 +247,11 @@ class GroupCount:
 
 @dataclass(slots=True)
 class QueueCount:
-    """One queue. `length`: messages that some group is not done with; `stored`: all of them.
+    """Statistics of one queue.
 
-    `stranded`: messages that no group gets, because they were put before the first one, which
-    began at the end; STRANDED_MAX stands for that many or more.
+    `stored` counts all messages, and `length` those that some group has not settled. `stranded`
+    counts, up to STRANDED_MAX, messages that no group will receive because the first group started
+    after them.
     """
 
     name: str
@@ -271,24 +267,24 @@ class QueueCount:
 
 @dataclass(slots=True)
 class OfflineStats:
-    """All queues at `at_ms`.
+    """Statistics of all queues at time `at_ms`.
 
-    `exact`: all numbers are of one moment; else messages were counted in several steps while a
-    host went on. `noted`: they are the notes of a clean close.
+    `exact` is false if the host wrote between counting steps. `saved` is true if the counts were
+    saved by a clean shutdown instead of being recomputed.
     """
 
     at_ms: int
     exact: bool
-    noted: bool
+    saved: bool
     queues: list[QueueCount]
 
 
 class _Snapshot(NamedTuple):
-    """What one snapshot says."""
+    """The values read in the first snapshot."""
 
     queues: list[QueueRow]
     groups: list[GroupRow]
-    noted: bool
+    saved: bool
     dead: dict[int, int]
     open: dict[tuple[int, bool], tuple[int, int]]
     delayed: dict[int, int]
@@ -298,26 +294,26 @@ class _Snapshot(NamedTuple):
     upto: int
 
 
-def collect_stats(onlooker: ReadOnlyStore, *, alive: bool) -> OfflineStats:
-    """Count everything. `alive`: a host owns the file, so that its open deliveries are leases."""
-    now = onlooker.now_ms()
-    before = onlooker.signature()
-    moment = onlooker.read(lambda db: _first(db, now))
-    whole = moment.noted or _add_rest(onlooker, moment)
+def collect_stats(store: ReadOnlyStore, *, alive: bool) -> OfflineStats:
+    """Collect statistics. If a host is `alive`, its open deliveries count as leases."""
+    now = store.now_ms()
+    before = store.signature()
+    snapshot = store.read(lambda db: _first_snapshot(db, now))
+    complete = snapshot.saved or _add_rest(store, snapshot)
     queues = []
-    for row in moment.queues:
-        groups = [group for group in moment.groups if group.queue == row.id]
-        queues.append(_queue(onlooker, moment, row, groups, alive=alive))
-    exact = whole or onlooker.signature() == before
-    return OfflineStats(now, exact, moment.noted, queues)
+    for row in snapshot.queues:
+        groups = [group for group in snapshot.groups if group.queue == row.id]
+        queues.append(_queue(store, snapshot, row, groups, alive=alive))
+    exact = complete or store.signature() == before
+    return OfflineStats(now, exact, snapshot.saved, queues)
 
 
-def _first(db: sqlite3.Connection, now: int) -> _Snapshot:
+def _first_snapshot(db: sqlite3.Connection, now: int) -> _Snapshot:
     meta = dict(db.execute("SELECT key, value FROM meta WHERE typeof(value)='integer'").fetchall())
     queues, groups = queries.catalogue(db, 0, QueuePolicy.decode)
-    noted = bool(meta.get("clean"))
+    saved = bool(meta.get("clean"))
     last = db.execute(_LAST).fetchone()[0] or 0
-    if noted:
+    if saved:
         stored = {row.id: row.stored for row in queues}
         settled = {row.id: row.settled for row in groups}
         dead = {row.id: row.dead for row in queues}
@@ -334,9 +330,12 @@ def _first(db: sqlite3.Connection, now: int) -> _Snapshot:
     return _Snapshot(
         queues,
         groups,
-        noted,
+        saved,
         dead,
-        {(group, bool(mine)): (count, first) for group, mine, count, first in opened},
+        {
+            (group, bool(current_epoch)): (count, first)
+            for group, current_epoch, count, first in opened
+        },
         delayed,
         last,
         stored,
@@ -345,87 +344,87 @@ def _first(db: sqlite3.Connection, now: int) -> _Snapshot:
     )
 
 
-def _add_rest(onlooker: ReadOnlyStore, moment: _Snapshot) -> bool:
-    """Count what comes after the first stretch, up to the end as it was. True: nothing did."""
-    after, whole = moment.upto, True
-    while after < moment.last:
-        whole = False
-        tally = onlooker.read(
-            lambda db, after=after: queries.tally(db, moment.groups, after, SPAN)  # type: ignore[misc]
+def _add_rest(store: ReadOnlyStore, snapshot: _Snapshot) -> bool:
+    """Add the messages that the first snapshot did not count. Return True if there were none."""
+    after, complete = snapshot.upto, True
+    while after < snapshot.last:
+        complete = False
+        tally = store.read(
+            lambda db, after=after: queries.tally(db, snapshot.groups, after, SPAN)  # type: ignore[misc]
         )
         if tally.upto == after:
             break
         after = tally.upto
-        for total, part in ((moment.stored, tally.stored), (moment.settled, tally.settled)):
+        for total, part in ((snapshot.stored, tally.stored), (snapshot.settled, tally.settled)):
             for number, count in part.items():
                 total[number] = total.get(number, 0) + count
-    return whole
+    return complete
 
 
 def _queue(
-    onlooker: ReadOnlyStore,
-    moment: _Snapshot,
+    store: ReadOnlyStore,
+    snapshot: _Snapshot,
     row: QueueRow,
     groups: list[GroupRow],
     *,
     alive: bool,
 ) -> QueueCount:
-    stored = moment.stored.get(row.id, 0)
-    settled = [moment.settled.get(group.id, 0) for group in groups]
-    kept = row.policy.retain_ms is not None and bool(groups)
+    stored = snapshot.stored.get(row.id, 0)
+    settled = [snapshot.settled.get(group.id, 0) for group in groups]
+    retained = row.policy.retain_ms is not None and bool(groups)
     found = QueueCount(
         row.name,
         row.paused,
         row.policy,
         stored,
-        stored - min(settled) if kept else stored,
-        moment.dead.get(row.id, 0),
+        stored - min(settled) if retained else stored,
+        snapshot.dead.get(row.id, 0),
     )
     for group, done in zip(groups, settled, strict=True):
-        leased, since = moment.open.get((group.id, True), (0, None)) if alive else (0, None)
+        leased, since = snapshot.open.get((group.id, True), (0, None)) if alive else (0, None)
         left = sum(
             count
-            for (number, mine), (count, _) in moment.open.items()
-            if number == group.id and not (alive and mine)
+            for (number, current_epoch), (count, _) in snapshot.open.items()
+            if number == group.id and not (alive and current_epoch)
         )
         count = GroupCount(
             group.name,
             max(0, stored - done - leased),
-            moment.delayed.get(group.id, 0),
+            snapshot.delayed.get(group.id, 0),
             leased,
             left,
             since,
         )
         if stored > done:
-            count.oldest_at = _oldest(onlooker, group, moment.last)
+            count.oldest_at = _oldest(store, group, snapshot.last)
         found.groups.append(count)
     if groups and min(settled) > 0:
         lowest: int = min(each.floor for each in groups)
-        found.stranded = _stranded(onlooker, row.id, lowest)
+        found.stranded = _stranded(store, row.id, lowest)
     if groups:
         ages = [group.oldest_at for group in found.groups if group.oldest_at is not None]
         found.oldest_at = min(ages, default=None)
     elif stored:
-        first = onlooker.read(lambda db: db.execute(_OLDEST_STORED, (row.id,)).fetchone())
+        first = store.read(lambda db: db.execute(_OLDEST_STORED, (row.id,)).fetchone())
         found.oldest_at = first[0] if first else None
     return found
 
 
-def _stranded(onlooker: ReadOnlyStore, queue: int, floor: int) -> int:
-    """Count the messages at the beginning that are below every group and were never delivered."""
+def _stranded(store: ReadOnlyStore, queue: int, floor: int) -> int:
+    """Count the leading messages that are below every group's floor and have no delivery."""
     if not floor:
         return 0
     window = (queue, floor, STRANDED_MAX)
-    rows = onlooker.read(lambda db: db.execute(_FIRST, window).fetchall())
-    had = [number for number, (delivered,) in enumerate(rows) if delivered]
-    return had[0] if had else len(rows)
+    rows = store.read(lambda db: db.execute(_FIRST, window).fetchall())
+    delivered_at = [number for number, (delivered,) in enumerate(rows) if delivered]
+    return delivered_at[0] if delivered_at else len(rows)
 
 
-def _oldest(onlooker: ReadOnlyStore, group: GroupRow, last: int) -> int | None:
+def _oldest(store: ReadOnlyStore, group: GroupRow, last: int) -> int | None:
     after = group.floor
     while after < last:
         window = (group.queue, after, after + SPAN, group.id)
-        row = onlooker.read(lambda db, window=window: db.execute(_OLDEST, window).fetchone())  # type: ignore[misc]
+        row = store.read(lambda db, window=window: db.execute(_OLDEST, window).fetchone())  # type: ignore[misc]
         if row is not None:
             oldest: int = row[0]
             return oldest

@@ -1,8 +1,4 @@
-"""Calls that interrupt others: a signal handler that uses what its own thread is in the midst of.
-
-Knows: how to see that a lock is held by the thread that asks for it.
-Does not know: which locks there are, commits.
-"""
+"""Detect a signal handler that would deadlock on a lock held by the thread it interrupted."""
 
 from __future__ import annotations
 
@@ -16,48 +12,46 @@ from embedq.errors import UsageError
 
 
 class Guard(AbstractContextManager[object], Protocol):
-    """Entered before a lock, to know whose that is. Like a lock it is entered and left in C.
+    """A reentrant lock, acquired before a plain lock to record which thread holds that lock.
 
-    There no exception from outside can strike. Threads that wait, wait here; what enters it again
-    while the lock is free does no harm.
+    It is entered and exited in C, so an asynchronous exception cannot leave it held.
     """
 
     def _is_owned(self) -> bool: ...
 
 
-#: Threads that have a lock which is lent to others now and then, and so has no `with` (backup.py).
-#: Each enters itself before it waits for the lock, and leaves once it has given it back.
-borrowers: set[int] = set()
+#: Threads that hold or await the writer lock without a `Guard`, as a backup does.
+unguarded_holders: set[int] = set()
 
 
 def new_guard() -> Guard:
-    """Return a new one."""
+    """Create a `Guard`."""
     return cast("Guard", threading.RLock())
 
 
-def check(mine: Guard, lock: threading.Lock, short: CodeType | None = None) -> None:
-    """Raise UsageError if this thread holds the lock: it would wait for itself.
+def check(guard: Guard, lock: threading.Lock, fast_path: CodeType | None = None) -> None:
+    """Raise UsageError if the current thread already holds `lock`.
 
-    That is a signal handler's, which has interrupted its thread there. `short`: a function that
-    takes the lock alone; handlers run on the main thread, whose calls are looked through for it.
+    `fast_path` is the code of a function that takes the lock without the guard. It is looked up on the
+    stack of the main thread, where signal handlers run.
     """
     if not lock.locked():
         return
-    owned = mine._is_owned() or threading.get_ident() in borrowers  # noqa: SLF001  # Python's own name
-    if owned or (short is not None and _is_in(short)):
+    owned = guard._is_owned() or threading.get_ident() in unguarded_holders  # noqa: SLF001
+    if owned or (fast_path is not None and _is_on_stack(fast_path)):
         raise UsageError(
-            "a signal handler called the broker in the midst of another call of its thread",
-            hint="set a flag or an event there, or let broker.run() handle the signals",
+            "a signal handler called the broker while its thread was inside another broker call",
+            hint="only set a flag or event in the handler, or let broker.run() handle signals",
         )
 
 
-def _is_in(function: CodeType) -> bool:
+def _is_on_stack(function: CodeType) -> bool:
     if threading.get_ident() != threading.main_thread().ident:
         return False
-    frame: FrameType | None = sys._getframe(1)  # noqa: SLF001  # there is no other way to ask
+    frame: FrameType | None = sys._getframe(1)  # noqa: SLF001
     while frame is not None and frame.f_code is not function:
         frame = frame.f_back
     return frame is not None
 
 
-mine = new_guard  # TEMP-ALIAS
+guard = new_guard  # TEMP-ALIAS

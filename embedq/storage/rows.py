@@ -1,10 +1,4 @@
-"""What a store keeps and gives back, as plain records.
-
-Knows: the fields of a message, a delivery, a dead letter, a queue, a group; their units.
-Does not know: SQL, operations, what the records are used for.
-
-All times are integer milliseconds of wall clock.
-"""
+"""Record types returned by a store. Times are wall-clock milliseconds since the Unix epoch."""
 
 from __future__ import annotations
 
@@ -13,7 +7,7 @@ from typing import NamedTuple
 
 from embedq.policy import QueuePolicy
 
-#: Header of a redriven message: the id it had before.
+#: The header that contains the original id of a redriven message.
 REDRIVEN_FROM = "redriven-from"
 
 
@@ -35,7 +29,7 @@ class Stored(NamedTuple):
 
 
 class Row(NamedTuple):
-    """A message to put that uses more than body and kind. `dedup_until` goes with `dedup_key`."""
+    """A message to put, with its options. `dedup_until` is the expiry time of `dedup_key`."""
 
     kind: int
     crc: int
@@ -51,9 +45,9 @@ class Row(NamedTuple):
 
 
 class DeliveryRow(NamedTuple):
-    """One delivery of one message to one group; open while `ended` is None.
+    """One delivery of a message to a group. It is open while `ended` is None.
 
-    Attempt 0: no delivery, but what is to be remembered of a message that had none.
+    A row with attempt 0 records the settlement or tail position of an undelivered message.
     """
 
     seq: int
@@ -72,22 +66,23 @@ class DeliveryRow(NamedTuple):
 
 
 class LastDelivery(NamedTuple):
-    """A waiting message that has been delivered before, with its latest delivery."""
+    """The latest delivery of an unsettled message."""
 
     seq: int
     attempt: int
     crashes: int
     epoch: int
     counter: int
-    open: bool  # True: the delivery was never closed (a crash, or it is leased right now)
-    due: int | None  # retry not before; below 0: a place at the tail, see tail.py
+    open: bool  # currently leased, or left open by a crash
+    due: int | None  # retry time; a negative value is a tail position (see tail.py)
     crashed: bool = False  # closed because its worker died
 
 
 class Waiting(NamedTuple):
-    """What the ready index must know of a waiting message that is not plain and fresh.
+    """Scheduling data of a waiting message that has options or earlier deliveries.
 
-    `due` is its own time until the first delivery, afterwards that of the retry.
+    `due` is the message's own due time before its first delivery, and the retry time afterwards.
+    `touched` is its latest delivery, if any.
     """
 
     seq: int
@@ -99,10 +94,9 @@ class Waiting(NamedTuple):
 
 
 class Chunk(NamedTuple):
-    """Part of a stream of waiting messages, in seq order.
+    """The waiting messages of one group and priority in (request.after, after], in seq order.
 
-    Every waiting message of the stream in (request.after, after] is either in `fresh` (its seq:
-    never delivered, no ordering key) or in `others`.
+    `fresh` has the seqs of undelivered messages without an ordering key; `others` has the rest.
     """
 
     fresh: list[int]
@@ -111,11 +105,11 @@ class Chunk(NamedTuple):
 
 
 class DueChunk(NamedTuple):
-    """Messages that become deliverable at a time, ordered by (due, seq), without ordering key."""
+    """Delayed messages or retries without an ordering key, sorted by (due, seq)."""
 
-    rows: list[Waiting]  # `due` is the time that counts: the message's own or its retry's
-    after: tuple[int, int]  # the last (due, seq) looked at: where the next request goes on
-    complete: bool  # nothing comes after it
+    rows: list[Waiting]
+    after: tuple[int, int]  # the last (due, seq) examined; pass it to the next request
+    complete: bool  # there are no more rows
 
 
 class DeadRow(NamedTuple):
@@ -141,12 +135,16 @@ class DeadRow(NamedTuple):
 
 
 class CrashReport(NamedTuple):
-    """How a process ended without closing, as far as others can know; deaths.py makes words of it.
+    """What is known about a process that terminated without a clean shutdown.
 
-    `record`: who had its record of crashes (lastwords.py); "": nobody. `fatal`, `frames`: what it
-    wrote itself. `same_boot`: the machine has run on since (None: cannot be told). `stopped`: the
-    code of the error for which it gave the store up alive. `code`: its exit code, negative for a
-    signal, where somebody waited for it.
+    Attributes:
+        pid: Its process id.
+        same_boot: False if the machine has restarted since; None if unknown.
+        record: Its crash log status (see `embedq.storage.crashlog`), or "".
+        fatal: The fatal error from its crash log.
+        frames: The stack from its crash log.
+        stopped: The error code, if it closed a store that had failed.
+        code: Its exit code if known; negative for a signal.
     """
 
     pid: int | None = None
@@ -160,9 +158,9 @@ class CrashReport(NamedTuple):
 
 @dataclass(slots=True)
 class GroupRow:
-    """A consumer group. Messages up to `floor` are settled for it.
+    """A consumer group. It has settled all messages up to seq `floor`.
 
-    `hold_ms`: of a position (storage/held.py), how long messages are held for it; 0: for ever.
+    `hold_ms` is set only for offset groups; see `embedq.storage.ops.MarkOffsetGroup`.
     """
 
     id: int

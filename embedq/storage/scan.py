@@ -1,10 +1,11 @@
-"""A part of a feed as one row of SQLite: which columns there are, the statement that joins them.
+"""Columnar range scans over messages, delivery history and dead letters.
 
-Knows: the columns of each feed, how the values of each become one long value.
-Does not know: ranges, snapshots, who reads, what becomes of it.
+Each statement aggregates thousands of rows into one: an integer column becomes a newline-separated
+list, and a text column becomes one blob plus a list of lengths. This halves the cost of creating a
+Python object per value, releases the GIL once, and can be sent over IPC unchanged.
 
-Most columns of most queues have one value in thousands of rows: one queue, one kind, no key. What
-is believed to be so is not listed: its smallest and largest value tell whether it is.
+Most columns are constant within a range. A column that is expected to be constant is checked with
+min() and max() instead of being listed. Struct field names are part of the IPC protocol.
 """
 
 from __future__ import annotations
@@ -21,12 +22,12 @@ from embedq.storage.statements import META_RANGE
 
 ScanSource = Literal["messages", "history", "dead"]
 
-#: Forms of statements that are kept: a client of the host may ask for any columns.
-_FORMS: Final = 256
-#: What parts the lines of a list; char(10) would be called for each row.
+#: The cache is bounded because clients can request any combination of columns.
+_CACHED_STATEMENTS: Final = 256
+#: A literal separator; char(10) would be evaluated for each row.
 _LINE: Final = "'\n'"
 
-#: What each feed is ordered by, its rows, and whose they are.
+#: The position column, FROM clause and owner (queue or group) column of each source.
 SOURCES: Final[dict[ScanSource, tuple[str, str, str]]] = {
     "messages": ("m.seq", "msg m NOT INDEXED", "m.queue"),
     "history": (
@@ -36,7 +37,7 @@ SOURCES: Final[dict[ScanSource, tuple[str, str, str]]] = {
     ),
     "dead": ("x.id", "dead x", "x.queue"),
 }
-#: Columns that are integers, by the names that readers use.
+#: Integer columns by public name.
 NUMBERS: Final[dict[ScanSource, dict[str, str]]] = {
     "messages": {
         "seq": "m.seq",
@@ -69,7 +70,7 @@ NUMBERS: Final[dict[ScanSource, dict[str, str]]] = {
         "priority": "x.priority",
     },
 }
-#: Columns that are texts or bytes.
+#: Text and blob columns by public name.
 TEXTS: Final[dict[ScanSource, dict[str, str]]] = {
     "messages": {"key": "m.okey", "headers": "m.headers", "body": "m.body"},
     "history": {"worker": "s.name", "error": "d.error"},
@@ -83,9 +84,9 @@ TEXTS: Final[dict[ScanSource, dict[str, str]]] = {
         "body": "x.body",
     },
 }
-#: By which column each feed can be filtered: numbers of outcomes, reasons of dead letters.
+#: The column that `ScanRequest.states` filters on.
 STATES: Final[dict[ScanSource, str]] = {"history": "d.outcome", "dead": "x.reason"}
-#: Columns that say what the position says; they are never written beside it.
+#: Columns that are equal to the position and need no list of their own.
 _POSITIONS: Final[dict[ScanSource, tuple[str, ...]]] = {
     "messages": ("seq",),
     "history": ("closed",),
@@ -96,9 +97,9 @@ _POSITIONS: Final[dict[ScanSource, tuple[str, ...]]] = {
 def list_names(
     feed: ScanSource, columns: tuple[str, ...], written: tuple[str, ...] | None = None
 ) -> tuple[str, ...]:
-    """Return the lists of a part: of positions, of numbers, of lengths of texts.
+    """Return the names of a result's integer lists: position, integer columns, text lengths.
 
-    `written`: the columns that are written; None: all.
+    `written` restricts the columns; None means all.
     """
     if written is not None:
         columns = tuple(name for name in columns if name in written)
@@ -110,15 +111,15 @@ def list_names(
 def constant_columns(
     feed: ScanSource, columns: tuple[str, ...], written: tuple[str, ...] | None
 ) -> tuple[str, ...]:
-    """Return the columns whose single value the statement asks for, in its order."""
+    """Return the columns that are expected to be constant, in statement order."""
     if written is None:
         return ()
-    here = (*written, *_POSITIONS[feed])
-    known = (*NUMBERS[feed], *TEXTS[feed])  # a client of the host may ask for anything
-    return tuple(name for name in columns if name in known and name not in here)
+    listed = (*written, *_POSITIONS[feed])
+    known = (*NUMBERS[feed], *TEXTS[feed])  # clients may send unknown names
+    return tuple(name for name in columns if name in known and name not in listed)
 
 
-@lru_cache(_FORMS)
+@lru_cache(_CACHED_STATEMENTS)
 def statement(
     feed: ScanSource,
     columns: tuple[str, ...],
@@ -128,37 +129,37 @@ def statement(
     *,
     blobs: bool,
 ) -> str:
-    """Build the statement of a part. Its values: owners, after, through, states, rows.
+    """Build a scan statement with the parameters: owners, after, through, states, row limit.
 
-    Its columns: how many rows, the last position; a list of numbers for each of `heading`; the
-    joined texts that are written; then of each column of `unwritten` how many values are not NULL,
-    the smallest and the largest. Of texts only the first is told.
+    It returns the row count, the last position, one list per entry of `list_names`, and the joined
+    text columns. Then follow count, min and max for each of `constant_columns`; min and max are
+    NULL for text.
     """
     position, rows, owner = SOURCES[feed]
     names = [name for name in columns if name in NUMBERS[feed] or name in TEXTS[feed]]
-    asked = constant_columns(feed, columns, written)
-    place = {name: f"c{number}" for number, name in enumerate(names)}
+    constant = constant_columns(feed, columns, written)
+    slot = {name: f"c{number}" for number, name in enumerate(names)}
     known = {**NUMBERS[feed], **TEXTS[feed]}
-    inner = ", ".join([f"{position} AS p", *[f"{known[name]} AS {place[name]}" for name in names]])
+    inner = ", ".join([f"{position} AS p", *[f"{known[name]} AS {slot[name]}" for name in names]])
     lists = [f"group_concat(p, {_LINE})"]
     joined = []
     for name in list_names(feed, columns, written)[1:]:
-        number = f"CAST({place[name]} AS INTEGER)"
+        number = f"CAST({slot[name]} AS INTEGER)"
         if name in TEXTS[feed]:
-            number = f"length(CAST({place[name]} AS BLOB))"
-            joined.append(_join(place[name], blobs=blobs))
+            number = f"length(CAST({slot[name]} AS BLOB))"
+            joined.append(_join(slot[name], blobs=blobs))
         lists.append(f"group_concat(ifnull({number}, ''), {_LINE})")
-    ends = [_ends(place[name], feed, name) for name in asked]
-    whose = f"{owner} IN ({','.join('?' * owners)})"
+    ends = [_aggregates(slot[name], feed, name) for name in constant]
+    owner_filter = f"{owner} IN ({','.join('?' * owners)})"
     filtered = f" AND {STATES[feed]} IN ({','.join('?' * states)})" if states else ""
-    wanted = ", ".join(["count(*), max(p)", *lists, *joined, *ends])
+    select = ", ".join(["count(*), max(p)", *lists, *joined, *ends])
     return (
-        f"SELECT {wanted} FROM (SELECT {inner} FROM {rows} "
-        f"WHERE {whose} AND {position}>? AND {position}<=?{filtered} ORDER BY {position} LIMIT ?)"
+        f"SELECT {select} FROM (SELECT {inner} FROM {rows} "
+        f"WHERE {owner_filter} AND {position}>? AND {position}<=?{filtered} ORDER BY {position} LIMIT ?)"
     )
 
 
-def _ends(column: str, feed: ScanSource, name: str) -> str:
+def _aggregates(column: str, feed: ScanSource, name: str) -> str:
     ends = f"min({column}), max({column})" if name in NUMBERS[feed] else "NULL, NULL"
     return f"count({column}), {ends}"
 
@@ -169,25 +170,26 @@ def _join(column: str, *, blobs: bool) -> str:
     return f"group_concat(hex({column}), '')"
 
 
-#: The largest value SQLite may build for a part; what needs more is read again with fewer rows.
+#: The maximum size of a joined column. A larger result is retried with fewer rows.
 PART_BYTES: Final = 32 << 20
-#: The most a single row may need: nothing larger can be in a file.
+#: SQLite's maximum size of a single row.
 _ROW_BYTES: Final = 1_000_000_000
-#: How many seqs one statement may look at, where few of them belong to the queues asked for.
+#: The maximum range of seqs that one statement scans.
 _SPAN: Final = 200_000
-#: Where the numbers of an epoch begin in the order of closing (embedq.storage.sqlite).
+#: The bit offset of the epoch in `delivery.closed`.
 _CLOSING_SHIFT: Final = 40
-_OF_ITS_OWN: Final = (
-    "give each query an option `group` of its own; failOnDataLoss=false goes on with what there is"
+_DATA_LOSS_HINT: Final = (
+    "use a separate `group` for each query, or set failOnDataLoss=false to skip missing messages"
 )
 
 
 class ScanRequest(msgspec.Struct, frozen=True):
-    """Rows of a feed with a position in (after, through], at most about `rows` of them.
+    """A request for up to about `rows` rows with a position in (after, through].
 
-    `of`: whose, by number: queues; of the history, one group. `states`: outcomes by number, or
-    reasons of dead letters; none means all. `varying`: the columns that are listed without a look
-    whether all rows have one value; None: all are.
+    Attributes:
+        of: Queue ids, or one group id for the history.
+        states: Outcome numbers or dead-letter reasons to include; empty means all.
+        varying: Columns to list without checking whether they are constant; None means all.
     """
 
     feed: ScanSource
@@ -200,19 +202,21 @@ class ScanRequest(msgspec.Struct, frozen=True):
     varying: tuple[str, ...] | None = None
 
     def remaining_after(self, part: ScanResult) -> ScanRequest:
-        """Return what is left of the range after a part of it."""
+        """Return the request for the rest of the range."""
         return msgspec.structs.replace(self, after=part.reached, varying=part.written)
 
     going_on = remaining_after  # TEMP-ALIAS going_on -> remaining_after
 
 
 class ScanResult(msgspec.Struct, frozen=True):
-    """All wanted rows with a position up to `reached`, in order; there may be none.
+    """The matching rows up to position `reached`, in order. It may be empty.
 
-    `numbers`: for each name of `list_names()` a line for each row, empty where there is NULL.
-    `texts`: the values of a column one after another; their lengths are among the numbers.
-    `written`: the columns that have a list; None: all. `same`: the value that each other column
-    has in all rows, of texts NULL; none is told of a column that says what the position says.
+    Attributes:
+        numbers: One line per row for each of `list_names`. An empty line is NULL.
+        texts: The concatenated values of each text column. Their lengths are in `numbers`.
+        written: The columns that have a list; None means all.
+        same: The constant value of each other column, except those equal to the position.
+        deleted: See `ScanInfo`.
     """
 
     reached: int
@@ -225,9 +229,9 @@ class ScanResult(msgspec.Struct, frozen=True):
 
 
 class Extent(msgspec.Struct, frozen=True):
-    """How far a feed goes: the positions of its first and its last row, both 0 if it is empty.
+    """The first and last (`head`) position of a source, both 0 if it is empty.
 
-    `ceiling`: no position above it was ever given; who has read further has read another file.
+    No position above `ceiling` was ever assigned, so a higher offset belongs to another database.
     """
 
     first: int
@@ -236,7 +240,7 @@ class Extent(msgspec.Struct, frozen=True):
 
 
 class GroupInfo(msgspec.Struct, frozen=True):
-    """A group: the number of its queue, its name, and up to where its messages may be gone."""
+    """A group's queue id, name and floor. Messages up to the floor may have been deleted."""
 
     queue: int
     name: str
@@ -244,10 +248,14 @@ class GroupInfo(msgspec.Struct, frozen=True):
 
 
 class ScanInfo(msgspec.Struct, frozen=True):
-    """What a reader of a feed must know of the file, from one snapshot.
+    """The metadata needed to plan a scan, from one snapshot.
 
-    `queues`: names by number. `retained`: the numbers of queues with retain=. `key`: what ids are
-    made with.
+    Attributes:
+        queues: Queue names by id.
+        retained: The ids of queues with retention.
+        key: The store key, from which message ids are derived.
+        deleted: The highest position deleted by retention, by queue id (messages) or group id
+            (history).
     """
 
     queues: dict[int, str]
@@ -259,19 +267,19 @@ class ScanInfo(msgspec.Struct, frozen=True):
 
 
 def read(
-    connection: sqlite3.Connection, wanted: ScanRequest, part_bytes: int | None = None
+    connection: sqlite3.Connection, request: ScanRequest, part_bytes: int | None = None
 ) -> ScanResult:
-    """Return the next part of a feed. Call again with `after=part.reached` until `through`.
+    """Read the next part of a range. Repeat with `remaining_after` until `through` is reached.
 
-    No value in it has more than `part_bytes` (PART_BYTES), unless a single row has.
+    No joined column exceeds `part_bytes` (default PART_BYTES), unless a single row does.
     """
-    rows = wanted.rows
-    most = part_bytes or PART_BYTES
+    rows = request.rows
+    limit = part_bytes or PART_BYTES
     while True:
-        size = most if rows > 1 else _ROW_BYTES
+        size = limit if rows > 1 else _ROW_BYTES
         before = connection.setlimit(sqlite3.SQLITE_LIMIT_LENGTH, size)
         try:
-            return _read(connection, wanted, rows)
+            return _read(connection, request, rows)
         except sqlite3.DataError as error:  # SQLITE_TOOBIG: large bodies
             if rows == 1 or error.sqlite_errorcode != sqlite3.SQLITE_TOOBIG:
                 raise
@@ -280,47 +288,51 @@ def read(
             connection.setlimit(sqlite3.SQLITE_LIMIT_LENGTH, before)
 
 
-def _read(connection: sqlite3.Connection, wanted: ScanRequest, rows: int) -> ScanResult:
-    end = _end(connection, wanted, rows)
-    # The end of a part of the history was chosen by the number of rows, whole commits.
-    most = -1 if wanted.feed == "history" else rows
-    values = (*wanted.of, wanted.after, end, *wanted.states, most)
+def _read(connection: sqlite3.Connection, request: ScanRequest, rows: int) -> ScanResult:
+    end = _end(connection, request, rows)
+    # For the history, `_end` has already applied the row limit at a commit boundary.
+    limit = -1 if request.feed == "history" else rows
+    values = (*request.of, request.after, end, *request.states, limit)
     blobs = joins_blobs(connection)
-    written = wanted.varying
+    written = request.varying
     while True:
-        form = (wanted.feed, wanted.columns, written, len(wanted.of), len(wanted.states))
+        form = (request.feed, request.columns, written, len(request.of), len(request.states))
         found = connection.execute(statement(*form, blobs=blobs), values).fetchone()
-        same, varying = _alike(constant_columns(wanted.feed, wanted.columns, written), found)
+        same, varying = _split_constant(
+            constant_columns(request.feed, request.columns, written), found
+        )
         if not varying:
             break
-        # Looked for in vain: it is written from here on, and in this part.
+        # These columns are not constant after all. List them from now on.
         written = (*(written or ()), *varying)
     count, last, *lists = found
-    if count == most:
+    if count == limit:
         end = last
-    names = list_names(wanted.feed, wanted.columns, written)
+    names = list_names(request.feed, request.columns, written)
     numbers = {name: str(one or "").encode() for name, one in zip(names, lists, strict=False)}
     joined = iter(lists[len(names) :])
     texts = {
         name: b"" if name in same else _bytes(next(joined), blobs=blobs)
-        for name in wanted.columns
-        if name in TEXTS[wanted.feed]
+        for name in request.columns
+        if name in TEXTS[request.feed]
     }
-    return ScanResult(end, count, numbers, texts, written, same, _deleted(connection, wanted.feed))
+    return ScanResult(
+        end, count, numbers, texts, written, same, _deleted(connection, request.feed)
+    )
 
 
-def _alike(
+def _split_constant(
     names: Sequence[str], found: Sequence[object]
 ) -> tuple[dict[str, int | None], list[str]]:
-    """Return the value of each column that has only one, and which have several.
+    """Return the values of the constant columns and the names of the others.
 
-    The last values of a row tell how many are not NULL, and the smallest and the largest of them.
+    `found` ends with the count, min and max of each column in `names`.
     """
     rows, ends = found[0], found[len(found) - 3 * len(names) :]
     same: dict[str, int | None] = {}
     varying = []
-    for place, name in enumerate(names):
-        filled, low, high = ends[3 * place : 3 * place + 3]
+    for slot, name in enumerate(names):
+        filled, low, high = ends[3 * slot : 3 * slot + 3]
         if filled == 0:
             same[name] = None
         elif filled == rows and low == high and isinstance(low, int):
@@ -336,39 +348,38 @@ def _bytes(joined: bytes | str | None, *, blobs: bool) -> bytes:
     return joined if isinstance(joined, bytes) else b""
 
 
-def _end(connection: sqlite3.Connection, wanted: ScanRequest, rows: int) -> int:
-    """Return how far one statement may look."""
-    if wanted.feed == "messages":
-        # Where few of the messages are wanted, the limit alone would not bound the look.
-        return min(wanted.through, wanted.after + _SPAN)
-    if wanted.feed == "dead":
-        return wanted.through
-    # Deliveries that were closed in one commit have one position: all of them, or none.
+def _end(connection: sqlite3.Connection, request: ScanRequest, rows: int) -> int:
+    """Return the highest position that the next statement may scan."""
+    if request.feed == "messages":
+        # LIMIT alone does not bound the scan if few rows match.
+        return min(request.through, request.after + _SPAN)
+    if request.feed == "dead":
+        return request.through
+    # Deliveries closed by one commit share a position and must not be split.
     sql = (
         "SELECT closed FROM delivery WHERE grp=? AND closed IS NOT NULL AND closed>? "
         "AND closed<=? ORDER BY closed LIMIT 1 OFFSET ?"
     )
-    window = (*wanted.of, wanted.after, wanted.through, rows - 1)
+    window = (*request.of, request.after, request.through, rows - 1)
     found = connection.execute(sql, window).fetchone()
-    return wanted.through if found is None else int(found[0])
+    return request.through if found is None else int(found[0])
 
 
-_joining: list[bool] = []
+_joins_blobs_cache: list[bool] = []
 
 
 def joins_blobs(connection: sqlite3.Connection) -> bool:
-    """Whether this SQLite joins bytes with zeros among them; an old one stops at the first."""
-    if not _joining:
+    """Return whether group_concat preserves NUL bytes. Old SQLite versions truncate there."""
+    if not _joins_blobs_cache:
         sql = "SELECT length(CAST(group_concat(x'610062', '') AS BLOB))"
-        _joining.append(connection.execute(sql).fetchone()[0] == len(b"a\0b"))
-    return _joining[0]
+        _joins_blobs_cache.append(connection.execute(sql).fetchone()[0] == len(b"a\0b"))
+    return _joins_blobs_cache[0]
 
 
 def extent(connection: sqlite3.Connection, feed: ScanSource) -> Extent:
-    """Return how far a feed goes, over all queues.
+    """Return the extent of a source across all queues.
 
-    Positions are given in the order of the commits: whoever has read up to the head has missed
-    nothing, and nothing will be added below it.
+    Positions are assigned in commit order, so no row will ever be added below the head.
     """
     if feed == "dead":
         first, head = _numbers(connection, "SELECT min(id), max(id) FROM dead")
@@ -389,7 +400,7 @@ def extent(connection: sqlite3.Connection, feed: ScanSource) -> Extent:
 
 
 def scan_info(connection: sqlite3.Connection, feed: ScanSource) -> ScanInfo:
-    """Return what a reader must know before it chooses what to read. Raises StoreCorrupt."""
+    """Return the metadata needed to plan a scan. Raises StoreCorrupt."""
     queues = connection.execute("SELECT id, name, retained FROM queue").fetchall()
     groups = connection.execute("SELECT id, queue, name, floor FROM consumer_group").fetchall()
     return ScanInfo(
@@ -403,10 +414,9 @@ def scan_info(connection: sqlite3.Connection, feed: ScanSource) -> ScanInfo:
 
 
 def check_offsets(connection: sqlite3.Connection, groups: Sequence[int], after: int) -> None:
-    """See that these groups, by number, still hold all messages after a position.
+    """Raise MessagesGone unless these groups still keep all messages after position `after`.
 
-    In the snapshot in which they are read: what that shows of them was not gone then. Raises
-    MessagesGone.
+    Call this in the same snapshot as the scan.
     """
     sql = (
         "SELECT g.floor, g.name, q.name FROM consumer_group g JOIN queue q ON q.id=g.queue "
@@ -415,21 +425,21 @@ def check_offsets(connection: sqlite3.Connection, groups: Sequence[int], after: 
     for number in groups:
         row = connection.execute(sql, (number,)).fetchone()
         if row is None:
-            text = f"group number {number} was removed, and what it held may be gone"
-            raise MessagesGone(text, hint=_OF_ITS_OWN)
+            text = f"group id {number} was removed, so its unread messages may have been deleted"
+            raise MessagesGone(text, hint=_DATA_LOSS_HINT)
         floor, group, queue = row
         if floor > after:
             raise MessagesGone(
-                f"queue {queue!r}: messages up to {floor} were let go for group {group!r}, and "
-                f"reading was to go on after {after}",
-                hint=_OF_ITS_OWN,
+                f"queue {queue!r}: cannot read after seq {after}: group {group!r} is already at "
+                f"offset {floor}, and earlier messages may have been deleted",
+                hint=_DATA_LOSS_HINT,
             )
 
 
 def first_since(
     connection: sqlite3.Connection, feed: ScanSource, of: tuple[int, ...], since_ms: int
 ) -> int | None:
-    """Return the position of the first row put, closed or died at a time or later; None: none."""
+    """Return the position of the first row whose time is at least `since_ms`, or None."""
     position, rows, owner = SOURCES[feed]
     when = {"messages": "m.put_at", "history": "d.ended", "dead": "x.died"}[feed]
     sql = (
@@ -443,10 +453,7 @@ def first_since(
 def nth_after(
     connection: sqlite3.Connection, feed: ScanSource, of: tuple[int, ...], after: int, rows: int
 ) -> int | None:
-    """Return the position of the row that is `rows` further in a sparse feed; None: not so many.
-
-    For the history and dead letters, whose positions have gaps; of one owner or several.
-    """
+    """Return the position of the `rows`-th row after `after`, or None if there are fewer."""
     position, _, owner = SOURCES[feed]
     table = {"messages": "msg m", "history": "delivery d", "dead": "dead x"}[feed]
     sql = (
@@ -472,7 +479,7 @@ def _meta(connection: sqlite3.Connection, key: str) -> int:
 
 
 def store_key(connection: sqlite3.Connection) -> bytes:
-    """Return the key by which the ids of the file are made. Raises StoreCorrupt."""
+    """Return the key from which message ids are derived. Raises StoreCorrupt."""
     found = connection.execute("SELECT value FROM meta WHERE key='store_key'").fetchone()
     if found is None or not isinstance(found[0], bytes):
         raise StoreCorrupt("the store key is missing")

@@ -1,9 +1,7 @@
-"""The tables of a database file, their versions and the way from one version to the next.
+"""The database schema and its migrations.
 
-Knows: DDL, `application_id`, `user_version`, migrations: scripts, or steps through sqlite-utils.
-Does not know: transactions of the running store, messages, the life cycle.
-
-Recipe for a change of the format: docs/storage.md, section "Changing the format".
+SQLite stores each CREATE statement verbatim and `check` compares that text, so the comments in
+released DDL must not be edited. See "Changing the format" in docs/internals/storage.md.
 """
 
 from __future__ import annotations
@@ -17,7 +15,7 @@ from embedq.errors import NotAnEmbedqFile, SchemaTooNew
 if TYPE_CHECKING:
     import sqlite_utils
 
-#: "embq" in ASCII, so that `file(1)` and we can tell our databases from others.
+#: "embq" in ASCII. Identifies an embedq database.
 APPLICATION_ID = 0x656D6271
 
 _VERSION_1 = """
@@ -160,16 +158,16 @@ CREATE TABLE sink (
 
 
 class Script:
-    """A step that is nothing but statements: it needs no library, which a new file would load.
+    """A migration in plain SQL.
 
-    sqlite-utils takes 0.2 s to import, and 1.2 s with pandas beside it, which it imports as well.
+    It avoids importing sqlite-utils, which takes 0.2 s, or 1.2 s if pandas is installed.
     """
 
     def __init__(self, text: str) -> None:
         self._text = text
 
     def run(self, connection: sqlite3.Connection) -> None:
-        """Execute it inside the transaction that has begun."""
+        """Execute the script in the current transaction."""
         # Statement by statement: `executescript` would commit the migration's own transaction.
         statement = ""
         for line in self._text.splitlines(keepends=True):
@@ -179,16 +177,16 @@ class Script:
                 statement = ""
 
 
-#: A script, or what rebuilds tables with the means of sqlite-utils.
+#: An SQL script, or a function that rebuilds tables with sqlite-utils.
 Migration = Script | Callable[["sqlite_utils.Database"], None]
 
-#: Step n brings a file from version n to version n + 1. Never edit one that has been released.
+#: Entry n migrates from version n to n + 1. Never edit a released migration.
 MIGRATIONS: tuple[Migration, ...] = (Script(_VERSION_1), Script(_VERSION_2))
 
-#: What this code reads and writes.
+#: The current format version.
 VERSION = len(MIGRATIONS)
 
-#: The tables of version 1, by which a file of ours is known.
+#: The tables of version 1, which every embedq database has.
 FIRST_TABLES = ("meta", "queue", "consumer_group", "msg", "delivery", "dead", "dedup", "session")
 
 TABLES = (*FIRST_TABLES, "stage", "sink")
@@ -200,11 +198,11 @@ def tables_of(version: int) -> tuple[str, ...]:
 
 
 def version_of(connection: sqlite3.Connection, path: str) -> int:
-    """Read the schema version of an open database; 0 means a new, empty file.
+    """Return the schema version of an open database, or 0 if it is empty.
 
     Raises:
-        NotAnEmbedqFile: the file holds somebody else's tables.
-        SchemaTooNew: a later embedq wrote it.
+        NotAnEmbedqFile: The database belongs to another application.
+        SchemaTooNew: A newer version of embedq wrote it.
     """
     application: int = connection.execute("PRAGMA application_id").fetchone()[0]
     version: int = connection.execute("PRAGMA user_version").fetchone()[0]
@@ -213,13 +211,13 @@ def version_of(connection: sqlite3.Connection, path: str) -> int:
         if tables == 0:
             return 0
     if application != APPLICATION_ID:
-        message = f"{path} is an SQLite database, but not one of embedq's"
+        message = f"{path} is an SQLite database of another application"
         raise NotAnEmbedqFile(message, hint="choose another path; nothing was changed")
     if version > VERSION:
         message = (
             f"{path} has schema version {version}; this embedq reads versions up to {VERSION}"
         )
-        raise SchemaTooNew(message, hint="install the embedq that wrote it, or a later one")
+        raise SchemaTooNew(message, hint="upgrade embedq")
     return version
 
 
@@ -228,9 +226,9 @@ def migrate(
     version: int,
     migrations: tuple[Migration, ...] = MIGRATIONS,
 ) -> None:
-    """Bring an open database from `version` to the newest one, each step in one transaction.
+    """Migrate a database from `version` to the latest version, one transaction per step.
 
-    A kill between steps leaves the older, whole version: the next opening goes on from there.
+    If the process is killed, the next open resumes after the last completed step.
     """
     for number in range(version, len(migrations)):
         step = migrations[number]
@@ -239,7 +237,7 @@ def migrate(
             if isinstance(step, Script):
                 step.run(connection)
             else:
-                _through_library(connection, step)
+                _run_with_sqlite_utils(connection, step)
             connection.execute(f"PRAGMA application_id={APPLICATION_ID}")
             connection.execute(f"PRAGMA user_version={number + 1}")
             connection.execute("COMMIT")
@@ -249,9 +247,9 @@ def migrate(
             raise
 
 
-def _through_library(
+def _run_with_sqlite_utils(
     connection: sqlite3.Connection, step: Callable[[sqlite_utils.Database], None]
 ) -> None:
-    import sqlite_utils  # noqa: PLC0415  # only files that such a step is for pay for it
+    import sqlite_utils  # noqa: PLC0415  # slow to import
 
     step(sqlite_utils.Database(connection))

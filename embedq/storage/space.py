@@ -1,10 +1,7 @@
-"""Watch the free space of the disk, and keep some aside for the acknowledgements.
+"""Monitor free disk space and reserve some for acks.
 
-Knows: free bytes, the watermark below which puts are refused, the ballast file.
-Does not know: messages, SQL, who calls it and how often.
-
-On a full disk SQLite cannot even delete: an ack needs room in the write-ahead log. So puts are
-refused while there is still some room, and when there is none the ballast makes some.
+Even a delete needs space in the WAL. Puts are therefore refused below a watermark, and a
+preallocated ballast file is deleted if the disk fills up anyway.
 """
 
 import errno
@@ -20,76 +17,75 @@ from embedq.storage.files import PRIVATE_MODE, DatabaseFiles, translate_os_error
 _MIB: Final = 1024 * 1024
 _CHUNK: Final = 64 * 1024
 
-#: What opening needs for a new log and the shared memory beside it.
-_OPENING: Final = 256 * 1024
+#: The space needed to create the -wal and -shm files.
+_OPEN_BYTES: Final = 256 * 1024
 
-#: Watermarks of free space from which on a disk counts as roomy.
-_ROOMY: Final = 4
-_NO_ROOM: Final = frozenset({errno.ENOSPC, errno.EDQUOT})
+#: Free space counts as ample above this multiple of the watermark.
+_AMPLE_FACTOR: Final = 4
+_NO_SPACE: Final = frozenset({errno.ENOSPC, errno.EDQUOT})
 _NO_ALLOCATION: Final = frozenset({errno.EINVAL, errno.ENOSYS, errno.EOPNOTSUPP})
 
 
 class DiskSpace:
-    """The free space where a database is, and whether puts are refused because of it.
+    """Tracks free space in bytes and decides whether puts are refused. Thread-safe.
 
-    `low`, `roomy` and `free` are plain attributes, so that every put may look at `low` for
-    nothing; they change in `refresh` and `drop_ballast` only. All sizes are bytes. Safe to share
-    between threads.
+    `low`, `ample` and `free` are plain attributes, so that checking them on each put is cheap.
+    Only `refresh` and `drop_ballast` update them.
     """
 
     def __init__(
         self,
-        placement: DatabaseFiles,
+        files: DatabaseFiles,
         watermark_bytes: int,
         ballast_bytes: int,
         statvfs: Callable[[str], os.statvfs_result] | None = None,
     ) -> None:
-        """Touch nothing yet: the first `refresh` looks at the disk.
+        """Validate the sizes without accessing the disk.
 
-        `ballast_bytes=0` does without the file. `statvfs` replaces the one of the system.
-        Raises InvalidOption for a negative size.
+        `ballast_bytes=0` disables the ballast.
         """
         for name, value in (("watermark", watermark_bytes), ("ballast", ballast_bytes)):
             if value < 0:
-                raise InvalidOption(f"{name}_bytes={value} is negative", argument=f"{name}_bytes")
+                raise InvalidOption(
+                    f"{name}_bytes must not be negative, got {value}", argument=f"{name}_bytes"
+                )
         self.low = False
-        #: Whether the log may grow for a while: such a disk does not fill up within a second.
-        self.roomy = False
+        #: Whether there is enough space to postpone checkpoints.
+        self.ample = False
         self.free = 0
-        self._path = placement.path
-        self._ballast_path = placement.ballast_path
+        self._path = files.path
+        self._ballast_path = files.ballast_path
         self._watermark = watermark_bytes
         self._ballast = ballast_bytes
         self._statvfs = statvfs or os.statvfs
         self._lock = threading.Lock()
-        # The disk was truly full. What statvfs says is no proof then that there is room again
-        # (it knows no quotas): only a new ballast is.
+        # Set after a write failed for lack of space. statvfs ignores quotas, so only recreating
+        # the ballast proves that space is available again.
         self._exhausted = False
 
     @property
     def resume_bytes(self) -> int:
-        """The free space at which refused puts are taken again."""
+        """The free space at which puts are accepted again."""
         if self._exhausted:
             return 2 * self._watermark + self._ballast + 1
-        # A quarter more than where they stopped, or they would start and stop with every ack.
+        # 25% hysteresis keeps the state from flapping.
         return self._watermark + self._watermark // 4
 
     def refresh(self) -> None:
-        """Measure the free space, decide about `low`, and put the ballast back when there is room.
+        """Measure free space, update `low`, and recreate the ballast if there is enough space.
 
-        Takes microseconds, and milliseconds when it makes the ballast. Raises StoreFailed when
-        the operating system cannot answer.
+        Raises StoreFailed if a system call fails.
         """
         with self._lock:
             try:
                 found = self._statvfs(os.fspath(self._path.parent))
-                # What is left for ordinary users, not the reserve of root.
+                # f_bavail excludes the blocks reserved for root.
                 self.free = found.f_bavail * found.f_frsize
-                if self.free > 2 * self._watermark + self._ballast and self._keep_ballast():
+                if self.free > 2 * self._watermark + self._ballast and self._ensure_ballast():
                     self._exhausted = False
             except OSError as error:
-                raise translate_os_error(self._path, "watch the disk", error) from error
-            self.roomy = self.free > _ROOMY * self._watermark + self._ballast
+                raise translate_os_error(self._path, "check free disk space", error) from error
+            self.ample = self.free > _AMPLE_FACTOR * self._watermark + self._ballast
             if self._exhausted or self.free < self._watermark:
                 self.low = True
             elif self.free >= self.resume_bytes:
@@ -101,24 +97,25 @@ class DiskSpace:
             return
         state = "was full" if self._exhausted else f"has {_mib(self.free)} free"
         raise StoreFull(
-            f"database {self._path}: its disk {state}, and {_mib(self._watermark)} are kept for "
-            "acks: puts are refused, acks still pass",
-            hint=f"free disk space: puts are taken again by themselves at "
-            f"{_mib(self.resume_bytes)}; or lower disk_watermark_bytes",
+            f"database {self._path}: the disk {state} and {_mib(self._watermark)} is reserved for "
+            "acks, so puts are refused",
+            hint=(
+                f"free disk space (puts resume automatically at {_mib(self.resume_bytes)}), "
+                "or lower disk_watermark_bytes"
+            ),
             free_bytes=self.free,
             watermark_bytes=self._watermark,
             resume_bytes=self.resume_bytes,
         )
 
     def drop_ballast(self) -> bool:
-        """Give the ballast to the disk after SQLite found it full; False when none was left.
+        """Delete the ballast after a disk-full error. Return False if it did not exist.
 
-        Puts are refused from now on, until a `refresh` could make the ballast again. Raises
-        StoreFailed when the file cannot be deleted.
+        Puts are refused until `refresh` recreates it. Raises StoreFailed if it cannot be deleted.
         """
         with self._lock:
             self.low = self._exhausted = True
-            self.roomy = False
+            self.ample = False
             try:
                 self._ballast_path.unlink()
             except FileNotFoundError:
@@ -127,8 +124,8 @@ class DiskSpace:
                 raise translate_os_error(self._path, "delete the ballast file", error) from error
             return True
 
-    def _keep_ballast(self) -> bool:
-        """Make the ballast if it is not there in its full size; False when there is no room."""
+    def _ensure_ballast(self) -> bool:
+        """Create the ballast unless it is complete. Return False if the disk is full."""
         if self._ballast == 0 or self._has_ballast():
             return True
         self._ballast_path.unlink(missing_ok=True)
@@ -136,7 +133,7 @@ class DiskSpace:
             self._make_ballast()
         except OSError as error:
             self._ballast_path.unlink(missing_ok=True)
-            if error.errno in _NO_ROOM:
+            if error.errno in _NO_SPACE:
                 return False
             raise
         return True
@@ -152,7 +149,7 @@ class DiskSpace:
             os.close(fd)
 
     def _has_ballast(self) -> bool:
-        # The size is enough to know it whole: both ways of allocation reach it at the end only.
+        # Both allocation methods reach the full size only when they finish.
         try:
             found = self._ballast_path.stat(follow_symlinks=False)
         except FileNotFoundError:
@@ -160,22 +157,19 @@ class DiskSpace:
         return stat.S_ISREG(found.st_mode) and found.st_size == self._ballast
 
 
-def make_room(placement: DatabaseFiles) -> None:
-    """Delete the ballast where a database could not even be opened for lack of room.
-
-    Raises StoreFailed when the operating system refuses.
-    """
-    path = placement.path
+def free_space_for_open(files: DatabaseFiles) -> None:
+    """Delete the ballast if the disk is too full to open the database. Raises StoreFailed."""
+    path = files.path
     try:
         found = os.statvfs(path.parent)
-        if found.f_bavail * found.f_frsize < _OPENING:
-            placement.ballast_path.unlink(missing_ok=True)
+        if found.f_bavail * found.f_frsize < _OPEN_BYTES:
+            files.ballast_path.unlink(missing_ok=True)
     except OSError as error:
-        raise translate_os_error(path, "make room on the disk", error) from error
+        raise translate_os_error(path, "free disk space", error) from error
 
 
 def _allocate(fd: int, size: int) -> None:
-    """Occupy `size` bytes of the disk: not a hole, and nothing that compression makes vanish."""
+    """Allocate `size` bytes that are neither sparse nor compressible."""
     if hasattr(os, "posix_fallocate"):  # not on macOS
         try:
             os.posix_fallocate(fd, 0, size)
@@ -183,8 +177,7 @@ def _allocate(fd: int, size: int) -> None:
             if error.errno not in _NO_ALLOCATION:
                 raise
         else:
-            # Where the file system cannot do it the C library writes zeros, which some store as
-            # nothing: then the blocks are missing.
+            # Without native support, libc writes zeros, which some file systems do not store.
             os.fsync(fd)
             if os.fstat(fd).st_blocks * 512 >= size:
                 return

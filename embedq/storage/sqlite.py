@@ -1,9 +1,7 @@
-"""The store in a SQLite file: opening, group commits, failure, closing.
+"""The SQLite store: opening, transactions, seq allocation, error handling and maintenance.
 
-Knows: how to own the file, when a commit may fail and what is then true, seq numbers.
-Does not know: what operations change (apply.py), who may have a message next (broker).
-
-Promises P1, P3, P4 and P7 rest on `SqliteStore.commit`: one transaction, answered after it.
+The durability and atomicity guarantees depend on `SqliteStore.commit`, which returns only after
+its single transaction has committed.
 """
 
 from __future__ import annotations
@@ -65,31 +63,31 @@ from embedq.storage.rows import (
     Stored,
     Waiting,
 )
-from embedq.storage.space import DiskSpace, make_room
+from embedq.storage.space import DiskSpace, free_space_for_open
 from embedq.storage.staged import PUT_OPS, SinkRow, StageRow
 from embedq.storage.store import Load, LoadDue, Tally
-from embedq.storage.wal import WalHealth, WriteAheadLog, pages_each, readers_of
+from embedq.storage.wal import WalHealth, WriteAheadLog, checkpoint_pages, readers_of
 
 T = TypeVar("T")
 
 _log = logging.getLogger("embedq.storage")
 
-#: Seqs are reserved on disk in blocks, so that a single put writes one row and nothing else.
+#: Seqs are reserved on disk in blocks, so that most puts write only their own row.
 SEQ_BLOCK = 10_000
 
-#: How many ends of hosts are remembered, for deliveries they left that nobody has met since.
-DEATHS_KEPT = 100
+#: Crash reports are kept because a delivery of a crashed host may be retried much later.
+CRASH_REPORTS_KEPT = 100
 
-_DEATH = "death:"
+_CRASH_KEY = "death:"
 
-#: Sizes of a put that is one statement, and therefore its own transaction.
-_INSERT_PLAIN = {size: sql.insert_plain(size) for size in sql.LADDER}
+#: Statements by message count, for puts that fit in one autocommit statement.
+_INSERT_PLAIN = {size: sql.insert_plain(size) for size in sql.ROW_COUNTS}
 
-#: What a statement can raise, values that cannot be stored included.
-_RAISED = (*ERRORS, MemoryError, OverflowError, TypeError, ValueError)
+#: Errors that a statement can raise, including those for values that cannot be bound.
+_STATEMENT_ERRORS = (*ERRORS, MemoryError, OverflowError, TypeError, ValueError)
 
 #: Pages between checkpoints while the disk is nearly full.
-_TIGHT_PAGES = 32
+_LOW_SPACE_PAGES = 32
 _PAGE_SHIFT = 12
 _CLOSING_SHIFT = 40
 
@@ -102,38 +100,38 @@ def open_store(
     limits: Limits = LIMITS,
     page_size: int = 4096,
 ) -> SqliteStore:
-    """Become the owner of a database file, creating or migrating it, and open it.
+    """Lock and open a database file, creating or migrating it if necessary.
 
     Raises:
-        StoreInUse: another process, or this one, is the host of the file.
-        InsecurePermissions, NetworkFilesystem, NotAnEmbedqFile, SchemaTooNew, StoreFull: the
-            file was not changed.
+        StoreInUse: This or another process is already the host.
+        InsecurePermissions, NetworkFilesystem, NotAnEmbedqFile, SchemaTooNew, StoreFull: The file
+            cannot be used and was not changed.
     """
     clock = clock or SystemClock()
-    placement = prepare(path)
-    owner = OwnerLock(placement, clock)
+    files = prepare(path)
+    owner = OwnerLock(files, clock)
     previous = owner.acquire()
-    if warning := filesystem_warning(placement.filesystem):
-        _log.warning("database %s: %s", placement.path, warning)
+    if warning := filesystem_warning(files.filesystem):
+        _log.warning("database %s: %s", files.path, warning)
     try:
-        make_room(placement)
+        free_space_for_open(files)
         connection = open_writer(
-            str(placement.path),
+            str(files.path),
             durability=durability,
             page_size=page_size,
             busy_timeout_s=limits.busy_timeout_s,
-            # First of all: somebody else's database would be turned into one with a log.
-            inspect=lambda found: schema.version_of(found, str(placement.path)),
+            # Check first, so that another application's database is not switched to WAL mode.
+            inspect=lambda found: schema.version_of(found, str(files.path)),
         )
     except BaseException:
         owner.release(clean=previous.clean)
         raise
     try:
-        version = schema.version_of(connection, str(placement.path))
+        version = schema.version_of(connection, str(files.path))
         owner.protect_wal()
         schema.migrate(connection, version)
-        store = SqliteStore(connection, placement, owner, previous, clock, limits)
-        # Without it NORMAL could lose the new epoch, or even the tables, with the power.
+        store = SqliteStore(connection, files, owner, previous, clock, limits)
+        # With synchronous=NORMAL, a power loss could otherwise undo the new epoch or the schema.
         connection.execute("PRAGMA wal_checkpoint(PASSIVE)")
         return store
     except BaseException as error:
@@ -141,7 +139,7 @@ def open_store(
         connection.close()
         owner.release(clean=previous.clean)
         if isinstance(error, ERRORS):
-            raise translate_error(error, str(placement.path)) from error
+            raise translate_error(error, str(files.path)) from error
         raise
 
 
@@ -166,11 +164,11 @@ class SqlStore(ABC):
         """Run a query on committed data. Safe to call from any thread."""
 
     @abstractmethod
-    def _remember(self, last: int) -> None:
+    def _load_crash_reports(self, last: int) -> None:
         """Fill `deaths`, inside the transaction that starts the epoch after `last`."""
 
     def _open(self) -> None:
-        """Begin a new epoch. Reserves seqs, so that a crash can never hand one out again."""
+        """Start a new epoch and reserve seqs, so that none is reused after a crash."""
         get, put = self._meta, self._set_meta
         self._execute(sql.BEGIN)
         key = get("store_key")
@@ -181,7 +179,7 @@ class SqlStore(ABC):
         self.key: bytes = key
         last: int = get("epoch") or 0
         self.epoch: int = last + 1
-        self._remember(last)
+        self._load_crash_reports(last)
         self.last_seq: int = get("seq_reserved") or 0
         put("epoch", self.epoch)
         put("clean", 0)
@@ -193,7 +191,7 @@ class SqlStore(ABC):
             self.connection, Catalogue(*self.catalogue()), self.epoch, self._take_seqs
         )
 
-    def _meta(self, key: str) -> Any:  # noqa: ANN401  # what was stored
+    def _meta(self, key: str) -> Any:  # noqa: ANN401
         row = self._execute(sql.META_GET, (key,)).fetchone()
         return None if row is None else row[0]
 
@@ -224,7 +222,7 @@ class SqlStore(ABC):
                 pages += getattr(op, "pages", 2)
                 exact |= isinstance(op, SaveState) and op.exact
         if singles:
-            for start, size in sql.rungs(len(singles) // 6):
+            for start, size in sql.split_rows(len(singles) // 6):
                 execute(sql.insert_singles(size), singles[6 * start : 6 * (start + size)])
         for same in acks.values():
             applier.ack(same)
@@ -239,7 +237,7 @@ class SqlStore(ABC):
         return pages
 
     def _put_plain(self, op: PutPlain, singles: list[object]) -> int:
-        """Store the messages of one put, or set a single one aside for a shared statement."""
+        """Insert a put, or add a single message to `singles`. Return the estimated page count."""
         items = op.items
         if op.count == 1:
             op.first = self._take_seqs(1)
@@ -259,39 +257,38 @@ class SqlStore(ABC):
         return first
 
     def _abort(self, error: Exception) -> StorageError:
-        """Roll back, stop the store where it must not go on, and raise what the error means.
+        """Roll back a failed commit, and return or raise the error for the caller.
 
-        An error that neither left a transaction open nor is SQLite's came from outside, as from a
-        signal handler: the commit may have happened, and whoever enters next asks the file.
+        A non-SQLite exception outside a transaction is asynchronous, for example from a signal
+        handler. The commit may then have succeeded, so it is not counted in `refused`.
         """
-        certain = self.connection.in_transaction or isinstance(error, ERRORS)
+        not_committed = self.connection.in_transaction or isinstance(error, ERRORS)
         try:
             self._roll_back()
         except ERRORS as second:
             # Any other exception, such as a second one from a signal handler, propagates without
             # being counted in `refused`, so the writer repeats the rollback on the next call.
-            lost = StoreFailed(f"{self._name}: a failed commit could not be undone: {second}")
-            self.stop(lost)
-            raise self._stopped or lost from error
-        self.refused += certain
-        if isinstance(error, EmbedqError) or not isinstance(error, _RAISED):
+            failure = StoreFailed(f"{self._name}: rollback of a failed commit failed: {second}")
+            self.stop(failure)
+            raise self._stopped or failure from error
+        self.refused += not_committed
+        if isinstance(error, EmbedqError) or not isinstance(error, _STATEMENT_ERRORS):
             raise error
         if isinstance(error, MemoryError):
-            raise StoreBusy(f"{self._name}: SQLite got no memory") from error
+            raise StoreBusy(f"{self._name}: SQLite is out of memory") from error
         if not isinstance(error, ERRORS):
-            # A value that SQLite cannot store: checks at the door should have caught it.
+            # SQLite cannot bind a value that input validation should have rejected.
             raise StorageError(f"{self._name}: the operation cannot be stored: {error}") from error
-        return self._meaning(error)
+        return self._translate(error)
 
     def _roll_back(self) -> None:
-        # SQLite has rolled back by itself after most errors; a second ROLLBACK would fail and
-        # hide the first error (reliability: in_transaction tells).
+        # SQLite rolls back automatically after most errors, and a second ROLLBACK would fail.
         if self.connection.in_transaction:
             self._execute(sql.ROLLBACK)
         self._reload()
 
     def _reload(self) -> None:
-        """Believe what the file says: an operation that was rolled back may have changed these."""
+        """Reload cached state that a rolled-back operation may have changed."""
         self._reserved = self._meta("seq_reserved") or 0
         self._exact = bool(self._meta("clean"))
         self._ceiling = 0 if self._exact else self._reserved
@@ -299,59 +296,59 @@ class SqlStore(ABC):
 
     @property
     def stopped(self) -> EmbedqError | None:
-        """Why the store has stopped, if it has."""
+        """The error that stopped the store, or None."""
         return self._stopped
 
     def settle_interrupted(self) -> None:
-        """See the port. What was not committed is undone; what was committed counts."""
+        """Roll back an interrupted transaction, if any, and reload the committed state."""
         if self._stopped is not None:
             raise self._stopped
         try:
             self._roll_back()
             highest = self._execute("SELECT max(seq) FROM msg").fetchone()[0] or 0
         except ERRORS as error:
-            what = translate_error(error, self._name)
-            self.stop(what)
-            raise what from error
+            translated = translate_error(error, self._name)
+            self.stop(translated)
+            raise translated from error
         self.last_seq = max(self.last_seq, highest)
 
     def stop(self, reason: StorageError) -> None:
-        """Stop serving: every later call raises `reason`, or the one that came first."""
+        """Make all later calls raise `reason`, unless the store has already stopped."""
         if self._stopped is None:
             self._stopped = reason
-        self._ceiling = -1  # so that the short way of a put ends here, too
+        self._ceiling = -1  # disables the fast path in `put`
 
-    def _query_writer(self, question: Callable[[sqlite3.Connection], T]) -> T:
-        """Answer from the writing connection: the newest state, while the caller has the lock."""
+    def _query_writer(self, query: Callable[[sqlite3.Connection], T]) -> T:
+        """Run a query on the write connection. The caller must hold the writer lock."""
         if self._stopped is not None:
             raise self._stopped
         try:
-            return question(self.connection)
+            return query(self.connection)
         except ERRORS as error:
-            raise self._meaning(error) from error
+            raise self._translate(error) from error
         except DECODE_ERRORS as error:
             raise translate_error(error, self._name) from error
 
-    def _meaning(self, error: Exception) -> StorageError:
-        what = translate_error(error, self._name)
-        if what.code in {"store_corrupt", "store_failed"}:
-            self.stop(what)
-        return what
+    def _translate(self, error: Exception) -> StorageError:
+        translated = translate_error(error, self._name)
+        if translated.code in {"store_corrupt", "store_failed"}:
+            self.stop(translated)
+        return translated
 
     def _group(self, group: int) -> GroupRow:
         try:
             return self._applier.catalogue.groups[group]
         except KeyError:
-            raise GroupNotFound(f"{self._name} has no consumer group number {group}") from None
+            raise GroupNotFound(f"{self._name} has no consumer group with id {group}") from None
 
     def catalogue(self) -> tuple[list[QueueRow], list[GroupRow]]:
-        """See the port."""
+        """Implement `Store.catalogue`."""
         return self._query_writer(
             lambda db: queries.catalogue(db, self.last_seq, QueuePolicy.decode)
         )
 
     def load(self, request: Load) -> Chunk:
-        """See the port. Long stretches are looked at in snapshots of their own."""
+        """Implement `Store.load`, splitting a long range into several snapshots."""
         group = self._group(request.group)
         fresh: list[int] = []
         others: list[Waiting] = []
@@ -367,12 +364,12 @@ class SqlStore(ABC):
         return Chunk(fresh, others, max(after, request.after))
 
     def load_due(self, request: LoadDue) -> DueChunk:
-        """See the port."""
+        """Implement `Store.load_due`."""
         group = self._group(request.group)
         return self._read(lambda db: queries.load_due(db, request, group.queue, group.floor))
 
     def next_of_key(self, group: int, key: str, after: int) -> Waiting | None:
-        """See the port."""
+        """Implement `Store.next_of_key`."""
         row = self._group(group)
         lowest = max(after, row.floor)
         return self._query_writer(
@@ -380,78 +377,78 @@ class SqlStore(ABC):
         )
 
     def latest(self, group: int, seq: int) -> DeliveryRow | None:
-        """See the port."""
+        """Implement `Store.latest`."""
         row = self._group(group)
         return self._query_writer(lambda db: queries.latest(db, group, seq, row.queue, row.floor))
 
     def open_deliveries(self, group: int, seqs: Iterable[int]) -> dict[int, int]:
-        """See the port."""
+        """Implement `Store.open_deliveries`."""
         wanted = list(seqs)
         return self._query_writer(lambda db: queries.open_among(db, group, self.epoch, wanted))
 
     def messages(self, seqs: Sequence[int]) -> list[Stored]:
-        """See the port."""
+        """Implement `Store.messages`."""
         return self._read(lambda db: queries.messages(db, seqs))
 
     def expired(self, now: int, limit: int) -> list[tuple[int, int]]:
-        """See the port."""
+        """Implement `Store.expired`."""
         return self._read(lambda db: db.execute(sql.EXPIRED, (now, limit)).fetchall())
 
     def unsettled(self, seq: int) -> list[int]:
-        """See the port."""
+        """Implement `Store.unsettled`."""
         rows = self._read(lambda db: db.execute(sql.UNSETTLED_GROUPS, (seq,)).fetchall())
         return [row[0] for row in rows]
 
     def put_before(self, queue: int, after: int, upto: int, time_ms: int) -> int | None:
-        """See the port."""
+        """Implement `Store.put_before`."""
         return self._read(lambda db: queries.put_before(db, queue, after, upto, time_ms))
 
     def range(self, queue: int, after: int, limit: int) -> list[Stored]:
-        """See the port."""
+        """Implement `Store.range`."""
         return self._read(lambda db: queries.message_range(db, queue, after, limit))
 
     def deliveries(self, seq: int) -> list[DeliveryRow]:
-        """See the port."""
+        """Implement `Store.deliveries`."""
         return self._read(lambda db: queries.deliveries(db, seq))
 
     def dead(self, queue: int, after: int, limit: int) -> list[DeadRow]:
-        """See the port."""
+        """Implement `Store.dead`."""
         return self._read(lambda db: queries.dead(db, queue, after, limit))
 
     def dead_letter(self, seq: int, group: int) -> DeadRow | None:
-        """See the port."""
+        """Implement `Store.dead_letter`."""
         return self._read(lambda db: queries.dead_letter(db, seq, group))
 
     def sink(self, queue: int, name: str) -> SinkRow | None:
-        """See the port."""
+        """Implement `Store.sink`."""
         return self._query_writer(lambda db: queries.sink(db, queue, name))
 
     def staged(self, name: str | None = None) -> list[StageRow]:
-        """See the port."""
+        """Implement `Store.staged`."""
         return self._read(lambda db: queries.staged(db, name))
 
     def find_sessions(self, tokens: Iterable[bytes]) -> dict[bytes, int]:
-        """See the port."""
+        """Implement `Store.find_sessions`."""
         wanted = list(tokens)
         return self._read(lambda db: queries.find_sessions(db, wanted))
 
     def closed_sessions(self) -> set[int]:
-        """See the port."""
+        """Implement `Store.closed_sessions`."""
         return self._read(lambda db: queries.closed_sessions(db, self.epoch))
 
     def named_sessions(self) -> set[int]:
-        """See the port."""
+        """Implement `Store.named_sessions`."""
         return self._read(queries.referenced_sessions)
 
     def session_names(self, ids: Iterable[int]) -> dict[int, str]:
-        """See the port."""
+        """Implement `Store.session_names`."""
         wanted = list(ids)
         return self._read(lambda db: queries.session_names(db, wanted))
 
     def forked_in_child(self) -> None:
-        """Never touch the parent's connections: closing one could remove a WAL in use."""
+        """Disable the store without closing its connection, which could delete the live WAL."""
         self._stopped = ForkedBroker(
-            f"the store of {self._name} belongs to the parent process; the fork cannot use it"
+            f"the store {self._name} belongs to the parent process and cannot be used after fork"
         )
         immortalise(self.connection)
 
@@ -462,56 +459,56 @@ class SqliteStore(SqlStore):
     def __init__(
         self,
         connection: sqlite3.Connection,
-        placement: DatabaseFiles,
+        files: DatabaseFiles,
         owner: OwnerLock,
         previous: PreviousOwner,
         clock: Clock,
         limits: Limits,
     ) -> None:
-        self.path = str(placement.path)
+        self.path = str(files.path)
         self.previous = previous
-        self.placement = placement
-        self.space = DiskSpace(placement, limits.disk_watermark_bytes, limits.ballast_bytes)
+        self.files = files
+        self.placement = files  # TEMP-ALIAS placement -> files
+        self.space = DiskSpace(files, limits.disk_watermark_bytes, limits.ballast_bytes)
         self._clock = clock
         self._owner = owner
         self._readers = ReaderPool(self.path)
-        self._wal = WriteAheadLog(connection, pages_each(connection, limits), clock)
+        self._wal = WriteAheadLog(connection, checkpoint_pages(connection, limits), clock)
         self._wal_limit = limits.wal_limit_bytes
         self._page_bytes: int = connection.execute("PRAGMA page_size").fetchone()[0]
         super().__init__(connection, self.path)
-        self._owner.mark(epoch=self.epoch, words="")
-        self._words = crashlog.CrashLog(self.placement, self.epoch)
-        crashlog.remove_stale(self.placement)
-        self._log_files = wal_file_ids(placement)  # there now that something was written
+        self._owner.mark(epoch=self.epoch, crash_log="")
+        self._crash_log = crashlog.CrashLog(self.files, self.epoch)
+        crashlog.remove_stale(self.files)
+        self._wal_files = wal_file_ids(files)  # they exist after the first write
         on_fork(self)
 
-    def _remember(self, last: int) -> None:
-        """Note how the last host ended, if not well; forget the ends of very early ones."""
+    def _load_crash_reports(self, last: int) -> None:
+        """Save a report if the previous host crashed, and load the most recent reports."""
         if last and not self.previous.clean:
-            death = crashlog.crash_report(self.placement, self.previous, last)
-            self._set_meta(f"{_DEATH}{last}", msgspec.msgpack.encode(death))
-        for key, value in self._execute(sql.META_DEATHS).fetchall():
-            # What is damaged, a key or a value, only leaves an end unexplained.
+            report = crashlog.crash_report(self.files, self.previous, last)
+            self._set_meta(f"{_CRASH_KEY}{last}", msgspec.msgpack.encode(report))
+        for key, value in self._execute(sql.META_CRASH_REPORTS).fetchall():
+            # Skip damaged reports; they only add detail to error messages.
             with suppress(ValueError, TypeError, msgspec.MsgspecError):
-                epoch = int(key.removeprefix(_DEATH))
+                epoch = int(key.removeprefix(_CRASH_KEY))
                 self.deaths[epoch] = msgspec.msgpack.decode(value, type=CrashReport)
-        for epoch in sorted(self.deaths)[:-DEATHS_KEPT]:
-            self._execute(sql.META_DELETE, (f"{_DEATH}{epoch}",))
+        for epoch in sorted(self.deaths)[:-CRASH_REPORTS_KEPT]:
+            self._execute(sql.META_DELETE, (f"{_CRASH_KEY}{epoch}",))
             del self.deaths[epoch]
 
     def record_crashes(self) -> None:
-        """See the port."""
-        self._owner.mark(words=self._words.listen())
+        """Implement `Store.record_crashes`."""
+        self._owner.mark(crash_log=self._crash_log.listen())
 
     def announce(self, endpoint: str) -> None:
-        """Note in the lock file where other processes are served; "": nowhere."""
+        """Write the host's IPC endpoint to the lock file. An empty string clears it."""
         self._owner.mark(socket=endpoint)
 
     def put(self, op: PutPlain) -> bool:
-        """See the port. One statement in autocommit, which is its own transaction.
+        """Implement `Store.put` as one autocommit statement where possible.
 
-        Three statements would give the GIL up three times and take a tenth more CPU
-        (docs/performance.md).
+        BEGIN and COMMIT would release the GIL twice more and cost about 10% more CPU.
         """
         first = self.last_seq + 1
         last = self.last_seq + op.count
@@ -519,10 +516,10 @@ class SqliteStore(SqlStore):
         if last > self._ceiling or statement is None or self.space.low:
             self.commit((op,))
             return True
-        self.last_seq = last  # before it is stored: a seq is never used twice, come what may
+        self.last_seq = last  # advanced first, so that an interruption cannot cause seq reuse
         try:
             self._execute(statement, (first, op.queue, op.put_at, op.kind, *op.items))
-        except Exception as error:  # noqa: BLE001  # sorted out and raised again
+        except Exception as error:  # noqa: BLE001  # `_fail` raises
             self._fail(error, (op,))
         op.first = first
         wal = self._wal
@@ -531,7 +528,7 @@ class SqliteStore(SqlStore):
         return wal.written >= wal.next
 
     def commit(self, batch: Sequence[Op]) -> None:
-        """Do all operations in one transaction, or none. See the port."""
+        """Apply all operations in one transaction; see `Store.commit`."""
         if self._stopped is not None:
             self.refused += 1
             raise self._stopped
@@ -540,7 +537,7 @@ class SqliteStore(SqlStore):
         try:
             self._wal.written += self._commit_group(batch)
             self._wal.commits += 1
-        except Exception as error:  # noqa: BLE001  # sorted out and raised again
+        except Exception as error:  # noqa: BLE001  # `_fail` raises
             self._fail(error, batch)
 
     def _refuse_puts(self, batch: Sequence[Op]) -> None:
@@ -553,75 +550,75 @@ class SqliteStore(SqlStore):
 
     def _fail(self, error: Exception, batch: Sequence[Op]) -> None:
         """Roll back and raise, unless releasing the ballast lets the batch commit."""
-        what = self._abort(error)
-        if isinstance(what, StoreFull):
+        translated = self._abort(error)
+        if isinstance(translated, StoreFull):
             if any(isinstance(op, PUT_OPS) for op in batch):
                 self.space.refresh()
             elif self.space.drop_ballast():
-                # An ack must pass on a full disk: this is what the ballast is for. The log gets
-                # it first, as a log that begins anew needs no more room for the acks to come.
-                self.refused -= 1  # not yet
+                # Acks must succeed on a full disk. Use the freed space for a checkpoint first, so
+                # that later acks can reuse the WAL.
+                self.refused -= 1  # the batch is retried
                 self.checkpoint()
                 self.commit(batch)
                 return
-        raise what from error
+        raise translated from error
 
-    def read(self, question: Callable[[sqlite3.Connection], T]) -> T:
-        """Answer from one short snapshot, on a connection that can only read."""
+    def read(self, query: Callable[[sqlite3.Connection], T]) -> T:
+        """Run a query in a short snapshot on a read-only connection, from any thread."""
         if self._stopped is not None:
             raise self._stopped
         try:
-            return self._readers.run(question)
+            return self._readers.run(query)
         except ERRORS as error:
-            raise self._meaning(error) from error
-        except DECODE_ERRORS as error:  # one row is: the store goes on for the others
+            raise self._translate(error) from error
+        except DECODE_ERRORS as error:  # one damaged row does not stop the store
             raise translate_error(error, self.path) from error
 
     def _read(self, query: Callable[[sqlite3.Connection], T]) -> T:
         return self.read(query)
 
     def begin_tally(self) -> Callable[[], Tally]:
-        """See the port. The snapshot pins the log while it is being counted."""
+        """Implement `Store.begin_tally`. The snapshot blocks WAL resets until counting ends."""
         if self._stopped is not None:
             raise self._stopped
         try:
             snapshot = self._readers.snapshot()
         except ERRORS as error:
-            raise self._meaning(error) from error
+            raise self._translate(error) from error
 
         def count() -> Tally:
             with closing(snapshot):
                 try:
                     return queries.tally_all(snapshot)
                 except ERRORS as error:
-                    raise self._meaning(error) from error
+                    raise self._translate(error) from error
 
         return count
 
     def after_commit(self) -> None:
-        """Checkpoint when enough has been written. See the port."""
-        # With little room left the log is kept short: it then has room of its own for acks.
-        tight = self.space.low and self._wal.written >= _TIGHT_PAGES
-        if tight or self._wal.is_due(roomy=self.space.roomy):
+        """Run a checkpoint if enough pages have been written."""
+        # When disk space is low, keep the WAL short so that acks fit in its allocated space.
+        low_space = self.space.low and self._wal.written >= _LOW_SPACE_PAGES
+        if low_space or self._wal.is_due(ample=self.space.ample):
             self.checkpoint()
 
     def checkpoint(self) -> bool:
-        """Move the log into the database file. Needs the lock. Returns whether all of it went."""
+        """Checkpoint the WAL and return whether it completed. Requires the writer lock."""
         if self._stopped is not None:
             return False
         try:
             return self._wal.checkpoint()
         except ERRORS as error:
-            what = translate_error(error, self.path)
-            if isinstance(what, StoreFull):
-                # No `refresh` before: it could make a new ballast each time, and this never end.
+            translated = translate_error(error, self.path)
+            if isinstance(translated, StoreFull):
+                # Do not call `refresh` here: recreating the ballast could recurse endlessly.
                 return self.space.drop_ballast() and self.checkpoint()
-            if not isinstance(what, StoreBusy):
-                self.stop(what)
+            if not isinstance(translated, StoreBusy):
+                self.stop(translated)
             return False
 
     def compact(self, pages: int) -> None:
-        """See the port."""
+        """Implement `Store.compact`."""
         if self._stopped is not None or self.connection.in_transaction:
             return  # executescript() would commit an interrupted transaction
         if self._wal.written:
@@ -629,7 +626,7 @@ class SqliteStore(SqlStore):
         try:
             free: int = self.connection.execute("PRAGMA freelist_count").fetchone()[0]
             if free:
-                # execute() would free one page: the module steps such a statement only once.
+                # execute() steps this pragma only once, which would free a single page.
                 self.connection.executescript(f"PRAGMA incremental_vacuum({pages})")
                 self._wal.written += min(free, pages)
         except ERRORS as error:
@@ -637,26 +634,26 @@ class SqliteStore(SqlStore):
 
     @property
     def wal(self) -> WalHealth:
-        """What is known of the write-ahead log."""
+        """The current WAL statistics."""
         return self._wal.health
 
     def check_health(self) -> None:
-        """See the port: stop if the file, or the lock file, was removed or replaced."""
+        """Stop if a file was deleted or replaced; otherwise check the WAL and disk space."""
         if self._stopped is not None:
             return
         try:
-            check_files_unchanged(self.placement, self._log_files)
+            check_files_unchanged(self.files, self._wal_files)
             self._owner.confirm()
-            if self._words.is_lost and self._owner.words == RECORDING:
-                self._owner.mark(words=USED_BY_APPLICATION)
+            if self._crash_log.is_lost and self._owner.crash_log == RECORDING:
+                self._owner.mark(crash_log=USED_BY_APPLICATION)
         except StorageError as error:
             self.stop(error)
             return
-        self._look_at_log()
+        self._check_wal_size()
         self.space.refresh()
 
-    def _look_at_log(self) -> None:
-        """Name who keeps the log from being rewound, once it has passed its limit."""
+    def _check_wal_size(self) -> None:
+        """Log the processes that block checkpoints once the WAL exceeds its limit."""
         health = self._wal.health
         oversize = health.blocked > 0 and health.pages * self._page_bytes > self._wal_limit
         if oversize:
@@ -664,8 +661,8 @@ class SqliteStore(SqlStore):
             health.readers = readers_of(self.path)
             if not health.oversize:
                 _log.warning(
-                    "%s-wal has %d MiB and cannot be rewound: a reader keeps an old state open"
-                    " (other processes reading: %s); end it, or its transaction",
+                    "%s-wal has grown to %d MiB because an open read transaction blocks "
+                    "checkpoints (other processes reading: %s); end that transaction or process",
                     self.path,
                     health.pages * self._page_bytes >> 20,
                     ", ".join(map(str, health.readers)) or "none found",
@@ -684,7 +681,7 @@ class SqliteStore(SqlStore):
         overwrite: bool = False,
         progress: Callable[[int, int], object] | None = None,
     ) -> BackupReport:
-        """See the port."""
+        """Implement `Store.backup`."""
         if self._stopped is not None:
             raise self._stopped
         return backup(
@@ -703,9 +700,9 @@ class SqliteStore(SqlStore):
         self._readers.forked_in_child()
 
     def close(self, *, clean: bool) -> None:
-        """See the port. The lock is given back last."""
+        """Close the connections, then release the owner lock."""
         if self._stopped is None:
-            self.stop(StoreClosed(f"the store of {self.path} is closed"))
+            self.stop(StoreClosed(f"the store {self.path} is closed"))
         elif isinstance(self._stopped, StoreClosed | ForkedBroker):
             return
         else:
@@ -715,7 +712,7 @@ class SqliteStore(SqlStore):
         self.connection.close()
         if not clean:
             code = "" if self._stopped is None else self._stopped.code
-            with suppress(StorageError):  # a disk that failed may take no more notes
-                self._owner.mark(words=f"{crashlog.STOPPED}{code}")
-        self._words.end(remove=True)
+            with suppress(StorageError):  # the disk may have failed
+                self._owner.mark(crash_log=f"{crashlog.STOPPED}{code}")
+        self._crash_log.end(remove=True)
         self._owner.release(clean=clean)

@@ -1,10 +1,6 @@
-"""Staged messages: written in parts by many, published by one in one transaction.
+"""Operations that stage messages from many tasks and publish them in one transaction.
 
-Knows: how a chunk of staged messages is stored, what staging, publishing and removing change.
-Does not know: who writes, which batch may be published, SQL, the ready index.
-
-A chunk is checked when it is staged and only inserted when it is published, as then everybody
-else waits. Times that count from the put are resolved by `Publish`. See docs/decisions/0027.
+Chunks are validated when they are staged, because publishing blocks all other writes.
 """
 
 from __future__ import annotations
@@ -21,7 +17,7 @@ from embedq.storage.rows import Row
 
 
 class StagedRow(NamedTuple):
-    """A message that uses more than body and kind. `delay`, `window`: ms from the put on."""
+    """A staged message with options. `delay` and the dedup `window` are ms after publishing."""
 
     kind: int
     crc: int
@@ -37,7 +33,7 @@ class StagedRow(NamedTuple):
     window: int = 0
 
     def at(self, now: int) -> Row:
-        """Return what is stored if it is put at `now` (ms)."""
+        """Return the row to store if the message is published at `now`."""
         due = self.due if self.delay is None else now + self.delay
         return Row(
             kind=self.kind,
@@ -55,14 +51,14 @@ class StagedRow(NamedTuple):
 
 
 class PlainChunk(msgspec.Struct, frozen=True, array_like=True, tag=0, gc=False):
-    """Messages that have nothing but a body. `items` is flat: crc, body, crc, body and so on."""
+    """A chunk of plain messages. `items` alternates crc and body."""
 
     kind: int
     items: list[int | bytes]
 
 
 class RowChunk(msgspec.Struct, frozen=True, array_like=True, tag=1, gc=False):
-    """Messages of any kind."""
+    """A chunk of messages with options."""
 
     rows: list[StagedRow]
 
@@ -74,7 +70,7 @@ _decode_chunk = msgspec.msgpack.Decoder(Chunk).decode
 
 
 def decode_chunk(data: bytes, crc: int, token: str) -> Chunk:
-    """Return the messages of a stored chunk. Raises StageLost for a damaged one."""
+    """Decode a stored chunk. Raises StageLost if it is damaged."""
     if crc32(data) == crc:
         try:
             chunk: Chunk = _decode_chunk(data)
@@ -84,12 +80,12 @@ def decode_chunk(data: bytes, crc: int, token: str) -> Chunk:
             return chunk
     else:
         cause = None
-    message = f"a chunk that task {token} staged is damaged: nothing was published"
+    message = f"a chunk staged by task {token} is damaged; nothing was published"
     raise StageLost(message) from cause
 
 
 class StageRow(NamedTuple):
-    """What is known of a staged chunk without reading it. `at`: ms."""
+    """The metadata of a staged chunk. `at` is the staging time in milliseconds."""
 
     sink: str
     token: str
@@ -101,7 +97,7 @@ class StageRow(NamedTuple):
 
 
 class SinkRow(NamedTuple):
-    """The newest batch that a sink has published into a queue. `expires`: ms."""
+    """The latest batch that a sink published to a queue. Times are in milliseconds."""
 
     queue: int
     name: str
@@ -112,7 +108,7 @@ class SinkRow(NamedTuple):
 
 
 class Part(NamedTuple):
-    """What one task has staged: its token, how many chunks, how many messages in them."""
+    """The output of one task: its token, and the numbers of chunks and messages it staged."""
 
     token: str
     chunks: int
@@ -120,7 +116,7 @@ class Part(NamedTuple):
 
 
 class Stage(Op, msgspec.Struct):
-    """Keep a chunk of messages for a later `Publish`. One that is there already stays as it is."""
+    """Store a chunk for a later `Publish`. An existing chunk is not replaced."""
 
     queue: int
     sink: str
@@ -132,12 +128,12 @@ class Stage(Op, msgspec.Struct):
 
     @property
     def pages(self) -> int:
-        """Roughly how many pages of the log this takes."""
+        """The estimated number of WAL pages written."""
         return 3 + (len(self.chunk) >> 12)
 
 
 class Published(NamedTuple):
-    """A published message that the ready index must know more of than its number."""
+    """Scheduling data of a published message with options, for the ready index."""
 
     seq: int
     priority: int
@@ -147,13 +143,13 @@ class Published(NamedTuple):
 
 
 class Publish(Op, msgspec.Struct):
-    """Put everything that `parts` have staged, in their order, and remember the batch.
+    """Put the messages staged by `parts` in order, and record the batch.
 
-    The caller has seen that it is all there. Everything the sink has staged is removed, whatever
-    task wrote it: what is not in `parts` belongs to attempts that failed. Raises StageLost for a
-    damaged chunk; then nothing happened.
-    Out: `stored` messages, `last` seq; what is new in the order of the seqs: `runs` of plain ones
-    (first seq, count) and `others`; `size` of the chunks.
+    All chunks of the sink are deleted, including those of failed task attempts that are not in
+    `parts`. A missing or damaged chunk raises StageLost and aborts the commit.
+
+    Result: the `stored` count, the `last` seq, the total chunk `size`, and the new messages in seq
+    order as `runs` of plain messages (first seq, count) and `others`.
     """
 
     record: SinkRow
@@ -165,13 +161,13 @@ class Publish(Op, msgspec.Struct):
     others: list[Published] = msgspec.field(default_factory=list)
     size: int = 0
 
-    def begin(self) -> None:
-        """Set what it answers to nothing. For stores."""
+    def reset(self) -> None:
+        """Reset the result fields before the store applies this operation."""
         self.stored = self.last = self.size = 0
         self.runs, self.others = [], []
 
-    def puts(self, data: bytes, crc: int, token: str) -> PutPlain | PutRows:
-        """Return what must be put of a chunk. For stores."""
+    def to_put(self, data: bytes, crc: int, token: str) -> PutPlain | PutRows:
+        """Decode a chunk into a put operation."""
         self.size += len(data)
         chunk = decode_chunk(data, crc, token)
         queue = self.record.queue
@@ -180,8 +176,8 @@ class Publish(Op, msgspec.Struct):
         now = self.now
         return PutRows(queue, now, [row.at(now) for row in chunk.rows])
 
-    def took(self, put: PutPlain | PutRows) -> None:
-        """Note what a put of a chunk has stored. For stores."""
+    def add_result(self, put: PutPlain | PutRows) -> None:
+        """Add an applied put to the result fields."""
         if isinstance(put, PutPlain):
             self.stored += put.count
             self.last = put.first + put.count - 1
@@ -196,15 +192,12 @@ class Publish(Op, msgspec.Struct):
 
     @property
     def pages(self) -> int:
-        """Roughly how many pages of the log this took."""
+        """The estimated number of WAL pages written."""
         return 3 + (self.size >> 11)
 
 
 class Unstage(Op, msgspec.Struct):
-    """Remove staged chunks: of a sink, or of these tokens of it.
-
-    Out: `removed`, how many there were.
-    """
+    """Delete a sink's staged chunks, optionally only for `tokens`. Result: `removed`."""
 
     sink: str
     tokens: Sequence[str] | None = None
@@ -212,13 +205,13 @@ class Unstage(Op, msgspec.Struct):
 
 
 class PruneSinks(Op, msgspec.Struct):
-    """Remove the records of sinks that ended at `now` or before. Out: `removed`."""
+    """Delete the sink records that expired by `now`. Result: `removed`."""
 
     now: int
     removed: int = 0
 
 
-#: Operations that need room on the disk and free none: refused when it is full.
+#: Operations that add data, and are refused when disk space is low.
 PUT_OPS = (PutPlain, PutRows, Stage, Publish)
 
 

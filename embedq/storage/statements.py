@@ -1,10 +1,8 @@
-"""The SQL of the running store, as named statements.
+"""The SQL statements of the store.
 
-Knows: which statement does what, and the index each one rests on.
-Does not know: connections, transactions, Python objects.
-
-Statements over many rows come in a ladder of sizes: one statement of 100 rows costs 10-30 % less
-CPU than 100 statements and gives the GIL up once instead of 100 times (docs/performance.md).
+Multi-row statements come in a few fixed sizes. One statement for 100 rows uses 10-30% less CPU
+than 100 statements and releases the GIL only once. Do not use numbered placeholders: Python 3.12.0
+to 3.12.3 emit a DeprecationWarning for them.
 """
 
 from __future__ import annotations
@@ -12,7 +10,7 @@ from __future__ import annotations
 from functools import cache
 
 #: Sizes of multi-row statements. Any number of rows is a sum of these.
-LADDER = (100, 32, 16, 8, 4, 3, 2, 1)
+ROW_COUNTS = (100, 32, 16, 8, 4, 3, 2, 1)
 
 #: Sizes of IN lists; a shorter list is padded with its last value.
 IN_SIZES = (1, 4, 16, 100)
@@ -54,14 +52,14 @@ def insert_rows(rows: int) -> str:
 
 
 DEDUP_FIND = "SELECT seq FROM dedup WHERE queue=? AND key=? AND expires>?"
-DEDUP_KEEP = (
+DEDUP_SET = (
     "INSERT INTO dedup(queue,key,seq,expires) VALUES (?,?,?,?) "
     "ON CONFLICT(queue,key) DO UPDATE SET seq=excluded.seq, expires=excluded.expires"
 )
 #: Uses dedup_expires.
-DEDUP_OVER = "SELECT queue,key FROM dedup WHERE expires<=? ORDER BY expires LIMIT ?"
-#: One by one: with a subquery SQLite goes through all keys of the queue.
-DEDUP_FORGET = "DELETE FROM dedup WHERE queue=? AND key=?"
+DEDUP_EXPIRED = "SELECT queue,key FROM dedup WHERE expires<=? ORDER BY expires LIMIT ?"
+#: Executed per key, because a subquery would scan all keys of the queue.
+DEDUP_DELETE = "DELETE FROM dedup WHERE queue=? AND key=?"
 
 # ------------------------------------------------------------------------- deliveries
 
@@ -95,13 +93,13 @@ FAIL = (
 RELEASE = "DELETE FROM delivery WHERE seq=? AND grp=? AND attempt=? AND ended IS NULL"
 SET_EXPIRY = "UPDATE msg SET expires=? WHERE seq=? AND queue=?"
 IS_OPEN = "SELECT 1 FROM delivery WHERE seq=? AND grp=? AND attempt=? AND ended IS NULL"
-#: place, seq, group: the latest delivery that is left of a message remembers it.
-KEEP_PLACE = (
+#: Store a tail position in the message's latest remaining delivery.
+SET_TAIL_POSITION = (
     "UPDATE delivery SET due=:due WHERE seq=:seq AND grp=:grp AND attempt=("
     "SELECT max(attempt) FROM delivery WHERE seq=:seq AND grp=:grp)"
 )
-#: The same for a message that has none left: seq, group, epoch, time, place.
-KEEP_PLACE_UNDELIVERED = (
+#: Store the tail position of a message that has no delivery row.
+ADD_TAIL_POSITION = (
     "INSERT INTO delivery(seq,grp,attempt,epoch,counter,started,ended,due) "
     "VALUES (?,?,0,?,0,?,?,?)"
 )
@@ -121,20 +119,20 @@ def delete_messages(size: int) -> str:
 
 @cache
 def delete_deliveries(size: int) -> str:
-    """Delete every delivery of messages."""
+    """Delete all deliveries of the given messages."""
     return f"DELETE FROM delivery WHERE seq IN ({_in(size)})"
 
 
 @cache
 def close_acked(size: int) -> str:
-    """Close open deliveries as acked: time, closing number or NULL, group, then seqs."""
+    """Mark open deliveries as acked. Parameters: time, closing number, group, then seqs."""
     return (
         "UPDATE delivery SET ended=?,outcome=10,closed=? "
         f"WHERE grp=? AND ended IS NULL AND seq IN ({_in(size)})"
     )
 
 
-#: The same for seqs without a gap: 10 to 15 % less CPU than a list.
+#: Deleting consecutive seqs by range uses 10-15% less CPU than an IN list.
 DELETE_MESSAGES_BETWEEN = "DELETE FROM msg WHERE seq BETWEEN ? AND ?"
 DELETE_DELIVERIES_BETWEEN = "DELETE FROM delivery WHERE seq BETWEEN ? AND ?"
 
@@ -148,13 +146,13 @@ UNSETTLED = (
 
 @cache
 def delete_settled(size: int) -> str:
-    """Delete those of the messages that every group has settled."""
+    """Delete the given messages if every group has settled them."""
     return f"DELETE FROM msg WHERE seq IN ({_in(size)}) AND NOT {UNSETTLED}"
 
 
 @cache
 def delete_retired(size: int) -> str:
-    """Delete those that every group has settled before a time: seqs, then the time."""
+    """Delete messages that every group settled before a time. Parameters: seqs, then the time."""
     return (
         f"DELETE FROM msg WHERE seq IN ({_in(size)}) AND NOT {UNSETTLED} "
         "AND NOT EXISTS (SELECT 1 FROM delivery d WHERE d.seq=msg.seq AND d.outcome>=10 "
@@ -163,8 +161,8 @@ def delete_retired(size: int) -> str:
 
 
 @cache
-def delete_left_deliveries(size: int) -> str:
-    """Delete the deliveries of those of the messages that are gone."""
+def delete_orphaned_deliveries(size: int) -> str:
+    """Delete the deliveries of the given seqs whose message no longer exists."""
     return (
         f"DELETE FROM delivery WHERE seq IN ({_in(size)}) "
         "AND NOT EXISTS (SELECT 1 FROM msg WHERE msg.seq=delivery.seq)"
@@ -174,7 +172,7 @@ def delete_left_deliveries(size: int) -> str:
 @cache
 def select_orphaned_deliveries(size: int) -> str:
     """Read the seq, group and closing number of deliveries whose message was deleted."""
-    return delete_left_deliveries(size).replace("DELETE", "SELECT seq,grp,closed")
+    return delete_orphaned_deliveries(size).replace("DELETE", "SELECT seq,grp,closed")
 
 
 COLLECT_MESSAGES = (
@@ -209,7 +207,7 @@ DEAD_COLUMNS = (
     "id,seq,grp,queue,died,reason,detail,moved_by,attempts,"
     "put_at,kind,crc,priority,okey,max_attempts,headers,body"
 )
-BURY = (
+DEAD_ADD = (
     "INSERT INTO dead(seq,grp,queue,died,reason,detail,moved_by,attempts,"
     "put_at,kind,crc,priority,okey,max_attempts,headers,body) "
     "VALUES (?,?,?,?,?,?,?,?,?,?,?,?,?,?,?,?)"
@@ -221,7 +219,7 @@ SETTLED_UNDELIVERED = (
     "INSERT OR REPLACE INTO delivery(seq,grp,attempt,epoch,counter,started,ended,outcome,closed) "
     "VALUES (?,?,0,?,0,?,?,11,?)"
 )
-#: The plus sign keeps SQLite from going through every retry of the group (delivery_due).
+#: The unary plus stops SQLite from scanning all retries of the group through delivery_due.
 CLEAR_DUE = "UPDATE delivery SET due=NULL WHERE seq=? AND grp=? AND +due IS NOT NULL"
 DEAD_BY_ID = f"SELECT {DEAD_COLUMNS} FROM dead WHERE id=? AND queue=?"
 DEAD_LIST = f"SELECT {DEAD_COLUMNS} FROM dead WHERE queue=? AND id>? ORDER BY id LIMIT ?"
@@ -243,7 +241,7 @@ SELECT_MESSAGES_BETWEEN = f"SELECT {_COLUMNS} FROM msg WHERE seq BETWEEN ? AND ?
 
 RANGE = f"SELECT {_COLUMNS} FROM msg NOT INDEXED WHERE queue=? AND seq>? ORDER BY seq LIMIT ?"
 
-#: The plain stream walks the table itself: no index to pay for with each put.
+#: Scans the table, so that plain puts have no index to maintain.
 LOAD_PLAIN = (
     "SELECT seq,okey FROM msg NOT INDEXED WHERE seq>? AND seq<=? AND queue=? AND priority=0 "
     "AND (due IS NULL OR okey IS NOT NULL) ORDER BY seq LIMIT ?"
@@ -284,7 +282,7 @@ TOUCHED_BETWEEN = (
 
 @cache
 def touched_in(size: int) -> str:
-    """Read the deliveries of messages to a group: group, then seqs."""
+    """Read a group's deliveries of the given messages. Parameters: group, then seqs."""
     return (
         f"SELECT {_TOUCHED} FROM delivery WHERE grp=? AND seq IN ({_in(size)}) "
         "ORDER BY seq,attempt"
@@ -296,7 +294,7 @@ DELIVERY_COLUMNS = (
 )
 DELIVERIES = f"SELECT {DELIVERY_COLUMNS} FROM delivery WHERE seq=? ORDER BY grp,attempt"
 DELIVERIES_OF = f"SELECT {DELIVERY_COLUMNS} FROM delivery WHERE seq=? AND grp=? ORDER BY attempt"
-#: True for a row of msg for which consumers of some group wait: not only a reader (held.py).
+#: Like UNSETTLED, but ignoring offset groups.
 _AWAITED = f"{UNSETTLED[:-1]} AND NOT EXISTS (SELECT 1 FROM meta WHERE key='held:'||g.id))"
 #: Uses msg_expires.
 EXPIRED = (
@@ -313,7 +311,7 @@ PRESENT = "SELECT seq FROM msg WHERE seq=? AND queue=?"
 
 # -------------------------------------------------------------------------- counting
 
-STRETCH = "SELECT max(seq) FROM (SELECT seq FROM msg WHERE seq>? ORDER BY seq LIMIT ?)"
+RANGE_END = "SELECT max(seq) FROM (SELECT seq FROM msg WHERE seq>? ORDER BY seq LIMIT ?)"
 TALLY_QUEUES = (
     "SELECT queue,count(*),max(seq) FROM msg NOT INDEXED WHERE seq>? AND seq<=? GROUP BY queue"
 )
@@ -327,7 +325,7 @@ TALLY_SETTLED = (
 # -------------------------------------------------------------------------- catalogue
 
 QUEUES = "SELECT id,name,policy,paused,stored,dead,last FROM queue ORDER BY id"
-#: Under this name, and the number of a group, meta says that it is a position (held.py).
+#: Prefix of the meta key that marks an offset group. The group id follows.
 HELD = "held:"
 _HOLD = f"(SELECT CAST(value AS INTEGER) FROM meta WHERE key='{HELD}'||consumer_group.id)"
 GROUPS = f"SELECT id,queue,name,floor,settled,{_HOLD} FROM consumer_group ORDER BY id"
@@ -350,22 +348,22 @@ SESSION_ADD = (
     "VALUES (max(?,(SELECT ifnull(max(id),0) FROM session))+1,?,?,?,?)"
 )
 SESSION_FIND = "SELECT id,requests FROM session WHERE token=?"
-SESSION_AGAIN = "UPDATE session SET name=?,epoch=?,opened=? WHERE id=?"
-SESSION_REMEMBER = "UPDATE session SET requests=? WHERE id=? AND token IS NOT NULL"
+SESSION_RESUME = "UPDATE session SET name=?,epoch=?,opened=? WHERE id=?"
+SESSION_SAVE_RESULTS = "UPDATE session SET requests=? WHERE id=? AND token IS NOT NULL"
 SESSION_CLOSE = "UPDATE session SET token=NULL,requests=NULL,epoch=0 WHERE id=?"
 SESSIONS_CLOSED = "SELECT id FROM session WHERE token IS NULL AND epoch<?"
 SESSIONS_NAMED = "SELECT DISTINCT session FROM delivery WHERE session IS NOT NULL"
 SESSION_REMOVE = "DELETE FROM session WHERE id=?"
 SESSION_REMOVE_ENDED = "DELETE FROM session WHERE id=? AND token IS NULL AND epoch<?"
-SESSION_FORGET = (
+SESSION_EXPIRE_TOKENS = (
     "UPDATE session SET token=NULL,requests=NULL WHERE token IS NOT NULL AND epoch<? AND opened<?"
 )
 REISSUE = (
     "UPDATE delivery SET epoch=?,counter=? WHERE seq=? AND grp=? AND attempt=? AND ended IS NULL"
 )
 SESSION_NAME = "SELECT id,name FROM session WHERE id=?"
-#: The ends of earlier hosts: ";" is the character after ":".
-META_DEATHS = "SELECT key,value FROM meta WHERE key>='death:' AND key<'death;'"
+#: Crash reports of earlier hosts. ";" is the character after ":".
+META_CRASH_REPORTS = "SELECT key,value FROM meta WHERE key>='death:' AND key<'death;'"
 META_DELETE = "DELETE FROM meta WHERE key=?"
 META_GET = "SELECT value FROM meta WHERE key=?"
 META_RANGE = "SELECT key,value FROM meta WHERE key>? AND key<?"
@@ -390,7 +388,7 @@ STAGED_CHUNK = "SELECT id,crc,chunk FROM stage WHERE sink=? AND token=? AND numb
 STAGED_BY = f"SELECT {_STAGED} FROM stage WHERE sink=? ORDER BY sink,token,number"
 STAGED_ALL = f"SELECT {_STAGED} FROM stage ORDER BY sink,token,number"
 UNSTAGE = "DELETE FROM stage WHERE sink=?"
-UNSTAGE_TOKEN = "DELETE FROM stage WHERE sink=? AND token=?"  # noqa: S105  # no password
+UNSTAGE_TOKEN = "DELETE FROM stage WHERE sink=? AND token=?"  # noqa: S105
 UNSTAGE_ONE = "DELETE FROM stage WHERE id=?"
 SINK_NEWEST = "SELECT queue,name,batch,messages,at,expires FROM sink WHERE queue=? AND name=?"
 SINK_SET = (
@@ -427,12 +425,12 @@ RECOUNT_SETTLED = (
 
 
 def is_run(seqs: list[int]) -> bool:
-    """Whether seqs are several in ascending order without a gap."""
+    """Return whether `seqs` has two or more consecutive ascending values."""
     return len(seqs) > 1 and seqs == list(range(seqs[0], seqs[0] + len(seqs)))
 
 
 def in_chunks(values: list[int]) -> list[tuple[int, list[int]]]:
-    """Cut values into (size, values padded to that size) for the IN statements."""
+    """Split values into (size, values padded to that size) for the IN statements."""
     if len(values) == 1:
         return [(1, values)]
     chunks = []
@@ -446,13 +444,13 @@ def in_chunks(values: list[int]) -> list[tuple[int, list[int]]]:
     return chunks
 
 
-def rungs(count: int) -> list[tuple[int, int]]:
-    """Cut a number of rows into (start, size) along the ladder."""
+def split_rows(count: int) -> list[tuple[int, int]]:
+    """Split `count` rows into (start, size) pairs with sizes from ROW_COUNTS."""
     if count == 1:
         return [(0, 1)]
     cuts = []
     start = 0
-    for size in LADDER:
+    for size in ROW_COUNTS:
         while count - start >= size:
             cuts.append((start, size))
             start += size

@@ -1,11 +1,7 @@
-"""The store port: what a store does with operations and the questions it answers.
+"""The `Store` interface, which tests/conformance verifies for each implementation.
 
-Knows: atomicity and order of commits, which moment an answer is about, who needs the lock.
-Does not know: SQL, files, threads, leases in memory, when a message may move.
-
-Every store runs tests/conformance. A caller holds the writer's lock around `commit`; reads may
-come from any thread unless they say otherwise. `seq` is assigned by `commit`, in commit order,
-and never used twice.
+`commit` requires the writer lock. Read methods may be called from any thread unless they state
+otherwise. Seqs are assigned in commit order and never reused.
 """
 
 from __future__ import annotations
@@ -32,10 +28,10 @@ from embedq.storage.staged import SinkRow, StageRow
 
 
 class Load(NamedTuple):
-    """Ask for the next waiting messages of one stream: one group, one priority, seq order.
+    """A request for up to `limit` waiting messages of one group and priority in (after, upto].
 
-    Delayed messages without ordering key are not part of it (see `load_due`). Looks at seqs in
-    (after, upto] and stops after `limit` hits or when the store finds its read too long.
+    The store may return a shorter range. Delayed messages without an ordering key are loaded with
+    `LoadDue` instead.
     """
 
     group: int
@@ -46,9 +42,9 @@ class Load(NamedTuple):
 
 
 class LoadDue(NamedTuple):
-    """Ask for delayed messages (`retries` False) or retries (True) after a position.
+    """A request for delayed messages, or retries if `retries` is set, after a position.
 
-    With `tails` for what is back at the tail, after a place instead of a time (storage/tail.py).
+    With `tails`, it requests messages that were requeued at the tail.
     """
 
     group: int
@@ -59,48 +55,48 @@ class LoadDue(NamedTuple):
 
 
 class Tally(NamedTuple):
-    """Counts of one stretch of messages: {queue: stored}, {queue: highest seq}, {group: settled}.
+    """Message counts up to seq `upto`.
 
-    `upto` is the last seq looked at.
+    `stored`, `last` (highest seq) and `dead` are keyed by queue id, and `settled` by group id.
     """
 
     stored: dict[int, int]
     last: dict[int, int]
     settled: dict[int, int]
     upto: int
-    dead: dict[int, int]  # by queue; empty for a mere stretch
+    dead: dict[int, int]  # empty for a partial count
 
 
 @runtime_checkable
 class Store(Protocol):
-    """Keeps messages, deliveries and dead letters; knows nothing about who may have them next.
+    """Stores messages, deliveries and dead letters. The engine decides what to deliver.
 
-    Errors of `commit`: StoreFull, StoreBusy (nothing happened, try again), StoreFailed,
-    StoreCorrupt (the store has stopped; open the file again).
+    After StoreFull or StoreBusy nothing was changed and the call can be retried. After StoreFailed
+    or StoreCorrupt the store has stopped and must be reopened.
     """
 
-    key: bytes  # 16 bytes, the same for the life of the file: ids are made from it
-    epoch: int  # rises with every opening
-    clean: bool  # the stored counts were exact when we opened
-    last_seq: int  # of the last committed put, or a bound from earlier epochs
-    refused: int  # commits that failed so that nothing of them happened, for certain
+    key: bytes  # 16 bytes, fixed per database; message ids are derived from it
+    epoch: int  # incremented each time the database is opened
+    clean: bool  # whether the saved counts were exact at open
+    last_seq: int  # the last seq assigned, or an upper bound from earlier epochs
+    refused: int  # the number of commits that are known to have failed without effect
 
     @property
     def deaths(self) -> Mapping[int, CrashReport]:
-        """How earlier hosts ended that did not end well, by epoch; the newest ones."""
+        """The most recent crash reports of earlier hosts, by epoch."""
         ...
 
     @property
     def stopped(self) -> EmbedqError | None:
-        """Why the store serves no longer, if so."""
+        """The error that stopped the store, or None."""
         ...
 
     def stop(self, reason: StorageError) -> None:
-        """Serve no longer: every later call raises `reason`."""
+        """Make all later calls raise `reason`."""
         ...
 
     def record_crashes(self) -> None:
-        """Keep what Python writes should it crash, for `deaths`; called when consumers start."""
+        """Enable the crash log. Called when consumers start."""
         ...
 
     def catalogue(self) -> tuple[list[QueueRow], list[GroupRow]]:
@@ -108,56 +104,56 @@ class Store(Protocol):
         ...
 
     def commit(self, batch: Sequence[Op]) -> None:
-        """Do all operations in order, durably and at once; on an error none of them happened.
+        """Apply all operations in order, atomically and durably.
 
-        `refused` counts it then. An exception that it does not count came from outside: what
-        happened is not known until `settle_interrupted`.
+        A failed commit increments `refused`. If an exception does not increment it, the outcome is
+        unknown until `settle_interrupted` is called.
         """
         ...
 
     def put(self, op: PutPlain) -> bool:
-        """Do the same as `commit` with one plain put. True: `after_commit` has something to do."""
+        """Commit one plain put, and return whether `after_commit` needs to be called."""
         ...
 
     def after_commit(self) -> None:
-        """Do what has become due by commits (checkpoints). Needs the lock; answers come first."""
+        """Run any due checkpoint, after callers were notified. Requires the writer lock."""
         ...
 
     def settle_interrupted(self) -> None:
-        """Undo what an interrupted `commit` left open. Called by the next one to enter."""
+        """Roll back the transaction of an interrupted `commit`, if it is still open."""
         ...
 
     def load(self, request: Load) -> Chunk:
-        """Return waiting messages, as of one moment at or after the call."""
+        """Return waiting messages from a snapshot no older than the call."""
         ...
 
     def load_due(self, request: LoadDue) -> DueChunk:
-        """Return delayed messages or retries, as of one moment at or after the call."""
+        """Return delayed messages or retries from a snapshot no older than the call."""
         ...
 
     def next_of_key(self, group: int, key: str, after: int) -> Waiting | None:
-        """Return the first unsettled message of a key with seq > after. Needs the lock."""
+        """Return an ordering key's next unsettled message. Requires the writer lock."""
         ...
 
     def latest(self, group: int, seq: int) -> DeliveryRow | None:
-        """Return the latest delivery of an unsettled message to a group. Needs the lock.
+        """Return a message's latest delivery to a group. Requires the writer lock.
 
-        None: never delivered, settled for the group, or gone (`messages` tells which).
+        Return None if the message was never delivered, is settled, or does not exist.
         """
         ...
 
     def open_deliveries(self, group: int, seqs: Iterable[int]) -> dict[int, int]:
-        """Return {seq: counter} of deliveries of `seqs` open since this epoch. Needs the lock."""
+        """Return {seq: counter} for open deliveries of this epoch. Requires the writer lock."""
         ...
 
     def messages(self, seqs: Sequence[int]) -> list[Stored]:
-        """Return those of the messages that are there, in any order, unchecked."""
+        """Return the messages that exist, in any order, without verifying checksums."""
         ...
 
     def expired(self, now: int, limit: int) -> list[tuple[int, int]]:
-        """Return (seq, queue) of messages whose time is over, oldest first.
+        """Return (seq, queue) of expired messages, oldest first.
 
-        Without those that every group has settled: retained ones would be in the way for ever.
+        Settled messages are excluded, because retained ones would be returned on every call.
         """
         ...
 
@@ -166,9 +162,9 @@ class Store(Protocol):
         ...
 
     def put_before(self, queue: int, after: int, upto: int, time_ms: int) -> int | None:
-        """Return a seq: all messages of the queue in (after, seq] were put before a time.
+        """Return the highest seq such that all messages in (after, seq] predate `time_ms`.
 
-        It is as high as it can be, up to `upto`; None: there are no such messages.
+        The result is at most `upto`, or None if the queue has no such message.
         """
         ...
 
@@ -181,7 +177,7 @@ class Store(Protocol):
         ...
 
     def dead(self, queue: int, after: int, limit: int) -> list[DeadRow]:
-        """Return dead letters of a queue in the order of dying, with id > after."""
+        """Return a queue's dead letters with an id above `after`, oldest first."""
         ...
 
     def dead_letter(self, seq: int, group: int) -> DeadRow | None:
@@ -189,26 +185,26 @@ class Store(Protocol):
         ...
 
     def sink(self, queue: int, name: str) -> SinkRow | None:
-        """Return the newest batch that a sink has published into a queue. Needs the lock."""
+        """Return the latest batch that a sink published to a queue. Requires the writer lock."""
         ...
 
     def staged(self, name: str | None = None) -> list[StageRow]:
-        """Return what a sink has staged, None: what all have; by sink, token and number."""
+        """Return the staged chunks of one sink or all sinks, sorted by sink, token and number."""
         ...
 
     def begin_tally(self) -> Callable[[], Tally]:
-        """Fix this moment; the function returned counts everything as it is now. Needs the lock.
+        """Take a snapshot and return a function that counts it. Requires the writer lock.
 
-        The function itself must not be called with the lock held: it may take seconds.
+        Call the function without the lock, because it may take seconds.
         """
         ...
 
     def check_health(self) -> None:
-        """See whether the disk has room and the file is still there. Called once a second."""
+        """Check that the files still exist and the disk has space. Called once a second."""
         ...
 
     def compact(self, pages: int) -> None:
-        """Tidy up while nobody waits: checkpoint, give up to `pages` back. Needs the lock."""
+        """Checkpoint and release up to `pages` free pages when idle. Requires the writer lock."""
         ...
 
     def session_names(self, ids: Iterable[int]) -> dict[int, str]:
@@ -216,11 +212,11 @@ class Store(Protocol):
         ...
 
     def closed_sessions(self) -> set[int]:
-        """Return the sessions with which nobody can come back: closed, or of earlier hosts."""
+        """Return the ids of sessions that can no longer be resumed."""
         ...
 
     def named_sessions(self) -> set[int]:
-        """Return the sessions that deliveries name. Without the lock: it may take seconds."""
+        """Return the ids of sessions referenced by deliveries. Slow: do not hold the lock."""
         ...
 
     def find_sessions(self, tokens: Iterable[bytes]) -> dict[bytes, int]:
@@ -239,12 +235,9 @@ class Store(Protocol):
         overwrite: bool = False,
         progress: Callable[[int, int], object] | None = None,
     ) -> BackupReport:
-        """Copy everything committed into a new file, in steps that take `lock` one by one.
-
-        `settle` is called with the lock before a step. See embedq.storage.backup.
-        """
+        """Copy the committed data to a new file; see `embedq.storage.backup.backup`."""
         ...
 
     def close(self, *, clean: bool) -> None:
-        """Let go of the file. `clean`: everything has been answered."""
+        """Close the store. `clean` records that no work was left unfinished."""
         ...

@@ -1,11 +1,7 @@
-"""Keep the write-ahead log short: when to checkpoint, and what stands in the way.
+"""Schedule WAL checkpoints and identify readers that block them.
 
-Knows: how many pages commits have written, what a checkpoint answered.
-Does not know: operations, transactions, who is waiting.
-
-Checkpoints run on the writing connection between commits (docs/decisions/0004). The log file is
-never cut while the host lives: blocks that exist already take a sync 1.5 times faster than new
-ones, so a log that is rewound and overwritten is the fastest log.
+Checkpoints run on the write connection between commits. The WAL is reset but never truncated while
+the host runs, because syncing allocated blocks is about 1.5 times faster than appending.
 """
 
 from __future__ import annotations
@@ -20,16 +16,16 @@ from embedq.clock import Clock
 from embedq.limits import Limits
 
 _BURST: Final = 10
-_BURST_PAGES_S: Final = 8_000  # pages a second
+_BURST_PAGES_S: Final = 8_000  # pages per second
 _BULK: Final = 3
 _BULK_COMMIT: Final = 16  # pages
 _FULL: Final = 2
 
 
-def pages_each(connection: sqlite3.Connection, limits: Limits) -> int:
-    """Return after how many pages to checkpoint.
+def checkpoint_pages(connection: sqlite3.Connection, limits: Limits) -> int:
+    """Return the number of pages between checkpoints.
 
-    NORMAL syncs the log in the checkpoint, too, so each one is kept small.
+    With synchronous=NORMAL a checkpoint also syncs the WAL, so the interval is shorter.
     """
     is_full = connection.execute("PRAGMA synchronous").fetchone()[0] >= _FULL
     return limits.checkpoint_pages if is_full else limits.checkpoint_pages // 4
@@ -37,10 +33,10 @@ def pages_each(connection: sqlite3.Connection, limits: Limits) -> int:
 
 @dataclass(slots=True)
 class WalHealth:
-    """What is known of the log: `pages` in it and `blocked` checkpoints in a row.
+    """WAL statistics: its size in `pages`, and the number of consecutive `blocked` checkpoints.
 
-    `oversize`: a reader has kept it from being rewound until it passed its limit; `readers` are
-    the pids of other processes that read the database then.
+    `oversize` is true if blocked checkpoints let the WAL exceed its limit. `readers` then lists
+    the pids of other processes that have the database open.
     """
 
     pages: int = 0
@@ -51,50 +47,56 @@ class WalHealth:
 
 
 class WriteAheadLog:
-    """Decides about checkpoints. Used with the writer's lock held.
+    """Schedules and runs checkpoints. The caller must hold the writer lock.
 
-    A steady load is checkpointed every `pages_each` pages, so that nobody waits long for one
-    checkpoint. Who puts in bulk does not feel the wait, and gains 10 to 40 % where it comes less
-    often: a burst of more than _BURST_PAGES_S goes on to _BURST times as many, and large commits
-    to _BULK times as many, however slow the disk.
+    A steady load is checkpointed every `checkpoint_pages` pages to keep pauses short. Bulk loads gain
+    10-40% throughput from longer intervals, so the interval is multiplied by _BURST above
+    _BURST_PAGES_S, and by _BULK for large commits.
     """
 
     __slots__ = (
-        *("_clock", "_connection", "_since", "commits", "health"),
-        *("next", "pages_each", "written"),
+        "_clock",
+        "_connection",
+        "_since",
+        "checkpoint_pages",
+        "commits",
+        "health",
+        "next",
+        "written",
     )
 
-    def __init__(self, connection: sqlite3.Connection, pages_each: int, clock: Clock) -> None:
+    def __init__(
+        self, connection: sqlite3.Connection, checkpoint_pages: int, clock: Clock
+    ) -> None:
         self._connection = connection
         self._clock = clock
-        self.pages_each = pages_each
-        #: Pages written since the last checkpoint: an estimate, added up by the store.
+        self.checkpoint_pages = checkpoint_pages
+        #: The store's estimate of the pages written since the last checkpoint.
         self.written = 0
-        self.commits = 0  # in how many commits
-        self.next = pages_each  # how many are worth a look
+        self.commits = 0  # since the last checkpoint
+        self.next = checkpoint_pages  # the value of `written` at which `is_due` decides again
         self._since = clock.monotonic()
         self.health = WalHealth()
 
-    def is_due(self, *, roomy: bool = True) -> bool:
-        """Whether it is time for a checkpoint. Not `roomy`: the disk has no room for long logs."""
+    def is_due(self, *, ample: bool = True) -> bool:
+        """Return whether to checkpoint now. It is postponed only if disk space is `ample`."""
         if self.written < self.next:
             return False
         now = self._clock.monotonic()
-        burst = self.pages_each > _BURST_PAGES_S * (now - self._since)
+        burst = self.checkpoint_pages > _BURST_PAGES_S * (now - self._since)
         bulk = self.written >= _BULK_COMMIT * self.commits
-        most = _BURST if burst else _BULK if bulk else 1
+        factor = _BURST if burst else _BULK if bulk else 1
         self._since = now
-        if roomy and self.written < most * self.pages_each:
-            self.next = self.written + self.pages_each
+        if ample and self.written < factor * self.checkpoint_pages:
+            self.next = self.written + self.checkpoint_pages
             return False
         return True
 
     def checkpoint(self) -> bool:
-        """Copy what is in the log into the database; return whether all of it went.
+        """Run a PASSIVE checkpoint and return whether it completed.
 
-        Never waits for readers (PASSIVE). After a complete one the next commit starts the log
-        from its beginning. Raises sqlite3.Error: the caller must stop the store, as nobody knows
-        then what the database file holds.
+        After a complete checkpoint the next commit resets the WAL. If this raises an I/O error,
+        the state of the database file is unknown and the caller must stop the store.
         """
         busy, pages, copied = self._connection.execute("PRAGMA wal_checkpoint(PASSIVE)").fetchone()
         complete = not busy and pages == copied
@@ -103,8 +105,8 @@ class WriteAheadLog:
         health.checkpoints += 1
         health.blocked = 0 if complete else health.blocked + 1
         self.written = self.commits = 0
-        # A reader holds the log: trying again at once would copy the same pages again.
-        self.next = self.pages_each << min(health.blocked, 6)
+        # Back off exponentially while a reader blocks checkpoints.
+        self.next = self.checkpoint_pages << min(health.blocked, 6)
         self._since = self._clock.monotonic()
         return complete
 
@@ -116,9 +118,9 @@ _FIELDS = 8
 
 
 def readers_of(path: str, locks: Path = _LOCKS) -> list[int]:
-    """Return the pids of other processes that read the database now, as far as can be told.
+    """Return the pids of other processes that hold a read lock on the -shm file.
 
-    Empty where the system lists no locks (macOS), which proves nothing.
+    The result is always empty on systems without /proc/locks.
     """
     try:
         inode = Path(f"{path}-shm").stat().st_ino
@@ -130,7 +132,7 @@ def readers_of(path: str, locks: Path = _LOCKS) -> list[int]:
         fields = line.split()
         if len(fields) < _FIELDS or fields[1] != "POSIX" or fields[3] != "READ":
             continue
-        # Compared by inode alone: device numbers are written differently by some file systems.
+        # Compare only the inode, because some file systems report a different device number.
         if fields[5].rpartition(":")[2] == str(inode) and fields[4].isdigit():
             found.add(int(fields[4]))
     return sorted(found - {os.getpid()})

@@ -1,7 +1,12 @@
-"""What the writer commits: tasks, and how a group of them is cut.
+"""Group commit: concurrent callers share one transaction and one sync.
 
-Knows: what a task does before and after its commit, that some want one of their own.
-Does not know: who commits (writer.py), SQL, what operations mean.
+An uncontended caller commits on its own thread, which is 1.4 to 2 times faster than a handoff.
+Under contention all callers hand their tasks to the writer thread until a batch has only one task,
+because inline commits would break up the batches.
+
+An asynchronous exception, such as KeyboardInterrupt, can occur at any instruction. Each commit
+therefore sets an in-flight marker. If the next caller finds it still set, that caller rolls back
+and rebuilds the in-memory state from the database.
 """
 
 from __future__ import annotations
@@ -22,15 +27,14 @@ from embedq.storage.store import Store
 
 
 class Task:
-    """Work for the writer: operations to commit, what to do before and after under the lock."""
+    """A unit of work for the writer. All its methods are called with the writer lock held."""
 
     __slots__ = ("done", "error", "gate", "size")
 
-    #: Rough number of bytes to store; bounds a group.
+    #: The approximate number of bytes to store, used to limit the batch size.
     size: int
 
-    #: Whether `prepare` must find every task that came before applied, and those that come later
-    #: what this one leaves: it then has a commit of its own.
+    #: Whether the task needs its own commit, after all earlier tasks have been applied.
     alone: ClassVar[bool] = False
 
     def __init__(self, size: int = 0) -> None:
@@ -40,27 +44,27 @@ class Task:
         self.done: Callable[[], object] | None = None
 
     def prepare(self) -> Sequence[Op]:
-        """Return the operations, as things stand now. Called again if a commit is repeated."""
+        """Return the operations to commit. Called again if the commit is retried."""
         raise NotImplementedError
 
     def apply(self) -> None:
-        """Bring memory up to date: the operations are committed."""
+        """Update the in-memory state after a successful commit."""
         raise NotImplementedError
 
     def undo(self) -> None:
-        """Take back what `prepare` did: nothing was committed."""
+        """Revert the effects of `prepare` after a failed commit."""
 
 
 class RecoveryListener(Protocol):
-    """What is kept in memory beside the store, from the writer's point of view."""
+    """The owner of in-memory state that mirrors the store."""
 
     def interrupted(self) -> None:
-        """Forget and look again: a commit was interrupted and may or may not have happened."""
+        """Rebuild the state from the store, because the outcome of a commit is unknown."""
         ...
 
 
 def split_batch(batch: list[Task]) -> list[list[Task]]:
-    """Cut a group where a task wants a commit of its own."""
+    """Split a batch so that each task with `alone` set gets its own commit."""
     if len(batch) == 1 or not any(task.alone for task in batch):
         return [batch]
     found: list[list[Task]] = []
@@ -75,22 +79,22 @@ T = TypeVar("T")
 
 _log = logging.getLogger("embedq.storage")
 
-#: Errors that say nothing about the single operation: the group is not tried one by one.
-_COMMON = frozenset({"store_busy", "store_failed", "store_corrupt", "store_closed"})
+#: Errors that affect the whole store, so retrying tasks individually is pointless.
+_STORE_WIDE_ERRORS = frozenset({"store_busy", "store_failed", "store_corrupt", "store_closed"})
 
 
-#: Where a commit takes less, waiting for company costs more than it saves.
-_WORTH_LINGERING_S = 0.0002
-_LONGEST_LINGER_S = 0.002
+#: If commits are faster than this, waiting for more tasks costs more than it saves.
+_LINGER_THRESHOLD_S = 0.0002
+_MAX_LINGER_S = 0.002
 
 
 class Writer:
-    """The only way to a store's `commit`. Safe to use from any thread."""
+    """Serializes and batches all commits to a store. Thread-safe."""
 
     def __init__(
         self,
         store: Store,
-        book: RecoveryListener,
+        listener: RecoveryListener,
         *,
         max_tasks: int = 0,
         max_bytes: int = 0,
@@ -99,26 +103,25 @@ class Writer:
         most_bytes: int = 0,  # TEMP-ALIAS
     ) -> None:
         self._store = store
-        self._book = book
-        self._most = max_tasks or most
-        self._most_bytes = max_bytes or most_bytes
+        self._listener = listener
+        self._max_tasks = max_tasks or most
+        self._max_bytes = max_bytes or most_bytes
         self._monotonic = (clock or SystemClock()).monotonic
-        #: Guards the store's commits and everything that is brought up to date after them. To be
-        #: taken by `with writer.entry, writer.lock`.
+        #: Guards commits and the in-memory state. Acquire it as `with writer.entry, writer.lock`.
         self.lock = threading.Lock()
-        #: Taken before the lock, as it knows by whom.
+        #: Acquired before `lock` to record which thread holds it.
         self._reentry_guard = reentry.new_guard()
         self._tasks: queue.SimpleQueue[Task | None] = queue.SimpleQueue()
         self._crowded = False
-        #: Threads that commit or are about to. The lock alone does not show them: it counts as
-        #: free until the one who has got it also has the GIL, and then callers would queue up
-        #: at the lock, each to commit alone.
-        self._inside: dict[int, None] = {}
-        self._company = 0  # how many have shared a commit recently
-        self._commit_s = 0.0  # how long a commit takes, roughly
+        #: Threads that are committing inline or about to. `lock.locked()` stays false until the
+        #: acquirer regains the GIL, so callers would otherwise queue on the lock and commit one by
+        #: one.
+        self._inline_callers: dict[int, None] = {}
+        self._recent_batch_size = 0  # moving estimate
+        self._commit_s = 0.0  # moving average of the commit duration
         self._inflight: object = None
         self._refusal: EmbedqError | None = None
-        #: Held by the writing thread while it serves.
+        #: Held while the writer thread runs.
         self._serving = threading.Lock()
         self._ended = False
         self.groups = 0
@@ -126,41 +129,40 @@ class Writer:
     # ---------------------------------------------------------------------- callers
 
     def put(self, op: PutPlain, applied: Callable[[PutPlain], object]) -> bool:
-        """Commit a plain put and tell the book. The short way for the most frequent operation.
+        """Commit a plain put inline and call `applied`. This is the fast path for puts.
 
-        False: nothing was done, as others are on their way: `run` a task that does it.
+        Return False without committing if the writer is contended; the caller must then use `run`.
         """
         if self._crowded or self.lock.locked() or self._refusal is not None:
             if self._refusal is not None:
                 raise self._refusal
             return False
-        with self.lock:  # what `_reentry_guard` costs would show here: see `check_caller`
+        with self.lock:  # skips the reentry guard for speed; see `check_caller`
             if self._inflight is not None or self._refusal is not None:
                 self.settle()
             self._inflight = op
             refused = self._store.refused
             try:
-                untidy = self._store.put(op)
+                needs_checkpoint = self._store.put(op)
             except Exception:
-                # Not by its type: a signal handler may raise one of ours, too.
+                # Check the counter, not the type: a signal handler can also raise an EmbedqError.
                 if self._store.refused != refused:
-                    self._inflight = None  # rolled back: nothing happened
+                    self._inflight = None  # rolled back
                 raise
             applied(op)
             self._inflight = None
-            if untidy:
+            if needs_checkpoint:
                 self._store.after_commit()
         return True
 
     def run(self, task: Task) -> None:
-        """Commit a task, with others if there are any; return when it is durable.
+        """Commit a task and return when it is durable, or raise the store's error.
 
-        Raises what the store raised. The task is committed even if the caller is interrupted
-        while it waits.
+        A queued task is committed even if the caller is interrupted while waiting.
         """
         if self._refusal is not None:
             raise self._refusal
-        if self._crowded or self._inside or self.lock.locked():
+        if self._crowded or self._inline_callers or self.lock.locked():
             self.check_caller()
             gate = threading.Lock()
             gate.acquire()
@@ -168,15 +170,15 @@ class Writer:
             self._hand_over(task)
             gate.acquire()
         else:
-            me = threading.get_ident()
+            thread_id = threading.get_ident()
             try:
-                self._inside[me] = None
+                self._inline_callers[thread_id] = None
                 with self._reentry_guard, self.lock:
                     self.settle()
                     self._commit([task])
                     self._store.after_commit()
             finally:
-                self._inside.pop(me, None)
+                self._inline_callers.pop(thread_id, None)
         if task.error is not None:
             raise task.error
 
@@ -186,17 +188,14 @@ class Writer:
 
     @property
     def entry(self) -> AbstractContextManager[object]:
-        """What to enter before the lock is taken; see `check_caller`.
-
-        Both are entered and left in C: an exception from outside leaves none of them held.
-        """
+        """The reentry guard, to be entered before `lock`; see `check_caller`."""
         self.check_caller()
         return self._reentry_guard
 
     _mine = property(lambda self: self._reentry_guard)  # TEMP-ALIAS _mine -> _reentry_guard
 
     def send(self, task: Task, done: Callable[[], object] | None = None) -> None:
-        """Commit a task soon, without waiting. `done` is called from the writing thread."""
+        """Queue a task without waiting. The writer thread calls `done` when it has finished."""
         if self._refusal is not None:
             raise self._refusal
         task.done = done
@@ -205,16 +204,16 @@ class Writer:
     def _hand_over(self, task: Task) -> None:
         self._tasks.put(task)
         if not self._serving.locked():
-            # Not by threading.Thread: an exception that strikes its start() can leave a thread
-            # that waits for ever. If two are started, the second finds the lock taken, and ends.
+            # An asynchronous exception in Thread.start() can leave the new thread blocked, so use
+            # the low-level API. If two threads start, the second exits at once.
             _thread.start_new_thread(self._write_in_thread, ())
         if self._ended:
-            self._refuse_rest()  # nobody else will answer
+            self._fail_queued()  # the writer thread has exited
 
-    # --------------------------------------------------------------- the writing thread
+    # --------------------------------------------------------------- writer thread
 
     def _write_in_thread(self) -> None:
-        with suppress(BaseException):  # told to everyone who waits
+        with suppress(BaseException):  # already reported by `_abort`
             self._write()
 
     def _write(self) -> None:
@@ -234,45 +233,47 @@ class Writer:
                     self._ended = True
                     return
                 batch = [task]
-                if self._company > 1:
+                if self._recent_batch_size > 1:
                     self._linger(batch)
                 with self._reentry_guard, self.lock:
                     ended = self._collect(batch)
                     began = self._monotonic()
                     self._commit_together(batch)
                     self._commit_s += (self._monotonic() - began - self._commit_s) / 4
-                    self._company = max(len(batch), (self._company + len(batch)) // 2)
+                    self._recent_batch_size = max(
+                        len(batch), (self._recent_batch_size + len(batch)) // 2
+                    )
                     self._crowded = len(batch) > 1
                     if not self._crowded:
-                        self._inside.clear()  # should an interrupted caller have stayed in it
+                        self._inline_callers.clear()  # an interrupted caller may have left its entry
                     finished, batch = batch, []
-                    self._answer(finished)
+                    self._notify(finished)
                     self._store.after_commit()
                 self._ended = ended
         except BaseException as error:
-            self._give_up(batch, error)
+            self._abort(batch, error)
             raise
 
     def _commit_together(self, batch: list[Task]) -> None:
         try:
             self._commit(batch)
-        except Exception as error:  # noqa: BLE001  # told to every caller of the group
-            # A defect of ours, or a store that has stopped. The mark of the interrupted commit
-            # stays: the next one settles what happened.
+        except Exception as error:  # noqa: BLE001  # reported to every caller in the batch
+            # A bug or a stopped store. The in-flight marker stays set, so the next commit
+            # recovers.
             for task in batch:
                 task.error = task.error or error
 
     def _linger(self, batch: list[Task]) -> None:
-        """Wait a moment for those who were in recent groups and have just got their answers.
+        """Wait briefly for the callers of the previous batch to submit their next tasks.
 
-        Else they would arrive while a small group is being synced, and wait for two syncs. Never
-        longer than half a recent commit, and not at all where a commit is fast.
+        Otherwise they would arrive during the sync and wait for two syncs. The wait is at most
+        half the recent commit duration.
         """
-        if self._commit_s < _WORTH_LINGERING_S:
+        if self._commit_s < _LINGER_THRESHOLD_S:
             return
-        left = min(self._commit_s / 2, _LONGEST_LINGER_S)
+        left = min(self._commit_s / 2, _MAX_LINGER_S)
         deadline = self._monotonic() + left
-        while left > 0 and len(batch) + self._tasks.qsize() < self._company:
+        while left > 0 and len(batch) + self._tasks.qsize() < self._recent_batch_size:
             try:
                 task = self._tasks.get(timeout=left)
             except queue.Empty:
@@ -284,20 +285,20 @@ class Writer:
             left = deadline - self._monotonic()
 
     def _collect(self, batch: list[Task]) -> bool:
-        """Add the tasks that wait; return whether the end was among them."""
+        """Add queued tasks to the batch. Return True if the shutdown sentinel was found."""
         size = sum(task.size for task in batch)
-        for _ in range(min(self._tasks.qsize(), self._most - len(batch))):
+        for _ in range(min(self._tasks.qsize(), self._max_tasks - len(batch))):
             task = self._tasks.get_nowait()
             if task is None:
                 return True
             batch.append(task)
             size += task.size
-            if size > self._most_bytes:
+            if size > self._max_bytes:
                 break
         return False
 
     @staticmethod
-    def _answer(batch: list[Task]) -> None:
+    def _notify(batch: list[Task]) -> None:
         """Notify each task's caller once, even if a callback raises."""
         failure: BaseException | None = None
         for task in batch:
@@ -311,9 +312,9 @@ class Writer:
         if failure is not None:
             raise failure
 
-    def _give_up(self, batch: list[Task], error: BaseException) -> None:
-        """Answer everyone: without the writing thread nothing more will be committed."""
-        reason = StoreFailed(f"the writing thread ended: {type(error).__name__}: {error}")
+    def _abort(self, batch: list[Task], error: BaseException) -> None:
+        """Stop the store and fail all pending tasks after an error in the writer thread."""
+        reason = StoreFailed(f"the writer thread failed: {type(error).__name__}: {error}")
         reason.__cause__ = error
         self._refusal = reason
         self._ended = True
@@ -321,12 +322,12 @@ class Writer:
             task.error = task.error or reason
         self._store.stop(reason)
         try:
-            self._answer(batch)
+            self._notify(batch)
         finally:
-            self._refuse_rest()
+            self._fail_queued()
             _log.error("the writer thread failed; the store has stopped", exc_info=error)
 
-    def _refuse_rest(self) -> None:
+    def _fail_queued(self) -> None:
         rest = []
         with suppress(queue.Empty):
             while True:
@@ -334,26 +335,26 @@ class Writer:
                 if task is not None:
                     task.error = self._refusal
                     rest.append(task)
-        self._answer(rest)
+        self._notify(rest)
 
     # -------------------------------------------------------------------- the commit
 
     def _commit(self, batch: list[Task]) -> None:
-        """Commit a group, leaving each task's error with it. The lock is held."""
+        """Commit a batch and set `error` on failed tasks. The caller must hold the lock."""
         if self._inflight is not None:
             self._recover()
         for part in split_batch(batch):
             self._inflight = part
             self.groups += 1
-            if not self._try(part) and len(part) > 1:
-                # One of them is at fault, or there was only room for some: each for itself.
+            if not self._try_commit(part) and len(part) > 1:
+                # One task may be invalid, or only some may fit on disk. Retry them individually.
                 for task in part:
                     task.error = None
-                    self._try([task])
+                    self._try_commit([task])
             self._inflight = None
 
-    def _try(self, batch: list[Task]) -> bool:
-        """Commit tasks together; on failure set their errors. False: worth trying one by one."""
+    def _try_commit(self, batch: list[Task]) -> bool:
+        """Commit tasks together. Return False if they failed and should be retried one by one."""
         ops: list[Op] = []
         for task in batch:
             ops += task.prepare()
@@ -363,28 +364,28 @@ class Writer:
                 self._store.commit(ops)
         except EmbedqError as error:
             if self._store.refused == refused:
-                raise  # from outside: nobody knows yet what happened
-            for task in reversed(batch):  # the last one first, as it built on the others
+                raise  # asynchronous exception: the outcome is unknown
+            for task in reversed(batch):  # later tasks may depend on earlier ones
                 task.undo()
                 task.error = error
-            return error.code in _COMMON
+            return error.code in _STORE_WIDE_ERRORS
         for task in batch:
             task.apply()
         return True
 
     def _recover(self) -> None:
-        """Settle an interrupted commit: ask the file what happened, and believe it."""
+        """Roll back an interrupted commit and rebuild the in-memory state from the store."""
         self._store.settle_interrupted()
         if isinstance(self._inflight, list):
             for task in reversed(self._inflight):
-                task.undo()  # what it took may still be there; the book sees to what is not
-        self._book.interrupted()
+                task.undo()  # if it did commit, the rebuild below corrects the state
+        self._listener.interrupted()
         self._inflight = None
 
     def settle(self) -> None:
-        """Settle an interrupted commit now, if there is one. The lock is held.
+        """Recover from an interrupted commit, if any. The caller must hold the lock.
 
-        Raises what `refuse` was given: who only looks at memory is refused here.
+        Raises the error passed to `refuse`, so that in-memory reads also fail after shutdown.
         """
         if self._refusal is not None:
             raise self._refusal
@@ -392,23 +393,23 @@ class Writer:
             self._recover()
 
     def change(self, step: Callable[[], T]) -> T:
-        """Change memory without a commit, marked like one. The lock is held.
+        """Run an in-memory update under the in-flight marker. The caller must hold the lock.
 
-        If the step is interrupted, or fails, whoever enters next looks at everything again.
+        If `step` raises or is interrupted, the next caller rebuilds the state.
         """
         self._inflight = step
         result = step()
         self._inflight = None
         return result
 
-    # --------------------------------------------------------------------------- end
+    # -------------------------------------------------------------------------- shutdown
 
     def refuse(self, reason: EmbedqError) -> None:
-        """Take no more tasks: later callers get `reason`."""
+        """Reject all later tasks with `reason`."""
         self._refusal = reason
 
     def forked(self, reason: EmbedqError) -> None:
-        """Refuse everything in a child made by fork, whoever held the locks at that moment."""
+        """Reject all tasks in a forked child, and replace the inherited locks."""
         self.refuse(reason)
         self.lock = threading.Lock()
         self._reentry_guard = reentry.new_guard()
@@ -416,17 +417,17 @@ class Writer:
         self._ended = True
 
     def close(self, last: Iterable[Task] = ()) -> None:
-        """Commit what waits, end the writing thread, refuse the rest; then commit `last` alone.
+        """Commit the queued tasks, stop the writer thread, then commit each task of `last`.
 
-        Nobody else commits before, between or after those. Raises what the first one raised that
-        failed; safe to call twice.
+        No other commit can run between or after those tasks. Raises the first error among them.
+        Calling this twice is safe.
         """
-        self.refuse(StoreClosed("the broker has stopped meanwhile"))
+        self.refuse(StoreClosed("the broker has stopped"))
         self._tasks.put(None)
-        self._write()  # what waits is committed here, unless somebody serves
+        self._write()  # drains the queue here if no writer thread is running
         with self._serving:
             self._ended = True
-        self._refuse_rest()
+        self._fail_queued()
         with self._reentry_guard, self.lock:
             for task in last:
                 self._commit([task])

@@ -765,15 +765,15 @@ def _(op: staged.Stage, state: State) -> None:
 
 @apply.register
 def _(op: staged.Publish, state: State) -> None:
-    op.begin()
+    op.reset()
     for part in op.parts:
         for number in range(part.chunks):
             found = state.stages.get((op.record.name, part.token, number))
             if found is None:
                 raise StageLost(f"chunk {number} that task {part.token} staged is gone")
-            put = op.puts(found[1], crc32(found[1]), part.token)
+            put = op.to_put(found[1], crc32(found[1]), part.token)
             apply(put, state)
-            op.took(put)
+            op.add_result(put)
     apply(staged.Unstage(op.record.name), state)
     state.sinks[op.record.queue, op.record.name] = op.record
 

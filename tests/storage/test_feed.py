@@ -104,9 +104,9 @@ def test_columns_that_are_the_same_in_all_rows_come_as_one_value(connection, row
     head = scan.extent(connection, "messages").head
     wanted = ScanRequest("messages", (1,), 0, head, ALL, rows)
     listed = everything(connection, wanted)
-    believed = msgspec.structs.replace(wanted, varying=())
-    assert everything(connection, believed) == listed
-    part = scan.read(connection, believed)
+    usable_frames = msgspec.structs.replace(wanted, varying=())
+    assert everything(connection, usable_frames) == listed
+    part = scan.read(connection, usable_frames)
     assert {"queue", "due_at", "seq"}.isdisjoint(part.numbers)
     assert (part.same["queue"], part.same["due_at"]) == (1, None)
 

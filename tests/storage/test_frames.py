@@ -46,7 +46,7 @@ def test_a_sound_log_holds_what_sqlite_finds_in_it(tmp_path):
     log = log_of(base.wal)
     assert log.sound_header
     assert log.page_size == 4096
-    assert log.committed == log.believed == len(log.frames) > 100
+    assert log.committed == log.usable_frames == len(log.frames) > 100
     assert log.damaged == 0
     assert log.strays == []
     assert seen_by_sqlite(tmp_path, base.wal) == base.rows
@@ -61,11 +61,11 @@ def test_sqlite_stops_at_a_damaged_frame_and_we_do_not(tmp_path, frame, offset):
     assert log.committed == sound.committed
     assert log.damaged == 1
     assert [n for n, one in enumerate(log.frames) if not one.good] == [frame]
-    assert log.believed == max(
+    assert log.usable_frames == max(
         (n for n in range(frame + 1) if n and sound.frames[n - 1].commit), default=0
     )
     # SQLite believes exactly as much as we say it does.
-    cut = seen_by_sqlite(tmp_path, whole[: start(log.believed)] if log.believed else b"")
+    cut = seen_by_sqlite(tmp_path, whole[: start(log.usable_frames)] if log.usable_frames else b"")
     assert seen_by_sqlite(tmp_path, wal) == cut
 
 
@@ -75,7 +75,7 @@ def test_of_a_log_with_a_damaged_header_every_frame_is_found():
     for at in range(HEADER_BYTES):
         log = log_of(flip(wal, at, 0x80), 4096)
         assert not log.sound_header
-        assert log.believed == 0
+        assert log.usable_frames == 0
         assert log.committed == count
         assert log.damaged <= (at >= 24)
     assert read_wal(flip(wal, 0)) is None
@@ -149,7 +149,7 @@ def test_a_log_with_checksums_in_the_other_byte_order_is_read_as_sqlite_reads_it
         seed = checksum(bytes(wal[at : at + 8]), seed, order)
         seed = checksum(bytes(wal[at + FRAME_BYTES : at + FRAME]), seed, order)
         struct.pack_into(">II", wal, at + 16, *seed)
-    assert log_of(bytes(wal)).believed == len(log_of(base.wal).frames)
+    assert log_of(bytes(wal)).usable_frames == len(log_of(base.wal).frames)
     assert seen_by_sqlite(tmp_path, bytes(wal)) == base.rows
     headless = log_of(flip(bytes(wal), 30), 4096)
     assert headless.committed == len(headless.frames)

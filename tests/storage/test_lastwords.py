@@ -103,7 +103,7 @@ def test_the_frames_are_bounded_and_the_newest_are_kept() -> None:
 def test_what_is_not_a_plain_file_of_ours_is_not_read(
     placed: DatabaseFiles, tmp_path: Path
 ) -> None:
-    path = placed.words_path
+    path = placed.crash_log_path
     assert read(path) is None
     (tmp_path / "elsewhere").write_bytes(HEAD)
     path.symlink_to(tmp_path / "elsewhere")
@@ -132,7 +132,7 @@ def test_what_is_not_a_plain_file_of_ours_is_not_read(
 def test_the_words_of_another_epoch_or_process_are_not_the_last_hosts(
     placed: DatabaseFiles, previous: PreviousOwner, epoch: int, fatal: str
 ) -> None:
-    placed.words_path.write_bytes(HEAD + CRASH)
+    placed.crash_log_path.write_bytes(HEAD + CRASH)
     death = crash_report(placed, previous, epoch)
     assert (death.pid, death.same_boot) == (previous.pid, previous.same_boot)
     assert (death.fatal, bool(death.frames)) == (fatal, bool(fatal))
@@ -144,7 +144,7 @@ def test_a_host_that_stopped_alive_is_told_apart(placed: DatabaseFiles) -> None:
 
 
 def test_only_words_are_removed(placed: DatabaseFiles) -> None:
-    path = placed.words_path
+    path = placed.crash_log_path
     path.write_bytes(b"my own notes\n")
     crashlog.remove_stale(placed)
     assert path.read_bytes() == b"my own notes\n"
@@ -169,7 +169,7 @@ crash()
     with program(PROGRAM + body, placed.path) as crashing:
         assert say(crashing) == {"who": "kept", "again": "kept", "mode": 0o600}
         assert crashing.wait(60) == -signal.SIGSEGV
-    found = read(placed.words_path)
+    found = read(placed.crash_log_path)
     assert found is not None
     assert found[:3] == (7, crashing.pid, "Segmentation fault")
     assert found.frames.splitlines()[-2].endswith("in crash")
@@ -191,7 +191,7 @@ def test_who_only_exits_leaves_the_file_and_no_complaint(placed: DatabaseFiles) 
     said, errors = run(PROGRAM + "line(who=words.listen())", placed.path)
     assert said == {"who": "kept"}
     assert errors == ""
-    assert placed.words_path.exists()
+    assert placed.crash_log_path.exists()
 
 
 @pytest.mark.reliability
@@ -244,9 +244,9 @@ line(asked=asked)
 @pytest.mark.reliability
 def test_a_file_that_is_in_the_way_stays_as_it_is(placed: DatabaseFiles, tmp_path: Path) -> None:
     body = PROGRAM + "line(who=words.listen(), on=faulthandler.is_enabled())"
-    placed.words_path.write_text("notes")
+    placed.crash_log_path.write_text("notes")
     assert run(body, placed.path)[0] == {"who": "unable", "on": False}
-    assert placed.words_path.read_text() == "notes"
+    assert placed.crash_log_path.read_text() == "notes"
 
 
 @pytest.mark.reliability
@@ -270,7 +270,7 @@ ctypes.string_at(0)
         assert say(parent) == {"codes": [segfault, segfault], "on": True, "lines": 1}
         assert say(parent) == {"codes": [segfault], "on": True, "lines": 1}
         assert parent.wait(60) == segfault
-    found = read(placed.words_path)
+    found = read(placed.crash_log_path)
     assert found is not None
     assert (found.pid, found.fatal) == (parent.pid, "Segmentation fault")
 
@@ -281,4 +281,4 @@ def test_it_may_end_while_somebody_asks_whether_it_listens(
 ) -> None:
     words = vanishing(CrashLog, "_ear", looks)(placed, 7)
     words._ear = lambda: "an ear"  # type: ignore[assignment]
-    assert words.listens == (looks > 0)
+    assert words.is_attached == (looks > 0)

@@ -81,7 +81,7 @@ def test_neighbours_stand_beside_the_database(tmp_path):
     placed = prepare(tmp_path / "shop.db")
     assert placed.lock_path == placed.path.parent / "shop.db.lock"
     assert placed.ballast_path == placed.path.parent / "shop.db.ballast"
-    assert placed.words_path == placed.path.parent / "shop.db.fatal"
+    assert placed.crash_log_path == placed.path.parent / "shop.db.fatal"
 
 
 def test_a_relative_path_becomes_absolute(tmp_path, monkeypatch):

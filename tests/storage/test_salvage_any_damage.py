@@ -150,7 +150,7 @@ def test_of_a_damaged_log_only_the_damaged_frames_are_lost(places, header, seed)
 def test_the_harness_sees_a_salvage_that_forgets_what_follows_a_damaged_frame(
     tmp_path, monkeypatch
 ):
-    monkeypatch.setattr(WalFile, "committed", WalFile.believed)
+    monkeypatch.setattr(WalFile, "committed", WalFile.usable_frames)
     monkeypatch.setattr(WalFile, "strays", property(lambda self: []))
     base = sample(log=True)
     wal = flip(base.wal, frame_start(3) + 2000)

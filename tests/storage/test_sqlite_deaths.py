@@ -13,7 +13,7 @@ from embedq.storage.crashlog import RECORDING, USED_BY_APPLICATION
 from embedq.storage.files import prepare
 from embedq.storage.lockfile import OwnerLock
 from embedq.storage.rows import CrashReport
-from embedq.storage.sqlite import DEATHS_KEPT
+from embedq.storage.sqlite import CRASH_REPORTS_KEPT
 from tests.storage.killed import CRASH, FRAMES, leave
 from tests.storage.planted import opened
 from tests.storage.rivals import run
@@ -54,7 +54,7 @@ def test_every_end_is_remembered_by_its_epoch(path: Path) -> None:
             3: HERE._replace(record=USED_BY_APPLICATION),
             5: HERE._replace(same_boot=False),
         }
-        assert not store.placement.words_path.exists()
+        assert not store.placement.crash_log_path.exists()
         store.close(clean=True)
 
 
@@ -64,9 +64,9 @@ def test_the_oldest_ends_are_forgotten(path: Path) -> None:
     store.connection.executemany("INSERT INTO meta VALUES (?,?)", values)
     store.close(clean=False)
     store = opened(path)
-    assert sorted(store.deaths) == [*range(1 - DEATHS_KEPT, 0), 1]
+    assert sorted(store.deaths) == [*range(1 - CRASH_REPORTS_KEPT, 0), 1]
     stored = store.connection.execute("SELECT count(*) FROM meta WHERE key LIKE 'death:%'")
-    assert stored.fetchone()[0] == DEATHS_KEPT
+    assert stored.fetchone()[0] == CRASH_REPORTS_KEPT
     store.close(clean=True)
 
 
@@ -151,7 +151,7 @@ def test_a_backup_has_what_is_remembered_and_not_the_record_of_the_running_host(
 ) -> None:
     die(path, crash=CRASH)
     store = opened(path)
-    store.placement.words_path.write_text("embedq last words, epoch 2, process 1\n")
+    store.placement.crash_log_path.write_text("embedq last words, epoch 2, process 1\n")
     copy = path.with_name("copy.db")
     store.backup(Lock(), copy, settle=lambda: None)
     store.close(clean=True)

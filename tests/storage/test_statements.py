@@ -22,7 +22,8 @@ SOURCE = inspect.getsource(sql)
 
 #: Which sizes a maker is called with.
 SIZES = {
-    name: sql.LADDER if name.startswith(("insert", "start")) else sql.IN_SIZES for name in MAKERS
+    name: sql.ROW_COUNTS if name.startswith(("insert", "start")) else sql.IN_SIZES
+    for name in MAKERS
 }
 
 NAMED = {
@@ -178,11 +179,11 @@ def test_the_numbers_in_statements_are_those_of_the_life_cycle() -> None:
 
 @given(count=st.integers(0, 1000))
 def test_any_number_of_rows_is_cut_along_the_ladder(count: int) -> None:
-    cuts = sql.rungs(count)
+    cuts = sql.split_rows(count)
     assert [start for start, _ in cuts] == [sum(s for _, s in cuts[:n]) for n in range(len(cuts))]
     assert sum(size for _, size in cuts) == count
-    assert {size for _, size in cuts} <= set(sql.LADDER)
-    assert len(cuts) <= count // 100 + len(sql.LADDER)
+    assert {size for _, size in cuts} <= set(sql.ROW_COUNTS)
+    assert len(cuts) <= count // 100 + len(sql.ROW_COUNTS)
 
 
 @given(values=st.lists(st.integers(1, 9999), max_size=250))

@@ -16,7 +16,7 @@ from embedq.storage.connection import open_immutable, open_writer
 from embedq.storage.fileformat import Pages
 from embedq.storage.ops import DeclareQueue, PutPlain
 from embedq.storage.sqlite import open_store
-from embedq.storage.verify import Verifier, is_sound
+from embedq.storage.verify import Verifier, is_intact
 from tests.storage.sample_store import damage, sample
 
 
@@ -338,9 +338,9 @@ def test_a_store_is_verified_through_its_own_read_while_another_thread_puts(tmp_
 
 def test_a_body_is_sound_only_with_its_checksum_and_its_type():
     crc = zlib.crc32(b"body", zlib.crc32(b"head"))
-    assert is_sound(crc, b"head", b"body", 1)
-    assert is_sound(zlib.crc32(b"body"), None, b"body", 1)
-    assert not is_sound(crc, b"head", b"body", 0)
-    assert not is_sound(crc, None, b"body", 1)
-    assert not is_sound(crc, b"head", None, 1)
-    assert not is_sound(None, b"head", b"body", 1)
+    assert is_intact(crc, b"head", b"body", 1)
+    assert is_intact(zlib.crc32(b"body"), None, b"body", 1)
+    assert not is_intact(crc, b"head", b"body", 0)
+    assert not is_intact(crc, None, b"body", 1)
+    assert not is_intact(crc, b"head", None, 1)
+    assert not is_intact(None, b"head", b"body", 1)

@@ -178,20 +178,20 @@ def test_tidying_up_comes_after_the_answers(writer: Writer, store: FakeStore) ->
 def test_after_company_the_thread_waits_for_those_who_were_in_it(
     writer: Writer, store: FakeStore
 ) -> None:
-    writer._company, writer._commit_s = 3, 10.0
+    writer._recent_batch_size, writer._commit_s = 3, 10.0
     batch: list[Task] = [Step(1)]
     for number in (2, 3, 4):
         writer._tasks.put(Step(number))
     writer._tasks.get()
     writer._linger(batch)
     assert [task.number for task in cast("list[Step]", batch)] == [1]  # they wait already
-    writer._company = 4
+    writer._recent_batch_size = 4
     writer._linger(batch)  # one more might come, so the others are taken meanwhile
     assert [task.number for task in cast("list[Step]", batch)] == [1, 3, 4]
 
 
 def test_it_does_not_wait_where_a_commit_is_fast_and_not_beyond_the_end(writer: Writer) -> None:
-    writer._company, writer._commit_s = 9, 0.0001
+    writer._recent_batch_size, writer._commit_s = 9, 0.0001
     writer._tasks.put(Step(2))
     batch: list[Task] = [Step(1)]
     writer._linger(batch)

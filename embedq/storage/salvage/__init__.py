@@ -1,10 +1,7 @@
-"""Bring everything readable of a damaged database into a new one.
+"""Recover the readable contents of a damaged database into a new file.
 
-Knows: the order of the work, when SQLite can still read the file and when only we can.
-Does not know: how rows are found in a wreck (wreck.py), which of them to believe (rescue.py).
-
-The source and its log are only read, and all work is done on a copy: the evidence stays as it
-is, for another try. The caller makes sure that no host has the source open (OwnerLock).
+`image` copies the database and applies its WAL, `scanner` finds the rows that SQLite cannot read,
+and `rebuilder` turns them into a consistent database. The source is never modified.
 """
 
 from __future__ import annotations
@@ -45,20 +42,20 @@ from embedq.storage.salvage.scanner import (
 
 Progress = Callable[[str, int], object]
 
-_EVERY: Final = 10_000
+_PROGRESS_ROWS: Final = 10_000
 
-#: What it means that rows of a table are missing whose numbers say nothing.
+#: The effect of losing rows from tables for which no id range is reported.
 _CONSEQUENCES: Final = {
     "delivery": "attempts may start again at 1, and settled messages may be delivered again",
     "dedup": "a repeated put may be stored twice",
-    "session": "some deliveries name no worker",
-    "stage": "a batch that tasks of Spark have staged must be written again",
-    "sink": "a batch of Spark that is written again may be stored twice",
+    "session": "some deliveries have no worker name",
+    "stage": "a staged Spark batch must be written again",
+    "sink": "a repeated Spark batch may be stored twice",
 }
 
 
 class Lost(NamedTuple):
-    """Rows of a table, by number, that were there or had been settled: nobody can tell."""
+    """An unreadable range of row ids. The rows are lost, or had already been deleted."""
 
     table: str
     first: int
@@ -66,7 +63,7 @@ class Lost(NamedTuple):
 
 
 class Missing(NamedTuple):
-    """Per table: numbers of rows that could not be read, and numbers between which none is."""
+    """Ranges of row ids by table: `holes` were unreadable, and `spans` were read completely."""
 
     holes: dict[str, list[Range]]
     spans: dict[str, list[Range]]
@@ -74,13 +71,17 @@ class Missing(NamedTuple):
 
 @dataclass(slots=True)
 class SalvageReport:
-    """What was brought over.
+    """The result of `salvage`.
 
-    `counts`: rows by table in the new file. `damaged`: messages whose content or number is not
-    to be trusted; they are dead letters with reason `corrupt`. `lost`: ranges of numbers on parts
-    that could not be read. `dropped`: rows by table that had lost what they belonged to.
-    `lost_frames`: damaged pages of the log; rows on them may be missing without being named.
-    `notes`: what was made up. `whole`: the structure was sound, so that SQLite could read it.
+    Attributes:
+        path: The new database.
+        whole: Whether the source was structurally intact.
+        counts: The number of rows per table in the new database.
+        lost: The ranges of row ids that could not be read.
+        damaged: The number of messages that became dead letters with reason `corrupt`.
+        dropped: The number of orphaned or invalid rows dropped per table.
+        lost_frames: The number of damaged WAL frames. Their rows may be absent from `lost`.
+        notes: Descriptions of the repairs that were made.
     """
 
     path: Path
@@ -100,34 +101,45 @@ def salvage(
     progress: Progress | None = None,
     clock: Clock | None = None,
 ) -> SalvageReport:
-    """Write what is readable of the database `source` into the new database `target`.
+    """Recover the readable contents of a database into a new file.
 
-    Messages whose content has its checksum are messages again, with their number, deliveries and
-    groups. Others become dead letters with reason `corrupt`, their bodies as they were found.
-    Rows are found even where root, interior pages, schema or header are destroyed. A message
-    settled before can come back only where both the list of free pages and the map of pages are
-    damaged, or the log is. `progress` gets what is being done and a number of rows. Needs the
-    space of the source twice. On an error `target` is not created.
+    Messages with a valid checksum keep their seq and deliveries, and stranded messages become
+    deliverable. Other messages become dead letters with reason `corrupt`. Rows are found even if
+    the header, schema or interior pages are destroyed. A deleted message can reappear only if the
+    WAL is damaged, or both the freelist and the pointer map are.
+
+    Stop the host first. Salvage needs free space of twice the size of the source.
+
+    Args:
+        source: The damaged database. It is only read.
+        target: The new file. It must not exist, and is not created on failure.
+        progress: Called with the current phase and the number of rows read.
+        clock: Supplies the timestamp of new dead letters.
+
+    Returns:
+        A report of what was recovered, repaired and lost.
 
     Raises:
-        InvalidOption: `source` is not there, or `target` is or cannot be.
-        NotAnEmbedqFile, SchemaTooNew: `source` is sound, but not ours or of a later release.
-        StoreCorrupt: nothing of ours is readable.
-        StoreFull, StoreFailed: no space for the new file, or reading and writing failed.
+        InvalidOption: `source` does not exist, or `target` exists or cannot be created.
+        NotAnEmbedqFile: `source` belongs to another application.
+        SchemaTooNew: A newer version of embedq wrote `source`.
+        StoreCorrupt: No embedq data is readable.
+        StoreFull: There is no space for the new file.
+        StoreFailed: An I/O error occurred.
     """
     check_platform()
     old, new = Path(source).absolute(), Path(target).absolute()
-    report = progress or (lambda _doing, _rows: None)
+    report = progress or (lambda _phase, _rows: None)
     now = to_ms((clock or SystemClock()).time())
     _check_paths(old, new)
     try:
-        with ExitStack() as cleaning:
-            copy = cleaning.enter_context(_fresh(new, ".image"))
-            part = cleaning.enter_context(_fresh(new, ".part"))
+        with ExitStack() as stack:
+            copy = stack.enter_context(_temporary_file(new, ".image"))
+            part = stack.enter_context(_temporary_file(new, ".part"))
             report("copying", 0)
-            salvaged = _bring_over(make_image(old, copy), part, new, now, report)
+            salvaged = _rebuild(make_image(old, copy), part, new, now, report)
             if not any(salvaged.counts[table] for table in ("queue", "msg", "dead")):
-                _refuse_nothing(old, salvaged)
+                _reject_unreadable(old, salvaged)
             report("syncing", 0)
             sync_file(part)
             _check_paths(old, new)
@@ -142,26 +154,28 @@ def salvage(
 
 def _check_paths(old: Path, new: Path) -> None:
     if not old.is_file():
-        raise InvalidOption(f"there is no file {old} to salvage", argument="source")
+        raise InvalidOption(f"cannot salvage {old}: no such file", argument="source")
     if new.exists() or new.is_symlink():
         raise InvalidOption(
-            f"{new} exists; a salvage writes a new file", hint="name another", argument="target"
+            f"salvage target {new} already exists", hint="choose a new path", argument="target"
         )
     if not new.parent.is_dir():
         raise InvalidOption(
-            f"the folder of {new} does not exist", hint="mkdir -p it first", argument="target"
+            f"the folder of {new} does not exist",
+            hint="create the folder first",
+            argument="target",
         )
 
 
 @contextmanager
-def _fresh(new: Path, suffix: str) -> Iterator[Path]:
-    """Create an empty private file beside the target; remove it unless it was renamed."""
+def _temporary_file(new: Path, suffix: str) -> Iterator[Path]:
+    """Create a private temporary file next to the target; remove it unless it was renamed."""
     path = new.with_name(new.name + suffix)
     try:
         os.close(os.open(path, os.O_RDWR | os.O_CREAT | os.O_EXCL | os.O_CLOEXEC, PRIVATE_MODE))
     except FileExistsError as error:
         raise InvalidOption(
-            f"{path} exists: another salvage is at work, or was killed",
+            f"{path} exists: another salvage is running or was killed",
             hint="remove it if no salvage is running",
             argument="target",
         ) from error
@@ -172,95 +186,94 @@ def _fresh(new: Path, suffix: str) -> Iterator[Path]:
         path.unlink(missing_ok=True)
 
 
-def _bring_over(image: Image, part: Path, new: Path, now: int, report: Progress) -> SalvageReport:
-    tables = _tables_if_whole(image)
+def _rebuild(image: Image, part: Path, new: Path, now: int, report: Progress) -> SalvageReport:
+    tables = _tables_if_intact(image)
     version = _version_of(image, tables)
     with closing(sqlite3.connect(str(part), isolation_level=None)) as connection:
         connection.execute(f"PRAGMA page_size={image.page_size}")
         connection.execute("PRAGMA auto_vacuum=INCREMENTAL")
-        # Until it is renamed the file is worth nothing, so it need not survive anything.
+        # The temporary file need not survive a crash.
         connection.execute("PRAGMA journal_mode=OFF")
         connection.execute("PRAGMA synchronous=OFF")
         schema.migrate(connection, 0, schema.MIGRATIONS[:version])
         shapes = shapes_of(connection)
         roots = dict(connection.execute("SELECT name, rootpage FROM sqlite_schema"))
         connection.execute("BEGIN")
-        rescue = Rebuilder(connection, shapes, now)
+        rebuilder = Rebuilder(connection, shapes, now)
         salvaged = SalvageReport(new, whole=tables >= set(schema.tables_of(version)))
-        read = _read_whole if salvaged.whole else _read_wreck
-        missing = read(image, shapes, roots, _counting(rescue, report))
+        read = _read_intact if salvaged.whole else _read_damaged
+        missing = read(image, shapes, roots, _counting(rebuilder, report))
         if salvaged.whole:
-            rescue.recover_stranded()
-        rescue.finish()
+            rebuilder.recover_stranded()
+        rebuilder.finish()
         connection.execute("COMMIT")
         schema.migrate(connection, version)
         connection.execute("PRAGMA journal_mode=WAL")
         report("checking", 0)
-        _conclude(connection, rescue, missing, salvaged)
+        _complete_report(connection, rebuilder, missing, salvaged)
     salvaged.lost_frames = image.lost_frames
     return salvaged
 
 
-def _counting(rescue: Rebuilder, report: Progress) -> Callable[[Row], None]:
+def _counting(rebuilder: Rebuilder, report: Progress) -> Callable[[Row], None]:
     count = 0
 
     def add(row: Row) -> None:
         nonlocal count
-        rescue.add(row)
+        rebuilder.add(row)
         count += 1
-        if count % _EVERY == 0:
+        if count % _PROGRESS_ROWS == 0:
             report("reading", count)
 
     return add
 
 
-def _tables_if_whole(image: Image) -> set[str]:
-    """Return the names of tables and indexes if SQLite finds nothing wrong, else nothing."""
+def _tables_if_intact(image: Image) -> set[str]:
+    """Return the table and index names, or an empty set if the integrity check fails."""
     if not image.sound:
         return set()
     try:
         with closing(open_immutable(image.path)) as connection:
-            connection.text_factory = _text  # damaged names come back in what SQLite says
+            connection.text_factory = _text  # the output may quote damaged names
             if connection.execute("PRAGMA integrity_check(1)").fetchone()[0] != "ok":
                 return set()
             return {row[0] for row in connection.execute("SELECT name FROM sqlite_schema")}
     except (sqlite3.DatabaseError, UnicodeDecodeError):
-        # The second: SQLite quotes a damaged name. Nothing is hidden: this is what the wreck is
-        # for, and the result says that it was needed.
+        # UnicodeDecodeError: SQLite's message quotes a damaged name. The row scanner takes over.
         return set()
 
 
 def _version_of(image: Image, tables: set[str]) -> int:
-    """Return the version of the schema; a whole file that is not ours is refused."""
-    ours = tables >= set(schema.FIRST_TABLES)
-    if tables and not ours and image.application != schema.APPLICATION_ID:
+    """Return the schema version, rejecting an intact database that is foreign or too new."""
+    is_embedq = tables >= set(schema.FIRST_TABLES)
+    if tables and not is_embedq and image.application != schema.APPLICATION_ID:
         raise NotAnEmbedqFile(
-            "the file to salvage is a sound SQLite database, but not one of embedq's",
+            "the file to salvage is an SQLite database of another application",
             hint="choose another file; nothing was written",
         )
     version = image.version or 0
     if 0 < version <= schema.VERSION:
         return version
-    if version > schema.VERSION and ours and tables != _known_names():
+    if version > schema.VERSION and is_embedq and tables != _known_names():
         raise SchemaTooNew(
-            f"the file to salvage has schema version {version}; this embedq knows versions up to "
+            f"the file to salvage has schema version {version}; this embedq reads versions up to "
             f"{schema.VERSION}",
-            hint="salvage it with the embedq that wrote it, or a later one",
+            hint="upgrade embedq",
         )
     return schema.VERSION
 
 
 def _known_names() -> set[str]:
-    """Return the tables and indexes of our newest version; a file with just these is not newer."""
+    """Return the table and index names of the current schema version."""
     with closing(sqlite3.connect(":memory:", isolation_level=None)) as connection:
         schema.migrate(connection, 0)
         return {row[0] for row in connection.execute("SELECT name FROM sqlite_schema")}
 
 
-def _read_whole(
+def _read_intact(
     image: Image, shapes: dict[str, Shape], roots: dict[str, int], add: Callable[[Row], None]
 ) -> Missing:
-    """Let SQLite read the tables: the structure is sound, at most contents are not."""
+    """Read the rows of a structurally intact image with SQLite."""
     del roots
     missing = Missing({}, {})
     with closing(open_immutable(image.path)) as connection:
@@ -284,52 +297,52 @@ def _text(data: bytes) -> Value:
         return BadText(data)
 
 
-def _read_wreck(
+def _read_damaged(
     image: Image, shapes: dict[str, Shape], roots: dict[str, int], add: Callable[[Row], None]
 ) -> Missing:
-    """Read the pages ourselves. Our tables have the same roots in every file of a version."""
+    """Parse the pages directly. Root page numbers are the same in all files of one version."""
     if not image.path.stat().st_size:
         return Missing({}, {})
     with image.path.open("rb") as file, mmap(file.fileno(), 0, access=ACCESS_READ) as data:
         pages = Pages(data, image.page_size)
         try:
             mixed = image.lost_frames > 0
-            wreck = RowScanner(pages, roots | roots_of(pages), shapes, mixed=mixed)
-            for row in wreck.rows():
+            scanner = RowScanner(pages, roots | roots_of(pages), shapes, mixed=mixed)
+            for row in scanner.rows():
                 add(row)
-            for row in wreck.stray_rows(image.strays):
+            for row in scanner.stray_rows(image.strays):
                 add(row)
         finally:
             pages.close()
-    return Missing(wreck.holes, wreck.spans)
+    return Missing(scanner.holes, scanner.spans)
 
 
-def _conclude(
-    connection: sqlite3.Connection, rescue: Rebuilder, missing: Missing, salvaged: SalvageReport
+def _complete_report(
+    connection: sqlite3.Connection, rebuilder: Rebuilder, missing: Missing, salvaged: SalvageReport
 ) -> None:
     found = connection.execute("PRAGMA integrity_check(1)").fetchone()[0]
     if found != "ok":
-        raise StoreCorrupt(f"{salvaged.path}: the new file is damaged as well: {found}")
+        raise StoreCorrupt(f"{salvaged.path}: the new file failed its integrity check: {found}")
     for table in schema.TABLES:
         count = connection.execute(f"SELECT count(*) FROM {table}").fetchone()[0]
         salvaged.counts[table] = count
-    salvaged.lost += [Lost("msg", seq, seq) for seq in rescue.left_out()]
-    salvaged.damaged = rescue.damaged
-    salvaged.dropped = rescue.dropped
-    salvaged.notes = rescue.notes
+    salvaged.lost += [Lost("msg", seq, seq) for seq in rebuilder.left_out()]
+    salvaged.damaged = rebuilder.damaged
+    salvaged.dropped = rebuilder.dropped
+    salvaged.notes = rebuilder.notes
     salvaged.notes += [
         f"a part of table {table} could not be read: {_CONSEQUENCES[table]}"
         for table in schema.TABLES
         if table in missing.holes and table in _CONSEQUENCES
     ]
-    for table, end in (("msg", rescue.last_seq), ("dead", rescue.last_letter)):
+    for table, end in (("msg", rebuilder.last_seq), ("dead", rebuilder.last_letter)):
         lost = gaps(missing.holes.get(table, ()), missing.spans.get(table, ()), end)
         salvaged.lost += [Lost(table, first or 1, last or end) for first, last in lost]
 
 
-def _refuse_nothing(old: Path, salvaged: SalvageReport) -> None:
+def _reject_unreadable(old: Path, salvaged: SalvageReport) -> None:
     if not salvaged.whole:
         raise StoreCorrupt(
-            f"nothing of embedq's could be read in {old}",
+            f"no embedq data could be read from {old}",
             hint="restore a backup; if there is none, keep the file and its -wal",
         )

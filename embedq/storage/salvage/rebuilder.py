@@ -1,11 +1,7 @@
-"""Put rows found in a damaged database into a new one, and make a whole store of them.
+"""Build a consistent database from the rows found in a damaged one.
 
-Knows: which rows to believe, where doubtful messages go, what can be made up and what not.
-Does not know: how the rows were found, files, pages.
-
-A message whose content has its checksum is a message again. One without it becomes a dead letter
-with reason `corrupt`, its body as it was found. Rows that refer to what is lost either bring it
-back under a made-up name, so that messages keep waiting, or are dropped and counted.
+A message with a checksum mismatch becomes a dead letter with reason `corrupt`. Missing queues and
+groups are recreated so that their messages stay deliverable. Other orphaned rows are dropped.
 """
 
 from __future__ import annotations
@@ -23,25 +19,24 @@ from embedq.storage import statements
 from embedq.storage.fileformat import Value
 from embedq.storage.salvage.scanner import GROUP_NAMES, NUMBERS, QUEUE_NAMES, Row, Shape
 
-#: How far behind the stored high-water mark may be: the page that holds it can be an old one.
+#: How far a seq may exceed `seq_reserved`, which may have been read from an outdated page.
 _SLACK: Final = 1 << 24
 _EPOCH_MAX: Final = 1 << 22
-#: Larger ids of queues, groups and sessions are damage; SQLite would count on from them.
+#: Larger queue, group and session ids are treated as damage, since new ids would follow them.
 _ID_MAX: Final = 1 << 31
 
-# What becomes of a message that was set aside, once everything has been seen: a dead letter
-# under a new number, or under its own if that is free; or a message after all if it is free.
+# How a suspect message is stored at the end: as a dead letter with a new seq, as a dead letter
+# with its own seq if that is unused, or as a message if its seq is unused.
 _NEW_NUMBER, _OWN_NUMBER, _MESSAGE = 0, 1, 2
 
-_CONTENT: Final = "its content does not have its checksum"
-_PART: Final = "only the beginning of it could be read"
+_BAD_CHECKSUM: Final = "checksum mismatch"
+_TRUNCATED: Final = "the row is truncated"
 
 
 class Rebuilder:
-    """Takes rows with `add`, in any order but meta first, then completes the store in `finish`.
+    """Collects rows with `add` (table meta first), then makes them consistent in `finish`.
 
-    `damaged`: messages that became dead letters, or dead letters found damaged. `dropped`: rows
-    by table that had lost what they belong to. `notes`: what was made up, for people.
+    See `SalvageReport` for `damaged`, `dropped` and `notes`.
     """
 
     def __init__(
@@ -50,7 +45,7 @@ class Rebuilder:
         self.damaged = 0
         self.dropped: dict[str, int] = {}
         self.notes: list[str] = []
-        #: The highest seq given out, and the id of the last dead letter, before this rescue.
+        #: The highest seq and dead letter id of the source.
         self.last_seq = 0
         self.last_letter = 0
         self._high = 0
@@ -67,18 +62,20 @@ class Rebuilder:
             for table, shape in shapes.items()
         }
         self._columns = {
-            table: {name: place for place, name in enumerate(shape.columns)}
+            table: {name: index for index, name in enumerate(shape.columns)}
             for table, shape in shapes.items()
         }
-        self._execute("CREATE TEMP TABLE suspect AS SELECT '' AS why, 0 AS fate, * FROM msg")
+        self._execute(
+            "CREATE TEMP TABLE suspect AS SELECT '' AS reason, 0 AS resolution, * FROM msg"
+        )
 
     def add(self, row: Row) -> None:
-        """Store a row, or set it aside until everything has been seen."""
+        """Insert a row, or defer a suspect one until `finish`."""
         match row:
             case Row("msg"):
                 self._add_message(row)
             case Row("dead"):
-                self._add_letter(row)
+                self._add_dead_letter(row)
             case Row("meta", (str(key), value)):
                 self._add_meta(key, value)
             case Row(table, (str(name), int(id_))) if table == QUEUE_NAMES:
@@ -107,56 +104,56 @@ class Rebuilder:
         if not self._is_sound(row):
             trusted = number_fits and not row.outside
             if row.used:
-                why = _CONTENT if row.whole else _PART
-                self._suspect(row, why, _OWN_NUMBER if trusted else _NEW_NUMBER)
-            elif trusted:  # lost now, or a message that left long ago
+                reason = _BAD_CHECKSUM if row.whole else _TRUNCATED
+                self._suspect(row, reason, _OWN_NUMBER if trusted else _NEW_NUMBER)
+            elif trusted:  # either lost or deleted earlier
                 self._left_out.append(seq)
             return
         if row.outside and number_fits:
-            # Perhaps the number of another message that is still to come.
-            self._suspect(row, "the page above does not expect its number", _MESSAGE)
+            # The seq may belong to a message that has not been read yet.
+            self._suspect(row, "its seq is outside the range of its parent page", _MESSAGE)
             return
         if number_fits and self._execute(self._insert["msg"], row.values).rowcount:
             return
-        if not self._is_there(row):
-            why = row.doubt or f"number {seq} is impossible or taken"
-            self._suspect(row, f"its number cannot be trusted: {why}", _NEW_NUMBER)
+        if not self._is_stored(row):
+            reason = row.doubt or f"seq {seq} is invalid or already used"
+            self._suspect(row, f"its seq is unreliable: {reason}", _NEW_NUMBER)
 
-    def _suspect(self, row: Row, why: str, fate: int) -> None:
+    def _suspect(self, row: Row, reason: str, action: int) -> None:
         marks = ",".join("?" * (len(row.values) + 2))
-        self._execute(f"INSERT INTO suspect VALUES ({marks})", (why, fate, *row.values))
+        self._execute(f"INSERT INTO suspect VALUES ({marks})", (reason, action, *row.values))
 
     def _is_sound(self, row: Row) -> bool:
-        places = self._columns[row.table]
-        headers, body = row.values[places["headers"]], row.values[places["body"]]
+        columns = self._columns[row.table]
+        headers, body = row.values[columns["headers"]], row.values[columns["body"]]
         if not row.whole or not isinstance(body, bytes):
             return False
         start = zlib.crc32(headers) if isinstance(headers, bytes) else 0
-        return row.values[places["crc"]] == zlib.crc32(body, start)
+        return row.values[columns["crc"]] == zlib.crc32(body, start)
 
-    def _is_there(self, row: Row) -> bool:
-        places = self._columns["msg"]
+    def _is_stored(self, row: Row) -> bool:
+        columns = self._columns["msg"]
         found = self._execute(
             "SELECT 1 FROM msg WHERE seq=? AND crc=? AND put_at=?",
-            [row.values[places[name]] for name in ("seq", "crc", "put_at")],
+            [row.values[columns[name]] for name in ("seq", "crc", "put_at")],
         ).fetchone()
         return found is not None
 
-    def _add_letter(self, row: Row) -> None:
-        places = self._columns["dead"]
+    def _add_dead_letter(self, row: Row) -> None:
+        columns = self._columns["dead"]
         values = list(row.values)
         if not self._is_sound(row):
             if not row.used:
                 return
-            reason, detail = values[places["reason"]], values[places["detail"]]
+            reason, detail = values[columns["reason"]], values[columns["detail"]]
             if reason != Reason.CORRUPT:
                 self.damaged += 1
-                values[places["reason"]] = Reason.CORRUPT
-                values[places["detail"]] = f"{_CONTENT} ({reason!s}: {detail!s})"
+                values[columns["reason"]] = Reason.CORRUPT
+                values[columns["detail"]] = f"{_BAD_CHECKSUM} ({reason!s}: {detail!s})"
         if row.doubt or row.outside or not 0 < int(str(values[0])) <= SEQ_MAX:
             values[0] = None
         if not self._execute(self._insert["dead"], values).rowcount:
-            # If only the id is taken, the letter gets another one; else it is there already.
+            # Retry with a new id. A true duplicate is ignored again.
             self._execute(self._insert["dead"], (None, *values[1:]))
 
     # ----------------------------------------------------------------------- finishing
@@ -172,21 +169,21 @@ class Rebuilder:
             )
 
     def finish(self) -> None:
-        """Make a store of what was added: nothing refers to nothing, and counts are right."""
+        """Repair references, store the suspect messages, and recompute metadata and counts."""
         self._complete_groups()
         self._complete_queues()
         self._check_queues()
         self._check_groups()
         self._find_high()
         self._renumber_letters()
-        self._bury()
+        self._store_suspects()
         self._drop_deliveries()
         self._drop("dedup", f"seq NOT BETWEEN 1 AND {self._limit}")
         self._write_meta()
         self._count()
 
     def _complete_groups(self) -> None:
-        """Bring back groups of which only the name, or only deliveries are left."""
+        """Recreate groups that are known only from the name index or from deliveries."""
         orphans = self._execute(
             "SELECT DISTINCT d.grp, m.queue FROM delivery d JOIN msg m USING (seq) "
             "WHERE d.grp NOT IN (SELECT id FROM consumer_group)"
@@ -199,12 +196,12 @@ class Rebuilder:
             ).rowcount
             if added:
                 self.notes.append(
-                    f"group {name!r} of queue {queue} had lost its position: it gets every "
-                    "message of the queue that is still there"
+                    f"the position of group {name!r} of queue {queue} was lost; the group will "
+                    "receive all stored messages"
                 )
 
     def _complete_queues(self) -> None:
-        """Bring back queues of which only the name, or only messages are left."""
+        """Recreate queues that are known only from the name index or from other rows."""
         wanted = self._execute(
             "SELECT queue FROM msg UNION SELECT queue FROM dead UNION SELECT queue FROM dedup "
             "UNION SELECT queue FROM consumer_group UNION "
@@ -220,7 +217,7 @@ class Rebuilder:
                 ).rowcount
                 if added:
                     break
-            self.notes.append(f"the settings of queue {name!r} are lost: it has the defaults")
+            self.notes.append(f"the settings of queue {name!r} were lost; using the defaults")
 
     def _check_queues(self) -> None:
         rows = self._execute("SELECT id,name,policy,retained FROM queue").fetchall()
@@ -229,7 +226,7 @@ class Rebuilder:
                 policy = QueuePolicy.decode(text)
             except StoreCorrupt:
                 policy = QueuePolicy()
-                self.notes.append(f"the settings of queue {name!r} are lost: it has the defaults")
+                self.notes.append(f"the settings of queue {name!r} were lost; using the defaults")
             retains = int(policy.retain_ms is not None)
             if retains != retained or text != policy.encode().decode():
                 self._execute(
@@ -239,19 +236,19 @@ class Rebuilder:
         self._execute("UPDATE queue SET paused=0 WHERE paused NOT IN (0,1)")
 
     def _check_groups(self) -> None:
-        impossible = f"floor NOT BETWEEN 0 AND {self._limit}"
-        for (name,) in self._execute(f"SELECT name FROM consumer_group WHERE {impossible}"):
+        invalid = f"floor NOT BETWEEN 0 AND {self._limit}"
+        for (name,) in self._execute(f"SELECT name FROM consumer_group WHERE {invalid}"):
             self.notes.append(
-                f"the position of group {name!r} is damaged: it gets every message again"
+                f"the position of group {name!r} was damaged; it will receive all stored messages"
             )
-        self._execute(f"UPDATE consumer_group SET floor=0 WHERE {impossible}")
+        self._execute(f"UPDATE consumer_group SET floor=0 WHERE {invalid}")
 
     def _drop_deliveries(self) -> None:
         outcomes = ",".join(str(int(outcome)) for outcome in Outcome)
         self._drop(
             "delivery",
             "seq NOT IN (SELECT seq FROM msg) OR grp NOT IN (SELECT id FROM consumer_group) "
-            # An outcome that cannot be would settle a message that nobody has finished.
+            # An invalid outcome could mark an unprocessed message as settled.
             f"OR outcome NOT IN ({outcomes}) OR (outcome IS NULL) <> (ended IS NULL)",
         )
 
@@ -261,7 +258,7 @@ class Rebuilder:
             self.dropped[table] = self.dropped.get(table, 0) + gone
 
     def _find_high(self) -> None:
-        """Find the highest number given out; impossible ones in unchecked rows do not count."""
+        """Find the highest assigned seq, ignoring implausible values."""
         reserved = self._meta.get("seq_reserved")
         known = [reserved] if isinstance(reserved, int) and 0 < reserved <= SEQ_MAX else [0]
         for column, table in (
@@ -278,29 +275,31 @@ class Rebuilder:
         self.last_letter = max(last_letter, self._numbers.get("dead", 0))
 
     def _renumber_letters(self) -> None:
-        """Give dead letters with the number of no message one of their own."""
-        impossible = f"SELECT id FROM dead WHERE seq NOT BETWEEN 1 AND {self._limit}"
-        for (id_,) in self._execute(impossible).fetchall():
+        """Assign new seqs to dead letters whose seq is invalid."""
+        invalid = f"SELECT id FROM dead WHERE seq NOT BETWEEN 1 AND {self._limit}"
+        for (id_,) in self._execute(invalid).fetchall():
             self._high += 1
             self._execute("UPDATE dead SET seq=? WHERE id=?", (self._high, id_))
 
-    def _bury(self) -> None:
-        """Turn what was set aside into dead letters, unless a sound copy turned up."""
-        homes = dict(self._execute("SELECT queue, min(id) FROM consumer_group GROUP BY queue"))
+    def _store_suspects(self) -> None:
+        """Dead-letter the suspect messages for which no intact copy was found."""
+        first_groups = dict(
+            self._execute("SELECT queue, min(id) FROM consumer_group GROUP BY queue")
+        )
         queues = [row[0] for row in self._execute("SELECT id FROM queue ORDER BY id")]
         names = list(self._columns["msg"])
-        for why, fate, *values in self._suspects():
+        for reason, action, *values in self._suspects():
             row = dict(zip(names, values, strict=True))
-            if self._is_there(Row("msg", tuple(values))):
+            if self._is_stored(Row("msg", tuple(values))):
                 continue
-            if fate == _MESSAGE and self._execute(self._insert["msg"], values).rowcount:
+            if action == _MESSAGE and self._execute(self._insert["msg"], values).rowcount:
                 continue
             if row["queue"] not in queues:
                 row["queue"] = queues[0]
-            group = homes.get(row["queue"], 0)
-            text = why
-            if fate != _OWN_NUMBER or self._is_taken(row["seq"]):
-                text = f"{why} (it was number {row['seq']!r})"
+            group = first_groups.get(row["queue"], 0)
+            text = reason
+            if action != _OWN_NUMBER or self._is_taken(row["seq"]):
+                text = f"{reason} (original seq: {row['seq']!r})"
                 self._high += 1
                 row["seq"] = self._high
             self.damaged += 1
@@ -316,7 +315,7 @@ class Rebuilder:
         yield from self._execute("SELECT * FROM suspect ORDER BY rowid")
 
     def left_out(self) -> list[int]:
-        """Return numbers of damaged messages that may have left long ago, and are not here."""
+        """Return the seqs of damaged messages that were skipped as possibly deleted."""
         return sorted({seq for seq in self._left_out if not self._is_taken(seq)})
 
     def _is_taken(self, seq: Value) -> bool:
@@ -327,9 +326,7 @@ class Rebuilder:
         key, epoch = self._meta.get("store_key"), self._meta.get("epoch")
         if not isinstance(key, bytes) or len(key) != KEY_BYTES:
             key = new_store_key()
-            self.notes.append(
-                "the store key is lost: message ids given out before are unknown now"
-            )
+            self.notes.append("the store key was lost; existing message ids are no longer valid")
         if not isinstance(epoch, int) or not 0 < epoch < _EPOCH_MAX:
             highest = f"SELECT max(epoch) FROM delivery WHERE epoch BETWEEN 1 AND {_EPOCH_MAX}"
             epoch = (self._execute(highest).fetchone()[0] or 0) + 1
@@ -347,10 +344,10 @@ class Rebuilder:
         for row in dead.fetchall():
             self._execute("UPDATE queue SET dead=? WHERE id=?", row)
         self._execute(statements.RECOUNT_SETTLED)
-        self._raise_numbers()
+        self._advance_counters()
 
-    def _raise_numbers(self) -> None:
-        """Make sure that a group or a dead letter never gets the id of an earlier one."""
+    def _advance_counters(self) -> None:
+        """Advance the AUTOINCREMENT counters, so that group and dead letter ids are not reused."""
         groups = self._execute("SELECT max(grp) FROM dead WHERE grp <= ?", (_ID_MAX,))
         group = groups.fetchone()[0] or 0
         self._numbers["consumer_group"] = max(self._numbers.get("consumer_group", 0), group)

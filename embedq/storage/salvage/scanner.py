@@ -1,10 +1,7 @@
-"""Find the rows in the image of a damaged database, with or without its trees.
+"""Find rows in the image of a damaged database.
 
-Knows: what rows of our tables look like, which pages are in use, what was not found where.
-Does not know: which rows to believe, where they go, SQL.
-
-Whatever page a row is on, its shape says which table it belongs to. So a row is found as long as
-the bytes of its own page are good: no root, interior page, schema or index has to be.
+The column types of a row identify its table, so a row is found as long as its own page is
+readable, even without the schema, root page or interior pages.
 """
 
 from __future__ import annotations
@@ -28,10 +25,10 @@ from embedq.storage.fileformat import (
     record,
 )
 
-#: Indexes that repeat what may be lost with the few pages of a small table.
+#: Indexes from which queue and group names can be recovered if their tables are lost.
 QUEUE_NAMES: Final = "sqlite_autoindex_queue_1"
 GROUP_NAMES: Final = "sqlite_autoindex_consumer_group_1"
-#: SQLite's own table of the highest row number that a table ever had.
+#: SQLite's table of AUTOINCREMENT counters.
 NUMBERS: Final = "sqlite_sequence"
 _SMALL: Final = {QUEUE_NAMES: (str, int), GROUP_NAMES: (int, str, int), NUMBERS: (str, int)}
 _SCHEMA_COLUMNS: Final = 5
@@ -40,12 +37,13 @@ _TYPES: Final[dict[str, type]] = {"INTEGER": int, "TEXT": str, "BLOB": bytes}
 
 
 class Row(NamedTuple):
-    """A row that was found.
+    """A recovered row.
 
-    `whole` is False when only the beginning of the last value was there. `used`: the page is
-    known to be in use, and not left over from something deleted long ago. `doubt` says why its
-    number cannot be trusted, else it is empty. `outside`: the page above claims that such a
-    number is not on this page; one of the two pages is wrong.
+    Attributes:
+        whole: False if the last value is truncated.
+        used: The page is known to be in use rather than free.
+        doubt: Why the rowid is unreliable, or "".
+        outside: The rowid is outside the range that the parent page assigns to this page.
     """
 
     table: str
@@ -57,7 +55,7 @@ class Row(NamedTuple):
 
 
 class Range(NamedTuple):
-    """Row numbers from `first` to `last`, both included; None is without bound."""
+    """An inclusive range of rowids. None means unbounded."""
 
     first: int | None
     last: int | None
@@ -65,7 +63,7 @@ class Range(NamedTuple):
 
 @dataclass(frozen=True, slots=True)
 class Shape:
-    """The columns of a table: their types, which may be NULL, and whether rows are numbered."""
+    """A table's column names, types and NOT NULL flags, and whether it has a rowid."""
 
     table: str
     columns: tuple[str, ...]
@@ -74,13 +72,13 @@ class Shape:
     numbered: bool
 
     def fit(self, values: list[Value]) -> tuple[Value, ...] | None:
-        """Return the values if they can be a row of this table, else None."""
+        """Return the values if they are valid for this table, otherwise None."""
         if len(values) != len(self.columns):
             return None
         fitted: list[Value] = []
         for value, kind, required in zip(values, self.types, self.required, strict=True):
             if kind is bytes and isinstance(value, str | BadText):
-                # One flipped bit makes a text of a blob; the bytes are the same.
+                # One flipped bit changes the type from blob to text without changing the bytes.
                 fitted.append(value.encode() if isinstance(value, str) else bytes(value))
                 continue
             if value is None:
@@ -93,12 +91,12 @@ class Shape:
 
 
 def shapes_of(connection: sqlite3.Connection) -> dict[str, Shape]:
-    """Return the shapes of our tables as they are in an open, sound database."""
+    """Return the shapes of the embedq tables in an intact database."""
     shapes: dict[str, Shape] = {}
     for table in schema.TABLES:
         info = connection.execute(f"PRAGMA table_info({table})").fetchall()
         if not info:
-            continue  # it came with a later version
+            continue  # added in a later schema version
         indexes = connection.execute(f"PRAGMA index_list({table})").fetchall()
         shapes[table] = Shape(
             table,
@@ -111,7 +109,7 @@ def shapes_of(connection: sqlite3.Connection) -> dict[str, Shape]:
 
 
 def roots_of(pages: Pages) -> dict[str, int]:
-    """Return {table or index: root page} as far as the schema of the image can be read."""
+    """Return the root page of each table and index whose schema row is readable."""
     found: dict[str, int] = {}
     for leaf in pages.walk(1).leaves:
         for cell in pages.cells(leaf.page)[0]:
@@ -125,11 +123,12 @@ def roots_of(pages: Pages) -> dict[str, int]:
 
 
 class RowScanner:
-    """The image of a damaged database. `rows` finds what is there; then the rest is known.
+    """Scans a damaged image. The attributes are complete once `rows` is exhausted.
 
-    `holes`: numbers of a table's rows that were on parts of its tree that cannot be read.
-    `spans`: numbers between which nothing is missing. `unreadable`: pages the trees lead to that
-    are no b-tree pages any more.
+    Attributes:
+        holes: Rowid ranges of unreadable subtrees, by table.
+        spans: Rowid ranges that were read completely, by table.
+        unreadable: Referenced pages that are not valid b-tree pages.
     """
 
     def __init__(
@@ -140,7 +139,7 @@ class RowScanner:
         *,
         mixed: bool = False,
     ) -> None:
-        """`mixed`: pages of different times stand side by side, as after a damaged log."""
+        """Set `mixed` if some pages may be outdated because WAL frames were lost."""
         self._mixed = mixed
         self._pages = pages
         self._roots = roots
@@ -150,7 +149,7 @@ class RowScanner:
         self.unreadable: list[int] = []
 
     def rows(self) -> Iterator[Row]:
-        """Yield every row, those of trees that still stand first, in the order of the tables."""
+        """Yield the rows reachable from each table's root, then those on orphaned pages."""
         pages = self._pages
         reached: set[int] = set()
         for name in (*schema.TABLES, *_SMALL):
@@ -164,8 +163,8 @@ class RowScanner:
             reached |= pages.walk(self._roots[name]).pages
         mapped, known = pages.mapped_free()
         listed, whole = pages.free()
-        # Each record alone is believed, for the other one may be damaged; but when one of them
-        # may be old, only what both say.
+        # A page is free if either the freelist or the pointer map says so, since one may be
+        # damaged. If one may be outdated, both must agree.
         free = (listed & mapped if self._mixed else listed | mapped) - reached
         for number in range(2, pages.count + 1):
             if number in reached or number in free or pages.is_map(number):
@@ -174,7 +173,7 @@ class RowScanner:
             yield from self._of_page(Child(number, None, None), "", used=used)
 
     def stray_rows(self, strays: Iterable[bytes]) -> Iterator[Row]:
-        """Yield the rows of pages that are not part of the image: those of a damaged log."""
+        """Yield the rows on the pages of damaged WAL frames."""
         for stray in strays:
             yield from self._of_page(Child(0, None, None), "", stray=stray)
 
@@ -184,9 +183,9 @@ class RowScanner:
                 self.unreadable.append(hole.page)
             self._hole(name, hole)
 
-    def _hole(self, name: str, place: Child) -> None:
-        first = None if place.low is None else place.low + 1
-        self.holes.setdefault(name, []).append(Range(first, place.high))
+    def _hole(self, name: str, subtree: Child) -> None:
+        first = None if subtree.low is None else subtree.low + 1
+        self.holes.setdefault(name, []).append(Range(first, subtree.high))
 
     def _of_tree(self, name: str, walk: Walk) -> Iterator[Row]:
         for leaf in walk.leaves:
@@ -196,10 +195,10 @@ class RowScanner:
                 yield from self._of_page(Child(number, None, None), name)
 
     def _of_page(
-        self, place: Child, name: str, *, used: bool = True, stray: bytes = b""
+        self, subtree: Child, name: str, *, used: bool = True, stray: bytes = b""
     ) -> Iterator[Row]:
         """Yield the rows of one page; `name` is the tree it belongs to, if that is known."""
-        cells, bad = self._pages.cells(place.page, stray)
+        cells, bad = self._pages.cells(subtree.page, stray)
         rows: list[Row] = []
         for cell in cells:
             row = self._row(cell, name, used=used)
@@ -211,19 +210,19 @@ class RowScanner:
         if not numbered or stray:
             yield from rows
             if bad and name in self._shapes:
-                self._hole(name, place)
+                self._hole(name, subtree)
             return
-        chosen = _rising([_number(row) for row in numbered])
-        numbers = [_number(row) for row, sure in zip(numbered, chosen, strict=True) if sure]
+        chosen = _longest_increasing([_number(row) for row in numbered])
+        numbers = [_number(row) for row, ordered in zip(numbered, chosen, strict=True) if ordered]
         table = numbered[0].table
         if bad or len(numbers) < len(numbered):
-            self._hole(table, place)
+            self._hole(table, subtree)
             self.spans.setdefault(table, []).extend(Range(number, number) for number in numbers)
         else:
             self.spans.setdefault(table, []).append(Range(numbers[0], numbers[-1]))
-        for row, sure in zip(numbered, chosen, strict=True):
-            doubt = "" if sure else "it is out of order on its page"
-            yield row._replace(doubt=doubt, outside=not _inside(place, _number(row)))
+        for row, ordered in zip(numbered, chosen, strict=True):
+            doubt = "" if ordered else "it is out of order on its page"
+            yield row._replace(doubt=doubt, outside=not _in_range(subtree, _number(row)))
 
     def _row(self, cell: Cell, name: str, *, used: bool) -> Row | None:
         values = _decode(cell)
@@ -268,13 +267,13 @@ def _number(row: Row) -> int:
     return number if isinstance(number, int) else 0
 
 
-def _inside(place: Child, number: int) -> bool:
-    low, high = place.low, place.high
+def _in_range(subtree: Child, number: int) -> bool:
+    low, high = subtree.low, subtree.high
     return (low is None or number > low) and (high is None or number <= high)
 
 
-def _rising(numbers: list[int]) -> list[bool]:
-    """Say which numbers belong to the longest rising series."""
+def _longest_increasing(numbers: list[int]) -> list[bool]:
+    """Mark the members of the longest increasing subsequence."""
     tails: list[int] = []
     where: list[int] = []
     before: list[int] = []
@@ -303,15 +302,15 @@ def gaps(holes: Iterable[Range], spans: Iterable[Range], end: int) -> list[Range
         first, last = max(hole[0], reached + 1), min(hole[1], end)
         while at < len(covered) and covered[at][1] < first:
             at += 1
-        look = at
+        index = at
         while first <= last:
-            if look == len(covered) or covered[look][0] > last:
+            if index == len(covered) or covered[index][0] > last:
                 found.append(Range(first, last))
                 break
-            start, stop = covered[look]
+            start, stop = covered[index]
             if start > first:
                 found.append(Range(first, start - 1))
             first = max(first, stop + 1)
-            look += 1
+            index += 1
         reached = max(reached, last)
     return found
