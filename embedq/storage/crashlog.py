@@ -30,7 +30,7 @@ STOPPED: Final = "stopped:"
 
 #: Read limit, enough for 100 threads with 100 frames each.
 _MAX_BYTES: Final = 1 << 20
-# Compatibility alias (0.1.0). The header text is part of the file format.
+# The header text is part of the file format and must not change.
 _HEADER: Final = "embedq last words, epoch {epoch}, process {pid}\n"
 _HEADER_PATTERN: Final = re.compile(r"embedq last words, epoch (\d{1,18}), process (\d{1,18})\n")
 _FATAL: Final = re.compile(r"^Fatal Python error: (.{1,200})$", re.MULTILINE)

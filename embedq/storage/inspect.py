@@ -140,7 +140,7 @@ def _check_wal(path: Path) -> list[Finding]:
         findings.append(
             Finding(
                 Severity.DAMAGE,
-                f"{path.name} is damaged after frame {usable_frames}: SQLite will discard the next "
+                f"{path.name} is damaged after frame {usable_frames}: SQLite will discard "
                 f"{log.committed - usable_frames} committed frames",
                 f"opening the store would drop them; {_SALVAGE}",
             )

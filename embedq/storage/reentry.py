@@ -32,8 +32,8 @@ def new_guard() -> Guard:
 def check(guard: Guard, lock: threading.Lock, fast_path: CodeType | None = None) -> None:
     """Raise UsageError if the current thread already holds `lock`.
 
-    `fast_path` is the code of a function that takes the lock without the guard. It is looked up on the
-    stack of the main thread, where signal handlers run.
+    `fast_path` is the code of a function that takes the lock without the guard. It is looked up
+    on the stack of the main thread, where signal handlers run.
     """
     if not lock.locked():
         return

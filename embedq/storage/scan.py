@@ -155,7 +155,8 @@ def statement(
     select = ", ".join(["count(*), max(p)", *lists, *joined, *ends])
     return (
         f"SELECT {select} FROM (SELECT {inner} FROM {rows} "
-        f"WHERE {owner_filter} AND {position}>? AND {position}<=?{filtered} ORDER BY {position} LIMIT ?)"
+        f"WHERE {owner_filter} AND {position}>? AND {position}<=?{filtered} "
+        f"ORDER BY {position} LIMIT ?)"
     )
 
 

@@ -12,6 +12,8 @@ import sqlite3
 from abc import ABC, abstractmethod
 from collections.abc import Callable, Iterable, Sequence
 from contextlib import closing, suppress
+from functools import partial
+from itertools import takewhile
 from typing import Any, TypeVar
 
 import msgspec
@@ -356,8 +358,8 @@ class SqlStore(ABC):
         while after < request.upto and len(fresh) + len(others) < request.limit:
             part = request._replace(after=after, limit=request.limit - len(fresh) - len(others))
             chunk = self._read(
-                lambda db, part=part: queries.load(db, part, group.queue, group.floor)
-            )  # type: ignore[misc]
+                partial(queries.load, request=part, queue=group.queue, floor=group.floor)
+            )
             fresh += chunk.fresh
             others += chunk.others
             after = chunk.after
@@ -375,6 +377,15 @@ class SqlStore(ABC):
         return self._query_writer(
             lambda db: queries.next_of_key(db, group, row.queue, key, lowest)
         )
+
+    def undelivered_of_key(
+        self, group: int, key: str, after: int, limit: int, now: int
+    ) -> list[int]:
+        """Implement `Store.undelivered_of_key`."""
+        row = self._group(group)
+        values = (now, group, row.queue, key, max(after, row.floor), limit)
+        found = self._query_writer(lambda db: db.execute(sql.KEY_RUN, values).fetchall())
+        return [seq for seq, _ in takewhile(lambda each: not each[1], found)]
 
     def latest(self, group: int, seq: int) -> DeliveryRow | None:
         """Implement `Store.latest`."""

@@ -272,6 +272,12 @@ LOAD_KEY = (
     "AND seq>? AND NOT EXISTS (SELECT 1 FROM delivery d "
     "WHERE d.seq=msg.seq AND d.grp=? AND d.outcome>=10) ORDER BY seq LIMIT 1"
 )
+#: Uses msg_key.
+KEY_RUN = (
+    "SELECT seq,ifnull(due,0)>? OR EXISTS (SELECT 1 FROM delivery d WHERE d.seq=msg.seq "
+    "AND d.grp=?) FROM msg WHERE queue=? AND okey=? AND okey IS NOT NULL AND seq>? "
+    "ORDER BY seq LIMIT ?"
+)
 WAITING = "SELECT seq,priority,okey,due,max_attempts FROM msg WHERE seq=?"
 
 _TOUCHED = "seq,attempt,crashes,epoch,counter,ended,outcome,due"

@@ -135,6 +135,15 @@ class Store(Protocol):
         """Return an ordering key's next unsettled message. Requires the writer lock."""
         ...
 
+    def undelivered_of_key(
+        self, group: int, key: str, after: int, limit: int, now: int
+    ) -> list[int]:
+        """Return up to `limit` next seqs of an ordering key. Requires the writer lock.
+
+        Stops before the first message that is delayed at `now` or has a delivery to the group.
+        """
+        ...
+
     def latest(self, group: int, seq: int) -> DeliveryRow | None:
         """Return a message's latest delivery to a group. Requires the writer lock.
 
@@ -222,9 +231,6 @@ class Store(Protocol):
     def find_sessions(self, tokens: Iterable[bytes]) -> dict[bytes, int]:
         """Return the ids of the sessions that have these tokens."""
         ...
-
-    look_around = check_health  # TEMP-ALIAS look_around -> check_health
-    rest = compact  # TEMP-ALIAS rest -> compact
 
     def backup(
         self,

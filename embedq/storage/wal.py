@@ -49,7 +49,7 @@ class WalHealth:
 class WriteAheadLog:
     """Schedules and runs checkpoints. The caller must hold the writer lock.
 
-    A steady load is checkpointed every `checkpoint_pages` pages to keep pauses short. Bulk loads gain
+    A steady load checkpoints every `checkpoint_pages` pages to keep pauses short. Bulk loads gain
     10-40% throughput from longer intervals, so the interval is multiplied by _BURST above
     _BURST_PAGES_S, and by _BULK for large commits.
     """

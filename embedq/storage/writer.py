@@ -245,7 +245,7 @@ class Writer:
                     )
                     self._crowded = len(batch) > 1
                     if not self._crowded:
-                        self._inline_callers.clear()  # an interrupted caller may have left its entry
+                        self._inline_callers.clear()  # entries of interrupted callers
                     finished, batch = batch, []
                     self._notify(finished)
                     self._store.after_commit()

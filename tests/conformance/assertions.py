@@ -1,8 +1,4 @@
-"""Imported first by every file that runs the suite: failed assertions then show their values.
-
-Knows: pytest rewrites test files by itself, other modules when they are named before their import.
-Does not know: what is asserted.
-"""
+"""Imported first by every file that runs the suite: failed assertions then show their values."""
 
 from pathlib import Path
 

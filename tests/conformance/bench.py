@@ -1,8 +1,4 @@
-"""Where the machine's operations wait for each other, and what there is to try them on.
-
-Knows: two stores as a pair, which operations may meet in one commit, the candidates of each.
-Does not know: the rules (machine.py), any store.
-"""
+"""Where the machine's operations wait for each other, and what there is to try them on."""
 
 from __future__ import annotations
 
@@ -31,8 +27,6 @@ class Bench(RuleBasedStateMachine):
         self.pending: list[Twin] = []
         self.busy: set[int] = set()  # seqs that the pending operations concern
 
-    # ------------------------------------------------------------------ committing
-
     def submit(
         self,
         make: Callable[[Side], Op],
@@ -59,8 +53,6 @@ class Bench(RuleBasedStateMachine):
         self.flush()
         for side in self.pair.sides:
             side.store.close(clean=False)
-
-    # ------------------------------------------------------------------ candidates
 
     def queues(self) -> list[int]:
         return list(range(len(self.pair.left.queues)))

@@ -1,8 +1,4 @@
-"""What the machine draws: messages, candidates by number, names.
-
-Knows: how to keep examples small, so that a failure is shown by few steps.
-Does not know: stores, operations.
-"""
+"""What the machine draws: messages, candidates by number, names."""
 
 from __future__ import annotations
 

@@ -1,8 +1,4 @@
-"""The rule of the machine for puts that somebody waits for: message and delivery in one commit.
-
-Knows: that a Start may name the put whose messages it delivers.
-Does not know: any store.
-"""
+"""The rule of the machine for puts that somebody waits for: message and delivery in one commit."""
 
 from __future__ import annotations
 

@@ -251,3 +251,12 @@ class Loading(Theme):
         assert mine is not None
         assert theirs is not None
         assert (mine.seq, theirs.seq) == (second, first)
+
+    def test_undelivered_of_key_stops_at_a_delayed_or_delivered_message(self, scene):
+        queue, group = scene.queue_and_group()
+        scene.put_row(queue, key="other")
+        seqs = [scene.put_row(queue, key="k", due=due) for due in (None, 50, None, None)]
+        scene.start(group, seqs[2])
+        assert scene.store.undelivered_of_key(group, "k", 0, 9, 49) == seqs[:1]
+        assert scene.store.undelivered_of_key(group, "k", 0, 9, 50) == seqs[:2]
+        assert scene.store.undelivered_of_key(group, "k", 0, 1, 50) == seqs[:1]

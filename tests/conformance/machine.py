@@ -1,8 +1,4 @@
-"""A machine that does the same random things to two stores and compares all their answers.
-
-Knows: what a broker may ask a store to do, in any order that makes sense to a broker.
-Does not know: any store. Operations that meet in one commit concern different messages.
-"""
+"""A machine that does the same random things to two stores and compares all their answers."""
 
 from __future__ import annotations
 
@@ -68,8 +64,6 @@ class StoresAgree(TailRules):
         if not self.pending:
             self.steps += 1
             self.pair.compare(self.limit, self.now, in_full=self.steps % 5 == 0)
-
-    # ------------------------------------------------------------- queues and groups
 
     @initialize()
     def begin(self) -> None:
@@ -172,8 +166,6 @@ class StoresAgree(TailRules):
         self.pair.reopen(clean=clean)
         self.pair.compare(self.limit, self.now, in_full=True)
 
-    # ------------------------------------------------------------------------- puts
-
     @rule(queue=picks, bodies=some_bodies)
     def put_alone(self, queue: int, bodies: list[bytes]) -> None:
         self.flush()
@@ -205,8 +197,6 @@ class StoresAgree(TailRules):
     @rule(limit=st.integers(1, 3))
     def forget(self, limit: int) -> None:
         self.submit(lambda _: PruneDedup(self.now, limit), lambda _, op: op.removed, [])
-
-    # ------------------------------------------------------------------- deliveries
 
     @rule(group=picks, chosen=some_picks, session=picks)
     def start(self, group: int, chosen: list[int], session: int) -> None:
@@ -332,8 +322,6 @@ class StoresAgree(TailRules):
             self.submit(
                 lambda side: Release(side.groups[number], some), seqs=[seq for seq, _ in some]
             )
-
-    # ----------------------------------------------------------------- dead letters
 
     @rule(group=picks, chosen=picks, reason=st.sampled_from(list(Reason)), error=errors)
     def bury(self, group: int, chosen: int, reason: Reason, error: bytes | None) -> None:

@@ -1,8 +1,4 @@
-"""What a store in memory holds, and the rules that both operations and questions rest on.
-
-Knows: the tables as plain dicts, when a message is settled, waiting, delayed or to be retried.
-Does not know: batches, epochs changing, errors; nothing here changes a table except `remove`.
-"""
+"""What a store in memory holds, and the rules that both operations and questions rest on."""
 
 from __future__ import annotations
 
@@ -118,8 +114,6 @@ class State:
         if row is not None and row.idle:
             self.sessions[session or 0] = row._replace(idle=False)
 
-    # ------------------------------------------------------------------ queues and groups
-
     def is_retained(self, queue: int) -> bool:
         """Whether settled messages of the queue stay."""
         return self.queues[queue].policy.retain_ms is not None
@@ -131,8 +125,6 @@ class State:
     def closing_number(self, queue: int) -> int | None:
         """Return what a delivery of this queue gets when it is closed by the current commit."""
         return (self.epoch << 40) | self.commits if self.is_retained(queue) else None
-
-    # ------------------------------------------------------------------------ deliveries
 
     def rows_of(self, group: int, seq: int) -> list[DeliveryRow]:
         """Return the deliveries of a message to a group, by attempt."""
@@ -164,8 +156,6 @@ class State:
         others = [r for r in self.deliveries.get(new.seq, ()) if (r.group, r.attempt) != same]
         self.set_rows(new.seq, [*others, new])
 
-    # ------------------------------------------------------------------------ settlement
-
     def is_settled(self, group: GroupRow, seq: int) -> bool:
         """Whether the group is done with a message."""
         if seq <= group.floor:
@@ -188,8 +178,6 @@ class State:
         """Remove a message with everything known about its deliveries."""
         del self.messages[seq]
         self.deliveries.pop(seq, None)
-
-    # --------------------------------------------------------------------------- waiting
 
     def waiting_messages(self, group: int, after: int = 0) -> list[Stored]:
         """Return what the group has not settled, in seq order."""
@@ -255,9 +243,6 @@ def apply(op: ops.Op, _state: State) -> None:
     )
 
 
-# ------------------------------------------------------------------------------- puts
-
-
 def _store(state: State, message: Stored) -> int:
     """Store a message under the next seq, whatever its own says."""
     state.last_seq += 1
@@ -315,9 +300,6 @@ def _(op: ops.PruneDedup, state: State) -> None:
     op.removed = len(over[: op.limit])
 
 
-# ------------------------------------------------------------------------- deliveries
-
-
 @apply.register
 def _(op: ops.Start, state: State) -> None:
     state.gives(op.session)
@@ -345,7 +327,7 @@ def _left_behind(
     if row.ended is not None:
         return row._replace(due=None)
     crashes = row.crashes + (again.outcome == Outcome.CRASHED)
-    counted = row._replace(due=None, crashes=crashes, error=again.words)
+    counted = row._replace(due=None, crashes=crashes, error=again.error)
     return closed(state, counted, queue, now, again.outcome)
 
 
@@ -373,9 +355,6 @@ def _(op: ops.Release, state: State) -> None:
         row = state.open_row(op.group, seq)
         if row is not None and row.attempt == attempt:
             state.set_rows(seq, [r for r in state.deliveries[seq] if r is not row])
-
-
-# ------------------------------------------------------------------------- settlement
 
 
 @apply.register
@@ -458,9 +437,6 @@ def _closing_numbers(state: State, op: ops.PruneRetained) -> list[int]:
         if row.group == op.group and row.closed is not None and row.closed > op.after
     )
     return sorted(set(numbers[: op.limit]))
-
-
-# ------------------------------------------------------------------------ dead letters
 
 
 @apply.register
@@ -570,9 +546,6 @@ def _(op: ops.PurgeDead, state: State) -> None:
         if dead_id in state.dead and state.dead[dead_id].queue == op.queue:
             del state.dead[dead_id]
             op.removed += 1
-
-
-# -------------------------------------------------------------------------- catalogue
 
 
 @apply.register
@@ -860,8 +833,6 @@ class OracleStore:
         self._state = state
         self._stopped: StorageError | None = None
 
-    # ------------------------------------------------------------------------ life cycle
-
     def close(self, *, clean: bool) -> None:
         """End this epoch; everything but `reopen` raises StoreClosed from now on.
 
@@ -910,8 +881,6 @@ class OracleStore:
     def stop(self, reason: StorageError) -> None:
         """Serve no longer."""
         self._stopped = reason
-
-    # --------------------------------------------------------------------------- writing
 
     def fail_next(self, error: BaseException) -> None:
         """Let the next `commit` raise `error` and change nothing: for tests of what follows."""
@@ -981,8 +950,6 @@ class OracleStore:
         if group not in self._open_state().groups:
             raise GroupNotFound(f"the store in memory has no consumer group number {group}")
 
-    # ------------------------------------------------------------------- waiting messages
-
     def load(self, request: Load) -> Chunk:
         """Return waiting messages of one group and priority, in seq order."""
         state = self._open_state()
@@ -1028,8 +995,6 @@ class OracleStore:
                 return state.describe(group, message)
         return None
 
-    # --------------------------------------------------------------------- one message
-
     def latest(self, group: int, seq: int) -> DeliveryRow | None:
         """Return the latest delivery of a message, None once it is settled or gone."""
         state = self._open_state()
@@ -1048,8 +1013,6 @@ class OracleStore:
         """Return those of the messages that are there."""
         messages = self._open_state().messages
         return [messages[seq] for seq in dict.fromkeys(seqs) if seq in messages]
-
-    # -------------------------------------------------------------------- many messages
 
     def open_deliveries(self, group: int, seqs: Iterable[int]) -> dict[int, int]:
         """Return {seq: counter} of deliveries of `seqs` opened in this epoch and not closed."""
@@ -1103,8 +1066,6 @@ class OracleStore:
         stages = self._open_state().stages
         return [stages[key][0] for key in sorted(stages) if name is None or key[0] == name]
 
-    # -------------------------------------------------------------- catalogue and counts
-
     def catalogue(self) -> tuple[list[QueueRow], list[GroupRow]]:
         """Return all queues and groups, with the counts that were saved last."""
         state = self._open_state()
@@ -1134,6 +1095,19 @@ class OracleStore:
         """Return the names of sessions."""
         sessions = self._open_state().sessions
         return {id_: sessions[id_].name for id_ in ids if id_ in sessions}
+
+    def undelivered_of_key(
+        self, group: int, key: str, after: int, limit: int, now: int
+    ) -> list[int]:
+        state = self._open_state()
+        row = state.groups[group]
+        seqs = []
+        for seq, message in state.messages.items():
+            if (message.queue, message.key) == (row.queue, key) and seq > max(after, row.floor):
+                if (message.due or 0) > now or state.rows_of(group, seq):
+                    break
+                seqs.append(seq)
+        return seqs[:limit]
 
 
 def _tally(state: State) -> Tally:

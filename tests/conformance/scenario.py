@@ -1,8 +1,4 @@
-"""What the themes of the store suite are written with: a scenario plays on one new store.
-
-Knows: the store port, and short ways to put, start, settle and ask; times are small numbers.
-Does not know: any store. A store's test file gives it a `stores` fixture that makes and reopens.
-"""
+"""What the themes of the store suite are written with: a scenario plays on one new store."""
 
 from __future__ import annotations
 
@@ -81,7 +77,7 @@ def row(body: bytes = b"body", **columns: object) -> Row:
         "max_attempts": None,
         "headers": None,
     }
-    return Row(**{**said_nothing, **columns}, body=body)  # type: ignore[arg-type]
+    return Row(**{**said_nothing, **columns}, body=body)
 
 
 def attempts_of(letter: DeadRow) -> list[AttemptRecord]:
@@ -101,8 +97,6 @@ class Scenario:
     def reopen(self, *, clean: bool = False) -> None:
         """End the process that has the store, cleanly or by a crash, and start the next one."""
         self.store = self._stores.reopen(self.store, clean=clean)
-
-    # ---------------------------------------------------------------------- doing
 
     def do(self, op: O) -> O:
         self.commit(op)
@@ -200,8 +194,6 @@ class Scenario:
 
     def bury(self, group: int, seq: int, *, now: int = ENDED) -> MoveToDead:
         return self.do(MoveToDead(group, seq, now, Reason.REJECTED))
-
-    # --------------------------------------------------------------------- asking
 
     def message(self, seq: int) -> Stored | None:
         found = self.store.messages([seq])

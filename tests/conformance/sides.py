@@ -1,8 +1,4 @@
-"""Two stores side by side: the same operation for both, and all answers in comparable form.
-
-Knows: that stores may number queues, groups, sessions and dead letters as they like.
-Does not know: which operations are worth trying (machine.py), any store.
-"""
+"""Two stores side by side: the same operation for both, and all answers in comparable form."""
 
 from __future__ import annotations
 
@@ -49,8 +45,6 @@ class Side(Scenario):
             for queue in self.queues
             for letter in self.letters(queue)
         }
-
-    # ------------------------------------------------------------------- answers
 
     def answers(self, limit: int, now: int, *, in_full: bool) -> Iterator[tuple[str, object]]:
         """Ask what a broker asks all the time or, in full, everything; name each answer."""

@@ -39,7 +39,7 @@ def wide(body: bytes, **columns: object) -> StagedRow:
         ("due", "delay", "expires", "key", "max_attempts", "headers"), None
     )
     given = {"kind": 0, "crc": checksum(body), "priority": 0, **said_nothing, **columns}
-    return StagedRow(**given, body=body)  # type: ignore[arg-type]
+    return StagedRow(**given, body=body)
 
 
 def rows(*wanted: StagedRow) -> bytes:

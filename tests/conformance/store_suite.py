@@ -6,9 +6,6 @@ A store's test file needs a subclass of `StoreSuite` with one fixture:
         @pytest.fixture
         def stores(self, tmp_path):
             return MyStores(tmp_path)        # make_store() and reopen(store, clean=...)
-
-Knows: the themes, each a file of its own.
-Does not know: any store, nor which of them is right; the port says that.
 """
 
 from __future__ import annotations

@@ -1,8 +1,4 @@
-"""The rule of the machine for messages that are given back at the tail.
-
-Knows: what a broker may say of a delivery that is open, or was.
-Does not know: any store.
-"""
+"""The rule of the machine for messages that are given back at the tail."""
 
 from __future__ import annotations
 

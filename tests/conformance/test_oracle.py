@@ -2,7 +2,6 @@
 
 import pytest
 
-import tests.conformance.assertions  # noqa: F401  # before what it names
 from embedq.clock import SystemClock, VirtualClock
 from embedq.errors import InvalidOption, StoreClosed, StoreFull
 from embedq.storage.ops import Ack, Op, Start
@@ -116,7 +115,7 @@ def test_no_two_themes_share_the_name_of_a_test() -> None:
 
 def test_the_suite_notices_a_store_that_forgets_to_settle() -> None:
     class Forgetful(OracleStore):
-        def commit(self, batch: list[Op]) -> None:  # type: ignore[override]
+        def commit(self, batch: list[Op]) -> None:
             super().commit([op for op in batch if not isinstance(op, Ack)])
 
     class Planted(MemoryStores):
@@ -129,7 +128,7 @@ def test_the_suite_notices_a_store_that_forgets_to_settle() -> None:
 
 def test_the_suite_notices_a_store_that_loses_a_start() -> None:
     class Forgetful(OracleStore):
-        def commit(self, batch: list[Op]) -> None:  # type: ignore[override]
+        def commit(self, batch: list[Op]) -> None:
             super().commit([op for op in batch if not isinstance(op, Start)])
 
     class Planted(MemoryStores):

@@ -13,7 +13,6 @@ import pytest
 from hypothesis import HealthCheck, Phase, settings
 from hypothesis.stateful import run_state_machine_as_test
 
-import tests.conformance.assertions  # noqa: F401  # before what it names
 from embedq.limits import LIMITS
 from embedq.storage.ops import Op, Release, Start
 from embedq.storage.rows import DeliveryRow, GroupRow
@@ -80,9 +79,6 @@ def machine(left: Callable[[], Stores], right: Callable[[], Stores]) -> type[Sto
 def test_the_sqlite_store_answers_like_the_one_in_memory(tmp_path: Path) -> None:
     compared = machine(MemoryStores, lambda: SqliteStores(tmp_path / "example"))
     run_state_machine_as_test(compared, settings=SETTINGS)
-
-
-# ------------------------------------------------------- the machine notices what is wrong
 
 
 class CountsTooFar(OracleStore):

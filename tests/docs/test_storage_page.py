@@ -9,12 +9,11 @@ from pathlib import Path
 import pytest
 
 from embedq import ErrorInfo, QueuePolicy
-from embedq.broker.chunks import PlainBodies, encode
-from embedq.broker.desk import Desk
+from embedq.broker.claim import ClaimTask
 from embedq.broker.engine import Engine
 from embedq.broker.host import open_engine
-from embedq.broker.moves import Claim
-from embedq.broker.waiting import Waiter
+from embedq.broker.staging import PlainBodies, encode_messages
+from embedq.broker.state import Waiter
 from embedq.clock import VirtualClock
 from embedq.message import draft
 from embedq.storage import schema
@@ -41,9 +40,6 @@ def table_under(page: str, heading: str) -> list[Cells]:
 
 def plain(cell: str) -> str:
     return cell.replace("`", "")
-
-
-# --- tables and indexes -------------------------------------------------------------------------
 
 
 @pytest.fixture
@@ -87,9 +83,6 @@ def test_the_page_has_every_table_and_no_other(database: sqlite3.Connection) -> 
 def test_the_page_has_every_index(database: sqlite3.Connection) -> None:
     told = [[plain(cell) for cell in row[:3]] for row in table_under(PAGE, "Indexes")]
     assert sorted(told) == indexes_of(database)
-
-
-# --- which call writes what ---------------------------------------------------------------------
 
 
 class Watched:
@@ -156,7 +149,7 @@ def put_to_waiting(watched: Watched) -> Call:
     engine, queue = watched.engine, watched.engine.queue("orders")
     group = engine.group(queue)
     assert engine.claim(group) == []
-    engine.writer.run(Claim(engine, group, 1, 30.0, None, waiter=Waiter()))
+    engine.writer.run(ClaimTask(engine, group, 1, 30.0, None, waiter=Waiter()))
     return lambda: engine.put(queue, b"body")
 
 
@@ -242,11 +235,11 @@ def pause(watched: Watched) -> Call:
     return lambda: watched.engine.pause(queue)
 
 
-def staged(watched: Watched) -> tuple[Desk, Part]:
+def staged(watched: Watched) -> tuple[Engine, Part]:
     desk = watched.engine
-    assert isinstance(desk, Desk)
+    assert isinstance(desk, Engine)
     desk.queue("q")
-    desk.office.stage_put("q", "sink", "token", 0, encode(PlainBodies(0, [b"1"])))
+    desk.admin.stage_put("q", "sink", "token", 0, encode_messages(PlainBodies(0, [b"1"])))
     return desk, Part("token", 1, 1)
 
 
@@ -257,7 +250,7 @@ def stage(watched: Watched) -> Call:
 
 def publish(watched: Watched) -> Call:
     desk, part = staged(watched)
-    return lambda: desk.office.stage_publish("q", "sink", 0, [part])
+    return lambda: desk.admin.stage_publish("q", "sink", 0, [part])
 
 
 def publish_again(watched: Watched) -> Call:
@@ -302,9 +295,6 @@ def test_a_call_writes_the_tables_that_the_page_names(name: str, tmp_path: Path)
         before = watched.content()
         call()
         assert changes(before, watched.content()) == TOLD[name]
-
-
-# --- the checks above, shown something wrong ----------------------------------------------------
 
 
 def test_a_planted_column_index_and_change_are_found(database: sqlite3.Connection) -> None:

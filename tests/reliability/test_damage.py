@@ -1,8 +1,4 @@
-"""Flipped bytes anywhere in the files: never a wrong body, never an error without a name.
-
-Knows: what was put, and which errors damage may be called.
-Does not know: where in a file what is stored.
-"""
+"""Flipped bytes anywhere in the files: never a wrong body, never an error without a name."""
 
 from __future__ import annotations
 
@@ -15,7 +11,7 @@ from typing import Any
 
 import pytest
 
-from embedq.broker import handover
+from embedq.broker import claim
 from embedq.broker.engine import Engine
 from embedq.broker.host import open_engine
 from embedq.clock import VirtualClock
@@ -112,7 +108,7 @@ def served(engine: Engine, put: dict[int, bytes], came: set[int]) -> str:
         engine.ack(*leases)
     dead = engine.store.dead(queue.id, 0, 1000)
     corrupt = [letter for letter in dead if letter.reason == Reason.CORRUPT]
-    engine.upkeep.round()
+    engine.maintenance.run_once()
     return "corrupt letters" if corrupt else "served"
 
 
@@ -222,13 +218,13 @@ def test_a_value_of_another_kind_does_not_get_into_the_way_of_others(
 
 
 def test_the_harness_notices_a_body_that_is_not_checked(original, tmp_path, monkeypatch):
-    unchecked = handover.check_messages
+    unchecked = claim.check_messages
 
     def check_nothing(engine, claim):
         good, bad = unchecked(engine, claim)
         return good + [lease for lease, message in bad if message is not None], []
 
-    monkeypatch.setattr(handover, "check_messages", check_nothing)
+    monkeypatch.setattr(claim, "check_messages", check_nothing)
     source, put = original
 
     def all_are_right() -> None:

@@ -1,8 +1,4 @@
-"""A disk that is really full, a small one of its own: puts are refused, everything else passes.
-
-Knows: how to fill a disk suddenly or slowly, and what a consumer must still be able to do.
-Does not know: the ballast, the log and how they make room.
-"""
+"""A disk that is really full, a small one of its own: puts are refused, everything else passes."""
 
 from __future__ import annotations
 
@@ -16,7 +12,7 @@ from typing import Any
 
 import pytest
 
-from embedq.broker.desk import Desk
+from embedq.broker.engine import Engine
 from embedq.broker.host import open_engine
 from embedq.clock import VirtualClock
 from embedq.errors import StoreClosed, StoreFull
@@ -36,7 +32,7 @@ BODY = os.urandom(300)
 class Disk:
     """A file system of 12 MiB with one database, and somebody else's file that fills it."""
 
-    engine: Desk
+    engine: Engine
 
     def __init__(self, folder: Any) -> None:
         self.path = folder / "q.db"
@@ -47,7 +43,7 @@ class Disk:
         self.engine = open_engine(self.path, clock=self.clock, limits=limits, upkeep=False)
         self.queue = self.engine.queue("orders")
         self.group = self.engine.group(self.queue)
-        self.engine.upkeep.round()
+        self.engine.maintenance.run_once()
 
     def fill(self, left: int = 0) -> None:
         """Let another program write until `left` bytes are left."""
@@ -67,7 +63,7 @@ class Disk:
             except StoreFull:
                 return confirmed
             if confirmed % 50 == 49:
-                self.engine.upkeep.round()
+                self.engine.maintenance.run_once()
         raise AssertionError("the disk never was full")
 
     @property
@@ -84,8 +80,8 @@ class Disk:
 
     def free(self) -> None:
         self.other.unlink()
-        self.engine.upkeep.round()
-        assert self.engine.upkeep.trouble is None
+        self.engine.maintenance.run_once()
+        assert self.engine.maintenance.last_error is None
 
     def close(self) -> None:
         """Close cleanly; the file must be whole."""
@@ -144,7 +140,7 @@ def test_the_harness_notices_that_there_is_no_ballast(tmp_path):
 def test_bodies_of_any_size_fill_a_disk(disk, size):
     body = os.urandom(size)
     disk.fill(left=1 * MIB)
-    disk.engine.upkeep.round()
+    disk.engine.maintenance.run_once()
     confirmed = disk.put_until_full(body)
     disk.fill()
     assert disk.settle_everything() == confirmed
@@ -169,7 +165,7 @@ def test_everything_but_puts_passes_on_a_full_disk(disk):
     engine.pause(queue)
     engine.pause(queue, paused=False)
     disk.clock.advance(35)
-    assert engine.end_leases() == 10
+    assert engine.expire_leases() == 10
     assert disk.stored == before - 7
     assert disk.settle_everything() == before - 8  # one lease was extended
     disk.free()
@@ -195,8 +191,8 @@ def test_a_put_that_does_not_fit_leaves_nothing(tmp_path):
 def test_a_nearly_full_disk_refuses_puts_while_there_is_room(disk):
     disk.engine.put(disk.queue, BODY)
     disk.fill(left=200 * KIB)
-    disk.engine.upkeep.round()
-    assert isinstance(disk.engine.upkeep.trouble, StoreFull)
+    disk.engine.maintenance.run_once()
+    assert isinstance(disk.engine.maintenance.last_error, StoreFull)
     with pytest.raises(StoreFull) as refused:
         disk.engine.put(disk.queue, BODY)
     assert "has 0." in refused.value.message
@@ -272,6 +268,6 @@ def test_a_close_that_finds_no_room_still_ends_everything(tmp_path):
         disk.other.unlink()
         disk.open(none)  # the lock is free
         assert not disk.engine.store.clean
-        disk.engine.upkeep.count()
+        disk.engine.maintenance.recount()
         assert disk.settle_everything() >= 9000
         disk.close()

@@ -1,8 +1,4 @@
-"""Other programs at the same file: readers, writers, rivals, and hands that delete or replace it.
-
-Knows: what each of them does, the named error that follows, and that nothing is lost by it.
-Does not know: how the store finds out.
-"""
+"""Other programs at the same file: readers, writers, rivals, and hands that delete or replace it."""
 
 from __future__ import annotations
 
@@ -73,9 +69,6 @@ def host(tmp_path):
     one.engine.close()
 
 
-# ------------------------------------------------------------------------------------ readers
-
-
 def test_a_reader_that_stays_for_the_whole_run_is_seen_and_does_no_harm(host):
     host.put(50)
     with closing(sqlite3.connect(f"file:{host.path}?mode=ro", uri=True)) as reader:
@@ -84,12 +77,12 @@ def test_a_reader_that_stays_for_the_whole_run_is_seen_and_does_no_harm(host):
         for _ in range(100):
             host.put(3)
             host.engine.ack(*host.engine.claim(host.group, 2))
-        host.engine.upkeep.round()
-        assert host.engine.upkeep.trouble is None
+        host.engine.maintenance.run_once()
+        assert host.engine.maintenance.last_error is None
         assert host.engine.store.wal.blocked > 0
         assert reader.execute("SELECT count(*) FROM msg").fetchone() == seen
     for _ in range(2):
-        host.engine.upkeep.round()
+        host.engine.maintenance.run_once()
     assert host.engine.store.wal.blocked == 0
     pinned = host.wal.stat().st_size
     for _ in range(100):
@@ -98,8 +91,6 @@ def test_a_reader_that_stays_for_the_whole_run_is_seen_and_does_no_harm(host):
     assert host.wal.stat().st_size == pinned, "the log begins anew instead of growing"
     assert host.settle_everything() == 50 + 600 - 400
 
-
-# ------------------------------------------------------------------------------------ writers
 
 _WRITER = """
 import json, sqlite3, sys
@@ -140,7 +131,7 @@ def test_a_foreign_writer_makes_every_operation_say_busy_and_loses_nothing(host)
             with pytest.raises(StoreBusy, match="another program") as busy:
                 call()
             assert busy.value.retryable
-        engine.upkeep.round()
+        engine.maintenance.run_once()
     assert engine.store.stopped is None
     assert all(lease.is_held for lease in held)
     engine.release(held)
@@ -176,8 +167,6 @@ def test_readers_are_served_while_a_foreign_writer_holds_the_lock(host):
         assert len(host.engine.peek(host.queue)) == 3
         assert host.group.waiting == 3
 
-
-# ------------------------------------------------------------------------------------- rivals
 
 _RIVAL = """
 import json, sys
@@ -225,13 +214,10 @@ def test_a_network_file_system_is_refused_before_anything_is_created(tmp_path, m
     assert list(tmp_path.iterdir()) == []
 
 
-# -------------------------------------------------------------- hands that delete and replace
-
-
 def notices(host: Host) -> None:
     """Within one round the host stops, says why, and goes on saying it."""
-    host.engine.upkeep.round()
-    assert isinstance(host.engine.upkeep.trouble, StoreFailed)
+    host.engine.maintenance.run_once()
+    assert isinstance(host.engine.maintenance.last_error, StoreFailed)
     for call in (
         lambda: host.engine.put(host.queue, b"x"),
         lambda: host.engine.put_many(host.queue, [b"x"] * 5),

@@ -1,8 +1,4 @@
-"""What handlers and callers hand in: texts of 50 MB, errors that cannot be printed, odd names.
-
-Knows: what must be refused with a name, and what must be made small.
-Does not know: where it is checked or cut.
-"""
+"""What handlers and callers hand in: texts of 50 MB, errors that cannot be printed, odd names."""
 
 from __future__ import annotations
 
@@ -29,7 +25,7 @@ def engine(tmp_path):
 
 
 def size_of_files(engine):
-    folder = engine.store.placement.path.parent
+    folder = engine.store.files.path.parent
     return sum(file.stat().st_size for file in folder.iterdir() if "ballast" not in file.name)
 
 

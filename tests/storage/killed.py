@@ -1,8 +1,4 @@
-"""Hosts that die, without a process that does.
-
-Knows: what a killed host leaves in the lock file and beside the database.
-Does not know: what the next one makes of it.
-"""
+"""Hosts that die, without a process that does."""
 
 import json
 from pathlib import Path

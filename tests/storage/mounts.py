@@ -1,8 +1,4 @@
-"""Real file systems for tests, mounted for as long as a block runs.
-
-Knows: mount and umount, and when a test has to do without.
-Does not know: what a test does there.
-"""
+"""Real file systems for tests, mounted for as long as a block runs."""
 
 import os
 import subprocess

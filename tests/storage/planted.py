@@ -1,8 +1,4 @@
-"""A store in a file whose statements fail as planted.
-
-Knows: how SQLite's errors look, and how to let a statement of the store fail.
-Does not know: what a store must do then.
-"""
+"""A store in a file whose statements fail as planted."""
 
 from __future__ import annotations
 

@@ -1,8 +1,4 @@
-"""Other processes that want the same database, for tests of what is around its file.
-
-Knows: how a program is started, spoken with, killed and reaped.
-Does not know: what any test expects of it.
-"""
+"""Other processes that want the same database, for tests of what is around its file."""
 
 import json
 import os

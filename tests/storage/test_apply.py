@@ -80,9 +80,6 @@ def bench() -> Iterator[Bench]:
         yield Bench(connection)
 
 
-# ------------------------------------------------------------------------------ catalogue
-
-
 def catalogue(*queues: QueuePolicy, groups: tuple[int, ...]) -> Catalogue:
     rows = [
         QueueRow(number, f"q{number}", policy, paused=False, stored=0, dead=0, last=0)
@@ -118,9 +115,6 @@ def test_every_operation_has_its_place(bench: Bench) -> None:
     assert set(bench.applier._handlers) == kinds - merged
 
 
-# ---------------------------------------------------------------------------------- puts
-
-
 def test_many_rows_need_few_statements(bench: Bench) -> None:
     bench.queue()
     statements = bench.apply(PutRows(1, 0, [row() for _ in range(250)]))
@@ -136,9 +130,6 @@ def test_a_key_known_to_one_queue_is_unknown_to_another(bench: Bench) -> None:
     third = PutRows(2, 9, [row(dedup_key="k", dedup_until=10), row(dedup_key="k", dedup_until=10)])
     bench.apply(first, second, third)
     assert (first.seqs, second.seqs, third.seqs, third.stored) == ([1], [2], [2, 2], [])
-
-
-# ----------------------------------------------------------------------------- deliveries
 
 
 def test_counters_go_on_from_fresh_ones_to_further_ones(bench: Bench) -> None:
@@ -172,9 +163,6 @@ def test_only_the_attempt_that_is_named_is_closed(bench: Bench) -> None:
     bench.apply(Start(1, 5, None, 1, [1], []))
     bench.apply(Fail(1, 1, 2, 9, Outcome.FAILED, 20), ops.Release(1, [(1, 2)]))
     assert bench.ask("SELECT attempt, ended, due FROM delivery") == [(1, None, None)]
-
-
-# ----------------------------------------------------------------------------- settlement
 
 
 def test_acks_at_one_time_are_one_statement_and_counted_once(bench: Bench) -> None:
@@ -255,9 +243,6 @@ def test_a_cancel_removes_only_what_is_in_its_queue(bench: Bench) -> None:
     bench.apply(cancel)
     assert cancel.removed == [1]
     assert [seq for (seq,) in bench.ask("SELECT seq FROM msg")] == [2]
-
-
-# -------------------------------------------------------------------------------- upkeep
 
 
 def test_a_floor_only_rises_and_takes_the_deliveries_below_it_with_it(bench: Bench) -> None:

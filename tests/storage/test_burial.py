@@ -14,7 +14,7 @@ from embedq.lifecycle import Outcome, Reason
 from embedq.limits import LIMITS
 from embedq.message import AttemptRecord, ErrorInfo
 from embedq.storage import schema
-from embedq.storage.apply import dead_values
+from embedq.storage.apply import _dead_letter_values
 from embedq.storage.ops import MoveToDead
 from embedq.storage.rows import DeadRow, DeliveryRow, Stored
 
@@ -57,7 +57,7 @@ def bury(**more: object) -> MoveToDead:
 
 
 def buried(database: sqlite3.Connection, op: MoveToDead, *rows: DeliveryRow) -> DeadRow:
-    return DeadRow._make((1, *dead_values(database, op, MESSAGE, list(rows))))
+    return DeadRow._make((1, *_dead_letter_values(database, op, MESSAGE, list(rows))))
 
 
 def attempts(letter: DeadRow) -> list[AttemptRecord]:

@@ -74,7 +74,7 @@ def test_the_census_agrees_with_the_engine(tmp_path, monkeypatch, seed, span):
         assert counted.exact  # nothing was written meanwhile
         stored = {queue.name: queue.stored for queue in counted.queues}
     closed = collect_stats(ReadOnlyStore(path, clock), alive=False)
-    assert closed.noted
+    assert closed.saved
     assert {queue.name: queue.stored for queue in closed.queues} == stored
     assert all(group.leased == 0 for queue in closed.queues for group in queue.groups)
 

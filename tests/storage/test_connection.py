@@ -47,9 +47,6 @@ def opened(path: Path) -> Iterator[sqlite3.Connection]:
         yield connection
 
 
-# ------------------------------------------------------------------------------ settings
-
-
 @pytest.mark.parametrize(
     ("name", "value"),
     [
@@ -131,9 +128,6 @@ def test_a_path_may_contain_what_means_something_in_a_uri(tmp_path: Path) -> Non
             assert reader.execute("SELECT count(*) FROM t").fetchone() == (0,)
 
 
-# ------------------------------------------------------------------------------- opening
-
-
 def test_what_looks_at_the_file_first_can_leave_it_as_it_was(path: Path) -> None:
     with closing(sqlite3.connect(path)) as foreign:
         foreign.execute("CREATE TABLE theirs(a)")
@@ -182,8 +176,6 @@ def test_an_sqlite_that_is_too_old_is_refused(path: Path, monkeypatch: pytest.Mo
         writer(path)
     assert not path.exists()
 
-
-# -------------------------------------------------------------------------------- errors
 
 PRIMARY = {
     f"SQLITE_{word}": getattr(sqlite3, f"SQLITE_{word}")

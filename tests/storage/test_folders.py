@@ -1,8 +1,4 @@
-"""Names of files: which file they lead to, and that syncing them fails only where it matters.
-
-Knows: folders, links, an fsync that answers what the test wants.
-Does not know: databases.
-"""
+"""Names of files: which file they lead to, and that syncing them fails only where it matters."""
 
 import errno
 import os

@@ -1,8 +1,4 @@
-"""A forked child harms neither the database nor the lock of its parent.
-
-Knows: real forks in programs of their own, SQLite's write-ahead log.
-Does not know: how the store arranges its connections.
-"""
+"""A forked child harms neither the database nor the lock of its parent."""
 
 import fcntl
 import os
@@ -32,9 +28,6 @@ class Aware:
 
 def run(body, *arguments):
     return rivals.run(OWNER + _AWARE + body, *arguments)
-
-
-# ------------------------------------------------------------------------------ telling
 
 
 def test_registered_objects_are_told_once_in_the_child_and_never_in_the_parent():
@@ -118,9 +111,6 @@ def test_where_there_is_no_fork_there_is_nothing_to_install(monkeypatch):
     assert fork._registered[id(fork_aware)]() is fork_aware
 
 
-# ------------------------------------------------------------------------- immortality
-
-
 @pytest.mark.parametrize("immortal", [True, False])
 def test_an_immortal_object_outlives_its_last_name_and_the_interpreter(tmp_path, immortal):
     trace = tmp_path / "trace"
@@ -200,8 +190,6 @@ def test_the_harness_notices_a_child_that_closes_the_connection(tmp_path):
     assert said != ["ok", 200]
 
 
-# ------------------------------------------------------ the lock and the database together
-
 _HOST = """
 lock = attempt()
 connection = sqlite3.connect(sys.argv[1], isolation_level=None)
@@ -217,7 +205,7 @@ def put(count):
 put(10)
 codes = [in_child(lock.release) for _ in range(3)]
 if sys.argv[2] == "planted bug":
-    os.close(os.open(lock._placement.lock_path, os.O_RDONLY))
+    os.close(os.open(lock._files.lock_path, os.O_RDONLY))
 line(children=codes)
 sys.stdin.readline()
 put(10)

@@ -1,4 +1,4 @@
-"""The complete check: silent about a sound file, and in words about each thing that is wrong."""
+"""The complete check: silent about a sound file, and in crash_log about each thing that is wrong."""
 
 import random
 import shutil
@@ -85,7 +85,7 @@ def test_a_live_store_is_checked_by_path_and_by_connection(tmp_path):
     assert check(tmp_path / "live.db").findings == []
 
 
-#: A change of the file, the severity, and words of what is found.
+#: A change of the file, the severity, and crash_log of what is found.
 WRONG = [
     (
         "DELETE FROM msg WHERE seq=1",
@@ -163,9 +163,9 @@ WRONG = [
 
 
 @pytest.mark.parametrize(("statement", "severity", "words"), WRONG)
-def test_each_broken_promise_is_named(tmp_path, statement, severity, words):
+def test_each_broken_promise_is_named(tmp_path, statement, severity, crash_log):
     report = check(changed(tmp_path, statement))
-    found = [finding for finding in report.findings if words in finding.what]
+    found = [finding for finding in report.findings if crash_log in finding.what]
     assert found, report.findings
     assert found[0].severity == severity
     assert found[0].hint or severity == "note"

@@ -1,8 +1,4 @@
-"""The file that Python writes to while it crashes: who gets it, what is read from it, who cannot.
-
-Knows: real processes, as the test's own has its faulthandler in use.
-Does not know: what is told of a message.
-"""
+"""The file that Python writes to while it crashes: who gets it, what is read from it, who cannot."""
 
 import os
 import signal
@@ -48,7 +44,7 @@ def line(**facts):
     print(json.dumps(facts), flush=True)
 
 placed = prepare(sys.argv[1])
-words = CrashLog(placed, 7)
+crash_log = CrashLog(placed, 7)
 
 def content():
     return placed.words_path.read_text()
@@ -58,9 +54,6 @@ def content():
 @pytest.fixture
 def placed(tmp_path: Path) -> DatabaseFiles:
     return prepare(tmp_path / "q.db")
-
-
-# ---------------------------------------------------------------------------------- reading
 
 
 @pytest.mark.parametrize(
@@ -85,8 +78,8 @@ def placed(tmp_path: Path) -> DatabaseFiles:
         (b"embedq last words, epoch 9999999999999999999999, process 1\n", None),
     ],
 )
-def test_what_is_understood(data: bytes, words: CrashRecord | None) -> None:
-    assert parse(data) == words
+def test_what_is_understood(data: bytes, crash_log: CrashRecord | None) -> None:
+    assert parse(data) == crash_log
 
 
 def test_the_frames_are_bounded_and_the_newest_are_kept() -> None:
@@ -154,14 +147,11 @@ def test_only_words_are_removed(placed: DatabaseFiles) -> None:
     crashlog.remove_stale(placed)
 
 
-# -------------------------------------------------------------------------------- listening
-
-
 @pytest.mark.reliability
 def test_a_crash_is_written_to_a_private_file(placed: DatabaseFiles) -> None:
     body = """
 os.umask(0)
-line(who=words.listen(), again=words.listen(), mode=placed.words_path.stat().st_mode & 0o777)
+line(who=crash_log.listen(), again=crash_log.listen(), mode=placed.words_path.stat().st_mode & 0o777)
 def crash():
     ctypes.string_at(0)
 crash()
@@ -178,7 +168,7 @@ crash()
 @pytest.mark.reliability
 def test_who_ends_in_order_leaves_no_file_and_no_faulthandler(placed: DatabaseFiles) -> None:
     said, errors = run(
-        PROGRAM + "words.listen(); words.end(remove=True); words.end(remove=True)\n"
+        PROGRAM + "words.listen(); crash_log.end(remove=True); crash_log.end(remove=True)\n"
         "line(enabled=faulthandler.is_enabled(), there=placed.words_path.exists())",
         placed.path,
     )
@@ -188,7 +178,7 @@ def test_who_ends_in_order_leaves_no_file_and_no_faulthandler(placed: DatabaseFi
 
 @pytest.mark.reliability
 def test_who_only_exits_leaves_the_file_and_no_complaint(placed: DatabaseFiles) -> None:
-    said, errors = run(PROGRAM + "line(who=words.listen())", placed.path)
+    said, errors = run(PROGRAM + "line(who=crash_log.listen())", placed.path)
     assert said == {"who": "kept"}
     assert errors == ""
     assert placed.crash_log_path.exists()
@@ -197,7 +187,7 @@ def test_who_only_exits_leaves_the_file_and_no_complaint(placed: DatabaseFiles) 
 @pytest.mark.reliability
 def test_a_faulthandler_in_use_is_left_alone(placed: DatabaseFiles) -> None:
     said, _ = run(
-        PROGRAM + "faulthandler.enable()\nwho = words.listen(); words.end(remove=True)\n"
+        PROGRAM + "faulthandler.enable()\nwho = crash_log.listen(); crash_log.end(remove=True)\n"
         "line(who=who, on=faulthandler.is_enabled(), there=placed.words_path.exists())",
         placed.path,
     )
@@ -212,11 +202,11 @@ def test_who_takes_faulthandler_over_keeps_it(
     said, _ = run(
         PROGRAM
         + f"""
-words.listen()
-before = words.is_lost
+crash_log.listen()
+before = crash_log.is_lost
 faulthandler.{change}()
-lost = (words.listens, words.is_lost, words.listen())
-words.end(remove=True)
+lost = (crash_log.listens, crash_log.is_lost, crash_log.listen())
+crash_log.end(remove=True)
 line(before=before, lost=lost, on=faulthandler.is_enabled(), there=placed.words_path.exists())
 """,
         placed.path,
@@ -231,8 +221,8 @@ def test_of_two_databases_the_first_has_the_record_until_it_ends(tmp_path: Path)
         PROGRAM
         + """
 other = CrashLog(prepare(sys.argv[1] + "2"), 3)
-asked = [words.listen(), other.listen()]
-words.end(remove=True)
+asked = [crash_log.listen(), other.listen()]
+crash_log.end(remove=True)
 asked.append(other.listen())
 line(asked=asked)
 """,
@@ -243,7 +233,7 @@ line(asked=asked)
 
 @pytest.mark.reliability
 def test_a_file_that_is_in_the_way_stays_as_it_is(placed: DatabaseFiles, tmp_path: Path) -> None:
-    body = PROGRAM + "line(who=words.listen(), on=faulthandler.is_enabled())"
+    body = PROGRAM + "line(who=crash_log.listen(), on=faulthandler.is_enabled())"
     placed.crash_log_path.write_text("notes")
     assert run(body, placed.path)[0] == {"who": "unable", "on": False}
     assert placed.crash_log_path.read_text() == "notes"
@@ -252,7 +242,7 @@ def test_a_file_that_is_in_the_way_stays_as_it_is(placed: DatabaseFiles, tmp_pat
 @pytest.mark.reliability
 def test_the_crash_of_a_forked_child_is_not_written(placed: DatabaseFiles) -> None:
     body = """
-words.listen()
+crash_log.listen()
 def fork(dropped=False):
     pid = os.fork()
     if pid == 0:
@@ -261,7 +251,7 @@ def fork(dropped=False):
     return os.waitstatus_to_exitcode(os.waitpid(pid, 0)[1])
 codes = [fork(), fork()]
 line(codes=codes, on=faulthandler.is_enabled(), lines=content().count("\\n"))
-words = None  # dropped without an end: faulthandler still writes to its file
+crash_log = None  # dropped without an end: faulthandler still writes to its file
 line(codes=[fork()], on=faulthandler.is_enabled(), lines=content().count("\\n"))
 ctypes.string_at(0)
 """
@@ -279,6 +269,6 @@ ctypes.string_at(0)
 def test_it_may_end_while_somebody_asks_whether_it_listens(
     placed: DatabaseFiles, looks: int
 ) -> None:
-    words = vanishing(CrashLog, "_ear", looks)(placed, 7)
-    words._ear = lambda: "an ear"  # type: ignore[assignment]
-    assert words.is_attached == (looks > 0)
+    crash_log = vanishing(CrashLog, "_ear", looks)(placed, 7)
+    crash_log._ear = lambda: "an ear"
+    assert crash_log.is_attached == (looks > 0)

@@ -1,8 +1,4 @@
-"""One owner for a database file: who is refused, what keeps the lock, and what breaks it.
-
-Knows: rivals, which are real processes.
-Does not know: what an owner leaves behind, forks (files of their own), SQL.
-"""
+"""One owner for a database file: who is refused, what keeps the lock, and what breaks it."""
 
 import errno
 import fcntl
@@ -36,9 +32,6 @@ def lock(placed):
     lock = OwnerLock(placed, VirtualClock())
     yield lock
     lock.release(clean=False)
-
-
-# ------------------------------------------------------------------------- who is refused
 
 
 def test_a_second_process_is_told_who_owns_the_store_since_when_and_what_to_do(placed, lock):
@@ -135,9 +128,6 @@ def test_a_lock_nobody_holds_any_longer_by_name_still_counts(placed):
     with pytest.raises(StoreInUse):
         OwnerLock(placed, SystemClock()).acquire()
     lockfile._owned.identities[(placed.device, placed.inode)].release()
-
-
-# ------------------------------------------------------------------------ the lock itself
 
 
 @pytest.mark.usefixtures("without_ofd_locks")
@@ -253,9 +243,6 @@ def test_an_owner_in_another_container_is_not_mistaken_for_ourselves(placed, loc
         with pytest.raises(StoreInUse, match="another container, since 2023") as caught:
             lock.acquire()
     assert caught.value.pid is None
-
-
-# --------------------------------------------------------------------------- when it fails
 
 
 @pytest.mark.parametrize(

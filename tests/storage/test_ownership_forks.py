@@ -1,8 +1,4 @@
-"""The lock of an owner that forks belongs to the parent alone.
-
-Knows: real forks in programs of their own.
-Does not know: SQL, what else a child inherits.
-"""
+"""The lock of an owner that forks belongs to the parent alone."""
 
 import json
 

@@ -1,8 +1,4 @@
-"""What an owner of a database leaves behind for the next one.
-
-Knows: clean ends, kills, restarts of the machine, damaged lock files.
-Does not know: SQL, sockets.
-"""
+"""What an owner of a database leaves behind for the next one."""
 
 import json
 import os

@@ -50,16 +50,16 @@ def test_a_process_that_pins_the_log_is_named_and_the_log_recovers(
             for _ in range(60):
                 engine.put_many(queue, [bytes(2_000)] * 10)
             with caplog.at_level(logging.WARNING, "embedq.storage"):
-                engine.upkeep.round()
-                engine.upkeep.round()
-            health = engine.store.wal  # type: ignore[attr-defined]
+                engine.maintenance.run_once()
+                engine.maintenance.run_once()
+            health = engine.store.wal
             assert health.oversize
             assert readers_of(str(path)) == [pid] == health.readers
             assert len(caplog.records) == 1, "said once, not every second"
             assert str(pid) in caplog.text
         with engine.writer.lock:
-            assert engine.store.checkpoint()  # type: ignore[attr-defined]
-        engine.upkeep.round()
+            assert engine.store.checkpoint()
+        engine.maintenance.run_once()
         assert not health.oversize
         assert queue.stored == 600
 

@@ -1,8 +1,4 @@
-"""Where a database may be, and how its file is made and guarded.
-
-Knows: modes, links, and a rival process that tries to write.
-Does not know: file systems (a file of their own), ownership, space, what is in a database.
-"""
+"""Where a database may be, and how its file is made and guarded."""
 
 import errno
 import os
@@ -38,9 +34,6 @@ def umask(mask):
         yield
     finally:
         os.umask(before)
-
-
-# ------------------------------------------------------------------------------- the file
 
 
 @pytest.mark.parametrize("mask", [0o000, 0o022, 0o777])
@@ -117,9 +110,6 @@ def test_two_processes_may_create_the_file_at_the_same_moment(tmp_path, monkeypa
     assert not prepare(tmp_path / "shop.db").created
 
 
-# --------------------------------------------------------------------------- refused paths
-
-
 @pytest.mark.parametrize(
     ("path", "words"),
     [
@@ -144,7 +134,7 @@ def test_two_processes_may_create_the_file_at_the_same_moment(tmp_path, monkeypa
     ],
 )
 def test_a_path_that_cannot_be_a_database_is_refused_with_a_reason(
-    tmp_path, monkeypatch, path, words
+    tmp_path, monkeypatch, path, crash_log
 ):
     monkeypatch.chdir(tmp_path)
     Path("plain").touch()
@@ -154,7 +144,7 @@ def test_a_path_that_cannot_be_a_database_is_refused_with_a_reason(
     with socket.socket(socket.AF_UNIX) as listener:
         listener.bind("socket")
         before = set(tmp_path.iterdir())
-        with pytest.raises(InvalidOption, match=words) as caught:
+        with pytest.raises(InvalidOption, match=crash_log) as caught:
             prepare(path)
     assert caught.value.hint
     assert caught.value.details["argument"] == "path"
@@ -184,9 +174,6 @@ def test_the_longest_path_is_the_longest_that_sqlite_opens(tmp_path, length, fit
 def test_windows_is_refused(platform):
     with pytest.raises(UnsupportedPlatform, match=platform):
         check_platform(platform)
-
-
-# ----------------------------------------------------------------------------- permissions
 
 
 @pytest.mark.parametrize("name", ["shop.db", "shop.db-wal", "shop.db.lock"])
@@ -263,12 +250,14 @@ def test_a_folder_where_anyone_could_replace_the_file_is_refused(tmp_path, lax, 
         (errno.EIO, StoreFailed, "Input/output"),
     ],
 )
-def test_what_the_system_refuses_becomes_a_named_error(tmp_path, monkeypatch, number, kind, words):
+def test_what_the_system_refuses_becomes_a_named_error(
+    tmp_path, monkeypatch, number, kind, crash_log
+):
     def refuse(*_):
         raise OSError(number, os.strerror(number))
 
     monkeypatch.setattr(os, "open", refuse)
-    with pytest.raises(kind, match=words) as caught:
+    with pytest.raises(kind, match=crash_log) as caught:
         prepare(tmp_path / "shop.db")
     assert "shop.db" in str(caught.value)
     assert caught.value.hint
@@ -287,8 +276,6 @@ def test_only_a_missing_folder_sync_is_forgiven(tmp_path, monkeypatch, number, f
     else:
         prepare(tmp_path / "shop.db")
 
-
-# ------------------------------------------------------------------------- SQLite's locks
 
 _WRITE = """
 import sqlite3, sys
@@ -331,9 +318,6 @@ def test_the_rival_notices_a_look_that_opens_and_closes_the_file(locked):
     assert rival_writes(locked.path)
 
 
-# --------------------------------------------------------------------- still there (F16)
-
-
 def delete(path):
     path.unlink()
 
@@ -368,14 +352,14 @@ def delete_the_folder(path):
         (delete_the_folder, "deleted or moved"),
     ],
 )
-def test_a_file_that_left_its_place_is_noticed(tmp_path, change, words):
+def test_a_file_that_left_its_place_is_noticed(tmp_path, change, crash_log):
     (tmp_path / "var").mkdir()
     placed = prepare(tmp_path / "var" / "shop.db")
     holding = os.open(placed.path, os.O_RDONLY)  # as SQLite does: the inode stays taken
     try:
         check_files_unchanged(placed)
         change(placed.path)
-        with pytest.raises(StoreFailed, match=words) as caught:
+        with pytest.raises(StoreFailed, match=crash_log) as caught:
             check_files_unchanged(placed)
     finally:
         os.close(holding)

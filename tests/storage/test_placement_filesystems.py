@@ -1,8 +1,4 @@
-"""Which file systems a database may be on.
-
-Knows: mount tables, those of a test and the real one.
-Does not know: modes and owners of files.
-"""
+"""Which file systems a database may be on."""
 
 import pytest
 

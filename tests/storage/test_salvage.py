@@ -15,8 +15,6 @@ from embedq.storage.sqlite import open_store
 from tests.storage.salvages import TABLES, Salvage, flip, page_of, same_tables, trunks
 from tests.storage.sample_store import KEY, RESERVED, contents, damage, sample
 
-# ------------------------------------------------------------------------- certain damage
-
 
 def salvage_without(tmp_path, pages, size=4096, how="zeros"):
     base = sample(size)
@@ -152,9 +150,6 @@ def test_of_a_truncated_file_everything_before_the_cut_is_saved(tmp_path, cut):
     assert len(salvaged.messages) > 100
 
 
-# ------------------------------------------------------------------------ damaged contents
-
-
 def at_message(base, seq):
     """Return where the body of a small message begins in the file."""
     body = base.messages()[seq][11]
@@ -255,9 +250,6 @@ def test_an_impossible_position_of_a_group_hides_no_message(tmp_path):
     assert result.dropped["delivery"] >= 1
     assert len(result.notes) == 2
     assert check(tmp_path / "new.db").sound
-
-
-# ------------------------------------------------------------------------------- the result
 
 
 def test_a_salvaged_store_opens_and_goes_on_counting_where_the_old_one_stopped(tmp_path):

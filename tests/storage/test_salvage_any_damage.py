@@ -19,7 +19,6 @@ from tests.storage.sample_store import HOW, damage, sample
 # Without shrinking: an example is short, and each run takes tenths of a second.
 PHASES = (Phase.explicit, Phase.reuse, Phase.generate)
 
-# ---------------------------------------------------------------------------- any damage
 
 PAGES = {size: sample(size).pages.count for size in (512, 4096)}
 
@@ -88,9 +87,6 @@ def test_the_harness_sees_a_salvage_that_brings_acked_messages_back(monkeypatch)
     monkeypatch.setattr(Pages, "mapped_free", lambda self: (set(), set()))
     with pytest.raises(AssertionError, match="had been acked"):
         salvage_wreck(4096, [(page_of(sample(), "session"), "zeros")], 1)
-
-
-# ---------------------------------------------------------------------------------- the log
 
 
 def test_what_is_only_in_the_log_comes_over(tmp_path):

@@ -32,9 +32,9 @@ print(sorted({"sqlite_utils", "pandas", "numpy"} & set(sys.modules)))
 
 def add_origin(database: sqlite_utils.Database) -> None:
     """Change the format as the recipe in docs/storage.md says: only add."""
-    database["msg"].add_column("origin", str)  # type: ignore[union-attr]
-    database["archive"].create({"seq": int, "at": int}, pk="seq")  # type: ignore[union-attr]
-    database["archive"].create_index(["at"], index_name="archive_at")  # type: ignore[union-attr]
+    database["msg"].add_column("origin", str)
+    database["archive"].create({"seq": int, "at": int}, pk="seq")
+    database["archive"].create_index(["at"], index_name="archive_at")
 
 
 def add_and_fail(database: sqlite_utils.Database) -> None:
@@ -69,9 +69,6 @@ def mark(path: Path, application: int, version: int, *, table: bool = True) -> b
         connection.execute(f"PRAGMA user_version={version}")
     path.chmod(0o600)
     return path.read_bytes()
-
-
-# ---------------------------------------------------------------------------- versions
 
 
 def test_an_empty_file_has_version_0(empty: sqlite3.Connection) -> None:
@@ -139,9 +136,6 @@ def test_a_newer_file_stays_as_it_was(tmp_path: Path) -> None:
     assert path.read_bytes() == before
 
 
-# --------------------------------------------------------------------------- migrations
-
-
 def test_a_migrated_file_is_like_a_new_one(empty: sqlite3.Connection) -> None:
     schema.migrate(empty, 0)
     schema.migrate(empty, schema.VERSION, NEXT)
@@ -165,13 +159,13 @@ def test_a_step_that_fails_leaves_the_older_version_whole(empty: sqlite3.Connect
 
 
 def test_a_new_file_loads_no_library_that_loads_others(tmp_path: Path) -> None:
-    words = [sys.executable, "-c", LOADS, str(tmp_path / "new.db")]
-    assert subprocess.check_output(words, text=True, timeout=60) == "[]\n"
+    crash_log = [sys.executable, "-c", LOADS, str(tmp_path / "new.db")]
+    assert subprocess.check_output(crash_log, text=True, timeout=60) == "[]\n"
 
 
 def test_each_step_is_a_transaction_of_its_own(empty: sqlite3.Connection) -> None:
     def fail(database: sqlite_utils.Database) -> None:
-        database["unwanted"].create({"seq": int})  # type: ignore[union-attr]
+        database["unwanted"].create({"seq": int})
         raise RuntimeError("the power failed, so to speak")
 
     with pytest.raises(RuntimeError):

@@ -1,8 +1,4 @@
-"""Puts are refused before the disk is full, and acks pass when it is.
-
-Knows: a disk that says what the test wants, and a real small one (a tmpfs, as root).
-Does not know: the store; plain sqlite3 stands in for it.
-"""
+"""Puts are refused before the disk is full, and acks pass when it is."""
 
 import errno
 import os
@@ -64,9 +60,6 @@ def refused(watched):
     except StoreFull:
         return True
     return False
-
-
-# ------------------------------------------------------------------------- the watermark
 
 
 def test_nothing_is_touched_before_the_first_look(watched, disk, placed):
@@ -146,9 +139,6 @@ def test_the_real_disk_answers(placed):
     watched = DiskSpace(placed, 0, 0)
     watched.refresh()
     assert watched.free > 0
-
-
-# --------------------------------------------------------------------------- the ballast
 
 
 def occupies(path, size):
@@ -346,9 +336,6 @@ def test_dropping_waits_for_a_ballast_in_the_making(watched, placed, monkeypatch
     assert dropped == [True]
     assert not placed.ballast_path.exists()
     assert watched.low
-
-
-# ---------------------------------------------------------------------- a real full disk
 
 
 @pytest.fixture

@@ -46,9 +46,6 @@ def store(path: Path) -> Iterator[SqliteStore]:
     one.close(clean=False)
 
 
-# ----------------------------------------------------------------------------------- seqs
-
-
 def test_seqs_are_reserved_in_blocks_so_that_a_put_writes_one_row(store: SqliteStore) -> None:
     assert meta(store, "seq_reserved") == SEQ_BLOCK
     statements: list[str] = []
@@ -162,9 +159,6 @@ def test_an_interruption_that_cannot_be_settled_stops_the_store(store: SqliteSto
         store.settle_interrupted()
 
 
-# --------------------------------------------------------------------------------- counts
-
-
 def test_exact_counts_are_exact_until_the_next_commit(store: SqliteStore) -> None:
     store.commit([SaveState([(1, 7, 1, 9)], [(1, 2, 3)], exact=True)])
     assert meta(store, "clean") == 1
@@ -199,16 +193,13 @@ def test_a_commit_that_failed_leaves_them_exact(store: SqliteStore) -> None:
     assert meta(store, "clean") == 0
 
 
-# --------------------------------------------------------------------------- opening, end
-
-
 def test_every_opening_is_a_new_epoch_and_says_so(path: Path) -> None:
     epochs, keys = [], set()
     for _ in range(3):
         store = opened(path)
         epochs.append(store.epoch)
         keys.add(store.key)
-        assert f'"epoch":{store.epoch}' in store.placement.lock_path.read_text().replace(" ", "")
+        assert f'"epoch":{store.epoch}' in store.files.lock_path.read_text().replace(" ", "")
         store.close(clean=True)
     assert (epochs, len(keys)) == ([1, 2, 3], 1)
 

@@ -4,7 +4,6 @@ from pathlib import Path
 
 import pytest
 
-import tests.conformance.assertions  # noqa: F401  # before what it names
 from embedq.storage.sqlite import SqliteStore, open_store
 from embedq.storage.store import Store
 from tests.conformance.store_suite import StoreSuite

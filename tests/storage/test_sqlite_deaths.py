@@ -43,7 +43,7 @@ def test_a_clean_end_is_no_death_and_leaves_no_file(path: Path) -> None:
 def test_every_end_is_remembered_by_its_epoch(path: Path) -> None:
     die(path, crash=CRASH)
     die(path)
-    die(path, words=USED_BY_APPLICATION)
+    die(path, crash_log=USED_BY_APPLICATION)
     opened(path).close(clean=True)
     die(path, boot="of another day")
     for _ in range(2):  # also after a clean end: deliveries may still wait to be met
@@ -54,7 +54,7 @@ def test_every_end_is_remembered_by_its_epoch(path: Path) -> None:
             3: HERE._replace(record=USED_BY_APPLICATION),
             5: HERE._replace(same_boot=False),
         }
-        assert not store.placement.crash_log_path.exists()
+        assert not store.files.crash_log_path.exists()
         store.close(clean=True)
 
 
@@ -105,7 +105,7 @@ def test_what_one_host_said_is_not_taken_for_the_next_ones_words(path: Path) -> 
     store = opened(path)
     assert json.loads(path.with_name("q.db.lock").read_text())["words"] == ""
     store.close(clean=False)
-    leave(path, words="")
+    leave(path, crash_log="")
     store = opened(path)
     assert store.deaths[2] == HERE._replace(record="")
     store.close(clean=True)
@@ -127,15 +127,15 @@ import faulthandler, json, sys
 from embedq.storage.sqlite import open_store
 
 store = open_store(sys.argv[1])
-words = lambda: store._owner.words
-said = [words()]
+crash_log = lambda: store._owner.crash_log
+said = [crash_log()]
 store.record_crashes()
-said.append(words())
+said.append(crash_log())
 store.check_health()
-said.append(words())
+said.append(crash_log())
 faulthandler.enable()
 store.check_health()
-said.append(words())
+said.append(crash_log())
 store.close(clean=True)
 said.append(faulthandler.is_enabled())
 print(json.dumps(said))
@@ -151,7 +151,7 @@ def test_a_backup_has_what_is_remembered_and_not_the_record_of_the_running_host(
 ) -> None:
     die(path, crash=CRASH)
     store = opened(path)
-    store.placement.crash_log_path.write_text("embedq last words, epoch 2, process 1\n")
+    store.files.crash_log_path.write_text("embedq last words, epoch 2, process 1\n")
     copy = path.with_name("copy.db")
     store.backup(Lock(), copy, settle=lambda: None)
     store.close(clean=True)

@@ -40,9 +40,6 @@ def store(path: Path) -> Iterator[SqliteStore]:
     one.close(clean=False)
 
 
-# --------------------------------------------------------------------------------- failure
-
-
 @pytest.mark.parametrize("statement", ["BEGIN", "INSERT INTO msg", "COMMIT"])
 @pytest.mark.parametrize(
     ("code", "expected"),
@@ -177,12 +174,9 @@ def test_what_a_failed_commit_declared_is_not_there(store: SqliteStore) -> None:
     assert ack.removed == 1  # the only group, again
 
 
-# ------------------------------------------------------------------------------- disk full
-
-
 def test_an_ack_that_finds_the_disk_full_gets_the_ballast(store: SqliteStore) -> None:
     store.space.refresh()
-    ballast = store.placement.ballast_path
+    ballast = store.files.ballast_path
     assert ballast.exists()
     seq = put(store)
     store.commit([Start(1, 1, None, 1, [seq], [])])
@@ -207,7 +201,7 @@ def test_a_disk_that_stays_full_is_told(store: SqliteStore, *, ballast: bool) ->
         store.commit([Pause(1, paused=True)])
     assert len(failed) == 1 + ballast
     assert store.stopped is None
-    assert not store.placement.ballast_path.exists()
+    assert not store.files.ballast_path.exists()
 
 
 def test_a_put_does_not_get_the_ballast(store: SqliteStore) -> None:
@@ -216,7 +210,7 @@ def test_a_put_does_not_get_the_ballast(store: SqliteStore) -> None:
     for batch in ([plain(1, b"a")], [PutRows(1, 0, [row()]), Pause(1, paused=True)]):
         with pytest.raises(StoreFull):
             store.commit(batch)
-    assert store.placement.ballast_path.exists()
+    assert store.files.ballast_path.exists()
 
 
 def test_a_truly_full_database_refuses_puts_and_goes_on(store: SqliteStore) -> None:
@@ -236,7 +230,7 @@ def test_a_checkpoint_that_finds_the_disk_full_is_tried_again_with_the_ballast_g
     there = []
 
     def full(_log: object) -> bool:
-        there.append(store.placement.ballast_path.exists())
+        there.append(store.files.ballast_path.exists())
         raise error_of(sqlite3.SQLITE_FULL)
 
     with monkeypatch.context() as patched:

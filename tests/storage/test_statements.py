@@ -148,9 +148,6 @@ def test_a_scan_would_be_noticed(database: sqlite3.Connection) -> None:
     )
 
 
-# ----------------------------------------------------------------- columns and constants
-
-
 def test_columns_are_in_the_order_of_the_records() -> None:
     as_stored = {"okey": "key", "grp": "group"}
     for columns, record in (
@@ -172,9 +169,6 @@ def test_the_numbers_in_statements_are_those_of_the_life_cycle() -> None:
     assert f"outcome={Outcome.DEAD}," in sql.CLOSE_DEAD
     assert f":outcome={Outcome.CRASHED}" in sql.CLOSE_EARLIER
     assert f"?={Outcome.CRASHED}" in sql.FAIL
-
-
-# ------------------------------------------------------------------------------- cutting
 
 
 @given(count=st.integers(0, 1000))

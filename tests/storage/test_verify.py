@@ -238,9 +238,6 @@ class Closed(File):
         return question(connection)
 
 
-# ----------------------------------------------------------------------- short, and meanwhile
-
-
 def many(path, rows):
     connection = open_writer(str(path), durability="normal", page_size=4096, busy_timeout_s=1)
     schema.migrate(connection, 0)

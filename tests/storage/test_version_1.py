@@ -22,7 +22,7 @@ from embedq.storage import schema
 from embedq.storage.inspect import check
 from embedq.storage.salvage import salvage
 from embedq.storage.sqlite import open_store
-from tests.processes import PATIENCE_S, kill
+from tests.processes import TIMEOUT_S, kill
 
 DUMP = Path(__file__).with_name("version_1.sql")
 
@@ -118,7 +118,7 @@ def test_programs_that_open_a_file_of_version_1_at_once_lose_nothing(old: Path) 
             programs.append(program)
         os.close(start)
         os.close(go)
-        ids = [id for each in programs for id in each.communicate(timeout=PATIENCE_S)[0].split()]
+        ids = [id for each in programs for id in each.communicate(timeout=TIMEOUT_S)[0].split()]
     assert [each.returncode for each in programs] == [0] * 4
     assert len(set(ids)) == 40
     assert version_of(old) == schema.VERSION

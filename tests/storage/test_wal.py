@@ -100,7 +100,7 @@ def test_a_burst_that_calms_down_is_copied_with_the_next_look(
 
 
 def test_below_the_bound_nobody_looks_at_the_clock(log: WriteAheadLog) -> None:
-    log._clock = None  # type: ignore[assignment]
+    log._clock = None
     log.written = EACH - 1
     assert not log.is_due()
 

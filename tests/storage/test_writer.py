@@ -55,9 +55,6 @@ def writer(store: FakeStore, book: FakeBook) -> Iterator[Writer]:
     one.close()
 
 
-# ---------------------------------------------------------------------------- who commits
-
-
 def test_a_caller_alone_commits_on_its_own_thread(writer: Writer, store: FakeStore) -> None:
     task = Step(1)
     writer.run(task)
@@ -172,9 +169,6 @@ def test_tidying_up_comes_after_the_answers(writer: Writer, store: FakeStore) ->
     assert store.tidied == 3
 
 
-# ------------------------------------------------------------------------------- lingering
-
-
 def test_after_company_the_thread_waits_for_those_who_were_in_it(
     writer: Writer, store: FakeStore
 ) -> None:
@@ -202,9 +196,6 @@ def test_it_does_not_wait_where_a_commit_is_fast_and_not_beyond_the_end(writer: 
     writer._linger(batch)
     assert len(batch) == 1
     assert writer._tasks.get() is None
-
-
-# --------------------------------------------------------------------------------- errors
 
 
 def test_one_bad_task_of_a_group_fails_alone(writer: Writer, store: FakeStore) -> None:
@@ -259,9 +250,6 @@ def test_a_caller_gets_the_error_of_its_own_task(writer: Writer, store: FakeStor
     with pytest.raises(StoreBusy, match="planted"):
         writer.put(put(1), lambda _: pytest.fail("it was not stored"))
     assert writer._inflight is None
-
-
-# ------------------------------------------------------------------ interrupted commits
 
 
 @pytest.mark.parametrize("error", [ZeroDivisionError(), Interrupt()])
@@ -338,9 +326,6 @@ def test_a_change_of_memory_that_fails_is_settled_by_the_next(
         writer.change(lambda: 1 // 0)
     writer.run(Step(1))
     assert book.interruptions == 1
-
-
-# ------------------------------------------------------------------------------ the end
 
 
 def test_when_the_writing_thread_ends_everybody_is_told_why(

@@ -1,8 +1,4 @@
-"""A writer on a store that only takes notes, tasks that do too, and callers who meet.
-
-Knows: how calls are made to meet in one group, how a commit is made to fail.
-Does not know: what a writer must do.
-"""
+"""A writer on a store that only takes notes, tasks that do too, and callers who meet."""
 
 from __future__ import annotations
 
@@ -161,7 +157,7 @@ def meet(writer: Writer, *calls: Callable[[], object]) -> list[Caller]:
     with writer.lock, patch.object(writer, "_hand_over", watched):
         for number, call in enumerate(calls, 1):
             callers.append(Caller(call))
-            wait_until(lambda number=number: len(handed) == number)  # type: ignore[misc]
+            wait_until(lambda number=number: len(handed) == number)
     return callers
 
 

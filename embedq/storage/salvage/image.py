@@ -77,7 +77,7 @@ def _apply_wal(file: BinaryIO, log: WalFile, log_bytes: bytes, size: int) -> Non
 
 
 def guess_page_size(path: Path) -> int:
-    """Return the page size that yields the highest share of valid pages, preferring small sizes."""
+    """Return the page size with the highest share of valid pages, preferring small sizes."""
     best, best_share = 4096, 0.0
     with path.open("rb") as file:
         data = file.read(_SAMPLE * 8192)
