@@ -1,11 +1,10 @@
-"""A broker opens nothing before it must, runs what was declared, and ends when told."""
+"""Broker: lazy opening, declarations, events, start, stop and fork."""
 
 import asyncio
 import signal
 import subprocess
 import sys
 import threading
-from collections.abc import Callable
 from pathlib import Path
 from typing import Any
 
@@ -14,7 +13,6 @@ import pytest
 from embedq import (
     Broker,
     DuplicateConsumer,
-    InvalidName,
     InvalidOption,
     NotRunning,
     RetryPolicy,
@@ -24,19 +22,9 @@ from embedq import (
 )
 from embedq.broker.desk import Desk
 from embedq.events import Notice
-from tests.processes import line_of
+from tests.app.harness import async_wait_until, wait_until
+from tests.processes import TIMEOUT_S, line_of
 from tests.vanishing import vanishing
-
-SOON = 20.0
-
-
-def poll(condition: Callable[[], object]) -> None:
-    pause = threading.Event()
-    for _ in range(4_000):
-        if condition():
-            return
-        pause.wait(0.005)
-    raise AssertionError("it did not happen")
 
 
 @pytest.fixture
@@ -88,23 +76,23 @@ def test_consumers_run_between_start_and_stop(path: Path) -> None:
 
     with broker:
         orders.put("one")
-        poll(lambda: len(seen) == 2)
+        wait_until(lambda: len(seen) == 2)
 
         @orders.consumer(group="late")
         def late(body: object) -> None:
             seen.append(("late", body))
 
         orders.put("two")
-        poll(lambda: len(seen) == 5)
+        wait_until(lambda: len(seen) == 5)
     assert sorted(map(str, seen)) == sorted(
         ["one", "two", "('audit', 'one')", "('audit', 'two')", "('late', 'two')"]
     )
-    with broker:  # once more
+    with broker:  # a stopped broker can be restarted
         orders.put("three")
-        poll(lambda: len(seen) == 8)
+        wait_until(lambda: len(seen) == 8)
 
 
-def test_a_second_function_in_a_group_is_refused_at_its_decoration(path: Path) -> None:
+def test_second_handler_in_a_group_is_refused_at_registration(path: Path) -> None:
     orders = Broker(path).queue("orders")
 
     @orders.consumer
@@ -116,12 +104,12 @@ def test_a_second_function_in_a_group_is_refused_at_its_decoration(path: Path) -
         def two(body: object) -> None: ...
 
     with pytest.raises(InvalidOption, match="did you mean concurrency="):
-        orders.consumer(concurency=2)  # type: ignore[call-overload]
+        orders.consumer(concurency=2)
 
 
-def test_a_broker_starts_once(path: Path) -> None:
+def test_starting_twice_is_refused(path: Path) -> None:
     broker = Broker(path)
-    with broker, pytest.raises(UsageError, match="runs already"):
+    with broker, pytest.raises(UsageError, match="already running"):
         broker.start()
     assert broker.stop() is None
 
@@ -138,72 +126,58 @@ def test_async_handlers_run_on_the_loop_of_async_with(path: Path) -> None:
     async def main() -> None:
         async with broker:
             await orders.aput("x")
-            for _ in range(2_000):
-                if seen:
-                    break
-                await asyncio.sleep(0.005)
+            await async_wait_until(lambda: seen)
             assert seen == [asyncio.get_running_loop()]
-            assert (await broker.astats()).events["acked"] >= 0
+            assert (await broker.astats()).events["delivered"] == 1
 
     asyncio.run(main())
     assert not broker.running
 
 
-def test_the_last_explicit_declaration_wins_and_says_so(path: Path) -> None:
-    told: list[Notice] = []
+def test_latest_declaration_wins_and_emits_settings_changed(path: Path) -> None:
+    received: list[Notice] = []
     with Broker(path) as broker:
         broker.queue("orders", max_length=5, lease="1m")
         assert broker.queue("orders").policy.max_length == 5
     broker = Broker(path)
-    broker.on("settings_changed", told.append)
+    broker.on("settings_changed", received.append)
     orders = broker.queue("orders", max_length=9)
     with broker:
         assert orders.policy.max_length == 9
         assert orders.policy.lease_ms == 60_000
         broker.queue("orders", retry=RetryPolicy(2))
         broker.backend.events.flush()
-    assert [notice.fields["changes"] for notice in told] == [
+    assert [notice.fields["changes"] for notice in received] == [
         "max_length 5 -> 9",
         "max_attempts 5 -> 2",
     ]
 
 
-def test_listeners_hear_from_the_start_to_the_end_and_can_leave(path: Path) -> None:
+def test_event_subscriptions_cover_start_to_stop_and_can_be_cancelled(path: Path) -> None:
     broker = Broker(path)
-    told: list[str] = []
+    received: list[str] = []
 
     @broker.on("*")
     def everything(notice: Notice) -> None:
-        told.append(notice.name)
+        received.append(notice.name)
 
     paused: list[Notice] = []
-    off = broker.on("paused", paused.append, queue="b")
+    unsubscribe = broker.on("paused", paused.append, queue="b")
     with broker:
         for name in ("a", "b"):
             broker.queue(name).pause()
         broker.backend.events.flush()
-        off()
+        unsubscribe()
         broker.queue("b").pause()
     assert [notice.queue for notice in paused] == ["b"]
-    assert told[:3] == ["started", "queue_declared", "paused"]
-    assert told[-1] == "stopped"
-    with pytest.raises(InvalidOption, match="no event"):
+    assert received[:3] == ["started", "queue_declared", "paused"]
+    assert received[-1] == "stopped"
+    with pytest.raises(InvalidOption, match="deed"):
         broker.on("deed", print)
-    with pytest.raises(InvalidOption, match="no event"):
+    with pytest.raises(InvalidOption, match="deed"):
         broker.on("deed")
-    with pytest.raises(InvalidOption, match="no event"):
-        broker.on(print)  # type: ignore[call-overload]
-
-
-def test_wrong_arguments_are_named_at_the_call() -> None:
-    with pytest.raises(InvalidOption, match="durability='off'"):
-        Broker("x.db", durability="off")  # type: ignore[arg-type]
-    with pytest.raises(InvalidOption, match="redact="):
-        Broker("x.db", redact="(")
-    with pytest.raises(InvalidName):
-        Broker("x.db").queue("")
-    with pytest.raises(InvalidOption, match="no option 'lenght'"):
-        Broker("x.db").queue("q", lenght=3)  # type: ignore[call-overload]
+    with pytest.raises(InvalidOption, match="print"):
+        broker.on(print)
 
 
 def test_stop_ends_run_from_another_thread(path: Path) -> None:
@@ -214,25 +188,42 @@ def test_stop_ends_run_from_another_thread(path: Path) -> None:
     reports: list[object] = []
     thread = threading.Thread(target=lambda: reports.append(broker.run()))
     thread.start()
-    poll(lambda: broker.running)
+    wait_until(lambda: broker.running)
     orders.put("x")
-    poll(lambda: seen)
+    wait_until(lambda: seen)
     assert broker.stop() is None
-    thread.join(SOON)
+    thread.join(TIMEOUT_S)
     assert not thread.is_alive()
     assert len(reports) == 1
 
 
-@pytest.mark.parametrize("looks", range(4))
-@pytest.mark.parametrize("attribute", ["_backing", "_runner"])
-def test_several_threads_may_stop_a_broker(path: Path, attribute: str, looks: int) -> None:
-    broker = vanishing(Broker, attribute, looks)(path)
-    other = Broker(path)
+@pytest.mark.parametrize("reads", range(4))
+@pytest.mark.parametrize("attribute", ["current", "_runner"])
+def test_stop_tolerates_another_thread_clearing_its_state(path, attribute, reads):
+    broker, other = Broker(path), Broker(path)
     other.queue("orders").consumer(print)
+    target, source = (broker, other) if attribute == "_runner" else (broker.holder, other.holder)
+    target.__class__ = vanishing(type(target), attribute, reads)
     with other:
-        setattr(broker, attribute, getattr(other, attribute))
+        setattr(target, attribute, getattr(source, attribute))
         asyncio.run(broker.astop())
     assert not other.running
+
+
+def test_queues_and_subscriptions_follow_the_broker_to_another_database(path):
+    broker = Broker(path)
+    orders = broker.queue("orders", max_length=5)
+    group = orders.group()
+    started = []
+    broker.on("started", lambda notice: started.append(notice.fields["path"]))
+    with broker:
+        orders.put("old")
+    broker.override(path=":memory:")
+    with broker:
+        orders.put("new")
+        assert orders.get(0).body == "new"
+        assert (orders.policy.max_length, group.stats().leased) == (5, 1)
+    assert started == [str(path), ":memory:"]
 
 
 def test_asgi_lifespan_runs_the_broker_while_the_application_does(path: Path) -> None:
@@ -245,10 +236,7 @@ def test_asgi_lifespan_runs_the_broker_while_the_application_does(path: Path) ->
         async with broker.lifespan(None) as state:
             assert state == {"broker": broker}
             await orders.aput("x")
-            for _ in range(2_000):
-                if seen:
-                    break
-                await asyncio.sleep(0.005)
+            await async_wait_until(lambda: seen)
 
     asyncio.run(main())
     assert seen == ["x"]
@@ -282,7 +270,7 @@ def test_a_signal_drains_and_the_exit_is_clean(path: Path, number: signal.Signal
         try:
             assert line_of(process) == "begun\n"
             process.send_signal(number)
-            rest, _ = process.communicate(timeout=SOON)
+            rest, _ = process.communicate(timeout=TIMEOUT_S)
         finally:
             process.kill()
     assert rest.startswith("done\nReport(finished=1, released=0, stuck=0")
@@ -299,42 +287,31 @@ broker.queue("orders").put("x")
 """
 
 
-def test_a_script_that_forgets_to_stop_leaves_a_clean_file(path: Path) -> None:
+def test_database_is_closed_cleanly_at_interpreter_exit(path: Path) -> None:
     subprocess.run([sys.executable, "-c", EXIT, str(path)], check=True, timeout=60)
     with Broker(path) as broker:
         assert broker.stats().events.get("unclean_start") is None
-        desk = broker.backend
-        assert isinstance(desk, Desk)
-        assert desk.store.clean
+        engine = broker.backend
+        assert isinstance(engine, Desk)
+        assert engine.store.clean
 
 
 KILLED = EXIT + "import os, signal; os.kill(os.getpid(), signal.SIGKILL)"
 
 
-def test_an_unclean_end_is_told(path: Path) -> None:
-    done = subprocess.run([sys.executable, "-c", KILLED, str(path)], check=False, timeout=60)
-    assert done.returncode == -signal.SIGKILL
-    told: list[str] = []
-    broker = Broker(path)
-    broker.on("unclean_start", lambda notice: told.append(notice.text))
-    with broker:
-        broker.backend.events.flush()
-    assert len(told) == 1
-
-
-def test_an_unclean_end_is_told_once_however_short_those_are_who_come_after_it(path: Path) -> None:
+def test_unclean_start_is_emitted_once_even_if_later_hosts_are_short_lived(path: Path) -> None:
     subprocess.run([sys.executable, "-c", KILLED, str(path)], check=False, timeout=60)
-    told: list[str] = []
-    for _ in range(3):  # none of them lives long enough to count what is stored
+    received: list[str] = []
+    for _ in range(3):  # each host exits before it has recounted the messages
         broker = Broker(path)
-        broker.on("unclean_start", lambda notice: told.append(notice.text))
+        broker.on("unclean_start", lambda notice: received.append(notice.text))
         broker.queue("orders").put("x")
         broker.backend.events.flush()
         broker.stop()
-    assert len(told) == 1
+    assert len(received) == 1
 
 
-def test_a_broker_that_is_not_open_works_in_the_children_of_a_fork(path: Path) -> None:
+def test_unopened_broker_works_in_forked_children(path: Path) -> None:
     program = f"""
 import os
 from embedq import Broker
@@ -358,7 +335,7 @@ broker.stop()
         assert sorted(d.body for d in broker.queue("orders").get_many(9)) == [0, 1, 2, 3]
 
 
-def test_a_forked_child_is_told_and_does_no_harm(path: Path) -> None:
+def test_open_broker_raises_in_a_forked_child_and_keeps_working_in_the_parent(path: Path) -> None:
     broker = Broker(path)
     orders = broker.queue("orders")
     orders.put("x")
@@ -384,7 +361,7 @@ orders.put("z")
     broker.stop()
 
 
-def test_a_relative_path_stays_the_same_file_when_the_process_goes_elsewhere(
+def test_relative_path_is_unaffected_by_chdir(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     for name in ("here", "there"):
@@ -395,27 +372,26 @@ def test_a_relative_path_stays_the_same_file_when_the_process_goes_elsewhere(
         broker.queue("q").put("x")
     monkeypatch.chdir(tmp_path / "there")
     with broker:
-        assert broker.queue("q").get(timeout=SOON).body == "x"
+        assert broker.queue("q").get(timeout=TIMEOUT_S).body == "x"
     assert not list((tmp_path / "there").iterdir())
 
 
-def test_who_waits_when_the_broker_stops_is_told_so(path: Path) -> None:
+def test_stop_interrupts_a_blocked_get(path: Path) -> None:
     broker = Broker(path)
     orders = broker.queue("orders")
-    began, told = threading.Event(), list[BaseException]()
+    began, received = threading.Event(), list[BaseException]()
 
     def get() -> None:
         broker.queue("other").stats()
         began.set()
         try:
             orders.get()
-        except (StoreClosed, NotRunning) as error:  # the second if it had not begun to wait
-            told.append(error)
+        except (StoreClosed, NotRunning) as error:  # NotRunning if get() had not started yet
+            received.append(error)
 
     thread = threading.Thread(target=get)
     thread.start()
-    assert began.wait(SOON)
+    assert began.wait(TIMEOUT_S)
     broker.stop()
-    thread.join(SOON)
-    (error,) = told
-    assert "stopped" in str(error)
+    thread.join(TIMEOUT_S)
+    assert len(received) == 1

@@ -1,9 +1,8 @@
-"""A loop that is closed while coroutines wait in it: nothing goes to them, and nothing is said."""
+"""A coroutine that was waiting on a closed event loop must not keep a message."""
 
 from __future__ import annotations
 
 import asyncio
-import time
 from collections.abc import Callable, Iterator
 from contextlib import contextmanager
 from pathlib import Path
@@ -12,23 +11,17 @@ from typing import Any
 import pytest
 
 from embedq import Broker, Queue
-
-
-def until(condition: Callable[[], object]) -> None:
-    end = time.monotonic() + 60
-    while not condition():
-        assert time.monotonic() < end, "it never happened"
-        time.sleep(0.005)
+from tests.app.harness import wait_until
 
 
 @contextmanager
 def closed_loop(queue: Queue[Any], is_waiting: Callable[[], bool]) -> Iterator[asyncio.Task[Any]]:
-    """A loop that was closed around a coroutine that waits for a message."""
+    """Close an event loop while a task is waiting in `aget`."""
     loop = asyncio.new_event_loop()
     task = loop.create_task(queue.aget())
 
     async def waits() -> None:
-        while not is_waiting():  # noqa: ASYNC110  # the host tells nobody who waits
+        while not is_waiting():  # noqa: ASYNC110
             await asyncio.sleep(0.005)
 
     loop.run_until_complete(asyncio.wait_for(waits(), 60))
@@ -37,7 +30,7 @@ def closed_loop(queue: Queue[Any], is_waiting: Callable[[], bool]) -> Iterator[a
         yield task
     finally:
         quiet: Any = task
-        quiet._log_destroy_pending = False  # asyncio would complain
+        quiet._log_destroy_pending = False  # suppress asyncio's warning
         quiet.get_coro().close()
 
 
@@ -52,19 +45,19 @@ def host(tmp_path: Path) -> Iterator[Broker]:
 
 
 @pytest.mark.parametrize("options", [{}, {"priority": 3}])
-def test_what_is_put_goes_to_those_who_can_still_have_it(host: Broker, options: Any) -> None:
+def test_message_skips_a_waiter_on_a_closed_loop(host: Broker, options: Any) -> None:
     queue = host.queue("q")
     with closed_loop(queue, lambda: waiters(queue) == 1):
         queue.put(b"x", **options)
-        assert queue.get(timeout=20).attempt == 1  # a lease has 30 s
+        assert queue.get(timeout=20).attempt == 1  # shorter than the 30 s lease
 
 
-def test_a_client_that_has_left_is_not_told_what_its_coroutine_had_got(host: Broker) -> None:
+def test_stopping_a_client_releases_the_delivery_of_its_closed_loop(host: Broker) -> None:
     queue = host.queue("q")
-    client = Broker(host.place, role="client")
+    client = Broker(host.settings.path, role="client")
     with closed_loop(client.queue("q"), lambda: waiters(queue) == 1):
         queue.put(b"x")
-        until(lambda: queue.stats().groups[0].leased == 1)
+        wait_until(lambda: queue.stats().groups[0].leased == 1)
         client.stop()
     with queue.get(timeout=60) as delivery:
         assert delivery.body == b"x"

@@ -1,4 +1,4 @@
-"""Processes in namespaces of their own, as in containers, on one file in a shared volume."""
+"""Processes in separate Linux namespaces share one database, as containers do on a volume."""
 
 from __future__ import annotations
 
@@ -15,11 +15,12 @@ from pathlib import Path
 import pytest
 
 from embedq.storage.owners import owner_of
-from tests.app.served import ROOT, eventually
+from tests.app.harness import wait_until
+from tests.app.web_server import ROOT
 
-#: Pids, network, mounts: a container without an image. What unshare starts is process 1 there.
+#: Separate pid, network, IPC and mount namespaces. The started program has pid 1.
 CONTAINER = ["--fork", "--kill-child", "--pid", "--mount-proc", "--net", "--ipc", "--mount"]
-#: All of the file system can only be read, but for the volume.
+#: Make everything except the volume read-only.
 READ_ONLY = 'mount --bind "$0" "$0" && mount -o remount,bind,ro / && exec "$@"'
 PROGRAM = """
 import os, sys, time
@@ -59,12 +60,14 @@ def can_have_namespaces() -> bool:
 
 pytestmark = [
     pytest.mark.reliability,
-    pytest.mark.skipif(not can_have_namespaces(), reason="only on Linux, by root: namespaces"),
+    pytest.mark.skipif(
+        not can_have_namespaces(), reason="only on Linux with permission to create namespaces"
+    ),
 ]
 
 
 class Volume:
-    """A folder that containers share, and the program in them."""
+    """A directory shared by containers, and the program that they run."""
 
     def __init__(self, folder: Path) -> None:
         self.folder = folder
@@ -74,7 +77,7 @@ class Volume:
         self.env = {**os.environ, "EMBEDQ_PATH": str(self.path), "PYTHONPATH": str(ROOT)}
 
     def command(self, *arguments: str) -> list[str]:
-        """Return what runs the program in a container with a root that can only be read."""
+        """Return the command that runs the program in a container with a read-only root."""
         inside = [sys.executable, "-B", str(self.program), *arguments]
         return ["unshare", *CONTAINER, "sh", "-c", READ_ONLY, str(self.folder), *inside]
 
@@ -85,52 +88,52 @@ class Volume:
         try:
             yield process
         finally:
-            process.kill()  # --kill-child: process 1 of the container goes with it
+            process.kill()  # --kill-child also kills the container's pid 1
             process.wait()
 
     def put(self, order: str) -> None:
-        """Put from a container that ends then."""
+        """Put a message from a short-lived container."""
         command = self.command("writer", order)
         subprocess.run(command, cwd=self.folder, env=self.env, check=True, timeout=120)
 
-    def said(self, name: str) -> list[str]:
-        """Return the lines of a container, each with the pid that it has seen of itself."""
-        told = self.folder / f"{name}.txt"
-        return told.read_text().splitlines() if told.exists() else []
+    def log(self, name: str) -> list[str]:
+        """Return a container's log lines, each prefixed with its pid inside the container."""
+        file = self.folder / f"{name}.txt"
+        return file.read_text().splitlines() if file.exists() else []
 
 
 @pytest.fixture
 def volume() -> Iterator[Volume]:
-    # A long path would have its sockets elsewhere, where nothing can be written.
+    # With a long path, the sockets would be placed outside the writable volume.
     with tempfile.TemporaryDirectory(prefix="volume-", dir="/tmp") as folder:
         yield Volume(Path(folder))
 
 
 def child_of(process: subprocess.Popen[bytes]) -> int:
-    """Return process 1 of a container, as it is called outside."""
+    """Return the outer pid of a container's pid 1."""
     children = Path(f"/proc/{process.pid}/task/{process.pid}/children")
-    eventually(lambda: children.read_text().split())
+    wait_until(lambda: children.read_text().split())
     return int(children.read_text().split()[0])
 
 
-def test_containers_share_a_file_and_one_takes_the_place_of_one_that_is_killed(
+def test_containers_share_a_database_and_fail_over(
     volume: Volume,
 ) -> None:
     with volume.container("first") as first:
-        eventually(lambda: (owner := owner_of(volume.path)) is not None and owner.alive)
+        wait_until(lambda: (owner := owner_of(volume.path)) is not None and owner.alive)
         volume.put("slow")
-        eventually(lambda: volume.said("first") == ["1 begins slow"])
+        wait_until(lambda: volume.log("first") == ["1 begins slow"])
         with volume.container("second") as second:
             volume.put("one")
-            eventually(lambda: "1 ships one" in volume.said("second"))
+            wait_until(lambda: "1 ships one" in volume.log("second"))
             first.kill()
-            eventually(lambda: "1 ships slow" in volume.said("second"))
+            wait_until(lambda: "1 ships slow" in volume.log("second"))
             volume.put("two")
-            eventually(lambda: "1 ships two" in volume.said("second"))
-            os.kill(child_of(second), signal.SIGTERM)  # process 1 has a handler for it
+            wait_until(lambda: "1 ships two" in volume.log("second"))
+            os.kill(child_of(second), signal.SIGTERM)  # pid 1 only gets signals that it handles
             assert second.wait(60) == 0
-    assert volume.said("second")[-1] == "1 ended 0"
-    assert volume.said("first") == ["1 begins slow"]
+    assert volume.log("second")[-1] == "1 ended 0"
+    assert volume.log("first") == ["1 begins slow"]
     owner = owner_of(volume.path)
     assert owner is not None
     assert owner.clean

@@ -1,4 +1,4 @@
-"""A child that a host has forked outlives it: the place of the host is free all the same."""
+"""Failover works when a forked child outlives the host."""
 
 from __future__ import annotations
 
@@ -13,13 +13,14 @@ from pathlib import Path
 import pytest
 
 from embedq import Broker
-from embedq.errors import NoHost
+from embedq.errors import StoreInUse
+from tests.app.harness import wait_until
 from tests.processes import kill, line_of
 from tests.workers.pooled import is_running
 
 pytestmark = [
     pytest.mark.reliability,
-    pytest.mark.skipif(sys.platform != "linux", reason="only on Linux is there a /proc"),
+    pytest.mark.skipif(sys.platform != "linux", reason="only on Linux: needs /proc"),
 ]
 
 ROOT = Path(__file__).resolve().parents[2]
@@ -29,11 +30,12 @@ import fcntl, multiprocessing, os, sys, threading, warnings
 from concurrent.futures import ProcessPoolExecutor
 from embedq import Broker
 
-warnings.simplefilter("ignore")  # newer Pythons warn of every fork beside threads
+warnings.simplefilter("ignore")  # newer Pythons warn about fork() with threads
 
 def keep_the_lock():
     fd = os.open(sys.argv[1] + ".lock", os.O_RDWR)
     fcntl.lockf(fd, fcntl.LOCK_EX)  # waits until the host is dead
+    open(sys.argv[1] + ".leaked", "w").close()
 
 def begin():
     if "leaks" in sys.argv:
@@ -50,7 +52,7 @@ sys.stdin.read()
 
 @contextmanager
 def host_with_a_child(path: Path, *more: str) -> Iterator[tuple[subprocess.Popen[str], int]]:
-    """Start a host that has a pool of forked children; the child is killed in the end."""
+    """Start a host with a forked child, and kill both afterwards."""
     process = subprocess.Popen(
         [sys.executable, "-c", HOST, str(path), *more],
         stdin=subprocess.PIPE,
@@ -70,7 +72,7 @@ def host_with_a_child(path: Path, *more: str) -> Iterator[tuple[subprocess.Popen
         process.communicate()
 
 
-def test_a_forked_child_that_outlives_the_host_does_not_keep_its_place(tmp_path: Path) -> None:
+def test_forked_child_of_a_killed_host_does_not_block_failover(tmp_path: Path) -> None:
     path = tmp_path / "q.db"
     with host_with_a_child(path) as (host, child), Broker(path) as broker:
         orders = broker.queue("orders", int)
@@ -79,17 +81,15 @@ def test_a_forked_child_that_outlives_the_host_does_not_keep_its_place(tmp_path:
         host.wait()
         orders.put(2)
         assert is_running(child)
-        assert broker.backend.host_pid == os.getpid()  # type: ignore[attr-defined]
+        assert broker.backend.host_pid == os.getpid()
         assert [delivery.body for delivery in orders.get_many(10, 5)] == [0, 1, 2]
 
 
-def test_a_lock_that_goes_on_in_a_child_would_be_noticed(tmp_path: Path) -> None:
-    path = tmp_path / "q.db"
-    with host_with_a_child(path, "leaks") as (host, child), Broker(path) as broker:
-        orders = broker.queue("orders", int)
-        orders.put(1)
+def test_planted_fault_child_holding_the_lock_blocks_the_next_host(path: Path) -> None:
+    with host_with_a_child(path, "leaks") as (host, child):
         host.kill()
         host.wait()
-        with pytest.raises(NoHost):
-            orders.put(2)
+        wait_until(path.with_name("q.db.leaked").exists)
+        with pytest.raises(StoreInUse):
+            Broker(path, role="host").start()
         assert is_running(child)

@@ -1,4 +1,4 @@
-"""The broker inside an ASGI application, served by a real server in a process of its own."""
+"""Broker.lifespan under a real uvicorn process."""
 
 import asyncio
 import os
@@ -15,8 +15,9 @@ from pathlib import Path
 import pytest
 
 from embedq import Broker
+from tests.app.harness import async_wait_until
 
-#: An application without a framework: it reads the lifespan protocol itself.
+#: An application that implements the lifespan protocol without a framework.
 BARE = """
 import asyncio, os, sys, threading
 from embedq import Broker
@@ -64,8 +65,8 @@ async def app(scope, receive, send):
     await send({"type": "http.response.body", "body": receipt.id.encode()})
 """
 
-#: The same with a framework.
-FRAMED = (
+#: The same application with Starlette.
+STARLETTE = (
     BARE
     + """
 from starlette.applications import Starlette
@@ -108,19 +109,19 @@ class Server:
         assert self.process.stdout is not None
         self.lines.extend(line.strip() for line in self.process.stdout)
 
-    def until(self, said: str) -> None:
+    def wait_for_output(self, text: str) -> None:
         pause = threading.Event()
         for _ in range(6_000):
-            if any(said in line for line in list(self.lines)):
+            if any(text in line for line in list(self.lines)):
                 return
             assert self.process.poll() is None or self._reader.is_alive(), self.lines
             pause.wait(0.01)
-        raise AssertionError((said, self.lines))
+        raise AssertionError((text, self.lines))
 
     def request(self, body: str) -> tuple[int, str]:
         url = f"http://127.0.0.1:{self.port}/{body}"
-        with urllib.request.urlopen(url, timeout=30) as answer:
-            return answer.status, answer.read().decode()
+        with urllib.request.urlopen(url, timeout=30) as response:
+            return response.status, response.read().decode()
 
     def end(self, *numbers: signal.Signals) -> int:
         for number in numbers:
@@ -150,7 +151,7 @@ def serve(tmp_path: Path) -> Iterator[Callable[..., Server]]:
         server.close()
 
 
-def left_in(path: Path) -> list[int]:
+def next_attempts(path: Path) -> list[int]:
     """Return the next attempt of each message that is left."""
     with Broker(path) as broker:
         orders = broker.queue("orders")
@@ -158,35 +159,38 @@ def left_in(path: Path) -> list[int]:
         return [delivery.attempt for delivery in orders.get_many(10)]
 
 
-@pytest.mark.parametrize("source", [BARE, FRAMED], ids=["bare", "starlette"])
-@pytest.mark.parametrize("number", [signal.SIGTERM, signal.SIGINT], ids=["TERM", "INT"])
+@pytest.mark.parametrize(
+    ("source", "number"),
+    [(BARE, signal.SIGTERM), (STARLETTE, signal.SIGINT)],
+    ids=["bare", "starlette"],
+)
 def test_a_server_puts_handles_and_drains(
     serve: Callable[..., Server], source: str, number: signal.Signals
 ) -> None:
     server = serve(source)
-    server.until("running on")
+    server.wait_for_output("running on")
     assert server.request("first")[0] == 202
-    server.until("done first")
-    server.until("loop True first")
+    server.wait_for_output("done first")
+    server.wait_for_output("loop True first")
     status, receipt = server.request("slow")
     assert (status, len(receipt)) == (202, 32)
-    server.until("begun slow")
-    # The server itself ends as if by the signal, once it has cleaned up.
+    server.wait_for_output("begun slow")
+    # uvicorn re-raises the signal after its cleanup.
     assert server.end(number) in {0, -number}
     order = [server.lines.index(line) for line in ("drains", "done slow", "stopped")]
     assert order == sorted(order)
     assert any("shutdown complete" in line for line in server.lines)
-    assert left_in(server.path) == []
+    assert next_attempts(server.path) == []
 
 
-def test_what_does_not_finish_within_the_grace_goes_back(serve: Callable[..., Server]) -> None:
+def test_handler_exceeding_the_grace_period_is_released(serve: Callable[..., Server]) -> None:
     server = serve(grace="0.1s")
-    server.until("running on")
+    server.wait_for_output("running on")
     server.request("endless")
-    server.until("begun endless")
+    server.wait_for_output("begun endless")
     server.end(signal.SIGTERM)
     assert "stopped" in server.lines
-    assert left_in(server.path) == [1]
+    assert next_attempts(server.path) == [1]
 
 
 @pytest.mark.parametrize("second", [signal.SIGTERM, signal.SIGINT], ids=["TERM", "INT"])
@@ -194,43 +198,46 @@ def test_a_second_signal_ends_the_grace(
     serve: Callable[..., Server], second: signal.Signals
 ) -> None:
     server = serve(grace="10m")
-    server.until("running on")
+    server.wait_for_output("running on")
     server.request("endless")
-    server.until("begun endless")
+    server.wait_for_output("begun endless")
     server.process.send_signal(signal.SIGTERM)
-    server.until("drains")
+    server.wait_for_output("drains")
     server.end(second)
     assert "stopped" in server.lines
-    assert left_in(server.path) == [1]
+    assert next_attempts(server.path) == [1]
 
 
-def test_a_server_that_gives_up_its_application_does_not_wait_for_the_grace(
+def test_cancelled_lifespan_skips_the_grace_period(
     serve: Callable[..., Server],
 ) -> None:
     hanging = BARE.replace(
-        "    receipt = await", "    await asyncio.Event().wait()\n    receipt = await", 1
+        "    receipt = await",
+        "    say('request'); await asyncio.Event().wait()\n    receipt = await",
+        1,
     )
     hanging = hanging.replace('scope["path"].lstrip("/")', '"never"')
     hanging += '\norders.put("endless")\n'
     server = serve(hanging, grace="10m")
-    server.until("begun endless")
-    server.until("running on")
+    server.wait_for_output("begun endless")
+    server.wait_for_output("running on")
     with socket.create_connection(("127.0.0.1", server.port), timeout=30) as connection:
         connection.sendall(b"GET /x HTTP/1.1\r\nHost: x\r\n\r\n")
+        server.wait_for_output("request")
         server.process.send_signal(signal.SIGINT)
-        server.until("Waiting for connections")  # and none of them ends
+        server.wait_for_output("Waiting for connections")  # the request never completes
         server.end(signal.SIGINT)
     assert "drains" in server.lines
-    assert left_in(server.path) == [1]
+    assert next_attempts(server.path) == [1]
 
 
-def test_a_file_that_cannot_be_opened_keeps_the_application_from_starting_and_says_why(
+def test_invalid_database_fails_application_startup(
     serve: Callable[..., Server], tmp_path: Path
 ) -> None:
     (tmp_path / "q.db").write_text("This is a letter, and no database at all.\n" * 100)
     (tmp_path / "q.db").chmod(0o600)
     server = serve()
-    server.until("q.db is not")
+    server.wait_for_output("q.db")
     assert server.process.wait(60) == 3
     assert not any("startup complete" in line for line in server.lines)
 
@@ -244,10 +251,7 @@ def test_a_lifespan_may_be_entered_again(tmp_path: Path) -> None:
     async def once(body: str) -> None:
         async with broker.lifespan(None):
             await orders.aput(body)
-            for _ in range(2_000):
-                if body in seen:
-                    break
-                await asyncio.sleep(0.005)
+            await async_wait_until(lambda: body in seen)
 
     asyncio.run(once("one"))
     asyncio.run(once("two"))

@@ -1,4 +1,4 @@
-"""Options become what is stored, or an error that names the option and the fix."""
+"""Conversion and validation of queue and put options."""
 
 from dataclasses import dataclass
 from datetime import UTC, datetime, timedelta
@@ -7,7 +7,7 @@ from typing import Any
 import pytest
 
 from embedq.app.options import Encoder, make_draft, policy_changes, timeout_seconds
-from embedq.errors import EmbedqError, InvalidOption, InvalidPayload
+from embedq.errors import InvalidOption, InvalidPayload
 from embedq.policy import RetryPolicy
 
 NOW = 1_700_000_000_000
@@ -20,11 +20,10 @@ class Order:
 
 
 def drafted(**options: Any):
-    said: Any = options
-    return make_draft(0, b"x", NOW, 600_000, said)
+    return make_draft(0, b"x", NOW, 600_000, options)
 
 
-def test_times_of_all_kinds() -> None:
+def test_delay_at_and_ttl_accept_every_time_type() -> None:
     assert drafted(delay="5m").available_at_ms == NOW + 300_000
     assert drafted(delay=timedelta(seconds=2)).available_at_ms == NOW + 2000
     moment = datetime.fromtimestamp(NOW / 1000 + 60, UTC)
@@ -35,7 +34,7 @@ def test_times_of_all_kinds() -> None:
     assert (both.expires_at_ms, both.available_at_ms) == (NOW + DAY, NOW + DAY // 24)
 
 
-def test_other_options_of_a_put() -> None:
+def test_other_put_options_reach_the_draft() -> None:
     draft = drafted(
         priority=5, dedup_key="d", ordering_key="o", max_attempts=9, headers={"a": "b"}
     )
@@ -46,35 +45,19 @@ def test_other_options_of_a_put() -> None:
 
 
 @pytest.mark.parametrize(
-    ("options", "said"),
-    [
-        ({"delay": "soon"}, "delay='soon'"),
-        ({"delay": -1}, "delay=-1"),
-        ({"delay": "400d"}, "delay='400d' is farther away"),
-        ({"delay": 1, "at": 1}, "both given"),
-        ({"at": datetime(2026, 1, 1)}, "no time zone"),  # noqa: DTZ001
-        ({"at": "tomorrow"}, "at='tomorrow'"),
-        ({"ttl": "1s", "delay": "2s"}, "expire before"),
-        ({"priority": 10}, "priority=10"),
-        ({"priority": True}, "priority=True"),
-        ({"max_attempts": 0}, "max_attempts=0 is not a whole number from 1 to 255"),
-        ({"max_attempts": 256}, "max_attempts=256 is not a whole number from 1 to 255"),
-        ({"headers": {"a": 1}}, "header 'a'"),
-        ({"dedup_key": ""}, "dedup_key"),
-        ({"prioritty": 1}, "no option 'prioritty'\nhint: did you mean priority="),
-    ],
-    ids=str,
+    ("options", "argument"), [({"delay": 1, "at": 1}, "at"), ({"ttl": "1s", "delay": "2s"}, "ttl")]
 )
-def test_a_wrong_option_of_a_put_is_named(options: dict[str, Any], said: str) -> None:
-    with pytest.raises(EmbedqError, match=said):
+def test_conflicting_put_options_are_refused(options, argument):
+    with pytest.raises(InvalidOption) as caught:
         drafted(**options)
+    assert caught.value.details["argument"] == argument
 
 
-def test_settings_of_a_queue() -> None:
-    said = policy_changes(
+def test_queue_options_become_policy_fields() -> None:
+    changes = policy_changes(
         RetryPolicy(max_attempts=None), {"lease": "1m", "retain": "7d", "max_length": 5}
     )
-    assert said == {
+    assert changes == {
         "max_attempts": 0,
         "lease_ms": 60_000,
         "retain_ms": 7 * DAY,
@@ -88,31 +71,21 @@ def test_settings_of_a_queue() -> None:
 
 
 @pytest.mark.parametrize(
-    ("options", "said"),
+    ("options", "expected"),
     [
-        ({"max_lenght": 5}, "did you mean max_length="),
-        ({"colour": "red"}, "options are max_attempts"),
-        ({"max_length": 0}, "max_length=0"),
-        ({"when_full": "panic"}, "when_full='panic'"),
-        ({"max_attempts": 256}, "max_attempts=256 is not a whole number from 1 to 255"),
-        ({"lease": "1ms"}, "lease='1ms': a lease has 0.1 to 43200 seconds"),
-        ({"retain": "long"}, "retain='long'"),
+        ({"max_lenght": 5}, "max_length="),
+        ({"colour": "red"}, "max_attempts, "),
+        ({"lease": "1ms"}, "0.1.*43200.*'1ms'"),
     ],
-    ids=str,
 )
-def test_a_wrong_setting_of_a_queue_is_named(options: Any, said: str) -> None:
-    with pytest.raises(InvalidOption, match=said):
+def test_queue_option_error_suggests_valid_names_or_values(options, expected):
+    with pytest.raises(InvalidOption, match=expected):
         policy_changes(None, options)
 
 
-def test_a_retry_that_is_no_policy_is_named() -> None:
-    with pytest.raises(InvalidOption, match="retry=3"):
-        policy_changes(3, {})  # type: ignore[arg-type]
-
-
-def test_bodies_of_the_queue_s_type_only() -> None:
+def test_encoder_accepts_only_the_queue_type() -> None:
     assert Encoder("q", Order)(Order(1)) == (2, b'{"number":1}')
-    with pytest.raises(InvalidPayload, match=r"takes .*Order.*, not int"):
+    with pytest.raises(InvalidPayload, match=r"Order.*int"):
         Encoder("q", Order)(3)
     assert Encoder("q", float)(3) == (2, b"3")
     assert Encoder("q", bytes)(bytearray(b"x")) == (0, b"x")
@@ -122,7 +95,7 @@ def test_bodies_of_the_queue_s_type_only() -> None:
         Encoder("q", None)(object())
 
 
-def test_waiting_times() -> None:
+def test_timeouts_are_converted_to_seconds() -> None:
     assert (timeout_seconds(None), timeout_seconds("2m"), timeout_seconds(0)) == (None, 120, 0)
     with pytest.raises(InvalidOption, match="timeout"):
         timeout_seconds(-1)

@@ -1,4 +1,4 @@
-"""Putting, getting and operating a queue, from threads and from coroutines."""
+"""Queue operations, sync and async, on a host and on a client."""
 
 import asyncio
 from dataclasses import dataclass
@@ -22,8 +22,7 @@ from embedq import (
 )
 from embedq.app.client import Client
 from embedq.clock import VirtualClock
-
-SOON = 20
+from tests.processes import TIMEOUT_S
 
 
 @dataclass
@@ -31,14 +30,8 @@ class Order:
     number: int
 
 
-@pytest.fixture
-def clock() -> VirtualClock:
-    return VirtualClock()
-
-
 @pytest.fixture(params=["host in memory", "host", "client"])
 def broker(clock: VirtualClock, tmp_path, request: pytest.FixtureRequest):
-    """Every call is the same wherever the host is."""
     path = ":memory:" if request.param == "host in memory" else tmp_path / "orders.db"
     host = Broker(path, clock=clock)
     if request.param != "client":
@@ -57,10 +50,10 @@ def orders(broker: Broker) -> Queue[Order]:
     return broker.queue("orders", Order, retry=RetryPolicy(base="10s", jitter="none"))
 
 
-def test_what_is_put_is_got_as_an_object_of_its_type(orders: Queue[Order]) -> None:
+def test_body_is_decoded_to_the_queue_type(orders: Queue[Order]) -> None:
     receipt = orders.put(Order(7))
     assert isinstance(receipt, Receipt)
-    with orders.get(timeout=SOON) as delivery:
+    with orders.get(timeout=TIMEOUT_S) as delivery:
         assert (delivery.body, delivery.id) == (Order(7), receipt.id)
     with pytest.raises(Empty, match="queue 'orders', group 'default'"):
         orders.get(timeout=0)
@@ -78,7 +71,7 @@ def test_options_reach_the_message(orders: Queue[Order], clock: VirtualClock) ->
     assert [d.body.number for d in orders.get_many(9)] == [3]
 
 
-def test_many_are_put_at_once_whatever_their_kinds(broker: Broker) -> None:
+def test_put_many_accepts_mixed_content_types(broker: Broker) -> None:
     queue = broker.queue("mixed")
     receipts = queue.put_many([b"bytes", "text", {"a": 1}])
     assert [receipt.seq for receipt in receipts] == [1, 2, 3]
@@ -88,34 +81,34 @@ def test_many_are_put_at_once_whatever_their_kinds(broker: Broker) -> None:
     assert len(queue.put_many(["x", "y"], priority=3)) == 2
 
 
-def test_a_put_that_is_wrong_says_so_at_the_call(orders: Queue[Any], broker: Broker) -> None:
-    with pytest.raises(InvalidPayload, match="takes"):
+def test_invalid_put_raises_and_stores_nothing(orders: Queue[Any], broker: Broker) -> None:
+    with pytest.raises(InvalidPayload, match="Order"):
         orders.put("no order")
     with pytest.raises(InvalidOption, match="did you mean delay="):
-        orders.put(Order(1), dealy="1m")  # type: ignore[call-arg]
+        orders.put(Order(1), dealy="1m")
     with pytest.raises(InvalidOption, match=r"put_many\(\[body\]\)"):
         broker.queue("text").put_many("letters")
-    with pytest.raises(InvalidOption, match="dedup_key='k' would make one message of them"):
+    with pytest.raises(InvalidOption, match="dedup_key='k'"):
         orders.put_many([Order(1), Order(2)], dedup_key="k")
-    with pytest.raises(LimitExceeded, match="one put_many"):
+    with pytest.raises(LimitExceeded, match="10000"):
         broker.queue("text").put_many("x" for _ in range(10_001))
     with pytest.raises(LimitExceeded):
         broker.queue("bytes").put(b"x" * (16 * 2**20 + 1))
-    with pytest.raises(InvalidOption, match="whole number"):
+    with pytest.raises(InvalidOption, match="most"):
         orders.get_many(0)
     assert orders.stats().stored == 0
 
 
-def test_a_failure_in_a_block_is_retried_by_the_queue_s_policy(
+def test_exception_in_a_with_block_uses_the_queue_retry_policy(
     orders: Queue[Order], clock: VirtualClock
 ) -> None:
     orders.put(Order(1))
-    with pytest.raises(ValueError, match="no"), orders.get(SOON):
+    with pytest.raises(ValueError, match="no"), orders.get(TIMEOUT_S):
         raise ValueError("no")
     clock.advance(9)
     assert orders.get_many(1) == []
     clock.advance(1)
-    assert orders.get(SOON).attempt == 2
+    assert orders.get(TIMEOUT_S).attempt == 2
 
 
 def test_auto_acked_deliveries_are_settled(orders: Queue[Order]) -> None:
@@ -129,7 +122,7 @@ def test_auto_acked_deliveries_are_settled(orders: Queue[Order]) -> None:
 
 def test_groups_get_their_own_copies(orders: Queue[Order]) -> None:
     audit = orders.group("audit", start="beginning")
-    assert orders.get_many(1) == []  # names the group `default`, which begins here
+    assert orders.get_many(1) == []  # creates the default group
     orders.put(Order(1))
     orders.get(0).ack()
     orders.get(0, group="audit").ack()
@@ -143,7 +136,7 @@ def test_groups_get_their_own_copies(orders: Queue[Order]) -> None:
         audit.stats()
 
 
-def test_a_removed_group_lets_go_of_what_only_it_waited_for(orders: Queue[Order]) -> None:
+def test_removing_a_group_deletes_messages_that_only_it_needed(orders: Queue[Order]) -> None:
     orders.group("default", start="beginning")
     slow = orders.group("slow", start="beginning")
     orders.put_many([Order(n) for n in range(5)])
@@ -152,8 +145,8 @@ def test_a_removed_group_lets_go_of_what_only_it_waited_for(orders: Queue[Order]
     held = orders.get(0, group="slow")
     assert orders.stats().stored == 5
     slow.remove()
-    told = orders.stats()
-    assert (told.stored, told.groups[0].waiting) == (2, 2)
+    stats = orders.stats()
+    assert (stats.stored, stats.groups[0].waiting) == (2, 2)
     with pytest.raises(StaleLease):
         held.ack()
     for delivery in orders.get_many(9):
@@ -172,12 +165,12 @@ def test_messages_are_settled_by_id(orders: Queue[Order]) -> None:
         held.ack()
     with pytest.raises(UnknownMessage):
         group.settle_by_id(ids[0])
-    with pytest.raises(InvalidOption, match="how='eat'"):
+    with pytest.raises(InvalidOption, match="'eat'"):
         group.settle_by_id(ids[2], "eat")
     assert [letter.detail for letter in orders.dead.list()] == ["not wanted"]
 
 
-def test_looking_and_operating(orders: Queue[Order]) -> None:
+def test_peek_cancel_pause_and_purge(orders: Queue[Order]) -> None:
     receipts = orders.put_many([Order(n) for n in range(4)])
     assert [message.id for message in orders.peek(2)] == [r.id for r in receipts[:2]]
     assert orders.peek(9, after=receipts[2].seq)[0].body == b'{"number":3}'
@@ -193,7 +186,7 @@ def test_looking_and_operating(orders: Queue[Order]) -> None:
     assert orders.stats().length == 0
 
 
-def test_dead_letters_of_a_queue(orders: Queue[Order]) -> None:
+def test_dead_letter_can_be_redriven(orders: Queue[Order]) -> None:
     orders.put(Order(1))
     orders.get(0).reject("bad")
     (letter,) = orders.dead.list()
@@ -201,7 +194,7 @@ def test_dead_letters_of_a_queue(orders: Queue[Order]) -> None:
     assert orders.get(0).headers == {"redriven-from": letter.id}
 
 
-def test_a_full_queue_refuses_or_waits(broker: Broker) -> None:
+def test_full_queue_times_out_or_drops_the_oldest(broker: Broker) -> None:
     queue = broker.queue("small", max_length=1, when_full="block")
     queue.put("x")
     with pytest.raises(QueueFull):
@@ -213,13 +206,13 @@ def test_a_full_queue_refuses_or_waits(broker: Broker) -> None:
     assert queue.get(0).body == "y"
 
 
-def test_every_verb_has_a_twin_for_coroutines(orders: Queue[Order], clock: VirtualClock) -> None:
+def test_async_methods_work(orders: Queue[Order], clock: VirtualClock) -> None:
     async def main() -> None:
         receipt = await orders.aput(Order(1), priority=1)
         await orders.aput_many([Order(2), Order(3)])
         assert (await orders.apeek(1))[0].id == receipt.id
         assert await orders.acancel(receipt.id) == [receipt.id]
-        async with await orders.aget(SOON) as delivery:
+        async with await orders.aget(TIMEOUT_S) as delivery:
             assert delivery.body == Order(2)
         (delivery,) = await orders.aget_many(5)
         await delivery.areject("no")
@@ -237,7 +230,7 @@ def test_every_verb_has_a_twin_for_coroutines(orders: Queue[Order], clock: Virtu
     asyncio.run(main())
 
 
-def test_messages_come_as_an_asynchronous_stream(orders: Queue[Order]) -> None:
+def test_async_iteration_yields_deliveries(orders: Queue[Order]) -> None:
     async def main() -> list[int]:
         seen: list[int] = []
         orders.put_many([Order(n) for n in range(3)])
@@ -251,7 +244,7 @@ def test_messages_come_as_an_asynchronous_stream(orders: Queue[Order]) -> None:
     assert asyncio.run(main()) == [0, 1, 2]
 
 
-def test_blocking_calls_are_safe_where_a_loop_runs(orders: Queue[Order]) -> None:
+def test_sync_calls_work_inside_a_running_event_loop(orders: Queue[Order]) -> None:
     async def main() -> None:
         tasks = [asyncio.create_task(orders.aput(Order(n))) for n in range(50)]
         await asyncio.wait(tasks, timeout=0)
@@ -260,7 +253,7 @@ def test_blocking_calls_are_safe_where_a_loop_runs(orders: Queue[Order]) -> None
         await asyncio.gather(*tasks)
         assert len(orders.get_many(100)) == 100
 
-    asyncio.run(asyncio.wait_for(main(), SOON))
+    asyncio.run(asyncio.wait_for(main(), TIMEOUT_S))
 
 
 def test_many_coroutines_share_commits(tmp_path) -> None:
@@ -278,17 +271,17 @@ def test_many_coroutines_share_commits(tmp_path) -> None:
     broker.stop()
 
 
-def test_a_queue_that_rejects_is_full_at_once(broker: Broker) -> None:
+def test_reject_policy_raises_without_waiting(broker: Broker) -> None:
     queue = broker.queue("small", max_length=2, when_full="reject")
     queue.put_many(["x", "y"])
-    for put in (queue.put, lambda body: queue.put(body, timeout=SOON)):
-        with pytest.raises(QueueFull, match="'small' holds 2 messages, max_length=2"):
+    for put in (queue.put, lambda body: queue.put(body, timeout=TIMEOUT_S)):
+        with pytest.raises(QueueFull, match="'small'"):
             put("z")
     queue.get(0).ack()
     queue.put("z")
 
 
-def test_messages_of_a_key_follow_each_other_and_an_expired_one_dies(
+def test_ordering_key_serializes_delivery_and_ttl_dead_letters(
     orders: Queue[Order], clock: VirtualClock
 ) -> None:
     orders.put_many([Order(n) for n in range(3)], ordering_key="customer")

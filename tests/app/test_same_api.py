@@ -1,4 +1,4 @@
-"""The same calls do the same things in the host, in a client, and beside a sidecar."""
+"""The API behaves the same on a host, on a client and with a sidecar."""
 
 from __future__ import annotations
 
@@ -11,7 +11,7 @@ from typing import Any
 import pytest
 
 from embedq import Broker, DuplicateConsumer, Empty, Queue, QueueFull, RetryPolicy
-from tests.ipc.peer import eventually
+from tests.app.harness import wait_until
 
 ONCE = RetryPolicy(max_attempts=1)
 
@@ -20,7 +20,7 @@ ONCE = RetryPolicy(max_attempts=1)
 def broker(
     request: pytest.FixtureRequest, tmp_path_factory: pytest.TempPathFactory
 ) -> Iterator[Broker]:
-    """A broker that runs; each test has a queue of its own."""
+    """A running broker shared by all tests, each of which uses its own queue."""
     path = tmp_path_factory.mktemp(request.param) / "app.db"
     with ExitStack() as stack:
         if request.param == "client":
@@ -36,7 +36,7 @@ def queue(broker: Broker, request: pytest.FixtureRequest) -> Queue[Any]:
     return broker.queue(request.node.originalname.removeprefix("test_"), retry=ONCE)
 
 
-def test_what_is_put_is_got_once_and_gone_after_its_ack(queue: Queue[Any]) -> None:
+def test_put_get_ack_reject_and_cancel(queue: Queue[Any]) -> None:
     receipts = queue.put_many([{"n": n} for n in range(3)], headers={"from": "here"})
     with queue.get(60) as first:
         assert (first.body, dict(first.headers), first.attempt) == ({"n": 0}, {"from": "here"}, 1)
@@ -58,12 +58,12 @@ def test_handlers_run_on_threads_and_on_a_loop(broker: Broker, queue: Queue[Any]
         done.append(("task", body))
 
     queue.put("x")
-    eventually(lambda: len(done) == 2)
+    wait_until(lambda: len(done) == 2)
     assert sorted(done) == [("task", "x"), ("thread", "x")]
     assert broker.running
 
 
-def test_what_fails_is_a_dead_letter_that_can_be_put_again(queue: Queue[Any]) -> None:
+def test_failed_message_is_dead_lettered_and_redriven(queue: Queue[Any]) -> None:
     fail = threading.Event()
     fail.set()
     done: list[str] = []
@@ -75,27 +75,27 @@ def test_what_fails_is_a_dead_letter_that_can_be_put_again(queue: Queue[Any]) ->
         done.append(body)
 
     queue.put("x")
-    eventually(lambda: len(queue.dead) == 1)
+    wait_until(lambda: len(queue.dead) == 1)
     (letter,) = queue.dead.list()
     assert "not x" in str(letter.attempts[-1].error)
     fail.clear()
     assert len(queue.dead.redrive()) == 1
-    eventually(lambda: done == ["x"])
+    wait_until(lambda: done == ["x"])
 
 
-def test_one_name_is_for_one_consumer(queue: Queue[Any]) -> None:
+def test_duplicate_consumer_is_refused(queue: Queue[Any]) -> None:
     queue.consumer(name="mine")(lambda _: None)
     with pytest.raises(DuplicateConsumer):
         queue.consumer(name="mine")(lambda _: 1)
 
 
-def test_a_queue_is_looked_at_paused_and_emptied(broker: Broker, queue: Queue[Any]) -> None:
-    heard = threading.Event()
-    off = broker.on("paused", lambda _: heard.set(), queue=queue.name)
+def test_pause_peek_and_purge(broker: Broker, queue: Queue[Any]) -> None:
+    received = threading.Event()
+    unsubscribe = broker.on("paused", lambda _: received.set(), queue=queue.name)
     queue.put_many(["a", "b"])
     queue.pause()
-    assert heard.wait(20)
-    off()
+    assert received.wait(20)
+    unsubscribe()
     with pytest.raises(Empty):
         queue.get(0)
     assert [message.body for message in queue.peek(5)] == [b"a", b"b"]
@@ -112,7 +112,7 @@ def test_a_full_queue_refuses(broker: Broker) -> None:
         full.put("y")
 
 
-def test_a_key_is_put_once(queue: Queue[Any]) -> None:
+def test_dedup_key_suppresses_a_duplicate(queue: Queue[Any]) -> None:
     first, second = (queue.put("x", dedup_key="k") for _ in range(2))
     assert (first.id, second.duplicate) == (second.id, True)
 
@@ -126,4 +126,4 @@ def test_coroutines_put_and_get(queue: Queue[Any]) -> None:
                 found.append(delivery.body)
         return found
 
-    assert sorted(asyncio.run(run())) == list(range(20))  # type: ignore[type-var]
+    assert sorted(asyncio.run(run())) == list(range(20))

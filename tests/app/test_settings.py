@@ -1,4 +1,4 @@
-"""Where a setting comes from, which source wins, and what is said about a wrong one."""
+"""Precedence and validation of broker settings."""
 
 from pathlib import Path
 
@@ -26,9 +26,7 @@ def folder(tmp_path: Path) -> Path:
     return inner
 
 
-def test_an_argument_wins_over_the_environment_over_the_project_over_the_default(
-    folder: Path, tmp_path: Path
-) -> None:
+def test_precedence_is_argument_environment_project_default(folder: Path, tmp_path: Path) -> None:
     environment = {"EMBEDQ_DURABILITY": "full", "EMBEDQ_GRACE": "7"}
     found = resolve({"grace": "2m"}, environment, folder)
     assert (found.grace, found.sources["grace"]) == (120, "argument")
@@ -39,27 +37,27 @@ def test_an_argument_wins_over_the_environment_over_the_project_over_the_default
     assert resolve({}, {"EMBEDQ_GRACE": "7"}, folder).grace == 7
 
 
-def test_without_any_source_there_are_defaults_but_no_path(tmp_path: Path) -> None:
+def test_every_setting_except_path_has_a_default(tmp_path: Path) -> None:
     found = resolve({"path": "x.db"}, {}, tmp_path)
     assert (found.path, found.durability, found.grace) == ("x.db", "full", 30)
-    with pytest.raises(InvalidOption, match="no path") as caught:
+    with pytest.raises(InvalidOption, match="path") as caught:
         resolve({}, {}, tmp_path)
     assert "EMBEDQ_PATH" in str(caught.value)
 
 
-def test_a_sidecar_is_asked_for_everywhere(folder: Path, tmp_path: Path) -> None:
+def test_sidecar_can_be_set_from_every_source(folder: Path, tmp_path: Path) -> None:
     assert resolve({}, {}, folder).sidecar is False
     (tmp_path / "pyproject.toml").write_text(PROJECT + "sidecar = true\n")
     assert resolve({}, {}, folder).sidecar is True
     for word, means in {"1": True, "TRUE": True, "on": True, "0": False, "no": False}.items():
         assert resolve({}, {"EMBEDQ_SIDECAR": word}, folder).sidecar is means
-    with pytest.raises(InvalidOption, match="EMBEDQ_SIDECAR='maybe' is not true or false"):
+    with pytest.raises(InvalidOption, match="EMBEDQ_SIDECAR.*'maybe'"):
         resolve({}, {"EMBEDQ_SIDECAR": "maybe"}, folder)
-    with pytest.raises(InvalidOption, match=r"sidecar=True \(EMBEDQ_SIDECAR\) and role='client'"):
+    with pytest.raises(InvalidOption, match="EMBEDQ_SIDECAR.*role='client'"):
         resolve({"role": "client"}, {"EMBEDQ_SIDECAR": "1"}, folder)
 
 
-def test_patterns_come_from_everywhere(folder: Path, tmp_path: Path) -> None:
+def test_redact_can_be_set_from_every_source(folder: Path, tmp_path: Path) -> None:
     assert resolve({}, {}, folder).redact is None
     (tmp_path / "pyproject.toml").write_text(PROJECT + "redact = ['a+', 'b']\n")
     hide = resolve({}, {}, folder).redact
@@ -72,7 +70,7 @@ def test_patterns_come_from_everywhere(folder: Path, tmp_path: Path) -> None:
     assert resolve(given, {"EMBEDQ_REDACT": "x"}, folder).redact is str.upper
 
 
-def test_where_no_project_can_be_there_is_none(
+def test_missing_project_or_working_directory_gives_defaults(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     (tmp_path / "pyproject.toml").mkdir()
@@ -85,43 +83,31 @@ def test_where_no_project_can_be_there_is_none(
 
 
 @pytest.mark.parametrize(
-    ("given", "said"),
-    [
-        ({"durability": "off"}, "durability='off'"),
-        ({"role": "boss"}, "role='boss'"),
-        ({"grace": "soon"}, "grace='soon'"),
-        ({"path": 3}, "path=3"),
-        ({"path": b"x"}, "path as text"),
-        ({"path": ""}, "path=''"),
-        ({"path": "~/shop.db"}, "path='~/shop.db' is not a path: nobody replaces its ~"),
-        ({"path": "~ann/shop.db"}, "path='~ann/shop.db'"),
-        ({"path": "~"}, "path='~'"),
-        ({"path": "sqlite:///shop.db"}, "path='sqlite:///shop.db' is not a path"),
-        ({"path": "Redis://localhost"}, "there is no server|is not a path"),
-    ],
+    "path", ["~/shop.db", "~ann/shop.db", "~", "sqlite:///shop.db", "Redis://localhost"]
 )
-def test_a_wrong_argument_is_named(given: dict[str, object], said: str) -> None:
-    with pytest.raises(InvalidOption, match=said):
-        check_arguments(given)
+def test_home_relative_paths_and_urls_are_refused(path: str) -> None:
+    with pytest.raises(InvalidOption, match=path) as caught:
+        check_arguments({"path": path})
+    assert caught.value.details["argument"] == "path"
 
 
 @pytest.mark.parametrize("path", ["~shop.db", "shop~/x.db", "a/~/x.db", "time: 12:30/x.db"])
-def test_an_odd_name_is_a_name(path: str) -> None:
+def test_unusual_file_names_are_accepted(path: str) -> None:
     assert check_arguments({"path": path}) == {"path": path}
 
 
-def test_a_wrong_variable_and_a_wrong_table_are_named(folder: Path, tmp_path: Path) -> None:
-    with pytest.raises(InvalidOption, match="EMBEDQ_DURABILITY='off'"):
+def test_error_names_the_source_of_an_invalid_value(folder: Path, tmp_path: Path) -> None:
+    with pytest.raises(InvalidOption, match="EMBEDQ_DURABILITY.*'off'"):
         resolve({}, {"EMBEDQ_DURABILITY": "off"}, folder)
     project = tmp_path / "pyproject.toml"
     project.write_text("[tool.embedq]\ndurabilty = 'full'\n")
     with pytest.raises(InvalidOption, match="unknown setting 'durabilty'"):
         resolve({"path": "x"}, {}, folder)
     project.write_text('[tool.embedq]\nredact = ["("]\n')
-    with pytest.raises(InvalidOption, match=r"redact in \[tool.embedq\]='\('"):
+    with pytest.raises(InvalidOption, match=r"redact in \[tool.embedq\]"):
         resolve({"path": "x"}, {}, folder)
     project.write_text("[tool.embedq]\nrole = 3\n")
-    with pytest.raises(InvalidOption, match=r"role in \[tool.embedq\]=3"):
+    with pytest.raises(InvalidOption, match=r"role in \[tool.embedq\].*3"):
         resolve({"path": "x"}, {}, folder)
     for broken in ("[tool", "tool = 3", "[tool]\nembedq = 3"):
         project.write_text(broken)

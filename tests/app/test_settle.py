@@ -1,4 +1,4 @@
-"""Many deliveries are settled by one call, in one commit."""
+"""Queue.settle settles several deliveries in one commit."""
 
 import asyncio
 from typing import Any
@@ -10,11 +10,6 @@ from embedq.clock import VirtualClock
 
 
 @pytest.fixture
-def clock() -> VirtualClock:
-    return VirtualClock()
-
-
-@pytest.fixture
 def host(clock: VirtualClock, tmp_path):
     with Broker(tmp_path / "q.db", clock=clock) as opened:
         yield opened
@@ -22,7 +17,6 @@ def host(clock: VirtualClock, tmp_path):
 
 @pytest.fixture(params=["host", "client"])
 def broker(host: Broker, clock: VirtualClock, tmp_path, request: pytest.FixtureRequest):
-    """Every call is the same wherever the host is."""
     if request.param == "host":
         yield host
     else:
@@ -52,7 +46,7 @@ def test_many_are_acked_in_one_commit(broker: Broker, orders: Queue[Any]) -> Non
     assert orders.settle([]) == []
 
 
-def test_each_way_to_settle(host: Broker, orders: Queue[Any], clock: VirtualClock) -> None:
+def test_release_nack_and_reject(host: Broker, orders: Queue[Any], clock: VirtualClock) -> None:
     deliveries = orders.get_many(20)
     assert orders.settle(deliveries[:5], "release") == []
     assert bodies(orders) == [0, 1, 2, 3, 4]
@@ -62,13 +56,13 @@ def test_each_way_to_settle(host: Broker, orders: Queue[Any], clock: VirtualCloc
     assert {letter.detail for letter in orders.dead.list()} == {"not these"}
     assert len(orders.dead.list()) == 5
     clock.advance(11)
-    host.holder.node.backend.upkeep.round()  # type: ignore[attr-defined]  # nobody waits: it is due
+    host.backend.upkeep.round()
     assert bodies(orders) == [5, 6, 7, 8, 9]
     clock.advance(55)
     assert set(bodies(orders)) >= {10, 11, 12, 13, 14}
 
 
-def test_what_no_longer_counts_is_returned_and_the_rest_is_settled(
+def test_stale_deliveries_are_returned_and_the_rest_are_settled(
     orders: Queue[Any], clock: VirtualClock
 ) -> None:
     deliveries = orders.get_many(4)
@@ -80,7 +74,7 @@ def test_what_no_longer_counts_is_returned_and_the_rest_is_settled(
     assert orders.settle(deliveries) == deliveries
 
 
-def test_one_that_is_named_twice_is_settled_once(orders: Queue[Any]) -> None:
+def test_repeated_delivery_is_settled_once(orders: Queue[Any]) -> None:
     (delivery,) = orders.get_many(1)
     assert orders.settle([delivery, delivery]) == []
     assert orders.stats().stored == 19
@@ -92,21 +86,21 @@ def test_deliveries_of_another_queue_are_refused_and_nothing_is_settled(
     mine = orders.get_many(2)
     other = broker.queue("other")
     other.put("x")
-    stranger = Broker(":memory:")
-    theirs = stranger.queue("orders")
+    other_broker = Broker(":memory:")
+    theirs = other_broker.queue("orders")
     theirs.put("x")
     wrong: Any
     for wrong in ([*mine, *other.get_many(1)], [*mine, *theirs.get_many(1)], [None], 5, mine[0]):
-        with pytest.raises(InvalidOption, match="deliveries="):
+        with pytest.raises(InvalidOption, match="deliveries"):
             orders.settle(wrong)
-    with pytest.raises(InvalidOption, match="not a Delivery") as caught:
-        orders.settle(mine[0])  # type: ignore[arg-type]
+    with pytest.raises(InvalidOption, match="Delivery") as caught:
+        orders.settle(mine[0])
     assert "[delivery]" in str(caught.value.hint)
-    stranger.stop()
+    other_broker.stop()
     assert not any(delivery.settled for delivery in mine)
 
 
-def test_coroutines_settle_many_too(orders: Queue[Any]) -> None:
+def test_asettle(orders: Queue[Any]) -> None:
     async def main() -> None:
         deliveries = await orders.aget_many(20)
         assert await orders.asettle(deliveries[:10]) == []

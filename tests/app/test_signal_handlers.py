@@ -1,4 +1,4 @@
-"""A signal handler that uses the broker in the midst of a call of its thread is told, not kept."""
+"""A signal handler that re-enters the broker gets UsageError instead of a deadlock."""
 
 from __future__ import annotations
 
@@ -36,24 +36,26 @@ def broker(tmp_path: Path) -> Iterator[Broker]:
 
 
 @pytest.fixture
-def during(broker: Broker, monkeypatch: pytest.MonkeyPatch) -> Iterator[Callable[..., None]]:
+def during_commit(
+    broker: Broker, monkeypatch: pytest.MonkeyPatch
+) -> Iterator[Callable[..., None]]:
     """Call something in a signal handler while the main thread is in a commit."""
     before = signal.getsignal(signal.SIGUSR1)
 
     def set_up(call: Callable[[Broker], object]) -> None:
         signal.signal(signal.SIGUSR1, lambda *_: call(broker))
-        store: Any = broker.backend.store  # type: ignore[attr-defined]
+        store: Any = broker.backend.store
         for name in ("put", "commit"):
-            monkeypatch.setattr(store, name, strike(getattr(store, name)))
+            monkeypatch.setattr(store, name, signal_after(getattr(store, name)))
 
-    def strike(real: Callable[..., object]) -> Callable[..., object]:
-        def struck(*arguments: object) -> object:
+    def signal_after(real: Callable[..., object]) -> Callable[..., object]:
+        def wrapper(*arguments: object) -> object:
             done = real(*arguments)
             monkeypatch.undo()
             signal.raise_signal(signal.SIGUSR1)
             return done
 
-        return struck
+        return wrapper
 
     yield set_up
     signal.signal(signal.SIGUSR1, before)
@@ -61,16 +63,18 @@ def during(broker: Broker, monkeypatch: pytest.MonkeyPatch) -> Iterator[Callable
 
 @pytest.mark.parametrize("inner", INNER)
 @pytest.mark.parametrize("outer", OUTER)
-def test_a_handler_that_would_wait_for_its_own_thread_is_refused(broker, during, outer, inner):
-    during(INNER[inner])
-    with pytest.raises(UsageError, match="a signal handler called the broker"):
+def test_call_from_a_signal_handler_during_a_commit_is_refused(
+    broker, during_commit, outer, inner
+):
+    during_commit(INNER[inner])
+    with pytest.raises(UsageError, match="signal handler"):
         OUTER[outer](broker)
     bodies = [delivery.body for delivery in broker.queue("q").get_many(10)]
-    assert bodies == [b"first", b"outer"]  # it was stored when the signal came
+    assert bodies == [b"first", b"outer"]  # committed before the signal
 
 
-class Striking:
-    """A lock; a signal comes when the main thread has got it so many times."""
+class SignallingLock:
+    """A lock that raises SIGUSR1 on the main thread's nth acquisition."""
 
     def __init__(self, lock: Any, times: int) -> None:
         self.lock = lock
@@ -103,8 +107,8 @@ def get_all(queue: Queue[bytes]) -> None:
 
 
 def back_up(queue: Queue[bytes]) -> None:
-    desk = cast("Desk", queue.broker.backend)
-    desk.backup(f"{desk.path}.copy", overwrite=True)
+    engine = cast("Desk", queue.broker.backend)
+    engine.backup(f"{engine.path}.copy", overwrite=True)
 
 
 def put_into_full(queue: Queue[bytes]) -> None:
@@ -120,7 +124,7 @@ def get_and_extend(queue: Queue[bytes]) -> None:
     delivery.ack()
 
 
-#: Called with a new queue in which is one message, and one that is delayed.
+#: Each is called with a new queue that holds one ready and one delayed message.
 ANYWHERE: dict[str, Callable[[Queue[bytes]], object]] = {
     "put": lambda queue: queue.put(b"outer"),
     "get": get_and_extend,
@@ -135,21 +139,21 @@ ANYWHERE: dict[str, Callable[[Queue[bytes]], object]] = {
 
 
 @pytest.fixture
-def handling() -> Iterator[Callable[[Callable[[], object]], list[object]]]:
-    """Let a handler call something; returns what has come of it, each time."""
+def on_signal() -> Iterator[Callable[[Callable[[], object]], list[object]]]:
+    """Install a signal handler that makes a call and records its results."""
     before = signal.getsignal(signal.SIGUSR1)
 
     def set_up(call: Callable[[], object]) -> list[object]:
-        told: list[object] = []
+        results: list[object] = []
 
         def handler(*_: object) -> None:
             try:
-                told.append(call())
+                results.append(call())
             except EmbedqError as error:
-                told.append(error)
+                results.append(error)
 
         signal.signal(signal.SIGUSR1, handler)
-        return told
+        return results
 
     yield set_up
     signal.signal(signal.SIGUSR1, before)
@@ -157,9 +161,10 @@ def handling() -> Iterator[Callable[[Callable[[], object]], list[object]]]:
 
 @pytest.mark.parametrize("inner", INNER)
 @pytest.mark.parametrize("outer", ANYWHERE)
-def test_a_handler_is_refused_wherever_its_thread_has_the_lock(broker, handling, outer, inner):
-    """None of these calls waits for ever, and what they interrupt is done all the same."""
-    told = handling(lambda: INNER[inner](broker))
+def test_call_from_a_signal_handler_is_refused_at_every_lock_acquisition(
+    broker, on_signal, outer, inner
+):
+    results = on_signal(lambda: INNER[inner](broker))
     writer = broker.backend.writer
     lock = writer.lock
     for number in range(1, 200):
@@ -167,32 +172,32 @@ def test_a_handler_is_refused_wherever_its_thread_has_the_lock(broker, handling,
         queue.put(b"body")
         queue.put(b"late", delay="1h")
         broker.backend.group(broker.backend.queues[queue.name])
-        writer.lock = Striking(lock, number)
+        writer.lock = SignallingLock(lock, number)
         ANYWHERE[outer](queue)
         left, writer.lock = writer.lock.left, lock
         if left > 0:
             break
     assert left > 0
-    assert len(told) == number - 1
-    assert {type(each) for each in told} == {UsageError}
+    assert len(results) == number - 1
+    assert {type(each) for each in results} == {UsageError}
 
 
 @pytest.mark.parametrize("delay", [None, "1h"])
-def test_a_handler_is_refused_what_its_thread_is_just_loading(broker, handling, delay):
+def test_get_from_a_signal_handler_during_an_index_load_is_refused(broker, on_signal, delay):
     queue = broker.queue("loaded", bytes)
     queue.put(b"body", delay=delay)
-    told = handling(lambda: queue.get(timeout=0))
+    results = on_signal(lambda: queue.get(timeout=0))
     group = broker.backend.group(broker.backend.queues["loaded"])
-    group.loading = Striking(group.loading, 1)
+    group.loading = SignallingLock(group.loading, 1)
     if delay is None:
         queue.get(timeout=0).ack()
     else:
         get_none(queue)
-    assert [type(each) for each in told] == [UsageError]
+    assert [type(each) for each in results] == [UsageError]
     assert not group.loading.locked()
 
 
-def test_a_handler_may_use_the_broker_while_its_thread_only_waits(broker):
+def test_signal_handler_can_put_while_its_thread_waits_for_a_message(broker):
     queue = broker.queue("q")
     queue.get(timeout=0).ack()
     before = signal.signal(signal.SIGALRM, lambda *_: queue.put(b"from a handler"))

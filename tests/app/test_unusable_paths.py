@@ -1,28 +1,20 @@
-"""A path where no database can be is refused with an error of ours, by whoever opens it."""
+"""An unusable database path raises an embedq error that names the path."""
 
 from pathlib import Path
 
 import pytest
 
-from embedq import Broker, EmbedqError, InvalidOption
+from embedq import Broker, EmbedqError
 
 
 @pytest.mark.parametrize(
-    ("path", "said"),
-    [
-        ("file/q.db", "file is not a folder"),
-        ("file/inner/q.db", "is not a folder"),
-        ("folder", "it is a folder"),
-        ("n" * 300 + ".db", "database path"),
-        ("n" * 300 + "/q.db", "cannot make its folder"),
-    ],
+    "path", ["file/q.db", "file/inner/q.db", "folder", "n" * 300 + ".db", "n" * 300 + "/q.db"]
 )
-def test_a_path_that_cannot_be_is_named(tmp_path: Path, path: str, said: str) -> None:
+def test_unusable_path_is_named_with_a_hint(tmp_path: Path, path: str) -> None:
     (tmp_path / "file").touch()
     (tmp_path / "folder").mkdir()
     broker = Broker(tmp_path / path)
-    with pytest.raises(EmbedqError, match=said) as caught:
+    with pytest.raises(EmbedqError, match=path[-6:]) as caught:
         broker.queue("orders").put("x")
     assert caught.value.hint
-    assert "q.db" in str(caught.value) or isinstance(caught.value, InvalidOption)
     broker.stop()

@@ -18,7 +18,8 @@ import pytest
 from embedq.app.settings import DEFAULT_GRACE_S, PREFIX
 from embedq.clock import parse_duration
 from embedq.workers.drain import NOTICE_S, SETTLE_S
-from tests.app.served import eventually, served_as_it_is
+from tests.app.harness import wait_until
+from tests.app.web_server import run_server
 from tests.docs.markdown import ROOT, blocks
 
 PAGE = (ROOT / "docs" / "deployment.md").read_text(encoding="utf-8")
@@ -126,12 +127,12 @@ def test_the_applications_of_the_page_do_what_they_say(tmp_path: Path, name: str
         shutil.copytree(WSGI, tmp_path, dirs_exist_ok=True)
         command = ["gunicorn", "--bind", "127.0.0.1:PORT", "shop:app"]
         paths = ["mails/ann", "pictures/ann.png"]
-    with served_as_it_is(tmp_path, command) as (process, port):
+    with run_server(tmp_path, command) as (process, port):
         for path in paths:
             assert b"queued" in put(port, path)
         log = tmp_path / "log.txt"
         done = {"mail to ann", "ann.png is smaller"}
-        eventually(lambda: done <= set(log.read_text().splitlines()))
+        wait_until(lambda: done <= set(log.read_text().splitlines()))
         process.send_signal(signal.SIGTERM)
         assert process.wait(60) in {0, -signal.SIGTERM}  # uvicorn ends by the signal in the end
     assert "Traceback" not in log.read_text()

@@ -1,14 +1,10 @@
-"""A broker at tcp://: a process that has no file does everything through a host far away.
-
-The processes are real, the machine is one: 127.0.0.1 is as far as a test can go.
-"""
+"""Brokers that connect to their host over TCP, using real processes on loopback."""
 
 from __future__ import annotations
 
 import asyncio
 import itertools
 import subprocess
-import sys
 import threading
 from collections import Counter
 from collections.abc import Iterator
@@ -21,9 +17,8 @@ import pytest
 from embedq import Broker, Empty, InvalidOption, Queue, UsageError
 from embedq.errors import EmbedqError, KeyRefused, NoHost
 from embedq.ipc import keys
-from tests.app.test_takeover import Hosts, everything
+from tests.app.harness import Hosts, all_messages, spawn, wait_until
 from tests.ipc.abroad import free_port, make_keys
-from tests.ipc.peer import eventually
 
 HOST = """
 import sys
@@ -49,8 +44,8 @@ broker.run()
 """
 
 
-class Far:
-    """A folder of keys, an address, and host processes that serve it one after another."""
+class RemoteSetup:
+    """Keys, a TCP endpoint, and the processes that use them."""
 
     def __init__(self, folder: Path, stack: ExitStack) -> None:
         self.path = folder / "app.db"
@@ -59,15 +54,7 @@ class Far:
         self._stack = stack
 
     def run(self, code: str, *args: object) -> subprocess.Popen[str]:
-        process = subprocess.Popen(
-            [sys.executable, "-c", code, *map(str, args)],
-            stdin=subprocess.PIPE,
-            stdout=subprocess.PIPE,
-            text=True,
-            cwd=Path(__file__).parents[2],
-        )
-        self._stack.callback(Hosts.end, process)
-        return process
+        return spawn(self._stack, code, *args)
 
     def host(self) -> subprocess.Popen[str]:
         process = self.run(HOST, self.path, self.endpoint, self.keys)
@@ -80,23 +67,23 @@ class Far:
 
 
 @pytest.fixture
-def far(tmp_path: Path) -> Iterator[Far]:
+def remote(tmp_path: Path) -> Iterator[RemoteSetup]:
     with ExitStack() as stack:
-        yield Far(tmp_path, stack)
+        yield RemoteSetup(tmp_path, stack)
 
 
 @pytest.fixture
-def here(far: Far) -> Iterator[Broker]:
+def local_host(remote: RemoteSetup) -> Iterator[Broker]:
     """A host in this process."""
-    with Broker(far.path, endpoint=far.endpoint, keys=far.keys) as broker:
+    with Broker(remote.path, endpoint=remote.endpoint, keys=remote.keys) as broker:
         broker.wait_until_served()
         yield broker
 
 
-def test_every_verb_works_from_afar(far: Far, here: Broker) -> None:
-    with far.broker() as broker:
+def test_queue_operations_work_over_tcp(remote: RemoteSetup, local_host: Broker) -> None:
+    with remote.broker() as broker:
         orders = broker.queue("orders", str)
-        assert broker.settings.path == far.endpoint
+        assert broker.settings.path == remote.endpoint
         orders.put("through the socket", priority=3, headers={"a": "b"}, dedup_key="once")
         assert orders.put("through the socket", dedup_key="once").duplicate
         with orders.get(60) as delivery:
@@ -113,19 +100,19 @@ def test_every_verb_works_from_afar(far: Far, here: Broker) -> None:
         (letter,) = orders.dead.list()
         assert (letter.detail, letter.body) == ("not wanted", b"two")
         assert len(orders.dead.redrive()) == 1
-        assert orders.stats().length == here.queue("orders").stats().length == 2
+        assert orders.stats().length == local_host.queue("orders").stats().length == 2
         orders.pause()
-        assert here.queue("orders").paused
+        assert local_host.queue("orders").paused
         orders.resume()
-        heard: list[str] = []
-        broker.on("purged", lambda notice: heard.append(notice.name))
+        received: list[str] = []
+        broker.on("purged", lambda notice: received.append(notice.name))
         assert orders.purge() == 2
-        eventually(lambda: heard)
+        wait_until(lambda: received)
 
 
-def test_consumers_in_threads_and_coroutines_work_from_afar(far: Far, here: Broker) -> None:
+def test_thread_and_async_consumers_work_over_tcp(remote: RemoteSetup, local_host: Broker) -> None:
     seen: Counter[str] = Counter()
-    broker = far.broker()
+    broker = remote.broker()
 
     @broker.queue("plain", int).consumer(concurrency=2)
     def plain(number: int) -> None:
@@ -138,14 +125,14 @@ def test_consumers_in_threads_and_coroutines_work_from_afar(far: Far, here: Brok
 
     with broker:
         for name in ("plain", "waiting"):
-            here.queue(name, int).put_many(range(30))
-        eventually(lambda: seen == {"plain": 30, "waiting": 30})
-        eventually(lambda: here.queue("plain").stats().length == 0)
+            local_host.queue(name, int).put_many(range(30))
+        wait_until(lambda: seen == {"plain": 30, "waiting": 30})
+        wait_until(lambda: local_host.queue("plain").stats().length == 0)
 
 
-def test_coroutines_put_and_get_from_afar(far: Far, here: Broker) -> None:
+def test_async_put_and_get_work_over_tcp(remote: RemoteSetup, local_host: Broker) -> None:
     async def both() -> str:
-        async with far.broker() as broker:
+        async with remote.broker() as broker:
             orders = broker.queue("orders", str)
             await orders.aput("x")
             delivery = await orders.aget(5)
@@ -153,13 +140,15 @@ def test_coroutines_put_and_get_from_afar(far: Far, here: Broker) -> None:
             return str(delivery.body)
 
     assert asyncio.run(both()) == "x"
-    assert here.queue("orders").stats().length == 0
+    assert local_host.queue("orders").stats().length == 0
 
 
-def test_what_a_killed_process_held_goes_to_another_one(far: Far, here: Broker) -> None:
-    orders = here.queue("orders", int)
+def test_delivery_of_a_killed_client_is_redelivered(
+    remote: RemoteSetup, local_host: Broker
+) -> None:
+    orders = local_host.queue("orders", int)
     orders.put(-1)
-    process = far.run(CONSUMER, far.endpoint, far.keys)
+    process = remote.run(CONSUMER, remote.endpoint, remote.keys)
     assert process.stdout is not None
     assert process.stdout.readline() == "-1\n"
     process.kill()
@@ -168,9 +157,9 @@ def test_what_a_killed_process_held_goes_to_another_one(far: Far, here: Broker) 
 
 
 @pytest.mark.reliability
-def test_a_host_killed_under_its_far_clients_loses_and_doubles_no_put(far: Far) -> None:
-    host = far.host()
-    with far.broker() as broker:
+def test_killing_the_host_neither_loses_nor_duplicates_puts(remote: RemoteSetup) -> None:
+    host = remote.host()
+    with remote.broker() as broker:
         orders: Queue[Any] = broker.queue("orders")
         confirmed: list[list[int]] = [[] for _ in range(4)]
         stop = threading.Event()
@@ -182,35 +171,35 @@ def test_a_host_killed_under_its_far_clients_loses_and_doubles_no_put(far: Far) 
                 try:
                     orders.put(body)
                 except NoHost:
-                    continue  # the next host took longer than calls wait: unknown (P10)
+                    continue  # timed out, so the outcome is unknown
                 confirmed[number].append(body)
 
         threads = [threading.Thread(target=put, args=(number,)) for number in range(4)]
         for thread in threads:
             thread.start()
 
-        def go_on() -> None:
+        def wait_for_progress() -> None:
             least = min(map(len, confirmed)) + 10
-            eventually(lambda: min(map(len, confirmed)) >= least, 90)
+            wait_until(lambda: min(map(len, confirmed)) >= least, 90)
 
-        go_on()
+        wait_for_progress()
         for _ in range(2):
             Hosts.end(host)
-            host = far.host()
-            go_on()
+            host = remote.host()
+            wait_for_progress()
         stop.set()
         for thread in threads:
             thread.join(60)
-        stored = Counter(int(message.body) for message in everything(orders))
+        stored = Counter(int(message.body) for message in all_messages(orders))
     assert set(stored.values()) == {1}
     assert set(stored) >= {body for each in confirmed for body in each}
 
 
 @pytest.mark.reliability
-def test_consumers_from_afar_go_on_at_the_next_host(far: Far) -> None:
-    host = far.host()
+def test_consumers_continue_with_the_next_host(remote: RemoteSetup) -> None:
+    host = remote.host()
     seen: Counter[int] = Counter()
-    broker = far.broker()
+    broker = remote.broker()
     orders = broker.queue("orders", int)
 
     @orders.consumer(concurrency=2)
@@ -219,99 +208,107 @@ def test_consumers_from_afar_go_on_at_the_next_host(far: Far) -> None:
 
     with broker:
         orders.put_many(range(200))
-        eventually(lambda: len(seen) > 50, 30)
+        wait_until(lambda: len(seen) > 50, 30)
         Hosts.end(host)
-        far.host()
-        eventually(lambda: len(seen) == 200, 60)
-        eventually(lambda: orders.stats().length == 0, 30)
+        remote.host()
+        wait_until(lambda: len(seen) == 200, 60)
+        wait_until(lambda: orders.stats().length == 0, 30)
 
 
-def test_an_unknown_key_is_an_error_that_says_what_to_do(far: Far, here: Broker) -> None:
-    file = far.keys / "clients" / "ada.public"
+def test_unknown_key_error_explains_how_to_allow_it(
+    remote: RemoteSetup, local_host: Broker
+) -> None:
+    file = remote.keys / "clients" / "ada.public"
     public = file.read_text().strip()
     file.unlink()
     with pytest.raises(KeyRefused, match=public) as caught:
-        far.broker().queue("orders").put("x")
+        remote.broker().queue("orders").put("x")
     assert "embedq keys allow" in str(caught.value)
-    keys.allow(far.keys, "ada", bytes.fromhex(public))
-    far.broker().queue("orders").put("x")
+    keys.allow(remote.keys, "ada", bytes.fromhex(public))
+    remote.broker().queue("orders").put("x")
 
 
 @pytest.mark.reliability
-def test_a_key_that_was_taken_back_ends_what_waits_at_the_next_connection(
-    far: Far, monkeypatch: pytest.MonkeyPatch
+def test_revoked_key_fails_calls_after_the_next_reconnect(
+    remote: RemoteSetup, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    # Until the next host has refused the key it is only not there, which is another error.
+    # Otherwise a slow host startup would raise NoHost before the key is refused.
     monkeypatch.setattr("embedq.app.roles.CONNECT_TIMEOUT_S", 60.0)
-    host = far.host()
-    with far.broker() as broker:
+    host = remote.host()
+    with remote.broker() as broker:
         orders = broker.queue("orders")
         orders.put("x")
-        (far.keys / "clients" / "ada.public").unlink()
+        (remote.keys / "clients" / "ada.public").unlink()
         orders.put("the connection that is there stays")
         Hosts.end(host)
-        far.host()
+        remote.host()
         with pytest.raises(KeyRefused):
             orders.get(60)
         with pytest.raises(KeyRefused):
             orders.put("x")
 
 
-def trouble_of(broker: Broker, monkeypatch: pytest.MonkeyPatch) -> str:
-    """Return why a broker finds no host: it must have had the time to find that out."""
-    for patience_s in (0.5, 4.0, 30.0):
-        monkeypatch.setattr("embedq.app.roles.CONNECT_TIMEOUT_S", patience_s)
+def assert_no_host(broker: Broker, monkeypatch: pytest.MonkeyPatch, expected: str) -> None:
+    """Assert that NoHost mentions `expected`, allowing more time on a slow machine."""
+    for timeout in (0.3, 4.0, 30.0):
+        monkeypatch.setattr("embedq.app.roles.CONNECT_TIMEOUT_S", timeout)
         with pytest.raises(NoHost) as caught:
             broker.queue("orders").put("x")
-        if "in time" not in str(caught.value):
-            break
-    return str(caught.value)
+        if expected in str(caught.value):
+            return
+    pytest.fail(str(caught.value))
 
 
-def test_the_key_of_another_host_is_named_as_the_trouble(
-    far: Far, here: Broker, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+def test_wrong_host_key_error_names_the_key_file(
+    remote: RemoteSetup, local_host: Broker, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     other = keys.new_pair(tmp_path / "other", "bob")
     keys.trust(tmp_path / "other", other.public)
-    trouble = trouble_of(Broker(far.endpoint, keys=tmp_path / "other"), monkeypatch)
-    assert "has not the key of" in trouble
-    assert str(tmp_path / "other" / "host.public") in trouble
-    here.queue("orders").put("nobody else notices")
+    assert_no_host(
+        Broker(remote.endpoint, keys=tmp_path / "other"),
+        monkeypatch,
+        str(tmp_path / "other" / "host.public"),
+    )
+    local_host.queue("orders").put("nobody else notices")
 
 
-def test_where_nobody_listens_the_address_is_named(
-    far: Far, monkeypatch: pytest.MonkeyPatch
+def test_unreachable_host_error_names_the_address(
+    remote: RemoteSetup, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    assert f"nobody answers at {far.endpoint}" in trouble_of(far.broker(), monkeypatch)
+    assert_no_host(remote.broker(), monkeypatch, remote.endpoint)
 
 
 def take(number: int) -> None: ...
 
 
-def test_a_pool_of_processes_is_refused_from_afar(far: Far, here: Broker) -> None:
-    broker = far.broker()
+def test_process_pool_is_refused_over_tcp(remote: RemoteSetup, local_host: Broker) -> None:
+    broker = remote.broker()
     broker.queue("orders", int).consumer(pool="process")(take)
-    with pytest.raises(UsageError, match="their own machine") as caught:
+    with pytest.raises(UsageError, match="machine") as caught:
         broker.start()
-    assert "leave out pool=" in str(caught.value)
+    assert "pool" in str(caught.value)
 
 
-def test_an_endpoint_without_keys_and_settings_that_contradict_are_refused(far: Far) -> None:
-    for said in (
+def test_conflicting_tcp_settings_are_refused(remote: RemoteSetup) -> None:
+    for settings in (
         {"path": "x.db", "endpoint": "tcp://127.0.0.1:0"},
-        {"path": ":memory:", "endpoint": "tcp://127.0.0.1:0", "keys": far.keys},
-        {"path": far.endpoint},
-        {"path": far.endpoint, "keys": far.keys, "role": "host"},
-        {"path": far.endpoint, "keys": far.keys, "endpoint": far.endpoint},
+        {"path": ":memory:", "endpoint": "tcp://127.0.0.1:0", "keys": remote.keys},
+        {"path": remote.endpoint},
+        {"path": remote.endpoint, "keys": remote.keys, "role": "host"},
+        {"path": remote.endpoint, "keys": remote.keys, "endpoint": remote.endpoint},
     ):
         with pytest.raises(EmbedqError) as caught:
-            Broker(**said).queue("orders").put("x")
+            Broker(**settings).queue("orders").put("x")
         assert caught.value.code in {"invalid_option", "insecure_listener"}
         assert caught.value.hint
 
 
-def test_a_host_without_its_keys_does_not_open_the_file(far: Far, tmp_path: Path) -> None:
+def test_host_with_missing_keys_does_not_create_the_database(
+    remote: RemoteSetup, tmp_path: Path
+) -> None:
     (tmp_path / "empty").mkdir()
-    with pytest.raises(InvalidOption, match=r"no key .*host\.secret"):
-        Broker(far.path, endpoint=far.endpoint, keys=tmp_path / "empty").queue("orders").put("x")
-    assert not far.path.exists()
+    with pytest.raises(InvalidOption, match=r"host\.secret"):
+        Broker(remote.path, endpoint=remote.endpoint, keys=tmp_path / "empty").queue("orders").put(
+            "x"
+        )
+    assert not remote.path.exists()

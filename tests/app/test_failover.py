@@ -1,4 +1,4 @@
-"""A process that is connected becomes the host when there is none, and only then."""
+"""A client becomes the host when the host exits, and only then."""
 
 from __future__ import annotations
 
@@ -40,7 +40,7 @@ threading.Event().wait(60)
 """
 
 
-class Opened:
+class FakeHost:
     """A host that counts how often it was closed."""
 
     def __init__(self) -> None:
@@ -50,7 +50,7 @@ class Opened:
         self.closed += 1
 
 
-def settled(failover: Failover) -> None:
+def join_attempt(failover: Failover) -> None:
     thread = failover._thread
     assert thread is not None
     thread.join(60)
@@ -72,60 +72,60 @@ def host_process(path: Path) -> Iterator[subprocess.Popen[str]]:
         process.stdin.close()
 
 
-def test_one_that_is_quicker_is_no_failure() -> None:
-    def open_host() -> Opened:
+def test_losing_the_race_is_not_an_error() -> None:
+    def open_host() -> FakeHost:
         raise StoreInUse("somebody was quicker")
 
-    told: list[Exception] = []
-    failover = Failover(open_host, lambda: 0.0, told.append)
+    errors: list[Exception] = []
+    failover = Failover(open_host, lambda: 0.0, errors.append)
     failover.trigger()
-    settled(failover)
-    failover.trigger()  # it tries again at once: that one may be gone, too
-    settled(failover)
-    assert (told, failover.host) == ([], None)
+    join_attempt(failover)
+    failover.trigger()
+    join_attempt(failover)
+    assert (errors, failover.host) == ([], None)
 
 
-def test_what_keeps_it_from_taking_over_is_told_and_tried_again_in_a_second() -> None:
+def test_failed_attempt_is_reported_and_retried_after_a_second() -> None:
     now = [0.0]
     tries: list[float] = []
 
-    def open_host() -> Opened:
+    def open_host() -> FakeHost:
         tries.append(now[0])
         raise StoreFailed("no disk")
 
-    told: list[Exception] = []
-    failover = Failover(open_host, lambda: now[0], told.append)
+    errors: list[Exception] = []
+    failover = Failover(open_host, lambda: now[0], errors.append)
     for moment in (0.0, 0.5, 1.0):
         now[0] = moment
         failover.trigger()
-        settled(failover)
+        join_attempt(failover)
     assert tries == [0.0, 1.0]
-    assert [str(error).split("\n")[0] for error in told] == ["no disk", "no disk"]
+    assert [str(error).split("\n")[0] for error in errors] == ["no disk", "no disk"]
 
 
-def test_a_host_that_was_just_opened_is_left_alone_until_it_could_have_been_found() -> None:
+def test_new_host_is_not_replaced_within_a_second() -> None:
     now = [0.0]
-    opened: list[Opened] = []
+    opened: list[FakeHost] = []
 
-    def open_host() -> Opened:
-        opened.append(Opened())
+    def open_host() -> FakeHost:
+        opened.append(FakeHost())
         return opened[-1]
 
     failover = Failover(open_host, lambda: now[0], lambda _: None)
     for moment in (0.0, 0.5, 1.0):
         now[0] = moment
         failover.trigger()
-        settled(failover)
+        join_attempt(failover)
     assert [host.closed for host in opened] == [1, 0]
 
 
-def test_a_client_that_takes_over_and_is_slow_to_serve_opens_the_file_once(
+def test_slow_server_startup_does_not_open_the_database_twice(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     path, start = tmp_path / "app.db", Server.start
 
     def slowly(server: Server) -> None:
-        threading.Event().wait(0.3)  # looks for a host come every 50 ms
+        threading.Event().wait(0.3)  # several host discovery intervals
         start(server)
 
     with host_process(path) as process, Broker(path) as broker:
@@ -137,13 +137,13 @@ def test_a_client_that_takes_over_and_is_slow_to_serve_opens_the_file_once(
         assert owner.epoch == 2
 
 
-def test_a_host_that_opens_while_the_broker_closes_is_closed() -> None:
-    opening, go_on = threading.Event(), threading.Event()
-    opened = Opened()
+def test_host_started_during_close_is_shut_down() -> None:
+    opening, proceed = threading.Event(), threading.Event()
+    opened = FakeHost()
 
-    def open_host() -> Opened:
+    def open_host() -> FakeHost:
         opening.set()
-        go_on.wait(60)
+        proceed.wait(60)
         return opened
 
     failover = Failover(open_host, lambda: 0.0, lambda _: None)
@@ -151,7 +151,7 @@ def test_a_host_that_opens_while_the_broker_closes_is_closed() -> None:
     opening.wait(60)
     closer = threading.Thread(target=failover.close)
     closer.start()
-    go_on.set()
+    proceed.set()
     closer.join(60)
     assert (opened.closed, closer.is_alive()) == (1, False)
 
@@ -162,7 +162,7 @@ def test_a_client_takes_over_when_its_host_is_gone(tmp_path: Path, how: str) -> 
     with host_process(path) as host, Broker(path) as broker:
         orders = broker.queue("orders", int)
         orders.put(1)
-        assert broker.backend.host_pid == host.pid  # type: ignore[attr-defined]
+        assert broker.backend.host_pid == host.pid
         if how == "killed":
             host.kill()
         else:
@@ -170,13 +170,13 @@ def test_a_client_takes_over_when_its_host_is_gone(tmp_path: Path, how: str) -> 
             host.stdin.close()
         host.wait()
         orders.put(2)
-        assert broker.backend.host_pid == os.getpid()  # type: ignore[attr-defined]
+        assert broker.backend.host_pid == os.getpid()
         assert sorted(delivery.body for delivery in orders.get_many(10, 5)) == [0, 1, 2]
     with Broker(path, role="host") as again:
         assert again.queue("orders").stats().length == 3
 
 
-def test_one_that_must_not_be_the_host_waits_for_another(tmp_path: Path) -> None:
+def test_client_role_waits_for_another_host(tmp_path: Path) -> None:
     path = tmp_path / "app.db"
     with host_process(path) as host, Broker(path, role="client") as broker:
         orders = broker.queue("orders", int)
@@ -188,7 +188,7 @@ def test_one_that_must_not_be_the_host_waits_for_another(tmp_path: Path) -> None
             assert len(orders.peek()) == 4
 
 
-def test_what_a_client_holds_is_its_own_under_the_next_host(tmp_path: Path) -> None:
+def test_client_keeps_its_lease_across_failover(tmp_path: Path) -> None:
     path = tmp_path / "app.db"
     with host_process(path) as host, Broker(path) as broker:
         orders = broker.queue("orders", int)
@@ -203,7 +203,7 @@ def test_what_a_client_holds_is_its_own_under_the_next_host(tmp_path: Path) -> N
         assert orders.stats().length == 0
 
 
-def test_what_nobody_shows_to_the_next_host_is_an_attempt_that_was_cut_off(tmp_path: Path) -> None:
+def test_lease_that_no_client_reclaims_counts_as_an_attempt(tmp_path: Path) -> None:
     path = tmp_path / "app.db"
     with host_process(path) as host, Broker(path) as broker:
         orders = broker.queue("orders", int)

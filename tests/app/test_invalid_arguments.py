@@ -1,8 +1,4 @@
-"""Whatever is wrong with a call is said at the call: the argument, and what to do; no harm done.
-
-Knows: every public call, its arguments, and values that are wrong for each.
-Does not know: what the calls do with good ones.
-"""
+"""Every public call refuses an invalid argument by name, with a hint and no side effect."""
 
 import inspect
 import math
@@ -31,8 +27,8 @@ class Order:
     number: int
 
 
-class Bench:
-    """A broker with a message that waits, one that is leased, and a dead letter."""
+class Sample:
+    """A broker with one ready message, one leased message and one dead letter."""
 
     def __init__(self) -> None:
         self.broker = Broker(":memory:", clock=VirtualClock())
@@ -53,8 +49,8 @@ class Bench:
 
 
 @pytest.fixture
-def bench() -> Iterator[Bench]:
-    made = Bench()
+def sample() -> Iterator[Sample]:
+    made = Sample()
     yield made
     made.broker.stop()
 
@@ -81,10 +77,10 @@ _FILTERS: dict[str, list[Any]] = {
 }
 _IDS = ["", "nonsense", 5, None, b"0" * 32, "0" * 32, ["0" * 32]]
 
-#: For each call: how it is made, and for each argument values that are wrong.
-WRONG: dict[str, tuple[Call, dict[str, list[Any]]]] = {
+#: For each call: a function that makes it, and invalid values for each argument.
+INVALID: dict[str, tuple[Call, dict[str, list[Any]]]] = {
     "Broker": (
-        lambda bench, **said: Broker(**{"path": "x.db", **said}),
+        lambda sample, **kwargs: Broker(**{"path": "x.db", **kwargs}),
         {
             "path": [3, b"x.db", "", "a\0b", [1], "tcp://host", "tcp:/host:1", "tcp://*:1"],
             "durability": ["off", 3, [1], True],
@@ -99,7 +95,7 @@ WRONG: dict[str, tuple[Call, dict[str, list[Any]]]] = {
         },
     ),
     "Broker.queue": (
-        lambda bench, **said: bench.broker.queue(**{"name": "other", **said}),
+        lambda sample, **kwargs: sample.broker.queue(**{"name": "other", **kwargs}),
         {
             "name": ["", 3, None, b"q", "a\nb", "x" * 256, "\ud800"],
             "type": [
@@ -126,10 +122,10 @@ WRONG: dict[str, tuple[Call, dict[str, list[Any]]]] = {
         },
     ),
     "Broker.on": (
-        lambda bench, **said: bench.broker.on(
-            said.get("event", "dead"),
-            said.get("listener", print),
-            queue=said.get("queue"),
+        lambda sample, **kwargs: sample.broker.on(
+            kwargs.get("event", "dead"),
+            kwargs.get("listener", print),
+            queue=kwargs.get("queue"),
         ),
         {
             "event": ["deed", "put", 5, None, [1]],
@@ -138,8 +134,8 @@ WRONG: dict[str, tuple[Call, dict[str, list[Any]]]] = {
         },
     ),
     "Broker.listen": (
-        lambda bench, **said: bench.broker.listen(
-            **{"url": "lines://127.0.0.1:0", "transport": LINES, **said}
+        lambda sample, **kwargs: sample.broker.listen(
+            **{"url": "lines://127.0.0.1:0", "transport": LINES, **kwargs}
         ),
         {
             "url": ["", "lines", 5, None, b"lines://", "lines://h:x", "lines://h/path"],
@@ -152,23 +148,23 @@ WRONG: dict[str, tuple[Call, dict[str, list[Any]]]] = {
         },
     ),
     "Broker.stop": (
-        lambda bench, **said: bench.broker.stop(**said),
+        lambda sample, **kwargs: sample.broker.stop(**kwargs),
         {"grace": _DURATIONS},
     ),
     "Broker.run": (
-        lambda bench, **said: bench.broker.run(**said),
+        lambda sample, **kwargs: sample.broker.run(**kwargs),
         {"grace": _DURATIONS},
     ),
     "Queue.put": (
-        lambda bench, **said: bench.orders.put(**{"body": Order(4), **said}),
+        lambda sample, **kwargs: sample.orders.put(**{"body": Order(4), **kwargs}),
         {"body": ["text", object(), 5, None, {"number": 1}], **_PUT},
     ),
     "Queue.put_many": (
-        lambda bench, **said: bench.orders.put_many(**{"bodies": [Order(4)], **said}),
+        lambda sample, **kwargs: sample.orders.put_many(**{"bodies": [Order(4)], **kwargs}),
         {"bodies": [5, "text", b"x", {"a": 1}, None, [Order(1), "x"], Order(1)], **_PUT},
     ),
     "Queue.get": (
-        lambda bench, **said: bench.orders.get(**{"timeout": 0, **said}),
+        lambda sample, **kwargs: sample.orders.get(**{"timeout": 0, **kwargs}),
         {
             "timeout": _DURATIONS,
             "group": ["", 5, None, "a\nb", b"g", [1]],
@@ -176,7 +172,7 @@ WRONG: dict[str, tuple[Call, dict[str, list[Any]]]] = {
         },
     ),
     "Queue.get_many": (
-        lambda bench, **said: bench.orders.get_many(**{"most": 1, **said}),
+        lambda sample, **kwargs: sample.orders.get_many(**{"most": 1, **kwargs}),
         {
             "most": [0, -1, True, "5", 1.0, 10_001, None],
             "timeout": _DURATIONS,
@@ -185,8 +181,8 @@ WRONG: dict[str, tuple[Call, dict[str, list[Any]]]] = {
         },
     ),
     "Queue.settle": (
-        lambda bench, **said: bench.orders.settle(
-            **{"deliveries": [bench.delivery], "how": "nack", **said}
+        lambda sample, **kwargs: sample.orders.settle(
+            **{"deliveries": [sample.delivery], "how": "nack", **kwargs}
         ),
         {
             "deliveries": [5, None, "x", [5], [None], b"x"],
@@ -196,10 +192,10 @@ WRONG: dict[str, tuple[Call, dict[str, list[Any]]]] = {
         },
     ),
     "Queue.consumer": (
-        lambda bench, **said: (
-            bench.orders.consumer(said["function"])
-            if "function" in said
-            else bench.consume(**said)
+        lambda sample, **kwargs: (
+            sample.orders.consumer(kwargs["function"])
+            if "function" in kwargs
+            else sample.consume(**kwargs)
         ),
         {
             "function": [3, "f"],
@@ -220,18 +216,18 @@ WRONG: dict[str, tuple[Call, dict[str, list[Any]]]] = {
         },
     ),
     "Queue.group": (
-        lambda bench, **said: bench.orders.group(**said),
+        lambda sample, **kwargs: sample.orders.group(**kwargs),
         {
             "name": ["", 5, None, "a\nb", b"g", [1]],
             "start": ["middle", 5, [1], ""],
         },
     ),
     "Queue.spark_options": (
-        lambda bench, **said: bench.orders.spark_options(**said),
-        {"more": [b"text", [1], {1}, {"a": {1}}]},
+        lambda sample, **kwargs: sample.orders.spark_options(**kwargs),
+        {"overrides": [b"text", [1], {1}, {"a": {1}}]},
     ),
     "Queue.watch_folder": (
-        lambda bench, **said: bench.orders.watch_folder(**{"path": "somewhere", **said}),
+        lambda sample, **kwargs: sample.orders.watch_folder(**{"path": "somewhere", **kwargs}),
         {
             "path": [5, "", b"a", "a\0b", None],
             "pattern": [5, "", None, "a/b", ["*"]],
@@ -241,27 +237,27 @@ WRONG: dict[str, tuple[Call, dict[str, list[Any]]]] = {
         },
     ),
     "Queue.purge": (
-        lambda bench, **said: bench.orders.purge(**said),
+        lambda sample, **kwargs: sample.orders.purge(**kwargs),
         {"progress": [5, "bar"]},
     ),
     "Queue.cancel": (
-        lambda bench, **said: bench.orders.cancel(said["ids"]),
+        lambda sample, **kwargs: sample.orders.cancel(kwargs["ids"]),
         {"ids": _IDS},
     ),
     "Queue.peek": (
-        lambda bench, **said: bench.orders.peek(**said),
+        lambda sample, **kwargs: sample.orders.peek(**kwargs),
         {
             "most": [0, -1, True, "5", 10_001, None],
             "after": [-1, True, "5", None, "0" * 32, 1.0, HUGE],
         },
     ),
     "Group.purge": (
-        lambda bench, **said: bench.orders.group().purge(**said),
+        lambda sample, **kwargs: sample.orders.group().purge(**kwargs),
         {"progress": [5, "bar"]},
     ),
     "Group.settle_by_id": (
-        lambda bench, **said: bench.orders.group().settle_by_id(
-            **{"message_id": bench.id, "how": "reject", **said}
+        lambda sample, **kwargs: sample.orders.group().settle_by_id(
+            **{"message_id": sample.id, "how": "reject", **kwargs}
         ),
         {
             "message_id": _IDS,
@@ -270,7 +266,7 @@ WRONG: dict[str, tuple[Call, dict[str, list[Any]]]] = {
         },
     ),
     "DeadLetters.list": (
-        lambda bench, **said: bench.orders.dead.list(**said),
+        lambda sample, **kwargs: sample.orders.dead.list(**kwargs),
         {
             **_FILTERS,
             "limit": [0, -1, True, "5", None],
@@ -278,12 +274,12 @@ WRONG: dict[str, tuple[Call, dict[str, list[Any]]]] = {
         },
     ),
     "DeadLetters.show": (
-        lambda bench, **said: bench.orders.dead.show(**{"message_id": bench.id, **said}),
+        lambda sample, **kwargs: sample.orders.dead.show(**{"message_id": sample.id, **kwargs}),
         {"message_id": _IDS, "group": [5, b"default", [1], ""]},
     ),
     "DeadLetters.redrive": (
-        lambda bench, **said: bench.orders.dead.redrive(
-            *([said.pop("ids")] if "ids" in said else []), **said
+        lambda sample, **kwargs: sample.orders.dead.redrive(
+            *([kwargs.pop("ids")] if "ids" in kwargs else []), **kwargs
         ),
         {
             "ids": _IDS,
@@ -294,73 +290,71 @@ WRONG: dict[str, tuple[Call, dict[str, list[Any]]]] = {
         },
     ),
     "DeadLetters.purge": (
-        lambda bench, **said: bench.orders.dead.purge(
-            *([said.pop("ids")] if "ids" in said else []), **said
+        lambda sample, **kwargs: sample.orders.dead.purge(
+            *([kwargs.pop("ids")] if "ids" in kwargs else []), **kwargs
         ),
         {"ids": _IDS, **_FILTERS, "limit": [0, -1, True, "5"], "progress": [5, "bar"]},
     ),
     "Delivery.nack": (
-        lambda bench, **said: bench.delivery.nack(**said),
+        lambda sample, **kwargs: sample.delivery.nack(**kwargs),
         {"delay": [*_DURATIONS, "400d"], "error": [5, [1], ValueError]},
     ),
     "Delivery.reject": (
-        lambda bench, **said: bench.delivery.reject(**said),
+        lambda sample, **kwargs: sample.delivery.reject(**kwargs),
         {"reason": [5, None, b"why"], "error": [5, [1], ValueError]},
     ),
     "Delivery.extend": (
-        lambda bench, **said: bench.delivery.extend(**said),
+        lambda sample, **kwargs: sample.delivery.extend(**kwargs),
         {"duration": [*_DURATIONS, "1ms", "13h", None]},
     ),
 }
 
-#: What an error calls an argument, where that is another word.
+#: Patterns for errors that do not use the parameter name.
 WORDS = {
     "ids": "id",
     "message_id": "id",
-    "function": "cannot be called",
+    "function": "function|handler|callable|called",
     "body": "queue 'orders'",
     "bodies": "queue 'orders'",
     "headers": "headers?",
 }
 
-#: Arguments that take anything, or are not for applications.
-ANYTHING = {
-    "Broker.add_consumer.spec": "made by Queue.consumer",
-    "Broker.listen.options": "those of a protocol, checked by it when it begins to listen",
-    "Broker.accompany.companion": "for the classes of this library",
-    "Broker.override.given": "the settings of Broker, checked by the same functions",
-    "Broker.state_of.name": "for the classes of this library",
-    "Broker.opened.name": "for the classes of this library",
+#: Arguments that are internal or validated elsewhere.
+UNCHECKED = {
+    "Broker.add_consumer.spec": "built by Queue.consumer",
+    "Broker.listen.options": "validated by the protocol when it binds",
+    "Broker.add_service.service": "internal",
+    "Broker.accompany.companion": "internal",
+    "Broker.override.settings": "validated like the constructor's arguments",
+    "Broker.state_of.name": "internal",
+    "Broker.opened.name": "internal",
 }
 
-CASES = [
-    pytest.param(call, argument, value, id=f"{call}-{argument}-{number}")
-    for call, (_, wrong) in WRONG.items()
-    for argument, values in wrong.items()
-    for number, value in enumerate(values)
-]
+CASES = [(call, argument) for call, (_, wrong) in INVALID.items() for argument in wrong]
 
 
-@pytest.mark.parametrize(("call", "argument", "value"), CASES)
-def test_a_wrong_argument_is_named_with_a_way_out_and_changes_nothing(
-    bench: Bench, call: str, argument: str, value: Any
-) -> None:
-    make, _ = WRONG[call]
-    before = bench.state
-    with pytest.raises(EmbedqError) as caught:
-        make(bench, **{argument: value})
-    error = caught.value
+@pytest.mark.parametrize(("call", "argument"), CASES)
+def test_invalid_argument_is_named_with_a_hint_and_changes_nothing(sample, call, argument):
+    make, invalid = INVALID[call]
+    before = sample.state
     word = WORDS.get(argument, argument).replace("_", " ")
-    told = f"{error.message} {error.details.get('argument')}".replace("_", " ")
-    assert re.search(rf"(?<!\w)({word})(?!\w)", told), str(error)
-    assert error.hint, str(error)
-    assert len(str(error)) < 600
-    assert isinstance(error, UsageError) or error.code in {"unknown_message", "group_not_found"}
-    assert bench.state == before
+    for value in invalid[argument]:
+        with pytest.raises(EmbedqError) as caught:
+            make(sample, **{argument: value})
+        error = caught.value
+        text = f"{error.message} {error.details.get('argument')}".replace("_", " ")
+        assert re.search(rf"(?<!\w)({word})(?!\w)", text), error
+        assert error.hint, error
+        assert len(str(error)) < 600, error
+        assert isinstance(error, UsageError) or error.code in {
+            "unknown_message",
+            "group_not_found",
+        }
+        assert sample.state == before, error
 
 
 def arguments_of(method: Callable[..., Any]) -> set[str]:
-    """Return what a call takes; options are those of their TypedDict."""
+    """Return the parameter names of a method, expanding TypedDict options."""
     options = {each.__name__: each for each in (PutOptions, QueueOptions, ConsumerOptions)}
     found: set[str] = set()
     for name, parameter in inspect.signature(method).parameters.items():
@@ -384,18 +378,16 @@ def test_every_argument_of_every_public_call_is_in_the_table() -> None:
         f"{call}.{argument}"
         for call, method in calls.items()
         for argument in arguments_of(method)
-        if argument not in WRONG.get(call, (None, {}))[1]
+        if argument not in INVALID.get(call, (None, {}))[1]
     }
-    assert missing == set(ANYTHING)
+    assert missing == set(UNCHECKED)
 
 
 @pytest.mark.parametrize(
     "body", [object(), math.nan, [math.inf], "\ud800", {1, object()}, lambda: 1, 1j]
 )
-def test_a_body_that_cannot_be_stored_is_refused_with_the_name_of_its_queue(
-    bench: Bench, body: object
-) -> None:
-    queue = bench.broker.queue("any")
+def test_unserializable_body_error_names_the_queue(sample: Sample, body: object) -> None:
+    queue = sample.broker.queue("any")
     for put in (queue.put, lambda body: queue.put_many([b"fine", body])):
         with pytest.raises(UsageError, match="queue 'any'") as caught:
             put(body)

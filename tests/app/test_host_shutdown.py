@@ -1,4 +1,4 @@
-"""A host ends in order while a client has a message in work: the client keeps it."""
+"""A client keeps its lease when the host shuts down cleanly."""
 
 from __future__ import annotations
 
@@ -12,7 +12,7 @@ from embedq import Broker, Empty
 
 
 class Client:
-    """An application that only connects; its handler goes on when it is told."""
+    """A client whose handler blocks until `go` is set."""
 
     def __init__(self, path: Path) -> None:
         self.broker = Broker(path, role="client", grace="5s")
@@ -21,7 +21,6 @@ class Client:
         self.broker.queue("q", int).consumer(self.handle)
 
     def handle(self, number: int) -> None:
-        """Work."""
         self.begun.set()
         assert self.go.wait(30)
         self.handled.append(number)
@@ -39,11 +38,11 @@ def client(tmp_path: Path) -> Iterator[Client]:
     client.broker.stop()
 
 
-def test_what_a_client_finishes_at_the_next_host_is_not_delivered_again(
+def test_message_finished_under_the_next_host_is_not_redelivered(
     tmp_path: Path, client: Client
 ) -> None:
     with Broker(tmp_path / "q.db", role="host") as host:
-        client.broker.queue("q").stats()  # it is here again, within the grace
+        client.broker.queue("q").stats()  # reconnect within the grace period
         with pytest.raises(Empty):
             host.queue("q").get(timeout=0.5)
         client.go.set()

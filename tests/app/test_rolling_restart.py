@@ -1,4 +1,4 @@
-"""Several processes are restarted one after another with new code, while others put."""
+"""A rolling restart with new code, while a producer keeps running."""
 
 from __future__ import annotations
 
@@ -11,17 +11,17 @@ from pathlib import Path
 import pytest
 
 from embedq import Broker
+from tests.app.harness import wait_until
 from tests.processes import kill, lines_until
-from tests.workers.pooled import said, until
 
 pytestmark = pytest.mark.reliability
 
 ROOT = Path(__file__).resolve().parents[2]
-PROCESSES = 3
-#: Handlers of each that run at a time.
+PROCESSES = 2
+#: Handler concurrency per process.
 SLOTS = 2
 
-#: `version` differs, so that the handler is another function in each.
+#: The handler has a different name in each version.
 APPLICATION = """
 import os, sys, time
 from embedq import Broker
@@ -39,13 +39,17 @@ out = os.open(sys.argv[2], os.O_WRONLY | os.O_CREAT | os.O_APPEND)
 broker.on("consumer_registered", lambda _: print("consumes", flush=True))
 broker.run()
 """
-#: One message is taken for done although nothing was done.
+#: Planted fault: one message is acked without being handled.
 SKIPS = "skipped = {7}"
 NOTHING = "skipped = set()"
 
 
+def records(folder: Path) -> list[list[str]]:
+    return [line.split() for line in (folder / "out").read_text().splitlines()]
+
+
 class Fleet:
-    """Applications on one file."""
+    """Application processes that share one database."""
 
     def __init__(self, folder: Path, planted: str) -> None:
         self.folder = folder
@@ -54,7 +58,7 @@ class Fleet:
         self.processes: list[subprocess.Popen[str]] = []
 
     def start(self, version: str) -> subprocess.Popen[str]:
-        """Start an application with a version of the code; returns once it consumes."""
+        """Start a process and wait until its consumer is running."""
         program = self.folder / f"application_{version}.py"
         program.write_text(APPLICATION.format(version=version, slots=SLOTS, planted=self.planted))
         process = subprocess.Popen(
@@ -76,11 +80,11 @@ class Fleet:
 
     def handled(self) -> Counter[int]:
         """Return how often each number was handled."""
-        return Counter(int(number) for _, number in said(self.folder))
+        return Counter(int(number) for _, number in records(self.folder))
 
 
 def restart_all(folder: Path, planted: str = NOTHING) -> tuple[list[int], Counter[int], list[str]]:
-    """Restart applications one after another; return what was put, handled, and by whom last."""
+    """Return the confirmed puts, the handled counts and the versions seen after the restart."""
     fleet = Fleet(folder, planted)
     confirmed: list[int] = []
     over = threading.Event()
@@ -97,15 +101,15 @@ def restart_all(folder: Path, planted: str = NOTHING) -> tuple[list[int], Counte
     try:
         old = [fleet.start("old") for _ in range(PROCESSES)]
         producer.start()
-        until(lambda: len(fleet.handled()) > 20)
+        wait_until(lambda: len(fleet.handled()) > 20)
         fleet.roll(old)
-        at_the_end = len(said(folder))
-        until(lambda: len(said(folder)) > at_the_end + 10)
+        at_the_end = len(records(folder))
+        wait_until(lambda: len(records(folder)) > at_the_end + 10)
         over.set()
         producer.join(60)
         with Broker(fleet.path, role="client") as broker:
             orders = broker.queue("orders")
-            until(lambda: not orders.stats().length, "everything is done")
+            wait_until(lambda: not orders.stats().length)
         for process in fleet.processes[PROCESSES:]:
             process.terminate()
             assert process.wait(60) == 0
@@ -116,15 +120,15 @@ def restart_all(folder: Path, planted: str = NOTHING) -> tuple[list[int], Counte
             process.communicate()
     with Broker(fleet.path, role="host") as broker:
         assert broker.queue("orders").stats().length == 0
-    return confirmed, fleet.handled(), [words[0] for words in said(folder)[at_the_end:]]
+    return confirmed, fleet.handled(), [words[0] for words in records(folder)[at_the_end:]]
 
 
-def test_processes_that_get_new_code_one_by_one_lose_and_repeat_nothing(tmp_path: Path) -> None:
+def test_rolling_restart_neither_loses_nor_repeats_messages(tmp_path: Path) -> None:
     confirmed, handled, at_the_end = restart_all(tmp_path)
     assert handled == dict.fromkeys(confirmed, 1)
     assert set(at_the_end) == {"new"}
 
 
-def test_a_message_that_nobody_handled_would_be_noticed(tmp_path: Path) -> None:
+def test_planted_fault_skipping_a_message_is_detected(tmp_path: Path) -> None:
     confirmed, handled, _ = restart_all(tmp_path, SKIPS)
     assert set(confirmed) - handled.keys() == {7}

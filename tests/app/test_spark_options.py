@@ -1,4 +1,4 @@
-"""What Spark is told of a queue: where its host and its file are, as text."""
+"""Queue.spark_options."""
 
 from __future__ import annotations
 
@@ -12,23 +12,21 @@ from embedq.ipc.errands import open_office
 from tests.ipc.abroad import free_port, make_keys
 
 
-def test_a_queue_of_this_machine_can_be_read_by_its_host_and_by_its_file(tmp_path: Path) -> None:
+def test_local_queue_gives_endpoint_and_path(tmp_path: Path) -> None:
     with Broker(tmp_path / "app.db") as broker:
         options = broker.queue("orders").spark_options()
-        place = str(tmp_path / "app.db")
+        location = str(tmp_path / "app.db")
         assert options == {
-            "endpoint": place,
-            "path": place,
+            "endpoint": location,
+            "path": location,
             "queue": "orders",
             "subscribe": "orders",
         }
-        with open_office(options["endpoint"]) as office:
-            assert office.queues() == ["orders"]
+        with open_office(options["endpoint"]) as admin:
+            assert admin.queues() == ["orders"]
 
 
-def test_a_relative_path_means_the_same_for_a_process_that_is_elsewhere(
-    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
-) -> None:
+def test_relative_paths_become_absolute(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.chdir(tmp_path)
     with Broker("app.db") as broker:
         options = broker.queue("orders").spark_options(log=Path("log"))
@@ -36,7 +34,7 @@ def test_a_relative_path_means_the_same_for_a_process_that_is_elsewhere(
     assert options["log"] == os.fspath(tmp_path / "log")
 
 
-def test_further_options_are_written_as_spark_takes_them(tmp_path: Path) -> None:
+def test_overrides_are_converted_to_strings(tmp_path: Path) -> None:
     with Broker(tmp_path / "app.db") as broker:
         options = broker.queue("orders").spark_options(
             group="archive",
@@ -58,7 +56,7 @@ def test_further_options_are_written_as_spark_takes_them(tmp_path: Path) -> None
     }
 
 
-def test_a_name_with_a_comma_is_one_name(tmp_path: Path) -> None:
+def test_queue_name_with_a_comma_uses_subscribe_pattern(tmp_path: Path) -> None:
     with Broker(tmp_path / "app.db") as broker:
         options = broker.queue("a,b").spark_options()
     assert options["queue"] == "a,b"
@@ -66,31 +64,31 @@ def test_a_name_with_a_comma_is_one_name(tmp_path: Path) -> None:
     assert "subscribe" not in options
 
 
-def test_a_broker_on_another_machine_is_told_with_its_keys_and_without_a_path(
+def test_remote_queue_gives_keys_and_no_path(
     tmp_path: Path,
 ) -> None:
     folder = make_keys(tmp_path / "keys", "ada")
-    place = f"tcp://127.0.0.1:{free_port()}"
-    with Broker(tmp_path / "app.db", endpoint=place, keys=folder) as host:
+    location = f"tcp://127.0.0.1:{free_port()}"
+    with Broker(tmp_path / "app.db", endpoint=location, keys=folder) as host:
         host.queue("orders").put("x")
-        with Broker(place, keys=folder / "ada.secret") as broker:
+        with Broker(location, keys=folder / "ada.secret") as broker:
             options = broker.queue("orders").spark_options()
         assert options == {
-            "endpoint": place,
+            "endpoint": location,
             "keys": str(folder / "ada.secret"),
             "queue": "orders",
             "subscribe": "orders",
         }
-        with open_office(options["endpoint"], options["keys"]) as office:
-            assert office.queues() == ["orders"]
+        with open_office(options["endpoint"], options["keys"]) as admin:
+            assert admin.queues() == ["orders"]
 
 
-def test_a_queue_in_memory_is_for_no_other_process() -> None:
+def test_in_memory_queue_is_refused() -> None:
     with Broker(":memory:") as broker, pytest.raises(InvalidOption, match="in memory"):
         broker.queue("orders").spark_options()
 
 
-def test_what_is_no_name_of_an_option_is_refused(tmp_path: Path) -> None:
+def test_invalid_option_name_is_refused(tmp_path: Path) -> None:
     queue = Broker(tmp_path / "app.db").queue("orders")
-    with pytest.raises(InvalidOption, match="no name of an option"):
+    with pytest.raises(InvalidOption, match="max offsets"):
         queue.spark_options(**{"max offsets": 5})

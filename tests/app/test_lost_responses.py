@@ -1,10 +1,9 @@
-"""A host is killed after a commit and before its answer: what its client repeats is done once."""
+"""A request takes effect once when the host is killed between its commit and its response."""
 
 from __future__ import annotations
 
 import signal
 import subprocess
-import sys
 import threading
 from collections.abc import Callable, Iterator
 from contextlib import ExitStack
@@ -16,13 +15,12 @@ import pytest
 from embedq import Broker, Delivery, Empty, Queue, StaleLease
 from embedq.ipc.remote import RemoteDesk
 from embedq.storage.onlooker import Onlooker
-from tests.app.test_takeover import Hosts
-from tests.ipc.peer import eventually
+from tests.app.harness import spawn, wait_until
 
 pytestmark = pytest.mark.reliability
 
-#: `arm KIND`: dies like a killed process instead of sending the next answer of that kind, which is
-#: made after the commit. "forgetful": the planted bug, a host that knows nothing of the last one.
+#: Reads a response type from standard input, and kills itself instead of sending the next such
+#: response. "forgetful" is a planted fault that ignores the previous host's completed requests.
 HOST = """
 import os, signal, sys
 from embedq import Broker
@@ -52,31 +50,24 @@ for line in sys.stdin:
 """
 
 
-class Scene:
-    """A client in this process, and hosts that it has one after another."""
+class Scenario:
+    """A series of host processes for a client in this process."""
 
     def __init__(self, path: Path, stack: ExitStack) -> None:
         self.path = path
         self._stack = stack
 
     def host(self, how: str = "sound") -> subprocess.Popen[str]:
-        process = subprocess.Popen(
-            [sys.executable, "-c", HOST, str(self.path), how],
-            stdin=subprocess.PIPE,
-            stdout=subprocess.PIPE,
-            text=True,
-            cwd=Path(__file__).parents[2],
-        )
-        self._stack.callback(Hosts.end, process)
+        process = spawn(self._stack, HOST, self.path, how)
         assert process.stdout is not None
         assert process.stdout.readline() == "serving\n"
         return process
 
-    def lose(self, host: subprocess.Popen[str], answer: str, act: Callable[[], Any]) -> None:
-        """Do something whose answer is lost with the host; it is committed, and nobody knows."""
+    def lose(self, host: subprocess.Popen[str], response: str, act: Callable[[], Any]) -> None:
+        """Run `act` in a thread, and wait until the host has committed it and died."""
         assert host.stdin is not None
         assert host.stdout is not None
-        host.stdin.write(f"{answer}\n")
+        host.stdin.write(f"{response}\n")
         host.stdin.flush()
         assert host.stdout.readline() == "armed\n"
         self._results: list[Any] = []
@@ -93,42 +84,44 @@ class Scene:
         assert self._results == []
 
     def result(self) -> Any:
-        """Wait for the call that lost its answer."""
+        """Wait for the call whose response was lost."""
         self._caller.join(60)
         (result,) = self._results
         return result
 
     def stored(self) -> list[bytes]:
-        """Read what is in the file, beside any host."""
-        onlooker = Onlooker(self.path)
-        (queue,), _ = onlooker.catalogue()
-        return [message.body for message in onlooker.range(queue.id, 0, 100)]
+        """Read the stored bodies directly from the file."""
+        view = Onlooker(self.path)
+        (queue,), _ = view.catalogue()
+        return [message.body for message in view.range(queue.id, 0, 100)]
 
 
 @pytest.fixture
-def scene(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> Iterator[Scene]:
-    # The next host may take long to start: nothing that waits for it gives up.
+def scenario(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> Iterator[Scenario]:
+    # Wait indefinitely, because the next host may be slow to start.
     defaults = RemoteDesk.__init__.__kwdefaults__
     assert defaults is not None
     monkeypatch.setitem(defaults, "patience_s", None)
     with ExitStack() as stack:
-        yield Scene(tmp_path / "app.db", stack)
+        yield Scenario(tmp_path / "app.db", stack)
 
 
-def put_once(scene: Scene, act: Callable[[Queue[Any]], Any], answer: str, next_host: str) -> Any:
-    """Lose the answer to a put, let the next host be asked again; returns what the put gave."""
-    host = scene.host()
-    with Broker(scene.path, role="client") as broker:
+def put_once(
+    scenario: Scenario, act: Callable[[Queue[Any]], Any], response: str, next_host: str
+) -> Any:
+    """Lose the response to a put, start the next host, and return the result of the put."""
+    host = scenario.host()
+    with Broker(scenario.path, role="client") as broker:
         orders = broker.queue("orders")
         orders.put("before")
-        scene.lose(host, answer, lambda: act(orders))
-        committed = scene.stored()
+        scenario.lose(host, response, lambda: act(orders))
+        committed = scenario.stored()
         assert committed[0] == b"before"
-        assert len(committed) > 1, "the answer was to be lost after the commit"
-        scene.host(next_host)
-        result = scene.result()
+        assert len(committed) > 1, "the put must be committed before its response is lost"
+        scenario.host(next_host)
+        result = scenario.result()
         orders.put("after")
-    assert scene.stored() == [*committed, b"after"]
+    assert scenario.stored() == [*committed, b"after"]
     return result
 
 
@@ -144,43 +137,44 @@ PUTS: dict[str, tuple[str, Callable[[Queue[Any]], Any]]] = {
 
 
 @pytest.mark.parametrize("what", PUTS)
-def test_a_put_whose_answer_is_lost_is_one_message(scene: Scene, what: str) -> None:
-    answer, act = PUTS[what]
-    seqs = put_once(scene, act, answer, "sound")
-    onlooker = Onlooker(scene.path)
-    (queue,), _ = onlooker.catalogue()
-    stored = [message.seq for message in onlooker.range(queue.id, 0, 100)]
-    assert stored[1:-1] == seqs  # the receipts name the messages that are there
+def test_put_with_a_lost_response_is_stored_once(scenario: Scenario, what: str) -> None:
+    response, act = PUTS[what]
+    seqs = put_once(scenario, act, response, "sound")
+    view = Onlooker(scenario.path)
+    (queue,), _ = view.catalogue()
+    stored = [message.seq for message in view.range(queue.id, 0, 100)]
+    assert stored[1:-1] == seqs
 
 
-def test_a_host_that_forgets_what_it_has_answered_is_noticed(scene: Scene) -> None:
-    answer, act = PUTS["put_many"]
+def test_planted_fault_forgetting_completed_requests_is_detected(scenario: Scenario) -> None:
+    response, act = PUTS["put_many"]
     with pytest.raises(AssertionError, match="x"):
-        put_once(scene, act, answer, "forgetful")
+        put_once(scenario, act, response, "forgetful")
 
 
-ENDS: dict[str, Callable[[Delivery[Any]], Any]] = {
+SETTLEMENTS: dict[str, Callable[[Delivery[Any]], Any]] = {
     "ack": lambda delivery: delivery.ack(),
     "reject": lambda delivery: delivery.reject("no"),
     "nack": lambda delivery: delivery.nack(delay="1h"),
 }
 
 
-@pytest.mark.parametrize("what", ENDS)
-def test_a_settlement_whose_answer_is_lost_counts_once(scene: Scene, what: str) -> None:
-    host = scene.host()
-    with Broker(scene.path, role="client") as broker:
+@pytest.mark.parametrize("what", SETTLEMENTS)
+def test_settlement_with_a_lost_response_returns_normally_and_applies_once(
+    scenario: Scenario, what: str
+) -> None:
+    host = scenario.host()
+    with Broker(scenario.path, role="client") as broker:
         orders = broker.queue("orders")
         orders.put_many(["x", "next"])
         delivery = orders.get(20)
-        scene.lose(host, "Exchanged", lambda: ENDS[what](delivery))
-        scene.host()
-        # It may be told that its lease is stale: the settlement counted all the same.
-        assert scene.result() is None or isinstance(scene.result(), StaleLease)
+        scenario.lose(host, "Exchanged", lambda: SETTLEMENTS[what](delivery))
+        scenario.host()
+        assert scenario.result() is None
         with orders.get(20) as other:
             assert (other.body, other.attempt) == ("next", 1)
         with pytest.raises(Empty):
             orders.get(0)
         left = {"ack": 0, "reject": 0, "nack": 1}[what]
-        eventually(lambda: orders.stats().length == left)
+        wait_until(lambda: orders.stats().length == left)
         assert len(orders.dead.list()) == (1 if what == "reject" else 0)

@@ -1,4 +1,4 @@
-"""Who opens a file first is its host; whoever comes later is connected to it."""
+"""The first process to open a database is its host, and later ones are clients."""
 
 from __future__ import annotations
 
@@ -13,6 +13,7 @@ from embedq import Broker, StoreInUse
 from embedq.app.roles import Node, open_node
 from embedq.broker.host import open_engine
 from embedq.errors import Empty, NoHost
+from tests.app.harness import wait_until
 from tests.ipc.abroad import free_port, make_keys
 
 OTHER = """
@@ -21,13 +22,8 @@ from embedq import Broker
 with Broker(sys.argv[1]) as broker:
     orders = broker.queue("orders", int)
     receipt = orders.put(int(sys.argv[2]))
-    print(receipt.id, orders.stats().length, type(broker.backend).__name__)
+    print(receipt.id, orders.stats().length, type(broker.holder.node).__name__)
 """
-
-
-@pytest.fixture
-def path(tmp_path: Path) -> Path:
-    return tmp_path / "app.db"
 
 
 def other_process(path: Path, number: int) -> list[str]:
@@ -45,68 +41,72 @@ def test_a_second_process_puts_through_the_first(path: Path) -> None:
     with Broker(path) as broker:
         orders = broker.queue("orders", int)
         broker.wait_until_served()
-        ident, length, desk = other_process(path, 7)
-        assert (length, desk) == ("1", "RemoteDesk")
+        ident, length, role = other_process(path, 7)
+        assert (length, role) == ("1", "Client")
         with orders.get(60) as delivery:
             assert (delivery.id, delivery.body) == (ident, 7)
 
 
-def open_and_doze(*arguments: object) -> Node:
-    """Open a file, and go on only when others are served, as a thread that gets no processor."""
-    node = open_node(*arguments)  # type: ignore[arg-type]
+def open_and_stall(*arguments: object) -> Node:
+    """Simulate a thread that is descheduled until any server startup has finished."""
+    node = open_node(*arguments)
     node.wait_until_served()
     return node
 
 
-def hears(broker: Broker, event: str) -> bool:
-    heard = threading.Event()
-    broker.on(event, lambda _: heard.set())
+def emits(broker: Broker, event: str) -> bool:
+    received = threading.Event()
+    broker.on(event, lambda _: received.set())
     with broker:
         broker.wait_until_served()
         broker.backend.events.flush(60)
-        return heard.is_set()
+        return received.is_set()
 
 
-def test_what_happens_while_a_host_begins_to_serve_is_heard(
+def test_server_startup_events_reach_subscribers(
     path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    monkeypatch.setattr("embedq.app.backend.open_node", open_and_doze)
+    monkeypatch.setattr("embedq.app.backend.open_node", open_and_stall)
     endpoint, keys = f"tcp://127.0.0.1:{free_port()}", make_keys(path.with_name("keys"), "ada")
-    assert hears(Broker(path, endpoint=endpoint, keys=keys), "reachable")
+    assert emits(Broker(path, endpoint=endpoint, keys=keys), "reachable")
     blocked = path.with_name("blocked.db")
     blocked.with_name("blocked.db.ipc").touch()
-    assert hears(Broker(blocked), "not_served")
+    assert emits(Broker(blocked), "not_served")
 
 
-def test_a_process_alone_is_the_host(path: Path) -> None:
-    ident, length, desk = other_process(path, 7)
-    assert (length, desk) == ("1", "Desk")
+def test_only_process_is_the_host(path: Path) -> None:
+    ident, length, role = other_process(path, 7)
+    assert (length, role) == ("1", "Host")
     with Broker(path) as broker:
         assert [message.id for message in broker.queue("orders").peek()] == [ident]
 
 
-def test_a_second_broker_of_a_process_is_connected_to_the_first(path: Path) -> None:
+def test_second_broker_in_a_process_is_a_client_of_the_first(path: Path) -> None:
     with Broker(path) as host, Broker(path, role="client") as client:
-        there, here = host.queue("orders", str), client.queue("orders", str)
-        here.put("through the socket", priority=3, headers={"a": "b"})
-        with there.get(60) as delivery:
+        on_host, on_client = host.queue("orders", str), client.queue("orders", str)
+        on_client.put("through the socket", priority=3, headers={"a": "b"})
+        with on_host.get(60) as delivery:
             assert (delivery.body, delivery.priority) == ("through the socket", 3)
             assert dict(delivery.headers) == {"a": "b"}
-        there.put_many(["one", "two"])
-        first, second = here.get_many(2, 5)
+        on_host.put_many(["one", "two"])
+        first, second = on_client.get_many(2, 5)
         first.ack()
         second.reject("not wanted")
         with pytest.raises(Empty):
-            here.get(0)
-        (letter,) = here.dead.list()
+            on_client.get(0)
+        (letter,) = on_client.dead.list()
         assert (letter.detail, letter.body) == ("not wanted", b"two")
-        assert [receipt.seq for receipt in here.dead.redrive()] == [4]
-        told, known = here.stats(), there.stats()
-        assert (told.length, told.put, told.events) == (1, 4, known.events)
-        here.pause()
-        assert there.paused
-        assert [group.name for group in here.groups] == ["default"]
-        assert here.purge() == 1
+        assert [receipt.seq for receipt in on_client.dead.redrive()] == [4]
+        client_stats, host_stats = on_client.stats(), on_host.stats()
+        assert (client_stats.length, client_stats.put, client_stats.events) == (
+            1,
+            4,
+            host_stats.events,
+        )
+        on_client.pause()
+        assert on_host.paused
+        assert [group.name for group in on_client.groups] == ["default"]
+        assert on_client.purge() == 1
 
 
 def test_a_consumer_of_a_client_handles_what_the_host_puts(path: Path) -> None:
@@ -121,30 +121,31 @@ def test_a_consumer_of_a_client_handles_what_the_host_puts(path: Path) -> None:
         with client:
             orders = host.queue("orders", int)
             orders.put_many(range(20))
-            while orders.stats().length:
-                pass
+            wait_until(lambda: not orders.stats().length)
         assert sorted(seen) == list(range(20))
 
 
-def test_an_event_at_the_host_is_told_to_a_client_that_listens(path: Path) -> None:
-    heard: list[str] = []
+def test_host_events_are_forwarded_to_a_subscribed_client(path: Path) -> None:
+    received: list[str] = []
     with Broker(path) as host:
         client = Broker(path, role="client")
-        client.on("paused", lambda notice: heard.append(str(notice.queue)))
+        client.on("paused", lambda notice: received.append(str(notice.queue)))
         with client:
-            client.queue("orders").put("x")  # what it listens to is known before the answer
+            client.queue("orders").put("x")  # the round trip confirms the subscription
             host.queue("orders").pause()
-            while not heard:
-                pass
-    assert heard == ["orders"]
+            wait_until(lambda: received)
+    assert received == ["orders"]
 
 
-def test_a_client_without_a_host_says_so(path: Path) -> None:
-    with pytest.raises(NoHost, match="hosts"):
+def test_client_without_a_host_raises_no_host(path: Path, monkeypatch) -> None:
+    monkeypatch.setattr("embedq.app.roles.CONNECT_TIMEOUT_S", 0.1)
+    with pytest.raises(NoHost):
         Broker(path, role="client").queue("orders").put("x")
 
 
-def test_a_host_that_serves_nobody_is_in_use(path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_host_without_a_server_raises_store_in_use(
+    path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
     monkeypatch.setattr("embedq.app.roles.OPEN_ATTEMPTS", 3)
     with open_engine(path), pytest.raises(StoreInUse):
         Broker(path).queue("orders").put("x")

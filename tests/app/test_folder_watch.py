@@ -1,4 +1,4 @@
-"""Files of a watched folder become messages: each content of a path once, across everything."""
+"""Queue.watch_folder puts each combination of path and content once."""
 
 from __future__ import annotations
 
@@ -9,7 +9,7 @@ import sqlite3
 import subprocess
 import sys
 import time
-from collections.abc import Callable, Iterator
+from collections.abc import Iterator
 from contextlib import contextmanager
 from pathlib import Path
 
@@ -18,34 +18,23 @@ import pytest
 from embedq import Broker, InvalidOption, Queue, WatchedFile
 from embedq.app import folder_watch as module
 from embedq.message import Draft
-from tests.processes import line_of
-
-PATIENCE_S = 60.0
-#: Longer than it takes until a change would have become a message.
-WHILE_S = 1.0
-
-
-def until(true: Callable[[], object]) -> None:
-    end = time.monotonic() + PATIENCE_S
-    while not true():
-        assert time.monotonic() < end
-        time.sleep(0.02)  # a poll with a deadline
+from tests.app.harness import wait_until
+from tests.processes import TIMEOUT_S, line_of
 
 
 class Inbox:
-    """A folder, and a broker that watches it now and then."""
+    """A folder, and a broker that watches it on request."""
 
     def __init__(self, home: Path) -> None:
         self.home = home
         self.folder = home / "inbox"
         self.folder.mkdir()
-        self.heard: list[tuple[str, dict]] = []
+        self.events: list[tuple[str, dict]] = []
 
     def write(self, name: str, text: str = "x") -> Path:
         path = self.folder / name
         path.parent.mkdir(parents=True, exist_ok=True)
-        # Moved into place: a loaded machine may pause between an open and its write for longer
-        # than a short `settle`, and the empty file is a content, too.
+        # Write atomically: a pause longer than `settle` after open() would put the empty file.
         hidden = self.home / f".{path.name}.new"
         hidden.write_text(text)
         return hidden.replace(path)
@@ -54,36 +43,47 @@ class Inbox:
     def watched(
         self, pattern: str = "*", settle: str = "50ms", **options
     ) -> Iterator[Queue[WatchedFile]]:
+        self.pattern = pattern
         broker = Broker(self.home / "q.db")
         files = broker.queue("files", WatchedFile)
         files.watch_folder(self.folder, pattern, settle=settle, **options)
-        broker.on("*", lambda notice: self.heard.append((notice.name, dict(notice.fields))))
-        started = self.told("folder_watched")
+        broker.on("*", lambda notice: self.events.append((notice.name, dict(notice.fields))))
+        started = self.event_count("folder_watched")
         with broker:
-            until(lambda: self.told("folder_watched") > started or self.told("folder_trouble"))
+            wait_until(
+                lambda: (
+                    self.event_count("folder_watched") > started
+                    or self.event_count("folder_trouble")
+                )
+            )
             yield files
 
-    def told(self, name: str) -> int:
-        return [event for event, _ in self.heard].count(name)
+    def event_count(self, name: str) -> int:
+        return [event for event, _ in self.events].count(name)
 
-    def taken(self, files: Queue[WatchedFile]) -> str:
-        """Take the next message and return its file's name and first letters of its hash."""
-        with files.get(PATIENCE_S) as delivery:
+    def next_file(self, files: Queue[WatchedFile]) -> str:
+        """Consume the next message and return its relative file path."""
+        with files.get(TIMEOUT_S) as delivery:
             body = delivery.body
         return os.path.relpath(body.path, self.folder.resolve())
 
-    def nothing(self, files: Queue[WatchedFile]) -> None:
-        assert files.get_many(1, WHILE_S) == []
+    def assert_no_more(self, files: Queue[WatchedFile]) -> None:
+        """Assert that no earlier change produces a message, using a marker file as a barrier."""
+        marker = self.pattern.replace("*", "marker")
+        self.write(marker)
+        assert self.next_file(files) == marker
+        assert files.get_many(1) == []
 
 
 @pytest.fixture
-def inbox(tmp_path: Path) -> Inbox:
+def inbox(tmp_path: Path, monkeypatch) -> Inbox:
+    monkeypatch.setattr(module, "_RETRY_S", 0.05)
     return Inbox(tmp_path)
 
 
-def test_a_message_says_what_the_file_is(inbox):
+def test_message_describes_the_file(inbox):
     path = inbox.write("a.csv", "1;2\n")
-    with inbox.watched() as files, files.get(PATIENCE_S) as delivery:
+    with inbox.watched() as files, files.get(TIMEOUT_S) as delivery:
         file = delivery.body
         assert file == WatchedFile(
             str(path.resolve()),
@@ -93,44 +93,44 @@ def test_a_message_says_what_the_file_is(inbox):
         )
 
 
-def test_new_changed_and_moved_files_are_found_while_it_runs(inbox):
+def test_new_changed_and_renamed_files_are_put(inbox):
     with inbox.watched("*.csv") as files:
         inbox.write("a.csv", "one")
-        assert inbox.taken(files) == "a.csv"
+        assert inbox.next_file(files) == "a.csv"
         inbox.write("a.csv", "two")
-        assert inbox.taken(files) == "a.csv"
+        assert inbox.next_file(files) == "a.csv"
         inbox.write("b.part", "whole").rename(inbox.folder / "b.csv")
-        assert inbox.taken(files) == "b.csv"
+        assert inbox.next_file(files) == "b.csv"
         (inbox.folder / "a.csv").unlink()
         (inbox.folder / "b.csv").touch()
-        inbox.nothing(files)
+        inbox.assert_no_more(files)
 
 
-def test_after_a_restart_only_what_has_changed_meanwhile_comes(inbox):
+def test_restart_puts_only_files_that_changed(inbox):
     inbox.write("a", "one")
     inbox.write("b", "one")
     with inbox.watched() as files:
-        assert {inbox.taken(files), inbox.taken(files)} == {"a", "b"}
+        assert {inbox.next_file(files), inbox.next_file(files)} == {"a", "b"}
     inbox.write("b", "two")
     inbox.write("c", "one")
     (inbox.folder / "a").touch()
     with inbox.watched() as files:
-        assert {inbox.taken(files), inbox.taken(files)} == {"b", "c"}
-        inbox.nothing(files)
+        assert {inbox.next_file(files), inbox.next_file(files)} == {"b", "c"}
+        inbox.assert_no_more(files)
 
 
-def test_what_was_put_is_remembered_beyond_the_dedup_window(inbox):
+def test_dedup_key_outlives_the_queue_dedup_window(inbox):
     inbox.write("a", "one")
     with inbox.watched() as files:
         files.broker.queue("files", dedup_window="1s")
-        inbox.taken(files)
+        inbox.next_file(files)
     with sqlite3.connect(inbox.home / "q.db") as file:
         rows = file.execute("SELECT expires FROM dedup").fetchall()
     file.close()
     assert [until_ms > (time.time() + 90 * 365 * 86_400) * 1000 for (until_ms,) in rows] == [True]
 
 
-def test_a_file_that_is_being_written_is_waited_for(inbox):
+def test_file_is_not_put_while_it_is_being_written(inbox):
     with (
         inbox.watched(existing=True, settle="200ms") as files,
         (inbox.folder / "slow").open("w") as file,
@@ -140,20 +140,20 @@ def test_a_file_that_is_being_written_is_waited_for(inbox):
             file.write("part ")
             file.flush()
             moments.append(time.monotonic())
-            time.sleep(0.02)  # a writer that takes its time
+            time.sleep(0.02)  # simulate a slow writer
         found = [each.body.size for each in files.peek(20)]
         moments.append(time.monotonic())
         pause = max(later - earlier for earlier, later in itertools.pairwise(moments))
-        assert not found or pause > 0.15  # the machine stood still: the file was at rest
+        assert not found or pause > 0.15  # unless the writer stalled for the settle time
         file.close()
         while 75 not in found:
-            with files.get(PATIENCE_S) as delivery:
+            with files.get(TIMEOUT_S) as delivery:
                 found.append(delivery.body.size)
         assert len(found) == 1 or pause > 0.15
-        inbox.nothing(files)
+        inbox.assert_no_more(files)
 
 
-def test_folders_below_hidden_files_and_links_out(inbox):
+def test_recursive_watch_skips_hidden_files_special_files_and_outside_links(inbox):
     secret = inbox.home / "secret.txt"
     secret.write_text("x")
     inbox.write("deep/er/a.txt")
@@ -165,51 +165,51 @@ def test_folders_below_hidden_files_and_links_out(inbox):
     (inbox.folder / "gone.txt").symlink_to(inbox.folder / "nowhere")
     os.mkfifo(inbox.folder / "pipe.txt")
     with inbox.watched("*.txt", recursive=True) as files:
-        assert {inbox.taken(files), inbox.taken(files)} == {"deep/er/a.txt", "in.txt"}
+        assert {inbox.next_file(files), inbox.next_file(files)} == {"deep/er/a.txt", "in.txt"}
         inbox.write("new/c.txt")
-        assert inbox.taken(files) == "new/c.txt"
-        inbox.nothing(files)
+        assert inbox.next_file(files) == "new/c.txt"
+        inbox.assert_no_more(files)
 
 
-def test_what_is_there_at_the_start_can_be_left_alone(inbox):
+def test_existing_files_can_be_skipped(inbox):
     inbox.write("old")
     with inbox.watched(existing=False) as files:
-        inbox.nothing(files)
+        inbox.assert_no_more(files)
         inbox.write("old", "changed")
-        assert inbox.taken(files) == "old"
+        assert inbox.next_file(files) == "old"
 
 
-def test_the_database_in_the_folder_is_no_file_of_it(inbox):
+def test_database_files_are_ignored(inbox):
     inbox.home = inbox.folder
     with inbox.watched() as files:
         inbox.write("a")
-        assert inbox.taken(files) == "a"
-        inbox.nothing(files)
+        assert inbox.next_file(files) == "a"
+        inbox.assert_no_more(files)
 
 
-def test_a_folder_that_comes_later_or_is_replaced_is_watched(inbox):
+def test_missing_or_replaced_folder_is_picked_up(inbox):
     inbox.folder.rmdir()
     with inbox.watched() as files:
-        assert inbox.told("folder_trouble") == 1
+        assert inbox.event_count("folder_trouble") == 1
         inbox.write("a")
-        assert inbox.taken(files) == "a"
+        assert inbox.next_file(files) == "a"
         inbox.folder.rename(inbox.home / "former")
-        until(lambda: inbox.told("folder_trouble") == 2)
+        wait_until(lambda: inbox.event_count("folder_trouble") == 2)
         inbox.write("b")
-        assert inbox.taken(files) == "b"
+        assert inbox.next_file(files) == "b"
 
 
-@pytest.mark.skipif(os.getuid() == 0, reason="only on accounts that permissions bind")
-def test_a_file_without_permission_is_told_and_found_once_it_can_be_read(inbox):
+@pytest.mark.skipif(os.getuid() == 0, reason="only on non-root accounts: root ignores permissions")
+def test_unreadable_file_is_reported_and_put_once_readable(inbox):
     path = inbox.write("a")
     path.chmod(0)
     with inbox.watched() as files:
-        until(lambda: inbox.told("file_unreadable"))
+        wait_until(lambda: inbox.event_count("file_unreadable"))
         path.chmod(0o600)
-        assert inbox.taken(files) == "a"
+        assert inbox.next_file(files) == "a"
 
 
-def test_a_full_queue_is_waited_for(inbox):
+def test_full_queue_is_retried(inbox):
     for number in range(3):
         inbox.write(str(number))
     broker = Broker(inbox.home / "q.db")
@@ -218,10 +218,10 @@ def test_a_full_queue_is_waited_for(inbox):
     )
     broker.stop()
     with inbox.watched() as files:
-        until(lambda: inbox.told("folder_trouble"))
+        wait_until(lambda: inbox.event_count("folder_trouble"))
         files.purge()
         files.broker.queue("files", max_length=10)
-        assert {inbox.taken(files) for _ in range(3)} == {"0", "1", "2"}
+        assert {inbox.next_file(files) for _ in range(3)} == {"0", "1", "2"}
 
 
 OTHER = """
@@ -236,7 +236,7 @@ with broker:
 """
 
 
-def test_two_processes_give_each_file_once(inbox):
+def test_two_watching_processes_put_each_file_once(inbox):
     with inbox.watched() as files:
         command = [sys.executable, "-c", OTHER, str(inbox.home / "q.db"), str(inbox.folder)]
         with subprocess.Popen(
@@ -246,15 +246,14 @@ def test_two_processes_give_each_file_once(inbox):
                 assert line_of(other) == "ready\n"
                 for number in range(30):
                     inbox.write(str(number), "same")
-                names = [inbox.taken(files) for _ in range(30)]
+                names = [inbox.next_file(files) for _ in range(30)]
                 assert sorted(map(int, names)) == list(range(30))
-                inbox.nothing(files)
+                inbox.assert_no_more(files)
             finally:
                 other.kill()
 
 
-def test_a_watch_that_forgot_the_key_would_be_caught(inbox, monkeypatch):
-    """The planted bug: what was put is remembered in memory only."""
+def test_planted_fault_without_dedup_key_duplicates_after_restart(inbox, monkeypatch):
     draft = module.FolderWatch._draft
     monkeypatch.setattr(
         module.FolderWatch,
@@ -264,7 +263,7 @@ def test_a_watch_that_forgot_the_key_would_be_caught(inbox, monkeypatch):
     inbox.write("a", "one")
     for _ in range(2):
         with inbox.watched() as files:
-            assert inbox.taken(files) == "a"
+            assert inbox.next_file(files) == "a"
 
 
 @pytest.mark.parametrize(
@@ -278,7 +277,7 @@ def test_a_watch_that_forgot_the_key_would_be_caught(inbox, monkeypatch):
         ({"existing": None}, "existing"),
     ],
 )
-def test_wrong_options_are_named(tmp_path, options, argument):
+def test_invalid_option_is_named(tmp_path, options, argument):
     queue = Broker(tmp_path / "q.db").queue("files")
     with pytest.raises(InvalidOption) as caught:
         queue.watch_folder(**{"path": tmp_path, **options})

@@ -1,4 +1,4 @@
-"""What runs beside consumers starts and stops with them; what a command line changes."""
+"""Background services, and the overrides that the CLI applies to a broker."""
 
 from __future__ import annotations
 
@@ -10,20 +10,20 @@ import pytest
 from embedq import Broker, InvalidOption, UsageError
 
 
-class Beside:
+class RecordingService:
     def __init__(self, broker: Broker, *, fails: bool = False) -> None:
-        self.story: list[str] = []
+        self.calls: list[str] = []
         self.broker = broker
         self.fails = fails
 
     def start(self) -> None:
-        self.story.append(f"start {self.broker.running}")
+        self.calls.append(f"start {self.broker.running}")
         if self.fails:
             raise ValueError("no")
 
     def stop(self) -> None:
-        self.broker.backend.office.stats()  # the file is still open
-        self.story.append("stop")
+        self.broker.backend.office.stats()  # the database must still be open
+        self.calls.append("stop")
 
 
 @pytest.fixture
@@ -31,45 +31,45 @@ def broker(tmp_path: Path) -> Broker:
     return Broker(tmp_path / "q.db")
 
 
-def test_it_starts_and_stops_with_the_consumers_each_time(broker):
-    beside = Beside(broker)
-    broker.add_service(beside)
+def test_service_starts_and_stops_with_every_run(broker):
+    service = RecordingService(broker)
+    broker.add_service(service)
     broker.queue("q").put("opening the file starts nothing")
-    assert beside.story == []
+    assert service.calls == []
     for _ in range(2):
         with broker:
-            assert beside.story[-1] == "start True"
-    assert beside.story == ["start True", "stop"] * 2
+            assert service.calls[-1] == "start True"
+    assert service.calls == ["start True", "stop"] * 2
 
 
-def test_one_that_comes_later_starts_at_once_and_is_stopped_too(broker):
+def test_service_added_while_running_starts_immediately(broker):
     with broker:
-        beside = Beside(broker)
-        broker.add_service(beside)
-        assert beside.story == ["start True"]
-    assert beside.story[-1] == "stop"
+        service = RecordingService(broker)
+        broker.add_service(service)
+        assert service.calls == ["start True"]
+    assert service.calls[-1] == "stop"
 
 
-def test_it_is_the_same_with_coroutines(broker):
-    beside = Beside(broker)
-    broker.add_service(beside)
+def test_service_runs_under_async_with(broker):
+    service = RecordingService(broker)
+    broker.add_service(service)
 
     async def run() -> None:
         async with broker:
-            assert beside.story == ["start True"]
+            assert service.calls == ["start True"]
 
     asyncio.run(run())
-    assert beside.story == ["start True", "stop"]
+    assert service.calls == ["start True", "stop"]
 
 
-def test_one_that_cannot_start_stops_the_rest(broker):
-    first, second = Beside(broker), Beside(broker, fails=True)
+def test_failed_service_start_stops_the_other_services(broker):
+    first, second = RecordingService(broker), RecordingService(broker, fails=True)
     broker.add_service(first)
     broker.add_service(second)
     with pytest.raises(ValueError, match="no"):
         broker.start()
     assert not broker.running
-    assert first.story == ["start True", "stop"]
+    assert first.calls == ["start True", "stop"]
     broker.stop()
 
 
@@ -79,12 +79,12 @@ def test_settings_can_be_overridden_until_the_file_is_open(broker, tmp_path):
     assert (broker.settings.role, broker.settings.path) == ("host", str(tmp_path / "other.db"))
     with pytest.raises(InvalidOption):
         broker.override(role="boss")
-    with broker, pytest.raises(UsageError, match="open already"):
+    with broker, pytest.raises(UsageError, match="already open"):
         broker.override(role="client")
     assert not (tmp_path / "q.db").exists()
 
 
-def test_consumers_can_be_left_out_or_moved_into_processes(broker):
+def test_consumers_can_be_filtered_and_moved_to_processes(broker):
     for name in ("one", "two"):
         broker.queue(name).consumer(handle)
     broker.consumers.keep(["two"])

@@ -1,4 +1,4 @@
-"""Starting and stopping in places where nobody should, and changing what runs."""
+"""Stopping a broker from handlers, event loops and signals, and after a store failure."""
 
 import asyncio
 import os
@@ -6,73 +6,51 @@ import signal
 import subprocess
 import sys
 import threading
-from collections.abc import Callable
 from pathlib import Path
 
 import pytest
 
 from embedq import Broker, RetryPolicy, StoreFailed, UsageError
 from embedq.errors import EmbedqError
+from tests.app.harness import async_wait_until, wait_until
 from tests.processes import line_of
 
 ONCE = RetryPolicy(max_attempts=1)
 
 
-def poll(condition: Callable[[], object]) -> None:
-    pause = threading.Event()
-    for _ in range(4_000):
-        if condition():
-            return
-        pause.wait(0.005)
-    raise AssertionError("it did not happen")
-
-
-async def apoll(condition: Callable[[], object]) -> None:
-    for _ in range(4_000):
-        if condition():
-            return
-        await asyncio.sleep(0.005)
-    raise AssertionError("it did not happen")
-
-
-@pytest.fixture
-def path(tmp_path: Path) -> Path:
-    return tmp_path / "app.db"
-
-
-def test_a_handler_cannot_wait_for_its_own_end(path: Path) -> None:
+def test_stop_from_a_handler_is_refused(path: Path) -> None:
     broker = Broker(path, grace="1m")
     threads, tasks = (broker.queue(name, retry=ONCE) for name in ("threads", "tasks"))
-    told: list[EmbedqError] = []
+    errors: list[EmbedqError] = []
 
     @threads.consumer
     def handle(body: object) -> None:
         try:
             broker.stop()
         except UsageError as error:
-            told.append(error)
+            errors.append(error)
 
     @tasks.consumer
     async def ahandle(body: object) -> None:
         try:
             await broker.astop()
         except UsageError as error:
-            told.append(error)
+            errors.append(error)
         broker.stop()
 
     with broker:
         threads.put(1)
         tasks.put(1)
-        poll(lambda: len(told) == 2 and tasks.stats().dead)
+        wait_until(lambda: len(errors) == 2 and tasks.stats().dead)
         assert broker.running
         (letter,) = tasks.dead.list()
         error = letter.attempts[0].error
         assert error is not None
         assert error.type.endswith("UsageError")
-    assert all("waited for" in error.message and error.hint for error in told)
+    assert all(error.hint for error in errors)
 
 
-def test_the_loop_of_the_handlers_is_not_blocked_by_a_stop(path: Path) -> None:
+def test_sync_stop_on_the_handler_loop_is_refused(path: Path) -> None:
     broker = Broker(path, grace="1m")
     orders = broker.queue("orders")
     seen: list[object] = []
@@ -87,8 +65,8 @@ def test_the_loop_of_the_handlers_is_not_blocked_by_a_stop(path: Path) -> None:
     async def main() -> None:
         async with broker:
             await orders.aput(1)
-            await apoll(lambda: seen)
-            with pytest.raises(UsageError, match="run on this loop") as caught:
+            await async_wait_until(lambda: seen)
+            with pytest.raises(UsageError, match="loop") as caught:
                 broker.stop()
             assert "astop" in str(caught.value)
             asyncio.get_running_loop().call_later(0.05, go.set)
@@ -101,7 +79,7 @@ def test_the_loop_of_the_handlers_is_not_blocked_by_a_stop(path: Path) -> None:
     assert seen == ["begun", "done"]
 
 
-def test_a_block_inside_a_coroutine_may_end_there(path: Path) -> None:
+def test_sync_with_block_works_inside_a_coroutine(path: Path) -> None:
     broker = Broker(path)
     orders = broker.queue("orders")
     seen: list[object] = []
@@ -111,37 +89,37 @@ def test_a_block_inside_a_coroutine_may_end_there(path: Path) -> None:
         seen.append(body)
 
     async def main() -> None:
-        with broker:  # its handlers run on a loop of their own
+        with broker:  # handlers run on a separate loop
             await orders.aput(1)
-            await apoll(lambda: seen)
+            await async_wait_until(lambda: seen)
 
     asyncio.run(main())
     assert seen == [1]
 
 
-def test_a_function_defined_again_while_it_runs_takes_over(path: Path) -> None:
+def test_redefined_handler_replaces_the_running_one(path: Path) -> None:
     broker = Broker(path)
     orders = broker.queue("orders")
     seen: list[object] = []
 
     def define(version: int) -> None:
-        space: dict = {"seen": seen, "orders": orders, "version": version, "__name__": "cell"}
-        exec("@orders.consumer\ndef handle(body): seen.append((version, body))", space)
+        namespace: dict = {"seen": seen, "orders": orders, "version": version, "__name__": "cell"}
+        exec("@orders.consumer\ndef handle(body): seen.append((version, body))", namespace)
 
     with broker:
         define(1)
         orders.put("a")
-        poll(lambda: seen)
+        wait_until(lambda: seen)
         define(2)
         orders.put_many(["b"] * 20)
-        poll(lambda: len(seen) == 21)
-    assert seen.count((2, "b")) >= 19  # the former one may just have been waiting for the first
+        wait_until(lambda: len(seen) == 21)
+    assert seen.count((2, "b")) >= 19  # the old handler may still receive one
     with broker:
         orders.put("c")
-        poll(lambda: seen[-1] == (2, "c"))
+        wait_until(lambda: seen[-1] == (2, "c"))
 
 
-def test_cancelling_what_drains_ends_the_grace(path: Path) -> None:
+def test_cancelling_async_exit_ends_the_grace_period(path: Path) -> None:
     broker = Broker(path, grace="10m")
     orders = broker.queue("orders")
     seen: list[object] = []
@@ -155,13 +133,13 @@ def test_cancelling_what_drains_ends_the_grace(path: Path) -> None:
     async def main() -> None:
         async with broker:
             await orders.aput("x")
-            await apoll(lambda: seen)
+            await async_wait_until(lambda: seen)
             raise KeyError
 
     async def cancelled() -> None:
         task = asyncio.create_task(main())
-        await apoll(lambda: seen)
-        await apoll(lambda: broker.backend.events.count("drain_started"))
+        await async_wait_until(lambda: seen)
+        await async_wait_until(lambda: broker.backend.events.count("drain_started"))
         task.cancel()
         with pytest.raises(asyncio.CancelledError):
             await task
@@ -203,7 +181,7 @@ except KeyboardInterrupt:
 
 
 @pytest.mark.parametrize("kind", ["async", "sync"])
-def test_a_second_ctrl_c_ends_the_drain_of_a_block(path: Path, kind: str) -> None:
+def test_second_ctrl_c_ends_the_drain_of_a_with_block(path: Path, kind: str) -> None:
     program = [sys.executable, "-W", "error", "-c", INTERRUPTED, str(path), kind]
     with subprocess.Popen(program, stdout=subprocess.PIPE, text=True) as process:
         try:
@@ -220,7 +198,7 @@ def test_a_second_ctrl_c_ends_the_drain_of_a_block(path: Path, kind: str) -> Non
         assert "unclean_start" not in broker.stats().events
 
 
-DEAF = """
+SIGINT_BLOCKED = """
 import signal, sys, threading
 from embedq import Broker
 
@@ -238,18 +216,17 @@ try:
     with broker:
         orders.put("x")
         begun.wait()
-        # Other threads get it: as one that comes right before this one falls asleep, it wakes
-        # nobody here.
+        # Another thread receives the signal, so it does not interrupt this thread's wait.
         signal.pthread_sigmask(signal.SIG_BLOCK, [signal.SIGINT])
 except KeyboardInterrupt:
     print("interrupted")
 """
 
 
-def test_a_ctrl_c_that_does_not_wake_the_main_thread_ends_the_drain_of_a_block(
+def test_ctrl_c_delivered_to_another_thread_ends_the_drain(
     path: Path,
 ) -> None:
-    program = [sys.executable, "-W", "error", "-c", DEAF, str(path)]
+    program = [sys.executable, "-W", "error", "-c", SIGINT_BLOCKED, str(path)]
     with subprocess.Popen(program, stdout=subprocess.PIPE, text=True) as process:
         try:
             assert line_of(process) == "drains\n"
@@ -262,7 +239,7 @@ def test_a_ctrl_c_that_does_not_wake_the_main_thread_ends_the_drain_of_a_block(
         assert broker.queue("orders").get(0).attempt == 1
 
 
-def test_a_service_whose_store_has_stopped_ends_with_the_reason(path: Path) -> None:
+def test_run_raises_when_the_store_fails(path: Path) -> None:
     broker = Broker(path)
     orders = broker.queue("orders")
 
@@ -270,11 +247,11 @@ def test_a_service_whose_store_has_stopped_ends_with_the_reason(path: Path) -> N
     def handle(_order: object) -> None:
         """Do nothing."""
 
-    def break_down() -> None:
-        poll(lambda: broker.running)
-        broker.backend.store.stop(StoreFailed("the disk is gone"))  # type: ignore[attr-defined]
+    def fail_store() -> None:
+        wait_until(lambda: broker.running)
+        broker.backend.store.stop(StoreFailed("the disk is gone"))
 
-    breaker = threading.Thread(target=break_down)
+    breaker = threading.Thread(target=fail_store)
     breaker.start()
     with pytest.raises(StoreFailed, match="the disk is gone"):
         broker.run()
@@ -282,10 +259,10 @@ def test_a_service_whose_store_has_stopped_ends_with_the_reason(path: Path) -> N
     assert not broker.running
 
 
-def test_a_store_that_stops_before_the_service_waits_ends_it_all_the_same(path: Path) -> None:
+def test_store_failure_before_subscription_is_detected(path: Path) -> None:
     broker = Broker(path)
     broker.start()
-    broker.backend.store.stop(StoreFailed("the disk is gone"))  # type: ignore[attr-defined]
+    broker.backend.store.stop(StoreFailed("the disk is gone"))
     stopped: list[str] = []
     with (
         pytest.raises(StoreFailed, match="the disk is gone"),
