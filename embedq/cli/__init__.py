@@ -1,7 +1,6 @@
-"""The command line: `embedq`, also as `python -m embedq`.
+"""The `embedq` command line, also available as `python -m embedq`.
 
-Knows: where to begin.
-Does not know: the commands (program.py names them); nothing is loaded before one is asked for.
+Commands, and the storage and engine modules they use, are imported on demand to keep startup fast.
 """
 
 from __future__ import annotations
@@ -10,10 +9,10 @@ import sys
 
 
 def main() -> None:
-    """Run the command in sys.argv and end the process with its exit code (docs/cli.md)."""
-    from embedq.cli.logs import show_warnings  # noqa: PLC0415  # click only for those who use it
-    from embedq.cli.program import program, wants_json  # noqa: PLC0415  # as above
-    from embedq.cli.stopping import stop_at_sigterm  # noqa: PLC0415  # as above
+    """Run the command in sys.argv and exit with its exit code."""
+    from embedq.cli.exits import stop_at_sigterm  # noqa: PLC0415
+    from embedq.cli.output import show_warnings  # noqa: PLC0415
+    from embedq.cli.program import program, wants_json  # noqa: PLC0415
 
     show_warnings(as_json=wants_json(sys.argv[1:]))
     with stop_at_sigterm():

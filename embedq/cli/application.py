@@ -1,8 +1,4 @@
-"""An application by name: `module:broker` imported, or why that cannot be done.
-
-Knows: what people write by mistake, which lines of a traceback are theirs.
-Does not know: what is done with the broker.
-"""
+"""Import the broker that a MODULE:BROKER argument refers to."""
 
 from __future__ import annotations
 
@@ -16,11 +12,11 @@ from typing import Final
 from embedq.app.broker import Broker
 from embedq.errors import UsageError
 
-_HINT: Final = "write the module and the name of its broker, as in shop.queues:broker"
+_HINT: Final = "pass the module and the name of its broker, such as shop.queues:broker"
 
 
 class NoApplication(UsageError):
-    """The name of an application leads to no broker. `traceback`: of an import that failed."""
+    """The broker cannot be loaded. `traceback` is set if importing its module failed."""
 
     code = "no_application"
     hint = _HINT
@@ -31,25 +27,27 @@ class NoApplication(UsageError):
 
 
 def load(reference: str) -> Broker:
-    """Import `module:broker` and return the broker; the name may be left out if there is one.
+    """Import `module:broker` and return the broker, or raise NoApplication.
 
-    The current folder comes first on the import path. Raises NoApplication.
+    The name is optional if the module has one broker. The working directory is searched first.
     """
     module_name, _, name = reference.partition(":")
-    _check(reference, module_name)
+    _check_module_name(reference, module_name)
     if "" not in sys.path:
         sys.path.insert(0, "")
     importlib.invalidate_caches()
     module = _import(module_name)
-    return _named(module, name) if name else _only(module)
+    return _named_broker(module, name) if name else _only_broker(module)
 
 
-def _check(reference: str, module: str) -> None:
+def _check_module_name(reference: str, module: str) -> None:
     if not module:
-        raise NoApplication(f"{reference!r} names no module")
+        raise NoApplication(f"missing module name in {reference!r}")
     if module.endswith(".py") or "/" in module:
-        meant = module.removesuffix(".py").strip("./").replace("/", ".")
-        raise NoApplication(f"{module} is a file", f"name the module: {meant}:broker")
+        suggestion = module.removesuffix(".py").strip("./").replace("/", ".")
+        raise NoApplication(
+            f"expected a module name, got the file {module}", f"use {suggestion}:broker"
+        )
 
 
 def _import(name: str) -> ModuleType:
@@ -58,63 +56,69 @@ def _import(name: str) -> ModuleType:
     except ModuleNotFoundError as error:
         missing = error.name or ""
         if name != missing and not name.startswith(f"{missing}."):
-            raise _failed(name, error) from error
+            raise _import_error(name, error) from error
         raise NoApplication(
-            f"there is no module {missing!r} in this folder or the environment",
-            "run the command in the folder that contains it, and with the Python that has it",
+            f"module {missing!r} not found",
+            "run the command from the directory that contains it, in the right Python environment",
         ) from error
     except (Exception, SystemExit) as error:
-        raise _failed(name, error) from error
+        raise _import_error(name, error) from error
 
 
-def _failed(module: str, error: BaseException) -> NoApplication:
+def _import_error(module: str, error: BaseException) -> NoApplication:
     return NoApplication(
-        f"the module {module!r} cannot be imported: {type(error).__name__}: {error}",
-        "correct it; the traceback shows where",
-        _trace(error),
+        f"cannot import module {module!r}: {type(error).__name__}: {error}",
+        "see the traceback for the location of the error",
+        _format_traceback(error),
     )
 
 
-def _trace(error: BaseException) -> str:
-    """Return the traceback without the lines that led into the application."""
+def _format_traceback(error: BaseException) -> str:
+    """Format the traceback without the frames of the import machinery."""
     frames = traceback.extract_tb(error.__traceback__)
-    mine = [
+    application_frames = [
         frame
         for frame in frames
         if not frame.filename.startswith("<frozen")
         and frame.filename not in {__file__, importlib.__file__}
     ]
-    lines = traceback.format_list(mine)
+    lines = traceback.format_list(application_frames)
     lines += traceback.format_exception_only(error)
     return "Traceback (most recent call last):\n" + "".join(lines)
 
 
-def _named(module: ModuleType, name: str) -> Broker:
+def _named_broker(module: ModuleType, name: str) -> Broker:
     found: object = module
     for part in name.split("."):
         if not hasattr(found, part):
-            raise NoApplication(f"{module.__name__!r} has no {name!r}", _others(module))
+            raise NoApplication(
+                f"module {module.__name__!r} has no attribute {name!r}", _brokers_hint(module)
+            )
         found = getattr(found, part)
     if isinstance(found, Broker):
         return found
     kind = type(found).__name__
-    raise NoApplication(f"{module.__name__}:{name} is a {kind}, not a Broker", _others(module))
+    raise NoApplication(
+        f"{module.__name__}:{name} must be a Broker, got {kind}", _brokers_hint(module)
+    )
 
 
-def _only(module: ModuleType) -> Broker:
+def _only_broker(module: ModuleType) -> Broker:
     found = _brokers(module)
     distinct = list({id(broker): broker for broker in found.values()}.values())
     if len(distinct) == 1:
         return distinct[0]
     if found:
-        raise NoApplication(f"{module.__name__!r} has several brokers", _others(module))
-    raise NoApplication(f"{module.__name__!r} has no broker at its top level")
+        raise NoApplication(
+            f"module {module.__name__!r} has several brokers", _brokers_hint(module)
+        )
+    raise NoApplication(f"module {module.__name__!r} has no top-level Broker")
 
 
 def _brokers(module: ModuleType) -> dict[str, Broker]:
     return {name: each for name, each in vars(module).items() if isinstance(each, Broker)}
 
 
-def _others(module: ModuleType) -> str | None:
+def _brokers_hint(module: ModuleType) -> str | None:
     names = [f"{module.__name__}:{name}" for name in _brokers(module)]
-    return f"it has {', '.join(names)}" if names else None
+    return f"available brokers: {', '.join(names)}" if names else None

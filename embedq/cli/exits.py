@@ -1,56 +1,59 @@
-"""The exit codes, and which error ends with which.
-
-Knows: one table, from which docs/cli.md and `embedq --help` are made.
-Does not know: how errors are printed.
-"""
+"""Exit codes, their mapping from errors, and orderly exit on SIGTERM."""
 
 from __future__ import annotations
 
+import signal
+import threading
+from collections.abc import Iterator
+from contextlib import contextmanager
 from enum import IntEnum
+from types import FrameType
 from typing import Final
 
 from embedq import errors
 
 
 class Exit(IntEnum):
-    """How a command ended."""
+    """The exit codes of the command line."""
 
     OK = 0
-    NOTHING = 1
+    NOT_FOUND = 1
     USAGE = 2
     IN_USE = 3
     STORE = 4
     DAMAGE = 5
     FOREIGN = 6
     IO = 7
-    DEFECT = 8
+    INTERNAL_ERROR = 8
     INTERRUPTED = 130
     PIPE = 141
     TERMINATED = 143
 
 
 MEANINGS: Final[dict[Exit, str]] = {
-    Exit.OK: "done",
-    Exit.NOTHING: "nothing there: no message ready, no such queue, group or message",
-    Exit.USAGE: "wrong usage: an option, a name, a body or a path",
-    Exit.IN_USE: "the host of the file serves no other process; its pid is named",
-    Exit.STORE: "the store cannot do it now: disk full, queue full, locked, failed, unsafe place; "
-    "or an address cannot be listened at; or Spark has failed",
-    Exit.DAMAGE: "the file is damaged",
-    Exit.FOREIGN: "not an embedq file, or one of a later release",
-    Exit.IO: "a file or the standard output could not be read or written",
-    Exit.DEFECT: "a defect of embedq; EMBEDQ_DEBUG=1 shows where",
-    Exit.INTERRUPTED: "stopped by Ctrl-C, or a question was answered with no",
-    Exit.PIPE: "whoever read the output went away",
-    Exit.TERMINATED: "stopped by SIGTERM",
+    Exit.OK: "success",
+    Exit.NOT_FOUND: "no message is ready, or the queue, group or message was not found",
+    Exit.USAGE: "invalid option, name, body or path",
+    Exit.IN_USE: "the database is held by a process that does not accept connections",
+    Exit.STORE: (
+        "the operation failed: disk or queue full, database locked, failed or in an "
+        "unsafe location, listener address unavailable, or Spark error"
+    ),
+    Exit.DAMAGE: "the database is corrupt",
+    Exit.FOREIGN: "not an embedq database, or created by a newer version",
+    Exit.IO: "cannot read or write a file or standard output",
+    Exit.INTERNAL_ERROR: "internal error; set EMBEDQ_DEBUG=1 for a traceback",
+    Exit.INTERRUPTED: "interrupted by Ctrl-C, or confirmation declined",
+    Exit.PIPE: "standard output was closed by its reader (broken pipe)",
+    Exit.TERMINATED: "terminated by SIGTERM",
 }
 
-#: The first row whose class fits counts.
+#: The first matching error class determines the exit code.
 ROWS: Final[tuple[tuple[type[errors.EmbedqError], Exit], ...]] = (
-    (errors.Empty, Exit.NOTHING),
-    (errors.QueueNotFound, Exit.NOTHING),
-    (errors.GroupNotFound, Exit.NOTHING),
-    (errors.UnknownMessage, Exit.NOTHING),
+    (errors.Empty, Exit.NOT_FOUND),
+    (errors.QueueNotFound, Exit.NOT_FOUND),
+    (errors.GroupNotFound, Exit.NOT_FOUND),
+    (errors.UnknownMessage, Exit.NOT_FOUND),
     (errors.UsageError, Exit.USAGE),
     (errors.ListenFailed, Exit.STORE),
     (errors.NetworkError, Exit.USAGE),
@@ -66,6 +69,32 @@ ROWS: Final[tuple[tuple[type[errors.EmbedqError], Exit], ...]] = (
 )
 
 
-def exit_of(error: errors.EmbedqError) -> Exit:
-    """Return the exit code that an error ends the command with."""
-    return next((code for kind, code in ROWS if isinstance(error, kind)), Exit.DEFECT)
+def exit_code(error: errors.EmbedqError) -> Exit:
+    """Return the exit code for an error."""
+    return next((code for kind, code in ROWS if isinstance(error, kind)), Exit.INTERNAL_ERROR)
+
+
+def _stop(_number: int, _frame: FrameType | None) -> None:
+    raise SystemExit(Exit.TERMINATED)
+
+
+@contextmanager
+def stop_at_sigterm() -> Iterator[None]:
+    """Turn SIGTERM into SystemExit within the block, so that deliveries are released.
+
+    If the signal killed the process, each of its deliveries would be counted as a crash.
+    """
+    if threading.current_thread() is not threading.main_thread():
+        yield
+        return
+    before = signal.signal(signal.SIGTERM, _stop)
+    try:
+        yield
+    finally:
+        signal.signal(signal.SIGTERM, before)
+
+
+def restore_sigterm() -> None:
+    """Undo `stop_at_sigterm`, so that a running broker can drain and exit with code 0."""
+    if signal.getsignal(signal.SIGTERM) is _stop:
+        signal.signal(signal.SIGTERM, signal.SIG_DFL)

@@ -1,14 +1,11 @@
-"""Standard output and standard error: documents, lines, bytes, errors, progress.
-
-Knows: that whoever reads the output may go away, and what is shown only on a terminal.
-Does not know: what is said.
-"""
+"""Terminal input and output: results, errors, log warnings, progress bars and confirmation."""
 
 from __future__ import annotations
 
 import base64
 import errno
 import json
+import logging
 import os
 import sys
 from collections.abc import Iterator
@@ -22,68 +19,68 @@ from embedq.clock import Clock, SystemClock
 from embedq.errors import EmbedqError
 from embedq.printable import escape_controls
 
-_BAR: Final = 30
+_BAR_WIDTH: Final = 30
 _REDRAW_S: Final = 0.1
 
 
 class OutputFailed(Exception):
-    """The standard output cannot be written."""
+    """Standard output cannot be written."""
 
 
-class ReaderGone(Exception):
-    """Whoever read the standard output went away. No OSError: click would end with 1 for it."""
+class PipeClosed(Exception):
+    """The reader closed standard output. Not an OSError, which click would turn into exit 1."""
 
 
 @contextmanager
-def _written() -> Iterator[None]:
+def _writing() -> Iterator[None]:
     try:
-        if sys.stdout is None:  # whoever started us closed it
-            raise OSError(errno.EBADF, "it is closed")  # noqa: TRY301  # told like other failures
+        if sys.stdout is None:  # closed by the parent process
+            raise OSError(errno.EBADF, "it is closed")  # noqa: TRY301
         yield
     except BrokenPipeError as error:
-        raise ReaderGone from error
+        raise PipeClosed from error
     except OSError as error:
-        text = f"the output cannot be written: {error.strerror or error}"
+        text = f"cannot write to standard output: {error.strerror or error}"
         raise OutputFailed(text) from error
 
 
-def say(text: str) -> None:
-    """Print a text for people, which must be escaped already."""
-    with _written():
+def echo(text: str) -> None:
+    """Print text. The caller must have escaped control characters."""
+    with _writing():
         click.echo(text)
 
 
-def document(value: object) -> None:
+def print_json(value: object) -> None:
     """Print one JSON document."""
-    with _written():
+    with _writing():
         click.echo(_json(value, indent=2))
 
 
-def line(value: object) -> None:
+def print_json_line(value: object) -> None:
     """Print one JSON document on one line."""
-    with _written():
+    with _writing():
         click.echo(_json(value))
 
 
-def raw(data: bytes) -> None:
-    """Write bytes as they are."""
-    with _written():
+def write_bytes(data: bytes) -> None:
+    """Write bytes unchanged."""
+    with _writing():
         sys.stdout.buffer.write(data)
 
 
 def flush() -> None:
-    """Hand over to the kernel what was printed. Raises if that cannot be done."""
-    with _written():
+    """Flush standard output."""
+    with _writing():
         sys.stdout.flush()
 
 
 def _json(value: object, indent: int | None = None) -> str:
-    # ASCII only: no terminal and no encoding can make something else of it.
+    # ASCII output is independent of the terminal and its encoding.
     return json.dumps(value, indent=indent, ensure_ascii=True)
 
 
 def json_body(body: bytes) -> dict[str, str]:
-    """Return a body for JSON: its text, or base64 if it is no UTF-8; `encoding` says which."""
+    """Return the JSON fields `body` and `encoding`. A body that is not UTF-8 uses base64."""
     try:
         return {"encoding": "utf-8", "body": body.decode()}
     except UnicodeDecodeError:
@@ -91,47 +88,47 @@ def json_body(body: bytes) -> dict[str, str]:
 
 
 def note(text: str, *, as_json: bool) -> None:
-    """Tell people something beside the result; nothing with --json."""
+    """Print an informational message to standard error, except with --json."""
     if not as_json:
-        with suppress(OSError):  # a note that nobody can read is no reason to fail
+        with suppress(OSError):
             click.echo(escape_controls(text), err=True)
 
 
-def complain(
+def print_error(
     code: str, message: str, hint: str | None, details: dict[str, object], *, as_json: bool
 ) -> None:
     """Print an error on standard error."""
     if as_json:
-        told = {"code": code, "message": message, "hint": hint, **_plain_details(details)}
-        text = _json({"error": told})
+        data = {"code": code, "message": message, "hint": hint, **_scalar_details(details)}
+        text = _json({"error": data})
     else:
         text = f"error: {escape_controls(message)}"
         if hint:
             text += f"\nhint: {escape_controls(hint)}"
-    with suppress(OSError):  # then only the exit code is left to tell
+    with suppress(OSError):  # the exit code still reports the failure
         click.echo(text, err=True)
 
 
-def _plain_details(details: dict[str, object]) -> dict[str, object]:
+def _scalar_details(details: dict[str, object]) -> dict[str, object]:
     kept = {n: v for n, v in details.items() if v is None or isinstance(v, str | int | float)}
     return {"details": kept} if kept else {}
 
 
-def complain_of(error: EmbedqError, *, as_json: bool) -> None:
-    """Print an error of embedq's."""
-    complain(error.code, error.message, error.hint, error.details, as_json=as_json)
+def print_exception(error: EmbedqError, *, as_json: bool) -> None:
+    """Print an EmbedqError on standard error."""
+    print_error(error.code, error.message, error.hint, error.details, as_json=as_json)
 
 
-def forget_output() -> None:
-    """Let the interpreter end without another try to write what nobody reads."""
+def discard_output() -> None:
+    """Redirect standard output to /dev/null, so that the final flush at exit cannot fail."""
     with suppress(OSError, ValueError, UnsupportedOperation, AttributeError):
-        nowhere = os.open(os.devnull, os.O_WRONLY)
-        os.dup2(nowhere, sys.stdout.fileno())
-        os.close(nowhere)
+        devnull = os.open(os.devnull, os.O_WRONLY)
+        os.dup2(devnull, sys.stdout.fileno())
+        os.close(devnull)
 
 
 class Progress:
-    """A bar on standard error while something takes long; nothing unless that is a terminal."""
+    """A progress bar on standard error, shown only on a terminal."""
 
     def __init__(
         self,
@@ -143,32 +140,33 @@ class Progress:
     ) -> None:
         self._label = label
         self._stream = stream or sys.stderr
-        self._shown = not as_json and self._stream is not None and self._stream.isatty()
+        self._visible = not as_json and self._stream is not None and self._stream.isatty()
         self._clock = clock or SystemClock()
-        self._next = 0.0
+        self._next_redraw = 0.0
         self._width = 0
 
     def __enter__(self) -> Self:
-        """Return the bar."""
         return self
 
     def __exit__(self, *_: object) -> None:
-        """Clear the line: what comes next says how it ended."""
+        """Clear the line."""
         if self._width:
             self._draw("")
 
     def __call__(self, done: int, total: int) -> None:
-        """Show that `done` of `total` is done; 0 in all: nobody knows how much there is."""
-        if not self._shown:
+        """Update the bar. A `total` of 0 means that the total is unknown."""
+        if not self._visible:
             return
         now = self._clock.monotonic()
-        if now < self._next:
+        if now < self._next_redraw:
             return
-        self._next = now + _REDRAW_S
+        self._next_redraw = now + _REDRAW_S
         if total > 0:
             part = min(1.0, done / total)
-            bar = "#" * round(_BAR * part)
-            self._draw(f"{self._label}  [{bar:-<{_BAR}}]  {done:,} of {total:,}  {part:4.0%}")
+            bar = "#" * round(_BAR_WIDTH * part)
+            self._draw(
+                f"{self._label}  [{bar:-<{_BAR_WIDTH}}]  {done:,} of {total:,}  {part:4.0%}"
+            )
         else:
             self._draw(f"{self._label}  {done:,}" if done else self._label)
 
@@ -180,25 +178,73 @@ class Progress:
 
 
 class Steps:
-    """Shows what is being done, one bar after the other."""
+    """A sequence of progress bars, one per step."""
 
     def __init__(self, *, as_json: bool) -> None:
         self._as_json = as_json
-        self._doing = ""
+        self._label = ""
         self._bar = Progress("", as_json=as_json)
 
     def __enter__(self) -> Self:
-        """Return this."""
         return self
 
     def __exit__(self, *_: object) -> None:
         """Clear the line."""
         self._bar.__exit__()
 
-    def __call__(self, doing: str, done: int = 0, total: int = 0) -> None:
-        """Show how far something is, see Progress; another text begins another bar."""
-        if doing != self._doing:
+    def __call__(self, label: str, done: int = 0, total: int = 0) -> None:
+        """Update the current bar, or start a new one if the label has changed."""
+        if label != self._label:
             self._bar.__exit__()
-            self._doing = doing
-            self._bar = Progress(doing, as_json=self._as_json)
+            self._label = label
+            self._bar = Progress(label, as_json=self._as_json)
         self._bar(done, total)
+
+
+def confirm(question: str, *, yes: bool) -> None:
+    """Ask for confirmation unless `yes` is true. Without a terminal, --yes is required."""
+    if yes:
+        return
+    if not _is_interactive():
+        raise click.UsageError("this command deletes messages; pass --yes to confirm")
+    if not click.confirm(escape_controls(question), err=True):
+        raise click.Abort
+
+
+def _is_interactive() -> bool:
+    return sys.stdin is not None and sys.stdin.isatty()
+
+
+class _WarningHandler(logging.Handler):
+    """Prints warnings and errors to standard error, except with --json."""
+
+    def __init__(self, *, as_json: bool) -> None:
+        super().__init__(logging.WARNING)
+        self._as_json = as_json
+
+    def emit(self, record: logging.LogRecord) -> None:
+        """Print a record on one line."""
+        text = f"{record.levelname.lower()}: {record.getMessage()}"
+        note(text, as_json=self._as_json)
+
+
+def show_warnings(*, as_json: bool) -> None:
+    """Print embedq's log warnings to standard error. Changes process-wide logging."""
+    logger = logging.getLogger("embedq")
+    logger.addHandler(_WarningHandler(as_json=as_json))
+    logger.propagate = False
+
+
+def restore_logging(*, always: bool = False) -> None:
+    """Undo `show_warnings` if the imported application has configured logging.
+
+    With `always`, undo it in any case, because the caller prints events itself.
+    """
+    logger = logging.getLogger("embedq")
+    own_handlers = [handler for handler in logger.handlers if isinstance(handler, _WarningHandler)]
+    if always:
+        logger.addHandler(logging.NullHandler())
+    if logging.getLogger().handlers or len(logger.handlers) > len(own_handlers):
+        for handler in own_handlers:
+            logger.removeHandler(handler)
+        logger.propagate = True

@@ -1,8 +1,4 @@
-"""The program: its commands, loaded when named, and how it ends.
-
-Knows: the table of commands, which exception means which exit code.
-Does not know: what a command does.
-"""
+"""The command tree and top-level error handling."""
 
 from __future__ import annotations
 
@@ -17,63 +13,70 @@ from typing import Any, Final, NamedTuple, NoReturn
 import click
 
 import embedq
-from embedq.cli.asked import db_option, json_option
-from embedq.cli.exits import MEANINGS, Exit, exit_of
-from embedq.cli.output import OutputFailed, ReaderGone, complain, complain_of, flush, forget_output
+from embedq.cli.exits import MEANINGS, Exit, exit_code
+from embedq.cli.options import db_option, json_option
+from embedq.cli.output import (
+    OutputFailed,
+    PipeClosed,
+    discard_output,
+    flush,
+    print_error,
+    print_exception,
+)
 from embedq.errors import EmbedqError
 
 _WIDTH: Final = 100
 
 
-class Place(NamedTuple):
-    """Where a command is, and its line in the list of commands."""
+class CommandEntry(NamedTuple):
+    """A command's module, attribute name and one-line help."""
 
     module: str
     name: str
     help: str
 
 
-class Lazy(click.Group):
-    """A group that imports a command when it is named, not to list it."""
+class LazyGroup(click.Group):
+    """A command group that imports a command only when it is invoked."""
 
-    def __init__(self, table: Mapping[str, Place], **settings: Any) -> None:  # noqa: ANN401
+    def __init__(self, table: Mapping[str, CommandEntry], **settings: Any) -> None:  # noqa: ANN401
         super().__init__(**settings)
         self.table = table
 
-    def list_commands(self, ctx: click.Context) -> list[str]:  # noqa: ARG002  # click's signature
+    def list_commands(self, ctx: click.Context) -> list[str]:  # noqa: ARG002
         """Return the names, in the order of the table."""
         return list(self.table)
 
     def get_command(self, ctx: click.Context, cmd_name: str) -> click.Command | None:  # noqa: ARG002
-        """Return a command, None if there is none of that name."""
-        place = self.table.get(cmd_name)
-        if place is None:
+        """Import and return a command, or None if the name is unknown."""
+        entry = self.table.get(cmd_name)
+        if entry is None:
             return None
-        command = getattr(importlib.import_module(place.module), place.name)
-        assert isinstance(command, click.Command)  # noqa: S101  # the table says so
+        command = getattr(importlib.import_module(entry.module), entry.name)
+        assert isinstance(command, click.Command)  # noqa: S101
         return command
 
     def resolve_command(
         self, ctx: click.Context, args: list[str]
     ) -> tuple[str | None, click.Command | None, list[str]]:
-        """Find the command, or say which one was probably meant."""
+        """Resolve the command name, suggesting a similar one if it is unknown."""
         try:
             return super().resolve_command(ctx, args)
         except click.UsageError as error:
-            near = get_close_matches(args[0], self.table, 1)
-            if not near:
+            similar = get_close_matches(args[0], self.table, 1)
+            if not similar:
                 raise
-            text = f"{error.message} did you mean {near[0]!r}?"
+            text = f"{error.message} Did you mean {similar[0]!r}?"
             raise click.UsageError(text, ctx=ctx) from error
 
     def format_commands(self, ctx: click.Context, formatter: click.HelpFormatter) -> None:  # noqa: ARG002
-        """Write the list of commands, from the table."""
+        """List the commands without importing them."""
         with formatter.section("Commands"):
-            formatter.write_dl([(name, place.help) for name, place in self.table.items()])
+            formatter.write_dl([(name, entry.help) for name, entry in self.table.items()])
 
 
-class Program(Lazy):
-    """The whole program: whatever happens ends as an exit code and at most one message."""
+class Program(LazyGroup):
+    """The root command. It turns every exception into an error message and an exit code."""
 
     def main(  # type: ignore[override]  # it never returns
         self,
@@ -82,17 +85,17 @@ class Program(Lazy):
         complete_var: str | None = None,
         **extra: Any,  # noqa: ANN401  # click's signature
     ) -> NoReturn:
-        """Run a command line and end with its exit code."""
+        """Run the command line and exit."""
         arguments = list(sys.argv[1:] if args is None else args)
         extra.pop("standalone_mode", None)
-        _let_everything_be_printed()
+        _escape_unencodable_output()
 
         def run() -> object:
             return super(Program, self).main(
                 arguments, prog_name, complete_var, standalone_mode=False, **extra
             )
 
-        sys.exit(_ended(run, as_json=wants_json(arguments)))
+        sys.exit(_run_command(run, as_json=wants_json(arguments)))
 
     def format_epilog(self, ctx: click.Context, formatter: click.HelpFormatter) -> None:  # noqa: ARG002
         """Write the exit codes."""
@@ -100,43 +103,43 @@ class Program(Lazy):
             formatter.write_dl([(str(code.value), text) for code, text in MEANINGS.items()])
 
 
-def _ended(run: Callable[[], object], *, as_json: bool) -> int:
-    """Run a command; return its exit code after saying what went wrong."""
+def _run_command(run: Callable[[], object], *, as_json: bool) -> int:
+    """Run a command, print its error if any, and return the exit code."""
     try:
         code = run()
         flush()
     except EmbedqError as error:
-        complain_of(error, as_json=as_json)
-        return exit_of(error)
+        print_exception(error, as_json=as_json)
+        return exit_code(error)
     except click.ClickException as error:
-        _complain_of_usage(error, as_json=as_json)
+        _print_usage_error(error, as_json=as_json)
         return Exit.USAGE
     except click.Abort:
         return Exit.INTERRUPTED
-    except (OSError, OutputFailed, ReaderGone) as error:
-        return _ended_by_io(error, as_json=as_json)
-    except Exception as error:  # a defect ends as a code and a sentence, too
+    except (OSError, OutputFailed, PipeClosed) as error:
+        return _handle_io_error(error, as_json=as_json)
+    except Exception as error:
         if os.environ.get("EMBEDQ_DEBUG"):
             raise
-        text = f"a defect of embedq: {type(error).__name__}: {error}"
-        complain("defect", text, "EMBEDQ_DEBUG=1 shows where", {}, as_json=as_json)
-        return Exit.DEFECT
+        text = f"internal error: {type(error).__name__}: {error}"
+        print_error("defect", text, "set EMBEDQ_DEBUG=1 for a traceback", {}, as_json=as_json)
+        return Exit.INTERNAL_ERROR
     return code if isinstance(code, int) else Exit.OK
 
 
-def _ended_by_io(error: OSError | OutputFailed | ReaderGone, *, as_json: bool) -> int:
-    if isinstance(error, ReaderGone):
-        forget_output()
+def _handle_io_error(error: OSError | OutputFailed | PipeClosed, *, as_json: bool) -> int:
+    if isinstance(error, PipeClosed):
+        discard_output()
         return Exit.PIPE
     hint = None
     if isinstance(error, OutputFailed):
-        forget_output()
-        hint = "what was put is stored; messages that `get` has not printed are still in the queue"
-    complain("io", str(error), hint, {}, as_json=as_json)
+        discard_output()
+        hint = "completed puts are stored; messages that `get` could not print remain queued"
+    print_error("io", str(error), hint, {}, as_json=as_json)
     return Exit.IO
 
 
-def _complain_of_usage(error: click.ClickException, *, as_json: bool) -> None:
+def _print_usage_error(error: click.ClickException, *, as_json: bool) -> None:
     if isinstance(error, click.exceptions.NoArgsIsHelpError) and not as_json:
         click.echo(error.format_message(), err=True)
         return
@@ -144,96 +147,106 @@ def _complain_of_usage(error: click.ClickException, *, as_json: bool) -> None:
     hint = None if context is None else f"{context.command_path} --help"
     text = error.format_message()
     if isinstance(error, click.exceptions.NoArgsIsHelpError):
-        text = "there is no command"
-    complain("usage", text, hint, {}, as_json=as_json)
+        text = "missing command"
+    print_error("usage", text, hint, {}, as_json=as_json)
 
 
 def wants_json(arguments: Sequence[str]) -> bool:
-    """Whether --json is among the options: an error of the parser needs to know, too."""
+    """Detect --json before parsing, so that parse errors can be printed as JSON."""
     options = arguments[: arguments.index("--")] if "--" in arguments else arguments
     return "--json" in options
 
 
-def _let_everything_be_printed() -> None:
-    """Escape what the encoding of the output cannot express, instead of failing at it."""
+def _escape_unencodable_output() -> None:
+    """Escape characters that the output encoding cannot represent, instead of failing."""
     for stream in (sys.stdout, sys.stderr):
         if isinstance(stream, io.TextIOWrapper):
             stream.reconfigure(errors="backslashreplace")
 
 
-_DEAD: Final = {
-    "list": Place("embedq.cli.letters", "list_letters", "List dead letters."),
-    "show": Place("embedq.cli.letters", "show", "Show one dead letter with its attempts."),
-    "redrive": Place("embedq.cli.letters", "redrive", "Put dead letters again as new messages."),
-    "purge": Place("embedq.cli.letters", "purge", "Remove dead letters."),
-}
+def _command(name: str, summary: str) -> CommandEntry:
+    module, _, function = name.partition(".")
+    return CommandEntry(f"embedq.cli.commands.{module}", function or module, summary)
 
-dead = Lazy(_DEAD, name="dead", help="Work with dead letters.", no_args_is_help=True)
 
-_KEYS: Final = {
-    "new": Place("embedq.cli.keys", "new", "Make the keys of a host or of a client."),
-    "allow": Place("embedq.cli.keys", "allow", "Let a client of another machine connect."),
-    "list": Place("embedq.cli.keys", "list_keys", "List the clients that may connect."),
-}
+def _group(group: LazyGroup) -> CommandEntry:
+    return CommandEntry(__name__, group.name or "", group.help or "")
 
-keys = Lazy(_KEYS, name="keys", help="Work with keys for other machines.", no_args_is_help=True)
 
-_USERS: Final = {
-    "add": Place("embedq.cli.users", "add", "Add a user, or give it another password."),
-    "remove": Place("embedq.cli.users", "remove", "Remove a user."),
-}
+dead = LazyGroup(
+    {
+        "list": _command("dead.list_letters", "List dead letters."),
+        "show": _command("dead.show", "Show a dead letter and its attempts."),
+        "redrive": _command("dead.redrive", "Requeue dead letters as new messages."),
+        "purge": _command("dead.purge", "Delete dead letters."),
+    },
+    name="dead",
+    help="Inspect, redrive and delete dead letters.",
+    no_args_is_help=True,
+)
 
-users = Lazy(_USERS, name="users", help="Work with users of listeners.", no_args_is_help=True)
+keys = LazyGroup(
+    {
+        "new": _command("keys.new", "Create a key pair for a host or a client."),
+        "allow": _command("keys.allow", "Authorize a remote client."),
+        "list": _command("keys.list_keys", "List the authorized clients."),
+    },
+    name="keys",
+    help="Manage keys for remote clients.",
+    no_args_is_help=True,
+)
 
-_PIPELINE: Final = {
-    "archive": Place("embedq.cli.archiving", "archive", "Write the history to Parquet files."),
-    "report": Place("embedq.cli.reporting", "report", "Write a page on what is slow and fails."),
-    "triage": Place("embedq.cli.causes", "triage", "Count dead letters by cause."),
-    "redrive": Place("embedq.cli.causes", "redrive", "Put the dead letters of causes again."),
-    "replay": Place("embedq.cli.replaying", "replay", "Put messages of the past into a queue."),
-}
+users = LazyGroup(
+    {
+        "add": _command("users.add", "Add a user or change a password."),
+        "remove": _command("users.remove", "Remove a user."),
+    },
+    name="users",
+    help="Manage user accounts for listeners.",
+    no_args_is_help=True,
+)
 
-pipeline = Lazy(
-    _PIPELINE, name="pipeline", help="Compute with Spark over the past.", no_args_is_help=True
+pipeline = LazyGroup(
+    {
+        "archive": _command("pipeline.archive", "Archive queue history as Parquet files."),
+        "report": _command("pipeline.report", "Write an HTML report on latency and failures."),
+        "triage": _command("pipeline.triage", "Count dead letters by cause."),
+        "redrive": _command("pipeline.redrive", "Requeue dead letters by cause."),
+        "replay": _command("pipeline.replay", "Copy past messages into a queue."),
+    },
+    name="pipeline",
+    help="Run Spark pipelines on queue history.",
+    no_args_is_help=True,
 )
 
 COMMANDS: Final = {
-    "serve": Place("embedq.cli.serving", "serve", "Serve queues to clients of other protocols."),
-    "run": Place(
-        "embedq.cli.running", "run", "Run the consumers of an application until a signal."
-    ),
-    "worker": Place(
-        "embedq.cli.running", "worker", "Run consumers beside the processes that are there."
-    ),
-    "dev": Place(
-        "embedq.cli.developing", "dev", "Run an application and reload its code when it changes."
-    ),
-    "put": Place("embedq.cli.putting", "put", "Put messages into a queue."),
-    "get": Place("embedq.cli.getting", "get", "Take messages from a queue and print them."),
-    "peek": Place("embedq.cli.looking", "peek", "Print messages of a queue without taking them."),
-    "queues": Place("embedq.cli.looking", "queues", "List the queues."),
-    "stats": Place("embedq.cli.looking", "stats", "Count what waits in each consumer group."),
-    "dead": Place("embedq.cli.program", "dead", "Work with dead letters."),
-    "pause": Place("embedq.cli.control", "pause", "Stop handing out messages of a queue."),
-    "resume": Place("embedq.cli.control", "resume", "Go on handing out messages of a queue."),
-    "purge": Place("embedq.cli.control", "purge", "Remove all messages of a queue or a group."),
-    "pipeline": Place("embedq.cli.program", "pipeline", "Compute with Spark over the past."),
-    "doctor": Place("embedq.cli.doctor", "doctor", "Examine the database and what is around it."),
-    "check": Place("embedq.cli.care", "check", "Check the database file from end to end."),
-    "backup": Place("embedq.cli.care", "backup", "Copy the database, also while it is in use."),
-    "salvage": Place("embedq.cli.care", "salvage", "Save what is readable of a damaged file."),
-    "keys": Place("embedq.cli.program", "keys", "Work with keys for other machines."),
-    "users": Place("embedq.cli.program", "users", "Work with users of listeners."),
-    "config": Place(
-        "embedq.cli.settings", "config", "Show the settings and where they come from."
-    ),
+    "serve": _command("serve", "Serve queues over network protocols."),
+    "run": _command("run", "Run an application's consumers."),
+    "worker": _command("run.worker", "Run additional consumers for an application."),
+    "dev": _command("dev", "Run an application and reload it when its code changes."),
+    "put": _command("put", "Put messages into a queue."),
+    "get": _command("get", "Consume messages and print them."),
+    "peek": _command("stats.peek", "Print messages without consuming them."),
+    "queues": _command("stats.queues", "List the queues."),
+    "stats": _command("stats", "Show message counts per consumer group."),
+    "dead": _group(dead),
+    "pause": _command("admin.pause", "Pause delivery from a queue."),
+    "resume": _command("admin.resume", "Resume delivery from a queue."),
+    "purge": _command("admin.purge", "Delete all messages of a queue or group."),
+    "pipeline": _group(pipeline),
+    "doctor": _command("doctor", "Diagnose problems with the database and its environment."),
+    "check": _command("recovery.check", "Verify the integrity of the whole database."),
+    "backup": _command("recovery.backup", "Copy the database, even while it is in use."),
+    "salvage": _command("recovery.salvage", "Recover data from a corrupt database."),
+    "keys": _group(keys),
+    "users": _group(users),
+    "config": _command("config", "Show the effective settings and their sources."),
 }
 
 _HELP: Final = """A durable message queue in one SQLite file.
 
-Commands that only look (peek, queues, stats, dead list, dead show, doctor, check, backup,
-pipeline archive, report and triage) work while an application has the file open. The others
-work through that application, or by themselves when there is none.
+Commands can be used while an application is running. Read-only commands read the database file
+directly. The others connect to the application, or open the database if it is not running.
 """
 
 program = db_option(

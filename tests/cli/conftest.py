@@ -9,7 +9,7 @@ import pytest
 from click.testing import CliRunner, Result
 
 from embedq.broker.host import open_engine
-from embedq.cli import access
+from embedq.cli import database
 from embedq.cli.program import program
 from embedq.message import ErrorInfo
 from embedq.storage.sqlite import SqliteStore
@@ -63,5 +63,5 @@ def embedq(tmp_path, monkeypatch):
     for name in [name for name in os.environ if name.startswith("EMBEDQ_")]:
         monkeypatch.delenv(name)
     monkeypatch.chdir(tmp_path)
-    monkeypatch.setattr(access, "WAIT_S", 0.3)  # for a file that stays in use
+    monkeypatch.setattr(database, "WAIT_S", 0.3)  # for a file that stays in use
     return Command(tmp_path / "q.db")

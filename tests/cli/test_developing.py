@@ -15,8 +15,7 @@ import pytest
 
 from embedq import Broker
 from embedq.broker.desk import Desk
-from embedq.cli.developing import Developing
-from embedq.cli.offspring import Child
+from embedq.cli.commands.dev import Child, Developing
 from embedq.errors import StoreFailed
 from embedq.storage.owners import owner_of
 from embedq.storage.sqlite import SqliteStore

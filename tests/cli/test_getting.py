@@ -6,8 +6,8 @@ import pytest
 
 from embedq.broker.host import open_engine
 from embedq.cli import getting, output
-from embedq.cli.asked import Asked
-from embedq.cli.showing import iso
+from embedq.cli.formatting import iso
+from embedq.cli.options import Asked
 from embedq.clock import SystemClock
 
 

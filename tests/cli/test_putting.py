@@ -10,7 +10,7 @@ from datetime import UTC, datetime, timedelta
 import pytest
 
 from embedq.broker.host import open_engine
-from embedq.cli.lines import MOST, portions
+from embedq.cli.commands.put import MOST, portions
 from embedq.errors import LimitExceeded
 from embedq.limits import LIMITS
 from embedq.policy import QueuePolicy
@@ -117,7 +117,7 @@ def test_a_full_queue_refuses_instead_of_waiting_for_ever(embedq):
 
 
 def test_an_error_in_the_middle_says_how_many_lines_are_stored(embedq, monkeypatch):
-    monkeypatch.setattr("embedq.cli.lines.MOST", 2)
+    monkeypatch.setattr("embedq.cli.commands.put.MOST", 2)
     code, error = embedq.error("put", "q", 'a\nb\n"c"\nd', "--lines", "--content-type", "json")
     assert code == 2
     assert error["details"]["stored_lines"] == 0
@@ -196,7 +196,7 @@ def test_the_ends_of_input_are_no_lines(data, lines):
 
 
 def test_a_line_that_no_message_can_hold_is_named(monkeypatch):
-    monkeypatch.setattr("embedq.cli.lines.LIMITS", replace(LIMITS, body_bytes=1000))
+    monkeypatch.setattr("embedq.cli.commands.put.LIMITS", replace(LIMITS, body_bytes=1000))
     with pytest.raises(LimitExceeded, match="line 2"):
         list(portions(io.BytesIO(b"first\n" + b"x" * 1001)))
 

@@ -13,7 +13,7 @@ import pytest
 import trustme
 
 from embedq import Broker, InvalidOption
-from embedq.cli.served import read_config
+from embedq.cli.commands.serve_config import read_config
 from embedq.net import Credentials, Identity, UsersFile
 from tests.cli.test_running import EMBEDQ, PATIENCE_S, env, started
 from tests.conformance.transport_suite import eventually

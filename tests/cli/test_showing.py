@@ -5,7 +5,7 @@ import unicodedata
 import pytest
 from hypothesis import given, strategies as st
 
-from embedq.cli.showing import (
+from embedq.cli.formatting import (
     age,
     body_text,
     counted,

@@ -1,0 +1,1 @@
+"""The subcommands of `embedq`, registered in `embedq.cli.program`."""

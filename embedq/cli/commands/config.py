@@ -1,0 +1,95 @@
+"""`embedq config`: show the effective settings and their sources."""
+
+from __future__ import annotations
+
+import os
+
+import click
+
+from embedq.cli import database, output
+from embedq.cli.formatting import ABSENT, table
+from embedq.cli.options import GlobalOptions, global_options, pass_global_options
+from embedq.errors import EmbedqError, InvalidOption
+from embedq.policy import QueuePolicy
+
+_NOT_SET = "not set"
+
+
+@click.command()
+@global_options
+@pass_global_options
+def config(common: GlobalOptions) -> None:
+    """Show the broker settings that apply in this directory, and the source of each.
+
+    Precedence: arguments, EMBEDQ_* environment variables, [tool.embedq] in the nearest
+    pyproject.toml, defaults. Non-default queue settings from the database are also listed.
+    """
+    rows = _settings(common)
+    queues = _queues(common)
+    if common.json:
+        data = {name: {"value": value, "source": source} for name, value, source in rows}
+        output.print_json({"settings": data, "queues": queues})
+        return
+    shown = [
+        (name, ABSENT if value is None else str(value), source) for name, value, source in rows
+    ]
+    for queue, stored in (queues or {}).items():
+        shown += [(f"{queue}: {name}", str(value), "database") for name, value in stored.items()]
+    output.echo(table(("SETTING", "VALUE", "SOURCE"), shown))
+
+
+def _settings(common: GlobalOptions) -> list[tuple[str, object, str]]:
+    from embedq.app.settings import resolve  # noqa: PLC0415
+    from embedq.broker.redaction import Patterns  # noqa: PLC0415
+
+    try:
+        found = database.load_settings(common)
+        path, source = found.path, found.sources["path"]
+    except InvalidOption as error:
+        if error.details.get("argument") != "path":
+            raise
+        found = resolve({"path": "-"})  # a placeholder path, to resolve the other settings
+        path, source = None, _NOT_SET
+    if source == "argument":
+        source = "--db"
+    rows: list[tuple[str, object, str]] = [("path", path, source)]
+    rows += [
+        (name, getattr(found, name), found.sources[name])
+        for name in ("durability", "role", "grace", "sidecar", "endpoint", "keys")
+    ]
+    patterns = list(found.redact.texts) if isinstance(found.redact, Patterns) else None
+    rows.append(("redact", patterns, found.sources["redact"]))
+    variables = [name for name in os.environ if name.startswith("EMBEDQ_")]
+    unknown = sorted(set(variables) - _KNOWN_VARIABLES)
+    rows += [(name, os.environ[name], "unknown variable, ignored") for name in unknown]
+    return rows
+
+
+_KNOWN_VARIABLES = {
+    "EMBEDQ_PATH",
+    "EMBEDQ_DURABILITY",
+    "EMBEDQ_ROLE",
+    "EMBEDQ_GRACE",
+    "EMBEDQ_REDACT",
+    "EMBEDQ_SIDECAR",
+    "EMBEDQ_ENDPOINT",
+    "EMBEDQ_KEYS",
+    "EMBEDQ_DEBUG",
+}
+
+
+def _queues(common: GlobalOptions) -> dict[str, dict[str, object]] | None:
+    """Return each queue's non-default settings, or None if the database cannot be read."""
+    defaults = QueuePolicy()
+    try:
+        rows, _ = database.open_readonly(common).catalogue()
+    except EmbedqError:
+        return None  # `embedq doctor` reports database problems
+    return {
+        row.name: {
+            name: value
+            for name in QueuePolicy.__struct_fields__
+            if (value := getattr(row.policy, name)) != getattr(defaults, name)
+        }
+        for row in rows
+    }

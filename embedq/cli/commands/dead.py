@@ -1,0 +1,371 @@
+"""The dead-letter commands `embedq dead list`, `show`, `redrive` and `purge`."""
+
+from __future__ import annotations
+
+import re
+from collections.abc import Callable
+from typing import TYPE_CHECKING, Any, Final, NamedTuple, TypeVar
+
+import click
+
+from embedq.cli import database, output
+from embedq.cli.database import find_queue
+from embedq.cli.formatting import (
+    age,
+    body_text,
+    fields,
+    iso,
+    pluralize,
+    preview,
+    table,
+    timestamp,
+    truncate,
+)
+from embedq.cli.options import GlobalOptions, global_options, parse_seconds, pass_global_options
+from embedq.cli.output import confirm
+from embedq.errors import UnknownMessage
+from embedq.lifecycle import Reason
+from embedq.payload import content_type
+from embedq.printable import escape_controls
+
+if TYPE_CHECKING:
+    from embedq.broker.letters import Letters
+    from embedq.broker.redaction import Redact
+    from embedq.message import AttemptRecord, DeadLetter
+    from embedq.storage.onlooker import Onlooker
+    from embedq.storage.rows import GroupRow
+
+F = TypeVar("F", bound=Callable[..., Any])
+
+_MOVED_BY: Final = "command line"
+_LIST_LIMIT: Final = 10_000
+_NUMBER: Final = re.compile("[1-9][0-9]{0,17}")
+
+
+def _filter_options(command: F) -> F:
+    for option in (
+        click.option("--error", metavar="TEXT", help="Filter by text in the last error."),
+        click.option("--group", help="Filter by consumer group."),
+        click.option(
+            "--since",
+            metavar="DURATION",
+            help="Filter by maximum time since dead-lettering, such as 2h.",
+        ),
+        click.option(
+            "--reason",
+            type=click.Choice([str(reason) for reason in Reason]),
+            help="Filter by reason.",
+        ),
+    ):
+        command = option(command)
+    return command
+
+
+def _parse_filters(filters: dict[str, str | None]) -> dict[str, Any]:
+    """Convert filter options to keyword arguments of the dead-letter API."""
+    since = filters["since"]
+    return {**filters, "since": None if since is None else parse_seconds(since, "--since")}
+
+
+class _QueueInfo(NamedTuple):
+    """A queue handle built from a read-only view."""
+
+    id: int
+    name: str
+    groups: list[GroupRow]
+
+
+def _reader(view: Onlooker, queue: str, redact: Redact | None) -> Letters:
+    from embedq.broker.letters import Letters  # noqa: PLC0415
+
+    row = find_queue(view, queue)
+    groups = [group for group in view.catalogue()[1] if group.queue == row.id]
+    info = _QueueInfo(row.id, row.name, groups)
+    return Letters(info, view, view.ids, view.now_ms, lambda: redact)
+
+
+@click.command("list")
+@click.argument("queue", required=False)
+@_filter_options
+@click.option(
+    "--limit",
+    type=click.IntRange(1, _LIST_LIMIT),
+    default=100,
+    show_default=True,
+    help="Maximum number of dead letters.",
+)
+@click.option(
+    "--after", type=int, default=0, help="Start after this dead-letter number (column NO)."
+)
+@global_options
+@pass_global_options
+def list_letters(
+    common: GlobalOptions, /, queue: str | None, limit: int, after: int, **filters: str | None
+) -> None:
+    """List the dead letters of QUEUE, or of all queues, oldest first."""
+    view = database.open_readonly(common)
+    names = [queue] if queue is not None else [row.name for row in view.catalogue()[0]]
+    criteria = _parse_filters(filters)
+    redact = database.load_settings(common).redact
+    found: list[DeadLetter] = []
+    for name in names:
+        if len(found) < limit:
+            letters = _reader(view, name, redact)
+            found += letters.list(limit=limit - len(found), after=after, **criteria)
+    if common.json:
+        data = [_json_letter(letter, detailed=False) for letter in found]
+        output.print_json({"letters": data})
+    elif found:
+        output.echo(_listing(found, view.now_ms()))
+    else:
+        output.echo("no dead letters")
+
+
+def _listing(found: list[DeadLetter], now: int) -> str:
+    rows = [
+        (
+            str(letter.number),
+            letter.id,
+            letter.queue,
+            letter.group,
+            letter.reason,
+            age((now - letter.died_ms) / 1000),
+            str(len(letter.attempts)),
+            truncate(_last_error(letter)),
+        )
+        for letter in found
+    ]
+    head = ("NO", "ID", "QUEUE", "GROUP", "REASON", "DIED", "ATTEMPTS", "LAST ERROR")
+    return table(head, rows, right="NO DIED ATTEMPTS")
+
+
+def _last_error(letter: DeadLetter) -> str:
+    error = letter.attempts[-1].error if letter.attempts else None
+    return letter.detail if error is None else f"{error.type}: {error.message}"
+
+
+@click.command()
+@click.argument("queue")
+@click.argument("id", metavar="ID|NO")
+@click.option("--group", help="Select the dead letter of this consumer group.")
+@click.option("--raw", is_flag=True, help="Write only the body, unchanged.")
+@global_options
+@pass_global_options
+def show(common: GlobalOptions, queue: str, id: str, group: str | None, *, raw: bool) -> None:
+    """Show the reason, headers, attempts and body of a dead letter in QUEUE.
+
+    Identify it by message ID or by its number, the NO column of `embedq dead list`. The `redact`
+    setting is applied to error texts and headers, but not to the body.
+    """
+    redact = database.load_settings(common).redact
+    letter = _find(_reader(database.open_readonly(common), queue, redact), queue, id, group)
+    if raw:
+        output.write_bytes(letter.body)
+    elif common.json:
+        output.print_json(_json_letter(letter, detailed=True))
+    else:
+        output.echo(_letter_text(letter))
+
+
+def _find(letters: Letters, queue: str, identifier: str, group: str | None) -> DeadLetter:
+    """Find a dead letter by message id or number. Ids are always longer than numbers."""
+    if not _NUMBER.fullmatch(identifier):
+        return letters.show(identifier, group)
+    number = int(identifier)
+    for letter in letters.list(after=number - 1, limit=1):
+        if letter.number == number and group in {None, letter.group}:
+            return letter
+    raise UnknownMessage(
+        f"queue {queue!r} has no dead letter number {number}",
+        hint="see the NO column of `embedq dead list`",
+    )
+
+
+def _letter_text(letter: DeadLetter) -> str:
+    parts = [
+        fields(
+            [
+                ("id", letter.id),
+                ("number", str(letter.number)),
+                ("queue", letter.queue),
+                ("group", letter.group),
+                ("reason", letter.reason),
+                ("detail", letter.detail),
+                ("put", timestamp(letter.put_at_ms)),
+                ("died", timestamp(letter.died_ms)),
+                ("moved by", letter.moved_by),
+                ("priority", str(letter.priority)),
+                ("ordering key", letter.ordering_key or ""),
+                ("content type", content_type(letter.kind)),
+                *((f"header {escape_controls(n)}", v) for n, v in (letter.headers or {}).items()),
+            ]
+        )
+    ]
+    parts += [_attempt_text(record) for record in letter.attempts]
+    parts.append(f"body, {pluralize(len(letter.body), 'byte')}:\n{body_text(letter.body)}")
+    return "\n\n".join(parts)
+
+
+def _attempt_text(record: AttemptRecord) -> str:
+    outcome = "open" if record.outcome is None else record.outcome.name.lower()
+    took = None if record.ended_ms is None else (record.ended_ms - record.started_ms) / 1000
+    head = f"attempt {record.attempt}: {outcome} after {age(took)}, {timestamp(record.started_ms)}"
+    if record.worker:
+        head += f", {escape_controls(record.worker)}"
+    error = record.error
+    if error is None:
+        return head
+    text = f"{head}\n  {escape_controls(error.type)}: {escape_controls(error.message)}"
+    lines = [escape_controls(line) for line in error.traceback.splitlines()]
+    return "\n".join([text, *(f"  | {line}" for line in lines)])
+
+
+def _json_letter(letter: DeadLetter, *, detailed: bool) -> dict[str, object]:
+    data: dict[str, object] = {
+        "id": letter.id,
+        "seq": letter.seq,
+        "number": letter.number,
+        "queue": letter.queue,
+        "group": letter.group,
+        "reason": letter.reason,
+        "detail": letter.detail,
+        "put_at": iso(letter.put_at_ms),
+        "died_at": iso(letter.died_ms),
+        "moved_by": letter.moved_by,
+        "attempts": len(letter.attempts),
+        "last_error": _last_error(letter),
+    }
+    if not detailed:
+        return {**data, "preview": preview(letter.body)}
+    return {
+        **data,
+        "attempts": [_json_attempt(record) for record in letter.attempts],
+        "priority": letter.priority,
+        "ordering_key": letter.ordering_key,
+        "headers": None if letter.headers is None else dict(letter.headers),
+        "content_type": content_type(letter.kind),
+        **output.json_body(letter.body),
+    }
+
+
+def _json_attempt(record: AttemptRecord) -> dict[str, object]:
+    error = record.error
+    return {
+        "attempt": record.attempt,
+        "started_at": iso(record.started_ms),
+        "ended_at": iso(record.ended_ms),
+        "worker": record.worker,
+        "outcome": None if record.outcome is None else record.outcome.name.lower(),
+        "error": None
+        if error is None
+        else {"type": error.type, "message": error.message, "traceback": error.traceback},
+    }
+
+
+def _selection_options(command: F) -> F:
+    for option in (
+        click.option("--limit", type=click.IntRange(1), help="Maximum number of dead letters."),
+        click.option(
+            "--all", "select_all", is_flag=True, help="Select all dead letters of the queue."
+        ),
+    ):
+        command = option(command)
+    return _filter_options(command)
+
+
+def _check_selection(
+    ids: tuple[str, ...], filters: dict[str, str | None], *, select_all: bool
+) -> None:
+    chosen = bool(ids) or any(filters.values())
+    if chosen == select_all:
+        raise click.UsageError("select dead letters either with ids or filters, or with --all")
+
+
+@click.command()
+@click.argument("queue")
+@click.argument("ids", metavar="[ID]...", nargs=-1)
+@_selection_options
+@global_options
+@pass_global_options
+def redrive(
+    common: GlobalOptions,
+    /,
+    queue: str,
+    ids: tuple[str, ...],
+    limit: int | None,
+    *,
+    select_all: bool,
+    **filters: str | None,
+) -> None:
+    """Requeue dead letters of QUEUE as new messages, selected by ID, by filter or with --all.
+
+    Each new message has a redriven-from header. Dead letters are moved in atomic batches; after an
+    interruption, run the same command again to move the rest.
+    """
+    from embedq.app.letters import DeadLetters  # noqa: PLC0415
+
+    _check_selection(ids, filters, select_all=select_all)
+    label = f"redriving {escape_controls(queue)}"
+    with (
+        database.open_backend(common) as backend,
+        output.Progress(label, as_json=common.json) as bar,
+    ):
+        letters = DeadLetters(backend, database.require_queue(backend, queue))
+        total = min(limit or len(letters), len(letters)) if select_all else 0
+        receipts = letters.redrive(
+            *ids,
+            **_parse_filters(filters),
+            limit=limit,
+            by=_MOVED_BY,
+            progress=lambda done, _total: bar(done, total),
+        )
+    if common.json:
+        data = [{"id": receipt.id, "seq": receipt.seq} for receipt in receipts]
+        output.print_json({"queue": queue, "redriven": len(receipts), "messages": data})
+    else:
+        output.echo(
+            f"{pluralize(len(receipts), 'dead letter')} redriven to {escape_controls(queue)}"
+        )
+
+
+@click.command("purge")
+@click.argument("queue")
+@click.argument("ids", metavar="[ID]...", nargs=-1)
+@_selection_options
+@click.option("--yes", is_flag=True, help="Do not ask for confirmation.")
+@global_options
+@pass_global_options
+def purge(
+    common: GlobalOptions,
+    /,
+    queue: str,
+    ids: tuple[str, ...],
+    limit: int | None,
+    *,
+    select_all: bool,
+    yes: bool,
+    **filters: str | None,
+) -> None:
+    """Permanently delete dead letters of QUEUE, selected by ID, by filter or with --all."""
+    from embedq.app.letters import DeadLetters  # noqa: PLC0415
+
+    _check_selection(ids, filters, select_all=select_all)
+    confirm(f"Remove dead letters of {queue!r}?", yes=yes)
+    with (
+        database.open_backend(common) as backend,
+        output.Progress(
+            f"purging dead letters of {escape_controls(queue)}", as_json=common.json
+        ) as bar,
+    ):
+        letters = DeadLetters(backend, database.require_queue(backend, queue))
+        total = min(limit or len(letters), len(letters)) if select_all else 0
+        removed = letters.purge(
+            *ids,
+            **_parse_filters(filters),
+            limit=limit,
+            progress=lambda done, _total: bar(done, total),
+        )
+    if common.json:
+        output.print_json({"queue": queue, "removed": removed})
+    else:
+        output.echo(f"{pluralize(removed, 'dead letter')} removed")

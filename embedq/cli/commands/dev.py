@@ -1,0 +1,419 @@
+"""`embedq dev`: host the database, and run the consumers in a child that restarts on changes.
+
+A new child imports the code first. The old child is stopped only if that succeeds, and the new one
+starts its consumers only after the old one has exited, so two versions never run at once. The
+parent also holds the listening sockets, which keeps their ports open during a reload.
+"""
+
+from __future__ import annotations
+
+import json
+import logging
+import os
+import signal
+import subprocess
+import sys
+import threading
+from collections.abc import Callable, Iterator, Sequence
+from contextlib import ExitStack, contextmanager, suppress
+from datetime import datetime
+from pathlib import Path
+from queue import Empty, SimpleQueue
+from typing import Any, Final
+
+import click
+
+from embedq.app.broker import Broker
+from embedq.catalogue import CATALOGUE
+from embedq.cli import output
+from embedq.cli.commands.dev_child import GRACE_S
+from embedq.cli.exits import restore_sigterm
+from embedq.cli.options import GlobalOptions, global_options, pass_global_options
+from embedq.cli.output import restore_logging
+from embedq.clock import SystemClock
+from embedq.errors import EmbedqError, InvalidOption
+from embedq.events import Notice
+from embedq.net.shared_sockets import SocketHolder
+from embedq.printable import escape_controls
+from embedq.workers.reload import Changes, Sources
+
+#: Python runs signal handlers only when the main thread wakes up.
+_WAKE_S: Final = 0.2
+#: The delay before restarting a child that exited unexpectedly.
+_RESTART_DELAY_S: Final = 1.0
+_MAX_LISTED_FILES: Final = 5
+
+
+@click.command()
+@click.argument("application", metavar="MODULE:BROKER")
+@click.option(
+    "--reload-dir",
+    "folders",
+    multiple=True,
+    type=click.Path(exists=True, file_okay=False),
+    help="A directory to watch. Repeatable. Default: the working directory.",
+)
+@click.option(
+    "--reload-include",
+    "patterns",
+    multiple=True,
+    metavar="PATTERN",
+    help="Also watch files that match this pattern, such as '*.yaml'. Repeatable.",
+)
+@global_options
+@pass_global_options
+def dev(
+    common: GlobalOptions, application: str, folders: Sequence[str], patterns: Sequence[str]
+) -> None:
+    """Run an application and reload it when its code changes.
+
+    This process hosts the database and keeps listener ports open. Consumers run in a child process
+    that is replaced after each change. Running handlers get two seconds to finish; unfinished
+    messages are released without counting an attempt. If the new code fails to import, its
+    traceback is shown and the old code keeps running. Press Ctrl-C to stop, or twice to stop
+    immediately.
+    """
+    sources = Sources([Path(each) for each in folders or ["."]], ("*.py", *patterns))
+    arguments = [application] if common.db is None else [application, common.db]
+    restore_sigterm()
+    restore_logging(always=True)
+    Supervisor(arguments, sources, Log(as_json=common.json)).run()
+
+
+class Log:
+    """Prints one timestamped line per event."""
+
+    def __init__(self, *, as_json: bool) -> None:
+        self._as_json = as_json
+        self._clock = SystemClock()
+
+    def __call__(self, event: str, text: str, detail: str = "") -> None:
+        """Print an event, followed by the optional multi-line `detail`."""
+        now = datetime.fromtimestamp(self._clock.time()).astimezone()
+        if self._as_json:
+            data = {"event": event, "at": now.isoformat(timespec="milliseconds"), "text": text}
+            output.print_json_line(data | ({"detail": detail} if detail else {}))
+        else:
+            output.echo(f"{now:%H:%M:%S}  {event:8}  {escape_controls(text)}")
+            if detail:
+                output.echo(escape_controls(detail.rstrip(), keep="\n"))
+        output.flush()
+
+
+class Supervisor:
+    """Manages the children. All state changes happen on the main thread, driven by an inbox."""
+
+    def __init__(
+        self, arguments: Sequence[str], sources: Sources, log: Callable[..., object]
+    ) -> None:
+        self._arguments = arguments
+        self._sources = sources
+        self._log = log
+        self._inbox: SimpleQueue[tuple[Child | None, dict[str, Any]]] = SimpleQueue()
+        self._monotonic = SystemClock().monotonic
+        self._host: Broker | None = None
+        self._failure_watch = ExitStack()
+        self._sockets = SocketHolder()
+        self._cwd = Path.cwd()
+        self._path = ""
+        self._current: Child | None = None
+        self._pending: Child | None = None
+        self._children: set[Child] = set()
+        self._signals = 0
+        self._restart_at: float | None = None
+        self._changed_at: float | None = None
+
+    def run(self) -> None:
+        """Run until a signal arrives or the store fails."""
+        changes = Changes(
+            self._sources,
+            lambda paths: self._inbox.put((None, {"kind": "changed", "paths": paths})),
+        )
+        with self._catch_signals():
+            try:
+                watch_error = changes.open()
+                if watch_error is not None:
+                    self._log("note", f"polling for changes every second: {watch_error}")
+                self._spawn()
+                while not (self._signals and not self._children):
+                    self._handle_next()
+            finally:
+                changes.close()
+                for child in self._children:
+                    child.kill()
+                    child.wait()
+                self._sockets.close()
+                self._close()
+        self._log("ended", "all processes have stopped")
+
+    def _close(self) -> None:
+        """Close the database, and raise the store's failure if it caused the shutdown."""
+        if self._host is not None:
+            try:
+                self._failure_watch.close()
+            finally:
+                self._host.stop()
+
+    def _request_stop(self) -> None:
+        self._inbox.put((None, {"kind": "signal", "number": signal.SIGTERM}))
+
+    @contextmanager
+    def _catch_signals(self) -> Iterator[None]:
+        def handle(number: int, _frame: object) -> None:
+            self._inbox.put((None, {"kind": "signal", "number": number}))
+
+        before = {each: signal.signal(each, handle) for each in (signal.SIGINT, signal.SIGTERM)}
+        try:
+            yield
+        finally:
+            for number, handler in before.items():
+                signal.signal(number, handler)
+
+    def _handle_next(self) -> None:
+        if self._restart_at is not None and self._monotonic() >= self._restart_at:
+            self._spawn()
+        try:
+            child, message = self._inbox.get(timeout=_WAKE_S)
+        except Empty:
+            return
+        if child is not None and message["kind"] in {"loaded", "failed"} and child.stopping:
+            return
+        getattr(self, f"_on_{message['kind']}")(child, message)
+
+    # Inbox message handlers
+
+    def _on_signal(self, _child: None, message: dict[str, Any]) -> None:
+        self._signals += 1
+        self._restart_at = None
+        if self._signals == 1:
+            self._log("ending", f"{signal.Signals(message['number']).name}: waiting for handlers")
+        for child in self._children:
+            if self._signals == 1 and child is self._current:
+                child.stop()
+            else:
+                child.kill()
+
+    def _on_changed(self, _child: None, message: dict[str, Any]) -> None:
+        if self._signals:
+            return
+        cwd = self._cwd
+        names = [
+            str(path.relative_to(cwd)) if path.is_relative_to(cwd) else str(path)
+            for path in map(Path, message["paths"])
+        ]
+        more = (
+            f" and {len(names) - _MAX_LISTED_FILES} more" if len(names) > _MAX_LISTED_FILES else ""
+        )
+        self._log("changed", ", ".join(names[:_MAX_LISTED_FILES]) + more)
+        self._changed_at = self._monotonic()
+        self._spawn()
+
+    def _spawn(self) -> None:
+        """Start a child with the current code, replacing any child that is still pending."""
+        self._restart_at = None
+        if self._pending is not None:
+            self._pending.kill()
+        self._pending = Child(self._arguments, lambda *item: self._inbox.put(item), self._sockets)
+        self._children.add(self._pending)
+
+    def _on_loaded(self, child: Child, message: dict[str, Any]) -> None:
+        if self._signals or child is not self._pending:
+            return
+        try:
+            self._open(message)
+        except EmbedqError as error:
+            if self._host is None:
+                raise
+            self._reject(child, error.message, error.hint, "")
+            return
+        child.loaded = True
+        if self._current is None:
+            self._activate(child)
+        else:
+            self._current.stop()
+
+    def _activate(self, child: Child) -> None:
+        self._current, self._pending = child, None
+        child.start()
+
+    def _open(self, message: dict[str, Any]) -> None:
+        path = message["path"]
+        if path == ":memory:":
+            raise InvalidOption(
+                "`embedq dev` cannot share an in-memory database with its child process",
+                hint="use a file path or --db, or use `embedq run`, which does not reload",
+            )
+        if self._host is None:
+            self._host = Broker(path, durability=message["durability"])
+            self._host.wait_until_served()
+            self._path = path
+            self._sources.database = str(Path(path).resolve())
+            self._host.on("*", self._forward_warning)
+            self._failure_watch.enter_context(
+                self._host.holder.node.stop_on_failure(self._request_stop)
+            )
+            self._log("host", f"{path}; watching {self._folders()}")
+        elif path != self._path:
+            raise InvalidOption(
+                f"the database path changed to {path}", hint="restart `embedq dev`"
+            )
+
+    def _forward_warning(self, notice: Notice) -> None:
+        """Print host warnings while no child is running to forward them."""
+        level = CATALOGUE[notice.name]
+        if self._current is None and level.level >= logging.WARNING:
+            self._inbox.put(
+                (None, {"kind": "event", "text": notice.text, "level": level.level_name})
+            )
+
+    def _folders(self) -> str:
+        return ", ".join(map(str, self._sources.folders))
+
+    def _on_failed(self, child: Child, message: dict[str, Any]) -> None:
+        if child is self._current:  # the import succeeded, but the broker failed to start
+            self._current = None
+        self._reject(child, message["text"], message["hint"], message["traceback"])
+
+    def _reject(self, child: Child, text: str, hint: str | None, trace: str) -> None:
+        if child is self._pending:
+            self._pending = None
+        child.kill()
+        old = self._current is not None and not self._current.stopping
+        state = "the old code keeps running" if old else "waiting for a change"
+        hint = None if trace else hint
+        self._log("refused", f"{text}{f' ({hint})' if hint else ''}; {state}", trace)
+
+    def _on_running(self, child: Child, message: dict[str, Any]) -> None:
+        self._sockets.close_unused()
+        suffix = "" if self._changed_at is None else " with the new code"
+        if self._changed_at is not None:
+            suffix += f", {self._monotonic() - self._changed_at:.1f} s after the change"
+        self._changed_at = None
+        self._log("running", f"process {child.pid}{suffix}", "\n".join(message["consumers"]))
+
+    def _on_event(self, _child: Child | None, message: dict[str, Any]) -> None:
+        self._log(message["level"], message["text"])
+
+    def _on_drained(self, _child: Child, message: dict[str, Any]) -> None:
+        if message["released"] or message["stuck"]:
+            self._log("left", f"{message['released']} released, {message['stuck']} stuck")
+
+    def _on_exited(self, child: Child, message: dict[str, Any]) -> None:
+        self._children.discard(child)
+        child.close()
+        was_current = child is self._current
+        if was_current:
+            self._current = None
+            if self._pending is not None and self._pending.loaded:
+                self._activate(self._pending)
+                return
+        elif child is self._pending:
+            self._pending = None
+        if not child.stopping and not self._signals and self._pending is None:
+            self._log("died", f"the application exited with code {message['code']}")
+            if was_current:
+                self._restart_at = self._monotonic() + _RESTART_DELAY_S
+
+
+#: How long after the grace period a stopping child is killed.
+_KILL_DELAY_S: Final = 2.0
+
+
+class Child:
+    """A child process that runs the application's consumers.
+
+    `on_message(child, message)` is called from a reader thread. The last message is "exited".
+    """
+
+    def __init__(
+        self,
+        arguments: Sequence[str],
+        on_message: Callable[[Child, dict[str, Any]], object],
+        sockets: SocketHolder,
+    ) -> None:
+        self.loaded = False
+        self.stopping = False
+        self._on_message = on_message
+        self._timer: threading.Timer | None = None
+        commands, self._commands = os.pipe()
+        self._messages, messages = os.pipe()
+        command = [sys.executable, "-m", "embedq.cli.commands.dev_child"]
+        try:
+            with _without_interrupts(), sockets.connect() as channel:
+                descriptors = (commands, messages, channel.fileno())
+                self._process = subprocess.Popen(  # noqa: S603
+                    [*command, *map(str, descriptors), *arguments],
+                    pass_fds=descriptors,
+                    env=_environment(),
+                )
+        finally:
+            os.close(commands)
+            os.close(messages)
+        threading.Thread(target=self._read_messages, name="embedq-child", daemon=True).start()
+
+    @property
+    def pid(self) -> int:
+        """The process id."""
+        return self._process.pid
+
+    def _read_messages(self) -> None:
+        try:
+            with os.fdopen(self._messages) as messages:
+                for text in messages:
+                    self._on_message(self, json.loads(text))
+        except Exception:  # noqa: BLE001 - such as a partial line; the exit is reported below
+            self._process.kill()
+        code = self._process.wait()
+        if self._timer is not None:
+            self._timer.cancel()
+        self._on_message(self, {"kind": "exited", "code": code})
+
+    def start(self) -> None:
+        """Tell the child to start its consumers."""
+        self._send("start")
+
+    def stop(self) -> None:
+        """Tell the child to drain and exit, and kill it if that takes too long."""
+        if not self.stopping:
+            self.stopping = True
+            self._send("stop")
+            self._schedule(GRACE_S + _KILL_DELAY_S, self.kill)
+
+    def kill(self) -> None:
+        """Kill the child immediately."""
+        self.stopping = True
+        with suppress(ProcessLookupError):
+            self._process.kill()
+
+    def wait(self) -> None:
+        """Wait for the child to exit."""
+        self._process.wait()
+
+    def _send(self, text: str) -> None:
+        with suppress(OSError):  # the reader thread reports the exit
+            os.write(self._commands, f"{text}\n".encode())
+
+    def _schedule(self, seconds: float, action: Callable[[], object]) -> None:
+        self._timer = threading.Timer(seconds, action)
+        self._timer.daemon = True
+        self._timer.start()
+
+    def close(self) -> None:
+        """Close the command pipe after the child has exited."""
+        os.close(self._commands)
+
+
+@contextmanager
+def _without_interrupts() -> Iterator[None]:
+    """Block SIGINT, which the child inherits, so that Ctrl-C cannot interrupt its startup."""
+    before = signal.pthread_sigmask(signal.SIG_BLOCK, {signal.SIGINT})
+    try:
+        yield
+    finally:
+        signal.pthread_sigmask(signal.SIG_SETMASK, before)
+
+
+def _environment() -> dict[str, str]:
+    # Cached bytecode is validated by source size and mtime in seconds, so it would miss a second
+    # quick edit of the same size.
+    return {**os.environ, "PYTHONDONTWRITEBYTECODE": "1"}

@@ -1,0 +1,116 @@
+"""The child process of `embedq dev`, which runs the consumers as a client of its parent.
+
+It reads commands from one pipe and writes JSON messages to another, one per line. It ignores
+SIGINT, because the parent coordinates shutdown, and exits when the parent's pipe closes.
+"""
+
+from __future__ import annotations
+
+import json
+import logging
+import os
+import signal
+import sys
+import threading
+from pathlib import Path
+from typing import Any, Final, TextIO
+
+from embedq.app.broker import Broker
+from embedq.catalogue import CATALOGUE
+from embedq.cli.application import NoApplication, load
+from embedq.cli.commands.run import consumer_lines
+from embedq.errors import EmbedqError
+from embedq.events import Notice
+from embedq.net.shared_sockets import borrow_sockets
+
+#: How long handlers may take to finish before a reload.
+GRACE_S: Final = 2.0
+#: A child whose parent has died exits after this long, even if its handlers are stuck.
+_ORPHAN_S: Final = 4.0
+ORPHANED: Final = 71
+#: Events that the parent reports itself or that would repeat on every reload.
+_IGNORED_EVENTS: Final = frozenset(
+    "started stopped connected consumer_registered drain_started drain_finished".split()
+)
+
+
+class Parent:
+    """The pipes to and from the parent process."""
+
+    def __init__(self, commands: TextIO, messages: TextIO) -> None:
+        self._commands = commands
+        self._messages = messages
+        self._lock = threading.Lock()
+
+    def send(self, kind: str, **fields: object) -> None:
+        """Send a message. A closed pipe is ignored, because `receive` detects the exit."""
+        try:
+            with self._lock:
+                self._messages.write(json.dumps({"kind": kind, **fields}) + "\n")
+                self._messages.flush()
+        except (BrokenPipeError, ValueError):
+            return
+
+    def receive(self) -> str:
+        """Wait for the next command. Returns "" if the parent has exited."""
+        return self._commands.readline().strip()
+
+
+def main() -> None:
+    """Run the child: `dev_child COMMAND_FD MESSAGE_FD SOCKET_FD APPLICATION [DB]`."""
+    signal.signal(signal.SIGINT, signal.SIG_IGN)
+    # the parent blocked it for startup
+    signal.pthread_sigmask(signal.SIG_UNBLOCK, {signal.SIGINT})
+    commands, messages, sockets, application, *db = sys.argv[1:]
+    borrow_sockets(int(sockets))
+    with open(int(commands)) as reads, open(int(messages), "w") as writes:  # noqa: PTH123 - descriptors
+        _load_and_run(Parent(reads, writes), application, db)
+
+
+def _load_and_run(parent: Parent, application: str, db: list[str]) -> None:
+    try:
+        broker = load(application)
+        broker.override(role="client", sidecar=False, **({"path": db[0]} if db else {}))
+        settings = broker.settings
+    except EmbedqError as error:
+        trace = error.traceback if isinstance(error, NoApplication) else ""
+        parent.send("failed", text=error.message, hint=error.hint, traceback=trace)
+        return
+    logging.getLogger("embedq").addHandler(logging.NullHandler())  # the parent prints the events
+    path = settings.path if settings.path == ":memory:" else str(Path(settings.path).absolute())
+    parent.send("loaded", path=path, durability=settings.durability)
+    if parent.receive() == "start":
+        _run(parent, broker)
+
+
+def _run(parent: Parent, broker: Broker) -> None:
+    broker.on("*", lambda notice: _forward_event(parent, notice))
+    signal.signal(signal.SIGTERM, _exit_on_sigterm)
+    try:
+        broker.start()
+    except EmbedqError as error:
+        parent.send("failed", text=error.message, hint=error.hint, traceback="")
+        return
+    parent.send("running", consumers=consumer_lines(list(broker.consumers)))
+    if not parent.receive():
+        end = threading.Timer(_ORPHAN_S, os._exit, [ORPHANED])
+        end.daemon = True
+        end.start()
+    report = broker.stop(GRACE_S)
+    if report is not None:
+        parent.send("drained", released=report.released, stuck=report.stuck)
+        if report.stuck:
+            os._exit(0)  # stuck threads would block a normal exit
+
+
+def _exit_on_sigterm(_number: int, _frame: Any) -> None:  # noqa: ANN401 - signal's signature
+    raise SystemExit(0)
+
+
+def _forward_event(parent: Parent, notice: Notice) -> None:
+    if notice.name not in _IGNORED_EVENTS and CATALOGUE[notice.name].level >= logging.INFO:
+        parent.send("event", text=notice.text, level=CATALOGUE[notice.name].level_name)
+
+
+if __name__ == "__main__":
+    main()

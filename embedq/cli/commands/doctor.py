@@ -1,0 +1,420 @@
+"""`embedq doctor`: diagnose problems with a database and its environment."""
+
+from __future__ import annotations
+
+import os
+import platform
+import stat
+from collections.abc import Iterable, Iterator
+from pathlib import Path
+from shlex import quote
+from typing import Final
+
+import click
+
+import embedq
+from embedq.cli import database, output
+from embedq.cli.commands.recovery import finding_text, json_finding
+from embedq.cli.commands.stats import host_for_json, host_text
+from embedq.cli.exits import Exit
+from embedq.cli.formatting import age, fields, iso, number, pluralize, size
+from embedq.cli.options import GlobalOptions, global_options, pass_global_options
+from embedq.errors import (
+    EmbedqError,
+    NetworkFilesystem,
+    NotAnEmbedqFile,
+    SchemaTooNew,
+    StoreCorrupt,
+)
+from embedq.limits import LIMITS
+from embedq.printable import escape_controls
+from embedq.storage.census import STRANDED_MAX, Census, GroupCount, QueueCount, take
+from embedq.storage.inspect import Finding, Severity
+from embedq.storage.lastwords import read
+from embedq.storage.onlooker import Onlooker, sqlite_version
+from embedq.storage.owners import Owner, owner_of
+from embedq.storage.pinning import readers_of
+from embedq.storage.placement import PRIVATE, filesystem_of
+
+#: Name and value pairs for the summary. The names also determine the keys in --json output.
+Facts = list[tuple[str, str]]
+
+#: The limits included in --json output.
+_LIMITS = (
+    "body_bytes",
+    "batch_messages",
+    "disk_watermark_bytes",
+    "ballast_bytes",
+    "wal_limit_bytes",
+    "busy_timeout_s",
+    "max_crashes",
+)
+
+
+@click.command()
+@click.option("--skip-check", is_flag=True, help="Skip SQLite's quick_check.")
+@global_options
+@pass_global_options
+def doctor(common: GlobalOptions, *, skip_check: bool) -> int:
+    """Diagnose problems with the database and its environment, and suggest fixes.
+
+    This is read-only and can run while the database is in use. Each finding is damage (exit code
+    5), a warning (needs attention) or a note. Use `embedq check` to verify every row.
+    """
+    path = database.existing_path(common)
+    facts: Facts = [
+        ("embedq", embedq.__version__),
+        ("Python", f"{platform.python_version()} on {platform.system()} {platform.release()}"),
+    ]
+    owner = owner_of(path)
+    findings = [*_check_environment(path, owner, facts)]
+    facts.append(("host", host_text(owner)))
+    snapshot = _check_database(path, owner, facts, findings, check=not skip_check)
+    order = list(Severity)
+    findings.sort(key=lambda finding: order.index(finding.severity))
+    if common.json:
+        output.print_json(_json_report(path, owner, facts, findings, snapshot))
+    else:
+        output.echo(f"{fields(facts)}\n")
+        for finding in findings:
+            output.echo(finding_text(finding))
+        counts = ", ".join(
+            _severity_count(sum(finding.severity is severity for finding in findings), severity)
+            for severity in order
+        )
+        output.echo(f"{escape_controls(path)}: {counts}")
+    damaged = any(finding.severity is Severity.DAMAGE for finding in findings)
+    return Exit.DAMAGE if damaged else Exit.OK
+
+
+def _severity_count(count: int, severity: Severity) -> str:
+    return (
+        f"{count} {severity}" if severity is Severity.DAMAGE else pluralize(count, str(severity))
+    )
+
+
+def _check_database(
+    path: str,
+    owner: Owner | None,
+    facts: Facts,
+    findings: list[Finding],
+    *,
+    check: bool,
+) -> Census | None:
+    """Check the contents. Corruption is a finding, but a foreign or newer file is an error."""
+    alive = owner is not None and owner.alive
+    try:
+        view = Onlooker(path)
+        if check:
+            found = view.quick_check()
+            findings += _structure_findings(found)
+            facts.append(("quick check", "ok" if not found else "damage found"))
+        snapshot = take(view, alive=alive)
+        findings += _check_contents(view, owner, snapshot, facts)
+    except (NotAnEmbedqFile, SchemaTooNew):
+        raise
+    except StoreCorrupt as error:
+        findings.append(Finding(Severity.DAMAGE, error.message, error.hint or ""))
+    except EmbedqError as error:
+        findings.append(Finding(Severity.WARNING, error.message, error.hint or ""))
+    else:
+        return snapshot
+    return None
+
+
+def _json_report(
+    path: str,
+    owner: Owner | None,
+    facts: Facts,
+    findings: list[Finding],
+    snapshot: Census | None,
+) -> dict[str, object]:
+    return {
+        "path": path,
+        "host": host_for_json(owner),
+        "facts": {name.replace(" ", "_").lower(): value for name, value in facts},
+        "exact": None if snapshot is None else snapshot.exact,
+        "limits": {name: getattr(LIMITS, name) for name in _LIMITS},
+        "findings": [json_finding(finding) for finding in findings],
+    }
+
+
+# Checks of the environment
+
+#: The first version in which concurrent writes and checkpoints cannot corrupt the WAL.
+_SAFE_SQLITE: Final = (3, 51, 3)
+_FILE_SUFFIXES: Final = ("", "-wal", "-shm", ".lock", ".ballast", ".fatal")
+_LOW_DISK_FACTOR: Final = 2
+
+
+def _check_environment(path: str, owner: Owner | None, facts: Facts) -> Iterator[Finding]:
+    """Yield findings about the database's environment, and append to `facts`."""
+    real = Path(os.path.realpath(path))
+    facts.append(("database", f"{real}, {size(real.stat().st_size)}"))
+    yield from _check_sqlite(facts)
+    yield from _check_permissions(real, facts)
+    yield from _check_filesystem(real, facts)
+    yield from _check_disk(real, facts)
+    yield from _check_last_host(real, owner, facts)
+    yield from _check_wal(real, owner, facts)
+
+
+def _check_sqlite(facts: Facts) -> Iterator[Finding]:
+    version = sqlite_version()
+    text = ".".join(map(str, version))
+    facts.append(("SQLite", text))
+    if version < _SAFE_SQLITE:
+        yield Finding(
+            Severity.NOTE,
+            f"SQLite {text} can corrupt the WAL if two connections write and checkpoint "
+            "concurrently (fixed in 3.51.3)",
+            "embedq uses a single writer and is not affected; do not write with other programs",
+        )
+
+
+def _check_permissions(path: Path, facts: Facts) -> Iterator[Finding]:
+    user = os.geteuid()
+    for suffix in _FILE_SUFFIXES:
+        file = path.with_name(path.name + suffix)
+        try:
+            found = file.stat(follow_symlinks=False)
+        except FileNotFoundError:
+            continue
+        mode = stat.S_IMODE(found.st_mode)
+        if not suffix:
+            facts.append(("permissions", f"{mode:04o}, user {found.st_uid}"))
+        if found.st_uid != user:
+            yield Finding(
+                Severity.WARNING,
+                f"{file} is owned by user {found.st_uid}, but the current user is {user}",
+                "run the host as the file's owner",
+            )
+        if mode & (stat.S_IWGRP | stat.S_IWOTH):
+            yield Finding(
+                Severity.WARNING,
+                f"{file} has mode {mode:04o}: embedq refuses files that other users can write",
+                f"chmod 600 {file}",
+            )
+        elif not mode & stat.S_IWUSR:
+            yield Finding(
+                Severity.WARNING,
+                f"{file} has mode {mode:04o}: the host cannot write to it",
+                f"chmod 600 {file}",
+            )
+        elif mode & ~PRIVATE:
+            yield Finding(
+                Severity.WARNING,
+                f"{file} has mode {mode:04o}: other users can read the messages",
+                f"chmod 600 {file}; the next host also does this automatically",
+            )
+    if not os.access(path.parent, os.W_OK | os.X_OK):
+        yield Finding(
+            Severity.WARNING,
+            f"user {user} cannot write to {path.parent}, so only read-only commands work",
+            "grant write permission on the directory to the user that runs the host",
+        )
+    folder = path.parent.stat().st_mode
+    if folder & stat.S_IWOTH and not folder & stat.S_ISVTX:
+        yield Finding(
+            Severity.WARNING,
+            f"{path.parent} is world-writable, so any user can replace the database",
+            f"chmod o-w {path.parent}",
+        )
+
+
+def _check_filesystem(path: Path, facts: Facts) -> Iterator[Finding]:
+    try:
+        kind = filesystem_of(path)
+    except NetworkFilesystem as error:
+        facts.append(("file system", str(error.details.get("filesystem"))))
+        yield Finding(Severity.WARNING, error.message, error.hint or "")
+    else:
+        facts.append(("file system", kind or "unknown on this platform"))
+
+
+def _check_disk(path: Path, facts: Facts) -> Iterator[Finding]:
+    found = os.statvfs(path.parent)
+    free, watermark = found.f_bavail * found.f_frsize, _watermark()
+    facts.append(("disk", f"{size(free)} free, puts are refused below {size(watermark)}"))
+    if free < watermark:
+        yield Finding(
+            Severity.WARNING,
+            f"the disk has {size(free)} free: puts are refused, but acks still succeed",
+            "free disk space; puts resume within a second",
+        )
+    elif free < _LOW_DISK_FACTOR * watermark:
+        yield Finding(
+            Severity.WARNING,
+            f"the disk has {size(free)} free; below {size(watermark)} puts are refused",
+            "free disk space soon",
+        )
+
+
+def _check_last_host(path: Path, owner: Owner | None, facts: Facts) -> Iterator[Finding]:
+    if owner is None or owner.alive:
+        return
+    facts.append(("last host", "clean shutdown" if owner.clean else "unclean shutdown"))
+    if owner.clean:
+        return
+    crash_log = read(path.with_name(f"{path.name}.fatal"))
+    crash = ""
+    if crash_log is not None and crash_log.fatal and crash_log.epoch == owner.epoch:
+        crash = f" ({crash_log.fatal})"
+    if owner.same_boot:
+        yield Finding(
+            Severity.NOTE,
+            f"the last host (process {owner.pid}) exited unexpectedly{crash}; the machine has "
+            "not rebooted since",
+            "no action needed: the next host recovers and redelivers interrupted messages",
+        )
+    else:
+        yield Finding(
+            Severity.NOTE,
+            f"the last host exited unexpectedly{crash}, and the machine may have rebooted since",
+            "the next host verifies the database in the background, or run `embedq check` now",
+        )
+
+
+def _check_wal(path: Path, owner: Owner | None, facts: Facts) -> Iterator[Finding]:
+    try:
+        length = path.with_name(f"{path.name}-wal").stat().st_size
+    except FileNotFoundError:
+        length = 0
+    host = owner.pid if owner is not None and owner.alive else None
+    readers = [pid for pid in readers_of(str(path)) if pid != host]
+    others = ", ".join(map(str, readers))
+    facts.append(("log", f"{size(length)}" + (f", read by processes {others}" if others else "")))
+    if length > LIMITS.wal_limit_bytes:
+        yield Finding(
+            Severity.WARNING,
+            f"the write-ahead log is {size(length)}, above {size(LIMITS.wal_limit_bytes)}, "
+            f"because a reader holds an old snapshot (processes: {others or 'unknown'})",
+            "stop the reader or end its transaction, so that the host can reuse the log",
+        )
+    elif length and host is None and (owner is None or not owner.alive):
+        yield Finding(
+            Severity.NOTE,
+            f"the write-ahead log ({number(length)} bytes) has not been checkpointed",
+            "keep the -wal file with the database; the next host applies it",
+        )
+
+
+def _watermark() -> int:
+    return LIMITS.disk_watermark_bytes
+
+
+# Checks of the database contents
+
+#: Deliveries that run longer than this are reported as possibly stuck.
+_STUCK_S: Final = 600.0
+_MANY_DEAD: Final = 5
+_NEARLY_FULL: Final = 0.9
+#: Transports store metadata in queues with this prefix, which have no consumers.
+_METADATA_PREFIX: Final = "@"
+
+
+def _structure_findings(found: Iterable[str]) -> Iterator[Finding]:
+    """Convert the output of SQLite's quick_check to findings."""
+    for line in found:
+        yield Finding(
+            Severity.DAMAGE,
+            f"SQLite quick_check: {line}",
+            "stop the host, then run `embedq salvage` or restore a backup",
+        )
+
+
+def _check_contents(
+    view: Onlooker, owner: Owner | None, snapshot: Census, facts: Facts
+) -> Iterator[Finding]:
+    """Yield findings about queues and groups, and append to `facts`."""
+    alive = owner is not None and owner.alive
+    clean = bool(view.meta.get("clean"))
+    facts.append(("epoch", str(view.meta.get("epoch"))))
+    facts.append(("counts", "saved at the last clean shutdown" if clean else "computed now"))
+    messages = sum(queue.length for queue in snapshot.queues)
+    dead = sum(queue.dead for queue in snapshot.queues)
+    content = f"{pluralize(messages, 'message')}, {pluralize(dead, 'dead letter')}"
+    facts.append(("content", f"{content} in {pluralize(len(snapshot.queues), 'queue')}"))
+    oldest = min(
+        (q for q in snapshot.queues if q.oldest_at is not None), key=_oldest_at, default=None
+    )
+    if oldest is not None:
+        seconds = (snapshot.at_ms - _oldest_at(oldest)) / 1000
+        text = f"{age(seconds)} in {oldest.name}, put {iso(oldest.oldest_at)}"
+        facts.append(("oldest message", text))
+    for queue in snapshot.queues:
+        yield from _check_queue(queue)
+        for group in queue.groups:
+            yield from _check_group(queue, group, snapshot, alive=alive)
+
+
+def _oldest_at(queue: QueueCount) -> int:
+    return queue.oldest_at or 0
+
+
+def _check_queue(queue: QueueCount) -> Iterator[Finding]:
+    if queue.dead:
+        many = queue.dead > max(_MANY_DEAD, queue.stored // 10)
+        yield Finding(
+            Severity.WARNING if many else Severity.NOTE,
+            f"queue {queue.name!r} has {pluralize(queue.dead, 'dead letter')}",
+            f"inspect with `embedq dead list {quote(queue.name)}`, then redrive or purge",
+        )
+    if queue.paused:
+        yield Finding(
+            Severity.NOTE,
+            f"queue {queue.name!r} is paused with {pluralize(queue.length, 'message')} waiting",
+            f"embedq resume {quote(queue.name)}",
+        )
+    limit = queue.policy.max_length
+    if limit is not None and queue.length >= limit * _NEARLY_FULL:
+        yield Finding(
+            Severity.WARNING,
+            f"queue {queue.name!r} holds {queue.length:,} of at most {limit:,} messages",
+            "add consumers, or increase max_length",
+        )
+    if queue.stranded:
+        more = " or more" if queue.stranded == STRANDED_MAX else ""
+        yield Finding(
+            Severity.WARNING,
+            f"queue {queue.name!r} has {pluralize(queue.stranded, 'stranded message')}{more} that "
+            "no group will receive, because its first group started at the end",
+            'create a group with start="beginning" to consume them, or purge the queue',
+        )
+    if queue.length and not queue.groups and not queue.name.startswith(_METADATA_PREFIX):
+        yield Finding(
+            Severity.NOTE,
+            f"queue {queue.name!r} has {pluralize(queue.length, 'message')} but no consumer group",
+            "register a consumer, or purge the queue",
+        )
+
+
+def _check_group(
+    queue: QueueCount, group: GroupCount, snapshot: Census, *, alive: bool
+) -> Iterator[Finding]:
+    name = f"{queue.name!r}/{group.name!r}"
+    if group.leased and group.leased_at is not None:
+        seconds = (snapshot.at_ms - group.leased_at) / 1000
+        if seconds > max(_STUCK_S, 4 * queue.policy.lease_ms / 1000):
+            yield Finding(
+                Severity.WARNING,
+                f"group {name}: a delivery has been running for {age(seconds)}",
+                "check for a stuck handler; set timeout= on the consumer, or restart to redeliver",
+            )
+    if group.interrupted:
+        deliveries = (
+            "1 delivery" if group.interrupted == 1 else f"{group.interrupted:,} deliveries"
+        )
+        by_host = "" if alive else " by the next host"
+        yield Finding(
+            Severity.NOTE,
+            f"group {name}: {deliveries} interrupted by a host crash",
+            f"no action needed: they will be redelivered{by_host}, one at a time",
+        )
+    ready = group.waiting - group.delayed
+    if len(queue.groups) > 1 and ready and not group.leased and alive and not queue.paused:
+        yield Finding(
+            Severity.NOTE,
+            f"group {name} is idle with {pluralize(ready, 'message')} waiting",
+            "an unused group prevents deletion of messages; start its consumer or purge it",
+        )

@@ -1,0 +1,206 @@
+"""`embedq get`: consume messages, and ack them only after they have been printed."""
+
+from __future__ import annotations
+
+import sys
+import time
+from shlex import quote
+from typing import TYPE_CHECKING, Final, NamedTuple
+
+import click
+
+from embedq.cli import database, output
+from embedq.cli.database import find_queue
+from embedq.cli.formatting import body_text, json_message
+from embedq.cli.options import GlobalOptions, global_options, parse_seconds, pass_global_options
+from embedq.clock import Clock, SystemClock
+from embedq.errors import Empty, StorageError, StoreInUse
+from embedq.limits import LIMITS
+
+if TYPE_CHECKING:
+    from embedq.broker.desk import Desk
+    from embedq.broker.leases import Lease
+    from embedq.broker.port import DeskPort
+
+#: Messages printed and then acked in one commit.
+_BATCH_SIZE: Final = 100
+_POLL_S: Final = 0.05
+
+
+class _Request(NamedTuple):
+    queue: str
+    group: str
+    limit: int
+    ack: bool
+    raw: bool
+    json: bool
+
+
+class _LastSeen(NamedTuple):
+    """The epoch and the next due time at the moment this command closed the database."""
+
+    epoch: int | None
+    due_ms: int | None
+
+
+@click.command()
+@click.argument("queue")
+@click.option("--group", default="default", show_default=True, help="The consumer group.")
+@click.option(
+    "--count",
+    type=click.IntRange(1, LIMITS.batch_messages),
+    default=1,
+    show_default=True,
+    help="Maximum number of messages.",
+)
+@click.option(
+    "--timeout", metavar="DURATION", help="How long to wait for messages. Default: do not wait."
+)
+@click.option(
+    "--no-ack",
+    is_flag=True,
+    help="Release the messages after printing, without counting an attempt.",
+)
+@click.option("--raw", is_flag=True, help="Do not escape control characters on a terminal.")
+@global_options
+@pass_global_options
+def get(
+    common: GlobalOptions,
+    queue: str,
+    group: str,
+    count: int,
+    timeout: str | None,
+    *,
+    no_ack: bool,
+    raw: bool,
+) -> None:
+    """Consume messages from QUEUE and print their bodies.
+
+    Messages are acked after the output has been written. If writing fails or the command is
+    interrupted, they are released. Bodies are written unchanged to a file or pipe, each followed
+    by a newline if --count is above 1. On a terminal, control characters are escaped. With --json,
+    each message is one JSON line that includes its headers.
+
+    Exits with code 1 if no message was ready.
+
+    \b
+    Examples:
+      embedq get orders
+      embedq get orders --count 10 --json
+    """  # noqa: D301
+    wait_s = 0.0 if timeout is None else parse_seconds(timeout, "--timeout")
+    request = _Request(queue, group, count, not no_ack, raw, common.json)
+    if _consume(common, request, wait_s, SystemClock()) == 0:
+        paused = find_queue(database.open_readonly(common), queue).paused
+        raise Empty(
+            f"queue {queue!r} has no message ready for group {group!r}",
+            hint=f"the queue is paused; run `embedq resume {quote(queue)}`"
+            if paused
+            else "use --timeout to wait, or `embedq stats` to see delayed and leased messages",
+        )
+
+
+def _consume(common: GlobalOptions, request: _Request, wait_s: float, clock: Clock) -> int:
+    """Consume until the count or the timeout is reached, and return the number of messages."""
+    deadline = clock.monotonic() + wait_s
+    taken = 0
+    last_seen = _LastSeen(None, None)
+    has_opened = False
+    last_error: StorageError | None
+    while True:
+        try:
+            with database.open_backend(common) as backend:
+                has_opened = True
+                if database.is_local(backend):
+                    taken += _consume_ready(backend, request, request.limit - taken)
+                    last_seen = _last_seen(backend, request)
+                else:
+                    # A client can wait at the host without polling.
+                    timeout = max(0.0, deadline - clock.monotonic())
+                    taken += _consume_ready(backend, request, request.limit - taken, timeout)
+            last_error = None
+        except StorageError as error:
+            # After a successful first access, this means that the host changed. Retry until the
+            # deadline.
+            if not has_opened or not (isinstance(error, StoreInUse) or error.retryable):
+                raise
+            last_error = error
+        enough = taken >= request.limit or (taken > 0 and not request.ack)
+        if enough or not _wait_for_change(common, last_seen, deadline, clock):
+            if last_error is not None and taken == 0:
+                raise last_error
+            return taken
+
+
+def _last_seen(backend: Desk, request: _Request) -> _LastSeen:
+    group = backend.group(backend.existing_queue(request.queue), request.group)
+    return _LastSeen(backend.store.epoch, group.index.next_due())
+
+
+def _wait_for_change(
+    common: GlobalOptions, last_seen: _LastSeen, deadline: float, clock: Clock
+) -> bool:
+    """Poll for a change without holding the database. Return False on timeout."""
+    if deadline <= clock.monotonic():
+        return False
+    view = database.open_readonly(common)
+    before = view.signature()
+    if (
+        last_seen.epoch is not None
+        and database.open_readonly(common).meta.get("epoch") != last_seen.epoch
+    ):
+        return True  # another host has opened the database in the meantime
+    while (left := deadline - clock.monotonic()) > 0:
+        time.sleep(min(_POLL_S, left))
+        due = last_seen.due_ms is not None and last_seen.due_ms <= view.now_ms()
+        if due or view.signature() != before:
+            return True
+    return False
+
+
+def _consume_ready(backend: DeskPort, request: _Request, limit: int, timeout: float = 0.0) -> int:
+    """Consume, print and settle messages, waiting up to `timeout` seconds for the first."""
+    queue = database.require_queue(backend, request.queue)
+    group = backend.group(queue, request.group)
+    held: list[Lease] = []
+    taken = 0
+    from embedq.broker.endings import DONE, RELEASED  # noqa: PLC0415
+
+    while taken < limit:
+        # Claim large bodies one at a time. For a client, the host applies this limit.
+        batch_size = 1 if getattr(queue, "large", False) else _BATCH_SIZE
+        leases = backend.wait_claim(
+            group, min(batch_size, limit - taken), 0.0 if taken else timeout
+        )
+        if not leases:
+            break
+        held += leases
+        for lease in leases:
+            _print(backend, request, lease)
+        output.flush()
+        if request.ack:
+            backend.settle([(lease, DONE) for lease in leases])
+            held.clear()
+        taken += len(leases)
+    backend.settle([(lease, RELEASED) for lease in held])
+    return taken
+
+
+def _print(backend: DeskPort, request: _Request, lease: Lease) -> None:
+    message = lease.message
+    if request.json:
+        data = json_message(backend.ids, request.queue, message)
+        data |= {
+            "group": request.group,
+            "attempt": lease.attempt,
+            "max_attempts": lease.max_attempts or None,
+        }
+        output.print_json_line(data)
+    elif request.raw or not _is_terminal():
+        output.write_bytes(message.body + b"\n" if request.limit > 1 else message.body)
+    else:
+        output.echo(body_text(message.body))
+
+
+def _is_terminal() -> bool:
+    return sys.stdout is not None and sys.stdout.isatty()

@@ -1,0 +1,141 @@
+"""`embedq keys`: manage the keys that authenticate remote clients and their host."""
+
+from __future__ import annotations
+
+from contextlib import contextmanager
+from pathlib import Path
+from typing import TYPE_CHECKING, Any, Final, TypeVar
+
+import click
+
+from embedq.cli import output
+from embedq.cli.formatting import table
+from embedq.cli.options import GlobalOptions, global_options, pass_global_options
+from embedq.errors import EmbedqError, StoreFailed
+from embedq.printable import escape_controls
+
+if TYPE_CHECKING:
+    from collections.abc import Callable, Iterator
+
+    F = TypeVar("F", bound=Callable[..., Any])
+
+_DEFAULT_DIRECTORY: Final = "keys"
+
+
+def _keys_option(command: F) -> F:
+    return click.option(
+        "--keys",
+        "folder",
+        metavar="FOLDER",
+        help="The key directory. Default: EMBEDQ_KEYS, then keys in [tool.embedq], then ./keys.",
+    )(command)
+
+
+def _key_directory(given: str | None) -> Path:
+    from embedq.app.settings import resolve  # noqa: PLC0415
+
+    if given is not None:
+        return Path(given)
+    try:
+        found = resolve({"path": "-"}).keys
+    except EmbedqError:  # for example, an endpoint whose keys are not configured yet
+        found = None
+    directory = Path(found or _DEFAULT_DIRECTORY)
+    return directory.parent if directory.is_file() else directory
+
+
+@contextmanager
+def _key_errors(folder: Path) -> Iterator[None]:
+    """Convert an OSError to an error that names the key directory."""
+    try:
+        yield
+    except OSError as error:
+        raise StoreFailed(
+            f"cannot access the keys in {folder}: {error.strerror}",
+            hint="check the permissions of the directory",
+        ) from error
+
+
+def _parse_key(text: str) -> bytes:
+    """Parse a public key given in hexadecimal or as the path of a .public file."""
+    from embedq.ipc import keys  # noqa: PLC0415
+
+    file = Path(text)
+    if file.suffix == keys.PUBLIC:
+        return keys.parse(
+            file.read_text(encoding="ascii", errors="replace"), f"the content of {file}"
+        )
+    return keys.parse(text, "KEY")
+
+
+@click.command()
+@click.argument("name")
+@click.option("--host", metavar="KEY", help="The host's public key, when creating a client key.")
+@_keys_option
+@global_options
+@pass_global_options
+def new(common: GlobalOptions, name: str, host: str | None, folder: str | None) -> None:
+    """Create a key pair and print the public key. Use the NAME "host" for the host.
+
+    The secret key is saved in a file that only the current user can read. Pass the host's public
+    key to `embedq keys new NAME --host KEY` on each client, and each client's public key to
+    `embedq keys allow NAME KEY` on the host.
+    """
+    from embedq.ipc import keys  # noqa: PLC0415
+
+    trusted = None if host is None else _parse_key(host)
+    directory = _key_directory(folder)
+    with _key_errors(directory):
+        pair = keys.new_pair(directory, name)
+        if trusted is not None:
+            keys.trust(directory, trusted)
+    secret = directory / f"{name}{keys.SECRET}"
+    if common.json:
+        output.print_json({"name": name, "public": pair.public.hex(), "secret_file": str(secret)})
+        return
+    output.echo(pair.public.hex())
+    text = f"secret key saved in {escape_controls(str(secret))}; keep it on this machine"
+    output.note(text, as_json=False)
+
+
+@click.command()
+@click.argument("name")
+@click.argument("key")
+@_keys_option
+@global_options
+@pass_global_options
+def allow(common: GlobalOptions, name: str, key: str, folder: str | None) -> None:
+    """Authorize a client to connect to this host.
+
+    KEY is the client's public key, as printed by `embedq keys new`, or its NAME.public file. The
+    change takes effect immediately. To revoke access, delete the file that this command creates;
+    the client's next connection is then refused.
+    """
+    from embedq.ipc import keys  # noqa: PLC0415
+
+    public, directory = _parse_key(key), _key_directory(folder)
+    with _key_errors(directory):
+        file = keys.allow(directory, name, public)
+    if common.json:
+        output.print_json({"name": name, "public": public.hex(), "file": str(file)})
+        return
+    output.echo(f"{name} may connect; delete {escape_controls(str(file))} to revoke access")
+
+
+@click.command("list")
+@_keys_option
+@global_options
+@pass_global_options
+def list_keys(common: GlobalOptions, folder: str | None) -> None:
+    """List the clients that are authorized to connect to this host."""
+    from embedq.ipc import keys  # noqa: PLC0415
+
+    directory = _key_directory(folder)
+    with _key_errors(directory):
+        found = sorted(
+            (name, key.hex()) for key, name in keys.allowed(directory / keys.CLIENTS).items()
+        )
+    if common.json:
+        output.print_json({"folder": str(directory), "clients": dict(found)})
+        return
+    output.echo(table(("CLIENT", "PUBLIC KEY"), found) if found else "no authorized clients")

@@ -1,0 +1,488 @@
+"""`embedq pipeline`: Spark pipelines on queue history and dead letters.
+
+Arguments are validated before Spark starts, because starting it takes several seconds.
+"""
+
+from __future__ import annotations
+
+import os
+import re
+from collections.abc import Callable, Iterator, Mapping, Sequence
+from contextlib import contextmanager
+from datetime import datetime, timedelta
+from pathlib import Path
+from typing import TYPE_CHECKING, Any, NamedTuple, TypeVar
+
+import click
+
+from embedq.cli import database, output
+from embedq.cli.database import find_queue
+from embedq.cli.exits import stop_at_sigterm
+from embedq.cli.formatting import ABSENT, iso, number, pluralize, table, timestamp, truncate
+from embedq.cli.options import GlobalOptions, global_options, parse_seconds, pass_global_options
+from embedq.cli.output import Steps
+from embedq.errors import InvalidOption
+from embedq.ipc.address import is_address
+from embedq.lifecycle import Outcome, Reason
+from embedq.names import check_queue_name
+from embedq.printable import escape_controls
+
+if TYPE_CHECKING:
+    from embedq.message import Receipt
+    from embedq.spark.pipelines import Cause
+
+F = TypeVar("F", bound=Callable[..., Any])
+
+
+def _pipeline_options(command: F) -> F:
+    """Add --conf, --quiet and the global options."""
+    for option in (
+        click.option("--quiet", is_flag=True, help="Do not show progress."),
+        click.option(
+            "--conf",
+            metavar="NAME=VALUE",
+            multiple=True,
+            help="A Spark setting, such as spark.driver.memory=4g. Repeatable.",
+        ),
+    ):
+        command = option(command)
+    return global_options(command)
+
+
+class _Session(NamedTuple):
+    """The Spark session and progress display of a running pipeline."""
+
+    spark: Any
+    steps: Steps
+
+
+@contextmanager
+def _spark_session(
+    common: GlobalOptions, conf: Sequence[str], *, quiet: bool
+) -> Iterator[_Session]:
+    """Run Spark for the duration of the block. Ctrl-C and SIGTERM also stop it."""
+    from embedq.spark.passing import passing_session  # noqa: PLC0415
+
+    settings = _parse_conf(conf)
+    with stop_at_sigterm(), Steps(as_json=common.json or quiet) as steps:
+        steps("starting Spark")
+        with passing_session("embedq pipeline", settings) as spark:
+            yield _Session(spark, steps)
+
+
+def _parse_conf(conf: Sequence[str]) -> dict[str, str]:
+    settings: dict[str, str] = {}
+    for each in conf:
+        name, equals, value = each.partition("=")
+        if not equals or not name.startswith("spark."):
+            raise InvalidOption(
+                f"--conf must have the form spark.NAME=VALUE, got {each!r}",
+                hint="for example, --conf spark.driver.memory=4g",
+                argument="conf",
+            )
+        settings[name] = value
+    return settings
+
+
+def _source_options(common: GlobalOptions, queues: Sequence[str]) -> dict[str, str]:
+    """Check that `queues` exist and return their Spark source options. Empty means all."""
+    from embedq.spark.needs import need  # noqa: PLC0415
+
+    need("pyspark", "pyarrow")
+    return {**_location_options(common, queues), **_subscribe_options(queues)}
+
+
+def _location_options(common: GlobalOptions, queues: Sequence[str]) -> dict[str, str]:
+    settings = database.load_settings(common)
+    if not is_address(settings.path):
+        view = database.open_readonly(common)
+        for name in queues:
+            find_queue(view, name)
+        return {"path": os.path.realpath(database.existing_path(common))}
+    with database.open_backend(common) as backend:
+        for name in queues:
+            database.require_queue(backend, name)
+    return {"endpoint": settings.path, "keys": os.path.realpath(settings.keys or "")}
+
+
+def _subscribe_options(queues: Sequence[str]) -> dict[str, str]:
+    if queues and all("," not in name and name == name.strip() for name in queues):
+        return {"subscribe": ",".join(queues)}
+    return {"subscribePattern": "|".join(map(re.escape, queues)) or "(?s:.*)"}
+
+
+_DATASETS = ("history", "messages", "dead")
+
+
+@click.command()
+@click.argument("queues", metavar="[QUEUE]...", nargs=-1)
+@click.option("--to", "folder", metavar="FOLDER", required=True, help="The archive directory.")
+@click.option(
+    "--include",
+    type=click.Choice(_DATASETS),
+    multiple=True,
+    default=("history",),
+    show_default=True,
+    help="What to archive: delivery history, messages with bodies, or dead letters. Repeatable.",
+)
+@_pipeline_options
+@pass_global_options
+def archive(
+    common: GlobalOptions,
+    queues: tuple[str, ...],
+    folder: str,
+    include: tuple[str, ...],
+    conf: tuple[str, ...],
+    *,
+    quiet: bool,
+) -> None:
+    """Append new rows of QUEUE, or of all queues, to a Parquet archive.
+
+    Files are written to FOLDER/history, FOLDER/messages and FOLDER/dead. History and messages
+    require queues declared with retain=. Each row is archived once, so an interrupted command
+    can be repeated. It can run while the database is in use.
+
+    \b
+    Examples:
+      embedq pipeline archive orders --to archive
+      embedq pipeline archive --include history --include messages --to archive
+    """  # noqa: D301
+    from embedq.spark.pipelines import archive as write  # noqa: PLC0415
+
+    options = _source_options(common, queues)
+    done = {}
+    with _spark_session(common, conf, quiet=quiet) as (spark, steps):
+        for dataset in dict.fromkeys(include):
+            label = f"archiving {dataset}: rows"
+            steps(label)
+            rows = 0
+
+            def show(_: int, more: int, label: str = label) -> None:
+                nonlocal rows
+                rows += more
+                steps(label, rows)
+
+            done[dataset] = write(spark, {**options, "include": dataset}, folder, progress=show)
+    if common.json:
+        data = {
+            dataset: {"batches": result.batches, "rows": result.rows}
+            for dataset, result in done.items()
+        }
+        output.print_json({"folder": os.path.abspath(folder), "written": data})  # noqa: PTH100
+        return
+    for dataset, result in done.items():
+        where = escape_controls(os.path.join(folder, dataset))  # noqa: PTH118
+        output.echo(f"{pluralize(result.rows, 'new row')} in {where}")
+
+
+@click.command()
+@click.argument("queues", metavar="[QUEUE]...", nargs=-1)
+@click.option("--to", "folder", metavar="FOLDER", required=True, help="The output directory.")
+@click.option(
+    "--from", "source", metavar="FOLDER", help="Read this archive instead of the database."
+)
+@click.option("--title", metavar="TEXT", help="The report title.")
+@_pipeline_options
+@pass_global_options
+def report(
+    common: GlobalOptions,
+    queues: tuple[str, ...],
+    folder: str,
+    source: str | None,
+    title: str | None,
+    conf: tuple[str, ...],
+    *,
+    quiet: bool,
+) -> None:
+    """Write an HTML report on latency and failures, with plots and tables.
+
+    The report covers QUEUE or all queues, which must be declared with retain=. With --from, it
+    covers an archive written by `embedq pipeline archive`.
+
+    \b
+    Examples:
+      embedq pipeline report --to report
+      embedq pipeline report --from archive --to report
+    """  # noqa: D301
+    from embedq.spark.pipelines import report as write  # noqa: PLC0415
+
+    if source is not None and queues:
+        raise click.UsageError("QUEUE cannot be used with --from, which reads the whole archive")
+    given = Path(source) if source is not None else _source_options(common, queues)
+    more = {} if title is None else {"title": title}
+    with _spark_session(common, conf, quiet=quiet) as (spark, steps):
+        done = write(spark, given, folder, progress=steps, **more)
+    if common.json:
+        output.print_json(
+            {
+                "page": str(done.page),
+                "plots": [str(path) for path in done.plots],
+                "tables": [str(path) for path in done.tables],
+                "deliveries": done.deliveries,
+            }
+        )
+    else:
+        deliveries = "delivery" if done.deliveries == 1 else "deliveries"
+        output.echo(f"{number(done.deliveries)} {deliveries}: {escape_controls(str(done.page))}")
+
+
+_MOVED_BY = "command line"
+
+
+@click.command()
+@click.argument("queues", metavar="[QUEUE]...", nargs=-1)
+@click.option(
+    "--reason", type=click.Choice([str(reason) for reason in Reason]), help="Filter by reason."
+)
+@click.option(
+    "--limit",
+    type=click.IntRange(1),
+    default=20,
+    show_default=True,
+    help="Maximum number of causes.",
+)
+@_pipeline_options
+@pass_global_options
+def triage(
+    common: GlobalOptions,
+    queues: tuple[str, ...],
+    reason: str | None,
+    limit: int,
+    conf: tuple[str, ...],
+    *,
+    quiet: bool,
+) -> None:
+    """Count the dead letters of QUEUE, or of all queues, by cause, most frequent first.
+
+    Dead letters share a fingerprint if the same exception type was raised from the same functions.
+    Pass a fingerprint to `embedq pipeline redrive` or `embedq pipeline replay`.
+    """
+    from embedq.spark.pipelines import triage as find  # noqa: PLC0415
+
+    options = _source_options(common, queues)
+    if reason is not None:
+        options["states"] = reason
+    with _spark_session(common, conf, quiet=quiet) as (spark, steps):
+        steps("reading dead letters")
+        causes = find(spark, options)
+    shown = causes[:limit]
+    if common.json:
+        letters = sum(cause.letters for cause in causes)
+        data = [_json_cause(cause) for cause in shown]
+        output.print_json({"letters": letters, "count": len(causes), "causes": data})
+    elif not causes:
+        output.echo("no dead letters")
+    else:
+        output.echo(_cause_table(shown))
+        if len(causes) > limit:
+            left = causes[limit:]
+            rest = pluralize(sum(cause.letters for cause in left), "dead letter")
+            output.echo(f"and {pluralize(len(left), 'more cause')} with {rest}")
+
+
+def _cause_table(causes: Sequence[Cause]) -> str:
+    rows = [
+        (
+            cause.fingerprint,
+            number(cause.letters),
+            cause.queue,
+            cause.group or ABSENT,
+            timestamp(_ms(cause.last)),
+            truncate(f"{cause.type}: {cause.message}".partition("\n")[0]),
+            cause.place or ABSENT,
+        )
+        for cause in causes
+    ]
+    head = ("FINGERPRINT", "LETTERS", "QUEUE", "GROUP", "LAST SEEN", "EXAMPLE", "RAISED IN")
+    return table(head, rows, right="LETTERS")
+
+
+def _json_cause(cause: Cause) -> dict[str, object]:
+    return {**cause._asdict(), "first": iso(_ms(cause.first)), "last": iso(_ms(cause.last))}
+
+
+def _ms(moment: datetime) -> int:
+    return round(moment.timestamp() * 1000)
+
+
+class _Redriver:
+    """Redrives dead letters, holding the database only during each call."""
+
+    def __init__(self, common: GlobalOptions, queue: str) -> None:
+        self._common = common
+        self._queue = queue
+
+    def redrive(
+        self, *ids: str, group: str | None = None, by: str = _MOVED_BY
+    ) -> Sequence[Receipt]:
+        """See `DeadLetters.redrive`."""
+        from embedq.app.letters import DeadLetters  # noqa: PLC0415
+
+        with database.open_backend(self._common) as backend:
+            letters = DeadLetters(backend, database.require_queue(backend, self._queue))
+            return letters.redrive(*ids, group=group, by=by)
+
+
+@click.command()
+@click.argument("queue")
+@click.option(
+    "--fingerprint",
+    "fingerprints",
+    multiple=True,
+    required=True,
+    help="A fingerprint shown by `triage`. Repeatable.",
+)
+@_pipeline_options
+@pass_global_options
+def redrive(
+    common: GlobalOptions,
+    queue: str,
+    fingerprints: tuple[str, ...],
+    conf: tuple[str, ...],
+    *,
+    quiet: bool,
+) -> int:
+    """Requeue the dead letters of QUEUE that have the given fingerprints.
+
+    Each new message has a redriven-from header. Exits with code 1 if no dead letter matches. To
+    select by id, reason, age or error text without Spark, use `embedq dead redrive`.
+    """
+    from embedq.spark.pipelines import redrive as move  # noqa: PLC0415
+
+    options = _source_options(common, [queue])
+    with _spark_session(common, conf, quiet=quiet) as (spark, steps):
+        steps(f"redriving {escape_controls(queue)}")
+        moved = move(spark, options, _Redriver(common, queue), fingerprints, by=_MOVED_BY)
+    if common.json:
+        output.print_json({"queue": queue, "redriven": moved})
+    else:
+        output.echo(f"{pluralize(moved, 'dead letter')} redriven to {escape_controls(queue)}")
+    return 0 if moved else 1
+
+
+_OUTCOMES = [outcome.name.lower() for outcome in Outcome]
+
+
+@click.command()
+@click.argument("queues", metavar="QUEUE...", nargs=-1, required=True)
+@click.option("--to", "target", metavar="QUEUE", required=True, help="The destination queue.")
+@click.option(
+    "--from", "source", metavar="FOLDER", help="Read this archive instead of the database."
+)
+@click.option(
+    "--since",
+    metavar="TIME",
+    help="Only messages put at or after this time: 2027-01-31T08:00, or 1h for an hour ago.",
+)
+@click.option("--until", metavar="TIME", help="Only messages put before this time.")
+@click.option("--dead", is_flag=True, help="Copy dead letters. The originals are kept.")
+@click.option(
+    "--outcome",
+    "outcomes",
+    type=click.Choice(_OUTCOMES),
+    multiple=True,
+    help="Only messages that had a delivery with this outcome. Repeatable.",
+)
+@click.option(
+    "--fingerprint",
+    "fingerprints",
+    multiple=True,
+    help="Only messages with this fingerprint, as shown by `triage`. Repeatable.",
+)
+@click.option("--name", help="The replay name. A new name copies all messages again.")
+@click.option("--same-queue", is_flag=True, help="Allow the destination to be a source queue.")
+@_pipeline_options
+@pass_global_options
+def replay(
+    common: GlobalOptions,
+    /,
+    queues: tuple[str, ...],
+    target: str,
+    source: str | None,
+    conf: tuple[str, ...],
+    *,
+    quiet: bool,
+    **selection: Any,  # noqa: ANN401
+) -> None:
+    """Copy stored or archived messages of QUEUE into another queue, which is created if needed.
+
+    Settled messages are included if QUEUE is declared with retain=. Each copy keeps the body,
+    headers, ordering key and priority, has no delay, and gets a replayed-from header. Repeating
+    the command copies only new messages.
+
+    \b
+    Examples:
+      embedq pipeline replay orders --to orders-again --since 1h
+      embedq pipeline replay orders --to orders-again --outcome failed --outcome timed_out
+      embedq pipeline replay orders --to orders-again --from archive
+    """  # noqa: D301
+    from embedq.spark.pipelines import replay as put  # noqa: PLC0415
+
+    check_queue_name(target)
+    for name in ("since", "until"):
+        selection[name] = _parse_time(selection[name], f"--{name}")
+    if target in queues and not selection["same_queue"]:
+        raise InvalidOption(
+            f"queue {target!r} is both a source and the destination",
+            hint="choose another destination, or pass --same-queue",
+            argument="to",
+        )
+    given = Path(source) if source is not None else _source_options(common, queues)
+    with (
+        _destination(common, target) as to,
+        _spark_session(common, conf, quiet=quiet) as (spark, steps),
+    ):
+        label = f"replaying into {escape_controls(target)}"
+        steps(label)
+        done = put(
+            spark,
+            given,
+            to,
+            queues=queues,
+            **selection,
+            progress=lambda now, total: steps(label, now, total),
+        )
+    if common.json:
+        output.print_json({"queue": target, **done._asdict()})
+        return
+    output.echo(f"{pluralize(done.put, 'message')} put into {escape_controls(target)}")
+    before = done.found - done.gone - done.put
+    if before:
+        output.note(
+            f"skipped {before:,} copied by an earlier run named {done.name}; use a new --name "
+            "to copy them again",
+            as_json=False,
+        )
+    if done.gone:
+        output.note(f"skipped {done.gone:,} no longer retained", as_json=False)
+
+
+def _parse_time(text: str | None, option: str) -> datetime | timedelta | None:
+    """Parse an absolute time, or a duration before now."""
+    if text is None:
+        return None
+    try:
+        return datetime.fromisoformat(text).astimezone()
+    except (ValueError, OverflowError):
+        pass
+    try:
+        return timedelta(seconds=parse_seconds(text, option))
+    except (InvalidOption, OverflowError) as error:
+        raise InvalidOption(
+            f"{option} must be a time or a duration, got {text!r}",
+            hint="use 1h for an hour ago, or 2027-01-31T08:00 (local time unless a zone is given)",
+            argument=option,
+        ) from error
+
+
+@contextmanager
+def _destination(common: GlobalOptions, queue: str) -> Iterator[Mapping[str, str]]:
+    """Yield the Spark options of a queue, and keep a host available to Spark for the block."""
+    from embedq.app.broker import Broker  # noqa: PLC0415
+
+    settings = database.load_settings(common)
+    broker = Broker(settings.path, keys=settings.keys, redact=settings.redact)
+    try:
+        yield broker.queue(queue).spark_options()
+    finally:
+        broker.stop()

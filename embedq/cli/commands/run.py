@@ -1,0 +1,202 @@
+"""`embedq run` and `embedq worker`: run an application's consumers until a signal arrives."""
+
+from __future__ import annotations
+
+from collections.abc import Callable
+from typing import TYPE_CHECKING
+
+import click
+
+from embedq.cli import database, output
+from embedq.cli.application import NoApplication, load
+from embedq.cli.exits import restore_sigterm
+from embedq.cli.options import GlobalOptions, global_options, parse_seconds, pass_global_options
+from embedq.cli.output import restore_logging
+from embedq.errors import QueueNotFound
+from embedq.printable import escape_controls
+from embedq.workers.spec import PROCESSES_MAX
+
+if TYPE_CHECKING:
+    from embedq.app.broker import Broker
+    from embedq.workers.drain import Report
+    from embedq.workers.spec import ConsumerSpec
+
+
+@click.command()
+@click.argument("application", metavar="MODULE:BROKER")
+@click.option(
+    "--grace", metavar="DURATION", help="How long handlers may take to finish at shutdown."
+)
+@global_options
+@pass_global_options
+def run(common: GlobalOptions, application: str, grace: str | None) -> None:
+    """Run an application's consumers until Ctrl-C or SIGTERM.
+
+    MODULE is imported with the working directory first on the import path. BROKER is the name of
+    its Broker, and is optional if there is only one. The process becomes the host of the database,
+    or connects to the existing host. At shutdown, running handlers may finish within the grace
+    period; a second signal stops them immediately.
+    """
+    _run(common, _load(application), grace)
+
+
+@click.command()
+@click.argument("application", metavar="MODULE:BROKER")
+@click.option(
+    "--queues",
+    metavar="NAMES",
+    help="Run only the consumers of these queues, such as orders,mail.",
+)
+@click.option(
+    "--processes",
+    metavar="N",
+    type=click.IntRange(1, PROCESSES_MAX),
+    help="Worker processes per consumer; overrides the consumer's setting.",
+)
+@click.option(
+    "--grace", metavar="DURATION", help="How long handlers may take to finish at shutdown."
+)
+@global_options
+@pass_global_options
+def worker(
+    common: GlobalOptions,
+    application: str,
+    queues: str | None,
+    processes: int | None,
+    grace: str | None,
+) -> None:
+    """Run additional consumers for an application.
+
+    This is like `embedq run`, but connects to the existing host even if the application sets
+    role="host". The worker becomes the host only when there is none.
+    """
+    broker = _load(application)
+    if broker.settings.role == "host":
+        broker.override(role="auto")
+    if queues is not None:
+        _select_queues(broker, [name.strip() for name in queues.split(",") if name.strip()])
+    if processes is not None:
+        broker.consumers.move_to_processes(processes)
+    _run(common, broker, grace)
+
+
+def _load(application: str) -> Broker:
+    try:
+        return load(application)
+    except NoApplication as error:
+        if error.traceback:
+            click.echo(escape_controls(error.traceback, keep="\n"), err=True, nl=False)
+        raise
+
+
+def _select_queues(broker: Broker, names: list[str]) -> None:
+    known = {spec.queue for spec in broker.consumers}
+    for name in names:
+        if name not in known:
+            available = ", ".join(sorted(known)) or "none"
+            raise QueueNotFound(
+                f"the application has no consumer for queue {name!r}",
+                hint=f"queues with consumers: {available}",
+                queue=name,
+            )
+    broker.consumers.keep(names)
+
+
+def _run(common: GlobalOptions, broker: Broker, grace: str | None) -> None:
+    grace_s = None if grace is None else parse_seconds(grace, "--grace")
+    if common.db is not None:
+        with database.path_errors(common.db):
+            broker.override(path=common.db)
+    restore_logging()
+    broker.add_service(OnStart(lambda: _print_consumers(broker, as_json=common.json)))
+    restore_sigterm()
+    report = broker.run(grace_s)
+    if common.json:
+        output.print_json_line({"event": "ended", **json_report(report)})
+    else:
+        output.echo(_shutdown_summary(report))
+
+
+def _shutdown_summary(report: Report) -> str:
+    counts = {"finished": report.finished, "released": report.released, "stuck": report.stuck}
+    summary = ", ".join(f"{number} {outcome}" for outcome, number in counts.items() if number)
+    return f"stopped   {summary or 'no handlers were running'}"
+
+
+def json_report(report: Report) -> dict[str, int]:
+    """Return the JSON fields of a shutdown report."""
+    return {"finished": report.finished, "released": report.released, "stuck": report.stuck}
+
+
+class OnStart:
+    """A service that calls a function after the consumers and earlier services have started."""
+
+    def __init__(self, callback: Callable[[], object]) -> None:
+        self._callback = callback
+
+    def start(self) -> None:
+        """Call the function."""
+        self._callback()
+
+    def stop(self) -> None:
+        """Do nothing."""
+
+
+def print_banner(
+    broker: Broker, lines: list[str], fields: dict[str, object], *, as_json: bool
+) -> None:
+    """Print the startup banner, with `lines` as its text details or `fields` as JSON."""
+    path = broker.settings.path
+    role = "host" if database.is_local(broker.backend) else "client"
+    if as_json:
+        output.print_json_line({"event": "running", "path": path, "role": role, **fields})
+    else:
+        output.echo(f"file      {escape_controls(path)} ({role})")
+        for line in lines:
+            output.echo(line)
+        output.echo("running   press Ctrl-C to stop, twice to stop immediately")
+    output.flush()
+
+
+def _print_consumers(broker: Broker, *, as_json: bool) -> None:
+    specs = list(broker.consumers)
+    print_banner(
+        broker,
+        consumer_lines(specs),
+        {"consumers": [_json_consumer(spec) for spec in specs]},
+        as_json=as_json,
+    )
+
+
+def consumer_lines(consumers: list[ConsumerSpec]) -> list[str]:
+    """Return a line for each consumer."""
+    if not consumers:
+        return ["consumers none registered"]
+    width = max(len(_subscription(spec)) for spec in consumers)
+    return [
+        f"consumer  {_place(spec):{width}}  {escape_controls(spec.name)}  "
+        f"{spec.concurrency} {_concurrency_unit(spec)}"
+        for spec in consumers
+    ]
+
+
+def _subscription(spec: ConsumerSpec) -> str:
+    group = "" if spec.group == "default" else f"/{spec.group}"
+    return escape_controls(f"{spec.queue}{group}")
+
+
+def _concurrency_unit(spec: ConsumerSpec) -> str:
+    kind = "process" if spec.in_process else "task" if spec.signature.is_async else "thread"
+    many = "processes" if kind == "process" else f"{kind}s"
+    return kind if spec.concurrency == 1 else many
+
+
+def _json_consumer(spec: ConsumerSpec) -> dict[str, object]:
+    kind = "process" if spec.in_process else "async" if spec.signature.is_async else "thread"
+    return {
+        "queue": spec.queue,
+        "group": spec.group,
+        "name": spec.name,
+        "concurrency": spec.concurrency,
+        "kind": kind,
+    }

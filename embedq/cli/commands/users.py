@@ -1,0 +1,79 @@
+"""`embedq users`: manage the password file that listeners use for authentication."""
+
+from __future__ import annotations
+
+import os
+import sys
+
+import click
+
+from embedq.cli import output
+from embedq.cli.options import GlobalOptions, global_options, pass_global_options
+from embedq.errors import InvalidOption, UsageError
+
+
+@click.command()
+@click.argument("file", type=click.Path(dir_okay=False))
+@click.argument("name")
+@click.option(
+    "--rights",
+    metavar="RIGHTS",
+    help="Comma-separated rights: put, consume, manage. Default: all.",
+)
+@click.option("--stdin", is_flag=True, help="Read the password from standard input.")
+@global_options
+@pass_global_options
+def add(common: GlobalOptions, file: str, name: str, rights: str | None, *, stdin: bool) -> None:
+    """Add the user NAME to FILE, or change the user's password.
+
+    A missing FILE is created, readable only by its owner. Listeners reload it automatically.
+    """
+    from embedq.net.auth import change_user  # noqa: PLC0415
+
+    if stdin:
+        password = sys.stdin.readline().rstrip("\n")
+    elif not _has_terminal():
+        raise UsageError(
+            "cannot prompt for a password without a terminal",
+            hint="use --stdin to read the password from standard input",
+        )
+    else:
+        password = click.prompt("Password", hide_input=True, confirmation_prompt=True, err=True)
+    if not password:
+        raise InvalidOption("the password must not be empty", argument="password")
+    change_user(file, name, password.encode(), rights)
+    _print_result(common, name, file, "added")
+
+
+@click.command()
+@click.argument("file", type=click.Path(dir_okay=False))
+@click.argument("name")
+@global_options
+@pass_global_options
+def remove(common: GlobalOptions, file: str, name: str) -> None:
+    """Remove the user NAME from FILE. Existing connections stay open."""
+    from embedq.net.auth import change_user  # noqa: PLC0415
+
+    if not change_user(file, name, None):
+        raise InvalidOption(
+            f"{file} has no user {name!r}",
+            hint="each line of the file starts with a user name",
+            argument="name",
+        )
+    _print_result(common, name, file, "removed")
+
+
+def _has_terminal() -> bool:
+    """Return True if a password prompt is possible, even with standard input redirected."""
+    try:
+        os.close(os.open("/dev/tty", os.O_RDWR | os.O_NOCTTY))
+    except OSError:
+        return sys.stdin.isatty()
+    return True
+
+
+def _print_result(common: GlobalOptions, name: str, file: str, result: str) -> None:
+    if common.json:
+        output.print_json({"user": name, "file": file, "result": result})
+    else:
+        output.echo(f"{result}: {name}")

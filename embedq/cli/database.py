@@ -1,0 +1,234 @@
+"""Database access for commands: read-only, through the host, or as a temporary host.
+
+A temporary host does not accept clients, and a command never takes part in failover.
+"""
+
+from __future__ import annotations
+
+import os
+import stat
+import time
+from collections.abc import Iterator
+from contextlib import closing, contextmanager
+from pathlib import Path
+from typing import TYPE_CHECKING, Final, TypeGuard
+
+from embedq.cli.options import GlobalOptions
+from embedq.cli.output import Progress
+from embedq.clock import Clock, SystemClock
+from embedq.errors import EmbedqError, InvalidOption, QueueNotFound, StoreInUse
+from embedq.ipc.address import is_address
+
+if TYPE_CHECKING:
+    from embedq.app.settings import Settings
+    from embedq.broker.desk import Desk
+    from embedq.broker.port import DeskPort, QueuePort
+    from embedq.ipc.remote import RemoteDesk
+    from embedq.storage.onlooker import Onlooker
+    from embedq.storage.rows import QueueRow
+
+MEMORY: Final = ":memory:"
+
+#: How long to wait for another command to release the database. Restarts for each new holder.
+WAIT_S: Final = 3.0
+#: A process that has held the database for this long is assumed not to be a short command.
+_LONG_LIVED_S: Final = 3.0
+_RETRY_S: Final = 0.02
+
+_IN_USE_HINT: Final = (
+    "that process does not accept connections: stop it first; peek, queues, stats, dead list, "
+    "dead show, doctor, check and backup also work while it runs"
+)
+_IN_MEMORY: Final = "commands cannot use an in-memory database"
+
+
+def load_settings(common: GlobalOptions, name: str = "--db") -> Settings:
+    """Resolve the broker settings. `name` is the option or argument that supplied the path."""
+    from embedq.app.settings import resolve  # noqa: PLC0415
+
+    with path_errors(common.db, name):
+        return resolve({"path": common.db})
+
+
+@contextmanager
+def path_errors(path: str | None, name: str = "--db") -> Iterator[None]:
+    """Reword errors about the database path in terms of the command-line option `name`."""
+    try:
+        yield
+    except InvalidOption as error:
+        if error.details.get("argument") != "path":
+            raise
+        if path is not None:
+            raise InvalidOption(
+                f"{name} must be a database path, got {path!r}",
+                hint=(
+                    f"for example, {'--db ' if name == '--db' else ''}var/app.db; an empty value "
+                    "may come from an unset shell variable"
+                ),
+                argument="path",
+            ) from error
+        raise InvalidOption(
+            "no database path is configured",
+            hint="pass --db PATH, or set EMBEDQ_PATH or path in [tool.embedq] of pyproject.toml",
+            argument="path",
+        ) from error
+
+
+def existing_path(common: GlobalOptions) -> str:
+    """Return the path of an existing local database file, or raise InvalidOption."""
+    path = load_settings(common).path
+    if is_address(path):
+        raise InvalidOption(
+            f"this command needs a local database file, got {path}",
+            hint="run it on the host's machine",
+            argument="path",
+        )
+    problem = _path_problem(path)
+    if problem is not None:
+        text, hint = problem
+        raise InvalidOption(text, hint=hint, argument="path")
+    return path
+
+
+def _path_problem(path: str) -> tuple[str, str] | None:
+    """Return an error message and a hint if `path` is not an existing regular file."""
+    if path == MEMORY:
+        return _IN_MEMORY, "use a file path"
+    try:
+        mode = Path(path).stat().st_mode
+    except (FileNotFoundError, NotADirectoryError):
+        return f"database file {path} does not exist", "check --db; `embedq put` creates the file"
+    except OSError as error:
+        hint = "check --db and the permissions of its parent directories"
+        return f"cannot access {path}: {error.strerror}", hint
+    if stat.S_ISDIR(mode):
+        return f"{path} is a directory", "pass the path of the database file"
+    if not stat.S_ISREG(mode):
+        return f"{path} is not a regular file", "pass the path of the database file"
+    return None
+
+
+def open_readonly(common: GlobalOptions) -> Onlooker:
+    """Open a read-only view of the database, which does not block its host."""
+    from embedq.storage.onlooker import Onlooker  # noqa: PLC0415
+
+    return Onlooker(existing_path(common))
+
+
+@contextmanager
+def open_backend(
+    common: GlobalOptions, *, create: bool = False, clock: Clock | None = None
+) -> Iterator[DeskPort]:
+    """Connect to the host, or act as the host for the duration of the block.
+
+    Keep the block short, because no application can open the database while a command is its host.
+    Raises StoreInUse if another host does not accept connections.
+    """
+    settings = load_settings(common)
+    path = settings.path if create or is_address(settings.path) else existing_path(common)
+    backend = _open(path, settings, clock or SystemClock())
+    with closing(backend):
+        backend.redact = settings.redact
+        if is_local(backend):
+            _finish_recovery(backend, common)
+        yield backend
+
+
+def is_local(backend: DeskPort) -> TypeGuard[Desk]:
+    """Return True if this process is the host."""
+    from embedq.broker.desk import Desk  # noqa: PLC0415
+
+    return isinstance(backend, Desk)
+
+
+def _try_connect(path: str) -> RemoteDesk | None:
+    """Connect to the host, or return None if it does not accept connections or has exited."""
+    from embedq.ipc.place import find_host  # noqa: PLC0415
+
+    if find_host(path) is None:
+        return None
+    from embedq.ipc.remote import RemoteDesk  # noqa: PLC0415
+
+    backend = RemoteDesk(path, name=f"embedq-{os.getpid()}")
+    try:
+        backend.open(WAIT_S)
+    except EmbedqError as error:
+        if error.retryable:
+            return None
+        raise
+    return backend
+
+
+def _open(path: str, settings: Settings, clock: Clock) -> Desk | RemoteDesk:
+    from embedq.broker.host import open_engine  # noqa: PLC0415
+
+    if path == MEMORY:
+        raise InvalidOption(_IN_MEMORY, hint="use a file path", argument="path")
+    if is_address(path):
+        return _connect_remote(path, settings)
+    holder: tuple[object, object] = (0, 0)
+    deadline = 0.0
+    while True:
+        try:
+            return open_engine(path, durability=settings.durability, upkeep=False)
+        except StoreInUse as error:
+            connected = _try_connect(path)
+            if connected is not None:
+                return connected
+            started = error.details.get("started_ms")
+            if holder != (error.pid, started):  # a different process holds the lock now
+                holder, deadline = (error.pid, started), clock.monotonic() + WAIT_S
+            long_lived = isinstance(started, int) and clock.time() - started / 1000 > _LONG_LIVED_S
+            if long_lived or clock.monotonic() >= deadline:
+                raise StoreInUse(
+                    error.message, hint=_IN_USE_HINT, pid=error.pid, started_ms=started
+                ) from error
+        time.sleep(_RETRY_S)
+
+
+def _connect_remote(address: str, settings: Settings) -> RemoteDesk:
+    """Connect to a host on another machine."""
+    from embedq.ipc.keys import client_keys  # noqa: PLC0415
+    from embedq.ipc.remote import RemoteDesk  # noqa: PLC0415
+
+    backend = RemoteDesk(address, keys=client_keys(settings.keys or ""))
+    backend.open(WAIT_S)
+    return backend
+
+
+def _finish_recovery(backend: Desk, common: GlobalOptions) -> None:
+    """Run the recovery that a normal host does in the background, so that closing is clean."""
+    backend.store.look_around()
+    if backend.upkeep.verifier is not None:
+        with Progress("verifying rows after a reboot", as_json=common.json) as bar:
+            while (verifier := backend.upkeep.verifier) is not None:
+                backend.upkeep.verify()
+                bar(verifier.checked, 0)
+    if not backend.counts_exact:
+        backend.upkeep.count()
+
+
+def require_queue(backend: DeskPort, name: str) -> QueuePort:
+    """Return a queue handle, or raise QueueNotFound with the existing names as a hint."""
+    try:
+        found: QueuePort = backend.existing_queue(name)
+    except QueueNotFound as error:
+        raise queue_not_found(name, backend.admin.queues()) from error
+    return found
+
+
+def queue_not_found(name: str, names: list[str]) -> QueueNotFound:
+    """Return the error for a missing queue, listing up to ten existing names."""
+    known = ", ".join(repr(each) for each in sorted(names)[:10])
+    more = ", …" if len(names) > 10 else ""  # noqa: PLR2004
+    hint = f"existing queues: {known}{more}" if names else "the database has no queues"
+    return QueueNotFound(f"queue {name!r} does not exist", hint=hint)
+
+
+def find_queue(view: Onlooker, name: str) -> QueueRow:
+    """Return a queue's stored row, or raise QueueNotFound."""
+    rows, _ = view.catalogue()
+    for row in rows:
+        if row.name == name:
+            return row
+    raise queue_not_found(name, [row.name for row in rows])

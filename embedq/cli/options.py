@@ -1,0 +1,68 @@
+"""Options shared by all commands. --db and --json may come before or after the command name."""
+
+from __future__ import annotations
+
+from collections.abc import Callable
+from contextlib import suppress
+from dataclasses import dataclass
+from typing import Any, TypeVar
+
+import click
+
+F = TypeVar("F", bound=Callable[..., Any])
+
+
+@dataclass(slots=True)
+class GlobalOptions:
+    """The values of --db and --json."""
+
+    db: str | None = None
+    json: bool = False
+
+
+#: Passes the GlobalOptions to a command as its first argument.
+pass_global_options = click.make_pass_decorator(GlobalOptions, ensure=True)
+
+
+def _store_value(context: click.Context, parameter: click.Parameter, value: object) -> object:
+    if value is not None and value is not False and parameter.name is not None:
+        setattr(context.ensure_object(GlobalOptions), parameter.name, value)
+    return value
+
+
+def db_option(command: F) -> F:
+    """Add --db."""
+    return click.option(
+        "--db",
+        metavar="PATH",
+        expose_value=False,
+        callback=_store_value,
+        help="The database file. Default: EMBEDQ_PATH, then path in [tool.embedq].",
+    )(command)
+
+
+def json_option(command: F) -> F:
+    """Add --json."""
+    return click.option(
+        "--json", is_flag=True, expose_value=False, callback=_store_value, help="Print JSON."
+    )(command)
+
+
+def global_options(command: F) -> F:
+    """Add --db and --json."""
+    return db_option(json_option(command))
+
+
+def parse_seconds(text: str, name: str) -> float:
+    """Parse a duration such as "30s", "5m" or "1.5" into seconds, or raise InvalidOption."""
+    from embedq.clock import parse_duration  # noqa: PLC0415
+    from embedq.errors import InvalidOption  # noqa: PLC0415
+
+    value: str | float = text
+    with suppress(ValueError):
+        value = float(text)
+    try:
+        return parse_duration(value, name)
+    except InvalidOption as error:
+        error.hint = 'use a duration such as "200ms", "30s", "5m", "1h30m" or "7d", or seconds'
+        raise
