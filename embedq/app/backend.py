@@ -15,7 +15,7 @@ from embedq.events import Events, Listener, check_listener
 from embedq.limits import Limits
 
 if TYPE_CHECKING:
-    from embedq.broker.port import DeskPort, QueuePort
+    from embedq.broker.backend import Backend
 
 #: A backend and its handle for one queue. The pair is valid until the backend is closed.
 OpenQueue: TypeAlias = "tuple[DeskPort, QueuePort]"
@@ -36,7 +36,7 @@ class BackendHolder:
         check_clock_and_limits(clock, limits)
         self.clock = clock
         self.limits = limits
-        self.lock = threading.RLock()
+        self._locks: dict[object, threading.RLock] = {}
         self.subscriptions = EventSubscriptions()
         #: The open host or client, or None while the database is closed.
         self.current: Node | None = None
@@ -46,6 +46,15 @@ class BackendHolder:
         self._queues: dict[str, OpenQueue] = {}
         self._stopped = False
         self._pid = os.getpid()
+
+    @property
+    def lock(self) -> threading.RLock:
+        """The lock for opening, closing and declarations.
+
+        gevent may patch `threading` after the broker was created, and a native RLock does not
+        exclude greenlets, so there is one lock per implementation.
+        """
+        return self._locks.setdefault(threading.Lock, threading.RLock())
 
     @property
     def label(self) -> str:
@@ -104,7 +113,7 @@ class BackendHolder:
         return self.current or self.open()
 
     @property
-    def backend(self) -> DeskPort:
+    def backend(self) -> Backend:
         """The local or remote engine, opened if necessary."""
         return self.node.backend
 
@@ -117,7 +126,7 @@ class BackendHolder:
             if self._stopped and not reopen:
                 raise NotRunning(f"{self.label} was stopped")
             node = open_node(self.pinned_settings, self.clock, self.limits)
-            backend: DeskPort = node.backend
+            backend: Backend = node.backend
             try:
                 backend.redact = self.settings.redact
                 self.subscriptions.attach(backend.events)  # first, to receive startup events

@@ -14,24 +14,26 @@ from embedq.app.options import QueueOptions, policy_changes
 from embedq.app.queue import Queue
 from embedq.app.roles import Node
 from embedq.app.settings import Durability, Role, Settings
+from embedq.broker.async_variant import async_variant
 from embedq.broker.redaction import Redact
 from embedq.broker.stats import BrokerStats
-from embedq.broker.twins import twin
 from embedq.clock import Clock
 from embedq.errors import UsageError
 from embedq.events import Listener, check_listener
 from embedq.limits import LIMITS, Limits
 from embedq.names import check_queue_name
 from embedq.policy import Duration, RetryPolicy
+from embedq.storage.placement import check_platform
 from embedq.workers.spec import Companion, Consumers, ConsumerSpec
 
 if TYPE_CHECKING:
     import asyncio
 
     from embedq.app.listeners import BrokerListener, ListenerService
-    from embedq.broker.port import DeskPort
+    from embedq.broker.backend import Backend
+    from embedq.net.auth import Authenticator, Credentials
     from embedq.net.limits import NetLimits
-    from embedq.net.port import Authenticator, Credentials, Transport
+    from embedq.net.server import Transport
     from embedq.net.tls import TLS
     from embedq.workers.crews import ConsumerRunner
     from embedq.workers.drain import Report
@@ -98,7 +100,6 @@ class Broker:
         self.holder = BackendHolder(arguments, clock, limits)
         #: The registered consumers and background services.
         self.consumers = Consumers(lambda: self.settings.redact)
-        self._lock = self.holder.lock
         self._runner: ConsumerRunner | None = None
         self._signals: Signals | None = None
         self._listeners: ListenerService | None = None
@@ -121,7 +122,7 @@ class Broker:
         self.holder.override(settings)
 
     @property
-    def backend(self) -> DeskPort:
+    def backend(self) -> Backend:
         """The low-level engine, local or remote. Accessing it opens the database."""
         return self.holder.backend
 
@@ -195,7 +196,7 @@ class Broker:
 
         A redefinition of the same function, as after a module reload, replaces the earlier one.
         """
-        with self._lock:
+        with self.holder.lock:
             replaced = self.consumers.add(spec)
             runner = self._runner
         if runner is not None:
@@ -208,7 +209,7 @@ class Broker:
             service: An object with non-blocking `start()` and `stop()` methods. It is started
                 immediately if the broker is running.
         """
-        with self._lock:
+        with self.holder.lock:
             self.consumers.companions.append(service)
             runner = self._runner
         if runner is not None:
@@ -248,6 +249,7 @@ class Broker:
             InsecureListener: Other machines could connect without authentication.
             ListenFailed: The address cannot be bound.
         """
+        check_platform()
         from embedq.app import listeners  # noqa: PLC0415  # loads asyncio
 
         config = listeners.ListenerConfig(
@@ -260,7 +262,7 @@ class Broker:
             insecure=insecure,
             options=options,
         )
-        with self._lock:
+        with self.holder.lock:
             if self._listeners is None:
                 self._listeners = listeners.ListenerService(lambda: self.backend)
                 self.add_service(self._listeners)
@@ -321,7 +323,7 @@ class Broker:
         from embedq.workers.crews import ConsumerRunner  # noqa: PLC0415  # loads asyncio
 
         self.holder.check_fork()
-        with self._lock:
+        with self.holder.lock:
             if self._runner is not None:
                 raise UsageError(f"{self!r} is already running", hint="start the broker only once")
             node = self.holder.open(reopen=True)
@@ -475,15 +477,15 @@ class Broker:
     @property
     def queues(self) -> tuple[Queue[Any], ...]:
         """All queues in the database, including those that this broker has not declared."""
-        return tuple(self.queue(name) for name in self.backend.office.queues())
+        return tuple(self.queue(name) for name in self.backend.admin.queues())
 
     def stats(self) -> BrokerStats:
         """Return the statistics of the host and all queues."""
         runner = self._runner
         running, stuck = (runner.running, runner.stuck) if runner else (0, 0)
-        return self.backend.office.stats(running=running, stuck=stuck)
+        return self.backend.admin.stats(running=running, stuck=stuck)
 
-    astats = twin(stats)
+    astats = async_variant(stats)
 
     async def astop(self, grace: Duration | None = None) -> Report | None:
         """Async version of `stop`."""
@@ -492,7 +494,7 @@ class Broker:
             runner.check_caller(blocks=False)
         return await self._astop(grace)
 
-    _astop = twin(stop)
+    _astop = async_variant(stop)
 
     def __repr__(self) -> str:
         return self.holder.label

@@ -16,8 +16,8 @@ from embedq.limits import Limits
 # The engine and the server are imported on demand: clients need neither, and the server loads
 # asyncio and ZeroMQ.
 if TYPE_CHECKING:
-    from embedq.broker.desk import Desk
-    from embedq.broker.leases import Lease
+    from embedq.broker.engine import Engine
+    from embedq.broker.state import Lease
     from embedq.ipc.abroad import Listening
     from embedq.ipc.calls import WorkerDeath
     from embedq.ipc.server import Server
@@ -32,7 +32,7 @@ def open_server(
     keys: str | None,
     clock: Clock | None = None,
     on_empty: Callable[[bool], None] = lambda _: None,
-) -> tuple[Desk, Server]:
+) -> tuple[Engine, Server]:
     """Open the engine and create its IPC server without starting it.
 
     Raises StoreInUse if the database already has a host.
@@ -47,9 +47,7 @@ def open_server(
         path, durability=durability, clock=clock, limits=limits, survivors=sessions_left(path)
     )
     try:
-        server = Server(
-            engine, path, verbs=served(engine.office), listening=tcp, on_empty=on_empty
-        )
+        server = Server(engine, path, verbs=served(engine.admin), listening=tcp, on_empty=on_empty)
     except BaseException:
         engine.close()  # otherwise the file lock would block every other process
         raise

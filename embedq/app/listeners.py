@@ -7,20 +7,17 @@ from typing import TYPE_CHECKING
 
 from embedq.app.options import check_flag, invalid_value
 from embedq.errors import InsecureListener, InvalidOption
-from embedq.net.allow import AllowList, is_loopback
 from embedq.net.auth import authenticator
-from embedq.net.finding import check_transport, find_transport
+from embedq.net.config import AllowList, Endpoint, Options, is_loopback, parse_url
+from embedq.net.discovery import check_transport, find_transport
 from embedq.net.limits import NET_LIMITS, NetLimits
-from embedq.net.listener import GRACE_S, Listener, ListenerStats, not_yet
+from embedq.net.listener import GRACE_S, Listener, ListenerStats, not_listening
 from embedq.net.network import Network
-from embedq.net.options import Options
-from embedq.net.port import Transport
-from embedq.net.site import Site
+from embedq.net.server import Site, Transport
 from embedq.net.tls import TLS
-from embedq.net.url import Place, parse_url
 
 if TYPE_CHECKING:
-    from embedq.broker.port import DeskPort
+    from embedq.broker.backend import Backend
     from embedq.workers.drain import Report
     from embedq.workers.signals import Drainable
 
@@ -40,9 +37,9 @@ class ListenerConfig:
         insecure: bool,
         options: dict[str, object],
     ) -> None:
-        self.place: Place = parse_url(url)
+        self.endpoint: Endpoint = parse_url(url)
         if transport is None:
-            transport = find_transport(self.place.transport)
+            transport = find_transport(self.endpoint.transport)
         self.transport = check_transport(transport, "transport=")
         if limits is not None and not isinstance(limits, NetLimits):
             raise invalid_value(
@@ -72,18 +69,18 @@ class ListenerConfig:
         if not insecure:
             self._check_secure(url)
         for name in options:
-            if name in self.place.options:
+            if name in self.endpoint.options:
                 text = f"option {name} is given both in the URL and as an argument"
                 raise InvalidOption(text, argument=name)
-        self.options: dict[str, object] = {**self.place.options, **options}
+        self.options: dict[str, object] = {**self.endpoint.options, **options}
         self.url = url
 
     def _check_secure(self, url: str) -> None:
         """Raise InsecureListener if other machines could connect without authentication."""
-        place = self.place
-        if place.path is not None or is_loopback(place.host):
+        endpoint = self.endpoint
+        if endpoint.path is not None or is_loopback(endpoint.host):
             return
-        if self.auth is None and (self.tls is None or not self.tls.asks):
+        if self.auth is None and (self.tls is None or not self.tls.requires_client_cert):
             raise InsecureListener(
                 f"{url} is reachable from other machines but has no authentication"
             )
@@ -92,7 +89,7 @@ class ListenerConfig:
 class ListenerService:
     """A background service that runs all listeners of one broker."""
 
-    def __init__(self, get_backend: Callable[[], DeskPort]) -> None:
+    def __init__(self, get_backend: Callable[[], Backend]) -> None:
         self._grace_s = GRACE_S
         self._get_backend = get_backend
         self._network: Network | None = None
@@ -142,7 +139,7 @@ class ListenerService:
         """End the grace period and disconnect the remaining clients."""
         for listener in self._listeners:
             if listener.inner is not None:
-                listener.inner.hurry()
+                listener.inner.end_grace_period()
 
 
 class CombinedDrain:
@@ -182,7 +179,7 @@ class BrokerListener:
         site = Site(
             network,
             config.transport,
-            config.place,
+            config.endpoint,
             Options(config.options),
             config.limits,
             auth=config.auth,
@@ -206,7 +203,7 @@ class BrokerListener:
 
     def _running(self) -> Listener:
         if self.inner is None:
-            raise not_yet(self._config.url)
+            raise not_listening(self._config.url)
         return self.inner
 
     @property
@@ -239,7 +236,7 @@ class BrokerListener:
 
     def check_timeouts(self) -> None:
         """Check connection timeouts now, instead of at the next check (twice per second)."""
-        self._running().look()
+        self._running().check_timeouts()
 
     look = check_timeouts  # Compatibility alias (0.1.0).
 

@@ -207,7 +207,7 @@ class Encoder:
     def __init__(self, queue: str, body_type: object) -> None:
         if _is_value(body_type):
             raise InvalidOption(
-                f"queue {queue!r}: type must be a class or annotation, got {short_repr(body_type)}",
+                f"queue {queue!r}: expected a body type, got {short_repr(body_type)}",
                 hint='pass the class itself, as in broker.queue("orders", Order)',
                 argument="type",
             )
@@ -224,10 +224,10 @@ class Encoder:
                 hint="put an instance of the queue's type, or change the queue's type",
             )
         try:
-            return encode(body)
+            return encode(body, self._body_type)
         except InvalidPayload as error:
             text = f"queue {self.queue!r}: {error.message}"
-            raise InvalidPayload(text, hint=error.hint) from error
+            raise InvalidPayload(text, hint=error.hint, **error.details) from error
 
 
 def _type_name(kind: object) -> str:
@@ -239,6 +239,10 @@ def _accepted_classes(kind: object) -> tuple[type, ...] | None:
     if kind is None or kind is object or not inspect.isclass(kind):
         return None
     if hasattr(kind, "__origin__"):  # a generic alias such as list[int]
+        return None
+    try:
+        isinstance(None, kind)
+    except TypeError:  # Any, a TypedDict or a static Protocol
         return None
     if kind is float:
         return (float, int)
@@ -325,7 +329,7 @@ def make_drafts(
     for kind, data in _encode_all(encode_body, bodies):
         if drafts and key is not None:
             raise InvalidOption(
-                f"queue {queue!r}: dedup_key={short_repr(key)} cannot be used with more than one body",
+                f"queue {queue!r}: dedup_key={short_repr(key)} requires a single body",
                 hint="put each message separately, with its own key",
                 argument="dedup_key",
             )
@@ -362,7 +366,7 @@ def _encode_all(encode_body: Encoder, bodies: Iterable[object]) -> Iterator[tupl
             if number == 1:
                 raise
             text = f"{error.message} (body number {number})"
-            raise InvalidPayload(text, hint=error.hint) from error
+            raise InvalidPayload(text, hint=error.hint, **error.details) from error
 
 
 def check_flag(value: object, argument: str) -> None:

@@ -10,7 +10,6 @@ from typing import TYPE_CHECKING, Any, Generic, ParamSpec, Protocol, TypeVar, Un
 import msgspec
 
 from embedq.app.backend import BackendHolder, OpenQueue
-from embedq.app.letters import DeadLetters
 from embedq.app.options import (
     ConsumerOptions,
     Encoder,
@@ -24,15 +23,15 @@ from embedq.app.options import (
     timeout_seconds,
 )
 from embedq.app.spark_options import build_spark_options
-from embedq.broker.answers import Several
-from embedq.broker.delivery import Delivery
-from embedq.broker.endings import DONE
-from embedq.broker.leases import Lease
-from embedq.broker.office import Office, ending_of
-from embedq.broker.purge import Progress
+from embedq.broker.admin import Admin
+from embedq.broker.async_variant import async_variant
+from embedq.broker.core import Progress
+from embedq.broker.dead_letters import DeadLetters
+from embedq.broker.delivery import BatchSettlement, Delivery
+from embedq.broker.dispositions import ACK, parse_disposition
 from embedq.broker.registry import check_start
+from embedq.broker.state import Lease
 from embedq.broker.stats import GroupStats, QueueStats
-from embedq.broker.twins import twin
 from embedq.errors import Empty, InvalidOption
 from embedq.ids import MessageIds
 from embedq.message import Draft, Message, Receipt
@@ -42,7 +41,7 @@ from embedq.storage.rows import Stored
 from embedq.workers.spec import Companion, ConsumerSpec, make_spec
 
 if TYPE_CHECKING:
-    from embedq.broker.port import DeskPort, GroupPort, QueuePort
+    from embedq.broker.backend import Backend, GroupHandle, QueueHandle
 
 _log = logging.getLogger("embedq")
 _decode_headers = msgspec.msgpack.Decoder(dict[str, str]).decode
@@ -167,7 +166,7 @@ class Queue(Generic[T]):
         return backend.put_drafts(state, drafts, seconds)
 
     def _drafts(
-        self, backend: DeskPort, state: QueuePort, bodies: Iterable[T], options: PutOptions
+        self, backend: Backend, state: QueueHandle, bodies: Iterable[T], options: PutOptions
     ) -> list[Draft]:
         window = state.policy.dedup_window_ms
         return make_drafts(self._encode, bodies, options, backend.limits, backend.now_ms(), window)
@@ -249,7 +248,7 @@ class Queue(Generic[T]):
         handle = self._group(backend, state, group)
         leases = backend.wait_claim(handle, most, seconds)
         if auto_ack:
-            backend.settle([(lease, DONE) for lease in leases])
+            backend.settle([(lease, ACK) for lease in leases])
         return self._deliveries(backend, leases, auto_ack=auto_ack)
 
     async def aget(
@@ -281,7 +280,7 @@ class Queue(Generic[T]):
         handle = await self._agroup(backend, state, group)
         leases = await backend.await_claim(handle, most, seconds)
         if auto_ack:
-            await backend.asettle([(lease, DONE) for lease in leases])
+            await backend.asettle([(lease, ACK) for lease in leases])
         return self._deliveries(backend, leases, auto_ack=auto_ack)
 
     def settle(
@@ -308,8 +307,8 @@ class Queue(Generic[T]):
             InvalidOption: An argument is invalid. Nothing is settled.
         """
         backend, _ = self._state()
-        batch = Several(backend, self.name, deliveries, how, delay, reason)
-        return batch.done(backend.settle(batch.pairs))
+        batch = BatchSettlement(backend, self.name, deliveries, how, delay, reason)
+        return batch.finish(backend.settle(batch.pairs))
 
     async def asettle(
         self,
@@ -321,8 +320,8 @@ class Queue(Generic[T]):
     ) -> list[Delivery[T]]:
         """Async version of `settle`."""
         backend, _ = await self._astate()
-        batch = Several(backend, self.name, deliveries, how, delay, reason)
-        return batch.done(await backend.asettle(batch.pairs))
+        batch = BatchSettlement(backend, self.name, deliveries, how, delay, reason)
+        return batch.finish(await backend.asettle(batch.pairs))
 
     async def __aiter__(self) -> AsyncIterator[Delivery[T]]:
         """Yield deliveries of the default group indefinitely: `async for delivery in queue`."""
@@ -330,21 +329,21 @@ class Queue(Generic[T]):
             yield await self.aget()
 
     def _deliveries(
-        self, backend: DeskPort, leases: Sequence[Lease], *, auto_ack: bool
+        self, backend: Backend, leases: Sequence[Lease], *, auto_ack: bool
     ) -> list[Delivery[T]]:
         deliveries: list[Delivery[T]] = [
             Delivery(backend, lease, self.type, retry=self.retry) for lease in leases
         ]
         if auto_ack:
             for delivery in deliveries:
-                delivery.ending = DONE
+                delivery.disposition = ACK
         return deliveries
 
-    def _group(self, backend: DeskPort, state: QueuePort, name: str) -> GroupPort:
-        found: GroupPort | None = next((g for g in state.groups if g.name == name), None)
+    def _group(self, backend: Backend, state: QueueHandle, name: str) -> GroupHandle:
+        found: GroupHandle | None = next((g for g in state.groups if g.name == name), None)
         return backend.group(state, name) if found is None else found
 
-    async def _agroup(self, backend: DeskPort, state: QueuePort, name: str) -> GroupPort:
+    async def _agroup(self, backend: Backend, state: QueueHandle, name: str) -> GroupHandle:
         for existing in state.groups:
             if existing.name == name:
                 return existing
@@ -518,8 +517,8 @@ class Queue(Generic[T]):
         return self._refreshed()[1].paused
 
     @property
-    def _admin(self) -> Office:
-        return self._state()[0].office
+    def _admin(self) -> Admin:
+        return self._state()[0].admin
 
     def pause(self) -> None:
         """Stop delivering messages until `resume` is called.
@@ -566,20 +565,20 @@ class Queue(Generic[T]):
         backend, _ = self._state()
         check_count(most, backend.limits)
         check_after(after)
-        rows = backend.office.peek(self.name, most, after)
+        rows = backend.admin.peek(self.name, most, after)
         return [message_from_row(backend.ids, self.name, row) for row in rows]
 
     def stats(self) -> QueueStats:
         """Return the statistics of the queue and its groups."""
         return self._admin.queue_stats(self.name)
 
-    agroup = twin(group)
-    apause = twin(pause)
-    aresume = twin(resume)
-    apurge = twin(purge)
-    acancel = twin(cancel)
-    apeek = twin(peek)
-    astats = twin(stats)
+    agroup = async_variant(group)
+    apause = async_variant(pause)
+    aresume = async_variant(resume)
+    apurge = async_variant(purge)
+    acancel = async_variant(cancel)
+    apeek = async_variant(peek)
+    astats = async_variant(stats)
 
     def __repr__(self) -> str:
         return f"<Queue {self.name!r} of {self.broker!r}>"
@@ -597,8 +596,8 @@ class Group:
         self.name = name
 
     @property
-    def _admin(self) -> Office:
-        return self._holder.backend.office
+    def _admin(self) -> Admin:
+        return self._holder.backend.admin
 
     def stats(self) -> GroupStats:
         """Return the statistics of the group.
@@ -642,14 +641,14 @@ class Group:
         """
         if not isinstance(reason, str):
             raise invalid_value("reason", reason, "str")
-        ending_of(how, reason)  # validate before sending the request to the host
+        parse_disposition(how, reason)  # validate before sending the request to the host
         seq = self._holder.backend.ids.decode(message_id)
         self._admin.settle_by_id(self.queue.name, self.name, seq, how, reason)
 
-    astats = twin(stats)
-    apurge = twin(purge)
-    aremove = twin(remove)
-    asettle_by_id = twin(settle_by_id)
+    astats = async_variant(stats)
+    apurge = async_variant(purge)
+    aremove = async_variant(remove)
+    asettle_by_id = async_variant(settle_by_id)
 
     def __repr__(self) -> str:
         return f"<Group {self.queue.name!r}/{self.name!r}>"

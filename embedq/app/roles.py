@@ -16,7 +16,7 @@ from embedq.clock import Clock, SystemClock
 from embedq.errors import EmbedqError, InvalidOption, StoreInUse
 from embedq.ipc.address import is_address
 from embedq.limits import Limits
-from embedq.storage.placement import os_failure
+from embedq.storage.placement import check_platform, os_failure
 from embedq.workers.here import HERE, check_opening, is_worker
 
 #: How long a client waits for a host.
@@ -41,6 +41,7 @@ def open_node(settings: Settings, clock: Clock | None, limits: Limits) -> Node:
     """
     if settings.path == MEMORY:
         return Host(settings, clock, limits)
+    check_platform()  # before any import that needs fcntl
     if is_worker():
         return _connect_from_worker(settings, limits)
     if is_address(settings.path):

@@ -6,7 +6,6 @@ guarantees a single host; a separate launch lock only avoids starting redundant 
 
 from __future__ import annotations
 
-import fcntl
 import os
 import subprocess
 import sys
@@ -30,6 +29,7 @@ from embedq.ipc.failures import raised
 from embedq.ipc.frames import Failed
 from embedq.ipc.place import folder_of, make_folder
 from embedq.limits import Limits
+from embedq.storage import locks
 from embedq.storage.owners import owner_of
 
 #: How long the last client waits for the sidecar to close the database.
@@ -94,21 +94,19 @@ def start_sidecar(config: SidecarConfig) -> SidecarProcess:
 
 @contextmanager
 def _launch_lock(path: str) -> Iterator[None]:
-    """Hold the launch lock, or raise StoreInUse if another process holds it.
-
-    This is a POSIX record lock, so forked children do not inherit it.
-    """
+    """Hold the launch lock, or raise StoreInUse if another process holds it."""
     lock_path = make_folder(folder_of(path)) / _LOCK_NAME
     try:
         fd = os.open(lock_path, os.O_RDWR | os.O_CREAT | os.O_CLOEXEC | os.O_NOFOLLOW, 0o600)
     except OSError as error:
         raise StoreFailed(f"cannot open {lock_path}: {error.strerror}") from error
     try:
+        if not locks.try_lock(fd):
+            raise StoreInUse(f"database {path}: another process is starting a sidecar")
         try:
-            fcntl.lockf(fd, fcntl.LOCK_EX | fcntl.LOCK_NB)
-        except OSError as error:
-            raise StoreInUse(f"database {path}: another process is starting a sidecar") from error
-        yield
+            yield
+        finally:
+            locks.unlock(fd)  # explicitly, because a forked child may share the descriptor
     finally:
         os.close(fd)
 

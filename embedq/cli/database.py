@@ -21,8 +21,8 @@ from embedq.ipc.address import is_address
 
 if TYPE_CHECKING:
     from embedq.app.settings import Settings
-    from embedq.broker.desk import Desk
-    from embedq.broker.port import DeskPort, QueuePort
+    from embedq.broker.backend import Backend, QueueHandle
+    from embedq.broker.engine import Engine
     from embedq.ipc.remote import RemoteDesk
     from embedq.storage.onlooker import Onlooker
     from embedq.storage.rows import QueueRow
@@ -118,7 +118,7 @@ def open_readonly(common: GlobalOptions) -> Onlooker:
 @contextmanager
 def open_backend(
     common: GlobalOptions, *, create: bool = False, clock: Clock | None = None
-) -> Iterator[DeskPort]:
+) -> Iterator[Backend]:
     """Connect to the host, or act as the host for the duration of the block.
 
     Keep the block short, because no application can open the database while a command is its host.
@@ -134,11 +134,11 @@ def open_backend(
         yield backend
 
 
-def is_local(backend: DeskPort) -> TypeGuard[Desk]:
+def is_local(backend: Backend) -> TypeGuard[Engine]:
     """Return True if this process is the host."""
-    from embedq.broker.desk import Desk  # noqa: PLC0415
+    from embedq.broker.engine import Engine  # noqa: PLC0415
 
-    return isinstance(backend, Desk)
+    return isinstance(backend, Engine)
 
 
 def _try_connect(path: str) -> RemoteDesk | None:
@@ -159,7 +159,7 @@ def _try_connect(path: str) -> RemoteDesk | None:
     return backend
 
 
-def _open(path: str, settings: Settings, clock: Clock) -> Desk | RemoteDesk:
+def _open(path: str, settings: Settings, clock: Clock) -> Engine | RemoteDesk:
     from embedq.broker.host import open_engine  # noqa: PLC0415
 
     if path == MEMORY:
@@ -196,22 +196,22 @@ def _connect_remote(address: str, settings: Settings) -> RemoteDesk:
     return backend
 
 
-def _finish_recovery(backend: Desk, common: GlobalOptions) -> None:
+def _finish_recovery(backend: Engine, common: GlobalOptions) -> None:
     """Run the recovery that a normal host does in the background, so that closing is clean."""
     backend.store.look_around()
-    if backend.upkeep.verifier is not None:
+    if backend.maintenance.verifier is not None:
         with Progress("verifying rows after a reboot", as_json=common.json) as bar:
-            while (verifier := backend.upkeep.verifier) is not None:
-                backend.upkeep.verify()
+            while (verifier := backend.maintenance.verifier) is not None:
+                backend.maintenance.verify()
                 bar(verifier.checked, 0)
     if not backend.counts_exact:
-        backend.upkeep.count()
+        backend.maintenance.recount()
 
 
-def require_queue(backend: DeskPort, name: str) -> QueuePort:
+def require_queue(backend: Backend, name: str) -> QueueHandle:
     """Return a queue handle, or raise QueueNotFound with the existing names as a hint."""
     try:
-        found: QueuePort = backend.existing_queue(name)
+        found: QueueHandle = backend.existing_queue(name)
     except QueueNotFound as error:
         raise queue_not_found(name, backend.admin.queues()) from error
     return found

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import importlib
+import importlib.util
 import io
 import os
 import sys
@@ -60,6 +61,10 @@ class LazyGroup(click.Group):
         self, ctx: click.Context, args: list[str]
     ) -> tuple[str | None, click.Command | None, list[str]]:
         """Resolve the command name, suggesting a similar one if it is unknown."""
+        if os.name != "posix" or importlib.util.find_spec("fcntl") is None:
+            from embedq.storage.placement import check_platform  # noqa: PLC0415
+
+            check_platform()
         try:
             return super().resolve_command(ctx, args)
         except click.UsageError as error:

@@ -7,8 +7,8 @@ from typing import Any
 import pytest
 
 from embedq import Broker, Delivery, Queue
-from embedq.app.letters import DeadLetters
 from embedq.app.queue import Group
+from embedq.broker.dead_letters import DeadLetters
 
 CLASSES: list[type] = [Broker, Queue, Group, DeadLetters, Delivery]
 

@@ -20,7 +20,7 @@ from embedq import (
     StoreInUse,
     UsageError,
 )
-from embedq.broker.desk import Desk
+from embedq.broker.engine import Engine
 from embedq.events import Notice
 from tests.app.harness import async_wait_until, wait_until
 from tests.processes import TIMEOUT_S, line_of
@@ -292,7 +292,7 @@ def test_database_is_closed_cleanly_at_interpreter_exit(path: Path) -> None:
     with Broker(path) as broker:
         assert broker.stats().events.get("unclean_start") is None
         engine = broker.backend
-        assert isinstance(engine, Desk)
+        assert isinstance(engine, Engine)
         assert engine.store.clean
 
 

@@ -12,9 +12,8 @@ from typing import Any
 import pytest
 
 from embedq import Broker, Delivery, Queue
-from embedq.broker.chunks import PlainBodies, encode
-from embedq.broker.desk import Desk
-from embedq.broker.staging import sweep
+from embedq.broker.engine import Engine
+from embedq.broker.staging import PlainBodies, encode_messages, sweep_staged
 from embedq.catalogue import CATALOGUE, COUNTED
 from embedq.clock import VirtualClock
 from embedq.errors import StoreBusy, StoreFailed, StoreFull
@@ -23,7 +22,7 @@ from embedq.net import Credentials, Identity, NetLimits
 from embedq.storage.sqlite import SqliteStore
 from embedq.workers import loop as loop_module
 from tests.app.harness import wait_until
-from tests.conformance.transport_suite import dial, is_cut
+from tests.conformance.transport_suite import dial, is_disconnected
 from tests.net.lines import LINES
 from tests.processes import TIMEOUT_S
 
@@ -46,9 +45,9 @@ class Scenario:
         self.orders: Queue[Any] = self.broker.queue("orders")
 
     @property
-    def backend(self) -> Desk:
+    def backend(self) -> Engine:
         engine = self.broker.backend
-        assert isinstance(engine, Desk)
+        assert isinstance(engine, Engine)
         return engine
 
     def put_and_get(self, **options: Any) -> Delivery[Any]:
@@ -58,7 +57,7 @@ class Scenario:
     def crash(self) -> None:
         """Close the database uncleanly, as if the process had been killed."""
         engine = self.backend
-        engine.upkeep.stop()
+        engine.maintenance.stop()
         engine.writer.close()
         engine.store.close(clean=False)
         engine.events.close()
@@ -89,21 +88,21 @@ def crash_with_lease(scenario: Scenario) -> None:
     scenario.put_and_get()
     scenario.crash()
     scenario.reopen()
-    scenario.backend.upkeep.count()
+    scenario.backend.maintenance.recount()
     scenario.orders.get(0).ack()
 
 
 def end_a_lease(scenario: Scenario) -> None:
     scenario.put_and_get()
     scenario.clock.advance(60)
-    scenario.backend.end_leases()
+    scenario.backend.expire_leases()
 
 
 def expire(scenario: Scenario) -> None:
     scenario.orders.group(start="beginning")
     scenario.orders.put("x", ttl="1s")
     scenario.clock.advance(2)
-    scenario.backend.upkeep.round()
+    scenario.backend.maintenance.run_once()
 
 
 def damage(scenario: Scenario) -> None:
@@ -119,9 +118,9 @@ def redrive(scenario: Scenario) -> None:
 
 def exceed_max_hold(scenario: Scenario) -> None:
     scenario.orders.put("x")
-    scenario.backend.office.feed_register("orders", "spark", max_hold_s=1.0)
+    scenario.backend.admin.feed_register("orders", "spark", max_hold_s=1.0)
     scenario.clock.advance(2.0)
-    scenario.backend.upkeep.round()
+    scenario.backend.maintenance.run_once()
 
 
 def drop(scenario: Scenario) -> None:
@@ -132,10 +131,10 @@ def drop(scenario: Scenario) -> None:
 
 def stage(scenario: Scenario) -> None:
     scenario.orders.put("x")
-    chunk = encode(PlainBodies(0, [b"1"]))
-    scenario.backend.office.stage_put("orders", "sink", "token", 0, chunk)
+    chunk = encode_messages(PlainBodies(0, [b"1"]))
+    scenario.backend.admin.stage_put("orders", "sink", "token", 0, chunk)
     scenario.clock.advance(scenario.backend.limits.stage_kept_s + 1)
-    sweep(scenario.backend)
+    sweep_staged(scenario.backend)
 
 
 def strand(scenario: Scenario) -> None:
@@ -209,14 +208,14 @@ def fill(scenario: Scenario) -> None:
             raise full.pop()
 
     scenario.patch.setattr(scenario.backend.store, "look_around", look)
-    scenario.backend.upkeep.round()
-    scenario.backend.upkeep.round()
+    scenario.backend.maintenance.run_once()
+    scenario.backend.maintenance.run_once()
 
 
 def fail_store(scenario: Scenario) -> None:
     scenario.orders.put("x")
     scenario.backend.store.stop(StoreFailed("the disk is gone"))
-    scenario.backend.upkeep.round()
+    scenario.backend.maintenance.run_once()
 
 
 def work(scenario: Scenario) -> None:
@@ -241,18 +240,18 @@ def listen(scenario: Scenario) -> None:
         listener = scenario.broker.listen(url, transport=LINES, limits=limits, auth=DenyAll())
         with connect() as client:
             client.sendall(b"LOGIN me\n")
-            assert is_cut(client)
+            assert is_disconnected(client)
         with connect() as client:
             client.sendall(b"PUT")
             wait_until(lambda: listener.stats.bytes_in > len("LOGIN me\n"))
             with dial(listener) as another:
-                assert is_cut(another)
+                assert is_disconnected(another)
             scenario.clock.advance(6)
             listener.check_timeouts()
-            assert is_cut(client)
+            assert is_disconnected(client)
         with connect() as client:
             client.sendall(b"nonsense\n")
-            assert is_cut(client)
+            assert is_disconnected(client)
 
 
 def pause(scenario: Scenario) -> None:

@@ -2,7 +2,7 @@
 
 from dataclasses import dataclass
 from datetime import UTC, datetime, timedelta
-from typing import Any
+from typing import Any, TypedDict
 
 import pytest
 
@@ -99,3 +99,17 @@ def test_timeouts_are_converted_to_seconds() -> None:
     assert (timeout_seconds(None), timeout_seconds("2m"), timeout_seconds(0)) == (None, 120, 0)
     with pytest.raises(InvalidOption, match="timeout"):
         timeout_seconds(-1)
+
+
+class OrderDict(TypedDict):
+    number: int
+
+
+@pytest.mark.parametrize("body_type", [OrderDict, Any])
+def test_encoder_supports_types_without_isinstance(body_type):
+    assert Encoder("q", body_type)({"number": 1}) == (2, b'{"number":1}')
+
+
+def test_encoder_refuses_a_body_that_would_not_decode_and_names_the_field():
+    with pytest.raises(InvalidPayload, match="number"):
+        Encoder("q", OrderDict)({"number": "one"})

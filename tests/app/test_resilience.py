@@ -2,6 +2,7 @@
 
 import os
 import signal
+import sys
 import threading
 from queue import SimpleQueue
 
@@ -11,6 +12,7 @@ from embedq import Broker, InvalidOption, StoreFailed, WatchedFile
 from embedq.app import failover, folder_watch, roles
 from embedq.ipc.server import Server
 from tests.ipc.abroad import free_port, make_keys
+from tests.processes import run
 
 
 def fail_once(monkeypatch, owner, name):
@@ -127,3 +129,31 @@ def test_run_of_a_client_raises_if_an_internal_thread_fails(path, sidecar):
         host.queue("orders").put("x")
         with pytest.raises(StoreFailed, match="embedq-loop"):
             client.run()
+
+
+WITHOUT_FCNTL = """
+import sys
+sys.modules["fcntl"] = None
+from embedq import Broker
+from embedq.cli.program import program
+from embedq.errors import UnsupportedPlatform
+
+for call in (
+    lambda: Broker("q.db").queue("q").put(1),
+    lambda: Broker("q.db").listen("sspq://127.0.0.1:0?queue=q"),
+    Broker("q.db", sidecar=True).start,
+    Broker("q.db", role="client").run,
+):
+    try:
+        call()
+    except UnsupportedPlatform:
+        print("refused")
+program(["dev", "shop", "--json"])
+"""
+
+
+@pytest.mark.slow
+def test_first_use_without_fcntl_raises_unsupported_platform(tmp_path):
+    done = run([sys.executable, "-c", WITHOUT_FCNTL], cwd=tmp_path, capture_output=True, text=True)
+    assert done.stdout.split() == ["refused"] * 4, done.stderr
+    assert '"unsupported_platform"' in done.stderr

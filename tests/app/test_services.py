@@ -22,7 +22,7 @@ class RecordingService:
             raise ValueError("no")
 
     def stop(self) -> None:
-        self.broker.backend.office.stats()  # the database must still be open
+        self.broker.backend.admin.stats()  # the database must still be open
         self.calls.append("stop")
 
 

@@ -51,9 +51,9 @@ def test_sidecar_can_be_set_from_every_source(folder: Path, tmp_path: Path) -> N
     assert resolve({}, {}, folder).sidecar is True
     for word, means in {"1": True, "TRUE": True, "on": True, "0": False, "no": False}.items():
         assert resolve({}, {"EMBEDQ_SIDECAR": word}, folder).sidecar is means
-    with pytest.raises(InvalidOption, match="EMBEDQ_SIDECAR.*'maybe'"):
+    with pytest.raises(InvalidOption, match=r"EMBEDQ_SIDECAR.*'maybe'"):
         resolve({}, {"EMBEDQ_SIDECAR": "maybe"}, folder)
-    with pytest.raises(InvalidOption, match="EMBEDQ_SIDECAR.*role='client'"):
+    with pytest.raises(InvalidOption, match=r"EMBEDQ_SIDECAR.*role='client'"):
         resolve({"role": "client"}, {"EMBEDQ_SIDECAR": "1"}, folder)
 
 
@@ -97,7 +97,7 @@ def test_unusual_file_names_are_accepted(path: str) -> None:
 
 
 def test_error_names_the_source_of_an_invalid_value(folder: Path, tmp_path: Path) -> None:
-    with pytest.raises(InvalidOption, match="EMBEDQ_DURABILITY.*'off'"):
+    with pytest.raises(InvalidOption, match=r"EMBEDQ_DURABILITY.*'off'"):
         resolve({}, {"EMBEDQ_DURABILITY": "off"}, folder)
     project = tmp_path / "pyproject.toml"
     project.write_text("[tool.embedq]\ndurabilty = 'full'\n")

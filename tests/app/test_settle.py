@@ -56,7 +56,7 @@ def test_release_nack_and_reject(host: Broker, orders: Queue[Any], clock: Virtua
     assert {letter.detail for letter in orders.dead.list()} == {"not these"}
     assert len(orders.dead.list()) == 5
     clock.advance(11)
-    host.backend.upkeep.round()
+    host.backend.maintenance.run_once()
     assert bodies(orders) == [5, 6, 7, 8, 9]
     clock.advance(55)
     assert set(bodies(orders)) >= {10, 11, 12, 13, 14}

@@ -12,7 +12,6 @@ from typing import Any, cast
 import pytest
 
 from embedq import Broker, Queue
-from embedq.broker.desk import Desk
 from embedq.errors import EmbedqError, Empty, QueueFull, UsageError
 
 OUTER: dict[str, Callable[[Broker], object]] = {
@@ -131,10 +130,10 @@ ANYWHERE: dict[str, Callable[[Queue[bytes]], object]] = {
     "get nothing": get_all,
     "put into a full queue": put_into_full,
     "purge": lambda queue: queue.purge(),
-    "stats": lambda queue: queue.broker.backend.office.queue_stats(queue.name),
-    "upkeep": lambda queue: cast("Desk", queue.broker.backend).upkeep.round(),
+    "stats": lambda queue: queue.broker.backend.admin.queue_stats(queue.name),
+    "upkeep": lambda queue: cast("Desk", queue.broker.backend).maintenance.run_once(),
     "backup": back_up,
-    "count": lambda queue: cast("Desk", queue.broker.backend).upkeep.count(),
+    "count": lambda queue: cast("Desk", queue.broker.backend).maintenance.recount(),
 }
 
 

@@ -1,4 +1,4 @@
-"""What every test of the command line gets: a folder, a database path, a way to run commands."""
+"""Fixtures for running commands in this process and in subprocesses."""
 
 import json
 import os
@@ -13,6 +13,7 @@ from embedq.cli import database
 from embedq.cli.program import program
 from embedq.message import ErrorInfo
 from embedq.storage.sqlite import SqliteStore
+from tests.app.harness import ROOT
 
 
 @dataclass
@@ -42,20 +43,20 @@ class Command:
         return result.exit_code, json.loads(result.stderr)["error"]
 
     @staticmethod
-    def sql(desk, statement: str) -> None:
-        """Change something behind the back of the engine."""
-        assert isinstance(desk.store, SqliteStore)
-        with desk.writer.lock:
-            desk.store.connection.execute(statement)
+    def sql(engine, statement: str) -> None:
+        """Modify the database without going through the engine."""
+        assert isinstance(engine.store, SqliteStore)
+        with engine.writer.lock:
+            engine.store.connection.execute(statement)
 
-    def bury(self, queue: str, *bodies: bytes, text: str = "it broke") -> None:
-        """Put messages and let them fail until they are dead."""
-        with open_engine(self.db, upkeep=False) as desk:
-            state = desk.queue(queue)
-            group = desk.group(state)
-            desk.put_many(state, bodies)
-            for lease in desk.claim(group, len(bodies)):
-                desk.reject(lease, "rejected here", ErrorInfo("ValueError", text, "  File x\n"))
+    def dead_letter(self, queue: str, *bodies: bytes, text: str = "it broke") -> None:
+        """Put messages and reject them."""
+        with open_engine(self.db, upkeep=False) as engine:
+            state = engine.queue(queue)
+            group = engine.group(state)
+            engine.put_many(state, bodies)
+            for lease in engine.claim(group, len(bodies)):
+                engine.reject(lease, "rejected here", ErrorInfo("ValueError", text, "  File x\n"))
 
 
 @pytest.fixture
@@ -63,5 +64,12 @@ def embedq(tmp_path, monkeypatch):
     for name in [name for name in os.environ if name.startswith("EMBEDQ_")]:
         monkeypatch.delenv(name)
     monkeypatch.chdir(tmp_path)
-    monkeypatch.setattr(database, "WAIT_S", 0.3)  # for a file that stays in use
+    monkeypatch.setattr(database, "WAIT_S", 0.3)  # shorten the wait for a locked database
     return Command(tmp_path / "q.db")
+
+
+@pytest.fixture
+def env():
+    """The environment for subprocesses, without any embedq settings."""
+    kept = {name: value for name, value in os.environ.items() if not name.startswith("EMBEDQ_")}
+    return {**kept, "PYTHONPATH": str(ROOT)}

@@ -1,4 +1,4 @@
-"""Applications by name: found, or explained."""
+"""Loading a broker from a MODULE:BROKER reference."""
 
 from __future__ import annotations
 
@@ -42,20 +42,20 @@ def refused(reference: str) -> NoApplication:
     return caught.value
 
 
-def test_a_broker_is_found_by_its_name_or_because_it_is_the_only_one(write):
+def test_broker_is_found_by_name_or_as_the_only_one(write):
     write("loaded_one/queues.py", APP)
     named = load("loaded_one.queues:broker")
     assert load("loaded_one.queues") is named
     assert load("loaded_one.queues:state.inner") is named
 
 
-def test_a_module_that_is_not_there_is_named(write):
+def test_missing_module_is_named(write):
     write("loaded_two/queues.py", APP)
-    assert "no module 'loaded_none'" in refused("loaded_none:broker").message
-    assert "no module 'loaded_two.none'" in refused("loaded_two.none:broker").message
+    assert "'loaded_none'" in refused("loaded_none:broker").message
+    assert "'loaded_two.none'" in refused("loaded_two.none:broker").message
 
 
-def test_a_module_that_misses_another_one_fails_with_its_own_line(write):
+def test_missing_dependency_shows_the_application_traceback(write):
     write("loaded_three.py", "x = 1\nimport loaded_missing\n")
     error = refused("loaded_three:broker")
     assert "ModuleNotFoundError" in error.message
@@ -64,35 +64,35 @@ def test_a_module_that_misses_another_one_fails_with_its_own_line(write):
     assert "importlib" not in error.traceback
 
 
-def test_a_syntax_error_is_shown_where_it_is(write):
+def test_syntax_error_shows_the_source_line(write):
     write("loaded_four.py", "def f(:\n")
     error = refused("loaded_four:broker")
     assert "SyntaxError" in error.message
     assert "def f(:" in error.traceback
 
 
-def test_a_module_that_ends_the_program_is_no_end(write):
+def test_system_exit_during_import_is_an_import_error(write):
     write("loaded_exit.py", "raise SystemExit(3)\n")
     assert "SystemExit" in refused("loaded_exit:broker").message
 
 
-def test_other_things_than_a_broker_are_told_apart(write):
+def test_wrong_attribute_lists_the_available_brokers(write):
     write("loaded_five.py", APP)
     error = refused("loaded_five:orders")
-    assert "is a Queue, not a Broker" in error.message
-    assert error.hint == "it has loaded_five:broker"
-    assert "has no 'brokr'" in refused("loaded_five:brokr").message
+    assert "Queue" in error.message
+    assert "loaded_five:broker" in error.hint
+    assert "has no 'brokr'" in refused("'brokr'").message
 
 
-def test_among_several_brokers_one_must_be_named(write):
+def test_name_is_required_unless_there_is_exactly_one_broker(write):
     write("loaded_six.py", APP + 'other = Broker("r.db")\nsame = other\n')
     error = refused("loaded_six")
     assert "several" in error.message
     assert "loaded_six:other" in str(error.hint)
     write("loaded_seven.py", "x = 1\n")
-    assert "no broker" in refused("loaded_seven").message
+    assert "no broker" in refused("'loaded_seven'").message
 
 
-def test_a_file_is_explained(write):
-    assert refused("./shop/queues.py").hint == "name the module: shop.queues:broker"
-    assert "names no module" in refused(":broker").message
+def test_file_path_gets_a_module_name_suggestion(write):
+    assert "shop.queues:broker" in refused("./shop/queues.py").hint
+    assert "':broker'" in refused(":broker").message

@@ -1,9 +1,9 @@
-"""Every error ends with a code, and every code is explained."""
+"""The mapping from errors to exit codes."""
 
 import pytest
 
 from embedq import errors
-from embedq.cli.exits import MEANINGS, ROWS, Exit, exit_of
+from embedq.cli.exits import MEANINGS, ROWS, Exit, exit_code
 
 
 def classes(root):
@@ -14,9 +14,9 @@ KINDS = [kind for kind in classes(errors.EmbedqError) if kind.__module__ == erro
 
 
 @pytest.mark.parametrize("kind", KINDS)
-def test_every_error_but_the_root_has_a_code_of_its_own_meaning(kind):
-    code = exit_of(kind("text"))
-    assert (code is Exit.DEFECT) == (kind is errors.EmbedqError)
+def test_every_error_subclass_has_a_specific_exit_code(kind):
+    code = exit_code(kind("text"))
+    assert (code is Exit.INTERNAL_ERROR) == (kind is errors.EmbedqError)
     assert code not in {Exit.OK, Exit.IO}
 
 
@@ -25,7 +25,7 @@ def test_every_code_is_explained_once():
     assert len(set(MEANINGS.values())) == len(Exit)
 
 
-def test_the_codes_that_scripts_rely_on_stay():
+def test_documented_exit_codes_are_stable():
     wanted = {
         errors.Empty: 1,
         errors.QueueNotFound: 1,
@@ -42,9 +42,9 @@ def test_the_codes_that_scripts_rely_on_stay():
         errors.NotAnEmbedqFile: 6,
         errors.SchemaTooNew: 6,
     }
-    assert {kind: int(exit_of(kind("text"))) for kind in wanted} == wanted
+    assert {kind: int(exit_code(kind("text"))) for kind in wanted} == wanted
 
 
-def test_no_row_is_hidden_by_one_above_it():
+def test_no_mapping_is_shadowed_by_an_earlier_one():
     for at, (kind, _) in enumerate(ROWS):
         assert not any(issubclass(kind, above) for above, _ in ROWS[:at])

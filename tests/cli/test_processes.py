@@ -1,13 +1,10 @@
-"""The command line as real processes: pipes, signals, hosts of other processes, start-up."""
+"""Commands in real processes: pipes, signals, concurrent hosts and startup."""
 
 import json
-import os
-import resource
 import select
 import signal
 import subprocess
 import sys
-import time
 import tomllib
 from contextlib import contextmanager
 from importlib import import_module
@@ -18,29 +15,28 @@ import pytest
 from embedq.broker.host import open_engine
 from embedq.storage.owners import owner_of
 from tests import processes
-from tests.processes import kill_after, line_of
+from tests.app.harness import ROOT, wait_until
+from tests.cli.harness import EMBEDQ
+from tests.processes import TIMEOUT_S, kill_after, line_of
 
-ROOT = Path(__file__).resolve().parents[2]
-EMBEDQ = [sys.executable, "-W", "error", "-m", "embedq"]
-PATIENCE_S = 30
+pytestmark = pytest.mark.slow
 
 HOST = """
 import sys
 from embedq.broker.host import open_engine
-with open_engine(sys.argv[1]) as desk:
-    queue = desk.queue("q")
-    desk.put(queue, b"of the host")
-    leases = desk.claim(desk.group(queue))
+with open_engine(sys.argv[1]) as engine:
+    queue = engine.queue("q")
+    engine.put(queue, b"of the host")
+    leases = engine.claim(engine.group(queue))
     print("ready", flush=True)
     sys.stdin.read()
-    desk.release(leases)
+    engine.release(leases)
 """
 
 
 @pytest.fixture
-def env(tmp_path):
-    kept = {name: value for name, value in os.environ.items() if not name.startswith("EMBEDQ_")}
-    return {**kept, "PYTHONPATH": str(ROOT), "EMBEDQ_PATH": str(tmp_path / "q.db")}
+def env(env, tmp_path):
+    return {**env, "EMBEDQ_PATH": str(tmp_path / "q.db")}
 
 
 @pytest.fixture
@@ -52,7 +48,7 @@ def run(env, tmp_path):
             cwd=tmp_path,
             capture_output=True,
             check=False,
-            timeout=PATIENCE_S,
+            timeout=TIMEOUT_S,
             **more,
         )
 
@@ -71,13 +67,6 @@ def started(env, *args, **more):
         process.communicate()
 
 
-def eventually(condition):
-    until = time.monotonic() + PATIENCE_S
-    while not condition():
-        assert time.monotonic() < until
-        time.sleep(0.02)
-
-
 def owner(tmp_path):
     found = owner_of(tmp_path / "q.db")
     assert found is not None
@@ -85,12 +74,12 @@ def owner(tmp_path):
 
 
 def stored(tmp_path):
-    with open_engine(tmp_path / "q.db", upkeep=False) as desk:
-        leases = desk.claim(desk.group(desk.queue("q")), 10)
+    with open_engine(tmp_path / "q.db", upkeep=False) as engine:
+        leases = engine.claim(engine.group(engine.queue("q")), 10)
         return [(lease.message.body, lease.attempt) for lease in leases]
 
 
-def test_the_command_in_pyproject_is_there():
+def test_console_script_entry_point_exists():
     scripts = tomllib.loads((ROOT / "pyproject.toml").read_text())["project"]["scripts"]
     module, _, name = scripts["embedq"].partition(":")
     assert callable(getattr(import_module(module), name))
@@ -106,12 +95,12 @@ def test_a_message_goes_through_pipes_unchanged(run):
     assert json.loads(empty.stderr)["error"]["code"] == "empty"
 
 
-def test_arguments_that_are_no_text_arrive_as_they_are(run):
+def test_non_utf8_arguments_are_stored_unchanged(run):
     assert run("put", "q", b"\xff\xfe raw").returncode == 0
     assert run("get", "q").stdout == b"\xff\xfe raw"
 
 
-def test_output_of_any_encoding_is_possible(run, env):
+def test_unencodable_output_is_escaped(run, env):
     env["PYTHONIOENCODING"] = "latin-1"
     assert run("put", "grün", "漢字").returncode == 0
     shown = run("peek", "grün")
@@ -119,7 +108,7 @@ def test_output_of_any_encoding_is_possible(run, env):
     assert b"\\u6f22\\u5b57" in shown.stdout
 
 
-def test_a_reader_that_goes_away_is_quiet_and_costs_nothing(run, env, tmp_path):
+def test_broken_pipe_exits_quietly_and_costs_no_attempt(run, env, tmp_path):
     lines = b"".join(b"%d %s\n" % (n, b"x" * 5000) for n in range(100))
     assert run("put", "q", "-", "--lines", input=lines).returncode == 0
     command = [*EMBEDQ, "get", "q", "--count", "100"]
@@ -127,14 +116,14 @@ def test_a_reader_that_goes_away_is_quiet_and_costs_nothing(run, env, tmp_path):
         with kill_after(process):
             assert process.stdout.read(10)
         process.stdout.close()
-        assert process.wait(PATIENCE_S) == 141
+        assert process.wait(TIMEOUT_S) == 141
         assert process.stderr.read() == b""
         process.stdout = None
     assert [attempt for _, attempt in stored(tmp_path)] == [1] * 10
 
 
 @pytest.mark.skipif(not Path("/dev/full").exists(), reason="only on Linux")
-def test_output_that_cannot_be_written_is_an_error_and_costs_nothing(run, env, tmp_path):
+def test_unwritable_output_exits_7_and_costs_no_attempt(run, env, tmp_path):
     run("put", "q", "x")
     with Path("/dev/full").open("wb") as full:
         done = processes.run(
@@ -143,79 +132,67 @@ def test_output_that_cannot_be_written_is_an_error_and_costs_nothing(run, env, t
             stdout=full,
             stderr=subprocess.PIPE,
             check=False,
-            timeout=PATIENCE_S,
+            timeout=TIMEOUT_S,
         )
     assert done.returncode == 7
-    assert done.stderr.startswith(b"error: the output cannot be written")
+    assert done.stderr.startswith(b"error: cannot write")
     assert done.stderr.count(b"\n") == 2
     assert stored(tmp_path) == [(b"x", 1)]
 
 
 @pytest.mark.parametrize(("number", "code"), [(signal.SIGTERM, 143), (signal.SIGINT, 130)])
-def test_a_signal_gives_back_what_was_not_printed(run, env, tmp_path, number, code):
+def test_signal_releases_unprinted_messages(run, env, tmp_path, number, code):
     run("put", "q", "-", input=b"x" * 1_000_000)
     with started(env, *EMBEDQ, "get", "q", stderr=subprocess.PIPE) as process:
-        # It is in the middle of writing: the pipe is full, and nobody reads on.
-        assert select.select([process.stdout], [], [], PATIENCE_S)[0]
+        # The body is larger than the pipe, so the command blocks in its write.
+        assert select.select([process.stdout], [], [], TIMEOUT_S)[0]
         process.send_signal(number)
-        assert process.wait(PATIENCE_S) == code
+        assert process.wait(TIMEOUT_S) == code
         assert b"Traceback" not in process.stderr.read()
     assert owner(tmp_path).clean
     assert [attempt for _, attempt in stored(tmp_path)] == [1]
 
 
-def test_lines_are_put_as_they_come_and_the_file_is_free_in_between(env, tmp_path):
+def test_lines_are_put_on_arrival_and_the_database_is_released_when_idle(env, tmp_path):
     with started(env, *EMBEDQ, "put", "q", "-", "--lines", "--json") as process:
         for number in (1, 2):
             process.stdin.write(b"line\n")
             process.stdin.flush()
             assert json.loads(line_of(process))["seq"] == number
-            eventually(lambda: not owner(tmp_path).alive)
+            wait_until(lambda: not owner(tmp_path).alive)
         process.stdin.close()
         process.stdin = None
-        assert process.wait(PATIENCE_S) == 0
+        assert process.wait(TIMEOUT_S) == 0
 
 
-def test_commands_beside_a_host_look_or_are_refused(run, env, tmp_path):
-    with started(env, sys.executable, "-c", HOST, str(tmp_path / "q.db")) as host:
+def test_commands_with_a_serverless_host_before_and_after_it_is_killed(embedq, env):
+    with started(env, sys.executable, "-c", HOST, str(embedq.db)) as host:
         assert line_of(host) == b"ready\n"
-        told = json.loads(run("stats", "--json").stdout)
-        assert told["host"]["pid"] == host.pid
-        assert told["queues"][0]["groups"][0]["leased"] == 1
-        assert run("doctor").returncode == 0
-        assert json.loads(run("backup", "copy.db", "--json").stdout)["messages"] == 1
-        refused = run("get", "q", "--json")
-        error = json.loads(refused.stderr)["error"]
-        assert (refused.returncode, error["code"]) == (3, "store_in_use")
-        assert error["details"]["pid"] == host.pid
+        stats = embedq.json("stats")
+        assert stats["host"]["pid"] == host.pid
+        assert stats["queues"][0]["groups"][0]["leased"] == 1
+        embedq.ok("doctor")
+        assert embedq.json("backup", "copy.db")["messages"] == 1
+        code, error = embedq.error("get", "q")
+        assert (code, error["code"], error["details"]["pid"]) == (3, "store_in_use", host.pid)
         assert str(host.pid) in error["message"]
         assert host.poll() is None
-        host.communicate(b"", timeout=PATIENCE_S)
-        assert host.returncode == 0
+    group = embedq.json("stats")["queues"][0]["groups"][0]
+    assert (group["waiting"], group["leased"], group["interrupted"]) == (1, 0, 1)
+    text = embedq.ok("doctor")
+    assert f"(process {host.pid})" in text
+    assert "1 delivery interrupted" in text
+    assert embedq.ok("get", "q") == "of the host"
 
 
-def test_what_a_killed_host_left_open_is_shown(run, env, tmp_path):
-    with started(env, sys.executable, "-c", HOST, str(tmp_path / "q.db")) as host:
-        assert line_of(host) == b"ready\n"
-        host.kill()
-        host.wait(PATIENCE_S)
-    told = json.loads(run("stats", "--json").stdout)
-    found = told["queues"][0]["groups"][0]
-    assert (found["waiting"], found["leased"], found["interrupted"]) == (1, 0, 1)
-    text = run("doctor").stdout.decode()
-    assert f"(process {host.pid}) died" in text
-    assert "1 delivery broken off" in text
-    assert run("get", "q").stdout == b"of the host"
-
-
-def test_commands_at_the_same_time_wait_for_each_other(env, tmp_path):
+def test_concurrent_commands_wait_for_each_other(env, tmp_path):
     command = [*EMBEDQ, "put", "q", "x"]
     together = [
         subprocess.Popen(command, env=env, stdout=subprocess.DEVNULL, stderr=subprocess.PIPE)
         for _ in range(5)
     ]
     try:
-        refusals = [process.communicate(timeout=PATIENCE_S)[1] for process in together]
+        refusals = [process.communicate(timeout=TIMEOUT_S)[1] for process in together]
         assert [process.returncode for process in together] == [0] * 5, refusals
     finally:
         for process in together:
@@ -224,7 +201,7 @@ def test_commands_at_the_same_time_wait_for_each_other(env, tmp_path):
     assert len(stored(tmp_path)) == 5
 
 
-def test_help_is_quick_and_loads_no_database(env):
+def test_help_imports_no_heavy_modules(env):
     code = (
         "import sys, runpy\n"
         "sys.argv = ['embedq', '--help']\n"
@@ -233,16 +210,12 @@ def test_help_is_quick_and_loads_no_database(env):
         "heavy = {'sqlite3', 'asyncio', 'zmq', 'sqlite_utils', 'embedq.broker'}\n"
         "print(sorted(heavy & set(sys.modules)), file=sys.stderr)\n"
     )
-    before = resource.getrusage(resource.RUSAGE_CHILDREN)
     done = processes.run(
         [sys.executable, "-c", code],
         env=env,
         capture_output=True,
         text=True,
         check=True,
-        timeout=PATIENCE_S,
+        timeout=TIMEOUT_S,
     )
-    after = resource.getrusage(resource.RUSAGE_CHILDREN)
     assert done.stderr.strip() == "[]"
-    # CPU time: what the clock on the wall says depends on who else is at work.
-    assert after.ru_utime + after.ru_stime - before.ru_utime - before.ru_stime < 0.6

@@ -1,4 +1,4 @@
-"""The program as a whole: its table, its help, and how things that go wrong end."""
+"""The command tree, help texts, top-level error handling and progress bars."""
 
 import io
 import json
@@ -10,10 +10,20 @@ import click
 import pytest
 from click.testing import CliRunner
 
-from embedq.cli import looking, output
+from embedq.cli import output
+from embedq.cli.commands import stats
 from embedq.cli.exits import MEANINGS
 from embedq.cli.output import Progress
-from embedq.cli.program import COMMANDS, Lazy, dead, keys, pipeline, program, users, wants_json
+from embedq.cli.program import (
+    COMMANDS,
+    LazyGroup,
+    dead,
+    keys,
+    pipeline,
+    program,
+    users,
+    wants_json,
+)
 from embedq.clock import VirtualClock
 from embedq.errors import StoreFull
 
@@ -21,7 +31,7 @@ from embedq.errors import StoreFull
 def commands(group=program, path=()):
     for name in group.list_commands(click.Context(group)):
         command = group.get_command(click.Context(group), name)
-        if isinstance(command, Lazy):
+        if isinstance(command, LazyGroup):
             yield from commands(command, (*path, name))
         else:
             yield (*path, name), command
@@ -32,13 +42,13 @@ EXAMPLES = [
     line.strip()
     for command in ALL.values()
     for line in (command.help or "").splitlines()
-    # Those of pipelines start Spark: tests/spark/test_cli.py.
+    # The pipeline examples need Spark and run in tests/spark.
     if re.match(r"\s+(embedq (?!pipeline)|printf )", line)
 ]
 
 
 @pytest.mark.parametrize("path", ALL, ids=" ".join)
-def test_a_line_of_the_table_is_the_first_sentence_of_the_help(path):
+def test_every_command_has_a_short_summary_and_help_text(path):
     groups = {"dead": dead, "keys": keys, "pipeline": pipeline, "users": users}
     table = COMMANDS if len(path) == 1 else groups[path[0]].table
     first = (ALL[path].help or "").split("\n\n")[0].replace("\n", " ")
@@ -70,7 +80,7 @@ def test_the_exit_codes_are_in_the_help(embedq):
         assert f"{int(code)} {meaning}" in text
 
 
-def test_options_may_stand_before_the_command_or_after_it(embedq):
+def test_global_options_work_before_and_after_the_command(embedq):
     embedq.ok("put", "q", "x")
     assert json.loads(embedq.ok("--json", "queues")) is not None
     other = embedq.db.with_name("other.db")
@@ -78,7 +88,7 @@ def test_options_may_stand_before_the_command_or_after_it(embedq):
     assert embedq.json("queues", "--db", str(other))["queues"][0]["name"] == "other"
 
 
-def test_no_command_and_an_unknown_one_are_usage(embedq):
+def test_missing_or_unknown_command_exits_2(embedq):
     nothing = CliRunner().invoke(program, [], prog_name="embedq")
     assert nothing.exit_code == 2
     assert "Usage: embedq" in nothing.stderr
@@ -88,7 +98,7 @@ def test_no_command_and_an_unknown_one_are_usage(embedq):
     assert embedq("queues", "--wrong").exit_code == 2
 
 
-def test_without_a_path_the_error_says_where_one_can_come_from(embedq, monkeypatch, tmp_path):
+def test_path_comes_from_the_environment_or_pyproject(embedq, monkeypatch, tmp_path):
     found = CliRunner().invoke(program, ["queues"])
     assert found.exit_code == 2
     assert "EMBEDQ_PATH" in found.stderr
@@ -100,7 +110,7 @@ def test_without_a_path_the_error_says_where_one_can_come_from(embedq, monkeypat
 
 
 @pytest.mark.parametrize(
-    ("error", "code", "told"),
+    ("error", "code", "error_code"),
     [
         (StoreFull("no\x1b room", free_bytes=1), 4, "store_full"),
         (PermissionError(13, "denied", "x"), 7, "io"),
@@ -109,37 +119,36 @@ def test_without_a_path_the_error_says_where_one_can_come_from(embedq, monkeypat
         (KeyboardInterrupt(), 130, None),
     ],
 )
-def test_whatever_goes_wrong_is_one_message_and_a_code(embedq, monkeypatch, error, code, told):
+def test_every_exception_becomes_a_message_and_an_exit_code(
+    embedq, monkeypatch, error, code, error_code
+):
     embedq.ok("put", "q", "x")
 
-    def fail(_asked):
+    def fail(_common):
         raise error
 
-    monkeypatch.setattr(looking, "_census", fail)
+    monkeypatch.setattr(stats, "_read_counts", fail)
     as_json = embedq("queues", "--json")
-    for_people = embedq("queues")
-    assert as_json.exit_code == for_people.exit_code == code
-    assert as_json.stdout == for_people.stdout == ""
-    assert "\x1b" not in for_people.stderr
-    assert "Traceback" not in for_people.stderr
-    if told is not None:
-        assert json.loads(as_json.stderr)["error"]["code"] == told
-        assert for_people.stderr.startswith("error: ")
+    as_text = embedq("queues")
+    assert as_json.exit_code == as_text.exit_code == code
+    assert as_json.stdout == as_text.stdout == ""
+    assert "\x1b" not in as_text.stderr
+    assert "Traceback" not in as_text.stderr
+    if error_code is not None:
+        assert json.loads(as_json.stderr)["error"]["code"] == error_code
+        assert as_text.stderr.startswith("error: ")
 
 
-def test_a_defect_shows_where_when_asked(embedq, monkeypatch):
+def test_debug_variable_exposes_internal_errors(embedq, monkeypatch):
     embedq.ok("put", "q", "x")
     monkeypatch.setenv("EMBEDQ_DEBUG", "1")
-    monkeypatch.setattr(looking, "_census", lambda _asked: 1 / 0)
+    monkeypatch.setattr(stats, "_read_counts", lambda _common: 1 / 0)
     assert isinstance(embedq("queues").exception, ZeroDivisionError)
 
 
-def test_json_is_noticed_among_options_only():
+def test_json_flag_after_double_dash_is_an_argument():
     assert wants_json(["put", "q", "x", "--json"])
     assert not wants_json(["put", "q", "--", "--json"])
-
-
-# ---------------------------------------------------------------------------- progress
 
 
 class Terminal(io.StringIO):
@@ -152,7 +161,7 @@ def terminal():
     return Terminal()
 
 
-def test_a_bar_is_drawn_ten_times_a_second_and_cleared(terminal):
+def test_progress_bar_is_throttled_and_cleared(terminal):
     clock = VirtualClock()
     with Progress("purging q", as_json=False, clock=clock, stream=terminal) as bar:
         bar(1, 4)
@@ -165,7 +174,7 @@ def test_a_bar_is_drawn_ten_times_a_second_and_cleared(terminal):
     assert terminal.getvalue().endswith("\r")
 
 
-def test_a_bar_without_an_end_counts(terminal):
+def test_progress_without_a_total_shows_a_count(terminal):
     with Progress("x", as_json=False, clock=VirtualClock(), stream=terminal) as bar:
         bar(1234, 0)
     assert "1,234" in terminal.getvalue()

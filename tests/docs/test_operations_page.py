@@ -17,7 +17,7 @@ from pathlib import Path
 import pytest
 
 from embedq import Broker, errors
-from embedq.broker.desk import Desk
+from embedq.broker.engine import Engine
 from embedq.catalogue import CATALOGUE
 from embedq.limits import LIMITS, MIB
 from embedq.storage import placement
@@ -106,7 +106,7 @@ def test_every_file_beside_a_database_is_on_the_page(tmp_path: Path) -> None:
     with Broker(tmp_path / "shop.db") as broker:
         broker.queue("orders").put("teapot")
         host = broker.desk
-        assert isinstance(host, Desk)
+        assert isinstance(host, Engine)
         host.store.look_around()  # the ballast is made then
         assert {path.name for path in tmp_path.iterdir()} <= set(told)
         modes = {path: path.stat().st_mode & 0o777 for path in tmp_path.iterdir()}

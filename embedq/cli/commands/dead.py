@@ -29,7 +29,7 @@ from embedq.payload import content_type
 from embedq.printable import escape_controls
 
 if TYPE_CHECKING:
-    from embedq.broker.letters import Letters
+    from embedq.broker.dead_letters import DeadLetterReader
     from embedq.broker.redaction import Redact
     from embedq.message import AttemptRecord, DeadLetter
     from embedq.storage.onlooker import Onlooker
@@ -75,13 +75,13 @@ class _QueueInfo(NamedTuple):
     groups: list[GroupRow]
 
 
-def _reader(view: Onlooker, queue: str, redact: Redact | None) -> Letters:
-    from embedq.broker.letters import Letters  # noqa: PLC0415
+def _reader(view: Onlooker, queue: str, redact: Redact | None) -> DeadLetterReader:
+    from embedq.broker.dead_letters import DeadLetterReader  # noqa: PLC0415
 
     row = find_queue(view, queue)
     groups = [group for group in view.catalogue()[1] if group.queue == row.id]
     info = _QueueInfo(row.id, row.name, groups)
-    return Letters(info, view, view.ids, view.now_ms, lambda: redact)
+    return DeadLetterReader(info, view, view.ids, view.now_ms, lambda: redact)
 
 
 @click.command("list")
@@ -167,7 +167,7 @@ def show(common: GlobalOptions, queue: str, id: str, group: str | None, *, raw: 
         output.echo(_letter_text(letter))
 
 
-def _find(letters: Letters, queue: str, identifier: str, group: str | None) -> DeadLetter:
+def _find(letters: DeadLetterReader, queue: str, identifier: str, group: str | None) -> DeadLetter:
     """Find a dead letter by message id or number. Ids are always longer than numbers."""
     if not _NUMBER.fullmatch(identifier):
         return letters.show(identifier, group)
@@ -302,7 +302,7 @@ def redrive(
     Each new message has a redriven-from header. Dead letters are moved in atomic batches; after an
     interruption, run the same command again to move the rest.
     """
-    from embedq.app.letters import DeadLetters  # noqa: PLC0415
+    from embedq.broker.dead_letters import DeadLetters  # noqa: PLC0415
 
     _check_selection(ids, filters, select_all=select_all)
     label = f"redriving {escape_controls(queue)}"
@@ -347,7 +347,7 @@ def purge(
     **filters: str | None,
 ) -> None:
     """Permanently delete dead letters of QUEUE, selected by ID, by filter or with --all."""
-    from embedq.app.letters import DeadLetters  # noqa: PLC0415
+    from embedq.broker.dead_letters import DeadLetters  # noqa: PLC0415
 
     _check_selection(ids, filters, select_all=select_all)
     confirm(f"Remove dead letters of {queue!r}?", yes=yes)

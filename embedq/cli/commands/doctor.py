@@ -34,7 +34,7 @@ from embedq.storage.lastwords import read
 from embedq.storage.onlooker import Onlooker, sqlite_version
 from embedq.storage.owners import Owner, owner_of
 from embedq.storage.pinning import readers_of
-from embedq.storage.placement import PRIVATE, filesystem_of
+from embedq.storage.placement import PRIVATE, filesystem_of, filesystem_warning
 
 #: Name and value pairs for the summary. The names also determine the keys in --json output.
 Facts = list[tuple[str, str]]
@@ -230,6 +230,8 @@ def _check_filesystem(path: Path, facts: Facts) -> Iterator[Finding]:
         yield Finding(Severity.WARNING, error.message, error.hint or "")
     else:
         facts.append(("file system", kind or "unknown on this platform"))
+        if warning := filesystem_warning(kind):
+            yield Finding(Severity.WARNING, warning)
 
 
 def _check_disk(path: Path, facts: Facts) -> Iterator[Finding]:

@@ -18,9 +18,9 @@ from embedq.errors import Empty, StorageError, StoreInUse
 from embedq.limits import LIMITS
 
 if TYPE_CHECKING:
-    from embedq.broker.desk import Desk
-    from embedq.broker.leases import Lease
-    from embedq.broker.port import DeskPort
+    from embedq.broker.backend import Backend
+    from embedq.broker.engine import Engine
+    from embedq.broker.state import Lease
 
 #: Messages printed and then acked in one commit.
 _BATCH_SIZE: Final = 100
@@ -132,7 +132,7 @@ def _consume(common: GlobalOptions, request: _Request, wait_s: float, clock: Clo
             return taken
 
 
-def _last_seen(backend: Desk, request: _Request) -> _LastSeen:
+def _last_seen(backend: Engine, request: _Request) -> _LastSeen:
     group = backend.group(backend.existing_queue(request.queue), request.group)
     return _LastSeen(backend.store.epoch, group.index.next_due())
 
@@ -158,17 +158,20 @@ def _wait_for_change(
     return False
 
 
-def _consume_ready(backend: DeskPort, request: _Request, limit: int, timeout: float = 0.0) -> int:
+def _consume_ready(backend: Backend, request: _Request, limit: int, timeout: float = 0.0) -> int:
     """Consume, print and settle messages, waiting up to `timeout` seconds for the first."""
     queue = database.require_queue(backend, request.queue)
     group = backend.group(queue, request.group)
     held: list[Lease] = []
     taken = 0
-    from embedq.broker.endings import DONE, RELEASED  # noqa: PLC0415
+    from embedq.broker.dispositions import (
+        ACK,
+        RELEASED,
+    )
 
     while taken < limit:
         # Claim large bodies one at a time. For a client, the host applies this limit.
-        batch_size = 1 if getattr(queue, "large", False) else _BATCH_SIZE
+        batch_size = 1 if getattr(queue, "has_large_bodies", False) else _BATCH_SIZE
         leases = backend.wait_claim(
             group, min(batch_size, limit - taken), 0.0 if taken else timeout
         )
@@ -179,14 +182,14 @@ def _consume_ready(backend: DeskPort, request: _Request, limit: int, timeout: fl
             _print(backend, request, lease)
         output.flush()
         if request.ack:
-            backend.settle([(lease, DONE) for lease in leases])
+            backend.settle([(lease, ACK) for lease in leases])
             held.clear()
         taken += len(leases)
     backend.settle([(lease, RELEASED) for lease in held])
     return taken
 
 
-def _print(backend: DeskPort, request: _Request, lease: Lease) -> None:
+def _print(backend: Backend, request: _Request, lease: Lease) -> None:
     message = lease.message
     if request.json:
         data = json_message(backend.ids, request.queue, message)

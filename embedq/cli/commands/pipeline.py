@@ -316,7 +316,7 @@ class _Redriver:
         self, *ids: str, group: str | None = None, by: str = _MOVED_BY
     ) -> Sequence[Receipt]:
         """See `DeadLetters.redrive`."""
-        from embedq.app.letters import DeadLetters  # noqa: PLC0415
+        from embedq.broker.dead_letters import DeadLetters  # noqa: PLC0415
 
         with database.open_backend(self._common) as backend:
             letters = DeadLetters(backend, database.require_queue(backend, self._queue))

@@ -25,7 +25,7 @@ from embedq.names import check_queue_name
 
 if TYPE_CHECKING:
     from embedq.app.options import PutOptions
-    from embedq.broker.port import DeskPort
+    from embedq.broker.backend import Backend
     from embedq.message import Receipt
 
 _BYTES, _TEXT, _JSON = range(3)
@@ -278,7 +278,7 @@ def _detect_kind(body: bytes, kind: int | None) -> int:
 
 
 def _store(
-    backend: DeskPort, queue: str, options: PutOptions, bodies: Sequence[tuple[int, bytes]]
+    backend: Backend, queue: str, options: PutOptions, bodies: Sequence[tuple[int, bytes]]
 ) -> list[Receipt]:
     from embedq.app.options import make_draft  # noqa: PLC0415
 
@@ -310,7 +310,7 @@ def _put_lines(
 ) -> None:
     stored = 0
     with ExitStack() as stack:
-        backend: DeskPort | None = None
+        backend: Backend | None = None
         try:
             for batch in line_batches(source):
                 if backend is None:
@@ -332,7 +332,7 @@ def _put_lines(
 
 
 def _store_batch(
-    backend: DeskPort, queue: str, kind: int | None, options: PutOptions, batch: LineBatch
+    backend: Backend, queue: str, kind: int | None, options: PutOptions, batch: LineBatch
 ) -> list[Receipt]:
     for number, body in enumerate(batch.lines, batch.first):
         if len(body) > LIMITS.body_bytes:

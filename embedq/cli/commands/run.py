@@ -174,7 +174,7 @@ def consumer_lines(consumers: list[ConsumerSpec]) -> list[str]:
         return ["consumers none registered"]
     width = max(len(_subscription(spec)) for spec in consumers)
     return [
-        f"consumer  {_place(spec):{width}}  {escape_controls(spec.name)}  "
+        f"consumer  {_subscription(spec):{width}}  {escape_controls(spec.name)}  "
         f"{spec.concurrency} {_concurrency_unit(spec)}"
         for spec in consumers
     ]

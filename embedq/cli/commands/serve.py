@@ -88,7 +88,10 @@ def serve(
     broker.add_service(OnStart(lambda: _print_listeners(broker, listeners, as_json=common.json)))
     restore_sigterm()
     with CertificateReloader(listeners, as_json=common.json):
-        report = broker.run(grace_s)
+        try:
+            report = broker.run(grace_s)
+        finally:
+            broker.stop()  # close the database even if a listener failed to start
     cut = sum(each.cut for each in listeners)
     if common.json:
         output.print_json_line({"event": "ended", **json_report(report), "cut": cut})

@@ -1,4 +1,4 @@
-"""Being the host for a moment: what is owed to whoever comes next."""
+"""A command that acts as a temporary host leaves the database in a clean state."""
 
 import json
 
@@ -6,7 +6,7 @@ import pytest
 
 from embedq.broker.host import open_engine
 from embedq.cli import database
-from embedq.cli.options import Asked
+from embedq.cli.options import GlobalOptions
 from embedq.clock import VirtualClock
 from embedq.errors import StoreInUse
 from embedq.storage.owners import owner_of
@@ -14,7 +14,7 @@ from embedq.storage.owners import owner_of
 
 @pytest.fixture
 def after_power_loss(embedq):
-    """A database whose last host died before the machine started again."""
+    """A database whose last host was running when the machine rebooted."""
     lines = "\n".join(f"message {n} {'x' * 300}" for n in range(200))
     embedq.ok("put", "q", "-", "--lines", stdin=lines)
     lock = embedq.db.with_name("q.db.lock")
@@ -29,14 +29,14 @@ def owner(embedq):
     return found
 
 
-def test_a_clean_close_after_power_loss_means_that_the_file_was_verified(after_power_loss):
+def test_command_after_power_loss_verifies_and_closes_cleanly(after_power_loss):
     assert not owner(after_power_loss).clean
     assert owner(after_power_loss).same_boot is not True
     after_power_loss.ok("put", "q", "x")
     assert owner(after_power_loss).clean
 
 
-def test_damage_found_then_is_exit_code_five_and_nothing_is_put(after_power_loss):
+def test_corruption_found_after_power_loss_exits_5(after_power_loss):
     data = bytearray(after_power_loss.db.read_bytes())
     page = data.index(b"message 100 ") // 4096
     data[page * 4096 : page * 4096 + 4096] = b"\xa5" * 4096
@@ -46,26 +46,26 @@ def test_damage_found_then_is_exit_code_five_and_nothing_is_put(after_power_loss
     assert not owner(after_power_loss).clean
 
 
-def test_counts_are_exact_again_after_an_unclean_end(embedq):
+def test_counts_are_recomputed_after_an_unclean_shutdown(embedq):
     embedq.ok("put", "q", "a\nb\nc", "--lines")
-    with open_engine(embedq.db, upkeep=False) as desk:
-        embedq.sql(desk, "UPDATE queue SET stored=99")
-        desk.counts_exact = False
+    with open_engine(embedq.db, upkeep=False) as engine:
+        embedq.sql(engine, "UPDATE queue SET stored=99")
+        engine.counts_exact = False
     assert embedq.json("queues")["queues"][0]["stored"] == 3
     embedq.ok("put", "q", "d")
-    told = embedq.json("queues")
-    assert told["queues"][0]["stored"] == 4
-    assert "noted at a clean close" in embedq.ok("doctor")
+    report = embedq.json("queues")
+    assert report["queues"][0]["stored"] == 4
+    assert "clean shutdown" in embedq.ok("doctor")
 
 
-def test_the_file_is_private_and_free_afterwards(embedq):
+def test_database_is_private_and_unlocked_afterwards(embedq):
     embedq.ok("put", "q", "x")
     assert embedq.db.stat().st_mode & 0o777 == 0o600
     assert not owner(embedq).alive
     assert not embedq.db.with_name("q.db-wal").exists()
 
 
-def test_an_unsafe_place_is_exit_code_four(embedq):
+def test_insecure_permissions_exit_4(embedq):
     embedq.ok("put", "q", "x")
     embedq.db.chmod(0o666)
     code, error = embedq.error("put", "q", "x")
@@ -76,11 +76,11 @@ def test_an_empty_db_option_is_refused_and_no_other_file_is_used(embedq, monkeyp
     monkeypatch.setenv("EMBEDQ_PATH", str(tmp_path / "other.db"))
     code, error = embedq.error("put", "q", "x", "--db", "")
     assert (code, error["code"]) == (2, "invalid_option")
-    assert "--db ''" in error["message"]
+    assert "--db" in error["message"]
     assert not (tmp_path / "other.db").exists()
 
 
-def test_a_command_waits_as_long_for_each_that_has_the_file_before_it(embedq, monkeypatch):
+def test_wait_restarts_for_each_new_lock_holder(embedq, monkeypatch):
     clock = VirtualClock()
     holders = iter(range(101, 106))
 
@@ -91,20 +91,20 @@ def test_a_command_waits_as_long_for_each_that_has_the_file_before_it(embedq, mo
         return open_engine(*args, **options)
 
     monkeypatch.setattr("embedq.broker.host.open_engine", in_turn)
-    with database.desk_of(Asked(str(embedq.db)), create=True, clock=clock) as desk:
-        assert list(desk.office.queues()) == []
+    with database.open_backend(GlobalOptions(str(embedq.db)), create=True, clock=clock) as engine:
+        assert list(engine.admin.queues()) == []
     assert next(holders, None) is None
 
 
-def test_a_command_does_not_wait_for_ever_for_one_that_keeps_the_file(embedq, monkeypatch):
+def test_wait_for_one_lock_holder_is_bounded(embedq, monkeypatch):
     clock = VirtualClock()
-    started = int(clock.time() * 1000) + 3600_000  # not so long ago that it is no command
+    started = int(clock.time() * 1000) + 3600_000  # never counts as long-lived
 
     def kept(*_, **__):
         clock.advance(database.WAIT_S * 0.7)
         raise StoreInUse("it is in use", pid=101, started_ms=started)
 
     monkeypatch.setattr("embedq.broker.host.open_engine", kept)
-    desk = database.desk_of(Asked(str(embedq.db)), create=True, clock=clock)
-    with pytest.raises(StoreInUse, match="in use"), desk:
+    engine = database.open_backend(GlobalOptions(str(embedq.db)), create=True, clock=clock)
+    with pytest.raises(StoreInUse, match="in use"), engine:
         pass

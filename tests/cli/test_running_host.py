@@ -1,4 +1,4 @@
-"""Commands beside a running application work at its desk, and are never a host for others."""
+"""Commands connect to a running application as clients."""
 
 from __future__ import annotations
 
@@ -13,19 +13,16 @@ from pathlib import Path
 import pytest
 
 from embedq import Broker
+from embedq.app.host import Host
 from embedq.storage.owners import owner_of
-from tests.ipc.peer import eventually
+from tests.app.harness import ROOT, wait_until
+from tests.cli.harness import EMBEDQ
 from tests.processes import line_of
-
-pytestmark = pytest.mark.slow
-
-ROOT = Path(__file__).parents[2]
-EMBEDQ = [sys.executable, "-W", "error", "-m", "embedq"]
 
 
 @pytest.fixture
 def app(embedq) -> Iterator[Broker]:
-    """An application that is the host, in this process: commands run beside it, in their own."""
+    """A host in this process."""
     with Broker(embedq.db) as broker:
         broker.wait_until_served()
         yield broker
@@ -33,9 +30,9 @@ def app(embedq) -> Iterator[Broker]:
 
 def test_a_message_is_put_through_the_host(embedq, app):
     orders = app.queue("orders")
-    told = embedq.json("put", "orders", "one", "--priority", "3", "--header", "a=b")
+    report = embedq.json("put", "orders", "one", "--priority", "3", "--header", "a=b")
     with orders.get(60) as delivery:
-        assert (delivery.body, delivery.id, delivery.priority) == ("one", told["id"], 3)
+        assert (delivery.body, delivery.id, delivery.priority) == ("one", report["id"], 3)
         assert dict(delivery.headers) == {"a": "b"}
     again = embedq.json("put", "orders", "x", "--dedup-key", "k")
     assert embedq.json("put", "orders", "x", "--dedup-key", "k")["id"] == again["id"]
@@ -46,20 +43,23 @@ def test_a_message_is_put_through_the_host(embedq, app):
 def test_a_full_queue_refuses_at_once(embedq, app):
     app.queue("small", max_length=1, when_full="block").put("x")
     code, error = embedq.error("put", "small", "y")
-    assert (code, error["code"]) == (embedq("put", "small", "y").exit_code, "queue_full")
+    assert (code, error["code"]) == (4, "queue_full")
 
 
-def test_messages_are_taken_from_the_host_and_settled(embedq, app):
+def test_get_consumes_through_the_host(embedq, app):
     orders = app.queue("orders")
     orders.put_many(["a", "b", "c", "d"])
     assert embedq.ok("get", "orders") == "a"
-    assert [told["body"] for told in embedq.lines("get", "orders", "--count", "2")] == ["b", "c"]
+    assert [report["body"] for report in embedq.lines("get", "orders", "--count", "2")] == [
+        "b",
+        "c",
+    ]
     assert embedq.ok("get", "orders", "--no-ack") == "d"
     assert [(d.body, d.attempt) for d in orders.get_many(9)] == [("d", 1)]
     assert embedq.error("get", "orders")[0] == 1
 
 
-def test_a_get_that_waits_is_woken_by_the_host(embedq, app):
+def test_waiting_get_is_woken_by_the_host(embedq, app):
     orders = app.queue("orders")
     orders.get_many(1)
     found: list[str] = []
@@ -68,24 +68,25 @@ def test_a_get_that_waits_is_woken_by_the_host(embedq, app):
     )
     waiter.start()
     group = app.backend.existing_queue("orders").groups[0]
-    eventually(lambda: group.waiters)
+    wait_until(lambda: group.waiters)
     orders.put("here")
     waiter.join(20)
     assert found == ["here"]
     assert orders.stats().stored == 0
 
 
-def test_a_command_that_is_interrupted_while_it_waits_leaves_nobody_waiting(embedq, app):
+@pytest.mark.slow
+def test_interrupted_get_cancels_its_wait(embedq, app):
     orders = app.queue("orders")
     orders.get_many(1)
     command = [*EMBEDQ, "--db", str(embedq.db), "get", "orders", "--timeout", "60s"]
     process = subprocess.Popen(command, cwd=ROOT, stderr=subprocess.PIPE, stdout=subprocess.PIPE)
     try:
         group = app.backend.existing_queue("orders").groups[0]
-        eventually(lambda: group.waiters, 30)
+        wait_until(lambda: group.waiters, 30)
         process.terminate()
         process.communicate(timeout=20)
-        eventually(lambda: not group.waiters)
+        wait_until(lambda: not group.waiters)
     finally:
         process.kill()
         process.communicate()
@@ -112,7 +113,7 @@ def test_a_queue_is_paused_resumed_and_purged_at_the_host(embedq, app):
     )
 
 
-def test_dead_letters_are_moved_and_removed_at_the_host(embedq, app):
+def test_dead_letters_are_redriven_and_purged_through_the_host(embedq, app):
     orders = app.queue("orders")
     orders.put_many(range(4))
     for delivery in orders.get_many(9):
@@ -122,7 +123,7 @@ def test_dead_letters_are_moved_and_removed_at_the_host(embedq, app):
     assert (orders.stats().length, len(orders.dead)) == (3, 0)
 
 
-def test_looking_and_care_work_beside_the_application(embedq, app, tmp_path):
+def test_read_only_commands_work_while_the_host_runs(embedq, app, tmp_path):
     orders = app.queue("orders")
     orders.put("x")
     assert embedq.json("stats")["queues"][0]["length"] == 1
@@ -131,7 +132,7 @@ def test_looking_and_care_work_beside_the_application(embedq, app, tmp_path):
     assert embedq.json("backup", str(tmp_path / "copy.db"))["messages"] == 1
 
 
-def test_commands_at_a_host_leave_no_session_and_no_marks(embedq, app):
+def test_commands_leave_no_session_files(embedq, app):
     for _ in range(3):
         embedq.ok("put", "orders", "x")
         embedq.ok("get", "orders")
@@ -151,7 +152,7 @@ sys.stdin.read()
 
 
 @pytest.mark.reliability
-def test_a_command_that_waits_never_becomes_the_host_for_others(embedq, tmp_path):
+def test_waiting_get_reconnects_without_becoming_the_host(embedq, tmp_path):
     host = subprocess.Popen(
         [sys.executable, "-c", HOST, str(embedq.db)],
         stdin=subprocess.PIPE,
@@ -164,10 +165,11 @@ def test_a_command_that_waits_never_becomes_the_host_for_others(embedq, tmp_path
         assert line_of(host) == b"serving\n"
         waiter = subprocess.Popen(command, cwd=ROOT, stdout=subprocess.PIPE)
         sessions = Path(f"{embedq.db}.ipc")
-        eventually(lambda: list(sessions.glob("*.marks")), 30)
+        wait_until(lambda: list(sessions.glob("*.marks")), 30)
         host.kill()
         host.communicate()
-        with Broker(embedq.db, role="host") as app:  # nobody holds the file
+        with Broker(embedq.db) as app:
+            assert isinstance(app.holder.node, Host)
             app.wait_until_served()
             app.queue("orders").put("of the next host")
             out, _ = waiter.communicate(timeout=40)

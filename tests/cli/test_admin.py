@@ -3,14 +3,13 @@
 import pytest
 
 from embedq.broker.host import open_engine
-from embedq.cli import control
 
 
 def length(embedq):
     return embedq.json("queues")["queues"][0]["length"]
 
 
-def test_pausing_survives_and_says_what_changed(embedq):
+def test_pause_persists_and_reports_whether_it_changed(embedq):
     embedq.ok("put", "q", "x")
     assert embedq.json("pause", "q") == {"queue": "q", "paused": True, "changed": True}
     assert embedq.json("pause", "q")["changed"] is False
@@ -21,7 +20,7 @@ def test_pausing_survives_and_says_what_changed(embedq):
 
 
 def test_a_purge_removes_everything_but_dead_letters(embedq):
-    embedq.bury("q", b"dead")
+    embedq.dead_letter("q", b"dead")
     embedq.ok("put", "q", "a\nb\nc", "--lines")
     assert embedq.json("purge", "q", "--yes")["removed"] == 3
     assert length(embedq) == 0
@@ -29,11 +28,11 @@ def test_a_purge_removes_everything_but_dead_letters(embedq):
 
 
 def test_a_purge_of_a_group_leaves_the_others(embedq):
-    with open_engine(embedq.db) as desk:
-        queue = desk.queue("q")
+    with open_engine(embedq.db) as engine:
+        queue = engine.queue("q")
         for name in ("a", "b"):
-            desk.group(queue, name, start="beginning")
-        desk.put_many(queue, [b"1", b"2"])
+            engine.group(queue, name, start="beginning")
+        engine.put_many(queue, [b"1", b"2"])
     assert embedq.json("purge", "q", "--group", "a", "--yes")["removed"] == 2
     assert [g["waiting"] for g in embedq.json("stats")["queues"][0]["groups"]] == [0, 2]
     assert embedq.error("purge", "q", "--group", "c", "--yes")[1]["code"] == "group_not_found"
@@ -50,6 +49,6 @@ def test_without_a_terminal_a_purge_needs_yes(embedq):
 def test_on_a_terminal_a_purge_asks(embedq, monkeypatch, answer, code, left):
     embedq.ok("put", "q", "x")
     with monkeypatch.context() as patch:
-        patch.setattr(control, "_can_ask", lambda: True)
+        patch.setattr("embedq.cli.output._is_interactive", lambda: True)
         assert embedq("purge", "q", stdin=answer).exit_code == code
     assert length(embedq) == left

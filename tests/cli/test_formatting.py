@@ -1,4 +1,4 @@
-"""Texts that people see: nothing in them can make a terminal obey."""
+"""Output formatting, and escaping of terminal control characters."""
 
 import unicodedata
 
@@ -8,14 +8,14 @@ from hypothesis import given, strategies as st
 from embedq.cli.formatting import (
     age,
     body_text,
-    counted,
-    cut,
     fields,
     iso,
+    pluralize,
     preview,
     size,
     table,
-    when,
+    timestamp,
+    truncate,
     width,
 )
 from embedq.printable import escape_controls
@@ -58,7 +58,7 @@ def test_the_check_of_harmlessness_finds_a_planted_escape():
         ("byte\udcff", "byte\\xff"),
     ],
 )
-def test_what_a_terminal_could_obey_is_escaped(text, shown):
+def test_terminal_control_characters_are_escaped(text, shown):
     assert escape_controls(text) == shown
 
 
@@ -78,7 +78,7 @@ def test_columns_line_up_whatever_the_characters():
     assert {width(line) for line in lines} == {12}
 
 
-def test_fields_are_one_column_of_names():
+def test_fields_are_aligned():
     assert fields([("a", "1\n"), ("long", "2")]) == "a     1\\n\nlong  2"
 
 
@@ -95,14 +95,14 @@ def test_fields_are_one_column_of_names():
         (90_061, "1d 1h"),
     ],
 )
-def test_spans_have_their_two_largest_units(seconds, text):
+def test_durations_show_their_two_largest_units(seconds, text):
     assert age(seconds) == text
 
 
-def test_moments_are_utc_with_milliseconds_and_never_fail():
+def test_timestamps_are_utc_with_milliseconds():
     assert iso(None) is None
     assert iso(1_700_000_000_007) == "2023-11-14T22:13:20.007Z"
-    assert when(1_700_000_000_007) == "2023-11-14 22:13:20.007Z"
+    assert timestamp(1_700_000_000_007) == "2023-11-14 22:13:20.007Z"
     assert iso(1 << 60) == f"{1 << 60} ms"
 
 
@@ -114,5 +114,5 @@ def test_sizes_and_counts_have_units():
         "5.0 MiB",
         "3.0 TiB",
     ]
-    assert [counted(n, "line") for n in (0, 1, 2000)] == ["0 lines", "1 line", "2,000 lines"]
-    assert cut("abcdef", 4) == "abc…"
+    assert [pluralize(n, "line") for n in (0, 1, 2000)] == ["0 lines", "1 line", "2,000 lines"]
+    assert truncate("abcdef", 4) == "abc…"
