@@ -15,10 +15,10 @@ from embedq.events import Events, Listener, check_listener
 from embedq.limits import Limits
 
 if TYPE_CHECKING:
-    from embedq.broker.backend import Backend
+    from embedq.broker.backend import Backend, QueueHandle
 
 #: A backend and its handle for one queue. The pair is valid until the backend is closed.
-OpenQueue: TypeAlias = "tuple[DeskPort, QueuePort]"
+OpenQueue: TypeAlias = "tuple[Backend, QueueHandle]"
 
 
 class BackendHolder:

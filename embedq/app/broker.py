@@ -23,7 +23,7 @@ from embedq.events import Listener, check_listener
 from embedq.limits import LIMITS, Limits
 from embedq.names import check_queue_name
 from embedq.policy import Duration, RetryPolicy
-from embedq.storage.placement import check_platform
+from embedq.storage.files import check_platform
 from embedq.workers.spec import Companion, Consumers, ConsumerSpec
 
 if TYPE_CHECKING:

@@ -12,9 +12,9 @@ from embedq.errors import EmbedqError
 from embedq.limits import Limits
 
 if TYPE_CHECKING:
-    from embedq.ipc.calls import WorkerDeath
+    from embedq.ipc.client.engine import RemoteEngine
     from embedq.ipc.keys import ClientKeys
-    from embedq.ipc.remote import RemoteDesk
+    from embedq.ipc.protocol import WorkerExit
 
 
 class Client:
@@ -24,7 +24,7 @@ class Client:
     """
 
     def __init__(
-        self, backend: RemoteDesk, failover: Failover | None = None, *, shared: bool = False
+        self, backend: RemoteEngine, failover: Failover | None = None, *, shared: bool = False
     ) -> None:
         self.backend = backend
         self.path = backend.path
@@ -48,10 +48,10 @@ class Client:
 
         Passing `start_host` enables failover. See `Failover` for it and for `host`.
         """
-        from embedq.ipc.remote import RemoteDesk  # noqa: PLC0415  # loads asyncio
+        from embedq.ipc.client.engine import RemoteEngine  # noqa: PLC0415  # loads asyncio
 
         if start_host is None:
-            backend = RemoteDesk(path, keys=keys, clock=clock, limits=limits)
+            backend = RemoteEngine(path, keys=keys, clock=clock, limits=limits)
             backend.open(timeout)
             return cls(backend)
 
@@ -60,7 +60,7 @@ class Client:
             backend.events.emit("not_hosted", path=path, detail=detail)
 
         failover = Failover(start_host, SystemClock().monotonic, report, host)
-        backend = RemoteDesk(path, clock=clock, limits=limits, on_missing=failover.trigger)
+        backend = RemoteEngine(path, clock=clock, limits=limits, on_missing=failover.trigger)
         try:
             backend.open(timeout)
         except BaseException:
@@ -74,7 +74,7 @@ class Client:
     def wait_until_served(self) -> None:
         """Return immediately, because the host has already accepted this connection."""
 
-    def report_death(self, death: WorkerDeath) -> None:
+    def report_death(self, death: WorkerExit) -> None:
         """Report the exit of one of this process's workers to the host."""
         self.backend.report_death(death)
 

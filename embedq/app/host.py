@@ -18,9 +18,9 @@ from embedq.limits import Limits
 if TYPE_CHECKING:
     from embedq.broker.engine import Engine
     from embedq.broker.state import Lease
-    from embedq.ipc.abroad import Listening
-    from embedq.ipc.calls import WorkerDeath
-    from embedq.ipc.server import Server
+    from embedq.ipc.host.router import TcpConfig
+    from embedq.ipc.host.server import Server
+    from embedq.ipc.protocol import WorkerExit
 
 
 def open_server(
@@ -38,29 +38,28 @@ def open_server(
     Raises StoreInUse if the database already has a host.
     """
     from embedq.broker.host import open_engine  # noqa: PLC0415
-    from embedq.ipc.place import sessions_left  # noqa: PLC0415
-    from embedq.ipc.server import Server  # noqa: PLC0415
-    from embedq.ipc.verbs import served  # noqa: PLC0415
+    from embedq.ipc.host.server import Server  # noqa: PLC0415
+    from embedq.ipc.runtime_dir import previous_sessions  # noqa: PLC0415
 
     tcp = _tcp_config(endpoint, keys)
     engine = open_engine(
-        path, durability=durability, clock=clock, limits=limits, survivors=sessions_left(path)
+        path, durability=durability, clock=clock, limits=limits, survivors=previous_sessions(path)
     )
     try:
-        server = Server(engine, path, verbs=served(engine.admin), listening=tcp, on_empty=on_empty)
+        server = Server(engine, path, tcp=tcp, on_empty=on_empty)
     except BaseException:
         engine.close()  # otherwise the file lock would block every other process
         raise
     return engine, server
 
 
-def _tcp_config(endpoint: str | None, keys: str | None) -> Listening | None:
+def _tcp_config(endpoint: str | None, keys: str | None) -> TcpConfig | None:
     if endpoint is None or keys is None:
         return None
-    from embedq.ipc.abroad import Listening  # noqa: PLC0415
+    from embedq.ipc.host.router import TcpConfig  # noqa: PLC0415
     from embedq.ipc.keys import host_keys  # noqa: PLC0415
 
-    return Listening(endpoint, host_keys(keys))
+    return TcpConfig(endpoint, host_keys(keys))
 
 
 class Host:
@@ -112,7 +111,7 @@ class Host:
         if self._startup is not None:
             self._startup.join()
 
-    def report_death(self, death: WorkerDeath) -> None:
+    def report_death(self, death: WorkerExit) -> None:
         """Report the exit of one of this process's workers."""
         if self._server is not None:
             self._server.report(death)
@@ -142,6 +141,6 @@ class Host:
         try:
             if self._server is not None:
                 self._server.stop()
-                client_leases = self._server.outlived
+                client_leases = self._server.surviving_leases
         finally:
             self.backend.close(keep=client_leases)

@@ -16,7 +16,7 @@ from embedq.clock import Clock, SystemClock
 from embedq.errors import EmbedqError, InvalidOption, StoreInUse
 from embedq.ipc.address import is_address
 from embedq.limits import Limits
-from embedq.storage.placement import check_platform, os_failure
+from embedq.storage.files import check_platform, translate_os_error
 from embedq.workers.here import HERE, check_opening, is_worker
 
 #: How long a client waits for a host.
@@ -82,7 +82,7 @@ def _identity(path: str) -> str:
 
 
 def _host_or_connect(settings: Settings, clock: Clock | None, limits: Limits) -> Node:
-    from embedq.ipc.place import find_host  # noqa: PLC0415
+    from embedq.ipc.runtime_dir import find_host  # noqa: PLC0415
 
     start_host = partial(_start_host, settings, clock, limits)
     for delay in _backoff():
@@ -119,7 +119,7 @@ def _start_host(settings: Settings, clock: Clock | None, limits: Limits) -> Host
 def _connect_to_sidecar(settings: Settings, clock: Clock | None, limits: Limits) -> Client:
     """Connect to the host, starting a sidecar now and whenever there is no host."""
     from embedq.app import sidecar_launcher  # noqa: PLC0415
-    from embedq.ipc.place import find_host  # noqa: PLC0415
+    from embedq.ipc.runtime_dir import find_host  # noqa: PLC0415
 
     if not isinstance(clock, SystemClock | None):
         raise InvalidOption(
@@ -163,4 +163,4 @@ def _make_directory(path: Path) -> None:
             argument="path",
         ) from error
     except OSError as error:
-        raise os_failure(path, "create its directory", error) from error
+        raise translate_os_error(path, "create its directory", error) from error

@@ -21,7 +21,7 @@ from embedq.app.host import open_server
 from embedq.broker.redaction import Patterns
 from embedq.clock import SystemClock
 from embedq.errors import EmbedqError
-from embedq.ipc.failures import failed
+from embedq.ipc.protocol import error_to_wire
 from embedq.limits import Limits
 
 #: Exit codes.
@@ -73,7 +73,7 @@ def main() -> int:
     try:
         sidecar = Sidecar(msgspec.json.decode(line, type=SidecarConfig), wakeups)
     except Exception as error:  # noqa: BLE001 - the parent raises it
-        _report_startup(failed(0, error))
+        _report_startup(error_to_wire(0, error))
         return CANNOT_START
     _report_startup(None)
     return sidecar.serve()

@@ -25,12 +25,11 @@ from embedq.broker.redaction import Patterns
 from embedq.clock import SystemClock
 from embedq.errors import EmbedqError, StoreFailed, StoreInUse
 from embedq.events import Notice
-from embedq.ipc.failures import raised
-from embedq.ipc.frames import Failed
-from embedq.ipc.place import folder_of, make_folder
+from embedq.ipc.protocol import ErrorResponse, error_from_wire
+from embedq.ipc.runtime_dir import create_runtime_dir, resolve_runtime_dir
 from embedq.limits import Limits
 from embedq.storage import locks
-from embedq.storage.owners import owner_of
+from embedq.storage.lockfile import owner_of
 
 #: How long the last client waits for the sidecar to close the database.
 _EXIT_TIMEOUT_S: Final = 10.0
@@ -88,14 +87,14 @@ def start_sidecar(config: SidecarConfig) -> SidecarProcess:
             raise
     if failure:
         process.wait()
-        raise raised(msgspec.json.decode(failure, type=Failed))
+        raise error_from_wire(msgspec.json.decode(failure, type=ErrorResponse))
     return SidecarProcess(process)
 
 
 @contextmanager
 def _launch_lock(path: str) -> Iterator[None]:
     """Hold the launch lock, or raise StoreInUse if another process holds it."""
-    lock_path = make_folder(folder_of(path)) / _LOCK_NAME
+    lock_path = create_runtime_dir(resolve_runtime_dir(path)) / _LOCK_NAME
     try:
         fd = os.open(lock_path, os.O_RDWR | os.O_CREAT | os.O_CLOEXEC | os.O_NOFOLLOW, 0o600)
     except OSError as error:
@@ -194,7 +193,9 @@ class SidecarClient(Client):
             unsubscribe()
         if failures:
             message, _, hint = str(failures[0].get("detail")).partition("\nhint: ")
-            raise raised(Failed(0, str(failures[0].get("code")), message, hint or None, {}))
+            raise error_from_wire(
+                ErrorResponse(0, str(failures[0].get("code")), message, hint or None, {})
+            )
 
     def close(self) -> None:
         """Disconnect. The last client also waits until the sidecar has closed the database."""

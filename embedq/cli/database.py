@@ -23,8 +23,8 @@ if TYPE_CHECKING:
     from embedq.app.settings import Settings
     from embedq.broker.backend import Backend, QueueHandle
     from embedq.broker.engine import Engine
-    from embedq.ipc.remote import RemoteDesk
-    from embedq.storage.onlooker import Onlooker
+    from embedq.ipc.client.engine import RemoteEngine
+    from embedq.storage.readonly import ReadOnlyStore
     from embedq.storage.rows import QueueRow
 
 MEMORY: Final = ":memory:"
@@ -108,11 +108,11 @@ def _path_problem(path: str) -> tuple[str, str] | None:
     return None
 
 
-def open_readonly(common: GlobalOptions) -> Onlooker:
+def open_readonly(common: GlobalOptions) -> ReadOnlyStore:
     """Open a read-only view of the database, which does not block its host."""
-    from embedq.storage.onlooker import Onlooker  # noqa: PLC0415
+    from embedq.storage.readonly import ReadOnlyStore  # noqa: PLC0415
 
-    return Onlooker(existing_path(common))
+    return ReadOnlyStore(existing_path(common))
 
 
 @contextmanager
@@ -141,15 +141,15 @@ def is_local(backend: Backend) -> TypeGuard[Engine]:
     return isinstance(backend, Engine)
 
 
-def _try_connect(path: str) -> RemoteDesk | None:
+def _try_connect(path: str) -> RemoteEngine | None:
     """Connect to the host, or return None if it does not accept connections or has exited."""
-    from embedq.ipc.place import find_host  # noqa: PLC0415
+    from embedq.ipc.runtime_dir import find_host  # noqa: PLC0415
 
     if find_host(path) is None:
         return None
-    from embedq.ipc.remote import RemoteDesk  # noqa: PLC0415
+    from embedq.ipc.client.engine import RemoteEngine  # noqa: PLC0415
 
-    backend = RemoteDesk(path, name=f"embedq-{os.getpid()}")
+    backend = RemoteEngine(path, name=f"embedq-{os.getpid()}")
     try:
         backend.open(WAIT_S)
     except EmbedqError as error:
@@ -159,7 +159,7 @@ def _try_connect(path: str) -> RemoteDesk | None:
     return backend
 
 
-def _open(path: str, settings: Settings, clock: Clock) -> Engine | RemoteDesk:
+def _open(path: str, settings: Settings, clock: Clock) -> Engine | RemoteEngine:
     from embedq.broker.host import open_engine  # noqa: PLC0415
 
     if path == MEMORY:
@@ -186,19 +186,19 @@ def _open(path: str, settings: Settings, clock: Clock) -> Engine | RemoteDesk:
         time.sleep(_RETRY_S)
 
 
-def _connect_remote(address: str, settings: Settings) -> RemoteDesk:
+def _connect_remote(address: str, settings: Settings) -> RemoteEngine:
     """Connect to a host on another machine."""
+    from embedq.ipc.client.engine import RemoteEngine  # noqa: PLC0415
     from embedq.ipc.keys import client_keys  # noqa: PLC0415
-    from embedq.ipc.remote import RemoteDesk  # noqa: PLC0415
 
-    backend = RemoteDesk(address, keys=client_keys(settings.keys or ""))
+    backend = RemoteEngine(address, keys=client_keys(settings.keys or ""))
     backend.open(WAIT_S)
     return backend
 
 
 def _finish_recovery(backend: Engine, common: GlobalOptions) -> None:
     """Run the recovery that a normal host does in the background, so that closing is clean."""
-    backend.store.look_around()
+    backend.store.check_health()
     if backend.maintenance.verifier is not None:
         with Progress("verifying rows after a reboot", as_json=common.json) as bar:
             while (verifier := backend.maintenance.verifier) is not None:
@@ -225,7 +225,7 @@ def queue_not_found(name: str, names: list[str]) -> QueueNotFound:
     return QueueNotFound(f"queue {name!r} does not exist", hint=hint)
 
 
-def find_queue(view: Onlooker, name: str) -> QueueRow:
+def find_queue(view: ReadOnlyStore, name: str) -> QueueRow:
     """Return a queue's stored row, or raise QueueNotFound."""
     rows, _ = view.catalogue()
     for row in rows:

@@ -14,8 +14,8 @@ import pytest
 
 from embedq import Broker, StoreFailed, StoreInUse
 from embedq.app.failover import Failover
-from embedq.ipc.server import Server
-from embedq.storage.owners import owner_of
+from embedq.ipc.host.server import Server
+from embedq.storage.lockfile import owner_of
 from tests.processes import line_of
 
 HOST = """

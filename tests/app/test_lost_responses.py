@@ -13,8 +13,8 @@ from typing import Any
 import pytest
 
 from embedq import Broker, Delivery, Empty, Queue, StaleLease
-from embedq.ipc.remote import RemoteDesk
-from embedq.storage.onlooker import Onlooker
+from embedq.ipc.client.engine import RemoteEngine
+from embedq.storage.readonly import ReadOnlyStore
 from tests.app.harness import spawn, wait_until
 
 pytestmark = pytest.mark.reliability
@@ -24,28 +24,28 @@ pytestmark = pytest.mark.reliability
 HOST = """
 import os, signal, sys
 from embedq import Broker
-from embedq.ipc import frames
-from embedq.ipc.door import Door
-from embedq.storage import answered
+from embedq.ipc import protocol
+from embedq.ipc.host.router import RouterSocket
+from embedq.storage import ops
 
-deadly = [""]
-send = Door.send
+fatal_type = [""]
+send = RouterSocket.send
 
 def sends(self, address, data):
-    kinds = {type(answer).__name__ for answer in frames.decode_answers(data)}
-    if deadly[0] in kinds:
+    kinds = {type(response).__name__ for response in protocol.decode_responses(data)}
+    if fatal_type[0] in kinds:
         os.kill(os.getpid(), signal.SIGKILL)
     return send(self, address, data)
 
-Door.send = sends
+RouterSocket.send = sends
 if sys.argv[2] == "forgetful":
-    answered.decode = lambda data: {}
+    ops.decode_put_results = lambda data: {}
 broker = Broker(sys.argv[1], role="host")
 broker.queue("orders")
 broker.wait_until_served()
 print("serving", flush=True)
 for line in sys.stdin:
-    deadly[0] = line.strip()
+    fatal_type[0] = line.strip()
     print("armed", flush=True)
 """
 
@@ -57,7 +57,7 @@ class Scenario:
         self.path = path
         self._stack = stack
 
-    def host(self, how: str = "sound") -> subprocess.Popen[str]:
+    def host(self, how: str = "normal") -> subprocess.Popen[str]:
         process = spawn(self._stack, HOST, self.path, how)
         assert process.stdout is not None
         assert process.stdout.readline() == "serving\n"
@@ -91,7 +91,7 @@ class Scenario:
 
     def stored(self) -> list[bytes]:
         """Read the stored bodies directly from the file."""
-        view = Onlooker(self.path)
+        view = ReadOnlyStore(self.path)
         (queue,), _ = view.catalogue()
         return [message.body for message in view.range(queue.id, 0, 100)]
 
@@ -99,9 +99,9 @@ class Scenario:
 @pytest.fixture
 def scenario(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> Iterator[Scenario]:
     # Wait indefinitely, because the next host may be slow to start.
-    defaults = RemoteDesk.__init__.__kwdefaults__
+    defaults = RemoteEngine.__init__.__kwdefaults__
     assert defaults is not None
-    monkeypatch.setitem(defaults, "patience_s", None)
+    monkeypatch.setitem(defaults, "host_timeout", None)
     with ExitStack() as stack:
         yield Scenario(tmp_path / "app.db", stack)
 
@@ -126,11 +126,11 @@ def put_once(
 
 
 PUTS: dict[str, tuple[str, Callable[[Queue[Any]], Any]]] = {
-    "put": ("Stored_", lambda orders: [orders.put("x").seq]),
-    "put_many": ("Stored_", lambda orders: [each.seq for each in orders.put_many(["x", "y"])]),
-    "put with options": ("Receipts", lambda orders: [orders.put("x", priority=1).seq]),
+    "put": ("PutResult", lambda orders: [orders.put("x").seq]),
+    "put_many": ("PutResult", lambda orders: [each.seq for each in orders.put_many(["x", "y"])]),
+    "put with options": ("PutRowsResult", lambda orders: [orders.put("x", priority=1).seq]),
     "put_many with options": (
-        "Receipts",
+        "PutRowsResult",
         lambda orders: [each.seq for each in orders.put_many(["x", "y"], headers={"a": "b"})],
     ),
 }
@@ -139,8 +139,8 @@ PUTS: dict[str, tuple[str, Callable[[Queue[Any]], Any]]] = {
 @pytest.mark.parametrize("what", PUTS)
 def test_put_with_a_lost_response_is_stored_once(scenario: Scenario, what: str) -> None:
     response, act = PUTS[what]
-    seqs = put_once(scenario, act, response, "sound")
-    view = Onlooker(scenario.path)
+    seqs = put_once(scenario, act, response, "normal")
+    view = ReadOnlyStore(scenario.path)
     (queue,), _ = view.catalogue()
     stored = [message.seq for message in view.range(queue.id, 0, 100)]
     assert stored[1:-1] == seqs
@@ -168,7 +168,7 @@ def test_settlement_with_a_lost_response_returns_normally_and_applies_once(
         orders = broker.queue("orders")
         orders.put_many(["x", "next"])
         delivery = orders.get(20)
-        scenario.lose(host, "Exchanged", lambda: SETTLEMENTS[what](delivery))
+        scenario.lose(host, "SettleAndClaimResult", lambda: SETTLEMENTS[what](delivery))
         scenario.host()
         assert scenario.result() is None
         with orders.get(20) as other:

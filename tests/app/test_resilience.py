@@ -10,7 +10,7 @@ import pytest
 
 from embedq import Broker, InvalidOption, StoreFailed, WatchedFile
 from embedq.app import failover, folder_watch, roles
-from embedq.ipc.server import Server
+from embedq.ipc.host.server import Server
 from tests.ipc.abroad import free_port, make_keys
 from tests.processes import run
 

@@ -7,7 +7,7 @@ import threading
 from collections.abc import Callable, Iterator
 from contextlib import suppress
 from pathlib import Path
-from typing import Any, cast
+from typing import Any
 
 import pytest
 
@@ -106,7 +106,7 @@ def get_all(queue: Queue[bytes]) -> None:
 
 
 def back_up(queue: Queue[bytes]) -> None:
-    engine = cast("Desk", queue.broker.backend)
+    engine = queue.broker.backend
     engine.backup(f"{engine.path}.copy", overwrite=True)
 
 
@@ -131,9 +131,9 @@ ANYWHERE: dict[str, Callable[[Queue[bytes]], object]] = {
     "put into a full queue": put_into_full,
     "purge": lambda queue: queue.purge(),
     "stats": lambda queue: queue.broker.backend.admin.queue_stats(queue.name),
-    "upkeep": lambda queue: cast("Desk", queue.broker.backend).maintenance.run_once(),
+    "maintenance": lambda queue: queue.broker.backend.maintenance.run_once(),
     "backup": back_up,
-    "count": lambda queue: cast("Desk", queue.broker.backend).maintenance.recount(),
+    "count": lambda queue: queue.broker.backend.maintenance.recount(),
 }
 
 

@@ -8,7 +8,7 @@ from pathlib import Path
 import pytest
 
 from embedq import Broker, InvalidOption
-from embedq.ipc.errands import open_office
+from embedq.ipc.client.admin import connect_admin
 from tests.ipc.abroad import free_port, make_keys
 
 
@@ -22,7 +22,7 @@ def test_local_queue_gives_endpoint_and_path(tmp_path: Path) -> None:
             "queue": "orders",
             "subscribe": "orders",
         }
-        with open_office(options["endpoint"]) as admin:
+        with connect_admin(options["endpoint"]) as admin:
             assert admin.queues() == ["orders"]
 
 
@@ -79,7 +79,7 @@ def test_remote_queue_gives_keys_and_no_path(
             "queue": "orders",
             "subscribe": "orders",
         }
-        with open_office(options["endpoint"], options["keys"]) as admin:
+        with connect_admin(options["endpoint"], options["keys"]) as admin:
             assert admin.queues() == ["orders"]
 
 

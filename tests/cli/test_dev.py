@@ -13,10 +13,10 @@ from pathlib import Path
 import pytest
 
 from embedq import Broker
-from embedq.broker.desk import Desk
+from embedq.broker.engine import Engine
 from embedq.cli.commands.dev import Child, Supervisor
 from embedq.errors import StoreFailed
-from embedq.storage.owners import owner_of
+from embedq.storage.lockfile import owner_of
 from embedq.storage.sqlite import SqliteStore
 from embedq.workers.reload import Sources
 from tests.app.harness import ROOT, wait_until
@@ -219,7 +219,7 @@ def test_store_failure_stops_the_supervisor(tmp_path, monkeypatch):
             super()._on_running(child, note)
             assert self._host is not None
             engine = self._host.backend
-            assert isinstance(engine, Desk)
+            assert isinstance(engine, Engine)
             assert isinstance(engine.store, SqliteStore)
             engine.abort("a thread", OSError("the disk is gone"))
 

@@ -107,7 +107,7 @@ def test_every_file_beside_a_database_is_on_the_page(tmp_path: Path) -> None:
         broker.queue("orders").put("teapot")
         host = broker.desk
         assert isinstance(host, Engine)
-        host.store.look_around()  # the ballast is made then
+        host.store.check_health()  # the ballast is made then
         assert {path.name for path in tmp_path.iterdir()} <= set(told)
         modes = {path: path.stat().st_mode & 0o777 for path in tmp_path.iterdir()}
         assert modes == {path: 0o700 if path.is_dir() else 0o600 for path in modes}

@@ -32,7 +32,7 @@ if TYPE_CHECKING:
     from embedq.broker.dead_letters import DeadLetterReader
     from embedq.broker.redaction import Redact
     from embedq.message import AttemptRecord, DeadLetter
-    from embedq.storage.onlooker import Onlooker
+    from embedq.storage.readonly import ReadOnlyStore
     from embedq.storage.rows import GroupRow
 
 F = TypeVar("F", bound=Callable[..., Any])
@@ -75,7 +75,7 @@ class _QueueInfo(NamedTuple):
     groups: list[GroupRow]
 
 
-def _reader(view: Onlooker, queue: str, redact: Redact | None) -> DeadLetterReader:
+def _reader(view: ReadOnlyStore, queue: str, redact: Redact | None) -> DeadLetterReader:
     from embedq.broker.dead_letters import DeadLetterReader  # noqa: PLC0415
 
     row = find_queue(view, queue)

@@ -28,13 +28,20 @@ from embedq.errors import (
 )
 from embedq.limits import LIMITS
 from embedq.printable import escape_controls
-from embedq.storage.census import STRANDED_MAX, Census, GroupCount, QueueCount, take
+from embedq.storage.crashlog import read
+from embedq.storage.files import PRIVATE_MODE, filesystem_of, filesystem_warning
 from embedq.storage.inspect import Finding, Severity
-from embedq.storage.lastwords import read
-from embedq.storage.onlooker import Onlooker, sqlite_version
-from embedq.storage.owners import Owner, owner_of
-from embedq.storage.pinning import readers_of
-from embedq.storage.placement import PRIVATE, filesystem_of, filesystem_warning
+from embedq.storage.lockfile import Owner, owner_of
+from embedq.storage.readonly import (
+    STRANDED_MAX,
+    GroupCount,
+    OfflineStats,
+    QueueCount,
+    ReadOnlyStore,
+    collect_stats,
+    sqlite_version,
+)
+from embedq.storage.wal import readers_of
 
 #: Name and value pairs for the summary. The names also determine the keys in --json output.
 Facts = list[tuple[str, str]]
@@ -100,16 +107,16 @@ def _check_database(
     findings: list[Finding],
     *,
     check: bool,
-) -> Census | None:
+) -> OfflineStats | None:
     """Check the contents. Corruption is a finding, but a foreign or newer file is an error."""
     alive = owner is not None and owner.alive
     try:
-        view = Onlooker(path)
+        view = ReadOnlyStore(path)
         if check:
             found = view.quick_check()
             findings += _structure_findings(found)
             facts.append(("quick check", "ok" if not found else "damage found"))
-        snapshot = take(view, alive=alive)
+        snapshot = collect_stats(view, alive=alive)
         findings += _check_contents(view, owner, snapshot, facts)
     except (NotAnEmbedqFile, SchemaTooNew):
         raise
@@ -127,7 +134,7 @@ def _json_report(
     owner: Owner | None,
     facts: Facts,
     findings: list[Finding],
-    snapshot: Census | None,
+    snapshot: OfflineStats | None,
 ) -> dict[str, object]:
     return {
         "path": path,
@@ -201,7 +208,7 @@ def _check_permissions(path: Path, facts: Facts) -> Iterator[Finding]:
                 f"{file} has mode {mode:04o}: the host cannot write to it",
                 f"chmod 600 {file}",
             )
-        elif mode & ~PRIVATE:
+        elif mode & ~PRIVATE_MODE:
             yield Finding(
                 Severity.WARNING,
                 f"{file} has mode {mode:04o}: other users can read the messages",
@@ -326,7 +333,7 @@ def _structure_findings(found: Iterable[str]) -> Iterator[Finding]:
 
 
 def _check_contents(
-    view: Onlooker, owner: Owner | None, snapshot: Census, facts: Facts
+    view: ReadOnlyStore, owner: Owner | None, snapshot: OfflineStats, facts: Facts
 ) -> Iterator[Finding]:
     """Yield findings about queues and groups, and append to `facts`."""
     alive = owner is not None and owner.alive
@@ -392,7 +399,7 @@ def _check_queue(queue: QueueCount) -> Iterator[Finding]:
 
 
 def _check_group(
-    queue: QueueCount, group: GroupCount, snapshot: Census, *, alive: bool
+    queue: QueueCount, group: GroupCount, snapshot: OfflineStats, *, alive: bool
 ) -> Iterator[Finding]:
     name = f"{queue.name!r}/{group.name!r}"
     if group.leased and group.leased_at is not None:

@@ -125,6 +125,7 @@ _DATASETS = ("history", "messages", "dead")
     show_default=True,
     help="What to archive: delivery history, messages with bodies, or dead letters. Repeatable.",
 )
+@click.option("--allow-data-loss", is_flag=True, help="Continue if unarchived rows were deleted.")
 @_pipeline_options
 @pass_global_options
 def archive(
@@ -135,6 +136,7 @@ def archive(
     conf: tuple[str, ...],
     *,
     quiet: bool,
+    allow_data_loss: bool,
 ) -> None:
     """Append new rows of QUEUE, or of all queues, to a Parquet archive.
 
@@ -150,6 +152,8 @@ def archive(
     from embedq.spark.pipelines import archive as write  # noqa: PLC0415
 
     options = _source_options(common, queues)
+    if allow_data_loss:
+        options["failOnDataLoss"] = "false"
     done = {}
     with _spark_session(common, conf, quiet=quiet) as (spark, steps):
         for dataset in dict.fromkeys(include):

@@ -113,11 +113,11 @@ def salvage(common: GlobalOptions, source: str, target: str) -> int:
     SOURCE is not modified. Messages that fail their checksum become dead letters with the reason
     "corrupt". Needs free space of twice the size of SOURCE. Exits with code 5 if data was lost.
     """
-    from embedq.storage.owners import owners_kept_out  # noqa: PLC0415
+    from embedq.storage.lockfile import exclude_owners  # noqa: PLC0415
     from embedq.storage.salvage import salvage as salvage_file  # noqa: PLC0415
 
     with (
-        owners_kept_out(source),
+        exclude_owners(source),
         output.Steps(as_json=common.json) as steps,
     ):
         result = salvage_file(source, target, progress=steps)

@@ -12,8 +12,8 @@ from embedq.cli.formatting import ABSENT, age, iso, json_message, number, previe
 from embedq.cli.options import GlobalOptions, global_options, pass_global_options
 
 if TYPE_CHECKING:
-    from embedq.storage.census import Census, GroupCount, QueueCount
-    from embedq.storage.owners import Owner
+    from embedq.storage.lockfile import Owner
+    from embedq.storage.readonly import GroupCount, OfflineStats, QueueCount
 
 _PEEK_LIMIT: Final = 1000
 
@@ -132,7 +132,7 @@ def stats(common: GlobalOptions, queue: str | None) -> None:
     output.echo(_footer(snapshot, owner))
 
 
-def _group_row(queue: str, group: GroupCount, snapshot: Census) -> tuple[str, ...]:
+def _group_row(queue: str, group: GroupCount, snapshot: OfflineStats) -> tuple[str, ...]:
     return (
         queue,
         group.name,
@@ -144,17 +144,17 @@ def _group_row(queue: str, group: GroupCount, snapshot: Census) -> tuple[str, ..
     )
 
 
-def _read_counts(common: GlobalOptions) -> tuple[Census, Owner | None]:
-    from embedq.storage.census import take  # noqa: PLC0415
-    from embedq.storage.owners import owner_of  # noqa: PLC0415
+def _read_counts(common: GlobalOptions) -> tuple[OfflineStats, Owner | None]:
+    from embedq.storage.lockfile import owner_of  # noqa: PLC0415
+    from embedq.storage.readonly import collect_stats  # noqa: PLC0415
 
     view = database.open_readonly(common)
     owner = owner_of(view.path)
     alive = owner is not None and owner.alive
-    return take(view, alive=alive), owner
+    return collect_stats(view, alive=alive), owner
 
 
-def _age(at: int | None, snapshot: Census) -> float | None:
+def _age(at: int | None, snapshot: OfflineStats) -> float | None:
     return None if at is None else max(0, snapshot.at_ms - at) / 1000
 
 
@@ -174,11 +174,11 @@ def host_text(owner: Owner | None) -> str:
     return f"host: process {process}{since}"
 
 
-def _json_head(snapshot: Census, owner: Owner | None) -> dict[str, object]:
+def _json_head(snapshot: OfflineStats, owner: Owner | None) -> dict[str, object]:
     return {"at": iso(snapshot.at_ms), "exact": snapshot.exact, "host": host_for_json(owner)}
 
 
-def _json_queue(queue: QueueCount, snapshot: Census) -> dict[str, object]:
+def _json_queue(queue: QueueCount, snapshot: OfflineStats) -> dict[str, object]:
     return {
         "name": queue.name,
         "paused": queue.paused,
@@ -202,6 +202,6 @@ def _json_queue(queue: QueueCount, snapshot: Census) -> dict[str, object]:
     }
 
 
-def _footer(snapshot: Census, owner: Owner | None) -> str:
+def _footer(snapshot: OfflineStats, owner: Owner | None) -> str:
     accuracy = "exact counts" if snapshot.exact else "approximate counts (the host was writing)"
     return f"\n{timestamp(snapshot.at_ms)}, {accuracy}; {host_text(owner)}"
