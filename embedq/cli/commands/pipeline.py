@@ -61,12 +61,12 @@ def _spark_session(
     common: GlobalOptions, conf: Sequence[str], *, quiet: bool
 ) -> Iterator[_Session]:
     """Run Spark for the duration of the block. Ctrl-C and SIGTERM also stop it."""
-    from embedq.spark.passing import passing_session  # noqa: PLC0415
+    from embedq.spark.sessions import temporary_session  # noqa: PLC0415
 
     settings = _parse_conf(conf)
     with stop_at_sigterm(), Steps(as_json=common.json or quiet) as steps:
         steps("starting Spark")
-        with passing_session("embedq pipeline", settings) as spark:
+        with temporary_session("embedq pipeline", settings) as spark:
             yield _Session(spark, steps)
 
 
@@ -86,9 +86,9 @@ def _parse_conf(conf: Sequence[str]) -> dict[str, str]:
 
 def _source_options(common: GlobalOptions, queues: Sequence[str]) -> dict[str, str]:
     """Check that `queues` exist and return their Spark source options. Empty means all."""
-    from embedq.spark.needs import need  # noqa: PLC0415
+    from embedq.spark.dependencies import require  # noqa: PLC0415
 
-    need("pyspark", "pyarrow")
+    require("pyspark", "pyarrow")
     return {**_location_options(common, queues), **_subscribe_options(queues)}
 
 
