@@ -1,34 +1,32 @@
-"""Fan-out: every group of a queue gets every message once, at its own pace."""
+"""Fan-out: each consumer group receives every message, at its own pace."""
 
-import tempfile
-from pathlib import Path
+from embedq import Broker
 
-from embedq.broker.host import open_engine
+broker = Broker(":memory:")
+orders = broker.queue("orders", str)
 
-with tempfile.TemporaryDirectory() as folder, open_engine(Path(folder) / "shop.db") as engine:
-    orders = engine.queue("orders")
-    shipping = engine.group(orders, "shipping")
-    engine.put_many(orders, [b"teapot", b"kettle", b"cup"])
 
-    # The first group of a queue starts at its beginning. A later one starts at the end, unless
-    # it asks for what is still there.
-    audit = engine.group(orders, "audit", start="beginning")
-    visits = engine.group(orders, "visits")
+def consume(group: str, count: int = 10) -> None:
+    """Receive and acknowledge up to `count` messages for one group."""
+    deliveries = orders.get_many(count, group=group)
+    print(group, "got", [delivery.body for delivery in deliveries])
+    orders.settle(deliveries)
 
-    parcels = engine.claim(shipping, most=10)
-    print("shipping got", [lease.message.body.decode() for lease in parcels])
-    engine.ack(*parcels)
 
-    # A message leaves the file when every group that waits for it has acknowledged it.
-    print(f"{orders.stored} messages stored, {audit.waiting} waiting for audit")
-    page = engine.claim(audit, most=2)
-    print("audit got", [lease.message.body.decode() for lease in page])
-    engine.ack(*page)
-    print(f"{orders.stored} messages stored, {audit.waiting} waiting for audit")
+orders.put_many(["teapot", "kettle", "cup"])
 
-    engine.put(orders, b"spoon")
-    for group in (shipping, audit, visits):
-        leases = engine.claim(group, most=10)
-        print(group.name, "got", [lease.message.body.decode() for lease in leases])
-        engine.ack(*leases)
-    print(f"{orders.stored} messages stored")
+# A group that starts at the end receives only the messages that are put later.
+orders.group("shipping", start="beginning")
+audit = orders.group("audit", start="beginning")
+orders.group("visits", start="end")
+
+# A message is deleted after every group that needs it has acknowledged it.
+consume("shipping")
+print(f"stored: {orders.stats().stored}, waiting for audit: {audit.stats().waiting}")
+consume("audit", 2)
+print(f"stored: {orders.stats().stored}, waiting for audit: {audit.stats().waiting}")
+
+orders.put("spoon")
+for name in ("shipping", "audit", "visits"):
+    consume(name)
+print(f"stored: {orders.stats().stored}")

@@ -1,4 +1,4 @@
-"""Files that are dropped into a folder become messages, each content once, across restarts."""
+"""Watch a folder: each new file content becomes one message, even across restarts."""
 
 import logging
 import tempfile
@@ -15,7 +15,7 @@ finished = threading.Semaphore(0)
 
 
 def new_broker() -> Broker:
-    """Make a broker as a program does when it starts."""
+    """Create the broker, as the program would at each start."""
     broker = Broker(home / "files.db")
     files = broker.queue("files", WatchedFile)
     files.watch_folder(inbox, "*.csv", settle="100ms")
@@ -33,15 +33,16 @@ def new_broker() -> Broker:
 (inbox / "monday.csv").write_text("a;1\nb;2\n")
 print("first run:")
 with new_broker():
-    finished.acquire(timeout=20)  # what was there before
-    (inbox / "tuesday.csv").write_text("c;3\n")
+    finished.acquire(timeout=20)  # monday.csv already existed
+    (inbox / "upload.tmp").write_text("c;3\n")
+    (inbox / "upload.tmp").rename(inbox / "tuesday.csv")
     finished.acquire(timeout=20)
-    (inbox / "notes.txt").write_text("another pattern\n")
+    (inbox / "notes.txt").write_text("does not match the pattern\n")
 
-(inbox / "monday.csv").write_text("a;1\nb;2\nc;3\n")  # nobody is watching now
+(inbox / "monday.csv").write_text("a;1\nb;2\nc;3\n")  # changed while the broker is stopped
 print("second run:")
 with new_broker():
     finished.acquire(timeout=20)
-    (inbox / "tuesday.csv").touch()  # the same content: no message
+    (inbox / "tuesday.csv").touch()  # unchanged content, so no message
     if finished.acquire(timeout=0.5):
-        raise SystemExit("a file came twice")
+        raise SystemExit("a file was delivered twice")

@@ -1,17 +1,17 @@
-"""Worker processes: every core works, and a message that kills its worker takes nobody with it."""
+"""Worker processes use several cores and isolate handlers that crash or hang."""
 
 import logging
 import os
 import signal
 import tempfile
-import threading
+import time
 from pathlib import Path
 
 from embedq import Broker, RetryPolicy
 
-# Each worker imports this file: it has to find the same database. What it inherits tells it.
+# Workers import this file again, and inherit the database path through the environment.
 os.environ.setdefault("EMBEDQ_PATH", str(Path(tempfile.mkdtemp()) / "primes.db"))
-KILLER, ENDLESS = 13, 21
+CRASHES, HANGS = 13, 21
 broker = Broker()
 numbers = broker.queue("numbers", int, retry=RetryPolicy(3, base=0, cap=0))
 primes = broker.queue("primes", int)
@@ -19,33 +19,32 @@ primes = broker.queue("primes", int)
 
 @numbers.consumer(pool="process", concurrency=2, timeout="500ms")
 def examine(number: int) -> None:
-    """Put a number among the primes if it is one."""
-    if number == KILLER:
-        os.kill(os.getpid(), signal.SIGKILL)  # as the kernel does when memory runs out
-    if number == ENDLESS:
-        while True:  # no thread could be ended here
+    """Put the number into the `primes` queue if it is prime."""
+    if number == CRASHES:
+        os.kill(os.getpid(), signal.SIGKILL)  # simulate the out-of-memory killer
+    if number == HANGS:
+        while True:  # the timeout interrupts this loop, which a thread would not allow
             pass
     if all(number % divisor for divisor in range(2, number)):
-        primes.put(number)  # through the connection of the worker
+        primes.put(number, dedup_key=str(number))  # handlers can use other queues
 
 
 def main() -> None:
-    """Let two processes examine numbers, two of which are no good."""
-    logging.getLogger("embedq").setLevel(logging.ERROR)  # the deaths are told below
-    deaths = []
-    all_done = threading.Event()
-    broker.on("worker_died", deaths.append)
-    broker.on("dead", lambda _: numbers.stats().length or all_done.set(), queue="numbers")
+    """Examine numbers in two processes. One number crashes its worker and one hangs."""
+    logging.getLogger("embedq").setLevel(logging.ERROR)  # failures are printed below
+    crashes = []
+    broker.on("worker_died", crashes.append)
 
     with broker:
         numbers.put_many(range(2, 30))
-        all_done.wait(60)
+        while numbers.stats().length:
+            time.sleep(0.1)
         print("primes:", sorted(delivery.body for delivery in primes.get_many(100, 5)))
-        print("workers that died:", [notice.fields["cause"].split(":")[0] for notice in deaths])
-        for letter in numbers.dead.list():
+        for letter in sorted(numbers.dead.list(), key=lambda letter: letter.body):
             errors = [attempt.error.type for attempt in letter.attempts]
             print(f"{letter.body.decode()} is dead: {letter.reason}, {errors}")
+    print("worker crashes:", len(crashes))
 
 
-if __name__ == "__main__":  # else every worker would start the broker again
+if __name__ == "__main__":  # required, because workers import this file
     main()

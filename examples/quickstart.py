@@ -1,17 +1,18 @@
-"""Parse every file of the Python standard library in the background, even through a kill -9.
+"""Parse the Python standard library in the background, and survive kill -9.
 
-    python examples/quickstart.py --crash    # kills itself in the middle
-    python examples/quickstart.py            # does the rest: nothing is lost
+    python examples/quickstart.py --crash    # kills itself halfway
+    python examples/quickstart.py            # finishes the work; nothing is lost
 
-One message per file; the consumer parses it. What cannot be parsed is tried three times, with a
-pause before each retry, and is then a dead letter with its traceback. Another folder may be given
-as an argument. Queue and results lie in ./quickstart-data.
+Each file is one message. A file that cannot be parsed is attempted three times and then becomes a
+dead letter with its traceback. Pass a folder to parse other files. The queue and the results are
+stored in ./quickstart-data.
 """
 
 import argparse
 import ast
 import logging
 import sysconfig
+import time
 import warnings
 from pathlib import Path
 
@@ -33,15 +34,15 @@ def count_definitions(name: str, delivery: Delivery[str]) -> None:
     kinds = (ast.FunctionDef, ast.AsyncFunctionDef, ast.ClassDef)
     tree = ast.parse(Path(name).read_bytes(), name)
     number = sum(isinstance(node, kinds) for node in ast.walk(tree))
-    # One row per file: a message that is delivered again after a crash replaces its own.
+    # Saving is idempotent, so a redelivery after a crash does not count the file twice.
     results.save(name, number, delivery.attempt)
 
 
 def put(files: list[str]) -> None:
-    """Put one message per file: all of them in one transaction, or none."""
+    """Put one message per file in a single transaction, unless an earlier run did."""
     stats = queue.stats()
     if stats.stored or stats.dead or results.rows():
-        print(f"the {len(files):,} messages of an earlier run are here")
+        print(f"resuming an earlier run of {len(files):,} messages")
     else:
         queue.put_many(files)
         print(f"put {len(files):,} messages")
@@ -51,20 +52,22 @@ def main() -> int:
     """Run the demo; return 1 if a message was lost."""
     parser = argparse.ArgumentParser()
     parser.add_argument("folder", nargs="?", default=sysconfig.get_path("stdlib"))
-    parser.add_argument("--crash", action="store_true", help="kill the program in the middle")
+    parser.add_argument("--crash", action="store_true", help="kill the program halfway")
     options = parser.parse_args()
     files = python_files(options.folder)
-    warnings.simplefilter("ignore")  # those files' warnings are not ours
+    warnings.simplefilter("ignore")  # ignore syntax warnings from the parsed files
     logging.getLogger("embedq").setLevel(logging.ERROR)  # the summary lists the dead letters
     make_folder()
     results.open()
     put(files)
-    progress = Progress(results, queue, len(files), crash=options.crash)
+    if options.crash:
+        results.crash_at = (len(results.rows()) + len(files)) / 2
+    progress = Progress(results, queue, len(files))
     with broker:
         with progress:
             while queue.stats().length:
                 progress.show()
-                progress.pause(0.1)
+                time.sleep(0.1)
         return summary(results, files, queue.dead.list(limit=len(files)))
 
 

@@ -1,7 +1,8 @@
-"""The files that quickstart.py works on, where it keeps what was found, and the summary."""
+"""The input files, result table, simulated crash and summary of quickstart.py."""
 
 import os
 import shutil
+import signal
 import sqlite3
 import sys
 import threading
@@ -13,21 +14,23 @@ FOLDER = Path("quickstart-data")
 
 
 def python_files(folder: str) -> list[str]:
-    """Return the Python files below a folder, without those that pip has installed there."""
+    """Return the Python files under a folder, excluding site-packages."""
     found = Path(folder).resolve().rglob("*.py")
     files = sorted(str(path) for path in found if "site-packages" not in path.parts)
     return files or sys.exit(f"there are no Python files in {folder}")
 
 
 def make_folder() -> None:
-    """Make the folder of the demo. A run that came to its end makes room for a new one."""
+    """Create the data folder, deleting the data of a finished run."""
     if (FOLDER / "finished").exists():
         shutil.rmtree(FOLDER)
     FOLDER.mkdir(exist_ok=True)
 
 
 class Results:
-    """One row per file and never two: a file that is parsed again replaces its own row."""
+    """A SQLite table with one row per file."""
+
+    crash_at: float | None = None  # the row count at which the process kills itself
 
     def open(self) -> None:
         """Open or create the table."""
@@ -37,10 +40,16 @@ class Results:
         self._database.execute(f"CREATE TABLE IF NOT EXISTS result ({columns})")
 
     def save(self, file: str, definitions: int, attempt: int) -> None:
-        """Store a row, before the message is acknowledged: a crash in between repeats the work."""
+        """Store or replace the row of a file."""
         row = (file, definitions, attempt)
-        with self._lock, self._database:
-            self._database.execute("INSERT OR REPLACE INTO result VALUES (?, ?, ?)", row)
+        with self._lock:
+            with self._database:
+                self._database.execute("INSERT OR REPLACE INTO result VALUES (?, ?, ?)", row)
+            (count,) = self._database.execute("SELECT count(*) FROM result").fetchone()
+            if self.crash_at is not None and count >= self.crash_at:
+                # The result is saved but the message is not acknowledged yet.
+                os.write(1, b"\ncrashing with SIGKILL; run again without --crash to resume\n")
+                os.kill(os.getpid(), signal.SIGKILL)
 
     def rows(self) -> list[tuple[str, int, int]]:
         """Return all rows."""
@@ -49,7 +58,7 @@ class Results:
 
 
 def summary(results: Results, files: list[str], letters: list[DeadLetter]) -> int:
-    """Say what became of every file; return 1 unless each was counted or is dead, and not both."""
+    """Print the results. Return 1 unless every file was either counted or dead-lettered."""
     counted = {row[0]: row for row in results.rows()}
     dead = {letter.body.decode(): letter for letter in letters}
     lost = len(set(files) - counted.keys() - dead.keys())
@@ -58,13 +67,13 @@ def summary(results: Results, files: list[str], letters: list[DeadLetter]) -> in
     print(f", {lost:,} lost, {both:,} counted and dead")
     print(f"{sum(row[1] for row in counted.values()):,} functions and classes")
     if again := len([row for row in counted.values() if row[2] > 1]):
-        print(f"{again:,} files were in work at the crash: delivered again, and counted once")
+        print(f"{again:,} files were interrupted by the crash, redelivered and counted once")
     top = os.path.commonpath([Path(name).parent for name in files])
     for name, letter in sorted(dead.items()):
         error = letter.attempts[-1].error
         print(f"dead after {len(letter.attempts)} attempts: {os.path.relpath(name, top)}")
         print(f"    {error.type}: {error.message}")
     if dead:
-        print(f"the traceback kept with the last one:\n{error.traceback}", end="")
+        print(f"traceback of the last dead letter:\n{error.traceback}", end="")
     (FOLDER / "finished").touch()
     return int(bool(lost or both))

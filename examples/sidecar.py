@@ -1,4 +1,4 @@
-"""An application that computes while others use its queue: the host is a process of its own."""
+"""Run the host as a sidecar, so that a CPU-bound application does not slow down its workers."""
 
 import logging
 import os
@@ -8,7 +8,7 @@ from pathlib import Path
 
 from embedq import Broker
 
-# Each worker imports this file: it has to find the same database. What it inherits tells it.
+# Workers import this file again, and inherit the database path through the environment.
 os.environ.setdefault("EMBEDQ_PATH", str(Path(tempfile.mkdtemp()) / "squares.db"))
 broker = Broker(sidecar=True)
 numbers = broker.queue("numbers", int)
@@ -17,28 +17,27 @@ squares = broker.queue("squares", int)
 
 @numbers.consumer(pool="process")
 def square(number: int) -> None:
-    """Run in a worker process, which talks to the sidecar: the application is not asked."""
+    """Square a number in a worker process, which connects directly to the sidecar."""
     squares.put(number * number)
 
 
-def compute(enough: threading.Event) -> None:
-    """Keep the interpreter of the application busy, and with it every thread of it."""
+def compute(finished: threading.Event) -> None:
+    """Keep the application's GIL busy."""
     total = 0
-    while not enough.is_set():
+    while not finished.is_set():
         total += sum(range(1_000))
 
 
 def main() -> None:
-    """Compute, while a worker does its own."""
+    """Compute in a thread while a worker process handles messages."""
     logging.getLogger("embedq").setLevel(logging.ERROR)
-    enough = threading.Event()
+    finished = threading.Event()
     with broker:
-        threading.Thread(target=compute, args=(enough,)).start()
+        threading.Thread(target=compute, args=(finished,)).start()
         numbers.put_many(range(1, 9))
         print("squares:", sorted(squares.get(60).body for _ in range(8)))
-        enough.set()
-        print("left:", numbers.stats().length)
+        finished.set()
 
 
-if __name__ == "__main__":  # else every worker would start the broker again
+if __name__ == "__main__":  # required, because workers import this file
     main()

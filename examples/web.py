@@ -1,6 +1,6 @@
-"""A web application whose requests put messages that a consumer beside it handles.
+"""An ASGI application that puts messages in its requests and handles them in the background.
 
-`uvicorn web:app` serves it. Run as a program it serves itself, sends itself two requests and ends.
+Serve it with `uvicorn web:app`, or run this file to send it two requests.
 """
 
 import asyncio
@@ -21,7 +21,7 @@ from embedq import Broker
 
 @dataclass
 class Welcome:
-    """A mail to be sent."""
+    """A welcome email."""
 
     to: str
 
@@ -33,13 +33,13 @@ sent: list[str] = []
 
 @mails.consumer(concurrency=10)
 async def send(mail: Welcome) -> None:
-    """Send a mail: on the loop that serves the requests, and after their answers."""
+    """Send an email. Runs on the server's event loop, without delaying the response."""
     await asyncio.sleep(0.1)
     sent.append(mail.to)
 
 
 async def sign_up(request: Request) -> JSONResponse:
-    """Answer as soon as the message is stored: no crash can lose it from then on."""
+    """Respond as soon as the message is stored durably."""
     name = request.path_params["name"]
     receipt = await mails.aput(Welcome(to=name))
     return JSONResponse({"name": name, "queued": receipt.seq}, status_code=202)
@@ -47,7 +47,7 @@ async def sign_up(request: Request) -> JSONResponse:
 
 app = Starlette(
     routes=[Route("/users/{name}", sign_up, methods=["PUT"])],
-    lifespan=broker.lifespan,  # consumers run while the application does, and are drained
+    lifespan=broker.lifespan,  # starts and stops the consumers with the application
 )
 
 if __name__ == "__main__":
@@ -59,9 +59,11 @@ if __name__ == "__main__":
     host, port = server.servers[0].sockets[0].getsockname()
     for user in ("ann", "bob"):
         url = f"http://{host}:{port}/users/{user}"
-        with urllib.request.urlopen(urllib.request.Request(url, method="PUT")) as answer:
-            print(answer.status, answer.read().decode())
-    server.should_exit = True  # as SIGTERM does: what is in work is finished first
+        with urllib.request.urlopen(urllib.request.Request(url, method="PUT")) as response:
+            print(response.status, response.read().decode())
+    while mails.group().stats().waiting:
+        threading.Event().wait(0.01)
+    server.should_exit = True  # like SIGTERM: running handlers finish first
     thread.join()
     print("sent to", sorted(sent))
     with broker:

@@ -1,13 +1,13 @@
-"""Where gunicorn starts and stops the broker: in each worker, once its application is loaded.
+"""gunicorn hooks that start and stop the broker in each worker.
 
-The application is imported in the hook. At the top of this file the master would import it, and
-SIGHUP would go on with the old code.
+The application is imported inside the hook. A top-level import would load it in the master, and
+SIGHUP would then keep the old code.
 """
 
 from gunicorn.arbiter import Arbiter
 from gunicorn.workers.base import Worker
 
-graceful_timeout = 30  # longer than the grace of the broker (20s) and five seconds
+graceful_timeout = 30  # more than the broker's grace (20 s) plus 5 s
 
 
 def post_worker_init(worker: Worker) -> None:
@@ -19,7 +19,7 @@ def post_worker_init(worker: Worker) -> None:
 
 
 def worker_exit(_server: Arbiter, worker: Worker) -> None:
-    """Finish what is in work, and close the file. The master calls this, too, for the dead."""
+    """Stop the broker. The master also calls this for dead workers, without a broker."""
     broker = getattr(worker, "broker", None)
     if broker is not None:
         broker.stop()

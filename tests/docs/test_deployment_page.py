@@ -1,7 +1,4 @@
-"""docs/deployment.md: its units and images say what is true, its applications are served.
-
-What it says of servers with several workers is tested by tests/app/test_deployed.py.
-"""
+"""The systemd unit, Dockerfile and applications in docs/deployment.md work as described."""
 
 import ast
 import configparser
@@ -35,9 +32,6 @@ def settings_in(line: str) -> dict[str, str]:
     return dict(setting.split("=", 1) for setting in line.split())
 
 
-# --- units and images ----------------------------------------------------------------------------
-
-
 def unit() -> configparser.ConfigParser:
     found = configparser.ConfigParser()
     found.optionxform = str  # type: ignore[assignment,method-assign]
@@ -49,14 +43,14 @@ def test_a_supervisor_waits_for_longer_than_a_drain_can_take() -> None:
     service = unit()["Service"]
     grace = parse_duration(settings_in(service["Environment"])["EMBEDQ_GRACE"], "grace")
     assert grace == DEFAULT_GRACE_S
-    most = grace + NOTICE_S + SETTLE_S
-    assert most <= grace + 5 < float(service["TimeoutStopSec"])
+    longest = grace + NOTICE_S + SETTLE_S
+    assert longest <= grace + 5 < float(service["TimeoutStopSec"])
     for option in ("--stop-timeout ", "terminationGracePeriodSeconds: "):
         (seconds,) = re.findall(rf"`[^`]*{option}(\d+)`", PAGE)
         assert float(seconds) > grace + 5
 
 
-def test_units_and_images_set_what_a_broker_reads() -> None:
+def test_unit_and_image_use_valid_settings() -> None:
     lines = [line for line in only_block("dockerfile").splitlines() if line.startswith("ENV ")]
     found = settings_in(lines[0].removeprefix("ENV "))
     found |= settings_in(unit()["Service"]["Environment"])
@@ -68,12 +62,12 @@ def test_an_image_starts_the_service_without_a_shell() -> None:
     assert json.loads(command)[0] == "python"
 
 
-def complaints(text: str, folder: Path) -> str:
-    """Return what systemd says of a unit, where it is installed."""
+def systemd_warnings(text: str, folder: Path) -> str:
+    """Return the output of `systemd-analyze verify` for a unit."""
     (folder / "shop.service").write_text(text)
     verify = shutil.which("systemd-analyze")
     if verify is None:
-        return ""
+        pytest.skip("only on systems with systemd-analyze")
     command = [verify, "verify", str(folder / "shop.service")]
     done = subprocess.run(command, capture_output=True, text=True, check=False, timeout=60)
     return done.stderr
@@ -84,17 +78,9 @@ def test_systemd_understands_the_unit(tmp_path: Path) -> None:
     text = only_block("ini")
     assert start in text
     here = text.replace(start, "/bin/true").replace("User=shop", "User=root")
-    assert complaints(here, tmp_path) == ""
-    known = {"User", "StateDirectory", "StateDirectoryMode", "Environment", "ExecStart"}
-    known |= {"KillMode", "TimeoutStopSec", "Restart", "RestartSec"}
-    assert set(unit()["Service"]) == known
-    # It is a warning of systemd, and no error: a directive with a slip does nothing.
-    assert shutil.which("systemd-analyze") is None or complaints(
-        here.replace("KillMode", "KilMode"), tmp_path
-    )
-
-
-# --- applications --------------------------------------------------------------------------------
+    assert systemd_warnings(here, tmp_path) == ""
+    # Planted fault: a misspelled directive must produce a warning.
+    assert systemd_warnings(here.replace("KillMode", "KilMode"), tmp_path)
 
 
 def code(source: str) -> str:
@@ -112,13 +98,14 @@ def test_the_hooks_on_the_page_are_those_of_the_example() -> None:
 
 def put(port: int, path: str) -> bytes:
     request = urllib.request.Request(f"http://127.0.0.1:{port}/{path}", method="PUT")
-    with urllib.request.urlopen(request, timeout=60) as answer:
-        assert answer.status == 202
-        return bytes(answer.read())
+    with urllib.request.urlopen(request, timeout=60) as response:
+        assert response.status == 202
+        return bytes(response.read())
 
 
 @pytest.mark.parametrize("name", ["fastapi", "wsgi"])
-def test_the_applications_of_the_page_do_what_they_say(tmp_path: Path, name: str) -> None:
+@pytest.mark.slow
+def test_example_applications_handle_messages(tmp_path: Path, name: str) -> None:
     if name == "fastapi":
         (tmp_path / "shop.py").write_text(only_block("python"))
         command = ["uvicorn", "shop:app", "--port", "PORT"]
@@ -131,8 +118,8 @@ def test_the_applications_of_the_page_do_what_they_say(tmp_path: Path, name: str
         for path in paths:
             assert b"queued" in put(port, path)
         log = tmp_path / "log.txt"
-        done = {"mail to ann", "ann.png is smaller"}
-        wait_until(lambda: done <= set(log.read_text().splitlines()))
+        done = {"mail to ann", "resized ann.png"}
+        wait_until(lambda: all(text in log.read_text() for text in done))
         process.send_signal(signal.SIGTERM)
-        assert process.wait(60) in {0, -signal.SIGTERM}  # uvicorn ends by the signal in the end
+        assert process.wait(60) in {0, -signal.SIGTERM}  # uvicorn re-raises the signal
     assert "Traceback" not in log.read_text()

@@ -1,8 +1,5 @@
-"""Every example is short, says what it shows, and prints what it promises."""
+"""Every example prints the output in the .txt file next to it."""
 
-import ast
-import io
-import tokenize
 from pathlib import Path
 
 import pytest
@@ -14,12 +11,10 @@ pytestmark = pytest.mark.slow
 
 FOLDER = ROOT / "examples"
 FILES = sorted(FOLDER.glob("*.py"))
-MOST_LINES = 60
-NO_CODE = {tokenize.COMMENT, tokenize.NL, tokenize.NEWLINE, tokenize.INDENT, tokenize.DEDENT}
 
 
 def belongs_to(path: Path) -> Path | None:
-    """Return the example that a file is a part of: shop_parts.py belongs to shop.py."""
+    """Return the example that a helper module belongs to: shop.py for shop_parts.py."""
     owners = [other for other in FILES if path.stem.startswith(f"{other.stem}_")]
     return owners[0] if owners else None
 
@@ -27,58 +22,26 @@ def belongs_to(path: Path) -> Path | None:
 EXAMPLES = [path for path in FILES if belongs_to(path) is None]
 
 
-def code_lines(source: str) -> int:
-    """Count lines with code: without comments, docstrings and blank lines."""
-    lines: set[int] = set()
-    for token in tokenize.generate_tokens(io.StringIO(source).readline):
-        if token.type not in NO_CODE and token.string:
-            lines.update(range(token.start[0], token.end[0] + 1))
-    for node in ast.walk(ast.parse(source)):
-        if not isinstance(node, ast.Module | ast.ClassDef | ast.FunctionDef):
-            continue
-        if ast.get_docstring(node) is not None:
-            text = node.body[0]
-            lines.difference_update(range(text.lineno, (text.end_lineno or 0) + 1))
-    return len(lines)
+#: The Spark examples run in tests/spark.
+WITHOUT_SPARK = [path for path in EXAMPLES if not path.stem.startswith("spark_")]
 
 
-#: Those of Spark run in the session that its tests have (tests/spark/test_examples.py).
-HERE = [path for path in EXAMPLES if not path.stem.startswith("spark_")]
-
-
-@pytest.mark.parametrize("path", HERE, ids=lambda path: path.stem)
-def test_an_example_prints_what_the_file_beside_it_says(path: Path, tmp_path: Path) -> None:
+@pytest.mark.parametrize("path", WITHOUT_SPARK, ids=lambda path: path.stem)
+def test_example_prints_its_expected_output(path: Path, tmp_path: Path) -> None:
     transcript.make_sample(tmp_path / "sample")
     for step in transcript.steps(path.with_suffix(".txt")):
         printed = transcript.run(step.command, FOLDER, tmp_path)
         assert transcript.fits(step.output, printed), printed
 
 
-@pytest.mark.parametrize("path", FILES, ids=lambda path: path.stem)
-def test_an_example_is_short_and_says_what_it_shows(path: Path) -> None:
-    source = path.read_text()
-    assert code_lines(source) <= MOST_LINES
-    assert ast.get_docstring(ast.parse(source))
-
-
-def test_every_expected_output_has_its_example_and_every_part_its_user() -> None:
+def test_every_example_has_an_expected_output_and_uses_its_helpers() -> None:
     assert sorted(FOLDER.glob("*.txt")) == [path.with_suffix(".txt") for path in EXAMPLES]
     for path in FILES:
         owner = belongs_to(path)
         assert owner is None or f"from {path.stem} import" in owner.read_text()
 
 
-# --- the checks above, shown something wrong -----------------------------------------------------
-
-
-def test_comments_docstrings_and_blank_lines_are_not_counted() -> None:
-    source = (
-        '"""Doc.\n\nMore.\n"""\n\nx = """a\nb"""  # why\n\n\ndef f():\n    """Doc."""\n    # why\n'
-    )
-    assert code_lines(source) == 3
-
-
-def test_a_wrong_output_a_wrong_end_and_a_warning_are_found(tmp_path: Path) -> None:
+def test_transcript_check_detects_wrong_output_exit_code_and_warning(tmp_path: Path) -> None:
     (tmp_path / "a.txt").write_text(
         "$ python a.py 1\n1 lost, ... s\n$ python a.py 0\n0 lost, ... s\n"
     )

@@ -1,4 +1,4 @@
-"""The demo on real input: a kill in the middle loses nothing, and a loss would be seen."""
+"""The demo loses nothing when it is killed, and detects a lost message."""
 
 import re
 import sqlite3
@@ -8,6 +8,7 @@ from pathlib import Path
 
 import pytest
 
+from tests.app.harness import LONG
 from tests.docs import transcript
 from tests.docs.markdown import ROOT
 
@@ -15,24 +16,25 @@ EXAMPLES = ROOT / "examples"
 pytestmark = pytest.mark.reliability
 
 
-def rows(path: Path, question: str) -> list[tuple]:
+def rows(path: Path, query: str) -> list[tuple]:
     with closing(sqlite3.connect(path)) as database:
-        return database.execute(question).fetchall()
+        return database.execute(query).fetchall()
 
 
-def test_half_of_the_standard_library_survives_a_kill_and_the_rest_follows(tmp_path: Path) -> None:
-    stdlib = Path(sysconfig.get_path("stdlib")).resolve()
+def test_demo_on_standard_library_files_survives_a_kill(tmp_path: Path) -> None:
+    folder = "" if LONG else str(Path(sysconfig.get_path("stdlib"), "encodings"))
+    stdlib = Path(folder or sysconfig.get_path("stdlib")).resolve()
     files = {str(path) for path in stdlib.rglob("*.py") if "site-packages" not in path.parts}
     data = tmp_path / "quickstart-data"
 
-    printed = transcript.run("quickstart.py --crash", EXAMPLES, tmp_path)
+    printed = transcript.run(f"quickstart.py {folder} --crash", EXAMPLES, tmp_path)
     assert printed.startswith(f"put {len(files):,} messages\n")
     assert printed.endswith("Killed\n"), printed
     before = {name for (name,) in rows(data / "results.sqlite", "SELECT file FROM result")}
     assert len(files) / 2 <= len(before) < len(files)
 
-    printed = transcript.run("quickstart.py", EXAMPLES, tmp_path)
-    assert printed.startswith(f"the {len(files):,} messages of an earlier run are here"), printed
+    printed = transcript.run(f"quickstart.py {folder}", EXAMPLES, tmp_path)
+    assert printed.startswith(f"resuming an earlier run of {len(files):,} messages"), printed
     counted = {name for (name,) in rows(data / "results.sqlite", "SELECT file FROM result")}
     dead = {body.decode() for (body,) in rows(data / "queue.db", "SELECT body FROM dead")}
     assert counted | dead == files
@@ -42,7 +44,7 @@ def test_half_of_the_standard_library_survives_a_kill_and_the_rest_follows(tmp_p
     assert rows(data / "queue.db", "SELECT count(*) FROM msg") == [(0,)]
 
 
-def test_a_message_that_vanishes_between_the_two_runs_is_reported_as_lost(tmp_path: Path) -> None:
+def test_planted_fault_deleting_a_message_is_reported_as_lost(tmp_path: Path) -> None:
     transcript.make_sample(tmp_path / "sample")
     printed = transcript.run("quickstart.py sample --crash", EXAMPLES, tmp_path)
     assert printed.endswith("Killed\n"), printed
