@@ -8,7 +8,9 @@ from __future__ import annotations
 import json
 import os
 import re
+import sys
 from collections.abc import Mapping
+from importlib import import_module
 from typing import Any, Final
 
 from embedq.app.backend import BackendHolder
@@ -44,6 +46,9 @@ def build_spark_options(
         options["subscribePattern"] = re.escape(queue)  # `subscribe` is a comma-separated list
     else:
         options["subscribe"] = queue
+    if "pyspark.sql" in sys.modules:
+        # In an unactivated virtual environment, Spark's workers would not find embedq.
+        import_module("embedq.spark.sessions").register_if_undiscoverable()
     return {name: value for name, value in (options | converted).items() if value is not None}
 
 

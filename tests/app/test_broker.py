@@ -176,7 +176,7 @@ def test_event_subscriptions_cover_start_to_stop_and_can_be_cancelled(path: Path
         broker.on("deed", print)
     with pytest.raises(InvalidOption, match="deed"):
         broker.on("deed")
-    with pytest.raises(InvalidOption, match="print"):
+    with pytest.raises(InvalidOption, match="event"):
         broker.on(print)
 
 

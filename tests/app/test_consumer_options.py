@@ -79,7 +79,7 @@ def two(order: int, customer: str) -> None: ...
     ("handler", "expected"),
     [
         ("audit", "group="),
-        (3, "3"),
+        (3, "int"),
         (Mailer, "class"),
         (Mailer.send, "Mailer().send"),
         (generator, "yield"),

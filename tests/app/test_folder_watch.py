@@ -187,7 +187,8 @@ def test_database_files_are_ignored(inbox):
         inbox.assert_no_more(files)
 
 
-def test_missing_or_replaced_folder_is_picked_up(inbox):
+def test_missing_or_replaced_folder_is_picked_up(inbox, monkeypatch):
+    monkeypatch.setattr(module, "_RESCAN_S", 0.1)  # renaming the folder produces no event
     inbox.folder.rmdir()
     with inbox.watched() as files:
         assert inbox.event_count("folder_trouble") == 1

@@ -53,7 +53,7 @@ def test_missing_pyspark_gives_an_install_hint(embedq, command):
 def test_invalid_arguments_are_refused_before_spark_starts(
     embedq, monkeypatch, command, code, text
 ):
-    monkeypatch.setattr("embedq.spark.needs._is_there", lambda _: True)
+    monkeypatch.setattr("embedq.spark.dependencies.is_installed", lambda _: True)
     monkeypatch.setitem(sys.modules, "pyspark", None)  # starting Spark would fail
     embedq.ok("put", "q", "x")
     exit_code, error = embedq.error("pipeline", *command.split())

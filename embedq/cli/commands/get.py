@@ -164,7 +164,7 @@ def _consume_ready(backend: Backend, request: _Request, limit: int, timeout: flo
     group = backend.group(queue, request.group)
     held: list[Lease] = []
     taken = 0
-    from embedq.broker.dispositions import ACK  # noqa: PLC0415
+    from embedq.broker.dispositions import ACK, RELEASED  # noqa: PLC0415
 
     while taken < limit:
         # Claim large bodies one at a time. For a client, the host applies this limit.
@@ -182,7 +182,7 @@ def _consume_ready(backend: Backend, request: _Request, limit: int, timeout: flo
             backend.settle([(lease, ACK) for lease in leases])
             held.clear()
         taken += len(leases)
-    backend.settle([(lease, RELEASE) for lease in held])
+    backend.settle([(lease, RELEASED) for lease in held])
     return taken
 
 
