@@ -43,7 +43,7 @@ class Cause(NamedTuple):
     queue: str
     group: str | None
     type: str
-    error_location: str
+    place: str
     message: str
     letters: int
     first: datetime
@@ -153,7 +153,7 @@ def _read_dead_letters(spark: SparkSession, options: Mapping[str, str]) -> DataF
 
 
 def with_fingerprints(failed: DataFrame, fallback_type: str, fallback_message: str) -> DataFrame:
-    """Add the columns `type`, `message`, `error_location` and `fingerprint`.
+    """Add the columns `type`, `message`, `place` and `fingerprint`.
 
     Rows without an error use the columns named by `fallback_type` and `fallback_message`.
     """
