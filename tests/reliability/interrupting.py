@@ -1,13 +1,9 @@
-"""Let an exception from outside strike a call at each point where the interpreter lets one in.
+"""Injects an asynchronous exception at each point where CPython can deliver one.
 
-Knows: how to count those points, and how to make an exception arrive at the n-th of them.
-Does not know: what is called, nor what must be true afterwards.
-
-CPython looks for exceptions from outside (Ctrl-C, a timeout of another library) when a function
-is entered, after a call into C, and on the way back in a loop; a `with` block cannot be struck
-between its last statement and its end. Raising in a trace function at any instruction instead
-would report damage that cannot happen. So the exception is only made pending by the trace
-function, and the interpreter itself raises it at its next look.
+CPython checks for signals on function entry, after a call into C, and on a backward jump. Raising
+from a trace function at arbitrary instructions would report impossible failures, such as an
+exception between the last statement of a `with` block and its exit. The trace function therefore
+only makes a signal pending, and the interpreter raises the exception at its next check.
 """
 
 from __future__ import annotations
@@ -24,8 +20,8 @@ from typing import Any
 
 
 @lru_cache(None)
-def _looks(code: CodeType) -> frozenset[int]:
-    """Return the offsets of the instructions that look for exceptions from outside."""
+def _check_offsets(code: CodeType) -> frozenset[int]:
+    """Return the offsets of the instructions that check for signals."""
     return frozenset(
         instruction.offset
         for instruction in dis.get_instructions(code)
@@ -33,10 +29,10 @@ def _looks(code: CodeType) -> frozenset[int]:
     )
 
 
-class Strike:
-    """One call, in the main thread, that is struck at its `number`-th point.
+class Interruption:
+    """Raises `kind` at the `number`-th interruption point of a call in the main thread.
 
-    `where` stays None if it has fewer. `kind`: what a signal handler of the application raises.
+    `where` remains None if the call has fewer points.
     """
 
     def __init__(self, number: int, kind: type[BaseException] = KeyboardInterrupt) -> None:
@@ -45,31 +41,32 @@ class Strike:
         self._raised: BaseException | None = None
         self.points = 0
         self.where: str | None = None
-        # Looking up a missing key presses Ctrl-C without an instruction that looks by itself:
-        # a call would let the exception strike the trace function.
-        self._press: defaultdict[str, None] = defaultdict(interrupt_main)
+        # A missing-key lookup triggers SIGINT without a call instruction, which would deliver the
+        # exception inside the trace function.
+        self._trigger: defaultdict[str, None] = defaultdict(interrupt_main)
 
     def _raise(self, *_: object) -> None:
-        assert self.where is not None, "somebody else has pressed Ctrl-C"
-        self._raised = self._kind("struck")
+        assert self.where is not None, "unexpected SIGINT"
+        self._raised = self._kind("interrupted")
         raise self._raised
 
     def _trace(self, frame: FrameType, event: str, argument: object) -> Any:
         frame.f_trace_lines = False
         frame.f_trace_opcodes = True
-        if event == "call" or (event == "opcode" and frame.f_lasti in _looks(frame.f_code)):
+        if event == "call" or (
+            event == "opcode" and frame.f_lasti in _check_offsets(frame.f_code)
+        ):
             self.points += 1
             if self.points == self.number:
                 code = frame.f_code
                 self.where = f"{code.co_qualname}:{frame.f_lineno}+{frame.f_lasti}"
-                self._press["Ctrl-C"]
+                self._trigger["Ctrl-C"]
         return self._trace
 
     def during(self, call: Callable[[], object]) -> bool:
-        """Make the call; return whether it was struck. Other exceptions pass.
+        """Run the call and return whether it was interrupted. Other exceptions propagate.
 
-        An exception that strikes a generator which is just being thrown away is lost: the
-        interpreter only prints it, and the call goes on.
+        An exception raised while a generator is finalized is only printed, and the call continues.
         """
         before = sys.gettrace()
         handler = signal.signal(signal.SIGINT, self._raise)
@@ -85,11 +82,14 @@ class Strike:
         return self.where is not None
 
 
-def strikes(
+def interruptions(
     first: int = 1, step: int = 1, kind: type[BaseException] = KeyboardInterrupt
-) -> Iterator[Strike]:
-    """Go through the points, every `step`-th. The caller stops when one was not struck."""
+) -> Iterator[Interruption]:
+    """Yield an interruption for every `step`-th point, indefinitely."""
     number = first
     while True:
-        yield Strike(number, kind)
+        yield Interruption(number, kind)
         number += step
+
+
+Strike = Interruption  # TEMP-ALIAS

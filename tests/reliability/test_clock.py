@@ -1,8 +1,4 @@
-"""The wall clock jumps by a day, and back: leases do not notice, times of messages move with it.
-
-Knows: what is measured with which clock, and that nothing is lost either way.
-Does not know: how an engine waits.
-"""
+"""Wall-clock jumps shift message timestamps but do not affect leases or lose messages."""
 
 from __future__ import annotations
 
@@ -23,7 +19,7 @@ pytestmark = pytest.mark.reliability
 DAY = 86_400.0
 HOUR_MS = 3_600_000
 
-jumps = pytest.mark.parametrize("jump", [DAY, -DAY], ids=["a day on", "a day back"])
+jumps = pytest.mark.parametrize("jump", [DAY, -DAY], ids=["forward", "backward"])
 
 
 class Host:
@@ -84,19 +80,19 @@ def check_a_lease(host: Host, jump: float) -> None:
 
 
 @jumps
-def test_a_lease_lasts_as_long_as_it_should(host, jump):
+def test_lease_duration_ignores_a_jump(host, jump):
     check_a_lease(host, jump)
 
 
 @jumps
-def test_the_harness_notices_leases_on_the_wall_clock(host, jump):
+def test_harness_detects_leases_on_the_wall_clock(host, jump):
     host.engine.monotonic = host.clock.time
     with pytest.raises(AssertionError):
         check_a_lease(host, jump)
 
 
 @jumps
-def test_a_lease_is_extended_by_the_time_that_really_passes(host, jump):
+def test_lease_extension_ignores_a_jump(host, jump):
     host.put()
     (lease,) = host.claim(lease_s=5)
     host.clock.jump(jump)
@@ -107,13 +103,13 @@ def test_a_lease_is_extended_by_the_time_that_really_passes(host, jump):
     assert host.queue.stored == 0
 
 
-def test_a_delayed_message_comes_earlier_when_the_clock_is_put_on(host):
+def test_forward_jump_delivers_a_delayed_message_earlier(host):
     host.put(available_at_ms=host.hour)
     host.clock.jump(DAY)
     assert host.seqs() == [1]
 
 
-def test_a_delayed_message_comes_later_when_the_clock_is_put_back(host):
+def test_backward_jump_delivers_a_delayed_message_later(host):
     host.put(available_at_ms=host.hour)
     host.clock.jump(-DAY)
     host.clock.advance(DAY)
@@ -142,7 +138,7 @@ def test_a_time_to_live_moves_with_the_clock(host):
 
 
 @jumps
-def test_order_is_that_of_the_puts_whatever_the_clock_says(host, jump):
+def test_delivery_order_ignores_jumps(host, jump):
     for number in range(5):
         host.put(b"%d" % number)
         host.clock.jump(jump)
@@ -165,35 +161,33 @@ def test_history_and_dedup_keys_move_with_the_clock_and_lose_nothing(host, jump)
 
 
 @jumps
-def test_upkeep_does_not_run_in_circles(host, jump):
-    """With what is due a day ago, or in a day, it still rests between two looks."""
-    upkeep = host.engine.maintenance
+def test_maintenance_does_not_spin_after_a_jump(host, jump):
+    maintenance = host.engine.maintenance
     host.put(available_at_ms=host.hour)
     host.put()
     host.claim(lease_s=600)
     host.clock.jump(jump)
     for _ in range(3):
-        upkeep.run_once()
-        assert upkeep.last_error is None
-        assert upkeep._sleep_time() >= 0.9
+        maintenance.run_once()
+        assert maintenance.last_error is None
+        assert maintenance._sleep_time() >= 0.9
 
 
 @pytest.mark.parametrize("seed", range(8))
-def test_a_clock_that_is_never_right_loses_nothing(host, seed):
-    """A random walk, over openings and crashes: in the end everything has come exactly once."""
+def test_random_jumps_and_restarts_lose_nothing(host, seed):
     rng = random.Random(seed)
     acked: set[int] = set()
     put: set[int] = set()
     for _ in range(120):
         host.clock.jump(rng.choice((-DAY, DAY, -3600, 3600, -1, 1)))
         host.clock.advance(rng.choice((0, 1, 40)))
-        wish = rng.random()
-        if wish < 0.4:
+        action = rng.random()
+        if action < 0.4:
             now = host.engine.now_ms()
             options = {"available_at_ms": now + 5000, "ordering_key": "k", "priority": 3}
             chosen = rng.sample(sorted(options), rng.randrange(4))
             put.add(host.put(max_attempts=0, **{name: options[name] for name in chosen}))
-        elif wish < 0.7:
+        elif action < 0.7:
             for lease in host.engine.claim(host.group, 2):
                 if rng.random() < 0.7:
                     host.engine.ack(lease)
@@ -201,7 +195,7 @@ def test_a_clock_that_is_never_right_loses_nothing(host, seed):
                     acked.add(lease.seq)
                 elif rng.random() < 0.5:
                     host.engine.fail(lease, None, rng.choice((0, 1, 60)))
-        elif wish < 0.95:
+        elif action < 0.95:
             host.engine.maintenance.run_once()
         else:
             host.engine.close()

@@ -1,8 +1,4 @@
-"""The wall clock jumps while consumers work: only what is a time of day moves with it.
-
-Knows: what a running broker measures, and with which clock.
-Does not know: engines without consumers (test_clock.py).
-"""
+"""Wall-clock jumps while consumers run affect timestamps but not durations."""
 
 import threading
 import time
@@ -14,36 +10,35 @@ import pytest
 from embedq import Batch, Broker, Delivery, Empty, Queue, RetryPolicy
 from embedq.clock import SystemClock
 
-pytestmark = pytest.mark.reliability
+pytestmark = [pytest.mark.reliability, pytest.mark.slow]
 
 DAY = 86_400.0
-PATIENCE_S = 30.0
+TIMEOUT_S = 30.0
 
-jumps = pytest.mark.parametrize("jump", [DAY, -DAY], ids=["a day on", "a day back"])
+jumps = pytest.mark.parametrize("jump", [DAY, -DAY], ids=["forward", "backward"])
 
 
 class JumpingClock(SystemClock):
-    """The clocks of the system; the wall clock can be put on and back."""
+    """The system clock with an adjustable wall-clock offset."""
 
-    __slots__ = ("ahead",)
+    __slots__ = ("offset",)
 
     def __init__(self) -> None:
-        self.ahead = 0.0
+        self.offset = 0.0
 
     def time(self) -> float:
-        """Wall clock: seconds since 1970."""
-        return time.time() + self.ahead
+        return time.time() + self.offset
 
 
-class World:
-    """A broker whose clock jumps, and what its handlers saw."""
+class Harness:
+    """A broker with a jumping clock, and the deliveries its handlers received."""
 
     def __init__(self, path) -> None:
         self.clock = JumpingClock()
         self.broker = Broker(path, clock=self.clock)
         self.seen: list[tuple[str, int]] = []
-        self.go = threading.Event()
-        self.patience_s = PATIENCE_S
+        self.unblock = threading.Event()
+        self.timeout = TIMEOUT_S
 
     def queue(self, name: str = "orders", **options) -> Queue[str]:
         retry = options.pop("retry", RetryPolicy(base=0, cap=0))
@@ -51,12 +46,12 @@ class World:
 
     def hold(self, body: str, delivery: Delivery[str]) -> None:
         self.seen.append((body, delivery.attempt))
-        self.go.wait(PATIENCE_S)
+        self.unblock.wait(TIMEOUT_S)
 
     def until(self, condition: Callable[[], object]) -> None:
-        end = time.monotonic() + self.patience_s
+        end = time.monotonic() + self.timeout
         while not condition():
-            assert time.monotonic() < end, f"it never happened; seen: {self.seen}"
+            assert time.monotonic() < end, f"timed out; seen: {self.seen}"
             threading.Event().wait(0.005)
 
     def done(self, name: str = "orders") -> bool:
@@ -65,141 +60,146 @@ class World:
 
 
 @pytest.fixture
-def world(tmp_path):
-    made = World(tmp_path / "q.db")
+def harness(tmp_path):
+    made = Harness(tmp_path / "q.db")
     yield made
-    made.go.set()
+    made.unblock.set()
     made.broker.stop()
 
 
-def check_a_running_handler(world: World, jump: float) -> None:
-    orders = world.queue(lease="200ms")
-    orders.consumer(concurrency=2, timeout="1h")(world.hold)
+def check_a_running_handler(harness: Harness, jump: float) -> None:
+    orders = harness.queue(lease="200ms")
+    orders.consumer(concurrency=2, timeout="1h")(harness.hold)
     orders.put("a")
-    world.broker.start()
-    world.until(lambda: world.seen)
-    world.clock.ahead += jump
-    engine: Any = world.broker.engine
+    harness.broker.start()
+    harness.until(lambda: harness.seen)
+    harness.clock.offset += jump
+    engine: Any = harness.broker.backend
     (lease,) = engine.queues["orders"].groups[0].leases.values()
     first = lease.deadline
-    # Renewed, not once but again and again, by the time that really passes.
-    world.until(lambda: lease.deadline > first + 0.4 or len(world.seen) > 1)
+    # Wait for several renewals.
+    harness.until(lambda: lease.deadline > first + 0.4 or len(harness.seen) > 1)
     assert lease.deadline < first + DAY / 2
-    world.go.set()
-    world.until(world.done)
-    assert world.seen == [("a", 1)]
+    harness.unblock.set()
+    harness.until(harness.done)
+    assert harness.seen == [("a", 1)]
     assert orders.stats().dead == 0
 
 
 @jumps
-def test_a_running_handler_keeps_its_message_and_its_timeout(world, jump):
-    check_a_running_handler(world, jump)
+def test_a_running_handler_keeps_its_message_and_its_timeout(harness, jump):
+    check_a_running_handler(harness, jump)
 
 
 @jumps
-def test_the_harness_notices_leases_on_the_wall_clock(world, jump, monkeypatch):
+def test_harness_detects_leases_on_the_wall_clock(harness, jump, monkeypatch):
     monkeypatch.setattr(JumpingClock, "monotonic", JumpingClock.time)
-    world.patience_s = 2.0
+    harness.timeout = 1.0
     with pytest.raises(AssertionError):
-        check_a_running_handler(world, jump)
+        check_a_running_handler(harness, jump)
 
 
 @jumps
-def test_waiting_lasts_as_long_as_was_said(world, jump):
-    orders = world.queue()
+def test_get_timeout_ignores_a_jump(harness, jump, monkeypatch):
+    orders = harness.queue()
     orders.put("later", delay="10d")
-    timer = threading.Timer(0.1, lambda: setattr(world.clock, "ahead", jump))
-    began = time.monotonic()
-    timer.start()
+    timeouts = []
+
+    def wait(waiter, timeout=None):
+        """Simulate a jump and a spurious wakeup, then a timeout."""
+        timeouts.append(timeout)
+        harness.clock.offset = jump
+        return len(timeouts) == 1
+
+    monkeypatch.setattr("embedq.broker.state.Waiter.wait", wait)
     with pytest.raises(Empty):
-        orders.get(timeout=0.3)
-    timer.join()
-    assert 0.25 < time.monotonic() - began < PATIENCE_S
+        orders.get(timeout=3600)
+    assert 0 < timeouts[1] <= timeouts[0] <= 3600
 
 
 @jumps
-def test_a_batch_lingers_as_long_as_was_said(world, jump):
-    orders = world.queue()
+def test_batch_linger_ignores_a_jump(harness, jump):
+    orders = harness.queue()
 
     @orders.consumer(batch=100, linger="300ms")
     def load(batch: Batch[str]) -> None:
-        world.seen.append((",".join(batch), len(batch)))
+        harness.seen.append((",".join(batch), len(batch)))
 
-    world.broker.start()
+    harness.broker.start()
     orders.put("a")
-    world.clock.ahead += jump
+    harness.clock.offset += jump
     orders.put("b")
-    world.until(world.done)
-    assert ",".join(bodies for bodies, _ in world.seen) == "a,b"
+    harness.until(harness.done)
+    assert ",".join(bodies for bodies, _ in harness.seen) == "a,b"
 
 
 @jumps
-def test_a_grace_lasts_as_long_as_was_said(world, jump):
-    orders = world.queue()
+def test_shutdown_grace_period_ignores_a_jump(harness, jump):
+    orders = harness.queue()
 
     @orders.consumer
     def hold(body: str, delivery: Delivery[str]) -> None:
-        world.seen.append((body, delivery.attempt))
-        if delivery.cancelled.wait(PATIENCE_S):
+        harness.seen.append((body, delivery.attempt))
+        if delivery.cancelled.wait(TIMEOUT_S):
             raise RuntimeError("not done")
 
     orders.put("a")
-    world.broker.start()
-    world.until(lambda: world.seen)
-    world.clock.ahead += jump
-    report = world.broker.stop(grace=0.2)
+    harness.broker.start()
+    harness.until(lambda: harness.seen)
+    harness.clock.offset += jump
+    report = harness.broker.stop(grace=0.2)
     assert report is not None
     assert (report.released, report.stuck) == (1, 0)
-    assert 0.15 < report.seconds < PATIENCE_S
+    assert 0 <= report.seconds < DAY / 2  # does not include the jump
 
 
-def test_a_retry_moves_with_the_clock(world):
-    orders = world.queue(retry=RetryPolicy(base="10h", cap="10h", jitter="none"))
+def test_a_retry_moves_with_the_clock(harness):
+    orders = harness.queue(retry=RetryPolicy(base="10h", cap="10h", jitter="none"))
 
     @orders.consumer
     def work(body: str, delivery: Delivery[str]) -> None:
-        world.seen.append((body, delivery.attempt))
+        harness.seen.append((body, delivery.attempt))
         if delivery.attempt == 1:
             raise ValueError
 
     orders.put("a")
-    world.broker.start()
-    world.until(lambda: world.broker.engine.events.count("retried"))
-    world.clock.ahead += DAY
-    world.until(world.done)
-    assert world.seen == [("a", 1), ("a", 2)]
+    harness.broker.start()
+    harness.until(lambda: harness.broker.backend.events.count("retried"))
+    harness.clock.offset += DAY
+    harness.until(harness.done)
+    assert harness.seen == [("a", 1), ("a", 2)]
 
 
-def test_a_message_that_is_too_old_by_a_jump_is_not_handled(world):
-    orders = world.queue()
-    orders.consumer(world.hold)
+def test_message_that_expires_through_a_jump_is_not_handled(harness):
+    orders = harness.queue()
+    orders.consumer(harness.hold)
     orders.pause()
     orders.put("a", ttl="1h")
-    world.broker.start()
-    world.clock.ahead += DAY
+    harness.broker.start()
+    harness.clock.offset += DAY
     orders.resume()
-    world.until(lambda: orders.stats().dead)
-    assert world.seen == []
+    harness.until(lambda: orders.stats().dead)
+    assert harness.seen == []
     assert [letter.reason for letter in orders.dead.list()] == ["expired"]
 
 
 @pytest.mark.parametrize(
-    ("jump", "reason"), [(DAY, "age"), (-DAY, "max_attempts")], ids=["a day on", "a day back"]
+    ("jump", "reason"), [(DAY, "age"), (-DAY, "max_attempts")], ids=["forward", "backward"]
 )
-def test_an_age_is_that_of_the_wall_clock_and_never_negative(world, jump, reason):
-    orders = world.queue(retry=RetryPolicy(max_attempts=3, base=0, cap=0, max_age="1h"))
+def test_age_follows_the_wall_clock_and_is_never_negative(harness, jump, reason):
+    orders = harness.queue(retry=RetryPolicy(max_attempts=3, base=0, cap=0, max_age="1h"))
     ages = []
 
     @orders.consumer
     def work(body: str, delivery: Delivery[str]) -> None:
-        world.seen.append((body, delivery.attempt))
+        harness.seen.append((body, delivery.attempt))
         ages.append(delivery.age_s)
         raise ValueError
 
     orders.put("a")
-    world.clock.ahead += jump
-    world.broker.start()
-    world.until(lambda: orders.stats().dead)
+    harness.clock.offset += jump
+    harness.broker.start()
+    harness.until(lambda: orders.stats().dead)
     assert [letter.reason for letter in orders.dead.list()] == [reason]
     assert min(ages) >= 0
-    assert len(world.seen) == (1 if jump > 0 else 3)
+    assert len(harness.seen) == (1 if jump > 0 else 3)

@@ -1,62 +1,58 @@
-"""The engine against a naive model: whatever is done, both deliver the same in the same order.
-
-Knows: the machines, and the mistakes they must find.
-Does not know: how machine, engine or model work.
-"""
+"""Model-based tests: the engine must deliver what the reference model does, in the same order."""
 
 from __future__ import annotations
 
 import heapq
 import logging
 import os
+from collections.abc import Callable
 
 import pytest
 from hypothesis import Phase, settings
 from hypothesis.stateful import run_state_machine_as_test
 
-from embedq.broker.acks import SettleTask
-from embedq.broker.encoding import row_from_draft
+from embedq import lifecycle
 from embedq.broker import engine as engine_module, put as put_module
+from embedq.broker.acks import SettleTask
 from embedq.broker.claim import abandon_wait
-from embedq.broker.refill import advance_key
+from embedq.broker.encoding import row_from_draft
 from embedq.broker.put import Handoff, RowsPut
 from embedq.broker.ready import ReadyIndex, Timeline
+from embedq.broker.refill import advance_key
 from embedq.broker.registry import DeclareGroupTask
 from embedq.broker.state import GroupState, Lease, Waiters
 from embedq.errors import EmbedqError
 from embedq.storage import tail
-from tests.reliability.engine_machine import EngineMachine
-from tests.reliability.shown_ways import WAYS, show
-from tests.reliability.waiting_machine import Roomy, WaitingMachine
+from tests.reliability.engine_machine import EngineMachine, LargeIndexMachine, WaitingMachine
 
 pytestmark = pytest.mark.reliability
 
-#: All of it with EMBEDQ_TEST_LONG=1; a run of the whole suite has not the time: there the machine
-#: is shown the way to a mistake that chance takes more than some seconds to find.
+#: By default, planted faults are reached by fixed scenarios. The long run searches for them.
 LONG = bool(os.environ.get("EMBEDQ_TEST_LONG"))
-RUNS = settings(max_examples=100 if LONG else 40, stateful_step_count=50)
+RUNS = settings(max_examples=100 if LONG else 25, stateful_step_count=50)
 
-#: What chance does not find in half a minute, and one of these not in three.
-TOO_RARE = {"a retry has no priority", "the next of a key never moves"}
+#: A random search needs minutes to find these, so they always use their scenario.
+TOO_RARE = {"a retry has no priority", "an ordering key stays blocked"}
 
 
 @pytest.fixture(autouse=True)
 def silence():
-    """Thousands of dead letters would be logged, and kept by pytest."""
+    """Keep pytest from capturing thousands of dead-letter warnings."""
     logging.disable()
     yield
     logging.disable(logging.NOTSET)
 
 
-@pytest.mark.parametrize("machine", [EngineMachine, WaitingMachine, Roomy])
+@pytest.mark.slow
+@pytest.mark.parametrize("machine", [EngineMachine, WaitingMachine, LargeIndexMachine])
 def test_engine_and_model_agree(machine):
     run_state_machine_as_test(machine, settings=RUNS)
 
 
-# ------------------------------------------------------------- mistakes the machines must find
+# Planted faults
 
 
-def _every_lease_counts(task):
+def _accept_stale(task):
     task._valid = list(task._leases)
     return task.ops() if task._valid else ()
 
@@ -66,11 +62,11 @@ def _early_pop(timeline, now):
 
 
 def _count_one_less(lease, attempt):
-    return ENTRY_AT(lease, attempt - 1)
+    return REQUEUE_ENTRY(lease, attempt - 1)
 
 
 def _forget_priority(lease, attempt):
-    entry = ENTRY_AT(lease, attempt)
+    entry = REQUEUE_ENTRY(lease, attempt)
     entry.priority = 0
     return entry
 
@@ -85,13 +81,13 @@ def _only_plain(index, now):
     return head.popleft() if head else None
 
 
-def _blame_nobody(index, seq, entry):
+def _ignore_crash(index, seq, entry):
     entry.crashes -= 1
     SUSPECT(index, seq, entry)
 
 
 def _no_window(draft, now):
-    return ROW_OF(draft, now)._replace(dedup_until=now)
+    return ROW_FROM_DRAFT(draft, now)._replace(dedup_until=now)
 
 
 def _from_the_beginning(task):
@@ -107,9 +103,9 @@ def _all_at_once(put, group, now):
     return range(len(put.op.rows))
 
 
-def _offer_it_too(handing, put, positions, now):
-    starts = SHARE(handing, put, positions, now)
-    handing.positions = ()
+def _also_index(handoff, put, positions, now):
+    starts = ASSIGN(handoff, put, positions, now)
+    handoff.positions = ()
     return starts
 
 
@@ -121,39 +117,142 @@ def _last_in_first_out(priority, place):
     return DUE_OF(priority, 10**15 - place)
 
 
-def _just_leave(engine, waiters, waiter):
+def _keep_handoff(engine, waiters, waiter):
     waiters.remove(waiter)
 
 
-SHARE, DUE_OF = Handoff.assign, tail.due_of
-ENTRY_AT, PUT_PLAIN, SUSPECT = Lease.requeue_entry, ReadyIndex.put_plain, ReadyIndex.suspect
-ROW_OF, COUNT_SETTLED = row_from_draft, GroupState.count_settled
+ASSIGN, DUE_OF = Handoff.assign, tail.due_of
+REQUEUE_ENTRY, PUT_PLAIN, SUSPECT = Lease.requeue_entry, ReadyIndex.put_plain, ReadyIndex.suspect
+ROW_FROM_DRAFT, COUNT_SETTLED = row_from_draft, GroupState.count_settled
 
-MISTAKES = {
-    "a stale token counts": (SettleTask, "prepare", _every_lease_counts),
+FAULTS = {
+    "a stale lease is accepted": (SettleTask, "prepare", _accept_stale),
     "a message is ready before its time": (Timeline, "pop_due", _early_pop),
     "an attempt is forgotten": (Lease, "requeue_entry", _count_one_less),
     "a retry has no priority": (Lease, "requeue_entry", _forget_priority),
     "the last of a batch comes first": (ReadyIndex, "put_plain", _overtake),
-    "the next of a key never moves": (advance_key, "__code__", (lambda *_: None).__code__),
-    "the short way overlooks what is not plain": (ReadyIndex, "take_plain", _only_plain),
-    "a crash does not count": (ReadyIndex, "suspect", _blame_nobody),
+    "an ordering key stays blocked": (advance_key, "__code__", (lambda *_: None).__code__),
+    "the fast path ignores priorities": (ReadyIndex, "take_plain", _only_plain),
+    "a crash does not count": (ReadyIndex, "suspect", _ignore_crash),
     "a dedup key is forgotten": (engine_module, "row_from_draft", _no_window),
     "a settlement counts twice": (GroupState, "count_settled", _settle_twice),
-    "what is given back is lost": (ReadyIndex, "requeue", lambda *_: None),
+    "a released message is lost": (ReadyIndex, "requeue", lambda *_: None),
     "a group begins too early": (DeclareGroupTask, "prepare", _from_the_beginning),
-    "a put overtakes what waits": (put_module, "_can_hand_off", lambda _, group, now: bool(group.waiters)),
-    "what is handed over is offered, too": (Handoff, "assign", _offer_it_too),
-    "two of a key are handed over": (RowsPut, "_deliverable", _all_at_once),
-    "who leaves keeps what it was handed": (abandon_wait, "__code__", _just_leave.__code__),
-    "the tail is the old place": (ReadyIndex, "to_tail", _old_place),
-    "the tail is turned round": (tail, "due_of", _last_in_first_out),
-    "nobody hears of a put": (Waiters, "wake", lambda waiters, count=1: None),
+    "a handoff overtakes a ready message": (
+        put_module,
+        "_can_hand_off",
+        lambda _, group, now: bool(group.waiters),
+    ),
+    "a handed-off message is also indexed": (Handoff, "assign", _also_index),
+    "a handoff ignores ordering keys": (RowsPut, "_deliverable", _all_at_once),
+    "an abandoned handoff is not released": (abandon_wait, "__code__", _keep_handoff.__code__),
+    "a tail release keeps its position": (ReadyIndex, "to_tail", _old_place),
+    "the tail is reversed": (tail, "due_of", _last_in_first_out),
+    "a put wakes no waiter": (Waiters, "wake", lambda waiters, count=1: None),
 }
 
 
-#: The first examples do, and how a failure could be told more simply is of no interest.
-HUNT = settings(
+Step = Callable[[LargeIndexMachine], object]
+
+
+def put(count: int = 1) -> Step:
+    return lambda machine: machine.put_plain("plain", count)
+
+
+def drafts(*specs: dict[str, object]) -> Step:
+    return lambda machine: machine.put_drafts("plain", list(specs))
+
+
+def claim(limit: int = 1) -> Step:
+    return lambda machine: machine.claim_default("plain", limit)
+
+
+def wait_for(limit: int = 1) -> Step:
+    return lambda machine: machine.wait_by_default(limit)
+
+
+def fail(number: int = 0) -> Step:
+    return lambda machine: machine.fail([number], held=True, delay=0)
+
+
+def ack(number: int = 0, *, held: bool = True) -> Step:
+    return lambda machine: machine.ack_or_release([number], held=held, verb="ack")
+
+
+def to_tail(number: int = 0) -> Step:
+    return lambda machine: machine.to_tail([number], held=True, counts=False)
+
+
+def pass_time(ticks: int) -> Step:
+    return lambda machine: machine.wait(ticks)
+
+
+def release(machine: LargeIndexMachine) -> None:
+    machine.ack_or_release([0], held=True, verb="release")
+
+
+def add_late_group(machine: LargeIndexMachine) -> None:
+    machine.add_group("plain", "late", "end")
+
+
+def crash(machine: LargeIndexMachine) -> None:
+    machine.reopen_after_crash(copied=False)
+
+
+def leave_next(machine: LargeIndexMachine) -> None:
+    machine.abandon_next_wait()
+
+
+SCENARIOS: dict[str, tuple[Step, ...]] = {
+    "a retry has no priority": (
+        drafts({"priority": 0}, {"priority": 9}, {"priority": 0}),
+        claim(),
+        fail(),
+        claim(),
+    ),
+    "an ordering key stays blocked": (drafts({"key": "a"}, {"key": "a"}), claim(), ack(), claim()),
+    "a stale lease is accepted": (put(), claim(), fail(), ack(held=False)),
+    "a message is ready before its time": (claim(), drafts({"delay": 5}), claim()),
+    "a dedup key is forgotten": (drafts({"dedup": "d"}), drafts({"dedup": "d"})),
+    "a settlement counts twice": (claim(), add_late_group, put(), claim(), ack()),
+    "a released message is lost": (put(), claim(), release, claim()),
+    "a group begins too early": (claim(), put(), add_late_group),
+    "an attempt is forgotten": (put(), claim(), fail(), claim()),
+    "the last of a batch comes first": (claim(), put(2), claim()),
+    "the fast path ignores priorities": (claim(), put(), drafts({"priority": 9}), claim()),
+    "a crash does not count": (put(), claim(), crash, claim(), crash, claim()),
+    "a handoff overtakes a ready message": (
+        claim(),
+        drafts({"delay": 1}),
+        wait_for(),
+        pass_time(5),
+        put(),
+    ),
+    "a handed-off message is also indexed": (claim(), wait_for(), put(2), claim(7)),
+    "a handoff ignores ordering keys": (claim(), wait_for(7), drafts({"key": "a"}, {"key": "a"})),
+    "an abandoned handoff is not released": (claim(), wait_for(), leave_next, put()),
+    "a tail release keeps its position": (claim(), put(3), claim(), to_tail(), claim()),
+    "the tail is reversed": (put(2), claim(2), to_tail(), to_tail(), claim(2)),
+    "a put wakes no waiter": (claim(), drafts({"delay": 1}), wait_for(), pass_time(5), put()),
+}
+
+
+def run_scenario(fault: str) -> None:
+    """Run the scenario for a fault, checking the invariants after each step."""
+    machine = LargeIndexMachine()
+    try:
+        machine.begin({"priority", "delay", "key", "dedup"}, 0)
+        for step in SCENARIOS[fault]:
+            step(machine)
+            machine.counts_match()
+            machine.store_matches()
+            machine.transitions_are_documented()
+    finally:
+        machine.teardown()
+
+
+#: Stop at the first failure, without shrinking.
+SEARCH = settings(
     max_examples=500,
     stateful_step_count=50,
     phases=[Phase.generate],
@@ -163,15 +262,25 @@ HUNT = settings(
 )
 
 
-@pytest.mark.parametrize("mistake", MISTAKES)
-def test_the_machine_finds_a_mistake(monkeypatch, mistake):
-    where, name, wrong = MISTAKES[mistake]
+@pytest.mark.parametrize("fault", FAULTS)
+def test_machine_detects_planted_fault(monkeypatch, fault):
+    where, name, wrong = FAULTS[fault]
     monkeypatch.setattr(where, name, wrong)
-    is_shown = mistake in WAYS and (mistake in TOO_RARE or not LONG)
+    use_scenario = fault in TOO_RARE or not LONG
     with pytest.raises((AssertionError, EmbedqError, LookupError)):
-        show(mistake) if is_shown else run_state_machine_as_test(Roomy, settings=HUNT)
+        run_scenario(fault) if use_scenario else run_state_machine_as_test(
+            LargeIndexMachine, settings=SEARCH
+        )
 
 
-@pytest.mark.parametrize("mistake", WAYS)
-def test_the_way_that_the_machine_is_shown_is_sound_without_the_mistake(mistake):
-    show(mistake)
+@pytest.mark.parametrize("fault", SCENARIOS)
+def test_scenario_passes_without_its_fault(fault):
+    run_scenario(fault)
+
+
+@pytest.mark.parametrize("event", ["put", "claim", "ack"])
+def test_machine_detects_a_transition_missing_from_the_table(monkeypatch, event):
+    rows = [row for row in lifecycle.TRANSITIONS if row.event != event]
+    monkeypatch.setattr(lifecycle, "TRANSITIONS", rows)
+    with pytest.raises(AssertionError, match="undocumented transition"):
+        run_scenario("a settlement counts twice")

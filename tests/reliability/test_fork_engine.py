@@ -1,8 +1,4 @@
-"""A forked child that outlives its host can neither use, block nor damage what it inherited.
-
-Knows: programs that fork after they became a host.
-Does not know: how an engine learns of a fork.
-"""
+"""A forked child cannot use, block or corrupt the engine that it inherited."""
 
 from __future__ import annotations
 
@@ -16,7 +12,7 @@ from embedq.broker.host import open_engine
 from tests.processes import line_of
 from tests.storage.rivals import program, run, say
 
-pytestmark = pytest.mark.reliability
+pytestmark = [pytest.mark.reliability, pytest.mark.slow]
 
 _HOST = """
 import json, os, sys
@@ -47,7 +43,7 @@ def uses():
     yield "extend", lambda: engine.extend(held[0], 60)
     yield "peek", lambda: engine.peek(queue)
 
-def told():
+def error_codes():
     codes = {}
     for name, use in uses():
         try:
@@ -58,12 +54,12 @@ def told():
     return codes
 """
 
-_ASKS = """
+_CALLS_IN_CHILD = """
 child = os.fork()
 if child == 0:
-    line(codes=told())
+    line(codes=error_codes())
     engine.close()
-    sys.exit(0)  # through the whole end of the interpreter: everything is torn down
+    sys.exit(0)  # run the full interpreter shutdown
 line(status=os.waitstatus_to_exitcode(os.waitpid(child, 0)[1]))
 engine.ack(*held)
 engine.put(queue, b"parent")
@@ -72,10 +68,10 @@ engine.close()
 """
 
 
-@pytest.mark.parametrize("upkeep", [(), ("upkeep",)], ids=["quiet", "while upkeep runs"])
-def test_every_use_in_a_child_is_refused_and_the_parent_goes_on(tmp_path, upkeep):
+@pytest.mark.parametrize("upkeep", [(), ("on",)], ids=["no maintenance", "maintenance"])
+def test_child_calls_are_refused_and_the_parent_continues(tmp_path, upkeep):
     path = tmp_path / "q.db"
-    with program(_HOST + _ASKS, path, *upkeep) as host:
+    with program(_HOST + _CALLS_IN_CHILD, path, *upkeep) as host:
         codes = say(host)["codes"]
         assert codes == dict.fromkeys(codes, "forked_broker")
         assert say(host) == {"status": 0}
@@ -90,7 +86,7 @@ _OUTLIVES = """
 child = os.fork()
 if child == 0:
     sys.stdin.readline()
-    codes = told()
+    codes = error_codes()
     engine.close()
     line(codes=codes)
     sys.exit(0)
@@ -99,8 +95,7 @@ os.kill(os.getpid(), 9)
 """
 
 
-def test_a_child_that_outlives_its_host_does_not_keep_the_next_one_out(tmp_path):
-    """The lock is free, the log belongs to the new host, and the child's end changes nothing."""
+def test_child_that_outlives_its_host_does_not_block_the_next_host(tmp_path):
     path = tmp_path / "q.db"
     with program(_HOST + _OUTLIVES, path) as host:
         assert say(host)["child"]
@@ -109,7 +104,7 @@ def test_a_child_that_outlives_its_host_does_not_keep_the_next_one_out(tmp_path)
             queue = engine.queue("orders")
             group = engine.group(queue)
             engine.put(queue, b"new host")
-            print(file=host.stdin, flush=True)  # the child wakes up beside the new host
+            print(file=host.stdin, flush=True)  # resume the child while the new host runs
             codes = say(host)["codes"]
             assert codes == dict.fromkeys(codes, "forked_broker")
             assert not line_of(host), "the child has ended"
@@ -140,7 +135,7 @@ engine.close()
 """
 
 
-def test_a_child_may_have_a_broker_of_its_own(tmp_path):
+def test_child_can_open_its_own_engine(tmp_path):
     with program(_HOST + _OWN, tmp_path / "q.db") as host:
         assert say(host) == {"stored": 1}
         assert say(host) == {"stored": 20}
@@ -148,9 +143,9 @@ def test_a_child_may_have_a_broker_of_its_own(tmp_path):
 
 _BUSY = """
 import threading
-ending = threading.Event()
+stop = threading.Event()
 def noise():
-    while not ending.is_set():
+    while not stop.is_set():
         engine.put(queue, b"noise")
 threads = [threading.Thread(target=noise) for _ in range(3)]
 for thread in threads:
@@ -159,10 +154,10 @@ statuses = []
 for _ in range(20):
     child = os.fork()
     if child == 0:
-        codes = set(told().values())
+        codes = set(error_codes().values())
         os._exit(0 if codes == {"forked_broker"} else 1)
     statuses.append(os.waitstatus_to_exitcode(os.waitpid(child, 0)[1]))
-ending.set()
+stop.set()
 for thread in threads:
     thread.join()
 line(statuses=statuses)
@@ -170,7 +165,7 @@ engine.close()
 """
 
 
-def test_forks_in_the_middle_of_commits_are_refused_and_hang_nobody(tmp_path):
-    """The locks that others held at the fork are held for ever in the child."""
-    told, _ = run(_HOST + _BUSY, tmp_path / "q.db")
-    assert told == {"statuses": [0] * 20}
+def test_fork_during_commits_does_not_deadlock_the_child(tmp_path):
+    """Locks that other threads held at the fork are never released in the child."""
+    result, _ = run(_HOST + _BUSY, tmp_path / "q.db")
+    assert result == {"statuses": [0] * 20}

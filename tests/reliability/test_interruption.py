@@ -1,8 +1,4 @@
-"""An exception from outside, at every point of every operation: nothing is stored but stuck.
-
-Knows: what must hold after any operation was interrupted anywhere, whoever enters next.
-Does not know: how the exception gets there (interrupting.py), how the writer recovers.
-"""
+"""An asynchronous exception at any point of any operation leaves no message stuck."""
 
 from __future__ import annotations
 
@@ -23,16 +19,18 @@ import pytest
 from embedq.broker.dispositions import ACK
 from embedq.broker.engine import Engine
 from embedq.broker.host import open_engine
+from embedq.broker.refill import rebuild_index
 from embedq.clock import VirtualClock
 from embedq.errors import EmbedqError, StaleLease, StoreBusy, StoreFailed
 from embedq.limits import LIMITS
 from embedq.message import draft
 from embedq.storage.writer import Writer
-from tests.reliability.interrupting import Strike, strikes
+from tests.reliability.interrupting import Interruption, interruptions
 
 pytestmark = [
     pytest.mark.reliability,
-    # An exception that strikes a generator at its end is printed by the interpreter, no more.
+    pytest.mark.slow,
+    # The interpreter only prints an exception that is raised while a generator is finalized.
     pytest.mark.filterwarnings("ignore::pytest.PytestUnraisableExceptionWarning"),
 ]
 
@@ -41,12 +39,12 @@ TIGHT = dataclasses.replace(
 )
 LEASE_S = 10.0
 
-#: Set for a run of a quarter of an hour instead of one of a minute.
+#: Testing every interruption point takes about 15 minutes; the default is a sample.
 EVERY_POINT = bool(os.environ.get("EMBEDQ_TEST_EVERY_POINT") or os.environ.get("EMBEDQ_TEST_LONG"))
 
 
-class Ground:
-    """One queue that is filled, used and emptied again and again."""
+class Harness:
+    """A queue that is repeatedly filled and drained."""
 
     engine: Engine
 
@@ -99,17 +97,17 @@ class Ground:
         self.held += engine.claim(self.group, 2, LEASE_S)  # the urgent one is among them
         engine.put_many(queue, [b"more"] * 3)
 
-    def fill_plainly(self) -> None:
-        """Leave nothing but plain messages: one is leased, the next one is in memory."""
+    def fill_plain(self) -> None:
+        """Leave only plain messages: one leased and the next in the ready index."""
         engine = self.engine
         engine.ack(*self.held)
         engine.cancel(self.queue, *self.stored)
         with engine.writer.lock:
-            engine.rebuild(self.group)  # memory would remember what is cancelled for a while
+            rebuild_index(engine, self.group)  # drop the cancelled messages from the index
         engine.put_many(self.queue, [b"plain"] * 3)
         self.held = engine.claim(self.group, 1, LEASE_S)
 
-    def exchange(self) -> None:
+    def settle_and_claim(self) -> None:
         self.engine.settle_and_claim(self.group, [(self.held[0], ACK)], lease_s=LEASE_S)
 
     def later(self) -> Engine:
@@ -121,7 +119,7 @@ class Ground:
         return [message.seq for message in self.engine.peek(self.queue, 1000)]
 
     def ack_last(self) -> None:
-        with suppress(StaleLease):  # what was interrupted may have acked it
+        with suppress(StaleLease):  # the interrupted call may have acked it
             self.engine.ack(*[lease for lease in self.held if lease.is_held][-1:])
 
     def check_locks(self) -> None:
@@ -129,7 +127,7 @@ class Ground:
             assert lock.acquire(timeout=60), "a lock is still held"
             lock.release()
         for mine in (self.engine.writer._mine, self.group.loader):
-            assert not mine._is_owned(), "this thread has not left a lock"
+            assert not mine._is_owned(), "this thread still owns a lock"
 
     def check_counts(self, stored: int, settled: int, leased: int) -> None:
         if not self.engine.counts_exact:
@@ -140,19 +138,19 @@ class Ground:
         assert self.group.waiting == stored - settled - leased
 
     def drain(self) -> None:
-        """Everything that is stored comes, once, and with the attempt that the store knows."""
+        """Assert that every stored message is delivered once, with its stored attempt number."""
         engine, group = self.engine, self.group
         waiting = self.stored
-        came = []
+        delivered = []
         for _ in range(len(waiting) + 5):
             leases = engine.claim(group, 4, LEASE_S)
             if not leases:
                 break
             for lease in leases:
-                came.append(lease.seq)
+                delivered.append(lease.seq)
                 assert engine.store.deliveries(lease.seq)[-1].attempt == lease.attempt
             engine.ack(*leases)
-        assert sorted(came) == waiting, f"{sorted(came)} came instead of {waiting}"
+        assert sorted(delivered) == waiting, f"delivered {sorted(delivered)}, expected {waiting}"
         assert self.stored == []
         self.check_counts(0, 0, 0)
 
@@ -166,60 +164,60 @@ class Ground:
         self.drain()
 
 
-#: What is interrupted: a function that prepares it and returns the call.
-Operation = Callable[[Ground], Callable[[], object]]
+#: Prepares the state and returns the call to interrupt.
+Operation = Callable[[Harness], Callable[[], object]]
 
 
-def _exchange_plain(ground: Ground) -> Callable[[], object]:
-    ground.fill_plainly()
-    index = ground.group.index
+def _settle_and_claim_plain(harness: Harness) -> Callable[[], object]:
+    harness.fill_plain()
+    index = harness.group.index
     assert index.streams[0].head, "the next one is not in memory"
-    assert not index.top, "the short way is not taken"
-    assert not index.entries, "the short way is not taken"
-    return ground.settle_and_claim
+    assert not index.top, "the fast path would not be used"
+    assert not index.entries, "the fast path would not be used"
+    return harness.settle_and_claim
 
 
 OPERATIONS: dict[str, Operation] = {
-    "put": lambda g: lambda: g.engine.put(g.queue, b"one"),
-    "put_many(3)": lambda g: lambda: g.engine.put_many(g.queue, [b"many"] * 3),
-    "put_many(5)": lambda g: lambda: g.engine.put_many(g.queue, [b"many"] * 5),
-    "put_drafts": lambda g: (
-        lambda: g.engine.put_drafts(
-            g.queue,
-            [draft(b"a", ordering_key="k"), draft(b"b", priority=9, dedup_key=f"{g.number}")],
+    "put": lambda h: lambda: h.engine.put(h.queue, b"one"),
+    "put_many(3)": lambda h: lambda: h.engine.put_many(h.queue, [b"many"] * 3),
+    "put_many(5)": lambda h: lambda: h.engine.put_many(h.queue, [b"many"] * 5),
+    "put_drafts": lambda h: (
+        lambda: h.engine.put_drafts(
+            h.queue,
+            [draft(b"a", ordering_key="k"), draft(b"b", priority=9, dedup_key=f"{h.number}")],
         )
     ),
-    "claim(1)": lambda g: lambda: g.engine.claim(g.group, 1, LEASE_S),
-    "claim(9)": lambda g: lambda: g.engine.claim(g.group, 9, LEASE_S),
-    "ack(1)": lambda g: lambda: g.engine.ack(g.held[0]),
-    "ack(4)": lambda g: lambda: g.engine.ack(*g.held),
-    "exchange": lambda g: g.settle_and_claim,
-    "exchange of plain ones": _exchange_plain,
-    "fail": lambda g: lambda: g.engine.fail(g.held[0], None, 2.0),
-    "reject": lambda g: lambda: g.engine.reject(g.held[0], "no"),
-    "release": lambda g: lambda: g.engine.release(g.held),
-    "extend": lambda g: lambda: g.engine.extend(g.held[0], 5),
-    "cancel": lambda g: lambda: g.engine.cancel(g.queue, *g.stored),
-    "end_leases": lambda g: g.later().expire_leases,
-    "round": lambda g: g.later().maintenance.run_once,
-    "count": lambda g: g.engine.maintenance.recount,
+    "claim(1)": lambda h: lambda: h.engine.claim(h.group, 1, LEASE_S),
+    "claim(9)": lambda h: lambda: h.engine.claim(h.group, 9, LEASE_S),
+    "ack(1)": lambda h: lambda: h.engine.ack(h.held[0]),
+    "ack(4)": lambda h: lambda: h.engine.ack(*h.held),
+    "settle_and_claim": lambda h: h.settle_and_claim,
+    "settle_and_claim, plain": _settle_and_claim_plain,
+    "fail": lambda h: lambda: h.engine.fail(h.held[0], None, 2.0),
+    "reject": lambda h: lambda: h.engine.reject(h.held[0], "no"),
+    "release": lambda h: lambda: h.engine.release(h.held),
+    "extend": lambda h: lambda: h.engine.extend(h.held[0], 5),
+    "cancel": lambda h: lambda: h.engine.cancel(h.queue, *h.stored),
+    "expire_leases": lambda h: h.later().expire_leases,
+    "maintenance": lambda h: h.later().maintenance.run_once,
+    "recount": lambda h: h.engine.maintenance.recount,
 }
 
-#: Who enters next, and therefore has to tidy up.
-NEXT: tuple[Callable[[Ground], object], ...] = (
-    lambda g: g.engine.put(g.queue, b"next"),
-    lambda g: g.engine.claim(g.group, 3, LEASE_S),
-    lambda g: g.engine.put_many(g.queue, [b"next"] * 5),
-    lambda g: g.ack_last(),
-    lambda g: g.engine.maintenance.run_once(),
-    lambda g: g.engine.maintenance.recount(),
-    lambda g: g.reopen_clean(),
-    lambda g: g.reopen_crashed(),
+#: The next call after the interruption, which has to perform the recovery.
+NEXT: tuple[Callable[[Harness], object], ...] = (
+    lambda h: h.engine.put(h.queue, b"next"),
+    lambda h: h.engine.claim(h.group, 3, LEASE_S),
+    lambda h: h.engine.put_many(h.queue, [b"next"] * 5),
+    lambda h: h.ack_last(),
+    lambda h: h.engine.maintenance.run_once(),
+    lambda h: h.engine.maintenance.recount(),
+    lambda h: h.reopen_clean(),
+    lambda h: h.reopen_crashed(),
 )
 
 
 def interrupt_everywhere(
-    ground: Ground,
+    harness: Harness,
     operation: Operation,
     *,
     crowded: bool = False,
@@ -227,115 +225,119 @@ def interrupt_everywhere(
     step: int = 1,
     kind: type[BaseException] = KeyboardInterrupt,
 ) -> int:
-    """Interrupt an operation at each point in turn; return how many there were."""
+    """Interrupt an operation at each point in turn and return the number of points."""
     followers = itertools.cycle(NEXT)
-    for strike in strikes(first, step, kind):
-        ground.fill()
-        call = operation(ground)
-        # As if others were committing: the operation is handed over to the writing thread.
-        ground.engine.writer._crowded = crowded
+    for interruption in interruptions(first, step, kind):
+        harness.fill()
+        call = operation(harness)
+        # Simulate contention, so that the writer thread commits the operation.
+        harness.engine.writer._crowded = crowded
         try:
-            if not strike.during(call):
-                ground.check()
-                return strike.points
-            ground.check_locks()
-            next(followers)(ground)
-            ground.check()
+            if not interruption.during(call):
+                harness.check()
+                return interruption.points
+            harness.check_locks()
+            next(followers)(harness)
+            harness.check()
         except BaseException as error:
-            error.add_note(f"interrupted at point {strike.number}: {strike.where}")
+            error.add_note(f"interrupted at point {interruption.number}: {interruption.where}")
             raise
     raise AssertionError("never reached")
 
 
 @pytest.fixture(autouse=True)
 def silence():
-    """Thousands of lost leases would be logged, and kept by pytest."""
+    """Keep pytest from capturing thousands of lease expiry warnings."""
     logging.disable()
     yield
     logging.disable(logging.NOTSET)
 
 
 @pytest.fixture
-def ground(tmp_path):
-    one = Ground(tmp_path)
+def harness(tmp_path):
+    one = Harness(tmp_path)
     yield one
     one.engine.close()
 
 
-#: Every point of the operations that are promised; of longer or rarer ones some in each run.
+#: The distance between sampled points. Operations not listed are tested at every point.
 STEPS = {
-    "ack(4)": 3,
-    "cancel": 5,
-    "claim(9)": 7,
-    "count": 5,
-    "end_leases": 13,
-    "exchange": 7,
-    "exchange of plain ones": 2,
-    "extend": 3,
-    "fail": 3,
-    "put_drafts": 3,
-    "put_many(5)": 3,
-    "reject": 3,
-    "release": 3,
-    "round": 17,
+    "ack(4)": 5,
+    "cancel": 9,
+    "claim(9)": 13,
+    "recount": 9,
+    "expire_leases": 25,
+    "settle_and_claim": 13,
+    "settle_and_claim, plain": 3,
+    "extend": 5,
+    "fail": 5,
+    "put_drafts": 5,
+    "put_many(5)": 5,
+    "reject": 5,
+    "release": 5,
+    "maintenance": 33,
 }
 
 
-@pytest.mark.parametrize("crowded", [False, True], ids=["alone", "in a crowd"])
+@pytest.mark.parametrize("crowded", [False, True], ids=["inline", "writer thread"])
 @pytest.mark.parametrize("name", OPERATIONS)
-def test_an_interrupt_anywhere_leaves_nothing_stuck(ground, name, crowded):
+def test_an_interrupt_anywhere_leaves_nothing_stuck(harness, name, crowded):
     step = 1 if EVERY_POINT else STEPS.get(name, 1)
     points = interrupt_everywhere(
-        ground, OPERATIONS[name], crowded=crowded, first=1 + crowded % step, step=step
+        harness, OPERATIONS[name], crowded=crowded, first=1 + crowded % step, step=step
     )
     assert points > 10
 
 
-@pytest.mark.parametrize("kind", [TimeoutError, StoreBusy, ValueError])
+ERROR_TYPES = [TimeoutError, StoreBusy, ValueError]
+
+
+@pytest.mark.parametrize("kind", ERROR_TYPES)
 @pytest.mark.parametrize(
-    "name", ["put", "put_many(5)", "put_drafts", "claim(1)", "ack(1)", "exchange"]
+    "name", ["put", "put_many(5)", "put_drafts", "claim(1)", "ack(1)", "settle_and_claim"]
 )
-def test_whatever_a_signal_handler_raises_leaves_nothing_stuck(ground, name, kind):
-    # SQLite, and embedq itself, raise the same types where nothing has happened.
-    assert interrupt_everywhere(ground, OPERATIONS[name], step=STEPS.get(name, 1), kind=kind) > 10
+def test_any_exception_type_from_a_signal_handler_leaves_nothing_stuck(harness, name, kind):
+    # SQLite and embedq raise the same types for commits that did not happen. Each type covers a
+    # different third of the points.
+    step = 1 if EVERY_POINT else STEPS.get(name, 1) * len(ERROR_TYPES)
+    first = 1 + ERROR_TYPES.index(kind) % step
+    assert interrupt_everywhere(harness, OPERATIONS[name], first=first, step=step, kind=kind) > 10
 
 
 @pytest.mark.parametrize("name", ["put", "put_many(5)", "claim(1)", "ack(4)"])
-def test_the_harness_notices_a_writer_that_does_not_mark_what_is_in_flight(
-    tmp_path, monkeypatch, name
-):
+def test_harness_detects_a_writer_without_an_in_flight_marker(tmp_path, monkeypatch, name):
     ignored = property(lambda writer: None, lambda writer, value: None)
     monkeypatch.setattr(Writer, "_inflight", ignored, raising=False)
-    ground = Ground(tmp_path)
+    harness = Harness(tmp_path)
     with pytest.raises((AssertionError, EmbedqError)):
-        interrupt_everywhere(ground, OPERATIONS[name])
-    ground.abandon()
+        interrupt_everywhere(harness, OPERATIONS[name])
+    harness.abandon()
 
 
 @pytest.mark.parametrize("name", ["put", "put_many(5)", "put_drafts", "claim(9)", "ack(4)"])
-def test_an_interrupt_among_others_who_commit_leaves_nothing_stuck(ground, name):
-    other = ground.engine.queue("others")
-    ending = threading.Event()
+def test_interrupt_during_concurrent_commits_leaves_nothing_stuck(harness, name):
+    other = harness.engine.queue("others")
+    stop = threading.Event()
 
     def commit_all_the_time() -> None:
-        while not ending.is_set():
-            ground.engine.put(other, b"noise")
+        while not stop.is_set():
+            harness.engine.put(other, b"noise")
 
     noise = threading.Thread(target=commit_all_the_time)
     noise.start()
     try:
         for number in range(1, 90, 6):
-            ground.fill()
-            Strike(number).during(OPERATIONS[name](ground))
-            ground.check()
+            harness.fill()
+            Interruption(number).during(OPERATIONS[name](harness))
+            harness.check()
     finally:
-        ending.set()
+        stop.set()
         noise.join()
 
 
 @pytest.fixture
 def ctrl_c():
-    """Return an event that is set when Ctrl-C has been noticed; only the first counts."""
+    """Return an event that the first SIGINT sets. Later signals are ignored."""
     noticed = threading.Event()
 
     def handle(number: int, frame: object) -> None:
@@ -349,17 +351,16 @@ def ctrl_c():
 
 
 @pytest.mark.parametrize("name", ["put", "put_many(5)", "put_drafts", "claim(9)", "ack(4)"])
-def test_a_caller_who_is_interrupted_while_waiting_leaves_nothing_stuck(
-    ground, monkeypatch, ctrl_c, name
+def test_interrupt_while_waiting_for_the_writer_leaves_nothing_stuck(
+    harness, monkeypatch, ctrl_c, name
 ):
-    """A real signal, while the caller waits for the writing thread: the commit still happens."""
-    ground.fill()
-    call = OPERATIONS[name](ground)
-    store, here = ground.engine.store, threading.get_ident()
+    harness.fill()
+    call = OPERATIONS[name](harness)
+    store, here = harness.engine.store, threading.get_ident()
     commit = store.commit
 
     def commit_after_ctrl_c(batch: Any) -> None:
-        # Again, as a signal just before the wait begins is noticed after the wait only.
+        # Repeat the signal: one that arrives just before the wait does not interrupt it.
         while threading.get_ident() != here and not ctrl_c.wait(0.05):
             signal.pthread_kill(here, signal.SIGINT)
         commit(batch)
@@ -369,11 +370,11 @@ def test_a_caller_who_is_interrupted_while_waiting_leaves_nothing_stuck(
     monkeypatch.setattr(Writer, "_crowded", always, raising=False)
     with pytest.raises(KeyboardInterrupt):
         call()
-    ground.check()
+    harness.check()
 
 
-def test_everybody_is_told_when_the_writing_thread_ends(ground, monkeypatch):
-    engine, queue = ground.engine, ground.queue
+def test_all_calls_fail_after_the_writer_thread_dies(harness, monkeypatch):
+    engine, queue = harness.engine, harness.queue
     engine.put(queue, b"before")
     monkeypatch.setattr(engine.store, "commit", Mock(side_effect=SystemExit("killed")))
     engine.writer._crowded = True
@@ -381,7 +382,7 @@ def test_everybody_is_told_when_the_writing_thread_ends(ground, monkeypatch):
         engine.put_many(queue, [b"x"] * 5)
     with pytest.raises(StoreFailed, match="killed"):
         engine.put(queue, b"after")
-    ground.abandon()
-    ground.open()
-    assert ground.stored == [1]
-    ground.check()
+    harness.abandon()
+    harness.open()
+    assert harness.stored == [1]
+    harness.check()

@@ -1,8 +1,4 @@
-"""What the model machine has found, as short tests of their own.
-
-Knows: the few calls that showed each mistake.
-Does not know: the machine.
-"""
+"""Regression tests for bugs that the model-based test found."""
 
 from __future__ import annotations
 
@@ -28,7 +24,7 @@ SMALL = dataclasses.replace(
 
 
 class Host:
-    """Opens one file again and again, as one host after another."""
+    """Reopens one database as successive hosts."""
 
     engine: Engine
 
@@ -66,14 +62,14 @@ def test_a_claim_for_more_than_a_chunk_returns(host):
     assert host.seqs(10) == [3, 4, 5, 6, 7, 8, 9, 10]
 
 
-def test_what_was_put_before_a_crash_is_delivered_after_it(host):
+def test_messages_put_before_a_crash_are_delivered_after_it(host):
     host.engine.put(host.queue, b"x")
     host.crash()
     host.open()
     assert host.seqs() == [1]
 
 
-def test_a_claim_passes_over_cancelled_messages(host):
+def test_claim_skips_cancelled_messages(host):
     first, second = host.engine.put_many(host.queue, [b"x", b"y"])
     host.engine.release(host.claim())
     assert host.engine.cancel(host.queue, first, first) == [first]
@@ -81,7 +77,7 @@ def test_a_claim_passes_over_cancelled_messages(host):
     assert host.seqs() == []
 
 
-def test_a_message_whose_time_has_come_waits_behind_older_ones(host):
+def test_due_message_waits_behind_older_messages(host):
     now = host.engine.now_ms()
     late = draft(b"late", available_at_ms=now + 1000)
     host.engine.put_drafts(host.queue, [draft(b"now"), late])
@@ -89,7 +85,7 @@ def test_a_message_whose_time_has_come_waits_behind_older_ones(host):
     assert host.seqs() == [1]
 
 
-def test_leases_of_several_groups_are_all_settled_though_some_are_stale(host):
+def test_stale_lease_does_not_prevent_acks_in_other_groups(host):
     mail = host.engine.queue("mail")
     others = host.engine.group(mail)
     host.engine.put(host.queue, b"x")
@@ -102,7 +98,7 @@ def test_leases_of_several_groups_are_all_settled_though_some_are_stale(host):
     assert (mail.stored, host.queue.stored) == (0, 1)
 
 
-def test_a_lease_that_is_named_twice_counts_once(host):
+def test_duplicate_lease_is_counted_once(host):
     host.engine.group(host.queue, "audit")
     host.engine.put(host.queue, b"x")
     (lease,) = host.claim()
@@ -113,27 +109,27 @@ def test_a_lease_that_is_named_twice_counts_once(host):
     assert (host.group.settled, host.group.waiting) == (1, 0)
 
 
-def test_an_urgent_message_waits_for_the_earlier_one_of_its_key(host):
+def test_urgent_message_waits_for_an_earlier_message_with_its_key(host):
     host.engine.put_many(host.queue, [b"x"] * 10)
     host.engine.put_drafts(host.queue, [draft(b"first", ordering_key="k")])
-    assert host.seqs(2) == [1, 2]  # the message with the key is still in the file only
+    assert host.seqs(2) == [1, 2]  # the keyed message is not loaded yet
     host.engine.put_drafts(host.queue, [draft(b"second", ordering_key="k", priority=9)])
     assert host.seqs(10) == [3, 4, 5, 6, 7, 8, 9, 10, 11]
 
 
-def test_what_is_given_back_after_a_failed_commit_comes_once(host, monkeypatch):
+def test_message_released_after_a_failed_commit_is_delivered_once(host, monkeypatch):
     host.engine.put_many(host.queue, [b"x"] * 4)
     held = host.claim(2)
     busy = StoreBusy("another program holds the write lock")
     with monkeypatch.context() as patch:
         patch.setattr(host.engine.store, "commit", Mock(side_effect=busy))
         with pytest.raises(StoreBusy):
-            host.claim()  # memory forgets what it took, and looks again
+            host.claim()  # rebuilds the index
     host.engine.release(held)
     assert host.seqs(10) == [1, 2, 3, 4]
 
 
-def test_a_crash_stays_counted_though_the_next_delivery_is_given_back(host):
+def test_crash_count_survives_a_release(host):
     host.engine.queue("orders", QueuePolicy(max_attempts=9, max_crashes=2))
     host.engine.put(host.queue, b"killer")
     for given_back in (True, False):
@@ -148,7 +144,7 @@ def test_a_crash_stays_counted_though_the_next_delivery_is_given_back(host):
     assert host.engine.store.dead_letter(1, host.group.id).reason == "crashed"
 
 
-def test_a_claim_is_filled_from_a_tail_of_which_only_the_beginning_is_in_memory(host):
+def test_claim_refills_a_partly_loaded_tail(host):
     host.engine.put_many(host.queue, [b"x"] * 4)
     for lease in host.claim(3):
         assert host.engine.settle([(lease, RELEASED_TO_TAIL)]) == []
