@@ -11,8 +11,7 @@ from embedq.broker.redaction import safe_redactor
 from embedq.broker.refill import advance_key
 from embedq.broker.state import GroupState, Lease
 from embedq.lifecycle import Outcome, Reason
-from embedq.storage.ops import Ack as AckOp, Bury, Op, Release
-from embedq.storage.tail import ToTail
+from embedq.storage.ops import Ack as AckOp, MoveToDead, Op, Release, ToTail
 from embedq.storage.writer import Task
 
 
@@ -104,13 +103,13 @@ class RejectTask(SettleTask):
         self._moved_by = truncate_text(moved_by)
         self.outcome = Outcome.FAILED
         self.cause: bytes | None = None
-        self._ops: list[Bury] = []
+        self._ops: list[MoveToDead] = []
 
     def ops(self) -> Sequence[Op]:
         """Return one dead-letter operation per lease."""
         now = self._engine.now_ms()
         self._ops = [
-            Bury(
+            MoveToDead(
                 self._group.id,
                 lease.seq,
                 now,

@@ -14,7 +14,7 @@ import msgspec
 from embedq.broker.core import Core, Progress, StoreOnlyTask
 from embedq.broker.dead_letters import DeadLetterFilter, purge_dead_letters, redrive_dead_letters
 from embedq.broker.dispositions import BY_ID, parse_disposition
-from embedq.broker.offsets import commit_offset, register_offset_group
+from embedq.broker.offsets import commit_offset, group_position, register_offset_group, seek_group
 from embedq.broker.purge import cancel_messages, purge_group, purge_queue, remove_group
 from embedq.broker.registry import declare_queue, ensure_group, get_group, get_queue, pause_queue
 from embedq.broker.settle import settle_by_seq
@@ -37,10 +37,10 @@ from embedq.broker.stats import (
 )
 from embedq.errors import InvalidOption
 from embedq.policy import QueuePolicy
-from embedq.storage import feed
+from embedq.storage import scan
+from embedq.storage.ops import SetExpiry
 from embedq.storage.rows import DeadRow, Stored
 from embedq.storage.staged import Part
-from embedq.storage.tail import SetExpiry
 
 F = TypeVar("F", bound=Callable[..., Any])
 T = TypeVar("T")
@@ -125,6 +125,18 @@ class Admin:
     def remove_group(self, queue: str, group: str) -> None:
         """Remove a group and delete the messages that only this group had not settled."""
         remove_group(self._engine, self._group(queue, group))
+
+    def seek(self, queue: str, group: str, seq: int) -> None:
+        """Move a consumer group back, so that it receives the stored messages from `seq` again.
+
+        Their attempts restart at 1. Current leases, pending retries and dead letters are kept.
+        Unsettled messages before `seq` are not skipped.
+        """
+        seek_group(self._engine, self._group(queue, group), seq)
+
+    def position(self, queue: str, group: str) -> int:
+        """Return the seq of a group's oldest unsettled message, or else the store's next seq."""
+        return group_position(self._engine, self._group(queue, group))
 
     # Messages
 
@@ -229,12 +241,12 @@ class Admin:
 
     # Range scans and committed offsets
 
-    def feed_survey(self, source: feed.Feed) -> feed.Survey:
+    def feed_survey(self, source: scan.ScanSource) -> scan.ScanInfo:
         """Return the metadata that a reader needs to plan a range scan."""
-        return _read(self._engine, lambda db: feed.survey(db, source))
+        return _read(self._engine, lambda db: scan.scan_info(db, source))
 
     @serialized
-    def feed_part(self, request: feed.Wanted, groups: list[int]) -> feed.Part:
+    def feed_part(self, request: scan.ScanRequest, groups: list[int]) -> scan.ScanResult:
         """Return the next rows of a range scan.
 
         Raises MessagesGone if one of the offset groups with the ids `groups` no longer holds all
@@ -242,24 +254,26 @@ class Admin:
         """
         bounded = msgspec.structs.replace(request, rows=min(max(request.rows, 1), PART_ROWS))
 
-        def part(db: Any) -> feed.Part:  # noqa: ANN401  # a connection
-            feed.check_held(db, groups, request.after)
-            return feed.read(db, bounded, PART_BYTES)
+        def part(db: Any) -> scan.ScanResult:  # noqa: ANN401  # a connection
+            scan.check_offsets(db, groups, request.after)
+            return scan.read(db, bounded, PART_BYTES)
 
         return _read(self._engine, part)
 
-    def feed_first_since(self, source: feed.Feed, owners: list[int], since_ms: int) -> int | None:
+    def feed_first_since(
+        self, source: scan.ScanSource, owners: list[int], since_ms: int
+    ) -> int | None:
         """Return the position of the first row with a timestamp at or after `since_ms`."""
         return _read(
-            self._engine, lambda db: feed.first_since(db, source, tuple(owners), since_ms)
+            self._engine, lambda db: scan.first_since(db, source, tuple(owners), since_ms)
         )
 
     def feed_nth_after(
-        self, source: feed.Feed, owners: list[int], after: int, rows: int
+        self, source: scan.ScanSource, owners: list[int], after: int, rows: int
     ) -> int | None:
         """Return the position `rows` rows past `after`, or None if there are fewer rows."""
         return _read(
-            self._engine, lambda db: feed.nth_after(db, source, tuple(owners), after, rows)
+            self._engine, lambda db: scan.nth_after(db, source, tuple(owners), after, rows)
         )
 
     def feed_register(

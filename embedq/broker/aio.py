@@ -31,8 +31,7 @@ from embedq.broker.retries import CrashTask
 from embedq.broker.state import Lease, QueueState, Waiter, Waiters
 from embedq.errors import EmbedqError
 from embedq.message import Draft, ErrorInfo, Receipt
-from embedq.storage import answered
-from embedq.storage.ops import PutPlain
+from embedq.storage.ops import PutPlain, rows_put_result
 from embedq.storage.rows import Row
 from embedq.storage.writer import Task, Writer
 
@@ -265,7 +264,7 @@ async def aput_idempotent(
     check_batch(queue, [len(row.body) for row in rows], engine.limits)
     request = PutRequest(engine, queue, rows, 0 if waiter is None else timeout)
     task = await _arun_put(request, waiter or LoopWaiter(), wrap)
-    return answered.of_rows(task.op)
+    return rows_put_result(task.op)
 
 
 class PutBatcher:

@@ -17,7 +17,7 @@ from embedq.broker.settle import Settlement, SettlePairs
 from embedq.broker.state import ClaimOptions, GroupState, Lease, Waiter, Waiters
 from embedq.errors import GroupNotFound
 from embedq.lifecycle import Outcome, Reason
-from embedq.storage.ops import Again, Bury, Op, Start
+from embedq.storage.ops import MoveToDead, Op, Redelivery, Start
 from embedq.storage.rows import Stored
 from embedq.storage.writer import Task
 
@@ -84,7 +84,7 @@ class ClaimTask(Task):
     def prepare(self) -> Sequence[Op]:
         """Take messages from the ready index."""
         group, engine = self._group, self._engine
-        self._dead_letters: list[tuple[Bury, Entry]] = []
+        self._dead_letters: list[tuple[MoveToDead, Entry]] = []
         self._others: list[tuple[int, Entry]] = []
         self._order: list[int] = []
         self.leases = []  # `prepare` runs again after a failed commit
@@ -121,7 +121,7 @@ class ClaimTask(Task):
         group, engine = self._group, self._engine
         self._others = others
         again = [
-            Again(
+            Redelivery(
                 seq,
                 entry.attempt + 1,
                 entry.crashes,
@@ -155,7 +155,9 @@ class ClaimTask(Task):
                     detail += (
                         f"; last crash: {host_crash_summary(self._engine, entry.crashed_epoch)}"
                     )
-                op = Bury(self._group.id, seq, now, reason, detail, "host", entry.open_outcome)
+                op = MoveToDead(
+                    self._group.id, seq, now, reason, detail, "host", entry.open_outcome
+                )
                 op.error = host_crash_error(self._engine, entry.crashed_epoch)
                 self._dead_letters.append((op, entry))
             else:

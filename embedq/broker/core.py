@@ -12,9 +12,8 @@ from embedq.errors import InvalidOption, short_repr
 from embedq.events import Events
 from embedq.ids import MessageIds
 from embedq.limits import Limits
-from embedq.storage.held import Lapse
-from embedq.storage.ops import Collect, Op
-from embedq.storage.port import Store
+from embedq.storage.ops import Op, PruneScanned, PruneSettled
+from embedq.storage.store import Store
 from embedq.storage.writer import Task, Writer
 
 #: Called with (messages processed, total messages) after each batch.
@@ -160,7 +159,7 @@ class RemoveSettledTask(Task):
 
     __slots__ = ("_op", "_queue")
 
-    def __init__(self, queue: QueueState, op: Collect | Lapse) -> None:
+    def __init__(self, queue: QueueState, op: PruneSettled | PruneScanned) -> None:
         super().__init__(64)
         self._queue = queue
         self._op = op

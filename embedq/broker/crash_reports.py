@@ -8,8 +8,13 @@ from typing import Final
 from embedq.broker.core import Core
 from embedq.broker.redaction import encode_error
 from embedq.message import ErrorInfo
-from embedq.storage.lastwords import ANOTHER, ELSEWHERE, KEPT, UNABLE
-from embedq.storage.rows import Death
+from embedq.storage.crashlog import (
+    RECORDING,
+    UNAVAILABLE,
+    USED_BY_APPLICATION,
+    USED_BY_OTHER_STORE,
+)
+from embedq.storage.rows import CrashReport
 
 #: Maps faulthandler's descriptions to signal names.
 _SIGNALS: Final = {
@@ -23,20 +28,20 @@ _SIGNALS: Final = {
 #: Explanations for an empty crash log, keyed by the log status in the lock file. The text before
 #: the first semicolon is also used as the summary.
 _NO_CRASH_LOG: Final = {
-    KEPT: (
+    RECORDING: (
         "died without a crash log, probably from SIGKILL (for example by the out-of-memory "
         "killer) or os._exit; other possible causes are an unhandled signal, a stack overflow "
         "outside the main thread, or a fatal Python error (check its standard error)"
     ),
-    ELSEWHERE: (
+    USED_BY_APPLICATION: (
         "died without a crash log; the application had enabled faulthandler itself, so "
         "check its output for a crash. Otherwise the cause was SIGKILL or os._exit"
     ),
-    ANOTHER: (
+    USED_BY_OTHER_STORE: (
         "died without a crash log; check the .fatal file of another database opened by that "
         "process. If it shows no crash, the cause was SIGKILL or os._exit"
     ),
-    UNABLE: (
+    UNAVAILABLE: (
         "died without a crash log; the .fatal file next to the database could not be "
         "created, so the cause may have been a crash, SIGKILL or os._exit"
     ),
@@ -51,7 +56,7 @@ _NO_EXIT_STATUS: Final = (
 )
 
 
-def describe_crash(crash: Death, role: str = "host") -> ErrorInfo:
+def describe_crash(crash: CrashReport, role: str = "host") -> ErrorInfo:
     """Describe how a process died. `role` is "host" or "worker".
 
     The error type is the signal name if it is known. Otherwise it is `FatalError`, `Exited`,
@@ -73,7 +78,7 @@ def describe_crash(crash: Death, role: str = "host") -> ErrorInfo:
     return _describe_unknown(crash, role, name)
 
 
-def _describe_unknown(crash: Death, role: str, name: str) -> ErrorInfo:
+def _describe_unknown(crash: CrashReport, role: str, name: str) -> ErrorInfo:
     """Describe a process that left neither a crash log nor an exit code."""
     if crash.same_boot is False:
         return ErrorInfo.capped(

@@ -22,7 +22,7 @@ from embedq.ids import MessageIds
 from embedq.lifecycle import Reason
 from embedq.message import AttemptRecord, DeadLetter, ErrorInfo, Receipt
 from embedq.names import check_group_name
-from embedq.storage.ops import Bury, Op, PurgeDead, Redrive
+from embedq.storage.ops import MoveToDead, Op, PurgeDead, Redrive
 from embedq.storage.rows import DeadRow
 from embedq.storage.writer import Task
 
@@ -422,9 +422,7 @@ class RedriveTask(Task):
             if seq is None:
                 continue
             queue.dead -= 1
-            queue.stored += 1
-            queue.puts += 1
-            queue.last = seq
+            queue.count_stored(1, seq, seq)
             for group in queue.groups:
                 group.index.put_row(seq, row.priority, None, row.key, row.max_attempts, now)
                 group.waiters.wake()
@@ -510,17 +508,17 @@ def _batches(
         yield batch
 
 
-def record_dead_letter(engine: Core, group: GroupState, op: Bury, key: str | None) -> None:
+def record_dead_letter(engine: Core, group: GroupState, op: MoveToDead, key: str | None) -> None:
     """Count a committed dead letter and unblock its ordering key. Requires the writer lock."""
     if op.dead_id is not None:
-        group.queue.dead += 1
+        group.queue.dead += 1 - op.replaced
         _emit_dead(engine, group, op)
         group.count_settled(1, op.removed)
     if key is not None:
         advance_key(engine, group, key, op.seq)
 
 
-def _emit_dead(engine: Core, group: GroupState, op: Bury) -> None:
+def _emit_dead(engine: Core, group: GroupState, op: MoveToDead) -> None:
     detail = op.detail
     if op.reason is Reason.MAX_ATTEMPTS and op.error is not None and engine.events.wanted("dead"):
         # Retries are logged below warning level, so this may be the only log of the error.

@@ -36,8 +36,8 @@ from embedq.policy import QueuePolicy
 from embedq.storage.backup import BackupReport
 from embedq.storage.fork import on_fork
 from embedq.storage.ops import OpenSession, PutPlain
-from embedq.storage.port import Store
 from embedq.storage.rows import Stored
+from embedq.storage.store import Store
 from embedq.storage.writer import Task, Writer
 
 if TYPE_CHECKING:
@@ -85,8 +85,8 @@ class Engine:
         self.writer = Writer(
             store,
             self,
-            most=limits.group_max_ops,
-            most_bytes=limits.group_max_bytes,
+            max_tasks=limits.group_max_ops,
+            max_bytes=limits.group_max_bytes,
             clock=self.clock,
         )
         self.pending_releases = PendingReleases(self.writer)

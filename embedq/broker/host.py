@@ -49,7 +49,7 @@ def open_engine(
     """
     clock = clock or SystemClock()
     if os.fspath(path) == MEMORY:
-        engine = Engine(MemoryStore(clock), clock=clock, limits=limits)
+        engine = Engine(MemoryStore(), clock=clock, limits=limits)
     else:
         engine = _open_file(path, durability, clock, limits)
     if survivors:

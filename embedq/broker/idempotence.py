@@ -13,9 +13,7 @@ from embedq.broker.core import Core
 from embedq.broker.encoding import check_batch
 from embedq.broker.put import PlainPut, RowsPut
 from embedq.broker.state import QueueState
-from embedq.storage import answered
-from embedq.storage.answered import Answer
-from embedq.storage.ops import Op, PutPlain, PutRows, Remember
+from embedq.storage.ops import Op, PutPlain, PutResult, PutRows, SavePutResults, rows_put_result
 from embedq.storage.writer import Task
 
 
@@ -27,18 +25,18 @@ class RequestLog:
 
     __slots__ = ("confirmed", "pending_plain", "pending_rows", "results", "session")
 
-    def __init__(self, session: int, results: dict[int, Answer] | None = None) -> None:
+    def __init__(self, session: int, results: dict[int, PutResult] | None = None) -> None:
         self.session = session
-        self.results: dict[int, Answer] = results or {}
+        self.results: dict[int, PutResult] = results or {}
         self.confirmed = 0
         # Puts in the current commit. Each save replaces the session's row and must include all.
         self.pending_plain: dict[int, tuple[int, PutPlain, int, int]] = {}
         self.pending_rows: dict[int, tuple[int, PutRows]] = {}
 
-    def save_op(self) -> Remember:
+    def save_op(self) -> SavePutResults:
         """Return the operation that stores all unconfirmed results."""
         confirmed = self.confirmed
-        return Remember(
+        return SavePutResults(
             self.session,
             {n: result for n, result in self.results.copy().items() if n > confirmed},
             list(self.pending_plain.values()),
@@ -185,7 +183,7 @@ class IdempotentRowsPut(Task):
 
     def result(self) -> tuple[list[int], list[int]]:
         """Return the seqs and the indexes of the rows that were duplicates."""
-        return answered.of_rows(self.put.op)
+        return rows_put_result(self.put.op)
 
 
 class ExclusiveIdempotentRowsPut(IdempotentRowsPut):

@@ -15,7 +15,7 @@ from embedq.broker.ready import Entry
 from embedq.broker.state import GroupState, Lease
 from embedq.lifecycle import Outcome
 from embedq.storage.ops import Op, Reissue
-from embedq.storage.rows import DeliveryRow, Touched
+from embedq.storage.rows import DeliveryRow, LastDelivery
 from embedq.storage.writer import Task
 
 
@@ -63,6 +63,7 @@ def _restore_lease(
     lease = Lease(group, row.seq, row.attempt, counter, deadline)
     lease.entry = entry
     group.add_lease(lease)
+    group.rescan_keys |= entry.key is not None  # the previous host may have run a seek
     engine.deadlines.add(deadline, [lease])
     recovered.notify(RecoveredLease(row.session or 0, lease, row.epoch, row.counter))
     return lease
@@ -154,7 +155,9 @@ def open_delivery_outcome(engine: Core, row: DeliveryRow) -> Outcome:
     return Outcome.TIMED_OUT if row.session == engine.listener_session else Outcome.CRASHED
 
 
-def count_open_delivery(engine: Core, group: GroupState, touched: Touched, entry: Entry) -> None:
+def count_open_delivery(
+    engine: Core, group: GroupState, touched: LastDelivery, entry: Entry
+) -> None:
     """Charge a delivery that an earlier host left open to `entry`. Requires the writer lock."""
     row = engine.store.latest(group.id, touched.seq)
     entry.crashed_epoch = touched.epoch

@@ -16,10 +16,18 @@ from embedq.broker.staging import sweep_staged
 from embedq.broker.state import GroupState, QueueState
 from embedq.errors import EmbedqError, StorageError, StoreCorrupt, StoreFailed
 from embedq.lifecycle import Outcome, Reason
-from embedq.storage.departed import RemoveSessions
-from embedq.storage.ops import Bury, Cancel, CloseSession, Forget, Op, Retire, Save
-from embedq.storage.port import Tally
-from embedq.storage.staged import ForgetSinks
+from embedq.storage.ops import (
+    Cancel,
+    CloseSession,
+    MoveToDead,
+    Op,
+    PruneDedup,
+    PruneRetained,
+    RemoveSessions,
+    SaveState,
+)
+from embedq.storage.staged import PruneSinks
+from embedq.storage.store import Tally
 from embedq.storage.verify import Verifier
 from embedq.storage.writer import Task
 
@@ -159,7 +167,7 @@ class Maintenance:
         """Run every maintenance step once. A failing step does not skip the others."""
         self.last_error = None
         for step in (
-            self._engine.store.look_around,
+            self._engine.store.check_health,
             self._check_disk_space,
             self._engine.pending_releases.retry,  # before their leases can expire
             self._expire_leases,
@@ -264,15 +272,15 @@ class Maintenance:
             self._saved_activity = (engine.writer.groups, engine.store.last_seq)
         elif idle:
             with engine.writer.entry, engine.writer.lock:
-                engine.store.rest(_VACUUM_PAGES)
+                engine.store.compact(_VACUUM_PAGES)
         self._last_activity = (engine.writer.groups, engine.store.last_seq)
 
     def _prune_dedup_keys(self) -> None:
         """Delete expired dedup keys and sink records, continuing in the next pass if needed."""
         engine = self._engine
         for _ in range(_BATCHES_PER_PASS):
-            forget = Forget(engine.now_ms(), _BATCH_SIZE)
-            engine.writer.run(ExclusiveOpsTask([forget, ForgetSinks(forget.now)]))
+            forget = PruneDedup(engine.now_ms(), _BATCH_SIZE)
+            engine.writer.run(ExclusiveOpsTask([forget, PruneSinks(forget.now)]))
             self._pruning = forget.removed == _BATCH_SIZE
             if not self._pruning:
                 break
@@ -373,13 +381,10 @@ class SaveCounts(Task):
         for queue in self._engine.queues.values():
             queues.append((queue.id, queue.stored, queue.dead, queue.last))
             for group in queue.groups:
-                if group.hold_ms is not None:  # an offset group's floor is its committed offset
-                    groups.append((group.id, group.floor, group.settled))
-                    continue
-                lowest = min(group.leases, default=None)
-                floor = group.index.floor(queue.last, lowest)
-                groups.append((group.id, max(group.floor, floor or 0), group.settled))
-        self._op = Save(queues, groups, self._exact)
+                # An offset group's floor is its committed offset.
+                floor = group.current_floor() if group.hold_ms is None else group.floor
+                groups.append((group.id, floor, group.settled))
+        self._op = SaveState(queues, groups, self._exact)
         return (
             (CloseSession(self._engine.session), self._op) if self._close_session else (self._op,)
         )
@@ -407,7 +412,7 @@ class ExpireMessagesTask(Task):
         """Return the operations. Leased messages are skipped, so that consumers can finish."""
         now = self._engine.now_ms()
         self._cancels: list[tuple[QueueState, Cancel]] = []
-        self._dead_letters: list[tuple[GroupState, Bury]] = []
+        self._dead_letters: list[tuple[GroupState, MoveToDead]] = []
         for queue, seq in self._expired:
             if not queue.groups:  # a dead letter needs a group, so delete the message
                 self._cancels.append((queue, Cancel(queue.id, [seq])))
@@ -417,7 +422,7 @@ class ExpireMessagesTask(Task):
                 if group.hold_ms is not None:
                     continue  # a reader must get the same rows each time it reads a range
                 if group.id in waiting and seq not in group.leases:
-                    op = Bury(group.id, seq, now, Reason.EXPIRED, "its time to live expired")
+                    op = MoveToDead(group.id, seq, now, Reason.EXPIRED, "its time to live expired")
                     op.moved_by = "host"
                     op.outcome = Outcome.EXPIRED
                     self._dead_letters.append((group, op))
@@ -444,7 +449,7 @@ class RetentionTask(Task):
         self._engine = engine
         self._group = group
         retain = group.queue.policy.retain_ms or 0
-        self.op = Retire(group.id, engine.now_ms() - retain, group.retired, limit)
+        self.op = PruneRetained(group.id, engine.now_ms() - retain, group.retired, limit)
 
     def prepare(self) -> Sequence[Op]:
         """Return the operation."""

@@ -1,4 +1,4 @@
-"""Offset groups: the committed offsets of external readers such as Spark.
+"""Group positions: seeking, and offset groups for external readers such as Spark.
 
 An offset group has no consumers; its floor is the committed offset. Messages above the floor are
 kept until the reader commits a later offset, the group is removed, or its maximum hold time ends.
@@ -10,12 +10,12 @@ from collections.abc import Sequence
 from typing import Final
 
 from embedq.broker.core import Core, RemoveSettledTask
+from embedq.broker.refill import rebuild_index
 from embedq.broker.registry import DeclareGroupTask, check_start, find_group, get_group, get_queue
 from embedq.broker.state import GroupState, QueueState
-from embedq.errors import InvalidOption, MessagesGone
+from embedq.errors import InvalidOption, MessagesGone, short_repr
 from embedq.names import check_group_name
-from embedq.storage.held import Advance, Hold, Lapse
-from embedq.storage.ops import Op
+from embedq.storage.ops import AdvanceOffset, MarkOffsetGroup, Op, PruneScanned, Rewind
 from embedq.storage.writer import Task
 
 #: The seq range covered by one commit, so that other calls can run in between.
@@ -40,7 +40,7 @@ class DeclareOffsetGroupTask(DeclareGroupTask):
         existing = find_group(self._queue, self._op.name)
         if existing is not None and existing.hold_ms is None:
             return ()
-        return (*ops, Hold(self._op, self._hold_ms))
+        return (*ops, MarkOffsetGroup(self._op, self._hold_ms))
 
     def apply(self) -> None:
         """Register the group and its hold time."""
@@ -60,7 +60,7 @@ class AdvanceOffsetTask(Task):
     def __init__(self, group: GroupState, floor: int) -> None:
         super().__init__(64)
         self._group = group
-        self.op = Advance(group.id, floor)
+        self.op = AdvanceOffset(group.id, floor)
 
     def prepare(self) -> Sequence[Op]:
         """Return the operation, unless the group was removed or is already past the range."""
@@ -162,5 +162,67 @@ def expire_read_messages(engine: Core) -> None:
             if after >= upto:
                 break
             until = min(upto, _range_end(engine, queue, after))
-            engine.writer.run(RemoveSettledTask(queue, Lapse(queue.id, after, until, cutoff)))
+            engine.writer.run(
+                RemoveSettledTask(queue, PruneScanned(queue.id, after, until, cutoff))
+            )
             offset_group.retired = until
+
+
+class SeekTask(Task):
+    """Make the settled messages of a consumer group deliverable again, from a seq onward."""
+
+    __slots__ = ("_engine", "_group", "_op")
+
+    alone = True  # `apply` rebuilds the ready index
+
+    def __init__(self, engine: Core, group: GroupState, seq: int) -> None:
+        super().__init__(64)
+        self._engine = engine
+        self._group = group
+        self._op = Rewind(group.id, seq)
+
+    def prepare(self) -> Sequence[Op]:
+        """Return the operation."""
+        return (self._op,)
+
+    def apply(self) -> None:
+        """Lower the floor, update the count and rebuild the index."""
+        group = self._group
+        if group in group.queue.groups:
+            group.floor = min(group.floor, max(self._op.seq - 1, 0))
+            group.settled -= self._op.restored
+            group.rescan_keys = True
+            rebuild_index(self._engine, group)
+
+
+def seek_group(engine: Core, group: GroupState, seq: int) -> None:
+    """Move a consumer group backward. See `Admin.seek`."""
+    if type(seq) is not int or seq < 0:
+        raise InvalidOption(
+            f"seq must be a non-negative integer, got {short_repr(seq)}", argument="seq"
+        )
+    if group.hold_ms is not None:
+        raise InvalidOption(
+            f"cannot seek in group {group.name!r} of queue {group.queue.name!r}: "
+            "it stores the offset of an external reader",
+            hint="use a consumer group",
+            argument="group",
+        )
+    if seq <= engine.store.last_seq:
+        engine.writer.run(SeekTask(engine, group, seq))
+
+
+def group_position(engine: Core, group: GroupState) -> int:
+    """Return the seq of the group's oldest unsettled message. See `Admin.position`."""
+    store, queue = engine.store, group.queue
+    with engine.writer.entry, engine.writer.lock:
+        engine.writer.settle()
+        end = store.last_seq + 1
+        if engine.counts_exact and group.settled >= queue.stored:
+            return end
+        after = max(group.current_floor(), queue.floor)
+    while rows := store.range(queue.id, after, 1):
+        after = rows[0].seq
+        if group.id in store.unsettled(after):
+            return after
+    return end

@@ -18,8 +18,7 @@ from embedq.broker.ready import ReadyIndex
 from embedq.broker.refill import advance_key, rebuild_index
 from embedq.broker.settle import SettleByIdTask
 from embedq.broker.state import GroupState, Lease, QueueState
-from embedq.storage.held import Unhold
-from embedq.storage.ops import Cancel, Collect, Op, RemoveGroup
+from embedq.storage.ops import Cancel, Op, PruneSettled, RemoveGroup, UnmarkOffsetGroup
 from embedq.storage.writer import Task
 
 #: Messages purged per commit, so that other calls can run in between.
@@ -150,6 +149,7 @@ def purge_group(engine: Core, group: GroupState, progress: Progress | None = Non
     with engine.writer.entry, engine.writer.lock:
         engine.writer.settle()
         upto, total = queue.last, group.waiting + len(group.leases)
+        rebuild_index(engine, group)  # removing indexed messages one by one would be quadratic
     settled = after = 0
     try:
         if group.hold_ms is not None:  # an offset group has no deliveries
@@ -187,7 +187,7 @@ class RemoveGroupTask(Task):
         group = self._group
         if group not in group.queue.groups:
             return ()
-        unhold = () if group.hold_ms is None else (Unhold(group.id),)
+        unhold = () if group.hold_ms is None else (UnmarkOffsetGroup(group.id),)
         return (RemoveGroup(group.id), *unhold)
 
     def apply(self) -> None:
@@ -232,7 +232,7 @@ def collect_settled(engine: Core, queue: QueueState) -> None:
     after = first[0].seq - 1 if first else upto
     while after < upto:
         until = min(after + COLLECT_RANGE, upto)
-        engine.writer.run(RemoveSettledTask(queue, Collect(queue.id, after, until)))
+        engine.writer.run(RemoveSettledTask(queue, PruneSettled(queue.id, after, until)))
         after = until
 
 

@@ -209,9 +209,7 @@ class PlainPut(PutTask):
             queue.put_applied(op)
             return
         handed = self._deliver_handoffs()
-        queue.stored += op.count
-        queue.puts += op.count
-        queue.last = op.first + op.count - 1
+        queue.count_stored(op.count, op.first, op.first + op.count - 1)
         for group in queue.groups:
             handed_count = len(handed.get(group, ()))
             rest = op.count - handed_count
@@ -279,11 +277,10 @@ class RowsPut(PutTask):
         handed = {
             group: frozenset(positions) for group, positions in self._deliver_handoffs().items()
         }
-        queue.stored += len(op.stored)
-        queue.puts += len(op.stored)
+        if op.stored:
+            queue.count_stored(len(op.stored), op.seqs[op.stored[0]], op.seqs[op.stored[-1]])
         for position in op.stored:
             seq, row = op.seqs[position], op.rows[position]
-            queue.last = seq
             for group in queue.groups:
                 if position in handed.get(group, ()):
                     continue
@@ -402,7 +399,7 @@ def oldest_unleased(engine: Core, queue: QueueState, count: int) -> list[int]:
     leased = {seq for group in queue.groups for seq in group.leases}
     sole = len(queue.groups) < 2 and queue.policy.retain_ms is None  # noqa: PLR2004
     found: list[int] = []
-    after = 0
+    after = queue.floor
     while len(found) < count:
         rows = engine.store.range(queue.id, after, count + len(leased))
         if not rows:

@@ -13,6 +13,7 @@ from __future__ import annotations
 import heapq
 from collections import deque
 from collections.abc import Callable
+from itertools import islice
 
 from embedq.lifecycle import Outcome
 from embedq.limits import LIMITS
@@ -391,13 +392,15 @@ class ReadyIndex:
                 stream.head.popleft()
             elif seq in stream.head:
                 stream.head.remove(seq)
+        if entry is None:  # only streams hold messages without an entry
+            return None
         for heap in (*self.requeued, self.suspects):
             if seq in heap:
                 heap.remove(seq)
                 heapq.heapify(heap)
         for timeline in (self.delayed, self.retries, self.keyed, self.tail):
             timeline.discard(seq)
-        return None if entry is None else entry.key
+        return entry.key
 
     # Loading from the store
 
@@ -420,7 +423,8 @@ class ReadyIndex:
                 found += len(requeued)
             elif found < limit:
                 # Requeued messages beyond `after` may be behind messages that are not loaded.
-                found += sum(seq <= stream.after for seq in requeued)
+                loaded = (1 for seq in requeued if seq <= stream.after)
+                found += sum(islice(loaded, limit - found))
             if found >= limit:
                 return None
             if not stream.live:

@@ -16,14 +16,14 @@ from embedq.broker.ready import Entry, Timeline
 from embedq.broker.state import GroupState
 from embedq.lifecycle import Outcome
 from embedq.storage import reentry
-from embedq.storage.port import Load, LoadDue
-from embedq.storage.rows import Touched, Waiting
+from embedq.storage.rows import LastDelivery, Waiting
+from embedq.storage.store import Load, LoadDue
 
 
 def refill_index(engine: Core, group: GroupState, source: int | Timeline, limit: int) -> None:
     """Load one chunk from the `source` that `needs_refill` returned. Takes the writer lock."""
-    reentry.check(group.loader, group.loading)
-    with group.loader, group.loading:
+    reentry.check(group.loading_guard, group.loading)
+    with group.loading_guard, group.loading:
         if isinstance(source, Timeline):
             _refill_timeline(engine, group, source)
         else:
@@ -101,7 +101,12 @@ def admit(engine: Core, group: GroupState, waiting: Waiting, now: int) -> None:
 
 
 def _admit_left_open(
-    engine: Core, group: GroupState, waiting: Waiting, touched: Touched, entry: Entry, now: int
+    engine: Core,
+    group: GroupState,
+    waiting: Waiting,
+    touched: LastDelivery,
+    entry: Entry,
+    now: int,
 ) -> None:
     """Requeue a message that was leased when its host died, counting the attempt."""
     count_open_delivery(engine, group, touched, entry)
@@ -129,7 +134,7 @@ def _admit_left_open(
     emit_message_event(engine, "suspect", group, waiting.seq, crashes=crashes)
 
 
-def _admit_orphan(engine: Core, group: GroupState, touched: Touched, entry: Entry) -> None:
+def _admit_orphan(engine: Core, group: GroupState, touched: LastDelivery, entry: Entry) -> None:
     """Requeue a message whose claim was interrupted after the commit. No attempt is counted."""
     latest = engine.store.latest(group.id, touched.seq)
     if latest is None or latest.ended is not None:
@@ -141,6 +146,8 @@ def _admit_orphan(engine: Core, group: GroupState, touched: Touched, entry: Entr
 def advance_key(engine: Core, group: GroupState, key: str, seq: int) -> None:
     """Unblock the message after `seq` with the same ordering key. Requires the writer lock."""
     head = group.index.close_key(key, seq)
+    if head is None and group.rescan_keys:
+        head = group.index.open_key(key)
     if head is None:
         return
     del group.index.keys[key]  # `admit` reopens the key

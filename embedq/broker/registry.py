@@ -11,8 +11,8 @@ from embedq.limits import Limits
 from embedq.names import check_group_name, check_queue_name
 from embedq.policy import QueuePolicy
 from embedq.storage.ops import DeclareGroup, DeclareQueue, Op, Pause
-from embedq.storage.port import Store
 from embedq.storage.rows import QueueRow
+from embedq.storage.store import Store
 from embedq.storage.writer import Task
 
 

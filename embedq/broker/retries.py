@@ -13,8 +13,7 @@ from embedq.broker.redaction import encode_error
 from embedq.broker.state import GroupState, Lease
 from embedq.lifecycle import Outcome, Reason
 from embedq.message import ErrorInfo
-from embedq.storage.ops import Bury, Fail, Op
-from embedq.storage.tail import ToTail
+from embedq.storage.ops import Fail, MoveToDead, Op, ToTail
 
 
 class NackTask(SettleTask):
@@ -42,7 +41,7 @@ class NackTask(SettleTask):
         self._error = error
         self._delay_ms = 0 if tail else delay_ms
         self._tail = tail
-        self._planned: list[tuple[Lease, Fail | Bury | ToTail]] = []
+        self._planned: list[tuple[Lease, Fail | MoveToDead | ToTail]] = []
 
     def ops(self) -> Sequence[Op]:
         """Return a retry or dead-letter operation for each lease."""
@@ -51,10 +50,10 @@ class NackTask(SettleTask):
         self._planned = []
         for lease in self._valid:
             max_attempts = lease.max_attempts
-            op: Fail | Bury | ToTail
+            op: Fail | MoveToDead | ToTail
             if max_attempts and lease.attempt >= max_attempts:
                 detail = f"attempt {lease.attempt} of {max_attempts} failed"
-                op = Bury(
+                op = MoveToDead(
                     group.id,
                     lease.seq,
                     now,
@@ -80,7 +79,7 @@ class NackTask(SettleTask):
         group = self._group
         for lease, op in self._planned:
             group.remove_lease(lease)
-            if isinstance(op, Bury):
+            if isinstance(op, MoveToDead):
                 record_dead_letter(self._engine, group, op, lease.key)
             elif isinstance(op, ToTail):
                 requeue_at_tail(group, lease, op, lease.attempt)
@@ -156,7 +155,7 @@ class CrashTask(SettleTask):
         super().__init__(engine, group, leases)
         self._cause = crash_summary(cause)
         self._error = encode_error(cause, engine.redact)
-        self._planned: list[tuple[Lease, Fail | Bury]] = []
+        self._planned: list[tuple[Lease, Fail | MoveToDead]] = []
 
     def ops(self) -> Sequence[Op]:
         """Return a retry or dead-letter operation for each lease."""
@@ -164,7 +163,7 @@ class CrashTask(SettleTask):
         self._planned = [(lease, self._op(lease, now)) for lease in self._valid]
         return [op for _, op in self._planned]
 
-    def _op(self, lease: Lease, now: int) -> Fail | Bury:
+    def _op(self, lease: Lease, now: int) -> Fail | MoveToDead:
         group, crashes, max_attempts = self._group, _crash_count(lease), lease.max_attempts
         max_crashes = group.queue.policy.max_crashes
         if (max_crashes and crashes >= max_crashes) or (
@@ -173,7 +172,7 @@ class CrashTask(SettleTask):
             detail = (
                 f"{lease.attempt} attempts started, {crashes} crashes; last crash: {self._cause}"
             )
-            return Bury(
+            return MoveToDead(
                 group.id,
                 lease.seq,
                 now,
@@ -202,7 +201,7 @@ class CrashTask(SettleTask):
                 crashes=crashes,
                 cause=self._cause,
             )
-            if isinstance(op, Bury):
+            if isinstance(op, MoveToDead):
                 record_dead_letter(engine, group, op, lease.key)
                 continue
             entry = lease.requeue_entry(lease.attempt)

@@ -16,7 +16,7 @@ from embedq.broker.refill import advance_key
 from embedq.broker.retries import NackTask
 from embedq.broker.state import GroupState, Lease
 from embedq.errors import UnknownMessage
-from embedq.storage.ops import Ack as AckOp, Again, Bury, Op, Start
+from embedq.storage.ops import Ack as AckOp, MoveToDead, Op, Redelivery, Start
 from embedq.storage.writer import Task
 
 SettlePairs = Iterable[tuple[Lease, Disposition]]
@@ -117,7 +117,7 @@ class SettleByIdTask(Task):
         group, seq = self._group, self._seq
         self._settlement = None
         self._ack: AckOp | None = None
-        self._dead_letter: Bury | None = None
+        self._dead_letter: MoveToDead | None = None
         self.missing = False
         lease = group.leases.get(seq)
         if lease is not None:
@@ -133,7 +133,7 @@ class SettleByIdTask(Task):
             case Rejected(reason, detail, error, by, outcome):
                 encoded = encode_error(error, self._engine.redact)
                 hide = safe_redactor(self._engine.redact)
-                self._dead_letter = Bury(
+                self._dead_letter = MoveToDead(
                     group.id,
                     seq,
                     now,
@@ -153,11 +153,14 @@ class SettleByIdTask(Task):
         latest = engine.store.latest(group.id, seq)
         counter = engine.next_counter(1)
         fresh: list[int] = [seq]
-        again: list[Again] = []
+        again: list[Redelivery] = []
         if latest is not None:
             error = host_crash_error(engine, latest.epoch)
             outcome = open_delivery_outcome(engine, latest)
-            fresh, again = [], [Again(seq, latest.attempt + 1, latest.crashes, error, outcome)]
+            fresh, again = (
+                [],
+                [Redelivery(seq, latest.attempt + 1, latest.crashes, error, outcome)],
+            )
         self._ack = AckOp(group.id, now, [seq])
         return (Start(group.id, now, None, counter, fresh, again), self._ack)
 

@@ -33,10 +33,10 @@ from embedq.names import check_key
 from embedq.storage.ops import Op
 from embedq.storage.staged import (
     Chunk,
-    Fresh,
     Part,
     PlainChunk,
     Publish,
+    Published as PublishedRow,
     RowChunk,
     SinkRow,
     Stage,
@@ -235,16 +235,14 @@ class PublishTask(Task):
         op, queue = self.op, self._queue
         if op is None or not op.stored:
             return  # the batch was repeated, did not fit, or held only duplicates
-        queue.stored += op.stored
-        queue.puts += op.stored
-        queue.last = op.last
         now = self._engine.now_ms()
-        added: list[Fresh | tuple[int, int]] = [*op.runs, *op.others]
+        added: list[PublishedRow | tuple[int, int]] = [*op.runs, *op.others]
         added.sort(key=_first_seq)  # the index requires seq order
+        queue.count_stored(op.stored, _first_seq(added[0]), op.last)
         for group in queue.groups:
             index = group.index
             for item in added:
-                if isinstance(item, Fresh):
+                if isinstance(item, PublishedRow):
                     index.put_row(*item, now)
                 else:
                     index.put_plain(*item)
@@ -253,7 +251,7 @@ class PublishTask(Task):
                 self._engine.maintenance.wake_at(index.next_due())
 
 
-def _first_seq(item: Fresh | tuple[int, int]) -> int:
+def _first_seq(item: PublishedRow | tuple[int, int]) -> int:
     return item[0]
 
 

@@ -14,8 +14,8 @@ from embedq.broker.ready import Entry, ReadyIndex
 from embedq.policy import QueuePolicy
 from embedq.storage import reentry
 from embedq.storage.ops import PutPlain
-from embedq.storage.port import Store
 from embedq.storage.rows import GroupRow, QueueRow, Stored
+from embedq.storage.store import Store
 
 
 class Lease:
@@ -223,6 +223,7 @@ class QueueState:
     __slots__ = (
         "blocked_puts",
         "dead",
+        "floor",
         "groups",
         "has_large_bodies",
         "has_waiters",
@@ -245,6 +246,9 @@ class QueueState:
         self.stored = row.stored
         self.dead = row.dead
         self.last = row.last
+        #: The queue has no message at or below this seq. Messages are not indexed by queue, so
+        #: a scan from 0 would read the messages of all other queues.
+        self.floor = 0
         #: If true, claims read bodies outside the writer lock so that other calls are not delayed.
         self.has_large_bodies = False
         self.groups: list[GroupState] = []
@@ -266,10 +270,20 @@ class QueueState:
             "acked": sum(group.acked for group in self.groups),
         }
 
+    def count_stored(self, count: int, first: int, last: int) -> None:
+        """Count newly stored messages whose seqs range from `first` to `last`."""
+        self.stored += count
+        self.puts += count
+        if not self.last:
+            self.floor = first - 1
+        self.last = last
+
     def put_applied(self, op: PutPlain) -> None:
         """Count newly stored plain messages and add them to every group's index."""
         count, first = op.count, op.first
         self.stored += count
+        if not self.last:  # `count_stored`, inlined for the hot path
+            self.floor = first - 1
         self.last = first + count - 1
         self.puts += count
         for group in self.groups:
@@ -308,11 +322,12 @@ class GroupState:
         "isolated",
         "last_put_commit",
         "leases",
-        "loader",
+        "loading_guard",
         "loading",
         "max_attempts_override",
         "name",
         "queue",
+        "rescan_keys",
         "retired",
         "settled",
         "waiters",
@@ -337,9 +352,11 @@ class GroupState:
         self.last_put_commit = 0
         self.delivered = 0  # since the host opened
         self.acked = 0
+        #: After a seek, a key may have unsettled messages before the one that is leased.
+        self.rescan_keys = False
         #: Held during a refill, so that only one thread reads each chunk.
         self.loading = threading.Lock()
-        self.loader = reentry.mine()
+        self.loading_guard = reentry.new_guard()
         self.index = ReadyIndex(
             row.floor,
             head_max=head_max,
@@ -367,6 +384,11 @@ class GroupState:
     def ack_deletes(self) -> bool:
         """Whether an ack deletes the message: there is no other group and no retention."""
         return len(self.queue.groups) == 1 and self.queue.policy.retain_ms is None
+
+    def current_floor(self) -> int:
+        """Return the highest floor that the in-memory state can prove."""
+        floor = self.index.floor(self.queue.last, min(self.leases, default=None))
+        return max(self.floor, floor or 0)
 
     def count_settled(self, count: int, removed: int) -> None:
         """Count settled messages, of which `removed` were deleted from the store."""

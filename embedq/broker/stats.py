@@ -126,7 +126,7 @@ def group_stats(engine: Core, group: GroupState) -> GroupStats:
         delivered=group.delivered,
         acked=group.acked,
         waiters=len(group.waiters),
-        oldest_s=_oldest_s(engine, group),
+        oldest_s=_group_age(engine, group),
     )
 
 
@@ -135,33 +135,46 @@ def _has_failed(engine: Core) -> bool:
     return isinstance(engine.store.stopped, StoreFailed | StoreCorrupt)
 
 
-def _oldest_s(engine: Core, group: GroupState) -> float | None:
+def _group_age(engine: Core, group: GroupState) -> float | None:
     if _has_failed(engine):
         return None
     with engine.writer.entry, engine.writer.lock:
         engine.writer.settle()
-        queue = group.queue
         if group.waiting + len(group.leases) <= 0:
             return None
-        floor = group.index.floor(queue.last, min(group.leases, default=None))
-        after = max(group.floor, floor or 0)
-    for row in engine.store.range(queue.id, after, 1):
+        after = group.current_floor()
+    return _age_of_first(engine, group.queue, after)
+
+
+def _age_of_first(engine: Core, queue: QueueState, after: int) -> float | None:
+    """Return the age in seconds of the queue's first message with a seq above `after`."""
+    floor = queue.floor
+    for row in engine.store.range(queue.id, max(after, floor), 1):
+        if after <= floor:
+            queue.floor = row.seq - 1  # needs no lock: a floor stays valid, as seqs only increase
         return max(0, engine.now_ms() - row.put_at) / 1000
     return None
 
 
+def _events_by_queue(engine: Core) -> dict[str | None, dict[str, int]]:
+    by_queue: dict[str | None, dict[str, int]] = {}
+    for (name, queue), count in engine.events.counts().items():
+        by_queue.setdefault(queue, {})[name] = count
+    return by_queue
+
+
 def queue_stats(
-    engine: Core, queue: QueueState, counts: dict[tuple[str, str | None], int] | None = None
+    engine: Core, queue: QueueState, events: dict[str, int] | None = None
 ) -> QueueStats:
     """Return the statistics for one queue and its groups."""
     _ensure_exact_counts(engine)
-    counts = engine.events.counts() if counts is None else counts
+    if events is None:
+        events = _events_by_queue(engine)[queue.name]
     groups = tuple(group_stats(engine, group) for group in list(queue.groups))
-    if groups or _has_failed(engine):
+    if groups or not queue.stored or _has_failed(engine):
         oldest = max((g.oldest_s for g in groups if g.oldest_s is not None), default=None)
     else:
-        rows = engine.store.range(queue.id, 0, 1)
-        oldest = max(0, engine.now_ms() - rows[0].put_at) / 1000 if rows else None
+        oldest = _age_of_first(engine, queue, 0)
     return QueueStats(
         name=queue.name,
         paused=queue.paused,
@@ -172,17 +185,19 @@ def queue_stats(
         put=queue.puts,
         oldest_s=oldest,
         groups=groups,
-        events={name: count for (name, of), count in counts.items() if of == queue.name},
+        events=events,
     )
 
 
 def broker_stats(engine: Core, *, running: int = 0, stuck: int = 0) -> BrokerStats:
     """Return the host's statistics. The caller supplies its own `running` and `stuck` counts."""
     _ensure_exact_counts(engine)
-    counts = engine.events.counts()
+    queues = list(engine.queues.values())
+    by_queue = _events_by_queue(engine)
     events: dict[str, int] = {}
-    for (name, _), count in counts.items():
-        events[name] = events.get(name, 0) + count
+    for counts in by_queue.values():
+        for name, count in counts.items():
+            events[name] = events.get(name, 0) + count
     trouble = engine.store.stopped or engine.maintenance.last_error
     path = getattr(engine.store, "path", None)
     return BrokerStats(
@@ -194,6 +209,6 @@ def broker_stats(engine: Core, *, running: int = 0, stuck: int = 0) -> BrokerSta
         commits=engine.writer.groups,
         running=running,
         stuck=stuck,
-        queues=tuple(queue_stats(engine, queue, counts) for queue in list(engine.queues.values())),
+        queues=tuple(queue_stats(engine, queue, by_queue[queue.name]) for queue in queues),
         events=events,
     )
