@@ -1,9 +1,4 @@
-"""A ready index and a store that it does not know: whatever happens, it hands out what it must.
-
-Knows: which messages wait, which of them may be delivered now and in which order, from a plain
-list; how chunks are read while others go on.
-Does not know: SQL, the engine, how the index finds what it hands out.
-"""
+"""A state machine that compares `ReadyIndex` with a plain list acting as the store."""
 
 from __future__ import annotations
 
@@ -14,14 +9,14 @@ from hypothesis.stateful import RuleBasedStateMachine, invariant, precondition, 
 
 from embedq.broker.ready import Entry, ReadyIndex, Timeline
 from embedq.storage import tail
-from embedq.storage.rows import Chunk, DueChunk, Touched, Waiting
+from embedq.storage.rows import Chunk, DueChunk, LastDelivery, Waiting
 
 HEAD_MAX = 2
 CHUNK = 2
-MOST = 4
+MAX_CLAIM = 4
 FAR = 1_000
 
-#: What is put together: (priority, delay, ordering key) of each message.
+#: One put: the (priority, delay, ordering key) of each message.
 ROWS = st.lists(
     st.tuples(
         st.sampled_from([0, 2]),
@@ -48,7 +43,7 @@ class Message:
 
     @property
     def at(self) -> int:
-        """What it sorts by within its priority."""
+        """The sort key within a priority."""
         return self.seq if self.place is None else self.place
 
     @property
@@ -63,13 +58,13 @@ class Message:
     def waiting(self) -> Waiting:
         touched = None
         if self.attempt:
-            touched = Touched(self.seq, self.attempt, 0, 1, 1, False, self.retry)
+            touched = LastDelivery(self.seq, self.attempt, 0, 1, 1, False, self.retry)
         time = self.time if self.place is None else self.tail_due
         return Waiting(self.seq, self.priority, self.key, time, None, touched)
 
 
 class ReadyMachine(RuleBasedStateMachine):
-    """The rules. `index` may be replaced by one with a planted fault."""
+    """Subclasses may replace `index_type` with an index that has a planted fault."""
 
     index_type: type[ReadyIndex] = ReadyIndex
 
@@ -140,10 +135,10 @@ class ReadyMachine(RuleBasedStateMachine):
     # ------------------------------------------------------------------ loading
 
     @precondition(lambda self: self.reading is None)
-    @rule(most=st.integers(1, MOST))
-    def read(self, most: int) -> None:
-        """Read what is wanted; it is taken in later."""
-        wanted = self.index.needs_refill(most, self.now)
+    @rule(limit=st.integers(1, MAX_CLAIM))
+    def read(self, limit: int) -> None:
+        """Read the chunk that the index needs; it is merged in a later step."""
+        wanted = self.index.needs_refill(limit, self.now)
         if wanted is None:
             return
         self.index.begin_load()
@@ -159,19 +154,19 @@ class ReadyMachine(RuleBasedStateMachine):
 
     @precondition(lambda self: self.reading is None)
     @rule(rows=ROWS, picks=st.lists(st.integers(0, 99), max_size=3))
-    def read_while_others_go_on(
+    def read_concurrently(
         self, rows: list[tuple[int, int | None, str | None]], picks: list[int]
     ) -> None:
-        self.read(MOST)
+        self.read(MAX_CLAIM)
         self.put_rows(rows)
         for pick in picks:
             self.settle_by_id(pick)
         if self.reading is not None:
-            self.take_in()
+            self.merge()
 
     @precondition(lambda self: self.reading is not None)
     @rule()
-    def take_in(self) -> None:
+    def merge(self) -> None:
         assert self.reading is not None
         (wanted, chunk), self.reading = self.reading, None
         if isinstance(chunk, Chunk):
@@ -194,20 +189,20 @@ class ReadyMachine(RuleBasedStateMachine):
         entry = Entry(waiting.priority, touched.attempt if touched else 0, 0, waiting.key)
         self.index.place(waiting, entry, self.now)
 
-    def load_all(self, most: int) -> None:
+    def load_all(self, limit: int) -> None:
         for _ in range(FAR):
             if self.reading is not None:
-                self.take_in()
-            elif self.index.needs_refill(most, self.now) is None:
+                self.merge()
+            elif self.index.needs_refill(limit, self.now) is None:
                 return
             else:
-                self.read(most)
+                self.read(limit)
         raise AssertionError("loading makes no progress")
 
     # ------------------------------------------------------------------ takings
 
     def ready(self) -> list[int]:
-        """Return what may be delivered now, in order."""
+        """Return the deliverable messages in order."""
         blocked: set[str] = set()
         found = []
         for message in self.messages.values():  # in seq order
@@ -219,23 +214,23 @@ class ReadyMachine(RuleBasedStateMachine):
                 found.append((-message.priority, message.at, message.seq))
         return [seq for _, _, seq in sorted(found)]
 
-    @rule(most=st.integers(1, MOST))
-    def claim(self, most: int) -> None:
-        """Load what is wanted, then take: the order must be the right one."""
-        if self.index.needs_refill(most, self.now) is not None and self.reading is not None:
-            self.take_in()
-        self.load_all(most)
+    @rule(limit=st.integers(1, MAX_CLAIM))
+    def claim(self, limit: int) -> None:
+        """Refill, take messages and check their order."""
+        if self.index.needs_refill(limit, self.now) is not None and self.reading is not None:
+            self.merge()
+        self.load_all(limit)
         expected = self.ready()
         full = sum(map(len, self.index.requeued)) >= HEAD_MAX
-        fresh, others, order = self.index.take(most, self.now)
+        fresh, others, order = self.index.take(limit, self.now)
         taken = order or fresh
         assert sorted(taken) == sorted([*fresh, *(seq for seq, _ in others)])
-        if full:  # more of what is due is loaded when some of it is gone
+        if full:  # more due messages are loaded once some have been taken
             assert set(taken) <= set(expected)
         else:
-            # What the tail has in the store only is loaded by the next claim.
+            # The next claim loads the part of the tail that is only in the store.
             assert taken == expected[: len(taken)]
-            assert len(taken) == min(most, len(expected)) or self.index.tail.needs_read
+            assert len(taken) == min(limit, len(expected)) or self.index.tail.needs_read
         entries = dict(others)
         for seq in taken:
             self.messages[seq].leased = entries.get(seq) or Entry()
@@ -243,7 +238,7 @@ class ReadyMachine(RuleBasedStateMachine):
 
     @rule()
     def claim_one_plain(self) -> None:
-        """The short way gives the message that is next, or changes nothing."""
+        """The fast path returns the next message or changes nothing."""
         seq = self.index.take_plain(self.now)
         if seq is not None:
             assert seq == self.ready()[0]
@@ -277,10 +272,10 @@ class ReadyMachine(RuleBasedStateMachine):
             entry, message.leased = message.leased, None
             self.index.requeue(message.seq, entry)
 
-    @rule(delay=st.integers(0, 9), most=st.integers(1, 9))
-    def fail(self, delay: int, most: int) -> None:
+    @rule(delay=st.integers(0, 9), limit=st.integers(1, 9))
+    def fail(self, delay: int, limit: int) -> None:
         out = [m for m in self.messages.values() if m.leased is not None]
-        for message in out[:most]:
+        for message in out[:limit]:
             entry, message.leased = message.leased or Entry(), None
             message.attempt += 1
             entry.attempt += 1
@@ -303,7 +298,7 @@ class ReadyMachine(RuleBasedStateMachine):
 
     @rule(pick=st.integers(0, 99))
     def settle_by_id(self, pick: int) -> None:
-        """End a message that waits, wherever it is."""
+        """Settle a waiting message, whether or not it is loaded."""
         waiting = [m for m in self.messages.values() if m.leased is None]
         if waiting:
             message = waiting[pick % len(waiting)]
@@ -316,7 +311,7 @@ class ReadyMachine(RuleBasedStateMachine):
 
     @rule(picks=st.lists(st.integers(0, 99), max_size=2))
     def rebuild(self, picks: list[int]) -> None:
-        """A commit was interrupted: memory starts again, the leases stay. Some are released."""
+        """Reset the index as after an interrupted commit, and release some leases."""
         self.reading = None
         self.index.reset(0)
         for message in self.messages.values():
@@ -328,23 +323,23 @@ class ReadyMachine(RuleBasedStateMachine):
     # ----------------------------------------------------------------- what must hold
 
     @invariant()
-    def memory_is_bounded_and_the_floor_is_below_what_waits(self) -> None:
+    def memory_is_bounded_and_floor_is_valid(self) -> None:
         leased = [m.seq for m in self.messages.values() if m.leased is not None]
         floor = self.index.floor(self.last, min(leased, default=None))
         assert floor is None or all(floor < seq for seq in self.messages)
         for stream in self.index.streams:
-            assert len(stream.head) <= MOST - 1 + CHUNK  # what a claim wanted was not there
+            assert len(stream.head) <= MAX_CLAIM - 1 + CHUNK  # a partial claim plus one chunk
         for timeline in (self.index.delayed, self.index.retries, self.index.tail):
             assert len(timeline.heap) <= 2 * HEAD_MAX
 
     def teardown(self) -> None:
-        """Whatever is left comes, each message once, when there is time enough."""
+        """Check that every remaining message is eventually delivered exactly once."""
         self.now += FAR
         for _ in range(FAR):
-            self.claim(MOST)
+            self.claim(MAX_CLAIM)
             out = [m for m in self.messages.values() if m.leased is not None]
             if not out:
                 break
             for message in out:
                 self.settled(message)
-        assert not self.messages, "messages wait that never come"
+        assert not self.messages, "some messages were never delivered"

@@ -1,4 +1,4 @@
-"""A delivery shows its message and is settled once, by a call or by leaving its block."""
+"""A delivery exposes its message and is settled once, explicitly or by its context manager."""
 
 import asyncio
 import threading
@@ -8,7 +8,6 @@ import pytest
 
 from embedq.broker.delivery import CancelToken, Delivery
 from embedq.broker.engine import Engine
-from embedq.broker.host import open_engine
 from embedq.broker.state import GroupState, QueueState
 from embedq.clock import VirtualClock
 from embedq.decisions import Reject, Retry
@@ -26,27 +25,6 @@ class Order:
 
 
 @pytest.fixture
-def clock() -> VirtualClock:
-    return VirtualClock()
-
-
-@pytest.fixture
-def engine(clock: VirtualClock):
-    with open_engine(":memory:", clock=clock, upkeep=False) as opened:
-        yield opened
-
-
-@pytest.fixture
-def queue(engine: Engine) -> QueueState:
-    return engine.queue("orders")
-
-
-@pytest.fixture
-def group(engine: Engine, queue: QueueState) -> GroupState:
-    return engine.group(queue)
-
-
-@pytest.fixture
 def delivery(engine: Engine, queue: QueueState, group: GroupState) -> Delivery[Order]:
     kind, body = encode(Order(7))
     engine.put_drafts(queue, [draft(body, kind, {"a": "b"}, priority=2, ordering_key="k")])
@@ -58,9 +36,7 @@ def again(engine: Engine, group: GroupState) -> list[int]:
     return [lease.attempt for lease in engine.claim(group)]
 
 
-def test_it_shows_its_message(
-    engine: Engine, delivery: Delivery[Order], clock: VirtualClock
-) -> None:
+def test_properties(engine: Engine, delivery: Delivery[Order], clock: VirtualClock) -> None:
     assert delivery.body == Order(7)
     assert delivery.body is delivery.body
     assert (delivery.raw, delivery.kind) == (b'{"number":7}', 2)
@@ -76,7 +52,7 @@ def test_it_shows_its_message(
     assert delivery.id in repr(delivery)
 
 
-def test_a_body_of_another_type_is_told_when_it_is_asked_for(
+def test_body_of_the_wrong_type_raises_on_access(
     engine: Engine, queue: QueueState, group: GroupState
 ) -> None:
     engine.put(queue, b"\xff", 2)
@@ -87,33 +63,31 @@ def test_a_body_of_another_type_is_told_when_it_is_asked_for(
         _ = delivery.body
 
 
-def test_it_is_settled_once(queue: QueueState, delivery: Delivery[Order]) -> None:
+def test_delivery_is_settled_once(queue: QueueState, delivery: Delivery[Order]) -> None:
     delivery.ack()
     assert delivery.settled
     assert queue.stored == 0
     for settle in (delivery.ack, delivery.nack, delivery.reject, delivery.release):
-        with pytest.raises(StaleLease, match="settled already"):
+        with pytest.raises(StaleLease, match="already settled"):
             settle()
 
 
-def test_a_lease_that_ended_is_told(
+def test_expired_lease_raises_stale_lease(
     engine: Engine, delivery: Delivery[Order], clock: VirtualClock
 ) -> None:
     clock.advance(31)
     engine.expire_leases()
-    with pytest.raises(StaleLease, match="no longer counts"):
+    with pytest.raises(StaleLease, match=delivery.id):
         delivery.ack()
     assert not delivery.settled
-    with pytest.raises(
-        StaleLease, match=f"message {delivery.id} in queue 'orders' no longer counts"
-    ):
+    with pytest.raises(StaleLease, match=delivery.id):
         delivery.extend("1m")
 
 
-def test_what_is_settled_cannot_be_extended_and_says_so(delivery: Delivery[Order]) -> None:
+def test_settled_delivery_cannot_be_extended(delivery: Delivery[Order]) -> None:
     delivery.ack()
     for extend in (delivery.extend, lambda span: asyncio.run(delivery.aextend(span))):
-        with pytest.raises(StaleLease, match=r"'orders' is settled already \(done\)"):
+        with pytest.raises(StaleLease, match=r"\(ack\)"):
             extend("1m")
 
 
@@ -173,9 +147,7 @@ def test_leaving_a_block_acks_and_raising_nacks(
     assert queue.stored == 0
 
 
-def test_a_block_settles_nothing_that_is_settled(
-    queue: QueueState, delivery: Delivery[Order]
-) -> None:
+def test_block_does_not_settle_twice(queue: QueueState, delivery: Delivery[Order]) -> None:
     def late() -> None:
         with delivery:
             delivery.ack()
@@ -186,7 +158,7 @@ def test_a_block_settles_nothing_that_is_settled(
     assert queue.stored == 0
 
 
-def test_an_error_that_is_given_up_on_makes_a_dead_letter(
+def test_non_retryable_error_dead_letters_the_message(
     queue: QueueState, delivery: Delivery[Order]
 ) -> None:
     with pytest.raises(KeyError), delivery:
@@ -194,7 +166,7 @@ def test_an_error_that_is_given_up_on_makes_a_dead_letter(
     assert queue.dead == 1
 
 
-def test_decisions_leave_a_block_quietly(
+def test_retry_and_reject_do_not_propagate_from_a_block(
     engine: Engine,
     queue: QueueState,
     group: GroupState,
@@ -212,7 +184,7 @@ def test_decisions_leave_a_block_quietly(
 
 
 @pytest.mark.parametrize("end", [KeyboardInterrupt, SystemExit])
-def test_a_program_that_ends_gives_the_message_back(
+def test_program_exit_releases_the_message(
     engine: Engine, group: GroupState, delivery: Delivery[Order], end: type[BaseException]
 ) -> None:
     with pytest.raises(end), delivery:
@@ -228,7 +200,7 @@ def test_in_a_block_the_lease_is_renewed(
         assert engine.expire_leases() == 0
 
 
-def test_an_ack_that_comes_too_late_is_told_but_an_error_is_not_hidden(
+def test_late_ack_raises_without_masking_another_error(
     engine: Engine, queue: QueueState, group: GroupState, delivery: Delivery[Order]
 ) -> None:
     def mine() -> None:
@@ -244,7 +216,7 @@ def test_an_ack_that_comes_too_late_is_told_but_an_error_is_not_hidden(
         engine.settle_by_id(group, lease.seq)
 
 
-def test_coroutines_have_twins_of_every_call(
+def test_async_variants(
     engine: Engine,
     queue: QueueState,
     group: GroupState,
@@ -273,7 +245,7 @@ def test_coroutines_have_twins_of_every_call(
     assert (queue.stored, queue.dead) == (0, 1)
 
 
-def test_a_cancelled_coroutine_gives_the_message_back(
+def test_cancelled_coroutine_releases_the_message(
     engine: Engine, group: GroupState, delivery: Delivery[Order]
 ) -> None:
     async def main() -> None:
@@ -304,15 +276,13 @@ def test_a_cancelled_coroutine_gives_the_message_back(
     ],
     ids=["words", "too long", "long lease", "no lease", "number"],
 )
-def test_wrong_arguments_are_named_and_settle_nothing(
-    delivery: Delivery[Order], call, argument: str
-) -> None:
+def test_invalid_arguments_settle_nothing(delivery: Delivery[Order], call, argument: str) -> None:
     with pytest.raises(InvalidOption, match=argument.split("uration", maxsplit=1)[0]):
         call(delivery)
     delivery.ack()
 
 
-def test_a_token_tells_the_first_reason_to_those_who_wait() -> None:
+def test_cancel_token_keeps_the_first_reason() -> None:
     token = CancelToken()
     assert not token
     assert not token.wait(0)

@@ -1,8 +1,8 @@
-"""The engine from outside: what survives its end, what it refuses, and what it says then."""
+"""The engine's public methods, shutdown and recovery from interruptions."""
 
 from __future__ import annotations
 
-from collections.abc import Callable, Iterable, Iterator, Sequence
+from collections.abc import Callable, Iterable, Sequence
 from contextlib import suppress
 from pathlib import Path
 
@@ -25,44 +25,15 @@ from embedq.lifecycle import Outcome, Reason
 from embedq.message import AttemptRecord, ErrorInfo, draft
 from embedq.policy import QueuePolicy
 from embedq.storage.ops import Op
-from embedq.storage.task import Task
+from embedq.storage.writer import Task
 from tests.conformance.scenario import attempts_of
-
-
-@pytest.fixture
-def clock() -> VirtualClock:
-    return VirtualClock()
-
-
-@pytest.fixture
-def path(tmp_path: Path) -> Path:
-    return tmp_path / "q.db"
 
 
 def opened(path: Path | str, clock: VirtualClock) -> Engine:
     return open_engine(path, durability="normal", clock=clock, upkeep=False)
 
 
-@pytest.fixture(params=["memory", "file"])
-def engine(request, clock: VirtualClock, path: Path) -> Iterator[Engine]:
-    with opened(":memory:" if request.param == "memory" else path, clock) as one:
-        yield one
-
-
-@pytest.fixture
-def queue(engine: Engine) -> QueueState:
-    return engine.queue("orders")
-
-
-@pytest.fixture
-def group(engine: Engine, queue: QueueState) -> GroupState:
-    return engine.group(queue)
-
-
-# ---------------------------------------------------------------------------------- puts
-
-
-def test_a_message_comes_as_it_was_put(
+def test_message_round_trip(
     engine: Engine, queue: QueueState, group: GroupState, clock: VirtualClock
 ) -> None:
     seq = engine.put(queue, b"\x00body\xff", kind=7)
@@ -77,9 +48,7 @@ def test_a_message_comes_as_it_was_put(
     assert message.put_at == round(clock.time() * 1000)
 
 
-def test_seqs_rise_in_the_order_of_the_puts_over_all_queues(
-    engine: Engine, queue: QueueState
-) -> None:
+def test_seqs_increase_in_put_order_across_queues(engine: Engine, queue: QueueState) -> None:
     mail = engine.queue("mail")
     seqs = [engine.put(queue, b"a"), *engine.put_many(mail, [b"b", b"c"]), engine.put(queue, b"d")]
     assert seqs == [1, 2, 3, 4]
@@ -92,7 +61,7 @@ def test_putting_nothing_commits_nothing(engine: Engine, queue: QueueState) -> N
     assert engine.writer.groups == before
 
 
-def test_ids_lead_back_to_their_messages(engine: Engine, queue: QueueState) -> None:
+def test_ids_decode_to_seqs(engine: Engine, queue: QueueState) -> None:
     seq = engine.put(queue, b"body")
     (receipt,) = engine.put_drafts(queue, [draft(b"other")])
     ident = engine.ids.encode(seq)
@@ -109,7 +78,7 @@ def test_ids_stay_the_same_from_host_to_host(path: Path, clock: VirtualClock) ->
         assert engine.seq_of(ident) == 1
 
 
-def test_looking_does_not_touch(engine: Engine, queue: QueueState, group: GroupState) -> None:
+def test_peek_does_not_lease(engine: Engine, queue: QueueState, group: GroupState) -> None:
     engine.put_many(queue, [b"a", b"b", b"c"])
     assert [found.body for found in engine.peek(queue, 2)] == [b"a", b"b"]
     assert [found.body for found in engine.peek(queue, after=2)] == [b"c"]
@@ -117,9 +86,7 @@ def test_looking_does_not_touch(engine: Engine, queue: QueueState, group: GroupS
     assert engine.store.deliveries(1) == []
 
 
-def test_hosts_that_gave_nothing_to_consumers_leave_no_session_behind(
-    path: Path, clock: VirtualClock
-) -> None:
+def test_hosts_without_deliveries_leave_no_session(path: Path, clock: VirtualClock) -> None:
     worked = []
     for turn in range(4):
         with opened(path, clock) as engine:
@@ -133,9 +100,6 @@ def test_hosts_that_gave_nothing_to_consumers_leave_no_session_behind(
             engine.listener_session,
             *worked,
         ]
-
-
-# ------------------------------------------------------------------------------- endings
 
 
 def test_a_failed_attempt_is_kept_with_its_error_until_the_last_one(
@@ -164,7 +128,7 @@ def test_a_failed_attempt_is_kept_with_its_error_until_the_last_one(
     assert (queue.stored, queue.dead, group.waiting) == (0, 1, 0)
 
 
-def test_a_rejected_message_is_dead_at_once_and_says_who_did_it(
+def test_rejection_records_who_rejected_the_message(
     engine: Engine, queue: QueueState, group: GroupState
 ) -> None:
     engine.put(queue, b"body")
@@ -173,7 +137,7 @@ def test_a_rejected_message_is_dead_at_once_and_says_who_did_it(
     assert (letter.reason, letter.detail, letter.moved_by) == (Reason.REJECTED, "of no use", "ann")
 
 
-def test_stale_leases_are_named_and_do_not_keep_the_others_from_being_settled(
+def test_stale_lease_does_not_prevent_other_settlements(
     engine: Engine, queue: QueueState, group: GroupState
 ) -> None:
     audit = engine.group(queue, "audit", "beginning")
@@ -181,9 +145,9 @@ def test_stale_leases_are_named_and_do_not_keep_the_others_from_being_settled(
     first, second = engine.claim(group, 2)
     (other,) = engine.claim(audit)
     engine.ack(first)
-    with pytest.raises(StaleLease, match=r"1 leases no longer count \(messages 1\)") as caught:
+    with pytest.raises(StaleLease, match=r"message 1\b") as caught:
         engine.ack(second, first, other)
-    assert "drop this one" in str(caught.value)
+    assert caught.value.code == "stale_lease"
     assert (group.leases, audit.leases) == ({}, {})
 
 
@@ -194,17 +158,17 @@ def test_settling_nothing_is_fine(engine: Engine, group: GroupState) -> None:
     assert engine.writer.groups == before
 
 
-def test_a_delay_that_is_none_is_refused_before_anything_is_settled(
+def test_invalid_delay_settles_nothing(
     engine: Engine, queue: QueueState, group: GroupState
 ) -> None:
     engine.put(queue, b"body")
     (lease,) = engine.claim(group)
-    with pytest.raises(InvalidOption, match="delay=-1"):
+    with pytest.raises(InvalidOption, match="-1"):
         engine.fail(lease, delay_s=-1)
     assert lease.is_held
 
 
-def test_after_a_failed_settlement_the_lease_still_counts(
+def test_lease_stays_valid_after_a_failed_settlement(
     engine: Engine, queue: QueueState, group: GroupState, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     engine.put_drafts(queue, [draft(b"", ordering_key="k")] * 2)
@@ -231,12 +195,7 @@ def test_after_a_failed_settlement_the_lease_still_counts(
     assert [again.seq for again in engine.claim(group)] == [2]
 
 
-# ------------------------------------------------------------------------------- the end
-
-
-def test_an_orderly_end_gives_back_what_is_leased_without_an_attempt(
-    path: Path, clock: VirtualClock
-) -> None:
+def test_close_releases_leases_without_an_attempt(path: Path, clock: VirtualClock) -> None:
     with opened(path, clock) as engine:
         queue = engine.queue("orders")
         group, audit = engine.group(queue), engine.group(queue, "audit", "beginning")
@@ -252,7 +211,7 @@ def test_an_orderly_end_gives_back_what_is_leased_without_an_attempt(
             assert [(lease.seq, lease.attempt) for lease in leases] == [(1, 1), (2, 1), (3, 1)]
 
 
-def test_an_end_without_release_counts_what_was_in_work_as_crashed(
+def test_close_without_release_counts_open_leases_as_crashes(
     path: Path, clock: VirtualClock
 ) -> None:
     engine = opened(path, clock)
@@ -265,7 +224,7 @@ def test_an_end_without_release_counts_what_was_in_work_as_crashed(
         assert (lease.attempt, lease.is_suspect) == (2, True)
 
 
-def test_a_consumer_that_settles_while_the_engine_closes_does_not_disturb_it(
+def test_settling_during_close_is_safe(
     path: Path, clock: VirtualClock, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     engine = opened(path, clock)
@@ -276,7 +235,7 @@ def test_a_consumer_that_settles_while_the_engine_closes_does_not_disturb_it(
 
     def slow(last: Iterable[Task] = ()) -> None:
         monkeypatch.setattr(engine.writer, "close", close)
-        engine.ack(first)  # at the last moment: nobody else commits any more behind this
+        engine.ack(first)  # the last commit before the writer closes
         close(last)
 
     monkeypatch.setattr(engine.writer, "close", slow)
@@ -288,7 +247,7 @@ def test_a_consumer_that_settles_while_the_engine_closes_does_not_disturb_it(
         ]
 
 
-def test_a_claim_that_comes_while_the_engine_closes_is_no_attempt_and_no_unclean_end(
+def test_claim_during_close_costs_no_attempt_and_shutdown_is_clean(
     path: Path, clock: VirtualClock, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     engine = opened(path, clock)
@@ -297,12 +256,12 @@ def test_a_claim_that_comes_while_the_engine_closes_is_no_attempt_and_no_unclean
     engine.claim(group)
     commit = engine.store.commit
 
-    def then_another_comes(batch: Sequence[Op]) -> None:
+    def commit_then_claim(batch: Sequence[Op]) -> None:
         commit(batch)
         with suppress(StoreClosed):
             engine.writer.send(ClaimTask(engine, group, 2, 30.0, engine.session))
 
-    monkeypatch.setattr(engine.store, "commit", then_another_comes)
+    monkeypatch.setattr(engine.store, "commit", commit_then_claim)
     engine.close()
     with opened(path, clock) as engine:
         assert engine.store.clean
@@ -335,7 +294,7 @@ def test_a_closed_engine_refuses_everything_and_closes_once(
         assert caught.value.hint, name
 
 
-def test_an_engine_that_could_not_save_its_counts_closes_all_the_same(
+def test_engine_closes_even_if_saving_counts_fails(
     path: Path, clock: VirtualClock, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     engine = opened(path, clock)
@@ -352,18 +311,15 @@ def test_an_engine_that_could_not_save_its_counts_closes_all_the_same(
         assert len(engine.peek(engine.queue("orders"))) == 1
 
 
-def test_a_fork_is_refused_with_what_to_do(engine: Engine, queue: QueueState) -> None:
+def test_forked_engine_refuses_calls(engine: Engine, queue: QueueState) -> None:
     engine.forked_in_child()
     with pytest.raises(ForkedBroker, match="belongs to the parent") as caught:
         engine.put(queue, b"body")
     assert "spawn" in (caught.value.hint or "")
-    engine.store.close(clean=False)  # nobody else does: only the engine took itself for a child
+    engine.store.close(clean=False)  # an engine that believes it was forked skips this
 
 
-# ----------------------------------------------------------------------------- interrupts
-
-
-def test_after_an_interruption_everything_is_looked_at_again(
+def test_interruption_reloads_the_state(
     engine: Engine, queue: QueueState, group: GroupState
 ) -> None:
     engine.put_many(queue, [b"body"] * 3)
@@ -378,7 +334,7 @@ def test_after_an_interruption_everything_is_looked_at_again(
     engine.ack(held)
 
 
-def test_a_lease_that_nobody_watches_after_an_interruption_still_ends(
+def test_lease_still_expires_after_an_interruption(
     engine: Engine, queue: QueueState, group: GroupState, clock: VirtualClock
 ) -> None:
     engine.put(queue, b"body")

@@ -1,4 +1,4 @@
-"""A host opens the right store, verifies a file only where that is needed, and lets go of it."""
+"""`open_engine` selects the store and verifies the file only after a possible power loss."""
 
 from __future__ import annotations
 
@@ -15,20 +15,11 @@ from embedq.clock import SystemClock, VirtualClock
 from embedq.errors import EmbedqError, NotAnEmbedqFile, SchemaTooNew, StoreFailed, StoreInUse
 from embedq.storage.memory import MemoryStore
 from embedq.storage.sqlite import SqliteStore
-
-
-@pytest.fixture
-def path(tmp_path: Path) -> Path:
-    return tmp_path / "q.db"
+from tests.broker.support import die
 
 
 def opened(path: Path | str, **more) -> Engine:
     return open_engine(path, durability="normal", upkeep=False, **more)
-
-
-def die(engine: Engine) -> None:
-    engine.writer.close()
-    engine.store.close(clean=False)
 
 
 def lock_file(path: Path) -> Path:
@@ -36,13 +27,10 @@ def lock_file(path: Path) -> Path:
 
 
 def restart_machine(path: Path, boot: str | None) -> None:
-    """Make the lock file one of another boot; None: of a system that cannot tell."""
+    """Write another boot id to the lock file. None simulates a system without boot ids."""
     record = json.loads(lock_file(path).read_text())
     record["boot_id"] = boot
     lock_file(path).write_text(json.dumps(record) + "\n")
-
-
-# ------------------------------------------------------------------------------- opening
 
 
 def test_the_path_memory_is_a_store_in_memory(
@@ -78,7 +66,7 @@ def test_the_durability_is_that_of_the_store(path: Path, durability, level: int)
         assert engine.store.connection.execute("PRAGMA synchronous").fetchone() == (level,)
 
 
-def test_one_clock_serves_everybody(path: Path) -> None:
+def test_all_components_share_the_clock(path: Path) -> None:
     clock = VirtualClock(start=5.0)
     for where in (":memory:", path):
         with opened(where, clock=clock) as engine:
@@ -88,16 +76,13 @@ def test_one_clock_serves_everybody(path: Path) -> None:
         assert isinstance(engine.clock, SystemClock)
 
 
-def test_upkeep_runs_unless_it_is_left_to_the_caller(path: Path) -> None:
+def test_maintenance_thread_is_optional(path: Path) -> None:
     with open_engine(path, durability="normal") as engine:
         assert engine.maintenance._thread is not None
         assert engine.maintenance._thread.is_alive()
     assert not engine.maintenance._thread.is_alive()
     with opened(path) as engine:
         assert engine.maintenance._thread is None
-
-
-# ------------------------------------------------------------------------------ verifying
 
 
 def verifies(path: Path) -> bool:
@@ -111,7 +96,7 @@ def test_a_new_file_is_not_verified(path: Path) -> None:
     assert not verifies(path)
 
 
-def test_after_an_orderly_end_nothing_is_verified_whatever_became_of_the_machine(
+def test_clean_shutdown_skips_verification_even_after_a_reboot(
     path: Path,
 ) -> None:
     opened(path).close()
@@ -119,7 +104,7 @@ def test_after_an_orderly_end_nothing_is_verified_whatever_became_of_the_machine
     assert not verifies(path)
 
 
-def test_after_an_unclean_end_on_the_same_boot_the_kernel_has_everything(path: Path) -> None:
+def test_crash_without_a_reboot_skips_verification(path: Path) -> None:
     die(opened(path))
     if json.loads(lock_file(path).read_text())["boot_id"] is None:
         pytest.skip("only on systems that tell one boot from another")
@@ -127,24 +112,19 @@ def test_after_an_unclean_end_on_the_same_boot_the_kernel_has_everything(path: P
 
 
 @pytest.mark.parametrize("boot", ["another", None])
-def test_after_an_unclean_end_before_a_restart_the_file_is_verified(
-    path: Path, boot: str | None
-) -> None:
+def test_crash_followed_by_a_reboot_triggers_verification(path: Path, boot: str | None) -> None:
     die(opened(path))
     restart_machine(path, boot)
     assert verifies(path)
-    assert not verifies(path)  # that host ended well
+    assert not verifies(path)  # that host shut down cleanly
 
 
-def test_a_lock_file_that_is_lost_or_unreadable_vouches_for_nothing(path: Path) -> None:
+def test_missing_or_unreadable_lock_file_triggers_verification(path: Path) -> None:
     opened(path).close()
     lock_file(path).unlink()
     assert verifies(path)
     lock_file(path).write_text("what is this?\n")
     assert verifies(path)
-
-
-# ------------------------------------------------------------------------------- refusals
 
 
 def foreign(path: Path) -> None:
@@ -159,30 +139,28 @@ def newer(path: Path) -> None:
         connection.execute("PRAGMA user_version=99")
 
 
-def diary(path: Path) -> None:
+def text_file(path: Path) -> None:
     path.write_bytes(b"Dear diary, " * 1000)
     path.chmod(0o600)
 
 
 @pytest.mark.parametrize(
     ("make", "expected"),
-    [(foreign, NotAnEmbedqFile), (newer, SchemaTooNew), (diary, NotAnEmbedqFile)],
+    [(foreign, NotAnEmbedqFile), (newer, SchemaTooNew), (text_file, NotAnEmbedqFile)],
 )
-def test_a_file_that_cannot_be_served_is_named_and_not_changed(
+def test_unusable_file_is_refused_and_unchanged(
     path: Path, make, expected: type[EmbedqError]
 ) -> None:
     make(path)
     before = path.read_bytes()
-    for _ in range(2):  # nothing of the first try is in the way of the second
+    for _ in range(2):  # the first attempt must not leave a lock behind
         with pytest.raises(expected, match=r"q\.db") as caught:
             opened(path)
         assert caught.value.hint
     assert path.read_bytes() == before
 
 
-def test_an_engine_that_cannot_begin_lets_go_of_the_file(
-    path: Path, monkeypatch: pytest.MonkeyPatch
-) -> None:
+def test_failed_start_releases_the_file(path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     def broken(*_: object, **__: object) -> Engine:
         raise StoreFailed("the disk is gone")
 

@@ -1,42 +1,30 @@
-"""Leases end once, and once they have ended nothing keeps them."""
+"""Lease deadlines, extension, renewal and expiry."""
+
+from __future__ import annotations
 
 import gc
+from collections.abc import Callable, Sequence
+from pathlib import Path
 from types import SimpleNamespace
 from typing import cast
 
 import pytest
 
+from embedq.broker.claim import ClaimTask, abandon_wait
+from embedq.broker.core import ExclusiveOpsTask
 from embedq.broker.engine import Engine
 from embedq.broker.host import open_engine
 from embedq.broker.leases import Deadlines
 from embedq.broker.ready import Entry
 from embedq.broker.state import GroupState, Lease, QueueState
 from embedq.clock import VirtualClock
+from embedq.errors import EmbedqError, StoreBusy, StoreCorrupt, StoreFull
+from embedq.storage.ops import Op
+from tests.broker.support import LEASE_S, TIMEOUT_S, commit_together, wait
 from tests.vanishing import vanishing
 
 
-@pytest.fixture
-def clock() -> VirtualClock:
-    return VirtualClock()
-
-
-@pytest.fixture
-def engine(clock: VirtualClock):
-    with open_engine(":memory:", clock=clock, upkeep=False) as opened:
-        yield opened
-
-
-@pytest.fixture
-def queue(engine: Engine) -> QueueState:
-    return engine.queue("orders")
-
-
-@pytest.fixture
-def group(engine: Engine, queue: QueueState) -> GroupState:
-    return engine.group(queue)
-
-
-def test_a_lease_that_was_extended_often_ends_once(
+def test_repeatedly_extended_lease_expires_once(
     engine: Engine, queue: QueueState, group: GroupState, clock: VirtualClock
 ) -> None:
     engine.put(queue, b"body")
@@ -65,7 +53,7 @@ def test_an_extension_may_also_end_a_lease_sooner(
     assert engine.expire_leases() == 0
 
 
-def test_the_end_of_an_earlier_lease_does_not_end_the_next_one(
+def test_earlier_deadline_does_not_expire_a_redelivery(
     engine: Engine, queue: QueueState, group: GroupState, clock: VirtualClock
 ) -> None:
     engine.put(queue, b"body")
@@ -79,7 +67,7 @@ def test_the_end_of_an_earlier_lease_does_not_end_the_next_one(
     assert engine.expire_leases() == 1
 
 
-def test_a_settled_message_is_not_kept_until_its_lease_would_have_ended(
+def test_settled_message_is_freed_before_its_deadline(
     engine: Engine, queue: QueueState, group: GroupState
 ) -> None:
     engine.put(queue, b"large")
@@ -89,7 +77,8 @@ def test_a_settled_message_is_not_kept_until_its_lease_would_have_ended(
     assert [lease for lease in kept if lease.group is group] == []
 
 
-def test_what_is_watched_does_not_grow_with_the_leases_that_were_settled(
+@pytest.mark.slow
+def test_deadline_heap_does_not_grow_with_settled_leases(
     engine: Engine, queue: QueueState, group: GroupState, clock: VirtualClock
 ) -> None:
     engine.put(queue, b"held")
@@ -103,11 +92,8 @@ def test_what_is_watched_does_not_grow_with_the_leases_that_were_settled(
     assert engine.expire_leases() == 1
 
 
-# ----------------------------------------------------------------------------- deadlines
-
-
-class Table:
-    """As much of a group as deadlines look at."""
+class FakeGroup:
+    """The part of a group that `Deadlines` uses."""
 
     def __init__(self, lease_ms: int = 30_000) -> None:
         self.leases: dict[int, Lease] = {}
@@ -119,8 +105,8 @@ class Table:
         return lease
 
 
-def test_leases_of_a_claim_end_together_and_come_again_while_they_are_held() -> None:
-    table, deadlines = Table(), Deadlines()
+def test_expired_leases_are_reported_again_while_held() -> None:
+    table, deadlines = FakeGroup(), Deadlines()
     leases = [table.lease(seq, seq, 10.0) for seq in (1, 2, 3)]
     deadlines.add(10.0, leases)
     assert (deadlines.next(), deadlines.watched) == (10.0, 3)
@@ -136,8 +122,8 @@ def test_leases_of_a_claim_end_together_and_come_again_while_they_are_held() -> 
     assert (deadlines.next(), deadlines.watched) == (None, 0)
 
 
-def test_an_extended_lease_is_left_to_the_entry_of_its_extension() -> None:
-    table, deadlines = Table(), Deadlines()
+def test_extended_lease_expires_at_its_new_deadline() -> None:
+    table, deadlines = FakeGroup(), Deadlines()
     lease = table.lease(1, 1, 10.0)
     deadlines.add(10.0, [lease])
     lease.deadline = 20.0
@@ -147,15 +133,15 @@ def test_an_extended_lease_is_left_to_the_entry_of_its_extension() -> None:
 
 
 def test_the_entry_of_an_earlier_delivery_does_not_end_a_later_one() -> None:
-    table, deadlines = Table(), Deadlines()
+    table, deadlines = FakeGroup(), Deadlines()
     deadlines.add(10.0, [table.lease(1, 5, 10.0)])
     later = table.lease(1, 6, 10.0)
     assert deadlines.expired(10.0) == []
     assert later.is_held
 
 
-def test_a_kept_lease_is_renewed_by_the_time_of_its_queue() -> None:
-    table, deadlines = Table(lease_ms=7_000), Deadlines()
+def test_renewal_uses_the_queue_lease_duration() -> None:
+    table, deadlines = FakeGroup(lease_ms=7_000), Deadlines()
     lease = table.lease(1, 1, 10.0)
     lease.liveness_check = iter([True, False]).__next__
     deadlines.add(10.0, [lease])
@@ -164,16 +150,16 @@ def test_a_kept_lease_is_renewed_by_the_time_of_its_queue() -> None:
     assert deadlines.expired(19.0) == [lease]
 
 
-def test_after_an_interruption_only_what_is_held_is_watched() -> None:
-    table, deadlines = Table(), Deadlines()
+def test_reset_tracks_only_the_given_leases() -> None:
+    table, deadlines = FakeGroup(), Deadlines()
     deadlines.add(10.0, [table.lease(1, 1, 10.0)])
     held = table.lease(2, 2, 12.0)
     deadlines.reset([held])
     assert (deadlines.next(), deadlines.watched) == (12.0, 1)
 
 
-def test_a_lease_remembers_what_its_message_is_when_it_comes_back() -> None:
-    table = Table()
+def test_requeue_entry_keeps_the_message_options() -> None:
+    table = FakeGroup()
     lease = table.lease(1, 1, 10.0)
     plain = lease.requeue_entry(3)
     assert (plain.priority, plain.attempt, plain.key, plain.suspect) == (0, 3, None, False)
@@ -186,12 +172,97 @@ def test_a_lease_remembers_what_its_message_is_when_it_comes_back() -> None:
     assert repr(lease) == "<Lease of message 1, attempt 1, token 1>"
 
 
-@pytest.mark.parametrize("looks", range(2))
-def test_a_lease_may_be_kept_no_longer_while_its_end_is_looked_at(
-    engine: Engine, group: GroupState, looks: int
+@pytest.mark.parametrize("reads", range(2))
+def test_liveness_check_may_be_cleared_during_expiry(
+    engine: Engine, group: GroupState, reads: int
 ) -> None:
-    lease = vanishing(Lease, "liveness_check", looks)(group, 1, 1, 1, 0.0)
+    lease = vanishing(Lease, "liveness_check", reads)(group, 1, 1, 1, 0.0)
     lease.liveness_check = lambda: True
     group.add_lease(lease)
     engine.deadlines.add(0.0, [lease])
-    assert engine.deadlines.expired(0.0) == ([] if looks else [lease])
+    assert engine.deadlines.expired(0.0) == ([] if reads else [lease])
+
+
+@pytest.fixture
+def refuse(engine: Engine, monkeypatch: pytest.MonkeyPatch) -> list[EmbedqError]:
+    """Errors with which the store refuses the next commits."""
+    errors: list[EmbedqError] = []
+    commit = engine.store.commit
+
+    def refusing(batch: Sequence[Op]) -> None:
+        if errors:
+            engine.store.refused += 1
+            raise errors.pop(0)
+        commit(batch)
+
+    monkeypatch.setattr(engine.store, "commit", refusing)
+    return errors
+
+
+def claimed(engine: Engine, group: GroupState) -> Callable[[], None]:
+    """Claim a message and return a function that abandons the claim."""
+    assert engine.claim(group) == []
+    engine.put(group.queue, b"body")
+    claim = ClaimTask(engine, group, 1, LEASE_S, engine.session)
+    engine.writer.run(claim)
+    return lambda: engine.abandon(group, claim)
+
+
+def handed(engine: Engine, group: GroupState) -> Callable[[], None]:
+    """Hand off a message and return a function that abandons the wait."""
+    waiter = wait(engine, group)
+    engine.put(group.queue, b"body")
+    return lambda: abandon_wait(engine, group.waiters, waiter)
+
+
+@pytest.mark.parametrize("get", [claimed, handed])
+@pytest.mark.parametrize("error", [StoreBusy, StoreFull])
+def test_failed_release_is_retried(
+    engine: Engine, group: GroupState, refuse, clock: VirtualClock, get, error
+) -> None:
+    leaves = get(engine, group)
+    assert len(group.leases) == 1
+    refuse[:] = [error("not now"), error("nor later")]
+    leaves()
+    commit_together(engine, ExclusiveOpsTask([]))  # waits for the release
+    engine.maintenance.run_once()
+    assert isinstance(engine.maintenance.last_error, error)
+    assert len(group.leases) == 1
+    clock.advance(LEASE_S + 1)  # this must not count as an expired attempt
+    engine.maintenance.run_once()
+    assert (engine.maintenance.last_error, group.leases) == (None, {})
+    assert [lease.attempt for lease in engine.claim(group, 9)] == [1]
+
+
+def test_release_is_not_retried_after_a_permanent_error(
+    engine: Engine, group: GroupState, refuse
+) -> None:
+    leaves = claimed(engine, group)
+    refuse[:] = [StoreCorrupt("the file is damaged")]
+    leaves()
+    commit_together(engine, ExclusiveOpsTask([]))
+    engine.maintenance.run_once()
+    assert (engine.maintenance.last_error, len(group.leases)) == (None, 1)
+
+
+def test_pending_release_costs_no_attempt_after_close(
+    tmp_path: Path, engine: Engine, group: GroupState, refuse
+) -> None:
+    leaves = claimed(engine, group)
+    refuse[:] = [StoreBusy("not now")]
+    leaves()
+    commit_together(engine, ExclusiveOpsTask([]))
+    engine.close()
+    with open_engine(tmp_path / "q.db", upkeep=False) as after:
+        assert [each.attempt for each in after.claim(after.group(after.queue("orders")))] == [1]
+
+
+def test_maintenance_thread_retries_before_the_lease_expires(
+    engine: Engine, group: GroupState, refuse
+) -> None:
+    leaves = handed(engine, group)
+    refuse[:] = [StoreBusy("not now")]
+    leaves()
+    commit_together(engine, ExclusiveOpsTask([]))
+    engine.maintenance.start()
+    assert [each.attempt for each in engine.wait_claim(group, 1, TIMEOUT_S)] == [1]

@@ -1,4 +1,8 @@
-"""Emptying a queue, or a group's part of it; and what stats say before and after."""
+"""Purging queues and groups, and collecting settled messages."""
+
+from __future__ import annotations
+
+from pathlib import Path
 
 import pytest
 
@@ -11,28 +15,7 @@ from embedq.broker.stats import broker_stats, queue_stats
 from embedq.clock import VirtualClock
 from embedq.errors import StaleLease
 from embedq.message import draft
-
-
-@pytest.fixture
-def clock() -> VirtualClock:
-    return VirtualClock()
-
-
-@pytest.fixture(params=["memory", "file"])
-def engine(request, clock: VirtualClock, tmp_path):
-    path = ":memory:" if request.param == "memory" else tmp_path / "q.db"
-    with open_engine(path, clock=clock, upkeep=False) as opened:
-        yield opened
-
-
-@pytest.fixture
-def queue(engine: Engine) -> QueueState:
-    return engine.queue("orders")
-
-
-@pytest.fixture
-def group(engine: Engine, queue: QueueState) -> GroupState:
-    return engine.group(queue)
+from embedq.policy import QueuePolicy
 
 
 def fill(engine: Engine, queue: QueueState) -> int:
@@ -44,7 +27,7 @@ def fill(engine: Engine, queue: QueueState) -> int:
     return 2 * PURGE_BATCH + 5
 
 
-def test_a_purged_queue_is_empty_for_everybody_and_goes_on(
+def test_purged_queue_is_empty_and_usable(
     engine: Engine, queue: QueueState, group: GroupState, clock: VirtualClock
 ) -> None:
     audit = engine.group(queue, "audit", "beginning")
@@ -63,7 +46,9 @@ def test_a_purged_queue_is_empty_for_everybody_and_goes_on(
     assert [len(engine.claim(each, 9)) for each in (group, audit)] == [1, 1]
 
 
-def test_what_is_put_meanwhile_stays(engine: Engine, queue: QueueState, group: GroupState) -> None:
+def test_messages_put_during_a_purge_are_kept(
+    engine: Engine, queue: QueueState, group: GroupState
+) -> None:
     count = fill(engine, queue)
     put: list[int] = []
 
@@ -99,16 +84,21 @@ def test_stats_count(
     (first, second) = engine.claim(group, 2)
     engine.ack(first)
     engine.reject(second)
-    told = queue_stats(engine, queue)
-    mine = told.group("default")
+    reported = queue_stats(engine, queue)
+    mine = reported.group("default")
     assert mine is not None
-    assert (told.stored, told.length, told.dead, told.put) == (count - 2, count - 2, 1, count)
+    assert (reported.stored, reported.length, reported.dead, reported.put) == (
+        count - 2,
+        count - 2,
+        1,
+        count,
+    )
     assert (mine.waiting, mine.delayed, mine.leased) == (count - 2, 1, 0)
     assert (mine.delivered, mine.acked, mine.oldest_s) == (2, 1, 10.0)
-    assert told.events["dead"] == 1
-    assert told.group("nobody") is None
+    assert reported.events["dead"] == 1
+    assert reported.group("nobody") is None
     now = broker_stats(engine)
-    assert now.queue("orders") == told
+    assert now.queue("orders") == reported
     assert now.queue("none") is None
     assert (now.exact, now.trouble, now.uptime_s) == (True, None, 10.0)
     assert now.rates(earlier)["put"] == count / 10
@@ -121,3 +111,62 @@ def test_an_empty_queue_has_no_age(engine: Engine, queue: QueueState, group: Gro
     assert queue_stats(engine, other).oldest_s is None
     engine.put(other, b"x")
     assert queue_stats(engine, other).oldest_s == 0
+
+
+RETAINING = QueuePolicy(retain_ms=1_000_000)
+
+
+def settle_all(engine: Engine, name: str = "orders") -> None:
+    group = engine.group(engine.queue(name))
+    engine.ack(*engine.claim(group, 100))
+
+
+def test_retained_messages_are_deleted_when_retention_is_turned_off(tmp_path: Path) -> None:
+    with open_engine(tmp_path / "q.db", clock=VirtualClock(), upkeep=False) as engine:
+        queue = engine.queue("orders", RETAINING)
+        engine.put_many(queue, [b"a", b"b", b"c"])
+        settle_all(engine)
+        waiting = engine.put(queue, b"d")
+        assert queue.stored == 4
+        engine.queue("orders", QueuePolicy())
+        engine.maintenance.run_once()
+        assert [message.seq for message in engine.peek(queue)] == [waiting]
+        assert (queue.stored, queue.groups[0].settled) == (1, 0)
+
+
+def test_next_host_finishes_an_interrupted_collection(tmp_path: Path) -> None:
+    path = tmp_path / "q.db"
+    first = open_engine(path, clock=VirtualClock(), upkeep=False)
+    queue = first.queue("orders", RETAINING)
+    first.put_many(queue, [b"a", b"b"])
+    settle_all(first)
+    first.queue("orders", QueuePolicy())  # the host dies before it can collect
+    first.writer.close()
+    first.store.close(clean=False)
+    with open_engine(path, clock=VirtualClock(), upkeep=False) as engine:
+        engine.maintenance.recount()
+        engine.maintenance.run_once()
+        queue = engine.queue("orders")
+        assert engine.peek(queue) == []
+        assert (queue.stored, queue.groups[0].settled) == (0, 0)
+
+
+def test_crash_alone_does_not_trigger_collection(tmp_path: Path) -> None:
+    path = tmp_path / "q.db"
+    first = open_engine(path, upkeep=False)
+    first.group(first.queue("orders"))
+    first.put_many(first.queue("orders"), [b"a", b"b"])
+    first.writer.close()
+    first.store.close(clean=False)
+    with open_engine(path, upkeep=False) as engine:
+        engine.maintenance.recount()
+        assert not engine.queue("orders").needs_collect
+        assert engine.queue("orders").stored == 2
+
+
+def test_a_clean_start_collects_nothing(tmp_path: Path) -> None:
+    path = tmp_path / "q.db"
+    with open_engine(path, upkeep=False) as engine:
+        engine.put(engine.queue("orders"), b"a")
+    with open_engine(path, upkeep=False) as engine:
+        assert not engine.queue("orders").needs_collect

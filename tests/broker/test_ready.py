@@ -1,4 +1,4 @@
-"""The ready index hands out the right messages in the right order, within its bounds."""
+"""Delivery order and memory bounds of the ready index."""
 
 from collections.abc import Callable
 
@@ -28,7 +28,7 @@ def waiting(seq: int, priority: int = 0, key: str | None = None, due: int | None
 def live(
     head_max: int = 10, find_key: Callable[[str, int], Waiting | None] = nothing
 ) -> ReadyIndex:
-    """Return an index that has looked at an empty store."""
+    """Return an index that has loaded an empty store."""
     index = ReadyIndex(0, head_max=head_max, find_key=find_key)
     while (wanted := index.needs_refill(1, NOW)) is not None:
         if isinstance(wanted, Timeline):
@@ -54,10 +54,7 @@ def row(index: ReadyIndex, seq: int, priority: int = 0, due: int | None = None, 
     index.put_row(seq, priority, due, key, None, NOW)
 
 
-# -------------------------------------------------------------------------------- order
-
-
-def test_a_new_index_asks_for_times_first_then_for_every_priority_from_the_top() -> None:
+def test_new_index_loads_timelines_then_priorities_in_descending_order() -> None:
     index = ReadyIndex(5, head_max=10, find_key=nothing)
     asked: list[object] = []
     while (wanted := index.needs_refill(1, NOW)) is not None:
@@ -91,7 +88,7 @@ def test_higher_priorities_come_first_and_in_one_claim_with_lower_ones() -> None
     assert take(index) == [6, 2]
 
 
-def test_what_comes_back_goes_to_its_old_place() -> None:
+def test_requeued_message_keeps_its_position() -> None:
     index = live()
     index.put_plain(1, 4)
     row(index, 5, priority=3)
@@ -103,7 +100,7 @@ def test_what_comes_back_goes_to_its_old_place() -> None:
     assert take(index) == [5, 1, 3, 4]
 
 
-def test_a_taken_message_of_some_priority_brings_what_it_needs_to_come_back() -> None:
+def test_taken_message_keeps_its_priority_in_an_entry() -> None:
     index = live()
     row(index, 1, priority=4)
     fresh, ((seq, entry),), order = index.take(1, NOW)
@@ -111,25 +108,25 @@ def test_a_taken_message_of_some_priority_brings_what_it_needs_to_come_back() ->
     assert (entry.priority, entry.attempt, entry.key) == (4, 0, None)
 
 
-def test_before_a_lower_priority_has_its_turn_the_store_is_asked_for_the_higher_one() -> None:
+def test_higher_priority_is_refilled_before_a_lower_one_is_taken() -> None:
     index = live(head_max=1)
     row(index, 1, priority=5)
-    row(index, 2, priority=5)  # no room: it is left to the store
+    row(index, 2, priority=5)  # the head is full
     index.put_plain(3, 1)
     assert take(index) == [1]
     assert index.needs_refill(1, NOW) == 5
     index.load(5, Chunk([2], [], 2), 3, index_error)
     assert index.needs_refill(1, NOW) is None
-    assert index.needs_refill(2, NOW) == 5  # there may be more of it
+    assert index.needs_refill(2, NOW) == 5  # the store may have more
     index.load(5, Chunk([], [], 3), 3, index_error)
     assert take(index, 2) == [2, 3]
 
 
-def test_what_comes_back_from_beyond_what_was_loaded_waits_for_those_before_it() -> None:
+def test_requeued_message_waits_for_earlier_unloaded_messages() -> None:
     index = live(head_max=2)
     index.put_plain(1, 2)
     assert take(index) == [1, 2]
-    index.put_plain(3, 3)  # too many: from here on the store has them
+    index.put_plain(3, 3)  # exceeds the head, so these stay in the store
     index.requeue(2, Entry())
     assert index.needs_refill(1, NOW) is None
     assert take(index, 1) == [2]
@@ -137,9 +134,6 @@ def test_what_comes_back_from_beyond_what_was_loaded_waits_for_those_before_it()
     index.requeue(5, Entry())
     assert take(index, 1) == [3]
     assert index.needs_refill(1, NOW) == 0
-
-
-# ------------------------------------------------------------------------------- bounds
 
 
 def test_a_head_that_is_full_leaves_the_rest_to_the_store() -> None:
@@ -153,7 +147,7 @@ def test_a_head_that_is_full_leaves_the_rest_to_the_store() -> None:
     assert index.needs_refill(4, NOW) == 0
 
 
-def test_a_put_of_more_than_a_head_holds_goes_to_the_store_whole() -> None:
+def test_put_larger_than_the_head_is_not_indexed() -> None:
     index = live(head_max=3)
     index.put_plain(1, 4)
     stream = index.streams[0]
@@ -172,15 +166,15 @@ def test_a_stream_is_live_again_when_a_chunk_reaches_the_last_message() -> None:
     assert index.needs_refill(1, NOW) == 0
 
 
-def test_a_chunk_does_not_bring_what_memory_has() -> None:
+def test_chunk_does_not_duplicate_indexed_messages() -> None:
     index = live(head_max=1)
     index.put_plain(1, 3)
-    index.requeue(2, Entry())  # it was leased when everything was read again
+    index.requeue(2, Entry())  # it was leased during the rebuild
     index.load(0, Chunk([1, 2, 3], [], 3), 3, index_error)
     assert take(index) == [1, 2, 3]
 
 
-def test_what_is_settled_while_a_chunk_is_read_does_not_come_with_it() -> None:
+def test_message_settled_during_a_read_is_not_indexed() -> None:
     index = live(head_max=1)
     index.put_plain(1, 3)
     index.begin_load()
@@ -195,10 +189,7 @@ def test_what_is_settled_while_a_chunk_is_read_does_not_come_with_it() -> None:
     assert take(index) == [5]
 
 
-# -------------------------------------------------------------------------------- times
-
-
-def test_a_delayed_message_comes_when_its_time_has_come() -> None:
+def test_delayed_message_is_ready_when_due() -> None:
     index = live()
     row(index, 1, due=NOW + 5, priority=2)
     index.put_plain(2, 1)
@@ -209,7 +200,7 @@ def test_a_delayed_message_comes_when_its_time_has_come() -> None:
     assert index.next_due() is None
 
 
-def test_a_retry_waits_and_then_has_its_old_place() -> None:
+def test_due_retry_keeps_its_position() -> None:
     index = live()
     index.put_plain(1, 3)
     assert take(index, 2) == [1, 2]
@@ -237,7 +228,7 @@ def test_no_more_is_loaded_while_enough_is_ready() -> None:
     assert index.needs_refill(1, NOW) is index.delayed
 
 
-def test_a_time_is_forgotten_when_its_message_is_taken_out() -> None:
+def test_discard_removes_the_due_time() -> None:
     index = live()
     row(index, 1, due=NOW + 5)
     row(index, 2, due=NOW + 6, key="k")
@@ -248,19 +239,16 @@ def test_a_time_is_forgotten_when_its_message_is_taken_out() -> None:
     assert not index.entries
 
 
-# --------------------------------------------------------------------------------- keys
-
-
-def test_of_a_key_one_message_moves() -> None:
+def test_one_message_per_key_is_deliverable() -> None:
     index = live()
     row(index, 1, key="a")
     row(index, 2, key="a")
     row(index, 3, key="b")
     assert take(index) == [1, 3]
-    assert index.open_key("a") is None  # one moves already
+    assert index.open_key("a") is None  # the key is already active
 
 
-def test_when_it_is_settled_the_next_one_is_looked_for_behind_it() -> None:
+def test_closing_a_key_finds_its_next_message() -> None:
     asked: list[tuple[str, int]] = []
 
     def find(key: str, after: int) -> Waiting | None:
@@ -269,7 +257,7 @@ def test_when_it_is_settled_the_next_one_is_looked_for_behind_it() -> None:
 
     index = live(find_key=find)
     row(index, 1, key="a")
-    assert index.close_key("a", 7) is None  # that one did not move
+    assert index.close_key("a", 7) is None  # not the key's active message
     found = index.close_key("a", 1)
     assert found is not None
     assert (found.seq, index.keys) == (2, {"a": 2})
@@ -283,17 +271,14 @@ def test_a_message_of_a_key_does_not_overtake_one_that_was_not_loaded_yet() -> N
     row(index, 3, key="a")  # in the store: its stream is not live
     row(index, 4, key="a", priority=5)
     assert index.keys == {}
-    assert index.needs_refill(1, NOW) == 5  # loading asks the store who is the first
+    assert index.needs_refill(1, NOW) == 5  # the refill finds the key's first message
 
 
-def test_a_key_is_not_stuck_however_many_wait_for_their_times() -> None:
+def test_delayed_keyed_messages_are_never_evicted() -> None:
     index = live(head_max=2)
     for seq in range(1, 100):
         row(index, seq, due=NOW + seq, key=f"key {seq}")
     assert take(index, 100, NOW + 100) == list(range(1, 100))
-
-
-# ----------------------------------------------------------------------------- suspects
 
 
 def test_suspects_are_handed_out_one_at_a_time_and_first() -> None:
@@ -309,10 +294,7 @@ def test_suspects_are_handed_out_one_at_a_time_and_first() -> None:
     assert take(index) == [5]
 
 
-# ------------------------------------------------------------------------------ the tail
-
-
-def test_what_is_at_the_tail_comes_behind_what_waited_and_before_what_came_later() -> None:
+def test_tail_is_between_earlier_and_later_messages() -> None:
     index = live()
     index.put_plain(1, 3)
     assert take(index, 1) == [1]
@@ -332,7 +314,7 @@ def test_a_higher_priority_at_the_tail_comes_first() -> None:
     assert take(index) == [1, 2]
 
 
-def test_what_the_tail_has_in_the_store_only_is_read_before_anything_is_taken() -> None:
+def test_unloaded_tail_is_read_before_taking() -> None:
     index = live(head_max=1)
     for seq in range(1, 4):
         index.to_tail(tail.due_of(0, 10 + seq), seq, Entry(0, 1))
@@ -342,7 +324,7 @@ def test_what_the_tail_has_in_the_store_only_is_read_before_anything_is_taken() 
     assert index.needs_refill(1, NOW) is index.tail
 
 
-def test_a_damaged_place_is_a_place_of_some_priority() -> None:
+def test_corrupt_place_maps_to_a_valid_priority() -> None:
     for due in (-1, -(1 << 63), tail.due_of(9, 0), tail.due_of(0, 1 << 55)):
         assert 0 <= tail.priority_of(due) <= 9
         index = live()
@@ -350,10 +332,7 @@ def test_a_damaged_place_is_a_place_of_some_priority() -> None:
         assert take(index) == [1]
 
 
-# -------------------------------------------------------------------------------- floor
-
-
-def test_nothing_waits_up_to_the_floor() -> None:
+def test_floor_is_below_all_waiting_messages() -> None:
     index = live()
     assert index.floor(9, None) == 9
     assert index.floor(9, 4) == 3
@@ -364,7 +343,7 @@ def test_nothing_waits_up_to_the_floor() -> None:
     assert index.floor(11, 11) == 9
 
 
-def test_where_memory_has_not_looked_the_floor_does_not_go() -> None:
+def test_floor_does_not_pass_unloaded_messages() -> None:
     index = live(head_max=1)
     index.put_plain(1, 3)
     assert index.floor(3, None) == 0
@@ -374,10 +353,7 @@ def test_where_memory_has_not_looked_the_floor_does_not_go() -> None:
     assert index.floor(3, None) is None
 
 
-# -------------------------------------------------------------------------- the short way
-
-
-def test_the_short_way_takes_the_next_plain_message() -> None:
+def test_fast_path_takes_the_next_plain_message() -> None:
     index = live()
     index.put_plain(1, 2)
     assert [index.take_plain(NOW) for _ in range(3)] == [1, 2, None]
@@ -410,7 +386,7 @@ def _retry_in_the_store(index: ReadyIndex) -> None:
 @pytest.mark.parametrize(
     "arrive", [_returned, _urgent, _later, _keyed, _suspect, _retry_in_the_store]
 )
-def test_the_short_way_is_closed_when_something_else_is_about(
+def test_fast_path_is_disabled_by_other_messages(
     arrive: Callable[[ReadyIndex], None],
 ) -> None:
     index = live()
@@ -420,23 +396,21 @@ def test_the_short_way_is_closed_when_something_else_is_about(
     assert list(index.streams[0].head)[:2] == [2, 3]
 
 
-# -------------------------------------------------------------------------- the machine
-
-
-def test_the_index_hands_out_what_it_must_whatever_happens() -> None:
+@pytest.mark.slow
+def test_index_matches_the_model() -> None:
     run_state_machine_as_test(ReadyMachine, settings=SETTINGS)
 
 
-class ForgetsWhatPassed(ReadyIndex):
-    """Believes a chunk that was read before a message was stored."""
+class IgnoresSkipped(ReadyIndex):
+    """Trusts a chunk that was read before a message was stored."""
 
     def _schedule(self, timeline: Timeline, due: int, seq: int, entry: Entry) -> None:
         if timeline.covers(due, seq):
             super()._schedule(timeline, due, seq, entry)
 
 
-class BoundsKeys(ReadyIndex):
-    """Leaves keyed messages to the store that nobody loads from there."""
+class EvictsKeyed(ReadyIndex):
+    """Evicts keyed messages, which are never reloaded."""
 
     def reset(self, floor: int) -> None:
         super().reset(floor)
@@ -445,7 +419,7 @@ class BoundsKeys(ReadyIndex):
 
 
 class FloorsTooHigh(ReadyIndex):
-    """Overlooks what waits for a time or came back."""
+    """Ignores delayed and requeued messages."""
 
     def floor(self, last: int, leased: int | None) -> int | None:
         entries, self.entries = self.entries, {}
@@ -455,11 +429,12 @@ class FloorsTooHigh(ReadyIndex):
             self.entries = entries
 
 
-@pytest.mark.parametrize("mutant", [ForgetsWhatPassed, BoundsKeys, FloorsTooHigh])
-def test_the_machine_notices_a_mutant(mutant: type[ReadyIndex]) -> None:
-    spoilt = type("Spoilt", (ReadyMachine,), {"index_type": mutant})
+@pytest.mark.parametrize("mutant", [IgnoresSkipped, EvictsKeyed, FloorsTooHigh])
+@pytest.mark.slow
+def test_machine_detects_a_mutant(mutant: type[ReadyIndex]) -> None:
+    faulty = type("Spoilt", (ReadyMachine,), {"index_type": mutant})
     search = settings(
         SETTINGS, max_examples=200, database=None, derandomize=True, phases=[Phase.generate]
     )
     with pytest.raises((AssertionError, KeyError)):
-        run_state_machine_as_test(spoilt, settings=search)
+        run_state_machine_as_test(faulty, settings=search)

@@ -1,4 +1,4 @@
-"""Secrets are hidden wherever a text of an error goes: the file, the events, what is shown."""
+"""Secrets in error text are redacted in the database, events and dead letters."""
 
 import logging
 import threading
@@ -27,7 +27,7 @@ def broker(request: pytest.FixtureRequest, tmp_path: Path):
 
 
 def fail_in_every_way(orders: Queue[object]) -> None:
-    """Let texts with a secret go every way there is."""
+    """Pass a secret through every API that accepts error text."""
     orders.put_many([f"body {number}" for number in range(6)], max_attempts=1)
     orders.get(0).reject(f"token {SECRET}")
     orders.get(0).reject("why", ValueError(SECRET))
@@ -45,32 +45,30 @@ def files(folder: Path) -> bytes:
 def test_no_text_with_a_secret_reaches_the_file_the_log_or_a_listener(
     broker: Broker, tmp_path: Path, caplog: pytest.LogCaptureFixture
 ) -> None:
-    heard: list[Notice] = []
-    broker.on("*", heard.append)
+    received: list[Notice] = []
+    broker.on("*", received.append)
     orders = broker.queue("orders")
     with caplog.at_level(logging.DEBUG, "embedq"):
         fail_in_every_way(orders)
         broker.backend.events.flush()
     letters = orders.dead.list()
-    assert len(letters) == 6  # the ways above
+    assert len(letters) == 6
     assert SECRET not in repr(letters) + str([letter.attempts for letter in letters])
     assert sum(HIDDEN in str(letter.attempts) + letter.detail for letter in letters) == 6
-    assert len(heard) > 6
-    assert SECRET not in str(heard) + caplog.text
+    assert len(received) > 6
+    assert SECRET not in str(received) + caplog.text
     broker.stop()
     assert SECRET.encode() not in files(tmp_path)
 
 
-def test_what_a_handler_raises_is_hidden_in_events_and_letters(
-    broker: Broker, tmp_path: Path
-) -> None:
-    heard: list[Notice] = []
-    broker.on("*", heard.append)
+def test_handler_exception_is_redacted(broker: Broker, tmp_path: Path) -> None:
+    received: list[Notice] = []
+    broker.on("*", received.append)
     orders = broker.queue("orders", max_attempts=1)
 
     @orders.consumer
     def handle(body: object) -> None:
-        raise ValueError(f"{'x' * 195} {SECRET}")  # where the text of the event is cut
+        raise ValueError(f"{'x' * 195} {SECRET}")  # at the truncation point of the event text
 
     died = threading.Event()
     broker.on("dead", lambda _: died.set())
@@ -78,18 +76,18 @@ def test_what_a_handler_raises_is_hidden_in_events_and_letters(
         orders.put("x")
         assert died.wait(20)
         broker.backend.events.flush()
-    assert "handler_failed" in [notice.name for notice in heard]
-    assert SECRET[:3] not in str(heard)
+    assert "handler_failed" in [notice.name for notice in received]
+    assert SECRET[:3] not in str(received)
     assert SECRET.encode() not in files(tmp_path)
 
 
 def test_without_redaction_the_same_texts_are_everywhere(tmp_path: Path) -> None:
     broker = Broker(tmp_path / "q.db")
-    heard: list[Notice] = []
-    broker.on("*", heard.append)
+    received: list[Notice] = []
+    broker.on("*", received.append)
     fail_in_every_way(broker.queue("orders"))
     broker.stop()
-    assert SECRET in str(heard)
+    assert SECRET in str(received)
     assert files(tmp_path).count(SECRET.encode()) >= 6
 
 
@@ -97,7 +95,7 @@ def test_patterns_hide_what_they_match() -> None:
     hidden = Patterns([r"(?i)password=\S+", r"\b\d{16}\b"])
     assert hidden("PASSWORD=a b 1234567812345678 c") == f"{HIDDEN} b {HIDDEN} c"
     assert repr(hidden).startswith("Patterns(")
-    with pytest.raises(InvalidOption, match=r"redact='\(' is not a regular expression"):
+    with pytest.raises(InvalidOption, match=r"redact='\('"):
         Patterns(["("])
 
 

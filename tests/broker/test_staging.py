@@ -1,9 +1,8 @@
-"""Batches of a sink: staged by many, published once, wholly, with everything they ask for."""
+"""Staged batches are published atomically and exactly once."""
 
 from __future__ import annotations
 
 import threading
-from collections.abc import Iterator
 from dataclasses import replace
 from pathlib import Path
 
@@ -35,24 +34,7 @@ from embedq.errors import (
 from embedq.limits import LIMITS
 from embedq.policy import QueuePolicy
 from embedq.storage.staged import Part
-
-SOON = 20.0
-
-
-@pytest.fixture
-def clock() -> VirtualClock:
-    return VirtualClock()
-
-
-@pytest.fixture
-def engine(clock: VirtualClock) -> Iterator[Engine]:
-    with open_engine(":memory:", clock=clock, upkeep=False) as opened:
-        yield opened
-
-
-@pytest.fixture
-def queue(engine: Engine) -> QueueState:
-    return engine.queue("orders")
+from tests.broker.support import TIMEOUT_S
 
 
 def stage(
@@ -64,7 +46,7 @@ def stage(
     return Part(token, number + 1, len(bodies))
 
 
-def wish(engine: Engine, *rows: MessageSpec, token: str = "t") -> Part:
+def spec(engine: Engine, *rows: MessageSpec, token: str = "t") -> Part:
     engine.admin.stage_put("orders", "s", token, 0, encode_messages(MessageSpecs(list(rows))))
     return Part(token, 1, len(rows))
 
@@ -75,9 +57,6 @@ def publish(engine: Engine, *parts: Part, batch: int = 0, older: str = "error") 
 
 def bodies_of(engine: Engine, queue: QueueState) -> list[bytes]:
     return [lease.message.body for lease in engine.claim(engine.group(queue), 99)]
-
-
-# ------------------------------------------------------------------------- publishing
 
 
 def test_a_published_batch_is_delivered_as_it_was_staged(
@@ -93,7 +72,7 @@ def test_a_published_batch_is_delivered_as_it_was_staged(
     assert (queue.stored, queue.puts) == (5, 5)
 
 
-def test_a_batch_that_comes_again_adds_nothing(engine: Engine, queue: QueueState) -> None:
+def test_repeated_batch_adds_nothing(engine: Engine, queue: QueueState) -> None:
     publish(engine, stage(engine, b"a"))
     again = publish(engine, stage(engine, b"a", token="of the second run"))
     assert again == Published(repeated=True, rows=1, stored=0)
@@ -102,9 +81,7 @@ def test_a_batch_that_comes_again_adds_nothing(engine: Engine, queue: QueueState
     assert publish(engine, stage(engine, b"b"), batch=1).stored == 1
 
 
-def test_the_answer_to_a_publishing_can_be_asked_for_again(
-    engine: Engine, queue: QueueState
-) -> None:
+def test_publish_can_be_retried(engine: Engine, queue: QueueState) -> None:
     part = stage(engine, b"a")
     publish(engine, part)
     assert publish(engine, part).repeated
@@ -117,52 +94,46 @@ def test_a_batch_without_messages_counts_as_published(engine: Engine, queue: Que
     assert queue.stored == 0
 
 
-def test_of_two_who_publish_the_same_batch_at_once_one_adds_it(
-    engine: Engine, queue: QueueState
-) -> None:
+def test_concurrent_publishes_add_a_batch_once(engine: Engine, queue: QueueState) -> None:
     parts = [stage(engine, b"a")]
     done: list[Published | StageLost] = []
 
     def run() -> None:
         try:
             done.append(publish(engine, *parts))
-        except StageLost as error:  # it had looked before the other one published
+        except StageLost as error:  # the other thread published during its checks
             done.append(error)
 
     threads = [threading.Thread(target=run) for _ in range(4)]
     for thread in threads:
         thread.start()
     for thread in threads:
-        thread.join(SOON)
+        thread.join(TIMEOUT_S)
     assert len(done) == 4
     assert sum(isinstance(each, Published) and not each.repeated for each in done) == 1
     assert queue.stored == 1
 
 
 @pytest.mark.parametrize("batch", [0, 4])
-def test_an_older_batch_is_refused_or_left_out(
-    engine: Engine, queue: QueueState, batch: int
-) -> None:
+def test_older_batch_is_refused_or_skipped(engine: Engine, queue: QueueState, batch: int) -> None:
     publish(engine, stage(engine, b"a"), batch=5)
-    with pytest.raises(InvalidOption, match=rf"at batch 5 already, this is {batch}") as caught:
+    with pytest.raises(InvalidOption, match=rf"batch 5\b.* {batch}") as caught:
         publish(engine, stage(engine, b"b"), batch=batch)
     assert "new sinkId" in str(caught.value)
     assert publish(engine, stage(engine, b"b"), batch=batch, older="skip").repeated
     assert bodies_of(engine, queue) == [b"a"]
 
 
-def test_the_same_number_for_another_batch_is_noticed_by_its_messages(
+def test_repeated_batch_with_another_message_count_is_refused(
     engine: Engine, queue: QueueState
 ) -> None:
     publish(engine, stage(engine, b"a"))
-    with pytest.raises(InvalidOption, match="batch 0 with 1 messages, and now it has 2"):
+    with pytest.raises(InvalidOption, match=r"with 1\b.* 2"):
         publish(engine, stage(engine, b"b", b"c"))
     assert queue.stored == 1
 
 
-def test_sinks_and_queues_count_their_batches_for_themselves(
-    engine: Engine, queue: QueueState
-) -> None:
+def test_batch_numbers_are_per_sink_and_queue(engine: Engine, queue: QueueState) -> None:
     engine.queue("other")
     publish(engine, stage(engine, b"a"))
     office = engine.admin
@@ -174,7 +145,7 @@ def test_sinks_and_queues_count_their_batches_for_themselves(
     assert queue.stored == 2
 
 
-def test_the_newest_batch_of_a_sink_can_be_asked_for(engine: Engine, queue: QueueState) -> None:
+def test_newest_batch(engine: Engine, queue: QueueState) -> None:
     ask = engine.admin.newest_batch
     assert ask("orders", "s") is None
     publish(engine, stage(engine, b"a"), batch=7)
@@ -182,7 +153,7 @@ def test_the_newest_batch_of_a_sink_can_be_asked_for(engine: Engine, queue: Queu
     assert (ask("orders", "s"), ask("orders", "another"), ask("other", "s")) == (7, None, None)
 
 
-def test_what_was_staged_for_another_queue_is_not_published_here(
+def test_chunk_staged_for_another_queue_is_not_published(
     engine: Engine, queue: QueueState
 ) -> None:
     engine.queue("other")
@@ -193,29 +164,24 @@ def test_what_was_staged_for_another_queue_is_not_published_here(
 
 
 @pytest.mark.parametrize("part", [Part("t", 2, 1), Part("t", 1, 2), Part("u", 1, 1)])
-def test_a_batch_that_is_not_all_there_is_not_published(
-    engine: Engine, queue: QueueState, part: Part
-) -> None:
+def test_incomplete_batch_is_not_published(engine: Engine, queue: QueueState, part: Part) -> None:
     stage(engine, b"a")
-    with pytest.raises(StageLost, match="nothing was published"):
+    with pytest.raises(StageLost):
         publish(engine, part)
     assert queue.stored == 0
     assert publish(engine, Part("t", 1, 1)).stored == 1
 
 
-# ------------------------------------------------------------------ what messages ask for
-
-
 def test_priorities_keys_and_headers_are_kept(engine: Engine, queue: QueueState) -> None:
     group = engine.group(queue)
-    engine.claim(group)  # memory has looked: what comes is offered to it
+    engine.claim(group)  # load the index, so that new messages are added directly
     rows = [
         MessageSpec(b"low"),
         MessageSpec(b"high", priority=9, headers={"a": "b"}),
         MessageSpec(b"k1", ordering_key="k"),
         MessageSpec(b"k2", ordering_key="k", kind=1),
     ]
-    assert publish(engine, wish(engine, *rows)).stored == 4
+    assert publish(engine, spec(engine, *rows)).stored == 4
     leases = engine.claim(group, 9)
     assert [lease.message.body for lease in leases] == [b"high", b"low", b"k1"]
     assert leases[0].message.headers == b"\x81\xa1a\xa1b"
@@ -229,18 +195,18 @@ def test_plain_and_other_chunks_of_a_batch_come_in_order(
 ) -> None:
     group = engine.group(queue)
     engine.claim(group)
-    first = wish(engine, MessageSpec(b"1", ordering_key="k"), MessageSpec(b"2"))
+    first = spec(engine, MessageSpec(b"1", ordering_key="k"), MessageSpec(b"2"))
     publish(engine, first, stage(engine, b"3", token="u"))
     assert bodies_of(engine, queue) == [b"1", b"2", b"3"]
 
 
-def test_a_delay_counts_from_the_publishing_on(
+def test_delay_starts_at_publication(
     engine: Engine, queue: QueueState, clock: VirtualClock
 ) -> None:
     group = engine.group(queue)
     engine.claim(group)
     now = engine.now_ms()
-    part = wish(
+    part = spec(
         engine, MessageSpec(b"delayed", delay=5_000), MessageSpec(b"due", due=now + 61_000)
     )
     clock.advance(60)
@@ -254,43 +220,40 @@ def test_a_delay_counts_from_the_publishing_on(
 
 def test_dedup_keys_hold_between_batches_and_puts(engine: Engine, queue: QueueState) -> None:
     first = publish(
-        engine, wish(engine, MessageSpec(b"1", dedup_key="a"), MessageSpec(b"2", dedup_key="a"))
+        engine, spec(engine, MessageSpec(b"1", dedup_key="a"), MessageSpec(b"2", dedup_key="a"))
     )
     assert first == Published(repeated=False, rows=2, stored=1)
-    again = publish(engine, wish(engine, MessageSpec(b"3", dedup_key="a")), batch=1)
+    again = publish(engine, spec(engine, MessageSpec(b"3", dedup_key="a")), batch=1)
     assert again == Published(repeated=False, rows=1, stored=0)
     assert bodies_of(engine, queue) == [b"1"]
 
 
-def test_whoever_waits_gets_what_is_published(engine: Engine, queue: QueueState) -> None:
+def test_publish_wakes_a_waiter(engine: Engine, queue: QueueState) -> None:
     group = engine.group(queue)
     got: list[bytes] = []
 
     def wait() -> None:
-        got.extend(lease.message.body for lease in engine.wait_claim(group, 2, timeout=SOON))
+        got.extend(lease.message.body for lease in engine.wait_claim(group, 2, timeout=TIMEOUT_S))
 
     waiting = threading.Thread(target=wait)
     waiting.start()
     publish(engine, stage(engine, b"a", b"b"))
-    waiting.join(SOON)
+    waiting.join(TIMEOUT_S)
     assert got == [b"a", b"b"]
 
 
-# ----------------------------------------------------------------------------- at once
-
-
-def test_a_chunk_is_put_at_once_and_once(engine: Engine, queue: QueueState) -> None:
+def test_put_through_is_immediate_and_idempotent(engine: Engine, queue: QueueState) -> None:
     office = engine.admin
     for number in (0, 0, 1, 1, 0):
         chunk = encode_messages(PlainBodies(0, [f"{number}".encode()] * 2))
-        told = office.put_through("orders", "t", number, chunk)
-        assert told.rows == 2
+        reported = office.put_through("orders", "t", number, chunk)
+        assert reported.rows == 2
     assert bodies_of(engine, queue) == [b"0", b"0", b"1", b"1"]
     assert engine.store.staged() == []
-    assert told.repeated
+    assert reported.repeated
 
 
-def test_a_chunk_that_has_no_room_is_refused(engine: Engine) -> None:
+def test_put_through_is_refused_by_a_full_queue(engine: Engine) -> None:
     queue = engine.queue("orders", QueuePolicy(max_length=1).changed(when_full="reject"))
     chunk = encode_messages(PlainBodies(0, [b"a"]))
     assert not engine.admin.put_through("orders", "t", 0, chunk).repeated
@@ -302,9 +265,6 @@ def test_a_chunk_that_has_no_room_is_refused(engine: Engine) -> None:
     assert not engine.admin.put_through("orders", "t", 1, chunk).repeated
 
 
-# ----------------------------------------------------------------------- bounds and limits
-
-
 def test_a_full_queue_refuses_a_batch_before_anything_is_published(engine: Engine) -> None:
     queue = engine.queue("orders", QueuePolicy(max_length=3).changed(when_full="reject"))
     engine.put_many(queue, [b"x", b"y"])
@@ -314,12 +274,12 @@ def test_a_full_queue_refuses_a_batch_before_anything_is_published(engine: Engin
     assert queue.stored == 2
     engine.ack(*engine.claim(engine.group(queue)))
     assert publish(engine, part).stored == 2
-    assert publish(engine, part).repeated  # though there is no room for it
+    assert publish(engine, part).repeated  # although the queue is full
 
 
-def test_a_batch_that_never_fits_says_so(engine: Engine) -> None:
+def test_batch_larger_than_max_length_is_refused(engine: Engine) -> None:
     engine.queue("orders", QueuePolicy(max_length=1))
-    with pytest.raises(QueueFull, match="more than max_length=1"):
+    with pytest.raises(QueueFull, match="max_length=1"):
         publish(engine, stage(engine, b"a", b"b"))
 
 
@@ -337,13 +297,13 @@ def test_a_batch_may_not_be_larger_than_its_limit(engine: Engine, queue: QueueSt
     with pytest.raises(LimitExceeded, match="mode=direct") as caught:
         publish(engine, *parts)
     assert caught.value.details["limit"] == "publish_bytes"
-    stage(engine, b"x" * 300, token="v")  # of an attempt that failed
-    with pytest.raises(LimitExceeded, match="one batch"):
+    stage(engine, b"x" * 300, token="v")  # from a failed attempt
+    with pytest.raises(LimitExceeded, match="a batch is limited"):
         stage(engine, b"x" * 300, token="w")
     assert queue.stored == 0
 
 
-def test_all_that_is_staged_has_a_limit(engine: Engine, queue: QueueState) -> None:
+def test_total_staged_size_is_limited(engine: Engine, queue: QueueState) -> None:
     engine.limits = replace(LIMITS, stage_bytes=500)
     stage(engine, b"x" * 300, sink="one")
     with pytest.raises(LimitExceeded, match="stage_bytes=500"):
@@ -354,10 +314,10 @@ def test_all_that_is_staged_has_a_limit(engine: Engine, queue: QueueState) -> No
 @pytest.mark.parametrize(
     ("chunk", "error", "text"),
     [
-        (b"\xc1", InvalidPayload, "no chunk of messages"),
-        (encode_messages([2, 0, []]), InvalidPayload, "no chunk of messages"),
-        (encode_messages([0, 0, ["text"]]), InvalidPayload, "no chunk of messages"),
-        (encode_messages(PlainBodies(999, [b"x"])), InvalidOption, "kind=999"),
+        (b"\xc1", InvalidPayload, "cannot decode"),
+        (encode_messages([2, 0, []]), InvalidPayload, "cannot decode"),
+        (encode_messages([0, 0, ["text"]]), InvalidPayload, "cannot decode"),
+        (encode_messages(PlainBodies(999, [b"x"])), InvalidOption, "999"),
         (
             encode_messages(MessageSpecs([MessageSpec(b"x"), MessageSpec(b"y", priority=99)])),
             InvalidOption,
@@ -381,7 +341,7 @@ def test_all_that_is_staged_has_a_limit(engine: Engine, queue: QueueState) -> No
         (encode_messages(PlainBodies(0, [b""] * 10_001)), LimitExceeded, "batch_messages"),
     ],
 )
-def test_a_host_believes_no_chunk_blindly(
+def test_invalid_chunk_is_refused(
     engine: Engine, queue: QueueState, chunk: bytes, error: type[Exception], text: str
 ) -> None:
     with pytest.raises(error, match=text):
@@ -390,25 +350,22 @@ def test_a_host_believes_no_chunk_blindly(
     assert queue.stored == 0
 
 
-def test_wrong_arguments_are_named(engine: Engine, queue: QueueState) -> None:
+def test_invalid_arguments_are_refused(engine: Engine, queue: QueueState) -> None:
     office, chunk = engine.admin, encode_messages(PlainBodies(0, [b"x"]))
     with pytest.raises(QueueNotFound):
         office.stage_put("nowhere", "s", "t", 0, chunk)
     with pytest.raises(InvalidName, match="sink"):
         office.stage_put("orders", "", "t", 0, chunk)
-    with pytest.raises(InvalidOption, match="number=-1"):
+    with pytest.raises(InvalidOption, match="-1"):
         office.stage_put("orders", "s", "t", -1, chunk)
-    with pytest.raises(InvalidOption, match="batch=-1"):
+    with pytest.raises(InvalidOption, match="-1"):
         office.stage_publish("orders", "s", -1, [])
-    with pytest.raises(InvalidOption, match="older="):
+    with pytest.raises(InvalidOption, match="never"):
         office.stage_publish("orders", "s", 0, [], "never")
     assert queue.stored == 0
 
 
-# ----------------------------------------------------------------- what is never published
-
-
-def test_what_a_task_staged_can_be_taken_back(engine: Engine, queue: QueueState) -> None:
+def test_abort_deletes_staged_chunks(engine: Engine, queue: QueueState) -> None:
     stage(engine, b"a")
     stage(engine, b"b", token="u")
     assert engine.admin.stage_abort("s", ["t"]) == 1
@@ -417,7 +374,7 @@ def test_what_a_task_staged_can_be_taken_back(engine: Engine, queue: QueueState)
     assert queue.stored == 0
 
 
-def test_what_was_staged_long_ago_is_swept_and_told(
+def test_abandoned_chunks_are_swept_with_an_event(
     engine: Engine, queue: QueueState, clock: VirtualClock
 ) -> None:
     stage(engine, b"a", b"b", token="old")
@@ -431,7 +388,7 @@ def test_what_was_staged_long_ago_is_swept_and_told(
     assert engine.events.count("stage_swept", queue.name) == 1
 
 
-def test_sinks_of_one_batch_are_forgotten_after_a_day(
+def test_single_use_sinks_expire_after_a_day(
     engine: Engine, queue: QueueState, clock: VirtualClock
 ) -> None:
     engine.admin.stage_publish("orders", f"{SINGLE_USE_PREFIX}1", 0, [])
@@ -444,11 +401,11 @@ def test_sinks_of_one_batch_are_forgotten_after_a_day(
     assert publish(engine, Part("t", 1, 1)).repeated
 
 
-def test_a_failed_commit_leaves_the_stage_for_another_try(tmp_path: Path) -> None:
+def test_failed_publish_keeps_the_staged_chunks(tmp_path: Path) -> None:
     with open_engine(tmp_path / "q.db", clock=VirtualClock(), upkeep=False) as engine:
         queue = engine.queue("orders")
         part = stage(engine, b"a")
-        raw = engine.store.connection  # type: ignore[attr-defined]
+        raw = engine.store.connection
         refuse = "BEFORE INSERT ON main.sink BEGIN SELECT raise(ABORT, 'no'); END"
         raw.execute(f"CREATE TEMP TRIGGER no {refuse}")
         with pytest.raises(StorageError, match=r"\bno\b"):

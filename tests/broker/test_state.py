@@ -1,4 +1,4 @@
-"""Counts follow from what was committed; what the store does not know is forgotten."""
+"""Counts and leases in `QueueState` and `GroupState`."""
 
 from __future__ import annotations
 
@@ -76,7 +76,7 @@ def test_with_retention_even_the_only_group_keeps_what_it_settled() -> None:
     assert (queue.stored, group.settled) == (1, 1)
 
 
-def test_what_is_leased_does_not_wait() -> None:
+def test_leased_messages_are_not_waiting() -> None:
     queue = queue_of("a")
     put(queue, 1, 2)
     (group,) = queue.groups
@@ -84,10 +84,10 @@ def test_what_is_leased_does_not_wait() -> None:
     assert (group.waiting, lease.is_held) == (1, True)
     group.remove_lease(lease)
     assert (group.waiting, lease.is_held) == (2, False)
-    group.remove_lease(lease)  # once more is harmless
+    group.remove_lease(lease)  # idempotent
 
 
-def test_a_consumer_s_own_bound_of_attempts_goes_before_that_of_the_queue() -> None:
+def test_group_max_attempts_overrides_the_queue() -> None:
     queue = queue_of("a", policy=QueuePolicy(max_attempts=4))
     (group,) = queue.groups
     lease = hold(group, 1)
@@ -96,7 +96,7 @@ def test_a_consumer_s_own_bound_of_attempts_goes_before_that_of_the_queue() -> N
     assert (group.max_attempts, lease.max_attempts) == (0, 0)
 
 
-def test_a_held_lease_blocks_its_key_and_holds_up_other_suspects() -> None:
+def test_lease_blocks_its_key_and_other_suspects() -> None:
     (group,) = queue_of("a").groups
     entry = Entry(key="k")
     entry.suspect = True
@@ -129,14 +129,14 @@ def test_queues_and_groups_show_their_names_and_counts() -> None:
     assert repr(queue.groups[0]) == "<Group 'orders'/'a': 2 waiting>"
 
 
-def test_a_group_asks_the_store_for_the_messages_of_a_key_with_its_own_number() -> None:
+def test_key_lookup_uses_the_group_id() -> None:
     asked: list[tuple[int, str, int]] = []
 
-    class Asked:
+    class RecordingStore:
         def next_of_key(self, group: int, key: str, after: int) -> None:
             asked.append((group, key, after))
 
     row = GroupRow(7, 1, "a", 0, 0)
-    group = GroupState(row, queue_of(), cast("MemoryStore", Asked()), 10)
+    group = GroupState(row, queue_of(), cast("MemoryStore", RecordingStore()), 10)
     assert group.index.open_key("k", 5) is None
     assert asked == [(7, "k", 5)]

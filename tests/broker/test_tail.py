@@ -1,8 +1,8 @@
-"""What goes back to the tail is delivered after all that waited, once, also by the next host."""
+"""A message requeued at the tail follows all waiting messages, also after a restart."""
 
 from __future__ import annotations
 
-from collections.abc import Iterator, Sequence
+from collections.abc import Sequence
 from pathlib import Path
 
 import pytest
@@ -16,11 +16,11 @@ from embedq.lifecycle import Outcome, Reason
 from embedq.message import draft
 from embedq.policy import QueuePolicy
 from embedq.storage.inspect import check
-from tests.broker.handing import seqs, wait
+from tests.broker.support import seqs, wait
 
 FAILED_TO_TAIL = Nack(tail=True)
 BOTH = pytest.mark.parametrize(
-    "ending", [RELEASED_TO_TAIL, FAILED_TO_TAIL], ids=["free", "counts"]
+    "disposition", [RELEASED_TO_TAIL, FAILED_TO_TAIL], ids=["free", "counts"]
 )
 
 
@@ -28,57 +28,41 @@ def opened(path: Path | str) -> Engine:
     return open_engine(path, durability="normal", clock=VirtualClock(), upkeep=False)
 
 
-@pytest.fixture(params=["memory", "file"])
-def engine(request, tmp_path: Path) -> Iterator[Engine]:
-    with opened(":memory:" if request.param == "memory" else tmp_path / "q.db") as found:
-        yield found
-
-
-@pytest.fixture
-def queue(engine: Engine) -> QueueState:
-    return engine.queue("orders")
-
-
-@pytest.fixture
-def group(engine: Engine, queue: QueueState) -> GroupState:
-    return engine.group(queue)
-
-
-def end(engine: Engine, leases: Sequence[Lease], ending: Disposition) -> None:
-    assert engine.settle([(lease, ending) for lease in leases]) == []
+def end(engine: Engine, leases: Sequence[Lease], disposition: Disposition) -> None:
+    assert engine.settle([(lease, disposition) for lease in leases]) == []
 
 
 @BOTH
 def test_a_message_goes_behind_those_that_wait(
-    engine: Engine, queue: QueueState, group: GroupState, ending: Disposition
+    engine: Engine, queue: QueueState, group: GroupState, disposition: Disposition
 ) -> None:
     first, second, third = engine.put_many(queue, [b"a", b"b", b"c"])
-    end(engine, engine.claim(group, 1), ending)
+    end(engine, engine.claim(group, 1), disposition)
     later = engine.put(queue, b"d")
     leases = engine.claim(group, 9)
     assert seqs(leases) == [second, third, first, later]
-    assert leases[2].attempt == 1 + (ending is FAILED_TO_TAIL)
+    assert leases[2].attempt == 1 + (disposition is FAILED_TO_TAIL)
     assert leases[2].message.body == b"a"
 
 
 @BOTH
-def test_several_of_one_call_keep_their_order(
-    engine: Engine, queue: QueueState, group: GroupState, ending: Disposition
+def test_messages_of_one_call_keep_their_order(
+    engine: Engine, queue: QueueState, group: GroupState, disposition: Disposition
 ) -> None:
     a, b, c = engine.put_many(queue, [b"a", b"b", b"c"])
     leases = engine.claim(group, 2)
-    end(engine, leases[::-1], ending)
+    end(engine, leases[::-1], disposition)
     assert seqs(engine.claim(group, 9)) == [c, b, a]
 
 
 @BOTH
 def test_a_message_with_an_ordering_key_is_not_overtaken_by_its_key(
-    engine: Engine, queue: QueueState, group: GroupState, ending: Disposition
+    engine: Engine, queue: QueueState, group: GroupState, disposition: Disposition
 ) -> None:
     drafts = [draft(b"1", ordering_key="k"), draft(b"2", ordering_key="k"), draft(b"3")]
     one, two, three = [receipt.seq for receipt in engine.put_drafts(queue, drafts)]
     (lease,) = engine.claim(group, 1)
-    end(engine, [lease], ending)
+    end(engine, [lease], disposition)
     leases = engine.claim(group, 9)
     assert seqs(leases) == [one, three]
     end(engine, leases, ACK)
@@ -86,16 +70,16 @@ def test_a_message_with_an_ordering_key_is_not_overtaken_by_its_key(
 
 
 @BOTH
-def test_it_stays_within_its_priority(
-    engine: Engine, queue: QueueState, group: GroupState, ending: Disposition
+def test_tail_is_per_priority(
+    engine: Engine, queue: QueueState, group: GroupState, disposition: Disposition
 ) -> None:
     wanted = [draft(b"", priority=priority) for priority in (9, 0, 9)]
     high, low, high_too = [receipt.seq for receipt in engine.put_drafts(queue, wanted)]
-    end(engine, engine.claim(group, 1), ending)
+    end(engine, engine.claim(group, 1), disposition)
     assert seqs(engine.claim(group, 9)) == [high_too, high, low]
 
 
-def test_the_attempts_of_failures_end_in_the_dead_letters(
+def test_nacks_to_the_tail_use_up_attempts(
     engine: Engine, queue: QueueState, group: GroupState
 ) -> None:
     (receipt,) = engine.put_drafts(queue, [draft(b"", max_attempts=2)])
@@ -106,7 +90,7 @@ def test_the_attempts_of_failures_end_in_the_dead_letters(
     assert (letter.seq, letter.reason) == (receipt.seq, Reason.MAX_ATTEMPTS)
 
 
-def test_what_is_given_back_for_nothing_goes_round_for_ever(
+def test_releases_to_the_tail_use_no_attempts(
     engine: Engine, queue: QueueState, group: GroupState
 ) -> None:
     (receipt,) = engine.put_drafts(queue, [draft(b"", max_attempts=1)])
@@ -119,23 +103,23 @@ def test_what_is_given_back_for_nothing_goes_round_for_ever(
 
 
 @BOTH
-def test_who_waits_gets_it_at_once(
-    engine: Engine, queue: QueueState, group: GroupState, ending: Disposition
+def test_waiter_is_woken(
+    engine: Engine, queue: QueueState, group: GroupState, disposition: Disposition
 ) -> None:
     seq = engine.put(queue, b"a")
     (lease,) = engine.claim(group, 1)
     waiter = wait(engine, group)
-    end(engine, [lease], ending)
+    end(engine, [lease], disposition)
     assert waiter.woken
     assert seqs(engine.claim(group, 1)) == [seq]
 
 
 @BOTH
-def test_a_put_does_not_overtake_it(
-    engine: Engine, queue: QueueState, group: GroupState, ending: Disposition
+def test_later_put_does_not_overtake_the_tail(
+    engine: Engine, queue: QueueState, group: GroupState, disposition: Disposition
 ) -> None:
     first = engine.put(queue, b"a")
-    end(engine, engine.claim(group, 1), ending)
+    end(engine, engine.claim(group, 1), disposition)
     second = engine.put(queue, b"b")
     assert seqs(engine.claim(group, 9)) == [first, second]
 
@@ -150,23 +134,23 @@ def test_a_stale_lease_moves_nothing(engine: Engine, queue: QueueState, group: G
 
 @BOTH
 def test_other_groups_see_the_old_order(
-    engine: Engine, queue: QueueState, group: GroupState, ending: Disposition
+    engine: Engine, queue: QueueState, group: GroupState, disposition: Disposition
 ) -> None:
     other = engine.group(queue, "audit")
     first, second = engine.put_many(queue, [b"a", b"b"])
-    end(engine, engine.claim(group, 1), ending)
+    end(engine, engine.claim(group, 1), disposition)
     assert seqs(engine.claim(other, 9)) == [first, second]
     assert seqs(engine.claim(group, 9)) == [second, first]
 
 
-def test_it_can_expire_and_be_settled_by_id(
+def test_tail_message_can_expire_or_be_settled_by_id(
     engine: Engine, queue: QueueState, group: GroupState
 ) -> None:
     made = [draft(b"", expires_at_ms=engine.now_ms() + 1_000), draft(b"")]
     short, long = [receipt.seq for receipt in engine.put_drafts(queue, made)]
     end(engine, engine.claim(group, 2), RELEASED_TO_TAIL)
     engine.settle_by_id(group, long)
-    engine.clock.advance(2)  # type: ignore[attr-defined]
+    engine.clock.advance(2)
     engine.maintenance.run_once()
     assert engine.claim(group, 9) == []
     (letter,) = engine.store.dead(queue.id, 0, 9)
@@ -178,8 +162,8 @@ def test_history_has_the_attempts_and_nothing_else(engine: Engine) -> None:
     queue = engine.queue("kept", QueuePolicy(retain_ms=60_000))
     group = engine.group(queue)
     seq = engine.put(queue, b"a")
-    for ending in (RELEASED_TO_TAIL, FAILED_TO_TAIL, RELEASED_TO_TAIL, ACK):
-        end(engine, engine.claim(group, 1), ending)
+    for disposition in (RELEASED_TO_TAIL, FAILED_TO_TAIL, RELEASED_TO_TAIL, ACK):
+        end(engine, engine.claim(group, 1), disposition)
     rows = [row for row in engine.store.deliveries(seq) if row.attempt]
     assert [row.outcome for row in rows] == [Outcome.FAILED, Outcome.ACKED]
     assert all(row.due is None for row in engine.store.deliveries(seq))
@@ -188,7 +172,7 @@ def test_history_has_the_attempts_and_nothing_else(engine: Engine) -> None:
 @BOTH
 @pytest.mark.parametrize("clean", [True, False], ids=["closed", "killed"])
 def test_the_next_host_keeps_the_places(
-    tmp_path: Path, ending: Disposition, *, clean: bool
+    tmp_path: Path, disposition: Disposition, *, clean: bool
 ) -> None:
     path = tmp_path / "q.db"
     engine = opened(path)
@@ -196,7 +180,7 @@ def test_the_next_host_keeps_the_places(
     group = engine.group(queue)
     a, _b, c, d = engine.put_many(queue, [b"a", b"b", b"c", b"d"])
     leases = engine.claim(group, 3)
-    end(engine, [leases[2], leases[0]], ending)
+    end(engine, [leases[2], leases[0]], disposition)
     end(engine, [leases[1]], ACK)
     if clean:
         engine.close()
@@ -211,17 +195,19 @@ def test_the_next_host_keeps_the_places(
 
 
 @BOTH
-def test_a_file_with_messages_at_the_tail_is_sound(tmp_path: Path, ending: Disposition) -> None:
+def test_file_with_tail_messages_passes_the_check(
+    tmp_path: Path, disposition: Disposition
+) -> None:
     path = tmp_path / "q.db"
     with opened(path) as engine:
         queue = engine.queue("orders")
         group = engine.group(queue)
         engine.put_many(queue, [b"a", b"b", b"c"])
-        end(engine, engine.claim(group, 2), ending)
+        end(engine, engine.claim(group, 2), disposition)
     assert check(path).findings == []
 
 
-def test_a_suspect_that_is_given_back_is_still_one(tmp_path: Path) -> None:
+def test_released_suspect_stays_a_suspect(tmp_path: Path) -> None:
     path = tmp_path / "q.db"
     engine = opened(path)
     queue = engine.queue("orders")

@@ -126,8 +126,8 @@ class Harness:
         for lock in (self.engine.writer.lock, self.group.loading):
             assert lock.acquire(timeout=60), "a lock is still held"
             lock.release()
-        for mine in (self.engine.writer._mine, self.group.loader):
-            assert not mine._is_owned(), "this thread still owns a lock"
+        for guard in (self.engine.writer._reentry_guard, self.group.loading_guard):
+            assert not guard._is_owned(), "this thread still owns a lock"
 
     def check_counts(self, stored: int, settled: int, leased: int) -> None:
         if not self.engine.counts_exact:

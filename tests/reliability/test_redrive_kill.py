@@ -11,8 +11,8 @@ from pathlib import Path
 import pytest
 
 from embedq import Broker
-from embedq.broker.backend import Engine
 from embedq.broker.dead_letters import DEAD_LETTER_BATCH, RedriveTask
+from embedq.broker.engine import Engine
 from embedq.broker.host import open_engine
 from embedq.storage.ops import Op, PutRows
 from tests.conformance.scenario import row

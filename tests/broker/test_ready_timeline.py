@@ -1,4 +1,6 @@
-"""A timeline knows how far memory reaches, and never says that it has what it has not."""
+"""A timeline tracks exactly which range of due times is in memory."""
+
+from __future__ import annotations
 
 import pytest
 from hypothesis import Phase, given, settings, strategies as st
@@ -7,7 +9,7 @@ from embedq.broker.ready import START, Timeline
 
 
 def bounded(most: int = 2, *waiting: tuple[int, int]) -> Timeline:
-    """Return a timeline that has read an empty store, and what came since."""
+    """Return a fully loaded timeline with the given messages."""
     timeline = Timeline(most)
     timeline.loaded(timeline.request(), complete=True)
     for due, seq in waiting:
@@ -33,7 +35,7 @@ def test_messages_come_in_the_order_of_their_times_then_of_their_seqs() -> None:
     assert timeline.next_due() is None
 
 
-def test_beyond_twice_its_bound_the_farthest_are_left_to_the_store() -> None:
+def test_latest_messages_are_evicted_at_twice_the_limit() -> None:
     timeline = bounded(2, (10, 1), (40, 4), (20, 2), (30, 3))
     assert timeline.complete
     assert timeline.add(25, 5) == [5, 3, 4]
@@ -42,9 +44,9 @@ def test_beyond_twice_its_bound_the_farthest_are_left_to_the_store() -> None:
     assert not timeline.covers(20, 3)
 
 
-def test_the_rest_is_loaded_when_its_time_comes_and_memory_has_run_empty() -> None:
+def test_evicted_messages_are_loaded_when_due() -> None:
     timeline = bounded(1, (10, 1), (20, 2), (30, 3))
-    assert not timeline.needs_load(99)  # something is here
+    assert not timeline.needs_load(99)  # the heap is not empty
     assert timeline.pop_due(10) == 1
     assert not timeline.needs_load(9)
     assert timeline.needs_load(10)
@@ -62,7 +64,7 @@ def test_an_unbounded_timeline_keeps_everything() -> None:
     assert timeline.covers(10**9, 1)
 
 
-def test_a_chunk_counts_only_up_to_what_was_stored_while_it_was_read() -> None:
+def test_load_stops_before_a_message_skipped_during_the_read() -> None:
     timeline = Timeline(9)
     timeline.request()
     timeline.note_skipped(30, 7)
@@ -75,7 +77,7 @@ def test_a_chunk_counts_only_up_to_what_was_stored_while_it_was_read() -> None:
     assert timeline.complete
 
 
-def test_what_was_stored_beyond_a_chunk_only_says_that_more_is_there() -> None:
+def test_message_skipped_beyond_the_chunk_leaves_the_timeline_incomplete() -> None:
     timeline = Timeline(9)
     timeline.request()
     timeline.note_skipped(50, 5)
@@ -83,7 +85,7 @@ def test_what_was_stored_beyond_a_chunk_only_says_that_more_is_there() -> None:
     assert (timeline.after, timeline.complete) == ((40, 4), False)
 
 
-def test_what_was_stored_before_the_request_is_in_the_chunk() -> None:
+def test_message_skipped_before_the_read_is_in_the_chunk() -> None:
     timeline = Timeline(9)
     timeline.note_skipped(20, 5)
     timeline.request()
@@ -101,14 +103,14 @@ def test_a_discarded_message_does_not_come() -> None:
 Positions = st.lists(st.tuples(st.integers(0, 9), st.integers(1, 99)), unique_by=lambda p: p[1])
 
 
-def play(
+def simulate(
     kind: type[Timeline],
     stored: list[tuple[int, int]],
     added: list[tuple[int, int]],
     most: int,
     chunk: int,
 ) -> None:
-    """Read chunks while others are added; in the end each message has come once, in time."""
+    """Read chunks during concurrent additions; every message must be delivered once."""
     added = [(due, seq + 100) for due, seq in added]
     everything = sorted([*stored, *added])
     store, timeline, came = sorted(stored), kind(most), []
@@ -117,7 +119,7 @@ def play(
         if timeline.needs_load(now):
             after = timeline.request()
             found = [position for position in store if position > after]
-            if added:  # stored while the chunk is on its way
+            if added:  # stored during the read
                 position = added.pop()
                 store = sorted([*store, position])
                 if timeline.covers(*position):
@@ -131,7 +133,7 @@ def play(
                     timeline.add(*position)
         elif (seq := timeline.pop_due(now)) is not None:
             came.append(seq)
-            assert seq > 100 or (now, seq) in stored  # those from the beginning come in time
+            assert seq > 100 or (now, seq) in stored  # the initial messages are on time
             store = [position for position in store if position[1] != seq]
         else:
             due = timeline.next_due()
@@ -146,22 +148,23 @@ drawn = given(stored=Positions, added=Positions, most=st.integers(1, 4), chunk=s
 
 
 @drawn
+@pytest.mark.slow
 def test_nothing_is_lost_between_memory_and_store(stored, added, most: int, chunk: int) -> None:
-    play(Timeline, stored, added, most, chunk)
+    simulate(Timeline, stored, added, most, chunk)
 
 
 class Forgetful(Timeline):
-    """Does not note what went by while a chunk was read."""
+    """Ignores messages that are skipped during a read."""
 
     def note_skipped(self, due: int, seq: int) -> None:
         pass
 
 
-def test_the_play_notices_a_timeline_that_forgets() -> None:
+def test_simulation_detects_a_lost_message() -> None:
     @settings(database=None, derandomize=True, phases=[Phase.generate])
     @drawn
     def forgotten(stored, added, most: int, chunk: int) -> None:
-        play(Forgetful, stored, added, most, chunk)
+        simulate(Forgetful, stored, added, most, chunk)
 
     with pytest.raises(AssertionError):
         forgotten()

@@ -1,8 +1,9 @@
-"""Claims and cancellations: what they take, what they leave, and what a failure gives back."""
+"""Claims and cancellations, including failed commits."""
 
 from __future__ import annotations
 
-from collections.abc import Iterator
+import sqlite3
+from contextlib import closing
 from pathlib import Path
 
 import pytest
@@ -20,28 +21,6 @@ from embedq.policy import QueuePolicy
 from embedq.storage.ops import Pause
 
 
-@pytest.fixture
-def clock() -> VirtualClock:
-    return VirtualClock()
-
-
-@pytest.fixture(params=["memory", "file"])
-def engine(request, clock: VirtualClock, tmp_path: Path) -> Iterator[Engine]:
-    path = ":memory:" if request.param == "memory" else tmp_path / "q.db"
-    with open_engine(path, durability="normal", clock=clock, upkeep=False) as opened:
-        yield opened
-
-
-@pytest.fixture
-def queue(engine: Engine) -> QueueState:
-    return engine.queue("orders")
-
-
-@pytest.fixture
-def group(engine: Engine, queue: QueueState) -> GroupState:
-    return engine.group(queue)
-
-
 def seqs(leases) -> list[int]:
     return [lease.seq for lease in leases]
 
@@ -55,9 +34,6 @@ def fail_once(engine: Engine, monkeypatch: pytest.MonkeyPatch) -> None:
         raise StoreBusy("somebody has the file")
 
     monkeypatch.setattr(engine.store, "commit", failing)
-
-
-# -------------------------------------------------------------------------------- claims
 
 
 def test_tokens_rise_from_claim_to_claim_and_across_groups(
@@ -81,7 +57,7 @@ def test_a_claim_leases_for_the_time_of_the_queue_or_its_own(
     assert second.deadline == clock.monotonic() + 0.5
 
 
-def test_the_attempt_is_stored_with_who_got_it_before_the_claim_returns(
+def test_attempt_and_session_are_stored_before_the_claim_returns(
     engine: Engine, queue: QueueState, group: GroupState
 ) -> None:
     engine.put_many(queue, [b"body"] * 2)
@@ -96,7 +72,7 @@ def test_the_attempt_is_stored_with_who_got_it_before_the_claim_returns(
     assert name.startswith("host-")
 
 
-def test_leases_come_in_the_order_of_the_messages_whatever_is_known_of_them(
+def test_leases_are_in_delivery_order(
     engine: Engine, queue: QueueState, group: GroupState, clock: VirtualClock
 ) -> None:
     engine.put_many(queue, [b"body"] * 3)
@@ -109,7 +85,7 @@ def test_leases_come_in_the_order_of_the_messages_whatever_is_known_of_them(
     assert [(lease.seq, lease.attempt) for lease in again] == [(1, 2), (2, 2), (3, 1)]
 
 
-def test_a_claim_that_cannot_be_stored_gives_everything_back(
+def test_failed_claim_restores_its_messages(
     engine: Engine, queue: QueueState, group: GroupState, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     engine.put_many(queue, [b"body"] * 2)
@@ -124,7 +100,7 @@ def test_a_claim_that_cannot_be_stored_gives_everything_back(
     engine.ack(*held)
 
 
-def test_a_message_whose_attempts_crashes_used_up_is_dead_before_it_is_delivered(
+def test_exhausted_message_is_dead_lettered_instead_of_delivered(
     engine: Engine, clock: VirtualClock
 ) -> None:
     queue = engine.queue("orders", QueuePolicy(max_attempts=2))
@@ -146,9 +122,7 @@ def test_a_message_whose_attempts_crashes_used_up_is_dead_before_it_is_delivered
 
 @pytest.mark.parametrize("own", [0, 1, 4])
 @pytest.mark.parametrize("more", [{}, {"priority": 3}, {"ordering_key": "k"}], ids=str)
-def test_a_message_s_own_bound_of_attempts_goes_before_that_of_the_queue(
-    engine: Engine, own: int, more: dict
-) -> None:
+def test_message_max_attempts_overrides_the_queue(engine: Engine, own: int, more: dict) -> None:
     queue = engine.queue("orders", QueuePolicy(max_attempts=2))
     group = engine.group(queue)
     engine.put_drafts(queue, [draft(b"body", max_attempts=own, **more)])
@@ -160,7 +134,7 @@ def test_a_message_s_own_bound_of_attempts_goes_before_that_of_the_queue(
     assert queue.dead == (1 if own else 0)
 
 
-def test_a_paused_queue_is_not_even_looked_into(
+def test_paused_queue_is_not_refilled(
     engine: Engine, queue: QueueState, group: GroupState
 ) -> None:
     engine.put(queue, b"body")
@@ -170,10 +144,7 @@ def test_a_paused_queue_is_not_even_looked_into(
     assert (claim.should_retry, claim.needs_refill) == (False, None)
 
 
-# ------------------------------------------------------------------------------- cancels
-
-
-def test_what_is_leased_is_not_cancelled(
+def test_leased_message_is_not_cancelled(
     engine: Engine, queue: QueueState, group: GroupState
 ) -> None:
     engine.put_many(queue, [b"body"] * 3)
@@ -184,7 +155,7 @@ def test_what_is_leased_is_not_cancelled(
     assert seqs(engine.claim(group, 9)) == [3]
 
 
-def test_a_message_that_one_group_works_at_stays_for_all(
+def test_message_leased_in_one_group_is_kept_for_all(
     engine: Engine, queue: QueueState, group: GroupState
 ) -> None:
     audit = engine.group(queue, "audit", "beginning")
@@ -194,14 +165,14 @@ def test_a_message_that_one_group_works_at_stays_for_all(
     assert seqs(engine.claim(group)) == [1]
 
 
-def test_a_cancelled_message_leaves_the_counts_of_those_who_had_settled_it(
+def test_cancel_updates_the_settled_counts(
     engine: Engine, queue: QueueState, group: GroupState
 ) -> None:
     audit = engine.group(queue, "audit", "beginning")
     engine.put_many(queue, [b"body"] * 3)
     engine.ack(*engine.claim(group, 2))
     engine.ack(*engine.claim(audit))
-    assert engine.cancel(queue, 1, 2, 3) == [2, 3]  # the first one has left already
+    assert engine.cancel(queue, 1, 2, 3) == [2, 3]  # the first is already deleted
     assert (queue.stored, group.settled, audit.settled) == (0, 0, 0)
     assert (group.waiting, audit.waiting) == (0, 0)
 
@@ -216,7 +187,7 @@ def test_history_cannot_be_cancelled(engine: Engine) -> None:
     assert (queue.stored, group.settled, group.waiting) == (1, 1, 0)
 
 
-def test_after_a_cancelled_message_the_next_one_of_its_key_moves(
+def test_cancel_unblocks_the_ordering_key(
     engine: Engine, queue: QueueState, group: GroupState
 ) -> None:
     engine.claim(group)
@@ -237,10 +208,7 @@ def test_in_a_queue_without_groups_a_cancel_just_removes(
     assert queue.stored == 1
 
 
-# --------------------------------------------------------------------------------- puts
-
-
-def test_only_what_was_stored_is_counted_and_offered(
+def test_duplicates_are_neither_counted_nor_indexed(
     engine: Engine, queue: QueueState, group: GroupState
 ) -> None:
     engine.claim(group)
@@ -255,7 +223,7 @@ def test_only_what_was_stored_is_counted_and_offered(
     assert seqs(engine.claim(group, 9)) == [1, 2]
 
 
-def test_a_put_that_cannot_be_stored_is_not_offered(
+def test_failed_put_is_not_indexed(
     engine: Engine, queue: QueueState, group: GroupState, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     engine.claim(group)
@@ -265,22 +233,47 @@ def test_a_put_that_cannot_be_stored_is_not_offered(
     assert (queue.stored, engine.claim(group)) == (0, [])
 
 
-# ------------------------------------------------------------------------------- changes
-
-
-def test_a_change_brings_memory_up_to_date_only_when_it_is_stored(
+def test_on_commit_runs_only_after_a_successful_commit(
     engine: Engine, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    told: list[str] = []
-    engine.writer.run(ExclusiveOpsTask([], lambda: told.append("nothing to store")))
+    reported: list[str] = []
+    engine.writer.run(ExclusiveOpsTask([], lambda: reported.append("nothing to store")))
     queue = engine.queue("orders")
 
     def change() -> ExclusiveOpsTask:
-        return ExclusiveOpsTask([Pause(queue.id, paused=True)], lambda: told.append("paused"))
+        return ExclusiveOpsTask([Pause(queue.id, paused=True)], lambda: reported.append("paused"))
 
     fail_once(engine, monkeypatch)
     with pytest.raises(StoreBusy):
         engine.writer.run(change())
-    assert told == ["nothing to store"]
+    assert reported == ["nothing to store"]
     engine.writer.run(change())
-    assert told == ["nothing to store", "paused"]
+    assert reported == ["nothing to store", "paused"]
+
+
+def flip_bit(path: Path, column: str) -> None:
+    """Flip one bit in message 2, which SQLite does not notice."""
+    with closing(sqlite3.connect(path)) as database, database:
+        (value,) = database.execute(f"SELECT {column} FROM msg WHERE seq=2").fetchone()
+        flipped = value[:-1] + bytes([value[-1] ^ 1])
+        database.execute(f"UPDATE msg SET {column}=? WHERE seq=2", (flipped,))
+        assert database.execute("PRAGMA integrity_check").fetchone() == ("ok",)
+
+
+@pytest.mark.parametrize("column", ["body", "headers"])
+def test_corrupt_message_is_dead_lettered_and_the_next_is_delivered(
+    tmp_path: Path, column: str
+) -> None:
+    path = tmp_path / "q.db"
+    with open_engine(path, upkeep=False) as engine:
+        queue = engine.queue("q")
+        group = engine.group(queue)
+        engine.put_drafts(queue, [draft(b"%d" % n, headers={"n": str(n)}) for n in (1, 2, 3)])
+    flip_bit(path, column)
+    with open_engine(path, upkeep=False) as engine:
+        queue = engine.queue("q")
+        group = engine.group(queue)
+        assert [lease.message.body for lease in engine.claim(group, most=10)] == [b"1", b"3"]
+        (letter,) = engine.store.dead(queue.id, 0, 10)
+        assert (letter.seq, letter.reason) == (2, Reason.CORRUPT)
+        assert (queue.stored, queue.dead) == (2, 1)

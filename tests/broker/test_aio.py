@@ -1,4 +1,6 @@
-"""Plain puts of coroutines go together, and each gets its own answer."""
+"""Async puts are batched, and each receives its own result."""
+
+from __future__ import annotations
 
 import asyncio
 import dataclasses
@@ -42,7 +44,7 @@ def test_each_coroutine_gets_the_seq_of_its_own_message(engine: Engine) -> None:
     assert [queue.stored for queue in queues] == [100, 100]
 
 
-def test_order_within_a_queue_is_that_of_the_puts(engine: Engine) -> None:
+def test_put_order_is_preserved(engine: Engine) -> None:
     queue = engine.queue("a")
 
     async def main() -> None:
@@ -52,7 +54,7 @@ def test_order_within_a_queue_is_that_of_the_puts(engine: Engine) -> None:
     assert [m.body for m in engine.peek(queue, 999)] == [b"%d" % n for n in range(100)]
 
 
-def test_errors_reach_the_one_who_caused_them(engine: Engine) -> None:
+def test_error_reaches_only_the_failing_put(engine: Engine) -> None:
     queue = engine.queue("a")
     small = engine.queue("small", QueuePolicy(max_length=1, when_full="reject"))
 
@@ -71,7 +73,7 @@ def test_errors_reach_the_one_who_caused_them(engine: Engine) -> None:
     assert isinstance(second, QueueFull)
 
 
-def test_a_closed_store_is_told_to_all(engine: Engine) -> None:
+def test_closed_store_fails_all_puts(engine: Engine) -> None:
     queue = engine.queue("a")
 
     async def main() -> list[object]:
@@ -107,7 +109,7 @@ def test_one_engine_serves_one_loop_after_the_other(engine: Engine) -> None:
     assert [asyncio.run(main()) for _ in range(3)] == [1, 2, 3]
 
 
-def test_loops_that_have_ended_are_not_kept(engine: Engine) -> None:
+def test_closed_loops_are_garbage_collected(engine: Engine) -> None:
     queue = engine.queue("a")
     group = engine.group(queue)
 
@@ -119,5 +121,5 @@ def test_loops_that_have_ended_are_not_kept(engine: Engine) -> None:
 
     loops = [asyncio.run(main()) for _ in range(4)]
     gc.collect()
-    # The writing thread may still know the last that it has answered.
+    # The writer thread may still reference its last task.
     assert [each() for each in loops[:-1]] == [None] * 3

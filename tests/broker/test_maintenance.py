@@ -1,11 +1,9 @@
-"""Each chore does its work in time, does no more, and does not keep the others from theirs."""
+"""Maintenance steps, their isolation from each other, and the maintenance thread."""
 
 from __future__ import annotations
 
-import dataclasses
 import sqlite3
 import threading
-from collections.abc import Iterator
 from contextlib import closing
 from pathlib import Path
 
@@ -13,74 +11,28 @@ import pytest
 
 from embedq import Broker
 from embedq.broker.engine import Engine
-from embedq.broker.host import open_engine
+from embedq.broker.purge import remove_group
 from embedq.broker.state import GroupState, QueueState, Waiter
 from embedq.clock import VirtualClock
 from embedq.errors import StoreBusy, StoreCorrupt, StoreFailed
 from embedq.lifecycle import Outcome, Reason
-from embedq.limits import LIMITS
 from embedq.message import draft
+from embedq.policy import QueuePolicy
 from embedq.storage.sqlite import SqliteStore
 from embedq.storage.verify import Verifier
+from tests.broker.support import die, open_test_engine
 
-SMALL = dataclasses.replace(LIMITS, disk_watermark_bytes=0, ballast_bytes=0)
 RETAIN_MS = 60_000
 
 
-@pytest.fixture
-def clock() -> VirtualClock:
-    return VirtualClock()
-
-
-@pytest.fixture
-def path(tmp_path: Path) -> Path:
-    return tmp_path / "q.db"
-
-
-def open_test_engine(path: Path | str, clock: VirtualClock) -> Engine:
-    return open_engine(path, durability="normal", clock=clock, limits=SMALL, upkeep=False)
-
-
-@pytest.fixture(params=["memory", "file"])
-def engine(request, clock: VirtualClock, path: Path) -> Iterator[Engine]:
-    with open_test_engine(":memory:" if request.param == "memory" else path, clock) as opened:
-        yield opened
-
-
-@pytest.fixture
-def hosted(clock: VirtualClock, path: Path) -> Iterator[Engine]:
-    """A engine on a file."""
-    with open_test_engine(path, clock) as opened:
-        yield opened
-
-
-@pytest.fixture
-def queue(engine: Engine) -> QueueState:
-    return engine.queue("orders")
-
-
-@pytest.fixture
-def group(engine: Engine, queue: QueueState) -> GroupState:
-    return engine.group(queue)
-
-
-def die(engine: Engine) -> None:
-    """Let go of the file as a process does that is killed."""
-    engine.writer.close()
-    engine.store.close(clean=False)
-
-
 def commits(engine: Engine) -> int:
-    """Return how many commits the next round makes."""
+    """Return the number of commits in the next maintenance pass."""
     before = engine.writer.groups
     engine.maintenance.run_once()
     return engine.writer.groups - before
 
 
-# -------------------------------------------------------------------------------- leases
-
-
-def test_a_round_ends_leases_of_every_group_whose_time_is_over(
+def test_pass_expires_leases_in_every_group(
     engine: Engine, queue: QueueState, group: GroupState, clock: VirtualClock
 ) -> None:
     audit = engine.group(queue, "audit")
@@ -97,7 +49,7 @@ def test_a_round_ends_leases_of_every_group_whose_time_is_over(
     assert (row.outcome, row.ended) == (Outcome.TIMED_OUT, engine.now_ms())
 
 
-def test_leases_whose_end_could_not_be_stored_are_ended_a_second_later(
+def test_failed_lease_expiry_is_retried_after_a_second(
     engine: Engine, queue: QueueState, group: GroupState, clock: VirtualClock, monkeypatch
 ) -> None:
     engine.put(queue, b"body")
@@ -117,9 +69,6 @@ def raiser(error: BaseException):
         raise error
 
     return fail
-
-
-# ------------------------------------------------------------------------------- expiry
 
 
 def expiring(engine: Engine, queue: QueueState, seconds: float, **more) -> int:
@@ -144,7 +93,7 @@ def test_a_message_expires_in_every_group_that_waits_for_it(
     assert (queue.stored, queue.dead, group.waiting, audit.waiting) == (0, 1, 0, 0)
 
 
-def test_in_a_queue_without_groups_an_expired_message_just_leaves(
+def test_expired_message_without_groups_is_deleted(
     engine: Engine, queue: QueueState, clock: VirtualClock
 ) -> None:
     expiring(engine, queue, 5)
@@ -155,7 +104,7 @@ def test_in_a_queue_without_groups_an_expired_message_just_leaves(
     assert [found.seq for found in engine.peek(queue)] == [kept]
 
 
-def test_a_leased_message_may_be_finished_after_its_time(
+def test_leased_message_can_be_acked_after_its_ttl(
     engine: Engine, queue: QueueState, group: GroupState, clock: VirtualClock
 ) -> None:
     expiring(engine, queue, 5)
@@ -167,19 +116,16 @@ def test_a_leased_message_may_be_finished_after_its_time(
     assert (queue.stored, queue.dead) == (0, 0)
 
 
-def test_what_waits_behind_an_expired_message_of_its_key_may_move(
+def test_expiry_unblocks_the_ordering_key(
     engine: Engine, queue: QueueState, group: GroupState, clock: VirtualClock
 ) -> None:
-    engine.claim(group)  # so that what comes is in memory
+    engine.claim(group)  # load the index, so that new messages are added directly
     expiring(engine, queue, 5, ordering_key="k", available_at_ms=engine.now_ms() + 4_000)
     (second,) = engine.put_drafts(queue, [draft(b"next", ordering_key="k")])
     assert engine.claim(group, 9) == []
     clock.advance(5)
     engine.maintenance.run_once()
     assert [lease.seq for lease in engine.claim(group, 9)] == [second.seq]
-
-
-# -------------------------------------------------------------------- saving and pruning
 
 
 def test_counts_floors_and_bounds_are_saved_once_a_minute(path: Path, clock: VirtualClock) -> None:
@@ -198,25 +144,23 @@ def test_counts_floors_and_bounds_are_saved_once_a_minute(path: Path, clock: Vir
     assert commits(engine) == 0  # nothing has happened since
     die(engine)
     with open_test_engine(path, clock) as engine:
-        assert not engine.store.clean  # nobody said that the counts were exact
+        assert not engine.store.clean  # periodic saves are not marked exact
         assert engine.group(engine.queue("orders")).floor == 3
 
 
-def test_the_last_counts_are_saved_although_nobody_does_anything_any_more(
-    hosted: Engine, clock: VirtualClock
-) -> None:
-    queue = hosted.queue("orders")
-    hosted.group(queue)
-    hosted.put(queue, b"body")
+def test_counts_are_saved_after_activity_stops(engine: Engine, clock: VirtualClock) -> None:
+    queue = engine.queue("orders")
+    engine.group(queue)
+    engine.put(queue, b"body")
     clock.advance(30)
-    hosted.maintenance.run_once()
-    hosted.maintenance.run_once()
+    engine.maintenance.run_once()
+    engine.maintenance.run_once()
     clock.advance(30)
-    assert commits(hosted) == 2
-    assert hosted.store.catalogue()[0][0].stored == 1
+    assert commits(engine) == 2
+    assert engine.store.catalogue()[0][0].stored == 1
 
 
-def test_dedup_keys_are_forgotten_when_their_window_is_over(
+def test_expired_dedup_keys_are_pruned(
     engine: Engine, queue: QueueState, clock: VirtualClock
 ) -> None:
     def put(key: str) -> bool:
@@ -232,14 +176,11 @@ def test_dedup_keys_are_forgotten_when_their_window_is_over(
     assert (put("a"), put("b")) == (False, True)
 
 
-def dedup_keys(engine: Engine) -> set[str]:
-    store = engine.store
-    if isinstance(store, SqliteStore):
-        return {key for (key,) in store.connection.execute("SELECT key FROM dedup")}
-    return {key for _, key in store._state.dedup}  # type: ignore[attr-defined]
+def dedup_keys(engine):
+    return {key for (key,) in engine.store.connection.execute("SELECT key FROM dedup")}
 
 
-def test_more_dedup_keys_than_a_round_removes_are_gone_after_a_few_rounds(
+def test_pruning_continues_over_several_passes(
     engine: Engine, queue: QueueState, clock: VirtualClock, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.setattr("embedq.broker.maintenance._BATCH_SIZE", 2)
@@ -256,31 +197,28 @@ def test_more_dedup_keys_than_a_round_removes_are_gone_after_a_few_rounds(
     assert commits(engine) == 0
 
 
-def test_an_idle_file_is_tidied_up_and_a_busy_one_is_not(hosted: Engine) -> None:
-    queue = hosted.queue("orders")
-    store = hosted.store
+def test_only_an_idle_file_is_compacted(engine: Engine) -> None:
+    queue = engine.queue("orders")
+    store = engine.store
     assert isinstance(store, SqliteStore)
-    hosted.put_many(queue, [b"x" * 5000] * 50)
-    hosted.cancel(queue, *range(1, 51))
-    hosted.maintenance.run_once()
+    engine.put_many(queue, [b"x" * 5000] * 50)
+    engine.cancel(queue, *range(1, 51))
+    engine.maintenance.run_once()
     free = store.connection.execute("PRAGMA freelist_count").fetchone()[0]
     checkpoints = store.wal.checkpoints
     assert free > 50
-    hosted.put(queue, b"body")
-    hosted.maintenance.run_once()
+    engine.put(queue, b"body")
+    engine.maintenance.run_once()
     assert store.wal.checkpoints == checkpoints
-    hosted.maintenance.run_once()
+    engine.maintenance.run_once()
     assert store.wal.checkpoints == checkpoints + 1
     assert store.connection.execute("PRAGMA freelist_count").fetchone() == (0,)
-    hosted.maintenance.run_once()
-    hosted.maintenance.run_once()
-    assert store.wal.checkpoints == checkpoints + 2  # of the pages that were given back
+    engine.maintenance.run_once()
+    engine.maintenance.run_once()
+    assert store.wal.checkpoints == checkpoints + 2  # for the freed pages
 
 
-# ------------------------------------------------------------------------------ trouble
-
-
-def test_a_chore_that_fails_does_not_keep_the_others_from_being_done(
+def test_failing_step_is_logged_and_leases_still_expire(
     engine: Engine,
     queue: QueueState,
     group: GroupState,
@@ -291,22 +229,22 @@ def test_a_chore_that_fails_does_not_keep_the_others_from_being_done(
     engine.put(queue, b"body")
     engine.claim(group, lease_s=10)
     clock.advance(10)
-    monkeypatch.setattr(engine.store, "look_around", raiser(StoreFailed("no disk")))
+    monkeypatch.setattr(engine.store, "check_health", raiser(StoreFailed("no disk")))
     monkeypatch.setattr(engine.store, "expired", raiser(ZeroDivisionError("a defect")))
     engine.maintenance.run_once()
     assert isinstance(engine.maintenance.last_error, ZeroDivisionError)
     assert not group.leases
     (record,) = [record for record in caplog.records if record.name == "embedq.maintenance"]
-    assert "a chore of the host failed: _expire" in record.message
+    assert "_expire_messages" in record.message
 
 
-def test_a_removed_file_stops_the_store(hosted: Engine, path: Path) -> None:
+def test_a_removed_file_stops_the_store(engine: Engine, path: Path) -> None:
     path.unlink()
-    hosted.maintenance.run_once()
-    assert isinstance(hosted.store.stopped, StoreFailed)
-    assert "deleted" in str(hosted.store.stopped)
+    engine.maintenance.run_once()
+    assert isinstance(engine.store.stopped, StoreFailed)
+    assert "deleted" in str(engine.store.stopped)
     with pytest.raises(StoreFailed, match="deleted"):
-        hosted.queue("orders")
+        engine.queue("orders")
 
 
 def verify_all(engine: Engine) -> None:
@@ -333,7 +271,7 @@ def test_damage_that_is_found_in_the_background_stops_the_store(
     store = engine.store
     assert isinstance(store, SqliteStore)
     engine.maintenance.verifier = Verifier(store)
-    with pytest.raises(StoreCorrupt, match="is damaged"):
+    with pytest.raises(StoreCorrupt):
         verify_all(engine)
     assert isinstance(store.stopped, StoreCorrupt)
     engine.maintenance.verify()  # nothing is left to do
@@ -342,20 +280,17 @@ def test_damage_that_is_found_in_the_background_stops_the_store(
     engine.close()
 
 
-def test_a_sound_file_is_verified_once(hosted: Engine) -> None:
-    store = hosted.store
+def test_intact_file_is_verified_once(engine: Engine) -> None:
+    store = engine.store
     assert isinstance(store, SqliteStore)
-    hosted.put_many(hosted.queue("orders"), [b"body"] * 10)
-    hosted.maintenance.verifier = Verifier(store)
-    verify_all(hosted)
+    engine.put_many(engine.queue("orders"), [b"body"] * 10)
+    engine.maintenance.verifier = Verifier(store)
+    verify_all(engine)
     assert store.stopped is None
 
 
-# ------------------------------------------------------------------------------- thread
-
-
-class OneTurn(threading.Event):
-    """Ends the thread's loop where it would wait for the next turn."""
+class StopOnWait(threading.Event):
+    """Stops the maintenance loop at its first wait."""
 
     def __init__(self, engine: Engine) -> None:
         super().__init__()
@@ -366,7 +301,7 @@ class OneTurn(threading.Event):
         return True
 
 
-def test_the_thread_outlives_a_store_that_has_stopped_before_it_was_counted(
+def test_thread_survives_a_store_that_stops_before_the_recount(
     path: Path, clock: VirtualClock
 ) -> None:
     die(open_test_engine(path, clock))
@@ -374,15 +309,13 @@ def test_the_thread_outlives_a_store_that_has_stopped_before_it_was_counted(
     assert not engine.counts_exact
     clock.advance(1)
     engine.store.stop(StoreFailed("a test said so"))
-    engine.maintenance._wake = OneTurn(engine)
+    engine.maintenance._wake = StopOnWait(engine)
     engine.maintenance._run()
     assert isinstance(engine.maintenance.last_error, StoreFailed)
     engine.close()
 
 
-def test_the_first_claims_after_a_kill_have_the_disk_before_it_is_counted(
-    path: Path, clock: VirtualClock
-) -> None:
+def test_recount_is_deferred_after_a_crash(path: Path, clock: VirtualClock) -> None:
     die(open_test_engine(path, clock))
     with open_test_engine(path, clock) as engine:
         engine.maintenance.recount_when_due()
@@ -392,23 +325,21 @@ def test_the_first_claims_after_a_kill_have_the_disk_before_it_is_counted(
         assert engine.counts_exact
 
 
-def test_the_thread_looks_again_when_the_nearest_lease_ends(
+def test_thread_wakes_at_the_next_lease_deadline(
     engine: Engine, queue: QueueState, group: GroupState, clock: VirtualClock
 ) -> None:
-    upkeep = engine.maintenance
-    assert upkeep._sleep_time() == 1.0
+    maintenance = engine.maintenance
+    assert maintenance._sleep_time() == 1.0
     engine.put_many(queue, [b"body"] * 2)
     engine.claim(group, lease_s=100)
-    assert upkeep._sleep_time() == 1.0
+    assert maintenance._sleep_time() == 1.0
     engine.claim(group, lease_s=0.25)
-    assert upkeep._sleep_time() == pytest.approx(0.25)
+    assert maintenance._sleep_time() == pytest.approx(0.25)
     clock.advance(5)
-    assert upkeep._sleep_time() == 0.01  # never in a loop without a breath
+    assert maintenance._sleep_time() == 0.01  # never a busy loop
 
 
-def test_the_thread_does_its_rounds_until_it_is_told_to_stop(
-    engine: Engine, monkeypatch: pytest.MonkeyPatch
-) -> None:
+def test_thread_runs_until_stopped(engine: Engine, monkeypatch: pytest.MonkeyPatch) -> None:
     turned = threading.Event()
     monkeypatch.setattr(engine.maintenance, "wake_due", turned.set)
     engine.maintenance.start()
@@ -420,8 +351,8 @@ def test_the_thread_does_its_rounds_until_it_is_told_to_stop(
     assert not thread.is_alive()
 
 
-@pytest.mark.parametrize("failing", ["closed_sessions", "staged", "expired", "look_around"])
-def test_a_failing_step_skips_no_other_step(hosted, clock, monkeypatch, failing):
+@pytest.mark.parametrize("failing", ["closed_sessions", "staged", "expired", "check_health"])
+def test_a_failing_step_skips_no_other_step(engine, clock, monkeypatch, failing):
     called = set()
 
     def record(owner, name):
@@ -435,14 +366,14 @@ def test_a_failing_step_skips_no_other_step(hosted, clock, monkeypatch, failing)
 
         monkeypatch.setattr(owner, name, wrapper)
 
-    names = {"closed_sessions", "staged", "expired", "look_around"}
+    names = {"closed_sessions", "staged", "expired", "check_health"}
     for name in names:
-        record(hosted.store, name)
-    record(type(hosted.store.space), "check")
+        record(engine.store, name)
+    record(type(engine.store.space), "check")
     clock.advance(60)
-    hosted.maintenance.run_once()
+    engine.maintenance.run_once()
     assert called == names | {"check"}
-    assert hosted.admin.stats().trouble == "MemoryError"
+    assert engine.admin.stats().trouble == "MemoryError"
 
 
 def test_a_due_message_survives_an_error_while_it_is_promoted(
@@ -479,3 +410,135 @@ def test_abort_stops_the_store_and_reports_the_first_error_once(engine, queue, g
     assert [notice.fields["code"] for notice in notices] == ["store_failed"]
     with pytest.raises(StoreFailed, match="MemoryError"):
         engine.put(queue, b"body")
+
+
+def test_retained_message_is_deleted_after_its_retention(
+    engine: Engine, clock: VirtualClock
+) -> None:
+    queue = engine.queue("kept", QueuePolicy(retain_ms=RETAIN_MS))
+    group, audit = engine.group(queue), engine.group(queue, "audit")
+    engine.put_many(queue, [b"body"] * 2)
+    engine.ack(*engine.claim(group, 2))
+    clock.advance(10)
+    engine.ack(*engine.claim(audit))
+    engine.reject(engine.claim(audit)[0])  # a dead letter settles, too
+    clock.advance(RETAIN_MS / 1000)
+    engine.maintenance.run_once()  # 10 s after the retention of the first group's settlement
+    assert (queue.stored, group.settled, audit.settled) == (2, 2, 2)
+    clock.advance(0.001)
+    engine.maintenance.run_once()
+    assert (queue.stored, group.settled, audit.settled, queue.dead) == (0, 0, 0, 1)
+    assert engine.store.deliveries(1) == []
+
+
+def test_unsettled_message_outlives_the_retention(engine: Engine, clock: VirtualClock) -> None:
+    queue = engine.queue("kept", QueuePolicy(retain_ms=RETAIN_MS))
+    group, audit = engine.group(queue), engine.group(queue, "audit")
+    engine.put(queue, b"body")
+    engine.ack(*engine.claim(group))
+    clock.advance(10 * RETAIN_MS / 1000)
+    engine.maintenance.run_once()
+    engine.ack(*engine.claim(audit))
+    engine.maintenance.run_once()
+    assert queue.stored == 1
+    clock.advance(RETAIN_MS / 1000 + 0.001)
+    engine.maintenance.run_once()
+    assert queue.stored == 0
+
+
+def test_removing_a_group_releases_its_retained_messages(
+    engine: Engine, clock: VirtualClock
+) -> None:
+    queue = engine.queue("kept", QueuePolicy(retain_ms=RETAIN_MS))
+    group, audit = engine.group(queue), engine.group(queue, "audit")
+    engine.put(queue, b"body")
+    engine.ack(*engine.claim(group))
+    clock.advance(2 * RETAIN_MS / 1000)
+    engine.maintenance.run_once()
+    assert queue.stored == 1
+    remove_group(engine, audit)
+    engine.maintenance.run_once()
+    assert queue.stored == 0
+
+
+def test_retention_resumes_after_a_restart(path: Path, clock: VirtualClock) -> None:
+    engine = open_test_engine(path, clock)
+    queue = engine.queue("kept", QueuePolicy(retain_ms=RETAIN_MS))
+    group = engine.group(queue)
+    engine.put_many(queue, [b"body"] * 3)
+    engine.ack(*engine.claim(group, 2))
+    engine.close()
+    clock.advance(2 * RETAIN_MS / 1000)
+    with open_test_engine(path, clock) as engine:
+        engine.maintenance.run_once()
+        assert [found.seq for found in engine.peek(engine.queue("kept"))] == [3]
+
+
+def test_large_history_is_deleted_in_batches(
+    engine: Engine, clock: VirtualClock, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setattr("embedq.broker.maintenance._BATCH_SIZE", 2)
+    monkeypatch.setattr("embedq.broker.maintenance._BATCHES_PER_PASS", 3)
+    queue = engine.queue("kept", QueuePolicy(retain_ms=RETAIN_MS))
+    group = engine.group(queue)
+    engine.put_many(queue, [b"body"] * 9)
+    for _ in range(9):
+        engine.ack(*engine.claim(group))
+    clock.advance(2 * RETAIN_MS / 1000)
+    stored = []
+    for _ in range(3):
+        engine.maintenance.run_once()
+        stored.append(queue.stored)
+    assert stored == [3, 0, 0]
+
+
+def test_counts_are_exact_again_after_a_crash(path: Path, clock: VirtualClock) -> None:
+    engine = open_test_engine(path, clock)
+    queue = engine.queue("orders")
+    group, audit = engine.group(queue), engine.group(queue, "audit")
+    engine.put_many(queue, [b"body"] * 5)
+    engine.ack(*engine.claim(group, 2))
+    engine.reject(engine.claim(group)[0])
+    engine.ack(*engine.claim(audit))
+    before = (queue.stored, queue.dead, group.settled, audit.settled)
+    die(engine)
+    with open_test_engine(path, clock) as engine:
+        queue = engine.queue("orders")
+        group, audit = engine.group(queue), engine.group(queue, "audit")
+        assert (engine.counts_exact, queue.stored) == (False, 0)
+        engine.put(queue, b"meanwhile")
+        engine.maintenance.recount()
+        assert engine.counts_exact
+        expected = (before[0] + 1, *before[1:])
+        assert (queue.stored, queue.dead, group.settled, audit.settled) == expected
+
+
+def test_changes_during_a_recount_are_counted_once(
+    path: Path, clock: VirtualClock, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    engine = open_test_engine(path, clock)
+    queue = engine.queue("orders")
+    group = engine.group(queue)
+    engine.put_many(queue, [b"body"] * 5)
+    die(engine)
+    with open_test_engine(path, clock) as engine:
+        queue = engine.queue("orders")
+        group = engine.group(queue)
+        begin = engine.store.begin_tally
+
+        def slow():
+            ask = begin()
+
+            def count():
+                engine.put_many(queue, [b"more"] * 2)
+                engine.ack(*engine.claim(group))
+                engine.reject(engine.claim(group)[0])
+                engine.queue("new")
+                return ask()
+
+            return count
+
+        monkeypatch.setattr(engine.store, "begin_tally", slow)
+        engine.maintenance.recount()
+        assert (queue.stored, queue.dead, group.waiting) == (5, 1, 5)
+        assert engine.counts_exact

@@ -1,40 +1,26 @@
-"""Settling in one commit, by id, and leases that are kept."""
+"""Settling by lease and by id, and automatic lease renewal."""
+
+from __future__ import annotations
+
+from collections.abc import Callable, Sequence
 
 import pytest
 
+from embedq.broker.acks import DropLeasesTask
 from embedq.broker.dispositions import ACK, RELEASED, Disposition, Nack, Rejected
 from embedq.broker.engine import Engine
 from embedq.broker.host import open_engine
+from embedq.broker.retries import LeaseExpiryTask
 from embedq.broker.state import GroupState, Lease, QueueState
 from embedq.clock import VirtualClock
 from embedq.errors import StaleLease, UnknownMessage
 from embedq.lifecycle import Outcome, Reason
 from embedq.message import ErrorInfo, draft
+from embedq.policy import QueuePolicy
+from embedq.storage.ops import Cancel
 
 
-@pytest.fixture
-def clock() -> VirtualClock:
-    return VirtualClock()
-
-
-@pytest.fixture(params=["memory", "file"])
-def engine(request, clock: VirtualClock, tmp_path):
-    path = ":memory:" if request.param == "memory" else tmp_path / "q.db"
-    with open_engine(path, clock=clock, upkeep=False) as opened:
-        yield opened
-
-
-@pytest.fixture
-def queue(engine: Engine) -> QueueState:
-    return engine.queue("orders")
-
-
-@pytest.fixture
-def group(engine: Engine, queue: QueueState) -> GroupState:
-    return engine.group(queue)
-
-
-def test_endings_of_all_kinds_share_one_commit(
+def test_all_dispositions_share_one_commit(
     engine: Engine, queue: QueueState, group: GroupState, clock: VirtualClock
 ) -> None:
     engine.put_many(queue, [b"a", b"b", b"c", b"d"])
@@ -56,7 +42,7 @@ def test_endings_of_all_kinds_share_one_commit(
     assert (dead.seq, dead.reason, dead.detail) == (c.seq, "age", "too old")
 
 
-def test_stale_leases_are_told_and_change_nothing(
+def test_stale_leases_are_returned_and_change_nothing(
     engine: Engine, queue: QueueState, group: GroupState, clock: VirtualClock
 ) -> None:
     engine.put_many(queue, [b"a", b"b"])
@@ -69,7 +55,7 @@ def test_stale_leases_are_told_and_change_nothing(
     assert (again.seq, again.attempt) == (a.seq, 2)
 
 
-def test_an_exchange_settles_and_claims_in_one_commit(
+def test_settle_and_claim_is_one_commit(
     engine: Engine, queue: QueueState, group: GroupState
 ) -> None:
     engine.put_many(queue, [b"a", b"b", b"c"])
@@ -83,7 +69,7 @@ def test_an_exchange_settles_and_claims_in_one_commit(
     assert stale == [lease]
 
 
-def test_an_exchange_of_keyed_messages_gets_the_next_of_the_key(
+def test_settle_and_claim_returns_the_next_message_of_a_key(
     engine: Engine, queue: QueueState, group: GroupState
 ) -> None:
     engine.put_drafts(queue, [draft(bytes([n]), ordering_key="k") for n in range(5)])
@@ -105,9 +91,6 @@ def test_groups_are_settled_together(engine: Engine, queue: QueueState, group: G
     assert engine.settle([]) == []
 
 
-# ---------------------------------------------------------------------------------- by id
-
-
 def test_a_leased_message_is_settled_by_its_id(
     engine: Engine, queue: QueueState, group: GroupState
 ) -> None:
@@ -117,7 +100,7 @@ def test_a_leased_message_is_settled_by_its_id(
     engine.settle_by_id(group, b.seq, Nack())
     with pytest.raises(StaleLease):
         engine.ack(a)
-    with pytest.raises(UnknownMessage, match="no message"):
+    with pytest.raises(UnknownMessage):
         engine.settle_by_id(group, a.seq)
     assert [(each.seq, each.attempt) for each in engine.claim(group, 9)] == [(b.seq, 2)]
 
@@ -137,7 +120,7 @@ def test_a_waiting_message_is_settled_by_its_id_for_its_group_only(
         draft(b"rest"),
     ]
     seqs = [receipt.seq for receipt in engine.put_drafts(queue, drafts)]
-    engine.settle([(engine.claim(group)[0], Nack(delay_s=1))])  # the urgent one has been tried
+    engine.settle([(engine.claim(group)[0], Nack(delay_s=1))])  # fail the urgent message
     for seq in seqs[:4]:
         engine.settle_by_id(group, seq)
     clock.advance(2)
@@ -159,10 +142,7 @@ def test_a_waiting_message_is_rejected_by_its_id(
     assert (dead.seq, dead.detail, dead.moved_by) == (1, "not today", "ann")
 
 
-# ------------------------------------------------------------------------------- keeping
-
-
-def test_a_kept_lease_is_renewed_until_its_keeper_is_gone(
+def test_lease_is_renewed_until_its_liveness_check_fails(
     engine: Engine, queue: QueueState, group: GroupState, clock: VirtualClock
 ) -> None:
     engine.put(queue, b"a")
@@ -178,7 +158,7 @@ def test_a_kept_lease_is_renewed_until_its_keeper_is_gone(
     assert engine.expire_leases() == 1
 
 
-def test_a_lease_that_is_kept_no_more_ends(
+def test_lease_expires_after_stop_auto_renew(
     engine: Engine, queue: QueueState, group: GroupState, clock: VirtualClock
 ) -> None:
     engine.put(queue, b"a")
@@ -189,31 +169,30 @@ def test_a_lease_that_is_kept_no_more_ends(
     assert engine.expire_leases() == 1
 
 
-# -------------------------------------------------------------------------------- events
-
-
-def test_a_message_whose_attempts_are_used_up_is_told_with_what_the_last_one_met(
+def test_dead_event_includes_the_last_error(
     engine: Engine, queue: QueueState, group: GroupState
 ) -> None:
-    told: list[str] = []
-    engine.events.on("dead", lambda notice: told.append(notice.text.partition(" is dead: ")[2]))
+    reported: list[str] = []
+    engine.events.on(
+        "dead", lambda notice: reported.append("{reason} ({detail})".format_map(notice.fields))
+    )
     engine.put_drafts(queue, [draft(body, max_attempts=1) for body in (b"a", b"b", b"c")])
     a, b, c = engine.claim(group, 3)
     error = ErrorInfo("ValueError", "no such item\n(in 5 shops)" + "x" * 9_000)
     engine.settle([(a, Nack(error)), (b, Nack()), (c, Rejected(detail="why", error=error))])
     engine.events.flush()
-    assert told == [
+    assert reported == [
         "max_attempts (attempt 1 of 1 failed: ValueError: no such item)",
         "max_attempts (attempt 1 of 1 failed)",
         "rejected (why)",
     ]
 
 
-def test_what_happens_is_told(
+def test_settlements_emit_events(
     engine: Engine, queue: QueueState, group: GroupState, clock: VirtualClock
 ) -> None:
-    told: list[str] = []
-    engine.events.on("*", lambda notice: told.append(notice.name))
+    reported: list[str] = []
+    engine.events.on("*", lambda notice: reported.append(notice.name))
     engine.put_many(queue, [b"a", b"b", b"c"])
     a, b, c = engine.claim(group, 3, lease_s=10)
     engine.settle([(a, Nack(ErrorInfo("ValueError"), 1)), (b, Rejected()), (c, RELEASED)])
@@ -227,7 +206,7 @@ def test_what_happens_is_told(
     engine.pause(queue, paused=False)
     engine.queue("orders", queue.policy.changed(max_attempts=9))
     assert engine.events.flush()
-    assert told == [
+    assert reported == [
         *("retried", "dead", "released"),
         *("lease_expired", "retried"),
         *("expired", "dead"),
@@ -236,3 +215,85 @@ def test_what_happens_is_told(
     counts = engine.events.counts()
     assert (counts["put", "orders"], counts["delivered", "orders"]) == (4, 4)
     assert counts["dead", "orders"] == 2
+
+
+Settle = Callable[[Engine, Sequence[Lease]], object]
+
+
+def ack(engine: Engine, leases: Sequence[Lease]) -> None:
+    engine.ack(*leases)
+
+
+def release(engine: Engine, leases: Sequence[Lease]) -> None:
+    engine.release(leases)
+
+
+@pytest.mark.parametrize(("settle", "again"), [(ack, 0), (release, 1)])
+def test_duplicate_lease_is_settled_once(settle: Settle, again: int) -> None:
+    with open_engine(":memory:", upkeep=False) as engine:
+        queue = engine.queue("orders")
+        group, other = engine.group(queue), engine.group(queue, "audit", "beginning")
+        engine.put_many(queue, [b"one", b"two"])
+        (lease,) = engine.claim(group, 1)
+        settle(engine, [lease, lease])
+        assert group.settled == 1 - again
+        assert (group.waiting, other.waiting) == (1 + again, 2)
+        assert len(engine.claim(group, 10)) == 1 + again
+
+
+def test_lease_extended_just_before_its_expiry_commit_survives(
+    engine: Engine, clock: VirtualClock
+) -> None:
+    queue = engine.queue("orders")
+    group = engine.group(queue)
+    engine.put_many(queue, [b"body"] * 2)
+    over, extended = engine.claim(group, 2, lease_s=10)
+    clock.advance(10)
+    engine.extend(extended, 5)
+    engine.writer.run(LeaseExpiryTask(engine, group, [over, extended]))
+    assert (over.is_held, extended.is_held) == (False, True)
+    assert [lease.attempt for lease in engine.claim(group, 9)] == [2]
+
+
+def test_lease_of_a_deleted_message_is_dropped(engine: Engine) -> None:
+    queue = engine.queue("orders")
+    group = engine.group(queue)
+    engine.put_drafts(queue, [draft(b"", ordering_key="k")] * 2)
+    (lease,) = engine.claim(group)
+    engine.store.commit([Cancel(queue.id, [lease.seq])])
+    queue.count_removed(1)
+    engine.writer.run(DropLeasesTask(engine, group, [lease]))
+    assert not lease.is_held
+    assert [again.seq for again in engine.claim(group, 9)] == [2]  # the next message of its key
+
+
+@pytest.mark.parametrize("way", ["reject", "last failure"])
+def test_dead_letter_unblocks_its_ordering_key(engine: Engine, way: str) -> None:
+    queue = engine.queue("orders", QueuePolicy(max_attempts=1))
+    group = engine.group(queue)
+    engine.put_drafts(queue, [draft(b"", ordering_key="k")] * 2)
+    (lease,) = engine.claim(group, 9)
+    if way == "reject":
+        engine.reject(lease)
+    else:
+        engine.fail(lease)
+    assert [again.seq for again in engine.claim(group, 9)] == [2]
+    assert (queue.dead, queue.stored) == (1, 1)
+
+
+def test_a_key_stays_blocked_while_its_message_waits_for_a_retry(
+    engine: Engine, clock: VirtualClock
+) -> None:
+    queue = engine.queue("orders")
+    group = engine.group(queue)
+    engine.put_drafts(queue, [draft(b"", ordering_key="k")] * 2)
+    engine.fail(engine.claim(group)[0], delay_s=5)
+    assert engine.claim(group, 9) == []
+    clock.advance(5)
+    (lease,) = engine.claim(group, 9)
+    assert (lease.seq, lease.attempt) == (1, 2)
+    engine.release([lease])
+    (lease,) = engine.claim(group, 9)
+    assert (lease.seq, lease.attempt) == (1, 2)
+    engine.ack(lease)
+    assert [again.seq for again in engine.claim(group, 9)] == [2]

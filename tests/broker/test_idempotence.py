@@ -1,4 +1,4 @@
-"""Puts under numbers: one commit with their answers, whatever else shares it."""
+"""Idempotent puts store their results in the same commit as their messages."""
 
 from __future__ import annotations
 
@@ -16,9 +16,8 @@ from embedq.broker.engine import Engine
 from embedq.broker.idempotence import IdempotentPuts, RequestLog
 from embedq.errors import LimitExceeded, QueueFull, StoreFull
 from embedq.limits import Limits
-from embedq.storage import answered
 from embedq.storage.memory import MemoryStore
-from embedq.storage.ops import OpenSession
+from embedq.storage.ops import OpenSession, PutResult, decode_put_results
 
 TOKEN = bytes(range(16))
 
@@ -35,8 +34,8 @@ def opened_session(engine: Engine, token: bytes = TOKEN) -> OpenSession:
     return op
 
 
-def kept(engine: Engine, token: bytes = TOKEN) -> dict[int, answered.Answer]:
-    return answered.decode(opened_session(engine, token).requests)
+def stored_results(engine: Engine, token: bytes = TOKEN) -> dict[int, PutResult]:
+    return decode_put_results(opened_session(engine, token).requests)
 
 
 def test_puts_of_many_sessions_share_a_commit_and_know_their_seqs(engine: Engine) -> None:
@@ -56,9 +55,9 @@ def test_puts_of_many_sessions_share_a_commit_and_know_their_seqs(engine: Engine
     bodies = {m.seq: (m.body, m.kind) for m in engine.peek(queue) + engine.peek(other)}
     assert [bodies[seq] for seq in first[:4]] == [(b"a", 0), (b"b", 0), (b"d", 0), (b"e", 7)]
     assert bodies[first[1] + 1] == (b"c", 0)
-    assert one.known == {1: (first[0], 1), 2: (first[2], 1), 3: (first[3], 1)}
-    assert kept(engine) == one.known
-    assert kept(engine, bytes(16)) == two.known == {1: (first[1], 2), 2: (0, 0)}
+    assert one.results == {1: (first[0], 1), 2: (first[2], 1), 3: (first[3], 1)}
+    assert stored_results(engine) == one.results
+    assert stored_results(engine, bytes(16)) == two.results == {1: (first[1], 2), 2: (0, 0)}
     assert (queue.stored, other.stored) == (4, 1)
 
 
@@ -72,16 +71,16 @@ def test_two_tasks_of_one_session_in_one_commit_are_both_remembered(engine: Engi
         puts.add(numbers, n, queue, 0, [b"%d" % n])
         tasks.append(puts)
     committed = threading.Event()
-    with engine.writer.lock:  # both wait, and are taken together
+    with engine.writer.lock:  # forces both into one commit
         for task in tasks:
             engine.writer.send(task, committed.set)
     assert committed.wait(60)
     assert engine.writer.groups == groups + 1
     assert set(numbers.results) == {1, 2}
-    assert kept(engine) == numbers.results
+    assert stored_results(engine) == numbers.results
 
 
-def test_what_was_seen_is_kept_no_longer(engine: Engine) -> None:
+def test_confirmed_results_are_discarded(engine: Engine) -> None:
     queue = engine.queue("q")
     numbers = RequestLog(opened_session(engine).id)
     for n in range(1, 6):
@@ -89,8 +88,8 @@ def test_what_was_seen_is_kept_no_longer(engine: Engine) -> None:
         puts = IdempotentPuts(engine)
         puts.add(numbers, n, queue, 0, [b"x"])
         engine.writer.run(puts)
-        assert set(kept(engine)) == set(numbers.results) == {n - 1, n} - {0}
-    numbers.confirm(2)  # told late: changes nothing
+        assert set(stored_results(engine)) == set(numbers.results) == {n - 1, n} - {0}
+    numbers.confirm(2)  # an older confirmation has no effect
     assert set(numbers.results) == {4, 5}
 
 
@@ -114,7 +113,7 @@ def test_a_put_that_failed_is_not_remembered(
     again = IdempotentPuts(engine)
     again.add(numbers, 2, queue, 0, [b"y"])
     engine.writer.run(again)
-    assert set(kept(engine)) == {2}
+    assert set(stored_results(engine)) == {2}
 
 
 def test_a_batch_that_is_too_large_is_refused_before_the_others_are_touched(
@@ -145,7 +144,7 @@ async def put_rows(
     )
 
 
-def test_rows_wait_for_room_and_are_remembered_when_they_have_got_it(engine: Engine) -> None:
+def test_blocked_put_records_its_result_once_stored(engine: Engine) -> None:
     queue = engine.queue("q", QueuePolicy(max_length=2))
     group = engine.group(queue)
     numbers = RequestLog(opened_session(engine).id)
@@ -156,29 +155,29 @@ def test_rows_wait_for_room_and_are_remembered_when_they_have_got_it(engine: Eng
             await put_rows(engine, numbers, 2, b"c", timeout=0)
         with pytest.raises(QueueFull):
             await put_rows(engine, numbers, 2, b"c", timeout=0.05)
-        with pytest.raises(QueueFull, match="more than max_length"):
+        with pytest.raises(QueueFull, match="exceeds max_length"):
             await put_rows(engine, numbers, 2, b"c", b"d", b"e", timeout=1)
-        assert set(kept(engine)) == {1}
+        assert set(stored_results(engine)) == {1}
         waits = asyncio.create_task(put_rows(engine, numbers, 3, b"c", timeout=60))
-        while not queue.blocked_puts:  # noqa: ASYNC110  # it has nothing to wait for
+        while not queue.blocked_puts:  # noqa: ASYNC110
             await asyncio.sleep(0)
         engine.ack(*engine.claim(group))
         assert await waits == ([3], [])
 
     asyncio.run(run())
-    assert kept(engine) == {1: ([1, 2], []), 3: ([3], [])}
+    assert stored_results(engine) == {1: ([1, 2], []), 3: ([3], [])}
 
 
-def test_rows_push_the_oldest_out(engine: Engine) -> None:
+def test_put_drops_the_oldest_messages(engine: Engine) -> None:
     queue = engine.queue("q", QueuePolicy(max_length=2, when_full="drop_oldest"))
     numbers = RequestLog(opened_session(engine).id)
     for n in range(1, 4):
         asyncio.run(put_rows(engine, numbers, n, b"%d" % n, timeout=0))
     assert [m.body for m in engine.peek(queue)] == [b"2", b"3"]
-    assert set(kept(engine)) == {1, 2, 3}
+    assert set(stored_results(engine)) == {1, 2, 3}
 
 
-def test_a_cancelled_put_waits_no_longer_and_leaves_its_turn_to_the_next(engine: Engine) -> None:
+def test_cancelled_put_passes_its_turn_to_the_next(engine: Engine) -> None:
     queue = engine.queue("q", QueuePolicy(max_length=1))
     numbers = RequestLog(opened_session(engine).id)
     first = engine.put(queue, b"first")
@@ -192,14 +191,14 @@ def test_a_cancelled_put_waits_no_longer_and_leaves_its_turn_to_the_next(engine:
                 engine, queue, rows, numbers=numbers, n=n, timeout=None, waiter=each
             )
             puts.append(asyncio.create_task(put))
-            while len(queue.blocked_puts) < n:  # noqa: ASYNC110  # the put says nothing before it is done
+            while len(queue.blocked_puts) < n:  # noqa: ASYNC110
                 await asyncio.sleep(0.001)
         engine.cancel_wait(waiters[0])  # while it waits
         with pytest.raises(QueueFull):
             await asyncio.wait_for(puts[0], 20)
         with engine.writer.lock:
             assert len(queue.blocked_puts) == 3
-        with engine.writer.lock:  # it has been woken, and does not know it yet
+        with engine.writer.lock:  # cancel it after the wakeup, before it resumes
             queue.blocked_puts.wake()
             waiters[1].cancelled = True
         with pytest.raises(QueueFull):

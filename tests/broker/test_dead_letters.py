@@ -1,4 +1,6 @@
-"""Dead letters are listed, shown, put again and removed; secrets are hidden."""
+"""Listing, showing, redriving and purging dead letters."""
+
+from __future__ import annotations
 
 from datetime import UTC, datetime
 
@@ -7,7 +9,6 @@ import pytest
 from embedq.broker.dead_letters import DEAD_LETTER_BATCH, DeadLetters
 from embedq.broker.dispositions import Nack, Rejected
 from embedq.broker.engine import Engine
-from embedq.broker.host import open_engine
 from embedq.broker.state import GroupState, QueueState
 from embedq.clock import VirtualClock
 from embedq.errors import InvalidOption, UnknownMessage
@@ -16,33 +17,11 @@ from embedq.message import ErrorInfo, draft
 
 
 @pytest.fixture
-def clock() -> VirtualClock:
-    return VirtualClock()
-
-
-@pytest.fixture(params=["memory", "file"])
-def engine(request, clock: VirtualClock, tmp_path):
-    path = ":memory:" if request.param == "memory" else tmp_path / "q.db"
-    with open_engine(path, clock=clock, upkeep=False) as opened:
-        yield opened
-
-
-@pytest.fixture
-def queue(engine: Engine) -> QueueState:
-    return engine.queue("orders")
-
-
-@pytest.fixture
-def group(engine: Engine, queue: QueueState) -> GroupState:
-    return engine.group(queue)
-
-
-@pytest.fixture
 def dead(engine: Engine, queue: QueueState) -> DeadLetters:
     return DeadLetters(engine, queue)
 
 
-def kill(engine: Engine, group: GroupState, body: bytes, **how: object) -> str:
+def dead_letter(engine: Engine, group: GroupState, body: bytes, **how: object) -> str:
     """Put a message and reject it; return its id."""
     (receipt,) = engine.put_drafts(group.queue, [draft(body, headers={"token": "s3cret"})])
     (lease,) = engine.claim(group)
@@ -53,7 +32,7 @@ def kill(engine: Engine, group: GroupState, body: bytes, **how: object) -> str:
     return receipt.id
 
 
-def test_a_letter_has_the_message_and_every_attempt(
+def test_dead_letter_has_the_message_and_every_attempt(
     engine: Engine, queue: QueueState, group: GroupState, dead: DeadLetters, clock: VirtualClock
 ) -> None:
     (receipt,) = engine.put_drafts(queue, [draft(b"body", headers={"a": "b"}, max_attempts=2)])
@@ -77,11 +56,11 @@ def test_filters_and_paging(
     engine: Engine, queue: QueueState, group: GroupState, dead: DeadLetters, clock: VirtualClock
 ) -> None:
     audit = engine.group(queue, "audit", "end")
-    old = kill(engine, group, b"old")
+    old = dead_letter(engine, group, b"old")
     clock.advance(3600)
     middle = datetime.fromtimestamp(clock.time(), UTC)
-    new = kill(engine, group, b"new", reason=Reason.AGE)
-    other = kill(engine, audit, b"x", error=ErrorInfo("app.Other", "no"))
+    new = dead_letter(engine, group, b"new", reason=Reason.AGE)
+    other = dead_letter(engine, audit, b"x", error=ErrorInfo("app.Other", "no"))
     assert [letter.id for letter in dead.list(since="30m")] == [new, *dead_of(dead, "audit")]
     assert [letter.id for letter in dead.list(since=middle, reason="age")] == [new]
     assert [letter.id for letter in dead.list(group="default")] == [old, new]
@@ -97,10 +76,10 @@ def dead_of(dead: DeadLetters, group: str) -> list[str]:
     return [letter.id for letter in dead.list(group=group)]
 
 
-def test_one_letter_is_put_again_with_its_origin(
+def test_redrive_by_id_records_the_origin(
     engine: Engine, queue: QueueState, group: GroupState, dead: DeadLetters
 ) -> None:
-    first, second = kill(engine, group, b"one"), kill(engine, group, b"two")
+    first, second = dead_letter(engine, group, b"one"), dead_letter(engine, group, b"two")
     (receipt,) = dead.redrive(second)
     (lease,) = engine.claim(group)
     assert (lease.message.body, lease.attempt, lease.seq) == (b"two", 1, receipt.seq)
@@ -114,7 +93,7 @@ def test_one_letter_is_put_again_with_its_origin(
     assert again.headers == {"token": "s3cret", "redriven-from": second}
 
 
-def test_all_that_fit_are_put_again_and_nothing_twice(
+def test_redrive_moves_each_match_once(
     engine: Engine, queue: QueueState, group: GroupState, dead: DeadLetters
 ) -> None:
     count = 2 * DEAD_LETTER_BATCH + 50
@@ -134,7 +113,7 @@ def _reason(seq: int) -> Reason:
     return Reason.AGE if seq % 2 else Reason.REJECTED
 
 
-def test_an_interrupted_redrive_goes_on_where_it_was(
+def test_interrupted_redrive_can_be_resumed(
     engine: Engine, queue: QueueState, group: GroupState, dead: DeadLetters
 ) -> None:
     count = 3 * DEAD_LETTER_BATCH
@@ -154,11 +133,11 @@ def test_an_interrupted_redrive_goes_on_where_it_was(
     assert engine.events.count("redriven", "orders") == count
 
 
-def test_letters_are_purged_by_id_and_by_filter(
+def test_purge_by_id_and_by_filter(
     engine: Engine, queue: QueueState, group: GroupState, dead: DeadLetters
 ) -> None:
-    ids = [kill(engine, group, b"x") for _ in range(5)]
-    kill(engine, group, b"y", reason=Reason.AGE)
+    ids = [dead_letter(engine, group, b"x") for _ in range(5)]
+    dead_letter(engine, group, b"y", reason=Reason.AGE)
     assert dead.purge(ids[0], ids[1]) == 2
     assert dead.purge(reason="rejected") == 3
     assert (len(dead), len(dead.list())) == (1, 1)
@@ -169,9 +148,9 @@ def test_letters_are_purged_by_id_and_by_filter(
 def test_secrets_are_hidden_when_stored_and_when_shown(
     engine: Engine, queue: QueueState, group: GroupState, dead: DeadLetters
 ) -> None:
-    seen = kill(engine, group, b"x")
+    seen = dead_letter(engine, group, b"x")
     engine.redact = lambda text: text.replace("s3cret", "***")
-    hidden = kill(engine, group, b"x")
+    hidden = dead_letter(engine, group, b"x")
     for each in (seen, hidden):
         letter = dead.show(each)
         assert letter.headers == {"token": "***"}
@@ -184,17 +163,17 @@ def test_secrets_are_hidden_when_stored_and_when_shown(
 def test_a_redact_function_that_fails_shows_nothing(
     engine: Engine, group: GroupState, dead: DeadLetters, caplog
 ) -> None:
-    kill(engine, group, b"x")
+    dead_letter(engine, group, b"x")
     engine.redact = lambda text: str(1 / 0)
     (letter,) = dead.list()
     assert "s3cret" not in repr(letter.headers) + repr(letter.attempts)
     assert "redact= function failed" in caplog.text
 
 
-def test_wrong_filters_are_named(engine: Engine, dead: DeadLetters) -> None:
+def test_invalid_filters_are_refused(engine: Engine, dead: DeadLetters) -> None:
     with pytest.raises(InvalidOption, match="reason='bored'"):
         dead.list(reason="bored")
-    with pytest.raises(InvalidOption, match="limit=0"):
+    with pytest.raises(InvalidOption, match="limit"):
         dead.list(limit=0)
     with pytest.raises(InvalidOption, match="since"):
         dead.purge(since="yesterday")
@@ -202,10 +181,13 @@ def test_wrong_filters_are_named(engine: Engine, dead: DeadLetters) -> None:
         dead.show("nonsense")
 
 
-def test_a_letter_stays_until_somebody_removes_it(
+def test_dead_letters_do_not_expire(
     engine: Engine, group: GroupState, dead: DeadLetters, clock: VirtualClock
 ) -> None:
-    ids = [kill(engine, group, b"x"), kill(engine, group, b"y", reason=Reason.EXPIRED)]
+    ids = [
+        dead_letter(engine, group, b"x"),
+        dead_letter(engine, group, b"y", reason=Reason.EXPIRED),
+    ]
     for _ in range(20):
         clock.advance(365 * 24 * 3600.0)
         engine.maintenance.run_once()

@@ -1,4 +1,6 @@
-"""A queue of bounded length blocks, refuses or drops, whoever puts and however many at once."""
+"""A queue with `max_length` blocks, refuses or drops when it is full."""
+
+from __future__ import annotations
 
 import asyncio
 import threading
@@ -14,21 +16,12 @@ from embedq.broker.host import open_engine
 from embedq.broker.idempotence import RequestLog
 from embedq.broker.put import BoundedPut, put_bounded, queue_length
 from embedq.broker.state import QueueState, Waiter
-from embedq.clock import VirtualClock
 from embedq.errors import QueueFull
 from embedq.message import draft
 from embedq.policy import QueuePolicy
 from embedq.storage.ops import OpenSession
-from tests.broker.handing import plain, together
+from tests.broker.support import TIMEOUT_S, commit_together, plain
 from tests.vanishing import vanishing
-
-SOON = 20.0
-
-
-@pytest.fixture
-def engine():
-    with open_engine(":memory:", clock=VirtualClock(), upkeep=False) as opened:
-        yield opened
 
 
 def bounded(engine: Engine, when_full: str, most: int = 3, **more: object) -> QueueState:
@@ -53,11 +46,11 @@ def test_a_full_queue_refuses(engine: Engine) -> None:
 
 def test_a_batch_that_never_fits_is_refused_at_once(engine: Engine) -> None:
     queue = bounded(engine, "block")
-    with pytest.raises(QueueFull, match="in one put"):
+    with pytest.raises(QueueFull, match="exceeds max_length"):
         engine.put_many(queue, [b"x"] * 4)
 
 
-def test_a_full_queue_drops_its_oldest_messages_that_nobody_works_at(engine: Engine) -> None:
+def test_full_queue_drops_its_oldest_unleased_messages(engine: Engine) -> None:
     queue = bounded(engine, "drop_oldest")
     group = engine.group(queue)
     engine.put_many(queue, [b"1", b"2", b"3"])
@@ -70,7 +63,7 @@ def test_a_full_queue_drops_its_oldest_messages_that_nobody_works_at(engine: Eng
     assert engine.events.count("dropped", "orders") == 2
 
 
-def test_what_is_retained_does_not_count(engine: Engine) -> None:
+def test_retained_messages_do_not_count_toward_the_length(engine: Engine) -> None:
     queue = bounded(engine, "reject", retain_ms=1000_000)
     group = engine.group(queue)
     for _ in range(5):
@@ -84,7 +77,7 @@ def test_what_is_retained_does_not_count(engine: Engine) -> None:
     assert [each.message.body for each in engine.claim(group, 9)] == [b"x", b"x", b"last"]
 
 
-def test_a_put_waits_for_room_in_turn(engine: Engine) -> None:
+def test_blocked_puts_proceed_in_order(engine: Engine) -> None:
     queue = bounded(engine, "block", 1)
     group = engine.group(queue)
     engine.put(queue, b"0")
@@ -104,12 +97,12 @@ def test_a_put_waits_for_room_in_turn(engine: Engine) -> None:
         seen.append(lease.message.body)
         engine.ack(lease)
         for thread in threads[number : number + 1]:
-            thread.join(SOON)
+            thread.join(TIMEOUT_S)
             assert not thread.is_alive()
     assert seen == [b"0", b"1", b"2", b"3"]
 
 
-def test_waiting_for_room_ends_with_the_timeout(engine: Engine) -> None:
+def test_blocked_put_times_out(engine: Engine) -> None:
     queue = bounded(engine, "block", 1)
     engine.put(queue, b"x")
     for timeout in (0, 0.01):
@@ -121,25 +114,25 @@ def test_waiting_for_room_ends_with_the_timeout(engine: Engine) -> None:
 
 
 @pytest.mark.parametrize("how", ["cancel", "more room"])
-def test_other_ways_to_get_room(engine: Engine, how: str) -> None:
+def test_other_ways_of_freeing_capacity_unblock_a_put(engine: Engine, how: str) -> None:
     queue = bounded(engine, "block", 1)
     first = engine.put(queue, b"x")
 
     async def main() -> int:
         put = asyncio.create_task(aput_drafts(engine, queue, [draft(b"y")]))
-        while not queue.blocked_puts:  # noqa: ASYNC110  # the put says nothing before it is done
+        while not queue.blocked_puts:  # noqa: ASYNC110
             await asyncio.sleep(0.001)
         if how == "more room":
             engine.queue("orders", queue.policy.changed(max_length=2))
         else:
             engine.cancel(queue, first)
-        (receipt,) = await asyncio.wait_for(put, SOON)
+        (receipt,) = await asyncio.wait_for(put, TIMEOUT_S)
         return receipt.seq
 
     assert asyncio.run(main()) == 2
 
 
-def test_a_cancelled_put_leaves_its_room_to_the_next(engine: Engine) -> None:
+def test_cancelled_put_leaves_the_capacity_to_the_next(engine: Engine) -> None:
     queue = bounded(engine, "block", 1)
     group = engine.group(queue)
 
@@ -153,14 +146,14 @@ def test_a_cancelled_put_leaves_its_room_to_the_next(engine: Engine) -> None:
             engine.ack(*engine.claim(group))
             first.cancel()
             await asyncio.wait([first])
-            await asyncio.wait_for(second, SOON)
+            await asyncio.wait_for(second, TIMEOUT_S)
 
     asyncio.run(main())
     assert queue.stored == 1
 
 
 @pytest.mark.parametrize("numbered", [False, True])
-def test_a_put_that_is_cancelled_in_its_commit_waits_for_no_room(
+def test_put_cancelled_during_its_commit_is_not_enqueued(
     engine: Engine,
     numbered: bool,  # noqa: FBT001
 ) -> None:
@@ -191,31 +184,29 @@ def test_a_put_that_is_cancelled_in_its_commit_waits_for_no_room(
         while not queue.blocked_puts:  # noqa: ASYNC110
             await asyncio.sleep(0.001)
         engine.ack(*engine.claim(group))
-        await asyncio.wait_for(last, SOON)
+        await asyncio.wait_for(last, TIMEOUT_S)
 
     asyncio.run(main())
     assert len(queue.blocked_puts) == 0
 
 
-@pytest.mark.parametrize("looks", range(3))
-def test_who_gives_up_while_its_put_is_applied_costs_nobody_an_error(
-    engine: Engine, looks: int
-) -> None:
+@pytest.mark.parametrize("reads", range(3))
+def test_abandoning_a_put_while_it_is_applied_causes_no_error(engine: Engine, reads: int) -> None:
     queue, other = bounded(engine, "block", 1), engine.queue("other")
     engine.put(queue, b"x")
-    kind = vanishing(BoundedPut, "waiter", looks)
+    kind = vanishing(BoundedPut, "waiter", reads)
     waiter = Waiter()
     late = kind(engine, queue, [plain_row(0, b"late")], engine.now_ms(), waiter)
     beside = plain(engine, other, b"beside")
-    together(engine, late, beside)
+    commit_together(engine, late, beside)
     assert (late.error, beside.error) == (None, None)
     assert other.stored == 1
-    assert late.enqueued == (looks > 0)
+    assert late.enqueued == (reads > 0)
     engine.cancel(queue, 1)
     assert waiter.woken == late.enqueued
 
 
-def test_a_bound_holds_when_many_put_at_once(tmp_path) -> None:
+def test_max_length_holds_under_concurrent_puts(tmp_path) -> None:
     with open_engine(tmp_path / "q.db") as engine:
         queue = bounded(engine, "reject", 50)
         refused = []
@@ -238,7 +229,7 @@ def test_a_bound_holds_when_many_put_at_once(tmp_path) -> None:
 
 
 def crashed(path: Path, when_full: str) -> Engine:
-    """A host that ended without closing held one message; one that closed before held three."""
+    """Return an engine after a crash, with one message but a saved count of three."""
     with open_engine(path, upkeep=False) as engine:
         queue = bounded(engine, when_full)
         engine.group(queue)
@@ -252,9 +243,7 @@ def crashed(path: Path, when_full: str) -> Engine:
 
 
 @pytest.mark.parametrize("when_full", ["reject", "drop_oldest"])
-def test_counts_from_before_a_crash_refuse_and_drop_nothing(
-    tmp_path: Path, when_full: str
-) -> None:
+def test_outdated_counts_do_not_affect_a_put(tmp_path: Path, when_full: str) -> None:
     with crashed(tmp_path / "q.db", when_full) as engine:
         queue = engine.existing_queue("orders")
         engine.put(queue, b"5")
@@ -262,7 +251,7 @@ def test_counts_from_before_a_crash_refuse_and_drop_nothing(
 
 
 @pytest.mark.parametrize("when_full", ["reject", "drop_oldest"])
-def test_a_coroutine_refuses_and_drops_nothing_either(tmp_path: Path, when_full: str) -> None:
+def test_outdated_counts_do_not_affect_an_async_put(tmp_path: Path, when_full: str) -> None:
     with crashed(tmp_path / "q.db", when_full) as engine:
         queue = engine.existing_queue("orders")
         asyncio.run(aput_drafts(engine, queue, [draft(b"5")]))
@@ -270,9 +259,7 @@ def test_a_coroutine_refuses_and_drops_nothing_either(tmp_path: Path, when_full:
 
 
 @pytest.mark.parametrize("when_full", ["reject", "drop_oldest"])
-def test_a_client_is_refused_nothing_and_drops_nothing_either(
-    tmp_path: Path, when_full: str
-) -> None:
+def test_outdated_counts_do_not_affect_an_idempotent_put(tmp_path: Path, when_full: str) -> None:
     with crashed(tmp_path / "q.db", when_full) as engine:
         queue = engine.existing_queue("orders")
         session = OpenSession("client", 1, bytes(16))

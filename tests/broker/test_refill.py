@@ -1,4 +1,4 @@
-"""What waits in the store comes into memory once, whatever happens while it is being read."""
+"""Refills load each waiting message exactly once, despite concurrent changes."""
 
 from __future__ import annotations
 
@@ -11,6 +11,7 @@ import pytest
 
 from embedq.broker.engine import Engine
 from embedq.broker.host import open_engine
+from embedq.broker.refill import rebuild_index
 from embedq.broker.state import GroupState, QueueState
 from embedq.clock import VirtualClock
 from embedq.errors import StoreBusy
@@ -25,24 +26,9 @@ SMALL = dataclasses.replace(
 
 
 @pytest.fixture
-def clock() -> VirtualClock:
-    return VirtualClock()
-
-
-@pytest.fixture
 def engine(clock: VirtualClock):
-    with Engine(MemoryStore(clock), clock=clock, limits=SMALL) as opened:
+    with Engine(MemoryStore(), clock=clock, limits=SMALL) as opened:
         yield opened
-
-
-@pytest.fixture
-def queue(engine: Engine) -> QueueState:
-    return engine.queue("orders")
-
-
-@pytest.fixture
-def group(engine: Engine, queue: QueueState) -> GroupState:
-    return engine.group(queue)
 
 
 def drain(engine: Engine, group: GroupState, most: int = 10) -> list[int]:
@@ -61,7 +47,7 @@ def while_reading(
     act: Callable[[], object],
     when: Callable[[Any], bool] = bool,
 ) -> None:
-    """Let `act` happen once, between the reading of a chunk and its taking in."""
+    """Call `act` once, between reading a chunk and merging it."""
     read = getattr(engine.store, method)
 
     def slow(request):
@@ -85,9 +71,7 @@ def fail_once(engine: Engine, monkeypatch: pytest.MonkeyPatch, error: Exception)
     monkeypatch.setattr(engine.store, "commit", failing)
 
 
-def test_a_backlog_comes_chunk_by_chunk_and_memory_stays_small(
-    engine: Engine, queue: QueueState, group: GroupState
-) -> None:
+def test_backlog_is_loaded_in_chunks(engine: Engine, queue: QueueState, group: GroupState) -> None:
     engine.claim(group)
     engine.put_many(queue, [b"body"] * 20)
     seen = []
@@ -98,7 +82,7 @@ def test_a_backlog_comes_chunk_by_chunk_and_memory_stays_small(
     assert seen == list(range(1, 21))
 
 
-def test_what_is_put_while_a_chunk_is_read_comes_after_it(
+def test_message_put_during_a_read_follows_the_chunk(
     engine: Engine, queue: QueueState, group: GroupState, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     engine.put_many(queue, [b"body"] * 2)
@@ -106,7 +90,7 @@ def test_what_is_put_while_a_chunk_is_read_comes_after_it(
     assert drain(engine, group) == [1, 2, 3, 4]
 
 
-def test_a_delayed_message_that_is_put_while_times_are_read_is_not_lost(
+def test_delayed_message_put_during_a_timeline_read_is_not_lost(
     engine: Engine,
     queue: QueueState,
     group: GroupState,
@@ -129,7 +113,7 @@ def test_a_delayed_message_that_is_put_while_times_are_read_is_not_lost(
     assert comes == [[], [2], [], [1], [], [3], []]
 
 
-def test_a_retry_that_begins_to_wait_while_retries_are_read_is_not_lost(
+def test_retry_scheduled_during_a_timeline_read_is_not_lost(
     engine: Engine,
     queue: QueueState,
     group: GroupState,
@@ -140,7 +124,7 @@ def test_a_retry_that_begins_to_wait_while_retries_are_read_is_not_lost(
     first, second = engine.claim(group, 2)
     engine.fail(first, delay_s=5)
     with engine.writer.lock:
-        engine.rebuild(group)
+        rebuild_index(engine, group)
 
     while_reading(
         *(engine, monkeypatch, "load_due", lambda: engine.fail(second, delay_s=3)),
@@ -153,24 +137,24 @@ def test_a_retry_that_begins_to_wait_while_retries_are_read_is_not_lost(
     assert drain(engine, group) == [1]
 
 
-def test_a_chunk_that_was_read_before_everything_was_forgotten_is_dropped(
+def test_chunk_read_before_a_rebuild_is_discarded(
     engine: Engine, queue: QueueState, group: GroupState, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     engine.put_many(queue, [b"body"] * 3)
 
     def forget() -> None:
         with engine.writer.lock:
-            engine.rebuild(group)
+            rebuild_index(engine, group)
 
     while_reading(engine, monkeypatch, "load", forget)
     while_reading(engine, monkeypatch, "load_due", forget)
     assert drain(engine, group) == [1, 2, 3]
 
 
-def test_a_message_settled_by_id_while_its_chunk_is_read_does_not_come(
+def test_message_settled_by_id_during_a_read_is_not_delivered(
     engine: Engine, queue: QueueState, group: GroupState, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    audit = engine.group(queue, "audit")  # for which the message stays
+    audit = engine.group(queue, "audit")  # keeps the message stored
     engine.put_many(queue, [b"body"] * 2)
     engine.put_drafts(queue, [draft(b"", priority=3, ordering_key="k")])
     while_reading(
@@ -181,7 +165,7 @@ def test_a_message_settled_by_id_while_its_chunk_is_read_does_not_come(
     assert drain(engine, audit) == [3, 1, 2]
 
 
-def test_after_a_failed_claim_what_is_released_comes_once(
+def test_release_after_a_failed_claim_is_delivered_once(
     engine: Engine, queue: QueueState, group: GroupState, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     engine.put_many(queue, [b"body"] * 4)
@@ -195,7 +179,7 @@ def test_after_a_failed_claim_what_is_released_comes_once(
     assert engine.claim(group, 10) == []
 
 
-def test_an_acked_message_does_not_come_again_after_a_failed_claim(
+def test_acked_message_is_not_redelivered_after_a_failed_claim(
     engine: Engine, queue: QueueState, group: GroupState, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     engine.group(queue, "audit")
@@ -210,7 +194,7 @@ def test_an_acked_message_does_not_come_again_after_a_failed_claim(
     assert drain(engine, group) == [2]
 
 
-def test_due_messages_come_though_many_others_wait_for_a_far_time(
+def test_due_messages_are_delivered_despite_many_future_ones(
     tmp_path: Path, clock: VirtualClock
 ) -> None:
     with open_engine(tmp_path / "q.db", clock=clock, limits=SMALL, upkeep=False) as engine:
@@ -229,7 +213,7 @@ def test_due_messages_come_though_many_others_wait_for_a_far_time(
         assert drain(engine, group) == [1, 2, 3, 4, 5]
 
 
-def test_keyed_retries_come_however_many_they_are(
+def test_all_keyed_retries_are_delivered(
     engine: Engine, queue: QueueState, group: GroupState, clock: VirtualClock
 ) -> None:
     engine.put_drafts(queue, [draft(b"", ordering_key=f"customer {n}") for n in range(30)])
@@ -252,7 +236,7 @@ def test_a_key_keeps_its_order_though_its_first_message_was_not_loaded_yet(
     assert seqs.index(9) < seqs.index(10)
 
 
-def test_the_first_message_of_a_key_may_leave_before_it_was_loaded(
+def test_first_message_of_a_key_may_be_deleted_before_it_is_loaded(
     engine: Engine, queue: QueueState, group: GroupState
 ) -> None:
     engine.claim(group)
@@ -263,7 +247,7 @@ def test_the_first_message_of_a_key_may_leave_before_it_was_loaded(
     assert drain(engine, group, 1) == [10, 1, 2, 3, 4, 5, 6, 7, 8]
 
 
-def test_a_delivery_that_nobody_holds_comes_back_without_counting(
+def test_orphaned_delivery_is_requeued_without_an_attempt(
     engine: Engine, queue: QueueState, group: GroupState
 ) -> None:
     """Its claim was interrupted after the commit: the caller never saw it."""
@@ -271,7 +255,7 @@ def test_a_delivery_that_nobody_holds_comes_back_without_counting(
     (lease,) = engine.claim(group)
     with engine.writer.lock:
         group.leases.clear()
-        engine.rebuild(group)
+        rebuild_index(engine, group)
     (again,) = engine.claim(group)
     assert (again.seq, again.attempt) == (lease.seq, 1)
     assert again.counter > lease.counter

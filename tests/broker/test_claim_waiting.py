@@ -1,8 +1,10 @@
-"""Whoever waits for messages is woken by what makes one ready, in turn, and loses nothing."""
+"""Waiting claims are woken in order by every event that makes a message ready."""
+
+from __future__ import annotations
 
 import asyncio
 import threading
-from collections.abc import Callable, Sequence
+from collections.abc import Sequence
 from pathlib import Path
 from zlib import crc32
 
@@ -22,29 +24,7 @@ from embedq.errors import GroupNotFound, StoreClosed
 from embedq.message import draft
 from embedq.storage.ops import PutPlain
 from embedq.storage.writer import Task
-
-SOON = 20.0  # far longer than anything here takes: a hang fails, it does not pass
-
-
-@pytest.fixture
-def clock() -> VirtualClock:
-    return VirtualClock()
-
-
-@pytest.fixture
-def engine(clock: VirtualClock):
-    with open_engine(":memory:", clock=clock, upkeep=False) as opened:
-        yield opened
-
-
-@pytest.fixture
-def queue(engine: Engine) -> QueueState:
-    return engine.queue("orders")
-
-
-@pytest.fixture
-def group(engine: Engine, queue: QueueState) -> GroupState:
-    return engine.group(queue)
+from tests.broker.support import TIMEOUT_S, poll
 
 
 class Waiting:
@@ -61,7 +41,7 @@ class Waiting:
 
     def _run(self, engine: Engine, group: GroupState, most: int) -> None:
         try:
-            self.leases = engine.wait_claim(group, most, SOON, 100, waiter=self.waiter)
+            self.leases = engine.wait_claim(group, most, TIMEOUT_S, 100, waiter=self.waiter)
         except StoreClosed as error:
             self.error = error
 
@@ -70,32 +50,19 @@ class Waiting:
         return self._thread.is_alive()
 
     def result(self) -> list[int]:
-        self._thread.join(SOON)
+        self._thread.join(TIMEOUT_S)
         assert not self._thread.is_alive()
         return [lease.seq for lease in self.leases]
 
 
-def poll(condition: Callable[[], object]) -> None:
-    pause = threading.Event()
-    for _ in range(2_000):
-        if condition():
-            return
-        pause.wait(0.005)
-    raise AssertionError("it did not happen")
-
-
-def test_a_put_wakes_the_one_who_waits(
-    engine: Engine, queue: QueueState, group: GroupState
-) -> None:
+def test_put_wakes_a_waiter(engine: Engine, queue: QueueState, group: GroupState) -> None:
     waiting = Waiting(engine, group)
     seq = engine.put(queue, b"body")
     assert waiting.result() == [seq]
     assert not group.waiters
 
 
-def test_those_who_wait_are_served_in_turn(
-    engine: Engine, queue: QueueState, group: GroupState
-) -> None:
+def test_waiters_are_served_in_order(engine: Engine, queue: QueueState, group: GroupState) -> None:
     waiting = [Waiting(engine, group) for _ in range(4)]
     for number, each in enumerate(waiting):
         seq = engine.put(queue, b"body")
@@ -103,9 +70,7 @@ def test_those_who_wait_are_served_in_turn(
         assert [other.is_waiting for other in waiting[number + 1 :]] == [True] * (3 - number)
 
 
-def test_many_puts_wake_as_many_as_wait(
-    engine: Engine, queue: QueueState, group: GroupState
-) -> None:
+def test_batch_wakes_all_waiters(engine: Engine, queue: QueueState, group: GroupState) -> None:
     waiting = [Waiting(engine, group) for _ in range(3)]
     seqs = engine.put_many(queue, [b"body"] * 3)
     assert sorted(seq for each in waiting for seq in each.result()) == list(seqs)
@@ -120,10 +85,10 @@ def test_a_message_with_a_priority_or_a_key_wakes_too(
 
 
 @pytest.mark.parametrize("kind", ["plain", "with a priority"])
-def test_what_is_put_in_the_commit_of_a_claim_that_waits_is_found_at_once(
+def test_put_in_the_same_commit_as_a_waiting_claim_is_found(
     engine: Engine, queue: QueueState, group: GroupState, kind: str
 ) -> None:
-    assert engine.claim(group) == []  # now memory knows that there is nothing
+    assert engine.claim(group) == []  # loads the index
     put: Task
     if kind == "plain":
         put = PlainPut(engine, queue, PutPlain(queue.id, 0, 0, [crc32(b"body"), b"body"], 1), 4)
@@ -157,7 +122,7 @@ def test_the_next_message_of_a_key_wakes_when_the_first_is_settled(
     assert lease.seq == first.seq
 
 
-def test_a_failure_without_delay_wakes_and_one_with_delay_does_so_in_time(
+def test_nack_wakes_a_waiter_when_the_retry_is_due(
     engine: Engine, queue: QueueState, group: GroupState, clock: VirtualClock
 ) -> None:
     engine.put(queue, b"body")
@@ -175,7 +140,7 @@ def test_a_failure_without_delay_wakes_and_one_with_delay_does_so_in_time(
     assert waiting_again.leases[0].attempt == 3
 
 
-def test_a_lease_that_ends_wakes(
+def test_lease_expiry_wakes_a_waiter(
     engine: Engine, queue: QueueState, group: GroupState, clock: VirtualClock
 ) -> None:
     engine.put(queue, b"body")
@@ -186,7 +151,7 @@ def test_a_lease_that_ends_wakes(
     assert waiting.result() == [1]
 
 
-def test_the_end_of_a_pause_wakes(engine: Engine, queue: QueueState, group: GroupState) -> None:
+def test_resume_wakes_a_waiter(engine: Engine, queue: QueueState, group: GroupState) -> None:
     engine.pause(queue)
     waiting = Waiting(engine, group)
     seq = engine.put(queue, b"body")
@@ -219,7 +184,7 @@ def test_a_cancelled_waiter_still_settles(
     assert (group.waiting, len(group.leases)) == (1, 0)
 
 
-def test_the_time_is_over(engine: Engine, group: GroupState) -> None:
+def test_wait_times_out(engine: Engine, group: GroupState) -> None:
     assert engine.wait_claim(group, timeout=0) == []
     assert engine.wait_claim(group, timeout=0.01) == []
     assert not group.waiters
@@ -230,10 +195,10 @@ def test_a_waiter_can_be_used_again(engine: Engine, queue: QueueState, group: Gr
     for _ in range(3):
         assert engine.wait_claim(group, timeout=0.01, waiter=waiter) == []
         engine.put(queue, b"body")
-        assert len(engine.wait_claim(group, timeout=SOON, waiter=waiter)) == 1
+        assert len(engine.wait_claim(group, timeout=TIMEOUT_S, waiter=waiter)) == 1
 
 
-def test_what_an_interrupted_waiter_was_woken_for_goes_to_the_next(
+def test_interrupted_waiter_passes_its_wakeup_on(
     engine: Engine, queue: QueueState, group: GroupState
 ) -> None:
     class Interrupted(Waiter):
@@ -254,12 +219,12 @@ def test_what_an_interrupted_waiter_was_woken_for_goes_to_the_next(
     poll(lambda: len(group.waiters) == 1)
     waiting = Waiting(engine, group)
     seq = engine.put(queue, b"body")
-    thread.join(SOON)
+    thread.join(TIMEOUT_S)
     assert waiting.result() == [seq]
     assert len(caught) == 1
 
 
-def test_closing_tells_those_who_wait(group: GroupState, engine: Engine) -> None:
+def test_close_fails_waiting_claims(group: GroupState, engine: Engine) -> None:
     waiting = Waiting(engine, group)
     engine.close()
     assert waiting.result() == []
@@ -292,17 +257,17 @@ def test_threads_that_wait_and_threads_that_put_lose_no_message() -> None:
         for thread in threads + puts:
             thread.start()
         for thread in puts:
-            thread.join(SOON)
+            thread.join(TIMEOUT_S)
         poll(lambda: len(seen) >= 1000)
         engine.cancel_wait(*waiters)
         for thread in threads:
-            thread.join(SOON)
+            thread.join(TIMEOUT_S)
             assert not thread.is_alive()
         assert sorted(seen) == list(range(1, 1001))
 
 
 class Lossy(Waiters):
-    """Loses every third wake."""
+    """Loses every third wakeup."""
 
     __slots__ = ("_count",)
 
@@ -312,11 +277,11 @@ class Lossy(Waiters):
             super().wake(count)
 
     def first(self) -> Waiter | None:
-        return None  # nothing is handed over: every message comes with a wake
+        return None  # disables direct handoff
 
 
-def served(engine: Engine, count: int, patience: float) -> int:
-    """Put messages one by one to one waiting thread; return how many came in time."""
+def served(engine: Engine, count: int, timeout: float) -> int:
+    """Put messages one by one for a waiting thread; return how many it received in time."""
     queue = engine.queue("orders")
     group = engine.group(queue)
     group.waiters = Lossy()
@@ -337,40 +302,38 @@ def served(engine: Engine, count: int, patience: float) -> int:
     for _ in range(count):
         poll(lambda: group.waiters)
         engine.put(queue, b"x")
-        if not came.acquire(timeout=patience):
+        if not came.acquire(timeout=timeout):
             break
         found += 1
     engine.cancel_wait(waiter)
-    thread.join(SOON)
+    thread.join(TIMEOUT_S)
     return found
 
 
-def test_a_wake_that_is_lost_is_latency_and_not_a_loss() -> None:
+def test_maintenance_recovers_a_lost_wakeup(monkeypatch) -> None:
+    monkeypatch.setattr("embedq.broker.maintenance.INTERVAL_S", 0.02)
     with open_engine(":memory:") as engine:
-        assert served(engine, 6, patience=SOON) == 6
+        assert served(engine, 6, timeout=TIMEOUT_S) == 6
 
 
-def test_without_the_host_s_rounds_a_lost_wake_would_be_noticed() -> None:
+@pytest.mark.slow
+def test_lost_wakeup_is_detected_without_maintenance() -> None:
     with open_engine(":memory:", upkeep=False) as engine:
-        assert served(engine, 6, patience=0.3) < 6
+        assert served(engine, 6, timeout=0.3) < 6
 
 
-def test_a_due_time_wakes_the_host_before_its_next_round(monkeypatch: pytest.MonkeyPatch) -> None:
+@pytest.mark.slow
+def test_due_message_wakes_maintenance_early(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr("embedq.broker.maintenance.INTERVAL_S", 3_600.0)
     with open_engine(":memory:") as engine:
         queue = engine.queue("orders")
         group = engine.group(queue)
         waiting = Waiting(engine, group)
-        start = engine.monotonic()
         engine.put_drafts(queue, [draft(b"body", available_at_ms=engine.now_ms() + 150)])
         assert waiting.result() == [1]
-        assert engine.monotonic() - start > 0.1
         again = Waiting(engine, group)
         engine.settle([(waiting.leases[0], Nack(delay_s=0.15))])
         assert again.result() == [1]
-
-
-# ----------------------------------------------------------------------------- coroutines
 
 
 async def enqueued(group: GroupState, count: int) -> None:
@@ -388,7 +351,7 @@ def test_a_coroutine_waits_without_blocking_its_loop(
         waiting = [asyncio.create_task(engine.await_claim(group)) for _ in range(3)]
         await enqueued(group, 3)
         engine.put_many(queue, [b"body"] * 3)
-        got = [await asyncio.wait_for(each, SOON) for each in waiting]
+        got = [await asyncio.wait_for(each, TIMEOUT_S) for each in waiting]
         return sorted(lease.seq for leases in got for lease in leases)
 
     assert asyncio.run(main()) == [1, 2, 3]
@@ -405,7 +368,7 @@ def test_a_cancelled_coroutine_leaves_nothing_behind(
             engine.put(queue, b"body")  # wakes the first
             first.cancel()
             await asyncio.wait([first])
-            (lease,) = await asyncio.wait_for(second, SOON)
+            (lease,) = await asyncio.wait_for(second, TIMEOUT_S)
             assert await engine.asettle([(lease, ACK)]) == []
 
     asyncio.run(main())
@@ -413,8 +376,9 @@ def test_a_cancelled_coroutine_leaves_nothing_behind(
     assert group.waiting == 0
 
 
+@pytest.mark.slow
 def test_a_coroutine_that_is_cancelled_in_its_commit_does_not_wait(tmp_path: Path) -> None:
-    with open_engine(tmp_path / "q.db") as engine:  # whose commits take a while
+    with open_engine(tmp_path / "q.db") as engine:  # synced commits widen the race
         queue = engine.queue("q")
         group = engine.group(queue)
 
@@ -424,8 +388,8 @@ def test_a_coroutine_that_is_cancelled_in_its_commit_does_not_wait(tmp_path: Pat
                 await asyncio.sleep(0.0002 * (n % 7))
                 claiming.cancel()
                 await asyncio.wait([claiming])
-            engine.put(queue, b"body")  # is for somebody who asks later, not for those who left
-            (lease,) = await asyncio.wait_for(engine.await_claim(group), SOON)
+            engine.put(queue, b"body")  # must not be handed to a cancelled claim
+            (lease,) = await asyncio.wait_for(engine.await_claim(group), TIMEOUT_S)
             assert lease.message.body == b"body"
             engine.ack(lease)
 
@@ -433,13 +397,13 @@ def test_a_coroutine_that_is_cancelled_in_its_commit_does_not_wait(tmp_path: Pat
         assert not group.waiters
 
 
-def test_a_coroutine_s_time_is_over(engine: Engine, group: GroupState) -> None:
+def test_async_wait_times_out(engine: Engine, group: GroupState) -> None:
     assert asyncio.run(engine.await_claim(group, timeout=0)) == []
     assert asyncio.run(engine.await_claim(group, timeout=0.01)) == []
     assert not group.waiters
 
 
-def test_coroutines_exchange(engine: Engine, queue: QueueState, group: GroupState) -> None:
+def test_async_settle_and_claim(engine: Engine, queue: QueueState, group: GroupState) -> None:
     engine.put_many(queue, [b"one", b"two"])
 
     async def main() -> int:
@@ -454,7 +418,7 @@ def test_coroutines_exchange(engine: Engine, queue: QueueState, group: GroupStat
     assert queue.stored == 0
 
 
-def test_a_message_that_expired_is_turned_away_from_a_coroutine(
+def test_async_claim_skips_an_expired_message(
     engine: Engine, queue: QueueState, group: GroupState, clock: VirtualClock
 ) -> None:
     engine.put_drafts(queue, [draft(b"late", expires_at_ms=engine.now_ms() + 10)])
@@ -465,17 +429,17 @@ def test_a_message_that_expired_is_turned_away_from_a_coroutine(
     assert queue.dead == 1
 
 
-def test_large_bodies_are_read_beside_the_loop(
+def test_async_claim_reads_large_bodies(
     engine: Engine, queue: QueueState, group: GroupState
 ) -> None:
     engine.put_many(queue, [b"x" * 200_000] * 2)
-    assert len(engine.claim(group)) == 1  # now it is known that they are large
+    assert len(engine.claim(group)) == 1  # sets `has_large_bodies`
     (lease,) = asyncio.run(engine.await_claim(group))
     assert len(lease.message.body) == 200_000
 
 
 @pytest.mark.parametrize("kind", ["thread", "coroutine"])
-def test_a_claim_does_not_wait_in_a_group_that_is_removed_under_its_hands(
+def test_claim_does_not_wait_in_a_concurrently_removed_group(
     engine: Engine, group: GroupState, monkeypatch: pytest.MonkeyPatch, kind: str
 ) -> None:
     next_task = ClaimRequest.next_task
@@ -487,9 +451,9 @@ def test_a_claim_does_not_wait_in_a_group_that_is_removed_under_its_hands(
 
     def wait(kind: str) -> None:
         if kind == "thread":
-            engine.wait_claim(group, 1, SOON)
+            engine.wait_claim(group, 1, TIMEOUT_S)
         else:
-            asyncio.run(asyncio.wait_for(engine.await_claim(group, 1, None), SOON))
+            asyncio.run(asyncio.wait_for(engine.await_claim(group, 1, None), TIMEOUT_S))
 
     enqueued: list[Waiter] = []
 

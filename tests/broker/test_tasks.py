@@ -1,58 +1,31 @@
-"""Rarer tasks: what they commit, and that memory and the file say the same afterwards."""
+"""Infrequent writer tasks keep memory and the store consistent."""
 
 from __future__ import annotations
-
-from collections.abc import Iterator
-from pathlib import Path
 
 import pytest
 
 from embedq.broker.claim import ClaimTask, ReleaseAbandonedTask
 from embedq.broker.dispositions import RELEASED
 from embedq.broker.engine import Engine
-from embedq.broker.host import open_engine
 from embedq.broker.maintenance import ExpireMessagesTask, SaveCounts
 from embedq.broker.registry import DeclareGroupTask
 from embedq.broker.state import GroupState, QueueState
 from embedq.clock import VirtualClock
 from embedq.errors import StoreBusy
 from embedq.message import draft
-from embedq.storage.ops import Op, Save
+from embedq.storage.ops import Op, SaveState
 
 
-@pytest.fixture
-def clock() -> VirtualClock:
-    return VirtualClock()
-
-
-@pytest.fixture(params=["memory", "file"])
-def engine(request, clock: VirtualClock, tmp_path: Path) -> Iterator[Engine]:
-    path = ":memory:" if request.param == "memory" else tmp_path / "q.db"
-    with open_engine(path, durability="normal", clock=clock, upkeep=False) as opened:
-        yield opened
-
-
-@pytest.fixture
-def queue(engine: Engine) -> QueueState:
-    return engine.queue("orders")
-
-
-@pytest.fixture
-def group(engine: Engine, queue: QueueState) -> GroupState:
-    return engine.group(queue)
-
-
-def saved(engine: Engine, *, exact: bool = False) -> Save:
+def saved(engine: Engine, *, exact: bool = False) -> SaveState:
     """Save, and return what was saved."""
     task = SaveCounts(engine, exact=exact)
     engine.writer.run(task)
     return task._op
 
 
-# -------------------------------------------------------------------------------- groups
-
-
-def test_of_two_groups_created_at_once_one_is_the_first(engine: Engine, queue: QueueState) -> None:
+def test_only_one_of_two_concurrent_groups_starts_at_the_beginning(
+    engine: Engine, queue: QueueState
+) -> None:
     engine.put(queue, b"body")
     tasks = [DeclareGroupTask(engine, queue, name, "auto") for name in ("a", "b")]
     for task in tasks:
@@ -62,14 +35,11 @@ def test_of_two_groups_created_at_once_one_is_the_first(engine: Engine, queue: Q
     assert (len(engine.claim(first)), len(engine.claim(second))) == (1, 0)
 
 
-# -------------------------------------------------------------------------------- counts
-
-
-def test_a_floor_stays_below_what_waits_is_leased_or_was_not_looked_at(
+def test_floor_stays_below_waiting_leased_and_unloaded_messages(
     engine: Engine, queue: QueueState, group: GroupState, clock: VirtualClock
 ) -> None:
     engine.put_many(queue, [b"body"] * 5)
-    assert saved(engine).groups == [(group.id, 0, 0)]  # nobody has looked
+    assert saved(engine).groups == [(group.id, 0, 0)]  # nothing is loaded yet
     leases = engine.claim(group, 3)
     engine.ack(leases[0])
     assert saved(engine).groups == [(group.id, 1, 0)]
@@ -110,7 +80,7 @@ def test_counts_of_every_queue_and_group_are_saved(
     assert [row.settled for row in groups] == [1, 0]
 
 
-def test_a_floor_that_could_not_be_saved_is_not_believed(
+def test_floor_is_unchanged_if_the_save_fails(
     engine: Engine, queue: QueueState, group: GroupState, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     engine.put(queue, b"body")
@@ -127,12 +97,7 @@ def test_a_floor_that_could_not_be_saved_is_not_believed(
     assert group.floor == 0
 
 
-# -------------------------------------------------------------------------- lost claims
-
-
-def test_what_an_interrupted_claim_got_is_released(
-    engine: Engine, queue: QueueState, group: GroupState
-) -> None:
+def test_abandoned_claim_is_released(engine: Engine, queue: QueueState, group: GroupState) -> None:
     engine.put_many(queue, [b"body"] * 3)
     engine.claim(group)
     claim = ClaimTask(engine, group, 2, 30.0, None)
@@ -146,17 +111,12 @@ def test_what_an_interrupted_claim_got_is_released(
     assert [(lease.seq, lease.attempt) for lease in engine.claim(group, 9)] == [(2, 1), (3, 1)]
 
 
-def test_a_claim_that_got_nothing_is_abandoned_for_nothing(
-    engine: Engine, group: GroupState
-) -> None:
+def test_abandoning_an_empty_claim_does_nothing(engine: Engine, group: GroupState) -> None:
     claim = ClaimTask(engine, group, 2, 30.0, None)
     assert ReleaseAbandonedTask(engine, group, claim).prepare() == ()
 
 
-# ------------------------------------------------------------------------------- expiry
-
-
-def test_an_expired_message_that_is_gone_or_settled_meanwhile_dies_no_second_time(
+def test_expiry_skips_deleted_and_settled_messages(
     engine: Engine, queue: QueueState, group: GroupState, clock: VirtualClock
 ) -> None:
     soon = engine.now_ms() + 1000
@@ -172,7 +132,7 @@ def test_an_expired_message_that_is_gone_or_settled_meanwhile_dies_no_second_tim
     assert engine.claim(group, 9) == []
 
 
-def test_a_message_that_one_group_works_at_expires_for_the_others(
+def test_message_leased_in_one_group_expires_in_the_others(
     engine: Engine, queue: QueueState, group: GroupState, clock: VirtualClock
 ) -> None:
     audit = engine.group(queue, "audit", "beginning")
@@ -184,9 +144,6 @@ def test_a_message_that_one_group_works_at_expires_for_the_others(
     assert (queue.stored, group.settled, audit.settled) == (1, 1, 0)
     engine.ack(lease)
     assert (queue.stored, group.settled, audit.settled) == (0, 0, 0)
-
-
-# ---------------------------------------------------------------------------- expiry
 
 
 @pytest.mark.parametrize("leased", [True, False])

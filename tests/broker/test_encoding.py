@@ -1,4 +1,6 @@
-"""Batches that are too large are refused before anything is stored; the rest can be checked."""
+"""Batch limits and the conversion of drafts to rows."""
+
+from __future__ import annotations
 
 import zlib
 from dataclasses import replace
@@ -53,7 +55,7 @@ def test_batches_at_the_limits_are_stored(engine: Engine) -> None:
     assert queue.stored == 6
 
 
-def test_what_is_stored_of_a_draft_can_be_checked() -> None:
+def test_row_has_a_valid_checksum() -> None:
     headers = {"a": "1", "b": "2"}
     row = row_from_draft(draft(b"body", 3, headers, priority=4, max_attempts=7), 1000)
     assert row.headers is not None
@@ -68,7 +70,7 @@ def test_what_is_stored_of_a_draft_can_be_checked() -> None:
 @pytest.mark.parametrize(
     ("due", "stored"), [(None, None), (999, None), (1000, None), (1001, 1001)]
 )
-def test_a_time_that_has_passed_is_no_delay(due: int | None, stored: int | None) -> None:
+def test_past_due_time_is_ignored(due: int | None, stored: int | None) -> None:
     assert row_from_draft(draft(b"", available_at_ms=due), 1000).due == stored
 
 

@@ -1,4 +1,6 @@
-"""A twin does what its method does, on another thread, and says so."""
+"""`async_variant` runs a method in another thread."""
+
+from __future__ import annotations
 
 import asyncio
 import threading
@@ -8,7 +10,7 @@ import pytest
 from embedq.broker.async_variant import async_variant
 
 
-class Clerk:
+class Service:
     def __init__(self) -> None:
         self.gate = threading.Event()
         self.done = threading.Event()
@@ -31,30 +33,30 @@ class Clerk:
     afails = async_variant(fails)
 
 
-def test_a_twin_returns_and_raises_what_its_method_does_elsewhere() -> None:
+def test_result_and_exception_are_passed_through() -> None:
     async def main() -> None:
-        clerk = Clerk()
-        number, thread = await clerk.awork(3, more=4)
+        service = Service()
+        number, thread = await service.awork(3, more=4)
         assert number == 7
         assert thread != threading.get_ident()
         with pytest.raises(ValueError, match="no"):
-            await clerk.afails()
+            await service.afails()
 
     asyncio.run(main())
-    assert Clerk.awork.__name__ == "awork"
-    assert Clerk.awork.__qualname__ == "Clerk.awork"
-    assert "`work`" in str(Clerk.awork.__doc__)
+    assert Service.awork.__name__ == "awork"
+    assert Service.awork.__qualname__ == "Service.awork"
+    assert "`work`" in str(Service.awork.__doc__)
 
 
-def test_work_goes_on_to_its_end_when_the_caller_is_cancelled() -> None:
+def test_method_completes_after_cancellation() -> None:
     async def main() -> None:
-        clerk = Clerk()
-        task = asyncio.create_task(clerk.aslow())
+        service = Service()
+        task = asyncio.create_task(service.aslow())
         await asyncio.wait([task], timeout=0.01)
         task.cancel()
         await asyncio.wait([task])
-        assert not clerk.done.is_set()
-        clerk.gate.set()
-        assert await asyncio.to_thread(clerk.done.wait, 20)
+        assert not service.done.is_set()
+        service.gate.set()
+        assert await asyncio.to_thread(service.done.wait, 20)
 
     asyncio.run(main())

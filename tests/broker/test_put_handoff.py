@@ -1,46 +1,31 @@
-"""A put that meets a waiting consumer leases its message to it, in one commit."""
+"""Direct handoff: a put leases its message to a waiting consumer in the same commit."""
 
 from __future__ import annotations
 
 import asyncio
 import threading
+from collections.abc import Sequence
 
 import pytest
 
-from embedq.broker.claim import abandon_wait
+from embedq.broker.acks import ReleaseTask
+from embedq.broker.claim import ClaimTask, abandon_wait
 from embedq.broker.dispositions import ACK, Nack
+from embedq.broker.encoding import checksum
 from embedq.broker.engine import Engine
 from embedq.broker.host import open_engine
 from embedq.broker.idempotence import IdempotentPuts, RequestLog
-from embedq.broker.state import GroupState, Lease, QueueState
+from embedq.broker.state import GroupState, Lease, QueueState, Waiter
 from embedq.clock import VirtualClock
+from embedq.errors import StoreFull
 from embedq.message import draft
 from embedq.policy import QueuePolicy
-from tests.broker.handing import SOON, plain, poll, rows, seqs, together, wait
+from embedq.storage.ops import Op
+from tests.broker.support import LEASE_S, TIMEOUT_S, commit_together, plain, poll, rows, seqs, wait
+from tests.vanishing import vanishing
 
 
-@pytest.fixture
-def clock() -> VirtualClock:
-    return VirtualClock()
-
-
-@pytest.fixture
-def engine(clock: VirtualClock, tmp_path):
-    with open_engine(tmp_path / "q.db", clock=clock, upkeep=False) as opened:
-        yield opened
-
-
-@pytest.fixture
-def queue(engine: Engine) -> QueueState:
-    return engine.queue("orders")
-
-
-@pytest.fixture
-def group(engine: Engine, queue: QueueState) -> GroupState:
-    return engine.group(queue)
-
-
-async def enlisted(group: GroupState, count: int) -> None:
+async def enqueued(group: GroupState, count: int) -> None:
     for _ in range(10_000):
         if len(group.waiters) >= count:
             return
@@ -52,7 +37,7 @@ class Trace:
     """The statements of the writing connection."""
 
     def __init__(self, engine: Engine) -> None:
-        self._connection = engine.store.connection  # type: ignore[attr-defined]
+        self._connection = engine.store.connection
         self.seen: list[str] = []
 
     def __enter__(self) -> list[str]:
@@ -63,27 +48,24 @@ class Trace:
         self._connection.set_trace_callback(None)
 
 
-def verbs(statements: list[str]) -> list[str]:
+def statement_kinds(statements: list[str]) -> list[str]:
     return [" ".join(statement.split("(")[0].split()[:3]) for statement in statements]
 
 
 BOTH = ["BEGIN IMMEDIATE", "INSERT INTO delivery", "INSERT INTO msg", "COMMIT"]
 
 
-# ------------------------------------------------------------------------------- commits
-
-
 def test_a_put_with_a_waiting_thread_is_one_commit_and_no_read(
     engine: Engine, queue: QueueState, group: GroupState
 ) -> None:
     got: list[Lease] = []
-    thread = threading.Thread(target=lambda: got.extend(engine.wait_claim(group, 1, SOON)))
+    thread = threading.Thread(target=lambda: got.extend(engine.wait_claim(group, 1, TIMEOUT_S)))
     thread.start()
     poll(lambda: group.waiters)
     with Trace(engine) as seen:
         seq = engine.put(queue, b"body")
-        thread.join(SOON)
-    assert verbs(seen) == BOTH
+        thread.join(TIMEOUT_S)
+    assert statement_kinds(seen) == BOTH
     (lease,) = got
     assert (lease.seq, lease.attempt, lease.message.body) == (seq, 1, b"body")
     assert lease.message == engine.store.messages([seq])[0]
@@ -93,14 +75,14 @@ def test_a_put_with_a_waiting_thread_is_one_commit_and_no_read(
     assert (queue.stored, group.settled, group.delivered) == (0, 0, 1)
 
 
-def test_a_put_that_nobody_waits_for_is_one_statement(
+def test_put_without_a_waiter_is_one_statement(
     engine: Engine, queue: QueueState, group: GroupState
 ) -> None:
-    abandon_wait(engine, group.waiters, wait(engine, group))  # somebody did, before
+    abandon_wait(engine, group.waiters, wait(engine, group))  # a previous waiter
     engine.put(queue, b"notices that nobody waits any more")
     with Trace(engine) as seen:
         engine.put(queue, b"body")
-    assert verbs(seen) == ["INSERT INTO msg"]
+    assert statement_kinds(seen) == ["INSERT INTO msg"]
 
 
 def test_coroutines_are_handed_messages_too(
@@ -108,28 +90,28 @@ def test_coroutines_are_handed_messages_too(
 ) -> None:
     async def main() -> list[int]:
         waiting = [asyncio.create_task(engine.await_claim(group)) for _ in range(2)]
-        await enlisted(group, 2)
+        await enqueued(group, 2)
         with Trace(engine) as seen:
             await asyncio.gather(*[engine.aput(queue, b"%d" % number) for number in range(2)])
-            got = [await asyncio.wait_for(each, SOON) for each in waiting]
+            got = [await asyncio.wait_for(each, TIMEOUT_S) for each in waiting]
         assert seen.count("COMMIT") == 1
         return sorted(lease.seq for leases in got for lease in leases)
 
     assert asyncio.run(main()) == [1, 2]
 
 
-def test_puts_that_meet_share_one_commit_with_the_deliveries(
+def test_concurrent_puts_share_a_commit_with_their_deliveries(
     engine: Engine, queue: QueueState, group: GroupState
 ) -> None:
     waiters = [wait(engine, group) for _ in range(3)]
     with Trace(engine) as seen:
-        together(engine, *[plain(engine, queue, b"%d" % number) for number in range(5)])
+        commit_together(engine, *[plain(engine, queue, b"%d" % number) for number in range(5)])
     assert seen.count("COMMIT") == 1
     assert [seqs(waiter.handed_leases()) for waiter in waiters] == [[1], [2], [3]]
     assert seqs(engine.claim(group, 9)) == [4, 5]
 
 
-def test_puts_of_other_processes_are_handed_over_too(
+def test_idempotent_puts_are_handed_off(
     engine: Engine, queue: QueueState, group: GroupState
 ) -> None:
     waiters = [wait(engine, group), wait(engine, group, 2)]
@@ -144,7 +126,7 @@ def test_puts_of_other_processes_are_handed_over_too(
     assert seqs(engine.claim(group, 9)) == [4]
 
 
-def test_many_messages_are_shared_out_in_turn(
+def test_batch_is_assigned_to_waiters_in_order(
     engine: Engine, queue: QueueState, group: GroupState
 ) -> None:
     waiters = [wait(engine, group, most) for most in (2, 1, 4, 1)]
@@ -156,7 +138,7 @@ def test_many_messages_are_shared_out_in_turn(
     assert seqs(engine.claim(group, 9)) == [7, 8]
 
 
-def test_a_large_body_is_noted_for_the_claims_to_come(
+def test_large_body_is_recorded_for_later_claims(
     engine: Engine, queue: QueueState, group: GroupState
 ) -> None:
     waiter = wait(engine, group)
@@ -165,7 +147,7 @@ def test_a_large_body_is_noted_for_the_claims_to_come(
     assert queue.has_large_bodies
 
 
-def test_each_waiter_s_session_is_recorded(
+def test_session_of_each_waiter_is_recorded(
     engine: Engine, queue: QueueState, group: GroupState
 ) -> None:
     waiters = [wait(engine, group, 1, session) for session in (7, 7, 8)]
@@ -175,10 +157,7 @@ def test_each_waiter_s_session_is_recorded(
     assert [row.counter for row in rows] == [waiter.handoff[0].counter for waiter in waiters]
 
 
-# -------------------------------------------------------------------- what comes before
-
-
-def test_other_groups_get_every_message_all_the_same(
+def test_other_groups_still_get_every_message(
     engine: Engine, queue: QueueState, group: GroupState
 ) -> None:
     idle, busy = engine.group(queue, "idle", "end"), engine.group(queue, "busy", "end")
@@ -193,22 +172,20 @@ def test_other_groups_get_every_message_all_the_same(
     assert queue.stored == 0
 
 
-def test_nothing_is_handed_past_a_message_that_is_ready(
+def test_handoff_does_not_overtake_a_ready_message(
     engine: Engine, queue: QueueState, group: GroupState
 ) -> None:
     engine.put(queue, b"first")
     (lease,) = engine.claim(group)
     first, second = wait(engine, group), wait(engine, group)
-    engine.release([lease])  # wakes the first one, who has not come for it yet
+    engine.release([lease])  # wakes the first waiter, which has not claimed yet
     engine.put(queue, b"second")
     assert [waiter.handed_leases() for waiter in (first, second)] == [[], []]
     assert [waiter.wait(0) for waiter in (first, second)] == [True, True]
     assert seqs(engine.claim(group, 9)) == [1, 2]
 
 
-def test_nothing_is_handed_out_of_a_paused_queue(
-    engine: Engine, queue: QueueState, group: GroupState
-) -> None:
+def test_paused_queue_has_no_handoff(engine: Engine, queue: QueueState, group: GroupState) -> None:
     engine.pause(queue)
     waiter = wait(engine, group)
     engine.put(queue, b"body")
@@ -247,7 +224,7 @@ def test_a_delayed_message_is_not_handed_over(
     assert seqs(engine.claim(group, 9)) == [1]
 
 
-def test_of_an_ordering_key_one_at_a_time_is_handed_over(
+def test_one_message_per_ordering_key_is_handed_off(
     engine: Engine, queue: QueueState, group: GroupState
 ) -> None:
     waiter = wait(engine, group, 9)
@@ -261,24 +238,24 @@ def test_of_an_ordering_key_one_at_a_time_is_handed_over(
     assert seqs(engine.claim(group, 9)) == [2]
 
 
-def test_puts_of_one_key_that_meet_are_not_both_handed_over(
+def test_concurrent_puts_with_one_key_are_not_both_handed_off(
     engine: Engine, queue: QueueState, group: GroupState
 ) -> None:
     waiters = [wait(engine, group), wait(engine, group)]
     puts = [rows(engine, queue, draft(body, ordering_key="k")) for body in (b"a", b"b")]
-    together(engine, *puts)
+    commit_together(engine, *puts)
     assert [seqs(waiter.handed_leases()) for waiter in waiters] == [[1], []]
     assert engine.claim(group, 9) == []
     engine.ack(*waiters[0].handed_leases())
     assert seqs(engine.claim(group, 9)) == [2]
 
 
-def test_a_put_is_not_handed_past_another_one_of_the_same_commit(
+def test_handoff_does_not_overtake_an_earlier_put_in_the_commit(
     engine: Engine, queue: QueueState, group: GroupState
 ) -> None:
     waiter = wait(engine, group)
     late = draft(b"late", expires_at_ms=engine.now_ms())
-    together(engine, rows(engine, queue, late), plain(engine, queue, b"after it"))
+    commit_together(engine, rows(engine, queue, late), plain(engine, queue, b"after it"))
     assert waiter.handed_leases() == []
     assert waiter.wait(0)
     assert seqs(engine.claim(group, 9)) == [2]
@@ -300,7 +277,7 @@ def test_a_duplicate_leaves_the_waiter_waiting(
     assert seqs(other.handed_leases()) == [2]
 
 
-def test_a_suspect_comes_before_what_is_put(tmp_path) -> None:
+def test_handoff_does_not_overtake_a_suspect(tmp_path) -> None:
     path = tmp_path / "crashed.db"
     engine = open_engine(path, upkeep=False)
     queue = engine.queue("orders")
@@ -310,7 +287,7 @@ def test_a_suspect_comes_before_what_is_put(tmp_path) -> None:
     with open_engine(path, upkeep=False) as engine:
         queue = engine.queue("orders", QueuePolicy(max_crashes=2))
         group = engine.group(queue)
-        (suspect,) = engine.claim(group, 9)  # it has one chance left, and runs alone
+        (suspect,) = engine.claim(group, 9)  # its final attempt runs alone
         waiter = wait(engine, group)
         seq = engine.put(queue, b"body")
         assert waiter.handed_leases() == []
@@ -318,7 +295,7 @@ def test_a_suspect_comes_before_what_is_put(tmp_path) -> None:
         assert seqs(engine.claim(group, 9)) == [seq]
 
 
-def test_a_queue_of_bounded_length_hands_over_too(engine: Engine) -> None:
+def test_bounded_queue_hands_off(engine: Engine) -> None:
     queue = engine.queue("small", QueuePolicy(max_length=2, when_full="reject"))
     group = engine.group(queue)
     waiter = wait(engine, group)
@@ -327,10 +304,7 @@ def test_a_queue_of_bounded_length_hands_over_too(engine: Engine) -> None:
     assert queue.reserved == 0
 
 
-# ------------------------------------------------------------------------------ fairness
-
-
-def test_no_queue_and_no_consumer_is_left_out(engine: Engine) -> None:
+def test_handoff_reaches_every_queue_and_consumer(engine: Engine) -> None:
     states = [engine.queue(f"q{number}") for number in range(3)]
     groups = [engine.group(queue) for queue in states]
     served: dict[tuple[int, int], int] = {}
@@ -349,3 +323,112 @@ def test_no_queue_and_no_consumer_is_left_out(engine: Engine) -> None:
                     engine.settle([(lease, ACK) for lease in leases])
                     waiters[one, number] = wait(engine, groups[one])
     assert served == dict.fromkeys(waiters, 6)
+
+
+def test_abandoned_handoff_is_released_without_an_attempt(
+    engine: Engine, queue: QueueState, group: GroupState
+) -> None:
+    leaving, staying = wait(engine, group), wait(engine, group)
+    seq = engine.put(queue, b"body")
+    assert seqs(leaving.handed_leases()) == [seq]
+    abandon_wait(engine, group.waiters, leaving)
+    assert staying.wait(TIMEOUT_S)  # the release wakes the next one
+    (lease,) = engine.claim(group)
+    assert (lease.seq, lease.attempt) == (seq, 1)
+    assert leaving.handoff == ()
+
+
+def test_handoff_that_races_with_the_timeout_is_returned(
+    engine: Engine, queue: QueueState, group: GroupState
+) -> None:
+    class Late(Waiter):
+        def wait(self, timeout: float | None = None) -> bool:
+            engine.put(queue, b"body")
+            super().reset()
+            return False  # timed out
+
+    (lease,) = engine.wait_claim(group, 1, TIMEOUT_S, waiter=Late())
+    assert (lease.seq, lease.attempt) == (1, 1)
+    assert not group.waiters
+
+
+def test_cancelled_waiter_returns_its_handoff(
+    engine: Engine, queue: QueueState, group: GroupState
+) -> None:
+    class Cancelled(Waiter):
+        def wait(self, timeout: float | None = None) -> bool:
+            engine.put(queue, b"body")
+            engine.cancel_wait(self)
+            return super().wait(timeout)
+
+    waiter = Cancelled()
+    assert seqs(engine.wait_claim(group, 1, TIMEOUT_S, waiter=waiter)) == [1]
+    assert engine.wait_claim(group, 1, TIMEOUT_S, waiter=waiter) == []
+
+
+def test_failed_commit_creates_neither_message_nor_lease(
+    engine: Engine, queue: QueueState, group: GroupState, monkeypatch
+) -> None:
+    waiters = [wait(engine, group) for _ in range(3)]
+
+    def fail(batch: Sequence[Op]) -> None:
+        engine.store.refused += 1
+        raise StoreFull("no room")
+
+    with monkeypatch.context() as patch:
+        patch.setattr(engine.store, "commit", fail)
+        with pytest.raises(StoreFull):
+            engine.put_many(queue, [b"a", b"b"])
+    assert [waiter.handed_leases() for waiter in waiters] == [[], [], []]
+    assert (queue.stored, group.leases, len(group.waiters)) == (0, {}, 3)
+    engine.put_many(queue, [b"a", b"b", b"c"])
+    assert [seqs(waiter.handed_leases()) for waiter in waiters] == [[1], [2], [3]]
+
+
+def test_failed_group_commit_retries_each_put_with_its_waiter(
+    engine: Engine, queue: QueueState, group: GroupState
+) -> None:
+    waiters = [wait(engine, group) for _ in range(2)]
+    wrong = plain(engine, queue, b"wrong")
+    wrong._op.items[1] = object()
+    commit_together(engine, plain(engine, queue, b"a"), wrong, plain(engine, queue, b"b"))
+    assert wrong.error is not None
+    bodies = [lease.message.body for waiter in waiters for lease in waiter.handed_leases()]
+    assert bodies == [b"a", b"b"]
+
+
+def test_release_in_the_same_commit_still_wakes_a_waiter(
+    engine: Engine, queue: QueueState, group: GroupState
+) -> None:
+    engine.put(queue, b"first")
+    held = engine.claim(group)
+    first, second = wait(engine, group), wait(engine, group)
+    commit_together(engine, ReleaseTask(engine, group, held), plain(engine, queue, b"second"))
+    assert seqs(first.handed_leases()) == [2]
+    assert second.wait(0)
+    assert seqs(engine.claim(group)) == [1]
+
+
+def test_mutable_body_is_copied(engine: Engine, queue: QueueState, group: GroupState) -> None:
+    waiter = wait(engine, group)
+    body = bytearray(b"body")
+    engine.put(queue, body)
+    body[:] = b"else"
+    (lease,) = waiter.handed_leases()
+    assert lease.message.body == b"body"
+    assert checksum(None, lease.message.body) == lease.message.crc
+
+
+@pytest.mark.parametrize("reads", range(4))
+def test_abandoning_a_claim_while_it_is_applied_causes_no_error(
+    engine: Engine, group: GroupState, reads: int
+) -> None:
+    engine.claim(group)
+    waiter = Waiter()
+    leaving = vanishing(ClaimTask, "waiter", reads)(
+        engine, group, 1, LEASE_S, engine.session, waiter=waiter
+    )
+    beside = plain(engine, engine.queue("other"), b"beside")
+    commit_together(engine, leaving, beside)
+    assert (leaving.error, beside.error) == (None, None)
+    assert leaving.enqueued == (group.waiters.first() is waiter)
