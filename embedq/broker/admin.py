@@ -35,6 +35,7 @@ from embedq.broker.stats import (
     group_stats,
     queue_stats,
 )
+from embedq.broker.successors import KeyHead, claim_successors, settle_successors
 from embedq.errors import InvalidOption
 from embedq.policy import QueuePolicy
 from embedq.storage import scan
@@ -166,6 +167,18 @@ class Admin:
         settle_by_seq(
             self._engine, self._group(queue, group), seq, parse_disposition(how, reason, by)
         )
+
+    def claim_successors(
+        self, queue: str, group: str, heads: list[KeyHead], limit: int
+    ) -> list[tuple[int, Stored]]:
+        """Claim messages that follow leased ones in their ordering key. See `successors`."""
+        return claim_successors(self._engine, self._group(queue, group), heads, limit)
+
+    def settle_successors(
+        self, queue: str, group: str, acked: dict[int, int], released: dict[int, int]
+    ) -> list[int]:
+        """Settle claimed successors, given as {seq: token}. Return the stale acks."""
+        return settle_successors(self._engine, self._group(queue, group), acked, released)
 
     def set_expiry(self, queue: str, seq: int, expires_at_ms: int | None) -> bool:
         """Set a message's expiry time, or clear it with None. Returns whether it exists."""

@@ -69,7 +69,7 @@ def _open_file(
         store.close(clean=False)
         raise
     previous = store.previous
-    if not (store.placement.created or previous.clean or previous.same_boot):
+    if not (store.files.created or previous.clean or previous.same_boot):
         # After a reboot, a power loss may have corrupted the file. Within the same boot the kernel
         # has all writes, so SQLite's WAL recovery is sufficient.
         engine.maintenance.verifier = Verifier(store)

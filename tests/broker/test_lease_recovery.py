@@ -103,7 +103,7 @@ def test_unexpected_session_is_not_awaited(reopen: Reopen) -> None:
     ]
 
 
-@pytest.mark.parametrize("met", [False, True])
+@pytest.mark.parametrize("recovered", [False, True])
 def test_presented_lease_is_reissued_in_the_current_epoch(
     reopen: Reopen, *, recovered: bool
 ) -> None:

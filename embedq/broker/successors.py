@@ -1,0 +1,155 @@
+"""Batch delivery of messages that share an ordering key.
+
+Only the first message of a key can be leased, so consuming a key normally takes one commit per
+message. A consumer that sends a whole batch in one response, such as an MMQP poll, can instead
+claim the successors of the message that it holds.
+
+A successor gets an open delivery row but no lease: the lease on the first message already keeps
+the key away from other consumers. Successors must be settled before that message. If they are
+not, `refill.admit` recovers each one when it reaches the front of its key, and counts an attempt
+only if the host died in between.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Sequence
+
+import msgspec
+
+from embedq.broker.core import Core
+from embedq.broker.encoding import checksum
+from embedq.broker.state import GroupState
+from embedq.storage.ops import Ack, Op, Release, Start
+from embedq.storage.rows import Stored
+from embedq.storage.writer import Task
+
+
+class KeyHead(msgspec.Struct, frozen=True, array_like=True):
+    """The lease on the first message of a key, and the last seq claimed from that key."""
+
+    seq: int
+    counter: int
+    after: int
+
+
+class _ClaimSuccessorsTask(Task):
+    __slots__ = ("_engine", "_group", "_heads", "_limit", "counters")
+
+    alone = True  # `prepare` reads the store
+
+    def __init__(self, engine: Core, group: GroupState, heads: list[KeyHead], limit: int) -> None:
+        super().__init__(64 * limit)
+        self._engine = engine
+        self._group = group
+        self._heads = heads
+        self._limit = limit
+        #: The token of each delivery that was started, by seq in ascending order.
+        self.counters: dict[int, int] = {}
+
+    def prepare(self) -> Sequence[Op]:
+        engine, group = self._engine, self._group
+        self.counters = {}
+        if group.queue.paused or group.isolated or group.index.suspects:
+            return ()
+        now = engine.now_ms()
+        seqs: list[int] = []
+        for position, head in enumerate(self._heads):
+            lease = group.leases.get(head.seq)
+            if lease is None or lease.counter != head.counter or lease.key is None:
+                continue
+            share = -((len(seqs) - self._limit) // (len(self._heads) - position))  # rounded up
+            if share > 0 and not lease.is_suspect:
+                after = max(head.seq, head.after)
+                seqs += engine.store.undelivered_of_key(group.id, lease.key, after, share, now)
+        if not seqs:
+            return ()
+        seqs = sorted(set(seqs))
+        first = engine.next_counter(len(seqs))
+        self.counters = {seq: counter for counter, seq in enumerate(seqs, first)}
+        return (Start(group.id, now, engine.listener_session, first, seqs, []),)
+
+    def apply(self) -> None:
+        self._group.delivered += len(self.counters)
+
+
+class _SettleSuccessorsTask(Task):
+    __slots__ = ("_ack", "_acked", "_engine", "_group", "_released")
+
+    alone = True  # `prepare` reads the store
+
+    def __init__(
+        self, engine: Core, group: GroupState, acked: dict[int, int], released: dict[int, int]
+    ) -> None:
+        super().__init__(16 * (len(acked) + len(released)))
+        self._engine = engine
+        self._group = group
+        self._acked = acked
+        self._released = released
+
+    def prepare(self) -> Sequence[Op]:
+        group = self._group
+        self._ack = Ack(group.id, self._engine.now_ms(), self._still_open(self._acked))
+        ops: list[Op] = [self._ack] if self._ack.seqs else []
+        if released := self._still_open(self._released):
+            ops.append(Release(group.id, [(seq, 1) for seq in released]))
+        return ops
+
+    def _still_open(self, counters: dict[int, int]) -> list[int]:
+        """Exclude deliveries that were settled or recovered in the meantime."""
+        group = self._group
+        current = self._engine.store.open_deliveries(group.id, counters)
+        return [
+            seq
+            for seq, counter in counters.items()
+            if current.get(seq) == counter
+            and seq not in group.leases
+            and seq not in group.index.entries
+        ]
+
+    def apply(self) -> None:
+        self._group.acked += len(self._ack.seqs)
+        self._group.count_settled(len(self._ack.seqs), self._ack.removed)
+
+    @property
+    def stale(self) -> list[int]:
+        return sorted(self._acked.keys() - set(self._ack.seqs))
+
+
+def claim_successors(
+    engine: Core, group: GroupState, heads: list[KeyHead], limit: int
+) -> list[tuple[int, Stored]]:
+    """Start up to `limit` deliveries behind `heads`. Return their tokens and messages by seq.
+
+    The result stops before a message that is expired or corrupt, which an ordinary claim will
+    dead-letter.
+    """
+    task = _ClaimSuccessorsTask(engine, group, heads, limit)
+    engine.writer.run(task)
+    remaining = dict(task.counters)
+    messages = {message.seq: message for message in engine.store.messages(list(remaining))}
+    now = engine.now_ms()
+    claimed = []
+    for seq in task.counters:
+        message = messages.get(seq)
+        if message is None or not _is_deliverable(message, now):
+            settle_successors(engine, group, {}, remaining)
+            break
+        claimed.append((remaining.pop(seq), message))
+    return claimed
+
+
+def settle_successors(
+    engine: Core, group: GroupState, acked: dict[int, int], released: dict[int, int]
+) -> list[int]:
+    """Settle successors, given as {seq: token}. Return the seqs whose ack was stale."""
+    task = _SettleSuccessorsTask(engine, group, acked, released)
+    engine.writer.run(task)
+    return task.stale
+
+
+def _is_deliverable(message: Stored, now: int) -> bool:
+    try:
+        expired = message.expires is not None and message.expires <= now
+        return not expired and message.crc == checksum(message.headers, message.body)
+    except TypeError:  # corruption changed the type of a column
+        return False
