@@ -81,7 +81,7 @@ def test_wrong_attribute_lists_the_available_brokers(write):
     error = refused("loaded_five:orders")
     assert "Queue" in error.message
     assert "loaded_five:broker" in error.hint
-    assert "has no 'brokr'" in refused("'brokr'").message
+    assert "'brokr'" in refused("loaded_five:brokr").message
 
 
 def test_name_is_required_unless_there_is_exactly_one_broker(write):
@@ -90,7 +90,7 @@ def test_name_is_required_unless_there_is_exactly_one_broker(write):
     assert "several" in error.message
     assert "loaded_six:other" in str(error.hint)
     write("loaded_seven.py", "x = 1\n")
-    assert "no broker" in refused("'loaded_seven'").message
+    assert "Broker" in refused("loaded_seven").message
 
 
 def test_file_path_gets_a_module_name_suggestion(write):

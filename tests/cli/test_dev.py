@@ -249,3 +249,13 @@ def test_listener_port_stays_open_across_reloads_until_the_listener_is_removed(p
     project.wait("running", 3)
     with pytest.raises(ConnectionRefusedError):
         socket.create_connection(address, TIMEOUT_S)
+
+
+def test_child_is_restarted_when_an_internal_thread_fails(project):
+    extra = "broker.on('paused', lambda _: broker.backend.abort('a thread', MemoryError()))\n"
+    project.write("v1", extra=extra)
+    project.start()
+    with Broker(project.folder / "q.db", role="client") as broker:
+        broker.queue("orders").pause()
+    project.wait("died")
+    project.wait("running", 2)

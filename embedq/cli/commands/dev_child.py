@@ -12,6 +12,7 @@ import os
 import signal
 import sys
 import threading
+from functools import partial
 from pathlib import Path
 from typing import Any, Final, TextIO
 
@@ -92,7 +93,11 @@ def _run(parent: Parent, broker: Broker) -> None:
         parent.send("failed", text=error.message, hint=error.hint, traceback="")
         return
     parent.send("running", consumers=consumer_lines(list(broker.consumers)))
-    if not parent.receive():
+    # Exit if an internal thread fails, so that the parent starts a new child.
+    terminate = partial(signal.pthread_kill, threading.get_ident(), signal.SIGTERM)
+    with broker.holder.node.stop_on_failure(terminate):
+        command = parent.receive()
+    if not command:
         end = threading.Timer(_ORPHAN_S, os._exit, [ORPHANED])
         end.daemon = True
         end.start()
