@@ -73,9 +73,9 @@ def timestamp(ms: int | None) -> str:
 
 
 def size(count: float) -> str:
-    """Return a number of bytes: "512 B", "3.4 MiB"."""
+    """Format a byte count: "512 B", "3.4 MiB"."""
     for unit in ("B", "KiB", "MiB", "GiB"):
-        if abs(count) < 1024:  # noqa: PLR2004  # that is what the units are
+        if abs(count) < 1024:  # noqa: PLR2004
             return f"{count:.0f} B" if unit == "B" else f"{count:.1f} {unit}"
         count /= 1024
     return f"{count:.1f} TiB"
@@ -86,9 +86,9 @@ def number(count: int | None) -> str:
     return ABSENT if count is None else f"{count:,}"
 
 
-def pluralize(count: int, what: str) -> str:
-    """Return "1 message", "2,000 messages"."""
-    return f"{count:,} {what}{'' if count == 1 else 's'}"
+def pluralize(count: int, noun: str) -> str:
+    """Format a count with its noun: "1 message", "2,000 messages"."""
+    return f"{count:,} {noun}{'' if count == 1 else 's'}"
 
 
 def width(text: str) -> int:
@@ -121,7 +121,7 @@ def _padded(cell: str, columns: int, *, right: bool) -> str:
 
 
 def fields(pairs: Sequence[tuple[str, str]]) -> str:
-    """Return "name  value" lines, the names in one column; values are escaped."""
+    """Format name and value pairs as two aligned columns, escaping the values."""
     columns = max((len(name) for name, _ in pairs), default=0)
     return "\n".join(
         f"{name:{columns}}  {escape_controls(value)}".rstrip() for name, value in pairs

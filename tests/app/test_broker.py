@@ -264,6 +264,7 @@ print(broker.run())
 
 
 @pytest.mark.parametrize("number", [signal.SIGTERM, signal.SIGINT], ids=["TERM", "INT"])
+@pytest.mark.slow
 def test_a_signal_drains_and_the_exit_is_clean(path: Path, number: signal.Signals) -> None:
     program = [sys.executable, "-c", PROGRAM, str(path)]
     with subprocess.Popen(program, stdout=subprocess.PIPE, text=True) as process:
@@ -287,6 +288,7 @@ broker.queue("orders").put("x")
 """
 
 
+@pytest.mark.slow
 def test_database_is_closed_cleanly_at_interpreter_exit(path: Path) -> None:
     subprocess.run([sys.executable, "-c", EXIT, str(path)], check=True, timeout=60)
     with Broker(path) as broker:
@@ -299,6 +301,7 @@ def test_database_is_closed_cleanly_at_interpreter_exit(path: Path) -> None:
 KILLED = EXIT + "import os, signal; os.kill(os.getpid(), signal.SIGKILL)"
 
 
+@pytest.mark.slow
 def test_unclean_start_is_emitted_once_even_if_later_hosts_are_short_lived(path: Path) -> None:
     subprocess.run([sys.executable, "-c", KILLED, str(path)], check=False, timeout=60)
     received: list[str] = []
@@ -311,6 +314,7 @@ def test_unclean_start_is_emitted_once_even_if_later_hosts_are_short_lived(path:
     assert len(received) == 1
 
 
+@pytest.mark.slow
 def test_unopened_broker_works_in_forked_children(path: Path) -> None:
     program = f"""
 import os
@@ -335,6 +339,7 @@ broker.stop()
         assert sorted(d.body for d in broker.queue("orders").get_many(9)) == [0, 1, 2, 3]
 
 
+@pytest.mark.slow
 def test_open_broker_raises_in_a_forked_child_and_keeps_working_in_the_parent(path: Path) -> None:
     broker = Broker(path)
     orders = broker.queue("orders")

@@ -207,7 +207,7 @@ def fill(scenario: Scenario) -> None:
         if full:
             raise full.pop()
 
-    scenario.patch.setattr(scenario.backend.store, "look_around", look)
+    scenario.patch.setattr(scenario.backend.store, "check_health", look)
     scenario.backend.maintenance.run_once()
     scenario.backend.maintenance.run_once()
 
@@ -324,9 +324,20 @@ def test_every_event_has_a_scenario() -> None:
     assert set(SCENARIOS) == set(CATALOGUE) - IPC_EVENTS - SPARK_EVENTS
 
 
-@pytest.mark.parametrize("name", SCENARIOS)
-def test_event_is_emitted_with_all_fields(scenario: Scenario, name: str) -> None:
-    SCENARIOS[name](scenario)
+#: Events that share a scenario are checked in one run of it.
+GROUPS = {
+    run: [name for name in SCENARIOS if SCENARIOS[name] is run] for run in SCENARIOS.values()
+}
+
+
+@pytest.mark.parametrize("names", list(GROUPS.values()), ids="+".join)
+def test_event_is_emitted_with_all_fields(scenario: Scenario, names: list[str]) -> None:
+    SCENARIOS[names[0]](scenario)
+    for name in names:
+        check_event(scenario, name)
+
+
+def check_event(scenario: Scenario, name: str) -> None:
     spec = CATALOGUE[name]
     if spec.level == COUNTED:
         assert scenario.orders.stats().events[name] == 1
@@ -348,4 +359,4 @@ def test_check_detects_a_missing_field(scenario: Scenario) -> None:
         CATALOGUE["paused"]._replace(fields=("queue", "who")),
     )
     with pytest.raises(AssertionError):
-        test_event_is_emitted_with_all_fields(scenario, "paused")
+        test_event_is_emitted_with_all_fields(scenario, ["paused"])

@@ -119,6 +119,7 @@ def test_new_host_is_not_replaced_within_a_second() -> None:
     assert [host.closed for host in opened] == [1, 0]
 
 
+@pytest.mark.slow
 def test_slow_server_startup_does_not_open_the_database_twice(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
@@ -157,6 +158,7 @@ def test_host_started_during_close_is_shut_down() -> None:
 
 
 @pytest.mark.parametrize("how", ["killed", "stopped in order"])
+@pytest.mark.slow
 def test_a_client_takes_over_when_its_host_is_gone(tmp_path: Path, how: str) -> None:
     path = tmp_path / "app.db"
     with host_process(path) as host, Broker(path) as broker:
@@ -176,6 +178,7 @@ def test_a_client_takes_over_when_its_host_is_gone(tmp_path: Path, how: str) -> 
         assert again.queue("orders").stats().length == 3
 
 
+@pytest.mark.slow
 def test_client_role_waits_for_another_host(tmp_path: Path) -> None:
     path = tmp_path / "app.db"
     with host_process(path) as host, Broker(path, role="client") as broker:
@@ -188,6 +191,7 @@ def test_client_role_waits_for_another_host(tmp_path: Path) -> None:
             assert len(orders.peek()) == 4
 
 
+@pytest.mark.slow
 def test_client_keeps_its_lease_across_failover(tmp_path: Path) -> None:
     path = tmp_path / "app.db"
     with host_process(path) as host, Broker(path) as broker:
@@ -203,6 +207,7 @@ def test_client_keeps_its_lease_across_failover(tmp_path: Path) -> None:
         assert orders.stats().length == 0
 
 
+@pytest.mark.slow
 def test_lease_that_no_client_reclaims_counts_as_an_attempt(tmp_path: Path) -> None:
     path = tmp_path / "app.db"
     with host_process(path) as host, Broker(path) as broker:

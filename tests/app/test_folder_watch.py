@@ -130,6 +130,7 @@ def test_dedup_key_outlives_the_queue_dedup_window(inbox):
     assert [until_ms > (time.time() + 90 * 365 * 86_400) * 1000 for (until_ms,) in rows] == [True]
 
 
+@pytest.mark.slow
 def test_file_is_not_put_while_it_is_being_written(inbox):
     with (
         inbox.watched(existing=True, settle="200ms") as files,
@@ -237,6 +238,7 @@ with broker:
 """
 
 
+@pytest.mark.slow
 def test_two_watching_processes_put_each_file_once(inbox):
     with inbox.watched() as files:
         command = [sys.executable, "-c", OTHER, str(inbox.home / "q.db"), str(inbox.folder)]

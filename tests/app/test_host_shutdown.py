@@ -38,6 +38,7 @@ def client(tmp_path: Path) -> Iterator[Client]:
     client.broker.stop()
 
 
+@pytest.mark.slow
 def test_message_finished_under_the_next_host_is_not_redelivered(
     tmp_path: Path, client: Client
 ) -> None:

@@ -164,6 +164,7 @@ def next_attempts(path: Path) -> list[int]:
     [(BARE, signal.SIGTERM), (STARLETTE, signal.SIGINT)],
     ids=["bare", "starlette"],
 )
+@pytest.mark.slow
 def test_a_server_puts_handles_and_drains(
     serve: Callable[..., Server], source: str, number: signal.Signals
 ) -> None:
@@ -183,6 +184,7 @@ def test_a_server_puts_handles_and_drains(
     assert next_attempts(server.path) == []
 
 
+@pytest.mark.slow
 def test_handler_exceeding_the_grace_period_is_released(serve: Callable[..., Server]) -> None:
     server = serve(grace="0.1s")
     server.wait_for_output("running on")
@@ -194,6 +196,7 @@ def test_handler_exceeding_the_grace_period_is_released(serve: Callable[..., Ser
 
 
 @pytest.mark.parametrize("second", [signal.SIGTERM, signal.SIGINT], ids=["TERM", "INT"])
+@pytest.mark.slow
 def test_a_second_signal_ends_the_grace(
     serve: Callable[..., Server], second: signal.Signals
 ) -> None:
@@ -208,6 +211,7 @@ def test_a_second_signal_ends_the_grace(
     assert next_attempts(server.path) == [1]
 
 
+@pytest.mark.slow
 def test_cancelled_lifespan_skips_the_grace_period(
     serve: Callable[..., Server],
 ) -> None:
@@ -231,6 +235,7 @@ def test_cancelled_lifespan_skips_the_grace_period(
     assert next_attempts(server.path) == [1]
 
 
+@pytest.mark.slow
 def test_invalid_database_fails_application_startup(
     serve: Callable[..., Server], tmp_path: Path
 ) -> None:

@@ -143,6 +143,7 @@ def test_async_put_and_get_work_over_tcp(remote: RemoteSetup, local_host: Broker
     assert local_host.queue("orders").stats().length == 0
 
 
+@pytest.mark.slow
 def test_delivery_of_a_killed_client_is_redelivered(
     remote: RemoteSetup, local_host: Broker
 ) -> None:
@@ -259,6 +260,7 @@ def assert_no_host(broker: Broker, monkeypatch: pytest.MonkeyPatch, expected: st
     pytest.fail(str(caught.value))
 
 
+@pytest.mark.slow
 def test_wrong_host_key_error_names_the_key_file(
     remote: RemoteSetup, local_host: Broker, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
@@ -272,6 +274,7 @@ def test_wrong_host_key_error_names_the_key_file(
     local_host.queue("orders").put("nobody else notices")
 
 
+@pytest.mark.slow
 def test_unreachable_host_error_names_the_address(
     remote: RemoteSetup, monkeypatch: pytest.MonkeyPatch
 ) -> None:

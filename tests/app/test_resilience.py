@@ -117,6 +117,7 @@ def test_run_raises_if_the_server_startup_thread_fails(path, monkeypatch):
 
 
 @pytest.mark.parametrize("sidecar", [False, True])
+@pytest.mark.slow
 def test_run_of_a_client_raises_if_an_internal_thread_fails(path, sidecar):
     with Broker(path) as host:
         host.wait_until_served()

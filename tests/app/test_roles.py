@@ -37,6 +37,7 @@ def other_process(path: Path, number: int) -> list[str]:
     return done.stdout.split()
 
 
+@pytest.mark.slow
 def test_a_second_process_puts_through_the_first(path: Path) -> None:
     with Broker(path) as broker:
         orders = broker.queue("orders", int)
@@ -74,6 +75,7 @@ def test_server_startup_events_reach_subscribers(
     assert emits(Broker(blocked), "not_served")
 
 
+@pytest.mark.slow
 def test_only_process_is_the_host(path: Path) -> None:
     ident, length, role = other_process(path, 7)
     assert (length, role) == ("1", "Host")

@@ -79,6 +79,7 @@ def is_closed(path: Path) -> bool:
 
 
 @pytest.mark.skipif(shutil.which("ps") is None, reason="ps is not installed")
+@pytest.mark.slow
 def test_sidecar_shows_its_path_in_ps_and_exits_with_the_last_client(
     path: Path,
 ) -> None:
@@ -96,6 +97,7 @@ def test_sidecar_shows_its_path_in_ps_and_exits_with_the_last_client(
         assert alone.queue("orders").get(0).body == "x"
 
 
+@pytest.mark.slow
 def test_sidecar_ignores_signals_while_a_client_is_connected(path: Path) -> None:
     first, second, plain = (
         Broker(path, sidecar=True),
@@ -117,6 +119,7 @@ def test_sidecar_ignores_signals_while_a_client_is_connected(path: Path) -> None
     wait_until(lambda: is_closed(path))
 
 
+@pytest.mark.slow
 def test_ctrl_c_drains_the_application_before_the_sidecar_exits(
     application: subprocess.Popen[str], path: Path
 ) -> None:
@@ -133,6 +136,7 @@ def test_ctrl_c_drains_the_application_before_the_sidecar_exits(
         assert broker.queue("orders").stats().length == 0
 
 
+@pytest.mark.slow
 def test_sidecar_exits_cleanly_after_the_application_is_killed(
     application: subprocess.Popen[str], path: Path
 ) -> None:
@@ -142,6 +146,7 @@ def test_sidecar_exits_cleanly_after_the_application_is_killed(
     wait_until(lambda: is_closed(path), 30)
 
 
+@pytest.mark.slow
 def test_sidecar_exits_if_its_parent_never_connects(path: Path) -> None:
     starter = """
 import os, sys
@@ -155,6 +160,7 @@ os._exit(0)
     wait_until(lambda: is_closed(path), 30)
 
 
+@pytest.mark.slow
 def test_killed_sidecar_is_replaced_and_leases_are_kept(path: Path) -> None:
     with Broker(path, sidecar=True) as broker:
         orders = broker.queue("orders", int)
@@ -168,6 +174,7 @@ def test_killed_sidecar_is_replaced_and_leases_are_kept(path: Path) -> None:
         assert [orders.get(60).body for _ in range(3)] == [1, 2, 3]
 
 
+@pytest.mark.slow
 def test_existing_host_is_used_instead_of_a_sidecar(
     path: Path,
 ) -> None:
@@ -178,6 +185,7 @@ def test_existing_host_is_used_instead_of_a_sidecar(
 
 
 @pytest.mark.parametrize("made", ["foreign", "folder", "open to others"])
+@pytest.mark.slow
 def test_open_errors_are_the_same_with_and_without_a_sidecar(path: Path, made: str) -> None:
     if made == "folder":
         path.mkdir()
@@ -192,6 +200,7 @@ def test_open_errors_are_the_same_with_and_without_a_sidecar(path: Path, made: s
     assert errors[0] == errors[1]
 
 
+@pytest.mark.slow
 def test_sidecar_launch_failure_raises_store_failed(
     path: Path, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
@@ -205,6 +214,7 @@ def test_sidecar_launch_failure_raises_store_failed(
         Broker(path, sidecar=True).queue("orders").put("x")
 
 
+@pytest.mark.slow
 def test_sidecar_uses_the_limits_of_its_parent(path: Path) -> None:
     limits = Limits(disk_watermark_bytes=1 << 60)
     with (
@@ -214,6 +224,7 @@ def test_sidecar_uses_the_limits_of_its_parent(path: Path) -> None:
         broker.queue("orders").put("x")
 
 
+@pytest.mark.slow
 def test_config_round_trips_and_is_applied(
     path: Path, monkeypatch: pytest.MonkeyPatch, tmp_path: Path
 ) -> None:
@@ -253,11 +264,13 @@ def test_settings_incompatible_with_a_sidecar_are_refused(
     assert not path.exists()
 
 
+@pytest.mark.slow
 def test_explicit_system_clock_is_accepted(path: Path) -> None:
     with Broker(path, sidecar=True, clock=SystemClock()) as broker:
         assert isinstance(broker.holder.node, SidecarClient)
 
 
+@pytest.mark.slow
 def test_run_raises_when_the_sidecar_store_fails(path: Path) -> None:
     broker = Broker(path, sidecar=True)
     orders = broker.queue("orders")
@@ -279,6 +292,7 @@ def test_run_raises_when_the_sidecar_store_fails(path: Path) -> None:
     assert not broker.running
 
 
+@pytest.mark.slow
 def test_simultaneous_starts_launch_one_sidecar(tmp_path: Path) -> None:
     program = """
 import sys

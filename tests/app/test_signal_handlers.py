@@ -6,6 +6,7 @@ import signal
 import threading
 from collections.abc import Callable, Iterator
 from contextlib import suppress
+from functools import partial
 from pathlib import Path
 from typing import Any
 
@@ -28,7 +29,7 @@ INNER: dict[str, Callable[[Broker], object]] = {
 
 @pytest.fixture
 def broker(tmp_path: Path) -> Iterator[Broker]:
-    broker = Broker(tmp_path / "q.db")
+    broker = Broker(tmp_path / "q.db", durability="normal")
     broker.queue("q").put(b"first")
     yield broker
     broker.stop()
@@ -139,17 +140,18 @@ ANYWHERE: dict[str, Callable[[Queue[bytes]], object]] = {
 
 @pytest.fixture
 def on_signal() -> Iterator[Callable[[Callable[[], object]], list[object]]]:
-    """Install a signal handler that makes a call and records its results."""
+    """Install a signal handler that makes calls and records their results."""
     before = signal.getsignal(signal.SIGUSR1)
 
-    def set_up(call: Callable[[], object]) -> list[object]:
+    def set_up(*calls: Callable[[], object]) -> list[object]:
         results: list[object] = []
 
         def handler(*_: object) -> None:
-            try:
-                results.append(call())
-            except EmbedqError as error:
-                results.append(error)
+            for call in calls:
+                try:
+                    results.append(call())
+                except EmbedqError as error:
+                    results.append(error)
 
         signal.signal(signal.SIGUSR1, handler)
         return results
@@ -158,12 +160,9 @@ def on_signal() -> Iterator[Callable[[Callable[[], object]], list[object]]]:
     signal.signal(signal.SIGUSR1, before)
 
 
-@pytest.mark.parametrize("inner", INNER)
 @pytest.mark.parametrize("outer", ANYWHERE)
-def test_call_from_a_signal_handler_is_refused_at_every_lock_acquisition(
-    broker, on_signal, outer, inner
-):
-    results = on_signal(lambda: INNER[inner](broker))
+def test_call_from_a_signal_handler_is_refused_at_every_lock_acquisition(broker, on_signal, outer):
+    results = on_signal(*(partial(call, broker) for call in INNER.values()))
     writer = broker.backend.writer
     lock = writer.lock
     for number in range(1, 200):
@@ -177,7 +176,7 @@ def test_call_from_a_signal_handler_is_refused_at_every_lock_acquisition(
         if left > 0:
             break
     assert left > 0
-    assert len(results) == number - 1
+    assert len(results) == (number - 1) * len(INNER)
     assert {type(each) for each in results} == {UsageError}
 
 

@@ -181,6 +181,7 @@ except KeyboardInterrupt:
 
 
 @pytest.mark.parametrize("kind", ["async", "sync"])
+@pytest.mark.slow
 def test_second_ctrl_c_ends_the_drain_of_a_with_block(path: Path, kind: str) -> None:
     program = [sys.executable, "-W", "error", "-c", INTERRUPTED, str(path), kind]
     with subprocess.Popen(program, stdout=subprocess.PIPE, text=True) as process:
@@ -223,6 +224,7 @@ except KeyboardInterrupt:
 """
 
 
+@pytest.mark.slow
 def test_ctrl_c_delivered_to_another_thread_ends_the_drain(
     path: Path,
 ) -> None:

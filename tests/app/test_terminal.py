@@ -16,7 +16,7 @@ from pathlib import Path
 import pytest
 
 from embedq import Broker
-from tests.app.harness import wait_until
+from tests.app.harness import LONG, wait_until
 from tests.app.web_server import environment, session_pids, slow_handlers_started, write
 from tests.processes import TIMEOUT_S
 
@@ -38,7 +38,7 @@ COMMANDS = {
 LEADER = """
 import fcntl, os, signal, sys, termios
 for number in (signal.SIGHUP, signal.SIGINT, signal.SIGQUIT, signal.SIGTERM):
-    signal.signal(number, signal.SIG_DFL)  # nohup, for one, has them ignored
+    signal.signal(number, signal.SIG_DFL)  # the parent may have ignored them
 os.setsid()
 fcntl.ioctl(0, termios.TIOCSCTTY, 0)
 os.execv(sys.executable, [sys.executable, *sys.argv[1:]])
@@ -121,7 +121,7 @@ def next_attempts(path: Path) -> dict[str, int]:
         return {name: each.attempt for name, got in queues.items() for each in got}
 
 
-@pytest.mark.parametrize("name", COMMANDS)
+@pytest.mark.parametrize("name", COMMANDS if LONG else ["run", "uvicorn-workers", "gunicorn"])
 def test_ctrl_c_leaves_no_process_or_traceback_and_costs_no_attempt(
     tmp_path: Path, name: str
 ) -> None:
@@ -150,7 +150,9 @@ FATAL_SIGNALS = [
 ]
 
 
-@pytest.mark.parametrize(("program_name", "number"), FATAL_SIGNALS)
+@pytest.mark.parametrize(
+    ("program_name", "number"), FATAL_SIGNALS if LONG else FATAL_SIGNALS[1::2]
+)
 def test_fatal_signal_loses_no_message(
     tmp_path: Path, program_name: str, number: signal.Signals
 ) -> None:

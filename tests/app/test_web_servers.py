@@ -14,7 +14,7 @@ from pathlib import Path
 import pytest
 
 from embedq import Broker
-from tests.app.harness import wait_until
+from tests.app.harness import LONG, wait_until
 from tests.app.web_server import WebServer, served, session_pids, slow_handlers_started, write
 from tests.processes import TIMEOUT_S
 
@@ -37,7 +37,7 @@ COMMANDS = {
 }
 
 
-@pytest.mark.parametrize("name", COMMANDS)
+@pytest.mark.parametrize("name", COMMANDS if LONG else ["uvicorn", "gunicorn-preload"])
 def test_server_survives_host_kill_and_reload_then_stops_cleanly(
     tmp_path: Path, name: str
 ) -> None:

@@ -201,6 +201,7 @@ def shell(tmp_path, line):
 
 
 @pytest.mark.parametrize("more", ["", " --lines"])
+@pytest.mark.slow
 def test_closed_stdin_exits_2(tmp_path, more):
     done = shell(tmp_path, f"$E put q -{more} <&-")
     assert done.returncode == 2, done.stderr

@@ -64,6 +64,7 @@ def test_every_command_takes_json_and_every_option_is_explained(path):
     assert all(option.help for option in options)
 
 
+@pytest.mark.slow
 def test_the_examples_of_the_help_run(embedq, tmp_path):
     assert len(EXAMPLES) >= 5
     for example in EXAMPLES:

@@ -41,6 +41,8 @@ from embedq.workers.reload import Changes, Sources
 _WAKE_S: Final = 0.2
 #: The delay before restarting a child that exited unexpectedly.
 _RESTART_DELAY_S: Final = 1.0
+#: How long after the grace period a stopping child is killed.
+_KILL_DELAY_S: Final = 2.0
 _MAX_LISTED_FILES: Final = 5
 
 
@@ -260,10 +262,10 @@ class Supervisor:
 
     def _forward_warning(self, notice: Notice) -> None:
         """Print host warnings while no child is running to forward them."""
-        level = CATALOGUE[notice.name]
-        if self._current is None and level.level >= logging.WARNING:
+        spec = CATALOGUE[notice.name]
+        if self._current is None and spec.level >= logging.WARNING:
             self._inbox.put(
-                (None, {"kind": "event", "text": notice.text, "level": level.level_name})
+                (None, {"kind": "event", "text": notice.text, "level": spec.level_name})
             )
 
     def _folders(self) -> str:
@@ -313,10 +315,6 @@ class Supervisor:
             self._log("died", f"the application exited with code {message['code']}")
             if was_current:
                 self._restart_at = self._monotonic() + _RESTART_DELAY_S
-
-
-#: How long after the grace period a stopping child is killed.
-_KILL_DELAY_S: Final = 2.0
 
 
 class Child:

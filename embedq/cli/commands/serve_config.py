@@ -42,7 +42,7 @@ def read_config(path: Path) -> ServeConfig:
         with path.open("rb") as file:
             found = tomllib.load(file)
     except OSError as error:
-        raise _config_error(path, f"cannot be read: {error.strerror}") from error
+        raise _config_error(path, f"cannot read the file: {error.strerror}") from error
     except (tomllib.TOMLDecodeError, UnicodeDecodeError) as error:
         raise _config_error(path, f"invalid TOML: {error}") from error
     _check_keys(path, "", found, _TOP_LEVEL_KEYS)
