@@ -1,5 +1,4 @@
-"""Between processes: one host serves the others of its machine over ZeroMQ.
+"""Communication between the host of a database and its client processes, over ZeroMQ.
 
-Knows: frames, sockets, sessions; the host's end (server) and the client's end (link, remote).
-Does not know: applications, handlers, how messages are stored.
+See docs/internals/ipc.md for an overview.
 """

@@ -1,15 +1,11 @@
-"""Addresses of hosts on other machines: `tcp://host:port`, told apart from paths of files.
-
-Knows: how they are written.
-Does not know: sockets, keys, who listens there.
-"""
+"""Validation of `tcp://host:port` addresses."""
 
 from __future__ import annotations
 
 import re
 from typing import Final
 
-#: A name, an IPv4 address, an IPv6 address in brackets, or "*" for all interfaces; then the port.
+#: A host name, an IPv4 address, a bracketed IPv6 address or "*", followed by the port.
 _ADDRESS: Final = re.compile(
     r"tcp://(\*|\[[0-9A-Fa-f:.]+(?:%\w+)?\]|[A-Za-z0-9_.-]+):([0-9]{1,5})"
 )
@@ -17,14 +13,14 @@ _PORTS: Final = 1 << 16
 
 
 def is_address(text: str) -> bool:
-    """Whether a text was meant as an address, and not as the path of a file."""
+    """Return whether `text` is intended as a TCP address rather than a file path."""
     return text.startswith(("tcp:/", "tcp:\\"))
 
 
 def is_endpoint(text: str, *, to_bind: bool) -> bool:
-    """Whether an address is complete and well formed.
+    """Return whether `text` is a valid TCP address.
 
-    `to_bind`: a host may listen at "*", and at port 0, for which the system chooses one.
+    With `to_bind`, also accept "*" (all interfaces) and port 0 (any free port).
     """
     found = _ADDRESS.fullmatch(text)
     if found is None:

@@ -1,11 +1,8 @@
-"""Key files of hosts and clients on other machines: made, read, and who is allowed.
+"""CURVE key files for TCP connections between a host and remote clients.
 
-Knows: the folder of keys, which file holds what, who must not read or write it.
-Does not know: sockets, handshakes, commands.
-
-A key is 32 bytes, written as 64 hexadecimal digits in a file of one line. In a folder of keys:
-`host.secret` and `host.public` of the host, `NAME.secret` and `NAME.public` of a client, and in
-`clients/` the public keys of the clients that a host allows.
+A key file contains 32 bytes as one line of hexadecimal digits. A key folder contains `host.secret`
+and `host.public` for the host, `NAME.secret` and `NAME.public` for a client, and the public keys
+of the allowed clients in `clients/`.
 """
 
 from __future__ import annotations
@@ -19,7 +16,7 @@ from typing import Final
 
 from embedq.errors import InsecurePermissions, InvalidOption, UnsupportedPlatform
 
-SECRET: Final = ".secret"  # noqa: S105  # how the name of a file ends
+SECRET: Final = ".secret"  # noqa: S105  # a file suffix
 PUBLIC: Final = ".public"
 HOST: Final = "host"
 CLIENTS: Final = "clients"
@@ -30,13 +27,12 @@ _PRIVATE_FILE: Final = 0o600
 _PRIVATE_FOLDER: Final = 0o700
 _OTHERS: Final = stat.S_IRWXG | stat.S_IRWXO
 _OTHERS_WRITE: Final = stat.S_IWGRP | stat.S_IWOTH
-#: A file of a key has one line; of anything longer no more than this is read.
 _MAX_FILE_BYTES: Final = 256
 
 
 @dataclass(frozen=True, slots=True)
 class KeyPair:
-    """The two keys of one end. The secret one is never shown."""
+    """A CURVE key pair. The secret key is excluded from `repr`."""
 
     public: bytes
     secret: bytes = field(repr=False)
@@ -44,7 +40,7 @@ class KeyPair:
 
 @dataclass(frozen=True, slots=True)
 class HostKeys:
-    """What a host needs: its own keys, and where the keys of its clients are."""
+    """The host's key pair and the folder of allowed client keys."""
 
     pair: KeyPair
     clients: Path
@@ -52,7 +48,7 @@ class HostKeys:
 
 @dataclass(frozen=True, slots=True)
 class ClientKeys:
-    """What a client needs: its own keys, the file they are from, and the host's public one."""
+    """A client's key pair, its secret key file, and the host's public key."""
 
     pair: KeyPair
     file: Path
@@ -60,21 +56,21 @@ class ClientKeys:
 
 
 def check_curve() -> None:
-    """Raise UnsupportedPlatform where ZeroMQ was built without encryption."""
-    import zmq  # noqa: PLC0415  # 30 ms: only who has keys pays for it
+    """Raise UnsupportedPlatform if libzmq was built without encryption."""
+    import zmq  # noqa: PLC0415  # takes 30 ms to import
 
     if not zmq.has("curve"):
         raise UnsupportedPlatform(
-            f"the ZeroMQ library of this Python ({zmq.zmq_version()}) was built without CURVE",
+            f"libzmq {zmq.zmq_version()} was built without CURVE encryption",
             hint="install pyzmq from its wheel, or build libzmq with libsodium",
         )
 
 
 def check_name(name: str) -> str:
-    """Return the name of a key. Raises InvalidOption for one that is no plain name of a file."""
+    """Return `name` if it is safe to use as a file name, otherwise raise InvalidOption."""
     if _NAME.fullmatch(name) is None:
         raise InvalidOption(
-            f"{name!r} is no name for a key",
+            f"invalid key name {name!r}",
             hint="use up to 64 letters, digits, dots, dashes and underscores",
             argument="name",
         )
@@ -82,14 +78,13 @@ def check_name(name: str) -> str:
 
 
 def new_pair(folder: Path, name: str) -> KeyPair:
-    """Make the keys NAME.secret and NAME.public in a folder, which is made if it is missing.
+    """Generate NAME.secret and NAME.public in `folder`, creating the folder if necessary.
 
-    Raises InvalidOption where such a key is there already, InsecurePermissions, OSError, and
-    UnsupportedPlatform where ZeroMQ cannot encrypt.
+    Raises InvalidOption if the key already exists.
     """
     check_curve()
-    import zmq  # noqa: PLC0415  # as above
-    from zmq.utils import z85  # noqa: PLC0415  # as above
+    import zmq  # noqa: PLC0415
+    from zmq.utils import z85  # noqa: PLC0415
 
     check_name(name)
     folder.mkdir(_PRIVATE_FOLDER, parents=True, exist_ok=True)
@@ -97,11 +92,11 @@ def new_pair(folder: Path, name: str) -> KeyPair:
     secret_file = folder / f"{name}{SECRET}"
     public, secret = (z85.decode(key) for key in zmq.curve_keypair())
     try:
-        # First the secret one, which must not be there: nobody may lose a key by a second call.
+        # Create the secret key first and exclusively, so an existing pair is never overwritten.
         _write_key(secret_file, secret, exclusive=True)
     except FileExistsError:
         raise InvalidOption(
-            f"there is a key {secret_file} already",
+            f"key file {secret_file} already exists",
             hint="choose another name; to replace the key, remove its two files first",
             argument="name",
         ) from None
@@ -110,10 +105,7 @@ def new_pair(folder: Path, name: str) -> KeyPair:
 
 
 def allow(folder: Path, name: str, public: bytes) -> Path:
-    """Let a client with this public key connect to the host with this folder of keys.
-
-    Returns the file. A key of the same name is replaced. Raises InsecurePermissions, OSError.
-    """
+    """Add or replace an allowed client key in the host's key folder, and return its path."""
     clients = folder / CLIENTS
     clients.mkdir(_PRIVATE_FOLDER, parents=True, exist_ok=True)
     _check_folder(folder)
@@ -123,29 +115,29 @@ def allow(folder: Path, name: str, public: bytes) -> Path:
 
 
 def trust(folder: Path, public: bytes) -> Path:
-    """Write down which host the clients of this folder talk to. Returns the file."""
+    """Save the host's public key in a client's key folder, and return its path."""
     file = folder / f"{HOST}{PUBLIC}"
     _write_key(file, public)
     return file
 
 
 def parse(text: str, source: str) -> bytes:
-    """Return the key that a text writes down. Raises InvalidOption, which does not quote it."""
+    """Parse a hexadecimal key. The error names `source` and omits `text`, which may be secret."""
     try:
         key = bytes.fromhex(text.strip())
     except ValueError:
         key = b""
     if len(key) != _KEY_BYTES:
         raise InvalidOption(
-            f"{source} is no key: a key has {2 * _KEY_BYTES} hexadecimal digits",
-            hint="copy the whole line that `embedq keys new` has printed",
+            f"{source} is not a valid key: expected {2 * _KEY_BYTES} hexadecimal digits",
+            hint="copy the whole line printed by `embedq keys new`",
             argument="keys",
         )
     return key
 
 
 def host_keys(folder: str | os.PathLike[str]) -> HostKeys:
-    """Read the keys of a host. Raises InvalidOption, InsecurePermissions, UnsupportedPlatform."""
+    """Load the host's keys. Raises InvalidOption, InsecurePermissions or UnsupportedPlatform."""
     check_curve()
     folder = Path(folder)
     file = folder / f"{HOST}{SECRET}"
@@ -154,9 +146,9 @@ def host_keys(folder: str | os.PathLike[str]) -> HostKeys:
 
 
 def client_keys(path: str | os.PathLike[str]) -> ClientKeys:
-    """Read the keys of a client: from a folder with one secret key, or from that very file.
+    """Load a client's keys from a secret key file, or from a folder that contains exactly one.
 
-    Raises InvalidOption, InsecurePermissions, UnsupportedPlatform.
+    Raises InvalidOption, InsecurePermissions or UnsupportedPlatform.
     """
     check_curve()
     path = Path(path)
@@ -173,18 +165,18 @@ def _find_client_secret(folder: Path) -> Path:
         return secrets[0]
     names = ", ".join(each.name for each in secrets) or "none"
     raise InvalidOption(
-        f"keys={str(folder)!r} must have one secret key of a client, and has {names}",
-        hint=f"name the file: keys={str(secrets[0])!r}"
+        f"keys={str(folder)!r} must contain exactly one client secret key, found {names}",
+        hint=f"specify the file: keys={str(secrets[0])!r}"
         if secrets
-        else "make one: embedq keys new NAME --host KEY",
+        else "create one with `embedq keys new NAME --host KEY`",
         argument="keys",
     )
 
 
 def allowed(clients: Path) -> dict[bytes, str]:
-    """Return who may connect now: names by public key. What is no key there is left out.
+    """Return the names of the allowed clients by public key, skipping invalid files.
 
-    Raises InsecurePermissions where others could add themselves, OSError where it cannot be read.
+    Raises InsecurePermissions if other users could add keys, or OSError.
     """
     if not clients.exists():
         return {}
@@ -195,20 +187,20 @@ def allowed(clients: Path) -> dict[bytes, str]:
             _check_write_permissions(file)
             names[parse(_read_text(file), str(file))] = file.stem
         except (InvalidOption, FileNotFoundError):
-            continue  # half written, or just removed: the next connection sees
+            continue  # partially written or just removed
     return names
 
 
 def _read_pair(file: Path, command: str) -> KeyPair:
-    import zmq  # noqa: PLC0415  # as above
-    from zmq.utils import z85  # noqa: PLC0415  # as above
+    import zmq  # noqa: PLC0415
+    from zmq.utils import z85  # noqa: PLC0415
 
     secret = _read_key(file, command)
     mode = stat.S_IMODE(file.stat().st_mode)
     if mode & _OTHERS:
         raise InsecurePermissions(
-            f"the secret key {file} has mode {mode:04o}: others can read it",
-            hint=f"chmod 600 {file}; if somebody may have read it, make a new one",
+            f"secret key {file} is accessible to other users (mode {mode:04o})",
+            hint=f"run `chmod 600 {file}`, and replace the key if it may have been read",
         )
     return KeyPair(z85.decode(zmq.curve_public(z85.encode(secret))), secret)
 
@@ -218,13 +210,13 @@ def _read_key(file: Path, command: str) -> bytes:
         text = _read_text(file)
     except FileNotFoundError:
         raise InvalidOption(
-            f"there is no key {file}", hint=f"make it: {command}", argument="keys"
+            f"key file {file} does not exist", hint=f"create it with `{command}`", argument="keys"
         ) from None
     except OSError as error:
         raise InvalidOption(
-            f"the key {file} cannot be read: {error.strerror}", argument="keys"
+            f"cannot read key file {file}: {error.strerror}", argument="keys"
         ) from error
-    return parse(text, f"what is in {file}")
+    return parse(text, f"the content of {file}")
 
 
 def _read_text(file: Path) -> str:
@@ -233,12 +225,12 @@ def _read_text(file: Path) -> str:
 
 
 def _write_key(file: Path, key: bytes, *, exclusive: bool = False) -> None:
-    """Write a file that others cannot read; one that is there is replaced as a whole."""
+    """Write a key file with mode 0600. Unless `exclusive`, replace an existing one atomically."""
     temporary = file if exclusive else file.with_name(f".{file.name}.{os.getpid()}")
     flags = os.O_WRONLY | os.O_CREAT | os.O_NOFOLLOW | os.O_CLOEXEC
     flags |= os.O_EXCL if exclusive else os.O_TRUNC
     fd = os.open(temporary, flags, _PRIVATE_FILE)
-    with open(fd, "w", encoding="ascii") as opened:  # noqa: PTH123 - of a descriptor
+    with open(fd, "w", encoding="ascii") as opened:  # noqa: PTH123
         opened.write(f"{key.hex()}\n")
     if temporary != file:
         temporary.replace(file)
@@ -247,24 +239,24 @@ def _write_key(file: Path, key: bytes, *, exclusive: bool = False) -> None:
 def _check_folder(folder: Path) -> None:
     if not folder.is_dir():
         raise InvalidOption(
-            f"there is no folder {folder} of keys",
-            hint="embedq keys new makes it",
+            f"key folder {folder} does not exist",
+            hint="create it with `embedq keys new`",
             argument="keys",
         )
     _check_write_permissions(folder)
 
 
 def _check_write_permissions(path: Path) -> None:
-    """Raise InsecurePermissions for what somebody else could replace or add to."""
+    """Raise InsecurePermissions if another user can modify `path`."""
     status = path.stat()
     mode = stat.S_IMODE(status.st_mode)
     if mode & _OTHERS_WRITE:
         raise InsecurePermissions(
-            f"{path} has mode {mode:04o}: others could put their own keys there",
-            hint=f"chmod go-w {path}",
+            f"{path} is writable by other users (mode {mode:04o}), who could add their own keys",
+            hint=f"run `chmod go-w {path}`",
         )
     if status.st_uid not in {os.geteuid(), 0}:
         raise InsecurePermissions(
-            f"{path} belongs to user {status.st_uid}, who could put other keys there",
-            hint=f"chown it to the user of this process ({os.geteuid()})",
+            f"{path} is owned by user {status.st_uid}, who could replace the keys",
+            hint=f"change its owner to user {os.geteuid()}",
         )

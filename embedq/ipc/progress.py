@@ -1,11 +1,9 @@
-"""Marks: how far each delivery of a client has come, readable after its death.
+"""The delivery progress table, which tells the host what a crashed client was doing.
 
-Knows: a shared file of 8 bytes for each place, and a lock that tells whether its client lives.
-Does not know: leases, what becomes of a delivery, frames.
-
-The client writes the counter of a lease into its place right before the handler starts, and adds
-a bit once it has ended. That is a store to shared memory: the page cache keeps it whatever ends
-the process, also what no frame could tell any more.
+Each local client maps a `.marks` file with one 64-bit slot per delivery. It writes the lease
+counter to the slot just before the handler starts, and sets a status bit when the handler
+finishes. These writes reach the page cache immediately, so they survive a kill. The client also
+locks the file, which shows that it is alive.
 """
 
 from __future__ import annotations
@@ -24,15 +22,13 @@ from typing import Final
 from embedq.storage import locks
 from embedq.storage.fork import on_fork
 
-#: Ends the name of a file of marks; before it stands the session in hexadecimal digits.
+#: The file name is the session token in hexadecimal, followed by this suffix.
 SUFFIX: Final = ".marks"
 
-#: Places of a file where nothing else is said. A client can hold more deliveries: those without
-#: a place count as started.
+#: A client can hold more deliveries than this. Those without a slot count as started.
 SLOTS: Final = 4096
 
-#: What is added to a counter when its handler is done with the message, or has failed it; or when
-#: no handler runs, as a client of a listener has it.
+#: Status bits that are combined with the lease counter.
 DONE_BIT: Final = 1 << 63
 FAILED_BIT: Final = 1 << 62
 LISTENER_BIT: Final = 1 << 61
@@ -44,9 +40,9 @@ _MAX_SLOTS: Final = 1 << 20
 
 
 class Progress(IntEnum):
-    """How far a delivery has come: its handler runs, or has ended in one of two ways.
+    """The state of a started delivery.
 
-    OUTSIDE: a client of a listener has it, whose code cannot end this process.
+    LISTENER means that it was sent to a network client, so it cannot have crashed this process.
     """
 
     STARTED = 0
@@ -56,7 +52,7 @@ class Progress(IntEnum):
 
 
 class _OwnedTables:
-    """The files whose lock this process holds: asking the kernel would drop it."""
+    """The tables of this process. Reopening and closing one would drop its POSIX record lock."""
 
     def __init__(self) -> None:
         self.lock = threading.Lock()
@@ -71,9 +67,9 @@ _owned = _OwnedTables()
 
 
 class ProgressTable:
-    """The marks of one session, as its client writes them. Made by `create`.
+    """The writable progress table of one session. Use `create` to construct it.
 
-    A file has a head that says in which epoch its counters were given out, then the places.
+    The file consists of little-endian words: the epoch that issued the counters, then the slots.
     """
 
     def __init__(self, path: Path, fd: int, slots: int) -> None:
@@ -87,12 +83,9 @@ class ProgressTable:
 
     @classmethod
     def create(cls, folder: Path, session: bytes, slots: int = SLOTS) -> ProgressTable:
-        """Make the file of a session and hold its lock until `close`, or the process ends.
-
-        Raises OSError when the operating system refuses.
-        """
+        """Create the file and lock it until `close` or process exit. Raises OSError."""
         path = folder / f"{session.hex()}{SUFFIX}"
-        # Under another name until it is locked: one that nobody holds is removed by a new host.
+        # A new host removes unlocked tables, so use a temporary name until the file is locked.
         temporary = path.with_suffix(_TEMP_SUFFIX)
         flags = os.O_RDWR | os.O_CREAT | os.O_EXCL | os.O_NOFOLLOW | os.O_CLOEXEC
         fd = os.open(temporary, flags, _PRIVATE)
@@ -113,14 +106,11 @@ class ProgressTable:
         return table
 
     def start(self, slot: int, counter: int, *, for_listener: bool = False) -> None:
-        """Note that the handler of this lease starts now, or that somebody `outside` gets it.
-
-        A place below 0 is none.
-        """
+        """Record that a delivery has started. A negative slot is ignored."""
         self._write(slot, counter | (LISTENER_BIT if for_listener else 0))
 
     def end(self, slot: int, counter: int, progress: Progress) -> None:
-        """Note that the handler of this lease has ended, and how."""
+        """Record the outcome of a delivery's handler."""
         self._write(slot, counter | _BITS[progress])
 
     def _write(self, slot: int, word: int) -> None:
@@ -128,19 +118,19 @@ class ProgressTable:
             self._words[slot + 1] = self._little_endian(word)
 
     def belongs_to(self, slot: int, counter: int) -> bool:
-        """Whether the place is still that of this lease: it may have gone to another one."""
+        """Return whether the slot still belongs to this lease, and has not been reassigned."""
         if not 0 <= slot < self.slots:
             return False
         return self._little_endian(self._words[slot + 1]) & ~_ALL_BITS == counter
 
     def clear(self, slot: int) -> None:
-        """Note that nothing was started in this place."""
+        """Mark the slot's delivery as not started."""
         self._write(slot, 0)
 
     def rewrite(self, epoch: int, started: Iterable[tuple[int, int]] = ()) -> None:
-        """Note (mark, word) of what runs, as a new host has named it, and forget everything else.
+        """Replace the contents with the (slot, word) pairs in `started`, after a reconnect.
 
-        A death in between leaves in each of these places what was noted before, or what is now.
+        If the process is killed midway, the epoch is 0 and each slot has its old or its new value.
         """
         words = {slot + 1: self._little_endian(word) for slot, word in started}
         self._words[0] = 0
@@ -151,7 +141,7 @@ class ProgressTable:
         self._words[0] = self._little_endian(epoch)
 
     def close(self, *, remove: bool = True) -> None:
-        """Give the lock back, and remove the file. Safe to call twice; nothing in a fork."""
+        """Unlock and optionally remove the file. Idempotent; does nothing in a forked child."""
         if self._fd < 0 or self._pid != os.getpid():
             return
         fd, self._fd = self._fd, -1
@@ -165,11 +155,11 @@ class ProgressTable:
             os.close(fd)
 
     def words(self) -> Sequence[int]:
-        """Return the head and the places as they are now."""
+        """Return the epoch followed by the slots."""
         return [self._little_endian(word) for word in self._words]
 
     def forked_in_child(self) -> None:
-        """The marks belong to the parent, and so does the lock."""
+        """Close the inherited file without releasing the parent's lock."""
         fd, self._fd = self._fd, -1
         if fd >= 0:
             # The mapping also refers to the locked open file description.
@@ -197,12 +187,12 @@ def _lock(fd: int) -> None:
 
 
 def encode_word(counter: int, progress: Progress) -> int:
-    """Return what stands in the place of a delivery."""
+    """Return the slot value for a delivery."""
     return counter | _BITS[progress]
 
 
 def decode_words(words: Iterable[int]) -> Mapping[int, Progress]:
-    """Return how far the delivery of each counter has come; those that are missing wait."""
+    """Return the progress by lease counter. Deliveries that have not started are absent."""
     states: dict[int, Progress] = {}
     for word in words:
         if word & DONE_BIT:
@@ -217,17 +207,14 @@ def decode_words(words: Iterable[int]) -> Mapping[int, Progress]:
 
 
 def read_slots(path: str | os.PathLike[str]) -> Sequence[int]:
-    """Return the word in each place (see `progress_of`); 0: none. Nothing without a file.
-
-    Raises OSError for one that cannot be read.
-    """
+    """Return the slot values, or an empty sequence if the file is missing. Raises OSError."""
     return read_words(path)[1:]
 
 
 def read_words(path: str | os.PathLike[str]) -> Sequence[int]:
-    """Return the epoch whose host gave out the counters (0: not said), then those.
+    """Return the epoch (0 if unset) followed by the slot values.
 
-    Nothing for a file that is not there. Raises OSError for one that cannot be read.
+    Returns an empty sequence if the file is missing. Raises OSError if it cannot be read.
     """
     with _owned.lock:
         own = _owned.held.get(os.fspath(path))
@@ -246,9 +233,9 @@ def read_words(path: str | os.PathLike[str]) -> Sequence[int]:
 
 
 def owner_pid(path: str | os.PathLike[str]) -> int | None:
-    """Return the process that holds a file of marks: its pid, 0 where that is invisible, or None.
+    """Return the pid that has locked a table, 0 if that pid is not visible, or None if unlocked.
 
-    None: nobody holds it; its client is dead, or was never there. Raises OSError.
+    Raises OSError if the file cannot be opened.
     """
     with _owned.lock:
         if os.fspath(path) in _owned.held:
@@ -264,5 +251,5 @@ def owner_pid(path: str | os.PathLike[str]) -> int | None:
 
 
 def is_alive(path: str | os.PathLike[str]) -> bool:
-    """Whether the client of a file of marks lives. Raises OSError."""
+    """Return whether the client that owns a table is running. Raises OSError."""
     return owner_pid(path) is not None

@@ -1,13 +1,11 @@
-"""The frames between a host and its clients: what each says, and how they become bytes.
+"""The IPC wire protocol: frames, their encoding, and validation.
 
-Knows: every frame and its fields, the versions of the wire, how large a message may be.
-Does not know: sockets, sessions, what a host or a client does about a frame.
+A ZeroMQ message is a MessagePack array of frames. A frame is an array of its tag and its fields.
+New fields must be appended and have a default, so that adjacent versions stay compatible.
 
-A message on the wire is one MessagePack array of frames, so that whatever waits goes together. A
-frame is an array of its number and its fields; fields are only ever added at the end, with a
-default, so that the neighbouring version understands them. Requests carry a number `n`, chosen by
-the client, rising within its session; exactly one answer carries the same `n`. Repeating a request
-under its number after a reconnect is safe: the host answers, but does it once.
+The client numbers its requests with `n`, which increases within a session, and the response has
+the same `n`. The host uses the number to deduplicate requests that are resent after a reconnect.
+`seen` is the client's watermark: the host may discard stored results up to that number.
 """
 
 from __future__ import annotations
@@ -19,29 +17,28 @@ from typing import Any, Final, TypeVar, assert_never
 import msgspec
 
 from embedq.broker import redaction
-from embedq.broker.endings import (
-    DONE,
+from embedq.broker.dispositions import (
+    ACK,
     RELEASED,
     RELEASED_TO_TAIL,
-    Done,
-    Ending,
-    Failed,
+    Ack,
+    Disposition,
+    Nack,
     Rejected,
     Released,
 )
-from embedq.broker.leases import Lease
 from embedq.broker.redaction import Redact
+from embedq.broker.state import Lease
 from embedq.errors import EmbedqError, InvalidOption, LimitExceeded, NoHost
 from embedq.lifecycle import Outcome, Reason
 from embedq.limits import Limits
 from embedq.message import ErrorInfo
 from embedq.storage.rows import Row, Stored
 
-#: What this code speaks, best first: the current version and the one before it.
-#: 2: a delivery that is given back can go to the tail of its queue. 1: the first one.
+#: Supported versions, preferred first. Version 2 added `WireDisposition.tail`.
 VERSIONS: Final = (2, 1)
 
-#: Bytes beyond the bodies that a message of the wire may have.
+#: Bytes allowed in a ZeroMQ message in addition to the batch size limit.
 OVERHEAD: Final = 4 << 20
 #: Free file descriptors needed to start a client or a server. libzmq aborts the process if it
 #: cannot open one.
@@ -54,10 +51,9 @@ KILLED_FOR_DRAIN: Final = "drain"
 _ENCODE_ERRORS: Final = (TypeError, ValueError, OverflowError, RecursionError)
 _encode = msgspec.msgpack.Encoder().encode
 ACK_CODE, NACK_CODE, REJECT_CODE, RELEASE_CODE = range(4)
-#: What to look at when a host on another machine does not answer.
 _REMOTE_HINT: Final = (
-    "see that the host runs with this endpoint, that no firewall is in the way, and compare "
-    "host.public with the host's"
+    "check that the host is running with this endpoint, that no firewall blocks it, and that "
+    "host.public matches the host's key"
 )
 _KINDS: Final = 1 << 16
 _CRCS: Final = 1 << 32
@@ -65,14 +61,14 @@ _MAX_TIME_MS: Final = 1 << 53
 
 
 class ProtocolError(EmbedqError):
-    """The other end of a connection sent something that is no frame."""
+    """The IPC peer sent a malformed or unexpected frame."""
 
     code = "protocol_error"
-    hint = "both ends need versions of embedq that know each other"
+    hint = "use compatible embedq versions in the host and the client"
 
 
 class LeaseToken(msgspec.Struct, frozen=True, array_like=True, gc=False):
-    """Names a lease: the group, the message, the fencing token."""
+    """Identifies a lease. `counter` is its fencing token."""
 
     group: int
     seq: int
@@ -80,10 +76,13 @@ class LeaseToken(msgspec.Struct, frozen=True, array_like=True, gc=False):
 
 
 class HeldLease(msgspec.Struct, frozen=True, array_like=True, gc=False):
-    """A lease that a client still holds after its host died. `started`: a handler has it.
+    """A lease that a reconnecting client asks to keep.
 
-    `mark`: its place in the client's marks, which stays its own. `keep`: the host is to renew it.
-    `outside`: a client of a listener has it.
+    Attributes:
+        started: A handler has received the message.
+        mark: The lease's slot in the progress table, or -1.
+        keep: The host should renew the lease automatically.
+        outside: The message was delivered to a listener's network client.
     """
 
     group: int
@@ -96,7 +95,7 @@ class HeldLease(msgspec.Struct, frozen=True, array_like=True, gc=False):
 
 
 class WireDisposition(msgspec.Struct, frozen=True, array_like=True, gc=False):
-    """How a delivery ended. `what`: 0 done, 1 failed, 2 rejected, 3 released."""
+    """How to settle a lease. `what` is ACK_CODE, NACK_CODE, REJECT_CODE or RELEASE_CODE."""
 
     group: int
     seq: int
@@ -112,25 +111,29 @@ class WireDisposition(msgspec.Struct, frozen=True, array_like=True, gc=False):
 
 
 class WireLease(msgspec.Struct, frozen=True, array_like=True, gc=False):
-    """A delivery handed to a client. `mark`: its place in the client's marks (see marks.py)."""
+    """A delivery sent to a client. `mark` is its slot in the progress table, or -1."""
 
     counter: int
     attempt: int
     mark: int
     lease_ms: int
-    max_attempts: int  # that count for it; 0: endless
+    max_attempts: int  # 0 means unlimited
     suspect: bool
     message: Stored
 
 
 class WorkerExit(msgspec.Struct, frozen=True, array_like=True):
-    """The arguments of `worker_died`.
+    """A supervisor's report on the exit of a worker process; the argument of `worker_died`.
 
-    `code`: as `subprocess` gives it, negative for a signal. `rss`: bytes, 0 if not known. `fatal`
-    and `frames`: what the process wrote while it crashed (see storage.rows.Death). `killed_for`:
-    why it was killed by whoever watched over it, "timeout" or "drain"; "": it was not.
-    `timeout_s`: the timeout, `delays_s`: until the next attempt, after the first one, the second…
-    `in_order`: it was told to go, and went.
+    Attributes:
+        code: The exit code, negative for a signal.
+        rss: Resident memory in bytes, or 0 if unknown.
+        fatal: The fatal error reported by faulthandler.
+        frames: The traceback reported by faulthandler.
+        killed_for: Why the supervisor killed the worker, or "" if it did not.
+        timeout_s: The handler timeout.
+        delays_s: The retry delay after each attempt, starting with the first.
+        in_order: The worker exited because it was asked to.
     """
 
     session: bytes
@@ -144,19 +147,18 @@ class WorkerExit(msgspec.Struct, frozen=True, array_like=True):
     in_order: bool = False
 
 
-# Client to host
-
-
 class Request(msgspec.Struct, frozen=True, array_like=True, gc=False):
-    """What a client sends."""
+    """A frame sent by a client."""
 
 
 class Hello(Request, frozen=True, tag=1):
-    """The first frame of a connection, alone in its message.
+    """Open or resume a session. Must be the only frame in the first message of a connection.
 
-    `session`: 16 random bytes, the same after a reconnect. `epoch`: of the host that issued what
-    is `held`. `marks`: the file of started deliveries, None if there is none. `boss`: the session
-    of the process that watches over this one and will report its end.
+    Attributes:
+        session: A token of 16 random bytes, unchanged across reconnects.
+        epoch: The epoch of the host that issued the leases in `held`.
+        marks: The path of the client's progress table, if it has one.
+        boss: The session token of the supervisor that will report this process's exit.
     """
 
     versions: list[int]
@@ -170,7 +172,7 @@ class Hello(Request, frozen=True, tag=1):
 
 
 class Put(Request, frozen=True, tag=2):
-    """Store plain messages of one kind. `seen`: all answers up to this number have arrived."""
+    """Store messages that have the same content kind and no options."""
 
     n: int
     queue: int
@@ -180,7 +182,7 @@ class Put(Request, frozen=True, tag=2):
 
 
 class PutRows(Request, frozen=True, tag=3):
-    """Store messages of any kind. `wait_ms`: how long to wait for room, None: for ever."""
+    """Store messages with options. Wait up to `wait_ms` (None: no limit) if the queue is full."""
 
     n: int
     queue: int
@@ -190,11 +192,15 @@ class PutRows(Request, frozen=True, tag=3):
 
 
 class SettleAndClaim(Request, frozen=True, tag=4):
-    """Settle deliveries, then claim up to `most` messages of a group, waiting up to `wait_ms`.
+    """Settle deliveries, then claim messages from a group.
 
-    With `most` 0 nothing is claimed. `wait_ms` None waits until there is something, or until
-    Cancel. `lease_ms` None: the queue's. `keep`: the host renews these leases for as long as the
-    session lives. `outside`: clients of listeners get them, so that none can end the process.
+    Attributes:
+        endings: The dispositions to apply.
+        most: The maximum number of messages to claim; 0 only settles.
+        wait_ms: How long to wait for a message; None waits until cancelled.
+        lease_ms: The lease duration; None uses the queue's setting.
+        keep: Renew the new leases automatically while the session exists.
+        outside: The messages are for a listener's network clients.
     """
 
     n: int
@@ -209,16 +215,16 @@ class SettleAndClaim(Request, frozen=True, tag=4):
 
 
 class Cancel(Request, frozen=True, tag=5):
-    """Wait no longer for request `n`: it is answered with what there is, or that there is no room.
+    """Make request `n` stop waiting and respond now. Cancel itself has no response.
 
-    Has no answer of its own. For one that does not wait, or is not known, it changes nothing.
+    It has no effect on a request that is unknown or not waiting.
     """
 
     n: int
 
 
 class Extend(Request, frozen=True, tag=6):
-    """Let a lease end `ms` from now."""
+    """Set a lease to expire `ms` milliseconds from now."""
 
     n: int
     token: LeaseToken
@@ -226,14 +232,14 @@ class Extend(Request, frozen=True, tag=6):
 
 
 class AutoRenew(Request, frozen=True, tag=7):
-    """Renew a lease while the session lives, or (`on` false) no more. Has no answer."""
+    """Turn automatic renewal of a lease on or off. Has no response."""
 
     token: LeaseToken
     on: bool
 
 
 class Call(Request, frozen=True, tag=8):
-    """Any rarer operation, by name. `args`: a MessagePack array."""
+    """Call the RPC method `verb` with a MessagePack array of arguments."""
 
     n: int
     verb: str
@@ -241,27 +247,31 @@ class Call(Request, frozen=True, tag=8):
 
 
 class Subscribe(Request, frozen=True, tag=9):
-    """Send the events of these names from now on, and no others. Has no answer."""
+    """Replace the set of events that the host forwards. Has no response."""
 
     names: list[str]
 
 
 class Bye(Request, frozen=True, tag=10):
-    """The client leaves in order: what it still holds is given back."""
+    """Close the session and release its leases."""
 
     n: int
 
 
 class Response(msgspec.Struct, frozen=True, array_like=True, gc=False):
-    """What a host sends."""
+    """A frame sent by the host, either in response to a request or as a notification."""
 
 
 class Welcome(Response, frozen=True, tag=1):
-    """The answer to Hello: `version` is spoken from now on.
+    """The response to an accepted Hello.
 
-    `session`: its number in the store. `key`: what ids are made with. `now_ms`: the host's wall
-    clock. `tokens`: for each lease of Hello.held that still counts its position there and its new
-    counter; the others no longer count. `marks`: places for marks that the session may use.
+    Attributes:
+        version: The negotiated protocol version.
+        session: The session's ID in the store.
+        key: The key used to encode message IDs.
+        now_ms: The host's wall clock time.
+        tokens: (index in `Hello.held`, current counter) for each lease that is still valid.
+        marks: The number of progress table slots that the session may use.
     """
 
     version: int
@@ -274,15 +284,15 @@ class Welcome(Response, frozen=True, tag=1):
     marks: int = 0
 
 
-class PutResult(Response, frozen=True, tag=2):  # `Stored` is the row
-    """Put is durable: the messages have the seqs from `first` on."""
+class PutResult(Response, frozen=True, tag=2):
+    """Confirms a Put. The messages have consecutive seqs starting at `first`."""
 
     n: int
     first: int
 
 
 class PutRowsResult(Response, frozen=True, tag=3):
-    """PutRows is durable. `known`: positions whose dedup key was known, with the earlier seq."""
+    """Confirms a PutRows. `known` has the indexes of duplicates, which keep their earlier seq."""
 
     n: int
     seqs: list[int]
@@ -290,7 +300,7 @@ class PutRowsResult(Response, frozen=True, tag=3):
 
 
 class SettleAndClaimResult(Response, frozen=True, tag=4):
-    """`stale`: positions of endings that changed nothing, as their leases no longer count."""
+    """The new leases, and the indexes of the dispositions whose leases were stale."""
 
     n: int
     leases: list[WireLease]
@@ -298,20 +308,20 @@ class SettleAndClaimResult(Response, frozen=True, tag=4):
 
 
 class Ok(Response, frozen=True, tag=5):
-    """It is done."""
+    """A successful response without a value."""
 
     n: int
 
 
 class CallResult(Response, frozen=True, tag=6):
-    """What a call returned."""
+    """The return value of a Call."""
 
     n: int
     value: msgspec.Raw
 
 
 class CallProgress(Response, frozen=True, tag=7):
-    """How far a call is. More answers follow."""
+    """An intermediate progress report for a Call."""
 
     n: int
     done: int
@@ -319,7 +329,7 @@ class CallProgress(Response, frozen=True, tag=7):
 
 
 class ErrorResponse(Response, frozen=True, tag=8):
-    """The request failed and changed nothing, unless the error says otherwise."""
+    """The request failed. It had no effect unless the error says otherwise."""
 
     n: int
     code: str
@@ -329,7 +339,7 @@ class ErrorResponse(Response, frozen=True, tag=8):
 
 
 class Event(Response, frozen=True, tag=9):
-    """An event."""
+    """An event that the client subscribed to."""
 
     name: str
     at: float
@@ -337,19 +347,19 @@ class Event(Response, frozen=True, tag=9):
 
 
 class LeasesLost(Response, frozen=True, tag=10):
-    """These leases no longer count: their time was over, or somebody removed the messages."""
+    """Notification that leases expired or that their messages were removed."""
 
     counters: list[int]
 
 
 class Shutdown(Response, frozen=True, tag=11):
-    """The host closes: no request after this one is served by it."""
+    """Notification that the host is stopping and will not process further requests."""
 
     reason: str = ""
 
 
 class Refused(Response, frozen=True, tag=12):
-    """The answer to a Hello that cannot be welcomed, or to something before Hello."""
+    """The host rejected a Hello, received a request without a session, or dropped the session."""
 
     code: str
     message: str
@@ -380,7 +390,7 @@ _decode_responses = msgspec.msgpack.Decoder(list[AnyResponse]).decode
 
 
 def encode(frames: Sequence[Request] | Sequence[Response]) -> bytes:
-    """Return one message of the wire."""
+    """Encode frames as one ZeroMQ message."""
     return _encode(frames)
 
 
@@ -402,36 +412,36 @@ def encode_valid(frames: Sequence[_F], on_error: Callable[[_F, Exception], objec
 
 
 def decode_requests(data: bytes | memoryview) -> list[AnyRequest]:
-    """Return the frames of a client's message. Raises ProtocolError."""
+    """Decode a message from a client. Raises ProtocolError."""
     try:
         return _decode_requests(data)
     except (msgspec.DecodeError, RecursionError, ValueError) as error:
-        raise ProtocolError(f"a message that is no list of requests: {error}") from error
+        raise ProtocolError(f"malformed IPC request: {error}") from error
 
 
 def decode_responses(data: bytes | memoryview) -> list[AnyResponse]:
-    """Return the frames of a host's message. Raises ProtocolError."""
+    """Decode a message from the host. Raises ProtocolError."""
     try:
         return _decode_responses(data)
     except (msgspec.DecodeError, RecursionError, ValueError) as error:
-        raise ProtocolError(f"a message that is no list of answers: {error}") from error
+        raise ProtocolError(f"malformed IPC response: {error}") from error
 
 
 def disposition_to_wire(
-    lease: Lease, disposition: Ending, redact: Redact | None
+    lease: Lease, disposition: Disposition, redact: Redact | None
 ) -> WireDisposition:
-    """Return what tells the host how a delivery ended; secrets are hidden on this side."""
+    """Convert a disposition, redacting its error before it leaves this process."""
     token = (lease.group.id, lease.seq, lease.counter)
     match disposition:
-        case Done():
+        case Ack():
             return WireDisposition(*token)
         case Released():
             return WireDisposition(*token, RELEASE_CODE, tail=disposition.tail)
-        case Failed():
+        case Nack():
             return WireDisposition(
                 *token,
                 what=NACK_CODE,
-                error=redaction.stored(disposition.error, redact),
+                error=redaction.encode_error(disposition.error, redact),
                 delay_ms=round(disposition.delay_s * 1000),
                 outcome=int(disposition.outcome),
                 tail=disposition.tail,
@@ -440,7 +450,7 @@ def disposition_to_wire(
             return WireDisposition(
                 *token,
                 what=REJECT_CODE,
-                error=redaction.stored(disposition.error, redact),
+                error=redaction.encode_error(disposition.error, redact),
                 outcome=int(disposition.outcome),
                 reason=str(disposition.reason),
                 detail=disposition.detail,
@@ -450,49 +460,46 @@ def disposition_to_wire(
             assert_never(disposition)
 
 
-def disposition_from_wire(wire: WireDisposition) -> Ending:
-    """Return how a client says a delivery ended. Raises ProtocolError for what cannot be."""
+def disposition_from_wire(wire: WireDisposition) -> Disposition:
+    """Convert a disposition received from a client. Raises ProtocolError if it is invalid."""
     if wire.what == ACK_CODE:
-        return DONE
+        return ACK
     if wire.what == RELEASE_CODE:
         return RELEASED_TO_TAIL if wire.tail else RELEASED
     try:
         error = None if wire.error is None else ErrorInfo.decode(wire.error)
         outcome = Outcome(wire.outcome)
         if wire.what == NACK_CODE:
-            return Failed(error, max(0, wire.delay_ms) / 1000, outcome, wire.tail)
+            return Nack(error, max(0, wire.delay_ms) / 1000, outcome, wire.tail)
         if wire.what == REJECT_CODE:
             return Rejected(Reason(wire.reason), wire.detail, error, wire.by, outcome)
     except ValueError as invalid:
-        raise ProtocolError(f"an ending that cannot be: {invalid}") from invalid
-    raise ProtocolError(f"an ending of unknown kind {wire.what}")
+        raise ProtocolError(f"invalid disposition: {invalid}") from invalid
+    raise ProtocolError(f"invalid disposition code {wire.what}: expected 0 to 3")
 
 
-def no_host(trouble: str = "", more: str = "") -> NoHost:
-    """Return the error for a host that is not there. `trouble`: of one on another machine."""
-    if trouble:
-        return NoHost(trouble, hint=_REMOTE_HINT)
-    return NoHost(f"no process hosts the file{more}")
+def no_host(diagnosis: str = "", suffix: str = "") -> NoHost:
+    """Build a NoHost error. `diagnosis` explains why a TCP connection failed."""
+    if diagnosis:
+        return NoHost(diagnosis, hint=_REMOTE_HINT)
+    return NoHost(f"no process is hosting the database{suffix}")
 
 
 def error_to_wire(n: int, error: BaseException) -> ErrorResponse:
-    """Return the answer that tells a client about an error."""
+    """Convert an exception into the response to request `n`."""
     if isinstance(error, EmbedqError):
         return ErrorResponse(n, error.code, error.message, error.hint, _encodable(error.details))
-    text = f"the host failed: {type(error).__name__}: {error}"
-    return ErrorResponse(
-        n, EmbedqError.code, text[:2_000], "the log of the host's process says more"
-    )
+    text = f"unexpected error in the host: {type(error).__name__}: {error}"
+    return ErrorResponse(n, EmbedqError.code, text[:2_000], "see the host's log for the traceback")
 
 
 def error_from_wire(response: ErrorResponse) -> EmbedqError:
-    """Return the error that an answer tells about: of the same class where it is known here."""
+    """Rebuild an exception from its code. An unknown code becomes a plain EmbedqError."""
     cls = _error_classes().get(response.code, EmbedqError)
     return cls(response.message, hint=response.hint, **response.details)
 
 
 def _encodable(details: dict[str, object]) -> dict[str, Any]:
-    """Return the details that can travel."""
     encodable = {}
     for name, value in details.items():
         try:
@@ -515,13 +522,12 @@ def _error_classes() -> dict[str, type[EmbedqError]]:
 
 
 def check_put(put: Put) -> None:
-    """Raise InvalidOption for a put that no client sends."""
-    if not 0 <= put.kind < _KINDS:
-        raise InvalidOption(f"kind={put.kind} is no kind of content")
+    """Validate a Put on the host, which cannot rely on the client's checks."""
+    _check_range("kind", put.kind, 0, _KINDS - 1)
 
 
 def check_row(row: Row, limits: Limits) -> None:
-    """Raise InvalidOption or LimitExceeded for a message that no client puts."""
+    """Validate a message received from a client. Raises InvalidOption or LimitExceeded."""
     _check_range("kind", row.kind, 0, _KINDS - 1)
     _check_range("crc", row.crc, 0, _CRCS - 1)
     _check_range("priority", row.priority, 0, limits.priority_max)
@@ -532,13 +538,13 @@ def check_row(row: Row, limits: Limits) -> None:
     for name, key in (("ordering_key", row.key), ("dedup_key", row.dedup_key)):
         if key is not None and not 0 < len(key.encode()) <= limits.key_bytes:
             raise LimitExceeded(
-                f"{name} has {len(key.encode())} bytes, not 1 to key_bytes={limits.key_bytes}",
+                f"{name} must be 1 to {limits.key_bytes} bytes long, got {len(key.encode())}",
                 limit="key_bytes",
             )
     maximum = 2 * (limits.headers_bytes + 16 * limits.headers_count)
     if row.headers is not None and len(row.headers) > maximum:
         raise LimitExceeded(
-            f"headers have {len(row.headers)} bytes encoded, more than {maximum}",
+            f"encoded headers must be at most {maximum} bytes, got {len(row.headers)}",
             limit="headers_bytes",
         )
 
@@ -546,5 +552,5 @@ def check_row(row: Row, limits: Limits) -> None:
 def _check_range(name: str, value: int | None, minimum: int, maximum: int) -> None:
     if value is not None and not minimum <= value <= maximum:
         raise InvalidOption(
-            f"{name}={value} is not between {minimum} and {maximum}", argument=name
+            f"{name} must be between {minimum} and {maximum}, got {value}", argument=name
         )

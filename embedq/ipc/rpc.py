@@ -1,10 +1,8 @@
-"""The calls of an office, carried between processes: one table, read from its methods.
+"""Remote calls to `Admin`. Its public methods and their annotations define the RPC interface.
 
-Knows: how arguments and results become bytes, by the annotations of the methods.
-Does not know: what a call does, how the bytes travel.
-
-Arguments are only ever added at the end, with a default. One that has its default is not sent, so
-that hosts which do not know it understand the call; one that is missing has its default.
+Arguments are sent by position, and trailing arguments that equal their default are omitted. A new
+parameter must therefore be appended and have a default, so that older hosts still accept calls
+that do not use it.
 """
 
 from __future__ import annotations
@@ -16,24 +14,23 @@ from typing import Any, NamedTuple, cast, get_type_hints
 
 import msgspec
 
-from embedq.broker.office import Office
+from embedq.broker.admin import Admin
 from embedq.errors import InvalidPayload
 
-#: Tells how far a call is: (done, in all).
+#: Called with (done, total).
 OnProgress = Callable[[int, int], object]
-#: Does a call: arguments and result are MessagePack.
+#: Executes a call on the host. The arguments and the result are MessagePack.
 Handler = Callable[[bytes, OnProgress], bytes]
-#: Asks a host: (verb, arguments, may be repeated, progress) -> result.
+#: Sends a call to the host: (method, arguments, idempotent, progress) -> result.
 Invoke = Callable[[str, bytes, bool, OnProgress | None], bytes]
 
 _encode = msgspec.msgpack.Encoder(enc_hook=str).encode
 _split = msgspec.msgpack.Decoder(list[msgspec.Raw]).decode
-#: Parameters that are no arguments of a call.
 _NOT_SENT = frozenset({"self", "progress"})
 
 
 class MethodSpec(NamedTuple):
-    """What a call is made of."""
+    """The signature and the decoders of an RPC method."""
 
     signature: inspect.Signature
     decode_arguments: Callable[[bytes], tuple[Any, ...]]
@@ -44,7 +41,7 @@ class MethodSpec(NamedTuple):
     def positional_arguments(
         self, args: tuple[Any, ...], kwargs: dict[str, Any]
     ) -> tuple[Any, ...]:
-        """Return the arguments but the progress, in order, without defaults at the end."""
+        """Return the arguments to send, in order and without trailing defaults."""
         bound = self.signature.bind(None, *args, **kwargs)
         bound.apply_defaults()
         parameters = _wire_parameters(self.signature)
@@ -55,16 +52,15 @@ class MethodSpec(NamedTuple):
 
 
 def _wire_parameters(signature: inspect.Signature) -> list[inspect.Parameter]:
-    """Return the parameters of a call that travel."""
     return [each for name, each in signature.parameters.items() if name not in _NOT_SENT]
 
 
 @cache
 def method_specs() -> Mapping[str, MethodSpec]:
-    """Return the form of every call, by name: the methods of the office and of its parts."""
+    """Return all RPC methods by name."""
     return {
         name: _method_spec(method)
-        for name, method in inspect.getmembers(Office, inspect.isfunction)
+        for name, method in inspect.getmembers(Admin, inspect.isfunction)
         if not name.startswith("_")
     }
 
@@ -83,26 +79,26 @@ def _method_spec(method: Callable[..., Any]) -> MethodSpec:
         _arguments_decoder(tuple(hints.values()), minimum),
         msgspec.msgpack.Decoder(result).decode,
         has_progress,
-        not (hasattr(method, "once") or hasattr(method, "non_idempotent")),
+        not hasattr(method, "non_idempotent"),
     )
 
 
 def _arguments_decoder(types: tuple[Any, ...], minimum: int) -> Callable[[bytes], tuple[Any, ...]]:
-    """Return what reads arguments of these kinds, of which at least so many must be there."""
+    """Return a decoder for an argument list in which the first `minimum` items are required."""
     decoders: dict[int, Callable[[bytes], tuple[Any, ...]]] = {}
     for count in range(minimum, len(types) + 1):
         wanted = tuple[types[:count]] if count else tuple[()]  # type: ignore[misc]
         decoders[count] = msgspec.msgpack.Decoder(cast("type[tuple[Any, ...]]", wanted)).decode
 
     def read(data: bytes) -> tuple[Any, ...]:
-        # With a number of them that cannot be, the reader of all says what is wrong.
+        # If the count is wrong, the decoder for the full list raises the error.
         return decoders.get(len(_split(data)), decoders[len(types)])(data)
 
     return read
 
 
-def rpc_handlers(admin: Office) -> Mapping[str, Handler]:
-    """Return the calls of an office as a server answers them."""
+def rpc_handlers(admin: Admin) -> Mapping[str, Handler]:
+    """Return the handlers that execute calls on `admin`, by method name."""
     return {name: _handler(getattr(admin, name), spec) for name, spec in method_specs().items()}
 
 
@@ -113,25 +109,23 @@ def _handler(method: Callable[..., Any], spec: MethodSpec) -> Handler:
         try:
             values = spec.decode_arguments(data)
         except (msgspec.ValidationError, msgspec.DecodeError) as error:
-            raise InvalidPayload(f"arguments of {method.__name__}: {error}") from error
+            raise InvalidPayload(f"invalid arguments for {method.__name__}: {error}") from error
         arguments = dict(zip(names, values, strict=False))
         if spec.has_progress:
             arguments["progress"] = progress
         return _encode(method(**arguments))
 
     call.__dict__["idempotent"] = spec.idempotent
-    call.__dict__["serialized"] = hasattr(method, "in_turn") or hasattr(method, "serialized")
+    call.__dict__["serialized"] = hasattr(method, "serialized")
     return call
 
 
-def encode_arguments(name: str, *args: Any) -> bytes:  # noqa: ANN401 - as the office says
-    """Return the arguments of a call as they travel."""
+def encode_arguments(name: str, *args: Any) -> bytes:  # noqa: ANN401
+    """Encode the arguments of the RPC method `name`."""
     return _encode(method_specs()[name].positional_arguments(args, {}))
 
 
 class _AdminProxy:
-    """An office far away: its calls are asked of a host."""
-
     def __init__(self, invoke: Invoke) -> None:
         self._invoke = invoke
 
@@ -140,7 +134,7 @@ class _AdminProxy:
         if spec is None:
             raise AttributeError(name)
 
-        def call(*args: Any, **kwargs: Any) -> Any:  # noqa: ANN401 - as the office says
+        def call(*args: Any, **kwargs: Any) -> Any:  # noqa: ANN401
             progress = kwargs.pop("progress", None)
             data = _encode(spec.positional_arguments(args, kwargs))
             return spec.decode_result(self._invoke(name, data, spec.idempotent, progress))
@@ -148,6 +142,6 @@ class _AdminProxy:
         return call
 
 
-def admin_proxy(invoke: Invoke) -> Office:
-    """Return an office whose calls are asked of a host."""
+def admin_proxy(invoke: Invoke) -> Admin:
+    """Return an object with the methods of `Admin` that forwards each call to `invoke`."""
     return cast("Office", _AdminProxy(invoke))

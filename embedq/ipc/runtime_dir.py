@@ -1,8 +1,4 @@
-"""Where the sockets of a database live: a private folder whose paths are short enough.
-
-Knows: how long a socket's path may be, which folder is safe, what dead hosts and clients leave.
-Does not know: sockets, frames, who is the host (it asks the lock file).
-"""
+"""Host discovery, and the private directory for a database's socket and progress tables."""
 
 from __future__ import annotations
 
@@ -24,7 +20,7 @@ from embedq.ipc.progress import SUFFIX as MARKS, is_alive
 from embedq.storage.owners import owner_of
 from embedq.storage.placement import os_failure
 
-#: Bytes of a socket's path that the system takes: one less than the field in its address.
+#: The size of `sun_path`, minus the terminating null byte.
 MAX_SOCKET_PATH: Final = 103 if sys.platform == "darwin" else 107
 
 _FOLDER: Final = ".ipc"
@@ -37,9 +33,9 @@ _EPOCH_DIGITS: Final = 12  # the path must still fit after many epochs
 
 
 class HostInfo(NamedTuple):
-    """The host of a database, as its lock file tells. `pid` is None in another container.
+    """The address of a running host.
 
-    `keys`: what a host on another machine asks for.
+    `pid` is None if the host is in another container or on another machine. `keys` is set for TCP.
     """
 
     pid: int | None
@@ -51,18 +47,19 @@ class HostInfo(NamedTuple):
 def resolve_runtime_dir(
     path: str | os.PathLike[str], env: Mapping[str, str] | None = None
 ) -> Path:
-    """Return where the sockets of a database belong; nothing is made.
+    """Return the runtime directory of a database, without creating it.
 
-    Beside the database where that is short enough, else under a hash of its path below
-    `$XDG_RUNTIME_DIR` or the temporary folder: the same for every process of this user. Raises
-    InvalidOption for the root of the file system, StoreFailed where every path is too long.
+    This is `<database>.ipc` if a socket path fits there. Otherwise it is a directory under
+    `$XDG_RUNTIME_DIR` or the temporary directory, and is recorded in `<database>.ipc/runtime-dir`.
+
+    Raises InvalidOption if `path` is the root directory, or StoreFailed if no location fits.
     """
     env = os.environ if env is None else env
     real = Path(os.path.realpath(path))
     if not real.name:
         raise InvalidOption(
-            f"database path {os.fspath(path)!r}: it is a folder",
-            hint="choose a path where a plain file can be",
+            f"database path {os.fspath(path)!r} is a folder",
+            hint="specify the path of a file",
             argument="path",
         )
     beside = real.with_name(real.name + _FOLDER)
@@ -76,7 +73,7 @@ def resolve_runtime_dir(
             except (OSError, StoreFailed, InsecurePermissions):
                 return candidate  # the data folder is missing, full or not writable
     raise StoreFailed(
-        f"database {real}: no folder for its socket has a path of {MAX_SOCKET_PATH} bytes or less",
+        f"database {real}: every possible socket path exceeds {MAX_SOCKET_PATH} bytes",
         hint="set XDG_RUNTIME_DIR or TMPDIR to a folder with a short path",
     )
 
@@ -111,9 +108,9 @@ def _candidate_roots(env: Mapping[str, str]) -> Iterator[str]:
     runtime = env.get("XDG_RUNTIME_DIR")
     if runtime:
         yield runtime
-    with suppress(FileNotFoundError):  # in a container, of which nothing can be written
+    with suppress(FileNotFoundError):  # no writable directory, as in a read-only container
         yield tempfile.gettempdir()
-    yield "/tmp"  # noqa: S108  # 0700, owner checked
+    yield "/tmp"  # noqa: S108  # the subdirectory's mode and owner are checked
 
 
 def _fits(folder: Path) -> bool:
@@ -122,10 +119,10 @@ def _fits(folder: Path) -> bool:
 
 
 def create_runtime_dir(folder: Path) -> Path:
-    """Make a folder that only this user can enter, or make sure that it is one. Returns it.
+    """Create `folder` with mode 0700, or check and restrict an existing one, and return it.
 
-    Raises InsecurePermissions for a link, or what belongs to somebody else or lets others in;
-    StoreFailed when the operating system refuses.
+    Raises InsecurePermissions for a symlink, a file or another user's directory, and StoreFailed
+    for an operating system error.
     """
     if folder.parent.name == f"embedq-{os.getuid()}":
         _make_private(folder.parent)
@@ -139,21 +136,21 @@ def _make_private(folder: Path) -> None:
             folder.mkdir(_PRIVATE)
         status = folder.stat(follow_symlinks=False)
         if not stat.S_ISDIR(status.st_mode):
-            raise _insecure(folder, "is a link or no folder")
+            raise _insecure(folder, "is a symlink or not a directory")
         if status.st_uid != os.geteuid():
-            raise _insecure(folder, f"belongs to user {status.st_uid}")
+            raise _insecure(folder, f"is owned by another user ({status.st_uid})")
         if stat.S_IMODE(status.st_mode) != _PRIVATE:
-            folder.chmod(_PRIVATE)  # ours alone: closed to others, as the database itself is
+            folder.chmod(_PRIVATE)
     except OSError as error:
         raise StoreFailed(
-            f"the folder {folder} for sockets cannot be made: {error.strerror}",
-            hint="see who may write to the folder above it, or set XDG_RUNTIME_DIR to another one",
+            f"cannot create the runtime directory {folder}: {error.strerror}",
+            hint="check the permissions of its parent, or set XDG_RUNTIME_DIR",
         ) from error
 
 
 def _insecure(folder: Path, reason: str) -> InsecurePermissions:
     return InsecurePermissions(
-        f"the folder {folder} for sockets {reason}",
+        f"the runtime directory {folder} {reason}",
         hint="remove it, or set XDG_RUNTIME_DIR to a folder that only you can write to",
     )
 
@@ -164,15 +161,14 @@ def socket_path(folder: Path, epoch: int) -> Path:
 
 
 def endpoint_of(path: Path) -> str:
-    """Return the address of a socket, as ZeroMQ wants it."""
+    """Return the ZeroMQ address of a socket file."""
     return f"{_SCHEME}{path}"
 
 
 def find_host(path: str | os.PathLike[str]) -> HostInfo | None:
-    """Return the live host of a database and where it listens; None if there is none (yet).
+    """Return the running host according to the lock file, or None if none is listening.
 
-    None, too, for a host that has not bound its socket yet, or never will. Raises StoreFailed
-    when the lock file cannot be read.
+    Raises StoreFailed if the lock file cannot be read.
     """
     owner = owner_of(path)
     if owner is None or not owner.alive or not owner.socket or owner.epoch is None:
@@ -181,29 +177,28 @@ def find_host(path: str | os.PathLike[str]) -> HostInfo | None:
 
 
 def previous_sessions(path: str | os.PathLike[str]) -> set[bytes]:
-    """Return the tokens of the sessions that an earlier host of a database has left, dead or not.
+    """Return the tokens of all sessions that have a progress table, whether running or not.
 
-    Those are the ones with marks; the next host settles what they hold. Read it before `tidy`.
-    Raises StoreFailed when the operating system refuses, as in a folder of somebody else.
+    A new host recovers their leases, and must call this before `remove_stale_files`. Raises
+    StoreFailed if the directory cannot be read.
     """
     folder = resolve_runtime_dir(path)
     try:
         names = [entry.stem for entry in folder.glob(f"*{MARKS}")] if folder.is_dir() else []
     except OSError as error:
-        raise os_failure(Path(path), "look for sessions of its last host", error) from error
+        raise os_failure(Path(path), "list the previous host's sessions", error) from error
     return {bytes.fromhex(name) for name in names if _TOKEN.fullmatch(name)}
 
 
 def progress_path(folder: Path, token: bytes) -> Path:
-    """Return where the marks of a session are."""
+    """Return the path of a session's progress table."""
     return folder / f"{token.hex()}{MARKS}"
 
 
 def remove_stale_files(folder: Path, epoch: int) -> list[Path]:
-    """Remove what dead processes left: sockets of earlier hosts, marks that nobody holds.
+    """Remove sockets of previous hosts and tables of exited clients, and return their paths.
 
-    Called by the host of `epoch`, which owns the database: no other host can be alive. Marks of
-    sessions that may come back are kept by the processes that hold them. Returns what went.
+    Only the host of `epoch` may call this.
     """
     removed = []
     for entry in sorted(folder.iterdir()):
@@ -216,10 +211,10 @@ def remove_stale_files(folder: Path, epoch: int) -> list[Path]:
 
 
 def remove(path: Path) -> None:
-    """Remove a file that may be gone already. Raises StoreFailed when the system refuses."""
+    """Remove a file if it exists. Raises StoreFailed on any other error."""
     try:
         path.unlink(missing_ok=True)
     except OSError as error:
         if error.errno == errno.ENOTDIR:
             return
-        raise StoreFailed(f"{path} cannot be removed: {error.strerror}") from error
+        raise StoreFailed(f"cannot remove {path}: {error.strerror}") from error

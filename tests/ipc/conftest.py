@@ -9,7 +9,7 @@ from typing import Any
 
 import pytest
 
-from embedq.broker.desk import Desk
+from embedq.broker.engine import Engine
 from embedq.broker.host import open_engine
 from embedq.broker.state import GroupState, QueueState
 from embedq.ipc.host.server import Server
@@ -22,7 +22,7 @@ class Served:
     def __init__(self, path: Path) -> None:
         self.path = path
         self.stack = ExitStack()
-        self.desk: Desk = open_engine(path)
+        self.desk: Engine = open_engine(path)
         self.stack.callback(self.desk.close)
         self.queue: QueueState = self.desk.queue("orders")
         self.group: GroupState = self.desk.group(self.queue)

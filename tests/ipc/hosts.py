@@ -7,7 +7,7 @@ from contextlib import ExitStack
 from pathlib import Path
 
 from embedq import QueuePolicy
-from embedq.broker.desk import Desk
+from embedq.broker.engine import Engine
 from embedq.broker.host import open_engine
 from embedq.broker.state import GroupState
 from embedq.ipc import protocol
@@ -23,7 +23,7 @@ class Hosts:
     def __init__(self, path: Path) -> None:
         self.path = path
         self.stack = ExitStack()
-        self.desk: Desk | None = None
+        self.desk: Engine | None = None
         self.server: Server
 
     def open(self, *, serve: bool = True, grace_s: float = 1.0) -> GroupState:
@@ -31,7 +31,7 @@ class Hosts:
         if self.desk is not None:
             self.server.stop()
             self.desk.writer.close()
-            self.desk.upkeep.stop()
+            self.desk.maintenance.stop()
             self.desk.store.close(clean=False)
         left = previous_sessions(self.path)
         self.desk = open_engine(self.path, survivors=left)

@@ -4,8 +4,8 @@ from __future__ import annotations
 
 import pytest
 
-from embedq.broker.endings import DONE, RELEASED, RELEASED_TO_TAIL, Ending, Failed, Rejected
-from embedq.broker.leases import Lease
+from embedq.broker.dispositions import ACK, RELEASED, RELEASED_TO_TAIL, Disposition, Nack, Rejected
+from embedq.broker.state import Lease
 from embedq.ipc import protocol
 from embedq.ipc.client.handles import RemoteGroup, RemoteLease
 from embedq.ipc.protocol import (
@@ -30,18 +30,18 @@ def lease() -> Lease:
 @pytest.mark.parametrize(
     "ending",
     [
-        DONE,
+        ACK,
         RELEASED,
         RELEASED_TO_TAIL,
-        Failed(ERROR, tail=True),
-        Failed(ERROR, 1.5, Outcome.TIMED_OUT),
-        Failed(),
+        Nack(ERROR, tail=True),
+        Nack(ERROR, 1.5, Outcome.TIMED_OUT),
+        Nack(),
         Rejected(Reason.EXPIRED, "too late", ERROR, "handler", Outcome.EXPIRED),
         Rejected(detail="no"),
     ],
     ids=repr,
 )
-def test_an_ending_travels_unchanged(lease: Lease, ending: Ending) -> None:
+def test_an_ending_travels_unchanged(lease: Lease, ending: Disposition) -> None:
     asked = protocol.SettleAndClaim(1, [disposition_to_wire(lease, ending, None)])
     (request,) = protocol.decode_requests(protocol.encode([asked]))
     assert isinstance(request, protocol.SettleAndClaim)
@@ -49,7 +49,7 @@ def test_an_ending_travels_unchanged(lease: Lease, ending: Ending) -> None:
 
 
 def test_secrets_are_hidden_before_they_travel(lease: Lease) -> None:
-    told = disposition_to_wire(lease, Failed(ERROR), lambda text: text.replace("hunter2", "***"))
+    told = disposition_to_wire(lease, Nack(ERROR), lambda text: text.replace("hunter2", "***"))
     assert told.error is not None
     assert b"hunter2" not in told.error
 

@@ -15,8 +15,7 @@ from typing import Any
 import msgspec
 import pytest
 
-from embedq.broker.chunks import PlainBodies, encode
-from embedq.broker.staging import Published
+from embedq.broker.staging import PlainBodies, Published, encode_messages as encode
 from embedq.errors import (
     InvalidOption,
     KeyRefused,
@@ -52,7 +51,7 @@ def hosts(tmp_path: Path) -> Iterator[Hosts]:
 
 def test_an_errand_asks_what_the_application_itself_could_ask(host: Served) -> None:
     with connect_admin(host.path) as office:
-        assert office.info("orders") == host.desk.office.info("orders")
+        assert office.info("orders") == host.desk.admin.info("orders")
         with pytest.raises(QueueNotFound):
             office.info("nothing")
     with pytest.raises(StoreClosed):

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import pytest
 
-from embedq.broker.office import GroupInfo
+from embedq.broker.admin import GroupInfo
 from embedq.ipc.client.handles import HeldLeases
 from embedq.ipc.progress import Progress
 from tests.ipc.told import info, queue, wire_lease

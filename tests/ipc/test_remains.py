@@ -8,10 +8,9 @@ from typing import cast
 
 import pytest
 
-from embedq.broker.endings import DONE, RELEASED, Failed
-from embedq.broker.leases import Lease
-from embedq.broker.numbered import Numbers
-from embedq.broker.state import GroupState
+from embedq.broker.dispositions import ACK, RELEASED, Nack
+from embedq.broker.idempotence import RequestLog
+from embedq.broker.state import GroupState, Lease
 from embedq.ipc import protocol
 from embedq.ipc.host.recovery import OrphanedDeliveries, classify_deliveries
 from embedq.ipc.host.session import Session
@@ -38,7 +37,7 @@ class Client:
         self.marks = ProgressTable.create(folder, os.urandom(16))
         path = str(self.marks.path) if marked else None
         hello = protocol.Hello(versions=[1], session=b"x" * 16, name="c", pid=1, marks=path)
-        self.session = Session(hello, Numbers(1), 8)
+        self.session = Session(hello, RequestLog(1), 8)
         self.group = Group()
         for seq in range(1, 6):
             lease = Lease(cast("GroupState", self.group), seq, 2, 100 + seq, 0.0)
@@ -67,8 +66,8 @@ def test_only_what_ran_has_crashed(client: Client) -> None:
     left = client.left()
     assert [lease.seq for lease in left.crashed] == [2]
     endings = {lease.seq: ending for lease, ending in left.pairs}
-    assert (endings[1], endings[4], endings[5]) == (RELEASED, DONE, RELEASED)
-    assert isinstance(endings[3], Failed)
+    assert (endings[1], endings[4], endings[5]) == (RELEASED, ACK, RELEASED)
+    assert isinstance(endings[3], Nack)
     assert endings[3].error is not None
     assert "nobody has heard why" in endings[3].error.message
     assert endings[3].outcome is Outcome.FAILED
@@ -84,7 +83,7 @@ def test_a_worker_that_was_killed_for_a_timeout_costs_an_attempt_and_no_crash(
     )
     assert left.crashed == []
     ending = {lease.seq: ending for lease, ending in left.pairs}[2]
-    assert isinstance(ending, Failed)
+    assert isinstance(ending, Nack)
     assert (ending.outcome, ending.delay_s) == (Outcome.TIMED_OUT, 7.0)  # its second attempt
     assert ending.error is not None
     assert ending.error.type == "Timeout"
@@ -126,7 +125,7 @@ def test_what_clients_of_its_listeners_had_costs_an_attempt_and_is_under_no_susp
     left = client.left()
     assert left.crashed == []
     assert len(left.timed_out) == 5
-    assert {(end.error, end.outcome) for _, end in left.pairs if isinstance(end, Failed)} == {
+    assert {(end.error, end.outcome) for _, end in left.pairs if isinstance(end, Nack)} == {
         (CAUSE, Outcome.TIMED_OUT)
     }
     client.marks.close()

@@ -9,7 +9,7 @@ from pathlib import Path
 import msgspec
 import pytest
 
-from embedq.broker.endings import DONE, RELEASED, Ending
+from embedq.broker.dispositions import ACK, RELEASED, Disposition
 from embedq.ipc import protocol
 from embedq.ipc.client.engine import RemoteEngine
 from embedq.ipc.progress import Progress, ProgressTable, decode_words, read_slots
@@ -47,7 +47,7 @@ def test_what_ends_while_its_lease_gets_a_new_name_is_noted_under_that(
     client: Client, moment: str, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     named = getattr(client.held_leases, moment)
-    handler = threading.Thread(target=client.ended, args=([(client.lease, DONE)],))
+    handler = threading.Thread(target=client.ended, args=([(client.lease, ACK)],))
 
     def while_it_ends(*arguments: object) -> object:
         found = named(*arguments)
@@ -61,14 +61,14 @@ def test_what_ends_while_its_lease_gets_a_new_name_is_noted_under_that(
     assert decode_words(read_slots(client.marks.path)) == {NEW: Progress.DONE}
 
 
-@pytest.mark.parametrize("ending", [DONE, RELEASED])
+@pytest.mark.parametrize("ending", [ACK, RELEASED])
 def test_a_handler_that_lost_its_lease_notes_nothing_in_the_place_of_another(
-    client: Client, ending: Ending
+    client: Client, ending: Disposition
 ) -> None:
     told = msgspec.structs.replace(wire_lease(NEW, 2), mark=client.lease.slot)
     (other,) = client.held_leases.add(queue().groups[0], [told], 0.0)
     client.started(other)
     client.ended([(client.lease, ending)])
     assert decode_words(read_slots(client.marks.path)) == {NEW: Progress.STARTED}
-    client.ended([(other, DONE)])
+    client.ended([(other, ACK)])
     assert decode_words(read_slots(client.marks.path)) == {NEW: Progress.DONE}

@@ -371,7 +371,7 @@ def test_a_put_whose_answer_was_lost_is_done_once_by_the_next_host(served: Serve
                 # Both answers have arrived: the next put says so, and they are forgotten.
                 back.put(desk.queue("orders").id, b"c", seen=rows.n)
                 (session,) = server._sessions.by_token.values()
-                assert len(session.results.known) == 1
+                assert len(session.request_log.results) == 1
         finally:
             server.stop()
 

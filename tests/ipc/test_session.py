@@ -7,9 +7,10 @@ from pathlib import Path
 
 import pytest
 
-from embedq.broker.desk import Desk
-from embedq.broker.leases import Lease, counter_before
-from embedq.broker.numbered import Numbers
+from embedq.broker.engine import Engine
+from embedq.broker.idempotence import RequestLog
+from embedq.broker.leases import counter_before
+from embedq.broker.state import Lease
 from embedq.ipc import protocol
 from embedq.ipc.host import session as module
 from embedq.ipc.host.session import Session
@@ -22,7 +23,7 @@ EPOCH = 7
 @pytest.fixture
 def leases() -> list[Lease]:
     """Four leases of one group, with counters 1 to 4."""
-    desk = Desk(MemoryStore())
+    desk = Engine(MemoryStore())
     queue = desk.queue("q")
     group = desk.group(queue)
     desk.put_many(queue, [b"x"] * 4)
@@ -32,7 +33,7 @@ def leases() -> list[Lease]:
 def made(*, places: int = 4, marks: Path | None = None) -> Session:
     path = None if marks is None else str(marks)
     hello = protocol.Hello([1], bytes(16), "client", 4711, marks=path)
-    return Session(hello, Numbers(3), places)
+    return Session(hello, RequestLog(3), places)
 
 
 def ending(lease: Lease) -> protocol.WireDisposition:

@@ -49,7 +49,7 @@ def test_a_claim_brings_no_more_bytes_than_a_message_may_have(served: Served) ->
     answer = peer.exchange(group=served.g, most=10)
     assert 1 <= len(answer.leases) <= most // len(body)
     eventually(lambda: len(served.group.leases) == len(answer.leases))
-    assert served.group.queue.large
+    assert served.group.queue.has_large_bodies
     again = peer.exchange(group=served.g, most=10)
     assert [lease.attempt for lease in again.leases] == [1] * len(again.leases)
 

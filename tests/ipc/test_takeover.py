@@ -210,7 +210,7 @@ def test_a_host_that_serves_nobody_takes_them_back_when_their_time_is_over(
     hosts.desk.queue("orders", QueuePolicy(max_attempts=9, lease_ms=300))
     hosts.server.stop()
     hosts.desk.writer.close()
-    hosts.desk.upkeep.stop()
+    hosts.desk.maintenance.stop()
     hosts.desk.store.close(clean=False)
     hosts.desk = open_engine(hosts.path, survivors=previous_sessions(hosts.path))
     queue = hosts.desk.existing_queue("orders")

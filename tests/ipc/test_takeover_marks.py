@@ -7,7 +7,7 @@ from pathlib import Path
 
 import pytest
 
-from embedq.broker.endings import DONE
+from embedq.broker.dispositions import ACK
 from embedq.broker.state import GroupState
 from embedq.ipc import protocol
 from embedq.ipc.progress import Progress, ProgressTable, encode_word
@@ -65,7 +65,7 @@ def come_again(hosts: Hosts, group: GroupState, count: int) -> dict[int, tuple[i
         leases = hosts.desk.wait_claim(group, 9, 5)
         assert leases, found
         found |= {lease.seq: (lease.attempt, lease.is_suspect) for lease in leases}
-        hosts.desk.settle([(lease, DONE) for lease in leases])  # suspects come one at a time
+        hosts.desk.settle([(lease, ACK) for lease in leases])  # suspects come one at a time
     return found
 
 

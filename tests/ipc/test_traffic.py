@@ -12,8 +12,8 @@ from pathlib import Path
 
 import pytest
 
-from embedq.broker.endings import DONE, RELEASED
-from embedq.broker.waiting import Waiter
+from embedq.broker.dispositions import ACK, RELEASED
+from embedq.broker.state import Waiter
 from embedq.errors import LimitExceeded, StaleLease, StoreClosed
 from embedq.ipc.client.engine import RemoteEngine
 from embedq.ipc.client.handles import RemoteGroup, RemoteQueue
@@ -44,7 +44,7 @@ class Client:
 @pytest.fixture
 def client(unstarted: Served) -> Client:
     unstarted.server = Server(
-        unstarted.desk, unstarted.path, handlers=rpc_handlers(unstarted.desk.office)
+        unstarted.desk, unstarted.path, handlers=rpc_handlers(unstarted.desk.admin)
     )
     unstarted.start()
     made = Client(unstarted)
@@ -73,7 +73,7 @@ def test_ctrl_c_in_a_blocked_get_leaves_nothing_waiting(client: Client) -> None:
     client.desk.put(client.queue, b"x")
     (lease,) = client.desk.wait_claim(client.group, timeout=20)
     assert lease.attempt == 1
-    client.desk.settle([(lease, DONE)])
+    client.desk.settle([(lease, ACK)])
     assert client.nothing_is_held()
 
 
@@ -124,14 +124,14 @@ def test_a_cancelled_settlement_is_done_all_the_same_and_forgotten(client: Clien
     leases = client.desk.wait_claim(client.group, timeout=20)
 
     async def main() -> None:
-        task = asyncio.create_task(client.desk.asettle([(lease, DONE) for lease in leases]))
+        task = asyncio.create_task(client.desk.asettle([(lease, ACK) for lease in leases]))
         await asyncio.sleep(0)
         task.cancel()
         await asyncio.gather(task, return_exceptions=True)
 
     asyncio.run(main())
     eventually(client.nothing_is_held)
-    assert client.host.desk.office.queue_stats("orders").stored == 0
+    assert client.host.desk.admin.queue_stats("orders").stored == 0
 
 
 def test_a_waiter_that_is_cancelled_returns_at_once(client: Client) -> None:
@@ -163,7 +163,7 @@ def test_a_put_whose_coroutine_was_cancelled_does_not_wait_at_the_host(
     plain: bool,  # noqa: FBT001
 ) -> None:
     first = fill(client)
-    space = client.host.queue.space
+    space = client.host.queue.blocked_puts
 
     def put(body: bytes) -> Awaitable[object]:
         if plain:
@@ -192,7 +192,7 @@ def test_ctrl_c_in_a_put_that_waits_for_room_leaves_nothing_waiting(
     plain: bool,  # noqa: FBT001
 ) -> None:
     first = fill(client)
-    presses = interrupt_when(lambda: client.host.queue.space)
+    presses = interrupt_when(lambda: client.host.queue.blocked_puts)
     desk, queue = client.desk, client.queue
     put = (
         (lambda: desk.put(queue, b"late"))
@@ -202,7 +202,7 @@ def test_ctrl_c_in_a_put_that_waits_for_room_leaves_nothing_waiting(
     with pytest.raises(KeyboardInterrupt):
         put()
     presses.join()
-    eventually(lambda: not client.host.queue.space)
+    eventually(lambda: not client.host.queue.blocked_puts)
     client.host.desk.cancel(client.host.queue, first)
     client.desk.put(client.queue, b"last")
     assert [message.body for message in client.host.desk.peek(client.host.queue)] == [b"last"]
@@ -235,7 +235,7 @@ def test_bodies_at_their_limit_pass_and_larger_ones_are_refused_here(client: Cli
     client.desk.put_drafts(client.queue, [draft(body, priority=3)])
     first, second = [*client.desk.wait_claim(client.group), *client.desk.wait_claim(client.group)]
     assert len(first.message.body) == len(second.message.body) == most
-    client.desk.settle([(first, DONE), (second, DONE)])
+    client.desk.settle([(first, ACK), (second, ACK)])
     with pytest.raises(LimitExceeded):
         client.desk.put(client.queue, bytes(most + 1))
     with pytest.raises(LimitExceeded):
@@ -283,7 +283,7 @@ def test_an_extended_lease_lives_longer_and_one_that_ended_cannot_be(client: Cli
     client.desk.extend(lease, 600)
     (host_lease,) = client.host.group.leases.values()
     assert host_lease.deadline - client.host.desk.monotonic() > 400
-    client.desk.settle([(lease, DONE)])
+    client.desk.settle([(lease, ACK)])
     with pytest.raises(StaleLease):
         client.desk.extend(lease, 30)
 

@@ -7,23 +7,23 @@ from collections.abc import Iterator
 import msgspec
 import pytest
 
-from embedq.broker.desk import Desk
+from embedq.broker.admin import Admin
+from embedq.broker.engine import Engine
 from embedq.broker.host import open_engine
-from embedq.broker.office import Office
 from embedq.errors import InvalidPayload, QueueNotFound
 from embedq.ipc.host.calls import is_serialized
 from embedq.ipc.rpc import admin_proxy, encode_arguments, method_specs, rpc_handlers
 
 
 @pytest.fixture
-def desk() -> Iterator[Desk]:
+def desk() -> Iterator[Engine]:
     with open_engine(":memory:") as opened:
         yield opened
 
 
 @pytest.fixture
-def office(desk: Desk) -> Office:
-    verbs = rpc_handlers(desk.office)
+def office(desk: Engine) -> Admin:
+    verbs = rpc_handlers(desk.admin)
 
     def ask(verb: str, args: bytes, _repeat: object, progress) -> bytes:
         return verbs[verb](args, progress or (lambda _done, _total: None))
@@ -31,24 +31,24 @@ def office(desk: Desk) -> Office:
     return admin_proxy(ask)
 
 
-def test_results_are_what_the_office_itself_returns(desk: Desk, office: Office) -> None:
+def test_results_are_what_the_office_itself_returns(desk: Engine, office: Admin) -> None:
     told = office.declare("orders", {"max_attempts": 3})
-    assert told == desk.office.info("orders") == office.info("orders")
+    assert told == desk.admin.info("orders") == office.info("orders")
     group = office.group("orders", "audit", "beginning")
-    assert group == desk.office.group("orders", "audit")
+    assert group == desk.admin.group("orders", "audit")
     desk.put_many(desk.existing_queue("orders"), [b"a", b"b"])
-    assert office.peek("orders", 5, 0) == desk.office.peek("orders", 5, 0)
+    assert office.peek("orders", 5, 0) == desk.admin.peek("orders", 5, 0)
     assert office.queues() == ["orders"]
     assert office.queue_stats("orders").length == 2
     assert office.cancel("orders", [1]) == [1]
 
 
-def test_only_the_parts_of_feeds_are_read_in_turn(desk: Desk) -> None:
-    verbs = rpc_handlers(desk.office)
+def test_only_the_parts_of_feeds_are_read_in_turn(desk: Engine) -> None:
+    verbs = rpc_handlers(desk.admin)
     assert [name for name, verb in verbs.items() if is_serialized(verb)] == ["feed_part"]
 
 
-def test_progress_is_passed_on(desk: Desk, office: Office) -> None:
+def test_progress_is_passed_on(desk: Engine, office: Admin) -> None:
     office.declare("orders", {})
     desk.put_many(desk.existing_queue("orders"), [b"x"] * 10)
     told: list[tuple[int, int]] = []
@@ -56,18 +56,18 @@ def test_progress_is_passed_on(desk: Desk, office: Office) -> None:
     assert told[-1][0] == 10
 
 
-def test_errors_pass_through(office: Office) -> None:
+def test_errors_pass_through(office: Admin) -> None:
     with pytest.raises(QueueNotFound):
         office.info("nothing")
 
 
 @pytest.mark.parametrize("args", [b"", b"\xc1", b"\x90", msgspec.msgpack.encode([1, 2, 3])])
-def test_arguments_that_are_none_are_refused(desk: Desk, args: bytes) -> None:
+def test_arguments_that_are_none_are_refused(desk: Engine, args: bytes) -> None:
     with pytest.raises(InvalidPayload, match="arguments of info"):
-        rpc_handlers(desk.office)["info"](args, lambda _done, _total: None)
+        rpc_handlers(desk.admin)["info"](args, lambda _done, _total: None)
 
 
-def test_what_is_no_call_is_no_attribute(office: Office) -> None:
+def test_what_is_no_call_is_no_attribute(office: Admin) -> None:
     with pytest.raises(AttributeError):
         office.nothing  # type: ignore[attr-defined]  # noqa: B018
 
@@ -81,7 +81,7 @@ def test_what_moves_or_removes_what_others_may_have_put_since_is_not_repeated() 
 
 
 def test_an_argument_with_its_default_is_not_sent_and_one_that_is_missing_has_it(
-    desk: Desk, office: Office
+    desk: Engine, office: Admin
 ) -> None:
     told = ("orders", "default", 1, "reject", "why")
     assert msgspec.msgpack.decode(encode_arguments("settle_by_id", *told)) == list(told)
@@ -95,8 +95,8 @@ def test_an_argument_with_its_default_is_not_sent_and_one_that_is_missing_has_it
     assert [each and each.moved_by for each in letters] == ["settle_by_id", "ann"]
 
 
-def test_arguments_that_are_too_few_are_refused(desk: Desk) -> None:
+def test_arguments_that_are_too_few_are_refused(desk: Engine) -> None:
     with pytest.raises(InvalidPayload, match="arguments of settle_by_id"):
-        rpc_handlers(desk.office)["settle_by_id"](
+        rpc_handlers(desk.admin)["settle_by_id"](
             msgspec.msgpack.encode(["orders", "default", 1]), lambda _done, _total: None
         )

@@ -9,7 +9,7 @@ from pathlib import Path
 import msgspec
 import pytest
 
-from embedq.broker.endings import DONE
+from embedq.broker.dispositions import ACK
 from embedq.errors import QueueFull, WrongVersion
 from embedq.ipc import protocol
 from embedq.ipc.client.engine import RemoteEngine
@@ -99,12 +99,12 @@ def test_a_put_of_the_version_before_waits_for_room_until_it_is_cancelled(served
     peer.socket.send(bytes.fromhex(golden.HELLO))
     peer.get(protocol.Welcome)
     peer.socket.send(bytes.fromhex(golden.PUT))
-    eventually(lambda: served.queue.space)
+    eventually(lambda: served.queue.blocked_puts)
     peer.socket.send(msgspec.msgpack.encode([[5, 99], [5, 1]]))
     refused = peer.answer_to(1)
     assert isinstance(refused, protocol.ErrorResponse)
     assert refused.code == QueueFull.code
-    assert not served.queue.space
+    assert not served.queue.blocked_puts
 
 
 @pytest.mark.parametrize("spoken", [(NOW,), (BEFORE,), (NOW + 1, NOW), (BEFORE, BEFORE - 1)])
@@ -116,7 +116,7 @@ def test_both_ends_agree_on_the_best_version_they_share(
         group = desk.group(queue)
         desk.put_many(queue, [b"one", b"two"])
         first, second = desk.wait_claim(group, 2, 5)
-        assert desk.settle([(first, DONE), (second, DONE)]) == []
+        assert desk.settle([(first, ACK), (second, ACK)]) == []
         assert desk.version == next(v for v in protocol.VERSIONS if v in spoken)
     assert served.group.acked == 2
 

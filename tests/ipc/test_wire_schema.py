@@ -12,7 +12,7 @@ from typing import get_args, get_type_hints
 import msgspec
 from msgspec import inspect as types
 
-from embedq.broker.office import Office
+from embedq.broker.admin import Admin
 from embedq.ipc import protocol
 from embedq.ipc.protocol import WORKER_DIED, WorkerExit
 from embedq.ipc.rpc import method_specs
@@ -50,7 +50,7 @@ def current_schema():
             yield from describe(f"{direction}{frame.tag}", frame)
     yield from describe(WORKER_DIED, types.type_info(WorkerExit))
     for name, form in method_specs().items():
-        method = getattr(Office, name)
+        method = getattr(Admin, name)
         hints = get_type_hints(method)
         yield f"{name} {'idempotent' if form.idempotent else 'non-idempotent'}"
         parameters = inspect.signature(method).parameters.values()

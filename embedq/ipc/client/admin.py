@@ -1,10 +1,6 @@
-"""A light connection to a host, for a process that only has errands there.
+"""A lightweight client for `Admin` calls, used by short-lived processes such as Spark tasks.
 
-Knows: how an address becomes a place to connect to, how long it waits, which option is wrong.
-Does not know: who has errands and why, queues, deliveries.
-
-It loads neither asyncio nor the application's room: a process that lives for one question pays for
-little more than ZeroMQ. Spark's Python processes use it.
+It imports neither asyncio nor `embedq.app`, to keep startup fast.
 """
 
 from __future__ import annotations
@@ -18,7 +14,7 @@ from typing import Any, Final, cast
 
 import msgspec
 
-from embedq.broker.office import Office
+from embedq.broker.admin import Admin
 from embedq.errors import InvalidOption, KeyRefused, NoHost
 from embedq.ipc import protocol
 from embedq.ipc.address import is_address, is_endpoint
@@ -28,7 +24,6 @@ from embedq.ipc.rpc import OnProgress, admin_proxy
 from embedq.ipc.runtime_dir import HostInfo, find_host
 from embedq.limits import LIMITS, Limits
 
-#: Seconds that an errand waits for a host that is not there, or is being replaced.
 HOST_TIMEOUT_S: Final = 30.0
 
 
@@ -40,23 +35,30 @@ def connect_admin(
     host_timeout: float = HOST_TIMEOUT_S,
     name: str = "",
     limits: Limits = LIMITS,
-) -> Iterator[Office]:
-    """Connect to the host at `address` and give its office; leaving says goodbye.
+) -> Iterator[Admin]:
+    """Connect to a host and yield a proxy for its `Admin`. This process never becomes the host.
 
-    `address`: what `Broker` takes, the path of a database file on this machine or
-    `tcp://host:port`; for the latter `keys` names the file of a client's secret key, or a folder
-    with one. `patience_s`: seconds to wait for a host, at first and when it is replaced under a
-    call. `name`: what the host shows of this process.
+    Calls raise the host's errors, NoHost, or HostGone if a non-idempotent call was interrupted. A
+    forked child must open its own connection.
 
-    This process never becomes the host. A child made by `fork` opens an office of its own: the one
-    of its parent raises ForkedBroker there. Raises NoHost, KeyRefused, WrongVersion, InvalidOption
-    and InsecurePermissions; calls raise what the host raises, NoHost, and HostGone for what must
-    not be asked twice.
+    Args:
+        address: A database path or `tcp://host:port`.
+        keys: For TCP, the client's secret key file or a folder that contains one.
+        host_timeout: Seconds to wait for a host, initially and during a failover.
+        name: The client name shown in the host's events.
+        limits: Determines the maximum response size.
+
+    Raises:
+        NoHost: No host responded in time.
+        KeyRefused: The host does not allow the key.
+        WrongVersion: The host's protocol version is incompatible.
+        InvalidOption: The address or the keys are invalid.
+        InsecurePermissions: Other users can access the keys.
     """
     endpoint = os.fspath(address)
     remote = _remote_host(endpoint, keys)
     token = os.urandom(16)
-    client_name = name or f"errand-{os.getpid()}@{socket.gethostname()}"
+    client_name = name or f"admin-{os.getpid()}@{socket.gethostname()}"
     hello = protocol.Hello(list(protocol.VERSIONS), token, client_name, os.getpid())
     connection = Connection(
         (lambda: remote) if remote is not None else (lambda: find_host(endpoint)),
@@ -89,11 +91,13 @@ def _start(connection: Connection, endpoint: str, host_timeout: float) -> None:
     except NoHost as error:
         raise _no_host(endpoint, error) from error
     except KeyRefused as error:
-        raise KeyRefused(error.message, hint=f"{error.hint}; or set `keys` to another") from error
+        raise KeyRefused(
+            error.message, hint=f"{error.hint}; or set `keys` to another key"
+        ) from error
 
 
 def _remote_host(endpoint: str, keys: str | os.PathLike[str] | None) -> HostInfo | None:
-    """Return where a host on another machine is; None: `place` is a file here."""
+    """Return the host for a TCP address, or None if `endpoint` is a database path."""
     if not is_address(endpoint):
         if not endpoint or "://" in endpoint:
             raise _invalid_endpoint(endpoint)
@@ -106,8 +110,8 @@ def _remote_host(endpoint: str, keys: str | os.PathLike[str] | None) -> HostInfo
 def _load_keys(endpoint: str, keys: str | os.PathLike[str] | None) -> ClientKeys:
     if not keys:
         raise InvalidOption(
-            f"endpoint {endpoint}: a host on another machine asks for a key",
-            hint="set `keys` to the file of the client's secret key, there on every machine",
+            f"endpoint {endpoint} requires a client key",
+            hint="set `keys` to the client's secret key file, which must exist on every machine",
             argument="keys",
         )
     return client_keys(keys)
@@ -115,20 +119,20 @@ def _load_keys(endpoint: str, keys: str | os.PathLike[str] | None) -> ClientKeys
 
 def _invalid_endpoint(endpoint: str) -> InvalidOption:
     return InvalidOption(
-        f"endpoint {endpoint!r} is no address of a host",
-        hint="it is the path of a database file on this machine, or tcp://host:port",
+        f"invalid endpoint {endpoint!r}",
+        hint="use the path of a local database file, or tcp://host:port",
         argument="endpoint",
     )
 
 
 def _no_host(endpoint: str, error: NoHost) -> NoHost:
-    """Return the error that says which address it is about, and what to change."""
+    """Add the endpoint and the name of the option to a NoHost error."""
     if is_address(endpoint):
-        return NoHost(error.message, hint=f"{error.hint}; the address is the option `endpoint`")
-    suffix = "" if Path(endpoint).exists() else ", and there is no such file"
+        return NoHost(error.message, hint=f"{error.hint}; the `endpoint` option sets the address")
+    suffix = "" if Path(endpoint).exists() else ", and the file does not exist"
     details: dict[str, Any] = {"path": endpoint}
     return NoHost(
-        f"no process hosts {endpoint}{suffix}",
-        hint="start the application that opens it, or correct the option `endpoint`",
+        f"no process is hosting {endpoint}{suffix}",
+        hint="start the application that opens it, or correct the `endpoint` option",
         **details,
     )

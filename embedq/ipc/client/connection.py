@@ -1,9 +1,7 @@
-"""What a client has asked and not been told yet: request numbers, answers, what to repeat.
+"""A client's connection to the host, which reconnects and resends requests after a failover.
 
-Knows: which request an answer belongs to, what goes out next, what is asked of the next host.
-Does not know: sockets, threads that wait, what a request means.
-
-Used under the lock of its link.
+One thread owns the socket and batches queued requests. Heartbeats run on libzmq's own threads, so
+the connection survives a handler that holds the GIL.
 """
 
 from __future__ import annotations
@@ -42,15 +40,15 @@ if TYPE_CHECKING:
 
 OnResponse = Callable[["PendingRequest"], object]
 
-#: Bytes of bodies that go into one message of the wire, as far as there is more than one.
+#: A batch of frames is sent once it reaches either limit.
 _MESSAGE_BYTES: Final = 1 << 20
 _MESSAGE_FRAMES: Final = 1_000
 _log = logging.getLogger("embedq.ipc")
 _HANDSHAKE_TIMEOUT_S: Final = 2.0
 _RECONNECT_INTERVAL_S: Final = 0.05
-#: Seconds between two ticks, unless the owner says more.
+#: Seconds until the first `on_tick` call.
 TICK_S: Final = 1.0
-#: Seconds, and how often, for which a caller lets the link's thread send what it has asked.
+#: Duration and number of the sleeps in `wait_until_sent`.
 _YIELD_S: Final = 50e-6
 _MAX_YIELDS: Final = 10
 #: Unexpected exceptions, without a successful tick in between, after which the client fails.
@@ -59,10 +57,9 @@ BuildRequest = Callable[[int, int], Request]
 
 
 class PendingRequest:
-    """One request on its way. `answered` is called once, with `answer` or `error` set.
+    """An in-flight request. `on_response` is called once, after `response` or `error` is set.
 
-    `repeat`: whether it may be sent again to the next host if this one ends before it answers.
-    `cancelled`: whoever asked does not want to wait any longer.
+    An `idempotent` request is resent if the connection is lost before its response arrives.
     """
 
     __slots__ = (
@@ -97,12 +94,11 @@ class PendingRequest:
         self.cancelled = False
 
     def __repr__(self) -> str:
-        """Show the number and the kind."""
-        return f"<Asked {self.n}: {type(self.frame).__name__}>"
+        return f"<request {self.n}: {type(self.frame).__name__}>"
 
 
 class RequestTable:
-    """The requests of one session, in the order of their numbers, and what is to be sent."""
+    """A session's in-flight requests and unsent frames. Guarded by the connection's lock."""
 
     __slots__ = ("_pending", "_last", "_resend_up_to", "outbox")
 
@@ -113,7 +109,6 @@ class RequestTable:
         self.outbox: deque[Request] = deque()
 
     def __len__(self) -> int:
-        """How many wait for their answer."""
         return len(self._pending)
 
     def next_number(self) -> int:
@@ -123,9 +118,9 @@ class RequestTable:
 
     @property
     def watermark(self) -> int:
-        """All answers up to this number have arrived: the host need not remember them.
+        """The request number up to which the host may discard stored results.
 
-        Ask before `number`: that request has not been answered.
+        Read this before calling `next_number`, or it will cover the new request.
         """
         for n, pending in self._pending.items():
             frame = pending.frame
@@ -138,27 +133,27 @@ class RequestTable:
         return self._last
 
     def add(self, pending: PendingRequest) -> None:
-        """Enter a request, with the number that was given out last, and let it be sent."""
+        """Queue a request. It must have the most recently issued number."""
         self._pending[pending.n] = pending
         self.outbox.append(pending.frame)
 
     def get(self, n: int) -> PendingRequest | None:
-        """Return a request that waits for its answer."""
+        """Return request `n` if it is in flight."""
         return self._pending.get(n)
 
     def pop(self, n: int) -> PendingRequest | None:
-        """Take out the request that is answered; None: nobody waits for it any more."""
+        """Remove and return request `n` if it is in flight."""
         return self._pending.pop(n, None)
 
     def cancel(self, n: int) -> None:
-        """Let a request be answered with what there is, by this host or by the next."""
+        """Ask this host, and any later one, to stop waiting on request `n`."""
         pending = self._pending.get(n)
         if pending is not None:
             pending.cancelled = True
             self.outbox.append(protocol.Cancel(n))
 
     def next_message(self) -> list[Request]:
-        """Take out what goes into one message of the wire."""
+        """Remove and return the frames for the next ZeroMQ message."""
         message: list[Request] = []
         size = 0
         while self.outbox and len(message) < _MESSAGE_FRAMES and size < _MESSAGE_BYTES:
@@ -171,8 +166,8 @@ class RequestTable:
         return message
 
     def pop_non_idempotent(self) -> list[PendingRequest]:
-        """Take out what the host may or may not have done, and what must not be asked twice."""
-        self.outbox.clear()  # what has no answer went with the host
+        """Remove and return the requests that were sent and must not be sent again."""
+        self.outbox.clear()  # notifications are not resent
         unknown = [
             pending
             for pending in self._pending.values()
@@ -183,7 +178,7 @@ class RequestTable:
         return unknown
 
     def pop_sent(self) -> list[PendingRequest]:
-        """Take out what the host has been asked: one of these it may have misunderstood."""
+        """Remove and return all requests that were sent."""
         self.outbox.clear()
         sent = [pending for pending in self._pending.values() if pending.sent]
         for pending in sent:
@@ -191,12 +186,12 @@ class RequestTable:
         return sent
 
     def begin_resend(self) -> None:
-        """There is a host: what is told from now on goes before what is repeated."""
+        """Start a new connection. Frames queued before `resend` precede the resent requests."""
         self.outbox.clear()
         self._resend_up_to = self._last
 
     def resend(self) -> None:
-        """Let all that waits since before `restart` be sent to this host, in order."""
+        """Queue the requests that were in flight at `begin_resend`, in their original order."""
         for pending in self._pending.values():
             if pending.n > self._resend_up_to:
                 break
@@ -205,7 +200,7 @@ class RequestTable:
                 self.outbox.append(protocol.Cancel(pending.n))
 
     def pop_all(self) -> list[PendingRequest]:
-        """Take out everything: nobody will answer any more."""
+        """Remove and return all requests."""
         self.outbox.clear()
         everything = list(self._pending.values())
         self._pending.clear()
@@ -213,11 +208,11 @@ class RequestTable:
 
 
 def result_of(pending: PendingRequest) -> Response:
-    """Return the answer to a request. Raises what it failed with."""
+    """Return the response to a completed request, or raise its error."""
     if pending.error is not None:
         raise pending.error
     response = pending.response
-    assert response is not None  # noqa: S101 - one of the two is set
+    assert response is not None  # noqa: S101
     if isinstance(response, protocol.ErrorResponse):
         raise error_from_wire(response)
     return response
@@ -232,7 +227,7 @@ def _size_of(frame: Request) -> int:
 
 
 class WakeupSocket:
-    """Wakes one thread. `end`: what it waits for, beside whatever else."""
+    """A socket pair that wakes a thread polling `reader`. Concurrent wakeups are coalesced."""
 
     def __init__(self) -> None:
         self.signalled = False
@@ -241,49 +236,56 @@ class WakeupSocket:
             each.setblocking(False)
 
     def notify(self) -> None:
-        """Wake the thread. From any thread."""
+        """Wake the thread unless a wakeup is already pending. Thread-safe."""
         if not self.signalled:
             self.signalled = True
             self.send()
 
     def send(self) -> None:
-        """Send the byte."""
-        with suppress(OSError):  # it has enough to read, or has just ended
+        """Wake the thread unconditionally."""
+        with suppress(OSError):  # the buffer is full or the socket is closed
             self._writer.send(b"\0")
 
     def wait(self, seconds: float) -> None:
-        """Wait to be woken, and be ready to be woken again."""
+        """Wait for a wakeup and consume it."""
         poller = select.poll()  # select.select() rejects descriptors above 1023
         poller.register(self.reader, select.POLLIN)
         poller.poll(seconds * 1000)
         self.clear()
 
     def clear(self) -> None:
-        """Take what has come: the next one who gives a nudge sends a byte again."""
+        """Consume pending wakeups."""
         with suppress(BlockingIOError):
             self.reader.recv(4096)
-        # Last: who finds it set before is not waited for, but has put down what it wants sent.
+        # Reset this last. A caller that still saw the flag has already queued its work.
         self.signalled = False
 
     @property
     def closed(self) -> bool:
-        """Whether it wakes nobody any more."""
+        """Whether `close` was called."""
         return self._writer.fileno() == -1
 
     def close(self) -> None:
-        """Close both ends."""
+        """Close both sockets."""
         self._writer.close()
         self.reader.close()
 
 
 class Connection:
-    """One session with whoever is the host. Safe to use from any thread.
+    """A session with whichever process is the host. Thread-safe.
 
-    `find`: where the host is, None if there is none now. `hello`: what to say beside the session
-    and the versions. `patience_s`: how long requests wait for a host before they fail with
-    NoHost; None: for ever. `on_welcome(welcome)`, `on_told(answer)` (Told, Lost, Leaving),
-    `on_lost()`, `on_tick()` (now and then; returns in how many seconds again) and `on_missing()`
-    (again and again while there is no host) run on the thread of the link, and must not wait.
+    The callbacks run on the connection thread and must not block.
+
+    Args:
+        find: Returns the current host, or None.
+        hello: Builds the Hello frame for each connection attempt.
+        host_timeout: Seconds without a host until requests raise NoHost, or None for no limit.
+        on_welcome: Called after each handshake, before requests are resent.
+        on_push: Called with each Event, LeasesLost and Shutdown frame.
+        on_lost: Called when the connection is lost.
+        on_tick: Called periodically while connected. Returns the seconds until the next call.
+        on_missing: Called repeatedly while there is no host.
+        on_failure: Called by `abort`, on the calling thread.
     """
 
     def __init__(
@@ -317,7 +319,7 @@ class Connection:
         self._requests = RequestTable()
         self._closing = False
         self._fatal_error: Exception | None = None
-        #: Why a host on another machine does not serve this process.
+        #: Why the last TCP connection attempt failed.
         self._diagnosis = ""
         self._pid = os.getpid()
         self._wakeup = WakeupSocket()
@@ -327,30 +329,30 @@ class Connection:
         on_fork(self)
 
     def start(self, timeout: float | None = None) -> protocol.Welcome:
-        """Connect and return the host's welcome. Raises NoHost, or why the host refused."""
+        """Connect and return the Welcome. Raises NoHost, or the host's reason for refusing."""
         self.start_background()
         self._connected.wait(timeout)
         if self._fatal_error is not None:
             raise self._fatal_error
-        if (welcome := self.welcome) is None:  # one look: the host may be gone before a second
-            raise no_host(self._diagnosis, ", or it has not answered in time")
+        if (welcome := self.welcome) is None:  # read once; a disconnect resets it
+            raise no_host(self._diagnosis, ", or the host did not respond in time")
         return welcome
 
     def start_background(self) -> None:
-        """Look for a host, in the background. What is asked meanwhile waits for one."""
+        """Start connecting without blocking. Requests are queued until a host is available."""
         self._thread.start()
 
     @property
     def closed(self) -> bool:
-        """Whether it has been closed, or was refused."""
+        """Whether the connection was closed, refused or aborted."""
         return self._closing
 
     def request(
         self, build: BuildRequest, *, idempotent: bool = True, progress: OnProgress | None = None
     ) -> Response:
-        """Send a request and wait for its answer; see `send`. Raises what the host raised.
+        """Send a request and return its response, or raise the host's error.
 
-        `progress` is called here, on the caller's thread; what it raises ends the waiting.
+        `progress` runs on the calling thread, and its exceptions propagate to the caller.
         """
         if progress is not None:
             return self._request_with_progress(build, progress, idempotent=idempotent)
@@ -382,10 +384,10 @@ class Connection:
         progress: OnProgress | None = None,
         on_created: Callable[[PendingRequest], object] = lambda _: None,
     ) -> PendingRequest:
-        """Send what `make(n, seen)` returns; `answered(asked)` is called on the link's thread.
+        """Queue the frame returned by `build(n, watermark)` without waiting.
 
-        `repeat`: it may be sent to the next host, too, if this one ends before it answers.
-        `note(asked)` is called before it can be sent: for those who may be interrupted here.
+        `on_response` runs on the connection thread. `on_created` receives the request before it is
+        queued, so that a caller interrupted inside this method can still cancel it.
         """
         with self._lock:
             self._check_open()
@@ -401,9 +403,9 @@ class Connection:
         return pending
 
     def wait_until_sent(self, pending: PendingRequest) -> None:
-        """Return once a request is on its way, or after a moment: for callers who compute on.
+        """Briefly release the GIL so that the connection thread can send a request.
 
-        They would keep the interpreter from the link's thread for as long as a switch takes.
+        A CPU-bound caller would otherwise delay the request by the interpreter's switch interval.
         """
         for _ in range(_MAX_YIELDS):
             if pending.sent or self.welcome is None:
@@ -411,13 +413,13 @@ class Connection:
             time.sleep(_YIELD_S)
 
     def cancel(self, n: int) -> None:
-        """Let a request be answered with what there is: nobody waits any longer."""
+        """Ask the host to stop waiting on request `n` and respond now."""
         with self._lock:
             self._requests.cancel(n)
         self._wakeup.notify()
 
     def replace_callback(self, pending: PendingRequest, on_response: OnResponse) -> bool:
-        """Let somebody else have the answer: nobody waits for it any more. False: it has come."""
+        """Replace a request's callback. If it has already completed, call it and return False."""
         with self._lock:
             pending.on_response = on_response
             is_pending = self._requests.get(pending.n) is pending
@@ -426,7 +428,7 @@ class Connection:
         return is_pending
 
     def notify(self, frame: Request) -> None:
-        """Send something that has no answer. What is lost with a host is not repeated."""
+        """Queue a frame that has no response. It is not resent after a disconnect."""
         with self._lock:
             self._check_open()
             self._requests.outbox.append(frame)
@@ -460,7 +462,8 @@ class Connection:
 
     def _connect_once(self) -> bool:
         """Connect and run until the connection ends. Return whether a host accepted it."""
-        from embedq.ipc.client.dealer import DealerSocket  # noqa: PLC0415  # zmq takes 30 ms to import
+        # Imported lazily and off the caller's thread, because zmq takes 30 ms to import.
+        from embedq.ipc.client.dealer import DealerSocket  # noqa: PLC0415
 
         host = self._find_host()
         if host is None:
@@ -491,14 +494,14 @@ class Connection:
         self._wakeup.send()
 
     def _run_session(self, dealer: DealerSocket) -> bool:
-        """Talk with a host until it is gone; False: nobody serves there, or something else."""
+        """Run until disconnected. Return False after a failed handshake or a protocol error."""
         try:
             if not self._handshake(dealer):
                 return False
             self._serve(dealer)
         except ProtocolError as invalid:
-            error = invalid  # `wrong` ends with this block
-            _log.warning("what answers for the host is not understood: %s", error)
+            error = invalid  # Python unbinds `invalid` after this block
+            _log.warning("IPC protocol error; reconnecting: %s", error)
             self._handle_disconnect()
             self._fail(self._requests.pop_sent, lambda _: error)
             return False
@@ -508,11 +511,11 @@ class Connection:
         try:
             return self._find()
         except (OSError, EmbedqError):
-            _log.debug("looking for the host failed", exc_info=True)
+            _log.debug("host discovery failed", exc_info=True)
             return None
 
     def _wait_before_reconnect(self, connected_at: float) -> None:
-        """Wait a moment before the next look for a host; after too many of them give up."""
+        """Pause between attempts, and fail all requests once `host_timeout` has passed."""
         if self._closing:
             return
         timeout = self._host_timeout
@@ -521,7 +524,7 @@ class Connection:
         self._wakeup.wait(_RECONNECT_INTERVAL_S)
 
     def _handshake(self, dealer: DealerSocket) -> bool:
-        """Say hello and wait for the welcome; False: nobody serves there."""
+        """Send Hello and return whether the host accepted it in time."""
         dealer.send(protocol.encode([self._hello()]))
         deadline = self._monotonic() + _HANDSHAKE_TIMEOUT_S
         while not self._closing and not dealer.disconnected:
@@ -543,8 +546,8 @@ class Connection:
         return False
 
     def _handle_refusal(self, response: protocol.Refused) -> None:
-        versions = f"this process speaks {list(VERSIONS)}, the host {response.versions}: "
-        hint = versions + "run neighbouring releases of embedq" if response.versions else None
+        versions = f"this process supports {list(VERSIONS)}, the host {response.versions}; "
+        hint = versions + "use the same or adjacent embedq releases" if response.versions else None
         self._fatal_error = error_from_wire(
             protocol.ErrorResponse(0, response.code, response.message, hint)
         )
@@ -560,7 +563,7 @@ class Connection:
         self._connected.set()
 
     def _serve(self, dealer: DealerSocket) -> None:
-        """Pass messages to and fro until the host is gone."""
+        """Send and receive frames until the connection is lost or closed."""
         interval = TICK_S
         tick_at = self._monotonic() + interval
         self._flush(dealer)
@@ -568,7 +571,7 @@ class Connection:
             if dealer.poll(interval, to_send=bool(self._requests.outbox)):
                 self._wakeup.clear()
             if self._monotonic() >= tick_at:
-                self._wakeup.signalled = False  # whoever set it may have been interrupted there
+                self._wakeup.signalled = False  # in case `notify` was interrupted midway
                 interval = self._on_tick()
                 self._errors = 0
                 tick_at = self._monotonic() + interval
@@ -622,7 +625,9 @@ class Connection:
         self._on_lost()
         self._fail(
             self._requests.pop_non_idempotent,
-            lambda a: HostGone(f"the host ended before it answered {a}"),
+            lambda pending: HostGone(
+                f"lost the connection to the host before it responded to {pending}"
+            ),
         )
 
     def _fail_all(self, error: Exception) -> None:
@@ -641,14 +646,14 @@ class Connection:
             on_response(pending)
 
     def close(self, timeout: float = 2.0) -> None:
-        """Leave in order: what is on its way out is sent, then the host is told. Not from a fork.
+        """Send queued frames and close the session. Does nothing in a forked child.
 
-        Requests that wait get StoreClosed.
+        Requests that are still in flight fail with StoreClosed.
         """
         if os.getpid() != self._pid or self._closing:
             return
         self._closing = True
-        self._wakeup.send()  # whatever is said to be on its way
+        self._wakeup.send()
         if self._thread.ident is None:
             self._shut_down()
         elif self._thread is not threading.current_thread():
@@ -673,12 +678,12 @@ class Connection:
     def _shut_down(self) -> None:
         self._closing = True
         self.welcome = None
-        self._fail_all(self._fatal_error or StoreClosed("the broker has stopped meanwhile"))
+        self._fail_all(self._fatal_error or StoreClosed("the broker was stopped"))
         self._connected.set()
         self._wakeup.close()
 
     def forked_in_child(self) -> None:
-        """Refuse everything in a child made by fork."""
+        """Make every call in a forked child raise ForkedBroker."""
         self._lock = threading.Lock()
         self._closing = True
         self._fatal_error = ForkedBroker("this connection belongs to the parent process")

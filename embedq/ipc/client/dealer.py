@@ -1,8 +1,4 @@
-"""One socket from a client to one host, and whether the host is still there.
-
-Knows: ZeroMQ's options, its heartbeat and its monitor, keys for a host on another machine.
-Does not know: frames, sessions, what comes after the end of a host.
-"""
+"""The client's ZeroMQ socket."""
 
 from __future__ import annotations
 
@@ -18,17 +14,16 @@ import zmq
 from embedq.errors import KeyRefused
 from embedq.ipc.keys import ClientKeys
 
-#: Messages up to this size are copied into the socket, larger ones are lent to it.
+#: Messages of at least this size are sent without copying.
 _ZERO_COPY_BYTES: Final = 64 << 10
-#: Only clients ask whether the other end is there. Their question says, too, how long the host is
-#: to wait for the next one: half the messages find out as much.
+#: The client's heartbeats carry a TTL, so the host detects a stopped client without sending
+#: frequent heartbeats itself.
 HEARTBEAT_MS: Final = 1_000
 HEARTBEAT_TIMEOUT_MS: Final = 3_000
 _LINGER_MS: Final = 500
-#: ZAP's code for a key that is not allowed.
+#: The ZAP status code for a rejected key.
 _NOT_ALLOWED: Final = 400
 _EVENT: Final = struct.Struct("=HI")
-#: Whatever happens to the one connection there is, it is over: a new one is a new Line.
 _DISCONNECT_EVENTS: Final = (
     zmq.EVENT_DISCONNECTED
     | zmq.EVENT_CLOSED
@@ -55,7 +50,7 @@ class _PrivateContext(zmq.Context[zmq.Socket[bytes]]):
 
 
 class DealerSocket:
-    """One socket to one host, and whether the host is still there."""
+    """A monitored DEALER socket for a single connection. It never reconnects."""
 
     def __init__(
         self,
@@ -65,9 +60,7 @@ class DealerSocket:
         keys: ClientKeys | None = None,
     ) -> None:
         self.disconnected = False
-        #: Somebody is there, but there was no handshake.
         self.handshake_failed = False
-        #: The host has said that this key is not allowed.
         self.refusal: KeyRefused | None = None
         self._address = address
         self._keys = keys
@@ -104,25 +97,24 @@ class DealerSocket:
 
     @property
     def can_send(self) -> bool:
-        """Whether the socket takes more."""
+        """Whether the socket can accept another message."""
         return bool(_events(self._socket) & _WRITABLE)
 
     def send(self, data: bytes) -> None:
-        """Send one message, and never wait: ask `can_send` first.
+        """Send a message without blocking. Check `can_send` first.
 
-        A host that dies between the two takes its connection along, and there will not be
-        another one on this line: what is sent then is lost with the host.
+        If the host has disconnected since then, the message is dropped and `disconnected` is set.
         """
         try:
             self._socket.send(data, zmq.NOBLOCK, len(data) < _ZERO_COPY_BYTES)
         except zmq.Again:
             self.disconnected = True
-            self._read_monitor()  # it hung up before anybody looked: why is known all the same
+            self._read_monitor()  # records the reason for the disconnect
 
     def poll(self, seconds: float, *, to_send: bool = False) -> bool:
-        """Wait for a message, for the end of the host, or to be woken; or until it can send.
+        """Wait for a message, a disconnect, a wakeup or, with `to_send`, a writable socket.
 
-        Returns whether it was woken. It may also return early for no reason.
+        Returns whether the wakeup socket is readable. Spurious returns are possible.
         """
         # The socket's descriptor is edge-triggered, so check its state before blocking.
         if _events(self._socket) & (_READABLE | _WRITABLE if to_send else _READABLE):
@@ -133,16 +125,18 @@ class DealerSocket:
 
     @property
     def diagnosis(self) -> str:
-        """Why a host on another machine does not serve this process, once that is over."""
+        """The likely reason for a failed TCP connection, or "" for a local one."""
         if self._keys is None:
             return ""
         if not self.handshake_failed:
-            return f"nobody answers at {self._address}"
+            return f"no response from {self._address}"
         file = self._keys.file.with_name("host.public")
-        return f"what listens at {self._address} has not the key of {file}, or is no host"
+        return (
+            f"handshake with {self._address} failed: "
+            f"its key does not match {file}, or it is not an embedq host"
+        )
 
     def _read_monitor(self) -> None:
-        """Take what the monitor tells."""
         while _events(self._monitor) & _READABLE:
             self._on_monitor_event(*_EVENT.unpack(self._monitor.recv_multipart(zmq.NOBLOCK)[0]))
 
@@ -151,14 +145,14 @@ class DealerSocket:
         if event & _HANDSHAKE_FAILED:
             self.handshake_failed = True
         elif event == zmq.EVENT_HANDSHAKE_FAILED_AUTH and value == _NOT_ALLOWED:
-            assert self._keys is not None  # noqa: S101 - nobody else is asked for a key
+            assert self._keys is not None  # noqa: S101  # only TCP connections authenticate
             self.refusal = KeyRefused(
                 f"{self._address}: the host does not allow the key {self._keys.pair.public.hex()} "
                 f"of {self._keys.file}"
             )
 
     def receive_all(self) -> list[bytes]:
-        """Return the messages that have come."""
+        """Return all available messages without blocking."""
         messages: list[bytes] = []
         while _events(self._socket) & _READABLE:
             messages.append(self._socket.recv(zmq.NOBLOCK))
@@ -167,5 +161,5 @@ class DealerSocket:
 
 def _events(sock: zmq.Socket[bytes]) -> int:
     events = sock.getsockopt(_EVENTS)
-    assert isinstance(events, int)  # noqa: S101 - it is, for this option
+    assert isinstance(events, int)  # noqa: S101
     return events

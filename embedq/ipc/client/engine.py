@@ -1,8 +1,4 @@
-"""The events of a client: its own, and those of the host that somebody here listens to.
-
-Knows: which names the host must be asked for, that the host has logged and counted its own.
-Does not know: sockets, why events happen.
-"""
+"""`RemoteEngine`, the backend of a process that is not the host."""
 
 from __future__ import annotations
 
@@ -16,11 +12,11 @@ from typing import TYPE_CHECKING, Final, TypeVar, cast
 
 import msgspec
 
-from embedq.broker.endings import DONE, Ending, Released
-from embedq.broker.intake import check_batch, row_of, too_large
-from embedq.broker.leases import Lease
-from embedq.broker.port import Exchanged, Pairs
-from embedq.broker.waiting import Waiter
+from embedq.broker.claim import ClaimResult
+from embedq.broker.dispositions import ACK, Disposition, Released
+from embedq.broker.encoding import body_too_large, check_batch, row_from_draft
+from embedq.broker.settle import SettlePairs
+from embedq.broker.state import Lease, Waiter
 from embedq.catalogue import CATALOGUE
 from embedq.clock import Clock, SystemClock
 from embedq.errors import GroupNotFound, StaleLease, StoreBusy, StoreFailed
@@ -55,18 +51,21 @@ from embedq.storage import descriptors
 if TYPE_CHECKING:
     import asyncio
 
-    from embedq.broker.awaiting import Bridge
-    from embedq.broker.office import Office
-    from embedq.broker.port import Pairs
+    from embedq.broker.admin import Admin
+    from embedq.broker.aio import LoopBridge
     from embedq.broker.redaction import Redact
+    from embedq.broker.settle import SettlePairs
     from embedq.ipc.client.connection import Connection
-#: Seconds between two ticks of a process in which nobody has a message.
+#: Seconds between periodic checks while no delivery is in progress.
 _IDLE_TICK_S: Final = 5.0
 T = TypeVar("T")
 
 
 class RemoteEvents(Events):
-    """The hub of a client. `ask(names)` asks the host for the events of these names only."""
+    """A client's event hub, which also delivers the host's events.
+
+    `subscribe` is called with the event names whenever the listeners change.
+    """
 
     def __init__(self, clock: Clock, subscribe: Callable[[list[str]], object]) -> None:
         super().__init__(clock)
@@ -74,11 +73,11 @@ class RemoteEvents(Events):
 
     @property
     def names(self) -> list[str]:
-        """The events that somebody listens to."""
+        """The names of the events that have listeners."""
         return sorted(self._listeners)
 
     def on(self, name: str, listener: Listener, *, queue: str | None = None) -> Callable[[], None]:
-        """Call `listener(notice)` for events here and at the host; see Events.on."""
+        """Add a listener for both local and host events; see `Events.on`."""
         remove_listener = super().on(name, listener, queue=queue)
         self._subscribe(self.names)
 
@@ -89,7 +88,7 @@ class RemoteEvents(Events):
         return unsubscribe
 
     def forward(self, notice: Notice) -> None:
-        """Pass on an event of the host. One that is not known here comes from a newer version."""
+        """Deliver a host event. Unknown events, which come from newer versions, are ignored."""
         if notice.name in CATALOGUE and notice.name in self._listeners:
             self._enqueue(_HostNotice(*notice))
 
@@ -99,34 +98,33 @@ class RemoteEvents(Events):
 
 
 class _HostNotice(Notice):
-    """An event of the host: it was logged there."""
+    """An event that the host has already logged."""
 
 
 class PendingReleases:
-    """What a client gives back without anybody waiting. Safe to use from any thread."""
+    """Releases leases claimed by callers that were interrupted or cancelled. Thread-safe."""
 
     def __init__(self, connection: Connection, held_leases: HeldLeases) -> None:
         self._connection = connection
         self._held_leases = held_leases
         self._failed: deque[list[protocol.WireDisposition]] = deque()
 
-    def abandon(self, submitted: Sequence[PendingRequest], pairs: Pairs) -> None:
-        """Nobody waits for an exchange any more: what it brings goes back, costing no attempt.
+    def abandon(self, submitted: Sequence[PendingRequest], pairs: SettlePairs) -> None:
+        """Cancel a request and release any leases in its response, without counting an attempt.
 
-        `box`: the request, if it was made. One that failed has changed nothing.
+        `submitted` is empty if the caller was interrupted before the request was created. `pairs`
+        are the deliveries that the request settles.
         """
 
         def release(completed: PendingRequest) -> None:
             if self._connection.closed or not isinstance(
                 completed.response, protocol.SettleAndClaimResult
             ):
-                return  # who has left has given everything back
+                return  # nothing was claimed, or closing the session releases it
             self._held_leases.drop(lease for lease, _ in pairs)
             leases = completed.response.leases
             if leases:
-                self._held_leases.drop_counters(
-                    lease.counter for lease in leases
-                )  # if they were entered
+                self._held_leases.drop_counters(lease.counter for lease in leases)
                 group = cast("protocol.SettleAndClaim", completed.frame).group
                 self._send(
                     [
@@ -153,25 +151,28 @@ class PendingReleases:
 
     @property
     def has_failed(self) -> bool:
-        """Whether there is something that the host could not store."""
+        """Whether any release is waiting to be retried."""
         return bool(self._failed)
 
     def retry(self) -> None:
-        """Give back what the host could not store. Called now and then on the link's thread."""
+        """Resend the releases that failed with a retryable error."""
         for _ in range(len(self._failed)):
             self._send(self._failed.popleft())
 
 
 class Fetch:
-    """Messages that are on their way while their consumer handles those before them.
+    """A prefetch request that is in flight while the consumer handles earlier messages.
 
-    `pairs`: the deliveries that the same request settles.
+    `pairs` are the deliveries that the same request settles.
     """
 
     __slots__ = ("_done", "_collect", "limit", "pairs")
 
     def __init__(
-        self, pairs: list[tuple[Lease, Ending]], limit: int, collect: Callable[[], Exchanged]
+        self,
+        pairs: list[tuple[Lease, Disposition]],
+        limit: int,
+        collect: Callable[[], ClaimResult],
     ) -> None:
         self.pairs = pairs
         self.limit = limit
@@ -180,25 +181,29 @@ class Fetch:
         self._done.acquire()
 
     def on_response(self, _asked: PendingRequest) -> None:
-        """Let `result` return. Called by the link."""
+        """Unblock `result`."""
         self._done.release()
 
     most = property(lambda self: self.limit)  # TEMP-ALIAS most -> limit
 
     def result(self) -> list[Lease]:
-        """Wait for the host's answer and return the new leases. Once. Raises as `settle_and_claim`."""
+        """Wait for the response and return the new leases. May be called only once."""
         self._done.acquire()
         return self._collect().leases
 
 
 class RemoteEngine:
-    """The desk of a host, from another process. `open` connects, `close` leaves in order.
+    """Implements `Backend` by sending requests to the host. Call `open` before use.
 
-    `path`: the database, or with `keys` the address of a host on another machine. `find`: where
-    the host is (default: what the lock file of the database says). `session`: 16 bytes that name
-    this one. `boss`: the session of the process that watches over this one.
-    `patience_s`: how long calls wait for a host before they fail with NoHost; None: for ever.
-    `on_missing` is called again and again while there is no host; it must not wait.
+    All methods are thread-safe, and the coroutines never block the event loop.
+
+    Args:
+        path: The database path or, with `keys`, the TCP address of the host.
+        find: Returns the current host. By default, the database's lock file is read.
+        session: The 16-byte session token; random by default.
+        supervisor: The session token of the process that will report this one's exit.
+        host_timeout: Seconds without a host until calls raise NoHost, or None for no limit.
+        on_missing: Called repeatedly while there is no host. Must not block.
     """
 
     def __init__(
@@ -219,7 +224,6 @@ class RemoteEngine:
     ) -> None:
         supervisor = supervisor or boss  # TEMP-ALIAS
         host_timeout = host_timeout if patience_s == -1 else patience_s  # TEMP-ALIAS
-        # A text, as Desk.path; an address stays as it is.
         self.path = os.path.abspath(path) if keys is None else os.fspath(path)  # noqa: PTH100
         self.keys = keys
         self.clock = clock or SystemClock()
@@ -240,7 +244,7 @@ class RemoteEngine:
         self._epoch = 0
         self._clock_offset_ms = 0
         self._progress: ProgressTable | None = None
-        #: Held while leases get new names, and while what became of one is noted under its name.
+        #: Prevents a reconnect from changing lease counters during a progress table update.
         self._progress_lock = threading.Lock()
         self._connection = Connection(
             self._find,
@@ -259,13 +263,13 @@ class RemoteEngine:
         self._waits: dict[Waiter, int] = {}
         self._waits_lock = threading.Lock()
         self.events = RemoteEvents(self.clock, self._subscribe)
-        self.admin: Office = admin_proxy(self._invoke)
+        self.admin: Admin = admin_proxy(self._invoke)
         self.office = self.admin  # TEMP-ALIAS office -> admin
 
     def open(self, timeout: float | None = None) -> None:
-        """Connect. Raises NoHost, or why the host refused; InsecurePermissions, StoreFailed.
+        """Connect. Raises NoHost, InsecurePermissions, StoreFailed, or the host's refusal.
 
-        A host on another machine cannot read marks: for it all that was handed over has started.
+        A TCP client has no progress table, so the host counts all its deliveries as started.
         """
         if self.keys is None:
             self._progress = ProgressTable.create(
@@ -284,11 +288,11 @@ class RemoteEngine:
         return self._find_host()
 
     def _check_descriptors(self) -> None:
-        """Raise StoreBusy where libzmq could not open what it needs: it would end the process."""
+        """Raise StoreBusy if descriptors are low, because libzmq aborts when they run out."""
         if not descriptors.are_free(REQUIRED_DESCRIPTORS):
             raise StoreBusy(
-                f"{self.path}: fewer than {REQUIRED_DESCRIPTORS} file descriptors are free, as a connection to "
-                "the host needs",
+                f"{self.path}: cannot connect to the host: "
+                f"fewer than {REQUIRED_DESCRIPTORS} file descriptors are free",
                 hint=descriptors.HINT,
             )
 
@@ -323,7 +327,7 @@ class RemoteEngine:
             self._connection.notify(protocol.Subscribe(self.events.names))
 
     def _resend_max_attempts(self) -> None:
-        """Tell a new host what the last one was told and did not store."""
+        """Send the groups' attempt limits to a new host, because they are not persisted."""
         for queue in self.queues.values():
             for group in queue.groups:
                 if group.max_attempts_override is not None:
@@ -343,7 +347,7 @@ class RemoteEngine:
             self._connection.notify(protocol.Subscribe(names))
 
     def _on_tick(self) -> float:
-        """See who holds leases and is gone; return in how many seconds again."""
+        """Retry releases, stop renewing abandoned leases, and return the next interval."""
         self._releases.retry()
         for lease in self.held_leases.pop_abandoned():
             self._stop_renewal_at_host(lease)
@@ -362,7 +366,7 @@ class RemoteEngine:
         return bytes(cast("protocol.CallResult", response).value)
 
     def started(self, *leases: Lease) -> None:
-        """Note that handlers get these messages now: what was not started costs nothing (P5)."""
+        """Record that handlers are starting. Only started deliveries count as attempts (P5)."""
         table = self._progress
         for lease in leases:
             if isinstance(lease, RemoteLease) and table is not None:
@@ -370,8 +374,8 @@ class RemoteEngine:
                     lease.progress = Progress.LISTENER if lease.for_listener else Progress.STARTED
                     table.start(lease.slot, lease.counter, for_listener=lease.for_listener)
 
-    def ended(self, pairs: Pairs) -> None:
-        """Note how handlers have ended, before that is sent: a kill in between loses nothing."""
+    def ended(self, pairs: SettlePairs) -> None:
+        """Record handler outcomes, so that they survive a kill before they are sent."""
         table = self._progress
         for lease, disposition in pairs:
             if not isinstance(lease, RemoteLease) or table is None:
@@ -383,29 +387,29 @@ class RemoteEngine:
                     if owns_slot:
                         table.clear(lease.slot)
                     continue
-                progress = Progress.DONE if disposition is DONE else Progress.FAILED
+                progress = Progress.DONE if disposition is ACK else Progress.FAILED
                 lease.progress = progress
                 if owns_slot:
                     table.end(lease.slot, lease.counter, progress)
 
     def now_ms(self) -> int:
-        """Return the host's wall clock in milliseconds."""
+        """Return the host's wall clock time in milliseconds."""
         return int(self.clock.time() * 1000) + self._clock_offset_ms
 
     @property
     def host_pid(self) -> int | None:
-        """The process that is the host now; None while there is none."""
+        """The host's pid, or None while disconnected."""
         welcome = self._connection.welcome
         return None if welcome is None else welcome.pid
 
     @property
     def version(self) -> int:
-        """The version of the wire that is spoken with the host; 0 while there is none."""
+        """The negotiated protocol version, or 0 while disconnected."""
         welcome = self._connection.welcome
         return 0 if welcome is None else welcome.version
 
     def declare(self, name: str, changes: Mapping[str, object]) -> RemoteQueue:
-        """Create a queue, or change what is said about it."""
+        """Create a queue or update its settings."""
         info = self.admin.declare(name, dict(changes))
         known = self.queues.get(name)
         if known is None:
@@ -415,18 +419,18 @@ class RemoteEngine:
         return known
 
     def existing_queue(self, name: str) -> RemoteQueue:
-        """Return a queue that exists, as it is now. Raises QueueNotFound."""
+        """Return a queue with its current settings. Raises QueueNotFound."""
         info = self.admin.info(name)
         known = self.queues.setdefault(name, RemoteQueue(info))
         known.update(info)
         return known
 
     def group(self, queue: RemoteQueue, name: str = "default", start: str = "auto") -> RemoteGroup:
-        """Return a group, creating it if need be."""
+        """Return a group, creating it if necessary."""
         return queue.add_group(self.admin.group(queue.name, name, start))
 
     def existing_group(self, queue: RemoteQueue, name: str) -> RemoteGroup:
-        """Return a group that exists. Raises GroupNotFound."""
+        """Return an existing group. Raises GroupNotFound."""
         queue.update(self.admin.info(queue.name))
         for known in queue.groups:
             if known.name == name:
@@ -434,47 +438,47 @@ class RemoteEngine:
         raise GroupNotFound(f"queue {queue.name!r} has no group {name!r}")
 
     def report_death(self, report: WorkerExit) -> None:
-        """Tell the host how a worker of this process ended. Nobody waits for that."""
+        """Report the exit of a worker process to the host, without waiting."""
         self._connection.send(_call(WORKER_DIED, msgspec.msgpack.encode(report)), _ignore_response)
 
     def set_max_attempts(self, group: RemoteGroup, limit: int) -> None:
-        """Bound the attempts of messages of a group that do not say; 0 is endless."""
+        """Set a group's attempt limit for messages without their own; 0 means unlimited."""
         group.max_attempts_override = limit
         self.admin.bound_attempts(group.queue.name, group.name, limit)
 
     bound_attempts = set_max_attempts  # TEMP-ALIAS bound_attempts -> set_max_attempts
 
     def put(self, queue: RemoteQueue, body: bytes, kind: int = 0) -> int:
-        """Store one message that has nothing but a body; return its seq once it is durable."""
+        """Store a message without options, and return its seq once it is durable."""
         return self._request(self._build_put(queue, [body], kind), _first_seq)
 
     def put_many(self, queue: RemoteQueue, bodies: Sequence[bytes], kind: int = 0) -> range:
-        """Store messages in one transaction, in this order; return their seqs."""
+        """Store messages in order in one transaction, and return their seqs."""
         if not bodies:
             return range(0)
         first = self._request(self._build_put(queue, list(bodies), kind), _first_seq)
         return range(first, first + len(bodies))
 
     async def aput(self, queue: RemoteQueue, body: bytes, kind: int = 0) -> int:
-        """Do the same as `put`, from a coroutine."""
+        """Async variant of `put`."""
         return await self._arequest(self._build_put(queue, [body], kind), _first_seq)
 
     def put_drafts(
         self, queue: RemoteQueue, drafts: Sequence[Draft], timeout: float | None = None
     ) -> list[Receipt]:
-        """Store messages of any kind in one transaction; wait up to `timeout` for room."""
+        """Store messages in one transaction, waiting up to `timeout` if the queue is full."""
         return self._request(self._build_put_rows(queue, drafts, timeout), self._receipts)
 
     async def aput_drafts(
         self, queue: RemoteQueue, drafts: Sequence[Draft], timeout: float | None = None
     ) -> list[Receipt]:
-        """Do the same as `put_drafts`, from a coroutine."""
+        """Async variant of `put_drafts`."""
         return await self._arequest(self._build_put_rows(queue, drafts, timeout), self._receipts)
 
     def _build_put(self, queue: RemoteQueue, bodies: list[bytes], kind: int) -> BuildRequest:
         if len(bodies) == 1:
             if len(bodies[0]) > self.limits.body_bytes:
-                raise too_large(queue, len(bodies[0]), self.limits)
+                raise body_too_large(queue, len(bodies[0]), self.limits)
         else:
             check_batch(queue, list(map(len, bodies)), self.limits)
         return lambda n, seen: protocol.Put(n, queue.id, kind, bodies, seen)
@@ -484,14 +488,14 @@ class RemoteEngine:
     ) -> BuildRequest:
         check_batch(queue, [len(draft.body) for draft in drafts], self.limits)
         now = self.now_ms()
-        rows = [row_of(draft, now) for draft in drafts]
+        rows = [row_from_draft(draft, now) for draft in drafts]
         return lambda n, seen: protocol.PutRows(n, queue.id, rows, _to_ms(timeout), seen)
 
     def _request(
         self,
         build: BuildRequest,
         finish: Callable[[PendingRequest], T],
-        pairs: Pairs = (),
+        pairs: SettlePairs = (),
         waiter: Waiter | None = None,
     ) -> T:
         """Send a request, wait for the response and return `finish(request)`.
@@ -519,14 +523,14 @@ class RemoteEngine:
                     self._waits.pop(waiter, None)
 
     async def _arequest(
-        self, build: BuildRequest, finish: Callable[[PendingRequest], T], pairs: Pairs = ()
+        self, build: BuildRequest, finish: Callable[[PendingRequest], T], pairs: SettlePairs = ()
     ) -> T:
-        loop, to_loop = _bridge()
+        loop, bridge = _bridge()
         future: asyncio.Future[None] = loop.create_future()
         submitted: list[PendingRequest] = []
         try:
             pending = self._connection.send(
-                build, lambda _: to_loop.answer(future), on_created=submitted.append
+                build, lambda _: bridge.resolve(future), on_created=submitted.append
             )
             await future
             return finish(pending)
@@ -542,7 +546,7 @@ class RemoteEngine:
     def settle_and_claim(
         self,
         group: RemoteGroup,
-        pairs: Pairs = (),
+        pairs: SettlePairs = (),
         limit: int = 1,
         *,
         lease_s: float | None = None,
@@ -550,11 +554,11 @@ class RemoteEngine:
         waiter: Waiter | None = None,
         auto_renew: bool = False,
         ahead: bool = False,
-    ) -> Exchanged:
-        """Settle deliveries and claim the next ones in one request; see Desk.exchange.
+    ) -> ClaimResult:
+        """Settle deliveries and claim messages in one request; see `Engine.settle_and_claim`.
 
-        `auto_renew`: the host renews the leases for as long as this process lives. `ahead`: nobody gets
-        them yet; `started` will say when.
+        With `auto_renew`, the host renews the leases while this process is connected. With
+        `ahead`, they are prefetched and do not count as started until `started` is called.
         """
         pairs = list(pairs)
         if waiter is not None and waiter.cancelled:
@@ -563,10 +567,10 @@ class RemoteEngine:
         finish = partial(self._finish_claim, group, pairs, ahead=ahead)
         return self._request(build, finish, pairs, waiter)
 
-    def fetch(self, group: RemoteGroup, pairs: Pairs, limit: int) -> Fetch:
-        """Begin what `settle_and_claim` does with `auto_renew` and `ahead`, and claim only what is there.
+    def fetch(self, group: RemoteGroup, pairs: SettlePairs, limit: int) -> Fetch:
+        """Start settling and prefetching available messages, with automatic renewal.
 
-        The caller goes on meanwhile, and must ask for the result.
+        The caller must eventually call `result` on the returned object.
         """
         pairs = list(pairs)
         submitted: list[PendingRequest] = []
@@ -582,15 +586,15 @@ class RemoteEngine:
     async def asettle_and_claim(
         self,
         group: RemoteGroup,
-        pairs: Pairs = (),
+        pairs: SettlePairs = (),
         limit: int = 1,
         *,
         lease_s: float | None = None,
         timeout: float | None = 0.0,
         session: int | None = None,
         auto_renew: bool = False,
-    ) -> Exchanged:
-        """Do the same as `settle_and_claim`, from a coroutine. Cancelling it loses nothing."""
+    ) -> ClaimResult:
+        """Async variant of `settle_and_claim`. Cancellation releases any claimed messages."""
         pairs = list(pairs)
         for_listener = session == self.listener_session
         build = self._build_claim(
@@ -607,7 +611,7 @@ class RemoteEngine:
         *,
         waiter: Waiter | None = None,
     ) -> list[Lease]:
-        """Lease up to `most` messages; wait for the first one for `timeout` seconds."""
+        """Claim up to `most` messages, waiting up to `timeout` seconds for the first."""
         done = self.settle_and_claim(
             group, (), most, lease_s=lease_s, timeout=timeout, waiter=waiter
         )
@@ -620,19 +624,19 @@ class RemoteEngine:
         timeout: float | None = None,
         lease_s: float | None = None,
     ) -> list[Lease]:
-        """Do the same as `wait_claim`, from a coroutine."""
+        """Async variant of `wait_claim`."""
         done = await self.asettle_and_claim(group, (), most, lease_s=lease_s, timeout=timeout)
         return done.leases
 
-    def settle(self, pairs: Pairs) -> list[Lease]:
-        """Settle deliveries of any groups; return those that no longer counted."""
+    def settle(self, pairs: SettlePairs) -> list[Lease]:
+        """Settle deliveries in one transaction, and return the leases that were stale."""
         pairs = list(pairs)
         if not pairs:
             return []
         return self._request(self._build_settle(pairs), partial(self._finish_settle, pairs), pairs)
 
-    async def asettle(self, pairs: Pairs) -> list[Lease]:
-        """Do the same as `settle`, from a coroutine."""
+    async def asettle(self, pairs: SettlePairs) -> list[Lease]:
+        """Async variant of `settle`."""
         pairs = list(pairs)
         if not pairs:
             return []
@@ -640,14 +644,14 @@ class RemoteEngine:
             self._build_settle(pairs), partial(self._finish_settle, pairs), pairs
         )
 
-    def _build_settle(self, pairs: Pairs) -> BuildRequest:
+    def _build_settle(self, pairs: SettlePairs) -> BuildRequest:
         dispositions = self._encode_dispositions(pairs)
         return lambda n, seen: SettleAndClaim(n, dispositions, seen=seen)
 
     def _build_claim(
         self,
         group: RemoteGroup,
-        pairs: Pairs,
+        pairs: SettlePairs,
         limit: int,
         lease_s: float | None,
         timeout: float | None,
@@ -661,14 +665,19 @@ class RemoteEngine:
             n, dispositions, group.id, limit, wait_ms, lease_ms, auto_renew, seen, for_listener
         )
 
-    def _encode_dispositions(self, pairs: Pairs) -> list[protocol.WireDisposition]:
+    def _encode_dispositions(self, pairs: SettlePairs) -> list[protocol.WireDisposition]:
         return [
             disposition_to_wire(lease, disposition, self.redact) for lease, disposition in pairs
         ]
 
     def _finish_claim(
-        self, group: RemoteGroup, pairs: Pairs, pending: PendingRequest, *, ahead: bool = False
-    ) -> Exchanged:
+        self,
+        group: RemoteGroup,
+        pairs: SettlePairs,
+        pending: PendingRequest,
+        *,
+        ahead: bool = False,
+    ) -> ClaimResult:
         response, request = (
             cast("protocol.SettleAndClaimResult", result_of(pending)),
             cast("protocol.SettleAndClaim", pending.frame),
@@ -680,9 +689,9 @@ class RemoteEngine:
             self.held_leases.mark_auto_renewed(leases)
         if not ahead:
             self.started(*leases)
-        return Exchanged(list(leases), stale)
+        return ClaimResult(list(leases), stale)
 
-    def _finish_settle(self, pairs: Pairs, pending: PendingRequest) -> list[Lease]:
+    def _finish_settle(self, pairs: SettlePairs, pending: PendingRequest) -> list[Lease]:
         response = cast("protocol.SettleAndClaimResult", result_of(pending))
         leases = [lease for lease, _ in pairs]
         self.held_leases.drop(leases)
@@ -691,11 +700,11 @@ class RemoteEngine:
     def _register_waiter(self, waiter: Waiter, n: int) -> None:
         with self._waits_lock:
             self._waits[waiter] = n
-        if waiter.cancelled:  # meanwhile
+        if waiter.cancelled:  # cancelled before it was registered
             self._connection.cancel(n)
 
     def cancel_wait(self, *waiters: Waiter) -> None:
-        """Let waiters wait no more: their claims return at once, now and in future."""
+        """Make current and future claims with these waiters return immediately."""
         for waiter in waiters:
             waiter.cancelled = True
             with self._waits_lock:
@@ -704,20 +713,20 @@ class RemoteEngine:
                 self._connection.cancel(n)
 
     def extend(self, lease: Lease, seconds: float) -> None:
-        """Let a lease end `seconds` from now instead. Raises StaleLease."""
+        """Set a lease to expire `seconds` from now. Raises StaleLease."""
         if not lease.is_held:
-            raise StaleLease(f"{lease!r} no longer counts")
+            raise StaleLease(f"lease on message {lease.seq} has expired or was already settled")
         token = LeaseToken(lease.group.id, lease.seq, lease.counter)
         self._connection.request(lambda n, _: protocol.Extend(n, token, round(seconds * 1000)))
         lease.deadline = self.monotonic() + seconds
 
     def auto_renew(self, lease: Lease, alive: Callable[[], bool]) -> None:
-        """Let the host renew a lease for as long as this process lives and `alive()` says so."""
+        """Have the host renew a lease while this process is connected and `alive()` is true."""
         if self.held_leases.auto_renew(lease, alive):
             self._connection.notify(protocol.AutoRenew(_token(lease), on=True))
 
     def stop_auto_renew(self, lease: Lease) -> None:
-        """Renew a lease no more: it ends when its time is over."""
+        """Stop renewing a lease, so that it expires at its deadline."""
         if self.held_leases.stop_auto_renew(lease):
             self._stop_renewal_at_host(lease)
 
@@ -732,11 +741,10 @@ class RemoteEngine:
         return self.asettle_and_claim(group, pairs, most, auto_renew=keep, **options)
 
     def _stop_renewal_at_host(self, lease: Lease) -> None:
-        """Tell the host that nobody needs a lease renewed."""
         self._connection.notify(protocol.AutoRenew(_token(lease), on=False))
 
     def announce(self) -> None:
-        """Tell that this process is connected."""
+        """Emit the `connected` event."""
         self.events.emit("connected", path=self.path, host=self.host_pid, epoch=self._epoch)
 
     def abort(self, component: str, error: BaseException) -> None:
@@ -748,12 +756,12 @@ class RemoteEngine:
         self.events.emit("store_failed", path=self.path, code=failure.code, detail=str(failure))
 
     def record_crashes(self) -> None:
-        """Do nothing: the host sees how its clients end."""
+        """Do nothing, because the host detects client crashes."""
 
     def close(self) -> None:
-        """Leave: what this process holds is given back. Safe to call twice.
+        """Disconnect and release all leases. Idempotent.
 
-        Without a host to tell that to, the marks stay: the next one learns from them what is done.
+        If there is no host, the progress table is kept so that the next host can settle them.
         """
         unreported = self.host_pid is None and bool(self.held_leases)
         self._connection.close()
@@ -767,13 +775,13 @@ def _call(method: str, args: bytes) -> BuildRequest:
 
 
 def _ignore_response(_asked: PendingRequest) -> None:
-    """Nobody waits for the answer."""
+    pass
 
 
-def _bridge() -> tuple[asyncio.AbstractEventLoop, Bridge]:
-    from embedq.broker.awaiting import bridge  # noqa: PLC0415  # asyncio only where it is used
+def _bridge() -> tuple[asyncio.AbstractEventLoop, LoopBridge]:
+    from embedq.broker.aio import current_bridge  # noqa: PLC0415  # imports asyncio
 
-    return bridge()
+    return current_bridge()
 
 
 def _first_seq(pending: PendingRequest) -> int:

@@ -1,8 +1,4 @@
-"""Queues, groups and leases as a client holds them: names and numbers of what the host has.
-
-Knows: what handlers and pulling programs look at, which leases still count.
-Does not know: sockets, when anything changes at the host.
-"""
+"""Client-side handles for the host's queues, groups and leases."""
 
 from __future__ import annotations
 
@@ -10,9 +6,9 @@ import threading
 from collections.abc import Callable, Iterable
 from typing import TYPE_CHECKING, Final, cast
 
-from embedq.broker.entry import Entry
-from embedq.broker.leases import Lease
-from embedq.broker.office import GroupInfo, QueueInfo
+from embedq.broker.admin import GroupInfo, QueueInfo
+from embedq.broker.ready import Entry
+from embedq.broker.state import Lease
 from embedq.ipc.progress import Progress, encode_word
 from embedq.ipc.protocol import HeldLease, WireLease
 
@@ -21,7 +17,7 @@ if TYPE_CHECKING:
 
 
 class RemoteQueue:
-    """A queue of the host, as it was when this process last asked."""
+    """A cached copy of a queue's settings and groups."""
 
     __slots__ = ("groups", "id", "name", "paused", "policy")
 
@@ -31,7 +27,7 @@ class RemoteQueue:
         self.update(info)
 
     def update(self, info: QueueInfo) -> None:
-        """Take over what the host says now; groups that are known stay the same objects."""
+        """Refresh the copy, preserving the identity of existing group objects."""
         self.id = info.id
         self.policy = info.policy
         self.paused = info.paused
@@ -39,7 +35,7 @@ class RemoteQueue:
         self.groups = [known.get(each.id) or RemoteGroup(each, self) for each in info.groups]
 
     def add_group(self, info: GroupInfo) -> RemoteGroup:
-        """Return a group of the queue, which may be new here."""
+        """Return the handle for a group, creating it if necessary."""
         for known in self.groups:
             if known.id == info.id:
                 return known
@@ -48,12 +44,11 @@ class RemoteQueue:
         return group
 
     def __repr__(self) -> str:
-        """Show the name."""
         return f"<RemoteQueue {self.name!r}>"
 
 
 class RemoteGroup:
-    """A consumer group of the host. `leases`: what this process holds of it."""
+    """A consumer group. `leases` contains only the leases of this process, by seq."""
 
     __slots__ = ("id", "leases", "max_attempts_override", "name", "queue")
 
@@ -62,12 +57,12 @@ class RemoteGroup:
         self.name = info.name
         self.queue = queue
         self.leases: dict[int, Lease] = {}
-        #: Attempts of a message that does not say, where a consumer has its own bound.
+        #: A consumer's attempt limit, which takes precedence over the queue's.
         self.max_attempts_override: int | None = None
 
     @property
     def max_attempts(self) -> int:
-        """How many attempts there may be of a message that does not say; 0 is endless."""
+        """The attempt limit for messages without their own; 0 means unlimited."""
         return (
             self.queue.policy.max_attempts
             if self.max_attempts_override is None
@@ -75,7 +70,6 @@ class RemoteGroup:
         )
 
     def __repr__(self) -> str:
-        """Show the names."""
         return f"<RemoteGroup {self.queue.name!r}/{self.name!r}>"
 
 
@@ -83,16 +77,13 @@ RemoteGroup.most = RemoteGroup.max_attempts_override  # TEMP-ALIAS
 
 
 class RemoteLease(Lease):
-    """A lease that the host keeps. `mark`: where its progress is noted (marks.py).
-
-    `outside`: it is for a client of a listener.
-    """
+    """A lease issued by the host. `slot` is its index in the progress table."""
 
     __slots__ = ("slot", "for_listener", "progress")
 
     def __init__(self, group: RemoteGroup, wire: WireLease, now: float) -> None:
         message = wire.message
-        # Whoever handles a message looks only at what both kinds of groups have.
+        # Consumers use only the attributes that GroupState and RemoteGroup have in common.
         state = cast("GroupState", group)
         deadline = now + wire.lease_ms / 1000
         super().__init__(state, message.seq, wire.attempt, wire.counter, deadline)
@@ -107,7 +98,7 @@ class RemoteLease(Lease):
 
 
 class HeldLeases:
-    """All leases of this process. Safe to use from any thread."""
+    """The leases that a client holds. Thread-safe."""
 
     def __init__(self) -> None:
         self._lock = threading.Lock()
@@ -123,7 +114,7 @@ class HeldLeases:
         *,
         for_listener: bool = False,
     ) -> list[RemoteLease]:
-        """Take in what the host has handed over. `outside`: for clients of listeners."""
+        """Register and return leases received from the host."""
         leases = [RemoteLease(group, each, now) for each in wire]
         with self._lock:
             for lease in leases:
@@ -133,13 +124,13 @@ class HeldLeases:
         return leases
 
     def drop(self, leases: Iterable[Lease]) -> None:
-        """Forget leases that have ended."""
+        """Remove leases, ignoring any that were already removed."""
         with self._lock:
             for lease in leases:
                 self._forget(lease)
 
     def drop_counters(self, counters: Iterable[int]) -> None:
-        """Forget leases that the host says have ended."""
+        """Remove leases by counter."""
         with self._lock:
             for counter in counters:
                 lease = self._by_counter.get(counter)
@@ -154,17 +145,16 @@ class HeldLeases:
             del table[lease.seq]
 
     def __len__(self) -> int:
-        """How many there are."""
         return len(self._by_counter)
 
     @property
     def any_unfinished(self) -> bool:
-        """Whether any is not at its end: whoever has it may go without a word."""
+        """Whether any delivery is unfinished, and could therefore be abandoned by its thread."""
         with self._lock:
             return any(lease.progress not in _FINISHED for lease in self._by_counter.values())
 
     def present(self) -> list[HeldLease]:
-        """Return what is held, to show it to the next host."""
+        """Return the leases for a Hello frame, and remember their order for `apply_tokens`."""
         with self._lock:
             self._presented = list(self._by_counter.values())
             return [
@@ -181,17 +171,14 @@ class HeldLeases:
             ]
 
     def apply_tokens(self, tokens: Iterable[tuple[int, int]]) -> None:
-        """Take over the new tokens of what `held` has shown: (position, counter).
-
-        What was shown and not reissued has ended.
-        """
+        """Apply the (index, counter) pairs of a Welcome frame, and remove the other leases."""
         new_counters = dict(tokens)
         with self._lock:
             presented, self._presented = self._presented, []
             remaining = {}
             for position, lease in enumerate(presented):
                 if self._by_counter.get(lease.counter) is not lease:
-                    continue  # it ended meanwhile
+                    continue  # removed since `present`
                 counter = new_counters.get(position)
                 if counter is None:
                     self._forget(lease)
@@ -201,7 +188,7 @@ class HeldLeases:
             self._by_counter = remaining
 
     def progress_words(self) -> list[tuple[int, int]]:
-        """Return (mark, word) of those that handlers have, or have had."""
+        """Return (slot, word) for each delivery that has started."""
         with self._lock:
             return [
                 (lease.slot, encode_word(lease.counter, lease.progress))
@@ -210,13 +197,13 @@ class HeldLeases:
             ]
 
     def mark_auto_renewed(self, leases: Iterable[Lease]) -> None:
-        """Note that the host renews these already."""
+        """Record that the host already renews these leases."""
         with self._lock:
             for lease in leases:
                 self._renewed[lease] = _always
 
     def auto_renew(self, lease: Lease, alive: Callable[[], bool]) -> bool:
-        """Note who needs a lease renewed; False: it no longer counts, or was noted before."""
+        """Set a lease's liveness check, and return whether the host must start renewing it."""
         with self._lock:
             if self._by_counter.get(lease.counter) is not lease:
                 return False
@@ -225,12 +212,12 @@ class HeldLeases:
             return not known
 
     def stop_auto_renew(self, lease: Lease) -> bool:
-        """Note that it need not be renewed; False: it was not."""
+        """Remove a lease's liveness check, and return whether it had one."""
         with self._lock:
             return self._renewed.pop(lease, None) is not None
 
     def pop_abandoned(self) -> list[Lease]:
-        """Return those whose holder is gone without settling them, each once."""
+        """Return the leases whose liveness check now fails, and stop checking them."""
         with self._lock:
             abandoned = [lease for lease, alive in self._renewed.items() if not alive()]
             for lease in abandoned:

@@ -1,8 +1,4 @@
-"""Calls and events: what a client asks for by name, and what it is told unasked.
-
-Knows: that calls run on threads of their own, that events may be dropped for a slow client.
-Does not know: what a call does, sockets.
-"""
+"""Execution of RPC calls, and forwarding of events to clients."""
 
 from __future__ import annotations
 
@@ -21,17 +17,15 @@ from embedq.ipc.protocol import WORKER_DIED, WorkerExit
 from embedq.ipc.rpc import Handler, OnProgress
 
 if TYPE_CHECKING:
-    from embedq.broker.desk import Desk
+    from embedq.broker.engine import Engine
     from embedq.ipc.host.session import Session
 
 _log = logging.getLogger("embedq.ipc")
 
-#: Threads for calls: none of them is on the way of a message. Beside them is one for all calls of
-#: which a host does one at a time.
+#: Serialized methods have one additional thread. Puts and claims do not use these threads.
 _CALL_THREADS: Final = 4
 
-#: Bytes up to which the answer of any call is kept, should the client ask again. A larger one is
-#: kept where the call must not be done twice; a thousand large answers of others would add up.
+#: Larger results are cached for resent requests only if the call is non-idempotent.
 _MAX_CACHED_BYTES: Final = 4 << 10
 
 _NIL: Final = msgspec.msgpack.encode(None)
@@ -41,18 +35,18 @@ OnWorkerExit = Callable[[WorkerExit], object]
 
 
 class Respond(Protocol):
-    """Lets an answer wait for the end of the loop's turn."""
+    """The signature of `RequestHandler.respond`."""
 
     def __call__(self, session: Session, response: protocol.Response, size: int = 64) -> None:
-        """Take an answer of about `size` bytes."""
+        """Queue a response of approximately `size` bytes."""
 
 
 class CallHandler:
-    """The calls and the events of all sessions, on the loop of their server."""
+    """Handles the Call and Subscribe requests of all sessions."""
 
     def __init__(
         self,
-        engine: Desk,
+        engine: Engine,
         handlers: Mapping[str, Handler],
         on_worker_exit: OnWorkerExit,
         respond: Respond,
@@ -66,12 +60,12 @@ class CallHandler:
         self._serial_executor = ThreadPoolExecutor(1, "embedq-read")
 
     def close(self) -> None:
-        """Let no call begin any more."""
+        """Cancel queued calls without waiting for running ones."""
         for threads in (self._executor, self._serial_executor):
             threads.shutdown(wait=False, cancel_futures=True)
 
     async def call(self, session: Session, request: protocol.Call) -> None:
-        """Do a call, on another thread, and answer with what it returned."""
+        """Run a call in a thread pool and send its result."""
         n = request.n
         cached = session.cached_result(n)
         response = cached if isinstance(cached, bytes) else None
@@ -97,7 +91,10 @@ class CallHandler:
             return _return_nil
         handler = self._handlers.get(request.verb)
         if handler is None:
-            raise InvalidOption(f"this host knows no call {request.verb!r}")
+            raise InvalidOption(
+                f"the host does not support the RPC method {request.verb!r}",
+                hint="upgrade embedq in the host process",
+            )
         return handler
 
     def _executor_for(self, handler: Handler) -> ThreadPoolExecutor:
@@ -107,11 +104,11 @@ class CallHandler:
         try:
             report = msgspec.msgpack.decode(request.args, type=WorkerExit)
         except msgspec.MsgspecError as error:
-            raise InvalidPayload(f"arguments of {WORKER_DIED}: {error}") from error
+            raise InvalidPayload(f"invalid arguments for {WORKER_DIED}: {error}") from error
         self._on_worker_exit(report)
 
     def subscribe(self, session: Session, request: protocol.Subscribe) -> None:
-        """Tell a session of the events of these names, and of no others."""
+        """Replace a session's event subscriptions."""
         wanted = set(request.names)
         for name in set(session.subscriptions) - wanted:
             session.subscriptions.pop(name)()
@@ -121,12 +118,12 @@ class CallHandler:
                     name, lambda notice: self._on_event(session, notice)
                 )
             except EmbedqError as error:
-                _log.warning("session %s cannot listen: %s", session.name, error)
+                _log.warning("ignoring a subscription of session %s: %s", session.name, error)
                 continue
             session.subscriptions[name] = unsubscribe
 
     def _on_event(self, session: Session, notice: Notice) -> None:
-        """Pass an event on. Called on the thread of the events."""
+        """Forward an event. Runs on the event thread."""
         fields = msgspec.to_builtins(dict(notice.fields), enc_hook=str)
         frame = protocol.Event(notice.name, notice.at, fields)
         _call_soon(self._loop, self._send_event, session, frame)
@@ -140,12 +137,12 @@ class CallHandler:
 
 
 def is_idempotent(handler: Handler) -> bool:
-    """Whether a call may be done again when nobody knows its answer any more; see `once`."""
+    """Return whether a call can safely be executed twice."""
     return bool(getattr(handler, "idempotent", False))
 
 
 def is_serialized(handler: Handler) -> bool:
-    """Whether a host does one such call at a time; see `in_turn`."""
+    """Return whether a call must run on the single-threaded executor."""
     return bool(getattr(handler, "serialized", False))
 
 
@@ -156,8 +153,8 @@ def _return_nil(_: bytes, __: OnProgress) -> bytes:
 def _call_soon(
     loop: asyncio.AbstractEventLoop, callback: Callable[..., object], *args: Any
 ) -> None:  # noqa: ANN401
-    """Call something on the loop, from another thread. One that has ended does not matter."""
+    """Schedule a callback from another thread, unless the loop is closed."""
     try:
         loop.call_soon_threadsafe(callback, *args)
     except RuntimeError:
-        _log.debug("the server has closed before something could be passed on")
+        _log.debug("dropped a notification because the IPC server has stopped")

@@ -1,8 +1,4 @@
-"""What a client leaves behind when it is gone: how each delivery that it held is to end.
-
-Knows: how far each had come, and what whoever watched over the process says about its end.
-Does not know: connections, the desk, how anything is committed.
-"""
+"""Recovery of leases after a client exits or the host changes."""
 
 from __future__ import annotations
 
@@ -12,12 +8,15 @@ from contextlib import suppress
 from pathlib import Path
 from typing import TYPE_CHECKING, Any, Final, NamedTuple
 
-from embedq.broker import crashing, deaths, moves
-from embedq.broker.desk import Desk
-from embedq.broker.endings import DONE, RELEASED, Ending, Failed
-from embedq.broker.inherited import GiveAnew, Inheritance, Inherited, Shown
-from embedq.broker.leases import Lease
-from embedq.broker.numbered import Numbers
+from embedq.broker.aio import settle_crashed
+from embedq.broker.core import ExclusiveOpsTask
+from embedq.broker.crash_reports import crash_summary, describe_crash
+from embedq.broker.dispositions import ACK, RELEASED, Disposition, Nack
+from embedq.broker.engine import Engine
+from embedq.broker.idempotence import RequestLog
+from embedq.broker.lease_recovery import PresentedLease, ReissueTask
+from embedq.broker.leases import RecoveredLease, RecoveredLeases
+from embedq.broker.state import Lease
 from embedq.errors import StoreFailed
 from embedq.ipc import protocol, runtime_dir
 from embedq.ipc.host.session import Session, SessionLease
@@ -31,39 +30,41 @@ from embedq.storage.rows import Death
 if TYPE_CHECKING:
     from collections.abc import Coroutine
 _log = logging.getLogger("embedq.ipc")
-#: Seconds that whoever watches over a process has to say how it ended.
+#: Seconds to wait for a supervisor's exit report.
 _REPORT_TIMEOUT_S: Final = 0.3
-#: Reports that are kept, of processes that have no session yet or any more.
+#: Limit on stored reports, which can arrive for sessions that do not exist.
 _MAX_REPORTS: Final = 256
-#: Messages that an event names.
+#: Limit on the message IDs in a `worker_died` event.
 _MAX_EVENT_IDS: Final = 5
 
 
 class OrphanedDeliveries(NamedTuple):
-    """How deliveries end. `crashed`: those whose handlers may have ended their process.
+    """The deliveries of an ended session, classified by how they are settled.
 
-    `late`: those that cost an attempt and are under no suspicion: their handlers were the reason
-    to end the process, or clients of its listeners had them. They are among the pairs.
+    Attributes:
+        pairs: The disposition of each delivery that is not in `crashed`.
+        crashed: Deliveries whose handlers may have crashed the process.
+        timed_out: Deliveries in `pairs` that count as an attempt but not as a crash.
+        released: The number of deliveries in `pairs` that are released.
     """
 
-    pairs: list[tuple[Lease, Ending]]
+    pairs: list[tuple[Lease, Disposition]]
     crashed: list[Lease]
     timed_out: list[Lease]
-    #: How many are given back.
     released: int
 
     @property
     def started(self) -> list[Lease]:
-        """Those that somebody had when the process ended."""
+        """The deliveries that were in progress when the session ended."""
         return [*self.crashed, *self.timed_out]
 
 
 def classify_deliveries(
     session: Session, epoch: int, cause: ErrorInfo, report: WorkerExit | None = None
 ) -> OrphanedDeliveries:
-    """Say how the deliveries of a session end. `cause`: why it ended, for those it costs."""
+    """Decide how to settle a session's deliveries. `cause` is stored with failed attempts."""
     progress = session.progress(epoch)
-    pairs: list[tuple[Lease, Ending]] = []
+    pairs: list[tuple[Lease, Disposition]] = []
     crashed: list[Lease] = []
     timed_out: list[Lease] = []
     released = 0
@@ -72,7 +73,7 @@ def classify_deliveries(
         if disposition is not None:
             pairs.append((held.lease, disposition))
             released += disposition is RELEASED
-            if isinstance(disposition, Failed) and disposition.outcome is Outcome.TIMED_OUT:
+            if isinstance(disposition, Nack) and disposition.outcome is Outcome.TIMED_OUT:
                 timed_out.append(held.lease)
         elif held.lease.is_held:
             crashed.append(held.lease)
@@ -81,37 +82,37 @@ def classify_deliveries(
 
 def _disposition(
     held: SessionLease, progress: Progress | None, cause: ErrorInfo, report: WorkerExit | None
-) -> Ending | None:
-    """Return how a delivery ends; None: it has crashed."""
+) -> Disposition | None:
+    """Return a delivery's disposition, or None if it counts as a crash."""
     if progress is None:
         return RELEASED
     if progress is Progress.DONE:
-        return DONE
+        return ACK
     if progress is Progress.FAILED:
-        text = f"the attempt had failed, and nobody has heard why; then {cause.message}"
-        return Failed(ErrorInfo.capped(cause.type, text, cause.traceback))
+        text = f"the attempt failed, but its error was lost: {cause.message}"
+        return Nack(ErrorInfo.capped(cause.type, text, cause.traceback))
     if held.for_listener or progress is Progress.LISTENER:
-        # A client of its listener has it: no code ran with the message that could end the process.
-        return Failed(cause, 0.0, Outcome.TIMED_OUT)
+        # A network client had the message, so it cannot have crashed the process.
+        return Nack(cause, 0.0, Outcome.TIMED_OUT)
     return _killed_disposition(held.lease, report)
 
 
-def _killed_disposition(lease: Lease, report: WorkerExit | None) -> Ending | None:
-    """Return how a delivery ends whose handler ran; None: it has crashed."""
+def _killed_disposition(lease: Lease, report: WorkerExit | None) -> Disposition | None:
+    """Return the disposition of a running delivery if its supervisor killed the worker."""
     if report is None or not report.killed_for:
         return None
     if report.killed_for == KILLED_FOR_TIMEOUT:
-        return Failed(
+        return Nack(
             timeout_error(report.timeout_s), _retry_delay(lease, report), Outcome.TIMED_OUT
         )
     return RELEASED
 
 
 def timeout_error(seconds: float) -> ErrorInfo:
-    """Say that a handler had to be ended together with its process."""
+    """Return the error for a handler whose process was killed after a timeout."""
     text = (
-        f"the handler ran for longer than {seconds:g} seconds, and neither an exception nor "
-        "SIGTERM ended it: its worker process was killed"
+        f"the handler exceeded its timeout of {seconds:g} seconds and did not respond to an "
+        "exception or SIGTERM, so its worker process was killed"
     )
     return ErrorInfo.capped("Timeout", text)
 
@@ -122,9 +123,9 @@ def _retry_delay(lease: Lease, report: WorkerExit) -> float:
 
 
 class SessionCleanup:
-    """Settles what sessions held. Belongs to the loop of the server."""
+    """Settles the leases of sessions that have ended."""
 
-    def __init__(self, engine: Desk, folder: Path) -> None:
+    def __init__(self, engine: Engine, folder: Path) -> None:
         self._engine = engine
         self._folder = folder
         self._loop = asyncio.get_running_loop()
@@ -132,12 +133,12 @@ class SessionCleanup:
         self._tasks: set[asyncio.Task[Any]] = set()
 
     def close(self) -> None:
-        """Leave the rest to the desk."""
+        """Cancel running tasks. The engine handles the remaining leases when it closes."""
         for task in self._tasks:
             task.cancel()
 
     def add_report(self, report: WorkerExit) -> None:
-        """Somebody who watched over the process of a session says how it ended."""
+        """Store a supervisor's exit report for `after_exit`."""
         future = self._report_future(report.session)
         if not future.done():
             future.set_result(report)
@@ -151,7 +152,7 @@ class SessionCleanup:
         return report
 
     async def after_exit(self, session: Session) -> None:
-        """Settle what a session held whose process has ended, and tell."""
+        """Settle the leases of a client process that exited, and emit `worker_died`."""
         report: WorkerExit | None = None
         if session.supervisor is not None:
             with suppress(TimeoutError):
@@ -161,19 +162,19 @@ class SessionCleanup:
         crash = Death(pid=session.pid)
         if report is not None:
             crash = crash._replace(code=report.code, fatal=report.fatal, frames=report.frames)
-        cause = deaths.describe(crash, "worker")
+        cause = describe_crash(crash, "worker")
         if report is not None and report.killed_for == KILLED_FOR_TIMEOUT:
             cause = timeout_error(report.timeout_s)
         orphans = await self._settle(session, cause, report)
         self._remove_progress_table(session)
-        await self._engine.arun(moves.Change([CloseSession(session.id)]))
+        await self._engine.arun(ExclusiveOpsTask([CloseSession(session.id)]))
         if report is not None and report.in_order and not orphans.started:
-            return  # only its farewell has not arrived: a busy host was too slow to read it
+            return  # a clean exit whose Bye frame the host did not read in time
         self._engine.events.emit(
             "worker_died",
             worker=session.name,
             pid=session.pid,
-            cause=deaths.summary(cause),
+            cause=crash_summary(cause),
             rss=0 if report is None else report.rss,
             started=len(orphans.started),
             released=orphans.released,
@@ -183,10 +184,8 @@ class SessionCleanup:
         )
 
     async def after_timeout(self, session: Session, grace_s: float) -> None:
-        """Settle what a session held that has been away for too long, and tell."""
-        text = (
-            f"{session} has not answered for {grace_s} s: it was stopped, or its connection broke"
-        )
+        """Settle the leases of a client that did not reconnect, and emit `client_lost`."""
+        text = f"{session} was suspended or disconnected and did not reconnect within {grace_s} s"
         orphans = await self._settle(session, ErrorInfo.capped("ClientLost", text))
         self._engine.events.emit(
             "client_lost",
@@ -198,32 +197,31 @@ class SessionCleanup:
         )
 
     async def settle_late(self, session: Session) -> None:
-        """Settle a delivery that was met after its session had ended."""
-        cause = session.cause or ErrorInfo.capped("ClientLost", f"{session} is gone")
+        """Settle a recovered lease that was loaded after its session ended."""
+        cause = session.cause or ErrorInfo.capped("ClientLost", f"{session} has disconnected")
         await self._settle(session, cause)
 
     async def after_drop(self, session: Session, text: str) -> None:
-        """Settle what a session held that broke the rules."""
+        """Settle the leases of a session that the host dropped."""
         cause = ErrorInfo.capped("ClientDropped", f"{session} was dropped: {text}")
         await self._settle(session, cause)
 
     async def _settle(
         self, session: Session, cause: ErrorInfo, report: WorkerExit | None = None
     ) -> OrphanedDeliveries:
-        """End what a session held: what had started has crashed, what waits costs nothing."""
         session.cause = cause
         orphans = classify_deliveries(session, self._engine.store.epoch, cause, report)
         counters = list(session.leases)
         session.settling.update(counters)
         try:
             await self._engine.asettle(orphans.pairs)
-            await crashing.acrashed(self._engine, orphans.crashed, cause)
+            await settle_crashed(self._engine, orphans.crashed, cause)
         finally:
             session.remove_leases(counters)
         return orphans
 
     async def release(self, session: Session, counters: list[int]) -> None:
-        """Let deliveries be ready again, as if they had never started."""
+        """Release leases without counting an attempt."""
         held = [session.leases[counter] for counter in counters if counter in session.leases]
         session.settling.update(counters)
         try:
@@ -245,7 +243,7 @@ class SessionCleanup:
             _log.warning("%s", error.message)
 
     def spawn(self, coroutine: Coroutine[Any, Any, None]) -> None:
-        """Let something be done that no request waits for."""
+        """Run a background task and log its failure. Leases that it fails to settle expire."""
         task = self._loop.create_task(coroutine)
         self._tasks.add(task)
         task.add_done_callback(self._on_task_done)
@@ -253,21 +251,25 @@ class SessionCleanup:
     def _on_task_done(self, task: asyncio.Task[Any]) -> None:
         self._tasks.discard(task)
         if not task.cancelled() and task.exception() is not None:
-            _log.error("a session could not be looked after", exc_info=task.exception())
+            _log.error("cannot open or clean up an IPC session", exc_info=task.exception())
 
 
 class RecoveredSessions:
-    """Those who hold deliveries of earlier epochs. Belongs to the loop of the server."""
+    """Assigns the leases issued by previous hosts to their sessions.
 
-    def __init__(self, engine: Desk, cleanup: SessionCleanup) -> None:
+    The engine loads these leases lazily, so one can appear before its client reconnects, after it
+    has reconnected, or after its session has ended.
+    """
+
+    def __init__(self, engine: Engine, cleanup: SessionCleanup) -> None:
         self._engine = engine
         self._cleanup = cleanup
         self._loop = asyncio.get_running_loop()
         self._by_id: dict[int, Session] = {}
 
     def load(self, folder: Path) -> list[Session]:
-        """Return a session for each that an earlier host has left; none of them is connected."""
-        recovered = self._engine.inheritance
+        """Return a disconnected session for each client of a previous host."""
+        recovered = self._engine.recovered_leases
         if recovered is None:
             return []
         names = self._engine.store.session_names(recovered.sessions)
@@ -275,33 +277,35 @@ class RecoveredSessions:
             table_path = str(runtime_dir.progress_path(folder, token))
             pid = owner_pid(table_path) or 0
             hello = protocol.Hello([], token, names.get(id_, ""), pid, marks=table_path)
-            self._by_id[id_] = Session(hello, Numbers(id_), 0, recovering=True)
+            self._by_id[id_] = Session(hello, RequestLog(id_), 0, recovering=True)
         return list(self._by_id.values())
 
     def subscribe(self) -> None:
-        """Take in what has been met of their deliveries, and what will be."""
-        recovered = self._engine.inheritance
+        """Process the leases loaded so far, and subscribe to later ones."""
+        recovered = self._engine.recovered_leases
         if recovered is None:
             return
         with self._engine.writer.entry, self._engine.writer.lock:
-            loaded = recovered.listen(self._on_lease_threadsafe)
+            loaded = recovered.subscribe(self._on_lease_threadsafe)
         for each in loaded:
             self._on_lease(each)
 
     def forget(self, session: Session) -> None:
-        """A session has ended: only deliveries of earlier hosts can still be met for it."""
-        recovered = self._engine.inheritance
+        """Remove an ended session, unless the engine may still load leases for it."""
+        recovered = self._engine.recovered_leases
         if recovered is None or session.id not in recovered.sessions:
             self._by_id.pop(session.id, None)
 
-    def _on_lease_threadsafe(self, loaded: Inherited) -> None:
-        """Hear of a delivery. Called under the broker's lock, from any thread."""
+    def _on_lease_threadsafe(self, loaded: RecoveredLease) -> None:
+        """Pass a lease to the event loop. Called on any thread, with the writer lock held."""
         try:
             self._loop.call_soon_threadsafe(self._on_lease, loaded)
         except RuntimeError:
-            _log.debug("the server has closed: the lease of message %s ends", loaded.lease.seq)
+            _log.debug(
+                "the IPC server has stopped; lease on message %s will expire", loaded.lease.seq
+            )
 
-    def _on_lease(self, loaded: Inherited) -> None:
+    def _on_lease(self, loaded: RecoveredLease) -> None:
         session = self._by_id.get(loaded.session)
         if session is None or not loaded.lease.is_held or loaded.lease.counter in session.leases:
             return
@@ -309,23 +313,23 @@ class RecoveredSessions:
         if session.ended:
             self._cleanup.spawn(self._cleanup.settle_late(session))
         elif not session.recovering:
-            # Its client is here, and has not got it.
+            # The client has reconnected without presenting this lease.
             self._cleanup.spawn(self._cleanup.release(session, [loaded.lease.counter]))
 
     async def reissue(self, session: Session, hello: protocol.Hello) -> None:
-        """Let a client that is here keep what it shows of an earlier host's deliveries."""
+        """Reissue, in the current epoch, the valid leases that a reconnecting client presents."""
         engine = self._engine
         self._by_id[session.id] = session
         if hello.held and hello.epoch != engine.store.epoch:
-            if engine.inheritance is None:
-                engine.inheritance = Inheritance({})
+            if engine.recovered_leases is None:
+                engine.recovered_leases = RecoveredLeases({})
                 self.subscribe()
-            presented = [Shown(each.group, each.seq, each.counter) for each in hello.held]
-            task = GiveAnew(engine, engine.inheritance, session.id, hello.epoch, presented)
+            presented = [PresentedLease(each.group, each.seq, each.counter) for each in hello.held]
+            task = ReissueTask(engine, engine.recovered_leases, session.id, hello.epoch, presented)
             await engine.arun(task)
             for position, lease in task.leases.items():
                 entry = hello.held[position]
                 session.add_reissued(lease, entry)
                 if entry.keep:
-                    engine.keep(lease, session.is_alive)
+                    engine.auto_renew(lease, session.is_alive)
         session.recovering = False

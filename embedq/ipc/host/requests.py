@@ -1,8 +1,4 @@
-"""What a host does about each request of a client.
-
-Knows: the desk, what is answered, what a repeated request means.
-Does not know: sockets, connections, how a session begins and ends (sessions.py).
-"""
+"""Execution of client requests on the host's engine."""
 
 from __future__ import annotations
 
@@ -11,12 +7,14 @@ import logging
 from collections.abc import Callable, Coroutine, Mapping, Sequence
 from typing import Any, Final, NamedTuple
 
-from embedq.broker import numbered
-from embedq.broker.awaiting import LoopWaiter, bridge
-from embedq.broker.desk import Desk
-from embedq.broker.endings import RELEASED, Ending, Settlement, Together
-from embedq.broker.leases import Lease
-from embedq.broker.state import GroupState, QueueState
+from embedq.broker.aio import LoopWaiter, aput_idempotent, current_bridge
+from embedq.broker.core import CompositeTask
+from embedq.broker.dispositions import RELEASED, Disposition
+from embedq.broker.encoding import plain_row
+from embedq.broker.engine import Engine
+from embedq.broker.idempotence import IdempotentPuts
+from embedq.broker.settle import Settlement
+from embedq.broker.state import GroupState, Lease, QueueState
 from embedq.errors import EmbedqError, GroupNotFound, InvalidOption, QueueNotFound, StaleLease
 from embedq.ipc import protocol
 from embedq.ipc.host.calls import CallHandler, OnWorkerExit
@@ -29,15 +27,13 @@ from embedq.storage.writer import Task
 
 _log = logging.getLogger("embedq.ipc")
 
-#: Requests of one session that may be open at once.
+#: Limit on concurrent request tasks per session.
 _MAX_IN_FLIGHT: Final = 4_096
-#: Messages in one claim where some bodies are so large that they count by themselves.
+#: Limit on messages per claim from a queue that contains large bodies.
 _MAX_LARGE_CLAIM: Final = 4
-#: What executors say in a program that ends without having stopped its broker: Python's main
-#: thread is over, and a loop that still runs in another one can start no threads any more. They go
-#: on with "interpreter shutdown", or, once a thread of theirs has seen that end, with "shutdown".
+#: Prefix of the error that executors raise when the interpreter exits with the broker running.
 _EXECUTOR_SHUTDOWN: Final = "cannot schedule new futures after "
-#: Bytes of a message beside body and headers, on the wire.
+#: Estimated encoded size of a message, excluding its body and headers.
 _ENVELOPE: Final = 128
 
 
@@ -60,7 +56,7 @@ class _SettleRequest(NamedTuple):
         return [position for position, lease in enumerate(self.leases) if lease in stale]
 
 
-class _RecordedSettlements(Together):
+class _RecordedSettlements(CompositeTask):
     """Commits settlements together with their results, in the same way as idempotent puts.
 
     If the host exits before responding, the next host returns the stored result instead of
@@ -78,22 +74,25 @@ class _RecordedSettlements(Together):
         if not ops:
             return ops
         for request in self.requests:
-            request.session.results.known[request.n] = (request.stale_positions(), [])
+            request.session.request_log.results[request.n] = (request.stale_positions(), [])
         sessions = {request.session for request in self.requests}
-        return [*ops, *[session.results.remembering() for session in sessions]]
+        return [*ops, *[session.request_log.save_op() for session in sessions]]
 
     def undo(self) -> None:
         super().undo()
         for request in self.requests:
-            request.session.results.known.pop(request.n, None)
+            request.session.request_log.results.pop(request.n, None)
 
 
 class RequestHandler:
-    """Answers the requests of all sessions, on the loop of its server."""
+    """Handles the requests of all sessions.
+
+    Plain puts and settlements that arrive in one event loop iteration are committed together.
+    """
 
     def __init__(
         self,
-        engine: Desk,
+        engine: Engine,
         handlers: Mapping[str, Handler],
         on_worker_exit: OnWorkerExit,
         flush: Callable[[Session], object],
@@ -102,8 +101,8 @@ class RequestHandler:
         self._engine = engine
         self._flush = flush
         self._close_session = leave
-        self._loop, self._bridge = bridge()
-        self._puts: numbered.NumberedPuts | None = None
+        self._loop, self._bridge = current_bridge()
+        self._puts: IdempotentPuts | None = None
         self._put_requests: list[tuple[Session, int]] = []
         self._queues: dict[int, QueueState] = {}
         self._groups: dict[int, GroupState] = {}
@@ -123,7 +122,7 @@ class RequestHandler:
         }
 
     def handle(self, session: Session, request: protocol.Request) -> None:
-        """Do what a client asks; the answer follows now or later."""
+        """Start processing a request. The response may be sent later."""
         try:
             self._dispatch[type(request)](session, request)
         except Exception as error:
@@ -131,15 +130,15 @@ class RequestHandler:
             if n is None or session.is_in_flight(n):
                 raise  # no response can report it
             if not isinstance(error, EmbedqError):
-                _log.exception("a request of session %s failed", session.name)
+                _log.exception("request from session %s failed", session.name)
             self.respond(session, error_to_wire(n, error))
 
     def close(self) -> None:
-        """Let no call begin any more."""
+        """Stop starting RPC calls."""
         self._calls.close()
 
     def respond(self, session: Session, response: protocol.Response, size: int = 64) -> None:
-        """Send an answer with whatever else this turn of the loop has for the session."""
+        """Queue a response, to be sent at the end of this loop iteration."""
         if session.address is not None:
             session.enqueue(response, size)
             self._flush(session)
@@ -147,18 +146,18 @@ class RequestHandler:
     def _as_task(
         self, handler: Callable[[Session, Any], Coroutine[Any, Any, None]]
     ) -> Callable[[Session, Any], None]:
-        """Return what begins a request that takes a while, once for each number."""
+        """Wrap a coroutine function so that it runs as one task per request number."""
 
-        def begin(session: Session, request: Any) -> None:  # noqa: ANN401  # any with a number
+        def begin(session: Session, request: Any) -> None:  # noqa: ANN401
             n = request.n
             if session.is_in_flight(n):
-                return  # repeated after a reconnect: the answer will come
+                return  # resent after a reconnect; the running task will respond
             if len(session.tasks) >= _MAX_IN_FLIGHT:
-                refusal = InvalidOption(f"more than {_MAX_IN_FLIGHT} requests are open")
+                refusal = InvalidOption(f"too many concurrent requests (limit: {_MAX_IN_FLIGHT})")
                 self.respond(session, error_to_wire(n, refusal))
                 return
             if getattr(request, "wait_ms", 0) != 0:
-                session.waiters[n] = LoopWaiter()  # now: a Cancel may come right behind
+                session.waiters[n] = LoopWaiter()  # a Cancel can arrive before the task starts
             task = self._loop.create_task(self._run_request(session, n, handler, request))
             session.tasks[n] = task
 
@@ -169,9 +168,9 @@ class RequestHandler:
         session: Session,
         n: int,
         handler: Callable[[Session, Any], Coroutine[Any, Any, None]],
-        request: Any,  # noqa: ANN401  # any with a number
+        request: Any,  # noqa: ANN401
     ) -> None:
-        """Do a request; whatever it raises is the answer, and ends nothing else."""
+        """Run a request, converting any exception into an error response."""
         try:
             await handler(session, request)
         except asyncio.CancelledError:
@@ -179,58 +178,58 @@ class RequestHandler:
                 raise
         except EmbedqError as error:
             self.respond(session, error_to_wire(n, error))
-        except Exception as error:  # noqa: BLE001  # told to the client, and logged
+        except Exception as error:  # noqa: BLE001
             if _EXECUTOR_SHUTDOWN in str(error):
-                _log.info("a request of session %s is left to the next host", session.name)
-                return  # without an answer the client asks that one
-            _log.exception("a request of session %s failed", session.name)
+                _log.info("exiting; the next host will handle a request from %s", session.name)
+                return  # the client resends requests that got no response
+            _log.exception("request from session %s failed", session.name)
             self.respond(session, error_to_wire(n, error))
         finally:
             session.tasks.pop(n, None)
             session.waiters.pop(n, None)
 
-    def queue(self, number: int) -> QueueState:
-        """Return a queue by its number. Raises QueueNotFound."""
-        found = self._queues.get(number)
+    def queue(self, id: int) -> QueueState:
+        """Return a queue by ID. Raises QueueNotFound."""
+        found = self._queues.get(id)
         if found is None:
             self._queues = {queue.id: queue for queue in list(self._engine.queues.values())}
-            found = self._queues.get(number)
+            found = self._queues.get(id)
             if found is None:
-                raise QueueNotFound(f"there is no queue number {number}")
+                raise QueueNotFound(f"queue with ID {id} does not exist")
         return found
 
-    def group(self, number: int) -> GroupState:
-        """Return a group by its number. Raises GroupNotFound."""
-        found = self._groups.get(number)
+    def group(self, id: int) -> GroupState:
+        """Return a group by ID. Raises GroupNotFound."""
+        found = self._groups.get(id)
         if found is None or found not in found.queue.groups:
             self._groups = {group.id: group for group in self._engine.groups()}
-            found = self._groups.get(number)
+            found = self._groups.get(id)
             if found is None:
-                raise GroupNotFound(f"there is no group number {number}: it was removed")
+                raise GroupNotFound(f"group with ID {id} does not exist or was removed")
         return found
 
     def _put(self, session: Session, request: protocol.Put) -> None:
         n = request.n
         session.advance_watermark(request.seen)
-        known = session.results.known.get(n)
-        if known is not None:
-            self.respond(session, _recorded_put_result(n, known))
+        recorded = session.request_log.results.get(n)
+        if recorded is not None:
+            self.respond(session, _recorded_put_result(n, recorded))
             return
         if session.is_in_flight(n):
             return
         puts = self._puts
         if puts is None:
-            puts = self._puts = numbered.NumberedPuts(self._engine)
+            puts = self._puts = IdempotentPuts(self._engine)
             self._loop.call_soon(self._commit_puts)
         queue = self.queue(request.queue)
         check_put(request)
         if queue.policy.max_length is not None:
-            rows = [numbered.plain_row(request.kind, body) for body in request.bodies]
+            rows = [plain_row(request.kind, body) for body in request.bodies]
             as_rows = protocol.PutRows(n, request.queue, rows, None, request.seen)
             self._as_task(self._put_bounded)(session, as_rows)
             return
         try:
-            puts.add(session.results, n, queue, request.kind, request.bodies)
+            puts.add(session.request_log, n, queue, request.kind, request.bodies)
         except EmbedqError:
             raise
         except Exception as error:  # the batch may contain part of this put, so discard it
@@ -244,7 +243,6 @@ class RequestHandler:
             self._commit_puts()
 
     def _commit_puts(self) -> None:
-        """Commit what this turn of the loop has brought."""
         puts, putting = self._puts, self._put_requests
         self._puts, self._put_requests = None, []
         if puts is None or not putting:
@@ -256,13 +254,13 @@ class RequestHandler:
         committed: asyncio.Future[None] = self._loop.create_future()
         committed.add_done_callback(lambda _: on_done(task.error))
         try:
-            self._engine.writer.send(task, lambda: self._bridge.answer(committed))
+            self._engine.writer.send(task, lambda: self._bridge.resolve(committed))
         except EmbedqError as error:
             on_done(error)
 
     def _put_done(
         self,
-        puts: numbered.NumberedPuts,
+        puts: IdempotentPuts,
         putting: Sequence[tuple[Session, int]],
         error: BaseException | None,
     ) -> None:
@@ -272,19 +270,19 @@ class RequestHandler:
             for session, n in putting:
                 self.respond(session, error_to_wire(n, error))
             return
-        for (session, n), first in zip(putting, puts.firsts(), strict=True):
+        for (session, n), first in zip(putting, puts.first_seqs(), strict=True):
             self.respond(session, protocol.PutResult(n, first))
 
     async def _put_bounded(self, session: Session, request: protocol.PutRows) -> None:
-        """Plain messages for a queue of bounded length: they wait for room as long as it takes."""
+        """Store a plain Put in a bounded queue, waiting indefinitely if it is full."""
         seqs, _ = await self._store_rows(session, request)
         self.respond(session, protocol.PutResult(request.n, seqs[0] if seqs else 0))
 
     async def _put_rows(self, session: Session, request: protocol.PutRows) -> None:
         session.advance_watermark(request.seen)
-        known = session.results.known.get(request.n)
-        if known is not None:
-            self.respond(session, _recorded_rows_result(request.n, known))
+        recorded = session.request_log.results.get(request.n)
+        if recorded is not None:
+            self.respond(session, _recorded_rows_result(request.n, recorded))
             return
         for row in request.rows:
             check_row(row, self._engine.limits)
@@ -296,11 +294,11 @@ class RequestHandler:
     async def _store_rows(
         self, session: Session, request: protocol.PutRows
     ) -> tuple[list[int], list[int]]:
-        return await numbered.aput_rows(
+        return await aput_idempotent(
             self._engine,
             self.queue(request.queue),
             request.rows,
-            numbers=session.results,
+            numbers=session.request_log,
             n=request.n,
             timeout=None if request.wait_ms is None else request.wait_ms / 1000,
             waiter=session.waiters.get(request.n),
@@ -315,9 +313,9 @@ class RequestHandler:
     def _settle(self, session: Session, request: protocol.SettleAndClaim) -> None:
         n = request.n
         session.advance_watermark(request.seen)
-        known = session.results.known.get(n)
-        if known is not None:
-            stale = known[0]
+        recorded = session.request_log.results.get(n)
+        if recorded is not None:
+            stale = recorded[0]
             if isinstance(stale, int):
                 raise InvalidOption(f"request number {n} was already used for a put")
             self.respond(session, protocol.SettleAndClaimResult(n, [], stale))
@@ -352,7 +350,7 @@ class RequestHandler:
             session.remove_leases(request.counters)
             session.recorded.append(n)
             if len(session.recorded) > _MAX_RECORDED:
-                session.results.known.pop(session.recorded.popleft(), None)
+                session.request_log.results.pop(session.recorded.popleft(), None)
             self.respond(session, protocol.SettleAndClaimResult(n, [], request.stale_positions()))
 
     async def _settle_and_claim(self, session: Session, request: protocol.SettleAndClaim) -> None:
@@ -375,7 +373,7 @@ class RequestHandler:
         session.cache_result(n, stale)
         wire_leases, size = await self._deliver(session, leases, request)
         while leases and not wire_leases and session.address is not None:
-            # It does not read what it has asked for: that went to others.
+            # The leases were released because the client was not reading. Claim again later.
             await session.wait_writable()
             leases = await self._claim(session, request, (), stale)
             wire_leases, size = await self._deliver(session, leases, request)
@@ -384,7 +382,7 @@ class RequestHandler:
     @staticmethod
     def _pairs(
         dispositions: Sequence[protocol.WireDisposition], found: Sequence[Any], stale: list[int]
-    ) -> list[tuple[int, Lease, Ending]]:
+    ) -> list[tuple[int, Lease, Disposition]]:
         pairs = []
         for position, held in enumerate(found):
             if held is None:
@@ -394,7 +392,7 @@ class RequestHandler:
         return pairs
 
     async def _settle_now(
-        self, pairs: Sequence[tuple[int, Lease, Ending]], stale: list[int]
+        self, pairs: Sequence[tuple[int, Lease, Disposition]], stale: list[int]
     ) -> None:
         stale_leases = await self._engine.asettle(
             [(lease, disposition) for _, lease, disposition in pairs]
@@ -405,14 +403,14 @@ class RequestHandler:
         self,
         session: Session,
         request: protocol.SettleAndClaim,
-        pairs: Sequence[tuple[int, Lease, Ending]],
+        pairs: Sequence[tuple[int, Lease, Disposition]],
         stale: list[int],
     ) -> list[Lease]:
         engine, group = self._engine, self.group(request.group)
         limit = min(request.most, engine.limits.batch_messages)
-        if group.queue.large:
+        if group.queue.has_large_bodies:
             limit = min(limit, _MAX_LARGE_CLAIM)
-        result = await engine.aexchange(
+        result = await engine.asettle_and_claim(
             group,
             [(lease, disposition) for _, lease, disposition in pairs],
             limit,
@@ -428,7 +426,10 @@ class RequestHandler:
     async def _deliver(
         self, session: Session, leases: list[Lease], request: protocol.SettleAndClaim
     ) -> tuple[list[protocol.WireLease], int]:
-        """Make what is sent of new leases; those that do not fit, or find nobody, go back."""
+        """Add leases to the session, and return their wire form and estimated size.
+
+        Leases are released if they exceed the size limit or the client cannot receive them.
+        """
         wire_leases: list[protocol.WireLease] = []
         size = 64
         undelivered: list[Lease] = []
@@ -443,8 +444,8 @@ class RequestHandler:
                 undelivered.append(lease)
                 continue
             if request.keep:
-                engine.keep(lease, alive)
-            if lease.deadline != deadline:  # those of one claim end together
+                engine.auto_renew(lease, alive)
+            if lease.deadline != deadline:  # the leases of one claim share a deadline
                 deadline = lease.deadline
                 remaining_ms = max(0, round((deadline - now) * 1000))
             max_attempts, suspect = lease.max_attempts, lease.is_suspect
@@ -472,13 +473,13 @@ class RequestHandler:
     def _lease(self, session: Session, token: protocol.LeaseToken) -> Lease:
         held = session.find(token)
         if held is None:
-            raise StaleLease(f"the lease of message {token.seq} no longer counts")
+            raise StaleLease(f"lease on message {token.seq} has expired or was already settled")
         return held.lease
 
     async def _extend(self, session: Session, request: protocol.Extend) -> None:
         lease = self._lease(session, request.token)
         seconds = max(0, request.ms) / 1000
-        # Not here: it waits for the broker's lock, under which others sync.
+        # Use a thread, because this waits for the writer lock, which is held during fsync.
         await self._loop.run_in_executor(None, self._engine.extend, lease, seconds)
         self.respond(session, protocol.Ok(request.n))
 
@@ -486,28 +487,26 @@ class RequestHandler:
         try:
             lease = self._lease(session, request.token)
         except StaleLease:
-            return  # it has no answer: Lost tells
+            return  # the client is notified by LeasesLost
         if request.on:
-            self._engine.keep(lease, session.is_alive)
+            self._engine.auto_renew(lease, session.is_alive)
         else:
-            self._engine.unkeep(lease)
+            self._engine.stop_auto_renew(lease)
 
     async def _bye(self, session: Session, request: protocol.Bye) -> None:
-        session.tasks.pop(request.n, None)  # the end of the session must not cancel this
+        session.tasks.pop(request.n, None)  # so that closing the session does not cancel this task
         await self._close_session(session)
         session.enqueue(protocol.Ok(request.n))
         self._flush(session)
 
 
-def _recorded_put_result(n: int, known: Answer) -> protocol.PutResult:
-    """Return the answer to a put that was done before."""
-    first = known[0]
+def _recorded_put_result(n: int, recorded: Answer) -> protocol.PutResult:
+    first = recorded[0]
     return protocol.PutResult(n, first if isinstance(first, int) else next(iter(first), 0))
 
 
-def _recorded_rows_result(n: int, known: Answer) -> protocol.PutRowsResult:
-    """Return the answer to a put of rows that was done before."""
-    first, second = known
+def _recorded_rows_result(n: int, recorded: Answer) -> protocol.PutRowsResult:
+    first, second = recorded
     if isinstance(first, int) or isinstance(second, int):
-        raise InvalidOption(f"request {n} was another one before")
+        raise InvalidOption(f"request number {n} was already used for another kind of request")
     return protocol.PutRowsResult(n, first, second)

@@ -1,10 +1,4 @@
-"""One socket of a host with its monitor: what comes in through it, who comes and goes.
-
-Knows: ZeroMQ's edge-triggered descriptors and its monitor, that answers leave by the same door.
-Does not know: frames, sessions, when anything is read.
-
-Clients of all doors are told apart by their addresses: the door's mark, then what ZeroMQ says.
-"""
+"""The host's ZeroMQ sockets: a Unix socket, and an optional TCP endpoint with authentication."""
 
 from __future__ import annotations
 
@@ -24,54 +18,58 @@ from embedq.ipc import keys
 from embedq.ipc.keys import HostKeys, KeyPair
 
 if TYPE_CHECKING:
-    from embedq.broker.desk import Desk
+    from embedq.broker.engine import Engine
 
 
-#: Messages from this size on are lent to ZeroMQ, not copied: to get one back takes 0.3 ms.
+#: Messages of at least this size are sent without copying, which has a fixed cost of 0.3 ms.
 _ZERO_COPY_BYTES: Final = 1 << 20
-#: Milliseconds that a closing host spends on its last words.
+#: Time allowed for sending queued messages when a socket is closed.
 _LINGER_MS: Final = 200
-#: What a monitor sends first: the event, and here a descriptor or what went wrong.
+#: The first part of a monitor message: the event, and a descriptor or an error code.
 _EVENT: Final = struct.Struct("=HI")
 _HANDSHAKE_FAILED: Final = (
     zmq.EVENT_HANDSHAKE_FAILED_PROTOCOL | zmq.EVENT_HANDSHAKE_FAILED_NO_DETAIL
 )
 LOCAL: Final = b"l"
 REMOTE: Final = b"r"
-#: Messages in the queues of one connection, beyond what waits in its session.
+#: Messages that libzmq queues per connection, in addition to the session's outbox.
 _HIGH_WATER_MARK: Final = 16
-#: The host itself asks rarely: clients do (line.py), and this is for programs that do not.
+#: A fallback for peers that do not send heartbeats themselves.
 _HEARTBEAT_MS: Final = 15_000
 _HEARTBEAT_TIMEOUT_MS: Final = 3_000
-#: A program that connects and says nothing has that long.
 _HANDSHAKE_MS: Final = 5_000
 _ZAP_ENDPOINT: Final = "inproc://zeromq.zap.01"
 Context = zmq.Context[zmq.Socket[bytes]]
 _log = logging.getLogger("embedq.ipc")
-#: What the host's socket calls itself in its questions.
+#: The ZAP domain of the TCP socket.
 DOMAIN: Final = b"embedq"
-#: Status codes of ZAP.
+#: ZAP status codes.
 ALLOWED: Final = b"200"
 REFUSED: Final = b"400"
 INTERNAL_ERROR: Final = b"500"
 _ZAP_VERSION: Final = b"1.0"
 _ZAP_FIELDS: Final = 7  # version, request, domain, address, identity, mechanism, key
-#: Seconds between two events about refusals: a program that tries for ever must not fill a log.
+#: Minimum interval between reports of refused connections, to avoid flooding the log.
 _REPORT_INTERVAL_S: Final = 1.0
 OnRefused = Callable[[str, str, int], object]
-#: Seconds between two attempts to bind an address that somebody has.
 _BIND_RETRY_S: Final = 1.0
 
 
 class MonitorEvent(NamedTuple):
-    """What a monitor tells. `what`: "listening", "accepted", "closed" or "failed"."""
+    """A socket monitor event.
+
+    `kind` is "listening", "accepted", "closed" or "failed". For "failed", `fd` is an error code.
+    """
 
     kind: str
     fd: int
 
 
 class RouterSocket:
-    """A bound socket. `mark`: one byte that no other door of the host has."""
+    """A monitored ROUTER socket, driven by the event loop.
+
+    A client's address is the one-byte `prefix`, which identifies the socket, plus its routing ID.
+    """
 
     def __init__(
         self, prefix: bytes, socket: zmq.Socket[bytes], monitor: zmq.Socket[bytes]
@@ -88,7 +86,7 @@ class RouterSocket:
         read: Callable[[RouterSocket], object],
         read_monitor: Callable[[RouterSocket], object],
     ) -> None:
-        """Bind, and call `read` and `read_monitor` when there is something. Raises ZMQError."""
+        """Bind and register the read callbacks. Raises ZMQError."""
         self._socket.bind(endpoint)
         self._read = read
         loop = asyncio.get_running_loop()
@@ -97,13 +95,13 @@ class RouterSocket:
         loop.call_soon(self.read)
 
     def unbind(self, endpoint: str) -> None:
-        """Listen at an address no more; its file stays, as do connections that are there."""
+        """Stop listening. The socket file and existing connections remain."""
         with suppress(zmq.ZMQError):
             self._socket.unbind(endpoint)
         self._recheck()
 
     def rebind(self, endpoint: str) -> None:
-        """Listen at the same address anew: its file was removed. Raises OSError."""
+        """Bind again, which recreates the socket file. Raises OSError."""
         self.unbind(endpoint)
         try:
             self._socket.bind(endpoint)
@@ -114,35 +112,35 @@ class RouterSocket:
 
     @property
     def endpoint(self) -> str:
-        """Where it listens: the port is the true one."""
+        """The bound address, including the actual port."""
         return str(self._socket.getsockopt(zmq.LAST_ENDPOINT).rstrip(b"\0").decode())
 
     def read(self) -> None:
-        """Let what has come be read."""
+        """Invoke the read callback."""
         self._read_scheduled = False
         self._read(self)
 
     def schedule_read(self) -> None:
-        """The descriptor tells of changes only: whoever sees something unread must say so."""
+        """Schedule a read. The descriptor is edge-triggered and does not signal unread input."""
         if not self._read_scheduled:
             self._read_scheduled = True
             asyncio.get_running_loop().call_soon(self.read)
 
     def monitor_events(self) -> Iterator[MonitorEvent]:
-        """Take what the monitor tells."""
+        """Yield the pending monitor events."""
         while _events(self._monitor) & zmq.POLLIN:
             event, value = _EVENT.unpack(self._monitor.recv_multipart(zmq.NOBLOCK)[0])
             yield MonitorEvent(_event_kind(event), value)
 
     def receive(self) -> tuple[bytes, list[Any]] | None:
-        """Take a message: the address of its sender, and its parts; None: there is none."""
+        """Return the sender's address and the parts of the next message, or None."""
         if not _events(self._socket) & zmq.POLLIN:
             return None
         address, *parts = self._socket.recv_multipart(zmq.NOBLOCK, copy=False)
         return self.prefix + address.bytes, parts
 
     def send(self, address: bytes, data: bytes) -> bool:
-        """Send one message; False: the client does not take it now."""
+        """Send a message without blocking. Return False if the client's queue is full."""
         if self._socket.closed:
             return True
         copy = len(data) < _ZERO_COPY_BYTES
@@ -153,18 +151,18 @@ class RouterSocket:
         except zmq.ZMQError as error:
             if error.errno != zmq.EHOSTUNREACH:
                 raise
-            # It is gone; the monitor tells, too. When it is back, it asks again.
+            # The client has disconnected and will resend its requests if it reconnects.
         finally:
             self._recheck()
         return True
 
     def _recheck(self) -> None:
-        """Whatever uses the socket takes its signal: also what it refuses to do."""
+        """Check for input, because even a failed socket operation consumes the edge trigger."""
         if _events(self._socket) & zmq.POLLIN:
             self.schedule_read()
 
     def close(self) -> None:
-        """Listen no more. What was sent last still goes out, in a moment."""
+        """Close the socket. Queued messages are still sent for a short time."""
         loop = asyncio.get_running_loop()
         if not self._socket.closed:
             loop.remove_reader(self._monitor.fileno())
@@ -175,17 +173,17 @@ class RouterSocket:
 
 
 def _events(socket: zmq.Socket[Any]) -> int:
-    """Return what a socket is ready for; asking also rearms its descriptor."""
+    """Return the socket's readiness flags. This also rearms its descriptor."""
     return int(socket.getsockopt(zmq.EVENTS))
 
 
-def source_fd(part: Any) -> int:  # noqa: ANN401  # a frame of ZeroMQ
-    """Return the descriptor of the connection that a part of a message came over."""
+def source_fd(part: Any) -> int:  # noqa: ANN401
+    """Return the descriptor on which a `zmq.Frame` was received."""
     return int(part.get(zmq.SRCFD))
 
 
-def key_name(part: Any) -> str:  # noqa: ANN401  # as above
-    """Return the name of the key that the sender of a part has shown, "" for none."""
+def key_name(part: Any) -> str:  # noqa: ANN401
+    """Return the name of the key that authenticated a `zmq.Frame`, or an empty string."""
     try:
         return str(part.get("User-Id"))
     except zmq.ZMQError:
@@ -201,25 +199,25 @@ def _event_kind(event: int) -> str:
 
 
 def local_router(context: Context, max_bytes: int) -> RouterSocket:
-    """Return a socket for the other processes of this machine and user, not yet bound.
+    """Return an unbound socket for local processes of the same user.
 
-    `most_bytes`: of one message; a client that sends more loses its connection.
+    A client that sends a message larger than `max_bytes` is disconnected.
     """
     socket = _create_socket(context, max_bytes)
-    with suppress(zmq.ZMQError):  # only on Linux: elsewhere the folder's mode says it
+    with suppress(zmq.ZMQError):  # Linux only; other systems rely on the directory mode
         socket.setsockopt(zmq.IPC_FILTER_UID, os.getuid())
     events = zmq.EVENT_LISTENING | zmq.EVENT_ACCEPTED | zmq.EVENT_DISCONNECTED
     return RouterSocket(LOCAL, socket, socket.get_monitor_socket(events))
 
 
 def _curve_router(context: Context, max_bytes: int, pair: KeyPair, endpoint: str) -> RouterSocket:
-    """Return a socket for clients on other machines that have a key. `asked` must be open."""
+    """Return an unbound socket that requires CURVE authentication through `_zap_socket`."""
     socket = _create_socket(context, max_bytes)
     socket.setsockopt(zmq.CURVE_SERVER, 1)
     socket.setsockopt(zmq.CURVE_PUBLICKEY, pair.public)
     socket.setsockopt(zmq.CURVE_SECRETKEY, pair.secret)
     socket.setsockopt(zmq.ZAP_DOMAIN, DOMAIN)
-    socket.setsockopt(zmq.ZAP_ENFORCE_DOMAIN, 1)  # nobody is let in while nobody is asked
+    socket.setsockopt(zmq.ZAP_ENFORCE_DOMAIN, 1)  # refuse everyone if there is no ZAP handler
     socket.setsockopt(zmq.HANDSHAKE_IVL, _HANDSHAKE_MS)
     socket.setsockopt(zmq.IPV6, int("[" in endpoint))
     events = zmq.EVENT_LISTENING | zmq.EVENT_ACCEPTED | zmq.EVENT_DISCONNECTED
@@ -228,7 +226,7 @@ def _curve_router(context: Context, max_bytes: int, pair: KeyPair, endpoint: str
 
 
 def _zap_socket(context: Context) -> zmq.Socket[bytes]:
-    """Return the socket over which ZeroMQ asks who may come in, bound."""
+    """Bind and return the socket on which libzmq sends authentication requests."""
     socket = context.socket(zmq.ROUTER)
     socket.setsockopt(zmq.LINGER, 0)
     socket.bind(_ZAP_ENDPOINT)
@@ -239,8 +237,8 @@ def _create_socket(context: Context, max_bytes: int) -> zmq.Socket[bytes]:
     socket = context.socket(zmq.ROUTER)
     options: tuple[tuple[int, int], ...] = (
         (zmq.LINGER, 0),
-        (zmq.ROUTER_HANDOVER, 1),  # the same address again is the same client, back
-        (zmq.ROUTER_MANDATORY, 1),  # says when a client does not read, and loses nothing
+        (zmq.ROUTER_HANDOVER, 1),  # a new connection replaces one with the same routing ID
+        (zmq.ROUTER_MANDATORY, 1),  # report a full queue instead of dropping the message
         (zmq.MAXMSGSIZE, max_bytes),
         (zmq.SNDHWM, _HIGH_WATER_MARK),
         (zmq.RCVHWM, _HIGH_WATER_MARK),
@@ -254,9 +252,13 @@ def _create_socket(context: Context, max_bytes: int) -> zmq.Socket[bytes]:
 
 
 class ZapAuthenticator:
-    """Answers who may come in, and counts who may not.
+    """Authenticates TCP clients by public key, using ZAP (rfc.zeromq.org/spec/27).
 
-    `tell(address, why, count)`: connections were refused; `address` and `why` are the last one's.
+    The key folder is read on every connection, so changes need no restart. Only a client that
+    knows the host's public key reaches this step.
+
+    `on_refused(address, reason, count)` receives the latest refusal and the number of refusals
+    since its previous call.
     """
 
     def __init__(
@@ -270,7 +272,7 @@ class ZapAuthenticator:
         self.refused = 0
 
     def reply(self, parts: Sequence[bytes]) -> list[bytes]:
-        """Return the answer to one question, its envelope included."""
+        """Return the reply to a ZAP request. Both include the routing envelope."""
         empty = list(parts).index(b"")
         envelope, body = list(parts[: empty + 1]), list(parts[empty + 1 :])
         request = body[1] if len(body) > 1 else b""
@@ -285,15 +287,15 @@ class ZapAuthenticator:
             or body[2] != DOMAIN
             or body[5] != b"CURVE"
         ):
-            self.refuse("", "it did not come with a key")
+            self.refuse("", "the client did not present a key")
             return REFUSED, ""
         address, key = body[3].decode("ascii", "replace"), body[6]
         try:
             name = keys.allowed(self._clients).get(key)
         except (EmbedqError, OSError) as error:
-            if self._monotonic() >= self._next_report_at:  # as often as that is told
-                _log.error("nobody can connect: %s", error)
-            self.refuse(address, f"the allowed keys cannot be read: {error}")
+            if self._monotonic() >= self._next_report_at:  # rate-limited like the event
+                _log.error("refusing all TCP clients: %s", error)
+            self.refuse(address, f"cannot read the allowed keys: {error}")
             return INTERNAL_ERROR, ""
         if name is None:
             self.refuse(address, f"the key {key.hex()} is not in {self._clients}")
@@ -301,7 +303,7 @@ class ZapAuthenticator:
         return ALLOWED, name
 
     def refuse(self, address: str, reason: str) -> None:
-        """Count somebody who is not let in, and tell, not too often."""
+        """Count a refused connection and report it, subject to the rate limit."""
         self.refused += 1
         self._unreported += 1
         now = self._monotonic()
@@ -313,21 +315,23 @@ class ZapAuthenticator:
 
 
 class TcpConfig(NamedTuple):
-    """Where a host serves other machines, and with which keys."""
+    """The address and keys of the host's TCP endpoint."""
 
     endpoint: str
     keys: HostKeys
 
 
 class TcpEndpoint:
-    """Serves other machines as soon as the address can be bound. Belongs to the server's loop."""
+    """The endpoint for remote clients."""
 
-    def __init__(self, context: Context, max_bytes: int, config: TcpConfig, engine: Desk) -> None:
+    def __init__(
+        self, context: Context, max_bytes: int, config: TcpConfig, engine: Engine
+    ) -> None:
         self._config = config
         self._engine = engine
         self._retry: asyncio.TimerHandle | None = None
         self._last_error = ""
-        #: The true port, once it listens.
+        #: The actual port, once bound.
         self.port: int | None = None
         self.authenticator = ZapAuthenticator(
             config.keys.clients, self._on_refused, engine.monotonic
@@ -340,7 +344,7 @@ class TcpEndpoint:
         read: Callable[[RouterSocket], object],
         read_monitor: Callable[[RouterSocket], object],
     ) -> None:
-        """Listen now, or again and again until it works."""
+        """Bind, retrying in the background while the address is unavailable."""
         loop = asyncio.get_running_loop()
         loop.add_reader(self._zap.fileno(), self._serve_zap)
         loop.call_soon(self._serve_zap)
@@ -357,7 +361,7 @@ class TcpEndpoint:
         except zmq.ZMQError as error:
             if self._last_error != str(error):
                 self._last_error = str(error)
-                detail = f"other machines cannot connect to {endpoint} yet: {error}"
+                detail = f"cannot listen on {endpoint}, retrying: {error}"
                 self._engine.events.emit("not_served", path=self._engine.path, detail=detail)
             loop = asyncio.get_running_loop()
             self._retry = loop.call_later(_BIND_RETRY_S, self._bind, read, read_monitor)
@@ -367,19 +371,18 @@ class TcpEndpoint:
         self._engine.events.emit("reachable", endpoint=endpoint)
 
     def on_handshake_failed(self, code: int) -> None:
-        """A handshake has failed before anybody was asked about its key."""
+        """Report a handshake that failed before authentication."""
         if code == zmq.PROTOCOL_ERROR_ZMTP_MECHANISM_MISMATCH:
-            reason = "it does not encrypt"
+            reason = "the client does not use encryption"
         elif code == zmq.PROTOCOL_ERROR_ZMTP_CRYPTOGRAPHIC:
-            reason = "it has the public key of another host"
-        elif code < zmq.PROTOCOL_ERROR_ZMTP_UNSPECIFIED:  # an errno: its end was quicker than ours
-            reason = "it hung up before it had shown a key, as a client does that does not encrypt"
+            reason = "the client uses the public key of another host"
+        elif code < zmq.PROTOCOL_ERROR_ZMTP_UNSPECIFIED:  # an errno
+            reason = "the client disconnected during the handshake; it may not use encryption"
         else:
-            reason = f"it is no client of embedq ({code:#x})"
+            reason = f"the peer is not an embedq client (ZMTP error {code:#x})"
         self.authenticator.refuse("", reason)
 
     def _serve_zap(self) -> None:
-        """Answer what ZeroMQ asks about those who come."""
         while _events(self._zap) & zmq.POLLIN:
             parts = self._zap.recv_multipart(zmq.NOBLOCK)
             if b"" in parts:
@@ -389,7 +392,7 @@ class TcpEndpoint:
         self._engine.events.emit("client_refused", address=address, why=reason, count=count)
 
     def close(self) -> None:
-        """Let nobody in any more."""
+        """Close the sockets and stop retrying the bind."""
         if self._retry is not None:
             self._retry.cancel()
         self.router.close()

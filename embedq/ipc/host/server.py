@@ -1,8 +1,4 @@
-"""The socket of a host stays where others look for it, and is shut while nobody can be served.
-
-Knows: that its file may be removed, that libzmq ends the process where it cannot accept.
-Does not know: who is served, frames, sessions.
-"""
+"""The IPC server: one thread whose event loop serves all client processes."""
 
 from __future__ import annotations
 
@@ -18,7 +14,7 @@ from typing import TYPE_CHECKING, Any, Final, NamedTuple
 
 import msgspec
 
-from embedq.broker.desk import Desk
+from embedq.broker.engine import Engine
 from embedq.errors import EmbedqError, StoreFailed
 from embedq.ipc import protocol, runtime_dir
 from embedq.ipc.host.requests import RequestHandler
@@ -31,28 +27,29 @@ from embedq.storage import descriptors
 from embedq.storage.fork import on_fork
 
 if TYPE_CHECKING:
-    from embedq.broker.leases import Lease
+    from embedq.broker.state import Lease
     from embedq.ipc.host.router import RouterSocket, TcpConfig, TcpEndpoint
 
 
 _log = logging.getLogger("embedq.ipc")
 
-#: Seconds between two looks.
 _WATCHDOG_INTERVAL_S: Final = 0.25
-#: With fewer than these to spare nobody is let in: the application is to have them.
+#: With fewer free descriptors than this, the server stops accepting connections.
 _RESERVED_DESCRIPTORS: Final = 12
-#: Messages read in one turn of the loop: answers must leave between two.
+#: Limit on messages read per loop iteration, so that responses are not delayed.
 _MAX_READS: Final = 256
 _START_TIMEOUT_S: Final = 10.0
 _RETRY_S: Final = 0.05
-#: Characters of what a client calls itself.
 _MAX_NAME_LENGTH: Final = 200
-#: Frames kept for a client whose session is being opened.
+#: Limit on frames buffered for a client whose session is still being opened.
 _MAX_EARLY_FRAMES: Final = 256
 
 
 class SocketWatchdog:
-    """Looks after one door, bound at a path, now and then. Lives on the loop."""
+    """Recreates a deleted socket file, and stops listening while descriptors are low.
+
+    libzmq aborts the process if it cannot accept a connection for lack of descriptors.
+    """
 
     def __init__(self, router: RouterSocket, path: Path) -> None:
         self._router = router
@@ -65,7 +62,7 @@ class SocketWatchdog:
         self._timer = asyncio.get_running_loop().call_later(_WATCHDOG_INTERVAL_S, self._check)
 
     def stop(self) -> None:
-        """Look no more."""
+        """Cancel the periodic check."""
         self._timer.cancel()
 
     def _check(self) -> None:
@@ -73,22 +70,21 @@ class SocketWatchdog:
             if not descriptors.are_free(_RESERVED_DESCRIPTORS):
                 self._suspend()
             elif self._suspended:
-                if descriptors.are_free(
-                    REQUIRED_DESCRIPTORS
-                ):  # more, or it would open and shut all the time
-                    self._rebind("descriptors are free again")
+                # The higher threshold prevents rapid switching between the two states.
+                if descriptors.are_free(REQUIRED_DESCRIPTORS):
+                    self._rebind("file descriptors are available again")
             elif not self._path.exists():
-                self._rebind("it was removed while it was served")
+                self._rebind("the file was deleted")
         except (OSError, EmbedqError) as error:
-            _log.warning("%s cannot be made anew: %s", self._path, error)
+            _log.warning("cannot recreate socket %s: %s", self._path, error)
         self._schedule()
 
     def _suspend(self) -> None:
-        """Let nobody in. Connections that are there stay."""
+        """Stop accepting connections. Existing connections stay open."""
         if not self._suspended:
             self._suspended = True
             _log.warning(
-                "%s lets no other process in: fewer than %d file descriptors are free; %s",
+                "%s is not accepting connections: fewer than %d file descriptors are free; %s",
                 self._path,
                 _RESERVED_DESCRIPTORS,
                 descriptors.HINT,
@@ -97,14 +93,14 @@ class SocketWatchdog:
             runtime_dir.remove(self._path)
 
     def _rebind(self, reason: str) -> None:
-        _log.warning("%s is made anew: %s", self._path, reason)
+        _log.warning("recreating socket %s: %s", self._path, reason)
         runtime_dir.create_runtime_dir(self._path.parent)
         self._router.rebind(self._endpoint)
         self._suspended = False
 
 
 class ServerStats(NamedTuple):
-    """What a server has seen. `sessions` and `connections` are those of now."""
+    """The current numbers of sessions and connections, and totals since the server started."""
 
     sessions: int
     connections: int
@@ -114,16 +110,19 @@ class ServerStats(NamedTuple):
 
 
 class Server:
-    """Serves the desk of a host to the other processes of this machine and user.
+    """Serves an engine to client processes.
 
-    `path`: the database, beside which the socket is. `verbs`: the calls that clients may make.
-    `listening`: where clients on other machines are served, too; None: nowhere. `on_empty`, called
-    on the loop: the last session has ended; True: its client left in order, and waits for that.
+    Args:
+        path: The database path, which determines the socket path.
+        handlers: The RPC handlers; by default those of `engine.admin`.
+        grace_s: Seconds for which a disconnected client keeps its leases.
+        tcp: An additional endpoint for remote clients.
+        on_empty: Called on the server thread when the last session ends; see `OnEmpty`.
     """
 
     def __init__(
         self,
-        engine: Desk,
+        engine: Engine,
         path: str | os.PathLike[str],
         *,
         handlers: Mapping[str, Handler] | None = None,
@@ -137,7 +136,7 @@ class Server:
         handlers = handlers or verbs  # TEMP-ALIAS
         self._engine = engine
         self._folder = runtime_dir.resolve_runtime_dir(path)
-        self._handlers = rpc_handlers(engine.office) if handlers is None else handlers
+        self._handlers = rpc_handlers(engine.admin) if handlers is None else handlers
         self._grace_s = grace_s
         self._socket_path = runtime_dir.socket_path(self._folder, engine.store.epoch)
         self.endpoint = runtime_dir.endpoint_of(self._socket_path)
@@ -150,12 +149,11 @@ class Server:
         self._loop: asyncio.AbstractEventLoop | None = None
         self._started = threading.Event()
         self._failure: BaseException | None = None
-        self.surviving_leases: frozenset[Lease] = (
-            frozenset()
-        )  # what clients can show to the next host
+        #: After `stop`, the leases that running clients can present to the next host.
+        self.surviving_leases: frozenset[Lease] = frozenset()
         self._pid = 0
         self._listening_fds: list[int] = []
-        #: Bytes that may wait for a client that does not read, before it is dropped.
+        #: A client with more unread response data than this is dropped.
         self.max_unsent_bytes = MAX_UNSENT_BYTES
         self.messages = self.frames = 0
         self._blocked: dict[Session, bytes] = {}
@@ -165,42 +163,42 @@ class Server:
     outlived = property(lambda s: s.surviving_leases)  # TEMP-ALIAS outlived -> surviving_leases
 
     def start(self) -> None:
-        """Bind the socket and serve on a thread of its own; the lock file names the socket.
+        """Start the server thread and publish the socket in the lock file.
 
-        Raises InsecurePermissions, StoreFailed: then nobody is served.
+        Raises InsecurePermissions or StoreFailed if the server cannot start.
         """
         runtime_dir.create_runtime_dir(self._folder)
         self._pid = os.getpid()
         self._thread = threading.Thread(target=self._run, name="embedq-ipc", daemon=True)
         self._thread.start()
         if not self._started.wait(_START_TIMEOUT_S):
-            raise StoreFailed(f"{self.endpoint}: the server did not start in {_START_TIMEOUT_S} s")
+            raise StoreFailed(f"{self.endpoint}: IPC server startup exceeded {_START_TIMEOUT_S} s")
         if self._failure is not None:
             raise StoreFailed(
-                f"{self.endpoint}: the socket cannot be served: {self._failure}"
+                f"{self.endpoint}: cannot start the IPC server: {self._failure}"
             ) from self._failure
         self._announce(self.endpoint)
         on_fork(self)
         try:
             runtime_dir.remove_stale_files(self._folder, self._engine.store.epoch)
         except (OSError, StoreFailed) as error:
-            _log.warning("what earlier hosts left in %s stays there: %s", self._folder, error)
+            _log.warning("cannot remove stale files from %s: %s", self._folder, error)
 
     def stop(self, reason: str = "") -> None:
-        """Say goodbye to the clients and serve no more. Safe to call twice; nothing in a fork."""
+        """Notify the clients and stop. Idempotent; does nothing in a forked child."""
         thread, loop = self._thread, self._loop
         if thread is None or self._pid != os.getpid():
             return
         self._thread = None
         self._announce("")
         if loop is not None:
-            with suppress(RuntimeError):  # it has ended by itself
+            with suppress(RuntimeError):  # the loop is already closed
                 loop.call_soon_threadsafe(self._shut_down, reason)
         thread.join()
         runtime_dir.remove(self._socket_path)
 
     def forked_in_child(self) -> None:
-        """Let go of the parent's connections in a child: they must not outlive the parent."""
+        """Close the inherited sockets, so that clients notice when the parent exits."""
         path = str(self._socket_path)
         sessions = getattr(self, "_sessions", None)
         fds = [] if sessions is None else sessions.connections.fds()
@@ -211,19 +209,19 @@ class Server:
 
     def _announce(self, endpoint: str) -> None:
         announce = getattr(self._engine.store, "announce", None)
-        if announce is not None:  # a store in memory has no lock file
+        if announce is not None:  # an in-memory store has no lock file
             announce(endpoint)
 
     def report(self, report: WorkerExit) -> None:
-        """Take in how a process ended that this process watched over. From any thread."""
+        """Report the exit of one of this process's workers. Thread-safe."""
         loop = self._loop
         if loop is not None:
-            with suppress(RuntimeError):  # it serves no longer
+            with suppress(RuntimeError):  # the loop is closed
                 loop.call_soon_threadsafe(self._sessions.on_worker_exit, report)
 
     @property
     def stats(self) -> ServerStats:
-        """What has happened so far. Roughly: other threads do not wait for the loop."""
+        """Approximate statistics, read without synchronizing with the server thread."""
         if not self._started.is_set() or self._failure is not None:
             return ServerStats(0, 0, 0, 0, 0)
         sessions = self._sessions
@@ -239,9 +237,9 @@ class Server:
     def _run(self) -> None:
         try:
             descriptors.check(REQUIRED_DESCRIPTORS)
-            with asyncio.Runner() as runner:  # first the loop: it may not be to be had
+            with asyncio.Runner() as runner:  # may fail, so do this before creating the coroutine
                 runner.run(self._serve())
-        except BaseException as error:  # noqa: BLE001  # told to who starts it
+        except BaseException as error:  # noqa: BLE001  # raised by `start`, or fails the broker
             if not self._started.is_set():
                 self._failure = error
             else:
@@ -263,7 +261,7 @@ class Server:
             loop.default_exception_handler(context)
 
     async def _serve(self) -> None:
-        import zmq  # noqa: PLC0415  # 30 ms: only who serves pays for it, on this thread
+        import zmq  # noqa: PLC0415  # takes 30 ms to import, so do it on this thread
 
         self._stopped = asyncio.get_running_loop().create_future()
         asyncio.get_running_loop().set_exception_handler(self._on_loop_error)
@@ -282,7 +280,7 @@ class Server:
             self._flush_later,
             self._sessions.close_session,
         )
-        self._loop = asyncio.get_running_loop()  # last: from now on others call it
+        self._loop = asyncio.get_running_loop()  # set last, because other threads check it
         context = zmq.Context()
         try:
             self._bind(context)
@@ -300,11 +298,8 @@ class Server:
             self.surviving_leases = self._sessions.close()
             context.term()
 
-    def _bind(self, context: Any) -> None:  # noqa: ANN401  # of ZeroMQ, see `_serve`
-        from embedq.ipc.host.router import (
-            TcpEndpoint,  # noqa: PLC0415  # it loads ZeroMQ
-            local_router,  # noqa: PLC0415  # as above
-        )
+    def _bind(self, context: Any) -> None:  # noqa: ANN401  # a zmq.Context
+        from embedq.ipc.host.router import TcpEndpoint, local_router  # noqa: PLC0415
 
         limit = self._engine.limits.batch_bytes + protocol.OVERHEAD
         router = local_router(context, limit)
@@ -340,7 +335,6 @@ class Server:
                 self._sessions.on_connection_closed(disconnected)
 
     def _read(self, router: RouterSocket) -> None:
-        """Read what has come, as far as one turn of the loop goes."""
         if self._stopped.done():
             return
         self._read_monitor(router)
@@ -380,15 +374,12 @@ class Server:
     def _on_hello(
         self, router: RouterSocket, address: bytes, part: Any, hello: protocol.Hello
     ) -> None:  # noqa: ANN401
-        from embedq.ipc.host.router import (
-            key_name,  # noqa: PLC0415  # it loads ZeroMQ
-            source_fd,  # noqa: PLC0415  # it loads ZeroMQ
-        )
+        from embedq.ipc.host.router import key_name, source_fd  # noqa: PLC0415  # imports zmq
 
         self._read_monitor(router)
         name = hello.name[:_MAX_NAME_LENGTH]
         if self._tcp is not None and router is self._tcp.router:
-            # Its files are on another machine, and nothing here may be read because it says so.
+            # Never open a local path supplied by a remote client.
             hello = msgspec.structs.replace(hello, marks=None, name=f"{key_name(part)}/{name}")
         elif name != hello.name:
             hello = msgspec.structs.replace(hello, name=name)
@@ -404,7 +395,7 @@ class Server:
     def _handle(self, session: Session, requests: list[protocol.AnyRequest]) -> None:
         for request in requests:
             if isinstance(request, protocol.Hello):
-                self._reject(session.address or b"", session, "protocol_error", "a second Hello")
+                self._reject(session.address or b"", session, "protocol_error", "duplicate Hello")
                 return
             self._requests.handle(session, request)
 
@@ -416,7 +407,7 @@ class Server:
             self._sessions.refuse(address, code, text)
 
     def _flush_later(self, session: Session) -> None:
-        """Send what a session has to get once this turn of the loop is over."""
+        """Flush a session's outbox at the end of this loop iteration."""
         if not self._flushing:
             asyncio.get_running_loop().call_soon(self._flush_all)
         self._flushing[session] = None
@@ -429,7 +420,7 @@ class Server:
             self._sessions.schedule_lease_check()
 
     def _flush(self, session: Session) -> None:
-        """Send what a session has to get, as far as it takes it."""
+        """Send queued responses until the outbox is empty or the socket is full."""
         data = self._blocked.pop(session, None)
         while session.address is not None:
             if data is None:
@@ -440,17 +431,16 @@ class Server:
             if not self._send(session.address, data):
                 self._blocked[session] = data
                 if session.unsent_bytes + len(data) > self.max_unsent_bytes:
-                    self._sessions.drop(session, "too_slow", "the client does not read")
+                    self._sessions.drop(session, "too_slow", "the client is not reading responses")
                 self._retry_later()
                 return
             data = None
 
     def _send(self, address: bytes, data: bytes) -> bool:
-        """Send one message; False: the client does not take it now."""
         return self._routers[address[:1]].send(address, data)
 
     def _send_one(self, address: bytes, response: protocol.Response) -> None:
-        """Send an answer to somebody who has no session, if it takes it."""
+        """Send a frame outside any session, dropping it if the socket is full."""
         self._send(address, protocol.encode([response]))
 
     def _retry_later(self) -> None:
@@ -476,5 +466,5 @@ def _fail_unencodable(session: Session, frame: protocol.Response, error: Excepti
 
 def _decode(parts: list[Any]) -> list[protocol.AnyRequest]:
     if len(parts) != 1:
-        raise ProtocolError(f"a message of {len(parts)} parts, not 1")
+        raise ProtocolError(f"expected a single-part message, got {len(parts)} parts")
     return protocol.decode_requests(parts[0].buffer)

@@ -1,10 +1,4 @@
-"""What a host knows of one client: its leases, its open requests, what waits to be sent to it.
-
-Knows: places for marks, which numbers were answered, how much a client may leave unread.
-Does not know: sockets, the desk, when a session ends (sessions.py).
-
-Belongs to the thread of the server's loop, but for `is_alive`.
-"""
+"""The host's state for one client: its leases, in-flight requests and unsent responses."""
 
 from __future__ import annotations
 
@@ -14,9 +8,10 @@ from collections import OrderedDict, deque
 from collections.abc import Callable, Iterable, Mapping, Sequence
 from typing import Final, NamedTuple
 
-from embedq.broker.awaiting import LoopWaiter
-from embedq.broker.leases import Lease, is_singular
-from embedq.broker.numbered import Numbers
+from embedq.broker.aio import LoopWaiter
+from embedq.broker.idempotence import RequestLog
+from embedq.broker.leases import is_unique_counter
+from embedq.broker.state import Lease
 from embedq.ipc import protocol
 from embedq.ipc.progress import Progress, decode_words, read_words
 from embedq.ipc.protocol import Hello, LeaseToken, Response, WireDisposition
@@ -24,26 +19,22 @@ from embedq.message import ErrorInfo
 
 _log = logging.getLogger("embedq.ipc")
 
-#: Bytes of answers that wait for a client that does not read; beyond, nothing is claimed for it.
+#: Above either limit on unsent responses, claims are paused and events are dropped.
 BACKPRESSURE_BYTES: Final = 8 << 20
-#: Answers that wait likewise.
 BACKPRESSURE_FRAMES: Final = 1_000
-#: Bytes beyond which the client is dropped.
+#: Above this limit, the session is dropped.
 MAX_UNSENT_BYTES: Final = 256 << 20
 
-#: Answers to other requests than puts that are remembered, should they have to be repeated.
+#: Limit on call and claim results cached for resent requests.
 _MAX_CACHED_RESULTS: Final = 1_024
 
-#: Bytes of answers that go into one message of the wire, as far as there is more than one.
+#: Limits on a batch of frames. A single frame may be larger.
 _MESSAGE_BYTES: Final = 1 << 20
 _MESSAGE_FRAMES: Final = 1_000
 
 
 class SessionLease(NamedTuple):
-    """A lease of the session. `mark`: its place in the client's marks, -1 without one.
-
-    `outside`: a client of a listener has it, and none of our code runs with it.
-    """
+    """A lease and its slot in the client's progress table, or -1 if it has none."""
 
     lease: Lease
     slot: int
@@ -51,30 +42,30 @@ class SessionLease(NamedTuple):
 
 
 class Session:
-    """One client, from its first Hello until it leaves or is given up."""
+    """One client, across reconnects. Only `is_alive` may be called from other threads."""
 
     def __init__(
-        self, hello: Hello, results: Numbers, slots: int, *, recovering: bool = False
+        self, hello: Hello, request_log: RequestLog, slots: int, *, recovering: bool = False
     ) -> None:
         self.token = hello.session
-        self.results = results
-        self.id = results.session
-        #: Where answers go; None while it is not connected.
+        self.request_log = request_log
+        self.id = request_log.session
+        #: The client's routing address, or None while it is disconnected.
         self.address: bytes | None = None
         self.ended = False
-        #: An earlier host has left it: it has not said hello to this one.
+        #: True until the client's leases from previous hosts have been reissued.
         self.recovering = recovering
-        #: What came of it, once it has ended.
+        #: Why the session ended.
         self.cause: ErrorInfo | None = None
         self.update(hello)
         self.leases: dict[int, SessionLease] = {}
-        #: Counters of leases that a request under way will end.
+        #: Counters of leases that are being settled.
         self.settling: set[int] = set()
-        #: Counters of which the client said that their handlers run.
+        #: Counters of leases that the client reported as started in its Hello.
         self.known_started: set[int] = set()
-        #: What the leases of an earlier host were given out as: (epoch, counter), by counter.
+        #: The original (epoch, counter) of each lease from a previous host, by current counter.
         self.recovered: dict[int, tuple[int, int]] = {}
-        #: New counters of what was given anew, by the old ones, and the other way round.
+        #: For reissued leases: old counter to new counter, and the reverse.
         self._new_counters: dict[int, int] = {}
         self._old_counters: dict[int, int] = {}
         self._words: list[int] | None = None
@@ -84,42 +75,40 @@ class Session:
         self.committing: set[int] = set()
         self._cached_results: OrderedDict[int, object] = OrderedDict()
         self._watermark = 0
-        #: Request numbers of the latest settlements recorded in `numbers`.
+        #: Request numbers of the latest settlements recorded in `request_log`.
         self.recorded: deque[int] = deque()
         self.subscriptions: dict[str, Callable[[], None]] = {}
         self._outbox: deque[tuple[Response, int]] = deque()
         self.unsent_bytes = 0
         self._writable: asyncio.Event | None = None
-        #: Events that it missed because too much waited.
         self.dropped_events = 0
 
     def update(self, hello: Hello) -> None:
-        """Take over what the client says about itself."""
+        """Copy the client's details from a Hello frame."""
         self.name = hello.name
         self.pid = hello.pid
         self.table_path = hello.marks
         self.supervisor = hello.boss
 
     def __str__(self) -> str:
-        """Name it for people."""
         return f"{self.name} (process {self.pid})"
 
     def is_alive(self) -> bool:
-        """Whether leases are renewed for it. Called under the broker's lock, from any thread."""
+        """Return whether to keep renewing leases. Called with the writer lock held."""
         return not self.ended
 
     def allocate_slots(self, slots: int) -> None:
-        """Give out the places of a file of marks, before there are leases."""
+        """Set the size of the progress table. No slot may be in use."""
         self.slots = slots
         self._free_slots = list(range(slots - 1, -1, -1))
 
     def add_recovered(self, lease: Lease, epoch: int, counter: int) -> None:
-        """Enter a lease of an earlier host, which had given it out as `counter`."""
+        """Add a lease that the host of `epoch` issued as `counter`."""
         self.leases[lease.counter] = SessionLease(lease, -1)
         self.recovered[lease.counter] = (epoch, counter)
 
     def add_reissued(self, lease: Lease, presented: protocol.HeldLease) -> None:
-        """The client goes on holding a lease, under its new counter."""
+        """Add a reissued lease, keeping the slot that the client already uses for it."""
         slot = -1
         if presented.mark in self._free_slots:
             self._free_slots.remove(presented.mark)
@@ -134,7 +123,7 @@ class Session:
     def find(
         self, token: LeaseToken | WireDisposition | protocol.HeldLease
     ) -> SessionLease | None:
-        """Return a lease by its token, as this host or the one before has given it out."""
+        """Look up a lease by its current token or the token issued by the previous host."""
         held = self.leases.get(token.counter)
         if held is None or not _matches(held, token):
             held = self.leases.get(self._new_counters.get(token.counter, 0))
@@ -143,7 +132,7 @@ class Session:
         return held
 
     def add(self, lease: Lease, *, for_listener: bool = False) -> int:
-        """Enter a lease; return its place for marks."""
+        """Add a lease and return its slot."""
         slot = self._free_slots.pop() if self._free_slots else -1
         self.leases[lease.counter] = SessionLease(lease, slot, for_listener)
         return slot
@@ -151,9 +140,10 @@ class Session:
     def begin_settle(
         self, dispositions: Iterable[WireDisposition]
     ) -> tuple[list[SessionLease | None], list[int]]:
-        """Find the leases that are to end, None for those that no longer count.
+        """Reserve leases for settlement, so that none is settled twice.
 
-        Also returns their counters, for `dropped` or `kept`: none of them can be taken twice.
+        Returns the lease for each disposition (None if stale) and the reserved counters. Pass the
+        counters to `remove_leases` or `abort_settle` afterwards.
         """
         found: list[SessionLease | None] = []
         taken = []
@@ -168,7 +158,7 @@ class Session:
         return found, taken
 
     def remove_leases(self, counters: Iterable[int]) -> None:
-        """Leases have ended: their places are free."""
+        """Remove leases and free their slots."""
         for counter in counters:
             self.settling.discard(counter)
             self.known_started.discard(counter)
@@ -179,16 +169,16 @@ class Session:
                 self._free_slots.append(held.slot)
 
     def abort_settle(self, counters: Iterable[int]) -> None:
-        """What was to end these leases failed: they still count."""
+        """Undo `begin_settle` after a failure. The leases remain valid."""
         self.settling.difference_update(counters)
 
     @property
     def holds_leases(self) -> bool:
-        """Whether any lease is still held: one may be settled whose request waits for others."""
+        """Whether any lease is valid. Settled ones stay listed until their request completes."""
         return any(held.lease.is_held for held in self.leases.values())
 
     def pop_lost(self) -> list[int]:
-        """Drop the leases that somebody else has ended; return their counters."""
+        """Remove leases that expired or were settled elsewhere, and return their counters."""
         lost = [
             counter
             for counter, held in self.leases.items()
@@ -198,9 +188,9 @@ class Session:
         return lost
 
     def progress(self, epoch: int) -> Mapping[int, Progress]:
-        """Return how far deliveries have come, by the client's marks; the others only wait.
+        """Return the progress of each started delivery, by lease counter.
 
-        Where nobody can tell, they have started. `epoch`: of the host that gave them out.
+        A delivery whose state cannot be determined counts as started. `epoch` is this host's.
         """
         self.snapshot_progress()
         if not self._words:
@@ -223,7 +213,7 @@ class Session:
         return found
 
     def _reissued_progress(self, words: Sequence[int], counter: int, slot: int) -> Progress | None:
-        """Look at its own place: the client may have died before it wrote the new name there."""
+        """Accept either counter, because the client may have exited before updating the slot."""
         states = decode_words(words[slot : slot + 1] if slot >= 0 else ())
         return states.get(counter, states.get(self._old_counters[counter]))
 
@@ -232,52 +222,52 @@ class Session:
     ) -> Progress | None:
         issued_epoch, original_counter = self.recovered[counter]
         if 0 < table_epoch < issued_epoch:
-            # Given anew by a host that died with the client, before that wrote the new name.
-            if is_singular(original_counter):
-                return states.get(original_counter)  # it was the old one
+            # A host reissued the lease, and both exited before the client updated its table.
+            if is_unique_counter(original_counter):
+                return states.get(original_counter)  # reissuing preserves unique counters
             return Progress.STARTED if states else None
         return states.get(original_counter) if table_epoch in {0, issued_epoch} else None
 
     def snapshot_progress(self) -> None:
-        """Read the marks for the last time: nobody writes them any more."""
+        """Read the progress table once, after the client has stopped writing to it."""
         if self._words is not None or self.table_path is None:
             return
         try:
             self._words = list(read_words(self.table_path))
         except OSError as error:
-            _log.warning("the marks %s cannot be read: %s", self.table_path, error)
+            _log.warning("cannot read progress table %s: %s", self.table_path, error)
             self._words = []
 
     def is_in_flight(self, n: int) -> bool:
-        """Whether request `n` is under way: its answer will come."""
+        """Return whether request `n` is being processed."""
         return n in self.tasks or n in self.committing
 
     def cache_result(self, n: int, result: object) -> None:
-        """Keep what came of a request, should the client ask again."""
+        """Cache a result in case the client resends the request."""
         self._cached_results[n] = result
         if len(self._cached_results) > _MAX_CACHED_RESULTS:
             self._cached_results.popitem(last=False)
 
     def cached_result(self, n: int) -> object | None:
-        """Return what came of an earlier request of this number."""
+        """Return the cached result of request `n`, if any."""
         return self._cached_results.get(n)
 
     def advance_watermark(self, n: int) -> None:
-        """All answers up to `n` have arrived."""
+        """Discard the results of all requests up to `n`."""
         if n <= self._watermark:
             return
         self._watermark = n
-        self.results.see(n)
+        self.request_log.confirm(n)
         for number in [known for known in self._cached_results if known <= n]:
             del self._cached_results[number]
 
     def enqueue(self, response: Response, size: int = 64) -> None:
-        """Let an answer wait for the end of the loop's turn. `size`: roughly its bytes."""
+        """Queue a response of approximately `size` bytes."""
         self._outbox.append((response, size))
         self.unsent_bytes += size
 
     def next_message(self) -> list[Response]:
-        """Take the answers that go into the next message; empty: nothing waits."""
+        """Remove and return the frames for the next ZeroMQ message."""
         message: list[Response] = []
         size = 0
         while self._outbox and size < _MESSAGE_BYTES and len(message) < _MESSAGE_FRAMES:
@@ -294,7 +284,7 @@ class Session:
         return message
 
     def clear_outbox(self) -> None:
-        """Nobody is there to send to: the client asks again when it is back."""
+        """Discard unsent responses. The client resends its requests when it reconnects."""
         self._outbox.clear()
         self.unsent_bytes = 0
         if self._writable is not None:
@@ -303,23 +293,23 @@ class Session:
 
     @property
     def unsent_frames(self) -> int:
-        """How many answers are unsent."""
+        """The number of queued responses."""
         return len(self._outbox)
 
     @property
     def is_backpressured(self) -> bool:
-        """Whether so much is unsent that nothing more is claimed."""
+        """Whether the outbox exceeds a backpressure limit."""
         return self.unsent_bytes > BACKPRESSURE_BYTES or len(self._outbox) > BACKPRESSURE_FRAMES
 
     async def wait_writable(self) -> None:
-        """Wait until the client has read some of what waits."""
+        """Wait until the backpressure or the session ends."""
         while self.is_backpressured and not self.ended:
             if self._writable is None:
                 self._writable = asyncio.Event()
             await self._writable.wait()
 
     def end(self) -> None:
-        """The session is over: cancel what it waits for, tell it nothing more."""
+        """Cancel the session's requests and subscriptions, and discard its responses."""
         self.ended = True
         self.address = None
         for task in self.tasks.values():

@@ -1,8 +1,4 @@
-"""The sessions of a host: how each begins, is taken up again, and ends.
-
-Knows: who is connected, whose process has ended, what becomes of leases that nobody holds.
-Does not know: sockets, requests (serving.py).
-"""
+"""The life cycle of client sessions: handshake, reconnect, exit detection and close."""
 
 from __future__ import annotations
 
@@ -13,10 +9,10 @@ from collections.abc import Callable, Sequence
 from pathlib import Path
 from typing import Final
 
-from embedq.broker import moves
-from embedq.broker.desk import Desk
-from embedq.broker.leases import Lease
-from embedq.broker.numbered import Numbers
+from embedq.broker.core import ExclusiveOpsTask
+from embedq.broker.engine import Engine
+from embedq.broker.idempotence import RequestLog
+from embedq.broker.state import Lease
 from embedq.errors import EmbedqError
 from embedq.ipc import protocol
 from embedq.ipc.host.recovery import RecoveredSessions, SessionCleanup
@@ -35,29 +31,29 @@ from embedq.storage.ops import CloseSession, OpenSession
 
 _log = logging.getLogger("embedq.ipc")
 
-#: Seconds that a client may be away before its leases end.
+#: Seconds for which a disconnected client keeps its leases.
 RECONNECT_GRACE_S: Final = 1.0
 
-#: Seconds after the end of a process until its connection must be closed, too.
+#: Seconds to wait for a connection to close after its process has exited.
 _LINGER_S: Final = 0.1
-#: Seconds after the end of a connection: what came over it is read first.
+#: Seconds allowed for reading the remaining messages of a closed connection.
 _DRAIN_S: Final = 0.005
-#: Seconds between two looks for leases that ended by themselves.
 _LEASE_CHECK_S: Final = 0.25
 
 _TOKEN_BYTES: Final = 16
 
 Send = Callable[[bytes, protocol.Response], object]
-#: Told that the last session has ended, and whether its client left in order.
+#: Called when the last session ends. The argument is True if the client sent Bye; it is then still
+#: waiting for the response.
 OnEmpty = Callable[[bool], object]
 
 
 class SessionManager:
-    """All sessions, by address and by token. Belongs to the loop of the server."""
+    """Tracks all sessions by routing address and by token."""
 
     def __init__(
         self,
-        engine: Desk,
+        engine: Engine,
         send: Send,
         flush: Callable[[Session], object],
         *,
@@ -76,7 +72,7 @@ class SessionManager:
         self.connections: ConnectionTable[bytes] = ConnectionTable(connected_before)
         self.by_address: dict[bytes, Session] = {}
         self.by_token: dict[bytes, Session] = {}
-        #: Addresses whose session is being opened, with what they sent meanwhile.
+        #: The early requests of clients whose session is being opened, by address.
         self.opening: dict[bytes, list[protocol.AnyRequest]] = {}
         self._pidfds: dict[Session, int] = {}
         self._timers: dict[Session, asyncio.TimerHandle] = {}
@@ -86,7 +82,7 @@ class SessionManager:
         self.refused = 0
 
     def close(self) -> frozenset[Lease]:
-        """Forget all sessions; return what is held by those that can show it to the next host."""
+        """End all sessions, and return the leases that clients can present to the next host."""
         held = set()
         for session in list(self.by_token.values()):
             if (
@@ -102,19 +98,21 @@ class SessionManager:
     def on_hello(
         self, address: bytes, fd: int, hello: protocol.Hello, on_open: Callable[[Session], object]
     ) -> None:
-        """A client introduces itself. `then(session)` is called once it is welcomed."""
+        """Open or resume a session. `on_open` is called once a new session has been accepted."""
         is_open, displaced = self.connections.claim(fd, address)
         if displaced is not None:
             self.on_connection_closed(displaced)
         version = next((v for v in protocol.VERSIONS if v in hello.versions), None)
         if version is None:
             text = (
-                f"the host speaks the versions {_format_versions(protocol.VERSIONS)} of the wire, and "
-                f"{hello.name} speaks {_format_versions(hello.versions)}"
+                f"the host supports IPC versions {_format_versions(protocol.VERSIONS)}, but "
+                f"{hello.name} supports {_format_versions(hello.versions)}"
             )
             self.refuse(address, "wrong_version", text)
         elif len(hello.session) != _TOKEN_BYTES:
-            self.refuse(address, "protocol_error", f"a session has {_TOKEN_BYTES} bytes")
+            self.refuse(
+                address, "protocol_error", f"the session token must be {_TOKEN_BYTES} bytes"
+            )
         elif is_open:
             session = self.by_token.get(hello.session)
             if session is None or session.recovering:
@@ -123,11 +121,10 @@ class SessionManager:
             else:
                 self._attach(session, address, fd, hello, version)
         else:
-            # Its connection has closed; a client that is there says hello again over another.
-            _log.debug("a hello of %s came behind the end of its connection", hello.name)
+            _log.debug("ignoring Hello from %s: its connection has closed", hello.name)
 
     def refuse(self, address: bytes, code: str, text: str) -> None:
-        """Tell a client that it is not served."""
+        """Send a Refused frame."""
         self.refused += 1
         self._send(address, protocol.Refused(code, text, list(protocol.VERSIONS)))
 
@@ -141,26 +138,26 @@ class SessionManager:
     ) -> None:
         op = OpenSession(hello.name, self._engine.now_ms(), hello.session)
         try:
-            await self._engine.arun(moves.Change([op]))
+            await self._engine.arun(ExclusiveOpsTask([op]))
         except EmbedqError as error:
             self.opening.pop(address, None)
             self.refuse(address, error.code, error.message)
             return
         if address not in self.opening:
-            return  # it left meanwhile
+            return  # the client has disconnected
         session = self.by_token.get(hello.session)
         if session is None or session.recovering:
             slots = _slot_count(hello.marks)
-            results = Numbers(op.id, answered.decode(op.requests))
+            request_log = RequestLog(op.id, answered.decode(op.requests))
             if session is None:
-                session = Session(hello, results, slots, recovering=True)
+                session = Session(hello, request_log, slots, recovering=True)
             else:
-                session.results = results
+                session.request_log = request_log
                 session.allocate_slots(slots)
             self.by_token[hello.session] = session
             self._stop_timer(session)
             await self._recovered.reissue(session, hello)
-            if address not in self.opening:  # and gone again
+            if address not in self.opening:  # the client has disconnected
                 self._start_grace_period(session)
                 return
         self._attach(session, address, fd, hello, version)
@@ -169,7 +166,7 @@ class SessionManager:
     def _attach(
         self, session: Session, address: bytes, fd: int, hello: protocol.Hello, version: int
     ) -> None:
-        """A session is connected now, perhaps again."""
+        """Attach a session to a connection and send Welcome."""
         if session.address is not None:
             self.by_address.pop(session.address, None)
             self.connections.release(session.address)
@@ -194,7 +191,7 @@ class SessionManager:
                 presented.add(held.lease.counter)
                 if entry.started:
                     session.known_started.add(held.lease.counter)
-        # What was handed over and never arrived, or was let go.
+        # Release leases that the client never received or no longer holds.
         missing = [c for c in session.leases if c not in presented and c not in session.settling]
         if missing:
             self.cleanup.spawn(self.cleanup.release(session, missing))
@@ -215,7 +212,7 @@ class SessionManager:
             timer.cancel()
 
     def recover(self) -> None:
-        """Wait for the sessions of earlier hosts: those that live for a moment, others not."""
+        """Clean up the previous host's exited clients, and give the others time to reconnect."""
         for session in self._recovered.load(self._folder):
             self.by_token[session.token] = session
             if self._is_dead(session):
@@ -232,7 +229,7 @@ class SessionManager:
         )
 
     def _watch(self, session: Session, fd: int) -> None:
-        """Learn at once when the process of a session ends."""
+        """Watch for the exit of the client's process."""
         self._unwatch(session)
         pid = peer_pid(fd)
         if pid is None:
@@ -254,8 +251,8 @@ class SessionManager:
     def _process_ended(self, session: Session) -> None:
         pidfd = self._pidfds.get(session)
         if pidfd is not None:
-            self._loop.remove_reader(pidfd)  # it stays readable
-        # A child of it may hold the connection open.
+            self._loop.remove_reader(pidfd)  # a pidfd stays readable
+        # A forked child of the client may keep the connection open.
         wait = _DRAIN_S if session.address is None else _LINGER_S
         self._loop.call_later(wait, self._on_client_exit, session)
 
@@ -271,14 +268,14 @@ class SessionManager:
             return False
 
     def on_connection_closed(self, address: bytes) -> None:
-        """A connection is closed. What came over it may still have to be read."""
+        """Handle a disconnect, after allowing time to read the connection's last messages."""
         self.opening.pop(address, None)
         self._loop.call_later(_DRAIN_S, self._disconnected, address)
 
     def _disconnected(self, address: bytes) -> None:
         session = self.by_address.pop(address, None)
         if session is None or session.address != address:
-            return  # it came back over another connection
+            return  # the client has reconnected
         session.address = None
         session.clear_outbox()
         if self._is_dead(session):
@@ -287,7 +284,7 @@ class SessionManager:
             self._start_grace_period(session)
 
     def drop(self, session: Session, code: str, text: str) -> None:
-        """A client that breaks the rules is not served any more."""
+        """End a session because the client violated the protocol or stopped reading."""
         if session.address is not None:
             self.refuse(session.address, code, text)
         if not session.ended:
@@ -296,21 +293,19 @@ class SessionManager:
             self._notify_if_empty()
 
     def on_worker_exit(self, report: WorkerExit) -> None:
-        """Somebody who watched over the process of a session says how it ended."""
+        """Handle a supervisor's report that a worker process has exited."""
         self.cleanup.add_report(report)
         session = self.by_token.get(report.session)
         if session is not None:
             self._loop.call_later(_LINGER_S, self._on_client_exit, session)
 
     def _on_client_exit(self, session: Session) -> None:
-        """The process of a session has ended."""
         if not session.ended:
             self._remove(session)
             self.cleanup.spawn(self.cleanup.after_exit(session))
             self._notify_if_empty()
 
     def _on_grace_expired(self, session: Session) -> None:
-        """A client has been away for too long."""
         if not session.ended:
             self._remove(session)
             self.cleanup.spawn(self.cleanup.after_timeout(session, self._grace_s))
@@ -328,24 +323,24 @@ class SessionManager:
         session.end()
 
     async def close_session(self, session: Session) -> None:
-        """A client leaves in order: everything goes back."""
+        """Handle Bye: release the session's leases and close it in the store."""
         address = session.address
         self._remove(session)
         self._closing += 1
         try:
             await self.cleanup.release(session, list(session.leases))
-            await self._engine.arun(moves.Change([CloseSession(session.id)]))
+            await self._engine.arun(ExclusiveOpsTask([CloseSession(session.id)]))
         finally:
             self._closing -= 1
             self._notify_if_empty(clean=True)
-        session.address = address  # for the last answer
+        session.address = address  # needed for the response to Bye
 
     def _notify_if_empty(self, *, clean: bool = False) -> None:
         if not (self.by_token or self.opening or self._closing):
             self._on_empty(clean)
 
     def schedule_lease_check(self) -> None:
-        """Tell clients of leases that ended without them. Goes on while there are leases."""
+        """Check periodically, while any leases are held, and notify clients of lost ones."""
         if not self._check_scheduled:
             self._check_scheduled = True
             self._loop.call_later(_LEASE_CHECK_S, self._check_leases)
@@ -368,18 +363,17 @@ def _format_versions(versions: Sequence[int]) -> str:
 
 
 def _slot_count(table_path: str | None) -> int:
-    """Return how many places a file of marks has."""
     if table_path is None:
         return 0
     try:
         return len(read_slots(table_path))
     except OSError as error:
-        _log.warning("the marks %s cannot be read: %s", table_path, error)
+        _log.warning("cannot read progress table %s: %s", table_path, error)
         return 0
 
 
 def _table_owner(table_path: str | None) -> int | None:
-    """Return the process that holds a file of marks; None if that is not known."""
+    """Return the pid that has locked a progress table, or None if it is unknown."""
     if table_path is None:
         return None
     try:
@@ -389,9 +383,8 @@ def _table_owner(table_path: str | None) -> int | None:
 
 
 def _owner_is_alive(table_path: str) -> bool:
-    """Whether the client of these marks is there; no, if that cannot be found out."""
     try:
         return is_alive(table_path)
     except OSError as error:
-        _log.warning("the marks %s cannot be looked at: %s", table_path, error)
+        _log.warning("cannot check the lock on progress table %s: %s", table_path, error)
         return False
