@@ -17,8 +17,8 @@ from typing import Final, NamedTuple
 from embedq.errors import InsecurePermissions, InvalidOption, StoreFailed
 from embedq.ipc.keys import ClientKeys
 from embedq.ipc.progress import SUFFIX as MARKS, is_alive
-from embedq.storage.owners import owner_of
-from embedq.storage.placement import os_failure
+from embedq.storage.files import translate_os_error
+from embedq.storage.lockfile import owner_of
 
 #: The size of `sun_path`, minus the terminating null byte.
 MAX_SOCKET_PATH: Final = 103 if sys.platform == "darwin" else 107
@@ -186,7 +186,7 @@ def previous_sessions(path: str | os.PathLike[str]) -> set[bytes]:
     try:
         names = [entry.stem for entry in folder.glob(f"*{MARKS}")] if folder.is_dir() else []
     except OSError as error:
-        raise os_failure(Path(path), "list the previous host's sessions", error) from error
+        raise translate_os_error(Path(path), "list the previous host's sessions", error) from error
     return {bytes.fromhex(name) for name in names if _TOKEN.fullmatch(name)}
 
 

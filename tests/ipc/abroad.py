@@ -1,4 +1,4 @@
-"""What tests of hosts on other machines need: a free port, keys, a client that has none."""
+"""Ports and keys for tests of TCP clients."""
 
 from __future__ import annotations
 
@@ -10,11 +10,10 @@ from embedq.ipc import keys
 
 
 def free_port() -> int:
-    """Return a port at which nobody listens, and which is nobody else's until this process ends.
+    """Reserve a loopback port until this process exits.
 
-    A port that was only looked up is given away again at once, to a listener at port 0 or to a
-    client that connects somewhere: in a crowd thousands do while a host starts again. One that is
-    bound is not, and with SO_REUSEADDR hosts can listen at it all the same.
+    The socket stays bound so that the system does not assign the port elsewhere. SO_REUSEADDR
+    still lets a host listen on it.
     """
     kept = socket.socket()
     atexit.register(kept.close)
@@ -25,7 +24,7 @@ def free_port() -> int:
 
 
 def make_keys(folder: Path, *clients: str) -> Path:
-    """Make the keys of a host and of clients that it allows, all in one folder."""
+    """Create keys for a host and its allowed clients in one folder."""
     keys.new_pair(folder, keys.HOST)
     for name in clients:
         keys.allow(folder, name, keys.new_pair(folder, name).public)

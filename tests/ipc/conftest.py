@@ -1,4 +1,4 @@
-"""A served desk on a file, and peers that are closed afterwards."""
+"""Fixtures that provide real and scripted hosts."""
 
 from __future__ import annotations
 
@@ -17,7 +17,7 @@ from tests.ipc.peer import Peer
 
 
 class Served:
-    """A desk on a file, a server for it, one queue with one group."""
+    """An engine with one queue and one group, and its IPC server."""
 
     def __init__(self, path: Path) -> None:
         self.path = path
@@ -64,7 +64,7 @@ def served(unstarted: Served) -> Served:
 
 @pytest.fixture
 def without_heartbeats(monkeypatch: pytest.MonkeyPatch) -> None:
-    """Hosts ask nobody for a sign of life: who does not read cannot give one, either."""
+    """Disable the host's heartbeats, which would disconnect a client that is not reading."""
     monkeypatch.setattr("embedq.ipc.host.router._HEARTBEAT_MS", 0)
 
 

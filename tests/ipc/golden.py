@@ -1,14 +1,10 @@
-"""What version 1 of the wire was, frozen: never change a line here, only remove whole versions.
-
-Knows: the frames of version 1, their fields in order, and bytes that its clients and hosts sent.
-Does not know: the present version.
-"""
+"""Frames recorded from IPC version 1. Do not change them while that version is supported."""
 
 from __future__ import annotations
 
 from typing import Final
 
-#: The number of each frame (None: a part of one) and its fields.
+#: The tag (None for a nested struct) and the fields of each frame.
 FIELDS: Final[dict[str, tuple[int | None, str]]] = {
     "LeaseToken": (None, "group seq counter"),
     "HeldLease": (None, "group seq counter started mark keep"),
@@ -38,7 +34,7 @@ FIELDS: Final[dict[str, tuple[int | None, str]]] = {
     "Refused": (12, "code message versions"),
 }
 
-#: What a client of version 1 sent: its session is SESSION, queue and group are number 1.
+#: Client messages, for the session SESSION and for queue and group 1.
 SESSION: Final = b"golden-session-1"
 HELLO: Final = "9199019101c410676f6c64656e2d73657373696f6e2d31a36f6c64070090c0c0"
 PUT: Final = "91960201010092c40161c4016200"
@@ -46,7 +42,7 @@ PUT_ROWS: Final = "9196030201919b00ce2dc4bb0307c0c0c003c0c406757267656e74c000000
 CLAIM: Final = "9199040390010300c0c202"
 BYE: Final = "91920a09"
 
-#: What a host of version 1 sent, and the first fields of what it means.
+#: Host messages, and the leading fields that they decode to.
 ANSWERS: Final = {
     "Welcome": ("91990101010107c4106b6b6b6b6b6b6b6b6b6b6b6b6b6b6b6b059000", (1, 1, 1, 7)),
     "PutResult": ("919302010b", (1, 11)),
@@ -61,5 +57,5 @@ ANSWERS: Final = {
 
 
 def ending(group: int, seq: int, counter: int, what: int) -> list[object]:
-    """How version 1 wrote the end of a delivery."""
+    """Return a disposition in the version 1 layout."""
     return [group, seq, counter, what, None, 0, 0, "", "", ""]

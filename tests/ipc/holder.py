@@ -1,6 +1,6 @@
-"""A client process for tests: claims messages, starts some of them, and waits to be killed.
+"""A client process that claims messages, starts some of them and waits to be killed.
 
-Run as `python -m tests.ipc.holder ENDPOINT FOLDER GROUP MOST STARTED [BOSS]`.
+Usage: `python -m tests.ipc.holder ENDPOINT FOLDER GROUP LIMIT STARTED [SUPERVISOR]`
 """
 
 from __future__ import annotations
@@ -15,7 +15,6 @@ from tests.ipc.peer import Peer
 
 
 def say(line: str) -> None:
-    """Tell the test something."""
     sys.stdout.write(f"{line}\n")
     sys.stdout.flush()
 
@@ -38,7 +37,7 @@ def main(
     for line in sys.stdin:
         if line == "fork\n":
             if not os.fork():
-                sys.stdin.read()  # it holds the connection for as long as the test runs
+                sys.stdin.read()  # keeps the connection open until the test ends
                 os._exit(0)
             say("forked")
         if line == "done\n":

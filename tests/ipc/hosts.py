@@ -1,4 +1,4 @@
-"""One host after the other on the same file, and clients that outlive them, for tests."""
+"""Successive in-process hosts on one database, and clients that survive them."""
 
 from __future__ import annotations
 
@@ -18,8 +18,6 @@ from tests.ipc.peer import Peer
 
 
 class Hosts:
-    """One host after the other on the same file."""
-
     def __init__(self, path: Path) -> None:
         self.path = path
         self.stack = ExitStack()
@@ -27,7 +25,7 @@ class Hosts:
         self.server: Server
 
     def open(self, *, serve: bool = True, grace_s: float = 1.0) -> GroupState:
-        """Become the host, after the last one has died without a word."""
+        """Simulate a crash of the current host, if any, and start the next one."""
         if self.desk is not None:
             self.server.stop()
             self.desk.writer.close()
@@ -50,7 +48,7 @@ class Hosts:
 
 
 class Client:
-    """A client of one host after the other, with marks."""
+    """A raw client with a progress table."""
 
     def __init__(self, hosts: Hosts) -> None:
         self.hosts = hosts

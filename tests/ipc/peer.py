@@ -1,4 +1,4 @@
-"""A small client for tests of the server: one DEALER, frames in, frames out."""
+"""A raw IPC client for testing the server."""
 
 from __future__ import annotations
 
@@ -20,7 +20,7 @@ A = TypeVar("A", bound=protocol.Response)
 
 
 class Peer:
-    """Speaks frames with a server. `session`: the same token is the same session again."""
+    """Sends and receives frames. Pass the token as `session` to resume a session."""
 
     def __init__(
         self,
@@ -54,8 +54,6 @@ class Peer:
         if not self.socket.closed:
             self.socket.close()
             self.context.term()
-
-    # ------------------------------------------------------------------------ sending
 
     def send(self, *requests: protocol.Request) -> None:
         self.socket.send(protocol.encode(requests))
@@ -93,10 +91,8 @@ class Peer:
     def bye(self) -> None:
         assert isinstance(self.ask(protocol.Bye), protocol.Ok)
 
-    # ---------------------------------------------------------------------- receiving
-
     def receive(self, timeout: float = 20.0) -> bool:
-        """Take in what has come, waiting for something; False: nothing came in time."""
+        """Receive one message into the inbox, or return False on a timeout."""
         if not self.socket.poll(round(timeout * 1000)):
             return False
         self.inbox.extend(protocol.decode_responses(self.socket.recv()))
@@ -136,7 +132,7 @@ def released(lease: protocol.WireLease, group: int) -> protocol.WireDisposition:
 
 
 def eventually(check: Callable[[], object], timeout: float = 20.0) -> None:
-    """Wait until `check()` is true, by looking again and again."""
+    """Poll until `check()` is true."""
     gate = threading.Event()
     until = time.monotonic() + timeout
     while not check():

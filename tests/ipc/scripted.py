@@ -1,7 +1,4 @@
-"""A host for tests of the client's end: says and does exactly what the test wants, wrong or right.
-
-Every client that says hello is welcomed, unless the test says otherwise.
-"""
+"""A fake host, controlled by the test, for testing the client side."""
 
 from __future__ import annotations
 
@@ -24,7 +21,7 @@ SOON = 20.0
 
 
 class ScriptedHost:
-    """One ROUTER. `epoch` makes its address: hosts that follow each other have others."""
+    """A ROUTER socket whose address depends on `epoch`."""
 
     def __init__(self, folder: Path, epoch: int = 1) -> None:
         self.epoch = epoch
@@ -43,7 +40,7 @@ class ScriptedHost:
         self.end()
 
     def end(self) -> None:
-        """End as a killed process does: connections are closed, nothing is said."""
+        """Close the connections without notice, like a killed process."""
         if not self.socket.closed:
             self.socket.close()
             self.context.term()
@@ -55,7 +52,7 @@ class ScriptedHost:
         self.raw(protocol.encode(answers))
 
     def get(self, kind: type[R], timeout: float = SOON) -> R:
-        """Return the next request of a kind; those before it wait."""
+        """Return the next request of a type, leaving others in the inbox."""
         until = time.monotonic() + timeout
         while True:
             for request in self.inbox:
@@ -69,7 +66,7 @@ class ScriptedHost:
             self.inbox.extend(protocol.decode_requests(data))
 
     def welcome(self, **fields: object) -> protocol.Hello:
-        """Wait for a client and welcome it."""
+        """Wait for Hello and send Welcome."""
         hello = self.get(protocol.Hello)
         known = {
             "version": protocol.VERSIONS[0],
@@ -84,7 +81,7 @@ class ScriptedHost:
 
 
 class Scene:
-    """A folder of scripted hosts, and links that find the latest of them."""
+    """Successive scripted hosts, and connections that use the latest one."""
 
     def __init__(self, folder: Path) -> None:
         self.folder = folder
@@ -102,7 +99,7 @@ class Scene:
         return HostInfo(1, self.hosts[-1].epoch, self.hosts[-1].endpoint)
 
     def link(self, **options: object) -> Connection:
-        """Return a link that has been started, whether or not anybody serves it."""
+        """Start a connection without waiting for a host."""
         made = Connection(self.find, hello, **options)  # type: ignore[arg-type]
         self.links.append(made)
         made.start_background()

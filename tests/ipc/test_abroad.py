@@ -1,4 +1,4 @@
-"""The door for other machines, with real sockets: who gets in, and what the others notice."""
+"""The TCP endpoint and its authentication, over real sockets."""
 
 from __future__ import annotations
 
@@ -25,7 +25,7 @@ from tests.ipc.peer import Peer, done, eventually
 
 
 class Abroad(Served):
-    """A served desk that listens at a port, too."""
+    """A host that also listens on a TCP port."""
 
     def __init__(self, path: Path) -> None:
         super().__init__(path)
@@ -73,7 +73,7 @@ def abroad(closed: Abroad) -> Abroad:
     return closed
 
 
-def test_near_and_far_clients_share_a_queue(abroad: Abroad) -> None:
+def test_local_and_remote_clients_share_a_queue(abroad: Abroad) -> None:
     near, far = abroad.peer(), abroad.far()
     far.put(abroad.q, b"from afar")
     near.put(abroad.q, b"from here")
@@ -87,18 +87,20 @@ def test_near_and_far_clients_share_a_queue(abroad: Abroad) -> None:
     assert abroad.told("reachable")[0].fields == {"endpoint": abroad.endpoint}
 
 
-def test_a_client_is_called_by_the_name_of_its_key(abroad: Abroad) -> None:
+def test_session_name_starts_with_the_key_name(abroad: Abroad) -> None:
     welcome = abroad.far("bob", hello=False).hello()
     assert abroad.desk.store.session_names([welcome.session]) == {welcome.session: "bob/peer"}
 
 
-def test_a_name_without_end_is_cut(abroad: Abroad) -> None:
+def test_long_client_name_is_truncated(abroad: Abroad) -> None:
     welcome = abroad.peer(hello=False).hello(name="x" * 1_000_000)
     (name,) = abroad.desk.store.session_names([welcome.session]).values()
     assert name == "x" * 200
 
 
-def test_a_file_that_a_far_client_names_is_not_touched(abroad: Abroad, tmp_path: Path) -> None:
+def test_progress_table_path_from_a_remote_client_is_ignored(
+    abroad: Abroad, tmp_path: Path
+) -> None:
     marks = tmp_path / "q.db.ipc" / f"{'0' * 32}.marks"
     marks.write_bytes(bytes(80))
     welcome = abroad.far(hello=False).hello(marks=str(marks))
@@ -106,18 +108,18 @@ def test_a_file_that_a_far_client_names_is_not_touched(abroad: Abroad, tmp_path:
     assert marks.exists()
 
 
-def test_what_a_far_client_holds_goes_back_when_its_connection_is_lost(abroad: Abroad) -> None:
+def test_remote_client_leases_are_redelivered_after_a_disconnect(abroad: Abroad) -> None:
     far = abroad.far()
     far.put(abroad.q, b"x")
     (lease,) = far.exchange(group=abroad.g, most=1).leases
     far.close()
     (again,) = abroad.peer().exchange(group=abroad.g, most=1, wait_ms=20_000).leases
-    # Nobody can tell how far it had come: it counts as started.
+    # Without a progress table, the delivery counts as started.
     assert (again.message.seq, again.attempt) == (lease.message.seq, 2)
     assert abroad.told("client_lost")[0].fields["started"] == 1
 
 
-def test_what_a_listener_of_a_far_client_handed_out_is_no_suspect_when_that_is_lost(
+def test_listener_delivery_of_a_lost_remote_client_is_not_a_crash(
     abroad: Abroad,
 ) -> None:
     far = abroad.far()
@@ -129,7 +131,7 @@ def test_what_a_listener_of_a_far_client_handed_out_is_no_suspect_when_that_is_l
     assert not abroad.told("crashed_delivery")
 
 
-def test_a_far_client_that_comes_back_in_time_keeps_what_it_holds(abroad: Abroad) -> None:
+def test_remote_client_keeps_its_leases_if_it_reconnects_in_time(abroad: Abroad) -> None:
     far = abroad.far()
     far.put(abroad.q, b"x")
     (lease,) = far.exchange(group=abroad.g, most=1).leases
@@ -143,7 +145,7 @@ def test_a_far_client_that_comes_back_in_time_keeps_what_it_holds(abroad: Abroad
 
 
 def refused(abroad: Abroad, connect: Callable[[], Peer]) -> None:
-    """See that a peer gets nothing, and that somebody else goes on undisturbed."""
+    """Assert that a peer is refused while another client keeps working."""
     other = abroad.far("bob")
     before = abroad.server.stats.refused
     peer = connect()
@@ -158,7 +160,7 @@ def hello(peer: Peer) -> protocol.Hello:
     return protocol.Hello(list(protocol.VERSIONS), peer.token, "peer", os.getpid())
 
 
-def test_an_unknown_key_is_refused_and_counted(abroad: Abroad) -> None:
+def test_unknown_key_is_refused_and_reported(abroad: Abroad) -> None:
     (abroad.keys / "clients" / "ada.public").unlink()
     refused(abroad, lambda: abroad.far(hello=False))
     told = abroad.told("client_refused")
@@ -169,13 +171,13 @@ def test_an_unknown_key_is_refused_and_counted(abroad: Abroad) -> None:
     )
 
 
-def test_a_client_that_does_not_encrypt_is_refused(abroad: Abroad) -> None:
+def test_unencrypted_client_is_refused(abroad: Abroad) -> None:
     refused(abroad, lambda: abroad.peer_with(lambda _: None, hello=False))
-    # Either end may be the first to see that.
+    # Either side may detect the mismatch first.
     assert "does not encrypt" in str(abroad.told("client_refused")[0].fields["why"])
 
 
-def test_a_client_with_the_key_of_another_host_is_refused(abroad: Abroad) -> None:
+def test_client_with_the_wrong_host_key_is_refused(abroad: Abroad) -> None:
     def prepare(made: zmq.Socket[bytes]) -> None:
         ada = keys.client_keys(abroad.keys / "ada.secret")
         made.setsockopt(zmq.CURVE_SERVERKEY, ada.pair.public)
@@ -186,18 +188,18 @@ def test_a_client_with_the_key_of_another_host_is_refused(abroad: Abroad) -> Non
     assert "another host" in str(abroad.told("client_refused")[0].fields["why"])
 
 
-def test_why_a_host_serves_nobody_is_known_to_who_was_slower_than_its_end(abroad: Abroad) -> None:
+def test_handshake_failure_is_diagnosed_when_send_detects_the_disconnect(abroad: Abroad) -> None:
     ada = keys.client_keys(abroad.keys / "ada.secret")
     wrong = replace(ada, host=ada.pair.public)
     ours, theirs = socket.socketpair()
     with ours, theirs, DealerSocket(abroad.endpoint, 1_000, ours, wrong) as line:
-        eventually(lambda: not line.can_send)  # it has hung up, and nobody has looked yet
+        eventually(lambda: not line.can_send)  # disconnected, but the monitor has not been read
         line.send(b"hello")
         assert line.disconnected
         assert "has not the key" in line.diagnosis
 
 
-def test_what_is_no_zeromq_at_all_costs_itself(abroad: Abroad) -> None:
+def test_non_zeromq_peer_does_not_affect_clients(abroad: Abroad) -> None:
     port = int(abroad.endpoint.rpartition(":")[2])
     with socket.create_connection(("127.0.0.1", port)) as stranger:
         stranger.sendall(b"GET / HTTP/1.1\r\nHost: localhost\r\n\r\n" * 10)
@@ -208,7 +210,7 @@ def test_what_is_no_zeromq_at_all_costs_itself(abroad: Abroad) -> None:
     abroad.far().put(abroad.q, b"x")
 
 
-def test_the_list_of_keys_counts_for_the_next_connection(abroad: Abroad) -> None:
+def test_allowed_key_changes_apply_to_new_connections(abroad: Abroad) -> None:
     ada = abroad.far()
     file = abroad.keys / "clients" / "ada.public"
     public = bytes.fromhex(file.read_text())
@@ -219,7 +221,7 @@ def test_the_list_of_keys_counts_for_the_next_connection(abroad: Abroad) -> None
     abroad.far().put(abroad.q, b"back")
 
 
-def test_an_address_that_somebody_has_is_taken_as_soon_as_it_is_free(closed: Abroad) -> None:
+def test_bind_is_retried_until_the_port_is_free(closed: Abroad) -> None:
     port = int(closed.endpoint.rpartition(":")[2])
     with socket.socket() as other:
         other.setsockopt(socket.SOL_SOCKET, socket.SO_REUSEADDR, 1)
@@ -255,7 +257,7 @@ os.wait()
 """
 
 
-def test_a_child_made_by_fork_does_not_keep_the_port(closed: Abroad) -> None:
+def test_forked_child_does_not_keep_the_port(closed: Abroad) -> None:
     path = closed.path.with_name("other.db")
     command = [sys.executable, "-c", FORKING, str(path), closed.endpoint, str(closed.keys)]
     with subprocess.Popen(
@@ -269,6 +271,6 @@ def test_a_child_made_by_fork_does_not_keep_the_port(closed: Abroad) -> None:
         parent.stdin.flush()
         assert parent.stdout.readline() == "child\n"
         parent.kill()
-        closed.serve()  # the port is free although the child lives
+        closed.serve()  # the child is still running
         eventually(lambda: closed.told("reachable"))
         closed.far("bob").put(closed.q, b"x")

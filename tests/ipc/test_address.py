@@ -1,4 +1,4 @@
-"""Addresses of hosts on other machines."""
+"""Validation of TCP addresses."""
 
 import pytest
 
@@ -8,14 +8,14 @@ from embedq.ipc.address import is_address, is_endpoint
 @pytest.mark.parametrize(
     "text", ["tcp://127.0.0.1:5555", "tcp://host-1.example:1", "tcp://[::1]:65535"]
 )
-def test_a_complete_address_is_good_for_both_ends(text: str) -> None:
+def test_valid_address_is_accepted_for_bind_and_connect(text: str) -> None:
     assert is_address(text)
     assert is_endpoint(text, to_bind=True)
     assert is_endpoint(text, to_bind=False)
 
 
 @pytest.mark.parametrize("text", ["tcp://*:5555", "tcp://127.0.0.1:0"])
-def test_some_addresses_can_only_be_listened_at(text: str) -> None:
+def test_wildcards_are_accepted_only_for_bind(text: str) -> None:
     assert is_endpoint(text, to_bind=True)
     assert not is_endpoint(text, to_bind=False)
 
@@ -27,11 +27,11 @@ def test_some_addresses_can_only_be_listened_at(text: str) -> None:
         *("tcp://a b:1", "tcp://host:1/x", "tcp://::1:1", "tcp://host:\u0661"),
     ],
 )
-def test_what_was_meant_as_an_address_and_is_none_is_refused(text: str) -> None:
+def test_malformed_address_is_rejected(text: str) -> None:
     assert is_address(text)
     assert not is_endpoint(text, to_bind=True)
 
 
 @pytest.mark.parametrize("text", ["var/app.db", "/tcp/app.db", ":memory:", "tcp", "ipc://x"])
-def test_a_path_is_no_address(text: str) -> None:
+def test_path_is_not_an_address(text: str) -> None:
     assert not is_address(text)

@@ -1,4 +1,4 @@
-"""Calls by name and events: on threads of their own, and never in anybody's way."""
+"""RPC execution and event forwarding on the host."""
 
 from __future__ import annotations
 
@@ -39,7 +39,7 @@ def waiting(_: bytes, __: OnProgress) -> bytes:
 
 
 class Reading:
-    """A call that is done in turn: it notes how many are at work at once."""
+    """A serialized handler that records its peak concurrency."""
 
     serialized = True
 
@@ -74,13 +74,13 @@ def call(peer: Peer, verb: str, *args: object) -> protocol.AnyResponse:
     return peer.ask(lambda n: protocol.Call(n, verb, raw))
 
 
-def test_a_call_returns_what_its_verb_returns(called: Served) -> None:
+def test_call_returns_the_handler_result(called: Served) -> None:
     answer = call(called.peer(), "echo", "a", 1, [b"x"])
     assert isinstance(answer, protocol.CallResult)
     assert msgspec.msgpack.decode(answer.value) == ["a", 1, [b"x"]]
 
 
-def test_progress_comes_before_the_result(called: Served) -> None:
+def test_progress_precedes_the_result(called: Served) -> None:
     peer = called.peer()
     answer = call(peer, "counting", 5)
     assert isinstance(answer, protocol.CallResult)
@@ -88,14 +88,14 @@ def test_progress_comes_before_the_result(called: Served) -> None:
     assert [(each.done, each.total) for each in told] == [(n, 5) for n in range(1, 6)]
 
 
-def test_an_error_travels_with_its_code_and_details(called: Served) -> None:
+def test_error_keeps_its_code_and_details(called: Served) -> None:
     answer = call(called.peer(), "failing")
     assert isinstance(answer, protocol.ErrorResponse)
     assert (answer.code, answer.hint) == ("queue_not_found", "schedule_lease_check")
     assert answer.details == {"queue": "x"}
 
 
-def test_an_unknown_call_is_refused_and_harms_nothing(called: Served) -> None:
+def test_invalid_call_does_not_end_the_session(called: Served) -> None:
     peer = called.peer()
     answer = call(peer, "no_such")
     assert isinstance(answer, protocol.ErrorResponse)
@@ -105,7 +105,7 @@ def test_an_unknown_call_is_refused_and_harms_nothing(called: Served) -> None:
     assert isinstance(call(peer, "echo"), protocol.CallResult)
 
 
-def test_a_slow_call_is_in_nobodys_way(called: Served) -> None:
+def test_slow_call_does_not_block_other_requests(called: Served) -> None:
     peer = called.peer()
     n = peer.n()
     peer.send(protocol.Call(n, "waiting", msgspec.Raw(b"\x90")))
@@ -115,7 +115,7 @@ def test_a_slow_call_is_in_nobodys_way(called: Served) -> None:
     assert isinstance(peer.answer_to(n), protocol.CallResult)
 
 
-def test_a_repeated_call_is_done_once(called: Served) -> None:
+def test_resent_call_runs_once(called: Served) -> None:
     done = []
 
     def once(args: bytes, _: OnProgress) -> bytes:
@@ -132,7 +132,7 @@ def test_a_repeated_call_is_done_once(called: Served) -> None:
     assert len(done) == 1
 
 
-def test_events_are_told_to_those_who_listen(called: Served) -> None:
+def test_only_subscribed_events_are_forwarded(called: Served) -> None:
     peer, other = called.peer(), called.peer()
     peer.send(protocol.Subscribe(["paused", "no such event", "resumed"]))
     call(peer, "echo")
@@ -149,23 +149,23 @@ def test_events_are_told_to_those_who_listen(called: Served) -> None:
     assert not [each for each in other.inbox if isinstance(each, protocol.Event)]
 
 
-def test_a_request_that_a_program_is_too_late_to_do_is_left_to_the_next_host(
+def test_call_during_interpreter_shutdown_is_left_for_the_next_host(
     called: Served, monkeypatch: pytest.MonkeyPatch, caplog: pytest.LogCaptureFixture
 ) -> None:
     peer = called.peer()
     with monkeypatch.context() as ending:
-        # As concurrent.futures does it when the main thread is over.
+        # concurrent.futures sets this flag at interpreter shutdown.
         ending.setattr("concurrent.futures.thread._shutdown", True)
         n = peer.n()
         request = protocol.Call(n, "echo", msgspec.Raw(msgspec.msgpack.encode("x")))
         peer.send(request)
         assert not peer.receive(0.2)
     assert not [each for each in caplog.records if each.levelno >= logging.WARNING]
-    peer.send(request)  # as the client does at the next host
+    peer.send(request)  # simulates the resend to the next host
     assert isinstance(peer.answer_to(n), protocol.CallResult)
 
 
-def test_nobody_listens_any_more_after_the_end_of_a_session(called: Served) -> None:
+def test_closing_a_session_removes_its_subscriptions(called: Served) -> None:
     peer = called.peer()
     peer.send(protocol.Subscribe(["paused"]))
     call(peer, "echo")
@@ -174,9 +174,7 @@ def test_nobody_listens_any_more_after_the_end_of_a_session(called: Served) -> N
     assert "paused" not in called.desk.events._listeners
 
 
-def test_events_for_a_client_that_does_not_read_are_dropped_and_counted(
-    without_heartbeats: None, called: Served
-) -> None:
+def test_events_are_dropped_under_backpressure(without_heartbeats: None, called: Served) -> None:
     peer = called.peer(rcvhwm=1)
     peer.send(protocol.Subscribe(["redriven"]))
     call(peer, "echo")
@@ -195,7 +193,7 @@ def test_events_for_a_client_that_does_not_read_are_dropped_and_counted(
     assert isinstance(call(other, "echo"), protocol.CallResult)
 
 
-def test_of_calls_that_are_done_in_turn_one_is_at_work_and_others_pass_them(
+def test_serialized_calls_run_one_at_a_time_without_blocking_others(
     unstarted: Served,
 ) -> None:
     GATE.clear()
@@ -216,11 +214,11 @@ def test_of_calls_that_are_done_in_turn_one_is_at_work_and_others_pass_them(
     assert reading.most == 1
 
 
-def test_a_call_at_the_end_of_a_program_is_left_to_the_next_host(
+def test_call_after_executor_shutdown_is_left_for_the_next_host(
     called: Served, caplog: pytest.LogCaptureFixture
 ) -> None:
     peer = called.peer()
-    # So a thread of the pool leaves it that has seen the end of Python's main thread.
+    # A pool thread does this when it notices interpreter shutdown.
     called.server._requests._calls._executor.shutdown(wait=False)
     n = peer.n()
     peer.send(protocol.Call(n, "echo", msgspec.Raw(b"\x90")))

@@ -12,7 +12,7 @@ from embedq.storage.rows import Row
 GOOD = Row(1, 7, 9, 5, 6, "key", 255, b"\x80", b"body", "dedup", 8)
 
 
-def test_what_clients_put_is_accepted() -> None:
+def test_valid_rows_are_accepted() -> None:
     check_row(GOOD, LIMITS)
     check_row(Row(0, 0, 0, None, None, None, None, None, b""), LIMITS)
     check_put(Put(1, 2, 65_535, []))
@@ -38,13 +38,13 @@ def test_what_clients_put_is_accepted() -> None:
     ],
     ids=str,
 )
-def test_what_no_client_puts_is_refused(change: dict[str, object]) -> None:
+def test_invalid_row_field_is_rejected(change: dict[str, object]) -> None:
     (name,) = change
     with pytest.raises(EmbedqError, match=name):
         check_row(GOOD._replace(**change), LIMITS)  # type: ignore[arg-type]
 
 
 @pytest.mark.parametrize("kind", [-1, 1 << 16])
-def test_a_kind_that_is_none_is_refused(kind: int) -> None:
+def test_invalid_content_kind_is_rejected(kind: int) -> None:
     with pytest.raises(EmbedqError, match="kind"):
         check_put(Put(1, 2, kind, []))

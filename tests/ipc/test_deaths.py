@@ -1,4 +1,4 @@
-"""Clients that die, stop or vanish: what they held comes back at once, and costs what it must."""
+"""Redelivery and attempt counting when a client is killed, suspended or disconnected."""
 
 from __future__ import annotations
 
@@ -80,20 +80,20 @@ def put(served: Served, count: int) -> list[int]:
 
 
 def wait_for_ever(served: Served) -> None:
-    """Let clients be away as long as they like: whoever is known as dead was seen to die."""
+    """Disable the reconnect timeout, so that only exit detection can end a session."""
     served.server._sessions._grace_s = 3_600.0
 
 
-def test_marks_can_be_read_after_a_kill(served: Served, hold: Hold) -> None:
+def test_progress_table_survives_a_kill(served: Served, hold: Hold) -> None:
     put(served, 3)
     holder = hold(3, 2)
-    served.server.stop()  # so that nobody tidies up
+    served.server.stop()  # prevents the host from removing the table
     holder.end()
     counters = sorted(word for word in read_slots(holder.marks) if word)
     assert counters == sorted(lease.counter for lease in served.group.leases.values())[:2]
 
 
-def test_a_killed_client_costs_an_attempt_of_what_it_had_started(
+def test_killed_client_counts_an_attempt_only_for_started_deliveries(
     served: Served, hold: Hold
 ) -> None:
     told: list[Notice] = []
@@ -124,7 +124,7 @@ def test_a_killed_client_costs_an_attempt_of_what_it_had_started(
     eventually(lambda: not holder.marks.exists())
 
 
-def test_of_twenty_messages_fetched_ahead_a_death_costs_the_one_in_work_an_attempt(
+def test_prefetched_messages_do_not_count_an_attempt_after_a_kill(
     served: Served, hold: Hold
 ) -> None:
     seqs = put(served, 20)
@@ -141,9 +141,7 @@ def test_of_twenty_messages_fetched_ahead_a_death_costs_the_one_in_work_an_attem
     assert not served.desk.store.messages(seqs[:1])
 
 
-def test_what_the_boss_says_about_a_death_is_kept_with_the_attempt(
-    served: Served, hold: Hold
-) -> None:
+def test_supervisor_report_is_stored_with_the_attempt(served: Served, hold: Hold) -> None:
     (seq,) = put(served, 1)
     boss = served.peer()
     holder = hold(1, 1, boss.token)
@@ -160,7 +158,7 @@ def test_what_the_boss_says_about_a_death_is_kept_with_the_attempt(
     assert "x.py" in ErrorInfo.decode(error).traceback
 
 
-def test_the_host_itself_may_be_the_boss(served: Served, hold: Hold) -> None:
+def test_host_can_be_the_supervisor(served: Served, hold: Hold) -> None:
     (seq,) = put(served, 1)
     holder = hold(1, 1, os.urandom(16))
     holder.end()
@@ -172,12 +170,14 @@ def test_the_host_itself_may_be_the_boss(served: Served, hold: Hold) -> None:
     assert ErrorInfo.decode(error).type == "SIGKILL"
 
 
-def test_who_went_as_it_was_told_has_not_died(served: Served, hold: Hold) -> None:
+def test_requested_exit_of_an_idle_worker_is_not_reported_as_a_death(
+    served: Served, hold: Hold
+) -> None:
     told: list[Notice] = []
     served.desk.events.on("worker_died", told.append)
     put(served, 2)
     idle, busy = hold(1, 0, os.urandom(16)), hold(1, 1, os.urandom(16))
-    for holder in (idle, busy):  # neither has said goodbye
+    for holder in (idle, busy):  # neither sends Bye
         holder.end()
         served.server.report(WorkerExit(holder.token, 0, in_order=True))
     eventually(lambda: told and not served.server.stats.sessions)
@@ -185,7 +185,7 @@ def test_who_went_as_it_was_told_has_not_died(served: Served, hold: Hold) -> Non
     assert not idle.marks.exists()
 
 
-def test_a_boss_that_says_nothing_is_not_waited_for_for_ever(served: Served, hold: Hold) -> None:
+def test_missing_supervisor_report_times_out(served: Served, hold: Hold) -> None:
     wait_for_ever(served)
     put(served, 1)
     holder = hold(1, 1, os.urandom(16))
@@ -194,7 +194,7 @@ def test_a_boss_that_says_nothing_is_not_waited_for_for_ever(served: Served, hol
     assert lease.attempt == 2
 
 
-def test_a_message_that_kills_its_worker_again_and_again_is_dead(
+def test_message_that_repeatedly_kills_its_worker_is_dead_lettered(
     served: Served, hold: Hold
 ) -> None:
     served.desk.queue("orders", QueuePolicy(max_attempts=9, max_crashes=2))
@@ -209,7 +209,7 @@ def test_a_message_that_kills_its_worker_again_and_again_is_dead(
     assert served.group.leases == {}
 
 
-def test_a_crash_of_a_worker_is_remembered_by_the_next_host(served: Served, hold: Hold) -> None:
+def test_worker_crash_count_survives_a_host_restart(served: Served, hold: Hold) -> None:
     put(served, 1)
     hold(1, 1).end()
     eventually(lambda: served.group.index.suspects)
@@ -224,9 +224,7 @@ def test_a_crash_of_a_worker_is_remembered_by_the_next_host(served: Served, hold
 
 
 @pytest.mark.skipif(sys.platform != "linux", reason="only on Linux is a heartbeat this quick")
-def test_a_stopped_client_loses_what_it_holds_and_may_come_back(
-    served: Served, hold: Hold
-) -> None:
+def test_suspended_client_loses_its_leases(served: Served, hold: Hold) -> None:
     told: list[Notice] = []
     served.desk.events.on("client_lost", told.append)
     first, second = put(served, 2)
@@ -237,7 +235,7 @@ def test_a_stopped_client_loses_what_it_holds_and_may_come_back(
     while len(leases) < 2:
         n = peer.n()
         peer.send(protocol.SettleAndClaim(n, [], served.g, 2, None))
-        answer = peer.answer_to(n, 30)  # a heartbeat that is missed, then the grace
+        answer = peer.answer_to(n, 30)  # heartbeat timeout plus grace period
         assert isinstance(answer, protocol.SettleAndClaimResult)
         leases += answer.leases
     assert {lease.message.seq: lease.attempt for lease in leases} == {first: 2, second: 1}
@@ -246,19 +244,19 @@ def test_a_stopped_client_loses_what_it_holds_and_may_come_back(
     assert peer.exchange(*[done(lease, served.g) for lease in leases]).stale == []
 
 
-def test_a_vanished_connection_has_a_second_to_come_back(served: Served) -> None:
+def test_disconnected_client_loses_its_leases_after_the_grace_period(served: Served) -> None:
     put(served, 1)
     peer = served.peer()
     (lease,) = peer.exchange(group=served.g, most=1, keep=True).leases
     gone = time.monotonic()
-    peer.close()  # the process lives: it is this one
+    peer.close()  # the process keeps running
     other = served.peer()
     (again,) = other.exchange(group=served.g, most=1, wait_ms=20_000).leases
     assert time.monotonic() - gone > 0.9
-    assert (again.message.seq, again.attempt) == (lease.message.seq, 2)  # it had no marks
+    assert (again.message.seq, again.attempt) == (lease.message.seq, 2)  # no progress table
 
 
-def test_acks_that_were_sent_before_a_kill_count(served: Served, hold: Hold) -> None:
+def test_acks_sent_before_a_kill_take_effect(served: Served, hold: Hold) -> None:
     put(served, 3)
     holder = hold(3, 3)
     assert holder.say("answer") == "answered\n"
@@ -269,7 +267,7 @@ def test_acks_that_were_sent_before_a_kill_count(served: Served, hold: Hold) -> 
 
 
 @pytest.mark.skipif(sys.platform != "linux", reason="only on Linux the kernel tells of the end")
-def test_a_dead_client_is_noticed_though_a_child_of_it_holds_the_connection(
+def test_exit_is_detected_while_a_forked_child_holds_the_connection(
     served: Served, hold: Hold
 ) -> None:
     wait_for_ever(served)
@@ -281,7 +279,7 @@ def test_a_dead_client_is_noticed_though_a_child_of_it_holds_the_connection(
     assert lease.attempt == 2
 
 
-def test_a_worker_that_is_not_watched_by_its_process_is_noticed_by_its_lock(
+def test_exit_is_detected_by_the_file_lock_without_a_pidfd(
     served: Served, hold: Hold, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.setattr("embedq.ipc.host.session_manager.watch_process", lambda _: None)

@@ -1,4 +1,4 @@
-"""A process without a free descriptor lives on, and serves others once there are some again."""
+"""Hosts and clients that run out of file descriptors."""
 
 from __future__ import annotations
 
@@ -91,7 +91,7 @@ def until(condition: Callable[[], object]) -> None:
         time.sleep(0.01)
 
 
-def test_a_host_without_a_descriptor_lives_on_and_lets_others_in_again(tmp_path: Path) -> None:
+def test_host_survives_descriptor_exhaustion_and_accepts_clients_again(tmp_path: Path) -> None:
     path = tmp_path / "q.db"
     with started(HOST, str(path)) as host:
         assert host.stdin is not None
@@ -113,7 +113,7 @@ def test_a_host_without_a_descriptor_lives_on_and_lets_others_in_again(tmp_path:
 
 
 @pytest.mark.parametrize("role", ["host", "client"])
-def test_who_opens_with_few_descriptors_left_is_told_and_lives_on(
+def test_opening_with_few_free_descriptors_does_not_abort_the_process(
     tmp_path: Path, role: str
 ) -> None:
     path = str(tmp_path / "q.db")

@@ -1,4 +1,4 @@
-"""A door: nothing that has come in stays unread, whatever goes out meanwhile."""
+"""The host's ROUTER socket and ZAP authenticator."""
 
 from __future__ import annotations
 
@@ -40,7 +40,7 @@ def dealer(endpoint: str) -> Iterator[zmq.Socket[bytes]]:
 
 
 async def filled(door: RouterSocket, address: bytes) -> None:
-    """Send to somebody who does not read, until the door takes nothing more for a while."""
+    """Send to a client that is not reading until its queue stays full."""
     refused = 0
     while refused < 10:
         refused = 0 if door.send(address, LARGE) else refused + 1
@@ -48,13 +48,13 @@ async def filled(door: RouterSocket, address: bytes) -> None:
 
 
 def is_signalled(door: RouterSocket) -> bool:
-    """Wait until ZeroMQ signals that something has come, without a turn of the loop."""
+    """Wait for the descriptor to signal input, without running the event loop."""
     poll = select.poll()
     poll.register(door._socket.fileno(), select.POLLIN)
     return bool(poll.poll(20_000))
 
 
-def test_what_comes_while_another_client_takes_nothing_is_read(tmp_path: Path) -> None:
+def test_failed_send_does_not_lose_the_read_wakeup(tmp_path: Path) -> None:
     endpoint = f"ipc://{tmp_path / 's'}"
 
     async def scene() -> None:
@@ -73,7 +73,7 @@ def test_what_comes_while_another_client_takes_nothing_is_read(tmp_path: Path) -
             await filled(door, address)
             other.send(b"second")
             assert is_signalled(door)
-            assert not door.send(address, LARGE)  # which takes the signal
+            assert not door.send(address, LARGE)  # consumes the edge trigger
             assert (await asyncio.wait_for(came.get(), 20))[1] == b"second"
 
     asyncio.run(scene())

@@ -41,14 +41,14 @@ def lease() -> Lease:
     ],
     ids=repr,
 )
-def test_an_ending_travels_unchanged(lease: Lease, ending: Disposition) -> None:
+def test_disposition_round_trips(lease: Lease, ending: Disposition) -> None:
     asked = protocol.SettleAndClaim(1, [disposition_to_wire(lease, ending, None)])
     (request,) = protocol.decode_requests(protocol.encode([asked]))
     assert isinstance(request, protocol.SettleAndClaim)
     assert disposition_from_wire(request.endings[0]) == ending
 
 
-def test_secrets_are_hidden_before_they_travel(lease: Lease) -> None:
+def test_errors_are_redacted_before_they_are_sent(lease: Lease) -> None:
     told = disposition_to_wire(lease, Nack(ERROR), lambda text: text.replace("hunter2", "***"))
     assert told.error is not None
     assert b"hunter2" not in told.error
@@ -63,6 +63,6 @@ def test_secrets_are_hidden_before_they_travel(lease: Lease) -> None:
         WireDisposition(1, 1, 1, 1, error=b"\xc1"),
     ],
 )
-def test_an_ending_that_cannot_be_is_refused(told: WireDisposition) -> None:
+def test_invalid_disposition_is_rejected(told: WireDisposition) -> None:
     with pytest.raises(ProtocolError):
         disposition_from_wire(told)

@@ -1,4 +1,4 @@
-"""Errands at a host: a light connection that asks, waits for the next host, and tells errors."""
+"""The lightweight admin client."""
 
 from __future__ import annotations
 
@@ -49,7 +49,7 @@ def hosts(tmp_path: Path) -> Iterator[Hosts]:
         yield Hosts(tmp_path / "app.db", stack)
 
 
-def test_an_errand_asks_what_the_application_itself_could_ask(host: Served) -> None:
+def test_remote_calls_match_local_calls(host: Served) -> None:
     with connect_admin(host.path) as office:
         assert office.info("orders") == host.desk.admin.info("orders")
         with pytest.raises(QueueNotFound):
@@ -58,7 +58,7 @@ def test_an_errand_asks_what_the_application_itself_could_ask(host: Served) -> N
         office.queues()
 
 
-def test_errands_leave_no_row_behind_and_who_was_given_something_leaves_its_name(
+def test_session_rows_are_kept_only_for_clients_that_claimed_messages(
     host: Served,
 ) -> None:
     def named() -> list[str]:
@@ -77,7 +77,7 @@ def test_errands_leave_no_row_behind_and_who_was_given_something_leaves_its_name
     eventually(lambda: named() == [*before, "peer"])
 
 
-def test_an_errand_at_another_machine_shows_its_key(unstarted: Served, tmp_path: Path) -> None:
+def test_tcp_connection_requires_an_allowed_key(unstarted: Served, tmp_path: Path) -> None:
     folder = make_keys(tmp_path / "keys", "ada")
     keys.new_pair(folder, "eve")
     place = f"tcp://127.0.0.1:{free_port()}"
@@ -94,7 +94,7 @@ def test_an_errand_at_another_machine_shows_its_key(unstarted: Served, tmp_path:
         pass
 
 
-def test_an_errand_waits_for_the_host_that_follows_a_killed_one(hosts: Hosts) -> None:
+def test_call_waits_for_the_next_host(hosts: Hosts) -> None:
     first = hosts.start()
     with connect_admin(hosts.path, host_timeout=60.0) as office:
         office.declare("letters", {})
@@ -107,8 +107,8 @@ def test_an_errand_waits_for_the_host_that_follows_a_killed_one(hosts: Hosts) ->
         assert [set(each) for each in answers] == [{"orders", "letters"}]
 
 
-def test_a_batch_is_published_once_though_its_hosts_are_killed(hosts: Hosts) -> None:
-    """One is killed with the batch staged, one with it published; both calls come again."""
+def test_batch_is_published_once_across_host_kills(hosts: Hosts) -> None:
+    """Kill one host after staging and one after publishing, and repeat both calls."""
     chunk = encode(PlainBodies(0, [b"a", b"b"]))
     part = Part("task", 1, 2)
     first = hosts.start()
@@ -124,7 +124,7 @@ def test_a_batch_is_published_once_though_its_hosts_are_killed(hosts: Hosts) -> 
         assert office.queue_stats("orders").stored == 2
 
 
-def test_an_errand_that_finds_nobody_names_the_option(tmp_path: Path) -> None:
+def test_missing_host_error_names_the_endpoint_option(tmp_path: Path) -> None:
     with (
         pytest.raises(NoHost, match=r"there is no such file\nhint: .*`endpoint`") as caught,
         connect_admin(tmp_path / "no.db", host_timeout=0.1),
@@ -140,7 +140,7 @@ def test_an_errand_that_finds_nobody_names_the_option(tmp_path: Path) -> None:
         pass
 
 
-def test_an_errand_whose_host_stays_away_is_told_so(
+def test_call_raises_no_host_after_the_timeout(
     hosts: Hosts, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     made: list[Connection] = []
@@ -152,19 +152,19 @@ def test_an_errand_whose_host_stays_away_is_told_so(
     monkeypatch.setattr("embedq.ipc.client.admin.Connection", link)
     host = hosts.start()
     with connect_admin(hosts.path) as office:
-        made[0]._host_timeout = 0.1  # from here on: what connects may take its time
+        made[0]._host_timeout = 0.1  # set after connecting, which may be slow
         hosts.end(host)
         with pytest.raises(NoHost, match=r"no process hosts .*app.db\n"):
             office.queues()
 
 
 @pytest.mark.parametrize("place", ["", "tcp://nowhere", "tcp://*:1", "http://localhost:80"])
-def test_what_is_no_address_is_refused_at_once(place: str) -> None:
+def test_invalid_endpoint_is_rejected(place: str) -> None:
     with pytest.raises(InvalidOption, match="is no address of a host"), connect_admin(place):
         pass
 
 
-def test_an_errand_at_something_that_is_no_host_ends_with_an_error(tmp_path: Path) -> None:
+def test_endpoint_of_another_service_raises_no_host(tmp_path: Path) -> None:
     folder = make_keys(tmp_path / "keys", "ada")
     with socket.create_server(("127.0.0.1", 0)) as other:
         place = f"tcp://127.0.0.1:{other.getsockname()[1]}"
@@ -210,14 +210,14 @@ assert not {"asyncio", "click", "embedq.app"} & set(sys.modules)
 """
 
 
-def test_a_forked_child_opens_an_office_of_its_own(host: Served) -> None:
+def test_forked_child_needs_its_own_connection(host: Served) -> None:
     command = [sys.executable, "-W", "ignore::DeprecationWarning", "-c", FORKING, str(host.path)]
     with subprocess.Popen(command, cwd=ROOT, stdout=subprocess.PIPE, text=True) as process:
         assert [line_of(process), line_of(process)] == ["['orders']\n"] * 2
         assert process.wait(60) == 0
 
 
-def test_large_answers_are_kept_only_where_a_call_must_not_be_done_twice(
+def test_large_results_are_cached_only_for_non_idempotent_calls(
     unstarted: Served,
 ) -> None:
     done: list[str] = []

@@ -23,7 +23,7 @@ def carried(error: BaseException) -> EmbedqError:
 
 
 @pytest.mark.parametrize("kind", kinds(), ids=lambda kind: kind.__name__)
-def test_every_error_arrives_as_what_it_was(kind: type[EmbedqError]) -> None:
+def test_every_error_class_round_trips(kind: type[EmbedqError]) -> None:
     error = kind("what happened", hint="what to do")
     there = carried(error)
     assert type(there) is kind
@@ -31,20 +31,20 @@ def test_every_error_arrives_as_what_it_was(kind: type[EmbedqError]) -> None:
     assert there.retryable == error.retryable
 
 
-def test_the_hint_of_a_kind_and_details_arrive() -> None:
+def test_default_hint_and_details_round_trip() -> None:
     there = carried(StoreInUse("in use", pid=7, started_ms=5))
     assert isinstance(there, StoreInUse)
     assert (there.pid, there.details["started_ms"], there.hint) == (7, 5, StoreInUse.hint)
     assert carried(LimitExceeded("too much", limit="body_bytes")).details["limit"] == "body_bytes"
 
 
-def test_details_that_cannot_travel_become_text() -> None:
+def test_unencodable_details_become_strings() -> None:
     error = EmbedqError("no", place=Path("/a"), what=object)
     told = carried(error).details
     assert (told["place"], "object" in str(told["what"])) == ("/a", True)
 
 
-def test_a_code_that_is_not_known_here_is_an_error_of_the_family() -> None:
+def test_unknown_error_code_becomes_embedq_error() -> None:
     there = error_from_wire(
         protocol.ErrorResponse(1, "of_a_later_release", "something new", "do this", {"a": 1})
     )
@@ -52,12 +52,12 @@ def test_a_code_that_is_not_known_here_is_an_error_of_the_family() -> None:
     assert (there.message, there.hint, there.details) == ("something new", "do this", {"a": 1})
 
 
-def test_a_defect_of_the_host_is_told_with_its_kind() -> None:
+def test_unexpected_host_error_includes_its_type() -> None:
     there = carried(ZeroDivisionError("by zero"))
     assert "ZeroDivisionError: by zero" in there.message
     assert "log" in str(there.hint)
 
 
-def test_what_the_client_s_end_raises_may_be_tried_again() -> None:
+def test_connection_errors_are_retryable() -> None:
     assert HostGone.retryable
     assert NoHost.retryable

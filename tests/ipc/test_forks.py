@@ -1,4 +1,4 @@
-"""Children made by fork: they hold nothing of their parent's connections, and break nothing."""
+"""Forked children of a host must not keep or disturb its connections."""
 
 from __future__ import annotations
 
@@ -59,7 +59,7 @@ def start(path: Path, what: str) -> subprocess.Popen[str]:
     )
 
 
-def test_a_child_ends_and_its_parent_serves_on(tmp_path: Path) -> None:
+def test_host_keeps_serving_after_its_child_exits(tmp_path: Path) -> None:
     host = start(tmp_path / "q.db", "exit")
     try:
         out, _ = host.communicate(timeout=30)
@@ -71,7 +71,7 @@ def test_a_child_ends_and_its_parent_serves_on(tmp_path: Path) -> None:
 
 
 @pytest.mark.skipif(sys.platform != "linux", reason="only on Linux a socket names its path")
-def test_clients_see_the_end_of_a_host_whose_child_lives_on(tmp_path: Path) -> None:
+def test_clients_detect_a_host_exit_while_its_child_is_running(tmp_path: Path) -> None:
     import zmq
 
     from tests.ipc.peer import Peer

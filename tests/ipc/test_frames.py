@@ -1,4 +1,4 @@
-"""Frames: every one survives the wire, garbage is refused, neighbours understand each other."""
+"""Encoding and validation of frames, dispositions and errors."""
 
 from __future__ import annotations
 
@@ -51,16 +51,16 @@ ANSWERS: list[protocol.AnyResponse] = [
 
 
 def is_same(one: object, other: object) -> bool:
-    """Compare by bytes: what is raw has no equality."""
+    """Compare the encoded forms."""
     return msgspec.msgpack.encode(one) == msgspec.msgpack.encode(other)
 
 
-def test_every_frame_is_tried_here() -> None:
+def test_samples_cover_every_frame_type() -> None:
     assert {type(each) for each in REQUESTS} == set(get_args(protocol.AnyRequest))
     assert {type(each) for each in ANSWERS} == set(get_args(protocol.AnyResponse))
 
 
-def test_frames_survive_the_wire_alone_and_together() -> None:
+def test_frames_round_trip_singly_and_in_batches() -> None:
     for requests in [REQUESTS, *[[each] for each in REQUESTS], []]:
         found = protocol.decode_requests(protocol.encode(requests))
         assert [type(each) for each in found] == [type(each) for each in requests]
@@ -72,13 +72,13 @@ def test_frames_survive_the_wire_alone_and_together() -> None:
 
 
 @given(st.lists(st.tuples(INTS, INTS, st.lists(st.binary(), max_size=5), INTS), max_size=5))
-def test_any_puts_survive_the_wire(puts: list[tuple[int, int, list[bytes], int]]) -> None:
+def test_arbitrary_puts_round_trip(puts: list[tuple[int, int, list[bytes], int]]) -> None:
     requests = [protocol.Put(n, queue, 0, bodies, seen) for n, queue, bodies, seen in puts]
     assert protocol.decode_requests(protocol.encode(requests)) == requests
 
 
 @given(st.binary(max_size=200))
-def test_garbage_is_refused_or_understood_and_nothing_else(data: bytes) -> None:
+def test_random_bytes_raise_only_protocol_error(data: bytes) -> None:
     for decode in (protocol.decode_requests, protocol.decode_responses):
         try:
             found = decode(data)
@@ -88,7 +88,7 @@ def test_garbage_is_refused_or_understood_and_nothing_else(data: bytes) -> None:
 
 
 @given(st.sampled_from(REQUESTS), st.integers(0, 1 << 20), st.binary(max_size=3))
-def test_a_damaged_message_is_refused_or_understood(
+def test_corrupted_message_raises_only_protocol_error(
     request: protocol.AnyRequest, at: int, what: bytes
 ) -> None:
     message = protocol.encode([request])
@@ -104,20 +104,20 @@ def test_a_damaged_message_is_refused_or_understood(
 @pytest.mark.parametrize(
     "data", [b"\x91" * 100_000, b"\xdd\xff\xff\xff\xff", b"\xc6\xff\xff\xff\xff", b"", b"\x90\x90"]
 )
-def test_nesting_huge_lengths_and_leftovers_are_refused_at_once(data: bytes) -> None:
+def test_deep_nesting_huge_lengths_and_trailing_data_are_rejected(data: bytes) -> None:
     with pytest.raises(protocol.ProtocolError) as caught:
         protocol.decode_requests(data)
     assert caught.value.code == "protocol_error"
 
 
-def test_a_newer_neighbour_may_add_fields_at_the_end() -> None:
+def test_trailing_fields_are_optional() -> None:
     newer = msgspec.msgpack.encode([[2, 1, 7, 0, [b"x"], 3, "new", 4]])
     assert protocol.decode_requests(newer) == [protocol.Put(1, 7, 0, [b"x"], 3)]
     older = msgspec.msgpack.encode([[2, 1, 7, 0, [b"x"]]])
     assert protocol.decode_requests(older) == [protocol.Put(1, 7, 0, [b"x"])]
 
 
-def test_no_two_frames_have_the_same_number() -> None:
+def test_frame_tags_are_unique() -> None:
     asked = msgspec.msgpack.decode(protocol.encode(REQUESTS))
     assert len({frame[0] for frame in asked}) == len(get_args(protocol.AnyRequest))
     told = msgspec.msgpack.decode(protocol.encode(ANSWERS))

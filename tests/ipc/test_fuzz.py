@@ -1,6 +1,6 @@
-"""A raw socket sends whatever it likes: that costs the offender, and nothing else.
+"""Malformed input from one client must not affect the host or other clients.
 
-EMBEDQ_TEST_LONG=1 sends a hundred times as much.
+Set EMBEDQ_TEST_LONG=1 to send a million messages.
 """
 
 from __future__ import annotations
@@ -22,11 +22,11 @@ from tests.ipc.conftest import Served
 from tests.ipc.peer import Peer, eventually
 
 MESSAGES = 1_000_000 if os.environ.get("EMBEDQ_TEST_LONG") else 10_000
-#: A greeting is a commit: so many messages follow each.
+#: Messages per session. Opening a session needs a commit, so it is comparatively slow.
 _AFTER_HELLO = 40
 _GOOD_EVERY = 500
 
-#: What fuzzed fields become.
+#: Replacement values for fields.
 ODD: list[object] = [
     *(None, True, False, 0, -1, 1, 2, 255, 1 << 31, 1 << 63, (1 << 64) - 1, -(1 << 63), 1.5),
     *("", "x", "\ud7ff", "a" * 300, b"", b"\xff" * 300, [], {}, [[]], [None] * 20, {"a": 1}),
@@ -34,7 +34,7 @@ ODD: list[object] = [
 
 
 def messages(served: Served, chance: random.Random) -> Iterator[bytes | list[bytes]]:
-    """Make messages of a client that breaks the rules, some only a little."""
+    """Yield mutated and random messages."""
     row = Row(0, 0, 7, None, None, None, 3, None, b"x", "once", 1 << 50)
     token = protocol.LeaseToken(served.g, 1, 1)
     ending = protocol.WireDisposition(served.g, 1, 1)
@@ -67,7 +67,7 @@ def messages(served: Served, chance: random.Random) -> Iterator[bytes | list[byt
 
 
 def _bent(value: object, chance: random.Random) -> object:
-    """Return a list of lists with one thing in it replaced."""
+    """Replace one element of a nested list."""
     if not isinstance(value, list) or not value or chance.random() < 0.2:
         return chance.choice(ODD)
     place = chance.randrange(len(value))
@@ -75,7 +75,7 @@ def _bent(value: object, chance: random.Random) -> object:
 
 
 def torment(served: Served, count: int, seed: int) -> None:
-    """Send `count` messages; somebody else goes on meanwhile, and loses nothing."""
+    """Send `count` malformed messages, and check that a valid client is unaffected."""
     chance = random.Random(seed)
     good = served.peer()
     good.put(served.q, b"held")
@@ -101,7 +101,7 @@ def torment(served: Served, count: int, seed: int) -> None:
 
 
 def _drained(bad: Peer) -> None:
-    """Wait until all that was sent has been read: the answer to a new greeting comes last."""
+    """Wait until the host has read all input, by completing a new handshake."""
     bad.inbox.clear()
     bad.token = secrets.token_bytes(16)
     bad.socket.setsockopt(zmq.LINGER, 0)
@@ -110,7 +110,7 @@ def _drained(bad: Peer) -> None:
 
 
 def defects(caplog: pytest.LogCaptureFixture) -> list[str]:
-    """What the host has logged as its own failure."""
+    """Return the errors that the host logged."""
     return [each.getMessage() for each in caplog.records if each.levelno >= logging.ERROR]
 
 
@@ -121,7 +121,7 @@ def serving_all(unstarted: Served) -> Served:
     return unstarted
 
 
-def test_whatever_a_raw_socket_sends_costs_itself_only(
+def test_malformed_input_affects_only_its_sender(
     serving_all: Served, caplog: pytest.LogCaptureFixture
 ) -> None:
     torment(serving_all, MESSAGES, seed=1)
@@ -129,7 +129,7 @@ def test_whatever_a_raw_socket_sends_costs_itself_only(
     assert serving_all.server.stats.refused > MESSAGES / 10
 
 
-def test_a_host_that_does_not_expect_garbage_is_noticed(
+def test_fuzzer_detects_an_unguarded_decoder(
     serving_all: Served, caplog: pytest.LogCaptureFixture, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     decode = msgspec.msgpack.Decoder(list[protocol.AnyRequest]).decode

@@ -27,7 +27,7 @@ class Scene:
         )
 
     def ask(self, key: bytes, **other: bytes) -> tuple[bytes, bytes]:
-        """Return the status and the name."""
+        """Return the ZAP status and user ID."""
         said = {"version": b"1.0", "domain": DOMAIN, "mechanism": b"CURVE"} | other
         body = [said["version"], b"7", said["domain"], b"10.0.0.9", b"", said["mechanism"], key]
         answer = self.gate.reply([b"\0route", b"", *body])
@@ -40,12 +40,12 @@ def scene(tmp_path: Path) -> Scene:
     return Scene(tmp_path / "keys")
 
 
-def test_a_key_in_the_folder_comes_in_by_its_name(scene: Scene) -> None:
+def test_allowed_key_is_accepted_under_its_name(scene: Scene) -> None:
     assert scene.ask(scene.key) == (ALLOWED, b"ada")
     assert (scene.told, scene.gate.refused) == ([], 0)
 
 
-def test_the_folder_counts_as_it_is_at_each_question(scene: Scene) -> None:
+def test_key_folder_is_read_on_every_request(scene: Scene) -> None:
     other = bytes(32)
     assert scene.ask(other)[0] == REFUSED
     keys.allow(scene.folder, "bob", other)
@@ -57,18 +57,20 @@ def test_the_folder_counts_as_it_is_at_each_question(scene: Scene) -> None:
 @pytest.mark.parametrize(
     "other", [{"mechanism": b"NULL"}, {"mechanism": b"PLAIN"}, {"domain": b""}, {"version": b"2"}]
 )
-def test_whoever_comes_otherwise_is_refused(scene: Scene, other: dict[str, bytes]) -> None:
+def test_other_mechanisms_domains_and_versions_are_refused(
+    scene: Scene, other: dict[str, bytes]
+) -> None:
     assert scene.ask(scene.key, **other)[0] == REFUSED
     assert scene.gate.reply([b"r", b"", b"1.0"])[4] == REFUSED
 
 
-def test_a_folder_that_others_can_write_lets_nobody_in(scene: Scene) -> None:
+def test_world_writable_key_folder_refuses_all_clients(scene: Scene) -> None:
     (scene.folder / "clients").chmod(0o777)
     assert scene.ask(scene.key)[0] == INTERNAL_ERROR
     assert "others could put" in scene.told[0][1]
 
 
-def test_a_folder_that_cannot_be_read_is_logged_as_often_as_it_is_told(
+def test_key_folder_errors_are_rate_limited_in_the_log(
     scene: Scene, caplog: pytest.LogCaptureFixture
 ) -> None:
     (scene.folder / "clients").chmod(0o777)
@@ -80,7 +82,7 @@ def test_a_folder_that_cannot_be_read_is_logged_as_often_as_it_is_told(
     assert len(scene.told) == 2
 
 
-def test_refusals_are_counted_and_told_once_a_second(scene: Scene) -> None:
+def test_refusals_are_counted_and_reported_once_per_second(scene: Scene) -> None:
     for _ in range(5):
         scene.ask(bytes(32))
     assert [(address, count) for address, _, count in scene.told] == [("10.0.0.9", 1)]

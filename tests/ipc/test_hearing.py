@@ -21,16 +21,14 @@ def events(asked: list[list[str]]):
     hub.close()
 
 
-def test_the_host_is_asked_for_what_somebody_listens_to(
-    events: RemoteEvents, asked: list[list[str]]
-) -> None:
+def test_subscriptions_follow_the_listeners(events: RemoteEvents, asked: list[list[str]]) -> None:
     off = events.on("paused", print)
     events.on("dead", print)
     off()
     assert asked == [["paused"], ["dead", "paused"], ["dead"]]
 
 
-def test_an_event_of_the_host_is_told_but_not_logged_or_counted_again(
+def test_host_event_is_delivered_without_being_logged_or_counted_again(
     events: RemoteEvents, caplog: pytest.LogCaptureFixture
 ) -> None:
     heard: list[Notice] = []
@@ -41,7 +39,7 @@ def test_an_event_of_the_host_is_told_but_not_logged_or_counted_again(
     assert (events.count("dead"), caplog.records) == (0, [])
 
 
-def test_events_that_nobody_asked_for_or_knows_are_passed_over(events: RemoteEvents) -> None:
+def test_unsubscribed_and_unknown_events_are_ignored(events: RemoteEvents) -> None:
     heard: list[Notice] = []
     events.on("dead", heard.append)
     events.forward(Notice("paused", 5.0, {}))

@@ -1,4 +1,4 @@
-"""Key files: what is made, what is refused, who is allowed."""
+"""Creating, loading and checking key files."""
 
 from __future__ import annotations
 
@@ -18,7 +18,7 @@ def folder(tmp_path: Path) -> Path:
     return make_keys(tmp_path / "keys", "ada")
 
 
-def test_both_ends_read_what_was_made(folder: Path) -> None:
+def test_generated_keys_can_be_loaded(folder: Path) -> None:
     host, ada = keys.host_keys(folder), keys.client_keys(folder)
     assert ada.host == host.pair.public
     assert ada.file == folder / "ada.secret"
@@ -33,27 +33,27 @@ def test_all_files_are_private(folder: Path) -> None:
         assert stat.S_IMODE(file.stat().st_mode) == (0o700 if file.is_dir() else 0o600)
 
 
-def test_a_secret_key_shows_nowhere(folder: Path) -> None:
+def test_repr_omits_the_secret_key(folder: Path) -> None:
     pair = keys.host_keys(folder).pair
     shown = repr(pair) + repr(keys.client_keys(folder)) + repr(keys.host_keys(folder))
     assert repr(pair.secret)[2:20] not in shown
     assert pair.secret.hex() not in shown
 
 
-def test_a_secret_key_that_others_can_read_is_refused(folder: Path) -> None:
+def test_readable_secret_key_is_rejected(folder: Path) -> None:
     (folder / "ada.secret").chmod(0o640)
     with pytest.raises(InsecurePermissions, match="others can read"):
         keys.client_keys(folder)
 
 
 @pytest.mark.parametrize("loose", ["", "clients", "clients/ada.public"])
-def test_nobody_can_be_allowed_by_others(folder: Path, loose: str) -> None:
+def test_writable_key_locations_are_rejected(folder: Path, loose: str) -> None:
     (folder / loose).chmod(0o777)
     with pytest.raises(InsecurePermissions, match="others could put"):
         keys.allowed(keys.host_keys(folder).clients)
 
 
-def test_what_is_no_key_in_the_folder_of_clients_is_left_out(folder: Path) -> None:
+def test_invalid_client_key_files_are_skipped(folder: Path) -> None:
     clients = folder / "clients"
     (clients / "half.public").write_text("12ab")
     (clients / "notes.txt").write_text("ab" * 32)
@@ -62,7 +62,7 @@ def test_what_is_no_key_in_the_folder_of_clients_is_left_out(folder: Path) -> No
     assert keys.allowed(folder / "nowhere") == {}
 
 
-def test_a_missing_or_broken_key_is_named_with_what_makes_it(tmp_path: Path, folder: Path) -> None:
+def test_missing_or_invalid_key_error_names_the_file(tmp_path: Path, folder: Path) -> None:
     with pytest.raises(InvalidOption, match="no folder"):
         keys.host_keys(tmp_path / "nothing")
     (folder / "host.public").unlink()
@@ -75,7 +75,7 @@ def test_a_missing_or_broken_key_is_named_with_what_makes_it(tmp_path: Path, fol
     assert "secret, but" not in str(caught.value)
 
 
-def test_with_several_keys_of_clients_one_must_be_named(folder: Path) -> None:
+def test_several_client_keys_require_an_explicit_file(folder: Path) -> None:
     keys.new_pair(folder, "bob")
     with pytest.raises(InvalidOption, match=r"ada\.secret, bob\.secret"):
         keys.client_keys(folder)
@@ -83,12 +83,12 @@ def test_with_several_keys_of_clients_one_must_be_named(folder: Path) -> None:
 
 
 @pytest.mark.parametrize("name", ["", "a/b", "..", "-x", "a" * 65, "ä"])
-def test_a_name_that_is_no_plain_name_is_refused(tmp_path: Path, name: str) -> None:
+def test_invalid_key_name_is_rejected(tmp_path: Path, name: str) -> None:
     with pytest.raises(InvalidOption, match="no name for a key"):
         keys.new_pair(tmp_path / "keys", name)
 
 
-def test_without_encryption_in_zeromq_nothing_is_made_and_nobody_served(
+def test_keys_require_curve_support(
     folder: Path, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.setattr(zmq, "has", lambda what: what != "curve")

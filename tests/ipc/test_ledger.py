@@ -19,7 +19,7 @@ def ask(ledger: RequestTable, body: bytes = b"x", *, repeat: bool = True) -> Pen
     return asked
 
 
-def test_a_request_is_never_among_those_whose_answers_have_arrived() -> None:
+def test_watermark_excludes_the_new_request() -> None:
     ledger = RequestTable()
     for n in range(1, 4):
         asked = ask(ledger)
@@ -27,7 +27,7 @@ def test_a_request_is_never_among_those_whose_answers_have_arrived() -> None:
         ledger.pop(asked.n)
 
 
-def test_what_is_seen_ends_before_the_oldest_request_without_an_answer() -> None:
+def test_watermark_stops_before_the_oldest_pending_request() -> None:
     ledger = RequestTable()
     first, second, third = ask(ledger), ask(ledger), ask(ledger)
     ledger.pop(second.n)
@@ -38,21 +38,21 @@ def test_what_is_seen_ends_before_the_oldest_request_without_an_answer() -> None
     assert (ledger.watermark, len(ledger)) == (3, 0)
 
 
-def test_an_answer_is_taken_once() -> None:
+def test_request_is_popped_once() -> None:
     ledger = RequestTable()
     asked = ask(ledger)
     assert ledger.pop(asked.n) is asked
     assert ledger.pop(asked.n) is None
 
 
-def test_the_next_host_is_asked_in_order_after_it_was_told_what_is_new() -> None:
+def test_requests_are_resent_in_order_after_new_frames() -> None:
     ledger = RequestTable()
     first, second = ask(ledger), ask(ledger)
     assert ledger.next_message() == [first.frame, second.frame]
     assert ledger.pop_non_idempotent() == []
     ledger.begin_resend()
     ledger.outbox.append(protocol.Subscribe(["dead"]))
-    third = ask(ledger)  # somebody else's, meanwhile
+    third = ask(ledger)  # from another thread
     ledger.resend()
     assert ledger.next_message() == [
         protocol.Subscribe(["dead"]),
@@ -62,7 +62,7 @@ def test_the_next_host_is_asked_in_order_after_it_was_told_what_is_new() -> None
     ]
 
 
-def test_what_must_not_be_asked_twice_is_lost_if_it_was_sent() -> None:
+def test_non_idempotent_request_fails_only_if_it_was_sent() -> None:
     ledger = RequestTable()
     sent = ask(ledger, repeat=False)
     ledger.next_message()
@@ -73,7 +73,7 @@ def test_what_must_not_be_asked_twice_is_lost_if_it_was_sent() -> None:
     assert ledger.next_message() == [waits.frame]
 
 
-def test_a_request_that_nobody_waits_for_is_cancelled_at_the_next_host_too() -> None:
+def test_cancellation_is_resent_to_the_next_host() -> None:
     ledger = RequestTable()
     asked = ask(ledger)
     ledger.next_message()
@@ -86,7 +86,7 @@ def test_a_request_that_nobody_waits_for_is_cancelled_at_the_next_host_too() -> 
         assert ledger.next_message() == [asked.frame, protocol.Cancel(asked.n)]
 
 
-def test_one_that_has_its_answer_cannot_be_cancelled() -> None:
+def test_cancelling_a_completed_request_does_nothing() -> None:
     ledger = RequestTable()
     asked = ask(ledger)
     ledger.next_message()
@@ -95,7 +95,7 @@ def test_one_that_has_its_answer_cannot_be_cancelled() -> None:
     assert not ledger.outbox
 
 
-def test_a_message_of_the_wire_is_bounded_but_for_one_large_body() -> None:
+def test_batches_are_limited_by_size_and_count() -> None:
     ledger = RequestTable()
     large = ask(ledger, b"x" * (3 << 20))
     small = [ask(ledger) for _ in range(1_500)]
@@ -105,7 +105,7 @@ def test_a_message_of_the_wire_is_bounded_but_for_one_large_body() -> None:
     assert all(asked.sent for asked in small)
 
 
-def test_an_answer_is_returned_or_raised() -> None:
+def test_result_of_returns_or_raises() -> None:
     ledger = RequestTable()
     asked = ask(ledger)
     asked.response = protocol.PutResult(1, 5)

@@ -1,4 +1,4 @@
-"""One socket to one host: who wakes it, and how the end of the host shows."""
+"""The client's DEALER socket."""
 
 from __future__ import annotations
 
@@ -28,7 +28,7 @@ def gone(line: DealerSocket) -> bool:
     return line.disconnected
 
 
-def test_messages_go_to_and_fro(tmp_path: Path, wake: Wake) -> None:
+def test_send_and_receive(tmp_path: Path, wake: Wake) -> None:
     with ScriptedHost(tmp_path) as host, DealerSocket(host.endpoint, 1 << 20, wake[1]) as line:
         line.send(protocol.encode([hello()]))
         host.welcome()
@@ -39,14 +39,14 @@ def test_messages_go_to_and_fro(tmp_path: Path, wake: Wake) -> None:
         assert line.receive_all() == []
 
 
-def test_who_wants_to_send_wakes_it(tmp_path: Path, wake: Wake) -> None:
+def test_wakeup_ends_the_poll(tmp_path: Path, wake: Wake) -> None:
     with ScriptedHost(tmp_path) as host, DealerSocket(host.endpoint, 1 << 20, wake[1]) as line:
         assert line.poll(0.01) is False
         wake[0].send(b"\0")
         assert line.poll(10) is True
 
 
-def test_the_end_of_the_host_shows(tmp_path: Path, wake: Wake) -> None:
+def test_host_exit_is_detected(tmp_path: Path, wake: Wake) -> None:
     with ScriptedHost(tmp_path) as host, DealerSocket(host.endpoint, 1 << 20, wake[1]) as line:
         line.send(protocol.encode([hello()]))
         host.welcome()
@@ -55,12 +55,12 @@ def test_the_end_of_the_host_shows(tmp_path: Path, wake: Wake) -> None:
         until(lambda: gone(line))
 
 
-def test_an_address_where_nobody_is_shows_at_once(tmp_path: Path, wake: Wake) -> None:
+def test_missing_socket_is_detected(tmp_path: Path, wake: Wake) -> None:
     with DealerSocket(f"ipc://{tmp_path}/nobody", 1 << 20, wake[1]) as line:
         until(lambda: gone(line))
 
 
-def test_a_message_that_is_too_large_ends_the_connection(tmp_path: Path, wake: Wake) -> None:
+def test_oversized_message_closes_the_connection(tmp_path: Path, wake: Wake) -> None:
     with ScriptedHost(tmp_path) as host, DealerSocket(host.endpoint, 1_000, wake[1]) as line:
         line.send(protocol.encode([hello()]))
         host.get(protocol.Hello)
@@ -69,9 +69,7 @@ def test_a_message_that_is_too_large_ends_the_connection(tmp_path: Path, wake: W
         assert line.receive_all() == []
 
 
-def test_a_host_that_ends_between_the_look_and_the_message_keeps_nobody(
-    tmp_path: Path, wake: Wake
-) -> None:
+def test_send_detects_a_disconnect_without_blocking(tmp_path: Path, wake: Wake) -> None:
     with ScriptedHost(tmp_path) as host, DealerSocket(host.endpoint, 1 << 20, wake[1]) as line:
         line.send(protocol.encode([hello()]))
         host.welcome()
@@ -79,13 +77,13 @@ def test_a_host_that_ends_between_the_look_and_the_message_keeps_nobody(
         host.end()
 
         def sent() -> bool:
-            line.send(b"lost with the host")  # nobody has asked the monitor: it must find out
+            line.send(b"lost with the host")
             return line.disconnected
 
         until(sent)
 
 
-def test_a_greeting_to_a_host_that_is_gone_keeps_nobody(tmp_path: Path, wake: Wake) -> None:
+def test_send_to_a_missing_host_does_not_block(tmp_path: Path, wake: Wake) -> None:
     with DealerSocket(f"ipc://{tmp_path}/nobody", 1 << 20, wake[1]) as line:
         until(lambda: line._monitor.poll(0))
         line.send(protocol.encode([hello()]))

@@ -1,4 +1,4 @@
-"""A client's connection: what it does when hosts come, go, stop, refuse and talk nonsense."""
+"""The client connection, its request table and its wakeup socket."""
 
 from __future__ import annotations
 
@@ -46,7 +46,7 @@ def connected(stage: Scene, **options: object) -> tuple[ScriptedHost, Connection
     return host, link
 
 
-def test_a_request_is_answered(stage: Scene) -> None:
+def test_request_gets_its_response(stage: Scene) -> None:
     host, link = connected(stage)
     asked = put(link)
     assert host.get(protocol.Put) == protocol.Put(1, 1, 0, [b"x"], 0)
@@ -55,7 +55,7 @@ def test_a_request_is_answered(stage: Scene) -> None:
 
 
 @pytest.mark.parametrize("looks", range(2))
-def test_a_host_that_ends_right_behind_its_welcome_was_there_or_was_not(looks: int) -> None:
+def test_start_handles_a_disconnect_right_after_welcome(looks: int) -> None:
     link = vanishing(Connection, "welcome", looks)(lambda: None, hello)
     link.welcome = welcome = protocol.Welcome(1, 1, 7, 1, bytes(16), 0)
     link._connected.set()
@@ -68,7 +68,7 @@ def test_a_host_that_ends_right_behind_its_welcome_was_there_or_was_not(looks: i
     link.close()
 
 
-def test_ticks_come_when_the_one_before_has_said(stage: Scene) -> None:
+def test_tick_callback_sets_the_next_interval(stage: Scene) -> None:
     pauses = [0.01, 0.01, 0.01, 1_000.0]
     ticks: list[float] = []
 
@@ -78,13 +78,13 @@ def test_ticks_come_when_the_one_before_has_said(stage: Scene) -> None:
 
     host, link = connected(stage, on_tick=tick)
     until(lambda: ticks == pauses)
-    asked = put(link)  # who waits for long is woken all the same
+    asked = put(link)  # must interrupt the long interval
     host.get(protocol.Put)
     host.say(protocol.PutResult(1, 5))
     until(lambda: answered(asked))
 
 
-def test_answers_come_in_any_order(stage: Scene) -> None:
+def test_responses_may_arrive_out_of_order(stage: Scene) -> None:
     host, link = connected(stage)
     asked = [put(link) for _ in range(3)]
     for _ in asked:
@@ -95,7 +95,7 @@ def test_answers_come_in_any_order(stage: Scene) -> None:
     assert [each.response.first for each in asked] == [1, 2, 3]  # type: ignore[union-attr]
 
 
-def test_an_unanswered_put_is_repeated_to_the_next_host_under_its_number(stage: Scene) -> None:
+def test_pending_put_is_resent_with_the_same_number(stage: Scene) -> None:
     host, link = connected(stage)
     asked = put(link)
     first = host.get(protocol.Put)
@@ -108,7 +108,7 @@ def test_an_unanswered_put_is_repeated_to_the_next_host_under_its_number(stage: 
     assert asked.error is None
 
 
-def test_a_call_that_must_not_be_repeated_fails_with_its_host(stage: Scene) -> None:
+def test_non_idempotent_request_fails_on_disconnect(stage: Scene) -> None:
     host, link = connected(stage)
     asked = put(link, repeat=False)
     host.get(protocol.Put)
@@ -117,7 +117,7 @@ def test_a_call_that_must_not_be_repeated_fails_with_its_host(stage: Scene) -> N
     assert isinstance(asked.error, HostGone)
 
 
-def test_what_is_asked_while_there_is_no_host_waits_for_one(stage: Scene) -> None:
+def test_request_waits_for_a_host(stage: Scene) -> None:
     missing = threading.Event()
     link = stage.link(on_missing=missing.set)
     asked = put(link)
@@ -129,14 +129,14 @@ def test_what_is_asked_while_there_is_no_host_waits_for_one(stage: Scene) -> Non
     until(lambda: answered(asked))
 
 
-def test_patience_ends(stage: Scene) -> None:
+def test_request_fails_after_the_host_timeout(stage: Scene) -> None:
     link = stage.link(host_timeout=0.2)
     asked = put(link)
     until(lambda: answered(asked))
     assert isinstance(asked.error, NoHost)
 
 
-def test_what_is_told_at_the_welcome_reaches_the_next_host_before_what_is_repeated(
+def test_frames_queued_on_welcome_precede_resent_requests(
     stage: Scene,
 ) -> None:
     def welcomed(_: protocol.Welcome) -> None:
@@ -154,10 +154,10 @@ def test_what_is_told_at_the_welcome_reaches_the_next_host_before_what_is_repeat
     following = stage.host()
     following.welcome()
     following.get(protocol.Put)
-    assert list(following.inbox) == [protocol.Subscribe(["dead"])]  # it came first
+    assert list(following.inbox) == [protocol.Subscribe(["dead"])]
 
 
-def test_a_wait_that_is_cancelled_while_there_is_no_host_ends_at_the_next(stage: Scene) -> None:
+def test_cancellation_during_an_outage_reaches_the_next_host(stage: Scene) -> None:
     host, link = connected(stage)
     asked = put(link)
     host.get(protocol.Put)
@@ -170,10 +170,10 @@ def test_a_wait_that_is_cancelled_while_there_is_no_host_ends_at_the_next(stage:
     assert following.get(protocol.Cancel).n == asked.n
 
 
-def test_thousands_of_requests_of_many_threads_wake_the_link_each_time(
+def test_concurrent_requests_lose_no_wakeups(
     stage: Scene, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    # What a lost wake-up would wait for.
+    # A tick would hide a lost wakeup.
     monkeypatch.setattr("embedq.ipc.client.connection.TICK_S", 3_600.0)
     host, link = connected(stage)
     answers: list[protocol.Response] = []
@@ -203,7 +203,7 @@ def test_thousands_of_requests_of_many_threads_wake_the_link_each_time(
     assert len(answers) == 2_400
 
 
-def test_an_idle_link_sleeps(stage: Scene) -> None:
+def test_idle_connection_does_not_spin(stage: Scene) -> None:
     _host, link = connected(stage)
     link._wakeup.signalled = True  # as one leaves it that is between its mark and its byte
     link._wakeup.send()
@@ -222,7 +222,7 @@ def test_an_idle_link_sleeps(stage: Scene) -> None:
     assert ticks() - before < 20  # hundredths of a second: it would be 50 if it never slept
 
 
-def test_progress_is_told_on_the_caller_s_thread(stage: Scene) -> None:
+def test_progress_callback_runs_on_the_calling_thread(stage: Scene) -> None:
     host, link = connected(stage)
     told: list[tuple[int, int, int]] = []
 
@@ -241,7 +241,7 @@ def test_progress_is_told_on_the_caller_s_thread(stage: Scene) -> None:
     assert (answer, told) == (protocol.Ok(1), [(here, 1, 2), (here, 2, 2)])
 
 
-def test_progress_that_raises_ends_the_call_and_not_the_link(stage: Scene) -> None:
+def test_progress_callback_error_does_not_close_the_connection(stage: Scene) -> None:
     host, link = connected(stage)
 
     def serve() -> None:
@@ -263,7 +263,7 @@ def test_progress_that_raises_ends_the_call_and_not_the_link(stage: Scene) -> No
 
 
 @pytest.mark.parametrize("data", [b"", b"\xc1garbage", b"\x91\x92\xcc\xff\x00", b"\x80"])
-def test_garbage_fails_what_was_asked_and_the_link_looks_for_a_host_again(
+def test_malformed_response_fails_sent_requests_and_reconnects(
     stage: Scene, data: bytes, caplog: pytest.LogCaptureFixture
 ) -> None:
     host, link = connected(stage)
@@ -281,7 +281,7 @@ def test_garbage_fails_what_was_asked_and_the_link_looks_for_a_host_again(
     assert again.error is None
 
 
-def test_a_host_of_another_version_refuses_for_good(stage: Scene) -> None:
+def test_version_refusal_is_permanent(stage: Scene) -> None:
     host = stage.host()
     link = stage.link()
     host.get(protocol.Hello)
@@ -292,7 +292,7 @@ def test_a_host_of_another_version_refuses_for_good(stage: Scene) -> None:
     assert "[9]" in str(getattr(told.value, "hint", ""))
 
 
-def test_closing_says_goodbye_and_wakes_those_who_wait(stage: Scene) -> None:
+def test_close_sends_bye_and_fails_pending_requests(stage: Scene) -> None:
     host, link = connected(stage)
     asked = put(link)
     closer = threading.Thread(target=link.close)
@@ -306,14 +306,14 @@ def test_closing_says_goodbye_and_wakes_those_who_wait(stage: Scene) -> None:
         put(link)
 
 
-def test_closing_one_that_was_never_started_leaves_nothing_open(stage: Scene) -> None:
+def test_close_before_start_releases_the_sockets(stage: Scene) -> None:
     link = Connection(stage.find, hello)
     link.close()
     link.close()
     assert link._wakeup.closed
 
 
-def test_closing_while_nobody_answers_ends(stage: Scene) -> None:
+def test_close_finishes_without_a_response(stage: Scene) -> None:
     _, link = connected(stage)
     link.close()
     link._thread.join(SOON)
@@ -349,7 +349,7 @@ print(code)
 """
 
 
-def test_a_child_made_by_fork_is_told_that_the_connection_is_its_parent_s(tmp_path: Path) -> None:
+def test_forked_child_cannot_use_the_connection(tmp_path: Path) -> None:
     done = subprocess.run(
         [sys.executable, "-W", "ignore", "-c", FORK, str(tmp_path)],
         capture_output=True,
@@ -377,7 +377,7 @@ while True:
 
 
 @pytest.mark.reliability
-def test_a_host_that_is_stopped_and_goes_on_answers_what_was_asked_meanwhile(
+def test_request_completes_after_a_suspended_host_resumes(
     tmp_path: Path,
 ) -> None:
     process = subprocess.Popen(

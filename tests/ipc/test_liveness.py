@@ -1,4 +1,4 @@
-"""Which connection is whose: every order in which a monitor and messages can be read."""
+"""Connection ownership under every order of monitor events and messages, and exit detection."""
 
 from __future__ import annotations
 
@@ -20,7 +20,7 @@ from embedq.ipc.liveness import (
 )
 
 
-def test_the_owner_of_a_closed_connection_is_named() -> None:
+def test_closed_returns_the_owner() -> None:
     connections: ConnectionTable[str] = ConnectionTable()
     assert connections.accepted(5) is None
     assert connections.claim(5, "a") == (True, None)
@@ -30,14 +30,14 @@ def test_the_owner_of_a_closed_connection_is_named() -> None:
     assert len(connections) == 0
 
 
-def test_a_message_of_a_closed_connection_is_known_as_one() -> None:
+def test_claim_on_a_closed_connection_fails() -> None:
     connections: ConnectionTable[str] = ConnectionTable()
     connections.accepted(5)
     connections.closed(5)
     assert connections.claim(5, "late") == (False, None)
 
 
-def test_a_descriptor_that_is_used_again_is_another_connection() -> None:
+def test_reused_descriptor_is_a_new_connection() -> None:
     connections: ConnectionTable[str] = ConnectionTable()
     connections.accepted(5)
     connections.claim(5, "a")
@@ -47,14 +47,14 @@ def test_a_descriptor_that_is_used_again_is_another_connection() -> None:
     assert connections.closed(5) == "b"
 
 
-def test_the_end_of_a_connection_follows_from_the_next_one() -> None:
+def test_accept_implies_that_the_previous_connection_closed() -> None:
     connections: ConnectionTable[str] = ConnectionTable()
     connections.accepted(5)
     connections.claim(5, "a")
     assert connections.accepted(5) == "a"
 
 
-def test_a_late_message_gives_the_connection_up_to_its_true_owner() -> None:
+def test_real_owner_displaces_a_late_message() -> None:
     connections: ConnectionTable[str] = ConnectionTable()
     connections.accepted(5)
     connections.closed(5)
@@ -64,7 +64,7 @@ def test_a_late_message_gives_the_connection_up_to_its_true_owner() -> None:
     assert connections.closed(5) == "true"
 
 
-def test_a_late_message_takes_nothing_from_an_owner_that_connected_after_its_sender() -> None:
+def test_late_message_does_not_displace_a_newer_owner() -> None:
     connections: ConnectionTable[int] = ConnectionTable(lambda a, b: a < b)
     connections.accepted(5)
     connections.closed(5)
@@ -89,13 +89,13 @@ def test_a_late_message_takes_nothing_from_an_owner_that_connected_after_its_sen
         (b"l\0\0\0\0\1", b"lown", False),
     ],
 )
-def test_addresses_that_were_counted_tell_who_connected_first(
+def test_generated_addresses_give_the_connection_order(
     address: bytes, other: bytes, *, before: bool
 ) -> None:
     assert connected_before(address, other) is before
 
 
-def test_an_owner_has_one_connection_and_may_leave_it() -> None:
+def test_owner_has_at_most_one_connection() -> None:
     connections: ConnectionTable[str] = ConnectionTable()
     for fd in (5, 6):
         connections.accepted(fd)
@@ -116,7 +116,7 @@ def test_an_owner_has_one_connection_and_may_leave_it() -> None:
         max_size=60,
     )
 )
-def test_whoever_is_said_to_be_connected_is_told_when_that_ends(
+def test_every_successful_claim_gets_one_disconnect(
     steps: list[tuple[str, int, str]],
 ) -> None:
     connections: ConnectionTable[str] = ConnectionTable()
@@ -142,7 +142,7 @@ def test_whoever_is_said_to_be_connected_is_told_when_that_ends(
     assert ended == connected
 
 
-def test_the_kernel_names_the_other_end() -> None:
+def test_peer_pid() -> None:
     ours, theirs = socket.socketpair()
     with ours, theirs:
         expected = os.getpid() if sys.platform == "linux" else None
@@ -152,7 +152,7 @@ def test_the_kernel_names_the_other_end() -> None:
         assert peer_pid(file.fileno()) is None
 
 
-def test_the_end_of_a_process_is_noticed() -> None:
+def test_pidfd_detects_process_exit() -> None:
     child = subprocess.Popen([sys.executable, "-c", "input()"], stdin=subprocess.PIPE)
     watch = watch_process(child.pid)
     try:

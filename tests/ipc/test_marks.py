@@ -1,4 +1,4 @@
-"""Marks: written by a client, read after its end."""
+"""The progress table and its lock."""
 
 from __future__ import annotations
 
@@ -35,7 +35,7 @@ sys.stdin.read()
 """
 
 
-def test_a_mark_is_seen_at_once_and_by_others(tmp_path: Path) -> None:
+def test_writes_are_visible_in_the_file_immediately(tmp_path: Path) -> None:
     marks = ProgressTable.create(tmp_path, SESSION, 4)
     assert marks.path == tmp_path / f"{SESSION.hex()}.marks"
     assert marks.path.stat().st_mode & 0o777 == 0o600
@@ -47,7 +47,7 @@ def test_a_mark_is_seen_at_once_and_by_others(tmp_path: Path) -> None:
     assert not marks.path.exists()
 
 
-def test_an_end_is_noted_beside_the_counter(tmp_path: Path) -> None:
+def test_status_bits_are_stored_with_the_counter(tmp_path: Path) -> None:
     marks = ProgressTable.create(tmp_path, SESSION, 6)
     for place, progress in enumerate(Progress):
         marks.start(place, 10 + place)
@@ -66,7 +66,7 @@ def test_an_end_is_noted_beside_the_counter(tmp_path: Path) -> None:
     marks.close()
 
 
-def test_a_place_that_is_none_is_ignored(tmp_path: Path) -> None:
+def test_out_of_range_slot_is_ignored(tmp_path: Path) -> None:
     marks = ProgressTable.create(tmp_path, SESSION, 2)
     marks.start(-1, 5)
     marks.start(2, 5)
@@ -74,7 +74,7 @@ def test_a_place_that_is_none_is_ignored(tmp_path: Path) -> None:
     marks.close()
 
 
-def test_a_new_host_names_what_runs(tmp_path: Path) -> None:
+def test_rewrite_replaces_the_epoch_and_slots(tmp_path: Path) -> None:
     marks = ProgressTable.create(tmp_path, SESSION, 4)
     for place in range(4):
         marks.start(place, 10 + place)
@@ -90,7 +90,7 @@ def test_the_file_is_sparse(tmp_path: Path) -> None:
     marks.close()
 
 
-def test_the_lock_tells_whether_the_client_lives(tmp_path: Path) -> None:
+def test_lock_shows_whether_the_client_is_running(tmp_path: Path) -> None:
     child = subprocess.Popen(
         [sys.executable, "-c", CHILD, str(tmp_path)],
         stdin=subprocess.PIPE,
@@ -112,7 +112,7 @@ def test_the_lock_tells_whether_the_client_lives(tmp_path: Path) -> None:
         child.communicate()
 
 
-def test_looking_at_our_own_marks_does_not_drop_the_lock(tmp_path: Path) -> None:
+def test_reading_the_file_in_its_owner_keeps_the_lock(tmp_path: Path) -> None:
     marks = ProgressTable.create(tmp_path, SESSION, 4)
     assert is_alive(marks.path)
     assert owner_pid(marks.path) == os.getpid()
@@ -124,17 +124,17 @@ def test_looking_at_our_own_marks_does_not_drop_the_lock(tmp_path: Path) -> None
     marks.close()
 
 
-def test_nothing_is_known_of_a_file_that_is_not_there(tmp_path: Path) -> None:
+def test_missing_table_is_empty_and_unlocked(tmp_path: Path) -> None:
     assert list(read_slots(tmp_path / "none.marks")) == []
     assert not is_alive(tmp_path / "none.marks")
 
 
 @pytest.mark.filterwarnings("ignore:.*multi-threaded.*:DeprecationWarning")
-def test_a_fork_does_not_hold_the_marks_of_its_parent(tmp_path: Path) -> None:
+def test_close_in_a_forked_child_keeps_the_parent_table(tmp_path: Path) -> None:
     marks = ProgressTable.create(tmp_path, SESSION, 4)
     pid = os.fork()
     if not pid:
-        marks.close()  # changes nothing
+        marks.close()
         os._exit(0 if marks.path.exists() else 1)
     assert os.waitstatus_to_exitcode(os.waitpid(pid, 0)[1]) == 0
     code = f"from embedq.ipc.progress import is_alive; print(is_alive({str(marks.path)!r}))"

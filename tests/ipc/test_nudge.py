@@ -10,7 +10,7 @@ def waits(nudge: WakeupSocket) -> bool:
     return not select.select([nudge.reader], [], [], 0)[0]
 
 
-def test_many_nudges_are_one_and_after_it_they_count_again() -> None:
+def test_wakeups_are_coalesced_until_cleared() -> None:
     nudge = WakeupSocket()
     assert waits(nudge)
     for _ in range(3):
@@ -24,7 +24,7 @@ def test_many_nudges_are_one_and_after_it_they_count_again() -> None:
     assert nudge.closed
 
 
-def test_a_nudge_ends_the_waiting() -> None:
+def test_notify_ends_the_wait() -> None:
     nudge = WakeupSocket()
     waiter = threading.Thread(target=nudge.wait, args=(60.0,))
     waiter.start()
@@ -32,4 +32,4 @@ def test_a_nudge_ends_the_waiting() -> None:
     waiter.join(20)
     assert not waiter.is_alive()
     nudge.close()
-    nudge.notify()  # nobody is there any more: nothing happens
+    nudge.notify()  # ignored after close

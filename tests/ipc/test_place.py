@@ -1,4 +1,4 @@
-"""Where sockets live: short paths, private folders, no leftovers."""
+"""Location, permissions and cleanup of the runtime directory."""
 
 from __future__ import annotations
 
@@ -18,7 +18,7 @@ from embedq.ipc import runtime_dir
 from embedq.ipc.progress import ProgressTable
 
 
-def test_the_folder_is_beside_the_database_where_that_is_short_enough() -> None:
+def test_short_path_uses_a_directory_next_to_the_database() -> None:
     assert runtime_dir.resolve_runtime_dir("/data/shop.db") == Path("/data/shop.db.ipc")
     longest = "/" + "d" * (runtime_dir.MAX_SOCKET_PATH - len("/.ipc/123456789012.sock"))
     assert runtime_dir.resolve_runtime_dir(longest) == Path(longest + ".ipc")
@@ -27,7 +27,7 @@ def test_the_folder_is_beside_the_database_where_that_is_short_enough() -> None:
 
 
 @pytest.mark.parametrize("env", [{}, {"XDG_RUNTIME_DIR": "/run/user/4711"}])
-def test_a_long_path_is_hashed_and_the_socket_still_fits(env: dict[str, str]) -> None:
+def test_long_path_uses_a_hashed_directory(env: dict[str, str]) -> None:
     for length in range(runtime_dir.MAX_SOCKET_PATH - 30, 200):
         path = "/dd-missing/" + "d" * (length - 11)
         socket = runtime_dir.socket_path(runtime_dir.resolve_runtime_dir(path, env), 10**12 - 1)
@@ -37,7 +37,7 @@ def test_a_long_path_is_hashed_and_the_socket_still_fits(env: dict[str, str]) ->
             assert socket.parent.parent == Path(parent) / f"embedq-{os.getuid()}"
 
 
-def test_every_name_of_a_database_has_the_same_folder(tmp_path: Path) -> None:
+def test_symlinked_paths_share_a_directory(tmp_path: Path) -> None:
     (tmp_path / "real").mkdir()
     (tmp_path / "link").symlink_to("real")
     assert runtime_dir.resolve_runtime_dir(
@@ -45,7 +45,7 @@ def test_every_name_of_a_database_has_the_same_folder(tmp_path: Path) -> None:
     ) == runtime_dir.resolve_runtime_dir(tmp_path / "real/q.db")
 
 
-def test_other_paths_have_other_folders() -> None:
+def test_different_databases_have_different_directories() -> None:
     first, second = (
         runtime_dir.resolve_runtime_dir("/missing/" + "a" * 150, {}),
         runtime_dir.resolve_runtime_dir("/missing/" + "b" * 150, {}),
@@ -54,7 +54,7 @@ def test_other_paths_have_other_folders() -> None:
     assert first.parent == second.parent
 
 
-def test_no_short_folder_at_all_is_an_error_that_says_what_to_do(
+def test_error_if_no_socket_path_fits(
     monkeypatch: pytest.MonkeyPatch,
 ) -> None:
     monkeypatch.setattr(runtime_dir, "MAX_SOCKET_PATH", 20)
@@ -62,7 +62,7 @@ def test_no_short_folder_at_all_is_an_error_that_says_what_to_do(
         runtime_dir.resolve_runtime_dir("/data/shop.db", {})
 
 
-def test_where_nothing_can_be_written_a_folder_that_is_named_counts(
+def test_fallback_without_a_writable_temporary_directory(
     monkeypatch: pytest.MonkeyPatch,
 ) -> None:
     def read_only() -> str:
@@ -76,7 +76,7 @@ def test_where_nothing_can_be_written_a_folder_that_is_named_counts(
     assert runtime_dir.resolve_runtime_dir("/missing/" + "a" * 150, {}).is_relative_to("/tmp")
 
 
-def test_only_its_owner_may_enter_the_folder(tmp_path: Path) -> None:
+def test_directory_has_mode_0700(tmp_path: Path) -> None:
     folder = tmp_path / "q.db.ipc"
     before = os.umask(0o077)
     try:
@@ -89,14 +89,14 @@ def test_only_its_owner_may_enter_the_folder(tmp_path: Path) -> None:
     assert folder.stat().st_mode & 0o777 == 0o700
 
 
-def test_the_folder_of_a_hashed_path_is_private_and_so_is_the_one_above(tmp_path: Path) -> None:
+def test_parent_of_a_hashed_directory_is_private(tmp_path: Path) -> None:
     folder = tmp_path / f"embedq-{os.getuid()}" / "abc"
     runtime_dir.create_runtime_dir(folder)
     for each in (folder, folder.parent):
         assert each.stat().st_mode & 0o777 == 0o700
 
 
-def test_a_link_in_its_place_is_refused(tmp_path: Path) -> None:
+def test_symlink_or_file_is_rejected(tmp_path: Path) -> None:
     (tmp_path / "elsewhere").mkdir(mode=0o700)
     (tmp_path / "q.db.ipc").symlink_to("elsewhere")
     with pytest.raises(InsecurePermissions, match="link"):
@@ -107,7 +107,7 @@ def test_a_link_in_its_place_is_refused(tmp_path: Path) -> None:
 
 
 @pytest.mark.skipif(os.geteuid() != 0, reason="only on an account that may give files away")
-def test_a_folder_of_somebody_else_is_refused(tmp_path: Path) -> None:
+def test_directory_of_another_user_is_rejected(tmp_path: Path) -> None:
     folder = tmp_path / "q.db.ipc"
     folder.mkdir()
     os.chown(folder, 4711, 4711)
@@ -115,12 +115,12 @@ def test_a_folder_of_somebody_else_is_refused(tmp_path: Path) -> None:
         runtime_dir.create_runtime_dir(folder)
 
 
-def test_a_folder_that_cannot_be_made_is_an_error_of_ours(tmp_path: Path) -> None:
+def test_creation_error_raises_store_failed(tmp_path: Path) -> None:
     with pytest.raises(StoreFailed, match="sockets"):
         runtime_dir.create_runtime_dir(tmp_path / "missing" / "q.db.ipc")
 
 
-def test_a_folder_that_may_not_be_looked_into_is_an_error_of_ours(
+def test_unreadable_directory_raises_store_failed(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     def refuse(*_: object, **__: object) -> None:
@@ -134,12 +134,12 @@ def test_a_folder_that_may_not_be_looked_into_is_an_error_of_ours(
 
 
 @pytest.mark.parametrize("path", ["/", "/.."])
-def test_the_root_of_everything_is_no_database(path: str) -> None:
+def test_root_directory_is_not_a_database_path(path: str) -> None:
     with pytest.raises(InvalidOption, match="it is a folder"):
         runtime_dir.resolve_runtime_dir(path)
 
 
-def test_what_the_dead_left_is_removed_and_what_the_living_hold_stays(tmp_path: Path) -> None:
+def test_only_stale_files_are_removed(tmp_path: Path) -> None:
     alive = ProgressTable.create(tmp_path, bytes(16))
     dead = tmp_path / f"{bytes(range(16)).hex()}.marks"
     dead.write_bytes(bytes(80))
@@ -155,7 +155,7 @@ def test_what_the_dead_left_is_removed_and_what_the_living_hold_stays(tmp_path: 
     alive.close()
 
 
-def test_a_host_is_found_by_its_lock_file(tmp_path: Path) -> None:
+def test_host_is_found_through_the_lock_file(tmp_path: Path) -> None:
     path = tmp_path / "q.db"
     assert runtime_dir.find_host(path) is None
     with open_engine(path) as desk:

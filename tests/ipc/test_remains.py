@@ -1,4 +1,4 @@
-"""What a client leaves behind: each delivery ends as its marks and its watcher say."""
+"""Classification of the deliveries of an ended session."""
 
 from __future__ import annotations
 
@@ -24,14 +24,14 @@ CAUSE = ErrorInfo("SIGKILL", "the worker was killed")
 
 
 class Group:
-    """A group as far as leases know it."""
+    """A minimal stand-in for GroupState."""
 
     def __init__(self) -> None:
         self.leases: dict[int, Lease] = {}
 
 
 class Client:
-    """A session with five deliveries: one waits, one runs, the others have ended in some way."""
+    """A session with five deliveries: prefetched, running, failed, done and released."""
 
     def __init__(self, folder: Path, *, epoch: int = EPOCH, marked: bool = True) -> None:
         self.marks = ProgressTable.create(folder, os.urandom(16))
@@ -62,7 +62,7 @@ def client(tmp_path: Path) -> Client:
     return Client(tmp_path)
 
 
-def test_only_what_ran_has_crashed(client: Client) -> None:
+def test_only_the_running_delivery_counts_as_a_crash(client: Client) -> None:
     left = client.left()
     assert [lease.seq for lease in left.crashed] == [2]
     endings = {lease.seq: ending for lease, ending in left.pairs}
@@ -75,7 +75,7 @@ def test_only_what_ran_has_crashed(client: Client) -> None:
     client.marks.close()
 
 
-def test_a_worker_that_was_killed_for_a_timeout_costs_an_attempt_and_no_crash(
+def test_timeout_kill_counts_an_attempt_but_no_crash(
     client: Client,
 ) -> None:
     left = client.left(
@@ -84,14 +84,14 @@ def test_a_worker_that_was_killed_for_a_timeout_costs_an_attempt_and_no_crash(
     assert left.crashed == []
     ending = {lease.seq: ending for lease, ending in left.pairs}[2]
     assert isinstance(ending, Nack)
-    assert (ending.outcome, ending.delay_s) == (Outcome.TIMED_OUT, 7.0)  # its second attempt
+    assert (ending.outcome, ending.delay_s) == (Outcome.TIMED_OUT, 7.0)  # second attempt
     assert ending.error is not None
     assert ending.error.type == "Timeout"
     assert [lease.seq for lease in left.started] == [2]
     client.marks.close()
 
 
-def test_a_worker_that_was_killed_to_end_a_drain_costs_nothing(client: Client) -> None:
+def test_drain_kill_releases_the_delivery(client: Client) -> None:
     left = client.left(WorkerExit(b"", -9, killed_for="drain"))
     assert left.crashed == []
     assert {lease.seq: ending for lease, ending in left.pairs}[2] is RELEASED
@@ -99,24 +99,24 @@ def test_a_worker_that_was_killed_to_end_a_drain_costs_nothing(client: Client) -
     client.marks.close()
 
 
-def test_a_worker_that_crashed_by_itself_has_crashed_whatever_is_told(client: Client) -> None:
+def test_reported_signal_counts_as_a_crash(client: Client) -> None:
     assert [each.seq for each in client.left(WorkerExit(b"", -11)).crashed] == [2]
     client.marks.close()
 
 
-def test_without_marks_everything_has_crashed(tmp_path: Path) -> None:
+def test_all_deliveries_crash_without_a_progress_table(tmp_path: Path) -> None:
     client = Client(tmp_path, marked=False)
     assert [lease.seq for lease in client.left().crashed] == [1, 2, 3, 4, 5]
     client.marks.close()
 
 
-def test_marks_of_another_host_say_nothing(tmp_path: Path) -> None:
+def test_progress_from_another_epoch_is_ignored(tmp_path: Path) -> None:
     client = Client(tmp_path, epoch=EPOCH - 1)
     assert client.left().released == 5
     client.marks.close()
 
 
-def test_what_clients_of_its_listeners_had_costs_an_attempt_and_is_under_no_suspicion(
+def test_listener_deliveries_count_an_attempt_but_no_crash(
     tmp_path: Path,
 ) -> None:
     client = Client(tmp_path, marked=False)
@@ -131,7 +131,7 @@ def test_what_clients_of_its_listeners_had_costs_an_attempt_and_is_under_no_susp
     client.marks.close()
 
 
-def test_what_they_had_before_another_host_came_is_under_no_suspicion_either(
+def test_reissued_listener_deliveries_do_not_count_as_crashes(
     tmp_path: Path,
 ) -> None:
     client = Client(tmp_path, marked=False)
@@ -142,10 +142,10 @@ def test_what_they_had_before_another_host_came_is_under_no_suspicion_either(
     client.marks.close()
 
 
-def test_what_the_marks_say_clients_had_is_under_no_suspicion_whoever_looks(
+def test_listener_bit_in_the_table_prevents_a_crash_count(
     tmp_path: Path,
 ) -> None:
-    """The host that handed it out, and knew, may be dead as well."""
+    """The host that issued the lease, and knew its kind, may have exited too."""
     client = Client(tmp_path)
     (mark, counter) = next(
         (held.slot, counter)

@@ -19,7 +19,7 @@ OLD, NEW = 2, 17
 
 
 class Client(RemoteEngine):
-    """A client that holds one lease of host 1, without a connection."""
+    """An unconnected client with one lease from epoch 1."""
 
     def __init__(self, folder: Path) -> None:
         super().__init__(folder / "q.db", find=lambda: None)
@@ -30,7 +30,7 @@ class Client(RemoteEngine):
         self.started(self.lease)
 
     def meets_the_next_host(self) -> None:
-        """Hear what the next host calls the lease."""
+        """Simulate a handshake that changes the lease's counter."""
         self.held_leases.present()
         self._on_welcome(protocol.Welcome(1, 2, 1, 1, bytes(16), 0, [(0, NEW)], 4))
 
@@ -43,7 +43,7 @@ def client(tmp_path: Path) -> Iterator[Client]:
 
 
 @pytest.mark.parametrize("moment", ["apply_tokens", "progress_words"])
-def test_what_ends_while_its_lease_gets_a_new_name_is_noted_under_that(
+def test_outcome_recorded_during_a_reconnect_uses_the_new_counter(
     client: Client, moment: str, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     named = getattr(client.held_leases, moment)
@@ -62,7 +62,7 @@ def test_what_ends_while_its_lease_gets_a_new_name_is_noted_under_that(
 
 
 @pytest.mark.parametrize("ending", [ACK, RELEASED])
-def test_a_handler_that_lost_its_lease_notes_nothing_in_the_place_of_another(
+def test_stale_lease_does_not_overwrite_a_reassigned_slot(
     client: Client, ending: Disposition
 ) -> None:
     told = msgspec.structs.replace(wire_lease(NEW, 2), mark=client.lease.slot)

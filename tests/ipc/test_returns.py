@@ -26,7 +26,7 @@ def stage(tmp_path: Path) -> Iterator[Scene]:
 
 
 def left(stage: Scene) -> tuple[ScriptedHost, PendingReleases]:
-    """Leave a claim that the host answers."""
+    """Abandon a claim, then let the host respond with a lease."""
     host, link = stage.host(), stage.link()
     host.welcome()
     until(lambda: link.welcome is not None)
@@ -39,7 +39,7 @@ def left(stage: Scene) -> tuple[ScriptedHost, PendingReleases]:
     return host, returns
 
 
-def test_what_the_host_cannot_store_now_is_given_back_later(stage: Scene) -> None:
+def test_release_is_retried_after_a_retryable_error(stage: Scene) -> None:
     host, returns = left(stage)
     for code in ("store_busy", "store_full"):
         back = host.get(SettleAndClaim)
@@ -53,7 +53,7 @@ def test_what_the_host_cannot_store_now_is_given_back_later(stage: Scene) -> Non
     assert not returns.has_failed
 
 
-def test_what_the_host_refuses_for_good_is_given_back_no_more(stage: Scene) -> None:
+def test_release_is_not_retried_after_a_permanent_error(stage: Scene) -> None:
     host, returns = left(stage)
     back = host.get(SettleAndClaim)
     host.say(protocol.ErrorResponse(back.n, "store_failed", "never", None, {}))

@@ -1,4 +1,4 @@
-"""The server with real sockets: puts, claims, settlements, and clients that break the rules."""
+"""The IPC server, tested with raw clients over real sockets."""
 
 from __future__ import annotations
 
@@ -15,7 +15,7 @@ from tests.ipc.conftest import Served
 from tests.ipc.peer import Peer, done, eventually, released
 
 
-def test_a_welcome_says_whom_one_is_talking_to(served: Served) -> None:
+def test_welcome_identifies_the_host(served: Served) -> None:
     peer = served.peer(hello=False)
     welcome = peer.hello()
     assert welcome.version == protocol.VERSIONS[0]
@@ -25,7 +25,7 @@ def test_a_welcome_says_whom_one_is_talking_to(served: Served) -> None:
     assert abs(welcome.now_ms - served.desk.now_ms()) < 5_000
 
 
-def test_the_lock_file_names_the_socket_while_it_is_served(unstarted: Served) -> None:
+def test_lock_file_names_the_socket_while_serving(unstarted: Served) -> None:
     assert find_host(unstarted.path) is None
     unstarted.start()
     found = find_host(unstarted.path)
@@ -36,14 +36,14 @@ def test_the_lock_file_names_the_socket_while_it_is_served(unstarted: Served) ->
     assert not Path(found.endpoint.removeprefix("ipc://")).exists()
 
 
-def test_what_is_put_is_stored_and_the_seq_comes_back(served: Served) -> None:
+def test_put_returns_the_first_seq(served: Served) -> None:
     peer = served.peer()
     first = peer.put(served.q, b"a", b"b", b"c")
     assert [m.body for m in served.desk.peek(served.queue)] == [b"a", b"b", b"c"]
     assert [m.seq for m in served.desk.peek(served.queue)] == [first, first + 1, first + 2]
 
 
-def test_many_puts_of_many_clients_get_their_own_seqs(served: Served) -> None:
+def test_concurrent_puts_get_distinct_seqs(served: Served) -> None:
     peers = [served.peer() for _ in range(3)]
     for peer in peers:
         peer.send(*[protocol.Put(n, served.q, 0, [b"%d" % n]) for n in range(1, 21)])
@@ -67,7 +67,7 @@ def test_rows_keep_their_options(served: Served) -> None:
     assert (message.priority, message.max_attempts) == (7, 3)
 
 
-def test_a_claim_is_settled_with_the_next_one(served: Served) -> None:
+def test_settle_and_claim_in_one_request(served: Served) -> None:
     peer = served.peer()
     peer.put(served.q, b"a", b"b")
     (lease,) = peer.exchange(group=served.g, most=1).leases
@@ -90,14 +90,14 @@ def test_a_claim_waits_for_a_message(served: Served) -> None:
     assert answer.leases[0].message.body == b"late"
 
 
-def test_a_claim_that_waits_long_enough_comes_back_empty(served: Served) -> None:
+def test_claim_times_out_empty(served: Served) -> None:
     peer = served.peer()
     began = time.monotonic()
     assert peer.exchange(group=served.g, most=1, wait_ms=150).leases == []
     assert time.monotonic() - began >= 0.14
 
 
-def test_a_cancelled_claim_is_answered_and_what_it_settles_is_settled(served: Served) -> None:
+def test_cancelled_claim_still_settles(served: Served) -> None:
     peer = served.peer()
     peer.put(served.q, b"a")
     (lease,) = peer.exchange(group=served.g, most=1).leases
@@ -110,7 +110,7 @@ def test_a_cancelled_claim_is_answered_and_what_it_settles_is_settled(served: Se
     assert (answer.leases, answer.stale) == ([], [])
     assert served.group.acked == 1
     peer.put(served.q, b"b")
-    assert served.group.index.has_ready  # nobody waits for it any more
+    assert served.group.index.has_ready
     assert not served.group.waiters
 
 
@@ -119,14 +119,14 @@ def test_a_stale_token_changes_nothing(served: Served) -> None:
     peer.put(served.q, b"a")
     (lease,) = peer.exchange(group=served.g, most=1).leases
     token = done(lease, served.g)
-    assert other.exchange(token).stale == [0]  # somebody else's
+    assert other.exchange(token).stale == [0]  # belongs to another session
     wrong = protocol.WireDisposition(served.g, lease.message.seq + 1, lease.counter)
     assert peer.exchange(wrong, token).stale == [0]
     assert peer.exchange(token).stale == [0]
     assert served.group.acked == 1
 
 
-def test_an_extended_lease_ends_later(served: Served) -> None:
+def test_extend_moves_the_deadline(served: Served) -> None:
     peer = served.peer()
     peer.put(served.q, b"a")
     (lease,) = peer.exchange(group=served.g, most=1, lease_ms=60_000).leases
@@ -139,7 +139,7 @@ def test_an_extended_lease_ends_later(served: Served) -> None:
     assert answer.code == "stale_lease"
 
 
-def test_a_kept_lease_is_renewed_and_another_one_is_lost(served: Served) -> None:
+def test_only_auto_renewed_leases_survive_their_deadline(served: Served) -> None:
     peer = served.peer()
     peer.put(served.q, b"kept", b"left")
     (kept,) = peer.exchange(group=served.g, most=1, lease_ms=100, keep=True).leases
@@ -149,17 +149,17 @@ def test_a_kept_lease_is_renewed_and_another_one_is_lost(served: Served) -> None
     assert peer.exchange(done(kept, served.g)).stale == []
 
 
-def test_a_host_looks_at_leases_only_while_there_are_any(served: Served) -> None:
+def test_lease_check_stops_when_no_leases_are_held(served: Served) -> None:
     peer, sessions = served.peer(), served.server._sessions
     peer.put(served.q, b"x")
     (lease,) = peer.exchange(group=served.g, most=1).leases
     assert sessions._check_scheduled
-    # As idle workers do: the last message is settled with the wait for the next one.
+    # Like an idle worker, settle the last message and wait for the next.
     peer.send(protocol.SettleAndClaim(peer.n(), [done(lease, served.g)], served.g, 1, None))
     eventually(lambda: served.group.acked == 1 and not sessions._check_scheduled)
 
 
-def test_bye_gives_everything_back_without_an_attempt(served: Served) -> None:
+def test_bye_releases_leases_without_an_attempt(served: Served) -> None:
     peer = served.peer()
     peer.put(served.q, b"a", b"b")
     peer.exchange(group=served.g, most=2, keep=True)
@@ -172,7 +172,7 @@ def test_bye_gives_everything_back_without_an_attempt(served: Served) -> None:
     assert served.server.stats.sessions == 1
 
 
-def test_a_repeated_number_is_one_message(served: Served) -> None:
+def test_resent_put_is_stored_once(served: Served) -> None:
     peer = served.peer()
     put = protocol.Put(peer.n(), served.q, 0, [b"once"])
     peer.send(put)
@@ -188,7 +188,7 @@ def test_a_repeated_number_is_one_message(served: Served) -> None:
     assert served.queue.stored == 2
 
 
-def test_a_session_goes_on_over_another_connection(served: Served) -> None:
+def test_session_resumes_on_a_new_connection(served: Served) -> None:
     numbers = itertools.count(1)
     peer = served.peer(numbers=numbers)
     put = protocol.Put(peer.n(), served.q, 0, [b"a", b"b", b"c"])
@@ -215,7 +215,7 @@ def test_a_session_goes_on_over_another_connection(served: Served) -> None:
     assert served.server.stats.sessions == 1
 
 
-def test_a_repeated_settlement_is_answered_as_before(served: Served) -> None:
+def test_resent_settlement_gets_the_same_result(served: Served) -> None:
     numbers = itertools.count(1)
     peer = served.peer(numbers=numbers)
     peer.put(served.q, b"a", b"b")
@@ -236,7 +236,7 @@ def test_a_repeated_settlement_is_answered_as_before(served: Served) -> None:
     assert back.exchange(done(second, served.g)).stale == []
 
 
-def test_who_speaks_before_hello_is_refused_and_may_begin_anew(served: Served) -> None:
+def test_request_before_hello_is_refused(served: Served) -> None:
     peer = served.peer(hello=False)
     peer.send(protocol.Put(1, served.q, 0, [b"x"]))
     assert peer.get(protocol.Refused).code == "no_session"
@@ -244,7 +244,7 @@ def test_who_speaks_before_hello_is_refused_and_may_begin_anew(served: Served) -
     peer.put(served.q, b"x")
 
 
-def test_a_version_that_nobody_knows_is_refused(served: Served) -> None:
+def test_unknown_version_is_refused(served: Served) -> None:
     peer = served.peer(hello=False)
     peer.send(protocol.Hello([4711], peer.token, "new", 1))
     refused = peer.get(protocol.Refused)
@@ -253,7 +253,7 @@ def test_a_version_that_nobody_knows_is_refused(served: Served) -> None:
     assert peer.hello(versions=[4711, *protocol.VERSIONS]).version == protocol.VERSIONS[0]
 
 
-def test_garbage_costs_its_own_session_and_no_other(served: Served) -> None:
+def test_malformed_message_ends_only_its_session(served: Served) -> None:
     good, bad = served.peer(), served.peer()
     good.put(served.q, b"a")
     (held,) = bad.exchange(group=served.g, most=1, keep=True).leases
@@ -269,7 +269,7 @@ def test_garbage_costs_its_own_session_and_no_other(served: Served) -> None:
     assert served.server.stats.refused == 2
 
 
-def test_a_message_that_is_too_large_costs_the_connection(served: Served) -> None:
+def test_oversized_message_closes_only_its_connection(served: Served) -> None:
     good, bad = served.peer(), served.peer(hello=False)
     bad.hello()
     bad.socket.send(bytes(served.desk.limits.batch_bytes + protocol.OVERHEAD + 1))
@@ -277,7 +277,7 @@ def test_a_message_that_is_too_large_costs_the_connection(served: Served) -> Non
     good.put(served.q, b"still served")
 
 
-def test_an_error_names_what_is_wrong_and_harms_nobody_else(served: Served) -> None:
+def test_invalid_request_does_not_affect_its_batch(served: Served) -> None:
     peer = served.peer()
     unknown = peer.ask(lambda n: protocol.Put(n, 4711, 0, [b"x"]))
     assert isinstance(unknown, protocol.ErrorResponse)
@@ -302,7 +302,7 @@ def test_an_error_names_what_is_wrong_and_harms_nobody_else(served: Served) -> N
     assert gone.code == "group_not_found"
 
 
-def test_released_messages_come_again_as_the_first_attempt(served: Served) -> None:
+def test_released_message_is_redelivered_as_attempt_one(served: Served) -> None:
     peer = served.peer()
     peer.put(served.q, b"a")
     (lease,) = peer.exchange(group=served.g, most=1).leases
@@ -313,13 +313,13 @@ def test_released_messages_come_again_as_the_first_attempt(served: Served) -> No
     assert again.counter > lease.counter
 
 
-def test_leaving_is_told_to_every_client(served: Served) -> None:
+def test_shutdown_is_sent_to_every_client(served: Served) -> None:
     peers = [served.peer() for _ in range(3)]
     served.server.stop("tests are over")
     assert [peer.get(protocol.Shutdown).reason for peer in peers] == ["tests are over"] * 3
 
 
-def test_the_server_survives_whatever_a_request_raises(served: Served) -> None:
+def test_server_survives_an_exception_in_a_request_task(served: Served) -> None:
     peer = served.peer()
 
     def broken(*_: object, **__: object) -> None:
@@ -332,14 +332,14 @@ def test_the_server_survives_whatever_a_request_raises(served: Served) -> None:
     peer.put(served.q, b"a")
 
 
-def test_peers_close(served: Served) -> None:
+def test_stats_count_open_connections(served: Served) -> None:
     with Peer(served.server.endpoint) as peer:
         peer.hello()
         eventually(lambda: served.server.stats.connections == 1)
     eventually(lambda: served.server.stats.connections == 0)
 
 
-def test_a_put_whose_answer_was_lost_is_done_once_by_the_next_host(served: Served) -> None:
+def test_put_resent_to_the_next_host_is_stored_once(served: Served) -> None:
     numbers = itertools.count(1)
     peer = served.peer(numbers=numbers)
     put = protocol.Put(peer.n(), served.q, 0, [b"a", b"b"])
@@ -368,7 +368,7 @@ def test_a_put_whose_answer_was_lost_is_done_once_by_the_next_host(served: Serve
                     told.seqs[0]: b"row",
                 }
                 assert (told.seqs[0], told.known) == (told.seqs[1], [1])
-                # Both answers have arrived: the next put says so, and they are forgotten.
+                # The watermark of the next put lets the host discard both results.
                 back.put(desk.queue("orders").id, b"c", seen=rows.n)
                 (session,) = server._sessions.by_token.values()
                 assert len(session.request_log.results) == 1
@@ -376,7 +376,7 @@ def test_a_put_whose_answer_was_lost_is_done_once_by_the_next_host(served: Serve
             server.stop()
 
 
-def test_what_follows_hello_at_once_is_served_after_the_welcome(served: Served) -> None:
+def test_early_requests_are_processed_after_welcome(served: Served) -> None:
     peer = served.peer(hello=False)
     peer.send(protocol.Hello(list(protocol.VERSIONS), peer.token, "hasty", 1))
     peer.send(protocol.Put(1, served.q, 0, [b"early"]))
@@ -384,7 +384,7 @@ def test_what_follows_hello_at_once_is_served_after_the_welcome(served: Served) 
     assert isinstance(peer.answer_to(1), protocol.PutResult)
 
 
-def test_nothing_stays_unread_however_requests_and_answers_meet(served: Served) -> None:
+def test_pipelined_requests_are_all_read(served: Served) -> None:
     peers = [served.peer() for _ in range(3)]
     count, window = 1_000, 4
     sent, got = [0] * 3, [0] * 3

@@ -1,4 +1,4 @@
-"""What a host knows of a client: leases, marks, numbers, and what is unsent."""
+"""The host's per-client state."""
 
 from __future__ import annotations
 
@@ -22,7 +22,7 @@ EPOCH = 7
 
 @pytest.fixture
 def leases() -> list[Lease]:
-    """Four leases of one group, with counters 1 to 4."""
+    """Four leases of one group."""
     desk = Engine(MemoryStore())
     queue = desk.queue("q")
     group = desk.group(queue)
@@ -40,7 +40,7 @@ def ending(lease: Lease) -> protocol.WireDisposition:
     return protocol.WireDisposition(lease.group.id, lease.seq, lease.counter)
 
 
-def test_places_are_given_out_once_and_again_when_their_lease_has_ended(
+def test_slots_are_reused_after_their_lease_ends(
     leases: list[Lease],
 ) -> None:
     session = made(places=2)
@@ -50,7 +50,7 @@ def test_places_are_given_out_once_and_again_when_their_lease_has_ended(
     assert session.add(leases[2]) == -1
 
 
-def test_a_lease_is_taken_once_and_by_its_whole_token(leases: list[Lease]) -> None:
+def test_begin_settle_needs_the_full_token_and_reserves_the_lease(leases: list[Lease]) -> None:
     session = made()
     first, second, third, other = leases
     for lease in (first, second, third):
@@ -61,14 +61,14 @@ def test_a_lease_is_taken_once_and_by_its_whole_token(leases: list[Lease]) -> No
     assert [None if held is None else held.lease for held in found] == [first, None, None, None]
     assert taken == [first.counter]
     assert session.begin_settle([ending(first)]) == ([None], [])
-    session.abort_settle(taken)  # it failed
+    session.abort_settle(taken)
     (held,), taken = session.begin_settle([ending(first)])
     assert held is not None
     session.remove_leases(taken)
     assert session.begin_settle([ending(first)]) == ([None], [])
 
 
-def test_leases_that_others_ended_are_lost_but_not_those_that_are_being_settled(
+def test_pop_lost_skips_leases_that_are_being_settled(
     leases: list[Lease],
 ) -> None:
     session = made()
@@ -81,7 +81,7 @@ def test_leases_that_others_ended_are_lost_but_not_those_that_are_being_settled(
     assert session.pop_lost() == []
 
 
-def test_marks_tell_how_far_deliveries_have_come(leases: list[Lease], tmp_path: Path) -> None:
+def test_progress_is_read_from_the_table(leases: list[Lease], tmp_path: Path) -> None:
     marks = ProgressTable.create(tmp_path, bytes(16), 4)
     marks.rewrite(EPOCH)
     session = made(marks=marks.path)
@@ -89,7 +89,7 @@ def test_marks_tell_how_far_deliveries_have_come(leases: list[Lease], tmp_path: 
         session.add(lease)
     marks.start(0, leases[0].counter)
     marks.end(1, leases[1].counter, Progress.DONE)
-    marks.start(2, 4711)  # of an earlier lease
+    marks.start(2, 4711)  # left over from an earlier lease
     assert session.progress(EPOCH) == {
         leases[0].counter: Progress.STARTED,
         leases[1].counter: Progress.DONE,
@@ -100,7 +100,7 @@ def test_marks_tell_how_far_deliveries_have_come(leases: list[Lease], tmp_path: 
 @pytest.mark.parametrize(
     ("head", "counts"), [(EPOCH, True), (0, True), (EPOCH - 1, False), (EPOCH + 1, False)]
 )
-def test_marks_count_for_the_epoch_they_were_written_in(
+def test_progress_applies_only_to_its_epoch(
     leases: list[Lease], tmp_path: Path, head: int, *, counts: bool
 ) -> None:
     marks = ProgressTable.create(tmp_path, bytes(16), 4)
@@ -111,7 +111,7 @@ def test_marks_count_for_the_epoch_they_were_written_in(
     marks.close()
 
 
-def test_a_lease_of_an_earlier_host_is_found_by_what_that_host_called_it(
+def test_recovered_lease_is_matched_by_its_original_counter(
     leases: list[Lease], tmp_path: Path
 ) -> None:
     marks = ProgressTable.create(tmp_path, bytes(16), 4)
@@ -124,18 +124,16 @@ def test_a_lease_of_an_earlier_host_is_found_by_what_that_host_called_it(
     marks.close()
 
 
-def test_a_name_that_a_client_died_without_writing_down_may_be_of_what_has_started(
-    leases: list[Lease], tmp_path: Path
-) -> None:
+def test_unrecorded_new_counter_counts_as_started(leases: list[Lease], tmp_path: Path) -> None:
     marks = ProgressTable.create(tmp_path, bytes(16), 4)
     marks.rewrite(EPOCH - 2, [(3, 71)])
     session = made(marks=marks.path)
-    session.add_recovered(leases[0], EPOCH - 1, 5)  # what the host in between called it
+    session.add_recovered(leases[0], EPOCH - 1, 5)  # the counter from the intermediate host
     assert session.progress(EPOCH) == {leases[0].counter: Progress.STARTED}
     marks.close()
 
 
-def test_a_name_that_was_kept_tells_what_was_noted_before_a_host_gave_it_anew(
+def test_unique_counter_keeps_its_progress_across_hosts(
     leases: list[Lease], tmp_path: Path
 ) -> None:
     marks = ProgressTable.create(tmp_path, bytes(16), 4)
@@ -152,22 +150,20 @@ def test_a_name_that_was_kept_tells_what_was_noted_before_a_host_gave_it_anew(
     marks.close()
 
 
-def test_where_nobody_can_tell_deliveries_have_started(
-    leases: list[Lease], tmp_path: Path
-) -> None:
+def test_unknown_progress_counts_as_started(leases: list[Lease], tmp_path: Path) -> None:
     for session in (made(), made(marks=tmp_path / "gone.marks")):
         session.add(leases[0])
         assert list(session.progress(EPOCH)) == [leases[0].counter]
     marks = ProgressTable.create(tmp_path, bytes(16), 4)
     session = made(places=1, marks=marks.path)
     for lease in leases[:3]:
-        session.add(lease)  # the first has a place
+        session.add(lease)  # only the first gets a slot
     session.known_started.add(leases[0].counter)
     assert len(session.progress(EPOCH)) == 3
     marks.close()
 
 
-def test_a_lease_given_anew_keeps_its_place_and_answers_to_both_names(
+def test_reissued_lease_keeps_its_slot_and_both_counters(
     leases: list[Lease],
 ) -> None:
     session = made()
@@ -183,7 +179,7 @@ def test_a_lease_given_anew_keeps_its_place_and_answers_to_both_names(
     assert [session.add(each) for each in leases[1:]] == [0, 1, 3]
 
 
-def test_answers_are_remembered_until_they_were_seen() -> None:
+def test_results_are_cached_until_the_watermark_passes() -> None:
     session = made()
     for n in (5, 1, 3):
         session.cache_result(n, [n])
@@ -197,7 +193,7 @@ def test_answers_are_remembered_until_they_were_seen() -> None:
     assert session.cached_result(2_999) == []
 
 
-def test_answers_go_in_messages_of_a_bounded_size() -> None:
+def test_response_batches_are_limited() -> None:
     session = made()
     for n in range(5):
         session.enqueue(protocol.Ok(n), 600_000)
@@ -213,7 +209,7 @@ def test_answers_go_in_messages_of_a_bounded_size() -> None:
     assert [len(session.next_message()) for _ in range(4)] == [1_000, 1_000, 500, 0]
 
 
-def test_room_comes_when_the_client_has_read() -> None:
+def test_wait_writable_returns_when_the_outbox_drains() -> None:
     session = made()
 
     async def run() -> None:

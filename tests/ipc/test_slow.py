@@ -1,4 +1,4 @@
-"""A client that does not read: it gets nothing more, and costs the others nothing."""
+"""Backpressure on clients that do not read their responses."""
 
 from __future__ import annotations
 
@@ -11,13 +11,12 @@ from tests.ipc.peer import eventually
 
 BODY = bytes(1 << 20)
 
-# It lasts until the test goes on, however late that is.
 pytestmark = pytest.mark.usefixtures("without_heartbeats")
 
 
-def test_nothing_is_claimed_for_a_client_that_does_not_read(served: Served) -> None:
+def test_claims_pause_under_backpressure(served: Served) -> None:
     good, slow = served.peer(), served.peer(rcvhwm=1)
-    count = 100  # more than the sockets take
+    count = 100  # more than the socket buffers hold
     for _ in range(count // 10):
         good.put(served.q, *[BODY] * 10)
     for _ in range(count):
@@ -26,9 +25,9 @@ def test_nothing_is_claimed_for_a_client_that_does_not_read(served: Served) -> N
     eventually(lambda: waits.is_backpressured, 20)
     eventually(lambda: len(served.group.leases) == len(waits.leases), 20)
     assert 0 < len(waits.leases) < count // 2
-    # What it has not got is for others, once it has been given back.
+    # Undelivered messages are available to other clients.
     assert len(good.exchange(group=served.g, most=1, wait_ms=20_000).leases) == 1
-    # Once it reads, every request is answered, and no message is lost on the way.
+    # Once the client reads again, every request completes and no message is lost.
     answers = [slow.answer_to(n) for n in range(1, count + 1)]
     got = sum(
         len(each.leases) for each in answers if isinstance(each, protocol.SettleAndClaimResult)
@@ -40,7 +39,7 @@ def test_nothing_is_claimed_for_a_client_that_does_not_read(served: Served) -> N
     assert got + left == count - 1
 
 
-def test_a_claim_brings_no_more_bytes_than_a_message_may_have(served: Served) -> None:
+def test_claim_respects_the_batch_size_limit(served: Served) -> None:
     peer = served.peer()
     most = served.desk.limits.batch_bytes
     body = bytes(10 << 20)
@@ -54,7 +53,7 @@ def test_a_claim_brings_no_more_bytes_than_a_message_may_have(served: Served) ->
     assert [lease.attempt for lease in again.leases] == [1] * len(again.leases)
 
 
-def test_a_client_that_lets_too_much_wait_is_dropped(served: Served) -> None:
+def test_client_is_dropped_above_the_unsent_limit(served: Served) -> None:
     assert session.BACKPRESSURE_BYTES < session.MAX_UNSENT_BYTES
     good, slow = served.peer(), served.peer(rcvhwm=1)
     served.server.max_unsent_bytes = 4 << 20

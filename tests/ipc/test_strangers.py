@@ -1,4 +1,4 @@
-"""What is found around the sockets: other users, files that the dead left, a folder that goes."""
+"""Access control and recovery for the local socket file."""
 
 from __future__ import annotations
 
@@ -19,7 +19,7 @@ from tests.ipc.peer import Peer, eventually
 
 NOBODY = 65534
 
-#: Connects as another user: says "refused" when the connection is closed, "welcome" if not.
+#: Connects, optionally as another user, and prints "welcome" or "refused".
 STRANGER = """
 import os, sys, zmq
 if len(sys.argv) > 2:
@@ -38,7 +38,7 @@ print("welcome" if event == zmq.EVENT_HANDSHAKE_SUCCEEDED else "refused", flush=
 
 def stranger(endpoint: str, user: int | None) -> str:
     done = subprocess.run(
-        # It becomes somebody else once Python has loaded: its files may be closed to others.
+        # The child switches users after its imports, which other users may be unable to read.
         [sys.executable, "-c", STRANGER, endpoint, *([] if user is None else [str(user)])],
         capture_output=True,
         text=True,
@@ -51,7 +51,7 @@ def stranger(endpoint: str, user: int | None) -> str:
 
 @pytest.fixture
 def open_to_all(served: Served, tmp_path: Path) -> Served:
-    """Open every folder on the way, so that nothing but the user can be the reason."""
+    """Open the file permissions, so that only the UID filter can refuse a client."""
     if os.geteuid() != 0:
         pytest.skip("only on machines where the tests run as root can there be another user")
     for folder in [tmp_path, *tmp_path.parents]:
@@ -63,7 +63,7 @@ def open_to_all(served: Served, tmp_path: Path) -> Served:
     return served
 
 
-def test_another_user_is_not_let_in_even_where_the_files_are_open(open_to_all: Served) -> None:
+def test_other_user_is_refused_despite_open_permissions(open_to_all: Served) -> None:
     endpoint = open_to_all.server.endpoint
     near = open_to_all.peer()
     assert stranger(endpoint, None) == "welcome"
@@ -72,7 +72,7 @@ def test_another_user_is_not_let_in_even_where_the_files_are_open(open_to_all: S
     assert open_to_all.server.stats.sessions == 1
 
 
-def test_another_user_cannot_even_reach_the_folder(served: Served) -> None:
+def test_other_user_is_refused_by_default(served: Served) -> None:
     if os.geteuid() != 0:
         pytest.skip("only on machines where the tests run as root can there be another user")
     assert stranger(served.server.endpoint, NOBODY) == "refused"
@@ -89,7 +89,7 @@ sys.stdin.read()
 """
 
 
-def test_what_a_killed_host_left_is_in_nobody_s_way(tmp_path: Path) -> None:
+def test_stale_sockets_do_not_block_the_next_host(tmp_path: Path) -> None:
     path = tmp_path / "app.db"
     with subprocess.Popen(
         [sys.executable, "-c", HOST, str(path)], stdin=subprocess.PIPE, stdout=subprocess.PIPE
@@ -103,7 +103,7 @@ def test_what_a_killed_host_left_is_in_nobody_s_way(tmp_path: Path) -> None:
     assert (tmp_path / "app.db.lock").stat().st_size > 0
     assert runtime_dir.find_host(path) is None
     with socket.socket(socket.AF_UNIX) as plain:
-        plain.bind(str(folder / "2.sock"))  # even the name that the next host will use
+        plain.bind(str(folder / "2.sock"))  # the name that the next host will use
     with Broker(path) as broker:
         (message,) = broker.queue("orders").peek()
         broker.backing.wait_until_served()
@@ -113,7 +113,7 @@ def test_what_a_killed_host_left_is_in_nobody_s_way(tmp_path: Path) -> None:
         assert {each.name for each in folder.glob("*.sock")} == {"2.sock"}
 
 
-def test_a_host_without_its_folder_serves_who_is_there_and_makes_it_anew(served: Served) -> None:
+def test_deleted_runtime_directory_is_recreated(served: Served) -> None:
     near = served.peer()
     folder = runtime_dir.resolve_runtime_dir(served.path)
     shutil.rmtree(folder)
@@ -124,7 +124,7 @@ def test_a_host_without_its_folder_serves_who_is_there_and_makes_it_anew(served:
         other.put(served.q, b"so do new ones")
 
 
-def test_a_socket_path_is_never_too_long(tmp_path: Path) -> None:
+def test_client_connects_to_a_database_with_a_long_path(tmp_path: Path) -> None:
     deep = tmp_path / ("d" * 100) / ("e" * 100)
     deep.mkdir(parents=True)
     with Broker(deep / "app.db") as host:

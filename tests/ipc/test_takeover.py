@@ -1,4 +1,4 @@
-"""The next host: what clients of the last one hold is kept, and settled if they stay away."""
+"""Recovery of client leases and their progress by the next host."""
 
 from __future__ import annotations
 
@@ -32,7 +32,9 @@ def outcomes(hosts: Hosts, seq: int) -> list[tuple[int, int | None]]:
 
 
 @pytest.mark.parametrize("loaded", [False, True], ids=["not yet met", "met before"])
-def test_a_client_keeps_what_it_shows_to_the_next_host(hosts: Hosts, loaded: bool) -> None:  # noqa: FBT001
+def test_client_keeps_the_leases_that_it_presents_to_the_next_host(
+    hosts: Hosts, loaded: bool
+) -> None:  # noqa: FBT001
     seqs = put(hosts, 5)
     client = Client(hosts)
     leases = client.claim(4, 1)
@@ -48,7 +50,7 @@ def test_a_client_keeps_what_it_shows_to_the_next_host(hosts: Hosts, loaded: boo
     assert [position for position, _ in welcome.tokens] == [1, 2, 3]
     counters = dict(welcome.tokens)
     assert welcome.epoch == 2
-    # Nobody else gets them; what was not shown is ready, and has cost nothing.
+    # The lease that was not presented is released without counting an attempt.
     other = hosts.desk.wait_claim(group, 9, 2)
     while len(other) < 2:
         other += hosts.desk.wait_claim(group, 9, 2)
@@ -64,7 +66,7 @@ def test_a_client_keeps_what_it_shows_to_the_next_host(hosts: Hosts, loaded: boo
     assert group.acked == 3
 
 
-def test_a_settlement_that_is_repeated_to_the_next_host_counts(hosts: Hosts) -> None:
+def test_next_host_accepts_a_token_from_the_previous_host(hosts: Hosts) -> None:
     put(hosts, 1)
     client = Client(hosts)
     (lease,) = client.claim(1, 1)
@@ -81,13 +83,13 @@ def test_a_settlement_that_is_repeated_to_the_next_host_counts(hosts: Hosts) -> 
     assert group.acked == 1
 
 
-def test_a_client_that_was_given_new_names_and_never_heard_them_keeps_what_it_holds(
+def test_client_keeps_its_leases_after_lost_welcome_frames(
     hosts: Hosts,
 ) -> None:
     put(hosts, 3)
     client = Client(hosts)
     leases = client.claim(3, 1)
-    for _ in range(2):  # hosts that die between their commit and their welcome
+    for _ in range(2):  # hosts that crash between the commit and Welcome
         group = hosts.open()
         held = [shown(group, each, started=each is leases[0]) for each in leases]
         told, epoch = client.again(held).tokens, client.epoch
@@ -104,7 +106,7 @@ def test_a_client_that_was_given_new_names_and_never_heard_them_keeps_what_it_ho
     assert group.acked == 3
 
 
-def test_what_is_shown_again_and_again_is_kept_by_host_after_host(hosts: Hosts) -> None:
+def test_lease_survives_repeated_failovers(hosts: Hosts) -> None:
     put(hosts, 1)
     client = Client(hosts)
     (lease,) = client.claim(1, 1)
@@ -121,7 +123,7 @@ def test_what_is_shown_again_and_again_is_kept_by_host_after_host(hosts: Hosts) 
     )
 
 
-def test_a_client_that_stays_away_loses_everything_by_its_marks(hosts: Hosts) -> None:
+def test_absent_client_is_settled_from_its_progress_table(hosts: Hosts) -> None:
     first, second = put(hosts, 2)
     client = Client(hosts)
     client.claim(2, 1)
@@ -139,7 +141,7 @@ def test_a_client_that_stays_away_loses_everything_by_its_marks(hosts: Hosts) ->
     assert outcomes(hosts, first) == [(1, Outcome.CRASHED), (2, None)]
 
 
-def test_a_client_that_is_dead_already_is_not_waited_for(hosts: Hosts) -> None:
+def test_exited_client_gets_no_grace_period(hosts: Hosts) -> None:
     first, second = put(hosts, 2)
     client = Client(hosts)
     client.claim(2, 1)
@@ -155,7 +157,7 @@ def test_a_client_that_is_dead_already_is_not_waited_for(hosts: Hosts) -> None:
     eventually(lambda: not client.marks.path.exists())
 
 
-def test_without_survivors_nothing_is_kept(hosts: Hosts) -> None:
+def test_leases_of_the_crashed_host_itself_are_redelivered(hosts: Hosts) -> None:
     (first,) = put(hosts, 1)
     assert hosts.desk is not None
     hosts.desk.claim(hosts.group)
@@ -164,7 +166,7 @@ def test_without_survivors_nothing_is_kept(hosts: Hosts) -> None:
     assert (lease.seq, lease.attempt, lease.is_suspect) == (first, 2, True)
 
 
-def test_a_key_stays_blocked_by_what_a_client_holds(hosts: Hosts) -> None:
+def test_recovered_lease_keeps_its_ordering_key_blocked(hosts: Hosts) -> None:
     assert hosts.desk is not None
     hosts.desk.put_drafts(hosts.queue, [Draft(b"%d" % n, ordering_key="k") for n in range(2)])
     client = Client(hosts)
@@ -178,7 +180,7 @@ def test_a_key_stays_blocked_by_what_a_client_holds(hosts: Hosts) -> None:
     assert next_one.seq == lease.message.seq + 1
 
 
-def test_a_token_that_is_not_its_own_gives_a_client_nothing(hosts: Hosts) -> None:
+def test_token_of_another_session_is_not_reissued(hosts: Hosts) -> None:
     put(hosts, 1)
     owner, thief = Client(hosts), Client(hosts)
     (lease,) = owner.claim(1, 1)
@@ -187,7 +189,7 @@ def test_a_token_that_is_not_its_own_gives_a_client_nothing(hosts: Hosts) -> Non
     assert [position for position, _ in owner.again([shown(group, lease)]).tokens] == [0]
 
 
-def test_leases_that_are_kept_end_with_their_client(hosts: Hosts) -> None:
+def test_reissued_leases_end_with_their_session(hosts: Hosts) -> None:
     (seq,) = put(hosts, 1)
     client = Client(hosts)
     (lease,) = client.claim(1, 1)
@@ -200,7 +202,7 @@ def test_leases_that_are_kept_end_with_their_client(hosts: Hosts) -> None:
     assert (again.seq, again.attempt) == (seq, 2)
 
 
-def test_a_host_that_serves_nobody_takes_them_back_when_their_time_is_over(
+def test_recovered_leases_expire_without_an_ipc_server(
     hosts: Hosts,
 ) -> None:
     put(hosts, 1)

@@ -24,7 +24,7 @@ def hosts(tmp_path: Path) -> Iterator[Hosts]:
 
 
 class DyingMarks:
-    """The words of a file of marks, whose client dies after it has written some of them."""
+    """Discards writes after a limit, simulating a kill during `ProgressTable.rewrite`."""
 
     def __init__(self, words: memoryview, left: int) -> None:
         self.words = words
@@ -42,7 +42,6 @@ class DyingMarks:
     def writes(
         cls, marks: ProgressTable, most: int, epoch: int, started: list[tuple[int, int]]
     ) -> None:
-        """Renew marks up to the death: no more than `most` words are written."""
         whole = marks._words
         marks._words = cls(whole, most)  # type: ignore[assignment]
         marks.rewrite(epoch, started)
@@ -50,7 +49,7 @@ class DyingMarks:
 
 
 def noted(client: Client) -> dict[str, protocol.WireLease]:
-    """Claim four messages: one is done, one has failed, one runs, one waits."""
+    """Claim four messages and leave them done, failed, running and prefetched."""
     done_, failed, runs, waits = client.claim(4, 3)
     client.marks.end(done_.mark, done_.counter, Progress.DONE)
     client.marks.end(failed.mark, failed.counter, Progress.FAILED)
@@ -58,14 +57,14 @@ def noted(client: Client) -> dict[str, protocol.WireLease]:
 
 
 def come_again(hosts: Hosts, group: GroupState, count: int) -> dict[int, tuple[int, bool]]:
-    """Return what is delivered again: seq, then its attempt and whether it is a suspect."""
+    """Return (attempt, is_suspect) by seq for the redelivered messages."""
     assert hosts.desk is not None
     found: dict[int, tuple[int, bool]] = {}
     while len(found) < count:
         leases = hosts.desk.wait_claim(group, 9, 5)
         assert leases, found
         found |= {lease.seq: (lease.attempt, lease.is_suspect) for lease in leases}
-        hosts.desk.settle([(lease, ACK) for lease in leases])  # suspects come one at a time
+        hosts.desk.settle([(lease, ACK) for lease in leases])  # crash suspects come one at a time
     return found
 
 
@@ -75,29 +74,29 @@ def expected(leases: dict[str, protocol.WireLease]) -> dict[int, tuple[int, bool
 
 
 def left(hosts: Hosts, leases: dict[str, protocol.WireLease]) -> list[int]:
-    """Return which of these messages are still there."""
+    """Return the seqs of the messages that are still stored."""
     assert hosts.desk is not None
     found = hosts.desk.store.messages([lease.message.seq for lease in leases.values()])
     return [message.seq for message in found]
 
 
 @pytest.mark.parametrize("between", [0, 2])
-def test_what_a_client_noted_before_it_died_counts_for_the_host_that_reads_it(
+def test_progress_of_a_killed_client_is_applied_by_a_later_host(
     hosts: Hosts, between: int
 ) -> None:
     put(hosts, 4)
     client = Client(hosts)
     leases = noted(client)
     client.peer.close()
-    client.marks.close(remove=False)  # as the kernel does, together with the host
+    client.marks.close(remove=False)  # simulates a kill
     for _ in range(between):
-        hosts.open(serve=False)  # dies before it has looked at anything
+        hosts.open(serve=False)  # crashes before recovering any session
     group = hosts.open(grace_s=60)
     assert come_again(hosts, group, 3) == expected(leases)
     assert not left(hosts, leases)
 
 
-def test_what_a_client_noted_counts_after_a_host_that_died_before_the_client_heard_of_it(
+def test_progress_is_applied_after_a_lost_welcome_frame(
     hosts: Hosts,
 ) -> None:
     put(hosts, 4)
@@ -109,7 +108,7 @@ def test_what_a_client_noted_counts_after_a_host_that_died_before_the_client_hea
     client.peer.close()
     client.peer = Peer(hosts.server.endpoint, session=token, numbers=client.numbers)
     welcome = client.peer.hello(epoch=client.epoch, marks=str(client.marks.path), held=held)
-    assert len(welcome.tokens) == 4  # committed; what it noted is still of the first host
+    assert len(welcome.tokens) == 4  # reissued, but the table still has the first epoch
     hosts.open(serve=False)
     client.peer.close()
     client.marks.close(remove=False)
@@ -118,7 +117,7 @@ def test_what_a_client_noted_counts_after_a_host_that_died_before_the_client_hea
     assert not left(hosts, leases)
 
 
-def test_a_host_that_does_not_read_what_was_noted_would_be_noticed(
+def test_host_that_ignores_progress_tables_is_detected(
     hosts: Hosts, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     put(hosts, 4)
@@ -132,9 +131,7 @@ def test_a_host_that_does_not_read_what_was_noted_would_be_noticed(
 
 
 @pytest.mark.parametrize("renamed", [0, 1, 2, 3, 4, 5])
-def test_a_client_that_dies_while_it_renames_what_it_noted_has_noted_it(
-    hosts: Hosts, renamed: int
-) -> None:
+def test_progress_survives_a_kill_during_rewrite(hosts: Hosts, renamed: int) -> None:
     put(hosts, 4)
     client = Client(hosts)
     leases = noted(client)

@@ -1,4 +1,4 @@
-"""Messages through a client: whoever gives up leaves nothing behind, and puts are done once."""
+"""RemoteEngine: puts, claims, interruption, pending releases and events."""
 
 from __future__ import annotations
 
@@ -28,7 +28,7 @@ from tests.reliability.interrupting import Strike
 
 
 class Client:
-    """A connected desk, and the queue of the host it is connected to."""
+    """A connected RemoteEngine with handles for the host's queue and group."""
 
     def __init__(self, host: Served) -> None:
         self.host = host
@@ -53,7 +53,7 @@ def client(unstarted: Served) -> Client:
 
 
 def interrupt_when(condition) -> threading.Thread:
-    """Press Ctrl-C as soon as a condition is true."""
+    """Send SIGINT to the main thread once a condition is true."""
 
     def press() -> None:
         eventually(condition)
@@ -64,7 +64,7 @@ def interrupt_when(condition) -> threading.Thread:
     return thread
 
 
-def test_ctrl_c_in_a_blocked_get_leaves_nothing_waiting(client: Client) -> None:
+def test_sigint_cancels_a_blocked_claim(client: Client) -> None:
     presses = interrupt_when(lambda: client.host.group.waiters)
     with pytest.raises(KeyboardInterrupt):
         client.desk.wait_claim(client.group)
@@ -77,7 +77,7 @@ def test_ctrl_c_in_a_blocked_get_leaves_nothing_waiting(client: Client) -> None:
     assert client.nothing_is_held()
 
 
-def test_a_claim_that_is_interrupted_anywhere_gives_back_what_it_brings(client: Client) -> None:
+def test_claim_interrupted_at_any_point_releases_its_leases(client: Client) -> None:
     client.desk.put_many(client.queue, [b"x"] * 3)
 
     def claim() -> None:
@@ -99,7 +99,7 @@ def test_a_claim_that_is_interrupted_anywhere_gives_back_what_it_brings(client: 
     assert [lease.attempt for lease in found] == [1, 1, 1]
 
 
-def test_a_cancelled_coroutine_gives_back_what_it_brings(client: Client) -> None:
+def test_cancelled_coroutine_releases_its_leases(client: Client) -> None:
     async def main() -> None:
         for _ in range(20):
             tasks = [asyncio.create_task(client.desk.await_claim(client.group)) for _ in range(5)]
@@ -119,7 +119,7 @@ def test_a_cancelled_coroutine_gives_back_what_it_brings(client: Client) -> None
     assert [lease.attempt for lease in left] == [1] * 20
 
 
-def test_a_cancelled_settlement_is_done_all_the_same_and_forgotten(client: Client) -> None:
+def test_cancelled_settlement_still_takes_effect(client: Client) -> None:
     client.desk.put(client.queue, b"x")
     leases = client.desk.wait_claim(client.group, timeout=20)
 
@@ -134,7 +134,7 @@ def test_a_cancelled_settlement_is_done_all_the_same_and_forgotten(client: Clien
     assert client.host.desk.admin.queue_stats("orders").stored == 0
 
 
-def test_a_waiter_that_is_cancelled_returns_at_once(client: Client) -> None:
+def test_cancelled_waiter_returns_immediately(client: Client) -> None:
     waiter = Waiter()
     found: list = []
     thread = threading.Thread(
@@ -152,13 +152,13 @@ def test_a_waiter_that_is_cancelled_returns_at_once(client: Client) -> None:
 
 
 def fill(client: Client) -> int:
-    """Let puts into the queue wait for room; returns what is in the way."""
+    """Fill a bounded queue and return the seq of its only message."""
     client.host.desk.queue("orders", QueuePolicy(max_length=1))
     return client.desk.put(client.queue, b"first")
 
 
 @pytest.mark.parametrize("plain", [True, False])
-def test_a_put_whose_coroutine_was_cancelled_does_not_wait_at_the_host(
+def test_cancelled_aput_stops_waiting_on_the_host(
     client: Client,
     plain: bool,  # noqa: FBT001
 ) -> None:
@@ -187,7 +187,7 @@ def test_a_put_whose_coroutine_was_cancelled_does_not_wait_at_the_host(
 
 
 @pytest.mark.parametrize("plain", [True, False])
-def test_ctrl_c_in_a_put_that_waits_for_room_leaves_nothing_waiting(
+def test_sigint_cancels_a_blocked_put(
     client: Client,
     plain: bool,  # noqa: FBT001
 ) -> None:
@@ -208,7 +208,7 @@ def test_ctrl_c_in_a_put_that_waits_for_room_leaves_nothing_waiting(
     assert [message.body for message in client.host.desk.peek(client.host.queue)] == [b"last"]
 
 
-def test_threads_and_coroutines_together_put_everything_once(client: Client) -> None:
+def test_concurrent_threads_and_coroutines_store_each_message_once(client: Client) -> None:
     def work(number: int) -> None:
         async def main() -> None:
             await asyncio.gather(
@@ -228,7 +228,7 @@ def test_threads_and_coroutines_together_put_everything_once(client: Client) -> 
     assert len({row.body for row in rows}) == len(rows) == 8 * 53
 
 
-def test_bodies_at_their_limit_pass_and_larger_ones_are_refused_here(client: Client) -> None:
+def test_size_limits_are_enforced_by_the_client(client: Client) -> None:
     most = client.desk.limits.body_bytes
     body = bytes(most)
     client.desk.put(client.queue, body)
@@ -245,20 +245,20 @@ def test_bodies_at_their_limit_pass_and_larger_ones_are_refused_here(client: Cli
     assert client.desk.put(client.queue, b"still connected") > 0
 
 
-def test_a_batch_at_its_limit_passes(client: Client) -> None:
+def test_batch_of_the_maximum_count_is_accepted(client: Client) -> None:
     most = client.desk.limits.batch_messages
     assert len(client.desk.put_many(client.queue, [b"x"] * most)) == most
     assert len(client.desk.wait_claim(client.group, most)) == most
 
 
-def test_a_full_batch_of_large_bodies_passes(client: Client) -> None:
+def test_batch_of_the_maximum_size_is_accepted(client: Client) -> None:
     limits = client.desk.limits
     count = limits.batch_bytes // limits.body_bytes
     bodies = [bytes(limits.body_bytes - 200)] * count
     assert len(client.desk.put_many(client.queue, bodies)) == count
 
 
-def test_closing_wakes_those_who_wait(client: Client) -> None:
+def test_close_wakes_blocked_callers(client: Client) -> None:
     errors: list[BaseException] = []
 
     def wait() -> None:
@@ -277,7 +277,7 @@ def test_closing_wakes_those_who_wait(client: Client) -> None:
     assert len(errors) == 4
 
 
-def test_an_extended_lease_lives_longer_and_one_that_ended_cannot_be(client: Client) -> None:
+def test_extend_works_until_the_lease_is_settled(client: Client) -> None:
     client.desk.put(client.queue, b"x")
     (lease,) = client.desk.wait_claim(client.group, timeout=20, lease_s=60)
     client.desk.extend(lease, 600)
@@ -297,7 +297,7 @@ orders.get()
 """
 
 
-def test_a_client_that_is_interrupted_gives_everything_back(client: Client) -> None:
+def test_leases_of_an_interrupted_process_are_redelivered(client: Client) -> None:
     client.desk.put_many(client.queue, [b"x"] * 3)
     process = subprocess.Popen(
         [sys.executable, "-c", HOLDER, str(client.host.path)],

@@ -1,4 +1,4 @@
-"""Calls of an office over bytes: every one of them, with its defaults, and what is wrong."""
+"""Encoding of Admin calls."""
 
 from __future__ import annotations
 
@@ -31,7 +31,7 @@ def office(desk: Engine) -> Admin:
     return admin_proxy(ask)
 
 
-def test_results_are_what_the_office_itself_returns(desk: Engine, office: Admin) -> None:
+def test_proxy_results_equal_direct_results(desk: Engine, office: Admin) -> None:
     told = office.declare("orders", {"max_attempts": 3})
     assert told == desk.admin.info("orders") == office.info("orders")
     group = office.group("orders", "audit", "beginning")
@@ -43,12 +43,12 @@ def test_results_are_what_the_office_itself_returns(desk: Engine, office: Admin)
     assert office.cancel("orders", [1]) == [1]
 
 
-def test_only_the_parts_of_feeds_are_read_in_turn(desk: Engine) -> None:
+def test_only_range_reads_are_serialized(desk: Engine) -> None:
     verbs = rpc_handlers(desk.admin)
     assert [name for name, verb in verbs.items() if is_serialized(verb)] == ["feed_part"]
 
 
-def test_progress_is_passed_on(desk: Engine, office: Admin) -> None:
+def test_progress_is_forwarded(desk: Engine, office: Admin) -> None:
     office.declare("orders", {})
     desk.put_many(desk.existing_queue("orders"), [b"x"] * 10)
     told: list[tuple[int, int]] = []
@@ -56,23 +56,23 @@ def test_progress_is_passed_on(desk: Engine, office: Admin) -> None:
     assert told[-1][0] == 10
 
 
-def test_errors_pass_through(office: Admin) -> None:
+def test_errors_propagate(office: Admin) -> None:
     with pytest.raises(QueueNotFound):
         office.info("nothing")
 
 
 @pytest.mark.parametrize("args", [b"", b"\xc1", b"\x90", msgspec.msgpack.encode([1, 2, 3])])
-def test_arguments_that_are_none_are_refused(desk: Engine, args: bytes) -> None:
+def test_malformed_arguments_are_rejected(desk: Engine, args: bytes) -> None:
     with pytest.raises(InvalidPayload, match="arguments of info"):
         rpc_handlers(desk.admin)["info"](args, lambda _done, _total: None)
 
 
-def test_what_is_no_call_is_no_attribute(office: Admin) -> None:
+def test_unknown_method_raises_attribute_error(office: Admin) -> None:
     with pytest.raises(AttributeError):
         office.nothing  # type: ignore[attr-defined]  # noqa: B018
 
 
-def test_what_moves_or_removes_what_others_may_have_put_since_is_not_repeated() -> None:
+def test_destructive_methods_are_non_idempotent() -> None:
     once = {name for name, form in method_specs().items() if not form.idempotent}
     assert once == {"cancel", "settle_by_id", "redrive", "purge_dead"}
     assert encode_arguments("group", "orders", "audit") == encode_arguments(
@@ -80,9 +80,7 @@ def test_what_moves_or_removes_what_others_may_have_put_since_is_not_repeated() 
     )
 
 
-def test_an_argument_with_its_default_is_not_sent_and_one_that_is_missing_has_it(
-    desk: Engine, office: Admin
-) -> None:
+def test_trailing_default_arguments_are_omitted(desk: Engine, office: Admin) -> None:
     told = ("orders", "default", 1, "reject", "why")
     assert msgspec.msgpack.decode(encode_arguments("settle_by_id", *told)) == list(told)
     assert msgspec.msgpack.decode(encode_arguments("settle_by_id", *told, "ann")) == [*told, "ann"]
@@ -95,7 +93,7 @@ def test_an_argument_with_its_default_is_not_sent_and_one_that_is_missing_has_it
     assert [each and each.moved_by for each in letters] == ["settle_by_id", "ann"]
 
 
-def test_arguments_that_are_too_few_are_refused(desk: Engine) -> None:
+def test_missing_arguments_are_rejected(desk: Engine) -> None:
     with pytest.raises(InvalidPayload, match="arguments of settle_by_id"):
         rpc_handlers(desk.admin)["settle_by_id"](
             msgspec.msgpack.encode(["orders", "default", 1]), lambda _done, _total: None

@@ -1,4 +1,4 @@
-"""Versions of the wire: the one before is understood, others are refused by name."""
+"""Version negotiation, and compatibility with IPC version 1."""
 
 from __future__ import annotations
 
@@ -28,7 +28,7 @@ def served(unstarted: Served) -> Served:
 
 
 class Speaking(RemoteEngine):
-    """A client that speaks other versions than this code."""
+    """A client that advertises the given versions."""
 
     versions: tuple[int, ...] = ()
 
@@ -45,12 +45,12 @@ def client(path: Path, *versions: int) -> Iterator[RemoteEngine]:
     desk.close()
 
 
-def test_this_code_speaks_a_version_and_the_one_before_it() -> None:
+def test_supported_versions_are_adjacent() -> None:
     assert (NOW, BEFORE) == (BEFORE + 1, NOW - 1)
 
 
 @pytest.mark.parametrize("name", golden.FIELDS)
-def test_frames_begin_as_in_the_version_before_and_what_was_added_has_a_default(name: str) -> None:
+def test_frames_extend_version_1_with_optional_fields(name: str) -> None:
     tag, fields = golden.FIELDS[name]
     now = getattr(protocol, name)
     known = fields.split()
@@ -61,14 +61,14 @@ def test_frames_begin_as_in_the_version_before_and_what_was_added_has_a_default(
 
 
 @pytest.mark.parametrize("name", golden.ANSWERS)
-def test_what_a_host_of_the_version_before_said_is_understood(name: str) -> None:
+def test_version_1_responses_are_decoded(name: str) -> None:
     data, first = golden.ANSWERS[name]
     (answer,) = protocol.decode_responses(bytes.fromhex(data))
     assert type(answer) is getattr(protocol, name)
     assert msgspec.structs.astuple(answer)[: len(first)] == first
 
 
-def test_a_client_of_the_version_before_is_served(served: Served) -> None:
+def test_version_1_client_is_served(served: Served) -> None:
     peer = served.peer(hello=False)
     peer.socket.send(bytes.fromhex(golden.HELLO))
     assert peer.get(protocol.Welcome).version == BEFORE
@@ -92,7 +92,7 @@ def test_a_client_of_the_version_before_is_served(served: Served) -> None:
     assert isinstance(peer.answer_to(9), protocol.Ok)
 
 
-def test_a_put_of_the_version_before_waits_for_room_until_it_is_cancelled(served: Served) -> None:
+def test_blocked_version_1_put_can_be_cancelled(served: Served) -> None:
     served.desk.queue("orders", QueuePolicy(max_length=2))
     served.desk.put(served.queue, b"first")
     peer = served.peer(hello=False)
@@ -108,9 +108,7 @@ def test_a_put_of_the_version_before_waits_for_room_until_it_is_cancelled(served
 
 
 @pytest.mark.parametrize("spoken", [(NOW,), (BEFORE,), (NOW + 1, NOW), (BEFORE, BEFORE - 1)])
-def test_both_ends_agree_on_the_best_version_they_share(
-    served: Served, spoken: tuple[int, ...]
-) -> None:
+def test_highest_common_version_is_chosen(served: Served, spoken: tuple[int, ...]) -> None:
     with client(served.path, *spoken) as desk:
         queue = desk.declare("orders", {})
         group = desk.group(queue)
@@ -122,9 +120,7 @@ def test_both_ends_agree_on_the_best_version_they_share(
 
 
 @pytest.mark.parametrize("spoken", [(NOW + 1,), (BEFORE - 1,), (BEFORE - 1, BEFORE - 2), ()])
-def test_versions_too_far_apart_are_refused_and_both_are_named(
-    served: Served, spoken: tuple[int, ...]
-) -> None:
+def test_incompatible_version_is_refused(served: Served, spoken: tuple[int, ...]) -> None:
     near = served.peer()
     with pytest.raises(WrongVersion) as told, client(served.path, *spoken):
         pass
@@ -136,7 +132,7 @@ def test_versions_too_far_apart_are_refused_and_both_are_named(
     assert served.server.stats.refused == 1
 
 
-def test_a_refusal_of_an_older_host_is_an_error_of_the_same_kind(served: Served) -> None:
+def test_version_1_refusal_has_the_same_error_code(served: Served) -> None:
     (refused,) = protocol.decode_responses(bytes.fromhex(golden.ANSWERS["Refused"][0]))
     assert isinstance(refused, protocol.Refused)
     assert refused.code == WrongVersion.code

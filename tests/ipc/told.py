@@ -1,4 +1,4 @@
-"""What a host tells of a queue and a lease, for tests of what the client makes of it."""
+"""Sample queue and lease values for client-side unit tests."""
 
 from __future__ import annotations
 

@@ -63,14 +63,14 @@ class PendingRequest:
     """
 
     __slots__ = (
-        "response",
-        "on_response",
         "cancelled",
         "error",
         "frame",
-        "n",
-        "progress",
         "idempotent",
+        "n",
+        "on_response",
+        "progress",
+        "response",
         "sent",
     )
 
@@ -100,7 +100,7 @@ class PendingRequest:
 class RequestTable:
     """A session's in-flight requests and unsent frames. Guarded by the connection's lock."""
 
-    __slots__ = ("_pending", "_last", "_resend_up_to", "outbox")
+    __slots__ = ("_last", "_pending", "_resend_up_to", "outbox")
 
     def __init__(self) -> None:
         self._pending: dict[int, PendingRequest] = {}

@@ -166,7 +166,7 @@ class Fetch:
     `pairs` are the deliveries that the same request settles.
     """
 
-    __slots__ = ("_done", "_collect", "limit", "pairs")
+    __slots__ = ("_collect", "_done", "limit", "pairs")
 
     def __init__(
         self,

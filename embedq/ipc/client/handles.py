@@ -79,7 +79,7 @@ RemoteGroup.most = RemoteGroup.max_attempts_override  # TEMP-ALIAS
 class RemoteLease(Lease):
     """A lease issued by the host. `slot` is its index in the progress table."""
 
-    __slots__ = ("slot", "for_listener", "progress")
+    __slots__ = ("for_listener", "progress", "slot")
 
     def __init__(self, group: RemoteGroup, wire: WireLease, now: float) -> None:
         message = wire.message

@@ -152,7 +152,7 @@ def _return_nil(_: bytes, __: OnProgress) -> bytes:
 
 def _call_soon(
     loop: asyncio.AbstractEventLoop, callback: Callable[..., object], *args: Any
-) -> None:  # noqa: ANN401
+) -> None:
     """Schedule a callback from another thread, unless the loop is closed."""
     try:
         loop.call_soon_threadsafe(callback, *args)

@@ -25,7 +25,7 @@ from embedq.ipc.protocol import KILLED_FOR_TIMEOUT, WorkerExit
 from embedq.lifecycle import Outcome
 from embedq.message import ErrorInfo
 from embedq.storage.ops import CloseSession
-from embedq.storage.rows import Death
+from embedq.storage.rows import CrashReport
 
 if TYPE_CHECKING:
     from collections.abc import Coroutine
@@ -159,7 +159,7 @@ class SessionCleanup:
                 future = asyncio.shield(self._report_future(session.token))
                 report = await asyncio.wait_for(future, _REPORT_TIMEOUT_S)
         self._reports.pop(session.token, None)
-        crash = Death(pid=session.pid)
+        crash = CrashReport(pid=session.pid)
         if report is not None:
             crash = crash._replace(code=report.code, fatal=report.fatal, frames=report.frames)
         cause = describe_crash(crash, "worker")

@@ -21,8 +21,7 @@ from embedq.ipc.host.calls import CallHandler, OnWorkerExit
 from embedq.ipc.host.session import Session
 from embedq.ipc.protocol import check_put, check_row, disposition_from_wire, error_to_wire
 from embedq.ipc.rpc import Handler
-from embedq.storage.answered import Answer
-from embedq.storage.ops import Op
+from embedq.storage.ops import Op, PutResult
 from embedq.storage.writer import Task
 
 _log = logging.getLogger("embedq.ipc")
@@ -500,12 +499,12 @@ class RequestHandler:
         self._flush(session)
 
 
-def _recorded_put_result(n: int, recorded: Answer) -> protocol.PutResult:
+def _recorded_put_result(n: int, recorded: PutResult) -> protocol.PutResult:
     first = recorded[0]
     return protocol.PutResult(n, first if isinstance(first, int) else next(iter(first), 0))
 
 
-def _recorded_rows_result(n: int, recorded: Answer) -> protocol.PutRowsResult:
+def _recorded_rows_result(n: int, recorded: PutResult) -> protocol.PutRowsResult:
     first, second = recorded
     if isinstance(first, int) or isinstance(second, int):
         raise InvalidOption(f"request number {n} was already used for another kind of request")

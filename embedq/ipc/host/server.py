@@ -373,7 +373,7 @@ class Server:
 
     def _on_hello(
         self, router: RouterSocket, address: bytes, part: Any, hello: protocol.Hello
-    ) -> None:  # noqa: ANN401
+    ) -> None:
         from embedq.ipc.host.router import key_name, source_fd  # noqa: PLC0415  # imports zmq
 
         self._read_monitor(router)
