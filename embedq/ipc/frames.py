@@ -1,6 +1,6 @@
 """TEMP-ALIAS."""
 
-# ruff: noqa
+# ruff: noqa: I001, RUF022, RUF100, PLC0414, N811
 from embedq.ipc.protocol import VERSIONS as VERSIONS
 from embedq.ipc.protocol import OVERHEAD as OVERHEAD
 from embedq.ipc.protocol import ProtocolError as ProtocolError

@@ -1,6 +1,6 @@
 """TEMP-ALIAS."""
 
-# ruff: noqa
+# ruff: noqa: I001, RUF022, RUF100, PLC0414, N811
 from embedq.ipc.progress import SUFFIX as SUFFIX
 from embedq.ipc.progress import SLOTS as PLACES
 from embedq.ipc.progress import DONE_BIT as DONE_BIT

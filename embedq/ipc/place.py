@@ -1,6 +1,6 @@
 """TEMP-ALIAS."""
 
-# ruff: noqa
+# ruff: noqa: I001, RUF022, RUF100, PLC0414, N811
 from embedq.ipc.runtime_dir import MAX_SOCKET_PATH as LONGEST
 from embedq.ipc.runtime_dir import HostInfo as Found
 from embedq.ipc.runtime_dir import resolve_runtime_dir as folder_of

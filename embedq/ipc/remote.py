@@ -1,6 +1,6 @@
 """TEMP-ALIAS."""
 
-# ruff: noqa
+# ruff: noqa: I001, RUF022, RUF100, PLC0414, N811
 from embedq.ipc.client.engine import RemoteEngine as RemoteDesk
 
 __all__ = ["RemoteDesk"]

@@ -144,4 +144,4 @@ class _AdminProxy:
 
 def admin_proxy(invoke: Invoke) -> Admin:
     """Return an object with the methods of `Admin` that forwards each call to `invoke`."""
-    return cast("Office", _AdminProxy(invoke))
+    return cast("Admin", _AdminProxy(invoke))

@@ -1,6 +1,6 @@
 """TEMP-ALIAS."""
 
-# ruff: noqa
+# ruff: noqa: I001, RUF022, RUF100, PLC0414, N811
 from embedq.ipc.rpc import OnProgress as OnProgress
 from embedq.ipc.rpc import Handler as Verb
 from embedq.ipc.rpc import Invoke as Ask

@@ -2,8 +2,9 @@
 
 from __future__ import annotations
 
-from collections.abc import Callable, Iterator
-from contextlib import ExitStack
+import tempfile
+from collections.abc import Iterator
+from contextlib import ExitStack, closing
 from pathlib import Path
 from typing import Any
 
@@ -14,23 +15,24 @@ from embedq.broker.host import open_engine
 from embedq.broker.state import GroupState, QueueState
 from embedq.ipc.host.server import Server
 from tests.ipc.peer import Peer
+from tests.ipc.scripted import ScriptedHosts
 
 
-class Served:
+class Host:
     """An engine with one queue and one group, and its IPC server."""
 
     def __init__(self, path: Path) -> None:
         self.path = path
         self.stack = ExitStack()
-        self.desk: Engine = open_engine(path)
-        self.stack.callback(self.desk.close)
-        self.queue: QueueState = self.desk.queue("orders")
-        self.group: GroupState = self.desk.group(self.queue)
-        self.server = Server(self.desk, path)
+        self.engine: Engine = open_engine(path)
+        self.stack.callback(self.engine.close)
+        self.queue: QueueState = self.engine.queue("orders")
+        self.group: GroupState = self.engine.group(self.queue)
+        self.server = Server(self.engine, path)
 
     def start(self, **options: Any) -> None:
         if options:
-            self.server = Server(self.desk, self.path, **options)
+            self.server = Server(self.engine, self.path, **options)
         self.server.start()
         self.stack.callback(self.server.stop)
 
@@ -41,23 +43,23 @@ class Served:
         return peer
 
     @property
-    def q(self) -> int:
+    def queue_id(self) -> int:
         return self.queue.id
 
     @property
-    def g(self) -> int:
+    def group_id(self) -> int:
         return self.group.id
 
 
 @pytest.fixture
-def unstarted(tmp_path: Path) -> Iterator[Served]:
-    served = Served(tmp_path / "q.db")
-    with served.stack:
-        yield served
+def unstarted(tmp_path: Path) -> Iterator[Host]:
+    host = Host(tmp_path / "q.db")
+    with host.stack:
+        yield host
 
 
 @pytest.fixture
-def served(unstarted: Served) -> Served:
+def host(unstarted: Host) -> Host:
     unstarted.start()
     return unstarted
 
@@ -68,4 +70,10 @@ def without_heartbeats(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr("embedq.ipc.host.router._HEARTBEAT_MS", 0)
 
 
-Start = Callable[..., None]
+@pytest.fixture
+def scripted():
+    with (
+        tempfile.TemporaryDirectory(dir="/tmp") as folder,
+        closing(ScriptedHosts(Path(folder))) as hosts,
+    ):
+        yield hosts

@@ -43,7 +43,7 @@ CLAIM: Final = "9199040390010300c0c202"
 BYE: Final = "91920a09"
 
 #: Host messages, and the leading fields that they decode to.
-ANSWERS: Final = {
+RESPONSES: Final = {
     "Welcome": ("91990101010107c4106b6b6b6b6b6b6b6b6b6b6b6b6b6b6b6b059000", (1, 1, 1, 7)),
     "PutResult": ("919302010b", (1, 11)),
     "PutRowsResult": ("91940302910d90", (2, [13])),
@@ -56,6 +56,6 @@ ANSWERS: Final = {
 }
 
 
-def ending(group: int, seq: int, counter: int, what: int) -> list[object]:
+def disposition(group: int, seq: int, counter: int, what: int) -> list[object]:
     """Return a disposition in the version 1 layout."""
     return [group, seq, counter, what, None, 0, 0, "", "", ""]

@@ -20,19 +20,21 @@ def say(line: str) -> None:
 
 
 def main(
-    endpoint: str, folder: str, group: str, most: str, started: str, boss: str | None = None
+    endpoint: str, folder: str, group: str, limit: str, started: str, supervisor: str | None = None
 ) -> None:
     peer = Peer(endpoint)
-    marks = ProgressTable.create(Path(folder), peer.token)
-    watcher = None if boss is None else bytes.fromhex(boss)
-    welcome = peer.hello(name="holder", marks=str(marks.path), boss=watcher)
-    marks.rewrite(welcome.epoch)
+    table = ProgressTable.create(Path(folder), peer.token)
+    watcher = None if supervisor is None else bytes.fromhex(supervisor)
+    welcome = peer.hello(name="holder", marks=str(table.path), boss=watcher)
+    table.rewrite(welcome.epoch)
     say(peer.token.hex())
     leases: list[protocol.WireLease] = []
-    while len(leases) < int(most):
-        leases += peer.exchange(group=int(group), most=int(most), wait_ms=None, keep=True).leases
+    while len(leases) < int(limit):
+        leases += peer.settle_and_claim(
+            group=int(group), most=int(limit), wait_ms=None, keep=True
+        ).leases
     for lease in leases[: int(started)]:
-        marks.start(lease.mark, lease.counter)
+        table.start(lease.mark, lease.counter)
     say(f"holding {len(leases)}")
     for line in sys.stdin:
         if line == "fork\n":
@@ -41,10 +43,10 @@ def main(
                 os._exit(0)
             say("forked")
         if line == "done\n":
-            marks.end(leases[0].mark, leases[0].counter, Progress.DONE)
+            table.end(leases[0].mark, leases[0].counter, Progress.DONE)
             say("noted")
         if line == "answer\n":
-            peer.exchange(
+            peer.settle_and_claim(
                 *[
                     protocol.WireDisposition(int(group), each.message.seq, each.counter)
                     for each in leases

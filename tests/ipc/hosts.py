@@ -21,30 +21,29 @@ class Hosts:
     def __init__(self, path: Path) -> None:
         self.path = path
         self.stack = ExitStack()
-        self.desk: Engine | None = None
+        self.engine: Engine | None = None
         self.server: Server
 
-    def open(self, *, serve: bool = True, grace_s: float = 1.0) -> GroupState:
+    def open(self, *, serve: bool = True, grace_s: float = 60.0) -> GroupState:
         """Simulate a crash of the current host, if any, and start the next one."""
-        if self.desk is not None:
+        if self.engine is not None:
             self.server.stop()
-            self.desk.writer.close()
-            self.desk.maintenance.stop()
-            self.desk.store.close(clean=False)
+            self.engine.writer.close()
+            self.engine.maintenance.stop()
+            self.engine.store.close(clean=False)
         left = previous_sessions(self.path)
-        self.desk = open_engine(self.path, survivors=left)
-        self.queue = self.desk.queue("orders", QueuePolicy(max_attempts=9))
-        self.group = self.desk.group(self.queue)
-        self.server = Server(self.desk, self.path, grace_s=grace_s)
+        self.engine = open_engine(self.path, survivors=left)
+        self.queue = self.engine.queue("orders", QueuePolicy(max_attempts=9))
+        self.group = self.engine.group(self.queue)
+        self.server = Server(self.engine, self.path, grace_s=grace_s)
         if serve:
             self.server.start()
         return self.group
 
     def close(self) -> None:
-        assert self.desk is not None
         self.stack.close()
         self.server.stop()
-        self.desk.close()
+        self.engine.close()
 
 
 class Client:
@@ -54,7 +53,7 @@ class Client:
         self.hosts = hosts
         self.numbers = itertools.count(1)
         self.peer = Peer(hosts.server.endpoint, numbers=self.numbers)
-        self.marks = ProgressTable.create(
+        self.table = ProgressTable.create(
             create_runtime_dir(resolve_runtime_dir(hosts.path)), self.peer.token
         )
         hosts.stack.callback(self.close)
@@ -62,22 +61,22 @@ class Client:
         self.hello()
 
     def hello(self, held: list[protocol.HeldLease] | None = None) -> protocol.Welcome:
-        welcome = self.peer.hello(epoch=self.epoch, marks=str(self.marks.path), held=held or [])
+        welcome = self.peer.hello(epoch=self.epoch, marks=str(self.table.path), held=held or [])
         self.epoch = welcome.epoch
-        self.marks.rewrite(welcome.epoch)
+        self.table.rewrite(welcome.epoch)
         return welcome
 
     def claim(self, count: int, started: int) -> list[protocol.WireLease]:
         found: list[protocol.WireLease] = []
         while len(found) < count:
-            found += self.peer.exchange(
+            found += self.peer.settle_and_claim(
                 group=self.hosts.group.id, most=count - len(found), wait_ms=20_000, keep=True
             ).leases
         for lease in found[:started]:
-            self.marks.start(lease.mark, lease.counter)
+            self.table.start(lease.mark, lease.counter)
         return found
 
-    def again(self, held: list[protocol.HeldLease]) -> protocol.Welcome:
+    def reconnect(self, held: list[protocol.HeldLease]) -> protocol.Welcome:
         token = self.peer.token
         self.peer.close()
         self.peer = Peer(self.hosts.server.endpoint, session=token, numbers=self.numbers)
@@ -85,10 +84,10 @@ class Client:
 
     def close(self) -> None:
         self.peer.close()
-        self.marks.close()
+        self.table.close()
 
 
-def shown(
+def presented(
     group: GroupState, lease: protocol.WireLease, *, started: bool = False
 ) -> protocol.HeldLease:
     seq = lease.message.seq
@@ -98,5 +97,4 @@ def shown(
 
 
 def put(hosts: Hosts, count: int) -> list[int]:
-    assert hosts.desk is not None
-    return list(hosts.desk.put_many(hosts.queue, [b"%d" % n for n in range(count)]))
+    return list(hosts.engine.put_many(hosts.queue, [b"%d" % n for n in range(count)]))

@@ -71,25 +71,27 @@ class Peer:
         self.send(protocol.Hello(**(known | fields)))
         return self.get(protocol.Welcome)
 
-    def ask(self, make: Callable[[int], protocol.Request]) -> protocol.AnyResponse:
+    def request(self, make: Callable[[int], protocol.Request]) -> protocol.AnyResponse:
         n = self.n()
         self.send(make(n))
-        return self.answer_to(n)
+        return self.response_to(n)
 
     def put(self, queue: int, *bodies: bytes, seen: int = 0) -> int:
-        answer = self.ask(lambda n: protocol.Put(n, queue, 0, list(bodies), seen))
-        assert isinstance(answer, protocol.PutResult), answer
-        return answer.first
+        response = self.request(lambda n: protocol.Put(n, queue, 0, list(bodies), seen))
+        assert isinstance(response, protocol.PutResult), response
+        return response.first
 
-    def exchange(
+    def settle_and_claim(
         self, *endings: protocol.WireDisposition, group: int = 0, most: int = 0, **more: Any
     ) -> protocol.SettleAndClaimResult:
-        answer = self.ask(lambda n: protocol.SettleAndClaim(n, list(endings), group, most, **more))
-        assert isinstance(answer, protocol.SettleAndClaimResult), answer
-        return answer
+        response = self.request(
+            lambda n: protocol.SettleAndClaim(n, list(endings), group, most, **more)
+        )
+        assert isinstance(response, protocol.SettleAndClaimResult), response
+        return response
 
     def bye(self) -> None:
-        assert isinstance(self.ask(protocol.Bye), protocol.Ok)
+        assert isinstance(self.request(protocol.Bye), protocol.Ok)
 
     def receive(self, timeout: float = 20.0) -> bool:
         """Receive one message into the inbox, or return False on a timeout."""
@@ -101,22 +103,23 @@ class Peer:
     def find(self, wanted: Callable[[protocol.AnyResponse], bool], timeout: float = 20.0) -> Any:
         until = time.monotonic() + timeout
         while True:
-            for answer in self.inbox:
-                if wanted(answer):
-                    self.inbox.remove(answer)
-                    return answer
+            for response in self.inbox:
+                if wanted(response):
+                    self.inbox.remove(response)
+                    return response
             left = until - time.monotonic()
             if left <= 0 or not self.receive(left):
-                raise AssertionError(f"nothing of the kind came; there is {list(self.inbox)}")
+                raise AssertionError(f"no matching frame; received {list(self.inbox)}")
 
     def get(self, kind: type[A], timeout: float = 20.0) -> A:
-        found: A = self.find(lambda answer: isinstance(answer, kind), timeout)
+        found: A = self.find(lambda response: isinstance(response, kind), timeout)
         return found
 
-    def answer_to(self, n: int, timeout: float = 20.0) -> protocol.AnyResponse:
+    def response_to(self, n: int, timeout: float = 20.0) -> protocol.AnyResponse:
         found: protocol.AnyResponse = self.find(
-            lambda answer: (
-                getattr(answer, "n", None) == n and not isinstance(answer, protocol.CallProgress)
+            lambda response: (
+                getattr(response, "n", None) == n
+                and not isinstance(response, protocol.CallProgress)
             ),
             timeout,
         )
@@ -136,5 +139,5 @@ def eventually(check: Callable[[], object], timeout: float = 20.0) -> None:
     gate = threading.Event()
     until = time.monotonic() + timeout
     while not check():
-        assert time.monotonic() < until, "it did not happen in time"
+        assert time.monotonic() < until, "timed out waiting for the condition"
         gate.wait(0.005)

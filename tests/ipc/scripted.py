@@ -4,8 +4,6 @@ from __future__ import annotations
 
 import time
 from collections import deque
-from collections.abc import Callable, Iterator
-from contextlib import contextmanager
 from pathlib import Path
 from typing import Self, TypeVar
 
@@ -17,7 +15,7 @@ from embedq.ipc.runtime_dir import HostInfo
 
 R = TypeVar("R", bound=protocol.Request)
 
-SOON = 20.0
+TIMEOUT_S = 20.0
 
 
 class ScriptedHost:
@@ -48,10 +46,10 @@ class ScriptedHost:
     def raw(self, data: bytes) -> None:
         self.socket.send_multipart([self.client, data])
 
-    def say(self, *answers: protocol.Response) -> None:
-        self.raw(protocol.encode(answers))
+    def send(self, *responses: protocol.Response) -> None:
+        self.raw(protocol.encode(responses))
 
-    def get(self, kind: type[R], timeout: float = SOON) -> R:
+    def get(self, kind: type[R], timeout: float = TIMEOUT_S) -> R:
         """Return the next request of a type, leaving others in the inbox."""
         until = time.monotonic() + timeout
         while True:
@@ -61,7 +59,7 @@ class ScriptedHost:
                     return request
             left = until - time.monotonic()
             if left <= 0 or not self.socket.poll(round(left * 1000)):
-                raise AssertionError(f"no {kind.__name__} came; there is {list(self.inbox)}")
+                raise AssertionError(f"no {kind.__name__} frame; received {list(self.inbox)}")
             self.client, data = self.socket.recv_multipart()
             self.inbox.extend(protocol.decode_requests(data))
 
@@ -76,59 +74,41 @@ class ScriptedHost:
             "key": bytes(16),
             "now_ms": 0,
         }
-        self.say(protocol.Welcome(**(known | fields)))  # type: ignore[arg-type]
+        self.send(protocol.Welcome(**(known | fields)))
         return hello
 
 
-class Scene:
+class ScriptedHosts:
     """Successive scripted hosts, and connections that use the latest one."""
 
     def __init__(self, folder: Path) -> None:
         self.folder = folder
         self.hosts: list[ScriptedHost] = []
-        self.links: list[Connection] = []
+        self.connections: list[Connection] = []
 
     def host(self) -> ScriptedHost:
-        made = ScriptedHost(self.folder, len(self.hosts) + 1)
-        self.hosts.append(made)
-        return made
+        created = ScriptedHost(self.folder, len(self.hosts) + 1)
+        self.hosts.append(created)
+        return created
 
     def find(self) -> HostInfo | None:
         if not self.hosts or self.hosts[-1].socket.closed:
             return None
         return HostInfo(1, self.hosts[-1].epoch, self.hosts[-1].endpoint)
 
-    def link(self, **options: object) -> Connection:
+    def connection(self, **options: object) -> Connection:
         """Start a connection without waiting for a host."""
-        made = Connection(self.find, hello, **options)  # type: ignore[arg-type]
-        self.links.append(made)
-        made.start_background()
-        return made
+        created = Connection(self.find, hello, **options)
+        self.connections.append(created)
+        created.start_background()
+        return created
 
     def close(self) -> None:
         for host in self.hosts:
             host.end()
-        for link in self.links:
-            link.close()
+        for connection in self.connections:
+            connection.close()
 
 
 def hello() -> protocol.Hello:
     return protocol.Hello(list(protocol.VERSIONS), b"s" * 16, "test", 1)
-
-
-@contextmanager
-def scene(folder: Path) -> Iterator[Scene]:
-    made = Scene(folder)
-    try:
-        yield made
-    finally:
-        made.close()
-
-
-def until(condition: Callable[[], object], what: str = "") -> None:
-    """Wait for a condition; the test fails if it does not come true."""
-    end = time.monotonic() + SOON
-    pause = zmq.Poller()
-    while not condition():
-        assert time.monotonic() < end, f"it never happened: {what or condition}"
-        pause.poll(5)

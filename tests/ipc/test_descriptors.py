@@ -4,8 +4,7 @@ from __future__ import annotations
 
 import subprocess
 import sys
-import time
-from collections.abc import Callable, Iterator
+from collections.abc import Iterator
 from contextlib import contextmanager
 from pathlib import Path
 
@@ -13,6 +12,7 @@ import pytest
 
 from embedq import Broker
 from tests.brim import BRIM
+from tests.ipc.peer import eventually
 from tests.processes import kill, line_of
 
 PROGRAM = (
@@ -38,9 +38,9 @@ HOST = (
 broker = Broker(sys.argv[1])
 queue = broker.queue("q")
 queue.put(b"1")
-broker.backing.wait_until_served()
+broker.wait_until_served()
 taken = brim()
-broker.desk.store._readers.drop_idle()
+broker.backend.store._readers.drop_idle()
 taken += brim()
 say("full")
 say(outcome(lambda: len(queue.peek(10))))
@@ -84,13 +84,6 @@ def started(program: str, *arguments: str) -> Iterator[subprocess.Popen[str]]:
             kill(process)
 
 
-def until(condition: Callable[[], object]) -> None:
-    end = time.monotonic() + 60
-    while not condition():
-        assert time.monotonic() < end, "it never happened"
-        time.sleep(0.01)
-
-
 def test_host_survives_descriptor_exhaustion_and_accepts_clients_again(tmp_path: Path) -> None:
     path = tmp_path / "q.db"
     with started(HOST, str(path)) as host:
@@ -99,11 +92,11 @@ def test_host_survives_descriptor_exhaustion_and_accepts_clients_again(tmp_path:
         assert line_of(host).startswith("StoreBusy: ")
         assert line_of(host) == "2\n"
         sockets = tmp_path / "q.db.ipc"
-        until(lambda: not list(sockets.glob("*.sock")))
+        eventually(lambda: not list(sockets.glob("*.sock")))
         host.stdin.write("go on\n")
         host.stdin.flush()
         assert line_of(host) == "2\n", "the store has stopped"
-        until(lambda: list(sockets.glob("*.sock")))
+        eventually(lambda: list(sockets.glob("*.sock")))
         client = Broker(path, role="client")
         assert client.queue("q").put(b"3").seq == 3
         client.stop()
@@ -122,6 +115,6 @@ def test_opening_with_few_free_descriptors_does_not_abort_the_process(
         if role == "host":
             broker.stop()
         with started(OPENING, path, role) as process:
-            said, trouble = process.communicate(timeout=60)
-    assert (process.returncode, said) == (0, "True\n"), trouble
-    assert "Traceback" not in trouble
+            stdout, stderr = process.communicate(timeout=60)
+    assert (process.returncode, stdout) == (0, "True\n"), stderr
+    assert "Traceback" not in stderr

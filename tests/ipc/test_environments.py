@@ -11,6 +11,7 @@ from http.client import HTTPConnection
 import pytest
 
 from embedq import Broker
+from tests.processes import run
 
 pytestmark = pytest.mark.slow
 
@@ -66,6 +67,26 @@ def test_client_puts_and_takes_over(path, setup, between):
                 client.kill()
 
 
+LATE_PATCH = f"""
+import sys
+from embedq import Broker
+broker = Broker(sys.argv[1])
+jobs, replies = broker.queue("jobs"), broker.queue("replies")
+{GEVENT}
+import gevent
+broker.on("paused", lambda notice: replies.put(notice.queue))
+gevent.joinall([gevent.spawn(jobs.put, "x") for _ in range(20)], raise_error=True)
+gevent.spawn(jobs.pause)
+print(replies.get(20).body, jobs.stats().stored)
+broker.stop()
+"""
+
+
+def test_host_created_before_gevent_patching(path):
+    result = run([sys.executable, "-c", LATE_PATCH, path], capture_output=True, text=True)
+    assert result.stdout == "jobs 20\n", result.stderr
+
+
 WSGI = """
 from embedq import Broker
 jobs = Broker("q.db").queue("jobs")
@@ -95,7 +116,12 @@ def test_producers_under_gunicorn_with_gevent_workers(tmp_path, options):
         command = [sys.executable, "-m", "gunicorn", "-k", "gevent", "-w", "2", "-b", f"fd://{fd}"]
         env = {**os.environ, "HOME": str(tmp_path)}
         server = subprocess.Popen(
-            [*command, *options, "shop"], cwd=tmp_path, env=env, pass_fds=[fd]
+            [*command, *options, "shop"],
+            cwd=tmp_path,
+            env=env,
+            pass_fds=[fd],
+            stderr=subprocess.PIPE,
+            text=True,
         )
         try:
             with ThreadPoolExecutor(10) as pool:
@@ -105,4 +131,5 @@ def test_producers_under_gunicorn_with_gevent_workers(tmp_path, options):
             assert sorted(bodies) == sorted(paths)
         finally:
             server.terminate()
-            server.wait(60)
+            errors = server.communicate(timeout=60)[1]
+    assert errors.count("Worker exiting") == errors.count("Booting worker"), errors

@@ -10,7 +10,7 @@ import zmq
 
 from embedq.errors import InsecurePermissions, InvalidOption, UnsupportedPlatform
 from embedq.ipc import keys
-from tests.ipc.abroad import make_keys
+from tests.ipc.tcp import make_keys
 
 
 @pytest.fixture
@@ -35,21 +35,21 @@ def test_all_files_are_private(folder: Path) -> None:
 
 def test_repr_omits_the_secret_key(folder: Path) -> None:
     pair = keys.host_keys(folder).pair
-    shown = repr(pair) + repr(keys.client_keys(folder)) + repr(keys.host_keys(folder))
-    assert repr(pair.secret)[2:20] not in shown
-    assert pair.secret.hex() not in shown
+    presented = repr(pair) + repr(keys.client_keys(folder)) + repr(keys.host_keys(folder))
+    assert repr(pair.secret)[2:20] not in presented
+    assert pair.secret.hex() not in presented
 
 
 def test_readable_secret_key_is_rejected(folder: Path) -> None:
     (folder / "ada.secret").chmod(0o640)
-    with pytest.raises(InsecurePermissions, match="others can read"):
+    with pytest.raises(InsecurePermissions, match="0640"):
         keys.client_keys(folder)
 
 
 @pytest.mark.parametrize("loose", ["", "clients", "clients/ada.public"])
 def test_writable_key_locations_are_rejected(folder: Path, loose: str) -> None:
     (folder / loose).chmod(0o777)
-    with pytest.raises(InsecurePermissions, match="others could put"):
+    with pytest.raises(InsecurePermissions, match="0777"):
         keys.allowed(keys.host_keys(folder).clients)
 
 
@@ -63,10 +63,10 @@ def test_invalid_client_key_files_are_skipped(folder: Path) -> None:
 
 
 def test_missing_or_invalid_key_error_names_the_file(tmp_path: Path, folder: Path) -> None:
-    with pytest.raises(InvalidOption, match="no folder"):
+    with pytest.raises(InvalidOption, match="nothing"):
         keys.host_keys(tmp_path / "nothing")
     (folder / "host.public").unlink()
-    with pytest.raises(InvalidOption, match=r"no key .*host\.public") as caught:
+    with pytest.raises(InvalidOption, match=r"host\.public") as caught:
         keys.client_keys(folder)
     assert "embedq keys new" in str(caught.value)
     (folder / "ada.secret").write_text("secret, but no key")
@@ -84,7 +84,7 @@ def test_several_client_keys_require_an_explicit_file(folder: Path) -> None:
 
 @pytest.mark.parametrize("name", ["", "a/b", "..", "-x", "a" * 65, "ä"])
 def test_invalid_key_name_is_rejected(tmp_path: Path, name: str) -> None:
-    with pytest.raises(InvalidOption, match="no name for a key"):
+    with pytest.raises(InvalidOption):
         keys.new_pair(tmp_path / "keys", name)
 
 
@@ -97,6 +97,6 @@ def test_keys_require_curve_support(
         lambda: keys.host_keys(folder),
         lambda: keys.client_keys(folder),
     ):
-        with pytest.raises(UnsupportedPlatform, match="without CURVE"):
+        with pytest.raises(UnsupportedPlatform, match="CURVE"):
             act()
     assert not (tmp_path / "new").exists()

@@ -53,23 +53,25 @@ def client(unstarted):
         (descriptors, "are_free"),
     ],
 )
-def test_server_error_that_loses_work_fails_the_broker(served, fail_once, fault):
+def test_server_error_that_loses_work_fails_the_broker(host, fail_once, fault):
     events = []
-    served.desk.events.on("store_failed", events.append)
-    peer = served.peer()
+    host.engine.events.on("store_failed", events.append)
+    peer = host.peer()
     fail_once(*fault)
-    peer.send(protocol.Put(1, served.q, 0, [b"x"]))
-    eventually(lambda: events and find_host(served.path) is None)
+    peer.send(protocol.Put(1, host.queue_id, 0, [b"x"]))
+    eventually(lambda: events and find_host(host.path) is None)
     with pytest.raises(StoreFailed) as caught:
-        served.desk.put(served.queue, b"y")
+        host.engine.put(host.queue, b"y")
     assert isinstance(caught.value.__cause__, MemoryError | SystemExit)
 
 
-def test_server_error_in_one_request_fails_only_that_request(served, fail_once):
-    peer = served.peer()
+def test_server_error_in_one_request_fails_only_that_request(host, fail_once):
+    peer = host.peer()
     fail_once(Session, "advance_watermark")
-    assert "MemoryError" in peer.ask(lambda n: protocol.Put(n, served.q, 0, [b"x"])).message
-    assert peer.put(served.q, b"y") == 1
+    assert (
+        "MemoryError" in peer.request(lambda n: protocol.Put(n, host.queue_id, 0, [b"x"])).message
+    )
+    assert peer.put(host.queue_id, b"y") == 1
 
 
 def test_unencodable_response_fails_only_its_request(unstarted):
@@ -78,8 +80,10 @@ def test_unencodable_response_fails_only_its_request(unstarted):
 
     unstarted.start(handlers={"broken": broken})
     peer = unstarted.peer()
-    assert isinstance(peer.ask(lambda n: protocol.Call(n, "broken", [])), protocol.ErrorResponse)
-    assert peer.put(unstarted.q, b"y") == 1
+    assert isinstance(
+        peer.request(lambda n: protocol.Call(n, "broken", [])), protocol.ErrorResponse
+    )
+    assert peer.put(unstarted.queue_id, b"y") == 1
 
 
 @pytest.mark.parametrize(

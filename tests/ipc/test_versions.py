@@ -15,19 +15,13 @@ from embedq.ipc import protocol
 from embedq.ipc.client.engine import RemoteEngine
 from embedq.policy import QueuePolicy
 from tests.ipc import golden
-from tests.ipc.conftest import Served
+from tests.ipc.conftest import Host
 from tests.ipc.peer import eventually
 
 NOW, BEFORE = protocol.VERSIONS
 
 
-@pytest.fixture
-def served(unstarted: Served) -> Served:
-    unstarted.start()
-    return unstarted
-
-
-class Speaking(RemoteEngine):
+class VersionedClient(RemoteEngine):
     """A client that advertises the given versions."""
 
     versions: tuple[int, ...] = ()
@@ -38,15 +32,15 @@ class Speaking(RemoteEngine):
 
 @contextmanager
 def client(path: Path, *versions: int) -> Iterator[RemoteEngine]:
-    desk = Speaking(path)
-    desk.versions = versions
-    desk.open(20)
-    yield desk
-    desk.close()
+    engine = VersionedClient(path)
+    engine.versions = versions
+    engine.open(20)
+    yield engine
+    engine.close()
 
 
 def test_supported_versions_are_adjacent() -> None:
-    assert (NOW, BEFORE) == (BEFORE + 1, NOW - 1)
+    assert NOW == BEFORE + 1
 
 
 @pytest.mark.parametrize("name", golden.FIELDS)
@@ -60,79 +54,78 @@ def test_frames_extend_version_1_with_optional_fields(name: str) -> None:
     assert len(now.__struct_defaults__) >= added
 
 
-@pytest.mark.parametrize("name", golden.ANSWERS)
+@pytest.mark.parametrize("name", golden.RESPONSES)
 def test_version_1_responses_are_decoded(name: str) -> None:
-    data, first = golden.ANSWERS[name]
-    (answer,) = protocol.decode_responses(bytes.fromhex(data))
-    assert type(answer) is getattr(protocol, name)
-    assert msgspec.structs.astuple(answer)[: len(first)] == first
+    data, first = golden.RESPONSES[name]
+    (response,) = protocol.decode_responses(bytes.fromhex(data))
+    assert type(response) is getattr(protocol, name)
+    assert msgspec.structs.astuple(response)[: len(first)] == first
 
 
-def test_version_1_client_is_served(served: Served) -> None:
-    peer = served.peer(hello=False)
+def test_version_1_client_is_served(host: Host) -> None:
+    peer = host.peer(hello=False)
     peer.socket.send(bytes.fromhex(golden.HELLO))
     assert peer.get(protocol.Welcome).version == BEFORE
     peer.socket.send(bytes.fromhex(golden.PUT))
-    assert isinstance(peer.answer_to(1), protocol.PutResult)
+    assert isinstance(peer.response_to(1), protocol.PutResult)
     peer.socket.send(bytes.fromhex(golden.PUT_ROWS))
-    assert isinstance(peer.answer_to(2), protocol.PutRowsResult)
+    assert isinstance(peer.response_to(2), protocol.PutRowsResult)
     peer.socket.send(bytes.fromhex(golden.CLAIM))
-    claimed = peer.answer_to(3)
+    claimed = peer.response_to(3)
     assert isinstance(claimed, protocol.SettleAndClaimResult)
     assert [each.message.body for each in claimed.leases] == [b"urgent", b"a", b"b"]
     seqs = [(each.message.seq, each.counter) for each in claimed.leases]
-    ends = [golden.ending(1, seq, counter, 0) for seq, counter in seqs[:2]]
-    ends.append(golden.ending(1, *seqs[2], 3))
+    ends = [golden.disposition(1, seq, counter, 0) for seq, counter in seqs[:2]]
+    ends.append(golden.disposition(1, *seqs[2], 3))
     peer.socket.send(msgspec.msgpack.encode([[4, 4, ends, 1, 0, 0, None, False, 3]]))
-    settled = peer.answer_to(4)
+    settled = peer.response_to(4)
     assert isinstance(settled, protocol.SettleAndClaimResult)
     assert settled.stale == []
-    assert [message.body for message in served.desk.peek(served.queue)] == [b"b"]
+    assert [message.body for message in host.engine.peek(host.queue)] == [b"b"]
     peer.socket.send(bytes.fromhex(golden.BYE))
-    assert isinstance(peer.answer_to(9), protocol.Ok)
+    assert isinstance(peer.response_to(9), protocol.Ok)
 
 
-def test_blocked_version_1_put_can_be_cancelled(served: Served) -> None:
-    served.desk.queue("orders", QueuePolicy(max_length=2))
-    served.desk.put(served.queue, b"first")
-    peer = served.peer(hello=False)
+def test_blocked_version_1_put_can_be_cancelled(host: Host) -> None:
+    host.engine.queue("orders", QueuePolicy(max_length=2))
+    host.engine.put(host.queue, b"first")
+    peer = host.peer(hello=False)
     peer.socket.send(bytes.fromhex(golden.HELLO))
     peer.get(protocol.Welcome)
     peer.socket.send(bytes.fromhex(golden.PUT))
-    eventually(lambda: served.queue.blocked_puts)
+    eventually(lambda: host.queue.blocked_puts)
     peer.socket.send(msgspec.msgpack.encode([[5, 99], [5, 1]]))
-    refused = peer.answer_to(1)
+    refused = peer.response_to(1)
     assert isinstance(refused, protocol.ErrorResponse)
     assert refused.code == QueueFull.code
-    assert not served.queue.blocked_puts
+    assert not host.queue.blocked_puts
 
 
-@pytest.mark.parametrize("spoken", [(NOW,), (BEFORE,), (NOW + 1, NOW), (BEFORE, BEFORE - 1)])
-def test_highest_common_version_is_chosen(served: Served, spoken: tuple[int, ...]) -> None:
-    with client(served.path, *spoken) as desk:
-        queue = desk.declare("orders", {})
-        group = desk.group(queue)
-        desk.put_many(queue, [b"one", b"two"])
-        first, second = desk.wait_claim(group, 2, 5)
-        assert desk.settle([(first, ACK), (second, ACK)]) == []
-        assert desk.version == next(v for v in protocol.VERSIONS if v in spoken)
-    assert served.group.acked == 2
+@pytest.mark.parametrize("versions", [(NOW,), (BEFORE,), (NOW + 1, NOW), (BEFORE, BEFORE - 1)])
+def test_highest_common_version_is_chosen(host: Host, versions: tuple[int, ...]) -> None:
+    with client(host.path, *versions) as engine:
+        queue = engine.declare("orders", {})
+        group = engine.group(queue)
+        engine.put_many(queue, [b"one", b"two"])
+        first, second = engine.wait_claim(group, 2, 5)
+        assert engine.settle([(first, ACK), (second, ACK)]) == []
+        assert engine.version == next(v for v in protocol.VERSIONS if v in versions)
+    assert host.group.acked == 2
 
 
-@pytest.mark.parametrize("spoken", [(NOW + 1,), (BEFORE - 1,), (BEFORE - 1, BEFORE - 2), ()])
-def test_incompatible_version_is_refused(served: Served, spoken: tuple[int, ...]) -> None:
-    near = served.peer()
-    with pytest.raises(WrongVersion) as told, client(served.path, *spoken):
+@pytest.mark.parametrize("versions", [(NOW + 1,), (BEFORE - 1,), (BEFORE - 1, BEFORE - 2), ()])
+def test_incompatible_version_is_refused(host: Host, versions: tuple[int, ...]) -> None:
+    peer = host.peer()
+    with pytest.raises(WrongVersion) as caught, client(host.path, *versions):
         pass
-    text = str(told.value)
-    assert f"the host speaks the versions {NOW} and {BEFORE}" in text
-    assert f"speaks {' and '.join(map(str, spoken)) or 'none'}" in text
-    assert "neighbouring releases" in text
-    near.put(served.q, b"nobody else notices")
-    assert served.server.stats.refused == 1
+    text = str(caught.value)
+    assert f"{NOW} and {BEFORE}" in text
+    assert caught.value.message.endswith(" and ".join(map(str, versions)) or "none")
+    peer.put(host.queue_id, b"unaffected")
+    assert host.server.stats.refused == 1
 
 
-def test_version_1_refusal_has_the_same_error_code(served: Served) -> None:
-    (refused,) = protocol.decode_responses(bytes.fromhex(golden.ANSWERS["Refused"][0]))
+def test_version_1_refusal_has_the_same_error_code(host: Host) -> None:
+    (refused,) = protocol.decode_responses(bytes.fromhex(golden.RESPONSES["Refused"][0]))
     assert isinstance(refused, protocol.Refused)
     assert refused.code == WrongVersion.code

@@ -55,7 +55,6 @@ if TYPE_CHECKING:
     from embedq.broker.aio import LoopBridge
     from embedq.broker.redaction import Redact
     from embedq.broker.settle import SettlePairs
-    from embedq.ipc.client.connection import Connection
 #: Seconds between periodic checks while no delivery is in progress.
 _IDLE_TICK_S: Final = 5.0
 T = TypeVar("T")

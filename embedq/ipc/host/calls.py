@@ -6,7 +6,7 @@ import asyncio
 import logging
 from collections.abc import Callable, Mapping
 from concurrent.futures import ThreadPoolExecutor
-from typing import TYPE_CHECKING, Any, Final, Protocol
+from typing import TYPE_CHECKING, Final, Protocol
 
 import msgspec
 
@@ -151,7 +151,7 @@ def _return_nil(_: bytes, __: OnProgress) -> bytes:
 
 
 def _call_soon(
-    loop: asyncio.AbstractEventLoop, callback: Callable[..., object], *args: Any
+    loop: asyncio.AbstractEventLoop, callback: Callable[..., object], *args: object
 ) -> None:
     """Schedule a callback from another thread, unless the loop is closed."""
     try:

@@ -372,7 +372,7 @@ class Server:
             self._reject(address, None, "no_session", "the first frame must be Hello")
 
     def _on_hello(
-        self, router: RouterSocket, address: bytes, part: Any, hello: protocol.Hello
+        self, router: RouterSocket, address: bytes, part: object, hello: protocol.Hello
     ) -> None:
         from embedq.ipc.host.router import key_name, source_fd  # noqa: PLC0415  # imports zmq
 

@@ -26,8 +26,7 @@ from embedq.ipc.liveness import (
 )
 from embedq.ipc.progress import is_alive, owner_pid, read_slots
 from embedq.ipc.protocol import WorkerExit
-from embedq.storage import answered
-from embedq.storage.ops import CloseSession, OpenSession
+from embedq.storage.ops import CloseSession, OpenSession, decode_put_results
 
 _log = logging.getLogger("embedq.ipc")
 
@@ -148,7 +147,7 @@ class SessionManager:
         session = self.by_token.get(hello.session)
         if session is None or session.recovering:
             slots = _slot_count(hello.marks)
-            request_log = RequestLog(op.id, answered.decode(op.requests))
+            request_log = RequestLog(op.id, decode_put_results(op.requests))
             if session is None:
                 session = Session(hello, request_log, slots, recovering=True)
             else:

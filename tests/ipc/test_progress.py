@@ -36,58 +36,58 @@ sys.stdin.read()
 
 
 def test_writes_are_visible_in_the_file_immediately(tmp_path: Path) -> None:
-    marks = ProgressTable.create(tmp_path, SESSION, 4)
-    assert marks.path == tmp_path / f"{SESSION.hex()}.marks"
-    assert marks.path.stat().st_mode & 0o777 == 0o600
-    assert list(read_slots(marks.path)) == [0, 0, 0, 0]
-    marks.start(2, 1 << 40)
-    assert list(read_slots(marks.path)) == [0, 0, 1 << 40, 0]
-    assert marks.path.read_bytes()[24:32] == (1 << 40).to_bytes(8, "little")
-    marks.close()
-    assert not marks.path.exists()
+    table = ProgressTable.create(tmp_path, SESSION, 4)
+    assert table.path == tmp_path / f"{SESSION.hex()}.marks"
+    assert table.path.stat().st_mode & 0o777 == 0o600
+    assert list(read_slots(table.path)) == [0, 0, 0, 0]
+    table.start(2, 1 << 40)
+    assert list(read_slots(table.path)) == [0, 0, 1 << 40, 0]
+    assert table.path.read_bytes()[24:32] == (1 << 40).to_bytes(8, "little")
+    table.close()
+    assert not table.path.exists()
 
 
 def test_status_bits_are_stored_with_the_counter(tmp_path: Path) -> None:
-    marks = ProgressTable.create(tmp_path, SESSION, 6)
-    for place, progress in enumerate(Progress):
-        marks.start(place, 10 + place)
-        marks.end(place, 10 + place, progress)
-        assert marks.belongs_to(place, 10 + place)
-    marks.start(4, 14, for_listener=True)
-    marks.start(5, 20)
-    marks.clear(5)
-    found = decode_words(read_slots(marks.path))
+    table = ProgressTable.create(tmp_path, SESSION, 6)
+    for slot, progress in enumerate(Progress):
+        table.start(slot, 10 + slot)
+        table.end(slot, 10 + slot, progress)
+        assert table.belongs_to(slot, 10 + slot)
+    table.start(4, 14, for_listener=True)
+    table.start(5, 20)
+    table.clear(5)
+    found = decode_words(read_slots(table.path))
     assert found == {
         **dict(zip(range(10, 14), Progress, strict=True)),
         14: Progress.LISTENER,
     }
-    marks.rewrite(2, [(0, encode_word(7, Progress.DONE))])
-    assert decode_words(read_slots(marks.path)) == {7: Progress.DONE}
-    marks.close()
+    table.rewrite(2, [(0, encode_word(7, Progress.DONE))])
+    assert decode_words(read_slots(table.path)) == {7: Progress.DONE}
+    table.close()
 
 
 def test_out_of_range_slot_is_ignored(tmp_path: Path) -> None:
-    marks = ProgressTable.create(tmp_path, SESSION, 2)
-    marks.start(-1, 5)
-    marks.start(2, 5)
-    assert list(read_slots(marks.path)) == [0, 0]
-    marks.close()
+    table = ProgressTable.create(tmp_path, SESSION, 2)
+    table.start(-1, 5)
+    table.start(2, 5)
+    assert list(read_slots(table.path)) == [0, 0]
+    table.close()
 
 
 def test_rewrite_replaces_the_epoch_and_slots(tmp_path: Path) -> None:
-    marks = ProgressTable.create(tmp_path, SESSION, 4)
-    for place in range(4):
-        marks.start(place, 10 + place)
-    marks.rewrite(7, [(1, 3), (3, 4)])
-    assert list(read_words(marks.path)) == [7, 0, 3, 0, 4]
-    marks.close()
+    table = ProgressTable.create(tmp_path, SESSION, 4)
+    for slot in range(4):
+        table.start(slot, 10 + slot)
+    table.rewrite(7, [(1, 3), (3, 4)])
+    assert list(read_words(table.path)) == [7, 0, 3, 0, 4]
+    table.close()
 
 
 def test_the_file_is_sparse(tmp_path: Path) -> None:
-    marks = ProgressTable.create(tmp_path, SESSION)
-    assert marks.path.stat().st_size == 8 * (SLOTS + 1)
-    assert marks.path.stat().st_blocks * 512 <= 8192
-    marks.close()
+    table = ProgressTable.create(tmp_path, SESSION)
+    assert table.path.stat().st_size == 8 * (SLOTS + 1)
+    assert table.path.stat().st_blocks * 512 <= 8192
+    table.close()
 
 
 def test_lock_shows_whether_the_client_is_running(tmp_path: Path) -> None:
@@ -113,15 +113,17 @@ def test_lock_shows_whether_the_client_is_running(tmp_path: Path) -> None:
 
 
 def test_reading_the_file_in_its_owner_keeps_the_lock(tmp_path: Path) -> None:
-    marks = ProgressTable.create(tmp_path, SESSION, 4)
-    assert is_alive(marks.path)
-    assert owner_pid(marks.path) == os.getpid()
-    read_slots(marks.path)
-    code = f"from embedq.ipc.progress import is_alive; print(is_alive({str(marks.path)!r}))"
+    table = ProgressTable.create(tmp_path, SESSION, 4)
+    assert is_alive(table.path)
+    assert owner_pid(table.path) == os.getpid()
+    read_slots(table.path)
+    if sys.platform == "linux":
+        table.path.read_bytes()  # as a backup of the data folder would
+    code = f"from embedq.ipc.progress import is_alive; print(is_alive({str(table.path)!r}))"
     seen = subprocess.run([sys.executable, "-c", code], capture_output=True, check=True, text=True)
     assert seen.stdout == "True\n"
-    marks.close()
-    marks.close()
+    table.close()
+    table.close()
 
 
 def test_missing_table_is_empty_and_unlocked(tmp_path: Path) -> None:
@@ -131,13 +133,13 @@ def test_missing_table_is_empty_and_unlocked(tmp_path: Path) -> None:
 
 @pytest.mark.filterwarnings("ignore:.*multi-threaded.*:DeprecationWarning")
 def test_close_in_a_forked_child_keeps_the_parent_table(tmp_path: Path) -> None:
-    marks = ProgressTable.create(tmp_path, SESSION, 4)
+    table = ProgressTable.create(tmp_path, SESSION, 4)
     pid = os.fork()
     if not pid:
-        marks.close()
-        os._exit(0 if marks.path.exists() else 1)
+        table.close()
+        os._exit(0 if table.path.exists() else 1)
     assert os.waitstatus_to_exitcode(os.waitpid(pid, 0)[1]) == 0
-    code = f"from embedq.ipc.progress import is_alive; print(is_alive({str(marks.path)!r}))"
+    code = f"from embedq.ipc.progress import is_alive; print(is_alive({str(table.path)!r}))"
     seen = subprocess.run([sys.executable, "-c", code], capture_output=True, check=True, text=True)
     assert seen.stdout == "True\n"
-    marks.close()
+    table.close()

@@ -34,8 +34,8 @@ class Client:
     """A session with five deliveries: prefetched, running, failed, done and released."""
 
     def __init__(self, folder: Path, *, epoch: int = EPOCH, marked: bool = True) -> None:
-        self.marks = ProgressTable.create(folder, os.urandom(16))
-        path = str(self.marks.path) if marked else None
+        self.table = ProgressTable.create(folder, os.urandom(16))
+        path = str(self.table.path) if marked else None
         hello = protocol.Hello(versions=[1], session=b"x" * 16, name="c", pid=1, marks=path)
         self.session = Session(hello, RequestLog(1), 8)
         self.group = Group()
@@ -44,16 +44,16 @@ class Client:
             self.group.leases[seq] = lease
             mark = self.session.add(lease)
             if seq > 1:
-                self.marks.start(mark, lease.counter)
+                self.table.start(mark, lease.counter)
             if seq in {3, 4}:
                 progress = Progress.FAILED if seq == 3 else Progress.DONE
-                self.marks.end(mark, lease.counter, progress)
+                self.table.end(mark, lease.counter, progress)
             if seq == 5:
-                self.marks.clear(mark)
-        words = self.marks.words()
-        self.marks.rewrite(epoch, list(enumerate(words[1:])))
+                self.table.clear(mark)
+        words = self.table.words()
+        self.table.rewrite(epoch, list(enumerate(words[1:])))
 
-    def left(self, report: WorkerExit | None = None) -> OrphanedDeliveries:
+    def classify(self, report: WorkerExit | None = None) -> OrphanedDeliveries:
         return classify_deliveries(self.session, EPOCH, CAUSE, report)
 
 
@@ -63,57 +63,57 @@ def client(tmp_path: Path) -> Client:
 
 
 def test_only_the_running_delivery_counts_as_a_crash(client: Client) -> None:
-    left = client.left()
-    assert [lease.seq for lease in left.crashed] == [2]
-    endings = {lease.seq: ending for lease, ending in left.pairs}
+    orphans = client.classify()
+    assert [lease.seq for lease in orphans.crashed] == [2]
+    endings = {lease.seq: disposition for lease, disposition in orphans.pairs}
     assert (endings[1], endings[4], endings[5]) == (RELEASED, ACK, RELEASED)
     assert isinstance(endings[3], Nack)
     assert endings[3].error is not None
-    assert "nobody has heard why" in endings[3].error.message
+    assert CAUSE.message in endings[3].error.message
     assert endings[3].outcome is Outcome.FAILED
-    assert left.released == 2
-    client.marks.close()
+    assert orphans.released == 2
+    client.table.close()
 
 
 def test_timeout_kill_counts_an_attempt_but_no_crash(
     client: Client,
 ) -> None:
-    left = client.left(
+    orphans = client.classify(
         WorkerExit(b"", -9, killed_for="timeout", timeout_s=2.0, delays_s=(1.0, 7.0))
     )
-    assert left.crashed == []
-    ending = {lease.seq: ending for lease, ending in left.pairs}[2]
-    assert isinstance(ending, Nack)
-    assert (ending.outcome, ending.delay_s) == (Outcome.TIMED_OUT, 7.0)  # second attempt
-    assert ending.error is not None
-    assert ending.error.type == "Timeout"
-    assert [lease.seq for lease in left.started] == [2]
-    client.marks.close()
+    assert orphans.crashed == []
+    disposition = {lease.seq: disposition for lease, disposition in orphans.pairs}[2]
+    assert isinstance(disposition, Nack)
+    assert (disposition.outcome, disposition.delay_s) == (Outcome.TIMED_OUT, 7.0)  # second attempt
+    assert disposition.error is not None
+    assert disposition.error.type == "Timeout"
+    assert [lease.seq for lease in orphans.started] == [2]
+    client.table.close()
 
 
 def test_drain_kill_releases_the_delivery(client: Client) -> None:
-    left = client.left(WorkerExit(b"", -9, killed_for="drain"))
-    assert left.crashed == []
-    assert {lease.seq: ending for lease, ending in left.pairs}[2] is RELEASED
-    assert left.released == 3
-    client.marks.close()
+    orphans = client.classify(WorkerExit(b"", -9, killed_for="drain"))
+    assert orphans.crashed == []
+    assert {lease.seq: disposition for lease, disposition in orphans.pairs}[2] is RELEASED
+    assert orphans.released == 3
+    client.table.close()
 
 
 def test_reported_signal_counts_as_a_crash(client: Client) -> None:
-    assert [each.seq for each in client.left(WorkerExit(b"", -11)).crashed] == [2]
-    client.marks.close()
+    assert [each.seq for each in client.classify(WorkerExit(b"", -11)).crashed] == [2]
+    client.table.close()
 
 
 def test_all_deliveries_crash_without_a_progress_table(tmp_path: Path) -> None:
     client = Client(tmp_path, marked=False)
-    assert [lease.seq for lease in client.left().crashed] == [1, 2, 3, 4, 5]
-    client.marks.close()
+    assert [lease.seq for lease in client.classify().crashed] == [1, 2, 3, 4, 5]
+    client.table.close()
 
 
 def test_progress_from_another_epoch_is_ignored(tmp_path: Path) -> None:
     client = Client(tmp_path, epoch=EPOCH - 1)
-    assert client.left().released == 5
-    client.marks.close()
+    assert client.classify().released == 5
+    client.table.close()
 
 
 def test_listener_deliveries_count_an_attempt_but_no_crash(
@@ -122,13 +122,13 @@ def test_listener_deliveries_count_an_attempt_but_no_crash(
     client = Client(tmp_path, marked=False)
     leases = client.session.leases
     leases.update({counter: held._replace(for_listener=True) for counter, held in leases.items()})
-    left = client.left()
-    assert left.crashed == []
-    assert len(left.timed_out) == 5
-    assert {(end.error, end.outcome) for _, end in left.pairs if isinstance(end, Nack)} == {
+    orphans = client.classify()
+    assert orphans.crashed == []
+    assert len(orphans.timed_out) == 5
+    assert {(end.error, end.outcome) for _, end in orphans.pairs if isinstance(end, Nack)} == {
         (CAUSE, Outcome.TIMED_OUT)
     }
-    client.marks.close()
+    client.table.close()
 
 
 def test_reissued_listener_deliveries_do_not_count_as_crashes(
@@ -136,10 +136,10 @@ def test_reissued_listener_deliveries_do_not_count_as_crashes(
 ) -> None:
     client = Client(tmp_path, marked=False)
     for counter, held in list(client.session.leases.items()):
-        told = protocol.HeldLease(1, held.lease.seq, counter, True, outside=True)
-        client.session.add_reissued(held.lease, told)
-    assert client.left().crashed == []
-    client.marks.close()
+        entry = protocol.HeldLease(1, held.lease.seq, counter, True, outside=True)
+        client.session.add_reissued(held.lease, entry)
+    assert client.classify().crashed == []
+    client.table.close()
 
 
 def test_listener_bit_in_the_table_prevents_a_crash_count(
@@ -152,8 +152,8 @@ def test_listener_bit_in_the_table_prevents_a_crash_count(
         for counter, held in client.session.leases.items()
         if held.lease.seq == 2
     )
-    client.marks.start(mark, counter, for_listener=True)
-    left = client.left()
-    assert left.crashed == []
-    assert [lease.seq for lease in left.timed_out] == [2]
-    client.marks.close()
+    client.table.start(mark, counter, for_listener=True)
+    orphans = client.classify()
+    assert orphans.crashed == []
+    assert [lease.seq for lease in orphans.timed_out] == [2]
+    client.table.close()

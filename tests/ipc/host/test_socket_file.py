@@ -14,13 +14,13 @@ import pytest
 
 from embedq import Broker
 from embedq.ipc import runtime_dir
-from tests.ipc.conftest import Served
+from tests.ipc.conftest import Host
 from tests.ipc.peer import Peer, eventually
 
 NOBODY = 65534
 
 #: Connects, optionally as another user, and prints "welcome" or "refused".
-STRANGER = """
+CONNECT_AS = """
 import os, sys, zmq
 if len(sys.argv) > 2:
     os.setgid(int(sys.argv[2]))
@@ -36,10 +36,10 @@ print("welcome" if event == zmq.EVENT_HANDSHAKE_SUCCEEDED else "refused", flush=
 """
 
 
-def stranger(endpoint: str, user: int | None) -> str:
+def connect_as(endpoint: str, user: int | None) -> str:
     done = subprocess.run(
         # The child switches users after its imports, which other users may be unable to read.
-        [sys.executable, "-c", STRANGER, endpoint, *([] if user is None else [str(user)])],
+        [sys.executable, "-c", CONNECT_AS, endpoint, *([] if user is None else [str(user)])],
         capture_output=True,
         text=True,
         timeout=60,
@@ -50,32 +50,32 @@ def stranger(endpoint: str, user: int | None) -> str:
 
 
 @pytest.fixture
-def open_to_all(served: Served, tmp_path: Path) -> Served:
+def open_to_all(host: Host, tmp_path: Path) -> Host:
     """Open the file permissions, so that only the UID filter can refuse a client."""
     if os.geteuid() != 0:
-        pytest.skip("only on machines where the tests run as root can there be another user")
+        pytest.skip("only on a root account")
     for folder in [tmp_path, *tmp_path.parents]:
         if folder.stat().st_uid == os.geteuid() and str(folder).startswith("/tmp/"):
             folder.chmod(folder.stat().st_mode | 0o055)
-    at = Path(served.server.endpoint.removeprefix("ipc://"))
+    at = Path(host.server.endpoint.removeprefix("ipc://"))
     at.parent.chmod(0o777)
     at.chmod(0o777)
-    return served
+    return host
 
 
-def test_other_user_is_refused_despite_open_permissions(open_to_all: Served) -> None:
+def test_other_user_is_refused_despite_open_permissions(open_to_all: Host) -> None:
     endpoint = open_to_all.server.endpoint
-    near = open_to_all.peer()
-    assert stranger(endpoint, None) == "welcome"
-    assert stranger(endpoint, NOBODY) == "refused"
-    near.put(open_to_all.q, b"nobody else notices")
+    peer = open_to_all.peer()
+    assert connect_as(endpoint, None) == "welcome"
+    assert connect_as(endpoint, NOBODY) == "refused"
+    peer.put(open_to_all.queue_id, b"unaffected")
     assert open_to_all.server.stats.sessions == 1
 
 
-def test_other_user_is_refused_by_default(served: Served) -> None:
+def test_other_user_is_refused_by_default(host: Host) -> None:
     if os.geteuid() != 0:
-        pytest.skip("only on machines where the tests run as root can there be another user")
-    assert stranger(served.server.endpoint, NOBODY) == "refused"
+        pytest.skip("only on a root account")
+    assert connect_as(host.server.endpoint, NOBODY) == "refused"
 
 
 HOST = """
@@ -83,7 +83,7 @@ import sys
 from embedq import Broker
 broker = Broker(sys.argv[1], role="host")
 broker.queue("orders").put("kept")
-broker.backing.wait_until_served()
+broker.wait_until_served()
 print("serving", flush=True)
 sys.stdin.read()
 """
@@ -106,29 +106,29 @@ def test_stale_sockets_do_not_block_the_next_host(tmp_path: Path) -> None:
         plain.bind(str(folder / "2.sock"))  # the name that the next host will use
     with Broker(path) as broker:
         (message,) = broker.queue("orders").peek()
-        broker.backing.wait_until_served()
+        broker.wait_until_served()
         assert message.body == b"kept"
         with Broker(path, role="client") as client:
             client.queue("orders").put("served")
         assert {each.name for each in folder.glob("*.sock")} == {"2.sock"}
 
 
-def test_deleted_runtime_directory_is_recreated(served: Served) -> None:
-    near = served.peer()
-    folder = runtime_dir.resolve_runtime_dir(served.path)
+def test_deleted_runtime_directory_is_recreated(host: Host) -> None:
+    peer = host.peer()
+    folder = runtime_dir.resolve_runtime_dir(host.path)
     shutil.rmtree(folder)
-    near.put(served.q, b"the connection that is there stays")
+    peer.put(host.queue_id, b"the connection that is there stays")
     eventually(lambda: folder.is_dir() and any(folder.glob("*.sock")))
-    with Peer(served.server.endpoint) as other:
+    with Peer(host.server.endpoint) as other:
         other.hello()
-        other.put(served.q, b"so do new ones")
+        other.put(host.queue_id, b"so do new ones")
 
 
 def test_client_connects_to_a_database_with_a_long_path(tmp_path: Path) -> None:
     deep = tmp_path / ("d" * 100) / ("e" * 100)
     deep.mkdir(parents=True)
     with Broker(deep / "app.db") as host:
-        host.backing.wait_until_served()
+        host.wait_until_served()
         with Broker(deep / "app.db", role="client") as client:
             client.queue("orders").put("x")
         assert len(host.queue("orders").peek()) == 1

@@ -14,8 +14,8 @@ def queue(*groups: str, paused: bool = False) -> RemoteQueue:
 
 
 def info(*groups: str, paused: bool = False) -> QueueInfo:
-    told = tuple(GroupInfo(number, name) for number, name in enumerate(groups, 1))
-    return QueueInfo(1, "orders", QueuePolicy(max_attempts=4), paused, told)
+    infos = tuple(GroupInfo(number, name) for number, name in enumerate(groups, 1))
+    return QueueInfo(1, "orders", QueuePolicy(max_attempts=4), paused, infos)
 
 
 def wire_lease(counter: int = 1, seq: int = 1) -> WireLease:

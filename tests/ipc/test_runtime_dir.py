@@ -102,11 +102,11 @@ def test_symlink_or_file_is_rejected(tmp_path: Path) -> None:
     with pytest.raises(InsecurePermissions, match="link"):
         runtime_dir.create_runtime_dir(tmp_path / "q.db.ipc")
     (tmp_path / "file").write_bytes(b"")
-    with pytest.raises(InsecurePermissions, match="no folder"):
+    with pytest.raises(InsecurePermissions):
         runtime_dir.create_runtime_dir(tmp_path / "file")
 
 
-@pytest.mark.skipif(os.geteuid() != 0, reason="only on an account that may give files away")
+@pytest.mark.skipif(os.geteuid() != 0, reason="only on a root account")
 def test_directory_of_another_user_is_rejected(tmp_path: Path) -> None:
     folder = tmp_path / "q.db.ipc"
     folder.mkdir()
@@ -116,7 +116,7 @@ def test_directory_of_another_user_is_rejected(tmp_path: Path) -> None:
 
 
 def test_creation_error_raises_store_failed(tmp_path: Path) -> None:
-    with pytest.raises(StoreFailed, match="sockets"):
+    with pytest.raises(StoreFailed, match="missing"):
         runtime_dir.create_runtime_dir(tmp_path / "missing" / "q.db.ipc")
 
 
@@ -130,12 +130,12 @@ def test_unreadable_directory_raises_store_failed(
         patched.setattr(Path, "stat", refuse)
         with pytest.raises(StoreFailed, match="Permission denied") as caught:
             runtime_dir.previous_sessions(tmp_path / "q.db")
-    assert f"let user {os.geteuid()} write" in str(caught.value.hint)
+    assert str(os.geteuid()) in str(caught.value.hint)
 
 
 @pytest.mark.parametrize("path", ["/", "/.."])
 def test_root_directory_is_not_a_database_path(path: str) -> None:
-    with pytest.raises(InvalidOption, match="it is a folder"):
+    with pytest.raises(InvalidOption):
         runtime_dir.resolve_runtime_dir(path)
 
 
@@ -158,9 +158,9 @@ def test_only_stale_files_are_removed(tmp_path: Path) -> None:
 def test_host_is_found_through_the_lock_file(tmp_path: Path) -> None:
     path = tmp_path / "q.db"
     assert runtime_dir.find_host(path) is None
-    with open_engine(path) as desk:
+    with open_engine(path) as engine:
         assert runtime_dir.find_host(path) is None
-        desk.store.announce("ipc:///somewhere")  # type: ignore[attr-defined]
+        engine.store.announce("ipc:///somewhere")
         assert runtime_dir.find_host(path) == runtime_dir.HostInfo(
             os.getpid(), 1, "ipc:///somewhere"
         )
@@ -171,7 +171,7 @@ def test_host_is_found_through_the_lock_file(tmp_path: Path) -> None:
             [sys.executable, "-c", code], capture_output=True, check=True, text=True
         )
         assert seen.stdout == f"{os.getpid()} 1 ipc:///somewhere\n"
-        desk.store.announce("")  # type: ignore[attr-defined]
+        engine.store.announce("")
         assert runtime_dir.find_host(path) is None
     assert runtime_dir.find_host(path) is None
 

@@ -2,19 +2,27 @@
 
 from __future__ import annotations
 
+import threading
+from collections.abc import Iterator
+from pathlib import Path
+
+import msgspec
 import pytest
 
 from embedq.broker.admin import GroupInfo
+from embedq.broker.dispositions import ACK, RELEASED, Disposition
+from embedq.ipc import protocol
+from embedq.ipc.client.engine import RemoteEngine
 from embedq.ipc.client.handles import HeldLeases
-from embedq.ipc.progress import Progress
-from tests.ipc.told import info, queue, wire_lease
+from embedq.ipc.progress import Progress, ProgressTable, decode_words, read_slots
+from tests.ipc.samples import info, queue, wire_lease
 
 
 @pytest.fixture
 def held() -> HeldLeases:
-    made = HeldLeases()
-    made.add(queue().groups[0], [wire_lease(n, n) for n in (1, 2, 3)], now=100.0)
-    return made
+    created = HeldLeases()
+    created.add(queue().groups[0], [wire_lease(n, n) for n in (1, 2, 3)], now=100.0)
+    return created
 
 
 def test_queue_update_preserves_group_identity() -> None:
@@ -86,3 +94,62 @@ def test_auto_renewal_starts_and_stops_once(held: HeldLeases) -> None:
     assert not held.stop_auto_renew(lease)
     held.drop([lease])
     assert not held.auto_renew(lease, lambda: True)
+
+
+OLD, NEW = 2, 17
+
+
+class Client(RemoteEngine):
+    """An unconnected client with one lease from epoch 1."""
+
+    def __init__(self, folder: Path) -> None:
+        super().__init__(folder / "q.db", find=lambda: None)
+        self._progress = self.table = ProgressTable.create(folder, self.token, 4)
+        self.table.rewrite(1)
+        self._epoch = 1
+        (self.lease,) = self.held_leases.add(queue().groups[0], [wire_lease(OLD)], 0.0)
+        self.started(self.lease)
+
+    def reconnect(self) -> None:
+        """Simulate a handshake that changes the lease's counter."""
+        self.held_leases.present()
+        self._on_welcome(protocol.Welcome(1, 2, 1, 1, bytes(16), 0, [(0, NEW)], 4))
+
+
+@pytest.fixture
+def client(tmp_path: Path) -> Iterator[Client]:
+    created = Client(tmp_path)
+    yield created
+    created.close()
+
+
+@pytest.mark.parametrize("moment", ["apply_tokens", "progress_words"])
+def test_outcome_recorded_during_a_reconnect_uses_the_new_counter(
+    client: Client, moment: str, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    original = getattr(client.held_leases, moment)
+    handler = threading.Thread(target=client.ended, args=([(client.lease, ACK)],))
+
+    def finish_concurrently(*arguments: object) -> object:
+        found = original(*arguments)
+        handler.start()
+        handler.join(0.05)
+        return found
+
+    monkeypatch.setattr(client.held_leases, moment, finish_concurrently)
+    client.reconnect()
+    handler.join()
+    assert decode_words(read_slots(client.table.path)) == {NEW: Progress.DONE}
+
+
+@pytest.mark.parametrize("disposition", [ACK, RELEASED])
+def test_stale_lease_does_not_overwrite_a_reassigned_slot(
+    client: Client, disposition: Disposition
+) -> None:
+    wire = msgspec.structs.replace(wire_lease(NEW, 2), mark=client.lease.slot)
+    (other,) = client.held_leases.add(queue().groups[0], [wire], 0.0)
+    client.started(other)
+    client.ended([(client.lease, disposition)])
+    assert decode_words(read_slots(client.table.path)) == {NEW: Progress.STARTED}
+    client.ended([(other, ACK)])
+    assert decode_words(read_slots(client.table.path)) == {NEW: Progress.DONE}

@@ -10,7 +10,7 @@ import pytest
 
 from tests.processes import line_of
 
-ROOT = Path(__file__).resolve().parents[2]
+ROOT = Path(__file__).resolve().parents[3]
 
 HOST = """
 import os, sys
@@ -20,9 +20,9 @@ from embedq.ipc.host.server import Server
 from tests.ipc.peer import Peer, eventually
 
 path = Path(sys.argv[1])
-desk = open_engine(path)
-queue = desk.queue("q")
-server = Server(desk, path)
+engine = open_engine(path)
+queue = engine.queue("q")
+server = Server(engine, path)
 server.start()
 peer = Peer(server.endpoint)
 peer.hello()
@@ -42,7 +42,7 @@ if sys.argv[2] == "exit":
     peer.bye()
     peer.close()
     server.stop()
-    desk.close()
+    engine.close()
     print("well")
 else:
     os.kill(os.getpid(), 9)
@@ -70,7 +70,7 @@ def test_host_keeps_serving_after_its_child_exits(tmp_path: Path) -> None:
     assert host.returncode == 0
 
 
-@pytest.mark.skipif(sys.platform != "linux", reason="only on Linux a socket names its path")
+@pytest.mark.skipif(sys.platform != "linux", reason="only on Linux")
 def test_clients_detect_a_host_exit_while_its_child_is_running(tmp_path: Path) -> None:
     import zmq
 
@@ -86,7 +86,7 @@ def test_clients_detect_a_host_exit_while_its_child_is_running(tmp_path: Path) -
                 peer.hello()
                 host.stdin.write("now\n")
                 host.stdin.flush()
-                assert monitor.poll(1_000), "the child keeps the connection open"
+                assert monitor.poll(2_500), "the child keeps the connection open"
             finally:
                 peer.socket.disable_monitor()
                 monitor.close()

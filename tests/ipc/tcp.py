@@ -1,0 +1,31 @@
+"""Ports and keys for tests of TCP clients."""
+
+from __future__ import annotations
+
+import atexit
+import socket
+from pathlib import Path
+
+from embedq.ipc import keys
+
+
+def free_port() -> int:
+    """Reserve a loopback port until this process exits.
+
+    The socket stays bound so that the system does not assign the port elsewhere. SO_REUSEADDR
+    still lets a host listen on it.
+    """
+    kept = socket.socket()
+    atexit.register(kept.close)
+    kept.setsockopt(socket.SOL_SOCKET, socket.SO_REUSEADDR, 1)
+    kept.bind(("127.0.0.1", 0))
+    port: int = kept.getsockname()[1]
+    return port
+
+
+def make_keys(folder: Path, *clients: str) -> Path:
+    """Create keys for a host and its allowed clients in one folder."""
+    keys.new_pair(folder, keys.HOST)
+    for name in clients:
+        keys.allow(folder, name, keys.new_pair(folder, name).public)
+    return folder
