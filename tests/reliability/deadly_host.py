@@ -22,7 +22,7 @@ import threading
 from collections.abc import Callable, Sequence
 
 from embedq import Batch, Broker, Delivery, Queue, RetryPolicy
-from embedq.broker.desk import Desk
+from embedq.broker.engine import Engine
 
 #: How a process can end without a word, and the exit code that its parent sees.
 HOWS: dict[str, tuple[Callable[[], object], int]] = {
@@ -121,7 +121,7 @@ class Deadly:
         self.consume()
         with self.broker:
             desk = self.broker.desk
-            assert isinstance(desk, Desk)  # this process is the host
+            assert isinstance(desk, Engine)  # this process is the host
             desk.upkeep.count()
             while any(group.waiting or group.leases for group in desk.groups()):
                 if self._kind == "pull":

@@ -13,7 +13,7 @@ import logging
 import sys
 
 from embedq import Broker, Delivery
-from embedq.broker.desk import Desk
+from embedq.broker.engine import Engine
 
 LEASE_S = 0.3
 #: Microseconds in C: several leases, and less than a heartbeat is waited for.
@@ -53,5 +53,5 @@ def client(path: str) -> None:
 if __name__ == "__main__":
     logging.getLogger("embedq").setLevel(logging.CRITICAL)
     if "unkept" in sys.argv:
-        Desk.keep = lambda *_: None  # type: ignore[method-assign]
+        Engine.keep = lambda *_: None  # type: ignore[method-assign]
     {"host": host, "client": client}[sys.argv[2]](sys.argv[1])

@@ -24,7 +24,7 @@ from pathlib import Path
 from embedq import Broker, Queue, RetryPolicy
 from embedq.app.options import QueueOptions
 from embedq.broker import settling
-from embedq.broker.desk import Desk
+from embedq.broker.engine import Engine
 from embedq.storage.ops import Ack, Op
 from tests.reliability.checker import Rules
 from tests.reliability.invariants_events import Answer, Call, Closed, Event, Opened, Put
@@ -106,9 +106,9 @@ class MixedHost:
         )
 
     @property
-    def _desk(self) -> Desk:
+    def _desk(self) -> Engine:
         desk = self.broker.desk
-        assert isinstance(desk, Desk)  # this process is the host
+        assert isinstance(desk, Engine)  # this process is the host
         return desk
 
     def _dead(self, notice: object) -> None:
@@ -228,7 +228,7 @@ def plant(job: Job, handlers: Handlers) -> None:
         case "uncounted":
             uncount(job.path)
         case "short leases":
-            Desk.keep = lambda *_: None  # type: ignore[method-assign]
+            Engine.keep = lambda *_: None  # type: ignore[method-assign]
             handlers.naps_s = (0.0, 0.0, 0.4)
         case _:
             pass

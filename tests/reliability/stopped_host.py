@@ -23,7 +23,7 @@ from contextlib import suppress
 from typing import Any
 
 from embedq import Broker, Delivery, Queue, StaleLease
-from embedq.broker.desk import Desk
+from embedq.broker.engine import Engine
 
 LEASE_S = 0.3
 #: Messages that are pulled and held without a renewal.
@@ -164,5 +164,5 @@ class Stopped:
 if __name__ == "__main__":
     logging.getLogger("embedq").setLevel(logging.CRITICAL)
     if "unkept" in sys.argv:
-        Desk.keep = lambda *_: None  # type: ignore[method-assign]
+        Engine.keep = lambda *_: None  # type: ignore[method-assign]
     Stopped(sys.argv[1]).run()

@@ -5,15 +5,15 @@ import itertools
 import msgspec
 import pytest
 
-from embedq.broker.changes import Expire, SaveCounts
+from embedq.broker.core import ExclusiveOpsTask
 from embedq.broker.host import open_engine
-from embedq.broker.moves import Change
-from embedq.broker.settling import Timeouts
+from embedq.broker.maintenance import ExpireMessagesTask, SaveCounts
+from embedq.broker.retries import LeaseExpiryTask
 from embedq.clock import VirtualClock
 from embedq.errors import StaleLease
 from embedq.message import draft
 from embedq.policy import QueuePolicy
-from embedq.storage.task import Task, parts
+from embedq.storage.writer import Task, split_batch
 from tests.reliability.invariants import Checker
 from tests.reliability.invariants_events import Elapsed, Event, body
 from tests.reliability.invariants_file import read
@@ -77,7 +77,7 @@ class World:
     def time_out(self):
         self.history.append(Elapsed())
         self.clock.advance(3600)
-        self.engine.writer.run(Timeouts(self.engine, self.group, [self.lease]))
+        self.engine.writer.run(LeaseExpiryTask(self.engine, self.group, [self.lease]))
 
     def problems(self):
         checker = Checker({"pair": 1})
@@ -138,7 +138,7 @@ def test_a_message_that_expires_while_it_is_claimed_is_dead_once(tmp_path, expir
         soon = engine.now_ms() + 1000
         engine.put_drafts(queue, [draft(body(1, 5), expires_at_ms=soon)])
         clock.advance(10)
-        expire = Expire(engine, [(queue, 1)])
+        expire = ExpireMessagesTask(engine, [(queue, 1)])
         calls = [lambda: engine.claim(group, 1), lambda: engine.writer.run(expire)]
         results = together(engine, *(reversed(calls) if expire_first else calls))
         assert results[expire_first] == []
@@ -161,13 +161,13 @@ def test_a_floor_that_is_saved_beside_a_settlement_leaves_nothing_behind(world, 
 
 
 def test_a_task_that_stays_alone_splits_a_group(tmp_path):
-    class Alone(Change):
+    class Alone(ExclusiveOpsTask):
         alone = True
 
-    class Social(Change):
+    class Social(ExclusiveOpsTask):
         alone = False
 
     tasks: list[Task] = [
         kind([]) for kind in (Social, Social, Alone, Social, Alone, Alone, Social, Social)
     ]
-    assert [len(part) for part in parts(tasks)] == [2, 1, 1, 1, 1, 2]
+    assert [len(part) for part in split_batch(tasks)] == [2, 1, 1, 1, 1, 2]

@@ -9,11 +9,9 @@ from __future__ import annotations
 from collections.abc import Callable, Iterator, Sequence
 from itertools import count
 
+from embedq.broker.claim import ClaimTask
 from embedq.broker.engine import Engine
-from embedq.broker.leases import Lease
-from embedq.broker.moves import Claim
-from embedq.broker.state import GroupState, QueueState
-from embedq.broker.waiting import Waiter
+from embedq.broker.state import GroupState, Lease, QueueState, Waiter
 from embedq.errors import EmbedqError
 from embedq.message import ErrorInfo, draft
 from tests.reliability.invariants_events import (
@@ -133,7 +131,7 @@ class Calls:
     def put_to_waiting(self, group: GroupState, number: int, size: int) -> list[Lease]:
         """Put messages while a claim waits for them; return what the put has handed to it."""
         engine, waiter = self.engine, Waiter()
-        task = Claim(engine, group, number, 30.0, None, waiter=waiter)
+        task = ClaimTask(engine, group, number, 30.0, None, waiter=waiter)
         call = Call(next(self._ids), "claim", group.queue.name, group.name, most=number)
         self.note(call)
         engine.writer.run(task)

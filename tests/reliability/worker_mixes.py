@@ -10,8 +10,7 @@ import random
 import threading
 from collections.abc import Callable
 
-from embedq.broker.leases import Lease
-from embedq.broker.state import GroupState, QueueState
+from embedq.broker.state import GroupState, Lease, QueueState
 from embedq.policy import QueuePolicy
 from tests.reliability.invariants_events import Put
 from tests.reliability.worker_calls import Calls

@@ -17,8 +17,7 @@ from pathlib import Path
 import msgspec
 
 from embedq.broker.engine import Engine
-from embedq.broker.leases import Lease
-from embedq.broker.state import GroupState, QueueState
+from embedq.broker.state import GroupState, Lease, QueueState
 from embedq.errors import EmbedqError
 from tests.reliability.invariants_events import Answer, Call, Closed, Event, Put
 from tests.reliability.worker import Job, Padding, calls_of, engine_of, pad
