@@ -84,6 +84,7 @@ def started(program: str, *arguments: str) -> Iterator[subprocess.Popen[str]]:
             kill(process)
 
 
+@pytest.mark.slow
 def test_host_survives_descriptor_exhaustion_and_accepts_clients_again(tmp_path: Path) -> None:
     path = tmp_path / "q.db"
     with started(HOST, str(path)) as host:
@@ -106,6 +107,7 @@ def test_host_survives_descriptor_exhaustion_and_accepts_clients_again(tmp_path:
 
 
 @pytest.mark.parametrize("role", ["host", "client"])
+@pytest.mark.slow
 def test_opening_with_few_free_descriptors_does_not_abort_the_process(
     tmp_path: Path, role: str
 ) -> None:

@@ -33,9 +33,7 @@ def outcomes(hosts: Hosts, seq: int) -> list[tuple[int, int | None]]:
 
 
 @pytest.mark.parametrize("loaded", [False, True], ids=["not loaded", "loaded"])
-def test_client_keeps_the_leases_that_it_presents_to_the_next_host(
-    hosts: Hosts, loaded: bool
-) -> None:
+def test_client_keeps_the_leases_that_it_presents_to_the_next_host(hosts: Hosts, loaded) -> None:
     seqs = put(hosts, 5)
     client = Client(hosts)
     leases = client.claim(4, 1)

@@ -10,7 +10,6 @@ from embedq.ipc.client.engine import RemoteEngine
 from embedq.ipc.host.router import RouterSocket
 from embedq.ipc.host.session import Session
 from embedq.ipc.host.session_manager import SessionManager
-from embedq.ipc.rpc import rpc_handlers as rpc_handlers
 from embedq.ipc.runtime_dir import find_host
 from embedq.storage import descriptors
 from tests.ipc.peer import eventually

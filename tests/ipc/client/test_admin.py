@@ -112,6 +112,7 @@ def test_tcp_connection_requires_an_allowed_key(unstarted: Host, tmp_path: Path)
         pass
 
 
+@pytest.mark.slow
 def test_call_waits_for_the_next_host(hosts: Hosts) -> None:
     first = hosts.start()
     with connect_admin(hosts.path, host_timeout=60.0) as admin:
@@ -125,6 +126,7 @@ def test_call_waits_for_the_next_host(hosts: Hosts) -> None:
         assert [set(each) for each in responses] == [{"orders", "letters"}]
 
 
+@pytest.mark.slow
 def test_batch_is_published_once_across_host_kills(hosts: Hosts) -> None:
     """Kill one host after staging and one after publishing, and repeat both calls."""
     chunk = encode(PlainBodies(0, [b"a", b"b"]))
@@ -158,6 +160,7 @@ def test_missing_host_error_names_the_endpoint_option(tmp_path: Path) -> None:
         pass
 
 
+@pytest.mark.slow
 def test_call_raises_no_host_after_the_timeout(
     hosts: Hosts, monkeypatch: pytest.MonkeyPatch
 ) -> None:
@@ -228,6 +231,7 @@ assert not {"asyncio", "click", "embedq.app"} & set(sys.modules)
 """
 
 
+@pytest.mark.slow
 def test_forked_child_needs_its_own_connection(host: Host) -> None:
     command = [sys.executable, "-W", "ignore::DeprecationWarning", "-c", FORKING, str(host.path)]
     with subprocess.Popen(command, cwd=ROOT, stdout=subprocess.PIPE, text=True) as process:

@@ -173,6 +173,7 @@ def test_cancellation_during_an_outage_reaches_the_next_host(scripted: ScriptedH
     assert following.get(protocol.Cancel).n == pending.n
 
 
+@pytest.mark.slow
 def test_concurrent_requests_lose_no_wakeups(
     scripted: ScriptedHosts, monkeypatch: pytest.MonkeyPatch
 ) -> None:
@@ -310,6 +311,7 @@ def test_close_before_start_releases_the_sockets(scripted: ScriptedHosts) -> Non
     assert connection._wakeup.closed
 
 
+@pytest.mark.slow
 def test_close_finishes_without_a_response(scripted: ScriptedHosts) -> None:
     _, connection = connected(scripted)
     connection.close()
@@ -347,6 +349,7 @@ print(code)
 """
 
 
+@pytest.mark.slow
 def test_forked_child_cannot_use_the_connection(tmp_path: Path) -> None:
     done = subprocess.run(
         [sys.executable, "-W", "ignore", "-c", FORK, str(tmp_path)],
@@ -375,6 +378,7 @@ while True:
 
 
 @pytest.mark.reliability
+@pytest.mark.slow
 def test_request_completes_after_a_suspended_host_resumes(tmp_path, monkeypatch):
     monkeypatch.setattr("embedq.ipc.client.dealer.HEARTBEAT_MS", 100)
     monkeypatch.setattr("embedq.ipc.client.dealer.HEARTBEAT_TIMEOUT_MS", 1_000)

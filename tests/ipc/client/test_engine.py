@@ -78,6 +78,7 @@ def test_sigint_cancels_a_blocked_claim(client: Client) -> None:
     assert client.nothing_is_held()
 
 
+@pytest.mark.slow
 def test_claim_interrupted_at_any_point_releases_its_leases(client: Client) -> None:
     client.engine.put_many(client.queue, [b"x"] * 3)
 
@@ -101,6 +102,7 @@ def test_claim_interrupted_at_any_point_releases_its_leases(client: Client) -> N
     assert [lease.attempt for lease in found] == [1, 1, 1]
 
 
+@pytest.mark.slow
 def test_cancelled_coroutine_releases_its_leases(client: Client) -> None:
     async def main() -> None:
         for _ in range(20):
@@ -232,6 +234,7 @@ def test_concurrent_threads_and_coroutines_store_each_message_once(client: Clien
     assert len({row.body for row in rows}) == len(rows) == 8 * 53
 
 
+@pytest.mark.slow
 def test_size_limits_are_enforced_by_the_client(client: Client) -> None:
     limit = client.engine.limits.body_bytes
     body = bytes(limit)
@@ -254,12 +257,14 @@ def test_size_limits_are_enforced_by_the_client(client: Client) -> None:
     assert client.engine.put(client.queue, b"still connected") > 0
 
 
+@pytest.mark.slow
 def test_batch_of_the_maximum_count_is_accepted(client: Client) -> None:
     limit = client.engine.limits.batch_messages
     assert len(client.engine.put_many(client.queue, [b"x"] * limit)) == limit
     assert len(client.engine.wait_claim(client.group, limit)) == limit
 
 
+@pytest.mark.slow
 def test_batch_of_the_maximum_size_is_accepted(client: Client) -> None:
     limits = client.engine.limits
     count = limits.batch_bytes // limits.body_bytes
@@ -306,6 +311,7 @@ orders.get()
 """
 
 
+@pytest.mark.slow
 def test_leases_of_an_interrupted_process_are_redelivered(client: Client) -> None:
     client.engine.put_many(client.queue, [b"x"] * 3)
     process = subprocess.Popen(

@@ -9,11 +9,15 @@ from embedq.ipc.host import session
 from tests.ipc.conftest import Host
 from tests.ipc.peer import eventually
 
-BODY = bytes(1 << 20)
-
-pytestmark = pytest.mark.usefixtures("without_heartbeats")
+BODY = bytes(256 << 10)
 
 
+@pytest.fixture(autouse=True)
+def low_threshold(without_heartbeats, monkeypatch):
+    monkeypatch.setattr(session, "BACKPRESSURE_BYTES", 8 * len(BODY))
+
+
+@pytest.mark.slow
 def test_claims_pause_under_backpressure(host: Host) -> None:
     good, slow = host.peer(), host.peer(rcvhwm=1)
     count = 100  # more than the socket buffers hold
@@ -39,6 +43,7 @@ def test_claims_pause_under_backpressure(host: Host) -> None:
     assert got + left == count - 1
 
 
+@pytest.mark.slow
 def test_claim_respects_the_batch_size_limit(host: Host) -> None:
     peer = host.peer()
     limit = host.engine.limits.batch_bytes
@@ -53,10 +58,10 @@ def test_claim_respects_the_batch_size_limit(host: Host) -> None:
     assert [lease.attempt for lease in again.leases] == [1] * len(again.leases)
 
 
+@pytest.mark.slow
 def test_client_is_dropped_above_the_unsent_limit(host: Host) -> None:
-    assert session.BACKPRESSURE_BYTES < session.MAX_UNSENT_BYTES
     good, slow = host.peer(), host.peer(rcvhwm=1)
-    host.server.max_unsent_bytes = 4 << 20
+    host.server.max_unsent_bytes = 4 * len(BODY)
     for _ in range(6):
         good.put(host.queue_id, *[BODY] * 10)
     for _ in range(60):

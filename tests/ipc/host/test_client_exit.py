@@ -25,6 +25,8 @@ from tests.ipc.conftest import Host
 from tests.ipc.peer import done, eventually
 from tests.processes import line_of
 
+pytestmark = pytest.mark.slow
+
 ROOT = Path(__file__).resolve().parents[3]
 
 

@@ -59,6 +59,7 @@ def start(path: Path, what: str) -> subprocess.Popen[str]:
     )
 
 
+@pytest.mark.slow
 def test_host_keeps_serving_after_its_child_exits(tmp_path: Path) -> None:
     host = start(tmp_path / "q.db", "exit")
     try:
@@ -71,6 +72,7 @@ def test_host_keeps_serving_after_its_child_exits(tmp_path: Path) -> None:
 
 
 @pytest.mark.skipif(sys.platform != "linux", reason="only on Linux")
+@pytest.mark.slow
 def test_clients_detect_a_host_exit_while_its_child_is_running(tmp_path: Path) -> None:
     import zmq
 

@@ -123,6 +123,7 @@ def fuzz_host(unstarted: Host) -> Host:
     return unstarted
 
 
+@pytest.mark.slow
 def test_malformed_input_affects_only_its_sender(
     fuzz_host: Host, caplog: pytest.LogCaptureFixture
 ) -> None:

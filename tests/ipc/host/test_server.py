@@ -5,6 +5,8 @@ from __future__ import annotations
 import itertools
 from pathlib import Path
 
+import pytest
+
 from embedq.broker.host import open_engine
 from embedq.ipc import protocol
 from embedq.ipc.host.server import Server
@@ -138,6 +140,7 @@ def test_extend_moves_the_deadline(host: Host) -> None:
     assert response.code == "stale_lease"
 
 
+@pytest.mark.slow
 def test_only_auto_renewed_leases_survive_their_deadline(host: Host) -> None:
     peer = host.peer()
     peer.put(host.queue_id, b"kept", b"left")
@@ -272,6 +275,7 @@ def test_malformed_message_ends_only_its_session(host: Host) -> None:
     assert host.server.stats.refused == 2
 
 
+@pytest.mark.slow
 def test_oversized_message_closes_only_its_connection(host: Host) -> None:
     good, bad = host.peer(), host.peer(hello=False)
     bad.hello()

@@ -32,7 +32,7 @@ def leases() -> list[Lease]:
 
 def make_session(*, slots: int = 4, table: Path | None = None) -> Session:
     path = None if table is None else str(table)
-    hello = protocol.Hello([1], bytes(16), "client", 4711, table=path)
+    hello = protocol.Hello([1], bytes(16), "client", 4711, marks=path)
     return Session(hello, RequestLog(3), slots)
 
 

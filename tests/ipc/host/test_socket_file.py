@@ -89,6 +89,7 @@ sys.stdin.read()
 """
 
 
+@pytest.mark.slow
 def test_stale_sockets_do_not_block_the_next_host(tmp_path: Path) -> None:
     path = tmp_path / "app.db"
     with subprocess.Popen(

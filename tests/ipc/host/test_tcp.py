@@ -272,6 +272,7 @@ os.wait()
 """
 
 
+@pytest.mark.slow
 def test_forked_child_does_not_keep_the_port(unstarted_tcp: TcpHost) -> None:
     path = unstarted_tcp.path.with_name("other.db")
     command = [
