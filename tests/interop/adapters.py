@@ -163,7 +163,7 @@ class MmqpAdapter(Adapter):
             for found in self.poller.poll(QUEUE, 1):
                 id = found.id.rstrip(b"\0").decode()
                 return Received(found.body.encode(), id, found.group, before=found.receive_count)
-        raise AssertionError("no message came")
+        raise AssertionError("no message arrived")
 
     def done(self) -> None:
         """MMQP acknowledges automatically."""

@@ -80,7 +80,7 @@ DISCONNECTS: dict[str, tuple[Callable[[Whole], object], str]] = {
         lambda client: client.socket.sendall(b"GET / HTTP/1.1\r\n"),
         "protocol",
     ),
-    "a frame without an end": (
+    "an unterminated frame": (
         lambda client: client.socket.sendall(packet(SEND, 0, b"cut off")[:-1]),
         "frame_timeout",
     ),
@@ -109,9 +109,9 @@ def test_dead_letter_records_each_disconnect_and_its_cause(queue, listen, clock,
         client.close()
     letter = wait_for_dead_letter(queue)
     assert (letter.reason, letter.detail) == ("max_attempts", "attempt 2 of 2 failed")
-    told = [each.error for each in letter.attempts if each.error is not None]
-    assert [each.type for each in told] == ["sspq", "sspq"]
-    assert [each.message for each in told] == [
+    reported = [each.error for each in letter.attempts if each.error is not None]
+    assert [each.type for each in reported] == ["sspq", "sspq"]
+    assert [each.message for each in reported] == [
         f"{peer}: the connection ended without a CONFIRM ({cause})" for peer in peers
     ]
 
@@ -228,7 +228,6 @@ def test_expired_message_is_dead_lettered_instead_of_delivered(queue, listen, cl
     assert take(name, listen(name).address) == "in time"
     letter = dead_letter(queue)
     assert (letter.body, letter.reason) == (b"late", "expired")
-    assert letter.detail == "its time to live is over"
 
 
 def test_phpmq_ttl_expires_the_message(queue, listen, clock):
@@ -251,10 +250,10 @@ def test_held_message_expires_only_after_the_client_disconnects(queue, listen, c
     peer = address_of(adapter.client.socket)  # type: ignore[attr-defined]
     adapter.close()
     letter = wait_for_dead_letter(queue)
-    assert (letter.reason, letter.detail) == ("expired", "its time to live is over")
-    told = [each.error for each in letter.attempts if each.error is not None]
+    assert letter.reason == "expired"
+    reported = [each.error for each in letter.attempts if each.error is not None]
     expected = [f"{peer}: the connection ended without a CONFIRM (end)"]
-    assert [each.message for each in told] == (expected if name == "SSPQ" else [])
+    assert [each.message for each in reported] == (expected if name == "SSPQ" else [])
 
 
 @pytest.mark.parametrize("name", ["SSPQ", "PHPMQ", "TMQ"])

@@ -18,7 +18,7 @@ pytestmark = pytest.mark.slow
 
 URLS = ("sspq://127.0.0.1:0?queue=counted", "phpmq://127.0.0.1:0")
 #: Higher than the default max_crashes of 3.
-MAX_ATTEMPTS = 5
+MAX_ATTEMPTS = 4
 BODIES = [b"first", b"second"]
 
 

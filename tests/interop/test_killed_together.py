@@ -50,7 +50,7 @@ class Load:
         self.confirmed: set[bytes] = set()
         self.sent: dict[str, list[bytes]] = {}
         #: Messages that consumers received.
-        self.had: set[bytes] = set()
+        self.consumed: set[bytes] = set()
         self.busy: dict[str, int] = {}
         self._changed = threading.Condition()
 
@@ -126,7 +126,7 @@ def get_sspq(address: Any, who: str, load: Load) -> None:
     with suppress(*DISCONNECT_ERRORS):
         body = client.receive()
         while True:
-            load.had.add(body)
+            load.consumed.add(body)
             load.count_operation(who)
             body = client.confirm_and_receive()
     client.close()
@@ -138,7 +138,7 @@ def get_phpmq(address: Any, who: str, load: Load) -> None:
         client.consume(QUEUE.encode(), 1)
         while True:
             message = client.receive()
-            load.had.add(message.content)
+            load.consumed.add(message.content)
             load.count_operation(who)
             client.ack(QUEUE.encode(), message.id)
     client.close()
@@ -150,7 +150,7 @@ def get_mmqp(address: Any, who: str, load: Load) -> None:
     with suppress(*DISCONNECT_ERRORS):
         while not load.over.is_set():
             for found in messages(poller.ask(one)):
-                load.had.add(found.body.encode())
+                load.consumed.add(found.body.encode())
                 load.count_operation(who)
 
 
@@ -161,7 +161,7 @@ def get_tmq(address: Any, who: str, load: Load) -> None:
         assert client.join(CHANNEL) == 200
         while True:
             message = client.message()
-            load.had.add(message.body)
+            load.consumed.add(message.body)
             load.count_operation(who)
             client.ack(message)
     client.close()
@@ -203,10 +203,10 @@ def violations(folder: Path, planted: str = "") -> list[str]:
         queue = broker.queue(QUEUE, bytes)
         stored = Counter(message.body for message in queue.peek(len(WORKERS) * MAX_MESSAGES))
         dead = queue.stats().dead
-    wrong = [f"{body!r} is there twice" for body, times in stored.items() if times > 1]
+    wrong = [f"{body!r} is duplicated" for body, times in stored.items() if times > 1]
     if dead:
         wrong.append(f"{dead} are dead")
-    seen = load.had | stored.keys()
+    seen = load.consumed | stored.keys()
     every = {body for sent in load.sent.values() for body in sent}
     wrong += [f"{body!r} was never sent" for body in seen - every]
     lost = load.confirmed - seen

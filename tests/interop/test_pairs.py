@@ -20,8 +20,8 @@ FIRST = "| put by, consumed by |"
 BODIES = {
     "text": "Grüße, ☃\r\n".encode(),
     "nothing": b"",
-    "zeros and what separates": b"\0\0|:\r\n\0MMQP|H01U\x19\0",
-    "much": b"0123456789" * 7_000,
+    "zeros and delimiters": b"\0\0|:\r\n\0MMQP|H01U\x19\0",
+    "large": b"0123456789" * 7_000,
     "every byte": bytes(range(256)) + b"\0\xff\0" + bytes(reversed(range(256))),
 }
 

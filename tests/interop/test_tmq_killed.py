@@ -87,7 +87,7 @@ def violations(folder: Path, planted: str = "") -> list[str]:
     load = killed_under_load(folder, planted)
     with Broker(folder / "q.db") as broker:
         left = Counter(each.body for each in broker.queue("ch/1", bytes).peek(10_000))
-    wrong = [f"{body!r} is there twice" for body, times in left.items() if times > 1]
+    wrong = [f"{body!r} is duplicated" for body, times in left.items() if times > 1]
     acknowledged = {body for bodies in load.acknowledged.values() for body in bodies}
     wrong += [
         f"{body!r} was confirmed, and is lost"
@@ -97,7 +97,7 @@ def violations(folder: Path, planted: str = "") -> list[str]:
     safe = set.intersection(
         *(set(bodies[:-UNSTORED_ACKS]) for bodies in load.acknowledged.values())
     )
-    wrong += [f"{body!r} was acknowledged, and comes again" for body in safe & set(left)]
+    wrong += [f"{body!r} was acknowledged, and was redelivered" for body in safe & set(left)]
     return wrong
 
 
@@ -106,7 +106,7 @@ def test_kill_loses_no_confirmed_message_and_repeats_no_acked_message(tmp_path: 
 
 
 PLANTED = {
-    "what is confirmed is not always stored": (
+    "a confirmed put is dropped": (
         """
 from embedq.net import Access
 def put(access, queue, draft, then=None, *, create=True, put=Access.put):
@@ -126,7 +126,7 @@ def forget(message, ending, then=None, end=InFlightMessage._settle):
     end(message, RELEASED if message.delivery.body.endswith(b"3") else ending, then)
 InFlightMessage._settle = forget
 """,
-        "comes again",
+        "was redelivered",
     ),
 }
 

@@ -113,14 +113,14 @@ def test_curl_puts_and_takes(broker):
     create = ask("cmd: create", "mq: q", "channel: c")
     assert create == b"OK, CREATE (mq=q,channel=c)"
     assert ask("cmd: pub", "mq: q", data="héllo".encode()) == b"OK, PUB (mq=q)"
-    much = bytes(range(256)) * 8_000  # Large enough for curl to send Expect: 100-continue.
+    large = bytes(range(256)) * 8_000  # Large enough for curl to send Expect: 100-continue.
     assert (
-        ask("cmd: pub", "mq: q", data=much, kind="application/octet-stream") == b"OK, PUB (mq=q)"
+        ask("cmd: pub", "mq: q", data=large, kind="application/octet-stream") == b"OK, PUB (mq=q)"
     )
     (text,) = json.loads(ask("cmd: take", "mq: q", "channel: c"))
     assert text["body"] == "héllo"
     with broker.queue("q").get(timeout=60, group="c") as delivery:
-        assert delivery.body == much
+        assert delivery.body == large
     assert ask("cmd: pub", "mq: q", "Expect: 100-continue", data=b"x") == b"OK, PUB (mq=q)"
     status = curl(listener, "-o", os.devnull, "-w", "%{http_code}", "-H", "cmd: take")
     assert status == b"400"

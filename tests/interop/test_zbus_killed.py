@@ -28,7 +28,7 @@ def connect(address: Any) -> ZbusClient:
     return ZbusClient(address, TIMEOUT_S)
 
 
-def told(client: ZbusClient, **headers: Any) -> Any:
+def invoke(client: ZbusClient, **headers: Any) -> Any:
     answer = client.ask(None, **headers)
     return answer["body"] if answer["status"] == 200 else answer["status"]
 
@@ -43,52 +43,54 @@ def violations_after_kill(path: Path, planted: str = "") -> list[str]:
             assert client.ask("old", cmd="pub", mq=mq)["status"] == 200
             assert client.ask(None, cmd="remove", mq=mq)["status"] == 200
         assert client.ask(None, cmd="create", mq="back", channel="c")["status"] == 200
-        before = told(client, cmd="query", mq="kept")
+        before = invoke(client, cmd="query", mq="kept")
         host.kill()
         client.close()
     with hosting(path, URL, planted=planted) as host:
         client = connect(host.addresses[0])
-        wrong = _compare(client, before) or _use(client, host.addresses[0])
+        violations = _compare(client, before) or _use(client, host.addresses[0])
         client.close()
-    return wrong
+    return violations
 
 
 def _compare(client: ZbusClient, before: dict[str, Any]) -> list[str]:
-    after = told(client, cmd="query", mq="kept")
-    wrong = [
+    after = invoke(client, cmd="query", mq="kept")
+    for channel in before["channels"] + after["channels"]:
+        del channel["offset"]  # The end offset can grow across a restart.
+    violations = [
         f"{name} of a queue is {after[name]}, it was {before[name]}"
         for name in ("type", "mask", "creator", "createdAt", "channels")
         if after[name] != before[name]
     ]
-    if told(client, cmd="query", mq="gone") != 404:
-        wrong.append("a queue that was removed is there")
-    back = told(client, cmd="query", mq="back")
+    if invoke(client, cmd="query", mq="gone") != 404:
+        violations.append("a queue that was removed still exists")
+    back = invoke(client, cmd="query", mq="back")
     if (back["type"], back["size"]) != ("memory", 0):
-        wrong.append(f"a queue that was made anew is {back}")
-    return wrong
+        violations.append(f"a queue that was recreated is {back}")
+    return violations
 
 
 def _use(client: ZbusClient, address: Any) -> list[str]:
     """Check that masks and filters still take effect."""
-    wrong = []
+    violations = []
     others = [connect(address), connect(address)]
-    found = [told(each, cmd="sub", mq="kept", channel="one") for each in others]
+    found = [invoke(each, cmd="sub", mq="kept", channel="one") for each in others]
     if found[1] != 409:
-        wrong.append("an exclusive channel has two subscribers")
-    told(client, cmd="sub", mq="kept", channel="c")
+        violations.append("an exclusive channel has two subscribers")
+    invoke(client, cmd="sub", mq="kept", channel="c")
     for tag in ("b", "a.x"):
         others[1].ask(tag, cmd="pub", mq="kept", tag=tag)
     if (pushed := client.next()["body"]) != "a.x":
-        wrong.append(f"the filter of a channel lets {pushed} through")
-    told(others[1], cmd="sub", mq="leaving", channel="c")
+        violations.append(f"the filter of a channel lets {pushed} through")
+    invoke(others[1], cmd="sub", mq="leaving", channel="c")
     for each in others:
         each.close()
     end = monotonic() + TIMEOUT_S
-    while told(client, cmd="query", mq="leaving") != 404:
+    while invoke(client, cmd="query", mq="leaving") != 404:
         if monotonic() > end:
-            return [*wrong, "a queue that is deleted with its last subscriber stays"]
+            return [*violations, "a queue that is deleted with its last subscriber stays"]
         sleep(0.005)
-    return wrong
+    return violations
 
 
 def test_settings_survive_a_kill(tmp_path: Path) -> None:
@@ -110,7 +112,7 @@ def write(log, broker, entry, then, write=ZbusMetadata.write):
     then(None) if entry.removed else write(log, broker, entry, then)
 ZbusMetadata.write = write
 """,
-        "a queue that was removed is there",
+        "a queue that was removed still exists",
     ),
 }
 

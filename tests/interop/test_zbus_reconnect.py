@@ -79,8 +79,8 @@ def test_zbuspy_reconnects_after_a_host_kill(tmp_path, folder):
                 for text in AFTER:
                     put(address, text)
                     # The host may have been killed before it stored this message's auto-ack.
-                    while (told := line()) == ["message", "before"]:
+                    while (reported := line()) == ["message", "before"]:
                         pass
-                    assert told == ["message", text]
+                    assert reported == ["message", text]
                 taken = ask(address, cmd="take", channel="other", window=9)["body"]
                 assert [each["body"] for each in taken] == ["before", *AFTER]

@@ -144,7 +144,7 @@ class TmqClient:
         """Change options of a queue."""
         return self.command(UPDATE_QUEUE, channel, lines(content_type=queue, **options))
 
-    def pushing(self, channel: str, queue: int, body: bytes, **more: Any) -> Frame:
+    def push_frame(self, channel: str, queue: int, body: bytes, **more: Any) -> Frame:
         """Build a push. `more` overrides frame fields."""
         id = more.pop("id", None)
         id = self.new_id() if id is None else id
@@ -152,7 +152,7 @@ class TmqClient:
 
     def push(self, channel: str, queue: int, body: bytes, **more: Any) -> bytes:
         """Put a message; return its id."""
-        frame = self.pushing(channel, queue, body, **more)
+        frame = self.push_frame(channel, queue, body, **more)
         self.send(frame)
         return frame.id
 
@@ -265,7 +265,7 @@ class TmqClient:
 
     def _ready(self) -> None:
         if not select.select([self.socket], [], [], self.timeout)[0]:
-            raise Died("nothing came")
+            raise Died("timed out")
 
     def is_silent(self, seconds: float = 0.2) -> bool:
         """Return whether neither data nor EOF arrives for a while."""

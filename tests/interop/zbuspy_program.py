@@ -80,36 +80,36 @@ def ask(client: Any, body: Any = None, **headers: Any) -> dict[str, Any]:
 def wait_for(condition: Callable[[], object]) -> None:
     until = time.monotonic() + TIMEOUT_S
     while not condition():
-        assert time.monotonic() < until, "the service did not come"
+        assert time.monotonic() < until, "the service did not start"
         time.sleep(0.02)
 
 
 def messages(address: str, signing: list[str]) -> dict[str, Any]:
     """Put, subscribe with a small window, take, query, remove."""
-    client, came = client_of(address, signing), queue.Queue[Any]()
-    client.add_mq_handler(mq="z", channel="c", handler=came.put, window=2)
+    client, received = client_of(address, signing), queue.Queue[Any]()
+    client.add_mq_handler(mq="z", channel="c", handler=received.put, window=2)
     client.connect()
-    told: dict[str, Any] = {
+    reported: dict[str, Any] = {
         "create": ask(client, cmd="create", mq="z", channel="c"),
         "other": ask(client, cmd="create", mq="z", channel="d"),
         "sub": ask(client, cmd="sub", mq="z", channel="c", window=2, filter="a.*"),
     }
     publisher = client_of(address, signing)
     publisher.connect()
-    told["pub"] = [ask(publisher, body, cmd="pub", mq="z", tag="a.b") for body in BODIES[:-1]]
+    reported["pub"] = [ask(publisher, body, cmd="pub", mq="z", tag="a.b") for body in BODIES[:-1]]
     # The client has renewed its window by now.
     ask(publisher, "not wanted", cmd="pub", mq="z", tag="b")
-    told["pub"].append(ask(publisher, BODIES[-1], cmd="pub", mq="z", tag="a.b"))
-    pushes = [came.get(timeout=TIMEOUT_S) for _ in BODIES]
-    told["pushed"] = [each["body"] for each in pushes]
-    told["tags"] = sorted({each["headers"]["tag"] for each in pushes})
+    reported["pub"].append(ask(publisher, BODIES[-1], cmd="pub", mq="z", tag="a.b"))
+    pushes = [received.get(timeout=TIMEOUT_S) for _ in BODIES]
+    reported["pushed"] = [each["body"] for each in pushes]
+    reported["tags"] = sorted({each["headers"]["tag"] for each in pushes})
     taken = ask(client, cmd="take", mq="z", channel="d", window=99)
-    told["taken"] = [each["body"] for each in taken["body"] if each["headers"]["tag"] == "a.b"]
-    told["nothing"] = ask(client, cmd="take", mq="z", channel="d")
-    told["query"] = ask(client, cmd="query", mq="z")["body"]["name"]
-    told["remove"] = ask(publisher, cmd="remove", mq="z")
-    told["told"] = came.get(timeout=TIMEOUT_S)["status"]
-    return told
+    reported["taken"] = [each["body"] for each in taken["body"] if each["headers"]["tag"] == "a.b"]
+    reported["nothing"] = ask(client, cmd="take", mq="z", channel="d")
+    reported["query"] = ask(client, cmd="query", mq="z")["body"]["name"]
+    reported["remove"] = ask(publisher, cmd="remove", mq="z")
+    reported["told"] = received.get(timeout=TIMEOUT_S)["status"]
+    return reported
 
 
 def calls(address: str) -> dict[str, Any]:
@@ -135,10 +135,10 @@ def calls(address: str) -> dict[str, Any]:
 
 def main(address: str, *signing: str) -> None:
     """Run all steps, then exit explicitly because zbuspy's threads never stop."""
-    told = messages(address, list(signing))
+    reported = messages(address, list(signing))
     if not signing:
-        told |= calls(address)
-    sys.stdout.write(json.dumps(told))
+        reported |= calls(address)
+    sys.stdout.write(json.dumps(reported))
     sys.stdout.flush()
     os._exit(0)
 

@@ -282,7 +282,7 @@ def test_a_frame_on_its_last_hop_is_not_relayed(connect, listen):
 
 
 def test_slow_client_gets_no_more_direct_messages(connect, listen):
-    sender, deaf = connect("s"), connect("deaf")
+    sender, stalled = connect("s"), connect("deaf")
     answers = []
     for _ in range(400):  # 25 MB, more than any socket buffer.
         id = sender.tell("deaf", 1, bytes(65_536), wants_response=True)
@@ -291,4 +291,4 @@ def test_slow_client_gets_no_more_direct_messages(connect, listen):
             break
     assert answers == [BUSY]
     assert listen().stats.counts["dropped slow"] == 1
-    deaf.close()
+    stalled.close()

@@ -73,9 +73,9 @@ def test_captured_session_in_each_byte_order(one, other):
         requests.peer(b"cli-b", 55, b"ask", message_id=b"mid10", source=b"cli-a", response=True),
         "1290050505370003 mid10cli-acli-bask",
     )
-    heard = consumer.receives(answers.relayed(asked), "128f050505370003 mid10cli-acli-bask")
+    observed = consumer.receives(answers.relayed(asked), "128f050505370003 mid10cli-acli-bask")
     answer = consumer.sends(
-        requests.response(heard, 777, b"pong!", source=b"cli-b"),
+        requests.response(observed, 777, b"pong!", source=b"cli-b"),
         "1410050505090305 mid10cli-bcli-apong!",
     )
     last = producer.receives(answers.relayed(answer), "140f050505090305 mid10cli-bcli-apong!")

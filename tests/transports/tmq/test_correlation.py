@@ -108,8 +108,8 @@ def test_duplicate_pull_ids_match_by_target_then_age(
         pending.add(channel, id, P)
         pending.record_pull((channel, id, P), "one", b"g1", b"")
     pending.record_pull(MESSAGE, "one", b"g1", b"")
-    meant = [("ch", b"m2"), ("other", b"m3"), (b"", M)]
-    for target, id in meant:
+    expected = [("ch", b"m2"), ("other", b"m3"), (b"", M)]
+    for target, id in expected:
         request = pending.find_pulled("one", b"g1", target)
         assert request.message_id == id
         pending.remove(request)

@@ -45,34 +45,34 @@ def test_unacked_messages_are_redelivered_after_any_disconnect(orders, connect, 
 
 def test_pushes_before_terminate_are_stored(orders, connect):
     client = connect("p")
-    frames = [client.pushing("orders", 1, b"%d" % number) for number in range(200)]
+    frames = [client.push_frame("orders", 1, b"%d" % number) for number in range(200)]
     client.socket.sendall(b"".join(frame.bytes() for frame in frames) + Frame(0x08).bytes())
     assert client.is_closed()
     until(lambda: orders.stats().length == 200)
     assert [each.body for each in orders.get_many(200)] == [b"%d" % n for n in range(200)]
 
 
-def nobody_is(asking: TmqClient, name: str) -> bool:
-    id = asking.tell(name, 1, b"?")
-    asking.leave("nowhere")
-    return any((frame.id, frame.content) == (id, NOT_FOUND) for frame in asking.inbox)
+def is_offline(observer: TmqClient, name: str) -> bool:
+    id = observer.tell(name, 1, b"?")
+    observer.leave("nowhere")
+    return any((frame.id, frame.content) == (id, NOT_FOUND) for frame in observer.inbox)
 
 
 @pytest.mark.parametrize("end", ["terminate", "end of file"])
 def test_closing_client_receives_no_more_messages(broker, orders, connect, end):
     full = broker.queue("full/1", bytes, max_length=1)
     full.put(b"a")
-    going, next_one = connect("c1"), connect("c2")
-    going.join("orders")
-    going.push("full", 1, b"b")
-    DISCONNECTS[end](going)
-    until(lambda: nobody_is(next_one, "c1"))
+    closing_client, next_one = connect("c1"), connect("c2")
+    closing_client.join("orders")
+    closing_client.push("full", 1, b"b")
+    DISCONNECTS[end](closing_client)
+    until(lambda: is_offline(next_one, "c1"))
     orders.put(b"x")
     next_one.join("orders")
     assert next_one.message().body == b"x"
     with full.get(timeout=60):
         pass
-    until(lambda: not going.socket.recv(65_536))  # EOF follows once the push is stored.
+    until(lambda: not closing_client.socket.recv(65_536))  # EOF follows once the push is stored.
     assert full.get(timeout=60).body == b"b"
 
 
@@ -82,7 +82,7 @@ def test_pull_just_before_a_disconnect_consumes_nothing(broker, connect, end):
     client.create("jobs", 1, queue_status="pull")
     client.join("jobs")
     client.put("jobs", 1, b"x")
-    frames = client.pushing("jobs", 1, b"", wants_response=True).bytes()
+    frames = client.push_frame("jobs", 1, b"", wants_response=True).bytes()
     if end == "terminate":
         frames += Frame(0x08).bytes()
     client.socket.sendall(frames)

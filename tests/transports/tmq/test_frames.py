@@ -159,6 +159,7 @@ def check_round_trip(frame: Frame, writer: Dialect, reader: ClientWire | ServerW
 
 
 @given(FRAMES, ZEROS, st.sampled_from(["little", "big"]))
+@pytest.mark.slow
 def test_frames_round_trip_in_both_directions(frame, zeros, order):
     frame = replace(frame, payload=frame.payload + bytes(zeros))
     to_server, to_client = (BIG_CLIENT, BIG_SERVER) if order == "big" else (LITTLE, LITTLE)

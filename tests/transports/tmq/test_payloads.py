@@ -113,6 +113,7 @@ OPTIONS = st.builds(
 
 
 @given(OPTIONS)
+@pytest.mark.slow
 def test_options_round_trip(options):
     assert read_options(encode_options(options)) == options
 

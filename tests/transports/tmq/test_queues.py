@@ -201,7 +201,10 @@ def test_pull_sees_an_earlier_pipelined_push(connect):
     client = connect("c")
     client.create("jobs", 1, queue_status="pull")
     client.join("jobs")
-    frames = [client.pushing("jobs", 1, b"x"), client.pushing("jobs", 1, b"", wants_response=True)]
+    frames = [
+        client.push_frame("jobs", 1, b"x"),
+        client.push_frame("jobs", 1, b"", wants_response=True),
+    ]
     client.socket.sendall(b"".join(frame.bytes() for frame in frames))
     assert client.answer(frames[1].id).body == b"x"
 

@@ -257,7 +257,7 @@ def test_a_payload_beyond_the_limit_is_refused_before_it_is_read(orders, connect
     assert client.is_closed()
 
 
-def beyond(kind: int, *, id: bytes = b"mm", source: bytes = b"", ttl: int = 16) -> bytes:
+def oversized_header(kind: int, *, id: bytes = b"mm", source: bytes = b"", ttl: int = 16) -> bytes:
     """Return the header of a frame that announces an oversized payload."""
     whole = Frame(kind, 1, id, source, b"c9", bytes(70_000), ttl=ttl).bytes()
     return whole[:8] + b"\0\0\0\x7f" + whole[12:-70_000]
@@ -267,7 +267,7 @@ def beyond(kind: int, *, id: bytes = b"mm", source: bytes = b"", ttl: int = 16) 
 @pytest.mark.parametrize("source", [b"", b"big"])
 def test_oversize_status_targets_the_client_with_or_without_a_source(connect, kind, source):
     client = connect("big")
-    client.socket.sendall(beyond(kind, source=source))
+    client.socket.sendall(oversized_header(kind, source=source))
     assert client.receive() == Frame(0x14, 482, b"mm", target=b"big", first=True)
     assert client.is_closed()
 
@@ -275,19 +275,19 @@ def test_oversize_status_targets_the_client_with_or_without_a_source(connect, ki
 @pytest.mark.parametrize("id", ["big", ""])
 def test_oversize_status_uses_an_assigned_client_id(dial, id):
     sock = dial(ids=False)
-    sock.sendall(PREAMBLE + hello(id.encode()).bytes() + beyond(0x12))
-    said = everything(sock)[len(PREAMBLE) :]
-    own = id.encode() or said[8:40]
+    sock.sendall(PREAMBLE + hello(id.encode()).bytes() + oversized_header(0x12))
+    sent_data = everything(sock)[len(PREAMBLE) :]
+    own = id.encode() or sent_data[8:40]
     accepted = Frame(0x10, 202, target=own, first=True).bytes()
-    assert said == accepted + Frame(0x14, 482, b"mm", target=own, first=True).bytes()
+    assert sent_data == accepted + Frame(0x14, 482, b"mm", target=own, first=True).bytes()
 
 
 @pytest.mark.parametrize(
     ("frame", "fault"),
     [
-        (beyond(0x12, id=b""), "too_large"),
-        (beyond(0x12, ttl=0), "too_large"),
-        (beyond(0x12, source=b"other"), "foreign_source"),
+        (oversized_header(0x12, id=b""), "too_large"),
+        (oversized_header(0x12, ttl=0), "too_large"),
+        (oversized_header(0x12, source=b"other"), "foreign_source"),
     ],
     ids=["no id", "no hop", "foreign"],
 )
@@ -330,13 +330,13 @@ def test_metadata_log_is_compacted(connect, listen, broker):
     client.create("ch", 1)
     for limit in range(1, 6):
         assert client.update("ch", 1, message_size_limit=limit) == OK
-    book = broker.queue("@tmq", bytes)
-    until(lambda: book.stats().stored == 1)
-    (kept,) = book.peek(9)
-    book.put_many([kept.body] * 3)  # Simulate a crash before compaction.
-    book.put(b"no entry")
+    metadata = broker.queue("@tmq", bytes)
+    until(lambda: metadata.stats().stored == 1)
+    (kept,) = metadata.peek(9)
+    metadata.put_many([kept.body] * 3)  # Simulate a crash before compaction.
+    metadata.put(b"no entry")
     again = connect("d", ping=0)  # another listener
-    until(lambda: book.stats().stored == 2)
+    until(lambda: metadata.stats().stored == 2)
     assert again.answer(again.push("ch", 1, b"123456")).content == 482
 
 

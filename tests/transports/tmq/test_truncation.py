@@ -13,7 +13,7 @@ from tests.interop.tmq_client import PREAMBLE, Frame, TmqClient
 NOT_FOUND = 404
 
 HELLO = Frame(0x10, 101, b"h", b"", b"", b"CONNECT /\r\nClient-Id: c1\r\n", first=True)
-SAID = [
+PUSHES = [
     Frame(0x10, 601, b"j", b"c1", b"orders", wants_response=True),
     Frame(0x11, 1, b"m1", b"c1", b"orders", b"first"),
     Frame(0x12, 5, b"p", b"c1", b"c1", b"to itself"),
@@ -22,7 +22,7 @@ SAID = [
 
 
 def session(order: str) -> bytes:
-    return PREAMBLE + b"".join(frame.bytes(order) for frame in (HELLO, *SAID))
+    return PREAMBLE + b"".join(frame.bytes(order) for frame in (HELLO, *PUSHES))
 
 
 def holds(queue: Queue[bytes], count: int) -> None:
@@ -34,7 +34,7 @@ def test_only_complete_pushes_are_stored(orders, listen, order):
     data, listener = session(order), listen()
     ends = []
     at = len(PREAMBLE) + len(HELLO.bytes())
-    for frame in SAID:
+    for frame in PUSHES:
         at += len(frame.bytes())
         if frame.kind == 0x11:
             ends.append(at)

@@ -156,7 +156,7 @@ def test_ack_after_a_nack_confirms_the_push(start):
 
 
 @pytest.mark.parametrize("other_member", ["acks", "nacks", "disconnects", "times out"])
-def test_nack_of_one_copy_waits_for_the_other_members(connect, queue, clock, other_member):
+def test_nack_of_one_copy_waits_for_the_other_members(connect, listen, queue, clock, other_member):
     one, other = (connect(id, acknowledge=True) for id in ("c2", "c3"))
     assert one.join("ch-1") == other.join("ch-1") == 200
     queue.put(b"one")
@@ -173,6 +173,7 @@ def test_nack_of_one_copy_waits_for_the_other_members(connect, queue, clock, oth
         other.close()
     else:
         clock.advance(16)
+        listen(acknowledge=True).check_timeouts()
     assert one.message().body == b"one"
     one.close()
     other.close()

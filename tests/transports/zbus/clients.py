@@ -40,7 +40,7 @@ class Http:
         while len(self.rest) < size:
             data = self.socket.recv(65_536)
             if not data:
-                raise EOFError(f"the connection ended behind {self.rest!r}")
+                raise EOFError(f"the connection closed after {self.rest!r}")
             self.rest += data
         data, self.rest = self.rest[:size], self.rest[size:]
         return data
@@ -53,7 +53,7 @@ class Http:
     def read_more(self) -> None:
         data = self.socket.recv(65_536)
         if not data:
-            raise EOFError(f"the connection ended behind {self.rest!r}")
+            raise EOFError(f"the connection closed after {self.rest!r}")
         self.rest += data
 
     def response(self, *, head_only: bool = False) -> Response:

@@ -18,8 +18,8 @@ def queue(broker, ws):
 
 
 def subscribed(client, **headers: object):
-    told = client.invoke(cmd="sub", mq="q", channel="c", acknowledge=True, **headers)
-    assert told["status"] == 200
+    reported = client.invoke(cmd="sub", mq="q", channel="c", acknowledge=True, **headers)
+    assert reported["status"] == 200
     return client
 
 

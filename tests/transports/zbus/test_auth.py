@@ -134,13 +134,13 @@ def test_hashed_passwords_cannot_check_signatures(tmp_path, open_clients):
 
 
 @pytest.mark.parametrize(
-    ("there", "told"),
+    ("there", "reported"),
     [
         ({"httptools"}, "websockets, which is not installed"),
         (set(), "httptools and websockets, which are not installed"),
     ],
 )
-def test_missing_dependency_is_named(broker, monkeypatch, there, told):
+def test_missing_dependency_is_named(broker, monkeypatch, there, reported):
     monkeypatch.setattr(zbus, "find_spec", lambda name: name if name in there else None)
-    with pytest.raises(TransportNotFound, match=told):
+    with pytest.raises(TransportNotFound, match=reported):
         broker.listen(URL, transport=ZBUS)

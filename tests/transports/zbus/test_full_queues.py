@@ -21,8 +21,8 @@ def queue(broker, ws):
 
 def holder(queue, client, **headers: object) -> str:
     """Hold the only message, start a `pub` that blocks, and return the held offset."""
-    told = client.invoke(cmd="sub", mq="q", channel="c", acknowledge=True, **headers)
-    assert told["status"] == 200
+    reported = client.invoke(cmd="sub", mq="q", channel="c", acknowledge=True, **headers)
+    assert reported["status"] == 200
     queue.put("a")
     offset = client.next()["headers"]["offset"]
     client.send_command("b", cmd="pub", mq="q", id="pub")
@@ -36,23 +36,23 @@ def settle(client, command: str, offset: str) -> None:
 def answers(client, *ids: str) -> dict[str, dict]:
     """Return the next responses and pushes as a dict."""
     found = [client.next() for _ in ids]
-    told = {each["headers"]["id"] if each["status"] else each["body"]: each for each in found}
-    assert set(told) == set(ids)
-    return told
+    reported = {each["headers"]["id"] if each["status"] else each["body"]: each for each in found}
+    assert set(reported) == set(ids)
+    return reported
 
 
 @pytest.mark.parametrize("command", ["ack", "reject"])
 def test_settlement_unblocks_a_pub(queue, ws, command):
     client = ws()
     settle(client, command, holder(queue, client))
-    told = answers(client, "pub", "settle", "b")
-    assert told["pub"]["status"] == told["settle"]["status"] == 200
+    reported = answers(client, "pub", "settle", "b")
+    assert reported["pub"]["status"] == reported["settle"]["status"] == 200
 
 
 BETWEEN = {
     "a window": json.dumps({"headers": {"cmd": "sub", "mq": "q", "channel": "c", "id": "x"}}),
     "a look": json.dumps({"headers": {"cmd": "query", "mq": "q", "id": "x"}}),
-    "a command that is none": json.dumps({"headers": {"cmd": "xyz", "id": "x"}}),
+    "an unknown command": json.dumps({"headers": {"cmd": "xyz", "id": "x"}}),
     "what is missing": json.dumps({"headers": {"cmd": "take", "id": "x"}}),
     "a pub elsewhere": json.dumps({"headers": {"cmd": "pub", "mq": "r", "id": "x"}}),
 }
@@ -93,8 +93,8 @@ def test_take_unblocks_an_earlier_pub(queue, ws):
     queue.put("a")
     client.send_command("b", cmd="pub", mq="q", id="pub")
     client.send_command(cmd="take", mq="q", channel="c", id="take")
-    told = answers(client, "pub", "take")
-    assert [each["body"] for each in told["take"]["body"]] == ["a"]
+    reported = answers(client, "pub", "take")
+    assert [each["body"] for each in reported["take"]["body"]] == ["a"]
 
 
 def test_settlement_unblocks_a_call(queue, ws):
@@ -128,8 +128,8 @@ def test_take_waits_for_a_pub_that_is_not_blocked(broker, ws):
     for n in range(20):
         client.send_command(n, cmd="pub", mq="r", ack=False)
         client.send_command(cmd="take", mq="r", channel="c", id="take")
-        told = client.next()
-        assert [each["body"] for each in told["body"]] == [n]
+        reported = client.next()
+        assert [each["body"] for each in reported["body"]] == [n]
     assert queue.stats().put == 20
 
 

@@ -59,16 +59,16 @@ def test_recorded_http_session(http):
             client.request(b"hoho", cmd="pub", mq="q1", id="m5")
             assert client.response().status == 200
         client.send(b"".join(unescaped(line) for line in vector.sent))
-        came = plain("".join(vector.came))
+        received = plain("".join(vector.received))
         if vector.name == "H05":  # embedq supports mqType=db.
             assert client.response().body == b"OK, CREATE (mq=q2)"
             continue
         if vector.name == "H34":  # embedq responds to a ping over HTTP.
             assert client.response().body == b"null"
             continue
-        if came == "(nothing)":
+        if received == "(nothing)":
             continue
-        answers = re.split(rb"(?=HTTP/1\.1 )", unescaped(came.replace("<uuid>", "x" * 36)))
+        answers = re.split(rb"(?=HTTP/1\.1 )", unescaped(received.replace("<uuid>", "x" * 36)))
         for wanted in filter(None, answers):
             assert parts(client.response().raw) == parts(wanted), vector.name
 
@@ -129,7 +129,9 @@ def send_command(client: Ws, vector: Vector) -> None:
 
 
 def expected_messages(vector: Vector) -> list[Any]:
-    lines = [plain(line.removeprefix("[text] ")) for line in vector.came if line != "(nothing)"]
+    lines = [
+        plain(line.removeprefix("[text] ")) for line in vector.received if line != "(nothing)"
+    ]
     return [normalize(json.loads(line)) for line in lines]
 
 
@@ -153,10 +155,10 @@ def test_recorded_rpc_session(ws, http):
         "body": 3,
     }
     service.send_json(reply)
-    came = caller.next()
-    remote = came["headers"].pop("remote-addr")
+    received = caller.next()
+    remote = received["headers"].pop("remote-addr")
     assert remote.startswith("/127.0.0.1:")
-    assert came == {
+    assert received == {
         "body": 3,
         "headers": {"Content-Type": "application/json; charset=utf8", "id": "44"},
         "method": None,

@@ -18,7 +18,7 @@ from tests.transports.zbus.test_auth import ask, signed
 
 def restarted(path, *commands):
     """Start a broker, run the commands, stop it, and return the responses."""
-    with Broker(path) as broker, closing(Ws(broker.listen(URL))) as client:
+    with Broker(path, durability="normal") as broker, closing(Ws(broker.listen(URL))) as client:
         return [client.invoke(each.pop("body", None), **each) for each in commands]
 
 
@@ -34,27 +34,24 @@ def entries(broker) -> int:
     return len(broker.queue(METADATA_QUEUE).peek(100))
 
 
-def test_type_mask_filter_and_creator_are_restored(tmp_path):
-    path = tmp_path / "q.db"
+def test_type_mask_filter_and_creator_are_restored(path):
     made = create(mqType="db", mqMask=5, channel="c", channelMask=6, filter="a.*")
-    _, before = restarted(path, made, query())
+    *_, before = restarted(path, made, {"cmd": "pub", "mq": "q"}, query())
     (after,) = restarted(path, query())
-    assert after["body"] == before["body"]
+    assert after["body"] == before["body"] | {"lastPubTime": None}
     found = after["body"]
     assert (found["type"], found["mask"]) == ("db", 5)
     (channel,) = found["channels"]
     assert (channel["mask"], channel["filter"]) == (6, "a.*")
 
 
-def test_memory_type_is_restored(tmp_path):
-    path = tmp_path / "q.db"
+def test_memory_type_is_restored(path):
     restarted(path, create())
     (found,) = restarted(path, query())
     assert found["body"]["type"] == "memory"
 
 
-def test_removed_queue_stays_removed_until_recreated(tmp_path):
-    path = tmp_path / "q.db"
+def test_removed_queue_stays_removed_until_recreated(path):
     pub = {"cmd": "pub", "mq": "q", "body": "x"}
     restarted(path, create(channel="c", filter="a"), pub, {"cmd": "remove", "mq": "q"})
     gone, everything = restarted(path, query(), {"cmd": "query"})
@@ -64,9 +61,8 @@ def test_removed_queue_stays_removed_until_recreated(tmp_path):
     assert (found["body"]["type"], found["body"]["channels"][0]["filter"]) == ("disk", None)
 
 
-def test_queue_removed_with_subscribers_stays_removed(tmp_path):
-    path = tmp_path / "q.db"
-    with Broker(path) as broker:
+def test_queue_removed_with_subscribers_stays_removed(path):
+    with Broker(path, durability="normal") as broker:
         listener = broker.listen(URL)
         with closing(Ws(listener)) as admin, closing(Ws(listener)) as client:
             admin.invoke(**create(channel="c"))
@@ -77,8 +73,7 @@ def test_queue_removed_with_subscribers_stays_removed(tmp_path):
     assert found["status"] == 404
 
 
-def test_recreated_channel_has_default_settings(tmp_path):
-    path = tmp_path / "q.db"
+def test_recreated_channel_has_default_settings(path):
     restarted(path, create(channel="c", channelMask=2, filter="a"))
     restarted(path, {"cmd": "remove", "mq": "q", "channel": "c"})
     restarted(path, create(channel="c"))
@@ -142,7 +137,7 @@ def test_clients_wait_until_the_metadata_is_loaded(tmp_path, monkeypatch):
         return read(log, broker)
 
     monkeypatch.setattr(MetadataLog, "_read", fails_first)
-    with Broker(path) as broker:
+    with Broker(path, durability="normal") as broker:
         listener = broker.listen(URL)
         with closing(Ws(listener)) as client:
             assert client.invoke(**query())["status"] == 404

@@ -28,8 +28,10 @@ def leave(request) -> Callable[[Any], None]:
 
 
 def sub(client: Ws, tag: str, **headers: object) -> Ws:
-    told = client.invoke(cmd="sub", mq="q", channel="c", filter=tag, acknowledge=True, **headers)
-    assert told["status"] == 200
+    reported = client.invoke(
+        cmd="sub", mq="q", channel="c", filter=tag, acknowledge=True, **headers
+    )
+    assert reported["status"] == 200
     return client
 
 
@@ -130,8 +132,10 @@ def test_reassignment_respects_the_unacked_limit(broker, open_clients):
     for _ in range(6):
         offset = held.pop(0)["headers"]["offset"]
         gets.send_command(cmd="ack", mq="q", channel="c", offset=offset)
-        told, push = sorted([gets.next(), gets.next()], key=lambda each: each["status"] is None)
-        assert told["status"] == 200
+        reported, push = sorted(
+            [gets.next(), gets.next()], key=lambda each: each["status"] is None
+        )
+        assert reported["status"] == 200
         held.append(push)
         seen.append(push["body"])
     assert sorted(seen) == list(range(8))

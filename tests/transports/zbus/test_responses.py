@@ -39,7 +39,7 @@ def response(*lines: str, body: str = "") -> bytes:
 )
 def test_http_text_response_matches_the_original(name, status, wire_id):
     (vector,) = [each for each in HTTP if each.name == name]
-    wanted = unescaped(vector.came[0])
+    wanted = unescaped(vector.received[0])
     text = wanted.split(b"\r\n\r\n")[1].decode()
     # text/plain as in the 2018 server: text that echoes client input must not be HTML.
     wanted = wanted.replace(PLAIN[0].encode(), PLAIN[1].encode())
@@ -49,7 +49,7 @@ def test_http_text_response_matches_the_original(name, status, wire_id):
 @pytest.mark.parametrize("name", ["W01", "W04", "W16", "W21", "W53"])
 def test_websocket_text_response_matches_the_original(name):
     (vector,) = [each for each in WEBSOCKET if each.name == name]
-    wanted = vector.came[0].removeprefix("[text] ").replace(*PLAIN)
+    wanted = vector.received[0].removeprefix("[text] ").replace(*PLAIN)
     found = json.loads(wanted)
     answer = text_response(found["status"], found["body"], found["headers"].get("id"))
     (frame,) = Reader().feed(encode_websocket(answer))
@@ -164,5 +164,5 @@ def test_json_body_is_not_reformatted():
     ],
 )
 def test_text_fast_path_matches_the_general_encoder(status, text, wire_id, keep):
-    long_way = encode_http(text_response(status, text, wire_id), keep_alive=keep)
-    assert encode_http_text(status, text, wire_id, keep_alive=keep) == long_way
+    general = encode_http(text_response(status, text, wire_id), keep_alive=keep)
+    assert encode_http_text(status, text, wire_id, keep_alive=keep) == general

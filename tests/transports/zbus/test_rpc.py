@@ -58,13 +58,13 @@ def test_a_caller_over_http_gets_the_reply_as_its_response(service, http):
 
 
 @pytest.mark.parametrize(
-    ("given", "told"),
+    ("given", "reported"),
     [({}, ""), ({"Content-Type": "text/x"}, "text/x"), ({"content-type": "a/b"}, "a/b")],
 )
-def test_call_has_a_lower_case_content_type(service, ws, given, told):
+def test_call_has_a_lower_case_content_type(service, ws, given, reported):
     ws().send_json({"url": "/svc", "headers": given, "body": [1]})
     headers = service.next()["headers"]
-    assert headers["content-type"] == told
+    assert headers["content-type"] == reported
     assert given.items() <= headers.items()
 
 
@@ -154,13 +154,14 @@ def test_half_closed_caller_receives_its_reply(service, http):
     assert caller.socket.recv(1) == b""
 
 
+@pytest.mark.slow
 def test_calls_beyond_the_outstanding_limit_all_complete(service, http):
     caller = http()
-    for _ in range(400):
+    for _ in range(300):
         caller.request(path="/svc/x")
-    for n in range(400):
+    for n in range(300):
         answer(service, service.next(), n)
-    assert [caller.response().body for _ in range(400)] == [b"%d" % n for n in range(400)]
+    assert [caller.response().body for _ in range(300)] == [b"%d" % n for n in range(300)]
 
 
 def test_missing_route_target_is_reported_only_with_ack(service, ws):

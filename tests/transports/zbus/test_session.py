@@ -130,14 +130,14 @@ def test_pub_response_precedes_its_own_push(created):
     created.invoke(cmd="sub", mq="q", channel="c")
     for n in range(100):
         created.send_command(n, cmd="pub", mq="q", id=f"m{n}")
-    came = [created.next() for _ in range(200)]
+    received = [created.next() for _ in range(200)]
     answered = set()
-    for each in came:
+    for each in received:
         if each["status"] == 200:
             answered.add(each["headers"]["id"])
         else:
             assert each["headers"]["id"] in answered
-    assert [each["body"] for each in came if each["status"] is None] == list(range(100))
+    assert [each["body"] for each in received if each["status"] is None] == list(range(100))
 
 
 def test_oversized_body_is_rejected_without_closing(broker, open_clients):
@@ -405,28 +405,28 @@ def test_invalid_integer_is_reported(created, name):
 
 
 def test_response_is_announced_only_for_a_complete_http_pub(created, http, monkeypatch):
-    noted: list[bool] = []
+    recorded: list[bool] = []
     received = ZbusSession.received
 
-    def noting(session: ZbusSession, data: bytes) -> None:
+    def record(session: ZbusSession, data: bytes) -> None:
         received(session, data)
-        noted.append(session.answers)
+        recorded.append(session.answers)
 
-    monkeypatch.setattr(ZbusSession, "received", noting)
+    monkeypatch.setattr(ZbusSession, "received", record)
     put = b"POST / HTTP/1.1\r\ncmd: pub\r\nmq: q\r\nContent-Length: 1\r\n\r\nx"
 
     def has_grown(before: int) -> bool:
-        return len(noted) > before
+        return len(recorded) > before
 
     def send(*pieces: bytes) -> list[bool]:
-        noted.clear()
+        recorded.clear()
         client = http()
         for piece in pieces:
-            before = len(noted)
+            before = len(recorded)
             client.send(piece)
             eventually(partial(has_grown, before))
         client.response()
-        return list(noted)
+        return list(recorded)
 
     assert send(put) == [True]
     assert send(put[:-1], put[-1:]) == [False, True]
@@ -435,6 +435,6 @@ def test_response_is_announced_only_for_a_complete_http_pub(created, http, monke
     silent = put.replace(b"mq: q", b"mq: q\r\nack: false")
     assert send(silent + put) == [True]
     assert send(put + silent) == [False]
-    noted.clear()
+    recorded.clear()
     assert created.invoke(cmd="pub", mq="q")["status"] == 200
-    assert not any(noted)
+    assert not any(recorded)

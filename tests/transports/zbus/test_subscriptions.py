@@ -224,9 +224,9 @@ def test_a_channel_is_deleted_with_its_last_subscriber(queue, ws):
 def test_subscribers_are_notified_of_removal_and_can_resubscribe(queue, ws, what, text, window):
     admin, client = ws(), subscribe(ws(), window=window)
     assert admin.invoke(cmd="remove", mq="q", **what)["status"] == 200
-    told = client.next()
-    assert (told["status"], told["body"]) == (404, text)
-    assert (told["headers"]["mq"], told["headers"]["channel"]) == ("q", "c")
+    reported = client.next()
+    assert (reported["status"], reported["body"]) == (404, text)
+    assert (reported["headers"]["mq"], reported["headers"]["channel"]) == ("q", "c")
     admin.invoke(cmd="create", mq="q", channel="c")
     subscribe(client)
     admin.invoke("again", cmd="pub", mq="q")
@@ -270,17 +270,17 @@ def test_subscription_limit_is_reported(broker, open_clients):
         client.invoke(cmd="create", mq="q", channel=name)
     subscribe(client)
     assert client.invoke(cmd="sub", mq="q", channel="d")["status"] == 200
-    told = client.next()
-    assert told["status"] == 403
-    assert told["headers"]["channel"] == "d"
+    reported = client.next()
+    assert reported["status"] == 403
+    assert reported["headers"]["channel"] == "d"
 
 
 def test_disconnect_during_removal_does_not_stop_other_notifications(queue, ws, monkeypatch):
-    def after_one_has_gone(watches):
-        watches[0].session.connection.channel.connection_lost(None)
-        notify_removed(watches)
+    def notify_after_disconnect(subscribers):
+        subscribers[0].session.connection.channel.connection_lost(None)
+        notify_removed(subscribers)
 
-    monkeypatch.setattr(commands, "notify_removed", after_one_has_gone)
+    monkeypatch.setattr(commands, "notify_removed", notify_after_disconnect)
     subscribe(ws(), window=0)
     other = subscribe(ws(), window=0)
     assert ws().invoke(cmd="remove", mq="q", channel="c")["status"] == 200

@@ -114,8 +114,8 @@ def test_unlisted_origin_is_rejected():
 
     for refused in (evil, older):
         assert fault(restricted().feed(refused)).response.startswith(b"HTTP/1.1 403")
-    for welcome in (own, good, UPGRADE):  # The last has no Origin.
-        assert isinstance(restricted().feed(welcome)[0], Upgraded)
+    for allowed in (own, good, UPGRADE):  # The last has no Origin.
+        assert isinstance(restricted().feed(allowed)[0], Upgraded)
     assert isinstance(
         ServerWire(origin_policy=OriginPolicy(frozenset({"*"}))).feed(evil)[0], Upgraded
     )

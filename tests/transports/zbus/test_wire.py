@@ -260,10 +260,10 @@ def test_invalid_form_is_reported_without_closing():
         b"POST / HTTP/1.1\r\nid: 7\r\nContent-Type: multipart/form-data\r\n"
         b"Content-Length: 1\r\n\r\nx"
     )
-    malformed, came = fed(data + CREATE)
+    malformed, received = fed(data + CREATE)
     assert malformed == Malformed(malformed.text, "7")
     assert "boundary" in malformed.text
-    assert came.message.text("cmd") == "create"
+    assert received.message.text("cmd") == "create"
 
 
 def test_eof_inside_a_request_is_a_fault():

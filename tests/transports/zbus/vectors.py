@@ -18,7 +18,7 @@ class Vector(NamedTuple):
     name: str
     title: str
     sent: tuple[str, ...]
-    came: tuple[str, ...]
+    received: tuple[str, ...]
 
 
 def read(name: str) -> list[Vector]:
@@ -27,8 +27,8 @@ def read(name: str) -> list[Vector]:
         head, *lines = block.strip().split("\n")
         label, _, title = head.removeprefix("# ").partition(" ")
         sent = tuple(line[2:] for line in lines if line.startswith("> "))
-        came = tuple(line[2:] for line in lines if line.startswith("< "))
-        vectors.append(Vector(label, title, sent, came))
+        received = tuple(line[2:] for line in lines if line.startswith("< "))
+        vectors.append(Vector(label, title, sent, received))
     return vectors
 
 

@@ -12,7 +12,7 @@ from embedq.errors import EmbedqError, GroupNotFound, QueueNotFound
 from embedq.limits import LIMITS
 from embedq.message import Receipt
 from embedq.names import from_wire
-from embedq.net import Access, Delivery
+from embedq.net import Access
 from embedq_transports.metadata_log import Callback
 from embedq_transports.zbus.codec.message import LONG_MAX
 from embedq_transports.zbus.codec.responses import json_response, text_response
@@ -26,6 +26,7 @@ from embedq_transports.zbus.context import (
 from embedq_transports.zbus.filters import Filter
 from embedq_transports.zbus.mapping import WIRE_ID, client_name, to_draft
 from embedq_transports.zbus.metadata import METADATA_QUEUE
+from embedq_transports.zbus.offsets import END, Seek, stored_position
 from embedq_transports.zbus.registry import ChannelState, QueueState, Registry, Subscriber
 from embedq_transports.zbus.rpc import RpcHandler
 from embedq_transports.zbus.subscriptions import Subscriptions, TakeCommand, notify_removed
@@ -43,9 +44,6 @@ _MISSING_MQ: Final = {
 }
 
 MEMORY, DISK, DB = "memory", "disk", "db"
-#: The offset that means the end of the queue.
-_AT_END: Final = -1
-_SKIP_BATCH: Final = 256
 
 
 class CommandHandler:
@@ -269,6 +267,7 @@ class CommandHandler:
         """Respond with a description of all queues, one queue, or one channel."""
         registry, broker, admin = self._registry, self._broker, self._broker.admin
         request.block()
+        positions: dict[tuple[str, str], int] = {}
 
         def on_result(stats: list[QueueStats] | EmbedqError) -> None:
             if isinstance(stats, QueueNotFound) and mq is not None:
@@ -277,7 +276,7 @@ class CommandHandler:
                 request.complete(error_response(stats, request))
                 return
             visible = [
-                _describe_queue(each, registry)
+                _describe_queue(each, registry, positions)
                 for each in stats
                 if each.name not in registry.removed and _may_query(broker, each.name)
             ]
@@ -296,7 +295,10 @@ class CommandHandler:
 
         def read_stats() -> list[QueueStats]:
             names = admin.queues() if mq is None else [_queue(mq)]
-            return [admin.queue_stats(name) for name in names]
+            stats = [admin.queue_stats(name) for name in names]
+            keys = [(queue.name, group.name) for queue in stats for group in queue.groups]
+            positions.update({key: stored_position(admin, *key) for key in keys})
+            return stats
 
         broker.call(read_stats, on_result)
 
@@ -404,6 +406,7 @@ class CreateCommand:
         self._offset = message.number("offset", LONG_MAX)
         filter_text = message.text("filter")
         self._filter = None if filter_text is None else Filter(filter_text)
+        self._is_new_channel = False
         self._checksum = message.text("checksum")
 
     def start(self) -> None:
@@ -436,6 +439,8 @@ class CreateCommand:
             if found and (found[0].seq != self._offset or not _has_id(found[0], self._checksum)):
                 return is_new, False
         if self._group is not None:
+            groups = admin.info(self._queue).groups
+            self._is_new_channel = all(each.name != self._group for each in groups)
             admin.group(self._queue, self._group, self._start())
         return is_new, True
 
@@ -449,7 +454,7 @@ class CreateCommand:
     def _start(self) -> str:
         """Return the start position of a new channel."""
         if self._offset is not None:
-            return "end" if self._offset == _AT_END else "beginning"
+            return "end" if self._offset == END else "beginning"
         return "beginning" if {self._type, self._existing_type} & {DISK, DB} else "auto"
 
     def _on_declared(self, result: tuple[bool, bool] | EmbedqError) -> None:
@@ -462,6 +467,7 @@ class CreateCommand:
         state = registry.queue(self._queue)
         if is_new:
             state.type = self._type or MEMORY
+            state.consumed = 0
             state.creator = self._session.peer
             state.created_ms = self._session.connection.broker.now_ms()
         if self._mask is not None:
@@ -471,7 +477,10 @@ class CreateCommand:
             if error is not None:
                 request.complete(error_response(error, request))
             elif not checksum_matches:
-                text = f"the message at offset {self._offset} does not have id {self._checksum}"
+                text = (
+                    f"no message with id {self._checksum} is stored at offset {self._offset}; "
+                    "check both, and set retain on the queue to keep consumed messages"
+                )
                 request.reply(400, text)
             elif self._group is None:
                 request.reply(200, f"OK, CREATE (mq={self._mq})")
@@ -481,7 +490,7 @@ class CreateCommand:
         registry.persist(self._session.connection, self._queue, None, on_persisted)
 
     def _set_channel(self, group: str) -> None:
-        registry = self._registry
+        registry, connection = self._registry, self._session.connection
         channel = registry.channel(self._queue, group)
         if self._channel_mask is not None:
             channel.mask = self._channel_mask
@@ -489,49 +498,45 @@ class CreateCommand:
             channel.filter = self._filter
 
         def on_persisted(error: EmbedqError | None) -> None:
-            if error is None:
-                self._skip(group)
-            else:
-                self._request.complete(error_response(error, self._request))
-
-        registry.persist(self._session.connection, self._queue, group, on_persisted)
-
-    def _skip(self, group: str) -> None:
-        """Acknowledge the messages before the offset, then respond."""
-        offset = self._offset
-        if offset is None or offset <= 0:
-            self._request.reply(200, f"OK, CREATE (mq={self._mq},channel={self._channel})")
-            return
-        broker = self._session.connection.broker
-
-        def on_claimed(result: list[Delivery] | EmbedqError) -> None:
-            if isinstance(result, EmbedqError):
-                self._request.complete(error_response(result, self._request))
+            if error is not None or self._offset is None:
+                self._finish(error)
                 return
-            for delivery in result:
-                if delivery.seq < offset:
-                    delivery.ack()
-                else:
-                    delivery.release()
-            if result and result[-1].seq < offset:
-                broker.take(self._queue, _SKIP_BATCH, on_claimed, group=group)
-            else:
-                self._request.reply(200, f"OK, CREATE (mq={self._mq},channel={self._channel})")
+            Seek(
+                connection.site.broker,
+                registry,
+                self._queue,
+                group,
+                offset=self._offset,
+                is_new=self._is_new_channel,
+                callback=lambda result: connection.run_callback(lambda: self._finish(result)),
+            ).start()
 
-        broker.take(self._queue, _SKIP_BATCH, on_claimed, group=group)
+        registry.persist(connection, self._queue, group, on_persisted)
+
+    def _finish(self, error: EmbedqError | None) -> None:
+        if error is None:
+            self._request.reply(200, f"OK, CREATE (mq={self._mq},channel={self._channel})")
+        else:
+            self._request.complete(error_response(error, self._request))
 
 
-def _has_id(found: Any, checksum: str) -> bool:  # noqa: ANN401  # a row of the store
+def _has_id(row: Any, checksum: str) -> bool:  # noqa: ANN401  # storage types are private
     """Return whether a stored message has the given publisher id."""
-    headers = msgspec.msgpack.decode(found.headers) if found.headers else {}
+    headers = msgspec.msgpack.decode(row.headers) if row.headers else {}
     return bool(headers.get(WIRE_ID) == checksum)
 
 
-def _describe_queue(stats: QueueStats, registry: Registry) -> dict[str, Any]:
+def _describe_queue(
+    stats: QueueStats, registry: Registry, positions: dict[tuple[str, str], int]
+) -> dict[str, Any]:
     """Describe a queue with the fields of both the 2018 and the 2020 server."""
     state = registry.find_queue(stats.name) or QueueState()
     channels = [
-        _describe_channel(each.name, state.channels.get(each.name) or ChannelState())
+        _describe_channel(
+            each.name,
+            state.channels.get(each.name) or ChannelState(),
+            positions[stats.name, each.name],
+        )
         for each in stats.groups
     ]
     subscribed = [each.last_sub_ms for each in state.channels.values() if each.last_sub_ms]
@@ -551,12 +556,12 @@ def _describe_queue(stats: QueueStats, registry: Registry) -> dict[str, Any]:
     }
 
 
-def _describe_channel(name: str, state: ChannelState) -> dict[str, Any]:
+def _describe_channel(name: str, state: ChannelState, position: int) -> dict[str, Any]:
     return {
         "name": client_name(name),
         "mask": state.mask,
         "filter": state.filter.text or None,
-        "offset": state.position,
+        "offset": max(position, state.position),
         "lastSubTime": state.last_sub_ms,
         "subscriptions": [_describe_subscriber(each) for each in state.subscribers],
     }

@@ -71,10 +71,10 @@ class ResponseQueue:
             return
         slot.data, slot.on_flushed = data, on_flushed
         pending = self.pending
-        while pending and (data_ := pending[0].data) is not None:
+        while pending and (ready := pending[0].data) is not None:
             sent = pending.popleft()
-            if data_:
-                self._write(data_, sent.on_flushed)
+            if ready:
+                self._write(ready, sent.on_flushed)
             if sent.callback is not None:
                 sent.callback()
             if sent.last:

@@ -74,6 +74,7 @@ class ChannelState:
     def __init__(self) -> None:
         self.mask = 0
         self.filter = Filter("")
+        #: The offset after the last delivery, whose ack may not be stored yet; 0 if unknown.
         self.position = 0
         self.last_sub_ms: int | None = None
         self.subscribers: list[Subscriber] = []
@@ -91,6 +92,15 @@ class QueueState:
         self.created_ms: int | None = None
         self.last_pub_ms: int | None = None
         self.channels: dict[str, ChannelState] = {}
+        #: The offset after the newest message that any channel has consumed. None if unknown.
+        self.consumed: int | None = None
+
+    def advance(self, channel: ChannelState, position: int) -> None:
+        """Record that a channel has consumed the messages before `position`."""
+        if position > channel.position:
+            channel.position = position
+            if position > (self.consumed or 0):
+                self.consumed = position
 
     def subscribers(self) -> Iterator[Subscriber]:
         """Iterate over the subscribers of all channels."""

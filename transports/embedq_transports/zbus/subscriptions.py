@@ -32,6 +32,7 @@ from embedq_transports.zbus.registry import (
     DELETE_ON_EXIT,
     EXCLUSIVE,
     ChannelState,
+    QueueState,
     Registry,
     Subscriber,
 )
@@ -89,8 +90,8 @@ class Subscriptions:
                 request.complete(error_response(error, request))
                 return
             registry = self._registry
-            state = registry.channel(*key)
-            if state.subscribers and EXCLUSIVE & (state.mask | registry.queue(key[0]).mask):
+            queue, state = registry.queue(key[0]), registry.channel(*key)
+            if state.subscribers and EXCLUSIVE & (state.mask | queue.mask):
                 request.reply(409, f"Channel({channel}) is exclusive and already has a subscriber")
                 return
             subscriber = Subscriber(session, self, mq, channel, tag_filter)
@@ -100,7 +101,7 @@ class Subscriptions:
             state.last_sub_ms = session.connection.broker.now_ms()
             subscriber.subscription = session.connection.broker.subscribe(
                 key[0],
-                lambda delivery: self._on_delivery(subscriber, state, delivery),
+                lambda delivery: self._on_delivery(subscriber, queue, state, delivery),
                 group=key[1],
                 credit=None if window is None else max(0, window),
                 create=False,
@@ -118,10 +119,10 @@ class Subscriptions:
         _unpark(state)
 
     def _on_delivery(
-        self, subscriber: Subscriber, state: ChannelState, delivery: Delivery
+        self, subscriber: Subscriber, queue: QueueState, state: ChannelState, delivery: Delivery
     ) -> None:
         """Push a claimed message, or reassign it if the subscriber's filter rejects it."""
-        state.position = max(state.position, delivery.seq + 1)
+        queue.advance(state, delivery.seq + 1)
         tag = _tag(delivery)
         if state.filter.matches(tag) and subscriber.filter.matches(tag):
             self.push(subscriber, delivery)
@@ -228,11 +229,11 @@ class Subscriptions:
 
     def removed(self, subscriber: Subscriber) -> None:
         """End a subscription whose channel or queue was removed."""
-        is_gone = subscriber.key[0] in self._registry.removed
+        queue_removed = subscriber.key[0] in self._registry.removed
         self._cancel(
             subscriber,
             404,
-            queue_not_found(subscriber.mq) if is_gone else channel_not_found(subscriber.channel),
+            queue_not_found(subscriber.mq) if queue_removed else channel_not_found(subscriber.channel),
         )
 
     def _cancel(self, subscriber: Subscriber, status: int, text: str) -> None:
@@ -380,9 +381,9 @@ class TakeCommand:
 
     def _respond(self) -> None:
         claimed = self._claimed
-        if claimed:
+        if claimed and not self._head_only:
             channel = self._registry.channel(*self._key)
-            channel.position = max(channel.position, claimed[-1].seq + 1)
+            self._registry.queue(self._key[0]).advance(channel, claimed[-1].seq + 1)
 
         def on_flushed(flushed: bool) -> None:  # noqa: FBT001
             for delivery in claimed:
