@@ -233,7 +233,9 @@ class Subscriptions:
         self._cancel(
             subscriber,
             404,
-            queue_not_found(subscriber.mq) if queue_removed else channel_not_found(subscriber.channel),
+            queue_not_found(subscriber.mq)
+            if queue_removed
+            else channel_not_found(subscriber.channel),
         )
 
     def _cancel(self, subscriber: Subscriber, status: int, text: str) -> None:
