@@ -10,9 +10,9 @@ from collections.abc import Callable, Iterator, Sequence
 from datetime import timedelta
 from typing import TYPE_CHECKING, Generic, TypeVar, overload
 
-from embedq.broker.endings import DONE, Ending
+from embedq.broker.dispositions import ACK, Disposition
 from embedq.decisions import Reject, Retry
-from embedq.errors import InvalidOption, shown
+from embedq.errors import InvalidOption, short_repr
 from embedq.workers.verdict import Case, Judge, check_delay
 
 if TYPE_CHECKING:
@@ -92,7 +92,7 @@ class Batch(Sequence[T_co], Generic[T_co]):
         """Say that this one failed with `error`: the retry policy decides, as if it was raised."""
         if not isinstance(error, BaseException):
             raise InvalidOption(
-                f"error={shown(error)} is not an exception",
+                f"error={short_repr(error)} is not an exception",
                 hint="give an exception that was raised or made; batch.reject() takes a text",
                 argument="error",
             )
@@ -102,7 +102,7 @@ class Batch(Sequence[T_co], Generic[T_co]):
         """Say that this one is to be dead-lettered now, for this reason."""
         if not isinstance(reason, str):
             raise InvalidOption(
-                f"reason={shown(reason)} is not a text",
+                f"reason={short_repr(reason)} is not a text",
                 hint="for an exception use batch.fail()",
                 argument="reason",
             )
@@ -110,19 +110,19 @@ class Batch(Sequence[T_co], Generic[T_co]):
 
     def _mark(self, index: int, mark: Mark) -> None:
         if type(index) is not int or not 0 <= index < len(self._marks):
-            raise IndexError(f"this batch has no message {shown(index)}: {len(self)} in all")
+            raise IndexError(f"this batch has no message {short_repr(index)}: {len(self)} in all")
         self._marks[index] = mark
 
     def endings(
-        self, cases: Sequence[Case], judge: Judge, rest: Callable[[int], Ending]
-    ) -> list[Ending]:
+        self, cases: Sequence[Case], judge: Judge, rest: Callable[[int], Disposition]
+    ) -> list[Disposition]:
         """Return the ending of each message; `rest(index)` for those nothing was said about."""
-        found: list[Ending] = []
+        found: list[Disposition] = []
         for index, (mark, case) in enumerate(zip(self._marks, cases, strict=True)):
             if mark is None:
                 found.append(rest(index))
             elif isinstance(mark, str):
-                found.append(DONE)
+                found.append(ACK)
             else:
                 found.append(judge.raised(mark, case))
         return found

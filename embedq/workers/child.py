@@ -12,17 +12,17 @@ from __future__ import annotations
 
 import faulthandler
 import os
+import pkgutil
 import signal
 import sys
 import threading
 import traceback
-from collections.abc import MutableSequence, Sequence
+from collections.abc import MutableSequence
 from contextlib import suppress
 from multiprocessing.connection import Connection
 from types import FrameType
 from typing import Final, NamedTuple
 
-from embedq.broker.leases import Lease
 from embedq.errors import EmbedqError
 from embedq.ipc.remote import RemoteDesk
 from embedq.workers.board import Board, Order
@@ -32,7 +32,7 @@ from embedq.workers.memory import resident
 from embedq.workers.process_tree import descendants, send_signal
 from embedq.workers.reference import Reference
 from embedq.workers.reports import Note, Reports, WorkerEvents
-from embedq.workers.runner import Pairs, Runner, released
+from embedq.workers.runner import Runner
 from embedq.workers.signals import install_handler
 from embedq.workers.solo import SoloCrew
 from embedq.workers.spec import Consumers, ConsumerSpec
@@ -61,6 +61,7 @@ class Orders(NamedTuple):
     boss: bytes
     max_messages: int | None = None
     max_rss: int | None = None  # bytes
+    setup: tuple[str, ...] = ()
 
 
 class Lines(NamedTuple):
@@ -98,31 +99,6 @@ def main(orders: Orders, lines: Lines) -> None:
     worker.run()
 
 
-class Sheet:
-    """Where a worker notes what it is at."""
-
-    def __init__(self, desk: RemoteDesk, board: Board) -> None:
-        self._desk = desk
-        self._board = board
-
-    def started(self, leases: Sequence[Lease], deadline: float | None) -> None:
-        """A handler is about to get these messages; it must end by then."""
-        self._desk.started(*leases)
-        self._board.busy = len(leases)
-        if deadline is not None:
-            self._board.until = deadline
-
-    def ended(self, pairs: Pairs) -> None:
-        """A handler has ended, and so its messages will."""
-        board = self._board
-        board.until = 0.0
-        board.busy = 0
-        self._desk.ended(pairs)
-        given_back = released(pairs)
-        board.released += given_back
-        board.finished += len(pairs) - given_back
-
-
 class Worker:
     """A worker process that is connected and has its handler."""
 
@@ -133,11 +109,15 @@ class Worker:
         self._reports = reports
         self._asked = False
         self._patience = threading.Event()
+        for name in orders.setup:
+            pkgutil.resolve_name(name)()
         spec, consumers = find(orders.reference)
+        self._hooks = consumers.hooks
         desk = self._desk = self._make_desk(consumers)
         desk.open(CONNECT_S)
-        self._crew = self._make_crew(spec, desk)
         HERE.desk = desk
+        self._hooks.run_start()
+        self._crew = self._make_crew(spec, desk)
         install_handler(signal.SIGTERM, self._on_term)
         install_handler(signal.SIGUSR2, self._on_order)
 
@@ -158,8 +138,11 @@ class Worker:
     def _make_crew(self, spec: ConsumerSpec, desk: RemoteDesk) -> SoloCrew:
         group = desk.group(desk.declare(spec.queue, {}), spec.group)
         if spec.retry is not None:
-            group.most = spec.retry.stored_max_attempts
-        runner = Runner(desk, group, spec)
+            group.max_attempts_override = spec.retry.stored_max_attempts
+        runner = Runner(desk, group, spec, hooks=self._hooks)
+        runner.failure_log.write = lambda text, fields: self._reports.tell(
+            Note("log", text, fields=fields)
+        )
         sheet = Sheet(desk, self._board)
         return SoloCrew(runner, group, desk, sheet, after=self._look_at_myself)
 
@@ -170,6 +153,8 @@ class Worker:
         try:
             self._crew.serve()
         finally:
+            self._crew.runner.failure_log.flush()
+            self._hooks.run_stop()
             self._desk.close()
             self._reports.close(_TELL_S)
 

@@ -12,14 +12,15 @@ from collections.abc import Iterable, Sequence
 from contextlib import suppress
 from typing import TYPE_CHECKING
 
+from embedq.broker.backend import Backend
 from embedq.broker.host import MEMORY
-from embedq.broker.port import DeskPort
 from embedq.errors import StorageError, UsageError
 from embedq.ipc.address import is_address
 from embedq.policy import Rng
 from embedq.workers.bell import Bell
 from embedq.workers.drain import Drain, Report
 from embedq.workers.here import is_worker
+from embedq.workers.hooks import Hooks
 from embedq.workers.loop import LoopCrew, LoopThread
 from embedq.workers.runner import Runner
 from embedq.workers.spec import Companion, Consumers, ConsumerSpec
@@ -43,7 +44,7 @@ class ConsumerRunner:
 
     def __init__(
         self,
-        desk: DeskPort,
+        desk: Backend,
         specs: Iterable[ConsumerSpec] = (),
         *,
         loop: asyncio.AbstractEventLoop | None = None,
@@ -53,6 +54,7 @@ class ConsumerRunner:
         self._desk = desk
         self._waiting = list(specs)
         self._companions = list(specs.companions) if isinstance(specs, Consumers) else []
+        self._hooks = specs.hooks if isinstance(specs, Consumers) else Hooks()
         self._loop = loop
         self._rng = rng
         self._employer = employer
@@ -86,6 +88,8 @@ class ConsumerRunner:
                 "this is a worker process: it runs the handler that it was started for",
                 hint="start the broker in the application",
             )
+        if not self._started:
+            self._hooks.run_start()
         with self._lock:
             self._started = True
             specs, self._waiting = self._waiting, []
@@ -125,8 +129,8 @@ class ConsumerRunner:
         self._desk.record_crashes()
         group = self._desk.group(self._desk.declare(spec.queue, {}), spec.group)
         if spec.retry is not None:
-            self._desk.bound_attempts(group, spec.retry.stored_max_attempts)
-        runner = Runner(self._desk, group, spec, self._rng)
+            self._desk.set_max_attempts(group, spec.retry.stored_max_attempts)
+        runner = Runner(self._desk, group, spec, self._rng, self._hooks)
         crew = self._make(spec, runner)
         with self._lock:
             if self._drain is not None:
@@ -221,6 +225,10 @@ class ConsumerRunner:
         report = Report(0, 0, self.stuck, 0.0)  # should the drain itself fail
         try:
             report = drain.run(grace_s)
+            for crew in self.crews:
+                crew.runner.failure_log.flush()
+            if self._started:
+                self._hooks.run_stop()
         finally:
             self._report = report
             self._ended.set()

@@ -9,13 +9,10 @@ from __future__ import annotations
 
 from collections.abc import Callable
 from importlib import import_module
-from typing import TYPE_CHECKING, Final, Protocol, cast
+from typing import Any, Final, Protocol, cast
 
-from embedq.errors import InvalidOption, shown
+from embedq.errors import InvalidOption, short_repr
 from embedq.workers.signature import is_async
-
-if TYPE_CHECKING:
-    from embedq.workers.runner import Pairs, Run, Runner
 
 #: Where the harness for Spark is.
 SPARK: Final = "embedq.spark.consuming"
@@ -28,7 +25,7 @@ class Harness(Protocol):
         """Return what is to be called with body and delivery in the place of `function`."""
         ...
 
-    def call(self, runner: Runner, run: Run, handler: Callable[[], object]) -> Pairs:
+    def call(self, runner: Any, run: Any, handler: Callable[[], object], /) -> list[Any]:  # noqa: ANN401
         """Call the handler and return how its messages end. Raises nothing of the handler's."""
         ...
 
@@ -47,7 +44,7 @@ def spark_harness(factory: object, function: object, pool: object) -> Harness | 
         return None
     if not callable(factory) or isinstance(factory, type):
         raise InvalidOption(
-            f"consumer(spark={shown(factory)}): it is not a function that returns a session",
+            f"consumer(spark={short_repr(factory)}): it is not a function that returns a session",
             hint="write spark=lambda: embedq.spark.session('jobs'), or name such a function",
             argument="spark",
         )

@@ -16,19 +16,19 @@ from collections.abc import Callable, Coroutine, Sequence
 from contextlib import suppress
 from typing import Any, Final
 
-from embedq.broker.endings import RELEASED
-from embedq.broker.leases import Lease
-from embedq.broker.port import DeskPort
+from embedq.broker.backend import Backend
+from embedq.broker.dispositions import RELEASED
+from embedq.broker.state import Lease
 from embedq.workers.bell import Bell
+from embedq.workers.claims import Backoff
 from embedq.workers.runner import Pairs, Run, Runner, Why, released
 from embedq.workers.supervision import (
     run_with_restart,
 )
-from embedq.workers.threads import NOTICE_S, guarded, running_loop
+from embedq.workers.threads import NOTICE_S, running_loop
 
 #: Seconds without an answer after which a loop counts as blocked by a handler.
 BLOCKED_S: Final = 5.0
-_PAUSES_S: Final = (0.05, 5.0)
 _RECOVERY_S: Final = 0.25
 _STACK_FRAMES: Final = 12
 #: Seconds after which a loop whose tasks were all cancelled is not about to end.
@@ -41,7 +41,7 @@ class LoopCrew:
     def __init__(self, runner: Runner, bell: Bell, loop: asyncio.AbstractEventLoop) -> None:
         self.runner = runner
         self.spec = runner.spec
-        self.desk: DeskPort = runner.desk
+        self.desk: Backend = runner.desk
         self.bell = bell
         self.closed = False
         self.ended = False
@@ -94,7 +94,7 @@ class LoopCrew:
                     self._something.clear()
                     free = 0 if self.closed or self._claiming else self._free()
                     if self._done:
-                        await self._settle_and_claim(free)
+                        await self._settle_finished(free)
                     elif free:
                         self._claiming = self._loop.create_task(self._claim(free))
                     else:
@@ -124,7 +124,7 @@ class LoopCrew:
     def _free(self) -> int:
         return self.spec.concurrency - len(self._runs)
 
-    async def _settle_and_claim(self, free: int) -> None:
+    async def _settle_finished(self, free: int) -> None:
         pairs, self._done = self._done, []
         try:
             leases = await self._exchange(pairs, free, 0.0)
@@ -149,23 +149,24 @@ class LoopCrew:
 
     async def _exchange(self, pairs: Pairs, most: int, timeout: float | None) -> Sequence[Lease]:
         """Settle and claim; what fails for a while is tried again until it is done."""
-        pause = _PAUSES_S[0]
+        backoff = None
         while True:
             try:
                 if most and not self.closed:
                     group = self.runner.group
-                    got = await self.desk.aexchange(group, pairs, most, timeout=timeout, keep=True)
+                    got = await self.desk.asettle_and_claim(
+                        group, pairs, most, timeout=timeout, auto_renew=True
+                    )
                     return got.leases
                 await self.desk.asettle(pairs)
                 return ()
             except Exception as error:  # noqa: BLE001 - told; the pump must survive it
-                if self.runner.gone_wrong(error):
-                    self.closed = True
-                    return ()
-            await asyncio.sleep(pause)
-            pause = min(2 * pause, _PAUSES_S[1])
-
-    # ------------------------------------------------------------------------- the tasks
+                backoff = backoff or Backoff(self.runner)
+                delay = backoff.next_delay(error, closed=self.closed)
+            if delay is None:
+                self.closed = True
+                return ()
+            await asyncio.sleep(delay)
 
     def _launch(self, leases: Sequence[Lease]) -> None:
         if self.closed:
@@ -176,7 +177,7 @@ class LoopCrew:
         alive = self._pulse.thread.is_alive
         for index, lease in enumerate(leases):
             try:
-                self.desk.keep(lease, alive)
+                self.desk.auto_renew(lease, alive)
                 run = Run((lease,))
                 self._runs[run] = self._loop.create_task(self._handle(run))
             except Exception:
@@ -199,6 +200,7 @@ class LoopCrew:
     def _ended(self, pairs: Pairs) -> None:
         self._done += pairs
         self._wake()
+        self.runner.failure_log.record(pairs)
         given_back = released(pairs)
         self.released += given_back
         self.finished += len(pairs) - given_back
@@ -211,7 +213,7 @@ class LoopCrew:
             return run.aside
         patience = self._start_patience(run)
         try:
-            value, error = await guarded(runner, arguments)
+            value, error = await runner.await_handler(arguments)
         except asyncio.CancelledError as cancelled:
             if run.why == "timeout":
                 return runner.given_up(run, "timeout")

@@ -25,6 +25,7 @@ from typing import Any, Final, Protocol
 
 from embedq.ipc.calls import WorkerDeath
 from embedq.workers.bell import Bell
+from embedq.workers.failure_log import write_record
 from embedq.workers.here import UNGUARDED
 from embedq.workers.reports import Note
 from embedq.workers.runner import Runner
@@ -73,6 +74,7 @@ class ProcessCrew:
     """The worker processes of one consumer."""
 
     def __init__(self, runner: Runner, employer: Employer, bell: Bell) -> None:
+        self.runner = runner
         self.spec = runner.spec
         self.stuck = 0
         self.notice_s = 0.0
@@ -80,7 +82,7 @@ class ProcessCrew:
         self._employer = employer
         self._bell = bell
         self._tell = runner.tell
-        self._emit = runner.desk.events.emit
+        self._forward_event = runner.desk.events.emit
         self._monotonic = runner.desk.monotonic
         self._told = self._done = _GO_ON
         self._given_up = False
@@ -174,7 +176,7 @@ class ProcessCrew:
         try:
             with _spawn_lock, _allow_children(), _valid_working_directory(self._directories):
                 _hold_back_interrupts()
-                seat.start()
+                seat.start(self.runner.hooks.worker_setup)
         except Exception as error:  # noqa: BLE001 - reported, then retried with backoff
             self._refused(seat, f"cannot spawn the process: {type(error).__name__}: {error}")
             self._later(seat, failed=True)
@@ -208,7 +210,9 @@ class ProcessCrew:
     def _take(self, seat: Seat, note: Note) -> None:
         """Take in what a worker says."""
         if note.what == "event":
-            self._emit(note.text, times=1, **dict(note.fields))
+            self._forward_event(note.text, times=1, **dict(note.fields))
+        elif note.what == "log":
+            write_record(note.text, note.fields)
         elif note.what == "recycle":
             seat.recycle_for = note.text
         elif note.what == "refused":

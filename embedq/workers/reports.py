@@ -37,8 +37,6 @@ class Note(msgspec.Struct, frozen=True, array_like=True):
 
     what: str
     text: str = ""
-    finished: int = 0
-    released: int = 0
     fields: Mapping[str, object] = {}
 
 
@@ -85,7 +83,7 @@ class WorkerEvents(RemoteEvents):
     """
 
     def __init__(self, reports: Reports) -> None:
-        super().__init__(SystemClock(), _ask_nobody)
+        super().__init__(SystemClock(), lambda _names: None)
         self._reports = reports
 
     def wanted(self, name: str) -> bool:
@@ -95,7 +93,7 @@ class WorkerEvents(RemoteEvents):
     def on(self, name: str, listener: Listener, *, queue: str | None = None) -> Callable[[], None]:
         """Check what is asked; nobody is called here. Raises InvalidOption."""
         check_listener(name, listener, queue)
-        return _nothing
+        return lambda: None
 
     def hear(self, notice: Notice) -> None:
         """The host was not asked for anything."""
@@ -103,11 +101,3 @@ class WorkerEvents(RemoteEvents):
     def _enqueue(self, notice: Notice) -> None:
         fields = self._redact(notice).fields
         self._reports.tell(Note("event", notice.name, fields=dict(fields)))
-
-
-def _ask_nobody(_names: list[str]) -> None:
-    """The host is not asked for its events: it tells the application."""
-
-
-def _nothing() -> None:
-    """Nothing was begun that could be ended."""

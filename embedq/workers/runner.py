@@ -11,14 +11,15 @@ import threading
 from collections.abc import Callable, Sequence
 from contextlib import suppress
 from dataclasses import replace
+from functools import partial
 from types import AsyncGeneratorType, CoroutineType, GeneratorType, TracebackType
 from typing import Any, Final, Literal
 
+from embedq.broker.backend import Backend, GroupHandle
 from embedq.broker.delivery import Delivery
-from embedq.broker.endings import DONE, RELEASED, Ending, Failed, Rejected
-from embedq.broker.leases import Lease
-from embedq.broker.port import DeskPort, GroupPort
-from embedq.broker.redaction import hider
+from embedq.broker.dispositions import ACK, RELEASED, Disposition, Nack, Rejected
+from embedq.broker.redaction import safe_redactor
+from embedq.broker.state import Lease
 from embedq.errors import (
     EmbedqError,
     ForkedBroker,
@@ -31,13 +32,15 @@ from embedq.lifecycle import Outcome
 from embedq.payload import decode
 from embedq.policy import RetryPolicy, Rng
 from embedq.workers.batches import Batch
+from embedq.workers.failure_log import FailureLog
 from embedq.workers.forked import end_child
 from embedq.workers.harness import SPARK
+from embedq.workers.hooks import Hooks
 from embedq.workers.spec import ConsumerSpec
 from embedq.workers.verdict import Case, Judge, describe
 
 Why = Literal["timeout", "drain"]
-Pairs = list[tuple[Lease, Ending]]
+Pairs = list[tuple[Lease, Disposition]]
 
 _TEXT_CHARS: Final = 200
 #: Seconds until a message is tried again that we failed to run.
@@ -101,14 +104,21 @@ class Runner:
     """Runs the handler of one consumer. Safe to use from any thread."""
 
     def __init__(
-        self, desk: DeskPort, group: GroupPort, spec: ConsumerSpec, rng: Rng | None = None
+        self,
+        desk: Backend,
+        group: GroupHandle,
+        spec: ConsumerSpec,
+        rng: Rng | None = None,
+        hooks: Hooks | None = None,
     ) -> None:
         self.desk = desk
         self.group = group
         self.spec = spec
         self.judge = Judge(spec.retry or RetryPolicy(), rng)
+        self.hooks = hooks or Hooks()
+        self.failure_log = FailureLog(desk, spec)
         self._type = spec.body_type
-        self._call = spec.signature.call
+        self._call: Callable[..., Any] = spec.signature.call
         self._harness = spec.harness
         self._wants_delivery = spec.signature.wants_delivery
         self._pid = os.getpid()
@@ -120,17 +130,33 @@ class Runner:
         arguments = self.open(run)
         if arguments is None:
             return run.aside
+        call = partial(self.hooks.call, self._call) if self.hooks.around else self._call
         if self._harness is not None:
-            return self._harness.call(self, run, lambda: self._call(*arguments))
+            return self._harness.call(self, run, lambda: call(*arguments))
         try:
-            value = self._call(*arguments)
+            value = call(*arguments)
         except BaseException as error:  # noqa: BLE001 - whatever a handler raises is its message's
             return self.raised(run, error)
         return self.returned(run, value)
 
-    def awaitable(self, arguments: tuple[Any, Any]) -> Any:  # noqa: ANN401 - what it returns
-        """Call an `async def` handler: what comes back is to be awaited."""
-        return self._call(*arguments)
+    async def await_handler(self, arguments: tuple[Any, Any]) -> tuple[Any, BaseException | None]:
+        """Await an `async def` handler and return (result, exception).
+
+        Exceptions are returned because SystemExit or KeyboardInterrupt would stop the event loop.
+        """
+        try:
+            if self.hooks.around:
+                return await self.hooks.acall(self._call, *arguments), None
+            return await self._call(*arguments), None
+        except BaseException as error:
+            import asyncio  # noqa: PLC0415 - only async consumers load it
+
+            if not isinstance(error, asyncio.CancelledError):
+                return None, error
+            task = asyncio.current_task()
+            if task is not None and task.cancelling():
+                raise
+            return None, RuntimeError("the handler awaited a cancelled task or future")
 
     def open(self, run: Run) -> tuple[Any, Any] | None:
         """Decode the messages of a run; None: there is nothing to call the handler with."""
@@ -187,9 +213,9 @@ class Runner:
         """Return the endings of a run whose handler returned."""
         if value is None and run.batch is None and not run.deliveries:
             self._check_fork()
-            return [(run.leases[0], DONE)]
+            return [(run.leases[0], ACK)]
         if value is None:
-            return self._pairs(run, lambda _: DONE)
+            return self._pairs(run, lambda _: ACK)
         unfinished = _unfinished(value)
         if unfinished is not None:
             return self.raised(run, _not_run(self.spec, unfinished))
@@ -203,7 +229,7 @@ class Runner:
             return self._pairs(run, lambda _: RELEASED)
         told = describe(error)
         # Hidden before it is cut: half a secret matches no pattern.
-        text = f"{told.type}: {hider(self.desk.redact)(told.message)[:_TEXT_CHARS]}"
+        text = f"{told.type}: {safe_redactor(self.desk.redact)(told.message)[:_TEXT_CHARS]}"
         self._tell_about(run, "handler_failed", attempt=_attempt(run), error=text)
         pairs = self._pairs(run, lambda lease: self.judge.raised(error, self.case(lease)))
         return [(lease, _timed_out(ending)) for lease, ending in pairs] if run.why else pairs
@@ -219,7 +245,7 @@ class Runner:
         """Return the endings of messages that a defect of ours kept from being handled."""
         with suppress(Exception):  # The messages must be settled even if reporting fails.
             self.gone_wrong(RuntimeError(f"running a handler failed: {error!r}"[:_TEXT_CHARS]))
-        return [(lease, Failed(describe(error), _DEFECT_S)) for lease in leases]
+        return [(lease, Nack(describe(error), _DEFECT_S)) for lease in leases]
 
     def look_at_leases(self, run: Run) -> None:
         """Tell a handler whose message is no longer its own: purged, cancelled, settled by id."""
@@ -268,7 +294,7 @@ class Runner:
             return True
         return isinstance(error, StorageError) and not error.retryable
 
-    def _pairs(self, run: Run, rest: Callable[[Lease], Ending]) -> Pairs:
+    def _pairs(self, run: Run, rest: Callable[[Lease], Disposition]) -> Pairs:
         """Pair the messages with their endings, without those the handler has settled itself."""
         self._check_fork()
         leases = run.leases
@@ -288,7 +314,7 @@ class Runner:
         age_ms = self.desk.now_ms() - lease.message.put_at
         return Case(lease.attempt, lease.max_attempts, age_ms / 1000)
 
-    def _undecoded(self, lease: Lease, error: BaseException) -> Ending:
+    def _undecoded(self, lease: Lease, error: BaseException) -> Disposition:
         self._check_fork()
         if isinstance(error, InvalidPayload):
             return self.judge.undecodable(error)
@@ -334,8 +360,8 @@ def _not_run(spec: ConsumerSpec, what: str) -> TypeError:
     )
 
 
-def _timed_out(ending: Ending) -> Ending:
-    if isinstance(ending, Failed | Rejected):
+def _timed_out(ending: Disposition) -> Disposition:
+    if isinstance(ending, Nack | Rejected):
         return replace(ending, outcome=Outcome.TIMED_OUT)
     return ending
 

@@ -10,10 +10,10 @@ import multiprocessing
 import os
 import secrets
 import signal
-from collections.abc import Callable, Iterator
+from collections.abc import Callable, Iterator, Sequence
 from multiprocessing.connection import Connection
 from pathlib import Path
-from typing import TYPE_CHECKING, Any, Final, NamedTuple
+from typing import Any, Final, NamedTuple
 
 import msgspec
 
@@ -21,7 +21,7 @@ from embedq.ipc.calls import WorkerDeath
 from embedq.ipc.liveness import has_ended, watch_process
 from embedq.ipc.remains import DRAIN, TIMEOUT
 from embedq.storage.lastwords import parsed
-from embedq.workers import child
+from embedq.workers import worker_process
 from embedq.workers.board import CELLS, Board, Order
 from embedq.workers.here import PREFIX
 from embedq.workers.memory import resident
@@ -29,9 +29,6 @@ from embedq.workers.process_tree import descendants, send_signal
 from embedq.workers.reference import refer
 from embedq.workers.reports import Note
 from embedq.workers.spec import ConsumerSpec
-
-if TYPE_CHECKING:
-    from embedq.workers.pool import Employer
 
 #: Seconds between the three ways to end a handler that is late: exception, TERM, KILL.
 STEP_S: Final = 0.75
@@ -99,12 +96,12 @@ class Seat:
 
     # ------------------------------------------------------------------------- its life
 
-    def start(self) -> None:
+    def start(self, setup: Sequence[str] = ()) -> None:
         """Spawn a worker. Raises OSError if the system has no room for it."""
         spec, desk = self._spec, self._desk
         self._session = secrets.token_bytes(16)
         name = f"{PREFIX}{spec.name}-{self.number}"
-        orders = child.Orders(
+        orders = worker_process.Orders(
             path=str(Path(desk.path).absolute()),
             reference=refer(spec.function, spec.queue, spec.group, spec.name)._replace(
                 ordinal=spec.ordinal
@@ -114,13 +111,14 @@ class Seat:
             boss=desk.token,
             max_messages=spec.max_messages,
             max_rss=spec.max_rss,
+            setup=tuple(setup),
         )
         context = multiprocessing.get_context("spawn")
         self._board = Board(context.RawArray("d", CELLS))
         self._pipe, pipe = context.Pipe()
         self._fatal, fatal = context.Pipe(duplex=False)
-        lines = child.Lines(pipe, fatal, self._board.cells)
-        process = context.Process(target=child.main, args=(orders, lines), name=name)
+        lines = worker_process.Lines(pipe, fatal, self._board.cells)
+        process = context.Process(target=worker_process.main, args=(orders, lines), name=name)
         # The pool may be one of a daemon; and handlers may have processes of their own.
         process.daemon = False
         try:

@@ -18,7 +18,6 @@ from typing import Any, Final, Protocol, Self
 from embedq.workers.drain import Report
 
 SIGNALS: Final = (signal.SIGTERM, signal.SIGINT)
-_LOOK_S: Final = 0.5
 
 Handler = Callable[[int, FrameType | None], Any]
 

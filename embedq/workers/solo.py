@@ -13,16 +13,17 @@ from __future__ import annotations
 
 import contextvars
 from collections import deque
-from collections.abc import Callable, Coroutine, Sequence
+from collections.abc import Callable, Sequence
 from contextlib import ExitStack
-from typing import TYPE_CHECKING, Any, Final, Protocol
+from typing import TYPE_CHECKING, Final
 
-from embedq.broker.endings import RELEASED
-from embedq.broker.leases import Lease
-from embedq.broker.waiting import Waiter
+from embedq.broker.dispositions import RELEASED
+from embedq.broker.state import Lease, Waiter
 from embedq.ipc.handles import RemoteGroup
 from embedq.ipc.remote import RemoteDesk
 from embedq.ipc.traffic import Fetch
+from embedq.workers.board import Board
+from embedq.workers.claims import Claimer
 from embedq.workers.process_tree import SubprocessCleanup
 from embedq.workers.runner import Pairs, Run, Runner, released
 
@@ -37,19 +38,31 @@ AHEAD_MOST: Final = 512
 _HALVES: Final = 32
 #: How much one batch changes what is known of the pace.
 _WEIGHT: Final = 0.3
-_PAUSES_S: Final = (0.05, 5.0)
 
 
-class Sheet(Protocol):
-    """Where a worker notes what it is at, for those who look at it from outside."""
+class Sheet:
+    """Where a worker notes what it is at."""
+
+    def __init__(self, desk: RemoteDesk, board: Board) -> None:
+        self._desk = desk
+        self._board = board
 
     def started(self, leases: Sequence[Lease], deadline: float | None) -> None:
-        """A handler is about to get these messages; it must end by then (monotonic seconds)."""
-        ...
+        """A handler is about to get these messages; it must end by then."""
+        self._desk.started(*leases)
+        self._board.busy = len(leases)
+        if deadline is not None:
+            self._board.until = deadline
 
     def ended(self, pairs: Pairs) -> None:
         """A handler has ended, and so its messages will."""
-        ...
+        board = self._board
+        board.until = 0.0
+        board.busy = 0
+        self._desk.ended(pairs)
+        given_back = released(pairs)
+        board.released += given_back
+        board.finished += len(pairs) - given_back
 
 
 class SoloCrew:
@@ -77,6 +90,14 @@ class SoloCrew:
         self._sheet = sheet
         self._after = after
         self._waiter = Waiter()
+        self._claimer = Claimer(
+            runner,
+            self._waiter,
+            is_closed=lambda: self.closed,
+            close=self.close,
+            wait=self._waiter.wait,
+            ahead=True,
+        )
         self._subprocesses = SubprocessCleanup()
         self._started_at = 0.0
         self._run: Run | None = None
@@ -97,25 +118,25 @@ class SoloCrew:
             pairs: Pairs = []
             while not self.closed:
                 leases = self._next(pairs)
-                if leases and self.spec.linger:
-                    leases = self._gather(leases)
                 pairs = self._handle(leases)
                 self._after()
             self._leave(pairs)
 
     def _next(self, pairs: Pairs) -> Sequence[Lease]:
         """Settle what has ended, and return the next messages; those after them may be fetched."""
+        if self.spec.batch is not None:
+            return self._claimer.claim_batch(pairs, self.spec.batch)
         most, halves = self._ahead()
         fetch, self._fetch = self._fetch, None
         leases = () if fetch is None else self._fetched(fetch)
         asked = 0 if fetch is None else fetch.most
         if not leases:
             asked = most
-            leases, pairs = self._exchange(pairs, most), []
+            leases, pairs = self._claimer.settle_and_claim(pairs, most), []
         if halves and not self.closed and (pairs or len(leases) >= asked):
             self._fetch = self._begin(pairs, most)
         elif pairs:
-            self._exchange(pairs, 0)
+            self._claimer.settle(pairs)
         return leases
 
     def _ahead(self) -> tuple[int, bool]:
@@ -123,8 +144,6 @@ class SoloCrew:
 
         As many as are done in AHEAD_S, and one of what is slow.
         """
-        if self.spec.batch is not None:
-            return self.spec.batch, False
         pace = self._pace_s
         if pace is None:
             return 1, False
@@ -137,10 +156,11 @@ class SoloCrew:
             return []
         pairs: Pairs = []
         began = self.desk.monotonic()
-        waiting = deque(self._calls(leases))
+        waiting = deque([leases] if self.spec.batch else [(lease,) for lease in leases])
         while waiting and not self.closed:
             ended = self._call(waiting.popleft())
             self._sheet.ended(ended)
+            self.runner.failure_log.record(ended)
             pairs += ended
         rest = [(lease, RELEASED) for call in waiting for lease in call]
         given_back = released(pairs) + len(rest)
@@ -149,14 +169,6 @@ class SoloCrew:
         if not rest:
             self._note_pace((self.desk.monotonic() - began) / len(leases))
         return [*pairs, *rest]
-
-    def _calls(self, leases: Sequence[Lease]) -> list[Sequence[Lease]]:
-        """Return what goes into one call each. A suspect goes alone, and the others wait (P5)."""
-        if self.spec.batch is None:
-            return [(lease,) for lease in leases]
-        suspects = [(lease,) for lease in leases if lease.is_suspect]
-        others = [lease for lease in leases if not lease.is_suspect]
-        return [*([others] if others else []), *suspects]
 
     def _note_pace(self, seconds: float) -> None:
         pace = self._pace_s
@@ -191,16 +203,13 @@ class SoloCrew:
         context = contextvars.copy_context()
         self._run = run
         try:
-            return context.run(self._run_async if self._is_async else self._run_here, run)
+            return context.run(self._run_async if self._is_async else self.runner.run, run)
         except (HandlerTimeout, WorkerStopped):
             raise
         except BaseException as error:  # noqa: BLE001 - a defect of ours must not end the worker
             return self.runner.defective(run.leases, error)
         finally:
             self._run = None
-
-    def _run_here(self, run: Run) -> Pairs:
-        return self.runner.run(run)
 
     def _run_async(self, run: Run) -> Pairs:
         from asyncio import CancelledError  # noqa: PLC0415  # loaded by serve
@@ -210,7 +219,7 @@ class SoloCrew:
         arguments = self.runner.open(run)
         if arguments is None:
             return run.aside
-        task = loop.create_task(self._guarded(arguments))
+        task = loop.create_task(self.runner.await_handler(arguments))
         run.on_cancel = lambda: loop.call_soon_threadsafe(task.cancel)
         try:
             value, error = loop.run_until_complete(task)
@@ -222,15 +231,6 @@ class SoloCrew:
         if error is not None:
             return self.runner.raised(run, error)
         return self.runner.returned(run, value)
-
-    def _guarded(
-        self, arguments: tuple[Any, Any]
-    ) -> Coroutine[Any, Any, tuple[Any, BaseException | None]]:
-        from embedq.workers.threads import guarded  # noqa: PLC0415  # it loads asyncio
-
-        return guarded(self.runner, arguments)
-
-    # ------------------------------------------------------------- asked from outside
 
     def expire(self) -> None:
         """End the handler that runs, as its time is over. On its own thread: raises in it."""
@@ -276,18 +276,6 @@ class SoloCrew:
 
     # ------------------------------------------------------------------------ claiming
 
-    def _gather(self, leases: Sequence[Lease]) -> Sequence[Lease]:
-        """Wait for more messages of a batch, for as long as it may linger."""
-        found = list(leases)
-        until = self.desk.monotonic() + self.spec.linger
-        most = self.spec.batch or 1
-        while len(found) < most and not self.closed and not found[-1].is_suspect:
-            left = until - self.desk.monotonic()
-            if left <= 0:
-                break
-            found += self._exchange([], most - len(found), left)
-        return found
-
     def _begin(self, pairs: Pairs, most: int) -> Fetch | None:
         """Settle, and let the messages after the next ones come meanwhile."""
         try:
@@ -296,7 +284,7 @@ class SoloCrew:
             if self.runner.gone_wrong(error):
                 self.closed = True
             else:
-                self._exchange(pairs, 0)
+                self._claimer.settle(pairs)
             return None
 
     def _fetched(self, fetch: Fetch) -> Sequence[Lease]:
@@ -307,7 +295,7 @@ class SoloCrew:
             if self.runner.gone_wrong(error):
                 self.closed = True
                 return ()
-            return self._exchange(fetch.pairs, 0)
+            return self._claimer.settle_and_claim(fetch.pairs, 0)
 
     def _leave(self, pairs: Pairs) -> None:
         """Settle the last messages, and give back what was fetched and not begun."""
@@ -316,31 +304,7 @@ class SoloCrew:
         self.released += len(rest)
         pairs = [*pairs, *((lease, RELEASED) for lease in rest)]
         if pairs:
-            self._exchange(pairs, 0)
-
-    def _exchange(self, pairs: Pairs, most: int, timeout: float | None = None) -> Sequence[Lease]:
-        """Settle and claim; what fails for a while is tried again until it is done."""
-        pause = _PAUSES_S[0]
-        while True:
-            try:
-                if most and not self.closed:
-                    got = self.desk.exchange(
-                        *(self._group, pairs, most),
-                        timeout=timeout,
-                        waiter=self._waiter,
-                        keep=True,
-                        ahead=True,
-                    )
-                    return got.leases
-                if pairs:
-                    self.desk.settle(pairs)
-                return ()
-            except Exception as error:  # noqa: BLE001 - told; the worker must survive it
-                if self.runner.gone_wrong(error):
-                    self.closed = True
-                    return ()
-            self._waiter.wait(pause)
-            pause = min(2 * pause, _PAUSES_S[1])
+            self._claimer.settle(pairs)
 
 
 class HandlerTimeout(TimeoutError):

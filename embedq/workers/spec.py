@@ -18,12 +18,13 @@ from typing import Any, ClassVar, Final, Protocol
 
 from embedq.broker.redaction import Redact
 from embedq.clock import parse_duration
-from embedq.errors import DuplicateConsumer, InvalidOption, shown
+from embedq.errors import DuplicateConsumer, InvalidOption, short_repr
 from embedq.limits import LIMITS
 from embedq.names import check_group_name, check_queue_name
 from embedq.payload import unsupported_type
 from embedq.policy import RetryPolicy
 from embedq.workers.harness import Harness, spark_harness
+from embedq.workers.hooks import Hooks
 from embedq.workers.reference import refer
 from embedq.workers.signature import Signature, described, read_signature
 
@@ -256,7 +257,9 @@ def _flag(argument: str, value: object) -> None:
 
 def _refused(argument: str, value: object, wanted: str, hint: str | None = None) -> InvalidOption:
     return InvalidOption(
-        f"consumer({argument}={shown(value)}): it is not {wanted}", hint=hint, argument=argument
+        f"consumer({argument}={short_repr(value)}): it is not {wanted}",
+        hint=hint,
+        argument=argument,
     )
 
 
@@ -294,6 +297,7 @@ class Consumers:
         self.redact = redact
         #: What starts and stops with them.
         self.companions: list[Companion] = []
+        self.hooks = Hooks()
         self._all.add(self)
         self._lock = threading.Lock()
         self._by_group: dict[tuple[str, str], list[ConsumerSpec]] = {}

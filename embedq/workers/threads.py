@@ -11,15 +11,16 @@ import contextvars
 import threading
 from collections.abc import Callable, Sequence
 from contextlib import suppress
-from typing import Any, Final
+from typing import Final
 
-from embedq.broker.endings import RELEASED
-from embedq.broker.leases import Lease
-from embedq.broker.port import DeskPort
-from embedq.broker.waiting import Waiter
+from embedq.broker.backend import Backend
+from embedq.broker.dispositions import RELEASED
+from embedq.broker.state import Lease, Waiter
 from embedq.workers.bell import Bell
+from embedq.workers.claims import Claimer
 from embedq.workers.runner import Pairs, Run, Runner, Why, released
 from embedq.workers.supervision import (
+    MIN_BACKOFF_S,
     run_with_restart,
 )
 
@@ -27,19 +28,16 @@ from embedq.workers.supervision import (
 NOTICE_S: Final = 1.0
 #: Threads of one consumer that may be stuck before slots are no longer replaced.
 STUCK_MAX: Final = 100
-_PAUSES_S: Final = (0.05, 5.0)
-#: How often settling is tried again once the crew is to end.
-_LAST_TRIES: Final = 10
 
 
 class Slot:
     """One thread of a consumer, and what it is at."""
 
-    __slots__ = ("run", "thread", "waiter")
+    __slots__ = ("claimer", "run", "thread")
 
-    def __init__(self, work: Callable[[Slot], object], name: str) -> None:
+    def __init__(self, work: Callable[[Slot], object], claimer: Claimer, name: str) -> None:
         self.run: Run | None = None
-        self.waiter = Waiter()
+        self.claimer = claimer
         context = contextvars.copy_context()
         self.thread = threading.Thread(
             target=context.run, args=(work, self), name=name, daemon=True
@@ -54,7 +52,7 @@ class ThreadCrew:
     ) -> None:
         self.runner = runner
         self.spec = runner.spec
-        self.desk: DeskPort = runner.desk
+        self.desk: Backend = runner.desk
         self.bell = bell
         #: Messages whose handlers have ended, and messages given back unfinished.
         self.finished = 0
@@ -66,7 +64,6 @@ class ThreadCrew:
         self._slots: list[Slot] = []
         self._lock = threading.Lock()
         self._closing = threading.Event()
-        self._never = threading.Event()
         self._number = 0
 
     # ------------------------------------------------------------------------ slots
@@ -80,7 +77,11 @@ class ThreadCrew:
     def _add_slot(self) -> None:
         self._number += 1
         name = f"embedq-{self.spec.name}-{self._number}"
-        slot = Slot(self._work, name)
+        closing = self._closing
+        claimer = Claimer(
+            self.runner, Waiter(), is_closed=closing.is_set, close=closing.set, wait=closing.wait
+        )
+        slot = Slot(self._work, claimer, name)
         self._slots.append(slot)
         try:
             slot.thread.start()
@@ -140,7 +141,7 @@ class ThreadCrew:
     def _leave(self, slot: Slot, pairs: Pairs) -> None:
         try:
             if pairs:
-                self._exchange(slot, pairs, 0)
+                slot.claimer.settle(pairs)
         finally:
             with self._lock:
                 if slot in self._slots:
@@ -154,7 +155,7 @@ class ThreadCrew:
         """
         with suppress(Exception):  # The replacement matters more than the report.
             self.runner.gone_wrong(RuntimeError(f"consumer thread failed with {error!r}"))
-        self._closing.wait(_PAUSES_S[0])
+        self._closing.wait(MIN_BACKOFF_S)
 
         def replace() -> None:
             with self._lock:
@@ -170,7 +171,7 @@ class ThreadCrew:
         deadline = None if timeout is None else self.desk.monotonic() + timeout
         run = Run(leases, deadline)
         for lease in leases:
-            self.desk.keep(lease, slot.thread.is_alive)
+            self.desk.auto_renew(lease, slot.thread.is_alive)
         slot.run = run
         if self._is_watched:
             self.bell.wake_watch()
@@ -189,6 +190,7 @@ class ThreadCrew:
         return pairs
 
     def _count_ended(self, pairs: Pairs) -> None:
+        self.runner.failure_log.record(pairs)
         given_back = released(pairs)
         with self._lock:
             self.released += given_back
@@ -201,7 +203,9 @@ class ThreadCrew:
             return run.aside
         assert self._loop is not None  # noqa: S101 - else run() is called
         try:
-            future = asyncio.run_coroutine_threadsafe(guarded(self.runner, arguments), self._loop)
+            future = asyncio.run_coroutine_threadsafe(
+                self.runner.await_handler(arguments), self._loop
+            )
             run.on_cancel = future.cancel
             if run.why is not None:
                 future.cancel()
@@ -216,66 +220,9 @@ class ThreadCrew:
 
     def _next(self, slot: Slot, pairs: Pairs) -> Sequence[Lease]:
         """Settle `pairs` and wait for the next messages; empty when the crew is closed."""
-        batch = self.spec.batch
-        leases = self._exchange(slot, pairs, batch or 1)
-        if batch is None or not leases:
-            return leases
-        suspect = next((lease for lease in leases if lease.is_suspect), None)
-        if suspect is not None and len(leases) > 1:
-            # It may have ended the last host: alone it takes no others with it (P5).
-            rest: Pairs = [(lease, RELEASED) for lease in leases if lease is not suspect]
-            self._exchange(slot, rest, 0)
-            return [suspect]
-        if self.spec.linger and suspect is None:
-            return self._gather(slot, list(leases), batch)
-        return leases
-
-    def _gather(self, slot: Slot, leases: list[Lease], batch: int) -> list[Lease]:
-        """Wait for more messages of a batch, for as long as it may linger."""
-        for lease in leases:
-            self.desk.keep(lease, slot.thread.is_alive)
-        until = self.desk.monotonic() + self.spec.linger
-        while len(leases) < batch and not self.closed:
-            left = until - self.desk.monotonic()
-            if left <= 0:
-                break
-            more = self._exchange(slot, [], batch - len(leases), timeout=left)
-            for lease in more:
-                self.desk.keep(lease, slot.thread.is_alive)
-            leases += more
-        return leases
-
-    def _exchange(
-        self, slot: Slot, pairs: Pairs, most: int, timeout: float | None = None
-    ) -> Sequence[Lease]:
-        """Settle and claim; what fails for a while is tried again until it is done."""
-        desk, pause, last_tries = self.desk, _PAUSES_S[0], _LAST_TRIES
-        while True:
-            try:
-                if most and not self.closed:
-                    got = desk.exchange(
-                        *(self.runner.group, pairs, most),
-                        timeout=timeout,
-                        waiter=slot.waiter,
-                        keep=True,
-                    )
-                    return got.leases
-                if pairs:
-                    desk.settle(pairs)
-                return ()
-            except Exception as error:  # noqa: BLE001 - told; a slot must survive it
-                if self.runner.gone_wrong(error):
-                    self._closing.set()
-                    return ()
-            if not self._closing.wait(pause):
-                pause = min(2 * pause, _PAUSES_S[1])
-            elif last_tries:
-                last_tries -= 1
-                self._never.wait(_PAUSES_S[0])
-            else:
-                return ()  # the broker gives them back when it closes
-
-    # ----------------------------------------------------------------- losing patience
+        if self.spec.batch is None:
+            return slot.claimer.settle_and_claim(pairs, 1)
+        return slot.claimer.claim_batch(pairs, self.spec.batch)
 
     def check(self, now: float) -> None:
         """End what has run for longer than its timeout, in two steps; see who lost a lease.
@@ -311,7 +258,7 @@ class ThreadCrew:
         if not self.closed:
             self._replace(stuck)
         self._count_ended(pairs)
-        self._exchange(slot, pairs, 0)
+        slot.claimer.settle(pairs)
         self.bell.ring()
         return True
 
@@ -340,7 +287,7 @@ class ThreadCrew:
         """Claim nothing more; slots end when their handlers do."""
         self._closing.set()
         with self._lock:
-            waiters = [slot.waiter for slot in self._slots]
+            waiters = [slot.claimer.waiter for slot in self._slots]
         self.desk.cancel_wait(*waiters)
 
     def cancel(self) -> None:
@@ -367,19 +314,3 @@ def running_loop() -> asyncio.AbstractEventLoop | None:
         return asyncio.get_running_loop()
     except RuntimeError:
         return None
-
-
-async def guarded(runner: Runner, arguments: tuple[Any, Any]) -> tuple[Any, BaseException | None]:
-    """Await an async handler; return its value, or what it raised.
-
-    SystemExit and KeyboardInterrupt would leave the loop with everything else that runs on it.
-    """
-    try:
-        return await runner.awaitable(arguments), None
-    except asyncio.CancelledError:
-        task = asyncio.current_task()
-        if task is not None and task.cancelling():
-            raise
-        return None, RuntimeError("the handler awaited something that was cancelled")
-    except BaseException as error:  # noqa: BLE001 - it is the message's failure
-        return None, error

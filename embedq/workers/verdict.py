@@ -11,10 +11,10 @@ from dataclasses import dataclass, replace
 from datetime import timedelta
 from typing import Final
 
-from embedq.broker.endings import DONE, Ending, Failed, Rejected
+from embedq.broker.dispositions import ACK, Disposition, Nack, Rejected
 from embedq.clock import parse_duration
 from embedq.decisions import DeliveryOutcome, Reject, Retry
-from embedq.errors import InvalidOption, InvalidPayload, shown
+from embedq.errors import InvalidOption, InvalidPayload, short_repr
 from embedq.lifecycle import Outcome, Reason
 from embedq.limits import LIMITS
 from embedq.message import ErrorInfo
@@ -45,15 +45,15 @@ class Judge:
         self.policy = policy
         self._rng = rng or random.SystemRandom()
 
-    def returned(self, value: object, case: Case) -> Ending:
+    def returned(self, value: object, case: Case) -> Disposition:
         """Judge what a handler returned: Retry and Reject decide, anything else is ignored."""
         if isinstance(value, DeliveryOutcome):
             return self._decided(value, case)
         if isinstance(value, type) and issubclass(value, DeliveryOutcome):
             return self._decided(value(), case)
-        return DONE
+        return ACK
 
-    def raised(self, error: BaseException, case: Case) -> Ending:
+    def raised(self, error: BaseException, case: Case) -> Disposition:
         """Judge an exception that left a handler.
 
         SystemExit, KeyboardInterrupt and their kind are failures of the message like any other:
@@ -69,16 +69,16 @@ class Judge:
             return Rejected(Reason.REJECTED, _cut(detail), told, BY)
         return self._again(told, case)
 
-    def undecodable(self, error: InvalidPayload) -> Ending:
+    def undecodable(self, error: InvalidPayload) -> Disposition:
         """Judge a body that is not what the handler asks for: it never will be."""
         return Rejected(Reason.UNDECODABLE, _cut(error.message), describe(error), BY)
 
-    def timed_out(self, seconds: float, case: Case) -> Ending:
+    def timed_out(self, seconds: float, case: Case) -> Disposition:
         """Judge a handler that has run for longer than its timeout."""
         told = ErrorInfo.capped("Timeout", f"the handler ran for longer than {seconds:g} seconds")
         return replace(self._again(told, case), outcome=Outcome.TIMED_OUT)
 
-    def _decided(self, decision: DeliveryOutcome, case: Case) -> Ending:
+    def _decided(self, decision: DeliveryOutcome, case: Case) -> Disposition:
         told = _why(decision)
         if isinstance(decision, Reject):
             return Rejected(Reason.REJECTED, _cut(decision.reason), told, BY)
@@ -94,7 +94,7 @@ class Judge:
 
     def _again(
         self, told: ErrorInfo | None, case: Case, delay_s: float | None = None
-    ) -> Failed | Rejected:
+    ) -> Nack | Rejected:
         most = case.max_attempts
         if most and case.attempt >= most:
             detail = f"attempt {case.attempt} of {most} failed"
@@ -107,7 +107,7 @@ class Judge:
             return Rejected(Reason.AGE, detail, told, BY)
         if delay_s is None:
             delay_s = self.policy.delay(case.attempt, self._rng)
-        return Failed(told, delay_s)
+        return Nack(told, delay_s)
 
 
 def _decision_in(error: BaseException) -> DeliveryOutcome | None:
@@ -135,7 +135,8 @@ def check_delay(delay: str | float | timedelta, what: str) -> float:
     seconds = parse_duration(delay, what)
     if seconds > LIMITS.delay_max_s:
         raise InvalidOption(
-            f"{what}={shown(delay)} is more than {LIMITS.delay_max_s:g} seconds", argument=what
+            f"{what}={short_repr(delay)} is more than {LIMITS.delay_max_s:g} seconds",
+            argument=what,
         )
     return seconds
 

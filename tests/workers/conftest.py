@@ -8,7 +8,7 @@ from pathlib import Path
 import msgspec
 import pytest
 
-from embedq.broker.desk import Desk
+from embedq.broker.engine import Engine
 from embedq.broker.host import open_engine
 from embedq.broker.state import GroupState, QueueState
 from embedq.ipc.remote import RemoteDesk
@@ -32,8 +32,8 @@ class Bench:
     """
 
     def __init__(self, path: Path | None = None) -> None:
-        self.desk: Desk = open_engine(":memory:" if path is None else path)
-        self.at: Desk | RemoteDesk = self.desk
+        self.desk: Engine = open_engine(":memory:" if path is None else path)
+        self.at: Engine | RemoteDesk = self.desk
         self.server: Server | None = None
         if path is not None:
             self.server = Server(self.desk, path, verbs=served(self.desk.office))

@@ -2,7 +2,7 @@
 
 import pytest
 
-from embedq.broker.endings import DONE, Ending, Failed, Rejected
+from embedq.broker.dispositions import ACK, Disposition, Nack, Rejected
 from embedq.decisions import Reject, Retry
 from embedq.errors import InvalidOption
 from embedq.lifecycle import Reason
@@ -16,7 +16,7 @@ JUDGE = Judge(RetryPolicy(jitter="none"))
 def ends(batch: Batch, end: object = None, *, raised: bool = False) -> list[object]:
     case = Case(1, 5, 0.0)
 
-    def rest(_: int) -> Ending:
+    def rest(_: int) -> Disposition:
         if raised:
             assert isinstance(end, BaseException)
             return JUDGE.raised(end, case)
@@ -37,8 +37,8 @@ def test_what_nothing_was_said_about_is_done_when_the_handler_returns():
     batch.retry(1, "5s")
     batch.reject(2, "broken")
     first, second, third, fourth = ends(batch)
-    assert first is fourth is DONE
-    assert isinstance(second, Failed)
+    assert first is fourth is ACK
+    assert isinstance(second, Nack)
     assert second.delay_s == 5.0
     assert isinstance(third, Rejected)
     assert (third.reason, third.detail) == (Reason.REJECTED, "broken")
@@ -48,26 +48,26 @@ def test_what_was_finished_before_an_exception_stays_finished():
     batch = Batch([1, 2, 3])
     batch.ack(0, 2)
     found = ends(batch, ValueError("x"), raised=True)
-    assert found[0] is found[2] is DONE
-    assert isinstance(found[1], Failed)
+    assert found[0] is found[2] is ACK
+    assert isinstance(found[1], Nack)
 
 
 def test_a_failure_of_one_message_is_judged_like_an_exception():
     batch = Batch([1, 2])
     batch.fail(0, ValueError("this one"))
     found = ends(batch)
-    assert isinstance(found[0], Failed)
+    assert isinstance(found[0], Nack)
     assert found[0].error is not None
     assert found[0].error.message == "this one"
-    assert found[1] is DONE
+    assert found[1] is ACK
 
 
 def test_retry_and_reject_for_the_whole_batch_leave_alone_what_was_said():
     batch = Batch([1, 2])
     batch.ack(0)
-    assert isinstance(ends(batch, Retry(3))[1], Failed)
+    assert isinstance(ends(batch, Retry(3))[1], Nack)
     found = ends(batch, Reject("all"), raised=True)
-    assert found[0] is DONE
+    assert found[0] is ACK
     assert isinstance(found[1], Rejected)
 
 
@@ -98,7 +98,7 @@ def test_a_wrong_argument_is_named_where_it_is_given(verb: str, value: object, s
     with pytest.raises(InvalidOption, match=said) as caught:
         ask(batch, verb, value)
     assert caught.value.hint
-    assert ends(batch) == [DONE]
+    assert ends(batch) == [ACK]
 
 
 def test_a_batch_made_by_hand_has_no_deliveries():

@@ -10,7 +10,7 @@ from pathlib import Path
 
 import pytest
 
-from embedq.broker.endings import DONE
+from embedq.broker.dispositions import ACK
 from embedq.broker.host import open_engine
 from embedq.decisions import Reject, Retry
 from embedq.policy import RetryPolicy
@@ -138,6 +138,6 @@ def test_every_message_comes_to_its_one_end_in_every_group(tmp_path, seed):
 
 
 def test_the_ledger_would_notice_a_retry_that_is_taken_for_an_end(monkeypatch):
-    monkeypatch.setattr(Judge, "returned", lambda *_: DONE)
+    monkeypatch.setattr(Judge, "returned", lambda *_: ACK)
     with pytest.raises(AssertionError):
         balance(":memory:", 0)

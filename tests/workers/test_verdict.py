@@ -2,7 +2,7 @@
 
 import pytest
 
-from embedq.broker.endings import DONE, Failed, Rejected
+from embedq.broker.dispositions import ACK, Nack, Rejected
 from embedq.decisions import Reject, Retry
 from embedq.errors import InvalidPayload
 from embedq.lifecycle import Outcome, Reason
@@ -31,13 +31,13 @@ class Mute(Exception):
 
 @pytest.mark.parametrize("value", [None, 0, "text", b"", object(), ValueError("x"), [Retry()]])
 def test_any_other_value_that_is_returned_means_done(value: object):
-    assert judge().returned(value, FIRST) is DONE
+    assert judge().returned(value, FIRST) is ACK
 
 
 @pytest.mark.parametrize("error", [ValueError("x"), SystemExit(1), KeyboardInterrupt(), Mute()])
 def test_anything_raised_is_a_failure_of_the_message(error: BaseException):
     verdict = judge().raised(error, FIRST)
-    assert isinstance(verdict, Failed)
+    assert isinstance(verdict, Nack)
     assert verdict.delay_s == 0.5
     assert verdict.error is not None
     assert type(error).__name__ in verdict.error.type
@@ -47,13 +47,13 @@ def test_the_last_attempt_is_the_last():
     verdict = judge().raised(ValueError("x"), LAST)
     assert isinstance(verdict, Rejected)
     assert verdict.reason is Reason.MAX_ATTEMPTS
-    assert isinstance(judge().raised(ValueError("x"), ENDLESS), Failed)
+    assert isinstance(judge().raised(ValueError("x"), ENDLESS), Nack)
 
 
 def test_delays_grow_with_the_attempts():
     attempts = [Case(n, 0, 0.0) for n in range(1, 13)]
     found = [judge().raised(ValueError(), case) for case in attempts]
-    delays = [verdict.delay_s for verdict in found if isinstance(verdict, Failed)]
+    delays = [verdict.delay_s for verdict in found if isinstance(verdict, Nack)]
     assert delays == [0.5 * min(600, 2**n) for n in range(12)]
 
 
@@ -71,15 +71,15 @@ def test_what_is_given_up_on_is_dead_at_once_with_its_error():
     assert (verdict.reason, verdict.error and verdict.error.type) == (Reason.REJECTED, "KeyError")
     other = judge(retry_on=OSError).raised(KeyError("k"), FIRST)
     assert isinstance(other, Rejected)
-    assert isinstance(judge(retry_on=OSError).raised(TimeoutError(), FIRST), Failed)
+    assert isinstance(judge(retry_on=OSError).raised(TimeoutError(), FIRST), Nack)
 
 
 def test_retry_sets_the_delay_raised_or_returned():
     for verdict in (judge().raised(Retry("7s"), FIRST), judge().returned(Retry(7), FIRST)):
-        assert isinstance(verdict, Failed)
+        assert isinstance(verdict, Nack)
         assert verdict.delay_s == 7.0
     for verdict in (judge().raised(Retry(), FIRST), judge().returned(Retry, FIRST)):
-        assert isinstance(verdict, Failed)
+        assert isinstance(verdict, Nack)
         assert verdict.delay_s == 0.5
 
 
@@ -91,7 +91,7 @@ def test_retry_does_not_go_beyond_the_attempts_or_the_age():
 @pytest.mark.parametrize("delay", ["soon", -1, float("nan"), 1e12, object()])
 def test_a_retry_with_a_senseless_delay_falls_back_to_the_policy(delay: object):
     verdict = judge().raised(Retry(delay), FIRST)  # type: ignore[arg-type]
-    assert isinstance(verdict, Failed)
+    assert isinstance(verdict, Nack)
     assert verdict.delay_s == 0.5
     assert verdict.error is not None
     assert "delay" in verdict.error.message
@@ -133,7 +133,7 @@ def test_an_undecodable_body_is_dead_at_once():
 
 def test_a_timeout_is_an_attempt_that_says_so():
     verdict = judge().timed_out(2.0, FIRST)
-    assert isinstance(verdict, Failed)
+    assert isinstance(verdict, Nack)
     assert (verdict.outcome, verdict.error and verdict.error.type) == (
         Outcome.TIMED_OUT,
         "Timeout",
@@ -148,7 +148,7 @@ def test_a_thousand_failures_together_are_spread():
     delays = []
     for _ in range(1000):
         verdict = drawn.raised(ValueError(), FIRST)
-        assert isinstance(verdict, Failed)
+        assert isinstance(verdict, Nack)
         delays.append(verdict.delay_s)
     tenths = [sum(1 for d in delays if n <= d < n + 1) for n in range(10)]
     assert sum(tenths) == 1000
@@ -161,9 +161,9 @@ def test_a_decision_of_the_tasks_of_a_group_is_one():
     assert isinstance(verdict, Rejected)
     assert verdict.detail == "no"
     again = judge().raised(ExceptionGroup("tasks", [Retry(3)]), FIRST)
-    assert isinstance(again, Failed)
+    assert isinstance(again, Nack)
     assert again.delay_s == 3.0
     mixed = judge().raised(ExceptionGroup("tasks", [Reject("no"), ValueError()]), FIRST)
-    assert isinstance(mixed, Failed)
+    assert isinstance(mixed, Nack)
     assert mixed.error is not None
     assert mixed.error.type == "ExceptionGroup"

@@ -1,0 +1,128 @@
+"""Settle and claim on behalf of a consumer: retries after backend errors, and batch collection."""
+
+from __future__ import annotations
+
+import math
+import threading
+import time
+from collections.abc import Callable, Sequence
+from typing import Any, Final
+
+from embedq.broker.dispositions import RELEASED
+from embedq.broker.state import Lease, Waiter
+from embedq.errors import NoHost
+from embedq.workers.runner import Pairs, Runner
+from embedq.workers.supervision import MAX_BACKOFF_S, MIN_BACKOFF_S
+
+#: The longest backoff while there is no host, so that consumers resume soon after a failover.
+_NO_HOST_BACKOFF_S: Final = 0.25
+#: How many times a settlement is retried after the consumer has been closed.
+_FINAL_RETRIES: Final = 10
+
+
+class Backoff:
+    """The retry schedule of one settle or claim call, shared by all pools."""
+
+    def __init__(self, runner: Runner) -> None:
+        self._runner = runner
+        self._delay = 0.0
+        self._final_retries = _FINAL_RETRIES
+        self._no_host_reported_at = -math.inf
+
+    def next_delay(self, error: Exception, *, closed: bool) -> float | None:
+        """Report `error` and return the seconds to wait, or None if the consumer must stop."""
+        limit = MAX_BACKOFF_S
+        if isinstance(error, NoHost):
+            limit = _NO_HOST_BACKOFF_S
+            now = self._runner.desk.monotonic()
+            if now - self._no_host_reported_at >= MAX_BACKOFF_S:
+                self._no_host_reported_at = now
+                self._runner.gone_wrong(error)
+        elif self._runner.gone_wrong(error):
+            return None
+        if closed:
+            # After the last retry, the broker releases the leases when it closes.
+            self._final_retries -= 1
+            return MIN_BACKOFF_S if self._final_retries >= 0 else None
+        self._delay = min(max(2 * self._delay, MIN_BACKOFF_S), limit)
+        return self._delay
+
+
+class Claimer:
+    """Blocking settle and claim calls for one thread or worker process.
+
+    Args:
+        runner: The consumer's runner.
+        waiter: Lets another thread cancel a blocked claim.
+        is_closed: Returns whether the consumer has stopped claiming.
+        close: Closes the consumer after a permanent error.
+        wait: Sleeps for the given seconds, or until the consumer is closed.
+        options: Extra arguments for the backend's `settle_and_claim`.
+    """
+
+    def __init__(
+        self,
+        runner: Runner,
+        waiter: Waiter,
+        *,
+        is_closed: Callable[[], bool],
+        close: Callable[[], object],
+        wait: Callable[[float], object],
+        **options: Any,  # noqa: ANN401
+    ) -> None:
+        self.waiter = waiter
+        self._runner = runner
+        self._is_closed = is_closed
+        self._close = close
+        self._wait = wait
+        self._options: dict[str, Any] = {"waiter": waiter, "auto_renew": True, **options}
+
+    def settle_and_claim(
+        self, pairs: Pairs, limit: int, timeout: float | None = None
+    ) -> Sequence[Lease]:
+        """Settle `pairs` and claim up to `limit` messages, retrying transient errors."""
+        desk, backoff = self._runner.desk, None
+        while True:
+            try:
+                if limit and not self._is_closed():
+                    return desk.settle_and_claim(
+                        self._runner.group, pairs, limit, timeout=timeout, **self._options
+                    ).leases
+                if pairs:
+                    desk.settle(pairs)
+                return ()
+            except Exception as error:  # noqa: BLE001 - reported by Backoff
+                backoff = backoff or Backoff(self._runner)
+                delay = backoff.next_delay(error, closed=self._is_closed())
+            if delay is None:
+                self._close()
+                return ()
+            if self._is_closed():
+                time.sleep(delay)
+            else:
+                self._wait(delay)
+
+    def settle(self, pairs: Pairs) -> None:
+        """Settle `pairs`, retrying transient errors."""
+        self.settle_and_claim(pairs, 0)
+
+    def claim_batch(self, pairs: Pairs, size: int) -> Sequence[Lease]:
+        """Settle `pairs`, wait for a message, then collect up to `size` for the linger period."""
+        desk, linger = self._runner.desk, self._runner.spec.linger
+        claimed = self.settle_and_claim(pairs, size)
+        leases = list(claimed)
+        deadline = desk.monotonic() + linger
+        while leases:
+            suspect = next((lease for lease in claimed if lease.is_suspect), None)
+            if suspect is not None:
+                # It may crash the process again, which must not count against other messages.
+                self.settle([(lease, RELEASED) for lease in leases if lease is not suspect])
+                return [suspect]
+            remaining = deadline - desk.monotonic()
+            if len(leases) >= size or remaining <= 0 or self._is_closed():
+                break
+            for lease in claimed:
+                desk.auto_renew(lease, threading.current_thread().is_alive)
+            claimed = self.settle_and_claim([], size - len(leases), remaining)
+            leases += claimed
+        return leases
