@@ -13,7 +13,7 @@ from typing import TYPE_CHECKING, Generic, TypeVar, overload
 from embedq.broker.dispositions import ACK, Disposition
 from embedq.decisions import Reject, Retry
 from embedq.errors import InvalidOption, short_repr
-from embedq.workers.verdict import Case, Judge, check_delay
+from embedq.workers.outcomes import AttemptInfo, OutcomePolicy, check_delay
 
 if TYPE_CHECKING:
     from embedq.broker.delivery import Delivery
@@ -21,7 +21,7 @@ if TYPE_CHECKING:
 T_co = TypeVar("T_co", covariant=True)
 
 _ACKED = "acked"
-Mark = str | BaseException | None
+ItemOutcome = str | BaseException | None
 
 
 class Batch(Sequence[T_co], Generic[T_co]):
@@ -31,7 +31,7 @@ class Batch(Sequence[T_co], Generic[T_co]):
     raises. What was said before an exception stands, so that finished work is not repeated.
     """
 
-    __slots__ = ("_bodies", "_deliveries", "_made", "_marks")
+    __slots__ = ("_bodies", "_cached_deliveries", "_deliveries", "_outcomes")
 
     def __init__(
         self,
@@ -41,8 +41,8 @@ class Batch(Sequence[T_co], Generic[T_co]):
         """Hold `bodies`; tests can make a batch of their own from them alone."""
         self._bodies = bodies
         self._deliveries = deliveries
-        self._made: Sequence[Delivery[T_co]] | None = None
-        self._marks: list[Mark] = [None] * len(bodies)
+        self._cached_deliveries: Sequence[Delivery[T_co]] | None = None
+        self._outcomes: list[ItemOutcome] = [None] * len(bodies)
 
     def __len__(self) -> int:
         return len(self._bodies)
@@ -59,8 +59,8 @@ class Batch(Sequence[T_co], Generic[T_co]):
         return iter(self._bodies)
 
     def __repr__(self) -> str:
-        open_ = self._marks.count(None)
-        return f"<Batch of {len(self)}, {open_} without an outcome yet>"
+        pending = self._outcomes.count(None)
+        return f"<Batch of {len(self)}, {pending} without an outcome yet>"
 
     @property
     def deliveries(self) -> Sequence[Delivery[T_co]]:
@@ -68,25 +68,25 @@ class Batch(Sequence[T_co], Generic[T_co]):
 
         Raises InvalidOption for a batch that was made without deliveries.
         """
-        if self._made is None:
+        if self._cached_deliveries is None:
             if self._deliveries is None:
                 raise InvalidOption(
                     "this batch was made from bodies alone and has no deliveries",
                     hint="only batches that a consumer gets have them",
                 )
-            self._made = self._deliveries()
-        return self._made
+            self._cached_deliveries = self._deliveries()
+        return self._cached_deliveries
 
     def ack(self, *indexes: int) -> None:
         """Say that these are done, even if the handler fails later. IndexError outside."""
         for index in indexes:
-            self._mark(index, _ACKED)
+            self._set_outcome(index, _ACKED)
 
     def retry(self, index: int, delay: str | float | timedelta | None = None) -> None:
         """Say that this one failed: again after `delay`, None leaves it to the retry policy."""
         if delay is not None:
             check_delay(delay, "delay")
-        self._mark(index, Retry(delay))
+        self._set_outcome(index, Retry(delay))
 
     def fail(self, index: int, error: BaseException) -> None:
         """Say that this one failed with `error`: the retry policy decides, as if it was raised."""
@@ -96,7 +96,7 @@ class Batch(Sequence[T_co], Generic[T_co]):
                 hint="give an exception that was raised or made; batch.reject() takes a text",
                 argument="error",
             )
-        self._mark(index, error)
+        self._set_outcome(index, error)
 
     def reject(self, index: int, reason: str = "") -> None:
         """Say that this one is to be dead-lettered now, for this reason."""
@@ -106,23 +106,38 @@ class Batch(Sequence[T_co], Generic[T_co]):
                 hint="for an exception use batch.fail()",
                 argument="reason",
             )
-        self._mark(index, Reject(reason))
+        self._set_outcome(index, Reject(reason))
 
-    def _mark(self, index: int, mark: Mark) -> None:
-        if type(index) is not int or not 0 <= index < len(self._marks):
+    def _set_outcome(self, index: int, outcome: ItemOutcome) -> None:
+        if type(index) is not int or not 0 <= index < len(self._outcomes):
             raise IndexError(f"this batch has no message {short_repr(index)}: {len(self)} in all")
-        self._marks[index] = mark
+        self._outcomes[index] = outcome
 
-    def endings(
-        self, cases: Sequence[Case], judge: Judge, rest: Callable[[int], Disposition]
+    def dispositions(
+        self,
+        attempt_infos: Sequence[AttemptInfo],
+        outcomes: OutcomePolicy,
+        default: Callable[[int], Disposition],
     ) -> list[Disposition]:
-        """Return the ending of each message; `rest(index)` for those nothing was said about."""
-        found: list[Disposition] = []
-        for index, (mark, case) in enumerate(zip(self._marks, cases, strict=True)):
-            if mark is None:
-                found.append(rest(index))
-            elif isinstance(mark, str):
-                found.append(ACK)
+        """Return the ending of each message; `default(index)` for those nothing was said about."""
+        result: list[Disposition] = []
+        for index, (outcome, attempt_info) in enumerate(
+            zip(self._outcomes, attempt_infos, strict=True)
+        ):
+            if outcome is None:
+                result.append(default(index))
+            elif isinstance(outcome, str):
+                result.append(ACK)
             else:
-                found.append(judge.raised(mark, case))
-        return found
+                result.append(outcomes.raised(outcome, attempt_info))
+        return result
+
+    # Compatibility alias (0.1.0).
+    def endings(
+        self,
+        cases: Sequence[AttemptInfo],
+        judge: OutcomePolicy,
+        rest: Callable[[int], Disposition],
+    ) -> list[Disposition]:
+        """Alias of `dispositions`."""
+        return self.dispositions(cases, judge, rest)

@@ -11,7 +11,7 @@ from typing import Any, Final
 from embedq.broker.dispositions import RELEASED
 from embedq.broker.state import Lease, Waiter
 from embedq.errors import NoHost
-from embedq.workers.runner import Pairs, Runner
+from embedq.workers.runner import Runner, Settlements
 from embedq.workers.supervision import MAX_BACKOFF_S, MIN_BACKOFF_S
 
 #: The longest backoff while there is no host, so that consumers resume soon after a failover.
@@ -34,11 +34,11 @@ class Backoff:
         limit = MAX_BACKOFF_S
         if isinstance(error, NoHost):
             limit = _NO_HOST_BACKOFF_S
-            now = self._runner.desk.monotonic()
+            now = self._runner.backend.monotonic()
             if now - self._no_host_reported_at >= MAX_BACKOFF_S:
                 self._no_host_reported_at = now
-                self._runner.gone_wrong(error)
-        elif self._runner.gone_wrong(error):
+                self._runner.report_error(error)
+        elif self._runner.report_error(error):
             return None
         if closed:
             # After the last retry, the broker releases the leases when it closes.
@@ -78,18 +78,18 @@ class Claimer:
         self._options: dict[str, Any] = {"waiter": waiter, "auto_renew": True, **options}
 
     def settle_and_claim(
-        self, pairs: Pairs, limit: int, timeout: float | None = None
+        self, settlements: Settlements, limit: int, timeout: float | None = None
     ) -> Sequence[Lease]:
-        """Settle `pairs` and claim up to `limit` messages, retrying transient errors."""
-        desk, backoff = self._runner.desk, None
+        """Settle `settlements` and claim up to `limit` messages, retrying transient errors."""
+        backend, backoff = self._runner.backend, None
         while True:
             try:
                 if limit and not self._is_closed():
-                    return desk.settle_and_claim(
-                        self._runner.group, pairs, limit, timeout=timeout, **self._options
+                    return backend.settle_and_claim(
+                        self._runner.group, settlements, limit, timeout=timeout, **self._options
                     ).leases
-                if pairs:
-                    desk.settle(pairs)
+                if settlements:
+                    backend.settle(settlements)
                 return ()
             except Exception as error:  # noqa: BLE001 - reported by Backoff
                 backoff = backoff or Backoff(self._runner)
@@ -102,27 +102,27 @@ class Claimer:
             else:
                 self._wait(delay)
 
-    def settle(self, pairs: Pairs) -> None:
-        """Settle `pairs`, retrying transient errors."""
-        self.settle_and_claim(pairs, 0)
+    def settle(self, settlements: Settlements) -> None:
+        """Settle `settlements`, retrying transient errors."""
+        self.settle_and_claim(settlements, 0)
 
-    def claim_batch(self, pairs: Pairs, size: int) -> Sequence[Lease]:
-        """Settle `pairs`, wait for a message, then collect up to `size` for the linger period."""
-        desk, linger = self._runner.desk, self._runner.spec.linger
-        claimed = self.settle_and_claim(pairs, size)
+    def claim_batch(self, settlements: Settlements, size: int) -> Sequence[Lease]:
+        """Settle `settlements`, wait for a message, then collect up to `size` for the linger period."""
+        backend, linger = self._runner.backend, self._runner.spec.linger
+        claimed = self.settle_and_claim(settlements, size)
         leases = list(claimed)
-        deadline = desk.monotonic() + linger
+        deadline = backend.monotonic() + linger
         while leases:
             suspect = next((lease for lease in claimed if lease.is_suspect), None)
             if suspect is not None:
                 # It may crash the process again, which must not count against other messages.
                 self.settle([(lease, RELEASED) for lease in leases if lease is not suspect])
                 return [suspect]
-            remaining = deadline - desk.monotonic()
+            remaining = deadline - backend.monotonic()
             if len(leases) >= size or remaining <= 0 or self._is_closed():
                 break
             for lease in claimed:
-                desk.auto_renew(lease, threading.current_thread().is_alive)
+                backend.auto_renew(lease, threading.current_thread().is_alive)
             claimed = self.settle_and_claim([], size - len(leases), remaining)
             leases += claimed
         return leases

@@ -11,7 +11,7 @@ from typing import Final
 
 from embedq.broker.backend import Backend
 from embedq.broker.dispositions import ACK, Disposition, Nack, Rejected
-from embedq.broker.redaction import hider
+from embedq.broker.redaction import safe_redactor
 from embedq.broker.state import Lease
 from embedq.message import ErrorInfo
 from embedq.printable import escape_controls
@@ -89,10 +89,11 @@ class FailureLog:
         self._write(text, id=id_, attempt=lease.attempt, delay_s=delay_s)
 
     def _format(self, error: ErrorInfo, *, with_traceback: bool) -> str:
-        redact = hider(self._backend.redact)
+        redact = safe_redactor(self._backend.redact)
+        summary = f"{error.type}: {redact(error.message)}"
         if with_traceback and error.traceback:
-            return redact(error.traceback).rstrip()
-        return f"{error.type}: {redact(error.message)}"
+            return f"Traceback (most recent call last):\n{redact(error.traceback).rstrip()}\n{summary}"
+        return summary
 
     def _write(self, text: str, **fields: object) -> None:
         spec = self._spec

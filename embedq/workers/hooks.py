@@ -88,7 +88,7 @@ class Hooks:
                 else:
                     stack.enter_context(manager)
             result = await handler(*arguments)
-        return result
+        return result  # noqa: RET504
 
 
 def _check_hook(name: str, hook: Hook, *, may_yield: bool = False) -> None:

@@ -8,6 +8,7 @@ from __future__ import annotations
 
 import math
 import os
+import resource
 import signal
 import subprocess
 import sys
@@ -111,3 +112,23 @@ def _read_ps() -> Iterator[_Process]:
         age_s = sum(int(n) * unit for n, unit in zip(parts, (1, 60, 3600, 86400), strict=False))
         if int(pid) != ps.pid and not state.startswith("Z"):
             yield _Process(int(pid), int(parent), age_s - 1)
+
+
+def resident_bytes(pid: int | None) -> int:
+    """Return the resident set of a process in bytes, 0 where that cannot be told.
+
+    Without /proc it is the largest that this very process has had. With it, that figure is of no
+    use: what the process was before it became Python's, a copy of its parent, counts in it.
+    """
+    if pid is None:
+        return 0
+    if sys.platform != "linux":
+        if pid != os.getpid():
+            return 0
+        peak = resource.getrusage(resource.RUSAGE_SELF).ru_maxrss
+        return peak if sys.platform == "darwin" else peak * 1024
+    try:
+        pages = int(Path(f"/proc/{pid}/statm").read_text("ascii").split()[1])
+    except (OSError, IndexError, ValueError):
+        return 0
+    return pages * os.sysconf("SC_PAGE_SIZE")

@@ -14,24 +14,24 @@ from fnmatch import fnmatch
 from pathlib import Path
 from typing import Final
 
-from embedq.workers.eyes import Eyes
+from embedq.workers.file_watcher import FileWatcher
 from embedq.workers.supervision import (
     supervised_thread,
 )
 
 #: Seconds without a further change before what has changed is looked at.
-QUIET_S: Final = 0.3
+DEBOUNCE_S: Final = 0.3
 #: Seconds after which it is looked at although changes go on.
-_LONGEST_S: Final = 3.0
-_STEPS: Final = 3
+_MAX_DEBOUNCE_S: Final = 3.0
+_DEBOUNCE_STEPS: Final = 3
 #: Seconds between two looks that nothing has asked for; without eyes.
-_LOOK_S: Final = 10.0
-_BLIND_LOOK_S: Final = 1.0
-_NEVER: Final = frozenset({"__pycache__", "node_modules", "site-packages"})
+_POLL_S: Final = 10.0
+_FALLBACK_POLL_S: Final = 1.0
+_IGNORED_NAMES: Final = frozenset({"__pycache__", "node_modules", "site-packages"})
 _State = tuple[int, int, int]
 
 
-class Sources:
+class SourceTree:
     """The source files of some folders, by the hash of their content."""
 
     def __init__(self, folders: Iterable[Path], patterns: Sequence[str] = ("*.py",)) -> None:
@@ -41,19 +41,19 @@ class Sources:
         self.database: str | None = None
         self._known: dict[str, tuple[_State, bytes]] = {}
 
-    def concern(self, path: str) -> bool:
+    def is_relevant(self, path: str) -> bool:
         """Whether a change of a path may be one of the code: a file, or a folder of them."""
         inside = next((f for f in self.folders if Path(path).is_relative_to(f)), None)
         if inside is None:
             return False
         parts = Path(path).relative_to(inside).parts
-        if any(_is_no_code(part) for part in parts[:-1]):
+        if any(_is_ignored_name(part) for part in parts[:-1]):
             return False
-        return self._is_code(path) or (
-            bool(parts) and not _is_no_code(parts[-1]) and "." not in parts[-1]
+        return self._is_source(path) or (
+            bool(parts) and not _is_ignored_name(parts[-1]) and "." not in parts[-1]
         )
 
-    def _is_code(self, path: str) -> bool:
+    def _is_source(self, path: str) -> bool:
         if self.database is not None and os.path.realpath(path).startswith(self.database):
             return False
         return any(fnmatch(os.path.basename(path), each) for each in self._patterns)  # noqa: PTH119
@@ -61,11 +61,11 @@ class Sources:
     def changes(self) -> list[str]:
         """Look at all files; return those that are new, gone or different since the last look."""
         before = self._known
-        self._known = dict(self._look(before))
+        self._known = dict(self._scan(before))
         paths = before.keys() | self._known.keys()
         return sorted(p for p in paths if _hash(before, p) != _hash(self._known, p))
 
-    def _look(
+    def _scan(
         self, before: dict[str, tuple[_State, bytes]]
     ) -> Iterator[tuple[str, tuple[_State, bytes]]]:
         for path in self._files():
@@ -84,10 +84,10 @@ class Sources:
     def _files(self) -> Iterator[str]:
         for folder in self.folders:
             for root, folders, files in os.walk(folder):
-                folders[:] = [name for name in folders if not _is_apart(root, name)]
+                folders[:] = [name for name in folders if not _is_ignored_directory(root, name)]
                 for name in files:
                     path = os.path.join(root, name)  # noqa: PTH118 - as above
-                    if self._is_code(path):
+                    if self._is_source(path):
                         yield path
 
 
@@ -96,64 +96,68 @@ def _hash(files: dict[str, tuple[_State, bytes]], path: str) -> bytes | None:
     return None if found is None else found[1]
 
 
-def _is_no_code(name: str) -> bool:
-    return name.startswith(".") or name in _NEVER
+def _is_ignored_name(name: str) -> bool:
+    return name.startswith(".") or name in _IGNORED_NAMES
 
 
-def _is_apart(root: str, name: str) -> bool:
+def _is_ignored_directory(root: str, name: str) -> bool:
     """Whether a folder holds no code of the project: caches, repositories, environments."""
-    return _is_no_code(name) or os.path.exists(os.path.join(root, name, "pyvenv.cfg"))  # noqa: PTH110, PTH118
+    return _is_ignored_name(name) or os.path.exists(os.path.join(root, name, "pyvenv.cfg"))  # noqa: PTH110, PTH118
 
 
-class Changes:
-    """Calls `told(paths)` on a thread of its own when code has changed and is at rest again."""
+class SourceWatcher:
+    """Calls `on_change(paths)` on a thread of its own when code has changed and is at rest again."""
 
-    def __init__(self, sources: Sources, told: Callable[[list[str]], object]) -> None:
+    def __init__(self, sources: SourceTree, on_change: Callable[[list[str]], object]) -> None:
         self._sources = sources
-        self._told = told
-        self._rung = threading.Event()
+        self._on_change = on_change
+        self._dirty = threading.Event()
         self._closed = threading.Event()
-        self._eyes = Eyes(sources.folders, self._see)
+        self._file_watcher = FileWatcher(sources.folders, self._on_file_event)
         self._thread = supervised_thread(self._watch, "embedq-changes")
-        self._pause = _LOOK_S
+        self._poll_s = _POLL_S
 
     def open(self) -> str | None:
         """Begin; what is there now is known. Returns why it has to look every second, if so."""
-        blind = self._eyes.open()
-        if blind is not None:
-            self._pause = _BLIND_LOOK_S
+        error = self._file_watcher.open()
+        if error is not None:
+            self._poll_s = _FALLBACK_POLL_S
         self._sources.changes()
         self._thread.start()
-        return blind
+        return error
 
     def close(self) -> None:
         """End."""
-        self._eyes.close()
+        self._file_watcher.close()
         self._closed.set()
-        self._rung.set()
+        self._dirty.set()
 
-    def _see(self, path: str) -> None:
-        if self._sources.concern(path):
-            self._rung.set()
+    def _on_file_event(self, path: str) -> None:
+        if self._sources.is_relevant(path):
+            self._dirty.set()
 
     def _watch(self) -> None:
         while not self._closed.is_set():
-            if self._rung.wait(self._pause):
-                self._rest()
+            if self._dirty.wait(self._poll_s):
+                self._debounce()
             if self._closed.is_set():
                 return
             changed = self._sources.changes()
             if changed:
-                self._told(changed)
+                self._on_change(changed)
 
-    def _rest(self) -> None:
+    def _debounce(self) -> None:
         """Wait until nothing has changed for a while."""
         quiet = 0
-        for _ in range(round(_LONGEST_S / QUIET_S) * _STEPS):
-            self._rung.clear()
-            if self._closed.wait(QUIET_S / _STEPS):
+        for _ in range(round(_MAX_DEBOUNCE_S / DEBOUNCE_S) * _DEBOUNCE_STEPS):
+            self._dirty.clear()
+            if self._closed.wait(DEBOUNCE_S / _DEBOUNCE_STEPS):
                 return
-            quiet = 0 if self._rung.is_set() else quiet + 1
-            if quiet >= _STEPS:
+            quiet = 0 if self._dirty.is_set() else quiet + 1
+            if quiet >= _DEBOUNCE_STEPS:
                 return
-        self._rung.clear()
+        self._dirty.clear()
+
+
+Changes = SourceWatcher  # TEMP-ALIAS
+Sources = SourceTree  # TEMP-ALIAS

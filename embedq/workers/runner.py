@@ -1,19 +1,16 @@
-"""Run a handler for its messages and say how each of them ends.
-
-Knows: decoding, the call, what was returned or raised, what a timeout or a drain changes.
-Does not know: threads and loops, how messages are claimed, when endings are committed.
-"""
+"""TODO."""
 
 from __future__ import annotations
 
 import os
+import sys
 import threading
 from collections.abc import Callable, Sequence
 from contextlib import suppress
 from dataclasses import replace
 from functools import partial
 from types import AsyncGeneratorType, CoroutineType, GeneratorType, TracebackType
-from typing import Any, Final, Literal
+from typing import Any, Final, Literal, NoReturn
 
 from embedq.broker.backend import Backend, GroupHandle
 from embedq.broker.delivery import Delivery
@@ -33,21 +30,19 @@ from embedq.payload import decode
 from embedq.policy import RetryPolicy, Rng
 from embedq.workers.batches import Batch
 from embedq.workers.failure_log import FailureLog
-from embedq.workers.forked import end_child
-from embedq.workers.harness import SPARK
 from embedq.workers.hooks import Hooks
-from embedq.workers.spec import ConsumerSpec
-from embedq.workers.verdict import Case, Judge, describe
+from embedq.workers.outcomes import AttemptInfo, OutcomePolicy, describe_error
+from embedq.workers.spec import SPARK_HARNESS_MODULE, ConsumerSpec
 
-Why = Literal["timeout", "drain"]
-Pairs = list[tuple[Lease, Disposition]]
+CancelReason = Literal["timeout", "drain"]
+Settlements = list[tuple[Lease, Disposition]]
 
 _TEXT_CHARS: Final = 200
 #: Seconds until a message is tried again that we failed to run.
-_DEFECT_S: Final = 5.0
+_INTERNAL_ERROR_DELAY_S: Final = 5.0
 
 
-class Run:
+class Invocation:
     """One call of a handler, from the claim to the endings of its messages.
 
     Whoever wins `take` settles the messages: the slot when the handler ends, or whoever lost
@@ -56,14 +51,14 @@ class Run:
 
     __slots__ = (
         "_once",
-        "aside",
         "batch",
+        "cancel_grace_s",
+        "cancel_reason",
         "deadline",
         "deliveries",
         "leases",
-        "notice_s",
         "on_cancel",
-        "why",
+        "undecoded",
     )
 
     def __init__(self, leases: Sequence[Lease], deadline: float | None = None) -> None:
@@ -71,16 +66,19 @@ class Run:
         #: When it has lasted too long (monotonic seconds).
         self.deadline = deadline
         #: Why it is to end early, once it is.
-        self.why: Why | None = None
+        self.cancel_reason: CancelReason | None = None
         #: Messages that ended without the handler.
-        self.aside: Pairs = []
+        self.undecoded: Settlements = []
         self.batch: Batch[Any] | None = None
         self.deliveries: Sequence[Delivery[Any]] = ()
         #: How to make a coroutine end early; a thread only has its token.
         self.on_cancel: Callable[[], object] | None = None
         #: Seconds that it has to end once it was told to; None: as all have.
-        self.notice_s: float | None = None
+        self.cancel_grace_s: float | None = None
         self._once = threading.Lock()
+
+    why = property(lambda s: s.cancel_reason, lambda s, v: setattr(s, "cancel_reason", v))  # TEMP-ALIAS why -> cancel_reason  # fmt: skip  # noqa: E501
+    notice_s = property(lambda s: s.cancel_grace_s, lambda s, v: setattr(s, "cancel_grace_s", v))  # TEMP-ALIAS notice_s -> cancel_grace_s  # fmt: skip  # noqa: E501
 
     def take(self) -> bool:
         """Be the one who settles. True for the first caller only."""
@@ -91,11 +89,11 @@ class Run:
         """Whether somebody settles it or has settled it."""
         return self._once.locked()
 
-    def cancel(self, why: Why) -> None:
+    def cancel(self, cancel_reason: CancelReason) -> None:
         """Ask the handler to end early, and remember why: it decides what its end means."""
-        self.why = why
+        self.cancel_reason = cancel_reason
         for delivery in self.deliveries:
-            delivery.cancelled.set(why)
+            delivery.cancelled.set(cancel_reason)
         if self.on_cancel is not None:
             self.on_cancel()
 
@@ -105,39 +103,42 @@ class Runner:
 
     def __init__(
         self,
-        desk: Backend,
+        backend: Backend,
         group: GroupHandle,
         spec: ConsumerSpec,
         rng: Rng | None = None,
         hooks: Hooks | None = None,
     ) -> None:
-        self.desk = desk
+        self.backend = backend
         self.group = group
         self.spec = spec
-        self.judge = Judge(spec.retry or RetryPolicy(), rng)
+        self.outcomes = OutcomePolicy(spec.retry or RetryPolicy(), rng)
         self.hooks = hooks or Hooks()
-        self.failure_log = FailureLog(desk, spec)
+        self.failure_log = FailureLog(backend, spec)
         self._type = spec.body_type
         self._call: Callable[..., Any] = spec.signature.call
         self._harness = spec.harness
         self._wants_delivery = spec.signature.wants_delivery
         self._pid = os.getpid()
 
-    # --------------------------------------------------------------------------- the call
+    desk = property(lambda s: s.backend, lambda s, v: setattr(s, "backend", v))  # TEMP-ALIAS desk -> backend  # fmt: skip  # noqa: E501
+    judge = property(lambda s: s.outcomes, lambda s, v: setattr(s, "outcomes", v))  # TEMP-ALIAS judge -> outcomes  # fmt: skip  # noqa: E501
+    given_up = property(lambda s: s.abandoned, lambda s, v: setattr(s, "abandoned", v))  # TEMP-ALIAS given_up -> abandoned  # fmt: skip  # noqa: E501
+    tell = property(lambda s: s.emit, lambda s, v: setattr(s, "emit", v))  # TEMP-ALIAS tell -> emit  # fmt: skip  # noqa: E501
 
-    def run(self, run: Run) -> Pairs:
+    def run(self, invocation: Invocation) -> Settlements:
         """Call a `def` handler for one message and return how it ended."""
-        arguments = self.open(run)
+        arguments = self.decode_arguments(invocation)
         if arguments is None:
-            return run.aside
+            return invocation.undecoded
         call = partial(self.hooks.call, self._call) if self.hooks.around else self._call
         if self._harness is not None:
-            return self._harness.call(self, run, lambda: call(*arguments))
+            return self._harness.call(self, invocation, lambda: call(*arguments))
         try:
             value = call(*arguments)
         except BaseException as error:  # noqa: BLE001 - whatever a handler raises is its message's
-            return self.raised(run, error)
-        return self.returned(run, value)
+            return self.raised(invocation, error)
+        return self.returned(invocation, value)
 
     async def await_handler(self, arguments: tuple[Any, Any]) -> tuple[Any, BaseException | None]:
         """Await an `async def` handler and return (result, exception).
@@ -158,128 +159,140 @@ class Runner:
                 raise
             return None, RuntimeError("the handler awaited a cancelled task or future")
 
-    def open(self, run: Run) -> tuple[Any, Any] | None:
+    def decode_arguments(self, invocation: Invocation) -> tuple[Any, Any] | None:
         """Decode the messages of a run; None: there is nothing to call the handler with."""
         if self.spec.batch is not None:
-            return self._open_batch(run)
-        (lease,) = run.leases
+            return self._decode_batch(invocation)
+        (lease,) = invocation.leases
         delivery = self._delivery(lease) if self._wants_delivery else None
         try:
             if delivery is None or self.spec.signature.takes is None:
-                body = None if self.spec.signature.takes is None else self._decoded(lease)
+                body = None if self.spec.signature.takes is None else self._decode(lease)
             else:
                 body = delivery.body
         except BaseException as error:  # noqa: BLE001 - validators are user code, too
-            run.aside = [(lease, self._undecoded(lease, error))]
+            invocation.undecoded = [(lease, self._decode_failure(lease, error))]
             return None
         if delivery is not None:
-            run.deliveries = (delivery,)
+            invocation.deliveries = (delivery,)
         return body, delivery
 
-    def _open_batch(self, run: Run) -> tuple[Any, None] | None:
+    def _decode_batch(self, invocation: Invocation) -> tuple[Any, None] | None:
         bodies = []
         kept = []
-        for lease in run.leases:
+        for lease in invocation.leases:
             try:
-                bodies.append(self._decoded(lease))
+                bodies.append(self._decode(lease))
                 kept.append(lease)
             except BaseException as error:  # noqa: BLE001 - as above
-                run.aside.append((lease, self._undecoded(lease, error)))
-        run.leases = kept
+                invocation.undecoded.append((lease, self._decode_failure(lease, error)))
+        invocation.leases = kept
         if not kept:
             return None
 
         def deliveries() -> Sequence[Delivery[Any]]:
-            run.deliveries = [self._delivery(lease) for lease in kept]
-            if run.why is not None:
-                run.cancel(run.why)
-            return run.deliveries
+            invocation.deliveries = [self._delivery(lease) for lease in kept]
+            if invocation.cancel_reason is not None:
+                invocation.cancel(invocation.cancel_reason)
+            return invocation.deliveries
 
-        run.batch = Batch(bodies, deliveries)
-        return (bodies if self.spec.signature.takes == "bodies" else run.batch), None
+        invocation.batch = Batch(bodies, deliveries)
+        return (bodies if self.spec.signature.takes == "bodies" else invocation.batch), None
 
-    def _decoded(self, lease: Lease) -> object:
+    def _decode(self, lease: Lease) -> object:
         message = lease.message
         return decode(message.kind, message.body, self._type)
 
     def _delivery(self, lease: Lease) -> Delivery[Any]:
-        delivery = Delivery[Any](self.desk, lease, self._type)
-        delivery.retry = self.judge.policy
+        delivery = Delivery[Any](self.backend, lease, self._type)
+        delivery.retry = self.outcomes.policy
         return delivery
 
-    # --------------------------------------------------------------------------- its end
-
-    def returned(self, run: Run, value: object) -> Pairs:
+    def returned(self, invocation: Invocation, value: object) -> Settlements:
         """Return the endings of a run whose handler returned."""
-        if value is None and run.batch is None and not run.deliveries:
+        if value is None and invocation.batch is None and not invocation.deliveries:
             self._check_fork()
-            return [(run.leases[0], ACK)]
+            return [(invocation.leases[0], ACK)]
         if value is None:
-            return self._pairs(run, lambda _: ACK)
+            return self._settlements(invocation, lambda _: ACK)
         unfinished = _unfinished(value)
         if unfinished is not None:
-            return self.raised(run, _not_run(self.spec, unfinished))
-        return self._pairs(run, lambda lease: self.judge.returned(value, self.case(lease)))
+            return self.raised(invocation, _unfinished_error(self.spec, unfinished))
+        return self._settlements(
+            invocation, lambda lease: self.outcomes.returned(value, self.attempt_info(lease))
+        )
 
-    def raised(self, run: Run, error: BaseException) -> Pairs:
+    def raised(self, invocation: Invocation, error: BaseException) -> Settlements:
         """Return the endings of a run whose handler raised."""
-        _forget_our_frames(error)
+        _strip_internal_frames(error)
         self._check_fork(error)
-        if run.why == "drain":
-            return self._pairs(run, lambda _: RELEASED)
-        told = describe(error)
+        if invocation.cancel_reason == "drain":
+            return self._settlements(invocation, lambda _: RELEASED)
+        info = describe_error(error)
         # Hidden before it is cut: half a secret matches no pattern.
-        text = f"{told.type}: {safe_redactor(self.desk.redact)(told.message)[:_TEXT_CHARS]}"
-        self._tell_about(run, "handler_failed", attempt=_attempt(run), error=text)
-        pairs = self._pairs(run, lambda lease: self.judge.raised(error, self.case(lease)))
-        return [(lease, _timed_out(ending)) for lease, ending in pairs] if run.why else pairs
+        text = f"{info.type}: {safe_redactor(self.backend.redact)(info.message)[:_TEXT_CHARS]}"
+        self._emit_for_message(
+            invocation, "handler_failed", attempt=_attempt(invocation), error=text
+        )
+        settlements = self._settlements(
+            invocation, lambda lease: self.outcomes.raised(error, self.attempt_info(lease))
+        )
+        return (
+            [(lease, _timed_out(disposition)) for lease, disposition in settlements]
+            if invocation.cancel_reason
+            else settlements
+        )
 
-    def given_up(self, run: Run, why: Why) -> Pairs:
+    def abandoned(self, invocation: Invocation, cancel_reason: CancelReason) -> Settlements:
         """Return the endings of a run that nobody waits for any more."""
-        if why == "drain":
-            return self._pairs(run, lambda _: RELEASED)
+        if cancel_reason == "drain":
+            return self._settlements(invocation, lambda _: RELEASED)
         seconds = self.spec.timeout or 0.0
-        return self._pairs(run, lambda lease: self.judge.timed_out(seconds, self.case(lease)))
+        return self._settlements(
+            invocation, lambda lease: self.outcomes.timed_out(seconds, self.attempt_info(lease))
+        )
 
-    def defective(self, leases: Sequence[Lease], error: BaseException) -> Pairs:
+    def internal_error(self, leases: Sequence[Lease], error: BaseException) -> Settlements:
         """Return the endings of messages that a defect of ours kept from being handled."""
         with suppress(Exception):  # The messages must be settled even if reporting fails.
-            self.gone_wrong(RuntimeError(f"running a handler failed: {error!r}"[:_TEXT_CHARS]))
-        return [(lease, Nack(describe(error), _DEFECT_S)) for lease in leases]
+            self.report_error(RuntimeError(f"running a handler failed: {error!r}"[:_TEXT_CHARS]))
+        return [(lease, Nack(describe_error(error), _INTERNAL_ERROR_DELAY_S)) for lease in leases]
 
-    def look_at_leases(self, run: Run) -> None:
+    def check_leases(self, invocation: Invocation) -> None:
         """Tell a handler whose message is no longer its own: purged, cancelled, settled by id."""
-        for delivery in run.deliveries:
+        for delivery in invocation.deliveries:
             if not delivery.settled and not delivery.lease.is_held:
                 delivery.cancelled.set("lease_lost")
 
     @property
-    def is_watched(self) -> bool:
+    def needs_monitoring(self) -> bool:
         """Whether a running handler has to be looked at now and then."""
         spec = self.spec
         return spec.timeout is not None or self._wants_delivery or spec.batch is not None
 
-    def timed_out(self, run: Run) -> None:
+    def report_timeout(self, invocation: Invocation) -> None:
         """Tell that a handler has run for too long."""
         timeout_s = self.spec.timeout
-        self._tell_about(run, "handler_timeout", attempt=_attempt(run), timeout_s=timeout_s)
+        self._emit_for_message(
+            invocation, "handler_timeout", attempt=_attempt(invocation), timeout_s=timeout_s
+        )
 
-    def stuck(self, run: Run, thread: str) -> None:
+    def report_stuck(self, invocation: Invocation, thread: str) -> None:
         """Tell that a handler does not come back."""
-        self._tell_about(run, "stuck_slot", thread=thread)
+        self._emit_for_message(invocation, "stuck_slot", thread=thread)
 
-    def tell(self, event: str, **fields: object) -> None:
+    def emit(self, event: str, **fields: object) -> None:
         """Tell something about this consumer."""
         spec = self.spec
-        self.desk.events.emit(
+        self.backend.events.emit(
             event, times=1, queue=spec.queue, group=spec.group, consumer=spec.name, **fields
         )
 
-    def _tell_about(self, run: Run, event: str, **fields: object) -> None:
-        for lease in run.leases[:1]:
-            self.tell(event, id=self.desk.ids.encode(lease.seq), seq=lease.seq, **fields)
+    def _emit_for_message(self, invocation: Invocation, event: str, **fields: object) -> None:
+        for lease in invocation.leases[:1]:
+            self.emit(event, id=self.backend.ids.encode(lease.seq), seq=lease.seq, **fields)
 
-    def gone_wrong(self, error: Exception) -> bool:
+    def report_error(self, error: Exception) -> bool:
         """Tell what keeps a consumer from settling or claiming. True: trying again is of no use.
 
         A store or a broker that has been closed is the end, and no trouble; a group that an
@@ -287,55 +300,57 @@ class Runner:
         """
         if isinstance(error, StoreClosed | ForkedBroker):
             return True
-        told = error.message if isinstance(error, EmbedqError) else describe(error).message
-        text = told[:_TEXT_CHARS] or repr(error)[:_TEXT_CHARS]
-        self.tell("consumer_error", error=f"{type(error).__name__}: {text}")
+        info = error.message if isinstance(error, EmbedqError) else describe_error(error).message
+        text = info[:_TEXT_CHARS] or repr(error)[:_TEXT_CHARS]
+        self.emit("consumer_error", error=f"{type(error).__name__}: {text}")
         if isinstance(error, GroupNotFound):
             return True
         return isinstance(error, StorageError) and not error.retryable
 
-    def _pairs(self, run: Run, rest: Callable[[Lease], Disposition]) -> Pairs:
+    def _settlements(
+        self, invocation: Invocation, default: Callable[[Lease], Disposition]
+    ) -> Settlements:
         """Pair the messages with their endings, without those the handler has settled itself."""
         self._check_fork()
-        leases = run.leases
-        if run.batch is None:
-            endings = [rest(lease) for lease in leases]
+        leases = invocation.leases
+        if invocation.batch is None:
+            dispositions = [default(lease) for lease in leases]
         else:
-            cases = [self.case(lease) for lease in leases]
-            endings = run.batch.endings(cases, self.judge, lambda index: rest(leases[index]))
-        pairs = list(zip(leases, endings, strict=True))
-        if run.deliveries:
-            settled = {d.lease for d in run.deliveries if d.settled}
-            pairs = [pair for pair in pairs if pair[0] not in settled]
-        return [*run.aside, *pairs]
+            attempt_infos = [self.attempt_info(lease) for lease in leases]
+            dispositions = invocation.batch.dispositions(
+                attempt_infos, self.outcomes, lambda index: default(leases[index])
+            )
+        settlements = list(zip(leases, dispositions, strict=True))
+        if invocation.deliveries:
+            settled = {d.lease for d in invocation.deliveries if d.settled}
+            settlements = [pair for pair in settlements if pair[0] not in settled]
+        return [*invocation.undecoded, *settlements]
 
-    def case(self, lease: Lease) -> Case:
+    def attempt_info(self, lease: Lease) -> AttemptInfo:
         """Return what the judge must know about a delivery."""
-        age_ms = self.desk.now_ms() - lease.message.put_at
-        return Case(lease.attempt, lease.max_attempts, age_ms / 1000)
+        age_ms = self.backend.now_ms() - lease.message.put_at
+        return AttemptInfo(lease.attempt, lease.max_attempts, age_ms / 1000)
 
-    def _undecoded(self, lease: Lease, error: BaseException) -> Disposition:
+    def _decode_failure(self, lease: Lease, error: BaseException) -> Disposition:
         self._check_fork()
         if isinstance(error, InvalidPayload):
-            return self.judge.undecodable(error)
-        _forget_our_frames(error)
-        return self.judge.raised(error, self.case(lease))
-
-    # -------------------------------------------------------------------------- the rest
+            return self.outcomes.undecodable(error)
+        _strip_internal_frames(error)
+        return self.outcomes.raised(error, self.attempt_info(lease))
 
     def _check_fork(self, error: BaseException | None = None) -> None:
         """End a child that a handler made by fork and that came back from it."""
         if os.getpid() != self._pid:
-            end_child(error)
+            exit_forked_child(error)
 
 
-def released(pairs: Pairs) -> int:
+def count_released(settlements: Settlements) -> int:
     """Count the messages that are given back."""
-    return sum(ending is RELEASED for _, ending in pairs)
+    return sum(disposition is RELEASED for _, disposition in settlements)
 
 
-def _attempt(run: Run) -> int:
-    return run.leases[0].attempt if run.leases else 0
+def _attempt(invocation: Invocation) -> int:
+    return invocation.leases[0].attempt if invocation.leases else 0
 
 
 def _unfinished(value: object) -> str | None:
@@ -348,7 +363,7 @@ def _unfinished(value: object) -> str | None:
     return "something to await" if hasattr(type(value), "__await__") else None
 
 
-def _not_run(spec: ConsumerSpec, what: str) -> TypeError:
+def _unfinished_error(spec: ConsumerSpec, what: str) -> TypeError:
     if what == "a generator":
         return TypeError(
             f"the handler {spec.name!r} returned a generator, and none of its code has run: "
@@ -360,21 +375,53 @@ def _not_run(spec: ConsumerSpec, what: str) -> TypeError:
     )
 
 
-def _timed_out(ending: Disposition) -> Disposition:
-    if isinstance(ending, Nack | Rejected):
-        return replace(ending, outcome=Outcome.TIMED_OUT)
-    return ending
+def _timed_out(disposition: Disposition) -> Disposition:
+    if isinstance(disposition, Nack | Rejected):
+        return replace(disposition, outcome=Outcome.TIMED_OUT)
+    return disposition
 
 
-def _forget_our_frames(error: BaseException) -> None:
+def _strip_internal_frames(error: BaseException) -> None:
     """Let the traceback start in the handler: people look for their own code in it."""
     frames: TracebackType | None = error.__traceback__
-    while frames is not None and _is_ours(frames):
+    while frames is not None and _is_internal_frame(frames):
         frames = frames.tb_next
     if frames is not None:
         error.__traceback__ = frames
 
 
-def _is_ours(frames: TracebackType) -> bool:
+def _is_internal_frame(frames: TracebackType) -> bool:
     module = str(frames.tb_frame.f_globals.get("__name__", ""))
-    return module.startswith(("embedq.workers.", SPARK))
+    return module.startswith(("embedq.workers.", SPARK_HARNESS_MODULE))
+
+
+def exit_forked_child(error: BaseException | None) -> NoReturn:
+    """Leave the process as a program would that ends here, or with `error`.
+
+    It is a copy of a worker's thread: nothing may be cleaned up that belongs to the parent.
+    """
+    code = 1
+    try:
+        requested = _exit_code(error)
+        for stream in (sys.stdout, sys.stderr):
+            if stream is not None:  # a daemon may have none
+                stream.flush()
+        code = requested
+    finally:
+        os._exit(code)
+
+
+def _exit_code(error: BaseException | None) -> int:
+    if error is None:
+        return 0
+    if not isinstance(error, SystemExit):
+        sys.excepthook(type(error), error, error.__traceback__)
+        return 1
+    if error.code is None or isinstance(error.code, int):
+        return (error.code or 0) & 0xFF
+    sys.stderr.write(f"{error.code}\n")
+    return 1
+
+
+Pairs = Settlements  # TEMP-ALIAS
+Run = Invocation  # TEMP-ALIAS

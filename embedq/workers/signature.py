@@ -30,7 +30,7 @@ _POSITIONAL: Final = (Parameter.POSITIONAL_ONLY, Parameter.POSITIONAL_OR_KEYWORD
 _VARIADIC: Final = (Parameter.VAR_POSITIONAL, Parameter.VAR_KEYWORD)
 _ANYTHING: Final = (_EMPTY, Any, object)
 #: Our class as an annotation that cannot be evaluated names it, perhaps with `None` as well.
-_NAMED: Final = re.compile(
+_WRAPPER_ANNOTATION: Final = re.compile(
     r"(?:None\s*\|\s*|(?:\w+\.)*Optional\[)?(?:\w+\.)*(Delivery|Batch)\b(\[)?"
 )
 
@@ -56,21 +56,21 @@ def read_signature(function: Callable[..., object], *, batch: bool = False) -> S
     Raises InvalidOption, naming the parameter, for a handler that cannot be called with a
     message, whose annotation no body can become, or that is a generator.
     """
-    where = described(function)
-    _refuse_what_is_no_function(function, where)
+    handler_name = describe_handler(function)
+    _check_callable(function, handler_name)
     try:
         parameters = list(inspect_signature(function).parameters.values())
     except (TypeError, ValueError) as error:
         raise InvalidOption(
-            f"the parameters of {where} cannot be read: {error}",
+            f"the parameters of {handler_name} cannot be read: {error}",
             hint="wrap it in a function of your own: def handle(body): ...",
         ) from error
     if parameters and _is_unbound(function, parameters[0].name):
         raise InvalidOption(
-            f"{where} is a method: nobody would give it its {parameters[0].name!r}",
+            f"{handler_name} is a method: nobody would give it its {parameters[0].name!r}",
             hint="register the method of an object: queue.consumer(Mailer().send)",
         )
-    roles = _Roles(where, batch=batch)
+    roles = _Roles(handler_name, batch=batch)
     annotations = _annotations_of(function, parameters)
     for parameter in parameters:
         roles.assign(parameter, annotations[parameter.name])
@@ -78,7 +78,7 @@ def read_signature(function: Callable[..., object], *, batch: bool = False) -> S
         roles.use_variadic(parameters)
     roles.check()
     return Signature(
-        call=_caller(function, parameters, roles.of),
+        call=_caller(function, parameters, roles.by_name),
         type=roles.type,
         takes=roles.takes,
         wants_delivery=roles.wants_delivery,
@@ -130,7 +130,7 @@ def _code_of(function: Callable[..., object]) -> object:
     return type(inner).__call__
 
 
-def described(function: object) -> str:
+def describe_handler(function: object) -> str:
     """Return name and place of a handler, for people: `app.ship (app.py:12)`."""
     inner = inspect.unwrap(function) if callable(function) else function
     name = getattr(inner, "__qualname__", None) or type(inner).__qualname__
@@ -143,78 +143,78 @@ def described(function: object) -> str:
 class _Roles:
     """Which parameter gets what, found one parameter at a time."""
 
-    def __init__(self, where: str, *, batch: bool) -> None:
-        self.of: dict[str, Role] = {}
+    def __init__(self, handler_name: str, *, batch: bool) -> None:
+        self.by_name: dict[str, Role] = {}
         self.type: object = None
-        self._of_delivery: object = _EMPTY
-        self._where = where
+        self._delivery_type: object = _EMPTY
+        self._handler_name = handler_name
         self._batch = batch
 
     @property
     def takes(self) -> Role | None:
-        return next((role for role in self.of.values() if role != "delivery"), None)
+        return next((role for role in self.by_name.values() if role != "delivery"), None)
 
     @property
     def wants_delivery(self) -> bool:
-        return "delivery" in self.of.values()
+        return "delivery" in self.by_name.values()
 
     def assign(self, parameter: Parameter, annotation: object) -> None:
         """Give a role to the next parameter, or see that it can do without."""
         name = parameter.name
         if parameter.kind in _VARIADIC:
             return
-        ours = _ours(annotation, "Delivery")
-        if ours is not None or (annotation in _ANYTHING and name == "delivery"):
+        argument = _type_argument(annotation, "Delivery")
+        if argument is not None or (annotation in _ANYTHING and name == "delivery"):
             if self.wants_delivery:
-                raise self._wrong(name, "asks for the delivery a second time")
-            self.of[name] = "delivery"
-            self._of_delivery = _EMPTY if ours is None else ours
+                raise self._invalid(name, "asks for the delivery a second time")
+            self.by_name[name] = "delivery"
+            self._delivery_type = _EMPTY if argument is None else argument
         elif self.takes is None:
             self._assign_main(name, annotation)
         elif parameter.default is _EMPTY:
-            raise self._wrong(name, "is unknown here: a handler gets the body and the Delivery")
+            raise self._invalid(name, "is unknown here: a handler gets the body and the Delivery")
 
     def use_variadic(self, parameters: Sequence[Parameter]) -> None:
         """Let *args take the body, if nothing else does."""
         for parameter in parameters:
             if parameter.kind is Parameter.VAR_POSITIONAL:
-                self.of[parameter.name] = "batch" if self._batch else "body"
+                self.by_name[parameter.name] = "batch" if self._batch else "body"
 
     def _assign_main(self, name: str, annotation: object) -> None:
-        ours = _ours(annotation, "Batch")
-        if ours is not None:
+        argument = _type_argument(annotation, "Batch")
+        if argument is not None:
             if not self._batch:
                 hint = "say how many: @queue.consumer(batch=100)"
-                raise self._wrong(name, "is a Batch, but batch= was not given", hint)
-            self.of[name] = "batch"
-            self._set_type(name, ours)
+                raise self._invalid(name, "is a Batch, but batch= was not given", hint)
+            self.by_name[name] = "batch"
+            self._set_type(name, argument)
         elif not self._batch:
-            self.of[name] = "body"
+            self.by_name[name] = "body"
             self._set_type(name, annotation)
         elif annotation is _EMPTY:
-            self.of[name] = "batch"
+            self.by_name[name] = "batch"
         elif typing.get_origin(annotation) is list:
-            self.of[name] = "bodies"
+            self.by_name[name] = "bodies"
             self._set_type(name, typing.get_args(annotation)[0])
         else:
-            raise self._wrong(
+            raise self._invalid(
                 name, "gets many bodies with batch=", "annotate it as Batch[T] or as list[T]"
             )
 
     def _set_type(self, name: str, annotation: object) -> None:
         if isinstance(annotation, str):
-            raise self._wrong(
+            raise self._invalid(
                 name,
                 f"has the annotation {annotation!r}, which means nothing when the program runs",
                 "import the type outside `if TYPE_CHECKING:`, and define it at module level",
             )
         if annotation in _ANYTHING or isinstance(annotation, typing.TypeVar):
             return
-        unreadable = unsupported_type(annotation)
-        if unreadable is not None:
-            raise self._wrong(
+        unsupported = unsupported_type(annotation)
+        if unsupported is not None:
+            raise self._invalid(
                 name,
-                f"asks for {unreadable}, and no body can become that",
+                f"asks for {unsupported}, and no body can become that",
                 "use bytes, str, JSON-able types, a dataclass, a msgspec struct or a pydantic "
                 "model",
             )
@@ -223,37 +223,37 @@ class _Roles:
     def check(self) -> None:
         """Refuse what does not go together; let Delivery[T] say what the body is, if it must."""
         if self.takes is None and self.wants_delivery:
-            self._set_type(next(iter(self.of)), self._of_delivery)
+            self._set_type(next(iter(self.by_name)), self._delivery_type)
         if self._batch and self.wants_delivery:
-            name = next(name for name, role in self.of.items() if role == "delivery")
+            name = next(name for name, role in self.by_name.items() if role == "delivery")
             hint = "use batch.deliveries, or the outcomes of Batch itself"
-            raise self._wrong(name, "is one Delivery, but a batch has many", hint)
+            raise self._invalid(name, "is one Delivery, but a batch has many", hint)
 
-    def _wrong(self, name: str, what: str, hint: str | None = None) -> InvalidOption:
+    def _invalid(self, name: str, what: str, hint: str | None = None) -> InvalidOption:
         return InvalidOption(
-            f"{self._where}: the parameter {name!r} {what}",
+            f"{self._handler_name}: the parameter {name!r} {what}",
             hint=hint or "give the parameter a default, or remove it",
             argument=name,
         )
 
 
-def _refuse_what_is_no_function(function: object, where: str) -> None:
+def _check_callable(function: object, handler_name: str) -> None:
     if not callable(function):
-        raise InvalidOption(f"{where} cannot be called", hint=_instead_of(function))
+        raise InvalidOption(f"{handler_name} cannot be called", hint=_not_callable_hint(function))
     code = _code_of(function)
     if inspect.isgeneratorfunction(code) or inspect.isasyncgenfunction(code):
         raise InvalidOption(
-            f"{where} yields: calling it would run none of its code",
+            f"{handler_name} yields: calling it would run none of its code",
             hint="remove the yield; with batch= a handler gets many messages at once",
         )
     if isinstance(function, type):
         raise InvalidOption(
-            f"{where} is a class: a message would only make an instance of it",
+            f"{handler_name} is a class: a message would only make an instance of it",
             hint="decorate a function, or register an instance that can be called",
         )
 
 
-def _instead_of(function: object) -> str:
+def _not_callable_hint(function: object) -> str:
     if isinstance(function, str):
         return "options are given by name: @queue.consumer(group=...)"
     if isinstance(function, classmethod):
@@ -281,43 +281,43 @@ def _annotations_of(
         hints = typing.get_type_hints(inner, include_extras=True)
     except Exception:  # noqa: BLE001 - any expression may be an annotation; see one by one
         hints = {}
-    space = getattr(inner, "__globals__", {})
+    namespace = getattr(inner, "__globals__", {})
     found: dict[str, Any] = {}
     for parameter in parameters:
         annotation = hints.get(parameter.name, parameter.annotation)
         if isinstance(annotation, str):
-            annotation = _evaluated(annotation, space)
+            annotation = _evaluate(annotation, namespace)
         with suppress(NameError):  # An alias of an undefined name is reported by the caller.
             annotation = resolve_alias(annotation)
         found[parameter.name] = annotation
     return found
 
 
-def _evaluated(text: str, space: dict[str, Any]) -> object:
+def _evaluate(text: str, namespace: dict[str, Any]) -> object:
     # The library's own way to evaluate one annotation is a function that has only this one.
     probe = type("probe", (), {"__annotations__": {"it": text}})
     try:
-        return typing.get_type_hints(probe, space, {}, include_extras=True)["it"]
+        return typing.get_type_hints(probe, namespace, {}, include_extras=True)["it"]
     except Exception:  # noqa: BLE001 - as above: it stays a string, and the caller decides
         return text
 
 
-def _ours(annotation: object, name: str) -> object:
+def _type_argument(annotation: object, name: str) -> object:
     """Return what T is if an annotation is our class of this name: X[T], X, X | None.
 
     None: it is something else. One that only type checkers can evaluate counts by its name, and
     is returned as it is if it has a T.
     """
     if isinstance(annotation, str):
-        found = _NAMED.match(annotation)
+        found = _WRAPPER_ANNOTATION.match(annotation)
         bare = annotation if found and found[2] else _EMPTY
         return bare if found and found[1] == name else None
     origin, inner = typing.get_origin(annotation), typing.get_args(annotation)
     if origin is typing.Annotated:
-        return _ours(inner[0], name)
+        return _type_argument(inner[0], name)
     if origin in {typing.Union, types.UnionType}:
         others = [each for each in inner if each is not types.NoneType]
-        return _ours(others[0], name) if len(others) == 1 else None
+        return _type_argument(others[0], name) if len(others) == 1 else None
     kind = origin or annotation
     if not isinstance(kind, type) or (kind.__name__, _package(kind)) != (name, "embedq"):
         return None
@@ -344,7 +344,7 @@ def _caller(
             named[parameter.name] = role
     wanted = [role if role in {None, "delivery"} else "body" for _, role in positional[:last]]
     if not named:
-        short = _short_call(function, wanted)
+        short = _fast_call(function, wanted)
         if short is not None:
             return short
 
@@ -361,7 +361,7 @@ def _caller(
     return call
 
 
-def _short_call(function: Callable[..., object], wanted: list[str | None]) -> Call | None:
+def _fast_call(function: Callable[..., object], wanted: list[str | None]) -> Call | None:
     """Return a quick call for the handlers that nearly everybody writes."""
     if wanted == ["body"]:
         return lambda body, _: function(body)

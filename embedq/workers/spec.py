@@ -1,20 +1,19 @@
-"""A registered consumer: which function takes the messages of which group, and how.
-
-Knows: the options of a consumer and their bounds, who else is registered for a group.
-Does not know: how a consumer runs, the engine, messages.
-"""
+"""TODO."""
 
 from __future__ import annotations
 
 import inspect
+import os
 import random
 import re
+import sys
 import threading
 import weakref
 from collections.abc import Callable, Collection, Iterator, Mapping
 from dataclasses import dataclass, replace
 from datetime import timedelta
-from typing import Any, ClassVar, Final, Protocol
+from importlib import import_module
+from typing import Any, ClassVar, Final, NamedTuple, Protocol, cast
 
 from embedq.broker.redaction import Redact
 from embedq.clock import parse_duration
@@ -23,10 +22,8 @@ from embedq.limits import LIMITS
 from embedq.names import check_group_name, check_queue_name
 from embedq.payload import unsupported_type
 from embedq.policy import RetryPolicy
-from embedq.workers.harness import Harness, spark_harness
 from embedq.workers.hooks import Hooks
-from embedq.workers.reference import refer
-from embedq.workers.signature import Signature, described, read_signature
+from embedq.workers.signature import Signature, describe_handler, is_async, read_signature
 
 Duration = str | float | timedelta
 
@@ -35,8 +32,8 @@ THREADS_MAX: Final = 1_000
 #: Tasks of one consumer on an event loop.
 TASKS_MAX: Final = 10_000
 _LINGER_MAX_S: Final = 3600.0
-_AGE_LEAST_S: Final = 1.0
-_RSS_LEAST: Final = 32 << 20
+_AGE_MIN_S: Final = 1.0
+_RSS_MIN: Final = 32 << 20
 _SIZE: Final = re.compile(r"\s*(\d+(?:\.\d+)?)\s*([KMG]?i?B)\s*", re.IGNORECASE)
 _UNITS: Final = {"B": 1, "KB": 10**3, "MB": 10**6, "GB": 10**9} | {
     "KIB": 1 << 10,
@@ -46,8 +43,15 @@ _UNITS: Final = {"B": 1, "KB": 10**3, "MB": 10**6, "GB": 10**9} | {
 #: Worker processes of one consumer.
 PROCESSES_MAX: Final = 256
 #: Attempts for which delays are drawn ahead; later ones wait like the last of them.
-_DRAWN: Final = 16
+_PRECOMPUTED_DELAYS: Final = 16
 _UNTYPED: Final = (None, object, Any)
+
+
+_MOVE_HINT = "move it to the top level of a module, where another process can import it"
+
+
+#: Where the harness for Spark is.
+SPARK_HARNESS_MODULE: Final = "embedq.spark.consuming"
 
 
 @dataclass(eq=False, slots=True, kw_only=True)
@@ -56,7 +60,7 @@ class ConsumerSpec:
 
     Times are seconds. `timeout` None: no bound. `batch` None: one message for each call, else at
     most so many, collected for at most `linger` seconds. `type` is the queue's type of bodies,
-    for a handler that asks for nothing. `retry` None: the queue's policy. `in_process`: it runs in
+    for a handler that asks for nothing. `retry` None: the queue's policy. `uses_processes`: it runs in
     worker processes; `max_…`: after how many messages, bytes of memory or seconds one is replaced.
     `harness`: what surrounds its calls.
     """
@@ -73,7 +77,7 @@ class ConsumerSpec:
     linger: float = 0.0
     retry: RetryPolicy | None = None
     compete: bool = False
-    in_process: bool = False
+    uses_processes: bool = False
     max_messages: int | None = None
     max_rss: int | None = None
     max_age: float | None = None
@@ -87,11 +91,13 @@ class ConsumerSpec:
         """What bodies are decoded to: the handler's annotation, else the queue's type."""
         return self.type if self.signature.type is None else self.signature.type
 
+    in_process = property(lambda s: s.uses_processes, lambda s, v: setattr(s, "uses_processes", v))  # TEMP-ALIAS in_process -> uses_processes  # fmt: skip  # noqa: E501
+
     def delays(self) -> tuple[float, ...]:
         """Draw the seconds to wait after the first attempt failed, after the second, and so on."""
         policy = self.retry or RetryPolicy()
         rng = random.SystemRandom()
-        return tuple(policy.delay(attempt, rng) for attempt in range(1, _DRAWN + 1))
+        return tuple(policy.delay(attempt, rng) for attempt in range(1, _PRECOMPUTED_DELAYS + 1))
 
     def __repr__(self) -> str:
         return f"<Consumer {self.name!r} of {self.queue!r}/{self.group!r}>"
@@ -123,20 +129,20 @@ def make_spec(
     check_queue_name(queue)
     check_group_name(group)
     if batch is not None:
-        _whole("batch", batch, 1, LIMITS.batch_messages)
+        _check_int("batch", batch, 1, LIMITS.batch_messages)
     harness = spark_harness(spark, function, pool)
     called = function if harness is None or not callable(function) else harness.adapt(function)
     signature = read_signature(called, batch=batch is not None)
     if signature.type is None:
         _check_type(type, queue)
     _check_pool(pool, is_async=signature.is_async)
-    _whole("concurrency", concurrency, 1, _most_of(signature, batch, pool))
-    _flag("compete", compete)
+    _check_int("concurrency", concurrency, 1, _max_concurrency(signature, batch, pool))
+    _check_bool("compete", compete)
     _check_retry(retry)
     _check_name(name)
     name = name or _name_of(function)
     if pool == "process":
-        refer(function, queue, group, name)
+        reference_to(function, queue, group, name)
     kept = {"max_messages": max_messages, "max_rss": max_rss, "max_age": max_age}
     return ConsumerSpec(
         queue=queue,
@@ -151,13 +157,13 @@ def make_spec(
         linger=_linger(linger, batch),
         retry=retry,
         compete=compete,
-        in_process=pool == "process",
+        uses_processes=pool == "process",
         harness=harness,
         **_recycling(pool, kept),
     )
 
 
-def _most_of(signature: Signature, batch: int | None, pool: str | None) -> int:
+def _max_concurrency(signature: Signature, batch: int | None, pool: str | None) -> int:
     if pool == "process":
         return PROCESSES_MAX
     return TASKS_MAX if signature.is_async and batch is None else THREADS_MAX
@@ -165,10 +171,10 @@ def _most_of(signature: Signature, batch: int | None, pool: str | None) -> int:
 
 def _check_type(kind: object, queue: str) -> None:
     """Refuse what would dead-letter every message of a handler that asks for nothing itself."""
-    unreadable = None if kind in _UNTYPED else unsupported_type(kind)
-    if unreadable is not None:
+    unsupported = None if kind in _UNTYPED else unsupported_type(kind)
+    if unsupported is not None:
         raise InvalidOption(
-            f"queue {queue!r} is of the type {unreadable}, and no body can become that",
+            f"queue {queue!r} is of the type {unsupported}, and no body can become that",
             hint="declare the queue with a type that JSON can become, or annotate the handler",
             argument="type",
         )
@@ -176,9 +182,9 @@ def _check_type(kind: object, queue: str) -> None:
 
 def _check_pool(pool: object, *, is_async: bool) -> None:
     if pool not in (None, "thread", "process"):
-        raise _refused("pool", pool, '"thread" or "process"', "leave it out: def runs on threads")
+        raise _invalid("pool", pool, '"thread" or "process"', "leave it out: def runs on threads")
     if pool == "thread" and is_async:
-        raise _refused("pool", pool, "for an async def", "leave it out: it runs on a loop")
+        raise _invalid("pool", pool, "for an async def", "leave it out: it runs on a loop")
 
 
 def _recycling(pool: object, options: Mapping[str, object]) -> dict[str, Any]:
@@ -186,32 +192,32 @@ def _recycling(pool: object, options: Mapping[str, object]) -> dict[str, Any]:
     given = {name: value for name, value in options.items() if value is not None}
     if given and pool != "process":
         name, value = next(iter(given.items()))
-        raise _refused(name, value, 'possible without pool="process"')
+        raise _invalid(name, value, 'possible without pool="process"')
     found: dict[str, Any] = {}
     if "max_messages" in given:
-        _whole("max_messages", given["max_messages"], 1, 1_000_000_000)
+        _check_int("max_messages", given["max_messages"], 1, 1_000_000_000)
         found["max_messages"] = given["max_messages"]
     if "max_rss" in given:
-        found["max_rss"] = _bytes("max_rss", given["max_rss"])
+        found["max_rss"] = _parse_size("max_rss", given["max_rss"])
     if "max_age" in given:
         seconds = parse_duration(given["max_age"], "max_age")  # type: ignore[arg-type]  # it checks
-        if seconds < _AGE_LEAST_S:
-            raise _refused("max_age", given["max_age"], f"{_AGE_LEAST_S:g} seconds or more")
+        if seconds < _AGE_MIN_S:
+            raise _invalid("max_age", given["max_age"], f"{_AGE_MIN_S:g} seconds or more")
         found["max_age"] = seconds
     return found
 
 
-def _bytes(argument: str, value: object) -> int:
+def _parse_size(argument: str, value: object) -> int:
     """Return a size in bytes: a whole number, or a text like "500MB" or "2GiB"."""
-    wanted = 'a number of bytes, or a text like "500MB"'
+    expected = 'a number of bytes, or a text like "500MB"'
     if type(value) is int:
         size = value
     elif isinstance(value, str) and (found := _SIZE.fullmatch(value)) is not None:
         size = int(float(found[1]) * _UNITS[found[2].upper()])
     else:
-        raise _refused(argument, value, wanted)
-    if size < _RSS_LEAST:
-        raise _refused(argument, value, f"{_RSS_LEAST >> 20} MiB or more: Python alone needs some")
+        raise _invalid(argument, value, expected)
+    if size < _RSS_MIN:
+        raise _invalid(argument, value, f"{_RSS_MIN >> 20} MiB or more: Python alone needs some")
     return size
 
 
@@ -220,7 +226,7 @@ def _timeout(value: Duration | None) -> float | None:
         return None
     seconds = parse_duration(value, "timeout")
     if not 0 < seconds <= LIMITS.delay_max_s:
-        raise _refused("timeout", value, "a time that passes", "None lets a handler run for ever")
+        raise _invalid("timeout", value, "a time that passes", "None lets a handler run for ever")
     return seconds
 
 
@@ -228,36 +234,38 @@ def _linger(value: Duration | None, batch: int | None) -> float:
     if value is None:
         return 0.0
     if batch is None:
-        raise _refused("linger", value, "possible without batch=", "add batch=100")
+        raise _invalid("linger", value, "possible without batch=", "add batch=100")
     seconds = parse_duration(value, "linger")
     if seconds > _LINGER_MAX_S:
-        raise _refused("linger", value, f"at most {_LINGER_MAX_S:g} seconds")
+        raise _invalid("linger", value, f"at most {_LINGER_MAX_S:g} seconds")
     return seconds
 
 
-def _whole(argument: str, value: object, low: int, high: int) -> None:
+def _check_int(argument: str, value: object, low: int, high: int) -> None:
     if type(value) is not int or not low <= value <= high:
-        raise _refused(argument, value, f"a whole number from {low} to {high}")
+        raise _invalid(argument, value, f"a whole number from {low} to {high}")
 
 
 def _check_retry(value: object) -> None:
     if value is not None and not isinstance(value, RetryPolicy):
-        raise _refused("retry", value, "a RetryPolicy", "write retry=RetryPolicy(max_attempts=3)")
+        raise _invalid("retry", value, "a RetryPolicy", "write retry=RetryPolicy(max_attempts=3)")
 
 
 def _check_name(value: object) -> None:
     if value is not None and (not isinstance(value, str) or not value):
-        raise _refused("name", value, "a text", "leave it out to use the function's name")
+        raise _invalid("name", value, "a text", "leave it out to use the function's name")
 
 
-def _flag(argument: str, value: object) -> None:
+def _check_bool(argument: str, value: object) -> None:
     if type(value) is not bool:
-        raise _refused(argument, value, "True or False")
+        raise _invalid(argument, value, "True or False")
 
 
-def _refused(argument: str, value: object, wanted: str, hint: str | None = None) -> InvalidOption:
+def _invalid(
+    argument: str, value: object, expected: str, hint: str | None = None
+) -> InvalidOption:
     return InvalidOption(
-        f"consumer({argument}={short_repr(value)}): it is not {wanted}",
+        f"consumer({argument}={short_repr(value)}): it is not {expected}",
         hint=hint,
         argument=argument,
     )
@@ -270,7 +278,7 @@ def _name_of(function: Callable[..., object]) -> str:
     return str(name or type(function).__qualname__).rpartition("<locals>.")[2]
 
 
-class Companion(Protocol):
+class Service(Protocol):
     """What runs beside the consumers of a broker. Neither call may take long, or fail."""
 
     def start(self) -> None:
@@ -288,7 +296,7 @@ class Consumers:
     _all: ClassVar[weakref.WeakSet[Consumers]] = weakref.WeakSet()
 
     @classmethod
-    def everywhere(cls) -> list[Consumers]:
+    def instances(cls) -> list[Consumers]:
         """Return the consumers of all brokers of this process."""
         return list(cls._all)
 
@@ -296,11 +304,13 @@ class Consumers:
         #: What hides secrets in texts of errors, as the broker's settings say.
         self.redact = redact
         #: What starts and stops with them.
-        self.companions: list[Companion] = []
+        self.services: list[Service] = []
         self.hooks = Hooks()
         self._all.add(self)
         self._lock = threading.Lock()
         self._by_group: dict[tuple[str, str], list[ConsumerSpec]] = {}
+
+    companions = property(lambda s: s.services, lambda s, v: setattr(s, "services", v))  # TEMP-ALIAS companions -> services  # fmt: skip  # noqa: E501
 
     def add(self, spec: ConsumerSpec) -> list[ConsumerSpec]:
         """Register a consumer; the same function again takes the place of the earlier one.
@@ -312,15 +322,19 @@ class Consumers:
         """
         with self._lock:
             members = self._by_group.setdefault((spec.queue, spec.group), [])
-            others = [known for known in members if not _same(known.function, spec.function)]
+            others = [
+                known for known in members if not _is_same_handler(known.function, spec.function)
+            ]
             for other in others:
                 if not (spec.compete and other.compete):
                     raise _duplicate(spec, other)
-            former = [known for known in members if _same(known.function, spec.function)]
+            previous = [
+                known for known in members if _is_same_handler(known.function, spec.function)
+            ]
             used = {other.ordinal for other in others if _identity(other) == _identity(spec)}
             spec.ordinal = min(set(range(len(used) + 1)) - used)
             members[:] = [*others, spec]
-            return former
+            return previous
 
     def keep(self, queues: Collection[str]) -> None:
         """Forget the consumers of all other queues."""
@@ -333,7 +347,7 @@ class Consumers:
 
         Raises InvalidOption for a handler that another process cannot find by its name.
         """
-        _whole("processes", number, 1, PROCESSES_MAX)
+        _check_int("processes", number, 1, PROCESSES_MAX)
         with self._lock:
             for members in self._by_group.values():
                 for spec in members:
@@ -344,9 +358,9 @@ class Consumers:
                             hint="use `embedq run`, or `embedq worker` without --processes",
                             argument="processes",
                         )
-                    refer(spec.function, spec.queue, spec.group, spec.name)
+                    reference_to(spec.function, spec.queue, spec.group, spec.name)
                 members[:] = [
-                    replace(spec, in_process=True, concurrency=number) for spec in members
+                    replace(spec, uses_processes=True, concurrency=number) for spec in members
                 ]
 
     def __iter__(self) -> Iterator[ConsumerSpec]:
@@ -368,7 +382,7 @@ def _identity(spec: ConsumerSpec) -> tuple[object, ...]:
     return spec.name, _qualified_name(spec.function)
 
 
-def _same(one: Callable[..., object], other: Callable[..., object]) -> bool:
+def _is_same_handler(one: Callable[..., object], other: Callable[..., object]) -> bool:
     """Whether `other` is `one`, or its redefinition by a module reload or a notebook cell."""
     if one is other or (inspect.ismethod(one) and one == other):
         return True
@@ -387,8 +401,111 @@ def _duplicate(spec: ConsumerSpec, other: ConsumerSpec) -> DuplicateConsumer:
         hint = "both consumers must say compete=True to share the messages"
     return DuplicateConsumer(
         f"the group {spec.group!r} of queue {spec.queue!r} has the consumer "
-        f"{described(other.function)} already; {described(spec.function)} is another one",
+        f"{describe_handler(other.function)} already; {describe_handler(spec.function)} is another one",
         hint=hint,
         queue=spec.queue,
         group=spec.group,
     )
+
+
+class HandlerReference(NamedTuple):
+    """Where a consumer is declared. `name` tells consumers of one function apart."""
+
+    module: str
+    qualname: str
+    queue: str
+    group: str
+    name: str
+    ordinal: int = 0
+
+    def __str__(self) -> str:
+        return f"{self.module}:{self.qualname}"
+
+
+def reference_to(
+    function: Callable[..., object], queue: str, group: str, name: str
+) -> HandlerReference:
+    """Return where a function is. Raises InvalidOption for one that has no name to find it by."""
+    module = getattr(function, "__module__", None)
+    qualname = getattr(function, "__qualname__", None)
+    what = describe_handler(function)
+    if not module or not qualname:
+        raise _not_importable(
+            f"{what} is no plain function", f"write a def that calls it, and {_MOVE_HINT}"
+        )
+    if "<lambda>" in qualname:
+        raise _not_importable(f"{what} is a lambda", f"write a def, and {_MOVE_HINT}")
+    if "<locals>" in qualname:
+        hint = f"{_MOVE_HINT}; a decorator of it has to use functools.wraps"
+        raise _not_importable(f"{what} is made inside another function", hint)
+    if module == "__main__" and not _main_is_importable():
+        raise _not_importable(
+            f"{what} was typed into an interactive session", "put it into a file"
+        )
+    return HandlerReference(
+        "__main__" if module == "__mp_main__" else module, qualname, queue, group, name
+    )
+
+
+def _main_is_importable() -> bool:
+    """Whether another process can run what this one was started with."""
+    main = sys.modules["__main__"]
+    if getattr(main, "__spec__", None) is not None:
+        return True
+    return os.path.exists(getattr(main, "__file__", None) or "")  # noqa: PTH110 - "" is nothing
+
+
+def _not_importable(what: str, hint: str) -> InvalidOption:
+    return InvalidOption(
+        f'consumer(pool="process"): {what}; worker processes import their handlers by name',
+        hint=hint,
+        argument="pool",
+    )
+
+
+class Harness(Protocol):
+    """Calls the handlers of one consumer. Every method may be called from several threads."""
+
+    def adapt(self, function: Callable[..., object]) -> Callable[..., object]:
+        """Return what is to be called with body and delivery in the place of `function`."""
+        ...
+
+    def call(self, runner: Any, invocation: Any, handler: Callable[[], object], /) -> list[Any]:  # noqa: ANN401
+        """Call the handler and return how its messages end. Raises nothing of the handler's."""
+        ...
+
+    @property
+    def cancel_grace_s(self) -> float:
+        """Seconds that a cancelled handler gets to end."""
+        ...
+
+
+def spark_harness(factory: object, function: object, pool: object) -> Harness | None:
+    """Return the harness for `consumer(spark=factory)`; None without one.
+
+    Raises InvalidOption for what cannot be, MissingExtra without PySpark.
+    """
+    if factory is None:
+        return None
+    if not callable(factory) or isinstance(factory, type):
+        raise InvalidOption(
+            f"consumer(spark={short_repr(factory)}): it is not a function that returns a session",
+            hint="write spark=lambda: embedq.spark.session('jobs'), or name such a function",
+            argument="spark",
+        )
+    if pool == "process":
+        raise InvalidOption(
+            "consumer(spark=…, pool='process'): Spark jobs are started on threads of the driver",
+            hint="leave out pool=: Spark has processes of its own for the work",
+            argument="pool",
+        )
+    if callable(function) and is_async(function):
+        raise InvalidOption(
+            "consumer(spark=…): a handler that waits for Spark would block its event loop",
+            hint="declare the handler with def",
+            argument="spark",
+        )
+    return cast("Harness", import_module(SPARK_HARNESS_MODULE).SparkHarness(factory))
+
+
+Companion = Service  # TEMP-ALIAS

@@ -16,7 +16,7 @@ from collections.abc import Callable
 from embedq.broker.host import open_engine
 from embedq.policy import QueuePolicy
 from embedq.workers.batches import Batch
-from embedq.workers.crews import ConsumerRunner
+from embedq.workers.manager import ConsumerManager
 from embedq.workers.spec import make_spec
 
 PATH, LOG, KIND, HOW, SLOTS = sys.argv[1:6]
@@ -69,21 +69,21 @@ def load(batch: Batch[str]) -> None:
 
 
 handlers: dict[str, Callable[..., object]] = {"thread": handle, "async": ahandle, "batch": load}
-with open_engine(PATH) as desk:
+with open_engine(PATH) as engine:
     policy = QueuePolicy(
-        max_attempts=int(os.environ["MOST"]), max_crashes=int(os.environ["CRASHES"])
+        max_attempts=int(os.environ["MAX_ATTEMPTS"]), max_crashes=int(os.environ["CRASHES"])
     )
-    queue = desk.queue("orders", policy)
+    queue = engine.queue("orders", policy)
     spec = make_spec(
         handlers[KIND],
         queue="orders",
         concurrency=1 if KIND == "batch" else int(SLOTS),
         batch=int(SLOTS) if KIND == "batch" else None,
     )
-    runner = ConsumerRunner(desk, [spec])
-    runner.start()
+    manager = ConsumerManager(engine, [spec])
+    manager.start()
     (group,) = queue.groups
-    nap = threading.Event()
+    timer = threading.Event()
     while group.waiting or group.leases:
-        nap.wait(0.01)
-    runner.drain(10)
+        timer.wait(0.01)
+    manager.drain(10)

@@ -8,21 +8,21 @@ from embedq.errors import InvalidOption
 from embedq.lifecycle import Reason
 from embedq.policy import RetryPolicy
 from embedq.workers.batches import Batch
-from embedq.workers.verdict import Case, Judge
+from embedq.workers.outcomes import AttemptInfo, OutcomePolicy
 
-JUDGE = Judge(RetryPolicy(jitter="none"))
+POLICY = OutcomePolicy(RetryPolicy(jitter="none"))
 
 
-def ends(batch: Batch, end: object = None, *, raised: bool = False) -> list[object]:
-    case = Case(1, 5, 0.0)
+def dispositions(batch: Batch, end: object = None, *, raised: bool = False) -> list[object]:
+    case = AttemptInfo(1, 5, 0.0)
 
     def rest(_: int) -> Disposition:
         if raised:
             assert isinstance(end, BaseException)
-            return JUDGE.raised(end, case)
-        return JUDGE.returned(end, case)
+            return POLICY.raised(end, case)
+        return POLICY.returned(end, case)
 
-    return list(batch.endings([case] * len(batch), JUDGE, rest))
+    return list(batch.dispositions([case] * len(batch), POLICY, rest))
 
 
 def test_a_batch_is_a_sequence_of_bodies():
@@ -36,7 +36,7 @@ def test_what_nothing_was_said_about_is_done_when_the_handler_returns():
     batch = Batch([1, 2, 3, 4])
     batch.retry(1, "5s")
     batch.reject(2, "broken")
-    first, second, third, fourth = ends(batch)
+    first, second, third, fourth = dispositions(batch)
     assert first is fourth is ACK
     assert isinstance(second, Nack)
     assert second.delay_s == 5.0
@@ -47,7 +47,7 @@ def test_what_nothing_was_said_about_is_done_when_the_handler_returns():
 def test_what_was_finished_before_an_exception_stays_finished():
     batch = Batch([1, 2, 3])
     batch.ack(0, 2)
-    found = ends(batch, ValueError("x"), raised=True)
+    found = dispositions(batch, ValueError("x"), raised=True)
     assert found[0] is found[2] is ACK
     assert isinstance(found[1], Nack)
 
@@ -55,7 +55,7 @@ def test_what_was_finished_before_an_exception_stays_finished():
 def test_a_failure_of_one_message_is_judged_like_an_exception():
     batch = Batch([1, 2])
     batch.fail(0, ValueError("this one"))
-    found = ends(batch)
+    found = dispositions(batch)
     assert isinstance(found[0], Nack)
     assert found[0].error is not None
     assert found[0].error.message == "this one"
@@ -65,8 +65,8 @@ def test_a_failure_of_one_message_is_judged_like_an_exception():
 def test_retry_and_reject_for_the_whole_batch_leave_alone_what_was_said():
     batch = Batch([1, 2])
     batch.ack(0)
-    assert isinstance(ends(batch, Retry(3))[1], Nack)
-    found = ends(batch, Reject("all"), raised=True)
+    assert isinstance(dispositions(batch, Retry(3))[1], Nack)
+    found = dispositions(batch, Reject("all"), raised=True)
     assert found[0] is ACK
     assert isinstance(found[1], Rejected)
 
@@ -77,12 +77,12 @@ def test_an_index_outside_says_so(index: object):
         Batch([1, 2]).ack(index)  # type: ignore[arg-type]
 
 
-def ask(batch: Batch, verb: str, value: object) -> None:
+def call_method(batch: Batch, verb: str, value: object) -> None:
     getattr(batch, verb)(0, value)
 
 
 @pytest.mark.parametrize(
-    ("verb", "value", "said"),
+    ("verb", "value", "expected"),
     [
         ("fail", "why", "error='why' is not an exception"),
         ("fail", ValueError, "error=.*ValueError.* is not an exception"),
@@ -93,12 +93,12 @@ def ask(batch: Batch, verb: str, value: object) -> None:
         ("reject", ValueError("no"), "reason=.* is not a text"),
     ],
 )
-def test_a_wrong_argument_is_named_where_it_is_given(verb: str, value: object, said: str):
+def test_a_wrong_argument_is_named_where_it_is_given(verb: str, value: object, expected: str):
     batch = Batch([1])
-    with pytest.raises(InvalidOption, match=said) as caught:
-        ask(batch, verb, value)
+    with pytest.raises(InvalidOption, match=expected) as caught:
+        call_method(batch, verb, value)
     assert caught.value.hint
-    assert ends(batch) == [ACK]
+    assert dispositions(batch) == [ACK]
 
 
 def test_a_batch_made_by_hand_has_no_deliveries():

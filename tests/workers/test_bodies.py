@@ -97,22 +97,22 @@ READ: dict[str, tuple[Any, bytes, object]] = {
 }
 
 
-def annotated(bench, annotation: object):
+def annotated(env, annotation: object):
     def handle(order):
-        bench.seen.append(order)
+        env.seen.append(order)
 
     handle.__annotations__["order"] = annotation
     return handle
 
 
 @pytest.mark.parametrize("case", READ)
-def test_a_body_becomes_what_the_handler_asks_for(bench, case):
+def test_a_body_becomes_what_the_handler_asks_for(env, case):
     annotation, body, expected = READ[case]
-    bench.consume(annotated(bench, annotation))
-    bench.put(body)
-    bench.until(bench.drained)
-    assert bench.seen == [expected]
-    assert type(bench.seen[0]) is type(expected)
+    env.consume(annotated(env, annotation))
+    env.put(body)
+    env.until(env.drained)
+    assert env.seen == [expected]
+    assert type(env.seen[0]) is type(expected)
 
 
 REFUSED: dict[str, tuple[Any, bytes, str]] = {
@@ -146,42 +146,42 @@ PLACES = [
 ]
 
 
-@pytest.mark.parametrize(("bench", "kind"), PLACES, indirect=["bench"])
+@pytest.mark.parametrize(("env", "kind"), PLACES, indirect=["env"])
 @pytest.mark.parametrize("case", REFUSED)
-def test_a_body_that_cannot_become_it_is_dead_at_once_with_the_reason(bench, case, kind):
-    annotation, body, said = REFUSED[case]
-    handler = handlers(bench, annotation)[kind]
-    bench.consume(handler, batch=5 if kind == "batch" else None)
-    bench.put(body)
-    bench.until(bench.drained)
-    (letter,) = bench.dead()
-    assert (letter.reason, letter.body) == (Reason.UNDECODABLE, body)
-    assert_matches(said, letter.detail)
-    (attempt,) = bench.attempts()
+def test_a_body_that_cannot_become_it_is_dead_at_once_with_the_reason(env, case, kind):
+    annotation, body, expected = REFUSED[case]
+    handler = handlers(env, annotation)[kind]
+    env.consume(handler, batch=5 if kind == "batch" else None)
+    env.put(body)
+    env.until(env.drained)
+    (dead_letter,) = env.dead()
+    assert (dead_letter.reason, dead_letter.body) == (Reason.UNDECODABLE, body)
+    assert_matches(expected, dead_letter.detail)
+    (attempt,) = env.attempts()
     assert attempt.error is not None
     assert attempt.error.type == "embedq.errors.InvalidPayload"
-    assert bench.seen == []
+    assert env.seen == []
 
 
-def handlers(bench, annotation: Any) -> dict:
+def handlers(env, annotation: Any) -> dict:
     async def ahandle(order):
-        bench.seen.append(order)
+        env.seen.append(order)
 
     def load(batch):
-        bench.seen.extend(batch)
+        env.seen.extend(batch)
 
     def with_delivery(order, delivery: Delivery):
-        bench.seen.append(order)
+        env.seen.append(order)
 
     ahandle.__annotations__["order"] = annotation
     with_delivery.__annotations__["order"] = annotation
     load.__annotations__["batch"] = Batch[annotation]
-    thread = annotated(bench, annotation)
+    thread = annotated(env, annotation)
     return {"thread": thread, "batch": load, "async": ahandle, "delivery": with_delivery}
 
 
-def assert_matches(said: str, detail: str | None) -> None:
-    with pytest.raises(LookupError, match=said):
+def assert_matches(expected: str, detail: str | None) -> None:
+    with pytest.raises(LookupError, match=expected):
         raise LookupError(detail)
 
 
@@ -197,21 +197,21 @@ def assert_matches(said: str, detail: str | None) -> None:
         (JSON, b'{"number":1}', bytes, b'{"number":1}'),
     ],
 )
-def test_what_a_producer_called_it_is_in_nobody_s_way(bench, kind, body, annotation, expected):
-    bench.consume(annotated(bench, annotation))
-    bench.put(body, kind=kind)
-    bench.until(bench.drained)
-    assert bench.seen == [expected]
+def test_what_a_producer_called_it_is_in_nobody_s_way(env, kind, body, annotation, expected):
+    env.consume(annotated(env, annotation))
+    env.put(body, kind=kind)
+    env.until(env.drained)
+    assert env.seen == [expected]
 
 
-def test_the_body_of_a_delivery_alone_is_what_the_annotation_says(bench):
+def test_the_body_of_a_delivery_alone_is_what_the_annotation_says(env):
     def handle(delivery: Delivery[Order]):
-        bench.seen.append(delivery.body)
+        env.seen.append(delivery.body)
 
-    bench.consume(handle)
-    bench.put(b'{"number":1}')
-    bench.until(bench.drained)
-    assert bench.seen == [Order(1)]
+    env.consume(handle)
+    env.put(b'{"number":1}')
+    env.until(env.drained)
+    assert env.seen == [Order(1)]
 
 
 class Both:
@@ -219,7 +219,7 @@ class Both:
 
 
 @pytest.mark.parametrize("annotation", [Order | Item, Order | dict, list[Both], Both])
-def test_what_no_body_can_become_is_refused_at_the_handler(bench, annotation):
+def test_what_no_body_can_become_is_refused_at_the_handler(env, annotation):
     with pytest.raises(InvalidOption, match=r"'order'.*no body can become that") as caught:
-        make_spec(annotated(bench, annotation), queue="orders")
+        make_spec(annotated(env, annotation), queue="orders")
     assert "dataclass" in (caught.value.hint or "")

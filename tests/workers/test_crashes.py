@@ -16,20 +16,20 @@ PROGRAM = Path(__file__).with_name("crash_program.py")
 pytestmark = pytest.mark.reliability
 
 
-class World:
+class Scenario:
     """A store, the program that is started until it ends by itself, and what it logged."""
 
     def __init__(
-        self, folder: Path, bodies: list[str], *, most: int = 9, crashes: int = 3
+        self, folder: Path, bodies: list[str], *, max_attempts: int = 9, crashes: int = 3
     ) -> None:
         self.path = folder / "orders.db"
         self.log = folder / "log"
-        self.policy = {"MOST": str(most), "CRASHES": str(crashes)}
+        self.policy = {"MAX_ATTEMPTS": str(max_attempts), "CRASHES": str(crashes)}
         self.codes: list[int] = []
-        with open_engine(self.path) as desk:
-            queue = desk.queue("orders")
-            desk.group(queue)
-            desk.put_many(queue, [body.encode() for body in bodies], 1)
+        with open_engine(self.path) as engine:
+            queue = engine.queue("orders")
+            engine.group(queue)
+            engine.put_many(queue, [body.encode() for body in bodies], 1)
 
     def run(self, kind: str, how: str = "SIGKILL", slots: int = 4) -> None:
         """Start the program until it ends by itself."""
@@ -59,9 +59,9 @@ class World:
         return Counter(body for word, body in lines if word == what)
 
     def dead(self) -> dict[str, DeadRow]:
-        with open_engine(self.path) as desk:
-            queue = desk.existing_queue("orders")
-            return {row.body.decode(): row for row in desk.store.dead(queue.id, 0, 100)}
+        with open_engine(self.path) as engine:
+            queue = engine.existing_queue("orders")
+            return {row.body.decode(): row for row in engine.store.dead(queue.id, 0, 100)}
 
 
 NEIGHBOURS = [f"n{n}" for n in range(12)]
@@ -69,7 +69,7 @@ NEIGHBOURS = [f"n{n}" for n in range(12)]
 
 @pytest.mark.parametrize("kind", ["thread", "async", "batch"])
 def test_a_killer_starts_three_times_and_takes_nobody_with_it(tmp_path, kind):
-    world = World(tmp_path, [*NEIGHBOURS[:2], "k", *NEIGHBOURS[2:]])
+    world = Scenario(tmp_path, [*NEIGHBOURS[:2], "k", *NEIGHBOURS[2:]])
     world.run(kind)
     assert world.codes == [-9, -9, -9, 0]
     assert world.count("start")["k"] == 3
@@ -85,7 +85,7 @@ def test_a_killer_starts_three_times_and_takes_nobody_with_it(tmp_path, kind):
 
 @pytest.mark.parametrize(("how", "code"), [("segfault", -11), ("exit", 7), ("SIGABRT", -6)])
 def test_however_it_ends_the_process(tmp_path, how, code):
-    world = World(tmp_path, ["n0", "k", "n1"], crashes=1)
+    world = Scenario(tmp_path, ["n0", "k", "n1"], crashes=1)
     world.run("thread", how, slots=1)
     assert world.codes == [code, 0]
     assert world.count("start")["k"] == 1
@@ -94,7 +94,7 @@ def test_however_it_ends_the_process(tmp_path, how, code):
 
 
 def test_deaths_count_as_attempts(tmp_path):
-    world = World(tmp_path, ["k", "n0"], most=2)
+    world = Scenario(tmp_path, ["k", "n0"], max_attempts=2)
     world.run("thread", slots=1)
     assert world.codes == [-9, -9, 0]
     assert world.count("start")["k"] == 2
@@ -104,7 +104,7 @@ def test_deaths_count_as_attempts(tmp_path):
 
 @pytest.mark.parametrize("kind", ["thread", "async", "batch"])
 def test_several_killers_die_and_no_neighbour_does(tmp_path, kind):
-    world = World(tmp_path, ["n0", "k0", "n1", "n2", "k1", "n3", "k2", "n4"], crashes=2)
+    world = Scenario(tmp_path, ["n0", "k0", "n1", "n2", "k1", "n3", "k2", "n4"], crashes=2)
     world.run(kind)
     starts = world.count("start")
     assert set(world.dead()) == {"k0", "k1", "k2"}

@@ -14,9 +14,9 @@ from embedq.broker.purge import remove_group
 from embedq.decisions import Reject
 from embedq.lifecycle import Reason
 from embedq.policy import RetryPolicy
-from embedq.workers import loop as loop_module, threads
+from embedq.workers import task_pool, thread_pool
 from embedq.workers.batches import Batch
-from embedq.workers.crews import ConsumerRunner
+from embedq.workers.manager import ConsumerManager
 from embedq.workers.spec import make_spec
 
 ONCE = RetryPolicy(max_attempts=1)
@@ -39,7 +39,7 @@ class Awaitable:
         raise AssertionError("nobody awaits it")
 
 
-def through(function):
+def decorate(function):
     """Wrap a function as decorators do that know nothing of generators and coroutines."""
 
     @functools.wraps(function)
@@ -54,65 +54,65 @@ UNFINISHED = {
     "generator": (lambda order: never_iterated(), "yield"),
     "async generator": (lambda order: never_iterated_either(), "yield"),
     "awaitable": (lambda order: Awaitable(), "await it"),
-    "wrapped coroutine": (through(lambda order: never_awaited()), "wrapped around it"),
+    "wrapped coroutine": (decorate(lambda order: never_awaited()), "wrapped around it"),
 }
 
 
 @pytest.mark.parametrize("kind", ["thread", "async", "batch"])
 @pytest.mark.parametrize("case", UNFINISHED)
-def test_what_is_returned_unfinished_is_a_failure_and_not_an_end(bench, case, kind):
-    returns, said = UNFINISHED[case]
+def test_what_is_returned_unfinished_is_a_failure_and_not_an_end(env, case, kind):
+    returns, expected = UNFINISHED[case]
 
     async def on_loop(order):
         return returns(order)
 
     handler = on_loop if kind == "async" else returns
-    bench.consume(handler, retry=ONCE, batch=5 if kind == "batch" else None)
-    bench.put(b"0")
-    bench.until(bench.dead)
-    error = bench.attempts()[0].error
+    env.consume(handler, retry=ONCE, batch=5 if kind == "batch" else None)
+    env.put(b"0")
+    env.until(env.dead)
+    error = env.attempts()[0].error
     assert error is not None
     assert error.type == "TypeError"
-    assert said in error.message
+    assert expected in error.message
 
 
-class Mine(BaseException):
+class CustomBaseException(BaseException):
     pass
 
 
 @pytest.mark.parametrize("kind", ["thread", "async"])
-def test_an_exception_outside_exception_is_the_message_s_failure(bench, kind):
+def test_an_exception_outside_exception_is_the_message_s_failure(env, kind):
     def handle(order: int):
-        bench.seen.append(order)
+        env.seen.append(order)
         if order == 0:
-            raise Mine("not even an Exception")
+            raise CustomBaseException("not even an Exception")
 
     async def ahandle(order: int):
         handle(order)
 
-    bench.consume(ahandle if kind == "async" else handle, retry=ONCE)
-    bench.put(b"0", b"1")
-    bench.until(bench.drained)
-    assert bench.seen == [0, 1]
-    assert [row.reason for row in bench.dead()] == [Reason.MAX_ATTEMPTS]
+    env.consume(ahandle if kind == "async" else handle, retry=ONCE)
+    env.put(b"0", b"1")
+    env.until(env.drained)
+    assert env.seen == [0, 1]
+    assert [row.reason for row in env.dead()] == [Reason.MAX_ATTEMPTS]
 
 
-def test_a_task_that_cancels_itself_fails_instead_of_coming_back_for_ever(bench):
+def test_a_task_that_cancels_itself_fails_instead_of_coming_back_for_ever(env):
     async def handle(order):
-        bench.seen.append(order)
+        env.seen.append(order)
         task = asyncio.current_task()
         assert task is not None
         task.cancel()
         await asyncio.Event().wait()
 
-    bench.consume(handle, retry=RetryPolicy(max_attempts=2, base=0, cap=0))
-    bench.put(b"0")
-    bench.until(bench.dead)
-    assert bench.seen == [0, 0]
-    assert "cancelled" in [attempt.error for attempt in bench.attempts()][-1].message
+    env.consume(handle, retry=RetryPolicy(max_attempts=2, base=0, cap=0))
+    env.put(b"0")
+    env.until(env.dead)
+    assert env.seen == [0, 0]
+    assert "cancelled" in [attempt.error for attempt in env.attempts()][-1].message
 
 
-def test_tasks_of_a_group_may_decide(bench):
+def test_tasks_of_a_group_may_decide(env):
     async def refuse():
         raise Reject("by a task")
 
@@ -120,48 +120,45 @@ def test_tasks_of_a_group_may_decide(bench):
         async with asyncio.TaskGroup() as group:
             group.create_task(refuse())
 
-    bench.consume(handle)
-    bench.put(b"0")
-    bench.until(bench.dead)
-    assert [row.detail for row in bench.dead()] == ["by a task"]
+    env.consume(handle)
+    env.put(b"0")
+    env.until(env.dead)
+    assert [row.detail for row in env.dead()] == ["by a task"]
 
 
 @pytest.mark.parametrize("kind", ["thread", "async"])
-def test_exceptions_of_50_megabytes_do_not_stay_in_memory(bench, kind):
+def test_exceptions_of_50_megabytes_do_not_stay_in_memory(env, kind):
     def handle(order: int):
         raise ValueError("x" * 50_000_000)
 
     async def ahandle(order: int):
         handle(order)
 
-    def resident() -> float:
+    def resident_bytes() -> float:
         gc.collect()
         return int(Path("/proc/self/statm").read_text().split()[1]) * 4096 / 1e6
 
     if not Path("/proc/self/statm").exists():
         pytest.skip("only on Linux: reads /proc")
-    bench.consume(ahandle if kind == "async" else handle, retry=ONCE, concurrency=2)
-    bench.put(b"0")
-    bench.until(bench.drained)
-    before = resident()
-    bench.put(*[b"1"] * 8)
-    bench.until(bench.drained)
-    assert resident() - before < 100
-    assert len(bench.dead()) == 9
-    assert max(len(row.attempts or b"") for row in bench.dead()) < 10_000
+    env.consume(ahandle if kind == "async" else handle, retry=ONCE, concurrency=2)
+    env.put(b"0")
+    env.until(env.drained)
+    before = resident_bytes()
+    env.put(*[b"1"] * 8)
+    env.until(env.drained)
+    assert resident_bytes() - before < 100
+    assert len(env.dead()) == 9
+    assert max(len(row.attempts or b"") for row in env.dead()) < 10_000
 
 
-# ------------------------------------------------------------------------------------ the loop
-
-
-def test_only_the_consumer_that_blocks_the_loop_is_named(bench, monkeypatch):
-    monkeypatch.setattr(loop_module, "BLOCKED_S", 0.3)
+def test_only_the_consumer_that_blocks_the_loop_is_named(env, monkeypatch):
+    monkeypatch.setattr(task_pool, "BLOCKED_S", 0.3)
     notices: list = []
-    bench.at.events.on("loop_blocked", notices.append)
+    env.backend.events.on("loop_blocked", notices.append)
     go = threading.Event()
 
-    async def patient(order):
-        bench.seen.append("patient")
+    async def cooperative(order):
+        env.seen.append("patient")
         while not go.is_set():  # noqa: ASYNC110 - another thread sets it
             await asyncio.sleep(0.01)
 
@@ -172,71 +169,71 @@ def test_only_the_consumer_that_blocks_the_loop_is_named(bench, monkeypatch):
         threading.Event().wait(0.5)
 
     specs = [
-        make_spec(patient, queue="orders", group="patient"),
+        make_spec(cooperative, queue="orders", group="patient"),
         make_spec(blocks, queue="orders", group="blocks", name="blocks"),
     ]
-    runner = ConsumerRunner(bench.at, [specs[0]])
-    bench.runners.append(runner)
-    runner.start()
-    bench.put(b"0")
-    bench.until(lambda: bench.seen)
-    runner.add(specs[1])
-    bench.until(lambda: len(bench.queue.groups) > 1)
-    bench.put(b"1")
-    bench.until(lambda: notices)
+    manager = ConsumerManager(env.backend, [specs[0]])
+    env.managers.append(manager)
+    manager.start()
+    env.put(b"0")
+    env.until(lambda: env.seen)
+    manager.add(specs[1])
+    env.until(lambda: len(env.queue.groups) > 1)
+    env.put(b"1")
+    env.until(lambda: notices)
     go.set()
-    bench.until(lambda: not runner.running)
-    bench.at.events.flush()
+    env.until(lambda: not manager.running)
+    env.backend.events.flush()
     assert {notice.fields["consumer"] for notice in notices} == {"blocks"}
 
 
 @pytest.mark.parametrize("ends_at_once", [False, True])
-def test_a_consumer_whose_task_is_cancelled_by_others_says_so(bench, monkeypatch, ends_at_once):
+def test_a_consumer_whose_task_is_cancelled_by_others_says_so(env, monkeypatch, ends_at_once):
     async def main():
         async def handle(order): ...
 
         spec = make_spec(handle, queue="orders")
-        runner = ConsumerRunner(bench.at, [spec], loop=asyncio.get_running_loop())
-        bench.runners.append(runner)
-        runner.start()
+        manager = ConsumerManager(env.backend, [spec], loop=asyncio.get_running_loop())
+        env.managers.append(manager)
+        manager.start()
         # The pump, and the claim that waits beside it.
         while len(others := asyncio.all_tasks() - {asyncio.current_task()}) < 2:  # noqa: ASYNC110
             await asyncio.sleep(0)
         for task in others:
             task.cancel()
         until = asyncio.get_running_loop().time() + (0 if ends_at_once else 20)
-        while not bench.count("consumer_error"):
+        while not env.count("consumer_error"):
             await asyncio.sleep(0.005)
             if asyncio.get_running_loop().time() >= until:
                 break
 
     if not ends_at_once:
-        monkeypatch.setattr(loop_module, "_TORN_DOWN_S", 0.01)
+        monkeypatch.setattr(task_pool, "_TEARDOWN_S", 0.01)
     asyncio.run(main())
-    assert bench.count("consumer_error") == (0 if ends_at_once else 1)
+    assert env.count("consumer_error") == (0 if ends_at_once else 1)
 
 
-def test_a_handler_that_stops_the_loop_stops_nobody(bench):
+def test_a_handler_that_stops_the_loop_stops_nobody(env):
     async def handle(order: int):
-        bench.seen.append(order)
+        env.seen.append(order)
         asyncio.get_running_loop().stop()
 
-    runner = bench.consume(handle)
-    bench.put(b"0")
-    bench.until(bench.drained)
-    bench.put(b"1")
-    bench.until(bench.drained)
-    assert bench.seen == [0, 1]
-    assert runner.drain(5).is_clean
+    manager = env.consume(handle)
+    env.put(b"0")
+    env.until(env.drained)
+    env.put(b"1")
+    env.until(env.drained)
+    assert env.seen == [0, 1]
+    assert manager.drain(5).is_clean
 
 
-def test_a_task_survives_a_defect_around_its_handler(bench, monkeypatch):
+def test_a_task_survives_a_defect_around_its_handler(env, monkeypatch):
     async def handle(order: int):
-        bench.seen.append(order)
+        env.seen.append(order)
 
-    monkeypatch.setattr("embedq.workers.runner._DEFECT_S", 0.01)
-    runner = bench.consume(handle)
-    inner = runner.crews[0].runner
+    monkeypatch.setattr("embedq.workers.runner._INTERNAL_ERROR_DELAY_S", 0.01)
+    manager = env.consume(handle)
+    inner = manager.pools[0].runner
     returned, left = inner.returned, [1]
 
     def defect(run, value):
@@ -246,30 +243,27 @@ def test_a_task_survives_a_defect_around_its_handler(bench, monkeypatch):
         return returned(run, value)
 
     monkeypatch.setattr(inner, "returned", defect)
-    bench.put(b"0")
-    bench.until(bench.drained)
-    assert bench.seen == [0, 0]
-    assert bench.count("consumer_error") == 1
+    env.put(b"0")
+    env.until(env.drained)
+    assert env.seen == [0, 0]
+    assert env.count("consumer_error") == 1
 
 
-# ----------------------------------------------------------------------------------- the slots
-
-
-def test_threads_that_are_not_replaced_any_more_are_told_of(bench, monkeypatch):
-    monkeypatch.setattr(threads, "STUCK_MAX", 1)
-    told: list = []
-    bench.at.events.on("consumer_error", told.append)
+def test_threads_that_are_not_replaced_any_more_are_told_of(env, monkeypatch):
+    monkeypatch.setattr(thread_pool, "STUCK_MAX", 1)
+    notices: list = []
+    env.backend.events.on("consumer_error", notices.append)
     release = threading.Event()
-    runner = bench.consume(lambda order: release.wait(60), timeout=0.02)
-    bench.put(*[b"0"] * 5)
-    bench.until(lambda: runner.stuck == 2)
-    bench.until(lambda: told)
-    assert "2 threads are stuck" in told[0].text
+    manager = env.consume(lambda order: release.wait(60), timeout=0.02)
+    env.put(*[b"0"] * 5)
+    env.until(lambda: manager.stuck == 2)
+    env.until(lambda: notices)
+    assert "2 threads are stuck" in notices[0].text
     release.set()
 
 
 def test_a_message_is_settled_although_no_thread_can_take_the_place_of_a_stuck_one(
-    bench, monkeypatch
+    env, monkeypatch
 ):
     release = threading.Event()
 
@@ -277,81 +271,78 @@ def test_a_message_is_settled_although_no_thread_can_take_the_place_of_a_stuck_o
         raise RuntimeError("can't start new thread")
 
     def handle(order: int):
-        monkeypatch.setattr(crew, "_add_slot", refuse)
+        monkeypatch.setattr(pool, "_add_slot", refuse)
         release.wait(60)
 
-    runner = bench.consume(handle, timeout=0.1, retry=ONCE)
-    (crew,) = runner.crews
-    bench.put(b"0")
-    bench.until(bench.dead)
-    assert bench.count("consumer_error") == 1
+    manager = env.consume(handle, timeout=0.1, retry=ONCE)
+    (pool,) = manager.pools
+    env.put(b"0")
+    env.until(env.dead)
+    assert env.count("consumer_error") == 1
     release.set()
 
 
-def test_a_thread_that_is_ended_beside_its_handler_is_replaced(bench):
+def test_a_thread_that_is_ended_beside_its_handler_is_replaced(env):
     def handle(order: int):
-        bench.seen.append((order, threading.get_ident()))
+        env.seen.append((order, threading.get_ident()))
 
-    bench.consume(handle)
-    bench.put(b"0")
-    bench.until(bench.drained)
+    env.consume(handle)
+    env.put(b"0")
+    env.until(env.drained)
     # As libraries do to end what takes too long: here too late, when the handler has ended.
     ended = ctypes.pythonapi.PyThreadState_SetAsyncExc(
-        ctypes.c_ulong(bench.seen[0][1]), ctypes.py_object(SystemExit)
+        ctypes.c_ulong(env.seen[0][1]), ctypes.py_object(SystemExit)
     )
     assert ended == 1
-    bench.put(b"1")
-    bench.until(lambda: bench.count("consumer_error"))
-    bench.put(b"2")
-    bench.until(lambda: bench.seen[-1][0] == 2)
-    bench.until(lambda: len(bench.seen) == 3 or bench.group.leases)
+    env.put(b"1")
+    env.until(lambda: env.count("consumer_error"))
+    env.put(b"2")
+    env.until(lambda: env.seen[-1][0] == 2)
+    env.until(lambda: len(env.seen) == 3 or env.group.leases)
 
 
 @pytest.mark.parametrize("kind", ["thread", "async"])
-def test_a_consumer_of_a_group_that_is_removed_ends_and_says_so_once(bench, kind):
+def test_a_consumer_of_a_group_that_is_removed_ends_and_says_so_once(env, kind):
     async def ahandle(order): ...
 
-    runner = bench.consume(ahandle if kind == "async" else bench.seen.append, group="audit")
-    (group,) = [each for each in bench.queue.groups if each.name == "audit"]
-    remove_group(bench.desk, group)
-    bench.until(lambda: runner.crews[0].ended)
-    assert bench.count("consumer_error") == 1
+    manager = env.consume(ahandle if kind == "async" else env.seen.append, group="audit")
+    (group,) = [each for each in env.queue.groups if each.name == "audit"]
+    remove_group(env.engine, group)
+    env.until(lambda: manager.pools[0].ended)
+    assert env.count("consumer_error") == 1
 
 
-def test_a_batch_may_be_told_wrong_things_and_is_not_done_for_it(bench):
+def test_a_batch_may_be_told_wrong_things_and_is_not_done_for_it(env):
     def load(batch: Batch[int]):
-        bench.seen.append(list(batch))
+        env.seen.append(list(batch))
         batch.retry(0, "soon")
 
-    bench.consume(load, batch=2, retry=ONCE)
-    bench.put(b"0", b"1")
-    bench.until(bench.drained)
-    assert len(bench.dead()) == 2
+    env.consume(load, batch=2, retry=ONCE)
+    env.put(b"0", b"1")
+    env.until(env.drained)
+    assert len(env.dead()) == 2
 
 
-# ------------------------------------------------------------------------------ the same again
-
-
-def test_a_function_that_is_defined_again_takes_over_from_the_former_one(bench):
+def test_a_function_that_is_defined_again_takes_over_from_the_former_one(env):
     def defined(version: int):
-        space: dict = {"seen": bench.seen, "__name__": "app", "version": version}
+        space: dict = {"seen": env.seen, "__name__": "app", "version": version}
         exec("def handle(order): seen.append((version, order))", space)
         return make_spec(space["handle"], queue="orders")
 
     first, second = defined(1), defined(2)
-    runner = ConsumerRunner(bench.at, [first])
-    bench.runners.append(runner)
-    runner.start()
-    bench.put(b"0")
-    bench.until(lambda: bench.seen)
-    runner.add(second, instead_of=[first])
-    bench.until(lambda: runner.crews[0].ended)
-    bench.put(*[b"1"] * 20)
-    bench.until(lambda: len(bench.seen) == 21)
-    assert bench.seen == [(1, 0)] + [(2, 1)] * 20
+    manager = ConsumerManager(env.backend, [first])
+    env.managers.append(manager)
+    manager.start()
+    env.put(b"0")
+    env.until(lambda: env.seen)
+    manager.add(second, replaces=[first])
+    env.until(lambda: manager.pools[0].ended)
+    env.put(*[b"1"] * 20)
+    env.until(lambda: len(env.seen) == 21)
+    assert env.seen == [(1, 0)] + [(2, 1)] * 20
     # Before the start it does not even begin.
-    waiting = ConsumerRunner(bench.at, [first])
-    bench.runners.append(waiting)
-    waiting.add(second, instead_of=[first])
+    waiting = ConsumerManager(env.backend, [first])
+    env.managers.append(waiting)
+    waiting.add(second, replaces=[first])
     waiting.start()
-    assert [crew.spec for crew in waiting.crews] == [second]
+    assert [pool.spec for pool in waiting.pools] == [second]

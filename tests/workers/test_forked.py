@@ -69,7 +69,7 @@ print(orders.stats().stored, orders.stats().dead)
 
 @pytest.mark.parametrize("kind", ["thread", "async"])
 @pytest.mark.parametrize(
-    ("what", "code", "said"),
+    ("what", "code", "expected"),
     [
         ("returns", 0, ""),
         ("exits", 5, ""),
@@ -81,7 +81,7 @@ print(orders.stats().stored, orders.stats().dead)
     ],
 )
 def test_a_child_ends_as_a_program_would_and_the_parent_goes_on(
-    tmp_path: Path, what: str, code: int, said: str, kind: str
+    tmp_path: Path, what: str, code: int, expected: str, kind: str
 ) -> None:
     path = tmp_path / "q.db"
     done = processes.run(
@@ -93,7 +93,7 @@ def test_a_child_ends_as_a_program_would_and_the_parent_goes_on(
     )
     printed = done.stdout + done.stderr
     assert f"\n{what} {code}\n" in f"\n{done.stdout}", printed
-    assert said in printed
+    assert expected in printed
     assert done.stdout.endswith("0 0\n0 0\n"), printed
     assert done.returncode == 0
 
@@ -135,9 +135,9 @@ def test_a_child_that_leaves_the_block_of_its_parent_neither_waits_nor_closes(tm
 
 def test_a_child_in_which_even_the_output_fails_ends_all_the_same(tmp_path: Path):
     program = (
-        "import os, sys\nfrom embedq.workers.forked import end_child\n"
+        "import os, sys\nfrom embedq.workers.runner import exit_forked_child\n"
         "if not os.fork():\n"
-        "    sys.stdout.close()\n    end_child(None)\n"
+        "    sys.stdout.close()\n    exit_forked_child(None)\n"
         "print(os.waitstatus_to_exitcode(os.wait()[1]))\n"
     )
     done = processes.run(

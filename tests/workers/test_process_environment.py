@@ -11,7 +11,7 @@ import pytest
 from embedq import DuplicateConsumer
 from embedq.workers import process_tree
 from tests import processes
-from tests.workers.pooled import HEAD, App, is_running, said, until
+from tests.workers.process_app import HEAD, App, is_running, records, until
 
 pytestmark = pytest.mark.slow
 
@@ -37,9 +37,9 @@ if is_worker():
 def test_timeout_kills_the_subprocesses_of_the_attempt(tmp_path, handler, worker_survives):
     with App(tmp_path, SUBPROCESSES + handler) as app:
         app.put("jobs", 1)
-        until(lambda: app.letters("jobs"))
-        (pids,) = app.said()
-        until(lambda: not any(is_running(int(pid)) for pid in pids), patience=20)
+        until(lambda: app.dead_letters("jobs"))
+        (pids,) = app.records()
+        until(lambda: not any(is_running(int(pid)) for pid in pids), timeout=20)
         if worker_survives:
             assert is_running(int((tmp_path / "shared").read_text()))
 
@@ -67,7 +67,7 @@ def work():
     with App(tmp_path, source) as app:
         app.put("jobs", 1, 2, 3)
         app.wait("jobs")
-        assert app.said() == [["-15"]] * 3
+        assert app.records() == [["-15"]] * 3
 
 
 def test_daemonic_process_runs_a_pool_and_exits_without_stopping_it(tmp_path):
@@ -93,7 +93,7 @@ if __name__ == "__main__":
 """
     (tmp_path / "app.py").write_text(HEAD + source)
     processes.run([sys.executable, str(tmp_path / "app.py")], timeout=60, check=True)
-    assert said(tmp_path) == [["handled"], ["True"]]
+    assert records(tmp_path) == [["handled"], ["True"]]
 
 
 def test_worker_is_replaced_after_the_working_directory_is_deleted(tmp_path, monkeypatch):
@@ -107,8 +107,8 @@ def test_worker_is_replaced_after_the_working_directory_is_deleted(tmp_path, mon
         scratch.rmdir()
         os.kill(app.pids[0], signal.SIGKILL)
         app.put("jobs", 1)
-        until(app.said)
-        assert app.said() == [[str(tmp_path)]]
+        until(app.records)
+        assert app.records() == [[str(tmp_path)]]
         with pytest.raises(FileNotFoundError):
             Path.cwd()
 
@@ -134,6 +134,6 @@ for mailer in (first, Mailer("b"), first):
         assert len(app.broker.consumers) == 2
         app.put("jobs", 1, 2)
         app.wait("jobs")
-        assert sorted(app.said()) == [["a"], ["b"]]
+        assert sorted(app.records()) == [["a"], ["b"]]
         with pytest.raises(DuplicateConsumer):
             app.module.jobs.consumer(app.module.Mailer("c").send)

@@ -11,24 +11,24 @@ from queue import Empty, SimpleQueue
 import pytest
 
 from embedq.workers import reload as module
-from embedq.workers.eyes import Eyes
-from embedq.workers.reload import QUIET_S, Changes, Sources
+from embedq.workers.file_watcher import FileWatcher
+from embedq.workers.reload import DEBOUNCE_S, SourceTree, SourceWatcher
 
 pytestmark = pytest.mark.slow
 
-SOON = 20.0
+TIMEOUT_S = 20.0
 #: Long enough for a change to have been told, had there been one.
-WHILE = 3 * QUIET_S
+QUIET_S = 3 * DEBOUNCE_S
 
 
 class Project:
     def __init__(self, folder: Path, *patterns: str) -> None:
         self.folder = folder
         self.write("shop.py", "x = 1\n")
-        self.told: SimpleQueue[list[str]] = SimpleQueue()
-        self.sources = Sources([folder], patterns or ("*.py",))
-        self.changes = Changes(self.sources, self.told.put)
-        assert self.changes.open() is None
+        self.reported: SimpleQueue[list[str]] = SimpleQueue()
+        self.sources = SourceTree([folder], patterns or ("*.py",))
+        self.watcher = SourceWatcher(self.sources, self.reported.put)
+        assert self.watcher.open() is None
 
     def write(self, name: str, text: str) -> Path:
         path = self.folder / name
@@ -37,18 +37,20 @@ class Project:
         return path
 
     def next(self) -> list[str]:
-        return [os.path.relpath(path, self.folder) for path in self.told.get(timeout=SOON)]
+        return [
+            os.path.relpath(path, self.folder) for path in self.reported.get(timeout=TIMEOUT_S)
+        ]
 
-    def nothing(self) -> None:
+    def assert_no_change(self) -> None:
         with pytest.raises(Empty):
-            self.told.get(timeout=WHILE)
+            self.reported.get(timeout=QUIET_S)
 
 
 @pytest.fixture
 def project(tmp_path: Path) -> Iterator[Project]:
     made = Project(tmp_path)
     yield made
-    made.changes.close()
+    made.watcher.close()
 
 
 def test_a_change_is_told_with_its_file(project):
@@ -70,7 +72,7 @@ def test_a_burst_of_writes_is_one_change(project):
         project.write("shop.py", f"x = {number + 10}\n")
         project.write("other.py", f"x = {number}\n")
     assert project.next() == ["other.py", "shop.py"]
-    project.nothing()
+    project.assert_no_change()
 
 
 def test_touching_reading_and_writing_the_same_is_no_change(project):
@@ -78,7 +80,7 @@ def test_touching_reading_and_writing_the_same_is_no_change(project):
     path.touch()
     path.read_text()
     path.write_text("x = 1\n")
-    project.nothing()
+    project.assert_no_change()
 
 
 def test_what_is_no_code_is_no_change(project):
@@ -87,7 +89,7 @@ def test_what_is_no_code_is_no_change(project):
     (project.folder / "env").mkdir()
     project.write("env/pyvenv.cfg", "")
     project.write("env/lib/x.py", "")
-    project.nothing()
+    project.assert_no_change()
 
 
 def test_the_files_of_the_database_are_none_whatever_the_patterns_say(tmp_path):
@@ -97,28 +99,28 @@ def test_the_files_of_the_database_are_none_whatever_the_patterns_say(tmp_path):
         project.write("q.db", "x")
         project.write("q.db-wal", "x")
         project.write("q.db.lock", "x")
-        project.nothing()
+        project.assert_no_change()
         project.write("conf.yaml", "x")
         assert project.next() == ["conf.yaml"]
     finally:
-        project.changes.close()
+        project.watcher.close()
 
 
 def test_without_eyes_it_looks_by_itself(tmp_path, monkeypatch):
-    def no_room(self: object) -> str:
+    def fail(self: object) -> str:
         return "no space left on device"
 
-    monkeypatch.setattr(Eyes, "open", no_room)
-    monkeypatch.setattr(module, "_BLIND_LOOK_S", 0.05)
+    monkeypatch.setattr(FileWatcher, "open", fail)
+    monkeypatch.setattr(module, "_FALLBACK_POLL_S", 0.05)
     (tmp_path / "shop.py").write_text("x = 1\n")
-    told = threading.Event()
-    changes = Changes(Sources([tmp_path]), lambda _: told.set())
+    reported = threading.Event()
+    watcher = SourceWatcher(SourceTree([tmp_path]), lambda _: reported.set())
     try:
-        assert changes.open() == "no space left on device"
+        assert watcher.open() == "no space left on device"
         (tmp_path / "shop.py").write_text("x = 2\n")
-        assert told.wait(SOON)
+        assert reported.wait(TIMEOUT_S)
     finally:
-        changes.close()
+        watcher.close()
 
 
 def test_changes_that_go_by_size_only_would_be_caught(project, monkeypatch):
@@ -129,4 +131,4 @@ def test_changes_that_go_by_size_only_would_be_caught(project, monkeypatch):
 
     monkeypatch.setattr(module, "_hash", by_size)
     project.write("shop.py", "x = 2\n")
-    project.nothing()
+    project.assert_no_change()

@@ -10,7 +10,7 @@ import pytest
 from embedq.broker.host import open_engine
 from embedq.clock import VirtualClock
 from embedq.policy import RetryPolicy
-from embedq.workers.crews import ConsumerRunner
+from embedq.workers.manager import ConsumerManager
 from embedq.workers.spec import make_spec
 
 COUNT = 1000
@@ -24,16 +24,16 @@ class Storm:
         self.start = self.clock.monotonic()
         self.tried: list[tuple[int, float]] = []
         self.is_down = True
-        self.desk = open_engine(":memory:", clock=self.clock, upkeep=False)
-        self.queue = self.desk.queue("orders")
-        self.group = self.desk.group(self.queue)
+        self.engine = open_engine(":memory:", clock=self.clock, upkeep=False)
+        self.queue = self.engine.queue("orders")
+        self.group = self.engine.group(self.queue)
         spec = make_spec(
             self.ahandle if kind == "async" else self.handle,
             queue="orders",
             retry=policy,
             concurrency=4,
         )
-        self.runner = ConsumerRunner(self.desk, [spec], rng=random.Random(11))
+        self.runner = ConsumerManager(self.engine, [spec], rng=random.Random(11))
 
     def handle(self, order: int) -> None:
         self.tried.append((order, self.clock.monotonic() - self.start))
@@ -47,7 +47,7 @@ class Storm:
         """Wait until all that is due has been tried and settled."""
         pause = threading.Event()
         for _ in range(8000):
-            self.desk.upkeep.wake_due()
+            self.engine.maintenance.wake_due()
             if self.is_quiet():
                 return
             pause.wait(0.005)
@@ -55,20 +55,20 @@ class Storm:
 
     def is_quiet(self) -> bool:
         index = self.group.index
-        with self.desk.writer.lock:
-            waits = index.has_ready or index.hungry(1, self.desk.now_ms()) is not None
+        with self.engine.writer.lock:
+            waits = index.has_ready or index.needs_refill(1, self.engine.now_ms()) is not None
             return bool(self.group.waiters) and not (waits or self.group.leases)
 
     def close(self) -> None:
         self.runner.stop()
-        self.desk.close()
+        self.engine.close()
 
 
 def spread(policy: RetryPolicy, kind: str = "thread") -> Counter[int]:
     """Let all fail at once, then count in which second each of them comes again."""
     storm = Storm(policy, kind)
     try:
-        storm.desk.put_many(storm.queue, [b"%d" % n for n in range(COUNT)], 2)
+        storm.engine.put_many(storm.queue, [b"%d" % n for n in range(COUNT)], 2)
         storm.runner.start()
         storm.settle()
         assert len(storm.tried) == COUNT

@@ -12,13 +12,13 @@ from pathlib import Path
 
 import pytest
 
-from embedq.workers.signals import Signals, drain_at_signal
+from embedq.workers.shutdown import Signals, drain_on_signal
 
 PROGRAM = """
 import os, signal, sys, threading
 from embedq.broker.host import open_engine
-from embedq.workers.crews import ConsumerRunner
-from embedq.workers.signals import Signals, drain_at_signal
+from embedq.workers.manager import ConsumerManager
+from embedq.workers.shutdown import Signals, drain_on_signal
 from embedq.workers.spec import make_spec
 
 path, grace, kind, own = sys.argv[1], float(sys.argv[2]), sys.argv[3], sys.argv[4]
@@ -35,13 +35,13 @@ def handle(order: int):
     hold.wait(600)
     os.write(1, f"end {order}\\n".encode())
 
-with open_engine(path) as desk:
+with open_engine(path) as engine:
     if kind == "short":
-        desk.events.on("drain_started", lambda notice: hold.set())
-    runner = ConsumerRunner(desk, [make_spec(handle, queue="orders", concurrency=4)])
+        engine.events.on("drain_started", lambda notice: hold.set())
+    manager = ConsumerManager(engine, [make_spec(handle, queue="orders", concurrency=4)])
     with Signals() as signals:
-        runner.start()
-        report = drain_at_signal(runner, signals, grace)
+        manager.start()
+        report = drain_on_signal(manager, signals, grace)
     os.write(1, f"report {report.finished} {report.released} {report.stuck}\\n".encode())
 """
 
@@ -95,10 +95,10 @@ def store(tmp_path: Path) -> Path:
     from embedq.broker.host import open_engine
 
     path = tmp_path / "orders.db"
-    with open_engine(path) as desk:
-        queue = desk.queue("orders")
-        desk.group(queue)
-        desk.put_many(queue, [b"%d" % n for n in range(4)], 2)
+    with open_engine(path) as engine:
+        queue = engine.queue("orders")
+        engine.group(queue)
+        engine.put_many(queue, [b"%d" % n for n in range(4)], 2)
     return path
 
 
@@ -121,9 +121,9 @@ def left_in(store: Path) -> list[int]:
     """Return the attempt that the next delivery of each waiting message would be."""
     from embedq.broker.host import open_engine
 
-    with open_engine(store) as desk:
-        group = desk.existing_group(desk.existing_queue("orders"), "default")
-        return [lease.attempt for lease in desk.claim(group, 10)]
+    with open_engine(store) as engine:
+        group = engine.existing_group(engine.existing_queue("orders"), "default")
+        return [lease.attempt for lease in engine.claim(group, 10)]
 
 
 @pytest.mark.parametrize("number", [signal.SIGTERM, signal.SIGINT])
@@ -188,8 +188,8 @@ class Recorder:
         self.calls.append((grace_s, reason))
         return "the report"
 
-    def hurry(self) -> None:
-        self.calls.append("hurry")
+    def end_grace_period(self) -> None:
+        self.calls.append("end_grace_period")
 
 
 def test_outside_the_main_thread_nothing_is_installed_and_stop_ends_the_wait():
@@ -199,7 +199,7 @@ def test_outside_the_main_thread_nothing_is_installed_and_stop_ends_the_wait():
         with Signals() as signals:
             found.append(signals.installed)
             signals.stop()
-            found.append(drain_at_signal(Recorder(), signals, 3.0))
+            found.append(drain_on_signal(Recorder(), signals, 3.0))
 
     thread = threading.Thread(target=run)
     thread.start()
@@ -223,4 +223,4 @@ def test_what_the_drain_raises_comes_out():
     with Signals() as signals:
         signals.stop()
         with pytest.raises(RuntimeError, match="broken"):
-            drain_at_signal(Broken(), signals, 1.0)
+            drain_on_signal(Broken(), signals, 1.0)

@@ -14,7 +14,7 @@ from embedq.broker.delivery import Delivery
 from embedq.errors import InvalidOption
 from embedq.payload import unsupported_type
 from embedq.workers.batches import Batch
-from embedq.workers.signature import described, is_async, read_signature
+from embedq.workers.signature import describe_handler, is_async, read_signature
 
 if TYPE_CHECKING:
     from typing import Optional
@@ -312,8 +312,8 @@ def test_a_recursive_type_is_readable():
 
 
 def test_the_place_of_a_handler_is_told():
-    assert "test_signature.py:" in described(extra)
-    assert "Counter" in described(Counter())
+    assert "test_signature.py:" in describe_handler(extra)
+    assert "Counter" in describe_handler(Counter())
 
 
 @pytest.mark.skipif(sys.version_info < (3, 14), reason="only on Python 3.14+: lazy annotations")

@@ -5,13 +5,12 @@ import threading
 
 import pytest
 
-from embedq.workers import loop, threads
-from embedq.workers.pool import ProcessCrew
-from embedq.workers.reload import Changes, Sources
+from embedq.workers import task_pool, thread_pool
+from embedq.workers.process_pool import ProcessPool, WorkerHandle
+from embedq.workers.reload import SourceTree, SourceWatcher
 from embedq.workers.runner import Runner
-from embedq.workers.seat import Seat
-from embedq.workers.watch import Watch
-from tests.workers.pooled import App, until
+from embedq.workers.timeout_monitor import TimeoutMonitor
+from tests.workers.process_app import App, until
 
 
 @pytest.fixture
@@ -35,9 +34,9 @@ def fail_once(monkeypatch, caplog):
     ("owner", "name"),
     [
         (asyncio.BaseEventLoop, "_run_once"),
-        (loop.LoopCrew, "_free"),
-        (loop.LoopCrew, "_exchange"),
-        (loop, "Run"),
+        (task_pool.TaskPool, "_free_slots"),
+        (task_pool.TaskPool, "_settle_and_claim"),
+        (task_pool, "Invocation"),
     ],
 )
 def test_async_consumer_recovers(broker, fail_once, owner, name):
@@ -58,14 +57,14 @@ def test_consumer_thread_is_replaced_even_if_the_first_replacement_fails(broker,
     @queue.consumer
     def handle(body):
         if body == 1:
-            fail_once(threads.ThreadCrew, "_next")
-            fail_once(threads, "Slot")
+            fail_once(thread_pool.ThreadPool, "_next")
+            fail_once(thread_pool, "Slot")
 
     queue.put_many([1, 2])
     until(lambda: not queue.stats().stored)
 
 
-@pytest.mark.parametrize(("owner", "name"), [(Watch, "round"), (Runner, "given_up")])
+@pytest.mark.parametrize(("owner", "name"), [(TimeoutMonitor, "check_all"), (Runner, "abandoned")])
 def test_timeout_monitor_recovers(broker, fail_once, owner, name):
     wait_for_log = fail_once(owner, name)
     finish = threading.Event()
@@ -79,21 +78,21 @@ def test_timeout_monitor_recovers(broker, fail_once, owner, name):
 
 @pytest.mark.slow
 def test_process_supervisor_recovers(tmp_path, fail_once):
-    fail_once(Seat, "start")
-    wait_for_log = fail_once(ProcessCrew, "_look_at")
+    fail_once(WorkerHandle, "start")
+    wait_for_log = fail_once(ProcessPool, "_check_worker")
     with App(
         tmp_path, '@broker.queue("jobs").consumer(pool="process")\ndef work(n): note(n)'
     ) as app:
         app.put("jobs", 1)
-        until(app.said)
+        until(app.records)
     wait_for_log()
 
 
 @pytest.mark.slow
 def test_source_watcher_recovers(tmp_path, fail_once):
     changed = []
-    watcher = Changes(Sources([tmp_path]), changed.extend)
-    wait_for_log = fail_once(Changes, "_rest")
+    watcher = SourceWatcher(SourceTree([tmp_path]), changed.extend)
+    wait_for_log = fail_once(SourceWatcher, "_debounce")
     watcher.open()
     (tmp_path / "app.py").write_text("x = 1")
     until(lambda: changed)

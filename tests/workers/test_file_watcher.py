@@ -13,34 +13,34 @@ import pytest
 from watchdog.observers import Observer
 from watchdog.observers.api import BaseObserver, EventEmitter
 
-from embedq.workers import eyes as module
-from embedq.workers.eyes import Eyes
+from embedq.workers import file_watcher as module
+from embedq.workers.file_watcher import FileWatcher
 
-PATIENCE_S = 60.0
+TIMEOUT_S = 60.0
 INOTIFY = "watchdog.observers.inotify"
 INACTIVE = "InotifyEmitter.queue_events() called when the thread is inactive"
 
 only_linux = pytest.mark.skipif(sys.platform != "linux", reason="only on Linux: inotify")
 
 
-class Held:
+class PausedEmitter:
     """An emitter that has just seen that it is to go on when it is told to end."""
 
     def __init__(self, emitter: EventEmitter) -> None:
         self.emitter = emitter
-        self.is_there = threading.Event()
+        self.paused = threading.Event()
         self._is_ended = threading.Event()
-        self._asked, self._ended = emitter.should_keep_running, emitter.on_thread_stop
+        self._original_check, self._ended = emitter.should_keep_running, emitter.on_thread_stop
         vars(emitter).update(
             should_keep_running=self._should_keep_running, on_thread_stop=self._on_thread_stop
         )
 
     def _should_keep_running(self) -> bool:
-        goes_on = self._asked()
-        if goes_on:
-            self.is_there.set()
-            assert self._is_ended.wait(PATIENCE_S)
-        return goes_on
+        running = self._original_check()
+        if running:
+            self.paused.set()
+            assert self._is_ended.wait(TIMEOUT_S)
+        return running
 
     def _on_thread_stop(self) -> None:
         self._ended()
@@ -65,21 +65,21 @@ def observers(monkeypatch) -> list[BaseObserver]:
     return made
 
 
-def hold(observer: BaseObserver, folder: Path) -> Held:
+def hold(observer: BaseObserver, folder: Path) -> PausedEmitter:
     """Let something happen in the folder, and the emitter come to the point."""
-    held = Held(emitter_of(observer))
+    held = PausedEmitter(emitter_of(observer))
     (folder / "a").write_text("a")
-    assert held.is_there.wait(PATIENCE_S)
+    assert held.paused.wait(TIMEOUT_S)
     return held
 
 
 @only_linux
 def test_eyes_that_are_closed_while_something_happens_tell_no_error(tmp_path, observers, caplog):
-    eyes = Eyes([tmp_path], lambda _: None)
-    assert eyes.open() is None
+    watcher = FileWatcher([tmp_path], lambda _: None)
+    assert watcher.open() is None
     held = hold(observers[0], tmp_path)
-    eyes.close()
-    held.emitter.join(PATIENCE_S)
+    watcher.close()
+    held.emitter.join(TIMEOUT_S)
     assert not held.emitter.is_alive()
     assert not caplog.records
 
@@ -87,7 +87,7 @@ def test_eyes_that_are_closed_while_something_happens_tell_no_error(tmp_path, ob
 def test_log_filter_drops_only_the_shutdown_error_of_stopped_emitters(monkeypatch, caplog):
     log = logging.getLogger(INOTIFY)
     log.error(INACTIVE)
-    monkeypatch.setattr(module, "_ending", {threading.current_thread()})
+    monkeypatch.setattr(module, "_stopping", {threading.current_thread()})
     log.error(INACTIVE)
     log.error("another error")
     assert caplog.messages == [INACTIVE, "another error"]
@@ -109,9 +109,9 @@ def test_closing_before_the_first_read_leaks_no_descriptors(tmp_path, monkeypatc
     if at_watch_limit:
         monkeypatch.setattr(inotify_c, "inotify_add_watch", fail_to_add_watch)
     before = len(list(Path("/proc/self/fd").iterdir()))
-    eyes = Eyes([tmp_path], lambda _: None)
-    assert (eyes.open() is not None) == at_watch_limit
-    eyes.close()
+    watcher = FileWatcher([tmp_path], lambda _: None)
+    assert (watcher.open() is not None) == at_watch_limit
+    watcher.close()
     assert len(list(Path("/proc/self/fd").iterdir())) <= before
 
 
@@ -123,20 +123,20 @@ def test_eyes_that_cannot_see_leave_nothing_behind(tmp_path, folders):
 
     threads, fds = held()
     for _ in range(3):
-        eyes = Eyes([tmp_path / name for name in folders], lambda _: None)
-        assert eyes.open() is not None
-        eyes.close()
-        eyes.close()  # safe
+        watcher = FileWatcher([tmp_path / name for name in folders], lambda _: None)
+        assert watcher.open() is not None
+        watcher.close()
+        watcher.close()  # safe
     now, fds_now = held()
     assert now <= threads  # those of other tests may end meanwhile
     assert fds_now <= fds
 
 
 def test_eyes_that_the_system_has_no_room_for_say_so(tmp_path, monkeypatch):
-    def no_room() -> BaseObserver:
+    def fail() -> BaseObserver:
         raise OSError(24, "inotify instance limit reached")
 
-    monkeypatch.setattr(module, "Observer", no_room)
-    eyes = Eyes([tmp_path], lambda _: None)
-    assert eyes.open() == "inotify instance limit reached"
-    eyes.close()
+    monkeypatch.setattr(module, "Observer", fail)
+    watcher = FileWatcher([tmp_path], lambda _: None)
+    assert watcher.open() == "inotify instance limit reached"
+    watcher.close()

@@ -7,7 +7,7 @@ from pathlib import Path
 
 import pytest
 
-from tests.workers.pooled import App, until
+from tests.workers.process_app import App, until
 
 pytestmark = pytest.mark.slow
 
@@ -48,7 +48,7 @@ def ship(order: Order, delivery: Delivery) -> None:
         broker.start()
     except Exception as error:
         raised = type(error).__name__
-    note("desk", type(broker.desk).__name__, raised, os.getcwd(), os.environ["POOL_TEST"])
+    note("engine", type(broker.backend).__name__, raised, os.getcwd(), os.environ["POOL_TEST"])
     process = multiprocessing.get_context("spawn").Process(target=child, args=(order.id,))
     process.start()
     process.join()
@@ -79,29 +79,31 @@ def test_handlers_do_in_a_worker_what_they_do_anywhere(
         app.put("orders", {"id": 7, "customer": "ann"}, {"id": "seven"})
         app.put("tries", "retry", "reject", "key", "exit", "fail", "fine")
         app.wait("orders", "bills", "tries")
-        said = app.said()
-        worker = next(words[4] for words in said if words[0] == "ship")
-        (undecoded,) = app.letters("orders")
-        tried = {letter.body.decode(): letter for letter in app.letters("tries")}
+        records = app.records()
+        worker = next(words[4] for words in records if words[0] == "ship")
+        (undecoded,) = app.dead_letters("orders")
+        tried = {
+            dead_letter.body.decode(): dead_letter for dead_letter in app.dead_letters("tries")
+        }
     for words in (
         ["logged", "ship"],
         ["ship", "7", "ann", "1", worker],
         ["bill", "7"],
-        ["desk", "WorkerDesk", "UsageError", os.getcwd(), "inherited"],  # noqa: PTH109
+        ["engine", "WorkerBackend", "UsageError", os.getcwd(), "inherited"],  # noqa: PTH109
         ["grandchild", "7", worker],
     ):
-        assert said.count(words) == 1, words
+        assert records.count(words) == 1, words
     assert str(undecoded.reason) == "undecodable"
-    attempts = {words[1]: int(words[2]) for words in said if words[0] == "try"}
+    attempts = {words[1]: int(words[2]) for words in records if words[0] == "try"}
     assert attempts == {"retry": 2, "reject": 1, "key": 1, "exit": 3, "fail": 3, "fine": 1}
-    assert {how: str(letter.reason) for how, letter in tried.items()} == {
+    assert {how: str(dead_letter.reason) for how, dead_letter in tried.items()} == {
         "reject": "rejected",
         "key": "rejected",
         "exit": "max_attempts",
         "fail": "max_attempts",
     }
     assert tried["exit"].attempts[-1].error.type == "SystemExit"
-    assert not app.told("worker_died")
+    assert not app.events("worker_died")
 
 
 BATCHES = """
@@ -125,14 +127,14 @@ async def wait(n: int) -> None:
 def test_batches_and_coroutines(tmp_path: Path) -> None:
     with App(tmp_path, BATCHES) as app:
         app.put("numbers", 1, 2)
-        until(lambda: app.told("consumer_registered"))
+        until(lambda: app.events("consumer_registered"))
         app.put("numbers", 3)
         app.put("waits", *range(5))
         app.wait("numbers", "waits")
-        said = app.said()
-    batches = [words[1:] for words in said if words[0] == "batch"]
+        records = app.records()
+    batches = [words[1:] for words in records if words[0] == "batch"]
     assert sorted(number for batch in batches for number in batch) == ["1", "2", "3", "3"]
-    assert sorted(words[1] for words in said if words[0] == "waited") == list("01234")
+    assert sorted(words[1] for words in records if words[0] == "waited") == list("01234")
 
 
 SECRETS = """
@@ -149,8 +151,8 @@ def test_secrets_are_hidden_before_they_leave_a_worker(tmp_path: Path) -> None:
     with App(tmp_path, SECRETS) as app:
         app.put("jobs", 1)
         app.wait("jobs")
-        until(lambda: app.told("handler_failed"))
-        (letter,) = app.letters("jobs")
-    assert "[hidden]" in letter.attempts[0].error.message
-    assert "secret-123" not in letter.attempts[0].error.traceback
-    assert "[hidden]" in app.told("handler_failed")[0]["error"]
+        until(lambda: app.events("handler_failed"))
+        (dead_letter,) = app.dead_letters("jobs")
+    assert "[hidden]" in dead_letter.attempts[0].error.message
+    assert "secret-123" not in dead_letter.attempts[0].error.traceback
+    assert "[hidden]" in app.events("handler_failed")[0]["error"]

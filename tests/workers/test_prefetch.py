@@ -7,21 +7,21 @@ from pathlib import Path
 
 import pytest
 
-from tests.workers.pooled import App
+from tests.workers.process_app import App
 
 #: However slow the machine is, these handlers count as quick.
 QUICK = """
-from embedq.workers import solo
+from embedq.workers import worker_process
 
-solo.AHEAD_MOST = 128  # several fetches for a few hundred messages
-solo.SoloCrew._note_pace = lambda crew, _: setattr(crew, "_pace_s", 1e-5)
-begin = solo.SoloCrew._begin
+worker_process.PREFETCH_MAX = 128  # several fetches for a few hundred messages
+worker_process.SerialExecutor._record_duration = lambda pool, _: setattr(pool, "_duration_s", 1e-5)
+begin = worker_process.SerialExecutor._start_prefetch
 
-def noted(crew, pairs, most):
+def noted(pool, pairs, most):
     note("fetch", len(pairs), most)
-    return begin(crew, pairs, most)
+    return begin(pool, pairs, most)
 
-solo.SoloCrew._begin = noted
+worker_process.SerialExecutor._start_prefetch = noted
 """
 
 NUMBERS = """
@@ -43,12 +43,12 @@ def test_a_worker_that_ends_costs_what_it_has_fetched_no_attempt(
     with App(tmp_path, NUMBERS.replace("{number}", number), QUICK) as app:
         app.put("numbers", *range(700))
         app.wait("numbers")
-        said = app.said()
-    handled = Counter((int(n), int(attempt)) for what, n, attempt in said if what == "work")
+        records = app.records()
+    handled = Counter((int(n), int(attempt)) for what, n, attempt in records if what == "work")
     expected = [(n, 1) for n in range(700)]
     assert handled == Counter(expected if number == "SIGTERM" else [*expected, (300, 2)])
-    assert any(words[:2] == ["fetch", "128"] for words in said)  # settled with the next claim
-    assert len(app.told("worker_died")) == (number == "SIGKILL")
+    assert any(words[:2] == ["fetch", "128"] for words in records)  # settled with the next claim
+    assert len(app.events("worker_died")) == (number == "SIGKILL")
 
 
 def test_a_handler_that_is_slow_waits_alone(tmp_path: Path) -> None:
@@ -61,10 +61,10 @@ def test_a_handler_that_is_slow_waits_alone(tmp_path: Path) -> None:
             note("work", n, os.getpid())
         """
     lines = "\n".join(line[8:] for line in slow.splitlines())
-    fetches = QUICK.replace("solo.SoloCrew._note_pace =", "unused =")
+    fetches = QUICK.replace("worker_process.SerialExecutor._record_duration =", "unused =")
     with App(tmp_path, lines, fetches) as app:
         app.put("numbers", *range(40))
         app.wait("numbers")
-        said = app.said()
-    assert not [words for words in said if words[0] == "fetch"]
-    assert sorted(int(n) for what, n, _ in said if what == "work") == list(range(40))
+        records = app.records()
+    assert not [words for words in records if words[0] == "fetch"]
+    assert sorted(int(n) for what, n, _ in records if what == "work") == list(range(40))

@@ -18,7 +18,7 @@ from collections.abc import Callable
 from embedq import Broker
 from embedq.storage.lastwords import LastWords
 
-PATH, KIND, HOW, PECULIARITY = sys.argv[1:5]
+PATH, KIND, HOW, VARIANT = sys.argv[1:5]
 SMALL_STACK = 512 * 1024
 resource.setrlimit(resource.RLIMIT_CORE, (0, 0))
 sys.setrecursionlimit(1_000_000)
@@ -68,7 +68,7 @@ def forked() -> None:
 def handle(body: str) -> None:
     if body.startswith("k"):
         threading.Event().wait(0.2)  # neighbours start meanwhile
-        if PECULIARITY == "forks":
+        if VARIANT == "forks":
             forked()
         cut_short()
     threading.Event().wait(30 if body.startswith("n") else 0)
@@ -84,11 +84,11 @@ async def ahandle(body: str) -> None:
 
 ended = threading.Event()
 handlers: dict[str, Callable[..., object]] = {"thread": handle, "async": ahandle}
-if PECULIARITY == "faulthandler":
+if VARIANT == "faulthandler":
     faulthandler.enable()
-elif PECULIARITY == "planted":
+elif VARIANT == "planted":
     LastWords.listen = lambda self: "kept"  # type: ignore[method-assign]
-elif PECULIARITY == "two":
+elif VARIANT == "two":
     first = Broker(f"{PATH}.first.db")
     first.queue("orders", str).consumer(handle)
     first.start()
@@ -99,7 +99,7 @@ if HOW == "stack overflow":
 
 broker = Broker(PATH)
 orders = broker.queue("orders", str)
-if PECULIARITY != "no consumers":
+if VARIANT != "no consumers":
     orders.consumer(concurrency=4)(handlers[KIND])
 
 
@@ -108,7 +108,7 @@ async def amain() -> None:
         await asyncio.to_thread(ended.wait, 20)
 
 
-if PECULIARITY == "no consumers":
+if VARIANT == "no consumers":
     with orders.get(timeout=60) as delivery:
         handle(delivery.body)
 elif KIND == "async":

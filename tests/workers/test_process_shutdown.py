@@ -14,7 +14,7 @@ from pathlib import Path
 import pytest
 
 from embedq import Broker
-from tests.workers.pooled import HEAD, is_running, said, until
+from tests.workers.process_app import HEAD, is_running, records, until
 
 pytestmark = pytest.mark.slow
 
@@ -64,15 +64,15 @@ class Program:
     @property
     def workers(self) -> set[int]:
         """The workers that have started to handle something."""
-        return {int(words[3]) for words in said(self.folder) if words[0] == "start"}
+        return {int(words[3]) for words in records(self.folder) if words[0] == "start"}
 
-    def starts(self, count: int) -> None:
+    def wait_for_starts(self, count: int) -> None:
         """Wait until handlers have started."""
-        until(lambda: sum(words[0] == "start" for words in said(self.folder)) >= count)
+        until(lambda: sum(words[0] == "start" for words in records(self.folder)) >= count)
 
-    def ends(self, patience: float = 60.0) -> int:
+    def wait(self, timeout: float = 60.0) -> int:
         """Return its exit code. Nothing of its group may live on."""
-        code = self.process.wait(patience)
+        code = self.process.wait(timeout)
         until(lambda: not self.group(), "its group has ended")
         return code
 
@@ -112,7 +112,7 @@ def start(tmp_path: Path) -> Iterator[Start]:
         program.kill()
 
 
-def left(folder: Path) -> dict[str, int]:
+def remaining_attempts(folder: Path) -> dict[str, int]:
     """Return the messages that are left, and which attempt the next delivery is."""
     found = {}
     with Broker(folder / "app.db") as broker:
@@ -132,16 +132,16 @@ def test_a_signal_to_the_whole_group_lets_messages_in_work_come_to_their_end(
     start: Start, tmp_path: Path, number: signal.Signals
 ) -> None:
     program = start(SLOW + GUARDED, "2", "2.1", "0.1")
-    program.starts(2)
+    program.wait_for_starts(2)
     os.killpg(program.process.pid, number)  # as a Ctrl-C does, or systemd
-    assert program.ends() == 0
-    ended = {words[1] for words in said(tmp_path) if words[0] == "end"}
+    assert program.wait() == 0
+    ended = {words[1] for words in records(tmp_path) if words[0] == "end"}
     assert ended == {"2", "2.1"}
-    assert said(tmp_path)[-1] == ["stopped"]
+    assert records(tmp_path)[-1] == ["stopped"]
     assert "Traceback" not in program.text
     assert f"draining ({number.name}): 2 handlers" in program.text
     assert "2 finished, 0 given back, 0 stuck" in program.text
-    assert left(tmp_path) == {"0.1": 1}
+    assert remaining_attempts(tmp_path) == {"0.1": 1}
 
 
 @linux
@@ -151,7 +151,7 @@ def test_a_ctrl_c_while_workers_start_leaves_no_traceback(start: Start) -> None:
     for _ in range(3):
         with suppress(ProcessLookupError):
             os.killpg(program.process.pid, signal.SIGINT)
-    assert program.ends() == 0
+    assert program.wait() == 0
     assert "Traceback" not in program.text
     assert "KeyboardInterrupt" not in program.text
 
@@ -159,12 +159,12 @@ def test_a_ctrl_c_while_workers_start_leaves_no_traceback(start: Start) -> None:
 @linux
 def test_every_worker_is_started_with_the_ctrl_c_held_back(start: Start, tmp_path: Path) -> None:
     mask = "signal.pthread_sigmask(signal.SIG_BLOCK, [])"
-    tell = f'if is_worker():\n    note("held", signal.SIGINT in {mask})\n'
-    program = start(tell + SLOW + GUARDED)
-    until(lambda: len(said(tmp_path)) >= 2)
+    probe = f'if is_worker():\n    note("held", signal.SIGINT in {mask})\n'
+    program = start(probe + SLOW + GUARDED)
+    until(lambda: len(records(tmp_path)) >= 2)
     program.process.terminate()
-    assert program.ends() == 0
-    assert said(tmp_path)[:2] == [["held", "True"]] * 2
+    assert program.wait() == 0
+    assert records(tmp_path)[:2] == [["held", "True"]] * 2
 
 
 @linux
@@ -172,23 +172,23 @@ def test_what_does_not_end_in_time_is_given_back_without_an_attempt(
     start: Start, tmp_path: Path
 ) -> None:
     program = start(SLOW + RUN + "    broker.run(grace='200ms')\n", "600", "stubborn")
-    program.starts(2)
+    program.wait_for_starts(2)
     program.process.send_signal(signal.SIGTERM)
-    assert program.ends() == 0
+    assert program.wait() == 0
     assert "Traceback" not in program.text
-    assert ["interrupted", "stubborn"] in said(tmp_path)
-    assert left(tmp_path) == {"600": 1, "stubborn": 1}
+    assert ["interrupted", "stubborn"] in records(tmp_path)
+    assert remaining_attempts(tmp_path) == {"600": 1, "stubborn": 1}
 
 
 @linux
 def test_a_second_signal_ends_the_grace(start: Start, tmp_path: Path) -> None:
     program = start(SLOW + GUARDED, "600")
-    program.starts(1)
+    program.wait_for_starts(1)
     program.process.send_signal(signal.SIGTERM)
     until(lambda: "draining" in program.text)
     program.process.send_signal(signal.SIGTERM)
-    assert program.ends() == 0
-    assert left(tmp_path) == {"600": 1}
+    assert program.wait() == 0
+    assert remaining_attempts(tmp_path) == {"600": 1}
 
 
 @linux
@@ -196,14 +196,14 @@ def test_workers_of_an_application_that_was_killed_finish_or_leave(
     start: Start, tmp_path: Path
 ) -> None:
     program = start(SLOW + GUARDED, "0.5", "600")
-    program.starts(2)
+    program.wait_for_starts(2)
     workers = program.workers  # one, if it was at both before the other had started
     program.process.kill()
     program.process.wait()
     until(lambda: not any(map(is_running, workers)), "orphans leave")
     until(lambda: not program.group(), "its group has ended")
-    assert ["end", "0.5"] in said(tmp_path)
-    remaining = left(tmp_path)
+    assert ["end", "0.5"] in records(tmp_path)
+    remaining = remaining_attempts(tmp_path)
     assert remaining.pop("600") == 2  # it had started
     assert set(remaining) <= {"0.5"}  # done, but there was no host to hear of it
 
@@ -213,18 +213,18 @@ def test_workers_of_an_application_that_was_killed_report_to_the_next_host(
     start: Start, tmp_path: Path
 ) -> None:
     program = start(SLOW + GUARDED, "2.5")
-    program.starts(1)
-    heard: list[str] = []
+    program.wait_for_starts(1)
+    notices: list[str] = []
     with Broker(tmp_path / "app.db") as broker:  # a client, until there is no host
-        broker.on("*", lambda notice: heard.append(notice.name))
+        broker.on("*", lambda notice: notices.append(notice.name))
         assert broker.queue("jobs").stats().length == 1
         program.process.kill()
         program.process.wait()
         until(lambda: not broker.queue("jobs").stats().length, "the worker has reported")
-        assert ["end", "2.5"] in said(tmp_path)
+        assert ["end", "2.5"] in records(tmp_path)
         until(lambda: not program.group(), "its group has ended")
-    assert sum(words[0] == "start" for words in said(tmp_path)) == 1
-    assert "crashed_delivery" not in heard
+    assert sum(words[0] == "start" for words in records(tmp_path)) == 1
+    assert "crashed_delivery" not in notices
 
 
 @linux
@@ -238,9 +238,9 @@ def test_a_program_without_a_guard_is_told_once(start: Start, tmp_path: Path) ->
     assert "Traceback" not in program.text
     assert not program.group() - {program.process.pid} - tracker(program)
     program.process.send_signal(signal.SIGTERM)
-    assert program.ends() == 0
-    assert said(tmp_path) == []
-    assert left(tmp_path) == {"0.1": 1}
+    assert program.wait() == 0
+    assert records(tmp_path) == []
+    assert remaining_attempts(tmp_path) == {"0.1": 1}
 
 
 def tracker(program: Program) -> set[int]:
@@ -259,9 +259,9 @@ def test_a_program_that_never_stops_its_broker_leaves_no_worker(
     source = SLOW + RUN + "    broker.start()\n    jobs.put('600')\n"
     source += "    while not (FOLDER / 'out').exists(): time.sleep(0.01)\n"
     program = start(source)
-    assert program.ends() == 0
+    assert program.wait() == 0
     assert "Traceback" not in program.text
-    assert left(tmp_path) == {"600": 1}
+    assert remaining_attempts(tmp_path) == {"600": 1}
 
 
 @linux
@@ -277,9 +277,9 @@ def test_handlers_of_a_module_that_runs_as_a_program(tmp_path: Path) -> None:
         broker.queue("jobs").put("0.1")
     program = Program(tmp_path, "-m", "shop.app")
     try:
-        until(lambda: ["end", "0.1"] in said(tmp_path))
+        until(lambda: ["end", "0.1"] in records(tmp_path))
         program.process.send_signal(signal.SIGTERM)
-        assert program.ends() == 0
+        assert program.wait() == 0
         assert "cannot start" not in program.text
     finally:
         program.kill()

@@ -6,7 +6,7 @@ import subprocess
 import sys
 
 #: What only a host needs, and what only coroutines need.
-UNUSED = {"asyncio", "embedq.broker.engine", "embedq.broker.desk", "embedq.ipc.server"}
+UNUSED = {"asyncio", "embedq.broker.engine", "embedq.ipc.server"}
 
 
 def loaded(code: str) -> set[str]:
@@ -20,7 +20,7 @@ def loaded(code: str) -> set[str]:
 
 def test_a_worker_loads_neither_a_host_nor_asyncio() -> None:
     program = "from embedq import Broker, Delivery; Broker('q.db').queue('orders')"
-    assert loaded(f"import embedq.workers.child, embedq.ipc.line; {program}") == set()
+    assert loaded(f"import embedq.workers.worker_process, embedq.ipc.line; {program}") == set()
 
 
 def test_what_a_host_loads_would_be_seen() -> None:

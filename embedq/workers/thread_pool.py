@@ -1,8 +1,4 @@
-"""Consumers on threads: slots that claim, run the handler, and settle with the next claim.
-
-Knows: one thread for each slot, how slots end, how a stuck one is replaced.
-Does not know: what an ending means, SQL; asyncio only through a coroutine handed to a loop.
-"""
+"""TODO."""
 
 from __future__ import annotations
 
@@ -16,16 +12,16 @@ from typing import Final
 from embedq.broker.backend import Backend
 from embedq.broker.dispositions import RELEASED
 from embedq.broker.state import Lease, Waiter
-from embedq.workers.bell import Bell
 from embedq.workers.claims import Claimer
-from embedq.workers.runner import Pairs, Run, Runner, Why, released
+from embedq.workers.runner import CancelReason, Invocation, Runner, Settlements, count_released
 from embedq.workers.supervision import (
     MIN_BACKOFF_S,
     run_with_restart,
 )
+from embedq.workers.timeout_monitor import Notifier
 
 #: Seconds that a handler with a Delivery has to notice that it was cancelled.
-NOTICE_S: Final = 1.0
+CANCEL_GRACE_S: Final = 1.0
 #: Threads of one consumer that may be stuck before slots are no longer replaced.
 STUCK_MAX: Final = 100
 
@@ -33,10 +29,10 @@ STUCK_MAX: Final = 100
 class Slot:
     """One thread of a consumer, and what it is at."""
 
-    __slots__ = ("claimer", "run", "thread")
+    __slots__ = ("claimer", "invocation", "thread")
 
     def __init__(self, work: Callable[[Slot], object], claimer: Claimer, name: str) -> None:
-        self.run: Run | None = None
+        self.invocation: Invocation | None = None
         self.claimer = claimer
         context = contextvars.copy_context()
         self.thread = threading.Thread(
@@ -44,29 +40,31 @@ class Slot:
         )
 
 
-class ThreadCrew:
+class ThreadPool:
     """The slots of one consumer. `loop`: where the coroutines of an async batch handler run."""
 
     def __init__(
-        self, runner: Runner, bell: Bell, loop: asyncio.AbstractEventLoop | None = None
+        self, runner: Runner, notifier: Notifier, loop: asyncio.AbstractEventLoop | None = None
     ) -> None:
         self.runner = runner
         self.spec = runner.spec
-        self.desk: Backend = runner.desk
-        self.bell = bell
+        self.backend: Backend = runner.backend
+        self.notifier = notifier
         #: Messages whose handlers have ended, and messages given back unfinished.
         self.finished = 0
         self.released = 0
         self.stuck = 0
-        self.notice_s = 0.0 if runner.spec.harness is None else runner.spec.harness.notice_s
+        self.cancel_grace_s = (
+            0.0
+            if runner.spec.harness is None
+            else getattr(runner.spec.harness, "notice_s", 0) or runner.spec.harness.cancel_grace_s
+        )
         self._loop = loop
-        self._is_watched = runner.is_watched
+        self._needs_monitoring = runner.needs_monitoring
         self._slots: list[Slot] = []
         self._lock = threading.Lock()
         self._closing = threading.Event()
         self._number = 0
-
-    # ------------------------------------------------------------------------ slots
 
     def start(self) -> None:
         """Start the threads."""
@@ -97,64 +95,66 @@ class ThreadCrew:
     @property
     def busy(self) -> bool:
         """Whether a handler runs."""
-        return any(slot.run is not None for slot in list(self._slots))
+        return any(slot.invocation is not None for slot in list(self._slots))
 
     @property
     def running(self) -> int:
         """How many messages are in handlers."""
-        runs = [slot.run for slot in list(self._slots)]
-        return sum(len(run.leases) for run in runs if run is not None)
+        runs = [slot.invocation for slot in list(self._slots)]
+        return sum(len(invocation.leases) for invocation in runs if invocation is not None)
 
     @property
     def ended(self) -> bool:
         """Whether all slots have ended; stuck ones do not count."""
         return not self._slots
 
-    def is_handling_here(self) -> bool:
+    def is_current_handler(self) -> bool:
         """Whether this thread runs one of its handlers."""
-        here = threading.current_thread()
-        return any(slot.thread is here and slot.run is not None for slot in list(self._slots))
+        current = threading.current_thread()
+        return any(
+            slot.thread is current and slot.invocation is not None for slot in list(self._slots)
+        )
 
-    def is_on_this_loop(self) -> bool:
+    def uses_current_loop(self) -> bool:
         """Whether its handlers run on the loop that runs on this thread."""
         return self._loop is not None and running_loop() is self._loop and not self.ended
 
     def _work(self, slot: Slot) -> None:
-        pairs: Pairs = []
+        settlements: Settlements = []
         try:
             while not self._closing.is_set():
-                leases = self._next(slot, pairs)
-                pairs = []
+                leases = self._next(slot, settlements)
+                settlements = []
                 if self.closed:
-                    pairs = [(lease, RELEASED) for lease in leases]
-                    self._count_ended(pairs)
+                    settlements = [(lease, RELEASED) for lease in leases]
+                    self._record(settlements)
                 elif leases:
-                    pairs = self._handle(slot, leases)
-                    if slot.run is None:
+                    settlements = self._handle(slot, leases)
+                    if slot.invocation is None:
                         return  # it was given up, and another thread has taken its place
-                    slot.run = None
+                    slot.invocation = None
         except BaseException as error:  # noqa: BLE001 - see _lost
-            self._lost(slot, pairs, error)
+            self._replace_failed(slot, settlements, error)
         else:
-            self._leave(slot, pairs)
+            self._exit_slot(slot, settlements)
 
-    def _leave(self, slot: Slot, pairs: Pairs) -> None:
+    def _exit_slot(self, slot: Slot, settlements: Settlements) -> None:
         try:
-            if pairs:
-                slot.claimer.settle(pairs)
+            if settlements:
+                slot.claimer.settle(settlements)
         finally:
             with self._lock:
                 if slot in self._slots:
                     self._slots.remove(slot)
-            self.bell.ring()
+            self.notifier.notify()
 
-    def _lost(self, slot: Slot, pairs: Pairs, error: BaseException) -> None:
+    def _replace_failed(self, slot: Slot, settlements: Settlements, error: BaseException) -> None:
         """Go on without a thread that was ended beside its handler.
 
         Libraries end what takes too long with an exception in its thread, and may be too late.
         """
         with suppress(Exception):  # The replacement matters more than the report.
-            self.runner.gone_wrong(RuntimeError(f"consumer thread failed with {error!r}"))
+            self.runner.report_error(RuntimeError(f"consumer thread failed with {error!r}"))
         self._closing.wait(MIN_BACKOFF_S)
 
         def replace() -> None:
@@ -163,66 +163,64 @@ class ThreadCrew:
                     self._add_slot()
 
         run_with_restart(replace)
-        self._leave(slot, pairs)
+        self._exit_slot(slot, settlements)
 
-    def _handle(self, slot: Slot, leases: Sequence[Lease]) -> Pairs:
+    def _handle(self, slot: Slot, leases: Sequence[Lease]) -> Settlements:
         """Run the handler. The slot has no run afterwards if it was given up meanwhile."""
         timeout = self.spec.timeout
-        deadline = None if timeout is None else self.desk.monotonic() + timeout
-        run = Run(leases, deadline)
+        deadline = None if timeout is None else self.backend.monotonic() + timeout
+        invocation = Invocation(leases, deadline)
         for lease in leases:
-            self.desk.auto_renew(lease, slot.thread.is_alive)
-        slot.run = run
-        if self._is_watched:
-            self.bell.wake_watch()
+            self.backend.auto_renew(lease, slot.thread.is_alive)
+        slot.invocation = invocation
+        if self._needs_monitoring:
+            self.notifier.wake_monitor()
         context = contextvars.copy_context()
         # A context for each message: what a handler sets there must not reach the next one.
         work = self.runner.run if self._loop is None else self._run_on_loop
         try:
-            pairs = context.run(work, run)
+            settlements = context.run(work, invocation)
         except BaseException as error:  # noqa: BLE001 - a defect of ours must not cost the slot
-            pairs = self.runner.defective(leases, error)
-        if not run.take():
-            slot.run = None
-            self._came_back()
+            settlements = self.runner.internal_error(leases, error)
+        if not invocation.take():
+            slot.invocation = None
+            self._stuck_thread_returned()
             return []
-        self._count_ended(pairs)
-        return pairs
+        self._record(settlements)
+        return settlements
 
-    def _count_ended(self, pairs: Pairs) -> None:
-        self.runner.failure_log.record(pairs)
-        given_back = released(pairs)
+    def _record(self, settlements: Settlements) -> None:
+        self.runner.failure_log.record(settlements)
+        released_count = count_released(settlements)
         with self._lock:
-            self.released += given_back
-            self.finished += len(pairs) - given_back
+            self.released += released_count
+            self.finished += len(settlements) - released_count
 
-    def _run_on_loop(self, run: Run) -> Pairs:
+    def _run_on_loop(self, invocation: Invocation) -> Settlements:
         """Run the coroutine of an async batch handler, and wait for it here."""
-        arguments = self.runner.open(run)
+        arguments = self.runner.decode_arguments(invocation)
         if arguments is None:
-            return run.aside
+            return invocation.undecoded
         assert self._loop is not None  # noqa: S101 - else run() is called
         try:
             future = asyncio.run_coroutine_threadsafe(
                 self.runner.await_handler(arguments), self._loop
             )
-            run.on_cancel = future.cancel
-            if run.why is not None:
+            invocation.on_cancel = future.cancel
+            if invocation.cancel_reason is not None:
                 future.cancel()
             value, error = future.result()
         except BaseException as cancelled:  # noqa: BLE001 - cancelled, or the loop is gone
-            return self.runner.raised(run, cancelled)
+            return self.runner.raised(invocation, cancelled)
         if error is not None:
-            return self.runner.raised(run, error)
-        return self.runner.returned(run, value)
+            return self.runner.raised(invocation, error)
+        return self.runner.returned(invocation, value)
 
-    # --------------------------------------------------------------------- claiming
-
-    def _next(self, slot: Slot, pairs: Pairs) -> Sequence[Lease]:
-        """Settle `pairs` and wait for the next messages; empty when the crew is closed."""
+    def _next(self, slot: Slot, settlements: Settlements) -> Sequence[Lease]:
+        """Settle `settlements` and wait for the next messages; empty when the crew is closed."""
         if self.spec.batch is None:
-            return slot.claimer.settle_and_claim(pairs, 1)
-        return slot.claimer.claim_batch(pairs, self.spec.batch)
+            return slot.claimer.settle_and_claim(settlements, 1)
+        return slot.claimer.claim_batch(settlements, self.spec.batch)
 
     def check(self, now: float) -> None:
         """End what has run for longer than its timeout, in two steps; see who lost a lease.
@@ -230,36 +228,44 @@ class ThreadCrew:
         Called by the watch.
         """
         for slot in list(self._slots):
-            run = slot.run
-            if run is None:
+            invocation = slot.invocation
+            if invocation is None:
                 continue
-            self.runner.look_at_leases(run)
-            if run.deadline is None or run.deadline > now:
+            self.runner.check_leases(invocation)
+            if invocation.deadline is None or invocation.deadline > now:
                 continue
-            if run.why is None:
-                self.runner.timed_out(run)
-                run.cancel("timeout")
-                can_notice = run.deliveries or run.on_cancel is not None
-                notice_s = NOTICE_S if run.notice_s is None else run.notice_s
-                run.deadline = now + (notice_s if can_notice else 0.0)
-            if run.deadline <= now:
-                self._give_up(slot, run, "timeout")
+            if invocation.cancel_reason is None:
+                self.runner.report_timeout(invocation)
+                invocation.cancel("timeout")
+                cooperative = invocation.deliveries or invocation.on_cancel is not None
+                cancel_grace_s = (
+                    CANCEL_GRACE_S
+                    if invocation.cancel_grace_s is None
+                    else invocation.cancel_grace_s
+                )
+                invocation.deadline = now + (cancel_grace_s if cooperative else 0.0)
+            if invocation.deadline <= now:
+                self._abandon_slot(slot, invocation, "timeout")
 
-    def _give_up(self, slot: Slot, run: Run, why: Why) -> bool:
+    def _abandon_slot(
+        self, slot: Slot, invocation: Invocation, cancel_reason: CancelReason
+    ) -> bool:
         """Settle what a slot is at and go on without its thread. False: it has just ended."""
-        pairs = self.runner.given_up(run, why)  # If this raises, the next check tries again.
-        if not run.take():
+        settlements = self.runner.abandoned(
+            invocation, cancel_reason
+        )  # If this raises, the next check tries again.
+        if not invocation.take():
             return False
         with self._lock:
             self._slots.remove(slot)
             self.stuck += 1
             stuck = self.stuck
-        self.runner.stuck(run, slot.thread.name)
+        self.runner.report_stuck(invocation, slot.thread.name)
         if not self.closed:
             self._replace(stuck)
-        self._count_ended(pairs)
-        slot.claimer.settle(pairs)
-        self.bell.ring()
+        self._record(settlements)
+        slot.claimer.settle(settlements)
+        self.notifier.notify()
         return True
 
     def _replace(self, stuck: int) -> None:
@@ -269,42 +275,40 @@ class ThreadCrew:
             try:
                 with self._lock:
                     self._add_slot()
-            except RuntimeError as refused:  # the system gives no more threads
-                error = refused
+            except RuntimeError as start_error:  # the system gives no more threads
+                error = start_error
             else:
-                self.runner.tell("slot_replaced", stuck=stuck)
+                self.runner.emit("slot_replaced", stuck=stuck)
                 return
-        self.runner.gone_wrong(error)
+        self.runner.report_error(error)
 
-    def _came_back(self) -> None:
+    def _stuck_thread_returned(self) -> None:
         """A thread that was given up has returned after all: it ends here."""
         with self._lock:
             self.stuck -= 1
-
-    # ------------------------------------------------------------------------- ending
 
     def close(self) -> None:
         """Claim nothing more; slots end when their handlers do."""
         self._closing.set()
         with self._lock:
             waiters = [slot.claimer.waiter for slot in self._slots]
-        self.desk.cancel_wait(*waiters)
+        self.backend.cancel_wait(*waiters)
 
     def cancel(self) -> None:
         """Ask the handlers that still run to end early."""
         for slot in list(self._slots):
-            run = slot.run
-            if run is not None and run.why is None:
-                run.cancel("drain")
+            invocation = slot.invocation
+            if invocation is not None and invocation.cancel_reason is None:
+                invocation.cancel("drain")
 
     def abandon(self) -> None:
         """Give back what is still being handled, and wait for it no longer."""
         for slot in list(self._slots):
-            run = slot.run
-            if run is not None:
-                self._give_up(slot, run, "drain")
+            invocation = slot.invocation
+            if invocation is not None:
+                self._abandon_slot(slot, invocation, "drain")
 
-    def give_back(self) -> None:
+    def release_remaining(self) -> None:
         """Nothing is left: `abandon` has settled what the slots were at."""
 
 

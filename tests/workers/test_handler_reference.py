@@ -13,8 +13,8 @@ import pytest
 
 from embedq import Broker
 from embedq.errors import InvalidOption
-from embedq.workers.finding import NoHandler, find
-from embedq.workers.reference import Reference, refer
+from embedq.workers.spec import HandlerReference, reference_to
+from embedq.workers.worker_process import NoHandler, load_consumer
 
 
 def ship(body: int) -> None:
@@ -61,7 +61,7 @@ def consumer(function: Callable[..., object]) -> None:
     ids=["function", "decorated", "static method", "method"],
 )
 def test_what_has_a_name_can_be_found(function: Callable[..., object]) -> None:
-    found = refer(function, "orders", "default", "ship")
+    found = reference_to(function, "orders", "default", "ship")
     assert found.module == __name__
     consumer(function)
 
@@ -92,7 +92,7 @@ def test_a_function_of_an_interactive_session_is_refused(monkeypatch: pytest.Mon
     typed.__module__, typed.__qualname__ = "__main__", "typed"
     monkeypatch.setitem(sys.modules, "__main__", ModuleType("__main__"))
     with pytest.raises(InvalidOption, match="interactive session"):
-        refer(typed, "orders", "default", "typed")
+        reference_to(typed, "orders", "default", "typed")
 
 
 @pytest.mark.parametrize("how", [["-c"], ["-"]], ids=["option", "stdin"])
@@ -115,8 +115,8 @@ def test_a_program_that_is_no_file_is_refused(how: list[str]) -> None:
 def test_a_consumer_is_found_by_all_it_is_named_by() -> None:
     broker = Broker(":memory:")
     broker.queue("found-here").consumer(pool="process", group="a", compete=True)(ship)
-    where = Reference(__name__, "ship", "found-here", "a", "ship")
-    spec, consumers = find(where)
+    where = HandlerReference(__name__, "ship", "found-here", "a", "ship")
+    spec, consumers = load_consumer(where)
     assert (spec.queue, spec.group) == ("found-here", "a")
     assert list(consumers) == [spec]
     for other in (
@@ -126,4 +126,4 @@ def test_a_consumer_is_found_by_all_it_is_named_by() -> None:
         where._replace(qualname="handle"),
     ):
         with pytest.raises(NoHandler, match="registers no consumer"):
-            find(other)
+            load_consumer(other)

@@ -1,0 +1,130 @@
+"""TODO."""
+
+from __future__ import annotations
+
+import functools
+import logging
+import threading
+import traceback
+from collections.abc import Callable, Iterable
+from pathlib import Path
+from typing import Any, Final
+from weakref import WeakSet
+
+from watchdog.events import FileSystemEvent, FileSystemEventHandler
+from watchdog.observers import Observer
+from watchdog.observers.api import BaseObserver
+from watchdog.version import VERSION_MAJOR
+
+_log = logging.getLogger("embedq")
+
+#: Opening, reading and closing tell nothing: our own reading would tell us to read again.
+_CHANGE_EVENTS: Final = frozenset({"created", "modified", "moved", "deleted", "closed"})
+_STOP_TIMEOUT_S: Final = 2.0
+_WATCHDOG_6: Final = 6
+
+#: Threads of watchdog that we have told to end.
+_stopping: WeakSet[threading.Thread] = WeakSet()
+
+
+def _keep_record(record: logging.LogRecord) -> bool:
+    """Whether a record of watchdog's tells more than that a thread ends which is told to.
+
+    It takes away what the thread reads from, without waiting for it: the thread that has just seen
+    that it is to go on, or has just read an event, then logs an error, and ends. No order of ours
+    prevents that, as only this wakes a thread that reads.
+    """
+    stopping = threading.current_thread() in _stopping
+    return not (stopping and "called when the thread is inactive" in record.getMessage())
+
+
+logging.getLogger("watchdog.observers.inotify").addFilter(_keep_record)
+
+
+class FileWatcher(FileSystemEventHandler):
+    """Calls `on_change(path)` on a thread of its own for whatever may have changed in folders."""
+
+    def __init__(
+        self,
+        folders: Iterable[Path],
+        on_change: Callable[[str], object],
+        *,
+        recursive: bool = True,
+    ) -> None:
+        self._folders = list(folders)
+        self._on_change = on_change
+        self._recursive = recursive
+        self._observer: BaseObserver | None = None
+
+    def open(self) -> str | None:
+        """Begin. Returns why nothing can be seen, so that the caller has to look; None: it can."""
+        try:
+            for folder in self._folders:
+                folder.stat()
+            self._observer = observer = Observer()
+            for folder in self._folders:
+                observer.schedule(self, str(folder), recursive=self._recursive)
+            observer.start()
+        except OSError as error:  # no such folder, or the system's limit of watches is reached
+            self.close()
+            _close_partial_inotify(error)
+            return error.strerror or str(error)
+        return None
+
+    def close(self) -> None:
+        """End. Safe to call whatever became of `open`."""
+        observer, self._observer = self._observer, None
+        if observer is None:
+            return
+        _stopping.update(observer.emitters)
+        closers = [_close_once(inotify) for inotify in _open_inotify_instances(observer)]
+        observer.stop()  # also one that could not be started: it has threads and descriptors
+        if observer.is_alive():
+            observer.join(_STOP_TIMEOUT_S)
+        for close in closers:
+            close()
+
+    def on_any_event(self, event: FileSystemEvent) -> None:
+        """Pass on the paths of an event. Called by watchdog."""
+        if event.event_type not in _CHANGE_EVENTS:
+            return
+        if event.is_directory and event.event_type == "modified":
+            return  # an event about what is in it comes, too
+        for path in (event.src_path, event.dest_path):
+            if path:
+                try:
+                    self._on_change(str(path) if not isinstance(path, bytes) else path.decode())
+                except Exception:  # noqa: BLE001 - it would end the observer for good
+                    _log.exception("a change of %r could not be told", path)
+
+
+# watchdog 6.0 to 7.1.1 leaves closing an inotify instance (3 descriptors) to its reader thread,
+# which skips that step if it is stopped before its first read. There is no public API for the
+# cleanup, so these functions use private attributes and do nothing if those are absent.
+
+
+def _open_inotify_instances(observer: BaseObserver) -> list[Any]:
+    candidates = [getattr(observer, "_inotify_fd", None)]  # watchdog 7
+    for emitter in observer.emitters:  # watchdog 6
+        buffer = getattr(emitter, "_inotify", None)
+        candidates.append(getattr(buffer, "_inotify", None))
+    return [
+        each
+        for each in candidates
+        if hasattr(each, "_close_resources") and not getattr(each, "_closed", True)
+    ]
+
+
+def _close_once(inotify: Any) -> Callable[[], object]:  # noqa: ANN401
+    """Make the instance's cleanup idempotent, so no descriptor is closed twice, and return it."""
+    close = inotify._close_resources = functools.cache(inotify._close_resources)  # noqa: SLF001
+    return close
+
+
+def _close_partial_inotify(error: OSError) -> None:
+    """Close a watchdog 6 instance whose constructor failed, for example at the watch limit."""
+    for frame, _ in traceback.walk_tb(error.__traceback__):
+        if VERSION_MAJOR == _WATCHDOG_6 and frame.f_code.co_qualname == "Inotify.__init__":
+            inotify = frame.f_locals["self"]
+            if hasattr(inotify, "_kill_w"):
+                inotify._close_resources()  # noqa: SLF001

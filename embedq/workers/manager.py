@@ -1,0 +1,277 @@
+"""TODO."""
+
+from __future__ import annotations
+
+import asyncio
+import threading
+from collections.abc import Iterable, Sequence
+from contextlib import suppress
+from typing import TYPE_CHECKING
+
+from embedq.broker.backend import Backend
+from embedq.broker.host import MEMORY
+from embedq.errors import StorageError, UsageError
+from embedq.ipc.address import is_address
+from embedq.policy import Rng
+from embedq.workers.hooks import Hooks
+from embedq.workers.runner import Runner
+from embedq.workers.shutdown import Drain, DrainReport
+from embedq.workers.spec import Consumers, ConsumerSpec, Service
+from embedq.workers.task_pool import LoopThread, TaskPool
+from embedq.workers.thread_pool import ThreadPool
+from embedq.workers.timeout_monitor import Notifier, TimeoutMonitor
+from embedq.workers.worker_context import is_worker
+
+if TYPE_CHECKING:
+    from embedq.workers.process_pool import Application, ProcessPool
+
+#: Seconds that handlers have to finish when nothing else is said.
+GRACE_S = 30.0
+_LOOP_STOP_TIMEOUT_S = 2.0
+
+
+class ConsumerManager:
+    """Runs consumers on a desk. `loop`: where `async def` handlers run; None: on an own thread.
+
+    Every method but `adrain` may be called from any thread; `drain` must not be called on the
+    thread of the loop, which it waits for.
+    """
+
+    def __init__(
+        self,
+        backend: Backend,
+        specs: Iterable[ConsumerSpec] = (),
+        *,
+        loop: asyncio.AbstractEventLoop | None = None,
+        rng: Rng | None = None,
+        application: Application | None = None,
+        employer: Application | None = None,  # TEMP-ALIAS
+    ) -> None:
+        self._backend = backend
+        self._pending = list(specs)
+        self._services = list(specs.services) if isinstance(specs, Consumers) else []
+        self._hooks = specs.hooks if isinstance(specs, Consumers) else Hooks()
+        self._loop = loop
+        self._rng = rng
+        self._application = application or employer
+        self._loop_thread: LoopThread | None = None
+        self._notifier = Notifier()
+        self.monitor = TimeoutMonitor(self._notifier, backend.monotonic)
+        self.pools: list[ThreadPool | TaskPool | ProcessPool] = []
+        self._lock = threading.Lock()
+        self._started = False
+        self._drain: Drain | None = None
+        self._ended = threading.Event()
+        self._report: DrainReport | None = None
+        self._grace_ended = False
+
+    @property
+    def running(self) -> int:
+        """How many messages are in handlers."""
+        return sum(pool.running for pool in self.pools)
+
+    @property
+    def stuck(self) -> int:
+        """How many handlers run on although nobody waits for them."""
+        return sum(pool.stuck for pool in self.pools)
+
+    hurry = property(lambda s: s.end_grace_period, lambda s, v: setattr(s, "end_grace_period", v))  # TEMP-ALIAS hurry -> end_grace_period  # fmt: skip  # noqa: E501
+    accompany = property(lambda s: s.add_service, lambda s, v: setattr(s, "add_service", v))  # TEMP-ALIAS accompany -> add_service  # fmt: skip  # noqa: E501
+
+    def start(self) -> None:
+        """Start all consumers. Safe to call twice. Raises UsageError in a worker process."""
+        if is_worker():
+            raise UsageError(
+                "this is a worker process: it runs the handler that it was started for",
+                hint="start the broker in the application",
+            )
+        if not self._started:
+            self._hooks.run_start()
+        with self._lock:
+            self._started = True
+            specs, self._pending = self._pending, []
+            services = list(self._services)
+        for spec in specs:
+            self._start(spec)
+        for service in services:
+            service.start()
+
+    def add_service(self, service: Service) -> None:
+        """Let something start and stop with the consumers: it starts at once if they have."""
+        with self._lock:
+            if self._drain is not None:
+                return  # it comes too late
+            self._services.append(service)
+            started = self._started
+        if started:
+            service.start()
+
+    def add(self, spec: ConsumerSpec, replaces: Sequence[ConsumerSpec] = ()) -> None:
+        """Add a consumer: it starts at once if the others have.
+
+        Those it takes the place of claim nothing more; what they are at comes to its end.
+        """
+        previous = {id(each) for each in replaces}
+        with self._lock:
+            self._pending = [each for each in self._pending if id(each) not in previous]
+            replaced = [pool for pool in self.pools if id(pool.spec) in previous]
+            if not self._started:
+                self._pending.append(spec)
+                return
+        for pool in replaced:
+            pool.close()
+        self._start(spec)
+
+    def _start(self, spec: ConsumerSpec) -> None:
+        self._backend.record_crashes()
+        group = self._backend.group(self._backend.declare(spec.queue, {}), spec.group)
+        if spec.retry is not None:
+            self._backend.set_max_attempts(group, spec.retry.stored_max_attempts)
+        runner = Runner(self._backend, group, spec, self._rng, self._hooks)
+        pool = self._make_pool(spec, runner)
+        with self._lock:
+            if self._drain is not None:
+                return  # it comes too late
+            self.pools.append(pool)
+        if isinstance(pool, TaskPool) or (
+            isinstance(pool, ThreadPool) and runner.needs_monitoring
+        ):
+            self.monitor.add(pool, spec.timeout)
+        pool.start()
+        kind = "async" if spec.signature.is_async else "thread"
+        runner.emit(
+            "consumer_registered",
+            concurrency=spec.concurrency,
+            kind="process" if spec.uses_processes else kind,
+        )
+
+    def _make_pool(
+        self, spec: ConsumerSpec, runner: Runner
+    ) -> ThreadPool | TaskPool | ProcessPool:
+        if spec.uses_processes:
+            return self._make_process_pool(spec, runner)
+        if not spec.signature.is_async:
+            return ThreadPool(runner, self._notifier, None)
+        if spec.batch is None:
+            return TaskPool(runner, self._notifier, self._event_loop())
+        return ThreadPool(runner, self._notifier, self._event_loop())
+
+    def _make_process_pool(self, spec: ConsumerSpec, runner: Runner) -> ProcessPool:
+        from embedq.workers.process_pool import ProcessPool  # noqa: PLC0415  # loads multiprocessing
+
+        if self._application is None or self._application.path == MEMORY:
+            raise UsageError(
+                f"{spec!r} runs in worker processes, and they cannot reach a broker in memory",
+                hint="give the broker the path of a file, or leave out pool=",
+            )
+        if is_address(self._application.path):
+            # A death would cost every message that a worker has ahead (P5), not only the one at
+            # work: what tells them apart is a file that both processes have.
+            raise UsageError(
+                f"{spec!r} runs in worker processes, and those need a host on their own machine",
+                hint="leave out pool= and start the application several times (`embedq run`), or "
+                "run the pool on the host's machine",
+            )
+        return ProcessPool(runner, self._application, self._notifier)
+
+    def _event_loop(self) -> asyncio.AbstractEventLoop:
+        if self._loop is not None:
+            return self._loop
+        with self._lock:
+            if self._loop_thread is None:
+                self._loop_thread = LoopThread()
+            return self._loop_thread.loop
+
+    def check_caller(self, *, blocks: bool) -> None:
+        """Raise UsageError if a drain would wait for its own caller: a handler, or their loop.
+
+        `blocks`: whether the caller is going to block its thread.
+        """
+        for pool in self.pools:
+            if pool.is_current_handler():
+                raise UsageError(
+                    f"the handler {pool.spec.name!r} is to be waited for, and waits itself",
+                    hint="let it return, and stop where the broker was started; broker.stop() "
+                    "in a handler is possible with broker.run()",
+                )
+            if blocks and pool.uses_current_loop():
+                raise UsageError(
+                    f"the handlers of {pool.spec.name!r} run on this loop, which would wait",
+                    hint="use `await broker.astop()`",
+                )
+
+    def drain(self, grace_s: float = GRACE_S, *, reason: str = "stop") -> DrainReport:
+        """Claim nothing more, wait up to `grace_s` for handlers, give the rest back.
+
+        What is given back costs no attempt. A second call, from whatever thread, returns the
+        report of the first.
+        """
+        with self._lock:
+            if self._drain is None:
+                drain = self._drain = Drain(self.pools, self._notifier, self._backend.monotonic)
+            else:
+                drain = None
+        if drain is None:
+            self._ended.wait()
+            assert self._report is not None  # noqa: S101 - set before `ended`
+            return self._report
+        if self._grace_ended:
+            drain.end_grace_period()
+        for service in self._services:
+            service.stop()
+        emit = self._backend.events.emit
+        emit("drain_started", running=self.running, grace_s=grace_s, reason=reason)
+        report = DrainReport(0, 0, self.stuck, 0.0)  # should the drain itself fail
+        try:
+            report = drain.run(grace_s)
+            for pool in self.pools:
+                pool.runner.failure_log.flush()
+            if self._started:
+                self._hooks.run_stop()
+        finally:
+            self._report = report
+            self._ended.set()
+            self.monitor.stop()
+            if self._loop_thread is not None:
+                self._loop_thread.stop(_LOOP_STOP_TIMEOUT_S)
+        emit(
+            "drain_finished",
+            finished=report.finished,
+            released=report.released,
+            stuck=report.stuck,
+            seconds=round(report.seconds, 3),
+        )
+        return report
+
+    async def adrain(self, grace_s: float = GRACE_S, *, reason: str = "stop") -> DrainReport:
+        """Do the same as `drain`, from a coroutine, which may run on the consumers' loop.
+
+        If the caller is cancelled the grace is over: what still runs is given back first.
+        """
+        work = asyncio.get_running_loop().run_in_executor(
+            None, lambda: self.drain(grace_s, reason=reason)
+        )
+        cancelled: asyncio.CancelledError | None = None
+        while not work.done():
+            try:
+                await asyncio.wait([work])
+            except asyncio.CancelledError as error:
+                cancelled = error
+                self.end_grace_period()
+        if cancelled is not None:
+            raise cancelled
+        return work.result()
+
+    def end_grace_period(self) -> None:
+        """End the grace of a drain that is under way, or of the next one, at once."""
+        self._grace_ended = True
+        drain = self._drain
+        if drain is not None:
+            drain.end_grace_period()
+
+    def stop(self) -> DrainReport:
+        """Drain without a grace."""
+        self.end_grace_period()
+        with suppress(StorageError):
+            return self.drain(0.0)
+        return DrainReport(0, 0, self.stuck, 0.0)

@@ -1,0 +1,625 @@
+"""TODO."""
+
+from __future__ import annotations
+
+import atexit
+import multiprocessing
+import multiprocessing.util  # Imported first so that its atexit hook runs after ours.
+import os
+import secrets
+import signal
+import threading
+import weakref
+from collections.abc import Callable, Iterator, Sequence
+from contextlib import contextmanager, suppress
+from multiprocessing import Pipe, resource_tracker
+from multiprocessing.connection import Connection, wait
+from pathlib import Path
+from typing import Any, Final, NamedTuple, Protocol
+
+import msgspec
+
+from embedq.ipc.calls import WorkerDeath
+from embedq.ipc.liveness import has_ended, watch_process
+from embedq.ipc.remains import DRAIN, TIMEOUT
+from embedq.storage.lastwords import parsed
+from embedq.workers import worker_process
+from embedq.workers.failure_log import write_record
+from embedq.workers.process_tree import descendants, resident_bytes, send_signal
+from embedq.workers.runner import Runner
+from embedq.workers.spec import ConsumerSpec, reference_to
+from embedq.workers.supervision import (
+    run_with_restart,
+)
+from embedq.workers.timeout_monitor import Notifier
+from embedq.workers.worker_context import EXIT_UNGUARDED, WORKER_NAME_PREFIX
+from embedq.workers.worker_status import CELLS, Notification, SignalAction, WorkerStatus
+
+#: Seconds between the three ways to end a handler that is late: exception, TERM, KILL.
+ESCALATION_S: Final = 0.75
+#: Signals that say so.
+_ESCALATION: Final = (signal.SIGUSR2, signal.SIGTERM, signal.SIGKILL)
+#: How a worker ends that was told to: by itself, or by a signal before it could catch it.
+_GRACEFUL_EXIT_CODES: Final = (0, -signal.SIGTERM, -signal.SIGUSR2)
+#: Seconds that a process which has ended may take to be seen as such.
+_REAP_S: Final = 1.0
+_CRASH_LOG_BYTES: Final = 64 << 10
+_decode = msgspec.msgpack.Decoder(Notification).decode
+
+
+_spawn_lock = threading.Lock()
+
+#: Seconds between two looks at workers of whom nothing is expected.
+_POLL_S: Final = 5.0
+_RESTART_BACKOFF_S: Final = (0.1, 10.0)
+#: A worker that has lived for so long has started well.
+_STABLE_UPTIME_S: Final = 10.0
+#: Seconds that workers get when the program ends without having stopped its broker.
+_EXIT_S: Final = 0.5
+#: What workers were told last.
+_RUN, _STOP, _INTERRUPT, _KILL = range(4)
+
+_UNGUARDED_TEXT: Final = (
+    "the program opens its broker while a worker process imports it, which would go on for ever; "
+    'write `if __name__ == "__main__":` above what is to run only once. No worker is started'
+)
+
+
+class Application(Protocol):
+    """What a pool asks of the desk of its process, local or remote."""
+
+    @property
+    def path(self) -> str:
+        """Where the database is."""
+        ...
+
+    @property
+    def token(self) -> bytes:
+        """The session of this process."""
+        ...
+
+    def report_death(self, death: WorkerDeath) -> None:
+        """Tell the host how a worker ended."""
+        ...
+
+
+class WorkerExit(NamedTuple):
+    """How a worker process ended.
+
+    `was_ready`: it had begun to handle messages. `graceful`: it was told to go, and went.
+    """
+
+    death: WorkerDeath
+    uptime_s: float
+    was_ready: bool
+    graceful: bool
+
+    @property
+    def code(self) -> int:
+        """Its exit code, negative for a signal."""
+        return self.death.code or 0
+
+
+class WorkerHandle:
+    """A place for one worker. Belongs to the thread of its pool."""
+
+    def __init__(
+        self,
+        number: int,
+        spec: ConsumerSpec,
+        application: Application,
+        monotonic: Callable[[], float],
+    ) -> None:
+        self.number = number
+        self.start_at = 0.0
+        #: How many workers in a row have died young.
+        self.failures = 0
+        #: It was told to go.
+        self.stopping = False
+        self.is_ready = False
+        #: Why it could not start, as it said itself.
+        self.startup_error = ""
+        #: Why it is to be replaced, and the seat whose worker it is to replace.
+        self.recycle_reason = ""
+        self.replaces: WorkerHandle | None = None
+        self.pid: int | None = None
+        self.started_at = 0.0
+        self._spec = spec
+        self._application = application
+        self._monotonic = monotonic
+        self._process: Any = None
+        self._pipe: Connection | None = None
+        self._crash_pipe: Connection | None = None
+        self._pidfd: int | None = None
+        self._session = b""
+        self._rss = 0
+        self._deadline = 0.0
+        self._signals_sent = 0
+        self._killed_for = ""
+        self._crash_log = b""
+        self._status = WorkerStatus([0.0] * CELLS)
+
+    def start(self, setup: Sequence[str] = ()) -> None:
+        """Spawn a worker. Raises OSError if the system has no room for it."""
+        spec, application = self._spec, self._application
+        self._session = secrets.token_bytes(16)
+        name = f"{WORKER_NAME_PREFIX}{spec.name}-{self.number}"
+        config = worker_process.WorkerConfig(
+            path=str(Path(application.path).absolute()),
+            reference=reference_to(spec.function, spec.queue, spec.group, spec.name)._replace(
+                ordinal=spec.ordinal
+            ),
+            name=name,
+            session=self._session,
+            parent_session=application.token,
+            max_messages=spec.max_messages,
+            max_rss=spec.max_rss,
+            setup=tuple(setup),
+        )
+        context = multiprocessing.get_context("spawn")
+        self._status = WorkerStatus(context.RawArray("d", CELLS))
+        self._pipe, pipe = context.Pipe()
+        self._crash_pipe, fatal = context.Pipe(duplex=False)
+        channels = worker_process.WorkerChannels(pipe, fatal, self._status.cells)
+        process = context.Process(target=worker_process.main, args=(config, channels), name=name)
+        # The pool may be one of a daemon; and handlers may have processes of their own.
+        process.daemon = False
+        try:
+            process.start()
+        finally:
+            pipe.close()
+            fatal.close()
+        self._process, self.pid = process, process.pid
+        self._pidfd = None if process.pid is None else watch_process(process.pid)
+        self._crash_log, self._killed_for, self.startup_error, self.recycle_reason = (
+            b"",
+            "",
+            "",
+            "",
+        )
+        self.stopping = self.is_ready = False
+        self._deadline, self._signals_sent, self._rss = 0.0, 0, 0
+        self.started_at = self._monotonic()
+
+    @property
+    def is_alive(self) -> bool:
+        """Whether there is a worker that has not been buried."""
+        return self._process is not None
+
+    @property
+    def has_ended(self) -> bool:
+        """Whether the worker has ended."""
+        process = self._process
+        if process is None or process.exitcode is not None:
+            return process is not None
+        # Where the application ignores SIGCHLD, or waits for children of any kind, nobody learns
+        # how a worker has ended.
+        return self._pidfd is not None and has_ended(self._pidfd) and process.exitcode is None
+
+    @property
+    def status(self) -> WorkerStatus:
+        """The numbers of the worker, or of the last one."""
+        return self._status
+
+    @property
+    def waitables(self) -> list[Any]:
+        """What becomes ready when there is something to look at."""
+        process = self._process
+        if process is None:
+            return []
+        # The sentinel is a pipe, and children that the worker has forked keep it open.
+        ends = (self._pipe, self._crash_pipe, self._pidfd)
+        return [process.sentinel, *(end for end in ends if end is not None)]
+
+    def notifications(self) -> Iterator[Notification]:
+        """Go through what the worker has said."""
+        try:
+            while self._pipe is not None and self._pipe.poll():
+                yield _decode(self._pipe.recv_bytes())
+        except (EOFError, OSError):
+            self._pipe = None
+
+    def reap(self) -> WorkerExit:
+        """Return how the worker ended; the seat is free."""
+        process = self._process
+        process.join(_REAP_S)
+        self.read_crash_log()
+        fatal, frames = parsed(self._crash_log.decode("utf-8", "replace"))
+        code = process.exitcode
+        death = WorkerDeath(self._session, code, self._rss, fatal, frames)
+        if code == -signal.SIGKILL and self._killed_for:
+            death = self._with_kill_reason(death)
+        uptime_s = self._monotonic() - self.started_at
+        graceful = self.stopping and (code is None or code in _GRACEFUL_EXIT_CODES)
+        if code is not None:
+            death = msgspec.structs.replace(death, in_order=graceful)
+            process.close()
+        self._process = self.pid = None
+        for pipe in (self._pipe, self._crash_pipe):
+            if pipe is not None:
+                pipe.close()
+        if self._pidfd is not None:
+            os.close(self._pidfd)
+        self._pipe = self._crash_pipe = self._pidfd = None
+        return WorkerExit(death, uptime_s, self.is_ready, graceful)
+
+    def _with_kill_reason(self, death: WorkerDeath) -> WorkerDeath:
+        """Say why the worker was killed: its message is not to blame for that."""
+        if self._killed_for == DRAIN:
+            return msgspec.structs.replace(death, killed_for=DRAIN)
+        return msgspec.structs.replace(
+            death,
+            killed_for=TIMEOUT,
+            timeout_s=self._spec.timeout or 0.0,
+            delays_s=self._spec.delays(),
+        )
+
+    def read_crash_log(self) -> None:
+        """Take in what faulthandler writes, so that it can write on."""
+        while self._crash_pipe is not None and self._crash_pipe.poll():
+            data = os.read(self._crash_pipe.fileno(), _CRASH_LOG_BYTES)
+            if not data:
+                self._crash_pipe.close()
+                self._crash_pipe = None
+            self._crash_log = (self._crash_log + data)[:_CRASH_LOG_BYTES]
+
+    def check(self, now: float) -> None:
+        """See how large the worker is and whether its handler is late. Called now and then."""
+        self._rss = resident_bytes(self.pid) or self._rss
+        if not self.next_signal_at:
+            return
+        deadline = self._status.deadline
+        if deadline != self._deadline:
+            self._deadline, self._signals_sent = deadline, 0
+        if now >= self.next_signal_at:
+            step = _ESCALATION[min(self._signals_sent, len(_ESCALATION) - 1)]
+            self._signals_sent += 1
+            if step is signal.SIGKILL:
+                self._killed_for = self._killed_for or TIMEOUT
+            self._send(step)
+
+    @property
+    def next_signal_at(self) -> float:
+        """When something has to be done about the handler that runs; 0.0: nothing."""
+        deadline = self._status.deadline if self._process is not None else 0.0
+        if not deadline:
+            return 0.0
+        return deadline + (self._signals_sent if deadline == self._deadline else 0) * ESCALATION_S
+
+    def stop(self) -> None:
+        """Let the worker end after the message it is at."""
+        if not self.stopping:
+            self.stopping = True
+            self._send(signal.SIGTERM)
+
+    def interrupt(self) -> None:
+        """Interrupt what the worker is at: it has to go now."""
+        self.stopping = True
+        self._status.action = SignalAction.INTERRUPT
+        self._send(signal.SIGUSR2)
+
+    def kill(self) -> None:
+        """End the worker at once."""
+        self.stopping = True
+        self._killed_for = self._killed_for or DRAIN
+        self._send(signal.SIGKILL)
+
+    def _send(self, number: signal.Signals) -> None:
+        process = self._process
+        if process is not None and process.exitcode is None:
+            # A killed worker cannot clean up, and its subprocesses are untraceable afterwards.
+            subprocesses = descendants([process.pid]) if number is signal.SIGKILL else ()
+            send_signal([process.pid, *subprocesses], number)
+
+
+class ProcessPool:
+    """The worker processes of one consumer."""
+
+    def __init__(self, runner: Runner, application: Application, notifier: Notifier) -> None:
+        self.runner = runner
+        self.spec = runner.spec
+        self.stuck = 0
+        self.cancel_grace_s = 0.0
+        self.ended = False
+        self._application = application
+        self._notifier = notifier
+        self._emit = runner.emit
+        self._forward_event = runner.backend.events.emit
+        self._monotonic = runner.backend.monotonic
+        self._requested_stage = self._applied_stage = _RUN
+        self._spawning_disabled = False
+        #: Where workers start if the application's working directory has been removed.
+        self._directories = [Path(application.path).parent]
+        with suppress(FileNotFoundError):
+            self._directories.insert(0, Path.cwd())
+        #: What workers have done that are gone.
+        self._finished = self._released = 0
+        self._workers = [self._new_worker(n + 1) for n in range(self.spec.concurrency)]
+        self._wake_reader, self._wake_writer = Pipe(duplex=False)
+        name = f"embedq-pool-{self.spec.name}"
+        self._thread = threading.Thread(target=self._run, name=name, daemon=True)
+
+    def _new_worker(self, number: int) -> WorkerHandle:
+        return WorkerHandle(number, self.spec, self._application, self._monotonic)
+
+    @property
+    def running(self) -> int:
+        """How many messages are in handlers."""
+        return sum(worker.status.busy for worker in list(self._workers) if worker.is_alive)
+
+    @property
+    def finished(self) -> int:
+        """How many messages have come to an end."""
+        alive = [worker.status.finished for worker in list(self._workers) if worker.is_alive]
+        return self._finished + sum(alive)
+
+    @property
+    def released(self) -> int:
+        """How many were given back."""
+        alive = [worker.status.released for worker in list(self._workers) if worker.is_alive]
+        return self._released + sum(alive)
+
+    @property
+    def pids(self) -> list[int]:
+        """The processes."""
+        return [worker.pid for worker in list(self._workers) if worker.pid is not None]
+
+    def start(self) -> None:
+        """Start the workers, in the background."""
+        _pools.add(self)
+        # A multiprocessing child joins its own children before, or without, running atexit hooks.
+        multiprocessing.util.Finalize(
+            self._thread, _stop_at_exit, (weakref.ref(self),), exitpriority=0
+        )
+        self._thread.start()
+
+    def _run(self) -> None:
+        try:
+            run_with_restart(self._supervise)
+        finally:
+            self.ended = True
+            self._wake_writer.close()
+            self._wake_reader.close()
+            self._notifier.notify()
+
+    def _supervise(self) -> None:
+        while not (self._requested_stage and not any(worker.is_alive for worker in self._workers)):
+            self._apply_stage()
+            self._spawn_missing()
+            self._wait()
+            for worker in list(self._workers):
+                if worker.is_alive:
+                    self._check_worker(worker)
+            self._recycle_one()
+
+    def _apply_stage(self) -> None:
+        stage = self._requested_stage
+        for worker in self._workers:
+            if stage >= _STOP:
+                worker.stop()
+            if stage >= _INTERRUPT > self._applied_stage:
+                worker.interrupt()
+            if stage >= _KILL:
+                worker.kill()
+        self._applied_stage = stage
+
+    def _spawn_missing(self) -> None:
+        """Start a worker in each empty seat whose time has come."""
+        now = self._monotonic()
+        for worker in self._workers:
+            if self._requested_stage or self._spawning_disabled:
+                return
+            if not worker.is_alive and now >= worker.start_at:
+                self._start(worker)
+
+    def _start(self, worker: WorkerHandle) -> None:
+        try:
+            with _spawn_lock, _allow_children(), _valid_working_directory(self._directories):
+                _block_sigint()
+                worker.start(self.runner.hooks.worker_setup)
+        except Exception as error:  # noqa: BLE001 - reported, then retried with backoff
+            self._report_startup_error(
+                worker, f"cannot spawn the process: {type(error).__name__}: {error}"
+            )
+            self._schedule_restart(worker, failed=True)
+
+    def _wait(self) -> None:
+        waitables: list[Any] = [self._wake_reader]
+        now = self._monotonic()
+        delay = _POLL_S if self.spec.timeout is None else min(_POLL_S, self.spec.timeout)
+        for worker in self._workers:
+            waitables += worker.waitables
+            next_at = worker.next_signal_at if worker.is_alive else worker.start_at
+            if next_at and not (self._spawning_disabled and not worker.is_alive):
+                delay = min(delay, max(0.005, next_at - now))
+        if self._wake_reader in wait(waitables, delay):
+            self._wake_reader.recv_bytes()
+
+    def _check_worker(self, worker: WorkerHandle) -> None:
+        worker.read_crash_log()
+        for notification in worker.notifications():
+            self._handle_notification(worker, notification)
+        if worker.has_ended:
+            for notification in worker.notifications():  # its last ones
+                self._handle_notification(worker, notification)
+            self._reap(worker)
+            return
+        now = self._monotonic()
+        worker.check(now)
+        if self.spec.max_age is not None and now - worker.started_at >= self.spec.max_age:
+            worker.recycle_reason = (
+                worker.recycle_reason or f"{now - worker.started_at:.0f} seconds"
+            )
+
+    def _handle_notification(self, worker: WorkerHandle, notification: Notification) -> None:
+        """Take in what a worker says."""
+        if notification.kind == "event":
+            self._forward_event(notification.text, times=1, **dict(notification.fields))
+        elif notification.kind == "log":
+            write_record(notification.text, notification.fields)
+        elif notification.kind == "recycle":
+            worker.recycle_reason = notification.text
+        elif notification.kind == "refused":
+            worker.startup_error = notification.text
+        elif notification.kind == "ready":
+            worker.is_ready = True
+            previous, worker.replaces = worker.replaces, None
+            if previous is not None:
+                previous.stop()
+
+    def _recycle_one(self) -> None:
+        """Let one worker that is old have a successor; it goes when that one is ready."""
+        if self._requested_stage or any(
+            worker.replaces or worker.stopping for worker in self._workers
+        ):
+            return
+        for worker in self._workers:
+            if worker.recycle_reason and worker.is_alive:
+                self._emit(
+                    "worker_recycled",
+                    number=worker.number,
+                    pid=worker.pid,
+                    reason=worker.recycle_reason,
+                )
+                successor = self._new_worker(worker.number)
+                successor.replaces = worker
+                self._workers.append(successor)
+                return
+
+    def _reap(self, worker: WorkerHandle) -> None:
+        result = worker.reap()
+        self._finished += worker.status.finished
+        self._released += worker.status.released
+        self._schedule_restart(
+            worker, failed=result.code != 0 and not self._was_healthy(worker, result)
+        )
+        successor = next((each for each in self._workers if each.replaces is worker), None)
+        if successor is not None:
+            successor.replaces = None
+        if len(self._workers) > self.spec.concurrency:
+            self._workers.remove(worker)
+        self._application.report_death(result.death)
+        if not result.graceful:
+            self._report_failed_start(worker, result)
+
+    def _was_healthy(self, worker: WorkerHandle, result: WorkerExit) -> bool:
+        return worker.status.finished > 0 or (
+            result.was_ready and result.uptime_s >= _STABLE_UPTIME_S
+        )
+
+    def _schedule_restart(self, worker: WorkerHandle, *, failed: bool) -> None:
+        """Say when the next worker may start."""
+        delay = (
+            _RESTART_BACKOFF_S[0] * 2 ** min(worker.failures, 10)
+            if failed and worker.failures
+            else 0.0
+        )
+        worker.failures = worker.failures + 1 if failed else 0
+        worker.start_at = self._monotonic() + min(_RESTART_BACKOFF_S[1], delay)
+
+    def _report_failed_start(self, worker: WorkerHandle, result: WorkerExit) -> None:
+        """Tell why a worker could not start, if that is what has happened."""
+        if result.code == EXIT_UNGUARDED and not result.was_ready:
+            if not self._spawning_disabled:
+                self._spawning_disabled = True
+                self._report_startup_error(worker, _UNGUARDED_TEXT)
+        elif worker.startup_error:
+            self._report_startup_error(worker, worker.startup_error)
+        elif not result.was_ready and result.code > 0:
+            text = f"it ended with exit code {result.code} before it was ready; see its own output"
+            self._report_startup_error(worker, text)
+
+    def _report_startup_error(self, worker: WorkerHandle, error: str) -> None:
+        self._emit("worker_refused", number=worker.number, error=error)
+
+    def is_current_handler(self) -> bool:
+        """Whether this thread runs one of its handlers: they are in other processes."""
+        return False
+
+    def uses_current_loop(self) -> bool:
+        """Whether its handlers run on the loop of this thread."""
+        return False
+
+    def close(self) -> None:
+        """Start nobody any more; workers end after the message they are at."""
+        self._request_stage(_STOP)
+
+    def cancel(self) -> None:
+        """Interrupt the handlers that still run: their messages are given back."""
+        self._request_stage(_INTERRUPT)
+
+    def abandon(self) -> None:
+        """End the workers that are still there, whatever they do: what they have is given back."""
+        self._request_stage(_KILL)
+
+    def release_remaining(self) -> None:
+        """Nothing is left: the host takes back what a dead worker held."""
+
+    def _request_stage(self, stage: int) -> None:
+        self._requested_stage = max(self._requested_stage, stage)
+        with suppress(OSError):  # closed: all have ended already
+            self._wake_writer.send_bytes(b"")
+
+    def stop_at_exit(self) -> None:
+        """End the workers of a program that ends without having stopped its broker."""
+        for step in (self.cancel, self.abandon):
+            step()
+            self._thread.join(_EXIT_S)
+
+
+@contextmanager
+def _allow_children() -> Iterator[None]:
+    """Let a daemonic process, such as a hypercorn worker, start children.
+
+    multiprocessing forbids this to prevent orphans, but workers exit when their parent does.
+    """
+    current = multiprocessing.current_process()
+    was_daemon, current.daemon = current.daemon, False
+    try:
+        yield
+    finally:
+        current.daemon = was_daemon
+
+
+@contextmanager
+def _valid_working_directory(fallbacks: list[Path]) -> Iterator[None]:
+    """Temporarily leave a deleted working directory, in which multiprocessing cannot spawn."""
+    try:
+        Path.cwd()
+    except FileNotFoundError:
+        deleted = os.open(os.curdir, os.O_RDONLY)
+    else:
+        yield
+        return
+    try:
+        os.chdir(next(filter(Path.is_dir, fallbacks), fallbacks[-1]))
+        yield
+    finally:
+        with suppress(OSError):
+            os.fchdir(deleted)
+        os.close(deleted)
+
+
+def _block_sigint() -> None:
+    """Let a Ctrl-C while a worker is being started not end it with a traceback.
+
+    The mask of this thread is inherited, and child.py lifts it once it ignores the signal. The
+    first child that is spawned starts a tracker of resources before it, which lifts it here.
+    """
+    resource_tracker.ensure_running()
+    signal.pthread_sigmask(signal.SIG_BLOCK, {signal.SIGINT})
+
+
+_pools: weakref.WeakSet[ProcessPool] = weakref.WeakSet()
+
+
+@atexit.register
+def _stop_all_at_exit() -> None:
+    for pool in list(_pools):
+        _stop_at_exit(weakref.ref(pool))
+
+
+def _stop_at_exit(reference: weakref.ref[ProcessPool]) -> None:
+    pool = reference()
+    if pool is not None and not pool.ended:
+        pool.stop_at_exit()

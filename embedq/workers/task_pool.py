@@ -1,0 +1,396 @@
+"""TODO."""
+
+from __future__ import annotations
+
+import asyncio
+import sys
+import threading
+import traceback
+from collections.abc import Callable, Coroutine, Sequence
+from contextlib import suppress
+from typing import Any, Final
+
+from embedq.broker.backend import Backend
+from embedq.broker.dispositions import RELEASED
+from embedq.broker.state import Lease
+from embedq.workers.claims import Backoff
+from embedq.workers.runner import CancelReason, Invocation, Runner, Settlements, count_released
+from embedq.workers.supervision import (
+    run_with_restart,
+)
+from embedq.workers.thread_pool import CANCEL_GRACE_S, running_loop
+from embedq.workers.timeout_monitor import Notifier
+
+#: Seconds without an answer after which a loop counts as blocked by a handler.
+BLOCKED_S: Final = 5.0
+_RECOVERY_S: Final = 0.25
+_STACK_FRAMES: Final = 12
+#: Seconds after which a loop whose tasks were all cancelled is not about to end.
+_TEARDOWN_S: Final = 1.0
+
+
+class TaskPool:
+    """The tasks of one `async def` consumer."""
+
+    def __init__(
+        self, runner: Runner, notifier: Notifier, loop: asyncio.AbstractEventLoop
+    ) -> None:
+        self.runner = runner
+        self.spec = runner.spec
+        self.backend: Backend = runner.backend
+        self.notifier = notifier
+        self.closed = False
+        self.ended = False
+        self.finished = 0
+        self.released = 0
+        self.stuck = 0
+        self.cancel_grace_s = 0.0
+        self._loop = loop
+        self._tasks: dict[Invocation, asyncio.Task[None]] = {}
+        self._done: Settlements = []
+        self._claiming: asyncio.Task[None] | None = None
+        self._dispatcher: asyncio.Task[None] | None = None
+        self._wakeup: asyncio.Event | None = None
+        self._probe = _LoopProbe(loop)
+
+    def start(self) -> None:
+        """Start the pump. From any thread."""
+        self._call_on_loop(self._start_dispatcher)
+
+    def _start_dispatcher(self) -> None:
+        self._probe.thread = threading.current_thread()
+        self._wakeup = asyncio.Event()
+        self._dispatcher = self._loop.create_task(
+            self._dispatch(), name=f"embedq-{self.spec.name}"
+        )
+
+    @property
+    def busy(self) -> bool:
+        """Whether handlers run."""
+        return bool(self._tasks)
+
+    @property
+    def running(self) -> int:
+        """How many messages are in handlers."""
+        return len(self._tasks)
+
+    def is_current_handler(self) -> bool:
+        """Whether this is called in one of its handlers."""
+        return self.uses_current_loop() and asyncio.current_task() in self._tasks.values()
+
+    def uses_current_loop(self) -> bool:
+        """Whether its handlers run on the loop that runs on this thread."""
+        return running_loop() is self._loop and not self.ended
+
+    async def _dispatch(self) -> None:
+        assert self._wakeup is not None  # noqa: S101 - set by _begin
+        try:
+            while not (self.closed and not self._tasks and not self._done):
+                try:
+                    self._wakeup.clear()
+                    free = 0 if self.closed or self._claiming else self._free_slots()
+                    if self._done:
+                        await self._settle_finished(free)
+                    elif free:
+                        self._claiming = self._loop.create_task(self._claim(free))
+                    else:
+                        await self._wakeup.wait()
+                except Exception as error:  # noqa: BLE001 - the consumer must keep running
+                    await self._recover(error)
+        except asyncio.CancelledError:
+            self._loop.call_later(_TEARDOWN_S, self._report_cancelled)
+            raise
+        finally:
+            if self._claiming is not None:
+                self._claiming.cancel()
+            # Cancelled from outside it leaves something behind, for give_back().
+            self.ended = not self._tasks and not self._done
+            self.notifier.notify()
+
+    async def _recover(self, error: Exception) -> None:
+        with suppress(Exception):
+            self.runner.report_error(error)
+        await asyncio.sleep(_RECOVERY_S)
+
+    def _report_cancelled(self) -> None:
+        """Tell that the pump was cancelled on a loop that goes on: nobody would notice."""
+        if not self.closed:
+            self.runner.emit("consumer_error", error="its task was cancelled from outside")
+
+    def _free_slots(self) -> int:
+        return self.spec.concurrency - len(self._tasks)
+
+    async def _settle_finished(self, free: int) -> None:
+        settlements, self._done = self._done, []
+        try:
+            leases = await self._settle_and_claim(settlements, free, 0.0)
+        except Exception:
+            self._done += settlements
+            raise
+        self._launch(leases)
+
+    async def _claim(self, free: int) -> None:
+        """Wait for messages beside the pump, which settles meanwhile."""
+        try:
+            self._launch(await self._settle_and_claim([], free, None))
+        except Exception as error:  # noqa: BLE001 - the dispatcher claims again
+            await self._recover(error)
+        finally:
+            self._claiming = None
+            self._wake()
+
+    def _wake(self) -> None:
+        if self._wakeup is not None:
+            self._wakeup.set()
+
+    async def _settle_and_claim(
+        self, settlements: Settlements, limit: int, timeout: float | None
+    ) -> Sequence[Lease]:
+        """Settle and claim; what fails for a while is tried again until it is done."""
+        backoff = None
+        while True:
+            try:
+                if limit and not self.closed:
+                    group = self.runner.group
+                    result = await self.backend.asettle_and_claim(
+                        group, settlements, limit, timeout=timeout, auto_renew=True
+                    )
+                    return result.leases
+                await self.backend.asettle(settlements)
+                return ()
+            except Exception as error:  # noqa: BLE001 - told; the pump must survive it
+                backoff = backoff or Backoff(self.runner)
+                delay = backoff.next_delay(error, closed=self.closed)
+            if delay is None:
+                self.closed = True
+                return ()
+            await asyncio.sleep(delay)
+
+    def _launch(self, leases: Sequence[Lease]) -> None:
+        if self.closed:
+            self._done += [(lease, RELEASED) for lease in leases]
+            self.released += len(leases)
+            self._wake()
+            return
+        alive = self._probe.thread.is_alive
+        for index, lease in enumerate(leases):
+            try:
+                self.backend.auto_renew(lease, alive)
+                invocation = Invocation((lease,))
+                self._tasks[invocation] = self._loop.create_task(self._handle(invocation))
+            except Exception:
+                self._done += [(unstarted, RELEASED) for unstarted in leases[index:]]
+                raise
+        if leases:
+            self.notifier.wake_monitor()
+
+    async def _handle(self, invocation: Invocation) -> None:
+        try:
+            settlements = await self._run(invocation)
+        except BaseException as error:  # noqa: BLE001 - a defect must not cost the slot or the loop
+            settlements = self.runner.internal_error(invocation.leases, error)
+        if not invocation.take():
+            self.stuck -= 1  # it was given up, and has come back after all
+            return
+        del self._tasks[invocation]
+        self._complete(settlements)
+
+    def _complete(self, settlements: Settlements) -> None:
+        self._done += settlements
+        self._wake()
+        self.runner.failure_log.record(settlements)
+        released_count = count_released(settlements)
+        self.released += released_count
+        self.finished += len(settlements) - released_count
+        self.notifier.notify_if_waiting()
+
+    async def _run(self, invocation: Invocation) -> Settlements:
+        runner = self.runner
+        arguments = runner.decode_arguments(invocation)
+        if arguments is None:
+            return invocation.undecoded
+        timer = self._start_timer(invocation)
+        try:
+            value, error = await runner.await_handler(arguments)
+        except asyncio.CancelledError as cancelled:
+            if invocation.cancel_reason == "timeout":
+                return runner.abandoned(invocation, "timeout")
+            if invocation.cancel_reason is None and not self._is_torn_down():
+                # For nothing it would come again at once, and for ever.
+                return runner.raised(invocation, RuntimeError("the handler's task was cancelled"))
+            # Cancelled by a drain, or by a loop that is about to close: not the message's fault.
+            invocation.cancel_reason = "drain"
+            return runner.raised(invocation, cancelled)
+        finally:
+            if timer is not None:
+                timer.cancel()
+        if error is not None:
+            return runner.raised(invocation, error)
+        return runner.returned(invocation, value)
+
+    def _is_torn_down(self) -> bool:
+        """Whether somebody cancels all tasks of the loop, the pump with them."""
+        dispatcher = self._dispatcher
+        return dispatcher is None or dispatcher.done() or dispatcher.cancelling() > 0
+
+    def _start_timer(self, invocation: Invocation) -> asyncio.TimerHandle | None:
+        timeout = self.spec.timeout
+        return (
+            None if timeout is None else self._loop.call_later(timeout, self._time_out, invocation)
+        )
+
+    def _time_out(self, invocation: Invocation) -> None:
+        task = self._tasks.get(invocation)
+        if task is None or invocation.cancel_reason is not None:
+            return
+        self.runner.report_timeout(invocation)
+        invocation.cancel("timeout")
+        task.cancel()
+        self._loop.call_later(CANCEL_GRACE_S, self._abandon_task, invocation, "timeout")
+
+    def _abandon_task(self, invocation: Invocation, cancel_reason: CancelReason) -> None:
+        """Settle what a task is at and wait for it no longer."""
+        if invocation not in self._tasks or not invocation.take():
+            return
+        del self._tasks[invocation]
+        self.stuck += 1
+        settlements = self.runner.abandoned(invocation, cancel_reason)
+        self.runner.report_stuck(invocation, self._probe.thread.name)
+        self._complete(settlements)
+
+    def check(self, now: float) -> None:
+        """Tell if a handler blocks the loop, and who lost a lease. Called by the watch."""
+        if self.runner.needs_monitoring:
+            for invocation in list(self._tasks):
+                self.runner.check_leases(invocation)
+        stack = self._probe.check(now) if self._tasks else None
+        if stack is not None and not self._is_blocked_by_another():
+            self.runner.emit("loop_blocked", seconds=BLOCKED_S, stack=stack)
+
+    def _is_blocked_by_another(self) -> bool:
+        """Whether the loop is held by a handler of another consumer, which tells of itself."""
+        task = asyncio.current_task(self._loop)
+        if task is None or task in list(self._tasks.values()):
+            return False
+        return getattr(task.get_coro(), "cr_code", None) is TaskPool._handle.__code__
+
+    def close(self) -> None:
+        """Claim nothing more; the pump ends when all tasks have ended and are settled."""
+        self._call_on_loop(self._close)
+
+    def _close(self) -> None:
+        self.closed = True
+        if self._claiming is not None:
+            self._claiming.cancel()
+        self._wake()
+
+    def cancel(self) -> None:
+        """Cancel the tasks that still run."""
+        self._call_on_loop(self._cancel)
+
+    def _cancel(self) -> None:
+        for invocation, task in list(self._tasks.items()):
+            if invocation.cancel_reason is None:
+                invocation.cancel("drain")
+                task.cancel()
+
+    def abandon(self) -> None:
+        """Give back what is still being handled, and wait for it no longer."""
+        self._call_on_loop(self._abandon)
+
+    def _abandon(self) -> None:
+        for invocation in list(self._tasks):
+            self._abandon_task(invocation, "drain")
+
+    def release_remaining(self) -> None:
+        """Settle from this thread what a blocked or closed loop cannot. The last resort."""
+        settlements: Settlements = []
+        for invocation in list(self._tasks):
+            if invocation.take():
+                settlements += self.runner.abandoned(invocation, "drain")
+                self.stuck += not self._loop.is_closed()
+        self.released += len(settlements)
+        settlements += self._done
+        self._done = []
+        if settlements:
+            self.backend.settle(settlements)
+        self.ended = True
+
+    def _call_on_loop(self, function: Callable[[], object]) -> None:
+        try:
+            self._loop.call_soon_threadsafe(function)
+        except RuntimeError:
+            self.closed = True
+            self.release_remaining()  # the loop is closed: nobody else will
+
+
+class _LoopProbe:
+    """Whether a loop still answers."""
+
+    def __init__(self, loop: asyncio.AbstractEventLoop) -> None:
+        self.thread = threading.current_thread()
+        self._loop = loop
+        self._ping_sent_at: float | None = None
+        self._reported = False
+
+    def check(self, now: float) -> str | None:
+        """Ask the loop; return the stack of its thread, once, when it has not answered in time."""
+        if self._ping_sent_at is None:
+            self._ping_sent_at = now
+            self._reported = False
+            with suppress(RuntimeError):  # it is closed
+                self._loop.call_soon_threadsafe(self._pong)
+        elif now - self._ping_sent_at >= BLOCKED_S and not self._reported:
+            self._reported = True
+            frame = sys._current_frames().get(self.thread.ident or 0)  # noqa: SLF001 - public
+            lines = traceback.format_stack(frame, limit=_STACK_FRAMES) if frame else []
+            return "".join(lines)
+        return None
+
+    def _pong(self) -> None:
+        self._ping_sent_at = None
+
+
+class LoopThread:
+    """An event loop on a thread of its own, for consumers of a program without one."""
+
+    def __init__(self) -> None:
+        self.loop = asyncio.new_event_loop()
+        self._stopping = False
+        self._thread = threading.Thread(target=self._run, name="embedq-loop", daemon=True)
+        self._thread.start()
+
+    def _run(self) -> None:
+        asyncio.set_event_loop(self.loop)
+        try:
+            run_with_restart(self._run_until_stopped)
+        finally:
+            self._cleanup()
+
+    def _run_until_stopped(self) -> None:
+        while not self._stopping:
+            self.loop.run_forever()  # Resume if a handler calls loop.stop().
+
+    def _cleanup(self) -> None:
+        tasks = asyncio.all_tasks(self.loop)
+        for task in tasks:
+            task.cancel()
+        self._finish(_wait_for_tasks(tasks))
+        self._finish(self.loop.shutdown_asyncgens())
+        self.loop.close()
+
+    def _finish(self, coroutine: Coroutine[Any, Any, None]) -> None:
+        self.loop.run_until_complete(asyncio.wait_for(coroutine, CANCEL_GRACE_S))
+
+    def stop(self, timeout: float) -> bool:
+        """End the loop and its thread; False: a handler blocks it, and it was left alone."""
+        self._stopping = True
+        with suppress(RuntimeError):  # The loop is already closed.
+            self.loop.call_soon_threadsafe(self.loop.stop)
+        self._thread.join(timeout)
+        return not self._thread.is_alive()
+
+
+async def _wait_for_tasks(tasks: set[asyncio.Task[Any]]) -> None:
+    if tasks:
+        await asyncio.wait(tasks, timeout=CANCEL_GRACE_S / 2)

@@ -1,0 +1,379 @@
+"""Consumers on threads: whatever a handler does, its message ends and its slot goes on."""
+
+import contextvars
+import os
+import sys
+import threading
+
+import pytest
+
+from embedq.broker.delivery import Delivery
+from embedq.decisions import Reject, Retry
+from embedq.errors import StoreBusy
+from embedq.lifecycle import Outcome, Reason
+from embedq.policy import QueuePolicy, RetryPolicy
+from embedq.workers import thread_pool
+
+
+def test_every_message_is_handled_and_acked(env):
+    env.consume(env.seen.append, concurrency=3)
+    env.put(*[b"%d" % n for n in range(200)])
+    env.until(env.drained)
+    assert sorted(env.seen) == list(range(200))
+    assert not env.queue.stored
+
+
+def test_as_many_run_at_once_as_there_are_slots(env):
+    together = threading.Barrier(4)
+
+    def handle(order):
+        together.wait(60)
+
+    env.consume(handle, concurrency=4)
+    env.put(*[b"0"] * 8)
+    env.until(env.drained)
+    assert not env.dead()
+
+
+def test_bodies_are_decoded_to_the_annotation(env):
+    def handle(order: dict[str, int]):
+        env.seen.append(order)
+
+    env.consume(handle)
+    env.put(b'{"n":1}')
+    env.until(env.drained)
+    assert env.seen == [{"n": 1}]
+
+
+def test_a_failure_is_tried_again_and_dies_with_its_attempts(env):
+    def handle(order):
+        env.seen.append(order)
+        raise LookupError(f"no stock for {order}")
+
+    env.consume(handle, retry=RetryPolicy(max_attempts=3, base=0, cap=0))
+    env.put(b"7")
+    env.until(env.dead)
+    assert env.seen == [7, 7, 7]
+    (dead_letter,) = env.dead()
+    assert dead_letter.reason == Reason.MAX_ATTEMPTS
+    attempts = env.attempts()
+    assert [a.attempt for a in attempts] == [1, 2, 3]
+    error = attempts[-1].error
+    assert error is not None
+    assert (error.type, error.message) == ("LookupError", "no stock for 7")
+    assert "in handle" in error.traceback
+    assert "embedq/workers" not in error.traceback
+
+
+def stop_everything():
+    sys.exit(3)
+
+
+def interrupt():
+    raise KeyboardInterrupt
+
+
+def leave():
+    raise GeneratorExit
+
+
+def too_large():
+    raise ValueError("x" * 50_000_000)
+
+
+class Unpicklable(Exception):
+    def __init__(self, one, two):
+        super().__init__(one, two)
+        self.lock = threading.Lock()
+
+    def __reduce__(self):
+        raise TypeError("never")
+
+
+def unpicklable():
+    raise Unpicklable(1, 2)
+
+
+class Unprintable(Exception):
+    def __str__(self):
+        raise SystemExit
+
+
+def unprintable():
+    raise Unprintable
+
+
+@pytest.mark.parametrize(
+    "fault", [stop_everything, interrupt, leave, too_large, unpicklable, unprintable]
+)
+def test_no_exception_costs_more_than_its_message(env, fault):
+    def handle(order):
+        if order == 0:
+            fault()
+        env.seen.append(order)
+
+    manager = env.consume(handle, retry=RetryPolicy(max_attempts=1))
+    env.put(b"0", b"1")
+    env.until(env.drained)
+    assert env.seen == [1]
+    assert len(env.dead()) == 1
+    assert len(env.dead()[0].attempts or b"") < 10_000
+    assert not manager.pools[0].ended
+
+
+@pytest.mark.parametrize("value", [0, "text", object(), [Retry(1)], Exception("returned")])
+def test_whatever_else_is_returned_the_message_is_done(env, value):
+    env.consume(lambda order: value)
+    env.put(b"1")
+    env.until(env.drained)
+    assert not env.dead()
+
+
+def test_retry_and_reject_decide_raised_or_returned(env):
+    def handle(order):
+        env.seen.append(order)
+        if env.seen.count(order) == 1 and order < 2:
+            if order == 0:
+                raise Retry(0)
+            return Retry(0)
+        if order == 2:
+            raise Reject("raised")
+        return Reject("returned") if order == 3 else None
+
+    env.consume(handle)
+    env.put(b"0", b"1", b"2", b"3")
+    env.until(env.drained)
+    assert sorted(env.seen) == [0, 0, 1, 1, 2, 3]
+    assert sorted(row.detail for row in env.dead()) == ["raised", "returned"]
+
+
+def test_a_coroutine_that_nobody_awaits_is_a_failure(env):
+    async def inner():
+        env.seen.append("never")
+
+    env.consume(lambda order: inner(), retry=RetryPolicy(max_attempts=1))
+    env.put(b"0")
+    env.until(env.dead)
+    error = env.attempts()[0].error
+    assert error is not None
+    assert "async def" in error.message
+
+
+def test_an_undecodable_body_is_dead_and_the_next_one_proceeds(env):
+    def handle(order: int):
+        env.seen.append(order)
+
+    env.consume(handle)
+    env.put(b"no number", b"2")
+    env.until(env.drained)
+    assert env.seen == [2]
+    (dead_letter,) = env.dead()
+    assert (dead_letter.reason, dead_letter.body) == (Reason.UNDECODABLE, b"no number")
+
+
+def test_what_the_handler_settles_itself_is_not_settled_again(env):
+    def handle(order: int, delivery: Delivery[int]):
+        env.seen.append((order, delivery.attempt))
+        if order == 0:
+            delivery.ack()
+            raise ValueError("after the ack")
+        if order == 1 and delivery.attempt == 1:
+            delivery.nack(delay=0)
+        if order == 2:
+            delivery.reject("by hand")
+
+    env.consume(handle)
+    env.put(b"0", b"1", b"2")
+    env.until(env.drained)
+    assert sorted(env.seen) == [(0, 1), (1, 1), (1, 2), (2, 1)]
+    assert [row.detail for row in env.dead()] == ["by hand"]
+
+
+def test_what_one_message_sets_in_the_context_the_next_does_not_see(env):
+    name = contextvars.ContextVar("name", default="nobody")
+    name.set("the starter")
+
+    def handle(order):
+        env.seen.append(name.get())
+        name.set("a handler")
+
+    env.consume(handle)
+    env.put(b"0", b"1")
+    env.until(env.drained)
+    assert env.seen == ["the starter", "the starter"]
+
+
+def test_a_handler_that_runs_longer_than_its_lease_keeps_it(env):
+    env.engine.queue("orders", QueuePolicy(lease_ms=100))
+    go = threading.Event()
+
+    def handle(order):
+        env.seen.append(order)
+        go.wait(60)
+
+    env.consume(handle, concurrency=2)
+    env.put(b"0")
+    env.until(lambda: env.seen)
+    threading.Event().wait(0.5)
+    go.set()
+    env.until(env.drained)
+    assert env.seen == [0]
+    assert not env.count("lease_expired")
+
+
+def test_a_handler_learns_that_its_message_is_no_longer_its_own(env):
+    def handle(order, delivery: Delivery):
+        env.seen.append(delivery.lease)
+        delivery.cancelled.wait(60)
+        env.seen.append(delivery.cancelled.reason)
+
+    env.consume(handle)
+    env.put(b"0")
+    env.until(lambda: env.seen)
+    env.engine.settle_by_id(env.group, env.seen[0].seq)  # as an operator would
+    env.until(lambda: len(env.seen) == 2)
+    assert env.seen[1] == "lease_lost"
+    assert env.drained()
+
+
+def test_a_stuck_slot_is_reported_and_replaced_and_its_message_tried_again(env):
+    release = threading.Event()
+    calls = []
+
+    def handle(order):
+        calls.append(order)
+        if order == 0 and calls.count(0) == 1:
+            release.wait(60)
+        env.seen.append(order)
+
+    manager = env.consume(handle, timeout=1.0)  # far more than the others take
+    env.put(b"0", b"1", b"2")
+    env.until(env.drained)
+    assert sorted(env.seen) == [0, 1, 2]
+    assert calls.count(0) == 2
+    assert (env.count("handler_timeout"), env.count("stuck_slot")) == (1, 1)
+    assert env.count("slot_replaced") == 1
+    assert manager.stuck == 1
+    release.set()
+    env.until(lambda: not manager.stuck)
+    assert manager.pools[0].running == 0
+    env.put(b"3")
+    env.until(lambda: 3 in env.seen)
+
+
+TIMEOUT_S = 20.0
+
+
+def test_the_last_timeout_is_a_dead_letter_that_says_so(env):
+    never = threading.Event()
+
+    def handle(order):
+        never.wait(60)
+
+    env.consume(handle, timeout=0.05, retry=RetryPolicy(max_attempts=2, base=0, cap=0))
+    env.put(b"0")
+    env.until(env.dead)
+    never.set()
+    attempts = env.attempts()
+    assert [a.outcome for a in attempts] == [Outcome.TIMED_OUT] * 2
+    assert attempts[0].error is not None
+    assert "0.05 seconds" in attempts[0].error.message
+
+
+def test_a_handler_that_heeds_its_token_is_not_stuck(env, monkeypatch):
+    monkeypatch.setattr(thread_pool, "CANCEL_GRACE_S", 60.0)
+
+    def handle(order, delivery: Delivery):
+        delivery.cancelled.wait(60)
+        env.seen.append(delivery.cancelled.reason)
+        raise TimeoutError("I was told to stop")
+
+    env.consume(handle, timeout=0.05, retry=RetryPolicy(max_attempts=1))
+    env.put(b"0")
+    env.until(env.dead)
+    (attempt,) = env.attempts()
+    assert attempt.error is not None
+    assert (attempt.outcome, attempt.error.type) == (Outcome.TIMED_OUT, "TimeoutError")
+    assert env.seen == ["timeout"]
+    assert not env.count("stuck_slot")
+
+
+def test_the_work_of_a_handler_that_ends_after_all_is_not_thrown_away(env, monkeypatch):
+    monkeypatch.setattr(thread_pool, "CANCEL_GRACE_S", 60.0)
+
+    def handle(order, delivery: Delivery):
+        delivery.cancelled.wait(60)
+
+    env.consume(handle, timeout=0.05)
+    env.put(b"0")
+    env.until(env.drained)
+    assert not env.dead()
+    assert env.count("handler_timeout") == 1
+
+
+def test_a_late_answer_of_a_stuck_handler_changes_nothing(env):
+    release = threading.Event()
+    errors: list[BaseException] = []
+
+    def handle(order, delivery: Delivery):
+        if delivery.attempt > 1:
+            return
+        release.wait(60)
+        try:
+            delivery.reject("too late")
+        except BaseException as error:
+            errors.append(error)
+            raise
+
+    manager = env.consume(handle, timeout=0.05)
+    threads_notice = thread_pool.CANCEL_GRACE_S
+    assert threads_notice <= 1.0
+    env.put(b"0")
+    env.until(env.drained)
+    release.set()
+    env.until(lambda: not manager.stuck)
+    assert [type(error).__name__ for error in errors] == ["StaleLease"]
+    assert not env.dead()
+
+
+def test_slots_are_not_replaced_without_end(env, monkeypatch):
+    monkeypatch.setattr(thread_pool, "STUCK_MAX", 2)
+    release = threading.Event()
+    manager = env.consume(lambda order: release.wait(60), timeout=0.02)
+    env.put(*[b"0"] * 10)
+    env.until(lambda: manager.stuck == 3)
+    assert manager.pools[0].ended
+    release.set()
+
+
+def test_an_ack_that_cannot_be_stored_at_once_is_tried_again(env, monkeypatch):
+    store = env.engine.store
+    commit = store.commit
+    left = [3]
+
+    def busy(ops):
+        if left[0] and env.seen:
+            left[0] -= 1
+            raise StoreBusy("another program holds the lock")
+        return commit(ops)
+
+    monkeypatch.setattr(store, "commit", busy)
+    env.consume(env.seen.append)
+    env.put(b"0")
+    env.until(env.drained)
+    assert env.seen == [0]
+    assert env.count("consumer_error") == 3
+
+
+@pytest.mark.filterwarnings("ignore:.*fork.*:DeprecationWarning")
+def test_a_handler_that_forks_and_comes_back_twice_is_acked_once(env):
+    def handle(order):
+        child = os.fork()
+        if child:
+            _, status = os.waitpid(child, 0)
+            env.seen.append(status)
+
+    env.consume(handle)
+    env.put(b"0")
+    env.until(env.drained)
+    assert env.seen == [0]

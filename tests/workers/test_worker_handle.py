@@ -1,0 +1,188 @@
+"""A place for a worker: when a handler that is late gets which signal, and what is reported."""
+
+from __future__ import annotations
+
+import os
+import signal
+import subprocess
+import sys
+from collections.abc import Callable
+from typing import Any
+
+import pytest
+
+from embedq.ipc.calls import WorkerDeath
+from embedq.policy import RetryPolicy
+from embedq.workers.process_pool import ESCALATION_S, WorkerHandle
+from embedq.workers.process_tree import resident_bytes
+from embedq.workers.spec import make_spec
+from embedq.workers.worker_status import CELLS, SignalAction, WorkerStatus
+
+
+def handler(body: int) -> None:
+    """Do nothing."""
+
+
+class FakeApplication:
+    path = "x.db"
+    token = b"boss"
+
+    def report_death(self, death: WorkerDeath) -> None:
+        """Tell nobody."""
+
+
+class FakeProcess:
+    """A process that only remembers its signals."""
+
+    pid = 4711
+    exitcode: int | None = None
+    sentinel = 0
+
+    def join(self, timeout: float) -> None:
+        """It has ended."""
+
+    def close(self) -> None:
+        """Nothing is held."""
+
+
+class FakeWorker:
+    """A seat with a process that is none."""
+
+    def __init__(self, timeout: float | None = 2.0) -> None:
+        spec = make_spec(
+            handler, queue="q", pool="process", timeout=timeout, retry=RetryPolicy(base=7, cap=7)
+        )
+        self.now = 100.0
+        self.worker = WorkerHandle(1, spec, FakeApplication(), lambda: self.now)
+        self.process = FakeProcess()
+        self.worker._process = self.process
+        self.sent: list[signal.Signals] = []
+
+    def check_at(self, now: float) -> list[signal.Signals]:
+        self.now = now
+        self.worker.check(now)
+        return self.sent
+
+
+@pytest.fixture
+def fake(monkeypatch: pytest.MonkeyPatch) -> FakeWorker:
+    made = FakeWorker()
+    monkeypatch.setattr(
+        "embedq.workers.process_pool.os.kill",
+        lambda _, number: made.sent.append(signal.Signals(number)),
+    )
+    return made
+
+
+def test_a_late_handler_gets_an_exception_then_term_then_kill(fake: FakeWorker) -> None:
+    status = fake.worker.status
+    assert fake.check_at(99.0) == []
+    status.deadline = 102.0
+    assert fake.worker.next_signal_at == 102.0
+    assert fake.check_at(101.9) == []
+    assert fake.check_at(102.0) == [signal.SIGUSR2]
+    assert status.action is SignalAction.EXPIRE
+    assert fake.check_at(102.0 + ESCALATION_S - 0.01) == [signal.SIGUSR2]
+    assert fake.worker.next_signal_at == 102.0 + ESCALATION_S
+    assert fake.check_at(102.0 + ESCALATION_S)[1:] == [signal.SIGTERM]
+    assert fake.check_at(102.0 + 2 * ESCALATION_S)[2:] == [signal.SIGKILL]
+    assert 2 * ESCALATION_S < 2, "a late handler is ended within three seconds"
+
+
+def test_the_next_message_starts_with_the_exception_again(fake: FakeWorker) -> None:
+    fake.worker.status.deadline = 102.0
+    fake.check_at(102.0)
+    fake.worker.status.deadline = 0.0
+    assert fake.worker.next_signal_at == 0.0
+    assert fake.check_at(110.0) == [signal.SIGUSR2]
+    fake.worker.status.deadline = 112.0
+    assert fake.check_at(111.0) == [signal.SIGUSR2]
+    assert fake.check_at(112.0) == [signal.SIGUSR2] * 2
+
+
+def test_nothing_is_sent_to_a_process_that_has_ended(fake: FakeWorker) -> None:
+    fake.process.exitcode = 1
+    fake.worker.status.deadline = 102.0
+    assert fake.check_at(200.0) == []
+    fake.worker.stop()
+    fake.worker.kill()
+    assert fake.sent == []
+
+
+def test_to_leave_is_said_once_and_to_go_now_as_often_as_need_be(fake: FakeWorker) -> None:
+    fake.worker.stop()
+    fake.worker.stop()
+    assert fake.sent == [signal.SIGTERM]
+    fake.worker.interrupt()
+    assert fake.worker.status.action is SignalAction.INTERRUPT
+    assert fake.sent == [signal.SIGTERM, signal.SIGUSR2]
+
+
+def time_out(fake: FakeWorker) -> None:
+    fake.worker.status.deadline = 102.0
+    for step in range(3):
+        fake.check_at(102.0 + step * ESCALATION_S)
+
+
+@pytest.mark.parametrize(
+    ("act", "code", "killed_for"),
+    [
+        (time_out, -signal.SIGKILL, "timeout"),
+        (lambda fake: fake.worker.kill(), -signal.SIGKILL, "drain"),
+        (lambda fake: None, -signal.SIGKILL, ""),
+        (time_out, -signal.SIGSEGV, ""),
+    ],
+    ids=["late", "drain", "by somebody else", "crashed just before"],
+)
+def test_a_report_says_whether_the_message_is_to_blame(
+    fake: FakeWorker, act: Callable[[FakeWorker], Any], code: int, killed_for: str
+) -> None:
+    act(fake)
+    fake.process.exitcode = code
+    death = fake.worker.reap().death
+    assert (death.code, death.killed_for) == (code, killed_for)
+    if killed_for == "timeout":
+        assert death.timeout_s == 2.0
+        assert 0 <= max(death.delays_s) <= 7
+        assert len(death.delays_s) > 4
+    assert not fake.worker.is_alive
+
+
+def test_the_memory_of_a_process() -> None:
+    assert resident_bytes(None) == 0
+    own = resident_bytes(os.getpid())
+    assert 5 << 20 < own < 4 << 30
+
+
+@pytest.mark.skipif(sys.platform != "linux", reason="only on Linux can others be looked at")
+def test_the_memory_of_a_process_is_its_own_and_not_that_of_its_parent() -> None:
+    ballast = bytearray(200 << 20)
+    ask = "import os; from embedq.workers.process_tree import resident_bytes; print(resident_bytes(os.getpid()))"
+    done = subprocess.run([sys.executable, "-c", ask], capture_output=True, check=True, timeout=60)
+    assert int(done.stdout) < 100 << 20 < len(ballast)
+    child = subprocess.Popen([sys.executable, "-c", "input()"], stdin=subprocess.PIPE)
+    try:
+        assert resident_bytes(child.pid) > 0
+    finally:
+        child.kill()
+        child.communicate()
+    assert resident_bytes(child.pid) == 0
+
+
+def test_what_a_worker_shows_is_seen_by_whoever_shares_the_memory() -> None:
+    cells = [0.0] * CELLS
+    worker_view, parent_view = WorkerStatus(cells), WorkerStatus(cells)
+    worker_view.deadline, worker_view.busy, worker_view.finished, worker_view.released = (
+        1.5,
+        2,
+        3,
+        4,
+    )
+    parent_view.action = SignalAction.INTERRUPT
+    assert (
+        parent_view.deadline,
+        parent_view.busy,
+        parent_view.finished,
+        parent_view.released,
+    ) == (1.5, 2, 3, 4)
+    assert worker_view.action is SignalAction.INTERRUPT

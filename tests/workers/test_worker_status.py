@@ -1,0 +1,85 @@
+"""What a worker tells its application: it arrives, and nobody waits for it."""
+
+from __future__ import annotations
+
+from collections.abc import Iterator
+from multiprocessing import Pipe
+from multiprocessing.connection import Connection
+
+import msgspec
+import pytest
+
+from embedq.errors import InvalidOption
+from embedq.workers.worker_status import BACKLOG, Notification, NotificationSender, WorkerEvents
+
+PipeEnds = tuple[Connection, Connection]
+
+
+@pytest.fixture
+def pipe() -> Iterator[PipeEnds]:
+    reader, writer = Pipe(duplex=False)
+    yield reader, writer
+    reader.close()
+    writer.close()
+
+
+def read(end: Connection) -> Notification:
+    assert end.poll(20)
+    return msgspec.msgpack.decode(end.recv_bytes(), type=Notification)
+
+
+def test_an_event_is_passed_on_with_its_fields(pipe: PipeEnds) -> None:
+    reader, writer = pipe
+    sender = NotificationSender(writer)
+    events = WorkerEvents(sender)
+    events.hide = lambda text: text.replace("secret", "[hidden]")
+    error = ValueError("a secret")
+    events.emit("handler_failed", queue="q", attempt=2, error=error)
+    events.emit("acked", queue="q")  # only counted
+    events.emit("paused", queue="q")
+    first, second = read(reader), read(reader)
+    fields = {"queue": "q", "attempt": 2, "error": "a [hidden]"}
+    assert (first.kind, first.text, first.fields) == ("event", "handler_failed", fields)
+    assert second.text == "paused"
+    sender.close(5)
+
+
+def test_nobody_is_called_in_a_worker(pipe: PipeEnds) -> None:
+    reader, writer = pipe
+    sender = NotificationSender(writer)
+    events = WorkerEvents(sender)
+    off = events.on("dead", lambda _: pytest.fail("it was called here"))
+    events.emit("dead", queue="q")
+    assert read(reader).text == "dead"
+    off()
+    with pytest.raises(InvalidOption):
+        events.on("ded", print)
+    sender.close(5)
+
+
+def test_an_application_that_does_not_read_delays_nobody(pipe: PipeEnds) -> None:
+    _, writer = pipe
+    sender = NotificationSender(writer)
+    for _ in range(3 * BACKLOG):
+        sender.send(Notification("event", "paused", fields={"queue": "q" * 500}))
+    sender.close(0.1)
+    assert sender.dropped > BACKLOG
+
+
+def test_an_application_that_is_gone_ends_the_telling(pipe: PipeEnds) -> None:
+    reader, writer = pipe
+    reader.close()
+    sender = NotificationSender(writer)
+    sender.send(Notification("ready"))
+    sender._thread.join(60)
+    assert not sender._thread.is_alive()
+    sender.send(Notification("ready"))  # harms nobody
+
+
+def test_what_cannot_be_told_does_not_end_the_rest(pipe: PipeEnds) -> None:
+    reader, writer = pipe
+    sender = NotificationSender(writer)
+    sender.send(Notification("event", "paused", fields={"queue": "\ud800"}))
+    sender.send(Notification("ready"))
+    assert read(reader).kind == "ready"
+    sender.close(5)
