@@ -23,7 +23,7 @@ from embedq.errors import InvalidPayload
 BYTES: Final = 0
 TEXT: Final = 1
 JSON: Final = 2
-#: What `kind` says about a body, as a content type. The numbers are stored: never change one.
+#: The content type of each kind. The numbers are stored and must never change.
 CONTENT_TYPES: Final = {
     BYTES: "application/octet-stream",
     TEXT: "text/plain;charset=utf-8",
@@ -31,10 +31,10 @@ CONTENT_TYPES: Final = {
 }
 
 _T = TypeVar("_T")
-# What encoders and validators raise for data they do not like; anything else is a bug to see.
+# Exceptions that encoders and validators raise for invalid data.
 _BAD_DATA: Final = (TypeError, ValueError, OverflowError, RecursionError, msgspec.MsgspecError)
 _NO_TYPE: Final = (None, object, Any)
-# A float that is infinite or not a number, as MessagePack starts it.
+# The MessagePack prefixes of infinity and NaN.
 _NON_FINITE: Final = (b"\xcb\x7f\xf0", b"\xcb\xff\xf0", b"\xcb\x7f\xf8", b"\xcb\xff\xf8")
 _SHOWN: Final = 200
 _BINARY: Final = (bytes, bytearray, memoryview)
@@ -172,7 +172,7 @@ def _find_custom_type(info: object, seen: set[int]) -> str | None:
 
 
 def content_type(kind: int) -> str:
-    """Return the content type of `kind`; unknown kinds are bytes to everybody."""
+    """Return the content type of `kind`. Unknown kinds are treated as bytes."""
     return CONTENT_TYPES.get(kind, CONTENT_TYPES[BYTES])
 
 
@@ -316,7 +316,8 @@ def _is_equivalent(sent: Any, received: Any) -> bool:  # noqa: ANN401
     if isinstance(sent, datetime):
         # During a DST transition, times in different tzinfo objects never compare equal.
         return bool(sent.isoformat() == received.isoformat())
-    compares_by_identity = type(sent).__eq__ is object.__eq__
+    cls: Any = type(sent)
+    compares_by_identity = cls.__eq__ is object.__eq__
     return compares_by_identity and not isinstance(sent, enum.Enum)
 
 
@@ -339,7 +340,7 @@ def _children(obj: Any) -> dict[str, object] | None:  # noqa: ANN401
 
 
 def _to_probe(obj: object) -> object:
-    # "python" keeps the numbers as they are; values without a number in them do not matter.
+    # Mode "python" preserves NaN and infinity. Other unknown types contain no floats.
     dump = getattr(type(obj), "model_dump", None)
     plain: object = None if dump is None else dump(obj, mode="python")
     return plain
@@ -349,9 +350,9 @@ def _has_non_finite(obj: object) -> bool:
     try:
         probe = msgspec.msgpack.encode(obj, enc_hook=_to_probe)
     except OverflowError:
-        # Integers beyond 64 bits are fine in JSON; only the long way can tell about the rest.
+        # MessagePack cannot encode integers beyond 64 bits, although JSON can.
         return _walk_finds_non_finite(obj)
-    # The marks can also occur by chance inside other numbers: then look closely.
+    # The prefixes can also occur inside other values, so confirm a match.
     return any(mark in probe for mark in _NON_FINITE) and _walk_finds_non_finite(obj)
 
 
@@ -375,7 +376,7 @@ def _decode_text(body: bytes) -> str:
     except UnicodeDecodeError as error:
         raise InvalidPayload(
             f"the body is not UTF-8: {error.reason} at byte {error.start}",
-            hint="ask for bytes and decode them in the handler",
+            hint="annotate the body as bytes and decode it in the handler",
         ) from None
 
 

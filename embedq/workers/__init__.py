@@ -1,5 +1,4 @@
-"""Run deliveries: consumers on threads and on an event loop, in batches, until they are drained.
+"""Run consumers on threads, on an asyncio event loop or in worker processes.
 
-Knows: handlers, what their ends mean, how many run at once, how they are stopped.
-Does not know: when a message may move, storage, sockets; it asks the broker room.
+`spec` validates a consumer, `manager` starts a pool for it, and `runner` calls its handler.
 """

@@ -1,8 +1,4 @@
-"""Many messages for one call of a handler, each with an outcome of its own.
-
-Knows: the bodies in order, what the handler has said about each, what the end says about the rest.
-Does not know: leases, how a batch is collected, threads.
-"""
+"""The `Batch` that a `batch=` consumer receives."""
 
 from __future__ import annotations
 
@@ -25,10 +21,14 @@ ItemOutcome = str | BaseException | None
 
 
 class Batch(Sequence[T_co], Generic[T_co]):
-    """The bodies of several messages, as a sequence; the message at each index has its outcome.
+    """A sequence of message bodies, each of which can be given its own outcome.
 
-    Whatever the handler says nothing about follows its end: done when it returns, failed when it
-    raises. What was said before an exception stands, so that finished work is not repeated.
+    Messages without an explicit outcome are acknowledged if the handler returns and fail if it
+    raises. Explicit outcomes still apply if the handler raises later.
+
+    Args:
+        bodies: The decoded bodies. Tests can construct a batch from these alone.
+        deliveries: Returns the matching deliveries.
     """
 
     __slots__ = ("_bodies", "_cached_deliveries", "_deliveries", "_outcomes")
@@ -38,7 +38,6 @@ class Batch(Sequence[T_co], Generic[T_co]):
         bodies: Sequence[T_co],
         deliveries: Callable[[], Sequence[Delivery[T_co]]] | None = None,
     ) -> None:
-        """Hold `bodies`; tests can make a batch of their own from them alone."""
         self._bodies = bodies
         self._deliveries = deliveries
         self._cached_deliveries: Sequence[Delivery[T_co]] | None = None
@@ -52,7 +51,6 @@ class Batch(Sequence[T_co], Generic[T_co]):
     @overload
     def __getitem__(self, index: slice) -> Sequence[T_co]: ...
     def __getitem__(self, index: int | slice) -> T_co | Sequence[T_co]:
-        """Return one body, or several."""
         return self._bodies[index]
 
     def __iter__(self) -> Iterator[T_co]:
@@ -64,45 +62,80 @@ class Batch(Sequence[T_co], Generic[T_co]):
 
     @property
     def deliveries(self) -> Sequence[Delivery[T_co]]:
-        """The delivery of each message, for ids, headers, attempts and `cancelled`.
+        """The delivery of each message, with its id, headers, attempt and cancellation token.
 
-        Raises InvalidOption for a batch that was made without deliveries.
+        Raises:
+            InvalidOption: The batch was constructed without deliveries.
         """
         if self._cached_deliveries is None:
             if self._deliveries is None:
                 raise InvalidOption(
-                    "this batch was made from bodies alone and has no deliveries",
-                    hint="only batches that a consumer gets have them",
+                    "this batch was constructed without deliveries",
+                    hint="use a batch received by a consumer, or pass deliveries=",
                 )
             self._cached_deliveries = self._deliveries()
         return self._cached_deliveries
 
     def ack(self, *indexes: int) -> None:
-        """Say that these are done, even if the handler fails later. IndexError outside."""
+        """Mark messages as successful, even if the handler raises later.
+
+        Args:
+            *indexes: Positions in the batch.
+
+        Raises:
+            IndexError: An index is out of range.
+        """
         for index in indexes:
             self._set_outcome(index, _ACKED)
 
     def retry(self, index: int, delay: str | float | timedelta | None = None) -> None:
-        """Say that this one failed: again after `delay`, None leaves it to the retry policy."""
+        """Mark one message as failed so that it is retried.
+
+        Args:
+            index: Its position in the batch.
+            delay: The time until the retry. By default the retry policy decides.
+
+        Raises:
+            IndexError: The index is out of range.
+            InvalidOption: The delay is invalid.
+        """
         if delay is not None:
             check_delay(delay, "delay")
         self._set_outcome(index, Retry(delay))
 
     def fail(self, index: int, error: BaseException) -> None:
-        """Say that this one failed with `error`: the retry policy decides, as if it was raised."""
+        """Fail one message as if the handler had raised `error` for it.
+
+        Args:
+            index: Its position in the batch.
+            error: The exception to record and pass to the retry policy.
+
+        Raises:
+            IndexError: The index is out of range.
+            InvalidOption: `error` is not an exception instance.
+        """
         if not isinstance(error, BaseException):
             raise InvalidOption(
-                f"error={short_repr(error)} is not an exception",
-                hint="give an exception that was raised or made; batch.reject() takes a text",
+                f"error must be an exception instance, got {short_repr(error)}",
+                hint="to give a reason as a string, use batch.reject()",
                 argument="error",
             )
         self._set_outcome(index, error)
 
     def reject(self, index: int, reason: str = "") -> None:
-        """Say that this one is to be dead-lettered now, for this reason."""
+        """Dead-letter one message without further attempts.
+
+        Args:
+            index: Its position in the batch.
+            reason: The text stored with the dead letter.
+
+        Raises:
+            IndexError: The index is out of range.
+            InvalidOption: `reason` is not a string.
+        """
         if not isinstance(reason, str):
             raise InvalidOption(
-                f"reason={short_repr(reason)} is not a text",
+                f"reason must be str, got {short_repr(reason)}",
                 hint="for an exception use batch.fail()",
                 argument="reason",
             )
@@ -110,7 +143,9 @@ class Batch(Sequence[T_co], Generic[T_co]):
 
     def _set_outcome(self, index: int, outcome: ItemOutcome) -> None:
         if type(index) is not int or not 0 <= index < len(self._outcomes):
-            raise IndexError(f"this batch has no message {short_repr(index)}: {len(self)} in all")
+            raise IndexError(
+                f"index {short_repr(index)} is out of range for a batch of {len(self)}"
+            )
         self._outcomes[index] = outcome
 
     def dispositions(
@@ -119,7 +154,7 @@ class Batch(Sequence[T_co], Generic[T_co]):
         outcomes: OutcomePolicy,
         default: Callable[[int], Disposition],
     ) -> list[Disposition]:
-        """Return the ending of each message; `default(index)` for those nothing was said about."""
+        """Return each message's disposition, or `default(index)` if it has none. Internal."""
         result: list[Disposition] = []
         for index, (outcome, attempt_info) in enumerate(
             zip(self._outcomes, attempt_infos, strict=True)

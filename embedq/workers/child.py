@@ -1,4 +1,4 @@
 """TEMP-ALIAS."""
 
-# ruff: noqa
+# ruff: noqa: PLC0414
 from embedq.workers.worker_process import main as main

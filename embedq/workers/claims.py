@@ -80,7 +80,7 @@ class Claimer:
     def settle_and_claim(
         self, settlements: Settlements, limit: int, timeout: float | None = None
     ) -> Sequence[Lease]:
-        """Settle `settlements` and claim up to `limit` messages, retrying transient errors."""
+        """Settle and claim up to `limit` messages, retrying transient errors."""
         backend, backoff = self._runner.backend, None
         while True:
             try:
@@ -103,11 +103,11 @@ class Claimer:
                 self._wait(delay)
 
     def settle(self, settlements: Settlements) -> None:
-        """Settle `settlements`, retrying transient errors."""
+        """Settle messages, retrying transient errors."""
         self.settle_and_claim(settlements, 0)
 
     def claim_batch(self, settlements: Settlements, size: int) -> Sequence[Lease]:
-        """Settle `settlements`, wait for a message, then collect up to `size` for the linger period."""
+        """Settle, wait for a message, then collect up to `size` for the linger period."""
         backend, linger = self._runner.backend, self._runner.spec.linger
         claimed = self.settle_and_claim(settlements, size)
         leases = list(claimed)

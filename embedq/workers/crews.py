@@ -1,4 +1,4 @@
 """TEMP-ALIAS."""
 
-# ruff: noqa
+# ruff: noqa: F401
 from embedq.workers.manager import ConsumerManager as ConsumerRunner

@@ -92,7 +92,8 @@ class FailureLog:
         redact = safe_redactor(self._backend.redact)
         summary = f"{error.type}: {redact(error.message)}"
         if with_traceback and error.traceback:
-            return f"Traceback (most recent call last):\n{redact(error.traceback).rstrip()}\n{summary}"
+            frames = redact(error.traceback).rstrip()
+            return f"Traceback (most recent call last):\n{frames}\n{summary}"
         return summary
 
     def _write(self, text: str, **fields: object) -> None:

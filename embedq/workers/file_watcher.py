@@ -1,4 +1,4 @@
-"""TODO."""
+"""File system change notifications. This is the only module that imports watchdog."""
 
 from __future__ import annotations
 
@@ -18,22 +18,17 @@ from watchdog.version import VERSION_MAJOR
 
 _log = logging.getLogger("embedq")
 
-#: Opening, reading and closing tell nothing: our own reading would tell us to read again.
+#: Read events are excluded: reading a changed file would otherwise trigger another notification.
 _CHANGE_EVENTS: Final = frozenset({"created", "modified", "moved", "deleted", "closed"})
 _STOP_TIMEOUT_S: Final = 2.0
 _WATCHDOG_6: Final = 6
 
-#: Threads of watchdog that we have told to end.
+#: Emitter threads that `FileWatcher.close` has stopped.
 _stopping: WeakSet[threading.Thread] = WeakSet()
 
 
 def _keep_record(record: logging.LogRecord) -> bool:
-    """Whether a record of watchdog's tells more than that a thread ends which is told to.
-
-    It takes away what the thread reads from, without waiting for it: the thread that has just seen
-    that it is to go on, or has just read an event, then logs an error, and ends. No order of ours
-    prevents that, as only this wakes a thread that reads.
-    """
+    """Filter out a harmless error that watchdog 7.1.0 logs while an emitter is stopping."""
     stopping = threading.current_thread() in _stopping
     return not (stopping and "called when the thread is inactive" in record.getMessage())
 
@@ -42,7 +37,7 @@ logging.getLogger("watchdog.observers.inotify").addFilter(_keep_record)
 
 
 class FileWatcher(FileSystemEventHandler):
-    """Calls `on_change(path)` on a thread of its own for whatever may have changed in folders."""
+    """Calls `on_change(path)` on a background thread for each change under `folders`."""
 
     def __init__(
         self,
@@ -57,7 +52,7 @@ class FileWatcher(FileSystemEventHandler):
         self._observer: BaseObserver | None = None
 
     def open(self) -> str | None:
-        """Begin. Returns why nothing can be seen, so that the caller has to look; None: it can."""
+        """Start watching. On failure, return the reason so that the caller can poll instead."""
         try:
             for folder in self._folders:
                 folder.stat()
@@ -65,37 +60,37 @@ class FileWatcher(FileSystemEventHandler):
             for folder in self._folders:
                 observer.schedule(self, str(folder), recursive=self._recursive)
             observer.start()
-        except OSError as error:  # no such folder, or the system's limit of watches is reached
+        except OSError as error:  # The folder is missing, or the inotify limit is reached.
             self.close()
             _close_partial_inotify(error)
             return error.strerror or str(error)
         return None
 
     def close(self) -> None:
-        """End. Safe to call whatever became of `open`."""
+        """Stop watching. Safe to call repeatedly and after a failed `open`."""
         observer, self._observer = self._observer, None
         if observer is None:
             return
         _stopping.update(observer.emitters)
         closers = [_close_once(inotify) for inotify in _open_inotify_instances(observer)]
-        observer.stop()  # also one that could not be started: it has threads and descriptors
+        observer.stop()  # An observer that failed to start also has threads and descriptors.
         if observer.is_alive():
             observer.join(_STOP_TIMEOUT_S)
         for close in closers:
             close()
 
     def on_any_event(self, event: FileSystemEvent) -> None:
-        """Pass on the paths of an event. Called by watchdog."""
+        """Forward the paths of a watchdog event."""
         if event.event_type not in _CHANGE_EVENTS:
             return
         if event.is_directory and event.event_type == "modified":
-            return  # an event about what is in it comes, too
+            return  # The changed entry has its own event.
         for path in (event.src_path, event.dest_path):
             if path:
                 try:
                     self._on_change(str(path) if not isinstance(path, bytes) else path.decode())
-                except Exception:  # noqa: BLE001 - it would end the observer for good
-                    _log.exception("a change of %r could not be told", path)
+                except Exception:  # noqa: BLE001 - it would kill the observer thread
+                    _log.exception("file change callback failed for %r", path)
 
 
 # watchdog 6.0 to 7.1.1 leaves closing an inotify instance (3 descriptors) to its reader thread,

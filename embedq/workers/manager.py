@@ -1,4 +1,4 @@
-"""TODO."""
+"""Start and drain all consumers of one broker in this process."""
 
 from __future__ import annotations
 
@@ -25,16 +25,17 @@ from embedq.workers.worker_context import is_worker
 if TYPE_CHECKING:
     from embedq.workers.process_pool import Application, ProcessPool
 
-#: Seconds that handlers have to finish when nothing else is said.
+#: The default grace period in seconds.
 GRACE_S = 30.0
 _LOOP_STOP_TIMEOUT_S = 2.0
 
 
 class ConsumerManager:
-    """Runs consumers on a desk. `loop`: where `async def` handlers run; None: on an own thread.
+    """Runs one pool per consumer.
 
-    Every method but `adrain` may be called from any thread; `drain` must not be called on the
-    thread of the loop, which it waits for.
+    `async def` handlers run on `loop`, or on a background loop if it is None. Methods other than
+    `adrain` are thread-safe. `drain` waits for the loop, so it must not be called on the loop's
+    thread.
     """
 
     def __init__(
@@ -67,22 +68,22 @@ class ConsumerManager:
 
     @property
     def running(self) -> int:
-        """How many messages are in handlers."""
+        """The number of messages being handled."""
         return sum(pool.running for pool in self.pools)
 
     @property
     def stuck(self) -> int:
-        """How many handlers run on although nobody waits for them."""
+        """The number of abandoned handlers that are still running."""
         return sum(pool.stuck for pool in self.pools)
 
     hurry = property(lambda s: s.end_grace_period, lambda s, v: setattr(s, "end_grace_period", v))  # TEMP-ALIAS hurry -> end_grace_period  # fmt: skip  # noqa: E501
     accompany = property(lambda s: s.add_service, lambda s, v: setattr(s, "add_service", v))  # TEMP-ALIAS accompany -> add_service  # fmt: skip  # noqa: E501
 
     def start(self) -> None:
-        """Start all consumers. Safe to call twice. Raises UsageError in a worker process."""
+        """Run the start hooks, then start all consumers. Safe to call twice."""
         if is_worker():
             raise UsageError(
-                "this is a worker process: it runs the handler that it was started for",
+                "cannot start consumers inside a worker process",
                 hint="start the broker in the application",
             )
         if not self._started:
@@ -97,19 +98,19 @@ class ConsumerManager:
             service.start()
 
     def add_service(self, service: Service) -> None:
-        """Let something start and stop with the consumers: it starts at once if they have."""
+        """Start and stop `service` with the consumers. If they are running, start it now."""
         with self._lock:
             if self._drain is not None:
-                return  # it comes too late
+                return
             self._services.append(service)
             started = self._started
         if started:
             service.start()
 
     def add(self, spec: ConsumerSpec, replaces: Sequence[ConsumerSpec] = ()) -> None:
-        """Add a consumer: it starts at once if the others have.
+        """Add a consumer, and start it now if the others are running.
 
-        Those it takes the place of claim nothing more; what they are at comes to its end.
+        The consumers in `replaces` stop claiming and finish their current messages.
         """
         previous = {id(each) for each in replaces}
         with self._lock:
@@ -131,7 +132,7 @@ class ConsumerManager:
         pool = self._make_pool(spec, runner)
         with self._lock:
             if self._drain is not None:
-                return  # it comes too late
+                return
             self.pools.append(pool)
         if isinstance(pool, TaskPool) or (
             isinstance(pool, ThreadPool) and runner.needs_monitoring
@@ -161,14 +162,14 @@ class ConsumerManager:
 
         if self._application is None or self._application.path == MEMORY:
             raise UsageError(
-                f"{spec!r} runs in worker processes, and they cannot reach a broker in memory",
-                hint="give the broker the path of a file, or leave out pool=",
+                f"{spec!r} uses worker processes, which cannot connect to a broker in memory",
+                hint="give the broker a file path, or remove pool=",
             )
         if is_address(self._application.path):
-            # A death would cost every message that a worker has ahead (P5), not only the one at
-            # work: what tells them apart is a file that both processes have.
+            # The progress table is a shared local file. Without it, a crash would count against
+            # every prefetched message.
             raise UsageError(
-                f"{spec!r} runs in worker processes, and those need a host on their own machine",
+                f"{spec!r} uses worker processes, which need a host on their own machine",
                 hint="leave out pool= and start the application several times (`embedq run`), or "
                 "run the pool on the host's machine",
             )
@@ -183,28 +184,29 @@ class ConsumerManager:
             return self._loop_thread.loop
 
     def check_caller(self, *, blocks: bool) -> None:
-        """Raise UsageError if a drain would wait for its own caller: a handler, or their loop.
+        """Raise UsageError if a drain would deadlock by waiting for its own caller.
 
-        `blocks`: whether the caller is going to block its thread.
+        `blocks` is true if the caller will block its thread while it waits.
         """
         for pool in self.pools:
             if pool.is_current_handler():
                 raise UsageError(
-                    f"the handler {pool.spec.name!r} is to be waited for, and waits itself",
-                    hint="let it return, and stop where the broker was started; broker.stop() "
-                    "in a handler is possible with broker.run()",
+                    f"cannot stop the broker from handler {pool.spec.name!r}: it would deadlock",
+                    hint=(
+                        "stop the broker where it was started, or start it with broker.run(), "
+                        "which allows broker.stop() in a handler"
+                    ),
                 )
             if blocks and pool.uses_current_loop():
                 raise UsageError(
-                    f"the handlers of {pool.spec.name!r} run on this loop, which would wait",
+                    f"stop() would deadlock: the handlers of {pool.spec.name!r} run on this loop",
                     hint="use `await broker.astop()`",
                 )
 
     def drain(self, grace_s: float = GRACE_S, *, reason: str = "stop") -> DrainReport:
-        """Claim nothing more, wait up to `grace_s` for handlers, give the rest back.
+        """Stop claiming, wait up to `grace_s` for handlers, and release unfinished messages.
 
-        What is given back costs no attempt. A second call, from whatever thread, returns the
-        report of the first.
+        A release does not count as an attempt. Later calls return the report of the first.
         """
         with self._lock:
             if self._drain is None:
@@ -221,7 +223,7 @@ class ConsumerManager:
             service.stop()
         emit = self._backend.events.emit
         emit("drain_started", running=self.running, grace_s=grace_s, reason=reason)
-        report = DrainReport(0, 0, self.stuck, 0.0)  # should the drain itself fail
+        report = DrainReport(0, 0, self.stuck, 0.0)  # Used if the drain raises.
         try:
             report = drain.run(grace_s)
             for pool in self.pools:
@@ -244,9 +246,9 @@ class ConsumerManager:
         return report
 
     async def adrain(self, grace_s: float = GRACE_S, *, reason: str = "stop") -> DrainReport:
-        """Do the same as `drain`, from a coroutine, which may run on the consumers' loop.
+        """Drain from a coroutine, which may run on the consumers' loop.
 
-        If the caller is cancelled the grace is over: what still runs is given back first.
+        Cancellation ends the grace period, and propagates once the drain has finished.
         """
         work = asyncio.get_running_loop().run_in_executor(
             None, lambda: self.drain(grace_s, reason=reason)
@@ -263,14 +265,14 @@ class ConsumerManager:
         return work.result()
 
     def end_grace_period(self) -> None:
-        """End the grace of a drain that is under way, or of the next one, at once."""
+        """End the grace period of the current or next drain immediately."""
         self._grace_ended = True
         drain = self._drain
         if drain is not None:
             drain.end_grace_period()
 
     def stop(self) -> DrainReport:
-        """Drain without a grace."""
+        """Drain without a grace period."""
         self.end_grace_period()
         with suppress(StorageError):
             return self.drain(0.0)

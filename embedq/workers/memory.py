@@ -1,4 +1,4 @@
 """TEMP-ALIAS."""
 
-# ruff: noqa
+# ruff: noqa: F401
 from embedq.workers.process_tree import resident_bytes as resident

@@ -1,4 +1,4 @@
-"""TODO."""
+"""Map a handler's result or exception to an ack, a retry or a dead letter. No side effects."""
 
 from __future__ import annotations
 
@@ -16,17 +16,17 @@ from embedq.limits import LIMITS
 from embedq.message import ErrorInfo
 from embedq.policy import RetryPolicy, Rng
 
-#: Characters of a reason that are kept; the error beside it has the rest.
+#: The maximum length of a dead letter's detail.
 _DETAIL_CHARS: Final = 500
-#: Who decided, as dead letters show it.
+#: The component that dead letters name as having rejected the message.
 REJECTED_BY: Final = "consumer"
 
 
 @dataclass(frozen=True, slots=True)
 class AttemptInfo:
-    """The delivery that is being judged: which attempt of how many, and how old the message is.
+    """The inputs to a retry decision.
 
-    `max_attempts` 0 is endless; `age_s` is the time since the put, in seconds.
+    `max_attempts` is 0 for unlimited attempts. `age_s` is the number of seconds since the put.
     """
 
     attempt: int
@@ -35,14 +35,14 @@ class AttemptInfo:
 
 
 class OutcomePolicy:
-    """Applies one retry policy. `rng` draws the jitter."""
+    """Applies one retry policy. `rng` supplies the jitter."""
 
     def __init__(self, policy: RetryPolicy, rng: Rng | None = None) -> None:
         self.policy = policy
         self._rng = rng or random.SystemRandom()
 
     def returned(self, value: object, attempt_info: AttemptInfo) -> Disposition:
-        """Judge what a handler returned: Retry and Reject decide, anything else is ignored."""
+        """Return the disposition for a result: an ack, unless it is `Retry` or `Reject`."""
         if isinstance(value, DeliveryOutcome):
             return self._decided(value, attempt_info)
         if isinstance(value, type) and issubclass(value, DeliveryOutcome):
@@ -50,10 +50,9 @@ class OutcomePolicy:
         return ACK
 
     def raised(self, error: BaseException, attempt_info: AttemptInfo) -> Disposition:
-        """Judge an exception that left a handler.
+        """Return the disposition for an exception.
 
-        SystemExit, KeyboardInterrupt and their kind are failures of the message like any other:
-        a handler does not end the process it runs in.
+        SystemExit and KeyboardInterrupt only fail the attempt; they do not stop the process.
         """
         decision = _decision_in(error)
         if decision is not None:
@@ -61,18 +60,18 @@ class OutcomePolicy:
         info = describe_error(error)
         gives_up = isinstance(error, Exception) and self.policy.gives_up(error)
         if gives_up:
-            detail = f"{info.type} is not tried again: {info.message}"
+            detail = f"{info.type} is not retryable: {info.message}"
             return Rejected(Reason.REJECTED, _truncate(detail), info, REJECTED_BY)
         return self._retry(info, attempt_info)
 
     def undecodable(self, error: InvalidPayload) -> Disposition:
-        """Judge a body that is not what the handler asks for: it never will be."""
+        """Dead-letter an undecodable body, because a retry would fail in the same way."""
         return Rejected(
             Reason.UNDECODABLE, _truncate(error.message), describe_error(error), REJECTED_BY
         )
 
     def timed_out(self, seconds: float, attempt_info: AttemptInfo) -> Disposition:
-        """Judge a handler that has run for longer than its timeout."""
+        """Return the disposition for a handler that exceeded its timeout."""
         info = ErrorInfo.capped("Timeout", f"the handler ran for longer than {seconds:g} seconds")
         return replace(self._retry(info, attempt_info), outcome=Outcome.TIMED_OUT)
 
@@ -86,7 +85,7 @@ class OutcomePolicy:
         try:
             seconds = check_delay(delay, "Retry(delay)")
         except InvalidOption as invalid:
-            # The wish cannot be granted, the message must not suffer for it: the policy decides.
+            # Record the invalid delay as the error and use the policy's delay.
             return self._retry(describe_error(invalid), attempt_info)
         return self._retry(info, attempt_info, seconds)
 
@@ -99,8 +98,8 @@ class OutcomePolicy:
             return Rejected(Reason.MAX_ATTEMPTS, detail, info, REJECTED_BY)
         if self.policy.too_old(attempt_info.age_s):
             detail = (
-                f"it failed {attempt_info.age_s:.0f} seconds after it was put, max_age is "
-                f"{self.policy.max_age:g}"
+                f"failed {attempt_info.age_s:.0f} seconds after it was put, which exceeds "
+                f"max_age={self.policy.max_age:g}"
             )
             return Rejected(Reason.AGE, detail, info, REJECTED_BY)
         if delay_s is None:
@@ -109,7 +108,7 @@ class OutcomePolicy:
 
 
 def _decision_in(error: BaseException) -> DeliveryOutcome | None:
-    """Return the decision that was raised, also by tasks of a group if all of them decided."""
+    """Return the `Retry` or `Reject` raised, also from a group that contains nothing else."""
     if isinstance(error, DeliveryOutcome):
         return error
     if not isinstance(error, BaseExceptionGroup):
@@ -121,26 +120,26 @@ def _decision_in(error: BaseException) -> DeliveryOutcome | None:
 
 
 def describe_error(error: BaseException) -> ErrorInfo:
-    """Return a small ErrorInfo for any exception, whatever its own code does when asked."""
+    """Return a size-limited ErrorInfo for any exception. Never raises."""
     try:
         return ErrorInfo.from_exception(error)
     except BaseException:  # noqa: BLE001 - its __str__ may raise even SystemExit
-        return ErrorInfo.capped(type(error).__qualname__, "<its text cannot be made>")
+        return ErrorInfo.capped(type(error).__qualname__, "<exception str() failed>")
 
 
 def check_delay(delay: str | float | timedelta, what: str) -> float:
-    """Return a delay in seconds. Raises InvalidOption, naming it as `what`."""
+    """Parse a delay into seconds. `what` is the argument name used in InvalidOption."""
     seconds = parse_duration(delay, what)
     if seconds > LIMITS.delay_max_s:
         raise InvalidOption(
-            f"{what}={short_repr(delay)} is more than {LIMITS.delay_max_s:g} seconds",
+            f"{what} must be at most {LIMITS.delay_max_s:g} seconds, got {short_repr(delay)}",
             argument=what,
         )
     return seconds
 
 
 def _cause_of(decision: DeliveryOutcome) -> ErrorInfo | None:
-    """Return what led to a decision: the exception it was raised from, or where it was raised."""
+    """Describe the exception that caused a decision, or else where the decision was raised."""
     cause = decision.__cause__ or decision.__context__
     if cause is not None:
         return describe_error(cause)
@@ -150,7 +149,7 @@ def _cause_of(decision: DeliveryOutcome) -> ErrorInfo | None:
 def _truncate(text: object) -> str:
     try:
         whole = text if isinstance(text, str) else str(text)
-    except BaseException:  # noqa: BLE001 - as in describe()
-        whole = f"<a {type(text).__qualname__} without a text>"
+    except BaseException:  # noqa: BLE001 - __str__ may raise anything
+        whole = f"<unprintable {type(text).__qualname__}>"
     short = whole if len(whole) <= _DETAIL_CHARS else f"{whole[:_DETAIL_CHARS]}…"
-    return short.encode("utf-8", "backslashreplace").decode()  # a lone surrogate is no text
+    return short.encode("utf-8", "backslashreplace").decode()  # Escapes lone surrogates.

@@ -1,4 +1,10 @@
-"""TODO."""
+"""Spawn, supervise, recycle and stop the worker processes of one consumer.
+
+Only the pool's supervisor thread touches its workers; other threads request a shutdown stage. A
+crashed worker is restarted with exponential backoff. A recycled worker exits once its successor is
+ready, so capacity never drops. Timeouts are enforced from here because a handler can block its own
+process completely.
+"""
 
 from __future__ import annotations
 
@@ -19,10 +25,9 @@ from typing import Any, Final, NamedTuple, Protocol
 
 import msgspec
 
-from embedq.ipc.calls import WorkerDeath
 from embedq.ipc.liveness import has_ended, watch_process
-from embedq.ipc.remains import DRAIN, TIMEOUT
-from embedq.storage.lastwords import parsed
+from embedq.ipc.protocol import KILLED_FOR_DRAIN, KILLED_FOR_TIMEOUT, WorkerExit
+from embedq.storage.crashlog import parse_fatal_error
 from embedq.workers import worker_process
 from embedq.workers.failure_log import write_record
 from embedq.workers.process_tree import descendants, resident_bytes, send_signal
@@ -35,13 +40,12 @@ from embedq.workers.timeout_monitor import Notifier
 from embedq.workers.worker_context import EXIT_UNGUARDED, WORKER_NAME_PREFIX
 from embedq.workers.worker_status import CELLS, Notification, SignalAction, WorkerStatus
 
-#: Seconds between the three ways to end a handler that is late: exception, TERM, KILL.
+#: Seconds between the signals sent to a handler that has timed out.
 ESCALATION_S: Final = 0.75
-#: Signals that say so.
 _ESCALATION: Final = (signal.SIGUSR2, signal.SIGTERM, signal.SIGKILL)
-#: How a worker ends that was told to: by itself, or by a signal before it could catch it.
+#: Exit codes after a stop request. A signal can arrive before its handler is installed.
 _GRACEFUL_EXIT_CODES: Final = (0, -signal.SIGTERM, -signal.SIGUSR2)
-#: Seconds that a process which has ended may take to be seen as such.
+#: Seconds to wait for the exit code of a process that has exited.
 _REAP_S: Final = 1.0
 _CRASH_LOG_BYTES: Final = 64 << 10
 _decode = msgspec.msgpack.Decoder(Notification).decode
@@ -49,59 +53,59 @@ _decode = msgspec.msgpack.Decoder(Notification).decode
 
 _spawn_lock = threading.Lock()
 
-#: Seconds between two looks at workers of whom nothing is expected.
+#: The longest interval between checks of the workers.
 _POLL_S: Final = 5.0
 _RESTART_BACKOFF_S: Final = (0.1, 10.0)
-#: A worker that has lived for so long has started well.
+#: Uptime after which a crash no longer increases the restart backoff.
 _STABLE_UPTIME_S: Final = 10.0
-#: Seconds that workers get when the program ends without having stopped its broker.
+#: Seconds per shutdown stage when the program exits without stopping its broker.
 _EXIT_S: Final = 0.5
-#: What workers were told last.
+#: Shutdown stages, in order.
 _RUN, _STOP, _INTERRUPT, _KILL = range(4)
 
 _UNGUARDED_TEXT: Final = (
-    "the program opens its broker while a worker process imports it, which would go on for ever; "
-    'write `if __name__ == "__main__":` above what is to run only once. No worker is started'
+    "the program opens its broker at import time, so every worker process would run it again; "
+    'move the startup code under `if __name__ == "__main__":`. No workers will be started'
 )
 
 
 class Application(Protocol):
-    """What a pool asks of the desk of its process, local or remote."""
+    """The process that owns a pool. It can be the host or a client."""
 
     @property
     def path(self) -> str:
-        """Where the database is."""
+        """The database path."""
         ...
 
     @property
     def token(self) -> bytes:
-        """The session of this process."""
+        """The session token of this process."""
         ...
 
-    def report_death(self, death: WorkerDeath) -> None:
-        """Tell the host how a worker ended."""
+    def report_death(self, death: WorkerExit) -> None:
+        """Report a worker's exit to the host."""
         ...
 
 
-class WorkerExit(NamedTuple):
-    """How a worker process ended.
+class ReapedWorker(NamedTuple):
+    """The result of reaping a worker.
 
-    `was_ready`: it had begun to handle messages. `graceful`: it was told to go, and went.
+    `was_ready` is true if it finished starting, and `graceful` if it exited on request.
     """
 
-    death: WorkerDeath
+    death: WorkerExit
     uptime_s: float
     was_ready: bool
     graceful: bool
 
     @property
     def code(self) -> int:
-        """Its exit code, negative for a signal."""
+        """The exit code, or the negated signal number."""
         return self.death.code or 0
 
 
 class WorkerHandle:
-    """A place for one worker. Belongs to the thread of its pool."""
+    """One position in a pool and its current process. Used only by the supervisor thread."""
 
     def __init__(
         self,
@@ -112,14 +116,11 @@ class WorkerHandle:
     ) -> None:
         self.number = number
         self.start_at = 0.0
-        #: How many workers in a row have died young.
+        #: Consecutive early exits, which determine the restart backoff.
         self.failures = 0
-        #: It was told to go.
         self.stopping = False
         self.is_ready = False
-        #: Why it could not start, as it said itself.
         self.startup_error = ""
-        #: Why it is to be replaced, and the seat whose worker it is to replace.
         self.recycle_reason = ""
         self.replaces: WorkerHandle | None = None
         self.pid: int | None = None
@@ -140,7 +141,7 @@ class WorkerHandle:
         self._status = WorkerStatus([0.0] * CELLS)
 
     def start(self, setup: Sequence[str] = ()) -> None:
-        """Spawn a worker. Raises OSError if the system has no room for it."""
+        """Spawn the process. It calls the `setup` functions before it imports the handler."""
         spec, application = self._spec, self._application
         self._session = secrets.token_bytes(16)
         name = f"{WORKER_NAME_PREFIX}{spec.name}-{self.number}"
@@ -162,7 +163,7 @@ class WorkerHandle:
         self._crash_pipe, fatal = context.Pipe(duplex=False)
         channels = worker_process.WorkerChannels(pipe, fatal, self._status.cells)
         process = context.Process(target=worker_process.main, args=(config, channels), name=name)
-        # The pool may be one of a daemon; and handlers may have processes of their own.
+        # Handlers may start processes, which multiprocessing forbids in a daemon.
         process.daemon = False
         try:
             process.start()
@@ -183,50 +184,49 @@ class WorkerHandle:
 
     @property
     def is_alive(self) -> bool:
-        """Whether there is a worker that has not been buried."""
+        """Whether a process has been started and not yet reaped."""
         return self._process is not None
 
     @property
     def has_ended(self) -> bool:
-        """Whether the worker has ended."""
+        """Whether the process has exited and can be reaped."""
         process = self._process
         if process is None or process.exitcode is not None:
             return process is not None
-        # Where the application ignores SIGCHLD, or waits for children of any kind, nobody learns
-        # how a worker has ended.
+        # There is no exit code if the application ignores SIGCHLD or reaps all children itself.
         return self._pidfd is not None and has_ended(self._pidfd) and process.exitcode is None
 
     @property
     def status(self) -> WorkerStatus:
-        """The numbers of the worker, or of the last one."""
+        """The shared status of the current or most recent process."""
         return self._status
 
     @property
     def waitables(self) -> list[Any]:
-        """What becomes ready when there is something to look at."""
+        """The objects that become readable when the worker needs attention."""
         process = self._process
         if process is None:
             return []
-        # The sentinel is a pipe, and children that the worker has forked keep it open.
+        # The sentinel alone is not enough: the worker's forked children keep that pipe open.
         ends = (self._pipe, self._crash_pipe, self._pidfd)
         return [process.sentinel, *(end for end in ends if end is not None)]
 
     def notifications(self) -> Iterator[Notification]:
-        """Go through what the worker has said."""
+        """Yield pending notifications without blocking."""
         try:
             while self._pipe is not None and self._pipe.poll():
                 yield _decode(self._pipe.recv_bytes())
         except (EOFError, OSError):
             self._pipe = None
 
-    def reap(self) -> WorkerExit:
-        """Return how the worker ended; the seat is free."""
+    def reap(self) -> ReapedWorker:
+        """Collect the exit status and close all descriptors, so that the handle can be reused."""
         process = self._process
         process.join(_REAP_S)
         self.read_crash_log()
-        fatal, frames = parsed(self._crash_log.decode("utf-8", "replace"))
+        fatal, frames = parse_fatal_error(self._crash_log.decode("utf-8", "replace"))
         code = process.exitcode
-        death = WorkerDeath(self._session, code, self._rss, fatal, frames)
+        death = WorkerExit(self._session, code, self._rss, fatal, frames)
         if code == -signal.SIGKILL and self._killed_for:
             death = self._with_kill_reason(death)
         uptime_s = self._monotonic() - self.started_at
@@ -241,21 +241,21 @@ class WorkerHandle:
         if self._pidfd is not None:
             os.close(self._pidfd)
         self._pipe = self._crash_pipe = self._pidfd = None
-        return WorkerExit(death, uptime_s, self.is_ready, graceful)
+        return ReapedWorker(death, uptime_s, self.is_ready, graceful)
 
-    def _with_kill_reason(self, death: WorkerDeath) -> WorkerDeath:
-        """Say why the worker was killed: its message is not to blame for that."""
-        if self._killed_for == DRAIN:
-            return msgspec.structs.replace(death, killed_for=DRAIN)
+    def _with_kill_reason(self, death: WorkerExit) -> WorkerExit:
+        """Record that the pool killed the worker, so that the host does not count a crash."""
+        if self._killed_for == KILLED_FOR_DRAIN:
+            return msgspec.structs.replace(death, killed_for=KILLED_FOR_DRAIN)
         return msgspec.structs.replace(
             death,
-            killed_for=TIMEOUT,
+            killed_for=KILLED_FOR_TIMEOUT,
             timeout_s=self._spec.timeout or 0.0,
             delays_s=self._spec.delays(),
         )
 
     def read_crash_log(self) -> None:
-        """Take in what faulthandler writes, so that it can write on."""
+        """Read pending faulthandler output, so that a crashing worker never blocks on the pipe."""
         while self._crash_pipe is not None and self._crash_pipe.poll():
             data = os.read(self._crash_pipe.fileno(), _CRASH_LOG_BYTES)
             if not data:
@@ -264,7 +264,7 @@ class WorkerHandle:
             self._crash_log = (self._crash_log + data)[:_CRASH_LOG_BYTES]
 
     def check(self, now: float) -> None:
-        """See how large the worker is and whether its handler is late. Called now and then."""
+        """Sample memory use, and send the next signal if the handler is past its deadline."""
         self._rss = resident_bytes(self.pid) or self._rss
         if not self.next_signal_at:
             return
@@ -275,33 +275,33 @@ class WorkerHandle:
             step = _ESCALATION[min(self._signals_sent, len(_ESCALATION) - 1)]
             self._signals_sent += 1
             if step is signal.SIGKILL:
-                self._killed_for = self._killed_for or TIMEOUT
+                self._killed_for = self._killed_for or KILLED_FOR_TIMEOUT
             self._send(step)
 
     @property
     def next_signal_at(self) -> float:
-        """When something has to be done about the handler that runs; 0.0: nothing."""
+        """The monotonic time of the next timeout signal, or 0.0 if none is scheduled."""
         deadline = self._status.deadline if self._process is not None else 0.0
         if not deadline:
             return 0.0
         return deadline + (self._signals_sent if deadline == self._deadline else 0) * ESCALATION_S
 
     def stop(self) -> None:
-        """Let the worker end after the message it is at."""
+        """Ask the worker to exit after its current message."""
         if not self.stopping:
             self.stopping = True
             self._send(signal.SIGTERM)
 
     def interrupt(self) -> None:
-        """Interrupt what the worker is at: it has to go now."""
+        """Ask the worker to interrupt its handler and exit."""
         self.stopping = True
         self._status.action = SignalAction.INTERRUPT
         self._send(signal.SIGUSR2)
 
     def kill(self) -> None:
-        """End the worker at once."""
+        """Kill the worker and its subprocesses."""
         self.stopping = True
-        self._killed_for = self._killed_for or DRAIN
+        self._killed_for = self._killed_for or KILLED_FOR_DRAIN
         self._send(signal.SIGKILL)
 
     def _send(self, number: signal.Signals) -> None:
@@ -332,7 +332,7 @@ class ProcessPool:
         self._directories = [Path(application.path).parent]
         with suppress(FileNotFoundError):
             self._directories.insert(0, Path.cwd())
-        #: What workers have done that are gone.
+        #: Totals of the workers that have been reaped.
         self._finished = self._released = 0
         self._workers = [self._new_worker(n + 1) for n in range(self.spec.concurrency)]
         self._wake_reader, self._wake_writer = Pipe(duplex=False)
@@ -344,24 +344,24 @@ class ProcessPool:
 
     @property
     def running(self) -> int:
-        """How many messages are in handlers."""
+        """The number of messages being handled."""
         return sum(worker.status.busy for worker in list(self._workers) if worker.is_alive)
 
     @property
     def finished(self) -> int:
-        """How many messages have come to an end."""
+        """The number of messages whose handler has finished."""
         alive = [worker.status.finished for worker in list(self._workers) if worker.is_alive]
         return self._finished + sum(alive)
 
     @property
     def released(self) -> int:
-        """How many were given back."""
+        """The number of messages released unfinished."""
         alive = [worker.status.released for worker in list(self._workers) if worker.is_alive]
         return self._released + sum(alive)
 
     @property
     def pids(self) -> list[int]:
-        """The processes."""
+        """The ids of the current worker processes."""
         return [worker.pid for worker in list(self._workers) if worker.pid is not None]
 
     def start(self) -> None:
@@ -404,7 +404,6 @@ class ProcessPool:
         self._applied_stage = stage
 
     def _spawn_missing(self) -> None:
-        """Start a worker in each empty seat whose time has come."""
         now = self._monotonic()
         for worker in self._workers:
             if self._requested_stage or self._spawning_disabled:
@@ -440,7 +439,7 @@ class ProcessPool:
         for notification in worker.notifications():
             self._handle_notification(worker, notification)
         if worker.has_ended:
-            for notification in worker.notifications():  # its last ones
+            for notification in worker.notifications():  # Sent just before it exited.
                 self._handle_notification(worker, notification)
             self._reap(worker)
             return
@@ -452,7 +451,6 @@ class ProcessPool:
             )
 
     def _handle_notification(self, worker: WorkerHandle, notification: Notification) -> None:
-        """Take in what a worker says."""
         if notification.kind == "event":
             self._forward_event(notification.text, times=1, **dict(notification.fields))
         elif notification.kind == "log":
@@ -468,7 +466,7 @@ class ProcessPool:
                 previous.stop()
 
     def _recycle_one(self) -> None:
-        """Let one worker that is old have a successor; it goes when that one is ready."""
+        """Create a successor for one worker that is due for recycling."""
         if self._requested_stage or any(
             worker.replaces or worker.stopping for worker in self._workers
         ):
@@ -502,13 +500,12 @@ class ProcessPool:
         if not result.graceful:
             self._report_failed_start(worker, result)
 
-    def _was_healthy(self, worker: WorkerHandle, result: WorkerExit) -> bool:
+    def _was_healthy(self, worker: WorkerHandle, result: ReapedWorker) -> bool:
         return worker.status.finished > 0 or (
             result.was_ready and result.uptime_s >= _STABLE_UPTIME_S
         )
 
     def _schedule_restart(self, worker: WorkerHandle, *, failed: bool) -> None:
-        """Say when the next worker may start."""
         delay = (
             _RESTART_BACKOFF_S[0] * 2 ** min(worker.failures, 10)
             if failed and worker.failures
@@ -517,8 +514,8 @@ class ProcessPool:
         worker.failures = worker.failures + 1 if failed else 0
         worker.start_at = self._monotonic() + min(_RESTART_BACKOFF_S[1], delay)
 
-    def _report_failed_start(self, worker: WorkerHandle, result: WorkerExit) -> None:
-        """Tell why a worker could not start, if that is what has happened."""
+    def _report_failed_start(self, worker: WorkerHandle, result: ReapedWorker) -> None:
+        """Report the cause if the worker exited during startup."""
         if result.code == EXIT_UNGUARDED and not result.was_ready:
             if not self._spawning_disabled:
                 self._spawning_disabled = True
@@ -526,42 +523,42 @@ class ProcessPool:
         elif worker.startup_error:
             self._report_startup_error(worker, worker.startup_error)
         elif not result.was_ready and result.code > 0:
-            text = f"it ended with exit code {result.code} before it was ready; see its own output"
+            text = f"exit code {result.code} before it was ready; check its standard error"
             self._report_startup_error(worker, text)
 
     def _report_startup_error(self, worker: WorkerHandle, error: str) -> None:
         self._emit("worker_refused", number=worker.number, error=error)
 
     def is_current_handler(self) -> bool:
-        """Whether this thread runs one of its handlers: they are in other processes."""
+        """Return False, because handlers run in other processes."""
         return False
 
     def uses_current_loop(self) -> bool:
-        """Whether its handlers run on the loop of this thread."""
+        """Return False, because handlers run in other processes."""
         return False
 
     def close(self) -> None:
-        """Start nobody any more; workers end after the message they are at."""
+        """Stop spawning, and let each worker exit after its current message."""
         self._request_stage(_STOP)
 
     def cancel(self) -> None:
-        """Interrupt the handlers that still run: their messages are given back."""
+        """Interrupt the running handlers, which releases their messages."""
         self._request_stage(_INTERRUPT)
 
     def abandon(self) -> None:
-        """End the workers that are still there, whatever they do: what they have is given back."""
+        """Kill the remaining workers."""
         self._request_stage(_KILL)
 
     def release_remaining(self) -> None:
-        """Nothing is left: the host takes back what a dead worker held."""
+        """Do nothing: the host releases the messages of a killed worker."""
 
     def _request_stage(self, stage: int) -> None:
         self._requested_stage = max(self._requested_stage, stage)
-        with suppress(OSError):  # closed: all have ended already
+        with suppress(OSError):  # The supervisor has already exited.
             self._wake_writer.send_bytes(b"")
 
     def stop_at_exit(self) -> None:
-        """End the workers of a program that ends without having stopped its broker."""
+        """Stop the workers of a program that exits without stopping its broker."""
         for step in (self.cancel, self.abandon):
             step()
             self._thread.join(_EXIT_S)
@@ -601,10 +598,10 @@ def _valid_working_directory(fallbacks: list[Path]) -> Iterator[None]:
 
 
 def _block_sigint() -> None:
-    """Let a Ctrl-C while a worker is being started not end it with a traceback.
+    """Prevent a traceback from Ctrl-C while a worker is starting.
 
-    The mask of this thread is inherited, and child.py lifts it once it ignores the signal. The
-    first child that is spawned starts a tracker of resources before it, which lifts it here.
+    The worker inherits this thread's signal mask and unblocks SIGINT once it ignores it. The
+    resource tracker is started first because starting it unblocks SIGINT.
     """
     resource_tracker.ensure_running()
     signal.pthread_sigmask(signal.SIG_BLOCK, {signal.SIGINT})

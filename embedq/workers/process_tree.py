@@ -1,4 +1,4 @@
-"""Find and terminate the subprocesses of a worker process.
+"""Inspect worker processes: find and terminate their subprocesses, and measure memory use.
 
 Workers stay in the application's process group so that terminals and service managers can signal
 the whole application. Their subprocesses are therefore found through the process table.
@@ -115,10 +115,10 @@ def _read_ps() -> Iterator[_Process]:
 
 
 def resident_bytes(pid: int | None) -> int:
-    """Return the resident set of a process in bytes, 0 where that cannot be told.
+    """Return the resident set size of a process, or 0 if it is unavailable.
 
-    Without /proc it is the largest that this very process has had. With it, that figure is of no
-    use: what the process was before it became Python's, a copy of its parent, counts in it.
+    Without /proc, only the current process's peak is available. Linux does not use the peak
+    because it includes the parent's memory from before exec.
     """
     if pid is None:
         return 0

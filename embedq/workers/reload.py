@@ -1,8 +1,4 @@
-"""Changes of source code: seen, waited for, and told only if the content is another one.
-
-Knows: which files are code, which folders never are, that files are saved in several steps.
-Does not know: what is reloaded, processes.
-"""
+"""Detect source code changes for `embedq dev`."""
 
 from __future__ import annotations
 
@@ -19,12 +15,12 @@ from embedq.workers.supervision import (
     supervised_thread,
 )
 
-#: Seconds without a further change before what has changed is looked at.
+#: Seconds without file events before a scan. Editors save files in several steps.
 DEBOUNCE_S: Final = 0.3
-#: Seconds after which it is looked at although changes go on.
+#: The longest time that continuous events can postpone a scan.
 _MAX_DEBOUNCE_S: Final = 3.0
 _DEBOUNCE_STEPS: Final = 3
-#: Seconds between two looks that nothing has asked for; without eyes.
+#: Seconds between periodic scans, with and without file notifications.
 _POLL_S: Final = 10.0
 _FALLBACK_POLL_S: Final = 1.0
 _IGNORED_NAMES: Final = frozenset({"__pycache__", "node_modules", "site-packages"})
@@ -32,17 +28,17 @@ _State = tuple[int, int, int]
 
 
 class SourceTree:
-    """The source files of some folders, by the hash of their content."""
+    """The source files under some folders, compared by content hash."""
 
     def __init__(self, folders: Iterable[Path], patterns: Sequence[str] = ("*.py",)) -> None:
         self.folders = list(dict.fromkeys(folder.resolve() for folder in folders))
         self._patterns = tuple(patterns)
-        #: A path with which the files of a database begin, which are no code whatever matches.
+        #: Files whose path starts with this are ignored even if they match a pattern.
         self.database: str | None = None
         self._known: dict[str, tuple[_State, bytes]] = {}
 
     def is_relevant(self, path: str) -> bool:
-        """Whether a change of a path may be one of the code: a file, or a folder of them."""
+        """Whether `path` may be a source file or a folder that contains one."""
         inside = next((f for f in self.folders if Path(path).is_relative_to(f)), None)
         if inside is None:
             return False
@@ -59,7 +55,7 @@ class SourceTree:
         return any(fnmatch(os.path.basename(path), each) for each in self._patterns)  # noqa: PTH119
 
     def changes(self) -> list[str]:
-        """Look at all files; return those that are new, gone or different since the last look."""
+        """Return the files that were added, removed or modified since the last call."""
         before = self._known
         self._known = dict(self._scan(before))
         paths = before.keys() | self._known.keys()
@@ -70,7 +66,7 @@ class SourceTree:
     ) -> Iterator[tuple[str, tuple[_State, bytes]]]:
         for path in self._files():
             try:
-                stat = os.stat(path)  # noqa: PTH116 - thousands of files
+                stat = os.stat(path)  # noqa: PTH116 - pathlib is slow for thousands of files
                 state = (stat.st_mtime_ns, stat.st_size, stat.st_ino)
                 known = before.get(path)
                 if known is not None and known[0] == state:
@@ -79,7 +75,7 @@ class SourceTree:
                     with open(path, "rb") as file:  # noqa: PTH123 - as above
                         yield path, (state, hashlib.file_digest(file, "sha256").digest())
             except OSError:
-                continue  # gone meanwhile, or not readable: as if it were not there
+                continue  # An unreadable file counts as removed.
 
     def _files(self) -> Iterator[str]:
         for folder in self.folders:
@@ -101,12 +97,12 @@ def _is_ignored_name(name: str) -> bool:
 
 
 def _is_ignored_directory(root: str, name: str) -> bool:
-    """Whether a folder holds no code of the project: caches, repositories, environments."""
+    """Whether a directory is hidden, a cache or a virtual environment."""
     return _is_ignored_name(name) or os.path.exists(os.path.join(root, name, "pyvenv.cfg"))  # noqa: PTH110, PTH118
 
 
 class SourceWatcher:
-    """Calls `on_change(paths)` on a thread of its own when code has changed and is at rest again."""
+    """Calls `on_change(paths)` on a background thread after each burst of source changes."""
 
     def __init__(self, sources: SourceTree, on_change: Callable[[list[str]], object]) -> None:
         self._sources = sources
@@ -118,7 +114,7 @@ class SourceWatcher:
         self._poll_s = _POLL_S
 
     def open(self) -> str | None:
-        """Begin; what is there now is known. Returns why it has to look every second, if so."""
+        """Start watching. If notifications are unavailable, poll and return the reason."""
         error = self._file_watcher.open()
         if error is not None:
             self._poll_s = _FALLBACK_POLL_S
@@ -127,7 +123,7 @@ class SourceWatcher:
         return error
 
     def close(self) -> None:
-        """End."""
+        """Stop watching."""
         self._file_watcher.close()
         self._closed.set()
         self._dirty.set()
@@ -147,7 +143,7 @@ class SourceWatcher:
                 self._on_change(changed)
 
     def _debounce(self) -> None:
-        """Wait until nothing has changed for a while."""
+        """Wait until file events have stopped for `DEBOUNCE_S`."""
         quiet = 0
         for _ in range(round(_MAX_DEBOUNCE_S / DEBOUNCE_S) * _DEBOUNCE_STEPS):
             self._dirty.clear()

@@ -1,4 +1,4 @@
-"""TODO."""
+"""Decode messages, call the handler and determine the settlements. Used by every pool."""
 
 from __future__ import annotations
 
@@ -38,15 +38,14 @@ CancelReason = Literal["timeout", "drain"]
 Settlements = list[tuple[Lease, Disposition]]
 
 _TEXT_CHARS: Final = 200
-#: Seconds until a message is tried again that we failed to run.
+#: The retry delay after an error in embedq itself.
 _INTERNAL_ERROR_DELAY_S: Final = 5.0
 
 
 class Invocation:
-    """One call of a handler, from the claim to the endings of its messages.
+    """One handler call and its messages.
 
-    Whoever wins `take` settles the messages: the slot when the handler ends, or whoever lost
-    patience with it.
+    A returning handler can race with a timeout or drain. The first caller of `take` settles.
     """
 
     __slots__ = (
@@ -63,17 +62,16 @@ class Invocation:
 
     def __init__(self, leases: Sequence[Lease], deadline: float | None = None) -> None:
         self.leases = leases
-        #: When it has lasted too long (monotonic seconds).
+        #: The monotonic time at which the handler times out.
         self.deadline = deadline
-        #: Why it is to end early, once it is.
         self.cancel_reason: CancelReason | None = None
-        #: Messages that ended without the handler.
+        #: Settlements of the messages that could not be decoded.
         self.undecoded: Settlements = []
         self.batch: Batch[Any] | None = None
         self.deliveries: Sequence[Delivery[Any]] = ()
-        #: How to make a coroutine end early; a thread only has its token.
+        #: Cancels a coroutine or Spark job. A plain thread has only `delivery.cancelled`.
         self.on_cancel: Callable[[], object] | None = None
-        #: Seconds that it has to end once it was told to; None: as all have.
+        #: Seconds allowed after cancellation, or None for the pool's default.
         self.cancel_grace_s: float | None = None
         self._once = threading.Lock()
 
@@ -81,16 +79,16 @@ class Invocation:
     notice_s = property(lambda s: s.cancel_grace_s, lambda s, v: setattr(s, "cancel_grace_s", v))  # TEMP-ALIAS notice_s -> cancel_grace_s  # fmt: skip  # noqa: E501
 
     def take(self) -> bool:
-        """Be the one who settles. True for the first caller only."""
+        """Acquire the right to settle. Only the first caller gets True."""
         return self._once.acquire(blocking=False)
 
     @property
     def taken(self) -> bool:
-        """Whether somebody settles it or has settled it."""
+        """Whether `take` has been called."""
         return self._once.locked()
 
     def cancel(self, cancel_reason: CancelReason) -> None:
-        """Ask the handler to end early, and remember why: it decides what its end means."""
+        """Ask the handler to stop. The reason determines how a later exception is settled."""
         self.cancel_reason = cancel_reason
         for delivery in self.deliveries:
             delivery.cancelled.set(cancel_reason)
@@ -99,7 +97,7 @@ class Invocation:
 
 
 class Runner:
-    """Runs the handler of one consumer. Safe to use from any thread."""
+    """Runs the handler of one consumer. Thread-safe."""
 
     def __init__(
         self,
@@ -127,7 +125,7 @@ class Runner:
     tell = property(lambda s: s.emit, lambda s, v: setattr(s, "emit", v))  # TEMP-ALIAS tell -> emit  # fmt: skip  # noqa: E501
 
     def run(self, invocation: Invocation) -> Settlements:
-        """Call a `def` handler for one message and return how it ended."""
+        """Call a `def` handler and return the settlements."""
         arguments = self.decode_arguments(invocation)
         if arguments is None:
             return invocation.undecoded
@@ -136,7 +134,7 @@ class Runner:
             return self._harness.call(self, invocation, lambda: call(*arguments))
         try:
             value = call(*arguments)
-        except BaseException as error:  # noqa: BLE001 - whatever a handler raises is its message's
+        except BaseException as error:  # noqa: BLE001 - any exception fails the attempt
             return self.raised(invocation, error)
         return self.returned(invocation, value)
 
@@ -160,7 +158,7 @@ class Runner:
             return None, RuntimeError("the handler awaited a cancelled task or future")
 
     def decode_arguments(self, invocation: Invocation) -> tuple[Any, Any] | None:
-        """Decode the messages of a run; None: there is nothing to call the handler with."""
+        """Return (body or batch, delivery), or None if no message could be decoded."""
         if self.spec.batch is not None:
             return self._decode_batch(invocation)
         (lease,) = invocation.leases
@@ -209,7 +207,7 @@ class Runner:
         return delivery
 
     def returned(self, invocation: Invocation, value: object) -> Settlements:
-        """Return the endings of a run whose handler returned."""
+        """Return the settlements after the handler returned `value`."""
         if value is None and invocation.batch is None and not invocation.deliveries:
             self._check_fork()
             return [(invocation.leases[0], ACK)]
@@ -223,13 +221,13 @@ class Runner:
         )
 
     def raised(self, invocation: Invocation, error: BaseException) -> Settlements:
-        """Return the endings of a run whose handler raised."""
+        """Return the settlements after the handler raised `error`."""
         _strip_internal_frames(error)
         self._check_fork(error)
         if invocation.cancel_reason == "drain":
             return self._settlements(invocation, lambda _: RELEASED)
         info = describe_error(error)
-        # Hidden before it is cut: half a secret matches no pattern.
+        # Redact first: a truncated secret might not match its pattern.
         text = f"{info.type}: {safe_redactor(self.backend.redact)(info.message)[:_TEXT_CHARS]}"
         self._emit_for_message(
             invocation, "handler_failed", attempt=_attempt(invocation), error=text
@@ -244,7 +242,7 @@ class Runner:
         )
 
     def abandoned(self, invocation: Invocation, cancel_reason: CancelReason) -> Settlements:
-        """Return the endings of a run that nobody waits for any more."""
+        """Return the settlements for a handler that timed out or was stopped by a drain."""
         if cancel_reason == "drain":
             return self._settlements(invocation, lambda _: RELEASED)
         seconds = self.spec.timeout or 0.0
@@ -253,36 +251,36 @@ class Runner:
         )
 
     def internal_error(self, leases: Sequence[Lease], error: BaseException) -> Settlements:
-        """Return the endings of messages that a defect of ours kept from being handled."""
+        """Report an error in embedq itself and return settlements that retry the messages."""
         with suppress(Exception):  # The messages must be settled even if reporting fails.
-            self.report_error(RuntimeError(f"running a handler failed: {error!r}"[:_TEXT_CHARS]))
+            self.report_error(RuntimeError(f"internal error: {error!r}"[:_TEXT_CHARS]))
         return [(lease, Nack(describe_error(error), _INTERNAL_ERROR_DELAY_S)) for lease in leases]
 
     def check_leases(self, invocation: Invocation) -> None:
-        """Tell a handler whose message is no longer its own: purged, cancelled, settled by id."""
+        """Cancel deliveries whose lease was lost, for example to a purge or `settle_by_id`."""
         for delivery in invocation.deliveries:
             if not delivery.settled and not delivery.lease.is_held:
                 delivery.cancelled.set("lease_lost")
 
     @property
     def needs_monitoring(self) -> bool:
-        """Whether a running handler has to be looked at now and then."""
+        """Whether running handlers need periodic timeout or lease checks."""
         spec = self.spec
         return spec.timeout is not None or self._wants_delivery or spec.batch is not None
 
     def report_timeout(self, invocation: Invocation) -> None:
-        """Tell that a handler has run for too long."""
+        """Emit `handler_timeout`."""
         timeout_s = self.spec.timeout
         self._emit_for_message(
             invocation, "handler_timeout", attempt=_attempt(invocation), timeout_s=timeout_s
         )
 
     def report_stuck(self, invocation: Invocation, thread: str) -> None:
-        """Tell that a handler does not come back."""
+        """Emit `stuck_slot`."""
         self._emit_for_message(invocation, "stuck_slot", thread=thread)
 
     def emit(self, event: str, **fields: object) -> None:
-        """Tell something about this consumer."""
+        """Emit an event with this consumer's queue, group and name."""
         spec = self.spec
         self.backend.events.emit(
             event, times=1, queue=spec.queue, group=spec.group, consumer=spec.name, **fields
@@ -293,10 +291,9 @@ class Runner:
             self.emit(event, id=self.backend.ids.encode(lease.seq), seq=lease.seq, **fields)
 
     def report_error(self, error: Exception) -> bool:
-        """Tell what keeps a consumer from settling or claiming. True: trying again is of no use.
+        """Emit `consumer_error` and return whether the error is permanent.
 
-        A store or a broker that has been closed is the end, and no trouble; a group that an
-        operator has removed is the end, too.
+        A closed or forked broker is permanent but expected, so it is not reported.
         """
         if isinstance(error, StoreClosed | ForkedBroker):
             return True
@@ -310,7 +307,7 @@ class Runner:
     def _settlements(
         self, invocation: Invocation, default: Callable[[Lease], Disposition]
     ) -> Settlements:
-        """Pair the messages with their endings, without those the handler has settled itself."""
+        """Pair each lease with its disposition, omitting those that the handler settled itself."""
         self._check_fork()
         leases = invocation.leases
         if invocation.batch is None:
@@ -327,7 +324,7 @@ class Runner:
         return [*invocation.undecoded, *settlements]
 
     def attempt_info(self, lease: Lease) -> AttemptInfo:
-        """Return what the judge must know about a delivery."""
+        """Return the inputs to the retry decision for `lease`."""
         age_ms = self.backend.now_ms() - lease.message.put_at
         return AttemptInfo(lease.attempt, lease.max_attempts, age_ms / 1000)
 
@@ -339,13 +336,13 @@ class Runner:
         return self.outcomes.raised(error, self.attempt_info(lease))
 
     def _check_fork(self, error: BaseException | None = None) -> None:
-        """End a child that a handler made by fork and that came back from it."""
+        """Exit if this process is a child that the handler forked."""
         if os.getpid() != self._pid:
             exit_forked_child(error)
 
 
 def count_released(settlements: Settlements) -> int:
-    """Count the messages that are given back."""
+    """Count the settlements that release their message."""
     return sum(disposition is RELEASED for _, disposition in settlements)
 
 
@@ -354,13 +351,13 @@ def _attempt(invocation: Invocation) -> int:
 
 
 def _unfinished(value: object) -> str | None:
-    """Say what a handler returned if its work is still to be done: it would be lost silently."""
+    """Describe `value` if it is work that has not run. Acknowledging it would lose that work."""
     if isinstance(value, CoroutineType):
-        value.close()  # else Python warns later, far from here
+        value.close()  # Avoids a "never awaited" warning later.
         return "a coroutine"
     if isinstance(value, GeneratorType | AsyncGeneratorType):
         return "a generator"
-    return "something to await" if hasattr(type(value), "__await__") else None
+    return "an awaitable" if hasattr(type(value), "__await__") else None
 
 
 def _unfinished_error(spec: ConsumerSpec, what: str) -> TypeError:
@@ -370,8 +367,8 @@ def _unfinished_error(spec: ConsumerSpec, what: str) -> TypeError:
             "call it in a loop, or remove the yield"
         )
     return TypeError(
-        f"the handler {spec.name!r} returned {what}, which nobody awaits: await it, and declare "
-        "the handler (and what is wrapped around it) with async def"
+        f"the handler {spec.name!r} returned {what} that was never awaited: await it, and declare "
+        "the handler and its decorators with async def"
     )
 
 
@@ -382,7 +379,7 @@ def _timed_out(disposition: Disposition) -> Disposition:
 
 
 def _strip_internal_frames(error: BaseException) -> None:
-    """Let the traceback start in the handler: people look for their own code in it."""
+    """Make the traceback start in application code."""
     frames: TracebackType | None = error.__traceback__
     while frames is not None and _is_internal_frame(frames):
         frames = frames.tb_next
@@ -396,15 +393,15 @@ def _is_internal_frame(frames: TracebackType) -> bool:
 
 
 def exit_forked_child(error: BaseException | None) -> NoReturn:
-    """Leave the process as a program would that ends here, or with `error`.
+    """Exit with the code that a program would have after returning or raising `error`.
 
-    It is a copy of a worker's thread: nothing may be cleaned up that belongs to the parent.
+    Cleanup handlers are skipped because the resources belong to the parent.
     """
     code = 1
     try:
         requested = _exit_code(error)
         for stream in (sys.stdout, sys.stderr):
-            if stream is not None:  # a daemon may have none
+            if stream is not None:
                 stream.flush()
         code = requested
     finally:

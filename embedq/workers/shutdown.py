@@ -1,4 +1,4 @@
-"""TODO."""
+"""Graceful shutdown: the drain sequence and the handling of SIGTERM and SIGINT."""
 
 from __future__ import annotations
 
@@ -14,11 +14,12 @@ from typing import Any, Final, Protocol, Self
 
 from embedq.workers.timeout_monitor import Notifier
 
-#: Seconds that handlers get to notice that they were cancelled, once the grace is over.
+#: Seconds that handlers have to react to cancellation after the grace period.
 CANCEL_GRACE_S: Final = 0.5
-#: Seconds that what was given up gets to be settled by its crew, before it is done from here.
+#: Seconds that a pool has to settle abandoned messages before the drain does it.
 SETTLE_TIMEOUT_S: Final = 2.0
-#: Seconds between two looks whether all have ended, should nobody tell.
+#: The longest uninterrupted wait. A signal that arrives just before the main thread blocks does
+#: not wake it, so its Python handler runs only when the wait ends.
 _POLL_S: Final = 0.5
 
 
@@ -34,60 +35,64 @@ _masks_before_fork: dict[int, set[int | signal.Signals]] = {}
 
 
 class Pool(Protocol):
-    """What can be drained."""
+    """The interface that a drain needs from thread, task and process pools."""
 
     @property
     def finished(self) -> int:
-        """How many messages have come to their own end."""
+        """The number of messages whose handler has finished."""
         ...
 
     @property
     def released(self) -> int:
-        """How many were given back."""
+        """The number of messages released unfinished."""
         ...
 
     @property
     def stuck(self) -> int:
-        """How many handlers run on although nobody waits for them."""
+        """The number of abandoned handlers that are still running."""
         ...
 
     @property
     def ended(self) -> bool:
-        """Whether nothing of it runs any more."""
+        """Whether the pool has stopped, not counting stuck handlers."""
         ...
 
     @property
     def running(self) -> int:
-        """How many messages are in handlers."""
+        """The number of messages being handled."""
         ...
 
     @property
     def cancel_grace_s(self) -> float:
-        """Seconds that its handlers need to end once they are told to; 0: as all have."""
+        """Seconds that handlers need after cancellation, or 0 for the default."""
         ...
 
     def close(self) -> None:
-        """Claim nothing more."""
+        """Stop claiming messages."""
         ...
 
     def cancel(self) -> None:
-        """Ask what still runs to end early."""
+        """Ask the running handlers to stop."""
         ...
 
     def abandon(self) -> None:
-        """Give back what still runs."""
+        """Stop waiting for the running handlers and release their messages."""
         ...
 
     def release_remaining(self) -> None:
-        """Settle what the crew itself does not."""
+        """Settle, on the calling thread, anything that the pool has left unsettled."""
         ...
 
 
 @dataclass(frozen=True, slots=True)
 class DrainReport:
-    """What came of a drain: messages whose handlers ended in time, messages given back.
+    """The result of a drain.
 
-    `stuck`: handlers that still run although nobody waits for them. They end with the process.
+    Attributes:
+        finished: Messages whose handler finished during the drain.
+        released: Messages returned to the queue without counting an attempt.
+        stuck: Abandoned handlers that are still running.
+        seconds: The duration of the drain.
     """
 
     finished: int
@@ -97,12 +102,12 @@ class DrainReport:
 
     @property
     def is_clean(self) -> bool:
-        """Whether everything that had been started came to its own end."""
+        """Whether no message was released and no handler is stuck."""
         return not self.released and not self.stuck
 
 
 class Drain:
-    """One drain of several crews. `end_grace_period` may be called from any thread."""
+    """One drain of several pools. `end_grace_period` may be called from any thread."""
 
     def __init__(
         self, pools: Sequence[Pool], notifier: Notifier, monotonic: Callable[[], float]
@@ -111,17 +116,17 @@ class Drain:
         self._notifier = notifier
         self._monotonic = monotonic
         self._grace_ended = False
-        # Before anybody hears of the drain: a handler that waits for that may end at once.
+        # Read before `drain_started` is emitted, because a handler may finish in response to it.
         self._finished = sum(pool.finished for pool in pools)
         self._released = sum(pool.released for pool in pools)
 
     def end_grace_period(self) -> None:
-        """End the grace now."""
+        """Stop waiting for handlers to finish."""
         self._grace_ended = True
         self._notifier.notify()
 
     def run(self, grace_s: float) -> DrainReport:
-        """Drain; returns at most `grace_s` and a few seconds later."""
+        """Close, cancel and abandon in turn. Returns within a few seconds after `grace_s`."""
         pools = self._pools
         started = self._monotonic()
         for pool in pools:
@@ -145,7 +150,7 @@ class Drain:
         )
 
     def _wait(self, seconds: float, *, after_grace: bool) -> bool:
-        """Wait for all crews to end. False: the time is over, or somebody is in a hurry."""
+        """Wait for all pools to stop. Return False on timeout or if the grace period is ended."""
         deadline = self._monotonic() + seconds
         while True:
             seen = self._notifier.version
@@ -154,8 +159,6 @@ class Drain:
             remaining = deadline - self._monotonic()
             if remaining <= 0 or (self._grace_ended and not after_grace):
                 return False
-            # Not all of it: a signal that comes right before the main thread falls asleep wakes
-            # nobody, and Python would hear of it at the end of the grace.
             self._notifier.wait(seen, min(remaining, _POLL_S))
 
 
@@ -200,25 +203,23 @@ if hasattr(os, "register_at_fork"):
 
 
 class Signals:
-    """A context in which SIGTERM and SIGINT are collected instead of ending the process.
+    """A context manager that queues SIGTERM and SIGINT instead of terminating the process.
 
-    Only the main thread can set handlers. In another thread nothing is installed, `installed`
-    stays empty and only `stop` ends a wait. A signal that was ignored stays ignored.
-    `on_signal` is called with every signal, in the signal handler: it must not wait for anything.
+    Outside the main thread it installs no handlers, and only `stop` ends a wait. Ignored signals
+    stay ignored. `on_signal` runs inside the signal handler and must not block.
     """
 
     def __init__(self, on_signal: Callable[[], object] | None = None) -> None:
         self._on_signal = on_signal
-        # A signal handler may interrupt the main thread anywhere, even inside this queue: the
-        # put of a SimpleQueue is made for that. A lock or an Event here could deadlock.
+        # SimpleQueue.put is reentrant. A lock or Event could deadlock in a signal handler.
         self._received: SimpleQueue[int | None] = SimpleQueue()
         self._previous: dict[signal.Signals, Any] = {}
-        #: What one of the application's own handlers raised, SystemExit for instance.
+        #: The first exception from one of the application's signal handlers, such as SystemExit.
         self.failure: BaseException | None = None
 
     @property
     def installed(self) -> tuple[signal.Signals, ...]:
-        """The signals that are collected."""
+        """The signals for which a handler is installed."""
         return tuple(self._previous)
 
     def __enter__(self) -> Self:
@@ -226,14 +227,14 @@ class Signals:
         if threading.current_thread() is threading.main_thread():
             for number in SIGNALS:
                 previous = signal.getsignal(number)
-                # None: set by other means than Python, which could not be put back.
+                # None is a handler installed from C, which could not be restored.
                 if previous not in (signal.SIG_IGN, None):
                     self._previous[number] = previous
                     install_handler(number, self._handle)
         return self
 
     def __exit__(self, *_: object) -> None:
-        """Put the former handlers back, except where somebody else has put one meanwhile."""
+        """Restore the previous handlers, unless the application has installed new ones."""
         for number, previous in self._previous.items():
             if signal.getsignal(number) == self._handle:
                 signal.signal(number, previous)
@@ -245,43 +246,41 @@ class Signals:
         self._received.put(number)
         if self._on_signal is not None:
             self._on_signal()
-        # Python's own handler would raise KeyboardInterrupt here: that is what we are instead of.
+        # Chain to the application's handler, but not to the one that raises KeyboardInterrupt.
         if callable(previous) and previous is not signal.default_int_handler:
             try:
                 previous(number, frame)
-            except BaseException as error:  # noqa: BLE001 - raised once all is drained
+            except BaseException as error:  # noqa: BLE001 - re-raised after the drain
                 self.failure = self.failure or error
 
     def stop(self) -> None:
-        """End a wait as a signal would. From any thread."""
+        """Make `wait` return None. Thread-safe."""
         self._received.put(None)
 
     def wait(self) -> int | None:
-        """Wait for a signal and return its number; None: `stop` was called."""
+        """Wait for a signal and return its number, or None if `stop` was called."""
         while True:
-            # Python runs signal handlers only when the main thread is woken, and a signal that
-            # comes right before it falls asleep wakes nobody: hence the look now and then.
             with suppress(Empty):
                 return self._received.get(timeout=_POLL_S)
 
 
 class Drainable(Protocol):
-    """What can be ended (see crews.ConsumerRunner)."""
+    """A component with a graceful shutdown, such as `ConsumerManager`."""
 
     def drain(self, grace_s: float, *, reason: str = "stop") -> DrainReport:
-        """Come to an end within `grace_s` seconds."""
+        """Shut down, allowing `grace_s` seconds for work in progress."""
         ...
 
     def end_grace_period(self) -> None:
-        """End the grace of the drain."""
+        """End the grace period immediately."""
         ...
 
 
 def drain_on_signal(consumers: Drainable, signals: Signals, grace_s: float) -> DrainReport:
-    """Wait for the first signal (or for `stop`), then drain; a second signal ends the grace.
+    """Drain after the first signal or `stop`. A second signal ends the grace period.
 
-    The drain has a thread of its own: the calling one, which gets the signals, stays free.
-    Afterwards it raises what one of the application's own signal handlers raised.
+    The drain runs on another thread so that the caller can keep handling signals. An exception
+    from the application's own signal handler is re-raised afterwards.
     """
     number = signals.wait()
     reason = "stop" if number is None else signal.Signals(number).name

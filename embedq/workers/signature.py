@@ -1,8 +1,4 @@
-"""What a handler asks for: read once from its signature, used for every message.
-
-Knows: which parameter takes the body, the delivery or the batch, and the type of the body.
-Does not know: queues, deliveries themselves, how a body is decoded.
-"""
+"""Inspect a handler's parameters to determine its arguments and body type."""
 
 from __future__ import annotations
 
@@ -22,14 +18,14 @@ from embedq.errors import InvalidOption
 from embedq.payload import resolve_alias, unsupported_type
 
 Role = Literal["body", "delivery", "batch", "bodies"]
-#: Calls the handler with a body (or a batch) and a delivery; what it does not want is left out.
+#: Calls the handler with (body or batch, delivery), omitting arguments that it does not take.
 Call = Callable[[object, object], object]
 
 _EMPTY: Final = Parameter.empty
 _POSITIONAL: Final = (Parameter.POSITIONAL_ONLY, Parameter.POSITIONAL_OR_KEYWORD)
 _VARIADIC: Final = (Parameter.VAR_POSITIONAL, Parameter.VAR_KEYWORD)
 _ANYTHING: Final = (_EMPTY, Any, object)
-#: Our class as an annotation that cannot be evaluated names it, perhaps with `None` as well.
+#: Matches `Delivery` or `Batch`, possibly optional, in an annotation that cannot be evaluated.
 _WRAPPER_ANNOTATION: Final = re.compile(
     r"(?:None\s*\|\s*|(?:\w+\.)*Optional\[)?(?:\w+\.)*(Delivery|Batch)\b(\[)?"
 )
@@ -39,8 +35,7 @@ _WRAPPER_ANNOTATION: Final = re.compile(
 class Signature:
     """How to call a handler.
 
-    `type`: what the body (of a batch: each body) is decoded to, None when nothing is asked for.
-    `wants_delivery`: whether a Delivery has to be made. `takes`: what its main parameter gets.
+    `type` is the annotated body type, or None. `takes` is the role of the main parameter.
     """
 
     call: Call
@@ -51,10 +46,11 @@ class Signature:
 
 
 def read_signature(function: Callable[..., object], *, batch: bool = False) -> Signature:
-    """Read what `function` asks for; `batch` says that it is to get many messages at once.
+    """Inspect a handler. `batch` is true for a `batch=` consumer.
 
-    Raises InvalidOption, naming the parameter, for a handler that cannot be called with a
-    message, whose annotation no body can become, or that is a generator.
+    Raises:
+        InvalidOption: The handler cannot be called with a message, or its body type is
+            unsupported.
     """
     handler_name = describe_handler(function)
     _check_callable(function, handler_name)
@@ -67,8 +63,8 @@ def read_signature(function: Callable[..., object], *, batch: bool = False) -> S
         ) from error
     if parameters and _is_unbound(function, parameters[0].name):
         raise InvalidOption(
-            f"{handler_name} is a method: nobody would give it its {parameters[0].name!r}",
-            hint="register the method of an object: queue.consumer(Mailer().send)",
+            f"{handler_name} is an unbound method, so {parameters[0].name!r} has no value",
+            hint="register a bound method: queue.consumer(Mailer().send)",
         )
     roles = _Roles(handler_name, batch=batch)
     annotations = _annotations_of(function, parameters)
@@ -113,25 +109,24 @@ def _has_forward_ref(annotation: object) -> bool:
 
 
 def is_async(function: Callable[..., object]) -> bool:
-    """Whether calling the handler gives something to await: also for callable objects."""
+    """Whether `function` is a coroutine function, including partials and callable objects."""
     if inspect.iscoroutinefunction(function):
         return True
     return inspect.iscoroutinefunction(_code_of(function))
 
 
 def _code_of(function: Callable[..., object]) -> object:
-    """Return the function that a call of `function` runs, as far as that can be seen."""
+    """Return the function behind partials, static methods and callable objects."""
     inner: Any = function
     while isinstance(inner, functools.partial | staticmethod):
         inner = inner.func if isinstance(inner, functools.partial) else inner.__func__
-    # A class is no callable object: calling it makes an instance.
     if inspect.isroutine(inner) or isinstance(inner, type):
         return inner
     return type(inner).__call__
 
 
 def describe_handler(function: object) -> str:
-    """Return name and place of a handler, for people: `app.ship (app.py:12)`."""
+    """Return a handler's name and location, such as `app.ship (app.py:12)`."""
     inner = inspect.unwrap(function) if callable(function) else function
     name = getattr(inner, "__qualname__", None) or type(inner).__qualname__
     module = getattr(inner, "__module__", None)
@@ -141,7 +136,7 @@ def describe_handler(function: object) -> str:
 
 
 class _Roles:
-    """Which parameter gets what, found one parameter at a time."""
+    """Assigns the body, batch and delivery roles to a handler's parameters."""
 
     def __init__(self, handler_name: str, *, batch: bool) -> None:
         self.by_name: dict[str, Role] = {}
@@ -159,23 +154,23 @@ class _Roles:
         return "delivery" in self.by_name.values()
 
     def assign(self, parameter: Parameter, annotation: object) -> None:
-        """Give a role to the next parameter, or see that it can do without."""
+        """Assign a role to the next parameter, or check that it has a default."""
         name = parameter.name
         if parameter.kind in _VARIADIC:
             return
         argument = _type_argument(annotation, "Delivery")
         if argument is not None or (annotation in _ANYTHING and name == "delivery"):
             if self.wants_delivery:
-                raise self._invalid(name, "asks for the delivery a second time")
+                raise self._invalid(name, "is a second Delivery parameter")
             self.by_name[name] = "delivery"
             self._delivery_type = _EMPTY if argument is None else argument
         elif self.takes is None:
             self._assign_main(name, annotation)
         elif parameter.default is _EMPTY:
-            raise self._invalid(name, "is unknown here: a handler gets the body and the Delivery")
+            raise self._invalid(name, "has no value: handlers get only the body and the Delivery")
 
     def use_variadic(self, parameters: Sequence[Parameter]) -> None:
-        """Let *args take the body, if nothing else does."""
+        """Pass the body to `*args` when no named parameter takes it."""
         for parameter in parameters:
             if parameter.kind is Parameter.VAR_POSITIONAL:
                 self.by_name[parameter.name] = "batch" if self._batch else "body"
@@ -184,7 +179,7 @@ class _Roles:
         argument = _type_argument(annotation, "Batch")
         if argument is not None:
             if not self._batch:
-                hint = "say how many: @queue.consumer(batch=100)"
+                hint = "set a batch size: @queue.consumer(batch=100)"
                 raise self._invalid(name, "is a Batch, but batch= was not given", hint)
             self.by_name[name] = "batch"
             self._set_type(name, argument)
@@ -198,14 +193,14 @@ class _Roles:
             self._set_type(name, typing.get_args(annotation)[0])
         else:
             raise self._invalid(
-                name, "gets many bodies with batch=", "annotate it as Batch[T] or as list[T]"
+                name, "must accept a batch", "annotate it as Batch[T] or as list[T]"
             )
 
     def _set_type(self, name: str, annotation: object) -> None:
         if isinstance(annotation, str):
             raise self._invalid(
                 name,
-                f"has the annotation {annotation!r}, which means nothing when the program runs",
+                f"has the annotation {annotation!r}, which cannot be resolved at run time",
                 "import the type outside `if TYPE_CHECKING:`, and define it at module level",
             )
         if annotation in _ANYTHING or isinstance(annotation, typing.TypeVar):
@@ -214,20 +209,20 @@ class _Roles:
         if unsupported is not None:
             raise self._invalid(
                 name,
-                f"asks for {unsupported}, and no body can become that",
+                f"has the unsupported body type {unsupported}",
                 "use bytes, str, JSON-able types, a dataclass, a msgspec struct or a pydantic "
                 "model",
             )
         self.type = annotation
 
     def check(self) -> None:
-        """Refuse what does not go together; let Delivery[T] say what the body is, if it must."""
+        """Reject invalid combinations. Without a body parameter, use the T of `Delivery[T]`."""
         if self.takes is None and self.wants_delivery:
             self._set_type(next(iter(self.by_name)), self._delivery_type)
         if self._batch and self.wants_delivery:
             name = next(name for name, role in self.by_name.items() if role == "delivery")
             hint = "use batch.deliveries, or the outcomes of Batch itself"
-            raise self._invalid(name, "is one Delivery, but a batch has many", hint)
+            raise self._invalid(name, "cannot be a Delivery in a batch consumer", hint)
 
     def _invalid(self, name: str, what: str, hint: str | None = None) -> InvalidOption:
         return InvalidOption(
@@ -243,26 +238,26 @@ def _check_callable(function: object, handler_name: str) -> None:
     code = _code_of(function)
     if inspect.isgeneratorfunction(code) or inspect.isasyncgenfunction(code):
         raise InvalidOption(
-            f"{handler_name} yields: calling it would run none of its code",
+            f"{handler_name} is a generator function, so calling it would not run its code",
             hint="remove the yield; with batch= a handler gets many messages at once",
         )
     if isinstance(function, type):
         raise InvalidOption(
-            f"{handler_name} is a class: a message would only make an instance of it",
+            f"{handler_name} is a class; expected a function or a callable instance",
             hint="decorate a function, or register an instance that can be called",
         )
 
 
 def _not_callable_hint(function: object) -> str:
     if isinstance(function, str):
-        return "options are given by name: @queue.consumer(group=...)"
+        return "pass options as keywords: @queue.consumer(group=...)"
     if isinstance(function, classmethod):
-        return "register it when the class is complete: queue.consumer(TheClass.the_method)"
+        return "register it after the class definition: queue.consumer(TheClass.the_method)"
     return "decorate a function: @queue.consumer"
 
 
 def _is_unbound(function: Callable[..., object], first: str) -> bool:
-    """Whether a function was decorated inside its class, where it has no object yet."""
+    """Whether `function` is a method that is not bound to an instance."""
     parent = getattr(function, "__qualname__", "").rpartition(".")[0]
     in_class = bool(parent) and not parent.endswith("<locals>")
     return first in {"self", "cls"} and in_class and inspect.isfunction(function)
@@ -279,7 +274,7 @@ def _annotations_of(
         inner = type(inner).__call__
     try:
         hints = typing.get_type_hints(inner, include_extras=True)
-    except Exception:  # noqa: BLE001 - any expression may be an annotation; see one by one
+    except Exception:  # noqa: BLE001 - evaluated individually below
         hints = {}
     namespace = getattr(inner, "__globals__", {})
     found: dict[str, Any] = {}
@@ -294,19 +289,19 @@ def _annotations_of(
 
 
 def _evaluate(text: str, namespace: dict[str, Any]) -> object:
-    # The library's own way to evaluate one annotation is a function that has only this one.
+    # get_type_hints is the only public way to evaluate an annotation string.
     probe = type("probe", (), {"__annotations__": {"it": text}})
     try:
         return typing.get_type_hints(probe, namespace, {}, include_extras=True)["it"]
-    except Exception:  # noqa: BLE001 - as above: it stays a string, and the caller decides
+    except Exception:  # noqa: BLE001 - an annotation can be any expression
         return text
 
 
 def _type_argument(annotation: object, name: str) -> object:
-    """Return what T is if an annotation is our class of this name: X[T], X, X | None.
+    """Return T if `annotation` is embedq's `name[T]`, possibly optional; otherwise None.
 
-    None: it is something else. One that only type checkers can evaluate counts by its name, and
-    is returned as it is if it has a T.
+    The bare class yields `_EMPTY`. An unevaluated string is matched by name, and is returned whole
+    if it has a type argument.
     """
     if isinstance(annotation, str):
         found = _WRAPPER_ANNOTATION.match(annotation)
@@ -331,7 +326,7 @@ def _package(kind: type) -> str:
 def _caller(
     function: Callable[..., object], parameters: Sequence[Parameter], roles: dict[str, Role]
 ) -> Call:
-    """Return a function that puts body and delivery where the handler wants them."""
+    """Return a function that maps body and delivery to the handler's parameters."""
     positional: list[tuple[object, Role | None]] = []
     named: dict[str, Role] = {}
     last = 0
@@ -362,7 +357,7 @@ def _caller(
 
 
 def _fast_call(function: Callable[..., object], wanted: list[str | None]) -> Call | None:
-    """Return a quick call for the handlers that nearly everybody writes."""
+    """Return a low-overhead caller for the most common signatures."""
     if wanted == ["body"]:
         return lambda body, _: function(body)
     if wanted == ["body", "delivery"]:

@@ -1,4 +1,4 @@
-"""TODO."""
+"""Consumer options, their validation, and the registry of a broker's consumers."""
 
 from __future__ import annotations
 
@@ -27,9 +27,9 @@ from embedq.workers.signature import Signature, describe_handler, is_async, read
 
 Duration = str | float | timedelta
 
-#: Threads of one consumer. More of them share one interpreter and only wait for each other.
+#: The maximum number of threads per consumer.
 THREADS_MAX: Final = 1_000
-#: Tasks of one consumer on an event loop.
+#: The maximum number of asyncio tasks per consumer.
 TASKS_MAX: Final = 10_000
 _LINGER_MAX_S: Final = 3600.0
 _AGE_MIN_S: Final = 1.0
@@ -40,9 +40,9 @@ _UNITS: Final = {"B": 1, "KB": 10**3, "MB": 10**6, "GB": 10**9} | {
     "MIB": 1 << 20,
     "GIB": 1 << 30,
 }
-#: Worker processes of one consumer.
+#: The maximum number of worker processes per consumer.
 PROCESSES_MAX: Final = 256
-#: Attempts for which delays are drawn ahead; later ones wait like the last of them.
+#: Attempts beyond this number reuse the last precomputed delay.
 _PRECOMPUTED_DELAYS: Final = 16
 _UNTYPED: Final = (None, object, Any)
 
@@ -50,19 +50,16 @@ _UNTYPED: Final = (None, object, Any)
 _MOVE_HINT = "move it to the top level of a module, where another process can import it"
 
 
-#: Where the harness for Spark is.
+#: Imported by name, because `embedq.spark` is optional and in a higher layer.
 SPARK_HARNESS_MODULE: Final = "embedq.spark.consuming"
 
 
 @dataclass(eq=False, slots=True, kw_only=True)
 class ConsumerSpec:
-    """One consumer. Built by make_spec(), which checks everything.
+    """The validated options of one consumer, built by `make_spec`.
 
-    Times are seconds. `timeout` None: no bound. `batch` None: one message for each call, else at
-    most so many, collected for at most `linger` seconds. `type` is the queue's type of bodies,
-    for a handler that asks for nothing. `retry` None: the queue's policy. `uses_processes`: it runs in
-    worker processes; `max_…`: after how many messages, bytes of memory or seconds one is replaced.
-    `harness`: what surrounds its calls.
+    The fields mirror the arguments of `Queue.consumer`, with durations in seconds and sizes in
+    bytes. `type` is the queue's body type.
     """
 
     queue: str
@@ -88,13 +85,13 @@ class ConsumerSpec:
 
     @property
     def body_type(self) -> object:
-        """What bodies are decoded to: the handler's annotation, else the queue's type."""
+        """The handler's body annotation, or the queue's type if there is none."""
         return self.type if self.signature.type is None else self.signature.type
 
     in_process = property(lambda s: s.uses_processes, lambda s, v: setattr(s, "uses_processes", v))  # TEMP-ALIAS in_process -> uses_processes  # fmt: skip  # noqa: E501
 
     def delays(self) -> tuple[float, ...]:
-        """Draw the seconds to wait after the first attempt failed, after the second, and so on."""
+        """Return retry delays by attempt, for the host to use if a timed-out worker is killed."""
         policy = self.retry or RetryPolicy()
         rng = random.SystemRandom()
         return tuple(policy.delay(attempt, rng) for attempt in range(1, _PRECOMPUTED_DELAYS + 1))
@@ -122,9 +119,11 @@ def make_spec(
     max_age: Duration | None = None,
     spark: Callable[[], Any] | None = None,
 ) -> ConsumerSpec:
-    """Check the options of a consumer and read its function.
+    """Validate a consumer's options and inspect its handler.
 
-    Raises InvalidOption naming the option and the fix, InvalidName for a bad queue or group.
+    Raises:
+        InvalidOption: An option or the handler is invalid.
+        InvalidName: The queue or group name is invalid.
     """
     check_queue_name(queue)
     check_group_name(group)
@@ -170,29 +169,29 @@ def _max_concurrency(signature: Signature, batch: int | None, pool: str | None) 
 
 
 def _check_type(kind: object, queue: str) -> None:
-    """Refuse what would dead-letter every message of a handler that asks for nothing itself."""
+    """Reject a queue type that would dead-letter every message as undecodable."""
     unsupported = None if kind in _UNTYPED else unsupported_type(kind)
     if unsupported is not None:
         raise InvalidOption(
-            f"queue {queue!r} is of the type {unsupported}, and no body can become that",
-            hint="declare the queue with a type that JSON can become, or annotate the handler",
+            f"queue {queue!r} has the unsupported body type {unsupported}",
+            hint="use a type that can be decoded from JSON, or annotate the handler",
             argument="type",
         )
 
 
 def _check_pool(pool: object, *, is_async: bool) -> None:
     if pool not in (None, "thread", "process"):
-        raise _invalid("pool", pool, '"thread" or "process"', "leave it out: def runs on threads")
+        raise _invalid("pool", pool, '"thread" or "process"', "omit pool= to use threads")
     if pool == "thread" and is_async:
-        raise _invalid("pool", pool, "for an async def", "leave it out: it runs on a loop")
+        raise _invalid("pool", pool, '"process" or omitted for an async def', "remove pool=")
 
 
 def _recycling(pool: object, options: Mapping[str, object]) -> dict[str, Any]:
-    """Check after what a worker process is replaced."""
+    """Validate the options that recycle worker processes."""
     given = {name: value for name, value in options.items() if value is not None}
     if given and pool != "process":
         name, value = next(iter(given.items()))
-        raise _invalid(name, value, 'possible without pool="process"')
+        raise _invalid(name, value, 'used with pool="process"')
     found: dict[str, Any] = {}
     if "max_messages" in given:
         _check_int("max_messages", given["max_messages"], 1, 1_000_000_000)
@@ -200,7 +199,7 @@ def _recycling(pool: object, options: Mapping[str, object]) -> dict[str, Any]:
     if "max_rss" in given:
         found["max_rss"] = _parse_size("max_rss", given["max_rss"])
     if "max_age" in given:
-        seconds = parse_duration(given["max_age"], "max_age")  # type: ignore[arg-type]  # it checks
+        seconds = parse_duration(given["max_age"], "max_age")  # type: ignore[arg-type]
         if seconds < _AGE_MIN_S:
             raise _invalid("max_age", given["max_age"], f"{_AGE_MIN_S:g} seconds or more")
         found["max_age"] = seconds
@@ -208,8 +207,8 @@ def _recycling(pool: object, options: Mapping[str, object]) -> dict[str, Any]:
 
 
 def _parse_size(argument: str, value: object) -> int:
-    """Return a size in bytes: a whole number, or a text like "500MB" or "2GiB"."""
-    expected = 'a number of bytes, or a text like "500MB"'
+    """Parse a byte count or a string such as "500MB" or "2GiB"."""
+    expected = 'a number of bytes or a string such as "500MB"'
     if type(value) is int:
         size = value
     elif isinstance(value, str) and (found := _SIZE.fullmatch(value)) is not None:
@@ -217,7 +216,7 @@ def _parse_size(argument: str, value: object) -> int:
     else:
         raise _invalid(argument, value, expected)
     if size < _RSS_MIN:
-        raise _invalid(argument, value, f"{_RSS_MIN >> 20} MiB or more: Python alone needs some")
+        raise _invalid(argument, value, f"at least {_RSS_MIN >> 20} MiB")
     return size
 
 
@@ -226,7 +225,8 @@ def _timeout(value: Duration | None) -> float | None:
         return None
     seconds = parse_duration(value, "timeout")
     if not 0 < seconds <= LIMITS.delay_max_s:
-        raise _invalid("timeout", value, "a time that passes", "None lets a handler run for ever")
+        expected = f"positive and at most {LIMITS.delay_max_s:g} seconds"
+        raise _invalid("timeout", value, expected, "use None for no timeout")
     return seconds
 
 
@@ -234,7 +234,7 @@ def _linger(value: Duration | None, batch: int | None) -> float:
     if value is None:
         return 0.0
     if batch is None:
-        raise _invalid("linger", value, "possible without batch=", "add batch=100")
+        raise _invalid("linger", value, "used with batch=", "add batch=100")
     seconds = parse_duration(value, "linger")
     if seconds > _LINGER_MAX_S:
         raise _invalid("linger", value, f"at most {_LINGER_MAX_S:g} seconds")
@@ -243,7 +243,7 @@ def _linger(value: Duration | None, batch: int | None) -> float:
 
 def _check_int(argument: str, value: object, low: int, high: int) -> None:
     if type(value) is not int or not low <= value <= high:
-        raise _invalid(argument, value, f"a whole number from {low} to {high}")
+        raise _invalid(argument, value, f"an integer from {low} to {high}")
 
 
 def _check_retry(value: object) -> None:
@@ -253,7 +253,7 @@ def _check_retry(value: object) -> None:
 
 def _check_name(value: object) -> None:
     if value is not None and (not isinstance(value, str) or not value):
-        raise _invalid("name", value, "a text", "leave it out to use the function's name")
+        raise _invalid("name", value, "a non-empty str", "omit it to use the function's name")
 
 
 def _check_bool(argument: str, value: object) -> None:
@@ -265,7 +265,7 @@ def _invalid(
     argument: str, value: object, expected: str, hint: str | None = None
 ) -> InvalidOption:
     return InvalidOption(
-        f"consumer({argument}={short_repr(value)}): it is not {expected}",
+        f"consumer option {argument} must be {expected}, got {short_repr(value)}",
         hint=hint,
         argument=argument,
     )
@@ -279,31 +279,33 @@ def _name_of(function: Callable[..., object]) -> str:
 
 
 class Service(Protocol):
-    """What runs beside the consumers of a broker. Neither call may take long, or fail."""
+    """A component that starts and stops with the consumers.
+
+    Its methods must not block or raise.
+    """
 
     def start(self) -> None:
-        """Begin, in the background: the consumers run."""
+        """Start in the background. Called after the consumers have started."""
         ...
 
     def stop(self) -> None:
-        """End: the consumers are about to be drained."""
+        """Stop. Called before the consumers are drained."""
         ...
 
 
 class Consumers:
-    """All registered consumers of a broker. Safe to use from any thread."""
+    """The registry of a broker's consumers, services and hooks. Thread-safe."""
 
     _all: ClassVar[weakref.WeakSet[Consumers]] = weakref.WeakSet()
 
     @classmethod
     def instances(cls) -> list[Consumers]:
-        """Return the consumers of all brokers of this process."""
+        """Return the registries of all brokers in this process."""
         return list(cls._all)
 
     def __init__(self, redact: Callable[[], Redact | None] = lambda: None) -> None:
-        #: What hides secrets in texts of errors, as the broker's settings say.
+        #: Returns the broker's `redact` setting.
         self.redact = redact
-        #: What starts and stops with them.
         self.services: list[Service] = []
         self.hooks = Hooks()
         self._all.add(self)
@@ -313,12 +315,10 @@ class Consumers:
     companions = property(lambda s: s.services, lambda s, v: setattr(s, "services", v))  # TEMP-ALIAS companions -> services  # fmt: skip  # noqa: E501
 
     def add(self, spec: ConsumerSpec) -> list[ConsumerSpec]:
-        """Register a consumer; the same function again takes the place of the earlier one.
+        """Register a consumer, and return earlier registrations of the handler that it replaces.
 
-        Returns those whose place it takes.
-
-        Raises DuplicateConsumer for a second, different function in a group, unless both say
-        compete=True.
+        Raises:
+            DuplicateConsumer: The group has another handler, and not both set `compete=True`.
         """
         with self._lock:
             members = self._by_group.setdefault((spec.queue, spec.group), [])
@@ -337,15 +337,16 @@ class Consumers:
             return previous
 
     def keep(self, queues: Collection[str]) -> None:
-        """Forget the consumers of all other queues."""
+        """Remove the consumers of all queues except `queues`."""
         with self._lock:
             kept = {key: specs for key, specs in self._by_group.items() if key[0] in queues}
             self._by_group = kept
 
     def move_to_processes(self, number: int) -> None:
-        """Let each consumer run in so many worker processes, whatever it says itself.
+        """Run every consumer in `number` worker processes, overriding its own options.
 
-        Raises InvalidOption for a handler that another process cannot find by its name.
+        Raises:
+            InvalidOption: A handler is not importable or uses Spark.
         """
         _check_int("processes", number, 1, PROCESSES_MAX)
         with self._lock:
@@ -364,7 +365,6 @@ class Consumers:
                 ]
 
     def __iter__(self) -> Iterator[ConsumerSpec]:
-        """Go through the consumers in the order of registration of their groups."""
         with self._lock:
             specs = [spec for members in self._by_group.values() for spec in members]
         return iter(specs)
@@ -398,10 +398,10 @@ def _is_same_handler(one: Callable[..., object], other: Callable[..., object]) -
 def _duplicate(spec: ConsumerSpec, other: ConsumerSpec) -> DuplicateConsumer:
     hint = None
     if spec.compete != other.compete:
-        hint = "both consumers must say compete=True to share the messages"
+        hint = "set compete=True on both consumers to share the messages"
     return DuplicateConsumer(
-        f"the group {spec.group!r} of queue {spec.queue!r} has the consumer "
-        f"{describe_handler(other.function)} already; {describe_handler(spec.function)} is another one",
+        f"group {spec.group!r} of queue {spec.queue!r} already has the consumer "
+        f"{describe_handler(other.function)}; cannot add {describe_handler(spec.function)}",
         hint=hint,
         queue=spec.queue,
         group=spec.group,
@@ -409,7 +409,7 @@ def _duplicate(spec: ConsumerSpec, other: ConsumerSpec) -> DuplicateConsumer:
 
 
 class HandlerReference(NamedTuple):
-    """Where a consumer is declared. `name` tells consumers of one function apart."""
+    """Identifies a consumer so that a worker process can import it."""
 
     module: str
     qualname: str
@@ -425,19 +425,19 @@ class HandlerReference(NamedTuple):
 def reference_to(
     function: Callable[..., object], queue: str, group: str, name: str
 ) -> HandlerReference:
-    """Return where a function is. Raises InvalidOption for one that has no name to find it by."""
+    """Return a reference to a handler, or raise InvalidOption if it is not importable."""
     module = getattr(function, "__module__", None)
     qualname = getattr(function, "__qualname__", None)
     what = describe_handler(function)
     if not module or not qualname:
         raise _not_importable(
-            f"{what} is no plain function", f"write a def that calls it, and {_MOVE_HINT}"
+            f"{what} is not a plain function", f"write a def that calls it, and {_MOVE_HINT}"
         )
     if "<lambda>" in qualname:
         raise _not_importable(f"{what} is a lambda", f"write a def, and {_MOVE_HINT}")
     if "<locals>" in qualname:
-        hint = f"{_MOVE_HINT}; a decorator of it has to use functools.wraps"
-        raise _not_importable(f"{what} is made inside another function", hint)
+        hint = f"{_MOVE_HINT}; decorators must use functools.wraps"
+        raise _not_importable(f"{what} is a nested function", hint)
     if module == "__main__" and not _main_is_importable():
         raise _not_importable(
             f"{what} was typed into an interactive session", "put it into a file"
@@ -448,11 +448,10 @@ def reference_to(
 
 
 def _main_is_importable() -> bool:
-    """Whether another process can run what this one was started with."""
     main = sys.modules["__main__"]
     if getattr(main, "__spec__", None) is not None:
         return True
-    return os.path.exists(getattr(main, "__file__", None) or "")  # noqa: PTH110 - "" is nothing
+    return os.path.exists(getattr(main, "__file__", None) or "")  # noqa: PTH110
 
 
 def _not_importable(what: str, hint: str) -> InvalidOption:
@@ -464,39 +463,44 @@ def _not_importable(what: str, hint: str) -> InvalidOption:
 
 
 class Harness(Protocol):
-    """Calls the handlers of one consumer. Every method may be called from several threads."""
+    """Wraps the handler calls of one consumer; implemented for Spark. Must be thread-safe."""
 
     def adapt(self, function: Callable[..., object]) -> Callable[..., object]:
-        """Return what is to be called with body and delivery in the place of `function`."""
+        """Return the function to call with the body and delivery in place of `function`."""
         ...
 
     def call(self, runner: Any, invocation: Any, handler: Callable[[], object], /) -> list[Any]:  # noqa: ANN401
-        """Call the handler and return how its messages end. Raises nothing of the handler's."""
+        """Call `handler` for a `Runner` and its `Invocation`, and return the settlements.
+
+        Exceptions from the handler must not propagate.
+        """
         ...
 
     @property
     def cancel_grace_s(self) -> float:
-        """Seconds that a cancelled handler gets to end."""
+        """Seconds that a handler has to stop after cancellation."""
         ...
 
 
 def spark_harness(factory: object, function: object, pool: object) -> Harness | None:
-    """Return the harness for `consumer(spark=factory)`; None without one.
+    """Return the harness for `consumer(spark=factory)`, or None without a factory.
 
-    Raises InvalidOption for what cannot be, MissingExtra without PySpark.
+    Raises:
+        InvalidOption: The options cannot be combined with Spark.
+        MissingExtra: PySpark is not installed.
     """
     if factory is None:
         return None
     if not callable(factory) or isinstance(factory, type):
         raise InvalidOption(
-            f"consumer(spark={short_repr(factory)}): it is not a function that returns a session",
-            hint="write spark=lambda: embedq.spark.session('jobs'), or name such a function",
+            f"spark must be a function that returns a session, got {short_repr(factory)}",
+            hint="write spark=lambda: embedq.spark.session('jobs')",
             argument="spark",
         )
     if pool == "process":
         raise InvalidOption(
-            "consumer(spark=…, pool='process'): Spark jobs are started on threads of the driver",
-            hint="leave out pool=: Spark has processes of its own for the work",
+            "spark= cannot be combined with pool='process': jobs run on threads of the driver",
+            hint="remove pool=; Spark distributes the work itself",
             argument="pool",
         )
     if callable(function) and is_async(function):

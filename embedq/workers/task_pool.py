@@ -1,4 +1,8 @@
-"""TODO."""
+"""Run an `async def` consumer as tasks on an event loop.
+
+A dispatcher task settles finished messages together with the next claim. Private methods of
+`TaskPool` run on the loop's thread; public ones may be called from any thread.
+"""
 
 from __future__ import annotations
 
@@ -21,11 +25,11 @@ from embedq.workers.supervision import (
 from embedq.workers.thread_pool import CANCEL_GRACE_S, running_loop
 from embedq.workers.timeout_monitor import Notifier
 
-#: Seconds without an answer after which a loop counts as blocked by a handler.
+#: Seconds without a response after which the loop is reported as blocked.
 BLOCKED_S: Final = 5.0
 _RECOVERY_S: Final = 0.25
 _STACK_FRAMES: Final = 12
-#: Seconds after which a loop whose tasks were all cancelled is not about to end.
+#: If the loop still runs this long after the dispatcher was cancelled, it is not shutting down.
 _TEARDOWN_S: Final = 1.0
 
 
@@ -54,7 +58,7 @@ class TaskPool:
         self._probe = _LoopProbe(loop)
 
     def start(self) -> None:
-        """Start the pump. From any thread."""
+        """Start the dispatcher."""
         self._call_on_loop(self._start_dispatcher)
 
     def _start_dispatcher(self) -> None:
@@ -66,24 +70,24 @@ class TaskPool:
 
     @property
     def busy(self) -> bool:
-        """Whether handlers run."""
+        """Whether any handler is running."""
         return bool(self._tasks)
 
     @property
     def running(self) -> int:
-        """How many messages are in handlers."""
+        """The number of messages being handled."""
         return len(self._tasks)
 
     def is_current_handler(self) -> bool:
-        """Whether this is called in one of its handlers."""
+        """Whether the caller is one of this pool's handlers."""
         return self.uses_current_loop() and asyncio.current_task() in self._tasks.values()
 
     def uses_current_loop(self) -> bool:
-        """Whether its handlers run on the loop that runs on this thread."""
+        """Whether this pool runs on the calling thread's event loop."""
         return running_loop() is self._loop and not self.ended
 
     async def _dispatch(self) -> None:
-        assert self._wakeup is not None  # noqa: S101 - set by _begin
+        assert self._wakeup is not None  # noqa: S101 - set by _start_dispatcher
         try:
             while not (self.closed and not self._tasks and not self._done):
                 try:
@@ -103,7 +107,7 @@ class TaskPool:
         finally:
             if self._claiming is not None:
                 self._claiming.cancel()
-            # Cancelled from outside it leaves something behind, for give_back().
+            # After an external cancellation, `release_remaining` settles what is left.
             self.ended = not self._tasks and not self._done
             self.notifier.notify()
 
@@ -113,9 +117,11 @@ class TaskPool:
         await asyncio.sleep(_RECOVERY_S)
 
     def _report_cancelled(self) -> None:
-        """Tell that the pump was cancelled on a loop that goes on: nobody would notice."""
+        """Report that the consumer has stopped although its loop is still running."""
         if not self.closed:
-            self.runner.emit("consumer_error", error="its task was cancelled from outside")
+            self.runner.emit(
+                "consumer_error", error="the application cancelled the consumer's task"
+            )
 
     def _free_slots(self) -> int:
         return self.spec.concurrency - len(self._tasks)
@@ -130,7 +136,7 @@ class TaskPool:
         self._launch(leases)
 
     async def _claim(self, free: int) -> None:
-        """Wait for messages beside the pump, which settles meanwhile."""
+        """Wait for messages in a separate task, so that the dispatcher can keep settling."""
         try:
             self._launch(await self._settle_and_claim([], free, None))
         except Exception as error:  # noqa: BLE001 - the dispatcher claims again
@@ -146,7 +152,7 @@ class TaskPool:
     async def _settle_and_claim(
         self, settlements: Settlements, limit: int, timeout: float | None
     ) -> Sequence[Lease]:
-        """Settle and claim; what fails for a while is tried again until it is done."""
+        """Settle and claim, retrying transient errors."""
         backoff = None
         while True:
             try:
@@ -158,7 +164,7 @@ class TaskPool:
                     return result.leases
                 await self.backend.asettle(settlements)
                 return ()
-            except Exception as error:  # noqa: BLE001 - told; the pump must survive it
+            except Exception as error:  # noqa: BLE001 - reported by Backoff
                 backoff = backoff or Backoff(self.runner)
                 delay = backoff.next_delay(error, closed=self.closed)
             if delay is None:
@@ -187,10 +193,10 @@ class TaskPool:
     async def _handle(self, invocation: Invocation) -> None:
         try:
             settlements = await self._run(invocation)
-        except BaseException as error:  # noqa: BLE001 - a defect must not cost the slot or the loop
+        except BaseException as error:  # noqa: BLE001 - the slot and the loop must survive
             settlements = self.runner.internal_error(invocation.leases, error)
         if not invocation.take():
-            self.stuck -= 1  # it was given up, and has come back after all
+            self.stuck -= 1  # An abandoned handler has finally returned.
             return
         del self._tasks[invocation]
         self._complete(settlements)
@@ -216,9 +222,9 @@ class TaskPool:
             if invocation.cancel_reason == "timeout":
                 return runner.abandoned(invocation, "timeout")
             if invocation.cancel_reason is None and not self._is_torn_down():
-                # For nothing it would come again at once, and for ever.
+                # Count the attempt: a release would redeliver the message in an endless loop.
                 return runner.raised(invocation, RuntimeError("the handler's task was cancelled"))
-            # Cancelled by a drain, or by a loop that is about to close: not the message's fault.
+            # A drain or loop shutdown does not count as an attempt.
             invocation.cancel_reason = "drain"
             return runner.raised(invocation, cancelled)
         finally:
@@ -229,7 +235,7 @@ class TaskPool:
         return runner.returned(invocation, value)
 
     def _is_torn_down(self) -> bool:
-        """Whether somebody cancels all tasks of the loop, the pump with them."""
+        """Whether the dispatcher was cancelled too, as happens when the loop shuts down."""
         dispatcher = self._dispatcher
         return dispatcher is None or dispatcher.done() or dispatcher.cancelling() > 0
 
@@ -249,7 +255,7 @@ class TaskPool:
         self._loop.call_later(CANCEL_GRACE_S, self._abandon_task, invocation, "timeout")
 
     def _abandon_task(self, invocation: Invocation, cancel_reason: CancelReason) -> None:
-        """Settle what a task is at and wait for it no longer."""
+        """Settle a task's message and stop waiting for the task."""
         if invocation not in self._tasks or not invocation.take():
             return
         del self._tasks[invocation]
@@ -259,7 +265,7 @@ class TaskPool:
         self._complete(settlements)
 
     def check(self, now: float) -> None:
-        """Tell if a handler blocks the loop, and who lost a lease. Called by the watch."""
+        """Detect lost leases and a blocked loop. Called by the timeout monitor."""
         if self.runner.needs_monitoring:
             for invocation in list(self._tasks):
                 self.runner.check_leases(invocation)
@@ -268,14 +274,14 @@ class TaskPool:
             self.runner.emit("loop_blocked", seconds=BLOCKED_S, stack=stack)
 
     def _is_blocked_by_another(self) -> bool:
-        """Whether the loop is held by a handler of another consumer, which tells of itself."""
+        """Whether another consumer's handler blocks the loop. That consumer reports it."""
         task = asyncio.current_task(self._loop)
         if task is None or task in list(self._tasks.values()):
             return False
         return getattr(task.get_coro(), "cr_code", None) is TaskPool._handle.__code__
 
     def close(self) -> None:
-        """Claim nothing more; the pump ends when all tasks have ended and are settled."""
+        """Stop claiming. The dispatcher exits once all tasks have finished and are settled."""
         self._call_on_loop(self._close)
 
     def _close(self) -> None:
@@ -285,7 +291,7 @@ class TaskPool:
         self._wake()
 
     def cancel(self) -> None:
-        """Cancel the tasks that still run."""
+        """Cancel the running tasks."""
         self._call_on_loop(self._cancel)
 
     def _cancel(self) -> None:
@@ -295,7 +301,7 @@ class TaskPool:
                 task.cancel()
 
     def abandon(self) -> None:
-        """Give back what is still being handled, and wait for it no longer."""
+        """Stop waiting for the running tasks and release their messages."""
         self._call_on_loop(self._abandon)
 
     def _abandon(self) -> None:
@@ -303,7 +309,7 @@ class TaskPool:
             self._abandon_task(invocation, "drain")
 
     def release_remaining(self) -> None:
-        """Settle from this thread what a blocked or closed loop cannot. The last resort."""
+        """Settle on the calling thread, because the loop is blocked or closed."""
         settlements: Settlements = []
         for invocation in list(self._tasks):
             if invocation.take():
@@ -321,11 +327,11 @@ class TaskPool:
             self._loop.call_soon_threadsafe(function)
         except RuntimeError:
             self.closed = True
-            self.release_remaining()  # the loop is closed: nobody else will
+            self.release_remaining()  # The loop is closed.
 
 
 class _LoopProbe:
-    """Whether a loop still answers."""
+    """Detects an unresponsive event loop."""
 
     def __init__(self, loop: asyncio.AbstractEventLoop) -> None:
         self.thread = threading.current_thread()
@@ -334,11 +340,11 @@ class _LoopProbe:
         self._reported = False
 
     def check(self, now: float) -> str | None:
-        """Ask the loop; return the stack of its thread, once, when it has not answered in time."""
+        """Ping the loop. If a ping is overdue, return the stack of the loop's thread once."""
         if self._ping_sent_at is None:
             self._ping_sent_at = now
             self._reported = False
-            with suppress(RuntimeError):  # it is closed
+            with suppress(RuntimeError):  # The loop is closed.
                 self._loop.call_soon_threadsafe(self._pong)
         elif now - self._ping_sent_at >= BLOCKED_S and not self._reported:
             self._reported = True
@@ -352,7 +358,7 @@ class _LoopProbe:
 
 
 class LoopThread:
-    """An event loop on a thread of its own, for consumers of a program without one."""
+    """A background event loop for applications that do not provide one."""
 
     def __init__(self) -> None:
         self.loop = asyncio.new_event_loop()
@@ -383,7 +389,7 @@ class LoopThread:
         self.loop.run_until_complete(asyncio.wait_for(coroutine, CANCEL_GRACE_S))
 
     def stop(self, timeout: float) -> bool:
-        """End the loop and its thread; False: a handler blocks it, and it was left alone."""
+        """Stop the loop. Return False if a handler still blocks it after `timeout`."""
         self._stopping = True
         with suppress(RuntimeError):  # The loop is already closed.
             self.loop.call_soon_threadsafe(self.loop.stop)

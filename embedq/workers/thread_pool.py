@@ -1,4 +1,4 @@
-"""TODO."""
+"""Run a consumer on threads. Each thread settles a message together with its next claim."""
 
 from __future__ import annotations
 
@@ -20,14 +20,14 @@ from embedq.workers.supervision import (
 )
 from embedq.workers.timeout_monitor import Notifier
 
-#: Seconds that a handler with a Delivery has to notice that it was cancelled.
+#: Seconds that a handler with a Delivery has to react to its timeout.
 CANCEL_GRACE_S: Final = 1.0
-#: Threads of one consumer that may be stuck before slots are no longer replaced.
+#: A consumer with more stuck threads than this stops replacing them.
 STUCK_MAX: Final = 100
 
 
 class Slot:
-    """One thread of a consumer, and what it is at."""
+    """One consumer thread and its current invocation."""
 
     __slots__ = ("claimer", "invocation", "thread")
 
@@ -41,7 +41,7 @@ class Slot:
 
 
 class ThreadPool:
-    """The slots of one consumer. `loop`: where the coroutines of an async batch handler run."""
+    """The threads of one consumer. For an async batch handler, they run coroutines on `loop`."""
 
     def __init__(
         self, runner: Runner, notifier: Notifier, loop: asyncio.AbstractEventLoop | None = None
@@ -50,7 +50,6 @@ class ThreadPool:
         self.spec = runner.spec
         self.backend: Backend = runner.backend
         self.notifier = notifier
-        #: Messages whose handlers have ended, and messages given back unfinished.
         self.finished = 0
         self.released = 0
         self.stuck = 0
@@ -84,39 +83,39 @@ class ThreadPool:
         try:
             slot.thread.start()
         except BaseException:
-            self._slots.remove(slot)  # nobody would ever take it out again
+            self._slots.remove(slot)
             raise
 
     @property
     def closed(self) -> bool:
-        """Whether nothing more is claimed."""
+        """Whether the pool has stopped claiming."""
         return self._closing.is_set()
 
     @property
     def busy(self) -> bool:
-        """Whether a handler runs."""
+        """Whether any handler is running."""
         return any(slot.invocation is not None for slot in list(self._slots))
 
     @property
     def running(self) -> int:
-        """How many messages are in handlers."""
+        """The number of messages being handled."""
         runs = [slot.invocation for slot in list(self._slots)]
         return sum(len(invocation.leases) for invocation in runs if invocation is not None)
 
     @property
     def ended(self) -> bool:
-        """Whether all slots have ended; stuck ones do not count."""
+        """Whether all threads have exited, not counting stuck ones."""
         return not self._slots
 
     def is_current_handler(self) -> bool:
-        """Whether this thread runs one of its handlers."""
+        """Whether the caller is one of this pool's handlers."""
         current = threading.current_thread()
         return any(
             slot.thread is current and slot.invocation is not None for slot in list(self._slots)
         )
 
     def uses_current_loop(self) -> bool:
-        """Whether its handlers run on the loop that runs on this thread."""
+        """Whether this pool's handlers run on the calling thread's event loop."""
         return self._loop is not None and running_loop() is self._loop and not self.ended
 
     def _work(self, slot: Slot) -> None:
@@ -131,9 +130,9 @@ class ThreadPool:
                 elif leases:
                     settlements = self._handle(slot, leases)
                     if slot.invocation is None:
-                        return  # it was given up, and another thread has taken its place
+                        return  # This thread was abandoned and has been replaced.
                     slot.invocation = None
-        except BaseException as error:  # noqa: BLE001 - see _lost
+        except BaseException as error:  # noqa: BLE001 - the thread is replaced
             self._replace_failed(slot, settlements, error)
         else:
             self._exit_slot(slot, settlements)
@@ -149,9 +148,9 @@ class ThreadPool:
             self.notifier.notify()
 
     def _replace_failed(self, slot: Slot, settlements: Settlements, error: BaseException) -> None:
-        """Go on without a thread that was ended beside its handler.
+        """Replace a thread that raised outside its handler.
 
-        Libraries end what takes too long with an exception in its thread, and may be too late.
+        For example, a timeout library can inject an exception after the handler has returned.
         """
         with suppress(Exception):  # The replacement matters more than the report.
             self.runner.report_error(RuntimeError(f"consumer thread failed with {error!r}"))
@@ -166,7 +165,7 @@ class ThreadPool:
         self._exit_slot(slot, settlements)
 
     def _handle(self, slot: Slot, leases: Sequence[Lease]) -> Settlements:
-        """Run the handler. The slot has no run afterwards if it was given up meanwhile."""
+        """Run the handler. Clears `slot.invocation` if the call was abandoned meanwhile."""
         timeout = self.spec.timeout
         deadline = None if timeout is None else self.backend.monotonic() + timeout
         invocation = Invocation(leases, deadline)
@@ -176,11 +175,11 @@ class ThreadPool:
         if self._needs_monitoring:
             self.notifier.wake_monitor()
         context = contextvars.copy_context()
-        # A context for each message: what a handler sets there must not reach the next one.
+        # The copied context keeps one message's context variables from reaching the next.
         work = self.runner.run if self._loop is None else self._run_on_loop
         try:
             settlements = context.run(work, invocation)
-        except BaseException as error:  # noqa: BLE001 - a defect of ours must not cost the slot
+        except BaseException as error:  # noqa: BLE001 - the thread must survive
             settlements = self.runner.internal_error(leases, error)
         if not invocation.take():
             slot.invocation = None
@@ -217,16 +216,13 @@ class ThreadPool:
         return self.runner.returned(invocation, value)
 
     def _next(self, slot: Slot, settlements: Settlements) -> Sequence[Lease]:
-        """Settle `settlements` and wait for the next messages; empty when the crew is closed."""
+        """Settle, then wait for the next messages. Returns none once the pool is closed."""
         if self.spec.batch is None:
             return slot.claimer.settle_and_claim(settlements, 1)
         return slot.claimer.claim_batch(settlements, self.spec.batch)
 
     def check(self, now: float) -> None:
-        """End what has run for longer than its timeout, in two steps; see who lost a lease.
-
-        Called by the watch.
-        """
+        """Detect lost leases, and cancel and later abandon handlers that have timed out."""
         for slot in list(self._slots):
             invocation = slot.invocation
             if invocation is None:
@@ -250,7 +246,7 @@ class ThreadPool:
     def _abandon_slot(
         self, slot: Slot, invocation: Invocation, cancel_reason: CancelReason
     ) -> bool:
-        """Settle what a slot is at and go on without its thread. False: it has just ended."""
+        """Settle a slot's messages and replace its thread. Return False if it just finished."""
         settlements = self.runner.abandoned(
             invocation, cancel_reason
         )  # If this raises, the next check tries again.
@@ -269,13 +265,13 @@ class ThreadPool:
         return True
 
     def _replace(self, stuck: int) -> None:
-        """Start a thread in the place of one that was given up, unless too many were."""
-        error = RuntimeError(f"{stuck} threads are stuck, and the last ones are not replaced")
+        """Start a replacement for an abandoned thread, unless too many are stuck."""
+        error = RuntimeError(f"{stuck} threads are stuck; no more will be replaced")
         if stuck <= STUCK_MAX:
             try:
                 with self._lock:
                     self._add_slot()
-            except RuntimeError as start_error:  # the system gives no more threads
+            except RuntimeError as start_error:  # The system's thread limit is reached.
                 error = start_error
             else:
                 self.runner.emit("slot_replaced", stuck=stuck)
@@ -283,33 +279,32 @@ class ThreadPool:
         self.runner.report_error(error)
 
     def _stuck_thread_returned(self) -> None:
-        """A thread that was given up has returned after all: it ends here."""
         with self._lock:
             self.stuck -= 1
 
     def close(self) -> None:
-        """Claim nothing more; slots end when their handlers do."""
+        """Stop claiming. Each thread exits when its handler returns."""
         self._closing.set()
         with self._lock:
             waiters = [slot.claimer.waiter for slot in self._slots]
         self.backend.cancel_wait(*waiters)
 
     def cancel(self) -> None:
-        """Ask the handlers that still run to end early."""
+        """Ask the running handlers to stop."""
         for slot in list(self._slots):
             invocation = slot.invocation
             if invocation is not None and invocation.cancel_reason is None:
                 invocation.cancel("drain")
 
     def abandon(self) -> None:
-        """Give back what is still being handled, and wait for it no longer."""
+        """Stop waiting for the running handlers and release their messages."""
         for slot in list(self._slots):
             invocation = slot.invocation
             if invocation is not None:
                 self._abandon_slot(slot, invocation, "drain")
 
     def release_remaining(self) -> None:
-        """Nothing is left: `abandon` has settled what the slots were at."""
+        """Do nothing: `abandon` has already settled everything."""
 
 
 def running_loop() -> asyncio.AbstractEventLoop | None:

@@ -1,4 +1,7 @@
-"""TODO."""
+"""The thread that detects handler timeouts, lost leases and blocked event loops.
+
+It sleeps indefinitely while no handler is running, so idle consumers use no CPU.
+"""
 
 from __future__ import annotations
 
@@ -17,34 +20,33 @@ _TICK_S: Final = (0.02, 0.5)
 
 
 class Notifier:
-    """Rung when a slot ends. Safe to use from any thread."""
+    """Lets pools wake a waiting drain or the timeout monitor. Thread-safe."""
 
     def __init__(self) -> None:
         self._changed = threading.Condition()
         self._version = 0
         self._waiting = 0
         self._monitor_wakeup = threading.Event()
-        #: The watch sleeps until somebody starts something it has to look at.
         self.monitor_idle = False
 
     def notify(self) -> None:
-        """Wake whoever waits for a change."""
+        """Wake all callers of `wait`."""
         with self._changed:
             self._version += 1
             self._changed.notify_all()
 
     def notify_if_waiting(self) -> None:
-        """Do the same, for callers that come by with every message."""
+        """Like `notify`, but cheap enough to call for every message."""
         if self._waiting:
             self.notify()
 
     @property
     def version(self) -> int:
-        """How often it was rung: read it before looking, then wait for more."""
+        """The notification count. Read it before checking a condition, then pass it to `wait`."""
         return self._version
 
     def wait(self, seen: int, timeout: float | None) -> bool:
-        """Wait until it was rung more than `seen` times; False: `timeout` seconds are over."""
+        """Wait until `version` differs from `seen`. Return False on timeout."""
         with self._changed:
             self._waiting += 1
             try:
@@ -53,36 +55,36 @@ class Notifier:
                 self._waiting -= 1
 
     def wake_monitor(self) -> None:
-        """Let the watch look, should it sleep. Costs next to nothing if it does not."""
+        """Wake the monitor if it is idle."""
         if self.monitor_idle:
             self.monitor_idle = False
             self._monitor_wakeup.set()
 
     def monitor_sleep(self, timeout: float | None) -> None:
-        """Sleep, as the watch, until woken or for `timeout` seconds."""
+        """Block the monitor until it is woken or `timeout` seconds have passed."""
         self._monitor_wakeup.wait(timeout)
         self._monitor_wakeup.clear()
 
     def interrupt_monitor(self) -> None:
-        """Wake the watch for the last time."""
+        """Wake the monitor even if it is not idle."""
         self._monitor_wakeup.set()
 
 
 class Monitored(Protocol):
-    """What the watch looks at."""
+    """A pool that the monitor checks."""
 
     @property
     def busy(self) -> bool:
-        """Whether there may be anything to find."""
+        """Whether any handler is running."""
         ...
 
     def check(self, now: float) -> None:
-        """Look, at `now` (monotonic seconds)."""
+        """Check the running handlers at monotonic time `now`."""
         ...
 
 
 class TimeoutMonitor:
-    """Looks at crews while they are busy."""
+    """Checks pools periodically while they are busy."""
 
     def __init__(self, notifier: Notifier, monotonic: Callable[[], float]) -> None:
         self._notifier = notifier
@@ -93,7 +95,7 @@ class TimeoutMonitor:
         self._thread: threading.Thread | None = None
 
     def add(self, pool: Monitored, timeout: float | None) -> None:
-        """Look at one more; a tenth of its shortest timeout is how often."""
+        """Monitor a pool. The check interval is about a tenth of the shortest timeout."""
         self._pools.append(pool)
         if timeout is not None:
             self._tick = max(_TICK_S[0], min(self._tick, timeout / 10))
@@ -104,7 +106,7 @@ class TimeoutMonitor:
     def _run(self) -> None:
         while not self._stopping:
             self._notifier.monitor_idle = True
-            # After it said so: who starts something now either is seen here or sees that.
+            # The flag is set first: a handler that starts now is either seen here or wakes us.
             if not any(pool.busy for pool in self._pools):
                 self._notifier.monitor_sleep(None)
             self._notifier.monitor_idle = False
@@ -112,16 +114,16 @@ class TimeoutMonitor:
             self.check_all()
 
     def check_all(self) -> None:
-        """Look at everything once."""
+        """Check every pool once."""
         now = self._monotonic()
         for pool in list(self._pools):
             try:
                 pool.check(now)
-            except Exception:  # noqa: BLE001 - logged; it must not hide the others
-                _log.exception("the watch could not look at a consumer: %r", pool)
+            except Exception:  # noqa: BLE001 - the other pools must still be checked
+                _log.exception("timeout check failed for %r", pool)
 
     def stop(self) -> None:
-        """End the thread."""
+        """Stop the thread and wait for it."""
         self._stopping = True
         self._notifier.interrupt_monitor()
         if self._thread is not None:

@@ -1,4 +1,4 @@
-"""TODO."""
+"""Detect whether the current process is a worker, without importing the worker machinery."""
 
 from __future__ import annotations
 
@@ -6,16 +6,15 @@ import sys
 from typing import TYPE_CHECKING, Final
 
 if TYPE_CHECKING:
-    from embedq.ipc.remote import RemoteDesk
+    from embedq.ipc.client.engine import RemoteEngine
 
-#: The exit code of a worker whose program opens a broker while it is imported.
+#: The exit code of a worker whose program opens a broker at import time.
 EXIT_UNGUARDED: Final = 72
-#: How the names of worker processes begin.
 WORKER_NAME_PREFIX: Final = "embedq-worker-"
 
 
 def is_worker() -> bool:
-    """Whether this process was started to run handlers; true while it still imports them."""
+    """Whether this is a worker process, including while it imports the application."""
     multiprocessing = sys.modules.get("multiprocessing.process")
     return multiprocessing is not None and str(multiprocessing.current_process().name).startswith(
         WORKER_NAME_PREFIX
@@ -23,22 +22,22 @@ def is_worker() -> bool:
 
 
 def exit_if_importing() -> None:
-    """End a worker process that would open a broker although it still imports its handlers.
+    """Exit if a worker process opens a broker while it imports the application.
 
-    Its program starts again in every worker: it would put its messages again and again. No
-    exception and no traceback: the application says once what is wrong (pool.py).
+    The program lacks a `__main__` guard, so every worker would repeat its puts. The pool reports
+    this once, based on the exit code.
     """
     if CURRENT_WORKER.backend is None and is_worker():
         raise SystemExit(EXIT_UNGUARDED)
 
 
 class _WorkerContext:
-    """The desk of a worker process, for the handlers that put and get themselves."""
+    """Holds the worker's connection, which its handlers share for their own broker calls."""
 
     desk = property(lambda s: s.backend, lambda s, v: setattr(s, "backend", v))  # TEMP-ALIAS desk -> backend  # fmt: skip  # noqa: E501
 
     def __init__(self) -> None:
-        self.backend: RemoteDesk | None = None
+        self.backend: RemoteEngine | None = None
 
 
 CURRENT_WORKER: Final = _WorkerContext()

@@ -1,4 +1,9 @@
-"""TODO."""
+"""The code that runs in a worker process: import the handler, connect, and handle messages.
+
+SIGTERM stops the worker after its current message. SIGUSR2 times out or interrupts the handler,
+depending on `WorkerStatus.action`. SIGINT is ignored, because Ctrl-C reaches every process in the
+terminal and the application coordinates the shutdown.
+"""
 
 from __future__ import annotations
 
@@ -21,9 +26,8 @@ from typing import TYPE_CHECKING, Final, NamedTuple
 from embedq.broker.dispositions import RELEASED
 from embedq.broker.state import Lease, Waiter
 from embedq.errors import EmbedqError
-from embedq.ipc.handles import RemoteGroup
-from embedq.ipc.remote import RemoteDesk
-from embedq.ipc.traffic import Fetch
+from embedq.ipc.client.engine import Fetch, RemoteEngine
+from embedq.ipc.client.handles import RemoteGroup
 from embedq.workers.claims import Claimer
 from embedq.workers.process_tree import SubprocessCleanup, descendants, resident_bytes, send_signal
 from embedq.workers.runner import Invocation, Runner, Settlements, count_released
@@ -44,29 +48,26 @@ from embedq.workers.worker_status import (
 if TYPE_CHECKING:
     import asyncio
 
-#: Seconds that an orphan has to finish the message in work.
+#: Seconds that a worker has to finish its message after the application has died.
 ORPHAN_GRACE_S: Final = 4.0
-#: Exit codes beside 0, here.UNGUARDED and those of signals.
 EXIT_STARTUP_FAILED: Final = 70
 EXIT_ORPHANED: Final = 71
-#: Seconds to find a host at the start.
 CONNECT_TIMEOUT_S: Final = 10.0
-#: Seconds to tell the last things.
 _FLUSH_TIMEOUT_S: Final = 1.0
 
 
-#: Seconds of work that are fetched ahead.
+#: A worker prefetches about this many seconds of work.
 PREFETCH_S: Final = 0.02
-#: Messages that are asked for at once, at most.
+#: The maximum number of messages per claim.
 PREFETCH_MAX: Final = 512
-#: From how many messages in AHEAD_S on half of them are fetched while the others are handled.
+#: From this prefetch size, one half is fetched while the other half is handled.
 _PIPELINE_MIN: Final = 32
-#: How much one batch changes what is known of the pace.
+#: The weight of a new sample in the moving average of handler durations.
 _SMOOTHING: Final = 0.3
 
 
 class WorkerConfig(NamedTuple):
-    """What a worker is told at its start. `max_…`: when it asks to be replaced."""
+    """The startup arguments of a worker. `max_messages` and `max_rss` trigger recycling."""
 
     path: str
     reference: HandlerReference
@@ -79,9 +80,10 @@ class WorkerConfig(NamedTuple):
 
 
 class WorkerChannels(NamedTuple):
-    """What connects a worker with the process that watches over it.
+    """The channels from a worker to its pool.
 
-    `pipe`: notes to it, and its end. `crash_log`: what faulthandler writes. `cells`: see Board.
+    `pipe` carries notifications and closes when the application dies. `crash_log` receives
+    faulthandler output. `cells` is the memory behind `WorkerStatus`.
     """
 
     pipe: Connection
@@ -89,22 +91,23 @@ class WorkerChannels(NamedTuple):
     cells: MutableSequence[float]
 
 
-class WorkerBackend(RemoteDesk):
-    """The connection of a worker, which its handlers use, too."""
+class WorkerBackend(RemoteEngine):
+    """A worker's connection to the host."""
 
     def announce(self) -> None:
-        """Tell nobody: the application knows."""
+        """Do nothing: the application emits the startup events."""
 
 
 def main(config: WorkerConfig, channels: WorkerChannels) -> None:
-    """Run a worker process to its end."""
+    """Run a worker process until it is stopped."""
     signal.signal(signal.SIGINT, signal.SIG_IGN)
-    signal.pthread_sigmask(signal.SIG_UNBLOCK, {signal.SIGINT})  # blocked by seat.py until here
+    # The pool blocked it before spawning.
+    signal.pthread_sigmask(signal.SIG_UNBLOCK, {signal.SIGINT})
     faulthandler.enable(channels.crash_log.fileno())
     sender = NotificationSender(channels.pipe)
     try:
         worker = Worker(config, channels, sender)
-    except BaseException as error:  # noqa: BLE001 - told by the application
+    except BaseException as error:  # noqa: BLE001 - reported to the application
         unguarded = isinstance(error, SystemExit) and error.code == EXIT_UNGUARDED
         if not unguarded:
             sender.send(Notification("refused", _format_startup_error(error)))
@@ -114,7 +117,7 @@ def main(config: WorkerConfig, channels: WorkerChannels) -> None:
 
 
 class Worker:
-    """A worker process that is connected and has its handler."""
+    """A connected worker process with its handler loaded."""
 
     def __init__(
         self, config: WorkerConfig, channels: WorkerChannels, sender: NotificationSender
@@ -143,15 +146,15 @@ class Worker:
             config.path,
             name=config.name,
             session=config.session,
-            boss=config.parent_session,
-            patience_s=None,
+            supervisor=config.parent_session,
+            host_timeout=None,
         )
         backend.redact = consumers.redact()
         backend.events = WorkerEvents(self._sender)
         backend.events.hide = backend.redact
         return backend
 
-    def _make_executor(self, spec: ConsumerSpec, backend: RemoteDesk) -> SerialExecutor:
+    def _make_executor(self, spec: ConsumerSpec, backend: RemoteEngine) -> SerialExecutor:
         group = backend.group(backend.declare(spec.queue, {}), spec.group)
         if spec.retry is not None:
             group.max_attempts_override = spec.retry.stored_max_attempts
@@ -163,7 +166,7 @@ class Worker:
         return SerialExecutor(runner, group, backend, progress, after_chunk=self._check_recycling)
 
     def run(self) -> None:
-        """Handle messages until told to end, or until the application is gone."""
+        """Handle messages until the worker is stopped or the application dies."""
         supervised_thread(self._monitor_parent, "embedq-parent-monitor").start()
         self._sender.send(Notification("ready"))
         try:
@@ -175,7 +178,7 @@ class Worker:
             self._sender.close(_FLUSH_TIMEOUT_S)
 
     def _on_sigterm(self, _signal: int, _frame: FrameType | None) -> None:
-        if self._executor.timed_out:  # it has swallowed the exception
+        if self._executor.timed_out:  # The handler has suppressed HandlerTimeout.
             self._executor.interrupt()
         self._executor.close()
 
@@ -186,18 +189,18 @@ class Worker:
             self._executor.expire()
 
     def _monitor_parent(self) -> None:
-        """Wait for the end of the application: its pipe breaks when it dies."""
+        """Wait until the application dies, which closes the pipe, and then exit."""
         with suppress(EOFError, OSError):
             while True:
                 self._pipe.recv_bytes()
         self._executor.close()
-        # A handler that has not ended by then is given back by the host, as that of any worker.
+        # If the handler is still running after this, the host recovers its message.
         self._timer.wait(ORPHAN_GRACE_S)
         send_signal(descendants([os.getpid()]), signal.SIGKILL)
         os._exit(EXIT_ORPHANED)
 
     def _check_recycling(self) -> None:
-        """Ask to be replaced, once, when there is a reason to. After each batch of messages."""
+        """Request a replacement, once, when a recycling limit is reached."""
         reason = None if self._recycle_requested else self._recycle_reason()
         if reason is not None:
             self._recycle_requested = True
@@ -228,17 +231,14 @@ class NoHandler(EmbedqError):
 
 
 class LoadedConsumer(NamedTuple):
-    """A consumer, and all those of its broker."""
+    """A consumer and the registry that contains it."""
 
     spec: ConsumerSpec
     consumers: Consumers
 
 
 def load_consumer(reference: HandlerReference) -> LoadedConsumer:
-    """Import the module of a consumer and return what was registered there.
-
-    Raises NoHandler; whatever the module raises.
-    """
+    """Import a handler's module and return its consumer, or raise NoHandler."""
     importlib.import_module(reference.module)
     for consumers in Consumers.instances():
         for spec in consumers:
@@ -254,7 +254,7 @@ def load_consumer(reference: HandlerReference) -> LoadedConsumer:
 def _matches(spec: ConsumerSpec, reference: HandlerReference) -> bool:
     function = spec.function
     module = getattr(function, "__module__", None)
-    if module == "__mp_main__":  # what another process sees of a program's own file
+    if module == "__mp_main__":  # The name of the main module in a spawned process.
         module = "__main__"
     found = (module, getattr(function, "__qualname__", None))
     where = (spec.queue, spec.group, spec.name, spec.ordinal)
@@ -262,21 +262,21 @@ def _matches(spec: ConsumerSpec, reference: HandlerReference) -> bool:
 
 
 class ProgressRecorder:
-    """Where a worker notes what it is at."""
+    """Records progress in shared memory, which the pool and the host can read after a crash."""
 
-    def __init__(self, backend: RemoteDesk, status: WorkerStatus) -> None:
+    def __init__(self, backend: RemoteEngine, status: WorkerStatus) -> None:
         self._backend = backend
         self._status = status
 
     def started(self, leases: Sequence[Lease], deadline: float | None) -> None:
-        """A handler is about to get these messages; it must end by then."""
+        """Record that the handler is about to receive these messages."""
         self._backend.started(*leases)
         self._status.busy = len(leases)
         if deadline is not None:
             self._status.deadline = deadline
 
     def ended(self, settlements: Settlements) -> None:
-        """A handler has ended, and so its messages will."""
+        """Record the handler's outcome before it is sent to the host."""
         status = self._status
         status.deadline = 0.0
         status.busy = 0
@@ -287,16 +287,18 @@ class ProgressRecorder:
 
 
 class SerialExecutor:
-    """Runs the handler of one consumer on the thread that calls `serve`.
+    """Runs one handler call at a time on the thread that calls `serve`.
 
-    `after_chunk` is called there after each batch of messages, before they are settled.
+    Fast handlers get prefetched messages. Each start is recorded first, so a crash does not count
+    against messages that were only prefetched. `after_chunk` is called after each claimed chunk
+    has been handled and before it is settled.
     """
 
     def __init__(
         self,
         runner: Runner,
         group: RemoteGroup,
-        backend: RemoteDesk,
+        backend: RemoteEngine,
         progress: ProgressRecorder,
         *,
         after_chunk: Callable[[], object] = lambda: None,
@@ -331,7 +333,7 @@ class SerialExecutor:
         """Handle messages until `close`."""
         with ExitStack() as stack:
             if self._is_async:
-                import asyncio  # noqa: PLC0415  # most handlers are none
+                import asyncio  # noqa: PLC0415 - only async consumers load it
 
                 self._loop = stack.enter_context(asyncio.Runner()).get_loop()
             settlements: Settlements = []
@@ -342,13 +344,13 @@ class SerialExecutor:
             self._shut_down(settlements)
 
     def _next(self, settlements: Settlements) -> Sequence[Lease]:
-        """Settle what has ended, and return the next messages; those after them may be fetched."""
+        """Settle finished messages and return the next chunk, possibly prefetching another."""
         if self.spec.batch is not None:
             return self._claimer.claim_batch(settlements, self.spec.batch)
         limit, pipelined = self._prefetch_plan()
         fetch, self._fetch = self._fetch, None
         leases = () if fetch is None else self._finish_prefetch(fetch)
-        requested = 0 if fetch is None else fetch.most
+        requested = 0 if fetch is None else fetch.limit
         if not leases:
             requested = limit
             leases, settlements = self._claimer.settle_and_claim(settlements, limit), []
@@ -359,10 +361,7 @@ class SerialExecutor:
         return leases
 
     def _prefetch_plan(self) -> tuple[int, bool]:
-        """Return how many messages to ask for, and whether others are fetched meanwhile.
-
-        As many as are done in AHEAD_S, and one of what is slow.
-        """
+        """Return the claim size and whether to fetch the following chunk in parallel."""
         duration = self._duration_s
         if duration is None:
             return 1, False
@@ -392,7 +391,7 @@ class SerialExecutor:
     def _record_duration(self, seconds: float) -> None:
         duration = self._duration_s
         if duration is None or seconds > duration:
-            self._duration_s = seconds  # slower: nothing may wait behind it
+            self._duration_s = seconds  # Shrink the prefetch immediately on a slowdown.
         else:
             self._duration_s = duration + _SMOOTHING * (seconds - duration)
 
@@ -404,7 +403,7 @@ class SerialExecutor:
         invocation = Invocation(leases, deadline)
         try:
             return self._interruptible(invocation)
-        except (HandlerTimeout, WorkerStopped):  # it struck just behind the handler
+        except (HandlerTimeout, WorkerStopped):  # Raised just after the handler returned.
             self._invocation = None
             return self.runner.abandoned(invocation, invocation.cancel_reason or "drain")
         finally:
@@ -416,14 +415,14 @@ class SerialExecutor:
         self._subprocesses.terminate(self.backend.monotonic() - self._started_at)
 
     def _interruptible(self, invocation: Invocation) -> Settlements:
-        """Call the handler. From here on exceptions may strike anywhere, until there is no run."""
+        """Call the handler. Signal handlers can raise anywhere while `_invocation` is set."""
         context = contextvars.copy_context()
         self._invocation = invocation
         try:
             return context.run(self._run_async if self._is_async else self.runner.run, invocation)
         except (HandlerTimeout, WorkerStopped):
             raise
-        except BaseException as error:  # noqa: BLE001 - a defect of ours must not end the worker
+        except BaseException as error:  # noqa: BLE001 - the worker must survive
             return self.runner.internal_error(invocation.leases, error)
         finally:
             self._invocation = None
@@ -450,7 +449,7 @@ class SerialExecutor:
         return self.runner.returned(invocation, value)
 
     def expire(self) -> None:
-        """End the handler that runs, as its time is over. On its own thread: raises in it."""
+        """Time out the running handler. Called from a signal handler, so it can raise in it."""
         invocation = self._invocation
         if (
             invocation is None
@@ -459,7 +458,7 @@ class SerialExecutor:
         ):
             return
         if self.backend.monotonic() < invocation.deadline:
-            return  # the one that was meant has ended, and this is the next one
+            return  # The signal was meant for the previous message.
         self.runner.report_timeout(invocation)
         invocation.cancel("timeout")
         self._terminate_subprocesses()
@@ -468,7 +467,7 @@ class SerialExecutor:
             raise HandlerTimeout(f"the handler ran for longer than {seconds:g} seconds")
 
     def interrupt(self) -> None:
-        """End the handler that runs: the worker has to go. On its own thread: raises in it."""
+        """Interrupt the running handler and stop. Called from a signal handler."""
         self.close()
         invocation = self._invocation
         if invocation is None:
@@ -482,26 +481,26 @@ class SerialExecutor:
             if self.timed_out:
                 seconds = self.spec.timeout or 0.0
                 raise RepeatedTimeout(
-                    f"the handler ran for longer than {seconds:g} seconds, twice"
+                    f"the handler ran for longer than {seconds:g} seconds and ignored the timeout"
                 )
             raise WorkerStopped("the worker process is being stopped")
 
     @property
     def timed_out(self) -> bool:
-        """Whether the handler that runs was told that its time is over."""
+        """Whether the running handler has already been timed out."""
         invocation = self._invocation
         return invocation is not None and invocation.cancel_reason == "timeout"
 
     def close(self) -> None:
-        """Claim nothing more; `serve` returns after the handler that runs. From any thread."""
+        """Stop claiming; `serve` returns after the current handler. Thread-safe."""
         self.closed = True
         self.backend.cancel_wait(self._waiter)
 
     def _start_prefetch(self, settlements: Settlements, limit: int) -> Fetch | None:
-        """Settle, and let the messages after the next ones come meanwhile."""
+        """Send a settle-and-claim request without waiting for the response."""
         try:
             return self.backend.fetch(self._group, settlements, limit)
-        except Exception as error:  # noqa: BLE001 - as below
+        except Exception as error:  # noqa: BLE001 - reported, then retried
             if self.runner.report_error(error):
                 self.closed = True
             else:
@@ -509,17 +508,17 @@ class SerialExecutor:
             return None
 
     def _finish_prefetch(self, fetch: Fetch) -> Sequence[Lease]:
-        """Return what has come; what it was to settle is settled, in this way or another."""
+        """Return the prefetched messages. If the request failed, retry its settlements."""
         try:
             return fetch.result()
-        except Exception as error:  # noqa: BLE001 - as below
+        except Exception as error:  # noqa: BLE001 - reported, then retried
             if self.runner.report_error(error):
                 self.closed = True
                 return ()
             return self._claimer.settle_and_claim(fetch.pairs, 0)
 
     def _shut_down(self, settlements: Settlements) -> None:
-        """Settle the last messages, and give back what was fetched and not begun."""
+        """Settle the last messages and release the prefetched ones."""
         fetch, self._fetch = self._fetch, None
         unstarted = () if fetch is None else self._finish_prefetch(fetch)
         self.released += len(unstarted)
@@ -529,18 +528,18 @@ class SerialExecutor:
 
 
 class HandlerTimeout(TimeoutError):
-    """Raised in a handler whose time is over. People see a Timeout, whatever ends the handler."""
+    """Raised in a handler that has timed out. Recorded as `Timeout`, as in the other pools."""
 
     __module__ = "builtins"
     __qualname__ = "Timeout"
 
 
 class WorkerStopped(BaseException):
-    """Raised in a handler whose worker has to go; the message is given back."""
+    """Raised in a handler when its worker must stop. The message is released."""
 
 
 class RepeatedTimeout(WorkerStopped):
-    """Raised in a handler that has swallowed its HandlerTimeout. The same for people."""
+    """Raised in a handler that suppressed `HandlerTimeout`. Also recorded as `Timeout`."""
 
     __module__ = "builtins"
     __qualname__ = "Timeout"

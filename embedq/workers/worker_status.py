@@ -1,4 +1,4 @@
-"""TODO."""
+"""How a worker reports to its pool: counters in shared memory and notifications over a pipe."""
 
 from __future__ import annotations
 
@@ -14,38 +14,38 @@ import msgspec
 from embedq.catalogue import CATALOGUE, COUNTED
 from embedq.clock import SystemClock
 from embedq.events import Listener, Notice, check_listener
-from embedq.ipc.hearing import RemoteEvents
+from embedq.ipc.client.engine import RemoteEvents
 from embedq.workers.supervision import (
     supervised_thread,
 )
 
-#: How many numbers there are.
+#: The number of values in `WorkerStatus`.
 CELLS: Final = 5
 _DEADLINE, _BUSY, _FINISHED, _RELEASED, _ACTION = range(CELLS)
 
 
 _log = logging.getLogger("embedq.workers")
 
-#: Notes that may wait while the other side does not read; more are dropped.
+#: The maximum number of unsent notifications. Further ones are dropped.
 BACKLOG: Final = 1_000
 
 
 class SignalAction(IntEnum):
-    """What a worker is to do when it gets SIGUSR2."""
+    """The meaning of SIGUSR2 for a worker."""
 
     EXPIRE = 0
     INTERRUPT = 1
 
 
 class WorkerStatus:
-    """The numbers of one worker. Each has one writer; reading and writing them never waits."""
+    """A worker's counters, readable even if it is blocked or dead. Each has a single writer."""
 
     def __init__(self, cells: MutableSequence[float]) -> None:
         self.cells = cells
 
     @property
     def deadline(self) -> float:
-        """When the handler that runs must end (monotonic seconds); 0.0: at no certain time."""
+        """The monotonic deadline of the running handler, or 0.0 if there is none."""
         return self.cells[_DEADLINE]
 
     @deadline.setter
@@ -54,7 +54,7 @@ class WorkerStatus:
 
     @property
     def busy(self) -> int:
-        """How many messages a handler has now."""
+        """The number of messages being handled."""
         return int(self.cells[_BUSY])
 
     @busy.setter
@@ -63,7 +63,7 @@ class WorkerStatus:
 
     @property
     def finished(self) -> int:
-        """How many messages have come to an end here."""
+        """The number of messages whose handler has finished."""
         return int(self.cells[_FINISHED])
 
     @finished.setter
@@ -72,7 +72,7 @@ class WorkerStatus:
 
     @property
     def released(self) -> int:
-        """How many were given back."""
+        """The number of messages released unfinished."""
         return int(self.cells[_RELEASED])
 
     @released.setter
@@ -90,10 +90,10 @@ class WorkerStatus:
 
 
 class Notification(msgspec.Struct, frozen=True, array_like=True):
-    """What a worker tells.
+    """A message from a worker to its pool.
 
-    `kind`: "ready", "event", "recycle" (it wants to be replaced), "refused" (it cannot start) or
-    "ended". `text` is the event's name, or the reason.
+    `kind` is "ready", "event", "log", "recycle" or "refused" (startup failed). `text` is the event
+    name, the log message or the reason.
     """
 
     kind: str
@@ -102,25 +102,24 @@ class Notification(msgspec.Struct, frozen=True, array_like=True):
 
 
 class NotificationSender:
-    """Sends notes, on a thread of its own: whoever tells something never waits."""
+    """Sends notifications from a background thread, so that a full pipe never blocks a handler."""
 
     def __init__(self, pipe: Connection) -> None:
         self._pipe = pipe
         self._pending: queue.SimpleQueue[Notification | None] = queue.SimpleQueue()
-        #: Notes that were dropped, as too many waited.
         self.dropped = 0
         self._thread = supervised_thread(self._send_all, "embedq-reports")
         self._thread.start()
 
     def send(self, notification: Notification) -> None:
-        """Tell something, unless too much waits already. From any thread."""
+        """Queue a notification, or drop it if the backlog is full. Thread-safe."""
         if self._pending.qsize() >= BACKLOG:
             self.dropped += 1
         else:
             self._pending.put(notification)
 
     def close(self, timeout: float) -> None:
-        """Wait until all has been sent, but not for longer than `timeout` seconds."""
+        """Wait up to `timeout` seconds for the backlog to be sent."""
         self._pending.put(None)
         self._thread.join(timeout)
 
@@ -129,18 +128,18 @@ class NotificationSender:
             try:
                 data = msgspec.msgpack.encode(notification, enc_hook=str)
             except (TypeError, ValueError) as error:
-                _log.warning("%s cannot be told: %s", notification.kind, error)
+                _log.warning("cannot encode worker notification %r: %s", notification.kind, error)
                 continue
             try:
                 self._pipe.send_bytes(data)
             except OSError:
-                return  # nobody watches over this worker any more
+                return  # The application has exited.
 
 
 class WorkerEvents(RemoteEvents):
-    """The hub of a worker: its application counts, logs and hears what happens here.
+    """Forwards a worker's events to the application, which counts and logs them.
 
-    Whoever listens in the application's module listens there, so nobody is called in a worker.
+    Listeners are not called here: the same module has registered them in the application.
     """
 
     def __init__(self, sender: NotificationSender) -> None:
@@ -148,16 +147,13 @@ class WorkerEvents(RemoteEvents):
         self._sender = sender
 
     def wanted(self, name: str) -> bool:
-        """Whether the application has to be told."""
+        """Whether the event is forwarded."""
         return CATALOGUE[name].level != COUNTED
 
     def on(self, name: str, listener: Listener, *, queue: str | None = None) -> Callable[[], None]:
-        """Check what is asked; nobody is called here. Raises InvalidOption."""
+        """Validate the arguments without registering the listener."""
         check_listener(name, listener, queue)
         return lambda: None
-
-    def hear(self, notice: Notice) -> None:
-        """The host was not asked for anything."""
 
     def _enqueue(self, notice: Notice) -> None:
         fields = self._redact(notice).fields

@@ -11,9 +11,9 @@ import pytest
 from embedq.broker.engine import Engine
 from embedq.broker.host import open_engine
 from embedq.broker.state import GroupState, QueueState
-from embedq.ipc.remote import RemoteDesk
-from embedq.ipc.server import Server
-from embedq.ipc.verbs import served
+from embedq.ipc.client.engine import RemoteEngine
+from embedq.ipc.host.server import Server
+from embedq.ipc.rpc import rpc_handlers
 from embedq.message import AttemptRecord
 from embedq.policy import RetryPolicy
 from embedq.storage.rows import DeadRow
@@ -33,12 +33,12 @@ class ConsumerEnv:
 
     def __init__(self, path: Path | None = None) -> None:
         self.engine: Engine = open_engine(":memory:" if path is None else path)
-        self.backend: Engine | RemoteDesk = self.engine
+        self.backend: Engine | RemoteEngine = self.engine
         self.server: Server | None = None
         if path is not None:
-            self.server = Server(self.engine, path, verbs=served(self.engine.admin))
+            self.server = Server(self.engine, path, verbs=rpc_handlers(self.engine.admin))
             self.server.start()
-            self.backend = RemoteDesk(path)
+            self.backend = RemoteEngine(path)
             self.backend.open(TIMEOUT_S)
         self.queue: QueueState = self.engine.queue("orders")
         self.group: GroupState = self.engine.group(self.queue)

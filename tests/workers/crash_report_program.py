@@ -16,7 +16,7 @@ import threading
 from collections.abc import Callable
 
 from embedq import Broker
-from embedq.storage.lastwords import LastWords
+from embedq.storage.crashlog import CrashLog
 
 PATH, KIND, HOW, VARIANT = sys.argv[1:5]
 SMALL_STACK = 512 * 1024
@@ -87,7 +87,7 @@ handlers: dict[str, Callable[..., object]] = {"thread": handle, "async": ahandle
 if VARIANT == "faulthandler":
     faulthandler.enable()
 elif VARIANT == "planted":
-    LastWords.listen = lambda self: "kept"  # type: ignore[method-assign]
+    CrashLog.listen = lambda self: "kept"  # type: ignore[method-assign]
 elif VARIANT == "two":
     first = Broker(f"{PATH}.first.db")
     first.queue("orders", str).consumer(handle)

@@ -16,7 +16,7 @@ import pytest
 from embedq import Broker
 from embedq.errors import UsageError
 from embedq.events import Notice
-from embedq.ipc.marks import Marks
+from embedq.ipc.progress import ProgressTable
 from embedq.lifecycle import Outcome
 from tests.workers.process_app import App, until
 
@@ -105,7 +105,7 @@ def test_a_worker_that_does_not_note_what_it_has_done_is_noticed(tmp_path: Path)
         folder.mkdir()
         with App(folder, QUICK, NO_PROGRESS_RECORD) as app:
             starts = starts_after_a_kill(app)
-        assert Marks.end.__name__ == "end", "the fault is in this process, too"
+        assert ProgressTable.end.__name__ == "end", "the fault is in this process, too"
         if any(starts[number] == 2 for number in range(1, 6)):
             return
     pytest.fail("the planted fault did nothing")

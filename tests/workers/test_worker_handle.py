@@ -11,7 +11,7 @@ from typing import Any
 
 import pytest
 
-from embedq.ipc.calls import WorkerDeath
+from embedq.ipc.protocol import WorkerExit
 from embedq.policy import RetryPolicy
 from embedq.workers.process_pool import ESCALATION_S, WorkerHandle
 from embedq.workers.process_tree import resident_bytes
@@ -27,7 +27,7 @@ class FakeApplication:
     path = "x.db"
     token = b"boss"
 
-    def report_death(self, death: WorkerDeath) -> None:
+    def report_death(self, death: WorkerExit) -> None:
         """Tell nobody."""
 
 
