@@ -1,8 +1,4 @@
-"""Bodies: what can be one, and what comes back.
-
-Knows: the kinds of content and how annotations read them.
-Does not know: more of pydantic than its errors; a class with the same methods stands for it.
-"""
+"""Encoding and decoding of message bodies."""
 
 import contextlib
 import dataclasses
@@ -102,7 +98,7 @@ def test_bytes_are_kept_as_they_are(body):
 
 
 @given(st.text())
-def test_text_comes_back(text):
+def test_text_round_trips(text):
     kind, body = encode(text)
     assert kind == TEXT
     assert decode(kind, body) == text
@@ -111,7 +107,7 @@ def test_text_comes_back(text):
 
 
 @given(json_values.filter(lambda value: not isinstance(value, str)))
-def test_json_values_come_back(value):
+def test_json_values_round_trip(value):
     kind, body = encode(value)
     assert kind == JSON
     assert decode(kind, body) == value
@@ -140,7 +136,7 @@ def test_json_values_come_back(value):
         (7, Annotated[int, msgspec.Meta(ge=0)]),
     ],
 )
-def test_objects_come_back_as_the_type_that_is_asked_for(value, type_):
+def test_typed_objects_round_trip(value, type_):
     assert decode(*encode(value), type_) == value
 
 
@@ -180,14 +176,14 @@ def test_types_that_cannot_be_hashed_are_read_too():
         (dataclasses.make_dataclass("Bag", ["thing"])(object()), "Bag"),
     ],
 )
-def test_what_has_no_form_in_json_is_refused_by_its_type(value, named):
+def test_unserializable_object_is_refused_with_its_type(value, named):
     with pytest.raises(InvalidPayload, match=named) as caught:
         encode(value)
     assert caught.value.hint
 
 
 @pytest.mark.parametrize("number", [math.nan, math.inf, -math.inf])
-def test_numbers_that_json_does_not_have_are_refused_wherever_they_hide(number):
+def test_non_finite_floats_are_refused_at_any_depth(number):
     for value in (
         number,
         [None, number],
@@ -255,7 +251,7 @@ def test_nesting_that_is_too_deep_is_refused_both_ways():
         (99, b"x", Order, "kind 99 is unknown"),
     ],
 )
-def test_a_body_that_is_something_else_is_refused_with_the_reason(kind, body, type_, text):
+def test_invalid_body_is_refused_with_the_reason(kind, body, type_, text):
     with pytest.raises(InvalidPayload, match=text) as caught:
         decode(kind, body, type_)
     assert caught.value.hint
@@ -268,7 +264,7 @@ def test_a_long_reason_is_shortened():
 
 
 @given(st.integers(0, 3), st.binary())
-def test_no_body_does_anything_but_decode_or_be_refused(kind, body):
+def test_arbitrary_bytes_decode_or_raise_invalid_payload(kind, body):
     for type_ in (None, bytes, str, int, Order, list[Model]):
         with contextlib.suppress(InvalidPayload):
             decode(kind, body, type_)
@@ -299,7 +295,7 @@ class Account(pydantic.BaseModel):
         (list[Account], b'[{"mail":"a","codes":"s3cret"}]', "at `$.codes` - at `$[0]`"),
     ],
 )
-def test_what_pydantic_says_is_one_line_without_the_values(wanted, body, said):
+def test_pydantic_errors_are_one_line_without_input_values(wanted, body, said):
     with pytest.raises(InvalidPayload) as caught:
         decode(JSON, body, wanted)
     message = caught.value.message

@@ -1,4 +1,4 @@
-"""Consumers on a store in memory, ended with the test."""
+"""Fixtures that run consumers against a host engine or through an IPC client."""
 
 import threading
 import time
@@ -13,22 +13,20 @@ from embedq.broker.host import open_engine
 from embedq.broker.state import GroupState, QueueState
 from embedq.ipc.client.engine import RemoteEngine
 from embedq.ipc.host.server import Server
-from embedq.ipc.rpc import rpc_handlers
 from embedq.message import AttemptRecord
 from embedq.policy import RetryPolicy
 from embedq.storage.rows import DeadRow
 from embedq.workers.manager import ConsumerManager
 from embedq.workers.spec import make_spec
 
-#: Seconds after which a test has failed that waits for something.
 TIMEOUT_S = 20.0
 AT_ONCE = RetryPolicy(base=0, cap=0)
 
 
 class ConsumerEnv:
-    """A queue "orders" and what a test does with it.
+    """An "orders" queue with helpers to run consumers on it.
 
-    `engine`: the host's. `at`: the engine that consumers work at, that of a client if `path` is given.
+    `engine` is the host. Consumers use `backend`, which is an IPC client if `path` is given.
     """
 
     def __init__(self, path: Path | None = None) -> None:
@@ -36,7 +34,7 @@ class ConsumerEnv:
         self.backend: Engine | RemoteEngine = self.engine
         self.server: Server | None = None
         if path is not None:
-            self.server = Server(self.engine, path, verbs=rpc_handlers(self.engine.admin))
+            self.server = Server(self.engine, path)
             self.server.start()
             self.backend = RemoteEngine(path)
             self.backend.open(TIMEOUT_S)
@@ -46,7 +44,7 @@ class ConsumerEnv:
         self.seen: list[object] = []
 
     def consume(self, function: Callable[..., object], **options) -> ConsumerManager:
-        """Start a consumer; failures are retried at once unless `retry` says otherwise."""
+        """Start a consumer that retries immediately unless `retry` is given."""
         options.setdefault("retry", AT_ONCE)
         spec = make_spec(function, queue="orders", **options)
         self.engine.queue("orders")
@@ -59,7 +57,6 @@ class ConsumerEnv:
         self.engine.put_many(self.queue, bodies, kind)
 
     def until(self, condition: Callable[[], object], what: str = "") -> None:
-        """Wait for a condition; the test fails if it does not come true."""
         end = time.monotonic() + TIMEOUT_S
         timer = threading.Event()
         while not condition():
@@ -67,7 +64,6 @@ class ConsumerEnv:
             timer.wait(0.003)
 
     def drained(self) -> bool:
-        """Whether nothing waits and nothing is leased."""
         return not self.group.waiting and not self.group.leases
 
     def dead(self) -> list[DeadRow]:
@@ -79,7 +75,7 @@ class ConsumerEnv:
         return msgspec.msgpack.decode(dead_letter.attempts or b"", type=list[AttemptRecord])
 
     def count(self, event: str) -> int:
-        """How often it happened: at the host, and in the process of the consumers."""
+        """Count an event on both the host and the client."""
         hubs = {self.engine.events, self.backend.events}
         return sum(hub.count(event) for hub in hubs)
 
@@ -93,10 +89,15 @@ class ConsumerEnv:
         self.engine.close()
 
 
-@pytest.fixture(params=["host", "client"])
+@pytest.fixture(params=["host", pytest.param("client", marks=pytest.mark.slow)])
 def env(request: pytest.FixtureRequest, tmp_path: Path) -> Iterator[ConsumerEnv]:
     made = ConsumerEnv(None if request.param == "host" else tmp_path / "bench.db")
     try:
         yield made
     finally:
         made.close()
+
+
+@pytest.fixture(autouse=True)
+def fast_monitor(monkeypatch):
+    monkeypatch.setattr("embedq.workers.timeout_monitor._TICK_S", (0.02, 0.05))

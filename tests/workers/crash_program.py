@@ -1,8 +1,6 @@
-"""A program whose handlers end it: run by test_crashes.py, again and again, on one store.
+"""A host that crashes on bodies starting with "k" and exits once its queue is empty.
 
-Arguments: the store, a log, "thread", "async" or "batch", how the killers kill, and how many
-handlers run at once. Bodies: "k…" kill, others are done after a moment. It ends by itself once
-everything is settled.
+Arguments: database, log file, consumer kind, crash method, concurrency.
 """
 
 import asyncio
@@ -35,7 +33,7 @@ def kill() -> None:
 def work(body: str) -> None:
     os.write(log, f"start {body}\n".encode())
     if body.startswith("k"):
-        threading.Event().wait(0.02)  # neighbours start meanwhile
+        threading.Event().wait(0.02)  # Let other handlers start.
         kill()
     threading.Event().wait(0.05)
 

@@ -1,7 +1,6 @@
-"""A program whose handlers end it in every way there is: run by test_last_words.py.
+"""A host that crashes on bodies starting with "k". Run by test_crash_reports.py.
 
-Arguments: the database, "thread" or "async" (on the main thread), how messages that begin with
-"k" end it, and a peculiarity of the program. It ends by itself when it has nothing to do.
+Arguments: database, "thread" or "async", crash method, program variant.
 """
 
 import asyncio
@@ -24,8 +23,8 @@ resource.setrlimit(resource.RLIMIT_CORE, (0, 0))
 sys.setrecursionlimit(1_000_000)
 
 
-def cut_short() -> None:
-    """End in the way asked for. The name is looked for in the traceback."""
+def crash_now() -> None:
+    """Crash by the requested method. Tests look for this name in the traceback."""
     if HOW == "null pointer":
         ctypes.string_at(0)
     elif HOW == "stack overflow":
@@ -47,7 +46,7 @@ def cut_short() -> None:
 
 
 def overflow() -> None:
-    """Use up the stack of this thread, in C as much as in Python."""
+    """Overflow the C stack."""
 
     @ctypes.CFUNCTYPE(None)
     def deeper() -> None:
@@ -57,7 +56,7 @@ def overflow() -> None:
 
 
 def forked() -> None:
-    """Let a child of this process crash; then the parent itself is killed."""
+    """Crash a forked child, then kill this process."""
     pid = os.fork()
     if pid == 0:
         ctypes.string_at(0)
@@ -66,11 +65,11 @@ def forked() -> None:
 
 
 def handle(body: str) -> None:
+    all_started.wait(60)
     if body.startswith("k"):
-        threading.Event().wait(0.2)  # neighbours start meanwhile
         if VARIANT == "forks":
             forked()
-        cut_short()
+        crash_now()
     threading.Event().wait(30 if body.startswith("n") else 0)
     ended.set()
 
@@ -78,10 +77,11 @@ def handle(body: str) -> None:
 async def ahandle(body: str) -> None:
     await asyncio.sleep(0)
     if body.startswith("k"):
-        cut_short()
+        crash_now()
     ended.set()
 
 
+all_started = threading.Barrier(3 if VARIANT == "concurrent" else 1)
 ended = threading.Event()
 handlers: dict[str, Callable[..., object]] = {"thread": handle, "async": ahandle}
 if VARIANT == "faulthandler":

@@ -1,8 +1,4 @@
-"""An application with worker processes for tests: a module in a folder, imported here and there.
-
-Knows: how its handlers tell what they did, how to wait for that, who has to be gone in the end.
-Does not know: what is tested.
-"""
+"""A generated application module that both the test and its worker processes import."""
 
 from __future__ import annotations
 
@@ -25,7 +21,6 @@ from embedq.catalogue import CATALOGUE
 from embedq.events import Notice
 from embedq.workers.process_pool import ProcessPool
 
-#: Seconds after which a test has failed that waits for something.
 TIMEOUT_S = 60.0
 
 HEAD = """
@@ -47,7 +42,6 @@ def note(*words):
 
 
 def until(condition: Callable[[], object], what: str = "", timeout: float = TIMEOUT_S) -> None:
-    """Wait for a condition; the test fails if it does not come true."""
     end = time.monotonic() + timeout
     timer = threading.Event()
     while not condition():
@@ -56,7 +50,7 @@ def until(condition: Callable[[], object], what: str = "", timeout: float = TIME
 
 
 def is_running(pid: int) -> bool:
-    """Whether a process lives; one that has ended and was not waited for does not."""
+    """Whether a process exists and is not a zombie."""
     try:
         os.kill(pid, 0)
         stat = Path(f"/proc/{pid}/stat").read_text("ascii", "replace")
@@ -68,21 +62,18 @@ def is_running(pid: int) -> bool:
 
 
 def records(folder: Path) -> list[list[str]]:
-    """Return what handlers noted: the words of each line."""
+    """Return the lines that handlers wrote with `note`, split into words."""
     out = folder / "out"
     return [line.split() for line in out.read_text().splitlines()] if out.exists() else []
 
 
 def in_workers_only(fault: str) -> str:
-    """Return statements that plant a fault in the workers: this process imports the module, too.
-
-    What is replaced here stays replaced, for every test that runs in this process later on.
-    """
+    """Guard a planted fault so that it does not affect the test process."""
     return "if is_worker():\n" + indent(fault, "    ") if fault else ""
 
 
 class App:
-    """A broker that runs in this process, on a module of its own; `planted`: in its workers."""
+    """Runs the broker defined by `source`. The `planted` code runs only in its workers."""
 
     def __init__(self, folder: Path, source: str, planted: str = "") -> None:
         self.folder = folder
@@ -113,22 +104,18 @@ class App:
             for pid in left:
                 os.kill(pid, signal.SIGKILL)
         assert not left, "a worker outlived its application"
-        for (
-            notice
-        ) in self.notices:  # what tests of one process cannot make happen (test_every_event)
+        for notice in self.notices:  # Check worker events against the catalogue.
             assert set(notice.fields) == set(CATALOGUE[notice.name].fields), notice
             assert None not in notice.fields.values(), notice
 
     @property
     def pools(self) -> list[ProcessPool]:
-        """The pools."""
         manager = self.broker._runner
         assert manager is not None
         return [pool for pool in manager.pools if isinstance(pool, ProcessPool)]
 
     @property
     def pids(self) -> list[int]:
-        """The worker processes that live."""
         if self.broker._runner is None:
             return []
         found = [pid for pool in self.pools for pid in pool.pids]
@@ -136,11 +123,9 @@ class App:
         return found
 
     def put(self, queue: str, *bodies: object) -> None:
-        """Put messages."""
         self.broker.queue(queue).put_many(list(bodies))
 
     def records(self) -> list[list[str]]:
-        """Return what handlers noted."""
         return records(self.folder)
 
     def events(self, event: str) -> list[dict[str, Any]]:
@@ -157,7 +142,6 @@ class App:
         return not queue.stats().length
 
     def dead_letters(self, queue: str) -> Sequence[Any]:
-        """Return the dead letters of a queue."""
         return list(self.broker.queue(queue).dead.list())
 
     said = records  # TEMP-ALIAS said -> records

@@ -1,4 +1,4 @@
-"""Batch consumers: how many messages come together, and that each ends by itself."""
+"""Batch collection and per-message outcomes."""
 
 import asyncio
 import threading
@@ -10,7 +10,7 @@ from embedq.policy import RetryPolicy
 from embedq.workers.batches import Batch
 
 
-def test_what_is_ready_comes_together(env):
+def test_ready_messages_are_batched(env):
     env.put(*[b"%d" % n for n in range(25)])
 
     def load(batch: Batch[int]):
@@ -21,7 +21,7 @@ def test_what_is_ready_comes_together(env):
     assert env.seen == [list(range(10)), list(range(10, 20)), list(range(20, 25))]
 
 
-def test_a_list_of_bodies_will_do(env):
+def test_list_annotation_receives_the_bodies(env):
     env.put(b"1", b"2")
 
     def load(orders: list[int]):
@@ -32,7 +32,7 @@ def test_a_list_of_bodies_will_do(env):
     assert env.seen == [[1, 2]]
 
 
-def test_a_batch_that_may_linger_waits_for_more(env):
+def test_linger_waits_for_a_full_batch(env):
     def load(batch: Batch[int]):
         env.seen.append(list(batch))
 
@@ -43,7 +43,7 @@ def test_a_batch_that_may_linger_waits_for_more(env):
     assert env.seen == [[1, 2, 3]]
 
 
-def test_a_batch_does_not_linger_for_ever(env):
+def test_partial_batch_runs_after_the_linger_period(env):
     env.consume(lambda batch: env.seen.append(list(batch)), batch=3, linger=0.05)
     env.put(b"1")
     env.until(env.drained)
@@ -66,7 +66,7 @@ def test_each_message_has_its_own_outcome(env):
     assert [row.detail for row in env.dead()] == ["one"]
 
 
-def test_what_was_done_before_an_exception_is_not_done_again(env):
+def test_messages_acked_before_an_exception_are_not_retried(env):
     def load(batch: Batch[int]):
         env.seen.append(list(batch))
         if len(env.seen) == 1:
@@ -119,7 +119,7 @@ def test_an_async_handler_gets_batches_too(env):
 
 
 @pytest.mark.parametrize("is_async", [False, True])
-def test_a_batch_that_takes_too_long_times_out_but_keeps_what_is_done(env, is_async):
+def test_batch_timeout_keeps_explicit_acks(env, is_async):
     release = threading.Event()
 
     def load(batch: Batch[int]):

@@ -1,4 +1,4 @@
-"""A batch: each message has its own outcome, the rest follows the handler's end."""
+"""The Batch API."""
 
 import pytest
 
@@ -32,7 +32,7 @@ def test_a_batch_is_a_sequence_of_bodies():
     assert "b" in batch
 
 
-def test_what_nothing_was_said_about_is_done_when_the_handler_returns():
+def test_unmarked_messages_are_acked_on_return():
     batch = Batch([1, 2, 3, 4])
     batch.retry(1, "5s")
     batch.reject(2, "broken")
@@ -44,7 +44,7 @@ def test_what_nothing_was_said_about_is_done_when_the_handler_returns():
     assert (third.reason, third.detail) == (Reason.REJECTED, "broken")
 
 
-def test_what_was_finished_before_an_exception_stays_finished():
+def test_explicit_acks_survive_an_exception():
     batch = Batch([1, 2, 3])
     batch.ack(0, 2)
     found = dispositions(batch, ValueError("x"), raised=True)
@@ -52,7 +52,7 @@ def test_what_was_finished_before_an_exception_stays_finished():
     assert isinstance(found[1], Nack)
 
 
-def test_a_failure_of_one_message_is_judged_like_an_exception():
+def test_fail_applies_the_retry_policy_to_one_message():
     batch = Batch([1, 2])
     batch.fail(0, ValueError("this one"))
     found = dispositions(batch)
@@ -62,7 +62,7 @@ def test_a_failure_of_one_message_is_judged_like_an_exception():
     assert found[1] is ACK
 
 
-def test_retry_and_reject_for_the_whole_batch_leave_alone_what_was_said():
+def test_batch_wide_decision_keeps_explicit_outcomes():
     batch = Batch([1, 2])
     batch.ack(0)
     assert isinstance(dispositions(batch, Retry(3))[1], Nack)
@@ -72,8 +72,8 @@ def test_retry_and_reject_for_the_whole_batch_leave_alone_what_was_said():
 
 
 @pytest.mark.parametrize("index", [-1, 2, True, "0"])
-def test_an_index_outside_says_so(index: object):
-    with pytest.raises(IndexError, match="no message"):
+def test_invalid_index_raises(index: object):
+    with pytest.raises(IndexError, match="out of range"):
         Batch([1, 2]).ack(index)  # type: ignore[arg-type]
 
 
@@ -84,16 +84,16 @@ def call_method(batch: Batch, verb: str, value: object) -> None:
 @pytest.mark.parametrize(
     ("verb", "value", "expected"),
     [
-        ("fail", "why", "error='why' is not an exception"),
-        ("fail", ValueError, "error=.*ValueError.* is not an exception"),
-        ("retry", "soon", "delay='soon'"),
-        ("retry", -1, "delay=-1"),
-        ("retry", "4000d", "delay='4000d' is more than"),
-        ("reject", None, "reason=None is not a text"),
-        ("reject", ValueError("no"), "reason=.* is not a text"),
+        ("fail", "why", "error.*'why'"),
+        ("fail", ValueError, "error.*ValueError"),
+        ("retry", "soon", "delay.*'soon'"),
+        ("retry", -1, "delay.*-1"),
+        ("retry", "4000d", "delay.*'4000d'"),
+        ("reject", None, "reason.*None"),
+        ("reject", ValueError("no"), "reason.*ValueError"),
     ],
 )
-def test_a_wrong_argument_is_named_where_it_is_given(verb: str, value: object, expected: str):
+def test_invalid_argument_is_named(verb: str, value: object, expected: str):
     batch = Batch([1])
     with pytest.raises(InvalidOption, match=expected) as caught:
         call_method(batch, verb, value)

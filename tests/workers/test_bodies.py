@@ -1,4 +1,4 @@
-"""Handlers get what their annotation says; what cannot become it is dead, with the reason."""
+"""Decoding bodies to handler annotations."""
 
 import datetime as dt
 import decimal
@@ -106,7 +106,8 @@ def annotated(env, annotation: object):
 
 
 @pytest.mark.parametrize("case", READ)
-def test_a_body_becomes_what_the_handler_asks_for(env, case):
+@pytest.mark.parametrize("env", ["host"], indirect=True)
+def test_body_is_decoded_to_the_annotation(env, case):
     annotation, body, expected = READ[case]
     env.consume(annotated(env, annotation))
     env.put(body)
@@ -134,8 +135,7 @@ REFUSED: dict[str, tuple[Any, bytes, str]] = {
 }
 
 
-#: Where a handler works, and its kind. A body becomes what the kind asks for in the same place of
-#: the code wherever that is: in a short run one kind shows it for clients.
+#: Hosts and clients share the decoding code, so a short run checks one kind on a client.
 PLACES = [
     (place, kind)
     for place in ("host", "client")
@@ -148,7 +148,7 @@ PLACES = [
 
 @pytest.mark.parametrize(("env", "kind"), PLACES, indirect=["env"])
 @pytest.mark.parametrize("case", REFUSED)
-def test_a_body_that_cannot_become_it_is_dead_at_once_with_the_reason(env, case, kind):
+def test_undecodable_body_is_dead_lettered_with_the_reason(env, case, kind):
     annotation, body, expected = REFUSED[case]
     handler = handlers(env, annotation)[kind]
     env.consume(handler, batch=5 if kind == "batch" else None)
@@ -197,14 +197,14 @@ def assert_matches(expected: str, detail: str | None) -> None:
         (JSON, b'{"number":1}', bytes, b'{"number":1}'),
     ],
 )
-def test_what_a_producer_called_it_is_in_nobody_s_way(env, kind, body, annotation, expected):
+def test_annotation_overrides_the_content_kind(env, kind, body, annotation, expected):
     env.consume(annotated(env, annotation))
     env.put(body, kind=kind)
     env.until(env.drained)
     assert env.seen == [expected]
 
 
-def test_the_body_of_a_delivery_alone_is_what_the_annotation_says(env):
+def test_delivery_annotation_sets_the_body_type(env):
     def handle(delivery: Delivery[Order]):
         env.seen.append(delivery.body)
 
@@ -214,12 +214,13 @@ def test_the_body_of_a_delivery_alone_is_what_the_annotation_says(env):
     assert env.seen == [Order(1)]
 
 
-class Both:
-    """A class that only its module's other classes can tell apart from another."""
+class Opaque:
+    """A class that cannot be decoded from JSON."""
 
 
-@pytest.mark.parametrize("annotation", [Order | Item, Order | dict, list[Both], Both])
-def test_what_no_body_can_become_is_refused_at_the_handler(env, annotation):
-    with pytest.raises(InvalidOption, match=r"'order'.*no body can become that") as caught:
+@pytest.mark.parametrize("annotation", [Order | Item, Order | dict, list[Opaque], Opaque])
+@pytest.mark.parametrize("env", ["host"], indirect=True)
+def test_unsupported_annotation_is_refused_at_registration(env, annotation):
+    with pytest.raises(InvalidOption, match=r"'order'.*unsupported") as caught:
         make_spec(annotated(env, annotation), queue="orders")
     assert "dataclass" in (caught.value.hint or "")

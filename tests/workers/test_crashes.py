@@ -1,4 +1,4 @@
-"""Promise P5 for handlers that end their process: how often they start, and their neighbours."""
+"""Attempt limits and isolation for messages that crash the host."""
 
 import os
 import sys
@@ -17,7 +17,7 @@ pytestmark = pytest.mark.reliability
 
 
 class Scenario:
-    """A store, the program that is started until it ends by itself, and what it logged."""
+    """A database and a host program that is restarted after each crash."""
 
     def __init__(
         self, folder: Path, bodies: list[str], *, max_attempts: int = 9, crashes: int = 3
@@ -32,7 +32,7 @@ class Scenario:
             engine.put_many(queue, [body.encode() for body in bodies], 1)
 
     def run(self, kind: str, how: str = "SIGKILL", slots: int = 4) -> None:
-        """Start the program until it ends by itself."""
+        """Restart the program until it exits cleanly."""
         command = [sys.executable, str(PROGRAM), str(self.path), str(self.log), kind, how]
         environment = {
             **os.environ,
@@ -64,49 +64,49 @@ class Scenario:
             return {row.body.decode(): row for row in engine.store.dead(queue.id, 0, 100)}
 
 
-NEIGHBOURS = [f"n{n}" for n in range(12)]
+HEALTHY = [f"n{n}" for n in range(12)]
 
 
 @pytest.mark.parametrize("kind", ["thread", "async", "batch"])
-def test_a_killer_starts_three_times_and_takes_nobody_with_it(tmp_path, kind):
-    world = Scenario(tmp_path, [*NEIGHBOURS[:2], "k", *NEIGHBOURS[2:]])
-    world.run(kind)
-    assert world.codes == [-9, -9, -9, 0]
-    assert world.count("start")["k"] == 3
-    assert not world.count("done")["k"]
-    dead = world.dead()
+def test_poison_message_is_dead_lettered_after_three_crashes(tmp_path, kind):
+    scenario = Scenario(tmp_path, [*HEALTHY[:2], "k", *HEALTHY[2:]])
+    scenario.run(kind)
+    assert scenario.codes == [-9, -9, -9, 0]
+    assert scenario.count("start")["k"] == 3
+    assert not scenario.count("done")["k"]
+    dead = scenario.dead()
     assert list(dead) == ["k"]
     assert dead["k"].reason == Reason.CRASHED
     assert "3 crashes" in dead["k"].detail
-    assert set(world.count("done")) == set(NEIGHBOURS)
-    # Each neighbour was taken along at most once: afterwards the suspects run one at a time.
-    assert max(world.count("start")[name] for name in NEIGHBOURS) <= 2
+    assert set(scenario.count("done")) == set(HEALTHY)
+    # Other messages are interrupted at most once, because suspects then run one at a time.
+    assert max(scenario.count("start")[name] for name in HEALTHY) <= 2
 
 
 @pytest.mark.parametrize(("how", "code"), [("segfault", -11), ("exit", 7), ("SIGABRT", -6)])
-def test_however_it_ends_the_process(tmp_path, how, code):
-    world = Scenario(tmp_path, ["n0", "k", "n1"], crashes=1)
-    world.run("thread", how, slots=1)
-    assert world.codes == [code, 0]
-    assert world.count("start")["k"] == 1
-    assert list(world.dead()) == ["k"]
-    assert set(world.count("done")) == {"n0", "n1"}
+def test_every_kind_of_abrupt_exit_counts_as_a_crash(tmp_path, how, code):
+    scenario = Scenario(tmp_path, ["n0", "k", "n1"], crashes=1)
+    scenario.run("thread", how, slots=1)
+    assert scenario.codes == [code, 0]
+    assert scenario.count("start")["k"] == 1
+    assert list(scenario.dead()) == ["k"]
+    assert set(scenario.count("done")) == {"n0", "n1"}
 
 
-def test_deaths_count_as_attempts(tmp_path):
-    world = Scenario(tmp_path, ["k", "n0"], max_attempts=2)
-    world.run("thread", slots=1)
-    assert world.codes == [-9, -9, 0]
-    assert world.count("start")["k"] == 2
-    assert world.dead()["k"].reason == Reason.CRASHED
-    assert set(world.count("done")) == {"n0"}
+def test_crash_on_the_last_attempt_has_reason_crashed_below_max_crashes(tmp_path):
+    scenario = Scenario(tmp_path, ["k", "n0"], max_attempts=2)
+    scenario.run("thread", slots=1)
+    assert scenario.codes == [-9, -9, 0]
+    assert scenario.count("start")["k"] == 2
+    assert scenario.dead()["k"].reason == Reason.CRASHED
+    assert set(scenario.count("done")) == {"n0"}
 
 
 @pytest.mark.parametrize("kind", ["thread", "async", "batch"])
-def test_several_killers_die_and_no_neighbour_does(tmp_path, kind):
-    world = Scenario(tmp_path, ["n0", "k0", "n1", "n2", "k1", "n3", "k2", "n4"], crashes=2)
-    world.run(kind)
-    starts = world.count("start")
-    assert set(world.dead()) == {"k0", "k1", "k2"}
-    assert [starts[killer] for killer in sorted(world.dead())] == [2, 2, 2]
-    assert set(world.count("done")) == {"n0", "n1", "n2", "n3", "n4"}
+def test_only_poison_messages_are_dead_lettered(tmp_path, kind):
+    scenario = Scenario(tmp_path, ["n0", "k0", "n1", "n2", "k1", "n3", "k2", "n4"], crashes=2)
+    scenario.run(kind)
+    starts = scenario.count("start")
+    assert set(scenario.dead()) == {"k0", "k1", "k2"}
+    assert [starts[poison] for poison in sorted(scenario.dead())] == [2, 2, 2]
+    assert set(scenario.count("done")) == {"n0", "n1", "n2", "n3", "n4"}

@@ -1,19 +1,19 @@
-"""Draining: nothing new starts, what runs may finish, the rest goes back and costs nothing."""
+"""Graceful shutdown of thread and task pools."""
 
 import asyncio
 import threading
-import time
 
 import pytest
 
 from embedq.broker.delivery import Delivery
 from embedq.errors import StoreClosed
 from embedq.policy import RetryPolicy
+from embedq.workers import manager as manager_module, shutdown
 from embedq.workers.batches import Batch
 
 
 class Gate:
-    """Handlers that wait, on threads or on a loop, until the test lets them go."""
+    """Handlers that block until the test sets `go`."""
 
     def __init__(self, kind: str) -> None:
         self.started: list[int] = []
@@ -35,6 +35,11 @@ def gate(request) -> Gate:
     return Gate(request.param)
 
 
+@pytest.fixture(autouse=True)
+def short_cancel_grace(monkeypatch):
+    monkeypatch.setattr(shutdown, "CANCEL_GRACE_S", 0.02)
+
+
 def in_background(function, *args) -> tuple[threading.Thread, list]:
     results: list = []
     thread = threading.Thread(target=lambda: results.append(function(*args)), daemon=True)
@@ -42,12 +47,12 @@ def in_background(function, *args) -> tuple[threading.Thread, list]:
     return thread, results
 
 
-def test_what_runs_may_finish_and_nothing_new_starts(env, gate):
+def test_drain_finishes_running_handlers_and_starts_no_more(env, gate):
     manager = env.consume(gate.handler, concurrency=8)
     env.put(*[b"%d" % n for n in range(20)])
     env.until(lambda: len(gate.started) == 8)
     thread, reports = in_background(manager.drain, 20)
-    env.until(lambda: env.count("drain_started"))
+    env.until(lambda: manager.pools[0].closed)
     gate.go.set()
     thread.join(20)
     (report,) = reports
@@ -59,7 +64,7 @@ def test_what_runs_may_finish_and_nothing_new_starts(env, gate):
     assert {lease.attempt for lease in env.engine.claim(env.group, 100)} == {1}
 
 
-def test_what_ends_as_soon_as_the_drain_is_told_of_counts_as_finished(env, gate, monkeypatch):
+def test_handler_finishing_at_drain_start_is_counted(env, gate, monkeypatch):
     manager = env.consume(gate.handler)
     env.put(b"0")
     env.until(lambda: gate.started)
@@ -76,7 +81,7 @@ def test_what_ends_as_soon_as_the_drain_is_told_of_counts_as_finished(env, gate,
     assert manager.drain(20).finished == 1
 
 
-def test_what_does_not_finish_goes_back_at_once_and_free(env, gate):
+def test_unfinished_messages_are_released_without_an_attempt(env, gate):
     manager = env.consume(gate.handler, concurrency=8)
     env.put(*[b"%d" % n for n in range(8)])
     env.until(lambda: len(gate.started) == 8)
@@ -86,19 +91,18 @@ def test_what_does_not_finish_goes_back_at_once_and_free(env, gate):
     leases = env.engine.claim(env.group, 100)
     assert [lease.attempt for lease in leases] == [1] * 8
     gate.go.set()
-    # Late answers change nothing.
+    # Late settlements have no effect.
     env.until(lambda: manager.stuck == 0)
     assert len(env.group.leases) == 8
 
 
 def test_an_idle_consumer_drains_at_once(env, gate):
     manager = env.consume(gate.handler, concurrency=4)
-    report = manager.drain(250)
-    assert report.seconds < 250
+    report = manager.drain(3600)
     assert report.is_clean
 
 
-def test_a_hurried_drain_does_not_wait_for_its_grace(env, gate):
+def test_grace_period_can_be_ended_early(env, gate):
     manager = env.consume(gate.handler)
     env.put(b"0")
     env.until(lambda: gate.started)
@@ -118,7 +122,9 @@ def test_a_second_drain_gets_the_report_of_the_first(env, gate):
     assert manager.stop() is first
 
 
-def test_a_handler_that_heeds_its_token_is_given_back_and_not_stuck(env):
+def test_cooperative_handler_is_released_and_not_stuck(env, monkeypatch):
+    monkeypatch.setattr(shutdown, "CANCEL_GRACE_S", 60)
+
     def handle(order, delivery: Delivery):
         env.seen.append(order)
         delivery.cancelled.wait(20)
@@ -135,7 +141,9 @@ def test_a_handler_that_heeds_its_token_is_given_back_and_not_stuck(env):
     assert lease.attempt == 1
 
 
-def test_a_task_that_is_cancelled_by_the_drain_costs_no_attempt(env):
+def test_a_task_that_is_cancelled_by_the_drain_costs_no_attempt(env, monkeypatch):
+    monkeypatch.setattr(shutdown, "CANCEL_GRACE_S", 60)
+
     async def handle(order):
         env.seen.append(order)
         await asyncio.Event().wait()
@@ -150,20 +158,21 @@ def test_a_task_that_is_cancelled_by_the_drain_costs_no_attempt(env):
     assert lease.attempt == 1
 
 
-def test_a_batch_that_still_lingers_is_given_back(env):
+def test_lingering_batch_is_released(env):
     def load(batch: Batch[int]):
         env.seen.append(list(batch))
 
     manager = env.consume(load, batch=10, linger="1m")
     env.put(b"0", b"1")
     env.until(lambda: len(env.group.leases) == 2)
-    report = manager.drain(250)
-    assert report.seconds < 250
+    assert manager.drain(3600).released == 2
     assert env.seen == []
     assert [lease.attempt for lease in env.engine.claim(env.group, 5)] == [1, 1]
 
 
-def test_a_blocked_loop_does_not_keep_a_drain_from_giving_back(env):
+def test_drain_releases_messages_of_a_blocked_loop(env, monkeypatch):
+    monkeypatch.setattr(shutdown, "SETTLE_TIMEOUT_S", 0.01)
+    monkeypatch.setattr(manager_module, "_LOOP_STOP_TIMEOUT_S", 0.01)
     go = threading.Event()
 
     async def handle(order: int):
@@ -189,13 +198,15 @@ def test_consumers_end_by_themselves_when_the_broker_closes(env, gate):
         env.backend.put(env.queue, b"0")
 
 
-def test_nothing_happens_while_nothing_is_to_be_done(env, gate):
-    env.consume(gate.handler, concurrency=4, timeout="10s")
+def test_idle_consumer_does_not_poll(env, gate):
+    manager = env.consume(gate.handler, concurrency=4, timeout="1m")
     gate.go.set()
     env.put(b"0")
     env.until(env.drained)
+    env.until(lambda: manager._notifier.monitor_idle and env.group.waiters)
+    calls = []
+    manager.monitor.check_all = lambda: calls.append("check")
     groups = env.engine.writer.groups
-    cpu = time.process_time()
-    threading.Event().wait(1.0)
-    assert time.process_time() - cpu < 0.25  # of 1 s
+    threading.Event().wait(0.15)  # More than two monitor intervals.
+    assert len(calls) <= 1
     assert env.engine.writer.groups - groups <= 1

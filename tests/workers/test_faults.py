@@ -1,4 +1,4 @@
-"""Handlers that do what none should: the message is not lost for it, the consumer goes on."""
+"""Misbehaving handlers and internal errors neither lose messages nor stop the consumer."""
 
 import asyncio
 import ctypes
@@ -23,7 +23,7 @@ ONCE = RetryPolicy(max_attempts=1)
 
 
 async def never_awaited():
-    raise AssertionError("nobody awaits it")
+    raise AssertionError("must not be awaited")
 
 
 def never_iterated():
@@ -36,11 +36,11 @@ async def never_iterated_either():
 
 class Awaitable:
     def __await__(self):
-        raise AssertionError("nobody awaits it")
+        raise AssertionError("must not be awaited")
 
 
 def decorate(function):
-    """Wrap a function as decorators do that know nothing of generators and coroutines."""
+    """Wrap a function in a decorator that hides whether it is async."""
 
     @functools.wraps(function)
     def wrapper(*args):
@@ -54,13 +54,14 @@ UNFINISHED = {
     "generator": (lambda order: never_iterated(), "yield"),
     "async generator": (lambda order: never_iterated_either(), "yield"),
     "awaitable": (lambda order: Awaitable(), "await it"),
-    "wrapped coroutine": (decorate(lambda order: never_awaited()), "wrapped around it"),
+    "wrapped coroutine": (decorate(lambda order: never_awaited()), "decorators"),
 }
 
 
 @pytest.mark.parametrize("kind", ["thread", "async", "batch"])
 @pytest.mark.parametrize("case", UNFINISHED)
-def test_what_is_returned_unfinished_is_a_failure_and_not_an_end(env, case, kind):
+@pytest.mark.parametrize("env", ["host"], indirect=True)
+def test_returning_a_coroutine_or_generator_fails_the_attempt(env, case, kind):
     returns, expected = UNFINISHED[case]
 
     async def on_loop(order):
@@ -81,7 +82,7 @@ class CustomBaseException(BaseException):
 
 
 @pytest.mark.parametrize("kind", ["thread", "async"])
-def test_an_exception_outside_exception_is_the_message_s_failure(env, kind):
+def test_base_exception_fails_the_attempt(env, kind):
     def handle(order: int):
         env.seen.append(order)
         if order == 0:
@@ -97,7 +98,7 @@ def test_an_exception_outside_exception_is_the_message_s_failure(env, kind):
     assert [row.reason for row in env.dead()] == [Reason.MAX_ATTEMPTS]
 
 
-def test_a_task_that_cancels_itself_fails_instead_of_coming_back_for_ever(env):
+def test_self_cancellation_counts_as_an_attempt(env):
     async def handle(order):
         env.seen.append(order)
         task = asyncio.current_task()
@@ -112,7 +113,7 @@ def test_a_task_that_cancels_itself_fails_instead_of_coming_back_for_ever(env):
     assert "cancelled" in [attempt.error for attempt in env.attempts()][-1].message
 
 
-def test_tasks_of_a_group_may_decide(env):
+def test_reject_propagates_from_a_task_group(env):
     async def refuse():
         raise Reject("by a task")
 
@@ -127,6 +128,7 @@ def test_tasks_of_a_group_may_decide(env):
 
 
 @pytest.mark.parametrize("kind", ["thread", "async"])
+@pytest.mark.parametrize("env", ["host"], indirect=True)
 def test_exceptions_of_50_megabytes_do_not_stay_in_memory(env, kind):
     def handle(order: int):
         raise ValueError("x" * 50_000_000)
@@ -151,6 +153,7 @@ def test_exceptions_of_50_megabytes_do_not_stay_in_memory(env, kind):
     assert max(len(row.attempts or b"") for row in env.dead()) < 10_000
 
 
+@pytest.mark.parametrize("env", ["host"], indirect=True)
 def test_only_the_consumer_that_blocks_the_loop_is_named(env, monkeypatch):
     monkeypatch.setattr(task_pool, "BLOCKED_S", 0.3)
     notices: list = []
@@ -188,7 +191,7 @@ def test_only_the_consumer_that_blocks_the_loop_is_named(env, monkeypatch):
 
 
 @pytest.mark.parametrize("ends_at_once", [False, True])
-def test_a_consumer_whose_task_is_cancelled_by_others_says_so(env, monkeypatch, ends_at_once):
+def test_external_cancellation_of_the_dispatcher_is_reported(env, monkeypatch, ends_at_once):
     async def main():
         async def handle(order): ...
 
@@ -196,7 +199,7 @@ def test_a_consumer_whose_task_is_cancelled_by_others_says_so(env, monkeypatch, 
         manager = ConsumerManager(env.backend, [spec], loop=asyncio.get_running_loop())
         env.managers.append(manager)
         manager.start()
-        # The pump, and the claim that waits beside it.
+        # Wait for the dispatcher and its claim task.
         while len(others := asyncio.all_tasks() - {asyncio.current_task()}) < 2:  # noqa: ASYNC110
             await asyncio.sleep(0)
         for task in others:
@@ -213,7 +216,7 @@ def test_a_consumer_whose_task_is_cancelled_by_others_says_so(env, monkeypatch, 
     assert env.count("consumer_error") == (0 if ends_at_once else 1)
 
 
-def test_a_handler_that_stops_the_loop_stops_nobody(env):
+def test_loop_resumes_after_a_handler_stops_it(env):
     async def handle(order: int):
         env.seen.append(order)
         asyncio.get_running_loop().stop()
@@ -227,7 +230,7 @@ def test_a_handler_that_stops_the_loop_stops_nobody(env):
     assert manager.drain(5).is_clean
 
 
-def test_a_task_survives_a_defect_around_its_handler(env, monkeypatch):
+def test_task_pool_survives_an_internal_error(env, monkeypatch):
     async def handle(order: int):
         env.seen.append(order)
 
@@ -239,7 +242,7 @@ def test_a_task_survives_a_defect_around_its_handler(env, monkeypatch):
     def defect(run, value):
         if left[0]:
             left[0] -= 1
-            raise LookupError("a defect of ours")
+            raise LookupError("internal error")
         return returned(run, value)
 
     monkeypatch.setattr(inner, "returned", defect)
@@ -249,7 +252,7 @@ def test_a_task_survives_a_defect_around_its_handler(env, monkeypatch):
     assert env.count("consumer_error") == 1
 
 
-def test_threads_that_are_not_replaced_any_more_are_told_of(env, monkeypatch):
+def test_stuck_thread_limit_is_reported(env, monkeypatch):
     monkeypatch.setattr(thread_pool, "STUCK_MAX", 1)
     notices: list = []
     env.backend.events.on("consumer_error", notices.append)
@@ -262,9 +265,7 @@ def test_threads_that_are_not_replaced_any_more_are_told_of(env, monkeypatch):
     release.set()
 
 
-def test_a_message_is_settled_although_no_thread_can_take_the_place_of_a_stuck_one(
-    env, monkeypatch
-):
+def test_message_is_settled_when_the_replacement_thread_cannot_start(env, monkeypatch):
     release = threading.Event()
 
     def refuse() -> None:
@@ -282,14 +283,14 @@ def test_a_message_is_settled_although_no_thread_can_take_the_place_of_a_stuck_o
     release.set()
 
 
-def test_a_thread_that_is_ended_beside_its_handler_is_replaced(env):
+def test_thread_is_replaced_after_an_injected_exception(env):
     def handle(order: int):
         env.seen.append((order, threading.get_ident()))
 
     env.consume(handle)
     env.put(b"0")
     env.until(env.drained)
-    # As libraries do to end what takes too long: here too late, when the handler has ended.
+    # Simulate a timeout library that injects its exception after the handler has returned.
     ended = ctypes.pythonapi.PyThreadState_SetAsyncExc(
         ctypes.c_ulong(env.seen[0][1]), ctypes.py_object(SystemExit)
     )
@@ -302,7 +303,7 @@ def test_a_thread_that_is_ended_beside_its_handler_is_replaced(env):
 
 
 @pytest.mark.parametrize("kind", ["thread", "async"])
-def test_a_consumer_of_a_group_that_is_removed_ends_and_says_so_once(env, kind):
+def test_consumer_stops_with_one_error_when_its_group_is_removed(env, kind):
     async def ahandle(order): ...
 
     manager = env.consume(ahandle if kind == "async" else env.seen.append, group="audit")
@@ -312,7 +313,7 @@ def test_a_consumer_of_a_group_that_is_removed_ends_and_says_so_once(env, kind):
     assert env.count("consumer_error") == 1
 
 
-def test_a_batch_may_be_told_wrong_things_and_is_not_done_for_it(env):
+def test_invalid_batch_argument_fails_the_batch(env):
     def load(batch: Batch[int]):
         env.seen.append(list(batch))
         batch.retry(0, "soon")
@@ -323,7 +324,7 @@ def test_a_batch_may_be_told_wrong_things_and_is_not_done_for_it(env):
     assert len(env.dead()) == 2
 
 
-def test_a_function_that_is_defined_again_takes_over_from_the_former_one(env):
+def test_redefined_handler_replaces_the_running_one(env):
     def defined(version: int):
         space: dict = {"seen": env.seen, "__name__": "app", "version": version}
         exec("def handle(order): seen.append((version, order))", space)
@@ -340,7 +341,7 @@ def test_a_function_that_is_defined_again_takes_over_from_the_former_one(env):
     env.put(*[b"1"] * 20)
     env.until(lambda: len(env.seen) == 21)
     assert env.seen == [(1, 0)] + [(2, 1)] * 20
-    # Before the start it does not even begin.
+    # A consumer that is replaced before startup never runs.
     waiting = ConsumerManager(env.backend, [first])
     env.managers.append(waiting)
     waiting.add(second, replaces=[first])

@@ -1,4 +1,4 @@
-"""What tells of changes ends without a word, and leaves nothing behind."""
+"""The file watcher closes without log noise or leaked resources."""
 
 from __future__ import annotations
 
@@ -24,7 +24,7 @@ only_linux = pytest.mark.skipif(sys.platform != "linux", reason="only on Linux: 
 
 
 class PausedEmitter:
-    """An emitter that has just seen that it is to go on when it is told to end."""
+    """Pauses an emitter between its stop check and its read until it is stopped."""
 
     def __init__(self, emitter: EventEmitter) -> None:
         self.emitter = emitter
@@ -54,7 +54,7 @@ def emitter_of(observer: BaseObserver) -> EventEmitter:
 
 @pytest.fixture
 def observers(monkeypatch) -> list[BaseObserver]:
-    """The observers that eyes make."""
+    """Collect the observers that FileWatcher creates."""
     made: list[BaseObserver] = []
 
     def make() -> BaseObserver:
@@ -66,7 +66,7 @@ def observers(monkeypatch) -> list[BaseObserver]:
 
 
 def hold(observer: BaseObserver, folder: Path) -> PausedEmitter:
-    """Let something happen in the folder, and the emitter come to the point."""
+    """Trigger an event and wait until the emitter is paused."""
     held = PausedEmitter(emitter_of(observer))
     (folder / "a").write_text("a")
     assert held.paused.wait(TIMEOUT_S)
@@ -74,7 +74,7 @@ def hold(observer: BaseObserver, folder: Path) -> PausedEmitter:
 
 
 @only_linux
-def test_eyes_that_are_closed_while_something_happens_tell_no_error(tmp_path, observers, caplog):
+def test_closing_during_an_event_logs_no_error(tmp_path, observers, caplog):
     watcher = FileWatcher([tmp_path], lambda _: None)
     assert watcher.open() is None
     held = hold(observers[0], tmp_path)
@@ -116,7 +116,7 @@ def test_closing_before_the_first_read_leaks_no_descriptors(tmp_path, monkeypatc
 
 
 @pytest.mark.parametrize("folders", [["nowhere"], ["", "nowhere"]])
-def test_eyes_that_cannot_see_leave_nothing_behind(tmp_path, folders):
+def test_missing_folder_leaks_no_threads_or_descriptors(tmp_path, folders):
     def held() -> tuple[set[threading.Thread], int]:
         fds = len(list(Path("/proc/self/fd").iterdir())) if sys.platform == "linux" else 0
         return set(threading.enumerate()), fds
@@ -126,13 +126,13 @@ def test_eyes_that_cannot_see_leave_nothing_behind(tmp_path, folders):
         watcher = FileWatcher([tmp_path / name for name in folders], lambda _: None)
         assert watcher.open() is not None
         watcher.close()
-        watcher.close()  # safe
+        watcher.close()
     now, fds_now = held()
-    assert now <= threads  # those of other tests may end meanwhile
+    assert now <= threads  # Threads of other tests may have exited.
     assert fds_now <= fds
 
 
-def test_eyes_that_the_system_has_no_room_for_say_so(tmp_path, monkeypatch):
+def test_inotify_instance_limit_is_reported(tmp_path, monkeypatch):
     def fail() -> BaseObserver:
         raise OSError(24, "inotify instance limit reached")
 

@@ -1,4 +1,4 @@
-"""Handlers that fork: the child is the user's, the broker stays the parent's."""
+"""Handlers that call os.fork."""
 
 import signal
 import sys
@@ -17,7 +17,7 @@ from embedq import Broker, EmbedqError, RetryPolicy
 warnings.simplefilter("ignore")  # newer Pythons warn of every fork beside threads
 broker = Broker(sys.argv[1], grace="10s")
 orders = broker.queue("orders", str, retry=RetryPolicy(max_attempts=1))
-told, tell = os.pipe()
+reader, writer = os.pipe()
 
 def in_child(what, delivery):
     if what == "exits":
@@ -34,7 +34,7 @@ def in_child(what, delivery):
             except EmbedqError as error:
                 print(type(error).__name__, flush=True)
     if what == "terminated":
-        os.write(tell, b"x")
+        os.write(writer, b"x")
         threading.Event().wait(20)
     if what == "leaves":
         with broker:
@@ -42,7 +42,7 @@ def in_child(what, delivery):
 
 def parent(child, what):
     if what == "terminated":
-        os.read(told, 1)  # before that Python may lose a signal to a new child
+        os.read(reader, 1)
         os.kill(child, signal.SIGTERM)
     _, status = os.waitpid(child, 0)
     print(what, os.waitstatus_to_exitcode(status), flush=True)
@@ -80,7 +80,7 @@ print(orders.stats().stored, orders.stats().dead)
         ("leaves", 1, "ForkedBroker"),
     ],
 )
-def test_a_child_ends_as_a_program_would_and_the_parent_goes_on(
+def test_forked_child_exits_like_a_program_without_affecting_the_parent(
     tmp_path: Path, what: str, code: int, expected: str, kind: str
 ) -> None:
     path = tmp_path / "q.db"
@@ -122,18 +122,18 @@ with broker:
 """
 
 
-def test_a_child_that_leaves_the_block_of_its_parent_neither_waits_nor_closes(tmp_path: Path):
+def test_forked_child_leaves_the_with_block_without_draining(tmp_path: Path):
     done = processes.run(
         [sys.executable, "-c", MAIN, str(tmp_path / "q.db")],
         capture_output=True,
         text=True,
         check=False,
-        timeout=25,  # less than the grace of a drain that waits for the parent's threads
+        timeout=25,  # Shorter than the default grace period.
     )
     assert (done.stdout, done.stderr) == ("4\n['after']\n", "")
 
 
-def test_a_child_in_which_even_the_output_fails_ends_all_the_same(tmp_path: Path):
+def test_forked_child_exits_even_if_flushing_fails(tmp_path: Path):
     program = (
         "import os, sys\nfrom embedq.workers.runner import exit_forked_child\n"
         "if not os.fork():\n"

@@ -1,4 +1,4 @@
-"""Handlers by name: what can be found in another process, and what is said of the others."""
+"""How worker processes locate their handlers."""
 
 from __future__ import annotations
 
@@ -60,7 +60,7 @@ def consumer(function: Callable[..., object]) -> None:
     [ship, wrapped(ship), Service.static, SERVICE.handle],
     ids=["function", "decorated", "static method", "method"],
 )
-def test_what_has_a_name_can_be_found(function: Callable[..., object]) -> None:
+def test_importable_handler_is_accepted(function: Callable[..., object]) -> None:
     found = reference_to(function, "orders", "default", "ship")
     assert found.module == __name__
     consumer(function)
@@ -70,13 +70,13 @@ def test_what_has_a_name_can_be_found(function: Callable[..., object]) -> None:
     ("function", "why", "hint"),
     [
         (lambda body: None, "is a lambda", "write a def"),
-        (unnamed(ship), "made inside another function", "functools.wraps"),
-        (functools.partial(ship, 1), "no plain function", "write a def"),
-        (SERVICE, "no plain function", "write a def"),
+        (unnamed(ship), "nested function", "functools.wraps"),
+        (functools.partial(ship, 1), "not a plain function", "write a def"),
+        (SERVICE, "not a plain function", "write a def"),
     ],
     ids=["lambda", "closure", "partial", "object"],
 )
-def test_what_has_none_is_refused_where_it_is_declared(
+def test_unimportable_handler_is_refused_at_registration(
     function: Callable[..., object], why: str, hint: str
 ) -> None:
     with pytest.raises(InvalidOption, match=why) as caught:
@@ -96,7 +96,7 @@ def test_a_function_of_an_interactive_session_is_refused(monkeypatch: pytest.Mon
 
 
 @pytest.mark.parametrize("how", [["-c"], ["-"]], ids=["option", "stdin"])
-def test_a_program_that_is_no_file_is_refused(how: list[str]) -> None:
+def test_program_without_a_file_is_refused(how: list[str]) -> None:
     source = (
         "from embedq import Broker\n"
         "@Broker(':memory:').queue('q').consumer(pool='process')\n"
@@ -112,7 +112,7 @@ def test_a_program_that_is_no_file_is_refused(how: list[str]) -> None:
     assert "put it into a file" in done.stderr
 
 
-def test_a_consumer_is_found_by_all_it_is_named_by() -> None:
+def test_every_field_of_a_reference_must_match() -> None:
     broker = Broker(":memory:")
     broker.queue("found-here").consumer(pool="process", group="a", compete=True)(ship)
     where = HandlerReference(__name__, "ship", "found-here", "a", "ship")

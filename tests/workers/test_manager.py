@@ -1,4 +1,4 @@
-"""All consumers of a process together: started, added later, competing, watched."""
+"""Starting, adding and monitoring consumers."""
 
 import threading
 
@@ -7,6 +7,7 @@ from embedq.clock import VirtualClock
 from embedq.policy import RetryPolicy
 from embedq.workers.manager import ConsumerManager
 from embedq.workers.spec import make_spec
+from tests.workers.process_app import until
 
 
 def test_a_consumer_may_be_added_while_the_others_run(env):
@@ -59,7 +60,7 @@ def test_competing_consumers_share_the_messages(env):
     assert sorted(name for name, _ in env.seen) == ["first", "second"]
 
 
-def test_the_bound_of_the_consumer_wins_over_the_queues_and_loses_to_the_messages(env):
+def test_max_attempts_precedence_is_message_then_consumer_then_queue(env):
     from embedq.message import draft
 
     def handle(order):
@@ -73,7 +74,7 @@ def test_the_bound_of_the_consumer_wins_over_the_queues_and_loses_to_the_message
     assert (env.seen.count(0), env.seen.count(1)) == (7, 2)
 
 
-def test_the_watch_goes_by_the_clock_it_is_given():
+def test_monitor_uses_the_broker_clock():
     clock = VirtualClock()
     release = threading.Event()
     started = threading.Event()
@@ -96,14 +97,13 @@ def test_the_watch_goes_by_the_clock_it_is_given():
         assert manager.stuck == 0
         clock.advance(1)
         manager.monitor.check_all()
+        until(lambda: not group.leases and group.waiting == 1)  # The monitor thread may be first.
         assert manager.stuck == 1
-        assert group.waiting == 1
-        assert not group.leases
         release.set()
         manager.stop()
 
 
-def test_one_member_that_cannot_be_looked_at_does_not_hide_the_others(env, caplog):
+def test_failing_check_does_not_skip_other_pools(env, caplog):
     class Broken:
         busy = False
 
@@ -116,10 +116,10 @@ def test_one_member_that_cannot_be_looked_at_does_not_hide_the_others(env, caplo
     env.put(b"0")
     env.until(lambda: manager.stuck)
     never.set()
-    assert "could not look" in caplog.text
+    env.until(lambda: "RuntimeError: no" in caplog.text)
 
 
-def test_a_slot_survives_a_defect_around_its_handler(env, monkeypatch):
+def test_thread_pool_survives_an_internal_error(env, monkeypatch):
     monkeypatch.setattr("embedq.workers.runner._INTERNAL_ERROR_DELAY_S", 0.1)
     left = [1]
     manager = env.consume(env.seen.append)
@@ -128,7 +128,7 @@ def test_a_slot_survives_a_defect_around_its_handler(env, monkeypatch):
     def defect(under_way):
         if left[0]:
             left[0] -= 1
-            raise RuntimeError("a defect of ours")
+            raise RuntimeError("internal error")
         return run(under_way)
 
     monkeypatch.setattr(manager.pools[0].runner, "run", defect)

@@ -1,4 +1,4 @@
-"""What a handler's end means, without running one."""
+"""Mapping handler results and exceptions to dispositions."""
 
 import pytest
 
@@ -30,14 +30,14 @@ class Unprintable(Exception):
 
 
 @pytest.mark.parametrize("value", [None, 0, "text", b"", object(), ValueError("x"), [Retry()]])
-def test_any_other_value_that_is_returned_means_done(value: object):
+def test_ordinary_return_value_acks(value: object):
     assert outcomes().returned(value, FIRST) is ACK
 
 
 @pytest.mark.parametrize(
     "error", [ValueError("x"), SystemExit(1), KeyboardInterrupt(), Unprintable()]
 )
-def test_anything_raised_is_a_failure_of_the_message(error: BaseException):
+def test_any_exception_nacks(error: BaseException):
     disposition = outcomes().raised(error, FIRST)
     assert isinstance(disposition, Nack)
     assert disposition.delay_s == 0.5
@@ -45,7 +45,7 @@ def test_anything_raised_is_a_failure_of_the_message(error: BaseException):
     assert type(error).__name__ in disposition.error.type
 
 
-def test_the_last_attempt_is_the_last():
+def test_failure_of_the_last_attempt_dead_letters():
     disposition = outcomes().raised(ValueError("x"), LAST)
     assert isinstance(disposition, Rejected)
     assert disposition.reason is Reason.MAX_ATTEMPTS
@@ -59,7 +59,7 @@ def test_delays_grow_with_the_attempts():
     assert delays == [0.5 * min(600, 2**n) for n in range(12)]
 
 
-def test_a_failure_past_max_age_is_the_last():
+def test_failure_past_max_age_dead_letters():
     old = AttemptInfo(attempt=2, max_attempts=5, age_s=61.0)
     disposition = outcomes(max_age="1m").raised(ValueError("x"), old)
     assert isinstance(disposition, Rejected)
@@ -67,7 +67,7 @@ def test_a_failure_past_max_age_is_the_last():
     assert "61 seconds" in disposition.detail
 
 
-def test_what_is_given_up_on_is_dead_at_once_with_its_error():
+def test_non_retryable_exception_dead_letters():
     disposition = outcomes(give_up_on=KeyError).raised(KeyError("k"), FIRST)
     assert isinstance(disposition, Rejected)
     assert (disposition.reason, disposition.error and disposition.error.type) == (
@@ -97,7 +97,7 @@ def test_retry_does_not_go_beyond_the_attempts_or_the_age():
 
 
 @pytest.mark.parametrize("delay", ["soon", -1, float("nan"), 1e12, object()])
-def test_a_retry_with_a_senseless_delay_falls_back_to_the_policy(delay: object):
+def test_invalid_retry_delay_falls_back_to_the_policy(delay: object):
     disposition = outcomes().raised(Retry(delay), FIRST)  # type: ignore[arg-type]
     assert isinstance(disposition, Nack)
     assert disposition.delay_s == 0.5
@@ -105,7 +105,7 @@ def test_a_retry_with_a_senseless_delay_falls_back_to_the_policy(delay: object):
     assert "delay" in disposition.error.message
 
 
-def test_reject_is_dead_with_its_reason_and_its_cause():
+def test_reject_records_its_reason_and_cause():
     rejection = Reject("no such article")
     rejection.__cause__ = KeyError("sku")
     disposition = outcomes().raised(rejection, FIRST)
@@ -118,19 +118,23 @@ def test_reject_is_dead_with_its_reason_and_its_cause():
     assert returned.error is None
 
 
-@pytest.mark.parametrize("reason", [None, 3, Unprintable(), "x" * 50_000_000, "\ud800"])
-def test_any_reason_becomes_a_short_text(reason: object):
+@pytest.mark.parametrize(
+    "reason",
+    [None, 3, Unprintable(), "x" * 50_000_000, "\ud800"],
+    ids=lambda value: type(value).__name__,
+)
+def test_reject_reason_is_converted_and_truncated(reason: object):
     disposition = outcomes().raised(Reject(reason), FIRST)  # type: ignore[arg-type]
     assert isinstance(disposition, Rejected)
     assert len(disposition.detail.encode()) <= 510
 
 
-def test_an_exception_of_50_megabytes_is_described_in_a_few():
+def test_huge_exception_is_truncated():
     info = describe_error(ValueError("x" * 50_000_000))
     assert len(info.encode()) <= LIMITS.error_bytes
 
 
-def test_an_undecodable_body_is_dead_at_once():
+def test_undecodable_body_is_not_retried():
     disposition = outcomes().undecodable(InvalidPayload("the body of 3 bytes is not Order"))
     assert isinstance(disposition, Rejected)
     assert (disposition.reason, disposition.detail) == (
@@ -139,7 +143,7 @@ def test_an_undecodable_body_is_dead_at_once():
     )
 
 
-def test_a_timeout_is_an_attempt_that_says_so():
+def test_timeout_has_outcome_timed_out():
     disposition = outcomes().timed_out(2.0, FIRST)
     assert isinstance(disposition, Nack)
     assert (disposition.outcome, disposition.error and disposition.error.type) == (
@@ -151,7 +155,7 @@ def test_a_timeout_is_an_attempt_that_says_so():
     assert last.outcome is Outcome.TIMED_OUT
 
 
-def test_a_thousand_failures_together_are_spread():
+def test_jitter_spreads_retry_delays():
     drawn = OutcomePolicy(RetryPolicy(base="10s"))
     delays = []
     for _ in range(1000):
@@ -163,7 +167,7 @@ def test_a_thousand_failures_together_are_spread():
     assert min(tenths) > 40
 
 
-def test_a_decision_of_the_tasks_of_a_group_is_one():
+def test_exception_group_of_decisions_counts_as_one_decision():
     group = ExceptionGroup("tasks", [Retry(3), ExceptionGroup("inner", [Reject("no")])])
     disposition = outcomes().raised(group, FIRST)
     assert isinstance(disposition, Rejected)

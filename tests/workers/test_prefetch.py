@@ -1,4 +1,4 @@
-"""Quick handlers: the next messages are fetched while others are handled, and none is harmed."""
+"""Prefetching in worker processes."""
 
 from __future__ import annotations
 
@@ -9,7 +9,7 @@ import pytest
 
 from tests.workers.process_app import App
 
-#: However slow the machine is, these handlers count as quick.
+#: Makes handlers count as fast regardless of machine speed.
 QUICK = """
 from embedq.workers import worker_process
 
@@ -37,7 +37,7 @@ def work(n: int, delivery: Delivery) -> None:
 
 
 @pytest.mark.parametrize("number", ["SIGKILL", "SIGTERM"])
-def test_a_worker_that_ends_costs_what_it_has_fetched_no_attempt(
+def test_worker_exit_does_not_count_against_prefetched_messages(
     tmp_path: Path, number: str
 ) -> None:
     with App(tmp_path, NUMBERS.replace("{number}", number), QUICK) as app:
@@ -51,7 +51,7 @@ def test_a_worker_that_ends_costs_what_it_has_fetched_no_attempt(
     assert len(app.events("worker_died")) == (number == "SIGKILL")
 
 
-def test_a_handler_that_is_slow_waits_alone(tmp_path: Path) -> None:
+def test_slow_handler_does_not_prefetch(tmp_path: Path) -> None:
     slow = """
         numbers = broker.queue("numbers", int)
 

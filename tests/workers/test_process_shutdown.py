@@ -1,4 +1,4 @@
-"""Programs with worker processes from outside: how they start, how signals and kills end them."""
+"""Startup, signals and kills of programs that have worker processes."""
 
 from __future__ import annotations
 
@@ -6,7 +6,6 @@ import os
 import signal
 import subprocess
 import sys
-import time
 from collections.abc import Callable, Iterator
 from contextlib import suppress
 from pathlib import Path
@@ -30,9 +29,15 @@ def work(how: str, delivery: Delivery) -> None:
                 time.sleep(600)
             except BaseException:
                 note("interrupted", how)
-    time.sleep(float(how))
+    if how.startswith("until-stop"):
+        executor = signal.getsignal(signal.SIGTERM).__self__._executor
+        while not (executor.closed and (FOLDER / "finish").exists()):
+            time.sleep(0.01)
+    else:
+        time.sleep(float(how))
     note("end", how)
 """
+SHORT_ORPHAN_GRACE = "import embedq.workers.worker_process as w\nw.ORPHAN_GRACE_S = 1.5\n"
 LOGGED = """
     import logging
     logging.basicConfig(level=logging.INFO, format="%(message).300s")
@@ -42,7 +47,7 @@ GUARDED = RUN + "    broker.run()\n    note('stopped')\n"
 
 
 class Program:
-    """A program in a process group of its own, as a shell starts it."""
+    """A program in its own process group."""
 
     def __init__(self, folder: Path, *command: str) -> None:
         self.folder = folder
@@ -58,20 +63,18 @@ class Program:
 
     @property
     def text(self) -> str:
-        """What it has printed so far."""
         return self.log.read_text("utf-8", "replace")
 
     @property
     def workers(self) -> set[int]:
-        """The workers that have started to handle something."""
+        """The pids of workers that have started a handler."""
         return {int(words[3]) for words in records(self.folder) if words[0] == "start"}
 
     def wait_for_starts(self, count: int) -> None:
-        """Wait until handlers have started."""
         until(lambda: sum(words[0] == "start" for words in records(self.folder)) >= count)
 
     def wait(self, timeout: float = 60.0) -> int:
-        """Return its exit code. Nothing of its group may live on."""
+        """Wait for the whole process group to exit and return the program's exit code."""
         code = self.process.wait(timeout)
         until(lambda: not self.group(), "its group has ended")
         return code
@@ -86,7 +89,6 @@ class Program:
         return found
 
     def kill(self) -> None:
-        """End everything."""
         with suppress(ProcessLookupError):
             os.killpg(self.process.pid, signal.SIGKILL)
         self.process.wait()
@@ -113,11 +115,12 @@ def start(tmp_path: Path) -> Iterator[Start]:
 
 
 def remaining_attempts(folder: Path) -> dict[str, int]:
-    """Return the messages that are left, and which attempt the next delivery is."""
+    """Return the next attempt number of each remaining message."""
     found = {}
     with Broker(folder / "app.db") as broker:
-        while deliveries := broker.queue("jobs", str).get_many(10, 0.5):
-            for each in deliveries:
+        jobs = broker.queue("jobs", str)
+        while jobs.stats().stored:
+            for each in jobs.get_many(10, 60):
                 found[each.body] = each.attempt
                 each.ack()
     return found
@@ -128,26 +131,28 @@ linux = pytest.mark.skipif(sys.platform != "linux", reason="only on Linux is the
 
 @linux
 @pytest.mark.parametrize("number", [signal.SIGTERM, signal.SIGINT])
-def test_a_signal_to_the_whole_group_lets_messages_in_work_come_to_their_end(
+def test_signal_to_the_process_group_drains(
     start: Start, tmp_path: Path, number: signal.Signals
 ) -> None:
-    program = start(SLOW + GUARDED, "2", "2.1", "0.1")
+    program = start(SLOW + GUARDED, "until-stop-1", "until-stop-2", "0.1")
     program.wait_for_starts(2)
-    os.killpg(program.process.pid, number)  # as a Ctrl-C does, or systemd
+    os.killpg(program.process.pid, number)  # Like Ctrl-C or systemd.
+    until(lambda: "draining" in program.text)
+    (tmp_path / "finish").touch()
     assert program.wait() == 0
     ended = {words[1] for words in records(tmp_path) if words[0] == "end"}
-    assert ended == {"2", "2.1"}
+    assert ended == {"until-stop-1", "until-stop-2"}
     assert records(tmp_path)[-1] == ["stopped"]
     assert "Traceback" not in program.text
     assert f"draining ({number.name}): 2 handlers" in program.text
-    assert "2 finished, 0 given back, 0 stuck" in program.text
+    assert "2 finished, 0 released, 0 stuck" in program.text
     assert remaining_attempts(tmp_path) == {"0.1": 1}
 
 
 @linux
 def test_a_ctrl_c_while_workers_start_leaves_no_traceback(start: Start) -> None:
     program = start(SLOW + GUARDED, "0.1")
-    until(lambda: "work consumes" in program.text)
+    until(lambda: "started work" in program.text)
     for _ in range(3):
         with suppress(ProcessLookupError):
             os.killpg(program.process.pid, signal.SIGINT)
@@ -157,7 +162,7 @@ def test_a_ctrl_c_while_workers_start_leaves_no_traceback(start: Start) -> None:
 
 
 @linux
-def test_every_worker_is_started_with_the_ctrl_c_held_back(start: Start, tmp_path: Path) -> None:
+def test_workers_start_with_sigint_blocked(start: Start, tmp_path: Path) -> None:
     mask = "signal.pthread_sigmask(signal.SIG_BLOCK, [])"
     probe = f'if is_worker():\n    note("held", signal.SIGINT in {mask})\n'
     program = start(probe + SLOW + GUARDED)
@@ -168,9 +173,7 @@ def test_every_worker_is_started_with_the_ctrl_c_held_back(start: Start, tmp_pat
 
 
 @linux
-def test_what_does_not_end_in_time_is_given_back_without_an_attempt(
-    start: Start, tmp_path: Path
-) -> None:
+def test_unfinished_messages_are_released_without_an_attempt(start: Start, tmp_path: Path) -> None:
     program = start(SLOW + RUN + "    broker.run(grace='200ms')\n", "600", "stubborn")
     program.wait_for_starts(2)
     program.process.send_signal(signal.SIGTERM)
@@ -192,47 +195,46 @@ def test_a_second_signal_ends_the_grace(start: Start, tmp_path: Path) -> None:
 
 
 @linux
-def test_workers_of_an_application_that_was_killed_finish_or_leave(
-    start: Start, tmp_path: Path
-) -> None:
-    program = start(SLOW + GUARDED, "0.5", "600")
+def test_orphaned_workers_exit(start: Start, tmp_path: Path) -> None:
+    program = start(SHORT_ORPHAN_GRACE + SLOW + GUARDED, "until-stop", "600")
     program.wait_for_starts(2)
-    workers = program.workers  # one, if it was at both before the other had started
+    (tmp_path / "finish").touch()
+    workers = program.workers
     program.process.kill()
     program.process.wait()
     until(lambda: not any(map(is_running, workers)), "orphans leave")
     until(lambda: not program.group(), "its group has ended")
-    assert ["end", "0.5"] in records(tmp_path)
+    assert ["end", "until-stop"] in records(tmp_path)
     remaining = remaining_attempts(tmp_path)
     assert remaining.pop("600") == 2  # it had started
-    assert set(remaining) <= {"0.5"}  # done, but there was no host to hear of it
+    assert set(remaining) <= {"until-stop"}  # Finished, but no host received the ack.
 
 
 @linux
 def test_workers_of_an_application_that_was_killed_report_to_the_next_host(
     start: Start, tmp_path: Path
 ) -> None:
-    program = start(SLOW + GUARDED, "2.5")
+    program = start(SLOW + GUARDED, "until-stop")
     program.wait_for_starts(1)
     notices: list[str] = []
-    with Broker(tmp_path / "app.db") as broker:  # a client, until there is no host
+    with Broker(tmp_path / "app.db") as broker:  # A client that will take over.
         broker.on("*", lambda notice: notices.append(notice.name))
         assert broker.queue("jobs").stats().length == 1
         program.process.kill()
         program.process.wait()
+        (tmp_path / "finish").touch()
         until(lambda: not broker.queue("jobs").stats().length, "the worker has reported")
-        assert ["end", "2.5"] in records(tmp_path)
+        assert ["end", "until-stop"] in records(tmp_path)
         until(lambda: not program.group(), "its group has ended")
     assert sum(words[0] == "start" for words in records(tmp_path)) == 1
     assert "crashed_delivery" not in notices
 
 
 @linux
-def test_a_program_without_a_guard_is_told_once(start: Start, tmp_path: Path) -> None:
+def test_missing_main_guard_is_reported_once(start: Start, tmp_path: Path) -> None:
     program = start(SLOW + LOGGED.replace("    ", "") + "broker.run()\n", "0.1")
     until(lambda: "__main__" in program.text)
-    time_is_over = time.monotonic() + 2
-    until(lambda: time.monotonic() > time_is_over)
+    until(lambda: not program.group() - {program.process.pid} - tracker(program))
     assert program.text.count("__main__") == 1
     assert program.text.count("cannot start") == 1
     assert "Traceback" not in program.text
@@ -244,12 +246,13 @@ def test_a_program_without_a_guard_is_told_once(start: Start, tmp_path: Path) ->
 
 
 def tracker(program: Program) -> set[int]:
-    """Return Python's own helper process, which ends with its program."""
-    return {
-        pid
-        for pid in program.group()
-        if b"resource_tracker" in Path(f"/proc/{pid}/cmdline").read_bytes()
-    }
+    """Return the pid of multiprocessing's resource tracker."""
+    found = set()
+    for pid in program.group():
+        with suppress(OSError):
+            if b"resource_tracker" in Path(f"/proc/{pid}/cmdline").read_bytes():
+                found.add(pid)
+    return found
 
 
 @linux

@@ -1,4 +1,4 @@
-"""Everything together: random handlers, drains in the middle, and a ledger that must balance."""
+"""Random handler behavior and random drains across all in-process pools."""
 
 import asyncio
 import functools
@@ -37,7 +37,7 @@ GROUPS = ("threads", "tasks", "batches")
 
 
 class Recorder:
-    """What each message is to do, what was started and what came to its end, for each group."""
+    """Assigns a behavior to each message and records starts and completions per group."""
 
     def __init__(self, seed: int) -> None:
         draw = random.Random(seed)
@@ -80,7 +80,7 @@ def in_batches(recorder: Recorder, batch: Batch[int]) -> None:
     for index, number in enumerate(batch):
         try:
             value = recorder.act("batches", number)
-        except BaseException as error:  # noqa: BLE001 - each message has its own end
+        except BaseException as error:  # noqa: BLE001
             batch.fail(index, error)
         else:
             if isinstance(value, Retry):
@@ -112,7 +112,7 @@ def consumers(recorder: Recorder, never: threading.Event) -> list:
 
 
 def run_and_verify(path: str | Path, seed: int) -> None:
-    """Run consumers, drain them at random moments, go on; then every message has its one end."""
+    """Start and drain consumers repeatedly, then check the final state of every message."""
     draw = random.Random(seed)
     recorder, never = Recorder(seed), threading.Event()
     with open_engine(path) as engine:
@@ -125,7 +125,7 @@ def run_and_verify(path: str | Path, seed: int) -> None:
             manager.start()
             timer.wait(draw.uniform(0.0, 0.4))
             manager.drain(draw.choice([0.0, 0.01, 5.0]))
-            for _ in range(2000):  # a claim that the drain cut off is given back by the writer
+            for _ in range(2000):  # The writer releases a cancelled claim asynchronously.
                 if not any(group.leases for group in groups):
                     break
                 timer.wait(0.005)
@@ -148,11 +148,11 @@ def short_cancel_grace(monkeypatch):
 
 
 @pytest.mark.parametrize("seed", range(4))
-def test_every_message_comes_to_its_one_end_in_every_group(tmp_path, seed):
+def test_every_message_is_settled_in_every_group(tmp_path, seed):
     run_and_verify(tmp_path / "q.db" if seed % 2 else ":memory:", seed)
 
 
-def test_the_ledger_would_notice_a_retry_that_is_taken_for_an_end(monkeypatch):
+def test_planted_ack_instead_of_retry_is_detected(monkeypatch):
     monkeypatch.setattr(OutcomePolicy, "returned", lambda *_: ACK)
     with pytest.raises(AssertionError):
         run_and_verify(":memory:", 0)

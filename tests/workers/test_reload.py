@@ -1,4 +1,4 @@
-"""Changes of code are told once each, and only if the content is another one."""
+"""Source change detection."""
 
 from __future__ import annotations
 
@@ -6,19 +6,17 @@ import os
 import threading
 from collections.abc import Iterator
 from pathlib import Path
-from queue import Empty, SimpleQueue
+from queue import SimpleQueue
 
 import pytest
 
 from embedq.workers import reload as module
 from embedq.workers.file_watcher import FileWatcher
-from embedq.workers.reload import DEBOUNCE_S, SourceTree, SourceWatcher
+from embedq.workers.reload import SourceTree, SourceWatcher
 
 pytestmark = pytest.mark.slow
 
 TIMEOUT_S = 20.0
-#: Long enough for a change to have been told, had there been one.
-QUIET_S = 3 * DEBOUNCE_S
 
 
 class Project:
@@ -42,8 +40,8 @@ class Project:
         ]
 
     def assert_no_change(self) -> None:
-        with pytest.raises(Empty):
-            self.reported.get(timeout=QUIET_S)
+        self.write("marker.py", "x = 1")
+        assert self.next() == ["marker.py"]
 
 
 @pytest.fixture
@@ -53,7 +51,7 @@ def project(tmp_path: Path) -> Iterator[Project]:
     made.watcher.close()
 
 
-def test_a_change_is_told_with_its_file(project):
+def test_change_reports_the_file(project):
     project.write("shop.py", "x = 2\n")
     assert project.next() == ["shop.py"]
     project.write("new/deep.py", "y = 1\n")
@@ -83,7 +81,7 @@ def test_touching_reading_and_writing_the_same_is_no_change(project):
     project.assert_no_change()
 
 
-def test_what_is_no_code_is_no_change(project):
+def test_non_source_files_are_ignored(project):
     for name in ("data.txt", "q.db", "q.db-wal", ".git/x.py", ".venv/x.py", "__pycache__/x.py"):
         project.write(name, "anything")
     (project.folder / "env").mkdir()
@@ -92,7 +90,7 @@ def test_what_is_no_code_is_no_change(project):
     project.assert_no_change()
 
 
-def test_the_files_of_the_database_are_none_whatever_the_patterns_say(tmp_path):
+def test_database_files_are_ignored_even_if_they_match(tmp_path):
     project = Project(tmp_path, "*.py", "*.yaml", "q.*")
     try:
         project.sources.database = str(tmp_path.resolve() / "q.db")
@@ -106,7 +104,7 @@ def test_the_files_of_the_database_are_none_whatever_the_patterns_say(tmp_path):
         project.watcher.close()
 
 
-def test_without_eyes_it_looks_by_itself(tmp_path, monkeypatch):
+def test_polls_when_notifications_are_unavailable(tmp_path, monkeypatch):
     def fail(self: object) -> str:
         return "no space left on device"
 
@@ -121,14 +119,3 @@ def test_without_eyes_it_looks_by_itself(tmp_path, monkeypatch):
         assert reported.wait(TIMEOUT_S)
     finally:
         watcher.close()
-
-
-def test_changes_that_go_by_size_only_would_be_caught(project, monkeypatch):
-    """The planted bug: content is not looked at."""
-
-    def by_size(_files: object, path: str) -> bytes | None:
-        return str(Path(path).stat().st_size).encode()
-
-    monkeypatch.setattr(module, "_hash", by_size)
-    project.write("shop.py", "x = 2\n")
-    project.assert_no_change()

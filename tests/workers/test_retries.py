@@ -1,4 +1,4 @@
-"""A thousand messages that fail together do not come back together."""
+"""Jitter spreads the retries of messages that fail at the same time."""
 
 import random
 import threading
@@ -17,7 +17,7 @@ COUNT = 1000
 
 
 class Storm:
-    """Consumers of a service that is down at first, and when each message was tried."""
+    """Consumers of a service that is initially down. Records the time of each attempt."""
 
     def __init__(self, policy: RetryPolicy, kind: str) -> None:
         self.clock = VirtualClock()
@@ -44,7 +44,7 @@ class Storm:
         self.handle(order)
 
     def settle(self) -> None:
-        """Wait until all that is due has been tried and settled."""
+        """Wait until all due messages are settled."""
         pause = threading.Event()
         for _ in range(8000):
             self.engine.maintenance.wake_due()
@@ -65,7 +65,7 @@ class Storm:
 
 
 def spread(policy: RetryPolicy, kind: str = "thread") -> Counter[int]:
-    """Let all fail at once, then count in which second each of them comes again."""
+    """Fail every message once and count the retries per second."""
     storm = Storm(policy, kind)
     try:
         storm.engine.put_many(storm.queue, [b"%d" % n for n in range(COUNT)], 2)
@@ -94,6 +94,6 @@ def test_retries_of_a_thousand_failures_are_spread_over_the_whole_delay(kind):
     assert sum(seconds.values()) == COUNT
 
 
-def test_without_jitter_they_would_all_come_at_once():
+def test_retries_coincide_without_jitter():
     seconds = spread(RetryPolicy(base="10s", jitter="none"))
     assert max(seconds.values()) == COUNT

@@ -1,4 +1,4 @@
-"""Signals of a running broker, in real processes."""
+"""SIGTERM and SIGINT handling in real processes."""
 
 import os
 import signal
@@ -127,7 +127,7 @@ def left_in(store: Path) -> list[int]:
 
 
 @pytest.mark.parametrize("number", [signal.SIGTERM, signal.SIGINT])
-def test_a_signal_lets_handlers_finish_and_the_program_end_by_itself(start, store, number):
+def test_signal_drains_and_exits_cleanly(start, store, number):
     program = start(grace=600, kind="short")
     program.send(number)
     assert program.end() == 0
@@ -136,7 +136,7 @@ def test_a_signal_lets_handlers_finish_and_the_program_end_by_itself(start, stor
     assert left_in(store) == []
 
 
-def test_what_does_not_finish_in_time_goes_back_and_costs_no_attempt(start, store):
+def test_unfinished_messages_are_released_without_an_attempt(start, store):
     program = start(grace=0.1, kind="long")
     program.send(signal.SIGTERM)
     assert program.end() == 0
@@ -161,7 +161,7 @@ def test_the_applications_own_handler_runs_too(start):
     assert "report 4 0 0" in program.lines
 
 
-def test_an_own_handler_that_exits_does_so_after_the_drain(start, store):
+def test_exit_from_an_application_signal_handler_waits_for_the_drain(start, store):
     program = start(grace=600, kind="short", own="exits")
     program.send(signal.SIGTERM)
     assert program.end() == 5
@@ -207,7 +207,7 @@ def test_outside_the_main_thread_nothing_is_installed_and_stop_ends_the_wait():
     assert found == [(), "the report"]
 
 
-def test_former_handlers_are_put_back():
+def test_previous_handlers_are_restored():
     before = signal.getsignal(signal.SIGTERM)
     with Signals() as signals:
         assert signal.SIGTERM in signals.installed
@@ -215,7 +215,7 @@ def test_former_handlers_are_put_back():
     assert signal.getsignal(signal.SIGTERM) == before
 
 
-def test_what_the_drain_raises_comes_out():
+def test_drain_exception_propagates():
     class Broken(Recorder):
         def drain(self, grace_s: float, *, reason: str = "stop"):
             raise RuntimeError("broken")

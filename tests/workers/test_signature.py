@@ -1,4 +1,4 @@
-"""A handler gets what its signature asks for, and one that cannot is refused at once."""
+"""Inspection of handler signatures."""
 
 import dataclasses
 import functools
@@ -77,7 +77,7 @@ def seen(function, **options) -> object:
     return read_signature(function, **options).call("the body", "the delivery")
 
 
-def test_every_place_for_body_and_delivery_is_found():
+def test_body_and_delivery_are_passed_in_any_position():
     def both(order: Order, delivery: "Delivery[Order]"):
         return order, delivery
 
@@ -108,7 +108,7 @@ def test_every_place_for_body_and_delivery_is_found():
     assert seen(functools.partial(lambda limit, order: (limit, order), 9)) == (9, "the body")
 
 
-def test_a_handler_that_others_call_without_a_delivery_gets_it_from_here():
+def test_optional_delivery_parameter_is_filled():
     def maybe(order: Order, delivery: Delivery[Order] | None = None):
         return order, delivery
 
@@ -151,7 +151,7 @@ def test_the_annotation_is_the_type_of_the_body(case: str):
     assert read_signature(handle).type == wanted
 
 
-def test_a_delivery_alone_says_what_its_body_is():
+def test_delivery_annotation_sets_the_body_type():
     def only(delivery: Delivery[Order]):
         return delivery
 
@@ -165,7 +165,7 @@ def test_a_delivery_alone_says_what_its_body_is():
     assert read_signature(only).takes is None
 
 
-def test_an_annotation_that_only_type_checkers_see_spoils_no_other():
+def test_unresolvable_annotation_does_not_affect_other_parameters():
     def handle(order: Order, other: "Missing" = None):  # type: ignore[name-defined] # noqa: F821
         return order
 
@@ -180,12 +180,12 @@ def test_methods_and_callable_objects_are_handlers():
     assert read_signature(Mailer().send).type is Order
     assert read_signature(Mailer.make).type is Order
     assert read_signature(Mailer.post).is_async
-    static = Mailer.__dict__["post"]  # as a decorator inside the class gets it
+    static = Mailer.__dict__["post"]  # As seen by a decorator in the class body.
     assert read_signature(static).is_async
     assert read_signature(static).type is Order
 
 
-def test_what_a_decorator_wraps_is_read_through_it():
+def test_signature_is_read_through_wraps():
     def handle(order: Order, delivery):
         return order, delivery
 
@@ -259,17 +259,17 @@ def batch_of(batch: Batch[Order]):
         (hidden, "'order'.*Unreadable"),
         (extra, "'customer'"),
         (twice, "'other'"),
-        (generator, "yields"),
-        (async_generator, "yields"),
-        (Yielding(), "yields"),
-        (functools.partial(generator), "yields"),
+        (generator, "generator function"),
+        (async_generator, "generator function"),
+        (Yielding(), "generator function"),
+        (functools.partial(generator), "generator function"),
         (Order, "class"),
         (Mailer.send, "method.*'self'"),
         (nameless, "'delivery'.*'Missing'|Missing"),
         (batch_of, "batch="),
     ],
 )
-def test_a_handler_that_cannot_work_is_refused_by_name(function: Callable, named: str):
+def test_invalid_handler_is_refused(function: Callable, named: str):
     with pytest.raises(InvalidOption, match=named) as caught:
         read_signature(function)
     assert caught.value.hint
@@ -288,8 +288,8 @@ def test_a_batch_handler_that_cannot_work_is_refused(function: Callable):
 def test_something_that_cannot_be_called_is_refused():
     for what, hint in (
         (3, "decorate a function"),
-        ("audit", "by name"),
-        (Mailer.__dict__["make"], "when the class is complete"),
+        ("audit", "keywords"),
+        (Mailer.__dict__["make"], "after the class"),
     ):
         with pytest.raises(InvalidOption, match="cannot be called") as caught:
             read_signature(what)  # type: ignore[arg-type]
@@ -311,7 +311,7 @@ def test_a_recursive_type_is_readable():
     assert unsupported_type(Node) is None
 
 
-def test_the_place_of_a_handler_is_told():
+def test_description_includes_the_source_location():
     assert "test_signature.py:" in describe_handler(extra)
     assert "Counter" in describe_handler(Counter())
 

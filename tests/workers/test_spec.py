@@ -1,4 +1,4 @@
-"""Options of a consumer are checked where they are written; groups know their consumers."""
+"""Consumer option validation and registration."""
 
 from datetime import timedelta
 from pathlib import Path
@@ -27,7 +27,7 @@ def spec_for(function=ship, **options) -> ConsumerSpec:
     return make_spec(function, queue="orders", **options)
 
 
-def test_what_is_not_said_has_a_default():
+def test_defaults():
     spec = spec_for()
     assert (spec.group, spec.name, spec.concurrency) == ("default", "ship", 1)
     assert (spec.timeout, spec.batch, spec.linger, spec.retry) == (None, None, 0.0, None)
@@ -39,13 +39,13 @@ def test_durations_become_seconds():
     assert (spec.timeout, spec.linger) == (60.0, 0.2)
 
 
-def test_the_queues_type_serves_a_handler_that_asks_for_nothing():
+def test_queue_type_applies_to_an_unannotated_handler():
     assert spec_for(lambda order: order, type=float).body_type is float
     assert spec_for(type=float).body_type is int
     assert spec_for(lambda order: order, type=object).body_type is object
 
 
-def test_a_queue_of_a_type_that_no_body_can_become_is_refused():
+def test_unsupported_queue_type_is_refused():
     with pytest.raises(InvalidOption, match=r"'orders'.*Path") as caught:
         spec_for(lambda order: order, type=Path)
     assert caught.value.details == {"argument": "type"}
@@ -74,7 +74,7 @@ def test_a_wrong_option_is_named(options: dict, argument: str):
     assert caught.value.hint
 
 
-def test_threads_are_for_functions_and_processes_for_both():
+def test_async_handler_cannot_use_the_thread_pool():
     assert spec_for(pool="process").uses_processes
     assert spec_for(async_handler, pool="process").uses_processes
     assert not spec_for(pool="thread").uses_processes
@@ -104,26 +104,26 @@ def test_bounds_of_worker_processes_are_checked(options: dict):
 @pytest.mark.parametrize(
     "options", [{"max_messages": 9}, {"max_rss": "1GB"}, {"max_age": "1h"}], ids=str
 )
-def test_only_worker_processes_are_replaced(options: dict):
+def test_recycling_options_require_a_process_pool(options: dict):
     (name,) = options
     with pytest.raises(InvalidOption, match=name) as caught:
         spec_for(**options)
     assert 'pool="process"' in str(caught.value)
 
 
-def test_when_worker_processes_are_replaced():
+def test_recycling_options_are_parsed():
     spec = spec_for(pool="process", max_messages=9, max_rss="1.5 GiB", max_age="1h")
     assert (spec.max_messages, spec.max_rss, spec.max_age) == (9, 3 << 29, 3600.0)
 
 
-def test_delays_are_drawn_ahead_for_every_attempt():
+def test_retry_delays_are_precomputed():
     policy = RetryPolicy(base=1, cap=5, jitter="none")
     delays = spec_for(pool="process", retry=policy).delays()
     assert delays[:4] == (1.0, 2.0, 4.0, 5.0)
     assert set(delays[3:]) == {5.0}
 
 
-def test_an_event_loop_runs_more_at_once_than_threads():
+def test_async_consumers_allow_higher_concurrency():
     assert spec_for(async_handler, concurrency=5000).concurrency == 5000
 
 
@@ -133,7 +133,7 @@ def test_names_are_checked(names: dict):
         make_spec(ship, **names)
 
 
-def test_a_second_function_in_a_group_is_refused_with_both_places():
+def test_duplicate_consumer_error_names_both_handlers():
     consumers = Consumers()
     consumers.add(spec_for())
     with pytest.raises(DuplicateConsumer, match=r"ship.*test_spec\.py.*audit"):
@@ -142,7 +142,7 @@ def test_a_second_function_in_a_group_is_refused_with_both_places():
     assert len(consumers) == 2
 
 
-def test_competing_consumers_must_both_say_so():
+def test_both_consumers_must_set_compete():
     consumers = Consumers()
     consumers.add(spec_for())
     with pytest.raises(DuplicateConsumer) as caught:
@@ -153,7 +153,7 @@ def test_competing_consumers_must_both_say_so():
     assert [spec.name for spec in consumers] == ["ship", "audit"]
 
 
-def test_the_same_function_again_takes_its_own_place():
+def test_registering_a_function_again_replaces_it():
     consumers = Consumers()
     consumers.add(spec_for())
     consumers.add(spec_for(concurrency=3))

@@ -1,4 +1,4 @@
-"""Consumers on an event loop: the same rules for `async def`."""
+"""Consumers on an event loop."""
 
 import asyncio
 import sys
@@ -27,7 +27,7 @@ def test_every_message_is_handled_and_acked(env):
     assert sorted(env.seen) == list(range(500))
 
 
-def test_as_many_run_at_once_as_were_asked_for_and_no_more(env):
+def test_concurrency_is_reached_and_not_exceeded(env):
     running, peak = [0], [0]
 
     async def handle(order):
@@ -58,14 +58,12 @@ def test_one_slow_message_does_not_keep_the_others_from_being_settled(env):
 
 
 async def yield_to_loop():
-    """Let the loop go round once."""
     future = asyncio.get_running_loop().create_future()
     asyncio.get_running_loop().call_later(0.005, future.set_result, None)
     await future
 
 
 async def poll(condition):
-    """Let the loop go on until a condition is true that other threads bring about."""
     for _ in range(4000):
         if condition():
             return
@@ -92,7 +90,7 @@ async def awaits_what_is_cancelled():
 
 
 @pytest.mark.parametrize("fault", [leave, interrupt, cancelled_inside, awaits_what_is_cancelled])
-def test_no_exception_costs_more_than_its_message(env, fault):
+def test_any_exception_fails_only_its_own_message(env, fault):
     async def handle(order: int):
         if order == 0:
             await fault()
@@ -170,7 +168,7 @@ def test_a_task_that_ignores_its_cancellation_loses_its_slot(env, monkeypatch):
                 env.seen.append("ignored")
         env.seen.append(order)
 
-    # Far more than the other one takes.
+    # Long enough that message 1 does not time out.
     manager = env.consume(handle, timeout=1.0, retry=RetryPolicy(max_attempts=1))
     env.put(b"0", b"1")
     env.until(env.drained)
@@ -181,7 +179,7 @@ def test_a_task_that_ignores_its_cancellation_loses_its_slot(env, monkeypatch):
     env.until(lambda: manager.stuck == 0)
 
 
-def test_a_blocked_loop_is_reported_with_its_place_and_its_leases_are_kept(env, monkeypatch):
+def test_blocked_loop_is_reported_with_its_stack_and_keeps_its_leases(env, monkeypatch):
     monkeypatch.setattr(task_pool, "BLOCKED_S", 0.3)
     env.engine.queue("orders", QueuePolicy(lease_ms=100))
     notices: list = []
@@ -228,7 +226,7 @@ def test_handlers_run_on_the_loop_they_are_given(env):
     assert report.is_clean
 
 
-def test_a_loop_that_ends_without_a_drain_leaves_its_messages_to_others(env):
+def test_messages_are_released_after_the_loop_closes_without_a_drain(env):
     async def main():
         async def handle(order):
             env.seen.append(order)

@@ -1,4 +1,4 @@
-"""Consumers on threads: whatever a handler does, its message ends and its slot goes on."""
+"""Consumers on threads."""
 
 import contextvars
 import os
@@ -23,7 +23,7 @@ def test_every_message_is_handled_and_acked(env):
     assert not env.queue.stored
 
 
-def test_as_many_run_at_once_as_there_are_slots(env):
+def test_concurrency_is_reached(env):
     together = threading.Barrier(4)
 
     def handle(order):
@@ -45,7 +45,7 @@ def test_bodies_are_decoded_to_the_annotation(env):
     assert env.seen == [{"n": 1}]
 
 
-def test_a_failure_is_tried_again_and_dies_with_its_attempts(env):
+def test_failure_is_retried_then_dead_lettered_with_its_attempts(env):
     def handle(order):
         env.seen.append(order)
         raise LookupError(f"no stock for {order}")
@@ -106,7 +106,7 @@ def unprintable():
 @pytest.mark.parametrize(
     "fault", [stop_everything, interrupt, leave, too_large, unpicklable, unprintable]
 )
-def test_no_exception_costs_more_than_its_message(env, fault):
+def test_any_exception_fails_only_its_own_message(env, fault):
     def handle(order):
         if order == 0:
             fault()
@@ -122,7 +122,7 @@ def test_no_exception_costs_more_than_its_message(env, fault):
 
 
 @pytest.mark.parametrize("value", [0, "text", object(), [Retry(1)], Exception("returned")])
-def test_whatever_else_is_returned_the_message_is_done(env, value):
+def test_ordinary_return_value_acks(env, value):
     env.consume(lambda order: value)
     env.put(b"1")
     env.until(env.drained)
@@ -147,7 +147,7 @@ def test_retry_and_reject_decide_raised_or_returned(env):
     assert sorted(row.detail for row in env.dead()) == ["raised", "returned"]
 
 
-def test_a_coroutine_that_nobody_awaits_is_a_failure(env):
+def test_unawaited_coroutine_fails_the_attempt(env):
     async def inner():
         env.seen.append("never")
 
@@ -171,7 +171,7 @@ def test_an_undecodable_body_is_dead_and_the_next_one_proceeds(env):
     assert (dead_letter.reason, dead_letter.body) == (Reason.UNDECODABLE, b"no number")
 
 
-def test_what_the_handler_settles_itself_is_not_settled_again(env):
+def test_manually_settled_delivery_is_not_settled_again(env):
     def handle(order: int, delivery: Delivery[int]):
         env.seen.append((order, delivery.attempt))
         if order == 0:
@@ -189,7 +189,7 @@ def test_what_the_handler_settles_itself_is_not_settled_again(env):
     assert [row.detail for row in env.dead()] == ["by hand"]
 
 
-def test_what_one_message_sets_in_the_context_the_next_does_not_see(env):
+def test_context_variables_do_not_leak_between_messages(env):
     name = contextvars.ContextVar("name", default="nobody")
     name.set("the starter")
 
@@ -221,7 +221,7 @@ def test_a_handler_that_runs_longer_than_its_lease_keeps_it(env):
     assert not env.count("lease_expired")
 
 
-def test_a_handler_learns_that_its_message_is_no_longer_its_own(env):
+def test_lost_lease_cancels_the_delivery(env):
     def handle(order, delivery: Delivery):
         env.seen.append(delivery.lease)
         delivery.cancelled.wait(60)
@@ -246,7 +246,7 @@ def test_a_stuck_slot_is_reported_and_replaced_and_its_message_tried_again(env):
             release.wait(60)
         env.seen.append(order)
 
-    manager = env.consume(handle, timeout=1.0)  # far more than the others take
+    manager = env.consume(handle, timeout=1.0)  # Only the blocked call times out.
     env.put(b"0", b"1", b"2")
     env.until(env.drained)
     assert sorted(env.seen) == [0, 1, 2]
@@ -261,10 +261,7 @@ def test_a_stuck_slot_is_reported_and_replaced_and_its_message_tried_again(env):
     env.until(lambda: 3 in env.seen)
 
 
-TIMEOUT_S = 20.0
-
-
-def test_the_last_timeout_is_a_dead_letter_that_says_so(env):
+def test_timeouts_are_recorded_in_the_dead_letter(env):
     never = threading.Event()
 
     def handle(order):
@@ -280,13 +277,13 @@ def test_the_last_timeout_is_a_dead_letter_that_says_so(env):
     assert "0.05 seconds" in attempts[0].error.message
 
 
-def test_a_handler_that_heeds_its_token_is_not_stuck(env, monkeypatch):
+def test_cooperative_handler_is_not_stuck(env, monkeypatch):
     monkeypatch.setattr(thread_pool, "CANCEL_GRACE_S", 60.0)
 
     def handle(order, delivery: Delivery):
         delivery.cancelled.wait(60)
         env.seen.append(delivery.cancelled.reason)
-        raise TimeoutError("I was told to stop")
+        raise TimeoutError("cancelled")
 
     env.consume(handle, timeout=0.05, retry=RetryPolicy(max_attempts=1))
     env.put(b"0")
@@ -298,7 +295,7 @@ def test_a_handler_that_heeds_its_token_is_not_stuck(env, monkeypatch):
     assert not env.count("stuck_slot")
 
 
-def test_the_work_of_a_handler_that_ends_after_all_is_not_thrown_away(env, monkeypatch):
+def test_handler_that_returns_after_its_timeout_is_acked(env, monkeypatch):
     monkeypatch.setattr(thread_pool, "CANCEL_GRACE_S", 60.0)
 
     def handle(order, delivery: Delivery):
@@ -311,7 +308,8 @@ def test_the_work_of_a_handler_that_ends_after_all_is_not_thrown_away(env, monke
     assert env.count("handler_timeout") == 1
 
 
-def test_a_late_answer_of_a_stuck_handler_changes_nothing(env):
+def test_late_settlement_by_a_stuck_handler_is_stale(env, monkeypatch):
+    monkeypatch.setattr(thread_pool, "CANCEL_GRACE_S", 0.2)
     release = threading.Event()
     errors: list[BaseException] = []
 
@@ -326,8 +324,6 @@ def test_a_late_answer_of_a_stuck_handler_changes_nothing(env):
             raise
 
     manager = env.consume(handle, timeout=0.05)
-    threads_notice = thread_pool.CANCEL_GRACE_S
-    assert threads_notice <= 1.0
     env.put(b"0")
     env.until(env.drained)
     release.set()
@@ -336,7 +332,7 @@ def test_a_late_answer_of_a_stuck_handler_changes_nothing(env):
     assert not env.dead()
 
 
-def test_slots_are_not_replaced_without_end(env, monkeypatch):
+def test_thread_replacement_is_limited(env, monkeypatch):
     monkeypatch.setattr(thread_pool, "STUCK_MAX", 2)
     release = threading.Event()
     manager = env.consume(lambda order: release.wait(60), timeout=0.02)
@@ -366,7 +362,7 @@ def test_an_ack_that_cannot_be_stored_at_once_is_tried_again(env, monkeypatch):
 
 
 @pytest.mark.filterwarnings("ignore:.*fork.*:DeprecationWarning")
-def test_a_handler_that_forks_and_comes_back_twice_is_acked_once(env):
+def test_handler_that_returns_in_parent_and_child_is_acked_once(env):
     def handle(order):
         child = os.fork()
         if child:

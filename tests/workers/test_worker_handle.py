@@ -1,4 +1,4 @@
-"""A place for a worker: when a handler that is late gets which signal, and what is reported."""
+"""Timeout escalation and exit reports of one worker."""
 
 from __future__ import annotations
 
@@ -13,6 +13,7 @@ import pytest
 
 from embedq.ipc.protocol import WorkerExit
 from embedq.policy import RetryPolicy
+from embedq.workers import process_pool
 from embedq.workers.process_pool import ESCALATION_S, WorkerHandle
 from embedq.workers.process_tree import resident_bytes
 from embedq.workers.spec import make_spec
@@ -25,28 +26,26 @@ def handler(body: int) -> None:
 
 class FakeApplication:
     path = "x.db"
-    token = b"boss"
+    token = b"parent"
 
     def report_death(self, death: WorkerExit) -> None:
-        """Tell nobody."""
+        """Do nothing."""
 
 
 class FakeProcess:
-    """A process that only remembers its signals."""
-
     pid = 4711
     exitcode: int | None = None
     sentinel = 0
 
     def join(self, timeout: float) -> None:
-        """It has ended."""
+        """Do nothing."""
 
     def close(self) -> None:
-        """Nothing is held."""
+        """Do nothing."""
 
 
 class FakeWorker:
-    """A seat with a process that is none."""
+    """A worker handle with a fake process and a list of the signals sent to it."""
 
     def __init__(self, timeout: float | None = 2.0) -> None:
         spec = make_spec(
@@ -67,14 +66,12 @@ class FakeWorker:
 @pytest.fixture
 def fake(monkeypatch: pytest.MonkeyPatch) -> FakeWorker:
     made = FakeWorker()
-    monkeypatch.setattr(
-        "embedq.workers.process_pool.os.kill",
-        lambda _, number: made.sent.append(signal.Signals(number)),
-    )
+    monkeypatch.setattr(process_pool, "send_signal", lambda _, number: made.sent.append(number))
+    monkeypatch.setattr(process_pool, "descendants", lambda _: ())
     return made
 
 
-def test_a_late_handler_gets_an_exception_then_term_then_kill(fake: FakeWorker) -> None:
+def test_timeout_escalates_from_exception_to_sigterm_to_sigkill(fake: FakeWorker) -> None:
     status = fake.worker.status
     assert fake.check_at(99.0) == []
     status.deadline = 102.0
@@ -89,7 +86,7 @@ def test_a_late_handler_gets_an_exception_then_term_then_kill(fake: FakeWorker) 
     assert 2 * ESCALATION_S < 2, "a late handler is ended within three seconds"
 
 
-def test_the_next_message_starts_with_the_exception_again(fake: FakeWorker) -> None:
+def test_escalation_restarts_for_the_next_message(fake: FakeWorker) -> None:
     fake.worker.status.deadline = 102.0
     fake.check_at(102.0)
     fake.worker.status.deadline = 0.0
@@ -109,7 +106,7 @@ def test_nothing_is_sent_to_a_process_that_has_ended(fake: FakeWorker) -> None:
     assert fake.sent == []
 
 
-def test_to_leave_is_said_once_and_to_go_now_as_often_as_need_be(fake: FakeWorker) -> None:
+def test_stop_signals_once_and_interrupt_uses_sigusr2(fake: FakeWorker) -> None:
     fake.worker.stop()
     fake.worker.stop()
     assert fake.sent == [signal.SIGTERM]
@@ -134,7 +131,7 @@ def time_out(fake: FakeWorker) -> None:
     ],
     ids=["late", "drain", "by somebody else", "crashed just before"],
 )
-def test_a_report_says_whether_the_message_is_to_blame(
+def test_exit_report_includes_the_kill_reason(
     fake: FakeWorker, act: Callable[[FakeWorker], Any], code: int, killed_for: str
 ) -> None:
     act(fake)
@@ -148,16 +145,16 @@ def test_a_report_says_whether_the_message_is_to_blame(
     assert not fake.worker.is_alive
 
 
-def test_the_memory_of_a_process() -> None:
+def test_resident_bytes_of_this_process() -> None:
     assert resident_bytes(None) == 0
     own = resident_bytes(os.getpid())
     assert 5 << 20 < own < 4 << 30
 
 
 @pytest.mark.skipif(sys.platform != "linux", reason="only on Linux can others be looked at")
-def test_the_memory_of_a_process_is_its_own_and_not_that_of_its_parent() -> None:
+def test_resident_bytes_excludes_the_parent() -> None:
     ballast = bytearray(200 << 20)
-    ask = "import os; from embedq.workers.process_tree import resident_bytes; print(resident_bytes(os.getpid()))"
+    ask = "import os, embedq.workers.process_tree as t; print(t.resident_bytes(os.getpid()))"
     done = subprocess.run([sys.executable, "-c", ask], capture_output=True, check=True, timeout=60)
     assert int(done.stdout) < 100 << 20 < len(ballast)
     child = subprocess.Popen([sys.executable, "-c", "input()"], stdin=subprocess.PIPE)
@@ -169,7 +166,7 @@ def test_the_memory_of_a_process_is_its_own_and_not_that_of_its_parent() -> None
     assert resident_bytes(child.pid) == 0
 
 
-def test_what_a_worker_shows_is_seen_by_whoever_shares_the_memory() -> None:
+def test_status_is_shared_through_its_cells() -> None:
     cells = [0.0] * CELLS
     worker_view, parent_view = WorkerStatus(cells), WorkerStatus(cells)
     worker_view.deadline, worker_view.busy, worker_view.finished, worker_view.released = (

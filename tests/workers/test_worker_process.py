@@ -1,4 +1,4 @@
-"""Every kind of consumer in worker processes: the same as anywhere else."""
+"""Handler features in worker processes."""
 
 from __future__ import annotations
 
@@ -71,7 +71,7 @@ def try_it(how: str, delivery: Delivery) -> None:
 """
 
 
-def test_handlers_do_in_a_worker_what_they_do_anywhere(
+def test_decoding_retries_and_broker_calls_work_in_a_worker(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.setenv("POOL_TEST", "inherited")

@@ -1,4 +1,4 @@
-"""What a worker tells its application: it arrives, and nobody waits for it."""
+"""Notifications from a worker to its application."""
 
 from __future__ import annotations
 
@@ -44,7 +44,7 @@ def test_an_event_is_passed_on_with_its_fields(pipe: PipeEnds) -> None:
     sender.close(5)
 
 
-def test_nobody_is_called_in_a_worker(pipe: PipeEnds) -> None:
+def test_listeners_are_not_called_in_a_worker(pipe: PipeEnds) -> None:
     reader, writer = pipe
     sender = NotificationSender(writer)
     events = WorkerEvents(sender)
@@ -57,7 +57,7 @@ def test_nobody_is_called_in_a_worker(pipe: PipeEnds) -> None:
     sender.close(5)
 
 
-def test_an_application_that_does_not_read_delays_nobody(pipe: PipeEnds) -> None:
+def test_full_pipe_drops_notifications_instead_of_blocking(pipe: PipeEnds) -> None:
     _, writer = pipe
     sender = NotificationSender(writer)
     for _ in range(3 * BACKLOG):
@@ -66,17 +66,17 @@ def test_an_application_that_does_not_read_delays_nobody(pipe: PipeEnds) -> None
     assert sender.dropped > BACKLOG
 
 
-def test_an_application_that_is_gone_ends_the_telling(pipe: PipeEnds) -> None:
+def test_sender_stops_when_the_application_exits(pipe: PipeEnds) -> None:
     reader, writer = pipe
     reader.close()
     sender = NotificationSender(writer)
     sender.send(Notification("ready"))
     sender._thread.join(60)
     assert not sender._thread.is_alive()
-    sender.send(Notification("ready"))  # harms nobody
+    sender.send(Notification("ready"))
 
 
-def test_what_cannot_be_told_does_not_end_the_rest(pipe: PipeEnds) -> None:
+def test_unencodable_notification_is_skipped(pipe: PipeEnds) -> None:
     reader, writer = pipe
     sender = NotificationSender(writer)
     sender.send(Notification("event", "paused", fields={"queue": "\ud800"}))
