@@ -51,7 +51,7 @@ _MOVE_HINT = "move it to the top level of a module, where another process can im
 
 
 #: Imported by name, because `embedq.spark` is optional and in a higher layer.
-SPARK_HARNESS_MODULE: Final = "embedq.spark.consuming"
+SPARK_HARNESS_MODULE: Final = "embedq.spark.jobs.harness"
 
 
 @dataclass(eq=False, slots=True, kw_only=True)

@@ -121,7 +121,7 @@ def test_reject_records_its_reason_and_cause():
 @pytest.mark.parametrize(
     "reason",
     [None, 3, Unprintable(), "x" * 50_000_000, "\ud800"],
-    ids=lambda value: type(value).__name__,
+    ids=range(5),
 )
 def test_reject_reason_is_converted_and_truncated(reason: object):
     disposition = outcomes().raised(Reject(reason), FIRST)  # type: ignore[arg-type]
