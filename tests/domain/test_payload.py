@@ -107,6 +107,7 @@ def test_text_round_trips(text):
 
 
 @given(json_values.filter(lambda value: not isinstance(value, str)))
+@pytest.mark.slow
 def test_json_values_round_trip(value):
     kind, body = encode(value)
     assert kind == JSON
@@ -219,6 +220,7 @@ def nested(depth):
     return value
 
 
+@pytest.mark.slow
 def test_nesting_that_is_too_deep_is_refused_both_ways():
     circle: list[object] = []
     circle.append(circle)

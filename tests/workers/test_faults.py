@@ -129,6 +129,7 @@ def test_reject_propagates_from_a_task_group(env):
 
 @pytest.mark.parametrize("kind", ["thread", "async"])
 @pytest.mark.parametrize("env", ["host"], indirect=True)
+@pytest.mark.slow
 def test_exceptions_of_50_megabytes_do_not_stay_in_memory(env, kind):
     def handle(order: int):
         raise ValueError("x" * 50_000_000)
@@ -154,6 +155,7 @@ def test_exceptions_of_50_megabytes_do_not_stay_in_memory(env, kind):
 
 
 @pytest.mark.parametrize("env", ["host"], indirect=True)
+@pytest.mark.slow
 def test_only_the_consumer_that_blocks_the_loop_is_named(env, monkeypatch):
     monkeypatch.setattr(task_pool, "BLOCKED_S", 0.3)
     notices: list = []

@@ -96,6 +96,7 @@ def test_a_function_of_an_interactive_session_is_refused(monkeypatch: pytest.Mon
 
 
 @pytest.mark.parametrize("how", [["-c"], ["-"]], ids=["option", "stdin"])
+@pytest.mark.slow
 def test_program_without_a_file_is_refused(how: list[str]) -> None:
     source = (
         "from embedq import Broker\n"

@@ -37,6 +37,7 @@ def work(n: int, delivery: Delivery) -> None:
 
 
 @pytest.mark.parametrize("number", ["SIGKILL", "SIGTERM"])
+@pytest.mark.slow
 def test_worker_exit_does_not_count_against_prefetched_messages(
     tmp_path: Path, number: str
 ) -> None:
@@ -51,6 +52,7 @@ def test_worker_exit_does_not_count_against_prefetched_messages(
     assert len(app.events("worker_died")) == (number == "SIGKILL")
 
 
+@pytest.mark.slow
 def test_slow_handler_does_not_prefetch(tmp_path: Path) -> None:
     slow = """
         numbers = broker.queue("numbers", int)

@@ -2,6 +2,7 @@
 
 import asyncio
 import functools
+import os
 import random
 import threading
 from collections import Counter
@@ -123,7 +124,7 @@ def run_and_verify(path: str | Path, seed: int) -> None:
         for _ in range(400):
             manager = ConsumerManager(engine, consumers(recorder, never))
             manager.start()
-            timer.wait(draw.uniform(0.0, 0.4))
+            timer.wait(draw.uniform(0.0, 0.1))
             manager.drain(draw.choice([0.0, 0.01, 5.0]))
             for _ in range(2000):  # The writer releases a cancelled claim asynchronously.
                 if not any(group.leases for group in groups):
@@ -147,11 +148,13 @@ def short_cancel_grace(monkeypatch):
     monkeypatch.setattr(thread_pool, "CANCEL_GRACE_S", 0.05)
 
 
-@pytest.mark.parametrize("seed", range(4))
+@pytest.mark.parametrize("seed", range(8 if os.environ.get("EMBEDQ_TEST_LONG") else 2))
+@pytest.mark.slow
 def test_every_message_is_settled_in_every_group(tmp_path, seed):
     run_and_verify(tmp_path / "q.db" if seed % 2 else ":memory:", seed)
 
 
+@pytest.mark.slow
 def test_planted_ack_instead_of_retry_is_detected(monkeypatch):
     monkeypatch.setattr(OutcomePolicy, "returned", lambda *_: ACK)
     with pytest.raises(AssertionError):

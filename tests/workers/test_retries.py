@@ -86,6 +86,7 @@ def spread(policy: RetryPolicy, kind: str = "thread") -> Counter[int]:
 
 
 @pytest.mark.parametrize("kind", ["thread", "async"])
+@pytest.mark.slow
 def test_retries_of_a_thousand_failures_are_spread_over_the_whole_delay(kind):
     seconds = spread(RetryPolicy(base="10s"), kind)
     # Uniform over ten seconds: a hundred in each, give or take four standard deviations.
@@ -94,6 +95,7 @@ def test_retries_of_a_thousand_failures_are_spread_over_the_whole_delay(kind):
     assert sum(seconds.values()) == COUNT
 
 
+@pytest.mark.slow
 def test_retries_coincide_without_jitter():
     seconds = spread(RetryPolicy(base="10s", jitter="none"))
     assert max(seconds.values()) == COUNT

@@ -127,6 +127,7 @@ def left_in(store: Path) -> list[int]:
 
 
 @pytest.mark.parametrize("number", [signal.SIGTERM, signal.SIGINT])
+@pytest.mark.slow
 def test_signal_drains_and_exits_cleanly(start, store, number):
     program = start(grace=600, kind="short")
     program.send(number)
@@ -136,6 +137,7 @@ def test_signal_drains_and_exits_cleanly(start, store, number):
     assert left_in(store) == []
 
 
+@pytest.mark.slow
 def test_unfinished_messages_are_released_without_an_attempt(start, store):
     program = start(grace=0.1, kind="long")
     program.send(signal.SIGTERM)
@@ -144,6 +146,7 @@ def test_unfinished_messages_are_released_without_an_attempt(start, store):
     assert left_in(store) == [1, 1, 1, 1]
 
 
+@pytest.mark.slow
 def test_a_second_signal_ends_the_grace(start, store):
     program = start(grace=600, kind="long")
     program.send(signal.SIGTERM)
@@ -153,6 +156,7 @@ def test_a_second_signal_ends_the_grace(start, store):
     assert left_in(store) == [1, 1, 1, 1]
 
 
+@pytest.mark.slow
 def test_the_applications_own_handler_runs_too(start):
     program = start(grace=600, kind="short", own="own")
     program.send(signal.SIGTERM)
@@ -161,6 +165,7 @@ def test_the_applications_own_handler_runs_too(start):
     assert "report 4 0 0" in program.lines
 
 
+@pytest.mark.slow
 def test_exit_from_an_application_signal_handler_waits_for_the_drain(start, store):
     program = start(grace=600, kind="short", own="exits")
     program.send(signal.SIGTERM)
@@ -168,6 +173,7 @@ def test_exit_from_an_application_signal_handler_waits_for_the_drain(start, stor
     assert left_in(store) == []
 
 
+@pytest.mark.slow
 def test_a_signal_that_was_ignored_stays_ignored(start):
     program = start(grace=600, kind="long", own="ignored")
     program.send(signal.SIGINT)

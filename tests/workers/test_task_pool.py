@@ -156,6 +156,7 @@ def test_a_timeout_cancels_the_task(env, monkeypatch):
     assert not env.count("stuck_slot")
 
 
+@pytest.mark.slow
 def test_a_task_that_ignores_its_cancellation_loses_its_slot(env, monkeypatch):
     monkeypatch.setattr(task_pool, "CANCEL_GRACE_S", 0.05)
     end = threading.Event()

@@ -203,6 +203,7 @@ def test_context_variables_do_not_leak_between_messages(env):
     assert env.seen == ["the starter", "the starter"]
 
 
+@pytest.mark.slow
 def test_a_handler_that_runs_longer_than_its_lease_keeps_it(env):
     env.engine.queue("orders", QueuePolicy(lease_ms=100))
     go = threading.Event()
@@ -236,6 +237,7 @@ def test_lost_lease_cancels_the_delivery(env):
     assert env.drained()
 
 
+@pytest.mark.slow
 def test_a_stuck_slot_is_reported_and_replaced_and_its_message_tried_again(env):
     release = threading.Event()
     calls = []

@@ -152,6 +152,7 @@ def test_resident_bytes_of_this_process() -> None:
 
 
 @pytest.mark.skipif(sys.platform != "linux", reason="only on Linux can others be looked at")
+@pytest.mark.slow
 def test_resident_bytes_excludes_the_parent() -> None:
     ballast = bytearray(200 << 20)
     ask = "import os, embedq.workers.process_tree as t; print(t.resident_bytes(os.getpid()))"

@@ -5,6 +5,8 @@ from __future__ import annotations
 import subprocess
 import sys
 
+import pytest
+
 UNUSED = {"asyncio", "embedq.broker.engine", "embedq.ipc.host.server"}
 
 
@@ -17,6 +19,7 @@ def loaded(code: str) -> set[str]:
     return set(found.stdout.split())
 
 
+@pytest.mark.slow
 def test_a_worker_loads_neither_a_host_nor_asyncio() -> None:
     program = "from embedq import Broker, Delivery; Broker('q.db').queue('orders')"
     assert (
@@ -25,5 +28,6 @@ def test_a_worker_loads_neither_a_host_nor_asyncio() -> None:
     )
 
 
+@pytest.mark.slow
 def test_host_imports_are_detected() -> None:
     assert loaded("import embedq.ipc.host.server, embedq.broker.host") == UNUSED
