@@ -15,7 +15,7 @@ from embedq.ipc.address import is_address
 from embedq.policy import Rng
 from embedq.workers.hooks import Hooks
 from embedq.workers.runner import Runner
-from embedq.workers.shutdown import Drain, DrainReport
+from embedq.workers.shutdown import Drain, Report
 from embedq.workers.spec import Consumers, ConsumerSpec, Service
 from embedq.workers.task_pool import LoopThread, TaskPool
 from embedq.workers.thread_pool import ThreadPool
@@ -63,7 +63,7 @@ class ConsumerManager:
         self._started = False
         self._drain: Drain | None = None
         self._ended = threading.Event()
-        self._report: DrainReport | None = None
+        self._report: Report | None = None
         self._grace_ended = False
 
     @property
@@ -203,7 +203,7 @@ class ConsumerManager:
                     hint="use `await broker.astop()`",
                 )
 
-    def drain(self, grace_s: float = GRACE_S, *, reason: str = "stop") -> DrainReport:
+    def drain(self, grace_s: float = GRACE_S, *, reason: str = "stop") -> Report:
         """Stop claiming, wait up to `grace_s` for handlers, and release unfinished messages.
 
         A release does not count as an attempt. Later calls return the report of the first.
@@ -223,7 +223,7 @@ class ConsumerManager:
             service.stop()
         emit = self._backend.events.emit
         emit("drain_started", running=self.running, grace_s=grace_s, reason=reason)
-        report = DrainReport(0, 0, self.stuck, 0.0)  # Used if the drain raises.
+        report = Report(0, 0, self.stuck, 0.0)  # Used if the drain raises.
         try:
             report = drain.run(grace_s)
             for pool in self.pools:
@@ -245,7 +245,7 @@ class ConsumerManager:
         )
         return report
 
-    async def adrain(self, grace_s: float = GRACE_S, *, reason: str = "stop") -> DrainReport:
+    async def adrain(self, grace_s: float = GRACE_S, *, reason: str = "stop") -> Report:
         """Drain from a coroutine, which may run on the consumers' loop.
 
         Cancellation ends the grace period, and propagates once the drain has finished.
@@ -271,9 +271,9 @@ class ConsumerManager:
         if drain is not None:
             drain.end_grace_period()
 
-    def stop(self) -> DrainReport:
+    def stop(self) -> Report:
         """Drain without a grace period."""
         self.end_grace_period()
         with suppress(StorageError):
             return self.drain(0.0)
-        return DrainReport(0, 0, self.stuck, 0.0)
+        return Report(0, 0, self.stuck, 0.0)

@@ -85,7 +85,7 @@ class Pool(Protocol):
 
 
 @dataclass(frozen=True, slots=True)
-class DrainReport:
+class Report:
     """The result of a drain.
 
     Attributes:
@@ -125,7 +125,7 @@ class Drain:
         self._grace_ended = True
         self._notifier.notify()
 
-    def run(self, grace_s: float) -> DrainReport:
+    def run(self, grace_s: float) -> Report:
         """Close, cancel and abandon in turn. Returns within a few seconds after `grace_s`."""
         pools = self._pools
         started = self._monotonic()
@@ -142,7 +142,7 @@ class Drain:
         for pool in pools:
             if not pool.ended:
                 pool.release_remaining()
-        return DrainReport(
+        return Report(
             finished=sum(pool.finished for pool in pools) - self._finished,
             released=sum(pool.released for pool in pools) - self._released,
             stuck=sum(pool.stuck for pool in pools),
@@ -267,7 +267,7 @@ class Signals:
 class Drainable(Protocol):
     """A component with a graceful shutdown, such as `ConsumerManager`."""
 
-    def drain(self, grace_s: float, *, reason: str = "stop") -> DrainReport:
+    def drain(self, grace_s: float, *, reason: str = "stop") -> Report:
         """Shut down, allowing `grace_s` seconds for work in progress."""
         ...
 
@@ -276,7 +276,7 @@ class Drainable(Protocol):
         ...
 
 
-def drain_on_signal(consumers: Drainable, signals: Signals, grace_s: float) -> DrainReport:
+def drain_on_signal(consumers: Drainable, signals: Signals, grace_s: float) -> Report:
     """Drain after the first signal or `stop`. A second signal ends the grace period.
 
     The drain runs on another thread so that the caller can keep handling signals. An exception
@@ -284,7 +284,7 @@ def drain_on_signal(consumers: Drainable, signals: Signals, grace_s: float) -> D
     """
     number = signals.wait()
     reason = "stop" if number is None else signal.Signals(number).name
-    results: list[DrainReport | BaseException] = []
+    results: list[Report | BaseException] = []
 
     def work() -> None:
         try:
