@@ -12,7 +12,7 @@ from embedq.lifecycle import Outcome
 from tests.interop.host import hosting
 from tests.interop.phpmq_client import PhpmqClient
 from tests.interop.sspq_client import Whole
-from tests.ipc.abroad import free_port, make_keys
+from tests.ipc.tcp import free_port, make_keys
 
 pytestmark = pytest.mark.slow
 

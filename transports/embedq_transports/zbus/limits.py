@@ -1,3 +1,0 @@
-"""TEMP-ALIAS."""
-
-from embedq_transports.zbus.codec.message import ZbusLimits  # noqa: F401

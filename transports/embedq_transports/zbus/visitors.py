@@ -1,3 +1,0 @@
-"""TEMP-ALIAS."""
-
-from embedq_transports.zbus.codec.origins import OriginPolicy as Visitors  # noqa: F401
