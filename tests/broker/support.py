@@ -20,11 +20,11 @@ TIMEOUT_S = 20.0  # seconds before a hanging test fails
 LEASE_S = 100.0
 
 
-def wait(engine: Engine, group: GroupState, most: int = 1, session: int | None = None) -> Waiter:
+def wait(engine: Engine, group: GroupState, limit: int = 1, session: int | None = None) -> Waiter:
     """Enqueue a waiter without a thread. Use `handed_leases()` to see what it received."""
     assert engine.claim(group) == []
     waiter = Waiter()
-    task = ClaimTask(engine, group, most, LEASE_S, session or engine.session, waiter=waiter)
+    task = ClaimTask(engine, group, limit, LEASE_S, session or engine.session, waiter=waiter)
     engine.writer.run(task)
     assert task.enqueued
     return waiter

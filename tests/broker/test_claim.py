@@ -31,7 +31,7 @@ def fail_once(engine: Engine, monkeypatch: pytest.MonkeyPatch) -> None:
     def failing(_batch: object) -> None:
         monkeypatch.setattr(engine.store, "commit", commit)
         engine.store.refused += 1
-        raise StoreBusy("somebody has the file")
+        raise StoreBusy("database is locked")
 
     monkeypatch.setattr(engine.store, "commit", failing)
 
@@ -273,7 +273,7 @@ def test_corrupt_message_is_dead_lettered_and_the_next_is_delivered(
     with open_engine(path, upkeep=False) as engine:
         queue = engine.queue("q")
         group = engine.group(queue)
-        assert [lease.message.body for lease in engine.claim(group, most=10)] == [b"1", b"3"]
+        assert [lease.message.body for lease in engine.claim(group, 10)] == [b"1", b"3"]
         (letter,) = engine.store.dead(queue.id, 0, 10)
         assert (letter.seq, letter.reason) == (2, Reason.CORRUPT)
         assert (queue.stored, queue.dead) == (2, 1)

@@ -30,18 +30,18 @@ from tests.broker.support import TIMEOUT_S, poll
 class Waiting:
     """A thread that waits for messages."""
 
-    def __init__(self, engine: Engine, group: GroupState, most: int = 1) -> None:
+    def __init__(self, engine: Engine, group: GroupState, limit: int = 1) -> None:
         self.waiter = Waiter()
         self.error: BaseException | None = None
         self.leases: Sequence[Lease] = ()
         before = len(group.waiters)
-        self._thread = threading.Thread(target=self._run, args=(engine, group, most), daemon=True)
+        self._thread = threading.Thread(target=self._run, args=(engine, group, limit), daemon=True)
         self._thread.start()
         poll(lambda: len(group.waiters) > before or not self._thread.is_alive())
 
-    def _run(self, engine: Engine, group: GroupState, most: int) -> None:
+    def _run(self, engine: Engine, group: GroupState, limit: int) -> None:
         try:
-            self.leases = engine.wait_claim(group, most, TIMEOUT_S, 100, waiter=self.waiter)
+            self.leases = engine.wait_claim(group, limit, TIMEOUT_S, 100, waiter=self.waiter)
         except StoreClosed as error:
             self.error = error
 
@@ -286,7 +286,7 @@ def served(engine: Engine, count: int, timeout: float) -> int:
     group = engine.group(queue)
     group.waiters = Lossy()
     waiter = Waiter()
-    came = threading.Semaphore(0)
+    delivered = threading.Semaphore(0)
 
     def consume() -> None:
         leases: Sequence[Lease] = ()
@@ -294,7 +294,7 @@ def served(engine: Engine, count: int, timeout: float) -> int:
             pairs = [(lease, ACK) for lease in leases]
             leases = engine.settle_and_claim(group, pairs, timeout=None, waiter=waiter).leases
             for _ in leases:
-                came.release()
+                delivered.release()
 
     thread = threading.Thread(target=consume)
     thread.start()
@@ -302,7 +302,7 @@ def served(engine: Engine, count: int, timeout: float) -> int:
     for _ in range(count):
         poll(lambda: group.waiters)
         engine.put(queue, b"x")
-        if not came.acquire(timeout=timeout):
+        if not delivered.acquire(timeout=timeout):
             break
         found += 1
     engine.cancel_wait(waiter)
@@ -341,7 +341,7 @@ async def enqueued(group: GroupState, count: int) -> None:
         if len(group.waiters) >= count:
             return
         await asyncio.sleep(0.001)
-    raise AssertionError("nobody waits")
+    raise AssertionError("no waiter was enqueued")
 
 
 def test_a_coroutine_waits_without_blocking_its_loop(

@@ -56,8 +56,8 @@ class Hosts:
     def put(self, count: int) -> None:
         self.engine.put_many(self.group.queue, [b"%d" % n for n in range(count)])
 
-    def claim(self, most: int = 10) -> list[int]:
-        return [lease.seq for lease in self.engine.claim(self.group, most)]
+    def claim(self, limit: int = 10) -> list[int]:
+        return [lease.seq for lease in self.engine.claim(self.group, limit)]
 
     def errors(self, seq: int) -> list[ErrorInfo | None]:
         rows = self.engine.store.deliveries(seq)

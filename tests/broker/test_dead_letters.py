@@ -65,7 +65,7 @@ def test_filters_and_paging(
     assert [letter.id for letter in dead.list(since=middle, reason="age")] == [new]
     assert [letter.id for letter in dead.list(group="default")] == [old, new]
     assert [letter.id for letter in dead.list(error="Broken", reason=Reason.REJECTED)] == [old]
-    assert dead.list(group="nobody") == []
+    assert dead.list(group="missing") == []
     first = dead.list(limit=1)
     rest = dead.list(after=first[0].number)
     assert [letter.id for letter in first + rest] == [letter.id for letter in dead.list()]

@@ -176,7 +176,7 @@ def test_lease_stays_valid_after_a_failed_settlement(
 
     def busy(_batch: object) -> None:
         engine.store.refused += 1
-        raise StoreBusy("somebody has the file")
+        raise StoreBusy("database is locked")
 
     ways: list[Callable[[], None]] = [
         lambda: engine.ack(lease),
@@ -301,7 +301,7 @@ def test_engine_closes_even_if_saving_counts_fails(
     engine.put(engine.queue("orders"), b"body")
 
     def busy(_batch: object) -> None:
-        raise StoreBusy("somebody has the file")
+        raise StoreBusy("database is locked")
 
     monkeypatch.setattr(engine.store, "commit", busy)
     with pytest.raises(StoreBusy):

@@ -184,15 +184,15 @@ class Hosts:
         self.engine.store.close(clean=False)
         self.open()
 
-    def claim_for_listener(self, most: int = 10) -> list[tuple[int, int]]:
+    def claim_for_listener(self, limit: int = 10) -> list[tuple[int, int]]:
         """Claim for a listener client; return the seqs and attempts."""
         session = self.engine.listener_session
-        leases = self.engine.claim(self.group, most, session=session)
+        leases = self.engine.claim(self.group, limit, session=session)
         return [(lease.seq, lease.attempt) for lease in leases]
 
-    def claim(self, most: int = 10) -> list[tuple[int, int]]:
+    def claim(self, limit: int = 10) -> list[tuple[int, int]]:
         """Claim for a consumer in the host."""
-        return [(lease.seq, lease.attempt) for lease in self.engine.claim(self.group, most)]
+        return [(lease.seq, lease.attempt) for lease in self.engine.claim(self.group, limit)]
 
     def history(self, seq: int) -> list[tuple[int | None, int]]:
         return [(row.outcome, row.crashes) for row in self.engine.store.deliveries(seq)]

@@ -10,7 +10,7 @@ from typing import cast
 
 import pytest
 
-from embedq.broker.claim import ClaimTask, abandon_wait
+from embedq.broker.claim import ClaimTask, abandon_claim, abandon_wait
 from embedq.broker.core import ExclusiveOpsTask
 from embedq.broker.engine import Engine
 from embedq.broker.host import open_engine
@@ -205,7 +205,7 @@ def claimed(engine: Engine, group: GroupState) -> Callable[[], None]:
     engine.put(group.queue, b"body")
     claim = ClaimTask(engine, group, 1, LEASE_S, engine.session)
     engine.writer.run(claim)
-    return lambda: engine.abandon(group, claim)
+    return lambda: abandon_claim(engine, group, claim)
 
 
 def handed(engine: Engine, group: GroupState) -> Callable[[], None]:

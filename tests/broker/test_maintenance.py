@@ -56,7 +56,7 @@ def test_failed_lease_expiry_is_retried_after_a_second(
     (lease,) = engine.claim(group, lease_s=10)
     clock.advance(10)
     with monkeypatch.context() as patched:
-        patched.setattr(engine.store, "commit", raiser(StoreBusy("somebody has the file")))
+        patched.setattr(engine.store, "commit", raiser(StoreBusy("database is locked")))
         engine.maintenance.run_once()
     assert (type(engine.maintenance.last_error), lease.is_held) == (StoreBusy, True)
     clock.advance(1)

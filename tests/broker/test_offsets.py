@@ -210,15 +210,15 @@ def test_first_consumer_group_starts_at_the_beginning_despite_offset_groups(
 
 
 def test_invalid_names_and_start_positions_are_refused(engine: Engine) -> None:
-    office = engine.admin
+    admin = engine.admin
     with pytest.raises(QueueNotFound):
-        office.feed_register("nothing", "spark")
+        admin.feed_register("nothing", "spark")
     with pytest.raises(InvalidName):
-        office.feed_register("orders", "a\nb")
+        admin.feed_register("orders", "a\nb")
     with pytest.raises(InvalidOption, match="'middle'"):
-        office.feed_register("orders", "spark", "middle")
+        admin.feed_register("orders", "spark", "middle")
     with pytest.raises(GroupNotFound):
-        office.feed_commit("orders", "spark", 0)
+        admin.feed_commit("orders", "spark", 0)
 
 
 def test_offset_cannot_exceed_the_last_seq(engine: Engine) -> None:
@@ -239,17 +239,17 @@ def test_purge_moves_the_offset_to_the_end(engine: Engine) -> None:
 
 def test_a_range_is_read_in_parts_until_its_end(engine: Engine) -> None:
     seqs = put(engine, 5)
-    office = engine.admin
-    part = office.feed_part(scan_request(engine, rows=3), [])
+    admin = engine.admin
+    part = admin.feed_part(scan_request(engine, rows=3), [])
     assert (part.rows, part.reached) == (3, seqs[2])
-    rest = office.feed_part(scan_request(engine, after=part.reached), [])
+    rest = admin.feed_part(scan_request(engine, after=part.reached), [])
     assert (rest.rows, rest.texts["body"]) == (2, b"bodybody")
-    survey = office.feed_survey("messages")
+    survey = admin.feed_survey("messages")
     assert set(survey.queues.values()) == {"orders"}
     assert survey.extent.head == seqs[-1]
     queue = engine.existing_queue("orders").id
-    assert office.feed_first_since("messages", [queue], 0) == seqs[0]
-    assert office.feed_nth_after("messages", [queue], 0, 2) == seqs[1]
+    assert admin.feed_first_since("messages", [queue], 0) == seqs[0]
+    assert admin.feed_nth_after("messages", [queue], 0, 2) == seqs[1]
 
 
 def test_released_messages_are_missing_only_for_their_reader(engine: Engine) -> None:

@@ -96,7 +96,7 @@ def test_stats_count(
     assert (mine.waiting, mine.delayed, mine.leased) == (count - 2, 1, 0)
     assert (mine.delivered, mine.acked, mine.oldest_s) == (2, 1, 10.0)
     assert reported.events["dead"] == 1
-    assert reported.group("nobody") is None
+    assert reported.group("missing") is None
     now = broker_stats(engine)
     assert now.queue("orders") == reported
     assert now.queue("none") is None

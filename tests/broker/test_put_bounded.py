@@ -24,8 +24,8 @@ from tests.broker.support import TIMEOUT_S, commit_together, plain
 from tests.vanishing import vanishing
 
 
-def bounded(engine: Engine, when_full: str, most: int = 3, **more: object) -> QueueState:
-    policy = QueuePolicy(max_length=most).changed(when_full=when_full, **more)
+def bounded(engine: Engine, when_full: str, limit: int = 3, **more: object) -> QueueState:
+    policy = QueuePolicy(max_length=limit).changed(when_full=when_full, **more)
     return engine.queue("orders", policy)
 
 

@@ -30,7 +30,7 @@ async def enqueued(group: GroupState, count: int) -> None:
         if len(group.waiters) >= count:
             return
         await asyncio.sleep(0.001)
-    raise AssertionError("nobody waits")
+    raise AssertionError("no waiter was enqueued")
 
 
 class Trace:
@@ -79,7 +79,7 @@ def test_put_without_a_waiter_is_one_statement(
     engine: Engine, queue: QueueState, group: GroupState
 ) -> None:
     abandon_wait(engine, group.waiters, wait(engine, group))  # a previous waiter
-    engine.put(queue, b"notices that nobody waits any more")
+    engine.put(queue, b"clears has_waiters")
     with Trace(engine) as seen:
         engine.put(queue, b"body")
     assert statement_kinds(seen) == ["INSERT INTO msg"]
@@ -129,7 +129,7 @@ def test_idempotent_puts_are_handed_off(
 def test_batch_is_assigned_to_waiters_in_order(
     engine: Engine, queue: QueueState, group: GroupState
 ) -> None:
-    waiters = [wait(engine, group, most) for most in (2, 1, 4, 1)]
+    waiters = [wait(engine, group, limit) for limit in (2, 1, 4, 1)]
     engine.put_many(queue, [b"body"] * 5)
     assert [seqs(waiter.handed_leases()) for waiter in waiters] == [[1, 2], [3], [4, 5], []]
     assert len(group.waiters) == 1

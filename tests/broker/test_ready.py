@@ -43,8 +43,8 @@ def index_error(found: Waiting) -> None:
     raise AssertionError(f"{found} is in an empty chunk")
 
 
-def take(index: ReadyIndex, most: int = 100, now: int = NOW) -> list[int]:
-    fresh, others, order = index.take(most, now)
+def take(index: ReadyIndex, limit: int = 100, now: int = NOW) -> list[int]:
+    fresh, others, order = index.take(limit, now)
     if order:
         assert sorted(order) == sorted([*fresh, *(seq for seq, _ in others)])
     return order or fresh

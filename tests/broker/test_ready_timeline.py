@@ -8,9 +8,9 @@ from hypothesis import Phase, given, settings, strategies as st
 from embedq.broker.ready import START, Timeline
 
 
-def bounded(most: int = 2, *waiting: tuple[int, int]) -> Timeline:
+def bounded(limit: int = 2, *waiting: tuple[int, int]) -> Timeline:
     """Return a fully loaded timeline with the given messages."""
-    timeline = Timeline(most)
+    timeline = Timeline(limit)
     timeline.loaded(timeline.request(), complete=True)
     for due, seq in waiting:
         assert timeline.covers(due, seq)
@@ -107,13 +107,13 @@ def simulate(
     kind: type[Timeline],
     stored: list[tuple[int, int]],
     added: list[tuple[int, int]],
-    most: int,
+    limit: int,
     chunk: int,
 ) -> None:
     """Read chunks during concurrent additions; every message must be delivered once."""
     added = [(due, seq + 100) for due, seq in added]
     everything = sorted([*stored, *added])
-    store, timeline, came = sorted(stored), kind(most), []
+    store, timeline, delivered = sorted(stored), kind(limit), []
     now = 0
     while now < 12:
         if timeline.needs_load(now):
@@ -132,7 +132,7 @@ def simulate(
                 if timeline.covers(*position):
                     timeline.add(*position)
         elif (seq := timeline.pop_due(now)) is not None:
-            came.append(seq)
+            delivered.append(seq)
             assert seq > 100 or (now, seq) in stored  # the initial messages are on time
             store = [position for position in store if position[1] != seq]
         else:
@@ -140,17 +140,17 @@ def simulate(
             assert due is None or due > now
             now += 1
     left = {seq for _, seq in added}
-    assert sorted([*came, *left]) == sorted(seq for _, seq in everything)
-    assert len(timeline.heap) <= 2 * most
+    assert sorted([*delivered, *left]) == sorted(seq for _, seq in everything)
+    assert len(timeline.heap) <= 2 * limit
 
 
-drawn = given(stored=Positions, added=Positions, most=st.integers(1, 4), chunk=st.integers(1, 3))
+drawn = given(stored=Positions, added=Positions, limit=st.integers(1, 4), chunk=st.integers(1, 3))
 
 
 @drawn
 @pytest.mark.slow
-def test_nothing_is_lost_between_memory_and_store(stored, added, most: int, chunk: int) -> None:
-    simulate(Timeline, stored, added, most, chunk)
+def test_nothing_is_lost_between_memory_and_store(stored, added, limit: int, chunk: int) -> None:
+    simulate(Timeline, stored, added, limit, chunk)
 
 
 class Forgetful(Timeline):
@@ -163,8 +163,8 @@ class Forgetful(Timeline):
 def test_simulation_detects_a_lost_message() -> None:
     @settings(database=None, derandomize=True, phases=[Phase.generate])
     @drawn
-    def forgotten(stored, added, most: int, chunk: int) -> None:
-        simulate(Forgetful, stored, added, most, chunk)
+    def forgotten(stored, added, limit: int, chunk: int) -> None:
+        simulate(Forgetful, stored, added, limit, chunk)
 
     with pytest.raises(AssertionError):
         forgotten()

@@ -31,10 +31,10 @@ def engine(clock: VirtualClock):
         yield opened
 
 
-def drain(engine: Engine, group: GroupState, most: int = 10) -> list[int]:
+def drain(engine: Engine, group: GroupState, limit: int = 10) -> list[int]:
     """Claim and ack until nothing is ready."""
     seqs: list[int] = []
-    while leases := engine.claim(group, most):
+    while leases := engine.claim(group, limit):
         seqs += [lease.seq for lease in leases]
         engine.ack(*leases)
     return seqs
@@ -171,7 +171,7 @@ def test_release_after_a_failed_claim_is_delivered_once(
     engine.put_many(queue, [b"body"] * 4)
     engine.put_drafts(queue, [draft(b"", priority=2)] * 2)
     leases = engine.claim(group, 3)
-    fail_once(engine, monkeypatch, StoreBusy("somebody has the file"))
+    fail_once(engine, monkeypatch, StoreBusy("database is locked"))
     with pytest.raises(StoreBusy):
         engine.claim(group)
     engine.release(leases)
@@ -185,7 +185,7 @@ def test_acked_message_is_not_redelivered_after_a_failed_claim(
     engine.group(queue, "audit")
     engine.put_many(queue, [b"body"] * 3)
     (first, second) = engine.claim(group, 2)
-    fail_once(engine, monkeypatch, StoreBusy("somebody has the file"))
+    fail_once(engine, monkeypatch, StoreBusy("database is locked"))
     with pytest.raises(StoreBusy):
         engine.claim(group)
     while_reading(engine, monkeypatch, "load", lambda: engine.ack(first))

@@ -83,7 +83,7 @@ def test_a_queue_that_could_not_be_stored_does_not_exist(
     engine: Engine, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     def busy(_batch: object) -> None:
-        raise StoreBusy("somebody has the file")
+        raise StoreBusy("database is locked")
 
     with monkeypatch.context() as patched:
         patched.setattr(engine.store, "commit", busy)

@@ -20,7 +20,7 @@ from embedq.lifecycle import Outcome, Reason
 from embedq.message import Draft
 from tests.broker.support import die
 
-CAUSE = ErrorInfo("SIGSEGV", "the worker (process 7) crashed; nobody can tell whose fault it was")
+CAUSE = ErrorInfo("SIGSEGV", "the worker (process 7) crashed; details")
 Made = Callable[..., GroupState]
 
 
@@ -194,13 +194,13 @@ def test_messages_leased_at_a_crash_are_redelivered_one_at_a_time(tmp_path: Path
     engine = open_engine(tmp_path / "q.db", upkeep=False)
     queue = engine.queue("q")
     engine.put_many(queue, [b"1", b"2", b"3"])
-    engine.claim(engine.group(queue), most=2)
+    engine.claim(engine.group(queue), 2)
     die(engine)
     with open_engine(tmp_path / "q.db", upkeep=False) as engine:
         group = engine.group(engine.queue("q"))
-        found = [(lease.seq, lease.attempt) for lease in engine.claim(group, most=10)]
+        found = [(lease.seq, lease.attempt) for lease in engine.claim(group, 10)]
         assert found == [(1, 2), (3, 1)]  # the second suspect waits for the first
-        assert engine.claim(group, most=10) == []
+        assert engine.claim(group, 10) == []
         engine.ack(group.leases[1])
         assert [(lease.seq, lease.attempt) for lease in engine.claim(group)] == [(2, 2)]
 
@@ -249,8 +249,8 @@ def crash_twice(opened: Opened, count: int) -> tuple[Engine, GroupState]:
     return engine, group
 
 
-def seqs(engine: Engine, group: GroupState, most: int = 10) -> list[int]:
-    return [lease.seq for lease in engine.claim(group, most)]
+def seqs(engine: Engine, group: GroupState, limit: int = 10) -> list[int]:
+    return [lease.seq for lease in engine.claim(group, limit)]
 
 
 def test_final_attempt_of_a_suspect_runs_alone(opened: Opened) -> None:
@@ -336,5 +336,5 @@ def test_healthy_message_survives_many_poison_messages(opened: Opened) -> None:
 def test_scenario_detects_missing_isolation(
     opened: Opened, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    monkeypatch.setattr(GroupState, "limit_for_suspects", lambda _, most: most)
+    monkeypatch.setattr(GroupState, "limit_for_suspects", lambda _, limit: limit)
     assert dead_after_poison(opened) > POISON

@@ -136,12 +136,12 @@ def test_repeated_batch_with_another_message_count_is_refused(
 def test_batch_numbers_are_per_sink_and_queue(engine: Engine, queue: QueueState) -> None:
     engine.queue("other")
     publish(engine, stage(engine, b"a"))
-    office = engine.admin
+    admin = engine.admin
     part = stage(engine, b"b", sink="another")
-    assert office.stage_publish("orders", "another", 0, [part]).stored == 1
+    assert admin.stage_publish("orders", "another", 0, [part]).stored == 1
     chunk = encode_messages(PlainBodies(0, [b"c"]))
-    office.stage_put("other", "s", "t", 0, chunk)
-    assert office.stage_publish("other", "s", 0, [Part("t", 1, 1)]).stored == 1
+    admin.stage_put("other", "s", "t", 0, chunk)
+    assert admin.stage_publish("other", "s", 0, [Part("t", 1, 1)]).stored == 1
     assert queue.stored == 2
 
 
@@ -243,10 +243,10 @@ def test_publish_wakes_a_waiter(engine: Engine, queue: QueueState) -> None:
 
 
 def test_put_through_is_immediate_and_idempotent(engine: Engine, queue: QueueState) -> None:
-    office = engine.admin
+    admin = engine.admin
     for number in (0, 0, 1, 1, 0):
         chunk = encode_messages(PlainBodies(0, [f"{number}".encode()] * 2))
-        reported = office.put_through("orders", "t", number, chunk)
+        reported = admin.put_through("orders", "t", number, chunk)
         assert reported.rows == 2
     assert bodies_of(engine, queue) == [b"0", b"0", b"1", b"1"]
     assert engine.store.staged() == []
@@ -351,17 +351,17 @@ def test_invalid_chunk_is_refused(
 
 
 def test_invalid_arguments_are_refused(engine: Engine, queue: QueueState) -> None:
-    office, chunk = engine.admin, encode_messages(PlainBodies(0, [b"x"]))
+    admin, chunk = engine.admin, encode_messages(PlainBodies(0, [b"x"]))
     with pytest.raises(QueueNotFound):
-        office.stage_put("nowhere", "s", "t", 0, chunk)
+        admin.stage_put("nowhere", "s", "t", 0, chunk)
     with pytest.raises(InvalidName, match="sink"):
-        office.stage_put("orders", "", "t", 0, chunk)
+        admin.stage_put("orders", "", "t", 0, chunk)
     with pytest.raises(InvalidOption, match="-1"):
-        office.stage_put("orders", "s", "t", -1, chunk)
+        admin.stage_put("orders", "s", "t", -1, chunk)
     with pytest.raises(InvalidOption, match="-1"):
-        office.stage_publish("orders", "s", -1, [])
+        admin.stage_publish("orders", "s", -1, [])
     with pytest.raises(InvalidOption, match="never"):
-        office.stage_publish("orders", "s", 0, [], "never")
+        admin.stage_publish("orders", "s", 0, [], "never")
     assert queue.stored == 0
 
 

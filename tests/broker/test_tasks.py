@@ -88,7 +88,7 @@ def test_floor_is_unchanged_if_the_save_fails(
     engine.claim(group)
 
     def busy(_batch: list[Op]) -> None:
-        raise StoreBusy("somebody has the file")
+        raise StoreBusy("database is locked")
 
     with monkeypatch.context() as patched:
         patched.setattr(engine.store, "commit", busy)

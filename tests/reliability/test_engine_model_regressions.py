@@ -41,11 +41,11 @@ class Host:
     def crash(self):
         self.engine.store.close(clean=False)
 
-    def claim(self, most=1):
-        return self.engine.claim(self.group, most)
+    def claim(self, limit=1):
+        return self.engine.claim(self.group, limit)
 
-    def seqs(self, most=1):
-        return [lease.seq for lease in self.claim(most)]
+    def seqs(self, limit=1):
+        return [lease.seq for lease in self.claim(limit)]
 
 
 @pytest.fixture
