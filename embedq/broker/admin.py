@@ -32,6 +32,7 @@ from embedq.broker.stats import (
     GroupStats,
     QueueStats,
     broker_stats,
+    ensure_exact_counts,
     group_stats,
     queue_stats,
 )
@@ -204,6 +205,7 @@ class Admin:
 
     def dead_count(self, queue: str) -> int:
         """Return the number of dead letters in a queue."""
+        ensure_exact_counts(self._engine)
         return self._queue(queue).dead
 
     def dead_rows(self, queue: int, after: int, limit: int) -> list[DeadRow]:

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import os
 from collections.abc import Awaitable, Callable, Collection, Iterator, Mapping, Sequence
+from itertools import repeat
 from typing import TYPE_CHECKING, Final, Self
 from zlib import crc32
 
@@ -418,7 +419,7 @@ class Engine:
         self._settle_all([lease], Rejected(detail=detail, error=error, by=by))
 
     def _settle_all(self, leases: Sequence[Lease], disposition: Disposition) -> None:
-        stale = self.settle([(lease, disposition) for lease in leases])
+        stale = self.settle(zip(leases, repeat(disposition)))
         if stale:
             raise _stale_error(stale)
 

@@ -108,7 +108,7 @@ class BrokerStats(msgspec.Struct, frozen=True, kw_only=True):
         }
 
 
-def _ensure_exact_counts(engine: Core) -> None:
+def ensure_exact_counts(engine: Core) -> None:
     """Run a pending recount now, so that a queue with messages is never reported as empty."""
     if not engine.counts_exact and engine.store.stopped is None:
         engine.maintenance.recount()
@@ -116,7 +116,7 @@ def _ensure_exact_counts(engine: Core) -> None:
 
 def group_stats(engine: Core, group: GroupState) -> GroupStats:
     """Return the statistics for one group."""
-    _ensure_exact_counts(engine)
+    ensure_exact_counts(engine)
     index = group.index
     return GroupStats(
         name=group.name,
@@ -167,7 +167,7 @@ def queue_stats(
     engine: Core, queue: QueueState, events: dict[str, int] | None = None
 ) -> QueueStats:
     """Return the statistics for one queue and its groups."""
-    _ensure_exact_counts(engine)
+    ensure_exact_counts(engine)
     if events is None:
         events = _events_by_queue(engine)[queue.name]
     groups = tuple(group_stats(engine, group) for group in list(queue.groups))
@@ -191,7 +191,7 @@ def queue_stats(
 
 def broker_stats(engine: Core, *, running: int = 0, stuck: int = 0) -> BrokerStats:
     """Return the host's statistics. The caller supplies its own `running` and `stuck` counts."""
-    _ensure_exact_counts(engine)
+    ensure_exact_counts(engine)
     queues = list(engine.queues.values())
     by_queue = _events_by_queue(engine)
     events: dict[str, int] = {}

@@ -14,6 +14,7 @@ from embedq.broker.engine import Engine
 from embedq.broker.host import open_engine
 from embedq.broker.stats import broker_stats, group_stats, queue_stats
 from embedq.message import draft
+from tests.broker.support import die, open_test_engine
 
 
 @pytest.fixture
@@ -122,3 +123,11 @@ def test_oldest_age_follows_the_first_message(engine, queue, clock):
     for seq, age in [(first, 6), (second, 1), (second, None)]:
         assert engine.admin.queue_stats("orders").oldest_s == age
         engine.cancel(queue, seq)
+
+
+def test_dead_letter_count_is_exact_after_a_crash(engine, queue, group, path, clock):
+    engine.put(queue, b"x")
+    engine.reject(*engine.claim(group))
+    die(engine)
+    with open_test_engine(path, clock) as reopened:
+        assert reopened.admin.dead_count("orders") == 1

@@ -45,6 +45,7 @@ def create_dead_letters(path: Path, count: int) -> None:
             engine.store.connection.execute("DELETE FROM msg")
             engine.store.connection.execute("COMMIT")
             rebuild_index(engine, group)
+        engine.counts_exact = False
         engine.maintenance.recount()
 
 
