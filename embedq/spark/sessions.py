@@ -22,7 +22,7 @@ from collections.abc import Callable, Iterator
 from contextlib import contextmanager, suppress
 from pathlib import Path
 from subprocess import TimeoutExpired
-from typing import TYPE_CHECKING, BinaryIO, Final
+from typing import TYPE_CHECKING, Any, BinaryIO, Final
 from weakref import WeakSet
 
 from embedq import errors
@@ -293,6 +293,44 @@ def set_active(session: SparkSession) -> None:
     """
     if not is_connect(session):
         session._jvm.SparkSession.setActiveSession(session._jsparkSession)  # type: ignore[union-attr]
+
+
+@contextmanager
+def record_queries(spark: SparkSession, tag: str, run_ids: set[str]) -> Iterator[None]:
+    """Add the run id of each streaming query that starts under a job tag to `run_ids`.
+
+    Implements the JVM's listener interface directly, because PySpark's StreamingQueryListener
+    raises AttributeError while converting the start event of a tagged query (seen in 4.3.0).
+    """
+    from pyspark.java_gateway import ensure_callback_server_started  # noqa: PLC0415
+
+    context: Any = spark.sparkContext
+
+    class Listener:
+        def onQueryStarted(self, event: Any) -> None:  # noqa: ANN401, N802
+            # Called on the query's JVM thread, which inherits the tags of the starting thread.
+            if tag in context.getJobTags():
+                run_ids.add(event.runId().toString())
+
+        def _ignore(self, event: object) -> None:
+            pass
+
+        onQueryProgress = onQueryIdle = onQueryTerminated = _ignore  # noqa: N815
+
+        class Java:
+            implements = ("org.apache.spark.sql.streaming.PythonStreamingQueryListener",)
+
+    with _SESSION_LOCK:
+        ensure_callback_server_started(context._gateway)
+    name = "org.apache.spark.sql.streaming.PythonStreamingQueryListenerWrapper"
+    listener = getattr(context._jvm, name)(Listener())
+    streams = spark._jsparkSession.streams()
+    streams.addListener(listener)
+    try:
+        yield
+    finally:
+        with suppress(Exception):  # a dead JVM needs no cleanup
+            streams.removeListener(listener)
 
 
 class SessionProvider:

@@ -70,7 +70,7 @@ def spark(spark_settings: dict[str, str], spark_java: str) -> Iterator[SparkSess
     before = dict(os.environ)
     os.environ["JAVA_HOME"] = spark_java
     os.environ["PYSPARK_PYTHON"] = sys.executable
-    running = session("embedq-tests", master="local[2,4]", **spark_settings)
+    running = session("embedq-tests", master="local[2,2]", **spark_settings)
     # Only the JVM needs these variables.
     os.environ.clear()
     os.environ.update(before)

@@ -56,6 +56,16 @@ def test_archive_is_incremental_and_can_be_reported_on(pipeline):
     assert "<title>Ours" in Path(result["page"]).read_text(encoding="utf-8")
 
 
+def test_archive_of_a_replaced_database_needs_allow_data_loss(pipeline, monkeypatch):
+    command = ("archive", "--to", "archive", "--include", "messages")
+    pipeline(*command)
+    with open_engine("new.db", upkeep=False) as engine:
+        engine.put_many(engine.queue("orders", QueuePolicy(retain_ms=86_400_000)), [b"x"] * 8)
+    monkeypatch.setenv("EMBEDQ_PATH", "new.db")
+    pipeline(*command, code=4)
+    assert pipeline(*command, "--allow-data-loss", "--json")["written"]["messages"]["rows"] == 8
+
+
 def test_triage_replay_and_redrive(pipeline):
     listed = pipeline("triage")
     assert "ValueError: order 3 \\x1b[2J" in listed

@@ -8,7 +8,7 @@ import pytest
 
 from embedq import Broker
 from embedq.errors import EmbedqError, KeyRefused
-from tests.app.test_takeover import Hosts
+from tests.app.harness import Hosts
 from tests.spark.direct import bodies, seqs, stream_of, writer_of
 
 pytestmark = pytest.mark.spark  # PySpark is needed, but no JVM

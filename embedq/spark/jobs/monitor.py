@@ -18,12 +18,11 @@ from typing import TYPE_CHECKING, Final
 
 from embedq.clock import Clock, SystemClock
 from embedq.errors import InvalidOption, short_repr
-from embedq.spark.sessions import is_alive
+from embedq.spark.sessions import is_alive, record_queries
 
 if TYPE_CHECKING:
     from pyspark import SparkContext
     from pyspark.sql import SparkSession
-    from pyspark.sql.streaming.listener import StreamingQueryListener
 
 _TAG_COUNTER: Final = itertools.count(1)
 _THREAD_PROPERTIES: Final = (
@@ -116,19 +115,17 @@ class Job:
     def track(self) -> Iterator[None]:
         """Label the jobs and record the streaming queries that this thread starts."""
         context, labels = self.context, self.labels
-        listener = _query_listener(context, labels.tag, self._query_runs)
-        self.session.streams.addListener(listener)
         try:
             context.setJobGroup(labels.group, labels.description, interruptOnCancel=True)
             context.setLocalProperty("spark.scheduler.pool", labels.pool)
             context.addJobTag(labels.tag)
-            yield
+            with record_queries(self.session, labels.tag, self._query_runs):
+                yield
         finally:
             with suppress(Exception):  # a dead JVM needs no cleanup
                 context.removeJobTag(labels.tag)
                 for name in _THREAD_PROPERTIES:
                     context.setLocalProperty(name, None)  # type: ignore[arg-type]
-                self.session.streams.removeListener(listener)
 
     def interrupt(self) -> None:
         """Cancel the running jobs and begin to stop the streaming queries."""
@@ -205,24 +202,6 @@ class ConnectJob(Job):
     def may_be_running(self) -> bool:
         """Return True, because the server's tasks cannot be inspected."""
         return True
-
-
-def _query_listener(context: SparkContext, tag: str, run_ids: set[str]) -> StreamingQueryListener:
-    """Create a listener that adds the queries started under `tag` to `run_ids`."""
-    from pyspark.sql.streaming import listener  # noqa: PLC0415
-
-    class Listener(listener.StreamingQueryListener):
-        def onQueryStarted(self, event: listener.QueryStartedEvent) -> None:  # noqa: N802
-            # Called on the query's JVM thread, which inherits the tags of the starting thread.
-            if tag in context.getJobTags():
-                run_ids.add(str(event.runId))
-
-        def _ignore(self, event: object) -> None:
-            pass
-
-        onQueryProgress = onQueryIdle = onQueryTerminated = _ignore  # noqa: N815
-
-    return Listener()
 
 
 class JobMonitor:
