@@ -76,8 +76,6 @@ class LoopBridge:
             if not future.done():
                 future.set_result(None)
 
-    answer = resolve  # TEMP-ALIAS answer -> resolve
-
 
 _bridges: WeakKeyDictionary[asyncio.AbstractEventLoop, LoopBridge] = WeakKeyDictionary()
 

@@ -420,7 +420,7 @@ class Delivery(Generic[T]):
         return self.disposition
 
     @ending.setter
-    def ending(self, value: Disposition | None) -> None:  # TEMP-ALIAS ending -> disposition (keep)
+    def ending(self, value: Disposition | None) -> None:
         self.disposition = value
 
 
@@ -467,8 +467,6 @@ class BatchSettlement(Generic[T]):
             else:
                 delivery.disposition = disposition
         return unchanged
-
-    done = finish  # TEMP-ALIAS done -> finish
 
 
 def _check_deliveries(backend: Backend, queue: str, deliveries: Any) -> list[Any]:  # noqa: ANN401

@@ -605,23 +605,18 @@ class Engine:
     abandon = abandon_claim
     buried = record_dead_letter
     declared = registry.register_queue
-    end_leases = expire_leases  # TEMP-ALIAS end_leases -> expire_leases (keep this line)
+    end_leases = expire_leases
     end_of = host_crash_summary
-    keep = auto_renew  # TEMP-ALIAS keep -> auto_renew (keep this line)
+    keep = auto_renew
     key_settled = advance_key
     rebuild = rebuild_index
-    unkeep = stop_auto_renew  # TEMP-ALIAS unkeep -> stop_auto_renew (keep this line)
+    unkeep = stop_auto_renew
     words_of = host_crash_error
     inheritance = property(lambda self: self.recovered_leases)
     listeners = property(lambda self: self.listener_session)
-    office = property(lambda self: self.admin)  # TEMP-ALIAS office -> admin (keep this line)
+    office = property(lambda self: self.admin)
     returns = property(lambda self: self.pending_releases)
     upkeep = property(lambda self: self.maintenance)
-    # TEMP-ALIAS upkeep -> maintenance
-    # TEMP-ALIAS inheritance -> recovered_leases
-    # TEMP-ALIAS exchange -> settle_and_claim
-    # TEMP-ALIAS aexchange -> asettle_and_claim
-    # TEMP-ALIAS bound_attempts -> set_max_attempts
 
     def bound_attempts(self, group: GroupState, most: int) -> None:
         """Alias of `set_max_attempts`."""

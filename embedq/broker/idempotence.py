@@ -56,13 +56,6 @@ class RequestLog:
         for number in [number for number in list(self.results) if number <= n]:
             self.results.pop(number, None)
 
-    see = confirm  # TEMP-ALIAS see -> confirm
-    remembering = save_op  # TEMP-ALIAS remembering -> save_op
-    # TEMP-ALIAS known -> results
-    known = property(lambda s: s.results, lambda s, v: setattr(s, "results", v))  # TEMP-ALIAS
-    # TEMP-ALIAS seen -> confirmed
-    seen = property(lambda s: s.confirmed, lambda s, v: setattr(s, "confirmed", v))  # TEMP-ALIAS
-
 
 class _Batch:
     """Plain messages of one kind for one queue."""
@@ -146,8 +139,6 @@ class IdempotentPuts(Task):
     def first_seqs(self) -> list[int]:
         """Return the first seq of each request, in the order in which they were added."""
         return [batch.op.first + offset if count else 0 for batch, offset, count in self._added]
-
-    firsts = first_seqs  # TEMP-ALIAS firsts -> first_seqs
 
 
 class IdempotentRowsPut(Task):

@@ -178,9 +178,5 @@ class RecoveredLeases:
         buffered, self._buffered = self._buffered, []
         return buffered
 
-    listen = subscribe  # TEMP-ALIAS listen -> subscribe
 
-
-from embedq.broker.state import Lease as Lease  # noqa: E402, F811  # TEMP-ALIAS
-
-is_singular = is_unique_counter  # TEMP-ALIAS
+from embedq.broker.state import Lease as Lease  # noqa: E402, F811, PLC0414  # TEMP-ALIAS

@@ -353,7 +353,6 @@ class Maintenance:
             engine.counts_exact = True
 
     round = run_once  # Compatibility alias (0.1.0).
-    # TEMP-ALIAS round -> run_once
     count = recount  # TEMP-ALIAS count -> recount
     # TEMP-ALIAS trouble -> last_error
     trouble = property(

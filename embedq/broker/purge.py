@@ -234,6 +234,3 @@ def collect_settled(engine: Core, queue: QueueState) -> None:
         until = min(after + COLLECT_RANGE, upto)
         engine.writer.run(RemoveSettledTask(queue, PruneSettled(queue.id, after, until)))
         after = until
-
-
-from embedq.broker.core import Progress as Progress  # noqa: E402, F811  # TEMP-ALIAS

@@ -539,5 +539,3 @@ class ReadyIndex:
             if due is not None
         ]
         return min(times, default=None)
-
-    hungry = needs_refill  # TEMP-ALIAS hungry -> needs_refill

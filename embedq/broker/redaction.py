@@ -72,7 +72,3 @@ def encode_error(error: ErrorInfo | None, redact: Redact | None) -> bytes | None
     """Redact an error and encode it for storage."""
     short_repr = redact_error(error, redact)
     return None if short_repr is None else short_repr.encode()
-
-
-hider = safe_redactor  # TEMP-ALIAS
-stored = encode_error  # TEMP-ALIAS

@@ -460,7 +460,3 @@ def sweep_staged(engine: Core) -> None:
             sink=sink,
             count=sum(row.messages for row in rows),
         )
-
-
-ONCE = SINGLE_USE_PREFIX  # TEMP-ALIAS
-sweep = sweep_staged  # TEMP-ALIAS

@@ -299,15 +299,6 @@ class QueueState:
         if self.blocked_puts:
             self.blocked_puts.wake(count)
 
-    # TEMP-ALIAS large -> has_large_bodies
-    large = property(
-        lambda s: s.has_large_bodies, lambda s, v: setattr(s, "has_large_bodies", v)
-    )  # TEMP-ALIAS
-    # TEMP-ALIAS space -> blocked_puts
-    space = property(
-        lambda s: s.blocked_puts, lambda s, v: setattr(s, "blocked_puts", v)
-    )  # TEMP-ALIAS
-
 
 class GroupState:
     """A consumer group in the host's memory. `settled` counts stored messages it has settled."""
@@ -465,8 +456,3 @@ class GroupState:
             if open_deliveries.get(seq) == lease.counter:
                 self.add_lease(lease)
         self.waiters.wake_all()
-
-    # TEMP-ALIAS most -> max_attempts_override
-    most = property(
-        lambda s: s.max_attempts_override, lambda s, v: setattr(s, "max_attempts_override", v)
-    )  # TEMP-ALIAS

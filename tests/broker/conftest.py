@@ -6,8 +6,9 @@ from tests.broker.support import open_test_engine
 
 
 @pytest.fixture
-def engine(path, clock):
-    """An engine on a file, so that reads use separate connections as they do in production."""
+def engine(request, clock):
+    """An engine on a file if the test uses the `path` fixture, and otherwise in memory."""
+    path = request.getfixturevalue("path") if "path" in request.fixturenames else ":memory:"
     with open_test_engine(path, clock) as opened:
         yield opened
 

@@ -20,6 +20,8 @@ from embedq.message import draft
 from embedq.policy import QueuePolicy
 from embedq.storage.ops import Pause
 
+pytestmark = pytest.mark.usefixtures("path")  # run `engine` on a file
+
 
 def seqs(leases) -> list[int]:
     return [lease.seq for lease in leases]

@@ -28,6 +28,8 @@ from embedq.storage.ops import Op
 from embedq.storage.writer import Task
 from tests.conformance.scenario import attempts_of
 
+pytestmark = pytest.mark.usefixtures("path")  # run `engine` on a file
+
 
 def opened(path: Path | str, clock: VirtualClock) -> Engine:
     return open_engine(path, durability="normal", clock=clock, upkeep=False)

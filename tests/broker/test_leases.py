@@ -245,6 +245,7 @@ def test_release_is_not_retried_after_a_permanent_error(
     assert (engine.maintenance.last_error, len(group.leases)) == (None, 1)
 
 
+@pytest.mark.usefixtures("path")
 def test_pending_release_costs_no_attempt_after_close(
     tmp_path: Path, engine: Engine, group: GroupState, refuse
 ) -> None:

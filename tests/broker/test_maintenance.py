@@ -22,6 +22,8 @@ from embedq.storage.sqlite import SqliteStore
 from embedq.storage.verify import Verifier
 from tests.broker.support import die, open_test_engine
 
+pytestmark = pytest.mark.usefixtures("path")  # run `engine` on a file
+
 RETAIN_MS = 60_000
 
 

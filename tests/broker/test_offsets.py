@@ -17,7 +17,7 @@ from embedq.policy import QueuePolicy
 from embedq.storage.scan import ScanRequest
 from tests.broker.support import open_test_engine
 
-pytestmark = pytest.mark.usefixtures("queue")
+pytestmark = pytest.mark.usefixtures("path", "queue")
 FOREVER = 1 << 62
 
 

@@ -24,6 +24,8 @@ from embedq.storage.ops import Op
 from tests.broker.support import LEASE_S, TIMEOUT_S, commit_together, plain, poll, rows, seqs, wait
 from tests.vanishing import vanishing
 
+pytestmark = pytest.mark.usefixtures("path")  # run `engine` on a file
+
 
 async def enqueued(group: GroupState, count: int) -> None:
     for _ in range(10_000):
