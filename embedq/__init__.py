@@ -59,6 +59,7 @@ from embedq.lazy import lazy_getattr
 from embedq.limits import LIMITS, Limits
 from embedq.message import AttemptRecord, DeadLetter, ErrorInfo, Message, Receipt
 from embedq.policy import QueuePolicy, RetryPolicy
+from embedq.version import __version__
 
 if TYPE_CHECKING:
     from embedq.app.broker import Broker
@@ -67,7 +68,6 @@ if TYPE_CHECKING:
     from embedq.broker.delivery import Delivery
     from embedq.workers.batches import Batch
 
-__version__ = "0.1.0"
 
 __all__ = [
     "LIMITS",
