@@ -24,7 +24,7 @@ from embedq.limits import LIMITS, Limits
 from embedq.names import check_queue_name
 from embedq.policy import Duration, RetryPolicy
 from embedq.storage.files import check_platform
-from embedq.workers.spec import Companion, Consumers, ConsumerSpec
+from embedq.workers.spec import Consumers, ConsumerSpec, Service
 
 if TYPE_CHECKING:
     import asyncio
@@ -35,11 +35,11 @@ if TYPE_CHECKING:
     from embedq.net.limits import NetLimits
     from embedq.net.server import Transport
     from embedq.net.tls import TLS
-    from embedq.workers.crews import ConsumerRunner
-    from embedq.workers.drain import Report
-    from embedq.workers.signals import Drainable, Signals
+    from embedq.workers.manager import ConsumerManager
+    from embedq.workers.shutdown import Drainable, Report, Signals
 
 T = TypeVar("T")
+HookT = TypeVar("HookT", bound=Callable[[], Any])
 
 
 class Broker:
@@ -100,7 +100,7 @@ class Broker:
         self.holder = BackendHolder(arguments, clock, limits)
         #: The registered consumers and background services.
         self.consumers = Consumers(lambda: self.settings.redact)
-        self._runner: ConsumerRunner | None = None
+        self._runner: ConsumerManager | None = None
         self._signals: Signals | None = None
         self._listeners: ListenerService | None = None
         _brokers.add(self)
@@ -202,7 +202,7 @@ class Broker:
         if runner is not None:
             runner.add(spec, replaced)
 
-    def add_service(self, service: Companion) -> None:
+    def add_service(self, service: Service) -> None:
         """Register a background service that starts and stops with the consumers.
 
         Args:
@@ -210,10 +210,10 @@ class Broker:
                 immediately if the broker is running.
         """
         with self.holder.lock:
-            self.consumers.companions.append(service)
+            self.consumers.services.append(service)
             runner = self._runner
         if runner is not None:
-            runner.accompany(service)
+            runner.add_service(service)
 
     def listen(
         self,
@@ -302,6 +302,41 @@ class Broker:
 
         return decorate
 
+    def on_worker_start(self, hook: HookT) -> HookT:
+        """Decorate a function that each process calls before it runs handlers.
+
+        Args:
+            hook: A plain function without parameters. It runs in the application when the
+                consumers start, and once in each worker process.
+
+        Raises:
+            InvalidOption: The hook takes arguments, is async or yields.
+        """
+        return self.consumers.hooks.on_worker_start(hook)
+
+    def on_worker_stop(self, hook: HookT) -> HookT:
+        """Decorate a function that each process calls after its last handler.
+
+        Args:
+            hook: A plain function without parameters. Its exceptions are logged.
+
+        Raises:
+            InvalidOption: The hook takes arguments, is async or yields.
+        """
+        return self.consumers.hooks.on_worker_stop(hook)
+
+    def around_handler(self, hook: HookT) -> HookT:
+        """Decorate a function that wraps every handler call, on the handler's thread.
+
+        Args:
+            hook: A function without parameters that yields once or returns a context manager.
+                An async generator or async context manager wraps only `async def` handlers.
+
+        Raises:
+            InvalidOption: The hook takes arguments or is a coroutine function.
+        """
+        return self.consumers.hooks.around_handler(hook)
+
     # Starting and stopping
 
     @property
@@ -319,16 +354,16 @@ class Broker:
         """
         self._start(None)
 
-    def _start(self, loop: asyncio.AbstractEventLoop | None) -> ConsumerRunner:
-        from embedq.workers.crews import ConsumerRunner  # noqa: PLC0415  # loads asyncio
+    def _start(self, loop: asyncio.AbstractEventLoop | None) -> ConsumerManager:
+        from embedq.workers.manager import ConsumerManager  # noqa: PLC0415  # loads asyncio
 
         self.holder.check_fork()
         with self.holder.lock:
             if self._runner is not None:
                 raise UsageError(f"{self!r} is already running", hint="start the broker only once")
             node = self.holder.open(reopen=True)
-            runner = self._runner = ConsumerRunner(
-                node.backend, self.consumers, loop=loop, employer=node
+            runner = self._runner = ConsumerManager(
+                node.backend, self.consumers, loop=loop, application=node
             )
         try:
             runner.start()
@@ -388,7 +423,10 @@ class Broker:
             StoreFailed: The database or an internal thread failed.
             StoreCorrupt: The database is corrupt.
         """
-        from embedq.workers.signals import Signals, drain_at_signal  # noqa: PLC0415
+        from embedq.workers.shutdown import (
+            Signals,
+            drain_on_signal,
+        )
 
         seconds = self.settings.grace_or(grace)
         self._set_listener_grace(grace)
@@ -397,7 +435,7 @@ class Broker:
             self._signals = signals
             try:
                 with self.holder.node.stop_on_failure(signals.stop):
-                    return drain_at_signal(self._with_listeners(runner), signals, seconds)
+                    return drain_on_signal(self._with_listeners(runner), signals, seconds)
             finally:
                 self._signals = None
                 self._runner = None
@@ -451,8 +489,8 @@ class Broker:
         """Stop the broker. Cancellation ends the grace period."""
         await self._ashutdown()
 
-    async def _ashutdown(self, before: Callable[[ConsumerRunner], object] | None = None) -> None:
-        """Drain and close. `before` is called with the consumer runner before the drain."""
+    async def _ashutdown(self, before: Callable[[ConsumerManager], object] | None = None) -> None:
+        """Drain and close. `before` is called with the consumer manager before the drain."""
         import asyncio  # noqa: PLC0415
 
         runner = self._runner
@@ -511,7 +549,7 @@ class Broker:
         """Alias of `holder.path`."""
         return self.holder.path
 
-    def accompany(self, companion: Companion) -> None:  # Compatibility alias (0.1.0).
+    def accompany(self, companion: Service) -> None:  # Compatibility alias (0.1.0).
         """Alias of `add_service`."""
         self.add_service(companion)
 
@@ -526,8 +564,6 @@ class Broker:
     def opened(self, name: str) -> OpenQueue | None:  # Compatibility alias (0.1.0).
         """Alias of `holder.cached_queue`."""
         return self.holder.cached_queue(name)
-
-    _listening = property(lambda self: self._listeners)  # TEMP-ALIAS _listening -> _listeners
 
 
 _brokers: weakref.WeakSet[Broker] = weakref.WeakSet()

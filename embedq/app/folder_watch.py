@@ -27,7 +27,7 @@ from embedq.policy import Duration
 
 if TYPE_CHECKING:
     from embedq.app.backend import BackendHolder
-    from embedq.workers.eyes import Eyes
+    from embedq.workers.file_watcher import FileWatcher
 
 _log = logging.getLogger("embedq")
 
@@ -125,7 +125,7 @@ class FolderWatch:
         self._root = ""
         self._initial_scan = True
         self._last_error = ""
-        self._watcher: Eyes | None = None
+        self._watcher: FileWatcher | None = None
         self._inode = (0, 0)
         self._skip_existing = not self._options.existing
         name = f"embedq-folder-{self._queue}"
@@ -201,14 +201,14 @@ class FolderWatch:
 
         Raises OSError if the folder does not exist.
         """
-        from embedq.workers.eyes import Eyes  # noqa: PLC0415  # loads watchdog
+        from embedq.workers.file_watcher import FileWatcher  # noqa: PLC0415  # loads watchdog
 
         status = os.stat(self._root)  # noqa: PTH116
         inode = (status.st_dev, status.st_ino)
         if self._watcher is not None and inode == self._inode:
             return ""
         self._close_watcher()  # the folder may have been replaced
-        watcher = Eyes(
+        watcher = FileWatcher(
             [Path(self._root)], lambda _: self._changed.set(), recursive=self._options.recursive
         )
         watch_error = watcher.open()

@@ -7,12 +7,12 @@ from collections.abc import AsyncIterator, Awaitable, Callable, Mapping
 from contextlib import AbstractAsyncContextManager, asynccontextmanager
 from typing import TYPE_CHECKING, Any
 
-from embedq.workers.signals import Signals
+from embedq.workers.shutdown import Signals
 
 if TYPE_CHECKING:
-    from embedq.workers.crews import ConsumerRunner
+    from embedq.workers.manager import ConsumerManager
 
-#: Drains and closes a broker. Its argument is called with the consumer runner before the drain.
+#: Drains and closes a broker. Its argument is called with the consumer manager before the drain.
 Shutdown = Callable[[Callable[["ConsumerRunner"], object]], Awaitable[None]]
 
 
@@ -42,13 +42,13 @@ def make_lifespan(
 
 async def _drain(shutdown: Shutdown, *, cancelled: bool) -> None:
     loop = asyncio.get_running_loop()
-    draining: list[ConsumerRunner] = []
+    draining: list[ConsumerManager] = []
 
     def end_grace() -> None:
         for consumers in draining:
-            consumers.hurry()
+            consumers.end_grace_period()
 
-    def on_drain(consumers: ConsumerRunner) -> None:
+    def on_drain(consumers: ConsumerManager) -> None:
         draining.append(consumers)
         if cancelled:
             end_grace()

@@ -18,8 +18,7 @@ from embedq.net.tls import TLS
 
 if TYPE_CHECKING:
     from embedq.broker.backend import Backend
-    from embedq.workers.drain import Report
-    from embedq.workers.signals import Drainable
+    from embedq.workers.shutdown import Drainable, Report
 
 
 class ListenerConfig:
@@ -135,11 +134,13 @@ class ListenerService:
             listener.end(self._grace_s)
         network.stop()
 
-    def hurry(self) -> None:
+    def end_grace_period(self) -> None:
         """End the grace period and disconnect the remaining clients."""
         for listener in self._listeners:
             if listener.inner is not None:
                 listener.inner.end_grace_period()
+
+    hurry = end_grace_period  # TEMP-ALIAS hurry -> end_grace_period
 
 
 class CombinedDrain:
@@ -155,10 +156,10 @@ class CombinedDrain:
         self._listeners.close()
         return report
 
-    def hurry(self) -> None:
+    def end_grace_period(self) -> None:
         """End the grace period of both consumers and listeners."""
-        self._consumers.hurry()
-        self._listeners.hurry()
+        self._consumers.end_grace_period()
+        self._listeners.end_grace_period()
 
 
 class BrokerListener:

@@ -38,7 +38,7 @@ from embedq.message import Draft, Message, Receipt
 from embedq.names import check_group_name
 from embedq.policy import Duration, QueuePolicy, RetryPolicy
 from embedq.storage.rows import Stored
-from embedq.workers.spec import Companion, ConsumerSpec, make_spec
+from embedq.workers.spec import ConsumerSpec, Service, make_spec
 
 if TYPE_CHECKING:
     from embedq.broker.backend import Backend, GroupHandle, QueueHandle
@@ -59,7 +59,7 @@ class QueueOwner(Protocol):
     def add_consumer(self, spec: ConsumerSpec) -> None:
         """Register a consumer."""
 
-    def add_service(self, service: Companion) -> None:
+    def add_service(self, service: Service) -> None:
         """Register a background service."""
 
 

@@ -17,7 +17,7 @@ from embedq.errors import EmbedqError, InvalidOption, StoreInUse
 from embedq.ipc.address import is_address
 from embedq.limits import Limits
 from embedq.storage.files import check_platform, translate_os_error
-from embedq.workers.here import HERE, check_opening, is_worker
+from embedq.workers.worker_context import CURRENT_WORKER, exit_if_importing, is_worker
 
 #: How long a client waits for a host.
 CONNECT_TIMEOUT_S: Final = 5.0
@@ -70,8 +70,8 @@ def _connect(settings: Settings, clock: Clock | None, limits: Limits) -> Client:
 
 def _connect_from_worker(settings: Settings, limits: Limits) -> Client:
     """Reuse the worker process's connection if it leads to the same database."""
-    check_opening()
-    backend = HERE.desk
+    exit_if_importing()
+    backend = CURRENT_WORKER.backend
     if backend is not None and _identity(settings.path) == _identity(backend.path):
         return Client(backend, shared=True)
     return _connect(settings, None, limits)

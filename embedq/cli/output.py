@@ -87,11 +87,11 @@ def json_body(body: bytes) -> dict[str, str]:
         return {"encoding": "base64", "body": base64.b64encode(body).decode()}
 
 
-def note(text: str, *, as_json: bool) -> None:
+def note(text: str, *, as_json: bool, keep: str = "") -> None:
     """Print an informational message to standard error, except with --json."""
     if not as_json:
         with suppress(OSError):
-            click.echo(escape_controls(text), err=True)
+            click.echo(escape_controls(text, keep=keep), err=True)
 
 
 def print_error(
@@ -223,9 +223,9 @@ class _WarningHandler(logging.Handler):
         self._as_json = as_json
 
     def emit(self, record: logging.LogRecord) -> None:
-        """Print a record on one line."""
+        """Print a record. Only the tracebacks of failed attempts may span several lines."""
         text = f"{record.levelname.lower()}: {record.getMessage()}"
-        note(text, as_json=self._as_json)
+        note(text, as_json=self._as_json, keep="\n\t" if record.name == "embedq.attempts" else "")
 
 
 def show_warnings(*, as_json: bool) -> None:

@@ -400,3 +400,21 @@ def test_stop_interrupts_a_blocked_get(path: Path) -> None:
     broker.stop()
     thread.join(TIMEOUT_S)
     assert len(received) == 1
+
+
+def test_hooks_run_around_the_consumers_and_each_handler():
+    broker, calls = Broker(":memory:"), []
+    broker.on_worker_start(lambda: calls.append("start"))
+    broker.on_worker_stop(lambda: calls.append("stop"))
+    broker.queue("orders").consumer(calls.append)
+
+    @broker.around_handler
+    def wrap():
+        calls.append("before")
+        yield
+        calls.append("after")
+
+    with broker:
+        broker.queue("orders").put("body")
+        wait_until(lambda: "body" in calls)
+    assert calls == ["start", "before", "body", "after", "stop"]

@@ -20,7 +20,7 @@ from embedq.errors import StoreBusy, StoreFailed, StoreFull
 from embedq.events import Notice
 from embedq.net import Credentials, Identity, NetLimits
 from embedq.storage.sqlite import SqliteStore
-from embedq.workers import loop as loop_module
+from embedq.workers import task_pool
 from tests.app.harness import wait_until
 from tests.conformance.transport_suite import dial, is_disconnected
 from tests.net.lines import LINES
@@ -190,7 +190,7 @@ def time_out(scenario: Scenario, until: str) -> None:
 
 def block(scenario: Scenario) -> None:
     scenario.reopen(real_clock=True)
-    scenario.patch.setattr(loop_module, "BLOCKED_S", 0.1)
+    scenario.patch.setattr(task_pool, "BLOCKED_S", 0.1)
     end = threading.Event()
     scenario.broker.on("loop_blocked", lambda _: end.set())
 

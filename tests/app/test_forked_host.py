@@ -16,7 +16,7 @@ from embedq import Broker
 from embedq.errors import StoreInUse
 from tests.app.harness import wait_until
 from tests.processes import kill, line_of
-from tests.workers.pooled import is_running
+from tests.workers.process_app import is_running
 
 pytestmark = [
     pytest.mark.reliability,

@@ -75,6 +75,7 @@ _FILTERS: dict[str, list[Any]] = {
     "group": [5, b"default", [1], ""],
     "error": [5, b"x", [1]],
 }
+_HOOKS = {"hook": [3, lambda argument: None]}
 _IDS = ["", "nonsense", 5, None, b"0" * 32, "0" * 32, ["0" * 32]]
 
 #: For each call: a function that makes it, and invalid values for each argument.
@@ -147,6 +148,9 @@ INVALID: dict[str, tuple[Call, dict[str, list[Any]]]] = {
             "transport": [5, "lines"],
         },
     ),
+    "Broker.on_worker_start": (lambda sample, hook: sample.broker.on_worker_start(hook), _HOOKS),
+    "Broker.on_worker_stop": (lambda sample, hook: sample.broker.on_worker_stop(hook), _HOOKS),
+    "Broker.around_handler": (lambda sample, hook: sample.broker.around_handler(hook), _HOOKS),
     "Broker.stop": (
         lambda sample, **kwargs: sample.broker.stop(**kwargs),
         {"grace": _DURATIONS},

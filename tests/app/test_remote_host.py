@@ -18,7 +18,7 @@ from embedq import Broker, Empty, InvalidOption, Queue, UsageError
 from embedq.errors import EmbedqError, KeyRefused, NoHost
 from embedq.ipc import keys
 from tests.app.harness import Hosts, all_messages, spawn, wait_until
-from tests.ipc.abroad import free_port, make_keys
+from tests.ipc.tcp import free_port, make_keys
 
 HOST = """
 import sys

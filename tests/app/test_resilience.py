@@ -11,7 +11,7 @@ import pytest
 from embedq import Broker, InvalidOption, StoreFailed, WatchedFile
 from embedq.app import failover, folder_watch, roles
 from embedq.ipc.host.server import Server
-from tests.ipc.abroad import free_port, make_keys
+from tests.ipc.tcp import free_port, make_keys
 from tests.processes import run
 
 

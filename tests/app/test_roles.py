@@ -14,7 +14,7 @@ from embedq.app.roles import Node, open_node
 from embedq.broker.host import open_engine
 from embedq.errors import Empty, NoHost
 from tests.app.harness import wait_until
-from tests.ipc.abroad import free_port, make_keys
+from tests.ipc.tcp import free_port, make_keys
 
 OTHER = """
 import sys

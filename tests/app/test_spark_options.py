@@ -9,7 +9,7 @@ import pytest
 
 from embedq import Broker, InvalidOption
 from embedq.ipc.client.admin import connect_admin
-from tests.ipc.abroad import free_port, make_keys
+from tests.ipc.tcp import free_port, make_keys
 
 
 def test_local_queue_gives_endpoint_and_path(tmp_path: Path) -> None:

@@ -18,9 +18,9 @@ from embedq.cli.commands.dev import Child, Supervisor
 from embedq.errors import StoreFailed
 from embedq.storage.lockfile import owner_of
 from embedq.storage.sqlite import SqliteStore
-from embedq.workers.reload import Sources
+from embedq.workers.reload import SourceTree
 from tests.app.harness import ROOT, wait_until
-from tests.ipc.abroad import free_port
+from tests.ipc.tcp import free_port
 from tests.processes import TIMEOUT_S
 
 pytestmark = pytest.mark.slow
@@ -227,7 +227,7 @@ def test_store_failure_stops_the_supervisor(tmp_path, monkeypatch):
     monkeypatch.setenv("PYTHONPATH", str(ROOT))
     (tmp_path / "shop.py").write_text(APP.format(version="v1", options=""))
     events: list[str] = []
-    dev = Failing(["shop:broker"], Sources([tmp_path]), lambda event, *_: events.append(event))
+    dev = Failing(["shop:broker"], SourceTree([tmp_path]), lambda event, *_: events.append(event))
     with pytest.raises(StoreFailed, match="the disk is gone"):
         dev.run()
     assert "running" in events

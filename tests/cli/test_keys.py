@@ -5,7 +5,7 @@ import stat
 
 from embedq import Broker
 from embedq.ipc import keys
-from tests.ipc.abroad import free_port
+from tests.ipc.tcp import free_port
 
 
 def mode(path):

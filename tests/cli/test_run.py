@@ -96,3 +96,14 @@ def test_import_error_and_unknown_queue_are_explained(tmp_path, env):
         assert "'mail'" in lines_until(process, "error:")[-1]
         assert "mails, orders" in lines_until(process, "hint:")[-1]
         assert process.wait(TIMEOUT_S) == 1
+
+
+@pytest.mark.parametrize("command", ["run", "dev"])
+def test_failed_attempt_is_printed_with_a_multiline_traceback(tmp_path, env, command):
+    (tmp_path / "shop.py").write_text(APP.format(role=None).replace('print("ship"', "print(1 / 0"))
+    put(tmp_path, "orders", "one")
+    with started(tmp_path, env, command, "shop") as process:
+        assert lines_until(process, "Traceback")[-1] == "Traceback (most recent call last):"
+        lines_until(process, "shop.py")
+        process.terminate()
+        assert process.wait(TIMEOUT_S) == 0

@@ -14,7 +14,7 @@ import pytest
 
 from embedq.app.settings import DEFAULT_GRACE_S, PREFIX
 from embedq.clock import parse_duration
-from embedq.workers.drain import NOTICE_S, SETTLE_S
+from embedq.workers.shutdown import CANCEL_GRACE_S, SETTLE_TIMEOUT_S
 from tests.app.harness import wait_until
 from tests.app.web_server import run_server
 from tests.docs.markdown import ROOT, blocks
@@ -43,7 +43,7 @@ def test_a_supervisor_waits_for_longer_than_a_drain_can_take() -> None:
     service = unit()["Service"]
     grace = parse_duration(settings_in(service["Environment"])["EMBEDQ_GRACE"], "grace")
     assert grace == DEFAULT_GRACE_S
-    longest = grace + NOTICE_S + SETTLE_S
+    longest = grace + CANCEL_GRACE_S + SETTLE_TIMEOUT_S
     assert longest <= grace + 5 < float(service["TimeoutStopSec"])
     for option in ("--stop-timeout ", "terminationGracePeriodSeconds: "):
         (seconds,) = re.findall(rf"`[^`]*{option}(\d+)`", PAGE)

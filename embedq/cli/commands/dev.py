@@ -35,7 +35,7 @@ from embedq.errors import EmbedqError, InvalidOption
 from embedq.events import Notice
 from embedq.net.shared_sockets import SocketHolder
 from embedq.printable import escape_controls
-from embedq.workers.reload import Changes, Sources
+from embedq.workers.reload import SourceTree, SourceWatcher
 
 #: Python runs signal handlers only when the main thread wakes up.
 _WAKE_S: Final = 0.2
@@ -75,7 +75,7 @@ def dev(
     traceback is shown and the old code keeps running. Press Ctrl-C to stop, or twice to stop
     immediately.
     """
-    sources = Sources([Path(each) for each in folders or ["."]], ("*.py", *patterns))
+    sources = SourceTree([Path(each) for each in folders or ["."]], ("*.py", *patterns))
     arguments = [application] if common.db is None else [application, common.db]
     restore_sigterm()
     restore_logging(always=True)
@@ -106,7 +106,7 @@ class Supervisor:
     """Manages the children. All state changes happen on the main thread, driven by an inbox."""
 
     def __init__(
-        self, arguments: Sequence[str], sources: Sources, log: Callable[..., object]
+        self, arguments: Sequence[str], sources: SourceTree, log: Callable[..., object]
     ) -> None:
         self._arguments = arguments
         self._sources = sources
@@ -127,7 +127,7 @@ class Supervisor:
 
     def run(self) -> None:
         """Run until a signal arrives or the store fails."""
-        changes = Changes(
+        changes = SourceWatcher(
             self._sources,
             lambda paths: self._inbox.put((None, {"kind": "changed", "paths": paths})),
         )
@@ -294,7 +294,7 @@ class Supervisor:
         self._log("running", f"process {child.pid}{suffix}", "\n".join(message["consumers"]))
 
     def _on_event(self, _child: Child | None, message: dict[str, Any]) -> None:
-        self._log(message["level"], message["text"])
+        self._log(message["level"], message["text"], message.get("detail", ""))
 
     def _on_drained(self, _child: Child, message: dict[str, Any]) -> None:
         if message["released"] or message["stuck"]:

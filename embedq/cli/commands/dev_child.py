@@ -57,6 +57,18 @@ class Parent:
         return self._commands.readline().strip()
 
 
+class _FailureForwarder(logging.Handler):
+    """Sends failed attempts and their tracebacks to the parent."""
+
+    def __init__(self, parent: Parent) -> None:
+        super().__init__()
+        self._parent = parent
+
+    def emit(self, record: logging.LogRecord) -> None:
+        text, _, detail = record.getMessage().partition("\n")
+        self._parent.send("event", text=text, level=record.levelname.lower(), detail=detail)
+
+
 def main() -> None:
     """Run the child: `dev_child COMMAND_FD MESSAGE_FD SOCKET_FD APPLICATION [DB]`."""
     signal.signal(signal.SIGINT, signal.SIG_IGN)
@@ -86,6 +98,7 @@ def _load_and_run(parent: Parent, application: str, db: list[str]) -> None:
 
 def _run(parent: Parent, broker: Broker) -> None:
     broker.on("*", lambda notice: _forward_event(parent, notice))
+    logging.getLogger("embedq.attempts").addHandler(_FailureForwarder(parent))
     signal.signal(signal.SIGTERM, _exit_on_sigterm)
     try:
         broker.start()

@@ -18,7 +18,7 @@ from embedq.workers.spec import PROCESSES_MAX
 
 if TYPE_CHECKING:
     from embedq.app.broker import Broker
-    from embedq.workers.drain import Report
+    from embedq.workers.shutdown import Report
     from embedq.workers.spec import ConsumerSpec
 
 
@@ -186,13 +186,13 @@ def _subscription(spec: ConsumerSpec) -> str:
 
 
 def _concurrency_unit(spec: ConsumerSpec) -> str:
-    kind = "process" if spec.in_process else "task" if spec.signature.is_async else "thread"
+    kind = "process" if spec.uses_processes else "task" if spec.signature.is_async else "thread"
     many = "processes" if kind == "process" else f"{kind}s"
     return kind if spec.concurrency == 1 else many
 
 
 def _json_consumer(spec: ConsumerSpec) -> dict[str, object]:
-    kind = "process" if spec.in_process else "async" if spec.signature.is_async else "thread"
+    kind = "process" if spec.uses_processes else "async" if spec.signature.is_async else "thread"
     return {
         "queue": spec.queue,
         "group": spec.group,
