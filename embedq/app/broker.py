@@ -423,7 +423,7 @@ class Broker:
             StoreFailed: The database or an internal thread failed.
             StoreCorrupt: The database is corrupt.
         """
-        from embedq.workers.shutdown import (
+        from embedq.workers.shutdown import (  # noqa: PLC0415
             Signals,
             drain_on_signal,
         )

@@ -13,7 +13,7 @@ if TYPE_CHECKING:
     from embedq.workers.manager import ConsumerManager
 
 #: Drains and closes a broker. Its argument is called with the consumer manager before the drain.
-Shutdown = Callable[[Callable[["ConsumerRunner"], object]], Awaitable[None]]
+Shutdown = Callable[[Callable[["ConsumerManager"], object]], Awaitable[None]]
 
 
 def make_lifespan(

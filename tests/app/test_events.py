@@ -331,6 +331,7 @@ GROUPS = {
 
 
 @pytest.mark.parametrize("names", list(GROUPS.values()), ids="+".join)
+@pytest.mark.slow
 def test_event_is_emitted_with_all_fields(scenario: Scenario, names: list[str]) -> None:
     SCENARIOS[names[0]](scenario)
     for name in names:

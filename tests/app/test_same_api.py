@@ -16,7 +16,9 @@ from tests.app.harness import wait_until
 ONCE = RetryPolicy(max_attempts=1)
 
 
-@pytest.fixture(scope="module", params=["host", "client", "sidecar"])
+@pytest.fixture(
+    scope="module", params=["host", "client", pytest.param("sidecar", marks=pytest.mark.slow)]
+)
 def broker(
     request: pytest.FixtureRequest, tmp_path_factory: pytest.TempPathFactory
 ) -> Iterator[Broker]:

@@ -241,6 +241,7 @@ def test_ctrl_c_delivered_to_another_thread_ends_the_drain(
         assert broker.queue("orders").get(0).attempt == 1
 
 
+@pytest.mark.slow
 def test_run_raises_when_the_store_fails(path: Path) -> None:
     broker = Broker(path)
     orders = broker.queue("orders")

@@ -154,6 +154,7 @@ def test_invalid_redact_pattern_names_its_source(embedq, monkeypatch, tmp_path):
         (["purge", "q", "--all", "--yes"], [(100, 250), (200, 250), (250, 250)]),
     ],
 )
+@pytest.mark.slow
 def test_redrive_and_purge_report_progress(embedq, monkeypatch, args, seen):
     embedq.dead_letter("q", *[b"%d" % number for number in range(250)])
     report = []

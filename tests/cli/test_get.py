@@ -102,6 +102,7 @@ def test_a_terminal_gets_escapes_unless_raw(embedq, monkeypatch):
     assert embedq("get", "q", "--raw").stdout_bytes == b"\x1b[2Jred\xff"
 
 
+@pytest.mark.slow
 def test_waiting_ends_when_a_message_becomes_due(embedq):
     embedq.ok("put", "q", "soon", "--delay", "0.3s")
     assert embedq.ok("get", "q", "--timeout", "20s") == "soon"
