@@ -30,23 +30,23 @@ name = sys.argv[1]
 broker = Broker(os.environ["EMBEDQ_PATH"], grace="5s")
 orders = broker.queue("orders", str)
 
-def say(*words):
-    with open(f"{os.path.dirname(broker.settings.path)}/{name}.txt", "a") as said:
-        print(os.getpid(), *words, file=said)
+def log(*words):
+    with open(f"{os.path.dirname(broker.settings.path)}/{name}.txt", "a") as file:
+        print(os.getpid(), *words, file=file)
 
 @orders.consumer
 def ship(order: str) -> None:
-    say("begins", order)
+    log("begins", order)
     while order == "slow" and name == "first":
         time.sleep(0.1)
-    say("ships", order)
+    log("ships", order)
 
 if name == "writer":
     orders.put(sys.argv[2])
     broker.stop()
 else:
     report = broker.run()
-    say("ended", report.stuck)
+    log("ended", report.stuck)
 """
 
 

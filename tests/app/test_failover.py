@@ -74,7 +74,7 @@ def host_process(path: Path) -> Iterator[subprocess.Popen[str]]:
 
 def test_losing_the_race_is_not_an_error() -> None:
     def open_host() -> FakeHost:
-        raise StoreInUse("somebody was quicker")
+        raise StoreInUse("another process is the host")
 
     errors: list[Exception] = []
     failover = Failover(open_host, lambda: 0.0, errors.append)
