@@ -53,6 +53,7 @@ class ThreadPool:
         self.finished = 0
         self.released = 0
         self.stuck = 0
+        # TEMP-ALIAS: remove the notice_s lookup.
         self.cancel_grace_s = (
             0.0
             if runner.spec.harness is None

@@ -1,4 +1,0 @@
-"""TEMP-ALIAS."""
-
-# ruff: noqa: F401
-from embedq.workers.process_tree import resident_bytes as resident
