@@ -421,6 +421,7 @@ Blob = TypeAliasType("Blob", bytes)
         NewType("Raw", bytes),
         Annotated[bytes, msgspec.Meta(max_length=9)],
     ],
+    ids=str,
 )
 def test_annotation_that_includes_bytes_receives_raw_bodies(type_):
     for body in (b"\xff\x00", b"null", b'"YQ=="', b""):

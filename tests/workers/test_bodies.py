@@ -218,7 +218,7 @@ class Opaque:
     """A class that cannot be decoded from JSON."""
 
 
-@pytest.mark.parametrize("annotation", [Order | Item, Order | dict, list[Opaque], Opaque])
+@pytest.mark.parametrize("annotation", [Order | Item, Order | dict, list[Opaque], Opaque], ids=str)
 @pytest.mark.parametrize("env", ["host"], indirect=True)
 def test_unsupported_annotation_is_refused_at_registration(env, annotation):
     with pytest.raises(InvalidOption, match=r"'order'.*unsupported") as caught:
