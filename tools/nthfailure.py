@@ -1,8 +1,4 @@
-"""Let every write and sync of every call fail: `python tools/nthfailure.py`.
-
-Knows: which calls and faults there are, how results are printed.
-Does not know: how a fault is placed (tests/reliability/nth_cases.py), what must follow.
-"""
+"""Fail every write and sync of every engine operation: `python tools/nthfailure.py`."""
 
 from __future__ import annotations
 
@@ -14,7 +10,7 @@ import time
 from pathlib import Path
 
 ROOT = Path(__file__).resolve().parent.parent
-# Runs from a checkout that is not installed, too.
+# Makes the tests package importable.
 sys.path.insert(0, str(ROOT))
 
 from tests.reliability.killing import memory_folder  # noqa: E402
@@ -22,14 +18,14 @@ from tests.reliability.nth_cases import CALLS, FAULTS, cases  # noqa: E402
 
 
 def main(argv: list[str] | None = None) -> int:
-    """Run the loops, print a line for each call; exit code 1 if a promise was broken."""
-    parser = argparse.ArgumentParser(prog="nthfailure.py", description="Make every call fail.")
-    parser.add_argument("calls", nargs="*", help=f"of {', '.join(CALLS)}; all if left out")
+    """Print a line per operation, and return 1 if a guarantee was violated."""
+    parser = argparse.ArgumentParser(prog="nthfailure.py", description="Inject I/O errors.")
+    parser.add_argument("calls", nargs="*", help=f"any of {', '.join(CALLS)} (default: all)")
     parser.add_argument("--mode", choices=("full", "normal"), default="full")
-    parser.add_argument("--crowd", action="store_true", help="as if other callers waited")
+    parser.add_argument("--crowd", action="store_true", help="commit in the writer thread")
     options = parser.parse_args(argv)
     if unknown := set(options.calls) - set(CALLS):
-        parser.error(f"no such call: {', '.join(sorted(unknown))}")
+        parser.error(f"unknown operation: {', '.join(sorted(unknown))}")
     logging.getLogger("embedq").setLevel(logging.CRITICAL)
     wanted = [call for call in CALLS if call in (options.calls or CALLS)]
     problems = faults = 0

@@ -1,9 +1,6 @@
-"""Try disks that a power loss could leave: `python tools/powerloss.py --images 10000`.
+"""Check simulated power-loss images: `python tools/powerloss.py --images 10000`.
 
-Knows: how many images were asked for, which programs are recorded, how processes share the work.
-Does not know: how images are made (tests/reliability/images.py), what must be true of them.
-
-`--mode off` records a store that never syncs: there the tool must find losses.
+`--mode off` records a store that never syncs, for which the tool must report losses.
 """
 
 from __future__ import annotations
@@ -18,7 +15,7 @@ import time
 from pathlib import Path
 
 ROOT = Path(__file__).resolve().parent.parent
-# Runs from a checkout that is not installed, too.
+# Makes the tests package importable.
 sys.path.insert(0, str(ROOT))
 
 from tests.reliability.images import Report, check  # noqa: E402
@@ -26,13 +23,13 @@ from tests.reliability.killing import memory_folder  # noqa: E402
 from tests.reliability.recording import Recording, record  # noqa: E402
 from tests.reliability.worker import Job  # noqa: E402
 
-#: Images of one recording: then another program, with another seed, is recorded.
+#: Images per recording.
 _EACH = 1000
 _PROBLEMS_SHOWN = 20
 
 
 def job_of(path: Path, seed: str, mode: str) -> Job:
-    """Choose a program by its seed."""
+    """Choose a workload from a seed."""
     rng = random.Random(seed)
     return Job(
         path=str(path),
@@ -48,7 +45,7 @@ def job_of(path: Path, seed: str, mode: str) -> Job:
 
 
 def images_of(recording: Recording, seed: str, number: int, mode: str) -> Report:
-    """Check images in a folder of their own. Runs in a process of its own."""
+    """Check images in a temporary folder. Runs in a pool process."""
     logging.getLogger("embedq").setLevel(logging.ERROR)
     window = mode == "normal"
     with (
@@ -59,19 +56,19 @@ def images_of(recording: Recording, seed: str, number: int, mode: str) -> Report
 
 
 def record_one(seed: str, mode: str, folder: Path | None) -> Recording:
-    """Record a program that works on a new file."""
+    """Record a workload on a new database."""
     with tempfile.TemporaryDirectory(dir=folder) as place:
         return record(job_of(Path(place) / "q.db", seed, mode), Path(place) / "trace")
 
 
 def main(argv: list[str] | None = None) -> int:
-    """Record, make images, print what was wrong; exit code 1 if a promise was broken."""
+    """Return 1 if a guarantee was violated."""
     parser = argparse.ArgumentParser(prog="powerloss.py", description="Simulate power losses.")
     parser.add_argument("--images", type=int, default=2000)
     parser.add_argument("--mode", choices=("full", "normal", "off"), default="full")
-    parser.add_argument("--seed", default="", help="repeats a run; a new one if left out")
+    parser.add_argument("--seed", default="", help="seed to repeat (default: random)")
     parser.add_argument("--jobs", type=int, default=2, help="processes")
-    parser.add_argument("--folder", type=Path, default=None, help="where programs are recorded")
+    parser.add_argument("--folder", type=Path, default=None, help="folder for the recordings")
     options = parser.parse_args(argv)
     logging.getLogger("embedq").setLevel(logging.ERROR)
     seed = options.seed or f"{random.randrange(1 << 32):08x}"

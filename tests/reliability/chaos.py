@@ -1,10 +1,7 @@
-"""Workers that are killed all the time while other processes put: what is there in the end.
+"""Kill worker processes repeatedly while producers put numbers, then check the handler log.
 
-Knows: who is killed and when, what a worker's own notes prove, faults that must be seen.
-Does not know: how often, for how long (test_chaos.py and tools/killloop.py say that).
-
-A number may be handled twice only if the worker that had it was killed right behind the handler:
-then the end of that number is the last thing the worker ever noted.
+A number may be handled twice only if its worker was killed right after the handler returned. Its
+"end" entry is then the last entry of that worker.
 """
 
 from __future__ import annotations
@@ -36,12 +33,12 @@ def work(number: int) -> None:
     time.sleep(0.001)
     note("end", number, os.getpid())
 """
-#: Faults by name: what the workers do before anything else in the application's module.
+#: Code that workers run first, by fault name.
 PLANTED: Final = {
     "": "",
-    # What was done and not yet told is done again.
+    # Finished deliveries that were not yet settled run again.
     "forgetful": "from embedq.ipc.progress import ProgressTable\nProgressTable.end = lambda *_: None\n",
-    # What only waited is taken for done.
+    # Started deliveries are recorded as finished.
     "hasty": """
 from embedq.ipc.progress import ProgressTable
 from embedq.ipc.progress import Progress
@@ -54,8 +51,6 @@ ProgressTable.start = hasty
 
 @dataclass
 class Chaos:
-    """What came of it."""
-
     kills: int = 0
     confirmed: int = 0
     twice: int = 0
@@ -63,7 +58,7 @@ class Chaos:
 
 
 def chaos(folder: Path, count: int, kills: int, seed: str = "", planted: str = "") -> Chaos:
-    """Let `count` numbers be put and handled while workers are killed, `kills` of them at most."""
+    """Put and handle `count` numbers while killing up to `kills` workers."""
     found = Chaos()
     source = SOURCE.format(workers=3)
     with App(folder, source, PLANTED[planted]) as app, ExitStack() as stack:
@@ -78,7 +73,7 @@ def chaos(folder: Path, count: int, kills: int, seed: str = "", planted: str = "
         stack.callback(over.set)
         for producer in producers:
             if producer.wait(300):
-                found.problems.append(f"a producer ended with {producer.returncode}")
+                found.problems.append(f"a producer exited with {producer.returncode}")
         until(lambda: not app.broker.queue("numbers").stats().length, "all is done", 300)
         over.set()
         killer.join()
@@ -101,7 +96,7 @@ def _producers(app: App, count: int, stack: ExitStack) -> Iterator[subprocess.Po
 
 
 def _kill(app: App, rng: random.Random, most: int, over: threading.Event, found: Chaos) -> None:
-    """Kill a worker that has done something every 200 ms. Those that only start would never do."""
+    """Every 200 ms, kill a worker that has handled a message, so that work still progresses."""
     working: set[int] = set()
     read = 0
     while found.kills < most and not over.wait(0.2):
@@ -122,7 +117,7 @@ def _judge(app: App, found: Chaos) -> None:
         for line in log.read_text("ascii").splitlines()
     }
     found.confirmed = len(confirmed)
-    ends: dict[int, list[tuple[int, int]]] = {}  # number: (which note of its worker, worker)
+    ends: dict[int, list[tuple[int, int]]] = {}  # number: (entry index, worker)
     notes: dict[int, int] = {}
     for what, text, process in app.said():
         worker = int(process)
@@ -135,7 +130,7 @@ def _judge(app: App, found: Chaos) -> None:
         if len(each) > 1:
             found.twice += 1
         found.problems += [
-            f"{number} was handled again although worker {worker} had gone on"
+            f"{number} was handled again although worker {worker} had moved on"
             for at, worker in each[:-1]
             if notes[worker] > at
         ]

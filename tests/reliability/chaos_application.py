@@ -1,12 +1,7 @@
-"""An application whose worker processes handle numbers, until somebody kills it or them.
+"""The application of the host chaos test. Its worker processes log each number they handle.
 
-Knows: what its handlers note, and that a third of the numbers are acked inside the handler.
-Does not know: who else works on the file, who is killed and when, what the notes must prove.
-
-    CHAOS_FOLDER=… CHAOS_WORKERS=… [CHAOS_PLANTED=…] python -m tests.reliability.chaos_application
-
-The environment says where the database and the notes are, because the workers import this module,
-too. No test does: a planted fault stays in the processes of one application.
+It is configured through CHAOS_FOLDER, CHAOS_WORKERS and CHAOS_PLANTED, because its workers also
+import this module. Tests must not import it, so that planted faults stay in its processes.
 """
 
 from __future__ import annotations
@@ -27,7 +22,7 @@ _out = os.open(FOLDER / "out", os.O_WRONLY | os.O_CREAT | os.O_APPEND)
 
 
 def note(what: str, delivery: Delivery[int]) -> None:
-    """Write a line at once: what, number, seq, process. It outlives the process."""
+    """Append an unbuffered log entry."""
     os.write(_out, f"{what} {delivery.body} {delivery.seq} {os.getpid()}\n".encode())
 
 
@@ -37,7 +32,7 @@ def note(what: str, delivery: Delivery[int]) -> None:
     retry=RetryPolicy(None, base=0, cap=0),
 )
 def work(number: int, delivery: Delivery[int]) -> None:
-    """Take a while, and say so."""
+    """Handle a number, and ack every third one explicitly."""
     note("start", delivery)
     time.sleep(0.001)
     if number % 3:

@@ -1,44 +1,41 @@
-"""Faults of a host that the chaos must see. They are planted in application processes only.
-
-Knows: what each breaks. Does not know: how it is noticed.
-"""
+"""Host faults that the chaos test must detect."""
 
 from __future__ import annotations
 
 from collections.abc import Callable, Sequence
 from typing import Any, Final
 
-from embedq.ipc import runtime_dir
+from embedq.ipc import protocol, runtime_dir
 from embedq.ipc.host.requests import RequestHandler
 from embedq.ipc.host.session import Session
 
 
 def forgetful() -> None:
-    """A host that forgets at its takeover what the clients of the last one hold."""
+    """Ignore the sessions of the previous host."""
     runtime_dir.previous_sessions = lambda *_: set()
 
 
 def blind() -> None:
-    """A host that does not read what the clients of the last one have noted before they died."""
-    freeze = Session.freeze
+    """Ignore the progress tables of the previous host's clients."""
+    snapshot = Session.snapshot_progress
 
-    def frozen(session: Session) -> None:
-        if session.expected:
+    def empty_snapshot(session: Session) -> None:
+        if session.recovering:
             session._words = []
-        freeze(session)
+        snapshot(session)
 
-    setattr(Session, "freeze", frozen)  # noqa: B010  # no other way is typed
+    Session.snapshot_progress = empty_snapshot
 
 
 def early() -> None:
-    """A host that answers an ack before it is committed."""
-    settled = RequestHandler._settled
+    """Confirm an ack before it is committed."""
+    settle = RequestHandler._settle
 
-    async def answered(serving: RequestHandler, pairs: Sequence[Any], stale: list[int]) -> None:
-        loop = serving._loop
-        loop.call_later(0.1, lambda: loop.create_task(settled(serving, pairs, list(stale))))
+    def settle_later(handler, session, request):
+        handler.respond(session, protocol.SettleAndClaimResult(request.n, []))
+        handler._loop.call_later(0.1, settle, handler, session, request)
 
-    setattr(RequestHandler, "_settled", answered)  # noqa: B010  # as above
+    RequestHandler._settle = settle_later
 
 
 FAULTS: Final[dict[str, Callable[[], None]]] = {
@@ -49,6 +46,6 @@ FAULTS: Final[dict[str, Callable[[], None]]] = {
 
 
 def plant(fault: str) -> None:
-    """Break this process. Nothing happens without a name."""
+    """Apply a fault to this process. An empty name does nothing."""
     if fault:
         FAULTS[fault]()

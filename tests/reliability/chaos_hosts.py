@@ -1,12 +1,8 @@
-"""Workers and hosts that are killed all the time under four producers, and come back.
+"""Kill hosts and workers of several applications on one database while producers put numbers.
 
-Knows: several applications on one file, who is killed and when, that each is started again.
-Does not know: what the notes must prove (chaos_judge.py), how often and for how long.
-
-By the clock whoever lives may be killed, also those that only start: a killer that waits for one
-that has done something strikes each right behind its first message. By numbers only those die that
-have. Some hosts die together with a worker, so that nobody but the next host can read what that
-one noted.
+A time-based schedule also kills workers that are starting; otherwise each would be killed just
+after its first message. A count-based schedule kills only workers that have handled a message.
+Some hosts are killed together with a worker, whose progress only the next host can recover.
 """
 
 from __future__ import annotations
@@ -31,20 +27,19 @@ from tests.workers.pooled import is_running, until
 
 ROOT = Path(__file__).resolve().parents[2]
 PRODUCERS: Final = 4
-#: Numbers of one producer: each has a range of its own.
+#: The size of each producer's range of numbers.
 RANGE: Final = 1_000_000
-#: Seconds after which it is stuck, if nothing more is done. Kills are over long before.
+#: Seconds without progress after which the run counts as stuck.
 PATIENCE_S: Final = 90.0
 _LOOK_S: Final = 0.01
 
 
 @dataclass(frozen=True)
 class Pace:
-    """When somebody is killed: seconds, or numbers done, between two deaths of workers or hosts.
+    """The intervals between kills, in seconds or, if nonzero, in handled numbers.
 
-    Numbers make a short run the same on a slow machine and on a quick one; 0: only time counts.
-    Of `together` hosts one dies at the same instant as a worker. After `most_s` seconds nobody
-    dies any more, and all that was put comes to its end.
+    Counting numbers makes a short run independent of the machine's speed. One in `together` hosts
+    is killed with a worker. Killing stops after `most_s` seconds.
     """
 
     worker_s: float = 0.2
@@ -56,14 +51,12 @@ class Pace:
 
 
 class Application(NamedTuple):
-    """One that runs, and where its output goes."""
-
     process: subprocess.Popen[bytes]
     log: Path
 
 
 class Chaos:
-    """Applications and producers on one file."""
+    """The applications and producers of one run."""
 
     def __init__(self, folder: Path, seed: str, planted: str, pace: Pace, workers: int) -> None:
         self.folder = folder
@@ -88,14 +81,13 @@ class Chaos:
         self.done: set[int] = set()
         self._confirmed: set[int] | None = None
         self._read_to = 0
-        #: When the last worker and the last host died, and how much was done by then.
+        #: The time and the number of handled messages at the last kill.
         self._worker_died = self._host_died = self._now()
         self._over_at = time.monotonic() + pace.most_s
 
     # --------------------------------------------------------------------- who is there
 
     def start(self) -> Application:
-        """Start an application."""
         log = self.folder / f"log{self.started}"
         self.started += 1
         with log.open("wb") as out:
@@ -120,7 +112,7 @@ class Chaos:
         process.wait()
 
     def produce(self, count: int) -> None:
-        """Let producers put `count` numbers together, once there is a host."""
+        """Start producers that put `count` numbers in total."""
         until(lambda: self.host is not None, "there is a host")
         for number in range(PRODUCERS):
             log = self.folder / f"put{number}"
@@ -133,7 +125,7 @@ class Chaos:
             self.producers.append(producer)
 
     def look(self) -> None:
-        """Read what was noted since the last look."""
+        """Read new handler log entries."""
         fresh, self._read_to = read_notes(self.folder / "out", self._read_to)
         self.notes += fresh
         self.workers |= {note.worker for note in fresh}
@@ -141,7 +133,6 @@ class Chaos:
 
     @property
     def host(self) -> Application | None:
-        """The application that is the host now."""
         found = find_host(self.path)
         for application in self.applications:
             if found is not None and application.process.pid == found.pid:
@@ -151,7 +142,7 @@ class Chaos:
     # ------------------------------------------------------------------------ who dies
 
     def kill_a_worker(self) -> None:
-        """Kill a worker, also one that has lost its application."""
+        """Kill a random worker, including orphaned ones."""
         known = self.workers if self.pace.worker_numbers else _spawned()
         victims = []
         for pid in sorted(known):
@@ -165,7 +156,7 @@ class Chaos:
                 self.found.kills += 1
 
     def kill_the_host(self) -> None:
-        """Kill the host, perhaps with a worker, and start an application in its place."""
+        """Kill the host, sometimes with a worker, and start a replacement application."""
         host = self.host
         if host is None:
             return
@@ -198,7 +189,7 @@ class Chaos:
     # --------------------------------------------------------------------- how it ends
 
     def run(self, count: int) -> None:
-        """Kill until everything that was confirmed is done; then all end in order."""
+        """Keep killing until all confirmed numbers are handled, then shut down."""
         nap = threading.Event()
         progress = time.monotonic()
         while not self._all_is_done():
@@ -221,11 +212,11 @@ class Chaos:
         if self._confirmed is None:
             self._confirmed = read_numbers(self.folder, "put*")
             codes = [producer.returncode for producer in self.producers]
-            self.found.problems += [f"a producer ended with {code}" for code in codes if code]
+            self.found.problems += [f"a producer exited with {code}" for code in codes if code]
         return self._confirmed <= self.done
 
     def _drain(self) -> None:
-        """What was delivered twice, or put without an answer, comes to its end, too."""
+        """Wait for redeliveries and unconfirmed puts, then stop the applications."""
         nap = threading.Event()
         end = time.monotonic() + PATIENCE_S
         left: object = "?"
@@ -243,16 +234,16 @@ class Chaos:
             try:
                 code = application.process.wait(PATIENCE_S)
             except subprocess.TimeoutExpired:
-                self.found.problems.append("an application did not end")
+                self.found.problems.append("an application did not exit")
             else:
-                # One that has only begun to start does not know the signal yet.
+                # An application that is still starting has no signal handler yet.
                 if code not in {0, -signal.SIGTERM}:
-                    self.found.problems.append(f"an application ended with {code}")
+                    self.found.problems.append(f"an application exited with {code}")
         self.look()
 
 
 def _spawned() -> set[int]:
-    """Return the workers of everybody on this machine, from the first instant of their lives."""
+    """Return the pids of all multiprocessing children. The caller filters by process group."""
     found = set()
     for line in Path("/proc").glob("[0-9]*/cmdline"):
         with suppress(OSError):
@@ -271,9 +262,9 @@ def chaos_of_hosts(
     workers: int = 2,
     pace: Pace | None = None,
 ) -> Found:
-    """Let `count` numbers be put and handled while workers and hosts are killed.
+    """Put and handle `count` numbers while killing workers and hosts.
 
-    `applications`: how many there are at a time, with `workers` worker processes each.
+    `workers` is the number of worker processes per application.
     """
     chaos = Chaos(folder, seed, planted, pace or Pace(), workers)
     with chaos.stack:

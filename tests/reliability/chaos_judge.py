@@ -22,10 +22,10 @@ from embedq import Broker
 from embedq.ipc.runtime_dir import previous_sessions
 from tests.workers.pooled import until
 
-#: What is noted of a number whose handler was done with it.
+#: Log entries that show that a handler finished its work.
 DONE: Final = frozenset({"end", "acking"})
 
-#: What multiprocessing prints in a child whose parent was killed before it had said what to run.
+#: Printed by a multiprocessing child whose parent was killed while spawning it.
 _ORPHANED_AT_BIRTH: Final = re.compile(
     r"Traceback [^\n]*\n(?:[ \t][^\n]*\n)*?[^\n]*from_parent[^\n]*\n"
     r"(?:[ \t][^\n]*\n)*(?:EOFError: Ran out of input|_pickle\.UnpicklingError: [^\n]*)\n"
@@ -33,7 +33,7 @@ _ORPHANED_AT_BIRTH: Final = re.compile(
 
 
 class Note(NamedTuple):
-    """A line of a handler: start, then end; or start, acking, and what came of it."""
+    """A handler log entry. "start" is followed by "end", or by "acking" and its outcome."""
 
     what: str
     number: int
@@ -43,8 +43,6 @@ class Note(NamedTuple):
 
 @dataclass
 class Found:
-    """What came of it. `done_under_fire`: numbers done while somebody was still killed."""
-
     kills: int = 0
     host_kills: int = 0
     done_under_fire: int = 0
@@ -55,7 +53,7 @@ class Found:
 
 
 def read_notes(out: Path, at: int = 0) -> tuple[list[Note], int]:
-    """Return the lines from an offset on, and where the next ones will be."""
+    """Return the complete entries from an offset, and the next offset."""
     if not out.exists():
         return [], at
     with out.open("rb") as file:
@@ -68,13 +66,17 @@ def read_notes(out: Path, at: int = 0) -> tuple[list[Note], int]:
 
 
 def read_numbers(folder: Path, pattern: str) -> set[int]:
-    """Return the numbers in logs of producers."""
+    """Return the numbers in the producers' logs."""
     lines = [line for log in folder.glob(pattern) for line in log.read_text("ascii").split()]
     return set(map(int, lines))
 
 
 def judge(folder: Path, notes: Sequence[Note], found: Found) -> None:
-    """Enter what was broken."""
+    """Add the violations in the logs and the database to the result.
+
+    A number may run again only if its worker logged nothing after finishing it, and never after a
+    confirmed ack.
+    """
     confirmed = read_numbers(folder, "put*")
     unknown = read_numbers(folder, "unknown-put*")
     found.confirmed, found.unknown = len(confirmed), len(unknown)
@@ -93,13 +95,13 @@ def _doubled(notes: Sequence[Note]) -> Iterator[str]:
         seqs[note.number].add(note.seq)
     for number, each in seqs.items():
         if len(each) > 1:
-            yield f"{number} was put once and is there as messages {sorted(each)}"
+            yield f"{number} was put once but stored as messages {sorted(each)}"
 
 
 def _repeated(notes: Sequence[Note], found: Found) -> Iterator[str]:
-    last: dict[int, int] = {}  # worker: where its last note is
+    last: dict[int, int] = {}  # worker: index of its last entry
     acked: set[int] = set()
-    ends: dict[int, list[tuple[int, int]]] = defaultdict(list)  # number: (where, worker)
+    ends: dict[int, list[tuple[int, int]]] = defaultdict(list)  # number: (index, worker)
     for at, (what, number, _, worker) in enumerate(notes):
         if what == "start":
             found.twice += bool(ends[number])
@@ -107,7 +109,7 @@ def _repeated(notes: Sequence[Note], found: Found) -> Iterator[str]:
                 yield f"{number} started again although its ack was confirmed"
             for where, former in ends[number]:
                 if last[former] > where:
-                    yield f"{number} started again although worker {former} had gone on"
+                    yield f"{number} started again although worker {former} had moved on"
         last[worker] = at
         if what == "end":
             ends[number].append((at, worker))
@@ -139,12 +141,12 @@ def _file(folder: Path) -> Iterator[str]:
 
 
 def marks_left(path: Path) -> Iterator[str]:
-    """Say whose marks stay when the next host has come and gone.
+    """Report progress tables that the next host does not clean up.
 
-    Who ends when there is no host any more, and has not heard that all is settled, leaves them.
+    A client that exits while there is no host keeps its table if it has unsettled leases.
     """
     if previous_sessions(path):
         with Broker(path, role="host"), suppress(AssertionError):
             until(lambda: not previous_sessions(path), "the next host takes the marks in", 20)
     if left := previous_sessions(path):
-        yield f"{len(left)} sessions have left marks behind"
+        yield f"{len(left)} progress tables were not removed"

@@ -1,7 +1,7 @@
-"""A program that puts numbers into a queue of another process and says which were confirmed.
+"""A client that puts numbers and logs the confirmed ones.
 
-Arguments: the database, a log, the first number, how many are to be confirmed. A number whose put
-found no host in time may be there or not: it goes into a log of its own, and the next one counts.
+Arguments: database, log, first number, count. A put that raises NoHost has an unknown outcome; it
+is logged separately and does not count.
 """
 
 from __future__ import annotations
@@ -17,12 +17,12 @@ from embedq.errors import NoHost
 
 
 def unknown_of(log: Path) -> Path:
-    """Return where the numbers are of which nobody knows whether they were put."""
+    """Return the path of the log of puts with an unknown outcome."""
     return log.with_name(f"unknown-{log.name}")
 
 
 def connected(path: str) -> Broker:
-    """Return a client of the host, which a busy machine may keep from answering in time."""
+    """Connect, retrying because the host may be slow on a busy machine."""
     until = time.monotonic() + 60
     while True:
         broker = Broker(path, role="client")
@@ -36,7 +36,6 @@ def connected(path: str) -> Broker:
 
 
 def main(path: str, log: str, first: int, count: int) -> None:
-    """Put the numbers one by one, and note each once the put has returned."""
     flags = os.O_WRONLY | os.O_CREAT | os.O_APPEND
     out, unknown = os.open(log, flags), os.open(unknown_of(Path(log)), flags)
     broker = connected(path)

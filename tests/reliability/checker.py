@@ -1,8 +1,4 @@
-"""The one judge of promises: from a journal and the file that is left to what was broken.
-
-Knows: what P1 to P10 (docs/promises.md) say about lines of a journal; `check` is pure.
-Does not know: who wrote the journal, who was killed; checker_end.py knows what the file must be.
-"""
+"""Check the guarantees P1 to P10 against a journal and the final state of the database."""
 
 from __future__ import annotations
 
@@ -16,7 +12,7 @@ from tests.reliability.story import Delivered, Message, Story, Track
 
 
 class Broken(NamedTuple):
-    """A promise that was broken, for which message, and the lines that show it."""
+    """A violated guarantee, the message concerned, and the journal lines that show it."""
 
     promise: str
     tag: int
@@ -24,18 +20,19 @@ class Broken(NamedTuple):
     evidence: tuple[Line, ...] = ()
 
     def __str__(self) -> str:
-        """Say all of it."""
         lines = "".join(f"\n    {line}" for line in self.evidence)
         return f"{self.promise}: message {self.tag} {self.what}{lines}"
 
 
 @dataclass(frozen=True)
 class Rules:
-    """What a journal cannot say by itself.
+    """The configuration of the run that wrote a journal.
 
-    `max_attempts`: of queues with other than the default. `ordered`: queues with one consumer
-    that takes one message at a time, all of them put without a delay. `drops`: full queues that
-    push the oldest messages out. `drained`: the last host went on until nothing waited any more.
+    Attributes:
+        max_attempts: The limits of queues that do not use the default.
+        ordered: Queues without delays and with a single sequential consumer.
+        drops: Queues that drop their oldest message when full.
+        drained: The last host ran until all queues were empty.
     """
 
     max_attempts: Mapping[str, int] = field(default_factory=dict)
@@ -46,13 +43,13 @@ class Rules:
     drained: bool = True
 
     def most(self, message: Message) -> int:
-        """Return how many attempts a message has; 0: no bound."""
+        """Return a message's attempt limit; 0 means unlimited."""
         own = message.put.max_attempts
         return self.max_attempts.get(message.queue, 5) if own is None else own
 
 
 class Reading:
-    """Goes through a journal line by line, and judges each by what came before it."""
+    """Checks each journal line against the lines before it."""
 
     def __init__(self, rules: Rules) -> None:
         self.rules = rules
@@ -61,7 +58,6 @@ class Reading:
         self._keys: dict[tuple[str, str, str], list[Delivered]] = {}
 
     def feed(self, line: Line) -> None:
-        """Judge a line, then remember it."""
         record = line.record
         if isinstance(record, Start):
             self.broken += self._start(line, record)
@@ -78,7 +74,7 @@ class Reading:
     def _start(self, line: Line, start: Start) -> Iterator[Broken]:
         message = self.story.messages.get(start.tag)
         if message is None:
-            yield Broken("P4", start.tag, "was delivered, but nobody put it", (line,))
+            yield Broken("P4", start.tag, "was delivered but never put", (line,))
             return
         yield from self._content(line, start, message)
         yield from self._copies(line, start, message)
@@ -104,9 +100,9 @@ class Reading:
         seqs = [seq for seq, origin in message.seqs.items() if not origin and seq != start.seq]
         if start.origin:
             if story.tags.get(start.origin, start.tag) != start.tag:
-                yield Broken("P4", start.tag, f"is no copy of seq {start.origin}", (line,))
+                yield Broken("P4", start.tag, f"is not a copy of seq {start.origin}", (line,))
             if not any(made.call.queue == message.queue for made in story.calls["redrive"]):
-                yield Broken("P4", start.tag, "was redriven by nobody", (*message.lines, line))
+                yield Broken("P4", start.tag, "has no redrive call", (*message.lines, line))
         elif seqs:
             what = f"was put twice: it has seq {seqs[0]} and seq {start.seq}"
             yield Broken("P10", start.tag, what, (*message.lines, line))
@@ -119,7 +115,7 @@ class Reading:
         if acked is not None:
             lines = (*message.lines, *acked.lines, line)
             yield Broken("P3", start.tag, "was acked, but delivered again", lines)
-        # Who is rejected by id may have been claimed just before, and note its start just after.
+        # A message rejected by ID may have been claimed before, and log its start afterwards.
         if track.buried is not None and not self.story.is_loose(start.seq, start.group):
             lines = (*message.lines, track.buried, line)
             yield Broken("P7", start.tag, "is a dead letter, but delivered again", lines)
@@ -129,7 +125,7 @@ class Reading:
             yield Broken("P2", start.tag, "was cancelled, but delivered", lines)
         purged = None if start.origin else self.story.purged(message)
         opened = self.story.opened
-        # A handler may be on its way to a message that is purged before it starts.
+        # A message can be purged between its claim and the start of its handler.
         if purged is not None and opened is not None and purged.number < opened.number:
             lines = (*message.lines, purged, line)
             yield Broken("P2", start.tag, "was purged, but delivered", lines)
@@ -139,7 +135,7 @@ class Reading:
         if last is not None and self._is_running(last, line):
             loose = self.story.is_loose(start.seq, start.group)
             if not loose:
-                what = "was delivered while another delivery of it went on"
+                what = "was delivered twice concurrently"
                 yield Broken("P9", start.tag, what, (*last.lines, line))
         key = self._key_of(start)
         for other in () if key is None else self._keys.get(key, ()):
@@ -148,7 +144,7 @@ class Reading:
                 yield Broken("P9", start.tag, what, (other.line, line))
                 break
             if other.start.seq != start.seq and self._is_running(other, line):
-                what = f"was delivered while seq {other.start.seq} of its key was at work"
+                what = f"was delivered while seq {other.start.seq} of its key was running"
                 yield Broken("P9", start.tag, what, (*other.lines, line))
 
     def _is_running(self, delivered: Delivered, line: Line) -> bool:
@@ -173,24 +169,24 @@ class Reading:
         before = track.deliveries
         lines = (*(line for each in before for line in each.lines), line)
         if most and start.attempt > most:
-            yield Broken("P5", start.tag, f"of {most} attempts has {start.attempt}", lines)
+            yield Broken("P5", start.tag, f"has attempt {start.attempt} of {most}", lines)
         last = track.last
         low = high = 1
         if last is not None:
             low = last.start.attempt + (last.how != "released")
             high = last.start.attempt + 1
-        # Each death may hide one delivery that was handed over and had not started.
+        # Each host crash can hide one delivery that was claimed but not logged.
         high += story.host - (1 if last is None else last.host)
         if not low <= start.attempt <= high and not story.is_loose(start.seq, start.group):
-            what = f"was to have attempt {low} to {high}, not {start.attempt}"
+            what = f"has attempt {start.attempt}, expected {low} to {high}"
             yield Broken("P5", start.tag, what, lines)
         crashes = sum(story.died(each) for each in before)
         if crashes >= self.rules.max_crashes and not story.is_loose(start.seq, start.group):
-            what = f"was delivered again after {crashes} deaths"
+            what = f"was delivered again after {crashes} crashes"
             yield Broken("P5", start.tag, what, lines)
 
     def _order(self, line: Line, start: Start, message: Message) -> Iterator[Broken]:
-        """Judge a first delivery: nothing that waited already was to come before it."""
+        """Check that a first delivery does not overtake a waiting message."""
         free = self._free_since(start)
         rank = (-message.put.priority, start.seq)
         for other in self.story.messages.values():
@@ -212,7 +208,7 @@ class Reading:
         return track is not None and bool(track.deliveries or track.buried)
 
     def _free_since(self, start: Start) -> int:
-        """Return the line since which the consumer has looked for its next message."""
+        """Return the line number at which the consumer became free."""
         before = self.story.slots.get(start.slot)
         if before and before[-1].ending is not None:
             return before[-1].ending.number
@@ -223,7 +219,7 @@ class Reading:
     def _settled(self, line: Line, settled: Settled) -> Iterator[Broken]:
         delivered = self.story.living.get(settled.counter)
         if delivered is None or delivered.ending is None:
-            yield Broken("P6", 0, "was settled by a token of nobody", (line,))
+            yield Broken("P6", 0, "was settled with an unknown token", (line,))
             return
         start = delivered.start
         lines = (*delivered.lines, line)
@@ -238,7 +234,7 @@ class Reading:
     def _stale(self, line: Line, stale: Stale) -> Iterator[Broken]:
         delivered = self.story.living.get(stale.counter)
         if delivered is None:
-            yield Broken("P6", 0, "is stale by a token of nobody", (line,))
+            yield Broken("P6", 0, "has an unknown stale token", (line,))
             return
         start, story = delivered.start, self.story
         message = story.messages.get(start.tag)
@@ -248,11 +244,10 @@ class Reading:
             return
         if not story.may_be_removed(message, start.seq):
             lines = (*delivered.lines, line)
-            yield Broken("P6", start.tag, "was called stale while its lease counted", lines)
+            yield Broken("P6", start.tag, "was reported stale with a valid lease", lines)
 
 
 def read_story(lines: Sequence[Line], rules: Rules) -> Reading:
-    """Read a whole journal."""
     reading = Reading(rules)
     for line in lines:
         reading.feed(line)
@@ -260,5 +255,4 @@ def read_story(lines: Sequence[Line], rules: Rules) -> Reading:
 
 
 def endings_of(lines: Sequence[Line]) -> int:
-    """Count the deliveries that came to an end."""
     return sum(isinstance(line.record, Ending) for line in lines)

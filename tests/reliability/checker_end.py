@@ -17,14 +17,14 @@ from tests.reliability.story import UNKNOWN, Delivered, Message, Story, Track
 
 
 def check(lines: Sequence[Line], held: Held, rules: Rules) -> list[Broken]:
-    """Return which promises were broken, by a journal and by the file that its hosts left."""
+    """Return the violations in a journal and in the database that its hosts left."""
     reading = read_story(lines, rules)
     ending = End(reading.story, held, rules, lines[-1].at if lines else 0)
     return [*reading.broken, *ending.problems()]
 
 
 class End:
-    """Compares a story with what is in the file."""
+    """Compares the journal with the final state of the database."""
 
     def __init__(self, story: Story, held: Held, rules: Rules, now: int) -> None:
         self.story = story
@@ -43,7 +43,6 @@ class End:
         )
 
     def problems(self) -> Iterator[Broken]:
-        """Go through everything."""
         for text in self.held.damage:
             yield Broken("P4", 0, f"the file: {text}")
         yield from self._bodies()
@@ -67,7 +66,7 @@ class End:
             tag = self.held.tag(seq)
             message = self.story.messages.get(tag)
             if message is None:
-                yield Broken("P4", tag, f"is in the file as seq {seq}, but nobody put it")
+                yield Broken("P4", tag, f"is stored as seq {seq} but was never put")
             elif any(found != body(tag, message.put.size) for found in self.held.bodies(seq)):
                 yield Broken("P4", tag, f"is in the file with another body (seq {seq})")
 
@@ -81,7 +80,7 @@ class End:
         if message.put.dedup is not None:
             yield from self._dedup(message, originals)
         elif message.answered is not None and not originals:
-            # The answer may come from a host that confirms before it knows the seq.
+            # A planted fault confirms a put before its seq is known.
             yield Broken("P1", tag, "is lost: its put was confirmed", lines)
 
     def _dedup(self, message: Message, originals: list[int]) -> Iterator[Broken]:
@@ -99,13 +98,13 @@ class End:
             yield Broken("P1", tag, "is lost: its put was confirmed", lines)
         known = self.story.tags.get(message.answer)
         if known is not None and known not in {other.put.tag for other in same}:
-            what = f"was answered with seq {message.answer}, of message {known}"
+            what = f"got seq {message.answer}, which belongs to message {known}"
             yield Broken("P10", tag, what, lines)
 
     # ---------------------------------------------------------------------- how it ended
 
     def _gone_quietly(self, message: Message, seq: int = 0) -> bool:
-        """Whether a message may have left without a trace."""
+        """Return whether the message may have been removed without a journal entry."""
         removed = self.story.may_be_removed(message, seq)
         return removed or message.queue in self.rules.drops
 
@@ -131,7 +130,7 @@ class End:
             yield from self._unexplained(message, seq, track, f"{where} is gone", lines)
 
     def _is_explained(self, message: Message, seq: int, group: str, track: Track) -> bool:
-        """Whether a message that is settled, or gone, may be."""
+        """Return whether the journal accounts for a settled or missing message."""
         last = track.last
         if last is not None and last.how == "done":
             return True
@@ -142,7 +141,7 @@ class End:
         return last is not None and self._may_be_copied(message, last)
 
     def _may_be_copied(self, message: Message, last: Delivered) -> bool:
-        """Whether a letter may have been redriven as a copy that left before it was delivered."""
+        """Return whether the message may have been redriven, and its copy removed undelivered."""
         for made in self.story.calls["redrive"]:
             if made.call.queue != message.queue:
                 continue
@@ -152,7 +151,7 @@ class End:
             elif made.answered.number > last.line.number:
                 seqs = getattr(made.answered.record, "seqs", ())
                 if any(seq not in self.story.tags for seq in seqs):
-                    return True  # another rule asks where that one is
+                    return True  # `_redriven` checks the copy
         return False
 
     def _unexplained(
@@ -160,7 +159,7 @@ class End:
     ) -> Iterator[Broken]:
         tag, last = message.put.tag, track.last
         if track.buried is not None or (last is not None and last.how == "rejected"):
-            yield Broken("P7", tag, f"{what}: it was dead, and there is no letter", lines)
+            yield Broken("P7", tag, f"{what}: its dead letter is missing", lines)
         elif last is not None:
             yield Broken("P2", tag, f"{what}: its last delivery did not end it", lines)
         elif message.answered is not None or message.seqs[seq]:
@@ -169,12 +168,12 @@ class End:
             yield Broken("P2", tag, f"{what}: it was stored and never delivered", lines)
 
     def _waits(self, message: Message, track: Track) -> Iterator[Broken]:
-        """Judge how long a delivery took to come again (P8)."""
+        """Check the redelivery delay (P8)."""
         for one, after in zip(track.deliveries, track.deliveries[1:], strict=False):
             due = self._due(one)
             waited = 0 if due is None else self.story.serving_ms(due, after.line.at)
             if waited > self.rules.redelivery_ms:
-                what = f"came again only after {waited} ms of service"
+                what = f"was redelivered only after {waited} ms of host uptime"
                 yield Broken("P8", message.put.tag, what, (*one.lines, after.line))
 
     def _due(self, one: Delivered) -> int | None:
@@ -216,7 +215,7 @@ class End:
             yield Broken(promise, tag, what, lines)
 
     def _redriven(self) -> Iterator[Broken]:
-        """A letter is there, or its copy is, never both."""
+        """Check that a dead letter and its redriven copy never both exist."""
         for origin, copies in self.copies.items():
             tag = self.story.tags.get(origin, 0)
             message = self.story.messages.get(tag)
@@ -242,7 +241,7 @@ class End:
     # ---------------------------------------------------------------- one transaction each
 
     def _batches(self) -> Iterator[Broken]:
-        """A put of several messages without an answer happened wholly or not at all."""
+        """Check that an unconfirmed batch put was atomic."""
         by_call: dict[int, list[Message]] = {}
         for message in self.story.messages.values():
             by_call.setdefault(message.called.number, []).append(message)
@@ -255,7 +254,7 @@ class End:
                 yield Broken("P7", gone[0].put.tag, what, (*gone[0].lines, *there[0].lines))
 
     def _runs(self) -> Iterator[Broken]:
-        """Messages of one run that were all done were settled together, or not at all."""
+        """Check that a batch of successful deliveries was settled atomically."""
         runs: dict[tuple[int, str, int], list[tuple[Track, Delivered]]] = {}
         for track in self.story.tracks.values():
             for one in track.deliveries:
@@ -270,7 +269,7 @@ class End:
                 )
                 came = next(one for (_, one), more in zip(found, again, strict=True) if more)
                 if not self._may_vanish(settled):
-                    what = "was settled by half: another of its batch came again"
+                    what = "was settled, but another message of its batch was redelivered"
                     lines = (*settled.lines, *came.lines)
                     yield Broken("P7", settled.start.tag, what, lines)
 

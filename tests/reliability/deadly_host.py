@@ -1,13 +1,10 @@
-"""A host whose messages kill it: run again and again on one file, until it ends by itself.
+"""A host whose messages crash it. Tests restart it until it exits normally.
 
-Knows: how a handler, or a program that pulls, can end its process, and what it does before.
-Does not know: how often it is started, what must be left.
+Arguments: DATABASE LOG KIND HOW [uncounted]
 
-    python -m tests.reliability.deadly_host DATABASE LOG KIND HOW [uncounted]
-
-A body says what its handler does: "n…" is done after a moment, "k…" kills, "ack", "nack" and
-"once" kill after an ack, after a nack, and at the first attempt only. `uncounted` is a planted
-fault: what was at work when the last host died is forgotten.
+The body selects the behaviour: "n…" succeeds, "k…" crashes, "ack" and "nack" crash after settling,
+and "once" crashes on the first attempt. `uncounted` is a planted fault that discards the attempts
+that were running at the last crash.
 """
 
 from __future__ import annotations
@@ -24,10 +21,10 @@ from collections.abc import Callable, Sequence
 from embedq import Batch, Broker, Delivery, Queue, RetryPolicy
 from embedq.broker.engine import Engine
 
-#: How a process can end without a word, and the exit code that its parent sees.
+#: Ways to crash, and the resulting exit codes.
 HOWS: dict[str, tuple[Callable[[], object], int]] = {
     "SIGKILL": (lambda: os.kill(os.getpid(), signal.SIGKILL), -9),
-    "SIGSEGV": (getattr(faulthandler, "_sigsegv"), -11),  # noqa: B009 - it is not in the stubs
+    "SIGSEGV": (getattr(faulthandler, "_sigsegv"), -11),  # noqa: B009
     "abort": (os.abort, -6),
     "exit": (lambda: os._exit(7), 7),
 }
@@ -36,8 +33,6 @@ MAX_CRASHES = 3
 
 
 class Deadly:
-    """One start of the program."""
-
     def __init__(self, path: str, log: str, kind: str, how: str) -> None:
         self.broker = Broker(path)
         retry = RetryPolicy(max_attempts=MOST, base=0, cap=0)
@@ -50,11 +45,9 @@ class Deadly:
         self._nap = threading.Event()
 
     def note(self, what: str, body: str, group: str = "default") -> None:
-        """Write a line that outlives this process."""
         os.write(self._log, f"{what} {group} {body}\n".encode())
 
     def consume(self) -> None:
-        """Register the consumer of the kind that was asked for."""
         kinds: dict[str, Callable[[], object]] = {
             "thread": lambda: self.queue.consumer(concurrency=4)(self.thread),
             "async": lambda: self.queue.consumer(concurrency=4)(self.coroutine),
@@ -71,14 +64,13 @@ class Deadly:
         self.queue.consumer(group="tame")(self.tame)
 
     def thread(self, body: str, delivery: Delivery[str]) -> None:
-        """Handle a message on a thread."""
         self.note("start", body, delivery.group)
-        self._nap.wait(0.02)  # neighbours start meanwhile
+        self._nap.wait(0.02)  # lets other handlers start
         self.act(body, delivery)
         self.note("done", body, delivery.group)
 
     def act(self, body: str, delivery: Delivery[str]) -> None:
-        """Kill, if that is what the body says."""
+        """Crash if the body requests it."""
         if body == "ack":
             delivery.ack()
         elif body == "nack":
@@ -88,14 +80,12 @@ class Deadly:
         self._kill()
 
     async def coroutine(self, body: str, delivery: Delivery[str]) -> None:
-        """Handle a message on the loop."""
         self.note("start", body)
         await asyncio.sleep(0.02)
         self.act(body, delivery)
         self.note("done", body)
 
     def batch(self, bodies: Batch[str]) -> None:
-        """Handle several."""
         for body in bodies:
             self.note("start", body)
         for body, delivery in zip(bodies, bodies.deliveries, strict=True):
@@ -104,12 +94,10 @@ class Deadly:
             self.note("done", body)
 
     def tame(self, body: str, delivery: Delivery[str]) -> None:
-        """Kill nobody."""
         self.note("start", body, delivery.group)
         self.note("done", body, delivery.group)
 
     def pull(self) -> None:
-        """Take a message without a handler."""
         for delivery in self.queue.get_many(1, timeout=0.01):
             with delivery:
                 self.note("start", delivery.body)
@@ -117,7 +105,7 @@ class Deadly:
                 self.note("done", delivery.body)
 
     def run(self) -> None:
-        """Work until nothing is left."""
+        """Run until the queue is empty."""
         self.consume()
         with self.broker:
             desk = self.broker.desk
@@ -130,7 +118,6 @@ class Deadly:
 
 
 def main(arguments: Sequence[str]) -> None:
-    """Run once."""
     path, log, kind, how, *more = arguments
     logging.getLogger("embedq").setLevel(logging.CRITICAL)
     if "uncounted" in more:

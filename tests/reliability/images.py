@@ -1,10 +1,8 @@
-"""Build the disks that a power loss could have left, and check what is on them.
+"""Record a workload's file operations with strace, and check simulated power-loss images.
 
-Knows: which writes a sync has made durable, how the others may be lost, reordered or torn.
-Does not know: how writes were recorded, what the messages mean.
-
-Files and the names of new files count as durable at once; a disk that lies about syncs and the
-file of shared memory (`-shm`, made anew by the next opening) are not modelled.
+Writes that were not synced may be lost, reordered or torn. File creation is treated as durable
+immediately. Devices that ignore syncs and the `-shm` file, which SQLite rebuilds, are not
+modelled.
 """
 
 from __future__ import annotations
@@ -30,7 +28,7 @@ from tests.reliability.worker_mixes import MAX_ATTEMPTS
 
 _SECTOR = 512
 _TORN = 0.2
-#: Every so many images the engine opens it and delivers everything.
+#: Every n-th image is also opened and drained by the engine.
 _DEEP = 20
 _LATER_S = 7200.0
 _TAGS = 1 << 40
@@ -40,19 +38,18 @@ Change = Write | Truncate | Unlink
 
 @dataclass
 class _File:
-    """What is durable of a file, and what is only in the page cache."""
+    """A file's durable content, and the changes that are only in the page cache."""
 
     content: bytearray = field(default_factory=bytearray)
     pending: list[Change] = field(default_factory=list)
 
     @property
     def unlinked(self) -> bool:
-        """Whether its name has been taken from it."""
         return any(isinstance(change, Unlink) for change in self.pending)
 
 
 class Disk:
-    """The files of a folder up to some moment, each with what is durable and what is not."""
+    """The simulated state of a folder at a point in a recording."""
 
     def __init__(self, recording: Recording) -> None:
         self._steps = [step for step in recording.steps if not isinstance(step, Said)]
@@ -60,12 +57,12 @@ class Disk:
         self._next = 0
         self._syncing: list[Sync] = []
         self._files: dict[str, _File] = {}
-        #: When the newest sync of the log began that was over in time.
+        #: The start of the latest completed WAL sync.
         self.log_synced = -1
         self._log = f"{recording.path}-wal"
 
     def advance(self, cut: int) -> None:
-        """Let everything happen that had begun at `cut`."""
+        """Apply all steps that began at or before `cut`."""
         while self._next < len(self._steps) and self._steps[self._next].begin <= cut:
             self._begin(self._steps[self._next])
             self._next += 1
@@ -79,7 +76,7 @@ class Disk:
         elif not isinstance(step, Said) and not step.path.endswith(("-shm", ".ballast")):
             known = self._files.get(step.path)
             if known is None or (known.unlinked and not isinstance(step, Unlink)):
-                # A new file has the name now, and names of new files are durable at once.
+                # The name now refers to a new file.
                 known = self._files[step.path] = _File()
             known.pending.append(step)
 
@@ -107,7 +104,7 @@ class Disk:
         known.pending = later
 
     def image(self, rng: random.Random) -> dict[str, bytes]:
-        """Return what a power loss at this moment could leave: {path: content}."""
+        """Return a random possible result of a power loss, as {path: content}."""
         pending = sorted(
             (change for known in self._files.values() for change in known.pending),
             key=lambda change: change.begin,
@@ -128,7 +125,7 @@ class Disk:
 
 
 def _chosen(pending: list[Change], rng: random.Random) -> dict[int, random.Random | None]:
-    """Choose what reached the disk, by id; with a source of chance those that are torn."""
+    """Select the changes that reach the disk, by id. Torn writes map to a random generator."""
     kind = rng.choice(("none", "all", "prefix", "prefix", "subset", "subset"))
     if kind == "none":
         return {}
@@ -168,16 +165,13 @@ def _put(content: bytearray, start: int, data: bytes) -> None:
 
 @dataclass
 class Report:
-    """How many images, and what was wrong with how many of them."""
-
     images: int = 0
-    deep: int = 0  # opened by the engine, and everything delivered
+    deep: int = 0  # opened and drained by the engine
     bad: int = 0
     unreadable: int = 0
     problems: list[str] = field(default_factory=list)
 
     def __add__(self, other: Report) -> Report:
-        """Add up two reports."""
         return Report(
             self.images + other.images,
             self.deep + other.deep,
@@ -190,13 +184,12 @@ class Report:
 def check(
     recording: Recording, number: int, folder: Path, *, seed: str, window: bool = False
 ) -> Report:
-    """Check `number` images at random moments of a recording, made in `folder`.
+    """Check `number` images at random points of a recording, writing them to `folder`.
 
-    `window`: what was confirmed after the newest sync of the log may be lost, but only together:
-    a message is not kept when one before it is lost.
+    With `window`, operations confirmed after the last WAL sync may be lost, but only as a suffix.
     """
     rng = random.Random(seed)
-    # More cuts than needed: at some there is not much that could be lost in different ways.
+    # Use many cuts, because some have few distinct images.
     cuts = sorted(rng.randrange(recording.last + 1) for _ in range(number // 3))
     history = _History(recording)
     disk = Disk(recording)
@@ -219,7 +212,7 @@ def check(
 
 
 def _different(disk: Disk, rng: random.Random, most: int) -> Iterator[dict[str, bytes]]:
-    """Return up to `most` images of this moment, each one once."""
+    """Yield up to `most` distinct images."""
     seen: set[object] = set()
     for _ in range(2 * most):
         image = disk.image(rng)
@@ -230,7 +223,7 @@ def _different(disk: Disk, rng: random.Random, most: int) -> Iterator[dict[str, 
 
 
 class _History:
-    """What had been said at each moment, as far as it must have been kept."""
+    """The workload's events up to a point in the recording."""
 
     def __init__(self, recording: Recording) -> None:
         self._said = [step for step in recording.steps if isinstance(step, Said)]
@@ -239,7 +232,7 @@ class _History:
         self._fed = 0
 
     def until(self, cut: int, *, sure: int) -> Checker:
-        """Return a checker that knows everything up to `cut`, and holds to what is sure."""
+        """Return a checker with the events up to `cut`; those up to `sure` must be durable."""
         upto = bisect_right(self._begins, min(cut, sure))
         for step in self._said[self._fed : upto]:
             self._checker.feed(step.event)
@@ -251,11 +244,6 @@ class _History:
         for step in self._said[self._fed : bisect_right(self._begins, cut)]:
             checker.feed(step.event)
         return checker
-
-    @property
-    def confirmations(self) -> int:
-        """How many calls were answered."""
-        return sum(isinstance(step.event, Answer) for step in self._said)
 
 
 def _lay_out(image: dict[str, bytes], folder: Path, database: str) -> None:
@@ -283,7 +271,7 @@ def _problems(path: Path, checker: Checker, *, deep: bool) -> Iterator[str]:
 
 
 def _read(path: Path) -> Held:
-    """Read an image; one without our tables is as good as none."""
+    """Read an image, treating one without a schema as empty."""
     if not path.exists():
         return Held()
     try:
@@ -295,7 +283,7 @@ def _read(path: Path) -> Held:
 
 
 def _gaps(checker: Checker, held: Held) -> Iterator[str]:
-    """Find what was lost although something later was kept: losses must be at the end."""
+    """Report messages that were lost although a later one survived."""
     newest = max(held.seqs.values(), default=0)
     for tag, known in checker.messages.items():
         lost = tag not in held.seqs and known.seq is not None and known.seq < newest
@@ -307,11 +295,11 @@ def _gaps(checker: Checker, held: Held) -> Iterator[str]:
 
 
 def _deliver(path: Path, checker: Checker) -> Iterator[str]:
-    """Open an image as the next host would, and deliver everything."""
+    """Open an image as the next host and drain it."""
     try:
         engine = open_engine(path, clock=VirtualClock(time.time() + _LATER_S), upkeep=False)
     except EmbedqError as error:
-        yield f"the engine refuses it: {error}"
+        yield f"the engine cannot open the image: {error}"
         return
     try:
         held = read(path)

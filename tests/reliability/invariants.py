@@ -1,14 +1,11 @@
-"""What must be true of a history of calls and of the file it left, whatever went wrong between.
+"""Check a history of engine calls against the database that it left.
 
-Knows: the invariants I1 to I5 and I10 (docs/promises.md) as rules over calls, answers and rows.
-Does not know: who called, how the host died, the engine, SQL.
+`feed` consumes events. After a host exits, `problems` compares the database with the states that
+the history allows, and `adopt` resolves unfinished calls from the database so that the history can
+continue with the next host.
 
-The checker follows a history event by event: `feed`. When the host is gone, `problems` compares
-what the history allows with what the file holds, and `adopt` takes over what the file decided
-about the calls that got no answer, so that the history can go on with the next host.
-
-A caller notes a call before it makes it and the answer after it has it. So a delivery may be
-noted before the answer of the release or failure that made it possible, never before its call.
+A call is logged before it starts and its result after it returns. A delivery can therefore appear
+before the result of the release or failure that enabled it, but never before that call.
 """
 
 from __future__ import annotations
@@ -34,33 +31,32 @@ from tests.reliability.invariants_file import Held
 
 Token = tuple[int, int]  # epoch, counter
 
-#: The default of a queue.
+#: The default `max_attempts`.
 _ATTEMPTS = 5
 
 
 @dataclass
 class Track:
-    """A message in a group, as far as the history tells."""
+    """The expected state of a message in one group."""
 
-    attempt: int = 0  # deliveries started that count
-    crashes: int = 0  # hosts that died with it so far
-    crashed: int = 0  # how many had when the latest delivery started
+    attempt: int = 0
+    crashes: int = 0  # host crashes during its deliveries
+    crashed: int = 0  # `crashes` when the latest delivery started
     token: Token = (0, 0)  # of the latest delivery
     held: bool = False
-    ending: str = ""  # the call that is to end the delivery and has no answer yet
+    ending: str = ""  # the name of the pending settlement call
     state: str = "waiting"  # or acked, dead
-    may_end: bool = False  # its lease may have ended by itself
-    undurable: int = 0  # attempts among those that the file may have forgotten
+    may_end: bool = False  # the lease may have expired
+    undurable: int = 0  # attempts that may not be durable
 
     def end(self) -> None:
-        """The delivery is over."""
         self.held = self.may_end = False
         self.ending = ""
 
 
 @dataclass
 class Known:
-    """A message that somebody tried to put. `stored` and `cancelled` None: nobody knows."""
+    """A message whose put was attempted. For `stored` and `cancelled`, None means unknown."""
 
     put: Put
     queue: str
@@ -70,18 +66,17 @@ class Known:
     tracks: dict[str, Track] = field(default_factory=dict)
 
     def track(self, group: str) -> Track:
-        """Return where it stands in a group."""
         return self.tracks.setdefault(group, Track())
 
 
-#: A call, with the deliveries it is to end and their tokens.
+#: A pending call, and the deliveries that it settles with their tokens.
 Unanswered = tuple[Call, list[tuple[Track, Token]]]
 
 
 class Checker:
-    """Follows one file through any number of hosts. `broken` collects what was wrong so far.
+    """Tracks one database across any number of hosts.
 
-    `max_attempts`: those of queues with other than the default.
+    `max_attempts` has the limits of queues that do not use the default.
     """
 
     def __init__(
@@ -89,13 +84,13 @@ class Checker:
     ) -> None:
         self._max_attempts = max_attempts or {}
         self._max_crashes = max_crashes
-        #: What is confirmed from now on may be lost, wholly or not at all: durability "normal".
+        #: While set, confirmed calls may be lost atomically, as with durability="normal".
         self.undurable = False
         self._epoch = 0
         self._open: dict[int, Unanswered] = {}
         self._unknown: list[Unanswered] = []
         self._by_seq: dict[int, int] = {}
-        self._copies: list[tuple[int, int]] = []  # tag of a duplicate, seq that answered it
+        self._copies: list[tuple[int, int]] = []  # (tag of a duplicate, returned seq)
         self._moving: dict[tuple[str, str, str], tuple[int, Track]] = {}  # by ordering key
         self.messages: dict[int, Known] = {}
         self.broken: list[str] = []
@@ -105,7 +100,6 @@ class Checker:
     # ------------------------------------------------------------------------- history
 
     def feed(self, event: Event) -> None:
-        """Take in the next event."""
         match event:
             case Call():
                 self._called(event)
@@ -125,7 +119,7 @@ class Checker:
                 for track in self._held_tracks():
                     track.may_end = True
 
-    def _need(self, fact: bool, otherwise: str) -> None:  # noqa: FBT001 - reads as a sentence
+    def _need(self, fact: bool, otherwise: str) -> None:  # noqa: FBT001
         if not fact:
             self.broken.append(otherwise)
 
@@ -176,7 +170,7 @@ class Checker:
         if self.undurable:
             self._unknown.append((call, []))
         for position, put in enumerate(call.puts):
-            # A planted fault confirms before it can know the seq.
+            # A planted fault confirms a put before its seq is known.
             seq = answer.seqs[position] if answer.seqs else None
             known = self.messages[put.tag]
             if position in answer.duplicates and seq is not None:
@@ -198,7 +192,7 @@ class Checker:
     def _delivered(self, call: Call, got: Delivered) -> None:
         known = self.messages.get(got.tag)
         if known is None:
-            self.broken.append(f"a message was delivered that nobody put: {got}")
+            self.broken.append(f"a delivered message was never put: {got}")
             return
         what = f"message {got.tag} (seq {got.seq}), attempt {got.attempt},"
         expected = digest(body(got.tag, known.put.size))
@@ -209,15 +203,15 @@ class Checker:
         known.stored = known.stored if self.undurable else True
         self._learn(known, got.seq)
         track = known.track(call.group)
-        if track.ending == "release":  # its answer is on the way, as this shows
+        if track.ending == "release":  # the release took effect, but its result is not logged yet
             track.attempt -= 1
         self._need(track.state == "waiting", f"{what} was {track.state}, but delivered")
         alone = not track.held or bool(track.ending) or track.may_end
-        self._need(alone, f"{what} was leased to somebody else")
+        self._need(alone, f"{what} was already leased")
         right = track.attempt + 1
-        # An interrupted claim may have started an attempt that nobody saw.
+        # An interrupted claim may have started an attempt that was not logged.
         hidden = int(self._claimed(call.queue, call.group))
-        self._need(right <= got.attempt <= right + hidden, f"{what} was to be attempt {right}")
+        self._need(right <= got.attempt <= right + hidden, f"{what} should be attempt {right}")
         most = self._most(known)
         self._need(not most or got.attempt <= most, f"{what} of at most {most} was delivered")
         token = (self._epoch, got.counter)
@@ -229,7 +223,7 @@ class Checker:
         track.undurable += self.undurable
 
     def _claimed(self, queue: str, group: str, *more: Unanswered) -> bool:
-        """Whether a claim of the group got no answer, or is among `more`."""
+        """Return whether the group has a claim with an unknown outcome, or one in `more`."""
         return any(
             call.name == "claim" and (call.queue, call.group) == (queue, group)
             for call, _ in (*self._unknown, *more)
@@ -242,7 +236,7 @@ class Checker:
         other, before = self._moving.get(of_key, (known.put.tag, track))
         if other != known.put.tag:
             over = not before.held or bool(before.ending) or before.may_end
-            self._need(over, f"{what} was delivered while {other} of its key was")
+            self._need(over, f"{what} overlapped message {other} of its key")
         self._moving[of_key] = (known.put.tag, track)
 
     def _most(self, known: Known) -> int:
@@ -262,7 +256,7 @@ class Checker:
             self._need(not again, f"seq {seq} was rejected, but delivered again")
             track.state = "dead"
         elif again:
-            return  # the delivery that follows was noted first
+            return  # the next delivery was logged first
         elif call.name == "release":
             track.attempt -= 1
         elif known is not None and self._most(known) and track.attempt >= self._most(known):
@@ -283,7 +277,7 @@ class Checker:
         for track, token in ends:
             if track.token == token:
                 track.ending = ""
-                # Another lease of the same call may have been stale, and this one settled.
+                # This lease may have been settled even though another one was stale.
                 track.may_end = track.may_end or refusal.code == "stale_lease"
 
     def _closed(self) -> None:
@@ -294,13 +288,13 @@ class Checker:
     # ------------------------------------------------------------------------- the file
 
     def problems(self, held: Held) -> list[str]:
-        """Return what is wrong with the history and with the file that it left."""
+        """Return the violations in the history and the database."""
         found = [*self.broken, *held.damage]
         found += [f"the message with tag {tag} is there twice" for tag in held.twice]
-        found += [f"nobody put message {tag}" for tag in held.seqs if tag not in self.messages]
+        found += [f"message {tag} was never put" for tag in held.seqs if tag not in self.messages]
         for seq in held.orphans:
             known = self._of_seq(seq)
-            # A claim may find that its message was cancelled only when it has been leased.
+            # A claim can discover a cancellation only after it has leased the message.
             if known is None or known.cancelled is False:
                 found.append(f"deliveries of seq {seq} are left, but the message is gone")
         for known in self.messages.values():
@@ -324,7 +318,7 @@ class Checker:
         groups = held.groups.get(known.queue, {})
         acked = all(known.track(group).state == "acked" for group in groups)
         if groups and acked and tag not in held.seqs:
-            return  # most messages, most of the time
+            return  # the common case
         if seq is None or not groups:
             if known.cancelled is False and tag not in held.seqs:
                 yield f"message {tag} is lost: its put was confirmed"
@@ -401,13 +395,13 @@ class Checker:
                 yield f"{what} has {crashes} crashes, not {track.crashed}"
 
     def _whole(self, held: Held, call: Call, ends: list[tuple[Track, Token]]) -> Iterator[str]:
-        """A call without an answer happened wholly or not at all (I10)."""
+        """Check that a call with an unknown outcome was atomic."""
         if call.name == "put":
-            # A message with a dedup key may be missing because an earlier one answered for it.
+            # A message with a dedup key may be missing because it was a duplicate.
             there = []
             for tag in [put.tag for put in call.puts if put.dedup is None]:
                 seen = any(track.token > (0, 0) for track in self.messages[tag].tracks.values())
-                # A delivery proves the put, unless that has been forgotten together with it.
+                # A delivery proves the put, unless both were lost together.
                 if tag in held.seqs or not (seen and self.undurable):
                     there.append(seen or tag in held.seqs)
         elif call.name in {"ack", "reject"}:
@@ -419,7 +413,7 @@ class Checker:
         else:
             return
         if any(there) and not all(there):
-            yield f"half of a call happened: {sum(there)} of {len(there)} of {call}"
+            yield f"a call was partially applied: {sum(there)} of {len(there)} of {call}"
 
     def _is_sure(self, seq: int) -> bool:
         known = self._of_seq(seq)
@@ -439,12 +433,12 @@ class Checker:
             original = self.messages.get(first)
             answered = None if original is None else held.seqs.get(first, original.seq)
             if answered is not None and answered != seq:
-                yield f"the put of message {tag} was answered with seq {seq}, not {answered}"
+                yield f"the put of message {tag} returned seq {seq}, not {answered}"
 
     # -------------------------------------------------------------------------- go on
 
     def adopt(self, held: Held) -> None:
-        """Believe the file about what nobody could know: the next host begins with it."""
+        """Resolve unknown outcomes from the database before the next host starts."""
         for tag, known in self.messages.items():
             seq = held.seqs.get(tag, known.seq)
             known.stored = bool(known.stored or tag in held.seqs)

@@ -1,8 +1,4 @@
-"""The vocabulary of histories: calls, answers, refusals, and what became of the host.
-
-Knows: how an event is written as one line, how a body is made from its tag and found out again.
-Does not know: what must be true of a history, who wrote it.
-"""
+"""The events of a call history, and message bodies derived from integer tags."""
 
 from __future__ import annotations
 
@@ -12,25 +8,25 @@ from typing import ClassVar
 
 import msgspec
 
-#: A write of at most this many bytes to a pipe arrives wholly or not at all.
+#: PIPE_BUF: pipe writes up to this size are atomic.
 LINE_BYTES = 4096
 
 
 class Put(msgspec.Struct, frozen=True, array_like=True):
-    """One message of a put: its tag tells what its body is."""
+    """One message of a put. `tag` and `size` determine its body."""
 
     tag: int
     size: int
     dedup: str | None = None
     key: str | None = None
-    max_attempts: int | None = None  # None: the queue's; 0: endless
+    max_attempts: int | None = None  # None: the queue's limit; 0: unlimited
     priority: int = 0
     delay_ms: int = 0
-    ttl_ms: int = 0  # 0: it does not expire
+    ttl_ms: int = 0  # 0: no expiry
 
 
 class Delivered(msgspec.Struct, frozen=True, array_like=True):
-    """One lease as its consumer saw it; `counter` is its token, `digest` that of the body."""
+    """A lease as seen by its consumer, with its token and the digest of its body."""
 
     seq: int
     attempt: int
@@ -40,7 +36,7 @@ class Delivered(msgspec.Struct, frozen=True, array_like=True):
 
 
 class Call(msgspec.Struct, frozen=True, array_like=True, tag="call"):
-    """Somebody is about to call: put, claim, ack, fail, reject, release or cancel."""
+    """A call is about to start: put, claim, ack, fail, reject, release or cancel."""
 
     id: int
     name: str
@@ -52,9 +48,9 @@ class Call(msgspec.Struct, frozen=True, array_like=True, tag="call"):
 
 
 class Answer(msgspec.Struct, frozen=True, array_like=True, tag="ok"):
-    """The call returned. `seqs`: of a put, in order; of a cancel, those that were removed.
+    """A call returned.
 
-    `duplicates`: positions in a put that an earlier message with the same dedup key answered.
+    `seqs` are the stored or cancelled messages. `duplicates` are the indexes of deduplicated puts.
     """
 
     id: int
@@ -64,9 +60,9 @@ class Answer(msgspec.Struct, frozen=True, array_like=True, tag="ok"):
 
 
 class Refusal(msgspec.Struct, frozen=True, array_like=True, tag="no"):
-    """The call raised an error of embedq with this code (or another exception: its type)."""
+    """A call raised. `code` is the embedq error code or the name of the exception type."""
 
-    #: After these nobody knows whether it happened: a sync failed, or the caller was interrupted.
+    #: After these errors, the call may or may not have taken effect.
     UNCERTAIN: ClassVar = frozenset({"store_failed", "store_corrupt", "KeyboardInterrupt"})
 
     id: int
@@ -74,21 +70,21 @@ class Refusal(msgspec.Struct, frozen=True, array_like=True, tag="no"):
 
 
 class Opened(msgspec.Struct, frozen=True, array_like=True, tag="opened"):
-    """A host serves the file from now on."""
+    """A host opened the database."""
 
     epoch: int
 
 
 class Closed(msgspec.Struct, frozen=True, array_like=True, tag="closed"):
-    """The host closed the file and gave back what was leased."""
+    """The host closed the database and released its leases."""
 
 
 class Died(msgspec.Struct, frozen=True, array_like=True, tag="died"):
-    """The host ended without closing; calls without an answer may or may not have happened."""
+    """The host crashed. Pending calls may or may not have taken effect."""
 
 
 class Elapsed(msgspec.Struct, frozen=True, array_like=True, tag="elapsed"):
-    """So much time passed that the leases of now may end by themselves."""
+    """Enough time passed for the current leases to expire."""
 
 
 Event = Call | Answer | Refusal | Opened | Closed | Died | Elapsed
@@ -98,31 +94,29 @@ _decode = msgspec.json.Decoder(Event).decode
 
 
 def line_of(event: Event) -> bytes:
-    """Return an event as one line, short enough to be written to a pipe at once."""
+    """Encode an event as a line that can be written to a pipe atomically."""
     line = _encode(event) + b"\n"
     if len(line) > LINE_BYTES:
-        raise ValueError(f"an event of {len(line)} bytes would not be written at once")
+        raise ValueError(f"an event of {len(line)} bytes exceeds PIPE_BUF")
     return line
 
 
 def event_of(line: bytes) -> Event:
-    """Return the event that a line holds."""
     return _decode(line)
 
 
 @lru_cache(maxsize=20_000)
 def body(tag: int, size: int) -> bytes:
-    """Return the body of a message: its tag, then `size` bytes that nobody else's body has."""
+    """Return the tag followed by `size` bytes derived from it."""
     seed = hashlib.sha256(b"%d" % tag).digest()
     return b"%d:" % tag + (seed * (size // len(seed) + 1))[:size]
 
 
 def tag_of(data: bytes) -> int:
-    """Return the tag in a body; -1 if there is none."""
+    """Return the tag of a body, or -1."""
     head, colon, _ = data[:20].partition(b":")
     return int(head) if colon and head.isdigit() else -1
 
 
 def digest(data: bytes) -> str:
-    """Return what stands for a body in an event."""
     return hashlib.sha256(data).hexdigest()[:16]

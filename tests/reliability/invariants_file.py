@@ -1,8 +1,4 @@
-"""What a database file holds, read with nothing but sqlite3: the other half of every check.
-
-Knows: the tables, where a message stands in each group, which counts follow from the rows.
-Does not know: the history that led here, the store's own reading code.
-"""
+"""Read a database with plain sqlite3, independently of the store's own code."""
 
 from __future__ import annotations
 
@@ -19,9 +15,9 @@ import msgspec
 from embedq.storage.rows import REDRIVEN_FROM
 from tests.reliability.invariants_events import tag_of
 
-#: Outcomes from here on are final.
+#: Outcomes with at least this value are final.
 _FINAL = 10
-#: Ids begin with the seq.
+#: A message ID starts with its seq in this many hexadecimal digits.
 SEQ_DIGITS = 12
 
 _decode_headers = msgspec.msgpack.Decoder(dict[str, str]).decode
@@ -39,12 +35,11 @@ class Row(NamedTuple):
 
     @property
     def token(self) -> tuple[int, int]:
-        """What fences the delivery."""
         return (self.epoch, self.counter)
 
 
 class Letter(NamedTuple):
-    """A dead letter: where it came from, its body, why it died, the numbers of its attempts."""
+    """A dead letter. `attempts` has the numbers of its attempts."""
 
     queue: str
     body: bytes
@@ -54,7 +49,7 @@ class Letter(NamedTuple):
 
 @dataclass
 class Held:
-    """What is in the file. Messages by seq; deliveries and dead letters by (seq, group name)."""
+    """The contents of a database: messages by seq, deliveries and dead letters by (seq, group)."""
 
     messages: dict[int, tuple[str, bytes]] = field(default_factory=dict)
     deliveries: dict[tuple[int, str], list[Row]] = field(default_factory=dict)
@@ -65,23 +60,22 @@ class Held:
     seqs: dict[int, int] = field(default_factory=dict)  # tag: seq, stored or dead
     orphans: set[int] = field(default_factory=set)  # seqs with deliveries and no message
     twice: list[int] = field(default_factory=list)  # tags that have more than one seq
-    origins: dict[int, int] = field(default_factory=dict)  # seq: that of the letter it was
+    origins: dict[int, int] = field(default_factory=dict)  # seq of a redriven copy: original seq
 
     def places_known(self) -> list[int]:
         """Return the seqs of all messages and dead letters."""
         return sorted({*self.messages, *(seq for seq, _ in self.dead)})
 
     def bodies(self, seq: int) -> list[bytes]:
-        """Return the bodies that are there of a message: stored, and in its dead letters."""
+        """Return a message's stored body and the bodies of its dead letters."""
         found = [self.messages[seq][1]] if seq in self.messages else []
         return found + [letter.body for (of, _), letter in self.dead.items() if of == seq]
 
     def tag(self, seq: int) -> int:
-        """Return the tag of a message that is there."""
         return tag_of(self.bodies(seq)[0])
 
     def places(self, seq: int, queue: str, group: str) -> set[str]:
-        """Return where a message stands in a group: waiting, dead, or settled."""
+        """Return the states of a message in a group: waiting, dead or settled."""
         found = set()
         if (seq, group) in self.dead:
             found.add("dead")
@@ -93,14 +87,14 @@ class Held:
         return found or {"settled"}
 
     def attempts(self, seq: int, group: str) -> list[int]:
-        """Return the numbers of the attempts that were started and count."""
+        """Return the numbers of the counted attempts."""
         if (seq, group) in self.dead:
             return self.dead[seq, group].attempts
         return [row.attempt for row in self.deliveries.get((seq, group), ()) if row.attempt]
 
 
 def read(path: Path, *, check: bool = True) -> Held:
-    """Read a whole file through a connection of its own; `check` has SQLite check it, too."""
+    """Read a database. With `check`, also run SQLite's integrity checks."""
     with closing(sqlite3.connect(path, isolation_level=None)) as connection:
         connection.execute("PRAGMA query_only=1")
         connection.execute("BEGIN")
@@ -108,7 +102,6 @@ def read(path: Path, *, check: bool = True) -> Held:
 
 
 def held_by(connection: sqlite3.Connection, *, check: bool = True) -> Held:
-    """Read everything through a connection."""
     held = Held()
     run = connection.execute
     if check:
@@ -173,7 +166,6 @@ class Counts(NamedTuple):
 
 
 def counts(held: Held) -> dict[str, Counts]:
-    """Count what is there for each queue."""
     found = {}
     for queue, groups in held.groups.items():
         seqs = [seq for seq, (of, _) in held.messages.items() if of == queue]

@@ -1,12 +1,7 @@
-"""The journal of a host under test: one line for everything that must be known after a kill.
+"""An append-only log of a host's calls and deliveries that survives a kill.
 
-Knows: what can be noted, how it is written so that it outlives its writer, how it is read.
-Does not know: the database, what must be true of a journal, who is killed.
-
-A call is noted before it is made and its answer after it came; a delivery when its handler
-starts, how it ends before anybody hears of that, and its settlement once that was confirmed. So
-whatever the lines say has happened, and of what they do not say only that may have happened which
-they announce.
+Each operation is logged before it starts and again after it is confirmed. A confirmed operation
+must have happened, and an operation that was not logged cannot have happened.
 """
 
 from __future__ import annotations
@@ -23,11 +18,12 @@ from tests.reliability.invariants_events import Answer, Call, Closed, Opened, Re
 
 
 class Start(msgspec.Struct, frozen=True, array_like=True, tag="start"):
-    """A handler, or a program that pulls, has a delivery.
+    """A delivery has started.
 
-    `counter`: its token within the epoch. `slot`: what handles one run after the other, and has
-    settled a run once it starts the next; empty if that is not known. `until`: when the lease ends
-    by itself (monotonic ms); 0: it is renewed. `origin`: the seq of the dead letter it was.
+    Attributes:
+        slot: Identifies a sequential consumer, whose next run implies that the last was settled.
+        until: The lease deadline in monotonic milliseconds, or 0 if it is renewed.
+        origin: For a redriven message, the seq of the dead letter.
     """
 
     queue: str
@@ -51,19 +47,19 @@ class Ending(msgspec.Struct, frozen=True, array_like=True, tag="ending"):
 
 
 class Settled(msgspec.Struct, frozen=True, array_like=True, tag="settled"):
-    """It was: the call returned."""
+    """The settlement was confirmed."""
 
     counter: int
 
 
 class Stale(msgspec.Struct, frozen=True, array_like=True, tag="stale"):
-    """The call answered StaleLease."""
+    """The settlement raised StaleLease."""
 
     counter: int
 
 
 class Buried(msgspec.Struct, frozen=True, array_like=True, tag="buried"):
-    """The event "dead" told of a dead letter."""
+    """The host emitted a `dead` event."""
 
     queue: str
     group: str
@@ -75,14 +71,13 @@ Record = Call | Answer | Refusal | Opened | Closed | Start | Ending | Settled | 
 
 
 class Line(NamedTuple):
-    """A line that was read: its number, when it was written (monotonic ms), what it says."""
+    """A record with its line number and its time in monotonic milliseconds."""
 
     number: int
     at: int
     record: Record
 
     def __str__(self) -> str:
-        """Show it as evidence."""
         return f"{self.number}: {self.at} {self.record}"
 
 
@@ -91,27 +86,27 @@ _decode = msgspec.json.Decoder(tuple[int, Record]).decode
 
 
 class Journal:
-    """Appends lines to a file. Safe to use from any thread."""
+    """A thread-safe journal writer."""
 
     def __init__(self, path: Path) -> None:
         self._fd = os.open(path, os.O_WRONLY | os.O_CREAT | os.O_APPEND, 0o600)
-        # The last writer may have been killed in the middle of a line: an empty one says so.
+        # An empty line marks the previous writer's last line as possibly incomplete.
         os.write(self._fd, b"\n\n")
 
     def note(self, record: Record) -> None:
-        """Write a line at once; from then on it outlives this process."""
+        """Write an unbuffered line."""
         line = _encode((now_ms(), record)) + b"\n"
         if os.write(self._fd, line) != len(line):
-            raise OSError("a line was not written at once")
+            raise OSError("short write")
 
 
 def now_ms() -> int:
-    """Return what lines are stamped with; processes of one boot agree about it."""
+    """Return a timestamp that is comparable between processes."""
     return time.monotonic_ns() // 1_000_000
 
 
 def read_journal(path: Path) -> list[Line]:
-    """Return the lines. Raises ValueError for one that is damaged other than by a kill."""
+    """Read a journal. Raises ValueError for damage that a kill cannot explain."""
     found: list[Line] = []
     torn = ""
     for number, line in enumerate(path.read_bytes().split(b"\n"), 1):
@@ -130,5 +125,5 @@ def read_journal(path: Path) -> list[Line]:
 
 
 def forged(records: Iterable[Record], step_ms: int = 1) -> list[Line]:
-    """Return the lines of a journal that nobody wrote, `step_ms` apart."""
+    """Build a journal from records that are `step_ms` apart."""
     return [Line(n, n * step_ms, record) for n, record in enumerate(records, 1)]

@@ -1,8 +1,4 @@
-"""Kill a host again and again, open what it left, and go on with that: one file, many deaths.
-
-Knows: the worker program and its pipe, when to kill, how a file is opened and checked afterwards.
-Does not know: what the worker does, what the invariants are.
-"""
+"""Kill an engine repeatedly on one database, and check the file after each kill."""
 
 from __future__ import annotations
 
@@ -38,19 +34,18 @@ from tests.reliability.worker_mixes import MAX_ATTEMPTS
 
 ROOT = str(Path(embedq.__file__).parents[1])
 
-#: Nothing a worker does may take longer than this.
 _PATIENCE_S = 60.0
-#: Delays of up to an hour are over by then.
+#: Advances the clock past all delays, which are at most an hour.
 _LATER_S = 7200.0
 _MEMORY = Path("/dev/shm")
-#: So much must be free there: eight times the watermark.
+#: Eight times the store's low-space threshold.
 _ROOMY_BYTES = 512 << 20
 
 _decode = msgspec.json.Decoder(Event | Started | Ended).decode
 
 
 class Worker:
-    """The worker program from its parent's side."""
+    """Controls the fork server in `worker.py`."""
 
     def __init__(self, process: subprocess.Popen[bytes]) -> None:
         assert process.stdin is not None
@@ -63,7 +58,7 @@ class Worker:
         self._selector.register(self._out, selectors.EVENT_READ)
 
     def start(self, job: Job) -> int:
-        """Give a job to a child; return its pid."""
+        """Start a job and return the child's pid."""
         self._in.write(msgspec.json.encode(job) + b"\n")
         self._in.flush()
         for message in self.messages():
@@ -72,7 +67,7 @@ class Worker:
         raise AssertionError("no child was started")
 
     def messages(self, until: float | None = None) -> Iterator[Event | Started | Ended]:
-        """Return what the child says, until it ends or `until` (monotonic seconds) has come."""
+        """Yield the child's output until it exits or the monotonic time `until`."""
         deadline = time.monotonic() + _PATIENCE_S
         while True:
             line, newline, rest = self._rest.partition(b"\n")
@@ -87,20 +82,20 @@ class Worker:
             if self._selector.select(max(0.0, left)):
                 more = os.read(self._out.fileno(), 1 << 16)
                 if not more:
-                    raise AssertionError("the worker program ended")
+                    raise AssertionError("the fork server exited")
                 self._rest += more
             elif until is not None:
                 return
             else:
-                raise AssertionError(f"the worker said nothing for {_PATIENCE_S} s")
+                raise AssertionError(f"no output for {_PATIENCE_S} s")
 
     def run(self, job: Job) -> tuple[list[Event], int]:
-        """Let a child do a job to its end; return its events and how it ended."""
+        """Run a job and return its events and exit status."""
         self.start(job)
         return self.ended()
 
     def run_and_kill(self, job: Job, after_s: float) -> tuple[list[Event], int]:
-        """Kill a child so long after it first confirmed anything."""
+        """Kill the child `after_s` seconds after its first confirmed call."""
         pid = self.start(job)
         events: list[Event] = []
         for message in self.messages():
@@ -117,26 +112,26 @@ class Worker:
         return events + rest, status
 
     def ended(self) -> tuple[list[Event], int]:
-        """Return what the child says until it ends, and how it ended."""
+        """Wait for the child and return its remaining events and exit status."""
         events: list[Event] = []
         for message in self.messages():
             if isinstance(message, Ended):
                 return events, message.status
             if not isinstance(message, Started):
                 events.append(message)
-        raise AssertionError("the child did not end")
+        raise AssertionError("the child did not exit")
 
 
 @contextmanager
 def worker(*under: str) -> Iterator[Worker]:
-    """Run the worker program, `under` another one such as strace; it ends with this block."""
+    """Run the fork server, optionally under a command such as strace."""
     with subprocess.Popen(
         [*under, sys.executable, "-m", "tests.reliability.worker"],
         stdin=subprocess.PIPE,
         stdout=subprocess.PIPE,
         cwd=ROOT,
         env={**os.environ, "PYTHONPATH": ROOT},
-        start_new_session=True,  # strace leaves behind what it runs if only it is killed
+        start_new_session=True,  # killing strace alone would leave its child running
     ) as process:
         try:
             yield Worker(process)
@@ -149,10 +144,9 @@ def worker(*under: str) -> Iterator[Worker]:
 
 @contextmanager
 def memory_folder(otherwise: Path) -> Iterator[Path]:
-    """Make a folder in memory where there is one: a kill takes nothing from the page cache.
+    """Yield a folder on tmpfs if possible. A kill does not affect the page cache anyway.
 
-    Not in a small one: below its watermark an engine keeps no ballast and refuses puts, and then a
-    test depends on what its neighbours have there.
+    A nearly full tmpfs is not used, because the store would refuse puts.
     """
     if not _MEMORY.is_dir() or shutil.disk_usage(_MEMORY).free < _ROOMY_BYTES:
         yield otherwise
@@ -163,15 +157,12 @@ def memory_folder(otherwise: Path) -> Iterator[Path]:
 
 @dataclass
 class Report:
-    """What a chain of deaths came to."""
-
     deaths: int = 0
     confirmed: int = 0
     settled: int = 0
     problems: list[str] = field(default_factory=list)
 
     def __add__(self, other: Report) -> Report:
-        """Add up two reports."""
         return Report(
             self.deaths + other.deaths,
             self.confirmed + other.confirmed,
@@ -181,7 +172,7 @@ class Report:
 
 
 class Chain:
-    """One file through many hosts."""
+    """The history of one database across successive hosts."""
 
     def __init__(self, path: Path) -> None:
         self.path = path
@@ -191,12 +182,12 @@ class Chain:
         self._events: list[Event] = []
 
     def first(self) -> int:
-        """Return a tag from which on nobody has used any."""
+        """Return the start of an unused range of tags."""
         self._tags += 100_000
         return self._tags
 
     def feed(self, events: Sequence[Event]) -> None:
-        """Take in what a host said."""
+        """Add the events of one host."""
         for event in events:
             self._note(event)
         if not (events and isinstance(events[-1], Closed)):
@@ -208,7 +199,7 @@ class Chain:
         self._events.append(event)
 
     def check(self, *, drain: bool = False, clean: bool = True) -> list[str]:
-        """Open the file as the next host would; return what is wrong. `drain` empties it."""
+        """Open the database as the next host, optionally drain it, and return the problems."""
         clock = VirtualClock(time.time() + _LATER_S)
         engine = open_engine(self.path, clock=clock, upkeep=False)
         try:
@@ -227,7 +218,7 @@ class Chain:
         return problems
 
     def _drain(self, calls: Calls) -> list[str]:
-        """Deliver what is left: nothing may be stuck (P2), nothing come that was settled (P3)."""
+        """Check that no message is stuck (P2) or redelivered after its ack (P3)."""
         engine = calls.engine
         for queue in engine.queues.values():
             for group in queue.groups:
@@ -241,21 +232,20 @@ class Chain:
             for group in queue.groups
             if group.waiting
         ]
-        # The judge of whole hosts knows less of a call, and has the same opinion of all of them.
+        # Cross-check with the independent journal checker.
         rules = Rules(max_attempts=MAX_ATTEMPTS)
         return problems + [str(broken) for broken in check(lines_of(self._events), held, rules)]
 
     def report(self, problems: list[str]) -> Report:
-        """Sum up."""
         return Report(self.deaths, self.checker.confirmed, self.checker.settled, problems)
 
 
 def chain(
     program: Worker, path: Path, *, deaths: int, seed: str, planted: str = "", **options: object
 ) -> Report:
-    """Kill mixes at random moments, counted from the first confirmation, on one file.
+    """Kill random workloads on one database, stopping at the first problem.
 
-    Stops at the first problem. `options` are those of the job.
+    `options` are passed to `Job`.
     """
     rng = random.Random(seed)
     one = Chain(path)
@@ -274,7 +264,7 @@ def chain(
         events, status = program.run_and_kill(job, rng.random() ** 2 * 0.12)
         one.feed(events)
         if status != -signal.SIGKILL:
-            problems.append(f"the worker ended by itself: {status}")
+            problems.append(f"the worker exited before the kill: {status}")
         last = number == deaths - 1
         problems += one.check(drain=last, clean=rng.random() < 0.5)
         if problems:

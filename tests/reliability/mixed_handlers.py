@@ -1,8 +1,4 @@
-"""Handlers of the mixed host: each notes its deliveries, and ends them in every way there is.
-
-Knows: the ways a delivery may end, how each is noted before it happens.
-Does not know: which queues there are, who puts, when the host dies.
-"""
+"""Handlers, producers, pull consumers and an operator that journal every kind of operation."""
 
 from __future__ import annotations
 
@@ -16,7 +12,7 @@ from embedq.storage.rows import REDRIVEN_FROM
 from tests.reliability.invariants_events import digest, tag_of
 from tests.reliability.journal import Ending, Journal, Settled, Stale, Start
 
-#: How deliveries end, and how often: until the host is killed, and when it only empties queues.
+#: Weights of handler outcomes: during normal operation, and while draining.
 LIVELY = {
     "done": 10,
     "ack": 10,
@@ -36,9 +32,10 @@ _never = threading.Event()
 
 
 class Handlers:
-    """The handlers of one host. `early`: a planted mistake, acks are noted before they are made.
+    """The handlers of one host.
 
-    `blind`: another one, a stale token is taken for a good one.
+    Planted faults: `early` logs a settlement before it is made, and `blind` logs a stale one as
+    confirmed.
     """
 
     def __init__(self, journal: Journal, seed: str, ways: dict[str, int]) -> None:
@@ -51,7 +48,7 @@ class Handlers:
     # ---------------------------------------------------------------------------- notes
 
     def start(self, delivery: Delivery, slot: str = "", run: int = 0, until: int = 0) -> None:
-        """Note that a delivery has started."""
+        """Log the start of a delivery."""
         origin = delivery.headers.get(REDRIVEN_FROM)
         self.journal.note(
             Start(
@@ -70,11 +67,11 @@ class Handlers:
         )
 
     def ending(self, delivery: Delivery, how: str) -> None:
-        """Note how a delivery is going to end."""
+        """Log the intended disposition."""
         self.journal.note(Ending(delivery.lease.counter, how))
 
     def settle(self, delivery: Delivery, how: str, act: Callable[[], object]) -> None:
-        """Settle a delivery by a call, and note whether that was confirmed."""
+        """Call `act` to settle a delivery, and log the result."""
         counter = delivery.lease.counter
         self.ending(delivery, how)
         if self.early:
@@ -90,29 +87,25 @@ class Handlers:
 
     @staticmethod
     def nap(seconds: float) -> None:
-        """Do nothing for a while."""
         if seconds:
             _never.wait(seconds)
 
     def way(self) -> str:
-        """Choose how a delivery ends."""
         return self._random.choices(list(self._ways), list(self._ways.values()))[0]
 
     def choose(self, options: tuple[float, ...]) -> float:
-        """Choose a number."""
         return self._random.choice(options)
 
     # ------------------------------------------------------------------------- handlers
 
     def thread(self, _: bytes, delivery: Delivery) -> object:
-        """Handle a message on a thread."""
         slot = str(threading.get_ident())
         self.start(delivery, slot, delivery.lease.counter)
         self.nap(self.choose(self.naps_s))
         return self.end(delivery, self.way())
 
     def end(self, delivery: Delivery, way: str) -> object:
-        """End a delivery in one of the ways."""
+        """Finish a delivery with the given outcome."""
         match way:
             case "done":
                 self.ending(delivery, "done")
@@ -131,7 +124,7 @@ class Handlers:
     def _decide(self, delivery: Delivery, way: str) -> object:
         self.ending(delivery, "rejected" if "reject" in way else "failed")
         if way == "raise":
-            raise ValueError("the harness wants this to fail")
+            raise ValueError("simulated failure")
         if way == "retry":
             raise Retry(0.003)
         if way == "reject":
@@ -139,12 +132,11 @@ class Handlers:
         return Retry(0.002) if way == "return retry" else Reject("of no use")
 
     async def coroutine(self, _: bytes, delivery: Delivery) -> object:
-        """Handle a message on the loop."""
         self.start(delivery)
         await asyncio.sleep(self.choose(self.naps_s))
         way = self.way()
         if way != "ack":
-            # What settles by a call blocks: on the loop these ways end by what they return.
+            # Avoid blocking settlement calls on the event loop.
             calls = {"nack": "retry", "own reject": "reject", "release": "raise"}
             return self.end(delivery, calls.get(way, way))
         self.ending(delivery, "done")
@@ -157,7 +149,7 @@ class Handlers:
         return None
 
     def batch(self, messages: Batch[bytes]) -> None:
-        """Handle many messages at once: each gets an outcome, some by how the handler ends."""
+        """Give some messages an explicit outcome, and the others that of the handler."""
         slot = str(threading.get_ident())
         run = messages.deliveries[0].lease.counter
         for delivery in messages.deliveries:
@@ -181,4 +173,4 @@ class Handlers:
             else:
                 self.ending(delivery, "failed" if fails else "done")
         if fails:
-            raise ValueError("the harness wants the batch to fail")
+            raise ValueError("simulated failure")

@@ -1,11 +1,6 @@
-"""A host with everything at once, for the harness that kills it: consumers, pulls, puts, calls.
+"""A complete broker with every kind of consumer and producer, run by the fork server.
 
-Knows: which queues and consumers there are, how a host is started, how it empties its queues.
-Does not know: what handlers and producers do in detail, when it dies, what must be true.
-
-Runs in a child of the worker program. The seed decides what is put and how handlers end; what
-threads make of it is different each time. Faults that the judge must see are planted here, by
-the name in the job, never in the product.
+The seed determines the puts and the handler outcomes, but not the thread interleaving.
 """
 
 from __future__ import annotations
@@ -33,7 +28,7 @@ from tests.reliability.mixed_handlers import CALM, LIVELY, Handlers
 from tests.reliability.mixed_work import TOO_LONG_S, Operator, Producer, Puller, World
 from tests.reliability.worker import Job
 
-#: The lease of messages that are pulled, and what a test adds to be sure that it is over.
+#: The lease duration for pull consumers.
 LEASE_S = 0.25
 MAX_ATTEMPTS = 4
 QUEUES = ("plain", "keyed", "batch", "order", "few", "full", "kept", "pulled")
@@ -42,19 +37,17 @@ RULES = Rules(
     ordered=frozenset({"order"}),
     drops=frozenset({"few"}),
 )
-#: How long a host may take to empty its queues.
+#: The time limit for draining.
 PATIENCE_S = 40.0
-#: With a fault it may never come to that.
+#: A shorter limit with a planted fault, which can prevent draining.
 PLANTED_S = 4.0
 
 
 def journal_of(path: str | Path) -> Path:
-    """Return where the journal of a database is."""
     return Path(f"{path}.journal")
 
 
 def declare(broker: Broker, lease_s: float = 30.0) -> dict[str, Queue[bytes]]:
-    """Declare the queues."""
     retry = RetryPolicy(max_attempts=MAX_ATTEMPTS, base=0.004, cap=0.02)
     options: dict[str, QueueOptions] = {
         "few": {"max_length": 12, "when_full": "drop_oldest"},
@@ -70,7 +63,6 @@ def declare(broker: Broker, lease_s: float = 30.0) -> dict[str, Queue[bytes]]:
 
 
 def consume(queues: dict[str, Queue[bytes]], handlers: Handlers) -> None:
-    """Register the consumers."""
     thread, coroutine = handlers.thread, handlers.coroutine
     queues["plain"].consumer(group="work", concurrency=2)(thread)
     queues["plain"].consumer(group="audit", concurrency=3)(coroutine)
@@ -84,8 +76,6 @@ def consume(queues: dict[str, Queue[bytes]], handlers: Handlers) -> None:
 
 
 class MixedHost:
-    """One host, from opening to its death, or until everything is done."""
-
     def __init__(self, job: Job, note: Callable[[Event], object]) -> None:
         self._job = job
         self._note = note
@@ -118,11 +108,11 @@ class MixedHost:
         )
 
     def _confirmed(self) -> None:
-        if self._once.acquire(blocking=False):  # for ever: once is enough
+        if self._once.acquire(blocking=False):  # never released
             self._note(Answer(0))
 
     def run(self) -> None:
-        """Serve until somebody kills the process, or until everything is done."""
+        """Run until killed or, for a drain job, until the queues are empty."""
         plant(self._job, self.handlers)
         epoch = self._open()
         self.journal.note(Opened(epoch))
@@ -143,13 +133,13 @@ class MixedHost:
     async def _coroutines(self) -> None:
         producer = Producer(self.world, f"{self._job.seed}/coroutines")
         killer = select.poll()
-        killer.register(0, 0)  # only whether the other end is gone
+        killer.register(0, 0)  # report only a hangup
         while not killer.poll(0):
             await producer.astep()
-        os._exit(1)  # nobody is left to kill this process
+        os._exit(1)  # the test process has exited
 
     def _open(self) -> int:
-        """Open the file, and make the groups that everything put from now on is for."""
+        """Open the database and create the groups before the first put."""
         desk = self._desk
         for name, groups in (("plain", ("work", "audit")), ("kept", ("left", "right"))):
             for group in groups:
@@ -160,7 +150,7 @@ class MixedHost:
         return desk.store.epoch
 
     def _repeat(self) -> None:
-        """Put again what the last host did not confirm, where that is safe (P10)."""
+        """Repeat the previous host's unconfirmed puts that have a dedup key (P10)."""
         producer = Producer(self.world, f"{self._job.seed}/again")
         for queue, put in self._unanswered:
             producer.put(self.queues[queue], [put])
@@ -169,17 +159,17 @@ class MixedHost:
         for queue in self.queues.values():
             queue.resume()
         puller = Puller(self.world, f"{self._job.seed}/puller", (0.0,))
-        if self._job.planted == "blind":  # somebody must be late, and somebody else not
+        if self._job.planted == "blind":  # needs a consumer that overruns its lease
             slow = Puller(self.world, f"{self._job.seed}/slow", (2 * TOO_LONG_S,))
             threading.Thread(target=forever, args=(slow.step,), daemon=True).start()
         desk = self._desk
-        desk.upkeep.count()  # else it would be known only in a second what waits
+        desk.upkeep.count()  # otherwise the counts are not exact for a second
         until = desk.monotonic() + (PLANTED_S if self._job.planted else PATIENCE_S)
         while desk.monotonic() < until:
             groups = list(desk.groups())
             if not any(group.waiting or group.leases for group in groups):
                 break
-            puller.step()  # waits a little if there is nothing
+            puller.step()
             self.handlers.nap(0.002)
         if self._job.planted == "blind":
             self.handlers.nap(4 * TOO_LONG_S)
@@ -189,18 +179,18 @@ class MixedHost:
 
 
 def forever(step: Callable[[], object]) -> None:
-    """Make steps until the process ends. What goes wrong ends it, too."""
+    """Repeat a step, and exit the process if it raises."""
     try:
         while True:
             step()
     except BaseException:
-        # The harness itself is at fault, and must not be taken for a host that goes on.
+        # A harness error must not look like a healthy host.
         logging.getLogger("worker").exception("the mixed host failed")
         os._exit(1)
 
 
 def unanswered(path: Path) -> list[tuple[str, Put]]:
-    """Return the puts that can be repeated safely and were not answered, with their queues."""
+    """Return (queue, put) for each unconfirmed put that has a unique dedup key."""
     open_: dict[int, tuple[str, Put]] = {}
     for line in read_journal(path):
         match line.record:
@@ -217,7 +207,7 @@ def unanswered(path: Path) -> list[tuple[str, Put]]:
 
 
 def plant(job: Job, handlers: Handlers) -> None:
-    """Make a mistake that the judge must see. Most of them producers make: see mixed_work."""
+    """Apply the job's planted fault. `Producer` implements the faults of puts."""
     match job.planted:
         case "early ack":
             handlers.early = True
@@ -235,13 +225,13 @@ def plant(job: Job, handlers: Handlers) -> None:
 
 
 def forget_acks(task: settling.Acks) -> Sequence[Op]:
-    """Store nothing of an ack."""
+    """Confirm acks without storing them."""
     task._op = Ack(task._group.id, 0, [])
     return ()
 
 
 def uncount(path: str) -> None:
-    """Take from the file what was being delivered when the last host died."""
+    """Delete the attempts that were running when the previous host crashed."""
     with closing(sqlite3.connect(path)) as connection, connection:
         known = connection.execute("SELECT 1 FROM sqlite_master WHERE name = 'delivery'")
         if known.fetchone():

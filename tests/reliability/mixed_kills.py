@@ -1,8 +1,4 @@
-"""Kill mixed hosts at random moments, let a last one finish, and have everything judged.
-
-Knows: when to kill, that one file goes through all of it, what a run is summed up to.
-Does not know: what hosts do (mixed_host.py), what must be true (checker.py).
-"""
+"""Kill complete brokers on one database, drain it, and check the journal."""
 
 from __future__ import annotations
 
@@ -22,17 +18,15 @@ from tests.reliability.killing import Worker
 from tests.reliability.mixed_host import RULES, journal_of
 from tests.reliability.worker import Job
 
-#: Every so often a host is killed while it opens, not after it has confirmed something.
+#: The fraction of hosts that are killed during startup.
 _EARLY = 0.15
 _OPENING_S = 0.08
-#: The longest a host lives after it has confirmed something.
+#: The maximum lifetime of a host after its first confirmed put.
 _LIFE_S = 0.5
 
 
 @dataclass
 class Outcome:
-    """What a chain of deaths came to."""
-
     deaths: int = 0
     confirmed: int = 0
     started: int = 0
@@ -42,7 +36,7 @@ class Outcome:
 
     @property
     def promises(self) -> set[str]:
-        """Which promises were broken."""
+        """The IDs of the violated guarantees."""
         return {one.promise for one in self.broken}
 
     def told(self, most: int = 5) -> str:
@@ -53,7 +47,7 @@ class Outcome:
 def mixed_chain(
     program: Worker, path: Path, *, deaths: int, seed: str, planted: str = "", **options: object
 ) -> Outcome:
-    """Kill so many mixed hosts of one file, then let one empty the queues. Judges all of it."""
+    """Kill `deaths` hosts, let another one drain the queues, and check the result."""
     rng = random.Random(seed)
     outcome = Outcome()
     for number in range(deaths + 1):
@@ -71,12 +65,12 @@ def mixed_chain(
             status, expected = _kill(program, job, rng), -signal.SIGKILL
             outcome.deaths += 1
         if status != expected:
-            outcome.trouble.append(f"host {job.seed} ended with {status}")
+            outcome.trouble.append(f"host {job.seed} exited with {status}")
     if not journal_of(path).exists():
         outcome.trouble.append(f"no host has written {journal_of(path)}")
         return outcome
     lines = read_journal(journal_of(path))
-    # What the last host did not come to is its own trouble, and no broken promise.
+    # After a harness error, undrained messages are not a violation.
     rules = replace(RULES, drained=False) if outcome.trouble else RULES
     outcome.broken = check(lines, read(path), rules)
     _count(outcome, lines)

@@ -21,16 +21,16 @@ from tests.reliability.invariants_events import Answer, Call, Put, Refusal, body
 from tests.reliability.journal import Journal, Settled, Stale
 from tests.reliability.mixed_handlers import Handlers
 
-#: Messages in a queue above which nobody puts more into it.
+#: Producers pause above this queue length.
 _MANY = 40
-#: Longer than the lease of what is pulled.
+#: Longer than a pull consumer's lease.
 TOO_LONG_S = 0.3
 _SIZES = (0, 40, 200, 200, 5000)
 
 
 @dataclass
 class World:
-    """What all workers of a host share."""
+    """State shared by the threads of one host."""
 
     broker: Broker
     queues: dict[str, Queue[Any]]
@@ -43,7 +43,7 @@ class World:
     pulled: list[tuple[int, str]] = field(default_factory=list)  # seq and id
 
     def call(self, call: Call, act: Callable[[], Answer]) -> None:
-        """Make a call; note it before, and what came of it after."""
+        """Log a call, run it, and log its result."""
         self.journal.note(call)
         try:
             answer = act()
@@ -54,14 +54,11 @@ class World:
 
 
 class Producer:
-    """Puts messages."""
-
     def __init__(self, world: World, seed: str) -> None:
         self._world = world
         self._random = random.Random(seed)
 
     def step(self) -> None:
-        """Put one message, or several."""
         rng = self._random
         name = rng.choice(("plain", "plain", "keyed", "batch", "order", "few", "full", "kept"))
         name = "pulled" if rng.random() < 0.15 else name
@@ -76,12 +73,12 @@ class Producer:
         self.put(queue, [first, *[self._like(first) for _ in rest]])
 
     def _like(self, put: Put) -> Put:
-        """Make another one with the same options: those of put_many are for all its messages."""
+        """Return another message with the same options, as `put_many` requires."""
         size = self._random.choice(_SIZES)
         return msgspec.structs.replace(put, tag=next(self._world.tags), size=size)
 
     def put_of(self, name: str) -> Put:
-        """Make up a message for a queue."""
+        """Generate a random message for a queue."""
         rng = self._random
         size = rng.choice(_SIZES)
         tag = next(self._world.tags)
@@ -100,7 +97,7 @@ class Producer:
         return Put(tag, size, dedup, key, most, priority, delay, ttl)
 
     def put(self, queue: Queue[Any], puts: Sequence[Put]) -> None:
-        """Put messages together that have the same options."""
+        """Put messages with identical options in one call."""
         world = self._world
         planted = world.planted
         call = Call(next(world.ids), "put", queue.name, puts=tuple(puts))
@@ -168,7 +165,7 @@ def _options(put: Put, planted: str = "") -> dict[str, Any]:
 
 
 class Puller:
-    """Takes messages without a handler; some of them it keeps for longer than it may."""
+    """A pull consumer that sometimes overruns its leases."""
 
     def __init__(
         self, world: World, seed: str, naps_s: Sequence[float] = (0.0, 0.0, 0.002, TOO_LONG_S)
@@ -179,12 +176,11 @@ class Puller:
         self._naps_s = naps_s
 
     def step(self) -> None:
-        """Take some messages and settle them."""
         rng = self._random
         world = self._world
         found = self._queue.get_many(rng.choice((1, 1, 3)), timeout=0.02)
         for delivery in found:
-            # At once: when its lease is over another one may come before this is noted.
+            # Log this immediately, before the lease can expire and the message is redelivered.
             world.handlers.start(delivery, until=int(delivery.lease_deadline * 1000))
             world.pulled.append((delivery.seq, delivery.id))
         for delivery in found:
@@ -203,7 +199,7 @@ class Puller:
                 handlers.nap(rng.choice(self._naps_s))
                 handlers.ending(delivery, "failed" if fails else "done")
                 if fails:
-                    raise ValueError("the harness wants this to fail")  # noqa: TRY301
+                    raise ValueError("simulated failure")  # noqa: TRY301
         except StaleLease:
             self._world.journal.note(Stale(counter))
         except ValueError:
@@ -223,14 +219,13 @@ class Puller:
 
 
 class Operator:
-    """Looks, removes, redrives, pauses."""
+    """Makes random administrative calls."""
 
     def __init__(self, world: World, seed: str) -> None:
         self._world = world
         self._random = random.Random(seed)
 
     def step(self) -> None:
-        """Make some call."""
         rng, world = self._random, self._world
         queue = world.queues[rng.choice(list(world.queues))]
         kind = rng.choice(("cancel", "redrive", "redrive", "pause", "by_id", "purge", "look"))
@@ -298,8 +293,3 @@ class Operator:
             return Answer(call.id)
 
         self._world.call(call, act)
-
-
-def from_there(first: int) -> Iterator[int]:
-    """Count from a number on; safe between threads."""
-    return count(first)

@@ -1,8 +1,4 @@
-"""Let the N-th system call of a kind fail, or kill the process, with strace.
-
-Knows: how strace counts, the words of its injection, the paths that count.
-Does not know: what the program does at that moment, what must follow.
-"""
+"""Fault injection with strace."""
 
 from __future__ import annotations
 
@@ -19,12 +15,12 @@ needs_strace = pytest.mark.skipif(
 
 
 def at_call(call: str, effect: str, number: int, paths: Sequence[str] = ()) -> list[str]:
-    """Return the command that runs another one with `effect` at call `number` of each thread.
+    """Return a command prefix that injects `effect` into each thread's n-th system call.
 
-    `effect` is "signal=KILL" or "error=EIO"; only calls that concern one of `paths` count, if
-    any are given.
+    `effect` is, for example, "signal=KILL" or "error=EIO". If `paths` are given, only calls on
+    them are counted.
     """
     only = [word for path in paths for word in ("-P", path)]
     what = ["-e", f"trace={call}", "-e", f"inject={call}:{effect}:when={number}"]
-    # Not --seccomp-bpf, which would be faster: with it strace 6.1 forgets to send the signal.
+    # --seccomp-bpf would be faster, but with it strace 6.1 does not send the signal.
     return ["strace", "-f", "-qq", "-o", os.devnull, *only, *what]

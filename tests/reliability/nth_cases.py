@@ -1,8 +1,4 @@
-"""Every call of an engine with its first, second, third … system call failing.
-
-Knows: how a case is set up, repeated and opened afterwards, what callers may be told.
-Does not know: strace's words, what the child does.
-"""
+"""Run each engine operation with its first, second, third … write or sync failing."""
 
 from __future__ import annotations
 
@@ -42,22 +38,22 @@ CALLS = (
     "open",
 )
 
-#: Faults: the system call and its error.
+#: (system call, error)
 FAULTS = (("pwrite64", "EIO"), ("pwrite64", "ENOSPC"), ("fdatasync", "EIO"), ("fsync", "EIO"))
 
-#: More system calls than any of them makes.
+#: An upper bound on the system calls of one operation.
 _MOST = 160
 
-#: The tag of the first message of a child.
+#: The first tag that a child uses.
 _FIRST = 100_000
 
-#: What must succeed on a full disk.
+#: Operations that must succeed on a full disk.
 _PASS = frozenset(CALLS) - {"put", "put_large", "put_many", "put_drafts", "backup", "open"}
 
 
 @dataclass
 class Outcome:
-    """What became of one call: how often a fault struck it, what went wrong."""
+    """The number of injected faults, how many reached the caller, and the problems found."""
 
     faults: int = 0
     refused: int = 0
@@ -65,7 +61,7 @@ class Outcome:
 
 
 class Cases:
-    """Runs calls under one kind of fault. `stride`: of the numbers from the fifth one on."""
+    """Runs operations with one kind of fault. `stride` applies from the fifth system call on."""
 
     stride = 1
 
@@ -84,9 +80,9 @@ class Cases:
             prepare(Calls(engine, self._history.append))
 
     def every(self, kind: str, **options: object) -> Outcome:
-        """Let the n-th system call of a call fail, for n = 1, 2, 3 … until it gets through.
+        """Fail the n-th system call for increasing n, until the operation completes without it.
 
-        Stops at the first problem. `options` are those of the job.
+        Stops at the first problem. `options` are passed to `Job`.
         """
         outcome = Outcome()
         job = Job(
@@ -110,7 +106,7 @@ class Cases:
         raise AssertionError(f"{kind} makes more than {_MOST} calls of {self._call}")
 
     def _before(self, job: Job) -> int:
-        """Count the calls that a child makes before the one under test."""
+        """Count the system calls that precede the operation under test."""
         if job.kind == "open":
             return 0
         self._renew()
@@ -132,7 +128,7 @@ class Cases:
         one.checker.adopt(read(one.path, check=False))
         events, status = self._program.run(job)
         if status:
-            return Seen(), [f"the child ended with {status}"]
+            return Seen(), [f"the child exited with {status}"]
         seen = self._seen()
         one.feed(events)
         problems = [*self._told(job.kind, seen), *one.check(drain=True)]
@@ -144,28 +140,28 @@ class Cases:
         full = self._error == "ENOSPC"
         told = {"store_full"} if full else {"store_failed"}
         if full and kind in _PASS:
-            told = set()  # the ballast made room
+            told = set()  # deleting the ballast file frees space
         if seen.result and seen.result not in told:
-            yield f"the caller was told {seen.result}"
+            yield f"the caller got {seen.result}"
         if seen.result and not seen.struck:
             yield f"refused with {seen.result} before the fault"
         if kind in {"open", "close"}:
             return
         if (full or kind == "backup" or not seen.struck) and seen.at_last:
-            yield f"puts were refused for ever: {seen.later!r}, {seen.round!r}, {seen.at_last!r}"
+            yield f"puts did not recover: {seen.later!r}, {seen.round!r}, {seen.at_last!r}"
         if not full and kind != "backup" and seen.struck and seen.later != "store_failed":
-            # Nobody knows what the disk holds now (D6).
-            yield f"the store went on: {seen.result!r}, {seen.later!r}"
+            # The state of the disk is unknown after an I/O error, so the store must stop.
+            yield f"the store kept running: {seen.result!r}, {seen.later!r}"
 
     def _backup_problems(self, seen: Seen) -> Iterator[str]:
         target = self._case / BACKUP
         if target.with_name(f"{BACKUP}.part").exists():
-            yield "a part of a backup was left"
+            yield "a partial backup was left"
         if not target.exists():
             if not seen.result:
                 yield "there is no backup"
         elif seen.result and self._call != "fsync":
-            # Only the sync of the folder comes when the copy has its name.
+            # Only the directory sync happens after the rename.
             yield f"a backup that ended with {seen.result!r} exists"
         else:
             copy = read(target)
@@ -183,6 +179,6 @@ def cases(folder: Path, call: str, error: str) -> Iterator[Cases]:
         for name in ("q.db", "q.db-wal", PAD, BACKUP, f"{BACKUP}.part", f"{BACKUP}.part-journal")
     ]
     if call == "fsync":
-        paths.append(str(case))  # the folder, whose new names are synced
+        paths.append(str(case))  # the directory is synced too
     with worker(*at_call(call, f"error={error}", _MOST, paths)) as program:
         yield Cases(program, folder, call, error)

@@ -19,14 +19,14 @@ from tests.reliability.killing import worker
 from tests.reliability.worker import Ended, Job, Started
 
 _TRACED = "write,pwrite64,pwritev,pwritev2,writev,fdatasync,fsync,ftruncate,unlink,unlinkat,rename"
-#: Calls that would change a file in a way that is not modelled.
+#: System calls that modify files in ways that are not modelled.
 _UNKNOWN = frozenset({"pwritev", "pwritev2", "writev", "unlinkat", "rename"})
 
 _decode = msgspec.json.Decoder(Event | Started | Ended).decode
 
 
 class Write(NamedTuple):
-    """Bytes to a file. `begin` and `end` are places in the order of everything."""
+    """A write. `begin` and `end` are line numbers in the trace."""
 
     begin: int
     end: int
@@ -36,8 +36,6 @@ class Write(NamedTuple):
 
 
 class Truncate(NamedTuple):
-    """A file cut or grown to a size."""
-
     begin: int
     end: int
     path: str
@@ -45,15 +43,13 @@ class Truncate(NamedTuple):
 
 
 class Unlink(NamedTuple):
-    """A name taken from its file."""
-
     begin: int
     end: int
     path: str
 
 
 class Sync(NamedTuple):
-    """A file, or a folder with the names in it, made durable."""
+    """A sync of a file or a directory."""
 
     begin: int
     end: int
@@ -61,7 +57,7 @@ class Sync(NamedTuple):
 
 
 class Said(NamedTuple):
-    """An event that the program told its parent."""
+    """A history event that the workload logged."""
 
     begin: int
     end: int
@@ -73,24 +69,23 @@ Step = Write | Truncate | Unlink | Sync | Said
 
 @dataclass(frozen=True)
 class Recording:
-    """Everything in the order of its beginning, and the path of the database."""
+    """All steps in the order in which they began, and the database path."""
 
     steps: list[Step]
     path: str
 
     @property
     def last(self) -> int:
-        """The last place in the order."""
         return max(step.end for step in self.steps)
 
 
 def record(job: Job, trace: Path) -> Recording:
-    """Run a job of the worker under strace to its end; `trace` is for strace's output."""
+    """Run a job under strace, using `trace` as a temporary output file."""
     command = ["strace", "-f", "-qq", "-y", "-xx", "-s", "70000", "-o", str(trace)]
     with worker(*command, "-e", f"trace={_TRACED}", "-e", "signal=none") as program:
         _, status = program.run(job)
     if status:
-        raise AssertionError(f"the recorded program ended with {status}")
+        raise AssertionError(f"the recorded program exited with {status}")
     with trace.open("rb") as lines:
         steps = sorted(_steps(lines), key=lambda step: step.begin)
     trace.unlink()
@@ -104,7 +99,7 @@ _FAILED = re.compile(rb"= -1 [A-Z]+")
 
 
 def _steps(lines: Iterator[bytes]) -> Iterator[Step]:
-    """Read strace's output: a call that others overlap is printed in two halves."""
+    """Parse strace output, joining the two halves of calls that overlap other threads."""
     begun: dict[bytes, tuple[int, bytes, bytes]] = {}
     for number, line in enumerate(lines):
         found = _LINE.match(line.rstrip())
@@ -125,7 +120,7 @@ def _steps(lines: Iterator[bytes]) -> Iterator[Step]:
         if step is not None:
             yield step
     for begin, name, arguments in begun.values():
-        # The program ended inside: what it wrote may be there, nothing more.
+        # The process exited during the call, so the write may or may not have happened.
         if name == b"pwrite64":
             step = _step(begin, begin, "pwrite64", arguments)
             if step is not None:
@@ -155,5 +150,5 @@ def _step(begin: int, end: int, name: str, rest: bytes) -> Step | None:
 
 
 def _bytes(shown: bytes) -> bytes:
-    r"""Return what strace shows as \x61\x62."""
+    r"""Decode strace's \x61\x62 notation."""
     return bytes.fromhex(shown.replace(rb"\x", b"").decode("ascii"))

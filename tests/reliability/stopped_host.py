@@ -1,12 +1,7 @@
-"""A host that is stopped (SIGSTOP) with deliveries in every kind of hand, and goes on later.
+"""A host that the test suspends with SIGSTOP while every kind of consumer holds a lease.
 
-Knows: who holds deliveries, whose leases are renewed, what is done with them after the stop.
-Does not know: when it is stopped, and what must come of it: the parent says "go" and judges.
-
-    python -m tests.reliability.stopped_host DATABASE [unkept]
-
-Prints "ready" once everything is in somebody's hands, and in the end one line of JSON. `unkept` is
-a planted fault: no lease is renewed.
+Arguments: DATABASE [no-renewal]. Prints "ready", waits for a line, and prints its results as JSON.
+`no-renewal` is a planted fault that disables lease renewal.
 """
 
 from __future__ import annotations
@@ -26,16 +21,14 @@ from embedq import Broker, Delivery, Queue, StaleLease
 from embedq.broker.engine import Engine
 
 LEASE_S = 0.3
-#: Messages that are pulled and held without a renewal.
+#: The number of messages held without renewal.
 PULLED = 20
-#: Queues whose messages have a handler at the stop.
+#: Queues whose handlers are running during the suspension.
 HANDLERS = ("thread", "batch", "loop")
 _PATIENCE_S = 20.0
 
 
 class Stopped:
-    """What happens before and after the stop."""
-
     def __init__(self, path: str) -> None:
         self.broker = Broker(path)
         self.started: Counter[str] = Counter()
@@ -48,7 +41,7 @@ class Stopped:
         return self.broker.queue(name, str, lease=LEASE_S)
 
     def consume(self) -> None:
-        """Register handlers that wait for the word."""
+        """Register handlers that block until `go` is set."""
 
         @self.queue("thread").consumer
         def on_thread(_: str, delivery: Delivery[str]) -> None:
@@ -74,7 +67,7 @@ class Stopped:
             self.started[name] += 1
 
     def run(self) -> None:
-        """Take everything into hands, wait for the word, and see what still counts."""
+        """Acquire the leases, wait for the test, then record which leases are still valid."""
         self.consume()
         pulled = self.queue("pulled")
         pulled.put_many([str(number) for number in range(PULLED)])
@@ -107,7 +100,7 @@ class Stopped:
 
     @staticmethod
     def _extends(delivery: Delivery[str]) -> bool:
-        """Whether a lease that is over can still be extended, once everybody knows it is."""
+        """Wait until the lease has expired, and return whether it can still be extended."""
         end = time.monotonic() + _PATIENCE_S
         while delivery.lease.is_held and time.monotonic() < end:
             threading.Event().wait(0.005)
@@ -118,7 +111,7 @@ class Stopped:
         return True
 
     def _pull_again(self, pulled: Queue[str], held: list[Delivery[str]]) -> None:
-        attempts: dict[int, int] = {}  # with which each message came back
+        attempts: dict[int, int] = {}  # seq: attempt of the first redelivery
         open_: dict[int, Delivery[str]] = {}
 
         def pull() -> None:
@@ -141,7 +134,7 @@ class Stopped:
         self.result["same"] = sorted(attempts) == sorted(d.seq for d in held)
         while open_:
             for delivery in list(open_.values()):
-                with suppress(StaleLease):  # on a slow machine it is over again, and comes again
+                with suppress(StaleLease):  # may have expired again on a slow machine
                     delivery.ack()
                     del open_[delivery.seq]
             if open_:
@@ -157,7 +150,7 @@ class Stopped:
         end = time.monotonic() + _PATIENCE_S
         while not condition():
             if time.monotonic() > end:
-                raise AssertionError("it never happened")
+                raise AssertionError("timed out")
             threading.Event().wait(0.005)
 
 

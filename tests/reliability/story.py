@@ -12,13 +12,13 @@ from dataclasses import dataclass, field
 from tests.reliability.invariants_events import Answer, Call, Closed, Opened, Put, Refusal
 from tests.reliability.journal import Buried, Ending, Line, Settled, Stale, Start
 
-#: The origin of a copy that only its own copies tell of.
+#: The origin of a redriven copy that is known only from its own copies.
 UNKNOWN = -1
 
 
 @dataclass(eq=False)
 class Delivered:
-    """A delivery that was started, and the lines that tell of its end."""
+    """A started delivery and the lines about its settlement."""
 
     line: Line
     start: Start
@@ -29,35 +29,32 @@ class Delivered:
 
     @property
     def how(self) -> str:
-        """How it was to end; empty if nobody got that far."""
+        """The intended disposition, or "" if settlement never began."""
         record = None if self.ending is None else self.ending.record
         return record.how if isinstance(record, Ending) else ""
 
     def may_be_over(self, at: int) -> bool:
-        """Whether it may have ended by then: by its handler, or because its time was over."""
+        """Return whether the delivery may have been settled or have expired by `at`."""
         return self.ending is not None or self.lease_over(at)
 
     def lease_over(self, at: int) -> bool:
-        """Whether its lease may have ended by itself by then."""
         return bool(self.start.until) and at >= self.start.until
 
     @property
     def lines(self) -> list[Line]:
-        """The evidence."""
         found = (self.line, self.ending, self.settled, self.stale)
         return [line for line in found if line is not None]
 
 
 @dataclass(eq=False)
 class Track:
-    """A message in a group: its deliveries, and that it died."""
+    """The deliveries and the dead-letter event of a message in one group."""
 
     deliveries: list[Delivered] = field(default_factory=list)
     buried: Line | None = None
 
     @property
     def last(self) -> Delivered | None:
-        """The newest delivery."""
         return self.deliveries[-1] if self.deliveries else None
 
     @property
@@ -69,26 +66,25 @@ class Track:
 
 @dataclass(eq=False)
 class Message:
-    """A message that somebody tried to put. `seqs`: the seqs it was seen with, and of which."""
+    """A message whose put was attempted."""
 
     put: Put
     queue: str
     called: Line
     answered: Line | None = None
     refused: Line | None = None
-    answer: int = 0  # the seq that a put with a known dedup key was answered with
+    answer: int = 0  # the seq returned for a duplicate
     seqs: dict[int, int] = field(default_factory=dict)  # seq: origin, 0 for none
 
     @property
     def lines(self) -> list[Line]:
-        """The evidence."""
         found = (self.called, self.answered, self.refused)
         return [line for line in found if line is not None]
 
 
 @dataclass(eq=False)
 class Made:
-    """A call other than a put: when it was made and answered."""
+    """A call other than a put."""
 
     called: Line
     call: Call
@@ -96,7 +92,7 @@ class Made:
 
 
 class Story:
-    """Takes in lines, one after the other."""
+    """The state of all messages, calls and hosts, built from journal lines."""
 
     def __init__(self) -> None:
         self.messages: dict[int, Message] = {}  # by tag
@@ -108,16 +104,15 @@ class Story:
         self.closed = True
         self.opened: Line | None = None
         self._open: dict[int, Message | Made | list[Message]] = {}  # by id of the call
-        self.living: dict[int, Delivered] = {}  # of this host, by token
+        self.living: dict[int, Delivered] = {}  # the current host's deliveries, by token
         self.slots: dict[str, list[Delivered]] = {}
 
     @property
     def host(self) -> int:
-        """The number of the host that speaks."""
+        """The number of the current host, starting at 1."""
         return len(self.hosts)
 
     def feed(self, line: Line) -> None:
-        """Take in the next line."""
         if self.hosts and not isinstance(line.record, Opened):
             self.hosts[-1][1] = line
         match line.record:
@@ -150,7 +145,7 @@ class Story:
         self.living, self.slots = {}, {}
 
     def _closed(self, line: Line) -> None:
-        """What is still held when a host closes, it gives back."""
+        """Treat the remaining deliveries as released."""
         self.closed = True
         for delivered in self.living.values():
             if delivered.ending is None:
@@ -161,7 +156,7 @@ class Story:
         if call.name == "put":
             made = [Message(put, call.queue, line) for put in call.puts]
             for message in made:
-                # A put is repeated after a crash, under its dedup key.
+                # A put with a dedup key may be repeated after a crash.
                 self.messages.setdefault(message.put.tag, message)
             self._open[call.id] = [self.messages[message.put.tag] for message in made]
         else:
@@ -191,7 +186,7 @@ class Story:
                 message.refused = line
 
     def learn(self, message: Message, seq: int, origin: int = 0) -> None:
-        """A message was seen under a seq."""
+        """Record a seq of a message."""
         message.seqs.setdefault(seq, origin)
         self.tags.setdefault(seq, message.put.tag)
 
@@ -200,7 +195,7 @@ class Story:
         if start.slot:
             before = self.slots.get(start.slot, [])
             if before and before[0].start.run != start.run:
-                # What it had was settled together with, or before, the claim of what it has now.
+                # The previous run was settled no later than this claim.
                 for earlier in before:
                     if earlier.ending and not (earlier.settled or earlier.stale):
                         earlier.settled = line
@@ -211,20 +206,20 @@ class Story:
         message = self.messages.get(start.tag)
         if message is not None:
             if start.origin and start.origin not in self.tags:
-                # A copy may die before its handler starts, by a death or by its age.
+                # A copy can be dead-lettered by a crash or its TTL before it is delivered.
                 self.learn(message, start.origin, UNKNOWN if message.seqs else 0)
             self.learn(message, start.seq, start.origin)
 
     # ------------------------------------------------------------------------- questions
 
     def died(self, delivered: Delivered) -> bool:
-        """Whether its host ended before the delivery did in any way."""
+        """Return whether the host crashed during the delivery."""
         if delivered.ending is not None or (delivered.host == self.host and not self.closed):
             return False
         return not delivered.lease_over(self.hosts[delivered.host - 1][1].at)
 
     def may_be_removed(self, message: Message, seq: int) -> bool:
-        """Whether somebody asked for a message to be removed, in time. `seq` 0: not known."""
+        """Return whether a cancel or purge may have removed a message. `seq` is 0 if unknown."""
         cancelled = {
             each
             for made in self.calls["cancel"]
@@ -240,7 +235,7 @@ class Story:
         )
 
     def purged(self, message: Message) -> Line | None:
-        """Return the answer of a purge that must have removed a message, put before it began."""
+        """Return the result line of a purge that started after the put was confirmed."""
         for made in self.calls["purge"]:
             confirmed = message.answered
             if (
@@ -254,17 +249,17 @@ class Story:
         return None
 
     def is_loose(self, seq: int, group: str) -> bool:
-        """Whether somebody settles a message by its id, whoever holds it."""
+        """Return whether the message was the target of `settle_by_id`."""
         return any(
             seq in made.call.seqs and made.call.group == group for made in self.calls["by_id"]
         )
 
     def serving_ms(self, since: int, until: int) -> int:
-        """Return for how long, between two moments, some host was there."""
+        """Return the total host uptime between two timestamps."""
         return sum(
             max(0, min(until, last.at) - max(since, first.at)) for first, last in self.hosts
         )
 
     def serves_after(self, host: int) -> int | None:
-        """Return when the host after that one began to serve."""
+        """Return the start time of the next host."""
         return self.hosts[host][0].at if host < len(self.hosts) else None

@@ -1,4 +1,7 @@
-"""A random worker is killed every 200 ms under four producers: nothing is lost or done again."""
+"""Workers and hosts are killed repeatedly under load.
+
+EMBEDQ_TEST_LONG=1 plants every host fault. `tools/killloop.py --chaos` runs longer tests.
+"""
 
 from __future__ import annotations
 
@@ -18,23 +21,23 @@ pytestmark = [
 LONG = bool(os.environ.get("EMBEDQ_TEST_LONG"))
 
 
-def test_workers_that_are_killed_all_the_time_lose_nothing(tmp_path: Path) -> None:
+def test_killed_workers_lose_no_messages(tmp_path: Path) -> None:
     found = chaos(tmp_path, 1_200, 12 if LONG else 6)
     assert found.problems == []
     assert found.confirmed == 1_200
     assert found.kills >= 3
 
 
-#: Of what is only thought to be done, any kill shows some; of what is done and not yet told, few.
+#: (messages, kills) by fault. Few kills hit the window between a handler's end and its ack.
 PLANTED = {"forgetful": (1_200, 8), "hasty": (400, 3)}
 
 
 @pytest.mark.parametrize("fault", PLANTED)
-def test_a_planted_fault_is_seen(tmp_path: Path, fault: str) -> None:
+def test_planted_worker_fault_is_detected(tmp_path: Path, fault: str) -> None:
     count, kills = PLANTED[fault]
     for attempt in range(8):
         folder = tmp_path / str(attempt)
         folder.mkdir()
         if chaos(folder, count, kills, str(attempt), fault).problems:
             return
-    pytest.fail(f"the fault {fault} stayed unseen")
+    pytest.fail(f"fault {fault} was not detected")

@@ -24,12 +24,12 @@ pytestmark = [
 ]
 
 LONG = bool(os.environ.get("EMBEDQ_TEST_LONG"))
-PLANTED = sorted(FAULTS) if LONG else ["early"]
-#: How often a fault is looked for that only shows if somebody dies at the right moment.
+HOST_FAULTS = sorted(FAULTS) if LONG else ["early"]
+#: These faults show only if a kill hits a narrow window.
 ATTEMPTS = 6
 
 
-def test_hosts_and_workers_that_are_killed_again_and_again_lose_and_repeat_nothing(
+def test_killed_hosts_and_workers_lose_and_repeat_nothing(
     tmp_path: Path,
 ) -> None:
     pace = Pace(worker_numbers=80, host_numbers=110)
@@ -40,7 +40,7 @@ def test_hosts_and_workers_that_are_killed_again_and_again_lose_and_repeat_nothi
     assert found.kills >= 2
 
 
-def test_marks_of_one_that_ended_without_a_host_are_taken_in_by_the_next(tmp_path: Path) -> None:
+def test_next_host_removes_leftover_progress_tables(tmp_path: Path) -> None:
     path = tmp_path / "app.db"
     with Broker(path) as broker:
         broker.queue("numbers").put(1)
@@ -50,8 +50,8 @@ def test_marks_of_one_that_ended_without_a_host_are_taken_in_by_the_next(tmp_pat
     assert list(marks_left(path)) == []
 
 
-@pytest.mark.parametrize("fault", PLANTED)
-def test_a_planted_fault_of_a_host_is_seen(tmp_path: Path, fault: str) -> None:
+@pytest.mark.parametrize("fault", HOST_FAULTS)
+def test_planted_host_fault_is_detected(tmp_path: Path, fault: str) -> None:
     pace = Pace(worker_numbers=1_000, host_numbers=60, together=1)
     for attempt in range(ATTEMPTS):
         folder = tmp_path / str(attempt)
@@ -61,4 +61,4 @@ def test_a_planted_fault_of_a_host_is_seen(tmp_path: Path, fault: str) -> None:
         )
         if any("started again" in problem for problem in found.problems):
             return
-    pytest.fail(f"the fault {fault} stayed unseen")
+    pytest.fail(f"fault {fault} was not detected")

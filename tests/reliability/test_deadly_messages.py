@@ -1,7 +1,4 @@
-"""Messages that kill their host, in every way and in every kind of consumer (P5).
-
-tests/workers/test_crashes.py has the first of these; here are the ways a broker is used, too.
-"""
+"""Poison messages that crash their host, for each kind of crash and consumer (P5)."""
 
 import os
 import sys
@@ -21,12 +18,11 @@ from tests.reliability.killing import ROOT
 pytestmark = pytest.mark.reliability
 
 NEIGHBOURS = [f"n{number}" for number in range(8)]
-#: A host that has been started so often will never end by itself.
 _PATIENCE = 8
 
 
 class World:
-    """A file, the program that is started on it until it ends by itself, and what it noted."""
+    """A database, the crashing host that runs on it, and its log."""
 
     def __init__(self, folder: Path, *bodies: str, groups: tuple[str, ...] = ("default",)) -> None:
         self.path = folder / "q.db"
@@ -42,10 +38,10 @@ class World:
         broker.stop()
 
     def run(self, kind: str, how: str = "SIGKILL", *more: str) -> "World":
-        """Start the program until it ends by itself."""
+        """Restart the host until it exits normally."""
         command = [sys.executable, "-m", "tests.reliability.deadly_host"]
         while not self.codes or self.codes[-1] != 0:
-            assert len(self.codes) < _PATIENCE, f"it never ended by itself: {self.codes}"
+            assert len(self.codes) < _PATIENCE, f"the host keeps crashing: {self.codes}"
             ended = processes.run(
                 [*command, str(self.path), str(self.log), kind, how, *more],
                 env={**os.environ, "PYTHONPATH": ROOT},
@@ -75,7 +71,7 @@ class World:
 
 
 def check_one_killer(world: World, how: str) -> None:
-    """As many starts as there may be crashes, then a letter; neighbours are done."""
+    """Assert that only the poison message is dead-lettered, after MAX_CRASHES attempts."""
     assert world.codes == [*[HOWS[how][1]] * MAX_CRASHES, 0]
     assert world.count("start")["k"] == MAX_CRASHES
     letter = world.dead()["k"]
@@ -84,30 +80,29 @@ def check_one_killer(world: World, how: str) -> None:
     assert list(world.dead()) == ["k"]
     starts, done = world.count("start"), world.count("done")
     assert set(done) == set(NEIGHBOURS)
-    # Each was taken along once at most: afterwards suspects run one at a time.
+    # Other messages are interrupted at most once, because crash suspects run one at a time.
     assert max(starts[name] for name in NEIGHBOURS) <= 2
 
 
-#: What test_crashes has not: each way with another kind of consumer.
-WAYS = [
-    *[("pull", "SIGKILL"), ("pull", "exit"), ("async", "SIGSEGV"), ("async", "exit")],
-    *[("batch", "SIGSEGV"), ("batch", "abort"), ("thread", "SIGSEGV")],
-]
+#: Each kind of consumer and of crash once; more combinations with EMBEDQ_TEST_LONG=1.
+WAYS = [("pull", "SIGKILL"), ("async", "exit"), ("batch", "abort"), ("thread", "SIGSEGV")]
+if os.environ.get("EMBEDQ_TEST_LONG"):
+    WAYS += [("pull", "exit"), ("async", "SIGSEGV"), ("batch", "SIGSEGV")]
 
 
 @pytest.mark.parametrize(("kind", "how"), WAYS)
-def test_a_killer_starts_as_often_as_it_may_and_no_neighbour_dies(tmp_path, kind, how):
+def test_only_the_poison_message_is_dead_lettered(tmp_path, kind, how):
     world = World(tmp_path, *NEIGHBOURS[:3], "k", *NEIGHBOURS[3:])
     check_one_killer(world.run(kind, how), how)
 
 
-def test_a_start_that_is_not_counted_is_noticed(tmp_path):
+def test_uncounted_crash_is_detected(tmp_path):
     world = World(tmp_path, "k", *NEIGHBOURS)
-    with pytest.raises(AssertionError, match="never ended"):
+    with pytest.raises(AssertionError, match="keeps crashing"):
         check_one_killer(world.run("thread", "SIGKILL", "uncounted"), "SIGKILL")
 
 
-def test_the_followers_of_a_killer_come_after_it_is_dead(tmp_path):
+def test_ordering_key_waits_until_the_poison_message_is_dead(tmp_path):
     world = World(tmp_path, "k:a", "n0:b", "n1:a", "n2:a", "n3:b")
     world.run("thread")
     assert list(world.dead()) == ["k:a"]
@@ -119,7 +114,7 @@ def test_the_followers_of_a_killer_come_after_it_is_dead(tmp_path):
     assert set(world.count("done")) == {"n0:b", "n1:a", "n2:a", "n3:b"}
 
 
-def test_a_message_that_kills_one_group_is_done_in_the_other(tmp_path):
+def test_poison_message_of_one_group_succeeds_in_another(tmp_path):
     world = World(tmp_path, "n0", "k", "n1", groups=("deadly", "tame"))
     world.run("groups")
     assert world.count("start", "deadly")["k"] == MAX_CRASHES
@@ -129,14 +124,14 @@ def test_a_message_that_kills_one_group_is_done_in_the_other(tmp_path):
 
 
 @pytest.mark.parametrize("kind", ["thread", "pull"])
-def test_who_dies_after_its_ack_was_confirmed_has_started_once(tmp_path, kind):
+def test_crash_after_a_confirmed_ack_causes_no_redelivery(tmp_path, kind):
     world = World(tmp_path, "ack", "n0").run(kind)
     assert world.codes == [-9, 0]
     assert world.count("start")["ack"] == 1
     assert world.dead() == {}
 
 
-def test_a_death_after_a_confirmed_nack_is_a_failure_and_no_crash(tmp_path):
+def test_crash_after_a_confirmed_nack_counts_as_a_failure(tmp_path):
     world = World(tmp_path, "nack", "n0").run("pull")
     assert world.codes == [*[-9] * MOST, 0]
     assert world.count("start")["nack"] == MOST
@@ -145,21 +140,21 @@ def test_a_death_after_a_confirmed_nack_is_a_failure_and_no_crash(tmp_path):
     }
 
 
-def test_an_attempt_that_another_thread_began_before_the_death_is_a_crash(tmp_path):
+def test_retry_claimed_by_another_thread_before_the_crash_counts_as_a_crash(tmp_path):
     world = World(tmp_path, "nack", "n0").run("thread")
     assert set(world.codes[:-1]) == {-9}
     assert MOST // 2 <= len(world.codes) - 1 <= MOST
-    # It may be counted and die before its handler is there to note its start.
+    # An attempt can be counted before its handler logs the start.
     assert MOST // 2 <= world.count("start")["nack"] <= MOST
     assert list(world.dead()) == ["nack"]
     letter = world.dead()["nack"]
-    # Whether another thread is quick enough is chance; on one core it may be, every time.
-    begun = sum(attempt.outcome is not Outcome.FAILED for attempt in letter.attempts)
-    assert letter.reason == ("crashed" if begun == MAX_CRASHES else "max_attempts")
+    # Thread timing decides whether the last attempt failed or crashed.
+    last_crashed = letter.attempts[-1].outcome is Outcome.CRASHED
+    assert letter.reason == ("crashed" if last_crashed else "max_attempts")
 
 
 @pytest.mark.parametrize("kind", ["thread", "async", "batch", "pull"])
-def test_what_kills_only_once_is_done_at_its_second_attempt(tmp_path, kind):
+def test_message_that_crashes_once_succeeds_on_the_second_attempt(tmp_path, kind):
     world = World(tmp_path, "n0", "once", "n1").run(kind)
     assert world.codes == [-9, 0]
     assert world.count("start")["once"] == 2

@@ -1,4 +1,4 @@
-"""A handler in C that keeps the GIL for several leases has its message once: libzmq answers."""
+"""A client keeps its lease while a handler holds the GIL, because libzmq sends heartbeats."""
 
 from __future__ import annotations
 
@@ -20,7 +20,6 @@ ROOT = Path(__file__).resolve().parents[2]
 
 @contextmanager
 def program(path: Path, *what: str) -> Iterator[subprocess.Popen[str]]:
-    """Run one of the two processes until the block ends."""
     process = subprocess.Popen(
         [sys.executable, "-m", "tests.reliability.gil_client", str(path), *what],
         stdin=subprocess.PIPE,
@@ -31,7 +30,7 @@ def program(path: Path, *what: str) -> Iterator[subprocess.Popen[str]]:
     try:
         yield process
         assert process.stdin is not None
-        process.stdin.write("that is all\n")
+        process.stdin.write("exit\n")
         process.stdin.flush()
         assert process.wait(60) == 0
     finally:
@@ -40,7 +39,7 @@ def program(path: Path, *what: str) -> Iterator[subprocess.Popen[str]]:
 
 
 def starts_of(path: Path, *planted: str) -> list[str]:
-    """Return what the client's handler says when it gets one that keeps the GIL, and another."""
+    """Return the handler starts for a message that holds the GIL and the one after it."""
     with program(path, "host", *planted) as host:
         assert line_of(host) == "serving\n"
         with Broker(path, role="client") as broker:
@@ -52,11 +51,11 @@ def starts_of(path: Path, *planted: str) -> list[str]:
     return said
 
 
-def test_a_client_that_keeps_the_gil_for_longer_than_its_lease_has_its_message_once(
+def test_client_that_holds_the_gil_keeps_its_lease(
     tmp_path: Path,
 ) -> None:
     assert starts_of(tmp_path / "q.db") == ["start gil 1", "start last 1"]
 
 
-def test_leases_that_the_host_does_not_renew_would_be_noticed(tmp_path: Path) -> None:
+def test_missing_renewal_of_client_leases_is_detected(tmp_path: Path) -> None:
     assert "start gil 2" in starts_of(tmp_path / "q.db", "unkept")

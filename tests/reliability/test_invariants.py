@@ -1,4 +1,4 @@
-"""The checker itself: each promise that a history or a file breaks is noticed."""
+"""The history checker detects each kind of violation."""
 
 import pytest
 
@@ -28,7 +28,7 @@ GROUP = "g"
 
 
 class Story:
-    """A history told in short calls, and the file that should follow from it."""
+    """Builds a call history together with the matching snapshot."""
 
     def __init__(self):
         self.checker = Checker()
@@ -97,7 +97,7 @@ def story():
     return Story()
 
 
-def test_an_ordinary_history_is_fine(story):
+def test_valid_history_passes(story):
     story.put(1, 2, 3)
     story.claim(1)
     story.ack(1)
@@ -132,7 +132,7 @@ def test_a_put_that_was_refused_but_stored(story):
     assert story.problems == ["message 1 was refused, but is there"]
 
 
-def test_half_of_a_put(story):
+def test_partial_put(story):
     story.put(1, 2, answer=False)
     story.feed(Died())
     assert story.problems == []
@@ -142,7 +142,7 @@ def test_half_of_a_put(story):
     assert story.problems == []
 
 
-def test_half_of_an_ack(story):
+def test_partial_ack(story):
     story.put(1, 2)
     story.claim(1)
     story.claim(2)
@@ -168,7 +168,7 @@ def test_an_acked_message_that_is_delivered_again(story):
     assert any("was acked, but delivered" in problem for problem in story.problems)
 
 
-def test_a_message_that_is_delivered_before_its_ack_is_answered(story):
+def test_redelivery_before_the_ack_returns(story):
     story.put(1)
     story.claim(1)
     number = story.call("ack", [1])
@@ -184,7 +184,7 @@ def test_two_leases_at_once(story):
     assert any("was leased to somebody else" in problem for problem in story.problems)
 
 
-def test_a_lease_that_ended_by_itself_is_no_second_lease(story):
+def test_redelivery_after_expiry_is_valid(story):
     story.put(1)
     story.claim(1)
     story.feed(Elapsed())
@@ -200,7 +200,7 @@ def test_two_settlements_of_one_delivery(story):
     assert any("had ended before a fail was confirmed" in problem for problem in story.problems)
 
 
-def test_a_token_that_does_not_rise(story):
+def test_token_that_does_not_increase(story):
     story.put(1)
     story.claim(1, counter=5)
     story.settle("fail", 1)
@@ -217,7 +217,7 @@ def test_an_attempt_that_is_not_counted_or_counted_twice(story, attempt):
     assert any("was to be attempt 2" in problem for problem in story.problems)
 
 
-def test_an_attempt_too_many(story):
+def test_exceeded_attempt_limit(story):
     story.put(1, max_attempts=1)
     story.claim(1)
     story.settle("fail", 1)
@@ -225,7 +225,7 @@ def test_an_attempt_too_many(story):
     assert any("of at most 1 was delivered" in problem for problem in story.problems)
 
 
-def test_an_attempt_that_the_file_has_forgotten(story):
+def test_attempt_missing_from_the_database(story):
     story.put(1)
     story.claim(1)
     story.held.deliveries.clear()
@@ -247,7 +247,7 @@ def test_a_message_that_is_dead_for_no_reason(story):
     assert "is dead, but must be waiting" in story.problems[0]
 
 
-def test_a_message_in_two_places(story):
+def test_message_that_is_both_waiting_and_dead(story):
     story.put(1)
     story.claim(1)
     story.settle("reject", 1)
@@ -256,7 +256,7 @@ def test_a_message_in_two_places(story):
     assert "is in two places: ['dead', 'waiting']" in story.problems[0]
 
 
-def test_another_body(story):
+def test_changed_body(story):
     story.put(1)
     story.claim(1, data=b"1:other")
     story.held.messages[1] = ("q", b"1:changed")
@@ -264,14 +264,14 @@ def test_another_body(story):
     assert any("has another body" in problem for problem in story.problems)
 
 
-def test_messages_that_nobody_put(story):
+def test_messages_that_were_never_put(story):
     story.keep(7)
     assert story.problems == ["nobody put message 7"]
     story.claim(8)
     assert any("that nobody put" in problem for problem in story.problems)
 
 
-def test_a_seq_that_is_given_twice(story):
+def test_reused_seq(story):
     story.put(1)
     number = story.put(2, answer=False)
     story.feed(Answer(number, (1,)))
@@ -284,7 +284,7 @@ def test_a_dedup_key_that_is_stored_twice(story):
     assert "have the same dedup key" in story.problems[0]
 
 
-def test_a_duplicate_that_is_answered_with_another_seq(story):
+def test_duplicate_with_the_wrong_seq(story):
     story.put(1, 9)
     story.put(3, dedup="k")
     number = story.put(4, answer=False, dedup="k")
@@ -307,7 +307,7 @@ def test_a_cancelled_message_that_is_delivered(story):
     assert any("was cancelled, but delivered" in problem for problem in story.problems)
 
 
-def test_an_epoch_that_does_not_rise(story):
+def test_epoch_that_does_not_increase(story):
     story.feed(Died(), Opened(1))
     assert story.problems == ["epoch 1 follows epoch 1"]
 
@@ -328,14 +328,14 @@ def test_crashes_are_counted_from_host_to_host(story):
     assert story.problems == []
 
 
-def test_a_host_that_closes_counts_no_attempts(story):
+def test_clean_close_must_not_count_attempts(story):
     story.put(1)
     story.claim(1)
     story.feed(Closed())
     assert "has 1 attempts, not 0 to 0" in story.problems[0]
 
 
-def test_what_is_not_durable_may_be_lost_but_not_in_half(story):
+def test_non_durable_calls_may_be_lost_only_atomically(story):
     story.put(1)
     story.checker.undurable = True
     number = story.put(2, 3, answer=False)
@@ -351,7 +351,7 @@ def test_what_is_not_durable_may_be_lost_but_not_in_half(story):
     assert story.problems == []
 
 
-def test_events_survive_being_written():
+def test_events_round_trip():
     put = Put(5, 20, "dedup", None, 3)
     for event in (
         Opened(3),
@@ -369,7 +369,7 @@ def test_a_line_too_long_for_one_write_is_refused():
         line_of(Call(1, "put", "q", puts=tuple(Put(10_000 + n, 1) for n in range(400))))
 
 
-def test_bodies_tell_their_tags():
+def test_tag_is_recovered_from_the_body():
     assert tag_of(body(17, 0)) == 17
     assert len(body(17, 100)) == 103
     assert tag_of(b"no tag") == -1

@@ -1,4 +1,4 @@
-"""Kill -9 at random moments: nothing confirmed is lost, nothing acked comes back (P1 to P5)."""
+"""SIGKILL at random times and at specific system calls (P1 to P5)."""
 
 import os
 import sys
@@ -11,11 +11,10 @@ from tests.reliability.worker import Job
 
 pytestmark = pytest.mark.reliability
 
-#: Three chains a mode, so that they run beside each other; 39 deaths in each mode. With
-#: EMBEDQ_TEST_LONG=1 eight, and 104.
+#: Databases per durability mode, and kills per database.
 CHAINS, DEATHS = 8 if os.environ.get("EMBEDQ_TEST_LONG") else 3, 13
 
-#: Runs the worker program in a process that has no turn between a fork and the end of its child.
+#: Runs the fork server so that it is not scheduled until each child has exited.
 LATE = """
 import os
 fork = os.fork
@@ -32,7 +31,7 @@ main()
 
 @pytest.mark.parametrize("number", range(CHAINS))
 @pytest.mark.parametrize("durability", ["full", "normal"])
-def test_a_killed_host_loses_nothing_and_repeats_nothing(tmp_path, durability, number):
+def test_killed_host_loses_and_repeats_nothing(tmp_path, durability, number):
     with worker() as program:
         report = chain(
             *(program, tmp_path / "q.db"),
@@ -46,7 +45,7 @@ def test_a_killed_host_loses_nothing_and_repeats_nothing(tmp_path, durability, n
     assert report.settled > 0
 
 
-def test_a_put_that_is_confirmed_before_its_commit_is_noticed(tmp_path):
+def test_put_confirmed_before_its_commit_is_detected(tmp_path):
     with worker() as program:
         for number in range(20):
             report: Report = chain(
@@ -57,10 +56,10 @@ def test_a_put_that_is_confirmed_before_its_commit_is_noticed(tmp_path):
             )
             if any("is lost: its put was confirmed" in problem for problem in report.problems):
                 return
-    raise AssertionError("20 chains confirmed early, and nothing was missed")
+    raise AssertionError("the fault was not detected in 20 runs")
 
 
-def test_a_host_that_closes_gives_back_what_was_leased(tmp_path):
+def test_clean_close_releases_leases(tmp_path):
     one = Chain(tmp_path / "q.db")
     with worker() as program:
         for number in range(3):
@@ -79,7 +78,7 @@ def test_a_host_that_closes_gives_back_what_was_leased(tmp_path):
             assert one.check(drain=number == 2) == []
 
 
-def test_what_a_host_says_is_heard_though_its_parent_has_no_turn(tmp_path):
+def test_events_are_complete_when_the_fork_server_is_scheduled_late(tmp_path):
     with worker(sys.executable, "-c", LATE) as program:
         events, status = program.run(Job(path=str(tmp_path / "q.db"), kind="script"))
     assert status == 0

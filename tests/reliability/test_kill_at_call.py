@@ -12,10 +12,10 @@ from tests.reliability.worker import Job
 
 pytestmark = [pytest.mark.reliability, needs_strace]
 
-#: With EMBEDQ_TEST_LONG=1 each call of a kind is the last one once, else every sixth or so.
+#: EMBEDQ_TEST_LONG=1 kills at every system call instead of a sample.
 LONG = bool(os.environ.get("EMBEDQ_TEST_LONG"))
 
-#: More calls of one kind than the script makes.
+#: An upper bound on the script's system calls of one kind.
 MOST = 400
 
 
@@ -52,27 +52,27 @@ def deaths_at_every_call(parent, call, **options):
 
 
 @pytest.mark.parametrize("start", [1, 2, 3] if LONG else [1])
-def test_a_kill_at_any_write_loses_nothing(folder, start):
-    stride = 3 if LONG else 7  # no divisor of what a commit writes: all of its pages have a turn
+def test_kill_at_any_write_loses_nothing(folder, start):
+    stride = 3 if LONG else 7  # coprime with the writes per commit, to hit each of them
     assert deaths_at_every_call(folder, "pwrite64", start=start, stride=stride) > 150 // stride
 
 
 @pytest.mark.parametrize("start", [1, 2] if LONG else [2])
-def test_a_kill_at_the_writing_thread_loses_nothing(folder, start):
+def test_kill_in_the_writer_thread_loses_nothing(folder, start):
     stride = 5 if LONG else 9
     deaths = deaths_at_every_call(folder, "pwrite64", start=start, stride=stride, crowd=True)
     assert deaths > 100 // stride
 
 
 @pytest.mark.parametrize("crowd", [False, True])
-def test_a_kill_at_any_sync_loses_nothing(folder, crowd):
-    # Those of the writing thread are the same ones, made by another thread: the others' turn.
+def test_kill_at_any_sync_loses_nothing(folder, crowd):
+    # Both variants make the same syncs, so each covers half of them.
     stride, start = (1, 1) if LONG else (2, 1 + crowd)
     deaths = deaths_at_every_call(folder, "fdatasync", crowd=crowd, stride=stride, start=start)
     assert deaths > 15 // stride - 1
 
 
-def test_a_kill_at_any_write_loses_nothing_without_syncs(folder):
+def test_kill_at_any_write_loses_nothing_with_normal_durability(folder):
     stride = 6 if LONG else 12
     deaths = deaths_at_every_call(folder, "pwrite64", stride=stride, durability="normal")
     assert deaths > 120 // stride

@@ -1,4 +1,4 @@
-"""Kill -9 under everything a broker does: P1 to P10 hold, and each planted fault is seen."""
+"""P1 to P10 hold when a complete broker is killed, and each planted fault is detected."""
 
 import os
 import shutil
@@ -11,11 +11,10 @@ from tests.reliability.mixed_kills import mixed_chain
 
 pytestmark = pytest.mark.reliability
 
-#: Two parts of four seeds, so that they run beside each other: 8 files, 32 deaths. With
-#: EMBEDQ_TEST_LONG=1 thirteen: 52 files, 208 deaths.
+#: Test cases, databases per case, and kills per database.
 PARTS, SEEDS, DEATHS = 13 if os.environ.get("EMBEDQ_TEST_LONG") else 2, 4, 4
 
-#: What is planted, and one of these promises must be seen to be broken.
+#: For each fault, the guarantees of which at least one must be reported as violated.
 FAULTS = {
     "early ack": {"P3"},
     "early put": {"P1"},
@@ -28,12 +27,12 @@ FAULTS = {
     "halves": {"P7"},
     "blind": {"P3", "P6"},
 }
-#: So many seeds are tried before a fault counts as overlooked.
+#: The number of seeds to try for each fault.
 TRIES = 12
 
 
 @pytest.mark.parametrize("part", range(PARTS))
-def test_promises_hold_while_hosts_with_everything_are_killed(tmp_path, part):
+def test_guarantees_hold_when_brokers_are_killed(tmp_path, part):
     with worker() as program, memory_folder(tmp_path) as folder:
         started = 0
         for number in range(SEEDS):
@@ -46,16 +45,16 @@ def test_promises_hold_while_hosts_with_everything_are_killed(tmp_path, part):
             assert not outcome.trouble + outcome.broken, f"seed {seed}\n{outcome.told()}"
             assert outcome.deaths == DEATHS
             started += outcome.started
-    assert started > 100  # they did something
+    assert started > 100
 
 
 @pytest.mark.parametrize("planted", FAULTS)
-def test_a_planted_fault_is_seen(tmp_path, planted):
+def test_planted_broker_fault_is_detected(tmp_path, planted):
     with worker() as program, memory_folder(tmp_path) as folder:
         for number in range(TRIES):
             if _is_seen(program, folder, planted, number):
                 return
-    raise AssertionError(f"{TRIES} chains with {planted!r}, and nothing was seen")
+    raise AssertionError(f"{planted!r} was not detected in {TRIES} runs")
 
 
 def _is_seen(program: Worker, folder, planted: str, number: int) -> bool:

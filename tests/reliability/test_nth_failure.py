@@ -1,4 +1,4 @@
-"""The n-th failing write or sync of every call: all or nothing, a named error, usable after."""
+"""A failing write or sync leaves each operation atomic and the database usable."""
 
 import os
 
@@ -8,7 +8,7 @@ from tests.reliability.killing import memory_folder
 from tests.reliability.nth import needs_strace
 from tests.reliability.nth_cases import CALLS, FAULTS, cases
 
-#: The first four calls, then each eighth one; all of them with EMBEDQ_TEST_LONG=1.
+#: Test the first system calls and a sample of the rest; all of them with EMBEDQ_TEST_LONG=1.
 STRIDE = 1 if os.environ.get("EMBEDQ_TEST_LONG") else 8
 
 pytestmark = [pytest.mark.reliability, needs_strace]
@@ -22,7 +22,7 @@ def folder(tmp_path):
 
 @pytest.mark.parametrize(("call", "error"), FAULTS)
 @pytest.mark.parametrize("half", [0, 1])
-def test_a_failing_call_changes_all_or_nothing(folder, call, error, half):
+def test_operation_is_atomic_when_a_system_call_fails(folder, call, error, half):
     with cases(folder, call, error) as every:
         every.stride = STRIDE
         for kind in CALLS[half::2]:
@@ -33,7 +33,7 @@ def test_a_failing_call_changes_all_or_nothing(folder, call, error, half):
 
 
 @pytest.mark.parametrize(("call", "error"), FAULTS[:3])
-def test_a_failing_call_changes_all_or_nothing_when_others_wait(folder, call, error):
+def test_operation_is_atomic_in_the_writer_thread(folder, call, error):
     with cases(folder, call, error) as every:
         every.stride = STRIDE
         for kind in ("put", "put_many", "put_drafts", "claim", "ack", "fail", "pair_reject"):
@@ -42,7 +42,7 @@ def test_a_failing_call_changes_all_or_nothing_when_others_wait(folder, call, er
             assert outcome.faults, kind
 
 
-def test_a_failing_call_changes_all_or_nothing_without_syncs(folder):
+def test_operation_is_atomic_with_normal_durability(folder):
     with cases(folder, "pwrite64", "EIO") as every:
         every.stride = STRIDE
         for kind in ("put", "ack", "checkpoint"):
@@ -51,13 +51,13 @@ def test_a_failing_call_changes_all_or_nothing_without_syncs(folder):
             assert outcome.faults, kind
 
 
-def test_a_store_that_goes_on_after_a_failed_sync_is_noticed(folder):
+def test_store_that_continues_after_a_failed_sync_is_detected(folder):
     with cases(folder, "fdatasync", "EIO") as every:
         outcome = every.every("put", planted="go-on")
-    assert any("the store went on" in problem for problem in outcome.problems)
+    assert any("kept running" in problem for problem in outcome.problems)
 
 
-def test_an_ack_that_fails_on_a_full_disk_is_noticed(folder):
+def test_ack_that_fails_on_a_full_disk_is_detected(folder):
     with cases(folder, "pwrite64", "ENOSPC") as every:
         outcome = every.every("ack", planted="no-ballast")
-    assert any("was told store_full" in problem for problem in outcome.problems)
+    assert any("store_full" in problem for problem in outcome.problems)

@@ -1,4 +1,4 @@
-"""The power fails: what a sync has confirmed is there whatever the disk did with the rest."""
+"""Confirmed operations survive a simulated power loss."""
 
 import os
 import random
@@ -14,7 +14,7 @@ from tests.reliability.worker import Job
 
 pytestmark = pytest.mark.reliability
 
-#: Programs to record. Small bounds make for many checkpoints, and a log that is begun again.
+#: Workloads to record. `small` causes frequent checkpoints and WAL restarts.
 PROGRAMS: dict[str, dict[str, object]] = {
     "script": {"kind": "script"},
     "small": {"kind": "mix", "threads": 3, "steps": 150, "small": True},
@@ -23,7 +23,7 @@ PROGRAMS: dict[str, dict[str, object]] = {
     "crowd": {"kind": "mix", "threads": 4, "steps": 150, "small": True, "crowd": True},
     "busy": {"kind": "mix", "threads": 8, "steps": 200, "small": True},
 }
-#: 720 in all, with EMBEDQ_TEST_LONG=1 2,100.
+#: Images per workload.
 IMAGES = 350 if os.environ.get("EMBEDQ_TEST_LONG") else 120
 
 
@@ -42,7 +42,7 @@ def recorded(tmp_path, name, **options):
 
 @needs_strace
 @pytest.mark.parametrize("name", PROGRAMS)
-def test_a_power_loss_takes_nothing_that_was_confirmed(tmp_path, folder, name):
+def test_power_loss_keeps_all_confirmed_operations(tmp_path, folder, name):
     recording = recorded(tmp_path, name)
     report = check(recording, IMAGES, folder, seed=name)
     assert report.problems == []
@@ -52,10 +52,8 @@ def test_a_power_loss_takes_nothing_that_was_confirmed(tmp_path, folder, name):
 
 @needs_strace
 @pytest.mark.parametrize("name", ["small", "large"])
-def test_without_syncs_a_power_loss_takes_the_end_since_the_last_checkpoint(
-    tmp_path, folder, name
-):
-    # Rarely the machine pauses so that checkpoints leave hardly an end that can be lost.
+def test_normal_durability_loses_only_operations_since_the_last_checkpoint(tmp_path, folder, name):
+    # Occasionally checkpoints are so frequent that a recording has nothing to lose.
     for number in range(3):
         recording = recorded(tmp_path / str(number), name, durability="normal")
         report = check(recording, IMAGES // 2, folder, seed=name, window=True)
@@ -64,11 +62,11 @@ def test_without_syncs_a_power_loss_takes_the_end_since_the_last_checkpoint(
         assert not strict.unreadable
         if strict.bad:
             return
-    raise AssertionError("the window has hidden nothing, so it has shown nothing")
+    raise AssertionError("no image lost anything, so the test did not exercise the loss window")
 
 
 @needs_strace
-def test_a_store_that_never_syncs_is_noticed(tmp_path, folder):
+def test_store_that_never_syncs_is_detected(tmp_path, folder):
     recording = recorded(tmp_path, "small", planted="sync-off")
     report = check(recording, 60, folder, seed="off")
     assert report.bad > 20
@@ -87,13 +85,13 @@ def images_of(disk, number=200):
     return [disk.image(rng) for _ in range(number)]
 
 
-def test_what_was_synced_is_in_every_image():
+def test_synced_write_is_in_every_image():
     disk = disk_of(Write(1, 1, "/d/q.db", 0, b"a" * 1024), Sync(2, 2, "/d/q.db"))
     disk.advance(2)
     assert {image["/d/q.db"] for image in images_of(disk)} == {b"a" * 1024}
 
 
-def test_what_was_not_synced_may_be_there_in_whole_in_part_or_not_at_all():
+def test_unsynced_write_may_be_complete_torn_or_missing():
     disk = disk_of(Write(1, 1, "/d/q.db", 0, b"a" * 1024))
     disk.advance(1)
     found = {image["/d/q.db"] for image in images_of(disk)}
@@ -111,7 +109,7 @@ def test_a_later_write_may_be_kept_without_an_earlier_one():
     assert found == {(b"", b""), (b"a", b""), (b"", b"b"), (b"a", b"b")}
 
 
-def test_a_sync_that_is_not_over_promises_nothing():
+def test_unfinished_sync_guarantees_nothing():
     disk = disk_of(Write(1, 1, "/d/q.db", 0, b"a"), Sync(2, 9, "/d/q.db"))
     disk.advance(8)
     assert b"" in {image["/d/q.db"] for image in images_of(disk)}
@@ -125,7 +123,7 @@ def test_a_write_during_a_sync_is_not_covered_by_it():
     assert b"" in {image["/d/q.db"] for image in images_of(disk)}
 
 
-def test_a_removed_file_may_be_back_until_its_folder_is_synced():
+def test_unlink_is_durable_only_after_a_directory_sync():
     disk = disk_of(
         Write(1, 1, "/d/q.db-wal", 0, b"a"),
         Sync(2, 2, "/d/q.db-wal"),
@@ -138,7 +136,7 @@ def test_a_removed_file_may_be_back_until_its_folder_is_synced():
     assert {image.get("/d/q.db-wal") for image in images_of(disk)} == {None}
 
 
-def test_a_file_may_be_longer_than_it_was_cut_to():
+def test_unsynced_truncate_may_be_lost():
     disk = disk_of(
         Write(1, 1, "/d/q.db", 0, b"abc"), Sync(2, 2, "/d/q.db"), Truncate(3, 3, "/d/q.db", 1)
     )
@@ -146,7 +144,7 @@ def test_a_file_may_be_longer_than_it_was_cut_to():
     assert {image["/d/q.db"] for image in images_of(disk)} == {b"abc", b"a"}
 
 
-def test_events_are_no_part_of_the_disk():
+def test_events_do_not_affect_the_disk():
     disk = disk_of(Said(1, 1, Opened(1)))
     disk.advance(1)
     assert disk.image(random.Random(1)) == {}

@@ -1,7 +1,4 @@
-"""The sidecar is killed under load, again and again: nothing is lost, doubled, or done twice.
-
-The planted fault is in the sidecar's process alone: the last commits are gone at its next start.
-"""
+"""Killing the sidecar under load loses, duplicates and repeats nothing."""
 
 from __future__ import annotations
 
@@ -25,7 +22,7 @@ pytestmark = pytest.mark.reliability
 THREADS = 6
 KILLS = 8 if os.environ.get("EMBEDQ_TEST_LONG") else 2
 
-#: Runs in every interpreter that finds it, and does something in a sidecar only.
+#: A sitecustomize module that discards the last commits whenever a sidecar starts.
 FAULT = """
 import os, sys
 
@@ -36,10 +33,9 @@ if "embedq.app.sidecar" in sys.orig_argv and os.path.exists(log):
 
 
 class Load:
-    """Threads that put numbers, and one that takes and acks; all of them note what is confirmed.
+    """Producer threads and one consumer thread.
 
-    `put`: numbers whose put has returned. `acked`: numbers whose ack has. `again`: numbers that
-    were delivered after that.
+    `put` and `acked` are the confirmed numbers. `again` are those delivered after their ack.
     """
 
     def __init__(self, broker: Broker) -> None:
@@ -64,7 +60,7 @@ class Load:
             try:
                 self.orders.put(body)
             except NoHost:
-                continue  # the next host took longer to start than calls wait: unknown (P10)
+                continue  # the outcome is unknown (P10)
             self.put[number].append(body)
 
     def _takes(self) -> None:
@@ -74,22 +70,21 @@ class Load:
                     if delivery.body in self.acked:
                         self.again.append(delivery.body)
                 self.acked.add(delivery.body)
-            except (Empty, NoHost, HostGone, StaleLease):  # unknown what it did
+            except (Empty, NoHost, HostGone, StaleLease):  # the outcome is unknown
                 continue
 
     def goes_on(self) -> None:
-        """Wait until everybody has got something done since now."""
+        """Wait until every thread has made progress."""
         least, acked = min(map(len, self.put)) + 10, len(self.acked) + 10
         eventually(lambda: min(map(len, self.put)) >= least and len(self.acked) >= acked, 60)
 
     def end(self) -> None:
-        """Let all threads come to their end."""
         self._stop.set()
         for thread in self._threads:
             thread.join(60)
 
     def faults(self) -> list[str]:
-        """Return what has been lost, doubled, or delivered again."""
+        """Describe the lost, duplicated and redelivered messages."""
         stored = Counter(int(message.body) for message in everything(self.orders))
         left = {int(message.body) for message in everything(self.work)}
         confirmed = {body for each in self.put for body in each}
@@ -110,7 +105,6 @@ def everything(queue: Queue[Any]) -> Iterator[Message]:
 
 
 def faults_of_kills(path: Path, kills: int) -> list[str]:
-    """Kill the sidecar under load so many times; return what went wrong."""
     with Broker(path, sidecar=True) as broker:
         load = Load(broker)
         try:
@@ -125,18 +119,18 @@ def faults_of_kills(path: Path, kills: int) -> list[str]:
         return load.faults()
 
 
-def test_a_sidecar_killed_under_load_loses_doubles_and_repeats_nothing(tmp_path: Path) -> None:
+def test_killed_sidecar_loses_and_repeats_nothing(tmp_path: Path) -> None:
     assert faults_of_kills(tmp_path / "app.db", KILLS) == []
 
 
-def test_a_sidecar_that_loses_its_last_commits_is_found_out(
+def test_sidecar_that_loses_commits_is_detected(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     planted = tmp_path / "planted"
     planted.mkdir()
     (planted / "sitecustomize.py").write_text(FAULT)
     monkeypatch.syspath_prepend(planted)
-    # A kill that meets it between two commits costs nothing.
+    # Not every kill leaves a confirmed put in the truncated part of the WAL.
     assert any(
         "lost" in fault
         for attempt in range(5)

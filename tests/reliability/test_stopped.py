@@ -1,4 +1,4 @@
-"""A host that is stopped for longer than its leases, and goes on as if nothing had been (P6)."""
+"""Hosts and clients that are suspended with SIGSTOP for longer than a lease (P6)."""
 
 import json
 import os
@@ -21,7 +21,7 @@ ONCE = dict.fromkeys(HANDLERS, 1)
 
 
 def stop_and_go(path: Path, *more: str) -> dict[str, Any]:
-    """Stop a host for three leases, let it go on, and return what it saw."""
+    """Suspend a host for three lease periods and return its results."""
     command = [sys.executable, "-m", "tests.reliability.stopped_host", str(path), *more]
     environment = {**os.environ, "PYTHONPATH": ROOT}
     with subprocess.Popen(
@@ -40,11 +40,11 @@ def stop_and_go(path: Path, *more: str) -> dict[str, Any]:
 
 
 def check(seen: dict[str, Any]) -> None:
-    # Whoever lives has kept its delivery, although nobody could renew it during the stop.
+    # Auto-renewed leases survive, although nothing could renew them during the suspension.
     assert seen["started"] == ONCE
     assert seen["handler was told"] is None
     assert seen["block"] == "acked"
-    # What nobody renewed has ended, once: each message came again once, no old token changed it.
+    # The others expire: each message is redelivered once, and old tokens have no effect.
     assert not seen["extended"]
     assert seen["stale"] == PULLED
     assert seen["same"]
@@ -52,11 +52,11 @@ def check(seen: dict[str, Any]) -> None:
     assert seen["more"] == 0
 
 
-def test_a_host_that_was_stopped_for_longer_than_its_leases_goes_on(tmp_path):
+def test_suspended_host_keeps_its_auto_renewed_leases(tmp_path):
     check(stop_and_go(tmp_path / "q.db"))
 
 
-def test_leases_that_nobody_renews_would_be_noticed(tmp_path):
+def test_missing_renewal_of_host_leases_is_detected(tmp_path):
     seen = stop_and_go(tmp_path / "q.db", "unkept")
     with pytest.raises(AssertionError):
         check(seen)

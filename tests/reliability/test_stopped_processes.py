@@ -16,14 +16,10 @@ import pytest
 from embedq import Broker
 from tests.processes import kill, line_of
 
-pytestmark = [
-    pytest.mark.reliability,
-    pytest.mark.skipif(sys.platform != "linux", reason="only on Linux is a heartbeat this quick"),
-]
-
+pytestmark = pytest.mark.reliability
 ROOT = Path(__file__).resolve().parents[2]
-#: Seconds of a stop: several leases, and more than a heartbeat is waited for.
-STOPPED_S = 2.5
+#: Several lease periods, and longer than the shortened heartbeat timeout.
+STOPPED_S = 1.5
 
 HEAD = """
 import sys
@@ -60,7 +56,6 @@ with Broker(sys.argv[1], role="client") as broker:
 
 @contextmanager
 def program(source: str, path: Path) -> Iterator[subprocess.Popen[str]]:
-    """Run a program until the block ends."""
     process = subprocess.Popen(
         [sys.executable, "-c", source, str(path)],
         stdin=subprocess.PIPE,
@@ -76,7 +71,7 @@ def program(source: str, path: Path) -> Iterator[subprocess.Popen[str]]:
 
 
 def go_on(process: subprocess.Popen[str]) -> str:
-    """Tell a program to go on; return what it says then."""
+    """Send a line to a process and return its reply."""
     assert process.stdin is not None
     process.stdin.write("go on\n")
     process.stdin.flush()
@@ -84,12 +79,12 @@ def go_on(process: subprocess.Popen[str]) -> str:
 
 
 def stop(process: subprocess.Popen[str]) -> None:
-    """Stop a process; returns once it is stopped."""
+    """Suspend a process and wait until it has stopped."""
     process.send_signal(signal.SIGSTOP)
     os.waitid(os.P_PID, process.pid, os.WSTOPPED | os.WNOWAIT)
 
 
-def test_a_client_that_was_stopped_for_too_long_has_lost_its_message_and_is_told(
+def test_suspended_client_gets_stale_lease(
     tmp_path: Path,
 ) -> None:
     path = tmp_path / "q.db"
@@ -107,7 +102,7 @@ def test_a_client_that_was_stopped_for_too_long_has_lost_its_message_and_is_told
         assert not list(orders.dead.list())
 
 
-def test_a_client_that_was_not_stopped_keeps_its_message(tmp_path: Path) -> None:
+def test_running_client_keeps_its_lease(tmp_path: Path) -> None:
     path = tmp_path / "q.db"
     with Broker(path, role="host") as broker:
         orders = broker.queue("orders", str, lease="300ms")
@@ -119,7 +114,7 @@ def test_a_client_that_was_not_stopped_keeps_its_message(tmp_path: Path) -> None
 
 
 @pytest.mark.parametrize("fate", ["stopped", "killed"])
-def test_clients_of_a_stopped_host_wait_for_it_and_of_a_killed_one_do_not(
+def test_failover_happens_for_a_killed_host_but_not_a_suspended_one(
     tmp_path: Path, fate: str
 ) -> None:
     path = tmp_path / "q.db"
@@ -129,7 +124,7 @@ def test_clients_of_a_stopped_host_wait_for_it_and_of_a_killed_one_do_not(
             orders = broker.queue("orders", str)
             orders.put("held")
             with orders.get(timeout=30) as held:
-                orders.stats()  # when that is answered the host knows, too, that the lease is kept
+                orders.stats()  # ensures that the host has processed the renewal request
                 putter = threading.Thread(target=orders.put, args=("during",))
                 if fate == "stopped":
                     stop(host)

@@ -1,4 +1,4 @@
-"""Sixteen threads that do everything at once: nothing is lost, nothing counted twice."""
+"""Concurrent calls from 16 threads keep the messages and the counters consistent."""
 
 import sys
 import threading
@@ -19,7 +19,7 @@ THREADS, CALLS = 16, 3000
 
 @pytest.fixture
 def hurried():
-    """Threads change places a thousand times more often than usual."""
+    """Make the interpreter switch threads much more often than usual."""
     before = sys.getswitchinterval()
     sys.setswitchinterval(1e-5)
     yield
@@ -27,7 +27,7 @@ def hurried():
 
 
 class Journal:
-    """A history that many threads write. Its lock makes the order that of the notes."""
+    """A thread-safe list of events."""
 
     def __init__(self):
         self._lock = threading.Lock()
@@ -72,7 +72,7 @@ def test_many_threads_conserve_every_message(tmp_path, hurried, durability):
     assert checker.problems(read(path)) == []
 
 
-def test_a_count_that_forgets_is_noticed(tmp_path, hurried):
+def test_wrong_counter_is_detected(tmp_path, hurried):
     path = tmp_path / "q.db"
     with open_engine(path, upkeep=False) as engine:
         queue = engine.queue("sole")

@@ -1,4 +1,4 @@
-"""Calls about the same message that meet in one group commit: exactly one of them counts."""
+"""Conflicting calls on one message in a single group commit."""
 
 import itertools
 
@@ -31,7 +31,7 @@ QUEUES = {
 
 
 class World:
-    """One queue with a leased message, one that waits, and calls about both."""
+    """A queue with one leased and one waiting message, and calls that affect them."""
 
     def __init__(self, path, kind):
         self.path = path
@@ -69,7 +69,7 @@ class World:
         return self.engine.group(self.queue, "new")
 
     def retain(self):
-        # In seconds that differ: a policy like the known one would commit nothing.
+        # An unchanged policy would commit nothing.
         self.kept_ms += 1000
         policy = msgspec.structs.replace(self.queue.policy, retain_ms=self.kept_ms)
         return self.engine.queue(self.queue.name, policy)
@@ -104,7 +104,7 @@ PAIRS = list(itertools.permutations(SETTLEMENTS, 2))
 
 
 @pytest.mark.parametrize("names", list(itertools.product(CALLS, CALLS)), ids="-".join)
-def test_two_calls_in_one_commit_leave_what_one_after_the_other_could(world, names):
+def test_two_calls_in_one_commit_are_serializable(world, names):
     first, second = (getattr(world, name) for name in names)
     results = together(world.engine, first, second)
     assert [error for error in results if isinstance(error, BaseException)] == []
@@ -115,7 +115,7 @@ def test_two_calls_in_one_commit_leave_what_one_after_the_other_could(world, nam
 
 
 @pytest.mark.parametrize("names", PAIRS, ids="-".join)
-def test_of_two_settlements_of_a_lease_the_first_counts(world, names):
+def test_first_of_two_settlements_wins(world, names):
     engine, lease = world.engine, world.lease
     calls = {
         "ack": lambda: engine.ack(lease),
@@ -129,12 +129,12 @@ def test_of_two_settlements_of_a_lease_the_first_counts(world, names):
 
 
 @pytest.mark.parametrize("expire_first", [True, False])
-def test_a_message_that_expires_while_it_is_claimed_is_dead_once(tmp_path, expire_first):
+def test_message_that_expires_during_a_claim_is_dead_lettered_once(tmp_path, expire_first):
     clock = VirtualClock()
     with open_engine(tmp_path / "q.db", clock=clock, upkeep=False) as engine:
         queue = engine.queue("orders")
         group = engine.group(queue)
-        engine.claim(group)  # so that what comes is ready in memory
+        engine.claim(group)  # so that later puts go straight to the ready index
         soon = engine.now_ms() + 1000
         engine.put_drafts(queue, [draft(body(1, 5), expires_at_ms=soon)])
         clock.advance(10)
@@ -147,7 +147,7 @@ def test_a_message_that_expires_while_it_is_claimed_is_dead_once(tmp_path, expir
 
 
 @pytest.mark.parametrize("end", ["fail", "release"])
-def test_a_floor_that_is_saved_beside_a_settlement_leaves_nothing_behind(world, end):
+def test_floor_saved_with_a_settlement_skips_no_message(world, end):
     engine, path = world.engine, world.path
     save = SaveCounts(engine, exact=False)
     together(engine, getattr(world, end), lambda: engine.writer.run(save))
@@ -160,7 +160,7 @@ def test_a_floor_that_is_saved_beside_a_settlement_leaves_nothing_behind(world, 
         )
 
 
-def test_a_task_that_stays_alone_splits_a_group(tmp_path):
+def test_exclusive_task_splits_a_batch(tmp_path):
     class Alone(ExclusiveOpsTask):
         alone = True
 

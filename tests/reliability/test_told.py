@@ -27,28 +27,33 @@ def claim(call: int, attempt: int, counter: int) -> list[Event]:
     return [Call(call, "claim", "q", "g", most=1), Answer(call, deliveries=(got,))]
 
 
-def broken(*events: Any) -> set[str]:
+def history_violations(*events: Any) -> set[str]:
     return {one.promise for one in check(lines_of(events), HELD, Rules())}
 
 
-PUT = [Opened(1), Call(1, "put", "q", puts=(Put(7, 5),)), Answer(1, (7,))]
+HISTORY_PUT = [Opened(1), Call(1, "put", "q", puts=(Put(7, 5),)), Answer(1, (7,))]
 
 
-def test_a_history_that_is_right_breaks_nothing():
+def test_valid_call_history_passes():
     ack = [Call(3, "ack", "q", "g", (7,)), Answer(3)]
-    assert broken(*PUT, *claim(2, 1, 1), *ack, Closed()) == set()
-    assert broken(*PUT, Died(), Opened(2), *claim(2, 1, 1), *ack, Closed()) == set()
+    assert history_violations(*HISTORY_PUT, *claim(2, 1, 1), *ack, Closed()) == set()
+    assert (
+        history_violations(*HISTORY_PUT, Died(), Opened(2), *claim(2, 1, 1), *ack, Closed())
+        == set()
+    )
 
 
-def test_a_delivery_after_a_confirmed_ack_is_seen():
+def test_detects_a_redelivery_after_an_ack_in_a_call_history():
     ack = [Call(3, "ack", "q", "g", (7,)), Answer(3)]
     again = claim(4, 2, 1)
-    assert "P3" in broken(*PUT, *claim(2, 1, 1), *ack, Died(), Opened(2), *again, Closed())
+    assert "P3" in history_violations(
+        *HISTORY_PUT, *claim(2, 1, 1), *ack, Died(), Opened(2), *again, Closed()
+    )
 
 
-def test_an_answer_belongs_to_the_delivery_that_the_call_was_for():
+def test_result_is_matched_to_the_delivery_at_call_time():
     release = [Call(3, "release", "q", "g", (7,)), Answer(3)]
     ack = [Call(5, "ack", "q", "g", (7,)), Answer(5)]
-    # Somebody else has the message before the answer of the release is noted.
+    # The message is claimed again before the result of the release is logged.
     events = [*claim(2, 1, 1), release[0], *claim(4, 1, 2), release[1], *ack]
-    assert broken(*PUT, *events, Closed()) == set()
+    assert history_violations(*HISTORY_PUT, *events, Closed()) == set()

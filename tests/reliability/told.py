@@ -15,7 +15,7 @@ _HOWS = {"ack": "done", "fail": "failed", "reject": "rejected", "release": "rele
 
 
 def lines_of(events: Iterable[Event]) -> list[Line]:
-    """Return the journal of a history. It tells no times."""
+    """Convert a call history to a journal without timestamps."""
     return forged(_records(events), 0)
 
 
@@ -26,11 +26,11 @@ def _records(events: Iterable[Event]) -> Iterator[Record]:
     for event in events:
         match event:
             case Died() | Elapsed():
-                continue  # the next host tells of the death; no lease ends while a worker lives
+                continue  # the next Opened implies the crash, and these leases do not expire
             case Call():
                 calls[event.id] = event
                 if event.name in _HOWS:
-                    # Now: before the answer is noted, the message may be with somebody else.
+                    # Resolve the tokens now; the message may be claimed again before the result.
                     ends[event.id] = [tokens[seq, event.group] for seq in event.seqs]
                     for counter in ends[event.id]:
                         yield Ending(counter, _HOWS[event.name])

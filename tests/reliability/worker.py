@@ -1,17 +1,11 @@
-"""The program that the fault harnesses kill: it forks a child for each job that it is told.
+"""A fork server whose children run the jobs that the harnesses kill.
 
-Knows: how a job is read, what a child does with it, where the child's events go.
-Does not know: how and when a child dies, what must be true afterwards.
+It reads one JSON job per input line, and prints the child's pid, its events and its exit status.
+Forking avoids the imports, which take ten times as long as a job. It is safe because the server
+never opens a store.
 
-    python -m tests.reliability.worker
-
-One job (JSON) comes in on each line of standard input. Standard output gets the pid of the child,
-the child's events, and at last how the child ended. A child is forked instead of started because
-importing costs ten times as much as the work of a job; this program itself never opens a store,
-and so forks without harm.
-
-Under `strace -e inject=…:when=N` each thread of each child begins to count anew. `pad` lets a
-child make so many harmless calls of the kind that counts, so that call N is one the harness chose.
+`strace -e inject=…:when=N` counts system calls per thread. A child therefore first makes `pad`
+dummy calls, which moves call N to the position that the harness wants.
 """
 
 from __future__ import annotations
@@ -38,14 +32,15 @@ from tests.reliability.invariants_events import Answer, Call, Closed, Elapsed, E
 from tests.reliability.worker_calls import Calls
 from tests.reliability.worker_mixes import mix, script
 
-#: A file beside the database that harmless calls go to.
+#: The file that receives the dummy calls.
 PAD = "pad"
 
 
 class Job(msgspec.Struct, frozen=True, kw_only=True):
-    """What a child does. `kind`: mix, script, or the name of one call (worker_single).
+    """A child's task.
 
-    "mixed" and "mixed drain" are whole hosts with consumers, see mixed_host.
+    `kind` is "mix" or "script" (engine_workload), "mixed" or "mixed drain" (broker_host), or the
+    name of a single operation (single_operation).
     """
 
     path: str
@@ -54,30 +49,28 @@ class Job(msgspec.Struct, frozen=True, kw_only=True):
     threads: int = 1
     first: int = 1  # lowest tag and call id
     durability: Durability = "full"
-    small: bool = False  # tiny bounds: many checkpoints, many loads
-    steps: int = 0  # of a mix, for all threads; 0: until somebody kills it
-    planted: str = ""  # a mistake that the harness must notice
+    small: bool = False  # small limits, for frequent checkpoints and loads
+    steps: int = 0  # total for all threads; 0 runs until killed
+    planted: str = ""  # a fault that the harness must detect
     close: bool = True  # close the engine at the end
-    crowd: bool = False  # every commit is handed over to the writing thread, which pads
+    crowd: bool = False  # commit and pad in the writer thread
     pad: int = 0
-    probes: int = 0  # harmless calls that show whether the fault is still to come
-    call: str = ""  # what the harness counts: pwrite64, fdatasync or fsync
+    probes: int = 0  # dummy calls that reveal whether the fault has fired
+    call: str = ""  # the counted system call: pwrite64, fdatasync or fsync
 
 
 class Started(msgspec.Struct, frozen=True, array_like=True, tag="started"):
-    """The child of the newest job."""
-
     pid: int
 
 
 class Ended(msgspec.Struct, frozen=True, array_like=True, tag="ended"):
-    """How it ended: an exit code, or minus a signal."""
+    """The child's exit code, negative for a signal."""
 
     status: int
 
 
 class Early(Calls):
-    """A planted mistake: puts are confirmed before they are committed."""
+    """A planted fault that confirms puts before they are committed."""
 
     def _make(self, call: Call, act: Callable[[], Answer]) -> Answer | None:
         if call.name != "put":
@@ -88,10 +81,10 @@ class Early(Calls):
 
 
 def say(message: Event | Started | Ended) -> None:
-    """Write one line at once; what has been written survives the writer."""
+    """Write an unbuffered line."""
     line = line_of(message) if isinstance(message, Event) else _encode(message)
     if os.write(1, line) != len(line):
-        raise OSError("a line was not written at once")
+        raise OSError("short write")
 
 
 def _encode(message: Started | Ended) -> bytes:
@@ -106,9 +99,9 @@ _CALLS: dict[str, Callable[[int], object]] = {
 
 
 def pad(job: Job, calls: int) -> int:
-    """Make calls that count for strace and do nothing else; stop at the one that fails.
+    """Make dummy system calls until one fails.
 
-    Returns how many were made, that one included; minus that many if it failed.
+    Returns the number of calls made, negated if the last one failed.
     """
     if not calls:
         return 0
@@ -125,7 +118,7 @@ def pad(job: Job, calls: int) -> int:
 
 
 class Padding(Task):
-    """Pads in whichever thread commits it."""
+    """Makes dummy system calls in the thread that commits it."""
 
     def __init__(self, job: Job, calls: int) -> None:
         super().__init__()
@@ -134,16 +127,15 @@ class Padding(Task):
         self.made = 0
 
     def prepare(self) -> Sequence[Op]:
-        """Pad; commit nothing."""
         self.made = pad(self.job, self.calls)
         return ()
 
     def apply(self) -> None:
-        """Nothing was to be done."""
+        pass
 
 
 class Handing(Calls):
-    """Makes every call as if others were waiting: the writing thread commits it."""
+    """Forces every commit through the writer thread."""
 
     def _make(self, call: Call, act: Callable[[], Answer]) -> Answer | None:
         self.engine.writer._crowded = True
@@ -151,7 +143,6 @@ class Handing(Calls):
 
 
 def engine_of(job: Job) -> Engine:
-    """Open the job's database."""
     limits = LIMITS
     if job.small:
         limits = replace(LIMITS, checkpoint_pages=20, load_chunk=5, head_max=8)
@@ -168,14 +159,12 @@ def engine_of(job: Job) -> Engine:
 
 
 def calls_of(job: Job, engine: Engine, note: Callable[[Event], object]) -> Calls:
-    """Return what makes the job's calls."""
     if job.planted == "early":
         return Early(engine, note, job.first)
     return (Handing if job.crowd else Calls)(engine, note, job.first)
 
 
 def work(job: Job, note: Callable[[Event], object]) -> None:
-    """Do a job from opening to closing."""
     if job.kind.startswith("mixed"):
         from tests.reliability.mixed_host import MixedHost
 
@@ -201,32 +190,31 @@ def work(job: Job, note: Callable[[Event], object]) -> None:
         going = (lambda: next(steps, None) is not None) if job.steps else (lambda: True)
         mix(calls, job.seed, job.threads, going)
     if job.close:
-        note(Elapsed())  # closing gives back what is leased
+        note(Elapsed())  # closing releases the leases
         engine.close()
         note(Closed())
     else:
-        # The end of the process closes the files, as a kill would.
+        # Exit without cleanup, like a kill.
         os._exit(0)
 
 
 def child(job: Job) -> None:
-    """Do a job in a forked child, which ends here."""
+    """Run a job in a forked child and exit."""
     code = 1
     try:
-        say(Started(os.getpid()))  # not the parent: it may have its turn after the first events
+        say(Started(os.getpid()))  # sent by the child, so that it precedes the events
         work(job, say)
         code = 0
-    except BaseException:  # the parent reads the text, and the code says that something was wrong
+    except BaseException:
         logging.getLogger("worker").exception("the job failed: %s", job)
     finally:
         os._exit(code)
 
 
 def main() -> None:
-    """Fork a child for each line."""
-    logging.getLogger("embedq").setLevel(logging.CRITICAL)  # a store that stops is no news here
+    logging.getLogger("embedq").setLevel(logging.CRITICAL)  # store failures are expected
     for name in ("asyncio", "embedq.workers.crews"):
-        importlib.import_module(name)  # else each child that needs it would
+        importlib.import_module(name)  # imported once instead of in each child
     decode = msgspec.json.Decoder(Job).decode
     for line in sys.stdin.buffer:
         job = decode(line)

@@ -1,8 +1,4 @@
-"""The calls of a program to an engine, each noted before it is made and after it was answered.
-
-Knows: the engine's API, how a call becomes events of a history, the counts the engine tells.
-Does not know: which calls to make, where notes go, what must be true of them.
-"""
+"""Random and scripted engine workloads that record a call history."""
 
 from __future__ import annotations
 
@@ -30,11 +26,11 @@ from tests.reliability.invariants_file import Held, counts
 
 Note = Callable[[Event], object]
 
-_ERROR = ErrorInfo("ValueError", "the test said so")
+_ERROR = ErrorInfo("ValueError", "simulated failure")
 
 
 class Calls:
-    """Makes calls for any number of threads. `first` is the lowest tag and call id it uses."""
+    """Calls an engine and records each call. Tags and call IDs start at `first`."""
 
     def __init__(self, engine: Engine, note: Note, first: int = 1) -> None:
         self.engine = engine
@@ -44,7 +40,7 @@ class Calls:
         note(Opened(engine.store.epoch))
 
     def _make(self, call: Call, act: Callable[[], Answer]) -> Answer | None:
-        """Note, call, note. None: the engine refused, and the refusal is noted."""
+        """Run a call and record its outcome. Returns None if it raised an embedq error."""
         self.note(call)
         try:
             answer = act()
@@ -63,7 +59,6 @@ class Calls:
     # -------------------------------------------------------------------------- puts
 
     def put(self, queue: QueueState, size: int) -> Answer | None:
-        """Put one plain message."""
         put = self._new(size)
         call = Call(next(self._ids), "put", queue.name, puts=(put,))
 
@@ -73,7 +68,6 @@ class Calls:
         return self._make(call, act)
 
     def put_many(self, queue: QueueState, number: int, size: int) -> Answer | None:
-        """Put plain messages in one transaction."""
         puts = tuple(self._new(size) for _ in range(number))
         call = Call(next(self._ids), "put", queue.name, puts=puts)
 
@@ -86,7 +80,7 @@ class Calls:
     def put_drafts(
         self, queue: QueueState, wanted: Sequence[tuple[Put, int, int]]
     ) -> Answer | None:
-        """Put messages of any kind: each a pattern for its Put, a priority, a delay in ms."""
+        """Put messages given as (template, priority, delay in ms)."""
         now = self.engine.now_ms()
         puts = []
         drafts = []
@@ -117,7 +111,7 @@ class Calls:
     # ------------------------------------------------------------------------ deliveries
 
     def claim(self, group: GroupState, most: int) -> list[Lease]:
-        """Claim; an empty list also when the engine refused."""
+        """Claim messages. Returns an empty list after an error."""
         leases: list[Lease] = []
         call = Call(next(self._ids), "claim", group.queue.name, group.name, most=most)
 
@@ -129,36 +123,32 @@ class Calls:
         return leases
 
     def put_to_waiting(self, group: GroupState, number: int, size: int) -> list[Lease]:
-        """Put messages while a claim waits for them; return what the put has handed to it."""
+        """Put messages while a claim is waiting, and return the directly handed leases."""
         engine, waiter = self.engine, Waiter()
         task = ClaimTask(engine, group, number, 30.0, None, waiter=waiter)
         call = Call(next(self._ids), "claim", group.queue.name, group.name, most=number)
         self.note(call)
         engine.writer.run(task)
         if self.put_many(group.queue, number, size) is None:
-            self.note(Refusal(call.id, "store_failed"))  # as far as anybody knows
+            self.note(Refusal(call.id, "store_failed"))  # the outcome is unknown
             return []
         leases = waiter.handed()
-        assert len(leases) == number, "the put did not meet the claim"
+        assert len(leases) == number, "no direct handoff"
         self.note(Answer(call.id, deliveries=tuple(map(_delivered, leases))))
         return leases
 
     def ack(self, leases: Sequence[Lease]) -> Answer | None:
-        """Ack together."""
         return self._settle("ack", leases, lambda: self.engine.ack(*leases))
 
     def release(self, leases: Sequence[Lease]) -> Answer | None:
-        """Release together."""
         return self._settle("release", leases, lambda: self.engine.release(leases))
 
     def fail(self, lease: Lease, delay_s: float = 0.0) -> Answer | None:
-        """Fail one attempt."""
         return self._settle(
             "fail", [lease], lambda: self.engine.fail(lease, _ERROR, delay_s=delay_s)
         )
 
     def reject(self, lease: Lease) -> Answer | None:
-        """Dead-letter a message."""
         return self._settle("reject", [lease], lambda: self.engine.reject(lease, "no use"))
 
     def _settle(
@@ -175,7 +165,6 @@ class Calls:
         return self._make(call, acted)
 
     def cancel(self, queue: QueueState, seqs: Sequence[int]) -> Answer | None:
-        """Cancel waiting messages."""
         call = Call(next(self._ids), "cancel", queue.name, seqs=tuple(seqs))
         return self._make(call, lambda: Answer(call.id, tuple(self.engine.cancel(queue, *seqs))))
 
@@ -198,7 +187,7 @@ def _delivered(lease: Lease) -> Delivered:
 
 
 def count_problems(engine: Engine, held: Held) -> Iterator[str]:
-    """Compare what an engine counts with what the file holds (I1)."""
+    """Compare the engine's counters with the database."""
     for name, found in counts(held).items():
         queue = engine.queues[name]
         told = (queue.stored, queue.dead, {group.name: group.settled for group in queue.groups})

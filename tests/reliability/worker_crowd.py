@@ -19,16 +19,16 @@ _PATIENCE_S = 60.0
 
 
 def together(engine: Engine, *calls: Callable[[], object]) -> list[object]:
-    """Make calls in threads of their own, committed as one group in this order.
+    """Run calls in separate threads so that they share one commit, in the given order.
 
-    Returns what each returned, or the exception it raised.
+    Returns the result or the exception of each call.
     """
     results: list[object] = [None] * len(calls)
 
     def make(number: int, call: Callable[[], object]) -> None:
         try:
             results[number] = call()
-        except BaseException as error:  # noqa: BLE001 - the result, for the test to judge
+        except BaseException as error:  # noqa: BLE001
             results[number] = error
 
     handed: list[object] = []
@@ -38,7 +38,7 @@ def together(engine: Engine, *calls: Callable[[], object]) -> list[object]:
             thread = threading.Thread(target=make, args=(number, call), daemon=True)
             thread.start()
             threads.append(thread)
-            # The writing thread takes the first and waits for the lock; the others gather.
+            # The writer thread takes the first task and waits for the lock; the others queue up.
             _wait_until(
                 lambda thread=thread, number=number: (  # type: ignore[misc]
                     len(handed) > number or not thread.is_alive()
@@ -49,13 +49,13 @@ def together(engine: Engine, *calls: Callable[[], object]) -> list[object]:
     for thread in threads:
         thread.join(_PATIENCE_S)
         if thread.is_alive():
-            raise AssertionError("a call that met others never returned")
+            raise AssertionError("a call did not return")
     return results
 
 
 @contextmanager
 def _watched(engine: Engine, handed: list[object]) -> Iterator[None]:
-    """Note in `handed` each task that has been handed over to the writing thread."""
+    """Append each task that is submitted to the writer thread to `handed`."""
     writer = engine.writer
     hand_over = writer._hand_over
 
@@ -71,5 +71,5 @@ def _wait_until(fact: Callable[[], bool]) -> None:
     deadline = time.monotonic() + _PATIENCE_S
     while not fact():
         if time.monotonic() > deadline:
-            raise AssertionError("the calls did not meet")
+            raise AssertionError("the calls were not submitted in time")
         time.sleep(0.0002)

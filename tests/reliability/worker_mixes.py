@@ -15,18 +15,18 @@ from embedq.policy import QueuePolicy
 from tests.reliability.invariants_events import Put
 from tests.reliability.worker_calls import Calls
 
-#: Above this many waiting messages a thread rather claims than puts.
+#: Threads stop putting above this queue length or this number of held leases.
 _MANY = 300
 _HELD = 30
 
 Going = Callable[[], bool]
 
-#: What a checker of these mixes must know.
+#: Queue limits that differ from the default, for the checkers.
 MAX_ATTEMPTS = {"pair": 3}
 
 
 def queues_of(calls: Calls) -> list[tuple[QueueState, list[GroupState]]]:
-    """Return the queues of the mixes: one group, two groups, two groups with history."""
+    """Declare queues with one group, with two groups, and with two groups and retention."""
     found = []
     for name, groups, policy in (
         ("sole", ("default",), QueuePolicy()),
@@ -39,7 +39,7 @@ def queues_of(calls: Calls) -> list[tuple[QueueState, list[GroupState]]]:
 
 
 class Mix:
-    """One thread's share of the disorder."""
+    """The random calls of one thread."""
 
     def __init__(self, calls: Calls, seed: str) -> None:
         self._calls = calls
@@ -48,7 +48,6 @@ class Mix:
         self._held: list[Lease] = []
 
     def step(self) -> None:
-        """Make the next call."""
         rng = self._random
         queue, groups = rng.choices(self._queues, (6, 3, 1))[0]
         group = rng.choice(groups)
@@ -103,7 +102,7 @@ class Mix:
                 self._calls.ack(self._same_group(lease))
 
     def _same_group(self, lease: Lease) -> list[Lease]:
-        """Take out, with a lease, others of its group that are held."""
+        """Remove and return some other held leases of the same group, along with `lease`."""
         same = [held for held in self._held if held.group is lease.group]
         taken = same[: self._random.choice((0, 1, 9))]
         self._held = [held for held in self._held if held not in taken]
@@ -111,7 +110,7 @@ class Mix:
 
 
 def mix(calls: Calls, seed: str, threads: int, going: Going) -> None:
-    """Let threads make calls until `going` says no, or for ever. Raises what a thread raised."""
+    """Make random calls in threads while `going()` is true, and re-raise their first error."""
     failures: list[BaseException] = []
 
     def run(number: int) -> None:
@@ -132,7 +131,7 @@ def mix(calls: Calls, seed: str, threads: int, going: Going) -> None:
 
 
 def script(calls: Calls) -> None:
-    """Make one call of every kind, always the same ones: for faults at a counted place."""
+    """Make a fixed sequence of calls of every kind, for faults at a specific system call."""
     (sole, (default,)), (pair, (left, right)), _ = queues_of(calls)
     for size in (10, 3000, 10):
         calls.put(sole, size)
@@ -157,10 +156,10 @@ def script(calls: Calls) -> None:
     calls.put(sole, 500)
     calls.ack(calls.claim(default, 2))
     idle = calls.engine.group(calls.engine.queue("idle"))
-    calls.claim(idle, 1)  # finds nothing, and then it is known that there is nothing
+    calls.claim(idle, 1)  # marks the group as empty, which enables direct handoff
     for number in (1, 5):
         handed = calls.put_to_waiting(idle, number, 100)
         calls.ack(handed[:1])
-        if handed[1:]:  # what is held when the host closes is given back, unseen by the judge
+        if handed[1:]:  # the checker does not see releases at close
             calls.ack(handed[1:])
     calls.engine.upkeep.round()

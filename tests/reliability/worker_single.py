@@ -1,11 +1,7 @@
-"""One call to an engine while a system call fails below it, and what the engine does then.
+"""The child's side of a system call fault test: run one operation and record the effects.
 
-Knows: what each call needs beforehand, what a caller may do after each error.
-Does not know: which system call fails, what must be true of the file.
-
-The fault strikes once, at a call number that the padding places. Padding up to it tells how many
-calls there were before. Whether it struck inside the call under test is found out afterwards, by
-padding on: a fault that is still to come strikes there.
+The fault fires once, at a position set by padding. Further padding afterwards shows whether it
+fired during the operation, because otherwise it fires then.
 """
 
 from __future__ import annotations
@@ -23,27 +19,27 @@ from tests.reliability.invariants_events import Answer, Call, Closed, Event, Put
 from tests.reliability.worker import Job, Padding, calls_of, engine_of, pad
 from tests.reliability.worker_calls import Calls
 
-#: Where a single job writes what it saw.
+#: The file for the child's observations.
 SEEN = "seen.json"
 BACKUP = "backup.db"
 
-#: Messages that wait for the call in each queue.
+#: The initial number of messages in each queue.
 WAITING = 6
 
 
 class Seen(msgspec.Struct, kw_only=True):
-    """What the child saw. Codes are those of errors, "" is success."""
+    """The child's observations. The strings are error codes, or "" for success."""
 
-    before: int = 0  # system calls that counted before the call under test
-    result: str = ""  # of the call under test
-    struck: bool = False  # inside it
-    later: str = ""  # of a put afterwards
-    round: str = ""  # what the upkeep's round then complained of
-    at_last: str = ""  # of a put after that
+    before: int = 0  # system calls before the operation
+    result: str = ""  # of the operation
+    struck: bool = False  # the fault fired during the operation
+    later: str = ""  # of the next put
+    round: str = ""  # of the maintenance run after that put
+    at_last: str = ""  # of a put after the maintenance run
 
 
 def prepare(calls: Calls) -> None:
-    """Fill a new file: what waits for the calls under test."""
+    """Create the initial queues and messages."""
     engine = calls.engine
     for name, groups in (("sole", ("default",)), ("pair", ("left", "right"))):
         queue = engine.queue(name)
@@ -53,7 +49,7 @@ def prepare(calls: Calls) -> None:
 
 
 class _Single:
-    """A call under test with what it needs."""
+    """An operation under test and its setup."""
 
     def __init__(self, job: Job, engine: Engine, calls: Calls) -> None:
         self.job = job
@@ -65,14 +61,14 @@ class _Single:
         self.left: GroupState = engine.group(self.pair, "left")
         self.leases: list[Lease] = []
         self.result = ""
-        engine.upkeep.round()  # makes the ballast
+        engine.upkeep.round()  # creates the ballast file
         name = job.kind
         if name in {"ack", "fail", "reject", "release"}:
             self.leases = calls.claim(self.group, 3)
         elif name.startswith("pair_"):
             self.leases = calls.claim(self.left, 3)
         elif name == "claim":
-            # Only what is in memory is claimed by one commit.
+            # Load the ready index, so that the claim needs only one commit.
             calls.release(calls.claim(self.group, 1))
         elif name == "checkpoint":
             for _ in range(5):
@@ -80,7 +76,7 @@ class _Single:
         self.padded = self.pad(job.pad)
 
     def pad(self, calls: int) -> int:
-        """Pad in the thread that commits; return what `pad` of the worker does."""
+        """Call `worker.pad` in the thread that commits."""
         if not self.job.crowd:
             return pad(self.job, calls)
         padding = Padding(self.job, calls)
@@ -89,7 +85,6 @@ class _Single:
         return padding.made
 
     def act(self) -> None:
-        """Make the call."""
         calls, leases = self.calls, self.leases
         acts: dict[str, Callable[[], object]] = {
             "put": lambda: calls.put(self.queue, 100),
@@ -124,17 +119,17 @@ class _Single:
         self.engine.backup(Path(self.job.path).with_name(BACKUP))
 
     def struck(self) -> bool:
-        """Whether the fault has struck by now; if not, it strikes here."""
+        """Return whether the fault has fired. If it has not, it fires here."""
         if self.job.kind == "close":
             return pad(self.job, self.job.probes) >= 0
         try:
             return self.pad(self.job.probes) >= 0
         except EmbedqError:
-            return True  # a store that has stopped
+            return True  # the store has stopped
 
 
 def single(job: Job, note: Callable[[Event], object]) -> None:
-    """Make the call of the job and write down what was seen; the process ends here."""
+    """Run the job's operation, save the observations and exit."""
     seen = Seen()
     if job.kind == "open":
         _open(job, note, seen)
@@ -142,7 +137,7 @@ def single(job: Job, note: Callable[[Event], object]) -> None:
         engine = engine_of(job)
         refusals = _Refusals(note)
         one = _Single(job, engine, calls_of(job, engine, refusals))
-        if one.padded < 0:  # only the counting was asked for
+        if one.padded < 0:  # this run only counts the preceding system calls
             seen.before = -one.padded
         else:
             refusals.code = ""
@@ -187,20 +182,19 @@ def _afterwards(
 
 
 class _Refusals:
-    """Passes events on, and keeps the code of the latest refusal."""
+    """Forwards events and keeps the latest error code."""
 
     def __init__(self, note: Callable[[Event], object]) -> None:
         self._note = note
         self.code = ""
 
     def __call__(self, event: Event) -> None:
-        """Note an event."""
         if not isinstance(event, Call | Answer):
             self.code = getattr(event, "code", "")
         self._note(event)
 
     def of(self, act: Callable[[], object]) -> str:
-        """Return the code with which a call was refused, "" if it was not."""
+        """Run a call and return its error code, or "" on success."""
         self.code = ""
         act()
         return self.code

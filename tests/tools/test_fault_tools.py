@@ -1,4 +1,4 @@
-"""The tools that look for lost messages: they run, say what they found, and find what is there."""
+"""Smoke tests of the fault injection tools."""
 
 import sys
 from pathlib import Path
@@ -32,7 +32,7 @@ def test_killloop_kills_in_both_modes(tmp_path):
     assert lines[-1].startswith("2 deaths, ")
 
 
-def test_killloop_tells_what_was_lost_and_how_to_repeat_it():
+def test_killloop_reports_a_loss_with_its_seed():
     arguments = ("--cycles", "40", "--mode", "full", "--planted", "early", "--seed", "lossy")
     code, lines = run("killloop", *arguments)
     assert code == 1
@@ -47,7 +47,7 @@ def test_killloop_kills_hosts_with_consumers(tmp_path):
     assert lines[-1].startswith("4 deaths, ")
 
 
-def test_killloop_tells_which_promise_was_broken_and_keeps_the_journal(tmp_path):
+def test_killloop_reports_the_violated_guarantee_and_keeps_the_journal(tmp_path):
     arguments = ("--mixed", "--seeds", "1", "--mode", "full", "--planted", "changed")
     kept = tmp_path / "kept"
     code, lines = run("killloop", *arguments, "--seed", "other", "--keep", str(kept))
@@ -58,14 +58,14 @@ def test_killloop_tells_which_promise_was_broken_and_keeps_the_journal(tmp_path)
 
 
 @needs_strace
-def test_powerloss_finds_nothing_where_nothing_is_lost():
+def test_powerloss_passes_with_full_durability():
     code, lines = run("powerloss", "--images", "40", "--jobs", "1")
     assert code == 0
     assert ", 0 bad, 0 unreadable, " in lines[-1]
 
 
 @needs_strace
-def test_powerloss_finds_the_losses_of_a_store_that_never_syncs():
+def test_powerloss_detects_a_store_that_never_syncs():
     code, lines = run("powerloss", "--images", "60", "--mode", "off", "--jobs", "1")
     assert code == 1
     assert len(lines) > 2
@@ -79,6 +79,6 @@ def test_nthfailure_counts_the_faults_of_each_call():
     assert lines[0].split()[:3] == ["pwrite64", "EIO", "put"]
 
 
-def test_nthfailure_refuses_a_call_that_it_does_not_know():
+def test_nthfailure_rejects_an_unknown_operation():
     code, _ = run("nthfailure", "fly")
     assert code == 2
