@@ -363,3 +363,15 @@ def test_progress_survives_a_kill_during_rewrite(hosts: Hosts, renamed: int) -> 
     client.table.close(remove=False)
     assert redelivered(hosts, group, 3) == expected(leases)
     assert not still_stored(hosts, leases)
+
+
+def test_client_without_a_progress_table_keeps_its_lease(hosts):
+    put(hosts, 1)
+    with Peer(hosts.server.endpoint) as peer:
+        epoch = peer.hello().epoch
+        (lease,) = peer.settle_and_claim(group=hosts.group.id, most=1).leases
+        group = hosts.open()
+    with Peer(hosts.server.endpoint, session=peer.token, numbers=peer.numbers) as resumed:
+        welcome = resumed.hello(epoch=epoch, held=[presented(group, lease, started=True)])
+        assert welcome.tokens == [(0, lease.counter)]
+        assert resumed.settle_and_claim(done(lease, group.id)).stale == []
