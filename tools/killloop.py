@@ -23,76 +23,85 @@ from contextlib import contextmanager
 from pathlib import Path
 from typing import Any
 
+# ruff: noqa: E402
 ROOT = Path(__file__).resolve().parent.parent
 # Makes the tests package importable.
 sys.path.insert(0, str(ROOT))
 
-from tests.reliability.chaos import chaos  # noqa: E402
-from tests.reliability.chaos_hosts import Pace, chaos_of_hosts  # noqa: E402
-from tests.reliability.killing import Report, chain, worker  # noqa: E402
-from tests.reliability.mixed_host import journal_of  # noqa: E402
-from tests.reliability.mixed_kills import mixed_chain  # noqa: E402
+from tests.reliability.harness.broker_host import journal_of
+from tests.reliability.harness.broker_kills import kill_brokers
+from tests.reliability.harness.chaos import (
+    Schedule,
+    kill_workers,
+    run_chaos,
+)
+from tests.reliability.harness.engine_kills import (
+    Report,
+    fork_server,
+    kill_engines,
+)
 
 #: Kills per database.
 _EACH = 20
 _EACH_MIXED = 4
 
 
-def run(seed: str, deaths: int, durability: str, planted: str, folder: Path) -> Report:
+def run(seed: str, kills: int, durability: str, planted: str, folder: Path) -> Report:
     """Kill bare engines on one database."""
-    with worker() as program, tempfile.TemporaryDirectory(dir=folder) as place:
+    with fork_server() as program, tempfile.TemporaryDirectory(dir=folder) as place:
         path = Path(place) / "q.db"
-        return chain(
-            *(program, path), deaths=deaths, seed=seed, planted=planted, durability=durability
+        return kill_engines(
+            program, path, kills=kills, seed=seed, planted=planted, durability=durability
         )
 
 
 def run_mixed(seed: str, durability: str, planted: str, folder: Path, keep: Path | None) -> Report:
     """Kill complete brokers on one database."""
-    with worker() as program, tempfile.TemporaryDirectory(dir=folder) as place:
+    with fork_server() as program, tempfile.TemporaryDirectory(dir=folder) as place:
         path = Path(place) / "q.db"
-        outcome = mixed_chain(
-            *(program, path),
-            deaths=_EACH_MIXED,
+        outcome = kill_brokers(
+            program,
+            path,
+            kills=_EACH_MIXED,
             seed=seed,
             planted=planted,
             durability=durability,
         )
-        problems = [*outcome.trouble, *map(str, outcome.broken)]
+        problems = [*outcome.errors, *map(str, outcome.violations)]
         if problems and keep is not None:
             keep.mkdir(exist_ok=True)
             shutil.copy(journal_of(path), keep / f"{seed}.journal")
             shutil.copy(path, keep / f"{seed}.db")
     problems = [f"{problem} [seed {seed}]" for problem in problems]
-    return Report(outcome.deaths, outcome.confirmed, outcome.ended, problems)
+    return Report(outcome.kills, outcome.confirmed, outcome.ended, problems)
 
 
 def run_workers(seed: str, numbers: int, planted: str, folder: Path) -> Report:
     """Kill the workers of one application until all numbers are handled."""
     with tempfile.TemporaryDirectory(dir=folder) as place:
-        found = chaos(Path(place), numbers, max(5, numbers // 50), seed, planted)
+        found = kill_workers(Path(place), numbers, seed, planted)
     problems = [f"{problem} [seed {seed}]" for problem in found.problems]
     return Report(found.kills, found.confirmed, found.confirmed, problems)
 
 
-def run_chaos(
+def run_timed(
     seed: str, numbers: int, planted: str, folder: Path, slower: float, seconds: float
 ) -> Report:
     """Kill workers and hosts until all numbers are handled, or for `seconds`."""
     started = time.monotonic()
-    pace = Pace(Pace.worker_s * slower, Pace.host_s * slower, most_s=seconds)
+    schedule = Schedule(Schedule.worker_s * slower, Schedule.host_s * slower, max_s=seconds)
     with tempfile.TemporaryDirectory(dir=folder) as place:
-        found = chaos_of_hosts(Path(place), numbers, seed, planted, pace=pace)
+        found = run_chaos(Path(place), numbers, seed, planted, schedule=schedule)
     print(
         f"{seed}: {found.kills} workers and {found.host_kills} hosts killed, "
         f"{found.confirmed} puts confirmed, {found.unknown} unknown, "
-        f"{found.done_under_fire} handled before the last kill, {found.twice} handled twice, "
+        f"{found.done_before_last_kill} done before the last kill, {found.twice} handled twice, "
         f"{len(found.problems)} problems, {time.monotonic() - started:.0f} s",
         flush=True,
     )
     problems = [f"{problem} [seed {seed}]" for problem in found.problems]
-    deaths = found.kills + found.host_kills
-    return Report(deaths, found.confirmed, found.confirmed, problems)
+    kills = found.kills + found.host_kills
+    return Report(kills, found.confirmed, found.confirmed, problems)
 
 
 def works(options: argparse.Namespace, seed: str) -> Iterator[tuple[Any, ...]]:
@@ -103,7 +112,7 @@ def works(options: argparse.Namespace, seed: str) -> Iterator[tuple[Any, ...]]:
         for number in range(options.seeds):
             rest = (f"{seed}-{number}", options.numbers, planted, folder)
             if options.chaos:
-                yield run_chaos, *rest, options.slower, options.seconds
+                yield run_timed, *rest, options.slower, options.seconds
             else:
                 yield run_workers, *rest
         return
@@ -113,8 +122,8 @@ def works(options: argparse.Namespace, seed: str) -> Iterator[tuple[Any, ...]]:
                 yield run_mixed, f"{seed}-{mode}-{number}", mode, planted, folder, options.keep
         else:
             for number in range(0, options.cycles, _EACH):
-                deaths = min(_EACH, options.cycles - number)
-                yield run, f"{seed}-{mode}-{number}", deaths, mode, planted, folder
+                kills = min(_EACH, options.cycles - number)
+                yield run, f"{seed}-{mode}-{number}", kills, mode, planted, folder
 
 
 @contextmanager
@@ -173,7 +182,7 @@ def main(argv: list[str] | None = None) -> int:
             for problem in report.problems:
                 print(problem, flush=True)
     print(
-        f"{total.deaths} deaths, {total.confirmed} puts confirmed, {total.settled} settlements, "
+        f"{total.kills} kills, {total.confirmed} puts confirmed, {total.settled} settlements, "
         f"{len(total.problems)} problems, {time.monotonic() - started:.0f} s"
     )
     return int(bool(total.problems))

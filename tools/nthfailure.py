@@ -9,12 +9,17 @@ import tempfile
 import time
 from pathlib import Path
 
+# ruff: noqa: E402
 ROOT = Path(__file__).resolve().parent.parent
 # Makes the tests package importable.
 sys.path.insert(0, str(ROOT))
 
-from tests.reliability.killing import memory_folder  # noqa: E402
-from tests.reliability.nth_cases import CALLS, FAULTS, cases  # noqa: E402
+from tests.reliability.harness.engine_kills import memory_folder
+from tests.reliability.harness.syscall_faults import (
+    CALLS,
+    FAULTS,
+    cases,
+)
 
 
 def main(argv: list[str] | None = None) -> int:
@@ -22,7 +27,7 @@ def main(argv: list[str] | None = None) -> int:
     parser = argparse.ArgumentParser(prog="nthfailure.py", description="Inject I/O errors.")
     parser.add_argument("calls", nargs="*", help=f"any of {', '.join(CALLS)} (default: all)")
     parser.add_argument("--mode", choices=("full", "normal"), default="full")
-    parser.add_argument("--crowd", action="store_true", help="commit in the writer thread")
+    parser.add_argument("--contended", action="store_true", help="commit in the writer thread")
     options = parser.parse_args(argv)
     if unknown := set(options.calls) - set(CALLS):
         parser.error(f"unknown operation: {', '.join(sorted(unknown))}")
@@ -37,14 +42,14 @@ def main(argv: list[str] | None = None) -> int:
             cases(folder, call, error) as every,
         ):
             for kind in wanted:
-                if options.crowd and kind in {"open", "close"}:
+                if options.contended and kind in {"open", "close"}:
                     continue
-                outcome = every.every(kind, durability=options.mode, crowd=options.crowd)
+                outcome = every.every(kind, durability=options.mode, contended=options.contended)
                 faults += outcome.faults
                 problems += len(outcome.problems)
                 print(
                     f"{call:10} {error:7} {kind:12} {outcome.faults:3} faults, "
-                    f"{outcome.refused:3} told to the caller"
+                    f"{outcome.refused:3} raised"
                 )
                 for problem in outcome.problems:
                     print(f"  {problem}")

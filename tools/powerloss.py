@@ -14,14 +14,19 @@ import tempfile
 import time
 from pathlib import Path
 
+# ruff: noqa: E402
 ROOT = Path(__file__).resolve().parent.parent
 # Makes the tests package importable.
 sys.path.insert(0, str(ROOT))
 
-from tests.reliability.images import Report, check  # noqa: E402
-from tests.reliability.killing import memory_folder  # noqa: E402
-from tests.reliability.recording import Recording, record  # noqa: E402
-from tests.reliability.worker import Job  # noqa: E402
+from tests.reliability.harness.engine_kills import memory_folder
+from tests.reliability.harness.fork_server import Job
+from tests.reliability.harness.power_loss import (
+    Recording,
+    Report,
+    check,
+    record,
+)
 
 #: Images per recording.
 _EACH = 1000
@@ -38,7 +43,7 @@ def job_of(path: Path, seed: str, mode: str) -> Job:
         threads=rng.choice((1, 2, 4, 8)),
         steps=rng.choice((100, 200)),
         small=rng.choice((True, True, False)),
-        crowd=rng.choice((True, False, False)),
+        contended=rng.choice((True, False, False)),
         durability="full" if mode == "off" else mode,  # type: ignore[arg-type]
         planted="sync-off" if mode == "off" else "",
     )
@@ -91,7 +96,7 @@ def main(argv: list[str] | None = None) -> int:
     for problem in total.problems[:_PROBLEMS_SHOWN]:
         print(problem)
     print(
-        f"{total.images} different images, {total.deep} of them served to the end, "
+        f"{total.images} distinct images, {total.deep} drained, "
         f"{total.bad} bad, {total.unreadable} unreadable, {time.monotonic() - started:.0f} s"
     )
     return int(bool(total.bad))

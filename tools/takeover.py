@@ -24,7 +24,7 @@ import sys
 from embedq import Broker
 broker = Broker(sys.argv[1], role="host")
 broker.queue("orders").put("of the host")
-broker.backing.wait_until_served()
+broker.wait_until_served()
 print("serving", flush=True)
 sys.stdin.read()
 """
@@ -53,7 +53,7 @@ def measure_failover(path: Path) -> float:
                 orders.put(number)
                 if number == 0:
                     elapsed = time.perf_counter() - killed
-                if host.poll() is not None and getattr(broker.desk, "host_pid", 0) != host.pid:
+                if host.poll() is not None and getattr(broker.backend, "host_pid", 0) != host.pid:
                     elapsed = time.perf_counter() - killed
                     break
             return elapsed

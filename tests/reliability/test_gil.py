@@ -21,7 +21,7 @@ ROOT = Path(__file__).resolve().parents[2]
 @contextmanager
 def program(path: Path, *what: str) -> Iterator[subprocess.Popen[str]]:
     process = subprocess.Popen(
-        [sys.executable, "-m", "tests.reliability.gil_client", str(path), *what],
+        [sys.executable, "-m", "tests.reliability.harness.gil_client", str(path), *what],
         stdin=subprocess.PIPE,
         stdout=subprocess.PIPE,
         text=True,
@@ -45,10 +45,10 @@ def starts_of(path: Path, *planted: str) -> list[str]:
         with Broker(path, role="client") as broker:
             broker.queue("orders", str).put("gil")
             with program(path, "client") as client:
-                said = lines_until(client, "start gil 1")
+                lines = lines_until(client, "start gil 1")
                 broker.queue("orders", str).put("last")
-                said += lines_until(client, "start last")
-    return said
+                lines += lines_until(client, "start last")
+    return lines
 
 
 def test_client_that_holds_the_gil_keeps_its_lease(
@@ -58,4 +58,4 @@ def test_client_that_holds_the_gil_keeps_its_lease(
 
 
 def test_missing_renewal_of_client_leases_is_detected(tmp_path: Path) -> None:
-    assert "start gil 2" in starts_of(tmp_path / "q.db", "unkept")
+    assert "start gil 2" in starts_of(tmp_path / "q.db", "no-renewal")

@@ -73,7 +73,7 @@ class Load:
             except (Empty, NoHost, HostGone, StaleLease):  # the outcome is unknown
                 continue
 
-    def goes_on(self) -> None:
+    def wait_for_progress(self) -> None:
         """Wait until every thread has made progress."""
         least, acked = min(map(len, self.put)) + 10, len(self.acked) + 10
         eventually(lambda: min(map(len, self.put)) >= least and len(self.acked) >= acked, 60)
@@ -109,11 +109,11 @@ def faults_of_kills(path: Path, kills: int) -> list[str]:
         load = Load(broker)
         try:
             for _ in range(kills):
-                load.goes_on()
-                host = broker.desk.host_pid  # type: ignore[attr-defined]
+                load.wait_for_progress()
+                host = broker.backend.host_pid
                 assert host not in {None, os.getpid()}
                 os.kill(host, signal.SIGKILL)
-            load.goes_on()
+            load.wait_for_progress()
         finally:
             load.end()
         return load.faults()

@@ -1,24 +1,29 @@
 """Concurrent calls from 16 threads keep the messages and the counters consistent."""
 
+import os
 import sys
 import threading
 
 import pytest
 
 from embedq.broker.host import open_engine
-from tests.reliability.invariants import Checker
-from tests.reliability.invariants_events import Closed
-from tests.reliability.invariants_file import read
-from tests.reliability.worker_calls import Calls, count_problems
-from tests.reliability.worker_mixes import MAX_ATTEMPTS, mix
+from tests.reliability.harness.engine_workload import (
+    MAX_ATTEMPTS,
+    RecordedCalls,
+    count_problems,
+    mix,
+)
+from tests.reliability.harness.events import Closed
+from tests.reliability.harness.history_checker import HistoryChecker
+from tests.reliability.harness.snapshot import read
 
 pytestmark = pytest.mark.reliability
 
-THREADS, CALLS = 16, 3000
+THREADS, CALLS = 16, 3000 if os.environ.get("EMBEDQ_TEST_LONG") else 1000
 
 
 @pytest.fixture
-def hurried():
+def fast_switching():
     """Make the interpreter switch threads much more often than usual."""
     before = sys.getswitchinterval()
     sys.setswitchinterval(1e-5)
@@ -33,7 +38,7 @@ class Journal:
         self._lock = threading.Lock()
         self.events = []
 
-    def note(self, event):
+    def log(self, event):
         with self._lock:
             self.events.append(event)
 
@@ -47,20 +52,20 @@ def run(engine, seed, calls=CALLS):
         with lock:
             return next(steps, None) is not None
 
-    mix(Calls(engine, journal.note), seed, THREADS, going)
+    mix(RecordedCalls(engine, journal.log), seed, THREADS, going)
     return journal.events
 
 
 def problems_of(path, engine, events):
-    checker = Checker(MAX_ATTEMPTS)
+    checker = HistoryChecker(MAX_ATTEMPTS)
     for event in events:
         checker.feed(event)
-    held = read(path)
-    return [*checker.problems(held), *count_problems(engine, held)], checker
+    snapshot = read(path)
+    return [*checker.problems(snapshot), *count_problems(engine, snapshot)], checker
 
 
 @pytest.mark.parametrize("durability", ["full", "normal"])
-def test_many_threads_conserve_every_message(tmp_path, hurried, durability):
+def test_many_threads_conserve_every_message(tmp_path, fast_switching, durability):
     path = tmp_path / "q.db"
     with open_engine(path, durability=durability) as engine:
         events = run(engine, durability)
@@ -72,7 +77,7 @@ def test_many_threads_conserve_every_message(tmp_path, hurried, durability):
     assert checker.problems(read(path)) == []
 
 
-def test_wrong_counter_is_detected(tmp_path, hurried):
+def test_wrong_counter_is_detected(tmp_path, fast_switching):
     path = tmp_path / "q.db"
     with open_engine(path, upkeep=False) as engine:
         queue = engine.queue("sole")

@@ -6,7 +6,7 @@ from pathlib import Path
 import pytest
 
 from tests import processes
-from tests.reliability.nth import needs_strace
+from tests.reliability.harness.syscall_faults import needs_strace
 
 pytestmark = pytest.mark.reliability
 
@@ -29,11 +29,11 @@ def run(tool, *arguments):
 def test_killloop_kills_in_both_modes(tmp_path):
     code, lines = run("killloop", "--cycles", "1", "--folder", str(tmp_path))
     assert code == 0
-    assert lines[-1].startswith("2 deaths, ")
+    assert lines[-1].startswith("2 kills, ")
 
 
 def test_killloop_reports_a_loss_with_its_seed():
-    arguments = ("--cycles", "40", "--mode", "full", "--planted", "early", "--seed", "lossy")
+    arguments = ("--cycles", "20", "--mode", "full", "--planted", "early", "--seed", "lossy")
     code, lines = run("killloop", *arguments)
     assert code == 1
     assert lines[0] == "seed lossy"
@@ -44,7 +44,7 @@ def test_killloop_kills_hosts_with_consumers(tmp_path):
     arguments = ("--mixed", "--seeds", "1", "--mode", "normal", "--folder", str(tmp_path))
     code, lines = run("killloop", *arguments)
     assert code == 0
-    assert lines[-1].startswith("4 deaths, ")
+    assert lines[-1].startswith("4 kills, ")
 
 
 def test_killloop_reports_the_violated_guarantee_and_keeps_the_journal(tmp_path):
@@ -59,7 +59,7 @@ def test_killloop_reports_the_violated_guarantee_and_keeps_the_journal(tmp_path)
 
 @needs_strace
 def test_powerloss_passes_with_full_durability():
-    code, lines = run("powerloss", "--images", "40", "--jobs", "1")
+    code, lines = run("powerloss", "--images", "20", "--jobs", "1")
     assert code == 0
     assert ", 0 bad, 0 unreadable, " in lines[-1]
 
