@@ -28,7 +28,7 @@ from tests.ipc.conftest import Host
 from tests.ipc.peer import eventually
 from tests.ipc.scripted import ScriptedHost, ScriptedHosts
 from tests.processes import line_of
-from tests.reliability.interrupting import Strike
+from tests.reliability.interrupting import Interruption
 
 
 class Client:
@@ -88,7 +88,7 @@ def test_claim_interrupted_at_any_point_releases_its_leases(client: Client) -> N
     struck = 0
     for number in range(1, 500):
         leases: list = []
-        strike = Strike(number)
+        strike = Interruption(number)
         strike.during(claim)
         if leases:
             client.engine.settle([(lease, RELEASED) for lease in leases])

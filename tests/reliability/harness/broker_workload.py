@@ -40,8 +40,7 @@ class Handlers:
     """The handlers of one host.
 
     Planted faults: `early` logs a settlement before it is made, and `ignore_stale` logs a stale
-    one as
-    confirmed.
+    one as confirmed.
     """
 
     def __init__(self, journal: Journal, seed: str, outcomes: dict[str, int]) -> None:

@@ -38,6 +38,7 @@ _PRELOAD = (
     "tests.reliability.harness.single_operation",
     "embedq.ipc.host.server",
     "embedq.ipc.host.router",
+    "embedq.workers.manager",
 )
 
 
