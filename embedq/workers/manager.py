@@ -46,7 +46,6 @@ class ConsumerManager:
         loop: asyncio.AbstractEventLoop | None = None,
         rng: Rng | None = None,
         application: Application | None = None,
-        employer: Application | None = None,  # TEMP-ALIAS
     ) -> None:
         self._backend = backend
         self._pending = list(specs)
@@ -54,7 +53,7 @@ class ConsumerManager:
         self._hooks = specs.hooks if isinstance(specs, Consumers) else Hooks()
         self._loop = loop
         self._rng = rng
-        self._application = application or employer
+        self._application = application
         self._loop_thread: LoopThread | None = None
         self._notifier = Notifier()
         self.monitor = TimeoutMonitor(self._notifier, backend.monotonic)
@@ -75,9 +74,6 @@ class ConsumerManager:
     def stuck(self) -> int:
         """The number of abandoned handlers that are still running."""
         return sum(pool.stuck for pool in self.pools)
-
-    hurry = property(lambda s: s.end_grace_period, lambda s, v: setattr(s, "end_grace_period", v))  # TEMP-ALIAS hurry -> end_grace_period  # fmt: skip  # noqa: E501
-    accompany = property(lambda s: s.add_service, lambda s, v: setattr(s, "add_service", v))  # TEMP-ALIAS accompany -> add_service  # fmt: skip  # noqa: E501
 
     def start(self) -> None:
         """Run the start hooks, then start all consumers. Safe to call twice."""

@@ -153,7 +153,3 @@ class SourceWatcher:
             if quiet >= _DEBOUNCE_STEPS:
                 return
         self._dirty.clear()
-
-
-Changes = SourceWatcher  # TEMP-ALIAS
-Sources = SourceTree  # TEMP-ALIAS

@@ -297,8 +297,7 @@ def drain_on_signal(consumers: Drainable, signals: Signals, grace_s: float) -> R
     thread.start()
     while not results:
         if signals.wait() is not None:
-            # TEMP-ALIAS: becomes consumers.end_grace_period()
-            (getattr(consumers, "hurry", None) or consumers.end_grace_period)()
+            consumers.end_grace_period()
     thread.join()
     if isinstance(results[0], BaseException):
         raise results[0]

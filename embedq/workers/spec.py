@@ -88,8 +88,6 @@ class ConsumerSpec:
         """The handler's body annotation, or the queue's type if there is none."""
         return self.type if self.signature.type is None else self.signature.type
 
-    in_process = property(lambda s: s.uses_processes, lambda s, v: setattr(s, "uses_processes", v))  # TEMP-ALIAS in_process -> uses_processes  # fmt: skip  # noqa: E501
-
     def delays(self) -> tuple[float, ...]:
         """Return retry delays by attempt, for the host to use if a timed-out worker is killed."""
         policy = self.retry or RetryPolicy()
@@ -312,8 +310,6 @@ class Consumers:
         self._lock = threading.Lock()
         self._by_group: dict[tuple[str, str], list[ConsumerSpec]] = {}
 
-    companions = property(lambda s: s.services, lambda s, v: setattr(s, "services", v))  # TEMP-ALIAS companions -> services  # fmt: skip  # noqa: E501
-
     def add(self, spec: ConsumerSpec) -> list[ConsumerSpec]:
         """Register a consumer, and return earlier registrations of the handler that it replaces.
 
@@ -510,6 +506,3 @@ def spark_harness(factory: object, function: object, pool: object) -> Harness | 
             argument="spark",
         )
     return cast("Harness", import_module(SPARK_HARNESS_MODULE).SparkHarness(factory))
-
-
-Companion = Service  # TEMP-ALIAS

@@ -34,8 +34,6 @@ def exit_if_importing() -> None:
 class _WorkerContext:
     """Holds the worker's connection, which its handlers share for their own broker calls."""
 
-    desk = property(lambda s: s.backend, lambda s, v: setattr(s, "backend", v))  # TEMP-ALIAS desk -> backend  # fmt: skip  # noqa: E501
-
     def __init__(self) -> None:
         self.backend: RemoteEngine | None = None
 
