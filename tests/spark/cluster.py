@@ -14,7 +14,7 @@ from typing import Any
 from embedq import Broker
 from embedq.ipc import keys
 from embedq.spark import read_stream, run_query
-from tests.ipc.abroad import free_port, make_keys
+from tests.ipc.tcp import free_port, make_keys
 
 ROWS = 4_000
 RESULTS = 300

@@ -7,6 +7,7 @@ Tests that use the `spark` fixture are marked automatically; other tests that ne
 from __future__ import annotations
 
 import os
+import shlex
 import sys
 from collections.abc import Iterator
 from pathlib import Path
@@ -63,13 +64,31 @@ def spark_java() -> str:
 
 
 @pytest.fixture(scope="session")
-def spark(spark_settings: dict[str, str], spark_java: str) -> Iterator[SparkSession]:
+def spark_python(tmp_path_factory: pytest.TempPathFactory) -> str:
+    """A PYSPARK_PYTHON whose workers import the installed PySpark instead of Spark's archives.
+
+    The archives contain no bytecode, and a worker reads their directories again for every task.
+    """
+    script = tmp_path_factory.mktemp("python") / "python"
+    script.write_text(
+        "#!/bin/sh\n"
+        "PYTHONPATH=$(echo \"$PYTHONPATH\" | sed -E 's/[^:]*[.](zip|jar)(:|$)//g')\n"
+        f'exec {shlex.quote(sys.executable)} "$@"\n'
+    )
+    script.chmod(0o755)
+    return str(script)
+
+
+@pytest.fixture(scope="session")
+def spark(
+    spark_settings: dict[str, str], spark_java: str, spark_python: str
+) -> Iterator[SparkSession]:
     """The shared session. Tests must not stop it or leave settings, views or queries."""
     from embedq.spark import session
 
     before = dict(os.environ)
     os.environ["JAVA_HOME"] = spark_java
-    os.environ["PYSPARK_PYTHON"] = sys.executable
+    os.environ["PYSPARK_PYTHON"] = spark_python
     running = session("embedq-tests", master="local[2,2]", **spark_settings)
     # Only the JVM needs these variables.
     os.environ.clear()

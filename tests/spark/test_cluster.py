@@ -18,14 +18,14 @@ ROOT = Path(__file__).parents[2]
 
 @pytest.mark.spark
 def test_executors_of_a_cluster_write_and_read_over_tcp_with_keys(
-    spark_settings: dict[str, str], spark_java: str, tmp_path: Path
+    spark_settings: dict[str, str], spark_java: str, spark_python: str, tmp_path: Path
 ) -> None:
     settings = {
         **spark_settings,
         "spark.executor.memory": "512m",
         "spark.executor.extraJavaOptions": QUICK_JAVA,
     }
-    environment = environment_in(tmp_path, spark_java)
+    environment = environment_in(tmp_path, spark_java) | {"PYSPARK_PYTHON": spark_python}
     command = [sys.executable, "-m", "tests.spark.cluster", str(tmp_path), json.dumps(settings)]
     with subprocess.Popen(
         command,

@@ -59,7 +59,7 @@ def test_only_the_committed_attempt_of_a_task_is_published(tmp_path):
 
 def test_wrong_key_is_refused_for_reading_and_writing(tmp_path):
     from embedq.ipc import keys
-    from tests.ipc.abroad import free_port, make_keys
+    from tests.ipc.tcp import free_port, make_keys
 
     folder = make_keys(tmp_path / "keys", "executors")
     keys.new_pair(folder, "unauthorized")

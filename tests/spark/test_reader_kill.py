@@ -34,11 +34,11 @@ if LONG:
 class Scenario:
     """The host and the streaming driver of one scenario."""
 
-    def __init__(self, folder: Path, settings: dict[str, str], java: str) -> None:
+    def __init__(self, folder: Path, settings: dict[str, str], java: str, python: str) -> None:
         self.path = str(folder / "q.db")
         self.folder = folder
         self._settings = settings
-        self._env = {**os.environ, "JAVA_HOME": java}
+        self._env = {**os.environ, "JAVA_HOME": java, "PYSPARK_PYTHON": python}
         self._started: list[subprocess.Popen[str]] = []
         self.jvm = 0
 
@@ -86,10 +86,10 @@ def wait_for_end(pid: int) -> None:
 @pytest.mark.timeout(900)  # two JVMs start, on a machine that may be busy
 @pytest.mark.parametrize(("killed", "seed"), SCENARIOS)
 def test_every_message_is_in_the_files_once_after_a_kill(
-    spark, spark_settings, spark_java, tmp_path, killed, seed
+    spark, spark_settings, spark_java, spark_python, tmp_path, *, killed, seed
 ):
     rng = random.Random(seed)
-    scenario = Scenario(tmp_path, spark_settings, spark_java)
+    scenario = Scenario(tmp_path, spark_settings, spark_java, spark_python)
     with ExitStack() as stack:
         stack.callback(scenario.end)
         host, stream = scenario.host(), scenario.stream()
@@ -118,7 +118,9 @@ def test_every_message_is_in_the_files_once_after_a_kill(
         assert 0 < before < MESSAGES
         for name in reader_kill_driver.QUERIES:
             run_query(
-                reader_kill_driver.writer_of(spark, name, scenario.path, tmp_path, ends=True).start
+                reader_kill_driver.writer_of(
+                    spark, name, scenario.path, tmp_path, available_now=True
+                ).start
             )
         check(spark, tmp_path)
 

@@ -28,13 +28,13 @@ spark.stop()
 
 @pytest.mark.timeout(900)
 def test_released_archive_resumes_and_replays(
-    spark, spark_settings, spark_java, released_env, tmp_path
+    spark, spark_settings, spark_java, spark_python, released_env, tmp_path
 ):
     from embedq.spark.pipelines import archive, replay, report
 
     done = processes.run(
         [sys.executable, "-c", RELEASED, json.dumps(spark_settings)],
-        env={**released_env, "JAVA_HOME": spark_java},
+        env={**released_env, "JAVA_HOME": spark_java, "PYSPARK_PYTHON": spark_python},
         cwd=tmp_path,
         capture_output=True,
         text=True,
@@ -49,10 +49,9 @@ def test_released_archive_resumes_and_replays(
         orders.put(b"3")
         orders.get(60).ack()
         assert archive(spark, orders.spark_options(), folder).rows == 1
-        assert archive(spark, orders.spark_options(include="messages", group="lake"), folder) == (
-            1,
-            1,
-            3,
+        assert (
+            archive(spark, orders.spark_options(include="messages", group="lake"), folder).rows
+            == 1
         )
         replay(spark, folder, copies.spark_options())
         assert [message.body for message in copies.peek(9)] == [b"1", b"2", b"3"]

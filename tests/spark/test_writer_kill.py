@@ -21,7 +21,7 @@ BATCHES, ROWS = 4, 50
 @pytest.mark.spark
 @pytest.mark.timeout(900)
 def test_batch_published_before_the_kill_is_not_published_again(
-    tmp_path, spark, spark_settings, spark_java
+    tmp_path, spark, spark_settings, spark_java, spark_python
 ):
     from tests.spark import writer_kill_driver
 
@@ -40,7 +40,7 @@ def test_batch_published_before_the_kill_is_not_published_again(
             env={
                 **os.environ,
                 "JAVA_HOME": spark_java,
-                "PYSPARK_PYTHON": sys.executable,
+                "PYSPARK_PYTHON": spark_python,
                 "PYTHONPATH": str(PROGRAM.parents[2]),
             },
             capture_output=True,

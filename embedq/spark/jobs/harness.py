@@ -29,9 +29,9 @@ from embedq.spark.sessions import (
     is_connect,
     set_active,
 )
-from embedq.workers.runner import Pairs, Run, Runner
+from embedq.workers.outcomes import describe_error
+from embedq.workers.runner import Invocation, Runner, Settlements
 from embedq.workers.signature import inspect_signature
-from embedq.workers.verdict import describe
 
 if TYPE_CHECKING:
     from pyspark.sql import SparkSession
@@ -65,11 +65,11 @@ class ConcurrencyLimiter:
         self._condition = threading.Condition()
         self._running = 0
 
-    def enter(self, limit: int, given_up: Callable[[], bool]) -> bool:
-        """Wait for a free slot. Return False if `given_up` becomes true first."""
+    def enter(self, limit: int, abandoned: Callable[[], bool]) -> bool:
+        """Wait for a free slot. Return False if `abandoned` becomes true first."""
         with self._condition:
             while self._running >= limit:
-                if given_up():
+                if abandoned():
                     return False
                 self._condition.wait(0.2)
             self._running += 1
@@ -89,7 +89,7 @@ class SparkHarness:
     """Calls one consumer's handler with a live session, job labels and monitoring."""
 
     #: Seconds that a cancelled handler gets to return, including the wait for its tasks.
-    notice_s: float = STOP_TIMEOUT_S + 2
+    cancel_grace_s: float = STOP_TIMEOUT_S + 2
 
     def __init__(self, factory: Callable[[], SparkSession]) -> None:
         """Store the factory without calling it. Raises MissingExtra."""
@@ -119,7 +119,7 @@ class SparkHarness:
         with_session.__signature__ = inspect.Signature(rest)  # type: ignore[attr-defined]
         return with_session
 
-    def call(self, runner: Runner, run: Run, handler: Callable[[], object]) -> Pairs:
+    def call(self, runner: Runner, run: Invocation, handler: Callable[[], object]) -> Settlements:
         """Call the handler and return the disposition of each message."""
         # Waiting for a session or a slot does not count toward the handler's timeout.
         timeout, run.deadline = runner.spec.timeout, None
@@ -134,24 +134,24 @@ class SparkHarness:
                 raise
             return self._on_unavailable(runner, run, error)
         if not _LIMITER.enter(
-            _HANDLERS_PER_CORE * cores, lambda: run.why is not None or run.taken
+            _HANDLERS_PER_CORE * cores, lambda: run.cancel_reason is not None or run.taken
         ):
-            return runner.given_up(run, "drain")
+            return runner.abandoned(run, "drain")
         try:
             if timeout is not None:
-                run.deadline = runner.desk.monotonic() + timeout
+                run.deadline = runner.backend.monotonic() + timeout
             return self._call(runner, run, handler, session)
         finally:
             _LIMITER.leave()
 
     def _call(
-        self, runner: Runner, run: Run, handler: Callable[[], object], session: SparkSession
-    ) -> Pairs:
+        self, runner: Runner, run: Invocation, handler: Callable[[], object], session: SparkSession
+    ) -> Settlements:
         job = _create_job(runner, run, session)
-        run.notice_s = self.notice_s
-        run.on_cancel = lambda: MONITOR.cancel(job, run.why or "drain")
-        if run.why is not None:
-            MONITOR.cancel(job, run.why)  # cancelled before the callback was installed
+        run.cancel_grace_s = self.cancel_grace_s
+        run.on_cancel = lambda: MONITOR.cancel(job, run.cancel_reason or "drain")
+        if run.cancel_reason is not None:
+            MONITOR.cancel(job, run.cancel_reason)  # cancelled before the callback was installed
         self._local.session = session
         MONITOR.add(job)
         failure: BaseException | None = None
@@ -172,7 +172,9 @@ class SparkHarness:
             return runner.returned(run, value)
         return self._on_failure(runner, run, job, failure)
 
-    def _on_failure(self, runner: Runner, run: Run, job: Job, error: BaseException) -> Pairs:
+    def _on_failure(
+        self, runner: Runner, run: Invocation, job: Job, error: BaseException
+    ) -> Settlements:
         # The handler may have replaced the error that shows the JVM's death.
         if is_session_lost(error) or not is_alive(job.session):
             return self._on_jvm_death(runner, run, error)
@@ -187,13 +189,13 @@ class SparkHarness:
                 for lease, disposition in pairs
             ]
         if job.cancelled == "timeout" and run.batch is None and not _settled(run):
-            return runner.given_up(run, "timeout")
+            return runner.abandoned(run, "timeout")
         pairs = runner.raised(run, error)
         if is_permanent(error) and not _is_retried(runner, error):
             return [(lease, _rejected(disposition, error)) for lease, disposition in pairs]
         return pairs
 
-    def _on_jvm_death(self, runner: Runner, run: Run, error: BaseException) -> Pairs:
+    def _on_jvm_death(self, runner: Runner, run: Invocation, error: BaseException) -> Settlements:
         """Release the messages without counting an attempt, up to `_MAX_JVM_DEATHS` deaths."""
         _emit_spark_lost(runner, error)
         seq = run.leases[0].seq
@@ -203,22 +205,22 @@ class SparkHarness:
         self._deaths[seq] = deaths
         while len(self._deaths) > _MAX_TRACKED_MESSAGES:
             self._deaths.popitem(last=False)
-        return runner.given_up(run, "drain")
+        return runner.abandoned(run, "drain")
 
-    def _on_unavailable(self, runner: Runner, run: Run, error: Exception) -> Pairs:
+    def _on_unavailable(self, runner: Runner, run: Invocation, error: Exception) -> Settlements:
         """Release the messages after a backoff, since the next ones would fail too."""
         _emit_spark_lost(runner, error)
         cancelled = threading.Event()
         run.on_cancel = cancelled.set
-        if run.why is None:
+        if run.cancel_reason is None:
             cancelled.wait(self._backoff)
         self._backoff = min(2 * self._backoff, _BACKOFF_S[1])
-        return runner.given_up(run, "drain")
+        return runner.abandoned(run, "drain")
 
 
-def _create_job(runner: Runner, run: Run, session: SparkSession) -> Job:
+def _create_job(runner: Runner, run: Invocation, session: SparkSession) -> Job:
     spec, first = runner.spec, run.leases[0]
-    id = runner.desk.ids.encode(first.seq)
+    id = runner.backend.ids.encode(first.seq)
     leases = list(run.leases)
 
     def on_progress(progress: Progress) -> None:
@@ -237,7 +239,7 @@ def _create_job(runner: Runner, run: Run, session: SparkSession) -> Job:
         group=spec.group,
         id=id,
         attempt=first.attempt,
-        started=runner.desk.monotonic(),
+        started=runner.backend.monotonic(),
         is_held=lambda: any(lease.is_held for lease in leases) or _settled(run),
         on_progress=on_progress,
         on_cancel=on_cancel,
@@ -245,40 +247,40 @@ def _create_job(runner: Runner, run: Run, session: SparkSession) -> Job:
     return job
 
 
-def _settled(run: Run) -> bool:
+def _settled(run: Invocation) -> bool:
     """Return whether the handler settled a message itself; it may then keep running."""
     return any(delivery.settled for delivery in run.deliveries)
 
 
 def _is_retried(runner: Runner, error: BaseException) -> bool:
     """Return whether the retry policy lists the error in `retry_on`."""
-    retry_on = runner.judge.policy.retry_on
+    retry_on = runner.outcomes.policy.retry_on
     return bool(retry_on) and isinstance(error, retry_on)
 
 
 def _rejected(disposition: Disposition, error: BaseException) -> Disposition:
     if not isinstance(disposition, Nack):
         return disposition
-    info = describe(error)
+    info = describe_error(error)
     detail = f"{info.type} is not retryable: {info.message}"
     return Rejected(Reason.REJECTED, detail[:_MAX_DETAIL_CHARS], info, "consumer")
 
 
-def _cancelled_by_operator(disposition: Disposition, why: str) -> Disposition:
+def _cancelled_by_operator(disposition: Disposition, cancel_reason: str) -> Disposition:
     if not isinstance(disposition, Nack | Rejected):
         return disposition
-    detail = f"Spark job cancelled{': ' + why if why else ''}"
+    detail = f"Spark job cancelled{': ' + cancel_reason if cancel_reason else ''}"
     return Rejected(Reason.REJECTED, detail[:_MAX_DETAIL_CHARS], disposition.error, "operator")
 
 
 def _emit_job_event(runner: Runner, job: Job, event: str, **fields: object) -> None:
-    seq = runner.desk.ids.decode(job.id)
-    runner.tell(event, id=job.id, seq=seq, attempt=job.attempt, **fields)
+    seq = runner.backend.ids.decode(job.id)
+    runner.emit(event, id=job.id, seq=seq, attempt=job.attempt, **fields)
 
 
 def _emit_spark_lost(runner: Runner, error: BaseException) -> None:
-    info = describe(error)
-    runner.tell("spark_lost", error=f"{info.type}: {info.message}"[:200])
+    info = describe_error(error)
+    runner.emit("spark_lost", error=f"{info.type}: {info.message}"[:200])
 
 
 def is_session_lost(error: BaseException) -> bool:

@@ -1,3 +1,0 @@
-"""TEMP-ALIAS."""
-
-from embedq.spark.jobs.harness import SparkHarness  # noqa: F401
