@@ -183,8 +183,6 @@ class Fetch:
         """Unblock `result`."""
         self._done.release()
 
-    most = property(lambda self: self.limit)  # TEMP-ALIAS most -> limit
-
     def result(self) -> list[Lease]:
         """Wait for the response and return the new leases. May be called only once."""
         self._done.acquire()
@@ -218,11 +216,7 @@ class RemoteEngine:
         on_missing: Callable[[], object] = lambda: None,
         clock: Clock | None = None,
         limits: Limits = LIMITS,
-        boss: bytes | None = None,  # TEMP-ALIAS
-        patience_s: float | None = -1,  # TEMP-ALIAS
     ) -> None:
-        supervisor = supervisor or boss  # TEMP-ALIAS
-        host_timeout = host_timeout if patience_s == -1 else patience_s  # TEMP-ALIAS
         self.path = os.path.abspath(path) if keys is None else os.fspath(path)  # noqa: PTH100
         self.keys = keys
         self.clock = clock or SystemClock()
@@ -263,7 +257,7 @@ class RemoteEngine:
         self._waits_lock = threading.Lock()
         self.events = RemoteEvents(self.clock, self._subscribe)
         self.admin: Admin = admin_proxy(self._invoke)
-        self.office = self.admin  # TEMP-ALIAS office -> admin
+        self.office = self.admin  # Compatibility alias (0.1.0).
 
     def open(self, timeout: float | None = None) -> None:
         """Connect. Raises NoHost, InsecurePermissions, StoreFailed, or the host's refusal.
@@ -444,8 +438,6 @@ class RemoteEngine:
         """Set a group's attempt limit for messages without their own; 0 means unlimited."""
         group.max_attempts_override = limit
         self.admin.bound_attempts(group.queue.name, group.name, limit)
-
-    bound_attempts = set_max_attempts  # TEMP-ALIAS bound_attempts -> set_max_attempts
 
     def put(self, queue: RemoteQueue, body: bytes, kind: int = 0) -> int:
         """Store a message without options, and return its seq once it is durable."""
@@ -733,8 +725,6 @@ class RemoteEngine:
     unkeep = stop_auto_renew  # TEMP-ALIAS unkeep -> stop_auto_renew
 
     # ruff: noqa: ANN001, ANN003, ANN201, D102  # TEMP-ALIAS
-    def exchange(self, group, pairs=(), most=1, *, keep=False, **options):  # TEMP-ALIAS
-        return self.settle_and_claim(group, pairs, most, auto_renew=keep, **options)
 
     def aexchange(self, group, pairs=(), most=1, *, keep=False, **options):  # TEMP-ALIAS
         return self.asettle_and_claim(group, pairs, most, auto_renew=keep, **options)

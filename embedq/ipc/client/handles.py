@@ -73,9 +73,6 @@ class RemoteGroup:
         return f"<RemoteGroup {self.queue.name!r}/{self.name!r}>"
 
 
-RemoteGroup.most = RemoteGroup.max_attempts_override  # TEMP-ALIAS
-
-
 class RemoteLease(Lease):
     """A lease issued by the host. `slot` is its index in the progress table."""
 

@@ -129,11 +129,7 @@ class Server:
         grace_s: float = RECONNECT_GRACE_S,
         tcp: TcpConfig | None = None,
         on_empty: OnEmpty = lambda _: None,
-        verbs: Mapping[str, Handler] | None = None,  # TEMP-ALIAS
-        listening: TcpConfig | None = None,  # TEMP-ALIAS
     ) -> None:
-        tcp = tcp or listening  # TEMP-ALIAS
-        handlers = handlers or verbs  # TEMP-ALIAS
         self._engine = engine
         self._folder = runtime_dir.resolve_runtime_dir(path)
         self._handlers = rpc_handlers(engine.admin) if handlers is None else handlers
@@ -159,8 +155,6 @@ class Server:
         self._blocked: dict[Session, bytes] = {}
         self._flushing: dict[Session, None] = {}
         self._retrying = False
-
-    outlived = property(lambda s: s.surviving_leases)  # TEMP-ALIAS outlived -> surviving_leases
 
     def start(self) -> None:
         """Start the server thread and publish the socket in the lock file.
