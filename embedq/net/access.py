@@ -349,7 +349,7 @@ class Access(AliasOverrides):
             if delivery is not None:
                 delivery.settle(ending, settled)
                 return
-            admin = network.backend.office
+            admin = network.backend.admin
             network.call(lambda: _settle_unheld(admin, queue, group, seq, ending), settled)
 
         if refusal is not None:

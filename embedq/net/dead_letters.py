@@ -103,7 +103,7 @@ class DeadLetterDispatcher:
         self, letter: HeldDeadLetter, then: Callable[[EmbedqError | None], object] | None
     ) -> None:
         """Delete a dead letter. It is not an error if it no longer exists."""
-        admin = self._network.backend.office
+        admin = self._network.backend.admin
         selection = Which((letter.id,), group=self._group)
 
         def done(result: int | EmbedqError) -> None:
@@ -135,7 +135,7 @@ class DeadLetterDispatcher:
 
     def _query(self, cursor: int, released_seq: int | None) -> _Candidates:
         """Read the candidates from the store. Runs in a worker thread."""
-        admin = self._network.backend.office
+        admin = self._network.backend.admin
         try:
             info = admin.info(self._queue)
         except QueueNotFound:

@@ -515,13 +515,13 @@ class Dispatcher:
         while True:
             try:
                 if limit:
-                    result = await self.backend.aexchange(
+                    result = await self.backend.asettle_and_claim(
                         self.group,
                         pairs,
                         limit,
                         timeout=timeout,
-                        session=self.backend.listeners,
-                        keep=True,
+                        session=self.backend.listener_session,
+                        auto_renew=True,
                     )
                     leases, stale = result.leases, result.stale
                 else:
@@ -537,7 +537,7 @@ class Dispatcher:
                 else:
                     for each in settlements:
                         # Stop renewing the lease, so that the message is redelivered.
-                        self.backend.unkeep(each.lease)
+                        self.backend.stop_auto_renew(each.lease)
                         self._report(each, failure)
                     raise failure from error
             else:
@@ -575,7 +575,7 @@ class Dispatcher:
         alive = self._network.is_alive
         size = 0
         for lease in leases:
-            self.backend.keep(lease, alive)
+            self.backend.auto_renew(lease, alive)
             size += len(lease.message.body)
         self._adjust_claim_limit(len(leases), size)
         while takes:

@@ -125,7 +125,7 @@ class PutBatcher:
 
     async def _refresh_policy(self, queue: QueuePort) -> None:
         """In a client process, reload the queue's policy, which the host may have changed."""
-        if self._backend.listeners or queue in self._refreshing:
+        if self._backend.listener_session or queue in self._refreshing:
             return
         self._refreshing.add(queue)
         try:

@@ -52,7 +52,7 @@ class QueueCreator:
     @property
     def backend_admin(self) -> Office:
         """The backend's own admin API, to which the limit does not apply."""
-        return self._backend.office
+        return self._backend.admin
 
 
 class _CountingAdmin:

@@ -16,6 +16,7 @@ from functools import partial
 from operator import attrgetter
 from typing import Any, Final, Protocol, TypeVar, cast
 
+from embedq.errors import EmbedqError
 from embedq.net import sockets
 from embedq.net.access import Access
 from embedq.net.auth import ANYBODY, Authenticator, Credentials, Identity, LoginRunner
@@ -557,6 +558,7 @@ class Site(AliasOverrides):
         self.address: tuple[str, int] | str = ""
         self.url = place.transport
         self._session_factory: Callable[[Connection], Session] | None = None
+        self._setup_steps: list[Callable[[Callable[[object], None]], object]] = []
         self._servers: list[asyncio.Server] = []
         self._bound: list[socket.socket] = []
         self._socket_file_id: tuple[int, int] | None = None
@@ -585,6 +587,17 @@ class Site(AliasOverrides):
         if self.transport.name not in shared:
             shared[self.transport.name] = make()
         return cast("S", shared[self.transport.name])
+
+    def before_accept(self, start: Callable[[Callable[[object], None]], object]) -> None:
+        """Register a setup step from `Transport.open`, such as creating a queue.
+
+        The steps run one after another before the listener binds its address.
+
+        Args:
+            start: Starts the step and passes the result to its argument. A result that is an
+                `EmbedqError` is raised by `Broker.listen` or `Broker.start`.
+        """
+        self._setup_steps.append(start)
 
     def now(self) -> float:
         """Return the broker's monotonic time in seconds."""
@@ -636,6 +649,11 @@ class Site(AliasOverrides):
         endpoint = self.endpoint
         port = self.transport.default_port if endpoint.port is None else endpoint.port
         self.context = await loop.run_in_executor(None, self.read_certificates)
+        results: asyncio.Queue[object] = asyncio.Queue()
+        for start in self._setup_steps:
+            start(results.put_nowait)
+            if isinstance(result := await results.get(), EmbedqError):
+                raise result
         bind = partial(sockets.bind, endpoint, port, resets=self.end_confirms)
         bound = await loop.run_in_executor(None, bind)
         if endpoint.path is None:

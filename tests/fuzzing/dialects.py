@@ -12,8 +12,8 @@ from typing import Any, ClassVar, Final, Protocol
 from websockets.frames import Opcode
 
 from embedq.net import NetLimits
-from embedq_transports.mmqp import client as mmqp_client, faults as mmqp_faults
-from embedq_transports.mmqp.limits import MmqpLimits
+from embedq_transports.mmqp import client as mmqp_client, protocol as mmqp_protocol
+from embedq_transports.mmqp.protocol import MmqpLimits
 from embedq_transports.mmqp.wire import ServerWire as MmqpWire
 from embedq_transports.phpmq import wire as phpmq
 from embedq_transports.sspq import wire as sspq
@@ -205,7 +205,7 @@ class MmqpDialect(Dialect):
     streams_responses = reports_ids = True
     max_buffered = 8_192 + 400  # an HTTP request may be longer than a message
     causes = frozenset({"refused", "too_slow"})
-    faults = frozenset(map(str, mmqp_faults.FaultCode))
+    faults = frozenset(map(str, mmqp_protocol.FaultCode))
 
     def wire(self) -> Wire:
         return MmqpWire(MmqpLimits(body_bytes=LIMITS.message_bytes, answer_bytes=1024))

@@ -12,7 +12,7 @@ import time
 from collections.abc import Sequence
 from typing import Final, NamedTuple
 
-from embedq.broker.desk import Desk
+from embedq.broker.backend import Desk
 from embedq.broker.host import open_engine
 from embedq.clock import VirtualClock
 from embedq.errors import EmbedqError
@@ -261,13 +261,13 @@ class Round:
     def _check_queues(self, engine: Desk) -> None:
         """Check that no message is still leased, lost or duplicated."""
         deadline = time.monotonic() + RELEASE_TIMEOUT_S
-        queues = engine.office.stats().queues
+        queues = engine.admin.stats().queues
         # The leases of a cancelled claim are released asynchronously.
         while any(each.leased for queue in queues for each in queue.groups):
             if time.monotonic() > deadline:
                 break
             time.sleep(0.005)
-            queues = engine.office.stats().queues
+            queues = engine.admin.stats().queues
         for queue in queues:
             groups = queue.groups
             if any(group.leased for group in groups):
@@ -285,7 +285,7 @@ class Round:
                 self._problems.append(Problem(wrong, data))
         if recorder.unanswered:
             self._problems.append(Problem(f"{recorder.unanswered} puts are not answered once"))
-        put = {queue.name: queue.put for queue in engine.office.stats().queues}
+        put = {queue.name: queue.put for queue in engine.admin.stats().queues}
         ids = {name: set[str]() for name in put}
         ids[self._dialect.queue].update(self._waiting)
         for _, message, id in recorder.stored():
@@ -301,7 +301,7 @@ class Round:
         left = {
             engine.ids.encode(stored.seq)
             for queue in queues
-            for stored in engine.office.peek(queue, 1_000_000, 0)
+            for stored in engine.admin.peek(queue, 1_000_000, 0)
         }
         if lost := ids - left - set(self._read):
             self._problems.append(

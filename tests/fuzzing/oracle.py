@@ -16,7 +16,7 @@ from embedq.errors import EmbedqError, InvalidName
 from embedq.message import Draft, Receipt
 from embedq.names import check_queue_name, from_wire
 from embedq.net.puts import Producer, PutBatcher, PutCallback
-from embedq_transports.mmqp import client as mmqp_client, faults as mmqp_faults
+from embedq_transports.mmqp import client as mmqp_client, protocol as mmqp_protocol
 from embedq_transports.mmqp.answers import Record
 from embedq_transports.mmqp.requests import GroupPoll, Ping, Poll, Send as MmqpSend
 from embedq_transports.mmqp.session import draft_of
@@ -160,7 +160,7 @@ def _expected_after_eof(transcript: Transcript) -> Expected:
         elif is_refused:
             break  # it was queued behind the rejected request
         elif not isinstance(event, Poll | GroupPoll):
-            may_be_refused = isinstance(event, mmqp_faults.Fault)
+            may_be_refused = isinstance(event, mmqp_protocol.Fault)
             break
         elif not responses.next_list():
             is_refused = True  # there is no such queue
@@ -178,7 +178,7 @@ def _expected_after_reset(transcript: Transcript) -> Expected:
     """For a client that reset or does not read, only puts before its first poll are certain."""
     expected, is_certain = Expected(), True
     for event in transcript.events:
-        if isinstance(event, mmqp_faults.Fault | Ping):
+        if isinstance(event, mmqp_protocol.Fault | Ping):
             break
         message = message_of(event) if isinstance(event, MmqpSend) else None
         if message is None:

@@ -263,7 +263,7 @@ def test_blocked_authenticator_delays_neither_other_listeners_nor_shutdown(broke
     healthy.close()
     eventually(lambda: listener.stats.connections == 9)
     clock.advance(11)
-    listener.look()
+    listener.check_timeouts()
     for client in clients:
         assert is_disconnected(client.socket)
         client.close()

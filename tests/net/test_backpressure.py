@@ -133,10 +133,10 @@ def test_lingering_close_times_out(listen_writing, clock):
     polite.close()
     eventually(lambda: listener.stats.connections == 1)
     clock.advance(1.9)
-    listener.look()
+    listener.check_timeouts()
     assert listener.stats.connections == 1
     clock.advance(0.2)
-    listener.look()
+    listener.check_timeouts()
     eventually(lambda: listener.stats.connections == 0)
     assert listener.stats.closed == {"bye": 2}
     silent.close()

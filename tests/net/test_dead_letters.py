@@ -8,7 +8,7 @@ from typing import TypeVar
 
 import pytest
 
-from embedq.broker.desk import Desk
+from embedq.broker.backend import Desk
 from embedq.broker.office import Which
 from embedq.errors import EmbedqError, StoreBusy
 from embedq.net.dead_letters import (
@@ -185,7 +185,7 @@ def test_letters_removed_elsewhere_are_skipped(engine, client):
     assert one.get() == b"1"
     one.release()
     first, second, _ = engine.store.dead(engine.queue("q").id, 0, 9)
-    admin = engine.office
+    admin = engine.admin
     for row in (first, second):
         admin.purge_dead("q", Which((engine.ids.encode(row.seq),)))
     assert one.get() == b"3"
@@ -225,7 +225,7 @@ def test_letter_is_redelivered_if_its_removal_fails(engine, client, monkeypatch)
         raise StoreBusy("not now")
 
     with monkeypatch.context() as patched:
-        patched.setattr(type(engine.office), "purge_dead", busy)
+        patched.setattr(type(engine.admin), "purge_dead", busy)
         assert isinstance(one.remove(), StoreBusy)
     assert one.get() == b"1"
     assert one.remove() is None

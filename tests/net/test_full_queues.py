@@ -191,7 +191,7 @@ def test_put_being_committed_at_disconnect_is_not_counted_as_failed(broker, list
     client = Client(listener)
     assert client.request("PUT wide first").startswith("STORED")
     connection = only_connection(listener)
-    with broker.desk.writer.lock:
+    with broker.backend.writer.lock:
         client.socket.sendall(b"".join(b"PUT wide %d\n" % n for n in range(count)))
         eventually(lambda: connection.broker.pending_puts == count)
         reset(client)

@@ -253,10 +253,10 @@ def test_login_timeout(listen, clock):
     client = Client(listener)
     eventually(lambda: listener.stats.connections == 1)
     clock.advance(9.9)
-    listener.look()
+    listener.check_timeouts()
     assert client.request("PUT q x") == "ERROR not_allowed"
     clock.advance(0.2)
-    listener.look()
+    listener.check_timeouts()
     assert is_disconnected(client.socket)
     assert listener.stats.closed == {"login_timeout": 1}
     client.close()
@@ -270,7 +270,7 @@ def test_frame_timeout_is_suspended_while_reading_is_paused(broker, listen, cloc
     assert client.line().startswith("STORED")
     eventually(lambda: listener.stats.bytes_in == 39)
     clock.advance(11)
-    listener.look()
+    listener.check_timeouts()
     client.socket.sendall(b"ll d\n")
     bodies = set()
     for _ in range(4):
@@ -289,7 +289,7 @@ def test_frame_timeout_restarts_with_each_frame(listen, clock):
         client.socket.sendall(b"PUT q x\nPUT q")  # always leaves a new incomplete frame
         client.line()
         clock.advance(6)
-        listener.look()
+        listener.check_timeouts()
         client.socket.sendall(b" x\n")
         assert client.line().startswith("STORED")
     got = listener.stats.bytes_in
@@ -298,7 +298,7 @@ def test_frame_timeout_restarts_with_each_frame(listen, clock):
     for letter in (b"U", b"T"):  # single bytes do not extend the timeout
         clock.advance(6)
         client.socket.sendall(letter)
-    listener.look()
+    listener.check_timeouts()
     assert is_disconnected(client.socket)
     assert alive(other)
     client.close()
@@ -314,7 +314,7 @@ def test_idle_timeout_spares_waiting_consumers(listen, clock):
     assert alive(busy)
     eventually(lambda: listener.stats.connections == 3)
     clock.advance(2)
-    listener.look()
+    listener.check_timeouts()
     assert is_disconnected(idle.socket)
     assert busy.request("PUT q2 x").startswith("STORED")
     assert waiting.line().startswith("MESSAGE")
@@ -337,10 +337,10 @@ def test_stalled_reader_is_paused_then_disconnected(broker, listen, clock):
     assert listener.stats.bytes_in == read + 5 * len("PUT q x\n")
     assert broker.queue("q").stats().stored == 5
     clock.advance(29)
-    listener.look()
+    listener.check_timeouts()
     assert listener.stats.connections == 2
     clock.advance(2)
-    listener.look()
+    listener.check_timeouts()
     eventually(lambda: listener.stats.connections == 1)
     assert listener.stats.closed == {"stalled": 1}
     assert alive(other)

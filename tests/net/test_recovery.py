@@ -70,7 +70,7 @@ def test_ack_is_retried_after_a_memory_error(broker, listen, fail_once):
     with closing(Client(listen())) as client:
         client.put(b"x")
         client.get()
-        fail_once(type(broker.desk), "asettle")
+        fail_once(type(broker.backend), "asettle")
         client.settle()
     assert broker.queue("q").stats().stored == 0
 
@@ -118,7 +118,7 @@ def test_keepalive_idle_time_is_set_under_its_macos_name(monkeypatch):
 
 
 def test_retry_delay_stays_short_without_a_host(broker, listen, monkeypatch):
-    settle, sleep, delays = type(broker.desk).asettle, asyncio.sleep, []
+    settle, sleep, delays = type(broker.backend).asettle, asyncio.sleep, []
 
     async def failing(*args):
         if len(delays) < 8:
@@ -134,7 +134,7 @@ def test_retry_delay_stays_short_without_a_host(broker, listen, monkeypatch):
     with closing(Client(listen())) as client:
         client.put(b"x")
         client.get()
-        monkeypatch.setattr(type(broker.desk), "asettle", failing)
+        monkeypatch.setattr(type(broker.backend), "asettle", failing)
         monkeypatch.setattr(asyncio, "sleep", recording)
         client.settle()
     assert max(delays) == 0.25

@@ -118,7 +118,7 @@ def test_login_timeout_covers_the_handshake(listen, certs, clock):
     with dial(listener) as silent:
         eventually(lambda: listener.stats.connections == 1)
         clock.advance(11)
-        listener.look()
+        listener.check_timeouts()
         assert is_disconnected(silent)
     assert listener.stats.closed == {"login_timeout": 1}
 
@@ -241,14 +241,14 @@ def test_frame_timeout_covers_a_partial_record(listen, certs, clock, cut):
         each.socket.sendall(record[:cut])
     eventually(lambda: [each.stream.bytes_in - cut for each in site.connections] == before)
     clock.advance(9)
-    listener.look()
+    listener.check_timeouts()
     slow.socket.sendall(rest[0][cut:])
     assert slow.read().startswith(b"STORED")
     clock.advance(2)
-    listener.look()
+    listener.check_timeouts()
     assert is_disconnected(stalls.socket)
     clock.advance(60)
-    listener.look()
+    listener.check_timeouts()
     slow.socket.sendall(slow.record(b"PUT q y\n"))
     assert slow.read().startswith(b"STORED")
     assert listener.stats.closed == {"frame_timeout": 1}

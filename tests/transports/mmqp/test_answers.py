@@ -11,8 +11,7 @@ from embedq_transports.mmqp.client import (
     Pong,
     Silence,
 )
-from embedq_transports.mmqp.limits import MmqpLimits
-from embedq_transports.mmqp.strings import Code
+from embedq_transports.mmqp.protocol import Code, MmqpLimits
 from tests.transports import wire_checks
 
 RECORD = answers.Record(b"abc", "main", 5, 6, 7, b"i" * 64)

@@ -3,8 +3,7 @@
 import pytest
 from msgspec.structs import replace
 
-from embedq_transports.mmqp.faults import Fault, FaultCode
-from embedq_transports.mmqp.limits import MMQP_LIMITS, MmqpLimits
+from embedq_transports.mmqp.protocol import MMQP_LIMITS, Fault, FaultCode, MmqpLimits
 from embedq_transports.mmqp.requests import GroupPoll, Ping, Poll, Send, encode_request
 from embedq_transports.mmqp.wire import ServerWire
 from tests.transports.mmqp.vectors import NOBODY, QUEUE1, M, P, hexed

@@ -7,9 +7,8 @@ import socket
 import pytest
 
 from embedq_transports.mmqp import MMQP, answers
-from embedq_transports.mmqp.faults import FaultCode
+from embedq_transports.mmqp.protocol import Code, FaultCode
 from embedq_transports.mmqp.requests import Ping, Send
-from embedq_transports.mmqp.strings import Code
 from tests.interop.mmqp_client import messages
 from tests.transports.mmqp.vectors import FROM_CLIENT, RequestVector
 

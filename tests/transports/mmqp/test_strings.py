@@ -3,7 +3,7 @@
 import pytest
 from hypothesis import given, strategies as st
 
-from embedq_transports.mmqp.strings import (
+from embedq_transports.mmqp.protocol import (
     BadField,
     Code,
     Span,

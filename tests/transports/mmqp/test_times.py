@@ -57,7 +57,7 @@ def send(listener, client, data: bytes) -> None:
 
 def pass_by(listener, clock, seconds: float) -> None:
     clock.advance(seconds)
-    listener.look()
+    listener.check_timeouts()
 
 
 def is_disconnected(listener, client, cause: str) -> bool:

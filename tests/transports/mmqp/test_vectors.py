@@ -4,9 +4,8 @@ import pytest
 
 from embedq_transports.mmqp import answers
 from embedq_transports.mmqp.client import ClientWire
-from embedq_transports.mmqp.faults import Fault
+from embedq_transports.mmqp.protocol import Code, Fault
 from embedq_transports.mmqp.requests import encode_request
-from embedq_transports.mmqp.strings import Code
 from embedq_transports.mmqp.wire import ServerWire
 from tests.transports import wire_checks
 from tests.transports.mmqp.vectors import FROM_CLIENT, FROM_SERVER, AnswerVector, RequestVector

@@ -9,8 +9,7 @@ from hypothesis import Phase, given, settings, strategies as st
 
 from embedq_transports.mmqp import answers, strings, wire as wire_module
 from embedq_transports.mmqp.client import Answer, BadAnswer, ClientWire, EndOfRecords
-from embedq_transports.mmqp.faults import Fault, FaultCode
-from embedq_transports.mmqp.limits import MmqpLimits
+from embedq_transports.mmqp.protocol import Fault, FaultCode, MmqpLimits
 from embedq_transports.mmqp.requests import GroupPoll, Ping, Poll, Send, encode_request
 from embedq_transports.mmqp.wire import ServerWire
 from tests.transports import wire_checks

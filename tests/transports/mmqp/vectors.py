@@ -7,7 +7,7 @@ from typing import Any, Final, NamedTuple
 
 from embedq_transports.mmqp.answers import Record
 from embedq_transports.mmqp.client import EndOfRecords, ErrorLine, Pong
-from embedq_transports.mmqp.faults import FaultCode
+from embedq_transports.mmqp.protocol import FaultCode
 from embedq_transports.mmqp.requests import GroupPoll, Ping, Poll, Send
 
 

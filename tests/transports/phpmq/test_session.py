@@ -367,13 +367,13 @@ def test_a_client_that_falls_silent_in_its_first_message_is_closed():
         later.sendall(b"H")  # its second message: that is up to the frame deadline
         until(lambda: listener.stats.bytes_in == len(whole) + 4)
         clock.advance(6)
-        listener.look()
+        listener.check_timeouts()
         assert silent.recv(1) == b""
         assert listener.stats.closed == {"frame_timeout": 1}
         slow.sendall(whole[2:])
         until(lambda: broker.queue("Q").stats().length == 2)
         clock.advance(11)
-        listener.look()
+        listener.check_timeouts()
         assert listener.stats.connections == 2
 
 

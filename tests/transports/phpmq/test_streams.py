@@ -25,8 +25,8 @@ from embedq_transports.phpmq.wire import (
     decoder,
     encode,
     encoder,
+    form_of,
 )
-from embedq_transports.phpmq.wire.form import form_of
 from tests.transports import wire_checks
 from tests.transports.phpmq import test_wire
 from tests.transports.phpmq.vectors import BY_NAME, VECTORS

@@ -5,10 +5,10 @@ from __future__ import annotations
 import pytest
 
 from embedq.errors import QueueFull
-from embedq.net import connection
+from embedq.net import server
 from embedq.net.auth import Identity
 from embedq.net.puts import PutBatcher
-from embedq_transports.sspq import storing
+from embedq_transports.sspq import session
 from tests.interop.sspq_client import (
     DEAD_RECEIVE,
     NO_RECEIVE,
@@ -28,7 +28,7 @@ def test_a_message_that_was_refused_is_not_overtaken_by_those_behind_it(
     broker, connect, monkeypatch
 ):
     orders = broker.queue("orders", bytes, max_length=100, when_full="reject")
-    real, failures = PutBatcher._answer, iter(range(3))
+    real, failures = PutBatcher._commit, iter(range(3))
 
     async def refuse(puts, queue, part, timeout):
         # Somebody takes a message just behind it: the next one finds room.
@@ -36,7 +36,7 @@ def test_a_message_that_was_refused_is_not_overtaken_by_those_behind_it(
             return await real(puts, queue, part, timeout)
         return QueueFull("full")
 
-    monkeypatch.setattr(PutBatcher, "_answer", refuse)
+    monkeypatch.setattr(PutBatcher, "_commit", refuse)
     client = connect(broker.listen(URL))
     client.socket.sendall(sends(9))
     client.close()
@@ -86,7 +86,7 @@ def test_messages_of_a_reset_client_that_had_no_room_are_counted(broker, connect
 def test_messages_that_a_queue_refused_until_the_listener_stopped_are_counted(
     broker, connect, monkeypatch
 ):
-    monkeypatch.setattr(storing, "_AGAIN_S", (3_600.0, 3_600.0))
+    monkeypatch.setattr(session, "_RETRY_DELAYS_S", (3_600.0, 3_600.0))
     broker.queue("orders", bytes, max_length=1, when_full="reject")
     listener = broker.listen(URL)
     connect(listener).socket.sendall(sends(9))
@@ -107,7 +107,7 @@ def test_who_may_not_consume_is_told_so_and_who_may_not_put_is_closed(
     orders = broker.queue("orders", bytes)
     orders.put(b"x")
     listener = broker.listen(URL)
-    monkeypatch.setattr(connection, "ANYBODY", Identity("", rights=frozenset({"put"})))
+    monkeypatch.setattr(server, "ANYBODY", Identity("", rights=frozenset({"put"})))
     client = connect(listener)
     client.socket.sendall(packet(RECEIVE) + packet(DEAD_RECEIVE))
     for _ in range(2):
@@ -115,7 +115,7 @@ def test_who_may_not_consume_is_told_so_and_who_may_not_put_is_closed(
             client.answer()
     client.send(b"y")
     until(lambda: orders.stats().stored == 2)
-    monkeypatch.setattr(connection, "ANYBODY", Identity("", rights=frozenset({"consume"})))
+    monkeypatch.setattr(server, "ANYBODY", Identity("", rights=frozenset({"consume"})))
     client = connect(listener)
     client.send(b"z")
     assert client.socket.recv(1) == b""

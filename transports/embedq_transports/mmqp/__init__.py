@@ -1,9 +1,4 @@
-"""MMQP 0.1: one request on a connection, an answer or silence, then the server closes.
-
-Knows: the transport, its options, which files speak it: `wire` reads requests, `answers` and
-`requests` build and read frames, `session` connects them with queues.
-Does not know: sockets and how messages are stored.
-"""
+"""MMQP 0.1: the client sends a request, and the server responds or simply closes."""
 
 from __future__ import annotations
 
@@ -16,30 +11,24 @@ from embedq.errors import EmbedqError
 from embedq.limits import KIB
 from embedq.net import Connection, Session, Site
 from embedq_transports.mmqp.config import read_queues
-from embedq_transports.mmqp.limits import MMQP_LIMITS
-from embedq_transports.mmqp.session import QUIET_S, MmqpSession, Terms
+from embedq_transports.mmqp.protocol import MMQP_LIMITS
+from embedq_transports.mmqp.session import QUIET_S, MmqpConfig, MmqpSession
 
 
 class MmqpTransport:
-    """The transport. It has options of its own.
-
-    `create` (false): whether a message makes the queue that it names. `config`: a
-    queue_config.json of the original, whose queues are made at once. `quiet` (75ms): after which
-    pause a request that may end has ended. `answer_bytes` (17 MiB): what an answer has at most,
-    unless it is a single record.
-    """
+    """The MMQP transport. Its options are described in docs/protocols/mmqp.md."""
 
     name: Final = "mmqp"
     default_port: Final = 8787
     has_login: Final = True
 
     def open(self, site: Site) -> Callable[[Connection], Session]:
-        """Return what makes a session. Raises InvalidOption, also for faults of the config."""
+        """Return the session factory. Raises InvalidOption for a bad option or config file."""
         site.end_confirms = True
         options, limits = site.options, site.limits
-        config = options.text("config")
-        queues = () if config is None else read_queues(config)
-        terms = Terms(
+        path = options.text("config")
+        queues = () if path is None else read_queues(path)
+        config = MmqpConfig(
             limits=replace(
                 MMQP_LIMITS,
                 body_bytes=min(MMQP_LIMITS.body_bytes, limits.message_bytes),
@@ -53,13 +42,8 @@ class MmqpTransport:
             quiet_s=options.seconds("quiet", QUIET_S),
         )
         for queue in queues:
-            site.broker.declare(queue, partial(_declared, site, queue))
-        return lambda connection: MmqpSession(connection, terms)
-
-
-def _declared(site: Site, queue: str, error: EmbedqError | None) -> None:
-    if error is not None:
-        site.count("not_declared", queue)
+            site.before_accept(partial(site.broker.declare, queue))
+        return lambda connection: MmqpSession(connection, config)
 
 
 MMQP: Final = MmqpTransport()

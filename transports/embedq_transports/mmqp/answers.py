@@ -1,8 +1,4 @@
-"""What an MMQP server answers: records, an error line, a pong, or nothing.
-
-Knows: the bytes of each answer (docs/protocols/mmqp.md, section Answers).
-Does not know: which messages to answer with, nor when to close.
-"""
+"""Encoding of MMQP responses: record lists, error lines and the health check reply."""
 
 from collections.abc import Iterable
 from itertools import chain
@@ -10,14 +6,14 @@ from typing import Final
 
 import msgspec
 
-from embedq_transports.mmqp.strings import Code, encode_size, encode_string
+from embedq_transports.mmqp.protocol import Code, encode_size, encode_string
 
 ID_BYTES: Final = 64
 TIME_BYTES: Final = 16
 COUNT_BYTES: Final = 4
 FIXED_BYTES: Final = ID_BYTES + 2 * TIME_BYTES + COUNT_BYTES
 
-# Answers spell the version as text, whatever the request did.
+# Responses always use the text form of the version.
 RECORDS: Final = b"MMQP|0.1|M|"
 ERROR: Final = b"MMQP|0.1|R|"
 END: Final = b"\0"
@@ -25,9 +21,9 @@ PONG: Final = b"HTTP/1.1 200 OK\r\nContent-Type: text/html; charset=UTF-8\r\n\r\
 
 
 class Record(msgspec.Struct, frozen=True, gc=False):
-    """One message in an answer; times are milliseconds since 1970.
+    """One message in a poll response. Times are in milliseconds since the epoch.
 
-    The original's id is all zero and its `receive_count` always 0.
+    The original server sends zeros for the id and the receive count.
     """
 
     body: bytes
@@ -39,9 +35,9 @@ class Record(msgspec.Struct, frozen=True, gc=False):
 
 
 def _pieces(record: Record) -> tuple[bytes, ...]:
-    """Return a record with its size in front: a large body is copied once, into the answer.
+    """Return the parts of a size-prefixed record, so that the body is copied only once.
 
-    `message_id` is cut or filled with zeros to 64 bytes; `receive_count` stays at its largest.
+    The id is truncated or zero-padded to 64 bytes, and the receive count saturates.
     """
     head = b"".join(
         (
@@ -57,16 +53,16 @@ def _pieces(record: Record) -> tuple[bytes, ...]:
 
 
 def encode_records(records: Iterable[Record], *, begins: bool = True, ends: bool = True) -> bytes:
-    """Return the answer to a poll, or a part of it; a whole one without a record has 12 bytes."""
+    """Encode a poll response, optionally without its header or terminator."""
     pieces = chain.from_iterable(map(_pieces, records))
     return b"".join((RECORDS * begins, *pieces, END * ends))
 
 
 def encode_error(code: Code, detail: str = "") -> bytes:
-    """Return an error line, which has no end mark: the connection is closed behind it.
+    """Encode an error line. It has no terminator, so the connection must close after it.
 
-    QUEUE_NOT_FOUND repeats the queue's name as it came. In any other detail bars and control
-    characters are replaced by spaces.
+    QUEUE_NOT_FOUND echoes the queue name unchanged. In other details, bars and control characters
+    become spaces.
     """
     if code is not Code.QUEUE_NOT_FOUND:
         detail = "".join(char if char.isprintable() and char != "|" else " " for char in detail)

@@ -1,7 +1,6 @@
-"""The client's end of MMQP: the bytes of a server in, its answers out.
+"""The client-side MMQP decoder.
 
-Knows: how each answer ends: records by a zero, an error line and a pong by the end of the stream.
-Does not know: what was asked.
+A record list ends with a zero byte. An error line or a pong ends at EOF.
 """
 
 from typing import Final
@@ -19,33 +18,40 @@ from embedq_transports.mmqp.answers import (
     TIME_BYTES,
     Record,
 )
-from embedq_transports.mmqp.limits import MMQP_LIMITS, MmqpLimits
-from embedq_transports.mmqp.strings import BadField, Code, Span, find_string, read_utf8
+from embedq_transports.mmqp.protocol import (
+    MMQP_LIMITS,
+    BadField,
+    Code,
+    MmqpLimits,
+    Span,
+    find_string,
+    read_utf8,
+)
 
 _ERROR_FIELDS: Final = 2
 
 
 class EndOfRecords(msgspec.Struct, frozen=True):
-    """The answer to a poll is complete."""
+    """The end of a poll response."""
 
 
 class ErrorLine(msgspec.Struct, frozen=True):
-    """The server refused. `code` is usually one of Code; others are allowed."""
+    """An error response. The code is usually, but not necessarily, a member of Code."""
 
     code: str
     detail: str
 
 
 class Pong(msgspec.Struct, frozen=True):
-    """The server is there."""
+    """The reply to a health check."""
 
 
 class Silence(msgspec.Struct, frozen=True):
-    """The connection ended without a byte: a message was stored."""
+    """The connection closed without a response, which means that the message was stored."""
 
 
 class BadAnswer(msgspec.Struct, frozen=True):
-    """The last event: the bytes are no answer of MMQP, or end within one."""
+    """A malformed or truncated response. No events follow."""
 
     text: str
 
@@ -56,18 +62,18 @@ _HEADS: Final = (RECORDS, ERROR, PONG)
 
 
 class ClientWire:
-    """Reads the answers on one connection."""
+    """Decodes the responses on one connection."""
 
     def __init__(self, limits: MmqpLimits = MMQP_LIMITS) -> None:
         self._limits = limits
         self._buffer = bytearray()
-        self._head = b""  # of the answer that is being read
+        self._head = b""  # header of the current response
         self._need = 1
         self._silent = True
         self._closed = False
 
     def feed(self, data: bytes | bytearray | memoryview) -> list[Answer]:
-        """Take bytes as they arrive and return what they complete; never raises for content."""
+        """Decode more input and return the completed events. Bad input never raises."""
         if self._closed or not data:
             return []
         self._silent = False
@@ -77,11 +83,11 @@ class ClientWire:
             while len(self._buffer) >= self._need and self._step(events):
                 pass
         except BadField as error:
-            events.append(self._bad(error.text))
+            events.append(self._fail(error.text))
         return events
 
     def end(self) -> list[Answer]:
-        """Tell that the server has closed."""
+        """Signal EOF and return the remaining events."""
         if self._closed:
             return []
         if self._silent:
@@ -94,11 +100,11 @@ class ClientWire:
         if self._head == ERROR:
             return [self._error_line(rest[len(ERROR) :])]
         if self._head or rest:
-            return [self._bad("the connection ended within an answer")]
+            return [self._fail("the connection closed in the middle of a response")]
         self._closed = True
         return []
 
-    def _bad(self, text: str) -> BadAnswer:
+    def _fail(self, text: str) -> BadAnswer:
         self._closed = True
         self._buffer = bytearray()
         return BadAnswer(text)
@@ -107,29 +113,29 @@ class ClientWire:
         if self._head == RECORDS:
             return self._record(events)
         if self._head:
-            # An error line or a pong: it ends with the stream, and is short.
+            # An error line or a pong is buffered until EOF.
             if len(self._buffer) > self._limits.http_bytes:
-                raise BadField(Code.TOO_LARGE, "an answer without an end mark is too long")
+                raise BadField(Code.TOO_LARGE, "unterminated response is too long")
             self._need = len(self._buffer) + 1
             return False
         for head in _HEADS:
             if self._buffer.startswith(head[: len(RECORDS)]):
                 self._head = head
                 if head == RECORDS:
-                    self._used(len(RECORDS))
+                    self._consume(len(RECORDS))
                 return True
             if head.startswith(self._buffer):
                 self._need = len(self._buffer) + 1
                 return False
-        raise BadField(Code.BAD_REQUEST, "the first bytes are no answer of MMQP")
+        raise BadField(Code.BAD_REQUEST, "expected an MMQP response header")
 
-    def _used(self, count: int) -> None:
+    def _consume(self, count: int) -> None:
         del self._buffer[:count]
         self._need = 1
 
     def _record(self, events: list[Answer]) -> bool:
         if self._buffer.startswith(END):
-            self._used(len(END))
+            self._consume(len(END))
             self._head = b""
             events.append(EndOfRecords())
             return True
@@ -138,13 +144,13 @@ class ClientWire:
             self._need = max(span.end if span else 0, len(self._buffer) + 1)
             return False
         events.append(_read_record(bytes(self._buffer[span.start : span.end])))
-        self._used(span.end)
+        self._consume(span.end)
         return True
 
     def _error_line(self, line: bytes) -> Answer:
         fields = line.decode("utf-8", "replace").split("|", 1)
         if len(fields) != _ERROR_FIELDS or not fields[1].endswith("|0"):
-            return self._bad("the error line has no code, no detail or no end")
+            return self._fail("expected an error line of the form CODE|detail|0")
         self._closed = True
         return ErrorLine(fields[0], fields[1][: -len("|0")])
 
@@ -152,14 +158,14 @@ class ClientWire:
 def _read_record(data: bytes) -> Record:
     at = FIXED_BYTES
     texts: list[bytes] = []
-    for what in ("group", "body"):
-        span: Span | None = find_string(data, at, len(data), what)
+    for field in ("group", "body"):
+        span: Span | None = find_string(data, at, len(data), field)
         if span is None or span.end > len(data):
-            raise BadField(Code.BAD_REQUEST, f"the {what} goes beyond its record")
-        texts.append(read_utf8(data, span, what))
+            raise BadField(Code.BAD_REQUEST, f"the {field} extends past the end of its record")
+        texts.append(read_utf8(data, span, field))
         at = span.end
     if data[at:] != END:
-        raise BadField(Code.BAD_REQUEST, "a record does not end where its size says")
+        raise BadField(Code.BAD_REQUEST, "record size does not match its contents")
     received = data[ID_BYTES : ID_BYTES + TIME_BYTES]
     available = data[ID_BYTES + TIME_BYTES : FIXED_BYTES - COUNT_BYTES]
     return Record(

@@ -27,7 +27,7 @@ _AROUND: Final = FIXED_BYTES + 3 * 9 + 1
 
 
 class Polling:
-    """Takes up to `most` messages of a queue for one answer of at most `room` bytes.
+    """Takes up to `limit` messages of a queue for one answer of at most `room` bytes.
 
     `group`: only messages of this group. Bodies that are not UTF-8 would end a client of the
     original: they are passed over. What is passed over is held until the poll is over, so that
@@ -40,7 +40,7 @@ class Polling:
         self,
         broker: Access,
         queue: str,
-        most: int,
+        limit: int,
         room: int,
         then: Found,
         part: Part,
@@ -49,7 +49,7 @@ class Polling:
     ) -> None:
         self._broker = broker
         self._queue = queue
-        self._most = most
+        self._limit = limit
         self._room = room
         self._then = then
         self._part = part
@@ -65,8 +65,8 @@ class Polling:
         """Take the first messages. A poll for none still asks whether the queue is there."""
         self._go_on()
 
-    def _take(self, most: int) -> None:
-        self._broker.take(self._queue, most if self._most else 0, self._taken)
+    def _take(self, limit: int) -> None:
+        self._broker.take(self._queue, limit if self._limit else 0, self._taken)
 
     def _taken(self, got: list[Delivery] | EmbedqError) -> None:
         if isinstance(got, EmbedqError):
@@ -76,17 +76,17 @@ class Polling:
         full = False
         for delivery in got:
             size = _AROUND + len(delivery.body) + 4 * len(group_of(delivery))
-            if full or not self._most or not self._suits(delivery):
+            if full or not self._limit or not self._suits(delivery):
                 self._pass_over(delivery)
             elif size > self._room and not self._is_empty:
                 full = True
                 self._pass_over(delivery)
             else:
                 self._room -= size
-                self._most -= 1
+                self._limit -= 1
                 self._is_empty = False
                 self._found.append(delivery)
-        if full or not self._most:
+        if full or not self._limit:
             self._end(self._found)
         elif got and self._broker.capacity > 0:
             self._step = self._next_step(got)
@@ -102,7 +102,7 @@ class Polling:
         self._passed.append(delivery)
 
     def _go_on(self) -> None:
-        self._take(min(self._most, self._step) if self._group is None else self._step)
+        self._take(min(self._limit, self._step) if self._group is None else self._step)
 
     def _next_step(self, got: Sequence[Delivery]) -> int:
         """Return how many to take next: bodies like the last ones should fit the answer."""

@@ -1,26 +1,22 @@
-"""What MMQP clients ask for, and its bytes in every form that a client may send.
-
-Knows: the published and the coded layout of requests (docs/protocols/mmqp.md, section Requests).
-Does not know: how the forms are told apart when read; that is `wire`.
-"""
+"""MMQP requests and their encoding, in the layouts of the specification and the original."""
 
 from typing import Final
 
 import msgspec
 
-from embedq_transports.mmqp.strings import encode_string
+from embedq_transports.mmqp.protocol import encode_string
 
 MAGIC: Final = b"MMQP"
 BINARY_VERSION: Final = b"\x00.\x01"
 TEXT_VERSION: Final = b"0.1"
 HTTP: Final = b"GET "
 
-# The group of a message that names none, as in every record of the original.
+# The default group. The original server reports it for every message.
 MAIN_GROUP: Final = "main"
 
 
 class Send(msgspec.Struct, frozen=True, gc=False):
-    """Store a message; success is silence. `group` is None in the form without a group."""
+    """Store a message. Success has no response. `group` is None if the field is absent."""
 
     queue: str
     body: bytes
@@ -30,12 +26,12 @@ class Send(msgspec.Struct, frozen=True, gc=False):
 
     @property
     def ordering_group(self) -> str:
-        """The group that orders the message: "main" when none or an empty one is named."""
+        """The message group, or "main" if it is absent or empty."""
         return self.group or MAIN_GROUP
 
 
 class Poll(msgspec.Struct, frozen=True, gc=False):
-    """Take up to `count` messages of any group; 0 takes none."""
+    """Take up to `count` messages of any group."""
 
     queue: str
     count: int
@@ -44,10 +40,9 @@ class Poll(msgspec.Struct, frozen=True, gc=False):
 
 
 class GroupPoll(msgspec.Struct, frozen=True, gc=False):
-    """Take at most one message of a group: the published form of a poll.
+    """Take at most one message of a group. This is the poll of the specification.
 
-    `second` is the field behind the group: None for the character 0, "" for a zero byte, else a
-    text. It changes nothing.
+    `second` is the ignored field after the group: None for the character 0, otherwise a string.
     """
 
     queue: str
@@ -58,17 +53,17 @@ class GroupPoll(msgspec.Struct, frozen=True, gc=False):
 
     @property
     def any_group(self) -> bool:
-        """Whether the group is left open: empty, or 0."""
+        """Whether the group is a wildcard (empty or "0")."""
         return self.group in {"", "0"}
 
     @property
     def differs(self) -> bool:
-        """Whether two groups are named, of which the second is passed over."""
+        """Whether the ignored second field names a different group."""
         return self.second not in {None, "", "0", self.group}
 
 
 class Ping(msgspec.Struct, frozen=True):
-    """An HTTP GET, whatever its path: a health check, answered by PONG."""
+    """A health check: an HTTP GET with any path."""
 
 
 Request = Send | Poll | GroupPoll | Ping
@@ -77,10 +72,10 @@ Request = Send | Poll | GroupPoll | Ping
 def encode_request(
     request: Request, *, text_version: bool = False, ending: bytes | None = None
 ) -> bytes:
-    """Return the bytes of a request.
+    """Encode a request.
 
-    `ending` stands behind the last field: by default a zero byte for Send, as the original client
-    writes, a bar for GroupPoll as published, nothing for Poll.
+    `ending` follows the last field. It defaults to a zero byte for Send (as in the original
+    client), a bar for GroupPoll (as in the specification), and nothing for Poll.
     """
     if isinstance(request, Ping):
         return b"GET /ping HTTP/1.1\r\nHost: x\r\n\r\n"

@@ -1,9 +1,4 @@
-"""PHPMQ: many queues on one port, windows of unacknowledged messages, acks by id.
-
-Knows: the transport, its options, which room does what: `wire` turns bytes into events and back,
-`session` turns events into operations and deliveries into bytes.
-Does not know: sockets and how messages are stored.
-"""
+"""PHPMQ: named queues, a window of unacknowledged messages per connection, and acks by id."""
 
 from __future__ import annotations
 
@@ -13,11 +8,11 @@ from typing import Final
 
 from embedq.limits import LIMITS
 from embedq.net import Connection, Options, Session, Site
-from embedq_transports.phpmq.session import TTLS, PhpmqSession, Terms
+from embedq_transports.phpmq.session import TTLS, PhpmqConfig, PhpmqSession
 from embedq_transports.phpmq.wire import WIRE_LIMITS, Form
 
 _SEPARATORS: Final = {"": b"", "lf": b"\n", "crlf": b"\r\n"}
-#: What `form=` may say: the width of a package header and what stands between the parts.
+#: The values of the `form` option: a package header width and a separator.
 FORMS: Final = {
     f"{width}{separator and '-'}{separator}": Form(width, text)
     for width in (32, 35, 36)
@@ -26,30 +21,22 @@ FORMS: Final = {
 
 
 class PhpmqTransport:
-    """The transport. It has options of its own.
-
-    `form` (auto): 32, 35 or 36, with -lf or -crlf, instead of what the first message shows.
-    `ttl` (auto): whether messages are sent with their time to live: auto, always, never.
-    `receipts` (false): confirm each message, as the servers of three days did. `windows` (one):
-    per-queue lets a connection have one for each queue. `group` (default): the consumer group.
-    `attempts` (0): the bound of deliveries of what is put here; 0 is endless. `create` (true):
-    whether a name makes a queue.
-    """
+    """The PHPMQ transport. Its options are described in docs/protocols/phpmq.md."""
 
     name: Final = "phpmq"
     default_port: Final = 9100
     has_login: Final = False
 
     def open(self, site: Site) -> Callable[[Connection], Session]:
-        """Return what makes a session. Raises InvalidOption."""
-        terms = terms_of(site.options, site)
-        return lambda connection: PhpmqSession(connection, terms)
+        """Return the session factory. Raises InvalidOption."""
+        config = read_config(site.options, site)
+        return lambda connection: PhpmqSession(connection, config)
 
 
-def terms_of(options: Options, site: Site) -> Terms:
+def read_config(options: Options, site: Site) -> PhpmqConfig:
     """Read the options of a listener. Raises InvalidOption."""
     form = options.choice("form", "auto", ["auto", *FORMS])
-    return Terms(
+    return PhpmqConfig(
         limits=replace(
             WIRE_LIMITS,
             name_bytes=min(WIRE_LIMITS.name_bytes, site.limits.name_bytes),

@@ -1,39 +1,30 @@
-"""SSPQ: one queue per listener, one unconfirmed message per connection.
-
-Knows: the transport and its options; `wire` turns bytes into events and back, `session` these
-into operations of the queue.
-Does not know: sockets and how messages are stored.
-"""
+"""SSPQ: one queue per listener, and one unconfirmed message per connection."""
 
 from __future__ import annotations
 
 from collections.abc import Callable
+from functools import partial
 from typing import Final
 
 from embedq.errors import EmbedqError
 from embedq.net import Connection, Session, Site
-from embedq_transports.sspq.session import SspqSession, Terms
+from embedq_transports.sspq.session import SspqConfig, SspqSession
 from embedq_transports.sspq.wire import ENDLESS, WireLimits
 
 
 class SspqTransport:
-    """The transport. It has options of its own.
-
-    `queue`: which queue is served; it has to be given. `retries` (none): a retry byte that
-    replaces that of every message. `dead` (true): whether dead letters are handed out. `hold`
-    (0): after how long a client that holds its message is cut; 0 is never.
-    """
+    """The SSPQ transport. Its options are described in docs/protocols/sspq.md."""
 
     name: Final = "sspq"
     default_port: Final = 8888
     has_login: Final = False
 
     def open(self, site: Site) -> Callable[[Connection], Session]:
-        """Return what makes a session. Raises InvalidOption."""
+        """Return the session factory. Raises InvalidOption."""
         options = site.options
-        queue = options.required("queue", "which queue it serves: the wire names none")
+        queue = options.required("queue", "the queue to serve; SSPQ clients cannot name one")
         forced = options.number("retries", -1, 0, ENDLESS)
-        terms = Terms(
+        config = SspqConfig(
             queue=queue,
             limits=WireLimits(site.limits.message_bytes),
             retries=None if forced < 0 else forced,
@@ -41,19 +32,10 @@ class SspqTransport:
             hold_s=options.seconds("hold", 0.0),
         )
 
-        def declared(error: EmbedqError | None) -> None:
-            if error is None:
-                # Known before the first message comes: how it is stored depends on the queue.
-                site.network.names.queue(queue, _found, create=None)
-            else:
-                site.count("not_declared", queue)
-
-        site.broker.declare(queue, declared)
-        return lambda connection: SspqSession(connection, terms)
-
-
-def _found(_queue: object) -> None:
-    """The network keeps it."""
+        # Also cache the queue, because `OrderedPuts` needs its policy from the first message on.
+        site.before_accept(partial(site.broker.declare, queue))
+        site.before_accept(partial(site.network.names.queue, queue, create=None))
+        return lambda connection: SspqSession(connection, config)
 
 
 SSPQ: Final = SspqTransport()

@@ -1,20 +1,17 @@
-"""One SSPQ connection: at most one request waits, at most one message is held.
-
-Knows: what each packet asks of the queue of its listener, what the end of a connection means.
-Does not know: bytes of packets, sockets, how messages are stored.
-
-Numbers in brackets, as in (6), are the sections of docs/protocols/sspq.md.
-"""
+"""The SSPQ session: applies packets to the queue of the listener."""
 
 from __future__ import annotations
 
+from collections.abc import Callable
 from dataclasses import dataclass
+from functools import partial
+from heapq import heappop, heappush
+from typing import Final
 
 from embedq.errors import EmbedqError
-from embedq.message import draft
+from embedq.message import Draft, Receipt, draft
 from embedq.net import Connection, Delivery, Released, Session, Subscription
 from embedq.net.dead_letters import DeadLetterRequest, HeldDeadLetter, dead_letter_dispatcher
-from embedq_transports.sspq.storing import Storing
 from embedq_transports.sspq.wire import (
     Confirm,
     DeadReceive,
@@ -32,13 +29,112 @@ from embedq_transports.sspq.wire import (
     retries_left,
 )
 
+#: The initial and maximum delay before a failed put is retried.
+_RETRY_DELAYS_S: Final = (0.02, 0.5)
+_PAUSE_KEY: Final = "put"
+
+
+class OrderedPuts:
+    """Stores a connection's messages in order, retrying transient failures.
+
+    SSPQ cannot report a failed SEND, so the client would never retry it. `failed` is called with
+    every error, and `attempted` after every attempt.
+    """
+
+    def __init__(
+        self,
+        connection: Connection,
+        queue: str,
+        failed: Callable[[EmbedqError], object],
+        attempted: Callable[[], object],
+    ) -> None:
+        self._connection = connection
+        self._queue = queue
+        self._failed = failed
+        self._attempted = attempted
+        self._waiting: list[tuple[int, Draft]] = []  # a heap ordered by arrival
+        self._count = self._in_flight = 0
+        self._delay_s = _RETRY_DELAYS_S[0]
+        self._backing_off = False
+
+    @property
+    def is_busy(self) -> bool:
+        """Whether any message has not been stored yet."""
+        return bool(self._waiting or self._in_flight)
+
+    def put(self, message: Draft) -> None:
+        """Store a message after all earlier ones."""
+        self._count += 1
+        if self._waiting or self._must_wait:
+            heappush(self._waiting, (self._count, message))
+            self._flush()
+        else:
+            self._send(self._count, message)
+
+    def lost(self) -> int:
+        """Drop the waiting messages of a closed connection and return their number."""
+        count = len(self._waiting)
+        self._waiting.clear()
+        self._failed = self._attempted = _ignore  # break the reference cycle with the session
+        return count
+
+    @property
+    def _must_wait(self) -> bool:
+        """Whether the next put must wait for the previous one.
+
+        A queue that rejects puts when full could reject one and accept the next.
+        """
+        if not self._in_flight:
+            return False
+        known = self._connection.site.network.names.known(self._queue)
+        return known is not None and known.policy.when_full == "reject"
+
+    def _flush(self) -> None:
+        while self._waiting and not self._backing_off and not self._must_wait:
+            self._send(*heappop(self._waiting))
+        if self._waiting:
+            self._connection.pause_reading(_PAUSE_KEY)
+
+    def _send(self, number: int, message: Draft) -> None:
+        # A partial avoids the reference cycles that closures would create.
+        self._in_flight += 1
+        then = partial(self._done, number, message)
+        self._connection.broker.put(self._queue, message, then)
+
+    def _done(self, number: int, message: Draft, result: Receipt | EmbedqError) -> None:
+        self._in_flight -= 1
+        if not isinstance(result, EmbedqError):
+            self._delay_s = _RETRY_DELAYS_S[0]
+        elif result.retryable:
+            heappush(self._waiting, (number, message))
+            if not self._backing_off:
+                self._backing_off = True
+                self._connection.later(self._delay_s, self._retry)
+                self._delay_s = min(2 * self._delay_s, _RETRY_DELAYS_S[1])
+        if isinstance(result, EmbedqError):
+            self._failed(result)
+        if self._waiting:
+            self._flush()
+        elif not self._in_flight:
+            # Not earlier: reading could reveal a reset, which would cancel the retries.
+            self._connection.resume_reading(_PAUSE_KEY)
+        self._attempted()
+
+    def _retry(self) -> None:
+        self._backing_off = False
+        self._flush()
+
+
+def _ignore(*_: object) -> None:
+    pass
+
 
 @dataclass(frozen=True, slots=True)
-class Terms:
-    """What holds for all connections of a listener.
+class SspqConfig:
+    """Listener options.
 
-    `retries`: the byte that replaces that of every message (None: the sender's counts). `dead`:
-    whether dead letters are handed out. `hold_s`: how long a message may be held (0: for ever).
+    `retries` overrides the sender's retry byte, `dead` enables DEAD_RECEIVE, and `hold_s` limits
+    how long a message may stay unconfirmed (0 for no limit).
     """
 
     queue: str
@@ -49,41 +145,39 @@ class Terms:
 
 
 class SspqSession(Session):
-    """Puts, hands out one message at a time, and gives back what was not confirmed."""
+    """Serves one SSPQ connection, which has at most one pending request or held message."""
 
-    def __init__(self, connection: Connection, terms: Terms) -> None:
+    def __init__(self, connection: Connection, config: SspqConfig) -> None:
         self._connection = connection
-        self._terms = terms
-        self._wire = ServerWire(terms.limits)
+        self._config = config
+        self._wire = ServerWire(config.limits)
         self._held: Delivery | HeldDeadLetter | None = None
         self._waiting: Subscription | DeadLetterRequest | None = None
-        self._storing = Storing(connection, terms.queue, self._not_stored, self._is_stored)
+        self._puts = OrderedPuts(connection, config.queue, self._put_failed, self._finish_if_done)
         self._has_ended = False
 
-    # ------------------------------------------------------------------ called by the network
-
     def received(self, data: bytes) -> None:
-        """Do what has come, in order."""
-        self._came(self._wire.feed(data))
+        """Decode and apply packets in order."""
+        self._apply(self._wire.feed(data))
         self.pending = self._wire.pending
 
     def ended(self) -> bool:
         """The client sends no more: what is complete counts, a request that waits is dropped."""
         self._stop_waiting()
-        self._came(self._wire.end())
+        self._apply(self._wire.end())
         self._has_ended = True
-        return self._storing.is_busy
+        return self._puts.is_busy
 
     def draining(self) -> None:
-        """Say to a client that waits that nothing will come."""
+        """Answer a pending request with NO_RECEIVE."""
         if self._waiting is not None:
             self._stop_waiting()
             self._refuse()
 
     def lost(self, cause: str) -> None:
-        """Give back what was not confirmed, behind all others: an attempt, unless we stop."""
+        """Requeue an unconfirmed message at the tail. Counts an attempt except at shutdown."""
         self._stop_waiting()
-        for _ in range(self._storing.lost()):
+        for _ in range(self._puts.lost()):
             self._count("put_failed", "gone")
         held, self._held = self._held, None
         if isinstance(held, HeldDeadLetter):
@@ -93,9 +187,7 @@ class SspqSession(Session):
         elif held is not None:
             held.nack(f"the connection ended without a CONFIRM ({cause})", tail=True)
 
-    # ------------------------------------------------------------------------------ packets
-
-    def _came(self, events: list[Event]) -> None:
+    def _apply(self, events: list[Event]) -> None:
         for event in events:
             self.frames += 1
             match event:
@@ -111,7 +203,7 @@ class SspqSession(Session):
                     self._count("unknown", f"{kind:02x}")
                 case Fault(code, _, text):
                     self._fault(code, text)
-                case NoReceive():  # a client's is an Unknown
+                case NoReceive():  # ServerWire reports it as Unknown
                     raise AssertionError
 
     def _fault(self, code: FaultCode, text: str) -> None:
@@ -119,47 +211,46 @@ class SspqSession(Session):
         self._connection.fault(code, f"{text} ({evidence})" if evidence else text)
 
     def _put(self, packet: Send) -> None:
-        """Store a message. There is no answer: one that cannot be stored now is not dropped."""
-        forced = self._terms.retries
-        most = attempts_allowed(packet.retries if forced is None else forced)
-        self._storing.put(draft(packet.payload, max_attempts=most or 0))
+        forced = self._config.retries
+        limit = attempts_allowed(packet.retries if forced is None else forced)
+        self._puts.put(draft(packet.payload, max_attempts=limit or 0))
 
-    def _not_stored(self, error: EmbedqError) -> None:
+    def _put_failed(self, error: EmbedqError) -> None:
         self._count("put_failed", error.code)
         if not error.retryable:
             self._connection.fault("refused", error.message)
 
-    def _is_stored(self) -> None:
-        if self._has_ended and not self._storing.is_busy:
+    def _finish_if_done(self) -> None:
+        if self._has_ended and not self._puts.is_busy:
             self._connection.finish("end")
 
-    def _may_ask(self, what: str) -> bool:
-        """Whether a request counts: one at a time, and none while something is held (6)."""
+    def _accept_request(self, category: str) -> bool:
+        """Return whether to serve a request. If not, it is ignored or refused here."""
         if self._held is not None or self._waiting is not None:
-            self._count("ignored", what)
+            self._count("ignored", category)
             return False
         broker, site = self._connection.broker, self._connection.site
-        if site.is_draining or not broker.may("consume", self._terms.queue):
+        if site.is_draining or not broker.may("consume", self._config.queue):
             self._refuse()
             return False
         return True
 
     def _receive(self) -> None:
-        if self._may_ask("receive"):
-            # A new one for each request: so connections are served in the order of asking.
+        if self._accept_request("receive"):
+            # A new subscription per request serves connections in request order.
             self._waiting = self._connection.broker.subscribe(
-                self._terms.queue, self._deliver, credit=1, failed=self._cannot_have
+                self._config.queue, self._deliver, credit=1, failed=self._receive_failed
             )
 
     def _dead_receive(self) -> None:
-        if not self._terms.dead:
+        if not self._config.dead:
             if self._held is None:
                 self._refuse()
             else:
                 self._count("ignored", "dead_receive")
-        elif self._may_ask("dead_receive"):
-            desk = dead_letter_dispatcher(self._connection.site.network, self._terms.queue)
-            self._waiting = desk.request(self._deliver_letter)
+        elif self._accept_request("dead_receive"):
+            dispatcher = dead_letter_dispatcher(self._connection.site.network, self._config.queue)
+            self._waiting = dispatcher.request(self._deliver_letter)
 
     def _confirm(self) -> None:
         held, self._held = self._held, None
@@ -174,32 +265,30 @@ class SspqSession(Session):
         if error is not None:
             self._count("confirm_failed", error.code)
 
-    # ------------------------------------------------------------------------------ answers
-
     def _deliver(self, delivery: Delivery) -> None:
         self._stop_waiting()
         self._held = delivery
-        left = retries_left(delivery.max_attempts, delivery.attempt)
-        self._connection.write(encode(Send(delivery.body, left)))
-        self._watch(delivery)
+        retries = retries_left(delivery.max_attempts, delivery.attempt)
+        self._connection.write(encode(Send(delivery.body, retries)))
+        self._start_hold_timer(delivery)
 
     def _deliver_letter(self, letter: HeldDeadLetter) -> None:
         self._waiting = None
         self._held = letter
         self._connection.write(encode(Send(letter.body, 0)))
-        self._watch(letter)
+        self._start_hold_timer(letter)
 
-    def _watch(self, held: Delivery | HeldDeadLetter) -> None:
-        """End the connection if it holds its message too long: a late CONFIRM hits another."""
+    def _start_hold_timer(self, held: Delivery | HeldDeadLetter) -> None:
+        """Enforce `hold_s` by disconnecting, since a late CONFIRM could ack another message."""
 
-        def over() -> None:
+        def expired() -> None:
             if self._held is held:
                 self._connection.abort("held_too_long")
 
-        if self._terms.hold_s:
-            self._connection.later(self._terms.hold_s, over)
+        if self._config.hold_s:
+            self._connection.later(self._config.hold_s, expired)
 
-    def _cannot_have(self, error: EmbedqError) -> None:
+    def _receive_failed(self, error: EmbedqError) -> None:
         self._waiting = None
         self._count("receive_failed", error.code)
         self._refuse()
@@ -214,5 +303,5 @@ class SspqSession(Session):
         elif waiting is not None:
             waiting.cancel()
 
-    def _count(self, what: str, of: str) -> None:
-        self._connection.site.count(what, of)
+    def _count(self, category: str, reason: str) -> None:
+        self._connection.site.count(category, reason)

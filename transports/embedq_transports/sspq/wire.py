@@ -1,10 +1,6 @@
-"""SSPQ on the wire: packets of an eight-byte header and a payload, in both directions.
+"""The SSPQ codec. A packet is an eight-byte header followed by a payload.
 
-Knows: the layout, the types of each side, the retry byte, what may not be read any further.
-Does not know: queues, who holds a message, when an answer is due, sockets and clocks.
-
-Bytes go in through `feed`, frozen events come out; the same values are the commands of
-`encode`. Numbers in brackets, as in (2), are the sections of docs/protocols/sspq.md.
+The layout is described in docs/protocols/sspq.md.
 """
 
 import struct
@@ -20,26 +16,25 @@ from embedq.limits import LIMITS, MIB
 MAGIC: Final = b"\x55\x99"
 HEADER_BYTES: Final = 8
 
-#: The retry byte that is never counted down (3).
+#: The retry byte for unlimited retries.
 ENDLESS: Final = 255
 
-#: What the library and the command line of the original send when told nothing (3).
+#: The default of the original client library and command line.
 USUAL_RETRIES: Final = 3
 
-# Magic, type, retries, size: the size is the only field of several bytes, most significant
-# first (1).
+# Magic, type, retries and payload size.
 _HEADER: Final = struct.Struct(">2sBBI")
 _LARGEST_SIZE: Final = 0xFFFF_FFFF
 _LARGEST_BYTE: Final = 0xFF
-_SEND: Final = 0x5E  # a plain number: a member of an enumeration costs a call in Python 3.11
+_SEND: Final = 0x5E  # a plain integer, because enum member access is slow in Python 3.11
 _EVIDENCE_BYTES: Final = 64
 
 
 class PacketType(IntEnum):
-    """The types that have a meaning (2).
+    """The defined packet types.
 
-    0xFF is no type: the original calls so, inside, what it does not know. 0x90 and 0x91 were a
-    ping and its answer in the first versions, without behaviour, and stay unused.
+    The original uses 0xFF only internally. Its first versions reserved 0x90 and 0x91 for a ping
+    that was never implemented.
     """
 
     SEND = _SEND
@@ -51,9 +46,9 @@ class PacketType(IntEnum):
 
 @dataclass(frozen=True, slots=True)
 class WireLimits:
-    """Bounds of one connection. Each comment is `unit: reason`."""
+    """Decoder limits."""
 
-    #: bytes: one payload, also one that is thrown away. Memory is taken as bytes arrive.
+    #: Also applies to skipped payloads. Memory is allocated as data arrives.
     payload_bytes: int = LIMITS.body_bytes
 
 
@@ -61,7 +56,7 @@ WIRE_LIMITS: Final = WireLimits()
 
 
 class FaultCode(StrEnum):
-    """Why a stream cannot be read any further (5)."""
+    """The kinds of protocol error."""
 
     MAGIC = "magic"
     SIZE = "size"
@@ -69,40 +64,37 @@ class FaultCode(StrEnum):
 
 
 class Send(msgspec.Struct, frozen=True, gc=False):
-    """A message: put by a client, or delivered by a server, with the tries left after this one."""
+    """A put or a delivery. `retries` is the number of attempts left after this one."""
 
     payload: bytes
     retries: int = USUAL_RETRIES
 
 
 class Receive(msgspec.Struct, frozen=True, gc=False):
-    """The client wants the next message of the queue."""
+    """A request for the next message."""
 
 
 class Confirm(msgspec.Struct, frozen=True, gc=False):
-    """The client is done with the message it holds, whichever queue that came from."""
+    """An acknowledgement of the held message or dead letter."""
 
 
 class DeadReceive(msgspec.Struct, frozen=True, gc=False):
-    """The client wants the next dead letter."""
+    """A request for the next dead letter."""
 
 
 class NoReceive(msgspec.Struct, frozen=True, gc=False):
-    """The server will not answer the request with a message; never said of an empty queue."""
+    """The server's refusal of a request. It is never sent because a queue is empty."""
 
 
 class Unknown(msgspec.Struct, frozen=True, gc=False):
-    """A packet of a type that this side never sends. It was skipped: note it and go on (5)."""
+    """A skipped packet whose type is not valid in this direction. Decoding continues."""
 
     type: int
     size: int
 
 
 class Fault(msgspec.Struct, frozen=True, gc=False):
-    """The last event of a stream that breaks the rules: settle what came before, then close.
-
-    `offset`: of the packet at fault, counted from the first byte of the connection.
-    """
+    """A protocol error in the packet at stream position `offset`. No events follow."""
 
     code: FaultCode
     offset: int
@@ -112,7 +104,7 @@ class Fault(msgspec.Struct, frozen=True, gc=False):
 Packet = Send | Receive | Confirm | DeadReceive | NoReceive
 Event = Packet | Unknown | Fault
 
-# Payload and retry byte mean something in a SEND only; elsewhere they are read and dropped (2).
+# The payload and retry byte of these packets are ignored.
 _FROM_CLIENT: Final[dict[int, Packet]] = {
     PacketType.RECEIVE: Receive(),
     PacketType.CONFIRM: Confirm(),
@@ -128,13 +120,13 @@ _TYPE: Final[dict[type[Packet], PacketType]] = {
 
 
 class Wire:
-    """Reads the bytes of one side of one connection. Holds at most one incomplete packet.
+    """Decodes one direction of a connection, buffering at most one incomplete packet.
 
-    However the bytes are cut, the events are the same, and the work is linear in the bytes.
+    The events do not depend on how the input is split, and decoding takes linear time.
     """
 
     def __init__(self, expected: dict[int, Packet], limits: WireLimits) -> None:
-        """Read SEND and the `expected` types; every other type is unknown (2)."""
+        """Accept SEND and the `expected` types. All others are reported as Unknown."""
         self._expected = expected
         self._limit = limits.payload_bytes
         self._rest = bytearray()
@@ -147,30 +139,30 @@ class Wire:
 
     @property
     def pending(self) -> bool:
-        """Whether a packet has begun and is not complete: for frame deadlines."""
+        """Whether a packet is incomplete."""
         return bool(self._rest) or self._skip > 0
 
     @property
     def closed(self) -> bool:
-        """Whether the stream has ended, by `end` or by a fault."""
+        """Whether `end` was called or a fault occurred."""
         return self._closed
 
     @property
     def evidence(self) -> bytes:
-        """What had arrived of the packet at fault, at most 64 bytes: for the log."""
+        """Up to 64 bytes of the packet that caused the fault, for logging."""
         return self._evidence
 
     def feed(self, data: bytes | bytearray | memoryview) -> list[Event]:
-        """Take the next bytes and return what they complete. Raises nothing.
+        """Decode more input and return the completed events. Bad input never raises.
 
-        After a `Fault` all further bytes are ignored: there is no way to find the next packet.
+        Input after a `Fault` is ignored, because the protocol cannot resynchronize.
         """
         data = bytes(data)
         if self._closed or not data:
             return []
         events: list[Event] = []
         if self._skip:
-            data = self._go_on_skipping(data, events)
+            data = self._skip_payload(data, events)
         if self._rest:
             self._rest += data
             if len(self._rest) < self._need:
@@ -183,14 +175,14 @@ class Wire:
         return events
 
     def end(self) -> list[Event]:
-        """Say that no more bytes come: a packet that began is dropped, as a `Fault` (5)."""
+        """Signal EOF. An incomplete packet is dropped and produces a `Fault`."""
         if self._closed:
             return []
         events: list[Event] = []
         if self.pending:
             self._evidence = bytes(self._rest[:_EVIDENCE_BYTES])
             start = self._skip_start if self._skip else self._offset
-            text = "the stream ends inside a packet, which is dropped"
+            text = "the connection closed in the middle of a packet, which was dropped"
             self._fail(FaultCode.TRUNCATED, start, text, events)
         self._closed = True
         return events
@@ -210,7 +202,7 @@ class Wire:
             else:
                 event = self._expected.get(kind) or Unknown(kind, size)
                 if start + size > end:
-                    # Thrown away as it comes: only its length has to be remembered.
+                    # Skip the payload as it arrives instead of buffering it.
                     self._skip, self._skipped = start + size - end, event
                     self._skip_start = self._offset + position
                     return end
@@ -220,23 +212,23 @@ class Wire:
         return position
 
     def _check_head(self, data: bytes, position: int, events: list[Event]) -> None:
-        """Judge a header as early as possible: its first byte, its second, its size."""
+        """Report an invalid magic number or size as soon as it has arrived."""
         head = data[position : position + HEADER_BYTES]
         if not MAGIC.startswith(head[:2]):
-            # Up to the first wrong byte: the text must not depend on how the bytes arrived.
+            # Show only up to the first wrong byte, so that the text is independent of splits.
             wrong = head[:2] if head[:1] == MAGIC[:1] else head[:1]
-            text = f"a packet begins with 55 99, not with {wrong.hex(' ')}"
+            text = f"expected a packet starting with 55 99, got {wrong.hex(' ')}"
         elif len(head) == HEADER_BYTES:
             text = self._oversize(head)
         else:
-            # Wake up for the second byte of the magic, then for the whole header.
+            # Check again after the second magic byte, then after the whole header.
             self._need = HEADER_BYTES if len(head) > 1 else 2
             return
         code = FaultCode.SIZE if head[:2] == MAGIC else FaultCode.MAGIC
         self._evidence = data[position : position + _EVIDENCE_BYTES]
         self._fail(code, self._offset + position, text, events)
 
-    def _go_on_skipping(self, data: bytes, events: list[Event]) -> bytes:
+    def _skip_payload(self, data: bytes, events: list[Event]) -> bytes:
         count = min(self._skip, len(data))
         self._skip -= count
         self._offset += count
@@ -246,11 +238,11 @@ class Wire:
 
     def _oversize(self, head: bytes) -> str:
         size = int.from_bytes(head[4:], "big")
-        text = f"a payload of {size} bytes is announced, the limit is {self._limit}"
+        text = f"payload of {size} bytes exceeds the limit of {self._limit}"
         if size & 0xFFFF == 0:
-            # (5): both mistakes put their small numbers into the upper half of the field.
-            text += "; so it looks with the 10-byte header of versions 0.1 and 0.2, or a size "
-            text += "with its least significant byte first: neither is supported"
+            # Both mistakes shift a small size into the upper half of the field.
+            text += "; the client may be using the 10-byte header of versions 0.1 and 0.2, "
+            text += "or a little-endian size, which are not supported"
         return text
 
     def _fail(self, code: FaultCode, offset: int, text: str, events: list[Event]) -> None:
@@ -260,27 +252,25 @@ class Wire:
 
 
 class ServerWire(Wire):
-    """What a server reads of its client."""
+    """Decodes client packets."""
 
     def __init__(self, limits: WireLimits = WIRE_LIMITS) -> None:
-        """Read what clients send; a NO_RECEIVE from one is unknown (2)."""
         super().__init__(_FROM_CLIENT, limits)
 
 
 class ClientWire(Wire):
-    """What a client reads of its server."""
+    """Decodes server packets."""
 
     def __init__(self, limits: WireLimits = WIRE_LIMITS) -> None:
-        """Read what servers send: SEND and NO_RECEIVE (2)."""
         super().__init__(_FROM_SERVER, limits)
 
 
 def encode(packet: Packet) -> bytes:
-    """Return the packet as one piece of bytes, to be written with one call.
+    """Encode a packet. Send it in one write: the original client cannot reassemble packets.
 
-    The original reads "up to n bytes": header and payload must reach it together (4). Raises
-    InvalidOption for a retry byte outside 0 to 255, LimitExceeded for a payload that no size
-    field can announce.
+    Raises:
+        InvalidOption: The retry byte is not between 0 and 255.
+        LimitExceeded: The payload does not fit the size field.
     """
     if isinstance(packet, Send):
         return raw(PacketType.SEND, packet.retries, packet.payload)
@@ -288,28 +278,25 @@ def encode(packet: Packet) -> bytes:
 
 
 def raw(kind: int, retries: int = 0, payload: bytes = b"") -> bytes:
-    """Return any packet, also one with a payload or a type that `encode` never writes (2).
-
-    Raises as `encode` does.
-    """
-    for what, value in (("type", kind), ("retry byte", retries)):
+    """Encode a packet with any type and payload. Raises the same errors as `encode`."""
+    for field, value in (("type", kind), ("retry byte", retries)):
         if not 0 <= value <= _LARGEST_BYTE:
-            raise InvalidOption(f"the {what} of an SSPQ packet is 0 to 255, not {value}")
+            raise InvalidOption(f"SSPQ {field} must be from 0 to 255, got {value}")
     if len(payload) > _LARGEST_SIZE:
-        over = f"{len(payload) // MIB} MiB"
-        raise LimitExceeded(f"an SSPQ payload has at most 4 GiB less one byte, not {over}")
+        size = f"{len(payload) // MIB} MiB"
+        raise LimitExceeded(f"SSPQ payload must be smaller than 4 GiB, got {size}")
     return _HEADER.pack(MAGIC, kind, retries, len(payload)) + payload
 
 
 def attempts_allowed(retries: int) -> int | None:
-    """Return the `max_attempts` that the retry byte of a SEND asks for, None for endless (3)."""
+    """Convert a retry byte to `max_attempts`, where None means unlimited."""
     return None if retries == ENDLESS else retries + 1
 
 
 def retries_left(max_attempts: int | None, attempt: int) -> int:
-    """Return the retry byte of delivery number `attempt` (the first is 1): what comes after it.
+    """Return the retry byte for a delivery. `attempt` starts at 1.
 
-    Never 255 for a bounded message: the receiver would take it for endless (3).
+    A message with an attempt limit never gets 255, which would mean unlimited.
     """
     if max_attempts is None:
         return ENDLESS
