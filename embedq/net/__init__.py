@@ -3,7 +3,7 @@
 See docs/listeners.md and docs/internals/transports.md.
 """
 
-from embedq.broker.endings import DONE, RELEASED, Done, Ending, Failed, Rejected, Released
+from embedq.broker.dispositions import ACK, RELEASED, Ack, Disposition, Nack, Rejected, Released
 from embedq.net.access import Access
 from embedq.net.auth import ANYBODY, Authenticator, Credentials, Identity, TokenFile, UsersFile
 from embedq.net.config import Options
@@ -13,21 +13,30 @@ from embedq.net.server import Connection, Session, Site, Transport
 from embedq.net.timers import Timer
 from embedq.net.tls import TLS
 
+DONE = ACK  # Compatibility alias (0.1.0).
+Done = Ack  # Compatibility alias (0.1.0).
+Failed = Nack  # Compatibility alias (0.1.0).
+Ending = Disposition  # Compatibility alias (0.1.0).
+
 __all__ = [
+    "ACK",
     "ANYBODY",
     "DONE",
     "NET_LIMITS",
     "RELEASED",
     "TLS",
     "Access",
+    "Ack",
     "Authenticator",
     "Connection",
     "Credentials",
     "Delivery",
+    "Disposition",
     "Done",
     "Ending",
     "Failed",
     "Identity",
+    "Nack",
     "NetLimits",
     "Options",
     "Rejected",

@@ -4,13 +4,13 @@ from __future__ import annotations
 
 import sys
 from collections import Counter
-from collections.abc import Callable
+from collections.abc import Callable, Sequence
 from functools import partial
 from typing import Any, Protocol, TypeVar
 
-from embedq.broker.endings import DONE, Ending, Rejected, Released
-from embedq.broker.office import Office
-from embedq.broker.port import GroupPort, QueuePort
+from embedq.broker.admin import Admin
+from embedq.broker.backend import GroupHandle, QueueHandle
+from embedq.broker.dispositions import ACK, Disposition, Rejected, Released
 from embedq.errors import EmbedqError, LimitExceeded, NotAllowed
 from embedq.message import Draft, Receipt
 from embedq.net.auth import Identity
@@ -20,6 +20,7 @@ from embedq.net.dispatch import (
     SettleCallback,
     Subscription,
     TakeRequest,
+    TakeResult,
     pass_or_release,
     release_all,
 )
@@ -116,7 +117,7 @@ class Access(AliasOverrides):
         self.is_closed = False
 
     @property
-    def admin(self) -> Office:
+    def admin(self) -> Admin:
         """The broker's administration API. Its methods block, so run them with `call`."""
         return self._owner.queue_creator.admin
 
@@ -171,7 +172,7 @@ class Access(AliasOverrides):
             return
         placeholder = network.puts.expect()
 
-        def found(handle: QueuePort | EmbedqError) -> None:
+        def found(handle: QueueHandle | EmbedqError) -> None:
             if isinstance(handle, EmbedqError):
                 stored(handle)
             else:
@@ -250,7 +251,7 @@ class Access(AliasOverrides):
             refusal = refusal or NotAllowed(text, limit="subscriptions")
         self.subscriptions.add(subscription)
 
-        def found(handle: GroupPort | EmbedqError) -> None:
+        def found(handle: GroupHandle | EmbedqError) -> None:
             if isinstance(handle, EmbedqError):
                 subscription.close()
                 self.subscription_failed(subscription, handle)
@@ -285,13 +286,9 @@ class Access(AliasOverrides):
         """
         refusal = self._check_right("consume", queue)
         self._begin()
+        taken = partial(self._taken, then)
 
-        def taken(result: list[Delivery] | EmbedqError) -> None:
-            if self.is_closed:
-                release_all(result)
-            self._complete(partial(pass_or_release, then), result)
-
-        def found(handle: GroupPort | EmbedqError) -> None:
+        def found(handle: GroupHandle | EmbedqError) -> None:
             if isinstance(handle, EmbedqError):
                 taken(handle)
             elif self.is_closed or most <= 0 or self.capacity <= 0:
@@ -308,11 +305,38 @@ class Access(AliasOverrides):
                 queue, group, found, create=self._queue_creator if create else None
             )
 
+    def take_successors(
+        self, held: Sequence[Delivery], limit: int, then: Callable[[TakeResult], object]
+    ) -> None:
+        """Claim the messages that follow held ones in their ordering keys.
+
+        This lets a transport send many messages of one key in a single response. A successor can
+        only be acked or released, and no later than the first held message of its key.
+
+        Args:
+            held: Deliveries of one group in claim order, including earlier successors.
+            limit: The maximum number of messages.
+            then: Called with a list of deliveries. A key's successors stop before a message that
+                is delayed or was delivered before, which only `take` can claim.
+        """
+        self._begin()
+        limit = min(limit, self.capacity)
+        if held and limit > 0:
+            request = TakeRequest(self, limit, partial(self._taken, then))
+            self._network.start(held[0].dispatcher.take_successors(request, held))
+        else:
+            self._taken(then, [])
+
+    def _taken(self, then: Callable[[TakeResult], object], result: TakeResult) -> None:
+        if self.is_closed:
+            release_all(result)
+        self._complete(partial(pass_or_release, then), result)
+
     def settle_by_id(
         self,
         queue: str,
         message_id: str,
-        ending: Ending = DONE,
+        ending: Disposition = ACK,
         then: SettleCallback | None = None,
         *,
         group: str = "default",
@@ -336,7 +360,7 @@ class Access(AliasOverrides):
         def settled(result: EmbedqError | None) -> None:
             self._complete(then, result)
 
-        def found(handle: GroupPort | EmbedqError) -> None:
+        def found(handle: GroupHandle | EmbedqError) -> None:
             if isinstance(handle, EmbedqError):
                 settled(handle)
                 return
@@ -368,7 +392,7 @@ class Access(AliasOverrides):
         refusal = self._check_right("consume", queue)
         self._begin()
 
-        def found(handle: GroupPort | EmbedqError) -> None:
+        def found(handle: GroupHandle | EmbedqError) -> None:
             self._complete(then, handle if isinstance(handle, EmbedqError) else None)
 
         if refusal is not None:
@@ -500,16 +524,16 @@ class Access(AliasOverrides):
     unclogged = wake_dispatchers  # Compatibility alias (0.1.0).
 
 
-def _settle_unheld(admin: Office, queue: str, group: str, seq: int, ending: Ending) -> None:
+def _settle_unheld(admin: Admin, queue: str, group: str, seq: int, ending: Disposition) -> None:
     """Settle a message that no client of this process holds. Blocks."""
     action, why = _action_and_detail(ending)
     by = (ending.by,) if isinstance(ending, Rejected) else ()
     admin.settle_by_id(queue, group, seq, action, why, *by)
 
 
-def _action_and_detail(ending: Ending) -> tuple[str, str]:
+def _action_and_detail(ending: Disposition) -> tuple[str, str]:
     """Convert a disposition to the arguments of `Admin.settle_by_id`."""
-    if ending == DONE:
+    if ending == ACK:
         return "ack", ""
     if isinstance(ending, Rejected):
         return "reject", ending.detail

@@ -11,7 +11,7 @@ from collections import deque
 from collections.abc import Callable
 from typing import Final, NamedTuple
 
-from embedq.broker.office import Which
+from embedq.broker.dead_letters import DeadLetterFilter
 from embedq.errors import EmbedqError, QueueNotFound, UnknownMessage
 from embedq.net.network import Network
 from embedq.storage.rows import DeadRow
@@ -56,6 +56,12 @@ class DeadLetterRequest:
         self._dispatcher = dispatcher
         self.then = then
         self.is_open = True
+        self.on_empty: Callable[[], object] | None = None
+
+    def cancel_if_empty(self, on_empty: Callable[[], object]) -> None:
+        """Stop waiting for new letters: if none is available, cancel and call `on_empty`."""
+        self.on_empty = on_empty
+        self._dispatcher.refresh()
 
     def cancel(self) -> None:
         """Withdraw the request."""
@@ -104,7 +110,7 @@ class DeadLetterDispatcher:
     ) -> None:
         """Delete a dead letter. It is not an error if it no longer exists."""
         admin = self._network.backend.admin
-        selection = Which((letter.id,), group=self._group)
+        selection = DeadLetterFilter((letter.id,), group=self._group)
 
         def done(result: int | EmbedqError) -> None:
             error = result if isinstance(result, EmbedqError) else None
@@ -120,6 +126,11 @@ class DeadLetterDispatcher:
     def release(self, seq: int) -> None:
         """Queue a dead letter for redelivery."""
         self._released.append((self._network.backend.now_ms(), seq))
+        self.refresh()
+
+    def refresh(self) -> None:
+        """Query the store again, after the current query if one is running."""
+        self._notified = True
         self._poll()
 
     def _poll(self) -> None:
@@ -186,6 +197,11 @@ class DeadLetterDispatcher:
         """After an empty result, query again if a letter may have been added since."""
         if self._notified:
             self._poll()
+            return
+        for request in list(self._requests):
+            if request.is_open and request.on_empty is not None:
+                request.cancel()
+                request.on_empty()
 
     def _watch(self) -> None:
         """Schedule a query for the next `dead` event or the end of the poll interval."""

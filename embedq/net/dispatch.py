@@ -14,9 +14,10 @@ from typing import Any, Final, NamedTuple, Protocol
 
 import msgspec
 
-from embedq.broker.endings import DONE, RELEASED, Ending, Failed, Rejected, Released
-from embedq.broker.leases import Lease
-from embedq.broker.port import DeskPort, GroupPort
+from embedq.broker.backend import Backend, GroupHandle
+from embedq.broker.dispositions import ACK, RELEASED, Ack, Disposition, Nack, Rejected, Released
+from embedq.broker.state import Lease
+from embedq.broker.successors import KeyHead
 from embedq.errors import EmbedqError, GroupNotFound, NoHost, StaleLease
 from embedq.message import ErrorInfo
 from embedq.net.compat import AliasOverrides
@@ -62,7 +63,7 @@ class Subscriber(Protocol):
 class DispatcherContext(Protocol):
     """The part of `Network` that dispatchers use."""
 
-    backend: DeskPort
+    backend: Backend
 
     def is_alive(self) -> bool:
         """Return whether the listener thread is running."""
@@ -80,7 +81,7 @@ class DispatcherContext(Protocol):
 class Delivery(AliasOverrides):
     """A message leased to a network client. The lease is renewed until it is settled."""
 
-    __slots__ = ("_dispatcher", "holder", "is_settled", "lease", "subscription")
+    __slots__ = ("dispatcher", "holder", "is_settled", "lease", "subscription")
 
     def __init__(
         self,
@@ -89,7 +90,7 @@ class Delivery(AliasOverrides):
         holder: Subscriber,
         subscription: Subscription | None,
     ) -> None:
-        self._dispatcher = dispatcher
+        self.dispatcher = dispatcher
         self.lease = lease
         #: The `Access` of the connection or listener that holds the delivery.
         self.holder = holder
@@ -105,7 +106,7 @@ class Delivery(AliasOverrides):
     @property
     def id(self) -> str:
         """The message id: 32 hexadecimal characters, the same in every delivery."""
-        return self._dispatcher.backend.ids.encode(self.lease.seq)
+        return self.dispatcher.backend.ids.encode(self.lease.seq)
 
     @property
     def seq(self) -> int:
@@ -184,7 +185,7 @@ class Delivery(AliasOverrides):
         subscription.access.held.add(self)
         subscription.track(self)
 
-    def settle(self, ending: Ending, then: SettleCallback | None = None) -> None:
+    def settle(self, ending: Disposition, then: SettleCallback | None = None) -> None:
         """Settle the delivery and free its window slot immediately.
 
         Args:
@@ -192,11 +193,11 @@ class Delivery(AliasOverrides):
             then: Called with None once the settlement is durable, or with the error. A second
                 settlement has no effect and reports `StaleLease`.
         """
-        self._dispatcher.settle(self, ending, then)
+        self.dispatcher.settle(self, ending, then)
 
     def ack(self, then: SettleCallback | None = None) -> None:
         """Acknowledge the message. See `settle` for `then`."""
-        self.settle(DONE, then)
+        self.settle(ACK, then)
 
     def nack(
         self,
@@ -215,7 +216,7 @@ class Delivery(AliasOverrides):
             then: See `settle`.
         """
         error = ErrorInfo.capped(self.holder.protocol, f"{self.holder.peer}: {why}")
-        self.settle(Failed(error, delay_s, tail=tail), then)
+        self.settle(Nack(error, delay_s, tail=tail), then)
 
     def reject(self, why: str, then: SettleCallback | None = None) -> None:
         """Dead-letter the message, recording the reason `why`, the protocol and the peer."""
@@ -232,7 +233,7 @@ class Delivery(AliasOverrides):
 
         Use it as the write callback: `connection.write(data, delivery.auto_ack)`.
         """
-        self.settle(DONE if gone else RELEASED)
+        self.settle(ACK if gone else RELEASED)
 
     left = auto_ack  # Compatibility alias (0.1.0).
     let_go = detach  # Compatibility alias (0.1.0).
@@ -380,15 +381,15 @@ class TakeRequest(NamedTuple):
 
 class _Settlement(NamedTuple):
     lease: Lease
-    disposition: Ending
+    disposition: Disposition
     then: SettleCallback | None
 
 
 class Dispatcher:
     """Claims and settles messages for all network clients of one consumer group."""
 
-    def __init__(self, network: DispatcherContext, group: GroupPort) -> None:
-        self.backend: DeskPort = network.backend
+    def __init__(self, network: DispatcherContext, group: GroupHandle) -> None:
+        self.backend: Backend = network.backend
         self.group = group
         #: All deliveries that clients hold, by seq.
         self.held: dict[int, Delivery] = {}
@@ -396,6 +397,8 @@ class Dispatcher:
         self._subscriptions: deque[Subscription] = deque()
         self._takes: deque[TakeRequest] = deque()
         self._settlements: list[_Settlement] = []
+        self._successors: set[Lease] = set()
+        self._has_new_subscription = False
         self._claim_limit = _INITIAL_CLAIM
         self._changed = asyncio.Event()
         self._claiming: asyncio.Task[None] | None = None
@@ -405,6 +408,7 @@ class Dispatcher:
         """Add a subscription to the rotation."""
         subscription.dispatcher = self
         self._subscriptions.append(subscription)
+        self._has_new_subscription = True
         self.wake()
 
     def take(self, take: TakeRequest) -> None:
@@ -412,7 +416,53 @@ class Dispatcher:
         self._takes.append(take)
         self.wake()
 
-    def settle(self, delivery: Delivery, disposition: Ending, then: SettleCallback | None) -> None:
+    async def take_successors(self, take: TakeRequest, held: Sequence[Delivery]) -> None:
+        """Implement `Access.take_successors`."""
+        first = {each.ordering_key: each.lease for each in reversed(held)}
+        last = {each.ordering_key: each.seq for each in held}
+        last.pop(None, None)
+        heads = [KeyHead(first[key].seq, first[key].counter, seq) for key, seq in last.items()]
+        group, claim = self.group, self.backend.admin.claim_successors
+        try:
+            claimed = await asyncio.to_thread(
+                claim, group.queue.name, group.name, heads, take.limit
+            )
+        except Exception as error:  # noqa: BLE001
+            # A 0.1.0 host lacks the method. Ordinary claims still work, or report the error.
+            as_error(error)
+            claimed = []
+        deliveries = []
+        for counter, message in claimed:
+            lease = Lease(held[0].lease.group, message.seq, 1, counter, 0.0)
+            lease.message = message
+            self._successors.add(lease)
+            deliveries.append(self._deliver(lease, take.access, None))
+        take.then(deliveries)
+
+    async def _settle_successors(self, settlements: list[_Settlement]) -> list[_Settlement]:
+        """Commit the settlements of successors, and return the others."""
+        selected = [each for each in settlements if each.lease in self._successors]
+        if not selected:
+            return settlements
+        others = [each for each in settlements if each.lease not in self._successors]
+        acked: dict[int, int] = {}
+        released: dict[int, int] = {}
+        for lease, disposition, _ in selected:
+            self._successors.discard(lease)
+            (acked if isinstance(disposition, Ack) else released)[lease.seq] = lease.counter
+        group, settle = self.group, self.backend.admin.settle_successors
+        failure = None
+        try:
+            stale = await asyncio.to_thread(settle, group.queue.name, group.name, acked, released)
+        except Exception as error:  # noqa: BLE001  # the broker redelivers them in order
+            stale, failure = [], as_error(error)
+        for each in selected:
+            self._report(each, _stale(each) if each.lease.seq in stale else failure)
+        return others
+
+    def settle(
+        self, delivery: Delivery, disposition: Disposition, then: SettleCallback | None
+    ) -> None:
         """Queue a settlement for the next commit."""
         if delivery.is_settled:
             if then is not None:
@@ -439,7 +489,10 @@ class Dispatcher:
                 self._changed.clear()
                 self._remove_closed()
                 free = self._capacity()
-                if self._settlements or self._takes:
+                # The first claim for a subscription does not wait. It is thus ordered with takes,
+                # and an empty take proves that nothing was ready for the subscription either.
+                is_new, self._has_new_subscription = self._has_new_subscription, False
+                if self._settlements or self._takes or (is_new and free and not self._claiming):
                     await self._step(0 if self._claiming else free)
                 elif free and self._claiming is None:
                     self._claiming = self._network.start(self._claim(free))
@@ -483,11 +536,16 @@ class Dispatcher:
         """Apply the queued settlements and claim messages in one commit.
 
         If any settlement is a release, nothing is claimed: a claim in the same commit would skip
-        the released message and deliver out of order.
+        the released message and deliver out of order. Takes also wait for settlements that
+        can make a message ready: nacks, and those that unblock an ordering key.
         """
         settlements, self._settlements = self._settlements, []
         takes: list[TakeRequest] = []
-        if any(isinstance(each.disposition, Released) for each in settlements):
+        if self._successors:
+            settlements = await self._settle_successors(settlements)
+        if any(isinstance(each.disposition, Released) for each in settlements) or (
+            self._takes and any(map(_makes_ready, settlements))
+        ):
             free = 0
             self._changed.set()
         else:
@@ -505,7 +563,7 @@ class Dispatcher:
 
     async def _settle_and_claim(
         self,
-        pairs: list[tuple[Lease, Ending]],
+        pairs: list[tuple[Lease, Disposition]],
         limit: int,
         timeout: float | None,
         settlements: Sequence[_Settlement] = (),
@@ -625,6 +683,10 @@ class Dispatcher:
         for subscription in subscriptions:
             subscription.close()
             subscription.access.subscription_failed(subscription, error)
+
+
+def _makes_ready(settlement: _Settlement) -> bool:
+    return isinstance(settlement.disposition, Nack) or settlement.lease.message.key is not None
 
 
 def _stale(settlement: _Settlement) -> StaleLease:

@@ -13,7 +13,7 @@ from contextlib import suppress
 from time import sleep
 from typing import Any, Final, TypeVar
 
-from embedq.broker.port import DeskPort, GroupPort
+from embedq.broker.backend import Backend, GroupHandle
 from embedq.errors import EmbedqError, ListenFailed
 from embedq.net.dispatch import Dispatcher
 from embedq.net.errors import as_error, log_callback_error
@@ -84,7 +84,7 @@ class Network:
     if the event loop, which needs three descriptors, cannot be created.
     """
 
-    def __init__(self, backend: DeskPort) -> None:
+    def __init__(self, backend: Backend) -> None:
         self.backend = backend
         self.desk = backend  # Compatibility alias (0.1.0).
         #: Used for closed connections, which must not create queues.
@@ -96,7 +96,7 @@ class Network:
         #: State shared through `Site.share`, by protocol name.
         self.shared: dict[str, object] = {}
         self._tasks: set[asyncio.Task[Any]] = set()
-        self._dispatchers: dict[GroupPort, Dispatcher] = {}
+        self._dispatchers: dict[GroupHandle, Dispatcher] = {}
         self._callbacks: list[Callable[[], object]] = []
         self._ready = threading.Event()
         self._failure: BaseException | None = None
@@ -218,7 +218,7 @@ class Network:
             except BaseException:  # noqa: BLE001
                 log_callback_error()
 
-    def dispatcher(self, group: GroupPort) -> Dispatcher:
+    def dispatcher(self, group: GroupHandle) -> Dispatcher:
         """Return the dispatcher of a group, creating it if necessary."""
         found = self._dispatchers.get(group)
         if found is None:

@@ -7,7 +7,7 @@ from collections.abc import Callable, Coroutine, Sequence
 from contextlib import suppress
 from typing import Any, Protocol
 
-from embedq.broker.port import DeskPort, QueuePort
+from embedq.broker.backend import Backend, QueueHandle
 from embedq.errors import EmbedqError, QueueFull
 from embedq.message import Draft, Receipt
 from embedq.net.errors import as_error, log_callback_error
@@ -30,17 +30,19 @@ _Put = tuple[Draft, PutCallback, Producer]
 class PutBatcher:
     """Commits the puts of one loop iteration together. Use it only on the listener thread."""
 
-    def __init__(self, backend: DeskPort, loop: asyncio.AbstractEventLoop) -> None:
+    def __init__(self, backend: Backend, loop: asyncio.AbstractEventLoop) -> None:
         self._backend = backend
         self._loop = loop
         self._max_messages = backend.limits.batch_messages
         self._max_bytes = backend.limits.group_max_bytes
-        self._buffered: dict[QueuePort, list[_Put]] = {}
+        self._buffered: dict[QueueHandle, list[_Put]] = {}
         self._tasks: set[asyncio.Future[Any]] = set()
-        self._backlogs: dict[Producer, dict[QueuePort, _Backlog]] = {}
-        self._refreshing: set[QueuePort] = set()
+        self._backlogs: dict[Producer, dict[QueueHandle, _Backlog]] = {}
+        self._refreshing: set[QueueHandle] = set()
 
-    def add(self, queue: QueuePort, draft: Draft, callback: PutCallback, owner: Producer) -> None:
+    def add(
+        self, queue: QueueHandle, draft: Draft, callback: PutCallback, owner: Producer
+    ) -> None:
         """Queue a put. `callback` gets the receipt once the message is durable, or the error.
 
         A put of a closed `owner` is stored only if the queue has capacity.
@@ -109,7 +111,7 @@ class PutBatcher:
         task.add_done_callback(self._tasks.discard)
         return task
 
-    async def _store(self, queue: QueuePort, puts: Sequence[_Put]) -> None:
+    async def _store(self, queue: QueueHandle, puts: Sequence[_Put]) -> None:
         """Commit without blocking. If the queue turns out to be full, use the backlogs."""
         alone = len(puts) == 1 and queue.policy.max_length is not None
         result = await self._commit(queue, puts, 0)
@@ -123,7 +125,7 @@ class PutBatcher:
         else:
             self._report(puts, result)
 
-    async def _refresh_policy(self, queue: QueuePort) -> None:
+    async def _refresh_policy(self, queue: QueueHandle) -> None:
         """In a client process, reload the queue's policy, which the host may have changed."""
         if self._backend.listener_session or queue in self._refreshing:
             return
@@ -136,7 +138,7 @@ class PutBatcher:
             self._refreshing.discard(queue)
 
     async def _commit(
-        self, queue: QueuePort, puts: Sequence[_Put], timeout: float | None
+        self, queue: QueueHandle, puts: Sequence[_Put], timeout: float | None
     ) -> Sequence[Receipt] | EmbedqError:
         try:
             drafts = [draft for draft, _, _ in puts]
@@ -144,7 +146,7 @@ class PutBatcher:
         except Exception as error:  # noqa: BLE001  # passed to the callbacks
             return as_error(error)
 
-    def _divert_to_backlogs(self, queue: QueuePort, puts: Sequence[_Put]) -> Sequence[_Put]:
+    def _divert_to_backlogs(self, queue: QueueHandle, puts: Sequence[_Put]) -> Sequence[_Put]:
         """Append puts to their producer's backlog if it has one, and return the others."""
         rest: list[_Put] = []
         for put in puts:
@@ -154,7 +156,7 @@ class PutBatcher:
                 rest.append(put)
         return rest
 
-    def _add_to_backlog(self, queue: QueuePort, put: _Put) -> None:
+    def _add_to_backlog(self, queue: QueueHandle, put: _Put) -> None:
         """Queue a put behind its producer's earlier puts to the same queue."""
         backlogs = self._backlogs.setdefault(put[2], {})
         backlog = backlogs.get(queue)
@@ -164,14 +166,14 @@ class PutBatcher:
         backlog = backlogs[queue] = _Backlog(put)
         backlog.task = self._start(self._run_backlog(queue, backlog))
 
-    async def _run_backlog(self, queue: QueuePort, backlog: _Backlog) -> None:
+    async def _run_backlog(self, queue: QueueHandle, backlog: _Backlog) -> None:
         try:
             await self._store_backlog(queue, backlog)
         except Exception as error:  # noqa: BLE001  # no put may stay unanswered
             self._remove_backlog(queue, backlog)
             self._report(backlog.puts, as_error(error))
 
-    async def _store_backlog(self, queue: QueuePort, backlog: _Backlog) -> None:
+    async def _store_backlog(self, queue: QueueHandle, backlog: _Backlog) -> None:
         """Store a backlog in order, in batches while there is capacity.
 
         A put blocks only after a non-blocking attempt has failed. That way `cancel_blocked` can
@@ -194,7 +196,7 @@ class PutBatcher:
             self._report(batch, result)
         self._remove_backlog(queue, backlog)
 
-    def _remove_backlog(self, queue: QueuePort, backlog: _Backlog) -> None:
+    def _remove_backlog(self, queue: QueueHandle, backlog: _Backlog) -> None:
         backlogs = self._backlogs[backlog.owner]
         del backlogs[queue]
         if not backlogs:
@@ -227,7 +229,7 @@ class _Backlog:
         self.is_blocked = False
 
 
-def _blocks(queue: QueuePort) -> bool:
+def _blocks(queue: QueueHandle) -> bool:
     return queue.policy.when_full == "block"
 
 

@@ -7,8 +7,8 @@ from collections.abc import Callable, Mapping
 from threading import Lock
 from typing import Any, cast
 
-from embedq.broker.office import Office
-from embedq.broker.port import DeskPort, GroupPort, QueuePort
+from embedq.broker.admin import Admin
+from embedq.broker.backend import Backend, GroupHandle, QueueHandle
 from embedq.errors import EmbedqError, LimitExceeded, QueueNotFound
 from embedq.net.errors import as_error, log_callback_error
 
@@ -16,17 +16,17 @@ from embedq.net.errors import as_error, log_callback_error
 class QueueCreator:
     """Creates at most `limit` queues, or any number if it is None. Thread-safe and blocking."""
 
-    def __init__(self, backend: DeskPort, limit: int | None) -> None:
+    def __init__(self, backend: Backend, limit: int | None) -> None:
         self._backend = backend
         self._limit = limit
         self._created: set[str] = set()
         self._lock = Lock()
-        self.admin = cast("Office", _CountingAdmin(self))
+        self.admin = cast("Admin", _CountingAdmin(self))
 
-    def declare(self, name: str, changes: Mapping[str, object]) -> QueuePort:
+    def declare(self, name: str, changes: Mapping[str, object]) -> QueueHandle:
         """Create a queue or change its settings. Raises LimitExceeded."""
         self.count(name)
-        return cast("QueuePort", self._backend.declare(name, changes))
+        return cast("QueueHandle", self._backend.declare(name, changes))
 
     def count(self, name: str) -> None:
         """Count a queue against the limit if it does not exist yet. Raises LimitExceeded.
@@ -50,7 +50,7 @@ class QueueCreator:
                 self._created.add(name)
 
     @property
-    def backend_admin(self) -> Office:
+    def backend_admin(self) -> Admin:
         """The backend's own admin API, to which the limit does not apply."""
         return self._backend.admin
 
@@ -78,17 +78,17 @@ class QueueResolver:
     Lookups run in the executor. Callbacks that wait for the same lookup run in call order.
     """
 
-    def __init__(self, backend: DeskPort, loop: asyncio.AbstractEventLoop) -> None:
+    def __init__(self, backend: Backend, loop: asyncio.AbstractEventLoop) -> None:
         self._backend = backend
         self._loop = loop
-        self._queues: dict[str, QueuePort] = {}
-        self._groups: dict[tuple[str, str], GroupPort] = {}
+        self._queues: dict[str, QueueHandle] = {}
+        self._groups: dict[tuple[str, str], GroupHandle] = {}
         self._waiting: dict[_Key, list[Callable[[Any], object]]] = {}
 
     def queue(
         self,
         name: str,
-        then: Callable[[QueuePort | EmbedqError], object],
+        then: Callable[[QueueHandle | EmbedqError], object],
         *,
         create: QueueCreator | None,
     ) -> None:
@@ -99,7 +99,7 @@ class QueueResolver:
         else:
             self._start_lookup((name, None, create, False), then)
 
-    def known(self, queue: str) -> QueuePort | None:
+    def known(self, queue: str) -> QueueHandle | None:
         """Return a cached queue, or None."""
         return self._queues.get(queue)
 
@@ -107,7 +107,7 @@ class QueueResolver:
         self,
         queue: str,
         group: str,
-        then: Callable[[GroupPort | EmbedqError], object],
+        then: Callable[[GroupHandle | EmbedqError], object],
         *,
         create: QueueCreator | None,
         create_group: bool = True,
@@ -132,14 +132,14 @@ class QueueResolver:
         self._waiting[key] = [then]
         found.add_done_callback(lambda future: self._lookup_done(key, future))
 
-    def _look_up(self, key: _Key) -> QueuePort | GroupPort:
+    def _look_up(self, key: _Key) -> QueueHandle | GroupHandle:
         name, group, create, create_group = key
         backend = self._backend
-        queue: QueuePort = create.declare(name, {}) if create else backend.existing_queue(name)
+        queue: QueueHandle = create.declare(name, {}) if create else backend.existing_queue(name)
         if group is None:
             return queue
         find = backend.group if create_group else backend.existing_group
-        found: GroupPort = find(queue, group)
+        found: GroupHandle = find(queue, group)
         return found
 
     def _lookup_done(self, key: _Key, future: asyncio.Future[Any]) -> None:

@@ -11,7 +11,7 @@ from collections.abc import Iterator, Sequence
 from dataclasses import dataclass, field
 from typing import Any, NamedTuple
 
-from embedq.broker.port import QueuePort
+from embedq.broker.backend import QueueHandle
 from embedq.errors import EmbedqError, InvalidName
 from embedq.message import Draft, Receipt
 from embedq.names import check_queue_name, from_wire
@@ -85,7 +85,7 @@ class RecordingBatcher(PutBatcher):
         super().__init__(*given)
         self._entries: list[tuple[object, Message, list[Receipt | EmbedqError]]] = []
 
-    def add(self, queue: QueuePort, draft: Draft, stored: PutCallback, owner: Producer) -> None:
+    def add(self, queue: QueueHandle, draft: Draft, stored: PutCallback, owner: Producer) -> None:
         result: list[Receipt | EmbedqError] = []
         message = Message(queue.name, draft.body, draft.ordering_key)
         self._entries.append((owner, message, result))

@@ -15,7 +15,7 @@ from pathlib import Path
 
 import pytest
 
-from embedq.broker.changes import Abandoned
+from embedq.broker.claim import ReleaseAbandonedTask
 from embedq_transports.mmqp.requests import Send, encode_request
 from tests.fuzzing import harness
 from tests.fuzzing.campaign import campaign
@@ -48,14 +48,14 @@ def test_the_same_seed_gives_the_same_inputs():
 
 
 def test_delayed_release_is_not_reported_as_a_leaked_lease(monkeypatch):
-    prepare, pause, late = Abandoned.prepare, threading.Event(), []
+    prepare, pause, late = ReleaseAbandonedTask.prepare, threading.Event(), []
 
     def slowly(task):
         late.append(task)
         pause.wait(0.2)
         return prepare(task)
 
-    monkeypatch.setattr(Abandoned, "prepare", slowly)
+    monkeypatch.setattr(ReleaseAbandonedTask, "prepare", slowly)
     assert campaign("tmq", 2_000, seed=1).problems == []
     assert late
 

@@ -1,10 +1,8 @@
-"""Clients of MMQP, written from the published description and from what its programs do.
+"""Independent MMQP clients.
 
-Knows: the layout of requests and answers. Does not know: embedq; it shares no code with it.
-
-`Mack` does what the only original client does: it names a group, ends with a zero byte, never
-shuts its side down, reads to the end, wants UTF-8, and dies of a reset. `Poller` asks as the
-original server reads polls, `Reader` as they were published.
+`Mack` behaves like the only original client: it sends a group and a final zero byte, never
+half-closes, reads until EOF, and fails on a reset or invalid UTF-8. `Poller` uses the poll layout
+of the original server, and `Reader` that of the specification.
 """
 
 from __future__ import annotations
@@ -14,12 +12,12 @@ from dataclasses import dataclass, field
 from typing import Final
 
 BAR: Final = b"|"
-#: Requests spell the version in binary, answers as text.
+#: Requests use the binary version, and responses the text version.
 HEAD: Final = b"MMQP|\x00.\x01|"
 
 
 def string(text: str | bytes) -> bytes:
-    """A length of a length, the length, the text."""
+    """Encode a length-prefixed string."""
     data = text.encode() if isinstance(text, str) else text
     size = len(data)
     digits = size.to_bytes((size.bit_length() + 7) // 8, "big")
@@ -28,7 +26,7 @@ def string(text: str | bytes) -> bytes:
 
 @dataclass(frozen=True)
 class Message:
-    """One record of an answer."""
+    """One record of a poll response."""
 
     id: bytes
     received_ms: int
@@ -39,7 +37,7 @@ class Message:
 
 
 class Cursor:
-    """Reads an answer from its beginning to its end."""
+    """Reads the fields of a response in order."""
 
     def __init__(self, data: bytes) -> None:
         self.data = data
@@ -47,7 +45,7 @@ class Cursor:
 
     def take(self, count: int) -> bytes:
         part = self.data[self.at : self.at + count]
-        assert len(part) == count, f"the answer ends within a field: {self.data!r}"
+        assert len(part) == count, f"truncated response: {self.data!r}"
         self.at += count
         return part
 
@@ -62,11 +60,11 @@ class Cursor:
 
 
 class Refused(Exception):
-    """An error line: its word and the rest."""
+    """The server sent an error line."""
 
 
 def messages(answer: bytes) -> list[Message]:
-    """The records of an answer. Raises Refused for an error line."""
+    """Decode a poll response. Raises Refused for an error line."""
     if answer.startswith(b"MMQP|0.1|R|"):
         raise Refused(answer.decode().split("|", 3)[3])
     cursor = Cursor(answer)
@@ -85,14 +83,14 @@ def messages(answer: bytes) -> list[Message]:
             )
         )
         assert cursor.take(1) == b"\0"
-        assert cursor.at - begin == size, "the size in front of a record is another one"
-    assert cursor.at == len(answer), "something follows the end of the list"
+        assert cursor.at - begin == size, "wrong record size"
+    assert cursor.at == len(answer), "unexpected data after the list"
     return found
 
 
 @dataclass
 class Client:
-    """Asks once for each connection, as all programs do."""
+    """Opens a connection for each request, like the original programs."""
 
     address: tuple[str, int]
     user: str = ""
@@ -101,7 +99,7 @@ class Client:
     opened: int = field(default=0, init=False)
 
     def ask(self, request: bytes) -> bytes:
-        """Send a request, and read to the end without shutting our side down."""
+        """Send a request and read until EOF, without half-closing."""
         with socket.create_connection(self.address, self.timeout) as sock:
             self.opened += 1
             sock.sendall(request)
@@ -116,26 +114,25 @@ class Client:
 
 
 class Mack(Client):
-    """The original's client: it can only send."""
+    """The original client, which can only send."""
 
     def request(self, queue: str, text: str, group: str = "mg1") -> bytes:
-        """The bytes that it writes at once."""
         return self.head(b"M", queue) + string(group) + BAR + string(text) + b"\0"
 
     def send(self, queue: str, text: str, group: str = "mg1") -> str:
-        """Send a message; what comes back is text, empty for success."""
+        """Send a message and return the response, which is empty on success."""
         return self.ask(self.request(queue, text, group)).decode()
 
 
 class Poller(Client):
-    """Asks for so many messages, as the original server reads it."""
+    """Polls by count."""
 
     def poll(self, queue: str, count: int) -> list[Message]:
         return messages(self.ask(self.head(b"P", queue) + bytes([count])))
 
 
 class Reader(Client):
-    """Asks for a message of a group, as it was published."""
+    """Polls by group."""
 
     def poll(self, queue: str, group: str) -> list[Message]:
         return messages(self.ask(self.head(b"P", queue) + string(group) + BAR + b"0" + BAR))

@@ -1,11 +1,7 @@
-"""A client of PHPMQ, written from the published document and from what its programs do.
+"""An independent PHPMQ client for all nine forms.
 
-Knows: the layout of messages in all the forms that were published or used. Does not know: embedq;
-it shares no code with it.
-
-It is as strict as the original: it reads a header once and takes what has come for the whole of
-it, it dies of any other message than a dispatch of three packages in the order it knows, and of a
-pause of half a second inside a message.
+Like the original, it reads a header with a single `recv` and fails on anything but a dispatch with
+the expected packages.
 """
 
 from __future__ import annotations
@@ -14,15 +10,12 @@ import select
 import socket
 from contextlib import suppress
 from dataclasses import dataclass
-from typing import Any, Final
-
-#: Seconds without progress inside a message, after which the original gives up.
-PAUSE_S: Final = 0.5
+from typing import Any
 
 
 @dataclass(frozen=True)
 class Message:
-    """What a dispatch carries."""
+    """The fields of a dispatch."""
 
     queue: bytes
     content: bytes
@@ -31,11 +24,11 @@ class Message:
 
 
 class Died(Exception):
-    """What ends the original's client."""
+    """An error that would terminate the original client."""
 
 
 class PhpmqClient:
-    """One connection. `width`: of a package header; `separator`: what stands between the parts."""
+    """One connection with the given package header width and separator."""
 
     def __init__(
         self,
@@ -52,44 +45,36 @@ class PhpmqClient:
         self.timeout = timeout
         self.socket = socket.create_connection(address, timeout)
 
-    # --- what is sent --------------------------------------------------------------------------
-
     def message(self, kind: int, *packages: tuple[int, bytes]) -> bytes:
-        """A header and its packages."""
+        """Encode a message."""
         parts = [b"H01%03d%02d" % (kind, len(packages))]
         for number, content in packages:
             parts += [b"P%02d%0*d" % (number, self.width - 3, len(content)), content]
         return b"".join(part + self.separator for part in parts)
 
     def publishing(self, queue: bytes, content: bytes, ttl: int | None = None) -> bytes:
-        """The bytes of a message to put."""
-        life = [(5, b"%d" % (ttl or 0))] if self.speaks_ttl or ttl is not None else []
-        return self.message(1, (1, queue), (2, content), *life)
+        """Encode a publish."""
+        ttl_package = [(5, b"%d" % (ttl or 0))] if self.speaks_ttl or ttl is not None else []
+        return self.message(1, (1, queue), (2, content), *ttl_package)
 
     def publish(self, queue: bytes, content: bytes, ttl: int | None = None) -> None:
-        """Put a message; nothing comes back."""
         self.socket.sendall(self.publishing(queue, content, ttl))
 
     def consume(self, queue: bytes, window: int) -> None:
-        """Ask for so many unacknowledged messages at once."""
         self.socket.sendall(self.message(2, (1, queue), (4, b"%d" % window)))
 
     def ack(self, queue: bytes, id: bytes) -> None:
-        """Say that a message is done."""
         self.socket.sendall(self.message(4, (1, queue), (3, id)))
 
     def requeue(self, queue: bytes, id: bytes, ttl: int = 0) -> None:
-        """Give a message back behind the others."""
         self.socket.sendall(self.message(5, (1, queue), (3, id), (5, b"%d" % ttl)))
 
     def bury(self, queue: bytes, id: bytes) -> None:
         """Move a message to the dead letters."""
         self.socket.sendall(self.message(6, (1, queue), (3, id)))
 
-    # --- what is read --------------------------------------------------------------------------
-
     def receive(self) -> Message:
-        """Wait for a dispatch. Raises Died for what the original does not survive."""
+        """Wait for a dispatch."""
         header = self.socket.recv(8)
         count = 4 if self.speaks_ttl else 3
         if header != b"H01003%02d" % count:
@@ -103,18 +88,18 @@ class PhpmqClient:
         return Message(queue, content, id, int(rest[0]) if rest else None)
 
     def receipt(self) -> bytes:
-        """Wait for a receipt, as programs of July 2017 did; return the id in it."""
+        """Wait for a receipt and return its message id."""
         if self._exactly(8) != b"H0100502":
-            raise Died("this is no receipt")
+            raise Died("expected a receipt")
         self._separated()
         return [self._package() for _ in range(2)][1][1]
 
-    def hears_nothing(self, seconds: float = 0.3) -> bool:
-        """Whether nothing comes for a while, not even the end."""
+    def hears_nothing(self, seconds: float = 0.1) -> bool:
+        """Return whether neither data nor EOF arrives for a while."""
         return not select.select([self.socket], [], [], seconds)[0]
 
     def is_closed(self) -> bool:
-        """Wait for the end; whatever else comes is an error."""
+        """Wait for input and return whether it is EOF or a reset."""
         try:
             return self.socket.recv(1) == b""
         except ConnectionResetError:
@@ -137,7 +122,7 @@ class PhpmqClient:
         parts = []
         while count:
             if not select.select([self.socket], [], [], self.timeout)[0]:
-                raise Died("nothing came")
+                raise Died("timed out")
             part = self.socket.recv(count)
             if not part:
                 raise Died("disconnected")
@@ -147,6 +132,6 @@ class PhpmqClient:
 
     def close(self) -> None:
         """Shut both directions down, then close."""
-        with suppress(OSError):  # it may be gone already
+        with suppress(OSError):  # already closed
             self.socket.shutdown(socket.SHUT_RDWR)
         self.socket.close()

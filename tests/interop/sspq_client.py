@@ -1,11 +1,7 @@
-"""A client of SSPQ, written from the published description and from what its programs do.
+"""An independent SSPQ client that behaves like the original library, including its defects.
 
-Knows: the layout of packets, how the original library waits and what it refuses.
-Does not know: embedq; it shares no code with it.
-
-It keeps the library's defects: `receive` reads "up to n bytes" and takes what one read brings for
-the whole, refuses to ask again until `confirm` was called, also when the last call was cut short
-by a time-out or answered by NO_RECEIVE, and `confirm` says so on the wire whatever is held.
+It reads each field with a single `recv`, refuses a second request until `confirm` is called (even
+after a timeout or NO_RECEIVE), and sends CONFIRM whether or not it holds a message.
 """
 
 from __future__ import annotations
@@ -20,21 +16,18 @@ TIMEOUT_S: Final = 30.0
 
 
 class ServerState(Exception):
-    """The library's word for an answer that is no message, and for a call out of turn."""
+    """The original's error for a response other than SEND, or a call in the wrong state."""
 
 
 class WrongMessage(Exception):
-    """What comes does not begin as a packet does."""
+    """The response has the wrong magic number."""
 
 
 def packet(kind: int, retries: int = 0, payload: bytes = b"") -> bytes:
-    """A header and what it announces."""
     return HEAD + bytes([kind, retries]) + len(payload).to_bytes(4, "big") + payload
 
 
 class Sspq:
-    """One connection of the library."""
-
     def __init__(self, address: tuple[str, int], timeout: float = TIMEOUT_S) -> None:
         self.socket = socket.create_connection(address, TIMEOUT_S)
         self.socket.settimeout(timeout)
@@ -42,11 +35,9 @@ class Sspq:
         self.retries = 0
 
     def send(self, message: bytes, retries: int = 3) -> None:
-        """Put a message. Nobody answers."""
         self.socket.sendall(packet(SEND, retries, message))
 
     def receive(self, *, dead: bool = False) -> bytes:
-        """Ask for a message and wait for it."""
         self.ask(dead=dead)
         return self.answer()
 
@@ -57,7 +48,7 @@ class Sspq:
         self.socket.sendall(packet(DEAD_RECEIVE if dead else RECEIVE))
 
     def answer(self) -> bytes:
-        """Read an answer as the library does: one read for each field."""
+        """Read a response with one `recv` per field."""
         magic = self._up_to(2)
         if magic != HEAD:
             raise WrongMessage(magic.hex())
@@ -75,12 +66,11 @@ class Sspq:
         return part
 
     def confirm(self) -> None:
-        """Be done with the message, if there is one."""
         self.has_received = False
         self.socket.sendall(packet(CONFIRM))
 
     def confirm_and_receive(self) -> bytes:
-        """The next one, as the program that receives for ever asks for it: in one segment."""
+        """Send CONFIRM and RECEIVE in one segment, as the original command-line client does."""
         self.has_received = True
         self.socket.sendall(packet(CONFIRM) + packet(RECEIVE))
         return self.answer()
@@ -90,7 +80,7 @@ class Sspq:
 
 
 class Whole(Sspq):
-    """The same without the defect of reading: for bodies larger than what one read brings."""
+    """A client that reassembles packets, for bodies larger than one read."""
 
     def _up_to(self, count: int) -> bytes:
         parts = bytearray()

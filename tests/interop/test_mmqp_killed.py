@@ -1,4 +1,4 @@
-"""The host of an MMQP listener is killed: an orderly end is told only for what is stored."""
+"""Killing an MMQP host: clients see a graceful close only for stored messages."""
 
 from __future__ import annotations
 
@@ -16,12 +16,12 @@ from tests.interop.mmqp_client import Mack
 URL = "mmqp://127.0.0.1:0?create=1"
 
 
-def test_a_kill_is_no_orderly_end(tmp_path: Path) -> None:
+def test_kill_resets_the_connection(tmp_path: Path) -> None:
     with hosting(tmp_path / "q.db", URL) as host:
         (address,) = host.addresses
         with socket.create_connection(address, 30) as sock:
             sock.sendall(Mack(address).request("q", "hello")[:-3])
-            Mack(address).send("q", "another")  # by then the first connection is being served
+            Mack(address).send("q", "another")  # by now the first connection has been accepted
             host.kill()
             with pytest.raises(ConnectionResetError):
                 sock.recv(1)
@@ -30,7 +30,7 @@ def test_a_kill_is_no_orderly_end(tmp_path: Path) -> None:
 def confirmed_until_killed(
     folder: Path, count: int, planted: str = ""
 ) -> tuple[set[str], Counter[str]]:
-    """Let clients send until the host is killed; return what was confirmed and what is there."""
+    """Send until the host is killed. Return the confirmed and the stored messages."""
     confirmed: list[str] = []
     with hosting(folder / "q.db", URL, planted=planted) as host:
         (address,) = host.addresses
@@ -60,7 +60,7 @@ def confirmed_until_killed(
     return set(confirmed), stored
 
 
-def test_a_message_that_was_confirmed_is_there_after_a_kill(tmp_path: Path) -> None:
+def test_confirmed_messages_survive_a_kill(tmp_path: Path) -> None:
     for attempt in range(3):
         folder = tmp_path / str(attempt)
         folder.mkdir()
@@ -70,8 +70,8 @@ def test_a_message_that_was_confirmed_is_there_after_a_kill(tmp_path: Path) -> N
         assert set(stored.values()) == {1}
 
 
-# An orderly end before the message is stored.
-HASTY = """
+# Planted fault: close gracefully before the message is stored.
+EARLY_CONFIRM = """
 from embedq_transports.mmqp.session import MmqpSession
 def hasty(session, request, put=MmqpSession._put):
     session._connection.site.later(0.1, lambda: put(session, request))
@@ -79,6 +79,6 @@ MmqpSession._put = hasty
 """
 
 
-def test_a_host_that_confirms_too_early_is_noticed(tmp_path: Path) -> None:
-    confirmed, stored = confirmed_until_killed(tmp_path, 150, planted=HASTY)
+def test_early_confirmation_is_detected(tmp_path: Path) -> None:
+    confirmed, stored = confirmed_until_killed(tmp_path, 150, planted=EARLY_CONFIRM)
     assert confirmed - stored.keys(), "the planted fault did nothing"

@@ -1,4 +1,4 @@
-"""The host of a PHPMQ listener is killed: nothing confirmed is lost, what was held comes again."""
+"""Killing a PHPMQ host loses no confirmed message and redelivers the held ones."""
 
 from __future__ import annotations
 
@@ -11,7 +11,7 @@ from tests.interop.phpmq_client import Died, PhpmqClient
 URL = "phpmq://127.0.0.1:0?receipts=1"
 
 
-def test_what_is_held_at_a_kill_comes_again_under_the_same_ids(tmp_path: Path) -> None:
+def test_held_messages_are_redelivered_with_the_same_ids(tmp_path: Path) -> None:
     with hosting(tmp_path / "q.db", URL) as host:
         client = PhpmqClient(host.addresses[0])
         for number in range(4):
@@ -25,7 +25,7 @@ def test_what_is_held_at_a_kill_comes_again_under_the_same_ids(tmp_path: Path) -
         client = PhpmqClient(host.addresses[0])
         client.consume(b"Q", 9)
         again = []
-        for _ in range(4):  # what was held when a host died is tried alone: the next needs the ack
+        for _ in range(4):
             again.append(client.receive())
             client.ack(b"Q", again[-1].id)
         client.close()
@@ -33,7 +33,7 @@ def test_what_is_held_at_a_kill_comes_again_under_the_same_ids(tmp_path: Path) -
     assert {each.id for each in before} <= {each.id for each in again}
 
 
-def test_what_was_confirmed_is_there_after_a_kill(tmp_path: Path) -> None:
+def test_confirmed_messages_survive_a_kill(tmp_path: Path) -> None:
     confirmed: list[bytes] = []
     with hosting(tmp_path / "q.db", URL) as host:
         enough = threading.Event()
@@ -48,7 +48,7 @@ def test_what_was_confirmed_is_there_after_a_kill(tmp_path: Path) -> None:
                     if len(confirmed) >= 400:
                         enough.set()
             except (Died, OSError):
-                pass  # it was killed
+                pass  # the host was killed
             finally:
                 client.close()
 

@@ -1,9 +1,7 @@
-"""The host of an SSPQ listener is killed under load: nothing is lost or skipped, little repeated.
+"""Killing an SSPQ host under load loses no message and repeats few.
 
-Nothing on this wire is answered, so what must hold is seen from both ends: the messages of one
-connection are stored in their order, without a gap; what a receiver was given and did not confirm
-comes again; what it confirmed does not, but for the last ones, whose confirmation may not have
-been stored.
+SSPQ confirms nothing, so the tests check that each connection's stored messages have no gaps, that
+unconfirmed deliveries are repeated, and that confirmed ones are not, except for the last few.
 """
 
 from __future__ import annotations
@@ -22,12 +20,12 @@ from tests.interop.sspq_client import Sspq
 
 URL = "sspq://127.0.0.1:0?queue=q"
 SENDERS, RECEIVERS = 3, 2
-#: Confirmations of one connection that a kill may swallow: one under way and the one behind it.
+#: Confirmations per connection that a kill may lose: one being committed, and the next.
 LATE = 2
 
 
 class Load:
-    """How much is under way, and for how long."""
+    """The size of the workload."""
 
     def __init__(self, count: int) -> None:
         self.count = count
@@ -37,13 +35,13 @@ class Load:
 
 
 class Receiver:
-    """Receives and confirms for ever, as the helper program of the original does."""
+    """Receives and confirms in a loop, like the original command-line client."""
 
     def __init__(self, client: Sspq) -> None:
         self.client = client
         self.confirmed: list[bytes] = []
         self.held: bytes | None = None
-        #: Its confirmation is under way: it may come again or not.
+        #: A message whose confirmation is in flight may or may not be redelivered.
         self.unsure: bytes | None = None
 
     def hold(self, load: Load) -> None:
@@ -85,7 +83,7 @@ def closing_all(clients: Iterable[Sspq]) -> Iterator[None]:
 
 
 def killed_under_load(folder: Path, count: int, planted: str) -> list[Receiver]:
-    """Let senders and receivers work until the host is killed; return what receivers have seen."""
+    """Run senders and receivers until the host is killed. Return what was received."""
     with hosting(folder / "q.db", URL, planted=planted) as host:
         (address,) = host.addresses
         clients = [Sspq(address) for _ in range(SENDERS + RECEIVERS + 1)]
@@ -110,13 +108,13 @@ def killed_under_load(folder: Path, count: int, planted: str) -> list[Receiver]:
 
 
 def left_over(folder: Path) -> list[bytes]:
-    """Return what the next host has left to deliver."""
+    """Return the messages that remain after a restart."""
     with Broker(folder / "q.db") as broker:
         return [message.body for message in broker.queue("q", bytes).peek(10_000)]
 
 
-def judge(folder: Path, count: int = 60, planted: str = "") -> list[str]:
-    """Return what is wrong after a kill."""
+def find_violations(folder: Path, count: int = 60, planted: str = "") -> list[str]:
+    """Return the violations found after a kill."""
     receivers = killed_under_load(folder, count, planted)
     again = Counter(left_over(folder))
     wrong = [f"{body!r} is there twice" for body, times in again.items() if times > 1]
@@ -142,7 +140,7 @@ def test_a_kill_loses_no_message_and_repeats_no_confirmed_one(tmp_path: Path) ->
     for attempt in range(2):
         folder = tmp_path / str(attempt)
         folder.mkdir()
-        assert judge(folder) == []
+        assert find_violations(folder) == []
 
 
 PLANTED = {
@@ -179,13 +177,13 @@ SspqSession._deliver = early
 
 
 @pytest.mark.parametrize("fault", PLANTED)
-def test_a_host_that_is_wrong_is_noticed(tmp_path: Path, fault: str) -> None:
+def test_planted_fault_is_detected(tmp_path: Path, fault: str) -> None:
     planted, word = PLANTED[fault]
 
-    def is_noticed(attempt: int) -> bool:
+    def is_detected(attempt: int) -> bool:
         folder = tmp_path / str(attempt)
         folder.mkdir()
-        return any(word in each for each in judge(folder, planted=planted))
+        return any(word in each for each in find_violations(folder, planted=planted))
 
-    # What is done too early is lost only if that was stored before the kill.
-    assert any(is_noticed(attempt) for attempt in range(10)), fault
+    # A premature ack loses the message only if it was committed before the kill.
+    assert any(is_detected(attempt) for attempt in range(10)), fault

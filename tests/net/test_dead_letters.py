@@ -9,7 +9,7 @@ from typing import TypeVar
 import pytest
 
 from embedq.broker.backend import Desk
-from embedq.broker.office import Which
+from embedq.broker.dead_letters import DeadLetterFilter
 from embedq.errors import EmbedqError, StoreBusy
 from embedq.net.dead_letters import (
     DeadLetterDispatcher,
@@ -187,7 +187,7 @@ def test_letters_removed_elsewhere_are_skipped(engine, client):
     first, second, _ = engine.store.dead(engine.queue("q").id, 0, 9)
     admin = engine.admin
     for row in (first, second):
-        admin.purge_dead("q", Which((engine.ids.encode(row.seq),)))
+        admin.purge_dead("q", DeadLetterFilter((engine.ids.encode(row.seq),)))
     assert one.get() == b"3"
     assert one.remove() is None
 

@@ -12,7 +12,7 @@ import pytest
 
 from embedq.broker.host import open_engine
 from embedq.errors import ListenFailed, StoreFailed
-from embedq.ipc.server import Server
+from embedq.ipc.host.server import Server
 from embedq.net.network import Network
 
 

@@ -1,4 +1,4 @@
-"""A broker in memory, a queue of it, and the address of a listener for MMQP."""
+"""An in-memory broker with a queue and an MMQP listener."""
 
 from __future__ import annotations
 
@@ -17,7 +17,7 @@ def broker():
 @pytest.fixture
 def orders(broker):
     queue = broker.queue("orders")
-    queue.stats()  # so that it is there
+    queue.stats()  # creates the queue
     return queue
 
 

@@ -1,4 +1,4 @@
-"""What MMQP servers write, and how our client reads it: error lines, limits, broken answers."""
+"""Encoding and decoding of MMQP responses."""
 
 import pytest
 
@@ -23,7 +23,7 @@ NONE = answers.encode_records([])
 @pytest.mark.parametrize(("detail", "written"), [
     ("", ""), ("plain", "plain"), ("a|b\r\nc\0\x7f\x9f", "a b  c   "), ("é\udc80", "é "),
 ])  # fmt: skip
-def test_an_error_line_has_no_bars_or_control_characters_of_others(code, detail, written):
+def test_error_detail_is_sanitized(code, detail, written):
     line = answers.encode_error(code, detail)
     line.decode()
     if code is Code.QUEUE_NOT_FOUND:
@@ -32,25 +32,25 @@ def test_an_error_line_has_no_bars_or_control_characters_of_others(code, detail,
     assert wire_checks.whole(ClientWire, line) == [ErrorLine(code.value, written)]
 
 
-def test_a_queue_name_with_bars_comes_back_as_it_came():
+def test_queue_name_with_bars_is_echoed_unchanged():
     line = answers.encode_error(Code.QUEUE_NOT_FOUND, "a|b|0")
     assert wire_checks.whole(ClientWire, line) == [ErrorLine("QUEUE_NOT_FOUND", "a|b|0")]
 
 
-def test_nothing_and_the_end_is_the_sign_of_a_stored_message():
+def test_eof_without_a_response_means_stored():
     wire = ClientWire()
     assert wire.end() == [Silence()]
     assert wire.end() == wire.feed(b"x") == []
 
 
-def test_a_zero_ends_the_records_and_another_answer_may_follow():
+def test_another_response_may_follow_a_record_list():
     wire = ClientWire()
     assert wire.feed(ONE + NONE) == [RECORD, EndOfRecords(), EndOfRecords()]
     assert wire.end() == []
     assert wire_checks.whole(ClientWire, NONE + answers.PONG) == [EndOfRecords(), Pong()]
 
 
-def test_an_id_is_cut_or_filled_and_a_count_stays_at_its_largest():
+def test_id_is_padded_or_truncated_and_count_saturates():
     made = answers.Record(b"", "g", 0, 0, 1 << 40, b"short")
     (found, _) = wire_checks.whole(ClientWire, answers.encode_records([made]))
     assert found == answers.Record(b"", "g", 0, 0, (1 << 32) - 1, b"short".ljust(64, b"\0"))
@@ -64,14 +64,14 @@ def test_an_id_is_cut_or_filled_and_a_count_stays_at_its_largest():
     NONE[:-1] + b"\x09", NONE[:-1] + b"\x01\x05abcde", ONE.replace(b"\x03abc", b"\x04abc"),
     ONE.replace(b"\x03abc", b"\x02abc"), ONE.replace(b"abc", b"ab\xff"),
 ])  # fmt: skip
-def test_anything_else_is_a_bad_answer(data):
+def test_malformed_response_is_reported(data):
     wire = ClientWire()
     events = wire.feed(data) + wire.end()
     assert isinstance(events[-1], BadAnswer)
     assert wire.feed(ONE) == wire.end() == []
 
 
-def test_a_record_at_the_limit_is_read_and_one_more_is_not():
+def test_record_size_limit():
     size = len(ONE) - len(NONE) - 2
     assert wire_checks.whole(lambda: ClientWire(MmqpLimits(answer_bytes=size)), ONE)[0] == RECORD
     wire = ClientWire(MmqpLimits(answer_bytes=size - 1))
@@ -80,7 +80,7 @@ def test_a_record_at_the_limit_is_read_and_one_more_is_not():
     assert f"{size} bytes, more than {size - 1}" in event.text
 
 
-def test_an_error_line_at_the_limit_is_read_and_one_more_is_not():
+def test_error_line_size_limit():
     line = answers.encode_error(Code.QUEUE_FULL, "x" * 20)
     assert isinstance(
         wire_checks.whole(lambda: ClientWire(MmqpLimits(http_bytes=len(line))), line)[0],

@@ -1,22 +1,21 @@
-"""When an MMQP connection is closed: an orderly end says that all that was sent is stored.
-
-A pause that never ends shows who waits for one.
-"""
+"""An MMQP connection closes gracefully only if everything it sent was stored."""
 
 from __future__ import annotations
 
 import socket
-import time
+from contextlib import ExitStack
 
 import pytest
 
 from embedq.net import NetLimits
 from embedq_transports.mmqp import MMQP
 from embedq_transports.mmqp.requests import Poll, Send, encode_request
+from tests.conformance.transport_suite import dial, eventually
 from tests.interop.mmqp_client import Mack, messages
 
-#: bytes: what the first turn of the loop reads of a connection.
+#: The size of the first read from a connection.
 FIRST_READ = 4_096
+URL = "mmqp://127.0.0.1:0"
 NEVER = "1h"
 
 
@@ -25,25 +24,8 @@ def url(request, tmp_path):
     return "mmqp://127.0.0.1:0" if request.param == "tcp" else f"mmqp+unix://{tmp_path}/s"
 
 
-def connect(listener) -> socket.socket:
-    address = listener.address
-    if isinstance(address, str):
-        sock = socket.socket(socket.AF_UNIX)
-        sock.settimeout(60)
-        sock.connect(address)
-        return sock
-    return socket.create_connection(address, 60)
-
-
-def until(condition) -> None:
-    end = time.monotonic() + 60
-    while not condition():
-        assert time.monotonic() < end, "it never happened"
-        time.sleep(0.005)
-
-
 def aligned() -> bytes:
-    """A request that ends exactly where a read of the server does, however many went before."""
+    """Return a request whose repetitions end exactly at the server's read boundaries."""
     empty = encode_request(Send("orders", b"x", "mg1"))
     data = encode_request(Send("orders", b"x" * (64 - len(empty) + 1), "mg1"))
     assert FIRST_READ % len(data) == 0
@@ -51,39 +33,38 @@ def aligned() -> bytes:
 
 
 @pytest.mark.parametrize("shuts", [True, False])
-def test_what_is_written_at_once_is_stored_to_its_last_message(orders, broker, url, shuts):
-    # The server reads what it may hold, stores it, and has then no request begun: the rest of
-    # what the client has written waits in the kernel.
+def test_large_write_is_stored_completely(orders, broker, url, half_close):
+    # Reading pauses at a request boundary while more requests wait in the kernel.
     count, held = 600, FIRST_READ // 64
     limits = NetLimits(pending_puts=held)
     listener = broker.listen(url, transport=MMQP, limits=limits)
-    with connect(listener) as sock:
+    with dial(listener) as sock:
         sock.sendall(aligned() * count)
-        if shuts:
+        if half_close:
             sock.shutdown(socket.SHUT_WR)
         assert sock.recv(100) == b""
     assert orders.stats().length == count
 
 
-def test_who_has_sent_two_requests_has_a_pause_to_send_a_third(orders, broker, url):
+def test_pipelining_client_may_send_more_within_the_quiet_time(orders, broker, url):
     listener = broker.listen(url, transport=MMQP, quiet=NEVER)
     request = Mack(("", 0)).request("orders", "hello", "main")
-    with connect(listener) as sock:
+    with dial(listener) as sock:
         sock.sendall(2 * request)
-        until(lambda: orders.stats().length == 2)
+        eventually(lambda: orders.stats().length == 2)
         sock.sendall(request)
-        until(lambda: orders.stats().length == 3)
+        eventually(lambda: orders.stats().length == 3)
         sock.sendall(encode_request(Poll("orders", 9)))
-        sock.shutdown(socket.SHUT_WR)  # who shuts its side need not wait for the pause
+        sock.shutdown(socket.SHUT_WR)  # a half-close ends the quiet time
         answer = b""
         while part := sock.recv(4_096):
             answer += part
     assert [each.body for each in messages(answer)] == ["hello"] * 3
 
 
-def test_who_pipelines_is_closed_after_a_pause(orders, broker, url):
+def test_pipelining_client_is_closed_after_the_quiet_time(orders, broker, url):
     listener = broker.listen(url, transport=MMQP)
-    with connect(listener) as sock:
+    with dial(listener) as sock:
         sock.sendall(9 * Mack(("", 0)).request("orders", "hello"))
         assert sock.recv(1) == b""
     assert orders.stats().length == 9
@@ -91,39 +72,62 @@ def test_who_pipelines_is_closed_after_a_pause(orders, broker, url):
 
 def test_one_request_is_closed_without_a_pause(orders, broker, url):
     listener = broker.listen(url, transport=MMQP, quiet=NEVER)
-    with connect(listener) as sock:
+    with dial(listener) as sock:
         sock.sendall(Mack(("", 0)).request("orders", "hello"))
         assert sock.recv(1) == b""
     assert orders.stats().length == 1
 
 
-def test_what_comes_after_the_close_is_not_begun_and_counted(orders, broker, url):
+def test_data_after_the_close_is_discarded_and_counted(orders, broker, url):
     listener = broker.listen(url, transport=MMQP)
     request = Mack(("", 0)).request("orders", "hello")
-    with connect(listener) as sock:
+    with dial(listener) as sock:
         sock.sendall(request)
         assert sock.recv(1) == b""
         sock.sendall(request)
-        until(lambda: listener.stats.counts.get("late") == 1)
+        eventually(lambda: listener.stats.counts.get("late") == 1)
         sock.sendall(request)
-    until(lambda: listener.stats.connections == 0)
+    eventually(lambda: listener.stats.connections == 0)
     assert listener.stats.counts["late"] == 1, "it is counted once for each connection"
     assert orders.stats().length == 1
 
 
-def test_a_stop_in_the_pause_is_an_orderly_end_because_all_is_stored(orders, broker):
+def test_shutdown_during_the_quiet_time_closes_gracefully(orders, broker):
     listener = broker.listen("mmqp://127.0.0.1:0", transport=MMQP, quiet=NEVER)
-    with connect(listener) as sock:
+    with dial(listener) as sock:
         sock.sendall(2 * Mack(("", 0)).request("orders", "hello"))
-        until(lambda: orders.stats().length == 2)
+        eventually(lambda: orders.stats().length == 2)
         listener.close()
         assert sock.recv(1) == b""
 
 
-def test_a_stop_before_a_request_is_no_orderly_end(broker):
+def test_shutdown_before_any_request_resets(broker):
     listener = broker.listen("mmqp://127.0.0.1:0", transport=MMQP)
-    with connect(listener) as sock:
-        until(lambda: listener.stats.connections == 1)
+    with dial(listener) as sock:
+        eventually(lambda: listener.stats.connections == 1)
         listener.close()
         with pytest.raises(ConnectionResetError):
             sock.recv(1)
+
+
+def send_after_refusal(listener, request):
+    """Send only after being refused, so that unread data cannot be what causes the reset."""
+    with socket.create_connection(listener.address, 30) as sock:
+        eventually(lambda: listener.stats.refused)
+        sock.sendall(request)
+        return sock.recv(1)
+
+
+@pytest.mark.parametrize("door", ["connections", "connections_per_peer", "address"])
+def test_refused_connection_is_reset(broker, orders, reason):
+    if reason == "address":
+        listener = broker.listen(URL, transport=MMQP, allow=["10.0.0.0/8"])
+    else:
+        listener = broker.listen(URL, transport=MMQP, limits=NetLimits(**{reason: 1}))
+    request = Mack(listener.address).request("orders", "hello")
+    with ExitStack() as stack:
+        if reason != "address":  # use up the limit
+            stack.enter_context(socket.create_connection(listener.address, 30))
+        with pytest.raises(OSError, match=r"reset|Broken pipe"):
+            send_after_refusal(listener, request)
+    assert broker.queue("orders").stats().stored == 0

@@ -1,4 +1,4 @@
-"""MMQP keeps what every transport keeps."""
+"""MMQP passes the transport conformance suite."""
 
 from __future__ import annotations
 
@@ -13,7 +13,7 @@ from tests.interop.mmqp_client import Mack, Poller, messages
 
 
 class MmqpCaller:
-    """A client that is connected before it asks, and again for every further request."""
+    """Connects in advance, and reconnects for each further request."""
 
     def __init__(self, address) -> None:
         self.sender = Mack(address)
@@ -53,7 +53,7 @@ class MmqpCaller:
         raise AssertionError("no message came")
 
     def settle(self) -> None:
-        """Nothing: what has been sent is settled."""
+        """Do nothing: MMQP uses auto-ack."""
 
     def close(self) -> None:
         self.socket.close()
@@ -62,7 +62,7 @@ class MmqpCaller:
 class MmqpDialect(Dialect):
     url = "mmqp://127.0.0.1:0"
     acks = False
-    end_completes = True  # of an M without a group
+    end_completes = True  # as an M without a group
     fragment = Mack(("", 0)).request("q", "hello")[:-3]
     bodies = (b"", b"x", b"\0\r\n|:", "Grüße".encode(), b"b" * 100_000)
 

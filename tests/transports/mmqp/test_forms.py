@@ -1,4 +1,4 @@
-"""How the forms of MMQP requests are told apart: by the next byte, a pause or the end."""
+"""Ambiguous MMQP requests are resolved by the next byte, a pause or EOF."""
 
 import pytest
 from msgspec.structs import replace
@@ -24,11 +24,11 @@ def count(number) -> Poll:
 
 
 BAD = Fault(FaultCode.BAD_MAGIC, "the first bytes are neither MMQP nor an HTTP GET")
-#: What may stand behind a count of these numbers without becoming a group.
+#: Bytes that may follow a count without forming a group.
 JUNK = [
-    *((number, b"\n") for number in range(9)),  # what `echo` leaves there
+    *((number, b"\n") for number in range(9)),  # the newline from `echo`
     *((number, b"\r\n") for number in range(9)),
-    *((number, b"M") for number in range(9)),  # a request may begin so, and does not
+    *((number, b"M") for number in range(9)),  # a prefix of the magic
     *((number, b"|\n") for number in range(1, 9)),
     *((number, b"|MMQ") for number in range(1, 9)),
     *((0, junk) for junk in (b"A", b"A\0", b"A|", b"\1a|0|", b"MMQX", b"x" * 9_999)),
@@ -77,7 +77,7 @@ def fault_of(data, limits=MMQP_LIMITS, *, end=False) -> Fault:
     (POLL + A + b"\0", [count(1)]),
     (POLL + A + b"\0" + NEXT, [count(1), LAST]),
     (POLL + A + NEXT, [count(1), LAST]),
-    (POLL + b"\x02\0\x01", [count(2), BAD]),  # not its shortest coding
+    (POLL + b"\x02\0\x01", [count(2), BAD]),  # not the shortest encoding
     (POLL + A + b"|0|", [GroupPoll("queue1", "a")]),
     (POLL + A + b"|0" + NEXT, [GroupPoll("queue1", "a"), LAST]),
     (POLL + A + b"|\0|\0" + NEXT, [GroupPoll("queue1", "a", ""), LAST]),
@@ -90,7 +90,7 @@ def fault_of(data, limits=MMQP_LIMITS, *, end=False) -> Fault:
     (b"GET /ping\n\nMMQP", [Ping()]),
     (NEXT + b"GET /ping\n\n", [LAST, Ping()]),
 ])  # fmt: skip
-def test_these_bytes_need_no_pause(data, expected):
+def test_request_is_complete_immediately(data, expected):
     wire = ServerWire()
     assert wire.feed(data) == expected
     assert not wire.waits_for_quiet
@@ -104,7 +104,7 @@ def test_these_bytes_need_no_pause(data, expected):
     *((POLL + bytes((number,)) + b"|", count(number)) for number in range(9)),
     (b"GET /ping HTTP/1.1\r\n", Ping()),
 ])  # fmt: skip
-def test_these_bytes_are_complete_after_a_pause_or_at_the_end(data, expected):
+def test_request_is_complete_after_a_pause_or_eof(data, expected):
     for finish in (ServerWire.quiet, ServerWire.end):
         wire = ServerWire()
         assert wire.feed(data) == []
@@ -118,7 +118,7 @@ def test_these_bytes_are_complete_after_a_pause_or_at_the_end(data, expected):
     b"", b"MM", SEND, SEND + b"\x01", SEND + A + b"|", SEND + A + b"|\x01\x05b", POLL,
     POLL + A + b"|", POLL + A + b"|\x01", POLL + b"\0|MM", NEXT + b"MMQ",
 ])  # fmt: skip
-def test_a_pause_changes_nothing_where_more_must_come(data):
+def test_pause_does_not_complete_a_partial_request(data):
     wire = ServerWire()
     wire.feed(data)
     assert not wire.waits_for_quiet
@@ -131,7 +131,7 @@ def test_a_pause_changes_nothing_where_more_must_come(data):
 
 
 @pytest.mark.parametrize(("number", "junk"), JUNK)
-def test_what_stands_behind_a_count_and_is_no_group_is_ignored(number, junk):
+def test_data_after_a_count_is_ignored(number, junk):
     for finish in (ServerWire.quiet, ServerWire.end):
         for pieces in ([junk], [junk[at : at + 1] for at in range(len(junk))]):
             wire = ServerWire()
@@ -145,14 +145,14 @@ def test_what_stands_behind_a_count_and_is_no_group_is_ignored(number, junk):
 
 
 @pytest.mark.parametrize(("number", "junk"), JUNK)
-def test_a_request_behind_what_is_ignored_is_not_lost(number, junk):
-    # It would look stored: the list of the poll is followed by an orderly end.
+def test_request_after_ignored_data_is_decoded(number, junk):
+    # If it were dropped, the graceful close would wrongly confirm it.
     wire = ServerWire()
     events = wire.feed(POLL + bytes((number,)) + junk + b"\n" + NEXT * 9)
     assert events + wire.end() == [count(number), *[LAST] * 9]
 
 
-def test_what_may_begin_the_next_request_is_kept_over_the_pause_behind_a_count():
+def test_partial_magic_after_a_count_survives_a_pause():
     for junk in (b"", b"\n", b"\x03mg", b"\x03mg1"):
         wire = ServerWire()
         assert wire.feed(POLL + b"\x01" + junk + NEXT[:3]) == []
@@ -161,7 +161,7 @@ def test_what_may_begin_the_next_request_is_kept_over_the_pause_behind_a_count()
 
 
 @pytest.mark.parametrize("finish", [ServerWire.quiet, ServerWire.end])
-def test_requests_within_what_might_have_become_a_group_are_complete_with_the_count(finish):
+def test_requests_inside_a_possible_group_are_decoded_with_the_count(finish):
     wire = ServerWire()
     assert wire.feed(POLL + b"\x01\xfa" + POLL + b"\x09" + POLL + b"\x02\n" + SEND + A) == []
     assert finish(wire) == [count(1), count(9), count(2), FOUR]
@@ -169,13 +169,13 @@ def test_requests_within_what_might_have_become_a_group_are_complete_with_the_co
 
 
 @pytest.mark.parametrize("behind", [b"|", b"|\0", b"|\x01a", b"|x"])
-def test_with_its_bar_a_group_is_one(behind):
+def test_string_followed_by_a_bar_is_a_group(behind):
     wire = ServerWire()
     events = wire.feed(POLL + A + behind)
     assert not any(isinstance(event, Poll) for event in events + wire.quiet() + wire.end())
 
 
-def test_what_may_begin_the_next_request_is_kept_over_the_pause():
+def test_partial_magic_survives_a_pause():
     wire = ServerWire()
     assert wire.feed(SEND + A + NEXT[:2]) == []
     assert wire.quiet() == [FOUR]
@@ -229,7 +229,7 @@ def test_another_protocol_is_not_answered(data, code):
     (POLL + b"\x01\x01\xff|", FaultCode.BAD_REQUEST),
     (POLL + A + b"|\x02\x01\x00", FaultCode.TOO_LARGE),
 ])  # fmt: skip
-def test_a_broken_rule_is_answered_by_name_and_takes_nothing_out(data, code):
+def test_invalid_request_gets_an_error_line(data, code):
     found = fault_of(data)
     assert found.code == code
     assert found.answer.startswith(b"MMQP|0.1|R|" + code.name.encode() + b"|")
@@ -243,8 +243,8 @@ def test_a_broken_rule_is_answered_by_name_and_takes_nothing_out(data, code):
     (b"MMQP|0.1|M|\0:\0:", "password is 0x3a, not a bar"),
     (b"MMQP|0.1|P|\0:\0|\0\0", "queue name is 0x00, not a bar"),
 ])  # fmt: skip
-def test_an_error_line_names_the_separator_that_is_missing_in_words(data, what):
-    # A bar itself would be a space there, because it ends a field.
+def test_error_line_spells_out_the_missing_separator(data, what):
+    # A literal bar would be replaced by a space.
     expected = f"MMQP|0.1|R|BAD_REQUEST|the byte behind the {what}|0"
     assert fault_of(data).answer.decode() == expected
 
@@ -258,13 +258,13 @@ def test_the_text_version_is_read_too():
 
 
 @pytest.mark.parametrize("field", ["user", "password", "queue", "group"])
-def test_a_text_at_its_limit_is_read_and_one_more_refused(field):
+def test_name_size_limit(field):
     for request in (Send("", b"x", ""), GroupPoll("", "")):
         good = replace(request, **{field: "x" * 20})
         assert ServerWire(SMALL).feed(encode_request(good)) == [good]
         data = encode_request(replace(request, **{field: "x" * 21}))
         if field == "group" and isinstance(request, GroupPoll):
-            wire = ServerWire(SMALL)  # what cannot be a group stands behind a count
+            wire = ServerWire(SMALL)  # too long for a group, so it is ignored data after a count
             assert wire.feed(data) + wire.end() == [Poll("", 1)]
             continue
         found = fault_of(data, SMALL)
@@ -272,7 +272,7 @@ def test_a_text_at_its_limit_is_read_and_one_more_refused(field):
         assert "21 bytes, more than 20" in found.text
 
 
-def test_a_body_at_its_limit_is_read_and_one_more_refused_before_it_comes():
+def test_body_size_limit_is_checked_before_the_body_arrives():
     for group in (None, "g"):
         good = Send("q", b"x" * 400, group)
         assert ServerWire(SMALL).feed(encode_request(good)) == [good]
@@ -281,7 +281,7 @@ def test_a_body_at_its_limit_is_read_and_one_more_refused_before_it_comes():
     assert MMQP_LIMITS.text_bytes == 255
 
 
-def test_an_http_request_at_its_limit_is_read_and_one_more_refused_unanswered():
+def test_http_request_size_limit():
     good = b"GET " + b"x" * 52 + b"\r\n\r\n"
     assert len(good) == SMALL.http_bytes
     assert ServerWire(SMALL).feed(good) == [Ping()]
@@ -291,27 +291,27 @@ def test_an_http_request_at_its_limit_is_read_and_one_more_refused_unanswered():
 
 
 @pytest.mark.parametrize(("group", "any_group"), [("", True), ("0", True), ("00", False)])
-def test_an_open_group_means_any(group, any_group):
+def test_empty_or_zero_group_is_a_wildcard(group, any_group):
     assert GroupPoll("q", group).any_group is any_group
 
 
-def test_a_message_without_a_group_is_of_the_group_main():
+def test_default_group_is_main():
     assert FOUR.ordering_group == Send("q", b"", "").ordering_group == "main"
     assert FIVE.ordering_group == "a"
 
 
-def test_a_group_may_have_the_length_that_looks_like_a_bar_or_a_letter():
+def test_group_length_may_equal_a_bar_or_a_letter():
     for size in (77, 124):
         for first in "abcM":
             request = GroupPoll("q", first * size)
             assert ServerWire().feed(encode_request(request)) == [request]
-    # Only this one is taken for a count and the next request: the rule of the specification.
+    # The documented ambiguity: this is read as a count followed by a request.
     wire = ServerWire()
     assert wire.feed(encode_request(GroupPoll("q", "MQP" + "x" * 74)))[0] == Poll("q", 1)
 
 
 @pytest.mark.parametrize("data", [b"GET / HTTP/1.1\r\n\r\n", b"GET /\n\n"])
-def test_an_empty_line_that_comes_in_pieces_ends_the_request_at_its_last_byte(data):
+def test_http_request_ends_at_a_split_blank_line(data):
     for cut in range(1, 5):
         wire = ServerWire()
         assert wire.feed(NEXT + data[:-cut]) == [LAST]

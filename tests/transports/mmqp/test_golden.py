@@ -1,4 +1,4 @@
-"""The golden requests of MMQP at a listener: each is answered, and its end is in good order."""
+"""A listener answers each golden MMQP request and closes gracefully."""
 
 from __future__ import annotations
 
@@ -12,21 +12,21 @@ from embedq_transports.mmqp.requests import Ping, Send
 from tests.interop.mmqp_client import messages
 from tests.transports.mmqp.vectors import FROM_CLIENT, RequestVector
 
-#: The queues of the specification.
+#: The queues that the vectors use.
 QUEUES = ("queue1", "qué", "myqueuename")
 
 
 @pytest.fixture
 def listener(broker):
     for name in QUEUES:
-        broker.queue(name).stats()  # so that it is there
+        broker.queue(name).stats()  # creates the queue
     broker.queue("queue1").put_many(["A", "B"])
     broker.queue("queue1").put("C", ordering_key="mg1")
     return broker.listen("mmqp://127.0.0.1:0", transport=MMQP)
 
 
 def ask(address, data: bytes) -> bytes:
-    """Send, shut the writing side, read to the end; a reset is an error."""
+    """Send, half-close and read until EOF. A reset raises."""
     with socket.create_connection(address, 60) as sock:
         sock.sendall(data)
         sock.shutdown(socket.SHUT_WR)
@@ -42,7 +42,7 @@ POLLED = {
 
 
 @pytest.mark.parametrize("vector", FROM_CLIENT, ids=lambda vector: vector.name)
-def test_a_golden_request_is_answered_and_ends_in_order(broker, listener, vector: RequestVector):
+def test_golden_request_is_answered_and_closed_gracefully(broker, listener, vector: RequestVector):
     answer = ask(listener.address, vector.data)
     sent = [each for each in vector.requests if isinstance(each, Send) and each.queue in QUEUES]
     if vector.name in POLLED:
@@ -62,6 +62,6 @@ def test_a_golden_request_is_answered_and_ends_in_order(broker, listener, vector
     assert listener.stats.faults == ({} if vector.fault is None else {vector.fault: 1})
 
 
-def test_two_of_the_golden_requests_are_cut_off():
+def test_two_golden_requests_are_truncated():
     cut = [each.name for each in FROM_CLIENT if each.fault is FaultCode.TRUNCATED]
     assert cut == ["M30", "M32"]

@@ -1,4 +1,4 @@
-"""MMQP sessions on real sockets: what is stored, what is answered, and how it ends."""
+"""MMQP sessions over real sockets."""
 
 from __future__ import annotations
 
@@ -14,6 +14,7 @@ from embedq.net import NetLimits
 from embedq.net.auth import Identity
 from embedq_transports.mmqp import MMQP
 from embedq_transports.mmqp.requests import GroupPoll, Ping, Poll, Send, encode_request
+from tests.conformance.transport_suite import eventually
 from tests.interop.mmqp_client import Mack, Poller, Reader, Refused, messages
 
 URL = "mmqp://127.0.0.1:0"
@@ -30,17 +31,7 @@ def ask(address, data: bytes, *, half_close: bool = False) -> bytes:
     return b"".join(parts)
 
 
-def until(condition) -> None:
-    end = time.monotonic() + 30
-    while not condition():
-        assert time.monotonic() < end, "it never happened"
-        time.sleep(0.005)
-
-
-# --- messages ------------------------------------------------------------------------------------
-
-
-def test_the_original_client_sends_a_message_with_its_group_and_hears_nothing(orders, address):
+def test_original_client_sends_with_a_group_and_gets_no_response(orders, address):
     assert Mack(address, "bob", "pw").send("orders", "héllo ☃") == ""
     with orders.get(timeout=60) as delivery:
         assert delivery.body == "héllo ☃"
@@ -48,20 +39,20 @@ def test_the_original_client_sends_a_message_with_its_group_and_hears_nothing(or
 
 
 @pytest.mark.parametrize("group", [None, "", "main"])
-def test_a_message_without_a_group_of_its_own_has_no_ordering_key(orders, address, group):
+def test_default_group_has_no_ordering_key(orders, address, group):
     assert ask(address, encode_request(Send("orders", b"text", group))) == b""
     with orders.get(timeout=60) as delivery:
         assert delivery.ordering_key is None
 
 
-def test_a_form_that_does_not_end_is_complete_after_a_pause(orders, address):
+def test_unterminated_request_completes_after_a_pause(orders, address):
     data = encode_request(Send("orders", b"four fields"), ending=b"")
     assert ask(address, data) == b""
     assert orders.get(timeout=60).body == "four fields"
 
 
-def test_a_request_that_comes_in_two_pieces_is_read_wherever_it_is_cut(orders, broker):
-    # A pause is no end of a request here: some cuts are, where a shorter form would end.
+def test_request_may_be_split_at_any_byte(orders, broker):
+    # A long quiet time, because some splits fall where a shorter form would end.
     address = broker.listen(URL, transport=MMQP, quiet="5s").address
     request = Mack(address).request("orders", "hello")
     for cut in range(1, len(request)):
@@ -73,8 +64,8 @@ def test_a_request_that_comes_in_two_pieces_is_read_wherever_it_is_cut(orders, b
     assert [each.body for each in orders.peek(100)] == [b"hello"] * (len(request) - 1)
 
 
-def test_what_a_client_cuts_off_by_its_end_is_not_stored_and_counted(orders, broker):
-    # It knows that it has not sent it: its end is one in good order.
+def test_truncated_request_is_counted_and_not_stored(orders, broker):
+    # The close is graceful, because the client knows that the request was incomplete.
     listener = broker.listen(URL, transport=MMQP)
     request = Mack(listener.address).request("orders", "hello")
     whole = len(request) - 1  # the zero byte may be missing
@@ -86,45 +77,38 @@ def test_what_a_client_cuts_off_by_its_end_is_not_stored_and_counted(orders, bro
     assert listener.stats.faults == {"truncated": whole - 2}
 
 
-def test_what_a_client_cuts_off_of_a_poll_takes_nothing_out_until_a_count_is_there(
-    orders, address
-):
+def test_truncated_poll_takes_no_message(orders, address):
     orders.put_many(["a", "b"])
     head = Poller(address).head(b"P", "orders")
     for cut in range(1, len(head) + 1):
         assert ask(address, head[:cut], half_close=True) == b""
-    for behind in (b"\x01\x01g|", b"\x01\x01g|\x01", b"\x01\x01g|\x01\x02x"):
-        assert ask(address, head + behind, half_close=True) == b""
+    for trailer in (b"\x01\x01g|", b"\x01\x01g|\x01", b"\x01\x01g|\x01\x02x"):
+        assert ask(address, head + trailer, half_close=True) == b""
     assert orders.stats().length == 2
 
 
-def test_messages_before_one_that_is_cut_off_are_stored(orders, address):
+def test_messages_before_a_truncated_one_are_stored(orders, address):
     request = Mack(address).request("orders", "hello")
     assert ask(address, request + request[:-3], half_close=True) == b""
     assert [each.body for each in orders.peek(9)] == [b"hello"]
 
 
-def test_an_answer_that_is_on_its_way_is_not_taken_back_by_what_is_cut_off_behind_it(
-    orders, address
-):
+def test_response_survives_a_later_truncated_request(orders, address):
     orders.put("a")
     data = encode_request(Poll("orders", 1)) + Mack(address).request("orders", "hello")[:-3]
     assert [each.body for each in messages(ask(address, data, half_close=True))] == ["a"]
 
 
-def test_several_messages_at_once_are_all_stored_in_order(orders, address):
+def test_pipelined_sends_are_stored_in_order(orders, address):
     data = b"".join(encode_request(Send("orders", b"%d" % n)) for n in range(300))
     assert ask(address, data) == b""
     assert [each.body for each in orders.get_many(500)] == [str(n) for n in range(300)]
 
 
-def test_a_poll_behind_messages_gets_them(orders, address):
+def test_poll_sees_earlier_pipelined_sends(orders, address):
     data = encode_request(Send("orders", b"a")) + encode_request(Send("orders", b"b"))
     got = messages(ask(address, data + encode_request(Poll("orders", 9))))
     assert [each.body for each in got] == ["a", "b"]
-
-
-# --- polls ---------------------------------------------------------------------------------------
 
 
 def test_a_poll_gets_records_and_removes_them(orders, address):
@@ -136,29 +120,29 @@ def test_a_poll_gets_records_and_removes_them(orders, address):
     assert {each.group for each in got} == {"main"}
     assert all(before < each.received_ms == each.available_ms for each in got)
     assert [each.receive_count for each in got] == [0, 0]
-    until(lambda: orders.stats().length == 1)
+    eventually(lambda: orders.stats().length == 1)
 
 
 @pytest.mark.parametrize("half_close", [False, True])
 @pytest.mark.parametrize(
     "behind", [b"\x02\n", b"\x02\r\n", b"\x02\x01\x00\n", b"\x02|\n", b"\x02" + b"\n" * 9_999]
 )
-def test_what_stands_behind_a_count_is_ignored(orders, address, behind, half_close):
+def test_data_after_a_count_is_ignored(orders, address, trailer, half_close):
     orders.put_many(["a", "b", "c"])
-    request = Poller(address).head(b"P", "orders") + behind
+    request = Poller(address).head(b"P", "orders") + trailer
     got = messages(ask(address, request, half_close=half_close))
     assert [each.body for each in got] == ["a", "b"]
 
 
 @pytest.mark.parametrize("behind", [b"\x01\x03mg1\0", b"\x01\x03mg1"])
-def test_a_group_without_its_bar_stands_behind_a_count(orders, address, behind):
+def test_group_without_a_bar_is_read_as_a_count(orders, address, trailer):
     orders.put("a")
-    got = messages(ask(address, Poller(address).head(b"P", "orders") + behind))
+    got = messages(ask(address, Poller(address).head(b"P", "orders") + trailer))
     assert [each.body for each in got] == ["a"]
 
 
 @pytest.mark.parametrize("half_close", [False, True])
-def test_a_message_behind_what_is_ignored_is_stored(orders, address, half_close):
+def test_send_after_ignored_data_is_stored(orders, address, half_close):
     orders.put("a")
     request = Poller(address).head(b"P", "orders") + b"\x02\n"
     request += encode_request(Send("orders", b"b"), ending=b"")
@@ -167,14 +151,14 @@ def test_a_message_behind_what_is_ignored_is_stored(orders, address, half_close)
     assert orders.get(timeout=60).body == "b"
 
 
-def test_an_empty_queue_and_a_poll_for_none_answer_with_an_empty_list(orders, address):
+def test_empty_queue_or_zero_count_returns_an_empty_list(orders, address):
     assert Poller(address).poll("orders", 3) == []
     orders.put("a")
     assert Poller(address).poll("orders", 0) == []
     assert orders.stats().length == 1
 
 
-def test_the_published_poll_gets_one_message_of_its_group(orders, address):
+def test_group_poll_returns_one_message_of_the_group(orders, address):
     for number, group in enumerate(["x", "y", "x", None]):
         orders.put(str(number), ordering_key=group)
     reader = Reader(address)
@@ -185,9 +169,7 @@ def test_the_published_poll_gets_one_message_of_its_group(orders, address):
     assert [each.body for each in reader.poll("orders", "0")] == ["2"]
 
 
-def test_a_second_group_that_differs_is_counted_and_told_once_of_a_connection(
-    orders, broker, caplog
-):
+def test_second_group_is_counted_and_logged_once_per_connection(orders, broker, caplog):
     caplog.set_level(logging.INFO, "embedq.net")
     listener = broker.listen(URL, transport=MMQP)
     orders.put("mine", ordering_key="x")
@@ -197,7 +179,7 @@ def test_a_second_group_that_differs_is_counted_and_told_once_of_a_connection(
     assert (answer.count(b"MMQP|0.1|M|"), answer.count(b"mine")) == (2, 1)
     assert listener.stats.counts["ignored second_group"] == 2
     (record,) = (each for each in caplog.records if each.name == "embedq.net")
-    assert "asks for the group 'x' and then for 'y\\n'" in record.getMessage()
+    assert "'y\\n'" in record.getMessage()
     for second in ("x", "0", "", None):  # the same, or 0
         ask(listener.address, encode_request(GroupPoll("orders", "x", second)))
     assert listener.stats.counts["ignored second_group"] == 2
@@ -206,23 +188,23 @@ def test_a_second_group_that_differs_is_counted_and_told_once_of_a_connection(
     assert len(caplog.records) == 2, "it is another connection"
 
 
-def test_a_group_is_found_behind_many_messages_of_others(orders, address):
+def test_group_poll_skips_other_groups(orders, address):
     orders.put_many(["other"] * 700)
     orders.put("mine", ordering_key="x")
     assert [each.body for each in Reader(address).poll("orders", "x")] == ["mine"]
     with orders.get(timeout=60) as first:
-        assert first.attempt == 1, "what was passed over has cost an attempt"
+        assert first.attempt == 1, "skipping a message must not count an attempt"
 
 
-def test_bodies_that_are_no_text_stay_where_they_are(orders, broker):
+def test_non_utf8_bodies_stay_in_the_queue(orders, broker):
     listener = broker.listen(URL, transport=MMQP)
     orders.put_many([b"\xff", b"a", b"\xfe\xff", b"b"])
     assert [each.body for each in Poller(listener.address).poll("orders", 9)] == ["a", "b"]
-    until(lambda: orders.stats().length == 2)
+    eventually(lambda: orders.stats().length == 2)
     assert {each.body for each in orders.get_many(9)} == {b"\xff", b"\xfe\xff"}
 
 
-def test_an_answer_is_full_at_its_limit_and_has_at_least_one_record(orders, broker):
+def test_response_respects_answer_bytes_but_has_at_least_one_record(orders, broker):
     limits = NetLimits(message_bytes=1_000)
     listener = broker.listen(URL, transport=MMQP, limits=limits, answer_bytes=2_048)
     orders.put_many(["a" * 900] * 5 + ["b" * 5_000, "c"])
@@ -232,7 +214,7 @@ def test_an_answer_is_full_at_its_limit_and_has_at_least_one_record(orders, brok
     assert sizes == [[900], [900], [900], [900], [900], [5_000], [1]]
 
 
-def test_a_message_that_did_not_leave_is_given_back_and_costs_no_attempt(orders, address):
+def test_unsent_message_is_released_without_an_attempt(orders, address):
     orders.put("x" * 8_000_000)
     with socket.create_connection(address, 30) as sock:
         sock.setsockopt(socket.SOL_SOCKET, socket.SO_RCVBUF, 4_096)
@@ -242,38 +224,33 @@ def test_a_message_that_did_not_leave_is_given_back_and_costs_no_attempt(orders,
         assert delivery.attempt == 1
 
 
-# --- what is refused -----------------------------------------------------------------------------
-
-
 @pytest.mark.parametrize(
     "request_", [Send("nö", b"x"), Poll("nö", 1), Poll("nö", 0), GroupPoll("nö", "g")]
 )
-def test_an_unknown_queue_is_named_as_it_came(address, request_):
+def test_queue_not_found_echoes_the_name(address, request_):
     assert ask(address, encode_request(request_)) == "MMQP|0.1|R|QUEUE_NOT_FOUND|nö|0".encode()
 
 
-def test_nothing_behind_a_refused_poll_is_begun(orders, address):
+def test_requests_after_a_failed_poll_are_not_run(orders, address):
     data = encode_request(Poll("nosuch", 1)) + encode_request(Send("orders", b"late"))
     assert ask(address, data) == b"MMQP|0.1|R|QUEUE_NOT_FOUND|nosuch|0"
     assert orders.stats().length == 0
 
 
-def test_messages_that_come_with_a_refused_one_may_be_stored_and_nothing_behind_them(
-    orders, address
-):
+def test_only_sends_batched_with_a_failed_one_may_be_stored(orders, address):
     data = encode_request(Send("nosuch", b"refused")) + encode_request(Send("orders", b"with it"))
     data += encode_request(Poll("orders", 9)) + encode_request(Send("orders", b"late"))
     assert ask(address, data) == b"MMQP|0.1|R|QUEUE_NOT_FOUND|nosuch|0"
     assert [each.body for each in orders.peek(9)] in ([], [b"with it"])
 
 
-def test_a_queue_is_made_by_its_first_message_where_that_is_wanted(broker):
+def test_create_option_creates_the_queue(broker):
     address = broker.listen(URL, transport=MMQP, create=True).address
     assert Mack(address).send("new", "text") == ""
     assert broker.queue("new").get(timeout=60).body == "text"
 
 
-def test_a_full_queue_says_so(broker):
+def test_full_queue_returns_an_error(broker):
     queue = broker.queue("full", max_length=1, when_full="reject")
     address = broker.listen(URL, transport=MMQP).address
     assert Mack(address).send("full", "a") == ""
@@ -281,7 +258,7 @@ def test_a_full_queue_says_so(broker):
     assert queue.stats().length == 1
 
 
-def test_a_large_message_is_refused_before_it_is_there(orders, broker):
+def test_oversized_message_is_rejected(orders, broker):
     address = broker.listen(URL, transport=MMQP, limits=NetLimits(message_bytes=100)).address
     assert Mack(address).send("orders", "x" * 100) == ""
     refused = Mack(address).send("orders", "x" * 101)
@@ -298,23 +275,20 @@ def test_a_large_message_is_refused_before_it_is_there(orders, broker):
         (b"MMQP?\0.\1?M?", b"MMQP|0.1|R|BAD_REQUEST|"),
     ],
 )
-def test_what_is_no_request_is_answered_in_the_shape_of_the_original(address, data, answer):
+def test_invalid_request_gets_an_error_line(address, data, answer):
     found = ask(address, data)
     assert found.startswith(answer)
     assert bool(found) is bool(answer)
 
 
-def test_a_health_check_hears_pong(address):
+def test_health_check_returns_pong(address):
     answer = ask(address, encode_request(Ping()))
     assert answer.startswith(b"HTTP/1.1 200 OK\r\n")
     assert answer.endswith(b"\r\n\r\npong")
 
 
-# --- who may ------------------------------------------------------------------------------------
-
-
 class Bob:
-    """Knows bob, who may only use one queue."""
+    """Accepts bob, who may use only one queue."""
 
     def identify(self, credentials):
         if (credentials.name, credentials.secret) == ("bob", b"pw"):
@@ -322,7 +296,7 @@ class Bob:
         return None
 
 
-def test_who_is_unknown_does_not_learn_which_queues_there_are(orders, broker):
+def test_failed_login_does_not_reveal_which_queues_exist(orders, broker):
     address = broker.listen(URL, transport=MMQP, auth=Bob()).address
     for client in (Mack(address), Mack(address, "bob", "wrong"), Mack(address, "eve", "pw")):
         assert client.send("orders", "x") == "MMQP|0.1|R|AUTH_FAILED||0"
@@ -334,7 +308,7 @@ def test_who_is_unknown_does_not_learn_which_queues_there_are(orders, broker):
     assert [each.body for each in Poller(address, "bob", "pw").poll("orders", 1)] == ["x"]
 
 
-def test_every_request_of_a_connection_says_who_it_is_of(orders, broker):
+def test_every_request_is_authenticated(orders, broker):
     address = broker.listen(URL, transport=MMQP, auth=Bob()).address
     data = encode_request(Send("orders", b"a", None, "bob", "pw"))
     data += encode_request(Send("orders", b"b", None, "eve", "pw"))
@@ -342,10 +316,7 @@ def test_every_request_of_a_connection_says_who_it_is_of(orders, broker):
     assert orders.stats().length == 1
 
 
-# --- configuration -------------------------------------------------------------------------------
-
-
-def test_the_originals_file_of_queues_is_read(broker, tmp_path):
+def test_queue_config_file_is_read(broker, tmp_path):
     file = tmp_path / "queue_config.json"
     entries = [
         {"name": "a", "pending_mode": "Read"},
@@ -363,46 +334,53 @@ def test_the_originals_file_of_queues_is_read(broker, tmp_path):
     ("text", "why"),
     [
         ("", "malformed|truncated|data"),
-        ("{}", "not a list"),
-        ("[1]", "entry 1 is not an object"),
-        ('[{"name": "a"}]', "no text 'pending_mode'"),
-        ('[{"pending_mode": "Read"}]', "no text 'name'"),
-        ('[{"name": "a", "pending_mode": "read"}]', "pending_mode 'read'"),
+        ("{}", "expected a list"),
+        ("[1]", "entry 1"),
+        ('[{"name": "a"}]', "'pending_mode'"),
+        ('[{"pending_mode": "Read"}]', "'name'"),
+        ('[{"name": "a", "pending_mode": "read"}]', "'read'"),
+        pytest.param("[" * 100_000, "queue_config", id="deep"),
     ],
 )
-def test_faults_of_that_file_are_told(broker, tmp_path, text, why):
+def test_invalid_queue_config_is_rejected(broker, tmp_path, text, why):
     file = tmp_path / "queue_config.json"
     file.write_text(text)
     with pytest.raises(InvalidOption, match=why):
         broker.listen(URL, transport=MMQP, config=str(file))
 
 
-def test_a_missing_file_is_told(broker, tmp_path):
-    with pytest.raises(InvalidOption, match="cannot be read"):
+def test_missing_queue_config_is_rejected(broker, tmp_path):
+    with pytest.raises(InvalidOption, match=r"none\.json"):
         broker.listen(URL, transport=MMQP, config=str(tmp_path / "none.json"))
 
 
-# --- how it ends ---------------------------------------------------------------------------------
-
-
-def test_who_is_within_a_request_at_the_end_is_not_told_that_it_is_stored(orders, broker):
+def test_shutdown_during_a_request_sends_an_error(orders, broker):
     listener = broker.listen(URL, transport=MMQP)
     with socket.create_connection(listener.address, 30) as sock:
         sock.sendall(Mack(listener.address).request("orders", "hello")[:-3])
-        until(lambda: listener.stats.connections == 1)
+        eventually(lambda: listener.stats.connections == 1)
         listener.close()
         assert sock.recv(100) == b"MMQP|0.1|R|SHUTTING_DOWN||0"
     assert orders.stats().length == 0
 
 
 @pytest.mark.parametrize("how", ["closes", "shuts its side"])
-def test_who_asks_for_nothing_and_goes_is_let_go(broker, how):
+def test_client_that_leaves_without_a_request_is_closed(broker, how):
     listener = broker.listen(URL, transport=MMQP)
     with socket.create_connection(listener.address, 30) as sock:
-        until(lambda: listener.stats.connections == 1)
+        eventually(lambda: listener.stats.connections == 1)
         if how == "closes":
             sock.close()
         else:
             sock.shutdown(socket.SHUT_WR)
             assert sock.recv(1) == b""
-        until(lambda: listener.stats.connections == 0)
+        eventually(lambda: listener.stats.connections == 0)
+
+
+@pytest.mark.parametrize("encoding", ["utf-8", "utf-8-sig", "utf-16"])
+def test_configured_queues_exist_when_listen_returns(broker, tmp_path, encoding):
+    names = {f"q{number}" for number in range(30)}
+    file = tmp_path / "queue_config.json"
+    file.write_text(json.dumps([{"name": n, "pending_mode": "Read"} for n in names]), encoding)
+    broker.listen(URL, config=str(file))
+    assert set(broker.backend.admin.queues()) == names

@@ -1,4 +1,4 @@
-"""Counted strings: every boundary of the specification, over-long forms, what is refused."""
+"""Length-prefixed strings: boundaries, non-minimal lengths and invalid input."""
 
 import pytest
 from hypothesis import given, strategies as st
@@ -38,13 +38,13 @@ def test_one_zero_byte_of_length_is_an_empty_string():
 
 
 @pytest.mark.parametrize("count", [9, 48, 255])
-def test_a_length_of_nine_bytes_is_refused_at_its_first(count):
+def test_nine_byte_length_is_rejected_immediately(count):
     with pytest.raises(BadField, match=f"has {count} bytes, more than 8") as caught:
         find_string(bytes((count,)), 0, 9, "x")
     assert caught.value.code == Code.BAD_REQUEST
 
 
-def test_a_string_at_the_limit_is_found_and_one_more_is_refused_before_it_comes():
+def test_size_limit_is_checked_before_the_content_arrives():
     assert find_string(b"\x01\x09", 0, 9, "x")
     with pytest.raises(BadField, match="the x has 10 bytes, more than 9") as caught:
         find_string(b"\x01\x0a", 0, 9, "x")
@@ -54,17 +54,17 @@ def test_a_string_at_the_limit_is_found_and_one_more_is_refused_before_it_comes(
 
 
 @pytest.mark.parametrize("data", [b"", b"\x01", b"\x08\0\0\0\0\0\0\0"])
-def test_an_unfinished_length_is_waited_for(data):
+def test_incomplete_length_needs_more_input(data):
     assert find_string(data, 0, 9, "x") is None
 
 
-def test_bytes_that_are_not_utf8_are_refused_by_name():
+def test_invalid_utf8_error_names_the_field():
     with pytest.raises(BadField, match="the x is not UTF-8 at byte 1"):
         read_utf8(bytearray(b"a\xff"), Span(0, 2, shortest=True), "x")
 
 
 @given(st.text(max_size=300), st.binary(max_size=5))
-def test_a_string_is_read_as_it_was_written(text, behind):
+def test_string_round_trip(text, behind):
     data = encode_string(text.encode()) + behind
     span = find_string(data, 0, 2_000, "x")
     assert span is not None

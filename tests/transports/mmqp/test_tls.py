@@ -1,4 +1,4 @@
-"""MMQP over TLS: an orderly end says the same there, though records come in pieces."""
+"""MMQP over TLS does not close while a TLS record is incomplete."""
 
 from __future__ import annotations
 
@@ -15,7 +15,7 @@ from tests.interop.mmqp_client import Mack
 
 
 @pytest.fixture(scope="module")
-def papers(tmp_path_factory):
+def certs(tmp_path_factory):
     folder = tmp_path_factory.mktemp("papers")
     authority = trustme.CA(key_type=trustme.KeyType.ECDSA)
     authority.cert_pem.write_to_path(str(folder / "ca.pem"))
@@ -25,11 +25,11 @@ def papers(tmp_path_factory):
 
 
 @pytest.mark.parametrize("cut", [1, 5, 6, 500])
-def test_a_message_whose_record_comes_in_two_pieces_is_stored(orders, broker, papers, cut):
+def test_message_in_a_split_tls_record_is_stored(orders, broker, certs, cut):
     listener = broker.listen(
-        "mmqp://127.0.0.1:0?quiet=1h", transport=MMQP, tls=TLS(papers / "pair.pem")
+        "mmqp://127.0.0.1:0?quiet=1h", transport=MMQP, tls=TLS(certs / "pair.pem")
     )
-    client = Encrypting(listener.address, ssl.create_default_context(cafile=papers / "ca.pem"))
+    client = Encrypting(listener.address, ssl.create_default_context(cafile=certs / "ca.pem"))
     mack = Mack(("", 0))
     one = client.record(mack.request("orders", "one"))
     two = client.record(mack.request("orders", "two " * 500))

@@ -1,4 +1,4 @@
-"""The golden vectors of MMQP, both ways and counted."""
+"""Encoding and decoding of the golden MMQP vectors."""
 
 import pytest
 
@@ -11,7 +11,7 @@ from tests.transports import wire_checks
 from tests.transports.mmqp.vectors import FROM_CLIENT, FROM_SERVER, AnswerVector, RequestVector
 
 
-def test_there_are_24_requests_and_6_answers_of_the_specified_sizes():
+def test_vector_counts_and_sizes():
     assert (len(FROM_CLIENT), len(FROM_SERVER)) == (24, 6)
     vectors: list[RequestVector | AnswerVector] = [*FROM_CLIENT, *FROM_SERVER]
     for vector in vectors:
@@ -20,7 +20,7 @@ def test_there_are_24_requests_and_6_answers_of_the_specified_sizes():
 
 
 @pytest.mark.parametrize("vector", FROM_CLIENT, ids=lambda vector: vector.name)
-def test_a_request_vector_gives_its_requests_and_its_fault(vector: RequestVector):
+def test_request_vector_is_decoded(vector: RequestVector):
     *requests, last = [*wire_checks.whole(ServerWire, vector.data), None]
     if vector.fault:
         fault = requests.pop()
@@ -43,7 +43,7 @@ def test_a_request_encodes_to_its_vector(vector: RequestVector):
 
 
 @pytest.mark.parametrize("vector", FROM_SERVER, ids=lambda vector: vector.name)
-def test_an_answer_vector_gives_its_events(vector: AnswerVector):
+def test_response_vector_is_decoded(vector: AnswerVector):
     assert tuple(wire_checks.whole(ClientWire, vector.data)) == vector.events
 
 

@@ -1,4 +1,4 @@
-"""The MMQP wire under splits, damage and single bytes; round trips; planted bugs."""
+"""The MMQP codec: round trips, split and mutated input, and planted faults."""
 
 import random
 import weakref
@@ -16,7 +16,7 @@ from tests.transports import wire_checks
 from tests.transports.mmqp.vectors import FROM_CLIENT, FROM_SERVER
 
 SMALL = MmqpLimits(body_bytes=300, text_bytes=20, http_bytes=70, answer_bytes=420)
-# A string that is kept whole at most, with its length.
+# The decoder buffers at most one string and its length.
 SMALL_BOUND = 300 + 9
 
 POLL = encode_request(Poll("q", 1))[:-1]
@@ -49,18 +49,18 @@ def check_round_trip(request, *, text_version=False) -> None:
 
 
 @given(REQUESTS, st.booleans())
-def test_a_request_is_read_as_it_was_written(request, text_version):
+def test_request_round_trip(request, text_version):
     check_round_trip(request, text_version=text_version)
 
 
 @given(ZEROS)
-def test_a_body_of_any_size_is_read_as_it_was_written(zeros):
+def test_body_round_trip_at_all_sizes(zeros):
     check_round_trip(Send("q", bytes(zeros), "g"))
     check_round_trip(Send("q", bytes(zeros)))
 
 
 @given(st.lists(REQUESTS, max_size=5))
-def test_requests_in_one_stream_are_read_one_after_the_other(requests):
+def test_pipelined_requests_are_decoded_in_order(requests):
     data = b"".join(map(encode_request, requests))
     assert wire_checks.whole(ServerWire, data) == requests
 
@@ -77,7 +77,7 @@ RECORDS = st.builds(
 
 
 @given(st.lists(RECORDS, max_size=4))
-def test_records_are_read_as_they_were_written(records):
+def test_record_round_trip(records):
     data = answers.encode_records(records)
     assert wire_checks.whole(ClientWire, data) == [*records, EndOfRecords()]
 
@@ -99,18 +99,20 @@ def test_a_swapped_byte_order_is_caught(monkeypatch):
 
 
 SHORT = [vector.data for vector in FROM_CLIENT if len(vector.data) < 300]
-# What stands behind a count, with and without a request behind it.
-BEHIND = [
+# Ignored data after a count, with and without a following request.
+AFTER_COUNT = [
     b"\x02\n",
     b"\x00A",
     b"\x01\x03mg1\0",
     b"\x01\x03mg1",
     b"\x01\x50" + SHORT[0] + b"x" * 30,
 ]
-BEHIND = [POLL + each + more for each in BEHIND for more in (b"", b"MM", SHORT[0], SHORT[0] * 3)]
+AFTER_COUNT = [
+    POLL + each + more for each in AFTER_COUNT for more in (b"", b"MM", SHORT[0], SHORT[0] * 3)
+]
 STREAMS = [
     *SHORT,
-    *BEHIND,
+    *AFTER_COUNT,
     b"".join(vector.data for vector in FROM_CLIENT[:6]),
     SHORT[9] + SHORT[0],
 ]
@@ -134,7 +136,7 @@ def test_any_split_gives_the_same_events():
 
 
 def check_mutants(make, seeds, count, seed) -> Counter[str]:
-    """Feed damaged streams: documented events only, bounded memory, the same when split."""
+    """Check that mutated input gives valid events, bounded memory and no split dependence."""
     rng = random.Random(seed)
     seen: Counter[str] = Counter()
     for data in wire_checks.mutated(seeds, count, seed):
@@ -156,7 +158,7 @@ def check_mutants(make, seeds, count, seed) -> Counter[str]:
 
 
 def check_pauses(wire: ServerWire, data: bytes, cut: int) -> None:
-    """Pause in the middle: a pause completes a request where one waits, and breaks nothing."""
+    """Check that a pause midway completes only a request that was waiting for one."""
     events = wire.feed(data[:cut])
     waited = wire.waits_for_quiet
     paused = wire.quiet()
@@ -168,11 +170,11 @@ def check_pauses(wire: ServerWire, data: bytes, cut: int) -> None:
     assert not wire.waits_for_quiet
 
 
-# Long enough to show a reader that believes a damaged length.
-SEEDS = [*SHORT, *BEHIND, encode_request(Send("q", b"x" * 255)) + SHORT[0] * 10]
+# Long enough to expose a decoder that trusts a corrupt length.
+SEEDS = [*SHORT, *AFTER_COUNT, encode_request(Send("q", b"x" * 255)) + SHORT[0] * 10]
 
 
-def test_twenty_thousand_damaged_streams_have_only_documented_outcomes():
+def test_mutated_requests_have_only_documented_outcomes():
     seen = check_mutants(lambda: ServerWire(SMALL), SEEDS, 20_000, seed=20260)
     assert seen.total() == 20_000
     assert set(FaultCode) <= set(seen)
@@ -192,8 +194,8 @@ def test_damaged_answers_have_only_documented_outcomes():
     assert min(seen["BadAnswer"], seen["EndOfRecords"], seen["ErrorLine"]) > 50
 
 
-class Forgetful(ServerWire):
-    """Takes every read for whole requests, as the original did."""
+class UnbufferedWire(ServerWire):
+    """Planted fault: assumes that each read holds complete requests."""
 
     def feed(self, data):
         events = super().feed(data)
@@ -202,8 +204,8 @@ class Forgetful(ServerWire):
         return events
 
 
-class Rereading(ServerWire):
-    """Goes through all it has at each read, often enough to show."""
+class QuadraticWire(ServerWire):
+    """Planted fault: rescans its whole buffer on each read."""
 
     def feed(self, data):
         events = super().feed(data)
@@ -214,7 +216,7 @@ class Rereading(ServerWire):
 
 def test_a_reader_that_needs_whole_requests_is_caught():
     with pytest.raises(AssertionError):
-        check_splits(Forgetful, STREAMS)
+        check_splits(UnbufferedWire, STREAMS)
 
 
 def test_a_reader_without_a_length_check_is_caught(monkeypatch):
@@ -227,7 +229,7 @@ def test_a_reader_without_a_length_check_is_caught(monkeypatch):
 
 
 def growth(make, encode, times=3, size=2_000) -> float:
-    """Compare the time per byte of eight times as many bytes, one byte at a time."""
+    """Return how the cost per byte grows when the input is eight times as long."""
     short, long = (
         wire_checks.seconds_per_byte(make, encode(size), times) for size in (size, 8 * size)
     )
@@ -244,18 +246,18 @@ def test_one_byte_at_a_time_takes_linear_time():
     assert growth(ServerWire, one) < 3
     assert growth(ServerWire, many) < 3
     assert growth(lambda: ServerWire(MmqpLimits(http_bytes=1 << 20)), b"GET ".ljust) < 3
-    # Behind a count everything is ignored, but a request.
+    # After a count, everything except a request is ignored.
     assert growth(ServerWire, lambda size: POLL + b"\x05" + b"\n" * size) < 3
     assert growth(ServerWire, lambda size: POLL + b"\x01" + b"M" * size) < 3
-    assert growth(Rereading, one, times=1, size=4_000) > 3
+    assert growth(QuadraticWire, one, times=1, size=4_000) > 3
 
 
-def test_a_pong_of_ours_needs_no_pause():
+def test_complete_ping_needs_no_pause():
     assert encode_request(Ping()) == FROM_CLIENT[16].data
 
 
 @pytest.mark.parametrize("size", [0, 5, 20])
-def test_a_wire_that_is_over_is_freed_with_what_was_incomplete(size):
+def test_closed_decoder_is_freed_without_the_garbage_collector(size):
     wire = ServerWire(SMALL)
     wire.feed(encode_request(Send("q", b"x" * 20, "main"))[:size])
     gone = weakref.ref(wire)

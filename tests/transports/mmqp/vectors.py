@@ -1,6 +1,6 @@
-"""MMQP requests and answers as bytes and as fields, by the numbers of the specification.
+"""Golden MMQP requests and responses, as bytes and as events.
 
-`hexed()` reads the short form: words are hex, `xx*n` repeats a byte. The numbers have gaps.
+In `hexed()`, words are hexadecimal and `xx*n` repeats a byte. The numbering has gaps.
 """
 
 from typing import Any, Final, NamedTuple
@@ -21,7 +21,7 @@ def hexed(text: str) -> bytes:
 
 M: Final = "4d4d5150 7c 00 2e 01 7c 4d 7c"
 P: Final = "4d4d5150 7c 00 2e 01 7c 50 7c"
-NOBODY: Final = "00 3a 00 7c"
+ANONYMOUS: Final = "00 3a 00 7c"
 QUEUE1: Final = "01 06 717565756531 7c"
 NOSUCH: Final = "01 06 6e6f73756368 7c"
 MG1: Final = "01 03 6d6731 7c"
@@ -29,7 +29,7 @@ BOB: Final = "01 03 626f62 3a 01 02 7077 7c"
 
 
 class RequestVector(NamedTuple):
-    """Bytes from a client, the requests in them, and how the stream may fail after those."""
+    """Client bytes, the requests they contain, and the fault that follows, if any."""
 
     name: str
     text: str
@@ -37,7 +37,7 @@ class RequestVector(NamedTuple):
     requests: tuple[Any, ...]
     fault: FaultCode | None = None
     answered: bool = False
-    ending: bytes | None = None  # how encode_request() is told to end it
+    ending: bytes | None = None  # passed to encode_request()
     exact: bool = True  # whether encoding the request gives these bytes
 
     @property
@@ -60,9 +60,15 @@ FROM_CLIENT: Final = [
         45,
         send(b"hello", user="bob", password="pw"),
     ),
-    RequestVector("M02", f"{M} {NOBODY} {QUEUE1} {MG1} 01 05 68656c6c6f 00", 38, send(b"hello")),
     RequestVector(
-        "M03", f"{M} {NOBODY} {QUEUE1} 01 06 68656c6c6f34", 32, send(b"hello4", None), ending=b""
+        "M02", f"{M} {ANONYMOUS} {QUEUE1} {MG1} 01 05 68656c6c6f 00", 38, send(b"hello")
+    ),
+    RequestVector(
+        "M03",
+        f"{M} {ANONYMOUS} {QUEUE1} 01 06 68656c6c6f34",
+        32,
+        send(b"hello4", None),
+        ending=b"",
     ),
     RequestVector(
         "M04",
@@ -72,36 +78,42 @@ FROM_CLIENT: Final = [
         send(b"mymessage", None, "myqueuename", "myusername", "password"),
         ending=b"",
     ),
-    RequestVector("M06", f"{M} {NOBODY} {QUEUE1} {MG1} 00 00", 32, send(b"")),
+    RequestVector("M06", f"{M} {ANONYMOUS} {QUEUE1} {MG1} 00 00", 32, send(b"")),
     RequestVector(
         "M07",
         f"{M} {BOB} 01 04 7175c3a9 7c {MG1} 01 0a 68c3a96c6c6f20e29883 00",
         48,
         send("héllo ☃".encode(), queue="qué", user="bob", password="pw"),
     ),
-    RequestVector("M08", f"{M} {NOBODY} {QUEUE1} {MG1} 01 ff 6b*255 00", 288, send(b"k" * 255)),
+    RequestVector("M08", f"{M} {ANONYMOUS} {QUEUE1} {MG1} 01 ff 6b*255 00", 288, send(b"k" * 255)),
     RequestVector(
-        "M10", f"{M} {NOBODY} {QUEUE1} {MG1} 02 f7e0 6b*63456 00", 63490, send(b"k" * 63456)
+        "M10", f"{M} {ANONYMOUS} {QUEUE1} {MG1} 02 f7e0 6b*63456 00", 63490, send(b"k" * 63456)
     ),
     RequestVector(
-        "M11", f"{M} {NOBODY} {QUEUE1} {MG1} 02 ffff 6b*65535 00", 65569, send(b"k" * 65535)
+        "M11", f"{M} {ANONYMOUS} {QUEUE1} {MG1} 02 ffff 6b*65535 00", 65569, send(b"k" * 65535)
     ),
     RequestVector(
-        "M12", f"{M} {NOBODY} {QUEUE1} {MG1} 03 010000 6b*65536 00", 65571, send(b"k" * 65536)
+        "M12", f"{M} {ANONYMOUS} {QUEUE1} {MG1} 03 010000 6b*65536 00", 65571, send(b"k" * 65536)
     ),
-    RequestVector("M14", f"{P} {NOBODY} {QUEUE1} 01", 25, poll(1)),
-    RequestVector("M15", f"{P} {NOBODY} {QUEUE1} ff", 25, poll(255)),
-    RequestVector("M16", f"{P} {NOBODY} {QUEUE1} 00", 25, poll(0)),
-    RequestVector("M17", f"{P} {NOBODY} {QUEUE1} {MG1} 30 7c", 32, (GroupPoll("queue1", "mg1"),)),
+    RequestVector("M14", f"{P} {ANONYMOUS} {QUEUE1} 01", 25, poll(1)),
+    RequestVector("M15", f"{P} {ANONYMOUS} {QUEUE1} ff", 25, poll(255)),
+    RequestVector("M16", f"{P} {ANONYMOUS} {QUEUE1} 00", 25, poll(0)),
     RequestVector(
-        "M19", f"{P} {NOBODY} {QUEUE1} {MG1} {MG1}", 36, (GroupPoll("queue1", "mg1", "mg1"),)
+        "M17", f"{P} {ANONYMOUS} {QUEUE1} {MG1} 30 7c", 32, (GroupPoll("queue1", "mg1"),)
+    ),
+    RequestVector(
+        "M19", f"{P} {ANONYMOUS} {QUEUE1} {MG1} {MG1}", 36, (GroupPoll("queue1", "mg1", "mg1"),)
     ),
     RequestVector("M25", "4d4d5150 7c 00 2e 01 7c 58 7c", 11, (), FaultCode.UNKNOWN_COMMAND, True),
     RequestVector(
         "M26", "474554202f70696e6720485454502f312e310d0a486f73743a20780d0a0d0a", 31, (Ping(),)
     ),
     RequestVector(
-        "M28", f"58585858 7c 00 2e 01 7c 50 7c {NOBODY} {NOSUCH} 01", 25, (), FaultCode.BAD_MAGIC
+        "M28",
+        f"58585858 7c 00 2e 01 7c 50 7c {ANONYMOUS} {NOSUCH} 01",
+        25,
+        (),
+        FaultCode.BAD_MAGIC,
     ),
     RequestVector(
         "M29",
@@ -112,18 +124,20 @@ FROM_CLIENT: Final = [
         True,
     ),
     RequestVector("M30", "4d4d5150", 4, (), FaultCode.TRUNCATED),
-    RequestVector("M32", f"{M} {NOBODY} {QUEUE1} 01 40 616263", 29, (), FaultCode.TRUNCATED),
-    RequestVector("M33", f"{M} {NOBODY} {QUEUE1} 01 02 fffe", 28, (), FaultCode.BAD_REQUEST, True),
+    RequestVector("M32", f"{M} {ANONYMOUS} {QUEUE1} 01 40 616263", 29, (), FaultCode.TRUNCATED),
+    RequestVector(
+        "M33", f"{M} {ANONYMOUS} {QUEUE1} 01 02 fffe", 28, (), FaultCode.BAD_REQUEST, True
+    ),
     RequestVector(
         "M35",
-        f"{M} {NOBODY} {QUEUE1} 01 02 7031 {M} {NOBODY} {QUEUE1} 01 02 7032",
+        f"{M} {ANONYMOUS} {QUEUE1} 01 02 7031 {M} {ANONYMOUS} {QUEUE1} 01 02 7032",
         56,
         (*send(b"p1", None), *send(b"p2", None)),
         exact=False,
     ),
     RequestVector(
         "M38",
-        f"{M} {NOBODY} {NOSUCH} {MG1} 01 05 68656c6c6f 00",
+        f"{M} {ANONYMOUS} {NOSUCH} {MG1} 01 05 68656c6c6f 00",
         38,
         send(b"hello", queue="nosuch"),
     ),
@@ -143,7 +157,7 @@ def record(body, time) -> Record:
 
 
 class AnswerVector(NamedTuple):
-    """Bytes from a server, and the events in them up to the end of the stream."""
+    """Server bytes and the events they produce up to EOF."""
 
     name: str
     text: str

@@ -1,4 +1,4 @@
-"""PHPMQ keeps what every transport keeps."""
+"""PHPMQ passes the transport conformance suite."""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""A publish that waits for room holds back nothing of its own client that would make room."""
+"""A publish blocked on a full queue does not delay the requests that would free capacity."""
 
 from __future__ import annotations
 
@@ -6,7 +6,6 @@ from contextlib import ExitStack
 
 import pytest
 
-from embedq import Broker
 from embedq_transports.phpmq import PHPMQ
 from tests.conformance.transport_suite import eventually
 from tests.interop.phpmq_client import PhpmqClient
@@ -15,14 +14,8 @@ URL = "phpmq://127.0.0.1:0"
 
 
 @pytest.fixture
-def broker():
-    with Broker(":memory:") as broker:
-        yield broker
-
-
-@pytest.fixture
 def queue(broker):
-    """A queue that two messages fill."""
+    """A queue with a capacity of two."""
     queue = broker.queue("Q", bytes, max_length=2)
     queue.put_many([b"1", b"2"])
     return queue
@@ -41,7 +34,7 @@ def connect(broker):
         yield connect
 
 
-def got(client: PhpmqClient, count: int) -> list[bytes]:
+def receive_bodies(client: PhpmqClient, count: int) -> list[bytes]:
     return [client.receive().content for _ in range(count)]
 
 
@@ -50,7 +43,7 @@ def requeue(client: PhpmqClient, id: bytes) -> bytes:
 
 
 @pytest.mark.parametrize("kind", [4, 6])
-def test_what_makes_room_is_done_behind_a_requeue(queue, connect, kind):
+def test_settlement_after_a_requeue_unblocks_the_publish(queue, connect, kind):
     client = connect()
     client.consume(b"Q", 5)
     first, second = client.receive(), client.receive()
@@ -60,11 +53,11 @@ def test_what_makes_room_is_done_behind_a_requeue(queue, connect, kind):
         + client.message(kind, (1, b"Q"), (3, second.id))
     )
     client.speaks_ttl = True
-    assert got(client, 2) == [b"1", b"3"]
+    assert receive_bodies(client, 2) == [b"1", b"3"]
     assert queue.stats().length == 2
 
 
-def test_what_makes_room_is_done_behind_a_new_window(queue, connect):
+def test_settlement_after_a_new_window_unblocks_the_publish(queue, connect):
     client = connect()
     client.consume(b"Q", 5)
     first, second = client.receive(), client.receive()
@@ -79,7 +72,7 @@ def test_what_makes_room_is_done_behind_a_new_window(queue, connect):
     assert queue.stats().length == 2
 
 
-def test_another_gets_what_is_requeued_behind_a_publish_and_makes_room(queue, connect):
+def test_other_consumer_gets_a_requeued_message_and_unblocks_the_publish(queue, connect):
     client, other = connect(), connect()
     client.consume(b"Q", 2)
     first, _ = client.receive(), client.receive()
@@ -97,7 +90,7 @@ def test_another_gets_what_is_requeued_behind_a_publish_and_makes_room(queue, co
     assert sorted(came) == [b"1", b"2", b"3"]
 
 
-def test_a_publish_that_waits_for_room_elsewhere_holds_back_no_requeue(broker, queue, connect):
+def test_publish_blocked_on_another_queue_does_not_delay_a_requeue(broker, queue, connect):
     full = broker.queue("R", bytes, max_length=1)
     full.put(b"it is full")
     client = connect()
@@ -105,10 +98,10 @@ def test_a_publish_that_waits_for_room_elsewhere_holds_back_no_requeue(broker, q
     first, _ = client.receive(), client.receive()
     client.socket.sendall(client.publishing(b"R", b"x") * 3 + requeue(client, first.id))
     client.speaks_ttl = True
-    assert got(client, 1) == [b"1"]
+    assert receive_bodies(client, 1) == [b"1"]
 
 
-def test_a_requeue_is_behind_a_publish_for_which_there_is_room(broker, connect):
+def test_requeue_waits_for_an_unblocked_publish(broker, connect):
     queue = broker.queue("Q", bytes, max_length=100)
     queue.put_many([b"1", b"2"])
     client = connect()

@@ -1,9 +1,8 @@
-"""PHPMQ sessions on real sockets: windows, acks from anywhere, the tail, and never a reply."""
+"""PHPMQ sessions over real sockets: windows, acks, requeues, TTLs and errors."""
 
 from __future__ import annotations
 
 import socket
-import time
 from contextlib import ExitStack
 
 import pytest
@@ -14,15 +13,10 @@ from embedq.errors import InvalidOption
 from embedq.net import NetLimits
 from embedq_transports.phpmq import FORMS, PHPMQ
 from embedq_transports.phpmq.wire import Form, Publish, encode
+from tests.conformance.transport_suite import eventually
 from tests.interop.phpmq_client import Message, PhpmqClient
 
 URL = "phpmq://127.0.0.1:0"
-
-
-@pytest.fixture
-def broker():
-    with Broker(":memory:") as broker:
-        yield broker
 
 
 @pytest.fixture
@@ -32,7 +26,7 @@ def queue(broker):
 
 @pytest.fixture
 def connect(broker):
-    """Connect a client; listeners with the same options are one."""
+    """Connect a client. Calls with the same options share a listener."""
     listeners = {}
     with ExitStack() as stack:
 
@@ -47,21 +41,11 @@ def connect(broker):
         yield connect
 
 
-def until(condition) -> None:
-    end = time.monotonic() + 30
-    while not condition():
-        assert time.monotonic() < end, "it never happened"
-        time.sleep(0.005)
-
-
-def got(client: PhpmqClient, count: int) -> list[bytes]:
+def receive_bodies(client: PhpmqClient, count: int) -> list[bytes]:
     return [client.receive().content for _ in range(count)]
 
 
-# --- messages and forms --------------------------------------------------------------------------
-
-
-def test_a_message_goes_through_and_is_gone_once_it_is_acked(queue, connect):
+def test_publish_consume_and_ack(queue, connect):
     client = connect()
     client.publish(b"Q", b"Hello World")
     client.consume(b"Q", 5)
@@ -69,59 +53,56 @@ def test_a_message_goes_through_and_is_gone_once_it_is_acked(queue, connect):
     assert message == Message(b"Q", b"Hello World", message.id)
     assert len(message.id) == 32
     client.ack(b"Q", message.id)
-    until(lambda: queue.stats().stored == 0)
+    eventually(lambda: queue.stats().stored == 0)
     assert client.hears_nothing()
 
 
 @pytest.mark.parametrize("separator", [b"", b"\n", b"\r\n"])
 @pytest.mark.parametrize("width", [32, 35, 36])
-def test_every_form_is_answered_in_kind(connect, width, separator):
+def test_server_replies_in_the_clients_form(connect, width, separator):
     client = connect({"width": width, "separator": separator})
     client.publish(b"Q", b"line\nline")
     client.consume(b"Q", 1)
     assert client.receive().content == b"line\nline"
 
 
-def test_a_form_can_be_the_only_one(connect):
+def test_form_option_fixes_the_form(connect):
     assert set(FORMS) == {f"{w}{s}" for w in (32, 35, 36) for s in ("", "-lf", "-crlf")}
     published, usual = connect({"width": 36}, form="36"), connect(form="36")
     published.publish(b"Q", b"x")
     usual.publish(b"Q", b"x")
     assert usual.is_closed()
     published.consume(b"Q", 1)
-    assert got(published, 1) == [b"x"]
+    assert receive_bodies(published, 1) == [b"x"]
 
 
 @pytest.mark.parametrize("name", [b"", b"\xff\xfe", "Grüße".encode(), b"a%b", b"\0"])
-def test_any_bytes_are_a_name(connect, name):
+def test_queue_name_may_be_any_bytes(connect, name):
     client = connect()
     client.publish(name, b"x")
     client.consume(name, 1)
     assert client.receive().queue == name
 
 
-def test_what_was_written_before_the_client_left_is_kept(queue, connect):
+def test_publishes_before_a_disconnect_are_stored(queue, connect):
     client = connect()
     data = b"".join(client.publishing(b"Q", b"%d" % number) for number in range(300))
     client.socket.sendall(data)
     client.socket.shutdown(socket.SHUT_WR)
     assert client.is_closed()
-    until(lambda: queue.stats().length == 300)
+    eventually(lambda: queue.stats().length == 300)
     assert [each.body for each in queue.get_many(300)] == [b"%d" % n for n in range(300)]
 
 
-def test_what_is_put_has_endless_attempts_unless_the_listener_says(queue, connect):
+def test_attempts_are_unlimited_by_default(queue, connect):
     connect().publish(b"Q", b"a")
-    until(lambda: queue.stats().length == 1)
+    eventually(lambda: queue.stats().length == 1)
     assert queue.get(timeout=60).max_attempts is None
     connect(attempts=7).publish(b"Q", b"b")
     assert queue.get(timeout=60).max_attempts == 7
 
 
-# --- windows -------------------------------------------------------------------------------------
-
-
-def test_a_window_bounds_what_is_unacked_and_an_ack_frees_a_place(queue, connect):
+def test_window_limits_unacked_messages(queue, connect):
     queue.put_many([b"m%d" % number for number in range(10)])
     client = connect()
     client.consume(b"Q", 3)
@@ -129,74 +110,76 @@ def test_a_window_bounds_what_is_unacked_and_an_ack_frees_a_place(queue, connect
     assert [each.content for each in first] == [b"m0", b"m1", b"m2"]
     assert client.hears_nothing()
     client.ack(b"Q", first[1].id)
-    assert got(client, 1) == [b"m3"]
-    # Asking again gives back what is held, and it comes a second time, under the same ids.
+    assert receive_bodies(client, 1) == [b"m3"]
+    # A new window releases the held messages, which are redelivered with the same ids.
     client.consume(b"Q", 5)
     again = [client.receive() for _ in range(5)]
     assert [each.content for each in again] == [b"m0", b"m2", b"m3", b"m4", b"m5"]
     assert again[0].id == first[0].id
-    # A window of none gives back and stops.
+    # A window of 0 releases them and stops deliveries.
     client.consume(b"Q", 0)
     other = connect()
     other.consume(b"Q", 2)
-    assert got(other, 2) == [b"m0", b"m2"]
+    assert receive_bodies(other, 2) == [b"m0", b"m2"]
     assert client.hears_nothing()
-    # An ack that comes late counts all the same, and so it does from anywhere.
+    # A late ack still counts, also from another connection.
     client.ack(b"Q", again[4].id)
-    until(lambda: queue.stats().length == 8)
-    # A disconnect gives back, too, at the old places.
+    eventually(lambda: queue.stats().length == 8)
+    # A disconnect releases messages to their original positions.
     other.close()
-    until(lambda: not queue.stats().groups[0].leased)
+    eventually(lambda: not queue.stats().groups[0].leased)
     third = connect()
     third.consume(b"Q", 9)
-    assert got(third, 8) == [b"m0", b"m2", b"m3", b"m4", b"m6", b"m7", b"m8", b"m9"]
+    assert receive_bodies(third, 8) == [b"m0", b"m2", b"m3", b"m4", b"m6", b"m7", b"m8", b"m9"]
 
 
-def test_a_connection_has_one_window_and_the_next_one_takes_its_place(broker, connect):
+def test_new_window_replaces_the_previous_one(broker, connect):
     broker.queue("A").put(b"a1")
     broker.queue("B").put(b"b1")
     client, other = connect(), connect()
     client.consume(b"A", 1)
-    assert got(client, 1) == [b"a1"]
+    assert receive_bodies(client, 1) == [b"a1"]
     client.consume(b"B", 1)
-    assert got(client, 1) == [b"b1"]
+    assert receive_bodies(client, 1) == [b"b1"]
     other.consume(b"A", 1)
-    assert got(other, 1) == [b"a1"]
+    assert receive_bodies(other, 1) == [b"a1"]
 
 
-def test_a_listener_can_give_each_queue_a_window_of_its_own(broker, connect):
+def test_per_queue_windows(broker, connect):
     broker.queue("A").put_many([b"a1", b"a2"])
     broker.queue("B").put(b"b1")
     client = connect(windows="per-queue")
     client.consume(b"A", 1)
     first = client.receive()
     client.consume(b"B", 1)
-    assert got(client, 1) == [b"b1"]
+    assert receive_bodies(client, 1) == [b"b1"]
     client.ack(b"A", first.id)
-    assert got(client, 1) == [b"a2"]
+    assert receive_bodies(client, 1) == [b"a2"]
 
 
-def test_consumers_take_turns(queue, connect):
+def test_consumers_are_served_round_robin(queue, connect):
     clients = [connect() for _ in range(3)]
     for client in clients:
         client.consume(b"Q", 4)
         assert client.hears_nothing(0.05)
     bodies = [b"%d" % number for number in range(12)]
     queue.put_many(bodies)
-    assert sorted(each for client in clients for each in got(client, 4)) == sorted(bodies)
+    assert sorted(each for client in clients for each in receive_bodies(client, 4)) == sorted(
+        bodies
+    )
 
 
-def test_an_ack_from_elsewhere_frees_the_place_of_who_holds_the_message(queue, connect):
+def test_ack_from_another_connection_frees_the_holders_slot(queue, connect):
     queue.put_many([b"a", b"b"])
     holder, other = connect(), connect()
     holder.consume(b"Q", 1)
     message = holder.receive()
     other.ack(b"Q", message.id)
-    assert got(holder, 1) == [b"b"]
+    assert receive_bodies(holder, 1) == [b"b"]
 
 
 @pytest.mark.parametrize("id", [b"nope", b"\xff", b"0" * 32, b"x" * 255])
-def test_an_ack_of_what_is_unknown_is_nothing(connect, id):
+def test_unknown_ack_is_ignored(connect, id):
     client = connect({"speaks_ttl": True})
     client.publish(b"Q", b"x")
     client.ack(b"Q", id)
@@ -204,27 +187,24 @@ def test_an_ack_of_what_is_unknown_is_nothing(connect, id):
     client.bury(b"Q", id)
     client.requeue(b"Q", id)
     client.consume(b"Q", 1)
-    assert got(client, 1) == [b"x"]
+    assert receive_bodies(client, 1) == [b"x"]
 
 
-# --- back, to the tail, and away -----------------------------------------------------------------
-
-
-def test_a_disconnect_gives_back_at_the_old_places_and_costs_no_attempt(queue, connect):
+def test_disconnect_releases_in_order_without_an_attempt(queue, connect):
     queue.put_many([b"a", b"b", b"c"])
     client, other = connect(), connect()
     client.consume(b"Q", 2)
-    assert got(client, 2) == [b"a", b"b"]
+    assert receive_bodies(client, 2) == [b"a", b"b"]
     client.close()
     other.consume(b"Q", 3)
-    assert sorted(got(other, 3)) == [b"a", b"b", b"c"]
+    assert sorted(receive_bodies(other, 3)) == [b"a", b"b", b"c"]
     other.close()
-    until(lambda: queue.stats().length == 3)
+    eventually(lambda: queue.stats().length == 3)
     got_ = queue.get_many(3, timeout=30)
     assert {each.attempt for each in got_} == {1}
 
 
-def test_a_requeued_message_is_behind_the_others_under_its_id(queue, connect):
+def test_requeue_moves_to_the_tail_and_keeps_the_id(queue, connect):
     queue.put_many([b"a", b"b"])
     client = connect({"speaks_ttl": True}, ttl="always")
     client.consume(b"Q", 1)
@@ -236,7 +216,7 @@ def test_a_requeued_message_is_behind_the_others_under_its_id(queue, connect):
     assert client.receive() == first
 
 
-def test_a_requeued_message_lives_as_long_as_it_is_told(queue, connect):
+def test_requeue_sets_the_ttl(queue, connect):
     queue.put(b"a", ttl="1h")
     client = connect({"speaks_ttl": True}, ttl="always")
     client.consume(b"Q", 1)
@@ -252,36 +232,33 @@ def test_a_requeued_message_lives_as_long_as_it_is_told(queue, connect):
     assert client.receive().ttl == 0
 
 
-def test_only_who_holds_a_message_can_requeue_it(queue, connect):
+def test_only_the_holder_can_requeue(queue, connect):
     queue.put_many([b"a", b"b"])
     holder, other = connect(), connect()
     holder.consume(b"Q", 1)
     message = holder.receive()
     other.requeue(b"Q", message.id)
     other.publish(b"Q", b"c")
-    until(lambda: queue.stats().length == 3)
+    eventually(lambda: queue.stats().length == 3)
     assert holder.hears_nothing()
 
 
 @pytest.mark.parametrize("held", [True, False])
-def test_a_buried_message_is_a_dead_letter_that_names_who_did_it(queue, connect, held):
+def test_dead_letter_names_the_client(queue, connect, held):
     receipt = queue.put(b"a")
     client = connect()
     if held:
         client.consume(b"Q", 1)
         client.receive()
     client.bury(b"Q", receipt.id.encode())
-    until(lambda: queue.stats().dead == 1)
+    eventually(lambda: queue.stats().dead == 1)
     (letter,) = queue.dead.list()
     port = client.socket.getsockname()[1]
     assert letter.detail == f"phpmq 127.0.0.1:{port}: dead letter (006)"
     assert letter.moved_by == "phpmq"
 
 
-# --- time to live --------------------------------------------------------------------------------
-
-
-def test_a_ttl_is_kept_and_sent_to_who_has_shown_to_know_it(queue, connect):
+def test_ttl_is_sent_to_clients_that_use_it(queue, connect):
     client = connect({"speaks_ttl": True})
     client.publish(b"Q", b"x", 100)
     client.consume(b"Q", 1)
@@ -290,31 +267,28 @@ def test_a_ttl_is_kept_and_sent_to_who_has_shown_to_know_it(queue, connect):
     assert 90 < ttl <= 100
 
 
-def test_a_ttl_of_none_is_for_ever(queue, connect):
+def test_zero_ttl_means_no_expiry(queue, connect):
     client = connect({"speaks_ttl": True})
     client.publish(b"Q", b"x", 0)
     client.consume(b"Q", 1)
     assert client.receive().ttl == 0
 
 
-def test_who_has_not_shown_it_gets_three_packages(queue, connect):
+def test_other_clients_get_three_packages(queue, connect):
     queue.put(b"x", ttl="1h")
     client = connect()
     client.consume(b"Q", 1)
     assert client.receive().ttl is None
 
 
-def test_a_listener_can_send_a_ttl_to_nobody(queue, connect):
+def test_ttl_option_never(queue, connect):
     client = connect(ttl="never")
     client.publish(b"Q", b"x", 100)
     client.consume(b"Q", 1)
     assert client.receive().ttl is None
 
 
-# --- receipts, refusals --------------------------------------------------------------------------
-
-
-def test_a_listener_can_confirm_what_it_has_stored(queue, connect):
+def test_receipts_option_confirms_publishes(queue, connect):
     client = connect(receipts=True)
     client.publish(b"Q", b"x")
     data = client.socket.recv(1000)
@@ -332,13 +306,13 @@ def test_a_listener_can_confirm_what_it_has_stored(queue, connect):
         b"H0100102" + b"P01" + b"0" * 26 + b"256",
     ],
 )
-def test_what_breaks_the_rules_ends_its_connection_and_no_other(queue, connect, data):
+def test_protocol_error_closes_only_its_connection(queue, connect, data):
     healthy, hostile = connect(), connect()
     hostile.publish(b"Q", b"before")
     hostile.socket.sendall(data)
     assert hostile.is_closed()
     healthy.consume(b"Q", 1)
-    assert got(healthy, 1) == [b"before"]
+    assert receive_bodies(healthy, 1) == [b"before"]
 
 
 def test_a_full_queue_closes_the_connection(broker, connect):
@@ -350,7 +324,7 @@ def test_a_full_queue_closes_the_connection(broker, connect):
     assert broker.queue("full").stats().length == 1
 
 
-def test_a_client_that_falls_silent_in_its_first_message_is_closed():
+def test_client_that_stalls_in_its_first_message_is_closed():
     clock = VirtualClock()
     whole = encode(Publish(b"Q", b"x"), Form())
     with Broker(":memory:", clock=clock) as broker, ExitStack() as stack:
@@ -361,23 +335,23 @@ def test_a_client_that_falls_silent_in_its_first_message_is_closed():
         slow, silent, later = clients
         for client in clients:
             client.sendall(whole if client is later else b"H")
-        until(lambda: listener.stats.bytes_in == len(whole) + 2)
+        eventually(lambda: listener.stats.bytes_in == len(whole) + 2)
         clock.advance(5)
         slow.sendall(b"0")
-        later.sendall(b"H")  # its second message: that is up to the frame deadline
-        until(lambda: listener.stats.bytes_in == len(whole) + 4)
+        later.sendall(b"H")  # later messages only have the frame timeout
+        eventually(lambda: listener.stats.bytes_in == len(whole) + 4)
         clock.advance(6)
         listener.check_timeouts()
         assert silent.recv(1) == b""
         assert listener.stats.closed == {"frame_timeout": 1}
         slow.sendall(whole[2:])
-        until(lambda: broker.queue("Q").stats().length == 2)
+        eventually(lambda: broker.queue("Q").stats().length == 2)
         clock.advance(11)
         listener.check_timeouts()
         assert listener.stats.connections == 2
 
 
-def test_a_large_content_is_refused_when_it_is_announced(connect):
+def test_oversized_content_is_rejected_at_its_header(connect):
     client = connect(limits=NetLimits(message_bytes=100))
     client.publish(b"Q", b"x" * 100)
     client.socket.sendall(b"H0100102" + b"P01" + b"0" * 28 + b"1QP02" + b"0" * 26 + b"101")
@@ -387,6 +361,6 @@ def test_a_large_content_is_refused_when_it_is_announced(connect):
 @pytest.mark.parametrize(
     ("option", "value"), [("form", "33"), ("ttl", "maybe"), ("windows", "two"), ("attempts", 256)]
 )
-def test_an_option_that_cannot_be_is_refused(broker, option, value):
+def test_invalid_option_is_rejected(broker, option, value):
     with pytest.raises(InvalidOption, match=option):
         broker.listen(URL, transport=PHPMQ, **{option: value})

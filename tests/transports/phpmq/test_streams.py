@@ -1,4 +1,4 @@
-"""Whole PHPMQ connections: nine forms told apart, round trips, damage, planted bugs, time."""
+"""PHPMQ streams: form detection, round trips, mutated input and planted faults."""
 
 import random
 from collections import Counter
@@ -58,7 +58,7 @@ from_server = st.one_of(
 
 
 @given(st.sampled_from(FORMS), st.lists(from_client, min_size=1, max_size=4), st.data())
-def test_what_is_written_is_read_again_however_it_is_cut(form, messages, data):
+def test_client_messages_round_trip_at_any_split(form, messages, data):
     stream = b"".join(encode(message, form) for message in messages)
     cuts = data.draw(st.lists(st.integers(0, len(stream)), max_size=6))
     assert wire_checks.split(ServerWire, stream, cuts) == messages
@@ -68,12 +68,9 @@ def test_what_is_written_is_read_again_however_it_is_cut(form, messages, data):
 
 
 @given(st.sampled_from(FORMS), st.lists(from_server, max_size=4))
-def test_what_a_server_writes_its_client_reads(form, messages):
+def test_server_messages_round_trip(form, messages):
     stream = b"".join(encode(message, form) for message in messages)
     assert wire_checks.whole(lambda: ClientWire(form=form), stream) == messages
-
-
-# --------------------------------------------------------------------------- telling forms apart
 
 
 def name_of(rng: random.Random) -> bytes:
@@ -107,7 +104,7 @@ def message_of(rng: random.Random) -> Message:
 
 
 def count_misread(connections: int, seed: int) -> Counter[Form]:
-    """Count the connections of odd names whose messages or form are read wrongly."""
+    """Count the streams with awkward queue names that are decoded incorrectly."""
     rng = random.Random(seed)
     misread: Counter[Form] = Counter()
     for _ in range(connections):
@@ -139,7 +136,7 @@ def test_a_detector_that_always_says_36_is_caught(monkeypatch):
 
 
 @pytest.mark.parametrize("width", [32, 35, 36])
-def test_the_width_of_a_bare_first_message_needs_no_byte_that_does_not_come(width):
+def test_width_detection_needs_only_the_first_message(width):
     # Each name begins with what the other widths would take for digits or for a package.
     for name in (b"", b"5", b"0003", b"P02", b"000P02", b"9" * 255, b"0" * 35, b"P02" + b"0" * 32):
         for message in (Publish(name, b"7"), Publish(name, b"", 0), Consume(name, 5)):
@@ -150,7 +147,7 @@ def test_the_width_of_a_bare_first_message_needs_no_byte_that_does_not_come(widt
 
 @pytest.mark.parametrize("form", FORMS)
 @pytest.mark.parametrize("length", [0, 3, 10, 700, 999])
-def test_a_first_message_that_begins_with_its_content_shows_its_form_too(form, length):
+def test_form_is_detected_when_the_content_comes_first(form, length):
     content = b"7" * length
     package = b"P%02d%0*d%s%s"
     digits, separator = form.width - 3, form.separator
@@ -167,7 +164,7 @@ def test_a_first_message_that_begins_with_its_content_shows_its_form_too(form, l
     assert wire.form == form
 
 
-def test_a_name_made_to_look_like_a_package_hurts_only_who_made_it():
+def test_crafted_name_affects_only_its_own_stream():
     name = b"4bc" + b"P02" + b"0" * 31 + b"1" + b"zz"
     assert len(name) == 40
     wire = ServerWire()
@@ -186,11 +183,8 @@ def test_a_name_beyond_the_limit_is_a_fault_in_every_form():
         assert event.code in {FaultCode.LENGTH, FaultCode.PACKAGE}
 
 
-# --------------------------------------------------------------------------- damage
-
-
-def damage(make, count: int, seed: int) -> Counter[FaultCode]:
-    """Feed damaged streams whole and cut, and count the faults."""
+def feed_mutations(make, count: int, seed: int) -> Counter[FaultCode]:
+    """Feed mutated streams whole and split, and count the faults."""
     rng = random.Random(seed)
     faults: Counter[FaultCode] = Counter()
     for data in wire_checks.mutated(SEEDS, count, seed):
@@ -213,9 +207,9 @@ def damage(make, count: int, seed: int) -> Counter[FaultCode]:
 
 
 def test_damaged_streams_have_documented_outcomes_only():
-    faults = damage(lambda: ServerWire(limits=SMALL), 20_000, seed=7)
+    faults = feed_mutations(lambda: ServerWire(limits=SMALL), 20_000, seed=7)
     assert set(faults) == set(FaultCode)
-    damage(lambda: ClientWire(limits=SMALL), 2_000, seed=8)
+    feed_mutations(lambda: ClientWire(limits=SMALL), 2_000, seed=8)
 
 
 def test_a_wire_without_a_length_check_is_caught():
@@ -228,19 +222,19 @@ def test_a_wire_without_a_length_check_is_caught():
 
     try:
         with pytest.raises(AssertionError):
-            damage(unchecked, 2_000, seed=7)
+            feed_mutations(unchecked, 2_000, seed=7)
     finally:
         SEEDS.pop()
 
 
-def test_a_wire_that_forgets_what_it_holds_is_caught():
+def test_decoder_without_buffering_is_caught():
     class Forgetful(ServerWire):
         def feed(self, data):
             self._rest.clear()
             return super().feed(data)
 
     with pytest.raises(AssertionError):
-        damage(lambda: Forgetful(limits=SMALL), 1_000, seed=7)
+        feed_mutations(lambda: Forgetful(limits=SMALL), 1_000, seed=7)
 
 
 def test_lengths_with_their_digits_reversed_are_caught(monkeypatch):
@@ -252,7 +246,7 @@ def test_lengths_with_their_digits_reversed_are_caught(monkeypatch):
 
     monkeypatch.setattr(encoder, "_package_header", write)
     monkeypatch.setattr(decoder, "_read", read)
-    # Such ends agree with each other, so that only the vectors tell.
+    # The faulty encoder and decoder agree, so only the vectors can detect it.
     message = Publish(b"Foo", b"Hello World")
     assert ServerWire(form=Form()).feed(encode(message)) == [message]
     with pytest.raises(AssertionError):
@@ -262,13 +256,13 @@ def test_lengths_with_their_digits_reversed_are_caught(monkeypatch):
 
 
 @pytest.mark.parametrize("form", [Form(), Form(36, b"\r\n")])
-def test_one_byte_at_a_time_costs_the_same_for_a_long_message(form):
+def test_bytewise_decoding_takes_linear_time(form):
     short = wire_checks.seconds_per_byte(ServerWire, encode(Publish(b"q", bytes(10_000)), form))
     long = wire_checks.seconds_per_byte(ServerWire, encode(Publish(b"q", bytes(200_000)), form))
     assert long < 3 * short
 
 
-def test_many_line_breaks_cost_the_same_each():
+def test_skipping_line_breaks_takes_linear_time():
     short = wire_checks.seconds_per_byte(ServerWire, b"\n" * 2_000)
     long = wire_checks.seconds_per_byte(ServerWire, b"\n" * 40_000)
     assert long < 3 * short

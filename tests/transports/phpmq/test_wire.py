@@ -1,4 +1,4 @@
-"""The PHPMQ wire: vectors both ways, every cut, separators, faults, limits, numbers."""
+"""The PHPMQ codec: vectors, split input, separators, faults and limits."""
 
 import hashlib
 from collections import Counter
@@ -57,9 +57,6 @@ def wire_for(vector: Vector) -> ClientWire | ServerWire:
     return ClientWire(form=vector.form or Form()) if vector.from_server else ServerWire()
 
 
-# --------------------------------------------------------------------------- vectors
-
-
 @pytest.mark.parametrize("vector", VECTORS, ids=IDS)
 def test_a_vector_is_read(vector):
     wire = wire_for(vector)
@@ -81,7 +78,7 @@ def test_the_vector_of_five_mebibytes_is_read_and_written():
     assert ServerWire().feed(written) == [Publish(b"Big", BIG)]
 
 
-def test_the_vectors_are_all_here():
+def test_vector_count():
     assert len(VECTORS) == len(BY_NAME) == 31
     assert len(CANONICAL) == 21
     assert sum(vector.from_server for vector in VECTORS) == 3
@@ -91,16 +88,13 @@ def test_the_vectors_are_all_here():
 
 
 @pytest.mark.parametrize("vector", VECTORS, ids=IDS)
-def test_a_vector_cut_anywhere_is_the_same(vector):
+def test_vector_may_be_split_anywhere(vector):
     whole = wire_checks.whole(lambda: wire_for(vector), vector.data)
     for cut in range(min(400, len(vector.data))):
         assert wire_checks.split(lambda: wire_for(vector), vector.data, [cut]) == whole
     if len(vector.data) < 1_000:
         every = range(len(vector.data))
         assert wire_checks.split(lambda: wire_for(vector), vector.data, every) == whole
-
-
-# --------------------------------------------------------------------------- reading
 
 
 @pytest.mark.parametrize("form", [Form(), Form(35), LF, CRLF, Form(32, b"\n")])
@@ -130,7 +124,7 @@ def test_all_messages_of_a_client_are_read_in_its_form(form):
         (DeadLetter(b"q", b"1"), True),
     ],
 )
-def test_a_client_of_2018_shows_itself(message, knows):
+def test_2018_dialect_is_detected(message, knows):
     wire = ServerWire()
     wire.feed(encode(message) + encode(Ack(b"q", b"2")))
     assert wire.speaks_ttl is knows
@@ -144,7 +138,7 @@ def test_packages_may_come_in_any_order_in_any_message():
 
 @pytest.mark.parametrize("breaks", [b"\n", b"\r\n", b"\r", b"\n\n\r\r"])
 @pytest.mark.parametrize("form", [Form(), LF, CRLF])
-def test_line_breaks_before_a_header_mean_nothing(breaks, form):
+def test_line_breaks_before_a_header_are_ignored(breaks, form):
     data = encode(Ack(b"q", b"1"), form)
     wire = ServerWire()
     assert wire.feed(breaks + data + breaks + data + breaks) == [Ack(b"q", b"1")] * 2
@@ -163,7 +157,7 @@ def test_the_separator_after_a_content_may_be_missing(form):
     assert wire_checks.split(ServerWire, after_name + at_the_end, range(300)) == events[:2]
 
 
-def test_a_message_counts_before_its_last_separator():
+def test_message_is_complete_before_its_last_separator():
     assert ServerWire().feed(encode(Ack(b"q", b"1"), CRLF)[:-2]) == [Ack(b"q", b"1")]
 
 
@@ -173,7 +167,7 @@ def test_a_content_may_begin_with_line_breaks():
         assert ServerWire().feed(encode(message, form)) == [message]
 
 
-def test_complete_messages_count_before_the_end():
+def test_complete_messages_precede_a_truncation_fault():
     wire = ServerWire()
     assert wire.feed(BY_NAME["V22"].data + b"H01") == BY_NAME["V22"].events
     assert wire.pending
@@ -183,7 +177,7 @@ def test_complete_messages_count_before_the_end():
     assert wire.feed(BY_NAME["V01"].data) == wire.end() == []
 
 
-def test_a_fault_says_where_and_keeps_what_arrived():
+def test_fault_has_an_offset_and_evidence():
     wire = ServerWire()
     events = wire.feed(BY_NAME["V02"].data + b"HEAD / HTTP/1.1\r\n" + bytes(100))
     assert events[0] == Consume(b"Foo", 5)
@@ -219,7 +213,7 @@ def test_a_fault_says_where_and_keeps_what_arrived():
         (b"H0100202P01%029dqP04%029d\xb2" % (1, 1), FaultCode.NUMBER),
     ],
 )
-def test_what_cannot_become_a_message_is_a_fault_at_once(data, code):
+def test_invalid_input_is_reported_immediately(data, code):
     assert coded(ServerWire().feed(data)) == [code]
     assert coded(wire_checks.split(ServerWire, data, range(len(data)))) == [code]
 
@@ -235,16 +229,13 @@ def test_another_width_or_separator_later_is_a_fault():
         assert isinstance(wire.feed(encode(Ack(b"q", b"1"), form))[-1], Fault)
 
 
-def test_a_client_takes_only_what_servers_send():
+def test_client_decoder_rejects_client_messages():
     for message in (Publish(b"q", b""), Consume(b"q", 1), Ack(b"q", b"1"), Requeue(b"q", b"1")):
         assert not isinstance(ClientWire().feed(encode(message))[0], type(message))
     assert coded(ServerWire().feed(encode(Receipt(b"q", b"1")))) == [FaultCode.COUNT]
 
 
-# --------------------------------------------------------------------------- limits, numbers
-
-
-def test_every_limit_holds_on_both_sides():
+def test_limits_are_exact():
     limits = WireLimits(name_bytes=5, content_bytes=7, id_bytes=3, number_digits=4)
     message: Message
     for message in (
@@ -274,13 +265,13 @@ def test_a_length_beyond_its_limit_is_a_fault_before_its_content():
     assert coded(ServerWire().feed(HEADER % 256)) == [FaultCode.LENGTH]
 
 
-def test_an_announced_content_takes_no_memory():
+def test_declared_length_allocates_no_memory():
     wire = ServerWire()
     wire.feed(b"H0100102P01%029dqP02%029dabc" % (1, WIRE_LIMITS.content_bytes))
     assert bytes(wire._rest) == b"abc"
 
 
-def test_names_are_bounded_by_what_tells_the_widths_apart():
+def test_name_limit_cannot_exceed_999():
     assert WireLimits(name_bytes=999).name_bytes == 999
     for bad in (0, 1_000):
         with pytest.raises(InvalidOption, match="name_bytes"):
@@ -298,7 +289,7 @@ def test_names_are_bounded_by_what_tells_the_widths_apart():
         (b"9" * 32, 65_535),
     ],
 )
-def test_a_window_is_read_as_the_original_meant_it(digits, window):
+def test_window_parsing(digits, window):
     data = b"H0100202P01%029dqP04%029d%s" % (1, len(digits), digits)
     assert ServerWire().feed(data) == [Consume(b"q", window)]
 
@@ -314,14 +305,11 @@ def test_a_time_to_live_is_bounded_and_may_be_empty():
     ("left_ms", "seconds"),
     [(None, 0), (-5, 1), (0, 1), (1, 1), (1_000, 1), (1_001, 2), (3_300_000, 3_300)],
 )
-def test_the_seconds_left_are_rounded_up_and_never_say_for_ever(left_ms, seconds):
+def test_seconds_left_rounds_up_and_is_never_zero(left_ms, seconds):
     assert seconds_left(left_ms) == seconds
 
 
-# --------------------------------------------------------------------------- writing
-
-
-def test_numbers_below_zero_and_empty_ids_are_not_written():
+def test_negative_numbers_and_empty_ids_are_rejected():
     for message in (Consume(b"q", -1), Publish(b"q", b"", -1), Requeue(b"q", b"1", -1)):
         with pytest.raises(InvalidOption, match="-1"):
             encode(message)
@@ -334,7 +322,7 @@ def test_a_dispatch_in_lines_ends_with_one_separator():
     assert encode(Dispatch(b"q", b"x\n", b"1")).endswith(b"1")
 
 
-def test_bytearrays_and_views_are_read_and_not_kept():
+def test_input_buffers_are_copied():
     data = bytearray(BY_NAME["V01"].data)
     wire = ServerWire()
     assert wire.feed(memoryview(data)[:50]) == []
@@ -344,7 +332,7 @@ def test_bytearrays_and_views_are_read_and_not_kept():
     assert events == BY_NAME["V01"].events
 
 
-def test_a_form_that_nobody_speaks_is_refused():
+def test_invalid_form_is_rejected():
     for width, separator in ((33, b""), (32, b"\r")):
         with pytest.raises(InvalidOption, match="no PHPMQ form"):
             Form(width, separator)

@@ -1,7 +1,7 @@
-"""PHPMQ messages as bytes and as events. The numbers are those of the specification, with gaps.
+"""Golden PHPMQ messages, as bytes and as events. The numbering has gaps.
 
-`text`: bars are for reading and removed; `/` between two spaces is where the bytes were cut.
-`canonical`: whether encoding the events in `form` gives the same bytes.
+In `text`, bars are removed and ` / ` marks a split between reads. `canonical` means that encoding
+the events in `form` reproduces the bytes.
 """
 
 from typing import Final, NamedTuple
@@ -172,7 +172,7 @@ VECTORS: Final = [
         b"|H0100202|P0100000000000000000000000000003|Foo|P0400000000000000000000000000001|1",
         [Publish(b"Foo", b"1"), Consume(b"Foo", 1)],
     ),
-    # The original server exits at this cut.
+    # This split crashes the original server.
     Vector(
         "V24",
         b"H010 / 0102|P0100000000000000000000000000003|Foo|P0200000000000000000000000000001|x",

@@ -1,4 +1,4 @@
-"""A broker with one SSPQ listener, and clients of it that are closed at the end."""
+"""An in-memory broker with an SSPQ listener and clients."""
 
 from __future__ import annotations
 
@@ -9,7 +9,7 @@ import pytest
 from embedq import Broker
 from embedq.app.listeners import BrokerListener
 from tests.interop.sspq_client import Sspq
-from tests.transports.sspq.ends import URL
+from tests.transports.sspq.disconnects import URL
 
 
 @pytest.fixture
@@ -30,7 +30,7 @@ def listener(broker) -> BrokerListener:
 
 @pytest.fixture
 def connect(request):
-    """Connect clients to a listener, or the usual one; they are closed at the end."""
+    """Connect a client to the given or default listener, and close it after the test."""
     clients: list[Sspq] = []
 
     def connect(to: BrokerListener | None = None) -> Sspq:

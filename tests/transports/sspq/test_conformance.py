@@ -1,4 +1,4 @@
-"""SSPQ keeps what every transport keeps."""
+"""SSPQ passes the transport conformance suite."""
 
 from __future__ import annotations
 
@@ -10,7 +10,7 @@ from tests.interop.sspq_client import SEND, Whole, packet
 
 
 class SspqCaller(Whole):
-    """The client, in the words of the suite."""
+    """Adapts the client to the suite's `Caller` interface."""
 
     def put(self, body: bytes) -> None:
         self.send(body)

@@ -1,4 +1,4 @@
-"""SSPQ listeners: dead letters on the wire, options and limits, whole sessions of the original."""
+"""SSPQ dead letters, listener options, limits, and sessions captured from the original."""
 
 from __future__ import annotations
 
@@ -10,6 +10,7 @@ import pytest
 from embedq.errors import InvalidOption, StoreBusy
 from embedq.net import NetLimits
 from embedq.net.puts import PutBatcher
+from tests.conformance.transport_suite import eventually
 from tests.interop.sspq_client import (
     CONFIRM,
     DEAD_RECEIVE,
@@ -20,57 +21,61 @@ from tests.interop.sspq_client import (
     Sspq,
     packet,
 )
-from tests.transports.sspq.ends import URL, every_end, gets_nothing, is_disconnected, reset, until
+from tests.transports.sspq.disconnects import (
+    URL,
+    each_disconnect,
+    gets_nothing,
+    is_disconnected,
+    reset,
+)
 from tests.transports.sspq.vectors import BY_NAME
 
-# ---------------------------------------------------------------------------- dead letters
 
-
-def bury(orders, *bodies: bytes) -> None:
+def add_dead_letters(orders, *bodies: bytes) -> None:
     for body in bodies:
         orders.put(body)
         orders.get(timeout=60).reject("no")
 
 
-def test_dead_letters_come_one_at_a_time_the_oldest_first(connect, orders):
-    bury(orders, b"1", b"2")
+def test_dead_letters_are_delivered_singly_oldest_first(connect, orders):
+    add_dead_letters(orders, b"1", b"2")
     one, two, three = connect(), connect(), connect()
     assert (one.receive(dead=True), one.retries) == (b"1", 0)
     assert two.receive(dead=True) == b"2"
     three.ask(dead=True)
     assert gets_nothing(three)
     one.confirm()
-    until(lambda: [letter.body for letter in orders.dead.list()] == [b"2"])
+    eventually(lambda: [letter.body for letter in orders.dead.list()] == [b"2"])
 
 
-@every_end
-def test_a_dead_letter_that_was_not_confirmed_goes_behind_the_others(connect, orders, end):
-    bury(orders, b"1", b"2")
+@each_disconnect
+def test_unconfirmed_dead_letter_goes_to_the_tail(connect, orders, end):
+    add_dead_letters(orders, b"1", b"2")
     holding = connect()
     assert holding.receive(dead=True) == b"1"
     end(holding)
     client = connect()
     got = [client.receive(dead=True)]
-    bury(orders, b"3")
+    add_dead_letters(orders, b"3")
     for _ in range(2):
         client.confirm()
         got.append(client.receive(dead=True))
     assert sorted(got) == [b"1", b"2", b"3"]
     assert got[0] == b"2"
     client.confirm()
-    until(lambda: orders.dead.list() == [])
+    eventually(lambda: orders.dead.list() == [])
 
 
-def test_a_letter_comes_to_who_waits_for_one(connect, orders):
+def test_waiting_client_receives_a_new_dead_letter(connect, orders):
     client = connect()
     client.ask(dead=True)
     assert gets_nothing(client)
-    bury(orders, b"late")
+    add_dead_letters(orders, b"late")
     assert client.answer() == b"late"
 
 
-def test_a_letter_that_somebody_else_has_removed_is_passed_over(connect, orders):
-    bury(orders, b"1", b"2", b"3")
+def test_dead_letter_removed_elsewhere_is_skipped(connect, orders):
+    add_dead_letters(orders, b"1", b"2", b"3")
     holding = connect()
     assert holding.receive(dead=True) == b"1"
     first, second, _ = orders.dead.list()
@@ -84,21 +89,21 @@ def test_a_letter_that_somebody_else_has_removed_is_passed_over(connect, orders)
     assert gets_nothing(client)
 
 
-def test_without_dead_letters_each_request_for_one_is_refused_at_once(broker, orders, connect):
+def test_dead_receive_is_refused_when_disabled(broker, orders, connect):
     listener = broker.listen(f"{URL}&dead=0")
     client = connect(listener)
     client.ask()
     client.socket.sendall(packet(DEAD_RECEIVE) * 2)
     assert client.socket.recv(16, socket.MSG_WAITALL) == packet(NO_RECEIVE) * 2
     orders.put(b"one")
-    assert client.answer() == b"one"  # the RECEIVE has waited on
-    client.socket.sendall(packet(DEAD_RECEIVE))  # while it holds one
+    assert client.answer() == b"one"  # the RECEIVE was still pending
+    client.socket.sendall(packet(DEAD_RECEIVE))  # while a message is held
     assert gets_nothing(client)
     assert listener.stats.counts == {"ignored dead_receive": 1}
 
 
 def test_dead_letters_can_be_forbidden(broker, orders, connect):
-    bury(orders, b"1")
+    add_dead_letters(orders, b"1")
     client = connect(broker.listen(f"{URL}&dead=0"))
     client.ask(dead=True)
     with pytest.raises(ServerState, match=f"{NO_RECEIVE:02x}"):
@@ -109,10 +114,7 @@ def test_dead_letters_can_be_forbidden(broker, orders, connect):
     client.close()
 
 
-# -------------------------------------------------------------------------------- options
-
-
-def test_a_listener_needs_its_queue(broker):
+def test_queue_option_is_required(broker):
     with pytest.raises(InvalidOption, match="queue="):
         broker.listen("sspq://127.0.0.1:0")
 
@@ -139,7 +141,7 @@ def test_two_listeners_serve_two_queues(broker, connect):
     two.close()
 
 
-def test_who_holds_a_message_too_longis_cut(broker, orders, connect):
+def test_hold_timeout_disconnects(broker, orders, connect):
     listener = broker.listen(f"{URL}&hold=100ms")
     client = connect(listener)
     client.send(b"x", 1)
@@ -166,13 +168,11 @@ def test_a_body_at_the_limit_passes(broker, connect):
     client.close()
 
 
-def test_what_cannot_be_stored_now_is_stored_later_also_after_an_orderly_end(
-    broker, orders, connect, monkeypatch
-):
-    """The disk is full, say: the client cannot be told, so it waits."""
+def test_failed_put_is_retried_even_after_eof(broker, orders, connect, monkeypatch):
+    """SSPQ cannot report an error such as a full disk, so the server retries."""
     client = connect()
     client.send(b"first")
-    until(lambda: orders.stats().stored == 1)
+    eventually(lambda: orders.stats().stored == 1)
     real, failures = PutBatcher._answer, iter(range(3))
 
     async def fail_thrice(*asked):
@@ -183,7 +183,7 @@ def test_what_cannot_be_stored_now_is_stored_later_also_after_an_orderly_end(
     monkeypatch.setattr(PutBatcher, "_answer", fail_thrice)
     client.send(b"second")
     client.close()
-    until(lambda: [each.body for each in orders.peek(9)] == [b"first", b"second"])
+    eventually(lambda: [each.body for each in orders.peek(9)] == [b"first", b"second"])
 
 
 def test_a_full_queue_slows_its_senders_and_loses_nothing(broker, connect):
@@ -198,8 +198,6 @@ def test_a_full_queue_slows_its_senders_and_loses_nothing(broker, connect):
             got.append(delivery.body)
     assert got == [b"0", b"1", b"2", b"3", b"4"]
 
-
-# ----------------------------------------------------------------------------- transcripts
 
 TRANSCRIPTS: dict[str, list[tuple[str, bytes]]] = {
     "client.py -s -m hello": [(">", BY_NAME["S01"].data)],
@@ -249,18 +247,18 @@ def play(
 
 @pytest.mark.parametrize("pieces", ["whole", "bytes"])
 @pytest.mark.parametrize("name", TRANSCRIPTS)
-def test_a_session_of_the_original_goes_the_same_way(listener, orders, name, pieces):
+def test_captured_session_is_reproduced(listener, orders, name, pieces):
     def cut(data: bytes) -> list[bytes]:
         return [data] if pieces == "whole" else [data[at : at + 1] for at in range(len(data))]
 
     play(listener.address, TRANSCRIPTS[name], cut)
     left = 1 if name.startswith("client") else 0
-    until(lambda: orders.stats().stored == left and not orders.dead.list())
+    eventually(lambda: orders.stats().stored == left and not orders.dead.list())
 
 
 @pytest.mark.parametrize("end", [Sspq.close, reset], ids=["close", "reset"])
-def test_a_session_that_is_cut_at_any_byte_loses_nothing(listener, orders, end, connect):
-    """SEND, RECEIVE, CONFIRM, SEND, cut after each byte: what was complete counts."""
+def test_session_truncated_at_any_byte_loses_nothing(listener, orders, end, connect):
+    """Truncate SEND, RECEIVE, CONFIRM, SEND at each byte. Complete packets must apply."""
     session = (
         packet(SEND, 255, b"ab") + packet(RECEIVE) + packet(CONFIRM) + packet(SEND, 255, b"c")
     )
@@ -268,16 +266,16 @@ def test_a_session_that_is_cut_at_any_byte_loses_nothing(listener, orders, end, 
         client = connect(listener)
         client.socket.sendall(session[:cut])
         end(client)
-    if end is Sspq.close:  # one that is reset may be gone before it is accepted
-        until(lambda: listener.stats.accepted == len(session) + 1)
-    until(lambda: listener.stats.connections == 0)
+    if end is Sspq.close:  # a reset connection may never be accepted
+        eventually(lambda: listener.stats.accepted == len(session) + 1)
+    eventually(lambda: listener.stats.connections == 0)
     bodies = [each.body for each in orders.peek(1_000)]
     assert set(bodies) <= {b"ab", b"c"}
-    if end is Sspq.close:  # a reset may overtake what was sent
+    if end is Sspq.close:  # a reset may discard sent data
         assert bodies.count(b"c") == 1
     orders.purge()
     client = connect(listener)
     client.send(b"healthy")
-    while client.receive() != b"healthy":  # what was sent before a reset may be read late
+    while client.receive() != b"healthy":  # data sent before a reset may be read late
         client.confirm()
     client.close()

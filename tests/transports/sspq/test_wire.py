@@ -1,4 +1,4 @@
-"""The SSPQ wire: vectors both ways, every cut, faults, limits, damage, time."""
+"""The SSPQ codec: vectors, split and mutated input, faults and limits."""
 
 import random
 import struct
@@ -60,9 +60,6 @@ def wire_for(vector: Vector) -> ClientWire | ServerWire:
     return ClientWire() if vector.from_server else ServerWire()
 
 
-# --------------------------------------------------------------------------- vectors
-
-
 @pytest.mark.parametrize("vector", VECTORS, ids=IDS)
 def test_a_vector_is_read(vector):
     wire = wire_for(vector)
@@ -75,7 +72,7 @@ def test_a_vector_is_written(vector):
     assert b"".join(encode(packet) for packet in vector.events) == vector.data
 
 
-def test_the_vectors_are_all_here():
+def test_vector_count():
     assert len(VECTORS) == len(BY_NAME) == 30
     assert Counter(vector.canonical for vector in VECTORS) == {True: 20, False: 10}
     assert Counter(vector.from_server for vector in VECTORS) == {True: 5, False: 25}
@@ -84,7 +81,7 @@ def test_the_vectors_are_all_here():
 
 
 @pytest.mark.parametrize("vector", VECTORS, ids=IDS)
-def test_a_vector_cut_anywhere_is_the_same(vector):
+def test_vector_may_be_split_anywhere(vector):
     whole = wire_checks.whole(lambda: wire_for(vector), vector.data)
     step = max(1, len(vector.data) // 300)
     for cut in range(0, len(vector.data), step):
@@ -94,10 +91,7 @@ def test_a_vector_cut_anywhere_is_the_same(vector):
         assert wire_checks.split(lambda: wire_for(vector), vector.data, every) == whole
 
 
-# --------------------------------------------------------------------------- reading
-
-
-def test_the_junk_of_a_request_is_skipped_before_it_counts():
+def test_request_completes_after_its_ignored_payload():
     wire = ServerWire()
     assert wire.feed(raw(PacketType.RECEIVE, 7, b"junk")[:-1]) == []
     assert wire.pending
@@ -105,7 +99,7 @@ def test_the_junk_of_a_request_is_skipped_before_it_counts():
     assert not wire.pending
 
 
-def test_a_request_that_ends_inside_its_junk_does_not_count():
+def test_request_truncated_in_its_payload_is_dropped():
     wire = ServerWire()
     data = encode(Confirm()) + raw(PacketType.RECEIVE, 0, b"junk")
     assert wire.feed(data[:-1]) == [Confirm()]
@@ -113,7 +107,7 @@ def test_a_request_that_ends_inside_its_junk_does_not_count():
     assert (fault.code, fault.offset) == (FaultCode.TRUNCATED, HEADER_BYTES)
 
 
-def test_junk_takes_no_memory():
+def test_ignored_payload_is_not_buffered():
     wire = ServerWire()
     wire.feed(raw(PacketType.RECEIVE, 0, bytes(1_000_000))[:-1])
     assert len(wire._rest) == 0
@@ -124,12 +118,12 @@ def test_an_unknown_type_is_skipped_with_its_payload():
     assert ServerWire().feed(data) == [Unknown(0x91, 4), Receive()]
 
 
-def test_a_client_takes_only_what_servers_send():
+def test_client_decoder_skips_client_packets():
     data = encode(Receive()) + encode(NoReceive()) + encode(Send(b"x", 1))
     assert ClientWire().feed(data) == [Unknown(0xEC, 0), NoReceive(), Send(b"x", 1)]
 
 
-def test_complete_packets_count_before_the_end():
+def test_complete_packets_precede_a_truncation_fault():
     wire = ServerWire()
     assert wire.feed(BY_NAME["S18"].data + b"\x55") == [Send(b"a"), Send(b"b"), Receive()]
     assert coded(wire.end()) == [FaultCode.TRUNCATED]
@@ -146,7 +140,7 @@ def test_a_wrong_first_byte_is_a_fault_before_the_second():
     assert coded(ServerWire().feed(b"\x55\x98")) == [FaultCode.MAGIC]
 
 
-def test_a_fault_says_where_and_keeps_what_arrived():
+def test_fault_has_an_offset_and_evidence():
     wire = ServerWire()
     events = wire.feed(encode(Send(b"abc")) + encode(Receive()) + b"GET /" + bytes(100))
     assert events[:2] == [Send(b"abc"), Receive()]
@@ -164,7 +158,7 @@ def test_a_size_that_looks_like_a_known_mistake_is_explained(name):
     assert "10-byte" not in only_fault(ServerWire().feed(BY_NAME["S29"].data)).text
 
 
-def test_a_payload_may_have_the_limit_and_not_a_byte_more():
+def test_payload_size_limit_is_exact():
     for kind in (PacketType.SEND, PacketType.RECEIVE, 0xFF):
         data = raw(kind, 0, bytes(101))
         assert len(ServerWire(SMALL).feed(raw(kind, 0, bytes(100)))) == 1
@@ -172,7 +166,7 @@ def test_a_payload_may_have_the_limit_and_not_a_byte_more():
         assert ServerWire(SMALL).feed(data[: HEADER_BYTES - 1]) == []
 
 
-def test_the_usual_limit_is_that_of_a_message():
+def test_default_limit_is_the_body_limit():
     header = raw(PacketType.SEND, 3)[:4]
     largest = WIRE_LIMITS.payload_bytes
     assert ServerWire().feed(header + largest.to_bytes(4, "big")) == []
@@ -180,13 +174,13 @@ def test_the_usual_limit_is_that_of_a_message():
     assert coded(above) == [FaultCode.SIZE]
 
 
-def test_an_announced_payload_takes_no_memory():
+def test_declared_size_allocates_no_memory():
     wire = ServerWire()
     wire.feed(raw(PacketType.SEND, 3)[:4] + (16 << 20).to_bytes(4, "big") + b"abc")
     assert len(wire._rest) == HEADER_BYTES + 3
 
 
-def test_bytearrays_and_views_are_read_and_not_kept():
+def test_input_buffers_are_copied():
     data = bytearray(encode(Send(b"hello", 3)))
     wire = ServerWire()
     assert wire.feed(memoryview(data)[:4]) == []
@@ -196,16 +190,13 @@ def test_bytearrays_and_views_are_read_and_not_kept():
     assert event == Send(b"hello", 3)
 
 
-# --------------------------------------------------------------------------- writing
-
-
 def test_a_packet_is_one_piece_of_bytes():
     packet = encode(Send(b"x" * 200_000, 1))
     assert len(packet) == HEADER_BYTES + 200_000
 
 
 @pytest.mark.parametrize("retries", [-1, 256])
-def test_a_retry_byte_is_a_byte(retries):
+def test_retry_byte_range_is_checked(retries):
     with pytest.raises(InvalidOption, match="retry byte"):
         encode(Send(b"", retries))
     with pytest.raises(InvalidOption, match="type"):
@@ -221,12 +212,12 @@ def test_a_payload_beyond_the_size_field_is_refused():
         encode(Send(Huge()))
 
 
-def test_retries_are_what_is_left_after_a_delivery():
+def test_retries_left():
     assert [attempts_allowed(retries) for retries in (0, 3, 254, 255)] == [1, 4, 255, None]
     assert [retries_left(attempts_allowed(2), attempt) for attempt in (1, 2, 3)] == [2, 1, 0]
     assert retries_left(None, 1_000) == ENDLESS
     assert retries_left(255, 1) == 254
-    # Put from elsewhere: the wire has no room for more, and never says endless by mistake.
+    # A large attempt limit is capped at 254, because 255 means unlimited.
     assert retries_left(300, 1) == 254
     assert retries_left(2, 5) == 0
 
@@ -236,24 +227,21 @@ def test_the_first_delivery_carries_the_byte_of_the_sender(retries):
     assert retries_left(attempts_allowed(retries), 1) == retries
 
 
-# --------------------------------------------------------------------------- round trip, damage
-
-
 @given(st.lists(from_client), st.data())
-def test_what_is_written_is_read_again_however_it_is_cut(packets, data):
+def test_client_packets_round_trip_at_any_split(packets, data):
     stream = b"".join(encode(packet) for packet in packets)
     cuts = data.draw(st.lists(st.integers(0, len(stream)), max_size=6))
     assert wire_checks.split(ServerWire, stream, cuts) == packets
 
 
 @given(st.lists(from_server))
-def test_what_a_server_writes_its_client_reads(packets):
+def test_server_packets_round_trip(packets):
     stream = b"".join(encode(packet) for packet in packets)
     assert wire_checks.whole(ClientWire, stream) == packets
 
 
-def damage(make, count: int, seed: int) -> Counter[str]:
-    """Feed damaged vectors whole and cut, and count what came out."""
+def feed_mutations(make, count: int, seed: int) -> Counter[str]:
+    """Feed mutated vectors whole and split, and count the outcomes."""
     rng = random.Random(seed)
     outcomes: Counter[str] = Counter()
     for data in wire_checks.mutated(SEEDS, count, seed):
@@ -273,9 +261,9 @@ def damage(make, count: int, seed: int) -> Counter[str]:
 
 
 def test_damaged_streams_have_documented_outcomes_only():
-    outcomes = damage(lambda: ServerWire(SMALL), 20_000, seed=5)
+    outcomes = feed_mutations(lambda: ServerWire(SMALL), 20_000, seed=5)
     assert set(outcomes) == set(FaultCode)
-    damage(lambda: ClientWire(SMALL), 2_000, seed=6)
+    feed_mutations(lambda: ClientWire(SMALL), 2_000, seed=6)
 
 
 def test_a_wire_without_a_length_check_is_caught():
@@ -285,21 +273,21 @@ def test_a_wire_without_a_length_check_is_caught():
         return wire
 
     with pytest.raises(AssertionError):
-        damage(unchecked, 1_000, seed=5)
+        feed_mutations(unchecked, 1_000, seed=5)
 
 
-def test_a_wire_that_forgets_what_it_holds_is_caught():
+def test_decoder_without_buffering_is_caught():
     class Forgetful(ServerWire):
         def feed(self, data):
             self._rest.clear()
             return super().feed(data)
 
     with pytest.raises(AssertionError):
-        damage(lambda: Forgetful(SMALL), 1_000, seed=5)
+        feed_mutations(lambda: Forgetful(SMALL), 1_000, seed=5)
 
 
 def test_the_other_byte_order_is_caught(monkeypatch):
-    # It agrees with itself, so that only the vectors tell.
+    # The faulty codec is self-consistent, so only the vectors can detect it.
     monkeypatch.setattr(sspq, "_HEADER", struct.Struct("<2sBBI"))
     assert ServerWire().feed(encode(Send(b"hello", 3))) == [Send(b"hello", 3)]
     with pytest.raises(AssertionError):
@@ -308,7 +296,7 @@ def test_the_other_byte_order_is_caught(monkeypatch):
         test_a_vector_is_read(BY_NAME["S01"])
 
 
-def test_one_byte_at_a_time_costs_the_same_for_a_long_packet():
+def test_bytewise_decoding_takes_linear_time():
     short = wire_checks.seconds_per_byte(ServerWire, encode(Send(bytes(10_000))))
     long = wire_checks.seconds_per_byte(ServerWire, encode(Send(bytes(200_000))))
     assert long < 3 * short

@@ -1,7 +1,7 @@
-"""SSPQ packets as bytes and as events. The numbers are those of the specification, with its gaps.
+"""Golden SSPQ packets, as bytes and as events. The numbering has gaps.
 
-`text`: words are hex, `xx*n` repeats a byte, `/` is where the bytes were cut on their way.
-`canonical`: whether encoding the events gives the same bytes; the others carry junk or faults.
+In `text`, words are hexadecimal, `xx*n` repeats a byte and `/` marks a split between reads.
+`canonical` means that encoding the events reproduces the bytes.
 """
 
 from typing import Final, NamedTuple
@@ -66,7 +66,7 @@ VECTORS: Final = [
         "5599 5e 03 00000001 61 5599 5e 03 00000001 62 5599 ec 00 00000000",
         [Send(b"a", 3), Send(b"b", 3), Receive()],
     ),
-    # Cut inside the size: the original queues an empty message and closes.
+    # Split inside the size, which makes the original queue an empty message and close.
     Vector("S20", "5599 5e 03 0000 / 0005 68656c6c6f", [Send(b"hello", 3)]),
     Vector("S22", "9955 5e 03 00000001 78", [FaultCode.MAGIC], canonical=False),
     Vector("S23", "474554202f20485454502f312e310d0a0d0a", [FaultCode.MAGIC], canonical=False),

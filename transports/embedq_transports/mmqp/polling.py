@@ -1,150 +1,250 @@
-"""One poll: messages are taken until there are enough of them, or no more, or an answer is full.
-
-Of a group one message is held at a time: what was found of it has to leave before the next one
-can be had. So an answer goes out in parts where its messages have groups.
-
-Knows: what an MMQP answer cannot carry, whom a group leaves out, how much is held meanwhile.
-Does not know: requests, the order of answers, when messages count as delivered.
-"""
+"""Collects the messages for an MMQP poll, and coordinates concurrent polls of a queue."""
 
 from __future__ import annotations
 
+from collections import deque
 from collections.abc import Callable, Sequence
 from typing import Final
 
 from embedq.errors import EmbedqError
-from embedq.net import Access, Delivery
+from embedq.net import Access, Delivery, Site, Timer
 from embedq_transports.mmqp.answers import FIXED_BYTES, Record
 from embedq_transports.mmqp.requests import MAIN_GROUP
 
-Found = Callable[["Sequence[Delivery] | EmbedqError"], object]
-#: Gets a part of what was found, and what to call once that is settled.
-Part = Callable[[Sequence[Delivery], Callable[[], None]], object]
-#: Messages taken at once: at first, and at most. All of a step are in memory.
-_FIRST, _MOST = 16, 256
-#: bytes: what surrounds body and group in a record: its size, their sizes, its end.
-_AROUND: Final = FIXED_BYTES + 3 * 9 + 1
+ResultCallback = Callable[["Sequence[Delivery] | EmbedqError"], object]
+#: Called with part of the result, and a function to call once that part is settled.
+PartCallback = Callable[[Sequence[Delivery], Callable[[], None]], object]
+#: Messages per claim. All bodies of a claim are held in memory.
+_INITIAL_STEP, _MAX_STEP = 16, 256
+#: The maximum size of a record without its body and group.
+_RECORD_OVERHEAD: Final = FIXED_BYTES + 3 * 9 + 1
+#: How long polls wait for another poll whose client does not read its response.
+_STALL_S: Final = 1.0
+#: Bounds how often newer polls can overtake a waiting one.
+_MAX_RETRIES: Final = 8
+
+
+class PollCoordinator:
+    """Keeps concurrent polls of one queue from making it appear empty to each other.
+
+    A poll hides messages while it holds a grouped message, which blocks the rest of that group,
+    or a message that it skipped. A poll that finds nothing at such a time waits and tries again.
+    Waiting polls retry one at a time, in order.
+    """
+
+    def __init__(self, site: Site) -> None:
+        self._site = site
+        #: The polls that are hiding messages, and how often a poll has joined them.
+        self.blockers: set[Polling] = set()
+        self.block_count = 0
+        self._waiting: deque[Polling] = deque()
+        self._retrying: Polling | None = None
+        self._timer: Timer | None = None
+
+    def wait(self, poll: Polling) -> None:
+        """Restart a poll after a blocking one has finished."""
+        self.blockers.discard(poll)
+        if poll is self._retrying:
+            self._retrying = None
+            self._waiting.appendleft(poll)
+        else:
+            self._waiting.append(poll)
+        if not self.blockers:
+            self._retry_next()
+        elif self._timer is None:
+            self._timer = self._site.later(_STALL_S, self._stalled)
+
+    def finished(self, poll: Polling) -> None:
+        """Remove a poll whose messages have been settled."""
+        if poll is self._retrying:
+            self._retrying = None
+        elif poll not in self.blockers:
+            if poll in self._waiting:
+                self._waiting.remove(poll)
+            return
+        self.blockers.discard(poll)
+        self._retry_next()
+
+    def _stalled(self) -> None:
+        self.blockers.clear()
+        self._retrying = None
+        self._retry_next()
+
+    def _retry_next(self) -> None:
+        if self._timer is not None:
+            self._timer.cancel()
+        if self._retrying is None and self._waiting:
+            self._retrying = self._waiting.popleft()
+            self._site.soon(self._retrying.start)
+        self._timer = self._site.later(_STALL_S, self._stalled) if self._waiting else None
 
 
 class Polling:
-    """Takes up to `limit` messages of a queue for one answer of at most `room` bytes.
+    """Takes up to `limit` messages, optionally of one `group`, for a response of `max_bytes`.
 
-    `group`: only messages of this group. Bodies that are not UTF-8 would end a client of the
-    original: they are passed over. What is passed over is held until the poll is over, so that
-    it is not met again, and then released, which costs no attempt. `part` gets what was found, if
-    something of its groups may follow; `then` gets the rest, in the order of the queue, or the
-    error.
+    Bodies that are not UTF-8 would crash the original client and are skipped, as are other
+    groups. Skipped messages stay leased until the poll ends so that it does not claim them again.
+
+    Further messages of a group are claimed with `Access.take_successors`. Where that is not
+    possible, `on_part` gets the messages found so far, because acking them unblocks their groups.
+    `on_result` gets the rest or the error. Call `close` once those messages are settled.
     """
 
     def __init__(
         self,
         broker: Access,
+        coordinator: PollCoordinator,
         queue: str,
-        limit: int,
-        room: int,
-        then: Found,
-        part: Part,
         *,
-        group: str | None = None,
+        limit: int,
+        max_bytes: int,
+        group: str | None,
+        on_result: ResultCallback,
+        on_part: PartCallback,
     ) -> None:
         self._broker = broker
+        self._coordinator = coordinator
         self._queue = queue
-        self._limit = limit
-        self._room = room
-        self._then = then
-        self._part = part
+        self._remaining = limit
+        self._remaining_bytes = max_bytes
         self._group = group
-        self._is_empty = True  # the answer, so far
+        self._on_result = on_result
+        self._on_part = on_part
         self._found: list[Delivery] = []
-        self._passed: list[Delivery] = []
-        self._step = _FIRST
-        #: How many could not be answered because their bodies are not UTF-8.
-        self.not_utf8 = 0
+        self._skipped: list[Delivery] = []
+        self._skipped_groups: set[str] = set()
+        self._step = _INITIAL_STEP
+        self._is_empty = True
+        self._queue_exhausted = False  # only successors can still be claimed
+        self._retries = 0
+        self._block_count = 0
+        self._was_blocked = False
+        #: The seqs of messages skipped because their bodies are not UTF-8.
+        self.not_utf8: set[int] = set()
 
     def start(self) -> None:
-        """Take the first messages. A poll for none still asks whether the queue is there."""
-        self._go_on()
+        """Claim the first messages. A poll for none still checks that the queue exists."""
+        self._was_blocked = bool(self._coordinator.blockers)
+        self._block_count = self._coordinator.block_count
+        self._take()
 
-    def _take(self, limit: int) -> None:
-        self._broker.take(self._queue, limit if self._limit else 0, self._taken)
+    def close(self) -> None:
+        """Let the polls that wait for this one continue."""
+        self._on_result = self._on_part = _ignore  # break the reference cycle with the session
+        self._found = []
+        self._coordinator.finished(self)
 
-    def _taken(self, got: list[Delivery] | EmbedqError) -> None:
-        if isinstance(got, EmbedqError):
-            self._passed += self._found
-            self._end(got)
+    def _take(self) -> None:
+        self._queue_exhausted = False
+        limit = min(self._remaining, self._step) if self._group is None else self._step
+        self._broker.take(self._queue, limit, self._taken)
+
+    def _taken(self, result: list[Delivery] | EmbedqError) -> None:
+        if isinstance(result, EmbedqError):
+            self._skipped += self._found
+            self._end(result)
             return
-        full = False
-        for delivery in got:
-            size = _AROUND + len(delivery.body) + 4 * len(group_of(delivery))
-            if full or not self._limit or not self._suits(delivery):
-                self._pass_over(delivery)
-            elif size > self._room and not self._is_empty:
-                full = True
-                self._pass_over(delivery)
+        is_full = self._collect(result)
+        has_groups = any(delivery.ordering_key for delivery in self._found)
+        coordinator = self._coordinator
+        if (has_groups or self._skipped) and self not in coordinator.blockers:
+            coordinator.blockers.add(self)
+            coordinator.block_count += 1
+            self._block_count += 1
+        if is_full or not self._remaining:
+            self._end(self._found)
+        elif result and not self._queue_exhausted and self._broker.capacity > 0:
+            self._take()
+        elif not has_groups:
+            self._end_or_retry()
+        elif result or not self._queue_exhausted:
+            self._queue_exhausted = True
+            held = [each for each in self._found if each.ordering_key not in self._skipped_groups]
+            self._broker.take_successors(held, min(self._remaining, self._step), self._taken)
+        else:
+            found, self._found = self._found, []
+            groups = {each.ordering_key for each in found} & self._skipped_groups
+            for each in self._skipped:
+                if each.ordering_key in groups:
+                    each.release()  # a successor must be settled before the head of its group
+            self._on_part(found, self._take)
+
+    def _collect(self, deliveries: list[Delivery]) -> bool:
+        """Accept or skip each delivery, and return whether the response is full."""
+        is_full, total = False, 0
+        for delivery in deliveries:
+            size = _RECORD_OVERHEAD + len(delivery.body) + 4 * len(group_of(delivery))
+            if is_full or not self._remaining or not self._matches(delivery):
+                self._skip(delivery)
+            elif size > self._remaining_bytes and not self._is_empty:
+                is_full = True
+                self._skip(delivery)
             else:
-                self._room -= size
-                self._limit -= 1
+                self._remaining_bytes -= size
+                self._remaining -= 1
                 self._is_empty = False
                 self._found.append(delivery)
-        if full or not self._limit:
-            self._end(self._found)
-        elif got and self._broker.capacity > 0:
-            self._step = self._next_step(got)
-            self._go_on()
-        elif any(delivery.ordering_key for delivery in self._found):
-            found, self._found = self._found, []
-            self._part(found, self._go_on)
-        else:
-            self._end(self._found)
+            total += size
+        if total:  # next, claim about as many similar messages as still fit
+            fitting = self._remaining_bytes * len(deliveries) // total
+            self._step = max(1, min(2 * self._step, _MAX_STEP, fitting))
+        return is_full
 
-    def _pass_over(self, delivery: Delivery) -> None:
-        delivery.forget_content()  # a whole queue may be passed over
-        self._passed.append(delivery)
-
-    def _go_on(self) -> None:
-        self._take(min(self._limit, self._step) if self._group is None else self._step)
-
-    def _next_step(self, got: Sequence[Delivery]) -> int:
-        """Return how many to take next: bodies like the last ones should fit the answer."""
-        average = sum(len(each.body) for each in got) // len(got) + _AROUND
-        return max(1, min(2 * self._step, _MOST, self._room // average))
-
-    def _suits(self, delivery: Delivery) -> bool:
+    def _matches(self, delivery: Delivery) -> bool:
         if self._group is not None and group_of(delivery) != self._group:
             return False
+        if self._skipped_groups and delivery.ordering_key in self._skipped_groups:
+            return False  # it must not overtake the skipped message
         if not delivery.body.isascii():
             try:
                 delivery.body.decode()
             except UnicodeDecodeError:
-                self.not_utf8 += 1
+                self.not_utf8.add(delivery.seq)
                 return False
         return True
 
-    def _end(self, result: Sequence[Delivery] | EmbedqError) -> None:
-        for delivery in self._passed:
+    def _skip(self, delivery: Delivery) -> None:
+        delivery.forget_content()  # a poll may skip a whole queue
+        self._skipped.append(delivery)
+        if delivery.ordering_key is not None:
+            self._skipped_groups.add(delivery.ordering_key)
+
+    def _release_skipped(self) -> None:
+        for delivery in self._skipped:
             delivery.release()
-        then = self._then
-        del (
-            self._then,
-            self._part,
-            self._found,
-        )  # who is told knows this, too: they would keep the bodies
-        then(result)
+        self._skipped.clear()
+        self._skipped_groups.clear()
+
+    def _end_or_retry(self) -> None:
+        contended = self._was_blocked or self._block_count != self._coordinator.block_count
+        if self._is_empty and contended and self._retries < _MAX_RETRIES:
+            self._retries += 1
+            self._release_skipped()
+            self._coordinator.wait(self)
+        else:
+            self._end(self._found)
+
+    def _end(self, result: Sequence[Delivery] | EmbedqError) -> None:
+        self._release_skipped()
+        self._on_result(result)
+
+
+def _ignore(*_: object) -> None:
+    pass
 
 
 def group_of(delivery: Delivery) -> str:
-    """Return the group of a message: its ordering key, or that of those that have none."""
+    """Return the MMQP group of a message: its ordering key, or "main"."""
     return delivery.ordering_key or MAIN_GROUP
 
 
 def record_of(delivery: Delivery) -> Record:
-    """Return a message as it stands in an answer."""
-    put_at = delivery.put_at_ms
+    """Convert a delivery to a response record."""
     return Record(
-        delivery.body,
-        group_of(delivery),
-        put_at,
-        put_at,
-        delivery.attempt - 1,
-        delivery.id.encode(),
+        body=delivery.body,
+        group=group_of(delivery),
+        received=delivery.put_at_ms,
+        available=delivery.put_at_ms,
+        receive_count=delivery.attempt - 1,
+        message_id=delivery.id.encode(),
     )

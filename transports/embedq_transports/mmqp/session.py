@@ -7,6 +7,7 @@ from collections import deque
 from collections.abc import Callable, Sequence
 from dataclasses import dataclass
 from typing import Final
+from weakref import WeakValueDictionary
 
 from embedq.errors import (
     EmbedqError,
@@ -24,7 +25,7 @@ from embedq.net import ANYBODY, Connection, Credentials, Delivery, Identity, Ses
 from embedq.net.timers import Timer
 from embedq.payload import TEXT
 from embedq_transports.mmqp.answers import END, PONG, encode_error, encode_records
-from embedq_transports.mmqp.polling import Polling, record_of
+from embedq_transports.mmqp.polling import PollCoordinator, Polling, record_of
 from embedq_transports.mmqp.protocol import Code, Fault, MmqpLimits
 from embedq_transports.mmqp.requests import MAIN_GROUP, GroupPoll, Ping, Poll, Send
 from embedq_transports.mmqp.wire import Event, ServerWire
@@ -59,6 +60,8 @@ class MmqpSession(Session):
         self._busy = False  # a login or poll is running, and later requests wait
         self._list_open = False  # a poll response is partly written
         self._awaiting_flush = False  # a poll response is complete but backpressured
+        self._is_processing = False
+        self._polling: Polling | None = None
         self._puts = 0
         self._credentials: tuple[str, str] | None = None
         self._quiet_timer: Timer | None = None
@@ -89,8 +92,10 @@ class MmqpSession(Session):
         return not self._finished
 
     def lost(self, cause: str) -> None:  # noqa: ARG002
-        """Discard buffered input."""
+        """Discard buffered input and end a running poll."""
         self._wire.end()
+        if self._polling is not None:
+            self._polling.close()
 
     def draining(self) -> None:
         """Send SHUTTING_DOWN if a plain close could be mistaken for success."""
@@ -117,6 +122,9 @@ class MmqpSession(Session):
 
     def _process(self) -> None:
         """Start all requests that can run now, and close when none remain."""
+        if self._is_processing:
+            return  # a request completed synchronously; recursing would overflow the stack
+        self._is_processing = True
         while self._waiting and not self._busy and not self._finished:
             event = self._waiting[0]
             if isinstance(event, Ping | Fault):
@@ -133,6 +141,7 @@ class MmqpSession(Session):
             else:
                 self._waiting.popleft()
                 self._poll(event)
+        self._is_processing = False
         if self._waiting and not self._finished:
             self._connection.pause_reading()
             return
@@ -254,23 +263,30 @@ class MmqpSession(Session):
                 self._ignore_second_group(request)
 
         def found(result: Sequence[Delivery] | EmbedqError) -> None:
-            for _ in range(polling.not_utf8):
+            for _ in polling.not_utf8:
                 self._connection.site.count("passed_over", "not_utf8")
             if isinstance(result, EmbedqError):
+                polling.close()
                 self._busy = False
                 self._end_list()
                 self._failed(result, request.queue)
             else:
-                self._respond(result)
+                self._respond(polling, result)
 
-        polling = Polling(
+        queue, site = from_wire(request.queue.encode()), self._connection.site
+        coordinators: WeakValueDictionary[str, PollCoordinator] = site.share(WeakValueDictionary)
+        coordinator = coordinators.get(queue)
+        if coordinator is None:
+            coordinator = coordinators[queue] = PollCoordinator(site)
+        polling = self._polling = Polling(
             self._connection.broker,
-            from_wire(request.queue.encode()),
-            limit,
-            self._config.limits.answer_bytes,
-            found,
-            self._respond_partly,
+            coordinator,
+            queue,
+            limit=limit,
+            max_bytes=self._config.limits.answer_bytes,
             group=group,
+            on_result=found,
+            on_part=self._respond_partly,
         )
         polling.start()
 
@@ -284,7 +300,7 @@ class MmqpSession(Session):
             groups = short_repr(request.group), short_repr(request.second)
             _log.info(text, connection.peer, connection.site.url, *groups)
 
-    def _respond(self, found: Sequence[Delivery]) -> None:
+    def _respond(self, polling: Polling, found: Sequence[Delivery]) -> None:
         """Write the last part of a poll response."""
         if self._finished:  # SHUTTING_DOWN was already sent
             for delivery in found:
@@ -294,6 +310,7 @@ class MmqpSession(Session):
         def on_written(written: bool) -> None:  # noqa: FBT001  # a WriteCallback
             for delivery in found:
                 delivery.auto_ack(written)
+            polling.close()
             if written and self._awaiting_flush:
                 self._busy = self._awaiting_flush = False
                 self._process()

@@ -18,10 +18,10 @@ from embedq.errors import (
 from embedq.message import Draft, Receipt as PutReceipt
 from embedq.names import from_wire
 from embedq.net import (
-    DONE,
+    ACK,
     Connection,
     Delivery,
-    Ending,
+    Disposition,
     Rejected,
     Released,
     Session,
@@ -169,7 +169,7 @@ class PhpmqSession(Session):
             case Publish():
                 self._publish(event)
             case Ack(queue, id):
-                self._settle(queue, id, DONE)
+                self._settle(queue, id, ACK)
             case Consume():
                 self._consume(event)
             case Requeue():
@@ -246,10 +246,10 @@ class PhpmqSession(Session):
         form = self._wire.form or Form()
         self._connection.write(encode(message, form, _ANY_BODY))
 
-    def _settle(self, queue: bytes, id: bytes, ending: Ending) -> None:
+    def _settle(self, queue: bytes, id: bytes, disposition: Disposition) -> None:
         self._unsettled += 1
         self._broker.settle_by_id(
-            from_wire(queue), _decode_id(id), ending, self._settled, group=self._config.group
+            from_wire(queue), _decode_id(id), disposition, self._settled, group=self._config.group
         )
 
     def _settled(self, error: EmbedqError | None) -> None:

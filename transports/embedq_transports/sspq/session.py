@@ -162,11 +162,11 @@ class SspqSession(Session):
         self.pending = self._wire.pending
 
     def ended(self) -> bool:
-        """The client sends no more: what is complete counts, a request that waits is dropped."""
-        self._stop_waiting()
+        """Apply the complete packets, and serve a pending request if a message is ready."""
         self._apply(self._wire.end())
         self._has_ended = True
-        return self._puts.is_busy
+        self._finish_if_done()
+        return True
 
     def draining(self) -> None:
         """Answer a pending request with NO_RECEIVE."""
@@ -179,6 +179,9 @@ class SspqSession(Session):
         self._stop_waiting()
         for _ in range(self._puts.lost()):
             self._count("put_failed", "gone")
+        self._requeue_held(cause)
+
+    def _requeue_held(self, cause: str) -> None:
         held, self._held = self._held, None
         if isinstance(held, HeldDeadLetter):
             held.release()
@@ -221,8 +224,26 @@ class SspqSession(Session):
             self._connection.fault("refused", error.message)
 
     def _finish_if_done(self) -> None:
-        if self._has_ended and not self._puts.is_busy:
+        """After EOF, wait for the puts, give a pending request a last try, then close."""
+        if not self._has_ended or self._connection.is_closing:
+            return
+        if self._puts.is_busy:
+            # No CONFIRM can follow, and a blocked put may need the message to be consumed.
+            self._requeue_held("end")
+        elif self._waiting is None:
             self._connection.finish("end")
+        elif isinstance(self._waiting, Subscription):
+            self._connection.broker.take(self._config.queue, 1, self._last_try)
+        else:
+            self._waiting.cancel_if_empty(self._connection.finish)
+
+    def _last_try(self, result: list[Delivery] | EmbedqError) -> None:
+        if isinstance(result, list) and result:
+            if self._waiting is None:  # the subscription has delivered in the meantime
+                result[0].release()
+            else:
+                self._deliver(result[0])
+        self._connection.finish("end")
 
     def _accept_request(self, category: str) -> bool:
         """Return whether to serve a request. If not, it is ignored or refused here."""
@@ -271,12 +292,14 @@ class SspqSession(Session):
         retries = retries_left(delivery.max_attempts, delivery.attempt)
         self._connection.write(encode(Send(delivery.body, retries)))
         self._start_hold_timer(delivery)
+        self._finish_if_done()
 
     def _deliver_letter(self, letter: HeldDeadLetter) -> None:
         self._waiting = None
         self._held = letter
         self._connection.write(encode(Send(letter.body, 0)))
         self._start_hold_timer(letter)
+        self._finish_if_done()
 
     def _start_hold_timer(self, held: Delivery | HeldDeadLetter) -> None:
         """Enforce `hold_s` by disconnecting, since a late CONFIRM could ack another message."""

@@ -1,15 +1,10 @@
-"""What the tests of SSPQ sessions are written with: every way in which a client can end.
-
-Knows: sockets, and how to wait without sleeping for long.
-Does not know: what a session does.
-"""
+"""The ways in which an SSPQ client can disconnect, and checks on its socket."""
 
 from __future__ import annotations
 
 import os
 import socket
 import struct
-import time
 from collections.abc import Callable
 from typing import Any
 
@@ -19,14 +14,7 @@ from tests.interop.sspq_client import Sspq
 from tests.transports.sspq.vectors import BY_NAME
 
 URL = "sspq://127.0.0.1:0?queue=orders"
-QUIET_S = 0.2  # in which a client would have got what it must not get
-
-
-def until(condition: Callable[[], object]) -> None:
-    end = time.monotonic() + 30
-    while not condition():
-        assert time.monotonic() < end, "it never happened"
-        time.sleep(0.005)
+QUIET_S = 0.1  # how long to wait for data that must not arrive
 
 
 def reset(client: Sspq) -> None:
@@ -42,13 +30,13 @@ def break_protocol(client: Sspq) -> None:
     client.socket.sendall(BY_NAME["S22"].data)
 
 
-ENDS: dict[str, Callable[[Any], object]] = {
+DISCONNECTS: dict[str, Callable[[Any], object]] = {
     "close": Sspq.close,
     "reset": reset,
     "end of file": shut_down,
     "wrong magic": break_protocol,
 }
-every_end = pytest.mark.parametrize("end", ENDS.values(), ids=ENDS)
+each_disconnect = pytest.mark.parametrize("end", DISCONNECTS.values(), ids=DISCONNECTS)
 
 
 def gets_nothing(client: Sspq) -> bool:

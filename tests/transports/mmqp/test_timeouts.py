@@ -1,30 +1,24 @@
-"""How long an MMQP client may take: for its first byte, and for the rest of a request."""
+"""MMQP timeouts for the first byte and for the rest of a request."""
 
 from __future__ import annotations
 
 import socket
-import time
 
 import pytest
 
 from embedq import Broker
-from embedq.clock import VirtualClock
 from embedq.net import NetLimits
 from embedq_transports.mmqp import MMQP
+from tests.conformance.transport_suite import eventually
 from tests.interop.mmqp_client import Mack, Poller
 
 LIMITS = NetLimits(login_s=10, frame_s=60)
 
 
 @pytest.fixture
-def clock() -> VirtualClock:
-    return VirtualClock()
-
-
-@pytest.fixture
 def broker(clock):
     with Broker(":memory:", clock=clock) as broker:
-        broker.queue("orders").stats()  # so that it is there
+        broker.queue("orders").stats()  # creates the queue
         yield broker
 
 
@@ -37,59 +31,52 @@ def listener(broker):
 @pytest.fixture
 def client(listener):
     with socket.create_connection(listener.address, 60) as sock:
-        until(lambda: listener.stats.connections == 1)
+        eventually(lambda: listener.stats.connections == 1)
         yield sock
-
-
-def until(condition) -> None:
-    end = time.monotonic() + 60
-    while not condition():
-        assert time.monotonic() < end, "it never happened"
-        time.sleep(0.005)
 
 
 def send(listener, client, data: bytes) -> None:
     """Send bytes, and wait until they are read."""
     read = listener.stats.bytes_in
     client.sendall(data)
-    until(lambda: listener.stats.bytes_in == read + len(data))
+    eventually(lambda: listener.stats.bytes_in == read + len(data))
 
 
-def pass_by(listener, clock, seconds: float) -> None:
+def advance(listener, clock, seconds: float) -> None:
     clock.advance(seconds)
     listener.check_timeouts()
 
 
 def is_disconnected(listener, client, cause: str) -> bool:
-    """Whether it is reset: nothing else may look like success."""
+    """Check for a reset, since a graceful close would look like success."""
     with pytest.raises(ConnectionResetError):
         client.recv(1)
-    until(lambda: listener.stats.closed == {cause: 1})
+    eventually(lambda: listener.stats.closed == {cause: 1})
     return True
 
 
-def test_who_sends_nothing_is_cut(listener, client, clock):
-    pass_by(listener, clock, 9.9)
+def test_silent_client_times_out(listener, client, clock):
+    advance(listener, clock, 9.9)
     assert listener.stats.connections == 1
-    pass_by(listener, clock, 0.2)
+    advance(listener, clock, 0.2)
     assert is_disconnected(listener, client, "login_timeout")
 
 
-def test_who_has_sent_a_byte_has_the_time_of_a_request(listener, client, clock):
-    pass_by(listener, clock, 9)
+def test_first_byte_starts_the_frame_timeout(listener, client, clock):
+    advance(listener, clock, 9)
     send(listener, client, b"M")
-    pass_by(listener, clock, 59)
+    advance(listener, clock, 59)
     assert listener.stats.connections == 1
-    pass_by(listener, clock, 2)
+    advance(listener, clock, 2)
     assert is_disconnected(listener, client, "frame_timeout")
 
 
-def test_who_has_sent_something_in_time_may_go_on_later(listener, client, clock, broker):
+def test_login_timeout_ends_with_the_first_request(listener, client, clock, broker):
     request = Mack(listener.address).request("orders", "hello")
     send(listener, client, request * 2)
     for count in (2, 3):
-        until(lambda n=count: broker.queue("orders").stats().length == n)
-        pass_by(listener, clock, 100)
+        eventually(lambda n=count: broker.queue("orders").stats().length == n)
+        advance(listener, clock, 100)
         assert listener.stats.connections == 1
         send(listener, client, request)
     client.shutdown(socket.SHUT_WR)
@@ -97,21 +84,21 @@ def test_who_has_sent_something_in_time_may_go_on_later(listener, client, clock,
     assert broker.queue("orders").stats().length == 4
 
 
-def test_who_never_stops_sending_what_is_ignored_is_cut(listener, client, clock, broker):
+def test_endless_ignored_data_times_out(listener, client, clock, broker):
     send(listener, client, Poller(listener.address).head(b"P", "orders") + b"\x02\n")
     for _ in range(6):
-        pass_by(listener, clock, 9)
+        advance(listener, clock, 9)
         assert listener.stats.connections == 1
         send(listener, client, b"\n" * 9_999)
-    pass_by(listener, clock, 9)
+    advance(listener, clock, 9)
     assert is_disconnected(listener, client, "frame_timeout")
 
 
-def test_who_does_not_say_who_it_is_is_cut_where_that_is_asked(broker, clock):
+def test_login_timeout_applies_until_authentication(broker, clock):
     listener = broker.listen(
         "mmqp://127.0.0.1:0", transport=MMQP, limits=LIMITS, auth=lambda _credentials: None
     )
     with socket.create_connection(listener.address, 60) as client:
         send(listener, client, b"MMQP")
-        pass_by(listener, clock, 10)
+        advance(listener, clock, 10)
         assert is_disconnected(listener, client, "login_timeout")

@@ -1,4 +1,4 @@
-"""A SEND has no answer: what cannot be stored now is stored later, in its order, or counted."""
+"""A SEND that cannot be stored is retried in order, or counted as lost."""
 
 from __future__ import annotations
 
@@ -9,6 +9,7 @@ from embedq.net import server
 from embedq.net.auth import Identity
 from embedq.net.puts import PutBatcher
 from embedq_transports.sspq import session
+from tests.conformance.transport_suite import eventually
 from tests.interop.sspq_client import (
     DEAD_RECEIVE,
     NO_RECEIVE,
@@ -17,21 +18,19 @@ from tests.interop.sspq_client import (
     ServerState,
     packet,
 )
-from tests.transports.sspq.ends import URL, reset, until
+from tests.transports.sspq.disconnects import URL, reset
 
 
 def sends(count: int) -> bytes:
     return b"".join(packet(SEND, 3, b"%d" % number) for number in range(count))
 
 
-def test_a_message_that_was_refused_is_not_overtaken_by_those_behind_it(
-    broker, connect, monkeypatch
-):
+def test_rejected_message_is_not_overtaken(broker, connect, monkeypatch):
     orders = broker.queue("orders", bytes, max_length=100, when_full="reject")
     real, failures = PutBatcher._commit, iter(range(3))
 
     async def refuse(puts, queue, part, timeout):
-        # Somebody takes a message just behind it: the next one finds room.
+        # Simulate a consumer that frees capacity right after the rejection.
         if part[0][0].body != b"1" or next(failures, None) is None:
             return await real(puts, queue, part, timeout)
         return QueueFull("full")
@@ -40,11 +39,11 @@ def test_a_message_that_was_refused_is_not_overtaken_by_those_behind_it(
     client = connect(broker.listen(URL))
     client.socket.sendall(sends(9))
     client.close()
-    until(lambda: orders.stats().stored == 9)
+    eventually(lambda: orders.stats().stored == 9)
     assert [each.body for each in orders.peek(9)] == [b"%d" % number for number in range(9)]
 
 
-def test_a_queue_that_refuses_slows_its_senders_and_loses_nothing(broker, connect):
+def test_rejecting_queue_applies_backpressure(broker, connect):
     orders = broker.queue("orders", bytes, max_length=1, when_full="reject")
     client = connect(broker.listen(URL))
     client.socket.sendall(sends(9))
@@ -55,13 +54,11 @@ def test_a_queue_that_refuses_slows_its_senders_and_loses_nothing(broker, connec
     assert got == [b"%d" % number for number in range(9)]
 
 
-def test_what_waits_for_a_queue_that_refuses_is_stored_though_its_client_was_reset(
-    broker, connect
-):
+def test_rejected_messages_are_retried_after_a_reset(broker, connect):
     orders = broker.queue("orders", bytes, max_length=1, when_full="reject")
     client = connect(broker.listen(URL))
     client.socket.sendall(sends(9))
-    until(lambda: orders.stats().stored == 1)
+    eventually(lambda: orders.stats().stored == 1)
     reset(client)
     got = []
     for _ in range(9):
@@ -70,40 +67,36 @@ def test_what_waits_for_a_queue_that_refuses_is_stored_though_its_client_was_res
     assert got == [b"%d" % number for number in range(9)]
 
 
-def test_messages_of_a_reset_client_that_had_no_room_are_counted(broker, connect):
+def test_blocked_messages_of_a_reset_client_are_counted(broker, connect):
     orders = broker.queue("orders", bytes, max_length=1)
     listener = broker.listen(URL)
     client = connect(listener)
     client.socket.sendall(sends(9))
     (one,) = connections(listener)
-    until(lambda: orders.stats().stored == 1 and one.broker.pending_puts == 8)
+    eventually(lambda: orders.stats().stored == 1 and one.broker.pending_puts == 8)
     reset(client)
-    until(lambda: listener.stats.connections == 0)
-    until(lambda: listener.stats.counts.get("put_failed gone") == 8)
+    eventually(lambda: listener.stats.connections == 0)
+    eventually(lambda: listener.stats.counts.get("put_failed gone") == 8)
     assert orders.stats().stored == 1
 
 
-def test_messages_that_a_queue_refused_until_the_listener_stopped_are_counted(
-    broker, connect, monkeypatch
-):
+def test_messages_still_rejected_at_shutdown_are_counted(broker, connect, monkeypatch):
     monkeypatch.setattr(session, "_RETRY_DELAYS_S", (3_600.0, 3_600.0))
     broker.queue("orders", bytes, max_length=1, when_full="reject")
     listener = broker.listen(URL)
     connect(listener).socket.sendall(sends(9))
     counts = listener.inner._site.counts
-    until(lambda: counts["put_failed", "queue_full"] == 1)
+    eventually(lambda: counts["put_failed", "queue_full"] == 1)
     listener.close()
     assert counts["put_failed", "gone"] == 8
 
 
 def connections(listener):
-    until(lambda: listener.inner._site.connections)
+    eventually(lambda: listener.inner._site.connections)
     return listener.inner._site.connections
 
 
-def test_who_may_not_consume_is_told_so_and_who_may_not_put_is_closed(
-    broker, connect, monkeypatch
-):
+def test_rights_are_enforced(broker, connect, monkeypatch):
     orders = broker.queue("orders", bytes)
     orders.put(b"x")
     listener = broker.listen(URL)
@@ -114,7 +107,7 @@ def test_who_may_not_consume_is_told_so_and_who_may_not_put_is_closed(
         with pytest.raises(ServerState, match=f"{NO_RECEIVE:02x}"):
             client.answer()
     client.send(b"y")
-    until(lambda: orders.stats().stored == 2)
+    eventually(lambda: orders.stats().stored == 2)
     monkeypatch.setattr(server, "ANYBODY", Identity("", rights=frozenset({"consume"})))
     client = connect(listener)
     client.send(b"z")
