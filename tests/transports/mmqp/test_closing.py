@@ -32,7 +32,7 @@ def aligned() -> bytes:
     return data
 
 
-@pytest.mark.parametrize("shuts", [True, False])
+@pytest.mark.parametrize("half_close", [True, False])
 def test_large_write_is_stored_completely(orders, broker, url, half_close):
     # Reading pauses at a request boundary while more requests wait in the kernel.
     count, held = 600, FIRST_READ // 64
@@ -118,7 +118,7 @@ def send_after_refusal(listener, request):
         return sock.recv(1)
 
 
-@pytest.mark.parametrize("door", ["connections", "connections_per_peer", "address"])
+@pytest.mark.parametrize("reason", ["connections", "connections_per_peer", "address"])
 def test_refused_connection_is_reset(broker, orders, reason):
     if reason == "address":
         listener = broker.listen(URL, transport=MMQP, allow=["10.0.0.0/8"])

@@ -125,7 +125,7 @@ def test_a_poll_gets_records_and_removes_them(orders, address):
 
 @pytest.mark.parametrize("half_close", [False, True])
 @pytest.mark.parametrize(
-    "behind", [b"\x02\n", b"\x02\r\n", b"\x02\x01\x00\n", b"\x02|\n", b"\x02" + b"\n" * 9_999]
+    "trailer", [b"\x02\n", b"\x02\r\n", b"\x02\x01\x00\n", b"\x02|\n", b"\x02" + b"\n" * 9_999]
 )
 def test_data_after_a_count_is_ignored(orders, address, trailer, half_close):
     orders.put_many(["a", "b", "c"])
@@ -134,7 +134,7 @@ def test_data_after_a_count_is_ignored(orders, address, trailer, half_close):
     assert [each.body for each in got] == ["a", "b"]
 
 
-@pytest.mark.parametrize("behind", [b"\x01\x03mg1\0", b"\x01\x03mg1"])
+@pytest.mark.parametrize("trailer", [b"\x01\x03mg1\0", b"\x01\x03mg1"])
 def test_group_without_a_bar_is_read_as_a_count(orders, address, trailer):
     orders.put("a")
     got = messages(ask(address, Poller(address).head(b"P", "orders") + trailer))

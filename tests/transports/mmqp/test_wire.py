@@ -7,7 +7,7 @@ from collections import Counter
 import pytest
 from hypothesis import Phase, given, settings, strategies as st
 
-from embedq_transports.mmqp import answers, strings, wire as wire_module
+from embedq_transports.mmqp import answers, protocol, wire as wire_module
 from embedq_transports.mmqp.client import Answer, BadAnswer, ClientWire, EndOfRecords
 from embedq_transports.mmqp.protocol import Fault, FaultCode, MmqpLimits
 from embedq_transports.mmqp.requests import GroupPoll, Ping, Poll, Send, encode_request
@@ -87,7 +87,7 @@ def test_a_swapped_byte_order_is_caught(monkeypatch):
         count = (size.bit_length() + 7) // 8
         return bytes((count,)) + size.to_bytes(count, "little")
 
-    monkeypatch.setattr(strings, "encode_size", little)
+    monkeypatch.setattr(protocol, "encode_size", little)
 
     @settings(database=None, phases=[Phase.generate], report_multiple_bugs=False)
     @given(ZEROS)
@@ -221,7 +221,7 @@ def test_a_reader_that_needs_whole_requests_is_caught():
 
 def test_a_reader_without_a_length_check_is_caught(monkeypatch):
     def trusting(buffer, at, _most, what):
-        return strings.find_string(buffer, at, 1 << 64, what)
+        return protocol.find_string(buffer, at, 1 << 64, what)
 
     monkeypatch.setattr(wire_module, "find_string", trusting)
     with pytest.raises(AssertionError):

@@ -6,6 +6,7 @@ from collections import Counter
 import pytest
 from hypothesis import given, strategies as st
 
+from embedq_transports.phpmq import wire as codec
 from embedq_transports.phpmq.wire import (
     WIRE_LIMITS,
     Ack,
@@ -22,10 +23,8 @@ from embedq_transports.phpmq.wire import (
     Requeue,
     ServerWire,
     WireLimits,
-    decoder,
+    detect_form,
     encode,
-    encoder,
-    form_of,
 )
 from tests.transports import wire_checks
 from tests.transports.phpmq import test_wire
@@ -128,10 +127,10 @@ def test_no_connection_of_any_form_is_misread():
 
 def test_a_detector_that_always_says_36_is_caught(monkeypatch):
     def hasty(data, position, separator, message, limits):
-        form = form_of(data, position, separator, message, limits)
+        form = detect_form(data, position, separator, message, limits)
         return Form(36, separator) if form and form.width == 35 else form
 
-    monkeypatch.setattr(decoder, "form_of", hasty)
+    monkeypatch.setattr(codec, "detect_form", hasty)
     assert {form.width for form in +count_misread(300, seed=1)} == {35}
 
 
@@ -217,7 +216,7 @@ def test_a_wire_without_a_length_check_is_caught():
 
     def unchecked():
         wire = ServerWire(limits=SMALL)
-        wire._longest = dict.fromkeys(wire._longest, 1 << 40)
+        wire._max_length = dict.fromkeys(wire._max_length, 1 << 40)
         return wire
 
     try:
@@ -244,8 +243,8 @@ def test_lengths_with_their_digits_reversed_are_caught(monkeypatch):
     def read(head):
         return int(head[1:3]), int(head[:2:-1])
 
-    monkeypatch.setattr(encoder, "_package_header", write)
-    monkeypatch.setattr(decoder, "_read", read)
+    monkeypatch.setattr(codec, "_package_header", write)
+    monkeypatch.setattr(codec, "_parse_package_header", read)
     # The faulty encoder and decoder agree, so only the vectors can detect it.
     message = Publish(b"Foo", b"Hello World")
     assert ServerWire(form=Form()).feed(encode(message)) == [message]
