@@ -68,7 +68,7 @@ class Dialect:
     options: ClassVar[dict[str, object]] = {}
     #: The broker's name for the queue that the caller uses.
     queue = "q"
-    #: False if the protocol uses auto-ack.
+    #: False if only on protocols with explicit acks.
     acks = True
     #: Whether the server confirms puts.
     confirms = True
@@ -141,11 +141,13 @@ class TransportSuite:
 
     @pytest.fixture
     def broker(self, tmp_path) -> Iterator[Broker]:
-        with Broker(tmp_path / "q.db") as broker:
+        with Broker(tmp_path / "q.db", durability="normal") as broker:
             yield broker
 
     @pytest.fixture
-    def listen(self, broker, dialect):
+    def listen(self, broker, dialect, monkeypatch):
+        monkeypatch.setattr("embedq.net.server._TIMEOUT_CHECK_INTERVAL_S", 0.02)
+
         def listen(**limits: float) -> BrokerListener:
             options = dict(dialect.options)
             if limits:
@@ -231,14 +233,15 @@ class TransportSuite:
             return made[-1]
 
         monkeypatch.setattr(socket, "create_connection", recording)
+        monkeypatch.setattr("embedq.net.server._TIMEOUT_CHECK_INTERVAL_S", 0.02)
         queue = broker.queue(dialect.queue)
-        limits = NetLimits(login_s=0.3)
+        limits = NetLimits(login_s=0.2)
         try:
             listener = broker.listen(
                 dialect.url, auth=lambda _: None, limits=limits, **dialect.options
             )
         except InvalidOption:
-            pytest.skip("the protocol has no authentication")
+            pytest.skip("only on protocols with authentication")
         with suppress(Exception):  # the form of the rejection depends on the protocol
             made.append(dialect.connect(listener))
             made[-1].put(b"x")
@@ -278,6 +281,7 @@ class TransportSuite:
         assert broker.queue(dialect.queue).stats().stored == 1
         caller.close()
 
+    @pytest.mark.slow
     def test_stalled_reader_is_disconnected_and_its_messages_released(
         self, broker, listen, dialect
     ):
@@ -295,7 +299,7 @@ class TransportSuite:
     @pytest.mark.parametrize("end", ["close", "reset"])
     def test_held_message_is_redelivered_after_a_disconnect(self, broker, listen, dialect, end):
         if not dialect.acks:
-            pytest.skip("the protocol uses auto-ack")
+            pytest.skip("only on protocols with explicit acks")
         listener = listen()
         first, second = dialect.connect(listener), dialect.connect(listener)
         first.put(b"mine")
@@ -341,7 +345,7 @@ class TransportSuite:
 
     def test_incomplete_frame_times_out(self, listen, dialect):
         if dialect.fragment is None:
-            pytest.skip("the dialect defines no fragment")
+            pytest.skip("only on dialects that define a fragment")
         listener = listen(frame_s=0.05)
         slow = dialect.connect(listener)
         slow.socket.sendall(dialect.fragment)
@@ -367,8 +371,9 @@ class TransportSuite:
     def test_stop_with_connected_clients_loses_nothing(self, tmp_path, dialect):
         with Broker(tmp_path / "again.db") as broker:
             queue = broker.queue(dialect.queue)
+            options = {**dialect.options, "limits": NetLimits(linger_s=0.05)}
             callers = [
-                dialect.connect(broker.listen(dialect.url, **dialect.options)) for _ in range(3)
+                dialect.connect(broker.listen(dialect.url, **options)) for _ in range(3)
             ]
             callers[0].put(b"x")
             if dialect.acks:
@@ -392,7 +397,6 @@ class TransportSuite:
                 caller.put(b"x")
                 caller.close()
             eventually(lambda: listener.stats.connections == 0)
-            gc.collect()
             return len(list(Path("/dev/fd").iterdir())) <= before
 
         # Repeated, because the broker opens some files lazily. A real leak fails every round.

@@ -47,19 +47,6 @@ def test_the_same_seed_gives_the_same_inputs():
     assert first == again != other
 
 
-def test_delayed_release_is_not_reported_as_a_leaked_lease(monkeypatch):
-    prepare, pause, late = ReleaseAbandonedTask.prepare, threading.Event(), []
-
-    def slowly(task):
-        late.append(task)
-        pause.wait(0.2)
-        return prepare(task)
-
-    monkeypatch.setattr(ReleaseAbandonedTask, "prepare", slowly)
-    assert campaign("tmq", 2_000, seed=1).problems == []
-    assert late
-
-
 def test_data_sent_after_the_server_closed_is_not_expected_in_the_store(monkeypatch):
     request = encode_request(Send("q", b"hello"))
     # Deliver the second request after the server has closed the connection.

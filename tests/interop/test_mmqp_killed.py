@@ -12,6 +12,9 @@ import pytest
 from embedq import Broker
 from tests.interop.host import hosting
 from tests.interop.mmqp_client import Mack
+import pytest
+
+pytestmark = pytest.mark.slow
 
 URL = "mmqp://127.0.0.1:0?create=1"
 

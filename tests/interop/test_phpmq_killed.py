@@ -7,6 +7,9 @@ from pathlib import Path
 
 from tests.interop.host import hosting
 from tests.interop.phpmq_client import Died, PhpmqClient
+import pytest
+
+pytestmark = pytest.mark.slow
 
 URL = "phpmq://127.0.0.1:0?receipts=1"
 

@@ -17,6 +17,9 @@ import pytest
 from embedq import Broker
 from tests.interop.host import hosting
 from tests.interop.sspq_client import Sspq
+import pytest
+
+pytestmark = pytest.mark.slow
 
 URL = "sspq://127.0.0.1:0?queue=q"
 SENDERS, RECEIVERS = 3, 2
@@ -29,9 +32,9 @@ class Load:
 
     def __init__(self, count: int) -> None:
         self.count = count
-        self.room = threading.Semaphore(30)
+        self.capacity = threading.Semaphore(30)
         self.enough = threading.Event()
-        self.over = threading.Event()
+        self.finished = threading.Event()
 
 
 class Receiver:
@@ -48,7 +51,7 @@ class Receiver:
         """Receive one message and never confirm it."""
         with suppress(OSError, EOFError):
             self.held = self.client.receive()
-            load.over.wait(60)
+            load.finished.wait(60)
 
     def run(self, load: Load) -> None:
         with suppress(OSError, EOFError):
@@ -59,7 +62,7 @@ class Receiver:
                 self.held = self.client.confirm_and_receive()
                 self.confirmed.append(confirmed)
                 self.unsure = None
-                load.room.release()
+                load.capacity.release()
                 if len(self.confirmed) >= load.count:
                     load.enough.set()
 
@@ -67,8 +70,8 @@ class Receiver:
 def send(client: Sspq, number: int, load: Load) -> None:
     position = 0
     with suppress(OSError):
-        while not load.over.is_set():
-            if load.room.acquire(timeout=0.1):
+        while not load.finished.is_set():
+            if load.capacity.acquire(timeout=0.1):
                 client.send(b"%d-%d" % (number, position), 255)
                 position += 1
 
@@ -100,7 +103,7 @@ def killed_under_load(folder: Path, count: int, planted: str) -> list[Receiver]:
                 thread.start()
             enough = load.enough.wait(20)
             host.kill()
-            load.over.set()
+            load.finished.set()
             assert enough
             for thread in threads:
                 thread.join(60)

@@ -14,8 +14,8 @@ from tests.net.lines import LINES
 
 
 @pytest.fixture
-def broker(tmp_path, clock):
-    with Broker(tmp_path / "q.db", clock=clock) as broker:
+def broker(path, clock):
+    with Broker(path, clock=clock, durability="normal") as broker:
         broker.queue("q")
         yield broker
 

@@ -242,8 +242,8 @@ def test_a_listener_runs_while_its_broker_does(tmp_path):
         assert other.queue("q").stats().stored == 2
 
 
-def test_client_process_can_listen(broker, tmp_path):
-    with Broker(tmp_path / "q.db", role="client") as second:
+def test_client_process_can_listen(broker, path):
+    with Broker(path, role="client") as second:
         client = Client(second.listen("lines://127.0.0.1:0", transport=LINES))
         client.put(b"through both")
         assert client.get() == b"through both"

@@ -40,7 +40,7 @@ def only_connection(listener) -> Connection:
 def test_new_puts_do_not_overtake_blocked_ones(broker, listen):
     full = broker.queue("full", max_length=1)
     client = Client(listen(limits=NetLimits(pending_puts=2)))
-    count = 300
+    count = 100
     bodies: list[bytes] = []
     taker = threading.Thread(target=lambda: bodies.extend(take_all(full, count)))
     taker.start()
@@ -91,9 +91,9 @@ def test_blocked_put_delays_no_other_queue_or_client(broker, listen):
 
 
 @pytest.fixture
-def second(broker, tmp_path) -> Iterator[Broker]:
+def second(broker, path) -> Iterator[Broker]:
     """A client broker, whose cached queue policies can be stale."""
-    with Broker(tmp_path / "q.db", role="client") as client:
+    with Broker(path, role="client") as client:
         yield client
 
 

@@ -19,6 +19,9 @@ from tests.net.swarm import (
     sockets,
     swarm,
 )
+import pytest
+
+pytestmark = [pytest.mark.slow, pytest.mark.skipif(os.uname().sysname != "Linux", reason="only on Linux")]
 
 LONG = bool(os.environ.get("EMBEDQ_TEST_LONG"))
 #: Offenders of each kind and protocol.

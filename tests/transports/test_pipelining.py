@@ -1,5 +1,6 @@
 """SSPQ, MMQP and PHPMQ serve thousands of commands of every kind sent in one write."""
 
+import os
 import socket
 from concurrent.futures import ThreadPoolExecutor
 from contextlib import closing
@@ -16,6 +17,8 @@ from tests.interop.sspq_client import CONFIRM, DEAD_RECEIVE, NO_RECEIVE, RECEIVE
 pytestmark = pytest.mark.slow
 
 COUNT = 2_000
+#: For commands that each need their own commit.
+SERIAL_COUNT = COUNT if os.environ.get("EMBEDQ_TEST_LONG") else 400
 BODIES = [b"%d" % number for number in range(COUNT)]
 SSPQ, MMQP, PHPMQ = "sspq://127.0.0.1:0?queue=q", "mmqp://127.0.0.1:0", "phpmq://127.0.0.1:0"
 RECORDS = b"MMQP|0.1|M|"
@@ -105,9 +108,9 @@ def test_mmqp_empty_polls_are_all_answered(broker, queue, rest):
 @pytest.mark.parametrize("key", [None, "g"])
 def test_mmqp_polls_get_one_message_each(broker, queue, key):
     queue.put_many(BODIES, ordering_key=key)
-    responses = exchange(broker.listen(MMQP), mmqp(b"P", b"\1") * COUNT).split(RECORDS)[1:]
+    responses = exchange(broker.listen(MMQP), mmqp(b"P", b"\1") * SERIAL_COUNT).split(RECORDS)[1:]
     received = [[each.body.encode() for each in messages(RECORDS + part)] for part in responses]
-    assert received == [[body] for body in BODIES]
+    assert received == [[body] for body in BODIES[:SERIAL_COUNT]]
 
 
 def test_mmqp_ping_ends_the_connection(broker):

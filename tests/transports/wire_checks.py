@@ -2,7 +2,7 @@
 
 import gc
 import random
-import time
+import tracemalloc
 from collections.abc import Callable, Iterable, Iterator, Sequence
 from contextlib import contextmanager
 from typing import Any, Protocol
@@ -19,7 +19,6 @@ Make = Callable[[], Wire]
 @contextmanager
 def no_collector() -> Iterator[None]:
     """Disable the garbage collector, so that reference cycles stay alive."""
-    gc.collect()
     gc.disable()
     try:
         yield
@@ -73,14 +72,19 @@ def cuts_of(data: bytes, rng: random.Random) -> list[int]:
     return [rng.randrange(len(data) + 1) for _ in range(rng.randint(1, 5))]
 
 
-def seconds_per_byte(make: Make, data: bytes, times: int = 3) -> float:
-    """Return the best CPU time per byte when `data` is fed one byte at a time."""
-    best = float("inf")
-    for _ in range(times):
-        wire = make()
-        pieces = [data[at : at + 1] for at in range(len(data))]
-        begin = time.process_time()
-        for piece in pieces:
-            wire.feed(piece)
-        best = min(best, time.process_time() - begin)
-    return best / len(data)
+def allocation_per_byte(make: Make, data: bytes) -> float:
+    """Return the mean memory allocated per `feed` when `data` is fed one byte at a time.
+
+    It grows with the input if the decoder copies its buffer on each call.
+    """
+    wire, total = make(), 0
+    tracemalloc.start()
+    try:
+        for at in range(len(data)):
+            tracemalloc.reset_peak()
+            before, _ = tracemalloc.get_traced_memory()
+            wire.feed(data[at : at + 1])
+            total += tracemalloc.get_traced_memory()[1] - before
+    finally:
+        tracemalloc.stop()
+    return total / len(data)

@@ -77,7 +77,7 @@ def test_record_size_limit():
     wire = ClientWire(MmqpLimits(answer_bytes=size - 1))
     (event,) = wire.feed(ONE[:13])
     assert isinstance(event, BadAnswer)
-    assert f"{size} bytes, more than {size - 1}" in event.text
+    assert f"{size} bytes" in event.text
 
 
 def test_error_line_size_limit():

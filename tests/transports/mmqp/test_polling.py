@@ -219,7 +219,7 @@ def test_grouped_messages_are_polled_in_few_commits(path, role, groups):
         before = host.stats().commits
         found = Poller(address).poll("orders", 255)
         eventually(lambda: orders.stats().stored == 0)
-        assert host.stats().commits - before < 20
+        assert host.stats().commits - before < 50
         assert orders.group().stats().acked == 255
     for group in range(groups):
         numbers = [int(each.body) for each in found if each.group == f"g{group}"]

@@ -355,10 +355,10 @@ def test_missing_queue_config_is_rejected(broker, tmp_path):
 
 
 def test_shutdown_during_a_request_sends_an_error(orders, broker):
-    listener = broker.listen(URL, transport=MMQP)
+    listener = broker.listen(URL, transport=MMQP, limits=NetLimits(linger_s=0.05))
     with socket.create_connection(listener.address, 30) as sock:
         sock.sendall(Mack(listener.address).request("orders", "hello")[:-3])
-        eventually(lambda: listener.stats.connections == 1)
+        eventually(lambda: listener.stats.bytes_in)
         listener.close()
         assert sock.recv(100) == b"MMQP|0.1|R|SHUTTING_DOWN||0"
     assert orders.stats().length == 0

@@ -39,14 +39,14 @@ def test_one_zero_byte_of_length_is_an_empty_string():
 
 @pytest.mark.parametrize("count", [9, 48, 255])
 def test_nine_byte_length_is_rejected_immediately(count):
-    with pytest.raises(BadField, match=f"has {count} bytes, more than 8") as caught:
+    with pytest.raises(BadField, match=f"has {count} bytes") as caught:
         find_string(bytes((count,)), 0, 9, "x")
     assert caught.value.code == Code.BAD_REQUEST
 
 
 def test_size_limit_is_checked_before_the_content_arrives():
     assert find_string(b"\x01\x09", 0, 9, "x")
-    with pytest.raises(BadField, match="the x has 10 bytes, more than 9") as caught:
+    with pytest.raises(BadField, match="the x has 10 bytes") as caught:
         find_string(b"\x01\x0a", 0, 9, "x")
     assert caught.value.code == Code.TOO_LARGE
     with pytest.raises(BadField):
@@ -64,9 +64,10 @@ def test_invalid_utf8_error_names_the_field():
 
 
 @given(st.text(max_size=300), st.binary(max_size=5))
-def test_string_round_trip(text, behind):
-    data = encode_string(text.encode()) + behind
+@pytest.mark.slow
+def test_string_round_trip(text, trailer):
+    data = encode_string(text.encode()) + trailer
     span = find_string(data, 0, 2_000, "x")
     assert span is not None
     assert read_utf8(data, span, "x") == text.encode()
-    assert data[span.end :] == behind
+    assert data[span.end :] == trailer

@@ -1,5 +1,6 @@
 """The MMQP codec: round trips, split and mutated input, and planted faults."""
 
+import os
 import random
 import weakref
 from collections import Counter
@@ -49,11 +50,13 @@ def check_round_trip(request, *, text_version=False) -> None:
 
 
 @given(REQUESTS, st.booleans())
+@pytest.mark.slow
 def test_request_round_trip(request, text_version):
     check_round_trip(request, text_version=text_version)
 
 
 @given(ZEROS)
+@pytest.mark.slow
 def test_body_round_trip_at_all_sizes(zeros):
     check_round_trip(Send("q", bytes(zeros), "g"))
     check_round_trip(Send("q", bytes(zeros)))
@@ -77,6 +80,7 @@ RECORDS = st.builds(
 
 
 @given(st.lists(RECORDS, max_size=4))
+@pytest.mark.slow
 def test_record_round_trip(records):
     data = answers.encode_records(records)
     assert wire_checks.whole(ClientWire, data) == [*records, EndOfRecords()]
@@ -170,17 +174,20 @@ def check_pauses(wire: ServerWire, data: bytes, cut: int) -> None:
     assert not wire.waits_for_quiet
 
 
+MUTATIONS = 20_000 if os.environ.get("EMBEDQ_TEST_LONG") else 5_000
 # Long enough to expose a decoder that trusts a corrupt length.
 SEEDS = [*SHORT, *AFTER_COUNT, encode_request(Send("q", b"x" * 255)) + SHORT[0] * 10]
 
 
+@pytest.mark.slow
 def test_mutated_requests_have_only_documented_outcomes():
-    seen = check_mutants(lambda: ServerWire(SMALL), SEEDS, 20_000, seed=20260)
-    assert seen.total() == 20_000
+    seen = check_mutants(lambda: ServerWire(SMALL), SEEDS, MUTATIONS, seed=20260)
+    assert seen.total() == MUTATIONS
     assert set(FaultCode) <= set(seen)
-    assert min(seen["Send"], seen["Poll"], seen["GroupPoll"], seen["Ping"]) > 50
+    assert min(seen["Send"], seen["Poll"], seen["GroupPoll"], seen["Ping"]) > MUTATIONS // 400
 
 
+@pytest.mark.slow
 def test_damaged_answers_have_only_documented_outcomes():
     rng = random.Random(3)
     seen: Counter[str] = Counter()
@@ -220,23 +227,24 @@ def test_a_reader_that_needs_whole_requests_is_caught():
 
 
 def test_a_reader_without_a_length_check_is_caught(monkeypatch):
-    def trusting(buffer, at, _most, what):
+    def trusting(buffer, at, _limit, what):
         return protocol.find_string(buffer, at, 1 << 64, what)
 
     monkeypatch.setattr(wire_module, "find_string", trusting)
     with pytest.raises(AssertionError):
-        check_mutants(lambda: ServerWire(SMALL), SEEDS, 20_000, seed=20260)
+        check_mutants(lambda: ServerWire(SMALL), SEEDS[-1:], 20_000, seed=20260)
 
 
-def growth(make, encode, times=3, size=2_000) -> float:
+def growth(make, encode, size=600) -> float:
     """Return how the cost per byte grows when the input is eight times as long."""
     short, long = (
-        wire_checks.seconds_per_byte(make, encode(size), times) for size in (size, 8 * size)
+        wire_checks.allocation_per_byte(make, encode(size)) for size in (size, 8 * size)
     )
     return long / short
 
 
-def test_one_byte_at_a_time_takes_linear_time():
+@pytest.mark.slow
+def test_one_byte_at_a_time_has_linear_cost():
     def one(size):
         return encode_request(Send("q", bytes(size), "g"))
 

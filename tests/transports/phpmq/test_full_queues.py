@@ -99,6 +99,7 @@ def test_publish_blocked_on_another_queue_does_not_delay_a_requeue(broker, queue
     client.socket.sendall(client.publishing(b"R", b"x") * 3 + requeue(client, first.id))
     client.speaks_ttl = True
     assert receive_bodies(client, 1) == [b"1"]
+    broker.stop(0)  # the publishes are still blocked
 
 
 def test_requeue_waits_for_an_unblocked_publish(broker, connect):

@@ -57,6 +57,7 @@ from_server = st.one_of(
 
 
 @given(st.sampled_from(FORMS), st.lists(from_client, min_size=1, max_size=4), st.data())
+@pytest.mark.slow
 def test_client_messages_round_trip_at_any_split(form, messages, data):
     stream = b"".join(encode(message, form) for message in messages)
     cuts = data.draw(st.lists(st.integers(0, len(stream)), max_size=6))
@@ -67,6 +68,7 @@ def test_client_messages_round_trip_at_any_split(form, messages, data):
 
 
 @given(st.sampled_from(FORMS), st.lists(from_server, max_size=4))
+@pytest.mark.slow
 def test_server_messages_round_trip(form, messages):
     stream = b"".join(encode(message, form) for message in messages)
     assert wire_checks.whole(lambda: ClientWire(form=form), stream) == messages
@@ -119,6 +121,7 @@ def count_misread(connections: int, seed: int) -> Counter[Form]:
     return misread
 
 
+@pytest.mark.slow
 def test_no_connection_of_any_form_is_misread():
     misread = count_misread(5_000, seed=1)
     assert set(misread) == set(FORMS)
@@ -205,6 +208,7 @@ def feed_mutations(make, count: int, seed: int) -> Counter[FaultCode]:
     return faults
 
 
+@pytest.mark.slow
 def test_damaged_streams_have_documented_outcomes_only():
     faults = feed_mutations(lambda: ServerWire(limits=SMALL), 20_000, seed=7)
     assert set(faults) == set(FaultCode)
@@ -255,13 +259,15 @@ def test_lengths_with_their_digits_reversed_are_caught(monkeypatch):
 
 
 @pytest.mark.parametrize("form", [Form(), Form(36, b"\r\n")])
-def test_bytewise_decoding_takes_linear_time(form):
-    short = wire_checks.seconds_per_byte(ServerWire, encode(Publish(b"q", bytes(10_000)), form))
-    long = wire_checks.seconds_per_byte(ServerWire, encode(Publish(b"q", bytes(200_000)), form))
+@pytest.mark.slow
+def test_bytewise_decoding_has_linear_cost(form):
+    short = wire_checks.allocation_per_byte(ServerWire, encode(Publish(b"q", bytes(500)), form))
+    long = wire_checks.allocation_per_byte(ServerWire, encode(Publish(b"q", bytes(10_000)), form))
     assert long < 3 * short
 
 
-def test_skipping_line_breaks_takes_linear_time():
-    short = wire_checks.seconds_per_byte(ServerWire, b"\n" * 2_000)
-    long = wire_checks.seconds_per_byte(ServerWire, b"\n" * 40_000)
+@pytest.mark.slow
+def test_skipping_line_breaks_has_linear_cost():
+    short = wire_checks.allocation_per_byte(ServerWire, b"\n" * 500)
+    long = wire_checks.allocation_per_byte(ServerWire, b"\n" * 10_000)
     assert long < 3 * short

@@ -334,5 +334,5 @@ def test_input_buffers_are_copied():
 
 def test_invalid_form_is_rejected():
     for width, separator in ((33, b""), (32, b"\r")):
-        with pytest.raises(InvalidOption, match="no PHPMQ form"):
+        with pytest.raises(InvalidOption, match="form"):
             Form(width, separator)

@@ -173,14 +173,14 @@ def test_failed_put_is_retried_even_after_eof(broker, orders, connect, monkeypat
     client = connect()
     client.send(b"first")
     eventually(lambda: orders.stats().stored == 1)
-    real, failures = PutBatcher._answer, iter(range(3))
+    real, failures = PutBatcher._commit, iter(range(3))
 
     async def fail_thrice(*asked):
         if next(failures, None) is None:
             return await real(*asked)
         return StoreBusy("not now")
 
-    monkeypatch.setattr(PutBatcher, "_answer", fail_thrice)
+    monkeypatch.setattr(PutBatcher, "_commit", fail_thrice)
     client.send(b"second")
     client.close()
     eventually(lambda: [each.body for each in orders.peek(9)] == [b"first", b"second"])

@@ -148,10 +148,11 @@ def test_unused_payloads_and_unknown_types_are_skipped(connect, name):
 
 
 @each_disconnect
-def test_unconfirmed_message_goes_to_the_tail_with_one_retry_less(connect, end):
+def test_unconfirmed_message_goes_to_the_tail_with_one_retry_less(connect, orders, end):
     sender, receiver, next_one = connect(), connect(), connect()
     for body in (b"a", b"b", b"c"):
         sender.send(body, 2)
+    eventually(lambda: orders.stats().stored == 3)
     assert receiver.receive() == b"a"
     end(receiver)
     got = []
