@@ -203,8 +203,8 @@ class Access(AliasOverrides):
         if self.may(right, queue):
             return None
         identity = self._owner.identity
-        who = "an unauthenticated client" if identity is None else repr(identity.name)
-        return NotAllowed(f"{who} does not have the {right!r} right for queue {queue!r}")
+        client = "an unauthenticated client" if identity is None else repr(identity.name)
+        return NotAllowed(f"{client} does not have the {right!r} right for queue {queue!r}")
 
     @property
     def capacity(self) -> int:
@@ -526,9 +526,9 @@ class Access(AliasOverrides):
 
 def _settle_unheld(admin: Admin, queue: str, group: str, seq: int, ending: Disposition) -> None:
     """Settle a message that no client of this process holds. Blocks."""
-    action, why = _action_and_detail(ending)
+    action, detail = _action_and_detail(ending)
     by = (ending.by,) if isinstance(ending, Rejected) else ()
-    admin.settle_by_id(queue, group, seq, action, why, *by)
+    admin.settle_by_id(queue, group, seq, action, detail, *by)
 
 
 def _action_and_detail(ending: Disposition) -> tuple[str, str]:

@@ -178,13 +178,7 @@ class Listener:
     def __repr__(self) -> str:
         return f"<Listener {self.url}>"
 
-    look = check_timeouts  # TEMP-ALIAS look -> check_timeouts
-    hurry = end_grace_period  # TEMP-ALIAS hurry -> end_grace_period
-
 
 def not_listening(url: str) -> NotRunning:
     """Return the error for using a listener before its broker has started."""
     return NotRunning(f"listener {url} is not running", hint="start the broker first")
-
-
-not_yet = not_listening  # TEMP-ALIAS

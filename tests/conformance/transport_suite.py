@@ -11,7 +11,6 @@ provide the `dialect` fixture:
 
 from __future__ import annotations
 
-import gc
 import os
 import socket
 import struct
@@ -372,9 +371,7 @@ class TransportSuite:
         with Broker(tmp_path / "again.db") as broker:
             queue = broker.queue(dialect.queue)
             options = {**dialect.options, "limits": NetLimits(linger_s=0.05)}
-            callers = [
-                dialect.connect(broker.listen(dialect.url, **options)) for _ in range(3)
-            ]
+            callers = [dialect.connect(broker.listen(dialect.url, **options)) for _ in range(3)]
             callers[0].put(b"x")
             if dialect.acks:
                 assert callers[0].get() == b"x"
@@ -401,7 +398,3 @@ class TransportSuite:
 
         # Repeated, because the broker opens some files lazily. A real leak fails every round.
         eventually(leaks_nothing)
-
-
-PATIENCE_S = TIMEOUT_S  # TEMP-ALIAS
-is_cut = is_disconnected  # TEMP-ALIAS

@@ -166,9 +166,9 @@ def _expected_after_eof(transcript: Transcript) -> Expected:
             is_refused = True  # there is no such queue
             break
     if is_refused and not responses.is_refused:
-        expected.wrong = "is not told that something is refused"
+        expected.wrong = "gets no error response"
     elif responses.is_refused and not (is_refused or may_be_refused):
-        expected.wrong = "is refused, for nothing that it has sent"
+        expected.wrong = "gets an error for a valid request"
     elif responses.lists:
         expected.wrong = "is answered more often than it has asked"
     return expected

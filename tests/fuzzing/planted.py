@@ -93,7 +93,9 @@ FAULTS: Final = {
     "a record is left out": Fault(
         "mmqp", mmqp_session, "encode_records", _omit_record, "neither stored nor delivered"
     ),
-    "a refusal is silent": Fault("mmqp", mmqp_session, "encode_error", _omit_error, "is not told"),
+    "a refusal is silent": Fault(
+        "mmqp", mmqp_session, "encode_error", _omit_error, "gets no error response"
+    ),
     "EOF is ignored": Fault("mmqp", MmqpSession, "ended", _ignore_eof, "hangs"),
     "a message stays held": Fault("phpmq", Access, "close", _keep_leases, "is still held"),
 }

@@ -9,13 +9,11 @@ import os
 import random
 import subprocess
 import sys
-import threading
 from itertools import islice
 from pathlib import Path
 
 import pytest
 
-from embedq.broker.claim import ReleaseAbandonedTask
 from embedq_transports.mmqp.requests import Send, encode_request
 from tests.fuzzing import harness
 from tests.fuzzing.campaign import campaign

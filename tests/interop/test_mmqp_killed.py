@@ -12,7 +12,6 @@ import pytest
 from embedq import Broker
 from tests.interop.host import hosting
 from tests.interop.mmqp_client import Mack
-import pytest
 
 pytestmark = pytest.mark.slow
 

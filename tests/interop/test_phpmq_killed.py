@@ -5,9 +5,10 @@ from __future__ import annotations
 import threading
 from pathlib import Path
 
+import pytest
+
 from tests.interop.host import hosting
 from tests.interop.phpmq_client import Died, PhpmqClient
-import pytest
 
 pytestmark = pytest.mark.slow
 

@@ -17,7 +17,6 @@ import pytest
 from embedq import Broker
 from tests.interop.host import hosting
 from tests.interop.sspq_client import Sspq
-import pytest
 
 pytestmark = pytest.mark.slow
 

@@ -34,13 +34,13 @@ def hurry(broker: Broker) -> None:
     broker._listeners.hurry()
 
 
-@pytest.mark.parametrize("who", ["stop", "broker"])
-def test_explicit_grace_period_applies_to_clients(tmp_path, monkeypatch, who):
+@pytest.mark.parametrize("source", ["stop", "broker"])
+def test_explicit_grace_period_applies_to_clients(tmp_path, monkeypatch, source):
     monkeypatch.setattr(listeners, "GRACE_S", HOUR)
-    broker = Broker(tmp_path / "q.db", grace=0.05 if who == "broker" else HOUR)
+    broker = Broker(tmp_path / "q.db", grace=0.05 if source == "broker" else HOUR)
     broker.start()
     listener, client = stalled_client(broker)
-    broker.stop(0.05 if who == "stop" else None)
+    broker.stop(0.05 if source == "stop" else None)
     assert listener.cut == 1
     client.close()
 

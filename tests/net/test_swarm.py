@@ -7,6 +7,8 @@ from __future__ import annotations
 
 import os
 
+import pytest
+
 from tests.net.offenders import KINDS, TOO_MANY
 from tests.net.swarm import (
     BULK,
@@ -19,9 +21,11 @@ from tests.net.swarm import (
     sockets,
     swarm,
 )
-import pytest
 
-pytestmark = [pytest.mark.slow, pytest.mark.skipif(os.uname().sysname != "Linux", reason="only on Linux")]
+pytestmark = [
+    pytest.mark.slow,
+    pytest.mark.skipif(os.uname().sysname != "Linux", reason="only on Linux"),
+]
 
 LONG = bool(os.environ.get("EMBEDQ_TEST_LONG"))
 #: Offenders of each kind and protocol.

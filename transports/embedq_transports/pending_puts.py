@@ -14,7 +14,7 @@ from embedq.errors import EmbedqError, QueueNotFound
 from embedq.net import Connection
 
 if TYPE_CHECKING:
-    from embedq.broker.admin import Office
+    from embedq.broker.admin import Admin
 
 #: A put that takes longer than this is checked for being blocked.
 _CHECK_DELAY_S: Final = 0.05
@@ -87,7 +87,7 @@ class PendingPuts:
     hold = must_wait  # TEMP-ALIAS hold -> must_wait
 
 
-def _full_queues(admin: Office, queues: list[str]) -> set[str]:
+def _full_queues(admin: Admin, queues: list[str]) -> set[str]:
     """Return the queues that are full and block producers. Runs in a worker thread."""
     found = set()
     for queue in queues:

@@ -93,7 +93,9 @@ def test_data_after_the_close_is_discarded_and_counted(orders, broker, url):
 
 
 def test_shutdown_during_the_quiet_time_closes_gracefully(orders, broker):
-    listener = broker.listen("mmqp://127.0.0.1:0", transport=MMQP, quiet=NEVER, limits=NetLimits(linger_s=0.05))
+    listener = broker.listen(
+        "mmqp://127.0.0.1:0", transport=MMQP, quiet=NEVER, limits=NetLimits(linger_s=0.05)
+    )
     with dial(listener) as sock:
         sock.sendall(2 * Mack(("", 0)).request("orders", "hello"))
         eventually(lambda: orders.stats().length == 2)

@@ -1,6 +1,7 @@
 """Ambiguous MMQP requests are resolved by the next byte, a pause or EOF."""
 
 from unittest.mock import ANY
+
 import pytest
 from msgspec.structs import replace
 

@@ -257,7 +257,7 @@ def test_one_byte_at_a_time_has_linear_cost():
     # After a count, everything except a request is ignored.
     assert growth(ServerWire, lambda size: POLL + b"\x05" + b"\n" * size) < 3
     assert growth(ServerWire, lambda size: POLL + b"\x01" + b"M" * size) < 3
-    assert growth(QuadraticWire, one, times=1, size=4_000) > 3
+    assert growth(QuadraticWire, one) > 3
 
 
 def test_complete_ping_needs_no_pause():

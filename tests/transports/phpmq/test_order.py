@@ -175,26 +175,26 @@ def test_requeue_before_a_fault_takes_effect(queue, connect):
 
 
 def test_fault_is_reported_once_with_the_offending_bytes(broker, connect):
-    told = []
-    broker.on("connection_faulty", lambda notice: told.append(notice.fields))
+    faults = []
+    broker.on("connection_faulty", lambda notice: faults.append(notice.fields))
     client = connect()
     client.socket.sendall(client.publishing(b"Q", b"x") + b"H0100102GET / HTTP/1.1")
     assert client.is_closed()
-    eventually(lambda: told)
-    (fields,) = told
+    eventually(lambda: faults)
+    (fields,) = faults
     assert fields["reason"] == "package"
     assert b"GET / HTTP/1.1".hex(" ") in fields["detail"]
 
 
 def test_many_failed_publishes_report_one_fault(broker, connect):
-    told = []
-    broker.on("connection_faulty", lambda notice: told.append(notice.fields["reason"]))
+    faults = []
+    broker.on("connection_faulty", lambda notice: faults.append(notice.fields["reason"]))
     broker.queue("full", max_length=1, when_full="reject")
     client = connect()
     client.socket.sendall(client.publishing(b"full", b"x") * 20)
     assert client.is_closed()
-    eventually(lambda: told)
-    assert told == ["queue_full"]
+    eventually(lambda: faults)
+    assert faults == ["queue_full"]
 
 
 @pytest.mark.parametrize("how", ["ack", "bury"])

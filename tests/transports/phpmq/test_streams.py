@@ -173,8 +173,8 @@ def test_crafted_name_affects_only_its_own_stream():
     events = wire.feed(encode(Publish(name, b"x"), Form(36)))
     assert wire.form == Form(35)
     assert isinstance(events[-1], Fault)
-    told = ServerWire(form=Form(36))
-    assert told.feed(encode(Publish(name, b"x"), Form(36))) == [Publish(name, b"x")]
+    fixed = ServerWire(form=Form(36))
+    assert fixed.feed(encode(Publish(name, b"x"), Form(36))) == [Publish(name, b"x")]
 
 
 def test_a_name_beyond_the_limit_is_a_fault_in_every_form():

@@ -114,7 +114,7 @@ def test_all_messages_of_a_client_are_read_in_its_form(form):
 
 
 @pytest.mark.parametrize(
-    ("message", "knows"),
+    ("message", "expected"),
     [
         (Publish(b"q", b""), False),
         (Publish(b"q", b"", 0), True),
@@ -124,10 +124,10 @@ def test_all_messages_of_a_client_are_read_in_its_form(form):
         (DeadLetter(b"q", b"1"), True),
     ],
 )
-def test_2018_dialect_is_detected(message, knows):
+def test_2018_dialect_is_detected(message, expected):
     wire = ServerWire()
     wire.feed(encode(message) + encode(Ack(b"q", b"2")))
-    assert wire.speaks_ttl is knows
+    assert wire.speaks_ttl is expected
 
 
 def test_packages_may_come_in_any_order_in_any_message():

@@ -228,11 +228,11 @@ def play(
     address, transcript: list[tuple[str, bytes]], cut: Callable[[bytes], list[bytes]]
 ) -> None:
     sock = socket.create_connection(address, 30)
-    for who, data in transcript:
-        if who == "new":
+    for action, data in transcript:
+        if action == "new":
             sock.close()
             sock = socket.create_connection(address, 30)
-        elif who == ">":
+        elif action == ">":
             for part in cut(data):
                 sock.sendall(part)
         else:

@@ -3,8 +3,8 @@
 import random
 import struct
 from collections import Counter
-
 from unittest.mock import ANY
+
 import pytest
 from hypothesis import given, strategies as st
 
@@ -134,9 +134,7 @@ def test_complete_packets_precede_a_truncation_fault():
 
 def test_a_wrong_first_byte_is_a_fault_before_the_second():
     wire = ServerWire()
-    assert only_fault(wire.feed(b"G")) == Fault(
-        FaultCode.MAGIC, 0, ANY
-    )
+    assert only_fault(wire.feed(b"G")) == Fault(FaultCode.MAGIC, 0, ANY)
     assert wire.feed(encode(Receive())) == wire.end() == []
     assert coded(ServerWire().feed(b"\x55\x98")) == [FaultCode.MAGIC]
 

@@ -1,3 +1,0 @@
-"""TEMP-ALIAS."""
-
-from embedq.net.discovery import check_transport, find_transport

@@ -1,4 +1,0 @@
-"""TEMP-ALIAS."""
-
-from embedq.net.auth import Authenticator, Credentials
-from embedq.net.server import Transport
