@@ -28,7 +28,7 @@ def main(argv: list[str] | None = None) -> int:
     )
     parser.add_argument("--inputs", type=int, default=100_000, help="total number of inputs")
     parser.add_argument("--seed", type=int, default=1, help="random seed")
-    parser.add_argument("time limit", type=float, default=60.0, help="at most")
+    parser.add_argument("--minutes", type=float, default=60.0, help="time limit")
     parser.add_argument(
         "--self-test", action="store_true", help="check that planted faults are found"
     )

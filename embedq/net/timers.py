@@ -45,7 +45,8 @@ class Timers:
         """Run all callbacks that are due."""
         now = self._monotonic()
         while self._heap and (self._heap[0][0] <= now or self._heap[0][2].call is None):
-            call = heapq.heappop(self._heap)[2].call
+            timer = heapq.heappop(self._heap)[2]
+            call, timer.call = timer.call, None  # the callback may refer to its timer
             if call is not None:
                 try:
                     call()

@@ -10,9 +10,10 @@ import logging
 import random
 import time
 from collections.abc import Sequence
+from unittest.mock import patch
 from typing import Final, NamedTuple
 
-from embedq.broker.backend import Desk
+from embedq.broker.engine import Engine
 from embedq.broker.host import open_engine
 from embedq.clock import VirtualClock
 from embedq.errors import EmbedqError
@@ -131,7 +132,8 @@ class Round:
         propagates, logger.propagate = logger.propagate, False
         logger.addHandler(log)
         try:
-            with open_engine(":memory:", clock=self._clock, upkeep=False) as engine:
+            # The clock stands still while input is fed, so polls must not wait for stalled ones.
+            with patch("embedq_transports.mmqp.polling._STALL_S", 0), open_engine(":memory:", clock=self._clock, upkeep=False) as engine:
                 network = Network(engine)
                 try:
                     network.run(self._serve(engine, network))
@@ -145,7 +147,7 @@ class Round:
             logger.propagate = propagates
         return [*self._problems, *map(Problem, dict.fromkeys(log.found))]
 
-    async def _serve(self, engine: Desk, network: Network) -> None:
+    async def _serve(self, engine: Engine, network: Network) -> None:
         asyncio.get_running_loop().set_exception_handler(
             lambda _, context: self._problems.append(Problem(f"in the loop: {context}"))
         )
@@ -258,7 +260,7 @@ class Round:
         self._read += ids
         self._kept += ids if has_stayed else []
 
-    def _check_queues(self, engine: Desk) -> None:
+    def _check_queues(self, engine: Engine) -> None:
         """Check that no message is still leased, lost or duplicated."""
         deadline = time.monotonic() + RELEASE_TIMEOUT_S
         queues = engine.admin.stats().queues
@@ -277,7 +279,7 @@ class Round:
                 text = f"{queue.put} put, {queue.stored} stored, {queue.dead} dead, {acked} acked"
                 self._problems.append(Problem(f"queue {queue.name!r}: {text}"))
 
-    def _audit(self, engine: Desk, recorder: PutBatcher) -> None:
+    def _audit(self, engine: Engine, recorder: PutBatcher) -> None:
         """Compare each client's stored messages with the expected ones."""
         assert isinstance(recorder, RecordingBatcher)
         for owner, (expected, data) in self._expected.items():
@@ -296,7 +298,7 @@ class Round:
         if self._dialect.reports_ids:
             self._audit_ids(engine, set[str]().union(*ids.values()), list(put))
 
-    def _audit_ids(self, engine: Desk, ids: set[str], queues: Sequence[str]) -> None:
+    def _audit_ids(self, engine: Engine, ids: set[str], queues: Sequence[str]) -> None:
         """Check that every message is either stored or was delivered, and not both."""
         left = {
             engine.ids.encode(stored.seq)

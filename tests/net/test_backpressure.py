@@ -8,7 +8,7 @@ from collections.abc import Callable
 import pytest
 
 from embedq.net import Connection, NetLimits, Session, Site
-from tests.conformance.transport_suite import dial, eventually, is_disconnected
+from tests.conformance.transport_suite import dial, eventually, is_disconnected, reset
 from tests.net.client import Client
 from tests.net.lines import LinesSession, LinesTransport
 
@@ -76,8 +76,8 @@ def test_reading_pauses_at_the_pending_put_limit(broker, listen, limits):
         pass
     assert client.line().startswith("STORED")  # the first blocked put; reading resumes
     eventually(lambda: broker.queue("q").stats().stored == 7)
-    for each in (client, other):
-        each.close()
+    reset(client)  # after a graceful close, its blocked puts would delay the shutdown
+    other.close()
 
 
 def test_body_larger_than_pending_bytes_is_stored(listen):

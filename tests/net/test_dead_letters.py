@@ -8,8 +8,8 @@ from typing import TypeVar
 
 import pytest
 
-from embedq.broker.backend import Desk
 from embedq.broker.dead_letters import DeadLetterFilter
+from embedq.broker.engine import Engine
 from embedq.errors import EmbedqError, StoreBusy
 from embedq.net.dead_letters import (
     DeadLetterDispatcher,
@@ -25,7 +25,7 @@ TIMEOUT_S = 20.0
 
 
 @pytest.fixture
-def network(engine: Desk) -> Iterator[Network]:
+def network(engine: Engine) -> Iterator[Network]:
     network = Network(engine)
     yield network
     network.stop()
@@ -89,7 +89,7 @@ def client(network: Network) -> Callable[[], Client]:
     return lambda: Client(network, letters)
 
 
-def add_dead_letters(engine: Desk, *bodies: bytes, group: str = "default") -> None:
+def add_dead_letters(engine: Engine, *bodies: bytes, group: str = "default") -> None:
     queue = engine.queue("q")
     handle = engine.group(queue, group, "beginning")
     for body in bodies:
@@ -98,7 +98,7 @@ def add_dead_letters(engine: Desk, *bodies: bytes, group: str = "default") -> No
         engine.reject(lease, "no")
 
 
-def bodies(engine: Desk) -> list[bytes]:
+def bodies(engine: Engine) -> list[bytes]:
     return [row.body for row in engine.store.dead(engine.queue("q").id, 0, 99)]
 
 

@@ -7,7 +7,6 @@ from dataclasses import replace
 from functools import partial
 from typing import Final
 
-from embedq.errors import EmbedqError
 from embedq.limits import KIB
 from embedq.net import Connection, Session, Site
 from embedq_transports.mmqp.config import read_queues

@@ -6,7 +6,6 @@ from collections.abc import Callable
 from functools import partial
 from typing import Final
 
-from embedq.errors import EmbedqError
 from embedq.net import Connection, Session, Site
 from embedq_transports.sspq.session import SspqConfig, SspqSession
 from embedq_transports.sspq.wire import ENDLESS, WireLimits
