@@ -10,8 +10,8 @@ import logging
 import random
 import time
 from collections.abc import Sequence
-from unittest.mock import patch
 from typing import Final, NamedTuple
+from unittest.mock import patch
 
 from embedq.broker.engine import Engine
 from embedq.broker.host import open_engine
@@ -133,7 +133,10 @@ class Round:
         logger.addHandler(log)
         try:
             # The clock stands still while input is fed, so polls must not wait for stalled ones.
-            with patch("embedq_transports.mmqp.polling._STALL_S", 0), open_engine(":memory:", clock=self._clock, upkeep=False) as engine:
+            with (
+                patch("embedq_transports.mmqp.polling._STALL_S", 0),
+                open_engine(":memory:", clock=self._clock, upkeep=False) as engine,
+            ):
                 network = Network(engine)
                 try:
                     network.run(self._serve(engine, network))

@@ -138,3 +138,14 @@ def test_listeners_of_a_protocol_share_state(broker):
         broker.listen("lines://127.0.0.1:0", transport=Sharing())
     assert len(made) == 1
     assert seen == made * 2
+
+
+def test_take_right_after_a_nack_gets_the_message(broker, probe):
+    broker.queue("q").put(b"x")
+    (first,) = probe.run(lambda client, then: client.broker.take("q", 1, then))
+
+    def nack_and_take(client, then):
+        first.nack("test")
+        client.broker.take("q", 1, then)
+
+    assert [each.attempt for each in probe.run(nack_and_take)] == [2]

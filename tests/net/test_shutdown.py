@@ -29,9 +29,9 @@ def stalled_client(broker: Broker) -> tuple[BrokerListener, socket.socket]:
     return listener, client
 
 
-def hurry(broker: Broker) -> None:
+def end_grace_period(broker: Broker) -> None:
     assert broker._listeners is not None
-    broker._listeners.hurry()
+    broker._listeners.end_grace_period()
 
 
 @pytest.mark.parametrize("source", ["stop", "broker"])
@@ -67,7 +67,7 @@ def test_ending_the_grace_period_aborts_remaining_clients(tmp_path):
     assert inner is not None
     eventually(lambda: inner._site.is_draining)
     assert listener.stats.connections == 1
-    hurry(broker)
+    end_grace_period(broker)
     drained.join(60)
     assert not drained.is_alive()
     assert listener.cut == 1
@@ -78,7 +78,7 @@ def test_grace_period_can_be_ended_before_the_drain(tmp_path):
     broker = Broker(tmp_path / "q.db")
     broker.start()
     listener, client = stalled_client(broker)
-    hurry(broker)
+    end_grace_period(broker)
     broker.stop(HOUR)
     assert listener.cut == 1
     client.close()

@@ -84,8 +84,6 @@ class PendingPuts:
         else:
             self._checking = False
 
-    hold = must_wait  # TEMP-ALIAS hold -> must_wait
-
 
 def _full_queues(admin: Admin, queues: list[str]) -> set[str]:
     """Return the queues that are full and block producers. Runs in a worker thread."""

@@ -7,7 +7,7 @@ from typing import Any
 
 import pytest
 
-from embedq.net import DONE, RELEASED, Failed, Rejected
+from embedq.net import ACK, RELEASED, Nack, Rejected
 from embedq.net.timers import Timer
 from embedq_transports.tmq.frames import LITTLE, TMQ_LIMITS, Frame, encode_frame
 from embedq_transports.tmq.options import ListenerConfig
@@ -156,7 +156,7 @@ def test_first_flushed_copy_acks_the_message(site, make):
     delivery = deliver_all(site, Delivery(site))
     assert delivery.dispositions == []
     two.reads()
-    assert delivery.dispositions == [DONE]
+    assert delivery.dispositions == [ACK]
     one.reads()
 
 
@@ -179,7 +179,7 @@ def test_flushed_message_stays_leased_until_acked(site, make):
     in_flight = one.pending_acks.find(queue, b"m1")
     assert in_flight is not None
     in_flight.ack(lambda _: None)
-    assert delivery.dispositions == [DONE]
+    assert delivery.dispositions == [ACK]
     assert one.pending_acks.messages() == []
 
 
@@ -189,7 +189,7 @@ def test_message_without_an_id_is_acked_on_flush(site, make):
     delivery = deliver_all(site, Delivery(site))
     assert one.pending_acks.messages() == []
     one.reads()
-    assert delivery.dispositions == [DONE]
+    assert delivery.dispositions == [ACK]
 
 
 def test_last_leave_unsubscribes_and_releases_late_claims(site, make):
@@ -226,7 +226,7 @@ def test_released_message_loses_fa_if_it_was_flushed(site, make, needs_ack, flus
         queue.channel.leave(each)
         for in_flight in each.pending_acks.messages():
             in_flight.remove_holder(each)
-    assert first.dispositions == [DONE if flushed and not needs_ack else RELEASED]
+    assert first.dispositions == [ACK if flushed and not needs_ack else RELEASED]
     three = Client("c3")
     queue.channel.join(three)
     deliver_all(site, Delivery(site, wire_id="m"), Delivery(site, wire_id="m"))
@@ -294,7 +294,7 @@ def test_ack_timeout_is_per_message(site, make):
     site.advance(5)
     assert isinstance(first.dispositions[0], Rejected)
     assert first.dispositions[0].detail == "tmq c1.test (c1): no Delivery within 15 seconds"
-    assert (second.dispositions, third.dispositions) == ([DONE], [])
+    assert (second.dispositions, third.dispositions) == ([ACK], [])
     site.advance(10)
     assert isinstance(third.dispositions[0], Rejected)
 
@@ -305,7 +305,7 @@ def test_message_is_dead_lettered_after_its_redeliveries(site, make):
     first, last = Delivery(site, wire_id="m"), Delivery(site, attempt=2, wire_id="n")
     deliver_all(site, first, last)
     site.advance(15)
-    assert isinstance(first.dispositions[0], Failed)
+    assert isinstance(first.dispositions[0], Nack)
     assert first.dispositions[0].error is not None
     assert first.dispositions[0].error.message.startswith(
         "c1.test (c1), c2.test (c2): no Delivery"

@@ -12,6 +12,7 @@ from msgspec.structs import replace
 from embedq.errors import EmbedqError
 from embedq.message import Receipt
 from embedq.net import Connection, Credentials, Delivery, Identity, Session
+from embedq_transports.pending_puts import PendingPuts
 from embedq_transports.tmq.answers import (
     accepted,
     has_foreign_source,
@@ -63,7 +64,6 @@ from embedq_transports.tmq.wire import (
     Received,
     ServerWire,
 )
-from embedq_transports.unstored import Unstored
 
 #: Unsent bytes at which a client's send buffer counts as full.
 _SEND_BUFFER_LIMIT: Final = 1 << 20
@@ -90,7 +90,7 @@ class TmqSession(Session):
         self._pinged = self._processing = False
         self.client_id = b""
         self.pending_acks = PendingAcks(connection.limits.unacked)
-        self.unstored = Unstored(connection)
+        self.pending_puts = PendingPuts(connection)
         self.joined: dict[Channel, None] = {}
 
     def received(self, data: bytes) -> None:
@@ -136,7 +136,7 @@ class TmqSession(Session):
         try:
             while self._events and not (self._suspended or self._closing):
                 event = self._events[0]
-                if self.unstored and self._must_wait(event):
+                if self.pending_puts and self._must_wait(event):
                     break
                 self._events.popleft()
                 self._handle_event(event)
@@ -158,7 +158,7 @@ class TmqSession(Session):
             isinstance(event, Received)
             and self._handler is not None
             and self._handler.waits_for_puts(event.frame)
-            and self.unstored.hold(self.process)
+            and self.pending_puts.must_wait(self.process)
         )
 
     def _handle_event(self, event: Event) -> None:
@@ -487,12 +487,12 @@ class FrameHandler:
             self._registry.pending_requests.add(
                 channel_key(queue.channel.name), frame.message_id, frame.source
             )
-        self._session.unstored.add(queue.name)
+        self._session.pending_puts.add(queue.name)
         self._broker.put(queue.name, draft, stored)
 
     def _on_stored(self, frame: Frame, queue: Queue, result: Receipt | EmbedqError) -> None:
         """Report a failed put. A successful put is confirmed only if the push has AC set."""
-        self._session.unstored.done(queue.name)
+        self._session.pending_puts.done(queue.name)
         if isinstance(result, EmbedqError):
             self._respond(frame, error_status(result))
         elif (

@@ -10,7 +10,7 @@ from typing import TYPE_CHECKING, Final, Protocol
 
 from embedq.errors import EmbedqError
 from embedq.message import ErrorInfo
-from embedq.net import DONE, RELEASED, Delivery, Ending, Failed, Rejected, Site, Subscription
+from embedq.net import ACK, RELEASED, Delivery, Disposition, Nack, Rejected, Site, Subscription
 from embedq_transports.tmq.answers import delivered
 from embedq_transports.tmq.frames import Dialect, Frame
 from embedq_transports.tmq.mapping import queue_name, to_frame
@@ -163,7 +163,7 @@ class InFlightMessage:
         if not flushed:
             self.remove_holder(member)
         elif not self.needs_ack:
-            self._settle(DONE)
+            self._settle(ACK)
             self._on_settled(self)
 
     def remove_holder(self, member: Member) -> None:
@@ -171,12 +171,12 @@ class InFlightMessage:
         self.holders.pop(member, None)
         if not self.holders and not self.is_settled:
             self.was_seen = self._was_flushed
-            self._settle(RELEASED if self._nack_error is None else Failed(self._nack_error))
+            self._settle(RELEASED if self._nack_error is None else Nack(self._nack_error))
             self._on_settled(self)
 
     def ack(self, callback: Callable[[EmbedqError | None], object]) -> None:
         """Acknowledge the message, and call `callback` once that is durable."""
-        self._settle(DONE, callback)
+        self._settle(ACK, callback)
         self._on_settled(self)
 
     def nack(self, member: Member, reason: str) -> None:
@@ -192,15 +192,17 @@ class InFlightMessage:
         holders = ", ".join(map(_describe, self.holders))
         reason = f"{holders}: no Delivery within {self.ack_timeout_s:g} seconds"
         if self._nack_error is not None:
-            self._settle(Failed(self._nack_error))
+            self._settle(Nack(self._nack_error))
         elif self.delivery.attempt <= redeliveries:
-            self._settle(Failed(ErrorInfo.capped(protocol, reason)))
+            self._settle(Nack(ErrorInfo.capped(protocol, reason)))
         else:
             self._settle(Rejected(detail=f"{protocol} {reason}", by=protocol))
         self._on_settled(self)
 
     def _settle(
-        self, disposition: Ending, callback: Callable[[EmbedqError | None], object] | None = None
+        self,
+        disposition: Disposition,
+        callback: Callable[[EmbedqError | None], object] | None = None,
     ) -> None:
         if self.is_settled:
             return

@@ -18,7 +18,7 @@ from embedq.errors import (
     UsageError,
 )
 from embedq.net import Connection
-from embedq_transports.unstored import Unstored
+from embedq_transports.pending_puts import PendingPuts
 from embedq_transports.zbus.codec.message import Message
 from embedq_transports.zbus.codec.responses import Response, encode_http_text, text_response
 from embedq_transports.zbus.options import ListenerConfig
@@ -89,7 +89,7 @@ class Client(Protocol):
     source: str
     peer: str
     responses: ResponseQueue
-    unstored: Unstored
+    pending_puts: PendingPuts
     is_websocket: bool
     answers: bool
 
@@ -163,7 +163,7 @@ class RequestContext:
     def track_put(self, queue: str) -> None:
         """Record a pending put. Further puts may start before it completes."""
         self._put = queue
-        self._session.unstored.add(queue)
+        self._session.pending_puts.add(queue)
         if self._is_blocking:
             self._is_blocking = False
             self._session.resume()
@@ -171,7 +171,7 @@ class RequestContext:
     def detach(self) -> None:
         """Let later requests proceed, even if the response is still outstanding."""
         if self._put is not None:
-            self._session.unstored.done(self._put)
+            self._session.pending_puts.done(self._put)
             self._put = None
             self._session.advance()
         elif self._is_blocking:

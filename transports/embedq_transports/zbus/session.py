@@ -9,7 +9,7 @@ from typing import Final
 
 from embedq.errors import EmbedqError
 from embedq.net import ANYBODY, Connection, Credentials, Identity, Session
-from embedq_transports.unstored import Unstored
+from embedq_transports.pending_puts import PendingPuts
 from embedq_transports.zbus.codec.message import (
     BadInteger,
     Closed,
@@ -75,7 +75,7 @@ class ZbusSession(Session):
         self._reading_paused = self._processing = False
         # Whether later requests must wait for a running operation.
         self._suspended = not registry.metadata.is_loaded
-        self.unstored = Unstored(connection)
+        self.pending_puts = PendingPuts(connection)
         self._cause = "end"
         self._eof = self._draining = self._closing = False
         if self._suspended:
@@ -99,7 +99,7 @@ class ZbusSession(Session):
         self._eof = True
         self._events += self._wire.end()
         self._process()
-        return bool(self._events or self._outstanding or self._suspended or self.unstored)
+        return bool(self._events or self._outstanding or self._suspended or self.pending_puts)
 
     def draining(self) -> None:
         """Stop accepting requests, and close once the running ones have completed."""
@@ -130,7 +130,7 @@ class ZbusSession(Session):
                 and len(outstanding) < _MAX_OUTSTANDING
             ):
                 event = events[0]
-                if self.unstored and not (_is_put(event) or self._may_overtake(event)):
+                if self.pending_puts and not (_is_put(event) or self._may_overtake(event)):
                     break
                 events.popleft()
                 if isinstance(event, Received):
@@ -151,13 +151,13 @@ class ZbusSession(Session):
         """Return whether the event may overtake pending puts, to free space in a full queue."""
         if isinstance(event, Fault | Closed | Upgraded):
             return False
-        return _settles(event) or not self.unstored.hold(self.advance)
+        return _settles(event) or not self.pending_puts.must_wait(self.advance)
 
     def advance(self) -> None:
         """Continue after an operation completes, and close if nothing else remains."""
         if self._events or self._reading_paused:
             self._process()
-        if self._events or self._outstanding or self._suspended or self.unstored:
+        if self._events or self._outstanding or self._suspended or self.pending_puts:
             return
         if self._draining and not self._closing and self._sends_frames:
             self._closing = True

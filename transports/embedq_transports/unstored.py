@@ -1,3 +1,0 @@
-"""TEMP-ALIAS."""
-
-from embedq_transports.pending_puts import PendingPuts as Unstored
