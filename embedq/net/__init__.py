@@ -3,7 +3,9 @@
 See docs/listeners.md and docs/internals/transports.md.
 """
 
+from embedq.broker.admin import Admin
 from embedq.broker.dispositions import ACK, RELEASED, Ack, Disposition, Nack, Rejected, Released
+from embedq.broker.stats import QueueStats
 from embedq.net.access import Access
 from embedq.net.auth import ANYBODY, Authenticator, Credentials, Identity, TokenFile, UsersFile
 from embedq.net.config import Options
@@ -27,6 +29,7 @@ __all__ = [
     "TLS",
     "Access",
     "Ack",
+    "Admin",
     "Authenticator",
     "Connection",
     "Credentials",
@@ -39,6 +42,7 @@ __all__ = [
     "Nack",
     "NetLimits",
     "Options",
+    "QueueStats",
     "Rejected",
     "Released",
     "Session",

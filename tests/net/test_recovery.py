@@ -4,6 +4,7 @@ import asyncio
 import socket
 import threading
 from contextlib import closing
+from types import SimpleNamespace
 
 import pytest
 
@@ -118,7 +119,7 @@ def test_keepalive_idle_time_is_set_under_its_macos_name(monkeypatch):
 
 
 def test_retry_delay_stays_short_without_a_host(broker, listen, monkeypatch):
-    settle, sleep, delays = type(broker.backend).asettle, asyncio.sleep, []
+    settle, delays = type(broker.backend).asettle, []
 
     async def failing(*args):
         if len(delays) < 8:
@@ -126,15 +127,15 @@ def test_retry_delay_stays_short_without_a_host(broker, listen, monkeypatch):
         return await settle(*args)
 
     async def recording(delay):
-        if delay and threading.current_thread().name == "embedq-net":
+        if delay:
             delays.append(delay)
-            delay = 0
-        await sleep(delay)
+        await asyncio.sleep(0)
 
     with closing(Client(listen())) as client:
         client.put(b"x")
         client.get()
         monkeypatch.setattr(type(broker.backend), "asettle", failing)
-        monkeypatch.setattr(asyncio, "sleep", recording)
+        patched = SimpleNamespace(**{**vars(asyncio), "sleep": recording})
+        monkeypatch.setattr("embedq.net.dispatch.asyncio", patched)
         client.settle()
     assert max(delays) == 0.25

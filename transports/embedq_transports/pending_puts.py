@@ -14,7 +14,7 @@ from embedq.errors import EmbedqError, QueueNotFound
 from embedq.net import Connection
 
 if TYPE_CHECKING:
-    from embedq.broker.admin import Admin
+    from embedq.net import Admin
 
 #: A put that takes longer than this is checked for being blocked.
 _CHECK_DELAY_S: Final = 0.05

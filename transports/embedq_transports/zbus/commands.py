@@ -32,8 +32,7 @@ from embedq_transports.zbus.rpc import RpcHandler
 from embedq_transports.zbus.subscriptions import Subscriptions, TakeCommand, notify_removed
 
 if TYPE_CHECKING:
-    from embedq.broker.admin import Admin
-    from embedq.broker.stats import QueueStats
+    from embedq.net import Admin, QueueStats
 
 #: The original server's error texts for a missing `mq` header.
 _MISSING_MQ: Final = {

@@ -10,7 +10,7 @@ from embedq_transports.metadata_log import Callback
 from embedq_transports.zbus.registry import Registry
 
 if TYPE_CHECKING:
-    from embedq.broker.admin import Admin
+    from embedq.net import Admin
 
 #: The offset that means the end of the queue.
 END: Final = -1
