@@ -45,7 +45,7 @@ def read(
 ) -> DataFrame:
     """Read a queue's JSON messages as typed columns, without consuming them.
 
-    The first action on the DataFrame fixes its range. Call `read` again to see later messages.
+    Treat the DataFrame as a snapshot. Call `read` again to see later messages.
 
     Args:
         spark: A classic or Spark Connect session.

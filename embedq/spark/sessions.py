@@ -154,13 +154,20 @@ def register(spark: SparkSession) -> None:
         MissingExtra: PySpark 4.0 or later, or pyarrow, is not installed.
     """
     require_data_source()
+    from pyspark.errors import AnalysisException  # noqa: PLC0415
+
     from embedq.spark.datasource.provider import EmbedqDataSource  # noqa: PLC0415
 
     set_active(spark)
     if spark not in _registered:
         if _uses_other_python(spark):
             spark.sparkContext.pythonExec = sys.executable
-        spark.dataSource.register(EmbedqDataSource)
+        try:
+            spark.dataSource.register(EmbedqDataSource)
+        except AnalysisException as error:
+            # Spark 4.0 refuses to replace a data source that it discovered itself.
+            if "DATA_SOURCE_ALREADY_EXISTS" not in str(error):
+                raise
         _registered.add(spark)
 
 

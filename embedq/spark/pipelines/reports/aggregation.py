@@ -105,7 +105,7 @@ def _load_archive(spark: SparkSession, folder: Path) -> ReportInput:
         rows(history, _DELIVERY_SCHEMA),
         failures.where(failures.outcome.isin(*_FAILURE_OUTCOMES)),
         rows(dead, _DEAD_LETTER_SCHEMA) if has_dead_letters else None,
-        f"archive {folder.name}",
+        f"archive directory {folder.name!r}",
     )
 
 
