@@ -18,6 +18,20 @@ class Ack:
     """The message was processed successfully."""
 
 
+#: The job name, its JSON return value, its start time in ms, and the result's lifetime in ms.
+JobResult = tuple[str, bytes, int, int]
+
+
+@dataclass(frozen=True, slots=True)
+class AckWithResult(Ack):
+    """A job succeeded. Its result is stored in the same commit as the acknowledgement.
+
+    Crash recovery must not replace it with a plain `Ack`, which would lose the result.
+    """
+
+    result: JobResult
+
+
 @dataclass(frozen=True, slots=True)
 class Nack:
     """The attempt failed. The message is retried, or dead-lettered if no attempts remain.
