@@ -1,10 +1,10 @@
-"""What programs of tests begin with that use up their file descriptors."""
+"""A prelude for test programs that exhaust their file descriptors."""
 
 from __future__ import annotations
 
 from typing import Final
 
-#: A piece of a program: `brim()` takes all that are left, of 128, and returns them.
+#: Lowers the limit to 128. `brim()` opens all remaining descriptors and returns them.
 BRIM: Final = """
 import os, resource
 

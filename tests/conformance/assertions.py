@@ -1,4 +1,4 @@
-"""Imported first by every file that runs the suite: failed assertions then show their values."""
+"""Enable pytest's assertion rewriting for the modules of the conformance suites."""
 
 from pathlib import Path
 

@@ -1,4 +1,4 @@
-"""Theme: a commit happens wholly or not at all."""
+"""Store conformance: commits are atomic."""
 
 from __future__ import annotations
 
@@ -52,11 +52,11 @@ class Planted(Exception):
 
 
 class Interrupt(BaseException):
-    """Raised from within an operation by somebody else, like KeyboardInterrupt."""
+    """An asynchronous exception, like KeyboardInterrupt."""
 
 
 class Explosive(Sequence[Row]):
-    """Rows of which the second cannot be read: the put fails when it has begun."""
+    """A sequence whose second row raises, so that a put fails partway."""
 
     def __init__(self, error: type[BaseException] = Planted) -> None:
         self._error = error
@@ -83,7 +83,7 @@ class Explosive(Sequence[Row]):
 def commit_and_fail(store: Store, ops: Sequence[Op], error: type[BaseException]) -> None:
     """Commit operations together with one that fails at the end."""
     batch = [*ops, PutRows(1, PUT_AT, Explosive(error))]
-    # A store may say in its own words that an operation cannot be done; an interrupt passes.
+    # A store may translate an ordinary exception, but must propagate an interrupt.
     with pytest.raises((error, StorageError) if issubclass(error, Exception) else error):
         store.commit(batch)
     if not issubclass(error, Exception):
@@ -92,7 +92,7 @@ def commit_and_fail(store: Store, ops: Sequence[Op], error: type[BaseException])
 
 class Atomicity(Theme):
     def snapshot(self, scene: Scenario, queue: int) -> list[object]:
-        """Return all there is to see."""
+        """Return the complete observable state of the store."""
         store = scene.store
         queues, groups = store.catalogue()
         seqs = [message.seq for message in store.range(queue, 0, EVERYTHING)]
@@ -115,7 +115,7 @@ class Atomicity(Theme):
         commit_and_fail(scene.store, ops, Planted)
 
     @pytest.mark.parametrize("error", [Planted, Interrupt])
-    def test_a_failed_commit_leaves_nothing_whatever_was_in_it(
+    def test_failed_commit_has_no_effect_for_any_operation(
         self, scene: Scenario, error: type[BaseException]
     ) -> None:
         queue, group, audit = scene.queue_and_groups(retain_ms=1_000)
@@ -159,7 +159,7 @@ class Atomicity(Theme):
         commit_and_fail(scene.store, operations, error)
         assert self.snapshot(scene, queue) == before
 
-    def test_a_failed_commit_leaves_nothing_for_the_next_epoch(self, scene: Scenario) -> None:
+    def test_failed_commit_has_no_effect_after_reopening(self, scene: Scenario) -> None:
         queue, group = scene.queue_and_group()
         seqs = scene.put(queue, 2)
         scene.start(group, *seqs)
@@ -168,7 +168,7 @@ class Atomicity(Theme):
         scene.reopen()
         assert [scene.store.range(queue, 0, 100), scene.store.deliveries(seqs[1])] == before
 
-    def test_the_store_goes_on_after_a_failed_commit(self, scene: Scenario) -> None:
+    def test_store_is_usable_after_a_failed_commit(self, scene: Scenario) -> None:
         queue, group = scene.queue_and_group()
         (first,) = scene.put(queue)
         self.fail_after(scene, DeclareQueue("mail", QueuePolicy()))
@@ -193,17 +193,15 @@ class Atomicity(Theme):
         assert (rows.stored, cancel.removed, ack.removed) == ([0], seqs[1:2], 1)
         assert scene.seqs(queue) == [rows.seqs[0], redrive.seqs[0], put.first]
 
-    def test_a_dedup_key_of_a_failed_put_is_free(self, scene: Scenario) -> None:
+    def test_failed_put_does_not_reserve_its_dedup_key(self, scene: Scenario) -> None:
         queue = scene.queue()
         self.fail_after(scene)
         put = scene.do(PutRows(queue, PUT_AT, [row(dedup_key="explosive", dedup_until=9_999)]))
         assert put.stored == [0]
 
-    def test_an_operation_that_no_store_knows_fails_the_whole_commit(
-        self, scene: Scenario
-    ) -> None:
+    def test_unknown_operation_fails_the_commit(self, scene: Scenario) -> None:
         class Unheard(Op):
-            """Not part of the port."""
+            """An unsupported operation."""
 
         queue = scene.queue()
         with pytest.raises((LookupError, TypeError, ValueError, EmbedqError), match="Unheard"):

@@ -1,4 +1,4 @@
-"""Where the machine's operations wait for each other, and what there is to try them on."""
+"""Batching and candidate selection for the state machine."""
 
 from __future__ import annotations
 
@@ -14,7 +14,7 @@ from tests.conformance.sides import Pair, Side, Twin
 
 
 class Bench(RuleBasedStateMachine):
-    """Everything but the rules. Time passes with every operation."""
+    """Base class without rules. Each operation advances the time."""
 
     def __init__(self, left: Stores, right: Stores) -> None:
         super().__init__()
@@ -23,9 +23,9 @@ class Bench(RuleBasedStateMachine):
         self.steps = 0
         self.counter = 0
         self.limit = 3
-        self.room = 0  # how many more operations join the pending ones
+        self.room = 0  # remaining capacity of the pending batch
         self.pending: list[Twin] = []
-        self.busy: set[int] = set()  # seqs that the pending operations concern
+        self.busy: set[int] = set()  # seqs used by pending operations
 
     def submit(
         self,
@@ -33,7 +33,7 @@ class Bench(RuleBasedStateMachine):
         outcome: Callable[[Side, Any], object] = lambda _side, _op: None,
         seqs: list[int] | None = None,
     ) -> None:
-        """Commit an operation, or let it wait for others. Without `seqs` it goes alone."""
+        """Add an operation to the batch. Without `seqs` it gets its own commit."""
         self.now += 10
         if seqs is None or self.busy.intersection(seqs):
             self.flush()

@@ -1,4 +1,4 @@
-"""Theme: what is expired, and how messages, settlements and dead letters are counted."""
+"""Store conformance: counting and expiry."""
 
 from __future__ import annotations
 
@@ -12,7 +12,7 @@ def without_zeros(counts: dict[int, int]) -> dict[int, int]:
 
 
 class Counts(Theme):
-    def test_an_empty_store_counts_nothing(self, scene: Scenario) -> None:
+    def test_empty_store_has_zero_counts(self, scene: Scenario) -> None:
         scene.queue_and_group()
         assert scene.tally() == Tally({}, {}, {}, 0, {})
 
@@ -44,7 +44,7 @@ class Counts(Theme):
         scene.start_and_ack(late, seqs[2])
         assert scene.tally().settled == {group: 2, late: 3}
 
-    def test_everything_can_be_counted_as_of_one_moment(self, scene: Scenario) -> None:
+    def test_tally_counts_a_snapshot(self, scene: Scenario) -> None:
         queue, group, audit = scene.queue_and_groups()
         other = scene.queue("mail")
         seqs = scene.put(queue, 5)
@@ -60,7 +60,7 @@ class Counts(Theme):
             scene.store.last_seq,
             {queue: 1},
         )
-        # From here on everything changes, but the moment has been fixed.
+        # These changes must not affect the snapshot.
         for where in (audit, group):
             scene.start_and_ack(where, seqs[4])
             scene.bury(where, seqs[3])
@@ -69,7 +69,7 @@ class Counts(Theme):
         found = count()
         assert found._replace(settled=without_zeros(found.settled)) == expected
 
-    def test_upkeep_changes_nothing_that_can_be_seen(self, scene: Scenario) -> None:
+    def test_maintenance_does_not_change_visible_state(self, scene: Scenario) -> None:
         queue, group = scene.queue_and_group()
         seqs = scene.put(queue, 20)
         scene.start_and_ack(group, *seqs[:10])
@@ -103,21 +103,19 @@ class Counts(Theme):
         assert scene.store.expired(6_999, 100) == expired[:3]
         assert scene.store.expired(4_999, 100) == []
 
-    def test_a_message_expires_in_the_groups_that_still_wait(self, scene: Scenario) -> None:
+    def test_message_expires_for_groups_that_have_not_settled_it(self, scene: Scenario) -> None:
         queue, group, audit = scene.queue_and_groups()
         seq = scene.put_row(queue, expires=5_000)
         scene.start_and_ack(group, seq)
         assert scene.store.expired(5_000, 100) == [(seq, queue)]
         assert scene.store.unsettled(seq) == [audit]
 
-    def test_a_message_that_no_group_waits_for_expires_if_there_is_no_group(
-        self, scene: Scenario
-    ) -> None:
+    def test_message_expires_in_a_queue_without_groups(self, scene: Scenario) -> None:
         queue = scene.queue()
         seq = scene.put_row(queue, expires=5_000)
         assert scene.store.expired(5_000, 100) == [(seq, queue)]
 
-    def test_settled_messages_are_not_in_the_way_of_expired_ones(self, scene: Scenario) -> None:
+    def test_expired_excludes_settled_messages(self, scene: Scenario) -> None:
         queue, group = scene.queue_and_group(retain_ms=1_000)
         settled = scene.put_rows(queue, *[row(expires=5_000) for _ in range(5)])
         waiting = scene.put_row(queue, expires=6_000)

@@ -1,4 +1,4 @@
-"""Theme: dead letters keep the message and its attempts; they are put again or purged."""
+"""Store conformance: dead letters, redrive and purge."""
 
 from __future__ import annotations
 
@@ -34,7 +34,7 @@ class DeadLetters(Theme):
         origins = [f"id-of-{number}" for number in dead]
         return scene.do(Redrive(queue, list(dead), origins, REDRIVEN_AT)).seqs
 
-    def test_a_letter_holds_the_whole_message_and_says_why(self, scene: Scenario) -> None:
+    def test_dead_letter_contains_the_message_and_reason(self, scene: Scenario) -> None:
         queue, group = scene.queue_and_group()
         headers = msgspec.msgpack.encode({"a": "b"})
         columns = {"kind": 2, "priority": 5, "key": "c-3", "max_attempts": 7, "headers": headers}
@@ -59,7 +59,7 @@ class DeadLetters(Theme):
         }
         assert attempts_of(letter) == []
 
-    def test_the_message_leaves_when_nobody_else_waits(self, scene: Scenario) -> None:
+    def test_dead_lettering_by_the_only_group_deletes_the_message(self, scene: Scenario) -> None:
         queue, group = scene.queue_and_group()
         (seq,) = scene.put(queue)
         scene.start(group, seq)
@@ -67,7 +67,7 @@ class DeadLetters(Theme):
         assert (scene.message(seq), scene.store.deliveries(seq)) == (None, [])
         assert scene.open_deliveries(group) == {}
 
-    def test_a_running_delivery_ends_as_the_last_attempt(self, scene: Scenario) -> None:
+    def test_open_delivery_becomes_the_last_attempt(self, scene: Scenario) -> None:
         queue, group = scene.queue_and_group()
         session = scene.session("worker-1")
         (seq,) = scene.put(queue)
@@ -83,7 +83,7 @@ class DeadLetters(Theme):
             AttemptRecord(2, 2_300, 2_400, "", Outcome.FAILED, second),
         ]
 
-    def test_a_letter_tells_a_crash_of_the_last_attempt(self, scene: Scenario) -> None:
+    def test_dead_letter_records_a_crash_of_the_last_attempt(self, scene: Scenario) -> None:
         queue, group = scene.queue_and_group()
         (seq,) = scene.put(queue)
         scene.start(group, seq)
@@ -104,7 +104,9 @@ class DeadLetters(Theme):
         kept = [record.attempt for record in attempts_of(scene.letters(queue)[0])]
         assert kept == list(range(last - LIMITS.attempts_kept + 1, last + 1))
 
-    def test_while_others_wait_the_delivery_is_closed_as_dead(self, scene: Scenario) -> None:
+    def test_delivery_is_closed_as_dead_if_other_groups_need_the_message(
+        self, scene: Scenario
+    ) -> None:
         queue, group, audit = scene.queue_and_groups()
         (seq,) = scene.put(queue)
         scene.start(group, seq)
@@ -115,9 +117,7 @@ class DeadLetters(Theme):
         assert scene.store.unsettled(seq) == [audit]
         assert scene.open_deliveries(group) == {}
 
-    def test_while_others_wait_a_death_without_delivery_is_attempt_0(
-        self, scene: Scenario
-    ) -> None:
+    def test_undelivered_dead_letter_is_recorded_as_attempt_0(self, scene: Scenario) -> None:
         queue, group, audit = scene.queue_and_groups()
         (seq,) = scene.put(queue)
         scene.bury(group, seq)
@@ -128,7 +128,7 @@ class DeadLetters(Theme):
         assert scene.store.unsettled(seq) == [audit]
         assert attempts_of(scene.letters(queue)[0]) == []
 
-    def test_a_message_that_waits_for_its_retry_can_die(self, scene: Scenario) -> None:
+    def test_message_awaiting_retry_can_be_dead_lettered(self, scene: Scenario) -> None:
         queue, group, _ = scene.queue_and_groups()
         (seq,) = scene.put(queue)
         scene.start(group, seq)
@@ -141,7 +141,7 @@ class DeadLetters(Theme):
         assert (failed.attempt, failed.outcome, failed.due) == (1, Outcome.FAILED, None)
         assert scene.retries(group) == []
 
-    def test_the_last_group_removes_the_message_by_burying_it(self, scene: Scenario) -> None:
+    def test_dead_lettering_by_the_last_group_deletes_the_message(self, scene: Scenario) -> None:
         queue, group, audit = scene.queue_and_groups()
         first, second = scene.put(queue, 2)
         scene.start_and_ack(group, first)
@@ -150,7 +150,7 @@ class DeadLetters(Theme):
         assert scene.seqs(queue) == []
         assert len(scene.letters(queue)) == 3
 
-    def test_what_is_gone_or_settled_cannot_die(self, scene: Scenario) -> None:
+    def test_missing_or_settled_message_is_not_dead_lettered(self, scene: Scenario) -> None:
         queue, group, audit = scene.queue_and_groups()
         acked, dead, below = scene.put(queue, 3)
         late = scene.group(queue, "late", floor=below)
@@ -161,7 +161,7 @@ class DeadLetters(Theme):
             assert (bury.dead_id, bury.removed) == (None, 0)
         assert len(scene.letters(queue)) == 1
 
-    def test_one_message_may_die_once_in_each_group(self, scene: Scenario) -> None:
+    def test_message_is_dead_lettered_once_per_group(self, scene: Scenario) -> None:
         queue, group, audit = scene.queue_and_groups()
         (seq,) = scene.put(queue)
         self.die(scene, audit, seq)
@@ -173,7 +173,7 @@ class DeadLetters(Theme):
             assert letter.group == where
         assert scene.store.dead_letter(seq, 12_345) is None
 
-    def test_letters_are_listed_in_the_order_of_dying(self, scene: Scenario) -> None:
+    def test_dead_letters_are_listed_oldest_first(self, scene: Scenario) -> None:
         queue, group = scene.queue_and_group()
         other = scene.queue("mail")
         elsewhere = scene.group(other)
@@ -188,9 +188,7 @@ class DeadLetters(Theme):
         assert scene.store.dead(queue, listed[0].id, 2) == listed[1:3]
         assert scene.store.dead(queue, listed[3].id, 2) == []
 
-    def test_a_redriven_letter_is_a_new_message_that_says_where_it_came_from(
-        self, scene: Scenario
-    ) -> None:
+    def test_redrive_creates_a_message_with_an_origin_header(self, scene: Scenario) -> None:
         queue, group = scene.queue_and_group()
         headers = msgspec.msgpack.encode({"a": "b"})
         columns = {"kind": 2, "priority": 5, "key": "c-3", "max_attempts": 7}
@@ -237,7 +235,7 @@ class DeadLetters(Theme):
         assert message is not None
         assert msgspec.msgpack.decode(message.headers or b"") == {REDRIVEN_FROM: f"id-of-{dead}"}
 
-    def test_redriving_answers_for_each_letter(self, scene: Scenario) -> None:
+    def test_redrive_returns_a_result_per_dead_letter(self, scene: Scenario) -> None:
         queue, group = scene.queue_and_group()
         other = scene.queue("mail")
         elsewhere = scene.group(other)
@@ -249,7 +247,7 @@ class DeadLetters(Theme):
         assert [letter.id for letter in scene.letters(queue)] == [second]
         assert len(scene.letters(other)) == 1
 
-    def test_purging_removes_letters_of_one_queue(self, scene: Scenario) -> None:
+    def test_purge_affects_only_one_queue(self, scene: Scenario) -> None:
         queue, group = scene.queue_and_group()
         other = scene.queue("mail")
         elsewhere = scene.group(other)
@@ -261,7 +259,7 @@ class DeadLetters(Theme):
         assert [letter.id for letter in scene.letters(queue)] == [second]
         assert [letter.id for letter in scene.letters(other)] == [foreign]
 
-    def test_later_letters_sort_after_those_that_are_left(self, scene: Scenario) -> None:
+    def test_dead_letter_ids_are_not_reused(self, scene: Scenario) -> None:
         queue, group = scene.queue_and_group()
         seqs = scene.put(queue, 4)
         first, second = self.die(scene, group, *seqs[:2])
@@ -269,7 +267,7 @@ class DeadLetters(Theme):
         third, fourth = self.die(scene, group, *seqs[2:])
         assert [letter.id for letter in scene.letters(queue)] == [second, third, fourth]
 
-    def test_letters_are_there_after_reopening(self, scene: Scenario) -> None:
+    def test_dead_letters_survive_reopening(self, scene: Scenario) -> None:
         queue, group = scene.queue_and_group()
         (seq,) = scene.put(queue)
         scene.start(group, seq)
@@ -279,7 +277,7 @@ class DeadLetters(Theme):
         assert scene.letters(queue) == before
 
     @pytest.mark.parametrize("reason", list(Reason))
-    def test_every_reason_can_be_kept(self, scene: Scenario, reason: Reason) -> None:
+    def test_every_reason_can_be_stored(self, scene: Scenario, reason: Reason) -> None:
         queue, group = scene.queue_and_group()
         (seq,) = scene.put(queue)
         scene.commit(

@@ -1,4 +1,4 @@
-"""Theme: a second put with a living dedup key is the same message."""
+"""Store conformance: deduplication."""
 
 from __future__ import annotations
 
@@ -9,9 +9,7 @@ UNTIL = PUT_AT + 600
 
 
 class Dedup(Theme):
-    def test_a_second_put_with_a_living_key_answers_with_the_first_seq(
-        self, scene: Scenario
-    ) -> None:
+    def test_duplicate_put_returns_the_original_seq(self, scene: Scenario) -> None:
         queue = scene.queue()
         first = scene.put_row(queue, b"first", dedup_key="o-17", dedup_until=UNTIL)
         again = scene.do(PutRows(queue, PUT_AT + 599, [row(b"second", dedup_key="o-17")]))
@@ -40,27 +38,27 @@ class Dedup(Theme):
         bodies = [m.body for m in scene.store.range(queue, 1, 9)]
         assert bodies == [b"0", b"2", b"4"]
 
-    def test_two_puts_with_the_same_key_meet_in_one_commit(self, scene: Scenario) -> None:
+    def test_duplicates_are_detected_within_one_commit(self, scene: Scenario) -> None:
         queue = scene.queue()
         puts = [PutRows(queue, PUT_AT, [row(dedup_key="a", dedup_until=UNTIL)]) for _ in range(2)]
         scene.commit(*puts)
         assert [(put.seqs, put.stored) for put in puts] == [([1], [0]), ([1], [])]
 
-    def test_a_key_ends_at_its_time(self, scene: Scenario) -> None:
+    def test_dedup_key_expires(self, scene: Scenario) -> None:
         queue = scene.queue()
         rows = [row(dedup_key="a", dedup_until=UNTIL)]
         assert scene.put_rows(queue, *rows, now=PUT_AT) == [1]
         assert scene.put_rows(queue, *rows, now=UNTIL - 1) == [1]
         assert scene.put_rows(queue, *rows, now=UNTIL) == [2]
 
-    def test_a_key_that_ended_is_taken_over_by_the_next_put(self, scene: Scenario) -> None:
+    def test_expired_dedup_key_can_be_reused(self, scene: Scenario) -> None:
         queue = scene.queue()
         scene.put_row(queue, dedup_key="a", dedup_until=UNTIL)
         new = row(dedup_key="a", dedup_until=2 * UNTIL)
         assert scene.put_rows(queue, new, now=UNTIL) == [2]
         assert scene.put_rows(queue, new, now=2 * UNTIL - 1) == [2]
 
-    def test_a_duplicate_does_not_prolong_the_key(self, scene: Scenario) -> None:
+    def test_duplicate_does_not_extend_the_dedup_window(self, scene: Scenario) -> None:
         queue = scene.queue()
         scene.put_row(queue, dedup_key="a", dedup_until=UNTIL)
         later = row(dedup_key="a", dedup_until=10 * UNTIL)
@@ -82,23 +80,23 @@ class Dedup(Theme):
         assert scene.put_rows(queue, *rows) == [acked, cancelled]
         assert scene.seqs(queue) == []
 
-    def test_forgetting_removes_the_keys_that_ended_and_no_others(self, scene: Scenario) -> None:
+    def test_prune_removes_only_expired_dedup_keys(self, scene: Scenario) -> None:
         queue = scene.queue()
         for number, until in enumerate((UNTIL, UNTIL + 2, UNTIL + 4)):
             scene.put_row(queue, dedup_key=f"k{number}", dedup_until=until)
         assert scene.do(PruneDedup(UNTIL + 3, 100)).removed == 2
         assert scene.do(PruneDedup(UNTIL + 3, 100)).removed == 0
-        # Asked as of an earlier time: what is forgotten is new again, what is not still counts.
+        # At an earlier timestamp, only the pruned keys are accepted again.
         rows = [row(dedup_key=f"k{number}", dedup_until=UNTIL) for number in range(3)]
         assert scene.put_rows(queue, *rows) == [4, 5, 3]
 
-    def test_forgetting_does_a_part_at_a_time(self, scene: Scenario) -> None:
+    def test_dedup_pruning_respects_the_limit(self, scene: Scenario) -> None:
         queue = scene.queue()
         for number in range(5):
             scene.put_row(queue, dedup_key=f"k{number}", dedup_until=UNTIL)
         assert [scene.do(PruneDedup(UNTIL, 2)).removed for _ in range(4)] == [2, 2, 1, 0]
 
-    def test_keys_are_known_after_reopening(self, scene: Scenario) -> None:
+    def test_dedup_keys_survive_reopening(self, scene: Scenario) -> None:
         queue = scene.queue()
         seq = scene.put_row(queue, dedup_key="a", dedup_until=UNTIL)
         scene.reopen()

@@ -1,4 +1,4 @@
-"""Theme: deliveries are opened, closed, given back and looked up."""
+"""Store conformance: opening, closing, releasing and reading deliveries."""
 
 from __future__ import annotations
 
@@ -35,9 +35,7 @@ class Deliveries(Theme):
         assert scene.store.latest(group, seq) == expected
 
     @pytest.mark.parametrize("count", [1, 2, 3, 5, 8, 17, 33, 101, 140])
-    def test_deliveries_are_counted_on_through_one_start(
-        self, scene: Scenario, count: int
-    ) -> None:
+    def test_start_assigns_consecutive_counters(self, scene: Scenario, count: int) -> None:
         queue, group = scene.queue_and_group()
         seqs = scene.put(queue, count)
         scene.start(group, *seqs, now=STARTED)
@@ -52,7 +50,7 @@ class Deliveries(Theme):
         found = scene.open_deliveries(group)
         assert [found[seq] for seq in (*more, seqs[0])] == [900, 901, 902]
 
-    def test_a_start_may_answer_with_the_messages(self, scene: Scenario) -> None:
+    def test_start_may_return_the_messages(self, scene: Scenario) -> None:
         queue, group = scene.queue_and_group()
         seqs = scene.put(queue, 5)
         scene.start(group, seqs[4])
@@ -60,18 +58,18 @@ class Deliveries(Theme):
         start.reads = True
         scene.commit(start)
         assert scene.open_deliveries(group) == {seqs[1]: 50, seqs[2]: 51, seqs[4]: 52}
-        if start.messages is not None:  # else they are asked for
+        if start.messages is not None:  # returning them is optional
             by_seq = sorted(start.messages)
             assert by_seq == sorted(scene.store.messages([*seqs[1:3], seqs[4]]))
 
-    def test_a_start_that_does_not_ask_is_not_answered(self, scene: Scenario) -> None:
+    def test_start_returns_no_messages_unless_requested(self, scene: Scenario) -> None:
         queue, group = scene.queue_and_group()
         start = Start(group, STARTED, None, 50, scene.put(queue, 2), [])
         scene.commit(start)
         assert start.messages is None
 
     @pytest.mark.parametrize("count", [1, 2, 5, 33, 140])
-    def test_deliveries_may_begin_with_their_messages(self, scene: Scenario, count: int) -> None:
+    def test_start_can_refer_to_a_put_in_the_same_batch(self, scene: Scenario, count: int) -> None:
         queue, group, audit = scene.queue_and_groups()
         before, put, after = plain(queue, b"other"), plain(queue, *[b"body"] * count), row()
         first = Start(group, STARTED, None, 50, list(range(count)), [])
@@ -87,7 +85,7 @@ class Deliveries(Theme):
         assert found is not None
         assert (found.attempt, found.started, found.ended) == (1, STARTED, None)
 
-    def test_a_duplicate_begins_no_delivery(self, scene: Scenario) -> None:
+    def test_duplicate_put_opens_no_delivery(self, scene: Scenario) -> None:
         queue, group = scene.queue_and_group()
         scene.put_row(queue, dedup_key="d", dedup_until=PUT_AT + 10)
         rows = [row(b"a"), row(b"b", dedup_key="d", dedup_until=PUT_AT + 10), row(b"c", key="k")]
@@ -106,13 +104,13 @@ class Deliveries(Theme):
         epoch = scene.store.epoch
         crashed = (STARTED + 50, Outcome.CRASHED, None, None, None)
         assert scene.store.deliveries(seq) == [
-            # Counted here, too: the second delivery may be given back, which leaves no row.
+            # The crash is also counted on this row, because a release deletes the next one.
             DeliveryRow(seq, group, 1, epoch, first, 1, None, STARTED, *crashed),
             DeliveryRow(seq, group, 2, epoch, second, 1, None, STARTED + 50, *OPEN),
         ]
 
     @pytest.mark.parametrize("retain_ms", [None, 60_000])
-    def test_the_next_start_says_why_the_open_delivery_ended(
+    def test_redelivery_records_the_error_of_the_open_delivery(
         self, scene: Scenario, retain_ms: int | None
     ) -> None:
         queue, group = scene.queue_and_group(retain_ms=retain_ms)
@@ -124,7 +122,7 @@ class Deliveries(Theme):
         assert errors == [b"SIGSEGV", None, None]
 
     @pytest.mark.parametrize("retain_ms", [None, 60_000])
-    def test_the_next_start_may_close_an_open_delivery_as_something_else_than_crashed(
+    def test_redelivery_can_close_the_open_delivery_with_another_outcome(
         self, scene: Scenario, retain_ms: int | None
     ) -> None:
         queue, group = scene.queue_and_group(retain_ms=retain_ms)
@@ -139,7 +137,7 @@ class Deliveries(Theme):
             (None, 1, None),
         ]
 
-    def test_the_next_start_changes_no_error_of_a_closed_delivery(self, scene: Scenario) -> None:
+    def test_redelivery_keeps_the_error_of_a_closed_delivery(self, scene: Scenario) -> None:
         queue, group = scene.queue_and_group()
         (seq,) = scene.put(queue)
         scene.start(group, seq)
@@ -170,9 +168,7 @@ class Deliveries(Theme):
         assert (found.ended, found.outcome) == (None, None)
 
     @pytest.mark.parametrize("outcome", [Outcome.FAILED, Outcome.TIMED_OUT, Outcome.CRASHED])
-    def test_a_failed_delivery_is_closed_with_what_is_known(
-        self, scene: Scenario, outcome: Outcome
-    ) -> None:
+    def test_fail_records_outcome_and_error(self, scene: Scenario, outcome: Outcome) -> None:
         queue, group = scene.queue_and_group()
         (seq,) = scene.put(queue)
         scene.start(group, seq)
@@ -198,7 +194,7 @@ class Deliveries(Theme):
         scene.fail(group, 12_345, 1, due=9_999)
         assert [scene.store.deliveries(seq) for seq in (failed, running, waiting)] == before
 
-    def test_a_released_delivery_never_happened(self, scene: Scenario) -> None:
+    def test_release_deletes_the_delivery(self, scene: Scenario) -> None:
         queue, group = scene.queue_and_group()
         seqs = scene.put(queue, 3)
         scene.start(group, *seqs)
@@ -207,7 +203,7 @@ class Deliveries(Theme):
         assert scene.store.latest(group, seqs[0]) is None
         assert list(scene.open_deliveries(group)) == [seqs[1]]
 
-    def test_releasing_what_is_not_open_changes_nothing(self, scene: Scenario) -> None:
+    def test_release_ignores_closed_deliveries(self, scene: Scenario) -> None:
         queue, group = scene.queue_and_group()
         failed, running = scene.put(queue, 2)
         scene.start(group, failed, running)
@@ -285,7 +281,7 @@ class Deliveries(Theme):
         assert names == {first: "worker-1", second: "wörker-2"}
         assert scene.store.session_names([]) == {}
 
-    def test_a_group_that_does_not_exist_is_named(self, scene: Scenario) -> None:
+    def test_unknown_group_raises_group_not_found(self, scene: Scenario) -> None:
         queue = scene.queue()
         scene.put(queue)
         questions = (

@@ -1,4 +1,4 @@
-"""What the machine draws: messages, candidates by number, names."""
+"""Hypothesis strategies for the state machine."""
 
 from __future__ import annotations
 
@@ -13,11 +13,11 @@ from tests.conformance.sides import KEYS, PRIORITIES
 
 T = TypeVar("T")
 
-GONE = 1 << 30  # a seq and an id that nothing ever gets
+GONE = 1 << 30  # a seq or id that is never assigned
 QUEUES = ("orders", "mail")
 GROUPS = ("default", "audit", "late")
 
-picks = st.integers(0, 30)  # which of the candidates, modulo their number
+picks = st.integers(0, 30)  # an index into the candidates, modulo their count
 some_picks = st.lists(picks, min_size=1, max_size=5)
 some_bodies = st.lists(st.binary(max_size=3), min_size=1, max_size=3)
 errors = st.sampled_from([None, ErrorInfo("ValueError", "no").encode()])

@@ -1,4 +1,4 @@
-"""Theme: queues and groups, their settings, floors, and what is left when a group goes."""
+"""Store conformance: queues, groups and floors."""
 
 from __future__ import annotations
 
@@ -43,8 +43,8 @@ class Groups(Theme):
         assert (second.id, second.paused, second.policy.max_attempts) == (first.id, True, 7)
         assert self.queues_of(scene)["orders"].policy == QueuePolicy(max_attempts=7)
 
-    def test_rows_that_were_answered_may_be_changed_by_the_caller(self, scene: Scenario) -> None:
-        for _ in range(2):  # when they are made, and when they are there
+    def test_returned_rows_are_copies(self, scene: Scenario) -> None:
+        for _ in range(2):  # first created, then existing
             declared = scene.do(DeclareQueue("orders", QueuePolicy())).row
             assert declared is not None
             member = scene.do(DeclareGroup(declared.id, "default", 0)).row
@@ -56,7 +56,7 @@ class Groups(Theme):
             assert not self.queues_of(scene)["orders"].paused
             assert scene.start_and_ack(member.id, seq) == 1
 
-    def test_an_answered_row_does_not_change_with_what_follows(self, scene: Scenario) -> None:
+    def test_returned_row_is_unaffected_by_later_commits(self, scene: Scenario) -> None:
         declared = scene.do(DeclareQueue("orders", QueuePolicy())).row
         assert declared is not None
         member = scene.do(DeclareGroup(declared.id, "default", 0)).row
@@ -72,7 +72,7 @@ class Groups(Theme):
     def test_names_that_differ_in_case_are_different_queues(self, scene: Scenario) -> None:
         assert scene.queue("orders") != scene.queue("Orders")
 
-    def test_a_pause_is_remembered_and_ended(self, scene: Scenario) -> None:
+    def test_pause_and_resume_are_stored(self, scene: Scenario) -> None:
         queue, other = scene.queue(), scene.queue("mail")
         scene.commit(Pause(queue, paused=True))
         assert {name: row.paused for name, row in self.queues_of(scene).items()} == {
@@ -100,7 +100,7 @@ class Groups(Theme):
         (seq,) = scene.put(other)
         assert (scene.fresh(groups[0]), scene.fresh(groups[1])) == ([], [seq])
 
-    def test_messages_up_to_the_floor_are_not_for_the_group(self, scene: Scenario) -> None:
+    def test_group_skips_messages_up_to_its_floor(self, scene: Scenario) -> None:
         queue, group = scene.queue_and_group()
         old, last = scene.put(queue, 2)
         late = scene.do(DeclareGroup(queue, "late", last)).row
@@ -119,7 +119,7 @@ class Groups(Theme):
         assert group is not None
         assert group.settled == 1
 
-    def test_the_group_that_is_removed_is_not_waited_for(self, scene: Scenario) -> None:
+    def test_removed_group_no_longer_keeps_messages(self, scene: Scenario) -> None:
         queue, group, audit = scene.queue_and_groups()
         (seq,) = scene.put(queue)
         scene.start(audit, seq)
@@ -147,7 +147,7 @@ class Groups(Theme):
         scene.commit(RemoveGroup(audit))
         assert [letter.group for letter in scene.letters(queue)] == [audit]
 
-    def test_collecting_removes_what_only_the_removed_group_waited_for(
+    def test_prune_deletes_messages_that_only_a_removed_group_needed(
         self, scene: Scenario
     ) -> None:
         queue, group, audit = scene.queue_and_groups()
@@ -160,7 +160,7 @@ class Groups(Theme):
         assert scene.store.deliveries(done) == []
         assert list(scene.open_deliveries(group)) == [leased]
 
-    def test_collecting_looks_at_one_stretch_of_one_queue(self, scene: Scenario) -> None:
+    def test_prune_is_limited_to_one_range_of_one_queue(self, scene: Scenario) -> None:
         queue, group = scene.queue_and_group()
         other = scene.queue("mail")
         elsewhere = scene.group(other)
@@ -180,21 +180,21 @@ class Groups(Theme):
         assert scene.do(PruneSettled(queue, 0, EVERYTHING)).removed == 0
         assert scene.seqs(queue) == seqs
 
-    def test_collecting_leaves_a_retained_queue_alone(self, scene: Scenario) -> None:
+    def test_prune_settled_skips_a_retained_queue(self, scene: Scenario) -> None:
         queue, group = scene.queue_and_group(retain_ms=1_000)
         (seq,) = scene.put(queue)
         scene.start_and_ack(group, seq)
         assert scene.do(PruneSettled(queue, 0, EVERYTHING)).removed == 0
         assert scene.seqs(queue) == [seq]
 
-    def test_a_raised_floor_settles_what_lies_below(self, scene: Scenario) -> None:
+    def test_raising_the_floor_settles_earlier_messages(self, scene: Scenario) -> None:
         queue, group, audit = scene.queue_and_groups()
         first, second, third = scene.put(queue, 3)
         scene.start_and_ack(group, first, second)
         scene.commit(SaveState([], [(group, second, 2)], exact=False))
         assert scene.store.unsettled(first) == [audit]
         assert scene.fresh(group) == [third]
-        # The floor says it all now, so the deliveries need not be kept.
+        # Delivery rows below the floor are redundant.
         assert scene.store.deliveries(first) == []
         assert scene.start_and_ack(audit, first) == 1
         assert scene.seqs(queue) == [second, third]

@@ -26,7 +26,7 @@ class Handing(Bench):
     def put_and_start(
         self, group: int, bodies: list[bytes], drawn: list[Row], chosen: list[int], session: int
     ) -> None:
-        """Put messages whose deliveries begin in the same commit, as somebody waits for them."""
+        """Put messages and open their deliveries in the same commit (direct handoff)."""
         number = pick(self.groups(), group)
         count = len(drawn or bodies)
         positions = sorted({position % count for position in chosen})

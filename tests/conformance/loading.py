@@ -1,4 +1,4 @@
-"""Theme: the streams of waiting messages that the ready index is made from."""
+"""Store conformance: loading waiting messages for the ready index."""
 
 from __future__ import annotations
 
@@ -19,7 +19,7 @@ class Loading(Theme):
             scene.put(other)
         assert scene.fresh(group) == mine
 
-    def test_each_priority_is_a_stream_of_its_own(self, scene: Scenario) -> None:
+    def test_each_priority_is_loaded_separately(self, scene: Scenario) -> None:
         queue, group = scene.queue_and_group()
         seqs = scene.put_rows(queue, *[row(priority=p) for p in (0, 9, 4, 9, 0, 4)])
         assert scene.fresh(group, 9) == [seqs[1], seqs[3]]
@@ -28,7 +28,7 @@ class Loading(Theme):
         assert scene.fresh(group, 1) == []
 
     @pytest.mark.parametrize("priority", [0, 6])
-    def test_a_chunk_covers_its_stretch_and_no_more(self, scene: Scenario, priority: int) -> None:
+    def test_chunk_covers_exactly_its_range(self, scene: Scenario, priority: int) -> None:
         queue, group = scene.queue_and_group()
         scene.put_rows(queue, *[row(priority=priority) for _ in range(10)])
         chunk = scene.store.load(Load(group, priority, 3, 7, 100))
@@ -53,7 +53,7 @@ class Loading(Theme):
         assert sorted([*fresh, *(found.seq for found in others)]) == left
         assert fresh == [seq for seq in left if (seq - 1) % 5 not in {1, 4} and seq != seqs[10]]
 
-    def test_an_empty_stretch_is_done_with_one_look(self, scene: Scenario) -> None:
+    def test_empty_range_takes_one_load(self, scene: Scenario) -> None:
         _, group = scene.queue_and_group()
         chunk = scene.store.load(Load(group, 0, 10, 20, 5))
         assert (chunk.fresh, chunk.others, chunk.after) == ([], [], 20)
@@ -63,7 +63,7 @@ class Loading(Theme):
         seq = scene.put_row(queue, expires=9_000, max_attempts=2, headers=b"\x80")
         assert scene.fresh(group) == [seq]
 
-    def test_a_message_with_a_key_is_described(self, scene: Scenario) -> None:
+    def test_keyed_message_is_loaded_with_its_details(self, scene: Scenario) -> None:
         queue, group = scene.queue_and_group()
         seq = scene.put_row(queue, key="c-3", max_attempts=2, priority=3)
         assert scene.waiting(group, 3) == ([], [Waiting(seq, 3, "c-3", None, 2, None)])
@@ -74,7 +74,7 @@ class Loading(Theme):
         assert scene.waiting(group) == ([], [Waiting(seq, 0, "c-3", 5_000, None, None)])
         assert scene.delayed(group) == []
 
-    def test_an_open_delivery_is_shown_with_its_message(self, scene: Scenario) -> None:
+    def test_load_includes_the_open_delivery(self, scene: Scenario) -> None:
         queue, group = scene.queue_and_group()
         seq = scene.put_row(queue, max_attempts=4)
         scene.start(group, seq)
@@ -82,7 +82,7 @@ class Loading(Theme):
         touched = LastDelivery(seq, 2, 1, scene.store.epoch, counter, True, None)
         assert scene.waiting(group) == ([], [Waiting(seq, 0, None, None, 4, touched)])
 
-    def test_what_a_crash_left_open_is_still_shown(self, scene: Scenario) -> None:
+    def test_load_includes_deliveries_left_open_by_a_crash(self, scene: Scenario) -> None:
         queue, group = scene.queue_and_group()
         seqs = [scene.put(queue)[0], scene.put_row(queue, key="a")]
         first, second = scene.start(group, *seqs)
@@ -129,7 +129,7 @@ class Loading(Theme):
         assert scene.waiting(group) == ([], [Waiting(seq, 0, "c-3", RETRY_AT, None, touched)])
         assert scene.retries(group) == []
 
-    def test_a_retry_that_is_given_back_is_ready_again(self, scene: Scenario) -> None:
+    def test_released_retry_is_ready_again(self, scene: Scenario) -> None:
         queue, group = scene.queue_and_group()
         (seq,) = scene.put(queue)
         (counter,) = scene.start(group, seq)
@@ -152,7 +152,7 @@ class Loading(Theme):
 
     @pytest.mark.parametrize("retries", [False, True])
     @pytest.mark.parametrize("limit", [1, 2, 3, 50])
-    def test_no_time_is_lost_between_chunks(
+    def test_load_due_skips_nothing_between_chunks(
         self, scene: Scenario, limit: int, *, retries: bool
     ) -> None:
         queue, group, _ = scene.queue_and_groups()
@@ -170,9 +170,7 @@ class Loading(Theme):
         expected = [n for n in range(12) if n % 4 and n != 5]
         assert found == [seqs[n] for n in sorted(expected, key=lambda n: (times[n], n))]
 
-    def test_a_delayed_message_that_a_crash_left_open_is_shown_with_its_delivery(
-        self, scene: Scenario
-    ) -> None:
+    def test_load_due_includes_deliveries_left_open_by_a_crash(self, scene: Scenario) -> None:
         queue, group = scene.queue_and_group()
         seq = scene.put_row(queue, due=5_000, priority=2)
         (counter,) = scene.start(group, seq)
@@ -183,7 +181,7 @@ class Loading(Theme):
         assert scene.waiting(group, 2) == ([], [])
         assert scene.retries(group) == []
 
-    def test_of_a_delayed_message_that_failed_only_the_retry_counts(self, scene: Scenario) -> None:
+    def test_retry_time_replaces_the_original_delay(self, scene: Scenario) -> None:
         queue, group = scene.queue_and_group()
         seq = scene.put_row(queue, due=2_000)
         scene.start(group, seq)
@@ -193,7 +191,7 @@ class Loading(Theme):
         scene.release(group, seq, 2)
         assert (scene.delayed(group), scene.retries(group)) == ([seq], [])
 
-    def test_groups_have_their_own_times(self, scene: Scenario) -> None:
+    def test_retry_times_are_per_group(self, scene: Scenario) -> None:
         queue, group, audit = scene.queue_and_groups()
         seq = scene.put_row(queue, due=2_000)
         scene.start(group, seq)
@@ -215,7 +213,7 @@ class Loading(Theme):
             assert (scene.delayed(where), scene.retries(where)) == ([], [])
             assert scene.store.next_of_key(where, "k", 0) is None
 
-    def test_the_messages_of_a_key_follow_each_other(self, scene: Scenario) -> None:
+    def test_next_of_key_follows_seq_order(self, scene: Scenario) -> None:
         queue, group = scene.queue_and_group()
         other = scene.queue("mail")
         first, _, second, third = scene.put_rows(
@@ -233,7 +231,7 @@ class Loading(Theme):
         assert scene.store.next_of_key(group, "k", third) is None
         assert scene.store.next_of_key(group, "nobody", 0) is None
 
-    def test_the_next_of_a_key_is_shown_with_its_delivery(self, scene: Scenario) -> None:
+    def test_next_of_key_includes_the_latest_delivery(self, scene: Scenario) -> None:
         queue, group = scene.queue_and_group()
         seq = scene.put_row(queue, key="k")
         (counter,) = scene.start(group, seq)
@@ -242,7 +240,7 @@ class Loading(Theme):
         found = scene.store.next_of_key(group, "k", 0)
         assert found == Waiting(seq, 0, "k", RETRY_AT, None, touched)
 
-    def test_the_next_of_a_key_skips_what_the_group_has_settled(self, scene: Scenario) -> None:
+    def test_next_of_key_skips_settled_messages(self, scene: Scenario) -> None:
         queue, group, audit = scene.queue_and_groups()
         first, second = scene.put_rows(queue, row(key="k"), row(key="k"))
         scene.start_and_ack(group, first)

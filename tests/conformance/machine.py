@@ -1,4 +1,4 @@
-"""A machine that does the same random things to two stores and compares all their answers."""
+"""A state machine that applies random operations to two stores and compares the results."""
 
 from __future__ import annotations
 
@@ -48,7 +48,7 @@ from tests.conformance.tail_rules import TailRules
 
 
 class StoresAgree(TailRules):
-    """The rules. A subclass says which two stores."""
+    """The rules of the state machine. A subclass supplies the two stores."""
 
     @rule(room=st.integers(1, 4), limit=st.integers(1, 5))
     def let_operations_meet(self, room: int, limit: int) -> None:
@@ -203,7 +203,7 @@ class StoresAgree(TailRules):
         self.start_some(pick(self.groups(), group), chosen, session)
 
     def start_some(self, number: int, chosen: list[int], session: int) -> list[int]:
-        """Start deliveries of messages that wait, or whose delivery is still open."""
+        """Start deliveries of messages that are waiting or have an open delivery."""
         known = {delivery.seq: delivery for delivery in self.rows_of(number)}
         seqs = self.unsettled(number)
         if not seqs:

@@ -1,4 +1,4 @@
-"""What a store in memory holds, and the rules that both operations and questions rest on."""
+"""The test oracle: a simple, independent implementation of `Store` with dictionaries."""
 
 from __future__ import annotations
 
@@ -46,10 +46,7 @@ from embedq.storage.store import Load, LoadDue, Tally
 
 
 class SessionRow(NamedTuple):
-    """A worker or process, and what is kept for it while it has a token.
-
-    `idle`: nothing was given to it since it was opened, in the epoch `epoch`.
-    """
+    """A session. `idle` is true if it has had no delivery since it was opened in `epoch`."""
 
     name: str
     epoch: int
@@ -61,18 +58,17 @@ class SessionRow(NamedTuple):
 
 @dataclass(slots=True)
 class State:
-    """All tables at one moment.
+    """A snapshot of all tables.
 
-    Every value in a table is replaced, never changed, so that `copy` need not go deeper than the
-    dicts. `messages` is in seq order because seqs only rise.
+    Values are replaced, never mutated, so a shallow copy is enough.
     """
 
     key: bytes
     epoch: int
-    exact: bool = False  # nothing happened since the counts were saved
+    exact: bool = False  # no commit since the counts were saved
     commits: int = 0  # within the epoch
     last_seq: int = 0
-    last_id: int = 0  # of queues, groups, sessions and dead letters alike: none is ever reused
+    last_id: int = 0  # shared by all tables and never reused
     queues: dict[int, QueueRow] = field(default_factory=dict)
     groups: dict[int, GroupRow] = field(default_factory=dict)
     messages: dict[int, Stored] = field(default_factory=dict)
@@ -84,7 +80,6 @@ class State:
     sinks: dict[tuple[int, str], SinkRow] = field(default_factory=dict)
 
     def copy(self) -> State:
-        """Return a state of its own."""
         return replace(
             self,
             queues=dict(self.queues),
@@ -99,7 +94,6 @@ class State:
         )
 
     def new_id(self) -> int:
-        """Return an id that nothing had before."""
         self.last_id += 1
         return self.last_id
 
@@ -108,22 +102,19 @@ class State:
         row = self.sessions.get(id_)
         return "" if row is None else row.name
 
-    def gives(self, session: int | None) -> None:
-        """Note that something is given to a session."""
+    def mark_used(self, session: int | None) -> None:
         row = self.sessions.get(session or 0)
         if row is not None and row.idle:
             self.sessions[session or 0] = row._replace(idle=False)
 
     def is_retained(self, queue: int) -> bool:
-        """Whether settled messages of the queue stay."""
         return self.queues[queue].policy.retain_ms is not None
 
     def groups_of(self, queue: int) -> list[GroupRow]:
-        """Return the groups of a queue by id."""
         return [group for group in self.groups.values() if group.queue == queue]
 
     def closing_number(self, queue: int) -> int | None:
-        """Return what a delivery of this queue gets when it is closed by the current commit."""
+        """Return the value of `delivery.closed` for the current commit."""
         return (self.epoch << 40) | self.commits if self.is_retained(queue) else None
 
     def rows_of(self, group: int, seq: int) -> list[DeliveryRow]:
@@ -136,14 +127,12 @@ class State:
         return rows[-1] if rows else None
 
     def open_row(self, group: int, seq: int) -> DeliveryRow | None:
-        """Return the delivery that nobody has closed."""
         for row in reversed(self.rows_of(group, seq)):
             if row.ended is None:
                 return row
         return None
 
     def set_rows(self, seq: int, rows: Iterable[DeliveryRow]) -> None:
-        """Make `rows` all the deliveries of a message."""
         ordered = tuple(sorted(rows, key=lambda row: (row.group, row.attempt)))
         if ordered:
             self.deliveries[seq] = ordered
@@ -157,13 +146,12 @@ class State:
         self.set_rows(new.seq, [*others, new])
 
     def is_settled(self, group: GroupRow, seq: int) -> bool:
-        """Whether the group is done with a message."""
         if seq <= group.floor:
             return True
         return any(is_final(row) for row in self.rows_of(group.id, seq))
 
     def unsettled(self, seq: int) -> list[int]:
-        """Return the groups that a message still waits for."""
+        """Return the groups that have not settled a message."""
         message = self.messages.get(seq)
         if message is None:
             return []
@@ -171,16 +159,14 @@ class State:
         return sorted(group.id for group in groups if not self.is_settled(group, seq))
 
     def is_awaited(self, seq: int) -> bool:
-        """Whether consumers of a group wait for a message: not only a reader (held.py)."""
+        """Return whether a group other than an offset group still needs the message."""
         return any(self.groups[group].hold_ms is None for group in self.unsettled(seq))
 
     def remove(self, seq: int) -> None:
-        """Remove a message with everything known about its deliveries."""
         del self.messages[seq]
         self.deliveries.pop(seq, None)
 
     def waiting_messages(self, group: int, after: int = 0) -> list[Stored]:
-        """Return what the group has not settled, in seq order."""
         row = self.groups[group]
         return [
             message
@@ -189,7 +175,7 @@ class State:
         ]
 
     def retry_time(self, group: int, message: Stored) -> int | None:
-        """Return when a failed message without ordering key may be tried again, or its place."""
+        """Return the retry time or tail position of a message without an ordering key."""
         latest = self.latest(group, message.seq)
         return latest.due if message.key is None and latest is not None else None
 
@@ -200,16 +186,12 @@ class State:
         return message.due
 
     def in_stream(self, group: int, message: Stored) -> bool:
-        """Whether a waiting message belongs to what `load` answers."""
+        """Return whether `load`, rather than `load_due`, returns this message."""
         if message.key is not None:
             return True
         return message.due is None and self.retry_time(group, message) is None
 
     def describe(self, group: int, message: Stored) -> Waiting:
-        """Return what the ready index must know of a waiting message.
-
-        Its own due time has passed once it was delivered: then only the retry's counts.
-        """
         latest = self.latest(group, message.seq)
         due = message.due if latest is None else latest.due
         return Waiting(
@@ -218,11 +200,11 @@ class State:
             message.key,
             due,
             message.max_attempts,
-            None if latest is None else _touched(latest),
+            None if latest is None else _last_delivery(latest),
         )
 
 
-def _touched(row: DeliveryRow) -> LastDelivery:
+def _last_delivery(row: DeliveryRow) -> LastDelivery:
     return LastDelivery(
         *(row.seq, row.attempt, row.crashes, row.epoch, row.counter),
         *(row.ended is None, row.due, row.outcome == Outcome.CRASHED),
@@ -230,13 +212,12 @@ def _touched(row: DeliveryRow) -> LastDelivery:
 
 
 def is_final(row: DeliveryRow) -> bool:
-    """Whether a delivery ended the message for its group."""
     return row.outcome is not None and row.outcome >= FINAL
 
 
 @singledispatch
 def apply(op: ops.Op, _state: State) -> None:
-    """Do one operation, setting its "out" fields; InvalidOption for something unknown."""
+    """Apply one operation and set its result fields."""
     raise InvalidOption(
         f"{type(op).__name__} is not an operation of the store port",
         hint="use the operations of embedq.storage.ops",
@@ -244,7 +225,7 @@ def apply(op: ops.Op, _state: State) -> None:
 
 
 def _store(state: State, message: Stored) -> int:
-    """Store a message under the next seq, whatever its own says."""
+    """Store a message under the next seq."""
     state.last_seq += 1
     state.messages[state.last_seq] = message._replace(seq=state.last_seq)
     return state.last_seq
@@ -302,7 +283,7 @@ def _(op: ops.PruneDedup, state: State) -> None:
 
 @apply.register
 def _(op: ops.Start, state: State) -> None:
-    state.gives(op.session)
+    state.mark_used(op.session)
     deliveries = [*[ops.Redelivery(seq, 1, 0) for seq in op.fresh_seqs()], *op.again]
     for position, again in enumerate(deliveries):
         seq, attempt, crashes = again[:3]
@@ -311,7 +292,7 @@ def _(op: ops.Start, state: State) -> None:
             continue
         for earlier in state.rows_of(op.group, seq):
             if earlier.attempt < attempt:
-                state.put_row(_left_behind(state, earlier, op.started, message.queue, again))
+                state.put_row(_superseded(state, earlier, op.started, message.queue, again))
         counter = op.counter + position
         where = (seq, op.group, attempt, state.epoch, counter, crashes, op.session, op.started)
         state.put_row(DeliveryRow(*where, *(None,) * 5))
@@ -320,10 +301,10 @@ def _(op: ops.Start, state: State) -> None:
     op.messages = there if op.reads else None
 
 
-def _left_behind(
+def _superseded(
     state: State, row: DeliveryRow, now: int, queue: int, again: ops.Redelivery
 ) -> DeliveryRow:
-    """Return a delivery as the start of the next one leaves it."""
+    """Return an earlier delivery as updated by a redelivery."""
     if row.ended is not None:
         return row._replace(due=None)
     crashes = row.crashes + (again.outcome == Outcome.CRASHED)
@@ -334,7 +315,6 @@ def _left_behind(
 def closed(
     state: State, row: DeliveryRow, queue: int, ended: int, outcome: Outcome
 ) -> DeliveryRow:
-    """Return an open delivery closed; in a retained queue it takes its place in the history."""
     number = state.closing_number(queue)
     return row._replace(ended=ended, outcome=int(outcome), closed=number)
 
@@ -365,11 +345,11 @@ def _(op: ops.Ack, state: State) -> None:
         if row is not None:
             queue = state.messages[seq].queue
             state.put_row(closed(state, row, queue, op.ended, Outcome.ACKED))
-            op.removed += _leave(state, seq)
+            op.removed += _delete_if_settled(state, seq)
 
 
-def _leave(state: State, seq: int) -> int:
-    """Remove a message that nobody needs any more; return how many left."""
+def _delete_if_settled(state: State, seq: int) -> int:
+    """Delete a message if it is no longer needed, and return the number deleted."""
     if state.is_retained(state.messages[seq].queue) or state.unsettled(seq):
         return 0
     state.remove(seq)
@@ -393,13 +373,13 @@ def _(op: ops.PruneSettled, state: State) -> None:
         return
     for seq, message in list(state.messages.items()):
         if message.queue == op.queue and op.after < seq <= op.upto:
-            op.removed += _leave(state, seq)
+            op.removed += _delete_if_settled(state, seq)
 
 
 @apply.register
 def _(op: ops.PruneRetained, state: State) -> None:
     op.removed, op.reached = 0, None
-    # All that one commit closed share a number: they are looked at together or not at all.
+    # Deliveries closed by one commit are processed together.
     for number in _closing_numbers(state, op):
         rows = [
             row
@@ -410,18 +390,14 @@ def _(op: ops.PruneRetained, state: State) -> None:
         if any(row.ended is not None and row.ended >= op.cutoff for row in rows):
             break
         for row in rows:
-            if is_final(row) and _is_over(state, row.seq, op.cutoff):
+            if is_final(row) and _is_prunable(state, row.seq, op.cutoff):
                 state.remove(row.seq)
                 op.removed += 1
         op.reached = number
 
 
-def _is_over(state: State, seq: int, cutoff: int) -> bool:
-    """Whether every group has settled a message, and long enough ago.
-
-    A settlement from before the queue retained has no number; it keeps nothing, as it would
-    never be looked at.
-    """
+def _is_prunable(state: State, seq: int, cutoff: int) -> bool:
+    """Return whether all groups settled a message before `cutoff` or before retention began."""
     if state.unsettled(seq):
         return False
     settled = [row for row in state.deliveries.get(seq, ()) if is_final(row) and row.closed]
@@ -459,16 +435,15 @@ def _(op: ops.MoveToDead, state: State) -> None:
     for earlier in state.rows_of(op.group, op.seq):
         state.put_row(earlier._replace(due=None))
     if row is None:
-        nobody = (0, state.epoch, 0, 0, None, op.ended)
-        row = DeliveryRow(op.seq, op.group, *nobody, None, None, None, None, None)
+        undelivered = (0, state.epoch, 0, 0, None, op.ended)
+        row = DeliveryRow(op.seq, op.group, *undelivered, None, None, None, None, None)
     else:
         row = row._replace(error=op.error)
     state.put_row(closed(state, row, message.queue, op.ended, Outcome.DEAD))
-    op.removed = _leave(state, op.seq)
+    op.removed = _delete_if_settled(state, op.seq)
 
 
 def _records(state: State, attempts: list[DeliveryRow]) -> bytes:
-    """Return what a dead letter keeps of its deliveries."""
     records = [
         AttemptRecord(
             row.attempt,
@@ -513,12 +488,11 @@ def _(op: ops.Redrive, state: State) -> None:
         if letter is None or letter.queue != op.queue:
             op.seqs.append(None)
             continue
-        op.seqs.append(_store(state, _alive(letter, origin, op.put_at)))
+        op.seqs.append(_store(state, _redriven(letter, origin, op.put_at)))
         del state.dead[dead_id]
 
 
-def _alive(letter: DeadRow, origin: str, now: int) -> Stored:
-    """Return the message that a dead letter becomes."""
+def _redriven(letter: DeadRow, origin: str, now: int) -> Stored:
     headers: dict[str, str] = {}
     if letter.headers is not None:
         headers = msgspec.msgpack.decode(letter.headers, type=dict[str, str])
@@ -623,7 +597,7 @@ def _(op: ops.MarkOffsetGroup, state: State) -> None:
 
 @apply.register
 def _(op: ops.UnmarkOffsetGroup, state: State) -> None:
-    """Nothing is kept apart from the group itself."""
+    """The marker is stored in the group row, which is already deleted."""
 
 
 @apply.register
@@ -665,7 +639,7 @@ def _(op: ops.PruneScanned, state: State) -> None:
 def _(op: ops.OpenSession, state: State) -> None:
     known = None
     if op.token is not None:
-        _forget(state, op.opened)
+        _expire_tokens(state, op.opened)
         known = next((id_ for id_, row in state.sessions.items() if row.token == op.token), None)
     if known is None:
         op.id, op.requests = state.new_id(), b""
@@ -679,7 +653,7 @@ def _(op: ops.OpenSession, state: State) -> None:
         state.sessions[known] = row._replace(idle=idle)
 
 
-def _forget(state: State, now: int) -> None:
+def _expire_tokens(state: State, now: int) -> None:
     for id_, row in list(state.sessions.items()):
         if (
             row.token is not None
@@ -714,7 +688,6 @@ def _(op: RemoveSessions, state: State) -> None:
 
 
 def _closed_sessions(state: State) -> set[int]:
-    """Answer `Store.closed_sessions`."""
     return {
         id_ for id_, row in state.sessions.items() if row.token is None and row.epoch < state.epoch
     }
@@ -788,8 +761,8 @@ def _(op: ToTail, state: State) -> None:
     state.set_rows(op.seq, [r for r in state.deliveries[op.seq] if r is not row])
     left = state.latest(op.group, op.seq)
     if left is None:
-        nobody = (0, state.epoch, 0, 0, None, op.ended, op.ended)
-        left = DeliveryRow(op.seq, op.group, *nobody, None, None, None, None)
+        undelivered = (0, state.epoch, 0, 0, None, op.ended, op.ended)
+        left = DeliveryRow(op.seq, op.group, *undelivered, None, None, None, None)
     state.put_row(left._replace(due=op.due))
 
 
@@ -802,26 +775,16 @@ def _(op: SetExpiry, state: State) -> None:
 
 
 class OracleStore:
-    """Everything in dicts, gone with the process. For tests, and to understand the store port.
-
-    Each commit works on a copy of the tables and swaps it in at the end: readers in other
-    threads see one moment, and an error leaves nothing behind. That costs time in proportion to
-    all that is stored.
-    """
+    """Applies each commit to a copy of all tables, which makes it atomic but slow."""
 
     def __init__(self, clock: Clock | None = None, *, key: bytes | None = None) -> None:
-        """Start empty, in epoch 1. `key` (16 bytes) makes message ids predictable.
-
-        The store itself never asks for the time; `clock` is kept for those who share it.
-        InvalidOption for a key of another length.
-        """
         key = new_store_key() if key is None else key
         if len(key) != KEY_BYTES:
             raise InvalidOption(f"key has {len(key)} bytes instead of {KEY_BYTES}", argument="key")
         self.clock: Clock = SystemClock() if clock is None else clock
         self._failure: BaseException | None = None
         self.refused = 0
-        self.deaths: dict[int, CrashReport] = {}  # nothing outlives the process
+        self.deaths: dict[int, CrashReport] = {}
         self._begin(State(key, epoch=1, exact=True))
 
     def _begin(self, state: State) -> None:
@@ -829,15 +792,12 @@ class OracleStore:
         self.epoch = state.epoch
         self.clean = state.exact
         self.last_seq = state.last_seq
-        state.exact = False  # of this epoch: nobody has saved yet
+        state.exact = False
         self._state = state
         self._stopped: StorageError | None = None
 
     def close(self, *, clean: bool) -> None:
-        """End this epoch; everything but `reopen` raises StoreClosed from now on.
-
-        `clean` saves exact counts first, if the caller has not.
-        """
+        """Close the store. If `clean`, save exact counts first."""
         if self._stopped is not None:
             return
         if clean and not self._state.exact:
@@ -857,40 +817,33 @@ class OracleStore:
         )
 
     def reopen(self) -> Self:
-        """Return a store with the same content in the next epoch; this one is closed.
-
-        Without a close before, it is what follows a crash: the counts are not trusted (`clean`)
-        unless they were saved by the last commit.
-        """
+        """Return a copy in the next epoch. Without a prior `close`, this simulates a crash."""
         self.close(clean=False)
         state = self._state.copy()
         state.epoch += 1
         state.commits = 0
         store = type(self)(self.clock, key=self.key)
-        store._begin(state)  # one of us
+        store._begin(state)
         return store
 
     def record_crashes(self) -> None:
-        """Do nothing: there is no next opening after a crash."""
+        """Do nothing."""
 
     @property
     def stopped(self) -> EmbedqError | None:
-        """Why it serves no longer: it was closed or stopped."""
         return self._stopped
 
     def stop(self, reason: StorageError) -> None:
-        """Serve no longer."""
         self._stopped = reason
 
     def fail_next(self, error: BaseException) -> None:
-        """Let the next `commit` raise `error` and change nothing: for tests of what follows."""
+        """Make the next `commit` raise `error`."""
         self._failure = error
 
     def commit(self, batch: Sequence[Op]) -> None:
-        """Do all operations in order, or none of them; raises what `fail_next` was given."""
         try:
             draft = self._open_state().copy()
-            self._fail_as_told()
+            self._raise_injected()
             draft.commits += 1
             for op in batch:
                 apply(op, draft)
@@ -901,29 +854,26 @@ class OracleStore:
         self._state = draft
         self.last_seq = draft.last_seq
 
-    def _fail_as_told(self) -> None:
+    def _raise_injected(self) -> None:
         failure, self._failure = self._failure, None
         if failure is not None:
             raise failure
 
     def put(self, op: PutPlain) -> bool:
-        """Commit one put."""
         self.commit((op,))
         return False
 
     def after_commit(self) -> None:
-        """Do nothing: there is no log to move."""
+        """Do nothing."""
 
     def check_health(self) -> None:
-        """Do nothing: there is neither a disk nor a file."""
+        """Do nothing."""
 
     def compact(self, pages: int) -> None:
-        """Do nothing: memory is tidy, whatever number of `pages` is asked for."""
+        """Do nothing."""
 
     def settle_interrupted(self) -> None:
-        """Do nothing: an interrupted commit never swapped its copy in."""
-
-    look_around = rest = compact  # TEMP-ALIAS
+        """Do nothing."""
 
     def backup(
         self,
@@ -934,7 +884,6 @@ class OracleStore:
         overwrite: bool = False,
         progress: Callable[[int, int], object] | None = None,
     ) -> BackupReport:
-        """Refuse: there is no file."""
         del lock, settle, overwrite, progress
         raise InvalidOption(
             f"a store in memory cannot be backed up to {os.fspath(target)!r}",
@@ -951,7 +900,6 @@ class OracleStore:
             raise GroupNotFound(f"the store in memory has no consumer group number {group}")
 
     def load(self, request: Load) -> Chunk:
-        """Return waiting messages of one group and priority, in seq order."""
         state = self._open_state()
         group, priority, after, upto, limit = request
         self._check_group(group)
@@ -970,7 +918,6 @@ class OracleStore:
         return Chunk(fresh, others, after if full else max(after, upto))
 
     def load_due(self, request: LoadDue) -> DueChunk:
-        """Return delayed messages or retries, in the order of their times."""
         state = self._open_state()
         group, retries, after, limit, tails = request
         self._check_group(group)
@@ -987,7 +934,6 @@ class OracleStore:
         return DueChunk(rows, last, len(timed) <= limit)
 
     def next_of_key(self, group: int, key: str, after: int) -> Waiting | None:
-        """Return the first unsettled message of an ordering key with seq > after."""
         state = self._open_state()
         self._check_group(group)
         for message in state.waiting_messages(group, after):
@@ -996,26 +942,21 @@ class OracleStore:
         return None
 
     def latest(self, group: int, seq: int) -> DeliveryRow | None:
-        """Return the latest delivery of a message, None once it is settled or gone."""
         state = self._open_state()
         self._check_group(group)
         return state.latest(group, seq) if group in state.unsettled(seq) else None
 
     def unsettled(self, seq: int) -> list[int]:
-        """Return the groups a message still waits for."""
         return self._open_state().unsettled(seq)
 
     def deliveries(self, seq: int) -> list[DeliveryRow]:
-        """Return every recorded delivery of a message, by group and attempt."""
         return list(self._open_state().deliveries.get(seq, ()))
 
     def messages(self, seqs: Sequence[int]) -> list[Stored]:
-        """Return those of the messages that are there."""
         messages = self._open_state().messages
         return [messages[seq] for seq in dict.fromkeys(seqs) if seq in messages]
 
     def open_deliveries(self, group: int, seqs: Iterable[int]) -> dict[int, int]:
-        """Return {seq: counter} of deliveries of `seqs` opened in this epoch and not closed."""
         state = self._open_state()
         return {
             row.seq: row.counter
@@ -1025,7 +966,6 @@ class OracleStore:
         }
 
     def expired(self, now: int, limit: int) -> list[tuple[int, int]]:
-        """Return (seq, queue) of messages whose time is over and that somebody may wait for."""
         state = self._open_state()
         over = [
             (message.expires, message.seq, message.queue)
@@ -1036,63 +976,51 @@ class OracleStore:
         return [(seq, queue) for _, seq, queue in sorted(over)[:limit]]
 
     def put_before(self, queue: int, after: int, upto: int, time_ms: int) -> int | None:
-        """Return the seq up to which everything after `after` was put before a time."""
         messages = self._open_state().messages.values()
         some = [m for m in messages if m.queue == queue and after < m.seq <= upto]
         last = next((m.seq - 1 for m in some if m.put_at >= time_ms), upto)
         return last if some and some[0].seq <= last else None
 
     def range(self, queue: int, after: int, limit: int) -> list[Stored]:
-        """Return messages of a queue in seq order, whatever their state."""
         messages = self._open_state().messages.values()
         return [m for m in messages if m.queue == queue and m.seq > after][:limit]
 
     def dead(self, queue: int, after: int, limit: int) -> list[DeadRow]:
-        """Return dead letters of a queue in the order of dying, with id > after."""
         letters = self._open_state().dead.values()
         return [row for row in letters if row.queue == queue and row.id > after][:limit]
 
     def dead_letter(self, seq: int, group: int) -> DeadRow | None:
-        """Return one dead letter."""
         letters = self._open_state().dead.values()
         return next((row for row in letters if (row.seq, row.group) == (seq, group)), None)
 
     def sink(self, queue: int, name: str) -> SinkRow | None:
-        """Return the newest batch that a sink has published into a queue."""
         return self._open_state().sinks.get((queue, name))
 
     def staged(self, name: str | None = None) -> list[StageRow]:
-        """Return what a sink has staged, None: what all have."""
         stages = self._open_state().stages
         return [stages[key][0] for key in sorted(stages) if name is None or key[0] == name]
 
     def catalogue(self) -> tuple[list[QueueRow], list[GroupRow]]:
-        """Return all queues and groups, with the counts that were saved last."""
         state = self._open_state()
         queues = [replace(row) for row in state.queues.values()]
         return queues, [replace(row) for row in state.groups.values()]
 
     def begin_tally(self) -> Callable[[], Tally]:
-        """Fix this moment; the function returned counts everything as it is now."""
         state = self._open_state()
         return lambda: _tally(state)
 
     def find_sessions(self, tokens: Iterable[bytes]) -> dict[bytes, int]:
-        """Return the ids of the sessions that have these tokens."""
         known = {row.token: id_ for id_, row in self._open_state().sessions.items()}
         return {token: known[token] for token in tokens if token in known}
 
     def closed_sessions(self) -> set[int]:
-        """Return the sessions with which nobody can come back."""
         return _closed_sessions(self._open_state())
 
     def named_sessions(self) -> set[int]:
-        """Return the sessions that deliveries name."""
         found = self._open_state().deliveries.values()
         return {row.session for rows in found for row in rows if row.session is not None}
 
     def session_names(self, ids: Iterable[int]) -> dict[int, str]:
-        """Return the names of sessions."""
         sessions = self._open_state().sessions
         return {id_: sessions[id_].name for id_ in ids if id_ in sessions}
 

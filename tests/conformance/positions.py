@@ -1,4 +1,4 @@
-"""Theme: groups that are positions: what they hold, how they move on, what then leaves."""
+"""Store conformance: offset groups."""
 
 from __future__ import annotations
 
@@ -30,15 +30,15 @@ class Positions(Theme):
     def held(self, scene: Scenario) -> dict[str, int | None]:
         return {row.name: row.hold_ms for row in scene.store.catalogue()[1]}
 
-    def test_a_position_is_one_after_reopening(self, scene: Scenario) -> None:
+    def test_offset_group_survives_reopening(self, scene: Scenario) -> None:
         queue, _ = scene.queue_and_group()
         self.position(scene, queue, hold_ms=5)
         scene.reopen()
         assert self.held(scene) == {"default": None, "spark": 5}
-        self.position(scene, queue, hold_ms=7)  # the last one who says it
+        self.position(scene, queue, hold_ms=7)  # the last declaration wins
         assert self.held(scene)["spark"] == 7
 
-    def test_a_removed_position_leaves_nothing(self, scene: Scenario) -> None:
+    def test_removing_an_offset_group_deletes_its_marker(self, scene: Scenario) -> None:
         queue = scene.queue()
         position = self.position(scene, queue)
         scene.commit(RemoveGroup(position), UnmarkOffsetGroup(position))
@@ -47,7 +47,7 @@ class Positions(Theme):
         scene.group(queue, "spark")
         assert self.held(scene) == {"spark": None}
 
-    def test_messages_stay_until_the_position_has_passed_them(self, scene: Scenario) -> None:
+    def test_messages_are_kept_until_the_offset_passes_them(self, scene: Scenario) -> None:
         queue, group = scene.queue_and_group()
         position = self.position(scene, queue)
         first, second, third = scene.put(queue, 3)
@@ -60,7 +60,7 @@ class Positions(Theme):
         assert (moved.passed, moved.removed) == (1, 0)
         assert scene.start_and_ack(group, third) == 1
 
-    def test_a_position_never_moves_back(self, scene: Scenario) -> None:
+    def test_offset_never_moves_back(self, scene: Scenario) -> None:
         queue = scene.queue()
         position = self.position(scene, queue)
         seqs = scene.put(queue, 3)
@@ -73,7 +73,7 @@ class Positions(Theme):
         (found,) = scene.store.catalogue()[1]
         assert found.floor == seqs[1]
 
-    def test_a_position_counts_messages_of_its_queue_alone(self, scene: Scenario) -> None:
+    def test_advance_counts_only_messages_of_its_queue(self, scene: Scenario) -> None:
         queue, other = scene.queue(), scene.queue("other")
         position = self.position(scene, queue)
         scene.put(other, 2)
@@ -85,7 +85,7 @@ class Positions(Theme):
         assert scene.seqs(queue) == []
         assert seq
 
-    def test_a_retained_queue_keeps_what_a_position_has_passed(self, scene: Scenario) -> None:
+    def test_retained_queue_keeps_messages_below_the_offset(self, scene: Scenario) -> None:
         queue, group = scene.queue_and_group(retain_ms=1_000)
         position = self.position(scene, queue)
         (seq,) = scene.put(queue)
@@ -95,9 +95,7 @@ class Positions(Theme):
         assert (moved.passed, moved.removed) == (1, 0)
         assert scene.do(PruneRetained(group, EVERYTHING, 0, 10)).removed == 1
 
-    def test_what_nobody_but_positions_had_to_read_lapses_by_its_age(
-        self, scene: Scenario
-    ) -> None:
+    def test_prune_scanned_deletes_undelivered_messages_by_age(self, scene: Scenario) -> None:
         queue = scene.queue(retain_ms=1_000)
         position = self.position(scene, queue)
         old, unread = scene.put(queue, 2)
@@ -110,7 +108,7 @@ class Positions(Theme):
         assert scene.do(PruneScanned(queue, 0, unread, PUT_AT + 2)).removed == 1
         assert scene.seqs(queue) == [young]
 
-    def test_what_was_delivered_does_not_lapse(self, scene: Scenario) -> None:
+    def test_prune_scanned_keeps_delivered_messages(self, scene: Scenario) -> None:
         queue, group = scene.queue_and_group(retain_ms=1_000)
         position = self.position(scene, queue)
         (seq,) = scene.put(queue)
@@ -118,7 +116,7 @@ class Positions(Theme):
         scene.commit(AdvanceOffset(position, seq))
         assert scene.do(PruneScanned(queue, 0, EVERYTHING, EVERYTHING)).removed == 0
 
-    def test_messages_that_only_a_position_waits_for_do_not_expire(self, scene: Scenario) -> None:
+    def test_messages_needed_only_by_an_offset_group_do_not_expire(self, scene: Scenario) -> None:
         queue = scene.queue()
         self.position(scene, queue)
         put = scene.do(PutRows(queue, PUT_AT, [row(expires=5)]))
@@ -142,7 +140,7 @@ class Positions(Theme):
             (4, 4, 99, None),
         ],
     )
-    def test_how_far_messages_are_older_than_a_time(
+    def test_put_before_finds_the_last_older_seq(
         self, scene: Scenario, after: int, upto: int, time: int, expected: int | None
     ) -> None:
         queue, other = scene.queue(), scene.queue("other")

@@ -1,4 +1,4 @@
-"""Theme: what a put stores, and which seq it gets."""
+"""Store conformance: puts and seq assignment."""
 
 from __future__ import annotations
 
@@ -19,7 +19,7 @@ from tests.conformance.scenario import (
     row,
 )
 
-# Around the sizes in which a store may cut its statements.
+# Sizes around the boundaries of multi-row statements.
 COUNTS = (1, 2, 3, 4, 5, 7, 8, 9, 15, 16, 31, 32, 33, 63, 99, 100, 101, 132, 250)
 
 
@@ -28,9 +28,7 @@ class Puts(Theme):
         assert scene.store.last_seq == 0
         assert scene.put(scene.queue()) == [1]
 
-    def test_seqs_follow_each_other_within_a_commit_and_between_commits(
-        self, scene: Scenario
-    ) -> None:
+    def test_seqs_are_consecutive_within_and_across_commits(self, scene: Scenario) -> None:
         queue, other = scene.queue(), scene.queue("mail")
         first, second = plain(queue, b"a"), plain(other, b"b", b"c")
         rows, last = PutRows(queue, PUT_AT, [row(b"d"), row(b"e", priority=3)]), plain(queue, b"f")
@@ -58,7 +56,7 @@ class Puts(Theme):
         assert [message.seq for message in stored] == list(range(put.first, put.first + count))
 
     @pytest.mark.parametrize("count", COUNTS)
-    def test_a_put_alone_does_the_same_as_a_commit(self, scene: Scenario, count: int) -> None:
+    def test_put_is_equivalent_to_commit(self, scene: Scenario, count: int) -> None:
         queue, other = scene.queue(), scene.queue("mail")
         scene.put(queue)
         bodies = [b"%d" % number for number in range(count)]
@@ -72,7 +70,7 @@ class Puts(Theme):
         assert scene.put(queue) == [count + 2]
 
     @pytest.mark.parametrize("count", COUNTS)
-    def test_puts_of_single_messages_meet_in_one_commit(self, scene: Scenario, count: int) -> None:
+    def test_single_puts_share_a_commit(self, scene: Scenario, count: int) -> None:
         queue, other = scene.queue(), scene.queue("mail")
         puts = [
             plain((queue, other)[number % 2], b"%d" % number, kind=number % 3, now=number)
@@ -124,7 +122,7 @@ class Puts(Theme):
     @pytest.mark.parametrize(
         "body", [b"", bytes(range(256)), b"\x00", b"x" * 5_000, b"y" * (1 << 20)]
     )
-    def test_a_body_comes_back_byte_for_byte(self, scene: Scenario, body: bytes) -> None:
+    def test_body_round_trips_unchanged(self, scene: Scenario, body: bytes) -> None:
         queue = scene.queue()
         seqs = [scene.do(plain(queue, body)).first, scene.put_row(queue, body, priority=1)]
         assert [m.body for m in scene.store.messages(seqs)] == [body, body]
@@ -158,7 +156,7 @@ class Puts(Theme):
         found = scene.store.messages([9_999, *seqs, 8_888])
         assert sorted(m.seq for m in found) == seqs
 
-    def test_messages_that_are_not_there_are_left_out(self, scene: Scenario) -> None:
+    def test_missing_messages_are_omitted(self, scene: Scenario) -> None:
         seq = scene.put(scene.queue())[0]
         assert [m.seq for m in scene.store.messages([0, seq, seq + 1])] == [seq]
         assert scene.store.messages([]) == []
@@ -173,7 +171,7 @@ class Puts(Theme):
         assert scene.open_deliveries(group) == {seq: 1}
         assert scene.waiting(group)[0] == [1]
 
-    def test_whatever_happens_to_a_message_its_content_stays(self, scene: Scenario) -> None:
+    def test_operations_never_change_message_content(self, scene: Scenario) -> None:
         queue, group, _ = scene.queue_and_groups()
         seq = scene.put_row(queue, b"hello", priority=4, max_attempts=3)
         before = scene.message(seq)

@@ -1,4 +1,4 @@
-"""Theme: what the next epoch finds, after a clean end and after a crash."""
+"""Store conformance: state after a clean shutdown and after a crash."""
 
 from __future__ import annotations
 
@@ -11,7 +11,7 @@ from tests.conformance.scenario import Scenario, Theme, plain, row
 
 
 def without_counts(store: Store) -> list[object]:
-    """Return the catalogue as far as every epoch must find it; saved counts may be renewed."""
+    """Return the catalogue without the saved counts, which may be recomputed."""
     queues, groups = store.catalogue()
     return [
         [(found.id, found.name, found.policy, found.paused) for found in queues],
@@ -20,11 +20,13 @@ def without_counts(store: Store) -> list[object]:
 
 
 class Reopening(Theme):
-    def test_it_is_a_store(self, scene: Scenario) -> None:
+    def test_implements_the_store_protocol(self, scene: Scenario) -> None:
         assert isinstance(scene.store, Store)
 
     @pytest.mark.parametrize("clean", [True, False])
-    def test_the_key_stays_and_the_epoch_rises(self, scene: Scenario, *, clean: bool) -> None:
+    def test_reopening_keeps_the_key_and_increments_the_epoch(
+        self, scene: Scenario, *, clean: bool
+    ) -> None:
         key, epoch = scene.store.key, scene.store.epoch
         assert len(key) == 16
         scene.reopen(clean=clean)
@@ -33,7 +35,7 @@ class Reopening(Theme):
         assert (scene.store.key, scene.store.epoch) == (key, epoch + 2)
 
     @pytest.mark.parametrize("clean", [True, False])
-    def test_everything_that_was_committed_is_there(self, scene: Scenario, *, clean: bool) -> None:
+    def test_committed_data_survives_reopening(self, scene: Scenario, *, clean: bool) -> None:
         queue, group, audit = scene.queue_and_groups()
         session = scene.session("worker-1")
         seqs = scene.put_rows(queue, row(), row(key="k"), row(due=5_000), row(priority=1), row())
@@ -70,7 +72,7 @@ class Reopening(Theme):
         assert scene.put(queue) == [bound + 1]
         assert scene.store.last_seq == bound + 1
 
-    def test_no_seq_is_used_twice_though_many_epochs_put_nothing(self, scene: Scenario) -> None:
+    def test_no_seq_is_reused_after_epochs_without_puts(self, scene: Scenario) -> None:
         queue, group = scene.queue_and_group()
         seen = scene.put(queue)
         for number in range(6):
@@ -103,7 +105,7 @@ class Reopening(Theme):
         scene.reopen(clean=False)
         assert not scene.store.clean
 
-    def test_counts_are_not_trusted_after_a_put_alone(self, scene: Scenario) -> None:
+    def test_fast_path_put_invalidates_saved_counts(self, scene: Scenario) -> None:
         queue, group = scene.queue_and_group()
         (seq,) = scene.put(queue)
         scene.commit(SaveState([(queue, 1, 0, seq)], [(group, 0, 0)], exact=True))
@@ -131,7 +133,7 @@ class Reopening(Theme):
         scene.reopen(clean=False)
         assert not scene.store.clean
 
-    def test_the_work_goes_on_with_the_ids_of_before(self, scene: Scenario) -> None:
+    def test_ids_remain_valid_after_reopening(self, scene: Scenario) -> None:
         queue, group, audit = scene.queue_and_groups()
         seqs = scene.put(queue, 2)
         scene.start(group, seqs[0])
@@ -142,7 +144,7 @@ class Reopening(Theme):
         assert scene.ack(group, seqs[0]) == 0
         assert scene.start_and_ack(audit, seqs[0]) == 1
 
-    def test_a_closed_store_says_so(self, scene: Scenario) -> None:
+    def test_closed_store_raises_store_closed(self, scene: Scenario) -> None:
         queue, group = scene.queue_and_group()
         scene.put(queue)
         store = scene.store

@@ -1,4 +1,4 @@
-"""Theme: a queue that retains keeps settled messages and a history, until their time is over."""
+"""Store conformance: retention and delivery history."""
 
 from __future__ import annotations
 
@@ -29,9 +29,7 @@ class Retention(Theme):
         assert scene.store.unsettled(seq) == []
         assert scene.fresh(group) == []
 
-    def test_closings_carry_the_epoch_and_rise_from_commit_to_commit(
-        self, scene: Scenario
-    ) -> None:
+    def test_closing_numbers_include_the_epoch_and_increase(self, scene: Scenario) -> None:
         queue, group = scene.queue_and_group(retain_ms=1_000)
         seqs = scene.put(queue, 4)
         scene.start(group, *seqs)
@@ -44,7 +42,7 @@ class Retention(Theme):
         epoch = scene.store.epoch
         assert [number >> 40 for number in closed] == [epoch - 1] * 3 + [epoch]
 
-    def test_every_way_of_closing_is_part_of_the_history(self, scene: Scenario) -> None:
+    def test_history_includes_every_outcome(self, scene: Scenario) -> None:
         queue, group = scene.queue_and_group(retain_ms=1_000)
         failed, crashed, dead, expired = scene.put(queue, 4)
         scene.start(group, failed, crashed, dead)
@@ -67,7 +65,7 @@ class Retention(Theme):
         scene.again(group, seq, 2)
         assert self.closings(scene, seq) == [before, None]
 
-    def test_a_queue_that_does_not_retain_numbers_nothing(self, scene: Scenario) -> None:
+    def test_no_closing_numbers_without_retention(self, scene: Scenario) -> None:
         queue, group, _ = scene.queue_and_groups()
         failed, crashed, acked, dead = scene.put(queue, 4)
         scene.start(group, failed, crashed, acked, dead)
@@ -89,7 +87,7 @@ class Retention(Theme):
         assert scene.ack(group, seqs[2]) == 1
         assert scene.seqs(queue) == [seqs[1]]
 
-    def test_messages_retire_when_their_time_is_over(self, scene: Scenario) -> None:
+    def test_messages_are_pruned_after_retention(self, scene: Scenario) -> None:
         queue, group = scene.queue_and_group(retain_ms=1_000)
         seqs = scene.put(queue, 4)
         scene.start(group, *seqs)
@@ -102,9 +100,7 @@ class Retention(Theme):
         assert scene.store.deliveries(seqs[0]) == []
         assert scene.store.deliveries(seqs[2]) != []
 
-    def test_there_is_nothing_to_retire_before_the_first_time_is_over(
-        self, scene: Scenario
-    ) -> None:
+    def test_nothing_is_pruned_before_the_cutoff(self, scene: Scenario) -> None:
         queue, group = scene.queue_and_group(retain_ms=1_000)
         (seq,) = scene.put(queue)
         assert self.retire(scene, group, EVERYTHING).reached is None
@@ -112,7 +108,7 @@ class Retention(Theme):
         retired = self.retire(scene, group, ENDED)
         assert (retired.removed, retired.reached) == (0, None)
 
-    def test_retiring_goes_on_from_where_it_was(self, scene: Scenario) -> None:
+    def test_pruning_resumes_from_its_cursor(self, scene: Scenario) -> None:
         queue, group = scene.queue_and_group(retain_ms=1_000)
         seqs = scene.put(queue, 5)
         scene.start(group, *seqs)
@@ -128,9 +124,7 @@ class Retention(Theme):
             after = retired.reached
         assert (removed, scene.seqs(queue)) == ([2, 2, 1], [])
 
-    def test_what_one_commit_closed_retires_together_whatever_the_limit(
-        self, scene: Scenario
-    ) -> None:
+    def test_one_commit_is_pruned_together_despite_the_limit(self, scene: Scenario) -> None:
         queue, group = scene.queue_and_group(retain_ms=1_000)
         seqs = scene.put(queue, 5)
         scene.start_and_ack(group, *seqs)
@@ -139,7 +133,7 @@ class Retention(Theme):
         (number,) = {retired.reached}
         assert self.retire(scene, group, EVERYTHING, number or 0).reached is None
 
-    def test_a_time_in_the_middle_of_a_commit_loses_none_of_it(self, scene: Scenario) -> None:
+    def test_cutoff_inside_a_commit_skips_no_message(self, scene: Scenario) -> None:
         queue, group = scene.queue_and_group(retain_ms=1_000)
         early, late = scene.put(queue, 2)
         scene.start(group, early, late)
@@ -148,7 +142,7 @@ class Retention(Theme):
         self.retire(scene, group, ENDED + 99, first.reached or 0)
         assert scene.seqs(queue) == []
 
-    def test_a_failed_attempt_does_not_retire_its_message(self, scene: Scenario) -> None:
+    def test_failed_attempt_does_not_prune_its_message(self, scene: Scenario) -> None:
         queue, group = scene.queue_and_group(retain_ms=1_000)
         (seq,) = scene.put(queue)
         scene.start(group, seq)
@@ -161,7 +155,7 @@ class Retention(Theme):
         assert self.retire(scene, group, ENDED + 5).removed == 0
         assert self.retire(scene, group, ENDED + 11).removed == 1
 
-    def test_a_message_stays_for_the_group_that_still_waits(self, scene: Scenario) -> None:
+    def test_unsettled_message_is_not_pruned(self, scene: Scenario) -> None:
         queue, group, audit = scene.queue_and_groups(retain_ms=1_000)
         (seq,) = scene.put(queue)
         scene.start_and_ack(group, seq)
@@ -174,7 +168,7 @@ class Retention(Theme):
 
     @pytest.mark.parametrize("first", [0, 1])
     @pytest.mark.parametrize("buried", [False, True])
-    def test_a_message_stays_until_the_youngest_settlement_is_old_enough(
+    def test_retention_counts_from_the_latest_settlement(
         self, scene: Scenario, first: int, *, buried: bool
     ) -> None:
         queue, *groups = scene.queue_and_groups(retain_ms=1_000)
@@ -193,9 +187,7 @@ class Retention(Theme):
         assert self.retire(scene, young, ENDED + 11).removed == 1
         assert (scene.seqs(queue), scene.store.deliveries(seq)) == ([], [])
 
-    def test_of_a_commit_only_what_every_group_settled_long_ago_retires(
-        self, scene: Scenario
-    ) -> None:
+    def test_pruning_checks_each_message_of_a_commit(self, scene: Scenario) -> None:
         queue, group, audit = scene.queue_and_groups(retain_ms=1_000)
         seqs = scene.put(queue, 6)
         scene.start_and_ack(group, *seqs)
@@ -205,7 +197,9 @@ class Retention(Theme):
         assert scene.seqs(queue) == seqs[1::2]
         assert [len(scene.store.deliveries(seq)) for seq in seqs] == [0, 2] * 3
 
-    def test_a_settlement_from_before_the_retention_keeps_nothing(self, scene: Scenario) -> None:
+    def test_settlement_before_retention_was_enabled_does_not_delay_pruning(
+        self, scene: Scenario
+    ) -> None:
         queue, group, audit = scene.queue_and_groups()
         (seq,) = scene.put(queue)
         scene.start_and_ack(group, seq, now=ENDED + 99)
@@ -213,7 +207,7 @@ class Retention(Theme):
         scene.start_and_ack(audit, seq, now=ENDED)
         assert self.retire(scene, audit, ENDED + 1).removed == 1
 
-    def test_dead_messages_retire_but_their_letters_stay(self, scene: Scenario) -> None:
+    def test_pruning_keeps_dead_letters(self, scene: Scenario) -> None:
         queue, group = scene.queue_and_group(retain_ms=1_000)
         (seq,) = scene.put(queue)
         assert scene.bury(group, seq).removed == 0

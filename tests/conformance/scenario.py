@@ -1,4 +1,4 @@
-"""What the themes of the store suite are written with: a scenario plays on one new store."""
+"""Helpers for driving a store in the conformance suite."""
 
 from __future__ import annotations
 
@@ -41,14 +41,14 @@ EVERYTHING = 1 << 47
 
 
 class Stores(Protocol):
-    """What a store's test file provides: the whole of what the suite needs to know about it."""
+    """The factory that each store implementation provides to the suite."""
 
     def make_store(self) -> Store:
         """Return a new, empty store."""
         ...
 
     def reopen(self, store: Store, *, clean: bool) -> Store:
-        """Close a store, or let it die when not `clean`, and return it opened again."""
+        """Close a store, simulating a crash unless `clean`, and open it again."""
         ...
 
 
@@ -64,10 +64,10 @@ def plain(queue: int, *bodies: bytes, kind: int = 0, now: int = PUT_AT) -> PutPl
 
 
 def row(body: bytes = b"body", **columns: object) -> Row:
-    """Return a message to put; columns not named are as if nothing had been said."""
+    """Return a message to put, with defaults for the omitted columns."""
     headers = columns.get("headers")
     assert headers is None or isinstance(headers, bytes)
-    said_nothing: dict[str, object] = {
+    defaults: dict[str, object] = {
         "kind": 0,
         "crc": checksum(body, headers),
         "priority": 0,
@@ -77,7 +77,7 @@ def row(body: bytes = b"body", **columns: object) -> Row:
         "max_attempts": None,
         "headers": None,
     }
-    return Row(**{**said_nothing, **columns}, body=body)
+    return Row(**{**defaults, **columns}, body=body)
 
 
 def attempts_of(letter: DeadRow) -> list[AttemptRecord]:
@@ -87,7 +87,7 @@ def attempts_of(letter: DeadRow) -> list[AttemptRecord]:
 
 
 class Scenario:
-    """One store and what happens to it."""
+    """A store with shortcuts for common operations and queries."""
 
     def __init__(self, stores: Stores) -> None:
         self._stores = stores
@@ -95,7 +95,6 @@ class Scenario:
         self.store = stores.make_store()
 
     def reopen(self, *, clean: bool = False) -> None:
-        """End the process that has the store, cleanly or by a crash, and start the next one."""
         self.store = self._stores.reopen(self.store, clean=clean)
 
     def do(self, op: O) -> O:
@@ -132,7 +131,7 @@ class Scenario:
         return list(range(first, first + count))
 
     def put_alone(self, op: PutPlain) -> PutPlain:
-        """Put without a batch, as a caller does who finds nobody waiting."""
+        """Put through the single-put fast path."""
         if self.store.put(op):
             self.store.after_commit()
         return op
@@ -162,7 +161,7 @@ class Scenario:
         words: bytes | None = None,
         outcome: Outcome = Outcome.CRASHED,
     ) -> int:
-        """Start a further delivery; return its counter."""
+        """Start a redelivery and return its counter."""
         counter = self._take_counters(1)
         again = Redelivery(seq, attempt, crashes, words, outcome)
         self.commit(Start(group, now, None, counter, [], [again]))
@@ -213,7 +212,7 @@ class Scenario:
         return self.store.open_deliveries(group, seqs)
 
     def tally(self) -> Tally:
-        """Count everything, as of now; what is nothing is left out."""
+        """Return the current counts, omitting zeros."""
         found = self.store.begin_tally()()
         settled = {group: count for group, count in found.settled.items() if count}
         return found._replace(settled=settled)
@@ -239,7 +238,7 @@ class Scenario:
         return fresh, others
 
     def fresh(self, group: int, priority: int = 0) -> list[int]:
-        """Return the seqs of a stream that must hold nothing but plain, fresh messages."""
+        """Return the waiting seqs, asserting that all are plain and undelivered."""
         fresh, others = self.waiting(group, priority)
         assert others == []
         return fresh
@@ -247,7 +246,7 @@ class Scenario:
     def timed(
         self, group: int, *, retries: bool, limit: int = 1_000, tails: bool = False
     ) -> list[Waiting]:
-        """Read delayed messages, retries or what is at the tail to the end, chunk by chunk."""
+        """Load all delayed messages, retries or tail entries, chunk by chunk."""
         rows: list[Waiting] = []
         after, complete = (tail.START if tails else (0, 0)), False
         while not complete:
@@ -272,7 +271,7 @@ class Scenario:
 
 
 class Theme:
-    """A part of the suite. Its tests play on `scene`, which holds a new store of any kind."""
+    """Base class that provides the `scene` fixture."""
 
     @pytest.fixture
     def scene(self, stores: Stores) -> Iterator[Scenario]:

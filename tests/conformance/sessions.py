@@ -1,4 +1,4 @@
-"""Theme: sessions are found again by their token, with what their puts were answered."""
+"""Store conformance: sessions, tokens and saved put results."""
 
 from __future__ import annotations
 
@@ -36,7 +36,7 @@ def again(scene: Scenario, token: bytes = TOKEN, *, now: int = STARTED) -> tuple
 
 
 class Sessions(Theme):
-    def test_a_token_is_the_same_session_for_the_next_host(self, scene: Scenario) -> None:
+    def test_token_resumes_a_session_on_the_next_host(self, scene: Scenario) -> None:
         first = scene.do(OpenSession("client-1", STARTED, TOKEN))
         other = scene.do(OpenSession("client-2", STARTED, bytes(16)))
         nameless = [scene.session("host"), scene.session("host")]
@@ -49,7 +49,7 @@ class Sessions(Theme):
             other.id: "client-2",
         }
 
-    def test_a_put_and_its_number_are_one_commit(self, scene: Scenario) -> None:
+    def test_put_and_its_result_are_committed_together(self, scene: Scenario) -> None:
         queue = scene.queue()
         session = scene.do(OpenSession("client", STARTED, TOKEN)).id
         put, more = plain(queue, b"a", b"b", b"c"), plain(queue, b"d")
@@ -70,7 +70,7 @@ class Sessions(Theme):
             9: (rows.seqs, [1]),
         }
 
-    def test_a_number_is_not_kept_without_its_put(self, scene: Scenario) -> None:
+    def test_result_is_not_saved_if_the_put_fails(self, scene: Scenario) -> None:
         queue = scene.queue()
         session = scene.do(OpenSession("client", STARTED, TOKEN)).id
         put = plain(queue, b"a")
@@ -81,13 +81,13 @@ class Sessions(Theme):
         )
         assert again(scene)[1] == {1: (put.first, 1)}
 
-    def test_what_is_remembered_replaces_what_was(self, scene: Scenario) -> None:
+    def test_saved_results_replace_earlier_ones(self, scene: Scenario) -> None:
         session = scene.do(OpenSession("client", STARTED, TOKEN)).id
         scene.do(SavePutResults(session, {1: (1, 1), 2: (2, 1)}))
         scene.do(SavePutResults(session, {2: (2, 1)}))
         assert again(scene)[1] == {2: (2, 1)}
 
-    def test_a_closed_session_is_not_found_again_and_keeps_its_name(self, scene: Scenario) -> None:
+    def test_closed_session_keeps_its_name_but_cannot_be_resumed(self, scene: Scenario) -> None:
         queue, group = scene.queue_and_group()
         session = scene.do(OpenSession("client", STARTED, TOKEN)).id
         scene.start(group, *scene.put(queue), session=session)
@@ -100,7 +100,7 @@ class Sessions(Theme):
         assert kept == {}
         assert scene.store.session_names([session]) == {session: "client"}
 
-    def test_of_a_session_to_which_nothing_was_given_nothing_stays(self, scene: Scenario) -> None:
+    def test_session_without_deliveries_is_deleted_on_close(self, scene: Scenario) -> None:
         host, sessions = scene.session("host"), []
         for number in range(3):
             session = scene.do(OpenSession("task", STARTED, bytes([number]))).id
@@ -108,12 +108,10 @@ class Sessions(Theme):
             scene.do(CloseSession(session))
             scene.do(SavePutResults(session, {1: (1, 1)}))  # too late
             sessions.append(session)
-        assert len({host, *sessions}) == 4  # no number is given again
+        assert len({host, *sessions}) == 4  # ids are not reused
         assert scene.store.session_names([host, *sessions]) == {host: "host"}
 
-    def test_ended_sessions_are_known_and_those_that_nothing_names_can_be_removed(
-        self, scene: Scenario
-    ) -> None:
+    def test_unreferenced_closed_sessions_can_be_removed(self, scene: Scenario) -> None:
         queue, group = scene.queue_and_group()
         first, second = scene.put(queue, 2)
         host = scene.session("host")
@@ -137,7 +135,7 @@ class Sessions(Theme):
         assert scene.store.closed_sessions() == {host, opened}
         assert set(scene.store.session_names([host, *sessions])) == {host, opened, here, back}
 
-    def test_what_a_session_had_of_an_earlier_host_is_not_known(self, scene: Scenario) -> None:
+    def test_session_from_an_earlier_epoch_is_kept_on_close(self, scene: Scenario) -> None:
         session = scene.do(OpenSession("client", STARTED, TOKEN)).id
         scene.reopen()
         assert again(scene)[0] == session
@@ -145,7 +143,7 @@ class Sessions(Theme):
         assert scene.store.session_names([session]) == {session: "again"}
         assert scene.store.find_sessions([TOKEN]) == {}
 
-    def test_tokens_of_long_ago_are_forgotten(self, scene: Scenario) -> None:
+    def test_old_tokens_expire(self, scene: Scenario) -> None:
         old = scene.do(OpenSession("old", STARTED, TOKEN)).id
         later = STARTED + SESSION_TTL_MS
         for epoch in range(3):
@@ -160,7 +158,7 @@ class Sessions(Theme):
         scene.do(OpenSession("new", STARTED + 2 * SESSION_TTL_MS, bytes(16)))
         assert again(scene)[0] == old
 
-    def test_young_tokens_are_kept_over_many_hosts(self, scene: Scenario) -> None:
+    def test_recent_tokens_survive_many_epochs(self, scene: Scenario) -> None:
         old = scene.do(OpenSession("old", STARTED, TOKEN)).id
         for epoch in range(4):
             scene.reopen()
@@ -175,7 +173,7 @@ class Sessions(Theme):
         scene.reopen()
         assert scene.store.find_sessions([TOKEN, bytes(16), b"x"]) == {TOKEN: first}
 
-    def test_open_deliveries_are_given_out_anew_under_new_counters(self, scene: Scenario) -> None:
+    def test_reissue_assigns_new_counters(self, scene: Scenario) -> None:
         queue, group = scene.queue_and_group()
         first, second, third = scene.put(queue, 3)
         scene.start(group, first, second, third)

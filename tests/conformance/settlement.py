@@ -1,4 +1,4 @@
-"""Theme: a message leaves when every group has settled it, or when it is cancelled."""
+"""Store conformance: acks and cancellation."""
 
 from __future__ import annotations
 
@@ -12,7 +12,7 @@ COUNTS = (1, 2, 4, 5, 16, 17, 100, 101, 230)
 
 
 class Settlement(Theme):
-    def test_an_acked_message_leaves_with_its_deliveries(self, scene: Scenario) -> None:
+    def test_ack_deletes_the_message_and_its_deliveries(self, scene: Scenario) -> None:
         queue, group = scene.queue_and_group()
         first, second = scene.put(queue, 2)
         scene.start(group, first, second)
@@ -22,7 +22,7 @@ class Settlement(Theme):
         assert list(scene.open_deliveries(group)) == [second]
         assert scene.waiting(group)[0] == []
 
-    def test_an_acked_message_leaves_with_its_failed_attempts_too(self, scene: Scenario) -> None:
+    def test_ack_also_deletes_failed_attempts(self, scene: Scenario) -> None:
         queue, group = scene.queue_and_group()
         (seq,) = scene.put(queue)
         scene.start(group, seq)
@@ -66,7 +66,7 @@ class Settlement(Theme):
         assert sum(ack.removed for ack in acks) == 5
         assert scene.seqs(queue) == seqs[5:]
 
-    def test_a_message_waits_for_its_last_group(self, scene: Scenario) -> None:
+    def test_message_is_kept_until_the_last_group_acks(self, scene: Scenario) -> None:
         queue, group, audit = scene.queue_and_groups()
         (seq,) = scene.put(queue)
         assert scene.store.unsettled(seq) == [group, audit]
@@ -77,7 +77,7 @@ class Settlement(Theme):
         assert scene.message(seq) is None
         assert scene.store.deliveries(seq) == []
 
-    def test_while_others_wait_the_ack_is_recorded(self, scene: Scenario) -> None:
+    def test_ack_is_recorded_while_other_groups_need_the_message(self, scene: Scenario) -> None:
         queue, group, _ = scene.queue_and_groups()
         (seq,) = scene.put(queue)
         scene.start_and_ack(group, seq, now=ENDED)
@@ -92,7 +92,7 @@ class Settlement(Theme):
         assert scene.fresh(group) == []
         assert scene.fresh(audit) == [seq]
 
-    def test_while_others_wait_a_second_ack_changes_nothing(self, scene: Scenario) -> None:
+    def test_repeated_ack_has_no_effect(self, scene: Scenario) -> None:
         queue, group, _ = scene.queue_and_groups()
         acked, waiting = scene.put(queue, 2)
         scene.start_and_ack(group, acked, now=ENDED)
@@ -102,7 +102,7 @@ class Settlement(Theme):
         assert scene.store.deliveries(waiting) == []
         assert group in scene.store.unsettled(waiting)
 
-    def test_acks_of_two_groups_meet_in_one_commit(self, scene: Scenario) -> None:
+    def test_acks_of_two_groups_share_a_commit(self, scene: Scenario) -> None:
         queue, group, audit = scene.queue_and_groups()
         seqs = scene.put(queue, 3)
         scene.start(group, *seqs)
@@ -112,7 +112,7 @@ class Settlement(Theme):
         assert sum(ack.removed for ack in acks) == 1
         assert scene.seqs(queue) == [seqs[0], seqs[2]]
 
-    def test_queues_do_not_wait_for_each_others_groups(self, scene: Scenario) -> None:
+    def test_groups_of_other_queues_do_not_keep_a_message(self, scene: Scenario) -> None:
         queue, group = scene.queue_and_group()
         other = scene.queue("mail")
         scene.group(other, "elsewhere")
@@ -120,12 +120,12 @@ class Settlement(Theme):
         assert scene.store.unsettled(seq) == [group]
         assert scene.start_and_ack(group, seq) == 1
 
-    def test_nobody_waits_for_a_message_without_groups_or_for_none(self, scene: Scenario) -> None:
+    def test_unsettled_is_empty_without_groups_or_message(self, scene: Scenario) -> None:
         (seq,) = scene.put(scene.queue())
         assert scene.store.unsettled(seq) == []
         assert scene.store.unsettled(12_345) == []
 
-    def test_a_group_that_comes_later_makes_a_message_wait(self, scene: Scenario) -> None:
+    def test_group_added_later_keeps_the_message(self, scene: Scenario) -> None:
         queue, group = scene.queue_and_group()
         (seq,) = scene.put(queue)
         scene.start(group, seq)
@@ -145,7 +145,7 @@ class Settlement(Theme):
         assert [scene.store.deliveries(seq) for seq in (waiting, leased, acked)] == [[]] * 3
         assert scene.fresh(audit) == [stays]
 
-    def test_cancelling_tells_which_messages_were_there(self, scene: Scenario) -> None:
+    def test_cancel_returns_the_deleted_seqs(self, scene: Scenario) -> None:
         queue, other = scene.queue(), scene.queue("mail")
         (mine,), (foreign,) = scene.put(queue), scene.put(other)
         assert scene.do(Cancel(queue, [mine, foreign, 12_345])).removed == [mine]

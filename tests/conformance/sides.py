@@ -1,4 +1,4 @@
-"""Two stores side by side: the same operation for both, and all answers in comparable form."""
+"""Apply the same operations to two stores and normalize their results for comparison."""
 
 from __future__ import annotations
 
@@ -23,7 +23,7 @@ class Side(Scenario):
         self.queues: list[int] = []
         self.groups: list[int] = []
         self.sessions: list[int] = []
-        self.removed: set[int] = set()  # numbers of groups
+        self.removed: set[int] = set()  # group indexes
 
     def queue_number(self, id_: int) -> int:
         return self.queues.index(id_)
@@ -32,7 +32,7 @@ class Side(Scenario):
         return self.groups.index(id_)
 
     def live_groups(self) -> list[int]:
-        """Return the numbers of the groups there are."""
+        """Return the indexes of the existing groups."""
         return [n for n in range(len(self.groups)) if n not in self.removed]
 
     def all_seqs(self) -> list[int]:
@@ -47,7 +47,7 @@ class Side(Scenario):
         }
 
     def answers(self, limit: int, now: int, *, in_full: bool) -> Iterator[tuple[str, object]]:
-        """Ask what a broker asks all the time or, in full, everything; name each answer."""
+        """Run the frequent queries, or all queries, and return the results by name."""
         store = self.store
         yield "last_seq and epoch", (store.last_seq, store.epoch)
         for number in self.live_groups():
@@ -97,7 +97,7 @@ class Side(Scenario):
         for letter in letters:
             assert store.dead_letter(letter.seq, letter.group) == letter
         queue = self.queue_number
-        expired = sorted(store.expired(now, EVERYTHING))  # the order of equal times is free
+        expired = sorted(store.expired(now, EVERYTHING))  # ties have no defined order
         yield "expired", [(seq, queue(id_)) for seq, id_ in expired]
         tally = store.begin_tally()()
         yield (
@@ -145,7 +145,7 @@ def _ranks(rows: dict[int, list[DeliveryRow]]) -> dict[int, tuple[int, int]]:
 
 
 class Twin(NamedTuple):
-    """One operation for both stores, and what of its outcome must be the same."""
+    """One operation per store, and a function that extracts the result to compare."""
 
     left: Op
     right: Op
@@ -153,7 +153,7 @@ class Twin(NamedTuple):
 
 
 class Pair:
-    """Two stores that must not be told apart. The left one is a OracleStore, the oracle."""
+    """Two stores that must behave identically. The left one is the oracle."""
 
     def __init__(self, left: Stores, right: Stores) -> None:
         self.left, self.right = Side(left), Side(right)
@@ -184,7 +184,7 @@ class Pair:
         assert twin.outcome(self.left, twin.left) == twin.outcome(self.right, twin.right)
 
     def fail(self, twins: list[Twin], error: type[BaseException]) -> None:
-        """Commit a batch that fails at its end; both must forget all of it."""
+        """Commit a batch whose last operation fails. Both stores must roll it back."""
         commit_and_fail(self.left.store, [twin.left for twin in twins], error)
         commit_and_fail(self.right.store, [twin.right for twin in twins], error)
         self.align()
@@ -197,14 +197,14 @@ class Pair:
         assert self.left.store.clean or not clean
 
     def align(self) -> None:
-        """Let the oracle skip the seqs that the other one does after a failure or a crash."""
+        """Make the oracle skip the seqs that the other store skipped after a failure."""
         oracle, last_seq = self.left.store, self.right.store.last_seq
         assert isinstance(oracle, OracleStore)
         assert last_seq >= self._used, "a seq will be used twice"
         oracle.last_seq = oracle._state.last_seq = last_seq
 
     def compare(self, limit: int, now: int, *, in_full: bool) -> None:
-        """Ask both stores and compare."""
+        """Query both stores and compare the results."""
         answers = zip(
             *(side.answers(limit, now, in_full=in_full) for side in self.sides), strict=True
         )

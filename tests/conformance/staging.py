@@ -1,4 +1,4 @@
-"""Theme: what is staged is no message until its batch is published, wholly and at once."""
+"""Store conformance: staging and atomic publishing."""
 
 from __future__ import annotations
 
@@ -58,7 +58,7 @@ def publish(queue: int, *parts: Part, batch: int = 0, sink: str = SINK, now: int
 
 
 class Staging(Theme):
-    def test_what_is_staged_is_no_message(self, scene: Scenario) -> None:
+    def test_staged_messages_are_not_visible(self, scene: Scenario) -> None:
         queue = scene.queue()
         chunk = plain(b"a", b"b")
         scene.do(stage(queue, "t", 0, chunk, 2))
@@ -68,7 +68,7 @@ class Staging(Theme):
         assert scene.store.staged() == scene.store.staged(SINK) == found
         assert scene.store.staged("other") == []
 
-    def test_a_chunk_that_is_staged_again_stays_as_it_was(self, scene: Scenario) -> None:
+    def test_staging_a_chunk_twice_keeps_the_first(self, scene: Scenario) -> None:
         queue = scene.queue()
         scene.do(stage(queue, "t", 0, plain(b"first"), 1))
         scene.do(stage(queue, "t", 0, plain(b"second"), 1))
@@ -100,7 +100,7 @@ class Staging(Theme):
         assert scene.store.sink(other, SINK) == SinkRow(other, SINK, 3, 0, NOW, NOW + 100)
         assert scene.store.sink(one, "unknown") is None
 
-    def test_everything_a_message_may_have_is_published_with_it(self, scene: Scenario) -> None:
+    def test_publish_preserves_all_message_options(self, scene: Scenario) -> None:
         queue = scene.queue()
         chunk = rows(
             wide(b"0", priority=7, headers=b"\x81\xa1a\xa1b"),
@@ -119,7 +119,7 @@ class Staging(Theme):
         assert done.others[0] == Published(1, 7, None, None, None)
         assert [fresh.seq for fresh in done.others] == [1, 2, 3, 4, 5]
 
-    def test_a_dedup_key_counts_from_the_publishing_on(self, scene: Scenario) -> None:
+    def test_dedup_window_starts_at_publish(self, scene: Scenario) -> None:
         queue = scene.queue()
         scene.put_row(queue, b"known", dedup_key="a", dedup_until=NOW + 1)
         chunk = rows(
@@ -135,9 +135,7 @@ class Staging(Theme):
         assert scene.put_rows(queue, again[0], now=NOW + 9) == [2]
         assert scene.put_rows(queue, again[1], now=NOW + 10) == [3]
 
-    def test_a_publishing_removes_all_that_its_sink_has_staged_and_nothing_else(
-        self, scene: Scenario
-    ) -> None:
+    def test_publish_removes_only_the_chunks_of_its_sink(self, scene: Scenario) -> None:
         queue = scene.queue()
         for token in ("won", "lost"):
             scene.do(stage(queue, token, 0, plain(token.encode()), 1))
@@ -146,7 +144,7 @@ class Staging(Theme):
         assert [m.body for m in scene.store.range(queue, 0, 9)] == [b"won"]
         assert [row.sink for row in scene.store.staged()] == ["other"]
 
-    def test_a_batch_with_a_chunk_that_is_gone_changes_nothing(self, scene: Scenario) -> None:
+    def test_publish_with_a_missing_chunk_has_no_effect(self, scene: Scenario) -> None:
         queue = scene.queue()
         scene.do(stage(queue, "t", 0, plain(b"x"), 1))
         before = scene.store.staged()
@@ -156,7 +154,7 @@ class Staging(Theme):
         assert scene.store.staged() == before
         assert scene.store.sink(queue, SINK) is None
 
-    def test_a_chunk_that_is_none_is_not_published(self, scene: Scenario) -> None:
+    def test_malformed_chunk_is_not_published(self, scene: Scenario) -> None:
         queue = scene.queue()
         scene.do(stage(queue, "t", 0, b"\x93\x09\x00\x00", 1))
         with pytest.raises(StageLost, match="damaged"):
@@ -174,7 +172,7 @@ class Staging(Theme):
         assert scene.do(Unstage(SINK)).removed == 4
         assert scene.store.staged() == []
 
-    def test_sinks_are_forgotten_when_their_time_has_come(self, scene: Scenario) -> None:
+    def test_expired_sinks_are_pruned(self, scene: Scenario) -> None:
         queue = scene.queue()
         scene.do(publish(queue, sink="early"))
         scene.do(publish(queue, sink="late", now=NOW + 1))
@@ -182,7 +180,7 @@ class Staging(Theme):
         assert scene.store.sink(queue, "early") is None
         assert scene.store.sink(queue, "late") is not None
 
-    def test_what_is_staged_and_published_outlives_a_crash(self, scene: Scenario) -> None:
+    def test_staged_and_published_data_survive_a_crash(self, scene: Scenario) -> None:
         declared = scene.do(DeclareQueue("orders", QueuePolicy())).row
         assert declared is not None
         queue = declared.id

@@ -1,11 +1,6 @@
-"""The conformance suite of the store port: every Store runs all of it.
+"""The conformance suite for `Store` implementations.
 
-A store's test file needs a subclass of `StoreSuite` with one fixture:
-
-    class TestMyStore(StoreSuite):
-        @pytest.fixture
-        def stores(self, tmp_path):
-            return MyStores(tmp_path)        # make_store() and reopen(store, clean=...)
+To run it, subclass `StoreSuite` and add a `stores` fixture that returns a `scenario.Stores`.
 """
 
 from __future__ import annotations
@@ -62,4 +57,4 @@ class StoreSuite(
     Staging,
     Atomicity,
 ):
-    """All themes in one class."""
+    """All sections of the suite."""

@@ -43,6 +43,6 @@ class TailRules(Handing):
             where = (side.groups[number], latest.seq, attempt, priority, self.now)
             return ToTail(*where, outcome, error if outcome else None)
 
-        self.flush()  # a seq is taken: puts of the same commit are stored in another order
+        self.flush()  # ToTail takes a seq, and stores may reorder puts within a commit
         self.submit(make, lambda _, op: op.due, [latest.seq])
         self.flush()

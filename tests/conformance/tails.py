@@ -1,4 +1,4 @@
-"""Theme: a message that was given back at the tail has a place behind all that were there."""
+"""Store conformance: requeueing at the tail and changing the expiry time."""
 
 from __future__ import annotations
 
@@ -12,7 +12,7 @@ from tests.conformance.scenario import ENDED, EVERYTHING, Scenario, Theme, attem
 
 
 class Tails(Theme):
-    def test_a_place_lies_between_earlier_and_later_puts(self, scene: Scenario) -> None:
+    def test_tail_position_is_between_earlier_and_later_puts(self, scene: Scenario) -> None:
         queue, group = scene.queue_and_group()
         first, second = scene.put(queue, 2)
         scene.start(group, first)
@@ -25,9 +25,7 @@ class Tails(Theme):
 
     @pytest.mark.parametrize("counts", [True, False])
     @pytest.mark.parametrize("limit", [1, 2, 50])
-    def test_the_tail_is_in_the_order_of_coming_there(
-        self, scene: Scenario, limit: int, *, counts: bool
-    ) -> None:
+    def test_tail_is_in_requeue_order(self, scene: Scenario, limit: int, *, counts: bool) -> None:
         queue, group = scene.queue_and_group()
         seqs = scene.put(queue, 5)
         scene.start(group, *seqs)
@@ -37,7 +35,7 @@ class Tails(Theme):
         assert scene.at_tail(group, limit=limit) == order
         assert list(scene.open_deliveries(group)) == [seqs[2]]
 
-    def test_priorities_come_first(self, scene: Scenario) -> None:
+    def test_tail_is_sorted_by_priority_first(self, scene: Scenario) -> None:
         queue, group = scene.queue_and_group()
         low, high, low_too = scene.put_rows(queue, *[row(priority=p) for p in (0, 7, 0)])
         scene.start(group, low, high, low_too)
@@ -45,7 +43,7 @@ class Tails(Theme):
             scene.to_tail(group, seq, priority=priority)
         assert scene.at_tail(group) == [high, low, low_too]
 
-    def test_an_attempt_that_counts_is_closed(self, scene: Scenario) -> None:
+    def test_requeue_with_an_outcome_closes_the_attempt(self, scene: Scenario) -> None:
         queue, group = scene.queue_and_group()
         (seq,) = scene.put(queue)
         scene.start(group, seq)
@@ -56,7 +54,7 @@ class Tails(Theme):
         assert found.touched == LastDelivery(seq, 1, 0, scene.store.epoch, 1, False, due)
 
     @pytest.mark.parametrize("attempt", [1, 2])
-    def test_one_that_does_not_count_is_as_if_it_had_not_been(
+    def test_requeue_without_an_outcome_deletes_the_attempt(
         self, scene: Scenario, attempt: int
     ) -> None:
         queue, group = scene.queue_and_group()
@@ -74,7 +72,7 @@ class Tails(Theme):
         assert (found.touched.attempt, found.touched.open) == (attempt - 1, False)
 
     @pytest.mark.parametrize("counts", [True, False])
-    def test_a_start_takes_the_place_away(self, scene: Scenario, *, counts: bool) -> None:
+    def test_start_clears_the_tail_position(self, scene: Scenario, *, counts: bool) -> None:
         queue, group = scene.queue_and_group()
         (seq,) = scene.put(queue)
         scene.start(group, seq)
@@ -88,7 +86,7 @@ class Tails(Theme):
 
     @pytest.mark.parametrize("clean", [True, False])
     @pytest.mark.parametrize("counts", [True, False])
-    def test_places_survive_the_process(
+    def test_tail_positions_survive_reopening(
         self, scene: Scenario, *, counts: bool, clean: bool
     ) -> None:
         queue, group = scene.queue_and_group()
@@ -103,7 +101,7 @@ class Tails(Theme):
         assert all(tail.place_of(found.due or 0) < later for found in before)
 
     @pytest.mark.parametrize("counts", [True, False])
-    def test_groups_have_tails_of_their_own(self, scene: Scenario, *, counts: bool) -> None:
+    def test_tail_positions_are_per_group(self, scene: Scenario, *, counts: bool) -> None:
         queue, group, audit = scene.queue_and_groups()
         (seq,) = scene.put(queue)
         scene.start(group, seq)
@@ -112,7 +110,7 @@ class Tails(Theme):
         assert (scene.waiting(group), scene.fresh(audit)) == (([], []), [seq])
 
     @pytest.mark.parametrize("wrong", ["attempt", "ended", "gone"])
-    def test_a_delivery_that_is_not_open_stays_as_it_is(self, scene: Scenario, wrong: str) -> None:
+    def test_requeue_ignores_a_closed_delivery(self, scene: Scenario, wrong: str) -> None:
         queue, group = scene.queue_and_group()
         (seq,) = scene.put(queue)
         scene.start(group, seq)
@@ -125,7 +123,9 @@ class Tails(Theme):
         assert (scene.store.deliveries(seq), scene.store.last_seq) == before
 
     @pytest.mark.parametrize("counts", [True, False])
-    def test_a_message_leaves_with_its_place(self, scene: Scenario, *, counts: bool) -> None:
+    def test_deleting_a_message_deletes_its_tail_position(
+        self, scene: Scenario, *, counts: bool
+    ) -> None:
         queue, group = scene.queue_and_group()
         acked, buried, cancelled = scene.put(queue, 3)
         for seq in (acked, buried, cancelled):
@@ -138,7 +138,7 @@ class Tails(Theme):
         assert scene.at_tail(group) == []
         assert all(scene.store.deliveries(s) == [] for s in (acked, buried, cancelled))
 
-    def test_a_dead_letter_does_not_show_what_did_not_count(self, scene: Scenario) -> None:
+    def test_dead_letter_omits_uncounted_attempts(self, scene: Scenario) -> None:
         queue, group, _ = scene.queue_and_groups()
         (seq,) = scene.put(queue)
         scene.start(group, seq)
@@ -148,7 +148,7 @@ class Tails(Theme):
         assert attempts_of(letter) == []
         assert group not in scene.store.unsettled(seq)
 
-    def test_a_new_time_to_expire_is_that_of_the_message(self, scene: Scenario) -> None:
+    def test_set_expiry_updates_the_message(self, scene: Scenario) -> None:
         queue, _ = scene.queue_and_group()
         first, second = scene.put_rows(queue, row(expires=5_000), row(expires=5_000))
         op = SetExpiry(queue, first, None)
@@ -158,7 +158,7 @@ class Tails(Theme):
         scene.commit(SetExpiry(queue, first, 5_500))
         assert [seq for seq, _ in scene.store.expired(6_000, 10)] == [second, first]
 
-    def test_a_message_that_is_not_there_gets_no_time_to_expire(self, scene: Scenario) -> None:
+    def test_set_expiry_ignores_a_missing_message(self, scene: Scenario) -> None:
         queue, _ = scene.queue_and_group()
         (seq,) = scene.put(queue)
         for op in (SetExpiry(queue + 1, seq, 5), SetExpiry(queue, seq + 1, 5)):

@@ -1,4 +1,4 @@
-"""The store in memory: it passes the suite, and does what only it can do."""
+"""The oracle passes the conformance suite, and the suite detects faulty stores."""
 
 import pytest
 
@@ -11,7 +11,7 @@ from tests.conformance.scenario import Scenario, Theme, plain
 from tests.conformance.store_suite import THEMES, StoreSuite
 
 
-class MemoryStores:
+class OracleStores:
     def make_store(self) -> OracleStore:
         return OracleStore()
 
@@ -22,18 +22,18 @@ class MemoryStores:
         return store.reopen()
 
 
-class TestMemoryStore(StoreSuite):
+class TestOracleStore(StoreSuite):
     @pytest.fixture
-    def stores(self) -> MemoryStores:
-        return MemoryStores()
+    def stores(self) -> OracleStores:
+        return OracleStores()
 
 
-class TestOnlyInMemory(Theme):
+class TestOracleFeatures(Theme):
     @pytest.fixture
-    def stores(self) -> MemoryStores:
-        return MemoryStores()
+    def stores(self) -> OracleStores:
+        return OracleStores()
 
-    def test_a_planned_failure_happens_once_and_changes_nothing(self, scene: Scenario) -> None:
+    def test_injected_failure_occurs_once_without_effect(self, scene: Scenario) -> None:
         queue = scene.queue()
         store = scene.store
         assert isinstance(store, OracleStore)
@@ -45,7 +45,7 @@ class TestOnlyInMemory(Theme):
         store.commit([put])
         assert scene.seqs(queue) == [1]
 
-    def test_a_planned_failure_may_be_an_interrupt(self, scene: Scenario) -> None:
+    def test_injected_failure_can_be_an_interrupt(self, scene: Scenario) -> None:
         store = scene.store
         assert isinstance(store, OracleStore)
         store.fail_next(KeyboardInterrupt())
@@ -81,7 +81,7 @@ class TestOnlyInMemory(Theme):
         assert scene.store.deliveries(seq) == []
         assert scene.open_deliveries(group) == {}
 
-    def test_readers_keep_the_moment_they_asked_for(self, scene: Scenario) -> None:
+    def test_results_are_unaffected_by_later_commits(self, scene: Scenario) -> None:
         queue, group = scene.queue_and_group()
         seqs = scene.put(queue, 2)
         scene.start(group, *seqs)
@@ -100,25 +100,25 @@ def test_the_key_of_a_store_can_be_chosen() -> None:
         OracleStore(key=b"k" * 15)
 
 
-def test_the_clock_is_kept_for_those_who_share_it() -> None:
+def test_reopening_keeps_the_clock() -> None:
     clock = VirtualClock()
     assert OracleStore(clock).reopen().clock is clock
     assert isinstance(OracleStore().clock, SystemClock)
 
 
-def test_no_two_themes_share_the_name_of_a_test() -> None:
-    # One would hide the other in StoreSuite, and nobody would miss it.
+def test_sections_have_unique_test_names() -> None:
+    # A duplicate would silently override the other test in StoreSuite.
     names = [name for theme in THEMES for name in vars(theme) if name.startswith("test_")]
     assert sorted(names) == sorted(set(names))
     assert set(names) == {name for name in dir(StoreSuite) if name.startswith("test_")}
 
 
-def test_the_suite_notices_a_store_that_forgets_to_settle() -> None:
+def test_suite_detects_dropped_acks() -> None:
     class Forgetful(OracleStore):
         def commit(self, batch: list[Op]) -> None:
             super().commit([op for op in batch if not isinstance(op, Ack)])
 
-    class Planted(MemoryStores):
+    class Planted(OracleStores):
         def make_store(self) -> OracleStore:
             return Forgetful()
 
@@ -126,12 +126,12 @@ def test_the_suite_notices_a_store_that_forgets_to_settle() -> None:
         StoreSuite().test_an_acked_message_leaves_with_its_deliveries(Scenario(Planted()))
 
 
-def test_the_suite_notices_a_store_that_loses_a_start() -> None:
+def test_suite_detects_dropped_starts() -> None:
     class Forgetful(OracleStore):
         def commit(self, batch: list[Op]) -> None:
             super().commit([op for op in batch if not isinstance(op, Start)])
 
-    class Planted(MemoryStores):
+    class Planted(OracleStores):
         def make_store(self) -> OracleStore:
             return Forgetful()
 

@@ -1,4 +1,4 @@
-"""The store in a SQLite file answers like the one in memory, whatever happens to both."""
+"""The SQLite store matches the oracle under random sequences of operations."""
 
 from __future__ import annotations
 
@@ -24,7 +24,7 @@ from tests.conformance.scenario import Stores
 
 pytestmark = pytest.mark.slow
 
-# Not what is compared here, and each opening would write it to the disk.
+# A small ballast keeps opening fast.
 SMALL = replace(LIMITS, ballast_bytes=4096, disk_watermark_bytes=0)
 
 SETTINGS = settings(
@@ -35,11 +35,11 @@ SETTINGS = settings(
 )
 
 
-# A failure is all that is wanted: the shortest one would take longer to find.
+# Skip shrinking, because any failure is enough.
 SEARCH = (Phase.generate,)
 
 
-class MemoryStores:
+class OracleStores:
     def __init__(self, make: Callable[[], OracleStore] = OracleStore) -> None:
         self._make = make
 
@@ -53,7 +53,7 @@ class MemoryStores:
 
 
 class SqliteStores:
-    """Files in a folder of their own, removed when the next one is made."""
+    """Creates stores in a folder that is emptied for each example."""
 
     def __init__(self, folder: Path) -> None:
         shutil.rmtree(folder, ignore_errors=True)
@@ -76,25 +76,25 @@ def machine(left: Callable[[], Stores], right: Callable[[], Stores]) -> type[Sto
     return Machine
 
 
-def test_the_sqlite_store_answers_like_the_one_in_memory(tmp_path: Path) -> None:
-    compared = machine(MemoryStores, lambda: SqliteStores(tmp_path / "example"))
+def test_sqlite_store_matches_the_oracle(tmp_path: Path) -> None:
+    compared = machine(OracleStores, lambda: SqliteStores(tmp_path / "example"))
     run_state_machine_as_test(compared, settings=SETTINGS)
 
 
 class CountsTooFar(OracleStore):
-    """Takes the second attempt for the third, and so on."""
+    """Numbers each retry one too high."""
 
     def commit(self, batch: Sequence[Op]) -> None:
-        super().commit([self._spoilt(op) if isinstance(op, Start) else op for op in batch])
+        super().commit([self._mutated(op) if isinstance(op, Start) else op for op in batch])
 
     @staticmethod
-    def _spoilt(op: Start) -> Start:
+    def _mutated(op: Start) -> Start:
         again = [again._replace(attempt=again.attempt + (again.attempt > 1)) for again in op.again]
         return Start(op.group, op.started, op.session, op.counter, op.fresh, again)
 
 
 class OneGroupState(State):
-    """Believes only the first group of a queue when it says that it has settled a message."""
+    """Ignores the settlements of all but the first group."""
 
     def is_settled(self, group: GroupRow, seq: int) -> bool:
         if group.id == min(other.id for other in self.groups_of(group.queue)):
@@ -113,14 +113,14 @@ class KeepsRetryTimeState(State):
 
 
 class FloorlessState(State):
-    """Forgets that messages up to the floor are settled."""
+    """Ignores the floor."""
 
     def is_settled(self, group: GroupRow, seq: int) -> bool:
         return super().is_settled(replace(group, floor=0), seq)
 
 
 class ReleasesEverything(OracleStore):
-    """Gives back what is not open."""
+    """Also releases closed deliveries."""
 
     def commit(self, batch: Sequence[Op]) -> None:
         super().commit(batch)
@@ -136,7 +136,7 @@ class ReleasesEverything(OracleStore):
 
 
 class ForgetsSeqs(OracleStore):
-    """Gives the seq of the last message to the next one when that one is gone."""
+    """Reuses the seqs of deleted messages after reopening."""
 
     def reopen(self) -> Self:
         store = super().reopen()
@@ -163,15 +163,15 @@ MUTANTS: dict[str, Callable[[], OracleStore]] = {
 
 
 @pytest.mark.parametrize("mutant", MUTANTS)
-def test_the_machine_notices_a_mutant(mutant: str) -> None:
-    compared = machine(MemoryStores, lambda: MemoryStores(MUTANTS[mutant]))
+def test_state_machine_detects_a_mutant(mutant: str) -> None:
+    compared = machine(OracleStores, lambda: OracleStores(MUTANTS[mutant]))
     search = settings(
         SETTINGS, max_examples=1_000, database=None, derandomize=True, phases=SEARCH
-    )  # it ends with the first one
+    )  # stops at the first failure
     with pytest.raises(AssertionError):
         run_state_machine_as_test(compared, settings=search)
 
 
-def test_the_machine_finds_nothing_in_two_stores_that_are_the_same() -> None:
-    compared = machine(MemoryStores, MemoryStores)
+def test_state_machine_accepts_identical_stores() -> None:
+    compared = machine(OracleStores, OracleStores)
     run_state_machine_as_test(compared, settings=settings(SETTINGS, max_examples=20))

@@ -1,4 +1,4 @@
-"""docs/storage.md describes the file as it is: tables, indexes, and which call writes what."""
+"""docs/internals/storage.md matches the schema and the tables that each call writes."""
 
 import re
 import sqlite3
@@ -70,8 +70,8 @@ def indexes_of(database: sqlite3.Connection) -> list[Cells]:
 
 @pytest.mark.parametrize("table", schema.TABLES)
 def test_the_page_has_every_column_with_its_type(database: sqlite3.Connection, table: str) -> None:
-    told = [[plain(name), kind] for name, kind, _ in table_under(PAGE, table)]
-    assert told == columns_of(database, table)
+    documented = [[plain(name), kind] for name, kind, _ in table_under(PAGE, table)]
+    assert documented == columns_of(database, table)
 
 
 def test_the_page_has_every_table_and_no_other(database: sqlite3.Connection) -> None:
@@ -81,12 +81,12 @@ def test_the_page_has_every_table_and_no_other(database: sqlite3.Connection) -> 
 
 
 def test_the_page_has_every_index(database: sqlite3.Connection) -> None:
-    told = [[plain(cell) for cell in row[:3]] for row in table_under(PAGE, "Indexes")]
-    assert sorted(told) == indexes_of(database)
+    documented = [[plain(cell) for cell in row[:3]] for row in table_under(PAGE, "Indexes")]
+    assert sorted(documented) == indexes_of(database)
 
 
 class Watched:
-    """An engine, and what the file holds."""
+    """An engine with access to the rows of its database."""
 
     def __init__(self, path: Path) -> None:
         self.clock = VirtualClock()
@@ -105,7 +105,7 @@ class Watched:
 
 
 def changes(before: dict[str, Rows], after: dict[str, Rows]) -> str:
-    """Say what was added, changed and removed, in the words of the page."""
+    """Describe the added, changed and deleted rows in the notation of the page."""
     found = set()
     for table, old in before.items():
         new = after[table]
@@ -280,11 +280,11 @@ CALLS: dict[str, Callable[[Watched], Call]] = {
     "stage_publish": publish,
     "stage_publish of a batch that was published": publish_again,
 }
-TOLD = {plain(call): tables for call, tables in table_under(PAGE, "Who writes what")}
+DOCUMENTED = {plain(call): tables for call, tables in table_under(PAGE, "Who writes what")}
 
 
-def test_every_call_of_the_page_is_tried() -> None:
-    assert list(TOLD) == list(CALLS)
+def test_every_documented_call_is_tested() -> None:
+    assert list(DOCUMENTED) == list(CALLS)
 
 
 @pytest.mark.parametrize("name", CALLS)
@@ -294,10 +294,10 @@ def test_a_call_writes_the_tables_that_the_page_names(name: str, tmp_path: Path)
         call = CALLS[name](watched)
         before = watched.content()
         call()
-        assert changes(before, watched.content()) == TOLD[name]
+        assert changes(before, watched.content()) == DOCUMENTED[name]
 
 
-def test_a_planted_column_index_and_change_are_found(database: sqlite3.Connection) -> None:
+def test_checks_detect_an_added_column_index_and_row_change(database: sqlite3.Connection) -> None:
     columns, indexes = columns_of(database, "dedup"), indexes_of(database)
     database.execute("ALTER TABLE dedup ADD COLUMN extra TEXT")
     database.execute("CREATE INDEX extra ON dedup (extra) WHERE extra IS NOT NULL")

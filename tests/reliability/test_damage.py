@@ -1,4 +1,4 @@
-"""Flipped bytes anywhere in the files: never a wrong body, never an error without a name."""
+"""Corrupted files never yield a wrong body or an untranslated exception."""
 
 from __future__ import annotations
 
@@ -22,12 +22,12 @@ from embedq.storage.salvage import salvage
 
 pytestmark = pytest.mark.reliability
 
-#: What damage may be called. Anything else, an error of Python's above all, is a defect.
+#: The errors that corruption may cause. Any other exception is a bug.
 NAMES = {"store_corrupt", "not_an_embedq_file", "schema_too_new", "store_failed", "storage"}
 
 
 def bodies(count: int) -> list[bytes]:
-    """Bodies of all sizes, each different: on one page with others, and on pages of their own."""
+    """Return distinct bodies, both smaller and larger than a page."""
     rng = random.Random(1)
     return [b"%d:" % n + rng.randbytes(rng.choice((5, 40, 300, 9000))) for n in range(count)]
 
@@ -70,7 +70,7 @@ def make(path: Any, *, crashed: bool = False) -> dict[int, bytes]:
 
 
 def flip(path: Any, rng: random.Random) -> None:
-    """Change some bits of some bytes, close to each other."""
+    """Flip bits in a few adjacent bytes."""
     data = bytearray(path.read_bytes())
     start = rng.randrange(len(data))
     for place in range(start, min(len(data), start + rng.choice((1, 1, 4, 64)))):
@@ -79,7 +79,7 @@ def flip(path: Any, rng: random.Random) -> None:
 
 
 def outcome(path: Any, put: dict[int, bytes], came: set[int] | None = None) -> str:
-    """Serve a damaged file; AssertionError if a body is wrong. Returns what happened."""
+    """Consume from a damaged file, assert that all bodies are correct, and return the outcome."""
     try:
         engine = open_engine(path, clock=VirtualClock(), durability="normal", upkeep=False)
     except EmbedqError as error:
@@ -113,7 +113,7 @@ def served(engine: Engine, put: dict[int, bytes], came: set[int]) -> str:
 
 
 def named(error: EmbedqError) -> str:
-    """Return the code of an error that damage may be called."""
+    """Return the code of an error that corruption may cause."""
     assert error.code in NAMES
     assert error.hint
     return error.code
@@ -166,7 +166,7 @@ def test_a_byte_flipped_anywhere_after_a_crash(crashed, tmp_path, suffix):
     assert happened["served"] > 0
 
 
-def test_a_destroyed_page_is_named_and_what_is_not_on_it_is_saved(original, tmp_path):
+def test_destroyed_page_is_reported_and_other_pages_are_salvaged(original, tmp_path):
     source, put = original
     data = source.read_bytes()
     whole: set[int] = set()
@@ -185,7 +185,7 @@ def test_a_destroyed_page_is_named_and_what_is_not_on_it_is_saved(original, tmp_
     assert happened["store_corrupt"] > 0
 
 
-#: Values that a flipped bit in the header of a record can make of another one.
+#: Values that a flipped bit in a record header can produce.
 KINDS = ("X'00ff'", "'text'", "-1", "200", "1e300", "9000000000000000000")
 COLUMNS = {
     "msg": "put_at kind crc priority due expires okey max_attempts headers body",
@@ -196,9 +196,7 @@ COLUMNS = {
 
 @pytest.mark.parametrize("value", KINDS)
 @pytest.mark.parametrize("table", COLUMNS)
-def test_a_value_of_another_kind_does_not_get_into_the_way_of_others(
-    original, tmp_path, table, value
-):
+def test_value_of_the_wrong_type_does_not_block_other_messages(original, tmp_path, table, value):
     source, put = original
     for column in COLUMNS[table].split():
         path = tmp_path / f"{column}.db"
@@ -217,7 +215,7 @@ def test_a_value_of_another_kind_does_not_get_into_the_way_of_others(
         assert happened in {"served", "corrupt letters", "store_corrupt"}, column
 
 
-def test_the_harness_notices_a_body_that_is_not_checked(original, tmp_path, monkeypatch):
+def test_harness_detects_skipped_checksum_verification(original, tmp_path, monkeypatch):
     unchecked = claim.check_messages
 
     def check_nothing(engine, claim):

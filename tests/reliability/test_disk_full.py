@@ -1,4 +1,4 @@
-"""A disk that is really full, a small one of its own: puts are refused, everything else passes."""
+"""On a full file system, puts are refused and all other operations succeed."""
 
 from __future__ import annotations
 
@@ -30,7 +30,7 @@ BODY = os.urandom(300)
 
 
 class Disk:
-    """A file system of 12 MiB with one database, and somebody else's file that fills it."""
+    """A 12 MiB file system with a database and a filler file."""
 
     engine: Engine
 
@@ -46,7 +46,7 @@ class Disk:
         self.engine.maintenance.run_once()
 
     def fill(self, left: int = 0) -> None:
-        """Let another program write until `left` bytes are left."""
+        """Fill the disk until `left` bytes are free."""
         with self.other.open("ab", buffering=0) as file:
             try:
                 while True:
@@ -56,7 +56,7 @@ class Disk:
                     file.truncate(file.tell() - left)
 
     def put_until_full(self, body: bytes = BODY) -> int:
-        """Return how many puts were confirmed. Now and then the host looks at the disk."""
+        """Put, with periodic maintenance, until refused. Return the number confirmed."""
         for confirmed in range(100_000):
             try:
                 self.engine.put(self.queue, body)
@@ -84,7 +84,7 @@ class Disk:
         assert self.engine.maintenance.last_error is None
 
     def close(self) -> None:
-        """Close cleanly; the file must be whole."""
+        """Close the engine and check the file's integrity."""
         self.engine.close()
         with sqlite3.connect(self.path) as database:
             assert database.execute("PRAGMA integrity_check").fetchone() == ("ok",)
@@ -97,7 +97,7 @@ def small_disk(tmp_path, limits=SMALL):
         disk = Disk(folder)
         disk.open(limits)
         yield disk
-        with suppress(StoreFull):  # closed all the same, only not cleanly
+        with suppress(StoreFull):  # the engine still closes
             disk.engine.close()
 
 
@@ -108,7 +108,7 @@ def disk(tmp_path):
 
 
 def acks_pass(disk: Disk) -> None:
-    """A disk that is full all at once: the log has grown, nothing was prepared for it."""
+    """A disk that fills up suddenly while the WAL is large."""
     confirmed = 1500
     for _ in range(confirmed):
         disk.engine.put(disk.queue, BODY)
@@ -119,7 +119,7 @@ def acks_pass(disk: Disk) -> None:
     assert disk.queue.stored == 0
 
 
-def test_acks_pass_on_a_full_disk_and_puts_resume_by_themselves(disk):
+def test_acks_succeed_on_a_full_disk_and_puts_resume_automatically(disk):
     acks_pass(disk)
     with pytest.raises(StoreFull) as refused:
         disk.engine.put(disk.queue, BODY)
@@ -130,7 +130,7 @@ def test_acks_pass_on_a_full_disk_and_puts_resume_by_themselves(disk):
     disk.close()
 
 
-def test_the_harness_notices_that_there_is_no_ballast(tmp_path):
+def test_harness_detects_a_missing_ballast(tmp_path):
     none = dataclasses.replace(SMALL, ballast_bytes=0)
     with small_disk(tmp_path, none) as disk, pytest.raises(StoreFull):
         acks_pass(disk)
@@ -149,7 +149,7 @@ def test_bodies_of_any_size_fill_a_disk(disk, size):
     disk.close()
 
 
-def test_everything_but_puts_passes_on_a_full_disk(disk):
+def test_all_operations_except_put_succeed_on_a_full_disk(disk):
     engine, queue, group = disk.engine, disk.queue, disk.group
     engine.put_many(queue, [BODY] * 100)
     leases = engine.claim(group, 20)
@@ -172,7 +172,7 @@ def test_everything_but_puts_passes_on_a_full_disk(disk):
     disk.close()
 
 
-def test_a_put_that_does_not_fit_leaves_nothing(tmp_path):
+def test_put_that_does_not_fit_is_rolled_back(tmp_path):
     with small_disk(tmp_path, UNWATCHED) as disk:
         disk.engine.put(disk.queue, b"before")
         disk.fill(left=600 * KIB)
@@ -188,7 +188,7 @@ def test_a_put_that_does_not_fit_leaves_nothing(tmp_path):
         disk.close()
 
 
-def test_a_nearly_full_disk_refuses_puts_while_there_is_room(disk):
+def test_puts_are_refused_below_the_watermark(disk):
     disk.engine.put(disk.queue, BODY)
     disk.fill(left=200 * KIB)
     disk.engine.maintenance.run_once()
@@ -203,7 +203,7 @@ def test_a_nearly_full_disk_refuses_puts_while_there_is_room(disk):
     disk.close()
 
 
-def test_a_host_begins_on_a_disk_that_has_become_full_since_the_last_one(disk):
+def test_host_starts_on_a_full_disk(disk):
     disk.engine.put_many(disk.queue, [BODY] * 300)
     disk.engine.close()
     disk.fill()
@@ -215,10 +215,10 @@ def test_a_host_begins_on_a_disk_that_has_become_full_since_the_last_one(disk):
     disk.close()
 
 
-def test_a_host_that_finds_no_room_at_all_says_so_and_changes_nothing(disk):
+def test_open_without_any_space_fails_and_changes_nothing(disk):
     disk.engine.put_many(disk.queue, [BODY] * 300)
     disk.fill()
-    disk.engine.close()  # counts are saved where the ballast was
+    disk.engine.close()  # uses the space of the ballast
     assert not disk.path.with_name("q.db.ballast").exists()
     disk.fill()
     with pytest.raises(StoreFull):
@@ -229,12 +229,12 @@ def test_a_host_that_finds_no_room_at_all_says_so_and_changes_nothing(disk):
     disk.close()
 
 
-def test_a_close_that_finds_no_room_still_ends_everything(tmp_path):
+def test_close_on_a_full_disk_releases_all_resources(tmp_path):
     none = dataclasses.replace(UNWATCHED, ballast_bytes=0)
     with small_disk(tmp_path, none) as disk:
         desk = disk.engine
-        told: list[str] = []
-        desk.events.on("stopped", lambda notice: told.append(notice.name))
+        emitted: list[str] = []
+        desk.events.on("stopped", lambda notice: emitted.append(notice.name))
         ended: list[str] = []
         empty = desk.group(desk.queue("empty"))
 
@@ -259,12 +259,12 @@ def test_a_close_that_finds_no_room_still_ends_everything(tmp_path):
         with pytest.raises(StoreFull):
             desk.close()
         waiting.join(20)
-        assert (told, ended) == (["stopped"], ["store_closed"])
+        assert (emitted, ended) == (["stopped"], ["store_closed"])
         assert not waiting.is_alive()
         events = desk.events._thread
         assert events is not None
         assert not events.is_alive()
-        desk.close()  # there is nothing left to do
+        desk.close()  # no effect
         disk.other.unlink()
         disk.open(none)  # the lock is free
         assert not disk.engine.store.clean

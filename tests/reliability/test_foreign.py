@@ -1,4 +1,4 @@
-"""Other programs at the same file: readers, writers, rivals, and hands that delete or replace it."""
+"""Other programs read, write, lock, delete or replace the files of a running host."""
 
 from __future__ import annotations
 
@@ -69,7 +69,7 @@ def host(tmp_path):
     one.engine.close()
 
 
-def test_a_reader_that_stays_for_the_whole_run_is_seen_and_does_no_harm(host):
+def test_long_running_reader_is_reported_and_harmless(host):
     host.put(50)
     with closing(sqlite3.connect(f"file:{host.path}?mode=ro", uri=True)) as reader:
         reader.execute("BEGIN")
@@ -105,7 +105,7 @@ print(json.dumps("free"), flush=True)
 
 @contextmanager
 def locked_by_another_program(path):
-    """Let another program hold the write lock for as long as the block takes."""
+    """Hold SQLite's write lock from another process."""
     with program(_WRITER, path) as writer:
         assert say(writer) == "locked"
         yield
@@ -113,7 +113,7 @@ def locked_by_another_program(path):
         assert say(writer) == "free"
 
 
-def test_a_foreign_writer_makes_every_operation_say_busy_and_loses_nothing(host):
+def test_external_writer_causes_store_busy_without_data_loss(host):
     engine, queue, group = host.engine, host.queue, host.group
     host.put(20)
     held = engine.claim(group, 4)
@@ -214,8 +214,8 @@ def test_a_network_file_system_is_refused_before_anything_is_created(tmp_path, m
     assert list(tmp_path.iterdir()) == []
 
 
-def notices(host: Host) -> None:
-    """Within one round the host stops, says why, and goes on saying it."""
+def assert_store_stops(host: Host) -> None:
+    """Assert that one maintenance run stops the store permanently."""
     host.engine.maintenance.run_once()
     assert isinstance(host.engine.maintenance.last_error, StoreFailed)
     for call in (
@@ -231,44 +231,44 @@ def notices(host: Host) -> None:
     host.engine.close()
 
 
-def test_a_database_that_is_deleted_is_noticed(host):
+def test_deleted_database_stops_the_store(host):
     host.put()
     host.path.unlink()
-    notices(host)
+    assert_store_stops(host)
 
 
-def test_a_database_that_is_moved_is_noticed_and_whole_at_its_new_place(host, tmp_path):
+def test_moved_database_stops_the_store_and_stays_intact(host, tmp_path):
     host.put(5)
     moved = tmp_path / "elsewhere"
     moved.mkdir()
     for file in (host.path, host.wal):
         file.rename(moved / file.name)
-    notices(host)
+    assert_store_stops(host)
     host.path = moved / "q.db"
     host.open()
     assert host.settle_everything() == 5
 
 
-def test_a_database_that_is_replaced_is_noticed(host, tmp_path):
+def test_replaced_database_stops_the_store(host, tmp_path):
     host.put()
     other = tmp_path / "other.db"
     open_engine(other, upkeep=False).close()
     other.rename(host.path)
-    notices(host)
+    assert_store_stops(host)
 
 
-def test_a_lock_file_that_is_deleted_is_noticed(host):
+def test_deleted_lock_file_stops_the_store(host):
     host.put()
     host.path.with_name("q.db.lock").unlink()
-    notices(host)
+    assert_store_stops(host)
     host.open()
     assert host.settle_everything() == 1
 
 
 @pytest.mark.parametrize("suffix", ["-wal", "-shm"])
-def test_a_log_that_is_deleted_is_noticed(host, suffix):
+def test_deleted_wal_stops_the_store(host, suffix):
     host.put()
     host.path.with_name(f"q.db{suffix}").unlink()
-    notices(host)  # and what was in the log is saved at the end, as it is still open
+    assert_store_stops(host)  # closing checkpoints the unlinked WAL
     host.open()
     assert host.settle_everything() == 1

@@ -1,4 +1,4 @@
-"""What handlers and callers hand in: texts of 50 MB, errors that cannot be printed, odd names."""
+"""Extreme input: 50 MB texts, unprintable exceptions and unusual names."""
 
 from __future__ import annotations
 
@@ -53,7 +53,7 @@ ERRORS = {
 
 
 @pytest.mark.parametrize("name", ERRORS)
-def test_an_error_of_any_size_is_stored_small_with_its_beginning(engine, name):
+def test_large_error_is_truncated(engine, name):
     queue = engine.queue("orders", QueuePolicy(max_attempts=2))
     group = engine.group(queue)
     engine.put(queue, b"x")
@@ -67,7 +67,7 @@ def test_an_error_of_any_size_is_stored_small_with_its_beginning(engine, name):
     assert size_of_files(engine) - before < 500_000
 
 
-def test_a_reason_of_any_size_is_stored_small(engine):
+def test_large_reason_is_truncated(engine):
     queue = engine.queue("orders")
     group = engine.group(queue)
     engine.put(queue, b"x")
@@ -96,7 +96,7 @@ def test_an_invalid_name_is_refused_and_creates_nothing(engine, name):
 
 
 @pytest.mark.parametrize("name", ODD_NAMES, ids=ascii)
-def test_an_odd_name_is_a_name_like_any_other(engine, name):
+def test_unusual_name_is_accepted(engine, name):
     queue = engine.queue(name)
     group = engine.group(queue, name)
     engine.put(queue, name.encode())
@@ -115,7 +115,7 @@ def test_an_invalid_key_or_header_is_refused_when_the_draft_is_made(name):
         draft(b"x", headers={name: "value"})
 
 
-def test_bodies_and_batches_beyond_their_limits_are_refused_and_leave_nothing(engine):
+def test_oversized_bodies_and_batches_are_rejected_without_effect(engine):
     queue = engine.queue("orders")
     too_large = bytes(LIMITS.body_bytes + 1)
     for call in (

@@ -1,4 +1,4 @@
-"""Hosts that die, without a process that does."""
+"""Simulate the files that a killed host leaves behind."""
 
 import json
 from pathlib import Path
@@ -16,7 +16,7 @@ FRAMES = '  File "/a/shop.py", line 20 in run\n  File "/a/shop.py", line 14 in t
 
 
 def leave(path: Path, *, words: str = RECORDING, crash: str = "", boot: str | None = None) -> None:
-    """Let a store that was just closed without being clean look as after a kill."""
+    """Make a store that was closed uncleanly look as if its host was killed."""
     lock = path.with_name(f"{path.name}.lock")
     record = json.loads(lock.read_text())
     record["words"] = words

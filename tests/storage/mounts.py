@@ -1,4 +1,4 @@
-"""Real file systems for tests, mounted for as long as a block runs."""
+"""Context managers that mount real file systems."""
 
 import os
 import subprocess
@@ -9,7 +9,7 @@ import pytest
 
 @contextmanager
 def mounted(point, *arguments):
-    """Mount something at `point`. Without root the test is skipped; in CI root must be able to."""
+    """Mount a file system at `point`, or skip the test if that is not permitted."""
     if os.geteuid() != 0:
         pytest.skip("only on a machine where the tests run as root: they mount a file system")
     done = subprocess.run(

@@ -1,4 +1,4 @@
-"""A store in a file whose statements fail as planted."""
+"""Fault injection for the statements of a store."""
 
 from __future__ import annotations
 
@@ -47,7 +47,7 @@ def error_of(code: int, kind: type[sqlite3.Error] = sqlite3.OperationalError) ->
 def fail_at(
     store: SqliteStore, statement: str, error: BaseException, *, times: int = 1
 ) -> list[str]:
-    """Let statements of that beginning fail; return the list of those that did."""
+    """Make statements with this prefix fail, and return a list that records them."""
     failed: list[str] = []
     execute: Any = store.connection.execute
 

@@ -1,4 +1,4 @@
-"""Other processes that want the same database, for tests of what is around its file."""
+"""Subprocesses that compete for the lock of a database."""
 
 import json
 import os
@@ -13,7 +13,7 @@ from tests.processes import line_of
 
 ROOT = str(Path(embedq.__file__).parents[1])
 
-# What a program that begins with OWNER can say. sys.argv[1] is the path of the database.
+# A prelude for subprocess programs. sys.argv[1] is the database path.
 OWNER = """
 import json, os, sys
 from embedq.clock import SystemClock
@@ -45,7 +45,7 @@ def in_child(work=lambda: None):
 
 @contextmanager
 def program(code, *arguments):
-    """Run `code` in another process; it and its children end with this block at the latest."""
+    """Run `code` in a subprocess, and kill its process group on exit."""
     with subprocess.Popen(
         [sys.executable, "-W", "error", "-c", code, *map(str, arguments)],
         stdin=subprocess.PIPE,
@@ -58,14 +58,14 @@ def program(code, *arguments):
         try:
             yield process
         finally:
-            # The whole group: a child that hangs after a fork would outlive its parent. Not once
-            # the leader is reaped: then the number may be another group's.
+            # Include forked children. Once the leader is reaped, the group id may have been
+            # reused.
             if process.returncode is None:
                 os.killpg(process.pid, signal.SIGKILL)
 
 
 def say(process):
-    """Wait for the next line of a program, which is JSON."""
+    """Read the next JSON line from a subprocess."""
     line = line_of(process)
     if not line:
         raise AssertionError(f"the program ended: {process.stderr.read()}")
@@ -73,7 +73,7 @@ def say(process):
 
 
 def run(code, *arguments):
-    """Run `code` to its end; return the last thing it said, and its errors."""
+    """Run `code` to completion; return its last JSON line and its stderr."""
     with program(code, *arguments) as process:
         out, errors = process.communicate(timeout=120)
     if process.returncode != 0:
@@ -82,5 +82,5 @@ def run(code, *arguments):
 
 
 def rival(path):
-    """What another process is told that wants to own `path` now."""
+    """Try to lock `path` from another process and return the result."""
     return run(OWNER + "attempt()", path)[0]

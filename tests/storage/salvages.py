@@ -1,4 +1,4 @@
-"""What every salvage must be, whatever was damaged: shared by the salvage tests."""
+"""Assertions shared by the salvage tests."""
 
 from pathlib import Path
 
@@ -32,10 +32,7 @@ class Salvage:
         return [row for row in self.rows["dead"] if row[5] == "corrupt" and row[7] == "salvage"]
 
     def examine(self, hit: set[int], *, back: bool = False) -> None:
-        """Check the promises of a salvage of a file in which the pages `hit` are damaged.
-
-        `back`: messages that had been acked may be there again.
-        """
+        """Check the salvage guarantees for damaged pages `hit`. `back` allows acked messages."""
         there, places = self.base.messages(), self.base.places["msg"]
         for seq, row in self.messages.items():
             if row[10:] != self.base.ever.get(seq):
@@ -54,11 +51,7 @@ class Salvage:
         assert report.sound, report.findings
 
     def examine_swap(self, seq, row, hit):
-        """Check that a message with another content only has the damaged number of another one.
-
-        Two pages then claim one number. Nobody can say which is right, so the one found last is
-        a dead letter.
-        """
+        """Check that a content mismatch is a seq collision, with the other row dead-lettered."""
         owner = [one for one, content in self.base.ever.items() if content == row[10:]]
         assert owner, f"message {seq} has another content"
         assert self.base.places["msg"].get(owner[0], hit) & hit, f"message {seq} took a number"
@@ -76,7 +69,7 @@ def page_of(base: Sample, name: str) -> int:
 
 
 def trunks(base: Sample) -> set[int]:
-    """Return the pages that list free pages."""
+    """Return the freelist trunk pages."""
     first = int.from_bytes(base.data[32:36], "big")
     found = set()
     while first:
@@ -87,7 +80,7 @@ def trunks(base: Sample) -> set[int]:
 
 
 def may_come_back(base: Sample, hit: set[int]) -> bool:
-    """Whether both records of free pages are damaged, so that old pages may count again."""
+    """Return whether both the freelist and the pointer map are damaged."""
     maps = {page for page in hit if base.pages.is_map(page)}
     return bool(maps) and bool(hit & (trunks(base) | {1}))
 

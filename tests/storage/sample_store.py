@@ -1,4 +1,4 @@
-"""A database with everything in it, what is in it, and ways to damage it: for several tests."""
+"""A sample database with every kind of row, and functions that damage it."""
 
 import random
 import sqlite3
@@ -21,9 +21,9 @@ RESERVED = 20_000
 
 @dataclass
 class Sample:
-    """A sound database as bytes; `rows` by table, and the pages each numbered row lies on.
+    """An intact database image, its `rows` by table, and the pages of each row.
 
-    `ever`: {seq: (headers, body)} of every message that was ever put, also of those acked since.
+    `ever` maps each seq that was put, including acked ones, to (headers, body).
     """
 
     page_size: int
@@ -62,7 +62,7 @@ class Sample:
 
 
 def put(connection, rng, seq, size=None):
-    """Insert a message of random shape, with a body that no other message has; return it."""
+    """Insert and return a random message with a unique body."""
     wide = rng.random() < 0.3
     if size is None:
         size = rng.choice([0, 5, 100, 300, 300, 300, 2_000, 9_000] if seq % 6 == 0 else [20, 300])
@@ -139,7 +139,7 @@ def fill(connection, rng, messages):
             deliver(connection, rng, seq, queue, queue == 3)
     for seq in range(5, messages, 25):
         bury(connection, rng, messages + seq)
-    # Acked: single ones, and enough together that whole pages become free.
+    # Ack scattered messages, and a range long enough to free whole pages.
     gone = [
         seq for seq in range(1, messages) if seq % 13 == 0 or messages // 3 < seq < messages // 2
     ]
@@ -163,7 +163,7 @@ def contents_of(connection):
 
 
 def build(folder: Path, *, page_size=4096, messages=1500, seed=1, log=False) -> Sample:
-    """Make a sample in a folder. With `log` the last part of the work is only in the WAL."""
+    """Build a sample. With `log`, the last transactions are only in the WAL."""
     path = folder / f"sample-{page_size}-{messages}-{seed}-{log}.db"
     rng = random.Random(seed)
     connection = open_writer(str(path), durability="normal", page_size=page_size, busy_timeout_s=1)
@@ -216,7 +216,7 @@ def places_of(pages, root):
 
 
 def damage(data: bytes, page_size: int, page: int, how: str, rng: random.Random) -> bytes:
-    """Return a copy of a file in which one page is not what it was."""
+    """Return a copy of a file with one damaged page."""
     start = (page - 1) * page_size
     content = bytearray(data[start : start + page_size])
     if how == "zeros":

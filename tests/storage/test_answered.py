@@ -11,16 +11,16 @@ ANSWERS = st.tuples(NUMBERS, NUMBERS) | st.tuples(st.lists(NUMBERS), st.lists(NU
 
 
 @given(st.dictionaries(NUMBERS, ANSWERS))
-def test_answers_are_found_again(answers: dict[int, ops.PutResult]) -> None:
+def test_put_results_round_trip(answers: dict[int, ops.PutResult]) -> None:
     assert ops.decode_put_results(ops.encode_put_results(answers.items())) == answers
 
 
 @given(st.binary(max_size=40))
-def test_damage_makes_answers_unknown_and_nothing_worse(data: bytes) -> None:
+def test_damaged_put_results_do_not_raise(data: bytes) -> None:
     for first, second in ops.decode_put_results(data).values():
         assert type(first) is type(second)
 
 
-def test_nothing_is_known_without_bytes() -> None:
+def test_empty_or_inconsistent_put_results_are_ignored() -> None:
     assert ops.decode_put_results(None) == ops.decode_put_results(b"") == {}
     assert ops.decode_put_results(b"\x91\x93\x01\x02\x90") == {}  # half plain, half rows

@@ -1,4 +1,4 @@
-"""What the SQLite store does with operations beyond what every store must do."""
+"""SQL-specific behavior of the applier and the contents of dead letters."""
 
 from __future__ import annotations
 
@@ -91,7 +91,7 @@ def catalogue(*queues: QueuePolicy, groups: tuple[int, ...]) -> Catalogue:
     return Catalogue(rows, members)
 
 
-def test_a_group_alone_settles_by_deleting_unless_its_queue_retains() -> None:
+def test_sole_group_deletes_on_ack_unless_retained() -> None:
     plain, kept = QueuePolicy(), RETAINED
     found = catalogue(plain, plain, kept, plain, groups=(1, 2, 2, 3))
     assert (found.sole, found.retained) == ({1}, {4})
@@ -108,7 +108,7 @@ def test_the_catalogue_follows_declarations_and_removals(bench: Bench) -> None:
     assert (bench.applier.catalogue.sole, bench.applier.catalogue.retained) == (set(), {2})
 
 
-def test_every_operation_has_its_place(bench: Bench) -> None:
+def test_every_operation_has_a_handler(bench: Bench) -> None:
     rooms = {**vars(ops), **vars(staged)}
     kinds = {kind for kind in rooms.values() if isinstance(kind, type) and issubclass(kind, Op)}
     merged = {Op, ops.PutPlain, Ack}  # the store merges these
@@ -122,7 +122,7 @@ def test_many_rows_need_few_statements(bench: Bench) -> None:
     assert bench.ask("SELECT count(*), min(seq), max(seq) FROM msg") == [(250, 1, 250)]
 
 
-def test_a_key_known_to_one_queue_is_unknown_to_another(bench: Bench) -> None:
+def test_dedup_keys_are_per_queue(bench: Bench) -> None:
     bench.queue()
     bench.apply(DeclareQueue("mail", QueuePolicy()))
     first = PutRows(1, 0, [row(dedup_key="k", dedup_until=10)])
@@ -132,7 +132,7 @@ def test_a_key_known_to_one_queue_is_unknown_to_another(bench: Bench) -> None:
     assert (first.seqs, second.seqs, third.seqs, third.stored) == ([1], [2], [2, 2], [])
 
 
-def test_counters_go_on_from_fresh_ones_to_further_ones(bench: Bench) -> None:
+def test_counters_continue_from_first_deliveries_to_redeliveries(bench: Bench) -> None:
     bench.queue("a")
     seqs = bench.put(7)
     bench.apply(Start(1, 5, None, 100, seqs[:5], [Redelivery(6, 2, 1), Redelivery(7, 3, 0)]))
@@ -145,7 +145,7 @@ def test_counters_go_on_from_fresh_ones_to_further_ones(bench: Bench) -> None:
     ]
 
 
-def test_messages_are_read_with_the_start_only_when_that_is_wanted(bench: Bench) -> None:
+def test_start_reads_messages_only_on_request(bench: Bench) -> None:
     bench.queue("a")
     bench.put(3)
     start = Start(1, 5, None, 1, [1, 3], [Redelivery(2, 2, 0)])
@@ -165,7 +165,7 @@ def test_only_the_attempt_that_is_named_is_closed(bench: Bench) -> None:
     assert bench.ask("SELECT attempt, ended, due FROM delivery") == [(1, None, None)]
 
 
-def test_acks_at_one_time_are_one_statement_and_counted_once(bench: Bench) -> None:
+def test_simultaneous_acks_are_batched_and_counted_once(bench: Bench) -> None:
     bench.queue("a")
     seqs = bench.put(300)
     bench.apply(Start(1, 5, None, 1, seqs, []))
@@ -179,7 +179,7 @@ def test_acks_at_one_time_are_one_statement_and_counted_once(bench: Bench) -> No
 
 
 @pytest.mark.parametrize("seqs", [[1, 3, 5], [5, 4, 3], [2], [2, 2], [9, 1]])
-def test_acks_with_gaps_remove_what_they_name(bench: Bench, seqs: list[int]) -> None:
+def test_acks_with_gaps_delete_only_their_seqs(bench: Bench, seqs: list[int]) -> None:
     bench.queue("a")
     bench.put(6)
     bench.apply(Start(1, 5, None, 1, [1, 2, 3, 4, 5, 6], []))
@@ -191,7 +191,7 @@ def test_acks_with_gaps_remove_what_they_name(bench: Bench, seqs: list[int]) -> 
     assert {seq for (seq,) in bench.ask("SELECT seq FROM delivery")} == set(range(1, 7)) - gone
 
 
-def test_more_seqs_than_one_list_holds_are_settled_all_the_same(bench: Bench) -> None:
+def test_ack_handles_more_seqs_than_one_in_list(bench: Bench) -> None:
     bench.queue("a", "b")
     bench.put(250)
     odd = list(range(1, 251, 2))
@@ -203,7 +203,7 @@ def test_more_seqs_than_one_list_holds_are_settled_all_the_same(bench: Bench) ->
     assert bench.ask("SELECT count(*) FROM delivery") == [(0,)]
 
 
-def test_closings_are_numbered_only_where_history_is_kept(bench: Bench) -> None:
+def test_closing_numbers_require_retention(bench: Bench) -> None:
     bench.queue("a", policy=RETAINED)
     bench.put(4)
     bench.apply(Start(1, 5, None, 1, [1, 2, 3], []))
@@ -219,7 +219,7 @@ def test_closings_are_numbered_only_where_history_is_kept(bench: Bench) -> None:
     ]
 
 
-def test_a_burial_of_what_is_gone_settled_or_of_no_group_changes_nothing(bench: Bench) -> None:
+def test_move_to_dead_ignores_missing_or_settled_messages_and_unknown_groups(bench: Bench) -> None:
     bench.queue("a", "b")
     bench.put(2)
     bench.apply(Start(1, 5, None, 1, [1], []), Ack(1, 9, [1]))
@@ -234,7 +234,7 @@ def test_a_burial_of_what_is_gone_settled_or_of_no_group_changes_nothing(bench: 
     assert bench.ask("SELECT count(*) FROM dead") == [(0,)]
 
 
-def test_a_cancel_removes_only_what_is_in_its_queue(bench: Bench) -> None:
+def test_cancel_is_limited_to_its_queue(bench: Bench) -> None:
     bench.queue("a")
     bench.apply(DeclareQueue("mail", QueuePolicy()))
     bench.put(1)
@@ -245,7 +245,7 @@ def test_a_cancel_removes_only_what_is_in_its_queue(bench: Bench) -> None:
     assert [seq for (seq,) in bench.ask("SELECT seq FROM msg")] == [2]
 
 
-def test_a_floor_only_rises_and_takes_the_deliveries_below_it_with_it(bench: Bench) -> None:
+def test_raising_the_floor_deletes_deliveries_below_it(bench: Bench) -> None:
     bench.queue("a", "b")
     bench.put(4)
     bench.apply(Start(1, 5, None, 1, [1, 2, 3], []), Ack(1, 9, [1, 2, 3]))
@@ -257,7 +257,7 @@ def test_a_floor_only_rises_and_takes_the_deliveries_below_it_with_it(bench: Ben
     assert bench.applier.catalogue.groups[1].floor == 2
 
 
-def test_where_history_is_kept_a_floor_takes_nothing(bench: Bench) -> None:
+def test_raising_the_floor_keeps_retained_deliveries(bench: Bench) -> None:
     bench.queue("a", policy=RETAINED)
     bench.put(2)
     bench.apply(Start(1, 5, None, 1, [1, 2], []), Ack(1, 9, [1, 2]))
@@ -265,7 +265,7 @@ def test_where_history_is_kept_a_floor_takes_nothing(bench: Bench) -> None:
     assert bench.ask("SELECT count(*) FROM delivery") == [(2,)]
 
 
-def test_retiring_looks_at_no_more_than_it_is_told(bench: Bench) -> None:
+def test_prune_retained_respects_the_limit(bench: Bench) -> None:
     bench.queue("a", policy=RETAINED)
     bench.put(9)
     for seq in range(1, 10):
@@ -279,7 +279,7 @@ def test_retiring_looks_at_no_more_than_it_is_told(bench: Bench) -> None:
     assert (second.removed, len(bench.ask("SELECT seq FROM msg"))) == (4, 1)
 
 
-def test_reads_beside_the_applier_see_what_it_did(bench: Bench) -> None:
+def test_queries_see_applied_operations(bench: Bench) -> None:
     bench.queue("a")
     seqs = bench.put(2)
     assert [message.seq for message in queries.messages(bench.connection, [*seqs, 99])] == seqs

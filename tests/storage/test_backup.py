@@ -1,4 +1,4 @@
-"""Backups: whole whatever happens meanwhile, never in the way, never half a file."""
+"""Online backups are consistent, do not block writes, and leave no partial file."""
 
 import fcntl
 import os
@@ -27,7 +27,7 @@ TABLES = ("meta", "queue", "consumer_group", "msg", "delivery", "dead", "dedup",
 
 
 class Source:
-    """A database with its writing connection and the lock that goes with it."""
+    """A database with its write connection and writer lock."""
 
     def __init__(self, path: Path) -> None:
         self.path = path
@@ -40,7 +40,7 @@ class Source:
         self.last = 0
 
     def put(self, count: int = 1, size: int = 300) -> None:
-        """Store messages in one transaction; the caller holds the lock or is alone."""
+        """Store messages in one transaction, without taking the lock."""
         rows = []
         for seq in range(self.last + 1, self.last + 1 + count):
             body = f"{seq}:".encode() + os.urandom(size)
@@ -78,7 +78,7 @@ def neighbours(path):
     return {other.name for other in path.parent.iterdir() if other.name.startswith(path.name)}
 
 
-def test_a_backup_is_one_whole_private_file(source, tmp_path):
+def test_backup_is_one_complete_private_file(source, tmp_path):
     target = tmp_path / "copy.db"
     report = backup(source.connection, source.lock, target)
     assert contents(target) == contents(source.path)
@@ -96,7 +96,7 @@ def test_a_backup_is_one_whole_private_file(source, tmp_path):
 
 
 def disturb(source, step):
-    """What a busy store does between two steps: behind and before the copied part."""
+    """Modify pages both before and after the backup's current position."""
     source.put(30)
     source.run(f"DELETE FROM msg WHERE seq BETWEEN {step * 40} AND {step * 40 + 25}")
     source.run("INSERT OR REPLACE INTO meta VALUES ('epoch', 7)")
@@ -106,7 +106,7 @@ def disturb(source, step):
         source.run("PRAGMA incremental_vacuum(8)")
 
 
-def test_what_is_committed_between_two_steps_is_in_the_backup(source, tmp_path):
+def test_backup_includes_commits_between_steps(source, tmp_path):
     steps = []
 
     def between(done, total):
@@ -122,8 +122,8 @@ def test_what_is_committed_between_two_steps_is_in_the_backup(source, tmp_path):
     assert contents(target) == contents(source.path)
 
 
-def test_the_harness_sees_a_copy_that_misses_what_was_written_meanwhile(source, tmp_path):
-    # The planted bug: pages copied one after the other, without regard to what changes.
+def test_harness_detects_missing_concurrent_writes(source, tmp_path):
+    # Injected fault: copy pages sequentially and ignore changes.
     target = tmp_path / "copy.db"
     source.run("PRAGMA wal_checkpoint(TRUNCATE)")
     with source.path.open("rb") as file, target.open("wb") as copy:
@@ -137,7 +137,7 @@ def test_the_harness_sees_a_copy_that_misses_what_was_written_meanwhile(source, 
 
 
 class Producer:
-    """A thread that puts one message at a time; `confirmed` are those it knows to be stored."""
+    """A thread that puts messages one at a time and records them in `confirmed`."""
 
     def __init__(self, source):
         self.source = source
@@ -169,7 +169,7 @@ def puts_during(source, target, lock):
             return before, producer.confirmed
 
 
-def test_puts_go_on_during_a_backup_and_those_confirmed_before_it_are_in_it(source, tmp_path):
+def test_puts_continue_during_backup_and_earlier_ones_are_included(source, tmp_path):
     target = tmp_path / "copy.db"
     before, after = puts_during(source, target, source.lock)
     assert after - before > 10, "hardly a put got in between the steps"
@@ -178,9 +178,9 @@ def test_puts_go_on_during_a_backup_and_those_confirmed_before_it_are_in_it(sour
     assert found == set(range(1, max(found) + 1)), "the copy is not one moment of the store"
 
 
-def test_the_harness_sees_a_backup_that_never_lends_the_lock(source, tmp_path):
+def test_harness_detects_a_backup_that_never_releases_the_lock(source, tmp_path):
     class Kept:
-        """The planted bug: the lock is only given back at the end."""
+        """Injected fault: releases the lock only at the end."""
 
         def __init__(self):
             self.depth = 0
@@ -209,7 +209,7 @@ def test_the_harness_sees_a_backup_that_never_lends_the_lock(source, tmp_path):
     assert during == 4000
 
 
-def test_an_open_transaction_is_settled_before_its_pages_could_be_copied(source, tmp_path):
+def test_open_transaction_is_rolled_back_before_copying(source, tmp_path):
     def interrupted():
         source.connection.execute("BEGIN IMMEDIATE")
         source.connection.execute("DELETE FROM msg")
@@ -231,7 +231,7 @@ def test_an_open_transaction_is_settled_before_its_pages_could_be_copied(source,
     assert seqs(target) == set(range(1, 4001))
 
 
-def test_an_open_transaction_that_nobody_settles_ends_the_backup(source, tmp_path):
+def test_backup_fails_if_a_transaction_stays_open(source, tmp_path):
     source.connection.execute("BEGIN IMMEDIATE")
     source.connection.execute("DELETE FROM msg")
     with pytest.raises(StoreBusy, match="transaction"):
@@ -241,7 +241,7 @@ def test_an_open_transaction_that_nobody_settles_ends_the_backup(source, tmp_pat
 
 
 @pytest.mark.parametrize("what", ["exists", "folder", "link", "itself", "in use", "no folder"])
-def test_a_target_that_is_not_free_is_refused_and_stays_as_it_is(source, tmp_path, what):
+def test_unusable_target_is_rejected_and_unchanged(source, tmp_path, what):
     target = tmp_path / "copy.db"
     overwrite = what != "exists"
     if what == "exists":
@@ -265,7 +265,7 @@ def test_a_target_that_is_not_free_is_refused_and_stays_as_it_is(source, tmp_pat
     assert {path: path.stat().st_mtime_ns for path in tmp_path.iterdir()} == before
 
 
-def test_an_older_backup_is_replaced_when_asked(source, tmp_path):
+def test_overwrite_replaces_an_older_backup(source, tmp_path):
     target = tmp_path / "copy.db"
     backup(source.connection, source.lock, target)
     target.chmod(0o644)
@@ -276,7 +276,7 @@ def test_an_older_backup_is_replaced_when_asked(source, tmp_path):
     assert target.stat().st_mode & 0o777 == 0o600
 
 
-def test_the_part_file_of_a_killed_backup_is_taken_over(source, tmp_path):
+def test_partial_file_of_a_killed_backup_is_reused(source, tmp_path):
     part = tmp_path / "copy.db.part"
     part.write_bytes(b"half of a backup" * 100_000)
     part.chmod(0o666)
@@ -297,7 +297,7 @@ def test_the_part_file_of_a_running_backup_is_left_alone(source, tmp_path):
     assert not (tmp_path / "copy.db").exists()
 
 
-def test_a_backup_to_a_full_disk_leaves_nothing_and_the_store_goes_on(source, tmp_path):
+def test_full_target_disk_leaves_no_file_and_store_continues(source, tmp_path):
     if os.geteuid() != 0:
         pytest.skip("only on a machine where we are root: it mounts a small tmpfs")
     disk = tmp_path / "disk"
@@ -332,7 +332,7 @@ def test_a_failing_sync_fails_the_backup_and_keeps_the_older_one(source, tmp_pat
 
 
 @pytest.mark.parametrize("error", [KeyboardInterrupt, OSError])
-def test_an_exception_of_the_caller_ends_the_backup_cleanly(source, tmp_path, error):
+def test_progress_exception_aborts_the_backup_cleanly(source, tmp_path, error):
     def between(done, total):
         raise error
 
@@ -343,11 +343,9 @@ def test_an_exception_of_the_caller_ends_the_backup_cleanly(source, tmp_path, er
     source.put()
 
 
-def test_ctrl_c_while_waiting_for_the_lock_does_not_release_what_another_thread_holds(
-    source, tmp_path
-):
+def test_interrupt_does_not_release_the_lock_of_another_thread(source, tmp_path):
     class Interrupted:
-        """A lock whose third taking is interrupted once."""
+        """A lock whose third acquisition is interrupted."""
 
         def __init__(self):
             self.takes = 0
@@ -371,7 +369,7 @@ def test_ctrl_c_while_waiting_for_the_lock_does_not_release_what_another_thread_
     assert not lock.held
 
 
-def test_a_damaged_database_is_no_backup(source, tmp_path):
+def test_damaged_database_is_not_backed_up(source, tmp_path):
     source.run("PRAGMA wal_checkpoint(TRUNCATE)")
     root = source.connection.execute("SELECT rootpage FROM sqlite_schema WHERE name='msg'")
     offset = (root.fetchone()[0] - 1) * 4096
@@ -388,7 +386,7 @@ def test_a_damaged_database_is_no_backup(source, tmp_path):
     assert neighbours(target) == {"copy.db"}
 
 
-def test_a_store_closed_meanwhile_ends_the_backup(source, tmp_path):
+def test_closing_the_store_aborts_the_backup(source, tmp_path):
     def between(done, total):
         source.connection.close()
 
@@ -400,6 +398,6 @@ def test_a_store_closed_meanwhile_ends_the_backup(source, tmp_path):
         backup(source.connection, threading.Lock(), tmp_path / "copy.db")
 
 
-def test_a_step_without_pages_is_refused(source, tmp_path):
+def test_zero_pages_per_step_is_rejected(source, tmp_path):
     with pytest.raises(InvalidOption, match="pages=0"):
         backup(source.connection, source.lock, tmp_path / "copy.db", pages=0)

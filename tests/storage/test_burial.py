@@ -1,4 +1,4 @@
-"""A dead letter keeps the message as it was and the newest attempts as they ended."""
+"""A dead letter preserves the message and its latest attempts."""
 
 from __future__ import annotations
 
@@ -65,7 +65,7 @@ def attempts(letter: DeadRow) -> list[AttemptRecord]:
     return msgspec.msgpack.decode(letter.attempts, type=list[AttemptRecord])
 
 
-def test_the_message_is_kept_as_it_was(database: sqlite3.Connection) -> None:
+def test_message_is_preserved(database: sqlite3.Connection) -> None:
     letter = buried(database, bury())
     for column in ("seq", "queue", "put_at", "kind", "crc", "priority", "key", "max_attempts"):
         assert getattr(letter, column) == getattr(MESSAGE, column), column
@@ -95,7 +95,7 @@ def test_attempts_are_kept_with_their_workers_outcomes_and_errors(
     ]
 
 
-def test_the_open_attempt_ends_as_the_burial_says(database: sqlite3.Connection) -> None:
+def test_open_attempt_gets_the_given_outcome(database: sqlite3.Connection) -> None:
     op = bury(outcome=Outcome.TIMED_OUT, error=ERROR.encode())
     running = delivery(2, ended=None, outcome=None)
     letter = buried(database, op, delivery(1), running)
@@ -103,13 +103,13 @@ def test_the_open_attempt_ends_as_the_burial_says(database: sqlite3.Connection) 
     assert attempts(letter)[0].ended_ms == 15
 
 
-def test_an_error_that_is_damaged_does_not_hide_the_letter(database: sqlite3.Connection) -> None:
+def test_damaged_error_does_not_prevent_dead_lettering(database: sqlite3.Connection) -> None:
     (attempt,) = attempts(buried(database, bury(), delivery(1, error=b"\xc1")))
     assert attempt.error is not None
     assert attempt.error.type == "unreadable"
 
 
-def test_of_many_attempts_the_newest_are_kept(database: sqlite3.Connection) -> None:
+def test_only_the_latest_attempts_are_kept(database: sqlite3.Connection) -> None:
     count = LIMITS.attempts_kept + 20
     letter = buried(database, bury(), *[delivery(number) for number in range(1, count + 1)])
     kept = [record.attempt for record in attempts(letter)]

@@ -1,4 +1,4 @@
-"""Counting from outside agrees with the host's own counts, whatever has happened."""
+"""Offline statistics match the counts of the engine."""
 
 import random
 from dataclasses import replace
@@ -15,7 +15,7 @@ from embedq.storage.readonly import ReadOnlyStore, collect_stats
 
 
 def differences(desk, path, clock):
-    """List where the census differs from what the engine knows."""
+    """List the differences between the offline statistics and the engine."""
     counted = collect_stats(ReadOnlyStore(path, clock), alive=True)
     found = []
     for queue in counted.queues:
@@ -32,7 +32,7 @@ def differences(desk, path, clock):
 
 
 def work(desk, rng, clock):
-    """Do one random thing."""
+    """Perform a random operation."""
     queue = desk.queue(rng.choice(["a", "b"]))
     if rng.random() < 0.4 or not queue.groups:
         due = desk.now_ms() + 5000 if rng.random() < 0.3 else None
@@ -58,7 +58,7 @@ def end(desk, lease, how):
 
 @pytest.mark.parametrize("span", [7, readonly.SPAN])
 @pytest.mark.parametrize("seed", range(3))
-def test_the_census_agrees_with_the_engine(tmp_path, monkeypatch, seed, span):
+def test_offline_stats_match_the_engine(tmp_path, monkeypatch, seed, span):
     monkeypatch.setattr(readonly, "SPAN", span)
     rng, clock, path = random.Random(seed), VirtualClock(), tmp_path / "q.db"
     limits = replace(LIMITS, ballast_bytes=0)
@@ -79,7 +79,7 @@ def test_the_census_agrees_with_the_engine(tmp_path, monkeypatch, seed, span):
     assert all(group.leased == 0 for queue in closed.queues for group in queue.groups)
 
 
-def test_the_comparison_notices_a_wrong_number(tmp_path):
+def test_comparison_detects_a_wrong_count(tmp_path):
     clock, path = VirtualClock(), tmp_path / "q.db"
     with open_engine(path, upkeep=False, clock=clock) as desk:
         queue = desk.queue("a")
@@ -90,7 +90,7 @@ def test_the_comparison_notices_a_wrong_number(tmp_path):
         queue.stored -= 1
 
 
-def test_counts_of_several_steps_are_not_called_exact_when_the_host_goes_on(tmp_path, monkeypatch):
+def test_stats_are_inexact_if_the_host_writes_between_steps(tmp_path, monkeypatch):
     monkeypatch.setattr(readonly, "SPAN", 3)
     path = tmp_path / "q.db"
     with open_engine(path, upkeep=False) as desk:
@@ -109,7 +109,7 @@ def test_counts_of_several_steps_are_not_called_exact_when_the_host_goes_on(tmp_
     assert counted.queues[0].stored >= 10
 
 
-def test_ages_are_those_of_the_oldest_message_a_group_is_not_done_with(tmp_path, monkeypatch):
+def test_age_is_that_of_the_oldest_unsettled_message(tmp_path, monkeypatch):
     monkeypatch.setattr(readonly, "SPAN", 3)
     clock, path = VirtualClock(), tmp_path / "q.db"
     with open_engine(path, upkeep=False, clock=clock) as desk:
@@ -149,7 +149,7 @@ def test_delayed_and_retried_messages_are_counted_until_they_are_due(tmp_path):
 
 
 @pytest.mark.parametrize("retain", [None, 10**9])
-def test_messages_for_nobody_are_counted_and_nothing_else_is(tmp_path, retain):
+def test_only_messages_skipped_by_all_groups_are_stranded(tmp_path, retain):
     path = tmp_path / "q.db"
 
     def stranded(alive):

@@ -1,4 +1,4 @@
-"""Connections have the settings that the promises rest on, and errors mean something."""
+"""Connection pragmas and translation of SQLite errors."""
 
 from __future__ import annotations
 
@@ -65,19 +65,17 @@ def opened(path: Path) -> Iterator[sqlite3.Connection]:
         ("busy_timeout", 500),
     ],
 )
-def test_a_setting_of_the_writer_is_in_force(
-    opened: sqlite3.Connection, name: str, value: object
-) -> None:
+def test_writer_pragma_is_set(opened: sqlite3.Connection, name: str, value: object) -> None:
     assert pragma(opened, name) == value
 
 
-def test_the_settings_that_are_stored_are_in_a_file_that_is_opened_again(path: Path) -> None:
+def test_persistent_pragmas_survive_reopening(path: Path) -> None:
     with closing(writer(path, page_size=8192)) as connection:
         connection.execute("CREATE TABLE t(a)")
     with closing(sqlite3.connect(path)) as plain:
         found = [pragma(plain, name) for name in ("page_size", "auto_vacuum", "journal_mode")]
         assert found == [8192, 2, "wal"]
-    with closing(writer(path)) as connection:  # another size changes nothing in a file
+    with closing(writer(path)) as connection:  # the existing page size is kept
         assert pragma(connection, "page_size") == 8192
 
 
@@ -86,13 +84,13 @@ def test_durability_normal_syncs_at_checkpoints_only(path: Path) -> None:
         assert pragma(connection, "synchronous") == NORMAL
 
 
-def test_the_writer_begins_no_transactions_by_itself(opened: sqlite3.Connection) -> None:
+def test_writer_uses_autocommit(opened: sqlite3.Connection) -> None:
     opened.execute("INSERT INTO t VALUES (1)")
     assert not opened.in_transaction
     assert opened.isolation_level is None
 
 
-def test_the_writer_frees_pages_in_steps_only(opened: sqlite3.Connection, path: Path) -> None:
+def test_writer_uses_incremental_vacuum(opened: sqlite3.Connection, path: Path) -> None:
     opened.execute("CREATE TABLE wide(a)")
     opened.executemany("INSERT INTO wide VALUES (?)", [(b"x" * 9000,)] * 20)
     opened.execute("DROP TABLE wide")
@@ -102,7 +100,7 @@ def test_the_writer_frees_pages_in_steps_only(opened: sqlite3.Connection, path: 
 @pytest.mark.parametrize(
     ("name", "value"), [("query_only", 1), ("mmap_size", 0), ("trusted_schema", 0)]
 )
-def test_a_setting_of_a_reader_is_in_force(
+def test_reader_pragma_is_set(
     opened: sqlite3.Connection, path: Path, name: str, value: object
 ) -> None:
     with closing(open_reader(str(path))) as reader:
@@ -111,7 +109,7 @@ def test_a_setting_of_a_reader_is_in_force(
 
 def test_a_reader_cannot_write_and_cannot_create(opened: sqlite3.Connection, path: Path) -> None:
     with closing(open_reader(str(path))) as reader:
-        reader.execute("PRAGMA query_only=0")  # and still
+        reader.execute("PRAGMA query_only=0")  # mode=ro still prevents writes
         with pytest.raises(sqlite3.OperationalError, match="readonly"):
             reader.execute("INSERT INTO t VALUES (1)")
     absent = path.with_name("absent.db")
@@ -120,7 +118,7 @@ def test_a_reader_cannot_write_and_cannot_create(opened: sqlite3.Connection, pat
     assert not absent.exists()
 
 
-def test_a_path_may_contain_what_means_something_in_a_uri(tmp_path: Path) -> None:
+def test_path_may_contain_uri_characters(tmp_path: Path) -> None:
     path = tmp_path / "50% off?mode=rw#a b&c.db"
     with closing(writer(path)) as connection:
         connection.execute("CREATE TABLE t(a)")
@@ -128,7 +126,7 @@ def test_a_path_may_contain_what_means_something_in_a_uri(tmp_path: Path) -> Non
             assert reader.execute("SELECT count(*) FROM t").fetchone() == (0,)
 
 
-def test_what_looks_at_the_file_first_can_leave_it_as_it_was(path: Path) -> None:
+def test_inspect_callback_can_abort_without_changing_the_file(path: Path) -> None:
     with closing(sqlite3.connect(path)) as foreign:
         foreign.execute("CREATE TABLE theirs(a)")
     before = path.read_bytes()
@@ -142,21 +140,21 @@ def test_what_looks_at_the_file_first_can_leave_it_as_it_was(path: Path) -> None
     assert path.read_bytes() == before
 
 
-def test_a_file_that_is_no_database_is_named(path: Path) -> None:
+def test_non_database_file_is_rejected(path: Path) -> None:
     path.write_bytes(b"Dear diary, " * 500)
     with pytest.raises(NotAnEmbedqFile, match=r"q\.db is not an SQLite database"):
         writer(path)
     assert path.read_bytes() == b"Dear diary, " * 500
 
 
-def test_a_path_that_cannot_be_opened_is_an_error_of_ours(tmp_path: Path) -> None:
+def test_open_failure_is_translated(tmp_path: Path) -> None:
     with pytest.raises(StoreFailed, match="cannot be opened"):
         writer(tmp_path)
     with pytest.raises(StoreFailed, match="cannot be opened"):
         writer(tmp_path / "no such folder" / "q.db")
 
 
-def test_a_file_that_somebody_holds_is_busy(path: Path) -> None:
+def test_locked_file_raises_store_busy(path: Path) -> None:
     with closing(sqlite3.connect(path, isolation_level=None)) as other:
         other.execute("CREATE TABLE t(a)")
         other.execute("BEGIN EXCLUSIVE")
@@ -164,8 +162,8 @@ def test_a_file_that_somebody_holds_is_busy(path: Path) -> None:
             open_writer(str(path), durability="full", page_size=4096, busy_timeout_s=0)
 
 
-def test_where_there_is_no_write_ahead_log_the_file_is_refused() -> None:
-    # A database in memory has no log either: the same answer as from a network file system.
+def test_database_without_wal_support_is_rejected() -> None:
+    # An in-memory database refuses WAL mode, as a network file system does.
     with pytest.raises(NetworkFilesystem, match="WAL"):
         open_writer(":memory:", durability="full", page_size=4096, busy_timeout_s=0)
 
@@ -212,13 +210,13 @@ def error_of(code: int, name: str) -> sqlite3.Error:
     return error
 
 
-def test_the_primary_codes_are_all_there() -> None:
+def test_table_covers_all_primary_codes() -> None:
     assert sorted(PRIMARY.values()) == [*range(1, 27)]
 
 
 @pytest.mark.parametrize("name", PRIMARY)
 @pytest.mark.parametrize("extended", [0, 1, 17])
-def test_every_code_has_a_meaning(name: str, extended: int) -> None:
+def test_every_code_is_translated(name: str, extended: int) -> None:
     found = translate_error(error_of(PRIMARY[name] | extended << 8, name), "var/shop.db")
     assert type(found) is MEANINGS.get(name, StorageError)
     assert "var/shop.db" in found.message
@@ -231,14 +229,14 @@ def test_shared_memory_that_cannot_grow_means_a_full_disk() -> None:
     assert type(found) is StoreFull
 
 
-def test_only_what_passes_is_worth_repeating_and_only_the_rest_stops_the_store() -> None:
+def test_transient_errors_are_retryable_and_others_stop_the_store() -> None:
     kinds: set[type[StorageError]] = {*MEANINGS.values(), StorageError}
     for kind in kinds:
         assert kind.retryable == (kind in {StoreFull, StoreBusy})
         assert (kind.code in STOPS) == (kind in {StoreFailed, StoreCorrupt})
 
 
-def test_an_error_without_a_code_is_told_with_its_type() -> None:
+def test_error_without_a_code_reports_its_type() -> None:
     found = translate_error(
         sqlite3.ProgrammingError("Cannot operate on a closed database."), "q.db"
     )

@@ -1,4 +1,4 @@
-"""Feeds: everything in its order and nothing twice, whatever is in it and however it is cut."""
+"""Range scans return each row once and in order, for any content and part size."""
 
 from __future__ import annotations
 
@@ -26,7 +26,7 @@ BODIES = [b"", b"\0", b"a\0b", b"line\n1,2", "Grüße".encode(), b"\xff\xfe", b"
 
 @pytest.fixture
 def path(tmp_path):
-    """Two queues that take turns; the first has one message of each sort of body."""
+    """Two interleaved queues. The first has one message with each kind of body."""
     path = tmp_path / "q.db"
     with open_engine(path, upkeep=False) as desk:
         first, second = desk.queue("first", KEPT), desk.queue("second", KEPT)
@@ -81,7 +81,7 @@ ALL = tuple(scan.NUMBERS["messages"]) + tuple(scan.TEXTS["messages"])
 
 
 @pytest.mark.parametrize("rows", [1, 2, 3, 100])
-def test_every_message_comes_once_in_order_however_it_is_cut(connection, rows):
+def test_scan_returns_each_message_once_for_any_part_size(connection, rows):
     head = scan.extent(connection, "messages").head
     got = everything(connection, ScanRequest("messages", (1,), 0, head, ALL, rows))
     assert [row["body"] for row in got] == BODIES
@@ -100,7 +100,7 @@ def test_every_message_comes_once_in_order_however_it_is_cut(connection, rows):
 
 
 @pytest.mark.parametrize("rows", [1, 2, 3, 100])
-def test_columns_that_are_the_same_in_all_rows_come_as_one_value(connection, rows):
+def test_constant_columns_are_returned_as_one_value(connection, rows):
     head = scan.extent(connection, "messages").head
     wanted = ScanRequest("messages", (1,), 0, head, ALL, rows)
     listed = everything(connection, wanted)
@@ -111,7 +111,7 @@ def test_columns_that_are_the_same_in_all_rows_come_as_one_value(connection, row
     assert (part.same["queue"], part.same["due_at"]) == (1, None)
 
 
-def test_a_column_that_begins_to_differ_is_listed_from_there_on(connection):
+def test_column_is_listed_once_it_varies(connection):
     wanted = ScanRequest("messages", (1,), 0, 99, ("priority",), 1, varying=())
     first = scan.read(connection, wanted)
     assert (first.same, first.written) == ({"priority": 0}, ())
@@ -120,7 +120,7 @@ def test_a_column_that_begins_to_differ_is_listed_from_there_on(connection):
     assert both.written == ("priority",) == wanted.remaining_after(both).varying
 
 
-def test_a_column_that_nobody_knows_is_left_out(connection):
+def test_unknown_column_is_omitted(connection):
     wanted = ScanRequest("messages", (1,), 0, 99, ("seq", "colour"), 2, varying=())
     part = scan.read(connection, wanted)
     assert (part.rows, set(part.numbers), part.same) == (2, {"position"}, {})
@@ -132,7 +132,7 @@ def test_a_column_where_only_some_rows_have_a_value_is_listed(connection):
     assert (part.numbers["key"], part.texts["key"], part.same) == (b"5\n", b"key,0", {})
 
 
-def test_ranges_that_follow_each_other_have_everything_of_several_queues(connection):
+def test_adjacent_ranges_cover_several_queues(connection):
     head = scan.extent(connection, "messages").head
     cuts = [0, 3, 4, 9, head]
     got = []
@@ -141,13 +141,13 @@ def test_ranges_that_follow_each_other_have_everything_of_several_queues(connect
     assert [row["seq"] for row in got] == list(range(1, head + 1))
 
 
-def test_old_sqlite_that_stops_at_a_zero_gives_the_same(connection, monkeypatch):
+def test_hex_fallback_gives_the_same_result(connection, monkeypatch):
     monkeypatch.setattr(scan, "_joining", [False])
     got = everything(connection, ScanRequest("messages", (1,), 0, 99, ("body",), 2))
     assert [row["body"] for row in got] == BODIES
 
 
-def test_whether_sqlite_joins_zeros_is_asked_of_it(connection, monkeypatch):
+def test_nul_byte_support_is_probed(connection, monkeypatch):
     monkeypatch.setattr(scan, "_joining", [])
     version = sqlite3.sqlite_version_info
     assert scan.joins_blobs(connection) or version < (3, 40)
@@ -159,23 +159,23 @@ def test_large_bodies_are_read_in_smaller_parts(connection, monkeypatch):
     part = scan.read(connection, wanted)
     assert part.rows < len(BODIES)
     assert [row["body"] for row in everything(connection, wanted)] == BODIES
-    assert connection.getlimit(sqlite3.SQLITE_LIMIT_LENGTH) > 5010  # it was put back
+    assert connection.getlimit(sqlite3.SQLITE_LIMIT_LENGTH) > 5010  # the limit was restored
 
 
-def test_a_row_larger_than_a_part_is_a_part_of_its_own(connection, monkeypatch):
+def test_oversized_row_is_returned_alone(connection, monkeypatch):
     monkeypatch.setattr(scan, "PART_BYTES", 1000)
     got = everything(connection, ScanRequest("messages", (1,), 0, 99, ("body",), 64))
     assert [row["body"] for row in got] == BODIES
 
 
-def test_a_queue_without_messages_is_looked_through_in_steps(connection, monkeypatch):
+def test_empty_queue_is_scanned_in_steps(connection, monkeypatch):
     monkeypatch.setattr(scan, "_SPAN", 5)
     part = scan.read(connection, ScanRequest("messages", (3,), 0, 12, ("body",)))
     assert part == scan.ScanResult(5, 0, {"position": b"", "body": b""}, {"body": b""})
     assert everything(connection, ScanRequest("messages", (3,), 0, 12, ("body",))) == []
 
 
-def test_values_that_are_damaged_stay_within_their_row(path):
+def test_damaged_value_affects_only_its_row(path):
     with closing(sqlite3.connect(path)) as writer, writer:
         writer.execute("UPDATE msg SET put_at='1,2\n3', okey=x'ff' WHERE seq=3")
     with closing(open_reader(str(path))) as connection:
@@ -209,7 +209,7 @@ DEAD = tuple(scan.NUMBERS["dead"]) + tuple(scan.TEXTS["dead"])
 
 
 @pytest.mark.parametrize("rows", [1, 2, 100])
-def test_the_history_has_each_closed_delivery_in_the_order_of_closing(worked, rows):
+def test_history_is_in_closing_order(worked, rows):
     with closing(open_reader(str(worked))) as connection:
         reach = scan.extent(connection, "history")
         got = everything(connection, ScanRequest("history", (1,), 0, reach.head, HISTORY, rows))
@@ -226,7 +226,7 @@ def test_the_history_has_each_closed_delivery_in_the_order_of_closing(worked, ro
     assert ErrorInfo.decode(failed["error"]) == ErrorInfo("ValueError", "no", "line 1")
 
 
-def test_deliveries_that_one_commit_closed_are_never_parted(tmp_path):
+def test_deliveries_of_one_commit_are_not_split(tmp_path):
     path = tmp_path / "q.db"
     with open_engine(path, upkeep=False) as desk:
         queue = desk.queue("q", KEPT)
@@ -243,7 +243,7 @@ def test_deliveries_that_one_commit_closed_are_never_parted(tmp_path):
     assert [row["seq"] for row in got] == list(range(1, 21))
 
 
-def test_states_are_a_filter_of_the_history_and_of_dead_letters(worked):
+def test_states_filter_history_and_dead_letters(worked):
     with closing(open_reader(str(worked))) as connection:
         head = scan.extent(connection, "history").head
         wanted = ScanRequest("history", (1,), 0, head, ("seq",), 1, (int(Outcome.ACKED),))
@@ -252,7 +252,7 @@ def test_states_are_a_filter_of_the_history_and_of_dead_letters(worked):
         assert [row["seq"] for row in everything(connection, wanted)] == [3]
 
 
-def test_dead_letters_come_in_the_order_of_dying(worked):
+def test_dead_letters_are_scanned_oldest_first(worked):
     with closing(open_reader(str(worked))) as connection:
         reach = scan.extent(connection, "dead")
         got = everything(connection, ScanRequest("dead", (1,), 0, reach.head, DEAD, 1))
@@ -264,7 +264,7 @@ def test_dead_letters_come_in_the_order_of_dying(worked):
     assert len(msgspec.msgpack.decode(got[1]["attempts"])) == 2
 
 
-def test_an_empty_file_reaches_nowhere_but_knows_what_it_may_have_given(tmp_path):
+def test_empty_source_has_zero_extent_and_a_ceiling(tmp_path):
     path = tmp_path / "q.db"
     with open_engine(path, upkeep=False) as desk:
         group = desk.group(desk.queue("q"))
@@ -277,7 +277,7 @@ def test_an_empty_file_reaches_nowhere_but_knows_what_it_may_have_given(tmp_path
         assert len(scan.store_key(connection)) == 16
 
 
-def test_times_and_numbers_of_rows_become_positions(worked):
+def test_times_and_row_counts_map_to_positions(worked):
     with closing(open_reader(str(worked))) as connection:
         assert scan.first_since(connection, "messages", (1,), 0) == 1
         assert scan.first_since(connection, "messages", (1,), 1 << 52) is None
@@ -302,7 +302,7 @@ with open_engine(sys.argv[1]) as desk:
 """
 
 
-def test_while_another_process_puts_ranges_stay_what_they_were(tmp_path):
+def test_ranges_are_repeatable_during_concurrent_puts(tmp_path):
     path = tmp_path / "q.db"
     with (
         subprocess.Popen(

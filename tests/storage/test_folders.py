@@ -17,7 +17,7 @@ def opened(tmp_path):
     os.close(fd)
 
 
-def test_a_name_leads_to_its_file_until_another_takes_it(opened):
+def test_is_same_file_detects_replacement(opened):
     path, fd = opened
     assert files.is_same_file(path, fd)
     other = path.with_name("other")
@@ -38,7 +38,7 @@ def test_a_link_does_not_count_as_the_file(opened):
 @pytest.mark.parametrize(
     ("number", "passes"), [(errno.EINVAL, True), (errno.EIO, False), (errno.ENOSPC, False)]
 )
-def test_a_folder_sync_may_be_missing_but_not_fail(tmp_path, monkeypatch, number, passes):
+def test_sync_folder_ignores_only_unsupported_sync(tmp_path, monkeypatch, number, passes):
     def fsync(fd):
         raise OSError(number, os.strerror(number))
 
@@ -52,7 +52,7 @@ def test_a_folder_sync_may_be_missing_but_not_fail(tmp_path, monkeypatch, number
     assert len(list(Path("/dev/fd").iterdir())) == before
 
 
-def test_syncs_reach_the_file_and_its_folder(opened, monkeypatch):
+def test_sync_calls_fsync_on_file_and_folder(opened, monkeypatch):
     path, _ = opened
     synced = []
     monkeypatch.setattr(os, "fsync", lambda fd: synced.append(os.fstat(fd).st_ino))
@@ -61,6 +61,6 @@ def test_syncs_reach_the_file_and_its_folder(opened, monkeypatch):
     assert synced == [path.stat().st_ino, path.parent.stat().st_ino]
 
 
-def test_a_folder_sync_wants_a_folder(opened):
+def test_sync_folder_rejects_a_file(opened):
     with pytest.raises(NotADirectoryError):
         files.sync_folder(opened[0])

@@ -30,7 +30,7 @@ def run(body, *arguments):
     return rivals.run(OWNER + _AWARE + body, *arguments)
 
 
-def test_registered_objects_are_told_once_in_the_child_and_never_in_the_parent():
+def test_hook_runs_once_in_the_child_only():
     said, _ = run("""
 one, two = Aware(), Aware()
 for obj in (one, two, one):
@@ -41,7 +41,7 @@ print(json.dumps([code, one.calls, two.calls]))
     assert said == [0, 0, 0]
 
 
-def test_a_child_of_a_child_is_told_too():
+def test_hook_runs_in_a_grandchild():
     said, _ = run("""
 one = Aware()
 fork.on_fork(one)
@@ -63,7 +63,7 @@ print(json.dumps([gone() is None, in_child()]))
     assert said == [True, 0]
 
 
-def test_an_object_that_fails_does_not_keep_the_others_from_being_told():
+def test_failing_hook_does_not_skip_the_others():
     said, errors = run("""
 def fail():
     raise RuntimeError("on purpose")
@@ -73,10 +73,10 @@ fork.on_fork(last)
 print(json.dumps(in_child(lambda: sys.exit(last.calls != 1))))
 """)
     assert said == 0
-    assert "on purpose" in errors  # and the failure is not lost
+    assert "on purpose" in errors  # the failure is reported
 
 
-def test_a_forgotten_identity_is_not_removed_for_its_new_owner():
+def test_stale_reference_does_not_unregister_a_reused_id():
     class Aware:
         def forked_in_child(self):
             """Nothing to do."""
@@ -103,7 +103,7 @@ print(json.dumps(code))
     assert said == 0
 
 
-def test_where_there_is_no_fork_there_is_nothing_to_install(monkeypatch):
+def test_no_hook_is_installed_without_fork(monkeypatch):
     monkeypatch.delattr(os, "register_at_fork")
     monkeypatch.setattr(fork, "_installed", False)
     fork.on_fork(fork_aware := type("Aware", (), {"forked_in_child": lambda self: None})())
@@ -112,7 +112,7 @@ def test_where_there_is_no_fork_there_is_nothing_to_install(monkeypatch):
 
 
 @pytest.mark.parametrize("immortal", [True, False])
-def test_an_immortal_object_outlives_its_last_name_and_the_interpreter(tmp_path, immortal):
+def test_immortal_object_is_not_finalized_at_exit(tmp_path, immortal):
     trace = tmp_path / "trace"
     trace.touch()
     run(
@@ -132,9 +132,8 @@ print(json.dumps(None))
     assert trace.read_text() == ("" if immortal else "destroyed")
 
 
-# The parent forks in the middle of a transaction that has spilled into the write-ahead log, goes
-# on, and has spilled the next transaction when the child ends. A child that closes its copy of
-# the connection rolls back in the memory that both share: it wipes the index of the log.
+# The parent forks during a transaction that has spilled to the WAL, and is in another one when the
+# child exits. If the child closed its connection, the rollback would clear the shared WAL index.
 _PARENT_WRITES = """
 connection = sqlite3.connect(sys.argv[1], isolation_level=None)
 execute = connection.execute
@@ -177,7 +176,7 @@ else:
 """
 
 
-def test_a_child_that_ends_normally_leaves_the_write_ahead_log_of_its_parent_alone(tmp_path):
+def test_child_exit_leaves_the_parent_wal_intact(tmp_path):
     said, _ = run(_PARENT_WRITES, tmp_path / "shop.db", "immortal")
     assert said == ["ok", 200]
     with closing(sqlite3.connect(tmp_path / "shop.db")) as connection:
@@ -185,7 +184,7 @@ def test_a_child_that_ends_normally_leaves_the_write_ahead_log_of_its_parent_alo
         assert counted.fetchone() == (200, "c")
 
 
-def test_the_harness_notices_a_child_that_closes_the_connection(tmp_path):
+def test_harness_detects_a_child_that_closes_the_connection(tmp_path):
     said, _ = run(_PARENT_WRITES, tmp_path / "shop.db", "planted bug")
     assert said != ["ok", 200]
 
@@ -218,7 +217,7 @@ line(intact=intact, count=count)
 
 
 @pytest.mark.parametrize("bug", ["no bug", "planted bug"])
-def test_after_its_children_ended_the_parent_still_owns_and_writes_the_store(tmp_path, bug):
+def test_parent_keeps_the_lock_after_its_children_exit(tmp_path, bug):
     path = tmp_path / "shop.db"
     with program(OWNER + _AWARE + _HOST, path, bug) as host:
         assert say(host)["code"] == "owner"

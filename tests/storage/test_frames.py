@@ -1,4 +1,4 @@
-"""A log is read as SQLite reads it, and further where SQLite gives up."""
+"""The WAL parser agrees with SQLite and continues past damaged frames."""
 
 import random
 import sqlite3
@@ -22,7 +22,7 @@ def log_of(data, size=0):
 
 
 def short(frames=60):
-    """Return the beginning of the log of the sample, up to the end of a transaction."""
+    """Return a prefix of the sample WAL that ends with a commit."""
     log = log_of(sample(log=True).wal[: start(frames)])
     return sample(log=True).wal[: start(log.committed)]
 
@@ -41,7 +41,7 @@ def seen_by_sqlite(tmp_path, wal):
         return contents_of(connection)
 
 
-def test_a_sound_log_holds_what_sqlite_finds_in_it(tmp_path):
+def test_intact_wal_matches_sqlite(tmp_path):
     base = sample(log=True)
     log = log_of(base.wal)
     assert log.sound_header
@@ -54,7 +54,7 @@ def test_a_sound_log_holds_what_sqlite_finds_in_it(tmp_path):
 
 @pytest.mark.parametrize("frame", [0, 7, 40])
 @pytest.mark.parametrize("offset", [0, 5, 9, 17, 24, 2000, 4119])
-def test_sqlite_stops_at_a_damaged_frame_and_we_do_not(tmp_path, frame, offset):
+def test_parser_continues_after_a_damaged_frame(tmp_path, frame, offset):
     whole = short()
     wal = flip(whole, start(frame) + offset)
     sound, log = log_of(whole), log_of(wal)
@@ -64,12 +64,12 @@ def test_sqlite_stops_at_a_damaged_frame_and_we_do_not(tmp_path, frame, offset):
     assert log.usable_frames == max(
         (n for n in range(frame + 1) if n and sound.frames[n - 1].commit), default=0
     )
-    # SQLite believes exactly as much as we say it does.
+    # `usable_frames` matches what SQLite recovers.
     cut = seen_by_sqlite(tmp_path, whole[: start(log.usable_frames)] if log.usable_frames else b"")
     assert seen_by_sqlite(tmp_path, wal) == cut
 
 
-def test_of_a_log_with_a_damaged_header_every_frame_is_found():
+def test_all_frames_are_found_with_a_damaged_wal_header():
     wal = short(20)
     count = len(log_of(wal).frames)
     for at in range(HEADER_BYTES):
@@ -81,14 +81,14 @@ def test_of_a_log_with_a_damaged_header_every_frame_is_found():
     assert read_wal(flip(wal, 0)) is None
 
 
-def test_a_frame_behind_a_damaged_head_is_believed_for_its_salts():
+def test_frame_after_a_damaged_frame_header_is_accepted_by_its_salts():
     wal = short()
     destroyed = wal[: start(4)] + b"\xaa" * FRAME_BYTES + wal[start(4) + FRAME_BYTES :]
     log = log_of(destroyed)
     assert [n for n, frame in enumerate(log.frames) if not frame.good] == [4]
 
 
-def test_zeroed_frames_do_not_pass_for_the_newest_when_the_header_is_damaged():
+def test_zeroed_frames_do_not_determine_the_salts():
     wal = short()
     count = len(log_of(wal).frames)
     for lost in (1, 2):
@@ -99,7 +99,7 @@ def test_zeroed_frames_do_not_pass_for_the_newest_when_the_header_is_damaged():
         assert log.damaged == lost
 
 
-def test_frames_from_before_the_log_was_begun_again_do_not_count(tmp_path):
+def test_frames_before_a_wal_reset_are_ignored(tmp_path):
     path = tmp_path / "shop.db"
     connection = open_writer(str(path), durability="normal", page_size=4096, busy_timeout_s=1)
     with closing(connection):
@@ -118,7 +118,7 @@ def test_frames_from_before_the_log_was_begun_again_do_not_count(tmp_path):
     assert damaged.strays == [start(len(log.frames) - 1) + FRAME_BYTES]
 
 
-def test_a_transaction_without_its_end_does_not_count():
+def test_uncommitted_frames_are_ignored():
     base = sample(log=True)
     frames = log_of(base.wal).frames
     last = max(n for n, frame in enumerate(frames[:-1]) if frame.commit)
@@ -127,7 +127,7 @@ def test_a_transaction_without_its_end_does_not_count():
     assert cut.strays == []
 
 
-def test_a_damaged_frame_that_a_later_one_replaces_is_no_stray():
+def test_superseded_damaged_frame_is_not_a_stray():
     base = sample(log=True)
     frames = log_of(base.wal).frames
     last = {frame.page: n for n, frame in enumerate(frames)}
@@ -137,7 +137,7 @@ def test_a_damaged_frame_that_a_later_one_replaces_is_no_stray():
     assert log_of(flip(base.wal, start(kept) + 3000)).strays == [start(kept) + FRAME_BYTES]
 
 
-def test_a_log_with_checksums_in_the_other_byte_order_is_read_as_sqlite_reads_it(tmp_path):
+def test_both_checksum_byte_orders_are_supported(tmp_path):
     base = sample(log=True)
     wal = bytearray(base.wal)
     magic = struct.unpack_from(">I", wal)[0] ^ 1
@@ -156,7 +156,7 @@ def test_a_log_with_checksums_in_the_other_byte_order_is_read_as_sqlite_reads_it
 
 
 @pytest.mark.parametrize("seed", range(20))
-def test_no_bytes_make_the_reader_fail(seed):
+def test_arbitrary_bytes_do_not_raise(seed):
     rng = random.Random(seed)
     base = sample(log=True).wal[: start(30)]
     content = bytearray(base[: rng.randrange(len(base))])
@@ -169,6 +169,6 @@ def test_no_bytes_make_the_reader_fail(seed):
     assert read_wal(rng.randbytes(rng.randrange(56)), 512) is None
 
 
-def test_a_log_too_short_for_a_frame_is_no_log():
+def test_wal_without_frames_returns_none():
     assert read_wal(b"") is None
     assert read_wal(sample(log=True).wal[: HEADER_BYTES + 10]) is None

@@ -1,4 +1,4 @@
-"""The complete check: silent about a sound file, and in crash_log about each thing that is wrong."""
+"""`check` reports each kind of damage, and nothing for an intact file."""
 
 import random
 import shutil
@@ -25,7 +25,7 @@ def changed(tmp_path, *statements):
     with closing(sqlite3.connect(path, isolation_level=None)) as connection:
         for statement in statements:
             connection.execute(statement)
-        # Close without leaving a log, as nobody has the file open any more.
+        # Closing the last connection removes the WAL.
         connection.execute("PRAGMA wal_checkpoint(TRUNCATE)")
     return path
 
@@ -34,7 +34,7 @@ def names(tmp_path):
     return sorted(path.name for path in tmp_path.iterdir())
 
 
-def test_a_sound_file_has_no_findings_and_nothing_is_left_beside_it(tmp_path):
+def test_intact_file_has_no_findings_and_check_creates_no_files(tmp_path):
     path = write(tmp_path)
     before = path.read_bytes()
     report = check(path)
@@ -47,7 +47,7 @@ def test_a_sound_file_has_no_findings_and_nothing_is_left_beside_it(tmp_path):
     assert path.read_bytes() == before
 
 
-def test_what_is_only_in_the_log_is_checked_too(tmp_path):
+def test_wal_contents_are_checked(tmp_path):
     path = write(tmp_path, log=True)
     report = check(path)
     assert report.sound
@@ -57,7 +57,7 @@ def test_what_is_only_in_the_log_is_checked_too(tmp_path):
     assert "shop.db-wal" in finding.what
 
 
-def test_a_damaged_frame_in_the_log_is_told_before_sqlite_forgets_what_follows(tmp_path):
+def test_damaged_wal_frame_is_reported(tmp_path):
     path = write(tmp_path, log=True)
     log = tmp_path / "shop.db-wal"
     at = HEADER_BYTES + 5 * (FRAME_BYTES + 4096) + 700
@@ -85,7 +85,7 @@ def test_a_live_store_is_checked_by_path_and_by_connection(tmp_path):
     assert check(tmp_path / "live.db").findings == []
 
 
-#: A change of the file, the severity, and crash_log of what is found.
+#: (statement that damages the file, expected severity, expected text)
 WRONG = [
     (
         "DELETE FROM msg WHERE seq=1",
@@ -163,9 +163,9 @@ WRONG = [
 
 
 @pytest.mark.parametrize(("statement", "severity", "words"), WRONG)
-def test_each_broken_promise_is_named(tmp_path, statement, severity, crash_log):
+def test_each_violation_is_reported(tmp_path, statement, severity, expected):
     report = check(changed(tmp_path, statement))
-    found = [finding for finding in report.findings if crash_log in finding.what]
+    found = [finding for finding in report.findings if expected in finding.what]
     assert found, report.findings
     assert found[0].severity == severity
     assert found[0].hint or severity == "note"
@@ -174,14 +174,14 @@ def test_each_broken_promise_is_named(tmp_path, statement, severity, crash_log):
     assert order == sorted(order)
 
 
-def test_the_table_above_would_see_a_check_that_finds_nothing(tmp_path, monkeypatch):
+def test_harness_detects_disabled_invariants(tmp_path, monkeypatch):
     monkeypatch.setattr("embedq.storage.inspect._PROMISES", ())
     with pytest.raises(AssertionError):
         test_each_broken_promise_is_named(tmp_path, *WRONG[1])
 
 
 @pytest.mark.parametrize("seed", range(12))
-def test_damaged_pages_never_end_the_check_and_are_found(tmp_path, seed):
+def test_damaged_pages_are_reported_without_raising(tmp_path, seed):
     rng = random.Random(seed)
     base = sample()
     used = [leaf.page for leaf in base.pages.walk(base.roots["msg"]).leaves]
@@ -207,14 +207,14 @@ def test_a_truncated_file_is_a_finding(tmp_path):
     assert not report.sound
 
 
-def test_an_empty_file_is_sound_and_noted(tmp_path):
+def test_empty_file_yields_a_note(tmp_path):
     (tmp_path / "shop.db").write_bytes(b"")
     report = check(tmp_path / "shop.db")
     assert report.sound
     assert "not been opened as a store" in report.findings[0].what
 
 
-def test_files_of_others_and_of_the_future_are_refused(tmp_path):
+def test_foreign_and_newer_files_are_rejected(tmp_path):
     with pytest.raises(InvalidOption, match=r"shop\.db"):
         check(tmp_path / "shop.db")
     with closing(sqlite3.connect(tmp_path / "other.db")) as connection:

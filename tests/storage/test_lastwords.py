@@ -1,4 +1,4 @@
-"""The file that Python writes to while it crashes: who gets it, what is read from it, who cannot."""
+"""Writing and parsing the crash log, and sharing faulthandler with the application."""
 
 import os
 import signal
@@ -63,7 +63,7 @@ def placed(tmp_path: Path) -> DatabaseFiles:
         (HEAD, CrashRecord(7, 42, "", "")),
         (HEAD + CRASH[:20], CrashRecord(7, 42, "", "")),
         (HEAD + CRASH.partition(b"\n")[0] + b"\n", CrashRecord(7, 42, "Segmentation fault", "")),
-        # Names of threads and a stack of C frames, as later versions of Python write them.
+        # Newer Python versions add thread names and a C stack.
         (
             HEAD + b"Fatal Python error: Aborted\n\nCurrent thread 0x01 [embedq-a] (most recent "
             b'call first):\n  File "c.py", line 1 in f\n\nCurrent thread\'s C stack trace (most '
@@ -78,7 +78,7 @@ def placed(tmp_path: Path) -> DatabaseFiles:
         (b"embedq last words, epoch 9999999999999999999999, process 1\n", None),
     ],
 )
-def test_what_is_understood(data: bytes, crash_log: CrashRecord | None) -> None:
+def test_parse(data: bytes, crash_log: CrashRecord | None) -> None:
     assert parse(data) == crash_log
 
 
@@ -93,9 +93,7 @@ def test_the_frames_are_bounded_and_the_newest_are_kept() -> None:
     assert found.frames.endswith("line 1 in f\n" + '  File "/a/b.py", line 0 in f\n')
 
 
-def test_what_is_not_a_plain_file_of_ours_is_not_read(
-    placed: DatabaseFiles, tmp_path: Path
-) -> None:
+def test_only_regular_files_of_this_user_are_read(placed: DatabaseFiles, tmp_path: Path) -> None:
     path = placed.crash_log_path
     assert read(path) is None
     (tmp_path / "elsewhere").write_bytes(HEAD)
@@ -106,7 +104,7 @@ def test_what_is_not_a_plain_file_of_ours_is_not_read(
     assert read(path) is None
     path.rmdir()
     os.mkfifo(path)
-    assert read(path) is None  # and nobody waits for a writer
+    assert read(path) is None  # does not block on the FIFO
     path.unlink()
     path.write_bytes(HEAD + CRASH)
     assert read(path) == CrashRecord(7, 42, "Segmentation fault", FRAMES)
@@ -122,7 +120,7 @@ def test_what_is_not_a_plain_file_of_ours_is_not_read(
         (PreviousOwner(False, True, 7, 43, RECORDING), 7, ""),
     ],
 )
-def test_the_words_of_another_epoch_or_process_are_not_the_last_hosts(
+def test_log_of_another_epoch_or_process_is_ignored(
     placed: DatabaseFiles, previous: PreviousOwner, epoch: int, fatal: str
 ) -> None:
     placed.crash_log_path.write_bytes(HEAD + CRASH)
@@ -131,12 +129,12 @@ def test_the_words_of_another_epoch_or_process_are_not_the_last_hosts(
     assert (death.fatal, bool(death.frames)) == (fatal, bool(fatal))
 
 
-def test_a_host_that_stopped_alive_is_told_apart(placed: DatabaseFiles) -> None:
+def test_stopped_store_is_distinguished_from_a_crash(placed: DatabaseFiles) -> None:
     left = PreviousOwner(False, True, 3, 42, f"{crashlog.STOPPED}store_failed")
     assert crash_report(placed, left, 3) == CrashReport(42, True, stopped="store_failed")
 
 
-def test_only_words_are_removed(placed: DatabaseFiles) -> None:
+def test_remove_stale_deletes_only_crash_logs(placed: DatabaseFiles) -> None:
     path = placed.crash_log_path
     path.write_bytes(b"my own notes\n")
     crashlog.remove_stale(placed)
@@ -166,7 +164,7 @@ crash()
 
 
 @pytest.mark.reliability
-def test_who_ends_in_order_leaves_no_file_and_no_faulthandler(placed: DatabaseFiles) -> None:
+def test_clean_shutdown_removes_the_file_and_disables_faulthandler(placed: DatabaseFiles) -> None:
     said, errors = run(
         PROGRAM + "words.listen(); crash_log.end(remove=True); crash_log.end(remove=True)\n"
         "line(enabled=faulthandler.is_enabled(), there=placed.words_path.exists())",
@@ -177,7 +175,7 @@ def test_who_ends_in_order_leaves_no_file_and_no_faulthandler(placed: DatabaseFi
 
 
 @pytest.mark.reliability
-def test_who_only_exits_leaves_the_file_and_no_complaint(placed: DatabaseFiles) -> None:
+def test_plain_exit_leaves_the_file_without_a_warning(placed: DatabaseFiles) -> None:
     said, errors = run(PROGRAM + "line(who=crash_log.listen())", placed.path)
     assert said == {"who": "kept"}
     assert errors == ""
@@ -196,7 +194,7 @@ def test_a_faulthandler_in_use_is_left_alone(placed: DatabaseFiles) -> None:
 
 @pytest.mark.reliability
 @pytest.mark.parametrize(("change", "on"), [("enable", True), ("disable", False)])
-def test_who_takes_faulthandler_over_keeps_it(
+def test_application_can_take_over_faulthandler(
     placed: DatabaseFiles, change: str, *, on: bool
 ) -> None:
     said, _ = run(
@@ -216,7 +214,7 @@ line(before=before, lost=lost, on=faulthandler.is_enabled(), there=placed.words_
 
 
 @pytest.mark.reliability
-def test_of_two_databases_the_first_has_the_record_until_it_ends(tmp_path: Path) -> None:
+def test_first_database_keeps_faulthandler_until_closed(tmp_path: Path) -> None:
     said, _ = run(
         PROGRAM
         + """
@@ -232,7 +230,7 @@ line(asked=asked)
 
 
 @pytest.mark.reliability
-def test_a_file_that_is_in_the_way_stays_as_it_is(placed: DatabaseFiles, tmp_path: Path) -> None:
+def test_existing_unrelated_file_is_preserved(placed: DatabaseFiles, tmp_path: Path) -> None:
     body = PROGRAM + "line(who=crash_log.listen(), on=faulthandler.is_enabled())"
     placed.crash_log_path.write_text("notes")
     assert run(body, placed.path)[0] == {"who": "unable", "on": False}
@@ -266,9 +264,7 @@ ctypes.string_at(0)
 
 
 @pytest.mark.parametrize("looks", range(2))
-def test_it_may_end_while_somebody_asks_whether_it_listens(
-    placed: DatabaseFiles, looks: int
-) -> None:
+def test_is_attached_tolerates_a_concurrent_end(placed: DatabaseFiles, looks: int) -> None:
     crash_log = vanishing(CrashLog, "_ear", looks)(placed, 7)
     crash_log._ear = lambda: "an ear"
     assert crash_log.is_attached == (looks > 0)

@@ -1,4 +1,4 @@
-"""Looking at a database from outside: what is left beside it, and what is seen."""
+"""Read-only access to a database from outside the host."""
 
 import sqlite3
 from contextlib import closing
@@ -24,7 +24,7 @@ def names(path):
     return sorted(file.name for file in path.parent.iterdir())
 
 
-def test_a_closed_file_is_read_without_leaving_anything_beside_it(path):
+def test_reading_a_closed_database_creates_no_files(path):
     before = names(path)
     onlooker = ReadOnlyStore(path)
     assert [stored.body for stored in onlooker.range(1, 0, 9)] == [b"0", b"1", b"2", b"3", b"4"]
@@ -32,7 +32,7 @@ def test_a_closed_file_is_read_without_leaving_anything_beside_it(path):
     assert names(path) == before
 
 
-def test_what_a_host_committed_is_seen_at_once(path):
+def test_commits_are_visible_immediately(path):
     onlooker = ReadOnlyStore(path)
     with open_engine(path, upkeep=False) as desk:
         desk.put(desk.queue("q"), b"new")
@@ -46,7 +46,7 @@ def test_a_file_that_changes_while_it_is_read_is_read_again(path):
 
     def question(db):
         seen.append(db.execute("SELECT count(*) FROM msg").fetchone()[0])
-        if len(seen) == 1:  # a host comes, writes and goes
+        if len(seen) == 1:  # a host writes during the first read
             with open_engine(path, upkeep=False) as desk:
                 desk.put(desk.queue("q"), b"new")
         return seen[-1]
@@ -55,7 +55,7 @@ def test_a_file_that_changes_while_it_is_read_is_read_again(path):
     assert seen == [5, 6]
 
 
-def test_a_change_is_noticed_by_its_signature(path):
+def test_write_changes_the_signature(path):
     onlooker = ReadOnlyStore(path)
     before = onlooker.signature()
     assert onlooker.signature() == before
@@ -74,7 +74,7 @@ def test_nothing_can_be_written(path):
             onlooker.read(lambda db: db.execute("DELETE FROM msg"))
 
 
-def test_what_is_no_database_of_ours_is_said(tmp_path, path):
+def test_foreign_file_is_rejected(tmp_path, path):
     with pytest.raises(InvalidOption, match="no database file"):
         ReadOnlyStore(tmp_path / "none.db")
     text = tmp_path / "text.db"
@@ -90,7 +90,7 @@ def test_what_is_no_database_of_ours_is_said(tmp_path, path):
         ReadOnlyStore(path)
 
 
-def test_damage_is_said(path):
+def test_damage_raises_store_corrupt(path):
     data = bytearray(path.read_bytes())
     for page in range(1, len(data) // 4096):
         data[page * 4096 : page * 4096 + 100] = b"\xa5" * 100
@@ -99,7 +99,7 @@ def test_damage_is_said(path):
         ReadOnlyStore(path)
 
 
-def test_a_backup_is_one_moment_although_the_host_goes_on(path, tmp_path):
+def test_backup_is_a_snapshot_while_the_host_writes(path, tmp_path):
     with open_engine(path, upkeep=False) as desk:
         queue = desk.queue("q")
         desk.put_many(queue, [b"x" * 4000] * 500)
@@ -111,6 +111,6 @@ def test_a_backup_is_one_moment_although_the_host_goes_on(path, tmp_path):
 
         report = ReadOnlyStore(path).backup(tmp_path / "copy.db", progress=progress)
     assert len(steps) > 1
-    assert steps == sorted(steps)  # it never began anew
+    assert steps == sorted(steps)  # the backup never restarted
     assert report.messages == 505
     assert len(ReadOnlyStore(tmp_path / "copy.db").range(1, 0, 9)) == 9

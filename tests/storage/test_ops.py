@@ -1,4 +1,4 @@
-"""Operations say what to do, and leave the answers to the commit."""
+"""Operation classes and the encoding of put results."""
 
 from __future__ import annotations
 
@@ -19,17 +19,17 @@ KINDS = [
 
 
 @pytest.mark.parametrize("kind", KINDS)
-def test_an_operation_is_small_and_says_what_it_changes(kind: type[Op]) -> None:
+def test_operation_has_no_instance_dict(kind: type[Op]) -> None:
     assert hasattr(kind, "__slots__")
     assert "__dict__" not in dir(kind)
 
 
 @pytest.mark.parametrize("kind", KINDS)
-def test_the_store_in_memory_knows_every_operation(kind: type[Op]) -> None:
+def test_oracle_implements_every_operation(kind: type[Op]) -> None:
     assert oracle.apply.dispatch(kind) is not oracle.apply.dispatch(Op)
 
 
-def test_operations_do_not_share_their_answers() -> None:
+def test_operations_do_not_share_result_lists() -> None:
     first, second = Cancel(1, []), Cancel(1, [])
     first.removed.append(7)
     assert second.removed == []

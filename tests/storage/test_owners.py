@@ -23,12 +23,12 @@ def lock(placed):
     lock.release(clean=False)
 
 
-def test_a_file_that_nobody_ever_owned_has_no_owner(placed):
+def test_owner_of_is_none_without_a_lock_file(placed):
     assert owner_of(placed.path) is None
     assert not placed.lock_path.exists()
 
 
-def test_an_owner_in_this_process_is_told_and_keeps_its_lock(placed, lock):
+def test_owner_of_reports_this_process_without_dropping_the_lock(placed, lock):
     lock.acquire()
     lock.mark(epoch=7)
     found = owner_of(placed.path)
@@ -39,7 +39,7 @@ def test_an_owner_in_this_process_is_told_and_keeps_its_lock(placed, lock):
 
 
 @pytest.mark.parametrize("clean", [True, False])
-def test_the_last_owner_is_told_with_how_it_ended(placed, lock, clean):
+def test_owner_of_reports_how_the_last_host_exited(placed, lock, clean):
     lock.acquire()
     lock.release(clean=clean)
     before = placed.lock_path.read_bytes()
@@ -50,14 +50,14 @@ def test_the_last_owner_is_told_with_how_it_ended(placed, lock, clean):
     assert placed.lock_path.read_bytes() == before
 
 
-def test_a_lock_file_with_nonsense_tells_nothing(placed):
+def test_owner_of_ignores_an_invalid_record(placed):
     placed.lock_path.write_bytes(b"\xff{")
     found = owner_of(placed.path)
     assert found is not None
     assert (found.alive, found.pid, found.clean, found.same_boot) == (False, None, False, None)
 
 
-def test_owners_are_kept_out_and_the_lock_file_stays_as_it_is(placed, lock):
+def test_exclude_owners_does_not_change_the_lock_file(placed, lock):
     lock.acquire()
     lock.release(clean=False)
     before = placed.lock_path.read_bytes()
@@ -67,7 +67,7 @@ def test_owners_are_kept_out_and_the_lock_file_stays_as_it_is(placed, lock):
     assert rival(placed.path)["code"] == "owner"
 
 
-def test_an_owner_is_not_kept_out_but_refused(placed, lock):
+def test_exclude_owners_fails_if_a_host_is_running(placed, lock):
     lock.acquire()
     with pytest.raises(StoreInUse) as caught, exclude_owners(placed.path):
         raise AssertionError
@@ -75,6 +75,6 @@ def test_an_owner_is_not_kept_out_but_refused(placed, lock):
     assert rival(placed.path)["code"] == "store_in_use"
 
 
-def test_where_there_never_was_an_owner_there_is_nothing_to_lock(placed):
+def test_exclude_owners_does_not_create_a_lock_file(placed):
     with exclude_owners(placed.path):
         assert not placed.lock_path.exists()

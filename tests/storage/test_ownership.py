@@ -1,4 +1,4 @@
-"""One owner for a database file: who is refused, what keeps the lock, and what breaks it."""
+"""The lock file: exclusion, the previous host's record, and forks."""
 
 import errno
 import fcntl
@@ -34,7 +34,7 @@ def lock(placed):
     lock.release(clean=False)
 
 
-def test_a_second_process_is_told_who_owns_the_store_since_when_and_what_to_do(placed, lock):
+def test_store_in_use_describes_the_owner(placed, lock):
     lock.acquire()
     lock.mark(epoch=7, socket="/run/shop.7")
     told = rival(placed.path)
@@ -47,7 +47,7 @@ def test_a_second_process_is_told_who_owns_the_store_since_when_and_what_to_do(p
     assert "hint: " in told["text"]
 
 
-def test_a_refused_rival_leaves_no_trace(placed, lock):
+def test_refused_contender_does_not_change_the_lock_file(placed, lock):
     lock.acquire()
     before = placed.lock_path.read_bytes()
     assert rival(placed.path)["code"] == "store_in_use"
@@ -67,7 +67,7 @@ def other_name(placed, kind):
 
 
 @pytest.mark.parametrize("kind", ["same name", "symbolic link", "hard link"])
-def test_the_same_file_is_owned_once_in_a_process_whatever_its_name(placed, lock, kind):
+def test_same_file_cannot_be_locked_twice_under_any_name(placed, lock, kind):
     lock.acquire()
     second = OwnerLock(prepare(other_name(placed, kind)), SystemClock())
     with pytest.raises(StoreInUse, match="this process already") as caught:
@@ -77,12 +77,12 @@ def test_the_same_file_is_owned_once_in_a_process_whatever_its_name(placed, lock
     assert not second.held
     second.release()
     assert lock.held
-    # To other processes the second name alone is reason enough, before any question of locks.
+    # Other processes reject the hard link before they try the lock.
     expected = "invalid_option" if kind == "hard link" else "store_in_use"
     assert rival(placed.path)["code"] == expected
 
 
-def test_a_database_with_two_names_has_no_owner(placed, lock):
+def test_hard_linked_database_is_rejected(placed, lock):
     other_name(placed, "hard link")
     with pytest.raises(InvalidOption, match="2 names"):
         lock.acquire()
@@ -98,7 +98,7 @@ def test_acquiring_twice_is_refused_and_keeps_the_lock(placed, lock):
     assert rival(placed.path)["code"] == "store_in_use"
 
 
-def test_a_replaced_database_does_not_make_this_process_free_the_lock(placed, lock):
+def test_replacing_the_database_does_not_drop_the_lock(placed, lock):
     lock.acquire()
     placed.path.rename(placed.path.with_name("old.db"))
     second = OwnerLock(prepare(placed.path), SystemClock())
@@ -107,7 +107,7 @@ def test_a_replaced_database_does_not_make_this_process_free_the_lock(placed, lo
     assert rival(placed.path)["code"] == "store_in_use"
 
 
-def test_a_database_that_vanished_after_prepare_is_noticed(placed, lock):
+def test_database_deleted_after_prepare_is_detected(placed, lock):
     placed.path.unlink()
     with pytest.raises(StoreFailed, match="deleted"):
         lock.acquire()
@@ -123,23 +123,23 @@ def test_two_different_databases_have_two_owners(tmp_path, lock):
     assert lock.held
 
 
-def test_a_lock_nobody_holds_any_longer_by_name_still_counts(placed):
-    OwnerLock(placed, SystemClock()).acquire()  # dropped: its connections may live on
+def test_unreferenced_lock_stays_held(placed):
+    OwnerLock(placed, SystemClock()).acquire()  # the reference is dropped
     with pytest.raises(StoreInUse):
         OwnerLock(placed, SystemClock()).acquire()
     lockfile._owned.identities[(placed.device, placed.inode)].release()
 
 
 @pytest.mark.usefixtures("without_ofd_locks")
-def test_the_rival_notices_a_lock_file_that_was_opened_and_closed_again(placed, lock):
+def test_closing_the_lock_file_drops_a_classic_lock(placed, lock):
     lock.acquire()
     assert rival(placed.path)["code"] == "store_in_use"
-    os.close(os.open(placed.lock_path, os.O_RDONLY))  # the planted bug: this drops the lock
+    os.close(os.open(placed.lock_path, os.O_RDONLY))
     assert rival(placed.path)["code"] == "owner"
 
 
 @pytest.mark.usefixtures("without_ofd_locks")
-def test_confirm_takes_a_lost_lock_again(placed, lock):
+def test_confirm_restores_a_dropped_lock(placed, lock):
     lock.acquire()
     os.close(os.open(placed.lock_path, os.O_RDONLY))
     lock.confirm()
@@ -168,7 +168,7 @@ def test_confirm_notices_a_deleted_lock_file(placed, lock, replaced):
         lock.confirm()
 
 
-def test_confirm_hands_on_what_the_system_says(lock, monkeypatch):
+def test_confirm_reports_os_errors(lock, monkeypatch):
     lock.acquire()
 
     def broken(*_):
@@ -189,9 +189,7 @@ def test_the_lock_file_is_private_and_not_inherited(placed, lock):
     assert not os.get_inheritable(lock._fd)
 
 
-def test_a_lock_file_deleted_while_it_is_being_locked_is_not_taken_for_the_real_one(
-    placed, lock, monkeypatch
-):
+def test_acquire_retries_if_the_lock_file_is_deleted_concurrently(placed, lock, monkeypatch):
     real = locks.try_lock
     seen: list[int] = []
 
@@ -207,7 +205,7 @@ def test_a_lock_file_deleted_while_it_is_being_locked_is_not_taken_for_the_real_
     assert rival(placed.path)["code"] == "store_in_use"
 
 
-def test_a_lock_that_is_free_whenever_one_asks_but_never_taken_ends_in_an_error(lock, monkeypatch):
+def test_acquire_gives_up_after_repeated_races(lock, monkeypatch):
     monkeypatch.setattr(locks, "try_lock", lambda _: False)
     with pytest.raises(StoreInUse, match="changes hands") as caught:
         lock.acquire()
@@ -223,7 +221,7 @@ sys.stdin.read()
 """
 
 
-def test_an_owner_that_has_not_written_yet_is_named_by_the_kernel(placed, lock):
+def test_owner_pid_is_reported_before_its_record_is_written(placed, lock):
     lock.acquire()
     lock.release()
     with program(OWNER + _SILENT, placed.path) as owner:
@@ -234,9 +232,9 @@ def test_an_owner_that_has_not_written_yet_is_named_by_the_kernel(placed, lock):
     assert "since" not in str(caught.value)  # that would be the previous owner's time
 
 
-def test_an_owner_in_another_container_is_not_mistaken_for_ourselves(placed, lock, monkeypatch):
+def test_owner_in_another_container_is_not_confused_with_this_process(placed, lock, monkeypatch):
     lock.acquire()
-    lock.release()  # its record names our pid, as records of two containers may
+    lock.release()  # the record now has this pid, which another container could share
     with program(OWNER + _SILENT, placed.path) as owner:
         say(owner)
         monkeypatch.setattr(locks, "holder", lambda _: 0)
@@ -254,7 +252,9 @@ def test_an_owner_in_another_container_is_not_mistaken_for_ourselves(placed, loc
         ("open", errno.EACCES, StoreFailed),
     ],
 )
-def test_a_lock_that_cannot_be_written_is_not_kept(placed, lock, monkeypatch, call, number, kind):
+def test_lock_is_released_if_the_record_cannot_be_written(
+    placed, lock, monkeypatch, call, number, kind
+):
     def broken(*_):
         raise OSError(number, os.strerror(number))
 
@@ -276,7 +276,7 @@ def test_a_short_write_counts_as_a_full_disk(lock, monkeypatch):
             lock.mark(epoch=1)
 
 
-def test_a_failing_last_word_frees_the_store_all_the_same(placed, lock, monkeypatch):
+def test_release_unlocks_even_if_writing_fails(placed, lock, monkeypatch):
     lock.acquire()
 
     def broken(*_):
@@ -318,7 +318,7 @@ def open_descriptors():
     return len(list(Path("/dev/fd").iterdir()))
 
 
-def test_no_descriptor_is_left_behind(placed, lock):
+def test_no_descriptor_is_leaked(placed, lock):
     before = open_descriptors()
     lock.acquire()
     with pytest.raises(StoreInUse):

@@ -55,15 +55,15 @@ assert in_child(attempt) == 0
 """
 
 
-def test_a_forked_child_that_opens_the_store_is_told_that_its_parent_owns_it(placed):
+def test_forked_child_sees_its_parent_as_the_owner(placed):
     with program(OWNER + _CHILD_WANTS, placed.path) as owner:
         assert say(owner)["code"] == "owner"
         told = say(owner)
         assert (told["code"], told["pid"]) == ("store_in_use", owner.pid)
 
 
-# The child opens the store after its parent has given it up: whatever the child still has of the
-# parent's must not drop the child's own lock, also when that is destroyed.
+# The child locks the store after the parent releases it. Finalizing inherited objects must not
+# drop the child's lock.
 _CHILD_INHERITS = """
 import gc
 lock = attempt()
@@ -114,7 +114,7 @@ thread.join()
 
 
 def test_a_fork_in_the_middle_of_an_acquisition_does_not_hang_the_child(placed):
-    # From Python 3.12 on forking with threads warns; that applications do it is the point here.
+    # Python 3.12 and later warn about forking with threads.
     body = "import warnings; warnings.simplefilter('ignore')\n" + _LOCKED_WHILE_FORKING
-    # The registry learns of forks with the first acquisition.
+    # The first acquisition registers the fork hook.
     assert run(OWNER + "attempt().release()\n" + body, placed.path)[0]["code"] == "owner"

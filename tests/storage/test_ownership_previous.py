@@ -34,7 +34,7 @@ def test_a_new_store_has_no_previous_owner(lock):
     assert lock.acquire() == lock.previous == UNKNOWN
 
 
-def test_a_clean_end_is_remembered_with_its_epoch(placed, lock):
+def test_clean_release_is_recorded_with_its_epoch(placed, lock):
     lock.acquire()
     lock.mark(epoch=3, socket="/run/shop.3")
     lock.release()
@@ -45,7 +45,7 @@ def test_a_clean_end_is_remembered_with_its_epoch(placed, lock):
     assert lock.acquire() == PreviousOwner(clean=True, same_boot=True, epoch=3, pid=os.getpid())
 
 
-def test_while_it_is_owned_a_store_is_not_clean(placed, lock):
+def test_record_is_unclean_while_locked(placed, lock):
     lock.acquire()
     lock.release()
     lock.acquire()
@@ -53,7 +53,7 @@ def test_while_it_is_owned_a_store_is_not_clean(placed, lock):
     lock.confirm()
 
 
-def test_an_unclean_release_is_remembered(lock):
+def test_unclean_release_is_recorded(lock):
     lock.acquire()
     lock.release(clean=False)
     assert not lock.acquire().clean
@@ -73,7 +73,7 @@ def test_a_killed_owner_frees_the_store_at_once_and_leaves_it_unclean(placed, lo
     assert left == PreviousOwner(clean=False, same_boot=True, epoch=9, pid=pid)
 
 
-def test_an_owner_that_dies_before_it_has_an_epoch_does_not_lose_the_last_one(lock):
+def test_epoch_is_preserved_if_the_owner_dies_while_opening(lock):
     lock.acquire()
     lock.mark(epoch=4)
     lock.release(clean=False)
@@ -86,7 +86,7 @@ def test_an_owner_that_dies_before_it_has_an_epoch_does_not_lose_the_last_one(lo
     ("then", "now", "same"),
     [("a", "a", True), ("a", "b", False), (None, "b", None), ("a", None, None)],
 )
-def test_a_restart_of_the_machine_is_told_from_one_of_the_process(
+def test_reboot_is_distinguished_from_process_restart(
     tmp_path, lock, monkeypatch, then, now, same
 ):
     def boot(name):
@@ -120,20 +120,20 @@ def test_a_restart_of_the_machine_is_told_from_one_of_the_process(
         b'{"pid": 1, "started_ms": 0, "clean": 1}',
     ],
 )
-def test_a_damaged_lock_file_counts_as_an_unclean_end_of_unknown_time(placed, lock, garbage):
+def test_damaged_record_counts_as_unclean(placed, lock, garbage):
     placed.lock_path.write_bytes(garbage)
     placed.lock_path.chmod(0o600)
     assert lock.acquire() == UNKNOWN
     assert content(placed)["pid"] == os.getpid()
 
 
-def test_a_record_of_a_later_release_is_understood(placed, lock):
+def test_record_with_unknown_fields_is_accepted(placed, lock):
     later = {"pid": 5, "started_ms": 0, "clean": True, "epoch": 2, "colour": "blue"}
     placed.lock_path.write_text(json.dumps(later))
     assert lock.acquire() == PreviousOwner(clean=True, same_boot=None, epoch=2, pid=5)
 
 
-def test_a_record_overwritten_but_not_yet_shortened_is_read(placed, lock):
+def test_record_is_readable_before_truncation(placed, lock):
     placed.lock_path.write_text('{"pid": 5, "started_ms": 0, "clean": true}\n": null}\n')
     assert lock.acquire().pid == 5
 

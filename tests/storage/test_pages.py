@@ -1,4 +1,4 @@
-"""The page reader sees what SQLite sees in a sound file, and never fails on a damaged one."""
+"""The page parser agrees with SQLite on intact files and does not raise on damaged ones."""
 
 import random
 import sqlite3
@@ -42,7 +42,7 @@ def test_every_table_reads_as_sqlite_reads_it(size):
 
 
 @pytest.mark.parametrize("size", [512, 4096])
-def test_the_list_and_the_map_of_free_pages_agree(tmp_path, size):
+def test_freelist_matches_the_pointer_map(tmp_path, size):
     base = sample(size)
     path = base.write(tmp_path / "shop.db")
     connection = open_immutable(path)
@@ -70,7 +70,7 @@ def test_keys_bound_the_pages_of_a_table():
             assert leaf.high is None or cell.rowid <= leaf.high
 
 
-def test_around_a_damaged_interior_page_the_walk_goes_on_and_names_the_hole():
+def test_walk_reports_and_skips_a_damaged_interior_page():
     base = sample(512)
     sound = base.pages.walk(base.roots["msg"])
     lost = sound.interior[2]
@@ -85,7 +85,7 @@ def test_around_a_damaged_interior_page_the_walk_goes_on_and_names_the_hole():
         assert (leaf.page in below) is inside
 
 
-def test_a_tree_that_leads_back_to_itself_ends():
+def test_cyclic_tree_terminates():
     base = sample()
     root = base.roots["msg"]
     at = (root - 1) * 4096
@@ -94,7 +94,7 @@ def test_a_tree_that_leads_back_to_itself_ends():
     assert walk.holes[-1].page == root
 
 
-def test_an_overflow_chain_that_leads_back_to_itself_ends():
+def test_cyclic_overflow_chain_terminates():
     base = sample(512)
     number, places = max(base.places["msg"].items(), key=lambda item: len(item[1]))
     leaf = next(page for page in places if base.pages.kind(page) == TABLE_LEAF)
@@ -107,7 +107,7 @@ def test_an_overflow_chain_that_leads_back_to_itself_ends():
 
 
 @pytest.mark.parametrize("at", [3, 5, 1])
-def test_a_page_whose_head_hides_entries_does_not_pass_for_whole(at):
+def test_cells_hidden_by_a_damaged_header_are_detected(at):
     base = sample()
     leaf = base.pages.walk(base.roots["msg"]).leaves[3].page
     assert base.pages.cells(leaf)[1] == 0
@@ -116,13 +116,13 @@ def test_a_page_whose_head_hides_entries_does_not_pass_for_whole(at):
     assert Pages(data, 4096).cells(leaf)[1] >= 1
 
 
-def test_a_map_page_with_an_impossible_entry_is_not_believed():
+def test_invalid_pointer_map_page_is_ignored():
     base = sample()
     data = base.data[:4096] + b"\x09" + base.data[4097:]
     assert Pages(data, 4096).mapped_free() == (set(), set())
 
 
-def test_a_broken_list_of_free_pages_says_so():
+def test_broken_freelist_is_reported():
     base = sample()
     trunk = int.from_bytes(base.data[32:36], "big")
     for page in (1, trunk):
@@ -131,7 +131,7 @@ def test_a_broken_list_of_free_pages_says_so():
         assert not whole
 
 
-def test_pages_outside_and_cut_pages_read_as_zeros():
+def test_missing_and_truncated_pages_read_as_zeros():
     pages = Pages(b"\x0d" * 600, 512)
     assert pages.count == 2
     assert pages.page(2) == b"\x0d" * 88 + bytes(424)
@@ -147,7 +147,7 @@ def test_kinds_of_pages():
 
 
 @pytest.mark.parametrize("seed", range(40))
-def test_no_damage_makes_the_reader_fail(seed):
+def test_arbitrary_damage_does_not_raise(seed):
     rng = random.Random(seed)
     size = rng.choice([512, 4096])
     base = sample(size)
@@ -163,7 +163,7 @@ def test_no_damage_makes_the_reader_fail(seed):
     pages.mapped_free()
 
 
-def test_the_sample_is_what_sqlite_finds_sound(tmp_path):
+def test_sample_passes_the_integrity_check(tmp_path):
     for size in (512, 4096):
         connection = sqlite3.connect(sample(size).write(tmp_path / f"{size}.db"))
         assert connection.execute("PRAGMA integrity_check").fetchall() == [("ok",)]

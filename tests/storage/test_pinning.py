@@ -1,4 +1,4 @@
-"""A log that cannot be rewound names who is in the way."""
+"""Processes that block checkpoints are reported."""
 
 import logging
 import sqlite3
@@ -39,7 +39,7 @@ def reader(path: Path) -> Iterator[int]:
         child.communicate()
 
 
-def test_a_process_that_pins_the_log_is_named_and_the_log_recovers(
+def test_blocking_reader_is_reported_and_the_wal_recovers(
     tmp_path: Path, caplog: pytest.LogCaptureFixture
 ) -> None:
     path = tmp_path / "q.db"
@@ -64,7 +64,7 @@ def test_a_process_that_pins_the_log_is_named_and_the_log_recovers(
         assert queue.stored == 600
 
 
-def test_our_own_process_is_not_named(tmp_path: Path) -> None:
+def test_own_process_is_not_reported(tmp_path: Path) -> None:
     path = tmp_path / "q.db"
     with open_engine(path, upkeep=False):
         own = sqlite3.connect(path)
@@ -74,5 +74,5 @@ def test_our_own_process_is_not_named(tmp_path: Path) -> None:
         own.close()
 
 
-def test_a_system_without_a_list_of_locks_names_nobody(tmp_path: Path) -> None:
+def test_no_readers_are_reported_without_proc_locks(tmp_path: Path) -> None:
     assert readers_of(str(tmp_path / "q.db"), tmp_path / "absent") == []

@@ -1,4 +1,4 @@
-"""Where a database may be, and how its file is made and guarded."""
+"""Path validation, permissions, file system detection and syncing."""
 
 import errno
 import os
@@ -44,7 +44,7 @@ def test_a_new_database_is_private_whatever_the_umask(tmp_path, mask):
     assert placed.created
 
 
-def test_a_new_database_is_private_from_its_first_moment(tmp_path, monkeypatch):
+def test_new_database_is_created_private(tmp_path, monkeypatch):
     monkeypatch.setattr(os, "fchmod", lambda *_: None)
     with umask(0):
         assert mode(prepare(tmp_path / "shop.db").path) == 0o600
@@ -70,7 +70,7 @@ def test_an_existing_database_keeps_its_identity_and_content(tmp_path):
     assert again.path.read_bytes() == b"content"
 
 
-def test_neighbours_stand_beside_the_database(tmp_path):
+def test_auxiliary_files_are_next_to_the_database(tmp_path):
     placed = prepare(tmp_path / "shop.db")
     assert placed.lock_path == placed.path.parent / "shop.db.lock"
     assert placed.ballast_path == placed.path.parent / "shop.db.ballast"
@@ -102,7 +102,7 @@ def test_two_processes_may_create_the_file_at_the_same_moment(tmp_path, monkeypa
     real_open = os.open
 
     def slow(path, *args):
-        # The other process, between our look and our open.
+        # Another process creates the file between stat and open.
         os.close(real_open(path, os.O_CREAT | os.O_WRONLY, 0o600))
         return real_open(path, *args)
 
@@ -133,9 +133,7 @@ def test_two_processes_may_create_the_file_at_the_same_moment(tmp_path, monkeypa
         ("shop.db.lock", "neighbour"),
     ],
 )
-def test_a_path_that_cannot_be_a_database_is_refused_with_a_reason(
-    tmp_path, monkeypatch, path, crash_log
-):
+def test_invalid_path_is_rejected_with_a_reason(tmp_path, monkeypatch, path, crash_log):
     monkeypatch.chdir(tmp_path)
     Path("plain").touch()
     Path("folder").mkdir()
@@ -178,7 +176,7 @@ def test_windows_is_refused(platform):
 
 @pytest.mark.parametrize("name", ["shop.db", "shop.db-wal", "shop.db.lock"])
 @pytest.mark.parametrize("lax", [0o644, 0o640, 0o755, 0o604])
-def test_a_file_that_others_can_read_is_closed_to_them(tmp_path, name, lax):
+def test_read_access_of_other_users_is_removed(tmp_path, name, lax):
     prepare(tmp_path / "shop.db")
     (tmp_path / name).touch()
     (tmp_path / name).chmod(lax)
@@ -197,7 +195,7 @@ def test_a_file_that_others_can_write_is_refused(tmp_path, name, lax):
     with pytest.raises(InsecurePermissions, match=f"{lax:04o}") as caught:
         prepare(tmp_path / "shop.db")
     assert "chmod" in caught.value.hint
-    assert mode(tmp_path / name) == lax  # what others wrote meanwhile must not look trusted
+    assert mode(tmp_path / name) == lax  # a possibly modified file must not appear safe
 
 
 def test_a_file_of_another_user_is_refused(tmp_path, monkeypatch):
@@ -209,7 +207,7 @@ def test_a_file_of_another_user_is_refused(tmp_path, monkeypatch):
 
 
 @pytest.mark.parametrize("suffix", ["-wal", "-shm", "-journal", ".lock", ".ballast", ".fatal"])
-def test_a_link_laid_out_where_a_neighbour_will_be_is_refused(tmp_path, suffix):
+def test_symlink_in_place_of_an_auxiliary_file_is_rejected(tmp_path, suffix):
     (tmp_path / "victim").write_text("precious")
     (tmp_path / f"shop.db{suffix}").symlink_to(tmp_path / "victim")
     with pytest.raises(InvalidOption, match="not a regular file"):
@@ -217,7 +215,7 @@ def test_a_link_laid_out_where_a_neighbour_will_be_is_refused(tmp_path, suffix):
     assert (tmp_path / "victim").read_text() == "precious"
 
 
-def test_a_read_only_file_is_left_as_its_owner_wanted_it(tmp_path):
+def test_read_only_mode_is_not_overridden(tmp_path):
     prepare(tmp_path / "shop.db").path.chmod(0o400)
     with pytest.raises(StoreFailed, match="read-only"):
         prepare(tmp_path / "shop.db")
@@ -227,7 +225,7 @@ def test_a_read_only_file_is_left_as_its_owner_wanted_it(tmp_path):
 @pytest.mark.parametrize(
     ("lax", "accepted"), [(0o777, False), (0o702, False), (0o1777, True), (0o770, True)]
 )
-def test_a_folder_where_anyone_could_replace_the_file_is_refused(tmp_path, lax, accepted):
+def test_world_writable_folder_is_rejected(tmp_path, lax, accepted):
     folder = tmp_path / "open"
     folder.mkdir()
     folder.chmod(lax)
@@ -250,9 +248,7 @@ def test_a_folder_where_anyone_could_replace_the_file_is_refused(tmp_path, lax, 
         (errno.EIO, StoreFailed, "Input/output"),
     ],
 )
-def test_what_the_system_refuses_becomes_a_named_error(
-    tmp_path, monkeypatch, number, kind, crash_log
-):
+def test_os_errors_are_translated(tmp_path, monkeypatch, number, kind, crash_log):
     def refuse(*_):
         raise OSError(number, os.strerror(number))
 
@@ -265,7 +261,7 @@ def test_what_the_system_refuses_becomes_a_named_error(
 
 
 @pytest.mark.parametrize(("number", "fails"), [(errno.EINVAL, False), (errno.EIO, True)])
-def test_only_a_missing_folder_sync_is_forgiven(tmp_path, monkeypatch, number, fails):
+def test_prepare_ignores_only_unsupported_directory_sync(tmp_path, monkeypatch, number, fails):
     def refuse(_):
         raise OSError(number, os.strerror(number))
 
@@ -306,14 +302,14 @@ def locked(tmp_path):
     connection.close()
 
 
-def test_looking_at_a_database_in_use_does_not_drop_its_locks(locked):
+def test_prepare_does_not_drop_sqlite_locks(locked):
     locked.path.chmod(0o644)
     prepare(locked.path)
     check_files_unchanged(locked)
     assert not rival_writes(locked.path)
 
 
-def test_the_rival_notices_a_look_that_opens_and_closes_the_file(locked):
+def test_harness_detects_dropped_sqlite_locks(locked):
     os.close(os.open(locked.path, os.O_RDONLY))  # the planted bug
     assert rival_writes(locked.path)
 
@@ -352,10 +348,10 @@ def delete_the_folder(path):
         (delete_the_folder, "deleted or moved"),
     ],
 )
-def test_a_file_that_left_its_place_is_noticed(tmp_path, change, crash_log):
+def test_moved_or_replaced_file_is_detected(tmp_path, change, crash_log):
     (tmp_path / "var").mkdir()
     placed = prepare(tmp_path / "var" / "shop.db")
-    holding = os.open(placed.path, os.O_RDONLY)  # as SQLite does: the inode stays taken
+    holding = os.open(placed.path, os.O_RDONLY)  # prevents inode reuse, as SQLite does
     try:
         check_files_unchanged(placed)
         change(placed.path)
@@ -366,7 +362,7 @@ def test_a_file_that_left_its_place_is_noticed(tmp_path, change, crash_log):
     assert caught.value.hint
 
 
-def test_a_place_that_cannot_be_looked_at_is_a_failure(tmp_path, monkeypatch):
+def test_stat_failure_raises_store_failed(tmp_path, monkeypatch):
     placed = prepare(tmp_path / "shop.db")
 
     def refuse(*_, **__):

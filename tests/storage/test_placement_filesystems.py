@@ -37,12 +37,12 @@ def test_the_longest_mount_point_decides(tmp_path):
         placed_on(tmp_path, Mount(str(here.parent), "xfs"), Mount(str(here), "nfs"))
 
 
-def test_a_mount_point_with_the_same_beginning_is_not_ours(tmp_path):
+def test_mount_point_must_match_whole_path_components(tmp_path):
     here = str(tmp_path.resolve())
     assert placed_on(tmp_path, Mount(here[:-1], "nfs")).filesystem == "ext4"
 
 
-def test_the_last_of_several_mounts_at_one_point_is_on_top(tmp_path):
+def test_last_mount_at_the_same_point_wins(tmp_path):
     here = str(tmp_path.resolve())
     assert placed_on(tmp_path, Mount(here, "nfs"), Mount(here, "xfs")).filesystem == "xfs"
     with pytest.raises(NetworkFilesystem):
@@ -55,21 +55,21 @@ def test_9p_is_accepted_as_the_root_of_a_sandbox_only(tmp_path):
         placed_on(tmp_path, Mount(str(tmp_path.resolve()), "9p"))
 
 
-def test_a_file_mounted_by_itself_is_refused(tmp_path):
+def test_single_file_mount_is_rejected(tmp_path):
     path = tmp_path.resolve() / "shop.db"
     with pytest.raises(InvalidOption, match="mount point") as caught:
         placed_on(tmp_path, Mount(str(path), "ext4"))
     assert "folder" in caught.value.hint
 
 
-def test_the_link_target_decides_about_the_file_system(tmp_path):
+def test_symlink_target_determines_the_file_system(tmp_path):
     (tmp_path / "net").mkdir()
     (tmp_path / "link.db").symlink_to(tmp_path / "net" / "shop.db")
     with pytest.raises(NetworkFilesystem):
         prepare(tmp_path / "link.db", mounts=[Mount(str(tmp_path.resolve() / "net"), "nfs")])
 
 
-def test_the_mount_table_is_read_with_its_escapes_and_its_oddities():
+def test_mount_table_escapes_and_malformed_lines():
     text = (
         "22 1 0:21 / / rw,relatime - ext4 /dev/root rw\n"
         "31 22 0:40 / /mnt/with\\040space\\011tab\\134n rw shared:5 master:2 - nfs4 host:/x rw\n"
@@ -90,7 +90,7 @@ def test_without_a_mount_table_the_file_system_is_unknown(tmp_path, monkeypatch)
     assert prepare(tmp_path / "shop.db").filesystem is None
 
 
-def test_a_table_without_our_mount_leaves_the_file_system_unknown(tmp_path):
+def test_file_system_is_unknown_without_a_matching_mount(tmp_path):
     assert prepare(tmp_path / "shop.db", mounts=[Mount("/nowhere", "nfs")]).filesystem is None
 
 
@@ -102,7 +102,7 @@ def test_a_real_mount_with_a_space_in_its_name_is_recognised(tmp_path):
 
 
 @pytest.mark.reliability
-def test_a_file_really_mounted_by_itself_is_refused(tmp_path):
+def test_real_single_file_bind_mount_is_rejected(tmp_path):
     outside = prepare(tmp_path / "outside.db").path
     inside = prepare(tmp_path / "inside.db").path
     with mounted(inside, "--bind", outside), pytest.raises(InvalidOption, match="mount point"):

@@ -1,4 +1,4 @@
-"""Questions are answered from the right connection, in short looks, or say why not."""
+"""Store reads use the right connection and short snapshots, and translate errors."""
 
 from __future__ import annotations
 
@@ -32,7 +32,7 @@ def store(path: Path) -> Iterator[SqliteStore]:
     one.close(clean=False)
 
 
-#: What is asked of a snapshot of its own, from any thread.
+#: Reads that use a read-only connection.
 READS: dict[str, Callable[[SqliteStore], object]] = {
     "load": lambda store: store.load(Load(1, 0, 0, 99, 9)),
     "load_due": lambda store: store.load_due(LoadDue(1, False, (0, 0), 9)),
@@ -47,7 +47,7 @@ READS: dict[str, Callable[[SqliteStore], object]] = {
     "session_names": lambda store: store.session_names([1]),
 }
 
-#: What is asked of the writing connection, under the lock.
+#: Reads that use the write connection.
 ASKED: dict[str, Callable[[SqliteStore], object]] = {
     "catalogue": lambda store: store.catalogue(),
     "next_of_key": lambda store: store.next_of_key(1, "k", 0),
@@ -57,9 +57,7 @@ ASKED: dict[str, Callable[[SqliteStore], object]] = {
 
 
 @pytest.mark.parametrize("name", READS)
-def test_a_read_neither_needs_nor_disturbs_the_writing_connection(
-    store: SqliteStore, name: str
-) -> None:
+def test_snapshot_read_does_not_use_the_write_connection(store: SqliteStore, name: str) -> None:
     put(store)
     statements: list[str] = []
     store.connection.set_trace_callback(statements.append)
@@ -72,9 +70,7 @@ def test_a_read_neither_needs_nor_disturbs_the_writing_connection(
 
 
 @pytest.mark.parametrize("name", ASKED)
-def test_what_is_asked_under_the_lock_sees_what_is_not_committed_yet(
-    store: SqliteStore, name: str
-) -> None:
+def test_locked_read_sees_uncommitted_changes(store: SqliteStore, name: str) -> None:
     statements: list[str] = []
     store.connection.set_trace_callback(statements.append)
     ASKED[name](store)
@@ -82,7 +78,7 @@ def test_what_is_asked_under_the_lock_sees_what_is_not_committed_yet(
 
 
 @pytest.mark.parametrize("name", [*READS, *ASKED])
-def test_a_closed_store_answers_nothing(path: Path, name: str) -> None:
+def test_reads_fail_after_close(path: Path, name: str) -> None:
     store = opened(path)
     store.commit([DeclareQueue("orders", QueuePolicy()), DeclareGroup(1, "default", 0)])
     store.close(clean=True)
@@ -99,14 +95,12 @@ def test_a_closed_store_answers_nothing(path: Path, name: str) -> None:
         pytest.param(lambda store: store.latest(7, 1), id="latest"),
     ],
 )
-def test_a_group_that_is_not_there_is_named(
-    store: SqliteStore, ask: Callable[[SqliteStore], object]
-) -> None:
+def test_unknown_group_raises(store: SqliteStore, ask: Callable[[SqliteStore], object]) -> None:
     with pytest.raises(GroupNotFound, match="number 7"):
         ask(store)
 
 
-def test_the_longest_looks_are_cut_into_short_ones(
+def test_long_load_is_split_into_snapshots(
     store: SqliteStore, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.setattr(queries, "SPAN", 10)
@@ -136,7 +130,7 @@ def test_a_load_beyond_the_last_message_ends(store: SqliteStore) -> None:
     assert store.load(Load(1, 0, 0, 5, 9)) == ([], [], 5)
 
 
-def test_an_error_of_the_file_while_reading_stops_the_store(store: SqliteStore) -> None:
+def test_io_error_during_a_read_stops_the_store(store: SqliteStore) -> None:
     def broken(_connection: sqlite3.Connection) -> None:
         raise error_of(sqlite3.SQLITE_IOERR_READ)
 
@@ -146,16 +140,14 @@ def test_an_error_of_the_file_while_reading_stops_the_store(store: SqliteStore) 
         put(store)
 
 
-def test_a_question_that_is_wrong_stops_nothing(store: SqliteStore) -> None:
+def test_invalid_query_does_not_stop_the_store(store: SqliteStore) -> None:
     for ask in (store.read, store._query_writer):
         with pytest.raises(StorageError, match="no such table"):
             ask(lambda connection: connection.execute("SELECT * FROM lost"))
     assert put(store) > 0
 
 
-def test_a_tally_that_cannot_begin_or_end_is_an_error_of_ours(
-    store: SqliteStore, path: Path
-) -> None:
+def test_tally_errors_are_translated(store: SqliteStore, path: Path) -> None:
     count = store.begin_tally()
     store._readers.drop_idle()
     path.rename(path.with_name("elsewhere.db"))
@@ -164,11 +156,11 @@ def test_a_tally_that_cannot_begin_or_end_is_an_error_of_ours(
         store.begin_tally()
 
 
-def test_a_tally_counts_the_moment_at_which_it_began(store: SqliteStore) -> None:
+def test_tally_uses_the_snapshot_from_its_start(store: SqliteStore) -> None:
     put(store, 3)
     count = store.begin_tally()
     put(store, 2)
     store.commit([Start(1, 1, None, 1, [1], []), Ack(1, 2, [1])])
     assert count().stored == {1: 3}
     with pytest.raises(StorageError, match="closed"):
-        count()  # once only: its snapshot is gone
+        count()  # the snapshot is already closed

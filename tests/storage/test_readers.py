@@ -1,4 +1,4 @@
-"""ReaderPool are lent to one question at a time and never keep a snapshot open."""
+"""The reader pool reuses connections and never leaves a snapshot open."""
 
 from __future__ import annotations
 
@@ -45,14 +45,12 @@ def add(writer: sqlite3.Connection, key: str) -> None:
 
 
 def pinned(writer: sqlite3.Connection) -> bool:
-    """Whether somebody keeps an old state open."""
+    """Return whether an open snapshot blocks checkpoints."""
     busy, pages, copied = writer.execute("PRAGMA wal_checkpoint(PASSIVE)").fetchone()
     return bool(busy) or pages != copied
 
 
-def test_a_connection_is_used_again_and_sees_what_is_new(
-    readers: ReaderPool, writer: sqlite3.Connection
-) -> None:
+def test_reused_connection_sees_new_data(readers: ReaderPool, writer: sqlite3.Connection) -> None:
     first = readers.run(lambda connection: (connection, count(connection)))
     add(writer, "a")
     second = readers.run(lambda connection: (connection, count(connection)))
@@ -60,7 +58,7 @@ def test_a_connection_is_used_again_and_sees_what_is_new(
     assert (first[1], second[1]) == (0, 1)
 
 
-def test_a_question_sees_one_moment(readers: ReaderPool, writer: sqlite3.Connection) -> None:
+def test_query_sees_one_snapshot(readers: ReaderPool, writer: sqlite3.Connection) -> None:
     def ask(connection: sqlite3.Connection) -> tuple[int, int]:
         before = count(connection)
         add(writer, "a")
@@ -72,7 +70,7 @@ def test_a_question_sees_one_moment(readers: ReaderPool, writer: sqlite3.Connect
 
 
 @pytest.mark.parametrize("error", [ValueError, KeyboardInterrupt])
-def test_a_question_that_fails_leaves_no_snapshot_behind(
+def test_failed_query_closes_its_snapshot(
     readers: ReaderPool, writer: sqlite3.Connection, error: type[BaseException]
 ) -> None:
     failed: list[sqlite3.Connection] = []
@@ -91,7 +89,7 @@ def test_a_question_that_fails_leaves_no_snapshot_behind(
         failed[0].execute("SELECT 1")
 
 
-def test_questions_at_the_same_time_have_connections_of_their_own_and_few_are_kept(
+def test_concurrent_queries_get_separate_connections_and_the_pool_is_bounded(
     readers: ReaderPool,
 ) -> None:
     together = threading.Barrier(6)
@@ -110,9 +108,7 @@ def test_questions_at_the_same_time_have_connections_of_their_own_and_few_are_ke
     assert len(readers._idle) == module._MAX_IDLE_READERS
 
 
-def test_a_snapshot_keeps_its_moment_until_it_is_closed(
-    readers: ReaderPool, writer: sqlite3.Connection
-) -> None:
+def test_snapshot_is_stable_until_closed(readers: ReaderPool, writer: sqlite3.Connection) -> None:
     with closing(readers.snapshot()) as snapshot:
         add(writer, "a")
         assert count(snapshot) == 0
@@ -121,7 +117,7 @@ def test_a_snapshot_keeps_its_moment_until_it_is_closed(
     assert not pinned(writer)
 
 
-def test_a_snapshot_that_cannot_be_taken_leaves_nothing_open(tmp_path: Path) -> None:
+def test_failed_snapshot_closes_its_connection(tmp_path: Path) -> None:
     empty = tmp_path / "empty.db"
     with closing(sqlite3.connect(empty)) as other:
         other.execute("CREATE TABLE t(a)")
@@ -136,7 +132,7 @@ def test_idle_connections_can_be_dropped_and_closed_ones_are_not_kept(
     readers.drop_idle()
     assert readers.run(lambda connection: connection) is not before
     readers.close()
-    last = readers.run(lambda connection: connection)  # it was on its way when we closed
+    last = readers.run(lambda connection: connection)  # a query that races with close
     with pytest.raises(sqlite3.ProgrammingError):
         last.execute("SELECT 1")
 

@@ -1,4 +1,4 @@
-"""Answers straight from the tables: what the suite that every store runs leaves out."""
+"""Details of the SQL queries that the conformance suite does not cover."""
 
 from __future__ import annotations
 
@@ -41,7 +41,7 @@ def load(database: sqlite3.Connection, after: int = 0, limit: int = 100, floor: 
     return queries.load(database, Load(GROUP, 0, after, 1000, limit), QUEUE, floor)
 
 
-def test_a_chunk_ends_at_its_last_hit_or_at_the_end_of_what_was_looked_at(
+def test_chunk_ends_at_the_limit_or_the_end_of_the_range(
     database: sqlite3.Connection,
 ) -> None:
     put(database, 1, 2, 5, 6)
@@ -51,7 +51,7 @@ def test_a_chunk_ends_at_its_last_hit_or_at_the_end_of_what_was_looked_at(
     assert load(database, after=2, limit=1) == ([5], [], 5)
 
 
-def test_a_look_ends_after_a_span_of_seqs_whatever_it_found(
+def test_load_scans_at_most_span_seqs(
     database: sqlite3.Connection, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.setattr(queries, "SPAN", 4)
@@ -61,7 +61,7 @@ def test_a_look_ends_after_a_span_of_seqs_whatever_it_found(
     assert load(database, after=8) == ([9], [], 12)
 
 
-def test_an_urgent_stream_is_read_through_its_index_without_a_span(
+def test_priority_load_is_not_limited_by_span(
     database: sqlite3.Connection, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.setattr(queries, "SPAN", 4)
@@ -70,7 +70,7 @@ def test_an_urgent_stream_is_read_through_its_index_without_a_span(
     assert queries.load(database, Load(GROUP, 5, 0, 1000, 9), QUEUE, 0) == ([3, 900], [], 1000)
 
 
-def test_nothing_up_to_the_floor_waits(database: sqlite3.Connection) -> None:
+def test_load_skips_messages_up_to_the_floor(database: sqlite3.Connection) -> None:
     put(database, 1, 2, 3)
     put(database, 4, 5, due=10)
     assert load(database, floor=2).fresh == [3]
@@ -79,12 +79,12 @@ def test_nothing_up_to_the_floor_waits(database: sqlite3.Connection) -> None:
     assert queries.latest(database, GROUP, 2, QUEUE, 2) is None
 
 
-def test_what_has_been_delivered_is_told_with_its_latest_delivery(
+def test_load_includes_the_latest_delivery(
     database: sqlite3.Connection,
 ) -> None:
     put(database, 1, 2, 3, 4)
     deliver(database, 1, ended=5, outcome=10)  # settled
-    deliver(database, 2, ended=5, outcome=1, due=50)  # waits for its time
+    deliver(database, 2, ended=5, outcome=1, due=50)  # retry is scheduled
     deliver(database, 3, ended=5, outcome=3)
     deliver(database, 3, 2, crashes=1)  # open
     chunk = load(database)
@@ -93,7 +93,7 @@ def test_what_has_been_delivered_is_told_with_its_latest_delivery(
     assert other.touched == LastDelivery(3, 2, 1, 1, 3, True, None)
 
 
-def test_a_keyed_message_is_part_of_the_stream_whatever_its_time(
+def test_load_includes_delayed_keyed_messages(
     database: sqlite3.Connection,
 ) -> None:
     put(database, 1, okey="k", due=500)
@@ -107,7 +107,7 @@ def test_a_keyed_message_is_part_of_the_stream_whatever_its_time(
     assert (retries.rows, retries.after, retries.complete) == ([], (70, 2), True)
 
 
-def test_a_delayed_message_that_was_tried_waits_for_its_retry_only(
+def test_retry_time_replaces_the_delay(
     database: sqlite3.Connection,
 ) -> None:
     put(database, 1, 2, due=10)
@@ -118,7 +118,7 @@ def test_a_delayed_message_that_was_tried_waits_for_its_retry_only(
     assert [(row.seq, row.due) for row in retries.rows] == [(1, 90)]
 
 
-def test_times_go_on_where_a_chunk_ended_even_if_nothing_in_it_counted(
+def test_load_due_advances_past_filtered_rows(
     database: sqlite3.Connection,
 ) -> None:
     put(database, 1, 2, 3, due=10)
@@ -131,7 +131,7 @@ def test_times_go_on_where_a_chunk_ended_even_if_nothing_in_it_counted(
     assert second.complete
 
 
-def test_open_deliveries_of_this_epoch_are_told_for_those_that_are_asked_about(
+def test_open_among_filters_by_epoch_and_seq(
     database: sqlite3.Connection,
 ) -> None:
     put(database, 1, 2, 3, 4)
@@ -155,7 +155,7 @@ def test_messages_are_read_by_run_or_by_list(
     assert all(type(message) is Stored for message in found)
 
 
-def test_lists_longer_than_one_statement_takes_are_read_whole(
+def test_long_seq_lists_use_several_statements(
     database: sqlite3.Connection,
 ) -> None:
     put(database, *range(1, 200))
@@ -164,7 +164,7 @@ def test_lists_longer_than_one_statement_takes_are_read_whole(
     assert [message.seq for message in queries.messages(database, odd)] == odd
 
 
-def test_a_tally_counts_what_a_floor_covers_within_its_stretch(
+def test_tally_counts_messages_below_the_floor_within_its_range(
     database: sqlite3.Connection,
 ) -> None:
     put(database, 1, 2, 3, 4)
@@ -180,7 +180,7 @@ def test_a_tally_counts_what_a_floor_covers_within_its_stretch(
     assert queries.tally(database, [group], 5, 9).upto == 5
 
 
-def test_a_highest_seq_that_is_not_known_is_told_as_the_bound(
+def test_unknown_last_seq_falls_back_to_the_bound(
     database: sqlite3.Connection,
 ) -> None:
     database.execute("INSERT INTO queue(id,name,policy,retained) VALUES (1,'q','two',0)")

@@ -1,4 +1,4 @@
-"""Rows are decoded as SQLite encoded them, and bytes that are no row are refused."""
+"""Decoding of SQLite records and varints."""
 
 import random
 import sqlite3
@@ -43,7 +43,7 @@ def test_a_row_is_decoded_as_it_was_stored(values):
 
 
 @given(INTEGERS)
-def test_a_row_number_is_decoded_as_it_was_stored(number):
+def test_rowid_round_trips(number):
     with closing(sqlite3.connect(":memory:", isolation_level=None)) as connection:
         connection.execute("CREATE TABLE t (id INTEGER PRIMARY KEY)")
         connection.execute("INSERT INTO t VALUES (?)", (number,))
@@ -52,7 +52,7 @@ def test_a_row_number_is_decoded_as_it_was_stored(number):
 
 
 @given(st.binary(max_size=200), st.booleans())
-def test_any_bytes_are_a_row_or_malformed(payload, whole):
+def test_arbitrary_bytes_decode_or_raise_malformed(payload, whole):
     try:
         values = record(payload, whole=whole)
     except Malformed:
@@ -61,7 +61,7 @@ def test_any_bytes_are_a_row_or_malformed(payload, whole):
 
 
 @pytest.mark.parametrize("seed", range(30))
-def test_a_damaged_row_is_a_row_or_malformed(seed):
+def test_damaged_record_decodes_or_raises_malformed(seed):
     rng = random.Random(seed)
     _, payload = as_sqlite_stores([None, 5, 2**40, "text", b"blob" * 20, 1.5])
     content = bytearray(payload)
@@ -73,7 +73,7 @@ def test_a_damaged_row_is_a_row_or_malformed(seed):
         return
 
 
-def test_of_a_row_that_breaks_off_the_last_value_is_cut():
+def test_truncated_record_yields_a_partial_last_value():
     row, payload = as_sqlite_stores([None, 7, "name", b"0123456789"])
     assert record(payload[:-4], whole=False) == [None, 7, "name", b"012345"]
     assert record(payload[:-10], whole=False) == [None, 7, "name"]
@@ -82,7 +82,7 @@ def test_of_a_row_that_breaks_off_the_last_value_is_cut():
     assert list(row) == record(payload)
 
 
-def test_text_that_is_no_utf8_is_marked():
+def test_invalid_utf8_is_marked():
     _, payload = as_sqlite_stores(["abcd"])
     (value,) = record(payload.replace(b"bc", b"\xff\xfe"))
     assert value == b"a\xff\xfed"

@@ -1,4 +1,4 @@
-"""What is made of rows that nobody can trust: no message is lost, none takes another's place."""
+"""The rebuilder keeps every suspect message without overwriting another."""
 
 import sqlite3
 import zlib
@@ -54,7 +54,7 @@ def letters(new):
     return new.execute("SELECT seq, grp, reason, detail, body FROM dead ORDER BY id").fetchall()
 
 
-def test_a_damaged_message_is_a_letter_of_the_first_group_under_its_own_number(new, rescue):
+def test_damaged_message_becomes_a_dead_letter_of_the_first_group(new, rescue):
     rescue.add(message(9, crc=1))
     rescue.finish()
     assert bodies(new) == {}
@@ -64,16 +64,14 @@ def test_a_damaged_message_is_a_letter_of_the_first_group_under_its_own_number(n
     assert rescue.damaged == 1
 
 
-def test_of_a_queue_without_groups_it_is_a_letter_of_group_0(new, rescue):
+def test_dead_letter_uses_group_0_if_the_queue_has_no_groups(new, rescue):
     new.execute("DELETE FROM consumer_group")
     rescue.add(message(9, crc=1))
     rescue.finish()
     assert letters(new)[0][1] == 0
 
 
-def test_a_damaged_message_from_a_page_that_may_be_free_is_left_out_and_a_sound_one_is_not(
-    new, rescue
-):
+def test_only_intact_messages_are_taken_from_possibly_free_pages(new, rescue):
     rescue.add(message(9, crc=1, used=False))
     rescue.add(message(10, used=False))
     rescue.add(letter(1, 11, crc=1, used=False))
@@ -82,7 +80,7 @@ def test_a_damaged_message_from_a_page_that_may_be_free_is_left_out_and_a_sound_
     assert letters(new) == []
 
 
-def test_the_same_message_twice_is_one(new, rescue):
+def test_duplicate_message_is_stored_once(new, rescue):
     rescue.add(message(9))
     rescue.add(message(9))
     rescue.add(message(9, body=b"bodX", crc=zlib.crc32(b"body")))
@@ -92,7 +90,7 @@ def test_the_same_message_twice_is_one(new, rescue):
     assert letters(new) == []
 
 
-def test_of_two_messages_with_one_number_the_second_gets_a_new_one(new, rescue):
+def test_seq_collision_gives_the_second_message_a_new_seq(new, rescue):
     rescue.add(message(9, b"first"))
     rescue.add(message(9, b"second"))
     rescue.finish()
@@ -105,21 +103,21 @@ def test_of_two_messages_with_one_number_the_second_gets_a_new_one(new, rescue):
 
 
 @pytest.mark.parametrize("seq", [0, -5, RESERVED + 2**25, SEQ_MAX + 1])
-def test_a_number_that_was_never_given_out_is_replaced(new, rescue, seq):
+def test_invalid_seq_is_replaced(new, rescue, seq):
     rescue.add(message(seq))
     rescue.finish()
     assert bodies(new) == {}
     assert letters(new)[0][0] == RESERVED + 1
 
 
-def test_a_number_above_the_mark_counts_when_the_mark_may_be_old(new, rescue):
+def test_seq_slightly_above_the_reservation_is_accepted(new, rescue):
     rescue.add(message(RESERVED + 10_000))
     rescue.finish()
     assert bodies(new) == {RESERVED + 10_000: b"body"}
     assert dict(new.execute("SELECT key, value FROM meta"))["seq_reserved"] == RESERVED + 10_000
 
 
-def test_a_number_that_the_page_above_does_not_expect_waits_for_a_better_claim(new, rescue):
+def test_seq_outside_the_parent_range_yields_to_a_valid_row(new, rescue):
     rescue.add(message(9, b"claims 9", outside=True))
     rescue.add(message(10, b"claims 10", outside=True))
     rescue.add(message(9, b"has 9"))
@@ -128,20 +126,20 @@ def test_a_number_that_the_page_above_does_not_expect_waits_for_a_better_claim(n
     assert [row[4] for row in letters(new)] == [b"claims 9"]
 
 
-def test_the_number_of_a_damaged_message_outside_its_page_is_not_believed(new, rescue):
+def test_damaged_message_outside_the_parent_range_gets_a_new_seq(new, rescue):
     rescue.add(message(9, crc=1, outside=True))
     rescue.finish()
     assert letters(new)[0][0] == RESERVED + 1
 
 
-def test_a_damaged_queue_column_does_not_make_a_queue(new, rescue):
+def test_damaged_queue_id_does_not_create_a_queue(new, rescue):
     rescue.add(message(9, crc=1, queue=77))
     rescue.finish()
     assert new.execute("SELECT name FROM queue").fetchall() == [("orders",)]
     assert new.execute("SELECT queue FROM dead").fetchall() == [(1,)]
 
 
-def test_a_sound_message_of_an_unknown_queue_makes_one(new, rescue):
+def test_intact_message_recreates_its_queue(new, rescue):
     new.execute("INSERT INTO queue(name,policy,retained) VALUES ('recovered-77','{}',0)")
     rescue.add(message(9, queue=77))
     rescue.add(Row(QUEUE_NAMES, ("named", 78)))
@@ -152,7 +150,7 @@ def test_a_sound_message_of_an_unknown_queue_makes_one(new, rescue):
     assert len(rescue.notes) == 2
 
 
-def test_groups_come_back_from_their_names_and_their_deliveries(new, rescue):
+def test_groups_are_recreated_from_names_and_deliveries(new, rescue):
     rescue.add(message(9))
     rescue.add(Row("delivery", (9, 5, 1, 4, 1, 0, None, 1, None, None, None, None, None)))
     rescue.add(Row("delivery", (9, 6, 1, 4, 1, 0, None, 1, None, None, None, None, None)))
@@ -163,7 +161,7 @@ def test_groups_come_back_from_their_names_and_their_deliveries(new, rescue):
     assert len(new.execute("SELECT * FROM delivery").fetchall()) == 2
 
 
-def test_impossible_ids_are_not_counted_on_from(new, rescue):
+def test_invalid_ids_do_not_advance_counters(new, rescue):
     rescue.add(Row("consumer_group", (2**60, 1, "far", 0, 0)))
     rescue.add(Row(NUMBERS, ("consumer_group", 2**40)))
     rescue.add(Row(NUMBERS, ("dead", 12)))
@@ -175,7 +173,7 @@ def test_impossible_ids_are_not_counted_on_from(new, rescue):
     assert numbers == {"consumer_group": 40, "dead": 12}
 
 
-def test_letters_that_claim_one_id_or_one_number_are_all_kept_but_doubles_are_not(new, rescue):
+def test_colliding_dead_letters_are_kept_and_duplicates_dropped(new, rescue):
     rescue.add(letter(1, 3, b"first"))
     rescue.add(letter(1, 4, b"second"))
     rescue.add(letter(1, 3, b"first"))
@@ -192,7 +190,7 @@ def test_letters_that_claim_one_id_or_one_number_are_all_kept_but_doubles_are_no
     assert rescue.damaged == 1
 
 
-def test_without_a_mark_the_highest_number_that_is_there_counts(new):
+def test_missing_reservation_falls_back_to_the_highest_seq(new):
     rescue = Rebuilder(new, shapes_of(new), NOW)
     rescue.add(message(70))
     rescue.add(Row("meta", ("later", "release")))

@@ -1,4 +1,4 @@
-"""Salvage after certain damage: what can be read is saved, and nothing else is made of it."""
+"""Salvage after specific kinds of damage."""
 
 import os
 import random
@@ -26,7 +26,7 @@ def salvage_without(tmp_path, pages, size=4096, how="zeros"):
     return salvaged
 
 
-def test_a_sound_file_comes_over_whole(tmp_path):
+def test_intact_file_is_copied_completely(tmp_path):
     salvaged = Salvage(tmp_path, sample())
     salvaged.examine(set())
     same_tables(salvaged, TABLES)
@@ -54,7 +54,7 @@ def test_without_root_and_interior_pages_of_the_messages_nothing_is_lost(tmp_pat
     assert walk.interior
     salvaged = salvage_without(tmp_path, walk.interior, size)
     same_tables(salvaged, TABLES)
-    # What was acked long ago leaves gaps, too; but where there is a message none is suspected.
+    # Acked messages also leave gaps, but no recovered message may be reported as lost.
     assert all(not salvaged.is_said_to_be_lost(seq) for seq in salvaged.messages)
 
 
@@ -73,14 +73,14 @@ def test_without_an_index_nothing_is_lost(tmp_path, name):
     same_tables(salvage_without(tmp_path, [page_of(sample(), name)]), TABLES)
 
 
-def test_without_the_list_and_without_the_map_of_free_pages_no_acked_message_returns(tmp_path):
+def test_acked_messages_stay_deleted_with_freelist_or_pointer_map_damage(tmp_path):
     (tmp_path / "list").mkdir()
     same_tables(salvage_without(tmp_path / "list", trunks(sample()), how="noise"), TABLES)
     (tmp_path / "map").mkdir()
     same_tables(salvage_without(tmp_path / "map", [2], how="noise"), TABLES)
 
 
-def test_without_the_table_of_queues_their_names_come_from_its_index(tmp_path):
+def test_queue_names_are_recovered_from_the_index(tmp_path):
     salvaged = salvage_without(tmp_path, [page_of(sample(), "queue")])
     assert [row[:2] for row in salvaged.rows["queue"]] == [
         (1, "orders"),
@@ -91,7 +91,7 @@ def test_without_the_table_of_queues_their_names_come_from_its_index(tmp_path):
     assert sum("settings of queue" in note for note in salvaged.result.notes) == 3
 
 
-def test_without_queues_and_their_index_messages_stay_under_a_made_up_name(tmp_path):
+def test_lost_queue_gets_a_generated_name(tmp_path):
     salvaged = salvage_without(
         tmp_path, [page_of(sample(), "queue"), page_of(sample(), "sqlite_autoindex_queue_1")]
     )
@@ -100,13 +100,13 @@ def test_without_queues_and_their_index_messages_stay_under_a_made_up_name(tmp_p
     same_tables(salvaged, TABLES)
 
 
-def test_without_the_table_of_groups_they_get_their_messages_again(tmp_path):
+def test_groups_recovered_from_the_index_receive_all_messages(tmp_path):
     salvaged = salvage_without(tmp_path, [page_of(sample(), "consumer_group")])
     same_tables(salvaged, TABLES)
     assert sum("had lost its position" in note for note in salvaged.result.notes) == 3
 
 
-def test_without_groups_and_their_index_those_with_deliveries_stay(tmp_path):
+def test_groups_are_recovered_from_deliveries(tmp_path):
     salvaged = salvage_without(
         tmp_path,
         [
@@ -121,7 +121,7 @@ def test_without_groups_and_their_index_those_with_deliveries_stay(tmp_path):
     }
 
 
-def test_without_the_store_key_there_is_a_new_one_and_no_number_is_used_again(tmp_path):
+def test_lost_store_key_is_replaced_and_seqs_are_not_reused(tmp_path):
     salvaged = salvage_without(tmp_path, [page_of(sample(), "meta")])
     meta = dict(salvaged.rows["meta"])
     assert meta["store_key"] != KEY
@@ -142,7 +142,7 @@ def test_the_last_ids_of_groups_and_letters_are_kept(tmp_path):
 
 
 @pytest.mark.parametrize("cut", [0, 100, 4095])
-def test_of_a_truncated_file_everything_before_the_cut_is_saved(tmp_path, cut):
+def test_truncated_file_keeps_earlier_rows(tmp_path, cut):
     base = sample()
     keep = base.pages.count // 2
     salvaged = Salvage(tmp_path, base, base.data[: keep * 4096 + cut])
@@ -186,14 +186,14 @@ def test_a_message_with_a_damaged_body_becomes_a_dead_letter_with_that_body(tmp_
     assert queue[6] == sum(row[3] == letter[3] for row in salvaged.rows["dead"])
 
 
-def test_a_message_whose_body_breaks_off_keeps_what_there_is(tmp_path):
+def test_truncated_body_is_kept(tmp_path):
     base = sample()
     seq, pages = max(base.places["msg"].items(), key=lambda item: len(item[1]))
     leaf = next(c.page for c in base.pages.walk(page_of(base, "msg")).leaves if c.page in pages)
     body = base.messages()[seq][11]
     chain = pages - {leaf}
     data = base.data
-    for page in chain:  # the numbers of the pages that follow
+    for page in chain:  # overflow page numbers
         data = data[: (page - 1) * 4096] + b"\xff\xff\xff\xff" + data[(page - 1) * 4096 + 4 :]
     salvaged = Salvage(tmp_path, base, data)
     salvaged.examine(pages)
@@ -203,7 +203,7 @@ def test_a_message_whose_body_breaks_off_keeps_what_there_is(tmp_path):
     assert "only the beginning" in letter[6]
 
 
-def test_a_message_with_a_damaged_number_takes_no_place_of_another(tmp_path):
+def test_damaged_seq_does_not_overwrite_another_message(tmp_path):
     base = sample()
     seq, taken = small(base, 2)
     leaf = next(iter(base.places["msg"][seq]))
@@ -222,7 +222,7 @@ def test_a_message_with_a_damaged_number_takes_no_place_of_another(tmp_path):
         assert "number cannot be trusted" in letter[6]
 
 
-def test_a_damaged_dead_letter_says_so(tmp_path):
+def test_damaged_dead_letter_is_marked_corrupt(tmp_path):
     rows = sample().rows["dead"]
     row = next(row for row in rows[7:] if sample().data.count(row[16]) == 1)
     at = sample().data.index(row[16]) + 20
@@ -235,7 +235,7 @@ def test_a_damaged_dead_letter_says_so(tmp_path):
     assert check(salvaged.target).sound
 
 
-def test_an_impossible_position_of_a_group_hides_no_message(tmp_path):
+def test_invalid_floor_hides_no_message(tmp_path):
     base = sample()
     source = base.write(tmp_path / "old.db")
     with closing(sqlite3.connect(source, isolation_level=None)) as connection:
@@ -252,7 +252,7 @@ def test_an_impossible_position_of_a_group_hides_no_message(tmp_path):
     assert check(tmp_path / "new.db").sound
 
 
-def test_a_salvaged_store_opens_and_goes_on_counting_where_the_old_one_stopped(tmp_path):
+def test_salvaged_store_continues_the_seqs(tmp_path):
     salvaged = salvage_without(tmp_path, [1])
     store = open_store(salvaged.target)
     try:
@@ -269,7 +269,7 @@ def test_a_salvaged_store_opens_and_goes_on_counting_where_the_old_one_stopped(t
     assert salvaged.target.stat().st_mode & 0o777 == 0o600
 
 
-def test_progress_is_told(tmp_path):
+def test_progress_is_reported(tmp_path):
     told = []
     source = sample().write(tmp_path / "old.db")
     salvage(source, tmp_path / "new.db", progress=lambda doing, rows: told.append(doing))
@@ -278,7 +278,7 @@ def test_progress_is_told(tmp_path):
 
 
 @pytest.mark.parametrize("what", ["source", "target", "folder", "part"])
-def test_paths_that_cannot_be_are_refused(tmp_path, what):
+def test_invalid_paths_are_rejected(tmp_path, what):
     source, target = tmp_path / "old.db", tmp_path / "new.db"
     if what != "source":
         sample().write(source)
@@ -296,14 +296,14 @@ def test_paths_that_cannot_be_are_refused(tmp_path, what):
 
 
 @pytest.mark.parametrize("size", [0, 10, 4096, 100_000])
-def test_a_file_without_anything_of_ours_gives_no_new_one(tmp_path, size):
+def test_unreadable_source_creates_no_target(tmp_path, size):
     (tmp_path / "old.db").write_bytes(random.Random(1).randbytes(size))
     with pytest.raises(StoreCorrupt, match="nothing of embedq"):
         salvage(tmp_path / "old.db", tmp_path / "new.db")
     assert [path.name for path in tmp_path.iterdir()] == ["old.db"]
 
 
-def test_a_sound_database_of_others_is_refused(tmp_path):
+def test_foreign_database_is_rejected(tmp_path):
     with closing(sqlite3.connect(tmp_path / "old.db")) as connection:
         connection.execute("CREATE TABLE account (id INTEGER PRIMARY KEY)")
     with pytest.raises(NotAnEmbedqFile):

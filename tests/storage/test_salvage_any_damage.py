@@ -1,4 +1,4 @@
-"""Salvage after damage of any kind: only what was on damaged pages may be lost, and it is said."""
+"""Salvage after random damage loses only rows on damaged pages, and reports them."""
 
 import random
 import sqlite3
@@ -16,7 +16,7 @@ from embedq.storage.salvage.rebuilder import Rebuilder
 from tests.storage.salvages import TABLES, Salvage, flip, may_come_back, page_of, same_tables
 from tests.storage.sample_store import HOW, damage, sample
 
-# Without shrinking: an example is short, and each run takes tenths of a second.
+# Skip shrinking: examples are already small and each run is slow.
 PHASES = (Phase.explicit, Phase.reuse, Phase.generate)
 
 
@@ -42,7 +42,7 @@ def salvage_wreck(size, damages, seed, tool=salvage):
 
 @settings(phases=PHASES, max_examples=30)
 @given(wrecks(4096), st.integers(0, 2**32))
-def test_only_what_was_on_damaged_pages_is_lost_and_all_else_is_as_it_was(damages, seed):
+def test_only_rows_on_damaged_pages_are_lost(damages, seed):
     salvage_wreck(4096, damages, seed)
 
 
@@ -53,7 +53,7 @@ def test_only_damaged_pages_are_lost_in_deep_trees_of_small_pages(damages, seed)
 
 
 def by_sql_alone(source, target):
-    """A planted bug: read as SQLite reads, up to the first damaged page."""
+    """Injected fault: stop at the first damaged page, as SQLite does."""
     with closing(sqlite3.connect(target, isolation_level=None)) as new:
         new.execute("PRAGMA synchronous=OFF")
         schema.migrate(new, 0)
@@ -69,27 +69,27 @@ def by_sql_alone(source, target):
     return SalvageReport(target, whole=False)
 
 
-def test_the_harness_sees_a_salvage_that_stops_at_the_first_damaged_page():
+def test_harness_detects_stopping_at_the_first_damaged_page():
     middle = sample().pages.walk(page_of(sample(), "msg")).leaves[20].page
     with pytest.raises(AssertionError, match="lost, though"):
         salvage_wreck(4096, [(middle, "zeros")], 1, tool=by_sql_alone)
 
 
-def test_the_harness_sees_a_salvage_that_believes_every_body(monkeypatch):
+def test_harness_detects_skipped_checksums(monkeypatch):
     monkeypatch.setattr(Rebuilder, "_is_sound", lambda self, row: True)
     leaves = sample().pages.walk(page_of(sample(), "msg")).leaves
     with pytest.raises(AssertionError, match="another content"):
         salvage_wreck(4096, [(leaf.page, "bits") for leaf in leaves[:10]], 1)
 
 
-def test_the_harness_sees_a_salvage_that_brings_acked_messages_back(monkeypatch):
+def test_harness_detects_resurrected_messages(monkeypatch):
     monkeypatch.setattr(Pages, "free", lambda self: (set(), True))
     monkeypatch.setattr(Pages, "mapped_free", lambda self: (set(), set()))
     with pytest.raises(AssertionError, match="had been acked"):
         salvage_wreck(4096, [(page_of(sample(), "session"), "zeros")], 1)
 
 
-def test_what_is_only_in_the_log_comes_over(tmp_path):
+def test_wal_contents_are_salvaged(tmp_path):
     salvaged = Salvage(tmp_path, sample(log=True))
     salvaged.examine(set())
     same_tables(salvaged, TABLES)
@@ -127,7 +127,7 @@ def break_frame(wal, number, how, rng):
     st.none() | st.integers(0, HEADER_BYTES - 1),
     st.integers(0, 2**32),
 )
-def test_of_a_damaged_log_only_the_damaged_frames_are_lost(places, header, seed):
+def test_only_damaged_wal_frames_are_lost(places, header, seed):
     base = sample(log=True)
     frames = frames_of(base)
     rng = random.Random(seed)
@@ -143,9 +143,7 @@ def test_of_a_damaged_log_only_the_damaged_frames_are_lost(places, header, seed)
         Salvage(Path(folder), base, wal=wal).examine(hit, back=True)
 
 
-def test_the_harness_sees_a_salvage_that_forgets_what_follows_a_damaged_frame(
-    tmp_path, monkeypatch
-):
+def test_harness_detects_dropping_frames_after_a_damaged_one(tmp_path, monkeypatch):
     monkeypatch.setattr(WalFile, "committed", WalFile.usable_frames)
     monkeypatch.setattr(WalFile, "strays", property(lambda self: []))
     base = sample(log=True)
@@ -154,7 +152,7 @@ def test_the_harness_sees_a_salvage_that_forgets_what_follows_a_damaged_frame(
         Salvage(tmp_path, base, wal=wal).examine({frames_of(base)[3].page}, back=True)
 
 
-def test_a_log_without_its_database_file_of_pages_is_read_with_the_page_size_it_names(tmp_path):
+def test_page_size_is_taken_from_the_wal_if_the_database_is_unreadable(tmp_path):
     base = sample(log=True)
     salvaged = Salvage(tmp_path, base, damage(base.data, 4096, 1, "zeros", random.Random(1)))
     salvaged.examine({1})

@@ -1,4 +1,4 @@
-"""A file is created, migrated step by step, or left alone: never something in between."""
+"""Schema creation and each migration are atomic."""
 
 from __future__ import annotations
 
@@ -31,7 +31,7 @@ print(sorted({"sqlite_utils", "pandas", "numpy"} & set(sys.modules)))
 
 
 def add_origin(database: sqlite_utils.Database) -> None:
-    """Change the format as the recipe in docs/storage.md says: only add."""
+    """An additive migration, as described in docs/internals/storage.md."""
     database["msg"].add_column("origin", str)
     database["archive"].create({"seq": int, "at": int}, pk="seq")
     database["archive"].create_index(["at"], index_name="archive_at")
@@ -61,7 +61,7 @@ def version_of(connection: sqlite3.Connection) -> int:
 
 
 def mark(path: Path, application: int, version: int, *, table: bool = True) -> bytes:
-    """Make a database of somebody's own; return its bytes."""
+    """Create a database of another application and return its bytes."""
     with closing(sqlite3.connect(path)) as connection:
         if table:
             connection.execute("CREATE TABLE theirs(a)")
@@ -75,7 +75,7 @@ def test_an_empty_file_has_version_0(empty: sqlite3.Connection) -> None:
     assert version_of(empty) == 0
 
 
-def test_a_new_file_has_the_newest_version_and_our_mark(empty: sqlite3.Connection) -> None:
+def test_new_file_has_the_latest_version_and_application_id(empty: sqlite3.Connection) -> None:
     schema.migrate(empty, 0)
     assert version_of(empty) == schema.VERSION == len(schema.MIGRATIONS)
     (application,) = empty.execute("PRAGMA application_id").fetchone()
@@ -83,7 +83,7 @@ def test_a_new_file_has_the_newest_version_and_our_mark(empty: sqlite3.Connectio
     assert not empty.in_transaction
 
 
-def test_every_table_there_is_was_meant_to_be_there(empty: sqlite3.Connection) -> None:
+def test_schema_has_exactly_the_expected_tables(empty: sqlite3.Connection) -> None:
     schema.migrate(empty, 0)
     found = {
         name for (name,) in empty.execute("SELECT name FROM sqlite_schema WHERE type='table'")
@@ -91,7 +91,7 @@ def test_every_table_there_is_was_meant_to_be_there(empty: sqlite3.Connection) -
     assert found - {"sqlite_sequence"} == set(schema.TABLES)
 
 
-def test_migrating_what_is_newest_touches_nothing(empty: sqlite3.Connection) -> None:
+def test_migrating_the_latest_version_does_nothing(empty: sqlite3.Connection) -> None:
     schema.migrate(empty, 0)
     statements: list[str] = []
     empty.set_trace_callback(statements.append)
@@ -113,7 +113,7 @@ def test_a_newer_version_is_refused(empty: sqlite3.Connection, version: int) -> 
     ("application", "version", "table"),
     [(0, 0, True), (0, 7, False), (0, 7, True), (252006673, 0, False), (252006673, 1, True)],
 )
-def test_somebody_else_s_database_is_refused_and_stays_as_it_was(
+def test_foreign_database_is_rejected_and_unchanged(
     tmp_path: Path, application: int, version: int, *, table: bool
 ) -> None:
     path = tmp_path / "theirs.db"
@@ -124,13 +124,13 @@ def test_somebody_else_s_database_is_refused_and_stays_as_it_was(
     assert {found.name for found in tmp_path.iterdir()} <= {"theirs.db", "theirs.db.lock"}
 
 
-def test_a_newer_file_stays_as_it_was(tmp_path: Path) -> None:
+def test_newer_file_is_unchanged(tmp_path: Path) -> None:
     path = tmp_path / "q.db"
     open_store(path).close(clean=True)
     with closing(sqlite3.connect(path)) as connection:
         connection.execute(f"PRAGMA user_version={schema.VERSION + 1}")
     before = path.read_bytes()
-    for _ in range(2):  # and the lock is given back
+    for _ in range(2):  # the second attempt shows that the lock was released
         with pytest.raises(SchemaTooNew):
             open_store(path)
     assert path.read_bytes() == before
@@ -146,7 +146,7 @@ def test_a_migrated_file_is_like_a_new_one(empty: sqlite3.Connection) -> None:
     assert empty.execute("PRAGMA user_version").fetchone() == (len(NEXT),)
 
 
-def test_a_step_that_fails_leaves_the_older_version_whole(empty: sqlite3.Connection) -> None:
+def test_failed_migration_leaves_the_previous_version(empty: sqlite3.Connection) -> None:
     schema.migrate(empty, 0)
     before = tables_of(empty)
     with pytest.raises(RuntimeError, match="the power failed"):
@@ -154,11 +154,11 @@ def test_a_step_that_fails_leaves_the_older_version_whole(empty: sqlite3.Connect
     assert tables_of(empty) == before
     assert version_of(empty) == schema.VERSION
     assert not empty.in_transaction
-    schema.migrate(empty, schema.VERSION, NEXT)  # the next opening goes on from there
+    schema.migrate(empty, schema.VERSION, NEXT)  # the next open resumes
     assert empty.execute("PRAGMA user_version").fetchone() == (len(NEXT),)
 
 
-def test_a_new_file_loads_no_library_that_loads_others(tmp_path: Path) -> None:
+def test_new_file_does_not_import_sqlite_utils(tmp_path: Path) -> None:
     crash_log = [sys.executable, "-c", LOADS, str(tmp_path / "new.db")]
     assert subprocess.check_output(crash_log, text=True, timeout=60) == "[]\n"
 
@@ -187,7 +187,7 @@ def test_a_new_file_whose_creation_fails_stays_empty(empty: sqlite3.Connection) 
     assert version_of(empty) == 0
 
 
-def test_a_step_that_ended_the_transaction_itself_shows_its_own_error(
+def test_migration_error_is_preserved_if_the_transaction_already_ended(
     empty: sqlite3.Connection,
 ) -> None:
     def careless(database: sqlite_utils.Database) -> None:
@@ -198,7 +198,9 @@ def test_a_step_that_ended_the_transaction_itself_shows_its_own_error(
         schema.migrate(empty, 0, (careless,))
 
 
-def test_the_recipe_keeps_every_message(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_additive_migration_keeps_every_message(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
     path = tmp_path / "q.db"
     store = open_store(path)
     declared = DeclareQueue("orders", QueuePolicy())
@@ -222,7 +224,7 @@ def test_the_recipe_keeps_every_message(tmp_path: Path, monkeypatch: pytest.Monk
         open_store(path)
 
 
-def test_a_migration_that_fails_gives_the_file_back(
+def test_failed_migration_releases_the_lock(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     path = tmp_path / "q.db"

@@ -1,4 +1,4 @@
-"""Puts are refused before the disk is full, and acks pass when it is."""
+"""Puts are refused before the disk is full, and acks succeed when it is."""
 
 import errno
 import os
@@ -21,7 +21,7 @@ BALLAST = 128 * KIB
 
 
 class Disk:
-    """Answers like os.statvfs, with `free` bytes."""
+    """A fake os.statvfs that reports `free` bytes."""
 
     def __init__(self, free):
         self.free = free
@@ -62,13 +62,13 @@ def refused(watched):
     return False
 
 
-def test_nothing_is_touched_before_the_first_look(watched, disk, placed):
+def test_constructor_does_not_access_the_disk(watched, disk, placed):
     watched.check()
     assert disk.asked == []
     assert not placed.ballast_path.exists()
 
 
-def test_the_folder_of_the_database_is_what_is_measured(watched, disk, placed):
+def test_database_folder_is_measured(watched, disk, placed):
     watched.refresh()
     assert disk.asked == [str(placed.path.parent)]
     assert watched.free == disk.free
@@ -83,7 +83,7 @@ def test_puts_are_refused_below_the_watermark_and_not_at_it(watched, disk):
     assert refused(watched)
 
 
-def test_puts_are_taken_again_only_a_quarter_above_the_watermark(watched, disk):
+def test_puts_resume_25_percent_above_the_watermark(watched, disk):
     disk.free = MARK - KIB
     watched.refresh()
     disk.free = MARK + MARK // 4 - KIB
@@ -98,7 +98,7 @@ def test_puts_are_taken_again_only_a_quarter_above_the_watermark(watched, disk):
     assert not refused(watched)
 
 
-def test_the_refusal_names_the_sizes_and_the_way_out(watched, disk, placed):
+def test_error_has_sizes_and_a_hint(watched, disk, placed):
     disk.free = MARK // 2
     watched.refresh()
     with pytest.raises(StoreFull) as caught:
@@ -129,13 +129,13 @@ def test_negative_sizes_are_refused(placed, sizes):
         DiskSpace(placed, *sizes)
 
 
-def test_a_disk_that_does_not_answer_is_a_failure(watched, disk):
+def test_statvfs_failure_raises_store_failed(watched, disk):
     disk.error = errno.EIO
     with pytest.raises(StoreFailed, match="watch the disk"):
         watched.refresh()
 
 
-def test_the_real_disk_answers(placed):
+def test_real_disk_is_measured(placed):
     watched = DiskSpace(placed, 0, 0)
     watched.refresh()
     assert watched.free > 0
@@ -156,7 +156,7 @@ def test_the_ballast_is_private_and_really_occupies_the_disk(watched, placed):
     assert occupies(placed.ballast_path, BALLAST)
 
 
-def test_a_ballast_with_a_hole_in_it_would_be_noticed(placed):
+def test_harness_detects_a_sparse_ballast(placed):
     with placed.ballast_path.open("wb") as planted:  # the planted bug
         planted.truncate(BALLAST)
     assert not occupies(placed.ballast_path, BALLAST)
@@ -171,9 +171,7 @@ def unsupported(*_):
 
 
 @pytest.mark.parametrize("allocate", [None, unsupported, sparse])
-def test_where_nothing_can_be_allocated_the_ballast_is_written(
-    watched, placed, monkeypatch, allocate
-):
+def test_ballast_is_written_without_fallocate(watched, placed, monkeypatch, allocate):
     if allocate is None:
         monkeypatch.delattr(os, "posix_fallocate")  # macOS
     else:
@@ -184,14 +182,14 @@ def test_where_nothing_can_be_allocated_the_ballast_is_written(
     assert placed.ballast_path.read_bytes().count(0) < BALLAST // 64  # not compressible
 
 
-def test_the_ballast_is_on_disk_before_it_counts(watched, monkeypatch):
+def test_ballast_is_synced(watched, monkeypatch):
     synced: list[int] = []
     monkeypatch.setattr(os, "fsync", synced.append)
     watched.refresh()
     assert synced
 
 
-def test_the_ballast_is_made_only_when_there_is_plenty_of_room(watched, placed, disk):
+def test_ballast_requires_enough_free_space(watched, placed, disk):
     disk.free = 2 * MARK + BALLAST
     watched.refresh()
     assert not placed.ballast_path.exists()
@@ -201,7 +199,7 @@ def test_the_ballast_is_made_only_when_there_is_plenty_of_room(watched, placed, 
     assert placed.ballast_path.exists()
 
 
-def test_a_ballast_that_is_there_is_not_made_again(watched, placed):
+def test_existing_ballast_is_reused(watched, placed):
     watched.refresh()
     before = placed.ballast_path.stat()
     watched.refresh()
@@ -210,7 +208,7 @@ def test_a_ballast_that_is_there_is_not_made_again(watched, placed):
 
 
 @pytest.mark.parametrize("size", [0, BALLAST - 1, BALLAST + 1])
-def test_a_ballast_left_in_another_size_is_made_anew(watched, placed, size):
+def test_ballast_of_the_wrong_size_is_recreated(watched, placed, size):
     placed.ballast_path.write_bytes(b"x" * size)
     watched.refresh()
     assert placed.ballast_path.stat().st_size == BALLAST
@@ -226,7 +224,7 @@ def test_a_folder_in_place_of_the_ballast_is_a_failure(watched, placed):
 
 @pytest.mark.parametrize("call", ["open", "posix_fallocate", "fsync"])
 @pytest.mark.parametrize("number", [errno.ENOSPC, errno.EDQUOT])
-def test_a_disk_too_full_for_the_ballast_does_without(watched, placed, monkeypatch, call, number):
+def test_ballast_is_skipped_on_a_full_disk(watched, placed, monkeypatch, call, number):
     def full(*_):
         raise OSError(number, os.strerror(number))
 
@@ -236,7 +234,7 @@ def test_a_disk_too_full_for_the_ballast_does_without(watched, placed, monkeypat
     assert not refused(watched)
 
 
-def test_a_ballast_whose_making_was_interrupted_does_not_count(watched, placed, monkeypatch):
+def test_partial_ballast_is_recreated(watched, placed, monkeypatch):
     def interrupted(*_):
         raise KeyboardInterrupt
 
@@ -257,7 +255,7 @@ def test_a_short_write_of_the_ballast_counts_as_a_full_disk(watched, placed, mon
 
 
 @pytest.mark.parametrize("call", ["posix_fallocate", "fsync"])
-def test_a_disk_that_fails_under_the_ballast_is_a_failure(watched, placed, monkeypatch, call):
+def test_io_error_while_creating_the_ballast_raises(watched, placed, monkeypatch, call):
     def broken(*_):
         raise OSError(errno.EIO, os.strerror(errno.EIO))
 
@@ -276,7 +274,7 @@ def test_dropping_the_ballast_frees_it_once_and_refuses_puts(watched, placed):
     assert refused(watched)
 
 
-def test_after_a_full_disk_puts_wait_for_the_ballast(watched, placed, disk):
+def test_puts_resume_only_after_the_ballast_is_recreated(watched, placed, disk):
     watched.refresh()
     watched.drop_ballast()
     with pytest.raises(StoreFull, match="was full"):
@@ -314,7 +312,7 @@ def test_without_a_ballast_a_full_disk_still_refuses_and_recovers(placed, disk):
     assert not refused(watched)
 
 
-def test_dropping_waits_for_a_ballast_in_the_making(watched, placed, monkeypatch):
+def test_drop_waits_for_ballast_creation(watched, placed, monkeypatch):
     making, go_on = threading.Event(), threading.Event()
     real = space._allocate
 
@@ -345,7 +343,7 @@ def small_disk(tmp_path):
 
 
 class SmallStore:
-    """What a store does to a disk: short transactions, a checkpoint after every few."""
+    """A minimal store with short transactions and frequent checkpoints."""
 
     def __init__(self, path):
         self.connection = sqlite3.connect(path, isolation_level=None)
@@ -404,8 +402,8 @@ def take_what_is_left(point):
 
 @pytest.mark.reliability
 @pytest.mark.parametrize("ballast", [256 * KIB, 0])
-def test_on_a_really_full_disk_acks_pass_because_of_the_ballast(small_disk, ballast):
-    # Without a ballast this is the planted bug: the harness must then see acks fail.
+def test_ballast_lets_acks_succeed_on_a_full_disk(small_disk, ballast):
+    # Without a ballast, the harness must see acks fail.
     placed = prepare(small_disk / "shop.db")
     watched = DiskSpace(placed, 128 * KIB, ballast)
     watched.refresh()
@@ -446,7 +444,7 @@ def test_puts_stop_early_on_a_filling_disk_and_resume_by_themselves(small_disk):
 
 
 @pytest.mark.reliability
-def test_after_a_really_full_disk_the_ballast_comes_back_with_the_space(small_disk):
+def test_ballast_is_recreated_when_space_returns(small_disk):
     placed = prepare(small_disk / "shop.db")
     watched = DiskSpace(placed, 128 * KIB, 256 * KIB)
     watched.refresh()

@@ -1,4 +1,4 @@
-"""The store in a file: seqs are never used twice, counts are exact or not, the end is orderly."""
+"""The file store: seq reservation, saved counts, opening and closing."""
 
 from __future__ import annotations
 
@@ -65,7 +65,7 @@ def test_a_block_that_is_used_up_is_followed_by_the_next_one(store: SqliteStore)
 
 
 @pytest.mark.parametrize("kind", ["put", "commit", "rows", "redrive"])
-def test_no_way_of_storing_passes_what_is_reserved(store: SqliteStore, kind: str) -> None:
+def test_no_operation_exceeds_the_reservation(store: SqliteStore, kind: str) -> None:
     store.last_seq = SEQ_BLOCK
     if kind == "put":
         put(store)
@@ -82,7 +82,7 @@ def test_no_way_of_storing_passes_what_is_reserved(store: SqliteStore, kind: str
     assert SEQ_BLOCK < store.last_seq <= meta(store, "seq_reserved")
 
 
-def test_after_a_crash_seqs_go_on_above_all_that_were_reserved(path: Path) -> None:
+def test_seqs_resume_above_the_reservation_after_a_crash(path: Path) -> None:
     store = opened(path)
     store.commit([DeclareQueue("orders", QueuePolicy())])
     assert put(store, 3) == 1
@@ -93,7 +93,7 @@ def test_after_a_crash_seqs_go_on_above_all_that_were_reserved(path: Path) -> No
     store.close(clean=False)
 
 
-def test_after_exact_counts_seqs_go_on_without_a_gap(path: Path) -> None:
+def test_seqs_have_no_gap_after_a_clean_close(path: Path) -> None:
     store = opened(path)
     store.commit([DeclareQueue("orders", QueuePolicy())])
     put(store, 3)
@@ -105,7 +105,7 @@ def test_after_exact_counts_seqs_go_on_without_a_gap(path: Path) -> None:
     store.close(clean=False)
 
 
-def test_a_seq_that_was_given_out_in_vain_is_not_given_out_again(store: SqliteStore) -> None:
+def test_seq_of_a_failed_put_is_not_reused(store: SqliteStore) -> None:
     fail_at(store, "INSERT INTO msg", error_of(sqlite3.SQLITE_BUSY))
     with pytest.raises(StoreBusy):
         put(store, 3)
@@ -134,8 +134,8 @@ def test_a_reservation_that_was_rolled_back_does_not_count(path: Path) -> None:
     store.close(clean=False)
 
 
-def test_after_an_interruption_what_is_stored_is_believed(store: SqliteStore) -> None:
-    """The put was stored; its caller was interrupted before it could say so."""
+def test_recovery_reads_the_last_seq_from_the_database(store: SqliteStore) -> None:
+    """The put was committed before its caller was interrupted."""
     store.connection.execute(
         "INSERT INTO msg(seq,queue,put_at,kind,crc,body) VALUES (9,1,0,0,0,'')"
     )
@@ -151,7 +151,7 @@ def test_an_interrupted_transaction_is_undone(store: SqliteStore) -> None:
     assert not store.catalogue()[0][0].paused
 
 
-def test_an_interruption_that_cannot_be_settled_stops_the_store(store: SqliteStore) -> None:
+def test_failed_recovery_stops_the_store(store: SqliteStore) -> None:
     fail_at(store, "SELECT max(seq)", error_of(sqlite3.SQLITE_IOERR_READ))
     with pytest.raises(StoreFailed):
         store.settle_interrupted()
@@ -177,13 +177,13 @@ FOLLOWING: dict[str, Callable[[SqliteStore], object]] = {
 
 
 @pytest.mark.parametrize("following", FOLLOWING)
-def test_whatever_follows_makes_them_inexact(store: SqliteStore, following: str) -> None:
+def test_any_commit_invalidates_saved_counts(store: SqliteStore, following: str) -> None:
     store.commit([SaveState([], [], exact=True)])
     FOLLOWING[following](store)
     assert meta(store, "clean") == 0
 
 
-def test_a_commit_that_failed_leaves_them_exact(store: SqliteStore) -> None:
+def test_failed_commit_keeps_saved_counts_valid(store: SqliteStore) -> None:
     store.commit([SaveState([], [], exact=True)])
     fail_at(store, "COMMIT", error_of(sqlite3.SQLITE_BUSY))
     with pytest.raises(StoreBusy):
@@ -193,7 +193,7 @@ def test_a_commit_that_failed_leaves_them_exact(store: SqliteStore) -> None:
     assert meta(store, "clean") == 0
 
 
-def test_every_opening_is_a_new_epoch_and_says_so(path: Path) -> None:
+def test_each_open_records_a_new_epoch(path: Path) -> None:
     epochs, keys = [], set()
     for _ in range(3):
         store = opened(path)
@@ -210,10 +210,10 @@ def test_a_file_has_one_store_at_a_time(store: SqliteStore, path: Path) -> None:
     assert put(store) == 1
 
 
-def test_closing_is_final_and_gives_the_file_back(path: Path) -> None:
+def test_close_is_final_and_releases_the_lock(path: Path) -> None:
     store = opened(path)
     store.close(clean=True)
-    store.close(clean=False)  # once is enough
+    store.close(clean=False)  # no effect
     with pytest.raises(StoreClosed):
         store.commit([])
     assert not path.with_name("q.db-wal").exists()
@@ -223,7 +223,7 @@ def test_closing_is_final_and_gives_the_file_back(path: Path) -> None:
 
 
 @pytest.mark.parametrize("reason", [StoreFailed("planted"), StoreCorrupt("planted")])
-def test_a_store_that_had_to_stop_does_not_end_cleanly(path: Path, reason: StorageError) -> None:
+def test_stopped_store_closes_uncleanly(path: Path, reason: StorageError) -> None:
     store = opened(path)
     store.stop(reason)
     store.close(clean=True)
@@ -232,7 +232,7 @@ def test_a_store_that_had_to_stop_does_not_end_cleanly(path: Path, reason: Stora
     store.close(clean=True)
 
 
-def test_an_opening_that_fails_gives_the_file_back_as_it_was(
+def test_failed_open_releases_the_file_unchanged(
     path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     opened(path).close(clean=True)
@@ -249,7 +249,7 @@ def test_an_opening_that_fails_gives_the_file_back_as_it_was(
     store.close(clean=True)
 
 
-def test_a_page_size_is_that_of_the_first_opening(path: Path) -> None:
+def test_page_size_is_fixed_at_creation(path: Path) -> None:
     store = opened(path, page_size=8192)
     assert store.connection.execute("PRAGMA page_size").fetchone() == (8192,)
     store.close(clean=True)

@@ -1,4 +1,4 @@
-"""The store in a SQLite file passes the suite that every store runs."""
+"""Run the conformance suite against the file store."""
 
 from pathlib import Path
 

@@ -1,4 +1,4 @@
-"""What a store in a file remembers of the ends of its earlier hosts."""
+"""The store keeps crash reports of earlier hosts."""
 
 import json
 import os
@@ -27,12 +27,12 @@ def path(tmp_path: Path) -> Path:
 
 
 def die(path: Path, **left: str) -> None:
-    """Open the store once more, and end without closing it."""
+    """Open the store and simulate a crash."""
     opened(path).close(clean=False)
     leave(path, **left)
 
 
-def test_a_clean_end_is_no_death_and_leaves_no_file(path: Path) -> None:
+def test_clean_shutdown_leaves_no_report_or_crash_log(path: Path) -> None:
     opened(path).close(clean=True)
     store = opened(path)
     assert store.deaths == {}
@@ -40,13 +40,13 @@ def test_a_clean_end_is_no_death_and_leaves_no_file(path: Path) -> None:
     assert sorted(file.name for file in path.parent.iterdir()) == ["q.db", "q.db.lock"]
 
 
-def test_every_end_is_remembered_by_its_epoch(path: Path) -> None:
+def test_reports_are_stored_by_epoch(path: Path) -> None:
     die(path, crash=CRASH)
     die(path)
     die(path, crash_log=USED_BY_APPLICATION)
     opened(path).close(clean=True)
     die(path, boot="of another day")
-    for _ in range(2):  # also after a clean end: deliveries may still wait to be met
+    for _ in range(2):  # reports survive a clean shutdown
         store = opened(path)
         assert store.deaths == {
             1: HERE._replace(fatal="Segmentation fault", frames=FRAMES),
@@ -58,7 +58,7 @@ def test_every_end_is_remembered_by_its_epoch(path: Path) -> None:
         store.close(clean=True)
 
 
-def test_the_oldest_ends_are_forgotten(path: Path) -> None:
+def test_oldest_reports_are_deleted(path: Path) -> None:
     store = opened(path)
     values = [(f"death:{n}", b"\x97\x07\xc3\xa0\xa0\xa0\xa0\xc0") for n in range(-150, 0)]
     store.connection.executemany("INSERT INTO meta VALUES (?,?)", values)
@@ -70,7 +70,7 @@ def test_the_oldest_ends_are_forgotten(path: Path) -> None:
     store.close(clean=True)
 
 
-def test_damaged_ends_are_unknown_and_harm_nothing(path: Path) -> None:
+def test_damaged_reports_are_ignored(path: Path) -> None:
     die(path)
     store = opened(path)
     damaged = [("death:x", b"\x90"), ("death:7", b"\xc1"), ("death:8", None), ("death:9", 5)]
@@ -81,7 +81,7 @@ def test_damaged_ends_are_unknown_and_harm_nothing(path: Path) -> None:
     store.close(clean=True)
 
 
-def test_a_store_that_stopped_alive_says_so(path: Path) -> None:
+def test_stopped_store_reports_its_error_code(path: Path) -> None:
     store = opened(path)
     store.stop(StoreFailed("the disk is gone"))
     store.close(clean=True)
@@ -90,7 +90,7 @@ def test_a_store_that_stopped_alive_says_so(path: Path) -> None:
     store.close(clean=True)
 
 
-def test_an_opening_that_comes_to_nothing_does_not_hide_the_end_before_it(path: Path) -> None:
+def test_failed_open_preserves_the_previous_crash(path: Path) -> None:
     die(path, crash=CRASH)
     lock = OwnerLock(prepare(path), VirtualClock())
     lock.acquire()
@@ -100,7 +100,7 @@ def test_an_opening_that_comes_to_nothing_does_not_hide_the_end_before_it(path: 
     store.close(clean=True)
 
 
-def test_what_one_host_said_is_not_taken_for_the_next_ones_words(path: Path) -> None:
+def test_crash_log_is_not_attributed_to_the_next_host(path: Path) -> None:
     die(path)
     store = opened(path)
     assert json.loads(path.with_name("q.db.lock").read_text())["words"] == ""
@@ -111,7 +111,7 @@ def test_what_one_host_said_is_not_taken_for_the_next_ones_words(path: Path) -> 
     store.close(clean=True)
 
 
-def test_a_file_of_somebody_elses_stays_through_deaths_and_clean_ends(path: Path) -> None:
+def test_unrelated_file_at_the_crash_log_path_is_preserved(path: Path) -> None:
     file = path.with_name("q.db.fatal")
     file.write_text("my notes")
     for clean in (False, True, True):
@@ -120,7 +120,7 @@ def test_a_file_of_somebody_elses_stays_through_deaths_and_clean_ends(path: Path
 
 
 @pytest.mark.reliability
-def test_the_lock_file_follows_who_has_faulthandler(path: Path) -> None:
+def test_lock_file_tracks_the_faulthandler_status(path: Path) -> None:
     said, _ = run(
         """
 import faulthandler, json, sys
@@ -146,7 +146,7 @@ print(json.dumps(said))
     assert not path.with_name("q.db.fatal").exists()
 
 
-def test_a_backup_has_what_is_remembered_and_not_the_record_of_the_running_host(
+def test_backup_has_saved_reports_but_not_the_live_crash_log(
     path: Path,
 ) -> None:
     die(path, crash=CRASH)
@@ -157,7 +157,7 @@ def test_a_backup_has_what_is_remembered_and_not_the_record_of_the_running_host(
     store.close(clean=True)
     assert [file.name for file in path.parent.glob("copy.db*")] == ["copy.db"]
     restored = opened(copy)
-    # Nobody saw the host of the copy end: it has no lock file, and did not.
+    # The copy has no lock file, so nothing is known about its last host.
     assert restored.deaths[2] == CrashReport()
     assert restored.deaths[1].fatal == "Segmentation fault"
     restored.close(clean=True)

@@ -1,4 +1,4 @@
-"""What the store in a file does when SQLite, the disk or a value fails it."""
+"""The file store's handling of SQLite errors, full disks and invalid values."""
 
 from __future__ import annotations
 
@@ -49,7 +49,7 @@ def store(path: Path) -> Iterator[SqliteStore]:
         (sqlite3.SQLITE_CORRUPT, StoreCorrupt),
     ],
 )
-def test_after_a_failure_of_the_file_nothing_is_served(
+def test_io_error_stops_the_store(
     store: SqliteStore, statement: str, code: int, expected: type[StorageError]
 ) -> None:
     fail_at(store, statement, error_of(code))
@@ -72,14 +72,14 @@ def test_after_a_failure_of_the_file_nothing_is_served(
     store.check_health()
 
 
-def test_a_put_alone_stops_the_store_too(store: SqliteStore) -> None:
+def test_error_in_the_put_fast_path_stops_the_store(store: SqliteStore) -> None:
     fail_at(store, "INSERT INTO msg", error_of(sqlite3.SQLITE_IOERR_WRITE))
     with pytest.raises(StoreFailed):
         put(store)
     assert isinstance(store.stopped, StoreFailed)
 
 
-def test_the_first_reason_to_stop_is_the_one_that_is_told(store: SqliteStore) -> None:
+def test_first_stop_reason_is_kept(store: SqliteStore) -> None:
     store.stop(StoreFailed("first"))
     store.stop(StoreCorrupt("second"))
     with pytest.raises(StoreFailed, match="first"):
@@ -97,7 +97,7 @@ def test_the_first_reason_to_stop_is_the_one_that_is_told(store: SqliteStore) ->
         (GroupNotFound("as it is"), GroupNotFound, "as it is"),
     ],
 )
-def test_what_passes_is_told_and_the_store_goes_on(
+def test_transient_error_does_not_stop_the_store(
     store: SqliteStore, error: Exception, expected: type[EmbedqError], says: str
 ) -> None:
     fail_at(store, "COMMIT", error)
@@ -109,9 +109,7 @@ def test_what_passes_is_told_and_the_store_goes_on(
     assert len(seqs(store)) == 1
 
 
-def test_another_program_s_transaction_makes_commits_busy_until_it_ends(
-    store: SqliteStore, path: Path
-) -> None:
+def test_external_transaction_causes_store_busy(store: SqliteStore, path: Path) -> None:
     with closing(sqlite3.connect(path, isolation_level=None)) as other:
         other.execute("BEGIN IMMEDIATE")
         for act in (lambda: put(store), lambda: store.commit([Pause(1, paused=True)])):
@@ -128,7 +126,7 @@ def test_a_value_that_sqlite_cannot_store_fails_alone(store: SqliteStore) -> Non
     assert (seqs(store), store.stopped) == ([], None)
 
 
-def test_a_failure_that_sqlite_has_rolled_back_by_itself_is_not_hidden(
+def test_automatic_rollback_preserves_the_error(
     store: SqliteStore,
 ) -> None:
     execute: Any = store.connection.execute
@@ -145,9 +143,7 @@ def test_a_failure_that_sqlite_has_rolled_back_by_itself_is_not_hidden(
 
 
 @pytest.mark.parametrize("statement", ["ROLLBACK", "SELECT value FROM meta"])
-def test_a_commit_that_cannot_be_undone_stops_the_store(
-    store: SqliteStore, statement: str
-) -> None:
+def test_failed_rollback_stops_the_store(store: SqliteStore, statement: str) -> None:
     execute: Any = store.connection.execute
 
     def broken(text: str, *values: Any) -> sqlite3.Cursor:
@@ -163,7 +159,7 @@ def test_a_commit_that_cannot_be_undone_stops_the_store(
         store.commit([])
 
 
-def test_what_a_failed_commit_declared_is_not_there(store: SqliteStore) -> None:
+def test_failed_commit_reverts_the_catalogue(store: SqliteStore) -> None:
     fail_at(store, "COMMIT", error_of(sqlite3.SQLITE_BUSY))
     with pytest.raises(StoreBusy):
         store.commit([DeclareQueue("mail", QueuePolicy()), DeclareGroup(1, "audit", 0)])
@@ -174,7 +170,7 @@ def test_what_a_failed_commit_declared_is_not_there(store: SqliteStore) -> None:
     assert ack.removed == 1  # the only group, again
 
 
-def test_an_ack_that_finds_the_disk_full_gets_the_ballast(store: SqliteStore) -> None:
+def test_ack_on_a_full_disk_releases_the_ballast(store: SqliteStore) -> None:
     store.space.refresh()
     ballast = store.files.ballast_path
     assert ballast.exists()
@@ -186,14 +182,14 @@ def test_an_ack_that_finds_the_disk_full_gets_the_ballast(store: SqliteStore) ->
     assert (ack.removed, seqs(store), failed) == (1, [], ["COMMIT"])
     assert not ballast.exists()
     with pytest.raises(StoreFull, match="puts are refused"):
-        put(store)  # until there is room again
+        put(store)  # refused until space is available
     store.space.refresh()
     assert put(store) > seq
     assert store.stopped is None
 
 
 @pytest.mark.parametrize("ballast", [True, False])
-def test_a_disk_that_stays_full_is_told(store: SqliteStore, *, ballast: bool) -> None:
+def test_persistently_full_disk_raises(store: SqliteStore, *, ballast: bool) -> None:
     if ballast:
         store.space.refresh()
     failed = fail_at(store, "COMMIT", error_of(sqlite3.SQLITE_FULL), times=99)
@@ -204,7 +200,7 @@ def test_a_disk_that_stays_full_is_told(store: SqliteStore, *, ballast: bool) ->
     assert not store.files.ballast_path.exists()
 
 
-def test_a_put_does_not_get_the_ballast(store: SqliteStore) -> None:
+def test_put_does_not_release_the_ballast(store: SqliteStore) -> None:
     store.space.refresh()
     fail_at(store, "COMMIT", error_of(sqlite3.SQLITE_FULL), times=2)
     for batch in ([plain(1, b"a")], [PutRows(1, 0, [row()]), Pause(1, paused=True)]):
@@ -213,7 +209,7 @@ def test_a_put_does_not_get_the_ballast(store: SqliteStore) -> None:
     assert store.files.ballast_path.exists()
 
 
-def test_a_truly_full_database_refuses_puts_and_goes_on(store: SqliteStore) -> None:
+def test_full_database_refuses_puts_without_stopping(store: SqliteStore) -> None:
     (pages,) = store.connection.execute("PRAGMA page_count").fetchone()
     store.connection.execute(f"PRAGMA max_page_count={pages}")
     with pytest.raises(StoreFull):
@@ -223,7 +219,7 @@ def test_a_truly_full_database_refuses_puts_and_goes_on(store: SqliteStore) -> N
     assert put(store) > 0
 
 
-def test_a_checkpoint_that_finds_the_disk_full_is_tried_again_with_the_ballast_gone(
+def test_checkpoint_is_retried_after_releasing_the_ballast(
     store: SqliteStore, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     store.space.refresh()
@@ -249,7 +245,7 @@ def test_a_checkpoint_that_finds_the_disk_full_is_tried_again_with_the_ballast_g
         (sqlite3.SQLITE_CORRUPT, True),
     ],
 )
-def test_a_checkpoint_that_fails_stops_the_store_unless_it_was_only_in_the_way(
+def test_checkpoint_error_stops_the_store_unless_busy(
     store: SqliteStore, monkeypatch: pytest.MonkeyPatch, code: int, *, stops: bool
 ) -> None:
     def fail(_log: object) -> bool:
@@ -260,7 +256,7 @@ def test_a_checkpoint_that_fails_stops_the_store_unless_it_was_only_in_the_way(
     assert (store.stopped is not None) == stops
 
 
-def test_the_log_is_copied_after_enough_was_written(store: SqliteStore) -> None:
+def test_checkpoint_runs_after_enough_writes(store: SqliteStore) -> None:
     checkpoints = store.wal.checkpoints
     for _ in range(50):
         op = plain(1, bytes(4096 * 20))

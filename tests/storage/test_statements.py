@@ -1,4 +1,4 @@
-"""Every statement can be prepared, and none goes through more rows than it must."""
+"""Every statement compiles and has the intended query plan."""
 
 from __future__ import annotations
 
@@ -16,14 +16,14 @@ from embedq.lifecycle import FINAL, Outcome
 from embedq.storage import schema, statements as sql
 from embedq.storage.rows import DeadRow, DeliveryRow, Row, Stored
 
-#: Makers of statements: one for each size.
-MAKERS = {name: found for name, found in vars(sql).items() if hasattr(found, "cache_info")}
+#: Functions that build a statement for a given size.
+BUILDERS = {name: found for name, found in vars(sql).items() if hasattr(found, "cache_info")}
 SOURCE = inspect.getsource(sql)
 
-#: Which sizes a maker is called with.
+#: The sizes that each builder is called with.
 SIZES = {
     name: sql.ROW_COUNTS if name.startswith(("insert", "start")) else sql.IN_SIZES
-    for name in MAKERS
+    for name in BUILDERS
 }
 
 NAMED = {
@@ -35,13 +35,13 @@ NAMED = {
     and name != "RECOUNT_SETTLED"  # runs offline
 }
 STATEMENTS = NAMED | {
-    f"{name}({size})": maker(size) for name, maker in MAKERS.items() for size in SIZES[name]
+    f"{name}({size})": builder(size) for name, builder in BUILDERS.items() for size in SIZES[name]
 }
 
-#: Where a comment says which index a statement uses.
+#: The "Uses <index>" comments in the source.
 USES = re.findall(r"^#: Uses (\w+)\.\n(\w+) = ", SOURCE, re.MULTILINE)
 
-#: The plan of a scan that is meant: a few rows, the whole point, or a group that goes.
+#: Intended scans of small tables, or in rare operations.
 SCANS = {
     "QUEUES": "SCAN queue",
     "GROUPS": "SCAN consumer_group",
@@ -54,7 +54,7 @@ SCANS = {
     "SESSIONS_NAMED": "SCAN delivery",
 }
 
-#: What is sorted afterwards: a chunk, the groups of one queue, a few sessions of many deliveries.
+#: Statements that may sort a small result.
 SORTS = {
     *("TOUCHED_BETWEEN", "UNSETTLED_GROUPS", "TALLY_QUEUES", "TALLY_SETTLED"),
     "SESSIONS_NAMED",
@@ -69,15 +69,15 @@ def database() -> Iterator[sqlite3.Connection]:
 
 
 def plan(database: sqlite3.Connection, text: str) -> list[str]:
-    """Prepare a statement and return what SQLite would do."""
+    """Return the query plan of a statement."""
     values = dict.fromkeys(re.findall(r":(\w+)", text)) or [None] * text.count("?")
     steps = database.execute(f"EXPLAIN QUERY PLAN {text}", values)
-    return [row[3].replace(" TABLE ", " ") for row in steps]  # the word of older SQLites
+    return [row[3].replace(" TABLE ", " ") for row in steps]  # older SQLite wording
 
 
-def test_there_are_statements_to_look_at() -> None:
+def test_statements_are_discovered() -> None:
     assert len(NAMED) > 50
-    assert len(MAKERS) > 10
+    assert len(BUILDERS) > 10
     assert len(USES) >= 7
 
 
@@ -102,7 +102,7 @@ def test_a_statement_uses_the_index_that_its_comment_names(
     assert f"INDEX {index} (" in step
 
 
-def test_every_index_is_there_for_a_statement(database: sqlite3.Connection) -> None:
+def test_every_index_is_used(database: sqlite3.Connection) -> None:
     steps = " ".join(str(plan(database, text)) for text in STATEMENTS.values())
     indexes = [
         name
@@ -114,9 +114,7 @@ def test_every_index_is_there_for_a_statement(database: sqlite3.Connection) -> N
 
 
 @pytest.mark.parametrize("name", ["LOAD_PLAIN", "RANGE", "TALLY_QUEUES", "TALLY_FLOOR"])
-def test_what_walks_the_log_itself_begins_at_a_seq(
-    database: sqlite3.Connection, name: str
-) -> None:
+def test_message_scans_start_at_a_seq(database: sqlite3.Connection, name: str) -> None:
     assert "NOT INDEXED" in STATEMENTS[name]
     first = plan(database, STATEMENTS[name])[0]
     assert first.startswith("SEARCH msg USING INTEGER PRIMARY KEY (rowid>?")
@@ -141,7 +139,7 @@ def test_deliveries_of_one_message_are_found_by_its_seq(
     assert step.startswith("SEARCH delivery USING PRIMARY KEY (seq=? AND grp=?")
 
 
-def test_a_scan_would_be_noticed(database: sqlite3.Connection) -> None:
+def test_harness_detects_a_table_scan(database: sqlite3.Connection) -> None:
     assert plan(database, "SELECT * FROM msg WHERE put_at=?") == ["SCAN msg"]
     assert plan(database, NAMED["LOAD_DELAYED"].replace("queue=?", "+queue=?"))[0].startswith(
         "SCAN"
@@ -158,12 +156,12 @@ def test_columns_are_in_the_order_of_the_records() -> None:
         assert tuple(as_stored.get(name, name) for name in columns.split(",")) == record._fields
 
 
-def test_a_row_to_put_has_the_columns_that_follow_the_time_of_the_put() -> None:
+def test_row_fields_match_stored_fields() -> None:
     assert Row._fields[:9] == Stored._fields[3:]
     assert Stored._fields[:3] == ("seq", "queue", "put_at")
 
 
-def test_the_numbers_in_statements_are_those_of_the_life_cycle() -> None:
+def test_outcome_literals_match_the_enum() -> None:
     assert {int(number) for number in re.findall(r"outcome>=(\d+)", SOURCE)} == {FINAL}
     assert f"outcome={Outcome.ACKED}," in sql.close_acked(1)
     assert f"outcome={Outcome.DEAD}," in sql.CLOSE_DEAD
@@ -172,7 +170,7 @@ def test_the_numbers_in_statements_are_those_of_the_life_cycle() -> None:
 
 
 @given(count=st.integers(0, 1000))
-def test_any_number_of_rows_is_cut_along_the_ladder(count: int) -> None:
+def test_split_rows_covers_any_count(count: int) -> None:
     cuts = sql.split_rows(count)
     assert [start for start, _ in cuts] == [sum(s for _, s in cuts[:n]) for n in range(len(cuts))]
     assert sum(size for _, size in cuts) == count
@@ -181,7 +179,7 @@ def test_any_number_of_rows_is_cut_along_the_ladder(count: int) -> None:
 
 
 @given(values=st.lists(st.integers(1, 9999), max_size=250))
-def test_lists_are_cut_into_sizes_that_are_prepared_and_lose_nothing(values: list[int]) -> None:
+def test_in_chunks_keeps_all_values(values: list[int]) -> None:
     chunks = sql.in_chunks(values)
     assert {value for _, part in chunks for value in part} == set(values)
     assert all(len(part) == size and size in sql.IN_SIZES for size, part in chunks)

@@ -1,4 +1,4 @@
-"""Verification in steps: finds what is damaged, in short snapshots, while the store works."""
+"""Incremental verification finds damage in short snapshots while the store is in use."""
 
 import random
 import sqlite3
@@ -21,7 +21,7 @@ from tests.storage.sample_store import damage, sample
 
 
 class File:
-    """What the verifier needs of a store, on a file that nobody has open."""
+    """A minimal readable store over a closed file."""
 
     def __init__(self, path):
         self.path = path
@@ -45,7 +45,7 @@ def write(tmp_path, data=None):
     return sample().write(tmp_path / "shop.db", data)
 
 
-def test_a_sound_store_passes_and_every_row_and_entry_is_looked_at(tmp_path):
+def test_intact_store_passes_with_every_entry_checked(tmp_path):
     verifier = verify(write(tmp_path))
     assert verifier.damaged_messages == []
     assert verifier.damaged_letters == []
@@ -64,7 +64,7 @@ def test_a_sound_store_passes_and_every_row_and_entry_is_looked_at(tmp_path):
     assert verifier.checked == rows + entries
 
 
-def test_after_the_end_a_step_does_nothing_more(tmp_path):
+def test_step_does_nothing_after_completion(tmp_path):
     verifier = verify(write(tmp_path))
     checked = verifier.checked
     assert verifier.step()
@@ -72,7 +72,7 @@ def test_after_the_end_a_step_does_nothing_more(tmp_path):
 
 
 @pytest.mark.parametrize("rows", [2, 7, 10_000])
-def test_any_length_of_a_stretch_gives_the_same_answer(tmp_path, rows):
+def test_result_is_independent_of_the_batch_size(tmp_path, rows):
     whole = verify(write(tmp_path)).checked
     assert verify(tmp_path / "shop.db", rows=rows).checked == whole
 
@@ -104,7 +104,7 @@ def test_a_flipped_bit_on_the_disk_is_found(tmp_path):
 
 
 def entry_of(name):
-    """Return where the last byte of some entry in the middle of an index is."""
+    """Return the offset of the last byte of an entry in the middle of an index."""
     base = sample()
     leaves = base.pages.walk(base.roots[name]).leaves
     cells, _ = base.pages.cells(leaves[len(leaves) // 2].page)
@@ -143,7 +143,7 @@ def test_an_index_that_contradicts_its_table_is_damage(tmp_path, name):
     assert caught.value.hint
 
 
-def test_the_harness_sees_a_verifier_that_does_not_search(tmp_path, monkeypatch):
+def test_harness_detects_skipped_index_lookups(tmp_path, monkeypatch):
     def nothing(self, connection, tree, window, other, values):
         return None
 
@@ -153,7 +153,7 @@ def test_the_harness_sees_a_verifier_that_does_not_search(tmp_path, monkeypatch)
 
 
 def change_behind_the_index(path, sql):
-    """Change table msg while SQLite does not know its index msg_priority."""
+    """Modify table msg without updating index msg_priority."""
     with closing(sqlite3.connect(path, isolation_level=None)) as connection:
         connection.execute("PRAGMA writable_schema=1")
         hidden = connection.execute("SELECT * FROM sqlite_schema WHERE name='msg_priority'")
@@ -165,7 +165,7 @@ def change_behind_the_index(path, sql):
         connection.execute("INSERT INTO sqlite_schema VALUES (?,?,?,?,?)", row)
 
 
-def test_an_entry_that_leads_to_no_row_is_damage(tmp_path):
+def test_index_entry_without_a_row_is_damage(tmp_path):
     path = write(tmp_path)
     change_behind_the_index(
         path, "DELETE FROM msg WHERE seq=(SELECT max(seq) FROM msg WHERE priority <> 0)"
@@ -174,7 +174,7 @@ def test_an_entry_that_leads_to_no_row_is_damage(tmp_path):
         verify(path)
 
 
-def test_a_row_that_its_index_does_not_have_is_damage(tmp_path):
+def test_row_missing_from_its_index_is_damage(tmp_path):
     path = write(tmp_path)
     change_behind_the_index(
         path, "UPDATE msg SET priority=4 WHERE seq=(SELECT max(seq) FROM msg WHERE priority=0)"
@@ -192,7 +192,7 @@ def test_a_damaged_page_of_the_messages_is_damage(tmp_path, how):
             verify(write(tmp_path, data))
 
 
-def test_a_wrong_key_above_the_messages_is_damage(tmp_path):
+def test_wrong_interior_key_is_damage(tmp_path):
     base = sample()
     root = base.pages.walk(base.roots["msg"]).interior[0]
     page = base.pages.page(root)
@@ -217,7 +217,7 @@ def test_a_damaged_first_page_is_damage(tmp_path):
         verify(write(tmp_path, damage(sample().data, 4096, 1, "noise", random.Random(4))))
 
 
-def test_errors_that_are_no_damage_stay_what_they_are(tmp_path):
+def test_other_errors_propagate_unchanged(tmp_path):
     class Busy(File):
         def read(self, question):
             raise sqlite3.OperationalError("database is locked")
@@ -230,7 +230,7 @@ def test_errors_that_are_no_damage_stay_what_they_are(tmp_path):
 
 
 class Closed(File):
-    """A store whose connection somebody closed."""
+    """A store with a closed connection."""
 
     def read(self, question):
         connection = open_immutable(self.path)
@@ -253,7 +253,7 @@ def many(path, rows):
 
 
 class Live(File):
-    """A store at work: its database changes between two steps."""
+    """A store that is modified between steps."""
 
     def read(self, question):
         self.reads += 1
@@ -263,7 +263,7 @@ class Live(File):
             return question(connection)
 
 
-def test_a_step_is_a_bounded_number_of_rows_also_within_one_priority(tmp_path):
+def test_batch_size_is_bounded_within_one_priority(tmp_path):
     with closing(many(tmp_path / "shop.db", 20_000)):
         file = Live(tmp_path / "shop.db")
         verifier = Verifier(file, rows=1_000, clock=VirtualClock())
@@ -277,9 +277,9 @@ def test_a_step_is_a_bounded_number_of_rows_also_within_one_priority(tmp_path):
         assert file.reads < 70
 
 
-def test_a_step_that_takes_too_long_makes_the_next_ones_shorter(tmp_path):
+def test_slow_step_shrinks_the_batch(tmp_path):
     class Slow(VirtualClock):
-        """Each look at the clock takes 20 ms."""
+        """A clock that advances 20 ms per call."""
 
         def monotonic(self):
             self.advance(0.02)
@@ -296,7 +296,7 @@ def test_a_step_that_takes_too_long_makes_the_next_ones_shorter(tmp_path):
         assert verifier.damaged_messages == []
 
 
-def test_changes_between_the_steps_are_no_damage(tmp_path):
+def test_concurrent_changes_are_not_damage(tmp_path):
     rng = random.Random(11)
     with closing(many(tmp_path / "shop.db", 3_000)) as connection:
         verifier = Verifier(Live(tmp_path / "shop.db"), rows=40, clock=VirtualClock())
@@ -313,7 +313,7 @@ def test_changes_between_the_steps_are_no_damage(tmp_path):
         assert verifier.damaged_messages == []
 
 
-def test_a_store_is_verified_through_its_own_read_while_another_thread_puts(tmp_path):
+def test_verification_runs_during_concurrent_puts(tmp_path):
     store = open_store(tmp_path / "shop.db", durability="normal")
     lock = threading.Lock()
     try:
@@ -333,7 +333,7 @@ def test_a_store_is_verified_through_its_own_read_while_another_thread_puts(tmp_
         store.close(clean=True)
 
 
-def test_a_body_is_sound_only_with_its_checksum_and_its_type():
+def test_is_intact_checks_checksum_and_type():
     crc = zlib.crc32(b"body", zlib.crc32(b"head"))
     assert is_intact(crc, b"head", b"body", 1)
     assert is_intact(zlib.crc32(b"body"), None, b"body", 1)

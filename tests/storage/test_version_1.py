@@ -1,6 +1,6 @@
-"""A file that an embedq of version 1 wrote is opened with all that is in it.
+"""Files of format 1, and files written by release 0.1.0 (format 2), open without loss.
 
-`version_1.sql` is such a file, as text: messages of every kind, deliveries, a dead letter.
+`version_1.sql` is a dump with every kind of message, deliveries and a dead letter.
 """
 
 from __future__ import annotations
@@ -51,7 +51,7 @@ def version_of(path: Path) -> int:
         return int(connection.execute("PRAGMA user_version").fetchone()[0])
 
 
-def test_a_file_of_version_1_keeps_every_row_and_is_migrated_once(old: Path) -> None:
+def test_format_1_is_migrated_once_with_every_row(old: Path) -> None:
     before = contents(old)
     assert version_of(old) == 1
     for _ in range(2):
@@ -61,16 +61,14 @@ def test_a_file_of_version_1_keeps_every_row_and_is_migrated_once(old: Path) -> 
     assert check(old).findings == []
 
 
-def test_what_waited_in_a_file_of_version_1_is_delivered(old: Path) -> None:
+def test_format_1_messages_are_delivered(old: Path) -> None:
     with open_engine(old, clock=VirtualClock(), upkeep=False) as engine:
         queue = engine.queues["orders"]
         bodies = [lease.message.body for lease in engine.claim(queue.groups[0], 99)]
     assert {f"plain {n}".encode() for n in range(2, 12)} <= set(bodies)
 
 
-def test_a_file_of_version_1_can_be_checked_and_salvaged_without_being_opened(
-    old: Path, tmp_path: Path
-) -> None:
+def test_format_1_can_be_checked_and_salvaged_without_migration(old: Path, tmp_path: Path) -> None:
     assert check(old).findings == []
     assert version_of(old) == 1
     new = tmp_path / "new.db"
@@ -80,7 +78,7 @@ def test_a_file_of_version_1_can_be_checked_and_salvaged_without_being_opened(
     assert version_of(new) == schema.VERSION
 
 
-def test_a_program_killed_in_the_middle_of_the_migration_leaves_version_1_whole(
+def test_kill_during_migration_leaves_format_1_intact(
     old: Path,
 ) -> None:
     before = contents(old)
@@ -92,7 +90,7 @@ def test_a_program_killed_in_the_middle_of_the_migration_leaves_version_1_whole(
     assert (version_of(old), contents(old)) == (schema.VERSION, before)
 
 
-#: The child alone has a migration that ends it after its first statement.
+#: Kills itself before the migration commits.
 KILLED = """
 import os, signal, sys
 from embedq.storage import schema
@@ -107,7 +105,7 @@ sqlite.open_store(sys.argv[1])
 """
 
 
-def test_programs_that_open_a_file_of_version_1_at_once_lose_nothing(old: Path) -> None:
+def test_concurrent_opens_of_format_1_lose_nothing(old: Path) -> None:
     start, go = os.pipe()
     command = [sys.executable, "-c", RIVAL, str(old)]
     with ExitStack() as stack:
@@ -128,7 +126,7 @@ def test_programs_that_open_a_file_of_version_1_at_once_lose_nothing(old: Path) 
     assert check(old).findings == []
 
 
-#: Whoever comes first is the host and migrates, the others are its clients.
+#: The first process becomes the host and migrates; the others become clients.
 RIVAL = """
 import sys
 from embedq import Broker
@@ -141,7 +139,7 @@ with broker:
 """
 
 
-def test_an_embedq_of_version_1_refuses_the_file_from_then_on(
+def test_format_1_reader_rejects_a_migrated_file(
     old: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     open_store(old).close(clean=True)

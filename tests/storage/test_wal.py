@@ -1,4 +1,4 @@
-"""The log is copied when enough has been written, and readers are waited for with patience."""
+"""Checkpoint scheduling, and backoff while readers block checkpoints."""
 
 from __future__ import annotations
 
@@ -14,7 +14,7 @@ from embedq.storage.connection import open_reader, open_writer
 from embedq.storage.wal import WriteAheadLog
 
 EACH = 100
-SMALL, LARGE = 10, 1  # commits that wrote what follows: small ones, and a single large one
+SMALL, LARGE = 10, 1  # commit counts: many small commits, or one large one
 
 
 @pytest.fixture
@@ -47,7 +47,7 @@ def write(connection: sqlite3.Connection, pages: int) -> None:
 
 
 def due_at(log: WriteAheadLog, clock: VirtualClock, seconds: float, commits: int) -> int:
-    """Return after how many pages a checkpoint is due, at so many seconds for 100 pages."""
+    """Return the page count at which a checkpoint is due, given the seconds per 100 pages."""
     while True:
         clock.advance(seconds / 10)
         log.written += EACH // 10
@@ -56,25 +56,23 @@ def due_at(log: WriteAheadLog, clock: VirtualClock, seconds: float, commits: int
             return log.written
 
 
-def test_a_steady_load_is_copied_every_so_many_pages(
-    log: WriteAheadLog, clock: VirtualClock
-) -> None:
+def test_steady_load_uses_the_base_interval(log: WriteAheadLog, clock: VirtualClock) -> None:
     assert due_at(log, clock, seconds=1, commits=SMALL) == EACH
 
 
-def test_a_burst_goes_on_to_ten_times_as_many(log: WriteAheadLog, clock: VirtualClock) -> None:
+def test_burst_uses_ten_times_the_interval(log: WriteAheadLog, clock: VirtualClock) -> None:
     assert due_at(log, clock, seconds=0.01, commits=SMALL) == 10 * EACH
 
 
 @pytest.mark.parametrize("each", [50, 100, 200])
-def test_what_counts_as_a_burst_does_not_depend_on_the_distance_of_checkpoints(
+def test_burst_threshold_is_independent_of_the_interval(
     connection: sqlite3.Connection, clock: VirtualClock, each: int
 ) -> None:
     log = WriteAheadLog(connection, each, clock)
     assert due_at(log, clock, seconds=0.02, commits=SMALL) == each
 
 
-def test_large_commits_go_on_to_three_times_as_many_however_slow(
+def test_large_commits_use_three_times_the_interval(
     log: WriteAheadLog, clock: VirtualClock
 ) -> None:
     log.written = log.commits = 0
@@ -89,9 +87,7 @@ def test_large_commits_go_on_to_three_times_as_many_however_slow(
     assert log.is_due()
 
 
-def test_a_burst_that_calms_down_is_copied_with_the_next_look(
-    log: WriteAheadLog, clock: VirtualClock
-) -> None:
+def test_checkpoint_is_due_when_a_burst_ends(log: WriteAheadLog, clock: VirtualClock) -> None:
     log.written, log.commits = EACH, 50
     assert not log.is_due()
     clock.advance(60)
@@ -99,13 +95,13 @@ def test_a_burst_that_calms_down_is_copied_with_the_next_look(
     assert log.is_due()
 
 
-def test_below_the_bound_nobody_looks_at_the_clock(log: WriteAheadLog) -> None:
+def test_clock_is_not_read_below_the_threshold(log: WriteAheadLog) -> None:
     log._clock = None
     log.written = EACH - 1
     assert not log.is_due()
 
 
-def test_a_complete_checkpoint_begins_anew(
+def test_complete_checkpoint_resets_the_wal(
     log: WriteAheadLog, connection: sqlite3.Connection, path: Path
 ) -> None:
     write(connection, 20)
@@ -116,10 +112,10 @@ def test_a_complete_checkpoint_begins_anew(
     assert log.health.pages >= 20
     size = path.with_name("q.db-wal").stat().st_size
     write(connection, 5)
-    assert path.with_name("q.db-wal").stat().st_size == size  # written over, never cut
+    assert path.with_name("q.db-wal").stat().st_size == size  # reused, not truncated
 
 
-def test_a_reader_of_an_old_state_makes_checkpoints_rarer_until_it_ends(
+def test_blocking_reader_causes_backoff(
     log: WriteAheadLog, connection: sqlite3.Connection, path: Path
 ) -> None:
     with closing(open_reader(str(path))) as reader:
@@ -137,9 +133,7 @@ def test_a_reader_of_an_old_state_makes_checkpoints_rarer_until_it_ends(
     assert (log.health.blocked, log.next) == (0, EACH)
 
 
-def test_an_error_is_for_the_caller_to_judge(
-    log: WriteAheadLog, connection: sqlite3.Connection
-) -> None:
+def test_checkpoint_error_propagates(log: WriteAheadLog, connection: sqlite3.Connection) -> None:
     connection.close()
     with pytest.raises(sqlite3.Error):
         log.checkpoint()

@@ -1,4 +1,4 @@
-"""Rows are told apart by their shape, free pages are left out, and gaps are counted right."""
+"""The row scanner identifies rows by shape, skips free pages and reports gaps."""
 
 import sqlite3
 from contextlib import closing
@@ -22,7 +22,7 @@ def shapes():
 
 
 @pytest.mark.parametrize("size", [512, 4096])
-def test_of_a_sound_file_exactly_its_rows_are_found(shapes, size):
+def test_intact_file_yields_exactly_its_rows(shapes, size):
     base = sample(size)
     found: dict[str, list] = {table: [] for table in schema.TABLES}
     wreck = RowScanner(base.pages, roots_of(base.pages), shapes)
@@ -40,7 +40,7 @@ def test_of_a_sound_file_exactly_its_rows_are_found(shapes, size):
 
 
 @pytest.mark.parametrize("size", [512, 4096])
-def test_without_any_root_the_numbered_rows_and_deliveries_are_found_all_the_same(shapes, size):
+def test_rows_are_found_without_root_pages(shapes, size):
     base = sample(size)
     found: dict[str, list] = {table: [] for table in schema.TABLES}
     for row in RowScanner(base.pages, {}, shapes).rows():
@@ -61,7 +61,7 @@ def test_a_row_fits_only_its_own_table(shapes):
             assert fitting == [table]
 
 
-def test_a_text_where_a_blob_belongs_is_the_same_bytes(shapes):
+def test_text_in_a_blob_column_is_read_as_bytes(shapes):
     row = list(sample().rows["msg"][0])
     row[11] = "text"
     assert shapes["msg"].fit(row)[11] == b"text"
@@ -99,12 +99,12 @@ def test_gaps_are_the_numbers_in_holes_that_no_span_covers(holes, spans, end):
 
 
 @pytest.mark.parametrize("size", [512, 1024, 4096, 8192, 65536])
-def test_the_page_size_is_seen_in_the_pages_themselves(tmp_path, size):
+def test_page_size_is_inferred_from_the_pages(tmp_path, size):
     path = sample(size).write(tmp_path / "shop.db", bytes(100) + sample(size).data[100:])
     assert guess_page_size(path) == size
 
 
-def test_an_image_has_the_log_laid_over_it(tmp_path):
+def test_image_includes_the_wal(tmp_path):
     base = sample(log=True)
     source = base.write(tmp_path / "shop.db")
     image = make_image(source, tmp_path / "image.db")

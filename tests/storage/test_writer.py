@@ -1,4 +1,4 @@
-"""Who commits, with whom, and what everyone is told, whatever goes wrong."""
+"""Group commit: batching, error reporting, recovery and shutdown."""
 
 from __future__ import annotations
 
@@ -55,7 +55,7 @@ def writer(store: FakeStore, book: FakeBook) -> Iterator[Writer]:
     one.close()
 
 
-def test_a_caller_alone_commits_on_its_own_thread(writer: Writer, store: FakeStore) -> None:
+def test_uncontended_caller_commits_inline(writer: Writer, store: FakeStore) -> None:
     task = Step(1)
     writer.run(task)
     writer.put(put(2), lambda _: None)
@@ -65,7 +65,7 @@ def test_a_caller_alone_commits_on_its_own_thread(writer: Writer, store: FakeSto
     assert not writer._serving.locked()
 
 
-def test_callers_who_meet_are_committed_together_by_the_writing_thread(
+def test_concurrent_callers_share_a_commit_on_the_writer_thread(
     writer: Writer, store: FakeStore
 ) -> None:
     callers = meet(
@@ -79,7 +79,7 @@ def test_callers_who_meet_are_committed_together_by_the_writing_thread(
     assert store.threads[0] != threading.get_ident()
 
 
-def test_a_put_that_meets_others_is_left_to_a_task(writer: Writer, store: FakeStore) -> None:
+def test_contended_put_declines_the_fast_path(writer: Writer, store: FakeStore) -> None:
     with writer.lock:
         assert not writer.put(put(1), lambda _: pytest.fail("it was not stored"))
     assert store.tried == []
@@ -87,9 +87,7 @@ def test_a_put_that_meets_others_is_left_to_a_task(writer: Writer, store: FakeSt
     assert store.commits == [[2]]
 
 
-def test_after_a_crowd_callers_hand_over_until_one_was_alone(
-    writer: Writer, store: FakeStore
-) -> None:
+def test_callers_queue_until_a_batch_has_one_task(writer: Writer, store: FakeStore) -> None:
     here = threading.get_ident()
     Sent(writer, Step(1), Step(2))
     writer.run(Step(3))
@@ -100,9 +98,7 @@ def test_after_a_crowd_callers_hand_over_until_one_was_alone(
     assert [thread == here for thread in store.threads] == [False, False, True]
 
 
-def test_a_task_that_is_sent_is_answered_from_the_writing_thread(
-    writer: Writer, store: FakeStore
-) -> None:
+def test_send_calls_back_on_the_writer_thread(writer: Writer, store: FakeStore) -> None:
     told: list[int] = []
     writer.send(Step(1), lambda: told.append(threading.get_ident()))
     wait_until(lambda: bool(told))
@@ -110,7 +106,7 @@ def test_a_task_that_is_sent_is_answered_from_the_writing_thread(
     assert told != [threading.get_ident()]
 
 
-def test_a_group_is_bounded_in_number_and_in_bytes(store: FakeStore, book: FakeBook) -> None:
+def test_batch_is_limited_by_count_and_size(store: FakeStore, book: FakeBook) -> None:
     writer = make(store, book, max_tasks=3, max_bytes=100)
     Sent(writer, *[Step(number) for number in range(5)])
     assert store.commits == [[0, 1, 2], [3, 4]]
@@ -129,7 +125,7 @@ def test_tasks_without_operations_commit_nothing(writer: Writer, store: FakeStor
     assert (store.tried, task.log) == ([], ["apply"])
 
 
-def test_a_task_that_must_be_alone_finds_those_before_it_applied(
+def test_exclusive_task_runs_after_earlier_tasks_are_applied(
     writer: Writer, store: FakeStore
 ) -> None:
     order: list[str] = []
@@ -151,7 +147,7 @@ def test_a_task_that_must_be_alone_finds_those_before_it_applied(
     assert order == together + [f"{what} {n}" for n in (3, 4, 5) for what in ("prepare", "apply")]
 
 
-def test_tidying_up_comes_after_the_answers(writer: Writer, store: FakeStore) -> None:
+def test_checkpoint_runs_after_callers_are_notified(writer: Writer, store: FakeStore) -> None:
     answered: list[int] = []
 
     class Tidy(Step):
@@ -163,28 +159,27 @@ def test_tidying_up_comes_after_the_answers(writer: Writer, store: FakeStore) ->
     assert answered == [0, 0]
     assert store.tidied == 2
     writer.put(put(4), lambda _: None)
-    assert store.tidied == 2  # nothing to do, said the store
+    assert store.tidied == 2  # the store requested no checkpoint
     store.untidy = True
     writer.put(put(5), lambda _: None)
     assert store.tidied == 3
 
 
-def test_after_company_the_thread_waits_for_those_who_were_in_it(
-    writer: Writer, store: FakeStore
-) -> None:
+def test_writer_lingers_for_recent_callers(writer: Writer, store: FakeStore) -> None:
     writer._recent_batch_size, writer._commit_s = 3, 10.0
     batch: list[Task] = [Step(1)]
     for number in (2, 3, 4):
         writer._tasks.put(Step(number))
     writer._tasks.get()
     writer._linger(batch)
-    assert [task.number for task in cast("list[Step]", batch)] == [1]  # they wait already
+    # the rest are already queued
+    assert [task.number for task in cast("list[Step]", batch)] == [1]
     writer._recent_batch_size = 4
-    writer._linger(batch)  # one more might come, so the others are taken meanwhile
+    writer._linger(batch)  # collects queued tasks while waiting for one more
     assert [task.number for task in cast("list[Step]", batch)] == [1, 3, 4]
 
 
-def test_it_does_not_wait_where_a_commit_is_fast_and_not_beyond_the_end(writer: Writer) -> None:
+def test_no_linger_for_fast_commits_or_after_shutdown(writer: Writer) -> None:
     writer._recent_batch_size, writer._commit_s = 9, 0.0001
     writer._tasks.put(Step(2))
     batch: list[Task] = [Step(1)]
@@ -211,7 +206,7 @@ def test_one_bad_task_of_a_group_fails_alone(writer: Writer, store: FakeStore) -
 
 
 @pytest.mark.parametrize("error", [StoreFull("full"), InvalidOption("one of them is wrong")])
-def test_where_there_was_room_only_for_some_the_rest_gets_through(
+def test_tasks_that_fit_are_committed_on_a_full_disk(
     writer: Writer, store: FakeStore, error: EmbedqError
 ) -> None:
     store.fail = lambda numbers: error if len(numbers) > 1 or 1 in numbers else None
@@ -221,7 +216,7 @@ def test_where_there_was_room_only_for_some_the_rest_gets_through(
 
 
 @pytest.mark.parametrize("kind", [StoreBusy, StoreFailed, StoreCorrupt, StoreClosed])
-def test_an_error_that_says_nothing_about_one_task_fails_the_group_at_once(
+def test_store_wide_error_fails_the_whole_batch(
     writer: Writer, store: FakeStore, kind: type[StorageError]
 ) -> None:
     store.fail = lambda _: kind("planted")
@@ -235,9 +230,7 @@ def test_an_error_that_says_nothing_about_one_task_fails_the_group_at_once(
     assert store.settled == 0  # nothing was interrupted
 
 
-def test_what_is_cut_off_from_a_group_does_not_share_its_errors(
-    writer: Writer, store: FakeStore
-) -> None:
+def test_split_batches_do_not_share_errors(writer: Writer, store: FakeStore) -> None:
     store.fail = lambda numbers: StoreBusy("planted") if 1 in numbers else None
     sent = Sent(writer, Step(1), Step(2), Alone(3))
     assert sent.errors == ["store_busy", "store_busy", None]
@@ -253,7 +246,7 @@ def test_a_caller_gets_the_error_of_its_own_task(writer: Writer, store: FakeStor
 
 
 @pytest.mark.parametrize("error", [ZeroDivisionError(), Interrupt()])
-def test_a_task_that_cannot_be_prepared_leaves_a_mark_that_the_next_one_settles(
+def test_prepare_error_triggers_recovery_on_the_next_call(
     writer: Writer, store: FakeStore, book: FakeBook, error: BaseException
 ) -> None:
     task = Step(1)
@@ -269,7 +262,7 @@ def test_a_task_that_cannot_be_prepared_leaves_a_mark_that_the_next_one_settles(
     assert store.commits == [[2], [3]]
 
 
-def test_in_a_group_a_defect_is_told_to_everybody_and_settled_by_the_next(
+def test_unexpected_error_fails_the_batch_and_triggers_recovery(
     writer: Writer, store: FakeStore, book: FakeBook
 ) -> None:
     first, second, third = Step(1), Step(2), Step(3)
@@ -287,7 +280,7 @@ def test_in_a_group_a_defect_is_told_to_everybody_and_settled_by_the_next(
 
 
 @pytest.mark.parametrize("way", ["run", "put"])
-def test_an_interrupted_commit_is_settled_before_the_next_one(
+def test_interrupted_commit_is_recovered_before_the_next(
     writer: Writer, store: FakeStore, book: FakeBook, way: str
 ) -> None:
     ways = {"run": lambda: writer.run(Step(1)), "put": lambda: writer.put(put(1), print)}
@@ -303,7 +296,7 @@ def test_an_interrupted_commit_is_settled_before_the_next_one(
     assert book.interruptions == 1
 
 
-def test_an_interruption_after_the_commit_is_settled_too(
+def test_interruption_after_the_commit_is_recovered(
     writer: Writer, store: FakeStore, book: FakeBook
 ) -> None:
     def interrupted(_op: object) -> None:
@@ -315,9 +308,7 @@ def test_an_interruption_after_the_commit_is_settled_too(
     assert (store.commits, book.interruptions) == ([[1], [2]], 1)
 
 
-def test_a_change_of_memory_that_fails_is_settled_by_the_next(
-    writer: Writer, book: FakeBook
-) -> None:
+def test_failed_memory_update_triggers_recovery(writer: Writer, book: FakeBook) -> None:
     with writer.lock:
         assert writer.change(lambda: 7) == 7
         writer.settle()
@@ -328,7 +319,7 @@ def test_a_change_of_memory_that_fails_is_settled_by_the_next(
     assert book.interruptions == 1
 
 
-def test_when_the_writing_thread_ends_everybody_is_told_why(
+def test_writer_thread_failure_is_reported_to_all_callers(
     writer: Writer, store: FakeStore
 ) -> None:
     store.fail = lambda _: Interrupt("from outside")
@@ -347,7 +338,7 @@ def test_when_the_writing_thread_ends_everybody_is_told_why(
             late()
 
 
-def test_those_who_were_answered_before_it_ended_keep_their_answers(
+def test_writer_thread_failure_does_not_affect_finished_tasks(
     writer: Writer, store: FakeStore
 ) -> None:
     store.fail_tidying = Interrupt()
@@ -356,7 +347,7 @@ def test_those_who_were_answered_before_it_ended_keep_their_answers(
     assert isinstance(caller.wait(), StoreFailed)
 
 
-def test_closing_commits_what_waits_and_refuses_the_rest(writer: Writer, store: FakeStore) -> None:
+def test_close_commits_queued_tasks_and_rejects_new_ones(writer: Writer, store: FakeStore) -> None:
     tasks = [Step(1), Step(2)]
     with writer.lock:
         for task in tasks:
@@ -370,20 +361,18 @@ def test_closing_commits_what_waits_and_refuses_the_rest(writer: Writer, store: 
     writer.close()
 
 
-def test_a_task_that_slips_in_behind_the_end_is_refused_and_not_forgotten(
-    writer: Writer, store: FakeStore
-) -> None:
+def test_task_racing_with_close_is_rejected(writer: Writer, store: FakeStore) -> None:
     writer.close()
     answered = threading.Event()
     task = Step(1)
     task.done = answered.set
-    writer._hand_over(task)  # it had looked before the end
+    writer._hand_over(task)  # passed the check before close
     assert answered.wait(SOON)
     assert isinstance(task.error, StoreClosed)
     assert store.tried == []
 
 
-def test_refusing_lets_through_what_was_handed_over(writer: Writer, store: FakeStore) -> None:
+def test_refuse_still_commits_queued_tasks(writer: Writer, store: FakeStore) -> None:
     answered: list[int] = []
     with writer.lock:
         writer.send(Step(1), lambda: answered.append(1))

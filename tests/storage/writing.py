@@ -1,4 +1,4 @@
-"""A writer on a store that only takes notes, tasks that do too, and callers who meet."""
+"""Fakes and thread helpers for the writer tests."""
 
 from __future__ import annotations
 
@@ -13,15 +13,15 @@ from embedq.storage.ops import Op, Pause, PutPlain
 from embedq.storage.store import Store
 from embedq.storage.writer import Task, Writer
 
-SOON = 20.0  # a hang fails, it does not pass
+SOON = 20.0
 
 
 class Interrupt(BaseException):
-    """From outside, like KeyboardInterrupt."""
+    """An asynchronous exception, like KeyboardInterrupt."""
 
 
 class FakeStore:
-    """Notes what is committed, and fails where it is told to."""
+    """Records commits and raises injected errors."""
 
     def __init__(self) -> None:
         self.commits: list[list[int]] = []  # the numbers of the operations
@@ -68,7 +68,7 @@ class FakeBook:
 
 
 class Step(Task):
-    """A task with a number, that notes what happens to it."""
+    """A numbered task that records the calls made to it."""
 
     def __init__(self, number: int, size: int = 1) -> None:
         super().__init__(size)
@@ -103,7 +103,7 @@ def put(number: int) -> PutPlain:
 
 
 class Sent:
-    """Tasks sent to the writing thread together: one group, unless something cuts it."""
+    """Queues tasks as one batch and waits for them."""
 
     def __init__(self, writer: Writer, *tasks: Step) -> None:
         self.tasks = tasks
@@ -116,7 +116,7 @@ class Sent:
     def wait(self, writer: Writer) -> None:
         for _ in self.tasks:
             assert self._left.acquire(timeout=SOON)
-        with writer.lock:  # until the group has been seen to
+        with writer.lock:  # wait for the batch to finish
             pass
 
     @property
@@ -135,7 +135,7 @@ class Caller:
     def _run(self, call: Callable[[], object]) -> None:
         try:
             call()
-        except BaseException as error:  # noqa: BLE001 - for the test to look at
+        except BaseException as error:  # noqa: BLE001 - checked by the test
             self.result = error
 
     def wait(self) -> BaseException | None:
@@ -145,7 +145,7 @@ class Caller:
 
 
 def meet(writer: Writer, *calls: Callable[[], object]) -> list[Caller]:
-    """Let calls meet: all have handed over, in this order, before one of them is committed."""
+    """Run calls in threads so that all are queued, in order, before any is committed."""
     handed: list[Task] = []
     hand_over = writer._hand_over
 
