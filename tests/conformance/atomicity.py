@@ -41,7 +41,7 @@ from tests.conformance.scenario import (
     RETRY_AT,
     STARTED,
     Scenario,
-    Theme,
+    Section,
     plain,
     row,
 )
@@ -55,7 +55,7 @@ class Interrupt(BaseException):
     """An asynchronous exception, like KeyboardInterrupt."""
 
 
-class Explosive(Sequence[Row]):
+class FailingRows(Sequence[Row]):
     """A sequence whose second row raises, so that a put fails partway."""
 
     def __init__(self, error: type[BaseException] = Planted) -> None:
@@ -82,7 +82,7 @@ class Explosive(Sequence[Row]):
 
 def commit_and_fail(store: Store, ops: Sequence[Op], error: type[BaseException]) -> None:
     """Commit operations together with one that fails at the end."""
-    batch = [*ops, PutRows(1, PUT_AT, Explosive(error))]
+    batch = [*ops, PutRows(1, PUT_AT, FailingRows(error))]
     # A store may translate an ordinary exception, but must propagate an interrupt.
     with pytest.raises((error, StorageError) if issubclass(error, Exception) else error):
         store.commit(batch)
@@ -90,7 +90,7 @@ def commit_and_fail(store: Store, ops: Sequence[Op], error: type[BaseException])
         store.settle_interrupted()
 
 
-class Atomicity(Theme):
+class Atomicity(Section):
     def snapshot(self, scene: Scenario, queue: int) -> list[object]:
         """Return the complete observable state of the store."""
         store = scene.store
@@ -124,7 +124,7 @@ class Atomicity(Theme):
         scene.start(group, *seqs[:5])
         scene.fail(group, seqs[3])
         scene.start_and_ack(audit, *seqs[:2])
-        scene.bury(group, seqs[4])
+        scene.move_to_dead(group, seqs[4])
         (letter,) = scene.letters(queue)
         scene.ack(group, seqs[1])
         operations: list[Op] = [
@@ -182,7 +182,7 @@ class Atomicity(Theme):
         queue, group = scene.queue_and_group()
         seqs = scene.put(queue, 3)
         scene.start(group, *seqs)
-        scene.bury(group, seqs[2])
+        scene.move_to_dead(group, seqs[2])
         (letter,) = scene.letters(queue)
         rows = PutRows(queue, PUT_AT, [row(dedup_key="a", dedup_until=9_999)])
         cancel, redrive = Cancel(queue, seqs[1:2]), Redrive(queue, [letter.id], ["o"], PUT_AT)
@@ -200,12 +200,12 @@ class Atomicity(Theme):
         assert put.stored == [0]
 
     def test_unknown_operation_fails_the_commit(self, scene: Scenario) -> None:
-        class Unheard(Op):
+        class UnknownOp(Op):
             """An unsupported operation."""
 
         queue = scene.queue()
         with pytest.raises((LookupError, TypeError, ValueError, EmbedqError), match="Unheard"):
-            scene.store.commit([plain(queue, b"x"), Unheard()])
+            scene.store.commit([plain(queue, b"x"), UnknownOp()])
         assert scene.seqs(queue) == []
 
     def test_an_empty_commit_is_allowed(self, scene: Scenario) -> None:

@@ -4,14 +4,14 @@ from __future__ import annotations
 
 from embedq.storage.ops import SaveState
 from embedq.storage.store import Tally
-from tests.conformance.scenario import EVERYTHING, Scenario, Theme, row
+from tests.conformance.scenario import EVERYTHING, Scenario, Section, row
 
 
 def without_zeros(counts: dict[int, int]) -> dict[int, int]:
     return {key: count for key, count in counts.items() if count}
 
 
-class Counts(Theme):
+class Counts(Section):
     def test_empty_store_has_zero_counts(self, scene: Scenario) -> None:
         scene.queue_and_group()
         assert scene.tally() == Tally({}, {}, {}, 0, {})
@@ -23,7 +23,7 @@ class Counts(Theme):
         seqs = scene.put(queue, 4)
         foreign = scene.put(other, 3)
         scene.start_and_ack(group, *seqs[:2])
-        scene.bury(group, seqs[2])
+        scene.move_to_dead(group, seqs[2])
         scene.start(audit, seqs[1])
         scene.fail(audit, seqs[1])
         scene.start_and_ack(elsewhere, foreign[0])
@@ -50,7 +50,7 @@ class Counts(Theme):
         seqs = scene.put(queue, 5)
         scene.put(other, 2)
         scene.start_and_ack(group, *seqs[:2])
-        scene.bury(group, seqs[2])
+        scene.move_to_dead(group, seqs[2])
         late = scene.group(queue, "late", floor=seqs[0])
         count = scene.store.begin_tally()
         expected = Tally(
@@ -63,7 +63,7 @@ class Counts(Theme):
         # These changes must not affect the snapshot.
         for where in (audit, group):
             scene.start_and_ack(where, seqs[4])
-            scene.bury(where, seqs[3])
+            scene.move_to_dead(where, seqs[3])
         scene.commit(SaveState([], [(group, seqs[3], 4), (late, seqs[4], 5)], exact=False))
         scene.put(queue, 3)
         found = count()
@@ -85,9 +85,9 @@ class Counts(Theme):
         elsewhere = scene.group(other)
         scene.queue("empty")
         (seq,), (foreign,) = scene.put(queue), scene.put(other)
-        scene.bury(group, seq)
-        scene.bury(audit, seq)
-        scene.bury(elsewhere, foreign)
+        scene.move_to_dead(group, seq)
+        scene.move_to_dead(audit, seq)
+        scene.move_to_dead(elsewhere, foreign)
         assert scene.tally().dead == {queue: 2, other: 1}
 
     def test_expired_messages_come_oldest_first(self, scene: Scenario) -> None:
@@ -120,7 +120,7 @@ class Counts(Theme):
         settled = scene.put_rows(queue, *[row(expires=5_000) for _ in range(5)])
         waiting = scene.put_row(queue, expires=6_000)
         scene.start_and_ack(group, *settled[:4])
-        scene.bury(group, settled[4])
+        scene.move_to_dead(group, settled[4])
         assert scene.store.expired(9_000, 3) == [(waiting, queue)]
         assert scene.seqs(queue) == [*settled, waiting]
 

@@ -16,7 +16,7 @@ from tests.conformance.scenario import (
     RETRY_AT,
     STARTED,
     Scenario,
-    Theme,
+    Section,
     attempts_of,
     checksum,
 )
@@ -24,9 +24,9 @@ from tests.conformance.scenario import (
 REDRIVEN_AT = 9_000
 
 
-class DeadLetters(Theme):
+class DeadLetters(Section):
     def die(self, scene: Scenario, group: int, *seqs: int) -> list[int]:
-        dead = [scene.bury(group, seq).dead_id for seq in seqs]
+        dead = [scene.move_to_dead(group, seq).dead_id for seq in seqs]
         assert None not in dead
         return [number or 0 for number in dead]
 
@@ -39,11 +39,13 @@ class DeadLetters(Theme):
         headers = msgspec.msgpack.encode({"a": "b"})
         columns = {"kind": 2, "priority": 5, "key": "c-3", "max_attempts": 7, "headers": headers}
         seq = scene.put_row(queue, b"hello", **columns, due=PUT_AT + 1, expires=PUT_AT + 2)
-        bury = scene.do(MoveToDead(group, seq, ENDED, Reason.EXPIRED, "too late", "upkeep"))
+        move_to_dead = scene.do(
+            MoveToDead(group, seq, ENDED, Reason.EXPIRED, "too late", "upkeep")
+        )
         letter = scene.store.dead_letter(seq, group)
         assert letter is not None
         assert letter._asdict() == {
-            "id": bury.dead_id,
+            "id": move_to_dead.dead_id,
             "seq": seq,
             "group": group,
             "queue": queue,
@@ -63,7 +65,7 @@ class DeadLetters(Theme):
         queue, group = scene.queue_and_group()
         (seq,) = scene.put(queue)
         scene.start(group, seq)
-        assert scene.bury(group, seq).removed == 1
+        assert scene.move_to_dead(group, seq).removed == 1
         assert (scene.message(seq), scene.store.deliveries(seq)) == (None, [])
         assert scene.open_deliveries(group) == {}
 
@@ -75,8 +77,8 @@ class DeadLetters(Theme):
         scene.start(group, seq, session=session)
         scene.commit(Fail(group, seq, 1, 2_100, Outcome.TIMED_OUT, 2_200, first.encode()))
         scene.again(group, seq, 2, now=2_300)
-        bury = MoveToDead(group, seq, 2_400, Reason.MAX_ATTEMPTS, error=second.encode())
-        scene.commit(bury)
+        move_to_dead = MoveToDead(group, seq, 2_400, Reason.MAX_ATTEMPTS, error=second.encode())
+        scene.commit(move_to_dead)
         (letter,) = scene.letters(queue)
         assert attempts_of(letter) == [
             AttemptRecord(1, STARTED, 2_100, "worker-1", Outcome.TIMED_OUT, first),
@@ -100,7 +102,7 @@ class DeadLetters(Theme):
         last = LIMITS.attempts_kept + 20
         for attempt in range(2, last + 1):
             scene.again(group, seq, attempt)
-        scene.bury(group, seq)
+        scene.move_to_dead(group, seq)
         kept = [record.attempt for record in attempts_of(scene.letters(queue)[0])]
         assert kept == list(range(last - LIMITS.attempts_kept + 1, last + 1))
 
@@ -110,8 +112,8 @@ class DeadLetters(Theme):
         queue, group, audit = scene.queue_and_groups()
         (seq,) = scene.put(queue)
         scene.start(group, seq)
-        bury = scene.do(MoveToDead(group, seq, ENDED, Reason.REJECTED, error=b"why"))
-        assert bury.removed == 0
+        move_to_dead = scene.do(MoveToDead(group, seq, ENDED, Reason.REJECTED, error=b"why"))
+        assert move_to_dead.removed == 0
         (found,) = scene.store.deliveries(seq)
         assert (found.attempt, found[-5:]) == (1, (ENDED, Outcome.DEAD, None, None, b"why"))
         assert scene.store.unsettled(seq) == [audit]
@@ -120,7 +122,7 @@ class DeadLetters(Theme):
     def test_undelivered_dead_letter_is_recorded_as_attempt_0(self, scene: Scenario) -> None:
         queue, group, audit = scene.queue_and_groups()
         (seq,) = scene.put(queue)
-        scene.bury(group, seq)
+        scene.move_to_dead(group, seq)
         (found,) = scene.store.deliveries(seq)
         assert (found.attempt, found.epoch, found.outcome) == (0, scene.store.epoch, Outcome.DEAD)
         assert (found.counter, found.crashes, found.session) == (0, 0, None)
@@ -133,7 +135,7 @@ class DeadLetters(Theme):
         (seq,) = scene.put(queue)
         scene.start(group, seq)
         scene.fail(group, seq, due=RETRY_AT)
-        scene.bury(group, seq)
+        scene.move_to_dead(group, seq)
         (letter,) = scene.letters(queue)
         assert [record.attempt for record in attempts_of(letter)] == [1]
         settled, failed = scene.store.deliveries(seq)
@@ -145,8 +147,11 @@ class DeadLetters(Theme):
         queue, group, audit = scene.queue_and_groups()
         first, second = scene.put(queue, 2)
         scene.start_and_ack(group, first)
-        assert scene.bury(audit, first).removed == 1
-        assert (scene.bury(audit, second).removed, scene.bury(group, second).removed) == (0, 1)
+        assert scene.move_to_dead(audit, first).removed == 1
+        assert (
+            scene.move_to_dead(audit, second).removed,
+            scene.move_to_dead(group, second).removed,
+        ) == (0, 1)
         assert scene.seqs(queue) == []
         assert len(scene.letters(queue)) == 3
 
@@ -155,10 +160,10 @@ class DeadLetters(Theme):
         acked, dead, below = scene.put(queue, 3)
         late = scene.group(queue, "late", floor=below)
         scene.start_and_ack(group, acked)
-        scene.bury(group, dead)
+        scene.move_to_dead(group, dead)
         for where, seq in ((group, acked), (group, dead), (late, below), (audit, 12_345)):
-            bury = scene.bury(where, seq)
-            assert (bury.dead_id, bury.removed) == (None, 0)
+            move_to_dead = scene.move_to_dead(where, seq)
+            assert (move_to_dead.dead_id, move_to_dead.removed) == (None, 0)
         assert len(scene.letters(queue)) == 1
 
     def test_message_is_dead_lettered_once_per_group(self, scene: Scenario) -> None:

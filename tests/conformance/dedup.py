@@ -3,12 +3,12 @@
 from __future__ import annotations
 
 from embedq.storage.ops import Cancel, PruneDedup, PutRows
-from tests.conformance.scenario import PUT_AT, Scenario, Theme, row
+from tests.conformance.scenario import PUT_AT, Scenario, Section, row
 
 UNTIL = PUT_AT + 600
 
 
-class Dedup(Theme):
+class Dedup(Section):
     def test_duplicate_put_returns_the_original_seq(self, scene: Scenario) -> None:
         queue = scene.queue()
         first = scene.put_row(queue, b"first", dedup_key="o-17", dedup_until=UNTIL)

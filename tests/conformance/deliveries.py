@@ -15,7 +15,7 @@ from tests.conformance.scenario import (
     RETRY_AT,
     STARTED,
     Scenario,
-    Theme,
+    Section,
     plain,
     row,
 )
@@ -23,7 +23,7 @@ from tests.conformance.scenario import (
 OPEN = (None, None, None, None, None)
 
 
-class Deliveries(Theme):
+class Deliveries(Section):
     def test_a_first_delivery_is_attempt_1_and_open(self, scene: Scenario) -> None:
         queue, group = scene.queue_and_group()
         (seq,) = scene.put(queue)
@@ -116,7 +116,7 @@ class Deliveries(Theme):
         queue, group = scene.queue_and_group(retain_ms=retain_ms)
         (seq,) = scene.put(queue)
         scene.start(group, seq)
-        scene.again(group, seq, 2, crashes=1, words=b"SIGSEGV")
+        scene.again(group, seq, 2, crashes=1, error=b"SIGSEGV")
         scene.again(group, seq, 3, crashes=2)
         errors = [row.error for row in scene.store.deliveries(seq)]
         assert errors == [b"SIGSEGV", None, None]
@@ -128,7 +128,7 @@ class Deliveries(Theme):
         queue, group = scene.queue_and_group(retain_ms=retain_ms)
         (seq,) = scene.put(queue)
         scene.start(group, seq)
-        scene.again(group, seq, 2, words=b"host", outcome=Outcome.TIMED_OUT)
+        scene.again(group, seq, 2, error=b"host", outcome=Outcome.TIMED_OUT)
         scene.again(group, seq, 3, crashes=1, outcome=Outcome.CRASHED)
         found = [(row.outcome, row.crashes, row.error) for row in scene.store.deliveries(seq)]
         assert found == [
@@ -142,8 +142,8 @@ class Deliveries(Theme):
         (seq,) = scene.put(queue)
         scene.start(group, seq)
         scene.commit(Fail(group, seq, 1, ENDED, Outcome.FAILED, RETRY_AT, b"its own"))
-        scene.again(group, seq, 2, words=b"SIGSEGV")
-        scene.again(group, seq, 3, words=b"SIGKILL")
+        scene.again(group, seq, 2, error=b"SIGSEGV")
+        scene.again(group, seq, 3, error=b"SIGKILL")
         errors = [row.error for row in scene.store.deliveries(seq)]
         assert errors == [b"its own", b"SIGKILL", None]
 
@@ -259,7 +259,7 @@ class Deliveries(Theme):
         acked, dead, waiting = scene.put(queue, 3)
         scene.start(group, acked, dead)
         scene.ack(group, acked)
-        scene.bury(group, dead)
+        scene.move_to_dead(group, dead)
         found = [scene.store.latest(group, seq) for seq in (acked, dead, waiting, 12_345)]
         assert found == [None] * 4
 
@@ -284,12 +284,12 @@ class Deliveries(Theme):
     def test_unknown_group_raises_group_not_found(self, scene: Scenario) -> None:
         queue = scene.queue()
         scene.put(queue)
-        questions = (
+        queries = (
             lambda: scene.store.load(Load(777, 0, 0, 10, 10)),
             lambda: scene.store.load_due(LoadDue(777, False, (0, 0), 10)),
             lambda: scene.store.next_of_key(777, "key", 0),
             lambda: scene.store.latest(777, 1),
         )
-        for question in questions:
+        for query in queries:
             with pytest.raises(GroupNotFound, match="777"):
-                question()
+                query()

@@ -13,10 +13,10 @@ from embedq.storage.ops import (
     SaveState,
 )
 from embedq.storage.rows import GroupRow, QueueRow
-from tests.conformance.scenario import EVERYTHING, Scenario, Theme
+from tests.conformance.scenario import EVERYTHING, Scenario, Section
 
 
-class Groups(Theme):
+class Groups(Section):
     def queues_of(self, scene: Scenario) -> dict[str, QueueRow]:
         return {found.name: found for found in scene.store.catalogue()[0]}
 
@@ -132,18 +132,18 @@ class Groups(Theme):
     def test_a_new_group_never_gets_the_id_of_a_removed_one(self, scene: Scenario) -> None:
         queue, group, audit = scene.queue_and_groups()
         (seq,) = scene.put(queue)
-        dead = scene.bury(audit, seq).dead_id
+        dead = scene.move_to_dead(audit, seq).dead_id
         scene.commit(RemoveGroup(audit))
         again = scene.group(queue, "audit")
         assert again not in {group, audit}
         assert scene.store.dead_letter(seq, again) is None
         assert scene.fresh(again) == [seq]
-        assert scene.bury(again, seq).dead_id not in {None, dead}
+        assert scene.move_to_dead(again, seq).dead_id not in {None, dead}
 
     def test_the_dead_letters_of_a_removed_group_stay(self, scene: Scenario) -> None:
         queue, _, audit = scene.queue_and_groups()
         (seq,) = scene.put(queue)
-        scene.bury(audit, seq)
+        scene.move_to_dead(audit, seq)
         scene.commit(RemoveGroup(audit))
         assert [letter.group for letter in scene.letters(queue)] == [audit]
 
@@ -232,7 +232,7 @@ class Groups(Theme):
         scene.start_and_ack(group, before, below_floor)
         scene.start_and_ack(audit, below_floor)
         scene.start(group, dead, leased, retrying)
-        scene.bury(group, dead)
+        scene.move_to_dead(group, dead)
         scene.fail(group, retrying)
         scene.commit(SaveState([], [(group, below_floor, 3)], exact=False))
         assert scene.do(Rewind(group, below_floor)).restored == 2
@@ -241,5 +241,5 @@ class Groups(Theme):
         assert (list(scene.open_deliveries(group)), scene.retries(group)) == ([leased], [retrying])
         scene.reopen()
         scene.start_and_ack(group, below_floor)
-        assert scene.bury(group, dead).replaced == 1
+        assert scene.move_to_dead(group, dead).replaced == 1
         assert (scene.tally().settled[group], len(scene.letters(queue))) == (3, 1)

@@ -6,10 +6,10 @@ import pytest
 
 from embedq.storage.rows import LastDelivery, Waiting
 from embedq.storage.store import Load
-from tests.conformance.scenario import RETRY_AT, Scenario, Theme, row
+from tests.conformance.scenario import RETRY_AT, Scenario, Section, row
 
 
-class Loading(Theme):
+class Loading(Section):
     def test_fresh_messages_come_in_seq_order(self, scene: Scenario) -> None:
         queue, group = scene.queue_and_group()
         other = scene.queue("mail")
@@ -165,7 +165,7 @@ class Loading(Theme):
             scene.start(group, *seqs)
             for seq, time in zip(seqs, times, strict=True):
                 scene.fail(group, seq, due=time)
-        scene.bury(group, seqs[5])
+        scene.move_to_dead(group, seqs[5])
         found = [row.seq for row in scene.timed(group, retries=retries, limit=limit)]
         expected = [n for n in range(12) if n % 4 and n != 5]
         assert found == [seqs[n] for n in sorted(expected, key=lambda n: (times[n], n))]
@@ -207,7 +207,7 @@ class Loading(Theme):
         for seq in seqs[:2]:
             scene.start_and_ack(group, seq)
         for seq in seqs[2:]:
-            scene.bury(group, seq)
+            scene.move_to_dead(group, seq)
         for where in (group, late):
             assert scene.waiting(where) == scene.waiting(where, 3) == ([], [])
             assert (scene.delayed(where), scene.retries(where)) == ([], [])

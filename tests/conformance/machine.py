@@ -1,12 +1,25 @@
 """A state machine that applies random operations to two stores and compares the results."""
 
 from __future__ import annotations
-
-from hypothesis import strategies as st
-from hypothesis.stateful import initialize, invariant, precondition, rule
-
-from embedq.lifecycle import Outcome, Reason
+from tests.conformance.scenario import Stores
+from tests.conformance.scenario import plain
+from collections.abc import Callable
 from embedq.policy import QueuePolicy
+from embedq.storage.ops import ToTail
+from embedq.storage.rows import Row
+from tests.conformance.store_pair import Pair, Side, OpPair
+from hypothesis import strategies as st
+from typing import TypeVar
+from hypothesis.stateful import RuleBasedStateMachine
+from tests.conformance.atomicity import Interrupt, Planted
+from tests.conformance.scenario import EVERYTHING, plain
+from embedq.message import ErrorInfo
+from embedq.storage.rows import DeliveryRow
+from hypothesis.stateful import rule
+from typing import Any
+from embedq.storage.ops import Op
+from tests.conformance.store_pair import KEYS, PRIORITIES
+from embedq.lifecycle import Outcome, Reason
 from embedq.storage.ops import (
     Ack,
     Cancel,
@@ -28,39 +41,152 @@ from embedq.storage.ops import (
     SaveState,
     Start,
 )
-from embedq.storage.rows import Row
-from tests.conformance.atomicity import Interrupt, Planted
-from tests.conformance.draws import (
-    GONE,
-    GROUPS,
-    QUEUES,
-    errors,
-    pick,
-    pick_some,
-    picks,
-    rows,
-    some_bodies,
-    some_picks,
-)
-from tests.conformance.scenario import EVERYTHING, plain
-from tests.conformance.sides import Side
-from tests.conformance.tail_rules import TailRules
+from tests.conformance.store_pair import Side
+from hypothesis.stateful import initialize, invariant, precondition, rule
+from tests.conformance.scenario import row
+from embedq.storage.ops import PutPlain, PutRows, Start
+from embedq.lifecycle import Outcome
 
 
-class StoresAgree(TailRules):
+class Harness(RuleBasedStateMachine):
+    """Base class without rules. Each operation advances the time."""
+
+    def __init__(self, left: Stores, right: Stores) -> None:
+        super().__init__()
+        self.pair = Pair(left, right)
+        self.now = 1_000
+        self.steps = 0
+        self.counter = 0
+        self.limit = 3
+        self.capacity = 0  # remaining capacity of the pending batch
+        self.pending: list[OpPair] = []
+        self.busy: set[int] = set()  # seqs used by pending operations
+
+    def submit(
+        self,
+        make: Callable[[Side], Op],
+        outcome: Callable[[Side, Any], object] = lambda _side, _op: None,
+        seqs: list[int] | None = None,
+    ) -> None:
+        """Add an operation to the batch. Without `seqs` it gets its own commit."""
+        self.now += 10
+        if seqs is None or self.busy.intersection(seqs):
+            self.flush()
+        self.pending.append(self.pair.op_pair(make, outcome))
+        self.busy.update(seqs or ())
+        if seqs is None or self.capacity == 0:
+            self.flush()
+        else:
+            self.capacity -= 1
+
+    def flush(self) -> None:
+        op_pairs, self.pending, self.busy = self.pending, [], set()
+        if op_pairs:
+            self.pair.commit(op_pairs)
+
+    def teardown(self) -> None:
+        self.flush()
+        for side in self.pair.sides:
+            side.store.close(clean=False)
+
+    def queues(self) -> list[int]:
+        return list(range(len(self.pair.left.queues)))
+
+    def groups(self) -> list[int]:
+        return self.pair.left.live_groups()
+
+    def rows_of(self, group: int) -> list[DeliveryRow]:
+        """Return the latest delivery of each message that was delivered to a group."""
+        left = self.pair.left
+        found = {}
+        for seq in left.all_seqs():
+            for delivery in left.store.deliveries(seq):
+                if delivery.group == left.groups[group] and seq not in self.busy:
+                    found[seq] = delivery
+        return list(found.values())
+
+    def open_rows(self, group: int) -> list[DeliveryRow]:
+        return [delivery for delivery in self.rows_of(group) if delivery.ended is None]
+
+    def unsettled(self, group: int) -> list[int]:
+        left = self.pair.left
+        id_ = left.groups[group]
+        seqs = [seq for seq in left.all_seqs() if seq not in self.busy]
+        return [seq for seq in seqs if id_ in left.store.unsettled(seq)]
+
+    def of_another_queue(self, seq: int, group: int) -> bool:
+        left = self.pair.left
+        message = left.message(seq)
+        if message is None:
+            return False
+        _, groups = left.store.catalogue()
+        return all(g.queue != message.queue for g in groups if g.id == left.groups[group])
+
+
+
+T = TypeVar("T")
+
+GONE = 1 << 30  # a seq or id that is never assigned
+QUEUES = ("orders", "mail")
+GROUPS = ("default", "audit", "late")
+
+picks = st.integers(0, 30)  # an index into the candidates, modulo their count
+some_picks = st.lists(picks, min_size=1, max_size=5)
+some_bodies = st.lists(st.binary(max_size=3), min_size=1, max_size=3)
+errors = st.sampled_from([None, ErrorInfo("ValueError", "no").encode()])
+
+
+def pick(candidates: list[T], number: int) -> T:
+    return candidates[number % len(candidates)]
+
+
+def pick_some(candidates: list[T], numbers: list[int]) -> list[T]:
+    return list(dict.fromkeys(pick(candidates, number) for number in numbers))
+
+
+@st.composite
+def rows(draw: st.DrawFn) -> Row:
+    """Draw a message that uses any of the options. Times end in 5, so that none equals `now`."""
+    time = st.none() | st.integers(0, 30).map(lambda n: 1_005 + 10 * n)
+    dedup_key = draw(st.sampled_from([None, None, None, "d", "e"]))
+    return row(
+        draw(st.binary(max_size=4)),
+        kind=draw(st.integers(0, 2)),
+        priority=draw(st.sampled_from([0, *PRIORITIES])),
+        due=draw(time),
+        expires=draw(time),
+        key=draw(st.sampled_from([None, None, None, *KEYS])),
+        max_attempts=draw(st.sampled_from([None, 0, 3])),
+        headers=draw(st.sampled_from([None, b"\x81\xa1a\xa1b"])),
+        dedup_key=dedup_key,
+        dedup_until=0 if dedup_key is None else 1_005 + 10 * draw(st.integers(0, 30)),
+    )
+
+
+
+
+
+
+
+
+
+
+
+
+class StoresAgree(Harness):
     """The rules of the state machine. A subclass supplies the two stores."""
 
-    @rule(room=st.integers(1, 4), limit=st.integers(1, 5))
-    def let_operations_meet(self, room: int, limit: int) -> None:
-        self.room, self.limit = room, limit
+    @rule(capacity=st.integers(1, 4), limit=st.integers(1, 5))
+    def batch_operations(self, capacity: int, limit: int) -> None:
+        self.capacity, self.limit = capacity, limit
 
     @rule(error=st.sampled_from([Planted, Interrupt]))
     def fail_a_commit(self, error: type[BaseException]) -> None:
-        twins, self.pending, self.busy = self.pending, [], set()
-        self.pair.fail(twins, error)
+        op_pairs, self.pending, self.busy = self.pending, [], set()
+        self.pair.fail(op_pairs, error)
 
     @invariant()
-    def the_answers_are_the_same(self) -> None:
+    def results_match(self) -> None:
         if not self.pending:
             self.steps += 1
             self.pair.compare(self.limit, self.now, in_full=self.steps % 5 == 0)
@@ -144,7 +270,7 @@ class StoresAgree(TailRules):
         self.submit(make)
 
     @rule(group=picks, limit=st.integers(1, 4), age=st.integers(0, 8))
-    def retire(self, group: int, limit: int, age: int) -> None:
+    def prune_retained(self, group: int, limit: int, age: int) -> None:
         self.flush()
         number, cutoff, before = pick(self.groups(), group), self.now - 10 * age + 5, {}
         for side in self.pair.sides:
@@ -167,14 +293,14 @@ class StoresAgree(TailRules):
         self.pair.compare(self.limit, self.now, in_full=True)
 
     @rule(queue=picks, bodies=some_bodies)
-    def put_alone(self, queue: int, bodies: list[bytes]) -> None:
+    def put_fast_path(self, queue: int, bodies: list[bytes]) -> None:
         self.flush()
         number = pick(self.queues(), queue)
-        twin = self.pair.twin(
+        op_pair = self.pair.op_pair(
             lambda side: plain(side.queues[number], *bodies, now=self.now),
             lambda _, op: op.first,
         )
-        self.pair.put_alone(twin)
+        self.pair.put_fast_path(op_pair)
 
     @rule(queue=picks, bodies=some_bodies)
     def put_plain(self, queue: int, bodies: list[bytes]) -> None:
@@ -324,7 +450,7 @@ class StoresAgree(TailRules):
             )
 
     @rule(group=picks, chosen=picks, reason=st.sampled_from(list(Reason)), error=errors)
-    def bury(self, group: int, chosen: int, reason: Reason, error: bytes | None) -> None:
+    def move_to_dead(self, group: int, chosen: int, reason: Reason, error: bytes | None) -> None:
         number = pick(self.groups(), group)
         left = self.pair.left
         candidates = self.unsettled(number) or [GONE]
@@ -376,3 +502,70 @@ class StoresAgree(TailRules):
             return PurgeDead(side.queues[number], [*(ids[letter] for letter in letters), GONE])
 
         self.submit(make, lambda _, op: op.removed)
+
+    @rule(
+        group=picks,
+        bodies=some_bodies,
+        drawn=st.lists(rows(), max_size=3),
+        chosen=some_picks,
+        session=picks,
+    )
+    def put_and_start(
+        self, group: int, bodies: list[bytes], drawn: list[Row], chosen: list[int], session: int
+    ) -> None:
+        """Put messages and open their deliveries in the same commit (direct handoff)."""
+        number = pick(self.groups(), group)
+        count = len(drawn or bodies)
+        positions = sorted({position % count for position in chosen})
+        first, self.counter = self.counter + 1, self.counter + count
+        puts: dict[Side, PutPlain | PutRows] = {}
+
+        def put(side: Side) -> PutPlain | PutRows:
+            known = {row.id: row.queue for row in side.store.catalogue()[1]}
+            queue = known[side.groups[number]]
+            op = PutRows(queue, self.now, drawn) if drawn else plain(queue, *bodies, now=self.now)
+            puts[side] = op
+            return op
+
+        def start(side: Side) -> Start:
+            who = pick([None, *side.sessions], session)
+            op = Start(side.groups[number], self.now, who, first, positions, [])
+            op.put = puts[side]
+            return op
+
+        self.flush()
+        self.capacity += 1
+        self.submit(put, seqs=[])
+        self.submit(start, seqs=[])
+
+    @rule(
+        group=picks,
+        chosen=picks,
+        outcome=st.sampled_from([None, None, Outcome.FAILED, Outcome.TIMED_OUT]),
+        priority=st.integers(0, 2),
+        error=errors,
+        wrong=st.integers(0, 5),
+    )
+    def to_tail(
+        self,
+        group: int,
+        chosen: int,
+        outcome: Outcome | None,
+        priority: int,
+        error: bytes | None,
+        wrong: int,
+    ) -> None:
+        number = pick(self.groups(), group)
+        known = self.open_rows(number) or self.rows_of(number)
+        if not known:
+            return
+        latest = pick(known, chosen)
+        attempt = latest.attempt + (wrong == 0)
+
+        def make(side: Side) -> ToTail:
+            where = (side.groups[number], latest.seq, attempt, priority, self.now)
+            return ToTail(*where, outcome, error if outcome else None)
+
+        self.flush()  # ToTail takes a seq, and stores may reorder puts within a commit
+        self.submit(make, lambda _, op: op.due, [latest.seq])
+        self.flush()

@@ -13,7 +13,7 @@ from tests.conformance.scenario import (
     PUT_AT,
     STARTED,
     Scenario,
-    Theme,
+    Section,
     checksum,
     plain,
     row,
@@ -23,7 +23,7 @@ from tests.conformance.scenario import (
 COUNTS = (1, 2, 3, 4, 5, 7, 8, 9, 15, 16, 31, 32, 33, 63, 99, 100, 101, 132, 250)
 
 
-class Puts(Theme):
+class Puts(Section):
     def test_the_first_message_of_a_new_store_gets_seq_1(self, scene: Scenario) -> None:
         assert scene.store.last_seq == 0
         assert scene.put(scene.queue()) == [1]
@@ -60,7 +60,7 @@ class Puts(Theme):
         queue, other = scene.queue(), scene.queue("mail")
         scene.put(queue)
         bodies = [b"%d" % number for number in range(count)]
-        put = scene.put_alone(plain(other, *bodies, kind=2, now=77))
+        put = scene.put_fast_path(plain(other, *bodies, kind=2, now=77))
         assert (put.first, scene.store.last_seq) == (2, count + 1)
         stored = scene.store.range(other, 0, EVERYTHING)
         assert [(m.kind, m.put_at, m.crc, m.body) for m in stored] == [
@@ -178,6 +178,6 @@ class Puts(Theme):
         scene.start(group, seq)
         scene.fail(group, seq)
         scene.commit(Start(group, STARTED, None, 9, [], [Redelivery(seq, 2, 0)]))
-        scene.bury(group, seq)
+        scene.move_to_dead(group, seq)
         assert scene.message(seq) == before
         assert scene.store.deliveries(seq)[-1].outcome == Outcome.DEAD

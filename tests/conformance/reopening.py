@@ -7,7 +7,7 @@ import pytest
 from embedq.errors import StoreClosed
 from embedq.storage.ops import SaveState
 from embedq.storage.store import Load, LoadDue, Store
-from tests.conformance.scenario import Scenario, Theme, plain, row
+from tests.conformance.scenario import Scenario, Section, plain, row
 
 
 def without_counts(store: Store) -> list[object]:
@@ -19,7 +19,7 @@ def without_counts(store: Store) -> list[object]:
     ]
 
 
-class Reopening(Theme):
+class Reopening(Section):
     def test_implements_the_store_protocol(self, scene: Scenario) -> None:
         assert isinstance(scene.store, Store)
 
@@ -42,7 +42,7 @@ class Reopening(Theme):
         scene.start(group, *seqs, session=session)
         scene.fail(group, seqs[0])
         scene.ack(group, seqs[1])
-        scene.bury(group, seqs[4])
+        scene.move_to_dead(group, seqs[4])
 
         def everything() -> list[object]:
             store = scene.store
@@ -109,10 +109,10 @@ class Reopening(Theme):
         queue, group = scene.queue_and_group()
         (seq,) = scene.put(queue)
         scene.commit(SaveState([(queue, 1, 0, seq)], [(group, 0, 0)], exact=True))
-        late = scene.put_alone(plain(queue, b"late")).first
+        late = scene.put_fast_path(plain(queue, b"late")).first
         scene.reopen(clean=False)
         assert not scene.store.clean
-        assert scene.put_alone(plain(queue, b"later")).first > late
+        assert scene.put_fast_path(plain(queue, b"later")).first > late
         assert len(scene.seqs(queue)) == 3
 
     def test_counts_that_were_not_exact_are_not_trusted(self, scene: Scenario) -> None:

@@ -7,14 +7,14 @@ import pytest
 from embedq.lifecycle import Outcome, Reason
 from embedq.policy import QueuePolicy
 from embedq.storage.ops import Ack, DeclareQueue, MoveToDead, PruneRetained
-from tests.conformance.scenario import ENDED, EVERYTHING, Scenario, Theme
+from tests.conformance.scenario import ENDED, EVERYTHING, Scenario, Section
 
 
-class Retention(Theme):
+class Retention(Section):
     def closings(self, scene: Scenario, seq: int) -> list[int | None]:
         return [found.closed for found in scene.store.deliveries(seq)]
 
-    def retire(
+    def prune_retained(
         self, scene: Scenario, group: int, cutoff: int, after: int = 0, limit: int = 100
     ) -> PruneRetained:
         return scene.do(PruneRetained(group, cutoff, after, limit))
@@ -48,7 +48,7 @@ class Retention(Theme):
         scene.start(group, failed, crashed, dead)
         scene.fail(group, failed)
         scene.again(group, crashed, 2)
-        scene.bury(group, dead)
+        scene.move_to_dead(group, dead)
         scene.commit(MoveToDead(group, expired, ENDED, Reason.EXPIRED))
         numbers = [self.closings(scene, seq) for seq in (failed, crashed, dead, expired)]
         open_, closed = None, [number for row in numbers for number in row if number]
@@ -72,7 +72,7 @@ class Retention(Theme):
         scene.fail(group, failed)
         scene.again(group, crashed, 2)
         scene.ack(group, acked)
-        scene.bury(group, dead)
+        scene.move_to_dead(group, dead)
         for seq in (failed, crashed, acked, dead):
             assert set(self.closings(scene, seq)) == {None}
 
@@ -94,7 +94,7 @@ class Retention(Theme):
         for number, seq in enumerate(seqs[:3]):
             scene.ack(group, seq, now=ENDED + number)
         (second,) = self.closings(scene, seqs[1])
-        retired = self.retire(scene, group, ENDED + 2)
+        retired = self.prune_retained(scene, group, ENDED + 2)
         assert (retired.removed, retired.reached) == (2, second)
         assert scene.seqs(queue) == seqs[2:]
         assert scene.store.deliveries(seqs[0]) == []
@@ -103,9 +103,9 @@ class Retention(Theme):
     def test_nothing_is_pruned_before_the_cutoff(self, scene: Scenario) -> None:
         queue, group = scene.queue_and_group(retain_ms=1_000)
         (seq,) = scene.put(queue)
-        assert self.retire(scene, group, EVERYTHING).reached is None
+        assert self.prune_retained(scene, group, EVERYTHING).reached is None
         scene.start_and_ack(group, seq, now=ENDED)
-        retired = self.retire(scene, group, ENDED)
+        retired = self.prune_retained(scene, group, ENDED)
         assert (retired.removed, retired.reached) == (0, None)
 
     def test_pruning_resumes_from_its_cursor(self, scene: Scenario) -> None:
@@ -116,7 +116,7 @@ class Retention(Theme):
             scene.ack(group, seq)
         removed, after = [], 0
         while True:
-            retired = self.retire(scene, group, EVERYTHING, after, limit=2)
+            retired = self.prune_retained(scene, group, EVERYTHING, after, limit=2)
             if retired.reached is None:
                 break
             removed.append(retired.removed)
@@ -128,18 +128,18 @@ class Retention(Theme):
         queue, group = scene.queue_and_group(retain_ms=1_000)
         seqs = scene.put(queue, 5)
         scene.start_and_ack(group, *seqs)
-        retired = self.retire(scene, group, EVERYTHING, limit=2)
+        retired = self.prune_retained(scene, group, EVERYTHING, limit=2)
         assert (retired.removed, scene.seqs(queue)) == (5, [])
         (number,) = {retired.reached}
-        assert self.retire(scene, group, EVERYTHING, number or 0).reached is None
+        assert self.prune_retained(scene, group, EVERYTHING, number or 0).reached is None
 
     def test_cutoff_inside_a_commit_skips_no_message(self, scene: Scenario) -> None:
         queue, group = scene.queue_and_group(retain_ms=1_000)
         early, late = scene.put(queue, 2)
         scene.start(group, early, late)
         scene.commit(Ack(group, ENDED, [early]), Ack(group, ENDED + 10, [late]))
-        first = self.retire(scene, group, ENDED + 5)
-        self.retire(scene, group, ENDED + 99, first.reached or 0)
+        first = self.prune_retained(scene, group, ENDED + 5)
+        self.prune_retained(scene, group, ENDED + 99, first.reached or 0)
         assert scene.seqs(queue) == []
 
     def test_failed_attempt_does_not_prune_its_message(self, scene: Scenario) -> None:
@@ -148,43 +148,43 @@ class Retention(Theme):
         scene.start(group, seq)
         scene.fail(group, seq)
         (failed,) = self.closings(scene, seq)
-        retired = self.retire(scene, group, EVERYTHING)
+        retired = self.prune_retained(scene, group, EVERYTHING)
         assert (retired.removed, retired.reached) == (0, failed)
         scene.again(group, seq, 2)
         scene.ack(group, seq, now=ENDED + 10)
-        assert self.retire(scene, group, ENDED + 5).removed == 0
-        assert self.retire(scene, group, ENDED + 11).removed == 1
+        assert self.prune_retained(scene, group, ENDED + 5).removed == 0
+        assert self.prune_retained(scene, group, ENDED + 11).removed == 1
 
     def test_unsettled_message_is_not_pruned(self, scene: Scenario) -> None:
         queue, group, audit = scene.queue_and_groups(retain_ms=1_000)
         (seq,) = scene.put(queue)
         scene.start_and_ack(group, seq)
-        first = self.retire(scene, group, EVERYTHING)
+        first = self.prune_retained(scene, group, EVERYTHING)
         assert first.removed == 0
         assert first.reached is not None
         scene.start_and_ack(audit, seq)
-        assert self.retire(scene, group, EVERYTHING, first.reached).removed == 0
-        assert self.retire(scene, audit, EVERYTHING).removed == 1
+        assert self.prune_retained(scene, group, EVERYTHING, first.reached).removed == 0
+        assert self.prune_retained(scene, audit, EVERYTHING).removed == 1
 
     @pytest.mark.parametrize("first", [0, 1])
     @pytest.mark.parametrize("buried", [False, True])
     def test_retention_counts_from_the_latest_settlement(
-        self, scene: Scenario, first: int, *, buried: bool
+        self, scene: Scenario, first: int, *, dead_lettered: bool
     ) -> None:
         queue, *groups = scene.queue_and_groups(retain_ms=1_000)
         (seq,) = scene.put(queue)
         old, young = groups[first], groups[1 - first]
         scene.start_and_ack(old, seq, now=ENDED)
-        if buried:
-            scene.bury(young, seq, now=ENDED + 10)
+        if dead_lettered:
+            scene.move_to_dead(young, seq, now=ENDED + 10)
         else:
             scene.start_and_ack(young, seq, now=ENDED + 10)
-        passed = self.retire(scene, old, ENDED + 10)
+        passed = self.prune_retained(scene, old, ENDED + 10)
         assert (passed.removed, scene.seqs(queue)) == (0, [seq])
         assert passed.reached is not None
-        assert self.retire(scene, young, ENDED + 10).reached is None
-        assert self.retire(scene, old, ENDED + 11, passed.reached).reached is None
-        assert self.retire(scene, young, ENDED + 11).removed == 1
+        assert self.prune_retained(scene, young, ENDED + 10).reached is None
+        assert self.prune_retained(scene, old, ENDED + 11, passed.reached).reached is None
+        assert self.prune_retained(scene, young, ENDED + 11).removed == 1
         assert (scene.seqs(queue), scene.store.deliveries(seq)) == ([], [])
 
     def test_pruning_checks_each_message_of_a_commit(self, scene: Scenario) -> None:
@@ -193,7 +193,7 @@ class Retention(Theme):
         scene.start_and_ack(group, *seqs)
         scene.start_and_ack(audit, *seqs[::2], now=ENDED + 5)
         scene.start_and_ack(audit, *seqs[1::2], now=ENDED + 9)
-        assert self.retire(scene, group, ENDED + 6).removed == 3
+        assert self.prune_retained(scene, group, ENDED + 6).removed == 3
         assert scene.seqs(queue) == seqs[1::2]
         assert [len(scene.store.deliveries(seq)) for seq in seqs] == [0, 2] * 3
 
@@ -205,12 +205,12 @@ class Retention(Theme):
         scene.start_and_ack(group, seq, now=ENDED + 99)
         scene.commit(DeclareQueue("orders", QueuePolicy(retain_ms=5)))
         scene.start_and_ack(audit, seq, now=ENDED)
-        assert self.retire(scene, audit, ENDED + 1).removed == 1
+        assert self.prune_retained(scene, audit, ENDED + 1).removed == 1
 
     def test_pruning_keeps_dead_letters(self, scene: Scenario) -> None:
         queue, group = scene.queue_and_group(retain_ms=1_000)
         (seq,) = scene.put(queue)
-        assert scene.bury(group, seq).removed == 0
-        assert self.retire(scene, group, EVERYTHING).removed == 1
+        assert scene.move_to_dead(group, seq).removed == 0
+        assert self.prune_retained(scene, group, EVERYTHING).removed == 1
         assert (scene.message(seq), scene.store.deliveries(seq)) == (None, [])
         assert [letter.seq for letter in scene.letters(queue)] == [seq]

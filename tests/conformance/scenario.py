@@ -130,7 +130,7 @@ class Scenario:
         first = self.do(plain(queue, *[b"body"] * count)).first
         return list(range(first, first + count))
 
-    def put_alone(self, op: PutPlain) -> PutPlain:
+    def put_fast_path(self, op: PutPlain) -> PutPlain:
         """Put through the single-put fast path."""
         if self.store.put(op):
             self.store.after_commit()
@@ -158,12 +158,12 @@ class Scenario:
         *,
         crashes: int = 0,
         now: int = STARTED,
-        words: bytes | None = None,
+        error: bytes | None = None,
         outcome: Outcome = Outcome.CRASHED,
     ) -> int:
         """Start a redelivery and return its counter."""
         counter = self._take_counters(1)
-        again = Redelivery(seq, attempt, crashes, words, outcome)
+        again = Redelivery(seq, attempt, crashes, error, outcome)
         self.commit(Start(group, now, None, counter, [], [again]))
         return counter
 
@@ -191,7 +191,7 @@ class Scenario:
     def release(self, group: int, seq: int, attempt: int) -> None:
         self.commit(Release(group, [(seq, attempt)]))
 
-    def bury(self, group: int, seq: int, *, now: int = ENDED) -> MoveToDead:
+    def move_to_dead(self, group: int, seq: int, *, now: int = ENDED) -> MoveToDead:
         return self.do(MoveToDead(group, seq, now, Reason.REJECTED))
 
     def message(self, seq: int) -> Stored | None:
@@ -270,7 +270,7 @@ class Scenario:
         return [found.seq for found in self.timed(group, retries=True)]
 
 
-class Theme:
+class Section:
     """Base class that provides the `scene` fixture."""
 
     @pytest.fixture

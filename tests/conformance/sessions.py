@@ -22,7 +22,7 @@ from tests.conformance.scenario import (
     RETRY_AT,
     STARTED,
     Scenario,
-    Theme,
+    Section,
     plain,
     row,
 )
@@ -35,7 +35,7 @@ def again(scene: Scenario, token: bytes = TOKEN, *, now: int = STARTED) -> tuple
     return op.id, ops.decode_put_results(op.requests)
 
 
-class Sessions(Theme):
+class Sessions(Section):
     def test_token_resumes_a_session_on_the_next_host(self, scene: Scenario) -> None:
         first = scene.do(OpenSession("client-1", STARTED, TOKEN))
         other = scene.do(OpenSession("client-2", STARTED, bytes(16)))

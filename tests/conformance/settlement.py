@@ -6,12 +6,12 @@ import pytest
 
 from embedq.lifecycle import Outcome
 from embedq.storage.ops import Ack, Cancel, DeclareGroup
-from tests.conformance.scenario import ENDED, Scenario, Theme
+from tests.conformance.scenario import ENDED, Scenario, Section
 
 COUNTS = (1, 2, 4, 5, 16, 17, 100, 101, 230)
 
 
-class Settlement(Theme):
+class Settlement(Section):
     def test_ack_deletes_the_message_and_its_deliveries(self, scene: Scenario) -> None:
         queue, group = scene.queue_and_group()
         first, second = scene.put(queue, 2)

@@ -21,7 +21,7 @@ from embedq.storage.staged import (
     Unstage,
     encode_chunk,
 )
-from tests.conformance.scenario import PUT_AT, Scenario, Theme, checksum
+from tests.conformance.scenario import PUT_AT, Scenario, Section, checksum
 
 NOW = PUT_AT + 500
 SINK = "shop"
@@ -57,7 +57,7 @@ def publish(queue: int, *parts: Part, batch: int = 0, sink: str = SINK, now: int
     return Publish(SinkRow(queue, sink, batch, messages, now, now + 100), parts, now)
 
 
-class Staging(Theme):
+class Staging(Section):
     def test_staged_messages_are_not_visible(self, scene: Scenario) -> None:
         queue = scene.queue()
         chunk = plain(b"a", b"b")

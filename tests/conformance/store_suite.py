@@ -12,7 +12,7 @@ from tests.conformance.dedup import Dedup
 from tests.conformance.deliveries import Deliveries
 from tests.conformance.groups import Groups
 from tests.conformance.loading import Loading
-from tests.conformance.positions import Positions
+from tests.conformance.offsets import Offsets
 from tests.conformance.puts import Puts
 from tests.conformance.reopening import Reopening
 from tests.conformance.retention import Retention
@@ -21,7 +21,7 @@ from tests.conformance.settlement import Settlement
 from tests.conformance.staging import Staging
 from tests.conformance.tails import Tails
 
-THEMES = (
+SECTIONS = (
     Puts,
     Dedup,
     Deliveries,
@@ -34,7 +34,7 @@ THEMES = (
     Reopening,
     Sessions,
     Tails,
-    Positions,
+    Offsets,
     Staging,
     Atomicity,
 )
@@ -53,7 +53,7 @@ class StoreSuite(
     Reopening,
     Sessions,
     Tails,
-    Positions,
+    Offsets,
     Staging,
     Atomicity,
 ):

@@ -8,10 +8,10 @@ from embedq.lifecycle import Outcome
 from embedq.storage import tail
 from embedq.storage.ops import Ack, Cancel, SetExpiry
 from embedq.storage.rows import LastDelivery
-from tests.conformance.scenario import ENDED, EVERYTHING, Scenario, Theme, attempts_of, row
+from tests.conformance.scenario import ENDED, EVERYTHING, Scenario, Section, attempts_of, row
 
 
-class Tails(Theme):
+class Tails(Section):
     def test_tail_position_is_between_earlier_and_later_puts(self, scene: Scenario) -> None:
         queue, group = scene.queue_and_group()
         first, second = scene.put(queue, 2)
@@ -127,23 +127,23 @@ class Tails(Theme):
         self, scene: Scenario, *, counts: bool
     ) -> None:
         queue, group = scene.queue_and_group()
-        acked, buried, cancelled = scene.put(queue, 3)
-        for seq in (acked, buried, cancelled):
+        acked, dead_lettered, cancelled = scene.put(queue, 3)
+        for seq in (acked, dead_lettered, cancelled):
             scene.start(group, seq)
             scene.to_tail(group, seq, counts=counts)
         scene.again(group, acked, 1 + counts)
         assert scene.do(Ack(group, ENDED, [acked])).removed == 1
-        assert scene.bury(group, buried).removed == 1
+        assert scene.move_to_dead(group, dead_lettered).removed == 1
         assert scene.do(Cancel(queue, [cancelled])).removed == [cancelled]
         assert scene.at_tail(group) == []
-        assert all(scene.store.deliveries(s) == [] for s in (acked, buried, cancelled))
+        assert all(scene.store.deliveries(s) == [] for s in (acked, dead_lettered, cancelled))
 
     def test_dead_letter_omits_uncounted_attempts(self, scene: Scenario) -> None:
         queue, group, _ = scene.queue_and_groups()
         (seq,) = scene.put(queue)
         scene.start(group, seq)
         scene.to_tail(group, seq, counts=False)
-        scene.bury(group, seq)
+        scene.move_to_dead(group, seq)
         (letter,) = scene.letters(queue)
         assert attempts_of(letter) == []
         assert group not in scene.store.unsettled(seq)

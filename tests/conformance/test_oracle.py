@@ -7,8 +7,8 @@ from embedq.errors import InvalidOption, StoreClosed, StoreFull
 from embedq.storage.ops import Ack, Op, Start
 from embedq.storage.store import Store
 from tests.conformance.oracle import OracleStore
-from tests.conformance.scenario import Scenario, Theme, plain
-from tests.conformance.store_suite import THEMES, StoreSuite
+from tests.conformance.scenario import Scenario, Section, plain
+from tests.conformance.store_suite import SECTIONS, StoreSuite
 
 
 class OracleStores:
@@ -28,7 +28,7 @@ class TestOracleStore(StoreSuite):
         return OracleStores()
 
 
-class TestOracleFeatures(Theme):
+class TestOracleFeatures(Section):
     @pytest.fixture
     def stores(self) -> OracleStores:
         return OracleStores()
@@ -58,7 +58,7 @@ class TestOracleFeatures(Theme):
         queue, group, audit = scene.queue_and_groups()
         seqs = scene.put(queue, 3)
         scene.start_and_ack(group, seqs[0])
-        scene.bury(audit, seqs[0])
+        scene.move_to_dead(audit, seqs[0])
         scene.start_and_ack(group, seqs[1])
         scene.reopen(clean=True)
         assert scene.store.clean
@@ -108,7 +108,7 @@ def test_reopening_keeps_the_clock() -> None:
 
 def test_sections_have_unique_test_names() -> None:
     # A duplicate would silently override the other test in StoreSuite.
-    names = [name for theme in THEMES for name in vars(theme) if name.startswith("test_")]
+    names = [name for section in SECTIONS for name in vars(section) if name.startswith("test_")]
     assert sorted(names) == sorted(set(names))
     assert set(names) == {name for name in dir(StoreSuite) if name.startswith("test_")}
 
@@ -123,7 +123,7 @@ def test_suite_detects_dropped_acks() -> None:
             return Forgetful()
 
     with pytest.raises(AssertionError):
-        StoreSuite().test_an_acked_message_leaves_with_its_deliveries(Scenario(Planted()))
+        StoreSuite().test_ack_deletes_the_message_and_its_deliveries(Scenario(Planted()))
 
 
 def test_suite_detects_dropped_starts() -> None:

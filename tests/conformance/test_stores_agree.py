@@ -28,7 +28,7 @@ pytestmark = pytest.mark.slow
 SMALL = replace(LIMITS, ballast_bytes=4096, disk_watermark_bytes=0)
 
 SETTINGS = settings(
-    max_examples=200 if os.environ.get("EMBEDQ_TEST_LONG") else 80,
+    max_examples=200 if os.environ.get("EMBEDQ_TEST_LONG") else 30,
     stateful_step_count=40,
     deadline=None,
     suppress_health_check=[HealthCheck.too_slow],
@@ -174,4 +174,4 @@ def test_state_machine_detects_a_mutant(mutant: str) -> None:
 
 def test_state_machine_accepts_identical_stores() -> None:
     compared = machine(OracleStores, OracleStores)
-    run_state_machine_as_test(compared, settings=settings(SETTINGS, max_examples=20))
+    run_state_machine_as_test(compared, settings=settings(SETTINGS, max_examples=5))

@@ -20,7 +20,7 @@ from embedq.storage import schema
 from embedq.storage.staged import Part
 from tests.docs.markdown import ROOT
 
-PAGE = (ROOT / "docs" / "storage.md").read_text(encoding="utf-8")
+PAGE = (ROOT / "docs" / "internals" / "storage.md").read_text(encoding="utf-8")
 ERROR = ErrorInfo("ValueError", "no")
 
 Cells = list[str]
@@ -236,11 +236,11 @@ def pause(watched: Watched) -> Call:
 
 
 def staged(watched: Watched) -> tuple[Engine, Part]:
-    desk = watched.engine
-    assert isinstance(desk, Engine)
-    desk.queue("q")
-    desk.admin.stage_put("q", "sink", "token", 0, encode_messages(PlainBodies(0, [b"1"])))
-    return desk, Part("token", 1, 1)
+    engine = watched.engine
+    assert isinstance(engine, Engine)
+    engine.queue("q")
+    engine.admin.stage_put("q", "sink", "token", 0, encode_messages(PlainBodies(0, [b"1"])))
+    return engine, Part("token", 1, 1)
 
 
 def stage(watched: Watched) -> Call:
@@ -249,8 +249,8 @@ def stage(watched: Watched) -> Call:
 
 
 def publish(watched: Watched) -> Call:
-    desk, part = staged(watched)
-    return lambda: desk.admin.stage_publish("q", "sink", 0, [part])
+    engine, part = staged(watched)
+    return lambda: engine.admin.stage_publish("q", "sink", 0, [part])
 
 
 def publish_again(watched: Watched) -> Call:
@@ -280,7 +280,7 @@ CALLS: dict[str, Callable[[Watched], Call]] = {
     "stage_publish": publish,
     "stage_publish of a batch that was published": publish_again,
 }
-DOCUMENTED = {plain(call): tables for call, tables in table_under(PAGE, "Who writes what")}
+DOCUMENTED = {plain(call): tables for call, tables in table_under(PAGE, "Writes by call")}
 
 
 def test_every_documented_call_is_tested() -> None:

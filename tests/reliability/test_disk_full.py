@@ -232,15 +232,15 @@ def test_open_without_any_space_fails_and_changes_nothing(disk):
 def test_close_on_a_full_disk_releases_all_resources(tmp_path):
     none = dataclasses.replace(UNWATCHED, ballast_bytes=0)
     with small_disk(tmp_path, none) as disk:
-        desk = disk.engine
+        engine = disk.engine
         emitted: list[str] = []
-        desk.events.on("stopped", lambda notice: emitted.append(notice.name))
+        engine.events.on("stopped", lambda notice: emitted.append(notice.name))
         ended: list[str] = []
-        empty = desk.group(desk.queue("empty"))
+        empty = engine.group(engine.queue("empty"))
 
         def wait() -> None:
             try:
-                desk.wait_claim(empty)
+                engine.wait_claim(empty)
             except StoreClosed as error:
                 ended.append(error.code)
 
@@ -251,23 +251,23 @@ def test_close_on_a_full_disk_releases_all_resources(tmp_path):
             assert time.monotonic() < until
             time.sleep(0.005)
         for _ in range(3):
-            desk.put_many(disk.queue, [BODY] * 3000)
-        assert len(desk.claim(disk.group, 9000)) == 9000
+            engine.put_many(disk.queue, [BODY] * 3000)
+        assert len(engine.claim(disk.group, 9000)) == 9000
         disk.fill()
         disk.put_until_full()
         disk.fill()
         with pytest.raises(StoreFull):
-            desk.close()
+            engine.close()
         waiting.join(20)
         assert (emitted, ended) == (["stopped"], ["store_closed"])
         assert not waiting.is_alive()
-        events = desk.events._thread
+        events = engine.events._thread
         assert events is not None
         assert not events.is_alive()
-        desk.close()  # no effect
+        engine.close()  # no effect
         disk.other.unlink()
         disk.open(none)  # the lock is free
         assert not disk.engine.store.clean
         disk.engine.maintenance.recount()
-        assert disk.settle_everything() >= 9000
+        assert disk.queue.stored >= 9000
         disk.close()

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+from tests.storage.writer_fakes import queue_together
 import dataclasses
 import sqlite3
 import threading
@@ -25,7 +26,7 @@ from embedq.limits import LIMITS
 from embedq.storage import files
 from embedq.storage.files import Mount
 from embedq.storage.schema import VERSION
-from tests.storage.rivals import program, run, say
+from tests.storage.rivals import program, run, read_json
 
 pytestmark = pytest.mark.reliability
 
@@ -107,10 +108,10 @@ print(json.dumps("free"), flush=True)
 def locked_by_another_program(path):
     """Hold SQLite's write lock from another process."""
     with program(_WRITER, path) as writer:
-        assert say(writer) == "locked"
+        assert read_json(writer) == "locked"
         yield
         print(file=writer.stdin, flush=True)
-        assert say(writer) == "free"
+        assert read_json(writer) == "free"
 
 
 def test_external_writer_causes_store_busy_without_data_loss(host):
@@ -139,24 +140,14 @@ def test_external_writer_causes_store_busy_without_data_loss(host):
     assert host.settle_everything() == 20
 
 
-def test_nobody_waits_longer_than_the_busy_timeout_however_many_wait(host):
-    """Sixteen callers share one wait: they do not queue up behind each other's."""
-    outcomes: list[float] = []
-
-    def caller() -> None:
-        began = time.monotonic()
-        with pytest.raises(StoreBusy):
-            host.engine.put(host.queue, b"x")
-        outcomes.append(time.monotonic() - began)
-
+def test_concurrent_callers_share_one_busy_timeout(host):
+    statements = []
+    host.engine.store.connection.set_trace_callback(statements.append)
     with locked_by_another_program(host.path):
-        threads = [threading.Thread(target=caller) for _ in range(16)]
-        for thread in threads:
-            thread.start()
-        for thread in threads:
-            thread.join()
-    assert len(outcomes) == 16
-    assert max(outcomes) < 10 * QUICK.busy_timeout_s
+        puts = [lambda: host.engine.put(host.queue, b"x")] * 16
+        errors = [caller.wait() for caller in queue_together(host.engine.writer, *puts)]
+    assert [type(error) for error in errors] == [StoreBusy] * 16
+    assert statements.count("BEGIN IMMEDIATE") == 1
     host.put()
     assert host.settle_everything() == 1
 
@@ -186,8 +177,8 @@ def test_a_second_owner_is_refused_in_this_process_and_in_another(host, tmp_path
     for path in (host.path, link):
         with pytest.raises(StoreInUse):
             open_engine(path)
-        told, _ = run(_RIVAL, path)
-        assert told["code"] == "store_in_use"
+        reported, _ = run(_RIVAL, path)
+        assert reported["code"] == "store_in_use"
     assert host.settle_everything() == 1
 
 

@@ -1,5 +1,6 @@
 """Context managers that mount real file systems."""
 
+import shutil
 import os
 import subprocess
 from contextlib import contextmanager
@@ -12,11 +13,13 @@ def mounted(point, *arguments):
     """Mount a file system at `point`, or skip the test if that is not permitted."""
     if os.geteuid() != 0:
         pytest.skip("only on a machine where the tests run as root: they mount a file system")
+    if shutil.which("mount") is None:
+        pytest.skip("mount is not installed")
     done = subprocess.run(
         ["mount", *arguments, point], capture_output=True, text=True, timeout=60, check=False
     )
     if done.returncode != 0:
-        pytest.skip(f"this root may not mount: {done.stderr.strip()}")
+        pytest.skip(f"only on a machine that permits mounting: {done.stderr.strip()}")
     try:
         yield point
     finally:

@@ -64,7 +64,7 @@ def program(code, *arguments):
                 os.killpg(process.pid, signal.SIGKILL)
 
 
-def say(process):
+def read_json(process):
     """Read the next JSON line from a subprocess."""
     line = line_of(process)
     if not line:
@@ -81,6 +81,9 @@ def run(code, *arguments):
     return json.loads(out.splitlines()[-1]), errors
 
 
-def rival(path):
+def try_lock_in_subprocess(path):
     """Try to lock `path` from another process and return the result."""
     return run(OWNER + "attempt()", path)[0]
+
+
+say = read_json  # TEMP-ALIAS

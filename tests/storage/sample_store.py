@@ -101,7 +101,7 @@ def deliver(connection, rng, seq, group, retained):
         )
 
 
-def bury(connection, rng, seq):
+def move_to_dead(connection, rng, seq):
     body = f"dead {seq}:".encode() + rng.randbytes(400)
     connection.execute(
         "INSERT INTO dead(seq,grp,queue,died,reason,detail,moved_by,attempts,put_at,kind,crc,"
@@ -138,7 +138,7 @@ def fill(connection, rng, messages):
         if queue != 2:
             deliver(connection, rng, seq, queue, queue == 3)
     for seq in range(5, messages, 25):
-        bury(connection, rng, messages + seq)
+        move_to_dead(connection, rng, messages + seq)
     # Ack scattered messages, and a range long enough to free whole pages.
     gone = [
         seq for seq in range(1, messages) if seq % 13 == 0 or messages // 3 < seq < messages // 2

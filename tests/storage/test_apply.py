@@ -1,4 +1,4 @@
-"""SQL-specific behavior of the applier and the contents of dead letters."""
+"""SQL-specific behavior of the applier."""
 
 from __future__ import annotations
 
@@ -32,7 +32,7 @@ from tests.conformance.scenario import row
 RETAINED = QueuePolicy(retain_ms=1000)
 
 
-class Bench:
+class Harness:
     """An applier on a database in memory, one commit at a time."""
 
     def __init__(self, connection: sqlite3.Connection) -> None:
@@ -75,9 +75,9 @@ class Bench:
 
 
 @pytest.fixture
-def bench() -> Iterator[Bench]:
+def harness() -> Iterator[Harness]:
     with closing(sqlite3.connect(":memory:", isolation_level=None)) as connection:
-        yield Bench(connection)
+        yield Harness(connection)
 
 
 def catalogue(*queues: QueuePolicy, groups: tuple[int, ...]) -> Catalogue:
@@ -97,46 +97,46 @@ def test_sole_group_deletes_on_ack_unless_retained() -> None:
     assert (found.sole, found.retained) == ({1}, {4})
 
 
-def test_the_catalogue_follows_declarations_and_removals(bench: Bench) -> None:
-    bench.queue("a")
-    assert bench.applier.catalogue.sole == {1}
-    bench.apply(DeclareGroup(1, "b", 0))
-    assert bench.applier.catalogue.sole == set()
-    bench.apply(ops.RemoveGroup(1))
-    assert bench.applier.catalogue.sole == {2}
-    bench.apply(DeclareQueue("orders", RETAINED))
-    assert (bench.applier.catalogue.sole, bench.applier.catalogue.retained) == (set(), {2})
+def test_the_catalogue_follows_declarations_and_removals(harness: Harness) -> None:
+    harness.queue("a")
+    assert harness.applier.catalogue.sole == {1}
+    harness.apply(DeclareGroup(1, "b", 0))
+    assert harness.applier.catalogue.sole == set()
+    harness.apply(ops.RemoveGroup(1))
+    assert harness.applier.catalogue.sole == {2}
+    harness.apply(DeclareQueue("orders", RETAINED))
+    assert (harness.applier.catalogue.sole, harness.applier.catalogue.retained) == (set(), {2})
 
 
-def test_every_operation_has_a_handler(bench: Bench) -> None:
-    rooms = {**vars(ops), **vars(staged)}
-    kinds = {kind for kind in rooms.values() if isinstance(kind, type) and issubclass(kind, Op)}
+def test_every_operation_has_a_handler(harness: Harness) -> None:
+    members = {**vars(ops), **vars(staged)}
+    kinds = {kind for kind in members.values() if isinstance(kind, type) and issubclass(kind, Op)}
     merged = {Op, ops.PutPlain, Ack}  # the store merges these
-    assert set(bench.applier._handlers) == kinds - merged
+    assert set(harness.applier._handlers) == kinds - merged
 
 
-def test_many_rows_need_few_statements(bench: Bench) -> None:
-    bench.queue()
-    statements = bench.apply(PutRows(1, 0, [row() for _ in range(250)]))
+def test_many_rows_need_few_statements(harness: Harness) -> None:
+    harness.queue()
+    statements = harness.apply(PutRows(1, 0, [row() for _ in range(250)]))
     assert len(statements) == 5  # 100 + 100 + 32 + 16 + 2
-    assert bench.ask("SELECT count(*), min(seq), max(seq) FROM msg") == [(250, 1, 250)]
+    assert harness.ask("SELECT count(*), min(seq), max(seq) FROM msg") == [(250, 1, 250)]
 
 
-def test_dedup_keys_are_per_queue(bench: Bench) -> None:
-    bench.queue()
-    bench.apply(DeclareQueue("mail", QueuePolicy()))
+def test_dedup_keys_are_per_queue(harness: Harness) -> None:
+    harness.queue()
+    harness.apply(DeclareQueue("mail", QueuePolicy()))
     first = PutRows(1, 0, [row(dedup_key="k", dedup_until=10)])
     second = PutRows(2, 0, [row(dedup_key="k", dedup_until=10)])
     third = PutRows(2, 9, [row(dedup_key="k", dedup_until=10), row(dedup_key="k", dedup_until=10)])
-    bench.apply(first, second, third)
+    harness.apply(first, second, third)
     assert (first.seqs, second.seqs, third.seqs, third.stored) == ([1], [2], [2, 2], [])
 
 
-def test_counters_continue_from_first_deliveries_to_redeliveries(bench: Bench) -> None:
-    bench.queue("a")
-    seqs = bench.put(7)
-    bench.apply(Start(1, 5, None, 100, seqs[:5], [Redelivery(6, 2, 1), Redelivery(7, 3, 0)]))
-    assert bench.ask(
+def test_counters_continue_from_first_deliveries_to_redeliveries(harness: Harness) -> None:
+    harness.queue("a")
+    seqs = harness.put(7)
+    harness.apply(Start(1, 5, None, 100, seqs[:5], [Redelivery(6, 2, 1), Redelivery(7, 3, 0)]))
+    assert harness.ask(
         "SELECT seq, attempt, counter, epoch, crashes FROM delivery ORDER BY seq"
     ) == [
         *[(seq, 1, 99 + seq, 3, 0) for seq in seqs[:5]],
@@ -145,73 +145,73 @@ def test_counters_continue_from_first_deliveries_to_redeliveries(bench: Bench) -
     ]
 
 
-def test_start_reads_messages_only_on_request(bench: Bench) -> None:
-    bench.queue("a")
-    bench.put(3)
+def test_start_reads_messages_only_on_request(harness: Harness) -> None:
+    harness.queue("a")
+    harness.put(3)
     start = Start(1, 5, None, 1, [1, 3], [Redelivery(2, 2, 0)])
-    bench.apply(start)
+    harness.apply(start)
     assert start.messages is None
     reading = Start(1, 5, None, 1, [1, 3], [Redelivery(2, 2, 0)])
     reading.reads = True
-    bench.apply(ops.Release(1, [(1, 1), (3, 1)]), reading)
+    harness.apply(ops.Release(1, [(1, 1), (3, 1)]), reading)
     assert sorted(message.seq for message in reading.messages or []) == [1, 2, 3]
 
 
-def test_only_the_attempt_that_is_named_is_closed(bench: Bench) -> None:
-    bench.queue("a")
-    bench.put(1)
-    bench.apply(Start(1, 5, None, 1, [1], []))
-    bench.apply(Fail(1, 1, 2, 9, Outcome.FAILED, 20), ops.Release(1, [(1, 2)]))
-    assert bench.ask("SELECT attempt, ended, due FROM delivery") == [(1, None, None)]
+def test_only_the_attempt_that_is_named_is_closed(harness: Harness) -> None:
+    harness.queue("a")
+    harness.put(1)
+    harness.apply(Start(1, 5, None, 1, [1], []))
+    harness.apply(Fail(1, 1, 2, 9, Outcome.FAILED, 20), ops.Release(1, [(1, 2)]))
+    assert harness.ask("SELECT attempt, ended, due FROM delivery") == [(1, None, None)]
 
 
-def test_simultaneous_acks_are_batched_and_counted_once(bench: Bench) -> None:
-    bench.queue("a")
-    seqs = bench.put(300)
-    bench.apply(Start(1, 5, None, 1, seqs, []))
+def test_simultaneous_acks_are_batched_and_counted_once(harness: Harness) -> None:
+    harness.queue("a")
+    seqs = harness.put(300)
+    harness.apply(Start(1, 5, None, 1, seqs, []))
     acks = [Ack(1, 9, seqs[:100]), Ack(1, 9, seqs[100:200]), Ack(1, 9, seqs[200:])]
     statements: list[str] = []
-    bench.connection.set_trace_callback(statements.append)
-    bench.applier.ack(acks)
+    harness.connection.set_trace_callback(statements.append)
+    harness.applier.ack(acks)
     assert len(statements) == 2  # a run without a gap: deliveries, then messages
     assert [ack.removed for ack in acks] == [300, 0, 0]
-    assert bench.ask("SELECT count(*) FROM delivery") == [(0,)]
+    assert harness.ask("SELECT count(*) FROM delivery") == [(0,)]
 
 
 @pytest.mark.parametrize("seqs", [[1, 3, 5], [5, 4, 3], [2], [2, 2], [9, 1]])
-def test_acks_with_gaps_delete_only_their_seqs(bench: Bench, seqs: list[int]) -> None:
-    bench.queue("a")
-    bench.put(6)
-    bench.apply(Start(1, 5, None, 1, [1, 2, 3, 4, 5, 6], []))
+def test_acks_with_gaps_delete_only_their_seqs(harness: Harness, seqs: list[int]) -> None:
+    harness.queue("a")
+    harness.put(6)
+    harness.apply(Start(1, 5, None, 1, [1, 2, 3, 4, 5, 6], []))
     ack = Ack(1, 9, seqs)
-    bench.apply(ack)
+    harness.apply(ack)
     gone = set(seqs) & set(range(1, 7))
     assert ack.removed == len(gone)
-    assert {seq for (seq,) in bench.ask("SELECT seq FROM msg")} == set(range(1, 7)) - gone
-    assert {seq for (seq,) in bench.ask("SELECT seq FROM delivery")} == set(range(1, 7)) - gone
+    assert {seq for (seq,) in harness.ask("SELECT seq FROM msg")} == set(range(1, 7)) - gone
+    assert {seq for (seq,) in harness.ask("SELECT seq FROM delivery")} == set(range(1, 7)) - gone
 
 
-def test_ack_handles_more_seqs_than_one_in_list(bench: Bench) -> None:
-    bench.queue("a", "b")
-    bench.put(250)
+def test_ack_handles_more_seqs_than_one_in_list(harness: Harness) -> None:
+    harness.queue("a", "b")
+    harness.put(250)
     odd = list(range(1, 251, 2))
     for group in (1, 2):
-        bench.apply(Start(group, 5, None, 1, odd, []))
+        harness.apply(Start(group, 5, None, 1, odd, []))
     first, second = Ack(1, 9, odd), Ack(2, 9, odd)
-    bench.apply(first, second)
+    harness.apply(first, second)
     assert (first.removed, second.removed) == (0, 125)
-    assert bench.ask("SELECT count(*) FROM delivery") == [(0,)]
+    assert harness.ask("SELECT count(*) FROM delivery") == [(0,)]
 
 
-def test_closing_numbers_require_retention(bench: Bench) -> None:
-    bench.queue("a", policy=RETAINED)
-    bench.put(4)
-    bench.apply(Start(1, 5, None, 1, [1, 2, 3], []))
-    closing = bench.applier.closing
-    bench.apply(Ack(1, 9, [1]))
-    bench.apply(Fail(1, 2, 1, 9, Outcome.FAILED, 20), MoveToDead(1, 3, 9, Reason.REJECTED))
-    bench.apply(MoveToDead(1, 4, 9, Reason.EXPIRED))
-    assert bench.ask("SELECT seq, closed FROM delivery ORDER BY seq") == [
+def test_closing_numbers_require_retention(harness: Harness) -> None:
+    harness.queue("a", policy=RETAINED)
+    harness.put(4)
+    harness.apply(Start(1, 5, None, 1, [1, 2, 3], []))
+    closing = harness.applier.closing
+    harness.apply(Ack(1, 9, [1]))
+    harness.apply(Fail(1, 2, 1, 9, Outcome.FAILED, 20), MoveToDead(1, 3, 9, Reason.REJECTED))
+    harness.apply(MoveToDead(1, 4, 9, Reason.EXPIRED))
+    assert harness.ask("SELECT seq, closed FROM delivery ORDER BY seq") == [
         (1, closing + 1),
         (2, closing + 2),
         (3, closing + 2),
@@ -219,67 +219,69 @@ def test_closing_numbers_require_retention(bench: Bench) -> None:
     ]
 
 
-def test_move_to_dead_ignores_missing_or_settled_messages_and_unknown_groups(bench: Bench) -> None:
-    bench.queue("a", "b")
-    bench.put(2)
-    bench.apply(Start(1, 5, None, 1, [1], []), Ack(1, 9, [1]))
+def test_move_to_dead_ignores_missing_or_settled_messages_and_unknown_groups(
+    harness: Harness,
+) -> None:
+    harness.queue("a", "b")
+    harness.put(2)
+    harness.apply(Start(1, 5, None, 1, [1], []), Ack(1, 9, [1]))
     for group, seq in ((1, 1), (1, 9), (7, 2)):
-        bury = MoveToDead(group, seq, 9, Reason.REJECTED)
-        bench.apply(bury)
-        assert (bury.dead_id, bury.removed) == (None, 0)
-    bench.apply(SaveState([], [(1, 2, 2)], exact=False))
+        move_to_dead = MoveToDead(group, seq, 9, Reason.REJECTED)
+        harness.apply(move_to_dead)
+        assert (move_to_dead.dead_id, move_to_dead.removed) == (None, 0)
+    harness.apply(SaveState([], [(1, 2, 2)], exact=False))
     below = MoveToDead(1, 2, 9, Reason.REJECTED)
-    bench.apply(below)
+    harness.apply(below)
     assert below.dead_id is None
-    assert bench.ask("SELECT count(*) FROM dead") == [(0,)]
+    assert harness.ask("SELECT count(*) FROM dead") == [(0,)]
 
 
-def test_cancel_is_limited_to_its_queue(bench: Bench) -> None:
-    bench.queue("a")
-    bench.apply(DeclareQueue("mail", QueuePolicy()))
-    bench.put(1)
-    bench.apply(PutRows(2, 0, [row()]))
+def test_cancel_is_limited_to_its_queue(harness: Harness) -> None:
+    harness.queue("a")
+    harness.apply(DeclareQueue("mail", QueuePolicy()))
+    harness.put(1)
+    harness.apply(PutRows(2, 0, [row()]))
     cancel = Cancel(1, [1, 2, 3])
-    bench.apply(cancel)
+    harness.apply(cancel)
     assert cancel.removed == [1]
-    assert [seq for (seq,) in bench.ask("SELECT seq FROM msg")] == [2]
+    assert [seq for (seq,) in harness.ask("SELECT seq FROM msg")] == [2]
 
 
-def test_raising_the_floor_deletes_deliveries_below_it(bench: Bench) -> None:
-    bench.queue("a", "b")
-    bench.put(4)
-    bench.apply(Start(1, 5, None, 1, [1, 2, 3], []), Ack(1, 9, [1, 2, 3]))
-    bench.apply(Start(2, 5, None, 9, [1], []))
-    bench.apply(SaveState([], [(1, 2, 2)], exact=False))
-    assert bench.ask("SELECT seq, grp FROM delivery ORDER BY seq, grp") == [(1, 2), (3, 1)]
-    bench.apply(SaveState([], [(1, 1, 3)], exact=False))
-    assert bench.ask("SELECT floor, settled FROM consumer_group WHERE id=1") == [(2, 3)]
-    assert bench.applier.catalogue.groups[1].floor == 2
+def test_raising_the_floor_deletes_deliveries_below_it(harness: Harness) -> None:
+    harness.queue("a", "b")
+    harness.put(4)
+    harness.apply(Start(1, 5, None, 1, [1, 2, 3], []), Ack(1, 9, [1, 2, 3]))
+    harness.apply(Start(2, 5, None, 9, [1], []))
+    harness.apply(SaveState([], [(1, 2, 2)], exact=False))
+    assert harness.ask("SELECT seq, grp FROM delivery ORDER BY seq, grp") == [(1, 2), (3, 1)]
+    harness.apply(SaveState([], [(1, 1, 3)], exact=False))
+    assert harness.ask("SELECT floor, settled FROM consumer_group WHERE id=1") == [(2, 3)]
+    assert harness.applier.catalogue.groups[1].floor == 2
 
 
-def test_raising_the_floor_keeps_retained_deliveries(bench: Bench) -> None:
-    bench.queue("a", policy=RETAINED)
-    bench.put(2)
-    bench.apply(Start(1, 5, None, 1, [1, 2], []), Ack(1, 9, [1, 2]))
-    bench.apply(SaveState([], [(1, 2, 2)], exact=False))
-    assert bench.ask("SELECT count(*) FROM delivery") == [(2,)]
+def test_raising_the_floor_keeps_retained_deliveries(harness: Harness) -> None:
+    harness.queue("a", policy=RETAINED)
+    harness.put(2)
+    harness.apply(Start(1, 5, None, 1, [1, 2], []), Ack(1, 9, [1, 2]))
+    harness.apply(SaveState([], [(1, 2, 2)], exact=False))
+    assert harness.ask("SELECT count(*) FROM delivery") == [(2,)]
 
 
-def test_prune_retained_respects_the_limit(bench: Bench) -> None:
-    bench.queue("a", policy=RETAINED)
-    bench.put(9)
+def test_prune_retained_respects_the_limit(harness: Harness) -> None:
+    harness.queue("a", policy=RETAINED)
+    harness.put(9)
     for seq in range(1, 10):
-        bench.apply(Start(1, 5, None, seq, [seq], []), Ack(1, 9, [seq]))
+        harness.apply(Start(1, 5, None, seq, [seq], []), Ack(1, 9, [seq]))
     first = PruneRetained(1, 10, 0, 4)
-    statements = bench.apply(first)
+    statements = harness.apply(first)
     assert first.removed == 4
     assert "LIMIT 4" in next(text for text in statements if "closed>" in text)
     second = PruneRetained(1, 10, first.reached or 0, 4)
-    bench.apply(second)
-    assert (second.removed, len(bench.ask("SELECT seq FROM msg"))) == (4, 1)
+    harness.apply(second)
+    assert (second.removed, len(harness.ask("SELECT seq FROM msg"))) == (4, 1)
 
 
-def test_queries_see_applied_operations(bench: Bench) -> None:
-    bench.queue("a")
-    seqs = bench.put(2)
-    assert [message.seq for message in queries.messages(bench.connection, [*seqs, 99])] == seqs
+def test_queries_see_applied_operations(harness: Harness) -> None:
+    harness.queue("a")
+    seqs = harness.put(2)
+    assert [message.seq for message in queries.messages(harness.connection, [*seqs, 99])] == seqs

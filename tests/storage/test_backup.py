@@ -74,7 +74,7 @@ def seqs(path):
     return {row[0] for row in contents(path)["msg"]}
 
 
-def neighbours(path):
+def auxiliary_files(path):
     return {other.name for other in path.parent.iterdir() if other.name.startswith(path.name)}
 
 
@@ -83,7 +83,7 @@ def test_backup_is_one_complete_private_file(source, tmp_path):
     report = backup(source.connection, source.lock, target)
     assert contents(target) == contents(source.path)
     assert target.stat().st_mode & 0o777 == 0o600
-    assert neighbours(target) >= {"copy.db"}
+    assert auxiliary_files(target) >= {"copy.db"}
     assert not (tmp_path / "copy.db.part").exists()
     assert report.path == target
     assert report.messages == 4000
@@ -236,7 +236,7 @@ def test_backup_fails_if_a_transaction_stays_open(source, tmp_path):
     source.connection.execute("DELETE FROM msg")
     with pytest.raises(StoreBusy, match="transaction"):
         backup(source.connection, source.lock, tmp_path / "copy.db")
-    assert neighbours(tmp_path / "copy.db") == set()
+    assert auxiliary_files(tmp_path / "copy.db") == set()
     assert source.lock.acquire(blocking=False)
 
 
@@ -328,7 +328,7 @@ def test_a_failing_sync_fails_the_backup_and_keeps_the_older_one(source, tmp_pat
     with pytest.raises(StoreFailed, match="Input/output error"):
         backup(source.connection, source.lock, target, overwrite=True)
     assert target.read_bytes() == b"older"
-    assert neighbours(target) == {"copy.db"}
+    assert auxiliary_files(target) == {"copy.db"}
 
 
 @pytest.mark.parametrize("error", [KeyboardInterrupt, OSError])
@@ -338,7 +338,7 @@ def test_progress_exception_aborts_the_backup_cleanly(source, tmp_path, error):
 
     with pytest.raises(error):
         backup(source.connection, source.lock, tmp_path / "copy.db", pages=20, progress=between)
-    assert neighbours(tmp_path / "copy.db") == set()
+    assert auxiliary_files(tmp_path / "copy.db") == set()
     assert source.lock.acquire(blocking=False), "the lock was not given back"
     source.put()
 
@@ -383,7 +383,7 @@ def test_damaged_database_is_not_backed_up(source, tmp_path):
     with closing(damaged), pytest.raises(StoreCorrupt, match=r"shop\.db"):
         backup(damaged, source.lock, target, overwrite=True)
     assert target.read_bytes() == b"older"
-    assert neighbours(target) == {"copy.db"}
+    assert auxiliary_files(target) == {"copy.db"}
 
 
 def test_closing_the_store_aborts_the_backup(source, tmp_path):
@@ -392,7 +392,7 @@ def test_closing_the_store_aborts_the_backup(source, tmp_path):
 
     with pytest.raises(StoreClosed):
         backup(source.connection, source.lock, tmp_path / "copy.db", pages=20, progress=between)
-    assert neighbours(tmp_path / "copy.db") == set()
+    assert auxiliary_files(tmp_path / "copy.db") == set()
     assert source.lock.acquire(blocking=False)
     with pytest.raises(StoreClosed):
         backup(source.connection, threading.Lock(), tmp_path / "copy.db")

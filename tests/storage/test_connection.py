@@ -35,9 +35,6 @@ def pragma(connection: sqlite3.Connection, name: str) -> object:
     return connection.execute(f"PRAGMA {name}").fetchone()[0]
 
 
-@pytest.fixture
-def path(tmp_path: Path) -> Path:
-    return tmp_path / "q.db"
 
 
 @pytest.fixture
@@ -184,7 +181,7 @@ PRIMARY = {
     ).split()
 }
 
-MEANINGS: dict[str, type[StorageError]] = {
+TRANSLATIONS: dict[str, type[StorageError]] = {
     "SQLITE_FULL": StoreFull,
     "SQLITE_BUSY": StoreBusy,
     "SQLITE_LOCKED": StoreBusy,
@@ -218,7 +215,7 @@ def test_table_covers_all_primary_codes() -> None:
 @pytest.mark.parametrize("extended", [0, 1, 17])
 def test_every_code_is_translated(name: str, extended: int) -> None:
     found = translate_error(error_of(PRIMARY[name] | extended << 8, name), "var/shop.db")
-    assert type(found) is MEANINGS.get(name, StorageError)
+    assert type(found) is TRANSLATIONS.get(name, StorageError)
     assert "var/shop.db" in found.message
     assert name in found.message
     assert "what SQLite says" in found.message
@@ -230,7 +227,7 @@ def test_shared_memory_that_cannot_grow_means_a_full_disk() -> None:
 
 
 def test_transient_errors_are_retryable_and_others_stop_the_store() -> None:
-    kinds: set[type[StorageError]] = {*MEANINGS.values(), StorageError}
+    kinds: set[type[StorageError]] = {*TRANSLATIONS.values(), StorageError}
     for kind in kinds:
         assert kind.retryable == (kind in {StoreFull, StoreBusy})
         assert (kind.code in STOPS) == (kind in {StoreFailed, StoreCorrupt})

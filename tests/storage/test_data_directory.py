@@ -19,7 +19,7 @@ from embedq.storage.files import sync_folder
 from embedq.storage.inspect import check
 from embedq.storage.salvage import salvage
 from embedq.storage.sqlite import open_store
-from tests.storage.rivals import OWNER, program, rival, say
+from tests.storage.rivals import OWNER, program, try_lock_in_subprocess, read_json
 
 requires_ofd = pytest.mark.skipif(
     not hasattr(fcntl, "F_OFD_SETLK"), reason="only on systems with OFD locks"
@@ -97,7 +97,7 @@ def test_second_host_is_refused_after_the_host_read_its_files(path, delete_lock_
     read_every_file(path)
     if delete_lock_file:
         path.with_name("q.db.lock").unlink()
-    result = rival(path)
+    result = try_lock_in_subprocess(path)
     assert (result["code"], result["pid"]) == ("store_in_use", os.getpid())
 
 
@@ -150,7 +150,7 @@ os._exit(0)
 @pytest.mark.parametrize("fork", ["os.fork", "ctypes.PyDLL(None).fork"])
 def test_takeover_succeeds_while_a_forked_child_outlives_the_host(path, fork):
     with program(OWNER + FORKING_HOST, path, fork) as host:
-        child = say(host)["child"]
+        child = read_json(host)["child"]
         with pytest.raises(StoreInUse):
             open_store(path)
         host.kill()
@@ -158,7 +158,7 @@ def test_takeover_succeeds_while_a_forked_child_outlives_the_host(path, fork):
         with open_engine(path, upkeep=False) as engine:
             engine.put(engine.queue("q"), b"1")
             os.kill(child, 0)
-            assert rival(path)["pid"] == os.getpid()
+            assert try_lock_in_subprocess(path)["pid"] == os.getpid()
     assert receive_all(path) == [b"1"]
 
 

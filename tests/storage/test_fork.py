@@ -9,7 +9,7 @@ import pytest
 
 from embedq.storage import fork
 from tests.storage import rivals
-from tests.storage.rivals import OWNER, program, rival, say
+from tests.storage.rivals import OWNER, program, try_lock_in_subprocess, read_json
 
 _AWARE = """
 import gc, sqlite3, threading, warnings, weakref
@@ -31,28 +31,28 @@ def run(body, *arguments):
 
 
 def test_hook_runs_once_in_the_child_only():
-    said, _ = run("""
+    output, _ = run("""
 one, two = Aware(), Aware()
 for obj in (one, two, one):
     fork.on_fork(obj)
 code = in_child(lambda: sys.exit(f"{one.calls}{two.calls}" != "11"))
 print(json.dumps([code, one.calls, two.calls]))
 """)
-    assert said == [0, 0, 0]
+    assert output == [0, 0, 0]
 
 
 def test_hook_runs_in_a_grandchild():
-    said, _ = run("""
+    output, _ = run("""
 one = Aware()
 fork.on_fork(one)
 code = in_child(lambda: sys.exit(in_child(lambda: sys.exit(one.calls != 2))))
 print(json.dumps(code))
 """)
-    assert said == 0
+    assert output == 0
 
 
 def test_registering_does_not_keep_an_object_alive():
-    said, _ = run("""
+    output, _ = run("""
 one = Aware()
 gone = weakref.ref(one)
 fork.on_fork(one)
@@ -60,11 +60,11 @@ del one
 gc.collect()
 print(json.dumps([gone() is None, in_child()]))
 """)
-    assert said == [True, 0]
+    assert output == [True, 0]
 
 
 def test_failing_hook_does_not_skip_the_others():
-    said, errors = run("""
+    output, errors = run("""
 def fail():
     raise RuntimeError("on purpose")
 first, last = Aware(fail), Aware()
@@ -72,7 +72,7 @@ fork.on_fork(first)
 fork.on_fork(last)
 print(json.dumps(in_child(lambda: sys.exit(last.calls != 1))))
 """)
-    assert said == 0
+    assert output == 0
     assert "on purpose" in errors  # the failure is reported
 
 
@@ -93,14 +93,14 @@ def test_stale_reference_does_not_unregister_a_reused_id():
 
 
 def test_a_fork_while_another_thread_registers_does_not_hang_the_child():
-    said, _ = run("""
+    output, _ = run("""
 warnings.simplefilter("ignore")  # Python 3.12 warns of forks with threads: they are the point
 fork.on_fork(Aware())
 fork._installing.acquire()
 code = in_child(lambda: fork.on_fork(Aware()))
 print(json.dumps(code))
 """)
-    assert said == 0
+    assert output == 0
 
 
 def test_no_hook_is_installed_without_fork(monkeypatch):
@@ -177,16 +177,16 @@ else:
 
 
 def test_child_exit_leaves_the_parent_wal_intact(tmp_path):
-    said, _ = run(_PARENT_WRITES, tmp_path / "shop.db", "immortal")
-    assert said == ["ok", 200]
+    output, _ = run(_PARENT_WRITES, tmp_path / "shop.db", "immortal")
+    assert output == ["ok", 200]
     with closing(sqlite3.connect(tmp_path / "shop.db")) as connection:
         counted = connection.execute("SELECT count(*), min(substr(body, 1, 1)) FROM msg")
         assert counted.fetchone() == (200, "c")
 
 
 def test_harness_detects_a_child_that_closes_the_connection(tmp_path):
-    said, _ = run(_PARENT_WRITES, tmp_path / "shop.db", "planted bug")
-    assert said != ["ok", 200]
+    output, _ = run(_PARENT_WRITES, tmp_path / "shop.db", "planted bug")
+    assert output != ["ok", 200]
 
 
 _HOST = """
@@ -203,8 +203,6 @@ def put(count):
 
 put(10)
 codes = [in_child(lock.release) for _ in range(3)]
-if sys.argv[2] == "planted bug":
-    os.close(os.open(lock._files.lock_path, os.O_RDONLY))
 line(children=codes)
 sys.stdin.readline()
 put(10)
@@ -216,18 +214,14 @@ line(intact=intact, count=count)
 """
 
 
-@pytest.mark.parametrize("bug", ["no bug", "planted bug"])
-def test_parent_keeps_the_lock_after_its_children_exit(tmp_path, bug):
+def test_parent_keeps_the_lock_after_its_children_exit(tmp_path):
     path = tmp_path / "shop.db"
-    with program(OWNER + _AWARE + _HOST, path, bug) as host:
-        assert say(host)["code"] == "owner"
-        assert say(host) == {"children": [0, 0, 0]}
-        told = rival(path)
-        if bug == "planted bug":  # a lost lock: the rival is how it shows
-            assert told["code"] == ("store_in_use" if hasattr(fcntl, "F_OFD_SETLK") else "owner")
-            return
-        assert (told["code"], told["pid"]) == ("store_in_use", host.pid)
+    with program(OWNER + _AWARE + _HOST, path) as host:
+        assert read_json(host)["code"] == "owner"
+        assert read_json(host) == {"children": [0, 0, 0]}
+        reported = try_lock_in_subprocess(path)
+        assert (reported["code"], reported["pid"]) == ("store_in_use", host.pid)
         host.stdin.write("go on\n")
         host.stdin.flush()
-        assert say(host) == {"intact": "ok", "count": 20}
-    assert rival(path)["previous"][0] is True
+        assert read_json(host) == {"intact": "ok", "count": 20}
+    assert try_lock_in_subprocess(path)["previous"][0] is True

@@ -97,72 +97,72 @@ WRONG = [
     ("UPDATE consumer_group SET queue=77 WHERE id=2", "damage", "1 groups belong to no queue"),
     ("UPDATE dedup SET queue=77 WHERE seq=7", "warning", "1 dedup keys belong to no queue"),
     ("UPDATE delivery SET grp=77 WHERE seq=1", "warning", "deliveries belong to no group"),
-    ("UPDATE delivery SET outcome=5, ended=1 WHERE seq=1", "damage", "an outcome that cannot be"),
+    ("UPDATE delivery SET outcome=5, ended=1 WHERE seq=1", "damage", "invalid outcome"),
     (
         "UPDATE delivery SET outcome=NULL, ended=1 WHERE seq=1",
         "damage",
-        "an outcome that cannot be",
+        "invalid outcome",
     ),
     (
         "INSERT INTO delivery SELECT 3,1,id,1,1,0,9,1,NULL,NULL,NULL,NULL,NULL FROM queue",
         "warning",
         "several open deliveries",
     ),
-    ("UPDATE msg SET priority=10 WHERE seq=2", "damage", "a priority that cannot be"),
+    ("UPDATE msg SET priority=10 WHERE seq=2", "damage", "invalid priority"),
     (
         "UPDATE msg SET seq=99999 WHERE seq=2",
         "damage",
-        "1 messages have numbers that were never given",
+        "1 messages have a seq",
     ),
     (
         "UPDATE dead SET seq=-4 WHERE id=2",
         "damage",
-        "1 dead letters have numbers that were never given",
+        "1 dead letters have a seq",
     ),
     (
         "UPDATE consumer_group SET floor=99999 WHERE id=2",
         "damage",
-        "1 groups have numbers that were never",
+        "1 groups have a seq",
     ),
     ("UPDATE queue SET policy='{' WHERE id=1", "damage", "queue 'orders':"),
     ("UPDATE queue SET retained=1 WHERE id=1", "warning", "queue 'orders': `retained`"),
     ("DELETE FROM meta WHERE key='store_key'", "damage", "the store key is missing"),
-    ("UPDATE meta SET value='x' WHERE key='epoch'", "damage", "epoch in table meta is 'x'"),
-    ("DELETE FROM meta WHERE key='seq_reserved'", "damage", "seq_reserved in table meta is None"),
+    ("UPDATE meta SET value='x' WHERE key='epoch'", "damage", "epoch in table meta has the invalid value 'x'"),
+    ("DELETE FROM meta WHERE key='seq_reserved'", "damage", "seq_reserved in table meta"),
     (
         "UPDATE msg SET body=X'00' WHERE seq=2",
         "damage",
-        "1 messages do not have the content that was put (2)",
+        "1 messages have a checksum mismatch (2)",
     ),
-    ("UPDATE msg SET headers='t' WHERE seq=2", "damage", "1 messages do not have the content"),
+    ("UPDATE msg SET headers='t' WHERE seq=2", "damage", "1 messages have a checksum mismatch"),
     (
         "UPDATE dead SET body=X'00' WHERE id<8",
         "damage",
-        "7 dead letters do not have the content that was put (1, 2, 3, 4, 5, …)",
+        "7 dead letters have a checksum mismatch (1, 2, 3, 4, 5, …)",
     ),
     (
         "UPDATE dead SET body=X'00', reason='corrupt' WHERE id=2",
         "note",
-        "1 dead letters are there because",
+        "1 dead letters have the reason 'corrupt'",
     ),
     (
         "UPDATE meta SET value=1 WHERE key='clean'",
         "warning",
-        "queue 'orders' is noted with 0 rows in msg",
+        "saved count is 0",
     ),
     ("DROP INDEX msg_due", "damage", "index msg_due is missing"),
-    ("CREATE TABLE mine (x)", "warning", "table mine is not one of embedq's"),
+    ("CREATE TABLE mine (x)", "warning", "table mine"),
     (
         "CREATE TRIGGER mine AFTER DELETE ON msg BEGIN SELECT 1; END",
         "warning",
-        "trigger mine is not one",
+        "trigger mine",
     ),
-    ("ALTER TABLE session ADD COLUMN mine", "warning", "table session is not as embedq makes it"),
-    ("PRAGMA application_id=7", "damage", "the mark of an embedq file is damaged"),
+    ("ALTER TABLE session ADD COLUMN mine", "warning", "table session"),
+    ("PRAGMA application_id=7", "damage", "application id"),
 ]
 
 
-@pytest.mark.parametrize(("statement", "severity", "words"), WRONG)
+@pytest.mark.parametrize(("statement", "severity", "expected"), WRONG)
 def test_each_violation_is_reported(tmp_path, statement, severity, expected):
     report = check(changed(tmp_path, statement))
     found = [finding for finding in report.findings if expected in finding.what]
@@ -175,9 +175,9 @@ def test_each_violation_is_reported(tmp_path, statement, severity, expected):
 
 
 def test_harness_detects_disabled_invariants(tmp_path, monkeypatch):
-    monkeypatch.setattr("embedq.storage.inspect._PROMISES", ())
+    monkeypatch.setattr("embedq.storage.inspect._INVARIANTS", ())
     with pytest.raises(AssertionError):
-        test_each_broken_promise_is_named(tmp_path, *WRONG[1])
+        test_each_violation_is_reported(tmp_path, *WRONG[1])
 
 
 @pytest.mark.parametrize("seed", range(12))

@@ -8,7 +8,7 @@ from embedq.errors import InvalidOption
 from embedq.storage.memory import MemoryStore
 from tests.conformance.scenario import Scenario, plain
 from tests.conformance.store_suite import StoreSuite
-from tests.storage.planted import fail_at
+from tests.storage.faults import fail_at
 
 
 class MemoryStores:

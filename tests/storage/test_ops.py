@@ -1,11 +1,10 @@
 """Operation classes and the encoding of put results."""
 
 from __future__ import annotations
-
-import pytest
-
-from embedq.storage import ops
 from embedq.storage.ops import Cancel, Op, Redrive
+import pytest
+from embedq.storage import ops
+from hypothesis import given, strategies as st
 from tests.conformance import oracle
 
 KINDS = [
@@ -34,3 +33,24 @@ def test_operations_do_not_share_result_lists() -> None:
     first.removed.append(7)
     assert second.removed == []
     assert Redrive(1, [], [], 0).seqs is not Redrive(1, [], [], 0).seqs
+
+
+
+NUMBERS = st.integers(0, (1 << 63) - 1)
+RESULTS = st.tuples(NUMBERS, NUMBERS) | st.tuples(st.lists(NUMBERS), st.lists(NUMBERS))
+
+
+@given(st.dictionaries(NUMBERS, RESULTS))
+def test_put_results_round_trip(results: dict[int, ops.PutResult]) -> None:
+    assert ops.decode_put_results(ops.encode_put_results(results.items())) == results
+
+
+@given(st.binary(max_size=40))
+def test_damaged_put_results_do_not_raise(data: bytes) -> None:
+    for first, second in ops.decode_put_results(data).values():
+        assert type(first) is type(second)
+
+
+def test_empty_or_inconsistent_put_results_are_ignored() -> None:
+    assert ops.decode_put_results(None) == ops.decode_put_results(b"") == {}
+    assert ops.decode_put_results(b"\x91\x93\x01\x02\x90") == {}  # half plain, half rows

@@ -12,7 +12,7 @@ from embedq.errors import InvalidOption, NotAnEmbedqFile, SchemaTooNew, StoreCor
 from embedq.storage.inspect import check
 from embedq.storage.salvage import salvage
 from embedq.storage.sqlite import open_store
-from tests.storage.salvages import TABLES, Salvage, flip, page_of, same_tables, trunks
+from tests.storage.salvage_checks import TABLES, Salvage, flip, page_of, same_tables, trunks
 from tests.storage.sample_store import KEY, RESERVED, contents, damage, sample
 
 
@@ -55,7 +55,7 @@ def test_without_root_and_interior_pages_of_the_messages_nothing_is_lost(tmp_pat
     salvaged = salvage_without(tmp_path, walk.interior, size)
     same_tables(salvaged, TABLES)
     # Acked messages also leave gaps, but no recovered message may be reported as lost.
-    assert all(not salvaged.is_said_to_be_lost(seq) for seq in salvaged.messages)
+    assert all(not salvaged.is_reported_lost(seq) for seq in salvaged.messages)
 
 
 @pytest.mark.parametrize(
@@ -270,11 +270,11 @@ def test_salvaged_store_continues_the_seqs(tmp_path):
 
 
 def test_progress_is_reported(tmp_path):
-    told = []
+    reported = []
     source = sample().write(tmp_path / "old.db")
-    salvage(source, tmp_path / "new.db", progress=lambda doing, rows: told.append(doing))
-    assert told[0] == "copying"
-    assert told[-1] == "syncing"
+    salvage(source, tmp_path / "new.db", progress=lambda doing, rows: reported.append(doing))
+    assert reported[0] == "copying"
+    assert reported[-1] == "syncing"
 
 
 @pytest.mark.parametrize("what", ["source", "target", "folder", "part"])

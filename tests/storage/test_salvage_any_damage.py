@@ -1,5 +1,6 @@
 """Salvage after random damage loses only rows on damaged pages, and reports them."""
 
+import os
 import random
 import sqlite3
 import tempfile
@@ -13,8 +14,10 @@ from embedq.storage import schema
 from embedq.storage.fileformat import FRAME_BYTES, HEADER_BYTES, Pages, WalFile, read_wal
 from embedq.storage.salvage import SalvageReport, salvage
 from embedq.storage.salvage.rebuilder import Rebuilder
-from tests.storage.salvages import TABLES, Salvage, flip, may_come_back, page_of, same_tables
+from tests.storage.salvage_checks import TABLES, Salvage, flip, may_come_back, page_of, same_tables
 from tests.storage.sample_store import HOW, damage, sample
+
+LONG = bool(os.environ.get("EMBEDQ_TEST_LONG"))
 
 # Skip shrinking: examples are already small and each run is slow.
 PHASES = (Phase.explicit, Phase.reuse, Phase.generate)
@@ -23,12 +26,12 @@ PHASES = (Phase.explicit, Phase.reuse, Phase.generate)
 PAGES = {size: sample(size).pages.count for size in (512, 4096)}
 
 
-def wrecks(size):
+def scanners(size):
     page = st.integers(1, PAGES[size])
     return st.lists(st.tuples(page, st.sampled_from(HOW)), min_size=1, max_size=12)
 
 
-def salvage_wreck(size, damages, seed, tool=salvage):
+def salvage_damaged(size, damages, seed, tool=salvage):
     base = sample(size)
     rng = random.Random(seed)
     data = base.data
@@ -40,16 +43,16 @@ def salvage_wreck(size, damages, seed, tool=salvage):
         salvaged.examine(hit, back=may_come_back(base, hit))
 
 
-@settings(phases=PHASES, max_examples=30)
-@given(wrecks(4096), st.integers(0, 2**32))
+@settings(phases=PHASES, max_examples=30 if LONG else 10)
+@given(scanners(4096), st.integers(0, 2**32))
 def test_only_rows_on_damaged_pages_are_lost(damages, seed):
-    salvage_wreck(4096, damages, seed)
+    salvage_damaged(4096, damages, seed)
 
 
-@settings(phases=PHASES, max_examples=15)
-@given(wrecks(512), st.integers(0, 2**32))
+@settings(phases=PHASES, max_examples=15 if LONG else 5)
+@given(scanners(512), st.integers(0, 2**32))
 def test_only_damaged_pages_are_lost_in_deep_trees_of_small_pages(damages, seed):
-    salvage_wreck(512, damages, seed)
+    salvage_damaged(512, damages, seed)
 
 
 def by_sql_alone(source, target):
@@ -72,21 +75,21 @@ def by_sql_alone(source, target):
 def test_harness_detects_stopping_at_the_first_damaged_page():
     middle = sample().pages.walk(page_of(sample(), "msg")).leaves[20].page
     with pytest.raises(AssertionError, match="lost, though"):
-        salvage_wreck(4096, [(middle, "zeros")], 1, tool=by_sql_alone)
+        salvage_damaged(4096, [(middle, "zeros")], 1, tool=by_sql_alone)
 
 
 def test_harness_detects_skipped_checksums(monkeypatch):
     monkeypatch.setattr(Rebuilder, "_is_sound", lambda self, row: True)
     leaves = sample().pages.walk(page_of(sample(), "msg")).leaves
     with pytest.raises(AssertionError, match="another content"):
-        salvage_wreck(4096, [(leaf.page, "bits") for leaf in leaves[:10]], 1)
+        salvage_damaged(4096, [(leaf.page, "bits") for leaf in leaves[:10]], 1)
 
 
 def test_harness_detects_resurrected_messages(monkeypatch):
     monkeypatch.setattr(Pages, "free", lambda self: (set(), True))
     monkeypatch.setattr(Pages, "mapped_free", lambda self: (set(), set()))
     with pytest.raises(AssertionError, match="had been acked"):
-        salvage_wreck(4096, [(page_of(sample(), "session"), "zeros")], 1)
+        salvage_damaged(4096, [(page_of(sample(), "session"), "zeros")], 1)
 
 
 def test_wal_contents_are_salvaged(tmp_path):
@@ -117,7 +120,7 @@ def break_frame(wal, number, how, rng):
     return wal[:at] + content + wal[at + size :]
 
 
-@settings(phases=PHASES, max_examples=20)
+@settings(phases=PHASES, max_examples=20 if LONG else 6)
 @given(
     st.lists(
         st.tuples(st.integers(0, 2**16), st.sampled_from(["zeros", "noise", "head", "bit"])),

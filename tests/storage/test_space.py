@@ -39,9 +39,6 @@ class Disk:
         )
 
 
-@pytest.fixture
-def placed(tmp_path):
-    return prepare(tmp_path / "shop.db")
 
 
 @pytest.fixture
@@ -50,8 +47,8 @@ def disk():
 
 
 @pytest.fixture
-def watched(placed, disk):
-    return DiskSpace(placed, MARK, BALLAST, disk)
+def watched(db_files, disk):
+    return DiskSpace(db_files, MARK, BALLAST, disk)
 
 
 def refused(watched):
@@ -62,15 +59,15 @@ def refused(watched):
     return False
 
 
-def test_constructor_does_not_access_the_disk(watched, disk, placed):
+def test_constructor_does_not_access_the_disk(watched, disk, db_files):
     watched.check()
     assert disk.asked == []
-    assert not placed.ballast_path.exists()
+    assert not db_files.ballast_path.exists()
 
 
-def test_database_folder_is_measured(watched, disk, placed):
+def test_database_folder_is_measured(watched, disk, db_files):
     watched.refresh()
-    assert disk.asked == [str(placed.path.parent)]
+    assert disk.asked == [str(db_files.path.parent)]
     assert watched.free == disk.free
 
 
@@ -98,16 +95,16 @@ def test_puts_resume_25_percent_above_the_watermark(watched, disk):
     assert not refused(watched)
 
 
-def test_error_has_sizes_and_a_hint(watched, disk, placed):
+def test_error_has_sizes_and_a_hint(watched, disk, db_files):
     disk.free = MARK // 2
     watched.refresh()
     with pytest.raises(StoreFull) as caught:
         watched.check()
-    told = str(caught.value)
-    assert str(placed.path) in told
-    assert "0.1 MiB free" in told
-    assert "0.2 MiB are kept for acks" in told
-    assert "disk_watermark_bytes" in told
+    reported = str(caught.value)
+    assert str(db_files.path) in reported
+    assert "0.1 MiB free" in reported
+    assert "0.2 MiB are kept for acks" in reported
+    assert "disk_watermark_bytes" in reported
     assert caught.value.retryable
     assert caught.value.details == {
         "free_bytes": MARK // 2,
@@ -116,17 +113,17 @@ def test_error_has_sizes_and_a_hint(watched, disk, placed):
     }
 
 
-def test_without_a_watermark_nothing_is_ever_refused(placed, disk):
-    watched = DiskSpace(placed, 0, 0, disk)
+def test_without_a_watermark_nothing_is_ever_refused(db_files, disk):
+    watched = DiskSpace(db_files, 0, 0, disk)
     disk.free = 0
     watched.refresh()
     assert not refused(watched)
 
 
 @pytest.mark.parametrize("sizes", [(-1, 0), (0, -1)])
-def test_negative_sizes_are_refused(placed, sizes):
+def test_negative_sizes_are_refused(db_files, sizes):
     with pytest.raises(InvalidOption, match="-1 is negative"):
-        DiskSpace(placed, *sizes)
+        DiskSpace(db_files, *sizes)
 
 
 def test_statvfs_failure_raises_store_failed(watched, disk):
@@ -135,8 +132,8 @@ def test_statvfs_failure_raises_store_failed(watched, disk):
         watched.refresh()
 
 
-def test_real_disk_is_measured(placed):
-    watched = DiskSpace(placed, 0, 0)
+def test_real_disk_is_measured(db_files):
+    watched = DiskSpace(db_files, 0, 0)
     watched.refresh()
     assert watched.free > 0
 
@@ -145,21 +142,21 @@ def occupies(path, size):
     return path.stat().st_blocks * 512 >= size
 
 
-def test_the_ballast_is_private_and_really_occupies_the_disk(watched, placed):
+def test_the_ballast_is_private_and_really_occupies_the_disk(watched, db_files):
     before = os.umask(0)
     try:
         watched.refresh()
     finally:
         os.umask(before)
-    assert placed.ballast_path.stat().st_size == BALLAST
-    assert stat.S_IMODE(placed.ballast_path.stat().st_mode) == 0o600
-    assert occupies(placed.ballast_path, BALLAST)
+    assert db_files.ballast_path.stat().st_size == BALLAST
+    assert stat.S_IMODE(db_files.ballast_path.stat().st_mode) == 0o600
+    assert occupies(db_files.ballast_path, BALLAST)
 
 
-def test_harness_detects_a_sparse_ballast(placed):
-    with placed.ballast_path.open("wb") as planted:  # the planted bug
+def test_harness_detects_a_sparse_ballast(db_files):
+    with db_files.ballast_path.open("wb") as planted:  # the planted bug
         planted.truncate(BALLAST)
-    assert not occupies(placed.ballast_path, BALLAST)
+    assert not occupies(db_files.ballast_path, BALLAST)
 
 
 def sparse(fd, _, size):
@@ -171,15 +168,15 @@ def unsupported(*_):
 
 
 @pytest.mark.parametrize("allocate", [None, unsupported, sparse])
-def test_ballast_is_written_without_fallocate(watched, placed, monkeypatch, allocate):
+def test_ballast_is_written_without_fallocate(watched, db_files, monkeypatch, allocate):
     if allocate is None:
         monkeypatch.delattr(os, "posix_fallocate")  # macOS
     else:
         monkeypatch.setattr(os, "posix_fallocate", allocate)
     watched.refresh()
-    assert placed.ballast_path.stat().st_size == BALLAST
-    assert occupies(placed.ballast_path, BALLAST)
-    assert placed.ballast_path.read_bytes().count(0) < BALLAST // 64  # not compressible
+    assert db_files.ballast_path.stat().st_size == BALLAST
+    assert occupies(db_files.ballast_path, BALLAST)
+    assert db_files.ballast_path.read_bytes().count(0) < BALLAST // 64  # not compressible
 
 
 def test_ballast_is_synced(watched, monkeypatch):
@@ -189,33 +186,33 @@ def test_ballast_is_synced(watched, monkeypatch):
     assert synced
 
 
-def test_ballast_requires_enough_free_space(watched, placed, disk):
+def test_ballast_requires_enough_free_space(watched, db_files, disk):
     disk.free = 2 * MARK + BALLAST
     watched.refresh()
-    assert not placed.ballast_path.exists()
+    assert not db_files.ballast_path.exists()
     assert not refused(watched)
     disk.free += KIB
     watched.refresh()
-    assert placed.ballast_path.exists()
+    assert db_files.ballast_path.exists()
 
 
-def test_existing_ballast_is_reused(watched, placed):
+def test_existing_ballast_is_reused(watched, db_files):
     watched.refresh()
-    before = placed.ballast_path.stat()
+    before = db_files.ballast_path.stat()
     watched.refresh()
-    after = placed.ballast_path.stat()
+    after = db_files.ballast_path.stat()
     assert (after.st_ino, after.st_mtime_ns) == (before.st_ino, before.st_mtime_ns)
 
 
 @pytest.mark.parametrize("size", [0, BALLAST - 1, BALLAST + 1])
-def test_ballast_of_the_wrong_size_is_recreated(watched, placed, size):
-    placed.ballast_path.write_bytes(b"x" * size)
+def test_ballast_of_the_wrong_size_is_recreated(watched, db_files, size):
+    db_files.ballast_path.write_bytes(b"x" * size)
     watched.refresh()
-    assert placed.ballast_path.stat().st_size == BALLAST
+    assert db_files.ballast_path.stat().st_size == BALLAST
 
 
-def test_a_folder_in_place_of_the_ballast_is_a_failure(watched, placed):
-    placed.ballast_path.mkdir()
+def test_a_folder_in_place_of_the_ballast_is_a_failure(watched, db_files):
+    db_files.ballast_path.mkdir()
     with pytest.raises(StoreFailed):
         watched.refresh()
     with pytest.raises(StoreFailed, match="delete the ballast"):
@@ -224,17 +221,17 @@ def test_a_folder_in_place_of_the_ballast_is_a_failure(watched, placed):
 
 @pytest.mark.parametrize("call", ["open", "posix_fallocate", "fsync"])
 @pytest.mark.parametrize("number", [errno.ENOSPC, errno.EDQUOT])
-def test_ballast_is_skipped_on_a_full_disk(watched, placed, monkeypatch, call, number):
+def test_ballast_is_skipped_on_a_full_disk(watched, db_files, monkeypatch, call, number):
     def full(*_):
         raise OSError(number, os.strerror(number))
 
     monkeypatch.setattr(os, call, full)
     watched.refresh()
-    assert not placed.ballast_path.exists()
+    assert not db_files.ballast_path.exists()
     assert not refused(watched)
 
 
-def test_partial_ballast_is_recreated(watched, placed, monkeypatch):
+def test_partial_ballast_is_recreated(watched, db_files, monkeypatch):
     def interrupted(*_):
         raise KeyboardInterrupt
 
@@ -244,37 +241,37 @@ def test_partial_ballast_is_recreated(watched, placed, monkeypatch):
         with pytest.raises(KeyboardInterrupt):
             watched.refresh()
     watched.refresh()
-    assert occupies(placed.ballast_path, BALLAST)
+    assert occupies(db_files.ballast_path, BALLAST)
 
 
-def test_a_short_write_of_the_ballast_counts_as_a_full_disk(watched, placed, monkeypatch):
+def test_a_short_write_of_the_ballast_counts_as_a_full_disk(watched, db_files, monkeypatch):
     monkeypatch.setattr(os, "posix_fallocate", unsupported)
     monkeypatch.setattr(os, "pwrite", lambda *_: 1)
     watched.refresh()
-    assert not placed.ballast_path.exists()
+    assert not db_files.ballast_path.exists()
 
 
 @pytest.mark.parametrize("call", ["posix_fallocate", "fsync"])
-def test_io_error_while_creating_the_ballast_raises(watched, placed, monkeypatch, call):
+def test_io_error_while_creating_the_ballast_raises(watched, db_files, monkeypatch, call):
     def broken(*_):
         raise OSError(errno.EIO, os.strerror(errno.EIO))
 
     monkeypatch.setattr(os, call, broken)
     with pytest.raises(StoreFailed, match="Input/output"):
         watched.refresh()
-    assert not placed.ballast_path.exists()
+    assert not db_files.ballast_path.exists()
 
 
-def test_dropping_the_ballast_frees_it_once_and_refuses_puts(watched, placed):
+def test_dropping_the_ballast_frees_it_once_and_refuses_puts(watched, db_files):
     watched.refresh()
     assert watched.drop_ballast() is True
-    assert not placed.ballast_path.exists()
+    assert not db_files.ballast_path.exists()
     assert refused(watched)
     assert watched.drop_ballast() is False
     assert refused(watched)
 
 
-def test_puts_resume_only_after_the_ballast_is_recreated(watched, placed, disk):
+def test_puts_resume_only_after_the_ballast_is_recreated(watched, db_files, disk):
     watched.refresh()
     watched.drop_ballast()
     with pytest.raises(StoreFull, match="was full"):
@@ -285,7 +282,7 @@ def test_puts_resume_only_after_the_ballast_is_recreated(watched, placed, disk):
     disk.free = watched.resume_bytes + KIB
     watched.refresh()
     assert not refused(watched)
-    assert placed.ballast_path.exists()
+    assert db_files.ballast_path.exists()
 
 
 def test_a_quota_that_statvfs_does_not_see_keeps_puts_refused(watched, monkeypatch):
@@ -303,8 +300,8 @@ def test_a_quota_that_statvfs_does_not_see_keeps_puts_refused(watched, monkeypat
     assert not refused(watched)
 
 
-def test_without_a_ballast_a_full_disk_still_refuses_and_recovers(placed, disk):
-    watched = DiskSpace(placed, MARK, 0, disk)
+def test_without_a_ballast_a_full_disk_still_refuses_and_recovers(db_files, disk):
+    watched = DiskSpace(db_files, MARK, 0, disk)
     watched.refresh()
     assert watched.drop_ballast() is False
     assert refused(watched)
@@ -312,7 +309,7 @@ def test_without_a_ballast_a_full_disk_still_refuses_and_recovers(placed, disk):
     assert not refused(watched)
 
 
-def test_drop_waits_for_ballast_creation(watched, placed, monkeypatch):
+def test_drop_waits_for_ballast_creation(watched, db_files, monkeypatch):
     making, go_on = threading.Event(), threading.Event()
     real = space._allocate
 
@@ -332,7 +329,7 @@ def test_drop_waits_for_ballast_creation(watched, placed, monkeypatch):
     refresh.join(60)
     drop.join(60)
     assert dropped == [True]
-    assert not placed.ballast_path.exists()
+    assert not db_files.ballast_path.exists()
     assert watched.low
 
 
@@ -389,7 +386,7 @@ class SmallStore:
         return True
 
 
-def take_what_is_left(point):
+def fill_disk(point):
     """Occupy the last free page of a disk."""
     try:
         with (point / "filler").open("ab", buffering=0) as filler:
@@ -404,13 +401,13 @@ def take_what_is_left(point):
 @pytest.mark.parametrize("ballast", [256 * KIB, 0])
 def test_ballast_lets_acks_succeed_on_a_full_disk(small_disk, ballast):
     # Without a ballast, the harness must see acks fail.
-    placed = prepare(small_disk / "shop.db")
-    watched = DiskSpace(placed, 128 * KIB, ballast)
+    db_files = prepare(small_disk / "shop.db")
+    watched = DiskSpace(db_files, 128 * KIB, ballast)
     watched.refresh()
-    with closing(SmallStore(placed.path)) as store:
+    with closing(SmallStore(db_files.path)) as store:
         while store.put():
             pass
-        take_what_is_left(small_disk)
+        fill_disk(small_disk)
         waiting = store.count()
         assert waiting > 300
         assert not store.ack()
@@ -425,16 +422,16 @@ def test_ballast_lets_acks_succeed_on_a_full_disk(small_disk, ballast):
 
 @pytest.mark.reliability
 def test_puts_stop_early_on_a_filling_disk_and_resume_by_themselves(small_disk):
-    placed = prepare(small_disk / "shop.db")
-    watched = DiskSpace(placed, 512 * KIB, 128 * KIB)
+    db_files = prepare(small_disk / "shop.db")
+    watched = DiskSpace(db_files, 512 * KIB, 128 * KIB)
     watched.refresh()
-    with closing(SmallStore(placed.path)) as store:
+    with closing(SmallStore(db_files.path)) as store:
         while not refused(watched):
             assert store.put(), "the disk was full before puts were refused"
             watched.refresh()
         while store.count():
             assert store.ack(), "the disk was full although puts were refused"
-        assert placed.ballast_path.exists()  # never needed
+        assert db_files.ballast_path.exists()  # never needed
         watched.refresh()
         assert refused(watched)
         store.shrink()
@@ -445,18 +442,18 @@ def test_puts_stop_early_on_a_filling_disk_and_resume_by_themselves(small_disk):
 
 @pytest.mark.reliability
 def test_ballast_is_recreated_when_space_returns(small_disk):
-    placed = prepare(small_disk / "shop.db")
-    watched = DiskSpace(placed, 128 * KIB, 256 * KIB)
+    db_files = prepare(small_disk / "shop.db")
+    watched = DiskSpace(db_files, 128 * KIB, 256 * KIB)
     watched.refresh()
-    with closing(SmallStore(placed.path)) as store:
-        take_what_is_left(small_disk)
+    with closing(SmallStore(db_files.path)) as store:
+        fill_disk(small_disk)
         assert not store.put()
         assert watched.drop_ballast()
         watched.refresh()
         assert refused(watched)
-        assert not placed.ballast_path.exists()
+        assert not db_files.ballast_path.exists()
         (small_disk / "filler").unlink()
         watched.refresh()
         assert not refused(watched)
-        assert occupies(placed.ballast_path, 256 * KIB)
+        assert occupies(db_files.ballast_path, 256 * KIB)
         assert store.put()

@@ -30,12 +30,9 @@ from embedq.storage.ops import (
 )
 from embedq.storage.sqlite import SEQ_BLOCK, SqliteStore
 from tests.conformance.scenario import plain, row
-from tests.storage.planted import error_of, fail_at, meta, opened, put, seqs
+from tests.storage.faults import error_of, fail_at, meta, opened, put, seqs
 
 
-@pytest.fixture
-def path(tmp_path: Path) -> Path:
-    return tmp_path / "q.db"
 
 
 @pytest.fixture
@@ -75,10 +72,10 @@ def test_no_operation_exceeds_the_reservation(store: SqliteStore, kind: str) -> 
         store.commit([PutRows(1, 0, [row(), row()])])
     else:
         put(store)
-        bury = MoveToDead(1, store.last_seq, 1, Reason.REJECTED)
-        store.commit([bury])
+        move_to_dead = MoveToDead(1, store.last_seq, 1, Reason.REJECTED)
+        store.commit([move_to_dead])
         store.last_seq = int(meta(store, "seq_reserved"))
-        store.commit([Redrive(1, [bury.dead_id or 0], ["origin"], 2)])
+        store.commit([Redrive(1, [move_to_dead.dead_id or 0], ["origin"], 2)])
     assert SEQ_BLOCK < store.last_seq <= meta(store, "seq_reserved")
 
 

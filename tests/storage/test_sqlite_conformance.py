@@ -1,5 +1,6 @@
 """Run the conformance suite against the file store."""
 
+from tests.storage.faults import SMALL
 from pathlib import Path
 
 import pytest
@@ -14,7 +15,7 @@ class SqliteStores:
         self._path = folder / "store.db"
 
     def make_store(self) -> SqliteStore:
-        return open_store(self._path, durability="full")
+        return open_store(self._path, durability="normal", limits=SMALL)
 
     def reopen(self, store: Store, *, clean: bool) -> SqliteStore:
         store.close(clean=clean)

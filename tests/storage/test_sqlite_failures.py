@@ -24,12 +24,9 @@ from embedq.policy import QueuePolicy
 from embedq.storage.ops import Ack, DeclareGroup, DeclareQueue, Pause, PutRows, Start
 from embedq.storage.sqlite import SqliteStore
 from tests.conformance.scenario import plain, row
-from tests.storage.planted import error_of, fail_at, opened, put, seqs
+from tests.storage.faults import error_of, fail_at, opened, put, seqs
 
 
-@pytest.fixture
-def path(tmp_path: Path) -> Path:
-    return tmp_path / "q.db"
 
 
 @pytest.fixture

@@ -27,11 +27,11 @@ class File:
         self.path = path
         self.reads = 0
 
-    def read(self, question):
+    def read(self, query):
         self.reads += 1
         with closing(open_immutable(self.path)) as connection:
             connection.execute("BEGIN")
-            return question(connection)
+            return query(connection)
 
 
 def verify(path, **options):
@@ -219,7 +219,7 @@ def test_a_damaged_first_page_is_damage(tmp_path):
 
 def test_other_errors_propagate_unchanged(tmp_path):
     class Busy(File):
-        def read(self, question):
+        def read(self, query):
             raise sqlite3.OperationalError("database is locked")
 
     with pytest.raises(sqlite3.OperationalError, match="locked"):
@@ -232,10 +232,10 @@ def test_other_errors_propagate_unchanged(tmp_path):
 class Closed(File):
     """A store with a closed connection."""
 
-    def read(self, question):
+    def read(self, query):
         connection = open_immutable(self.path)
         connection.close()
-        return question(connection)
+        return query(connection)
 
 
 def many(path, rows):
@@ -255,12 +255,12 @@ def many(path, rows):
 class Live(File):
     """A store that is modified between steps."""
 
-    def read(self, question):
+    def read(self, query):
         self.reads += 1
         address = f"file:{self.path}?mode=ro"
         with closing(sqlite3.connect(address, uri=True, isolation_level=None)) as connection:
             connection.execute("BEGIN")
-            return question(connection)
+            return query(connection)
 
 
 def test_batch_size_is_bounded_within_one_priority(tmp_path):

@@ -17,14 +17,8 @@ EACH = 100
 SMALL, LARGE = 10, 1  # commit counts: many small commits, or one large one
 
 
-@pytest.fixture
-def clock() -> VirtualClock:
-    return VirtualClock()
 
 
-@pytest.fixture
-def path(tmp_path: Path) -> Path:
-    return tmp_path / "q.db"
 
 
 @pytest.fixture

@@ -20,17 +20,17 @@ from embedq.errors import (
 )
 from embedq.storage.ops import Op
 from embedq.storage.writer import Task, Writer
-from tests.storage.writing import (
-    SOON,
+from tests.storage.writer_fakes import (
+    TIMEOUT_S,
     Alone,
     Caller,
-    FakeBook,
+    FakeListener,
     FakeStore,
     Interrupt,
     Sent,
     Step,
     make,
-    meet,
+    queue_together,
     put,
     wait_until,
 )
@@ -42,16 +42,16 @@ def store() -> FakeStore:
 
 
 @pytest.fixture
-def book() -> FakeBook:
-    return FakeBook()
+def listener() -> FakeListener:
+    return FakeListener()
 
 
 @pytest.fixture
-def writer(store: FakeStore, book: FakeBook) -> Iterator[Writer]:
-    one = make(store, book)
+def writer(store: FakeStore, listener: FakeListener) -> Iterator[Writer]:
+    one = make(store, listener)
     yield one
     store.fail = lambda _: None
-    store.fail_tidying = None
+    store.checkpoint_error = None
     one.close()
 
 
@@ -68,7 +68,7 @@ def test_uncontended_caller_commits_inline(writer: Writer, store: FakeStore) -> 
 def test_concurrent_callers_share_a_commit_on_the_writer_thread(
     writer: Writer, store: FakeStore
 ) -> None:
-    callers = meet(
+    callers = queue_together(
         writer,
         lambda: writer.run(Step(1)),
         lambda: writer.run(Step(2)),
@@ -99,15 +99,15 @@ def test_callers_queue_until_a_batch_has_one_task(writer: Writer, store: FakeSto
 
 
 def test_send_calls_back_on_the_writer_thread(writer: Writer, store: FakeStore) -> None:
-    told: list[int] = []
-    writer.send(Step(1), lambda: told.append(threading.get_ident()))
-    wait_until(lambda: bool(told))
-    assert told == store.threads
-    assert told != [threading.get_ident()]
+    reported: list[int] = []
+    writer.send(Step(1), lambda: reported.append(threading.get_ident()))
+    wait_until(lambda: bool(reported))
+    assert reported == store.threads
+    assert reported != [threading.get_ident()]
 
 
-def test_batch_is_limited_by_count_and_size(store: FakeStore, book: FakeBook) -> None:
-    writer = make(store, book, max_tasks=3, max_bytes=100)
+def test_batch_is_limited_by_count_and_size(store: FakeStore, listener: FakeListener) -> None:
+    writer = make(store, listener, max_tasks=3, max_bytes=100)
     Sent(writer, *[Step(number) for number in range(5)])
     assert store.commits == [[0, 1, 2], [3, 4]]
     Sent(writer, Step(5, 60), Step(6, 60), Step(7, 60))
@@ -152,17 +152,17 @@ def test_checkpoint_runs_after_callers_are_notified(writer: Writer, store: FakeS
 
     class Tidy(Step):
         def apply(self) -> None:
-            answered.append(store.tidied)
+            answered.append(store.checkpoints)
 
     Sent(writer, Tidy(1), Tidy(2))
     writer.run(Step(3))
     assert answered == [0, 0]
-    assert store.tidied == 2
+    assert store.checkpoints == 2
     writer.put(put(4), lambda _: None)
-    assert store.tidied == 2  # the store requested no checkpoint
-    store.untidy = True
+    assert store.checkpoints == 2  # the store requested no checkpoint
+    store.needs_checkpoint = True
     writer.put(put(5), lambda _: None)
-    assert store.tidied == 3
+    assert store.checkpoints == 3
 
 
 def test_writer_lingers_for_recent_callers(writer: Writer, store: FakeStore) -> None:
@@ -247,23 +247,23 @@ def test_a_caller_gets_the_error_of_its_own_task(writer: Writer, store: FakeStor
 
 @pytest.mark.parametrize("error", [ZeroDivisionError(), Interrupt()])
 def test_prepare_error_triggers_recovery_on_the_next_call(
-    writer: Writer, store: FakeStore, book: FakeBook, error: BaseException
+    writer: Writer, store: FakeStore, listener: FakeListener, error: BaseException
 ) -> None:
     task = Step(1)
     task.fail = error
     with pytest.raises(type(error)):
         writer.run(task)
-    assert (store.settled, book.interruptions) == (0, 0)
+    assert (store.settled, listener.interruptions) == (0, 0)
     writer.run(Step(2))
-    assert (store.settled, book.interruptions) == (1, 1)
+    assert (store.settled, listener.interruptions) == (1, 1)
     assert task.log == ["prepare", "undo"]
     writer.run(Step(3))
-    assert book.interruptions == 1
+    assert listener.interruptions == 1
     assert store.commits == [[2], [3]]
 
 
 def test_unexpected_error_fails_the_batch_and_triggers_recovery(
-    writer: Writer, store: FakeStore, book: FakeBook
+    writer: Writer, store: FakeStore, listener: FakeListener
 ) -> None:
     first, second, third = Step(1), Step(2), Step(3)
     second.fail = ZeroDivisionError("a defect")
@@ -271,7 +271,7 @@ def test_unexpected_error_fails_the_batch_and_triggers_recovery(
     assert [type(task.error) for task in sent.tasks] == [ZeroDivisionError] * 3
     assert store.tried == []
     Sent(writer, Step(4))
-    assert (store.settled, book.interruptions, store.commits) == (1, 1, [[4]])
+    assert (store.settled, listener.interruptions, store.commits) == (1, 1, [[4]])
     assert [task.log for task in sent.tasks] == [
         ["prepare", "undo"],
         ["prepare", "undo"],
@@ -281,7 +281,7 @@ def test_unexpected_error_fails_the_batch_and_triggers_recovery(
 
 @pytest.mark.parametrize("way", ["run", "put"])
 def test_interrupted_commit_is_recovered_before_the_next(
-    writer: Writer, store: FakeStore, book: FakeBook, way: str
+    writer: Writer, store: FakeStore, listener: FakeListener, way: str
 ) -> None:
     ways = {"run": lambda: writer.run(Step(1)), "put": lambda: writer.put(put(1), print)}
     store.fail = lambda _: Interrupt()
@@ -291,13 +291,13 @@ def test_interrupted_commit_is_recovered_before_the_next(
     with writer.lock:
         writer.settle()
         writer.settle()
-    assert (store.settled, book.interruptions) == (1, 1)
+    assert (store.settled, listener.interruptions) == (1, 1)
     writer.put(put(2), lambda _: None)
-    assert book.interruptions == 1
+    assert listener.interruptions == 1
 
 
 def test_interruption_after_the_commit_is_recovered(
-    writer: Writer, store: FakeStore, book: FakeBook
+    writer: Writer, store: FakeStore, listener: FakeListener
 ) -> None:
     def interrupted(_op: object) -> None:
         raise Interrupt
@@ -305,25 +305,25 @@ def test_interruption_after_the_commit_is_recovered(
     with pytest.raises(Interrupt):
         writer.put(put(1), interrupted)
     writer.put(put(2), lambda _: None)
-    assert (store.commits, book.interruptions) == ([[1], [2]], 1)
+    assert (store.commits, listener.interruptions) == ([[1], [2]], 1)
 
 
-def test_failed_memory_update_triggers_recovery(writer: Writer, book: FakeBook) -> None:
+def test_failed_memory_update_triggers_recovery(writer: Writer, listener: FakeListener) -> None:
     with writer.lock:
         assert writer.change(lambda: 7) == 7
         writer.settle()
-    assert book.interruptions == 0
+    assert listener.interruptions == 0
     with writer.lock, pytest.raises(ZeroDivisionError):
         writer.change(lambda: 1 // 0)
     writer.run(Step(1))
-    assert book.interruptions == 1
+    assert listener.interruptions == 1
 
 
 def test_writer_thread_failure_is_reported_to_all_callers(
     writer: Writer, store: FakeStore
 ) -> None:
     store.fail = lambda _: Interrupt("from outside")
-    callers = meet(writer, lambda: writer.run(Step(1)), lambda: writer.run(Step(2)))
+    callers = queue_together(writer, lambda: writer.run(Step(1)), lambda: writer.run(Step(2)))
     for caller in callers:
         error = caller.wait()
         assert isinstance(error, StoreFailed)
@@ -341,7 +341,7 @@ def test_writer_thread_failure_is_reported_to_all_callers(
 def test_writer_thread_failure_does_not_affect_finished_tasks(
     writer: Writer, store: FakeStore
 ) -> None:
-    store.fail_tidying = Interrupt()
+    store.checkpoint_error = Interrupt()
     assert Sent(writer, Step(1), Step(2)).errors == [None, None]
     caller = Caller(lambda: writer.run(Step(3)))
     assert isinstance(caller.wait(), StoreFailed)
@@ -367,7 +367,7 @@ def test_task_racing_with_close_is_rejected(writer: Writer, store: FakeStore) ->
     task = Step(1)
     task.done = answered.set
     writer._hand_over(task)  # passed the check before close
-    assert answered.wait(SOON)
+    assert answered.wait(TIMEOUT_S)
     assert isinstance(task.error, StoreClosed)
     assert store.tried == []
 
@@ -393,7 +393,7 @@ def test_failing_callback_stops_the_store_and_every_caller_is_notified(writer, s
     def fail():
         raise MemoryError
 
-    first, _, last = meet(
+    first, _, last = queue_together(
         writer,
         lambda: writer.run(Step(1)),
         lambda: writer.send(Step(2), fail),

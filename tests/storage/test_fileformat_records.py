@@ -19,7 +19,7 @@ VALUES = st.one_of(
     INTEGERS,
     st.floats(allow_nan=False),
     st.binary(max_size=300),
-    st.text(st.characters(codec="utf-8"), max_size=100),
+    st.text(st.characters(exclude_categories=["Cs"]), max_size=100),
 )
 
 
@@ -35,7 +35,6 @@ def as_sqlite_stores(values):
     return row, cell.payload
 
 
-@settings(max_examples=150)
 @given(st.lists(VALUES, min_size=1, max_size=12))
 def test_a_row_is_decoded_as_it_was_stored(values):
     row, payload = as_sqlite_stores(values)

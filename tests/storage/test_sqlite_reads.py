@@ -16,12 +16,9 @@ from embedq.storage.ops import Ack, DeclareGroup, DeclareQueue, PutRows, SaveSta
 from embedq.storage.sqlite import SqliteStore
 from embedq.storage.store import Load, LoadDue
 from tests.conformance.scenario import row
-from tests.storage.planted import error_of, opened, put
+from tests.storage.faults import error_of, opened, put
 
 
-@pytest.fixture
-def path(tmp_path: Path) -> Path:
-    return tmp_path / "q.db"
 
 
 @pytest.fixture
@@ -48,7 +45,7 @@ READS: dict[str, Callable[[SqliteStore], object]] = {
 }
 
 #: Reads that use the write connection.
-ASKED: dict[str, Callable[[SqliteStore], object]] = {
+LOCKED_READS: dict[str, Callable[[SqliteStore], object]] = {
     "catalogue": lambda store: store.catalogue(),
     "next_of_key": lambda store: store.next_of_key(1, "k", 0),
     "latest": lambda store: store.latest(1, 1),
@@ -61,29 +58,29 @@ def test_snapshot_read_does_not_use_the_write_connection(store: SqliteStore, nam
     put(store)
     statements: list[str] = []
     store.connection.set_trace_callback(statements.append)
-    answers: list[object] = []
-    thread = threading.Thread(target=lambda: answers.append(READS[name](store)))
+    results: list[object] = []
+    thread = threading.Thread(target=lambda: results.append(READS[name](store)))
     thread.start()
     thread.join(20)
-    assert len(answers) == 1
+    assert len(results) == 1
     assert statements == []
 
 
-@pytest.mark.parametrize("name", ASKED)
+@pytest.mark.parametrize("name", LOCKED_READS)
 def test_locked_read_sees_uncommitted_changes(store: SqliteStore, name: str) -> None:
     statements: list[str] = []
     store.connection.set_trace_callback(statements.append)
-    ASKED[name](store)
+    LOCKED_READS[name](store)
     assert statements != []
 
 
-@pytest.mark.parametrize("name", [*READS, *ASKED])
+@pytest.mark.parametrize("name", [*READS, *LOCKED_READS])
 def test_reads_fail_after_close(path: Path, name: str) -> None:
     store = opened(path)
     store.commit([DeclareQueue("orders", QueuePolicy()), DeclareGroup(1, "default", 0)])
     store.close(clean=True)
     with pytest.raises(StoreClosed, match=r"q\.db is closed"):
-        (READS | ASKED)[name](store)
+        (READS | LOCKED_READS)[name](store)
 
 
 @pytest.mark.parametrize(
@@ -110,9 +107,9 @@ def test_long_load_is_split_into_snapshots(
     looks: list[int] = []
     read = store.read
 
-    def watched(question):
+    def watched(query):
         looks.append(1)
-        return read(question)
+        return read(query)
 
     monkeypatch.setattr(store, "read", watched)
     chunk = store.load(Load(1, 0, 0, 38, 9))

@@ -1,18 +1,18 @@
 """Path validation, permissions, file system detection and syncing."""
 
-import errno
-import os
-import shutil
-import socket
-import sqlite3
-import stat
-import subprocess
-import sys
 from contextlib import contextmanager
+import stat
+import shutil
+import sqlite3
 from pathlib import Path
-
+from embedq.errors import InvalidOption, NetworkFilesystem
+from embedq.storage import files
+from tests.storage.mounts import mounted, tmpfs
+from embedq.storage.files import Mount, parse_mounts, prepare
+import subprocess
 import pytest
-
+from embedq.storage.files import check_files_unchanged, check_platform, prepare
+import socket
 from embedq.errors import (
     InsecurePermissions,
     InvalidOption,
@@ -20,7 +20,9 @@ from embedq.errors import (
     StoreFull,
     UnsupportedPlatform,
 )
-from embedq.storage.files import check_files_unchanged, check_platform, prepare
+import errno
+import sys
+import os
 
 
 def mode(path):
@@ -39,9 +41,9 @@ def umask(mask):
 @pytest.mark.parametrize("mask", [0o000, 0o022, 0o777])
 def test_a_new_database_is_private_whatever_the_umask(tmp_path, mask):
     with umask(mask):
-        placed = prepare(tmp_path / "shop.db")
-    assert mode(placed.path) == 0o600
-    assert placed.created
+        db_files = prepare(tmp_path / "shop.db")
+    assert mode(db_files.path) == 0o600
+    assert db_files.created
 
 
 def test_new_database_is_created_private(tmp_path, monkeypatch):
@@ -52,8 +54,8 @@ def test_new_database_is_created_private(tmp_path, monkeypatch):
 
 def test_wal_and_shm_inherit_the_private_mode(tmp_path):
     with umask(0):
-        placed = prepare(tmp_path / "shop.db")
-        connection = sqlite3.connect(placed.path)
+        db_files = prepare(tmp_path / "shop.db")
+        connection = sqlite3.connect(db_files.path)
         connection.execute("PRAGMA journal_mode=wal")
         connection.execute("CREATE TABLE t (a)")
     assert {mode(path) for path in tmp_path.iterdir()} == {0o600}
@@ -71,18 +73,18 @@ def test_an_existing_database_keeps_its_identity_and_content(tmp_path):
 
 
 def test_auxiliary_files_are_next_to_the_database(tmp_path):
-    placed = prepare(tmp_path / "shop.db")
-    assert placed.lock_path == placed.path.parent / "shop.db.lock"
-    assert placed.ballast_path == placed.path.parent / "shop.db.ballast"
-    assert placed.crash_log_path == placed.path.parent / "shop.db.fatal"
+    db_files = prepare(tmp_path / "shop.db")
+    assert db_files.lock_path == db_files.path.parent / "shop.db.lock"
+    assert db_files.ballast_path == db_files.path.parent / "shop.db.ballast"
+    assert db_files.crash_log_path == db_files.path.parent / "shop.db.fatal"
 
 
 def test_a_relative_path_becomes_absolute(tmp_path, monkeypatch):
     monkeypatch.chdir(tmp_path)
-    placed = prepare("shop.db")
+    db_files = prepare("shop.db")
     monkeypatch.chdir("/")
-    assert placed.path.is_absolute()
-    check_files_unchanged(placed)
+    assert db_files.path.is_absolute()
+    check_files_unchanged(db_files)
 
 
 @pytest.mark.parametrize("exists", [True, False])
@@ -92,10 +94,10 @@ def test_a_symbolic_link_leads_to_the_real_file(tmp_path, exists):
     if exists:
         prepare(target)
     (tmp_path / "link.db").symlink_to(target)
-    placed = prepare(tmp_path / "link.db")
-    assert placed.path == target.resolve()
-    assert placed.lock_path.parent == target.parent.resolve()
-    assert placed.created is not exists
+    db_files = prepare(tmp_path / "link.db")
+    assert db_files.path == target.resolve()
+    assert db_files.lock_path.parent == target.parent.resolve()
+    assert db_files.created is not exists
 
 
 def test_two_processes_may_create_the_file_at_the_same_moment(tmp_path, monkeypatch):
@@ -294,11 +296,11 @@ def rival_writes(path):
 
 @pytest.fixture
 def locked(tmp_path):
-    placed = prepare(tmp_path / "shop.db")
+    db_files = prepare(tmp_path / "shop.db")
     # Not WAL: here the lock that matters is on the database file itself.
-    connection = sqlite3.connect(placed.path, isolation_level=None)
+    connection = sqlite3.connect(db_files.path, isolation_level=None)
     connection.execute("BEGIN IMMEDIATE")
-    yield placed
+    yield db_files
     connection.close()
 
 
@@ -350,24 +352,186 @@ def delete_the_folder(path):
 )
 def test_moved_or_replaced_file_is_detected(tmp_path, change, crash_log):
     (tmp_path / "var").mkdir()
-    placed = prepare(tmp_path / "var" / "shop.db")
-    holding = os.open(placed.path, os.O_RDONLY)  # prevents inode reuse, as SQLite does
+    db_files = prepare(tmp_path / "var" / "shop.db")
+    holding = os.open(db_files.path, os.O_RDONLY)  # prevents inode reuse, as SQLite does
     try:
-        check_files_unchanged(placed)
-        change(placed.path)
+        check_files_unchanged(db_files)
+        change(db_files.path)
         with pytest.raises(StoreFailed, match=crash_log) as caught:
-            check_files_unchanged(placed)
+            check_files_unchanged(db_files)
     finally:
         os.close(holding)
     assert caught.value.hint
 
 
 def test_stat_failure_raises_store_failed(tmp_path, monkeypatch):
-    placed = prepare(tmp_path / "shop.db")
+    db_files = prepare(tmp_path / "shop.db")
 
     def refuse(*_, **__):
         raise PermissionError(errno.EACCES, os.strerror(errno.EACCES))
 
     monkeypatch.setattr(Path, "stat", refuse)
     with pytest.raises(StoreFailed, match="Permission denied"):
-        check_files_unchanged(placed)
+        check_files_unchanged(db_files)
+
+
+
+
+def prepare_on(tmp_path, *mounts):
+    return prepare(tmp_path / "shop.db", mounts=[Mount("/", "ext4"), *mounts])
+
+
+@pytest.mark.parametrize(
+    "kind",
+    """nfs nfs4 cifs smb3 smbfs afs 9p ceph glusterfs fuse.glusterfs fuse.sshfs lustre gpfs beegfs
+    ocfs2 gfs2 fuse.rclone fuse.s3fs fuse.ceph NFS4""".split(),
+)
+def test_a_network_file_system_is_refused_before_anything_is_created(tmp_path, kind):
+    with pytest.raises(NetworkFilesystem, match=kind) as caught:
+        prepare_on(tmp_path, Mount(str(tmp_path.resolve()), kind))
+    assert caught.value.details == {"filesystem": kind, "mount": str(tmp_path.resolve())}
+    assert list(tmp_path.iterdir()) == []
+
+
+@pytest.mark.parametrize("kind", ["xfs", "btrfs", "tmpfs", "overlay", "virtiofs", "fuse.bindfs"])
+def test_a_local_file_system_is_accepted_and_named(tmp_path, kind):
+    assert prepare_on(tmp_path, Mount(str(tmp_path.resolve()), kind)).filesystem == kind
+
+
+def test_the_longest_mount_point_decides(tmp_path):
+    here = tmp_path.resolve()
+    above, below = Mount(str(here.parent), "nfs"), Mount(str(here), "xfs")
+    assert prepare_on(tmp_path, below, above).filesystem == "xfs"
+    with pytest.raises(NetworkFilesystem):
+        prepare_on(tmp_path, Mount(str(here.parent), "xfs"), Mount(str(here), "nfs"))
+
+
+def test_mount_point_must_match_whole_path_components(tmp_path):
+    here = str(tmp_path.resolve())
+    assert prepare_on(tmp_path, Mount(here[:-1], "nfs")).filesystem == "ext4"
+
+
+def test_last_mount_at_the_same_point_wins(tmp_path):
+    here = str(tmp_path.resolve())
+    assert prepare_on(tmp_path, Mount(here, "nfs"), Mount(here, "xfs")).filesystem == "xfs"
+    with pytest.raises(NetworkFilesystem):
+        prepare_on(tmp_path, Mount(here, "xfs"), Mount(here, "nfs"))
+
+
+def test_9p_is_accepted_as_the_root_of_a_sandbox_only(tmp_path):
+    assert prepare(tmp_path / "shop.db", mounts=[Mount("/", "9p")]).filesystem == "9p"
+    with pytest.raises(NetworkFilesystem):
+        prepare_on(tmp_path, Mount(str(tmp_path.resolve()), "9p"))
+
+
+def test_single_file_mount_is_rejected(tmp_path):
+    path = tmp_path.resolve() / "shop.db"
+    with pytest.raises(InvalidOption, match="mount point") as caught:
+        prepare_on(tmp_path, Mount(str(path), "ext4"))
+    assert "folder" in caught.value.hint
+
+
+def test_symlink_target_determines_the_file_system(tmp_path):
+    (tmp_path / "net").mkdir()
+    (tmp_path / "link.db").symlink_to(tmp_path / "net" / "shop.db")
+    with pytest.raises(NetworkFilesystem):
+        prepare(tmp_path / "link.db", mounts=[Mount(str(tmp_path.resolve() / "net"), "nfs")])
+
+
+def test_mount_table_escapes_and_malformed_lines():
+    text = (
+        "22 1 0:21 / / rw,relatime - ext4 /dev/root rw\n"
+        "31 22 0:40 / /mnt/with\\040space\\011tab\\134n rw shared:5 master:2 - nfs4 host:/x rw\n"
+        "32 22 0:41 / /mnt/line\u2028separator rw - fuse.ssh\\146s source rw\n"
+        "a line of some later kernel\n"
+        "short - line\n"
+        "\n"
+    )
+    assert parse_mounts(text) == (
+        Mount("/", "ext4"),
+        Mount("/mnt/with space\ttab\\n", "nfs4"),
+        Mount("/mnt/line\u2028separator", "fuse.sshfs"),
+    )
+
+
+def test_without_a_mount_table_the_file_system_is_unknown(tmp_path, monkeypatch):
+    monkeypatch.setattr(files, "_MOUNTINFO", tmp_path / "absent")
+    assert prepare(tmp_path / "shop.db").filesystem is None
+
+
+def test_file_system_is_unknown_without_a_matching_mount(tmp_path):
+    assert prepare(tmp_path / "shop.db", mounts=[Mount("/nowhere", "nfs")]).filesystem is None
+
+
+@pytest.mark.reliability
+def test_a_real_mount_with_a_space_in_its_name_is_recognised(tmp_path):
+    with tmpfs(tmp_path / "with space", "1m") as point:
+        assert prepare(point / "shop.db").filesystem == "tmpfs"
+    assert prepare(tmp_path / "shop.db").filesystem != "tmpfs"
+
+
+@pytest.mark.reliability
+def test_real_single_file_bind_mount_is_rejected(tmp_path):
+    outside = prepare(tmp_path / "outside.db").path
+    inside = prepare(tmp_path / "inside.db").path
+    with mounted(inside, "--bind", outside), pytest.raises(InvalidOption, match="mount point"):
+        prepare(inside)
+
+
+
+
+@pytest.fixture
+def opened(tmp_path):
+    path = tmp_path / "file"
+    fd = os.open(path, os.O_RDWR | os.O_CREAT, 0o600)
+    yield path, fd
+    os.close(fd)
+
+
+def test_is_same_file_detects_replacement(opened):
+    path, fd = opened
+    assert files.is_same_file(path, fd)
+    other = path.with_name("other")
+    other.write_text("another file")
+    other.replace(path)
+    assert not files.is_same_file(path, fd)
+    path.unlink()
+    assert not files.is_same_file(path, fd)
+
+
+def test_a_link_does_not_count_as_the_file(opened):
+    path, fd = opened
+    link = path.with_name("link")
+    link.symlink_to(path)
+    assert not files.is_same_file(link, fd)
+
+
+@pytest.mark.parametrize(
+    ("number", "passes"), [(errno.EINVAL, True), (errno.EIO, False), (errno.ENOSPC, False)]
+)
+def test_sync_folder_ignores_only_unsupported_sync(tmp_path, monkeypatch, number, passes):
+    def fsync(fd):
+        raise OSError(number, os.strerror(number))
+
+    before = len(list(Path("/dev/fd").iterdir()))
+    monkeypatch.setattr(os, "fsync", fsync)
+    if passes:
+        files.sync_folder(tmp_path)
+    else:
+        with pytest.raises(OSError, match=os.strerror(number)):
+            files.sync_folder(tmp_path)
+    assert len(list(Path("/dev/fd").iterdir())) == before
+
+
+def test_sync_calls_fsync_on_file_and_folder(opened, monkeypatch):
+    path, _ = opened
+    synced = []
+    monkeypatch.setattr(os, "fsync", lambda fd: synced.append(os.fstat(fd).st_ino))
+    files.sync_file(path)
+    files.sync_folder(path.parent)
+    assert synced == [path.stat().st_ino, path.parent.stat().st_ino]
+
+
+def test_sync_folder_rejects_a_file(opened):
+    with pytest.raises(NotADirectoryError):
+        files.sync_folder(opened[0])

@@ -14,9 +14,6 @@ from embedq.storage import connection as module, schema
 from embedq.storage.connection import ReaderPool, open_writer
 
 
-@pytest.fixture
-def path(tmp_path: Path) -> Path:
-    return tmp_path / "q.db"
 
 
 @pytest.fixture

@@ -46,7 +46,7 @@ class Side(Scenario):
             for letter in self.letters(queue)
         }
 
-    def answers(self, limit: int, now: int, *, in_full: bool) -> Iterator[tuple[str, object]]:
+    def results(self, limit: int, now: int, *, in_full: bool) -> Iterator[tuple[str, object]]:
         """Run the frequent queries, or all queries, and return the results by name."""
         store = self.store
         yield "last_seq and epoch", (store.last_seq, store.epoch)
@@ -55,8 +55,8 @@ class Side(Scenario):
                 yield f"{name} of group {number}", answer
         yield "messages", [self.messages_of(number) for number in range(len(self.queues))]
         if in_full:
-            yield from self._answers_of_messages()
-            yield from self._answers_of_counts(limit, now)
+            yield from self._message_results()
+            yield from self._count_results(limit, now)
 
     def messages_of(self, number: int) -> list[Stored]:
         found = self.store.range(self.queues[number], 0, EVERYTHING)
@@ -70,7 +70,7 @@ class Side(Scenario):
         yield "the tail", self.timed(group, retries=True, limit=limit, tails=True)
         yield "open deliveries", self.open_deliveries(group)
 
-    def _answers_of_messages(self) -> Iterator[tuple[str, object]]:
+    def _message_results(self) -> Iterator[tuple[str, object]]:
         store, seqs = self.store, self.all_seqs()
         yield "messages by seq", [m.seq for m in sorted(store.messages([*seqs, EVERYTHING]))]
         rows = {seq: store.deliveries(seq) for seq in seqs}
@@ -89,7 +89,7 @@ class Side(Scenario):
                     found = store.next_of_key(self.groups[number], key, after)
                     yield f"first of {key} after {after} in group {number}", found
 
-    def _answers_of_counts(self, limit: int, now: int) -> Iterator[tuple[str, object]]:
+    def _count_results(self, limit: int, now: int) -> Iterator[tuple[str, object]]:
         store = self.store
         yield "catalogue", self._catalogue()
         letters = [letter for queue in self.queues for letter in self.letters(queue)]
@@ -144,7 +144,7 @@ def _ranks(rows: dict[int, list[DeliveryRow]]) -> dict[int, tuple[int, int]]:
     return {number: (number >> 40, rank) for rank, number in enumerate(sorted(numbers))}
 
 
-class Twin(NamedTuple):
+class OpPair(NamedTuple):
     """One operation per store, and a function that extracts the result to compare."""
 
     left: Op
@@ -160,33 +160,37 @@ class Pair:
         self.sides = (self.left, self.right)
         self._used = 0  # the highest seq that a message ever got
 
-    def twin(self, make: Callable[[Side], Op], outcome: Callable[[Side, Any], object]) -> Twin:
-        return Twin(make(self.left), make(self.right), outcome)
+    def op_pair(
+        self, make: Callable[[Side], Op], outcome: Callable[[Side, Any], object]
+    ) -> OpPair:
+        return OpPair(make(self.left), make(self.right), outcome)
 
-    def commit(self, twins: list[Twin]) -> None:
+    def commit(self, op_pairs: list[OpPair]) -> None:
         """Commit a batch to both and compare the outcomes."""
         before = self.left.store.last_seq
-        self.left.commit(*(twin.left for twin in twins))
+        self.left.commit(*(op_pair.left for op_pair in op_pairs))
         if self.left.store.last_seq > before:
             self._used = self.left.store.last_seq
-        self.right.commit(*(twin.right for twin in twins))
-        for twin in twins:
-            left = twin.outcome(self.left, twin.left)
-            right = twin.outcome(self.right, twin.right)
-            assert left == right, f"{type(twin.left).__name__}: {left} != {right}"
+        self.right.commit(*(op_pair.right for op_pair in op_pairs))
+        for op_pair in op_pairs:
+            left = op_pair.outcome(self.left, op_pair.left)
+            right = op_pair.outcome(self.right, op_pair.right)
+            assert left == right, f"{type(op_pair.left).__name__}: {left} != {right}"
 
-    def put_alone(self, twin: Twin) -> None:
-        for side, op in ((self.left, twin.left), (self.right, twin.right)):
+    def put_fast_path(self, op_pair: OpPair) -> None:
+        for side, op in ((self.left, op_pair.left), (self.right, op_pair.right)):
             assert isinstance(op, PutPlain)
-            side.put_alone(op)
+            side.put_fast_path(op)
             assert op.first == side.store.last_seq - op.count + 1
         self._used = self.left.store.last_seq
-        assert twin.outcome(self.left, twin.left) == twin.outcome(self.right, twin.right)
+        assert op_pair.outcome(self.left, op_pair.left) == op_pair.outcome(
+            self.right, op_pair.right
+        )
 
-    def fail(self, twins: list[Twin], error: type[BaseException]) -> None:
+    def fail(self, op_pairs: list[OpPair], error: type[BaseException]) -> None:
         """Commit a batch whose last operation fails. Both stores must roll it back."""
-        commit_and_fail(self.left.store, [twin.left for twin in twins], error)
-        commit_and_fail(self.right.store, [twin.right for twin in twins], error)
+        commit_and_fail(self.left.store, [op_pair.left for op_pair in op_pairs], error)
+        commit_and_fail(self.right.store, [op_pair.right for op_pair in op_pairs], error)
         self.align()
 
     def reopen(self, *, clean: bool) -> None:
@@ -205,9 +209,9 @@ class Pair:
 
     def compare(self, limit: int, now: int, *, in_full: bool) -> None:
         """Query both stores and compare the results."""
-        answers = zip(
-            *(side.answers(limit, now, in_full=in_full) for side in self.sides), strict=True
+        results = zip(
+            *(side.results(limit, now, in_full=in_full) for side in self.sides), strict=True
         )
-        for (name, left), (same_name, right) in answers:
+        for (name, left), (same_name, right) in results:
             assert name == same_name
             assert left == right, f"{name}: {left} != {right}"

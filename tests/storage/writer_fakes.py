@@ -13,7 +13,7 @@ from embedq.storage.ops import Op, Pause, PutPlain
 from embedq.storage.store import Store
 from embedq.storage.writer import Task, Writer
 
-SOON = 20.0
+TIMEOUT_S = 20.0
 
 
 class Interrupt(BaseException):
@@ -28,10 +28,10 @@ class FakeStore:
         self.tried: list[list[int]] = []
         self.threads: list[int] = []
         self.settled = self.refused = 0
-        self.tidied = 0
-        self.untidy = False
+        self.checkpoints = 0
+        self.needs_checkpoint = False
         self.fail: Callable[[list[int]], BaseException | None] = lambda _: None
-        self.fail_tidying: BaseException | None = None
+        self.checkpoint_error: BaseException | None = None
 
     def commit(self, batch: Sequence[Op]) -> None:
         numbers = [op.queue for op in batch if isinstance(op, Pause | PutPlain)]
@@ -45,21 +45,21 @@ class FakeStore:
 
     def put(self, op: PutPlain) -> bool:
         self.commit((op,))
-        return self.untidy
+        return self.needs_checkpoint
 
     def stop(self, reason):
         self.stopped = reason
 
     def after_commit(self) -> None:
-        self.tidied += 1
-        if self.fail_tidying is not None:
-            raise self.fail_tidying
+        self.checkpoints += 1
+        if self.checkpoint_error is not None:
+            raise self.checkpoint_error
 
     def settle_interrupted(self) -> None:
         self.settled += 1
 
 
-class FakeBook:
+class FakeListener:
     def __init__(self) -> None:
         self.interruptions = 0
 
@@ -93,9 +93,11 @@ class Alone(Step):
     alone = True
 
 
-def make(store: FakeStore, book: FakeBook, max_tasks: int = 100, max_bytes: int = 1000) -> Writer:
+def make(
+    store: FakeStore, listener: FakeListener, max_tasks: int = 100, max_bytes: int = 1000
+) -> Writer:
     fake = cast("Store", store)
-    return Writer(fake, book, max_tasks=max_tasks, max_bytes=max_bytes, clock=VirtualClock())
+    return Writer(fake, listener, max_tasks=max_tasks, max_bytes=max_bytes, clock=VirtualClock())
 
 
 def put(number: int) -> PutPlain:
@@ -115,7 +117,7 @@ class Sent:
 
     def wait(self, writer: Writer) -> None:
         for _ in self.tasks:
-            assert self._left.acquire(timeout=SOON)
+            assert self._left.acquire(timeout=TIMEOUT_S)
         with writer.lock:  # wait for the batch to finish
             pass
 
@@ -139,12 +141,12 @@ class Caller:
             self.result = error
 
     def wait(self) -> BaseException | None:
-        self._thread.join(SOON)
+        self._thread.join(TIMEOUT_S)
         assert not self._thread.is_alive(), "the caller was never answered"
         return self.result
 
 
-def meet(writer: Writer, *calls: Callable[[], object]) -> list[Caller]:
+def queue_together(writer: Writer, *calls: Callable[[], object]) -> list[Caller]:
     """Run calls in threads so that all are queued, in order, before any is committed."""
     handed: list[Task] = []
     hand_over = writer._hand_over

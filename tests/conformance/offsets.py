@@ -14,10 +14,10 @@ from embedq.storage.ops import (
     RemoveGroup,
     UnmarkOffsetGroup,
 )
-from tests.conformance.scenario import EVERYTHING, PUT_AT, Scenario, Theme, plain, row
+from tests.conformance.scenario import EVERYTHING, PUT_AT, Scenario, Section, plain, row
 
 
-class Positions(Theme):
+class Offsets(Section):
     def position(
         self, scene: Scenario, queue: int, *, name: str = "spark", hold_ms: int = 0
     ) -> int:

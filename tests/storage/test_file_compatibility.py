@@ -5,6 +5,8 @@
 
 from __future__ import annotations
 
+from embedq import Broker
+from embedq.storage.staged import Part
 import os
 import signal
 import sqlite3
@@ -146,3 +148,80 @@ def test_format_1_reader_rejects_a_migrated_file(
     monkeypatch.setattr(schema, "VERSION", 1)
     with pytest.raises(SchemaTooNew, match="schema version 2; this embedq reads versions up to 1"):
         open_store(old)
+
+
+WRITE_EVERY_TABLE = """
+import os, signal, sys
+from embedq import ErrorInfo, QueuePolicy
+from embedq.broker.chunks import PlainBodies, encode
+from embedq.broker.host import open_engine
+from embedq.clock import VirtualClock
+from embedq.message import draft
+from embedq.storage.staged import Part
+
+engine = open_engine(sys.argv[1], clock=VirtualClock(), upkeep=False)
+queue = engine.queue("q", QueuePolicy(retain_ms=3_600_000))
+group = engine.group(queue)
+engine.put_many(queue, [b"acked", b"dead", b"retry", b"leased"])
+acked, dead, retry, _ = engine.claim(group, 4)
+engine.ack(acked)
+engine.reject(dead, "invalid")
+engine.fail(retry, ErrorInfo("ValueError", "no"), 5)
+engine.put_drafts(queue, [
+    draft(b"options", priority=9, ordering_key="k", dedup_key="d", headers={"a": "b"}),
+    draft(b"delayed", available_at_ms=engine.now_ms() + 5000),
+])
+engine.office.stage_put("q", "sink", "one", 0, encode(PlainBodies(0, [b"published"])))
+engine.office.stage_publish("q", "sink", 0, [Part("one", 1, 1)])
+engine.office.stage_put("q", "sink", "two", 0, encode(PlainBodies(0, [b"staged"])))
+if sys.argv[2] == "kill":
+    os.kill(os.getpid(), signal.SIGKILL)
+engine.close()
+"""
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize("ending", ["close", "kill"])
+def test_file_written_by_the_release_opens_complete(path, clock, released_env, ending):
+    command = [sys.executable, "-c", WRITE_EVERY_TABLE, path, ending]
+    done = subprocess.run(command, cwd=path.parent, env=released_env, check=False, timeout=120)
+    assert done.returncode == (-signal.SIGKILL if ending == "kill" else 0)
+    before = contents(path)
+    assert version_of(path) == 2
+    assert all(before.values())
+    store = open_store(path)
+    assert (store.previous.clean, store.previous.epoch) == (ending == "close", 1)
+    store.close(clean=True)
+    assert contents(path) == before
+    assert check(path).findings == []
+
+    clock.advance(60)
+    with open_engine(path, clock=clock, upkeep=False) as engine:
+        queue, received = engine.queue("q"), []
+        assert engine.store.sink(queue.id, "sink").batch == 0
+        engine.admin.stage_publish("q", "sink", 1, [Part("two", 1, 1)])
+        while leases := engine.claim(engine.group(queue)):
+            received += [lease.message.body for lease in leases]
+            engine.ack(*leases)
+    assert sorted(received) == b"delayed leased options published retry staged".split()
+    with Broker(path) as broker:
+        assert [letter.reason for letter in broker.queue("q").dead.list()] == ["rejected"]
+
+
+READ_WITH_THE_RELEASE = """
+import sys
+from embedq import Broker
+from embedq.storage.inspect import check
+
+assert check(sys.argv[1]).findings == []
+with Broker(sys.argv[1]) as broker:
+    assert broker.queue("q").get(30).body == {"n": 1}
+"""
+
+
+@pytest.mark.slow
+def test_release_reads_a_file_written_by_this_version(path, released_env):
+    with Broker(path) as broker:
+        broker.queue("q").put({"n": 1}, priority=3, headers={"a": "b"})
+    command = [sys.executable, "-c", READ_WITH_THE_RELEASE, path]
+    subprocess.run(command, cwd=path.parent, env=released_env, check=True, timeout=120)

@@ -25,8 +25,8 @@ def shapes():
 def test_intact_file_yields_exactly_its_rows(shapes, size):
     base = sample(size)
     found: dict[str, list] = {table: [] for table in schema.TABLES}
-    wreck = RowScanner(base.pages, roots_of(base.pages), shapes)
-    for row in wreck.rows():
+    scanner = RowScanner(base.pages, roots_of(base.pages), shapes)
+    for row in scanner.rows():
         assert row.whole
         assert row.used
         assert not row.doubt
@@ -35,8 +35,8 @@ def test_intact_file_yields_exactly_its_rows(shapes, size):
             found[row.table].append(row.values)
     for table, rows in found.items():
         assert sorted(rows, key=repr) == sorted(base.rows[table], key=repr), table
-    assert wreck.holes == {}
-    assert wreck.unreadable == []
+    assert scanner.holes == {}
+    assert scanner.unreadable == []
 
 
 @pytest.mark.parametrize("size", [512, 4096])

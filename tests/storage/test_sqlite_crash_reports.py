@@ -15,15 +15,12 @@ from embedq.storage.lockfile import OwnerLock
 from embedq.storage.rows import CrashReport
 from embedq.storage.sqlite import CRASH_REPORTS_KEPT
 from tests.storage.killed import CRASH, FRAMES, leave
-from tests.storage.planted import opened
+from tests.storage.faults import opened
 from tests.storage.rivals import run
 
 HERE = CrashReport(pid=os.getpid(), same_boot=True, record=RECORDING)
 
 
-@pytest.fixture
-def path(tmp_path: Path) -> Path:
-    return tmp_path / "q.db"
 
 
 def die(path: Path, **left: str) -> None:
@@ -121,7 +118,7 @@ def test_unrelated_file_at_the_crash_log_path_is_preserved(path: Path) -> None:
 
 @pytest.mark.reliability
 def test_lock_file_tracks_the_faulthandler_status(path: Path) -> None:
-    said, _ = run(
+    output, _ = run(
         """
 import faulthandler, json, sys
 from embedq.storage.sqlite import open_store
@@ -142,7 +139,7 @@ print(json.dumps(said))
 """,
         path,
     )
-    assert said == ["", "kept", "kept", "elsewhere", True]
+    assert output == ["", "kept", "kept", "elsewhere", True]
     assert not path.with_name("q.db.fatal").exists()
 
 

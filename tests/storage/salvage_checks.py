@@ -44,9 +44,9 @@ class Salvage:
         missing = there.keys() - self.messages.keys()
         for seq in missing:
             assert places[seq] & hit, f"message {seq} is lost, though its pages are good"
-        unsaid = [seq for seq in missing if not self.is_said_to_be_lost(seq)]
-        said = len(self.letters) + 100 * self.result.lost_frames
-        assert len(unsaid) <= said, f"nothing is said about {unsaid}"
+        unsaid = [seq for seq in missing if not self.is_reported_lost(seq)]
+        output = len(self.letters) + 100 * self.result.lost_frames
+        assert len(unsaid) <= output, f"nothing is said about {unsaid}"
         report = check(self.target)
         assert report.sound, report.findings
 
@@ -58,7 +58,7 @@ class Salvage:
         if seq in self.base.messages():
             assert self.base.ever[seq][1] in [letter[16] for letter in self.letters]
 
-    def is_said_to_be_lost(self, seq):
+    def is_reported_lost(self, seq):
         return any(
             lost.first <= seq <= lost.last for lost in self.result.lost if lost.table == "msg"
         )

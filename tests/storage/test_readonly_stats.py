@@ -14,12 +14,12 @@ from embedq.storage import readonly
 from embedq.storage.readonly import ReadOnlyStore, collect_stats
 
 
-def differences(desk, path, clock):
+def differences(engine, path, clock):
     """List the differences between the offline statistics and the engine."""
     counted = collect_stats(ReadOnlyStore(path, clock), alive=True)
     found = []
     for queue in counted.queues:
-        state = desk.queues[queue.name]
+        state = engine.queues[queue.name]
         pairs = {
             "stored": (queue.stored, state.stored),
             "dead": (queue.dead, state.dead),
@@ -31,29 +31,29 @@ def differences(desk, path, clock):
     return found, counted
 
 
-def work(desk, rng, clock):
+def work(engine, rng, clock):
     """Perform a random operation."""
-    queue = desk.queue(rng.choice(["a", "b"]))
+    queue = engine.queue(rng.choice(["a", "b"]))
     if rng.random() < 0.4 or not queue.groups:
-        due = desk.now_ms() + 5000 if rng.random() < 0.3 else None
-        desk.put_drafts(queue, [draft(b"x", available_at_ms=due)] * rng.randint(1, 5))
+        due = engine.now_ms() + 5000 if rng.random() < 0.3 else None
+        engine.put_drafts(queue, [draft(b"x", available_at_ms=due)] * rng.randint(1, 5))
     elif rng.random() < 0.1:
         clock.advance(6)
     else:
         group = rng.choice(queue.groups)
-        for lease in desk.claim(group, rng.randint(1, 3)):
-            end(desk, lease, rng.randrange(5))
+        for lease in engine.claim(group, rng.randint(1, 3)):
+            end(engine, lease, rng.randrange(5))
 
 
-def end(desk, lease, how):
+def end(engine, lease, how):
     if how == 0:
-        desk.ack(lease)
+        engine.ack(lease)
     elif how == 1:
-        desk.reject(lease)
+        engine.reject(lease)
     elif how == 2:
-        desk.fail(lease, delay_s=3)
+        engine.fail(lease, delay_s=3)
     elif how == 3:
-        desk.release([lease])
+        engine.release([lease])
 
 
 @pytest.mark.parametrize("span", [7, readonly.SPAN])
@@ -62,14 +62,14 @@ def test_offline_stats_match_the_engine(tmp_path, monkeypatch, seed, span):
     monkeypatch.setattr(readonly, "SPAN", span)
     rng, clock, path = random.Random(seed), VirtualClock(), tmp_path / "q.db"
     limits = replace(LIMITS, ballast_bytes=0)
-    with open_engine(path, upkeep=False, clock=clock, limits=limits) as desk:
-        desk.group(desk.queue("a"))
-        retained = desk.queue("b", QueuePolicy(retain_ms=10**9, max_attempts=3))
+    with open_engine(path, upkeep=False, clock=clock, limits=limits) as engine:
+        engine.group(engine.queue("a"))
+        retained = engine.queue("b", QueuePolicy(retain_ms=10**9, max_attempts=3))
         for name in ("x", "y"):
-            desk.group(retained, name, start="beginning")
+            engine.group(retained, name, start="beginning")
         for _ in range(60):
-            work(desk, rng, clock)
-        found, counted = differences(desk, path, clock)
+            work(engine, rng, clock)
+        found, counted = differences(engine, path, clock)
         assert found == []
         assert counted.exact  # nothing was written meanwhile
         stored = {queue.name: queue.stored for queue in counted.queues}
@@ -81,30 +81,30 @@ def test_offline_stats_match_the_engine(tmp_path, monkeypatch, seed, span):
 
 def test_comparison_detects_a_wrong_count(tmp_path):
     clock, path = VirtualClock(), tmp_path / "q.db"
-    with open_engine(path, upkeep=False, clock=clock) as desk:
-        queue = desk.queue("a")
-        desk.group(queue)
-        desk.put(queue, b"x")
+    with open_engine(path, upkeep=False, clock=clock) as engine:
+        queue = engine.queue("a")
+        engine.group(queue)
+        engine.put(queue, b"x")
         queue.stored += 1
-        assert differences(desk, path, clock)[0] == ["a stored: 1 2", "a waiting default: 1 2"]
+        assert differences(engine, path, clock)[0] == ["a stored: 1 2", "a waiting default: 1 2"]
         queue.stored -= 1
 
 
 def test_stats_are_inexact_if_the_host_writes_between_steps(tmp_path, monkeypatch):
     monkeypatch.setattr(readonly, "SPAN", 3)
     path = tmp_path / "q.db"
-    with open_engine(path, upkeep=False) as desk:
-        queue = desk.queue("a")
-        desk.put_many(queue, [b"x"] * 10)
-        onlooker = ReadOnlyStore(path)
-        read = onlooker.read
+    with open_engine(path, upkeep=False) as engine:
+        queue = engine.queue("a")
+        engine.put_many(queue, [b"x"] * 10)
+        view = ReadOnlyStore(path)
+        read = view.read
 
-        def busy(question):
-            desk.put(queue, b"meanwhile")
-            return read(question)
+        def busy(query):
+            engine.put(queue, b"meanwhile")
+            return read(query)
 
-        monkeypatch.setattr(onlooker, "read", busy)
-        counted = collect_stats(onlooker, alive=True)
+        monkeypatch.setattr(view, "read", busy)
+        counted = collect_stats(view, alive=True)
     assert not counted.exact
     assert counted.queues[0].stored >= 10
 
@@ -112,15 +112,15 @@ def test_stats_are_inexact_if_the_host_writes_between_steps(tmp_path, monkeypatc
 def test_age_is_that_of_the_oldest_unsettled_message(tmp_path, monkeypatch):
     monkeypatch.setattr(readonly, "SPAN", 3)
     clock, path = VirtualClock(), tmp_path / "q.db"
-    with open_engine(path, upkeep=False, clock=clock) as desk:
-        queue, other = desk.queue("a"), desk.queue("b")
-        groups = [desk.group(queue, name, start="beginning") for name in ("x", "y")]
-        first = desk.now_ms()
-        desk.put(queue, b"1")
-        desk.put_many(other, [b"between"] * 20)
+    with open_engine(path, upkeep=False, clock=clock) as engine:
+        queue, other = engine.queue("a"), engine.queue("b")
+        groups = [engine.group(queue, name, start="beginning") for name in ("x", "y")]
+        first = engine.now_ms()
+        engine.put(queue, b"1")
+        engine.put_many(other, [b"between"] * 20)
         clock.advance(10)
-        desk.put(queue, b"2")
-        desk.ack(*desk.claim(groups[0], 1))
+        engine.put(queue, b"2")
+        engine.ack(*engine.claim(groups[0], 1))
         (a, b) = collect_stats(ReadOnlyStore(path, clock), alive=True).queues
     assert [group.oldest_at for group in a.groups] == [first + 10_000, first]
     assert a.oldest_at == first
@@ -129,12 +129,12 @@ def test_age_is_that_of_the_oldest_unsettled_message(tmp_path, monkeypatch):
 
 def test_delayed_and_retried_messages_are_counted_until_they_are_due(tmp_path):
     clock, path = VirtualClock(), tmp_path / "q.db"
-    with open_engine(path, upkeep=False, clock=clock) as desk:
-        queue = desk.queue("a")
-        group = desk.group(queue)
-        desk.put(queue, b"retried")
-        desk.fail(desk.claim(group)[0], delay_s=5)
-        desk.put_drafts(queue, [draft(b"delayed", available_at_ms=desk.now_ms() + 9000)])
+    with open_engine(path, upkeep=False, clock=clock) as engine:
+        queue = engine.queue("a")
+        group = engine.group(queue)
+        engine.put(queue, b"retried")
+        engine.fail(engine.claim(group)[0], delay_s=5)
+        engine.put_drafts(queue, [draft(b"delayed", available_at_ms=engine.now_ms() + 9000)])
 
         def delayed():
             return (
@@ -155,29 +155,29 @@ def test_only_messages_skipped_by_all_groups_are_stranded(tmp_path, retain):
     def stranded(alive):
         return [queue.stranded for queue in collect_stats(ReadOnlyStore(path), alive=alive).queues]
 
-    with open_engine(path, upkeep=False) as desk:
-        queue, other = desk.queue("q", QueuePolicy(retain_ms=retain)), desk.queue("other")
-        desk.put_many(queue, [b"lost"] * 5)
-        desk.group(other)
+    with open_engine(path, upkeep=False) as engine:
+        queue, other = engine.queue("q", QueuePolicy(retain_ms=retain)), engine.queue("other")
+        engine.put_many(queue, [b"lost"] * 5)
+        engine.group(other)
         assert stranded(alive=True) == [0, 0]
-        group = desk.group(queue, "late", start="end")
-        desk.put_many(queue, [b"x"] * 3)
-        desk.put_many(other, [b"x"] * 3)
-        desk.ack(*desk.claim(group, 2))
+        group = engine.group(queue, "late", start="end")
+        engine.put_many(queue, [b"x"] * 3)
+        engine.put_many(other, [b"x"] * 3)
+        engine.ack(*engine.claim(group, 2))
         assert stranded(alive=True) == [5, 0]
     assert stranded(alive=False) == [5, 0]
-    with open_engine(path, upkeep=False) as desk:
-        queue = desk.queue("q")
-        everything = desk.group(queue, "everything", start="beginning")
+    with open_engine(path, upkeep=False) as engine:
+        queue = engine.queue("q")
+        everything = engine.group(queue, "everything", start="beginning")
         assert stranded(alive=True) == [0, 0]
-        desk.ack(*desk.claim(everything, 5))
+        engine.ack(*engine.claim(everything, 5))
     assert stranded(alive=False) == [0, 0]
 
 
 def test_stranded_messages_are_counted_up_to_a_bound(tmp_path, monkeypatch):
     monkeypatch.setattr(readonly, "STRANDED_MAX", 3)
-    with open_engine(tmp_path / "q.db", upkeep=False) as desk:
-        queue = desk.queue("q")
-        desk.put_many(queue, [b"lost"] * 5)
-        desk.group(queue, "late", start="end")
+    with open_engine(tmp_path / "q.db", upkeep=False) as engine:
+        queue = engine.queue("q")
+        engine.put_many(queue, [b"lost"] * 5)
+        engine.group(queue, "late", start="end")
         assert collect_stats(ReadOnlyStore(tmp_path / "q.db"), alive=True).queues[0].stranded == 3

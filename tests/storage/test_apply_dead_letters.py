@@ -49,14 +49,14 @@ def delivery(attempt: int, **columns: Any) -> DeliveryRow:
     return first._replace(**columns)
 
 
-def bury(**more: object) -> MoveToDead:
+def move_to_dead(**more: object) -> MoveToDead:
     op = MoveToDead(1, 7, 900, Reason.MAX_ATTEMPTS, "the last one failed", "host")
     for name, value in more.items():
         setattr(op, name, value)
     return op
 
 
-def buried(database: sqlite3.Connection, op: MoveToDead, *rows: DeliveryRow) -> DeadRow:
+def dead_lettered(database: sqlite3.Connection, op: MoveToDead, *rows: DeliveryRow) -> DeadRow:
     return DeadRow._make((1, *_dead_letter_values(database, op, MESSAGE, list(rows))))
 
 
@@ -66,24 +66,28 @@ def attempts(letter: DeadRow) -> list[AttemptRecord]:
 
 
 def test_message_is_preserved(database: sqlite3.Connection) -> None:
-    letter = buried(database, bury())
+    letter = dead_lettered(database, move_to_dead())
     for column in ("seq", "queue", "put_at", "kind", "crc", "priority", "key", "max_attempts"):
         assert getattr(letter, column) == getattr(MESSAGE, column), column
     assert (letter.headers, letter.body, letter.group) == (b"headers", b"body", 1)
-    assert (letter.died, letter.reason, letter.detail) == (900, "max_attempts", bury().detail)
+    assert (letter.died, letter.reason, letter.detail) == (
+        900,
+        "max_attempts",
+        move_to_dead().detail,
+    )
     assert letter.moved_by == "host"
 
 
 def test_a_message_that_was_never_delivered_has_no_attempts(database: sqlite3.Connection) -> None:
-    assert attempts(buried(database, bury())) == []
+    assert attempts(dead_lettered(database, move_to_dead())) == []
 
 
 def test_attempts_are_kept_with_their_workers_outcomes_and_errors(
     database: sqlite3.Connection,
 ) -> None:
-    letter = buried(
+    letter = dead_lettered(
         database,
-        bury(),
+        move_to_dead(),
         delivery(1, error=ERROR.encode()),
         delivery(2, outcome=int(Outcome.CRASHED), session=None),
         delivery(3, outcome=int(Outcome.TIMED_OUT), session=99),
@@ -96,21 +100,23 @@ def test_attempts_are_kept_with_their_workers_outcomes_and_errors(
 
 
 def test_open_attempt_gets_the_given_outcome(database: sqlite3.Connection) -> None:
-    op = bury(outcome=Outcome.TIMED_OUT, error=ERROR.encode())
+    op = move_to_dead(outcome=Outcome.TIMED_OUT, error=ERROR.encode())
     running = delivery(2, ended=None, outcome=None)
-    letter = buried(database, op, delivery(1), running)
+    letter = dead_lettered(database, op, delivery(1), running)
     assert attempts(letter)[1] == AttemptRecord(2, 20, 900, "worker-4", Outcome.TIMED_OUT, ERROR)
     assert attempts(letter)[0].ended_ms == 15
 
 
 def test_damaged_error_does_not_prevent_dead_lettering(database: sqlite3.Connection) -> None:
-    (attempt,) = attempts(buried(database, bury(), delivery(1, error=b"\xc1")))
+    (attempt,) = attempts(dead_lettered(database, move_to_dead(), delivery(1, error=b"\xc1")))
     assert attempt.error is not None
     assert attempt.error.type == "unreadable"
 
 
 def test_only_the_latest_attempts_are_kept(database: sqlite3.Connection) -> None:
     count = LIMITS.attempts_kept + 20
-    letter = buried(database, bury(), *[delivery(number) for number in range(1, count + 1)])
+    letter = dead_lettered(
+        database, move_to_dead(), *[delivery(number) for number in range(1, count + 1)]
+    )
     kept = [record.attempt for record in attempts(letter)]
     assert kept == list(range(21, count + 1))

@@ -12,7 +12,7 @@ from embedq.storage.crashlog import RECORDING, CrashLog, CrashRecord, crash_repo
 from embedq.storage.files import DatabaseFiles, prepare
 from embedq.storage.lockfile import UNKNOWN, PreviousOwner
 from embedq.storage.rows import CrashReport
-from tests.storage.rivals import program, run, say
+from tests.storage.rivals import program, run, read_json
 from tests.vanishing import vanishing
 
 HEAD = b"embedq last words, epoch 7, process 42\n"
@@ -52,7 +52,7 @@ def content():
 
 
 @pytest.fixture
-def placed(tmp_path: Path) -> DatabaseFiles:
+def db_files(tmp_path: Path) -> DatabaseFiles:
     return prepare(tmp_path / "q.db")
 
 
@@ -93,8 +93,8 @@ def test_the_frames_are_bounded_and_the_newest_are_kept() -> None:
     assert found.frames.endswith("line 1 in f\n" + '  File "/a/b.py", line 0 in f\n')
 
 
-def test_only_regular_files_of_this_user_are_read(placed: DatabaseFiles, tmp_path: Path) -> None:
-    path = placed.crash_log_path
+def test_only_regular_files_of_this_user_are_read(db_files: DatabaseFiles, tmp_path: Path) -> None:
+    path = db_files.crash_log_path
     assert read(path) is None
     (tmp_path / "elsewhere").write_bytes(HEAD)
     path.symlink_to(tmp_path / "elsewhere")
@@ -121,32 +121,32 @@ def test_only_regular_files_of_this_user_are_read(placed: DatabaseFiles, tmp_pat
     ],
 )
 def test_log_of_another_epoch_or_process_is_ignored(
-    placed: DatabaseFiles, previous: PreviousOwner, epoch: int, fatal: str
+    db_files: DatabaseFiles, previous: PreviousOwner, epoch: int, fatal: str
 ) -> None:
-    placed.crash_log_path.write_bytes(HEAD + CRASH)
-    death = crash_report(placed, previous, epoch)
+    db_files.crash_log_path.write_bytes(HEAD + CRASH)
+    death = crash_report(db_files, previous, epoch)
     assert (death.pid, death.same_boot) == (previous.pid, previous.same_boot)
     assert (death.fatal, bool(death.frames)) == (fatal, bool(fatal))
 
 
-def test_stopped_store_is_distinguished_from_a_crash(placed: DatabaseFiles) -> None:
+def test_stopped_store_is_distinguished_from_a_crash(db_files: DatabaseFiles) -> None:
     left = PreviousOwner(False, True, 3, 42, f"{crashlog.STOPPED}store_failed")
-    assert crash_report(placed, left, 3) == CrashReport(42, True, stopped="store_failed")
+    assert crash_report(db_files, left, 3) == CrashReport(42, True, stopped="store_failed")
 
 
-def test_remove_stale_deletes_only_crash_logs(placed: DatabaseFiles) -> None:
-    path = placed.crash_log_path
+def test_remove_stale_deletes_only_crash_logs(db_files: DatabaseFiles) -> None:
+    path = db_files.crash_log_path
     path.write_bytes(b"my own notes\n")
-    crashlog.remove_stale(placed)
+    crashlog.remove_stale(db_files)
     assert path.read_bytes() == b"my own notes\n"
     path.write_bytes(HEAD)
-    crashlog.remove_stale(placed)
+    crashlog.remove_stale(db_files)
     assert not path.exists()
-    crashlog.remove_stale(placed)
+    crashlog.remove_stale(db_files)
 
 
 @pytest.mark.reliability
-def test_a_crash_is_written_to_a_private_file(placed: DatabaseFiles) -> None:
+def test_a_crash_is_written_to_a_private_file(db_files: DatabaseFiles) -> None:
     body = """
 os.umask(0)
 line(who=crash_log.listen(), again=crash_log.listen(), mode=placed.words_path.stat().st_mode & 0o777)
@@ -154,50 +154,52 @@ def crash():
     ctypes.string_at(0)
 crash()
 """
-    with program(PROGRAM + body, placed.path) as crashing:
-        assert say(crashing) == {"who": "kept", "again": "kept", "mode": 0o600}
+    with program(PROGRAM + body, db_files.path) as crashing:
+        assert read_json(crashing) == {"who": "kept", "again": "kept", "mode": 0o600}
         assert crashing.wait(60) == -signal.SIGSEGV
-    found = read(placed.crash_log_path)
+    found = read(db_files.crash_log_path)
     assert found is not None
     assert found[:3] == (7, crashing.pid, "Segmentation fault")
     assert found.frames.splitlines()[-2].endswith("in crash")
 
 
 @pytest.mark.reliability
-def test_clean_shutdown_removes_the_file_and_disables_faulthandler(placed: DatabaseFiles) -> None:
-    said, errors = run(
+def test_clean_shutdown_removes_the_file_and_disables_faulthandler(
+    db_files: DatabaseFiles,
+) -> None:
+    output, errors = run(
         PROGRAM + "words.listen(); crash_log.end(remove=True); crash_log.end(remove=True)\n"
         "line(enabled=faulthandler.is_enabled(), there=placed.words_path.exists())",
-        placed.path,
+        db_files.path,
     )
-    assert said == {"enabled": False, "there": False}
+    assert output == {"enabled": False, "there": False}
     assert errors == ""
 
 
 @pytest.mark.reliability
-def test_plain_exit_leaves_the_file_without_a_warning(placed: DatabaseFiles) -> None:
-    said, errors = run(PROGRAM + "line(who=crash_log.listen())", placed.path)
-    assert said == {"who": "kept"}
+def test_plain_exit_leaves_the_file_without_a_warning(db_files: DatabaseFiles) -> None:
+    output, errors = run(PROGRAM + "line(who=crash_log.listen())", db_files.path)
+    assert output == {"who": "kept"}
     assert errors == ""
-    assert placed.crash_log_path.exists()
+    assert db_files.crash_log_path.exists()
 
 
 @pytest.mark.reliability
-def test_a_faulthandler_in_use_is_left_alone(placed: DatabaseFiles) -> None:
-    said, _ = run(
+def test_a_faulthandler_in_use_is_left_alone(db_files: DatabaseFiles) -> None:
+    output, _ = run(
         PROGRAM + "faulthandler.enable()\nwho = crash_log.listen(); crash_log.end(remove=True)\n"
         "line(who=who, on=faulthandler.is_enabled(), there=placed.words_path.exists())",
-        placed.path,
+        db_files.path,
     )
-    assert said == {"who": "elsewhere", "on": True, "there": False}
+    assert output == {"who": "elsewhere", "on": True, "there": False}
 
 
 @pytest.mark.reliability
 @pytest.mark.parametrize(("change", "on"), [("enable", True), ("disable", False)])
 def test_application_can_take_over_faulthandler(
-    placed: DatabaseFiles, change: str, *, on: bool
+    db_files: DatabaseFiles, change: str, *, on: bool
 ) -> None:
-    said, _ = run(
+    output, _ = run(
         PROGRAM
         + f"""
 crash_log.listen()
@@ -207,15 +209,15 @@ lost = (crash_log.listens, crash_log.is_lost, crash_log.listen())
 crash_log.end(remove=True)
 line(before=before, lost=lost, on=faulthandler.is_enabled(), there=placed.words_path.exists())
 """,
-        placed.path,
+        db_files.path,
     )
     lost = [False, True, "elsewhere"]
-    assert said == {"before": False, "lost": lost, "on": on, "there": False}
+    assert output == {"before": False, "lost": lost, "on": on, "there": False}
 
 
 @pytest.mark.reliability
 def test_first_database_keeps_faulthandler_until_closed(tmp_path: Path) -> None:
-    said, _ = run(
+    output, _ = run(
         PROGRAM
         + """
 other = CrashLog(prepare(sys.argv[1] + "2"), 3)
@@ -226,19 +228,19 @@ line(asked=asked)
 """,
         tmp_path / "q.db",
     )
-    assert said == {"asked": ["kept", "another", "kept"]}
+    assert output == {"asked": ["kept", "another", "kept"]}
 
 
 @pytest.mark.reliability
-def test_existing_unrelated_file_is_preserved(placed: DatabaseFiles, tmp_path: Path) -> None:
+def test_existing_unrelated_file_is_preserved(db_files: DatabaseFiles, tmp_path: Path) -> None:
     body = PROGRAM + "line(who=crash_log.listen(), on=faulthandler.is_enabled())"
-    placed.crash_log_path.write_text("notes")
-    assert run(body, placed.path)[0] == {"who": "unable", "on": False}
-    assert placed.crash_log_path.read_text() == "notes"
+    db_files.crash_log_path.write_text("notes")
+    assert run(body, db_files.path)[0] == {"who": "unable", "on": False}
+    assert db_files.crash_log_path.read_text() == "notes"
 
 
 @pytest.mark.reliability
-def test_the_crash_of_a_forked_child_is_not_written(placed: DatabaseFiles) -> None:
+def test_the_crash_of_a_forked_child_is_not_written(db_files: DatabaseFiles) -> None:
     body = """
 crash_log.listen()
 def fork(dropped=False):
@@ -253,18 +255,18 @@ crash_log = None  # dropped without an end: faulthandler still writes to its fil
 line(codes=[fork()], on=faulthandler.is_enabled(), lines=content().count("\\n"))
 ctypes.string_at(0)
 """
-    with program(PROGRAM + body, placed.path) as parent:
+    with program(PROGRAM + body, db_files.path) as parent:
         segfault = -signal.SIGSEGV
-        assert say(parent) == {"codes": [segfault, segfault], "on": True, "lines": 1}
-        assert say(parent) == {"codes": [segfault], "on": True, "lines": 1}
+        assert read_json(parent) == {"codes": [segfault, segfault], "on": True, "lines": 1}
+        assert read_json(parent) == {"codes": [segfault], "on": True, "lines": 1}
         assert parent.wait(60) == segfault
-    found = read(placed.crash_log_path)
+    found = read(db_files.crash_log_path)
     assert found is not None
     assert (found.pid, found.fatal) == (parent.pid, "Segmentation fault")
 
 
 @pytest.mark.parametrize("looks", range(2))
-def test_is_attached_tolerates_a_concurrent_end(placed: DatabaseFiles, looks: int) -> None:
-    crash_log = vanishing(CrashLog, "_ear", looks)(placed, 7)
+def test_is_attached_tolerates_a_concurrent_end(db_files: DatabaseFiles, looks: int) -> None:
+    crash_log = vanishing(CrashLog, "_ear", looks)(db_files, 7)
     crash_log._ear = lambda: "an ear"
     assert crash_log.is_attached == (looks > 0)

@@ -28,13 +28,13 @@ BODIES = [b"", b"\0", b"a\0b", b"line\n1,2", "Grüße".encode(), b"\xff\xfe", b"
 def path(tmp_path):
     """Two interleaved queues. The first has one message with each kind of body."""
     path = tmp_path / "q.db"
-    with open_engine(path, upkeep=False) as desk:
-        first, second = desk.queue("first", KEPT), desk.queue("second", KEPT)
+    with open_engine(path, upkeep=False) as engine:
+        first, second = engine.queue("first", KEPT), engine.queue("second", KEPT)
         for n, body in enumerate(BODIES):
             headers = {"n": str(n), "ü": "\n,"} if n % 2 else None
             key = f"key,{n}" if n % 3 == 0 else None
-            desk.put_drafts(first, [draft(body, 1, headers, priority=n % 10, ordering_key=key)])
-            desk.put(second, b"other")
+            engine.put_drafts(first, [draft(body, 1, headers, priority=n % 10, ordering_key=key)])
+            engine.put(second, b"other")
     return path
 
 
@@ -190,17 +190,17 @@ def test_damaged_value_affects_only_its_row(path):
 def worked(tmp_path):
     """A retained queue: one acked at the second attempt, two dead, one open."""
     path = tmp_path / "worked.db"
-    with open_engine(path, upkeep=False) as desk:
-        queue = desk.queue("q", KEPT)
-        group = desk.group(queue)
-        desk.put_many(queue, [b"acked", b"failed", b"rejected", b"open"])
+    with open_engine(path, upkeep=False) as engine:
+        queue = engine.queue("q", KEPT)
+        group = engine.group(queue)
+        engine.put_many(queue, [b"acked", b"failed", b"rejected", b"open"])
         error = ErrorInfo("ValueError", "no", "line 1")
-        acked, failed, rejected, _ = desk.claim(group, 4)
-        desk.fail(acked, error, delay_s=0)
-        desk.fail(failed, error, delay_s=0)
-        desk.reject(rejected, "bad")
-        for lease in desk.claim(group, 2):
-            desk.ack(lease) if lease.seq == acked.seq else desk.fail(lease, error, delay_s=0)
+        acked, failed, rejected, _ = engine.claim(group, 4)
+        engine.fail(acked, error, delay_s=0)
+        engine.fail(failed, error, delay_s=0)
+        engine.reject(rejected, "bad")
+        for lease in engine.claim(group, 2):
+            engine.ack(lease) if lease.seq == acked.seq else engine.fail(lease, error, delay_s=0)
     return path
 
 
@@ -228,12 +228,12 @@ def test_history_is_in_closing_order(worked, rows):
 
 def test_deliveries_of_one_commit_are_not_split(tmp_path):
     path = tmp_path / "q.db"
-    with open_engine(path, upkeep=False) as desk:
-        queue = desk.queue("q", KEPT)
-        group = desk.group(queue)
-        desk.put_many(queue, [b"x"] * 20)
+    with open_engine(path, upkeep=False) as engine:
+        queue = engine.queue("q", KEPT)
+        group = engine.group(queue)
+        engine.put_many(queue, [b"x"] * 20)
         for _ in range(2):
-            desk.ack(*desk.claim(group, 10))
+            engine.ack(*engine.claim(group, 10))
         with closing(open_reader(str(path))) as connection:
             head = scan.extent(connection, "history").head
             wanted = ScanRequest("history", (1,), 0, head, ("seq",), 3)
@@ -266,10 +266,10 @@ def test_dead_letters_are_scanned_oldest_first(worked):
 
 def test_empty_source_has_zero_extent_and_a_ceiling(tmp_path):
     path = tmp_path / "q.db"
-    with open_engine(path, upkeep=False) as desk:
-        group = desk.group(desk.queue("q"))
-        desk.put_many(desk.queue("q"), [b"x"] * 3)
-        desk.ack(*desk.claim(group, 3))
+    with open_engine(path, upkeep=False) as engine:
+        group = engine.group(engine.queue("q"))
+        engine.put_many(engine.queue("q"), [b"x"] * 3)
+        engine.ack(*engine.claim(group, 3))
     with closing(open_reader(str(path))) as connection:
         reach = scan.extent(connection, "messages")
         assert reach.head == 0

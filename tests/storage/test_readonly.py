@@ -13,10 +13,10 @@ from embedq.storage.readonly import ReadOnlyStore, collect_stats
 @pytest.fixture
 def path(tmp_path):
     path = tmp_path / "q.db"
-    with open_engine(path, upkeep=False) as desk:
-        queue = desk.queue("q")
-        desk.group(queue)
-        desk.put_many(queue, [b"%d" % n for n in range(5)])
+    with open_engine(path, upkeep=False) as engine:
+        queue = engine.queue("q")
+        engine.group(queue)
+        engine.put_many(queue, [b"%d" % n for n in range(5)])
     return path
 
 
@@ -26,52 +26,52 @@ def names(path):
 
 def test_reading_a_closed_database_creates_no_files(path):
     before = names(path)
-    onlooker = ReadOnlyStore(path)
-    assert [stored.body for stored in onlooker.range(1, 0, 9)] == [b"0", b"1", b"2", b"3", b"4"]
-    assert collect_stats(onlooker, alive=False).queues[0].stored == 5
+    view = ReadOnlyStore(path)
+    assert [stored.body for stored in view.range(1, 0, 9)] == [b"0", b"1", b"2", b"3", b"4"]
+    assert collect_stats(view, alive=False).queues[0].stored == 5
     assert names(path) == before
 
 
 def test_commits_are_visible_immediately(path):
-    onlooker = ReadOnlyStore(path)
-    with open_engine(path, upkeep=False) as desk:
-        desk.put(desk.queue("q"), b"new")
-        assert len(onlooker.range(1, 0, 9)) == 6
-    assert len(onlooker.range(1, 0, 9)) == 6
+    view = ReadOnlyStore(path)
+    with open_engine(path, upkeep=False) as engine:
+        engine.put(engine.queue("q"), b"new")
+        assert len(view.range(1, 0, 9)) == 6
+    assert len(view.range(1, 0, 9)) == 6
 
 
 def test_a_file_that_changes_while_it_is_read_is_read_again(path):
-    onlooker = ReadOnlyStore(path)
+    view = ReadOnlyStore(path)
     seen = []
 
-    def question(db):
+    def query(db):
         seen.append(db.execute("SELECT count(*) FROM msg").fetchone()[0])
         if len(seen) == 1:  # a host writes during the first read
-            with open_engine(path, upkeep=False) as desk:
-                desk.put(desk.queue("q"), b"new")
+            with open_engine(path, upkeep=False) as engine:
+                engine.put(engine.queue("q"), b"new")
         return seen[-1]
 
-    assert onlooker.read(question) == 6
+    assert view.read(query) == 6
     assert seen == [5, 6]
 
 
 def test_write_changes_the_signature(path):
-    onlooker = ReadOnlyStore(path)
-    before = onlooker.signature()
-    assert onlooker.signature() == before
+    view = ReadOnlyStore(path)
+    before = view.signature()
+    assert view.signature() == before
     with open_engine(path, upkeep=False):
-        assert onlooker.signature() != before
-    assert onlooker.signature() != before
+        assert view.signature() != before
+    assert view.signature() != before
 
 
 def test_nothing_can_be_written(path):
-    onlooker = ReadOnlyStore(path)
+    view = ReadOnlyStore(path)
     with pytest.raises(Exception, match=r"readonly|read-only|written"):
-        onlooker.read(lambda db: db.execute("DELETE FROM msg"))
-    with open_engine(path, upkeep=False) as desk:
-        desk.put(desk.queue("q"), b"x")
+        view.read(lambda db: db.execute("DELETE FROM msg"))
+    with open_engine(path, upkeep=False) as engine:
+        engine.put(engine.queue("q"), b"x")
         with pytest.raises(Exception, match=r"readonly|read-only|written"):
-            onlooker.read(lambda db: db.execute("DELETE FROM msg"))
+            view.read(lambda db: db.execute("DELETE FROM msg"))
 
 
 def test_foreign_file_is_rejected(tmp_path, path):
@@ -100,14 +100,14 @@ def test_damage_raises_store_corrupt(path):
 
 
 def test_backup_is_a_snapshot_while_the_host_writes(path, tmp_path):
-    with open_engine(path, upkeep=False) as desk:
-        queue = desk.queue("q")
-        desk.put_many(queue, [b"x" * 4000] * 500)
+    with open_engine(path, upkeep=False) as engine:
+        queue = engine.queue("q")
+        engine.put_many(queue, [b"x" * 4000] * 500)
         steps = []
 
         def progress(done, total):
             steps.append(done)
-            desk.put(queue, b"meanwhile")
+            engine.put(queue, b"meanwhile")
 
         report = ReadOnlyStore(path).backup(tmp_path / "copy.db", progress=progress)
     assert len(steps) > 1

@@ -1,0 +1,10 @@
+"""Fixtures shared by the storage tests."""
+
+import pytest
+
+from embedq.storage.files import prepare
+
+
+@pytest.fixture
+def db_files(tmp_path):
+    return prepare(tmp_path / "shop.db")
