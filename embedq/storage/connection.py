@@ -206,6 +206,8 @@ def translate_error(error: Exception, path: str) -> StorageError:
     if code == sqlite3.SQLITE_CANTOPEN and not descriptors.are_free(_DESCRIPTORS_NEEDED):
         # The file is intact, and the call can be retried once a descriptor is free.
         kind, description, hint = StoreBusy, "no file descriptor is free", descriptors.HINT
+    if code == sqlite3.SQLITE_NOMEM:
+        hint = "free memory and retry"
     if code == sqlite3.SQLITE_READONLY_DIRECTORY:
         hint = f"give this user write access to the folder {os.path.dirname(path)}"  # noqa: PTH120
     return kind(f"{path}: {description} ({name}: {error})", hint=hint)

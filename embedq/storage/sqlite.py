@@ -277,7 +277,7 @@ class SqlStore(ABC):
         if isinstance(error, EmbedqError) or not isinstance(error, _STATEMENT_ERRORS):
             raise error
         if isinstance(error, MemoryError):
-            raise StoreBusy(f"{self._name}: SQLite is out of memory") from error
+            raise StoreBusy(f"{self._name}: SQLite is out of memory", hint="free memory and retry") from error
         if not isinstance(error, ERRORS):
             # SQLite cannot bind a value that input validation should have rejected.
             raise StorageError(f"{self._name}: the operation cannot be stored: {error}") from error

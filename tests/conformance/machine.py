@@ -1,25 +1,16 @@
 """A state machine that applies random operations to two stores and compares the results."""
 
 from __future__ import annotations
-from tests.conformance.scenario import Stores
-from tests.conformance.scenario import plain
+
 from collections.abc import Callable
-from embedq.policy import QueuePolicy
-from embedq.storage.ops import ToTail
-from embedq.storage.rows import Row
-from tests.conformance.store_pair import Pair, Side, OpPair
+from typing import Any, TypeVar
+
 from hypothesis import strategies as st
-from typing import TypeVar
-from hypothesis.stateful import RuleBasedStateMachine
-from tests.conformance.atomicity import Interrupt, Planted
-from tests.conformance.scenario import EVERYTHING, plain
-from embedq.message import ErrorInfo
-from embedq.storage.rows import DeliveryRow
-from hypothesis.stateful import rule
-from typing import Any
-from embedq.storage.ops import Op
-from tests.conformance.store_pair import KEYS, PRIORITIES
+from hypothesis.stateful import RuleBasedStateMachine, initialize, invariant, precondition, rule
+
 from embedq.lifecycle import Outcome, Reason
+from embedq.message import ErrorInfo
+from embedq.policy import QueuePolicy
 from embedq.storage.ops import (
     Ack,
     Cancel,
@@ -27,12 +18,14 @@ from embedq.storage.ops import (
     DeclareQueue,
     Fail,
     MoveToDead,
+    Op,
     OpenSession,
     Pause,
     PruneDedup,
     PruneRetained,
     PruneSettled,
     PurgeDead,
+    PutPlain,
     PutRows,
     Redelivery,
     Redrive,
@@ -40,12 +33,12 @@ from embedq.storage.ops import (
     RemoveGroup,
     SaveState,
     Start,
+    ToTail,
 )
-from tests.conformance.store_pair import Side
-from hypothesis.stateful import initialize, invariant, precondition, rule
-from tests.conformance.scenario import row
-from embedq.storage.ops import PutPlain, PutRows, Start
-from embedq.lifecycle import Outcome
+from embedq.storage.rows import DeliveryRow, Row
+from tests.conformance.atomicity import Interrupt, Planted
+from tests.conformance.scenario import EVERYTHING, Stores, plain, row
+from tests.conformance.store_pair import KEYS, PRIORITIES, OpPair, Pair, Side
 
 
 class Harness(RuleBasedStateMachine):
@@ -123,7 +116,6 @@ class Harness(RuleBasedStateMachine):
         return all(g.queue != message.queue for g in groups if g.id == left.groups[group])
 
 
-
 T = TypeVar("T")
 
 GONE = 1 << 30  # a seq or id that is never assigned
@@ -161,16 +153,6 @@ def rows(draw: st.DrawFn) -> Row:
         dedup_key=dedup_key,
         dedup_until=0 if dedup_key is None else 1_005 + 10 * draw(st.integers(0, 30)),
     )
-
-
-
-
-
-
-
-
-
-
 
 
 class StoresAgree(Harness):

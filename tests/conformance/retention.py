@@ -167,7 +167,7 @@ class Retention(Section):
         assert self.prune_retained(scene, audit, EVERYTHING).removed == 1
 
     @pytest.mark.parametrize("first", [0, 1])
-    @pytest.mark.parametrize("buried", [False, True])
+    @pytest.mark.parametrize("dead_lettered", [False, True])
     def test_retention_counts_from_the_latest_settlement(
         self, scene: Scenario, first: int, *, dead_lettered: bool
     ) -> None:

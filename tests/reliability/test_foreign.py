@@ -2,11 +2,8 @@
 
 from __future__ import annotations
 
-from tests.storage.writer_fakes import queue_together
 import dataclasses
 import sqlite3
-import threading
-import time
 from contextlib import closing, contextmanager
 from typing import Any
 
@@ -26,7 +23,8 @@ from embedq.limits import LIMITS
 from embedq.storage import files
 from embedq.storage.files import Mount
 from embedq.storage.schema import VERSION
-from tests.storage.rivals import program, run, read_json
+from tests.storage.rivals import program, read_json, run
+from tests.storage.writer_fakes import queue_together
 
 pytestmark = pytest.mark.reliability
 

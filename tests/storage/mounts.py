@@ -1,7 +1,7 @@
 """Context managers that mount real file systems."""
 
-import shutil
 import os
+import shutil
 import subprocess
 from contextlib import contextmanager
 

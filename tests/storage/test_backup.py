@@ -399,5 +399,5 @@ def test_closing_the_store_aborts_the_backup(source, tmp_path):
 
 
 def test_zero_pages_per_step_is_rejected(source, tmp_path):
-    with pytest.raises(InvalidOption, match="pages=0"):
+    with pytest.raises(InvalidOption, match="got 0"):
         backup(source.connection, source.lock, tmp_path / "copy.db", pages=0)

@@ -35,8 +35,6 @@ def pragma(connection: sqlite3.Connection, name: str) -> object:
     return connection.execute(f"PRAGMA {name}").fetchone()[0]
 
 
-
-
 @pytest.fixture
 def opened(path: Path) -> Iterator[sqlite3.Connection]:
     with closing(writer(path)) as connection:

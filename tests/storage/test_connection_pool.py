@@ -14,8 +14,6 @@ from embedq.storage import connection as module, schema
 from embedq.storage.connection import ReaderPool, open_writer
 
 
-
-
 @pytest.fixture
 def writer(path: Path) -> Iterator[sqlite3.Connection]:
     with closing(

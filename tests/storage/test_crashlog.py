@@ -12,7 +12,7 @@ from embedq.storage.crashlog import RECORDING, CrashLog, CrashRecord, crash_repo
 from embedq.storage.files import DatabaseFiles, prepare
 from embedq.storage.lockfile import UNKNOWN, PreviousOwner
 from embedq.storage.rows import CrashReport
-from tests.storage.rivals import program, run, read_json
+from tests.storage.rivals import program, read_json, run
 from tests.vanishing import vanishing
 
 HEAD = b"embedq last words, epoch 7, process 42\n"
@@ -57,7 +57,7 @@ def db_files(tmp_path: Path) -> DatabaseFiles:
 
 
 @pytest.mark.parametrize(
-    ("data", "words"),
+    ("data", "crash_log"),
     [
         (HEAD + CRASH, CrashRecord(7, 42, "Segmentation fault", FRAMES)),
         (HEAD, CrashRecord(7, 42, "", "")),

@@ -19,7 +19,7 @@ from embedq.storage.files import sync_folder
 from embedq.storage.inspect import check
 from embedq.storage.salvage import salvage
 from embedq.storage.sqlite import open_store
-from tests.storage.rivals import OWNER, program, try_lock_in_subprocess, read_json
+from tests.storage.rivals import OWNER, program, read_json, try_lock_in_subprocess
 
 requires_ofd = pytest.mark.skipif(
     not hasattr(fcntl, "F_OFD_SETLK"), reason="only on systems with OFD locks"

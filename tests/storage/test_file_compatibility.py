@@ -5,8 +5,6 @@
 
 from __future__ import annotations
 
-from embedq import Broker
-from embedq.storage.staged import Part
 import os
 import signal
 import sqlite3
@@ -17,6 +15,7 @@ from pathlib import Path
 
 import pytest
 
+from embedq import Broker
 from embedq.broker.host import open_engine
 from embedq.clock import VirtualClock
 from embedq.errors import SchemaTooNew
@@ -24,6 +23,7 @@ from embedq.storage import schema
 from embedq.storage.inspect import check
 from embedq.storage.salvage import salvage
 from embedq.storage.sqlite import open_store
+from embedq.storage.staged import Part
 from tests.processes import TIMEOUT_S, kill
 
 DUMP = Path(__file__).with_name("version_1.sql")

@@ -6,7 +6,7 @@ import struct
 from contextlib import closing
 
 import pytest
-from hypothesis import given, settings, strategies as st
+from hypothesis import given, strategies as st
 
 from embedq.storage.fileformat import BadText, Malformed, Pages, record, signed, varint
 

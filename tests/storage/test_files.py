@@ -1,28 +1,35 @@
 """Path validation, permissions, file system detection and syncing."""
 
-from contextlib import contextmanager
-import stat
+import errno
+import os
 import shutil
-import sqlite3
-from pathlib import Path
-from embedq.errors import InvalidOption, NetworkFilesystem
-from embedq.storage import files
-from tests.storage.mounts import mounted, tmpfs
-from embedq.storage.files import Mount, parse_mounts, prepare
-import subprocess
-import pytest
-from embedq.storage.files import check_files_unchanged, check_platform, prepare
 import socket
+import sqlite3
+import stat
+import subprocess
+import sys
+from contextlib import contextmanager
+from pathlib import Path
+
+import pytest
+
 from embedq.errors import (
     InsecurePermissions,
     InvalidOption,
+    NetworkFilesystem,
     StoreFailed,
     StoreFull,
     UnsupportedPlatform,
 )
-import errno
-import sys
-import os
+from embedq.storage import files
+from embedq.storage.files import (
+    Mount,
+    check_files_unchanged,
+    check_platform,
+    parse_mounts,
+    prepare,
+)
+from tests.storage.mounts import mounted, tmpfs
 
 
 def mode(path):
@@ -113,7 +120,7 @@ def test_two_processes_may_create_the_file_at_the_same_moment(tmp_path, monkeypa
 
 
 @pytest.mark.parametrize(
-    ("path", "words"),
+    ("path", "expected"),
     [
         ("", "empty"),
         (":memory:", "needs a file"),
@@ -135,7 +142,7 @@ def test_two_processes_may_create_the_file_at_the_same_moment(tmp_path, monkeypa
         ("shop.db.lock", "neighbour"),
     ],
 )
-def test_invalid_path_is_rejected_with_a_reason(tmp_path, monkeypatch, path, crash_log):
+def test_invalid_path_is_rejected_with_a_reason(tmp_path, monkeypatch, path, expected):
     monkeypatch.chdir(tmp_path)
     Path("plain").touch()
     Path("folder").mkdir()
@@ -144,7 +151,7 @@ def test_invalid_path_is_rejected_with_a_reason(tmp_path, monkeypatch, path, cra
     with socket.socket(socket.AF_UNIX) as listener:
         listener.bind("socket")
         before = set(tmp_path.iterdir())
-        with pytest.raises(InvalidOption, match=crash_log) as caught:
+        with pytest.raises(InvalidOption, match=expected) as caught:
             prepare(path)
     assert caught.value.hint
     assert caught.value.details["argument"] == "path"
@@ -241,7 +248,7 @@ def test_world_writable_folder_is_rejected(tmp_path, lax, accepted):
 
 
 @pytest.mark.parametrize(
-    ("number", "kind", "words"),
+    ("number", "kind", "expected"),
     [
         (errno.ENOSPC, StoreFull, "No space left"),
         (errno.EDQUOT, StoreFull, "quota"),
@@ -250,12 +257,12 @@ def test_world_writable_folder_is_rejected(tmp_path, lax, accepted):
         (errno.EIO, StoreFailed, "Input/output"),
     ],
 )
-def test_os_errors_are_translated(tmp_path, monkeypatch, number, kind, crash_log):
+def test_os_errors_are_translated(tmp_path, monkeypatch, number, kind, expected):
     def refuse(*_):
         raise OSError(number, os.strerror(number))
 
     monkeypatch.setattr(os, "open", refuse)
-    with pytest.raises(kind, match=crash_log) as caught:
+    with pytest.raises(kind, match=expected) as caught:
         prepare(tmp_path / "shop.db")
     assert "shop.db" in str(caught.value)
     assert caught.value.hint
@@ -341,7 +348,7 @@ def delete_the_folder(path):
 
 
 @pytest.mark.parametrize(
-    ("change", "words"),
+    ("change", "expected"),
     [
         (delete, "deleted or moved"),
         (move, "deleted or moved"),
@@ -350,14 +357,14 @@ def delete_the_folder(path):
         (delete_the_folder, "deleted or moved"),
     ],
 )
-def test_moved_or_replaced_file_is_detected(tmp_path, change, crash_log):
+def test_moved_or_replaced_file_is_detected(tmp_path, change, expected):
     (tmp_path / "var").mkdir()
     db_files = prepare(tmp_path / "var" / "shop.db")
     holding = os.open(db_files.path, os.O_RDONLY)  # prevents inode reuse, as SQLite does
     try:
         check_files_unchanged(db_files)
         change(db_files.path)
-        with pytest.raises(StoreFailed, match=crash_log) as caught:
+        with pytest.raises(StoreFailed, match=expected) as caught:
             check_files_unchanged(db_files)
     finally:
         os.close(holding)
@@ -373,8 +380,6 @@ def test_stat_failure_raises_store_failed(tmp_path, monkeypatch):
     monkeypatch.setattr(Path, "stat", refuse)
     with pytest.raises(StoreFailed, match="Permission denied"):
         check_files_unchanged(db_files)
-
-
 
 
 def prepare_on(tmp_path, *mounts):
@@ -476,8 +481,6 @@ def test_real_single_file_bind_mount_is_rejected(tmp_path):
     inside = prepare(tmp_path / "inside.db").path
     with mounted(inside, "--bind", outside), pytest.raises(InvalidOption, match="mount point"):
         prepare(inside)
-
-
 
 
 @pytest.fixture

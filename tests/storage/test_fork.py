@@ -1,6 +1,5 @@
 """A forked child harms neither the database nor the lock of its parent."""
 
-import fcntl
 import os
 import sqlite3
 from contextlib import closing
@@ -9,7 +8,7 @@ import pytest
 
 from embedq.storage import fork
 from tests.storage import rivals
-from tests.storage.rivals import OWNER, program, try_lock_in_subprocess, read_json
+from tests.storage.rivals import OWNER, program, read_json, try_lock_in_subprocess
 
 _AWARE = """
 import gc, sqlite3, threading, warnings, weakref
@@ -85,7 +84,7 @@ def test_stale_reference_does_not_unregister_a_reused_id():
     fork.on_fork(obj)
     stale = fork._registered[id(obj)]
     fork.on_fork(obj)
-    fork._forget(id(obj), stale)
+    fork._unregister(id(obj), stale)
     assert fork._registered[id(obj)]() is obj
     key = id(obj)
     del obj

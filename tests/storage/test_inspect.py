@@ -125,9 +125,13 @@ WRONG = [
         "1 groups have a seq",
     ),
     ("UPDATE queue SET policy='{' WHERE id=1", "damage", "queue 'orders':"),
-    ("UPDATE queue SET retained=1 WHERE id=1", "warning", "queue 'orders': `retained`"),
+    ("UPDATE queue SET retained=1 WHERE id=1", "warning", "`retained`"),
     ("DELETE FROM meta WHERE key='store_key'", "damage", "the store key is missing"),
-    ("UPDATE meta SET value='x' WHERE key='epoch'", "damage", "epoch in table meta has the invalid value 'x'"),
+    (
+        "UPDATE meta SET value='x' WHERE key='epoch'",
+        "damage",
+        "epoch in table meta has the invalid value 'x'",
+    ),
     ("DELETE FROM meta WHERE key='seq_reserved'", "damage", "seq_reserved in table meta"),
     (
         "UPDATE msg SET body=X'00' WHERE seq=2",

@@ -1,10 +1,12 @@
 """Operation classes and the encoding of put results."""
 
 from __future__ import annotations
-from embedq.storage.ops import Cancel, Op, Redrive
+
 import pytest
-from embedq.storage import ops
 from hypothesis import given, strategies as st
+
+from embedq.storage import ops
+from embedq.storage.ops import Cancel, Op, Redrive
 from tests.conformance import oracle
 
 KINDS = [
@@ -33,7 +35,6 @@ def test_operations_do_not_share_result_lists() -> None:
     first.removed.append(7)
     assert second.removed == []
     assert Redrive(1, [], [], 0).seqs is not Redrive(1, [], [], 0).seqs
-
 
 
 NUMBERS = st.integers(0, (1 << 63) - 1)

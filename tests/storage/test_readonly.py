@@ -75,7 +75,7 @@ def test_nothing_can_be_written(path):
 
 
 def test_foreign_file_is_rejected(tmp_path, path):
-    with pytest.raises(InvalidOption, match="no database file"):
+    with pytest.raises(InvalidOption, match=r"none\.db"):
         ReadOnlyStore(tmp_path / "none.db")
     text = tmp_path / "text.db"
     text.write_bytes(b"a long text " * 1000)

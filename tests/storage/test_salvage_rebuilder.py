@@ -98,7 +98,7 @@ def test_seq_collision_gives_the_second_message_a_new_seq(new, rebuild):
     ((seq, _, _, detail, body),) = letters(new)
     assert seq == RESERVED + 1
     assert body == b"second"
-    assert "it was number 9" in detail
+    assert "seq: 9" in detail
     assert dict(new.execute("SELECT key, value FROM meta"))["seq_reserved"] == RESERVED + 1
 
 

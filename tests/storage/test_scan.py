@@ -142,13 +142,13 @@ def test_adjacent_ranges_cover_several_queues(connection):
 
 
 def test_hex_fallback_gives_the_same_result(connection, monkeypatch):
-    monkeypatch.setattr(scan, "_joining", [False])
+    monkeypatch.setattr(scan, "_joins_blobs_cache", [False])
     got = everything(connection, ScanRequest("messages", (1,), 0, 99, ("body",), 2))
     assert [row["body"] for row in got] == BODIES
 
 
 def test_nul_byte_support_is_probed(connection, monkeypatch):
-    monkeypatch.setattr(scan, "_joining", [])
+    monkeypatch.setattr(scan, "_joins_blobs_cache", [])
     version = sqlite3.sqlite_version_info
     assert scan.joins_blobs(connection) or version < (3, 40)
 
@@ -308,7 +308,7 @@ def test_ranges_are_repeatable_during_concurrent_puts(tmp_path):
         subprocess.Popen(
             [sys.executable, "-c", WRITER, str(path)], stdout=subprocess.PIPE, text=True
         ) as writer,
-        processes.patience(writer),
+        processes.kill_after(writer),
     ):
         try:
             processes.line_of(writer)

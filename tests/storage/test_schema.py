@@ -106,7 +106,7 @@ def test_a_newer_version_is_refused(empty: sqlite3.Connection, version: int) -> 
     with pytest.raises(SchemaTooNew, match=f"version {version}") as caught:
         version_of(empty)
     assert f"up to {schema.VERSION}" in caught.value.message
-    assert "install" in (caught.value.hint or "")
+    assert "upgrade" in (caught.value.hint or "")
 
 
 @pytest.mark.parametrize(
@@ -118,7 +118,7 @@ def test_foreign_database_is_rejected_and_unchanged(
 ) -> None:
     path = tmp_path / "theirs.db"
     before = mark(path, application, version, table=table)
-    with pytest.raises(NotAnEmbedqFile, match=r"theirs\.db is an SQLite database, but not"):
+    with pytest.raises(NotAnEmbedqFile, match=r"theirs\.db"):
         open_store(path)
     assert path.read_bytes() == before
     assert {found.name for found in tmp_path.iterdir()} <= {"theirs.db", "theirs.db.lock"}

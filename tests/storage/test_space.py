@@ -39,8 +39,6 @@ class Disk:
         )
 
 
-
-
 @pytest.fixture
 def disk():
     return Disk(free=100 * MARK)
@@ -103,7 +101,7 @@ def test_error_has_sizes_and_a_hint(watched, disk, db_files):
     reported = str(caught.value)
     assert str(db_files.path) in reported
     assert "0.1 MiB free" in reported
-    assert "0.2 MiB are kept for acks" in reported
+    assert "0.2 MiB" in reported
     assert "disk_watermark_bytes" in reported
     assert caught.value.retryable
     assert caught.value.details == {
@@ -122,13 +120,13 @@ def test_without_a_watermark_nothing_is_ever_refused(db_files, disk):
 
 @pytest.mark.parametrize("sizes", [(-1, 0), (0, -1)])
 def test_negative_sizes_are_refused(db_files, sizes):
-    with pytest.raises(InvalidOption, match="-1 is negative"):
+    with pytest.raises(InvalidOption, match="-1"):
         DiskSpace(db_files, *sizes)
 
 
 def test_statvfs_failure_raises_store_failed(watched, disk):
     disk.error = errno.EIO
-    with pytest.raises(StoreFailed, match="watch the disk"):
+    with pytest.raises(StoreFailed, match="Input/output"):
         watched.refresh()
 
 

@@ -33,8 +33,6 @@ from tests.conformance.scenario import plain, row
 from tests.storage.faults import error_of, fail_at, meta, opened, put, seqs
 
 
-
-
 @pytest.fixture
 def store(path: Path) -> Iterator[SqliteStore]:
     one = opened(path)

@@ -1,6 +1,5 @@
 """Run the conformance suite against the file store."""
 
-from tests.storage.faults import SMALL
 from pathlib import Path
 
 import pytest
@@ -8,6 +7,7 @@ import pytest
 from embedq.storage.sqlite import SqliteStore, open_store
 from embedq.storage.store import Store
 from tests.conformance.store_suite import StoreSuite
+from tests.storage.faults import SMALL
 
 
 class SqliteStores:

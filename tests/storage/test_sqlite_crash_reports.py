@@ -14,13 +14,11 @@ from embedq.storage.files import prepare
 from embedq.storage.lockfile import OwnerLock
 from embedq.storage.rows import CrashReport
 from embedq.storage.sqlite import CRASH_REPORTS_KEPT
-from tests.storage.killed import CRASH, FRAMES, leave
 from tests.storage.faults import opened
+from tests.storage.killed import CRASH, FRAMES, leave
 from tests.storage.rivals import run
 
 HERE = CrashReport(pid=os.getpid(), same_boot=True, record=RECORDING)
-
-
 
 
 def die(path: Path, **left: str) -> None:
@@ -40,7 +38,7 @@ def test_clean_shutdown_leaves_no_report_or_crash_log(path: Path) -> None:
 def test_reports_are_stored_by_epoch(path: Path) -> None:
     die(path, crash=CRASH)
     die(path)
-    die(path, crash_log=USED_BY_APPLICATION)
+    die(path, words=USED_BY_APPLICATION)
     opened(path).close(clean=True)
     die(path, boot="of another day")
     for _ in range(2):  # reports survive a clean shutdown
@@ -102,7 +100,7 @@ def test_crash_log_is_not_attributed_to_the_next_host(path: Path) -> None:
     store = opened(path)
     assert json.loads(path.with_name("q.db.lock").read_text())["words"] == ""
     store.close(clean=False)
-    leave(path, crash_log="")
+    leave(path, words="")
     store = opened(path)
     assert store.deaths[2] == HERE._replace(record="")
     store.close(clean=True)

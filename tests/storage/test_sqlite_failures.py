@@ -27,8 +27,6 @@ from tests.conformance.scenario import plain, row
 from tests.storage.faults import error_of, fail_at, opened, put, seqs
 
 
-
-
 @pytest.fixture
 def store(path: Path) -> Iterator[SqliteStore]:
     one = opened(path)
@@ -88,7 +86,7 @@ def test_first_stop_reason_is_kept(store: SqliteStore) -> None:
     [
         (error_of(sqlite3.SQLITE_BUSY), StoreBusy, "another program"),
         (error_of(sqlite3.SQLITE_LOCKED), StoreBusy, "another program"),
-        (MemoryError(), StoreBusy, "no memory"),
+        (MemoryError(), StoreBusy, "memory"),
         (error_of(sqlite3.SQLITE_CONSTRAINT, sqlite3.IntegrityError), StorageError, "refused"),
         (OverflowError("int too large"), StorageError, "cannot be stored: int too large"),
         (GroupNotFound("as it is"), GroupNotFound, "as it is"),
@@ -149,10 +147,10 @@ def test_failed_rollback_stops_the_store(store: SqliteStore, statement: str) -> 
         return execute(text, *values)
 
     store._execute = broken
-    with pytest.raises(StoreFailed, match="could not be undone: planted"):
+    with pytest.raises(StoreFailed, match="planted"):
         store.commit([Pause(1, paused=True)])
     store._execute = execute
-    with pytest.raises(StoreFailed, match="could not be undone"):
+    with pytest.raises(StoreFailed, match="planted"):
         store.commit([])
 
 

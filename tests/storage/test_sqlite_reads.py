@@ -19,8 +19,6 @@ from tests.conformance.scenario import row
 from tests.storage.faults import error_of, opened, put
 
 
-
-
 @pytest.fixture
 def store(path: Path) -> Iterator[SqliteStore]:
     one = opened(path)
@@ -84,7 +82,7 @@ def test_reads_fail_after_close(path: Path, name: str) -> None:
 
 
 @pytest.mark.parametrize(
-    "_query_writer",
+    "ask",
     [
         pytest.param(lambda store: store.load(Load(7, 0, 0, 9, 9)), id="load"),
         pytest.param(lambda store: store.load_due(LoadDue(7, True, (0, 0), 9)), id="load_due"),

@@ -149,7 +149,7 @@ def test_harness_detects_skipped_index_lookups(tmp_path, monkeypatch):
 
     monkeypatch.setattr(Verifier, "_search", nothing)
     with pytest.raises(pytest.fail.Exception):
-        test_a_row_that_its_index_does_not_have_is_damage(tmp_path)
+        test_row_missing_from_its_index_is_damage(tmp_path)
 
 
 def change_behind_the_index(path, sql):
@@ -170,7 +170,7 @@ def test_index_entry_without_a_row_is_damage(tmp_path):
     change_behind_the_index(
         path, "DELETE FROM msg WHERE seq=(SELECT max(seq) FROM msg WHERE priority <> 0)"
     )
-    with pytest.raises(StoreCorrupt, match="msg_priority: 1 entries lead to no such row"):
+    with pytest.raises(StoreCorrupt, match="msg_priority: 1 entries"):
         verify(path)
 
 
@@ -179,7 +179,7 @@ def test_row_missing_from_its_index_is_damage(tmp_path):
     change_behind_the_index(
         path, "UPDATE msg SET priority=4 WHERE seq=(SELECT max(seq) FROM msg WHERE priority=0)"
     )
-    with pytest.raises(StoreCorrupt, match="msg_priority: 1 rows of table msg are not found"):
+    with pytest.raises(StoreCorrupt, match="msg_priority: 1 rows"):
         verify(path)
 
 

@@ -17,10 +17,6 @@ EACH = 100
 SMALL, LARGE = 10, 1  # commit counts: many small commits, or one large one
 
 
-
-
-
-
 @pytest.fixture
 def connection(path: Path) -> Iterator[sqlite3.Connection]:
     with closing(

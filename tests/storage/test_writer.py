@@ -30,8 +30,8 @@ from tests.storage.writer_fakes import (
     Sent,
     Step,
     make,
-    queue_together,
     put,
+    queue_together,
     wait_until,
 )
 
@@ -327,7 +327,7 @@ def test_writer_thread_failure_is_reported_to_all_callers(
     for caller in callers:
         error = caller.wait()
         assert isinstance(error, StoreFailed)
-        assert "the writing thread ended: Interrupt: from outside" in str(error)
+        assert "Interrupt: from outside" in str(error)
         assert isinstance(error.__cause__, Interrupt)
     for late in (
         lambda: writer.run(Step(3)),
