@@ -287,8 +287,3 @@ class ReaderPool:
             immortalise(connection)
         self._idle = deque()
         self._closed = True
-
-
-DAMAGED = DECODE_ERRORS  # TEMP-ALIAS
-is_no_database = is_not_a_database  # TEMP-ALIAS
-meaning = translate_error  # TEMP-ALIAS

@@ -19,7 +19,6 @@ from typing import Annotated, Final, NamedTuple
 
 import msgspec
 
-import embedq
 from embedq.clock import Clock, to_ms
 from embedq.errors import ForkedBroker, InvalidOption, StoreClosed, StoreFailed, StoreInUse
 from embedq.storage import fork, locks
@@ -32,6 +31,7 @@ from embedq.storage.files import (
     sync_descriptor,
     translate_os_error,
 )
+from embedq.version import __version__
 
 _BOOT_ID: Final = Path("/proc/sys/kernel/random/boot_id")
 _RECORD_BYTES: Final = 4096  # more than any record: a socket path has at most 107 bytes
@@ -296,7 +296,7 @@ class OwnerLock:
             clean=False,
             epoch=previous.epoch,  # preserved in case this process dies while opening
             boot_id=boot,
-            version=embedq.__version__,
+            version=__version__,
             crash_log=previous.crash_log,
         )
         _write(fd, record)

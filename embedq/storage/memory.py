@@ -27,7 +27,7 @@ class MemoryStore(SqlStore):
     Readers share the writer's connection, so a mutex keeps them from seeing uncommitted changes.
     """
 
-    def __init__(self, _clock: object = None) -> None:  # TEMP-ALIAS: drop the argument
+    def __init__(self) -> None:
         self._mutex = threading.RLock()
         connection = open_memory()
         self._close_connection = weakref.finalize(self, connection.close)
@@ -86,9 +86,6 @@ class MemoryStore(SqlStore):
 
     def compact(self, pages: int) -> None:
         """Do nothing: each commit releases its free pages."""
-
-    look_around = check_health  # TEMP-ALIAS look_around -> check_health
-    rest = compact  # TEMP-ALIAS rest -> compact
 
     def backup(
         self, lock: Lock, target: str | os.PathLike[str], **options: object

@@ -506,13 +506,3 @@ class RemoveSessions(Op, msgspec.Struct):
 
     sessions: list[int]
     removed: int = 0
-
-
-Again = Redelivery  # TEMP-ALIAS
-Bury = MoveToDead  # TEMP-ALIAS
-Retire = PruneRetained  # TEMP-ALIAS
-Save = SaveState  # TEMP-ALIAS
-Remember = SavePutResults  # TEMP-ALIAS
-Collect = PruneSettled  # TEMP-ALIAS
-Forget = PruneDedup  # TEMP-ALIAS
-SESSION_KEPT_MS = SESSION_TTL_MS  # TEMP-ALIAS

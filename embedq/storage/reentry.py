@@ -52,6 +52,3 @@ def _is_on_stack(function: CodeType) -> bool:
     while frame is not None and frame.f_code is not function:
         frame = frame.f_back
     return frame is not None
-
-
-guard = new_guard  # TEMP-ALIAS

@@ -182,7 +182,3 @@ class QueueRow:
     stored: int
     dead: int
     last: int
-
-
-Death = CrashReport  # TEMP-ALIAS
-Touched = LastDelivery  # TEMP-ALIAS

@@ -206,8 +206,6 @@ class ScanRequest(msgspec.Struct, frozen=True):
         """Return the request for the rest of the range."""
         return msgspec.structs.replace(self, after=part.reached, varying=part.written)
 
-    going_on = remaining_after  # TEMP-ALIAS going_on -> remaining_after
-
 
 class ScanResult(msgspec.Struct, frozen=True):
     """The matching rows up to position `reached`, in order. It may be empty.

@@ -277,7 +277,9 @@ class SqlStore(ABC):
         if isinstance(error, EmbedqError) or not isinstance(error, _STATEMENT_ERRORS):
             raise error
         if isinstance(error, MemoryError):
-            raise StoreBusy(f"{self._name}: SQLite is out of memory", hint="free memory and retry") from error
+            raise StoreBusy(
+                f"{self._name}: SQLite is out of memory", hint="free memory and retry"
+            ) from error
         if not isinstance(error, ERRORS):
             # SQLite cannot bind a value that input validation should have rejected.
             raise StorageError(f"{self._name}: the operation cannot be stored: {error}") from error
@@ -479,7 +481,6 @@ class SqliteStore(SqlStore):
         self.path = str(files.path)
         self.previous = previous
         self.files = files
-        self.placement = files  # TEMP-ALIAS placement -> files
         self.space = DiskSpace(files, limits.disk_watermark_bytes, limits.ballast_bytes)
         self._clock = clock
         self._owner = owner
@@ -679,9 +680,6 @@ class SqliteStore(SqlStore):
                     ", ".join(map(str, health.readers)) or "none found",
                 )
         health.oversize = oversize
-
-    look_around = check_health  # TEMP-ALIAS look_around -> check_health
-    rest = compact  # TEMP-ALIAS rest -> compact
 
     def backup(
         self,

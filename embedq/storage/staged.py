@@ -213,7 +213,3 @@ class PruneSinks(Op, msgspec.Struct):
 
 #: Operations that add data, and are refused when disk space is low.
 PUT_OPS = (PutPlain, PutRows, Stage, Publish)
-
-
-Fresh = Published  # TEMP-ALIAS
-ForgetSinks = PruneSinks  # TEMP-ALIAS

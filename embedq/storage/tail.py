@@ -38,7 +38,3 @@ def place_of(due: int) -> int:
 def is_place(due: int | None) -> bool:
     """Return whether `due` is a tail position rather than a time."""
     return due is not None and due < 0
-
-
-from embedq.storage.ops import SetExpiry as SetExpiry  # noqa: E402, PLC0414, I001  # TEMP-ALIAS
-from embedq.storage.ops import ToTail as ToTail  # noqa: E402, PLC0414  # TEMP-ALIAS

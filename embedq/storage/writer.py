@@ -96,16 +96,14 @@ class Writer:
         store: Store,
         listener: RecoveryListener,
         *,
-        max_tasks: int = 0,
-        max_bytes: int = 0,
+        max_tasks: int,
+        max_bytes: int,
         clock: Clock | None = None,
-        most: int = 0,  # TEMP-ALIAS
-        most_bytes: int = 0,  # TEMP-ALIAS
     ) -> None:
         self._store = store
         self._listener = listener
-        self._max_tasks = max_tasks or most
-        self._max_bytes = max_bytes or most_bytes
+        self._max_tasks = max_tasks
+        self._max_bytes = max_bytes
         self._monotonic = (clock or SystemClock()).monotonic
         #: Guards commits and the in-memory state. Acquire it as `with writer.entry, writer.lock`.
         self.lock = threading.Lock()
@@ -191,8 +189,6 @@ class Writer:
         """The reentry guard, to be entered before `lock`; see `check_caller`."""
         self.check_caller()
         return self._reentry_guard
-
-    _mine = property(lambda self: self._reentry_guard)  # TEMP-ALIAS _mine -> _reentry_guard
 
     def send(self, task: Task, done: Callable[[], object] | None = None) -> None:
         """Queue a task without waiting. The writer thread calls `done` when it has finished."""

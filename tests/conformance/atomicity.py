@@ -204,7 +204,7 @@ class Atomicity(Section):
             """An unsupported operation."""
 
         queue = scene.queue()
-        with pytest.raises((LookupError, TypeError, ValueError, EmbedqError), match="Unheard"):
+        with pytest.raises((LookupError, TypeError, ValueError, EmbedqError), match="UnknownOp"):
             scene.store.commit([plain(queue, b"x"), UnknownOp()])
         assert scene.seqs(queue) == []
 

@@ -139,7 +139,7 @@ def test_harness_detects_a_missing_ballast(tmp_path):
 @pytest.mark.parametrize("size", [10, 3_000, 30_000])
 def test_bodies_of_any_size_fill_a_disk(disk, size):
     body = os.urandom(size)
-    disk.fill(left=1 * MIB)
+    disk.fill(left=1 * MIB if size > 10 else 320 * KIB)
     disk.engine.maintenance.run_once()
     confirmed = disk.put_until_full(body)
     disk.fill()

@@ -47,7 +47,7 @@ placed = prepare(sys.argv[1])
 crash_log = CrashLog(placed, 7)
 
 def content():
-    return placed.words_path.read_text()
+    return placed.crash_log_path.read_text()
 """
 
 
@@ -149,7 +149,8 @@ def test_remove_stale_deletes_only_crash_logs(db_files: DatabaseFiles) -> None:
 def test_a_crash_is_written_to_a_private_file(db_files: DatabaseFiles) -> None:
     body = """
 os.umask(0)
-line(who=crash_log.listen(), again=crash_log.listen(), mode=placed.words_path.stat().st_mode & 0o777)
+line(who=crash_log.listen(), again=crash_log.listen(),
+     mode=placed.crash_log_path.stat().st_mode & 0o777)
 def crash():
     ctypes.string_at(0)
 crash()
@@ -168,8 +169,8 @@ def test_clean_shutdown_removes_the_file_and_disables_faulthandler(
     db_files: DatabaseFiles,
 ) -> None:
     output, errors = run(
-        PROGRAM + "words.listen(); crash_log.end(remove=True); crash_log.end(remove=True)\n"
-        "line(enabled=faulthandler.is_enabled(), there=placed.words_path.exists())",
+        PROGRAM + "crash_log.listen(); crash_log.end(remove=True); crash_log.end(remove=True)\n"
+        "line(enabled=faulthandler.is_enabled(), there=placed.crash_log_path.exists())",
         db_files.path,
     )
     assert output == {"enabled": False, "there": False}
@@ -188,7 +189,7 @@ def test_plain_exit_leaves_the_file_without_a_warning(db_files: DatabaseFiles) -
 def test_a_faulthandler_in_use_is_left_alone(db_files: DatabaseFiles) -> None:
     output, _ = run(
         PROGRAM + "faulthandler.enable()\nwho = crash_log.listen(); crash_log.end(remove=True)\n"
-        "line(who=who, on=faulthandler.is_enabled(), there=placed.words_path.exists())",
+        "line(who=who, on=faulthandler.is_enabled(), there=placed.crash_log_path.exists())",
         db_files.path,
     )
     assert output == {"who": "elsewhere", "on": True, "there": False}
@@ -205,9 +206,9 @@ def test_application_can_take_over_faulthandler(
 crash_log.listen()
 before = crash_log.is_lost
 faulthandler.{change}()
-lost = (crash_log.listens, crash_log.is_lost, crash_log.listen())
+lost = (crash_log.is_attached, crash_log.is_lost, crash_log.listen())
 crash_log.end(remove=True)
-line(before=before, lost=lost, on=faulthandler.is_enabled(), there=placed.words_path.exists())
+line(before=before, lost=lost, on=faulthandler.is_enabled(), there=placed.crash_log_path.exists())
 """,
         db_files.path,
     )
@@ -267,6 +268,6 @@ ctypes.string_at(0)
 
 @pytest.mark.parametrize("looks", range(2))
 def test_is_attached_tolerates_a_concurrent_end(db_files: DatabaseFiles, looks: int) -> None:
-    crash_log = vanishing(CrashLog, "_ear", looks)(db_files, 7)
+    crash_log = vanishing(CrashLog, "_output", looks)(db_files, 7)
     crash_log._ear = lambda: "an ear"
     assert crash_log.is_attached == (looks > 0)

@@ -80,6 +80,7 @@ def test_format_1_can_be_checked_and_salvaged_without_migration(old: Path, tmp_p
     assert version_of(new) == schema.VERSION
 
 
+@pytest.mark.slow
 def test_kill_during_migration_leaves_format_1_intact(
     old: Path,
 ) -> None:
@@ -107,6 +108,7 @@ sqlite.open_store(sys.argv[1])
 """
 
 
+@pytest.mark.slow
 def test_concurrent_opens_of_format_1_lose_nothing(old: Path) -> None:
     start, go = os.pipe()
     command = [sys.executable, "-c", RIVAL, str(old)]

@@ -35,6 +35,7 @@ def as_sqlite_stores(values):
     return row, cell.payload
 
 
+@pytest.mark.slow
 @given(st.lists(VALUES, min_size=1, max_size=12))
 def test_a_row_is_decoded_as_it_was_stored(values):
     row, payload = as_sqlite_stores(values)

@@ -41,6 +41,7 @@ def seen_by_sqlite(tmp_path, wal):
         return contents_of(connection)
 
 
+@pytest.mark.slow
 def test_intact_wal_matches_sqlite(tmp_path):
     base = sample(log=True)
     log = log_of(base.wal)

@@ -138,8 +138,8 @@ def test_two_processes_may_create_the_file_at_the_same_moment(tmp_path, monkeypa
         ("loop", "not a regular file"),
         ("n" * 248, "too long"),
         ("d/" * 300 + "shop.db", "too long"),
-        ("shop.db-wal", "neighbour"),
-        ("shop.db.lock", "neighbour"),
+        ("shop.db-wal", "suffix"),
+        ("shop.db.lock", "suffix"),
     ],
 )
 def test_invalid_path_is_rejected_with_a_reason(tmp_path, monkeypatch, path, expected):
@@ -241,7 +241,7 @@ def test_world_writable_folder_is_rejected(tmp_path, lax, accepted):
     if accepted:
         prepare(folder / "shop.db")
         return
-    with pytest.raises(InsecurePermissions, match="everybody") as caught:
+    with pytest.raises(InsecurePermissions, match="world-writable") as caught:
         prepare(folder / "shop.db")
     assert caught.value.hint == f"chmod o-w {folder.resolve()}"
     assert list(folder.iterdir()) == []

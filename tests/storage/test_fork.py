@@ -183,6 +183,7 @@ def test_child_exit_leaves_the_parent_wal_intact(tmp_path):
         assert counted.fetchone() == (200, "c")
 
 
+@pytest.mark.slow
 def test_harness_detects_a_child_that_closes_the_connection(tmp_path):
     output, _ = run(_PARENT_WRITES, tmp_path / "shop.db", "planted bug")
     assert output != ["ok", 200]
@@ -213,6 +214,7 @@ line(intact=intact, count=count)
 """
 
 
+@pytest.mark.slow
 def test_parent_keeps_the_lock_after_its_children_exit(tmp_path):
     path = tmp_path / "shop.db"
     with program(OWNER + _AWARE + _HOST, path) as host:

@@ -574,6 +574,7 @@ os.wait()
 """
 
 
+@pytest.mark.slow
 def test_a_forked_child_can_become_the_owner_after_its_parent(db_files):
     with program(OWNER + _CHILD_INHERITS, db_files.path) as parent:
         assert read_json(parent)["code"] == "owner"

@@ -11,11 +11,8 @@ from tests.conformance import oracle
 
 KINDS = [
     kind
-    for name, kind in vars(ops).items()
-    if getattr(kind, "__name__", "") == name
-    and isinstance(kind, type)
-    and issubclass(kind, Op)
-    and kind is not Op
+    for kind in vars(ops).values()
+    if isinstance(kind, type) and issubclass(kind, Op) and kind is not Op
 ]
 
 
@@ -41,6 +38,7 @@ NUMBERS = st.integers(0, (1 << 63) - 1)
 RESULTS = st.tuples(NUMBERS, NUMBERS) | st.tuples(st.lists(NUMBERS), st.lists(NUMBERS))
 
 
+@pytest.mark.slow
 @given(st.dictionaries(NUMBERS, RESULTS))
 def test_put_results_round_trip(results: dict[int, ops.PutResult]) -> None:
     assert ops.decode_put_results(ops.encode_put_results(results.items())) == results

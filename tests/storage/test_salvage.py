@@ -37,6 +37,7 @@ def test_intact_file_is_copied_completely(tmp_path):
     assert sum(stored.values()) == len(sample().rows["msg"])
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("size", [512, 4096, 8192])
 @pytest.mark.parametrize("how", ["zeros", "noise"])
 def test_without_the_first_page_nothing_is_lost(tmp_path, size, how):
@@ -73,6 +74,7 @@ def test_without_an_index_nothing_is_lost(tmp_path, name):
     same_tables(salvage_without(tmp_path, [page_of(sample(), name)]), TABLES)
 
 
+@pytest.mark.slow
 def test_acked_messages_stay_deleted_with_freelist_or_pointer_map_damage(tmp_path):
     (tmp_path / "list").mkdir()
     same_tables(salvage_without(tmp_path / "list", trunks(sample()), how="noise"), TABLES)
@@ -168,6 +170,7 @@ def small(base, count=1):
     ][100 : 100 + count]
 
 
+@pytest.mark.slow
 def test_a_message_with_a_damaged_body_becomes_a_dead_letter_with_that_body(tmp_path):
     (seq,) = small(sample())
     at = at_message(sample(), seq) + 10
@@ -252,6 +255,7 @@ def test_invalid_floor_hides_no_message(tmp_path):
     assert check(tmp_path / "new.db").sound
 
 
+@pytest.mark.slow
 def test_salvaged_store_continues_the_seqs(tmp_path):
     salvaged = salvage_without(tmp_path, [1])
     store = open_store(salvaged.target)

@@ -43,12 +43,14 @@ def salvage_damaged(size, damages, seed, tool=salvage):
         salvaged.examine(hit, back=may_come_back(base, hit))
 
 
+@pytest.mark.slow
 @settings(phases=PHASES, max_examples=30 if LONG else 10)
 @given(scanners(4096), st.integers(0, 2**32))
 def test_only_rows_on_damaged_pages_are_lost(damages, seed):
     salvage_damaged(4096, damages, seed)
 
 
+@pytest.mark.slow
 @settings(phases=PHASES, max_examples=15 if LONG else 5)
 @given(scanners(512), st.integers(0, 2**32))
 def test_only_damaged_pages_are_lost_in_deep_trees_of_small_pages(damages, seed):
@@ -120,6 +122,7 @@ def break_frame(wal, number, how, rng):
     return wal[:at] + content + wal[at + size :]
 
 
+@pytest.mark.slow
 @settings(phases=PHASES, max_examples=20 if LONG else 6)
 @given(
     st.lists(

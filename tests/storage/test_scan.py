@@ -302,6 +302,7 @@ with open_engine(sys.argv[1]) as desk:
 """
 
 
+@pytest.mark.slow
 def test_ranges_are_repeatable_during_concurrent_puts(tmp_path):
     path = tmp_path / "q.db"
     with (

@@ -91,7 +91,7 @@ def test_reads_fail_after_close(path: Path, name: str) -> None:
     ],
 )
 def test_unknown_group_raises(store: SqliteStore, ask: Callable[[SqliteStore], object]) -> None:
-    with pytest.raises(GroupNotFound, match="number 7"):
+    with pytest.raises(GroupNotFound, match="id 7"):
         ask(store)
 
 

@@ -71,6 +71,7 @@ def test_step_does_nothing_after_completion(tmp_path):
     assert verifier.checked == checked
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("rows", [2, 7, 10_000])
 def test_result_is_independent_of_the_batch_size(tmp_path, rows):
     whole = verify(write(tmp_path)).checked

@@ -334,7 +334,7 @@ def test_writer_thread_failure_is_reported_to_all_callers(
         lambda: writer.send(Step(3)),
         lambda: writer.put(put(3), lambda _: None),
     ):
-        with pytest.raises(StoreFailed, match="the writing thread ended"):
+        with pytest.raises(StoreFailed, match="Interrupt"):
             late()
 
 

@@ -1,4 +1,0 @@
-"""TEMP-ALIAS."""
-# ruff: noqa: PLC0414
-
-from embedq.storage.wal import readers_of as readers_of
