@@ -269,5 +269,5 @@ ctypes.string_at(0)
 @pytest.mark.parametrize("looks", range(2))
 def test_is_attached_tolerates_a_concurrent_end(db_files: DatabaseFiles, looks: int) -> None:
     crash_log = vanishing(CrashLog, "_output", looks)(db_files, 7)
-    crash_log._ear = lambda: "an ear"
+    crash_log._output = lambda: "an output"
     assert crash_log.is_attached == (looks > 0)
