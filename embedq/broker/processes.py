@@ -1,0 +1,82 @@
+"""The host's registry of running application processes, with their consumers and listeners."""
+
+from __future__ import annotations
+
+import threading
+from collections.abc import Callable
+from typing import Final
+
+import msgspec
+
+#: Seconds between the reports of a client.
+REPORT_INTERVAL_S: Final = 2.0
+#: A client that has not reported for this many seconds is no longer listed.
+REPORT_TTL_S: Final = 7.0
+
+
+class ConsumerInfo(msgspec.Struct, frozen=True, kw_only=True):
+    """One consumer. `pool` is "thread", "async" or "process"; `pids` are its worker processes."""
+
+    name: str
+    queue: str
+    group: str
+    pool: str
+    concurrency: int
+    running: int
+    stuck: int
+    pids: tuple[int, ...] = ()
+
+
+class ListenerInfo(msgspec.Struct, frozen=True, kw_only=True):
+    """One network listener, with its open connections and its totals since it started."""
+
+    url: str
+    connections: int
+    accepted: int
+    refused: int
+    bytes_in: int
+    bytes_out: int
+
+
+class ProcessInfo(msgspec.Struct, frozen=True, kw_only=True):
+    """One running broker. The field names are part of the IPC format."""
+
+    pid: int
+    hostname: str
+    program: str
+    version: str
+    started_ms: int
+    consumers: tuple[ConsumerInfo, ...] = ()
+    listeners: tuple[ListenerInfo, ...] = ()
+
+
+class ProcessRegistry:
+    """Keeps the latest report of each client in memory. Thread-safe."""
+
+    def __init__(self, monotonic: Callable[[], float]) -> None:
+        self._monotonic = monotonic
+        self._lock = threading.Lock()
+        self._reports: dict[str, tuple[float, ProcessInfo]] = {}
+        #: Describes the host's own broker on demand, so that the host needs no reporting thread.
+        self.describe_host: Callable[[], ProcessInfo] | None = None
+
+    def report(self, key: str, info: ProcessInfo | None) -> None:
+        """Replace the report stored under `key`, or remove it if `info` is None."""
+        with self._lock:
+            self._expire()
+            if info is None:
+                self._reports.pop(key, None)
+            else:
+                self._reports[key] = (self._monotonic() + REPORT_TTL_S, info)
+
+    def processes(self) -> list[ProcessInfo]:
+        """Return the host's own broker, if it is running, and then the clients."""
+        with self._lock:
+            self._expire()
+            clients = [info for _, info in self._reports.values()]
+        describe = self.describe_host
+        return clients if describe is None else [describe(), *clients]
+
+    def _expire(self) -> None:
+        now = self._monotonic()
+        self._reports = {key: each for key, each in self._reports.items() if each[0] > now}
