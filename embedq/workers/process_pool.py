@@ -156,6 +156,7 @@ class WorkerHandle:
             max_messages=spec.max_messages,
             max_rss=spec.max_rss,
             setup=tuple(setup),
+            modules=spec.modules,
         )
         context = multiprocessing.get_context("spawn")
         self._status = WorkerStatus(context.RawArray("d", CELLS))

@@ -14,7 +14,7 @@ from typing import Any, Final, Literal, NoReturn
 
 from embedq.broker.backend import Backend, GroupHandle
 from embedq.broker.delivery import Delivery
-from embedq.broker.dispositions import ACK, RELEASED, Disposition, Nack, Rejected
+from embedq.broker.dispositions import ACK, RELEASED, AckWithResult, Disposition, Nack, Rejected
 from embedq.broker.redaction import safe_redactor
 from embedq.broker.state import Lease
 from embedq.errors import (
@@ -113,6 +113,7 @@ class Runner:
         self.outcomes = OutcomePolicy(spec.retry or RetryPolicy(), rng)
         self.hooks = hooks or Hooks()
         self.failure_log = FailureLog(backend, spec)
+        self._rng = rng
         self._type = spec.body_type
         self._call: Callable[..., Any] = spec.signature.call
         self._harness = spec.harness
@@ -211,6 +212,9 @@ class Runner:
         if value is None and invocation.batch is None and not invocation.deliveries:
             self._check_fork()
             return [(invocation.leases[0], ACK)]
+        if type(value) is AckWithResult:
+            self._check_fork()
+            return [(invocation.leases[0], value)]
         if value is None:
             return self._settlements(invocation, lambda _: ACK)
         unfinished = _unfinished(value)
@@ -232,8 +236,9 @@ class Runner:
         self._emit_for_message(
             invocation, "handler_failed", attempt=_attempt(invocation), error=text
         )
+        outcomes = self._outcomes_for(invocation)
         settlements = self._settlements(
-            invocation, lambda lease: self.outcomes.raised(error, self.attempt_info(lease))
+            invocation, lambda lease: outcomes.raised(error, self.attempt_info(lease))
         )
         return (
             [(lease, _timed_out(disposition)) for lease, disposition in settlements]
@@ -246,9 +251,18 @@ class Runner:
         if cancel_reason == "drain":
             return self._settlements(invocation, lambda _: RELEASED)
         seconds = self.spec.timeout or 0.0
+        outcomes = self._outcomes_for(invocation)
         return self._settlements(
-            invocation, lambda lease: self.outcomes.timed_out(seconds, self.attempt_info(lease))
+            invocation, lambda lease: outcomes.timed_out(seconds, self.attempt_info(lease))
         )
+
+    def _outcomes_for(self, invocation: Invocation) -> OutcomePolicy:
+        """Use `delivery.retry` if the handler has replaced it, as jobs that share a queue do."""
+        if invocation.batch is None and invocation.deliveries:
+            policy = invocation.deliveries[0].retry
+            if policy is not None and policy is not self.outcomes.policy:
+                return OutcomePolicy(policy, self._rng)
+        return self.outcomes
 
     def internal_error(self, leases: Sequence[Lease], error: BaseException) -> Settlements:
         """Report an error in embedq itself and return settlements that retry the messages."""
@@ -389,7 +403,7 @@ def _strip_internal_frames(error: BaseException) -> None:
 
 def _is_internal_frame(frames: TracebackType) -> bool:
     module = str(frames.tb_frame.f_globals.get("__name__", ""))
-    return module.startswith(("embedq.workers.", SPARK_HARNESS_MODULE))
+    return module.startswith(("embedq.workers.", "embedq.jobs.", SPARK_HARNESS_MODULE))
 
 
 def exit_forked_child(error: BaseException | None) -> NoReturn:

@@ -31,6 +31,8 @@ Duration = str | float | timedelta
 THREADS_MAX: Final = 1_000
 #: The maximum number of asyncio tasks per consumer.
 TASKS_MAX: Final = 10_000
+#: The maximum number of messages that one claim prefetches.
+PREFETCH_MAX: Final = 512
 _LINGER_MAX_S: Final = 3600.0
 _AGE_MIN_S: Final = 1.0
 _RSS_MIN: Final = 32 << 20
@@ -72,6 +74,7 @@ class ConsumerSpec:
     timeout: float | None = None
     batch: int | None = None
     linger: float = 0.0
+    prefetch: int | None = None
     retry: RetryPolicy | None = None
     compete: bool = False
     uses_processes: bool = False
@@ -79,6 +82,8 @@ class ConsumerSpec:
     max_rss: int | None = None
     max_age: float | None = None
     harness: Harness | None = None
+    #: Further modules that a worker process must import to register this consumer.
+    modules: tuple[str, ...] = ()
     #: Set on registration. Distinguishes handlers that share a name, such as one method of two
     #: objects, so that a worker process loads the right one.
     ordinal: int = 0
@@ -108,6 +113,7 @@ def make_spec(
     timeout: Duration | None = None,
     batch: int | None = None,
     linger: Duration | None = None,
+    prefetch: int | None = None,
     pool: str | None = None,
     retry: RetryPolicy | None = None,
     compete: bool = False,
@@ -152,6 +158,7 @@ def make_spec(
         timeout=_timeout(timeout),
         batch=batch,
         linger=_linger(linger, batch),
+        prefetch=_prefetch(prefetch, batch),
         retry=retry,
         compete=compete,
         uses_processes=pool == "process",
@@ -237,6 +244,14 @@ def _linger(value: Duration | None, batch: int | None) -> float:
     if seconds > _LINGER_MAX_S:
         raise _invalid("linger", value, f"at most {_LINGER_MAX_S:g} seconds")
     return seconds
+
+
+def _prefetch(value: int | None, batch: int | None) -> int | None:
+    if value is not None:
+        _check_int("prefetch", value, 1, PREFETCH_MAX)
+        if batch is not None:
+            raise _invalid("prefetch", value, "omitted with batch=", "remove prefetch=")
+    return value
 
 
 def _check_int(argument: str, value: object, low: int, high: int) -> None:

@@ -77,6 +77,7 @@ class WorkerConfig(NamedTuple):
     max_messages: int | None = None
     max_rss: int | None = None  # bytes
     setup: tuple[str, ...] = ()
+    modules: tuple[str, ...] = ()
 
 
 class WorkerChannels(NamedTuple):
@@ -130,6 +131,8 @@ class Worker:
         self._timer = threading.Event()
         for name in config.setup:
             pkgutil.resolve_name(name)()
+        for name in config.modules:
+            importlib.import_module(name)
         spec, consumers = load_consumer(config.reference)
         self._hooks = consumers.hooks
         backend = self._backend = self._make_backend(consumers)

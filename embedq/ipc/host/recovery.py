@@ -89,7 +89,7 @@ def _disposition(
     if progress is Progress.DONE:
         return ACK
     if progress is Progress.FAILED:
-        text = f"the attempt failed, but its error was lost: {cause.message}"
+        text = f"the attempt ended, but its result or error was lost: {cause.message}"
         return Nack(ErrorInfo.capped(cause.type, text, cause.traceback))
     if held.for_listener or progress is Progress.LISTENER:
         # A network client had the message, so it cannot have crashed the process.

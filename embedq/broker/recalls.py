@@ -1,0 +1,82 @@
+"""Recall counters, which tell consumers to release prefetched messages instead of starting them.
+
+The host increments a counter when a claim made now could return different messages, for example
+after a pause or a put with a higher priority. A consumer copies the counters before it claims and
+compares one of them before each start. Local clients map the same memory, so a recall reaches every
+process before the call that caused it returns.
+"""
+
+from __future__ import annotations
+
+import mmap
+import threading
+import time
+from collections.abc import Iterator, Sequence
+from contextlib import contextmanager
+from typing import Final
+
+from embedq.broker.ready import PRIORITY_LEVELS
+from embedq.broker.state import QueueState
+
+#: Queues share a row if their ids are equal modulo this number, which only causes extra recalls.
+_ROWS: Final = 128
+#: A row has one counter per priority, the number of callers that have suspended prefetching, and
+#: the Unix time of the latest prefetch. Consumers write only the last one.
+SUSPENDED: Final = PRIORITY_LEVELS
+PREFETCHED_AT: Final = PRIORITY_LEVELS + 1
+_ROW_WORDS: Final = PRIORITY_LEVELS + 2
+TABLE_BYTES: Final = 8 * _ROWS * _ROW_WORDS
+
+_RECENT_S: Final = 5
+_POLL_S: Final = 0.002
+_POLLS: Final = 250
+
+
+class Recalls:
+    """The recall counters of all queues, in private or shared memory. Thread-safe."""
+
+    def __init__(self, memory: mmap.mmap | None = None) -> None:
+        self._words = memoryview(memory or bytearray(TABLE_BYTES)).cast("Q")
+        self._lock = threading.RLock()  # a signal handler may call the broker
+
+    def row(self, queue_id: int) -> memoryview:
+        """Return a live view of a queue's row."""
+        start = queue_id % _ROWS * _ROW_WORDS
+        return self._words[start : start + _ROW_WORDS]
+
+    def recall(self, queue_id: int, below: int = PRIORITY_LEVELS) -> None:
+        """Recall the queue's prefetched messages that have a priority lower than `below`."""
+        row = self.row(queue_id)
+        with self._lock:
+            for priority in range(below):
+                row[priority] += 1
+
+    @contextmanager
+    def released(self, queue: QueueState, seqs: Sequence[int]) -> Iterator[None]:
+        """Have consumers release these messages if unstarted, and suspend prefetching in the block.
+
+        Waits up to half a second, and only if a message is leased and may have been prefetched.
+        Call it without the writer lock.
+        """
+        row = self.row(queue.id)
+        if abs(time.time() - row[PREFETCHED_AT]) > _RECENT_S:
+            yield
+            return
+        with self._lock:
+            row[SUSPENDED] += 1
+        try:
+            leases = [
+                lease
+                for group in list(queue.groups)
+                for seq in seqs
+                if (lease := group.leases.get(seq)) is not None
+            ]
+            self.recall(queue.id)
+            for _ in range(_POLLS):
+                if not any(lease.is_held for lease in leases):
+                    break
+                time.sleep(_POLL_S)
+            yield
+        finally:
+            with self._lock:
+                row[SUSPENDED] -= 1
