@@ -22,7 +22,9 @@ from embedq.broker.dispositions import (
     RELEASED,
     RELEASED_TO_TAIL,
     Ack,
+    AckWithResult,
     Disposition,
+    JobResult,
     Nack,
     Rejected,
     Released,
@@ -108,6 +110,7 @@ class WireDisposition(msgspec.Struct, frozen=True, array_like=True, gc=False):
     detail: str = ""
     by: str = ""
     tail: bool = False
+    result: JobResult | None = None
 
 
 class WireLease(msgspec.Struct, frozen=True, array_like=True, gc=False):
@@ -427,12 +430,20 @@ def decode_responses(data: bytes | memoryview) -> list[AnyResponse]:
         raise ProtocolError(f"malformed IPC response: {error}") from error
 
 
+def result_size(result: JobResult) -> int:
+    """Return the approximate encoded size of a job result."""
+    name, value, *_ = result
+    return len(name) + len(value) + 32
+
+
 def disposition_to_wire(
     lease: Lease, disposition: Disposition, redact: Redact | None
 ) -> WireDisposition:
     """Convert a disposition, redacting its error before it leaves this process."""
     token = (lease.group.id, lease.seq, lease.counter)
     match disposition:
+        case AckWithResult():
+            return WireDisposition(*token, result=disposition.result)
         case Ack():
             return WireDisposition(*token)
         case Released():
@@ -463,7 +474,7 @@ def disposition_to_wire(
 def disposition_from_wire(wire: WireDisposition) -> Disposition:
     """Convert a disposition received from a client. Raises ProtocolError if it is invalid."""
     if wire.what == ACK_CODE:
-        return ACK
+        return ACK if wire.result is None else AckWithResult(wire.result)
     if wire.what == RELEASE_CODE:
         return RELEASED_TO_TAIL if wire.tail else RELEASED
     try:

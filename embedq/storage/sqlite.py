@@ -345,6 +345,10 @@ class SqlStore(ABC):
         except KeyError:
             raise GroupNotFound(f"{self._name} has no consumer group with id {group}") from None
 
+    def query(self, query: Callable[[sqlite3.Connection], T]) -> T:
+        """Implement `Store.query`."""
+        return self._read(query)
+
     def catalogue(self) -> tuple[list[QueueRow], list[GroupRow]]:
         """Implement `Store.catalogue`."""
         return self._query_writer(

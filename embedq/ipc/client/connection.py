@@ -123,12 +123,9 @@ class RequestTable:
         Read this before calling `next_number`, or it will cover the new request.
         """
         for n, pending in self._pending.items():
-            frame = pending.frame
-            # An idle consumer's claim can wait for days. Counting it would make the host store
-            # the result of every later request with each commit.
-            if not (
-                isinstance(frame, protocol.SettleAndClaim) and frame.most and frame.wait_ms != 0
-            ):
+            # A long poll can wait for days. Counting it would make the host store the result of
+            # every later request with each commit.
+            if not _may_wait(pending):
                 return n - 1
         return self._last
 
@@ -218,11 +215,23 @@ def result_of(pending: PendingRequest) -> Response:
     return response
 
 
+def _may_wait(pending: PendingRequest) -> bool:
+    """Return whether a request may be a long poll, which the host can safely run again."""
+    frame = pending.frame
+    if isinstance(frame, protocol.SettleAndClaim):
+        return bool(frame.most) and frame.wait_ms != 0
+    return isinstance(frame, protocol.Call) and pending.idempotent
+
+
 def _size_of(frame: Request) -> int:
     if isinstance(frame, protocol.Put):
         return sum(map(len, frame.bodies))
     if isinstance(frame, protocol.PutRows):
         return sum(len(row.body) for row in frame.rows)
+    if isinstance(frame, protocol.SettleAndClaim):
+        return 64 + sum(
+            [protocol.result_size(each.result) for each in frame.endings if each.result]
+        )
     return 64
 
 

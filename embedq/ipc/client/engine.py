@@ -7,13 +7,14 @@ import socket
 import threading
 from collections import deque
 from collections.abc import Callable, Mapping, Sequence
+from concurrent.futures import Future
 from functools import partial
-from typing import TYPE_CHECKING, Final, TypeVar, cast
+from typing import TYPE_CHECKING, Any, Final, TypeVar, cast
 
 import msgspec
 
 from embedq.broker.claim import ClaimResult
-from embedq.broker.dispositions import ACK, Disposition, Released
+from embedq.broker.dispositions import ACK, AckWithResult, Disposition, Released
 from embedq.broker.encoding import body_too_large, check_batch, row_from_draft
 from embedq.broker.settle import SettlePairs
 from embedq.broker.state import Lease, Waiter
@@ -42,7 +43,7 @@ from embedq.ipc.protocol import (
     disposition_to_wire,
     error_from_wire,
 )
-from embedq.ipc.rpc import OnProgress, admin_proxy, encode_arguments
+from embedq.ipc.rpc import OnProgress, admin_proxy, encode_arguments, method_specs
 from embedq.ipc.runtime_dir import HostInfo, create_runtime_dir, find_host, resolve_runtime_dir
 from embedq.limits import LIMITS, Limits
 from embedq.message import Draft, Receipt
@@ -58,6 +59,7 @@ if TYPE_CHECKING:
 #: Seconds between periodic checks while no delivery is in progress.
 _IDLE_TICK_S: Final = 5.0
 T = TypeVar("T")
+_PairList = list[tuple[Lease, Disposition]]
 
 
 class RemoteEvents(Events):
@@ -227,7 +229,6 @@ class RemoteEngine:
         self.token = session or os.urandom(16)
         self.session = 0
         self.listener_session = 0
-        self.listeners = 0  # TEMP-ALIAS listeners -> listener_session
         #: Set when an internal thread of this process has failed; see `abort`.
         self.failure: StoreFailed | None = None
         suffix = "" if keys is None else f"@{socket.gethostname()}"
@@ -357,6 +358,28 @@ class RemoteEngine:
             _call(method, args), idempotent=idempotent, progress=progress
         )
         return bytes(cast("protocol.CallResult", response).value)
+
+    async def acall(self, method: str, *args: Any) -> Any:  # noqa: ANN401
+        """Call an idempotent `Admin` method without blocking the event loop."""
+        response = await self._arequest(_call(method, encode_arguments(method, *args)), result_of)
+        value = cast("protocol.CallResult", response).value
+        return method_specs()[method].decode_result(bytes(value))
+
+    def submit_call(self, method: str, *args: Any) -> Future[None]:  # noqa: ANN401
+        """Start an idempotent `Admin` method, and return a future for its completion."""
+        future: Future[None] = Future()
+        future.set_running_or_notify_cancel()
+
+        def complete(pending: PendingRequest) -> None:
+            try:
+                result_of(pending)
+            except Exception as error:  # noqa: BLE001  # raised by the future
+                future.set_exception(error)
+            else:
+                future.set_result(None)
+
+        self._connection.send(_call(method, encode_arguments(method, *args)), complete)
+        return future
 
     def started(self, *leases: Lease) -> None:
         """Record that handlers are starting. Only started deliveries count as attempts (P5)."""
@@ -551,11 +574,12 @@ class RemoteEngine:
         With `auto_renew`, the host renews the leases while this process is connected. With
         `ahead`, they are prefetched and do not count as started until `started` is called.
         """
-        pairs = list(pairs)
+        pairs, excess = self._split(pairs)
+        stale = self.settle(excess) if excess else []
         if waiter is not None and waiter.cancelled:
             limit = 0
         build = self._build_claim(group, pairs, limit, lease_s, timeout, auto_renew=auto_renew)
-        finish = partial(self._finish_claim, group, pairs, ahead=ahead)
+        finish = partial(self._finish_claim, group, pairs, ahead=ahead, stale=stale)
         return self._request(build, finish, pairs, waiter)
 
     def fetch(self, group: RemoteGroup, pairs: SettlePairs, limit: int) -> Fetch:
@@ -563,10 +587,14 @@ class RemoteEngine:
 
         The caller must eventually call `result` on the returned object.
         """
-        pairs = list(pairs)
+        pairs, excess = self._split(pairs)
+        if excess:
+            self.settle(excess)
         submitted: list[PendingRequest] = []
         fetch = Fetch(
-            pairs, limit, lambda: self._finish_claim(group, pairs, submitted[0], ahead=True)
+            pairs + excess,
+            limit,
+            lambda: self._finish_claim(group, pairs, submitted[0], ahead=True),
         )
         build = self._build_claim(group, pairs, limit, None, 0.0, auto_renew=True)
         self._connection.wait_until_sent(
@@ -586,12 +614,14 @@ class RemoteEngine:
         auto_renew: bool = False,
     ) -> ClaimResult:
         """Async variant of `settle_and_claim`. Cancellation releases any claimed messages."""
-        pairs = list(pairs)
+        pairs, excess = self._split(pairs)
+        stale = await self.asettle(excess) if excess else []
         for_listener = session == self.listener_session
         build = self._build_claim(
             group, pairs, limit, lease_s, timeout, auto_renew=auto_renew, for_listener=for_listener
         )
-        return await self._arequest(build, partial(self._finish_claim, group, pairs), pairs)
+        finish = partial(self._finish_claim, group, pairs, stale=stale)
+        return await self._arequest(build, finish, pairs)
 
     def wait_claim(
         self,
@@ -620,20 +650,36 @@ class RemoteEngine:
         return done.leases
 
     def settle(self, pairs: SettlePairs) -> list[Lease]:
-        """Settle deliveries in one transaction, and return the leases that were stale."""
-        pairs = list(pairs)
-        if not pairs:
-            return []
-        return self._request(self._build_settle(pairs), partial(self._finish_settle, pairs), pairs)
+        """Settle deliveries and return the leases that were stale.
+
+        This is one transaction, unless the job results in `pairs` exceed `batch_bytes`.
+        """
+        stale: list[Lease] = []
+        while pairs:
+            part, pairs = self._split(pairs)
+            finish = partial(self._finish_settle, part)
+            stale += self._request(self._build_settle(part), finish, part)
+        return stale
 
     async def asettle(self, pairs: SettlePairs) -> list[Lease]:
         """Async variant of `settle`."""
+        stale: list[Lease] = []
+        while pairs:
+            part, pairs = self._split(pairs)
+            finish = partial(self._finish_settle, part)
+            stale += await self._arequest(self._build_settle(part), finish, part)
+        return stale
+
+    def _split(self, pairs: SettlePairs) -> tuple[_PairList, _PairList]:
+        """Return the settlements whose job results fit in one request, and the rest."""
         pairs = list(pairs)
-        if not pairs:
-            return []
-        return await self._arequest(
-            self._build_settle(pairs), partial(self._finish_settle, pairs), pairs
-        )
+        size = 0
+        for index, (_, disposition) in enumerate(pairs):
+            if isinstance(disposition, AckWithResult):
+                size += protocol.result_size(disposition.result)
+                if index and size > self.limits.batch_bytes:
+                    return pairs[:index], pairs[index:]
+        return pairs, []
 
     def _build_settle(self, pairs: SettlePairs) -> BuildRequest:
         dispositions = self._encode_dispositions(pairs)
@@ -668,12 +714,13 @@ class RemoteEngine:
         pending: PendingRequest,
         *,
         ahead: bool = False,
+        stale: Sequence[Lease] = (),
     ) -> ClaimResult:
         response, request = (
             cast("protocol.SettleAndClaimResult", result_of(pending)),
             cast("protocol.SettleAndClaim", pending.frame),
         )
-        stale = self._finish_settle(pairs, pending)
+        stale = [*self._finish_settle(pairs, pending), *stale]
         now, for_listener = self.monotonic(), request.outside
         leases = self.held_leases.add(group, response.leases, now, for_listener=for_listener)
         if request.keep:
@@ -720,14 +767,6 @@ class RemoteEngine:
         """Stop renewing a lease, so that it expires at its deadline."""
         if self.held_leases.stop_auto_renew(lease):
             self._stop_renewal_at_host(lease)
-
-    keep = auto_renew  # TEMP-ALIAS keep -> auto_renew
-    unkeep = stop_auto_renew  # TEMP-ALIAS unkeep -> stop_auto_renew
-
-    # ruff: noqa: ANN001, ANN003, ANN201, D102  # TEMP-ALIAS
-
-    def aexchange(self, group, pairs=(), most=1, *, keep=False, **options):  # TEMP-ALIAS
-        return self.asettle_and_claim(group, pairs, most, auto_renew=keep, **options)
 
     def _stop_renewal_at_host(self, lease: Lease) -> None:
         self._connection.notify(protocol.AutoRenew(_token(lease), on=False))
