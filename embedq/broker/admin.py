@@ -2,6 +2,9 @@
 
 Every public method of `Admin` is an RPC method. Method names and the order, types and defaults of
 parameters are part of the IPC protocol. Arguments and results must be serializable by msgspec.
+
+A method that waits has a coroutine variant named `_async_<method>`. The IPC server and `acall` use
+the variant, so that waiting calls do not occupy threads.
 """
 
 from __future__ import annotations
@@ -12,9 +15,15 @@ from typing import Any, Final, TypeVar, cast
 import msgspec
 
 from embedq.broker.core import Core, Progress, StoreOnlyTask
-from embedq.broker.dead_letters import DeadLetterFilter, purge_dead_letters, redrive_dead_letters
+from embedq.broker.dead_letters import (
+    DeadLetterFilter,
+    purge_dead_letters,
+    redrive_dead_letters,
+    redrive_edited,
+)
 from embedq.broker.dispositions import BY_ID, parse_disposition
 from embedq.broker.offsets import commit_offset, group_position, register_offset_group, seek_group
+from embedq.broker.processes import ProcessInfo
 from embedq.broker.purge import cancel_messages, purge_group, purge_queue, remove_group
 from embedq.broker.registry import declare_queue, ensure_group, get_group, get_queue, pause_queue
 from embedq.broker.settle import settle_by_seq
@@ -201,6 +210,14 @@ class Admin:
         """Return the host's statistics with the caller's `running` and `stuck` counts."""
         return broker_stats(self._engine, running=running, stuck=stuck)
 
+    def report_process(self, key: str, info: ProcessInfo | None) -> None:
+        """Record a client's consumers and listeners, or remove them if `info` is None."""
+        self._engine.process_registry.report(key, info)
+
+    def processes(self) -> list[ProcessInfo]:
+        """Return the running brokers with their consumers and listeners."""
+        return self._engine.process_registry.processes()
+
     # Dead letters
 
     def dead_count(self, queue: str) -> int:
@@ -222,6 +239,13 @@ class Admin:
     ) -> list[int]:
         """Redrive dead letters and return the new seqs. See `DeadLetters.redrive`."""
         return redrive_dead_letters(self._engine, self._queue(queue), selection, by, progress)
+
+    @non_idempotent
+    def redrive_edited(
+        self, queue: str, message_id: str, group: str | None, body: bytes, by: str
+    ) -> int:
+        """Redrive one dead letter with a new body and return the new seq."""
+        return redrive_edited(self._engine, self._queue(queue), message_id, group, body, by)
 
     @non_idempotent
     def purge_dead(

@@ -5,7 +5,10 @@ from __future__ import annotations
 from collections.abc import Callable, Iterator, Sequence
 from typing import Protocol
 
+from embedq.broker.job_waiters import JobWaiters
 from embedq.broker.leases import Deadlines, PendingReleases, RecoveredLeases
+from embedq.broker.processes import ProcessRegistry
+from embedq.broker.recalls import Recalls
 from embedq.broker.redaction import Redact
 from embedq.broker.state import GroupState, QueueState
 from embedq.errors import InvalidOption, short_repr
@@ -42,6 +45,10 @@ class Core(Protocol):
     ids: MessageIds
     queues: dict[str, QueueState]
     deadlines: Deadlines
+    #: Replaced by the IPC server, so it must not be cached.
+    recalls: Recalls
+    job_waiters: JobWaiters
+    process_registry: ProcessRegistry
     pending_releases: PendingReleases
     monotonic: Callable[[], float]
     opened_at: float

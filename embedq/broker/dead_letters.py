@@ -11,6 +11,7 @@ from typing import Final, Protocol, TypeVar
 
 import msgspec
 
+from embedq import payload
 from embedq.broker.async_variant import async_variant
 from embedq.broker.core import Core, Progress, check_progress, emit_message_event
 from embedq.broker.redaction import Redact, redact_error, safe_redactor
@@ -20,7 +21,7 @@ from embedq.clock import parse_duration
 from embedq.errors import InvalidOption, UnknownMessage, short_repr
 from embedq.ids import MessageIds
 from embedq.lifecycle import Reason
-from embedq.message import AttemptRecord, DeadLetter, ErrorInfo, Receipt
+from embedq.message import AttemptRecord, DeadLetter, ErrorInfo, Receipt, draft
 from embedq.names import check_group_name
 from embedq.storage.ops import MoveToDead, Op, PurgeDead, Redrive
 from embedq.storage.rows import DeadRow
@@ -73,6 +74,9 @@ class DeadLetterFilter(msgspec.Struct, frozen=True):
     #: Substring of the last error's type or message.
     error: str | None = None
     limit: int | None = None
+    #: Dead-letter numbers; missing ones are skipped. Takes precedence over `ids`, which callers
+    #: must also send because 0.1.0 hosts ignore this field.
+    numbers: tuple[int, ...] = ()
 
     def validate(self) -> None:
         """Raise InvalidOption or InvalidName if a field is invalid."""
@@ -98,6 +102,10 @@ class DeadLetterFilter(msgspec.Struct, frozen=True):
     ) -> Iterator[DeadRow]:
         """Return the matching rows. Raises UnknownMessage immediately for an unknown id."""
         self.validate()
+        if self.numbers:
+            return (
+                row for n in self.numbers for row in source.dead(queue.id, n - 1, 1) if row.id == n
+            )
         groups = [group.id for group in list(queue.groups) if self.group in {None, group.name}]
         by_id: dict[int, DeadRow] = {}
         for message_id in self.ids:
@@ -292,6 +300,10 @@ class _Admin(Protocol):
     def redrive(
         self, queue: str, selection: DeadLetterFilter, by: str, progress: Progress | None = None
     ) -> list[int]: ...
+    def redrive_edited(
+        self, queue: str, message_id: str, group: str | None, body: bytes, by: str
+    ) -> int: ...
+
     def purge_dead(
         self, queue: str, selection: DeadLetterFilter, progress: Progress | None = None
     ) -> int: ...
@@ -367,6 +379,24 @@ class DeadLetters(DeadLetterReader):
         seqs = self._admin.redrive(self._queue.name, selection, by, progress=progress)
         return [Receipt(self._ids, seq) for seq in seqs]
 
+    def redrive_edited(
+        self, message_id: str, body: bytes, *, group: str | None = None, by: str = "program"
+    ) -> Receipt:
+        """Redrive one dead letter with a different body, in one transaction.
+
+        Args:
+            message_id: The id of the original message.
+            body: The new encoded body. The content type, headers and options are kept.
+            group: The consumer group. By default, the first group that has this dead letter.
+            by: Who requested the redrive, for the `redriven` event.
+
+        Raises:
+            InvalidPayload: The body is not valid for the content type.
+            UnknownMessage: There is no such dead letter.
+        """
+        seq = self._admin.redrive_edited(self._queue.name, message_id, group, body, by)
+        return Receipt(self._ids, seq)
+
     def purge(
         self,
         *ids: str,
@@ -392,6 +422,7 @@ class DeadLetters(DeadLetterReader):
     alist = async_variant(DeadLetterReader.list)
     ashow = async_variant(DeadLetterReader.show)
     aredrive = async_variant(redrive)
+    aredrive_edited = async_variant(redrive_edited)
     apurge = async_variant(purge)
 
 
@@ -472,6 +503,27 @@ def redrive_dead_letters(
     return seqs
 
 
+def redrive_edited(
+    engine: Core, queue: QueueState, message_id: str, group: str | None, body: bytes, by: str
+) -> int:
+    """Run `DeadLetters.redrive_edited` on the host and return the new seq."""
+    selection = DeadLetterFilter((message_id,), group=group)
+    row = next(selection.select(engine.store, queue, engine.ids))
+    body = draft(body, limits=engine.limits).body
+    payload.decode(row.kind, body)  # the body must be valid for its content type
+    task = RedriveTask(engine, queue, [row._replace(body=body)])
+    task.op.body = body
+    engine.writer.run(task)
+    (seq,) = task.op.seqs
+    if seq is None:
+        raise UnknownMessage(
+            f"queue {queue.name!r} has no dead letter {message_id}",
+            hint="it was redriven or purged",
+        )
+    engine.events.emit("redriven", queue=queue.name, count=1, by=by)
+    return seq
+
+
 def purge_dead_letters(
     engine: Core, queue: QueueState, selection: DeadLetterFilter, progress: Progress | None
 ) -> int:
@@ -513,6 +565,7 @@ def record_dead_letter(engine: Core, group: GroupState, op: MoveToDead, key: str
     if op.dead_id is not None:
         group.queue.dead += 1 - op.replaced
         _emit_dead(engine, group, op)
+        engine.job_waiters.wake((op.seq,))
         group.count_settled(1, op.removed)
     if key is not None:
         advance_key(engine, group, key, op.seq)

@@ -5,7 +5,7 @@ from __future__ import annotations
 import os
 from collections.abc import Awaitable, Callable, Collection, Iterator, Mapping, Sequence
 from itertools import repeat
-from typing import TYPE_CHECKING, Final, Self
+from typing import TYPE_CHECKING, Any, Final, Self
 from zlib import crc32
 
 from embedq.broker import registry
@@ -17,10 +17,13 @@ from embedq.broker.crash_reports import host_crash_error, host_crash_summary
 from embedq.broker.dead_letters import record_dead_letter
 from embedq.broker.dispositions import ACK, RELEASED, Disposition, Nack, Rejected
 from embedq.broker.encoding import body_too_large, check_batch, row_from_draft
+from embedq.broker.job_waiters import JobWaiters
 from embedq.broker.leases import Deadlines, PendingReleases, RecoveredLeases, counter_before
 from embedq.broker.maintenance import Maintenance, SaveCounts
+from embedq.broker.processes import ProcessRegistry
 from embedq.broker.purge import cancel_messages
 from embedq.broker.put import PlainPut, RowsPut, put_bounded
+from embedq.broker.recalls import Recalls
 from embedq.broker.redaction import Redact, safe_redactor
 from embedq.broker.refill import advance_key, rebuild_index
 from embedq.broker.retries import expire_leases
@@ -72,6 +75,9 @@ class Engine:
         self._time = self.clock.time
         self.load_chunk = limits.load_chunk
         self.deadlines = Deadlines()
+        self.job_waiters = JobWaiters()
+        self.process_registry = ProcessRegistry(self.monotonic)
+        self.recalls = Recalls()
         self.ids = MessageIds(store.key)
         self.events = Events(self.clock)
         self.events.add_source(self._event_counts)
@@ -440,6 +446,15 @@ class Engine:
 
         await aio.commit(self.writer, task)
 
+    async def acall(self, method: str, *args: Any) -> Any:  # noqa: ANN401
+        """Call an idempotent `Admin` method without blocking the event loop."""
+        import asyncio  # noqa: PLC0415  # lazy import
+
+        variant = getattr(self.admin, f"_async_{method}", None)
+        if variant is not None:
+            return await variant(*args)
+        return await asyncio.to_thread(getattr(self.admin, method), *args)
+
     # Leases
 
     def extend(self, lease: Lease, seconds: float) -> None:
@@ -568,6 +583,8 @@ class Engine:
                     group.waiters.wake_all()
                 for queue in self.queues.values():
                     queue.blocked_puts.wake_all()
+                    queue.joiners.wake_all()
+                self.job_waiters.wake(self.job_waiters.seqs())
             if first_call:
                 self.events.emit("stopped", path=self.path)
                 self.events.close()

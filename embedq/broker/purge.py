@@ -81,7 +81,12 @@ def cancel_messages(engine: Core, queue: QueueState, seqs: Sequence[int]) -> lis
     """Remove messages that are not leased from all groups; return the removed seqs."""
     task = CancelTask(engine, queue, seqs)
     engine.writer.run(task)
-    return task.removed
+    if not task.leased:
+        return task.removed
+    with engine.recalls.released(queue, task.leased):  # some may be prefetched but not started
+        again = CancelTask(engine, queue, task.leased)
+        engine.writer.run(again)
+    return [*task.removed, *again.removed]
 
 
 class PurgeTask(CancelTask):
@@ -113,6 +118,7 @@ class PurgeTask(CancelTask):
             if lease.key is not None:
                 advance_key(self._engine, lease.group, lease.key, lease.seq)
         super().apply()
+        self._engine.recalls.recall(self._queue.id)
 
 
 def purge_queue(engine: Core, queue: QueueState, progress: Progress | None = None) -> int:
@@ -213,6 +219,7 @@ def _empty_index(index: ReadyIndex, last: int) -> None:
 def remove_group(engine: Core, group: GroupState) -> None:
     """Remove a group, then delete the messages that only this group had not settled."""
     engine.writer.run(RemoveGroupTask(group))
+    engine.recalls.recall(group.queue.id)
     collect_settled(engine, group.queue)
 
 

@@ -160,3 +160,4 @@ def advance_key(engine: Core, group: GroupState, key: str, seq: int) -> None:
 def rebuild_index(engine: Core, group: GroupState) -> None:
     """Rebuild the group's ready index from the store. Requires the writer lock."""
     group.rebuild(engine.store.open_deliveries(group.id, group.leases))
+    engine.recalls.recall(group.queue.id)

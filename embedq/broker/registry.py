@@ -145,6 +145,8 @@ def pause_queue(engine: Core, queue: QueueState, *, paused: bool) -> None:
 
     def on_commit() -> None:
         queue.paused = paused
+        engine.recalls.recall(queue.id)
+        queue.joiners.wake_all()
         for group in queue.groups:
             group.waiters.wake_all()
         engine.events.emit("paused" if paused else "resumed", queue=queue.name)

@@ -11,6 +11,7 @@ from collections.abc import Callable, Sequence
 from typing import NamedTuple
 
 from embedq.broker.ready import Entry, ReadyIndex
+from embedq.errors import QueueNotFound
 from embedq.policy import QueuePolicy
 from embedq.storage import reentry
 from embedq.storage.ops import PutPlain
@@ -223,11 +224,13 @@ class QueueState:
     __slots__ = (
         "blocked_puts",
         "dead",
+        "discard_put",
         "floor",
         "groups",
         "has_large_bodies",
         "has_waiters",
         "id",
+        "joiners",
         "last",
         "name",
         "needs_collect",
@@ -254,6 +257,9 @@ class QueueState:
         self.groups: list[GroupState] = []
         self.puts = 0  # messages stored since the host opened
         self.blocked_puts = Waiters()  # puts that wait for capacity
+        self.joiners = Waiters()  # calls that wait until the queue is idle
+        #: Set once the queue is deleted. Removes a put that raced with the deletion, by first seq.
+        self.discard_put: Callable[[int], object] | None = None
         self.needs_collect = False  # fully settled messages may still be stored
         self.reserved = 0  # capacity reserved by puts in the current commit
         #: Puts must check for a direct handoff. Only a hint when read without the lock.
@@ -261,6 +267,11 @@ class QueueState:
 
     def __repr__(self) -> str:
         return f"<Queue {self.name!r}: {self.stored} stored, {self.dead} dead>"
+
+    def check_exists(self) -> None:
+        """Raise QueueNotFound if the queue was deleted."""
+        if self.discard_put is not None:
+            raise QueueNotFound(f"queue {self.name!r} was deleted", hint="declare it again")
 
     def event_counts(self) -> dict[str, int]:
         """Return the counts of the per-message events, which bypass the event dispatcher."""
@@ -275,17 +286,21 @@ class QueueState:
         self.stored += count
         self.puts += count
         if not self.last:
+            if self.discard_put is not None:
+                self.discard_put(first)
+                return
             self.floor = first - 1
         self.last = last
 
     def put_applied(self, op: PutPlain) -> None:
         """Count newly stored plain messages and add them to every group's index."""
         count, first = op.count, op.first
-        self.stored += count
-        if not self.last:  # `count_stored`, inlined for the hot path
-            self.floor = first - 1
-        self.last = first + count - 1
-        self.puts += count
+        if self.last:  # `count_stored`, inlined for the hot path
+            self.stored += count
+            self.puts += count
+            self.last = first + count - 1
+        else:
+            self.count_stored(count, first, first + count - 1)
         for group in self.groups:
             group.index.put_plain(first, count)
             if group.waiters:

@@ -8,9 +8,10 @@ from embedq.broker.core import Core
 from embedq.broker.put import queue_length
 from embedq.broker.state import GroupState, QueueState
 from embedq.errors import StoreCorrupt, StoreFailed
+from embedq.serializable import Serializable
 
 
-class GroupStats(msgspec.Struct, frozen=True, kw_only=True):
+class GroupStats(Serializable, msgspec.Struct, frozen=True, kw_only=True):
     """Statistics for one consumer group.
 
     Attributes:
@@ -34,7 +35,7 @@ class GroupStats(msgspec.Struct, frozen=True, kw_only=True):
     oldest_s: float | None
 
 
-class QueueStats(msgspec.Struct, frozen=True, kw_only=True):
+class QueueStats(Serializable, msgspec.Struct, frozen=True, kw_only=True):
     """Statistics for one queue.
 
     Attributes:
@@ -66,7 +67,7 @@ class QueueStats(msgspec.Struct, frozen=True, kw_only=True):
         return next((group for group in self.groups if group.name == name), None)
 
 
-class BrokerStats(msgspec.Struct, frozen=True, kw_only=True):
+class BrokerStats(Serializable, msgspec.Struct, frozen=True, kw_only=True):
     """Statistics for the host and all its queues.
 
     Attributes:

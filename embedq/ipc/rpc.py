@@ -9,24 +9,27 @@ from __future__ import annotations
 
 import inspect
 from collections.abc import Callable, Mapping
+from concurrent.futures import Future
 from functools import cache
 from typing import Any, NamedTuple, cast, get_type_hints
 
 import msgspec
 
 from embedq.broker.admin import Admin
-from embedq.errors import InvalidPayload
+from embedq.errors import InvalidOption, InvalidPayload
 
 #: Called with (done, total).
 OnProgress = Callable[[int, int], object]
-#: Executes a call on the host. The arguments and the result are MessagePack.
-Handler = Callable[[bytes, OnProgress], bytes]
+#: Executes a call on the host. The arguments and the result are MessagePack. If the result is a
+#: future, the host responds with nil when it completes.
+Handler = Callable[[bytes, OnProgress], bytes | Future[None]]
 #: Sends a call to the host: (method, arguments, idempotent, progress) -> result.
 Invoke = Callable[[str, bytes, bool, OnProgress | None], bytes]
 
 _encode = msgspec.msgpack.Encoder(enc_hook=str).encode
 _split = msgspec.msgpack.Decoder(list[msgspec.Raw]).decode
 _NOT_SENT = frozenset({"self", "progress"})
+_UNSUPPORTED_IN_0_1_0 = "this host knows no call"
 
 
 class MethodSpec(NamedTuple):
@@ -99,13 +102,14 @@ def _arguments_decoder(types: tuple[Any, ...], minimum: int) -> Callable[[bytes]
 
 def rpc_handlers(admin: Admin) -> Mapping[str, Handler]:
     """Return the handlers that execute calls on `admin`, by method name."""
-    return {name: _handler(getattr(admin, name), spec) for name, spec in method_specs().items()}
+    return {name: _handler(admin, name, spec) for name, spec in method_specs().items()}
 
 
-def _handler(method: Callable[..., Any], spec: MethodSpec) -> Handler:
-    names = [name for name in spec.signature.parameters if name not in _NOT_SENT]
+def _handler(admin: Admin, name: str, spec: MethodSpec) -> Handler:
+    method, variant = getattr(admin, name), getattr(admin, f"_async_{name}", None)
+    names = [each.name for each in _wire_parameters(spec.signature)]
 
-    def call(data: bytes, progress: OnProgress) -> bytes:
+    def decode(data: bytes, progress: OnProgress) -> dict[str, Any]:
         try:
             values = spec.decode_arguments(data)
         except (msgspec.ValidationError, msgspec.DecodeError) as error:
@@ -113,7 +117,18 @@ def _handler(method: Callable[..., Any], spec: MethodSpec) -> Handler:
         arguments = dict(zip(names, values, strict=False))
         if spec.has_progress:
             arguments["progress"] = progress
-        return _encode(method(**arguments))
+        return arguments
+
+    def call(data: bytes, progress: OnProgress) -> bytes | Future[None]:
+        result = method(**decode(data, progress))
+        return result if isinstance(result, Future) else _encode(result)
+
+    if variant is not None:
+
+        async def acall(data: bytes, progress: OnProgress) -> bytes:
+            return _encode(await variant(**decode(data, progress)))
+
+        call.__dict__["acall"] = acall
 
     call.__dict__["idempotent"] = spec.idempotent
     call.__dict__["serialized"] = hasattr(method, "serialized")
@@ -123,6 +138,14 @@ def _handler(method: Callable[..., Any], spec: MethodSpec) -> Handler:
 def encode_arguments(name: str, *args: Any) -> bytes:  # noqa: ANN401
     """Encode the arguments of the RPC method `name`."""
     return _encode(method_specs()[name].positional_arguments(args, {}))
+
+
+def unsupported_method(name: str) -> InvalidOption:
+    """Return the error for a method that the host's version does not have."""
+    return InvalidOption(
+        f"the host does not support the RPC method {name!r}",
+        hint="upgrade embedq in the host process",
+    )
 
 
 class _AdminProxy:
@@ -137,7 +160,13 @@ class _AdminProxy:
         def call(*args: Any, **kwargs: Any) -> Any:  # noqa: ANN401
             progress = kwargs.pop("progress", None)
             data = _encode(spec.positional_arguments(args, kwargs))
-            return spec.decode_result(self._invoke(name, data, spec.idempotent, progress))
+            try:
+                result = self._invoke(name, data, spec.idempotent, progress)
+            except InvalidOption as error:
+                if error.message.startswith(_UNSUPPORTED_IN_0_1_0):
+                    raise unsupported_method(name) from None
+                raise
+            return spec.decode_result(result)
 
         return call
 

@@ -6,15 +6,15 @@ import asyncio
 import logging
 from collections.abc import Callable, Mapping
 from concurrent.futures import ThreadPoolExecutor
-from typing import TYPE_CHECKING, Final, Protocol
+from typing import TYPE_CHECKING, Final, Protocol, cast
 
 import msgspec
 
-from embedq.errors import EmbedqError, InvalidOption, InvalidPayload
+from embedq.errors import EmbedqError, InvalidPayload
 from embedq.events import Notice
 from embedq.ipc import protocol
 from embedq.ipc.protocol import WORKER_DIED, WorkerExit
-from embedq.ipc.rpc import Handler, OnProgress
+from embedq.ipc.rpc import Handler, OnProgress, unsupported_method
 
 if TYPE_CHECKING:
     from embedq.broker.engine import Engine
@@ -65,7 +65,7 @@ class CallHandler:
             threads.shutdown(wait=False, cancel_futures=True)
 
     async def call(self, session: Session, request: protocol.Call) -> None:
-        """Run a call in a thread pool and send its result."""
+        """Run a call and send its result."""
         n = request.n
         cached = session.cached_result(n)
         response = cached if isinstance(cached, bytes) else None
@@ -77,13 +77,20 @@ class CallHandler:
                 frame = protocol.CallProgress(n, done, total)
                 _call_soon(loop, self._respond, session, frame)
 
-            args = bytes(request.args)
-            response = await loop.run_in_executor(
-                self._executor_for(handler), handler, args, progress
-            )
+            response = await self._run(handler, bytes(request.args), progress)
             if len(response) <= _MAX_CACHED_BYTES or not is_idempotent(handler):
                 session.cache_result(n, response)
         self._respond(session, protocol.CallResult(n, msgspec.Raw(response)), 64 + len(response))
+
+    async def _run(self, handler: Handler, args: bytes, progress: OnProgress) -> bytes:
+        if hasattr(handler, "acall"):
+            return cast("bytes", await handler.acall(args, progress))
+        executor = self._executor_for(handler)
+        result = await self._loop.run_in_executor(executor, handler, args, progress)
+        if isinstance(result, bytes):
+            return result
+        await asyncio.wrap_future(result)
+        return _NIL
 
     def _handler(self, request: protocol.Call) -> Handler:
         if request.verb == WORKER_DIED:
@@ -91,10 +98,7 @@ class CallHandler:
             return _return_nil
         handler = self._handlers.get(request.verb)
         if handler is None:
-            raise InvalidOption(
-                f"the host does not support the RPC method {request.verb!r}",
-                hint="upgrade embedq in the host process",
-            )
+            raise unsupported_method(request.verb)
         return handler
 
     def _executor_for(self, handler: Handler) -> ThreadPoolExecutor:
