@@ -1,8 +1,9 @@
 """Immutable value types: drafts, messages, receipts, attempts and dead letters."""
 
+import binascii
 from collections.abc import Mapping
 from types import TracebackType
-from typing import Final, Self
+from typing import Any, Final, Self
 
 import msgspec
 
@@ -12,6 +13,7 @@ from embedq.ids import MessageIds
 from embedq.lifecycle import Outcome
 from embedq.limits import LIMITS, Limits
 from embedq.names import check_key
+from embedq.serializable import Serializable
 
 _DEDUP_WINDOW_MS: Final = round(LIMITS.dedup_window_s * 1000)
 _TIME_MAX: Final = 1 << 53
@@ -134,7 +136,7 @@ def _check_times(
         )
 
 
-class _Identified(msgspec.Struct, frozen=True, eq=False):
+class _Identified(Serializable, msgspec.Struct, frozen=True, eq=False):
     """Base class for values whose message id is computed on demand.
 
     `origin` is the database's id encoder, or the id itself. Computing an id costs about as much as
@@ -149,6 +151,22 @@ class _Identified(msgspec.Struct, frozen=True, eq=False):
         """The message id: 32 hexadecimal characters."""
         origin = self.origin
         return origin if isinstance(origin, str) else origin.encode(self.seq)
+
+    @classmethod
+    def _json_types(cls) -> Mapping[str, Any]:
+        types = {"id": str, **super()._json_types()}
+        del types["origin"]  # It contains the database's secret key.
+        return types | {"body": str, "encoding": str} if "body" in types else types
+
+    def _json_value(self, name: str) -> object:
+        if name not in {"body", "encoding"}:
+            return getattr(self, name)
+        body: bytes = self.body  # type: ignore[attr-defined]
+        try:
+            text, encoding = body.decode(), "utf-8"
+        except UnicodeDecodeError:
+            text, encoding = binascii.b2a_base64(body, newline=False).decode(), "base64"
+        return text if name == "body" else encoding
 
     def _values(self) -> tuple[object, ...]:
         return (self.id, *[getattr(self, name) for name in self.__struct_fields__[1:]])
@@ -215,7 +233,7 @@ class Message(_Identified, frozen=True, eq=False):
     max_attempts: int | None = None
 
 
-class ErrorInfo(msgspec.Struct, frozen=True, array_like=True, gc=False):
+class ErrorInfo(Serializable, msgspec.Struct, frozen=True, array_like=True, gc=False):
     """The exception type, message and traceback of a failed attempt."""
 
     type: str
@@ -320,7 +338,7 @@ def _format_frames(traceback: TracebackType | None) -> str:
     return "".join(tracebacks.format_tb(traceback, limit=-_FRAMES))
 
 
-class AttemptRecord(msgspec.Struct, frozen=True, array_like=True, gc=False):
+class AttemptRecord(Serializable, msgspec.Struct, frozen=True, array_like=True, gc=False):
     """The history record of one delivery attempt.
 
     Times are Unix milliseconds. `ended_ms` and `outcome` are None while the attempt is running.

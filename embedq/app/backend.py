@@ -5,16 +5,24 @@ from __future__ import annotations
 import os
 import threading
 from collections.abc import Callable, Mapping
-from typing import TYPE_CHECKING, TypeAlias
+from typing import TYPE_CHECKING, ClassVar, TypeAlias
 
+from embedq.app.host import Host
 from embedq.app.roles import Node, open_node
-from embedq.app.settings import Settings, check_arguments, check_clock_and_limits, resolve
+from embedq.app.settings import (
+    Settings,
+    check_arguments,
+    check_clock_and_limits,
+    is_file,
+    resolve,
+)
 from embedq.clock import Clock
 from embedq.errors import ForkedBroker, NotRunning, UsageError
 from embedq.events import Events, Listener, check_listener
 from embedq.limits import Limits
 
 if TYPE_CHECKING:
+    from embedq.app.offline import OfflineBackend, RetainedMemoryStore
     from embedq.broker.backend import Backend, QueueHandle
 
 #: A backend and its handle for one queue. The pair is valid until the backend is closed.
@@ -28,6 +36,9 @@ class BackendHolder:
     event subscriptions are applied again on every open. A broker can therefore be closed, pointed
     at another database and reopened without invalidating the application's module-level objects.
     """
+
+    #: Replaces `open_node` for all brokers while an `embedq.testing.Sandbox` is active.
+    open_sandbox: ClassVar[Callable[[BackendHolder], Node] | None] = None
 
     def __init__(
         self, arguments: Mapping[str, object], clock: Clock | None, limits: Limits
@@ -45,6 +56,7 @@ class BackendHolder:
         self._declarations: dict[str, dict[str, object]] = {}
         self._queues: dict[str, OpenQueue] = {}
         self._stopped = False
+        self._closed_memory: RetainedMemoryStore | None = None
         self._pid = os.getpid()
 
     @property
@@ -91,6 +103,13 @@ class BackendHolder:
             self._arguments.update(check_arguments(arguments))
             self._settings = self._pinned = None
 
+    def reset(self) -> None:
+        """Close the database. The next use resolves the settings again and opens it."""
+        self.close()
+        with self.lock:
+            self._settings = self._pinned = self._closed_memory = None
+            self._stopped = False
+
     @property
     def is_forked(self) -> bool:
         """Whether the caller is a forked child of the process that owns the broker."""
@@ -117,6 +136,23 @@ class BackendHolder:
         """The local or remote engine, opened if necessary."""
         return self.node.backend
 
+    @property
+    def reader(self) -> Backend | OfflineBackend:
+        """The backend, or a read-only view of the database after `close`."""
+        memory = self._closed_memory
+        if not self._stopped or (memory is None and not is_file(self.path)):
+            return self.backend
+        from embedq.app.offline import MemoryReader, OfflineBackend  # noqa: PLC0415
+        from embedq.storage.readonly import ReadOnlyStore  # noqa: PLC0415
+
+        if memory is None:
+            return OfflineBackend(ReadOnlyStore(self.path, self.clock), self.settings.redact)
+        return OfflineBackend(MemoryReader(memory, self.clock), self.settings.redact)
+
+    def queue_reader(self, name: str) -> Backend | OfflineBackend:
+        """Return `reader`, creating the queue first unless the broker is stopped."""
+        return self.reader if self._stopped else self.open_queue(name)[0]
+
     def open(self, *, reopen: bool = False) -> Node:
         """Open the database if necessary. After `close`, raises NotRunning unless `reopen`."""
         with self.lock:
@@ -125,7 +161,10 @@ class BackendHolder:
                 return self.current
             if self._stopped and not reopen:
                 raise NotRunning(f"{self.label} was stopped")
-            node = open_node(self.pinned_settings, self.clock, self.limits)
+            if BackendHolder.open_sandbox is None:
+                node = open_node(self.pinned_settings, self.clock, self.limits)
+            else:
+                node = BackendHolder.open_sandbox(self)
             backend: Backend = node.backend
             try:
                 backend.redact = self.settings.redact
@@ -143,6 +182,7 @@ class BackendHolder:
             self.current = node
             self._queues = queues
             self._stopped = False
+            self._closed_memory = None
             return node
 
     def close(self) -> None:
@@ -151,7 +191,9 @@ class BackendHolder:
             self._queues = {}
             node, self.current = self.current, None
             self.subscriptions.detach()
-            self._stopped = True
+            self._stopped = BackendHolder.open_sandbox is None
+            if isinstance(node, Host):
+                self._closed_memory = node.memory
         if node is not None:
             node.close()
 

@@ -3,17 +3,21 @@
 from __future__ import annotations
 
 import atexit
+import logging
 import os
+import threading
 import weakref
 from collections.abc import Callable, Iterable, Mapping, Sequence
 from contextlib import AbstractAsyncContextManager
 from typing import TYPE_CHECKING, Any, Self, TypeVar, Unpack, overload
 
 from embedq.app.backend import BackendHolder, OpenQueue
+from embedq.app.backlog import log_backlog
 from embedq.app.options import QueueOptions, policy_changes
 from embedq.app.queue import Queue
+from embedq.app.redefinition import interactive_variables, redefined_consumers
 from embedq.app.roles import Node
-from embedq.app.settings import Durability, Role, Settings
+from embedq.app.settings import MEMORY, Durability, Role, Settings
 from embedq.broker.async_variant import async_variant
 from embedq.broker.redaction import Redact
 from embedq.broker.stats import BrokerStats
@@ -37,6 +41,8 @@ if TYPE_CHECKING:
     from embedq.net.tls import TLS
     from embedq.workers.manager import ConsumerManager
     from embedq.workers.shutdown import Drainable, Report, Signals
+
+_log = logging.getLogger("embedq")
 
 T = TypeVar("T")
 HookT = TypeVar("HookT", bound=Callable[[], Any])
@@ -103,7 +109,12 @@ class Broker:
         self._runner: ConsumerManager | None = None
         self._signals: Signals | None = None
         self._listeners: ListenerService | None = None
-        _brokers.add(self)
+        #: The event loop of `async with broker:` or the ASGI lifespan, while it is active.
+        self.loop: asyncio.AbstractEventLoop | None = None
+        self._predecessors = weakref.WeakValueDictionary(interactive_variables(Broker))
+        _brokers[self] = None
+        for configure in _configurers:
+            configure(self)
 
     @property
     def settings(self) -> Settings:
@@ -187,6 +198,7 @@ class Broker:
         """
         check_queue_name(name)
         changes = policy_changes(retry, options)
+        self._stop_predecessors()
         queue: Queue[Any] = Queue(self, name, type, retry)
         self.holder.declare(name, changes)
         return queue
@@ -199,7 +211,7 @@ class Broker:
         with self.holder.lock:
             replaced = self.consumers.add(spec)
             runner = self._runner
-        if runner is not None:
+        if runner is not None and BackendHolder.open_sandbox is None:
             runner.add(spec, replaced)
 
     def add_service(self, service: Service) -> None:
@@ -212,7 +224,7 @@ class Broker:
         with self.holder.lock:
             self.consumers.services.append(service)
             runner = self._runner
-        if runner is not None:
+        if runner is not None and BackendHolder.open_sandbox is None:
             runner.add_service(service)
 
     def listen(
@@ -358,20 +370,63 @@ class Broker:
         from embedq.workers.manager import ConsumerManager  # noqa: PLC0415  # loads asyncio
 
         self.holder.check_fork()
+        self._stop_predecessors()
         with self.holder.lock:
             if self._runner is not None:
                 raise UsageError(f"{self!r} is already running", hint="start the broker only once")
             node = self.holder.open(reopen=True)
-            runner = self._runner = ConsumerManager(
-                node.backend, self.consumers, loop=loop, application=node
-            )
+            # A sandbox calls the handlers itself.
+            consumers = self.consumers if BackendHolder.open_sandbox is None else ()
+            runner = ConsumerManager(node.backend, consumers, loop=loop, application=node)
+            self._set_runner(runner, loop)
         try:
+            self._warn_about_old_handlers()
             runner.start()
         except BaseException:
-            self._runner = None
+            self._set_runner(None)
             runner.stop()
             raise
         return runner
+
+    def _set_runner(
+        self, runner: ConsumerManager | None, loop: asyncio.AbstractEventLoop | None = None
+    ) -> None:
+        self._runner, self.loop = runner, loop
+        if runner is None:
+            _running.discard(self)
+        else:
+            _running.add(self)
+
+    def _shares_database(self, other: Broker) -> bool:
+        if other is self or other.holder.current is None or other.holder.is_forked:
+            return False
+        return os.path.realpath(other.holder.path) == os.path.realpath(self.holder.path)
+
+    def _stop_predecessors(self) -> None:
+        """Stop a broker on the same database whose notebook variable now refers to this one."""
+        for name, old in list(self._predecessors.items()):
+            if interactive_variables(Broker).get(name) is not self:
+                continue
+            del self._predecessors[name]
+            if not self._shares_database(old):
+                continue
+            if old.running:
+                _log.warning("%r was redefined: stopping the consumers of the old %r", name, old)
+            try:
+                old.stop()
+            except UsageError:  # Its handlers need this thread's event loop to finish.
+                threading.Thread(target=old.stop, name="embedq-drain").start()
+
+    def _warn_about_old_handlers(self) -> None:
+        for other in list(_running):
+            names = redefined_consumers(other.consumers, self.consumers)
+            if names and self.holder.path != MEMORY and self._shares_database(other):
+                _log.warning(
+                    "another %r in this process still runs an older definition of %s and will "
+                    "receive some of the messages; call its stop() method or restart Python",
+                    other,
+                    ", ".join(names),
+                )
 
     def stop(self, grace: Duration | None = None) -> Report | None:
         """Wait for running handlers to finish, then close the database.
@@ -404,7 +459,6 @@ class Broker:
         try:
             return None if runner is None else runner.drain(seconds)
         finally:
-            self._runner = None
             self._close()
 
     def run(self, grace: Duration | None = None) -> Report:
@@ -438,7 +492,6 @@ class Broker:
                     return drain_on_signal(self._with_listeners(runner), signals, seconds)
             finally:
                 self._signals = None
-                self._runner = None
                 self._close()
 
     def _set_listener_grace(self, grace: Duration | None) -> None:
@@ -455,9 +508,13 @@ class Broker:
         return CombinedDrain(consumers, self._listeners)
 
     def _close(self) -> None:
+        runner, node = self._runner, self.holder.current
+        self._set_runner(None)
         try:
             if self._listeners is not None:
                 self._listeners.close()
+            if runner is not None and node is not None:
+                log_backlog(node, {(pool.spec.queue, pool.spec.group) for pool in runner.pools})
         finally:
             self.holder.close()
 
@@ -502,7 +559,6 @@ class Broker:
                     before(runner)
                 await runner.adrain(self.settings.grace)
         finally:
-            self._runner = None
             await asyncio.to_thread(self._close)
 
     @property
@@ -515,13 +571,13 @@ class Broker:
     @property
     def queues(self) -> tuple[Queue[Any], ...]:
         """All queues in the database, including those that this broker has not declared."""
-        return tuple(self.queue(name) for name in self.backend.admin.queues())
+        return tuple(self.queue(name) for name in self.holder.reader.admin.queues())
 
     def stats(self) -> BrokerStats:
         """Return the statistics of the host and all queues."""
         runner = self._runner
         running, stuck = (runner.running, runner.stuck) if runner else (0, 0)
-        return self.backend.admin.stats(running=running, stuck=stuck)
+        return self.holder.reader.admin.stats(running=running, stuck=stuck)
 
     astats = async_variant(stats)
 
@@ -566,7 +622,23 @@ class Broker:
         return self.holder.cached_queue(name)
 
 
-_brokers: weakref.WeakSet[Broker] = weakref.WeakSet()
+_brokers: weakref.WeakKeyDictionary[Broker, None] = weakref.WeakKeyDictionary()
+#: Keeps running brokers reachable, because their threads outlive the application's references.
+_running: set[Broker] = set()
+_configurers: list[Callable[[Broker], object]] = []
+
+
+def all_brokers() -> list[Broker]:
+    """Return the brokers of this process, oldest first."""
+    return list(_brokers)
+
+
+def configure_brokers(configure: Callable[[Broker], object]) -> None:
+    """Call `configure` once for each existing and future broker of this process."""
+    if configure not in _configurers:
+        _configurers.append(configure)
+        for broker in all_brokers():
+            configure(broker)
 
 
 @atexit.register

@@ -20,6 +20,7 @@ from pathlib import Path
 from typing import TYPE_CHECKING, Final, NamedTuple
 
 from embedq.app.options import Encoder, check_flag, invalid_value
+from embedq.app.settings import expand_home
 from embedq.clock import SystemClock, parse_duration
 from embedq.errors import EmbedqError
 from embedq.message import Draft
@@ -87,7 +88,8 @@ def watch_options(
         raise invalid_value("settle", settle, f"at most {_SETTLE_MAX_S:g} seconds")
     check_flag(recursive, "recursive")
     check_flag(existing, "existing")
-    return WatchOptions(Path(text).absolute(), pattern, recursive, seconds, existing)
+    folder = Path(expand_home(text, "path")).absolute()
+    return WatchOptions(folder, pattern, recursive, seconds, existing)
 
 
 class _FileState(NamedTuple):

@@ -16,6 +16,7 @@ from embedq.limits import Limits
 # The engine and the server are imported on demand: clients need neither, and the server loads
 # asyncio and ZeroMQ.
 if TYPE_CHECKING:
+    from embedq.app.offline import RetainedMemoryStore
     from embedq.broker.engine import Engine
     from embedq.broker.state import Lease
     from embedq.ipc.host.router import TcpConfig
@@ -67,10 +68,15 @@ class Host:
 
     def __init__(self, settings: Settings, clock: Clock | None, limits: Limits) -> None:
         self._server: Server | None = None
+        #: The store of an in-memory broker, which stays readable after `close`.
+        self.memory: RetainedMemoryStore | None = None
         if settings.path == MEMORY:
-            from embedq.broker.host import open_engine  # noqa: PLC0415
+            from embedq.app import offline  # noqa: PLC0415
+            from embedq.broker.engine import Engine  # noqa: PLC0415
 
-            self.backend = open_engine(MEMORY, clock=clock, limits=limits)
+            self.memory = offline.RetainedMemoryStore()
+            self.backend = Engine(self.memory, clock=clock, limits=limits)
+            self.backend.maintenance.start()
         else:
             self.backend, self._server = open_server(
                 settings.path,

@@ -21,7 +21,7 @@ def make_lifespan(
 ) -> Callable[[Any], AbstractAsyncContextManager[Mapping[str, Any]]]:
     """Return a lifespan that runs the broker and exposes it as `request.state.broker`.
 
-    The server has already handled the first signal when shutdown on_drains, so any further SIGTERM
+    The server has already handled the first signal when shutdown begins, so any further SIGTERM
     or SIGINT ends the grace period. Cancellation by the server has the same effect.
     """
 

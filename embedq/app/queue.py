@@ -23,7 +23,7 @@ from embedq.app.options import (
     timeout_seconds,
 )
 from embedq.app.spark_options import build_spark_options
-from embedq.broker.admin import Admin
+from embedq.broker.admin import Admin, QueueInfo
 from embedq.broker.async_variant import async_variant
 from embedq.broker.core import Progress
 from embedq.broker.dead_letters import DeadLetters
@@ -41,6 +41,7 @@ from embedq.storage.rows import Stored
 from embedq.workers.spec import ConsumerSpec, Service, make_spec
 
 if TYPE_CHECKING:
+    from embedq.app.offline import OfflineBackend
     from embedq.broker.backend import Backend, GroupHandle, QueueHandle
 
 _log = logging.getLogger("embedq")
@@ -469,9 +470,9 @@ class Queue(Generic[T]):
 
     # Inspection and administration
 
-    def _refreshed(self) -> OpenQueue:
+    def _refreshed(self) -> tuple[Backend | OfflineBackend, QueueHandle | QueueInfo]:
         """Return the backend and an up-to-date queue handle that lists all groups."""
-        backend, _ = self._state()
+        backend = self._holder.queue_reader(self.name)
         return backend, backend.existing_queue(self.name)
 
     @property
@@ -562,15 +563,15 @@ class Queue(Generic[T]):
             most: The maximum number of messages.
             after: Return only messages whose `seq` is greater than this.
         """
-        backend, _ = self._state()
-        check_count(most, backend.limits)
+        backend = self._holder.queue_reader(self.name)
+        check_count(most, self._holder.limits)
         check_after(after)
         rows = backend.admin.peek(self.name, most, after)
         return [message_from_row(backend.ids, self.name, row) for row in rows]
 
     def stats(self) -> QueueStats:
         """Return the statistics of the queue and its groups."""
-        return self._admin.queue_stats(self.name)
+        return self._holder.queue_reader(self.name).admin.queue_stats(self.name)
 
     agroup = async_variant(group)
     apause = async_variant(pause)
@@ -605,7 +606,7 @@ class Group:
         Raises:
             GroupNotFound: The group does not exist.
         """
-        return self._admin.group_stats(self.queue.name, self.name)
+        return self._holder.reader.admin.group_stats(self.queue.name, self.name)
 
     def purge(self, progress: Progress | None = None) -> int:
         """Discard the unsettled messages of this group. Other groups keep theirs.

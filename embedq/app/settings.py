@@ -8,6 +8,7 @@ from __future__ import annotations
 import os
 import re
 import tomllib
+import zlib
 from collections.abc import Callable, Mapping
 from dataclasses import dataclass, replace
 from pathlib import Path
@@ -20,6 +21,7 @@ from embedq.errors import InsecureListener, InvalidOption
 from embedq.ipc.address import is_address, is_endpoint
 from embedq.limits import Limits
 from embedq.policy import Duration
+from embedq.textfile import expand_path, parse_file, read_text
 
 Durability = Literal["full", "normal"]
 Role = Literal["auto", "host", "client"]
@@ -28,6 +30,9 @@ PREFIX: Final = "EMBEDQ_"
 TABLE: Final = "[tool.embedq]"
 DEFAULT_GRACE_S: Final = 30.0
 MEMORY: Final = ":memory:"
+#: `embedq.testing` sets this variable to a directory that replaces the location of every database.
+#: Worker processes and other subprocesses inherit it.
+TEST_DIRECTORY: Final = "EMBEDQ_TEST_DIRECTORY"
 #: In pyproject.toml, these settings are relative to the directory of that file.
 _PATH_SETTINGS: Final = ("path", "keys")
 
@@ -80,26 +85,35 @@ def _parse_path(value: object, label: str) -> str:
         raise invalid_value(label, value, "str or Path", "decode it with os.fsdecode()")
     text = os.fspath(value) if isinstance(value, str | os.PathLike) else ""
     if not text or "\0" in os.fsdecode(text):
-        raise invalid_value(label, value, "a path", 'for example, Broker("var/app.db")')
-    path = os.fsdecode(text)
-    if _HOME.match(path):
-        # Without this check, a directory literally named "~" would be created.
-        raise invalid_value(
-            label,
-            value,
-            "a path without a leading ~",
-            "expand it with Path(...).expanduser(), or use $HOME",
-        )
+        raise invalid_value(label, value, "a path", f"for example, {_path_example(label)}")
+    path = expand_home(os.fsdecode(text), label)
     if _URL.match(path) and not is_address(path):
-        raise invalid_value(
-            label,
-            value,
-            "a path",
-            'embedq needs no server URL; use a file, such as Broker("var/app.db")',
-        )
+        hint = f"embedq needs no server URL; use a file, such as {_path_example(label)}"
+        raise invalid_value(label, value, "a path", hint)
     if is_address(path) and not is_endpoint(path, to_bind=False):
         raise invalid_value(label, value, "a valid TCP address", "use tcp://host:port")
     return path
+
+
+def _path_example(label: str) -> str:
+    if label.startswith(PREFIX):
+        return f"{label}=var/app.db"
+    return 'path = "var/app.db"' if TABLE in label else 'Broker("var/app.db")'
+
+
+def expand_home(path: str, label: str) -> str:
+    """Expand a leading `~` or `$HOME`. Raises InvalidOption for an unknown user or variable."""
+    if not _SHELL_PREFIX.match(path):
+        return path
+    expanded = str(expand_path(path))
+    if _SHELL_PREFIX.match(expanded):
+        raise InvalidOption(
+            f"cannot expand {path.partition('/')[0]!r} in {label}: {path!r}",
+            hint="only ~, $HOME and ~name of an existing user are expanded; write the full path, "
+            "or start it with ./ to use the name literally",
+            argument=label,
+        )
+    return expanded
 
 
 def _parse_endpoint(value: object, label: str) -> str:
@@ -112,7 +126,7 @@ def _parse_keys(value: object, label: str) -> str:
     text = os.fspath(value) if isinstance(value, str | os.PathLike) else ""
     if not isinstance(text, str) or not text or "\0" in text:
         raise invalid_value(label, value, "a path", "specify the directory that contains the keys")
-    return text
+    return expand_home(text, label)
 
 
 def _parse_durability(value: object, label: str) -> str:
@@ -123,7 +137,8 @@ def _parse_role(value: object, label: str) -> str:
     return _one_of(value, label, ("auto", "host", "client"))
 
 
-def _parse_grace(value: object, label: str) -> float:
+def parse_grace(value: object, label: str) -> float:
+    """Convert a grace period to seconds."""
     if isinstance(value, str):
         try:
             value = float(value)  # a plain number means seconds
@@ -142,23 +157,24 @@ def _parse_redact(value: object, label: str) -> Redact | None:
         raise invalid_value(
             label,
             value,
-            "a list of regular expressions or a function",
+            "a list of regular expressions" + ("" if TABLE in label else " or a function"),
             r"for example, redact = ['password=\S+']",
         )
     return Patterns(patterns, label) if patterns else None
 
 
 def _parse_boolean(value: object, label: str) -> bool:
-    parsed = _BOOLEANS.get(value.lower()) if isinstance(value, str) else value
+    parsed = _BOOLEANS.get(value.strip().lower()) if isinstance(value, str) else value
     if not isinstance(parsed, bool):
         raise invalid_value(label, value, "true or false")
     return parsed
 
 
 def _one_of(value: object, label: str, allowed: tuple[str, ...]) -> str:
-    if value not in allowed:
+    choice = value.strip().lower() if isinstance(value, str) else None
+    if choice not in allowed:
         raise invalid_value(label, value, " or ".join(f'"{each}"' for each in allowed))
-    return str(value)
+    return str(choice)
 
 
 #: Boolean spellings accepted in environment variables.
@@ -168,13 +184,13 @@ _BOOLEANS: Final = {"1": True, "true": True, "yes": True, "on": True} | {
     "no": False,
     "off": False,
 }
-_HOME: Final = re.compile(r"~[^/]*/|~$")
+_SHELL_PREFIX: Final = re.compile(r"~[^/]*/|~$|\$(\w+|\{\w+\})(/|$)")
 _URL: Final = re.compile(r"[A-Za-z][A-Za-z0-9+.-]*://")
 _PARSERS: Final[Mapping[str, Callable[[object, str], object]]] = {
     "path": _parse_path,
     "durability": _parse_durability,
     "role": _parse_role,
-    "grace": _parse_grace,
+    "grace": parse_grace,
     "redact": _parse_redact,
     "sidecar": _parse_boolean,
     "endpoint": _parse_endpoint,
@@ -228,13 +244,14 @@ def resolve(
     environment = os.environ if environment is None else environment
     values: dict[str, object] = {}
     sources: dict[str, str] = {}
-    project, table = _find_pyproject(_working_directory() if folder is None else folder)
+    folder = _working_directory() if folder is None else folder
+    project, table = _find_pyproject(folder)
     for name, parse in _PARSERS.items():
         variable = PREFIX + name.upper()
         if arguments.get(name) is not None:
             values[name], sources[name] = parse(arguments[name], name), "argument"
-        elif environment.get(variable):
-            values[name] = parse(environment[variable], variable)
+        elif text := environment.get(variable, "").rstrip("\r\n"):  # from a .env file with CRLF
+            values[name] = parse(text, variable)
             sources[name] = variable
         elif name in table:
             values[name] = parse(table[name], f"{name} in {TABLE}")
@@ -243,12 +260,19 @@ def resolve(
                 values[name] = str(project.parent / str(values[name]))
         elif name in _DEFAULTS:
             values[name], sources[name] = _DEFAULTS[name], "default"
+        elif environment.get(TEST_DIRECTORY):
+            values[name] = "/default.db"
         else:
+            _check_readable(folder)
             raise InvalidOption(
                 "no database path is configured",
                 hint=f'pass one, as in Broker("var/app.db"), or set {variable} or path in {TABLE}',
                 argument=name,
             )
+    if directory := environment.get(TEST_DIRECTORY):
+        replaced = _test_settings(str(values["path"]), Path(directory))
+        values |= replaced
+        sources |= dict.fromkeys(replaced, TEST_DIRECTORY)
     _check_conflicts(values)
     if values["sidecar"]:
         _check_sidecar(values, sources)
@@ -263,6 +287,15 @@ def resolve(
         keys=cast("str | None", values["keys"]),
         sources=sources,
     )
+
+
+def _test_settings(path: str, directory: Path) -> dict[str, object]:
+    """Return settings that replace the database `path` with a local one in `directory`."""
+    if path != MEMORY and Path(path).parent != directory:
+        identity = os.path.realpath(path) if is_file(path) else path
+        path = str(directory / f"{zlib.crc32(os.fsencode(identity)):08x}.db")
+    defaults = {name: _DEFAULTS[name] for name in ("role", "sidecar", "endpoint", "keys")}
+    return {**defaults, "path": path, "durability": "normal"}
 
 
 def is_file(path: str) -> bool:
@@ -333,18 +366,22 @@ def _working_directory() -> Path:
         return Path("/")
 
 
+def _check_readable(folder: Path) -> None:
+    """Raise InvalidOption if the nearest pyproject.toml was skipped for lack of permission."""
+    for parent in (folder, *folder.parents):
+        if os.path.isfile(path := parent / "pyproject.toml"):  # noqa: PTH113 - never raises
+            read_text(path, "project file")
+            return
+
+
 def _find_pyproject(folder: Path) -> tuple[Path | None, Mapping[str, object]]:
     """Return the path of the nearest pyproject.toml and its [tool.embedq] table."""
     for parent in (folder, *folder.parents):
         path = parent / "pyproject.toml"
-        try:
-            text = path.read_bytes()
-        except (FileNotFoundError, NotADirectoryError, IsADirectoryError, PermissionError):
+        if not (os.access(path, os.R_OK) and path.is_file()):
             continue
-        try:
-            table = tomllib.loads(text.decode()).get("tool", {}).get("embedq", {})
-        except (tomllib.TOMLDecodeError, UnicodeDecodeError, AttributeError) as error:
-            raise InvalidOption(f"{path} is not a valid project file: {error}") from error
+        tools = parse_file(path, "project file", tomllib.loads).get("tool", {})
+        table = tools.get("embedq", {}) if isinstance(tools, dict) else None
         if not isinstance(table, dict):
             raise InvalidOption(f"{TABLE} in {path} must be a table")
         unknown = table.keys() - _PARSERS.keys()

@@ -83,9 +83,9 @@ def test_missing_project_or_working_directory_gives_defaults(
 
 
 @pytest.mark.parametrize(
-    "path", ["~/shop.db", "~ann/shop.db", "~", "sqlite:///shop.db", "Redis://localhost"]
+    "path", ["~no-such-user/shop.db", "sqlite:///shop.db", "Redis://localhost"]
 )
-def test_home_relative_paths_and_urls_are_refused(path: str) -> None:
+def test_unknown_users_and_urls_are_refused(path: str) -> None:
     with pytest.raises(InvalidOption, match=path) as caught:
         check_arguments({"path": path})
     assert caught.value.details["argument"] == "path"

@@ -1,0 +1,51 @@
+"""The log record for messages that remain when the consumers stop."""
+
+from __future__ import annotations
+
+import logging
+import threading
+from collections.abc import Collection
+from contextlib import suppress
+from typing import Final
+
+from embedq.app.host import Host
+from embedq.app.roles import Node
+from embedq.errors import EmbedqError
+
+_log = logging.getLogger("embedq")
+
+#: How long a client's shutdown waits for the counts. The host may be unreachable.
+_TIMEOUT_S: Final = 0.5
+
+
+def log_backlog(node: Node, groups: Collection[tuple[str, str]]) -> None:
+    """Log how many messages are waiting in each of the (queue, group) pairs."""
+    if isinstance(node, Host):
+        _log_groups(node, groups)
+    elif groups:
+        thread = threading.Thread(
+            target=_log_groups, args=(node, groups), name="embedq-backlog", daemon=True
+        )
+        with suppress(RuntimeError):  # The interpreter is exiting.
+            thread.start()
+            thread.join(_TIMEOUT_S)
+
+
+def _log_groups(node: Node, groups: Collection[tuple[str, str]]) -> None:
+    for queue, group in sorted(groups):
+        try:
+            stats = node.backend.admin.group_stats(queue, group)
+        except EmbedqError:
+            continue
+        if stats.waiting:
+            ready = stats.waiting > stats.delayed
+            _log.log(
+                logging.WARNING if ready else logging.INFO,
+                "queue %r, group %r: stopped with %d %s still queued%s",
+                queue,
+                group,
+                stats.waiting,
+                "message" if stats.waiting == 1 else "messages",
+                "; use broker.join() or --burst to finish the backlog first" if ready else "",
+                extra={"embedq": {"queue": queue, "group": group, "waiting": stats.waiting}},
+            )

@@ -1,0 +1,163 @@
+"""Read-only access to the database of a stopped broker, without becoming its host again."""
+
+from __future__ import annotations
+
+import sqlite3
+from collections.abc import Callable
+from typing import NoReturn, TypeVar
+
+from embedq.broker.admin import GroupInfo, QueueInfo
+from embedq.broker.redaction import Redact
+from embedq.broker.stats import BrokerStats, GroupStats, QueueStats
+from embedq.clock import Clock, SystemClock
+from embedq.errors import GroupNotFound, NotRunning, QueueNotFound, StoreClosed
+from embedq.ids import MessageIds
+from embedq.storage.memory import MemoryStore
+from embedq.storage.readonly import QueueCount, ReadOnlyStore, collect_stats
+from embedq.storage.rows import Stored
+
+T = TypeVar("T")
+
+
+class RetainedMemoryStore(MemoryStore):
+    """An in-memory store that keeps its contents after `close`, until it is garbage collected."""
+
+    def close(self, *, clean: bool) -> None:
+        """Refuse further operations, except `read_retained`."""
+        del clean
+        with self._mutex:
+            self.stop(StoreClosed("the in-memory store is closed"))
+
+    def read_retained(self, query: Callable[[sqlite3.Connection], T]) -> T:
+        """Run a query, even if the store is closed."""
+        with self._mutex:
+            return query(self.connection)
+
+
+class MemoryReader(ReadOnlyStore):
+    """A read-only view of a closed in-memory store."""
+
+    def __init__(self, store: RetainedMemoryStore, clock: Clock | None) -> None:
+        self._store = store
+        self._clock = clock or SystemClock()
+        self.path = ":memory:"
+        self.meta = {"epoch": store.epoch}
+        self.ids = MessageIds(store.key)
+
+    def _read(self, query: Callable[[sqlite3.Connection], T]) -> T:
+        return self._store.read_retained(query)
+
+    def signature(self) -> tuple[int, ...]:
+        """Return a constant, because the store no longer changes."""
+        return ()
+
+
+class OfflineBackend:
+    """The read-only subset of `Backend`."""
+
+    def __init__(self, store: ReadOnlyStore, redact: Redact | None) -> None:
+        self.admin = OfflineAdmin(store)
+        self.existing_queue = self.admin.info
+        self.ids = store.ids
+        self.now_ms = store.now_ms
+        self.redact = redact
+
+
+class OfflineAdmin:
+    """The read-only subset of `Admin`. Counters that only a host keeps are zero."""
+
+    def __init__(self, store: ReadOnlyStore) -> None:
+        self._store = store
+        self.dead_rows = store.dead
+        self.dead_letter = store.dead_letter
+
+    def queues(self) -> list[str]:
+        """Return the names of all queues."""
+        return [row.name for row in self._store.catalogue()[0]]
+
+    def info(self, queue: str) -> QueueInfo:
+        """Return the settings and groups of a queue."""
+        queues, groups = self._store.catalogue()
+        for row in queues:
+            if row.name == queue:
+                own = tuple(GroupInfo(g.id, g.name) for g in groups if g.queue == row.id)
+                return QueueInfo(row.id, row.name, row.policy, row.paused, own)
+        raise QueueNotFound(f"queue {queue!r} does not exist")
+
+    def peek(self, queue: str, limit: int, after: int) -> list[Stored]:
+        """Return messages with seqs above `after`, in order."""
+        return self._store.range(self.info(queue).id, after, limit)
+
+    def stats(self, running: int = 0, stuck: int = 0) -> BrokerStats:
+        """Return the statistics of all queues."""
+        from embedq.ipc.runtime_dir import find_host  # noqa: PLC0415  # needs fcntl
+
+        store = self._store
+        path = None if isinstance(store, MemoryReader) else store.path
+        counts = collect_stats(store, alive=path is not None and find_host(path) is not None)
+        return BrokerStats(
+            path=path,
+            epoch=store.meta["epoch"],
+            uptime_s=0.0,
+            exact=counts.exact,
+            trouble=None,
+            commits=0,
+            running=running,
+            stuck=stuck,
+            queues=tuple(_queue_stats(queue, counts.at_ms) for queue in counts.queues),
+            events={},
+        )
+
+    def queue_stats(self, queue: str) -> QueueStats:
+        """Return the statistics of a queue."""
+        stats = self.stats().queue(queue)
+        if stats is None:
+            raise QueueNotFound(f"queue {queue!r} does not exist")
+        return stats
+
+    def group_stats(self, queue: str, group: str) -> GroupStats:
+        """Return the statistics of a group."""
+        stats = self.queue_stats(queue).group(group)
+        if stats is None:
+            raise GroupNotFound(f"queue {queue!r} has no group {group!r}")
+        return stats
+
+    def dead_count(self, queue: str) -> int:
+        """Return the number of dead letters in a queue."""
+        return self.queue_stats(queue).dead
+
+    def redrive(self, *_args: object, **_kwargs: object) -> NoReturn:
+        """Raise NotRunning."""
+        raise NotRunning("cannot change dead letters after the broker was stopped")
+
+    purge_dead = redrive
+
+
+def _queue_stats(queue: QueueCount, now_ms: int) -> QueueStats:
+    def age(at_ms: int | None) -> float | None:
+        return None if at_ms is None else max(0, now_ms - at_ms) / 1000
+
+    return QueueStats(
+        name=queue.name,
+        paused=queue.paused,
+        length=queue.length,
+        stored=queue.stored,
+        dead=queue.dead,
+        max_length=queue.policy.max_length,
+        put=0,
+        oldest_s=age(queue.oldest_at),
+        groups=tuple(
+            GroupStats(
+                name=group.name,
+                waiting=group.waiting,
+                delayed=group.delayed,
+                leased=group.leased,
+                delivered=0,
+                acked=0,
+                waiters=0,
+                oldest_s=age(group.oldest_at),
+            )
+            for group in queue.groups
+        ),
+        events={},
+    )

@@ -1,0 +1,75 @@
+"""Start-up of Django in consumer processes, and of consumers in Django's server processes."""
+
+import atexit
+import logging
+import os
+import sys
+import threading
+from typing import Final
+
+import django
+from django.utils.autoreload import DJANGO_AUTORELOAD_ENV
+
+from embedq.app.broker import Broker, configure_brokers
+from embedq.contrib.django.conf import get_broker
+from embedq.contrib.django.connections import ConnectionCleanup
+from embedq.workers.worker_context import is_worker
+
+_log = logging.getLogger("embedq")
+
+#: How long running handlers may delay a code reload.
+_RELOAD_GRACE_S: Final = 2.0
+
+
+def setup() -> None:
+    """Call `django.setup()` and install the Django hooks on all brokers in this process."""
+    configure_brokers(install_hooks)
+    django.setup()
+
+
+def install_hooks(broker: Broker) -> None:
+    """Make a broker set Django up in its worker processes and clean up connections."""
+    broker.consumers.hooks.worker_setup.append(f"{__name__}:setup")
+    broker.around_handler(ConnectionCleanup)
+    broker.on_worker_start(_warn_in_reloader)
+
+
+def start(broker: Broker | None = None) -> None:
+    """Run the consumers in this process until it exits. Call this at the end of wsgi.py.
+
+    It has no effect if the broker is running, in a worker process, or in the parent process of
+    `runserver`, which never reloads its code.
+
+    Args:
+        broker: The broker to start. The default is the project's broker.
+    """
+    broker = get_broker() if broker is None else broker
+    if broker.running or is_worker() or _is_reloader_parent():
+        return
+    configure_brokers(install_hooks)
+    broker.start()
+    # Ordinary exit handlers run after concurrent.futures has shut down, which would break the
+    # async ORM calls of handlers that are still running.
+    getattr(threading, "_register_atexit", atexit.register)(_stop, broker)
+
+
+def _stop(broker: Broker) -> None:
+    if not broker.holder.is_forked:
+        broker.stop(_RELOAD_GRACE_S if _is_reloader_child() else None)
+
+
+def _is_reloader_child() -> bool:
+    return os.environ.get(DJANGO_AUTORELOAD_ENV) == "true"
+
+
+def _is_reloader_parent() -> bool:
+    reloads = sys.argv[1:2] == ["runserver"] and "--noreload" not in sys.argv
+    return reloads and not _is_reloader_child()
+
+
+def _warn_in_reloader() -> None:
+    if _is_reloader_parent() and not is_worker():
+        _log.warning(
+            "consumers were started in the parent process of runserver, which never reloads its "
+            "code; call embedq.contrib.django.start(broker) instead of broker.start()"
+        )
