@@ -413,6 +413,16 @@ class RemoteEngine:
         return int(self.clock.time() * 1000) + self._clock_offset_ms
 
     @property
+    def epoch(self) -> int:
+        """The epoch of the most recent host."""
+        return self._epoch
+
+    @property
+    def progress_table(self) -> ProgressTable | None:
+        """This client's progress table, or None for a TCP client."""
+        return self._progress
+
+    @property
     def host_pid(self) -> int | None:
         """The host's pid, or None while disconnected."""
         welcome = self._connection.welcome
@@ -612,6 +622,7 @@ class RemoteEngine:
         timeout: float | None = 0.0,
         session: int | None = None,
         auto_renew: bool = False,
+        ahead: bool = False,
     ) -> ClaimResult:
         """Async variant of `settle_and_claim`. Cancellation releases any claimed messages."""
         pairs, excess = self._split(pairs)
@@ -620,7 +631,7 @@ class RemoteEngine:
         build = self._build_claim(
             group, pairs, limit, lease_s, timeout, auto_renew=auto_renew, for_listener=for_listener
         )
-        finish = partial(self._finish_claim, group, pairs, stale=stale)
+        finish = partial(self._finish_claim, group, pairs, ahead=ahead, stale=stale)
         return await self._arequest(build, finish, pairs)
 
     def wait_claim(
