@@ -279,6 +279,8 @@ class RowsPut(PutTask):
         }
         if op.stored:
             queue.count_stored(len(op.stored), op.seqs[op.stored[0]], op.seqs[op.stored[-1]])
+            if priority := max([row.priority for row in op.rows]):
+                self._engine.recalls.recall(queue.id, below=priority)
         for position in op.stored:
             seq, row = op.seqs[position], op.rows[position]
             for group in queue.groups:
@@ -415,6 +417,7 @@ def oldest_unleased(engine: Core, queue: QueueState, count: int) -> list[int]:
 
 def check_fits(queue: QueueState, count: int) -> None:
     """Raise QueueFull if `count` messages would not fit even in an empty queue."""
+    queue.check_exists()
     max_length = queue.policy.max_length
     if max_length is not None and count > max_length:
         raise QueueFull(
@@ -468,6 +471,7 @@ class PutRequest:
 
     def next_task(self, waiter: Waiter | None) -> BoundedPut:
         """Return the next task to commit."""
+        self.queue.check_exists()
         policy = self.queue.policy
         drops = policy.max_length is not None and policy.when_full == "drop_oldest"
         task_type = DropOldestPut if drops else BoundedPut
