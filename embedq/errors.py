@@ -214,6 +214,47 @@ class MessagesGone(QueueError):
     )
 
 
+class JobError(EmbedqError):
+    """Base class of job errors."""
+
+    code = "job"
+
+
+class JobNotFound(JobError):
+    """The job does not exist, or its result has expired."""
+
+    code = "job_not_found"
+    hint = "check the id, or set a longer result_ttl"
+
+
+class JobFailed(JobError):
+    """The job failed permanently. `details` has `id`, `reason`, `error_type` and `traceback`."""
+
+    code = "job_failed"
+    hint = "fix the cause, then redrive the dead letter or enqueue the job again"
+
+
+class JobCancelled(JobError):
+    """The job was cancelled."""
+
+    code = "job_cancelled"
+    hint = "enqueue the job again if you still need its result"
+
+
+class UnknownJob(JobError):
+    """The worker has no job function with the requested name."""
+
+    code = "unknown_job"
+    hint = "deploy and import the module that defines the job in every worker"
+
+
+class ScheduleNotFound(JobError):
+    """No schedule has this name."""
+
+    code = "schedule_not_found"
+    hint = "check the name, or start the application that declares the schedule"
+
+
 class SparkFailed(EmbedqError):
     """Spark could not start, or a Spark job failed."""
 
@@ -379,4 +420,4 @@ class NetworkFilesystem(StorageError):
     hint = "choose a path on a local disk"
 
 
-shown = short_repr  # Compatibility alias (0.1.0). TEMP-ALIAS
+shown = short_repr  # Compatibility alias (0.1.0).

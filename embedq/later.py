@@ -1,4 +1,4 @@
-"""Compatibility alias (0.1.0) for `embedq.lazy`. TEMP-ALIAS."""
+"""Compatibility alias (0.1.0) for `embedq.lazy`."""
 
 from embedq.lazy import lazy_getattr as later
 

@@ -9,6 +9,7 @@ import msgspec
 from embedq.clock import parse_duration
 from embedq.errors import InvalidOption, StoreCorrupt, short_repr
 from embedq.limits import LIMITS
+from embedq.serializable import Serializable
 
 Duration = str | float | timedelta
 Jitter = Literal["full", "equal", "none"]
@@ -131,7 +132,7 @@ class RetryPolicy:
         return self.max_age is not None and age_s > self.max_age
 
 
-class QueuePolicy(msgspec.Struct, frozen=True, kw_only=True):
+class QueuePolicy(Serializable, msgspec.Struct, frozen=True, kw_only=True):
     """The settings that are stored with a queue.
 
     Attributes:
@@ -156,10 +157,10 @@ class QueuePolicy(msgspec.Struct, frozen=True, kw_only=True):
         longest = round(LIMITS.delay_max_s * 1000)
         lease_min, lease_max = round(LIMITS.lease_min_s * 1000), round(LIMITS.lease_max_s * 1000)
         _check_int(
-            "0 means unlimited", self.max_attempts, 0, LIMITS.attempts_max, hint="0 is endless"
+            "max_attempts", self.max_attempts, 0, LIMITS.attempts_max, hint="0 means unlimited"
         )
         _check_int(
-            "0 means unlimited", self.max_crashes, 0, LIMITS.attempts_max, hint="0 is never"
+            "max_crashes", self.max_crashes, 0, LIMITS.attempts_max, hint="0 means unlimited"
         )
         _check_int("lease_ms", self.lease_ms, lease_min, lease_max)
         _check_int("dedup_window_ms", self.dedup_window_ms, 0, longest)

@@ -23,4 +23,4 @@ def _escaped(character: str) -> str:
     return f"\\u{code:04x}" if code < _PLANE else f"\\U{code:08x}"
 
 
-plain = escape_controls  # Compatibility alias (0.1.0). TEMP-ALIAS
+plain = escape_controls  # Compatibility alias (0.1.0).

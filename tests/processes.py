@@ -94,7 +94,3 @@ def run(
     if check:
         done.check_returncode()
     return done
-
-
-PATIENCE_S = TIMEOUT_S  # TEMP-ALIAS
-patience = kill_after  # TEMP-ALIAS

@@ -10,7 +10,7 @@ import pytest
 
 from embedq.broker.host import open_engine
 from tests.processes import line_of
-from tests.storage.rivals import program, run, say
+from tests.storage.rivals import program, read_json, run
 
 pytestmark = [pytest.mark.reliability, pytest.mark.slow]
 
@@ -72,10 +72,10 @@ engine.close()
 def test_child_calls_are_refused_and_the_parent_continues(tmp_path, upkeep):
     path = tmp_path / "q.db"
     with program(_HOST + _CALLS_IN_CHILD, path, *upkeep) as host:
-        codes = say(host)["codes"]
+        codes = read_json(host)["codes"]
         assert codes == dict.fromkeys(codes, "forked_broker")
-        assert say(host) == {"status": 0}
-        assert say(host) == {"stored": 18}
+        assert read_json(host) == {"status": 0}
+        assert read_json(host) == {"stored": 18}
     with open_engine(path, upkeep=False) as engine:
         queue = engine.queue("orders")
         bodies = [lease.message.body for lease in engine.claim(engine.group(queue), 100)]
@@ -98,14 +98,14 @@ os.kill(os.getpid(), 9)
 def test_child_that_outlives_its_host_does_not_block_the_next_host(tmp_path):
     path = tmp_path / "q.db"
     with program(_HOST + _OUTLIVES, path) as host:
-        assert say(host)["child"]
+        assert read_json(host)["child"]
         os.waitid(os.P_PID, host.pid, os.WEXITED | os.WNOWAIT)
         with open_engine(path, upkeep=False) as engine:
             queue = engine.queue("orders")
             group = engine.group(queue)
             engine.put(queue, b"new host")
             print(file=host.stdin, flush=True)  # resume the child while the new host runs
-            codes = say(host)["codes"]
+            codes = read_json(host)["codes"]
             assert codes == dict.fromkeys(codes, "forked_broker")
             assert not line_of(host), "the child has ended"
             seqs = []
@@ -137,8 +137,8 @@ engine.close()
 
 def test_child_can_open_its_own_engine(tmp_path):
     with program(_HOST + _OWN, tmp_path / "q.db") as host:
-        assert say(host) == {"stored": 1}
-        assert say(host) == {"stored": 20}
+        assert read_json(host) == {"stored": 1}
+        assert read_json(host) == {"stored": 20}
 
 
 _BUSY = """

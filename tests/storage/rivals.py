@@ -84,6 +84,3 @@ def run(code, *arguments):
 def try_lock_in_subprocess(path):
     """Try to lock `path` from another process and return the result."""
     return run(OWNER + "attempt()", path)[0]
-
-
-say = read_json  # TEMP-ALIAS

@@ -1,4 +1,0 @@
-"""TEMP-ALIAS."""
-
-# ruff: noqa: F401, I001, E402
-from embedq.broker.engine import Engine as Desk

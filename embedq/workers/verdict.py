@@ -1,4 +1,0 @@
-"""TEMP-ALIAS."""
-
-# ruff: noqa: F401
-from embedq.workers.outcomes import describe_error as describe

@@ -1,3 +1,0 @@
-"""TEMP-ALIAS."""
-
-from tests.ipc.tcp import free_port, make_keys  # noqa: F401
