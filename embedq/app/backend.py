@@ -5,7 +5,7 @@ from __future__ import annotations
 import os
 import threading
 from collections.abc import Callable, Mapping
-from typing import TYPE_CHECKING, ClassVar, TypeAlias
+from typing import TYPE_CHECKING, ClassVar, Protocol, TypeAlias
 
 from embedq.app.host import Host
 from embedq.app.roles import Node, open_node
@@ -29,6 +29,21 @@ if TYPE_CHECKING:
 OpenQueue: TypeAlias = "tuple[Backend, QueueHandle]"
 
 
+class SandboxHooks(Protocol):
+    """The part of `embedq.testing.Sandbox` that brokers call."""
+
+    def open_node(self, holder: BackendHolder) -> Node:
+        """Return the sandbox's replacement for a broker's database."""
+
+    def run_until(self, condition: Callable[[], object], timeout: float | None = None) -> bool:
+        """Run handlers and advance the virtual time until `condition()` is true."""
+
+    async def arun_until(
+        self, condition: Callable[[], object], timeout: float | None = None
+    ) -> bool:
+        """Async version of `run_until`."""
+
+
 class BackendHolder:
     """Owns a broker's settings and its backend, which it opens on first use.
 
@@ -37,8 +52,8 @@ class BackendHolder:
     at another database and reopened without invalidating the application's module-level objects.
     """
 
-    #: Replaces `open_node` for all brokers while an `embedq.testing.Sandbox` is active.
-    open_sandbox: ClassVar[Callable[[BackendHolder], Node] | None] = None
+    #: The active `embedq.testing.Sandbox`, which applies to all brokers.
+    sandbox: ClassVar[SandboxHooks | None] = None
 
     def __init__(
         self, arguments: Mapping[str, object], clock: Clock | None, limits: Limits
@@ -55,6 +70,8 @@ class BackendHolder:
         self._pinned: Settings | None = None
         self._declarations: dict[str, dict[str, object]] = {}
         self._queues: dict[str, OpenQueue] = {}
+        #: Declared queues that this broker has deleted and not used since.
+        self._deleted: set[str] = set()
         self._stopped = False
         self._closed_memory: RetainedMemoryStore | None = None
         self._pid = os.getpid()
@@ -108,6 +125,7 @@ class BackendHolder:
         self.close()
         with self.lock:
             self._settings = self._pinned = self._closed_memory = None
+            self._deleted.clear()
             self._stopped = False
 
     @property
@@ -150,8 +168,8 @@ class BackendHolder:
         return OfflineBackend(MemoryReader(memory, self.clock), self.settings.redact)
 
     def queue_reader(self, name: str) -> Backend | OfflineBackend:
-        """Return `reader`, creating the queue first unless the broker is stopped."""
-        return self.reader if self._stopped else self.open_queue(name)[0]
+        """Return `reader`, creating the queue first unless it is deleted or the broker stopped."""
+        return self.reader if self._stopped or name in self._deleted else self.open_queue(name)[0]
 
     def open(self, *, reopen: bool = False) -> Node:
         """Open the database if necessary. After `close`, raises NotRunning unless `reopen`."""
@@ -161,10 +179,10 @@ class BackendHolder:
                 return self.current
             if self._stopped and not reopen:
                 raise NotRunning(f"{self.label} was stopped")
-            if BackendHolder.open_sandbox is None:
+            if self.sandbox is None:
                 node = open_node(self.pinned_settings, self.clock, self.limits)
             else:
-                node = BackendHolder.open_sandbox(self)
+                node = self.sandbox.open_node(self)
             backend: Backend = node.backend
             try:
                 backend.redact = self.settings.redact
@@ -173,6 +191,7 @@ class BackendHolder:
                 queues = {
                     name: (backend, backend.declare(name, changes))
                     for name, changes in self._declarations.items()
+                    if name not in self._deleted
                 }
                 node.serve()
             except BaseException:
@@ -191,7 +210,7 @@ class BackendHolder:
             self._queues = {}
             node, self.current = self.current, None
             self.subscriptions.detach()
-            self._stopped = BackendHolder.open_sandbox is None
+            self._stopped = self.sandbox is None
             if isinstance(node, Host):
                 self._closed_memory = node.memory
         if node is not None:
@@ -200,10 +219,17 @@ class BackendHolder:
     def declare(self, name: str, changes: dict[str, object]) -> None:
         """Record a queue declaration, and apply it now if the database is open."""
         with self.lock:
+            self._deleted.discard(name)
             self._declarations.setdefault(name, {}).update(changes)
             if self.current is not None:
                 backend = self.backend
                 self._queues[name] = backend, backend.declare(name, changes)
+
+    def forget_queue(self, name: str, *, deleted: bool = False) -> None:
+        """Drop the handle of a queue, so that the next `open_queue` declares the queue again."""
+        self._queues.pop(name, None)
+        if deleted:
+            self._deleted.add(name)
 
     def cached_queue(self, name: str) -> OpenQueue | None:
         """Return the result of `open_queue` if it is available without blocking."""
@@ -219,6 +245,7 @@ class BackendHolder:
                 if found is None:
                     handle = backend.declare(name, self._declarations.get(name, {}))
                     found = self._queues[name] = backend, handle
+                    self._deleted.discard(name)
         return found
 
     async def aopen_queue(self, name: str) -> OpenQueue:

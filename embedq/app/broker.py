@@ -211,7 +211,7 @@ class Broker:
         with self.holder.lock:
             replaced = self.consumers.add(spec)
             runner = self._runner
-        if runner is not None and BackendHolder.open_sandbox is None:
+        if runner is not None and self.holder.sandbox is None:
             runner.add(spec, replaced)
 
     def add_service(self, service: Service) -> None:
@@ -224,7 +224,7 @@ class Broker:
         with self.holder.lock:
             self.consumers.services.append(service)
             runner = self._runner
-        if runner is not None and BackendHolder.open_sandbox is None:
+        if runner is not None and self.holder.sandbox is None:
             runner.add_service(service)
 
     def listen(
@@ -367,6 +367,7 @@ class Broker:
         self._start(None)
 
     def _start(self, loop: asyncio.AbstractEventLoop | None) -> ConsumerManager:
+        from embedq.app.process_reporter import ProcessReporter  # noqa: PLC0415
         from embedq.workers.manager import ConsumerManager  # noqa: PLC0415  # loads asyncio
 
         self.holder.check_fork()
@@ -376,17 +377,21 @@ class Broker:
                 raise UsageError(f"{self!r} is already running", hint="start the broker only once")
             node = self.holder.open(reopen=True)
             # A sandbox calls the handlers itself.
-            consumers = self.consumers if BackendHolder.open_sandbox is None else ()
+            consumers = self.consumers if self.holder.sandbox is None else ()
             runner = ConsumerManager(node.backend, consumers, loop=loop, application=node)
             self._set_runner(runner, loop)
         try:
             self._warn_about_old_handlers()
             runner.start()
+            runner.add_service(ProcessReporter(node.backend, runner, self._listener_stats))
         except BaseException:
             self._set_runner(None)
             runner.stop()
             raise
         return runner
+
+    def _listener_stats(self) -> list[Any]:
+        return [] if self._listeners is None else self._listeners.stats()
 
     def _set_runner(
         self, runner: ConsumerManager | None, loop: asyncio.AbstractEventLoop | None = None

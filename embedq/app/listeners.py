@@ -104,6 +104,10 @@ class ListenerService:
                 self._listeners.remove(listener)
                 raise
 
+    def stats(self) -> list[ListenerStats]:
+        """Return the statistics of the bound listeners."""
+        return [inner.stats for each in list(self._listeners) if (inner := each.inner) is not None]
+
     def set_grace(self, grace_s: float | None) -> None:
         """Set the shutdown grace period for clients. None selects the default."""
         self._grace_s = GRACE_S if grace_s is None else grace_s

@@ -7,7 +7,7 @@ import math
 from collections.abc import Callable, Iterable, Iterator, Mapping
 from datetime import datetime
 from difflib import get_close_matches
-from typing import Any, Final, TypedDict
+from typing import Any, Final, TypedDict, TypeGuard
 
 import msgspec
 
@@ -64,6 +64,11 @@ class ConsumerOptions(TypedDict, total=False):
     max_rss: int | str | None
     max_age: Duration | None
     spark: Callable[[], Any] | None
+    prefetch: int | None
+    rate: str | None
+    rate_per_key: str | None
+    concurrency_per_key: int | None
+    key_header: str
 
 
 def invalid_value(
@@ -228,6 +233,15 @@ class Encoder:
         except InvalidPayload as error:
             text = f"queue {self.queue!r}: {error.message}"
             raise InvalidPayload(text, hint=error.hint, **error.details) from error
+
+    def is_bytes_batch(self, bodies: object, limits: Limits) -> TypeGuard[list[bytes]]:
+        """Return whether `bodies` is a list of bytes that can be stored without encoding."""
+        return (
+            (self._body_type is None or self._body_type is bytes)
+            and type(bodies) is list
+            and len(bodies) <= limits.batch_messages
+            and set(map(type, bodies)) == {bytes}
+        )
 
 
 def _type_name(kind: object) -> str:

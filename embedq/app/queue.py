@@ -5,6 +5,7 @@ from __future__ import annotations
 import logging
 import os
 from collections.abc import AsyncIterator, Callable, Iterable, Sequence
+from itertools import repeat
 from typing import TYPE_CHECKING, Any, Generic, ParamSpec, Protocol, TypeVar, Unpack, overload
 
 import msgspec
@@ -32,10 +33,11 @@ from embedq.broker.dispositions import ACK, parse_disposition
 from embedq.broker.registry import check_start
 from embedq.broker.state import Lease
 from embedq.broker.stats import GroupStats, QueueStats
-from embedq.errors import Empty, InvalidOption
+from embedq.errors import Empty, GroupNotFound, InvalidOption, QueueNotFound
 from embedq.ids import MessageIds
 from embedq.message import Draft, Message, Receipt
 from embedq.names import check_group_name
+from embedq.payload import BYTES
 from embedq.policy import Duration, QueuePolicy, RetryPolicy
 from embedq.storage.rows import Stored
 from embedq.workers.spec import ConsumerSpec, Service, make_spec
@@ -93,6 +95,13 @@ class Queue(Generic[T]):
     async def _astate(self) -> OpenQueue:
         return await self._holder.aopen_queue(self.name)
 
+    def _recreate(self) -> QueueHandle:
+        """Declare the queue again after another broker has deleted it."""
+        self._holder.forget_queue(self.name)
+        return self._state()[1]
+
+    _arecreate = async_variant(_recreate)
+
     # Producing
 
     def put(
@@ -131,7 +140,10 @@ class Queue(Generic[T]):
             return self.put_many([body], timeout=timeout, **options)[0]
         backend, state = self._state()
         kind, data = self._encode(body)
-        return Receipt(backend.ids, backend.put(state, data, kind))
+        try:
+            return Receipt(backend.ids, backend.put(state, data, kind))
+        except QueueNotFound:
+            return Receipt(backend.ids, backend.put(self._recreate(), data, kind))
 
     def put_many(
         self,
@@ -156,15 +168,29 @@ class Queue(Generic[T]):
             EmbedqError: Any error that `put` raises. No message is stored.
         """
         backend, state = self._state()
+        plain = not options and timeout is None
+        if plain and self._encode.is_bytes_batch(bodies, backend.limits):
+            return self._put_plain(backend, state, bodies, BYTES)
         drafts = self._drafts(backend, state, bodies, options)
         seconds = timeout_seconds(timeout)
         if not drafts:
             return []
         kind = drafts[0].kind
-        if not options and timeout is None and all(draft.kind == kind for draft in drafts):
-            seqs = backend.put_many(state, [draft.body for draft in drafts], kind)
-            return [Receipt(backend.ids, seq) for seq in seqs]
-        return backend.put_drafts(state, drafts, seconds)
+        if plain and all(draft.kind == kind for draft in drafts):
+            return self._put_plain(backend, state, [draft.body for draft in drafts], kind)
+        try:
+            return backend.put_drafts(state, drafts, seconds)
+        except QueueNotFound:
+            return backend.put_drafts(self._recreate(), drafts, seconds)
+
+    def _put_plain(
+        self, backend: Backend, state: QueueHandle, bodies: list[bytes], kind: int
+    ) -> list[Receipt]:
+        try:
+            seqs = backend.put_many(state, bodies, kind)
+        except QueueNotFound:
+            seqs = backend.put_many(self._recreate(), bodies, kind)
+        return list(map(Receipt, repeat(backend.ids), seqs))
 
     def _drafts(
         self, backend: Backend, state: QueueHandle, bodies: Iterable[T], options: PutOptions
@@ -180,7 +206,10 @@ class Queue(Generic[T]):
             return (await self.aput_many([body], timeout=timeout, **options))[0]
         backend, state = self._holder.cached_queue(self.name) or await self._astate()
         kind, data = self._encode(body)
-        return Receipt(backend.ids, await backend.aput(state, data, kind))
+        try:
+            return Receipt(backend.ids, await backend.aput(state, data, kind))
+        except QueueNotFound:
+            return Receipt(backend.ids, await backend.aput(await self._arecreate(), data, kind))
 
     async def aput_many(
         self,
@@ -193,7 +222,10 @@ class Queue(Generic[T]):
         backend, state = await self._astate()
         drafts = self._drafts(backend, state, bodies, options)
         seconds = timeout_seconds(timeout)
-        return await backend.aput_drafts(state, drafts, seconds) if drafts else []
+        try:
+            return await backend.aput_drafts(state, drafts, seconds) if drafts else []
+        except QueueNotFound:
+            return await backend.aput_drafts(await self._arecreate(), drafts, seconds)
 
     # Consuming
 
@@ -247,7 +279,11 @@ class Queue(Generic[T]):
         backend, state = self._state()
         check_count(most, backend.limits)
         handle = self._group(backend, state, group)
-        leases = backend.wait_claim(handle, most, seconds)
+        try:
+            leases = backend.wait_claim(handle, most, seconds)
+        except GroupNotFound:
+            self._holder.forget_queue(self.name)
+            raise
         if auto_ack:
             backend.settle([(lease, ACK) for lease in leases])
         return self._deliveries(backend, leases, auto_ack=auto_ack)
@@ -279,7 +315,11 @@ class Queue(Generic[T]):
         backend, state = await self._astate()
         check_count(most, backend.limits)
         handle = await self._agroup(backend, state, group)
-        leases = await backend.await_claim(handle, most, seconds)
+        try:
+            leases = await backend.await_claim(handle, most, seconds)
+        except GroupNotFound:
+            self._holder.forget_queue(self.name)
+            raise
         if auto_ack:
             await backend.asettle([(lease, ACK) for lease in leases])
         return self._deliveries(backend, leases, auto_ack=auto_ack)
@@ -342,7 +382,26 @@ class Queue(Generic[T]):
 
     def _group(self, backend: Backend, state: QueueHandle, name: str) -> GroupHandle:
         found: GroupHandle | None = next((g for g in state.groups if g.name == name), None)
-        return backend.group(state, name) if found is None else found
+        return self._create_group(backend, name) if found is None else found
+
+    def _create_group(self, backend: Backend, name: str) -> GroupHandle:
+        """Return the group for a `get`, and warn if a typing error may have created it."""
+        try:
+            # A client's cached list of groups may be out of date.
+            others = [group.name for group in backend.admin.info(self.name).groups]
+            group: GroupHandle = backend.group(self._state()[1], name)
+        except QueueNotFound:
+            others, group = [], backend.group(self._recreate(), name)
+        if others and name not in others:
+            _log.warning(
+                "queue %r: get() created the group %r in addition to %s. New messages are kept "
+                "until this group also receives them; to undo, call queue.group(%r).remove()",
+                self.name,
+                name,
+                ", ".join(map(repr, others)),
+                name,
+            )
+        return group
 
     async def _agroup(self, backend: Backend, state: QueueHandle, name: str) -> GroupHandle:
         for existing in state.groups:
@@ -350,7 +409,7 @@ class Queue(Generic[T]):
                 return existing
         import asyncio  # noqa: PLC0415
 
-        return await asyncio.to_thread(backend.group, state, name)
+        return await asyncio.to_thread(self._create_group, backend, name)
 
     def _empty(self, group: str, timeout: Duration | None) -> Empty:
         found = self._holder.cached_queue(self.name)
@@ -393,6 +452,12 @@ class Queue(Generic[T]):
             max_messages: Replace a worker process after this many messages.
             max_rss: Replace a worker process when its memory use exceeds this size.
             max_age: Replace a worker process after this duration.
+            prefetch: The maximum number of messages that a thread, event loop or worker process
+                claims at once, from 1 to 512. By default it adapts to the handler's speed.
+            rate: The group's maximum delivery rate across all processes, such as "10/s".
+            rate_per_key: The maximum delivery rate for each key.
+            concurrency_per_key: The maximum number of running messages for each key.
+            key_header: The message header that contains the key (default "limit-key").
             spark: A function that returns the Spark session for the handler's jobs.
 
         Returns:
@@ -504,7 +569,10 @@ class Queue(Generic[T]):
         if start is not None:
             check_start(start)
             backend, state = self._state()
-            backend.group(state, name, start)
+            try:
+                backend.group(state, name, start)
+            except QueueNotFound:
+                backend.group(self._recreate(), name, start)
         return Group(self, name, self._holder)
 
     @property
@@ -543,6 +611,25 @@ class Queue(Generic[T]):
         """
         return self._admin.purge(self.name, progress=progress)
 
+    def delete(self, progress: Progress | None = None) -> int:
+        """Delete the queue with its messages, groups, dead letters and stored settings.
+
+        Its running consumers stop, and waiting `get` calls raise GroupNotFound. A later `put` or
+        declaration, in any process, creates an empty queue with the same name.
+
+        Args:
+            progress: Called periodically with the numbers of completed and total messages.
+
+        Returns:
+            The number of messages deleted.
+
+        Raises:
+            QueueNotFound: The queue has already been deleted.
+        """
+        count = self._holder.backend.admin.delete_queue(self.name, progress=progress)
+        self._holder.forget_queue(self.name, deleted=True)
+        return count
+
     def cancel(self, *ids: str) -> list[str]:
         """Delete waiting messages by id.
 
@@ -577,6 +664,7 @@ class Queue(Generic[T]):
     apause = async_variant(pause)
     aresume = async_variant(resume)
     apurge = async_variant(purge)
+    adelete = async_variant(delete)
     acancel = async_variant(cancel)
     apeek = async_variant(peek)
     astats = async_variant(stats)
