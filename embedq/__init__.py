@@ -72,6 +72,10 @@ if TYPE_CHECKING:
     from embedq.app.folder_watch import WatchedFile
     from embedq.app.queue import Queue
     from embedq.broker.delivery import Delivery
+    from embedq.jobs.context import astep, current_job, step
+    from embedq.jobs.handle import JobHandle
+    from embedq.jobs.job import Job
+    from embedq.jobs.status import JobStatus
     from embedq.workers.batches import Batch
 
 
@@ -96,10 +100,13 @@ __all__ = [
     "InvalidName",
     "InvalidOption",
     "InvalidPayload",
+    "Job",
     "JobCancelled",
     "JobError",
     "JobFailed",
+    "JobHandle",
     "JobNotFound",
+    "JobStatus",
     "KeyRefused",
     "LimitExceeded",
     "Limits",
@@ -146,6 +153,9 @@ __all__ = [
     "WatchedFile",
     "WrongVersion",
     "__version__",
+    "astep",
+    "current_job",
+    "step",
 ]
 
 _LAZY = {
@@ -154,6 +164,12 @@ _LAZY = {
     "Delivery": "embedq.broker.delivery",
     "Queue": "embedq.app.queue",
     "WatchedFile": "embedq.app.folder_watch",
+    "Job": "embedq.jobs.job",
+    "JobHandle": "embedq.jobs.handle",
+    "JobStatus": "embedq.jobs.status",
+    "astep": "embedq.jobs.context",
+    "current_job": "embedq.jobs.context",
+    "step": "embedq.jobs.context",
 }
 
 __getattr__ = lazy_getattr(__name__, _LAZY)

@@ -109,6 +109,12 @@ CATALOGUE: Final[Mapping[str, EventSpec]] = {
         "queue {queue!r}: {count} {what} were purged",
         "an operator removed messages or dead letters; `group` is None for all groups",
     ),
+    "queue_deleted": _spec(
+        WARNING,
+        "queue count",
+        "queue {queue!r} was deleted with {count} messages",
+        "an operator deleted a queue",
+    ),
     "stage_swept": _spec(
         WARNING,
         "queue sink count",

@@ -2,15 +2,18 @@
 
 from __future__ import annotations
 
-from collections.abc import Sequence
+from collections.abc import Mapping, Sequence
+from zlib import crc32
 
 from embedq.broker.core import Core
 from embedq.broker.dead_letters import record_dead_letter
+from embedq.broker.dispositions import JobResult
 from embedq.broker.encoding import truncate_text
 from embedq.broker.redaction import safe_redactor
 from embedq.broker.refill import advance_key
 from embedq.broker.state import GroupState, Lease
 from embedq.lifecycle import Outcome, Reason
+from embedq.storage.job_ops import SaveResults
 from embedq.storage.ops import Ack as AckOp, MoveToDead, Op, Release, ToTail
 from embedq.storage.writer import Task
 
@@ -80,6 +83,33 @@ class AckTask(SettleTask):
                 advance_key(self._engine, group, lease.key, lease.seq)
         if group.index.suspects:
             group.waiters.wake()  # a suspect may be waiting for the last lease to end
+
+
+class AckWithResultsTask(AckTask):
+    """Acknowledge jobs and store their results. A stale lease stores nothing."""
+
+    __slots__ = ("_results",)
+
+    def __init__(
+        self, engine: Core, group: GroupState, results: Mapping[Lease, JobResult]
+    ) -> None:
+        super().__init__(engine, group, list(results))
+        self._results = results
+        self.size += sum([len(result[1]) + 128 for result in results.values()])
+
+    def ops(self) -> Sequence[Op]:
+        """Return the results, followed by the ack that deletes their messages."""
+        now = self._engine.now_ms()
+        values: list[object] = []
+        for lease in self._valid:
+            name, value, started, ttl_ms = self._results[lease]
+            values += (lease.seq, name, started, now + ttl_ms, lease.attempt, crc32(value), value)
+        return (SaveResults(now, values, pages=2 + (self.size >> 12)), *super().ops())
+
+    def apply(self) -> None:
+        """Apply the ack and wake the callers that wait for these jobs."""
+        super().apply()
+        self._engine.job_waiters.wake(lease.seq for lease in self._valid)
 
 
 class RejectTask(SettleTask):

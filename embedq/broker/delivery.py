@@ -113,6 +113,11 @@ class Delivery(Generic[T]):
         self.disposition: Disposition | None = None
         self.progress: tuple[int, int] | None = None
 
+    @property
+    def backend(self) -> Backend:
+        """The low-level engine, local or remote, that issued the delivery."""
+        return self._backend
+
     # Message properties
 
     @property

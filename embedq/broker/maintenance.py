@@ -9,6 +9,7 @@ from typing import Final
 
 from embedq.broker.core import Core, ExclusiveOpsTask, emit_message_event
 from embedq.broker.dead_letters import record_dead_letter
+from embedq.broker.job_cleanup import JobCleanup
 from embedq.broker.offsets import enforce_max_hold, expire_read_messages
 from embedq.broker.purge import collect_settled
 from embedq.broker.retries import expire_leases
@@ -59,6 +60,7 @@ class Maintenance:
         self._next_wake_ms = 0
         self._swept_at = self._saved_at
         self._session_sweeper = SessionSweeper(engine)
+        self._job_cleanup = JobCleanup(engine)
         self._last_activity = self._saved_activity = (-1, -1)
         self._pruning = False
         self._recount_at = self._saved_at + INTERVAL_S
@@ -119,7 +121,9 @@ class Maintenance:
             times = [
                 due
                 for group in engine.groups()
-                if group.waiters and (due := group.index.next_due()) is not None
+                if group.waiters
+                and not group.queue.paused
+                and (due := group.index.next_due()) is not None
             ]
             due = min(times, default=None)
             self._next_wake_ms = engine.now_ms() + round(INTERVAL_S * 1000) if due is None else due
@@ -175,6 +179,8 @@ class Maintenance:
             self._apply_retention,
             self._maintain_offsets,
             self._collect_settled,
+            self._job_cleanup.wake_waiters,
+            self._job_cleanup.delete_expired,
             self._sweep,
             self._save_or_compact,
             self.wake_due,
@@ -256,6 +262,7 @@ class Maintenance:
             self._swept_at = now
             self._run_step(sweep_staged, self._engine)
             self._run_step(self._session_sweeper.sweep)
+            self._run_step(self._job_cleanup.delete_orphans)
 
     def _save_or_compact(self) -> None:
         """Periodically save the counts and prune dedup keys; compact the database when idle."""
@@ -432,6 +439,7 @@ class ExpireMessagesTask(Task):
         for queue, cancel in self._cancels:
             queue.stored -= len(cancel.removed)
             queue.blocked_puts.wake(len(cancel.removed))
+            queue.joiners.wake_all()
         for group, op in self._dead_letters:
             emit_message_event(self._engine, "expired", group, op.seq)
             entry = group.index.entries.get(op.seq)

@@ -4,11 +4,27 @@ from __future__ import annotations
 
 from collections.abc import Iterable, Sequence
 
-from embedq.broker.acks import AckTask, RejectTask, ReleaseTask, ReleaseToTailTask, SettleTask
+from embedq.broker.acks import (
+    AckTask,
+    AckWithResultsTask,
+    RejectTask,
+    ReleaseTask,
+    ReleaseToTailTask,
+    SettleTask,
+)
 from embedq.broker.core import CompositeTask, Core
 from embedq.broker.crash_reports import host_crash_error
 from embedq.broker.dead_letters import record_dead_letter
-from embedq.broker.dispositions import ACK, Ack, Disposition, Nack, Rejected, Released
+from embedq.broker.dispositions import (
+    ACK,
+    Ack,
+    AckWithResult,
+    Disposition,
+    JobResult,
+    Nack,
+    Rejected,
+    Released,
+)
 from embedq.broker.encoding import truncate_text
 from embedq.broker.lease_recovery import open_delivery_outcome
 from embedq.broker.redaction import encode_error, safe_redactor
@@ -53,11 +69,14 @@ def _settle_tasks(engine: Core, pairs: SettlePairs) -> list[SettleTask]:
     for lease, disposition in pairs:
         dispositions.setdefault(lease, disposition)
     acked: dict[GroupState, list[Lease]] = {}
+    results: dict[GroupState, dict[Lease, JobResult]] = {}
     released: dict[tuple[GroupState, bool], list[Lease]] = {}
     tasks: list[SettleTask] = []
     for lease, disposition in dispositions.items():
         group = lease.group
         match disposition:
+            case AckWithResult():
+                results.setdefault(group, {})[lease] = disposition.result
             case Ack():
                 acked.setdefault(group, []).append(lease)
             case Released(tail):
@@ -71,6 +90,7 @@ def _settle_tasks(engine: Core, pairs: SettlePairs) -> list[SettleTask]:
             case Rejected():
                 tasks.append(_reject_task(engine, lease, disposition))
     tasks += [AckTask(engine, group, leases) for group, leases in acked.items()]
+    tasks += [AckWithResultsTask(engine, group, each) for group, each in results.items()]
     for (group, tail), leases in released.items():
         tasks.append((ReleaseToTailTask if tail else ReleaseTask)(engine, group, leases))
     return tasks
@@ -174,6 +194,7 @@ class SettleByIdTask(Task):
         engine, group, seq = self._engine, self._group, self._seq
         if self._settlement is not None:
             self._settlement.apply()
+            engine.recalls.recall(group.queue.id)  # the lease may be prefetched
             return
         if self._ack is None and self._dead_letter is None:
             return

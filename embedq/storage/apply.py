@@ -14,7 +14,10 @@ from embedq.lifecycle import FINAL, Outcome
 from embedq.limits import LIMITS
 from embedq.message import AttemptRecord, ErrorInfo
 from embedq.policy import QueuePolicy
-from embedq.storage import queries, statements as sql, tail
+from embedq.storage import job_ops, job_queries, queries, schema, statements as sql, tail
+from embedq.storage.catalogue import Catalogue as Catalogue  # noqa: PLC0414
+from embedq.storage.deletion import DeleteQueue
+from embedq.storage.limit_state import RecordUsage, SaveLimits
 from embedq.storage.ops import (
     SESSION_TTL_MS,
     Ack,
@@ -55,32 +58,6 @@ from embedq.storage.staged import Part, PruneSinks, Publish, Stage, Unstage
 _decode_headers = msgspec.msgpack.Decoder(dict[str, str]).decode
 
 
-class Catalogue:
-    """The store's cached copy of the queue and consumer group tables."""
-
-    def __init__(self, queues: list[QueueRow], groups: list[GroupRow]) -> None:
-        self.queues = {row.id: row for row in queues}
-        self.groups = {row.id: row for row in groups}
-        self.changed()
-
-    def changed(self) -> None:
-        """Recompute which groups retain history and which delete messages on ack."""
-        members: dict[int, int] = {}
-        for group in self.groups.values():
-            members[group.queue] = members.get(group.queue, 0) + 1
-        self.retained = {
-            group.id
-            for group in self.groups.values()
-            if self.queues[group.queue].policy.retain_ms is not None
-        }
-        #: Groups that are alone in a queue without retention. Their acks delete the message.
-        self.sole = {
-            group.id
-            for group in self.groups.values()
-            if members[group.queue] == 1 and group.id not in self.retained
-        }
-
-
 class Applier:
     """Executes operations on one connection. The caller must hold the writer lock."""
 
@@ -114,6 +91,9 @@ class Applier:
             DeclareQueue: self._declare_queue,
             DeclareGroup: self._declare_group,
             RemoveGroup: self._remove_group,
+            DeleteQueue: lambda op: op.execute(connection, self.catalogue),
+            SaveLimits: lambda op: op.execute(connection),
+            RecordUsage: lambda op: op.execute(connection),
             Rewind: self._rewind,
             Pause: self._pause,
             PruneSettled: self._prune_settled,
@@ -133,11 +113,24 @@ class Applier:
             Publish: self._publish,
             Unstage: self._unstage,
             PruneSinks: self._prune_sinks,
+            **dict.fromkeys(job_ops.JobOp.__subclasses__(), self._job_op),
         }
+        #: The catalogue at the time the job tables were last seen. A rollback replaces it.
+        self._job_tables_seen: Catalogue | None = None
 
     def apply(self, op: Op) -> None:
         """Execute one operation other than PutPlain and Ack, which the store batches itself."""
         self._handlers[type(op)](op)
+
+    def _job_op(self, op: job_ops.JobOp) -> None:
+        self._ensure_job_tables()
+        op.execute(self._connection)
+
+    def _ensure_job_tables(self) -> None:
+        if self._job_tables_seen is not self.catalogue:
+            if not job_queries.has_tables(self._connection):
+                schema.JOB_SCHEMA.run(self._connection)
+            self._job_tables_seen = self.catalogue
 
     # ------------------------------------------------------------------------- puts
 
@@ -145,22 +138,28 @@ class Applier:
         op.seqs, op.stored = [], []
         flat: list[object] = []
         for position, row in enumerate(op.rows):
-            if row.dedup_key is not None:
-                known = self._execute(
-                    sql.DEDUP_FIND, (op.queue, row.dedup_key, op.put_at)
-                ).fetchone()
-                if known is not None:
-                    op.seqs.append(known[0])
-                    continue
+            key = row.dedup_key
+            if key is not None and (known := self._key_holder(op, key)) is not None:
+                op.seqs.append(known)
+                continue
             seq = self._take_seqs(1)
-            if row.dedup_key is not None:
-                keep = (op.queue, row.dedup_key, seq, row.dedup_until)
-                self._execute(sql.DEDUP_SET, keep)
+            if key is not None and key.startswith(job_ops.UNIQUE_PREFIX):
+                job_ops.take_unique_key(self._connection, op.queue, key, seq)
+            elif key is not None:
+                self._execute(sql.DEDUP_SET, (op.queue, key, seq, row.dedup_until))
             op.seqs.append(seq)
             op.stored.append(position)
             flat += (seq, op.queue, op.put_at, *row[:9])
         for start, size in sql.split_rows(len(op.stored)):
             self._execute(sql.insert_rows(size), flat[12 * start : 12 * (start + size)])
+
+    def _key_holder(self, op: PutRows, key: str) -> int | None:
+        """Return the seq of the message that holds a dedup key or a job's unique key."""
+        if key.startswith(job_ops.UNIQUE_PREFIX):
+            self._ensure_job_tables()
+            return job_ops.unique_holder(self._connection, op, key)
+        row = self._execute(sql.DEDUP_FIND, (op.queue, key, op.put_at)).fetchone()
+        return None if row is None else int(row[0])
 
     # ------------------------------------------------------------------- deliveries
 
@@ -320,12 +319,15 @@ class Applier:
 
     def _redrive(self, op: Redrive) -> None:
         op.seqs = []
+        has_jobs = job_queries.has_tables(self._connection)
         for dead_id, origin in zip(op.dead_ids, op.origins, strict=True):
             row = self._execute(sql.DEAD_BY_ID, (dead_id, op.queue)).fetchone()
             if row is None:
                 op.seqs.append(None)
                 continue
             letter = DeadRow._make(row)
+            if op.body is not None:
+                letter = letter._replace(body=op.body)
             headers = {} if letter.headers is None else _decode_headers(letter.headers)
             encoded = msgspec.msgpack.encode(headers | {REDRIVEN_FROM: origin})
             crc = zlib.crc32(letter.body, zlib.crc32(encoded))
@@ -346,6 +348,9 @@ class Applier:
             )
             self._execute(sql.insert_rows(1), message)
             self._execute(sql.DEAD_DELETE, (dead_id, op.queue))
+            if has_jobs:
+                resume = op.body is None  # step results are not valid for edited arguments
+                job_ops.record_redrive(self._connection, letter.seq, seq, op.put_at, resume=resume)
             op.seqs.append(seq)
 
     def _purge_dead(self, op: PurgeDead) -> None:
@@ -359,39 +364,36 @@ class Applier:
         policy: QueuePolicy = op.policy
         text = policy.encode().decode()
         retained = int(policy.retain_ms is not None)
-        for row in self.catalogue.queues.values():
-            if row.name == op.name:
-                self._execute(sql.QUEUE_SET, (text, retained, row.id))
-                row.policy = policy
-                break
+        row = self.catalogue.queues_by_name.get(op.name)
+        if row is not None:
+            self._execute(sql.QUEUE_SET, (text, retained, row.id))
+            row.policy = policy
         else:
             id_ = self._execute(sql.QUEUE_ADD, (op.name, text, retained, 0)).lastrowid
             assert id_ is not None  # noqa: S101  # an INSERT has a rowid
             row = QueueRow(id_, op.name, policy, False, 0, 0, 0)
-            self.catalogue.queues[id_] = row
         op.row = replace(row)  # a copy, so that the caller cannot modify the cache
-        self.catalogue.changed()
+        self.catalogue.set_queue(row)
 
     def _declare_group(self, op: DeclareGroup) -> None:
-        for row in self.catalogue.groups.values():
-            if (row.queue, row.name) == (op.queue, op.name):
-                op.row = replace(row)
-                return
+        row = self.catalogue.find_group(op.queue, op.name)
+        if row is not None:
+            op.row = replace(row)
+            return
         settled = 0
         if op.floor:
             below = (0, op.floor, op.queue)
             settled = self._execute(sql.TALLY_FLOOR, below).fetchone()[0]
         id_ = self._execute(sql.GROUP_ADD, (op.queue, op.name, op.floor, settled)).lastrowid
         assert id_ is not None  # noqa: S101  # an INSERT has a rowid
-        self.catalogue.groups[id_] = row = GroupRow(id_, op.queue, op.name, op.floor, settled)
+        row = GroupRow(id_, op.queue, op.name, op.floor, settled)
         op.row = replace(row)
-        self.catalogue.changed()
+        self.catalogue.add_group(row)
 
     def _remove_group(self, op: RemoveGroup) -> None:
         self._execute(sql.GROUP_REMOVE, (op.group,))
         self._execute(sql.GROUP_DELIVERIES_REMOVE, (op.group,))
-        self.catalogue.groups.pop(op.group, None)
-        self.catalogue.changed()
+        self.catalogue.remove_group(op.group)
 
     def _rewind(self, op: Rewind) -> None:
         op.restored = 0

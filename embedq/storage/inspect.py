@@ -20,7 +20,7 @@ from embedq.errors import InvalidOption, NotAnEmbedqFile, StoreCorrupt
 from embedq.ids import KEY_BYTES, SEQ_MAX
 from embedq.lifecycle import Outcome
 from embedq.policy import QueuePolicy
-from embedq.storage import schema, statements
+from embedq.storage import job_queries, schema, statements
 from embedq.storage.connection import open_immutable
 from embedq.storage.fileformat import read_wal
 from embedq.storage.verify import CHECKSUM_COLUMNS, is_intact
@@ -313,6 +313,8 @@ class _Check:
         actual = dict(self._connection.execute(listing))
         with closing(sqlite3.connect(":memory:", isolation_level=None)) as fresh:
             schema.migrate(fresh, 0, schema.MIGRATIONS[:version] or schema.MIGRATIONS)
+            if "table job_step" in actual or "index job_expires" in actual:
+                schema.JOB_SCHEMA.run(fresh)
             expected = dict(fresh.execute(listing))
         for name in sorted(expected.keys() - actual.keys()):
             self._report(Severity.DAMAGE, f"{name} is missing", _SALVAGE)
@@ -379,6 +381,10 @@ class _Check:
         if known:
             text = f"{known} dead letters have the reason 'corrupt'"
             self._report(Severity.NOTE, text)
+        for table in schema.RESULT_TABLES if job_queries.has_tables(self._connection) else ():
+            rows = self._connection.execute(f"SELECT seq, crc, result FROM {table}")
+            damaged = [seq for seq, crc, result in rows if not job_queries.is_intact(crc, result)]
+            self._report_bodies(f"{table.replace('_', ' ')} results", damaged, _SALVAGE)
 
     def _read_bodies(self, table: str, key: str, known: str) -> tuple[int, list[int], int]:
         """Return the row count, the newly damaged ids, and the count already marked corrupt."""

@@ -216,6 +216,7 @@ class Redrive(Op, msgspec.Struct):
     origins: list[str]
     put_at: int
     seqs: list[int | None] = msgspec.field(default_factory=list)
+    body: bytes | None = None  # replaces the stored body
 
 
 class PurgeDead(Op, msgspec.Struct):

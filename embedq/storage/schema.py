@@ -156,6 +156,62 @@ CREATE TABLE sink (
 ) WITHOUT ROWID;
 """
 
+_JOBS = """
+-- Jobs that succeeded, were cancelled or were redriven. Other jobs are rows of msg or dead.
+CREATE TABLE job (
+  seq       INTEGER PRIMARY KEY,           -- of the job's message
+  state     TEXT NOT NULL,
+  name      TEXT NOT NULL,
+  queue     TEXT NOT NULL,
+  enqueued  INTEGER NOT NULL,              -- ms
+  started   INTEGER,                       -- ms
+  finished  INTEGER NOT NULL,              -- ms
+  expires   INTEGER NOT NULL,              -- ms
+  attempts  INTEGER NOT NULL,
+  priority  INTEGER NOT NULL,
+  successor INTEGER,                       -- the new seq of a redriven job
+  crc       INTEGER NOT NULL,              -- CRC-32 of the result
+  headers   BLOB,
+  body      BLOB NOT NULL,
+  result    BLOB NOT NULL                  -- JSON
+);
+CREATE INDEX job_expires ON job (expires);
+
+CREATE TABLE job_step (
+  id       INTEGER PRIMARY KEY,
+  seq      INTEGER NOT NULL,
+  name     TEXT NOT NULL,
+  finished INTEGER NOT NULL,               -- ms
+  crc      INTEGER NOT NULL,               -- CRC-32 of the result
+  result   BLOB NOT NULL,                  -- JSON
+  UNIQUE (seq, name)
+);
+
+CREATE TABLE job_progress (
+  seq    INTEGER PRIMARY KEY,
+  report BLOB NOT NULL                     -- JSON
+);
+
+-- The latest job with each unique key. The key is held while that job's message is unsettled.
+CREATE TABLE job_key (
+  seq   INTEGER PRIMARY KEY,
+  queue INTEGER NOT NULL,
+  key   TEXT NOT NULL,
+  UNIQUE (queue, key)
+);
+
+CREATE TABLE schedule (
+  id         INTEGER PRIMARY KEY,
+  name       TEXT NOT NULL UNIQUE,
+  last_tick  INTEGER NOT NULL,             -- ms: ticks up to here were enqueued or skipped
+  next_tick  INTEGER,                      -- ms
+  last_run   INTEGER,                      -- ms
+  last_seq   INTEGER,
+  paused     INTEGER NOT NULL,
+  definition BLOB NOT NULL                 -- MessagePack
+);
+"""
+
 
 class Script:
     """A migration in plain SQL.
@@ -190,6 +246,14 @@ VERSION = len(MIGRATIONS)
 FIRST_TABLES = ("meta", "queue", "consumer_group", "msg", "delivery", "dead", "dedup", "session")
 
 TABLES = (*FIRST_TABLES, "stage", "sink")
+
+#: Creates the job tables when jobs are first used. They do not raise the format version, so
+#: release 0.1.0 can still open the file.
+JOB_SCHEMA = Script(_JOBS)
+JOB_TABLES = ("job", "job_step", "job_progress", "job_key", "schedule")
+#: The job tables that have a result and its checksum.
+RESULT_TABLES = JOB_TABLES[:2]
+ALL_TABLES = (*TABLES, *JOB_TABLES)
 
 
 def tables_of(version: int) -> tuple[str, ...]:

@@ -335,7 +335,12 @@ QUEUES = "SELECT id,name,policy,paused,stored,dead,last FROM queue ORDER BY id"
 HELD = "held:"
 _HOLD = f"(SELECT CAST(value AS INTEGER) FROM meta WHERE key='{HELD}'||consumer_group.id)"
 GROUPS = f"SELECT id,queue,name,floor,settled,{_HOLD} FROM consumer_group ORDER BY id"
-QUEUE_ADD = "INSERT INTO queue(name,policy,retained,last) VALUES (?,?,?,?)"
+#: Does not reuse the id of a deleted queue.
+QUEUE_ADD = (
+    "INSERT INTO queue(id,name,policy,retained,last) VALUES (1+max("
+    "ifnull((SELECT max(id) FROM queue),0),"
+    "ifnull((SELECT CAST(value AS INTEGER) FROM meta WHERE key='deleted:queue'),0)),?,?,?,?)"
+)
 QUEUE_SET = "UPDATE queue SET policy=?,retained=? WHERE id=?"
 QUEUE_PAUSE = "UPDATE queue SET paused=? WHERE id=?"
 QUEUE_SAVE = "UPDATE queue SET stored=?,dead=?,last=? WHERE id=?"

@@ -7,8 +7,9 @@ otherwise. Seqs are assigned in commit order and never reused.
 from __future__ import annotations
 
 import os
+import sqlite3
 from collections.abc import Callable, Iterable, Mapping, Sequence
-from typing import NamedTuple, Protocol, runtime_checkable
+from typing import NamedTuple, Protocol, TypeVar, runtime_checkable
 
 from embedq.errors import EmbedqError, StorageError
 from embedq.storage.backup import BackupReport, Lock
@@ -25,6 +26,8 @@ from embedq.storage.rows import (
     Waiting,
 )
 from embedq.storage.staged import SinkRow, StageRow
+
+T = TypeVar("T")
 
 
 class Load(NamedTuple):
@@ -121,6 +124,10 @@ class Store(Protocol):
 
     def settle_interrupted(self) -> None:
         """Roll back the transaction of an interrupted `commit`, if it is still open."""
+        ...
+
+    def query(self, query: Callable[[sqlite3.Connection], T]) -> T:
+        """Run a read-only query on a snapshot no older than the call."""
         ...
 
     def load(self, request: Load) -> Chunk:

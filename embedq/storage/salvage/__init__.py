@@ -51,6 +51,10 @@ _CONSEQUENCES: Final = {
     "session": "some deliveries have no worker name",
     "stage": "a staged Spark batch must be written again",
     "sink": "a repeated Spark batch may be stored twice",
+    "job": "some job results are lost",
+    "job_step": "some finished steps will run again",
+    "job_key": "a unique job may be enqueued twice",
+    "schedule": "some schedules will not catch up on missed ticks",
 }
 
 
@@ -196,8 +200,11 @@ def _rebuild(image: Image, part: Path, new: Path, now: int, report: Progress) ->
         connection.execute("PRAGMA journal_mode=OFF")
         connection.execute("PRAGMA synchronous=OFF")
         schema.migrate(connection, 0, schema.MIGRATIONS[:version])
-        shapes = shapes_of(connection)
+        # Read the roots first: the job tables are created later and have no fixed root pages.
         roots = dict(connection.execute("SELECT name, rootpage FROM sqlite_schema"))
+        if version > 1 and (not tables or tables >= set(schema.JOB_TABLES)):
+            schema.JOB_SCHEMA.run(connection)
+        shapes = shapes_of(connection)
         connection.execute("BEGIN")
         rebuilder = Rebuilder(connection, shapes, now)
         salvaged = SalvageReport(new, whole=tables >= set(schema.tables_of(version)))
@@ -254,7 +261,7 @@ def _version_of(image: Image, tables: set[str]) -> int:
     version = image.version or 0
     if 0 < version <= schema.VERSION:
         return version
-    if version > schema.VERSION and is_embedq and tables != _known_names():
+    if version > schema.VERSION and is_embedq and tables not in _known_names():
         raise SchemaTooNew(
             f"the file to salvage has schema version {version}; this embedq reads versions up to "
             f"{schema.VERSION}",
@@ -263,11 +270,14 @@ def _version_of(image: Image, tables: set[str]) -> int:
     return schema.VERSION
 
 
-def _known_names() -> set[str]:
-    """Return the table and index names of the current schema version."""
+def _known_names() -> list[set[str]]:
+    """Return the table and index names of the current schema, without and with jobs."""
+    listing = "SELECT name FROM sqlite_schema"
     with closing(sqlite3.connect(":memory:", isolation_level=None)) as connection:
         schema.migrate(connection, 0)
-        return {row[0] for row in connection.execute("SELECT name FROM sqlite_schema")}
+        required = {name for (name,) in connection.execute(listing)}
+        schema.JOB_SCHEMA.run(connection)
+        return [required, {name for (name,) in connection.execute(listing)}]
 
 
 def _read_intact(
@@ -323,7 +333,7 @@ def _complete_report(
     found = connection.execute("PRAGMA integrity_check(1)").fetchone()[0]
     if found != "ok":
         raise StoreCorrupt(f"{salvaged.path}: the new file failed its integrity check: {found}")
-    for table in schema.TABLES:
+    for table in shapes_of(connection):
         count = connection.execute(f"SELECT count(*) FROM {table}").fetchone()[0]
         salvaged.counts[table] = count
     salvaged.lost += [Lost("msg", seq, seq) for seq in rebuilder.left_out()]
@@ -332,7 +342,7 @@ def _complete_report(
     salvaged.notes = rebuilder.notes
     salvaged.notes += [
         f"a part of table {table} could not be read: {_CONSEQUENCES[table]}"
-        for table in schema.TABLES
+        for table in schema.ALL_TABLES
         if table in missing.holes and table in _CONSEQUENCES
     ]
     for table, end in (("msg", rebuilder.last_seq), ("dead", rebuilder.last_letter)):

@@ -15,7 +15,7 @@ from embedq.errors import StoreCorrupt
 from embedq.ids import KEY_BYTES, SEQ_MAX, new_store_key
 from embedq.lifecycle import Outcome, Reason
 from embedq.policy import QueuePolicy
-from embedq.storage import statements
+from embedq.storage import job_queries, schema, statements
 from embedq.storage.fileformat import Value
 from embedq.storage.salvage.scanner import GROUP_NAMES, NUMBERS, QUEUE_NAMES, Row, Shape
 
@@ -87,8 +87,16 @@ class Rebuilder:
                     self._numbers[name] = max(number, self._numbers.get(name, 0))
             case Row("consumer_group" | "queue" | "session", (int(id_), *_)) if id_ > _ID_MAX:
                 self._drop_one(row.table)
+            case Row(table) if table in schema.JOB_TABLES and not self._is_sound_job_row(row):
+                self._drop_one(table)
             case _:
                 self._execute(self._insert[row.table], row.values)
+
+    def _is_sound_job_row(self, row: Row) -> bool:
+        values = dict(zip(self._columns[row.table], row.values, strict=True))
+        if "crc" in values and not job_queries.is_intact(values["crc"], values["result"]):
+            return False
+        return row.whole and not row.doubt and 0 < int(str(values.get("seq", 1))) <= self._limit
 
     def _drop_one(self, table: str) -> None:
         self.dropped[table] = self.dropped.get(table, 0) + 1
@@ -181,6 +189,17 @@ class Rebuilder:
         self._drop("dedup", f"seq NOT BETWEEN 1 AND {self._limit}")
         self._write_meta()
         self._count()
+        self._drop_unused_job_tables()
+
+    def _drop_unused_job_tables(self) -> None:
+        """Remove the job tables, which every damaged source gets, if it did not use jobs."""
+        if "job" not in self._insert:
+            return
+        has_queues = any(key.startswith(job_queries.QUEUE_MARKER) for key in self._meta)
+        rows = [self._execute(f"SELECT 1 FROM {t} LIMIT 1").fetchall() for t in schema.JOB_TABLES]
+        if not has_queues and not any(rows):
+            for table in schema.JOB_TABLES:
+                self._execute(f"DROP TABLE {table}")
 
     def _complete_groups(self) -> None:
         """Recreate groups that are known only from the name index or from deliveries."""
@@ -267,6 +286,11 @@ class Rebuilder:
             ("seq", "delivery"),
             ("seq", "dedup"),
             ("floor", "consumer_group"),
+            *[
+                ("seq", each)
+                for each in ("job", *job_queries.DETAIL_TABLES)
+                if each in self._insert
+            ],
         ):
             query = f"SELECT max({column}) FROM {table} WHERE {column} <= {self._limit}"
             known.append(self._execute(query).fetchone()[0] or 0)

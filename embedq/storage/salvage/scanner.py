@@ -93,10 +93,10 @@ class Shape:
 def shapes_of(connection: sqlite3.Connection) -> dict[str, Shape]:
     """Return the shapes of the embedq tables in an intact database."""
     shapes: dict[str, Shape] = {}
-    for table in schema.TABLES:
+    for table in schema.ALL_TABLES:
         info = connection.execute(f"PRAGMA table_info({table})").fetchall()
         if not info:
-            continue  # added in a later schema version
+            continue  # optional, or added in a later schema version
         indexes = connection.execute(f"PRAGMA index_list({table})").fetchall()
         shapes[table] = Shape(
             table,
@@ -152,14 +152,14 @@ class RowScanner:
         """Yield the rows reachable from each table's root, then those on orphaned pages."""
         pages = self._pages
         reached: set[int] = set()
-        for name in (*schema.TABLES, *_SMALL):
+        for name in (*schema.ALL_TABLES, *_SMALL):
             if name not in self._roots:
                 continue
             walk = pages.walk(self._roots[name])
             self._note_holes(name, walk)
             reached |= walk.pages
             yield from self._of_tree(name, walk)
-        for name in self._roots.keys() - set(schema.TABLES) - set(_SMALL):
+        for name in self._roots.keys() - set(schema.ALL_TABLES) - set(_SMALL):
             reached |= pages.walk(self._roots[name]).pages
         mapped, known = pages.mapped_free()
         listed, whole = pages.free()

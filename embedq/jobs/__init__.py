@@ -1,0 +1,1 @@
+"""Background jobs: function calls with results, schedules and resumable steps."""

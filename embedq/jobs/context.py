@@ -1,0 +1,210 @@
+"""What a running job can use: `current_job`, progress reports and resumable steps."""
+
+from __future__ import annotations
+
+import inspect
+import math
+from collections.abc import Awaitable, Callable
+from contextvars import ContextVar
+from datetime import datetime
+from typing import Any, Final, ParamSpec, TypeVar, cast
+
+from embedq.broker.async_variant import async_variant
+from embedq.broker.delivery import CancelToken, Delivery
+from embedq.broker.encoding import truncate_text
+from embedq.broker.job_admin import TICK_HEADER
+from embedq.errors import InvalidOption, StaleLease, UsageError, short_repr
+from embedq.jobs.codec import result_codec
+from embedq.jobs.host import require_job_support
+from embedq.jobs.status import to_datetime
+from embedq.names import check_key
+from embedq.storage.job_queries import JobProgress
+
+P = ParamSpec("P")
+R = TypeVar("R")
+_MISSING: Final = object()
+
+
+class JobContext:
+    """The running attempt of a job. Outside a job, it has no id and stores nothing."""
+
+    __slots__ = ("_delivery", "_stored", "_used")
+
+    def __init__(self, delivery: Delivery[Any] | None) -> None:
+        self._delivery = delivery
+        self._stored: set[str] | None = None  # steps that earlier attempts finished
+        self._used: set[str] = set()
+
+    @property
+    def id(self) -> str | None:
+        """The job id, or None outside a job."""
+        return None if self._delivery is None else self._delivery.id
+
+    @property
+    def attempt(self) -> int:
+        """The attempt number, starting at 1."""
+        return 1 if self._delivery is None else self._delivery.attempt
+
+    @property
+    def cancelled(self) -> CancelToken:
+        """Becomes true when the job should stop: on a timeout, a shutdown or a forced cancel."""
+        return CancelToken() if self._delivery is None else self._delivery.cancelled
+
+    @property
+    def scheduled_at(self) -> datetime | None:
+        """The tick (UTC) for which a schedule enqueued the job, or None."""
+        tick = None if self._delivery is None else self._delivery.headers.get(TICK_HEADER)
+        return None if tick is None else to_datetime(int(tick))
+
+    def progress(self, done: float, total: float | None = None, message: str = "") -> None:
+        """Report progress, which appears in the job's status. Each call is one commit.
+
+        Raises:
+            StaleLease: This attempt was cancelled or has timed out.
+        """
+        report = JobProgress(
+            _number("done", done),
+            None if total is None else _number("total", total),
+            truncate_text(str(message)),
+        )
+        if self._delivery is not None:
+            _write(self._delivery, self._delivery.backend.admin.job_save_progress, report)
+
+    aprogress = async_variant(progress)
+
+    def step(self, name: str, function: Callable[P, R], /, *args: P.args, **kwargs: P.kwargs) -> R:
+        """Like `embedq.step`, but also usable from threads that the job starts."""
+        self._reserve(name, function)
+        try:
+            value = self._load(name, function)
+            if value is _MISSING:
+                value = self._save(name, function, function(*args, **kwargs))
+        except BaseException:
+            self._used.discard(name)
+            raise
+        return cast("R", value)
+
+    async def astep(
+        self, name: str, function: Callable[P, Awaitable[R]], /, *args: P.args, **kwargs: P.kwargs
+    ) -> R:
+        """Async variant of `step`."""
+        import asyncio  # noqa: PLC0415  # lazy import
+
+        self._reserve(name, function)
+        try:
+            value = await asyncio.to_thread(self._load, name, function)
+            if value is _MISSING:
+                value = await function(*args, **kwargs)
+                value = await asyncio.to_thread(self._save, name, function, value)
+        except BaseException:
+            self._used.discard(name)
+            raise
+        return cast("R", value)
+
+    def _reserve(self, name: str, function: object) -> None:
+        check_key(name, "step name")
+        if not callable(function):
+            raise InvalidOption(
+                f"step {name!r} expects a function, got {short_repr(function)}",
+                hint=f"pass the function and its arguments: step({name!r}, function, argument)",
+                argument="function",
+            )
+        if name in self._used:
+            raise UsageError(
+                f"step name {name!r} is used twice in this job",
+                hint=f'in a loop, include the item in the name: f"{name}-{{index}}"',
+            )
+        self._used.add(name)
+
+    def _load(self, name: str, function: Callable[..., object]) -> object:
+        delivery = self._delivery
+        if delivery is None:
+            return _MISSING
+        if not delivery.lease.is_held:
+            raise StaleLease(
+                f"step {name!r} was not started: job {self.id} was cancelled or has timed out",
+                hint="let the exception end this attempt",
+            )
+        admin = delivery.backend.admin
+        with require_job_support():
+            if self._stored is None:
+                self._stored = set(admin.job_steps(delivery.seq))
+            if name not in self._stored:
+                return _MISSING
+            data = admin.job_step_result(delivery.seq, name)
+        return result_codec(function).decode(data, f"the result of step {name!r}")
+
+    def _save(self, name: str, function: Callable[..., object], value: object) -> object:
+        if inspect.iscoroutine(value):
+            value.close()
+            raise UsageError(
+                f"step {name!r} returned a coroutine", hint="use `await embedq.astep(...)`"
+            )
+        codec, what = result_codec(function), f"the result of step {name!r}"
+        data = codec.encode_result(value, what)
+        if self._delivery is not None:
+            _write(self._delivery, self._delivery.backend.admin.job_save_step, name, data)
+        return codec.decode(data, what)  # every attempt must see the same value
+
+
+def _write(delivery: Delivery[Any], method: Callable[..., None], *args: object) -> None:
+    """Call an RPC method that is fenced by the delivery's lease."""
+    lease = delivery.lease
+    while True:
+        token = lease.counter
+        try:
+            with require_job_support():
+                return method(delivery.queue, lease.seq, token, *args)
+        except StaleLease:
+            if lease.counter == token:  # otherwise a new host has reissued the lease
+                raise
+
+
+def _number(argument: str, value: float) -> float:
+    try:
+        if math.isfinite(value):
+            return value if type(value) is int else float(value)
+    except TypeError:
+        pass
+    message = f"{argument} must be a finite number, got {short_repr(value)}"
+    raise InvalidOption(message, hint="pass text as message=", argument=argument)
+
+
+CURRENT_JOB: Final[ContextVar[JobContext | None]] = ContextVar("embedq_job", default=None)
+
+
+def current_job() -> JobContext:
+    """Return the running job's `id`, `attempt`, `scheduled_at`, `cancelled` and `progress()`.
+
+    Outside a job, as when a job function is called directly, `id` is None and nothing is stored.
+    """
+    return CURRENT_JOB.get() or JobContext(None)
+
+
+def step(name: str, function: Callable[P, R], /, *args: P.args, **kwargs: P.kwargs) -> R:
+    """Call a function and store its result, so that later attempts of the job skip the call.
+
+    A step that did not finish runs again. Outside a job, the function is always called.
+
+    Args:
+        name: Identifies the step within the job.
+        function: The function to call.
+        *args: Its positional arguments. They are not stored and can be any objects.
+        **kwargs: Its keyword arguments.
+
+    Returns:
+        The stored result, decoded by the function's return annotation.
+
+    Raises:
+        InvalidPayload: The result cannot be encoded as JSON or exceeds 1 MiB.
+        StaleLease: This attempt was cancelled or has timed out.
+        UsageError: The job has already used this name.
+    """
+    return current_job().step(name, function, *args, **kwargs)
+
+
+async def astep(
+    name: str, function: Callable[P, Awaitable[R]], /, *args: P.args, **kwargs: P.kwargs
+) -> R:
+    """Async variant of `step`, for a coroutine function."""
+    return await current_job().astep(name, function, *args, **kwargs)

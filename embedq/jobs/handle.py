@@ -1,0 +1,193 @@
+"""`JobHandle`: inspect, wait for or cancel one job."""
+
+from __future__ import annotations
+
+import math
+import weakref
+from collections.abc import Callable
+from contextlib import suppress
+from typing import TYPE_CHECKING, Any, Final, Generic, TypeVar, cast
+
+from embedq.broker.async_variant import async_variant
+from embedq.broker.job_admin import WAIT_MAX_S
+from embedq.clock import SystemClock, parse_duration
+from embedq.errors import InvalidPayload, JobCancelled, JobFailed, JobNotFound, UnknownMessage
+from embedq.ids import MessageIds
+from embedq.jobs.codec import ValueCodec
+from embedq.jobs.host import JobBroker, require_job_support
+from embedq.jobs.status import JobStatus, job_status
+from embedq.policy import Duration
+from embedq.serializable import Serializable
+from embedq.storage.job_queries import FINAL_STATES, JobRecord
+
+if TYPE_CHECKING:
+    import asyncio
+    from concurrent.futures import Future
+
+R = TypeVar("R")
+
+#: Concurrent waits per event loop. The host limits the requests in flight per client.
+_ASYNC_WAITS_MAX: Final = 2_000
+_wait_slots: weakref.WeakValueDictionary[int, asyncio.Semaphore] = weakref.WeakValueDictionary()
+#: Timeouts use real time, so that a wait also ends under a virtual clock.
+_monotonic = SystemClock.monotonic
+
+
+class JobHandle(Serializable, Generic[R]):
+    """A reference to an enqueued job, returned by `Job.enqueue` and `Broker.get_job`.
+
+    Every method raises `JobNotFound` once the job's result has expired or the job was purged.
+
+    Attributes:
+        id: The job id. `Broker.get_job` accepts it in any process.
+        duplicate: Whether `enqueue` found this job by its key instead of creating it.
+    """
+
+    __slots__ = ("_broker", "_codec_for", "duplicate", "id")
+
+    def __init__(
+        self,
+        broker: JobBroker,
+        id: str,
+        codec_for: Callable[[str], ValueCodec],
+        *,
+        duplicate: bool = False,
+    ) -> None:
+        self._broker = broker
+        self._codec_for = codec_for
+        self.id = id
+        self.duplicate = duplicate
+
+    def status(self) -> JobStatus:
+        """Return the job's state, timestamps, attempts, progress and steps."""
+        return job_status(self._record(), self._broker.backend.ids)
+
+    def result(self, timeout: Duration | None = None) -> R:
+        """Wait for the job to finish and return its result.
+
+        Args:
+            timeout: How long to wait. None waits indefinitely; 0 does not wait.
+
+        Returns:
+            The return value, decoded by the job's return annotation. It is a plain JSON value if
+                this process has not declared the job.
+
+        Raises:
+            JobFailed: The job has no attempts left. The error includes the worker's traceback.
+            JobCancelled: The job was cancelled.
+            TimeoutError: The job has not finished. It is not cancelled.
+        """
+        deadline = _deadline(timeout)
+        while (record := self._record()).state not in FINAL_STATES:
+            seconds = self._remaining(record, deadline)
+            with suppress(TimeoutError), require_job_support():
+                self._watch(record.seq, seconds).result(seconds)
+        return self._outcome(record)
+
+    async def aresult(self, timeout: Duration | None = None) -> R:
+        """Async variant of `result`. It does not occupy a thread while it waits."""
+        import asyncio  # noqa: PLC0415  # lazy import
+
+        deadline = _deadline(timeout)
+        loop_id = id(asyncio.get_running_loop())
+        slots = _wait_slots.setdefault(loop_id, asyncio.Semaphore(_ASYNC_WAITS_MAX))
+        while (record := await asyncio.to_thread(self._record)).state not in FINAL_STATES:
+            seconds = self._remaining(record, deadline)
+            with suppress(TimeoutError), require_job_support():
+                async with asyncio.timeout(seconds), slots:
+                    future = await asyncio.to_thread(self._watch, record.seq, seconds)
+                    await asyncio.wrap_future(future)
+        return self._outcome(record)
+
+    def cancel(self, *, force: bool = False) -> bool:
+        """Cancel the job if it is waiting.
+
+        Args:
+            force: Also cancel a running job. Its function is not interrupted, but
+                `current_job().cancelled` becomes true, its next step raises `StaleLease`, and its
+                result is discarded.
+
+        Returns:
+            Whether the job is now cancelled.
+        """
+        backend = self._broker.backend
+        with require_job_support():
+            record = backend.admin.job_cancel(job_seq(backend.ids, self.id), force=force)
+        return existing(record, self.id).state == "cancelled"
+
+    astatus = async_variant(status)
+    acancel = async_variant(cancel)
+
+    def _record(self) -> JobRecord:
+        backend = self._broker.backend
+        with require_job_support():
+            return existing(backend.admin.job_get(job_seq(backend.ids, self.id)), self.id)
+
+    def _watch(self, seq: int, seconds: float) -> Future[None]:
+        backend: Any = self._broker.backend
+        if hasattr(backend, "submit_call"):
+            return cast("Future[None]", backend.submit_call("job_wait", seq, seconds))
+        return cast("Future[None]", backend.admin.job_wait(seq, seconds))
+
+    def _remaining(self, record: JobRecord, deadline: float) -> float:
+        seconds = deadline - _monotonic()
+        if seconds <= 0:
+            hint = f"; check that a worker is running for queue {record.queue!r}"
+            raise TimeoutError(
+                f"job {record.name!r} ({self.id}) is still {record.state}"
+                + (hint if record.state == "queued" else "")
+            )
+        return min(seconds, WAIT_MAX_S)
+
+    def _outcome(self, record: JobRecord) -> R:
+        label = f"job {record.name!r} ({self.id})"
+        if record.state == "cancelled":
+            raise JobCancelled(f"{label} was cancelled", id=self.id)
+        if record.state == "failed":
+            error = record.errors[-1] if record.errors else None
+            message = f"{label} failed ({record.reason.removesuffix(': ')})"
+            if error is not None:
+                message += f"\n{error.traceback.rstrip()}\n{error.type}: {error.message}"
+            raise JobFailed(
+                message,
+                hint="fix the cause, then run the job again with `embedq dead redrive`",
+                id=self.id,
+                reason=record.reason.partition(":")[0],
+                error_type=error and error.type,
+                traceback=error and error.traceback,
+            )
+        if record.result is None:
+            raise InvalidPayload(f"the result of {label} is damaged", hint="run `embedq check`")
+        codec = self._codec_for(record.name)
+        return cast("R", codec.decode(record.result, f"the result of {label}"))
+
+    @classmethod
+    def _json_types(cls) -> dict[str, Any]:
+        return {"id": str, "duplicate": bool}
+
+    def __repr__(self) -> str:
+        return f"<JobHandle {self.id}>"
+
+
+def job_seq(ids: MessageIds, id: str) -> int:
+    """Return the seq in a job id, or raise JobNotFound."""
+    try:
+        return ids.decode(id)
+    except UnknownMessage as error:
+        message = error.message.replace("message id", "job id")
+        raise JobNotFound(message, hint="use a handle's `id` with the same database") from None
+
+
+def existing(record: JobRecord | None, id: str) -> JobRecord:
+    """Return `record`, or raise JobNotFound if it is None."""
+    if record is None:
+        raise JobNotFound(
+            f"job {id} does not exist: its result has expired or the job was purged",
+            hint="increase result_ttl to keep results longer",
+            id=id,
+        )
+    return record
+
+
+def _deadline(timeout: Duration | None) -> float:
+    return math.inf if timeout is None else _monotonic() + parse_duration(timeout, "timeout")

@@ -1,0 +1,285 @@
+"""`Job`: a function that can be called directly or enqueued."""
+
+from __future__ import annotations
+
+import copy
+import functools
+import inspect
+import sys
+from collections.abc import Callable, Mapping, Sequence
+from datetime import datetime
+from difflib import get_close_matches
+from hashlib import blake2b
+from pathlib import Path
+from typing import Any, Final, Generic, ParamSpec, Protocol, Self, TypedDict, TypeVar, Unpack
+
+import msgspec
+
+from embedq.broker.delivery_limits import KEY_HEADER, parse_limits
+from embedq.clock import parse_duration, to_ms
+from embedq.errors import InvalidOption, short_repr
+from embedq.jobs.codec import CallCodec
+from embedq.jobs.handle import JobHandle
+from embedq.message import draft
+from embedq.names import check_key
+from embedq.policy import Duration, RetryPolicy
+from embedq.storage.job_ops import UNIQUE_PREFIX
+from embedq.workers.signature import inspect_signature, is_async
+
+P = ParamSpec("P")
+#: What a direct call returns. For an `async def`, this is a coroutine that produces R.
+C = TypeVar("C")
+R = TypeVar("R")
+
+#: The header with which the host selects the limits of a job in a shared queue.
+JOB_HEADER: Final = "embedq-job"
+_RESULT_TTL_MAX_S: Final = 36_500 * 86_400
+_SPARK: Final = "spark"
+
+
+class QueueWideOptions(TypedDict, total=False):
+    """The options of `Broker.job` that configure the consumer of the job's queue."""
+
+    concurrency: int
+    pool: str | None
+    timeout: Duration | None
+    prefetch: int | None
+    max_messages: int | None
+    max_rss: int | str | None
+    max_age: Duration | None
+    spark: Callable[[], Any] | None
+
+
+class JobOptions(QueueWideOptions, total=False):
+    """The keyword options of `Broker.job`."""
+
+    name: str
+    queue: str
+    retry: RetryPolicy | None
+    priority: int
+    result_ttl: Duration
+    store_result: bool
+    rate: str | None
+    rate_per_key: str | None
+    concurrency_per_key: int | None
+    limit_key: Callable[..., object] | None
+
+
+class EnqueueOptions(TypedDict, total=False):
+    """The keyword options of `Job.using`."""
+
+    delay: Duration | None
+    at: datetime | float | None
+    ttl: Duration | None
+    priority: int
+    unique_key: str | None
+    dedup_key: str | None
+    ordering_key: str | None
+    limit_key: str | None
+    max_attempts: int | None
+    headers: Mapping[str, str] | None
+
+
+class Producer(Protocol):
+    """The part of `Jobs` that stores calls."""
+
+    def put(self, queue: str, body: msgspec.Raw, options: Mapping[str, Any]) -> JobHandle[Any]:
+        """Store an encoded call."""
+
+    async def aput(
+        self, queue: str, body: msgspec.Raw, options: Mapping[str, Any]
+    ) -> JobHandle[Any]:
+        """Async variant of `put`."""
+
+
+class Job(Generic[P, C, R]):
+    """A function declared with `Broker.job`. Calling it runs the function in the caller.
+
+    Attributes:
+        name: The name by which messages refer to the job.
+        queue: The name of its queue.
+        function: The undecorated function.
+    """
+
+    __name__: str
+    __qualname__: str
+
+    def __init__(self, producer: Producer, function: Callable[P, C], options: JobOptions) -> None:
+        _check_function(function)
+        _check_known("broker.job", options, JobOptions)
+        functools.update_wrapper(self, function)
+        self.producer = producer
+        self.function = function
+        self.name = options["name"] if "name" in options else _default_name(function)
+        check_key(self.name, "job name")
+        self.queue = options.get("queue", self.name)
+        self.is_async = is_async(function)
+        self.retry = options.get("retry")
+        self.store_result = options.get("store_result", True)
+        self.result_ttl_ms = _result_ttl_ms(options.get("result_ttl", "1d"))
+        self.consumer_options: dict[str, Any] = {
+            key: value
+            for key, value in options.items()
+            if key in QueueWideOptions.__annotations__ and value is not None
+        }
+        self.limits = parse_limits(
+            rate=options.get("rate"),
+            rate_per_key=options.get("rate_per_key"),
+            concurrency_per_key=options.get("concurrency_per_key"),
+            scope=(JOB_HEADER, self.name),
+        )
+        self._limit_key = _checked_limit_key(options.get("limit_key"))
+        self._options = _default_put_options(options)
+        self._signature = inspect_signature(function)
+        self.takes_spark = _SPARK in self.consumer_options and _SPARK in self._signature.parameters
+        self.codec = CallCodec(self.name, function, _SPARK if self.takes_spark else None)
+
+    def __call__(self, /, *args: P.args, **kwargs: P.kwargs) -> C:
+        """Call the function directly."""
+        return self.function(*args, **kwargs)
+
+    def enqueue(self, /, *args: P.args, **kwargs: P.kwargs) -> JobHandle[R]:
+        """Store a call of the function and return its `JobHandle` once the call is durable.
+
+        Raises:
+            TypeError: The arguments do not match the function's parameters.
+            InvalidPayload: An argument does not match its annotation or cannot be encoded.
+            UnsupportedOption: The host runs a version of embedq without jobs.
+        """
+        body = msgspec.Raw(self.codec.encode(args, kwargs))
+        return self.producer.put(self.queue, body, self.put_options(args, kwargs))
+
+    async def aenqueue(self, /, *args: P.args, **kwargs: P.kwargs) -> JobHandle[R]:
+        """Async variant of `enqueue`."""
+        body = msgspec.Raw(self.codec.encode(args, kwargs))
+        return await self.producer.aput(self.queue, body, self.put_options(args, kwargs))
+
+    def using(self, **options: Unpack[EnqueueOptions]) -> Self:
+        """Return a copy of the job that enqueues with the given options.
+
+        Args:
+            **options: The message options of `Queue.put`, such as `delay` and `priority`, and
+                `limit_key` and `unique_key`. While a call with the same `unique_key` is waiting
+                or running, `enqueue` returns its handle instead of storing another call.
+        """
+        _check_known("job.using", options, EnqueueOptions)
+        key = options.pop("unique_key", None)
+        if key is not None:
+            check_key(key, "unique_key")
+            if options.get("dedup_key") is not None:
+                message = "unique_key and dedup_key cannot be used together"
+                raise InvalidOption(message, hint="pass only one", argument="unique_key")
+            digest = blake2b(f"{self.name}\0{key}".encode(), digest_size=16).hexdigest()
+            options["dedup_key"] = UNIQUE_PREFIX + digest
+        changed = copy.copy(self)
+        if (limit_key := options.pop("limit_key", None)) is not None:
+            changed._limit_key = lambda *_, **__: limit_key  # noqa: SLF001
+        changed._options = {**self._options, **options}  # noqa: SLF001
+        return changed
+
+    def put_options(
+        self, args: Sequence[object], kwargs: Mapping[str, object]
+    ) -> Mapping[str, Any]:
+        """Return the options of `Queue.put` for a call."""
+        if not self.limits and self._limit_key is None:
+            return self._options
+        headers = {**(self._options.get("headers") or {}), JOB_HEADER: self.name}
+        if self._limit_key is not None:
+            call = self.codec.signature.bind(*args, **kwargs)
+            call.apply_defaults()
+            headers[KEY_HEADER] = str(self._limit_key(*call.args, **call.kwargs))
+        return {**self._options, "headers": headers}
+
+    def bind_spark(self, session: object, args: list[Any], kwargs: dict[str, Any]) -> None:
+        """Add the Spark session to the arguments of a call."""
+        parameter = self._signature.parameters[_SPARK]
+        index = list(self._signature.parameters).index(_SPARK)
+        if parameter.kind is not parameter.KEYWORD_ONLY and index <= len(args):
+            args.insert(index, session)
+        else:
+            kwargs[_SPARK] = session
+
+    def __copy__(self) -> Self:
+        clone = object.__new__(type(self))
+        clone.__dict__.update(self.__dict__)
+        return clone
+
+    def __reduce__(self) -> str:
+        """Pickle by reference, like a function."""
+        return self.__qualname__
+
+    def __repr__(self) -> str:
+        return f"<Job {self.name!r} on queue {self.queue!r}>"
+
+
+def _check_function(function: object) -> None:
+    generates = inspect.isgeneratorfunction(function) or inspect.isasyncgenfunction(function)
+    if generates or not callable(function) or isinstance(function, type | Job):
+        found = "a generator function" if generates else short_repr(function)
+        raise InvalidOption(
+            f"a job must be a function, got {found}",
+            hint='decorate a function, with options as keywords: @broker.job(queue="mail")',
+            argument="function",
+        )
+
+
+def _checked_limit_key(value: object) -> Callable[..., object] | None:
+    if value is None or callable(value):
+        return value
+    raise InvalidOption(
+        f"limit_key must be a function of the job's arguments, got {short_repr(value)}",
+        hint="for example, limit_key=lambda tenant, *_: tenant",
+        argument="limit_key",
+    )
+
+
+def _check_known(call: str, options: Mapping[str, object], known: type) -> None:
+    names = known.__annotations__
+    for name in options.keys() - names.keys():
+        similar = get_close_matches(name, names, 1)
+        hint = f"did you mean {similar[0]}=?" if similar else f"valid options: {', '.join(names)}"
+        raise InvalidOption(f"{call} has no option {name!r}", hint=hint, argument=name)
+
+
+def _default_name(function: Callable[..., object]) -> str:
+    """Return "module.function", which is the same whether the module is run or imported."""
+    name = getattr(function, "__qualname__", "<lambda>").rpartition("<locals>.")[2]
+    if name == "<lambda>":
+        raise InvalidOption("the job function has no name", hint="pass name=", argument="name")
+    module = function.__module__
+    if module in {"__main__", "__mp_main__"}:
+        namespace = getattr(inspect.unwrap(function), "__globals__", vars(sys.modules["__main__"]))
+        spec = namespace.get("__spec__")
+        module = spec.name if spec else Path(namespace.get("__file__", "main")).stem
+    return f"{module}.{name}"
+
+
+def _result_ttl_ms(value: Duration) -> int:
+    seconds = parse_duration(value, "result_ttl")
+    if not 1 <= seconds <= _RESULT_TTL_MAX_S:
+        raise InvalidOption(
+            f"result_ttl must be between 1 second and 36500 days, got {short_repr(value)}",
+            hint="use store_result=False to discard the return value",
+            argument="result_ttl",
+        )
+    return to_ms(seconds)
+
+
+def _default_put_options(options: JobOptions) -> dict[str, Any]:
+    found: dict[str, Any] = {}
+    if "priority" in options:
+        found["priority"] = draft(b"", priority=options["priority"]).priority
+    retry: object = options.get("retry")
+    if isinstance(retry, RetryPolicy):
+        # The limit travels with the message, because the jobs of one queue can have their own.
+        found["max_attempts"] = retry.max_attempts
+    elif retry is not None:
+        raise InvalidOption(
+            f"retry must be a RetryPolicy, got {short_repr(retry)}",
+            hint="write retry=RetryPolicy(max_attempts=3)",
+            argument="retry",
+        )
+    return found
+
+
+AnyJob = Job[..., Any, Any]

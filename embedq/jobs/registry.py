@@ -1,0 +1,231 @@
+"""`Jobs`: the jobs and schedules of one broker."""
+
+from __future__ import annotations
+
+import builtins
+import inspect
+import os
+import threading
+from collections.abc import Callable, Mapping, Sequence
+from typing import TYPE_CHECKING, Any
+
+import msgspec
+
+from embedq.broker.async_variant import async_variant
+from embedq.errors import InvalidOption, short_repr
+from embedq.jobs.codec import UNTYPED, ValueCodec
+from embedq.jobs.dispatch import consumer_spec
+from embedq.jobs.handle import JobHandle, job_seq
+from embedq.jobs.host import JobBroker, require_job_support
+from embedq.jobs.job import AnyJob, Job, JobOptions
+from embedq.jobs.scheduler import Schedule, Scheduler
+from embedq.jobs.status import JobStatus, ScheduleStatus, job_status, schedule_status
+from embedq.message import draft
+from embedq.names import check_key
+from embedq.payload import JSON
+from embedq.storage.job_queries import JobState, ScheduleDefinition
+from embedq.workers.signature import describe_handler
+
+if TYPE_CHECKING:
+    from embedq.jobs.timetable import Timetable
+
+
+class Jobs:
+    """The jobs and schedules in a broker's database, available as `Broker.jobs`.
+
+    The inspection methods also work in a process that has not imported the job functions.
+    """
+
+    def __init__(self, broker: JobBroker) -> None:
+        self._broker = broker
+        self._lock = threading.RLock()
+        self._jobs: dict[str, AnyJob] = {}
+        self._queues: dict[str, Any] = {}
+        #: For each queue, the backend and host process with which it was last registered.
+        self._registered: dict[str, tuple[object, object]] = {}
+        self.scheduler = Scheduler(broker, self._register_queues)
+
+    # Inspection
+
+    def get(self, id: str) -> JobHandle[Any]:
+        """Return the handle of a job, or raise JobNotFound."""
+        handle = self._handle(id)
+        handle.status()
+        return handle
+
+    def list(
+        self,
+        *,
+        state: JobState | None = None,
+        name: str | None = None,
+        queue: str | None = None,
+        before: str | None = None,
+        limit: int = 50,
+    ) -> builtins.list[JobStatus]:
+        """Return jobs, newest first. Steps, results and arguments above 16 KiB are omitted.
+
+        Args:
+            state: Only jobs in this state.
+            name: Only calls of this job.
+            queue: Only jobs in this queue.
+            before: The id of the last job on the previous page.
+            limit: The page size, at most 1,000.
+        """
+        backend = self._broker.backend
+        seq = None if before is None else job_seq(backend.ids, before)
+        with require_job_support():
+            records = backend.admin.job_list(state, name, queue, seq, limit)
+        return [job_status(record, backend.ids) for record in records]
+
+    def schedules(self) -> builtins.list[ScheduleStatus]:
+        """Return the stored schedules in name order."""
+        backend = self.scheduler.declare_all()
+        with require_job_support():
+            records = backend.admin.schedule_list()
+        return [schedule_status(record, backend.ids, backend.now_ms()) for record in records]
+
+    def run_schedule(self, name: str) -> JobHandle[Any]:
+        """Enqueue a schedule's job now, even if it is paused or running. Ticks are unaffected."""
+        backend = self.scheduler.declare_all()
+        with require_job_support():
+            seq = backend.admin.schedule_run(name, os.urandom(16).hex())
+        return self._handle(backend.ids.encode(seq))
+
+    def pause_schedule(self, name: str) -> None:
+        """Skip a schedule's ticks until it is resumed. The state survives restarts."""
+        with require_job_support():
+            self.scheduler.declare_all().admin.schedule_pause(name, paused=True)
+
+    def resume_schedule(self, name: str) -> None:
+        """Resume a paused schedule."""
+        with require_job_support():
+            self.scheduler.declare_all().admin.schedule_pause(name, paused=False)
+
+    def remove_schedule(self, name: str) -> None:
+        """Delete a stored schedule. A process that still declares it will create it again."""
+        with require_job_support():
+            self._broker.backend.admin.schedule_remove(name)
+
+    aget = async_variant(get)
+    alist = async_variant(list)  # noqa: A003
+
+    # Declarations
+
+    def add(self, function: Callable[..., Any], options: JobOptions) -> AnyJob:
+        """Declare a job and update the consumer of its queue. See `Broker.job`."""
+        job: AnyJob = Job(self, function, options)
+        with self._lock:
+            previous = self._jobs.get(job.name)
+            if previous is not None and _origin(previous) != _origin(job):
+                raise InvalidOption(
+                    f"job name {job.name!r} is already used by {describe_handler(previous)}",
+                    hint="pass a different name=",
+                    argument="name",
+                )
+            jobs = {**self._jobs, job.name: job}
+            members = [each for each in jobs.values() if each.queue == job.queue]
+            spec = consumer_spec(job.queue, members, self._jobs)
+            self._jobs[job.name] = job  # before a running consumer can receive a call
+            self._broker.add_consumer(spec)
+            is_first = not self._queues
+            self._queues[job.queue] = self._broker.queue(job.queue)
+            if is_first:
+                self._broker.add_service(self.scheduler)
+            if previous is not None:
+                self.scheduler.discard(job.name)  # a redefinition declares its own schedules
+        return job
+
+    def add_schedule(
+        self,
+        job: AnyJob,
+        timetable: Timetable,
+        *,
+        name: str | None,
+        args: Sequence[object],
+        kwargs: Mapping[str, object],
+        catch_up: str,
+        overlap: str,
+    ) -> None:
+        """Declare a schedule. See `Broker.schedule`."""
+        if getattr(job, "producer", None) is not self:
+            raise InvalidOption(
+                f"a schedule needs a job of the same broker, got {short_repr(job)}",
+                hint="write @broker.schedule(...) above @broker.job",
+                argument="job",
+            )
+        _check_choice("catch_up", catch_up, "latest", "all", "skip")
+        _check_choice("overlap", overlap, "allow", "skip")
+        name = job.name if name is None else name
+        check_key(name, "schedule name")
+        if name in self.scheduler.schedules:
+            hint = "give each schedule its own name="
+            raise InvalidOption(f"schedule {name!r} already exists", hint=hint, argument="name")
+        body = job.codec.encode(args, kwargs)
+        options = dict(job.put_options(args, kwargs))
+        if options.keys() & {"delay", "at", "ttl", "dedup_key"}:
+            raise InvalidOption(
+                "a scheduled job cannot use delay, at, ttl, unique_key or dedup_key",
+                hint='use overlap="skip" to prevent concurrent runs',
+                argument="job",
+            )
+        if "max_attempts" in options:
+            options["max_attempts"] = options["max_attempts"] or 0
+        message = draft(body, JSON, **options)
+        definition = ScheduleDefinition(
+            job.name, job.queue, timetable.expression, timetable.tz, catch_up, overlap, message
+        )
+        self.scheduler.schedules[name] = Schedule(name, timetable, definition)
+
+    # Enqueueing
+
+    def put(self, queue: str, body: msgspec.Raw, options: Mapping[str, Any]) -> JobHandle[Any]:
+        """Store an encoded call. See `Job.enqueue`."""
+        self._register(queue)
+        receipt = self._queues[queue].put(body, **options)
+        return self._handle(receipt.id, duplicate=receipt.duplicate)
+
+    async def aput(
+        self, queue: str, body: msgspec.Raw, options: Mapping[str, Any]
+    ) -> JobHandle[Any]:
+        """Async variant of `put`."""
+        if queue not in self._registered or self._registered[queue] != self._host():
+            import asyncio  # noqa: PLC0415  # lazy import
+
+            await asyncio.to_thread(self._register, queue)
+        receipt = await self._queues[queue].aput(body, **options)
+        return self._handle(receipt.id, duplicate=receipt.duplicate)
+
+    def _host(self) -> tuple[object, object]:
+        backend = self._broker.backend
+        return backend, getattr(backend, "host_pid", None)
+
+    def _register(self, queue: str) -> None:
+        """Register a queue once per host, which also detects a takeover by an older version."""
+        host = self._host()
+        if self._registered.get(queue) != host or not getattr(host[0], "host_pid", True):
+            with require_job_support():
+                self._broker.backend.admin.job_register(queue)
+            self._registered[queue] = host
+
+    def _register_queues(self) -> None:
+        for queue in tuple(self._queues):
+            self._register(queue)
+
+    def _handle(self, id: str, *, duplicate: bool = False) -> JobHandle[Any]:
+        return JobHandle(self._broker, id, self._result_codec, duplicate=duplicate)
+
+    def _result_codec(self, name: str) -> ValueCodec:
+        job = self._jobs.get(name)
+        return job.codec.result if job is not None and job.store_result else UNTYPED
+
+
+def _origin(job: AnyJob) -> tuple[object, object]:
+    """Identify a function across reloads, notebook cells, and a script that is also imported."""
+    namespace = getattr(inspect.unwrap(job.function), "__globals__", {})
+    return namespace.get("__file__"), getattr(job.function, "__qualname__", job.function)
+
+
+def _check_choice(argument: str, value: object, *choices: str) -> None:
+    if value not in choices:
+        message = f"{argument} must be one of {', '.join(choices)}, got {short_repr(value)}"
+        raise InvalidOption(message, argument=argument)

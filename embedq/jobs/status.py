@@ -1,0 +1,161 @@
+"""Snapshots of jobs and schedules. All datetimes are in UTC."""
+
+from __future__ import annotations
+
+from contextlib import suppress
+from datetime import UTC, datetime
+from typing import Any, Final, overload
+
+import msgspec
+
+from embedq.ids import MessageIds
+from embedq.message import ErrorInfo
+from embedq.serializable import Serializable
+from embedq.storage.job_queries import (
+    FINAL_STATES,
+    JobProgress,
+    JobRecord,
+    JobState,
+    ScheduleRecord,
+)
+
+#: A tick that is later than this counts as missed.
+MISSED_AFTER_MS: Final = 60_000
+
+
+class StepStatus(Serializable, msgspec.Struct, frozen=True):
+    """A finished step of a job."""
+
+    name: str
+    finished_at: datetime
+
+
+class JobStatus(Serializable, msgspec.Struct, frozen=True, kw_only=True):
+    """A snapshot of a job.
+
+    Attributes:
+        id: The job id, which is the id of its message.
+        name: The name of the job function.
+        queue: The queue name.
+        state: "delayed", "queued", "running", "retrying", "succeeded", "failed" or "cancelled".
+        args: The positional arguments, as JSON values.
+        kwargs: The keyword arguments, as JSON values.
+        attempts: The number of attempts that have started.
+        priority: The priority from 0 to 9.
+        headers: The message headers.
+        enqueued_at: When the job was enqueued.
+        run_at: When a delayed or retrying job is due, or None.
+        started_at: When the latest attempt started, or None.
+        finished_at: When the job finished, or None.
+        progress: The `done`, `total` and `message` that the job last reported, or None.
+        steps: The `name` and `finished_at` of each finished step.
+        result: The return value of a successful job, as a JSON value.
+        error: The `type`, `message` and `traceback` of the latest error, until the job succeeds.
+        reason: Why a failed job was dead-lettered.
+    """
+
+    id: str
+    name: str
+    queue: str
+    state: JobState
+    args: list[Any]
+    kwargs: dict[str, Any]
+    attempts: int
+    priority: int
+    headers: dict[str, str]
+    enqueued_at: datetime
+    run_at: datetime | None
+    started_at: datetime | None
+    finished_at: datetime | None
+    progress: JobProgress | None
+    steps: list[StepStatus]
+    result: Any
+    error: ErrorInfo | None
+    reason: str
+
+    @property
+    def finished(self) -> bool:
+        """Whether the job has succeeded, failed or been cancelled."""
+        return self.state in FINAL_STATES
+
+
+class ScheduleStatus(Serializable, msgspec.Struct, frozen=True, kw_only=True):
+    """A snapshot of a schedule.
+
+    `overdue` means that the next run is more than a minute late, usually because no running
+    process declares the schedule.
+    """
+
+    name: str
+    job: str
+    queue: str
+    expression: str
+    tz: str
+    catch_up: str
+    overlap: str
+    next_run: datetime | None
+    last_run: datetime | None
+    last_job_id: str | None
+    paused: bool
+    overdue: bool
+
+
+class _Arguments(msgspec.Struct):
+    args: list[Any] = []
+    kwargs: dict[str, Any] = {}
+
+
+@overload
+def to_datetime(ms: int) -> datetime: ...
+@overload
+def to_datetime(ms: None) -> None: ...
+def to_datetime(ms: int | None) -> datetime | None:
+    """Convert Unix milliseconds to a datetime."""
+    return None if ms is None else datetime.fromtimestamp(ms / 1000, UTC)
+
+
+def job_status(record: JobRecord, ids: MessageIds) -> JobStatus:
+    """Convert a stored job."""
+    call, headers = _Arguments(), {}
+    with suppress(ValueError, RecursionError):  # any producer can put a malformed body
+        headers = msgspec.msgpack.decode(record.headers) if record.headers else {}
+        call = msgspec.json.decode(record.body or b"{}", type=_Arguments)
+    return JobStatus(
+        id=ids.encode(record.seq),
+        name=record.name,
+        queue=record.queue,
+        state=record.state,
+        args=call.args,
+        kwargs=call.kwargs,
+        attempts=record.attempts,
+        priority=record.priority,
+        headers=headers,
+        enqueued_at=to_datetime(record.enqueued),
+        run_at=to_datetime(record.due),
+        started_at=to_datetime(record.started),
+        finished_at=to_datetime(record.finished),
+        progress=record.progress,
+        steps=[StepStatus(name, to_datetime(at)) for name, at in record.steps],
+        result=msgspec.json.decode(record.result or b"null"),
+        error=record.errors[-1] if record.errors else None,
+        reason=record.reason.removesuffix(": "),
+    )
+
+
+def schedule_status(record: ScheduleRecord, ids: MessageIds, now_ms: int) -> ScheduleStatus:
+    """Convert a stored schedule."""
+    definition = record.definition
+    return ScheduleStatus(
+        name=record.name,
+        job=definition.job,
+        queue=definition.queue,
+        expression=definition.expression,
+        tz=definition.tz,
+        catch_up=definition.catch_up,
+        overlap=definition.overlap,
+        next_run=to_datetime(record.next_tick),
+        last_run=to_datetime(record.last_run),
+        last_job_id=None if record.last_seq is None else ids.encode(record.last_seq),
+        paused=record.paused,
+        overdue=record.next_tick is not None and record.next_tick + MISSED_AFTER_MS < now_ms,
+    )

@@ -1,0 +1,112 @@
+"""Compute the ticks of cron expressions and fixed intervals, in Unix milliseconds."""
+
+from __future__ import annotations
+
+from collections.abc import Iterator
+from datetime import UTC, datetime, tzinfo
+from itertools import count, islice, takewhile
+from typing import Final
+from zoneinfo import ZoneInfo
+
+from cronsim import CronSim, CronSimError
+
+from embedq.clock import parse_duration, to_ms
+from embedq.errors import InvalidOption, short_repr
+from embedq.limits import LIMITS
+from embedq.policy import Duration
+
+_INTERVAL_MIN_S: Final = 0.1
+_ALIASES: Final = {
+    "@hourly": "0 * * * *",
+    "@daily": "0 0 * * *",
+    "@weekly": "0 0 * * 0",
+    "@monthly": "0 0 1 * *",
+    "@yearly": "0 0 1 1 *",
+}
+_UNITS: Final = ((86_400_000, "d"), (3_600_000, "h"), (60_000, "m"), (1_000, "s"), (1, "ms"))
+
+
+class Timetable:
+    """A validated cron expression or interval. Raises InvalidOption.
+
+    Intervals are counted from the Unix epoch, so that all processes compute the same ticks.
+    """
+
+    def __init__(self, cron: str | None, every: Duration | None, tz: str | ZoneInfo) -> None:
+        if (cron is None) == (every is None):
+            raise InvalidOption(
+                "a schedule needs either a cron expression or every=",
+                hint='write @broker.schedule("0 3 * * *") or @broker.schedule(every="10m")',
+                argument="every",
+            )
+        self.tz = str(tz)
+        self._zone = _zone(self.tz)
+        self._interval = 0 if every is None else _interval_ms(every, self.tz)
+        if self._interval:
+            size, unit = next(each for each in _UNITS if self._interval % each[0] == 0)
+            self.expression = f"every {self._interval // size}{unit}"
+        else:
+            self.expression = _checked_cron(cron)
+
+    def _after(self, after: int) -> Iterator[int]:
+        if self._interval:
+            yield from count((after // self._interval + 1) * self._interval, self._interval)
+        for moment in CronSim(self.expression, datetime.fromtimestamp(after // 1000, self._zone)):
+            # Starting in the repeated hour at the end of DST can yield times that have passed.
+            if (tick := to_ms(moment.timestamp())) > after:
+                after = tick
+                yield tick
+
+    def next(self, after: int) -> int | None:
+        """Return the first tick later than `after`, or None if there is none."""
+        return next(self._after(after), None)
+
+    def latest(self, after: int, until: int, limit: int) -> list[int]:
+        """Return the last `limit` ticks in (after, until], oldest first."""
+        # Search a growing window, because a long outage can span millions of ticks.
+        window = 1_000
+        while True:
+            start = max(after, until - window)
+            ticks = list(takewhile(lambda tick: tick <= until, self._after(start)))
+            if len(ticks) >= limit or start == after:
+                return ticks[-limit:]
+            window *= 2
+
+
+def _zone(name: str) -> tzinfo:
+    try:
+        return UTC if name == "UTC" else ZoneInfo(name)
+    except (KeyError, ValueError, OSError):
+        raise InvalidOption(
+            f"unknown time zone {short_repr(name)}",
+            hint='use an IANA name such as "Europe/Paris"; some systems need the tzdata package',
+            argument="tz",
+        ) from None
+
+
+def _interval_ms(every: Duration, tz: str) -> int:
+    seconds = parse_duration(every, "every")
+    if not _INTERVAL_MIN_S <= seconds <= LIMITS.delay_max_s:
+        message = f"every must be between 100 ms and 365 days, got {short_repr(every)}"
+        raise InvalidOption(message, argument="every")
+    if tz != "UTC":
+        hint = "use a cron expression to run at a local time"
+        raise InvalidOption("tz cannot be used with every=", hint=hint, argument="tz")
+    return to_ms(seconds)
+
+
+def _checked_cron(cron: object) -> str:
+    problem = "expected a string"
+    if isinstance(cron, str):
+        expression = " ".join(_ALIASES.get(cron, cron).split())
+        try:
+            if list(islice(CronSim(expression, datetime(2000, 1, 1, tzinfo=UTC)), 1)):
+                return expression
+            problem = "it never matches"
+        except CronSimError as error:
+            problem = str(error).lower()
+    raise InvalidOption(
+        f"invalid cron expression {short_repr(cron)}: {problem}",
+        hint='use "minute hour day month weekday", such as "0 3 * * *", or every="10m"',
+        argument="cron",
+    )

@@ -1,0 +1,204 @@
+"""Store operations on the job tables.
+
+An unfinished job is an ordinary message and a failed job is an ordinary dead letter, so only
+results, steps, progress, unique keys and schedules need rows of their own.
+"""
+
+from __future__ import annotations
+
+import sqlite3
+from functools import cache
+from typing import Final
+from zlib import crc32
+
+import msgspec
+
+from embedq.storage import job_queries, statements as sql
+from embedq.storage.job_queries import DETAIL_TABLES, JOB_NAME, QUEUE_MARKER
+from embedq.storage.ops import Op, PutRows
+
+#: A dedup key with this prefix holds until its message is settled, instead of for a fixed window.
+UNIQUE_PREFIX: Final = "embedq-unique:"
+#: How long the id of a cancelled or redriven job remains valid: one week.
+RECORD_TTL_MS: Final = 7 * 24 * 3600 * 1000
+
+_INSERT: Final = (
+    "INSERT OR REPLACE INTO job(state,finished,seq,name,started,expires,attempts,crc,result,"
+    "successor,queue,enqueued,priority,headers,body) SELECT"
+)
+_MESSAGE_COLUMNS: Final = "q.name,m.put_at,m.priority,m.headers,m.body"
+_RESULT_VALUES: Final = 7
+
+
+class JobOp(Op):
+    """Base class of the operations that need the job tables."""
+
+    __slots__ = ()
+
+    def execute(self, db: sqlite3.Connection) -> None:
+        """Run the operation in the current transaction."""
+        raise NotImplementedError
+
+
+class MarkJobQueue(JobOp, msgspec.Struct):
+    """Record that the messages of a queue are jobs."""
+
+    queue: str
+
+    def execute(self, db: sqlite3.Connection) -> None:
+        """Write the marker."""
+        db.execute(sql.META_SET, (QUEUE_MARKER + self.queue, 1))
+
+
+@cache
+def _insert_results(rows: int) -> str:
+    values = ",".join(["(?,?,?,?,?,?,?)"] * rows)
+    return (
+        f"{_INSERT} 'succeeded',?,v.*,NULL,{_MESSAGE_COLUMNS} FROM (VALUES {values}) v "
+        "CROSS JOIN msg m ON m.seq=v.column1 CROSS JOIN queue q ON q.id=m.queue"
+    )
+
+
+class SaveResults(JobOp, msgspec.Struct):
+    """Store the results of jobs that are acknowledged later in the same commit.
+
+    `values` repeats seq, name, start time, expiry time, attempt, CRC-32 and result. `pages`
+    estimates the number of pages written.
+    """
+
+    finished: int
+    values: list[object]
+    pages: int
+
+    def execute(self, db: sqlite3.Connection) -> None:
+        """Copy each call from its message and add the result."""
+        for start, size in sql.split_rows(len(self.values) // _RESULT_VALUES):
+            values = self.values[_RESULT_VALUES * start : _RESULT_VALUES * (start + size)]
+            db.execute(_insert_results(size), (self.finished, *values))
+
+
+class SaveCancellation(JobOp, msgspec.Struct):
+    """Record the cancellation of a job whose message is deleted later in the same commit."""
+
+    seq: int
+    now: int
+    started: int | None
+    attempts: int
+
+    def execute(self, db: sqlite3.Connection) -> None:
+        """Copy the call from its message."""
+        db.execute(
+            f"{_INSERT} 'cancelled',?,m.seq,{JOB_NAME},?,?,?,0,x'',NULL,{_MESSAGE_COLUMNS} "
+            "FROM msg m JOIN queue q ON q.id=m.queue WHERE m.seq=?",
+            (self.now, self.started, self.now + RECORD_TTL_MS, self.attempts, self.seq),
+        )
+
+
+class SaveStep(JobOp, msgspec.Struct):
+    """Store the result of a step. An existing result is kept."""
+
+    seq: int
+    name: str
+    finished: int
+    result: bytes
+
+    def execute(self, db: sqlite3.Connection) -> None:
+        """Insert the step."""
+        db.execute(
+            "INSERT OR IGNORE INTO job_step(seq,name,finished,crc,result) VALUES (?,?,?,?,?)",
+            (self.seq, self.name, self.finished, crc32(self.result), self.result),
+        )
+
+
+class SaveProgress(JobOp, msgspec.Struct):
+    """Replace the progress report of a job."""
+
+    seq: int
+    progress: job_queries.JobProgress
+
+    def execute(self, db: sqlite3.Connection) -> None:
+        """Write the report."""
+        report = msgspec.json.encode(self.progress)
+        db.execute("INSERT OR REPLACE INTO job_progress VALUES (?,?)", (self.seq, report))
+
+
+class DeleteJobs(JobOp, msgspec.Struct):
+    """Delete the results, steps, progress and unique keys of jobs."""
+
+    seqs: list[int]
+
+    def execute(self, db: sqlite3.Connection) -> None:
+        """Delete the rows."""
+        for size, part in sql.in_chunks(self.seqs):
+            for table in ("job", *DETAIL_TABLES):
+                db.execute(f"DELETE FROM {table} WHERE seq IN ({','.join('?' * size)})", part)
+
+
+class SaveSchedule(JobOp, msgspec.Struct):
+    """Create or replace a schedule.
+
+    If `enqueued` is set, the message that this earlier operation stored becomes its latest run.
+    """
+
+    record: job_queries.ScheduleRecord
+    enqueued: PutRows | None = None
+
+    def execute(self, db: sqlite3.Connection) -> None:
+        """Write the schedule."""
+        record = self.record
+        if self.enqueued is not None:
+            record.last_run, record.last_seq = self.enqueued.put_at, self.enqueued.seqs[0]
+        db.execute(
+            "INSERT OR REPLACE INTO schedule(name,last_tick,next_tick,last_run,last_seq,paused,"
+            "definition) VALUES (?,?,?,?,?,?,?)",
+            (
+                record.name,
+                record.last_tick,
+                record.next_tick,
+                record.last_run,
+                record.last_seq,
+                record.paused,
+                msgspec.msgpack.encode(record.definition),
+            ),
+        )
+
+
+class DeleteSchedule(JobOp, msgspec.Struct):
+    """Delete a schedule."""
+
+    name: str
+
+    def execute(self, db: sqlite3.Connection) -> None:
+        """Delete the row."""
+        db.execute("DELETE FROM schedule WHERE name=?", (self.name,))
+
+
+def unique_holder(db: sqlite3.Connection, put: PutRows, key: str) -> int | None:
+    """Return the unfinished job that holds a unique key.
+
+    The message decides whether the key is held, so no way of settling it can leak the key.
+    """
+    row = db.execute(
+        "SELECT seq FROM job_key WHERE queue=? AND key=?", (put.queue, key)
+    ).fetchone()
+    # The earlier rows of this put have seqs, but are not inserted yet.
+    held = row is not None and (row[0] in put.seqs or job_queries.is_pending(db, row[0]))
+    return row[0] if held else None
+
+
+def take_unique_key(db: sqlite3.Connection, queue: int, key: str, seq: int) -> None:
+    """Assign a unique key to a new job."""
+    db.execute("INSERT OR REPLACE INTO job_key VALUES (?,?,?)", (seq, queue, key))
+
+
+def record_redrive(db: sqlite3.Connection, old: int, new: int, now: int, *, resume: bool) -> None:
+    """Point a redriven job's id at its new message. With `resume`, it keeps its steps and key."""
+    is_job = db.execute(
+        f"{_INSERT} 'redriven',?,?,'',NULL,?,0,0,x'',m.seq,q.name,m.put_at,0,NULL,x'' "
+        f"FROM msg m JOIN queue q ON q.id=m.queue WHERE m.seq=? AND {job_queries.IN_JOB_QUEUE} "
+        "AND NOT EXISTS (SELECT 1 FROM job WHERE seq=?)",
+        (now, old, now + RECORD_TTL_MS, new, old),
+    ).rowcount
+    if is_job and resume:
+        for table in DETAIL_TABLES:
+            db.execute(f"UPDATE {table} SET seq=? WHERE seq=?", (new, old))

@@ -1,0 +1,264 @@
+"""Read jobs and schedules. The functions work on any connection, with or without a host.
+
+Times are wall-clock milliseconds since the Unix epoch.
+"""
+
+from __future__ import annotations
+
+import sqlite3
+from contextlib import suppress
+from typing import Any, Final, Literal, get_args
+from zlib import crc32
+
+import msgspec
+
+from embedq.errors import InvalidOption, InvalidPayload, short_repr
+from embedq.message import AttemptRecord, Draft, ErrorInfo
+from embedq.serializable import Serializable
+
+JobState = Literal["delayed", "queued", "running", "retrying", "succeeded", "failed", "cancelled"]
+STATES: Final[tuple[str, ...]] = get_args(JobState)
+FINAL_STATES: Final = frozenset({"succeeded", "failed", "cancelled"})
+#: The consumer group that runs jobs.
+JOB_GROUP: Final = "default"
+#: Prefix of the meta key that marks a job queue. The queue name follows.
+QUEUE_MARKER: Final = "jobs:"
+#: Tables whose rows belong to the job in their `seq` column.
+DETAIL_TABLES: Final = ("job_step", "job_progress", "job_key")
+PAGE_MAX: Final = 1_000
+#: Lists omit larger arguments and headers, which bounds the size of a page.
+_LISTED_BYTES: Final = 16 << 10
+_UNLIMITED: Final = 1 << 62
+
+JOB_NAME: Final = (
+    "ifnull(CASE WHEN json_valid(CAST(m.body AS TEXT)) "
+    "THEN CAST(json_extract(CAST(m.body AS TEXT),'$.job') AS TEXT) END,'')"
+)
+IN_JOB_QUEUE: Final = f"EXISTS (SELECT 1 FROM meta WHERE key='{QUEUE_MARKER}'||q.name)"
+_JOIN_GROUP: Final = f"LEFT JOIN consumer_group g ON g.queue=m.queue AND g.name='{JOB_GROUP}'"
+_UNSETTLED: Final = (
+    "m.seq>ifnull(g.floor,0) AND NOT EXISTS "
+    "(SELECT 1 FROM delivery WHERE seq=m.seq AND grp=g.id AND outcome>=10)"
+)
+_CALL: Final = (
+    "m.priority, CASE WHEN length(m.headers)<=:size THEN m.headers END, "
+    "CASE WHEN length(m.body)<=:size THEN m.body END"
+)
+# Each of these three queries returns the leading fields of JobRecord, then error data.
+_FINISHED: Final = f"""
+SELECT seq, name, queue, state, {_CALL}, attempts, enqueued, NULL, started, finished, '', NULL
+FROM job m NOT INDEXED WHERE state IN ('succeeded','cancelled') AND expires>:now
+"""
+_FAILED: Final = f"""
+SELECT m.seq AS seq, {JOB_NAME} AS name, q.name AS queue, 'failed' AS state, {_CALL},
+  0, m.put_at, NULL, NULL, m.died, m.reason||': '||m.detail, m.attempts
+FROM dead m CROSS JOIN queue q ON q.id=m.queue {_JOIN_GROUP}
+WHERE {IN_JOB_QUEUE} AND m.grp=ifnull(g.id,m.grp)
+"""
+_PENDING: Final = f"""
+SELECT m.seq AS seq, {JOB_NAME} AS name, q.name AS queue,
+  CASE WHEN d.attempt AND d.ended IS NULL THEN 'running' WHEN d.attempt THEN 'retrying'
+    WHEN m.due>:now THEN 'delayed' ELSE 'queued' END AS state,
+  {_CALL}, ifnull(d.attempt,0), m.put_at, CASE WHEN d.due>0 THEN d.due ELSE m.due END,
+  CASE WHEN d.attempt THEN d.started END, NULL, '',
+  (SELECT error FROM delivery WHERE seq=m.seq AND grp=g.id AND error IS NOT NULL
+    ORDER BY attempt DESC LIMIT 1)
+FROM msg m CROSS JOIN queue q ON q.id=m.queue {_JOIN_GROUP}
+LEFT JOIN delivery d ON d.seq=m.seq AND d.grp=g.id
+  AND d.attempt=(SELECT max(attempt) FROM delivery WHERE seq=m.seq AND grp=g.id)
+WHERE {IN_JOB_QUEUE} AND {_UNSETTLED}
+"""
+_SOURCES: Final = (_FINISHED, _FAILED, _PENDING)
+_DELIVERED: Final = f"{_PENDING} AND m.seq IN (SELECT seq FROM delivery)"
+_SOURCE_BY_STATE: Final = {
+    "succeeded": _FINISHED,
+    "cancelled": _FINISHED,
+    "failed": _FAILED,
+    "running": _DELIVERED,
+    "retrying": _DELIVERED,
+}
+
+
+class JobProgress(Serializable, msgspec.Struct, frozen=True):
+    """The progress that a job last reported. `total` is None if it is unknown."""
+
+    done: int | float
+    total: int | float | None = None
+    message: str = ""
+
+
+class JobRecord(msgspec.Struct):
+    """A job as stored. `result` is None for a successful job whose result is damaged."""
+
+    seq: int
+    name: str
+    queue: str
+    state: JobState
+    priority: int
+    headers: bytes | None
+    body: bytes | None
+    attempts: int
+    enqueued: int
+    due: int | None
+    started: int | None
+    finished: int | None
+    reason: str
+    errors: list[ErrorInfo] = []
+    progress: JobProgress | None = None
+    steps: list[tuple[str, int]] = []
+    result: bytes | None = None
+
+
+class ScheduleDefinition(msgspec.Struct, frozen=True):
+    """A schedule as the application declared it. `message` is enqueued on each tick."""
+
+    job: str
+    queue: str
+    expression: str
+    tz: str
+    catch_up: str
+    overlap: str
+    message: Draft
+
+
+class ScheduleRecord(msgspec.Struct):
+    """A stored schedule. All ticks up to `last_tick` have been enqueued or skipped."""
+
+    name: str
+    definition: ScheduleDefinition
+    last_tick: int
+    next_tick: int | None = None
+    last_run: int | None = None
+    last_seq: int | None = None
+    paused: bool = False
+
+
+def has_tables(db: sqlite3.Connection) -> bool:
+    """Return whether the job tables exist. They are created when jobs are first used."""
+    return db.execute("SELECT 1 FROM sqlite_schema WHERE name='job_step'").fetchone() is not None
+
+
+def is_pending(db: sqlite3.Connection, seq: int) -> bool:
+    """Return whether a job is waiting or running."""
+    query = f"SELECT 1 FROM msg m {_JOIN_GROUP} WHERE m.seq=? AND {_UNSETTLED}"
+    return db.execute(query, (seq,)).fetchone() is not None
+
+
+def get_job(db: sqlite3.Connection, seq: int, now: int) -> JobRecord | None:
+    """Return a job with its steps and result. A redriven job resolves to its new message."""
+    if not has_tables(db):
+        return None
+    find = "SELECT successor,crc,result FROM job WHERE seq=?"
+    while (stored := db.execute(find, (seq,)).fetchone()) and (stored[0] or 0) > seq:
+        seq = stored[0]
+    values = {"seq": seq, "now": now, "size": _UNLIMITED}
+    for source in (_FINISHED,) if stored else (_PENDING, _FAILED):
+        row = db.execute(f"{source} AND m.seq=:seq", values).fetchone()
+        if row is not None:
+            record = _record(db, row)
+            record.steps = steps(db, seq)
+            if record.state == "succeeded" and is_intact(*stored[1:]):
+                record.result = stored[2]
+            return record
+    return None
+
+
+def list_jobs(
+    db: sqlite3.Connection,
+    now: int,
+    *,
+    state: str | None = None,
+    name: str | None = None,
+    queue: str | None = None,
+    before: int | None = None,
+    limit: int = 50,
+) -> list[JobRecord]:
+    """Return jobs with seqs below `before`, newest first, without their steps and results."""
+    if state is not None and state not in STATES:
+        message = f"state must be one of {', '.join(STATES)}, got {short_repr(state)}"
+        raise InvalidOption(message, argument="state")
+    if type(limit) is not int or not 1 <= limit <= PAGE_MAX:
+        message = f"limit must be an integer from 1 to {PAGE_MAX}, got {short_repr(limit)}"
+        raise InvalidOption(message, argument="limit")
+    if not has_tables(db):
+        return []
+    filters = {"state": state, "name": name, "queue": queue}
+    where = "".join(f" AND {key}=:{key}" for key, value in filters.items() if value is not None)
+    values = {"now": now, "size": _LISTED_BYTES, "before": before or _UNLIMITED, **filters}
+    rows = []
+    for source in _SOURCES if state is None else (_SOURCE_BY_STATE.get(state, _PENDING),):
+        query = f"SELECT * FROM ({source}) WHERE seq<:before{where} ORDER BY seq DESC LIMIT :limit"
+        rows += db.execute(query, {**values, "limit": limit}).fetchall()
+    rows.sort(key=lambda row: row[0], reverse=True)
+    return [_record(db, row) for row in rows[:limit]]
+
+
+def _record(db: sqlite3.Connection, row: tuple[Any, ...]) -> JobRecord:
+    record, errors = JobRecord(*row[:-1]), row[-1]
+    progress = db.execute("SELECT report FROM job_progress WHERE seq=?", row[:1]).fetchone()
+    with suppress(msgspec.DecodeError, UnicodeError):  # damaged details must not hide the job
+        if errors is not None and record.state != "failed":
+            record.errors = [ErrorInfo.decode(errors)]
+        elif errors is not None:
+            for attempt in msgspec.msgpack.decode(errors, type=list[AttemptRecord]):
+                record.attempts, record.started = attempt.attempt, attempt.started_ms
+                record.errors += [attempt.error] if attempt.error else []
+        if progress is not None:
+            record.progress = msgspec.json.decode(progress[0], type=JobProgress)
+    return record
+
+
+def is_intact(crc: object, result: object) -> bool:
+    """Return whether a job's or step's result matches its checksum."""
+    return isinstance(result, bytes) and crc32(result) == crc
+
+
+def steps(db: sqlite3.Connection, seq: int) -> list[tuple[str, int]]:
+    """Return the name and finish time of each stored step of a job, oldest first."""
+    query = "SELECT name,finished FROM job_step WHERE seq=? ORDER BY id"
+    return db.execute(query, (seq,)).fetchall() if has_tables(db) else []
+
+
+def step_result(db: sqlite3.Connection, seq: int, name: str) -> bytes:
+    """Return the result of a stored step. Raises InvalidPayload if it is missing or damaged."""
+    query = "SELECT crc,result FROM job_step WHERE seq=? AND name=?"
+    row = db.execute(query, (seq, name)).fetchone()
+    if row is None or not is_intact(*row):
+        raise InvalidPayload(
+            f"the stored result of step {name!r} is missing or damaged",
+            hint="run `embedq check`, and enqueue the job again",
+        )
+    return bytes(row[1])
+
+
+def expired_jobs(db: sqlite3.Connection, now: int, limit: int) -> list[int]:
+    """Return finished jobs whose records have expired."""
+    query = "SELECT seq FROM job WHERE expires<=? ORDER BY expires LIMIT ?"
+    return [seq for (seq,) in db.execute(query, (now, limit))] if has_tables(db) else []
+
+
+def detail_owners(
+    db: sqlite3.Connection, table: str, after: int, limit: int
+) -> list[tuple[int, bool]]:
+    """Return the next seqs in one of `DETAIL_TABLES`, and whether each job still exists."""
+    exists = " OR ".join(f"seq IN (SELECT seq FROM {each})" for each in ("job", "msg", "dead"))
+    query = f"SELECT seq,{exists} FROM {table} WHERE seq>? GROUP BY seq ORDER BY seq LIMIT ?"
+    return db.execute(query, (after, limit)).fetchall() if has_tables(db) else []
+
+
+def schedules(db: sqlite3.Connection, name: str | None = None) -> list[ScheduleRecord]:
+    """Return all schedules in name order, or only the named one."""
+    if not has_tables(db):
+        return []
+    select = "SELECT name,definition,last_tick,next_tick,last_run,last_seq,paused FROM schedule"
+    if name is None:
+        rows = db.execute(f"{select} ORDER BY name")
+    else:
+        rows = db.execute(f"{select} WHERE name=?", (name,))
+    records = []
+    for row in rows.fetchall():
+        with suppress(msgspec.DecodeError, UnicodeError):  # the next declaration replaces it
+            definition = msgspec.msgpack.decode(row[1], type=ScheduleDefinition)
+            records.append(ScheduleRecord(row[0], definition, *row[2:6]))
+            records[-1].paused = bool(row[6])
+    return records
