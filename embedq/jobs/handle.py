@@ -78,6 +78,9 @@ class JobHandle(Serializable, Generic[R]):
             TimeoutError: The job has not finished. It is not cancelled.
         """
         deadline = _deadline(timeout)
+        if (sandbox := self._broker.holder.sandbox) is not None:  # embedq.testing runs the job
+            sandbox.run_until(self._is_finished, _seconds(timeout))
+            deadline = -math.inf
         while (record := self._record()).state not in FINAL_STATES:
             seconds = self._remaining(record, deadline)
             with suppress(TimeoutError), require_job_support():
@@ -89,6 +92,9 @@ class JobHandle(Serializable, Generic[R]):
         import asyncio  # noqa: PLC0415  # lazy import
 
         deadline = _deadline(timeout)
+        if (sandbox := self._broker.holder.sandbox) is not None:
+            await sandbox.arun_until(self._is_finished, _seconds(timeout))
+            deadline = -math.inf
         loop_id = id(asyncio.get_running_loop())
         slots = _wait_slots.setdefault(loop_id, asyncio.Semaphore(_ASYNC_WAITS_MAX))
         while (record := await asyncio.to_thread(self._record)).state not in FINAL_STATES:
@@ -122,6 +128,9 @@ class JobHandle(Serializable, Generic[R]):
         backend = self._broker.backend
         with require_job_support():
             return existing(backend.admin.job_get(job_seq(backend.ids, self.id)), self.id)
+
+    def _is_finished(self) -> bool:
+        return self._record().state in FINAL_STATES
 
     def _watch(self, seq: int, seconds: float) -> Future[None]:
         backend: Any = self._broker.backend
@@ -187,6 +196,10 @@ def existing(record: JobRecord | None, id: str) -> JobRecord:
             id=id,
         )
     return record
+
+
+def _seconds(timeout: Duration | None) -> float | None:
+    return None if timeout is None else parse_duration(timeout, "timeout")
 
 
 def _deadline(timeout: Duration | None) -> float:

@@ -14,6 +14,8 @@ from embedq.workers.spec import ConsumerSpec, Service
 class JobBroker(Protocol):
     """The part of `Broker` that jobs depend on."""
 
+    holder: Any
+
     @property
     def backend(self) -> Backend:
         """The local or remote engine."""

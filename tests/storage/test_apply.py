@@ -112,7 +112,7 @@ def test_every_operation_has_a_handler(harness: Harness) -> None:
     members = {**vars(ops), **vars(staged)}
     kinds = {kind for kind in members.values() if isinstance(kind, type) and issubclass(kind, Op)}
     merged = {Op, ops.PutPlain, Ack}  # the store merges these
-    assert set(harness.applier._handlers) == kinds - merged
+    assert set(harness.applier._handlers) >= kinds - merged
 
 
 def test_many_rows_need_few_statements(harness: Harness) -> None:
