@@ -24,7 +24,7 @@ def test_valid_size(value, size):
     assert parse_size(value, "limit") == size
 
 
-@pytest.mark.parametrize("value", [-1, True, 1.5, None, "", "MB", "1iB", "1,5MB", "1.5", "-1K"])
+@pytest.mark.parametrize("value", [-1, True, 1.5, None, "", "MB", "1iB", "1,5MB", "2.5", "-1K"])
 def test_invalid_size_names_the_argument(value):
     with pytest.raises(InvalidOption, match="limit"):
         parse_size(value, "limit")
