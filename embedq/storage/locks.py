@@ -122,9 +122,16 @@ class DatabaseGuard:
         _ofd("F_OFD_SETLK", shm, _Lock(fcntl.F_RDLCK, *_SHM_IN_USE))
 
     def allow_wal_removal(self) -> None:
-        """Allow SQLite to checkpoint and delete the WAL when the last connection closes."""
+        """Allow SQLite to checkpoint and delete the WAL when the last connection closes.
+
+        Recent SQLite versions also keep the WAL while another owner locks the -shm file. That lock
+        is replaced by a classic one, so that no reader can truncate the file before it is closed.
+        """
         if self._fds and self._pid == os.getpid():
             _ofd("F_OFD_SETLK", self._fds[0], _Lock(fcntl.F_UNLCK, *_DATABASE_SHARED))
+            for shm in self._fds[1:]:
+                _fcntl(fcntl.F_SETLK, shm, _Lock(fcntl.F_RDLCK, *_SHM_IN_USE))
+                unlock(shm)
 
     def close(self) -> None:
         """Release all locks. Call this after closing the store's connections."""
