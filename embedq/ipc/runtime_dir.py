@@ -184,7 +184,9 @@ def previous_sessions(path: str | os.PathLike[str]) -> set[bytes]:
     """
     folder = resolve_runtime_dir(path)
     try:
-        names = [entry.stem for entry in folder.glob(f"*{MARKS}")] if folder.is_dir() else []
+        names = [entry.stem for entry in folder.iterdir() if entry.name.endswith(MARKS)]
+    except (FileNotFoundError, NotADirectoryError):
+        names = []
     except OSError as error:
         raise translate_os_error(Path(path), "list the previous host's sessions", error) from error
     return {bytes.fromhex(name) for name in names if _TOKEN.fullmatch(name)}

@@ -22,6 +22,7 @@ FAMILIES = {
     errors.UsageError,
     errors.DeliveryError,
     errors.QueueError,
+    errors.JobError,
     errors.NetworkError,
     errors.StorageError,
 }

@@ -138,7 +138,7 @@ def test_the_log_has_the_fields_of_the_event(events, caplog):
     (record,) = [r for r in caplog.records if r.name == "embedq"]
     assert record.__dict__["event"] == "redriven"
     assert record.__dict__["embedq"] == {"queue": "orders", "count": 3, "by": "ann"}
-    assert record.getMessage() == "queue 'orders': 3 dead letters were put again by ann"
+    assert record.getMessage() == "queue 'orders': 3 dead letters were redriven by ann"
 
 
 def test_unobserved_events_are_counted_without_starting_a_thread(events):

@@ -127,7 +127,7 @@ def test_unreadable_directory_raises_store_failed(
         raise PermissionError(errno.EACCES, os.strerror(errno.EACCES))
 
     with monkeypatch.context() as patched:
-        patched.setattr(Path, "stat", refuse)
+        patched.setattr(Path, "iterdir", refuse)
         with pytest.raises(StoreFailed, match="Permission denied") as caught:
             runtime_dir.previous_sessions(tmp_path / "q.db")
     assert str(os.geteuid()) in str(caught.value.hint)

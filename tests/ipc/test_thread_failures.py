@@ -1,5 +1,7 @@
 """An unexpected exception in an IPC thread fails one request, reconnects, or fails the broker."""
 
+import threading
+
 import pytest
 
 from embedq.errors import StoreFailed
@@ -15,14 +17,22 @@ from embedq.storage import descriptors
 from tests.ipc.peer import eventually
 
 
+@pytest.fixture(autouse=True)
+def unrelated_threads():
+    """Background threads of earlier tests, which must not consume an injected fault."""
+    return set(threading.enumerate()) - {threading.current_thread()}
+
+
 @pytest.fixture
-def fail_once(monkeypatch):
+def fail_once(monkeypatch, unrelated_threads):
     """Make the next call of a function raise, after it has had its effect."""
 
     def patch(owner, name, error=MemoryError):
         original = getattr(owner, name)
 
         def failing(*args):
+            if threading.current_thread() in unrelated_threads:
+                return original(*args)
             setattr(owner, name, original)
             original(*args)
             raise error

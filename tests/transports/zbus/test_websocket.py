@@ -162,7 +162,7 @@ def test_pings_may_interleave_with_fragments():
         '{"method":[]}',
         '{"status":{}}',
         b'{"headers":{"mq":"\xff"}}',
-        '{"body":' + "[" * 100_000 + "]" * 100_000 + "}",
+        '{"body":' + "[" * 1_000_000 + "]" * 1_000_000 + "}",
         '{"headers":{"a":' + "[" * 100_000 + "]" * 100_000 + "}}",
     ],
     ids=range(13),
