@@ -57,7 +57,7 @@ class Events:
         self.clock: Clock = clock or SystemClock()
         # Looked up at call time, because gevent may patch these modules after the import.
         self._lock = threading.Lock()
-        self._counts: Counts = {}
+        self._counts: dict[str | None, dict[str, int]] = {}  # by queue, then event
         self._sources: list[Callable[[], Counts]] = []
         self._listeners: dict[str, tuple[_Subscription, ...]] = {}
         self._pending: stdlib_queue.SimpleQueue[Notice | threading.Event | None] = (
@@ -79,9 +79,21 @@ class Events:
 
     def add(self, name: str, queue: str | None, times: int = 1) -> None:
         """Count an event without dispatching it."""
-        key = (name, queue)
         with self._lock:
-            self._counts[key] = self._counts.get(key, 0) + times
+            counts = self._counts.setdefault(queue, {})
+            counts[name] = counts.get(name, 0) + times
+
+    def queue_counts(self, queue: str) -> dict[str, int]:
+        """Return one queue's counts by event name, excluding those of `add_source`."""
+        with self._lock:
+            return dict(self._counts.get(queue, {}))
+
+    def forget_queue(self, queue: str) -> None:
+        """Drop the counts of a deleted queue. They remain part of the totals."""
+        with self._lock:
+            totals = self._counts.setdefault(None, {})
+            for name, count in self._counts.pop(queue, {}).items():
+                totals[name] = totals.get(name, 0) + count
 
     def wanted(self, name: str) -> bool:
         """Return whether the event is logged or has a listener."""
@@ -188,7 +200,11 @@ class Events:
     def counts(self) -> Counts:
         """Return the total for each (event name, queue name or None)."""
         with self._lock:
-            totals = dict(self._counts)
+            totals = {
+                (name, queue): count
+                for queue, counts in self._counts.items()
+                for name, count in counts.items()
+            }
         for source in self._sources:
             for key, count in source().items():
                 totals[key] = totals.get(key, 0) + count

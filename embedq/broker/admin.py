@@ -21,7 +21,13 @@ from embedq.broker.dead_letters import (
     redrive_dead_letters,
     redrive_edited,
 )
+from embedq.broker.deletion import delete_queue
+from embedq.broker.delivery_limits import DeliveryLimit
+from embedq.broker.delivery_status import DeliveryStatus, summarize_deliveries
 from embedq.broker.dispositions import BY_ID, parse_disposition
+from embedq.broker.idle import IdleState, IdleWait, Target
+from embedq.broker.job_admin import JobAdmin
+from embedq.broker.limiter import limits_of, set_limits
 from embedq.broker.offsets import commit_offset, group_position, register_offset_group, seek_group
 from embedq.broker.processes import ProcessInfo
 from embedq.broker.purge import cancel_messages, purge_group, purge_queue, remove_group
@@ -35,7 +41,7 @@ from embedq.broker.staging import (
     stage_publish,
     stage_put,
 )
-from embedq.broker.state import GroupState, QueueState
+from embedq.broker.state import GroupState, QueueState, Waiter
 from embedq.broker.stats import (
     BrokerStats,
     GroupStats,
@@ -94,7 +100,7 @@ def serialized(method: F) -> F:
     return method
 
 
-class Admin:
+class Admin(JobAdmin):
     """Administrative operations. Unknown names raise QueueNotFound or GroupNotFound."""
 
     def __init__(self, engine: Core) -> None:
@@ -128,6 +134,33 @@ class Admin:
     def bound_attempts(self, queue: str, group: str, limit: int) -> None:
         """Override the queue's default `max_attempts` for one group; 0 means unlimited."""
         self._group(queue, group).max_attempts_override = limit
+
+    def set_limits(self, queue: str, group: str, limits: list[DeliveryLimit]) -> None:
+        """Replace a group's rate and concurrency limits. They survive restarts."""
+        set_limits(self._engine, self._group(queue, group), limits)
+
+    def limits(self, queue: str, group: str) -> list[DeliveryLimit]:
+        """Return a group's rate and concurrency limits."""
+        return list(limits_of(self._group(queue, group)))
+
+    @non_idempotent
+    def delete_queue(self, queue: str, progress: Progress | None = None) -> int:
+        """Delete a queue with its groups, messages and dead letters; return the message count."""
+        return delete_queue(self._engine, self._queue(queue), progress)
+
+    def wait_idle(self, targets: list[Target] | None, timeout: float, retries: bool) -> IdleState:  # noqa: FBT001
+        """Wait up to `timeout` seconds until the targets have no work. See `join.join`."""
+        return IdleWait(self._engine, targets, timeout, Waiter(), retries=retries).run()
+
+    async def _async_wait_idle(
+        self,
+        targets: list[Target] | None,
+        timeout: float,
+        retries: bool,  # noqa: FBT001
+    ) -> IdleState:
+        from embedq.broker import aio  # noqa: PLC0415  # loads asyncio
+
+        return await aio.await_idle(self._engine, targets, timeout, retries=retries)
 
     def pause(self, queue: str, *, paused: bool) -> None:
         """Pause or resume deliveries from a queue."""
@@ -165,6 +198,12 @@ class Admin:
     def peek(self, queue: str, limit: int, after: int) -> list[Stored]:
         """Return messages with seqs above `after`, in order, without leasing them."""
         return self._engine.store.range(self._queue(queue).id, after, limit)
+
+    def delivery_status(self, queue: str, seqs: list[int]) -> list[DeliveryStatus]:
+        """Return the attempts and last error of messages, for each group that received them."""
+        groups = {group.id: group.name for group in list(self._queue(queue).groups)}
+        rows = (row for seq in seqs for row in self._engine.store.deliveries(seq))
+        return list(summarize_deliveries(rows, groups))
 
     @non_idempotent
     def settle_by_id(

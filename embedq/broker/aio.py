@@ -24,6 +24,7 @@ from embedq.broker.claim import (
 from embedq.broker.core import Core
 from embedq.broker.encoding import body_too_large, check_batch
 from embedq.broker.idempotence import ExclusiveIdempotentRowsPut, IdempotentRowsPut, RequestLog
+from embedq.broker.idle import IdleState, IdleWait, Target
 from embedq.broker.leases import leases_by_group
 from embedq.broker.put import BoundedPut, PlainPut, PutRequest, needs_recount, queue_full
 from embedq.broker.refill import refill_index
@@ -194,6 +195,21 @@ async def _acommit_claim(request: ClaimRequest) -> list[Lease]:
         if request.waiter is not None:
             abandon_wait(engine, request.group.waiters, request.waiter)
         raise
+
+
+async def await_idle(
+    engine: Core, targets: Sequence[Target] | None, timeout: float, *, retries: bool
+) -> IdleState:
+    """Async variant of `IdleWait.run`."""
+    waiter = LoopWaiter()
+    wait = IdleWait(engine, targets, timeout, waiter, retries=retries)
+    try:
+        while (state := await _in_executor(wait.check)).busy is not None and wait.remaining:
+            await waiter.await_signal(wait.remaining)
+            waiter.rearm()  # a lost signal is harmless, because a check follows
+        return state
+    finally:
+        wait.close()
 
 
 async def settle_crashed(engine: Core, leases: Sequence[Lease], cause: ErrorInfo) -> None:

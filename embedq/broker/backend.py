@@ -166,6 +166,9 @@ class Backend(Protocol):
     async def asettle(self, pairs: SettlePairs) -> list[Lease]:
         """Async variant of `settle`."""
 
+    async def acall(self, method: str, *args: Any) -> Any:
+        """Call an idempotent `Admin` method without blocking the event loop."""
+
     def extend(self, lease: Lease, seconds: float) -> None:
         """Move a lease's deadline to `seconds` from now. Raises StaleLease if it is stale."""
 

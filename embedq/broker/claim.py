@@ -11,7 +11,7 @@ from embedq.broker.core import CompositeTask, Core, emit_message_event
 from embedq.broker.crash_reports import host_crash_error, host_crash_summary
 from embedq.broker.dead_letters import record_dead_letter
 from embedq.broker.encoding import checksum
-from embedq.broker.ready import Entry, Timeline
+from embedq.broker.ready import Entry, LimiterHooks, Timeline
 from embedq.broker.refill import rebuild_index, refill_index
 from embedq.broker.settle import Settlement, SettlePairs
 from embedq.broker.state import ClaimOptions, GroupState, Lease, Waiter, Waiters
@@ -39,6 +39,7 @@ class ClaimTask(Task):
         "_dead_letters",
         "_engine",
         "_group",
+        "_index_state",
         "_index_was_empty",
         "_lease_s",
         "_limit",
@@ -96,6 +97,8 @@ class ClaimTask(Task):
         now = engine.now_ms()
         limit = self._limit
         index = group.index
+        if index.limiter is not None:
+            return self._prepare_limited(index.limiter, now)
         if group.isolated or index.suspects:
             limit = group.limit_for_suspects(limit)
             if not limit:
@@ -111,6 +114,17 @@ class ClaimTask(Task):
             others = self._drop_exhausted(others, now)
         self._index_was_empty = not index.has_ready
         return self._start_deliveries(fresh, others, now)
+
+    def _prepare_limited(self, limiter: LimiterHooks, now: int) -> Sequence[Op]:
+        fresh, others, self._order = limiter.take(self._limit, now)
+        ops = self._start_deliveries(fresh, self._drop_exhausted(others, now), now)
+        self.needs_refill = limiter.needs_refill
+        self.should_retry |= limiter.should_retry
+        self._index_state = _index_state(self._group)
+        if self._start is None:
+            return ops
+        self._group.waiters.wake()  # the limits may allow more than this claim has taken
+        return [*ops, *limiter.usage_ops(self._start.counter, now)]
 
     def _start_deliveries(
         self, fresh: list[int], others: list[tuple[int, Entry]], now: int
@@ -210,7 +224,9 @@ class ClaimTask(Task):
             # The group was just removed, so the waiter would never be woken.
             self.should_retry = True
             return
-        waiter.claim_options = ClaimOptions(group, self._limit, self._lease_s, self._session)
+        # A direct handoff would bypass the limits.
+        limit = self._limit if group.index.limiter is None else 0
+        waiter.claim_options = ClaimOptions(group, limit, self._lease_s, self._session)
         self.enqueued = group.waiters.enqueue(waiter)
         group.queue.has_waiters = True
         if self.enqueued:
@@ -224,6 +240,8 @@ class ClaimTask(Task):
         group = self._group
         if self.should_retry or group.queue.paused:
             return False
+        if group.index.limiter is not None:
+            return self._index_state != _index_state(group)
         if self._index_was_empty and self.waiter is not None and group.index.has_ready:
             return True
         return group.suspect_may_run and not group.leases
@@ -236,6 +254,11 @@ class ClaimTask(Task):
     def undo(self) -> None:
         """Rebuild the index to restore the messages that were taken."""
         rebuild_index(self._engine, self._group)
+
+
+def _index_state(group: GroupState) -> tuple[int, int, bool]:
+    """Return a value that changes when a message is put, requeued or unblocked."""
+    return group.queue.puts, len(group.index.entries), group.index.suspect_leased
 
 
 class ClaimRequest:

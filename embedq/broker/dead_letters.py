@@ -454,6 +454,7 @@ class RedriveTask(Task):
                 continue
             queue.dead -= 1
             queue.count_stored(1, seq, seq)
+            self._engine.recalls.recall(queue.id, row.priority)
             for group in queue.groups:
                 group.index.put_row(seq, row.priority, None, row.key, row.max_attempts, now)
                 group.waiters.wake()

@@ -15,10 +15,12 @@ from embedq.broker.claim import ClaimRequest, ClaimResult, abandon_claim, run_cl
 from embedq.broker.core import ExclusiveOpsTask
 from embedq.broker.crash_reports import host_crash_error, host_crash_summary
 from embedq.broker.dead_letters import record_dead_letter
+from embedq.broker.deletion import drop_deleted
 from embedq.broker.dispositions import ACK, RELEASED, Disposition, Nack, Rejected
 from embedq.broker.encoding import body_too_large, check_batch, row_from_draft
 from embedq.broker.job_waiters import JobWaiters
 from embedq.broker.leases import Deadlines, PendingReleases, RecoveredLeases, counter_before
+from embedq.broker.limiter import load_limits
 from embedq.broker.maintenance import Maintenance, SaveCounts
 from embedq.broker.processes import ProcessRegistry
 from embedq.broker.purge import cancel_messages
@@ -105,6 +107,7 @@ class Engine:
         self.opened_at = self.monotonic()
         self.maintenance: Maintenance = Maintenance(self)
         self.admin = Admin(self)
+        load_limits(self)
         on_fork(self)
 
     @property
@@ -541,8 +544,10 @@ class Engine:
         """Reload in-memory state from the store. Called by the writer after an interruption."""
         self.counts_exact = False
         self.interruptions += 1
+        drop_deleted(self)
         for group in self.groups():
             rebuild_index(self, group)
+        load_limits(self)
         self.deadlines.reset(lease for group in self.groups() for lease in group.leases.values())
         for queue in self.queues.values():
             queue.last = max(queue.last, self.store.last_seq)

@@ -18,6 +18,7 @@ from embedq.broker.ready import ReadyIndex
 from embedq.broker.refill import advance_key, rebuild_index
 from embedq.broker.settle import SettleByIdTask
 from embedq.broker.state import GroupState, Lease, QueueState
+from embedq.storage.limit_state import SaveLimits
 from embedq.storage.ops import Cancel, Op, PruneSettled, RemoveGroup, UnmarkOffsetGroup
 from embedq.storage.writer import Task
 
@@ -68,6 +69,7 @@ class CancelTask(Task):
         queue = self._queue
         queue.stored -= len(self.removed)
         queue.blocked_puts.wake(len(self.removed))
+        queue.joiners.wake_all()
         for group in queue.groups:
             for seq in self.removed:
                 if group.id in self._settled.get(seq, ()):
@@ -194,18 +196,23 @@ class RemoveGroupTask(Task):
         if group not in group.queue.groups:
             return ()
         unhold = () if group.hold_ms is None else (UnmarkOffsetGroup(group.id),)
-        return (RemoveGroup(group.id), *unhold)
+        return (RemoveGroup(group.id), SaveLimits(group.id, None), *unhold)
 
     def apply(self) -> None:
-        """Detach the group from its queue and invalidate its leases."""
-        group = self._group
-        if group in group.queue.groups:
-            group.queue.groups.remove(group)
-            for other in group.queue.groups:
-                other.retired = 0  # retention must rescan messages that were held for this group
-        group.leases = {}
-        _empty_index(group.index, group.queue.last)
-        group.waiters.wake_all()
+        """Detach the group."""
+        detach_group(self._group)
+
+
+def detach_group(group: GroupState) -> None:
+    """Detach a removed group from its queue and invalidate its leases."""
+    if group in group.queue.groups:
+        group.queue.groups.remove(group)
+        for other in group.queue.groups:
+            other.retired = 0  # retention must rescan messages that were held for this group
+    group.leases = {}
+    _empty_index(group.index, group.queue.last)
+    group.waiters.wake_all()
+    group.queue.joiners.wake_all()
 
 
 def _empty_index(index: ReadyIndex, last: int) -> None:

@@ -4,20 +4,23 @@ Messages are ordered by priority, then seq. Only a bounded prefix of the backlog
 and `refill` loads the rest in chunks, so memory use does not grow with the backlog. A plain, fresh
 message is represented by its seq alone; other messages also have an `Entry`.
 
-A message is in at most one place: a stream, `requeued`, `suspects`, a timeline or a lease. All
-access requires the writer lock.
+A message is in at most one place: a stream, `requeued`, `suspects`, a timeline, a backlog of the
+limiter or a lease. All access requires the writer lock.
 """
 
 from __future__ import annotations
 
 import heapq
 from collections import deque
-from collections.abc import Callable
+from collections.abc import Callable, Iterator, Sequence
 from itertools import islice
+from typing import Protocol
 
+from embedq.broker.delivery_limits import DeliveryLimit
 from embedq.lifecycle import Outcome
 from embedq.limits import LIMITS
 from embedq.storage import tail
+from embedq.storage.ops import Op
 from embedq.storage.rows import Chunk, DueChunk, Waiting
 from embedq.storage.tail import is_place, priority_of
 
@@ -183,6 +186,31 @@ class Stream:
         self.live = False
 
 
+class LimiterHooks(Protocol):
+    """The interface of `limiter.Limiter`, which selects the deliveries of a group with limits."""
+
+    limits: tuple[DeliveryLimit, ...]
+    #: The priority or timeline to load before the latest search can continue.
+    needs_refill: int | Timeline | None
+    #: The latest search stopped early to release the writer lock.
+    should_retry: bool
+
+    def take(self, limit: int, now: int) -> tuple[list[int], list[tuple[int, Entry]], list[int]]:
+        """Remove up to `limit` messages that the limits allow."""
+
+    def can_deliver(self, now: int) -> bool:
+        """Return whether `take(1)` would find a message."""
+
+    def usage_ops(self, token: int, now: int) -> Sequence[Op]:
+        """Return the operations that store the rate usage of the latest `take`."""
+
+    def next_due(self) -> int | None:
+        """Return the time (ms) at which a rate may allow a waiting message, or None."""
+
+    def backlog(self) -> Iterator[int]:
+        """Iterate over the ready messages that the limiter has moved out of the index."""
+
+
 class ReadyIndex:
     """The delivery order of one group.
 
@@ -199,6 +227,7 @@ class ReadyIndex:
         self._head_max = head_max
         self._find_key = find_key
         self.generation = 0
+        self.limiter: LimiterHooks | None = None
         self.reset(floor)
 
     def reset(self, floor: int) -> None:
@@ -210,6 +239,7 @@ class ReadyIndex:
         self.keys: dict[str, int] = {}  # ordering key -> seq of its one deliverable message
         self.suspects: list[int] = []  # a heap; suspects are delivered one at a time
         self.suspect_leased = False
+        self.leases_recovered = False  # see `refill.recover_leases`
         self.delayed = Timeline(self._head_max)
         self.retries = Timeline(self._head_max)
         self.keyed = Timeline(None)  # never evicted, because the key would stay blocked
@@ -306,7 +336,7 @@ class ReadyIndex:
         fresh: list[int] = []
         others: list[tuple[int, Entry]] = []
         order: list[int] = []
-        self.promote(now)
+        self._promote(now)
         if self.top == 0 and not self.entries:
             head = self.streams[0].head
             return [head.popleft() for _ in range(min(limit, len(head)))], others, order
@@ -366,6 +396,11 @@ class ReadyIndex:
                 fresh.append(seq)
 
     def promote(self, now: int) -> int:
+        """Make due messages ready and return the number of waiters to wake."""
+        due = None if self.limiter is None else self.limiter.next_due()
+        return self._promote(now) + (due is not None and due <= now)
+
+    def _promote(self, now: int) -> int:
         """Make due messages ready and return their number."""
         promoted = 0
         for timeline in (self.delayed, self.retries, self.keyed):
@@ -406,7 +441,7 @@ class ReadyIndex:
 
     def needs_refill(self, limit: int, now: int) -> int | Timeline | None:
         """Return the priority or timeline to load before `take(limit)`, or None."""
-        self.promote(now)  # `needs_load` is false until the due messages have left the heap
+        self._promote(now)  # `needs_load` is false until the due messages have left the heap
         for timeline in (self.delayed, self.retries):
             # Only ready messages count toward the bound, so future ones cannot block the load.
             if timeline.needs_load(now) and sum(map(len, self.requeued)) < self._head_max:
@@ -517,7 +552,7 @@ class ReadyIndex:
             if not stream.live:
                 lowest = min(lowest, stream.after + 1)
         if self.entries:
-            lowest = min(lowest, *self.entries)
+            lowest = min(lowest, min(self.entries))  # noqa: PLW3301  # avoids a copy
         if leased is not None:
             lowest = min(lowest, leased)
         return lowest - 1
@@ -538,4 +573,17 @@ class ReadyIndex:
             for due in (self.delayed.next_due(), self.retries.next_due(), self.keyed.next_due())
             if due is not None
         ]
+        if self.limiter is not None and (due := self.limiter.next_due()) is not None:
+            times.append(due)
         return min(times, default=None)
+
+    def pending(self, *, retries: bool) -> Iterator[int]:
+        """Iterate over the ready messages in memory, and optionally the scheduled retries."""
+        for seqs in (*[stream.head for stream in self.streams], *self.requeued, self.suspects):
+            yield from seqs
+        yield from (seq for _, seq in self.tail.heap)
+        if self.limiter is not None:
+            yield from self.limiter.backlog()
+        if retries:
+            yield from (seq for _, seq in self.retries.heap)
+            yield from (seq for _, seq in self.keyed.heap if self.entries[seq].attempt)

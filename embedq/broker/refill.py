@@ -16,6 +16,7 @@ from embedq.broker.ready import Entry, Timeline
 from embedq.broker.state import GroupState
 from embedq.lifecycle import Outcome
 from embedq.storage import reentry
+from embedq.storage.limit_state import left_open
 from embedq.storage.rows import LastDelivery, Waiting
 from embedq.storage.store import Load, LoadDue
 
@@ -24,6 +25,10 @@ def refill_index(engine: Core, group: GroupState, source: int | Timeline, limit:
     """Load one chunk from the `source` that `needs_refill` returned. Takes the writer lock."""
     reentry.check(group.loading_guard, group.loading)
     with group.loading_guard, group.loading:
+        if group.index.limiter is not None:  # a refill precedes the first claim
+            with engine.writer.entry, engine.writer.lock:
+                engine.writer.settle()
+                engine.writer.change(lambda: recover_leases(engine, group))
         if isinstance(source, Timeline):
             _refill_timeline(engine, group, source)
         else:
@@ -68,6 +73,21 @@ def _refill_timeline(engine: Core, group: GroupState, timeline: Timeline) -> Non
             return
         admit_one = partial(admit, engine, group, now=engine.now_ms())
         engine.writer.change(lambda: index.load_due(timeline, chunk, admit_one))
+
+
+def recover_leases(engine: Core, group: GroupState) -> None:
+    """Restore all leases that clients hold from earlier hosts, so that they can be counted.
+
+    Normally a lease is restored when its message is loaded. Requires the writer lock.
+    """
+    index, store = group.index, engine.store
+    if engine.recovered_leases is None or index.leases_recovered:
+        return
+    rows = store.query(lambda db: left_open(db, group.id, group.floor, store.epoch))
+    for seq, priority, key, max_attempts in rows:
+        if seq not in group.leases and seq not in index.entries and key not in index.keys:
+            adopt_delivery(engine, group, seq, Entry(priority, key=key, max_attempts=max_attempts))
+    index.leases_recovered = True
 
 
 def admit(engine: Core, group: GroupState, waiting: Waiting, now: int) -> None:

@@ -74,6 +74,7 @@ class DeclareGroupTask(Task):
                 events, count = self._engine.events, queue.stored
                 events.emit("stranded", queue=queue.name, group=row.name, count=count)
             queue.groups.append(GroupState(row, queue, store, head_max))
+            queue.joiners.wake_all()
 
 
 def load_queues(store: Store, limits: Limits) -> dict[str, QueueState]:
@@ -105,7 +106,7 @@ def ensure_queue(engine: Core, name: str, policy: QueuePolicy | None) -> QueueSt
         return queue
     check_queue_name(name)
     engine.writer.run(DeclareQueueTask(engine, name, policy))
-    return engine.queues[name]
+    return get_queue(engine, name)
 
 
 def declare_queue(engine: Core, name: str, changes: Mapping[str, object]) -> QueueState:
@@ -174,6 +175,7 @@ def ensure_group(engine: Core, queue: QueueState, name: str, start: str) -> Grou
     """Return a consumer group, creating it if necessary. See `Engine.group`."""
     group = find_group(queue, name)
     if group is None:
+        queue.check_exists()
         check_group_name(name)
         check_start(start)
         engine.writer.run(DeclareGroupTask(engine, queue, name, start))

@@ -325,6 +325,7 @@ class GroupState:
         "hold_ms",
         "id",
         "index",
+        "is_watched",
         "isolated",
         "last_put_commit",
         "leases",
@@ -352,6 +353,7 @@ class GroupState:
         self.waiters = Waiters()
         #: A consumer's replacement for the queue's default `max_attempts`.
         self.max_attempts_override: int | None = None
+        self.is_watched = False  # a limiter or a join must learn of settlements
         self.isolated = False  # a leased suspect must run alone
         #: The latest commit that put messages with options. They are not indexed until it is
         #: applied, so later puts in the same commit must not overtake them by direct handoff.
@@ -401,6 +403,16 @@ class GroupState:
         self.settled += removed if self.ack_deletes else count
         if removed:
             self.queue.count_removed(removed)
+        if self.is_watched:
+            self._notify_watchers()
+
+    def _notify_watchers(self) -> None:
+        is_limited = self.index.limiter is not None
+        if is_limited:
+            self.waiters.wake()  # a slot may be free
+        if not self.leases:
+            self.queue.joiners.wake_all()
+            self.is_watched = is_limited
 
     def add_lease(self, lease: Lease) -> None:
         """Register a lease, blocking its ordering key and, for a suspect, other suspects."""
@@ -414,6 +426,8 @@ class GroupState:
     def remove_lease(self, lease: Lease) -> None:
         """Unregister a lease."""
         self.leases.pop(lease.seq, None)
+        if self.is_watched:
+            self._notify_watchers()
         if lease.is_suspect:
             self.suspect_ended()
         elif self.index.suspects:
@@ -471,3 +485,4 @@ class GroupState:
             if open_deliveries.get(seq) == lease.counter:
                 self.add_lease(lease)
         self.waiters.wake_all()
+        self.queue.joiners.wake_all()

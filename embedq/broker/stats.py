@@ -157,20 +157,10 @@ def _age_of_first(engine: Core, queue: QueueState, after: int) -> float | None:
     return None
 
 
-def _events_by_queue(engine: Core) -> dict[str | None, dict[str, int]]:
-    by_queue: dict[str | None, dict[str, int]] = {}
-    for (name, queue), count in engine.events.counts().items():
-        by_queue.setdefault(queue, {})[name] = count
-    return by_queue
-
-
-def queue_stats(
-    engine: Core, queue: QueueState, events: dict[str, int] | None = None
-) -> QueueStats:
+def queue_stats(engine: Core, queue: QueueState) -> QueueStats:
     """Return the statistics for one queue and its groups."""
     ensure_exact_counts(engine)
-    if events is None:
-        events = _events_by_queue(engine)[queue.name]
+    events = engine.events.queue_counts(queue.name) | queue.event_counts()
     groups = tuple(group_stats(engine, group) for group in list(queue.groups))
     if groups or not queue.stored or _has_failed(engine):
         oldest = max((g.oldest_s for g in groups if g.oldest_s is not None), default=None)
@@ -194,11 +184,9 @@ def broker_stats(engine: Core, *, running: int = 0, stuck: int = 0) -> BrokerSta
     """Return the host's statistics. The caller supplies its own `running` and `stuck` counts."""
     ensure_exact_counts(engine)
     queues = list(engine.queues.values())
-    by_queue = _events_by_queue(engine)
     events: dict[str, int] = {}
-    for counts in by_queue.values():
-        for name, count in counts.items():
-            events[name] = events.get(name, 0) + count
+    for (name, _), count in engine.events.counts().items():
+        events[name] = events.get(name, 0) + count
     trouble = engine.store.stopped or engine.maintenance.last_error
     path = getattr(engine.store, "path", None)
     return BrokerStats(
@@ -210,6 +198,6 @@ def broker_stats(engine: Core, *, running: int = 0, stuck: int = 0) -> BrokerSta
         commits=engine.writer.groups,
         running=running,
         stuck=stuck,
-        queues=tuple(queue_stats(engine, queue, by_queue[queue.name]) for queue in queues),
+        queues=tuple(queue_stats(engine, queue) for queue in queues),
         events=events,
     )

@@ -49,7 +49,7 @@ class _ClaimSuccessorsTask(Task):
     def prepare(self) -> Sequence[Op]:
         engine, group = self._engine, self._group
         self.counters = {}
-        if group.queue.paused or group.isolated or group.index.suspects:
+        if group.queue.paused or group.isolated or group.index.suspects or group.index.limiter:
             return ()
         now = engine.now_ms()
         seqs: list[int] = []

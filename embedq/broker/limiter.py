@@ -1,0 +1,407 @@
+"""Enforcement of a group's rate and concurrency limits.
+
+A claim moves ready messages from the ready index to one backlog per limit key, and delivers the
+first message whose key has capacity. A message in a backlog has no delivery row, so waiting costs
+no attempt, and it keeps an entry in the index, so it is not loaded twice.
+
+Concurrency is derived from the group's leases, so a slot is freed however its lease ends. Rates
+use sliding windows whose usage is stored in the same commit as the deliveries.
+"""
+
+from __future__ import annotations
+
+import heapq
+import logging
+from collections import Counter, deque
+from collections.abc import Iterator, Sequence
+from typing import Final
+
+import msgspec
+
+from embedq.broker.core import Core
+from embedq.broker.delivery_limits import DeliveryLimit, Rate
+from embedq.broker.ready import PRIORITY_LEVELS, Entry, Timeline
+from embedq.broker.refill import recover_leases
+from embedq.broker.state import GroupState
+from embedq.clock import to_ms
+from embedq.errors import InvalidOption
+from embedq.storage import limit_state, tail
+from embedq.storage.limit_state import RecordUsage, SaveLimits, Usage
+from embedq.storage.ops import Op
+from embedq.storage.writer import Task
+
+_log = logging.getLogger("embedq")
+
+#: Messages that one claim examines before it releases the writer lock.
+_SCAN_BATCH: Final = 256
+_SEQ_BITS: Final = 64
+_SEQ_MASK: Final = (1 << _SEQ_BITS) - 1
+#: The shared index entry of plain, fresh messages in a backlog.
+_FRESH: Final = Entry()
+
+_decode_headers = msgspec.msgpack.Decoder(dict[str, str]).decode
+#: A stored window is named by its scope and its key, which is None for the rate of all keys.
+_decode_window = msgspec.json.Decoder(tuple[tuple[str, str] | None, str | None]).decode
+
+
+def _rank(priority: int, place: int, seq: int) -> int:
+    """Return an integer that sorts in delivery order and has `seq` in its low bits."""
+    return ((PRIORITY_LEVELS - 1 - priority) << _SEQ_BITS | place) << _SEQ_BITS | seq
+
+
+def _decrement(counts: Counter[str], key: str, amount: int) -> None:
+    counts[key] -= amount
+    if not counts[key]:
+        del counts[key]
+
+
+class _Window:
+    """The deliveries of the latest period, by key. Times are monotonic milliseconds."""
+
+    def __init__(self, rate: Rate | None) -> None:
+        self.rate = rate
+        self.log: deque[tuple[int, str, int]] = deque()  # expiry, key, deliveries
+        self._used: Counter[str] = Counter()
+
+    def is_full(self, key: str = "") -> bool:
+        return self.rate is not None and self._used[key] >= self.rate.count
+
+    def add(self, expires: int, key: str, deliveries: int) -> None:
+        self.log.append((expires, key, deliveries))
+        self._used[key] += deliveries
+
+    def expire(self, now: int) -> set[str]:
+        """Drop expired deliveries and return their keys."""
+        keys = set()
+        while self.log and self.log[0][0] <= now:
+            _, key, deliveries = self.log.popleft()
+            _decrement(self._used, key, deliveries)
+            keys.add(key)
+        return keys
+
+
+class _Scope:
+    """The usage and the backlogs of the messages that one `DeliveryLimit` selects."""
+
+    def __init__(self, limit: DeliveryLimit) -> None:
+        self.limit = limit
+        self.is_keyed = bool(limit.rate_per_key or limit.concurrency_per_key)
+        self.total = _Window(limit.rate)
+        self.per_key = _Window(limit.rate_per_key)
+        self.running: Counter[str] = Counter()
+        #: A non-empty heap of ranks for each key.
+        self.backlogs: dict[str, list[int]] = {}
+        #: A heap with the first rank of every key that has capacity, and outdated items.
+        self._candidates: list[tuple[int, str]] = []
+
+    def key_is_full(self, key: str) -> bool:
+        slots = self.limit.concurrency_per_key
+        return (slots is not None and self.running[key] >= slots) or self.per_key.is_full(key)
+
+    def add(self, key: str, rank: int) -> None:
+        backlog = self.backlogs.setdefault(key, [])
+        heapq.heappush(backlog, rank)
+        if backlog[0] == rank:
+            self.update(key)
+
+    def update(self, key: str) -> None:
+        """Reconsider a key whose capacity or first message has changed."""
+        if key in self.backlogs and not self.key_is_full(key):
+            heapq.heappush(self._candidates, (self.backlogs[key][0], key))
+
+    def first(self) -> tuple[int, str] | None:
+        """Return the rank and key of the first message that the limits allow."""
+        while self._candidates and not self.total.is_full():
+            rank, key = self._candidates[0]
+            if (
+                key in self.backlogs
+                and self.backlogs[key][0] == rank
+                and not self.key_is_full(key)
+            ):
+                return rank, key
+            heapq.heappop(self._candidates)
+        return None
+
+    def pop(self, key: str) -> None:
+        heapq.heappop(self.backlogs[key])
+        if not self.backlogs[key]:
+            del self.backlogs[key]
+        self.update(key)
+
+
+class Limiter:
+    """Selects the deliveries of a group that has limits. Requires the writer lock."""
+
+    def __init__(self, engine: Core, group: GroupState, limits: Sequence[DeliveryLimit]) -> None:
+        self.limits = tuple(limits)
+        self.needs_refill: int | Timeline | None = None
+        self.should_retry = False
+        self._engine = engine
+        self._group = group
+        self._index = group.index
+        self._scope_headers = sorted({limit.scope[0] for limit in limits if limit.scope})
+        self._scopes: dict[tuple[str, str] | None, _Scope] = {}
+        self._running: dict[int, tuple[_Scope, str]] = {}
+        self._generation = 0  # the index generation for which the state was built
+        # The state of the current claim.
+        self._usage: Counter[tuple[_Scope, str | None, int]] = Counter()
+        self._scanned = 0
+        self._scanned_rank = -1
+        self._now = 0
+
+    def take(self, limit: int, now: int) -> tuple[list[int], list[tuple[int, Entry]], list[int]]:
+        """Remove up to `limit` messages that the limits allow; see `ReadyIndex.take`."""
+        self._begin(now)
+        group, index = self._group, self._index
+        order: list[int] = []
+        self.needs_refill = index.needs_refill(limit, now)
+        if self.needs_refill is not None:
+            return [], [], order
+        suspect = self._allowed_suspect()
+        wanted = limit
+        if group.isolated and not group.leases:
+            group.isolated = False
+        if suspect is not None or group.isolated:
+            wanted = group.limit_for_suspects(limit)
+        if suspect is not None and wanted:
+            order.append(heapq.heappop(index.suspects))
+            index.suspect_leased = True
+            self._charge(order[0], *suspect, now)
+        while len(order) < wanted and (found := self._find(limit, now)) is not None:
+            rank, scope, key = found
+            order.append(rank & _SEQ_MASK)
+            self._charge(order[-1], scope, key, now)
+            scope.pop(key)
+        taken = [(seq, index.entries.pop(seq)) for seq in order]
+        fresh = [seq for seq, entry in taken if entry is _FRESH]
+        return fresh, [pair for pair in taken if pair[1] is not _FRESH], order
+
+    def can_deliver(self, now: int) -> bool:
+        """Return whether `take(1)` would find a message."""
+        self._begin(now)
+        if self._allowed_suspect() is None and self._find(1, now) is None:
+            return False
+        self._group.waiters.wake()  # `_begin` may have removed the expiry that a claim waits for
+        return True
+
+    def usage_ops(self, token: int, now: int) -> Sequence[Op]:
+        """Return the operations that store the rate usage of the latest `take`."""
+        usage = [
+            Usage(msgspec.json.encode((scope.limit.scope, key)).decode(), count, now + period)
+            for (scope, key, period), count in self._usage.items()
+        ]
+        return [RecordUsage(self._group.id, token, usage)] if usage else ()
+
+    def next_due(self) -> int | None:
+        """Return the time (ms) at which a rate may allow a waiting message, or None."""
+        unexamined = self._index.has_ready
+        expiries = []
+        for scope in self._scopes.values():
+            window = scope.total if scope.total.is_full() else scope.per_key
+            if window.log and (scope.backlogs or unexamined):
+                expiries.append(window.log[0][0])
+        if not expiries:
+            return None
+        return self._engine.now_ms() + min(expiries) - to_ms(self._engine.monotonic())
+
+    def backlog(self) -> Iterator[int]:
+        """Iterate over the seqs in all backlogs."""
+        if self._generation == self._index.generation:
+            for scope in self._scopes.values():
+                for ranks in scope.backlogs.values():
+                    seqs = (rank & _SEQ_MASK for rank in ranks)
+                    yield from filter(self._index.entries.__contains__, seqs)
+
+    def _begin(self, now: int) -> None:
+        """Start a claim: bring the windows and the running counts up to date."""
+        self.needs_refill, self.should_retry = None, False
+        self._scanned, self._scanned_rank = 0, -1
+        self._usage.clear()
+        self._now = to_ms(self._engine.monotonic())
+        if self._generation != self._index.generation:
+            self._rebuild(now)
+        for scope in self._scopes.values():
+            scope.total.expire(self._now)
+            for key in scope.per_key.expire(self._now):
+                scope.update(key)
+        leases = self._group.leases
+        for seq in self._running.keys() - leases.keys():
+            scope, key = self._running.pop(seq)
+            _decrement(scope.running, key, 1)
+            scope.update(key)
+        if len(leases) > len(self._running):
+            for seq, scope, key in self._classify(list(leases.keys() - self._running.keys())):
+                self._running[seq] = scope, key
+                scope.running[key] += 1
+
+    def _rebuild(self, now: int) -> None:
+        self._scopes = {limit.scope: _Scope(limit) for limit in (DeliveryLimit(), *self.limits)}
+        self._running = {}
+        stored = self._engine.store.query(
+            lambda db: limit_state.stored_usage(db, self._group.id, now)
+        )
+        for name, deliveries, expires in stored:
+            try:
+                selector, key = _decode_window(name)
+                scope = self._scopes[selector]
+            except (KeyError, msgspec.MsgspecError):
+                continue  # the limit was removed, or the row is damaged
+            window = scope.total if key is None else scope.per_key
+            if window.rate is not None:
+                # The period may have been shortened, or the wall clock may have moved back.
+                remaining = min(expires - now, window.rate.period_ms)
+                window.add(self._now + remaining, key or "", deliveries)
+        self._generation = self._index.generation
+
+    def _classify(self, seqs: list[int]) -> Iterator[tuple[int, _Scope, str]]:
+        """Yield the scope and key of each message."""
+        default = self._scopes[None]
+        stored: dict[int, bytes | None] = {}
+        if self._scope_headers or default.is_keyed:
+            stored = self._engine.store.query(lambda db: limit_state.headers_of(db, seqs))
+        for seq in seqs:
+            try:
+                headers = _decode_headers(encoded) if (encoded := stored.get(seq)) else {}
+            except (msgspec.MsgspecError, TypeError, UnicodeDecodeError):
+                headers = {}  # the claim dead-letters the message as corrupt
+            scope = default
+            for name in self._scope_headers:
+                scope = self._scopes.get((name, headers.get(name, "")), scope)
+            yield seq, scope, headers.get(scope.limit.key_header, "") if scope.is_keyed else ""
+
+    def _allowed_suspect(self) -> tuple[_Scope, str] | None:
+        """Return the scope and key of the next crash suspect, if it can be delivered."""
+        if not self._group.suspect_may_run:
+            return None
+        _, scope, key = next(self._classify(self._index.suspects[:1]))
+        return None if scope.total.is_full() or scope.key_is_full(key) else (scope, key)
+
+    def _find(self, limit: int, now: int) -> tuple[int, _Scope, str] | None:
+        """Return the first allowed message, scanning the index until none can precede it."""
+        while not all(scope.total.is_full() for scope in self._scopes.values()):
+            best = self._first_in_backlogs()
+            if best is not None and best[0] <= self._scanned_rank:
+                return best
+            if self._scanned >= _SCAN_BATCH + limit:
+                self.should_retry = True
+                break
+            if not self._scan(limit, now):
+                return best if self.needs_refill is None else None
+        return None
+
+    def _first_in_backlogs(self) -> tuple[int, _Scope, str] | None:
+        best = None
+        for scope in self._scopes.values():
+            while (first := scope.first()) and first[0] & _SEQ_MASK not in self._index.entries:
+                scope.pop(first[1])  # settled by id
+            if first is not None and (best is None or first[0] < best[0]):
+                best = first[0], scope, first[1]
+        return best
+
+    def _scan(self, limit: int, now: int) -> bool:
+        """Move the next ready messages to the backlogs. Return False if there were none."""
+        index = self._index
+        places = {seq: tail.place_of(due) for due, seq in index.tail.heap}
+        moved: dict[int, Entry] = {}
+        leased, index.suspect_leased = index.suspect_leased, True  # suspects stay in the index
+        while len(moved) <= self._scanned:  # doubles the batch while all keys are full
+            self.needs_refill = index.needs_refill(limit, now)
+            if self.needs_refill is not None:
+                break
+            fresh, others, _ = index.take(limit, now)
+            if not fresh and not others:
+                break
+            moved.update(dict.fromkeys(fresh, _FRESH))
+            moved.update(others)
+        index.suspect_leased = leased
+        if not moved:
+            return False
+        index.entries.update(moved)
+        self._scanned += len(moved)
+        for seq, scope, key in self._classify(list(moved)):
+            rank = _rank(moved[seq].priority, places.get(seq, seq), seq)
+            self._scanned_rank = max(self._scanned_rank, rank)
+            scope.add(key, rank)
+        return True
+
+    def _charge(self, seq: int, scope: _Scope, key: str, now: int) -> None:
+        self._running[seq] = scope, key
+        scope.running[key] += 1
+        if scope.total.rate is None and scope.per_key.rate is None:
+            return
+        # The index keeps cancelled and expired messages until a claim drops them.
+        if self._engine.store.query(lambda db: limit_state.is_deliverable(db, seq, now)):
+            for window, name in ((scope.total, None), (scope.per_key, key)):
+                if window.rate is not None:
+                    window.add(self._now + window.rate.period_ms, name or "", 1)
+                    self._usage[scope, name, window.rate.period_ms] += 1
+
+
+def limits_of(group: GroupState) -> tuple[DeliveryLimit, ...]:
+    """Return a group's limits."""
+    limiter = group.index.limiter
+    return () if limiter is None else limiter.limits
+
+
+def _install(engine: Core, group: GroupState, limits: Sequence[DeliveryLimit]) -> None:
+    index = group.index
+    if index.limiter is not None:
+        for seq in list(index.limiter.backlog()):
+            entry = index.entries[seq]
+            index.requeue(seq, Entry() if entry is _FRESH else entry)
+    index.limiter = Limiter(engine, group, limits) if limits else None
+    group.is_watched = True
+
+
+def load_limits(engine: Core) -> None:
+    """Apply the stored limits. Requires the writer lock once the engine is open."""
+    stored = engine.store.query(limit_state.stored_limits)
+    for group in engine.groups():
+        try:
+            encoded = stored.get(str(group.id), "[]")
+            limits = msgspec.json.decode(encoded, type=tuple[DeliveryLimit, ...])
+        except (msgspec.MsgspecError, TypeError) as error:
+            _log.warning("ignoring the damaged limits of %r: %s", group, error)
+            continue
+        if limits != limits_of(group):
+            _install(engine, group, limits)
+
+
+class _SetLimitsTask(Task):
+    __slots__ = ("_engine", "_group", "_limits")
+
+    alone = True  # a claim must be prepared and applied under the same limits
+
+    def __init__(self, engine: Core, group: GroupState, limits: Sequence[DeliveryLimit]) -> None:
+        super().__init__(64)
+        self._engine = engine
+        self._group = group
+        self._limits = limits
+
+    def prepare(self) -> Sequence[Op]:
+        encoded = msgspec.json.encode(self._limits).decode() if self._limits else None
+        return (SaveLimits(self._group.id, encoded),)
+
+    def apply(self) -> None:
+        engine, group = self._engine, self._group
+        previous = limits_of(group)
+        _install(engine, group, self._limits)
+        recover_leases(engine, group)
+        group.waiters.wake_all()  # their claims may allow a direct handoff
+        group.queue.joiners.wake_all()
+        engine.recalls.recall(group.queue.id)
+        if not set(previous) <= set(self._limits):
+            old, new = (", ".join(map(str, each)) or "none" for each in (previous, self._limits))
+            changes = f"the limits of group {group.name!r}: {old} -> {new}"
+            engine.events.emit("settings_changed", queue=group.queue.name, changes=changes)
+
+
+def set_limits(engine: Core, group: GroupState, limits: Sequence[DeliveryLimit]) -> None:
+    """Store and apply a group's limits, replacing the previous ones."""
+    if len({limit.scope for limit in limits}) < len(limits):
+        raise InvalidOption(
+            f"group {group.name!r} was given several limits for the same messages",
+            hint="combine them into one limit",
+        )
+    if set(limits) != set(limits_of(group)):
+        engine.writer.run(_SetLimitsTask(engine, group, limits))
