@@ -15,6 +15,7 @@ from pathlib import Path
 from typing import Final
 
 from embedq.errors import InsecurePermissions, InvalidOption, UnsupportedPlatform
+from embedq.textfile import decode_text
 
 SECRET: Final = ".secret"  # noqa: S105  # a file suffix
 PUBLIC: Final = ".public"
@@ -221,7 +222,7 @@ def _read_key(file: Path, command: str) -> bytes:
 
 def _read_text(file: Path) -> str:
     with file.open("rb") as opened:
-        return opened.read(_MAX_FILE_BYTES).decode("ascii", "replace")
+        return decode_text(opened.read(_MAX_FILE_BYTES), f"key file {file}", errors="replace")
 
 
 def _write_key(file: Path, key: bytes, *, exclusive: bool = False) -> None:

@@ -39,10 +39,20 @@ def check(guard: Guard, lock: threading.Lock, fast_path: CodeType | None = None)
         return
     owned = guard._is_owned() or threading.get_ident() in unguarded_holders  # noqa: SLF001
     if owned or (fast_path is not None and _is_on_stack(fast_path)):
-        raise UsageError(
-            "a signal handler called the broker while its thread was inside another broker call",
-            hint="only set a flag or event in the handler, or let broker.run() handle signals",
-        )
+        raise _reentry_error()
+
+
+def check_guard(guard: Guard) -> None:
+    """Raise UsageError if the current thread already holds `guard`."""
+    if guard._is_owned():  # noqa: SLF001
+        raise _reentry_error()
+
+
+def _reentry_error() -> UsageError:
+    return UsageError(
+        "a signal handler called the broker while its thread was inside another broker call",
+        hint="only set a flag or event in the handler, or let broker.run() handle signals",
+    )
 
 
 def _is_on_stack(function: CodeType) -> bool:

@@ -180,6 +180,23 @@ class Writer:
         if task.error is not None:
             raise task.error
 
+    def try_run(self, batch: list[Task]) -> bool:
+        """Commit tasks inline and set their `error`.
+
+        Return False without committing if the writer is contended or the batch is too large.
+        This is for internal threads, which receive no asynchronous exceptions.
+        """
+        if self._crowded or self._inline_callers or self.lock.locked() or self._tasks.qsize():
+            return False
+        if len(batch) > self._max_tasks or sum([task.size for task in batch]) > self._max_bytes:
+            return False
+        with self._reentry_guard, self.lock:
+            if self._refusal is not None:
+                return False
+            self._commit_together(batch)
+            self._store.after_commit()
+        return True
+
     def check_caller(self) -> None:
         """Raise UsageError in a signal handler that has interrupted the holder of the lock."""
         reentry.check(self._reentry_guard, self.lock, _PUT)

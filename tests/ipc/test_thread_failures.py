@@ -1,5 +1,6 @@
 """An unexpected exception in an IPC thread fails one request, reconnects, or fails the broker."""
 
+import asyncio
 import threading
 
 import pytest
@@ -103,7 +104,7 @@ def test_unencodable_response_fails_only_its_request(unstarted):
 def test_client_reconnects_after_an_error_and_stores_the_put_once(client, fail_once, fault):
     orders = client.existing_queue("orders")
     fail_once(*fault)
-    assert [client.put(orders, b"x"), client.put(orders, b"y")] == [1, 2]
+    assert [asyncio.run(client.aput(orders, b"x")), client.put(orders, b"y")] == [1, 2]
 
 
 def test_unencodable_request_fails_only_itself(client):

@@ -2,6 +2,10 @@
 
 One thread owns the socket and batches queued requests. Heartbeats run on libzmq's own threads, so
 the connection survives a handler that holds the GIL.
+
+While that thread is idle, a blocking put or settlement borrows the socket and runs inline, on the
+calling thread. This saves two thread switches. The connection thread takes the socket back when
+it wakes, and then completes the request itself.
 """
 
 from __future__ import annotations
@@ -9,18 +13,16 @@ from __future__ import annotations
 import logging
 import os
 import queue
-import select
-import socket
 import threading
 import time
 from collections import deque
 from collections.abc import Callable
-from contextlib import suppress
 from typing import TYPE_CHECKING, Final
 
 from embedq.clock import Clock, SystemClock
 from embedq.errors import EmbedqError, ForkedBroker, HostGone, StoreClosed, StoreFailed
 from embedq.ipc import protocol
+from embedq.ipc.client.wakeup import WakeupSocket
 from embedq.ipc.protocol import (
     VERSIONS,
     Hello,
@@ -32,10 +34,11 @@ from embedq.ipc.protocol import (
 )
 from embedq.ipc.rpc import OnProgress
 from embedq.ipc.runtime_dir import HostInfo
+from embedq.storage import reentry
 from embedq.storage.fork import on_fork
 
 if TYPE_CHECKING:
-    from embedq.ipc.client.dealer import DealerSocket
+    from embedq.ipc.client.dealer import Borrowing, DealerSocket
 
 
 OnResponse = Callable[["PendingRequest"], object]
@@ -53,6 +56,8 @@ _YIELD_S: Final = 50e-6
 _MAX_YIELDS: Final = 10
 #: Unexpected exceptions, without a successful tick in between, after which the client fails.
 _MAX_ERRORS: Final = 5
+#: Seconds after which an inline request leaves the waiting to the connection thread.
+_INLINE_WAIT_S: Final = 0.1
 BuildRequest = Callable[[int, int], Request]
 
 
@@ -215,6 +220,15 @@ def result_of(pending: PendingRequest) -> Response:
     return response
 
 
+def _only_response(messages: list[bytes], n: int) -> Response | None:
+    """Return the response to request `n` if the messages contain nothing else."""
+    try:
+        frames = protocol.decode_responses(messages[0]) if len(messages) == 1 else []
+    except ProtocolError:
+        return None  # the connection thread handles it
+    return frames[0] if len(frames) == 1 and getattr(frames[0], "n", None) == n else None
+
+
 def _may_wait(pending: PendingRequest) -> bool:
     """Return whether a request may be a long poll, which the host can safely run again."""
     frame = pending.frame
@@ -233,51 +247,6 @@ def _size_of(frame: Request) -> int:
             [protocol.result_size(each.result) for each in frame.endings if each.result]
         )
     return 64
-
-
-class WakeupSocket:
-    """A socket pair that wakes a thread polling `reader`. Concurrent wakeups are coalesced."""
-
-    def __init__(self) -> None:
-        self.signalled = False
-        self._writer, self.reader = socket.socketpair()
-        for each in (self._writer, self.reader):
-            each.setblocking(False)
-
-    def notify(self) -> None:
-        """Wake the thread unless a wakeup is already pending. Thread-safe."""
-        if not self.signalled:
-            self.signalled = True
-            self.send()
-
-    def send(self) -> None:
-        """Wake the thread unconditionally."""
-        with suppress(OSError):  # the buffer is full or the socket is closed
-            self._writer.send(b"\0")
-
-    def wait(self, seconds: float) -> None:
-        """Wait for a wakeup and consume it."""
-        poller = select.poll()  # select.select() rejects descriptors above 1023
-        poller.register(self.reader, select.POLLIN)
-        poller.poll(seconds * 1000)
-        self.clear()
-
-    def clear(self) -> None:
-        """Consume pending wakeups."""
-        with suppress(BlockingIOError):
-            self.reader.recv(4096)
-        # Reset this last. A caller that still saw the flag has already queued its work.
-        self.signalled = False
-
-    @property
-    def closed(self) -> bool:
-        """Whether `close` was called."""
-        return self._writer.fileno() == -1
-
-    def close(self) -> None:
-        """Close both sockets."""
-        self._writer.close()
-        self.reader.close()
 
 
 class Connection:
@@ -324,8 +293,12 @@ class Connection:
         self._on_missing = on_missing
         self._on_failure = on_failure
         self._errors = 0
-        self._lock = threading.Lock()
+        self._lock = reentry.new_guard()
         self._requests = RequestTable()
+        #: The socket, while the connection thread is blocked and it may be borrowed.
+        self._idle_dealer: DealerSocket | None = None
+        #: The request that is running inline.
+        self._inline: PendingRequest | None = None
         self._closing = False
         self._fatal_error: Exception | None = None
         #: Why the last TCP connection attempt failed.
@@ -392,12 +365,17 @@ class Connection:
         idempotent: bool = True,
         progress: OnProgress | None = None,
         on_created: Callable[[PendingRequest], object] = lambda _: None,
+        inline: bool = False,
     ) -> PendingRequest:
         """Queue the frame returned by `build(n, watermark)` without waiting.
 
         `on_response` runs on the connection thread. `on_created` receives the request before it is
         queued, so that a caller interrupted inside this method can still cancel it.
+
+        With `inline`, this method may instead wait for the response and call `on_response` itself.
+        The host must deduplicate the request, because an interruption can cause it to be resent.
         """
+        self.check_caller()
         with self._lock:
             self._check_open()
             requests = self._requests
@@ -408,8 +386,87 @@ class Connection:
             )
             on_created(pending)
             requests.add(pending)
-        self._wakeup.notify()
+        # Concurrent requests are left to the connection thread, which batches them.
+        if not (inline and seen == n - 1 and self._run_inline(pending)):
+            self._wakeup.notify()
         return pending
+
+    def check_caller(self) -> None:
+        """Raise UsageError in a signal handler that has interrupted the holder of the lock."""
+        reentry.check_guard(self._lock)
+
+    def _run_inline(self, pending: PendingRequest) -> bool:
+        """Try to complete a queued request on this thread, and return whether it completed."""
+        dealer = self._idle_dealer
+        if dealer is None or (borrowing := dealer.borrowing) is None:
+            return False
+        try:
+            with self._lock:
+                waiting = self._send_inline(dealer, borrowing, pending)
+            while waiting and borrowing.wait(_INLINE_WAIT_S):
+                with self._lock:
+                    waiting = borrowing.active and not self._receive_inline(dealer, pending)
+            completed = self._end_inline(dealer, borrowing, pending)
+        except BaseException:
+            # Not a `finally` clause, whose only call could itself be interrupted.
+            with self._lock:
+                if self._inline is pending:
+                    borrowing.end()
+                    self._inline = None
+            self._wakeup.send()
+            raise
+        if completed:
+            pending.on_response(pending)
+        return completed
+
+    def _send_inline(
+        self, dealer: DealerSocket, borrowing: Borrowing, pending: PendingRequest
+    ) -> bool:
+        """Borrow the socket and send a request. Return whether to wait. Requires the lock."""
+        outbox = self._requests.outbox
+        if self._idle_dealer is not dealer or self._inline is not None or dealer.inbox:
+            return False
+        if len(outbox) != 1 or outbox[0] is not pending.frame:
+            return False
+        self._inline = pending
+        borrowing.begin()
+        if not dealer.can_send:
+            return False
+        data = protocol.encode([pending.frame])
+        pending.sent = True
+        dealer.send(data)
+        outbox.clear()  # done last, so that an interrupted send is repeated
+        return not (dealer.disconnected or self._receive_inline(dealer, pending))
+
+    def _receive_inline(self, dealer: DealerSocket, pending: PendingRequest) -> bool:
+        """Read available messages and return whether there were any. Requires the lock."""
+        while dealer.is_ready():
+            try:
+                dealer.receive()
+            except BaseException:
+                # pyzmq runs signal handlers after it dequeues a message, so one may be lost.
+                if len(self._requests) == 1:
+                    self._requests.outbox.appendleft(pending.frame)
+                else:
+                    dealer.disconnected = True  # reconnecting resends all requests
+                raise
+        return bool(dealer.inbox)
+
+    def _end_inline(
+        self, dealer: DealerSocket, borrowing: Borrowing, pending: PendingRequest
+    ) -> bool:
+        """Return the socket. If only the response has arrived, store it and return True."""
+        with self._lock:
+            if self._inline is not pending:
+                return False
+            response = _only_response(dealer.inbox, pending.n) if borrowing.active else None
+            if response is not None:
+                pending.response = response
+                self._requests.pop(pending.n)
+                dealer.inbox.clear()
+            borrowing.end()
+            self._inline = None
+        return response is not None
 
     def wait_until_sent(self, pending: PendingRequest) -> None:
         """Briefly release the GIL so that the connection thread can send a request.
@@ -423,9 +480,10 @@ class Connection:
 
     def cancel(self, n: int) -> None:
         """Ask the host to stop waiting on request `n` and respond now."""
+        self.check_caller()
         with self._lock:
             self._requests.cancel(n)
-        self._wakeup.notify()
+        self._wakeup.send()  # unconditional, because the caller's `notify` may be incomplete
 
     def replace_callback(self, pending: PendingRequest, on_response: OnResponse) -> bool:
         """Replace a request's callback. If it has already completed, call it and return False."""
@@ -438,6 +496,7 @@ class Connection:
 
     def notify(self, frame: Request) -> None:
         """Queue a frame that has no response. It is not resent after a disconnect."""
+        self.check_caller()
         with self._lock:
             self._check_open()
             self._requests.outbox.append(frame)
@@ -577,8 +636,7 @@ class Connection:
         tick_at = self._monotonic() + interval
         self._flush(dealer)
         while not self._closing and not dealer.disconnected:
-            if dealer.poll(interval, to_send=bool(self._requests.outbox)):
-                self._wakeup.clear()
+            self._wait(dealer, interval)
             if self._monotonic() >= tick_at:
                 self._wakeup.signalled = False  # in case `notify` was interrupted midway
                 interval = self._on_tick()
@@ -597,6 +655,23 @@ class Connection:
             self._send_bye(dealer)
         else:
             self._handle_disconnect()
+
+    def _wait(self, dealer: DealerSocket, seconds: float) -> None:
+        """Wait for work. Callers may borrow the socket in the meantime."""
+        if dealer.is_ready(to_send=bool(self._requests.outbox)):
+            woken = dealer.wait(0)
+        else:
+            self._idle_dealer = dealer
+            try:
+                woken = dealer.wait(seconds)
+            finally:
+                with self._lock:
+                    self._idle_dealer = None
+                    if dealer.borrowing is not None:
+                        dealer.borrowing.revoke()
+        dealer.read_monitor()
+        if woken:
+            self._wakeup.clear()
 
     def _flush(self, dealer: DealerSocket) -> None:
         while dealer.can_send and self._requests.outbox:
@@ -693,6 +768,6 @@ class Connection:
 
     def forked_in_child(self) -> None:
         """Make every call in a forked child raise ForkedBroker."""
-        self._lock = threading.Lock()
+        self._lock = reentry.new_guard()
         self._closing = True
         self._fatal_error = ForkedBroker("this connection belongs to the parent process")

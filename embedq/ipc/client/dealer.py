@@ -12,6 +12,7 @@ from typing import Final, Self
 import zmq
 
 from embedq.errors import KeyRefused
+from embedq.ipc.client.wakeup import WakeupSocket
 from embedq.ipc.keys import ClientKeys
 
 #: Messages of at least this size are sent without copying.
@@ -49,8 +50,62 @@ class _PrivateContext(zmq.Context[zmq.Socket[bytes]]):
     _instance_lock = threading.Lock()
 
 
+class Borrowing:
+    """Directs a socket's readiness notifications to its owner or to a borrowing thread.
+
+    The owner polls `fileno()`, an epoll descriptor from which a borrower can exclude the socket
+    without waking the owner.
+    """
+
+    def __init__(self, fd: int) -> None:
+        self.active = False
+        self._fd = fd
+        self._epoll = select.epoll(1)
+        self._epoll.register(fd, select.EPOLLIN)
+        self._revoked = WakeupSocket()
+        self._poller = select.poll()
+        self._poller.register(fd, select.POLLIN)
+        self._poller.register(self._revoked.reader, select.POLLIN)
+
+    def fileno(self) -> int:
+        """Return the descriptor that the owner polls."""
+        return self._epoll.fileno()
+
+    def begin(self) -> None:
+        """Stop notifying the owner."""
+        if self._revoked.signalled:
+            self._revoked.clear()
+        self.active = True
+        self._epoll.modify(self._fd, 0)
+
+    def wait(self, seconds: float) -> bool:
+        """Block the borrower until a notification or `revoke`. Return False after a timeout."""
+        return bool(self._poller.poll(seconds * 1000))
+
+    def end(self) -> None:
+        """Notify the owner again. Idempotent."""
+        if self.active:
+            self._epoll.modify(self._fd, select.EPOLLIN)
+            self.active = False
+
+    def revoke(self) -> None:
+        """Return the socket to the owner and wake the borrower, if there is one."""
+        if self.active:
+            self.end()
+            self._revoked.notify()
+
+    def close(self) -> None:
+        """Close the descriptors."""
+        self._epoll.close()
+        self._revoked.close()
+
+
 class DealerSocket:
-    """A monitored DEALER socket for a single connection. It never reconnects."""
+    """A monitored DEALER socket for a single connection. It never reconnects.
+
+    The connection thread owns the socket. While that thread is blocked in `wait`, one other thread
+    may borrow the socket. `Connection` serializes the transfer with its lock.
+    """
 
     def __init__(
         self,
@@ -82,9 +137,12 @@ class DealerSocket:
         self._wakeup_fd = wakeup.fileno()
         # zmq.Poller blocks in C, which would stop every greenlet; gevent patches select.poll.
         self._poller = select.poll()
-        for each in (dealer, self._monitor, wakeup):
+        #: Messages that were read from the socket but not yet returned by `receive_all`.
+        self.inbox: list[bytes] = []
+        self.borrowing = Borrowing(dealer.fileno()) if hasattr(select, "epoll") else None
+        for each in (self.borrowing or dealer, self._monitor, wakeup):
             self._poller.register(each.fileno(), select.POLLIN)
-        self._read_monitor()  # arms the monitor's edge-triggered descriptor
+        self.read_monitor()  # arms the monitor's edge-triggered descriptor
         dealer.connect(address)
 
     def __enter__(self) -> Self:
@@ -94,6 +152,8 @@ class DealerSocket:
         self._socket.disable_monitor()
         self._monitor.close(0)
         self._socket.close()
+        if self.borrowing is not None:
+            self.borrowing.close()
 
     @property
     def can_send(self) -> bool:
@@ -109,19 +169,24 @@ class DealerSocket:
             self._socket.send(data, zmq.NOBLOCK, len(data) < _ZERO_COPY_BYTES)
         except zmq.Again:
             self.disconnected = True
-            self._read_monitor()  # records the reason for the disconnect
+            self.read_monitor()  # records the reason for the disconnect
 
-    def poll(self, seconds: float, *, to_send: bool = False) -> bool:
-        """Wait for a message, a disconnect, a wakeup or, with `to_send`, a writable socket.
+    def poll(self, seconds: float) -> bool:
+        """Wait for a message, a disconnect or a wakeup.
 
         Returns whether the wakeup socket is readable. Spurious returns are possible.
         """
-        # The socket's descriptor is edge-triggered, so check its state before blocking.
-        if _events(self._socket) & (_READABLE | _WRITABLE if to_send else _READABLE):
-            seconds = 0
-        ready = self._poller.poll(seconds * 1000)
-        self._read_monitor()
-        return any(each == self._wakeup_fd for each, _ in ready)
+        woken = self.wait(0 if self.is_ready() else seconds)
+        self.read_monitor()
+        return woken
+
+    def is_ready(self, *, to_send: bool = False) -> bool:
+        """Return whether there is work. Call this before `wait`, which is edge-triggered."""
+        return bool(_events(self._socket) & (_READABLE | _WRITABLE if to_send else _READABLE))
+
+    def wait(self, seconds: float) -> bool:
+        """Block without using the ZeroMQ sockets. Return whether the wakeup socket is readable."""
+        return self._wakeup_fd in dict(self._poller.poll(seconds * 1000))
 
     @property
     def diagnosis(self) -> str:
@@ -136,7 +201,8 @@ class DealerSocket:
             f"its key does not match {file}, or it is not an embedq host"
         )
 
-    def _read_monitor(self) -> None:
+    def read_monitor(self) -> None:
+        """Update `disconnected` and its reason."""
         while _events(self._monitor) & _READABLE:
             self._on_monitor_event(*_EVENT.unpack(self._monitor.recv_multipart(zmq.NOBLOCK)[0]))
 
@@ -153,10 +219,14 @@ class DealerSocket:
 
     def receive_all(self) -> list[bytes]:
         """Return all available messages without blocking."""
-        messages: list[bytes] = []
         while _events(self._socket) & _READABLE:
-            messages.append(self._socket.recv(zmq.NOBLOCK))
+            self.receive()
+        messages, self.inbox = self.inbox, []
         return messages
+
+    def receive(self) -> None:
+        """Move one message to `inbox`. Check `is_ready` first."""
+        self.inbox.append(self._socket.recv(zmq.NOBLOCK))
 
 
 def _events(sock: zmq.Socket[bytes]) -> int:

@@ -474,13 +474,13 @@ class RemoteEngine:
 
     def put(self, queue: RemoteQueue, body: bytes, kind: int = 0) -> int:
         """Store a message without options, and return its seq once it is durable."""
-        return self._request(self._build_put(queue, [body], kind), _first_seq)
+        return self._request(self._build_put(queue, [body], kind), _first_seq, inline=True)
 
     def put_many(self, queue: RemoteQueue, bodies: Sequence[bytes], kind: int = 0) -> range:
         """Store messages in order in one transaction, and return their seqs."""
         if not bodies:
             return range(0)
-        first = self._request(self._build_put(queue, list(bodies), kind), _first_seq)
+        first = self._request(self._build_put(queue, list(bodies), kind), _first_seq, inline=True)
         return range(first, first + len(bodies))
 
     async def aput(self, queue: RemoteQueue, body: bytes, kind: int = 0) -> int:
@@ -491,7 +491,8 @@ class RemoteEngine:
         self, queue: RemoteQueue, drafts: Sequence[Draft], timeout: float | None = None
     ) -> list[Receipt]:
         """Store messages in one transaction, waiting up to `timeout` if the queue is full."""
-        return self._request(self._build_put_rows(queue, drafts, timeout), self._receipts)
+        build = self._build_put_rows(queue, drafts, timeout)
+        return self._request(build, self._receipts, inline=True)
 
     async def aput_drafts(
         self, queue: RemoteQueue, drafts: Sequence[Draft], timeout: float | None = None
@@ -521,6 +522,8 @@ class RemoteEngine:
         finish: Callable[[PendingRequest], T],
         pairs: SettlePairs = (),
         waiter: Waiter | None = None,
+        *,
+        inline: bool = False,
     ) -> T:
         """Send a request, wait for the response and return `finish(request)`.
 
@@ -532,7 +535,7 @@ class RemoteEngine:
         submitted: list[PendingRequest] = []
         try:
             pending = self._connection.send(
-                build, lambda _: done.release(), on_created=submitted.append
+                build, lambda _: done.release(), on_created=submitted.append, inline=inline
             )
             if waiter is not None:
                 self._register_waiter(waiter, pending.n)
@@ -669,7 +672,7 @@ class RemoteEngine:
         while pairs:
             part, pairs = self._split(pairs)
             finish = partial(self._finish_settle, part)
-            stale += self._request(self._build_settle(part), finish, part)
+            stale += self._request(self._build_settle(part), finish, part, inline=True)
         return stale
 
     async def asettle(self, pairs: SettlePairs) -> list[Lease]:
@@ -781,6 +784,10 @@ class RemoteEngine:
 
     def _stop_renewal_at_host(self, lease: Lease) -> None:
         self._connection.notify(protocol.AutoRenew(_token(lease), on=False))
+
+    def check_caller(self) -> None:
+        """Raise UsageError in a signal handler that would deadlock by using this client."""
+        self._connection.check_caller()
 
     def announce(self) -> None:
         """Emit the `connected` event."""

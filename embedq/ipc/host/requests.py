@@ -5,14 +5,16 @@ from __future__ import annotations
 import asyncio
 import logging
 from collections.abc import Callable, Coroutine, Mapping, Sequence
+from functools import partial
 from typing import Any, Final, NamedTuple
 
 from embedq.broker.aio import LoopWaiter, aput_idempotent, current_bridge
 from embedq.broker.core import CompositeTask
 from embedq.broker.dispositions import RELEASED, Disposition
-from embedq.broker.encoding import plain_row
+from embedq.broker.encoding import check_batch, plain_row
 from embedq.broker.engine import Engine
-from embedq.broker.idempotence import IdempotentPuts
+from embedq.broker.idempotence import IdempotentPuts, IdempotentRowsPut
+from embedq.broker.put import RowsPut
 from embedq.broker.settle import Settlement
 from embedq.broker.state import GroupState, Lease, QueueState
 from embedq.errors import EmbedqError, GroupNotFound, InvalidOption, QueueNotFound, StaleLease
@@ -39,6 +41,8 @@ _ENVELOPE: Final = 128
 #: Settlement results stored per session. The client's watermark normally keeps it to a few, but
 #: a 0.1.0 client does not advance the watermark while a claim is waiting.
 _MAX_RECORDED: Final = 1_024
+
+_OnDone = Callable[[BaseException | None], object]
 
 
 class _SettleRequest(NamedTuple):
@@ -86,7 +90,7 @@ class _RecordedSettlements(CompositeTask):
 class RequestHandler:
     """Handles the requests of all sessions.
 
-    Plain puts and settlements that arrive in one event loop iteration are committed together.
+    Puts and settlements that cannot block are collected until `commit_pending` is called.
     """
 
     def __init__(
@@ -107,10 +111,13 @@ class RequestHandler:
         self._groups: dict[int, GroupState] = {}
         self._calls = CallHandler(engine, handlers, on_worker_exit, self.respond)
         self._settlements: list[_SettleRequest] = []
+        self._commits: list[tuple[Task, _OnDone]] = []
+        #: Tasks that were submitted to the writer thread and have not completed.
+        self._submitted = 0
         self._start_claim = self._as_task(self._settle_and_claim)
         self._dispatch: dict[type[protocol.Request], Callable[[Session, Any], object]] = {
             protocol.Put: self._put,
-            protocol.PutRows: self._as_task(self._put_rows),
+            protocol.PutRows: self._put_rows,
             protocol.SettleAndClaim: self._settle_or_claim,
             protocol.Extend: self._as_task(self._extend),
             protocol.Call: self._as_task(self._calls.call),
@@ -219,7 +226,6 @@ class RequestHandler:
         puts = self._puts
         if puts is None:
             puts = self._puts = IdempotentPuts(self._engine)
-            self._loop.call_soon(self._commit_puts)
         queue = self.queue(request.queue)
         check_put(request)
         if queue.policy.max_length is not None:
@@ -239,23 +245,51 @@ class RequestHandler:
         self._put_requests.append((session, n))
         limits = self._engine.limits
         if puts.count >= limits.batch_messages or puts.size >= limits.group_max_bytes:
-            self._commit_puts()
+            self.commit_pending()
 
-    def _commit_puts(self) -> None:
+    def _close_plain_puts(self) -> None:
+        """Add the current batch of plain puts to the pending commits."""
         puts, putting = self._puts, self._put_requests
         self._puts, self._put_requests = None, []
-        if puts is None or not putting:
-            return
-        self._commit(puts, lambda error: self._put_done(puts, putting, error))
+        if puts is not None and putting:
+            self._commits.append((puts, partial(self._put_done, puts, putting)))
 
-    def _commit(self, task: Task, on_done: Callable[[BaseException | None], object]) -> None:
+    def commit_pending(self) -> None:
+        """Commit the puts and settlements received since the last call.
+
+        If the writer is idle, the commit runs on this thread, which saves two thread switches.
+        Requests that arrive in the meantime wait in the socket and share the next commit.
+        """
+        self._close_plain_puts()
+        commits, self._commits = self._commits, []
+        if self._settlements:
+            batch, self._settlements = _RecordedSettlements(self._settlements), []
+            commits.append((batch, partial(self._settlements_done, batch)))
+        if not commits:
+            return
+        # An inline commit must not overtake earlier puts that wait for the writer thread.
+        if not self._submitted and self._engine.writer.try_run([task for task, _ in commits]):
+            for task, on_done in commits:
+                on_done(task.error)
+        else:
+            for task, on_done in commits:
+                self._submit(task, on_done)
+
+    def _submit(self, task: Task, on_done: _OnDone) -> None:
         """Submit a task to the writer, then call `on_done` with its error on the event loop."""
+
+        def finish(_: object) -> None:
+            self._submitted -= 1
+            on_done(task.error)
+
         committed: asyncio.Future[None] = self._loop.create_future()
-        committed.add_done_callback(lambda _: on_done(task.error))
+        committed.add_done_callback(finish)
         try:
             self._engine.writer.send(task, lambda: self._bridge.resolve(committed))
         except EmbedqError as error:
             on_done(error)
+        else:
+            self._submitted += 1
 
     def _put_done(
         self,
@@ -277,14 +311,39 @@ class RequestHandler:
         seqs, _ = await self._store_rows(session, request)
         self.respond(session, protocol.PutResult(request.n, seqs[0] if seqs else 0))
 
-    async def _put_rows(self, session: Session, request: protocol.PutRows) -> None:
+    def _put_rows(self, session: Session, request: protocol.PutRows) -> None:
+        n, engine = request.n, self._engine
+        if session.is_in_flight(n):
+            return
         session.advance_watermark(request.seen)
-        recorded = session.request_log.results.get(request.n)
+        recorded = session.request_log.results.get(n)
         if recorded is not None:
-            self.respond(session, _recorded_rows_result(request.n, recorded))
+            self.respond(session, _recorded_rows_result(n, recorded))
             return
         for row in request.rows:
-            check_row(row, self._engine.limits)
+            check_row(row, engine.limits)
+        queue = self.queue(request.queue)
+        if queue.policy.max_length is not None:
+            self._as_task(self._put_rows_bounded)(session, request)
+            return
+        check_batch(queue, [len(row.body) for row in request.rows], engine.limits)
+        put = RowsPut(engine, queue, request.rows, engine.now_ms())
+        task = IdempotentRowsPut(put, session.request_log, n)
+        self._close_plain_puts()
+        self._commits.append((task, partial(self._put_rows_done, session, n, task)))
+        session.committing.add(n)
+
+    def _put_rows_done(
+        self, session: Session, n: int, task: IdempotentRowsPut, error: BaseException | None
+    ) -> None:
+        session.committing.discard(n)
+        if error is not None:
+            self.respond(session, error_to_wire(n, error))
+            return
+        seqs, duplicates = task.result()
+        self.respond(session, protocol.PutRowsResult(n, seqs, duplicates), 64 + 9 * len(seqs))
+
+    async def _put_rows_bounded(self, session: Session, request: protocol.PutRows) -> None:
         seqs, duplicates = await self._store_rows(session, request)
         self.respond(
             session, protocol.PutRowsResult(request.n, seqs, duplicates), 64 + 9 * len(seqs)
@@ -328,15 +387,9 @@ class RequestHandler:
         except BaseException:
             session.abort_settle(counters)
             raise
-        if not self._settlements:
-            self._loop.call_soon(self._commit_settlements)
         leases = [None if held is None else held.lease for held in found]
         self._settlements.append(_SettleRequest(session, n, leases, counters, task))
         session.committing.add(n)
-
-    def _commit_settlements(self) -> None:
-        batch, self._settlements = _RecordedSettlements(self._settlements), []
-        self._commit(batch, lambda error: self._settlements_done(batch, error))
 
     def _settlements_done(self, batch: _RecordedSettlements, error: BaseException | None) -> None:
         for request in batch.requests:

@@ -30,6 +30,10 @@ _EVENT: Final = struct.Struct("=HI")
 _HANDSHAKE_FAILED: Final = (
     zmq.EVENT_HANDSHAKE_FAILED_PROTOCOL | zmq.EVENT_HANDSHAKE_FAILED_NO_DETAIL
 )
+#: Plain integers, because operations on pyzmq's enums take microseconds.
+_POLLIN: Final = int(zmq.POLLIN)
+_NOBLOCK: Final = int(zmq.NOBLOCK)
+_NOBLOCK_MORE: Final = int(zmq.NOBLOCK | zmq.SNDMORE)
 LOCAL: Final = b"l"
 REMOTE: Final = b"r"
 #: Messages that libzmq queues per connection, in addition to the session's outbox.
@@ -92,6 +96,7 @@ class RouterSocket:
         loop = asyncio.get_running_loop()
         loop.add_reader(self._monitor.fileno(), read_monitor, self)
         loop.add_reader(self._socket.fileno(), self.read)
+        loop.call_soon(read_monitor, self)
         loop.call_soon(self.read)
 
     def unbind(self, endpoint: str) -> None:
@@ -128,16 +133,20 @@ class RouterSocket:
 
     def monitor_events(self) -> Iterator[MonitorEvent]:
         """Yield the pending monitor events."""
-        while _events(self._monitor) & zmq.POLLIN:
+        while _is_readable(self._monitor):
             event, value = _EVENT.unpack(self._monitor.recv_multipart(zmq.NOBLOCK)[0])
             yield MonitorEvent(_event_kind(event), value)
 
     def receive(self) -> tuple[bytes, list[Any]] | None:
         """Return the sender's address and the parts of the next message, or None."""
-        if not _events(self._socket) & zmq.POLLIN:
+        if not _is_readable(self._socket):
             return None
-        address, *parts = self._socket.recv_multipart(zmq.NOBLOCK, copy=False)
-        return self.prefix + address.bytes, parts
+        recv = self._socket.recv
+        address = recv(_NOBLOCK)
+        parts = [recv(_NOBLOCK, copy=False)]
+        while parts[-1].more:
+            parts.append(recv(_NOBLOCK, copy=False))
+        return self.prefix + address, parts
 
     def send(self, address: bytes, data: bytes) -> bool:
         """Send a message without blocking. Return False if the client's queue is full."""
@@ -145,7 +154,8 @@ class RouterSocket:
             return True
         copy = len(data) < _ZERO_COPY_BYTES
         try:
-            self._socket.send_multipart((address[1:], data), zmq.NOBLOCK, copy=copy)
+            self._socket.send(address[1:], _NOBLOCK_MORE)
+            self._socket.send(data, _NOBLOCK, copy)
         except zmq.Again:
             return False
         except zmq.ZMQError as error:
@@ -158,7 +168,7 @@ class RouterSocket:
 
     def _recheck(self) -> None:
         """Check for input, because even a failed socket operation consumes the edge trigger."""
-        if _events(self._socket) & zmq.POLLIN:
+        if _is_readable(self._socket):
             self.schedule_read()
 
     def close(self) -> None:
@@ -172,9 +182,9 @@ class RouterSocket:
             self._socket.close(linger=_LINGER_MS)
 
 
-def _events(socket: zmq.Socket[Any]) -> int:
-    """Return the socket's readiness flags. This also rearms its descriptor."""
-    return int(socket.getsockopt(zmq.EVENTS))
+def _is_readable(socket: zmq.Socket[Any]) -> bool:
+    """Return whether a message is waiting. This also rearms the socket's descriptor."""
+    return bool(int(socket.getsockopt(zmq.EVENTS)) & _POLLIN)
 
 
 def source_fd(part: Any) -> int:  # noqa: ANN401
@@ -383,7 +393,7 @@ class TcpEndpoint:
         self.authenticator.refuse("", reason)
 
     def _serve_zap(self) -> None:
-        while _events(self._zap) & zmq.POLLIN:
+        while _is_readable(self._zap):
             parts = self._zap.recv_multipart(zmq.NOBLOCK)
             if b"" in parts:
                 self._zap.send_multipart(self.authenticator.reply(parts), zmq.NOBLOCK)

@@ -154,6 +154,7 @@ class Server:
         self.messages = self.frames = 0
         self._blocked: dict[Session, bytes] = {}
         self._flushing: dict[Session, None] = {}
+        self._flush_scheduled = False
         self._retrying = False
 
     def start(self) -> None:
@@ -331,7 +332,7 @@ class Server:
     def _read(self, router: RouterSocket) -> None:
         if self._stopped.done():
             return
-        self._read_monitor(router)
+        self._flush_scheduled = True  # done below, which saves a loop iteration
         for _ in range(_MAX_READS):
             message = router.receive()
             if message is None:
@@ -340,6 +341,8 @@ class Server:
             self._on_message(router, *message)
         else:
             router.schedule_read()
+        self._requests.commit_pending()
+        self._flush_all()
         for session in list(self._blocked):
             self._flush(session)
 
@@ -385,6 +388,7 @@ class Server:
         early = self._sessions.opening.pop(address, [])
         if early:
             self._handle(session, early)
+            self._requests.commit_pending()
 
     def _handle(self, session: Session, requests: list[protocol.AnyRequest]) -> None:
         for request in requests:
@@ -402,11 +406,13 @@ class Server:
 
     def _flush_later(self, session: Session) -> None:
         """Flush a session's outbox at the end of this loop iteration."""
-        if not self._flushing:
+        if not self._flush_scheduled:
+            self._flush_scheduled = True
             asyncio.get_running_loop().call_soon(self._flush_all)
         self._flushing[session] = None
 
     def _flush_all(self) -> None:
+        self._flush_scheduled = False
         sessions, self._flushing = self._flushing, {}
         for session in sessions:
             self._flush(session)

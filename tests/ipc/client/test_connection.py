@@ -19,10 +19,10 @@ from embedq.ipc.client.connection import (
     Connection,
     PendingRequest,
     RequestTable,
-    WakeupSocket,
     result_of,
 )
 from embedq.ipc.client.dealer import DealerSocket
+from embedq.ipc.client.wakeup import WakeupSocket
 from embedq.ipc.protocol import ProtocolError
 from tests.ipc.peer import eventually
 from tests.ipc.scripted import TIMEOUT_S, ScriptedHost, ScriptedHosts, hello
@@ -323,6 +323,7 @@ FORK = """
 import os, sys
 from embedq.ipc import protocol
 from embedq.ipc.client.dealer import DealerSocket
+from embedq.ipc.client.wakeup import WakeupSocket
 from embedq.ipc.client.connection import Connection
 from embedq.errors import ForkedBroker
 from tests.ipc.scripted import ScriptedHost, hello

@@ -28,7 +28,8 @@ def test_claims_pause_under_backpressure(host: Host) -> None:
     slow_session = host.server._sessions.by_token[slow.token]
     eventually(lambda: slow_session.is_backpressured, 20)
     eventually(lambda: len(host.group.leases) == len(slow_session.leases), 20)
-    assert 0 < len(slow_session.leases) < count // 2
+    # libzmq buffers about 20 messages of up to 3 responses each, and the outbox holds 9 more.
+    assert 0 < len(slow_session.leases) < count * 4 // 5
     # Undelivered messages are available to other clients.
     assert len(good.settle_and_claim(group=host.group_id, most=1, wait_ms=20_000).leases) == 1
     # Once the client reads again, every request completes and no message is lost.

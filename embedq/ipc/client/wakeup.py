@@ -1,0 +1,50 @@
+"""Wake a thread that is blocked in `poll`."""
+
+import select
+import socket
+from contextlib import suppress
+
+
+class WakeupSocket:
+    """A socket pair that wakes a thread polling `reader`. Concurrent wakeups are coalesced."""
+
+    def __init__(self) -> None:
+        self.signalled = False
+        self._writer, self.reader = socket.socketpair()
+        for each in (self._writer, self.reader):
+            each.setblocking(False)
+
+    def notify(self) -> None:
+        """Wake the thread unless a wakeup is already pending. Thread-safe."""
+        if not self.signalled:
+            self.signalled = True
+            self.send()
+
+    def send(self) -> None:
+        """Wake the thread unconditionally."""
+        with suppress(OSError):  # the buffer is full or the socket is closed
+            self._writer.send(b"\0")
+
+    def wait(self, seconds: float) -> None:
+        """Wait for a wakeup and consume it."""
+        poller = select.poll()  # select.select() rejects descriptors above 1023
+        poller.register(self.reader, select.POLLIN)
+        poller.poll(seconds * 1000)
+        self.clear()
+
+    def clear(self) -> None:
+        """Consume pending wakeups."""
+        with suppress(BlockingIOError):
+            self.reader.recv(4096)
+        # Reset this last. A caller that still saw the flag has already queued its work.
+        self.signalled = False
+
+    @property
+    def closed(self) -> bool:
+        """Whether `close` was called."""
+        return self._writer.fileno() == -1
+
+    def close(self) -> None:
+        """Close both sockets."""
+        self._writer.close()
+        self.reader.close()

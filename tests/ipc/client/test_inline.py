@@ -1,0 +1,157 @@
+"""Puts and settlements that use the socket on the calling thread."""
+
+import select
+import threading
+from concurrent.futures import ThreadPoolExecutor
+
+import pytest
+
+from embedq.broker.dispositions import ACK
+from embedq.errors import StoreClosed, UsageError
+from embedq.ipc.client.connection import Connection
+from embedq.ipc.client.dealer import DealerSocket
+from embedq.message import Draft
+from tests.ipc.client.test_engine import Client
+from tests.ipc.peer import eventually
+from tests.reliability.interrupting import interruptions
+
+pytestmark = pytest.mark.skipif(not hasattr(select, "epoll"), reason="only on systems with epoll")
+
+
+@pytest.fixture
+def client(host, monkeypatch):
+    """A client without the timers that would hide a lost wakeup."""
+    monkeypatch.setattr("embedq.ipc.client.connection._INLINE_WAIT_S", 600)
+    monkeypatch.setattr("embedq.ipc.client.connection.TICK_S", 600)
+    created = Client(host)
+    host.stack.callback(created.engine.close)
+    wait_until_idle(created)
+    return created
+
+
+@pytest.fixture
+def pool(client):
+    with ThreadPoolExecutor(4) as executor:
+        yield executor
+        client.engine.close()
+
+
+def wait_until_idle(client):
+    connection = client.engine._connection
+    eventually(lambda: connection._idle_dealer and not connection._wakeup.signalled)
+
+
+def stored_bodies(client):
+    return [message.body for message in client.host.engine.peek(client.host.queue, 10_000)]
+
+
+def inject(monkeypatch, method, action):
+    """Run `action` after the main thread's next call of a socket method."""
+    original, calls = getattr(DealerSocket, method), []
+
+    def wrapper(dealer, *args):
+        original(dealer, *args)
+        if threading.current_thread() is threading.main_thread() and not calls:
+            calls.append(method)
+            action(dealer)
+
+    monkeypatch.setattr(DealerSocket, method, wrapper)
+
+
+def test_uncontended_requests_bypass_the_connection_thread(client, monkeypatch):
+    engine, dispatched, dispatch = client.engine, [], Connection._dispatch
+    engine.put_many(client.queue, [b"x"] * 20)
+    leases = engine.wait_claim(client.group, 20)
+    wait_until_idle(client)
+    monkeypatch.setattr(Connection, "_dispatch", lambda *a: (dispatched.append(a), dispatch(*a)))
+    for lease in leases:
+        engine.put(client.queue, b"y")
+        engine.put_drafts(client.queue, [Draft(b"z", priority=1)])
+        assert engine.settle([(lease, ACK)]) == []
+    assert stored_bodies(client) == [b"y", b"z"] * 20
+    assert len(dispatched) < 20
+
+
+def test_response_for_another_thread_is_forwarded(client, pool):
+    for number in range(10):
+        claim = pool.submit(client.engine.wait_claim, client.group)
+        eventually(lambda: client.host.group.waiters)
+        client.engine.put(client.queue, b"%d" % number)
+        assert claim.result(20)[0].message.body == b"%d" % number
+
+
+def test_concurrent_callers_receive_their_own_responses(client, pool):
+    bodies = [b"%d" % number for number in range(200)]
+    seqs = pool.map(lambda body: client.engine.put(client.queue, body), bodies, timeout=60)
+    assert [body for _, body in sorted(zip(seqs, bodies, strict=True))] == stored_bodies(client)
+
+
+@pytest.fixture
+def blocked_put(client, pool):
+    client.engine.declare("orders", {"max_length": 1, "when_full": "block"})
+    client.engine.put(client.queue, b"first")
+    wait_until_idle(client)
+    future = pool.submit(client.engine.put, client.queue, b"second")
+    eventually(lambda: client.host.queue.blocked_puts)
+    return future
+
+
+def test_blocked_put_does_not_block_other_threads(client, blocked_put):
+    (lease,) = client.engine.wait_claim(client.group)
+    client.engine.settle([(lease, ACK)])
+    assert blocked_put.result(20) == 2
+
+
+def test_close_fails_a_blocked_put(client, blocked_put):
+    client.engine.close()
+    assert isinstance(blocked_put.exception(20), StoreClosed)
+
+
+@pytest.mark.parametrize("with_claim", [False, True])
+@pytest.mark.parametrize("method", ["send", "receive"])
+def test_interruption_inside_zmq_stores_the_put_once(
+    client, pool, monkeypatch, method, with_claim
+):
+    def interrupt(dealer):
+        dealer.inbox.clear()
+        raise KeyboardInterrupt
+
+    engine, sent = client.engine, []
+    if with_claim:
+        claim = pool.submit(engine.wait_claim, client.group)
+        eventually(lambda: client.host.group.waiters)
+    inject(monkeypatch, method, interrupt)
+    with pytest.raises(KeyboardInterrupt):  # noqa: PT012
+        for number in range(100):
+            sent.append(b"%d" % number)
+            engine.put(client.queue, sent[-1])
+    if with_claim:
+        assert claim.result(20)[0].attempt == 1
+    eventually(lambda: not engine._connection._requests)
+    assert stored_bodies(client) == sent
+
+
+def test_reentrant_call_raises_instead_of_deadlocking(client, monkeypatch):
+    inject(monkeypatch, "send", lambda _: client.engine.put(client.queue, b"nested"))
+    with pytest.raises(UsageError):  # noqa: PT012
+        for _ in range(100):
+            client.engine.put(client.queue, b"x")
+    client.engine.put(client.queue, b"after")
+    assert set(stored_bodies(client)) == {b"x", b"after"}
+
+
+@pytest.mark.slow
+def test_put_interrupted_at_any_point_is_stored_at_most_once(client):
+    engine, connection, functions = client.engine, client.engine._connection, set()
+    for interruption in interruptions():
+        body = b"%d" % interruption.number
+        wait_until_idle(client)
+        if interruption.during(lambda body=body: engine.put(client.queue, body)):
+            functions.add(interruption.where.partition(":")[0])
+        elif interruption.number > 200:  # the number of points depends on the timing
+            break
+        eventually(lambda: not connection._requests)
+        assert connection._inline is None
+    bodies = stored_bodies(client)
+    assert len(bodies) == len(set(bodies))
+    assert {"Connection._send_inline", "Connection._end_inline"} <= functions
