@@ -1,0 +1,152 @@
+"""Execution of one consumer's handler on the calling thread."""
+
+from __future__ import annotations
+
+import asyncio
+import contextvars
+import random
+from collections.abc import Callable, Coroutine, Generator
+from contextlib import suppress
+from dataclasses import dataclass
+from functools import partial
+from typing import Any, Literal, NamedTuple, TypeVar
+
+from embedq.app.broker import Broker
+from embedq.broker.delivery_limits import apply_limits
+from embedq.broker.dispositions import RELEASED, Disposition, Nack, Rejected, Released
+from embedq.broker.engine import Engine
+from embedq.broker.retries import CrashTask
+from embedq.broker.state import Lease
+from embedq.decisions import DeliveryOutcome
+from embedq.errors import InvalidPayload
+from embedq.message import ErrorInfo
+from embedq.payload import decode
+from embedq.workers.runner import Invocation, Runner, Settlements
+from embedq.workers.spec import ConsumerSpec
+
+T = TypeVar("T")
+AttemptOutcome = Literal["acked", "retry", "dead", "released", "crashed"]
+HandlerResult = tuple[Any, BaseException | None]
+
+
+class Crash(BaseException):
+    """Raise this in a handler, for example from a mock, to simulate the death of its process."""
+
+
+@dataclass(frozen=True, slots=True)
+class Attempt:
+    """One delivery of a message to a handler in a sandbox.
+
+    Attributes:
+        queue: The queue name.
+        group: The consumer group.
+        id: The message id.
+        body: The decoded body, or its bytes if it cannot be decoded.
+        number: The attempt number, starting at 1.
+        outcome: "acked", "retry", "dead", "released" or "crashed".
+        error: The exception that the handler raised, or None.
+    """
+
+    queue: str
+    group: str
+    id: str
+    body: Any
+    number: int
+    outcome: AttemptOutcome
+    error: BaseException | None
+
+
+class AsyncCall(NamedTuple):
+    """A call of an `async def` handler, and the application's event loop if it has one."""
+
+    function: Callable[[], Coroutine[Any, Any, HandlerResult]]
+    loop: asyncio.AbstractEventLoop | None
+
+
+#: A computation that yields its async calls, so that sync and async methods can share it.
+Steps = Generator[AsyncCall, HandlerResult, T]
+
+
+class InlineConsumer(Runner):
+    """Claims, handles and settles the messages of one consumer, regardless of its pool."""
+
+    def __init__(self, broker: Broker, engine: Engine, spec: ConsumerSpec) -> None:
+        self.broker = broker
+        self._engine = engine
+        self._group = engine.group(engine.declare(spec.queue, {}), spec.group)
+        self._errors: dict[Invocation, BaseException] = {}
+        if spec.retry is not None:
+            engine.set_max_attempts(self._group, spec.retry.stored_max_attempts)
+        apply_limits(engine.admin, spec.queue, spec.group, spec.limits)
+        rng = random.Random(0)  # noqa: S311 - reproducible retry jitter
+        super().__init__(engine, self._group, spec, rng, broker.consumers.hooks)
+
+    def raised(self, invocation: Invocation, error: BaseException) -> Settlements:
+        """Keep the exception for the test to inspect."""
+        self._errors[invocation] = error
+        return [] if isinstance(error, Crash) else super().raised(invocation, error)
+
+    def handle_next(self, prepare: Callable[[Broker], None], *, crash: bool) -> Steps[list[Attempt]]:
+        """Handle one message or batch, if any is ready. `prepare` runs before the handler."""
+        engine = self._engine
+        leases = engine.claim(self._group, self.spec.batch or 1)
+        if not leases:
+            return []
+        invocation = Invocation(leases)
+        for lease in leases:
+            engine.auto_renew(lease, lambda: True)
+        try:
+            prepare(self.broker)
+            settlements = yield from self._call_handler(invocation)
+        except BaseException:
+            engine.settle([(lease, RELEASED) for lease in leases])
+            raise
+        error = self._errors.pop(invocation, None)
+        dispositions = {each.lease: each.disposition for each in invocation.deliveries}
+        if crash or isinstance(error, Crash):
+            cause = ErrorInfo("Crash", "simulated by embedq.testing")
+            engine.writer.run(CrashTask(engine, self._group, leases, cause))
+        else:
+            self.failure_log.record(settlements)
+            engine.settle(settlements)
+            dispositions.update(settlements)
+        engine.events.flush()
+        if error is not None and _ends_test(error):
+            raise error
+        return [self._attempt(lease, dispositions.get(lease), error) for lease in leases]
+
+    def _call_handler(self, invocation: Invocation) -> Steps[Settlements]:
+        if not self.spec.signature.is_async:
+            return contextvars.copy_context().run(self.run, invocation)
+        arguments = self.decode_arguments(invocation)
+        if arguments is None:
+            return invocation.undecoded
+        value, error = yield AsyncCall(partial(self.await_handler, arguments), self.broker.loop)
+        return self.returned(invocation, value) if error is None else self.raised(invocation, error)
+
+    def _attempt(
+        self, lease: Lease, disposition: Disposition | None, error: BaseException | None
+    ) -> Attempt:
+        spec, message = self.spec, lease.message
+        body: object = message.body
+        with suppress(Exception):  # Validators are application code.
+            body = decode(message.kind, message.body, spec.body_type)
+        outcome = _outcome(lease, disposition)
+        message_id = self._engine.ids.encode(lease.seq)
+        return Attempt(spec.queue, spec.group, message_id, body, lease.attempt, outcome, error)
+
+
+def _ends_test(error: BaseException) -> bool:
+    """Whether this is a failed assertion, Ctrl-C, or an outcome such as `pytest.fail`."""
+    handled = Exception | Crash | DeliveryOutcome | SystemExit
+    return isinstance(error, AssertionError) or not isinstance(error, handled)
+
+
+def _outcome(lease: Lease, disposition: Disposition | None) -> AttemptOutcome:
+    if disposition is None:
+        return "crashed"
+    if isinstance(disposition, Nack):
+        return "dead" if 0 < lease.max_attempts <= lease.attempt else "retry"
+    if isinstance(disposition, Rejected):
+        return "dead"
+    return "released" if isinstance(disposition, Released) else "acked"

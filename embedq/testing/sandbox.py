@@ -1,0 +1,360 @@
+"""The Sandbox: isolated databases, virtual time, and handlers that run on request."""
+
+from __future__ import annotations
+
+import asyncio
+import gc
+import weakref
+from collections.abc import Callable, Iterator
+from contextlib import ExitStack, closing
+from datetime import UTC, datetime
+from typing import Any, Final, Self, TypeVar, cast
+
+from embedq.app.backend import BackendHolder
+from embedq.app.broker import Broker, all_brokers
+from embedq.app.options import invalid_value
+from embedq.app.queue import Queue, message_from_row
+from embedq.app.settings import MEMORY
+from embedq.clock import SystemClock, VirtualClock, parse_duration, to_ms
+from embedq.errors import Empty, QueueNotFound, UsageError
+from embedq.message import Message
+from embedq.payload import decode
+from embedq.policy import Duration
+from embedq.testing.consumer import AsyncCall, Attempt, HandlerResult, InlineConsumer, Steps
+from embedq.testing.database import SandboxEngine, SandboxHost
+from embedq.testing.isolation import redirect
+from embedq.workers.spec import ConsumerSpec
+from embedq.workers.thread_pool import running_loop
+
+T = TypeVar("T")
+
+#: Added to each time, so that truncating and rounding to milliseconds give the same result.
+_OFFSET_S: Final = 0.0001
+#: Brokers that have survived a garbage collection between tests.
+_long_lived: weakref.WeakSet[Broker] = weakref.WeakSet()
+
+
+class Sandbox:
+    """A context manager that isolates all brokers of the process for one test.
+
+    Every broker uses an empty in-memory database and a virtual clock. Nothing runs in the
+    background. Handlers of all pools run in this process, one at a time, when the test calls a
+    method of the sandbox or a method that waits, such as `Queue.join`.
+
+    Args:
+        start: The initial time, as a timezone-aware datetime. The default is the current time.
+        max_steps: The limit for handler calls and clock movements within one method call. It stops
+            endless retries and message loops.
+
+    Attributes:
+        attempts: Every `Attempt` so far, oldest first.
+    """
+
+    def __init__(self, start: datetime | None = None, *, max_steps: int = 10_000) -> None:
+        start_ms = int(SystemClock().time()) * 1000 if start is None else _time_ms(start, "start")
+        self.attempts: list[Attempt] = []
+        self.max_steps = max_steps
+        self._clock = VirtualClock(start_ms / 1000 + _OFFSET_S)
+        self._engines: dict[object, SandboxEngine] = {}
+        self._consumers: dict[ConsumerSpec, InlineConsumer] = {}
+        self._started: set[Broker] = set()
+        self._loop = asyncio.Runner(loop_factory=asyncio.new_event_loop)
+        self._cleanup = ExitStack()
+        self._entered = False
+
+    def __enter__(self) -> Self:
+        """Stop any running brokers and redirect all brokers to the sandbox."""
+        if self._entered:
+            raise UsageError("a Sandbox can be entered only once", hint="create one for each test")
+        self._entered = True
+        self._cleanup.callback(self._close_engines)
+        self._cleanup.enter_context(redirect(self))
+        self._cleanup.callback(self._loop.close)
+        if any(len(broker.consumers) and broker not in _long_lived for broker in all_brokers()):
+            gc.collect()  # The consumers of a broker that an earlier test discarded must not run.
+            _long_lived.update(all_brokers())
+        return self
+
+    def __exit__(self, *_: object) -> None:
+        """Run the stop hooks, discard the databases and restore the brokers' settings."""
+        self._cleanup.close()
+
+    def _close_engines(self) -> None:
+        self._consumers.clear()
+        self._started.clear()
+        while self._engines:
+            self._engines.popitem()[1].close()
+
+    # Inspection
+
+    @property
+    def now(self) -> datetime:
+        """The virtual time, in UTC."""
+        return datetime.fromtimestamp(self._now_ms / 1000, UTC)
+
+    def messages(self, queue: Queue[Any] | str) -> list[Message]:
+        """Return every message put into a queue, including those already handled.
+
+        Args:
+            queue: The queue or its name.
+
+        Raises:
+            QueueNotFound: No broker has a queue with this name.
+        """
+        self._check_active()
+        if isinstance(queue, Queue):
+            name, engines = queue.name, [queue.broker.backend]
+        else:
+            name = self._check_queue(queue)
+            engines = list(self._engines.values())
+        return [
+            message_from_row(engine.ids, name, row)
+            for engine in engines
+            for row in engine.recorded.get(name, ())
+        ]
+
+    def bodies(self, queue: Queue[T] | str) -> list[T]:
+        """Return the bodies of `messages`, decoded to the type of the queue object."""
+        body_type = queue.type if isinstance(queue, Queue) else None
+        return [cast("T", decode(each.kind, each.body, body_type)) for each in self.messages(queue)]
+
+    def _check_queue(self, name: object) -> str:
+        if not isinstance(name, str):
+            raise invalid_value("queue", name, "a Queue or its name")
+        known = {each for broker in all_brokers() for each in broker.backend.admin.queues()}
+        if name not in known:
+            hint = f"existing queues: {', '.join(sorted(known)) or 'none'}"
+            raise QueueNotFound(f"queue {name!r} does not exist", hint=hint)
+        return name
+
+    # Running handlers
+
+    def run_until_idle(self) -> list[Attempt]:
+        """Handle all ready messages, including those that handlers put. The time does not change.
+
+        An exception in a handler fails the attempt, as in production. Only failed assertions
+        propagate to the test.
+
+        Returns:
+            The attempts made.
+        """
+        return self.advance(0)
+
+    async def arun_until_idle(self) -> list[Attempt]:
+        """Async version of `run_until_idle`. Async handlers run on the caller's event loop."""
+        return await self.aadvance(0)
+
+    def advance(self, duration: Duration | datetime) -> list[Attempt]:
+        """Move the time forward, handling each delay, retry and schedule when it becomes due.
+
+        Args:
+            duration: A duration such as "5m", or the timezone-aware datetime to move to.
+
+        Returns:
+            The attempts made.
+        """
+        return self._drive(self._advance(duration))
+
+    async def aadvance(self, duration: Duration | datetime) -> list[Attempt]:
+        """Async version of `advance`."""
+        return await self._adrive(self._advance(duration))
+
+    def run_until(self, condition: Callable[[], object], timeout: Duration | None = None) -> bool:
+        """Handle messages and move the time forward until `condition()` is true.
+
+        Args:
+            condition: Checked after each handler call and each movement of the clock.
+            timeout: The limit in virtual time.
+
+        Returns:
+            True, or False if the timeout expired.
+
+        Raises:
+            UsageError: There is no timeout, and nothing is left to run.
+        """
+        return self._drive(self._run(condition, self._deadline(timeout, "timeout")))
+
+    async def arun_until(
+        self, condition: Callable[[], object], timeout: Duration | None = None
+    ) -> bool:
+        """Async version of `run_until`."""
+        return await self._adrive(self._run(condition, self._deadline(timeout, "timeout")))
+
+    def crash(self, queue: Queue[Any] | str | None = None) -> list[Attempt]:
+        """Run the next handler, and simulate the death of its process before the acknowledgement.
+
+        The crash counts towards `max_attempts` and `max_crashes`. The next run delivers the
+        message again. To crash in the middle of a handler, raise `Crash` in it.
+
+        Args:
+            queue: The queue or its name. The default is the first queue with a ready message.
+
+        Returns:
+            One attempt per message that the handler received.
+
+        Raises:
+            Empty: No consumer has a ready message.
+        """
+        return self._drive(self._crash(queue))
+
+    async def acrash(self, queue: Queue[Any] | str | None = None) -> list[Attempt]:
+        """Async version of `crash`."""
+        return await self._adrive(self._crash(queue))
+
+    def _crash(self, queue: Queue[Any] | str | None) -> Steps[list[Attempt]]:
+        name = queue.name if isinstance(queue, Queue) else queue and self._check_queue(queue)
+        for consumer in self._current_consumers():
+            if name in {None, consumer.spec.queue} and (
+                attempts := (yield from self._handle(consumer, crash=True))
+            ):
+                return attempts
+        raise Empty("no consumer has a ready message to crash on", hint="put a message first")
+
+    def _advance(self, duration: Duration | datetime) -> Steps[list[Attempt]]:
+        if isinstance(duration, datetime):
+            deadline = _time_ms(duration, "duration")
+            if deadline < self._now_ms:
+                raise invalid_value("duration", duration, f"later than {self.now.isoformat()}")
+        else:
+            deadline = self._now_ms + to_ms(parse_duration(duration, "duration"))
+        first = len(self.attempts)
+        yield from self._run(lambda: False, deadline)
+        return self.attempts[first:]
+
+    def _run(self, condition: Callable[[], object], deadline: int | None) -> Steps[bool]:
+        consumers = self._current_consumers()
+        self._enqueue_ticks()
+        for _ in range(self.max_steps):
+            if condition():
+                return True
+            for _ in range(len(consumers)):
+                consumers.append(consumers.pop(0))
+                if (yield from self._handle(consumers[-1])):
+                    break
+            else:
+                if deadline is not None and self._now_ms >= deadline:
+                    return False
+                self._move_clock(deadline)
+        raise UsageError(
+            f"the sandbox is still busy after {self.max_steps} steps; "
+            f"last attempt: {self.attempts[-1] if self.attempts else None}",
+            hint="look for endless retries or a handler that always puts another message, "
+            "or increase sandbox.max_steps",
+        )
+
+    def _handle(self, consumer: InlineConsumer, *, crash: bool = False) -> Steps[list[Attempt]]:
+        attempts = yield from consumer.handle_next(self._start_worker, crash=crash)
+        self.attempts += attempts
+        return attempts
+
+    def _start_worker(self, broker: Broker) -> None:
+        if broker not in self._started:
+            broker.consumers.hooks.run_start()
+            self._started.add(broker)
+            self._cleanup.callback(broker.consumers.hooks.run_stop)
+
+    # Virtual time
+
+    @property
+    def _now_ms(self) -> int:
+        return to_ms(self._clock.time())
+
+    def _deadline(self, timeout: Duration | None, argument: str) -> int | None:
+        return None if timeout is None else self._now_ms + to_ms(parse_duration(timeout, argument))
+
+    def _move_clock(self, deadline: int | None) -> None:
+        """Move to the next time at which something is due, but not beyond `deadline`."""
+        now = self._now_ms
+        times = [due for due in (deadline, *self._due_times()) if due is not None and due > now]
+        if not times:
+            raise UsageError(
+                "this call would wait forever: nothing is left to run in the sandbox",
+                hint="check that the module with the consumer is imported, or pass a timeout",
+            )
+        self._clock.advance(min(times) / 1000 + _OFFSET_S - self._clock.time())
+        for engine in self._engines.values():
+            engine.maintenance.run_once()
+            engine.events.flush()
+        self._enqueue_ticks()
+
+    def _due_times(self) -> Iterator[int | None]:
+        for engine in self._engines.values():
+            for group in engine.groups():
+                yield group.index.next_due()
+                for lease in group.leases.values():
+                    if lease.liveness_check is None:
+                        yield self._now_ms + to_ms(lease.deadline - engine.monotonic()) + 1
+        for scheduler in self._schedulers():
+            yield scheduler.next_due()
+
+    def _schedulers(self) -> list[Scheduler]:
+        brokers = dict.fromkeys(consumer.broker for consumer in self._consumers.values())
+        return [s for b in brokers for s in b.consumers.services if isinstance(s, Scheduler)]
+
+    def _enqueue_ticks(self) -> None:
+        for scheduler in self._schedulers():
+            scheduler.run_due()
+
+    # Brokers and consumers
+
+    def open_node(self, holder: BackendHolder) -> SandboxHost:
+        """Return the database of a broker. Brokers call this when they open."""
+        path = holder.pinned_settings.path
+        key = holder if path == MEMORY else path
+        if key not in self._engines:
+            self._engines[key] = SandboxEngine(self, self._clock, holder.limits)
+        return SandboxHost(self._engines[key])
+
+    def _current_consumers(self) -> list[InlineConsumer]:
+        """Return the registered consumers. If brokers share a group, the newest one consumes."""
+        owners: dict[object, Broker] = {}
+        current: dict[ConsumerSpec, InlineConsumer] = {}
+        for broker in reversed(all_brokers()):
+            for spec in broker.consumers:
+                engine = cast("SandboxEngine", broker.backend)
+                if owners.setdefault((engine, spec.queue, spec.group), broker) is broker:
+                    current[spec] = self._consumers.get(spec) or InlineConsumer(broker, engine, spec)
+        self._consumers = current
+        return list(current.values())
+
+    def _check_active(self) -> None:
+        if BackendHolder.sandbox is not self:
+            raise UsageError("this sandbox is not active", hint="use `with Sandbox() as sandbox:`")
+
+    # Event loops
+
+    def _drive(self, steps: Steps[T]) -> T:
+        self._check_active()
+        with closing(steps):
+            try:
+                call = next(steps)
+                while True:
+                    call = steps.send(self._call_async(call))
+            except StopIteration as stop:
+                return cast("T", stop.value)
+
+    def _call_async(self, call: AsyncCall) -> HandlerResult:
+        if running_loop() is not None:
+            raise UsageError(
+                "cannot run an async handler from a blocking call inside an event loop",
+                hint="use the async variant, such as `await sandbox.arun_until_idle()`",
+            )
+        if call.loop is not None and call.loop.is_running():
+            return asyncio.run_coroutine_threadsafe(call.function(), call.loop).result()
+        return (call.loop or self._loop.get_loop()).run_until_complete(call.function())
+
+    async def _adrive(self, steps: Steps[T]) -> T:
+        self._check_active()
+        with closing(steps):
+            try:
+                call = next(steps)
+                while True:
+                    call = steps.send(await asyncio.create_task(call.function()))
+            except StopIteration as stop:
+                return cast("T", stop.value)
+
+
+def _time_ms(value: object, argument: str) -> int:
+    if not isinstance(value, datetime) or value.tzinfo is None:
+        raise invalid_value(argument, value, "a timezone-aware datetime")
+    return to_ms(value.timestamp())
