@@ -4,7 +4,6 @@ import logging
 import os
 import signal
 import tempfile
-import time
 from pathlib import Path
 
 from embedq import Broker, RetryPolicy
@@ -37,8 +36,7 @@ def main() -> None:
 
     with broker:
         numbers.put_many(range(2, 30))
-        while numbers.stats().length:
-            time.sleep(0.1)
+        numbers.join()
         print("primes:", sorted(delivery.body for delivery in primes.get_many(100, 5)))
         for letter in sorted(numbers.dead.list(), key=lambda letter: letter.body):
             errors = [attempt.error.type for attempt in letter.attempts]

@@ -1,12 +1,11 @@
-"""A delayed message, a message that succeeds on retry, and one that becomes a dead letter."""
+"""A message that succeeds at once, one that succeeds on retry, and one that is dead-lettered."""
 
 import logging
-import time
 
 from embedq import Broker, Delivery, RetryPolicy
 
 logging.getLogger("embedq").setLevel(logging.ERROR)  # failures are printed below
-FAILURES = {"late": 0, "flaky": 1, "broken": 99}  # failed attempts before each task succeeds
+FAILURES = {"good": 0, "flaky": 1, "broken": 99}  # failed attempts before each task succeeds
 
 broker = Broker(":memory:")
 tasks = broker.queue("tasks", str, retry=RetryPolicy(max_attempts=3, base="100ms"))
@@ -22,10 +21,8 @@ def perform(task: str, delivery: Delivery[str]) -> None:
 
 
 with broker:
-    tasks.put("late", delay="300ms")
-    tasks.put_many(["flaky", "broken"])
-    while tasks.stats().length:
-        time.sleep(0.05)
+    tasks.put_many(["good", "flaky", "broken"])
+    tasks.join()  # also waits for the retries
 
     for name, attempt in sorted(succeeded.items()):
         print(f"{name}: succeeded on attempt {attempt}")

@@ -4,6 +4,7 @@ Serve it with `uvicorn web:app`, or run this file to send it two requests.
 """
 
 import asyncio
+import socket
 import tempfile
 import threading
 import urllib.request
@@ -51,20 +52,17 @@ app = Starlette(
 )
 
 if __name__ == "__main__":
-    server = uvicorn.Server(uvicorn.Config(app, port=0, log_level="warning"))
-    thread = threading.Thread(target=server.run)
+    listener = socket.create_server(("127.0.0.1", 0))
+    host, port = listener.getsockname()
+    server = uvicorn.Server(uvicorn.Config(app, log_level="warning"))
+    thread = threading.Thread(target=server.run, args=([listener],))
     thread.start()
-    while not server.started:
-        threading.Event().wait(0.01)
-    host, port = server.servers[0].sockets[0].getsockname()
     for user in ("ann", "bob"):
         url = f"http://{host}:{port}/users/{user}"
         with urllib.request.urlopen(urllib.request.Request(url, method="PUT")) as response:
             print(response.status, response.read().decode())
-    while mails.group().stats().waiting:
-        threading.Event().wait(0.01)
+    mails.join()
     server.should_exit = True  # like SIGTERM: running handlers finish first
     thread.join()
     print("sent to", sorted(sent))
-    with broker:
-        print(f"{mails.stats().stored} mails are left")
+    print(f"{mails.stats().stored} mails are left")

@@ -24,6 +24,7 @@ from embedq.limits import Limits
 if TYPE_CHECKING:
     from embedq.app.offline import OfflineBackend, RetainedMemoryStore
     from embedq.broker.backend import Backend, QueueHandle
+    from embedq.workers.manager import ConsumerManager
 
 #: A backend and its handle for one queue. The pair is valid until the backend is closed.
 OpenQueue: TypeAlias = "tuple[Backend, QueueHandle]"
@@ -66,6 +67,8 @@ class BackendHolder:
         self.subscriptions = EventSubscriptions()
         #: The open host or client, or None while the database is closed.
         self.current: Node | None = None
+        #: The running consumers, or None unless the broker is started.
+        self.runner: ConsumerManager | None = None
         self._settings: Settings | None = None
         self._pinned: Settings | None = None
         self._declarations: dict[str, dict[str, object]] = {}

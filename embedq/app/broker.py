@@ -8,12 +8,13 @@ import os
 import threading
 import weakref
 from collections.abc import Callable, Iterable, Mapping, Sequence
-from contextlib import AbstractAsyncContextManager
+from contextlib import AbstractAsyncContextManager, nullcontext
 from typing import TYPE_CHECKING, Any, Self, TypeVar, Unpack, overload
 
 from embedq.app.backend import BackendHolder, OpenQueue
 from embedq.app.backlog import log_backlog
-from embedq.app.options import QueueOptions, policy_changes
+from embedq.app.join import Join, stop_after
+from embedq.app.options import QueueOptions, check_flag, policy_changes, timeout_seconds
 from embedq.app.queue import Queue
 from embedq.app.redefinition import interactive_variables, redefined_consumers
 from embedq.app.roles import Node
@@ -29,6 +30,7 @@ from embedq.names import check_queue_name
 from embedq.policy import Duration, RetryPolicy
 from embedq.storage.files import check_platform
 from embedq.workers.spec import Consumers, ConsumerSpec, Service
+from embedq.workers.worker_context import is_worker
 
 if TYPE_CHECKING:
     import asyncio
@@ -106,7 +108,6 @@ class Broker:
         self.holder = BackendHolder(arguments, clock, limits)
         #: The registered consumers and background services.
         self.consumers = Consumers(lambda: self.settings.redact)
-        self._runner: ConsumerManager | None = None
         self._signals: Signals | None = None
         self._listeners: ListenerService | None = None
         #: The event loop of `async with broker:` or the ASGI lifespan, while it is active.
@@ -352,6 +353,10 @@ class Broker:
     # Starting and stopping
 
     @property
+    def _runner(self) -> ConsumerManager | None:
+        return self.holder.runner
+
+    @property
     def running(self) -> bool:
         """Whether the consumers are running."""
         return self._runner is not None
@@ -396,7 +401,7 @@ class Broker:
     def _set_runner(
         self, runner: ConsumerManager | None, loop: asyncio.AbstractEventLoop | None = None
     ) -> None:
-        self._runner, self.loop = runner, loop
+        self.holder.runner, self.loop = runner, loop
         if runner is None:
             _running.discard(self)
         else:
@@ -466,7 +471,42 @@ class Broker:
         finally:
             self._close()
 
-    def run(self, grace: Duration | None = None) -> Report:
+    def join(self, timeout: Duration | None = None) -> None:
+        """Wait until this broker's consumers have no ready, running or retrying messages.
+
+        This includes messages that handlers put. See `Queue.join` for what does not count. A broker
+        that is not running waits for other processes to consume its consumers' queues. A broker
+        without consumers waits for all existing groups.
+
+        Args:
+            timeout: How long to wait. None waits indefinitely.
+
+        Raises:
+            TimeoutError: Messages remain after the timeout.
+            UsageError: The call would deadlock, because a handler or its event loop made it.
+        """
+        self._join().wait(timeout_seconds(timeout))
+
+    async def ajoin(self, timeout: Duration | None = None) -> None:
+        """Async version of `join`."""
+        await self._join().await_idle(timeout_seconds(timeout))
+
+    def _join(self) -> Join:
+        if is_worker():
+            raise UsageError(
+                "broker.join() in a worker process would wait for its own handler to finish",
+                hint="call join() where the broker was started",
+            )
+        # Until the consumers start, their groups may not exist.
+        started = self.running or self.holder.sandbox is not None
+        targets = {(spec.queue, spec.group if started else None) for spec in self.consumers}
+        return Join(self.holder, list(targets) or None)
+
+    def _finish_burst(self) -> None:
+        if len(self.consumers):
+            self.join()
+
+    def run(self, grace: Duration | None = None, *, burst: bool = False) -> Report:
         """Run the consumers until SIGTERM, SIGINT or `stop`, then shut down gracefully.
 
         A second signal ends the grace period. The application's own handlers for these signals are
@@ -474,6 +514,7 @@ class Broker:
 
         Args:
             grace: Overrides the broker's `grace` setting.
+            burst: Also shut down as soon as no messages are left, as defined by `join`.
 
         Returns:
             A shutdown report.
@@ -487,13 +528,20 @@ class Broker:
             drain_on_signal,
         )
 
+        check_flag(burst, "burst")
         seconds = self.settings.grace_or(grace)
         self._set_listener_grace(grace)
+        if self.holder.sandbox is not None:
+            self._finish_burst()  # Sandbox handlers must run on the test's thread.
+            burst = True
         with Signals() as signals:
             runner = self._start(None)
             self._signals = signals
             try:
-                with self.holder.node.stop_on_failure(signals.stop):
+                with (
+                    self.holder.node.stop_on_failure(signals.stop),
+                    stop_after(self._finish_burst, signals.stop) if burst else nullcontext(),
+                ):
                     return drain_on_signal(self._with_listeners(runner), signals, seconds)
             finally:
                 self._signals = None

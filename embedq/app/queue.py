@@ -11,6 +11,7 @@ from typing import TYPE_CHECKING, Any, Generic, ParamSpec, Protocol, TypeVar, Un
 import msgspec
 
 from embedq.app.backend import BackendHolder, OpenQueue
+from embedq.app.join import Join
 from embedq.app.options import (
     ConsumerOptions,
     Encoder,
@@ -476,6 +477,26 @@ class Queue(Generic[T]):
 
         check_known("consumer", options, ConsumerOptions)
         return register if function is None else register(function)
+
+    def join(self, timeout: Duration | None = None) -> None:
+        """Wait until no group of this queue has ready, running or retrying messages.
+
+        The consumers may run in any process, and a group counts even if none is running. Messages
+        whose `delay` or `at` time has not arrived do not count, nor do dead letters or the waiting
+        messages of a paused queue. A queue without groups is busy while it stores any message.
+
+        Args:
+            timeout: How long to wait. None waits indefinitely.
+
+        Raises:
+            TimeoutError: Messages remain after the timeout.
+            UsageError: The call would deadlock, because a handler or its event loop made it.
+        """
+        Join(self._holder, [(self.name, None)]).wait(timeout_seconds(timeout))
+
+    async def ajoin(self, timeout: Duration | None = None) -> None:
+        """Async version of `join`."""
+        await Join(self._holder, [(self.name, None)]).await_idle(timeout_seconds(timeout))
 
     # Integrations
 

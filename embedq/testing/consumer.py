@@ -18,7 +18,6 @@ from embedq.broker.engine import Engine
 from embedq.broker.retries import CrashTask
 from embedq.broker.state import Lease
 from embedq.decisions import DeliveryOutcome
-from embedq.errors import InvalidPayload
 from embedq.message import ErrorInfo
 from embedq.payload import decode
 from embedq.workers.runner import Invocation, Runner, Settlements
@@ -73,7 +72,8 @@ class InlineConsumer(Runner):
     def __init__(self, broker: Broker, engine: Engine, spec: ConsumerSpec) -> None:
         self.broker = broker
         self._engine = engine
-        self._group = engine.group(engine.declare(spec.queue, {}), spec.group)
+        # Each group receives all messages of the test, as if it had been running already.
+        self._group = engine.group(engine.declare(spec.queue, {}), spec.group, "beginning")
         self._errors: dict[Invocation, BaseException] = {}
         if spec.retry is not None:
             engine.set_max_attempts(self._group, spec.retry.stored_max_attempts)
@@ -86,7 +86,9 @@ class InlineConsumer(Runner):
         self._errors[invocation] = error
         return [] if isinstance(error, Crash) else super().raised(invocation, error)
 
-    def handle_next(self, prepare: Callable[[Broker], None], *, crash: bool) -> Steps[list[Attempt]]:
+    def handle_next(
+        self, prepare: Callable[[Broker], None], *, crash: bool
+    ) -> Steps[list[Attempt]]:
         """Handle one message or batch, if any is ready. `prepare` runs before the handler."""
         engine = self._engine
         leases = engine.claim(self._group, self.spec.batch or 1)
@@ -122,7 +124,9 @@ class InlineConsumer(Runner):
         if arguments is None:
             return invocation.undecoded
         value, error = yield AsyncCall(partial(self.await_handler, arguments), self.broker.loop)
-        return self.returned(invocation, value) if error is None else self.raised(invocation, error)
+        return (
+            self.returned(invocation, value) if error is None else self.raised(invocation, error)
+        )
 
     def _attempt(
         self, lease: Lease, disposition: Disposition | None, error: BaseException | None

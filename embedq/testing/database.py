@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from collections.abc import Awaitable, Sequence
+from collections.abc import Sequence
 
 from embedq.app.backend import SandboxHooks
 from embedq.app.host import Host
@@ -107,7 +107,9 @@ class SandboxEngine(Engine):
 class _Claim:
     """A condition that becomes true, and stays true, once it has claimed messages."""
 
-    def __init__(self, engine: Engine, group: GroupState, limit: int, lease_s: float | None) -> None:
+    def __init__(
+        self, engine: Engine, group: GroupState, limit: int, lease_s: float | None
+    ) -> None:
         self._claim = lambda: engine.claim(group, limit, lease_s)
         self.leases: list[Lease] = []
 

@@ -17,6 +17,7 @@ from embedq.app.queue import Queue, message_from_row
 from embedq.app.settings import MEMORY
 from embedq.clock import SystemClock, VirtualClock, parse_duration, to_ms
 from embedq.errors import Empty, QueueNotFound, UsageError
+from embedq.jobs.scheduler import Scheduler
 from embedq.message import Message
 from embedq.payload import decode
 from embedq.policy import Duration
@@ -116,7 +117,9 @@ class Sandbox:
     def bodies(self, queue: Queue[T] | str) -> list[T]:
         """Return the bodies of `messages`, decoded to the type of the queue object."""
         body_type = queue.type if isinstance(queue, Queue) else None
-        return [cast("T", decode(each.kind, each.body, body_type)) for each in self.messages(queue)]
+        return [
+            cast("T", decode(each.kind, each.body, body_type)) for each in self.messages(queue)
+        ]
 
     def _check_queue(self, name: object) -> str:
         if not isinstance(name, str):
@@ -313,7 +316,9 @@ class Sandbox:
             for spec in broker.consumers:
                 engine = cast("SandboxEngine", broker.backend)
                 if owners.setdefault((engine, spec.queue, spec.group), broker) is broker:
-                    current[spec] = self._consumers.get(spec) or InlineConsumer(broker, engine, spec)
+                    current[spec] = self._consumers.get(spec) or InlineConsumer(
+                        broker, engine, spec
+                    )
         self._consumers = current
         return list(current.values())
 

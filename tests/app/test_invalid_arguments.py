@@ -157,8 +157,11 @@ INVALID: dict[str, tuple[Call, dict[str, list[Any]]]] = {
     ),
     "Broker.run": (
         lambda sample, **kwargs: sample.broker.run(**kwargs),
-        {"grace": _DURATIONS},
+        {"grace": _DURATIONS, "burst": ["yes", 1, None]},
     ),
+    "Broker.join": (lambda sample, timeout: sample.broker.join(timeout), {"timeout": _DURATIONS}),
+    "Queue.join": (lambda sample, timeout: sample.orders.join(timeout), {"timeout": _DURATIONS}),
+    "Queue.delete": (lambda sample, progress: sample.orders.delete(progress), {"progress": [5]}),
     "Queue.put": (
         lambda sample, **kwargs: sample.orders.put(**{"body": Order(4), **kwargs}),
         {"body": ["text", object(), 5, None, {"number": 1}], **_PUT},
@@ -215,6 +218,11 @@ INVALID: dict[str, tuple[Call, dict[str, list[Any]]]] = {
             "max_messages": [0, "5", True],
             "max_rss": [0, "much", True],
             "max_age": [*_DURATIONS, 0],
+            "prefetch": [0, "5", True, 513],
+            "rate": [10, "fast", "0/s"],
+            "rate_per_key": [10, "fast", "0/s"],
+            "concurrency_per_key": [0, "5", True],
+            "key_header": [5, ""],
             "spark": [5, "local[2]", int],
             "nonsense": [1],
         },
@@ -376,6 +384,8 @@ def test_every_argument_of_every_public_call_is_in_the_table() -> None:
     for cls in (Broker, Queue, Group, DeadLetters, Delivery):
         members = dict(inspect.getmembers(cls, inspect.isfunction))
         for name, member in members.items():
+            if member.__module__.startswith("embedq.jobs") or name == "redrive_edited":
+                continue  # covered in tests/jobs and tests/broker
             if not name.startswith("_") and not (name[0] == "a" and name[1:] in members):
                 calls[f"{cls.__name__}.{name}"] = member
     missing = {

@@ -113,3 +113,36 @@ def test_error_names_the_source_of_an_invalid_value(folder: Path, tmp_path: Path
         project.write_text(broken)
         with pytest.raises(InvalidOption, match=r"pyproject\.toml"):
             resolve({"path": "x"}, {}, folder)
+
+
+@pytest.mark.parametrize("encoding", ["utf-8", "utf-8-sig", "utf-16"])
+@pytest.mark.parametrize("home", ["~", "$HOME", "${HOME}"])
+def test_project_file_encodings_and_home_directory(tmp_path, monkeypatch, encoding, home):
+    monkeypatch.setenv("HOME", "/home/ann")
+    text = f'[tool.embedq]\r\npath = "{home}/q.db"\r\nkeys = "{home}"\r\ndurability = "NORMAL"\r\n'
+    (tmp_path / "pyproject.toml").write_bytes(text.encode(encoding))
+    settings = resolve({}, {}, tmp_path)
+    assert (settings.path, settings.keys) == ("/home/ann/q.db", "/home/ann")
+    assert settings.durability == "normal"
+
+
+def test_environment_values_are_normalized(tmp_path, monkeypatch):
+    monkeypatch.setenv("HOME", "/home/ann")
+    values = {"EMBEDQ_PATH": "~/q.db\r", "EMBEDQ_DURABILITY": "FULL ", "EMBEDQ_GRACE": "1h 30m"}
+    settings = resolve({}, values, tmp_path)
+    assert (settings.path, settings.durability, settings.grace) == ("/home/ann/q.db", "full", 5400)
+
+
+@pytest.mark.parametrize(
+    ("text", "expected"),
+    [
+        pytest.param("a = " + "[" * 5000 + "]" * 5000, "nested", id="nested"),
+        pytest.param("#" * (5 << 20), "larger", id="large"),
+        ('[tool.embedq]\npath = "$DATA/q.db"', "DATA"),
+        ("[tool.embedq]\npath = 3", 'path = "var/app.db"'),
+    ],
+)
+def test_invalid_project_file_is_refused_with_the_cause(tmp_path, text, expected):
+    (tmp_path / "pyproject.toml").write_text(text)
+    with pytest.raises(InvalidOption, match=expected):
+        resolve({}, {}, tmp_path)

@@ -1,0 +1,122 @@
+"""The implementation of `Queue.join`, `Broker.join` and burst mode."""
+
+from __future__ import annotations
+
+import logging
+import threading
+from collections.abc import Callable, Iterator
+from contextlib import contextmanager, suppress
+from typing import Final
+
+from embedq.app.backend import BackendHolder
+from embedq.broker.backend import Backend
+from embedq.broker.idle import Target
+from embedq.broker.join import ajoin, join
+from embedq.errors import UsageError
+
+_log = logging.getLogger("embedq")
+
+#: After this many seconds, a join without a timeout warns if nothing consumes its messages.
+WARN_AFTER_S: Final = 5.0
+
+
+class Join:
+    """One wait for `targets` to become idle. None selects all groups of all queues."""
+
+    def __init__(self, holder: BackendHolder, targets: list[Target] | None) -> None:
+        self._holder = holder
+        self._targets = targets
+        runner = holder.runner
+        self._pools = [
+            pool
+            for pool in (runner.pools if runner else ())
+            if targets is None or any(queue == pool.spec.queue for queue, _ in targets)
+        ]
+
+    def wait(self, timeout: float | None) -> None:
+        """Block until the targets are idle, or raise TimeoutError."""
+        self._check_caller(blocks=True)
+        backend, sandbox = self._holder.backend, self._holder.sandbox
+        if sandbox is not None:
+            sandbox.run_until(self._is_idle, timeout)
+            timeout = 0
+        elif timeout is None:
+            with suppress(TimeoutError):
+                join(backend, self._targets, WARN_AFTER_S)
+                return
+            self._warn_if_unconsumed(backend)
+        join(backend, self._targets, timeout)
+
+    async def await_idle(self, timeout: float | None) -> None:
+        """Async version of `wait`."""
+        import asyncio  # noqa: PLC0415
+
+        self._check_caller(blocks=False)
+        node = self._holder.current or await asyncio.to_thread(self._holder.open)
+        backend, sandbox = node.backend, self._holder.sandbox
+        if sandbox is not None:
+            await sandbox.arun_until(self._is_idle, timeout)
+            timeout = 0
+        elif timeout is None:
+            with suppress(TimeoutError):
+                await ajoin(backend, self._targets, WARN_AFTER_S)
+                return
+            await asyncio.to_thread(self._warn_if_unconsumed, backend)
+        await ajoin(backend, self._targets, timeout)
+
+    def _is_idle(self) -> bool:
+        return self._holder.backend.admin.wait_idle(self._targets, 0, True).busy is None
+
+    def _check_caller(self, *, blocks: bool) -> None:
+        for pool in self._pools:
+            if pool.is_current_handler():
+                raise UsageError(
+                    f"join() in handler {pool.spec.name!r} would wait for that handler to finish",
+                    hint="call join() where the broker was started",
+                )
+            if blocks and pool.uses_current_loop():
+                raise UsageError(
+                    f"join() would deadlock: the handlers of {pool.spec.name!r} run on this loop",
+                    hint="use `await queue.ajoin()` or `await broker.ajoin()`",
+                )
+
+    def _warn_if_unconsumed(self, backend: Backend) -> None:
+        local = {(pool.spec.queue, pool.spec.group) for pool in self._pools}
+        for queue in backend.admin.stats().queues:
+            if queue.paused or (
+                self._targets is not None and (queue.name, None) not in self._targets
+            ):
+                continue
+            names = [
+                f"group {group.name!r} of queue {queue.name!r}"
+                for group in queue.groups
+                if group.waiting > group.delayed
+                and not (group.leased or group.waiters or (queue.name, group.name) in local)
+            ]
+            if queue.length and not queue.groups and self._targets is not None:
+                names.append(f"queue {queue.name!r}")
+            for name in names:
+                _log.warning(
+                    "join() is waiting for %s, which has no running consumer; start the consumers "
+                    "with `with broker:` or `embedq run`, or remove an unused group",
+                    name,
+                )
+
+
+@contextmanager
+def stop_after(wait: Callable[[], object], stop: Callable[[], object]) -> Iterator[None]:
+    """Call `wait` and then `stop` on a thread. An error of `wait` is raised on exit."""
+    errors: list[Exception] = []
+
+    def work() -> None:
+        try:
+            wait()
+        except Exception as error:  # noqa: BLE001 - raised on the caller's thread
+            errors.append(error)
+        stop()
+
+    # If a signal ends the block first, closing the broker ends the wait.
+    threading.Thread(target=work, name="embedq-burst", daemon=True).start()
+    yield
+    if errors:
+        raise errors[0]

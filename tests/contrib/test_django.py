@@ -1,0 +1,186 @@
+"""The Django integration, through a real manage.py."""
+
+import os
+import signal
+import sqlite3
+import subprocess
+import sys
+from contextlib import closing, contextmanager
+
+import pytest
+
+from embedq import Broker
+from tests.app.harness import wait_until
+from tests.processes import TIMEOUT_S, kill, run
+
+pytestmark = pytest.mark.slow
+
+FILES = {
+    "manage.py": """
+import os, sys
+if __name__ == "__main__":
+    os.environ.setdefault("DJANGO_SETTINGS_MODULE", "settings")
+    from django.core.management import execute_from_command_line
+    execute_from_command_line(sys.argv)
+""",
+    "settings.py": """
+SECRET_KEY, DEBUG, ROOT_URLCONF, WSGI_APPLICATION = "test", True, "urls", "wsgi.application"
+DATABASES = {"default": {"ENGINE": "django.db.backends.sqlite3", "NAME": "site.db"}}
+DEFAULT_AUTO_FIELD = "django.db.models.AutoField"
+INSTALLED_APPS = ["shop", "embedq.contrib.django"]
+EMBEDQ = {"PATH": "q.db", "DURABILITY": "normal"}
+""",
+    "urls.py": "urlpatterns = []",
+    "wsgi.py": """
+from django.core.wsgi import get_wsgi_application
+from embedq.contrib.django import start
+application = get_wsgi_application()
+start()
+""",
+    "shop/__init__.py": "",
+    "shop/models.py": "from django.db import models\nclass Order(models.Model): pass",
+    "shop/queues.py": """
+from asgiref.sync import sync_to_async
+from django.db import connection
+from embedq.contrib.django import broker
+from shop.models import Order
+
+VERSION = "old"
+work, results = broker.queue("work", max_attempts=1), broker.queue("results")
+
+def report(body):
+    was_closed = connection.connection is None
+    results.put([VERSION, Order.objects.count(), was_closed])
+
+work.consumer(group="thread")(report)
+work.consumer(group="process", pool="process")(report)
+
+@broker.queue("async").consumer
+async def report_async(body):
+    await sync_to_async(report)(body)
+""",
+    "shop/tests.py": """
+from django.core.management import call_command
+from django.test import TestCase
+from embedq.testing import Sandbox
+from shop.queues import Order, results, work
+
+class Tests(TestCase):
+    def test_handlers_share_the_transaction(self):
+        sandbox = self.enterContext(Sandbox())
+        Order.objects.create()
+        work.put(1)
+        call_command("runconsumers", burst=True)
+        self.assertEqual(sandbox.bodies(results), [["old", 1, False]] * 2)
+""",
+}
+
+
+@pytest.fixture(autouse=True)
+def project(tmp_path, monkeypatch):
+    (tmp_path / "shop").mkdir()
+    for name, text in FILES.items():
+        (tmp_path / name).write_text(text)
+    with closing(sqlite3.connect(tmp_path / "site.db")) as database:
+        database.execute("CREATE TABLE shop_order (id INTEGER PRIMARY KEY)")
+    monkeypatch.chdir(tmp_path)
+    monkeypatch.delenv("DJANGO_SETTINGS_MODULE", raising=False)
+    return tmp_path
+
+
+@pytest.fixture
+def broker(path):
+    with Broker(path, durability="normal") as host:
+        for group in ("thread", "process"):
+            host.queue("work").group(group, start="beginning")
+        yield host
+
+
+def replace(file, old, new):
+    file.write_text(file.read_text().replace(old, new))
+
+
+def python(*arguments, status=0):
+    result = run([sys.executable, *arguments])
+    assert result.returncode == status, result.stderr
+    return result.stdout + result.stderr
+
+
+@contextmanager
+def background(*arguments):
+    with subprocess.Popen([sys.executable, *arguments], start_new_session=True) as process:
+        try:
+            yield process
+        finally:
+            kill(process)
+
+
+def put_work(broker):
+    for name in ("work", "async"):
+        broker.queue(name).put_many(range(3))
+
+
+def results(broker):
+    return [broker.queue("results").get(TIMEOUT_S, auto_ack=True).body for _ in range(9)]
+
+
+def use_own_broker(project):
+    own = "from embedq import Broker; broker = Broker('q.db')"
+    replace(project / "shop/queues.py", "from embedq.contrib.django import broker", own)
+    replace(project / "settings.py", "EMBEDQ = ", "EMBEDQ = {'BROKER': 'shop.queues.broker'} #")
+
+
+def test_all_pools_use_the_orm_and_close_their_connections(broker):
+    put_work(broker)
+    python("manage.py", "runconsumers", "--burst")
+    assert results(broker) == [["old", 0, True]] * 9
+
+
+def test_command_runs_a_custom_broker_until_sigint(project, broker):
+    use_own_broker(project)
+    put_work(broker)
+    with background("manage.py", "runconsumers") as process:
+        assert results(broker) == [["old", 0, True]] * 9
+        os.killpg(process.pid, signal.SIGINT)
+        assert process.wait(TIMEOUT_S) == 0
+
+
+def test_embedq_run_sets_django_up_without_the_installed_app(project, broker, monkeypatch):
+    use_own_broker(project)
+    replace(project / "settings.py", ', "embedq.contrib.django"', "")
+    monkeypatch.setenv("DJANGO_SETTINGS_MODULE", "settings")
+    put_work(broker)
+    python("-m", "embedq", "run", "shop.queues:broker", "--burst")
+    assert results(broker) == [["old", 0, True]] * 9
+
+
+def test_runserver_runs_only_the_new_code_after_a_reload(project, broker):
+    module = project / "shop/queues.py"
+    # This call also runs in the reloader's parent and in the worker process.
+    module.write_text(module.read_text() + "from embedq.contrib.django import start; start()")
+    with background("manage.py", "runserver", "127.0.0.1:0"):
+        put_work(broker)
+        assert results(broker) == [["old", 0, True]] * 9
+        replace(module, '"old"', '"new"; open("reloaded", "w").close()')
+        # The reloader misses changes that precede its first scan.
+        wait_until(lambda: (project / "reloaded").exists() or module.touch())
+        put_work(broker)
+        assert results(broker) == [["new", 0, True]] * 9
+
+
+def test_sandbox_works_in_a_django_test_case(path):
+    assert "Ran 1 test" in python("manage.py", "test")
+    assert not path.exists()
+
+
+@pytest.mark.parametrize(
+    ("setting", "arguments", "expected"),
+    [
+        ("{}", [], 'add EMBEDQ = {"PATH"'),
+        ("{'path': 'q.db'}", [], "unknown key 'path'"),
+        ("{'PATH': 'q.db'}", ["--queues", "typo"], "CommandError: queue 'typo'"),
+    ],
+)
+def test_configuration_errors(project, setting, arguments, expected):
+    replace(project / "settings.py", "EMBEDQ = ", f"EMBEDQ = {setting} #")
+    assert expected in python("manage.py", "runconsumers", *arguments, status=1)
