@@ -25,6 +25,7 @@ from embedq.broker.stats import BrokerStats
 from embedq.clock import Clock
 from embedq.errors import UsageError
 from embedq.events import Listener, check_listener
+from embedq.jobs.mixin import JobsMixin
 from embedq.limits import LIMITS, Limits
 from embedq.names import check_queue_name
 from embedq.policy import Duration, RetryPolicy
@@ -50,7 +51,7 @@ T = TypeVar("T")
 HookT = TypeVar("HookT", bound=Callable[[], Any])
 
 
-class Broker:
+class Broker(JobsMixin):
     """A durable message queue stored in a SQLite database file.
 
     Creating a broker opens nothing, so it is safe at module level. The first call that needs the
@@ -474,7 +475,7 @@ class Broker:
     def join(self, timeout: Duration | None = None) -> None:
         """Wait until this broker's consumers have no ready, running or retrying messages.
 
-        This includes messages that handlers put. See `Queue.join` for what does not count. A broker
+        Messages that handlers put count too. See `Queue.join` for what does not count. A broker
         that is not running waits for other processes to consume its consumers' queues. A broker
         without consumers waits for all existing groups.
 
@@ -503,6 +504,8 @@ class Broker:
         return Join(self.holder, list(targets) or None)
 
     def _finish_burst(self) -> None:
+        if "_jobs" in vars(self):
+            self.jobs.scheduler.run_due()  # Missed ticks are part of the backlog.
         if len(self.consumers):
             self.join()
 

@@ -101,7 +101,7 @@ def replace(file, old, new):
 
 
 def python(*arguments, status=0):
-    result = run([sys.executable, *arguments])
+    result = run([sys.executable, *arguments], capture_output=True, text=True)
     assert result.returncode == status, result.stderr
     return result.stdout + result.stderr
 
