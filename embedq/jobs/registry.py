@@ -40,6 +40,7 @@ class Jobs:
         self._broker = broker
         self._lock = threading.RLock()
         self._jobs: dict[str, AnyJob] = {}
+        self._members: dict[str, dict[str, AnyJob]] = {}  # by queue, then by name
         self._queues: dict[str, Any] = {}
         #: For each queue, the backend and host process with which it was last registered.
         self._registered: dict[str, tuple[object, object]] = {}
@@ -49,9 +50,12 @@ class Jobs:
 
     def get(self, id: str) -> JobHandle[Any]:
         """Return the handle of a job, or raise JobNotFound."""
-        handle = self._handle(id)
-        handle.status()
-        return handle
+        self.status(id)
+        return self._handle(id)
+
+    def status(self, id: str) -> JobStatus:
+        """Return the status of a job, or raise JobNotFound."""
+        return self._handle(id).status()
 
     def list(
         self,
@@ -122,11 +126,11 @@ class Jobs:
                     hint="pass a different name=",
                     argument="name",
                 )
-            jobs = {**self._jobs, job.name: job}
-            members = [each for each in jobs.values() if each.queue == job.queue]
-            spec = consumer_spec(job.queue, members, self._jobs)
+            members = {**self._members.get(job.queue, {}), job.name: job}
+            spec = consumer_spec(job.queue, tuple(members.values()), self._jobs)
             self._jobs[job.name] = job  # before a running consumer can receive a call
             self._broker.add_consumer(spec)
+            self._members[job.queue] = members
             is_first = not self._queues
             self._queues[job.queue] = self._broker.queue(job.queue)
             if is_first:

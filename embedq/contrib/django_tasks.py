@@ -1,0 +1,189 @@
+"""A backend for `django.tasks` (Django 6 and later) and for its backport, django-tasks.
+
+Each task is declared as a job on the project's broker when its module is imported. Workers never
+import a module that a message names.
+"""
+
+from __future__ import annotations
+
+import builtins
+import threading
+import traceback
+from collections.abc import Callable, Mapping, Sequence
+from datetime import datetime
+from importlib import import_module
+from typing import Any, Final
+
+import django
+from django.conf import settings
+from django.core.exceptions import ImproperlyConfigured
+from django.utils import timezone
+
+from embedq.contrib.django.conf import get_broker
+from embedq.errors import InvalidOption, JobNotFound
+from embedq.jobs.context import current_job
+from embedq.jobs.job import AnyJob
+from embedq.message import ErrorInfo
+from embedq.policy import RetryPolicy
+
+_USES_BACKPORT: Final = django.VERSION < (6,) or (
+    settings.configured and "django_tasks" in settings.INSTALLED_APPS
+)
+_PACKAGE: Final = "django_tasks" if _USES_BACKPORT else "django.tasks"
+_base = import_module(f"{_PACKAGE}.base")
+_exceptions = import_module(f"{_PACKAGE}.exceptions")
+_signals = import_module(f"{_PACKAGE}.signals")
+_BaseTaskBackend: Any = import_module(f"{_PACKAGE}.backends.base").BaseTaskBackend
+
+_PRIORITY_HEADER: Final = "django-priority"
+_RUN_AFTER_HEADER: Final = "django-run-after"
+_STATUSES: Final = {
+    "running": "RUNNING",
+    "succeeded": "SUCCESSFUL",
+    "failed": "FAILED",
+    "cancelled": "FAILED",
+}
+#: As with Django's own backends, an exception fails the task. A killed worker's task runs again.
+_DEFAULT_RETRY: Final = RetryPolicy(give_up_on=Exception)
+
+# Django creates a backend instance per thread, so the declarations are kept in the module.
+_lock = threading.RLock()
+_tasks: dict[str, Any] = {}
+_jobs: dict[tuple[str, str], AnyJob] = {}
+
+
+def map_priority(priority: int) -> int:
+    """Map -100..-1 to 0..3, 0 to 4 and 1..100 to 5..9, so that 0 has a level of its own."""
+    return int(4 + priority // 25 if priority < 0 else 4 + (priority + 19) // 20)
+
+
+class EmbedqBackend(_BaseTaskBackend):  # type: ignore[misc]
+    """Runs Django tasks as embedq jobs. OPTIONS holds keyword options of `Broker.job`."""
+
+    supports_defer = True
+    supports_async_task = True
+    supports_get_result = True
+    supports_priority = True
+
+    def validate_task(self, task: Any) -> None:  # noqa: ANN401
+        """Validate a task and declare its job. Django calls this whenever it creates a task."""
+        super().validate_task(task)
+        name = task.module_path
+        with _lock:
+            redefined = name not in _tasks or _tasks[name].func is not task.func
+            if redefined:
+                _tasks[name] = task
+            # Another process can send the task to any of the queues with using(queue_name=...).
+            for queue in sorted({*self.queues, task.queue_name}):
+                if redefined or (name, queue) not in _jobs:
+                    _jobs[name, queue] = self._declare(task, queue)
+
+    def _declare(self, task: Any, queue: str) -> AnyJob:  # noqa: ANN401
+        options: Any = {key.lower(): value for key, value in self.options.items()}
+        options = {"retry": _DEFAULT_RETRY, **options, "name": task.module_path, "queue": queue}
+        try:
+            return get_broker().jobs.add(self._job_function(task), options)
+        except InvalidOption as error:
+            raise ImproperlyConfigured(f"invalid TASKS[{self.alias!r}]: {error}") from error
+
+    def _job_function(self, task: Any) -> Callable[..., object]:  # noqa: ANN401
+        def run(*args: object, **kwargs: object) -> object:
+            result = self.get_result(current_job().id or "")
+            _signals.task_started.send(type(self), task_result=result)
+            context = [_base.TaskContext(task_result=result)] if task.takes_context else []
+            try:
+                value = _base.normalize_json(task.call(*context, *args, **kwargs))
+            except Exception as error:
+                path = f"{type(error).__module__}.{type(error).__qualname__}"
+                text = traceback.format_exc()
+                result.errors.append(_base.TaskError(exception_class_path=path, traceback=text))
+                self._finish(result, "FAILED", None)
+                raise
+            self._finish(result, "SUCCESSFUL", value)
+            return value
+
+        # Copy only the names: Django passes plain JSON values, whatever the annotations say.
+        run.__module__, run.__qualname__ = task.func.__module__, task.func.__qualname__
+        return run
+
+    def _finish(self, result: object, status: str, value: object) -> None:
+        object.__setattr__(result, "status", _base.TaskResultStatus(status))
+        object.__setattr__(result, "finished_at", timezone.now())
+        object.__setattr__(result, "_return_value", value)
+        # An error in a receiver must not change the task's outcome.
+        _signals.task_finished.send_robust(type(self), task_result=result)
+
+    def enqueue(self, task: Any, args: Sequence[object], kwargs: Mapping[str, object]) -> Any:  # noqa: ANN401
+        """Store a task immediately. Use `transaction.on_commit` to wait for a transaction."""
+        self.validate_task(task)
+        args, kwargs = _base.normalize_json(args), _base.normalize_json(kwargs)
+        headers = {_PRIORITY_HEADER: str(int(task.priority))}
+        if task.run_after is not None:
+            headers[_RUN_AFTER_HEADER] = task.run_after.isoformat()
+        job = _jobs[task.module_path, task.queue_name].using(
+            priority=map_priority(task.priority),
+            at=task.run_after and task.run_after.timestamp(),
+            headers=headers,
+        )
+        result = _base.TaskResult(
+            task=task,
+            id=job.enqueue(*args, **kwargs).id,
+            status=_base.TaskResultStatus.READY,
+            enqueued_at=timezone.now(),
+            started_at=None,
+            last_attempted_at=None,
+            finished_at=None,
+            args=args,
+            kwargs=kwargs,
+            backend=self.alias,
+            errors=[],
+            worker_ids=[],
+        )
+        _signals.task_enqueued.send(type(self), task_result=result)
+        return result
+
+    def get_result(self, result_id: str) -> Any:  # noqa: ANN401
+        """Return the current `TaskResult`, or raise TaskResultDoesNotExist."""
+        try:
+            status = get_broker().jobs.status(result_id)
+        except JobNotFound as error:
+            raise _exceptions.TaskResultDoesNotExist(result_id) from error
+        if status.name not in _tasks:
+            raise _exceptions.TaskResultDoesNotExist(
+                f"{result_id} belongs to {status.name!r}, which is not an imported task"
+            )
+        run_after = status.headers.get(_RUN_AFTER_HEADER)
+        result = _base.TaskResult(
+            task=_tasks[status.name].using(
+                priority=int(status.headers.get(_PRIORITY_HEADER, 0)),
+                queue_name=status.queue,
+                run_after=run_after and datetime.fromisoformat(run_after),
+                backend=self.alias,
+            ),
+            id=result_id,
+            status=_base.TaskResultStatus(_STATUSES.get(status.state, "READY")),
+            enqueued_at=_django_time(status.enqueued_at),
+            started_at=_django_time(status.started_at),
+            last_attempted_at=_django_time(status.started_at),
+            finished_at=_django_time(status.finished_at),
+            args=status.args,
+            kwargs=status.kwargs,
+            backend=self.alias,
+            errors=[] if status.error is None else [_task_error(status.error)],
+            worker_ids=["embedq"] * status.attempts,  # Django counts these as the attempts
+        )
+        object.__setattr__(result, "_return_value", status.result)
+        return result
+
+
+def _django_time(moment: datetime | None) -> object:
+    return moment if moment is None or settings.USE_TZ else timezone.make_naive(moment)
+
+
+def _task_error(error: ErrorInfo) -> object:
+    path = error.type
+    if "." not in path:  # a built-in exception, or a cause such as "Timeout" or "SIGSEGV"
+        path = f"builtins.{path}" if hasattr(builtins, path) else "embedq.JobFailed"
+    frames = error.traceback.rstrip()
+    text = f"Traceback (most recent call last):\n{frames}\n{error.type}: {error.message}\n"
+    return _base.TaskError(exception_class_path=path, traceback=text)
