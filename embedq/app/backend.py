@@ -212,7 +212,7 @@ class BackendHolder:
         with self.lock:
             self._queues = {}
             node, self.current = self.current, None
-            self.subscriptions.detach()
+            self.subscriptions.detach(unsubscribe=self.sandbox is not None)
             self._stopped = self.sandbox is None
             if isinstance(node, Host):
                 self._closed_memory = node.memory
@@ -297,8 +297,10 @@ class EventSubscriptions:
             for key, (event, listener, queue) in self._subscriptions.items():
                 self._detachers[key] = events.on(event, listener, queue=queue)
 
-    def detach(self) -> None:
-        """Drop the references to a closed backend."""
+    def detach(self, *, unsubscribe: bool = False) -> None:
+        """Drop the references to a backend. Without `unsubscribe`, its final events arrive."""
         with self._lock:
             self._events = None
-            self._detachers = {}
+            detachers, self._detachers = self._detachers, {}
+        for detach in detachers.values() if unsubscribe else ():
+            detach()

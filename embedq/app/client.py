@@ -79,7 +79,8 @@ class Client:
         self.backend.report_death(death)
 
     def check_caller(self) -> None:
-        """Accept any caller, because a client holds no lock while it waits for a commit."""
+        """Raise UsageError in a signal handler that interrupted a request on the same thread."""
+        self.backend.check_caller()
 
     @contextmanager
     def stop_on_failure(self, stop: Callable[[], object]) -> Iterator[None]:

@@ -52,8 +52,9 @@ class Join:
         import asyncio  # noqa: PLC0415
 
         self._check_caller(blocks=False)
-        node = self._holder.current or await asyncio.to_thread(self._holder.open)
-        backend, sandbox = node.backend, self._holder.sandbox
+        if self._holder.current is None:
+            await asyncio.to_thread(self._holder.open)
+        backend, sandbox = self._holder.backend, self._holder.sandbox
         if sandbox is not None:
             await sandbox.arun_until(self._is_idle, timeout)
             timeout = 0

@@ -130,7 +130,7 @@ class OfflineAdmin:
         """Raise NotRunning."""
         raise NotRunning("cannot change dead letters after the broker was stopped")
 
-    purge_dead = redrive
+    purge_dead = redrive_edited = redrive
 
 
 def _queue_stats(queue: QueueCount, now_ms: int) -> QueueStats:

@@ -570,8 +570,7 @@ class Queue(Generic[T]):
     def groups(self) -> tuple[Group, ...]:
         """The existing consumer groups."""
         return tuple(
-            Group(self, existing.name, self._holder)
-            for existing in list(self._refreshed()[1].groups)
+            Group(self, existing.name, self._holder) for existing in self._refreshed()[1].groups[:]
         )
 
     def group(self, name: str = "default", *, start: str | None = None) -> Group:

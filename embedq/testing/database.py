@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 from collections.abc import Sequence
+from functools import partial
 
 from embedq.app.backend import SandboxHooks
 from embedq.app.host import Host
@@ -110,7 +111,7 @@ class _Claim:
     def __init__(
         self, engine: Engine, group: GroupState, limit: int, lease_s: float | None
     ) -> None:
-        self._claim = lambda: engine.claim(group, limit, lease_s)
+        self._claim = partial(engine.claim, group, limit, lease_s)
         self.leases: list[Lease] = []
 
     def __call__(self) -> bool:

@@ -56,4 +56,4 @@ def _reset_brokers() -> None:
             stack.callback(broker.holder.reset)
         for broker in brokers:
             if broker.running:
-                stack.callback(broker.stop, 0)
+                stack.callback(broker.stop)

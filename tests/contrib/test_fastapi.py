@@ -60,7 +60,8 @@ def test_json_fields(queue):
     assert letter["attempts"][0]["error"]["message"] == "cause"
 
 
-def test_sandbox_uses_the_application_loop_and_outlives_the_client(path):
+def test_sandbox_uses_the_application_loop_and_outlives_the_client(path, monkeypatch):
+    monkeypatch.setattr("embedq.app.broker._brokers", {})  # Hide the brokers of other tests.
     broker = Broker(path)
     mails, loops = broker.queue("mails"), []
     app = FastAPI(lifespan=broker.lifespan)

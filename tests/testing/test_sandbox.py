@@ -2,6 +2,7 @@
 
 import asyncio
 import threading
+import weakref
 from dataclasses import dataclass
 from datetime import UTC, datetime, timedelta
 from unittest.mock import Mock
@@ -30,6 +31,11 @@ class Order:
     number: int
 
 
+@pytest.fixture(autouse=True)
+def hide_brokers_of_other_tests(monkeypatch):
+    monkeypatch.setattr("embedq.app.broker._brokers", weakref.WeakKeyDictionary())
+
+
 @pytest.fixture
 def sandbox():
     with Sandbox(START) as active:
@@ -38,9 +44,7 @@ def sandbox():
 
 @pytest.fixture
 def broker(sandbox, path):
-    made = Broker(path)
-    yield made
-    made.consumers.keep(())
+    return Broker(path)
 
 
 def outcomes(attempts):
@@ -123,7 +127,8 @@ def test_advance_stops_at_each_delay_and_retry(sandbox, broker):
         times.append((sandbox.now - START).total_seconds())
         raise embedq.Retry("1h")
 
-    orders.put(1, delay="10s")
+    with broker:
+        orders.put(1, delay="10s")
     assert sandbox.advance(9.999) == []
     assert outcomes(sandbox.advance("1ms")) == ["retry"]
     assert outcomes(sandbox.advance(START + timedelta(days=300))) == ["retry", "dead"]

@@ -17,7 +17,7 @@ class ConnectionCleanup:
 
     async def __aenter__(self) -> None:
         # As in an ASGI request, the handler's ORM calls get their own thread and connections.
-        self._context = ThreadSensitiveContext()  # type: ignore[no-untyped-call]
+        self._context = ThreadSensitiveContext()
         await self._context.__aenter__()  # type: ignore[no-untyped-call]
 
     async def __aexit__(self, *exception: object) -> None:
