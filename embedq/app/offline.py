@@ -12,6 +12,8 @@ from embedq.broker.stats import BrokerStats, GroupStats, QueueStats
 from embedq.clock import Clock, SystemClock
 from embedq.errors import GroupNotFound, NotRunning, QueueNotFound, StoreClosed
 from embedq.ids import MessageIds
+from embedq.storage import job_queries
+from embedq.storage.job_queries import JobRecord
 from embedq.storage.memory import MemoryStore
 from embedq.storage.readonly import QueueCount, ReadOnlyStore, collect_stats
 from embedq.storage.rows import Stored
@@ -125,6 +127,26 @@ class OfflineAdmin:
     def dead_count(self, queue: str) -> int:
         """Return the number of dead letters in a queue."""
         return self.queue_stats(queue).dead
+
+    def job_get(self, seq: int) -> JobRecord | None:
+        """Return a job, or None if it does not exist or has expired."""
+        return self._store.read(lambda db: job_queries.get_job(db, seq, self._store.now_ms()))
+
+    def job_list(
+        self,
+        state: str | None,
+        name: str | None,
+        queue: str | None,
+        before: int | None,
+        limit: int,
+    ) -> list[JobRecord]:
+        """Return a page of jobs, newest first."""
+        now = self._store.now_ms()
+        return self._store.read(
+            lambda db: job_queries.list_jobs(
+                db, now, state=state, name=name, queue=queue, before=before, limit=limit
+            )
+        )
 
     def redrive(self, *_args: object, **_kwargs: object) -> NoReturn:
         """Raise NotRunning."""
