@@ -3,7 +3,8 @@
 import codecs
 import os
 import re
-from collections.abc import Callable
+from collections.abc import Callable, Iterable, Iterator
+from itertools import chain
 from pathlib import Path
 from typing import Final, TypeVar
 
@@ -23,6 +24,7 @@ _BYTE_ORDER_MARKS: Final = (
     (codecs.BOM_UTF16_BE, "utf-16"),
     (codecs.BOM_UTF8, "utf-8-sig"),
 )
+_UNMARKED_UTF16: Final = re.compile(rb"(?:[\t-~]\0){4}|(?:\0[\t-~]){4}")
 _HOME_VARIABLE: Final = re.compile(r"^\$(HOME|\{HOME\})(?=/|$)")
 
 
@@ -60,6 +62,44 @@ def decode_text(data: bytes, source: str, *, errors: str = "strict") -> str:
         message = f"{source} contains NUL bytes: it is binary, or UTF-16 without a byte order mark"
         raise InvalidOption(message, hint=hint)
     return text.replace("\r\n", "\n").replace("\r", "\n")
+
+
+def iter_utf8(
+    chunks: Iterable[bytes], source: str, encoding: str | None = None
+) -> Iterator[bytes]:
+    """Convert a stream to UTF-8 and remove its byte order mark, one chunk at a time.
+
+    A byte order mark takes precedence over `encoding`. UTF-8 input is not validated, so that the
+    caller can report or keep each invalid line.
+
+    Raises:
+        InvalidOption: The data is not valid in its encoding, or is UTF-16 without a mark.
+    """
+    chunks = iter(chunks)
+    start = b""
+    for chunk in chunks:
+        start += chunk
+        if not any(mark.startswith(start) for mark, _ in _BYTE_ORDER_MARKS):
+            break
+    detected = detect_encoding(start)
+    if detected == "utf-8" and encoding is None and _UNMARKED_UTF16.match(start):
+        message = f"{source} appears to be UTF-16 without a byte order mark"
+        raise InvalidOption(message, hint="save the file as UTF-8")
+    encoding = encoding if encoding and detected == "utf-8" else detected
+    if encoding in {"utf-8", "utf-8-sig"}:
+        yield start.removeprefix(codecs.BOM_UTF8)
+        yield from chunks
+        return
+    line = 1
+    try:
+        for text in codecs.iterdecode(chain([start], chunks), encoding):
+            line += text.count("\n")
+            yield text.encode()
+    except UnicodeError as error:
+        if isinstance(error, UnicodeDecodeError):
+            line += error.object[: error.start].decode(error.encoding, "replace").count("\n")
+        message = f"{source}, line {line}: not valid {encoding.upper()}"
+        raise InvalidOption(message, hint="save the file as UTF-8", line=line) from None
 
 
 def read_text(

@@ -3,7 +3,8 @@
 from __future__ import annotations
 
 import importlib
-import importlib.machinery
+import importlib.util
+import os
 import sys
 import traceback
 from types import ModuleType
@@ -52,6 +53,7 @@ def _check_module_name(reference: str, module: str) -> None:
 
 def _import(name: str) -> ModuleType:
     try:
+        _set_up_django()
         return importlib.import_module(name)
     except ModuleNotFoundError as error:
         missing = error.name or ""
@@ -65,10 +67,21 @@ def _import(name: str) -> ModuleType:
         raise _import_error(name, error) from error
 
 
+def _set_up_django() -> None:
+    if os.environ.get("DJANGO_SETTINGS_MODULE") and importlib.util.find_spec("django"):
+        from embedq.contrib.django import setup  # noqa: PLC0415
+
+        setup()
+
+
 def _import_error(module: str, error: BaseException) -> NoApplication:
+    hint = "see the traceback for the location of the error"
+    is_django = type(error).__name__ in {"AppRegistryNotReady", "ImproperlyConfigured"}
+    if is_django and not os.environ.get("DJANGO_SETTINGS_MODULE"):
+        hint = "set DJANGO_SETTINGS_MODULE, or use `python manage.py runconsumers`"
     return NoApplication(
         f"cannot import module {module!r}: {type(error).__name__}: {error}",
-        "see the traceback for the location of the error",
+        hint,
         _format_traceback(error),
     )
 

@@ -32,12 +32,14 @@ class Exit(IntEnum):
 
 MEANINGS: Final[dict[Exit, str]] = {
     Exit.OK: "success",
-    Exit.NOT_FOUND: "no message is ready, or the queue, group or message was not found",
+    Exit.NOT_FOUND: (
+        "no message is ready, or the queue, group, message, job or schedule was not found"
+    ),
     Exit.USAGE: "invalid option, name, body or path",
     Exit.IN_USE: "the database is held by a process that does not accept connections",
     Exit.STORE: (
         "the operation failed: disk or queue full, database locked, failed or in an "
-        "unsafe location, listener address unavailable, or Spark error"
+        "unsafe location, listener address unavailable, or job or Spark error"
     ),
     Exit.DAMAGE: "the database is corrupt",
     Exit.FOREIGN: "not an embedq database, or created by a newer version",
@@ -54,6 +56,8 @@ ROWS: Final[tuple[tuple[type[errors.EmbedqError], Exit], ...]] = (
     (errors.QueueNotFound, Exit.NOT_FOUND),
     (errors.GroupNotFound, Exit.NOT_FOUND),
     (errors.UnknownMessage, Exit.NOT_FOUND),
+    (errors.JobNotFound, Exit.NOT_FOUND),
+    (errors.ScheduleNotFound, Exit.NOT_FOUND),
     (errors.UsageError, Exit.USAGE),
     (errors.ListenFailed, Exit.STORE),
     (errors.NetworkError, Exit.USAGE),
@@ -65,6 +69,7 @@ ROWS: Final[tuple[tuple[type[errors.EmbedqError], Exit], ...]] = (
     (errors.StorageError, Exit.STORE),
     (errors.QueueError, Exit.STORE),
     (errors.DeliveryError, Exit.STORE),
+    (errors.JobError, Exit.STORE),
     (errors.SparkFailed, Exit.STORE),
 )
 

@@ -4,23 +4,40 @@ from __future__ import annotations
 
 import unicodedata
 from collections.abc import Sequence
-from datetime import UTC, datetime
-from typing import Final
+from typing import TYPE_CHECKING, Final
 
 import msgspec
 
 from embedq.cli.output import json_body
+from embedq.humanize import ABSENT, age, iso, number, pluralize, size, truncate
 from embedq.ids import MessageIds
 from embedq.payload import content_type
 from embedq.printable import escape_controls
 from embedq.storage.rows import Stored
 
-#: Shown for a missing or unknown value.
-ABSENT: Final = "–"
+if TYPE_CHECKING:
+    from embedq.message import ErrorInfo
+
+__all__ = [
+    "ABSENT",
+    "age",
+    "body_text",
+    "error_summary",
+    "fields",
+    "iso",
+    "json_message",
+    "number",
+    "pluralize",
+    "preview",
+    "size",
+    "stored_headers",
+    "table",
+    "timestamp",
+    "truncate",
+    "width",
+]
 
 _PREVIEW: Final = 60
-_UNITS: Final = (("d", 86_400), ("h", 3_600), ("m", 60), ("s", 1))
-_EXACT_BELOW_S: Final = 10
 
 
 def body_text(body: bytes) -> str:
@@ -35,60 +52,15 @@ def preview(body: bytes, limit: int = _PREVIEW) -> str:
     return truncate(text, limit) if len(body) <= 4 * limit + 4 else f"{text[: limit - 1]}…"
 
 
-def truncate(text: str, limit: int = _PREVIEW) -> str:
-    """Shorten `text` to `limit` characters, ending with an ellipsis."""
-    return text if len(text) <= limit else f"{text[: limit - 1]}…"
-
-
-def age(seconds: float | None) -> str:
-    """Format a duration with its two largest units: "3d 4h", "1m 5s", "0.4s"."""
-    if seconds is None:
-        return ABSENT
-    if seconds < _EXACT_BELOW_S:
-        return f"{max(0.0, seconds):.1f}s"
-    left = int(seconds)
-    parts: list[str] = []
-    for unit, size in _UNITS:
-        count, left = divmod(left, size)
-        if count or parts:
-            parts.append(f"{count}{unit}")
-    return " ".join(parts[:2])
-
-
-def iso(ms: int | None) -> str | None:
-    """Format a timestamp as ISO 8601 in UTC, with milliseconds."""
-    if ms is None:
-        return None
-    try:
-        moment = datetime.fromtimestamp(ms / 1000, UTC)
-    except (OverflowError, ValueError, OSError):  # out of range, as in a corrupt row
-        return f"{ms} ms"
-    return f"{moment:%Y-%m-%dT%H:%M:%S}.{ms % 1000:03d}Z"
+def error_summary(error: ErrorInfo) -> str:
+    """Return an error's type and message."""
+    return f"{error.type}: {error.message}"
 
 
 def timestamp(ms: int | None) -> str:
     """Format a timestamp for display, in UTC."""
     text = iso(ms)
     return ABSENT if text is None else text.replace("T", " ", 1)
-
-
-def size(count: float) -> str:
-    """Format a byte count: "512 B", "3.4 MiB"."""
-    for unit in ("B", "KiB", "MiB", "GiB"):
-        if abs(count) < 1024:  # noqa: PLR2004
-            return f"{count:.0f} B" if unit == "B" else f"{count:.1f} {unit}"
-        count /= 1024
-    return f"{count:.1f} TiB"
-
-
-def number(count: int | None) -> str:
-    """Format a count with thousands separators."""
-    return ABSENT if count is None else f"{count:,}"
-
-
-def pluralize(count: int, noun: str) -> str:
-    """Format a count with its noun: "1 message", "2,000 messages"."""
-    return f"{count:,} {noun}{'' if count == 1 else 's'}"
 
 
 def width(text: str) -> int:
@@ -131,7 +103,7 @@ def fields(pairs: Sequence[tuple[str, str]]) -> str:
 _decode_headers = msgspec.msgpack.Decoder(dict[str, str]).decode
 
 
-def _headers(data: bytes | None) -> dict[str, str] | None:
+def stored_headers(data: bytes | None) -> dict[str, str] | None:
     """Decode stored headers, or return None if they are corrupt."""
     if data is None:
         return {}
@@ -152,7 +124,7 @@ def json_message(ids: MessageIds, queue: str, message: Stored) -> dict[str, obje
         "expires_at": iso(message.expires),
         "priority": message.priority,
         "ordering_key": message.key,
-        "headers": _headers(message.headers),
+        "headers": stored_headers(message.headers),
         "content_type": content_type(message.kind),
         **json_body(message.body),
     }

@@ -216,7 +216,7 @@ def _is_interactive() -> bool:
 
 
 class _WarningHandler(logging.Handler):
-    """Prints warnings and errors to standard error, except with --json."""
+    """Prints warnings and errors to standard error. With --json, prints only failed attempts."""
 
     def __init__(self, *, as_json: bool) -> None:
         super().__init__(logging.WARNING)
@@ -224,6 +224,9 @@ class _WarningHandler(logging.Handler):
 
     def emit(self, record: logging.LogRecord) -> None:
         """Print a record. Only the tracebacks of failed attempts may span several lines."""
+        if self._as_json and record.name == "embedq.attempts":
+            note(_json({"event": "attempt_failed", "text": record.getMessage()}), as_json=False)
+            return
         text = f"{record.levelname.lower()}: {record.getMessage()}"
         note(text, as_json=self._as_json, keep="\n\t" if record.name == "embedq.attempts" else "")
 

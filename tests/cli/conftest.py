@@ -42,6 +42,9 @@ class Command:
         result = self(*args, "--json")
         return result.exit_code, json.loads(result.stderr)["error"]
 
+    def bodies(self, queue: str = "q") -> list[str]:
+        return [message["body"] for message in self.json("peek", queue)["messages"]]
+
     @staticmethod
     def sql(engine, statement: str) -> None:
         """Modify the database without going through the engine."""

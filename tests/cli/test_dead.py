@@ -166,3 +166,29 @@ def test_redrive_and_purge_report_progress(embedq, monkeypatch, args, seen):
     monkeypatch.setattr(output, "Progress", Bar)
     embedq.ok("dead", *args)
     assert report == seen
+
+
+@pytest.mark.parametrize("command", [("redrive",), ("purge", "--yes")])
+def test_a_number_selects_one_group_and_an_id_selects_all(embedq, command):
+    with open_engine(embedq.db, upkeep=False) as engine:
+        queue = engine.queue("q")
+        groups = [engine.group(queue, name) for name in "ab"]
+        engine.put_many(queue, [b"x", b"y"])
+        for group in groups:
+            for lease in engine.claim(group, 2):
+                engine.reject(lease, "invalid")
+    second = embedq.json("dead", "show", "q", "2")["id"]
+    assert embedq("dead", *command, "q", "1", "99").exit_code == 1
+    embedq.ok("dead", *command, "q", "3", second.upper(), "2")
+    assert [each["number"] for each in embedq.json("dead", "list")["letters"]] == [1]
+
+
+@pytest.mark.parametrize("key", ["id", "number"])
+def test_after_pages_through_all_queues_without_gaps(embedq, key):
+    for queue in "aba":
+        embedq.dead_letter(queue, b"x")
+    numbers, after = [], "0"
+    while page := embedq.json("dead", "list", "--limit", "1", "--after", after)["letters"]:
+        numbers.append(page[0]["number"])
+        after = str(page[0][key])
+    assert numbers == [1, 2, 3]

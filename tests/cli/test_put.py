@@ -10,10 +10,14 @@ from datetime import UTC, datetime, timedelta
 import pytest
 
 from embedq.broker.host import open_engine
-from embedq.cli.commands.put import BATCH_LINES, line_batches
+from embedq.cli.line_input import BATCH_LINES, Input, batched
 from embedq.errors import LimitExceeded
 from embedq.limits import LIMITS
 from embedq.policy import QueuePolicy
+
+
+def line_batches(stream):
+    return batched(Input(stream, "input").lines())
 
 
 def test_a_body_is_the_argument_the_file_or_standard_input(embedq, tmp_path):
@@ -84,14 +88,14 @@ def test_max_attempts_accepts_endless(embedq):
 
 
 def test_lines_prints_the_message_count(embedq):
-    text = embedq.ok("put", "q", "-", "--lines", stdin=b"one\n\ntwo\r\nlast \xff")
+    text = embedq.ok("put", "q", "-", "--lines", "--keep-empty", stdin=b"one\n\ntwo\r\nlast \xff")
     assert text == "4 messages put into q\n"
     assert embedq.json("queues")["queues"][0]["length"] == 4
 
 
-def test_lines_arrive_in_order_and_unchanged(embedq):
+def test_binary_lines_arrive_in_order_and_unchanged(embedq):
     data = b"one\n\ntwo\r\nlast \xff"
-    embedq.ok("put", "q", "-", "--lines", stdin=data)
+    embedq.ok("put", "q", "-", "--lines", "--content-type", "bytes", stdin=data)
     with open_engine(embedq.db) as engine:
         bodies = [stored.body for stored in engine.peek(engine.queues["q"])]
     assert bodies == data.split(b"\n")
@@ -113,11 +117,12 @@ def test_full_queue_is_refused_without_blocking(embedq):
         engine.queue("q", QueuePolicy(max_length=3, when_full="block"))
     code, error = embedq.error("put", "q", "a\nb\nc\nd\ne", "--lines")
     assert (code, error["code"]) == (4, "queue_full")
+    assert error["details"]["stored_lines"] == 3
     assert embedq.json("queues")["queues"][0]["length"] == 3
 
 
 def test_error_reports_how_many_lines_were_stored(embedq, monkeypatch):
-    monkeypatch.setattr("embedq.cli.commands.put.BATCH_LINES", 2)
+    monkeypatch.setattr("embedq.cli.line_input.BATCH_LINES", 2)
     code, error = embedq.error("put", "q", 'a\nb\n"c"\nd', "--lines", "--content-type", "json")
     assert code == 2
     assert error["details"]["stored_lines"] == 0
@@ -137,7 +142,11 @@ def test_error_reports_how_many_lines_were_stored(embedq, monkeypatch):
         (["put", "q", "x", "--delay", "-1"], "invalid_option", "--delay"),
         (["put", "q", "x", "--at", "tomorrow"], "invalid_option", "--at"),
         (["put", "q", "x", "--at", "2999-01-01"], "invalid_option", "--at"),
-        (["put", "q", "x", "--delay", "1s", "--at", "5"], "invalid_option", "delay and at"),
+        (
+            ["put", "q", "x", "--delay", "1s", "--at", "1700000000"],
+            "invalid_option",
+            "delay and at",
+        ),
         (["put", "q", "x", "--delay", "1h", "--ttl", "1s"], "invalid_option", "expire"),
         (["put", "q", "x", "--header", "novalue"], "invalid_option", "--header"),
         (["put", "q", "x", "--header", "a=1", "--header", "a=2"], "invalid_option", "a=2"),
@@ -182,18 +191,18 @@ def test_a_body_beyond_the_limit_is_refused_without_reading_all_of_it(embedq, tm
 def test_batches_end_when_full_or_at_end_of_input():
     data = b"\n".join(b"%d" % n for n in range(2500))
     found = list(line_batches(io.BytesIO(data)))
-    assert [line for batch in found for line in batch.lines] == data.split(b"\n")
-    assert [batch.first for batch in found] == [1, 1001, 2001]
+    assert [line for batch in found for _, line in batch.lines] == data.split(b"\n")
+    assert [batch.lines[0][0] for batch in found] == [1, 1001, 2001]
     assert [batch.idle for batch in found] == [False, False, True]
 
 
 @pytest.mark.parametrize(("data", "lines"), [(b"", []), (b"\n", [b""]), (b"a", [b"a"])])
 def test_trailing_newline_does_not_add_a_line(data, lines):
-    assert [line for batch in line_batches(data) for line in batch.lines] == lines
+    assert [line for batch in line_batches(io.BytesIO(data)) for _, line in batch.lines] == lines
 
 
 def test_oversized_line_is_identified_by_number(monkeypatch):
-    monkeypatch.setattr("embedq.cli.commands.put.LIMITS", replace(LIMITS, body_bytes=1000))
+    monkeypatch.setattr("embedq.cli.line_input.LIMITS", replace(LIMITS, body_bytes=1000))
     with pytest.raises(LimitExceeded, match="line 2"):
         list(line_batches(io.BytesIO(b"first\n" + b"x" * 1001)))
 
@@ -208,4 +217,12 @@ def test_lines_are_read_from_a_descriptor_above_1023(tmp_path):
     finally:
         resource.setrlimit(resource.RLIMIT_NOFILE, (soft, hard))
     with os.fdopen(descriptor, "rb") as stream:
-        assert [each.lines for each in line_batches(stream)] == [[b"a", b"b"]]
+        assert [each.lines for each in line_batches(stream)] == [[(1, b"a"), (2, b"b")]]
+
+
+def test_a_pause_after_a_full_batch_releases_the_database():
+    reader, writer = os.pipe()
+    with os.fdopen(reader, "rb") as stream, os.fdopen(writer, "wb", buffering=0) as pipe:
+        pipe.write(b"a\n" * BATCH_LINES)
+        batches = line_batches(stream)
+        assert [next(batches).idle, next(batches).idle] == [False, True]

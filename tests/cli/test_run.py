@@ -107,3 +107,41 @@ def test_failed_attempt_is_printed_with_a_multiline_traceback(tmp_path, env, com
         lines_until(process, "shop.py")
         process.terminate()
         assert process.wait(TIMEOUT_S) == 0
+
+
+CHAIN = """
+from embedq import Broker, Delivery, RetryPolicy
+broker = Broker("q.db")
+orders = broker.queue("orders", str, retry=RetryPolicy(base="10ms"))
+
+@orders.consumer()
+def ship(order: str, delivery: Delivery) -> None:
+    if delivery.attempt == 1:
+        raise ValueError("try again")
+    print("ship", order, flush=True)
+    if order == "first":
+        orders.put("second")
+        orders.put("later", delay="1h")
+"""
+
+
+@pytest.mark.parametrize("command", ["run", "worker --processes 1"])
+def test_burst_finishes_retries_and_new_messages_and_then_exits(tmp_path, env, command):
+    (tmp_path / "shop.py").write_text(CHAIN)
+    put(tmp_path, "orders", "first")
+    with started(tmp_path, env, *command.split(), "shop", "--burst", "--json") as process:
+        text = process.communicate(timeout=TIMEOUT_S)[0]
+    assert process.returncode == 0
+    assert [word in text for word in ("first", "second", "later")] == [True, True, False]
+    assert text.count('"event": "attempt_failed"') == 2
+
+
+def test_run_sets_up_django_or_explains_how(tmp_path, env):
+    (tmp_path / "settings.py").write_text('INSTALLED_APPS = ["django.contrib.contenttypes"]')
+    (tmp_path / "shop.py").write_text("import django.contrib.contenttypes.models" + CHAIN)
+    put(tmp_path, "orders", "one")
+    for settings, code, text in [("", 2, "hint: set DJANGO_"), ("settings", 0, "ship one")]:
+        env["DJANGO_SETTINGS_MODULE"] = settings
+        with started(tmp_path, env, "run", "shop", "--burst") as process:
+            assert text in process.communicate(timeout=TIMEOUT_S)[0]
+        assert process.returncode == code

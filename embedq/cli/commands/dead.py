@@ -2,8 +2,8 @@
 
 from __future__ import annotations
 
-import re
 from collections.abc import Callable
+from contextlib import suppress
 from typing import TYPE_CHECKING, Any, Final, NamedTuple, TypeVar
 
 import click
@@ -13,6 +13,7 @@ from embedq.cli.database import find_queue
 from embedq.cli.formatting import (
     age,
     body_text,
+    error_summary,
     fields,
     iso,
     pluralize,
@@ -21,9 +22,10 @@ from embedq.cli.formatting import (
     timestamp,
     truncate,
 )
-from embedq.cli.options import GlobalOptions, global_options, parse_seconds, pass_global_options
+from embedq.cli.options import GlobalOptions, global_options, pass_global_options
 from embedq.cli.output import confirm
-from embedq.errors import UnknownMessage
+from embedq.cli.values import parse_identifier, parse_past_time
+from embedq.errors import InvalidOption, UnknownMessage
 from embedq.lifecycle import Reason
 from embedq.payload import content_type
 from embedq.printable import escape_controls
@@ -31,7 +33,7 @@ from embedq.printable import escape_controls
 if TYPE_CHECKING:
     from embedq.broker.dead_letters import DeadLetterReader
     from embedq.broker.redaction import Redact
-    from embedq.message import AttemptRecord, DeadLetter
+    from embedq.message import AttemptRecord, DeadLetter, Receipt
     from embedq.storage.readonly import ReadOnlyStore
     from embedq.storage.rows import GroupRow
 
@@ -39,7 +41,6 @@ F = TypeVar("F", bound=Callable[..., Any])
 
 _MOVED_BY: Final = "command line"
 _LIST_LIMIT: Final = 10_000
-_NUMBER: Final = re.compile("[1-9][0-9]{0,17}")
 
 
 def _filter_options(command: F) -> F:
@@ -48,12 +49,12 @@ def _filter_options(command: F) -> F:
         click.option("--group", help="Filter by consumer group."),
         click.option(
             "--since",
-            metavar="DURATION",
-            help="Filter by maximum time since dead-lettering, such as 2h.",
+            metavar="TIME",
+            help="Filter by earliest time of dead-lettering: 2027-01-31, or 2h for two hours ago.",
         ),
         click.option(
             "--reason",
-            type=click.Choice([str(reason) for reason in Reason]),
+            type=click.Choice([str(reason) for reason in Reason], case_sensitive=False),
             help="Filter by reason.",
         ),
     ):
@@ -63,8 +64,7 @@ def _filter_options(command: F) -> F:
 
 def _parse_filters(filters: dict[str, str | None]) -> dict[str, Any]:
     """Convert filter options to keyword arguments of the dead-letter API."""
-    since = filters["since"]
-    return {**filters, "since": None if since is None else parse_seconds(since, "--since")}
+    return {**filters, "since": parse_past_time(filters["since"], "--since")}
 
 
 class _QueueInfo(NamedTuple):
@@ -94,24 +94,24 @@ def _reader(view: ReadOnlyStore, queue: str, redact: Redact | None) -> DeadLette
     show_default=True,
     help="Maximum number of dead letters.",
 )
-@click.option(
-    "--after", type=int, default=0, help="Start after this dead-letter number (column NO)."
-)
+@click.option("--after", metavar="ID|NO", default="0", help="Start after this dead letter.")
 @global_options
 @pass_global_options
 def list_letters(
-    common: GlobalOptions, /, queue: str | None, limit: int, after: int, **filters: str | None
+    common: GlobalOptions, /, queue: str | None, limit: int, after: str, **filters: str | None
 ) -> None:
     """List the dead letters of QUEUE, or of all queues, oldest first."""
     view = database.open_readonly(common)
     names = [queue] if queue is not None else [row.name for row in view.catalogue()[0]]
     criteria = _parse_filters(filters)
     redact = database.load_settings(common).redact
+    readers = [_reader(view, name, redact) for name in names]
+    start = _start_number(readers, after, filters["group"])
     found: list[DeadLetter] = []
-    for name in names:
-        if len(found) < limit:
-            letters = _reader(view, name, redact)
-            found += letters.list(limit=limit - len(found), after=after, **criteria)
+    for letters in readers:
+        # Numbers are shared by all queues, so --after needs the lowest ones across them.
+        found += letters.list(limit=limit, after=start, **criteria)
+        found = sorted(found, key=lambda letter: letter.number)[:limit]
     if common.json:
         data = [_json_letter(letter, detailed=False) for letter in found]
         output.print_json({"letters": data})
@@ -119,6 +119,21 @@ def list_letters(
         output.echo(_listing(found, view.now_ms()))
     else:
         output.echo("no dead letters")
+
+
+def _start_number(readers: list[DeadLetterReader], after: str, group: str | None) -> int:
+    """Return the dead-letter number that --after refers to."""
+    identifier = 0 if after == "0" else parse_identifier(after)
+    if isinstance(identifier, int):
+        return identifier
+    for letters in readers:
+        with suppress(UnknownMessage):
+            return letters.show(identifier, group).number
+    raise InvalidOption(
+        f"--after {after!r} does not identify a dead letter",
+        hint="use a value from the ID or NO column of `embedq dead list`",
+        argument="after",
+    )
 
 
 def _listing(found: list[DeadLetter], now: int) -> str:
@@ -141,7 +156,7 @@ def _listing(found: list[DeadLetter], now: int) -> str:
 
 def _last_error(letter: DeadLetter) -> str:
     error = letter.attempts[-1].error if letter.attempts else None
-    return letter.detail if error is None else f"{error.type}: {error.message}"
+    return letter.detail if error is None else error_summary(error)
 
 
 @click.command()
@@ -169,9 +184,9 @@ def show(common: GlobalOptions, queue: str, id: str, group: str | None, *, raw: 
 
 def _find(letters: DeadLetterReader, queue: str, identifier: str, group: str | None) -> DeadLetter:
     """Find a dead letter by message id or number. Ids are always longer than numbers."""
-    if not _NUMBER.fullmatch(identifier):
-        return letters.show(identifier, group)
-    number = int(identifier)
+    number = parse_identifier(identifier)
+    if isinstance(number, str):
+        return letters.show(number, group)
     for letter in letters.list(after=number - 1, limit=1):
         if letter.number == number and group in {None, letter.group}:
             return letter
@@ -281,9 +296,26 @@ def _check_selection(
         raise click.UsageError("select dead letters either with ids or filters, or with --all")
 
 
+def _ids_by_group(
+    letters: DeadLetterReader, queue: str, identifiers: tuple[str, ...], group: str | None
+) -> dict[str | None, list[str]]:
+    """Validate identifiers and return their message ids, keyed by the group filter to apply.
+
+    A number selects the dead letter of one group, and a message id those of all groups.
+    """
+    if not identifiers:
+        return {group: []}
+    parsed = {parse_identifier(identifier) for identifier in identifiers}
+    selected: dict[str | None, list[str]] = {}
+    for identifier in identifiers:
+        letter = _find(letters, queue, identifier, group)
+        selected.setdefault(group if letter.id in parsed else letter.group, []).append(letter.id)
+    return selected
+
+
 @click.command()
 @click.argument("queue")
-@click.argument("ids", metavar="[ID]...", nargs=-1)
+@click.argument("ids", metavar="[ID|NO]...", nargs=-1)
 @_selection_options
 @global_options
 @pass_global_options
@@ -297,7 +329,7 @@ def redrive(
     select_all: bool,
     **filters: str | None,
 ) -> None:
-    """Requeue dead letters of QUEUE as new messages, selected by ID, by filter or with --all.
+    """Requeue dead letters of QUEUE as new messages, selected by ID, NO, filter or --all.
 
     Each new message has a redriven-from header. Dead letters are moved in atomic batches; after an
     interruption, run the same command again to move the rest.
@@ -312,13 +344,17 @@ def redrive(
     ):
         letters = DeadLetters(backend, database.require_queue(backend, queue))
         total = min(limit or len(letters), len(letters)) if select_all else 0
-        receipts = letters.redrive(
-            *ids,
-            **_parse_filters(filters),
-            limit=limit,
-            by=_MOVED_BY,
-            progress=lambda done, _total: bar(done, total),
-        )
+        receipts: list[Receipt] = []
+        for group, selected in _ids_by_group(letters, queue, ids, filters["group"]).items():
+            receipts += letters.redrive(
+                *selected,
+                **_parse_filters({**filters, "group": group}),
+                limit=limit and limit - len(receipts),
+                by=_MOVED_BY,
+                progress=lambda done, _total: bar(done, total),
+            )
+            if len(receipts) == limit:
+                break
     if common.json:
         data = [{"id": receipt.id, "seq": receipt.seq} for receipt in receipts]
         output.print_json({"queue": queue, "redriven": len(receipts), "messages": data})
@@ -330,7 +366,7 @@ def redrive(
 
 @click.command("purge")
 @click.argument("queue")
-@click.argument("ids", metavar="[ID]...", nargs=-1)
+@click.argument("ids", metavar="[ID|NO]...", nargs=-1)
 @_selection_options
 @click.option("--yes", is_flag=True, help="Do not ask for confirmation.")
 @global_options
@@ -346,7 +382,7 @@ def purge(
     yes: bool,
     **filters: str | None,
 ) -> None:
-    """Permanently delete dead letters of QUEUE, selected by ID, by filter or with --all."""
+    """Permanently delete dead letters of QUEUE, selected by ID or NO, by filter or with --all."""
     from embedq.broker.dead_letters import DeadLetters  # noqa: PLC0415
 
     _check_selection(ids, filters, select_all=select_all)
@@ -359,12 +395,16 @@ def purge(
     ):
         letters = DeadLetters(backend, database.require_queue(backend, queue))
         total = min(limit or len(letters), len(letters)) if select_all else 0
-        removed = letters.purge(
-            *ids,
-            **_parse_filters(filters),
-            limit=limit,
-            progress=lambda done, _total: bar(done, total),
-        )
+        removed = 0
+        for group, selected in _ids_by_group(letters, queue, ids, filters["group"]).items():
+            removed += letters.purge(
+                *selected,
+                **_parse_filters({**filters, "group": group}),
+                limit=limit and limit - removed,
+                progress=lambda done, _total: bar(done, total),
+            )
+            if removed == limit:
+                break
     if common.json:
         output.print_json({"queue": queue, "removed": removed})
     else:

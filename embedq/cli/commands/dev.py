@@ -30,6 +30,7 @@ from embedq.cli.commands.dev_child import GRACE_S
 from embedq.cli.exits import restore_sigterm
 from embedq.cli.options import GlobalOptions, global_options, pass_global_options
 from embedq.cli.output import restore_logging
+from embedq.cli.values import UserPath
 from embedq.clock import SystemClock
 from embedq.errors import EmbedqError, InvalidOption
 from embedq.events import Notice
@@ -52,7 +53,7 @@ _MAX_LISTED_FILES: Final = 5
     "--reload-dir",
     "folders",
     multiple=True,
-    type=click.Path(exists=True, file_okay=False),
+    type=UserPath(exists=True, file_okay=False),
     help="A directory to watch. Repeatable. Default: the working directory.",
 )
 @click.option(

@@ -13,6 +13,7 @@ from embedq.cli.formatting import table
 from embedq.cli.options import GlobalOptions, global_options, pass_global_options
 from embedq.errors import EmbedqError, StoreFailed
 from embedq.printable import escape_controls
+from embedq.textfile import expand_path, read_text
 
 if TYPE_CHECKING:
     from collections.abc import Callable, Iterator
@@ -35,7 +36,7 @@ def _key_directory(given: str | None) -> Path:
     from embedq.app.settings import resolve  # noqa: PLC0415
 
     if given is not None:
-        return Path(given)
+        return expand_path(given)
     try:
         found = resolve({"path": "-"}).keys
     except EmbedqError:  # for example, an endpoint whose keys are not configured yet
@@ -62,9 +63,7 @@ def _parse_key(text: str) -> bytes:
 
     file = Path(text)
     if file.suffix == keys.PUBLIC:
-        return keys.parse(
-            file.read_text(encoding="ascii", errors="replace"), f"the content of {file}"
-        )
+        return keys.parse(read_text(file, "key file"), f"the content of {file}")
     return keys.parse(text, "KEY")
 
 

@@ -9,7 +9,7 @@ import os
 import re
 from collections.abc import Callable, Iterator, Mapping, Sequence
 from contextlib import contextmanager
-from datetime import datetime, timedelta
+from datetime import datetime
 from pathlib import Path
 from typing import TYPE_CHECKING, Any, NamedTuple, TypeVar
 
@@ -19,8 +19,9 @@ from embedq.cli import database, output
 from embedq.cli.database import find_queue
 from embedq.cli.exits import stop_at_sigterm
 from embedq.cli.formatting import ABSENT, iso, number, pluralize, table, timestamp, truncate
-from embedq.cli.options import GlobalOptions, global_options, parse_seconds, pass_global_options
+from embedq.cli.options import GlobalOptions, global_options, pass_global_options
 from embedq.cli.output import Steps
+from embedq.cli.values import UserPath, parse_past_time
 from embedq.errors import InvalidOption
 from embedq.ipc.address import is_address
 from embedq.lifecycle import Outcome, Reason
@@ -116,7 +117,14 @@ _DATASETS = ("history", "messages", "dead")
 
 @click.command()
 @click.argument("queues", metavar="[QUEUE]...", nargs=-1)
-@click.option("--to", "folder", metavar="FOLDER", required=True, help="The archive directory.")
+@click.option(
+    "--to",
+    "folder",
+    metavar="FOLDER",
+    type=UserPath(),
+    required=True,
+    help="The archive directory.",
+)
 @click.option(
     "--include",
     type=click.Choice(_DATASETS),
@@ -181,9 +189,20 @@ def archive(
 
 @click.command()
 @click.argument("queues", metavar="[QUEUE]...", nargs=-1)
-@click.option("--to", "folder", metavar="FOLDER", required=True, help="The output directory.")
 @click.option(
-    "--from", "source", metavar="FOLDER", help="Read this archive instead of the database."
+    "--to",
+    "folder",
+    metavar="FOLDER",
+    type=UserPath(),
+    required=True,
+    help="The output directory.",
+)
+@click.option(
+    "--from",
+    "source",
+    metavar="FOLDER",
+    type=UserPath(),
+    help="Read this archive instead of the database.",
 )
 @click.option("--title", metavar="TEXT", help="The report title.")
 @_pipeline_options
@@ -371,7 +390,11 @@ _OUTCOMES = [outcome.name.lower() for outcome in Outcome]
 @click.argument("queues", metavar="QUEUE...", nargs=-1, required=True)
 @click.option("--to", "target", metavar="QUEUE", required=True, help="The destination queue.")
 @click.option(
-    "--from", "source", metavar="FOLDER", help="Read this archive instead of the database."
+    "--from",
+    "source",
+    metavar="FOLDER",
+    type=UserPath(),
+    help="Read this archive instead of the database.",
 )
 @click.option(
     "--since",
@@ -424,7 +447,7 @@ def replay(
 
     check_queue_name(target)
     for name in ("since", "until"):
-        selection[name] = _parse_time(selection[name], f"--{name}")
+        selection[name] = parse_past_time(selection[name], f"--{name}")
     if target in queues and not selection["same_queue"]:
         raise InvalidOption(
             f"queue {target!r} is both a source and the destination",
@@ -459,24 +482,6 @@ def replay(
         )
     if done.gone:
         output.note(f"skipped {done.gone:,} no longer retained", as_json=False)
-
-
-def _parse_time(text: str | None, option: str) -> datetime | timedelta | None:
-    """Parse an absolute time, or a duration before now."""
-    if text is None:
-        return None
-    try:
-        return datetime.fromisoformat(text).astimezone()
-    except (ValueError, OverflowError):
-        pass
-    try:
-        return timedelta(seconds=parse_seconds(text, option))
-    except (InvalidOption, OverflowError) as error:
-        raise InvalidOption(
-            f"{option} must be a time or a duration, got {text!r}",
-            hint="use 1h for an hour ago, or 2027-01-31T08:00 (local time unless a zone is given)",
-            argument=option,
-        ) from error
 
 
 @contextmanager

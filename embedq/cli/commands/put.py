@@ -1,27 +1,28 @@
-"""`embedq put`: put one message, or one per line, from an argument, a file or standard input."""
+"""`embedq put`: put one message, or one per line or CSV row, from an argument, file or pipe."""
 
 from __future__ import annotations
 
+import io
 import os
-import re
-import select
 import sys
-from collections.abc import Callable, Iterator, Sequence
-from contextlib import ExitStack, suppress
-from datetime import datetime
-from io import UnsupportedOperation
+from collections.abc import Iterable, Iterator, Sequence
+from contextlib import ExitStack, closing, suppress
 from pathlib import Path
-from typing import TYPE_CHECKING, Any, BinaryIO, Final, NamedTuple
+from typing import TYPE_CHECKING, Any, BinaryIO, Final
 
 import click
 
 from embedq.cli import database, output
 from embedq.cli.formatting import pluralize
+from embedq.cli.line_input import Batch, Input, batched
 from embedq.cli.options import GlobalOptions, global_options, parse_seconds, pass_global_options
+from embedq.cli.values import UserPath, parse_attempts, parse_time
 from embedq.clock import SystemClock
-from embedq.errors import EmbedqError, InvalidOption, InvalidPayload, LimitExceeded
+from embedq.errors import EmbedqError, InvalidOption, InvalidPayload
 from embedq.limits import LIMITS
 from embedq.names import check_queue_name
+from embedq.payload import decode
+from embedq.textfile import decode_text, detect_encoding
 
 if TYPE_CHECKING:
     from embedq.app.options import PutOptions
@@ -38,17 +39,14 @@ _KINDS: Final = {
     "json": _JSON,
     "application/json": _JSON,
 }
-_NUMBER: Final = re.compile(r"[0-9]{1,12}(\.[0-9]{1,9})?", re.ASCII)
-_ENDLESS: Final = "endless"
 _STDIN: Final = "-"
-
-#: The maximum number of lines and bytes per batch.
-BATCH_LINES: Final = 1000
-BATCH_BYTES: Final = 1 << 20
-
-_READ_BYTES: Final = 1 << 16
-#: Input counts as idle if nothing arrives for this long.
-_IDLE_S: Final = 0.05
+_CSV_OPTIONS: Final = {
+    "types": "--type",
+    "delimiter": "--delimiter",
+    "decimal": "--decimal",
+    "header_row": "--header-row",
+    "columns": "--columns",
+}
 
 
 @click.command()
@@ -56,10 +54,41 @@ _IDLE_S: Final = 0.05
 @click.argument("body", required=False)
 @click.option(
     "--file",
-    type=click.Path(exists=True, dir_okay=False, readable=True, path_type=Path),
+    type=UserPath(exists=True, dir_okay=False, readable=True, path_type=Path),
     help="Read the body from a file.",
 )
 @click.option("--lines", is_flag=True, help="Put one message per input line.")
+@click.option("--keep-empty", is_flag=True, help="With --lines, also put empty lines.")
+@click.option("--csv", is_flag=True, help="Put one JSON object per row of a CSV or TSV file.")
+@click.option(
+    "--type",
+    "types",
+    metavar="COLUMN=TYPE",
+    multiple=True,
+    help="With --csv, convert a column to int, float, bool or json. Repeatable. Default: text.",
+)
+@click.option(
+    "--delimiter", metavar="CHAR", help="With --csv, a character or 'tab'. Default: detected."
+)
+@click.option(
+    "--decimal", type=click.Choice([".", ","]), help="With --csv, the decimal separator."
+)
+@click.option(
+    "--header-row",
+    metavar="N",
+    type=click.IntRange(1),
+    help="With --csv, the line that has the column names.",
+)
+@click.option(
+    "--columns",
+    metavar="NAMES",
+    help="With --csv, comma-separated names for a file without a header row.",
+)
+@click.option(
+    "--encoding",
+    metavar="NAME",
+    help="With --lines or --csv, the encoding, such as cp1252. Default: UTF-8 or UTF-16.",
+)
 @click.option(
     "--delay", metavar="DURATION", help="Delay delivery, for example by 30s, 5m or 1h30m."
 )
@@ -116,35 +145,55 @@ def put(
     content_type: str | None,
     *,
     lines: bool,
+    csv: bool,
     **options: Any,  # noqa: ANN401
 ) -> None:
     """Put a message into QUEUE, creating the queue and the database if needed.
 
     The body is BODY, the content of --file, or standard input if BODY is "-". The message id is
     printed after the commit. With --lines, each line is stored in order as it arrives, without
-    its newline.
+    its line ending. Empty lines are skipped. With --content-type bytes, the input is split at LF
+    and is otherwise unchanged.
+
+    With --csv, the column names become the keys of each message. The whole input is validated
+    before the first message is stored.
 
     \b
     Examples:
       embedq put orders '{"id": 17}' --content-type json
       embedq put orders "call back" --delay 5m --header from=web
       printf 'one\\ntwo\\n' | embedq put orders - --lines
+      printf 'id;item\\n18;teapot\\n' | embedq put orders - --csv --type id=int
     """  # noqa: D301
     check_queue_name(queue)
     kind = _parse_content_type(content_type)
     put_options = _parse_options(options)
-    if lines and "dedup_key" in put_options:
-        raise InvalidOption(
-            "--dedup-key cannot be used with --lines",
-            hint="put each line separately, with its own key",
-            argument="dedup_key",
-        )
+    _check_mode(options, kind, lines=lines, csv=csv)
+    if (lines or csv) and file is None and body is not None and os.path.isfile(body):  # noqa: PTH113
+        if csv:
+            file, body = Path(body), None
+        else:
+            output.note(
+                f"warning: {body!r} is put as text; use --file to read the file",
+                as_json=common.json,
+            )
+    if options["at"] is not None and 0 < put_options["at"] < SystemClock().time():  # type: ignore[operator]
+        text = f"warning: --at {options['at']} is in the past, so delivery is not delayed"
+        output.note(text, as_json=common.json)
     with ExitStack() as stack:
-        source = _open_source(body, file, stack)
-        if lines:
-            _put_lines(common, queue, kind, put_options, source)
+        stream = _open_source(body, file, stack)
+        name = "the input" if file is None else str(file)
+        if lines or csv:
+            source = Input(stream, name, options["encoding"], binary=kind == _BYTES)
+            importer = _Importer(common, queue, put_options)
+            if csv:
+                importer.put_csv(source, {name: options[name] for name in _CSV_OPTIONS})
+            else:
+                importer.put_lines(source, kind, keep_empty=options["keep_empty"])
             return
-        data = source if isinstance(source, bytes) else _read(source)
+        data = _read(stream)
+    if kind == _JSON and detect_encoding(data) != "utf-8" and len(data) <= LIMITS.body_bytes:
+        data = decode_text(data, name).encode()
     bodies = [(_detect_kind(data, kind), data)]  # validate before creating the database
     with database.open_backend(common, create=True) as backend:
         (receipt,) = _store(backend, queue, put_options, bodies)
@@ -154,6 +203,29 @@ def put(
         output.echo(receipt.id)
         if receipt.duplicate:
             output.note("not stored again: duplicate dedup key", as_json=False)
+
+
+def _check_mode(options: dict[str, Any], kind: int | None, *, lines: bool, csv: bool) -> None:
+    """Refuse options that would have no effect or that conflict."""
+    if csv and (lines or kind not in {None, _JSON}):
+        raise click.UsageError(
+            "--csv puts JSON and cannot be used with --lines or another --content-type"
+        )
+    for name, flag in _CSV_OPTIONS.items():
+        if options[name] and not csv:
+            raise click.UsageError(f"{flag} requires --csv")
+    if options["columns"] and options["header_row"]:
+        raise click.UsageError("--columns and --header-row cannot be used together")
+    if options["keep_empty"] and not lines:
+        raise click.UsageError("--keep-empty requires --lines")
+    if options["encoding"] and (kind == _BYTES or not (lines or csv)):
+        raise click.UsageError("--encoding requires --csv, or --lines with text or JSON")
+    if (lines or csv) and options["dedup_key"] is not None:
+        raise InvalidOption(
+            "--dedup-key cannot be used with --lines or --csv",
+            hint="put each message separately, with its own key",
+            argument="dedup_key",
+        )
 
 
 def _parse_content_type(content_type: str | None) -> int | None:
@@ -175,7 +247,7 @@ def _parse_options(options: dict[str, Any]) -> PutOptions:
         if options[name] is not None:
             put_options[name] = parse_seconds(options[name], f"--{name}")
     if options["at"] is not None:
-        put_options["at"] = _parse_time(options["at"])
+        put_options["at"] = _parse_at(options["at"])
     for name in ("dedup_key", "ordering_key"):
         if options[name] is not None:
             put_options[name] = options[name]
@@ -183,37 +255,16 @@ def _parse_options(options: dict[str, Any]) -> PutOptions:
         put_options["headers"] = _parse_headers(options["headers"])
     attempts = options["max_attempts"]
     if attempts is not None:
-        put_options["max_attempts"] = None if attempts == _ENDLESS else _parse_attempts(attempts)
+        put_options["max_attempts"] = parse_attempts(attempts, "--max-attempts")
     return put_options  # type: ignore[return-value]
 
 
-def _parse_attempts(text: str) -> int:
-    with suppress(ValueError):
-        attempts = int(text)
-        if 1 <= attempts <= LIMITS.attempts_max:
-            return attempts
-    raise InvalidOption(
-        f"--max-attempts must be an integer from 1 to {LIMITS.attempts_max}, got {text!r}",
-        hint=f"use '{_ENDLESS}' for unlimited attempts",
-        argument="max_attempts",
-    )
-
-
-def _parse_time(text: str) -> float:
-    at: float | None
-    try:
-        at = (
-            float(text)
-            if _NUMBER.fullmatch(text)
-            else datetime.fromisoformat(text).astimezone().timestamp()
-        )
-    except (ValueError, OverflowError):
-        at = None
-    if at is None or at - SystemClock().time() > LIMITS.delay_max_s:
-        problem = "not a valid time" if at is None else "more than a year in the future"
+def _parse_at(text: str) -> float:
+    at = 0.0 if text == "0" else parse_time(text, "--at").timestamp()
+    if at - SystemClock().time() > LIMITS.delay_max_s:
         raise InvalidOption(
-            f"--at {text!r} is {problem}",
-            hint="use 2027-01-31T08:00, 2027-01-31T08:00Z or a Unix timestamp",
+            f"--at {text!r} is more than a year in the future",
+            hint="use a time within the next 365 days",
             argument="at",
         )
     return at
@@ -234,7 +285,7 @@ def _parse_headers(pairs: Sequence[str]) -> dict[str, str]:
     return headers
 
 
-def _open_source(body: str | None, file: Path | None, stack: ExitStack) -> bytes | BinaryIO:
+def _open_source(body: str | None, file: Path | None, stack: ExitStack) -> BinaryIO:
     if file is not None:
         if body is not None:
             raise click.UsageError("BODY and --file cannot be used together")
@@ -242,7 +293,7 @@ def _open_source(body: str | None, file: Path | None, stack: ExitStack) -> bytes
     if body is None:
         raise click.UsageError('missing body: pass BODY, --file PATH, or "-" for standard input')
     if body != _STDIN:
-        return os.fsencode(body)  # restores the original bytes, even if they are not UTF-8
+        return io.BytesIO(os.fsencode(body))  # the original bytes, even if they are not UTF-8
     if sys.stdin is None:
         raise click.UsageError("cannot read the body: standard input is closed")
     return sys.stdin.buffer
@@ -254,8 +305,6 @@ def _read(source: BinaryIO) -> bytes:
 
 
 def _detect_kind(body: bytes, kind: int | None) -> int:
-    from embedq.payload import decode  # noqa: PLC0415
-
     if kind == _BYTES:
         return kind
     try:
@@ -279,17 +328,19 @@ def _detect_kind(body: bytes, kind: int | None) -> int:
 
 def _store(
     backend: Backend, queue: str, options: PutOptions, bodies: Sequence[tuple[int, bytes]]
-) -> list[Receipt]:
+) -> Iterator[Receipt]:
     from embedq.app.options import make_draft  # noqa: PLC0415
 
     state = backend.declare(queue, {})
     now, window = backend.now_ms(), state.policy.dedup_window_ms
     drafts = [make_draft(kind, body, now, window, options) for kind, body in bodies]
     if state.policy.max_length is None:
-        return backend.put_drafts(state, drafts)
+        yield from backend.put_drafts(state, drafts)
+        return
     # Put one at a time so that as many as possible fit. Do not wait for space, because there may
     # be no consumer.
-    return [backend.put_drafts(state, [draft], 0.0)[0] for draft in drafts]
+    for draft in drafts:
+        yield from backend.put_drafts(state, [draft], 0.0)
 
 
 def _json_receipt(receipt: Receipt, queue: str) -> dict[str, object]:
@@ -301,115 +352,117 @@ def _json_receipt(receipt: Receipt, queue: str) -> dict[str, object]:
     }
 
 
-def _put_lines(
-    common: GlobalOptions,
-    queue: str,
-    kind: int | None,
-    options: PutOptions,
-    source: bytes | BinaryIO,
-) -> None:
-    stored = 0
-    with ExitStack() as stack:
-        backend: Backend | None = None
+class _Importer:
+    """Stores many messages in batches, and reports how far it got if it fails."""
+
+    def __init__(self, common: GlobalOptions, queue: str, options: PutOptions) -> None:
+        self._common = common
+        self._queue = queue
+        self._options = options
+        self._stored = 0
+        self._last_line = 0
+        self._warned_binary = False
+
+    def put_lines(self, source: Input, kind: int | None, *, keep_empty: bool) -> None:
+        """Store each line as it arrives."""
+        skipped = 0
+
+        def batches() -> Iterator[Batch]:
+            nonlocal skipped
+            for batch in batched(source.lines()):
+                lines = batch.lines
+                if not keep_empty and kind != _BYTES:
+                    lines = [each for each in lines if each[1].strip()]
+                    skipped += len(batch.lines) - len(lines)
+                if kind is None and lines and not self._stored and _is_json_object(lines[0][1]):
+                    self._note("hint: lines are put as text; use --content-type json for JSON")
+                yield Batch(lines, batch.idle)
+
+        self._put_batches(batches(), source.name, kind)
+        if skipped:
+            self._note(f"skipped {pluralize(skipped, 'empty line')}; see --keep-empty")
+
+    def put_csv(self, source: Input, options: dict[str, Any]) -> None:
+        """Validate all rows into a temporary table, then store them."""
+        from embedq.cli.csv_input import CsvReader  # noqa: PLC0415
+
+        reader = CsvReader(source, **options)
+        from embedq.storage.tables import StagingTable  # noqa: PLC0415  # slow to import
+
+        with closing(StagingTable()) as table:
+            try:
+                with output.Progress("reading rows", as_json=self._common.json) as bar:
+                    total = table.load(reader.messages(), lambda done: bar(done, 0))
+            except EmbedqError as error:
+                self._add_progress(error)
+                raise
+            self._put_batches(batched(table.rows()), source.name, _JSON, total)
+        if flags := reader.suggested_types():
+            self._note(f"hint: values are put as strings; for numbers, use {flags}")
+
+    def _put_batches(
+        self, batches: Iterable[Batch], name: str, kind: int | None, total: int = 0
+    ) -> None:
+        common = self._common
+        with ExitStack() as stack, output.Progress("putting messages", as_json=common.json) as bar:
+            backend: Backend | None = None
+            try:
+                for batch in batches:
+                    bodies = [(self._kind(name, n, body, kind), body) for n, body in batch.lines]
+                    if bodies:
+                        if backend is None:
+                            backend = stack.enter_context(
+                                database.open_backend(common, create=True)
+                            )
+                        self._record(batch, _store(backend, self._queue, self._options, bodies))
+                    if batch.idle:  # release the database while waiting for input
+                        stack.close()
+                        backend = None
+                    else:
+                        bar(self._stored, total)
+            except EmbedqError as error:
+                self._add_progress(error)
+                raise
+            except (KeyboardInterrupt, SystemExit):
+                self._note(
+                    f"interrupted: stored the first {pluralize(self._last_line, 'line')}, "
+                    "and possibly one more batch"
+                )
+                raise
+        if not common.json:
+            output.echo(f"{pluralize(self._stored, 'message')} put into {self._queue}")
+
+    def _record(self, batch: Batch, receipts: Iterable[Receipt]) -> None:
+        for (number, _), receipt in zip(batch.lines, receipts, strict=True):
+            self._stored += 1
+            self._last_line = number
+            if self._common.json:
+                output.print_json_line(_json_receipt(receipt, self._queue))
+
+    def _kind(self, name: str, number: int, body: bytes, kind: int | None) -> int:
         try:
-            for batch in line_batches(source):
-                if backend is None:
-                    backend = stack.enter_context(database.open_backend(common, create=True))
-                receipts = _store_batch(backend, queue, kind, options, batch)
-                stored += len(receipts)
-                if common.json:
-                    for receipt in receipts:
-                        output.print_json_line(_json_receipt(receipt, queue))
-                    output.flush()
-                if batch.idle:  # release the database while waiting for input
-                    stack.close()
-                    backend = None
-        except EmbedqError as error:
-            _add_progress(error, stored)
-            raise
-    if not common.json:
-        output.echo(f"{pluralize(stored, 'message')} put into {queue}")
-
-
-def _store_batch(
-    backend: Backend, queue: str, kind: int | None, options: PutOptions, batch: LineBatch
-) -> list[Receipt]:
-    for number, body in enumerate(batch.lines, batch.first):
-        if len(body) > LIMITS.body_bytes:
-            raise LimitExceeded(
-                f"line {number} is longer than body_bytes={LIMITS.body_bytes}", limit="body_bytes"
+            found = _detect_kind(body, kind)
+        except InvalidPayload as error:
+            text = f"{name}, line {number}: {error.message}"
+            raise InvalidPayload(text, hint=error.hint, line=number) from error
+        if kind is None and found == _BYTES and not self._warned_binary:
+            self._warned_binary = True
+            self._note(
+                f"warning: {name}, line {number} is not UTF-8; such lines are put as bytes. "
+                "Use --encoding, such as --encoding cp1252, or --content-type bytes"
             )
-    return _store(
-        backend, queue, options, [(_detect_kind(body, kind), body) for body in batch.lines]
-    )
+        return found
+
+    def _add_progress(self, error: EmbedqError) -> None:
+        lines = error.details["stored_lines"] = self._last_line
+        done = f"stored the first {pluralize(lines, 'line')}" if lines else "nothing was stored"
+        error.hint = f"{done}; {error.hint}" if error.hint else done
+
+    def _note(self, text: str) -> None:
+        output.note(text, as_json=self._common.json)
 
 
-def _add_progress(error: EmbedqError, stored: int) -> None:
-    error.details["stored_lines"] = stored
-    done = f"stored the first {pluralize(stored, 'line')}" if stored else "nothing was stored"
-    error.hint = f"{done}; {error.hint}" if error.hint else done
-
-
-class LineBatch(NamedTuple):
-    """Consecutive input lines without their newlines.
-
-    `first` is the 1-based number of the first line. `idle` means that no more input is available.
-    """
-
-    first: int
-    lines: list[bytes]
-    idle: bool
-
-
-def line_batches(source: bytes | BinaryIO) -> Iterator[LineBatch]:
-    """Split the input into batches of lines. Raises LimitExceeded for an oversized line."""
-    if isinstance(source, bytes):
-        read, ready = _bytes_reader(source)
-    else:
-        read, ready = _stream_reader(source)
-    first = 1
-    lines: list[bytes] = []
-    rest = b""
-    size = 0
-    while chunk := read():
-        *whole, rest = (rest + chunk).split(b"\n") if b"\n" in chunk else [rest + chunk]
-        for line in whole:
-            lines.append(line)
-            size += len(line)
-            if len(lines) >= BATCH_LINES or size >= BATCH_BYTES:
-                yield LineBatch(first, lines, idle=False)
-                first, lines, size = first + len(lines), [], 0
-        if len(rest) > LIMITS.body_bytes:
-            raise LimitExceeded(
-                f"line {first + len(lines)} is longer than body_bytes={LIMITS.body_bytes}",
-                limit="body_bytes",
-            )
-        if lines and not ready():
-            yield LineBatch(first, lines, idle=True)
-            first, lines, size = first + len(lines), [], 0
-    if rest:
-        lines.append(rest)
-    if lines:
-        yield LineBatch(first, lines, idle=True)
-
-
-def _bytes_reader(data: bytes) -> tuple[Callable[[], bytes], Callable[[], bool]]:
-    left = [data]
-    return lambda: left.pop() if left else b"", lambda: True
-
-
-def _stream_reader(stream: BinaryIO) -> tuple[Callable[[], bytes], Callable[[], bool]]:
-    try:
-        descriptor = stream.fileno()
-    except (UnsupportedOperation, OSError):  # an in-memory stream never blocks
-        return lambda: stream.read(_READ_BYTES), lambda: True
-
-    poller = select.poll()  # select() fails for descriptors above 1023
-    poller.register(descriptor, select.POLLIN)
-
-    def ready() -> bool:
-        # macOS reports POLLNVAL for terminals, which must count as "no input yet".
-        return any(not flags & select.POLLNVAL for _, flags in poller.poll(_IDLE_S * 1000))
-
-    # Bypass the stream's buffer, because a buffered read waits until the buffer is full.
-    return lambda: os.read(descriptor, _READ_BYTES), ready
+def _is_json_object(line: bytes) -> bool:
+    with suppress(InvalidPayload):
+        return line.lstrip().startswith((b"{", b"[")) and _detect_kind(line, _JSON) == _JSON
+    return False

@@ -12,6 +12,7 @@ from embedq.cli import database, output
 from embedq.cli.exits import Exit
 from embedq.cli.formatting import number, pluralize
 from embedq.cli.options import GlobalOptions, global_options, json_option, pass_global_options
+from embedq.cli.values import UserPath
 from embedq.printable import escape_controls
 
 if TYPE_CHECKING:
@@ -73,7 +74,7 @@ def check(common: GlobalOptions) -> int:
 
 
 @click.command()
-@click.argument("target", type=click.Path())
+@click.argument("target", type=UserPath())
 @click.option("--overwrite", is_flag=True, help="Replace TARGET if it exists.")
 @global_options
 @pass_global_options
@@ -103,8 +104,8 @@ def backup(common: GlobalOptions, target: str, *, overwrite: bool) -> None:
 
 
 @click.command()
-@click.argument("source", type=click.Path())
-@click.argument("target", type=click.Path())
+@click.argument("source", type=UserPath())
+@click.argument("target", type=UserPath())
 @json_option
 @pass_global_options
 def salvage(common: GlobalOptions, source: str, target: str) -> int:

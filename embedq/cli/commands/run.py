@@ -27,17 +27,21 @@ if TYPE_CHECKING:
 @click.option(
     "--grace", metavar="DURATION", help="How long handlers may take to finish at shutdown."
 )
+@click.option("--burst", is_flag=True, help="Exit when the consumers have no messages left.")
 @global_options
 @pass_global_options
-def run(common: GlobalOptions, application: str, grace: str | None) -> None:
+def run(common: GlobalOptions, application: str, grace: str | None, *, burst: bool) -> None:
     """Run an application's consumers until Ctrl-C or SIGTERM.
 
     MODULE is imported with the working directory first on the import path. BROKER is the name of
     its Broker, and is optional if there is only one. The process becomes the host of the database,
     or connects to the existing host. At shutdown, running handlers may finish within the grace
     period; a second signal stops them immediately.
+
+    --burst waits for ready, running and retrying messages, including those that handlers put. It
+    does not wait for delayed messages or paused queues.
     """
-    _run(common, _load(application), grace)
+    _run(common, _load(application), grace, burst=burst)
 
 
 @click.command()
@@ -56,6 +60,7 @@ def run(common: GlobalOptions, application: str, grace: str | None) -> None:
 @click.option(
     "--grace", metavar="DURATION", help="How long handlers may take to finish at shutdown."
 )
+@click.option("--burst", is_flag=True, help="Exit when the consumers have no messages left.")
 @global_options
 @pass_global_options
 def worker(
@@ -64,6 +69,8 @@ def worker(
     queues: str | None,
     processes: int | None,
     grace: str | None,
+    *,
+    burst: bool,
 ) -> None:
     """Run additional consumers for an application.
 
@@ -77,7 +84,7 @@ def worker(
         _select_queues(broker, [name.strip() for name in queues.split(",") if name.strip()])
     if processes is not None:
         broker.consumers.move_to_processes(processes)
-    _run(common, broker, grace)
+    _run(common, broker, grace, burst=burst)
 
 
 def _load(application: str) -> Broker:
@@ -102,7 +109,7 @@ def _select_queues(broker: Broker, names: list[str]) -> None:
     broker.consumers.keep(names)
 
 
-def _run(common: GlobalOptions, broker: Broker, grace: str | None) -> None:
+def _run(common: GlobalOptions, broker: Broker, grace: str | None, *, burst: bool) -> None:
     grace_s = None if grace is None else parse_seconds(grace, "--grace")
     if common.db is not None:
         with database.path_errors(common.db):
@@ -110,7 +117,7 @@ def _run(common: GlobalOptions, broker: Broker, grace: str | None) -> None:
     restore_logging()
     broker.add_service(OnStart(lambda: _print_consumers(broker, as_json=common.json)))
     restore_sigterm()
-    report = broker.run(grace_s)
+    report = broker.run(grace_s, burst=burst)
     if common.json:
         output.print_json_line({"event": "ended", **json_report(report)})
     else:

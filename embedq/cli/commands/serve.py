@@ -7,7 +7,6 @@ import signal
 import threading
 from collections.abc import Iterator, Sequence
 from contextlib import contextmanager
-from pathlib import Path
 from queue import SimpleQueue
 from types import TracebackType
 from typing import TYPE_CHECKING, Any, Final, Self
@@ -21,6 +20,7 @@ from embedq.cli.options import GlobalOptions, global_options, parse_seconds, pas
 from embedq.cli.output import restore_logging
 from embedq.errors import EmbedqError, InsecureListener, InvalidOption
 from embedq.printable import escape_controls
+from embedq.textfile import expand_path
 
 if TYPE_CHECKING:
     from embedq.app.broker import Broker
@@ -65,7 +65,7 @@ def serve(
     from embedq.cli.commands.serve_config import ServeConfig, error_context, read_config  # noqa: PLC0415
 
     grace_s = None if grace is None else parse_seconds(grace, "--grace")
-    parsed = ServeConfig() if config is None else read_config(Path(config))
+    parsed = ServeConfig() if config is None else read_config(expand_path(config))
     if not parsed.listeners and not urls:
         raise InvalidOption(
             "no listener is configured",

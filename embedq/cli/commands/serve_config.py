@@ -11,10 +11,14 @@ from typing import Any, Final, get_type_hints
 
 from embedq.app.options import QueueOptions
 from embedq.app.settings import check_arguments
+from embedq.cli.options import parse_seconds
+from embedq.cli.values import is_unlimited, parse_attempts
 from embedq.errors import EmbedqError, InvalidOption
 from embedq.net.auth import TokenFile, UsersFile
 from embedq.net.limits import NetLimits
 from embedq.net.tls import TLS
+from embedq.sizes import parse_size
+from embedq.textfile import expand_path, parse_file
 
 _TOP_LEVEL_KEYS: Final = {"path", "durability", "queues", "listen"}
 _TLS_KEYS: Final = ("cert", "key", "ca")
@@ -38,24 +42,19 @@ class ServeConfig:
 
 def read_config(path: Path) -> ServeConfig:
     """Read and validate a configuration file. Errors name the file and the section."""
-    try:
-        with path.open("rb") as file:
-            found = tomllib.load(file)
-    except OSError as error:
-        raise _config_error(path, f"cannot read the file: {error.strerror}") from error
-    except (tomllib.TOMLDecodeError, UnicodeDecodeError) as error:
-        raise _config_error(path, f"invalid TOML: {error}") from error
+    found = parse_file(path, "TOML configuration file", tomllib.loads)
     _check_keys(path, "", found, _TOP_LEVEL_KEYS)
     config = ServeConfig(durability=found.get("durability"))
     with error_context(str(path)):
         check_arguments({"durability": config.durability})
     if "path" in found:
-        config.path = str(path.parent / _text(path, "path", found["path"]))
+        config.path = str(_path(path, "path", found["path"]))
     for name, options in _table(path, "queues", found.get("queues", {})).items():
         section = f"queues.{name}"
         options = _table(path, section, options)  # noqa: PLW2901
         _check_keys(path, section, options, set(get_type_hints(QueueOptions)))
-        config.queues[name] = dict(options)
+        with error_context(f"{path}: {section}"):
+            config.queues[name] = {key: _queue_option(key, each) for key, each in options.items()}
     listeners = found.get("listen", [])
     if not isinstance(listeners, list):
         raise _config_error(
@@ -67,23 +66,35 @@ def read_config(path: Path) -> ServeConfig:
     return config
 
 
+def _queue_option(name: str, value: object) -> object:
+    """Convert a value from the spellings that command-line options accept."""
+    if name == "max_attempts":
+        return parse_attempts(value, name)
+    if not isinstance(value, str):
+        return value
+    if name == "max_length" and is_unlimited(value):
+        return None
+    if name in {"lease", "retain", "dedup_window"}:
+        return parse_seconds(value, name)
+    return value.lower() if name == "when_full" else value
+
+
 def _listener(path: Path, section: str, given: dict[str, Any]) -> tuple[str, dict[str, Any]]:
     """Parse the common listener keys, and pass the others on as protocol options."""
     for name, alternative in _UNSUPPORTED_KEYS.items():
         if name in given:
             raise _config_error(path, f"{section}: unsupported key {name!r}: {alternative}")
     url = _text(path, f"{section}: url", given.pop("url", None))
-    folder = path.parent
     options: dict[str, Any] = {}
     names = {name: given.pop(name) for name in ("users", "tokens") if name in given}
     if len(names) > 1:
         raise _config_error(path, f"{section}: users and tokens cannot be used together")
     for name, file in names.items():
-        location = folder / _text(path, f"{section}: {name}", file)
+        location = _path(path, f"{section}: {name}", file)
         with error_context(f"{path}: {section}: {name}"):
             options["auth"] = UsersFile(location) if name == "users" else TokenFile(location)
     tls_files = {
-        name: folder / _text(path, f"{section}: {name}", given.pop(name))
+        name: _path(path, f"{section}: {name}", given.pop(name))
         for name in _TLS_KEYS
         if name in given
     }
@@ -100,7 +111,15 @@ def _limits(path: Path, section: str, given: object) -> NetLimits:
     table = _table(path, f"{section}: limits", given)
     _check_keys(path, f"{section}: limits", table, {each.name for each in fields(NetLimits)})
     with error_context(f"{path}: {section}"):
-        return NetLimits(**table)
+        return NetLimits(**{name: _limit(name, value) for name, value in table.items()})
+
+
+def _limit(name: str, value: object) -> Any:  # noqa: ANN401  # validated by NetLimits
+    if name.endswith("_bytes"):
+        return parse_size(value, name)
+    if name.endswith("_s") and isinstance(value, str):
+        return parse_seconds(value, name)
+    return value
 
 
 @contextmanager
@@ -123,6 +142,10 @@ def _text(path: Path, section: str, value: object) -> str:
     if not isinstance(value, str) or not value:
         raise _config_error(path, f"{section} must be a non-empty string")
     return value
+
+
+def _path(path: Path, section: str, value: object) -> Path:
+    return path.parent / expand_path(_text(path, section, value))
 
 
 def _check_keys(path: Path, section: str, found: Mapping[str, Any], known: set[str]) -> None:

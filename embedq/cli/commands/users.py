@@ -9,11 +9,13 @@ import click
 
 from embedq.cli import output
 from embedq.cli.options import GlobalOptions, global_options, pass_global_options
+from embedq.cli.values import UserPath
 from embedq.errors import InvalidOption, UsageError
+from embedq.textfile import decode_text
 
 
 @click.command()
-@click.argument("file", type=click.Path(dir_okay=False))
+@click.argument("file", type=UserPath(dir_okay=False))
 @click.argument("name")
 @click.option(
     "--rights",
@@ -31,7 +33,7 @@ def add(common: GlobalOptions, file: str, name: str, rights: str | None, *, stdi
     from embedq.net.auth import change_user  # noqa: PLC0415
 
     if stdin:
-        password = sys.stdin.readline().rstrip("\n")
+        password = decode_text(sys.stdin.buffer.readline(), "standard input").rstrip("\n")
     elif not _has_terminal():
         raise UsageError(
             "cannot prompt for a password without a terminal",
@@ -46,7 +48,7 @@ def add(common: GlobalOptions, file: str, name: str, rights: str | None, *, stdi
 
 
 @click.command()
-@click.argument("file", type=click.Path(dir_okay=False))
+@click.argument("file", type=UserPath(dir_okay=False))
 @click.argument("name")
 @global_options
 @pass_global_options

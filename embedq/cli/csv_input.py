@@ -1,0 +1,291 @@
+"""Conversion of CSV rows to JSON messages. Input that can be read in several ways is refused."""
+
+from __future__ import annotations
+
+import csv
+import math
+import re
+from collections.abc import Callable, Iterable, Iterator, Sequence
+from contextlib import suppress
+from itertools import chain, dropwhile, islice
+from shlex import quote
+from typing import Final
+
+import msgspec
+
+from embedq.cli.formatting import pluralize
+from embedq.cli.line_input import Input, Line, too_long
+from embedq.errors import InvalidOption, InvalidPayload, short_repr
+from embedq.limits import LIMITS, MIB
+
+_DELIMITERS: Final = {",": "comma", ";": "semicolon", "\t": "tab", "|": "pipe"}
+#: The lines and characters from which the delimiter is detected.
+_SAMPLE_LINES, _SAMPLE_CHARS = 100, MIB
+_SEPARATOR_LINE: Final = re.compile(r'"?sep=(.)"?\n', re.IGNORECASE)
+_BLANK_LINE: Final = re.compile(r"[\s,;]*")
+#: A number or date, which is unlikely to be a column name.
+_VALUE: Final = re.compile(r"[-+]?[0-9][0-9.,:/ -]*")
+_PLAIN_NUMBER: Final = re.compile(r"-?(0|[1-9][0-9]*)([.,][0-9]+)?")
+_FLOAT: Final = re.compile(r"[-+]?([0-9]+\.?[0-9]*|\.[0-9]+)([eE][-+]?[0-9]+)?")
+_INTEGER: Final = re.compile(r"([-+]?[0-9]+)(\.0*)?")
+_AMBIGUOUS_NUMBER: Final = re.compile(r"[-+]?[1-9][0-9]{0,2}[.,][0-9]{3}")
+#: Digits in groups of three, by decimal separator.
+_GROUPED: Final = {
+    ".": re.compile(r"[-+]?[1-9][0-9]{0,2}([,'\u2019\s])[0-9]{3}(\1[0-9]{3})*(\.[0-9]*)?"),
+    ",": re.compile(r"[-+]?[1-9][0-9]{0,2}([.'\u2019\s])[0-9]{3}(\1[0-9]{3})*(,[0-9]*)?"),
+}
+_BOOLEANS: Final = {
+    **dict.fromkeys(("true", "t", "yes", "y", "on", "1"), True),
+    **dict.fromkeys(("false", "f", "no", "n", "off", "0"), False),
+}
+_WORKBOOK_SIGNATURES: Final = (b"PK\x03\x04", b"\xd0\xcf\x11\xe0")
+_HEADER_HINT: Final = (
+    "pass --header-row N with the line that has the column names, or --columns NAMES if none has"
+)
+
+
+class CsvReader:
+    """Reads CSV input. The keyword arguments are the options of `embedq put --csv`.
+
+    The constructor detects the delimiter and reads the header row.
+    """
+
+    def __init__(
+        self,
+        source: Input,
+        *,
+        types: Sequence[str] = (),
+        delimiter: str | None = None,
+        decimal: str | None = None,
+        header_row: int | None = None,
+        columns: str | None = None,
+    ) -> None:
+        csv.field_size_limit(max(csv.field_size_limit(), LIMITS.body_bytes))
+        self._name = source.name
+        self._decimal = decimal
+        self._first_row: dict[str, str] = {}
+        lines = islice(self._decode(source), (header_row or 1) - 1, None)
+        lines_after_blanks = dropwhile(lambda line: _BLANK_LINE.fullmatch(line[1]), lines)
+        sample = _take_sample(lines_after_blanks)
+        if sample and (declared := _SEPARATOR_LINE.fullmatch(sample[0][1])):
+            delimiter = delimiter or declared[1]
+            del sample[0]
+        if not sample:
+            raise InvalidPayload(
+                f"{self._name} has no rows", hint="check the file and --header-row"
+            )
+        first, texts = sample[0][0], [text for _, text in sample]
+        self._delimiter = _parse_delimiter(delimiter) if delimiter else self._detect(first, texts)
+        # In a hand-written "a, b" file, the space belongs to the delimiter.
+        spaced = texts[0].count(f"{self._delimiter} ") == texts[0].count(self._delimiter) > 0
+        rest = (text for _, text in lines_after_blanks)
+        self._rows = self._parse(first, chain(texts, rest), spaced=spaced)
+        names = columns.split(",") if columns else next(self._rows, (first, [""]))[1]
+        self._columns = [name.strip() for name in names]
+        self._check_columns(first, explicit=bool(columns or header_row))
+        self._converters = dict(map(self._parse_type, types))
+
+    def messages(self) -> Iterator[Line]:
+        """Yield the line number and JSON body of each row."""
+        columns = self._columns
+        required = max(index for index, name in enumerate(columns, 1) if name)
+        has_unnamed = "" in columns
+        for number, fields in self._rows:
+            if len(fields) < required or "".join(fields[len(columns) :]).strip():
+                problem = f"expected {pluralize(required, 'field')}, got {len(fields)}"
+                hint = f"correct the row, and quote values that contain {self._delimiter!r}"
+                if not self._first_row:
+                    hint += "; if there is a title above the column names, pass --header-row N"
+                raise self._error(number, problem, hint)
+            if fields == columns and required > 1:
+                raise self._error(number, "the header row is repeated", "remove this line")
+            row = dict(zip(columns, fields, strict=False))
+            if has_unnamed:
+                self._check_unnamed(number, fields)
+                row.pop("", None)
+            self._first_row = self._first_row or row
+            body = msgspec.json.encode(self._convert(number, row) if self._converters else row)
+            if len(body) > LIMITS.body_bytes:
+                raise too_long(self._name, number)
+            yield number, body
+
+    def suggested_types(self) -> str:
+        """Return --type options for the numbers in the first row, unless types were given."""
+        return " ".join(
+            "--type " + quote(f"{name}={'float' if match[2] else 'int'}")
+            for name, value in self._first_row.items()
+            if not self._converters and (match := _PLAIN_NUMBER.fullmatch(value))
+        )
+
+    def _error(self, number: int, problem: str, hint: str) -> InvalidPayload:
+        return InvalidPayload(f"{self._name}, line {number}: {problem}", hint=hint, line=number)
+
+    def _decode(self, source: Input) -> Iterator[tuple[int, str]]:
+        hint = "save it as CSV UTF-8"
+        for number, line in filter(None, source.lines()):
+            if number == 1 and line.startswith(_WORKBOOK_SIGNATURES):
+                raise self._error(number, "this is a workbook or archive, not CSV", hint)
+            if b"\0" in line:
+                raise self._error(number, "the data is binary, not CSV", hint)
+            try:
+                yield number, line.decode() + "\n"
+            except UnicodeDecodeError:
+                hint += ", or name its encoding, such as --encoding cp1252"
+                raise self._error(number, "not valid UTF-8", hint) from None
+
+    def _detect(self, number: int, sample: list[str]) -> str:
+        """Return the only delimiter that fits the first row, or else all rows, of the sample."""
+        if sample[0].startswith(('{"', "[{", "{\n", "[\n")):
+            hint = "for one JSON document per line, use --lines --content-type json"
+            raise self._error(number, "this is JSON, not CSV", hint)
+        widths = {each: _field_counts(sample, each) for each in _DELIMITERS}
+        candidates = [each for each, counts in widths.items() if counts[0] > 1]
+        if len(candidates) > 1:
+            candidates = [each for each in candidates if len(set(widths[each])) == 1] or candidates
+        if len(candidates) > 1:
+            names = " or ".join(_DELIMITERS[each] for each in candidates)
+            problem = f"the delimiter is ambiguous: it could be {names}"
+            raise self._error(number, problem, "pass --delimiter")
+        if candidates:
+            return candidates[0]
+        for each, counts in widths.items():
+            if 2 * counts.count(1) <= len(counts):
+                problem = f"one column name is followed by {_DELIMITERS[each]}-separated rows"
+                hint = "pass --header-row N to skip a title, or --delimiter for a single column"
+                raise self._error(number, problem, hint)
+        return ","
+
+    def _parse(
+        self, first: int, lines: Iterable[str], *, spaced: bool
+    ) -> Iterator[tuple[int, list[str]]]:
+        """Yield the rows that are not blank, with the number of their first line."""
+        reader = csv.reader(lines, delimiter=self._delimiter, skipinitialspace=spaced, strict=True)
+        number = first
+        try:
+            for fields in reader:
+                if any(map(str.strip, fields)):
+                    yield number, fields
+                number = first + reader.line_num
+        except csv.Error as error:
+            hint = 'close every quoted value, and write a quote inside it as ""'
+            raise self._error(number, f"invalid CSV: {error}", hint) from None
+
+    def _check_columns(self, number: int, *, explicit: bool) -> None:
+        seen = set()
+        for name in filter(None, self._columns):
+            if not explicit and _VALUE.fullmatch(name):
+                problem = f"expected column names, got the value {short_repr(name)}"
+                raise self._error(number, problem, _HEADER_HINT)
+            if name in seen:
+                problem = f"the column name {short_repr(name)} is used twice"
+                raise self._error(number, problem, "give each column a unique name")
+            seen.add(name)
+        if not seen:
+            raise self._error(number, "there are no column names", _HEADER_HINT)
+
+    def _check_unnamed(self, number: int, fields: list[str]) -> None:
+        for index, (name, value) in enumerate(zip(self._columns, fields, strict=False), 1):
+            if not name and value.strip():
+                problem = f"column {index} has the value {short_repr(value)} but no name"
+                hint = "name the column; if there is a title above the names, pass --header-row N"
+                raise self._error(number, problem, hint)
+
+    def _parse_type(self, option: str) -> tuple[str, Callable[[str], object]]:
+        converters: dict[str, Callable[[str], object]] = {
+            "text": str,
+            "int": self._to_int,
+            "float": self._to_float,
+            "bool": _to_bool,
+            "json": msgspec.json.decode,
+        }
+        name, _, kind = option.rpartition("=")
+        if not name or name not in self._columns or kind.lower() not in converters:
+            raise InvalidOption(
+                f"--type must be COLUMN=TYPE with a known column and type, got {option!r}",
+                hint=f"columns: {', '.join(filter(None, self._columns))}; "
+                f"types: {', '.join(converters)}",
+                argument="type",
+            )
+        return name, converters[kind.lower()]
+
+    def _convert(self, number: int, row: dict[str, str]) -> dict[str, object]:
+        converted: dict[str, object] = dict(row)
+        for name, convert in self._converters.items():
+            if convert is str:
+                continue
+            text = row[name].strip()
+            try:
+                converted[name] = convert(text) if text else None
+            except (ValueError, msgspec.DecodeError, RecursionError) as error:
+                problem = f"cannot convert {short_repr(text)} in column {name!r}: {error}"
+                hint = "correct the value, or check --type and --decimal"
+                raise self._error(number, problem, hint) from None
+        return converted
+
+    def _normalize_number(self, text: str) -> str:
+        """Remove thousands separators and convert a decimal comma to a point."""
+        text = text.replace("\N{MINUS SIGN}", "-")
+        decimal = self._decimal
+        if decimal is None:
+            # Spreadsheets use comma delimiters only in locales with a decimal point.
+            if _AMBIGUOUS_NUMBER.fullmatch(text) and ("," in text or self._delimiter != ","):
+                raise ValueError("it could have a decimal or a thousands separator")
+            is_comma = text.count(",") == 1 and text.rfind(",") > text.rfind(".")
+            decimal = "," if is_comma or text.count(".") > 1 else "."
+        if grouped := _GROUPED[decimal].fullmatch(text):
+            text = text.replace(grouped[1], "")
+        if decimal == "," and "." in text:
+            raise ValueError("expected a number with a decimal comma")
+        return text.replace(decimal, ".")
+
+    def _to_int(self, text: str) -> int:
+        if text.isdecimal():
+            return int(text)
+        if match := _INTEGER.fullmatch(self._normalize_number(text)):
+            return int(match[1])
+        raise ValueError("expected an integer")
+
+    def _to_float(self, text: str) -> float:
+        text = self._normalize_number(text)
+        if _FLOAT.fullmatch(text) and math.isfinite(value := float(text)):
+            return value
+        raise ValueError("expected a number")
+
+
+def _to_bool(text: str) -> bool:
+    if text.lower() not in _BOOLEANS:
+        raise ValueError("expected true or false")
+    return _BOOLEANS[text.lower()]
+
+
+def _take_sample(lines: Iterator[tuple[int, str]]) -> list[tuple[int, str]]:
+    sample = []
+    size = 0
+    for line in islice(lines, _SAMPLE_LINES):
+        sample.append(line)
+        size += len(line[1])
+        if size >= _SAMPLE_CHARS:
+            break
+    return sample
+
+
+def _field_counts(sample: list[str], delimiter: str) -> list[int]:
+    """Return the number of fields in each row, up to the first syntax error."""
+    counts = []
+    with suppress(csv.Error):
+        for fields in csv.reader(sample, delimiter=delimiter, skipinitialspace=True, strict=True):
+            if any(map(str.strip, fields)):
+                counts.append(len(fields))  # noqa: PERF401  # keeps the rows before an error
+    return counts or [1]
+
+
+def _parse_delimiter(text: str) -> str:
+    names = {name: each for each, name in _DELIMITERS.items()} | {"\\t": "\t"}
+    delimiter = names.get(text.lower(), text)
+    if len(delimiter) != 1 or delimiter in '"\r\n':
+        raise InvalidOption(
+            f"--delimiter must be one character other than a quote or newline, got {text!r}",
+            hint="use comma, semicolon or tab",
+            argument="delimiter",
+        )
+    return delimiter

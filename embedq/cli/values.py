@@ -1,0 +1,100 @@
+"""Parsers for the times, paths, attempt limits and message identifiers that commands accept."""
+
+from __future__ import annotations
+
+import os
+import re
+from contextlib import suppress
+from datetime import UTC, datetime, timedelta
+from typing import Any, Final
+
+import click
+
+from embedq.cli.options import parse_seconds
+from embedq.clock import SystemClock
+from embedq.errors import InvalidOption, short_repr
+from embedq.limits import LIMITS
+from embedq.textfile import expand_path
+
+_NUMBER: Final = re.compile(r"[0-9]+(\.[0-9]+)?")
+_COMPACT_DATE: Final = re.compile(r"20[0-9]{6}")
+#: September 2001 onwards. A smaller number, such as 0300, was not meant as a timestamp.
+_TIMESTAMP: Final = re.compile(r"[1-9][0-9]{9}(\.[0-9]+)?")
+_MESSAGE_NUMBER: Final = re.compile("[1-9][0-9]{0,17}")
+_TIME_FORMS: Final = (
+    "2027-01-31, 2027-01-31T08:00 (local time), 2027-01-31T08:00Z or a Unix timestamp in seconds"
+)
+
+
+class UserPath(click.Path):
+    """A path argument that expands `~`, which shells leave unchanged in `--file=~/data`."""
+
+    def convert(
+        self,
+        value: str | os.PathLike[str],
+        param: click.Parameter | None,
+        ctx: click.Context | None,
+    ) -> Any:  # noqa: ANN401
+        """Expand and validate the path."""
+        if os.fspath(value).startswith(("~", "$")):
+            value = str(expand_path(value))
+        return super().convert(value, param, ctx)
+
+
+def parse_time(text: str, name: str) -> datetime:
+    """Parse an ISO 8601 date or time, or a Unix timestamp. The default time zone is local."""
+    value = re.sub(r" ?(UTC|GMT)$", "Z", text.strip().upper())
+    with suppress(ValueError, OverflowError):
+        if _TIMESTAMP.fullmatch(value):
+            return datetime.fromtimestamp(float(value), UTC)
+        if _COMPACT_DATE.fullmatch(value) or not _NUMBER.fullmatch(value):
+            return datetime.fromisoformat(value.replace("/", "-")).astimezone()
+    raise InvalidOption(
+        f"{name} must be a date with an optional time, got {short_repr(text)}",
+        hint=f"use {_TIME_FORMS}",
+        argument=name.lstrip("-"),
+    )
+
+
+def parse_past_time(text: str | None, name: str) -> datetime | None:
+    """Parse a time as `parse_time` does, or a duration before now. None is returned unchanged."""
+    if text is None:
+        return None
+    with suppress(InvalidOption):
+        return parse_time(text, name)
+    # A mistyped date or a timestamp in milliseconds must not select everything.
+    if not _COMPACT_DATE.fullmatch(text):
+        with suppress(InvalidOption, OverflowError):
+            now = datetime.fromtimestamp(SystemClock().time(), UTC)
+            return now - timedelta(seconds=parse_seconds(text, name))
+    raise InvalidOption(
+        f"{name} must be a time or a duration, got {short_repr(text)}",
+        hint=f"use 1h for an hour ago, or {_TIME_FORMS}",
+        argument=name,
+    )
+
+
+def is_unlimited(value: object) -> bool:
+    """Return True for the words that stand for "no limit" in options and configuration files."""
+    return isinstance(value, str) and value.strip().lower() in {"endless", "unlimited"}
+
+
+def parse_attempts(value: object, name: str) -> int | None:
+    """Parse an attempt limit. None means unlimited."""
+    if is_unlimited(value):
+        return None
+    with suppress(ValueError):
+        attempts = int(str(value))
+        if 1 <= attempts <= LIMITS.attempts_max:
+            return attempts
+    raise InvalidOption(
+        f"{name} must be an integer from 1 to {LIMITS.attempts_max}, got {short_repr(value)}",
+        hint="use 'endless' for unlimited attempts",
+        argument="max_attempts",
+    )
+
+
+def parse_identifier(text: str) -> int | str:
+    """Return a number from the NO column of a listing as an int, and a message id as a str."""
+    value = text.strip().lower()
+    return int(value) if _MESSAGE_NUMBER.fullmatch(value) else value

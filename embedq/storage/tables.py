@@ -1,0 +1,95 @@
+"""Plain SQLite tables for import and export, written with sqlite-utils.
+
+Import this module on demand: sqlite-utils takes 0.2 s to import, and longer with pandas installed.
+"""
+
+from __future__ import annotations
+
+import sqlite3
+from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
+from contextlib import closing, contextmanager
+from pathlib import Path
+from typing import Final
+
+from sqlite_utils import Database
+
+from embedq.limits import MIB
+
+_BATCH_ROWS: Final = 5_000
+_BATCH_BYTES: Final = 4 * MIB
+
+
+def write_table(
+    path: Path, name: str, columns: Mapping[str, type], rows: Iterable[Sequence[object]]
+) -> None:
+    """Write rows to a table in a new database. The caller must sync the file. Raises OSError."""
+    with _io_errors("the exported table"), closing(_open(str(path))) as database:
+        _insert(database, name, columns, rows, lambda _: None)
+
+
+class StagingTable:
+    """Holds validated message bodies on disk until they are put. Methods raise OSError."""
+
+    def __init__(self) -> None:
+        # An empty name creates an unlinked temporary file, so even SIGKILL leaves nothing behind.
+        self._database = _open("")
+
+    def load(self, rows: Iterable[tuple[int, bytes]], progress: Callable[[int], object]) -> int:
+        """Insert (line number, body) pairs and return their number."""
+        with _io_errors("a temporary file (set TMPDIR to change its directory)"):
+            return _insert(self._database, "staged", {"line": int, "body": bytes}, rows, progress)
+
+    def rows(self) -> Iterator[tuple[int, bytes]]:
+        """Return the pairs in their original order."""
+        return self._database.execute("SELECT line, body FROM staged ORDER BY rowid")
+
+    def close(self) -> None:
+        """Delete the table."""
+        self._database.close()
+
+
+def _open(path: str) -> Database:
+    database = Database(sqlite3.connect(path), execute_plugins=False)
+    # An incomplete file is discarded, so it needs no crash recovery.
+    database.execute("PRAGMA journal_mode=MEMORY").fetchall()
+    database.execute("PRAGMA synchronous=OFF")
+    return database
+
+
+@contextmanager
+def _io_errors(what: str) -> Iterator[None]:
+    try:
+        yield
+    except sqlite3.OperationalError as error:
+        raise OSError(f"cannot write {what}: {error}") from error
+
+
+def _insert(
+    database: Database,
+    name: str,
+    columns: Mapping[str, type],
+    rows: Iterable[Sequence[object]],
+    progress: Callable[[int], object],
+) -> int:
+    table = database.create_table(name, dict(columns))
+    count = 0
+    for batch in _batches(rows):
+        with database.atomic():
+            table.insert_all([list(columns), *batch], batch_size=_BATCH_ROWS)
+        count += len(batch)
+        progress(count)
+    return count
+
+
+def _batches(rows: Iterable[Sequence[object]]) -> Iterator[list[Sequence[object]]]:
+    """Group rows by count and size. sqlite-utils limits only the count."""
+    batch = []
+    size = 0
+    for row in rows:
+        batch.append(row)
+        size += sum(len(value) for value in row if isinstance(value, (str, bytes)))
+        if len(batch) >= _BATCH_ROWS or size >= _BATCH_BYTES:
+            yield batch
+            batch, size = [], 0
+    if batch:
+        yield batch
