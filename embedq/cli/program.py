@@ -136,7 +136,7 @@ def _handle_io_error(error: OSError | OutputFailed | PipeClosed, *, as_json: boo
     if isinstance(error, PipeClosed):
         discard_output()
         return Exit.PIPE
-    hint = None
+    hint = "check the file's owner and permissions" if isinstance(error, PermissionError) else None
     if isinstance(error, OutputFailed):
         discard_output()
         hint = "completed puts are stored; messages that `get` could not print remain queued"
@@ -190,6 +190,30 @@ dead = LazyGroup(
     no_args_is_help=True,
 )
 
+jobs = LazyGroup(
+    {
+        "list": _command("jobs.list_jobs", "List jobs, newest first."),
+        "show": _command("jobs.show", "Show a job's status and result."),
+        "cancel": _command("jobs.cancel", "Cancel a job."),
+    },
+    name="jobs",
+    help="Inspect and cancel background jobs.",
+    no_args_is_help=True,
+)
+
+schedules = LazyGroup(
+    {
+        "list": _command("schedules.list_schedules", "List the schedules and their next runs."),
+        "run": _command("schedules.run", "Enqueue a scheduled job now."),
+        "pause": _command("schedules.pause", "Pause a schedule."),
+        "resume": _command("schedules.resume", "Resume a schedule."),
+        "remove": _command("schedules.remove", "Delete a stored schedule."),
+    },
+    name="schedules",
+    help="List, run and pause job schedules.",
+    no_args_is_help=True,
+)
+
 keys = LazyGroup(
     {
         "new": _command("keys.new", "Create a key pair for a host or a client."),
@@ -235,9 +259,13 @@ COMMANDS: Final = {
     "queues": _command("stats.queues", "List the queues."),
     "stats": _command("stats", "Show message counts per consumer group."),
     "dead": _group(dead),
+    "jobs": _group(jobs),
+    "schedules": _group(schedules),
     "pause": _command("admin.pause", "Pause delivery from a queue."),
     "resume": _command("admin.resume", "Resume delivery from a queue."),
     "purge": _command("admin.purge", "Delete all messages of a queue or group."),
+    "delete": _command("admin.delete", "Delete a queue or a consumer group."),
+    "export": _command("export", "Export messages, dead letters or history."),
     "pipeline": _group(pipeline),
     "doctor": _command("doctor", "Diagnose problems with the database and its environment."),
     "check": _command("recovery.check", "Verify the integrity of the whole database."),
@@ -246,6 +274,7 @@ COMMANDS: Final = {
     "keys": _group(keys),
     "users": _group(users),
     "config": _command("config", "Show the effective settings and their sources."),
+    "help": _command("help.show_help", "Show the help of a command."),
 }
 
 _HELP: Final = """A durable message queue in one SQLite file.

@@ -28,6 +28,9 @@ ARGUMENTS = {
     "pause": (["q"], ["nobody"]),
     "resume": (["q"], ["nobody"]),
     "purge": (["q", "--yes"], ["q"]),
+    "delete": (["q", "--yes"], ["q"]),
+    "export": (["q", "--dead", "-o", "out.csv"], ["nobody"]),
+    "help": (["put"], ["nothing"]),
     "doctor": ([], ["--what"]),
     "check": ([], ["--what"]),
     "backup": (["copy.db"], ["no/copy.db"]),
@@ -48,7 +51,9 @@ def test_argument_table_covers_every_command():
         if isinstance(command, LazyGroup):
             names |= {f"{group} {name}" for name in command.table}
     # These are long-running or interactive, and are tested separately.
-    others = {"dev", "run", "worker", "serve", "users add"}
+    others = {"dev", "run", "worker", "serve", "web", "users add"}
+    # These need an application with jobs.
+    others |= {name for name in names if name.startswith(("jobs ", "schedules "))}
     # These need Spark.
     others |= {f"pipeline {name}" for name in "archive report triage redrive replay".split()}
     assert set(ARGUMENTS) == names - others

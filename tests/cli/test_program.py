@@ -17,11 +17,7 @@ from embedq.cli.output import Progress
 from embedq.cli.program import (
     COMMANDS,
     LazyGroup,
-    dead,
-    keys,
-    pipeline,
     program,
-    users,
     wants_json,
 )
 from embedq.clock import VirtualClock
@@ -49,8 +45,7 @@ EXAMPLES = [
 
 @pytest.mark.parametrize("path", ALL, ids=" ".join)
 def test_every_command_has_a_short_summary_and_help_text(path):
-    groups = {"dead": dead, "keys": keys, "pipeline": pipeline, "users": users}
-    table = COMMANDS if len(path) == 1 else groups[path[0]].table
+    table = COMMANDS if len(path) == 1 else program.get_command(None, path[0]).table
     first = (ALL[path].help or "").split("\n\n")[0].replace("\n", " ")
     assert table[path[-1]].help
     assert first.endswith(".")
@@ -185,3 +180,15 @@ def test_there_is_no_bar_with_json(terminal):
     with Progress("x", as_json=True, stream=terminal) as bar:
         bar(1, 2)
     assert terminal.getvalue() == ""
+
+
+@pytest.mark.parametrize("names", [(), ("put",), ("dead",), ("dead", "show")])
+def test_help_command_matches_the_help_option(embedq, names):
+    assert embedq.ok("help", *names) == embedq.ok(*names, "--help")
+
+
+def test_help_for_an_unknown_command_is_a_usage_error(embedq):
+    code, error = embedq.error("help", "exprot")
+    assert code == 2
+    assert "'export'" in error["message"]
+    assert embedq("help", "put", "x").exit_code == 2

@@ -1,7 +1,7 @@
 """`embedq peek`, `queues` and `stats`, with and without a running host."""
 
 from embedq.broker.host import open_engine
-from embedq.message import draft
+from embedq.message import ErrorInfo, draft
 from embedq.policy import QueuePolicy
 
 
@@ -130,3 +130,36 @@ def test_stranded_messages_are_reported(embedq):
     assert embedq.json("queues")["queues"][0]["stranded"] == 2
     assert "paused, 2 stranded" in embedq.ok("queues")
     assert "2 stranded messages" in embedq.ok("doctor")
+
+
+def test_peek_shows_attempts_and_the_redacted_last_error(embedq, monkeypatch):
+    embedq.ok("put", "q", "fails")
+    with open_engine(embedq.db, upkeep=False) as engine:
+        group = engine.group(engine.queue("q"))
+        for text in ("older", "bad token=abc"):
+            (lease,) = engine.claim(group, 1)
+            engine.fail(lease, ErrorInfo("ValueError", text))
+    embedq.ok("put", "q", "new")
+    monkeypatch.setenv("EMBEDQ_REDACT", r"token=\w+")
+    found = [(m["attempts"], m["last_error"]) for m in embedq.json("peek", "q")["messages"]]
+    assert found == [(2, "ValueError: bad [hidden]"), (0, None)]
+    assert "ValueError: bad [hidden]" in embedq.ok("peek", "q")
+
+
+def test_stats_shows_dead_letters_per_group_even_after_the_group_is_deleted(embedq):
+    def dead_column():
+        head, *rows = embedq.ok("stats").partition("\n\n")[0].splitlines()
+        return [row[head.index("DEAD") :][:4].strip() for row in rows]
+
+    embedq.dead_letter("q", b"a", b"b")
+    embedq("get", "q", "--group", "other")
+    assert [group["dead"] for group in embedq.json("stats")["queues"][0]["groups"]] == [2, 0]
+    assert dead_column() == ["2", "0"]
+    embedq.ok("delete", "q", "--group", "default", "--yes")
+    assert dead_column() == ["0", "2"]
+
+
+def test_peek_after_accepts_an_id_or_a_number(embedq):
+    first, _ = embedq.lines("put", "q", "a\nb", "--lines")
+    for after in (first["id"].upper(), str(first["seq"])):
+        assert [m["body"] for m in embedq.json("peek", "q", "--after", after)["messages"]] == ["b"]

@@ -1,12 +1,15 @@
-"""The queue administration commands `embedq pause`, `embedq resume` and `embedq purge`."""
+"""The queue administration commands `embedq pause`, `resume`, `purge` and `delete`."""
 
 from __future__ import annotations
+
+from shlex import quote
 
 import click
 
 from embedq.cli import database, output
 from embedq.cli.formatting import pluralize
 from embedq.cli.options import GlobalOptions, global_options, pass_global_options
+from embedq.errors import GroupNotFound
 from embedq.printable import escape_controls
 
 
@@ -66,3 +69,58 @@ def purge(common: GlobalOptions, queue: str, group: str | None, *, yes: bool) ->
         output.print_json({"queue": queue, "group": group, "removed": removed})
     else:
         output.echo(f"{pluralize(removed, 'message')} removed")
+
+
+@click.command()
+@click.argument("queue")
+@click.option("--group", help="Delete only this consumer group.")
+@click.option("--yes", is_flag=True, help="Do not ask for confirmation.")
+@global_options
+@pass_global_options
+def delete(common: GlobalOptions, queue: str, group: str | None, *, yes: bool) -> None:
+    """Delete QUEUE with its messages, dead letters, groups and settings. This cannot be undone.
+
+    With --group, delete that group and the messages that none of the remaining groups is waiting
+    for. Its dead letters are kept. Deleting the only group keeps the messages.
+
+    Running consumers of the queue or group stop. An application that still uses the name creates
+    it again.
+    """
+    # The database is not held open during the prompt, which would block applications.
+    with database.open_backend(common) as backend:
+        names = [each.name for each in database.require_queue(backend, queue).groups]
+        if group is None:
+            stats = backend.admin.queue_stats(queue)
+            content = (
+                f"{pluralize(stats.length, 'message')} and {pluralize(stats.dead, 'dead letter')}"
+            )
+            question = f"Delete queue {queue!r} with {content}?"
+        elif group in names:
+            content = pluralize(backend.admin.group_stats(queue, group).waiting, "waiting message")
+            question = f"Delete group {group!r} of queue {queue!r}, which has {content}?"
+        else:
+            raise GroupNotFound(
+                f"queue {queue!r} has no group {group!r}",
+                hint=f"existing groups: {', '.join(map(repr, names)) or 'none'}",
+            )
+    output.confirm(question, yes=yes)
+    result: dict[str, object] = {"queue": queue, "group": group, "deleted": True}
+    with (
+        database.open_backend(common) as backend,
+        output.Progress(f"deleting {escape_controls(queue)}", as_json=common.json) as bar,
+    ):
+        if group is None:
+            result["removed"] = removed = backend.admin.delete_queue(queue, progress=bar)
+            text = f"deleted queue {queue!r} and {pluralize(removed, 'message')}"
+        else:
+            backend.admin.remove_group(queue, group)
+            text = f"deleted group {group!r} of queue {queue!r}"
+    if common.json:
+        output.print_json(result)
+    else:
+        output.echo(text)
+
+
+def delete_group_command(queue: str, group: str) -> str:
+    """Return the command that deletes a group, for use in hints."""
+    return f"`embedq delete {quote(queue)} --group {quote(group)}`"

@@ -14,6 +14,7 @@ import click
 
 import embedq
 from embedq.cli import database, output
+from embedq.cli.commands.admin import delete_group_command
 from embedq.cli.commands.recovery import finding_text, json_finding
 from embedq.cli.commands.stats import host_for_json, host_text
 from embedq.cli.exits import Exit
@@ -351,10 +352,16 @@ def _check_contents(
         seconds = (snapshot.at_ms - _oldest_at(oldest)) / 1000
         text = f"{age(seconds)} in {oldest.name}, put {iso(oldest.oldest_at)}"
         facts.append(("oldest message", text))
+    queues, groups = view.catalogue()
+    names = {row.id: row.name for row in queues}
+    # External readers such as Spark commit offsets and never hold leases.
+    offset_groups = {(names.get(row.queue), row.name) for row in groups if row.hold_ms is not None}
     for queue in snapshot.queues:
         yield from _check_queue(queue)
         for group in queue.groups:
             yield from _check_group(queue, group, snapshot, alive=alive)
+            external = (queue.name, group.name) in offset_groups
+            yield from _check_unused_group(queue, group, alive=alive, external=external)
 
 
 def _oldest_at(queue: QueueCount) -> int:
@@ -420,10 +427,23 @@ def _check_group(
             f"group {name}: {deliveries} interrupted by a host crash",
             f"no action needed: they will be redelivered{by_host}, one at a time",
         )
+
+
+def _check_unused_group(
+    queue: QueueCount, group: GroupCount, *, alive: bool, external: bool
+) -> Iterator[Finding]:
+    """Report a group that has ready messages but is not consuming them."""
     ready = group.waiting - group.delayed
-    if len(queue.groups) > 1 and ready and not group.leased and alive and not queue.paused:
+    if ready <= 0 or group.leased or queue.paused:
+        return
+    others = [each.waiting + each.leased for each in queue.groups if each is not group]
+    behind = ready > min(others, default=ready)
+    if behind or group.name != "default" or (others and alive):
         yield Finding(
-            Severity.NOTE,
-            f"group {name} is idle with {pluralize(ready, 'message')} waiting",
-            "an unused group prevents deletion of messages; start its consumer or purge it",
+            Severity.WARNING if behind and not (external or group.interrupted) else Severity.NOTE,
+            f"group {queue.name!r}/{group.name!r} is idle with "
+            f"{pluralize(ready, 'message')} waiting"
+            + (", and is behind another group" if behind else ""),
+            "messages are kept until every group has consumed them; start its consumer or, if the "
+            f"group is unused or mistyped, run {delete_group_command(queue.name, group.name)}",
         )

@@ -4,13 +4,14 @@ from __future__ import annotations
 
 import sys
 import time
+from dataclasses import dataclass
 from shlex import quote
 from typing import TYPE_CHECKING, Final, NamedTuple
 
 import click
 
 from embedq.cli import database, output
-from embedq.cli.database import find_queue
+from embedq.cli.commands.admin import delete_group_command
 from embedq.cli.formatting import body_text, json_message
 from embedq.cli.options import GlobalOptions, global_options, parse_seconds, pass_global_options
 from embedq.clock import Clock, SystemClock
@@ -18,7 +19,7 @@ from embedq.errors import Empty, StorageError, StoreInUse
 from embedq.limits import LIMITS
 
 if TYPE_CHECKING:
-    from embedq.broker.backend import Backend
+    from embedq.broker.backend import Backend, GroupHandle, QueueHandle
     from embedq.broker.engine import Engine
     from embedq.broker.state import Lease
 
@@ -27,13 +28,18 @@ _BATCH_SIZE: Final = 100
 _POLL_S: Final = 0.05
 
 
-class _Request(NamedTuple):
+@dataclass(slots=True)
+class _Request:
     queue: str
     group: str
     limit: int
     ack: bool
     raw: bool
     json: bool
+    #: Whether the queue was paused at the last access.
+    paused: bool = False
+    #: Whether this command created a group that the user may not have intended.
+    group_created: bool = False
 
 
 class _LastSeen(NamedTuple):
@@ -45,7 +51,12 @@ class _LastSeen(NamedTuple):
 
 @click.command()
 @click.argument("queue")
-@click.option("--group", default="default", show_default=True, help="The consumer group.")
+@click.option(
+    "--group",
+    default="default",
+    show_default=True,
+    help="The consumer group. It is created if it does not exist.",
+)
 @click.option(
     "--count",
     type=click.IntRange(1, LIMITS.batch_messages),
@@ -91,13 +102,32 @@ def get(
     wait_s = 0.0 if timeout is None else parse_seconds(timeout, "--timeout")
     request = _Request(queue, group, count, not no_ack, raw, common.json)
     if _consume(common, request, wait_s, SystemClock()) == 0:
-        paused = find_queue(database.open_readonly(common), queue).paused
-        raise Empty(
-            f"queue {queue!r} has no message ready for group {group!r}",
-            hint=f"the queue is paused; run `embedq resume {quote(queue)}`"
-            if paused
-            else "use --timeout to wait, or `embedq stats` to see delayed and leased messages",
+        hint = "use --timeout to wait, or `embedq stats` to see delayed and leased messages"
+        if request.paused:
+            hint = f"the queue is paused; run `embedq resume {quote(queue)}`"
+        elif request.group_created:
+            hint = "the group was just created, and receives the messages that are put from now on"
+        error = Empty(f"queue {queue!r} has no message ready for group {group!r}", hint=hint)
+        if request.group_created:
+            error.details["group_created"] = True
+        raise error
+
+
+def _open_group(backend: Backend, queue: QueueHandle, request: _Request) -> GroupHandle:
+    """Return the group, with a warning if it is new, unless it is a first group named default."""
+    names = [each.name for each in queue.groups]
+    group: GroupHandle = backend.group(queue, request.group)
+    if group.name not in names and (names or group.name != "default"):
+        request.group_created = True
+        output.note(
+            f"warning: created group {group.name!r} in queue {queue.name!r} "
+            f"(other groups: {', '.join(map(repr, names)) or 'none'}). Every message is now kept "
+            "until this group has consumed it.\n"
+            f"hint: if this was a mistake, run {delete_group_command(queue.name, group.name)}",
+            as_json=request.json,
+            keep="\n",
         )
+    return group
 
 
 def _consume(common: GlobalOptions, request: _Request, wait_s: float, clock: Clock) -> int:
@@ -161,7 +191,8 @@ def _wait_for_change(
 def _consume_ready(backend: Backend, request: _Request, limit: int, timeout: float = 0.0) -> int:
     """Consume, print and settle messages, waiting up to `timeout` seconds for the first."""
     queue = database.require_queue(backend, request.queue)
-    group = backend.group(queue, request.group)
+    request.paused = queue.paused
+    group = _open_group(backend, queue, request)
     held: list[Lease] = []
     taken = 0
     from embedq.broker.dispositions import ACK, RELEASED  # noqa: PLC0415
@@ -195,6 +226,8 @@ def _print(backend: Backend, request: _Request, lease: Lease) -> None:
             "attempt": lease.attempt,
             "max_attempts": lease.max_attempts or None,
         }
+        if request.group_created:
+            data["group_created"] = True
         output.print_json_line(data)
     elif request.raw or not _is_terminal():
         output.write_bytes(message.body + b"\n" if request.limit > 1 else message.body)

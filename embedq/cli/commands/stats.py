@@ -2,20 +2,39 @@
 
 from __future__ import annotations
 
+from collections.abc import Iterator
 from typing import TYPE_CHECKING, Final
 
 import click
 
 from embedq.cli import database, output
 from embedq.cli.database import find_queue
-from embedq.cli.formatting import ABSENT, age, iso, json_message, number, preview, table, timestamp
+from embedq.cli.formatting import (
+    ABSENT,
+    age,
+    error_summary,
+    iso,
+    json_message,
+    number,
+    preview,
+    table,
+    timestamp,
+    truncate,
+)
 from embedq.cli.options import GlobalOptions, global_options, pass_global_options
+from embedq.cli.values import parse_identifier
+from embedq.message import ErrorInfo
+from embedq.storage import listing
 
 if TYPE_CHECKING:
+    from embedq.broker.redaction import Redact
     from embedq.storage.lockfile import Owner
-    from embedq.storage.readonly import GroupCount, OfflineStats, QueueCount
+    from embedq.storage.readonly import OfflineStats, QueueCount
+    from embedq.storage.rows import DeliveryRow
 
 _PEEK_LIMIT: Final = 1000
+#: Dead letters by queue name and group name.
+_DeadCounts = dict[tuple[str, str], int]
 
 
 @click.command()
@@ -27,43 +46,63 @@ _PEEK_LIMIT: Final = 1000
     show_default=True,
     help="Maximum number of messages.",
 )
-@click.option("--after", metavar="ID", help="Show only messages put after this one.")
-@click.option("--full", is_flag=True, help="Do not truncate bodies.")
+@click.option("--after", metavar="ID|NO", help="Show only messages put after this one.")
+@click.option("--full", is_flag=True, help="Do not truncate bodies and errors.")
 @global_options
 @pass_global_options
 def peek(common: GlobalOptions, queue: str, count: int, after: str | None, *, full: bool) -> None:
     """Print the messages of QUEUE in put order, without consuming them.
 
-    This includes leased, delayed and retained messages.
+    This includes leased, delayed and retained messages. If there are several consumer groups,
+    ATTEMPTS is the highest count and LAST ERROR is the most recent error of any group.
     """
     view = database.open_readonly(common)
     row = find_queue(view, queue)
-    first = 0 if after is None else view.ids.decode(after)
-    messages = view.range(row.id, first, count)
+    start = parse_identifier(after) if after not in (None, "0") else 0
+    messages = view.range(
+        row.id, view.ids.decode(start) if isinstance(start, str) else start, count
+    )
+    deliveries = listing.deliveries(view, (message.seq for message in messages))
+    redact = database.load_settings(common).redact
+    found = [(message, *_attempts(deliveries[message.seq], redact)) for message in messages]
     if common.json:
-        data = [json_message(view.ids, queue, message) for message in messages]
+        data = [
+            {**json_message(view.ids, queue, message), "attempts": attempts, "last_error": error}
+            for message, attempts, error in found
+        ]
         output.print_json({"queue": queue, "messages": data})
         return
     if not messages:
         output.echo("no messages")
         return
     now = view.now_ms()
-    output.echo(
-        table(
-            ("ID", "AGE", "PRIORITY", "BYTES", "BODY"),
-            [
-                (
-                    view.ids.encode(message.seq),
-                    age((now - message.put_at) / 1000),
-                    str(message.priority),
-                    number(len(message.body)),
-                    preview(message.body, len(message.body) * 10 if full else 60),
-                )
-                for message in messages
-            ],
-            right="AGE PRIORITY BYTES",
+    rows = [
+        (
+            view.ids.encode(message.seq),
+            str(message.seq),
+            age((now - message.put_at) / 1000),
+            str(message.priority),
+            str(attempts),
+            number(len(message.body)),
+            preview(message.body, len(message.body) * 10 if full else 60),
+            (error or "") if full else truncate(error or ""),
         )
-    )
+        for message, attempts, error in found
+    ]
+    errors = "LAST ERROR" if any(error for _, _, error in found) else ""
+    head = ("ID", "NO", "AGE", "PRIORITY", "ATTEMPTS", "BYTES", "BODY", errors)
+    output.echo(table(head, rows, right="NO AGE PRIORITY ATTEMPTS BYTES"))
+
+
+def _attempts(deliveries: list[DeliveryRow], redact: Redact | None) -> tuple[int, str | None]:
+    """Return a message's attempt count and its redacted last error."""
+    from embedq.broker.redaction import safe_redactor  # noqa: PLC0415
+
+    count = max((each.attempt for each in deliveries), default=0)
+    errors = [(each.ended or 0, each.attempt, each.error) for each in deliveries if each.error]
+    if not errors:
+        return count, None
+    return count, safe_redactor(redact)(error_summary(ErrorInfo.decode(max(errors)[-1])))
 
 
 @click.command()
@@ -76,7 +115,8 @@ def queues(common: GlobalOptions) -> None:
     """
     snapshot, owner = _read_counts(common)
     if common.json:
-        data = [_json_queue(queue, snapshot) for queue in snapshot.queues]
+        dead = _dead_letter_counts(common, snapshot)
+        data = [_json_queue(queue, snapshot, dead) for queue in snapshot.queues]
         output.print_json({**_json_head(snapshot, owner), "queues": data})
         return
     rows = [
@@ -110,38 +150,43 @@ def stats(common: GlobalOptions, queue: str | None) -> None:
 
     WAITING includes DELAYED messages, which are not due yet, and INTERRUPTED messages, which were
     leased when a host crashed and will be redelivered. LEASED messages are being handled now.
+    DEAD counts dead letters; list them with `embedq dead list`.
     """
     snapshot, owner = _read_counts(common)
     chosen = [each for each in snapshot.queues if queue in {None, each.name}]
     if queue is not None and not chosen:
         raise database.queue_not_found(queue, [each.name for each in snapshot.queues])
+    dead = _dead_letter_counts(common, snapshot)
     if common.json:
-        data = [_json_queue(each, snapshot) for each in chosen]
+        data = [_json_queue(each, snapshot, dead) for each in chosen]
         output.print_json({**_json_head(snapshot, owner), "queues": data})
         return
-    rows = []
-    for each in chosen:
-        rows += [_group_row(each.name, group, snapshot) for group in each.groups]
-        if not each.groups:
-            count = number(each.length)
-            rows.append(
-                (each.name, ABSENT, count, "", "", "", age(_age(each.oldest_at, snapshot)))
-            )
-    head = ("QUEUE", "GROUP", "WAITING", "DELAYED", "LEASED", "INTERRUPTED", "OLDEST")
-    output.echo(table(head, rows, right="WAITING DELAYED LEASED INTERRUPTED OLDEST"))
+    rows = [row for each in chosen for row in _group_rows(each, snapshot, dead)]
+    head = ("QUEUE", "GROUP", "WAITING", "DELAYED", "LEASED", "INTERRUPTED", "DEAD", "OLDEST")
+    output.echo(table(head, rows, right="WAITING DELAYED LEASED INTERRUPTED DEAD OLDEST"))
     output.echo(_footer(snapshot, owner))
 
 
-def _group_row(queue: str, group: GroupCount, snapshot: OfflineStats) -> tuple[str, ...]:
-    return (
-        queue,
-        group.name,
-        number(group.waiting),
-        number(group.delayed),
-        number(group.leased),
-        number(group.interrupted),
-        age(_age(group.oldest_at, snapshot)),
-    )
+def _group_rows(
+    queue: QueueCount, snapshot: OfflineStats, dead: _DeadCounts
+) -> Iterator[tuple[str, ...]]:
+    other_dead = queue.dead
+    for group in queue.groups:
+        group_dead = dead.get((queue.name, group.name), 0)
+        other_dead -= group_dead
+        counts = (group.waiting, group.delayed, group.leased, group.interrupted, group_dead)
+        yield (queue.name, group.name, *map(number, counts), age(_age(group.oldest_at, snapshot)))
+    if not queue.groups:
+        oldest = age(_age(queue.oldest_at, snapshot))
+        yield (queue.name, ABSENT, number(queue.length), "", "", "", number(queue.dead), oldest)
+    elif other_dead > 0:  # dead letters of deleted groups
+        yield (queue.name, ABSENT, "", "", "", "", number(other_dead), "")
+
+
+def _dead_letter_counts(common: GlobalOptions, snapshot: OfflineStats) -> _DeadCounts:
+    if not any(queue.dead for queue in snapshot.queues):
+        return {}
+    return listing.dead_letter_counts(database.open_readonly(common))
 
 
 def _read_counts(common: GlobalOptions) -> tuple[OfflineStats, Owner | None]:
@@ -178,7 +223,7 @@ def _json_head(snapshot: OfflineStats, owner: Owner | None) -> dict[str, object]
     return {"at": iso(snapshot.at_ms), "exact": snapshot.exact, "host": host_for_json(owner)}
 
 
-def _json_queue(queue: QueueCount, snapshot: OfflineStats) -> dict[str, object]:
+def _json_queue(queue: QueueCount, snapshot: OfflineStats, dead: _DeadCounts) -> dict[str, object]:
     return {
         "name": queue.name,
         "paused": queue.paused,
@@ -195,6 +240,7 @@ def _json_queue(queue: QueueCount, snapshot: OfflineStats) -> dict[str, object]:
                 "delayed": group.delayed,
                 "leased": group.leased,
                 "interrupted": group.interrupted,
+                "dead": dead.get((queue.name, group.name), 0),
                 "oldest_s": _age(group.oldest_at, snapshot),
             }
             for group in queue.groups

@@ -1,0 +1,351 @@
+"""`embedq export`: write messages, dead letters or history as JSON Lines, CSV or SQLite."""
+
+from __future__ import annotations
+
+import base64
+import codecs
+import csv
+import json
+import os
+import sys
+import tempfile
+from collections.abc import Callable, Iterable, Iterator
+from contextlib import contextmanager
+from pathlib import Path
+from types import SimpleNamespace
+from typing import Any, Final, NamedTuple
+
+import click
+import msgspec
+
+from embedq.broker.dead_letters import decode_attempts
+from embedq.broker.redaction import Redact, safe_redactor
+from embedq.cli import database, output
+from embedq.cli.formatting import iso, json_message, pluralize, stored_headers
+from embedq.cli.options import GlobalOptions, global_options, pass_global_options
+from embedq.cli.values import UserPath, parse_past_time
+from embedq.errors import InvalidOption
+from embedq.lifecycle import Outcome
+from embedq.message import ErrorInfo
+from embedq.payload import content_type
+from embedq.printable import escape_controls
+from embedq.storage import listing
+from embedq.storage.readonly import ReadOnlyStore
+from embedq.storage.rows import QueueRow
+from embedq.storage.schema import APPLICATION_ID
+
+Record = dict[str, Any]
+
+_FORMAT_BY_SUFFIX: Final = {
+    ".jsonl": "jsonl",
+    ".ndjson": "jsonl",
+    ".csv": "csv",
+    ".db": "sqlite",
+    ".sqlite": "sqlite",
+    ".sqlite3": "sqlite",
+}
+_INTEGER_COLUMNS: Final = {"seq", "number", "priority", "attempt", "attempts", "duration_ms"}
+_BODY_COLUMNS: Final = "priority ordering_key headers content_type encoding body"
+_ERROR_COLUMNS: Final = "error_type error_message traceback"
+_OUTCOMES: Final = {each.value: each.name.lower() for each in Outcome}
+_DATABASE_SUFFIXES: Final = ("", "-wal", "-shm", ".lock", ".ballast", ".fatal")
+#: The position of the application id in an SQLite file header.
+_APPLICATION_ID: Final = slice(68, 72)
+
+
+@click.command()
+@click.argument("queues", metavar="[QUEUE]...", nargs=-1)
+@click.option("--dead", is_flag=True, help="Export dead letters.")
+@click.option("--history", is_flag=True, help="Export one row per finished delivery.")
+@click.option(
+    "-o",
+    "--output",
+    "target",
+    type=UserPath(dir_okay=False, readable=False, allow_dash=True),
+    default="-",
+    help="The output file. Default: standard output.",
+)
+@click.option(
+    "--format",
+    "file_format",
+    type=click.Choice(["jsonl", "csv", "sqlite"], case_sensitive=False),
+    help="Default: from the extension of --output, or jsonl for standard output.",
+)
+@click.option(
+    "--since",
+    metavar="TIME",
+    help="Only rows put, dead-lettered or finished since: 2027-01-31, or 2h for two hours ago.",
+)
+@click.option("--overwrite", is_flag=True, help="Replace the output file if it exists.")
+@global_options
+@pass_global_options
+def export(
+    common: GlobalOptions,
+    queues: tuple[str, ...],
+    *,
+    dead: bool,
+    history: bool,
+    target: str,
+    file_format: str | None,
+    since: str | None,
+    overwrite: bool,
+) -> None:
+    """Export the stored messages of each QUEUE, or of all queues, without consuming them.
+
+    This is read-only and can run while the database is in use. The output file appears only when
+    it is complete. In CSV, text that a spreadsheet would run as a formula gets a leading
+    apostrophe. An SQLite file has one table: messages, dead_letters or history.
+
+    \b
+    Examples:
+      embedq export orders
+      embedq export orders --dead --since 1w -o failures.csv
+      embedq export --history -o history.sqlite
+    """  # noqa: D301
+    if dead and history:
+        raise click.UsageError("--dead and --history cannot be used together")
+    dataset = _DEAD_LETTERS if dead else _HISTORY if history else _MESSAGES
+    path = None if target == "-" else Path(target)
+    file_format = _choose_format(file_format, path)
+    start = parse_past_time(since, "--since")
+    since_ms = 0 if start is None else round(start.timestamp() * 1000)
+    view = database.open_readonly(common)
+    selected = [database.find_queue(view, name) for name in dict.fromkeys(queues)]
+    selected = selected or view.catalogue()[0]
+    if history and (names := [repr(q.name) for q in selected if q.policy.retain_ms is None]):
+        output.note(
+            f"note: retain is not set for {', '.join(names)}, so settled messages have no history",
+            as_json=common.json,
+        )
+    redact = safe_redactor(database.load_settings(common).redact)
+    on_terminal = path is None and sys.stdout is not None and sys.stdout.isatty()
+    count = 0
+
+    def records(bar: output.Progress) -> Iterator[Record]:
+        nonlocal count
+        for queue in selected:
+            for record in dataset.read(view, queue, since_ms, redact):
+                yield record
+                count += 1
+                bar(count, 0)
+
+    with output.Progress("exporting rows", as_json=common.json or on_terminal) as bar:
+        if path is None:
+            write = _write_escaped if on_terminal else output.write_bytes
+            _write_text(write, file_format, dataset, records(bar))
+            return
+        _check_target(path, view, overwrite=overwrite)
+        with _atomic_file(path) as temporary:
+            _write_file(temporary, file_format, dataset, records(bar))
+    if common.json:
+        output.print_json({"path": target, "format": file_format, "rows": count})
+    else:
+        output.echo(f"{pluralize(count, dataset.noun)} exported to {escape_controls(target)}")
+
+
+def _choose_format(given: str | None, path: Path | None) -> str:
+    if path is None:
+        if given == "sqlite":
+            raise click.UsageError("--format sqlite requires --output FILE")
+        return given or "jsonl"
+    if found := given or _FORMAT_BY_SUFFIX.get(path.suffix.lower()):
+        return found
+    raise InvalidOption(
+        f"cannot determine the format from the file name {path.name!r}",
+        hint="use the extension .jsonl, .csv or .sqlite, or pass --format",
+        argument="format",
+    )
+
+
+# Datasets
+
+
+class _Dataset(NamedTuple):
+    table: str
+    noun: str
+    columns: list[str]
+    read: Callable[[ReadOnlyStore, QueueRow, int, Redact], Iterator[Record]]
+
+
+def _messages(view: ReadOnlyStore, queue: QueueRow, since_ms: int, _: Redact) -> Iterator[Record]:
+    for message in listing.iter_messages(view, queue.id):
+        if message.put_at >= since_ms:
+            yield json_message(view.ids, queue.name, message)
+
+
+def _dead_letters(
+    view: ReadOnlyStore, queue: QueueRow, since_ms: int, redact: Redact
+) -> Iterator[Record]:
+    groups = {group.id: group.name for group in view.catalogue()[1]}
+    for row in listing.iter_dead_letters(view, queue.id):
+        if row.died < since_ms:
+            continue
+        attempts = decode_attempts(row)
+        headers = stored_headers(row.headers)
+        yield {
+            "id": view.ids.encode(row.seq),
+            "seq": row.seq,
+            "number": row.id,
+            "queue": queue.name,
+            "group": groups.get(row.group),
+            "reason": row.reason,
+            "detail": redact(row.detail),
+            "put_at": iso(row.put_at),
+            "died_at": iso(row.died),
+            "moved_by": row.moved_by,
+            "attempts": attempts[-1].attempt if attempts else 0,
+            **_error_fields(attempts[-1].error if attempts else None, redact),
+            "priority": row.priority,
+            "ordering_key": row.key,
+            "headers": headers and {name: redact(value) for name, value in headers.items()},
+            "content_type": content_type(row.kind),
+            **output.json_body(row.body),
+        }
+
+
+def _history(
+    view: ReadOnlyStore, queue: QueueRow, since_ms: int, redact: Redact
+) -> Iterator[Record]:
+    for row in listing.iter_history(view, queue.id):
+        if row.ended >= since_ms:
+            yield {
+                "id": view.ids.encode(row.seq),
+                "seq": row.seq,
+                "queue": queue.name,
+                "group": row.group,
+                "attempt": row.attempt,
+                "outcome": _OUTCOMES.get(row.outcome),
+                "put_at": iso(row.put_at),
+                "started_at": iso(row.started),
+                "ended_at": iso(row.ended),
+                "duration_ms": row.ended - row.started,
+                "worker": row.worker,
+                **_error_fields(ErrorInfo.decode(row.error) if row.error else None, redact),
+            }
+
+
+def _error_fields(error: ErrorInfo | None, redact: Redact) -> Record:
+    return {
+        "error_type": error and error.type,
+        "error_message": error and redact(error.message),
+        "traceback": error and redact(error.traceback),
+    }
+
+
+_MESSAGES: Final = _Dataset(
+    "messages",
+    "message",
+    f"id seq queue put_at available_at expires_at {_BODY_COLUMNS}".split(),
+    _messages,
+)
+_DEAD_LETTERS: Final = _Dataset(
+    "dead_letters",
+    "dead letter",
+    "id seq number queue group reason detail put_at died_at moved_by attempts "
+    f"{_ERROR_COLUMNS} {_BODY_COLUMNS}".split(),
+    _dead_letters,
+)
+_HISTORY: Final = _Dataset(
+    "history",
+    "history row",
+    "id seq queue group attempt outcome put_at started_at ended_at duration_ms worker "
+    f"{_ERROR_COLUMNS}".split(),
+    _history,
+)
+
+
+# Output
+
+
+def _check_target(path: Path, view: ReadOnlyStore, *, overwrite: bool) -> None:
+    hint = "choose another --output"
+    if os.path.realpath(path) in {view.path + suffix for suffix in _DATABASE_SUFFIXES}:
+        problem = "belongs to the database"
+    elif not path.exists():
+        return
+    elif not path.is_file():
+        problem, hint = "is not a regular file", "omit --output and redirect standard output"
+    elif _is_embedq_database(path):
+        problem = "is an embedq database"
+    elif overwrite:
+        return
+    else:
+        problem, hint = "already exists", "pass --overwrite to replace it"
+    raise InvalidOption(f"{path} {problem}", hint=hint, argument="output")
+
+
+def _is_embedq_database(path: Path) -> bool:
+    with path.open("rb") as file:
+        header = file.read(_APPLICATION_ID.stop)
+    return (
+        header.startswith(b"SQLite") and int.from_bytes(header[_APPLICATION_ID]) == APPLICATION_ID
+    )
+
+
+@contextmanager
+def _atomic_file(path: Path) -> Iterator[Path]:
+    """Yield a private temporary file that replaces `path` if the block succeeds."""
+    real = path.resolve()
+    try:
+        descriptor, name = tempfile.mkstemp(".partial", f"{real.name}.", real.parent)
+    except OSError as error:
+        raise type(error)(f"cannot create {path}: {error.strerror}") from error
+    temporary = Path(name)
+    try:
+        yield temporary
+        os.fsync(descriptor)
+        temporary.replace(real)
+    finally:
+        os.close(descriptor)
+        temporary.unlink(missing_ok=True)
+
+
+def _write_file(
+    path: Path, file_format: str, dataset: _Dataset, records: Iterable[Record]
+) -> None:
+    if file_format == "sqlite":
+        from embedq.storage.tables import write_table  # noqa: PLC0415  # slow to import
+
+        # SQLite stores a binary body as a BLOB, so it needs no encoding column.
+        names = [name for name in dataset.columns if name != "encoding"]
+        columns = {name: int if name in _INTEGER_COLUMNS else str for name in names}
+        write_table(path, dataset.table, columns, (_table_row(each, names) for each in records))
+        return
+    with path.open("wb") as file:
+        if file_format == "csv":
+            file.write(codecs.BOM_UTF8)  # without it, Excel assumes a legacy encoding
+        _write_text(file.write, file_format, dataset, records)
+
+
+def _table_row(record: Record, names: list[str]) -> list[object]:
+    if record.get("encoding") == "base64":
+        record["body"] = base64.b64decode(record["body"])
+    return [record[name] for name in names]
+
+
+def _write_text(
+    write: Callable[[bytes], object],
+    file_format: str,
+    dataset: _Dataset,
+    records: Iterable[Record],
+) -> None:
+    if file_format == "jsonl":
+        for record in records:
+            write(json.dumps(record).encode() + b"\n")
+        return
+    stream = SimpleNamespace(write=lambda text: write(text.encode()))
+    writer = csv.writer(stream, quoting=csv.QUOTE_NONNUMERIC)
+    writer.writerow(dataset.columns)
+    writer.writerows([_csv_cell(record[name]) for name in dataset.columns] for record in records)
+
+
+def _csv_cell(value: object) -> object:
+    if isinstance(value, str):
+        # Escaping a leading apostrophe too makes the change reversible.
+        is_formula = value.lstrip().startswith(("=", "+", "-", "@"))
+        return f"'{value}" if is_formula or value.startswith(("\t", "\r", "'")) else value
+    return msgspec.json.encode(value).decode() if isinstance(value, dict) else value
+
+
+def _write_escaped(line: bytes) -> None:
+    output.echo(escape_controls(line.decode().rstrip("\r\n")))

@@ -1,0 +1,187 @@
+"""Files and values in the forms that people save and type."""
+
+import json
+from datetime import UTC, datetime, timedelta
+from pathlib import Path
+
+import pytest
+
+from embedq import Broker
+from embedq.cli.commands.serve_config import read_config
+from embedq.cli.values import parse_time
+from embedq.errors import InvalidOption
+from embedq.net.auth import Credentials, TokenFile, UsersFile
+from embedq.textfile import iter_utf8
+
+LISTEN = '[[listen]]\nurl = "sspq://127.0.0.1:0?queue=q"\n'
+JSON = ("--content-type", "json")
+
+
+@pytest.fixture(params=["utf-8", "utf-8-sig", "utf-16"])
+def save(request, tmp_path):
+    """Save a private file with Windows line endings, in each common encoding."""
+
+    def write(name, text):
+        path = tmp_path / name
+        path.write_text(text, encoding=request.param, newline="\r\n")
+        path.chmod(0o600)
+        return path
+
+    return write
+
+
+@pytest.fixture
+def home(tmp_path, monkeypatch):
+    path = tmp_path / "home"
+    path.mkdir()
+    monkeypatch.setenv("HOME", str(path))
+    return path
+
+
+@pytest.mark.parametrize("options", [(), JSON])
+def test_line_endings_marks_and_empty_lines_are_removed(embedq, save, options):
+    save("f", '"é"\n\n2\n \n')
+    assert "2 empty lines" in embedq("put", "q", "--lines", "--file", "f", *options).stderr
+    assert embedq.bodies() == ['"é"', "2"]
+
+
+def test_single_json_body(embedq, save):
+    embedq.ok("put", "q", "--file", str(save("f", '["é"]')), *JSON)
+    assert embedq.bodies() == ['["é"]']
+
+
+@pytest.mark.parametrize("encoding", ["utf-8", "utf-8-sig", "utf-16", "utf-32"])
+def test_a_stream_may_arrive_one_byte_at_a_time(encoding):
+    chunks = (bytes([byte]) for byte in "é😀\n".encode(encoding))
+    assert b"".join(iter_utf8(chunks, "f")).decode() == "é😀\n"
+
+
+@pytest.mark.parametrize("data", ["text".encode("utf-16-le"), "text".encode("utf-16")[:-1]])
+def test_unmarked_or_truncated_utf16_is_refused(embedq, data):
+    result = embedq("put", "q", "-", "--lines", stdin=data)
+    assert (result.exit_code, "UTF-16" in result.stderr) == (2, True)
+
+
+def test_legacy_encoding_gives_one_warning_or_is_decoded(embedq):
+    data = "a\nthé\né".encode("cp1252")
+    (warning,) = embedq("put", "other", "-", "--lines", stdin=data).stderr.splitlines()
+    assert "line 2" in warning
+    embedq.ok("put", "q", "-", "--lines", "--encoding", "cp1252", stdin=data)
+    assert embedq.bodies() == ["a", "thé", "é"]
+
+
+def test_json_lines_put_as_text_get_a_hint(embedq):
+    assert "--content-type json" in embedq("put", "q", '{"a": 1}', "--lines").stderr
+    assert embedq("put", "q", "[info] started", "--lines").stderr == ""
+
+
+def test_invalid_json_names_its_line(embedq):
+    code, error = embedq.error("put", "q", "1\n\n{", "--lines", *JSON)
+    assert (code, "line 3" in error["message"]) == (2, True)
+
+
+def test_serve_config_accepts_command_line_spellings(save, home):
+    text = (
+        'path = "~/a.db"\ndurability = "FULL"\n'
+        '[queues.q]\nmax_attempts = "endless"\nmax_length = "unlimited"\nretain = "1w"\n'
+        f'{LISTEN}[listen.limits]\nmessage_bytes = "1MB"\nidle_s = "5min"\n'
+    )
+    config = read_config(save("serve.toml", text))
+    assert config.path == str(home / "a.db")
+    assert config.queues == {"q": {"max_attempts": None, "max_length": None, "retain": 604_800}}
+    limits = config.listeners[0][1]["limits"]
+    assert (limits.message_bytes, limits.idle_s) == (1_000_000, 300)
+
+
+@pytest.mark.parametrize("setting", ["max_attempts = 0", "max_length = 0", 'retain = "x"'])
+def test_config_errors_do_not_suggest_none(embedq, setting):
+    Path("f").write_text(f"[queues.q]\n{setting}\n{LISTEN}")
+    result = embedq("serve", "--config", "f")
+    assert (result.exit_code, "None" in result.stderr) == (2, False)
+
+
+@pytest.mark.parametrize("size", [None, 2 << 30])
+@pytest.mark.parametrize(
+    ("name", "prefix", "command"),
+    [
+        ("f", "a = ", "serve --config f"),
+        ("f", "", "serve --listen mmqp://127.0.0.1:0?config=f"),
+        ("pyproject.toml", "[tool.embedq]\npath = ", "config"),
+    ],
+)
+def test_deeply_nested_or_oversized_configuration_exits_2(embedq, name, prefix, command, size):
+    with Path(name).open("w") as file:
+        file.write(prefix + "[" * 200_000 + "]" * 200_000)
+        file.truncate(size)
+    code, error = embedq.error(*command.split())
+    assert (code, error["code"]) == (2, "invalid_option")
+
+
+def test_pyproject_without_settings(embedq, save):
+    save("pyproject.toml", '[project]\nname = "shop"\n')
+    embedq.ok("put", "q", "x")
+
+
+@pytest.mark.parametrize("prefix", ["~", "$HOME"])
+def test_home_directory_is_expanded(embedq, home, prefix):
+    Path("pyproject.toml").write_text(f'[tool.embedq]\npath = "{prefix}/a.db"\n')
+    assert Broker().settings.path == str(home / "a.db")
+    (home / "body").write_text("x")
+    embedq.ok("put", "q", f"--file={prefix}/body", f"--db={prefix}/a.db")
+    embedq.ok("export", f"--output={prefix}/out.jsonl", "--db", str(home / "a.db"))
+    assert json.loads((home / "out.jsonl").read_text())["body"] == "x"
+
+
+def test_credential_files(embedq, save):
+    embedq.ok("users", "add", "users", "ada", "--stdin", stdin=b"\xef\xbb\xbfexample\r\n")
+    users = UsersFile(save("users", Path("users").read_text()))
+    assert users.identify(Credentials("ada", b"example")).name == "ada"
+    tokens = TokenFile(save("tokens", f"ada {'t' * 24}\n"))
+    assert tokens.identify(Credentials("", b"t" * 24)).name == "ada"
+
+
+def test_public_key_file(embedq, save):
+    save("a.public", "ab" * 32 + "\n")
+    assert embedq.json("keys", "allow", "a", "a.public")["public"] == "ab" * 32
+
+
+def test_configured_mmqp_queues_exist_when_the_broker_has_started(embedq, save):
+    path = save("f.json", json.dumps([{"name": name, "pending_mode": "Read"} for name in "ab"]))
+    broker = Broker(embedq.db)
+    broker.listen(f"mmqp://127.0.0.1:0?config={path}")
+    with broker:
+        assert {queue.name for queue in broker.stats().queues} >= {"a", "b"}
+
+
+def test_at_accepts_a_compact_date(embedq):
+    day = datetime.now().astimezone().date() + timedelta(days=30)
+    embedq.ok("put", "q", "x", "--at", f"{day:%Y%m%d}")
+    at = embedq.json("peek", "q")["messages"][0]["available_at"]
+    assert datetime.fromisoformat(at).astimezone().date() == day
+
+
+def test_at_in_the_past_gives_a_warning(embedq):
+    assert "past" in embedq("put", "q", "x", "--at", "2020-01-01").stderr
+
+
+@pytest.mark.parametrize(
+    "text", ["2027-01-31t08:00z", "2027/01/31 08:00 UTC", "20270131T0900+01", "1801382400"]
+)
+def test_time_spellings(text):
+    assert parse_time(text, "--at") == datetime(2027, 1, 31, 8, tzinfo=UTC)
+
+
+@pytest.mark.parametrize("text", ["0300", "03:00", "2027", "20271331", "31012027", "01/02/2027"])
+def test_ambiguous_time_is_refused(text):
+    with pytest.raises(InvalidOption):
+        parse_time(text, "--at")
+
+
+def test_since_accepts_durations_and_dates(embedq):
+    embedq.dead_letter("q", b"x")
+    for since in ("5min", "1h 30m", "1H", "1w", "3600", "2020-12-24"):
+        assert embedq.json("dead", "list", "--since", since)["letters"]
+    for since in ("2099-12-24", "20991224", "4000000000"):
+        assert not embedq.json("dead", "list", "--since", since)["letters"]
+    for since in ("20261324", "1800000000000", "soon"):
+        assert embedq("dead", "list", "--since", since).exit_code == 2
