@@ -2,8 +2,8 @@
 
 The host increments a counter when a claim made now could return different messages, for example
 after a pause or a put with a higher priority. A consumer copies the counters before it claims and
-compares one of them before each start. Local clients map the same memory, so a recall reaches every
-process before the call that caused it returns.
+compares one of them before each start. Local clients map the same memory, so a recall reaches
+every process before the call that caused it returns.
 """
 
 from __future__ import annotations
@@ -17,6 +17,7 @@ from typing import Final
 
 from embedq.broker.ready import PRIORITY_LEVELS
 from embedq.broker.state import QueueState
+from embedq.clock import SystemClock
 
 #: Queues share a row if their ids are equal modulo this number, which only causes extra recalls.
 _ROWS: Final = 128
@@ -30,6 +31,11 @@ TABLE_BYTES: Final = 8 * _ROWS * _ROW_WORDS
 _RECENT_S: Final = 5
 _POLL_S: Final = 0.002
 _POLLS: Final = 250
+
+
+def unix_seconds() -> int:
+    """Return the value for `PREFETCHED_AT`. It uses real time, which all processes share."""
+    return int(SystemClock.time())
 
 
 class Recalls:
@@ -51,15 +57,22 @@ class Recalls:
             for priority in range(below):
                 row[priority] += 1
 
+    def retire(self) -> None:
+        """Recall everything and stop prefetching with this table, because it is being replaced."""
+        for queue_id in range(_ROWS):
+            with self._lock:
+                self.row(queue_id)[SUSPENDED] += 1
+            self.recall(queue_id)
+
     @contextmanager
     def released(self, queue: QueueState, seqs: Sequence[int]) -> Iterator[None]:
-        """Have consumers release these messages if unstarted, and suspend prefetching in the block.
+        """Recall these messages if they are unstarted, and suspend prefetching in the block.
 
         Waits up to half a second, and only if a message is leased and may have been prefetched.
         Call it without the writer lock.
         """
         row = self.row(queue.id)
-        if abs(time.time() - row[PREFETCHED_AT]) > _RECENT_S:
+        if abs(unix_seconds() - row[PREFETCHED_AT]) > _RECENT_S:
             yield
             return
         with self._lock:

@@ -105,6 +105,19 @@ class ProgressTable:
         on_fork(table)
         return table
 
+    def persist(self, epoch: int) -> None:
+        """Write an empty table to disk, so that it survives a power loss. Raises OSError."""
+        data = epoch.to_bytes(_WORD_BYTES, "little") + bytes(_WORD_BYTES * self.slots)
+        if os.pwrite(self._fd, data, 0) < len(data):
+            raise OSError(errno.ENOSPC, os.strerror(errno.ENOSPC))
+        os.fsync(self._fd)
+        for folder in self.path.parents[:2]:
+            fd = os.open(folder, os.O_RDONLY | os.O_CLOEXEC)
+            try:
+                os.fsync(fd)
+            finally:
+                os.close(fd)
+
     def start(self, slot: int, counter: int, *, for_listener: bool = False) -> None:
         """Record that a delivery has started. A negative slot is ignored."""
         self._write(slot, counter | (LISTENER_BIT if for_listener else 0))
@@ -115,7 +128,7 @@ class ProgressTable:
 
     def _write(self, slot: int, word: int) -> None:
         if 0 <= slot < self.slots:
-            self._words[slot + 1] = self._little_endian(word)
+            self._words[slot + 1] = self._little_endian(word) if self._swap else word
 
     def belongs_to(self, slot: int, counter: int) -> bool:
         """Return whether the slot still belongs to this lease, and has not been reassigned."""
@@ -145,6 +158,7 @@ class ProgressTable:
         if self._fd < 0 or self._pid != os.getpid():
             return
         fd, self._fd = self._fd, -1
+        self.slots = 0  # abandoned handlers may still try to write
         self._words.release()
         self._map.close()
         if remove:

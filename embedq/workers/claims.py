@@ -11,7 +11,8 @@ from typing import Any, Final
 from embedq.broker.dispositions import RELEASED
 from embedq.broker.state import Lease, Waiter
 from embedq.errors import NoHost
-from embedq.workers.runner import Runner, Settlements
+from embedq.workers.prefetch import PrefetchBuffer
+from embedq.workers.runner import Runner, Settlements, count_released
 from embedq.workers.supervision import MAX_BACKOFF_S, MIN_BACKOFF_S
 
 #: The longest backoff while there is no host, so that consumers resume soon after a failover.
@@ -78,7 +79,11 @@ class Claimer:
         self._options: dict[str, Any] = {"waiter": waiter, "auto_renew": True, **options}
 
     def settle_and_claim(
-        self, settlements: Settlements, limit: int, timeout: float | None = None
+        self,
+        settlements: Settlements,
+        limit: int,
+        timeout: float | None = None,
+        **options: Any,  # noqa: ANN401
     ) -> Sequence[Lease]:
         """Settle and claim up to `limit` messages, retrying transient errors."""
         backend, backoff = self._runner.backend, None
@@ -86,7 +91,11 @@ class Claimer:
             try:
                 if limit and not self._is_closed():
                     return backend.settle_and_claim(
-                        self._runner.group, settlements, limit, timeout=timeout, **self._options
+                        self._runner.group,
+                        settlements,
+                        limit,
+                        timeout=timeout,
+                        **self._options | options,
                     ).leases
                 if settlements:
                     backend.settle(settlements)
@@ -105,6 +114,52 @@ class Claimer:
     def settle(self, settlements: Settlements) -> None:
         """Settle messages, retrying transient errors."""
         self.settle_and_claim(settlements, 0)
+
+    def next_leases(self, buffer: PrefetchBuffer) -> Sequence[Lease]:
+        """Return the messages for the next handler call, committing and claiming as necessary.
+
+        The result may be empty, in which case the caller should try again unless it is closed.
+        """
+        if buffer.must_commit and buffer.waiting:
+            self._commit(buffer, buffer.collect(keep_waiting=True))
+        lease = buffer.take()
+        if lease is not None:
+            return (lease,)
+        settlements = buffer.collect_after_flush()
+        if self._runner.spec.batch is not None:
+            return self.claim_batch(settlements, self._runner.spec.batch)
+        if count_released(settlements):
+            # A claim in the same commit would skip the released messages (P9).
+            self._commit(buffer, settlements)
+            settlements = []
+        plan = buffer.plan()
+        if plan is None:
+            # Progress slots must not stay occupied during a long wait.
+            timeout = 0.0 if len(settlements) > 1 else None
+            return self._commit(buffer, settlements, 1, timeout)
+        leases = self._commit(buffer, settlements, plan.limit, **buffer.tracker.claim_options)
+        buffer.fill(plan, leases, threading.current_thread().is_alive)
+        return ()
+
+    def flush(self, buffer: PrefetchBuffer) -> None:
+        """Commit the buffer's outcomes and release its unstarted messages."""
+        self._commit(buffer, buffer.collect_after_flush())
+
+    def _commit(
+        self,
+        buffer: PrefetchBuffer,
+        settlements: Settlements,
+        limit: int = 0,
+        timeout: float | None = 0.0,
+        **options: Any,  # noqa: ANN401
+    ) -> Sequence[Lease]:
+        try:
+            leases = self.settle_and_claim(settlements, limit, timeout, **options)
+        except BaseException:
+            buffer.add(settlements)  # Settling twice is harmless (P6).
+            raise
+        buffer.committed(settlements)
+        return leases
 
     def claim_batch(self, settlements: Settlements, size: int) -> Sequence[Lease]:
         """Settle, wait for a message, then collect up to `size` for the linger period."""

@@ -14,6 +14,7 @@ from embedq.errors import StorageError, UsageError
 from embedq.ipc.address import is_address
 from embedq.policy import Rng
 from embedq.workers.hooks import Hooks
+from embedq.workers.prefetch import Prefetcher
 from embedq.workers.runner import Runner
 from embedq.workers.shutdown import Drain, Report
 from embedq.workers.spec import Consumers, ConsumerSpec, Service
@@ -56,6 +57,7 @@ class ConsumerManager:
         self._application = application
         self._loop_thread: LoopThread | None = None
         self._notifier = Notifier()
+        self._prefetcher = Prefetcher(backend)
         self.monitor = TimeoutMonitor(self._notifier, backend.monotonic)
         self.pools: list[ThreadPool | TaskPool | ProcessPool] = []
         self._lock = threading.Lock()
@@ -148,10 +150,10 @@ class ConsumerManager:
         if spec.uses_processes:
             return self._make_process_pool(spec, runner)
         if not spec.signature.is_async:
-            return ThreadPool(runner, self._notifier, None)
+            return ThreadPool(runner, self._notifier, self._prefetcher)
         if spec.batch is None:
-            return TaskPool(runner, self._notifier, self._event_loop())
-        return ThreadPool(runner, self._notifier, self._event_loop())
+            return TaskPool(runner, self._notifier, self._prefetcher, self._event_loop())
+        return ThreadPool(runner, self._notifier, self._prefetcher, self._event_loop())
 
     def _make_process_pool(self, spec: ConsumerSpec, runner: Runner) -> ProcessPool:
         from embedq.workers.process_pool import ProcessPool  # noqa: PLC0415  # loads multiprocessing
@@ -229,6 +231,7 @@ class ConsumerManager:
         finally:
             self._report = report
             self._ended.set()
+            self._prefetcher.close()
             self.monitor.stop()
             if self._loop_thread is not None:
                 self._loop_thread.stop(_LOOP_STOP_TIMEOUT_S)

@@ -357,7 +357,11 @@ class Runner:
 
 def count_released(settlements: Settlements) -> int:
     """Count the settlements that release their message."""
-    return sum(disposition is RELEASED for _, disposition in settlements)
+    count = 0
+    for _, disposition in settlements:  # Faster than sum() for the usual single settlement.
+        if disposition is RELEASED:
+            count += 1
+    return count
 
 
 def _attempt(invocation: Invocation) -> int:

@@ -5,7 +5,6 @@ from __future__ import annotations
 import inspect
 import os
 import random
-import re
 import sys
 import threading
 import weakref
@@ -15,6 +14,7 @@ from datetime import timedelta
 from importlib import import_module
 from typing import Any, ClassVar, Final, NamedTuple, Protocol, cast
 
+from embedq.broker.delivery_limits import KEY_HEADER, DeliveryLimit, parse_limits
 from embedq.broker.redaction import Redact
 from embedq.clock import parse_duration
 from embedq.errors import DuplicateConsumer, InvalidOption, short_repr
@@ -22,6 +22,7 @@ from embedq.limits import LIMITS
 from embedq.names import check_group_name, check_queue_name
 from embedq.payload import unsupported_type
 from embedq.policy import RetryPolicy
+from embedq.sizes import parse_size
 from embedq.workers.hooks import Hooks
 from embedq.workers.signature import Signature, describe_handler, is_async, read_signature
 
@@ -36,12 +37,6 @@ PREFETCH_MAX: Final = 512
 _LINGER_MAX_S: Final = 3600.0
 _AGE_MIN_S: Final = 1.0
 _RSS_MIN: Final = 32 << 20
-_SIZE: Final = re.compile(r"\s*(\d+(?:\.\d+)?)\s*([KMG]?i?B)\s*", re.IGNORECASE)
-_UNITS: Final = {"B": 1, "KB": 10**3, "MB": 10**6, "GB": 10**9} | {
-    "KIB": 1 << 10,
-    "MIB": 1 << 20,
-    "GIB": 1 << 30,
-}
 #: The maximum number of worker processes per consumer.
 PROCESSES_MAX: Final = 256
 #: Attempts beyond this number reuse the last precomputed delay.
@@ -75,6 +70,7 @@ class ConsumerSpec:
     batch: int | None = None
     linger: float = 0.0
     prefetch: int | None = None
+    limits: tuple[DeliveryLimit, ...] = ()
     retry: RetryPolicy | None = None
     compete: bool = False
     uses_processes: bool = False
@@ -114,6 +110,10 @@ def make_spec(
     batch: int | None = None,
     linger: Duration | None = None,
     prefetch: int | None = None,
+    rate: str | None = None,
+    rate_per_key: str | None = None,
+    concurrency_per_key: int | None = None,
+    key_header: str = KEY_HEADER,
     pool: str | None = None,
     retry: RetryPolicy | None = None,
     compete: bool = False,
@@ -146,6 +146,12 @@ def make_spec(
     name = name or _name_of(function)
     if pool == "process":
         reference_to(function, queue, group, name)
+    limits = parse_limits(
+        rate=rate,
+        rate_per_key=rate_per_key,
+        concurrency_per_key=concurrency_per_key,
+        key_header=key_header,
+    )
     kept = {"max_messages": max_messages, "max_rss": max_rss, "max_age": max_age}
     return ConsumerSpec(
         queue=queue,
@@ -158,7 +164,8 @@ def make_spec(
         timeout=_timeout(timeout),
         batch=batch,
         linger=_linger(linger, batch),
-        prefetch=_prefetch(prefetch, batch),
+        prefetch=_prefetch(prefetch, batch, limited=bool(limits)),
+        limits=limits,
         retry=retry,
         compete=compete,
         uses_processes=pool == "process",
@@ -213,13 +220,7 @@ def _recycling(pool: object, options: Mapping[str, object]) -> dict[str, Any]:
 
 def _parse_size(argument: str, value: object) -> int:
     """Parse a byte count or a string such as "500MB" or "2GiB"."""
-    expected = 'a number of bytes or a string such as "500MB"'
-    if type(value) is int:
-        size = value
-    elif isinstance(value, str) and (found := _SIZE.fullmatch(value)) is not None:
-        size = int(float(found[1]) * _UNITS[found[2].upper()])
-    else:
-        raise _invalid(argument, value, expected)
+    size = parse_size(value, argument)
     if size < _RSS_MIN:
         raise _invalid(argument, value, f"at least {_RSS_MIN >> 20} MiB")
     return size
@@ -246,11 +247,13 @@ def _linger(value: Duration | None, batch: int | None) -> float:
     return seconds
 
 
-def _prefetch(value: int | None, batch: int | None) -> int | None:
+def _prefetch(value: int | None, batch: int | None, *, limited: bool) -> int | None:
     if value is not None:
         _check_int("prefetch", value, 1, PREFETCH_MAX)
         if batch is not None:
             raise _invalid("prefetch", value, "omitted with batch=", "remove prefetch=")
+        if limited and value > 1:
+            raise _invalid("prefetch", value, "1 with a rate or per-key limit", "remove prefetch=")
     return value
 
 

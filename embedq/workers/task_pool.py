@@ -7,17 +7,20 @@ A dispatcher task settles finished messages together with the next claim. Privat
 from __future__ import annotations
 
 import asyncio
+import contextvars
 import sys
 import threading
 import traceback
 from collections.abc import Callable, Coroutine, Sequence
 from contextlib import suppress
+from time import perf_counter
 from typing import Any, Final
 
 from embedq.broker.backend import Backend
 from embedq.broker.dispositions import RELEASED
 from embedq.broker.state import Lease
 from embedq.workers.claims import Backoff
+from embedq.workers.prefetch import PrefetchBuffer, Prefetcher
 from embedq.workers.runner import CancelReason, Invocation, Runner, Settlements, count_released
 from embedq.workers.supervision import (
     run_with_restart,
@@ -28,6 +31,7 @@ from embedq.workers.timeout_monitor import Notifier
 #: Seconds without a response after which the loop is reported as blocked.
 BLOCKED_S: Final = 5.0
 _RECOVERY_S: Final = 0.25
+_FLUSH_POLL_S: Final = 0.002
 _STACK_FRAMES: Final = 12
 #: If the loop still runs this long after the dispatcher was cancelled, it is not shutting down.
 _TEARDOWN_S: Final = 1.0
@@ -37,7 +41,11 @@ class TaskPool:
     """The tasks of one `async def` consumer."""
 
     def __init__(
-        self, runner: Runner, notifier: Notifier, loop: asyncio.AbstractEventLoop
+        self,
+        runner: Runner,
+        notifier: Notifier,
+        prefetcher: Prefetcher,
+        loop: asyncio.AbstractEventLoop,
     ) -> None:
         self.runner = runner
         self.spec = runner.spec
@@ -51,7 +59,10 @@ class TaskPool:
         self.cancel_grace_s = 0.0
         self._loop = loop
         self._tasks: dict[Invocation, asyncio.Task[None]] = {}
-        self._done: Settlements = []
+        self._buffer = PrefetchBuffer(runner, prefetcher, self.spec.concurrency)
+        #: The context that handler tasks copy. One task starts the next, but must not affect it.
+        self._context = contextvars.Context()
+        self._committing = False
         self._claiming: asyncio.Task[None] | None = None
         self._dispatcher: asyncio.Task[None] | None = None
         self._wakeup: asyncio.Event | None = None
@@ -64,6 +75,7 @@ class TaskPool:
     def _start_dispatcher(self) -> None:
         self._probe.thread = threading.current_thread()
         self._wakeup = asyncio.Event()
+        self._context = contextvars.copy_context()
         self._dispatcher = self._loop.create_task(
             self._dispatch(), name=f"embedq-{self.spec.name}"
         )
@@ -89,15 +101,10 @@ class TaskPool:
     async def _dispatch(self) -> None:
         assert self._wakeup is not None  # noqa: S101 - set by _start_dispatcher
         try:
-            while not (self.closed and not self._tasks and not self._done):
+            while not (self.closed and self._is_idle()):
                 try:
                     self._wakeup.clear()
-                    free = 0 if self.closed or self._claiming else self._free_slots()
-                    if self._done:
-                        await self._settle_finished(free)
-                    elif free:
-                        self._claiming = self._loop.create_task(self._claim(free))
-                    else:
+                    if not await self._step():
                         await self._wakeup.wait()
                 except Exception as error:  # noqa: BLE001 - the consumer must keep running
                     await self._recover(error)
@@ -108,8 +115,38 @@ class TaskPool:
             if self._claiming is not None:
                 self._claiming.cancel()
             # After an external cancellation, `release_remaining` settles what is left.
-            self.ended = not self._tasks and not self._done
+            self.ended = self._is_idle()
             self.notifier.notify()
+
+    def _is_idle(self) -> bool:
+        buffer = self._buffer
+        return not (self._tasks or buffer.waiting or buffer.finished or buffer.is_flushing)
+
+    async def _step(self) -> bool:
+        """Start, settle or claim messages. Return False if there is nothing to do."""
+        buffer = self._buffer
+        self._launch_prefetched()
+        if buffer.waiting and not self.closed:
+            if not buffer.must_commit:
+                return False
+            await self._commit(buffer.collect(keep_waiting=True))
+            return True
+        slots = 0 if self.closed else self._free_slots()
+        if buffer.deadline and not (slots or self.closed or buffer.must_commit):
+            return False  # The outcomes can share a commit with the next claim.
+        free = 0 if self._claiming else slots
+        settlements = buffer.collect()
+        if buffer.is_flushing:
+            buffer.add(settlements)
+            await asyncio.sleep(_FLUSH_POLL_S)
+        elif settlements:
+            # A claim in the same commit would skip released messages (P9).
+            await self._settle_finished(settlements, 0 if count_released(settlements) else free)
+        elif free:
+            self._claiming = self._loop.create_task(self._claim(free))
+        else:
+            return self.closed and not self._tasks
+        return True
 
     async def _recover(self, error: Exception) -> None:
         with suppress(Exception):
@@ -126,14 +163,31 @@ class TaskPool:
     def _free_slots(self) -> int:
         return self.spec.concurrency - len(self._tasks)
 
-    async def _settle_finished(self, free: int) -> None:
-        settlements, self._done = self._done, []
+    async def _settle_finished(self, settlements: Settlements, free: int) -> None:
+        buffer = self._buffer
+        plan = buffer.plan(free) if free else None
+        if plan is None:
+            self._launch(await self._commit(settlements, free))
+        else:
+            leases = await self._commit(settlements, plan.limit, **buffer.tracker.claim_options)
+            buffer.fill(plan, leases, self._probe.thread.is_alive)
+
+    async def _commit(
+        self,
+        settlements: Settlements,
+        limit: int = 0,
+        **options: Any,  # noqa: ANN401
+    ) -> Sequence[Lease]:
+        self._committing = True
         try:
-            leases = await self._settle_and_claim(settlements, free, 0.0)
-        except Exception:
-            self._done += settlements
+            leases = await self._settle_and_claim(settlements, limit, 0.0, **options)
+        except BaseException:
+            self._buffer.add(settlements)  # Settling twice is harmless (P6).
             raise
-        self._launch(leases)
+        finally:
+            self._committing = False
+        self._buffer.committed(settlements)
+        return leases
 
     async def _claim(self, free: int) -> None:
         """Wait for messages in a separate task, so that the dispatcher can keep settling."""
@@ -150,7 +204,11 @@ class TaskPool:
             self._wakeup.set()
 
     async def _settle_and_claim(
-        self, settlements: Settlements, limit: int, timeout: float | None
+        self,
+        settlements: Settlements,
+        limit: int,
+        timeout: float | None,
+        **options: Any,  # noqa: ANN401
     ) -> Sequence[Lease]:
         """Settle and claim, retrying transient errors."""
         backoff = None
@@ -159,7 +217,7 @@ class TaskPool:
                 if limit and not self.closed:
                     group = self.runner.group
                     result = await self.backend.asettle_and_claim(
-                        group, settlements, limit, timeout=timeout, auto_renew=True
+                        group, settlements, limit, timeout=timeout, auto_renew=True, **options
                     )
                     return result.leases
                 await self.backend.asettle(settlements)
@@ -172,9 +230,21 @@ class TaskPool:
                 return ()
             await asyncio.sleep(delay)
 
+    def _launch_prefetched(self) -> bool:
+        """Start prefetched messages, and return whether that has filled every slot."""
+        buffer = self._buffer
+        if self.closed or self._committing or buffer.must_commit or self._is_torn_down():
+            return False
+        for _ in range(self._free_slots()):
+            lease = buffer.take()
+            if lease is None:
+                return False
+            self._launch((lease,))
+        return True
+
     def _launch(self, leases: Sequence[Lease]) -> None:
         if self.closed:
-            self._done += [(lease, RELEASED) for lease in leases]
+            self._buffer.add([(lease, RELEASED) for lease in leases])
             self.released += len(leases)
             self._wake()
             return
@@ -183,15 +253,19 @@ class TaskPool:
             try:
                 self.backend.auto_renew(lease, alive)
                 invocation = Invocation((lease,))
-                self._tasks[invocation] = self._loop.create_task(self._handle(invocation))
+                self._tasks[invocation] = self._loop.create_task(
+                    self._handle(invocation), context=self._context.copy()
+                )
             except Exception:
-                self._done += [(unstarted, RELEASED) for unstarted in leases[index:]]
+                self._buffer.add([(unstarted, RELEASED) for unstarted in leases[index:]])
                 raise
         if leases:
             self.notifier.wake_monitor()
 
     async def _handle(self, invocation: Invocation) -> None:
+        began = perf_counter()
         try:
+            self._buffer.tracker.started(invocation.leases[0])
             settlements = await self._run(invocation)
         except BaseException as error:  # noqa: BLE001 - the slot and the loop must survive
             settlements = self.runner.internal_error(invocation.leases, error)
@@ -199,11 +273,17 @@ class TaskPool:
             self.stuck -= 1  # An abandoned handler has finally returned.
             return
         del self._tasks[invocation]
-        self._complete(settlements)
+        self._complete(invocation, settlements, perf_counter() - began)
 
-    def _complete(self, settlements: Settlements) -> None:
-        self._done += settlements
-        self._wake()
+    def _complete(self, invocation: Invocation, settlements: Settlements, seconds: float) -> None:
+        self._buffer.finish(invocation.leases, settlements, seconds)
+        launched = False
+        try:
+            # Starting the next task here saves a loop iteration per message.
+            launched = self._launch_prefetched()
+        finally:
+            if not launched:
+                self._wake()
         self.runner.failure_log.record(settlements)
         released_count = count_released(settlements)
         self.released += released_count
@@ -262,7 +342,7 @@ class TaskPool:
         self.stuck += 1
         settlements = self.runner.abandoned(invocation, cancel_reason)
         self.runner.report_stuck(invocation, self._probe.thread.name)
-        self._complete(settlements)
+        self._complete(invocation, settlements, CANCEL_GRACE_S)
 
     def check(self, now: float) -> None:
         """Detect lost leases and a blocked loop. Called by the timeout monitor."""
@@ -316,10 +396,10 @@ class TaskPool:
                 settlements += self.runner.abandoned(invocation, "drain")
                 self.stuck += not self._loop.is_closed()
         self.released += len(settlements)
-        settlements += self._done
-        self._done = []
+        settlements += self._buffer.collect_after_flush()
         if settlements:
             self.backend.settle(settlements)
+            self._buffer.committed(settlements)
         self.ended = True
 
     def _call_on_loop(self, function: Callable[[], object]) -> None:

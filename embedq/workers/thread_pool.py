@@ -1,4 +1,4 @@
-"""Run a consumer on threads. Each thread settles a message together with its next claim."""
+"""Run a consumer on threads. Each thread settles its messages together with its next claim."""
 
 from __future__ import annotations
 
@@ -7,12 +7,14 @@ import contextvars
 import threading
 from collections.abc import Callable, Sequence
 from contextlib import suppress
+from time import perf_counter
 from typing import Final
 
 from embedq.broker.backend import Backend
 from embedq.broker.dispositions import RELEASED
 from embedq.broker.state import Lease, Waiter
 from embedq.workers.claims import Claimer
+from embedq.workers.prefetch import PrefetchBuffer, Prefetcher
 from embedq.workers.runner import CancelReason, Invocation, Runner, Settlements, count_released
 from embedq.workers.supervision import (
     MIN_BACKOFF_S,
@@ -29,9 +31,12 @@ STUCK_MAX: Final = 100
 class Slot:
     """One consumer thread and its current invocation."""
 
-    __slots__ = ("claimer", "invocation", "thread")
+    __slots__ = ("buffer", "claimer", "invocation", "thread")
 
-    def __init__(self, work: Callable[[Slot], object], claimer: Claimer, name: str) -> None:
+    def __init__(
+        self, work: Callable[[Slot], object], claimer: Claimer, buffer: PrefetchBuffer, name: str
+    ) -> None:
+        self.buffer = buffer
         self.invocation: Invocation | None = None
         self.claimer = claimer
         context = contextvars.copy_context()
@@ -44,7 +49,11 @@ class ThreadPool:
     """The threads of one consumer. For an async batch handler, they run coroutines on `loop`."""
 
     def __init__(
-        self, runner: Runner, notifier: Notifier, loop: asyncio.AbstractEventLoop | None = None
+        self,
+        runner: Runner,
+        notifier: Notifier,
+        prefetcher: Prefetcher,
+        loop: asyncio.AbstractEventLoop | None = None,
     ) -> None:
         self.runner = runner
         self.spec = runner.spec
@@ -60,6 +69,7 @@ class ThreadPool:
             else getattr(runner.spec.harness, "notice_s", 0) or runner.spec.harness.cancel_grace_s
         )
         self._loop = loop
+        self._prefetcher = prefetcher
         self._needs_monitoring = runner.needs_monitoring
         self._slots: list[Slot] = []
         self._lock = threading.Lock()
@@ -79,7 +89,7 @@ class ThreadPool:
         claimer = Claimer(
             self.runner, Waiter(), is_closed=closing.is_set, close=closing.set, wait=closing.wait
         )
-        slot = Slot(self._work, claimer, name)
+        slot = Slot(self._work, claimer, PrefetchBuffer(self.runner, self._prefetcher), name)
         self._slots.append(slot)
         try:
             slot.thread.start()
@@ -120,35 +130,31 @@ class ThreadPool:
         return self._loop is not None and running_loop() is self._loop and not self.ended
 
     def _work(self, slot: Slot) -> None:
-        settlements: Settlements = []
+        is_closed = self._closing.is_set
         try:
-            while not self._closing.is_set():
-                leases = self._next(slot, settlements)
-                settlements = []
-                if self.closed:
-                    settlements = [(lease, RELEASED) for lease in leases]
+            while not is_closed():
+                leases = slot.claimer.next_leases(slot.buffer)
+                if is_closed():
+                    settlements: Settlements = [(lease, RELEASED) for lease in leases]
+                    slot.buffer.add(settlements)
                     self._record(settlements)
-                elif leases:
-                    settlements = self._handle(slot, leases)
-                    if slot.invocation is None:
-                        return  # This thread was abandoned and has been replaced.
-                    slot.invocation = None
+                elif leases and not self._handle(slot, leases):
+                    return  # This thread was abandoned and has been replaced.
         except BaseException as error:  # noqa: BLE001 - the thread is replaced
-            self._replace_failed(slot, settlements, error)
+            self._replace_failed(slot, error)
         else:
-            self._exit_slot(slot, settlements)
+            self._exit_slot(slot)
 
-    def _exit_slot(self, slot: Slot, settlements: Settlements) -> None:
+    def _exit_slot(self, slot: Slot) -> None:
         try:
-            if settlements:
-                slot.claimer.settle(settlements)
+            slot.claimer.flush(slot.buffer)
         finally:
             with self._lock:
                 if slot in self._slots:
                     self._slots.remove(slot)
             self.notifier.notify()
 
-    def _replace_failed(self, slot: Slot, settlements: Settlements, error: BaseException) -> None:
+    def _replace_failed(self, slot: Slot, error: BaseException) -> None:
         """Replace a thread that raised outside its handler.
 
         For example, a timeout library can inject an exception after the handler has returned.
@@ -163,15 +169,17 @@ class ThreadPool:
                     self._add_slot()
 
         run_with_restart(replace)
-        self._exit_slot(slot, settlements)
+        self._exit_slot(slot)
 
-    def _handle(self, slot: Slot, leases: Sequence[Lease]) -> Settlements:
-        """Run the handler. Clears `slot.invocation` if the call was abandoned meanwhile."""
+    def _handle(self, slot: Slot, leases: Sequence[Lease]) -> bool:
+        """Run the handler. Return False if the call was abandoned meanwhile."""
+        began = perf_counter()
         timeout = self.spec.timeout
         deadline = None if timeout is None else self.backend.monotonic() + timeout
         invocation = Invocation(leases, deadline)
         for lease in leases:
             self.backend.auto_renew(lease, slot.thread.is_alive)
+            slot.buffer.tracker.started(lease)
         slot.invocation = invocation
         if self._needs_monitoring:
             self.notifier.wake_monitor()
@@ -185,9 +193,11 @@ class ThreadPool:
         if not invocation.take():
             slot.invocation = None
             self._stuck_thread_returned()
-            return []
+            return False
+        slot.buffer.finish(leases, settlements, perf_counter() - began)
         self._record(settlements)
-        return settlements
+        slot.invocation = None
+        return True
 
     def _record(self, settlements: Settlements) -> None:
         self.runner.failure_log.record(settlements)
@@ -215,12 +225,6 @@ class ThreadPool:
         if error is not None:
             return self.runner.raised(invocation, error)
         return self.runner.returned(invocation, value)
-
-    def _next(self, slot: Slot, settlements: Settlements) -> Sequence[Lease]:
-        """Settle, then wait for the next messages. Returns none once the pool is closed."""
-        if self.spec.batch is None:
-            return slot.claimer.settle_and_claim(settlements, 1)
-        return slot.claimer.claim_batch(settlements, self.spec.batch)
 
     def check(self, now: float) -> None:
         """Detect lost leases, and cancel and later abandon handlers that have timed out."""
@@ -258,10 +262,12 @@ class ThreadPool:
             self.stuck += 1
             stuck = self.stuck
         self.runner.report_stuck(invocation, slot.thread.name)
+        slot.claimer.flush(slot.buffer)  # First, so that prefetched messages keep their order.
         if not self.closed:
             self._replace(stuck)
+        slot.buffer.finish(invocation.leases, settlements, 0.0)
         self._record(settlements)
-        slot.claimer.settle(settlements)
+        slot.claimer.flush(slot.buffer)
         self.notifier.notify()
         return True
 

@@ -16,7 +16,6 @@ import signal
 import sys
 import threading
 import traceback
-from collections import deque
 from collections.abc import Callable, MutableSequence, Sequence
 from contextlib import ExitStack, suppress
 from multiprocessing.connection import Connection
@@ -26,9 +25,9 @@ from typing import TYPE_CHECKING, Final, NamedTuple
 from embedq.broker.dispositions import RELEASED
 from embedq.broker.state import Lease, Waiter
 from embedq.errors import EmbedqError
-from embedq.ipc.client.engine import Fetch, RemoteEngine
-from embedq.ipc.client.handles import RemoteGroup
+from embedq.ipc.client.engine import RemoteEngine
 from embedq.workers.claims import Claimer
+from embedq.workers.prefetch import PrefetchBuffer, Prefetcher
 from embedq.workers.process_tree import SubprocessCleanup, descendants, resident_bytes, send_signal
 from embedq.workers.runner import Invocation, Runner, Settlements, count_released
 from embedq.workers.shutdown import install_handler
@@ -54,16 +53,6 @@ EXIT_STARTUP_FAILED: Final = 70
 EXIT_ORPHANED: Final = 71
 CONNECT_TIMEOUT_S: Final = 10.0
 _FLUSH_TIMEOUT_S: Final = 1.0
-
-
-#: A worker prefetches about this many seconds of work.
-PREFETCH_S: Final = 0.02
-#: The maximum number of messages per claim.
-PREFETCH_MAX: Final = 512
-#: From this prefetch size, one half is fetched while the other half is handled.
-_PIPELINE_MIN: Final = 32
-#: The weight of a new sample in the moving average of handler durations.
-_SMOOTHING: Final = 0.3
 
 
 class WorkerConfig(NamedTuple):
@@ -165,8 +154,7 @@ class Worker:
         runner.failure_log.write = lambda text, fields: self._sender.send(
             Notification("log", text, fields=fields)
         )
-        progress = ProgressRecorder(backend, self._status)
-        return SerialExecutor(runner, group, backend, progress, after_chunk=self._check_recycling)
+        return SerialExecutor(runner, self._status, after_chunk=self._check_recycling)
 
     def run(self) -> None:
         """Handle messages until the worker is stopped or the application dies."""
@@ -264,56 +252,26 @@ def _matches(spec: ConsumerSpec, reference: HandlerReference) -> bool:
     return found == reference[:2] and where == reference[2:]
 
 
-class ProgressRecorder:
-    """Records progress in shared memory, which the pool and the host can read after a crash."""
-
-    def __init__(self, backend: RemoteEngine, status: WorkerStatus) -> None:
-        self._backend = backend
-        self._status = status
-
-    def started(self, leases: Sequence[Lease], deadline: float | None) -> None:
-        """Record that the handler is about to receive these messages."""
-        self._backend.started(*leases)
-        self._status.busy = len(leases)
-        if deadline is not None:
-            self._status.deadline = deadline
-
-    def ended(self, settlements: Settlements) -> None:
-        """Record the handler's outcome before it is sent to the host."""
-        status = self._status
-        status.deadline = 0.0
-        status.busy = 0
-        self._backend.ended(settlements)
-        released_count = count_released(settlements)
-        status.released += released_count
-        status.finished += len(settlements) - released_count
-
-
 class SerialExecutor:
     """Runs one handler call at a time on the thread that calls `serve`.
 
-    Fast handlers get prefetched messages. Each start is recorded first, so a crash does not count
-    against messages that were only prefetched. `after_chunk` is called after each claimed chunk
-    has been handled and before it is settled.
+    `after_chunk` is called when the messages of a claim have been handled, before their commit.
     """
 
     def __init__(
         self,
         runner: Runner,
-        group: RemoteGroup,
-        backend: RemoteEngine,
-        progress: ProgressRecorder,
+        status: WorkerStatus,
         *,
         after_chunk: Callable[[], object] = lambda: None,
     ) -> None:
         self.runner = runner
         self.spec = runner.spec
-        self.backend = backend
-        self.finished = 0
-        self.released = 0
+        self.backend = runner.backend
         self.closed = False
-        self._group = group
-        self._progress = progress
+        self._status = status
+        self._prefetcher = Prefetcher(runner.backend)
+        self._buffer = PrefetchBuffer(runner, self._prefetcher)
         self._after_chunk = after_chunk
         self._waiter = Waiter()
         self._claimer = Claimer(
@@ -327,8 +285,6 @@ class SerialExecutor:
         self._subprocesses = SubprocessCleanup()
         self._started_at = 0.0
         self._invocation: Invocation | None = None
-        self._duration_s: float | None = None
-        self._fetch: Fetch | None = None
         self._is_async = self.spec.signature.is_async
         self._loop: asyncio.AbstractEventLoop | None = None
 
@@ -339,70 +295,31 @@ class SerialExecutor:
                 import asyncio  # noqa: PLC0415 - only async consumers load it
 
                 self._loop = stack.enter_context(asyncio.Runner()).get_loop()
-            settlements: Settlements = []
+            stack.callback(self._prefetcher.close)
             while not self.closed:
-                leases = self._next(settlements)
-                settlements = self._handle(leases)
-                self._after_chunk()
-            self._shut_down(settlements)
+                self._handle(self._claimer.next_leases(self._buffer))
+            self._claimer.flush(self._buffer)
 
-    def _next(self, settlements: Settlements) -> Sequence[Lease]:
-        """Settle finished messages and return the next chunk, possibly prefetching another."""
-        if self.spec.batch is not None:
-            return self._claimer.claim_batch(settlements, self.spec.batch)
-        limit, pipelined = self._prefetch_plan()
-        fetch, self._fetch = self._fetch, None
-        leases = () if fetch is None else self._finish_prefetch(fetch)
-        requested = 0 if fetch is None else fetch.limit
-        if not leases:
-            requested = limit
-            leases, settlements = self._claimer.settle_and_claim(settlements, limit), []
-        if pipelined and not self.closed and (settlements or len(leases) >= requested):
-            self._fetch = self._start_prefetch(settlements, limit)
-        elif settlements:
-            self._claimer.settle(settlements)
-        return leases
-
-    def _prefetch_plan(self) -> tuple[int, bool]:
-        """Return the claim size and whether to fetch the following chunk in parallel."""
-        duration = self._duration_s
-        if duration is None:
-            return 1, False
-        limit = max(1, int(PREFETCH_S / max(duration, 1e-6)))
-        pipelined = limit >= _PIPELINE_MIN
-        return min(PREFETCH_MAX, limit // 2 if pipelined else limit), pipelined
-
-    def _handle(self, leases: Sequence[Lease]) -> Settlements:
-        if not leases:
-            return []
-        settlements: Settlements = []
-        began = self.backend.monotonic()
-        waiting = deque([leases] if self.spec.batch else [(lease,) for lease in leases])
-        while waiting and not self.closed:
-            ended = self._call(waiting.popleft())
-            self._progress.ended(ended)
-            self.runner.failure_log.record(ended)
-            settlements += ended
-        unstarted = [(lease, RELEASED) for call in waiting for lease in call]
-        released_count = count_released(settlements) + len(unstarted)
-        self.released += released_count
-        self.finished += len(settlements) + len(unstarted) - released_count
-        if not unstarted:
-            self._record_duration((self.backend.monotonic() - began) / len(leases))
-        return [*settlements, *unstarted]
-
-    def _record_duration(self, seconds: float) -> None:
-        duration = self._duration_s
-        if duration is None or seconds > duration:
-            self._duration_s = seconds  # Shrink the prefetch immediately on a slowdown.
-        else:
-            self._duration_s = duration + _SMOOTHING * (seconds - duration)
+    def _handle(self, leases: Sequence[Lease]) -> None:
+        buffer = self._buffer
+        if self.closed or not leases:
+            buffer.add([(lease, RELEASED) for lease in leases])
+            return
+        settlements = self._call(leases)
+        released = count_released(settlements)
+        self._status.call_ended(len(settlements) - released, released)
+        buffer.finish(leases, settlements, self.backend.monotonic() - self._started_at)
+        self.runner.failure_log.record(settlements)
+        if not buffer.waiting:
+            self._after_chunk()
 
     def _call(self, leases: Sequence[Lease]) -> Settlements:
         timeout = self.spec.timeout
         self._started_at = self.backend.monotonic()
         deadline = None if timeout is None else self._started_at + timeout
-        self._progress.started(leases, deadline)
+        for lease in leases:
+            self._buffer.tracker.started(lease)
+        self._status.call_started(len(leases), deadline)
         invocation = Invocation(leases, deadline)
         try:
             return self._interruptible(invocation)
@@ -498,36 +415,6 @@ class SerialExecutor:
         """Stop claiming; `serve` returns after the current handler. Thread-safe."""
         self.closed = True
         self.backend.cancel_wait(self._waiter)
-
-    def _start_prefetch(self, settlements: Settlements, limit: int) -> Fetch | None:
-        """Send a settle-and-claim request without waiting for the response."""
-        try:
-            return self.backend.fetch(self._group, settlements, limit)
-        except Exception as error:  # noqa: BLE001 - reported, then retried
-            if self.runner.report_error(error):
-                self.closed = True
-            else:
-                self._claimer.settle(settlements)
-            return None
-
-    def _finish_prefetch(self, fetch: Fetch) -> Sequence[Lease]:
-        """Return the prefetched messages. If the request failed, retry its settlements."""
-        try:
-            return fetch.result()
-        except Exception as error:  # noqa: BLE001 - reported, then retried
-            if self.runner.report_error(error):
-                self.closed = True
-                return ()
-            return self._claimer.settle_and_claim(fetch.pairs, 0)
-
-    def _shut_down(self, settlements: Settlements) -> None:
-        """Settle the last messages and release the prefetched ones."""
-        fetch, self._fetch = self._fetch, None
-        unstarted = () if fetch is None else self._finish_prefetch(fetch)
-        self.released += len(unstarted)
-        settlements = [*settlements, *((lease, RELEASED) for lease in unstarted)]
-        if settlements:
-            self._claimer.settle(settlements)
 
 
 class HandlerTimeout(TimeoutError):

@@ -43,6 +43,20 @@ class WorkerStatus:
     def __init__(self, cells: MutableSequence[float]) -> None:
         self.cells = cells
 
+    def call_started(self, count: int, deadline: float | None) -> None:
+        """Record the start of a handler call for `count` messages."""
+        self.cells[_BUSY] = count
+        if deadline is not None:
+            self.cells[_DEADLINE] = deadline
+
+    def call_ended(self, finished: int, released: int) -> None:
+        """Record the end of a handler call."""
+        cells = self.cells
+        cells[_DEADLINE] = cells[_BUSY] = 0.0
+        cells[_FINISHED] += finished
+        if released:
+            cells[_RELEASED] += released
+
     @property
     def deadline(self) -> float:
         """The monotonic deadline of the running handler, or 0.0 if there is none."""
@@ -57,27 +71,15 @@ class WorkerStatus:
         """The number of messages being handled."""
         return int(self.cells[_BUSY])
 
-    @busy.setter
-    def busy(self, count: int) -> None:
-        self.cells[_BUSY] = count
-
     @property
     def finished(self) -> int:
         """The number of messages whose handler has finished."""
         return int(self.cells[_FINISHED])
 
-    @finished.setter
-    def finished(self, count: int) -> None:
-        self.cells[_FINISHED] = count
-
     @property
     def released(self) -> int:
         """The number of messages released unfinished."""
         return int(self.cells[_RELEASED])
-
-    @released.setter
-    def released(self, count: int) -> None:
-        self.cells[_RELEASED] = count
 
     @property
     def action(self) -> SignalAction:

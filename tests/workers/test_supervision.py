@@ -57,7 +57,7 @@ def test_consumer_thread_is_replaced_even_if_the_first_replacement_fails(broker,
     @queue.consumer
     def handle(body):
         if body == 1:
-            fail_once(thread_pool.ThreadPool, "_next")
+            fail_once(thread_pool.Claimer, "next_leases")
             fail_once(thread_pool, "Slot")
 
     queue.put_many([1, 2])

@@ -22,6 +22,7 @@ from embedq.ipc import protocol, runtime_dir
 from embedq.ipc.host.session import Session, SessionLease
 from embedq.ipc.progress import SUFFIX, Progress, owner_pid
 from embedq.ipc.protocol import KILLED_FOR_TIMEOUT, WorkerExit
+from embedq.ipc.shared_recalls import create_recalls, remove_recalls
 from embedq.lifecycle import Outcome
 from embedq.message import ErrorInfo
 from embedq.storage.ops import CloseSession
@@ -131,11 +132,25 @@ class SessionCleanup:
         self._loop = asyncio.get_running_loop()
         self._reports: dict[bytes, asyncio.Future[WorkerExit]] = {}
         self._tasks: set[asyncio.Task[Any]] = set()
+        self._share_recalls()
+
+    def _share_recalls(self) -> None:
+        """Move the recall counters to shared memory before any client can connect."""
+        engine = self._engine
+        try:
+            shared = create_recalls(self._folder, engine.store.epoch)
+        except OSError as error:
+            _log.info("cannot share recall counters, which limits prefetching: %s", error)
+        else:
+            engine.recalls.retire()
+            engine.recalls = shared
 
     def close(self) -> None:
         """Cancel running tasks. The engine handles the remaining leases when it closes."""
         for task in self._tasks:
             task.cancel()
+        with suppress(OSError):  # the next host removes the file
+            remove_recalls(self._folder)
 
     def add_report(self, report: WorkerExit) -> None:
         """Store a supervisor's exit report for `after_exit`."""

@@ -124,7 +124,7 @@ class ForkServer:
 def fork_server(*under: str) -> Iterator[ForkServer]:
     """Run the fork server, optionally under a command such as strace."""
     with subprocess.Popen(
-        [*under, sys.executable, "-m", "tests.reliability.harness.fork_server"],
+        [*under, sys.executable, "-B", "-m", "tests.reliability.harness.fork_server"],
         stdin=subprocess.PIPE,
         stdout=subprocess.PIPE,
         cwd=ROOT,

@@ -1,0 +1,112 @@
+"""Startup recovery from the progress tables of a crashed host and of exited clients."""
+
+from __future__ import annotations
+
+import logging
+from collections.abc import Mapping, Sequence
+from typing import Final
+
+from embedq.broker.engine import Engine
+from embedq.broker.leases import is_unique_counter
+from embedq.broker.redaction import encode_error
+from embedq.broker.refill import rebuild_index
+from embedq.broker.state import GroupState
+from embedq.errors import EmbedqError
+from embedq.ipc import runtime_dir
+from embedq.ipc.progress import Progress, decode_words, is_alive, read_slots
+from embedq.ipc.progress_tracker import HOST_TOKEN_PREFIX
+from embedq.lifecycle import Outcome
+from embedq.message import ErrorInfo
+from embedq.storage.open_deliveries import open_deliveries_of
+from embedq.storage.ops import Ack, Fail, Op, Release
+from embedq.storage.rows import DeliveryRow
+from embedq.storage.sqlite import SqliteStore
+from embedq.storage.writer import Task
+
+_log = logging.getLogger("embedq.ipc")
+
+_OUTCOME_LOST: Final = ErrorInfo.capped(
+    "OutcomeLost", "the attempt ended, but its result or error was lost in a crash"
+)
+
+
+def recover_progress(engine: Engine) -> None:
+    """Commit what the progress tables of exited processes record. Call before the first claim.
+
+    Unstarted deliveries are released and finished ones are settled. Running ones stay open, and
+    count as crashed when their message is loaded. Doing this at startup preserves the delivery
+    order, and does not depend on whether this host ever consumes from those queues.
+    """
+    recovered, store = engine.recovered_leases, engine.store
+    if recovered is None or not isinstance(store, SqliteStore):
+        return
+    try:
+        folder = runtime_dir.resolve_runtime_dir(engine.path)
+        progress = {}
+        for session, token in recovered.sessions.items():
+            path = runtime_dir.progress_path(folder, token)
+            if not is_alive(path) and (words := read_slots(path)):
+                progress[session] = decode_words(words)
+        if progress:
+            engine.writer.run(_RecoverProgress(engine, store, progress, recovered.sessions))
+    except (OSError, EmbedqError) as error:
+        # The IPC server treats the sessions as crashed clients, and so tries again.
+        _log.warning("cannot recover the prefetched messages of %s: %s", engine.path, error)
+
+
+class _RecoverProgress(Task):
+    """Settle the open deliveries of exited sessions that were not running."""
+
+    __slots__ = ("_acks", "_engine", "_expected", "_progress", "_rows", "_store")
+
+    alone = True  # `prepare` reads the open deliveries from the store
+
+    def __init__(
+        self,
+        engine: Engine,
+        store: SqliteStore,
+        progress: Mapping[int, Mapping[int, Progress]],
+        expected: dict[int, bytes],
+    ) -> None:
+        super().__init__(64)
+        self._engine = engine
+        self._store = store
+        self._progress = progress
+        self._expected = expected
+
+    def prepare(self) -> Sequence[Op]:
+        now = self._engine.now_ms()
+        groups = {group.id: group for group in self._engine.groups()}
+        self._rows: list[tuple[GroupState, DeliveryRow]] = []
+        self._acks: dict[GroupState, Ack] = {}
+        ops: list[Op] = []
+        for row in self._store.read(lambda db: open_deliveries_of(db, self._progress)):
+            group, session = groups.get(row.group), row.session or 0
+            if group is None or not is_unique_counter(row.counter):
+                continue
+            progress = self._progress[session].get(row.counter)
+            if progress is None:
+                ops.append(Release(group.id, [(row.seq, row.attempt)]))
+            elif progress is Progress.DONE:
+                self._acks.setdefault(group, Ack(group.id, now, [])).seqs.append(row.seq)
+            elif progress is Progress.FAILED:
+                error = encode_error(_OUTCOME_LOST, None)
+                ops.append(Fail(group.id, row.seq, row.attempt, now, Outcome.FAILED, now, error))
+            elif not self._is_host(session):
+                continue  # the IPC server records the client's crash
+            self._rows.append((group, row))
+        return [*ops, *self._acks.values()]
+
+    def _is_host(self, session: int) -> bool:
+        return self._expected[session].startswith(HOST_TOKEN_PREFIX)
+
+    def apply(self) -> None:
+        for session in filter(self._is_host, self._progress):
+            del self._expected[session]  # its running deliveries count as a crash of the host
+        for group, row in self._rows:
+            group.leases.pop(row.seq, None)  # maintenance may have loaded the message already
+        for group, ack in self._acks.items():
+            group.acked += len(ack.seqs)
+            group.count_settled(len(ack.seqs), ack.removed)
+        for group in {group for group, _ in self._rows}:
+            rebuild_index(self._engine, group)

@@ -1,0 +1,184 @@
+"""Progress tracking for consumers, with one interface for hosts and clients."""
+
+from __future__ import annotations
+
+import logging
+import os
+import threading
+from collections.abc import Callable, Iterable, Sequence
+from contextlib import suppress
+from typing import TYPE_CHECKING, Any, Final, cast
+
+from embedq.broker.backend import Backend
+from embedq.broker.core import ExclusiveOpsTask
+from embedq.broker.dispositions import ACK, Released
+from embedq.broker.recalls import Recalls
+from embedq.broker.settle import SettlePairs
+from embedq.broker.state import Lease
+from embedq.errors import EmbedqError, StoreClosed
+from embedq.ipc import runtime_dir
+from embedq.ipc.progress import SLOTS, Progress, ProgressTable
+from embedq.ipc.shared_recalls import open_recalls
+from embedq.storage.ops import CloseSession, OpenSession
+
+if TYPE_CHECKING:
+    from embedq.broker.engine import Engine
+    from embedq.ipc.client.engine import RemoteEngine
+    from embedq.ipc.client.handles import RemoteLease
+
+_log = logging.getLogger("embedq.ipc")
+
+#: Distinguishes the prefetch session of a host from the sessions of clients.
+HOST_TOKEN_PREFIX: Final = b"prefetch"
+
+
+class HostTracker:
+    """Records the progress of a host's prefetched deliveries and ignores others. Thread-safe.
+
+    The host prefetches under a separate session that has a progress table, as a client does. A
+    0.1.0 host that takes over therefore recovers the messages as those of a crashed client.
+    """
+
+    def __init__(self, engine: Engine) -> None:
+        #: Extra arguments for a claim that prefetches.
+        self.claim_options: dict[str, Any] = {}
+        self._engine = engine
+        self._table: ProgressTable | None = None
+        self._slots: dict[Lease, int] = {}
+        self._free: list[int] = []
+        self._lock = threading.Lock()
+
+    def open(self) -> None:
+        """Create the table and session. Blocks for a commit. After a failure, no slot is free."""
+        engine = self._engine
+        if self.claim_options:
+            return
+        try:
+            session = engine.session if engine.path == ":memory:" else self._open_session()
+        except StoreClosed:
+            return
+        except (OSError, EmbedqError) as error:
+            _log.warning("consumers will not prefetch: cannot create a progress table: %s", error)
+            return
+        self.claim_options = {"session": session}
+        self._free = list(range(SLOTS))
+
+    def _open_session(self) -> int:
+        engine, token = self._engine, HOST_TOKEN_PREFIX + os.urandom(8)
+        folder = runtime_dir.create_runtime_dir(runtime_dir.resolve_runtime_dir(engine.path))
+        table = ProgressTable.create(folder, token)
+        opened = OpenSession(f"host-{os.getpid()}", engine.now_ms(), token)
+        try:
+            table.persist(engine.store.epoch)
+            engine.writer.run(ExclusiveOpsTask([opened]))
+        except BaseException:
+            table.close()
+            raise
+        self._table = table
+        return opened.id
+
+    def recalls(self) -> Recalls | None:
+        """Return the host's recall counters."""
+        return self._engine.recalls
+
+    def free_slots(self) -> int:
+        """Return the number of further deliveries that can be tracked."""
+        return len(self._free)
+
+    def track(self, leases: Sequence[Lease], alive: Callable[[], bool]) -> int:
+        """Track and renew prefetched leases, and return how many of the first ones may start."""
+        with self._lock:
+            count = min(len(leases), len(self._free))
+            self._slots.update(zip(leases, self._free[:count], strict=False))
+            del self._free[:count]
+        for lease in leases:
+            self._engine.auto_renew(lease, alive)
+        return count
+
+    def started(self, lease: Lease, /) -> None:
+        """Record that a handler is about to receive a delivery."""
+        if self._table is not None:
+            self._table.start(self._slots.get(lease, -1), lease.counter)
+
+    def ended(self, pairs: SettlePairs) -> None:
+        """Record outcomes that are not committed yet."""
+        table = self._table
+        if table is None:
+            return
+        for lease, disposition in pairs:
+            slot = self._slots.get(lease, -1)
+            if disposition is ACK:
+                table.end(slot, lease.counter, Progress.DONE)
+            elif isinstance(disposition, Released):
+                table.clear(slot)
+            else:  # includes an ack with a result, which cannot be recovered from a status bit
+                table.end(slot, lease.counter, Progress.FAILED)
+
+    def forget(self, leases: Iterable[Lease]) -> None:
+        """Free the slots of leases whose settlement has been committed."""
+        slots = self._slots
+        if not slots:
+            return
+        with self._lock:
+            self._free += [
+                slots.pop(lease) for lease in leases if lease in slots and not lease.is_held
+            ]
+
+    def close(self) -> None:
+        """Close the table. If deliveries are still open, keep the file for the next host."""
+        if self._table is None:
+            return
+        with self._lock:
+            settled = not any(lease.is_held for lease in self._slots)
+        if settled:
+            closed = CloseSession(self.claim_options["session"])
+            try:
+                self._engine.writer.run(ExclusiveOpsTask([closed]))
+            except EmbedqError:
+                settled = False  # the last settlement may have failed too
+        with suppress(OSError):  # the next host removes the file
+            self._table.close(remove=settled)
+
+
+class ClientTracker:
+    """The `HostTracker` interface for a client, whose session already has a progress table."""
+
+    def __init__(self, backend: RemoteEngine) -> None:
+        self.claim_options: dict[str, Any] = {"ahead": True}
+        self.started = backend.started
+        self.ended = backend.ended
+        self._backend = backend
+        self._recalls: tuple[int, Recalls | None] = (0, None)
+
+    def open(self) -> None:
+        """Do nothing: the backend has created the table."""
+
+    def recalls(self) -> Recalls | None:
+        """Return the current host's recall counters, or None if it does not share any."""
+        epoch, table = self._backend.epoch, self._backend.progress_table
+        if table is not None and epoch != self._recalls[0]:
+            self._recalls = (epoch, open_recalls(table.path.parent, epoch))
+        return self._recalls[1]
+
+    def free_slots(self) -> int:
+        """Return the number of further deliveries that can be tracked; 0 for a TCP client."""
+        table = self._backend.progress_table
+        return 0 if table is None else table.slots - len(self._backend.held_leases)
+
+    def track(self, leases: Sequence[Lease], _alive: Callable[[], bool]) -> int:
+        """Return how many of the first leases have a slot. The host already renews them."""
+        slots = [lease.slot for lease in cast("Sequence[RemoteLease]", leases)]
+        return slots.index(-1) if -1 in slots else len(slots)
+
+    def forget(self, leases: Iterable[Lease]) -> None:
+        """Do nothing: the host frees the slots."""
+
+    def close(self) -> None:
+        """Do nothing: the backend closes the table."""
+
+
+def make_tracker(backend: Backend) -> HostTracker | ClientTracker:
+    """Return the tracker for a backend, without importing the other kind of backend."""
+    if hasattr(backend, "held_leases"):
+        return ClientTracker(cast("RemoteEngine", backend))
+    return HostTracker(cast("Engine", backend))

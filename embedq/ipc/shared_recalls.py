@@ -1,0 +1,43 @@
+"""The file through which a host shares its recall counters with local clients."""
+
+from __future__ import annotations
+
+import mmap
+import os
+from pathlib import Path
+from typing import Final
+
+from embedq.broker.recalls import TABLE_BYTES, Recalls
+
+_SUFFIX: Final = ".recalls"
+_FLAGS: Final = os.O_RDWR | os.O_NOFOLLOW | os.O_CLOEXEC
+
+
+def create_recalls(folder: Path, epoch: int) -> Recalls:
+    """Create the counters of a host, replacing those of earlier hosts. Raises OSError."""
+    remove_recalls(folder)
+    path = folder / f"{epoch}{_SUFFIX}"
+    try:
+        with os.fdopen(os.open(path, _FLAGS | os.O_CREAT | os.O_EXCL, 0o600), "r+b") as file:
+            # Writing to a sparse mapping raises SIGBUS if the disk is full.
+            file.write(bytes(TABLE_BYTES))
+            file.flush()
+            return Recalls(mmap.mmap(file.fileno(), TABLE_BYTES))
+    except OSError:
+        path.unlink(missing_ok=True)  # clients must not rely on counters that never change
+        raise
+
+
+def open_recalls(folder: Path, epoch: int) -> Recalls | None:
+    """Map the counters of a host, or return None if it has none, as in version 0.1.0."""
+    try:
+        with os.fdopen(os.open(folder / f"{epoch}{_SUFFIX}", _FLAGS), "r+b") as file:
+            return Recalls(mmap.mmap(file.fileno(), TABLE_BYTES))
+    except (OSError, ValueError):
+        return None
+
+
+def remove_recalls(folder: Path) -> None:
+    """Remove all counter files. Only the host may call this. Raises OSError."""
+    for path in folder.glob(f"*{_SUFFIX}"):
+        path.unlink(missing_ok=True)

@@ -1,0 +1,314 @@
+"""Adaptive prefetching for threads, tasks and worker processes.
+
+A consumer with a fast handler claims several messages in one commit and acknowledges them with its
+next claim. Three mechanisms keep that from changing the delivery semantics:
+
+- A progress table records each start and outcome, so a crash counts only against running messages.
+- Recall counters stop a prefetched message from starting after a pause, purge, cancel or more
+  urgent put.
+- A background thread commits the outcomes and releases the unstarted messages after `HOLD_S`, so a
+  slow handler call does not delay other messages.
+"""
+
+from __future__ import annotations
+
+import threading
+import time
+from collections import deque
+from collections.abc import Callable, Sequence
+from time import perf_counter
+from typing import Final, NamedTuple
+
+from embedq.broker.backend import Backend
+from embedq.broker.dispositions import ACK, RELEASED, Ack
+from embedq.broker.ready import PRIORITY_LEVELS
+from embedq.broker.recalls import PREFETCHED_AT, SUSPENDED, Recalls, unix_seconds
+from embedq.broker.state import Lease
+from embedq.ipc.progress_tracker import make_tracker
+from embedq.workers.runner import Runner, Settlements
+from embedq.workers.spec import PREFETCH_MAX
+from embedq.workers.supervision import MAX_BACKOFF_S, MIN_BACKOFF_S, supervised_thread
+
+#: One claim covers about this many seconds of work.
+PREFETCH_S: Final = 0.02
+#: Seconds after a claim until its outcomes are committed and its unstarted messages released.
+HOLD_S: Final = 0.05
+#: Handler calls before the first prefetch, and after one that was mostly wasted.
+WARMUP_CALLS: Final = 16
+#: The target size of the bodies of one claim, estimated from the previous ones.
+PREFETCH_BYTES: Final = 4 << 20
+#: Handler calls without prefetching after the queue was empty, where it costs an extra request.
+_IDLE_CALLS: Final = 2
+#: The factor by which the claim size can grow.
+_GROWTH: Final = 4
+#: The weight of a new sample in the moving average of handler durations.
+_SMOOTHING: Final = 0.3
+_PRIORITIES: Final = range(PRIORITY_LEVELS)
+_TICK_S: Final = 0.02
+_CLOSE_TIMEOUT_S: Final = 2.0
+
+
+class Prefetcher:
+    """The progress tracker and flush thread that the consumers of a backend share. Thread-safe."""
+
+    def __init__(self, backend: Backend) -> None:
+        self.tracker = make_tracker(backend)
+        self._buffers: set[PrefetchBuffer] = set()
+        self._wakeup = threading.Event()
+        self._lock = threading.Lock()
+        self._thread: threading.Thread | None = None
+        self._closed = False
+
+    def capacity(self) -> int:
+        """Return how many messages one claim may prefetch. The first call starts the thread."""
+        with self._lock:
+            if self._closed:
+                return 0
+            if self._thread is None:
+                thread = supervised_thread(self._run, "embedq-prefetch")
+                try:
+                    thread.start()
+                except RuntimeError:  # The system's thread limit is reached.
+                    return 0
+                self._thread = thread
+        return self.tracker.free_slots() // 4  # Leave room for concurrent claims.
+
+    def watch(self, buffer: PrefetchBuffer) -> None:
+        """Flush a buffer when its deadline has passed."""
+        self._buffers.add(buffer)
+        self._wakeup.set()
+
+    def unwatch(self, buffer: PrefetchBuffer) -> None:
+        """Undo `watch`."""
+        self._buffers.discard(buffer)
+
+    def _run(self) -> None:
+        self.tracker.open()  # It blocks, so it must not run on a consumer's event loop.
+        while not self._closed:
+            if not self._buffers:
+                self._wakeup.wait()
+                self._wakeup.clear()
+            if not self._closed:
+                time.sleep(_TICK_S)
+            for buffer in self._buffers.copy():
+                buffer.flush_if_overdue()
+        self.tracker.close()
+
+    def close(self) -> None:
+        """Stop the thread. Call it after the consumers have stopped."""
+        with self._lock:
+            self._closed = True
+        self._wakeup.set()
+        if self._thread is not None:
+            self._thread.join(_CLOSE_TIMEOUT_S)
+
+
+class PrefetchPlan(NamedTuple):
+    """The size of a claim, the queue's recall counters, and their values before the claim."""
+
+    limit: int
+    counters: Sequence[int]
+    expected: Sequence[int]
+
+
+class PrefetchBuffer:
+    """The unstarted messages and uncommitted outcomes of one thread, task pool or worker process.
+
+    The owner calls `plan`, claims and calls `fill`; then `take`, `tracker.started` and `finish`
+    for each message; then `collect`, commits and calls `committed`. Other threads may collect too.
+    """
+
+    def __init__(self, runner: Runner, prefetcher: Prefetcher, concurrency: int = 1) -> None:
+        spec = runner.spec
+        self.tracker = prefetcher.tracker
+        self.waiting: deque[Lease] = deque()
+        self.finished: Settlements = []
+        #: Whether `finished` must be committed before another message starts.
+        self.must_commit = False
+        #: When the flush thread empties the buffer, or 0.0 if it is not watching.
+        self.deadline = 0.0
+        self._runner = runner
+        self._prefetcher = prefetcher
+        self._concurrency = concurrency
+        # Limits are charged at the claim, so prefetched messages could start too close together.
+        disabled = spec.batch is not None or spec.harness is not None or spec.limits
+        self._maximum = 1 if disabled else spec.prefetch or PREFETCH_MAX
+        #: By default, threads and tasks do not prefetch where that could change an outcome.
+        self._strict = spec.prefetch is None and not spec.uses_processes
+        self._lock = threading.Lock()
+        #: Held during a flush, so that the next claim cannot overtake the released messages.
+        self._flush_lock = threading.Lock()
+        self._flush_backoff_s = 0.0
+        self._plan = PrefetchPlan(0, (), ())
+        self._size = _GROWTH * concurrency
+        self._warmup = WARMUP_CALLS
+        self._duration_s = 0.0
+        #: Totals since the last call of `plan`.
+        self._calls = self._bytes = self._wasted = 0
+        self._busy_s = 0.0
+
+    def plan(self, needed: int = 1) -> PrefetchPlan | None:
+        """Plan a claim for more than `needed` messages, or return None to claim only those."""
+        if self._maximum <= needed or not self._calls:
+            return None
+        limit = self._next_size()
+        if limit <= needed or (self._strict and not self._policy_allows_prefetch()):
+            return None
+        limit = min(limit, self._prefetcher.capacity())
+        recalls = self.tracker.recalls()
+        if limit <= needed or (recalls is None and self._strict):
+            return None
+        counters = (recalls or Recalls()).row(self._runner.group.queue.id)
+        counters[PREFETCHED_AT] = unix_seconds()
+        expected = counters.tolist()
+        return None if expected[SUSPENDED] else PrefetchPlan(limit, counters, expected)
+
+    def _next_size(self) -> int:
+        """Update the estimates from the calls since the last claim, and return the claim size."""
+        calls, body_bytes, mean_s = self._calls, self._bytes, self._busy_s / self._calls
+        # A slowdown takes effect immediately.
+        self._duration_s = max(mean_s, self._duration_s + _SMOOTHING * (mean_s - self._duration_s))
+        self._warmup -= calls
+        if self._wasted:
+            self._size = max(calls, _GROWTH * self._concurrency)
+            if calls < _GROWTH:
+                self._warmup = WARMUP_CALLS
+        else:
+            self._size = max(self._size, _GROWTH * calls)
+        self._calls = self._bytes = self._wasted = 0
+        self._busy_s = 0.0
+        per_slot = int(PREFETCH_S / max(self._duration_s, 1e-6))
+        if self._warmup > 0 or per_slot <= 1:
+            return 1
+        by_bytes = PREFETCH_BYTES * calls // max(body_bytes, 1)
+        return min(self._size, self._maximum, per_slot * self._concurrency, by_bytes)
+
+    def _policy_allows_prefetch(self) -> bool:
+        policy = self._runner.group.queue.policy
+        # Leased messages are not dropped, so newer ones would be dropped in their place.
+        drops = policy.max_length is not None and policy.when_full == "drop_oldest"
+        return not drops and policy.max_crashes != 1
+
+    def fill(self, plan: PrefetchPlan, leases: Sequence[Lease], alive: Callable[[], bool]) -> None:
+        """Add the result of a planned claim. The leases are renewed while `alive()` is true."""
+        if not leases:
+            self._warmup = _IDLE_CALLS
+            return
+        usable = self.tracker.track(leases, alive)
+        if self._strict:
+            # If the progress table were lost, a crash would dead-letter such a message unstarted.
+            # Release it now, so that it is claimed on its own.
+            usable = next((n for n in range(usable) if _is_at_risk(leases[n])), usable)
+        with self._lock:
+            self._plan = plan
+            self.waiting.extend(leases[:usable])
+            if usable < len(leases):
+                self.finished += [(lease, RELEASED) for lease in leases[usable:]]
+                self.must_commit = True
+                self._wasted += len(leases) - usable
+                self._warmup = usable + 1
+            self.deadline = perf_counter() + HOLD_S
+            self._prefetcher.watch(self)
+
+    def take(self) -> Lease | None:
+        """Return the next message to start, or None if the owner must collect and claim."""
+        with self._lock:
+            if not self.waiting:
+                return None
+            lease = self.waiting[0]
+            message, plan = lease.message, self._plan
+            # The checksum does not cover the priority, so a damaged row may have any value.
+            priority = message.priority if message.priority in _PRIORITIES else 0
+            if (
+                plan.counters[priority] == plan.expected[priority]
+                and perf_counter() < self.deadline
+                and lease.is_held
+                and (message.expires is None or message.expires > self._runner.backend.now_ms())
+            ):
+                return self.waiting.popleft()
+            self._release_waiting()
+            return None
+
+    def _release_waiting(self) -> None:
+        self._wasted += len(self.waiting)
+        self.finished += [(lease, RELEASED) for lease in self.waiting]
+        self.waiting.clear()
+
+    def finish(self, leases: Sequence[Lease], settlements: Settlements, seconds: float) -> None:
+        """Record the outcome of a handler call that took `seconds`."""
+        self.tracker.ended(settlements)
+        if not settlements:  # The handler has settled its message.
+            self.tracker.forget(leases)
+        with self._lock:
+            self.finished += settlements
+            for lease, disposition in settlements:
+                # The progress table cannot restore an error, a retry delay or a result.
+                if disposition is not ACK and (
+                    _is_at_risk(lease) if isinstance(disposition, Ack) else self._strict
+                ):
+                    self.must_commit = True
+        self._calls += 1
+        self._busy_s += seconds
+        for lease in leases:
+            self._bytes += len(lease.message.body)
+            if self._strict and not self.deadline and _is_at_risk(lease):
+                self._warmup = WARMUP_CALLS  # The following messages are probably similar.
+
+    def add(self, settlements: Settlements) -> None:
+        """Add settlements to be returned by the next `collect`."""
+        with self._lock:
+            self.finished += settlements
+
+    @property
+    def is_flushing(self) -> bool:
+        """Whether the flush thread is committing. The owner must not claim or exit meanwhile."""
+        return self._flush_lock.locked()
+
+    def collect(self, *, keep_waiting: bool = False) -> Settlements:
+        """Remove and return the outcomes, with a release for each unstarted message."""
+        with self._lock:
+            if self.deadline and not keep_waiting:
+                self._release_waiting()
+                self.deadline = 0.0
+                self._prefetcher.unwatch(self)
+            settlements, self.finished = self.finished, []
+            self.must_commit = False
+        return settlements
+
+    def collect_after_flush(self) -> Settlements:
+        """Like `collect`, but first wait for a flush that is in progress."""
+        with self._flush_lock:
+            return self.collect()
+
+    def committed(self, settlements: Settlements) -> None:
+        """Free the progress slots of collected settlements after their commit."""
+        self.tracker.forget([lease for lease, _ in settlements])
+
+    def flush_if_overdue(self) -> None:
+        """Commit the outcomes and release the unstarted messages if the deadline has passed."""
+        if self.deadline > perf_counter():
+            return
+        with self._flush_lock:
+            if not 0.0 < self.deadline <= perf_counter():
+                return
+            settlements = self.collect()
+            try:
+                self._runner.backend.settle(settlements)
+            except Exception as error:  # noqa: BLE001 - reported, then retried
+                self.add(settlements)
+                if not self._runner.report_error(error):
+                    self._retry_flush()
+            else:
+                self._flush_backoff_s = 0.0
+                self.committed(settlements)
+
+    def _retry_flush(self) -> None:
+        self._flush_backoff_s = min(max(2 * self._flush_backoff_s, MIN_BACKOFF_S), MAX_BACKOFF_S)
+        with self._lock:
+            self.deadline = perf_counter() + self._flush_backoff_s
+            self._prefetcher.watch(self)
+
+
+def _is_at_risk(lease: Lease) -> bool:
+    """Whether one more crash could dead-letter the message."""
+    return 0 < lease.max_attempts <= lease.attempt or lease.is_suspect
