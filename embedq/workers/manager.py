@@ -9,6 +9,7 @@ from contextlib import suppress
 from typing import TYPE_CHECKING
 
 from embedq.broker.backend import Backend
+from embedq.broker.delivery_limits import apply_limits
 from embedq.broker.host import MEMORY
 from embedq.errors import StorageError, UsageError
 from embedq.ipc.address import is_address
@@ -124,6 +125,7 @@ class ConsumerManager:
     def _start(self, spec: ConsumerSpec) -> None:
         self._backend.record_crashes()
         group = self._backend.group(self._backend.declare(spec.queue, {}), spec.group)
+        apply_limits(self._backend.admin, spec.queue, spec.group, spec.limits)
         if spec.retry is not None:
             self._backend.set_max_attempts(group, spec.retry.stored_max_attempts)
         runner = Runner(self._backend, group, spec, self._rng, self._hooks)

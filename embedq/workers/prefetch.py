@@ -130,8 +130,7 @@ class PrefetchBuffer:
         self._runner = runner
         self._prefetcher = prefetcher
         self._concurrency = concurrency
-        # Limits are charged at the claim, so prefetched messages could start too close together.
-        disabled = spec.batch is not None or spec.harness is not None or spec.limits
+        disabled = spec.batch is not None or spec.harness is not None
         self._maximum = 1 if disabled else spec.prefetch or PREFETCH_MAX
         #: By default, threads and tasks do not prefetch where that could change an outcome.
         self._strict = spec.prefetch is None and not spec.uses_processes
@@ -149,7 +148,8 @@ class PrefetchBuffer:
 
     def plan(self, needed: int = 1) -> PrefetchPlan | None:
         """Plan a claim for more than `needed` messages, or return None to claim only those."""
-        if self._maximum <= needed or not self._calls:
+        # Limits are charged at the claim, so prefetched messages could start too close together.
+        if self._maximum <= needed or not self._calls or self._runner.spec.limits:
             return None
         limit = self._next_size()
         if limit <= needed or (self._strict and not self._policy_allows_prefetch()):
@@ -286,10 +286,10 @@ class PrefetchBuffer:
 
     def flush_if_overdue(self) -> None:
         """Commit the outcomes and release the unstarted messages if the deadline has passed."""
-        if self.deadline > perf_counter():
+        if not self._is_overdue():
             return
         with self._flush_lock:
-            if not 0.0 < self.deadline <= perf_counter():
+            if not self._is_overdue():
                 return
             settlements = self.collect()
             try:
@@ -301,6 +301,11 @@ class PrefetchBuffer:
             else:
                 self._flush_backoff_s = 0.0
                 self.committed(settlements)
+
+    def _is_overdue(self) -> bool:
+        if self.waiting and self._plan.counters[SUSPENDED]:
+            return True  # A cancel is waiting for the release.
+        return 0.0 < self.deadline <= perf_counter()
 
     def _retry_flush(self) -> None:
         self._flush_backoff_s = min(max(2 * self._flush_backoff_s, MIN_BACKOFF_S), MAX_BACKOFF_S)

@@ -75,9 +75,6 @@ class Invocation:
         self.cancel_grace_s: float | None = None
         self._once = threading.Lock()
 
-    why = property(lambda s: s.cancel_reason, lambda s, v: setattr(s, "cancel_reason", v))  # TEMP-ALIAS why -> cancel_reason  # fmt: skip  # noqa: E501
-    notice_s = property(lambda s: s.cancel_grace_s, lambda s, v: setattr(s, "cancel_grace_s", v))  # TEMP-ALIAS notice_s -> cancel_grace_s  # fmt: skip  # noqa: E501
-
     def take(self) -> bool:
         """Acquire the right to settle. Only the first caller gets True."""
         return self._once.acquire(blocking=False)
@@ -119,11 +116,6 @@ class Runner:
         self._harness = spec.harness
         self._wants_delivery = spec.signature.wants_delivery
         self._pid = os.getpid()
-
-    desk = property(lambda s: s.backend, lambda s, v: setattr(s, "backend", v))  # TEMP-ALIAS desk -> backend  # fmt: skip  # noqa: E501
-    judge = property(lambda s: s.outcomes, lambda s, v: setattr(s, "outcomes", v))  # TEMP-ALIAS judge -> outcomes  # fmt: skip  # noqa: E501
-    given_up = property(lambda s: s.abandoned, lambda s, v: setattr(s, "abandoned", v))  # TEMP-ALIAS given_up -> abandoned  # fmt: skip  # noqa: E501
-    tell = property(lambda s: s.emit, lambda s, v: setattr(s, "emit", v))  # TEMP-ALIAS tell -> emit  # fmt: skip  # noqa: E501
 
     def run(self, invocation: Invocation) -> Settlements:
         """Call a `def` handler and return the settlements."""
@@ -436,7 +428,3 @@ def _exit_code(error: BaseException | None) -> int:
         return (error.code or 0) & 0xFF
     sys.stderr.write(f"{error.code}\n")
     return 1
-
-
-Pairs = Settlements  # TEMP-ALIAS
-Run = Invocation  # TEMP-ALIAS

@@ -62,12 +62,8 @@ class ThreadPool:
         self.finished = 0
         self.released = 0
         self.stuck = 0
-        # TEMP-ALIAS: remove the notice_s lookup.
-        self.cancel_grace_s = (
-            0.0
-            if runner.spec.harness is None
-            else getattr(runner.spec.harness, "notice_s", 0) or runner.spec.harness.cancel_grace_s
-        )
+        harness = runner.spec.harness
+        self.cancel_grace_s = 0.0 if harness is None else harness.cancel_grace_s
         self._loop = loop
         self._prefetcher = prefetcher
         self._needs_monitoring = runner.needs_monitoring

@@ -1,72 +1,341 @@
-"""Prefetching in worker processes."""
+"""Prefetching must not change which messages are delivered, or in which order."""
 
 from __future__ import annotations
 
+import asyncio
+import contextvars
+import errno
+import threading
 from collections import Counter
-from pathlib import Path
 
 import pytest
 
-from tests.workers.process_app import App
+from embedq import Delivery, RetryPolicy
+from embedq.broker.purge import purge_group, purge_queue
+from embedq.errors import InvalidOption, StoreBusy
+from embedq.ipc.progress import SLOTS, ProgressTable
+from embedq.message import Draft
+from embedq.workers import prefetch
+from embedq.workers.spec import make_spec
+from tests.workers.conftest import TIMEOUT_S
+from tests.workers.process_app import App, until
 
-#: Makes handlers count as fast regardless of machine speed.
-QUICK = """
-from embedq.workers import worker_process
+TOTAL = 60
+#: The handler blocks at this message, which is in the middle of a prefetched claim.
+BLOCKED = 10
+JSON = 2
 
-worker_process.PREFETCH_MAX = 128  # several fetches for a few hundred messages
-worker_process.SerialExecutor._record_duration = lambda pool, _: setattr(pool, "_duration_s", 1e-5)
-begin = worker_process.SerialExecutor._start_prefetch
 
-def noted(pool, pairs, most):
-    note("fetch", len(pairs), most)
-    return begin(pool, pairs, most)
+@pytest.fixture(autouse=True)
+def _deterministic_sizes(monkeypatch):
+    """Make claims of 1, 4, 16, ... messages, regardless of machine speed."""
+    capacity, lock = prefetch.Prefetcher.capacity, threading.Lock()
 
-worker_process.SerialExecutor._start_prefetch = noted
-"""
+    def open_first(prefetcher):
+        with lock:
+            prefetcher.tracker.open()
+        return capacity(prefetcher)
 
+    monkeypatch.setattr(prefetch.Prefetcher, "capacity", open_first)
+    for name, value in {"PREFETCH_S": 1e6, "HOLD_S": 1e6, "WARMUP_CALLS": 1}.items():
+        monkeypatch.setattr(prefetch, name, value)
+
+
+class Consumer:
+    """Records each call and the messages that were leased at that time."""
+
+    def __init__(self, env, kind):
+        self.env, self.kind = env, kind
+        self.seen, self.attempts, self.leased = [], set(), {}
+        self.resume = threading.Event()
+        self.fails = None
+
+    def record(self, number, delivery):
+        self.leased[number] = sorted(seq - self.first for seq in list(self.env.group.leases))
+        self.attempts.add(delivery.attempt)
+        self.seen.append(number)
+        if number == self.fails:
+            raise ValueError(number)
+        return number == BLOCKED
+
+    def thread(self, number: int, delivery: Delivery):
+        if self.record(number, delivery):
+            self.resume.wait(TIMEOUT_S)
+
+    async def task(self, number: int, delivery: Delivery):
+        if self.record(number, delivery):
+            await asyncio.to_thread(self.resume.wait, TIMEOUT_S)
+
+    def put(self, numbers, options=lambda _: {}):
+        drafts = [Draft(b"%d" % number, JSON, **options(number)) for number in numbers]
+        return self.env.engine.put_drafts(self.env.queue, drafts)[0].seq
+
+    def start(self, put_options=lambda _: {}, **options):
+        self.first = self.put(range(TOTAL), put_options)
+        self.manager = self.env.consume(getattr(self, self.kind), **options)
+        self.env.until(lambda: BLOCKED in self.seen)
+
+    def start_prefetched(self, *args, **options):
+        self.start(*args, **options)
+        assert BLOCKED + 3 in self.leased[BLOCKED]
+
+    def pass_deadline(self):
+        (buffer,) = self.manager._prefetcher._buffers
+        buffer.deadline = 1e-9
+
+    def finish(self):
+        self.resume.set()
+        self.env.until(self.env.drained)
+        return self.seen
+
+    @property
+    def most_leased(self):
+        return max(map(len, self.leased.values()))
+
+
+@pytest.fixture(params=["thread", "task"])
+def consumer(request, env):
+    made = Consumer(env, request.param)
+    yield made
+    made.resume.set()
+
+
+def test_fast_handler_shares_commits_and_frees_its_slots(env, consumer):
+    consumer.start_prefetched()
+    before = env.engine.writer.groups
+    assert consumer.finish() == list(range(TOTAL))
+    assert env.engine.writer.groups - before < 20
+    env.until(lambda: consumer.manager._prefetcher.tracker.free_slots() == SLOTS)
+
+
+def test_urgent_message_overtakes_prefetched_ones(consumer):
+    consumer.start_prefetched()
+    consumer.put([99], lambda _: {"priority": 1})
+    assert consumer.finish() == [*range(BLOCKED + 1), 99, *range(BLOCKED + 1, TOTAL)]
+    assert consumer.attempts == {1}
+
+
+def test_put_with_the_same_priority_recalls_nothing(env, consumer):
+    consumer.start_prefetched(lambda _: {"priority": 5})
+    consumer.put([TOTAL], lambda _: {"priority": 5})
+    assert consumer.finish() == list(range(TOTAL + 1))
+    assert env.count("released") == 0
+
+
+def test_pause_stops_prefetched_messages(env, consumer):
+    consumer.start_prefetched()
+    env.engine.pause(env.queue)
+    consumer.resume.set()
+    env.until(lambda: not env.group.leases)
+    assert consumer.seen[-1] == BLOCKED
+    env.engine.pause(env.queue, paused=False)
+    assert consumer.finish() == list(range(TOTAL))
+
+
+@pytest.mark.parametrize(("purge", "target"), [(purge_queue, "queue"), (purge_group, "group")])
+def test_purge_stops_prefetched_messages(env, consumer, purge, target):
+    consumer.start_prefetched()
+    purge(env.engine, getattr(env, target))
+    consumer.put([99])
+    assert consumer.finish() == [*range(BLOCKED + 1), 99]
+
+
+def test_prefetched_message_can_be_cancelled(env, consumer, monkeypatch):
+    monkeypatch.setattr("embedq.broker.recalls._POLLS", 10_000)
+    monkeypatch.setattr("embedq.broker.recalls._RECENT_S", 1000)
+    consumer.start_prefetched()
+    seq = consumer.first + BLOCKED + 1
+    assert env.engine.cancel(env.queue, seq) == [seq]
+    assert consumer.finish() == [n for n in range(TOTAL) if n != BLOCKED + 1]
+
+
+def test_prefetched_message_can_be_settled_by_id(env, consumer):
+    consumer.start_prefetched()
+    env.engine.settle_by_id(env.group, consumer.first + BLOCKED + 1)
+    assert consumer.finish() == [n for n in range(TOTAL) if n != BLOCKED + 1]
+
+
+def test_prefetched_message_expires(env, consumer, monkeypatch):
+    expires = env.engine.now_ms() + 600_000
+    consumer.start_prefetched(lambda n: {"expires_at_ms": expires} if n == BLOCKED + 1 else {})
+    for backend in {env.engine, env.backend}:
+        monkeypatch.setattr(backend, "now_ms", lambda: expires + 1)
+    assert consumer.finish() == [n for n in range(TOTAL) if n != BLOCKED + 1]
+
+
+def test_ordering_keys_keep_their_order(consumer):
+    consumer.start(lambda n: {"ordering_key": str(n % 7)})
+    seen = consumer.finish()
+    assert consumer.most_leased > 1
+    for key in range(7):
+        assert [n for n in seen if n % 7 == key] == list(range(key, TOTAL, 7))
+
+
+@pytest.mark.parametrize("failures", [0, 1])
+def test_slow_call_holds_only_its_own_message(env, consumer, monkeypatch, failures):
+    consumer.start_prefetched()
+    settle, errors = env.backend.settle, [StoreBusy("simulated")] * failures
+
+    def fail_first(pairs):
+        if errors:
+            raise errors.pop()
+        return settle(pairs)
+
+    monkeypatch.setattr(env.backend, "settle", fail_first)
+    consumer.pass_deadline()
+    env.until(lambda: len(env.group.leases) == 1 and env.group.acked == BLOCKED)
+    assert consumer.finish() == list(range(TOTAL))
+    assert consumer.attempts == {1}
+    assert env.count("consumer_error") == failures
+
+
+def test_drain_releases_prefetched_messages(env, consumer):
+    consumer.start_prefetched()
+    (pool,) = consumer.manager.pools
+    pool.close()
+    env.until(lambda: pool.closed)
+    consumer.resume.set()
+    assert consumer.manager.drain().is_clean
+    assert env.group.acked == BLOCKED + 1
+    rest = env.engine.claim(env.group, TOTAL)
+    assert [lease.attempt for lease in rest] == [1] * (TOTAL - BLOCKED - 1)
+
+
+def test_failure_is_committed_before_the_next_call(consumer):
+    consumer.fails = BLOCKED - 1
+    consumer.start_prefetched(retry=RetryPolicy(give_up_on=ValueError))
+    assert consumer.leased[BLOCKED][0] == BLOCKED
+
+
+def test_final_attempt_is_claimed_on_its_own(consumer):
+    consumer.start(lambda n: {"max_attempts": 1} if n == BLOCKED else {})
+    assert consumer.finish() == list(range(TOTAL))
+    assert [n for n, leased in consumer.leased.items() if BLOCKED in leased] == [BLOCKED]
+    assert consumer.leased[BLOCKED] == [BLOCKED]
+    assert consumer.most_leased > 1
+
+
+@pytest.mark.parametrize(
+    ("options", "policy", "expected"),
+    [
+        ({"prefetch": 1}, {}, 1),
+        ({"prefetch": 7}, {}, 7),
+        ({"prefetch": 7, "retry": RetryPolicy(max_attempts=1)}, {}, 7),
+        ({"rate": "10000/s"}, {}, 1),
+        ({}, {"max_crashes": 1}, 1),
+        ({}, {"max_length": 100, "when_full": "drop_oldest"}, 1),
+    ],
+)
+@pytest.mark.parametrize("env", ["host"], indirect=True)
+def test_claim_size_follows_the_options(env, consumer, options, policy, expected):
+    env.engine.declare("orders", policy)
+    consumer.start(**options)
+    consumer.finish()
+    assert consumer.most_leased == expected
+
+
+@pytest.mark.parametrize("limit", ["PREFETCH_S", "PREFETCH_BYTES"])
+@pytest.mark.parametrize("env", ["host"], indirect=True)
+def test_slow_handlers_and_large_bodies_are_not_prefetched(consumer, monkeypatch, limit):
+    monkeypatch.setattr(prefetch, limit, 1e-6 if limit == "PREFETCH_S" else 1)
+    consumer.start()
+    assert consumer.most_leased == 1
+
+
+@pytest.mark.parametrize("env", ["client"], indirect=True)
+def test_client_does_not_prefetch_without_recall_counters(consumer, monkeypatch):
+    monkeypatch.setattr("embedq.ipc.progress_tracker.open_recalls", lambda *_: None)
+    consumer.start()
+    assert consumer.most_leased == 1
+
+
+@pytest.mark.parametrize("env", ["client"], indirect=True)
+def test_host_does_not_prefetch_without_a_progress_table(env, consumer, monkeypatch, caplog):
+    def disk_full(*_):
+        raise OSError(errno.ENOSPC, "simulated")
+
+    monkeypatch.setattr(ProgressTable, "persist", disk_full)
+    with monkeypatch.context() as patch:
+        patch.setattr(env, "backend", env.engine)
+        consumer.start()
+    assert consumer.most_leased == 1
+    assert "simulated" in caplog.text
+
+
+def test_concurrent_consumers_handle_each_message_once(consumer):
+    consumer.start(concurrency=4)
+    consumer.put(range(TOTAL, 1000))
+    assert sorted(consumer.finish()) == list(range(1000))
+    assert consumer.most_leased > 4
+
+
+def test_context_variables_do_not_reach_the_next_task(env):
+    variable = contextvars.ContextVar("variable", default=None)
+
+    async def handle(number: int):
+        env.seen.append(variable.get())
+        variable.set(number)
+
+    env.put(*[b"1"] * TOTAL)
+    env.consume(handle)
+    env.until(env.drained)
+    assert env.seen == [None] * TOTAL
+
+
+@pytest.mark.parametrize(
+    "options",
+    [
+        *({"prefetch": value} for value in (0, 513, True, "8")),
+        {"prefetch": 2, "batch": 5},
+        {"prefetch": 2, "rate": "5/s"},
+    ],
+)
+def test_invalid_prefetch_is_refused(options):
+    with pytest.raises(InvalidOption, match="prefetch"):
+        make_spec(lambda _: None, queue="orders", **options)
+
+
+#: Makes handlers in worker processes count as fast regardless of machine speed.
+FAST = "from embedq.workers import prefetch\nprefetch.PREFETCH_S = prefetch.HOLD_S = 1e6\n"
 NUMBERS = """
 numbers = broker.queue("numbers", int)
 
 @numbers.consumer(pool="process")
 def work(n: int, delivery: Delivery) -> None:
-    note("work", n, delivery.attempt)
-    if n == 300 and delivery.attempt == 1:
-        time.sleep(0.3)  # what was fetched has come by now
-        os.kill(os.getpid(), signal.{number})
+    note(n, delivery.attempt)
+    if n == 50 and delivery.attempt == 1:
+        (FOLDER / "leased").write_text(str(len(delivery.lease.group.leases)))
+        {action}
 """
 
 
-@pytest.mark.parametrize("number", ["SIGKILL", "SIGTERM"])
+@pytest.mark.parametrize("name", ["SIGKILL", "SIGTERM"])
 @pytest.mark.slow
-def test_worker_exit_does_not_count_against_prefetched_messages(
-    tmp_path: Path, number: str
-) -> None:
-    with App(tmp_path, NUMBERS.replace("{number}", number), QUICK) as app:
-        app.put("numbers", *range(700))
+def test_worker_exit_does_not_count_against_prefetched_messages(tmp_path, name):
+    with App(tmp_path, NUMBERS.format(action=f"os.kill(os.getpid(), signal.{name})"), FAST) as app:
+        app.put("numbers", *range(200))
         app.wait("numbers")
-        records = app.records()
-    handled = Counter((int(n), int(attempt)) for what, n, attempt in records if what == "work")
-    expected = [(n, 1) for n in range(700)]
-    assert handled == Counter(expected if number == "SIGTERM" else [*expected, (300, 2)])
-    assert any(words[:2] == ["fetch", "128"] for words in records)  # settled with the next claim
-    assert len(app.events("worker_died")) == (number == "SIGKILL")
+    handled = Counter((int(n), int(attempt)) for n, attempt in app.records())
+    expected = [(n, 1) for n in range(200)]
+    assert handled == Counter(expected if name == "SIGTERM" else [*expected, (50, 2)])
+    assert int((tmp_path / "leased").read_text()) > 10
+    assert len(app.events("worker_died")) == (name == "SIGKILL")
 
 
 @pytest.mark.slow
-def test_slow_handler_does_not_prefetch(tmp_path: Path) -> None:
-    slow = """
-        numbers = broker.queue("numbers", int)
-
-        @numbers.consumer(pool="process", concurrency=2)
-        def work(n: int) -> None:
-            time.sleep(0.012)
-            note("work", n, os.getpid())
-        """
-    lines = "\n".join(line[8:] for line in slow.splitlines())
-    fetches = QUICK.replace("worker_process.SerialExecutor._record_duration =", "unused =")
-    with App(tmp_path, lines, fetches) as app:
-        app.put("numbers", *range(40))
+def test_urgent_message_overtakes_in_a_worker_process(tmp_path):
+    with App(tmp_path, NUMBERS.format(action="numbers.put(999, priority=9)"), FAST) as app:
+        app.put("numbers", *range(200))
         app.wait("numbers")
-        records = app.records()
-    assert not [words for words in records if words[0] == "fetch"]
-    assert sorted(int(n) for what, n, _ in records if what == "work") == list(range(40))
+    assert [int(n) for n, _ in app.records()] == [*range(51), 999, *range(51, 200)]
+    assert int((tmp_path / "leased").read_text()) > 10
+
+
+@pytest.mark.slow
+def test_slow_call_in_a_worker_process_holds_only_its_own_message(tmp_path):
+    source = NUMBERS.format(action='while not (FOLDER / "resume").exists(): time.sleep(0.01)')
+    with App(tmp_path, source, FAST + "prefetch.HOLD_S = 0.2\n") as app:
+        app.put("numbers", *range(200))
+        (group,) = app.broker.backend.groups()
+        until(lambda: group.acked == 50 and len(group.leases) == 1)
+        (tmp_path / "resume").touch()

@@ -1,0 +1,131 @@
+"""P2, P5 and P9 hold when a host is killed while its own consumer has prefetched messages."""
+
+import os
+import random
+import signal
+import subprocess
+import sys
+from pathlib import Path
+
+import pytest
+
+from embedq import Broker
+from embedq.broker.dispositions import ACK, RELEASED, Ack, Nack
+from embedq.broker.host import open_engine
+from embedq.ipc.host.progress_recovery import recover_progress
+from embedq.ipc.progress_tracker import HostTracker
+from embedq.ipc.runtime_dir import previous_sessions, resolve_runtime_dir
+from tests.reliability.harness import prefetching_host
+
+pytestmark = pytest.mark.reliability
+
+TOTAL, FATAL = 150, 50
+KILLS = 50 if os.environ.get("EMBEDQ_TEST_LONG") else 4
+AFTER_KILL = [(FATAL, 2), *((number, 1) for number in range(FATAL + 1, TOTAL))]
+KINDS = pytest.mark.parametrize("kind", ["thread", "task"])
+
+
+def run_host(path, *arguments, status=0, env=None):
+    """Return the (number, attempt) pairs that a host handled."""
+    command = [sys.executable, "-P", prefetching_host.__file__, *map(str, (path, *arguments))]
+    done = subprocess.run(command, cwd=path.parent, env=env, timeout=100, check=False)
+    assert done.returncode == status
+    log = Path(f"{path}.log")
+    rows = [tuple(map(int, line.split())) for line in log.read_text().splitlines()]
+    log.unlink()
+    assert not status or max(leased for _, _, leased in rows) > 10, "nothing was prefetched"
+    return [row[:2] for row in rows]
+
+
+def crash(path, kind="thread", single_attempt=None):
+    with Broker(path) as broker:
+        numbers = broker.queue("numbers", int)
+        numbers.put_many(range(single_attempt or TOTAL))
+        if single_attempt:
+            numbers.put_many(range(single_attempt, TOTAL), max_attempts=1)
+    handled = run_host(path, kind, FATAL, status=-signal.SIGKILL)
+    assert handled == [(number, 1) for number in range(FATAL + 1)]
+    (table,) = resolve_runtime_dir(path).glob("*.marks")
+    return table
+
+
+@KINDS
+def test_kill_counts_only_against_the_running_message(path, kind):
+    crash(path, kind)
+    assert run_host(path, kind) == AFTER_KILL
+    assert not list(resolve_runtime_dir(path).iterdir())
+
+
+def test_recovery_survives_a_host_that_does_not_consume(path):
+    crash(path)
+    with Broker(path) as broker:
+        broker.queue("other").put(1)
+    assert run_host(path, "thread") == AFTER_KILL
+
+
+def test_crash_is_recorded_as_a_crash_of_the_host(path):
+    crash(path)
+    with Broker(path) as broker:
+        numbers = broker.queue("numbers", int)
+        numbers.get(timeout=10).reject("stop")
+        (letter,) = numbers.dead.list()
+    assert letter.attempts[0].error.type == "HostDied"
+
+
+def test_released_host_recovers_prefetched_messages(path, released_env):
+    crash(path)
+    assert sorted(run_host(path, "thread", env=released_env)) == AFTER_KILL
+
+
+def test_power_loss_charges_no_unstarted_message(path):
+    table = crash(path)
+    data = table.read_bytes()
+    table.write_bytes(data[:8].ljust(len(data), b"\0"))  # only the initial contents were synced
+    handled = run_host(path, "thread")
+    assert handled[0][0] < FATAL
+    assert handled == [(number, 1) for number in range(handled[0][0], TOTAL)]
+
+
+def test_single_attempt_messages_survive_the_loss_of_the_progress_table(path):
+    crash(path, single_attempt=FATAL + 2).unlink()
+    attempts = dict(run_host(path, "thread"))
+    assert [attempts[n] for n in range(FATAL, TOTAL)] == [2, 2, *[1] * (TOTAL - FATAL - 2)]
+
+
+def test_only_a_plain_ack_is_recovered_as_an_ack(path):
+    class AckWithData(Ack):
+        """Like a job's ack, it has content that the progress table cannot hold."""
+
+    engine = open_engine(path)
+    group = engine.group(engine.queue("numbers"))
+    engine.put_many(group.queue, [b"ack", b"result", b"nack", b"released", b"unstarted"])
+    tracker = HostTracker(engine)
+    tracker.open()
+    leases = engine.claim(group, 5, **tracker.claim_options)
+    tracker.track(leases, lambda: True)
+    for lease, disposition in zip(leases, [ACK, AckWithData(), Nack(), RELEASED], strict=False):
+        tracker.started(lease)
+        tracker.ended([(lease, disposition)])
+    tracker.close()
+    engine.close(release=False)
+    with open_engine(path, survivors=previous_sessions(path)) as engine:
+        recover_progress(engine)
+        (group,) = engine.groups()
+        assert group.waiting == 4
+        found = {lease.message.body: lease.attempt for lease in engine.claim(group, 5)}
+    assert found == {b"result": 2, b"nack": 2, b"released": 1, b"unstarted": 1}
+
+
+@KINDS
+def test_each_random_kill_affects_at_most_one_message(path, kind):
+    rng, handled, total = random.Random(kind), [], 0
+    for _ in range(KILLS):
+        with Broker(path) as broker:
+            broker.queue("numbers", int).put_many(range(total, total + 1000))
+        fatal, delay = total + rng.randrange(50, 600), rng.uniform(1e-5, 0.01)
+        handled += run_host(path, kind, fatal, delay, status=-signal.SIGALRM)
+        total += 1000
+    handled += run_host(path, kind)
+    assert list(dict(handled)) == list(range(total))  # complete and in order
+    assert len(set(handled)) == len(handled)  # no attempt went uncounted
+    assert sum(attempt > 1 for _, attempt in handled) <= KILLS
