@@ -15,6 +15,7 @@ from benchmarks.measure import BODY, Run
 from embedq import Broker
 
 SYNCHRONOUS_FULL = 2
+NO_SERIALIZER = SimpleNamespace(dumps=bytes, loads=bytes)
 
 
 class Operations(NamedTuple):
@@ -52,7 +53,7 @@ def raw_sqlite(run: Run) -> Iterator[Operations]:
     with closing(sqlite3.connect(run.path, isolation_level=None)) as db:
         db.executescript(
             "PRAGMA journal_mode=WAL; PRAGMA synchronous=FULL; PRAGMA fullfsync=ON;"
-            "CREATE TABLE message (id INTEGER PRIMARY KEY, body BLOB)"
+            "PRAGMA secure_delete=OFF; CREATE TABLE message (id INTEGER PRIMARY KEY, body BLOB)"
         )
         insert = "INSERT INTO message (body) VALUES (?)"
         yield Operations(
@@ -69,7 +70,7 @@ def localqueue(run: Run) -> Iterator[Operations]:
     queue = library.SimpleQueue(
         str(run.folder),
         durability=library.DurabilityMode.DURABLE,
-        serializer=SimpleNamespace(dumps=bytes, loads=bytes),
+        serializer=NO_SERIALIZER,
     )
     with closing(queue):
         require_synced("localqueue", int(queue.diagnostics().synchronous))
@@ -82,20 +83,36 @@ def localqueue(run: Run) -> Iterator[Operations]:
 
 @contextmanager
 def persist_queue(run: Run) -> Iterator[Operations]:
-    """`SQLiteAckQueue`, which has no bulk put."""
-    with closing(import_module("persistqueue").SQLiteAckQueue(str(run.folder))) as queue:
+    """`SQLiteAckQueue` without serialization. It has no bulk put.
+
+    A plain `get()` scans all acknowledged rows and slows down as they accumulate, so this adapter
+    continues from the previous id.
+    """
+    library = import_module("persistqueue")
+    with closing(library.SQLiteAckQueue(str(run.folder), serializer=NO_SERIALIZER)) as queue:
         connection = queue._putter  # noqa: SLF001
         require_synced("persist-queue", connection.execute("PRAGMA synchronous").fetchone()[0])
+        last = None
+
+        def get_and_ack() -> None:
+            nonlocal last
+            last = queue.get(block=False, id=last, next_in_order=bool(last), raw=True)["pqid"]
+            queue.ack(id=last)
+
         yield Operations(
             lambda: queue.put(BODY),
             lambda size: [queue.put(BODY) for _ in range(size)],
-            lambda: queue.ack(id=queue.get(block=False, raw=True)["pqid"]),
+            get_and_ack,
         )
 
 
 @contextmanager
 def simplebroker(run: Run) -> Iterator[Operations]:
-    """A persistent `Queue`. Its at-least-once pattern is to move a message and then delete it."""
+    """A persistent `Queue`. It acknowledges a message by moving and then deleting it.
+
+    Its at-least-once generator is not comparable: that commits once per batch and keeps a
+    transaction open while messages are processed.
+    """
     queue, in_progress = (
         import_module("simplebroker").Queue(name, db_path=str(run.path), persistent=True)
         for name in ("bench", "in_progress")

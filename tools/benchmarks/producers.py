@@ -1,11 +1,15 @@
 """Put throughput, compared with raw sqlite3 and other SQLite queues."""
 
+import multiprocessing
 import threading
 from functools import partial
+from tempfile import TemporaryDirectory
+
+import zmq
 
 from benchmarks import libraries
 from benchmarks.libraries import Library
-from benchmarks.measure import Case, Run, rate
+from benchmarks.measure import BODY, TIMEOUT_S, Case, Run, rate
 
 
 def put(library: Library, run: Run, threads: int = 1) -> float:
@@ -36,6 +40,31 @@ def put_with_busy_thread(library: Library, run: Run) -> float:
             stop.set()
 
 
+def serve_inserts(endpoint: str, run: Run) -> None:
+    """Insert one row for each request, until the process is terminated."""
+    with libraries.raw_sqlite(run) as operations, zmq.Context().socket(zmq.REP) as socket:
+        socket.bind(endpoint)
+        while socket.recv():
+            operations.put()
+            socket.send(b"")
+
+
+def insert_over_zeromq(run: Run) -> float:
+    """Make one round trip and one insert per call, which is the upper bound for a put over IPC."""
+    with TemporaryDirectory() as folder, zmq.Context().socket(zmq.REQ) as socket:
+        endpoint = f"ipc://{folder}/socket"
+        context = multiprocessing.get_context("spawn")
+        server = context.Process(target=serve_inserts, args=(endpoint, run))
+        server.start()
+        try:
+            socket.rcvtimeo, socket.linger = round(TIMEOUT_S * 1000), 0
+            socket.connect(endpoint)
+            return rate(lambda: (socket.send(BODY), socket.recv()), run.count(2000))
+        finally:
+            server.terminate()
+            server.join()
+
+
 BULK_PEERS: dict[str, Library] = {
     "sqlite3": libraries.raw_sqlite,
     "localqueue": libraries.localqueue,
@@ -47,6 +76,7 @@ CASES: dict[str, Case] = {
     "put": partial(put, libraries.embedq),
     **{f"{name} put": partial(put, library) for name, library in PEERS.items()},
     "put over IPC": partial(put, partial(libraries.embedq, sidecar=True)),
+    "sqlite3 put over ZeroMQ": insert_over_zeromq,
     "put, 16 threads": partial(put, libraries.embedq, threads=16),
     "put, busy thread": partial(put_with_busy_thread, libraries.embedq),
     "sqlite3 put, busy thread": partial(put_with_busy_thread, libraries.raw_sqlite),
@@ -58,6 +88,8 @@ CASES: dict[str, Case] = {
 RATIOS = [
     *(("put", f"{name} put") for name in PEERS),
     ("put over IPC", "put"),
+    ("put over IPC", "sqlite3 put over ZeroMQ"),
+    ("sqlite3 put over ZeroMQ", "sqlite3 put"),
     ("put, 16 threads", "sqlite3 put"),
     ("put, busy thread", "sqlite3 put, busy thread"),
     *(("put_many(100)", f"{name} bulk(100)") for name in BULK_PEERS),
