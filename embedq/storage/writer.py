@@ -117,6 +117,9 @@ class Writer:
         self._inline_callers: dict[int, None] = {}
         self._recent_batch_size = 0  # moving estimate
         self._commit_s = 0.0  # moving average of the commit duration
+        #: The queue length that ends `_linger`, so that the writer does not wake for each task.
+        self._awaited = 0
+        self._batch_complete: queue.SimpleQueue[None] = queue.SimpleQueue()
         self._inflight: object = None
         self._refusal: EmbedqError | None = None
         #: Held while the writer thread runs.
@@ -216,6 +219,8 @@ class Writer:
 
     def _hand_over(self, task: Task) -> None:
         self._tasks.put(task)
+        if 0 < self._awaited <= self._tasks.qsize():
+            self._batch_complete.put(None)
         if not self._serving.locked():
             # An asynchronous exception in Thread.start() can leave the new thread blocked, so use
             # the low-level API. If two threads start, the second exits at once.
@@ -247,7 +252,7 @@ class Writer:
                     return
                 batch = [task]
                 if self._recent_batch_size > 1:
-                    self._linger(batch)
+                    self._linger()
                 with self._reentry_guard, self.lock:
                     ended = self._collect(batch)
                     began = self._monotonic()
@@ -276,7 +281,7 @@ class Writer:
             for task in batch:
                 task.error = task.error or error
 
-    def _linger(self, batch: list[Task]) -> None:
+    def _linger(self) -> None:
         """Wait briefly for the callers of the previous batch to submit their next tasks.
 
         Otherwise they would arrive during the sync and wait for two syncs. The wait is at most
@@ -284,18 +289,13 @@ class Writer:
         """
         if self._commit_s < _LINGER_THRESHOLD_S:
             return
-        left = min(self._commit_s / 2, _MAX_LINGER_S)
-        deadline = self._monotonic() + left
-        while left > 0 and len(batch) + self._tasks.qsize() < self._recent_batch_size:
-            try:
-                task = self._tasks.get(timeout=left)
-            except queue.Empty:
-                return
-            if task is None:
-                self._tasks.put(None)
-                return
-            batch.append(task)
-            left = deadline - self._monotonic()
+        while not self._batch_complete.empty():  # signals that arrived after a timeout
+            self._batch_complete.get()
+        self._awaited = awaited = self._recent_batch_size - 1
+        if self._tasks.qsize() < awaited:
+            with suppress(queue.Empty):
+                self._batch_complete.get(timeout=min(self._commit_s / 2, _MAX_LINGER_S))
+        self._awaited = 0
 
     def _collect(self, batch: list[Task]) -> bool:
         """Add queued tasks to the batch. Return True if the shutdown sentinel was found."""

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import threading
 from collections.abc import Callable, Iterator, Sequence
-from typing import Any, cast
+from typing import Any
 
 import pytest
 
@@ -19,7 +19,7 @@ from embedq.errors import (
     StoreFull,
 )
 from embedq.storage.ops import Op
-from embedq.storage.writer import Task, Writer
+from embedq.storage.writer import Writer
 from tests.storage.writer_fakes import (
     TIMEOUT_S,
     Alone,
@@ -165,32 +165,55 @@ def test_checkpoint_runs_after_callers_are_notified(writer: Writer, store: FakeS
     assert store.checkpoints == 3
 
 
+@pytest.fixture
+def long_linger(writer: Writer, monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr("embedq.storage.writer._MAX_LINGER_S", 2 * TIMEOUT_S)
+    writer._recent_batch_size, writer._commit_s = 3, 4 * TIMEOUT_S
+
+
+@pytest.mark.usefixtures("long_linger")
 def test_writer_lingers_for_recent_callers(writer: Writer, store: FakeStore) -> None:
+    writer._batch_complete.put(None)  # a late signal for the previous batch
+    writer.send(Step(1))
+    wait_until(lambda: writer._awaited == 2)
+    writer.send(Step(2))
+    writer.send(Step(3))
+    wait_until(lambda: bool(store.commits))
+    assert store.commits == [[1, 2, 3]]
+
+
+def test_linger_ends_if_callers_do_not_return(writer: Writer, store: FakeStore) -> None:
     writer._recent_batch_size, writer._commit_s = 3, 10.0
-    batch: list[Task] = [Step(1)]
-    for number in (2, 3, 4):
-        writer._tasks.put(Step(number))
-    writer._tasks.get()
-    writer._linger(batch)
-    # the rest are already queued
-    assert [task.number for task in cast("list[Step]", batch)] == [1]
-    writer._recent_batch_size = 4
-    writer._linger(batch)  # collects queued tasks while waiting for one more
-    assert [task.number for task in cast("list[Step]", batch)] == [1, 3, 4]
+    writer.send(Step(1))
+    wait_until(lambda: store.commits == [[1]])
 
 
-def test_no_linger_for_fast_commits_or_after_shutdown(writer: Writer) -> None:
+def test_no_linger_for_fast_commits(writer: Writer) -> None:
     writer._recent_batch_size, writer._commit_s = 9, 0.0001
-    writer._tasks.put(Step(2))
-    batch: list[Task] = [Step(1)]
-    writer._linger(batch)
-    assert len(batch) == 1
-    writer._tasks.get()
-    writer._commit_s = 10.0
-    writer._tasks.put(None)
-    writer._linger(batch)
-    assert len(batch) == 1
-    assert writer._tasks.get() is None
+    writer._batch_complete.put(None)
+    writer._linger()
+    assert not writer._batch_complete.empty()
+
+
+def test_try_run_commits_inline_and_sets_errors(writer: Writer, store: FakeStore) -> None:
+    store.fail = lambda numbers: StorageError("cannot be stored") if 2 in numbers else None
+    good, bad = Step(1), Step(2)
+    assert writer.try_run([good, bad])
+    assert (store.commits, good.error, type(bad.error)) == ([[1]], None, StorageError)
+    assert set(store.threads) == {threading.get_ident()}
+
+
+def test_try_run_declines_if_contended_oversized_or_closed(
+    store: FakeStore, listener: FakeListener
+) -> None:
+    writer = make(store, listener, max_tasks=2, max_bytes=100)
+    with writer.lock:
+        assert not writer.try_run([Step(1)])
+    assert not writer.try_run([Step(1), Step(2), Step(3)])
+    assert not writer.try_run([Step(1, 60), Step(2, 60)])
+    writer.close()
+    assert not writer.try_run([Step(1)])
+    assert store.tried == []
 
 
 def test_one_bad_task_of_a_group_fails_alone(writer: Writer, store: FakeStore) -> None:

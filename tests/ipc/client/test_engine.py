@@ -8,11 +8,12 @@ import subprocess
 import sys
 import threading
 from collections.abc import Awaitable
+from dataclasses import replace
 from pathlib import Path
 
 import pytest
 
-from embedq.broker.dispositions import ACK, RELEASED
+from embedq.broker.dispositions import ACK, RELEASED, AckWithResult
 from embedq.broker.state import Waiter
 from embedq.clock import SystemClock
 from embedq.errors import LimitExceeded, StaleLease, StoreClosed
@@ -21,7 +22,7 @@ from embedq.ipc import protocol
 from embedq.ipc.client.engine import PendingReleases, RemoteEngine, RemoteEvents
 from embedq.ipc.client.handles import HeldLeases, RemoteGroup, RemoteQueue
 from embedq.ipc.protocol import SettleAndClaim
-from embedq.message import draft
+from embedq.message import Draft, draft
 from embedq.policy import QueuePolicy
 from embedq.storage.rows import Stored
 from tests.ipc.conftest import Host
@@ -418,3 +419,30 @@ def test_unsubscribed_and_unknown_events_are_ignored(events: RemoteEvents) -> No
     events.forward(Notice("of_a_later_release", 5.0, {}))
     events.flush()
     assert received == []
+
+
+def test_settlements_are_split_when_job_results_exceed_the_batch_limit(client: Client) -> None:
+    engine = client.engine
+    engine.put_many(client.queue, [b"x"] * 6)
+    leases = engine.wait_claim(client.group, 5)
+    engine.settle([(leases[3], ACK)])
+    engine.limits = replace(engine.limits, body_bytes=1_000, batch_bytes=2_500)
+    ack = AckWithResult(("job", b"1" * 1_000, engine.now_ms(), 60_000))
+    frames = client.host.server.frames
+    result = engine.settle_and_claim(client.group, [(lease, ack) for lease in leases])
+    assert client.host.server.frames - frames == 3
+    assert (result.stale, list(client.host.group.leases)) == ([leases[3]], [6])
+
+
+def test_pipelined_puts_keep_their_order(client: Client) -> None:
+    def put(number: int) -> Awaitable[object]:
+        if number % 3:
+            return client.engine.aput(client.queue, b"%d" % number)
+        return client.engine.aput_drafts(client.queue, [Draft(b"%d" % number)])
+
+    async def main() -> None:
+        await asyncio.gather(*map(put, range(60)))
+
+    asyncio.run(main())
+    stored = client.host.engine.peek(client.host.queue, 100)
+    assert [int(message.body) for message in stored] == list(range(60))
