@@ -39,6 +39,7 @@ def open_server(
     Raises StoreInUse if the database already has a host.
     """
     from embedq.broker.host import open_engine  # noqa: PLC0415
+    from embedq.ipc.host.progress_recovery import recover_progress  # noqa: PLC0415
     from embedq.ipc.host.server import Server  # noqa: PLC0415
     from embedq.ipc.runtime_dir import previous_sessions  # noqa: PLC0415
 
@@ -47,6 +48,7 @@ def open_server(
         path, durability=durability, clock=clock, limits=limits, survivors=previous_sessions(path)
     )
     try:
+        recover_progress(engine)
         server = Server(engine, path, tcp=tcp, on_empty=on_empty)
     except BaseException:
         engine.close()  # otherwise the file lock would block every other process

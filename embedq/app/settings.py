@@ -166,17 +166,20 @@ def _parse_redact(value: object, label: str) -> Redact | None:
 def _parse_boolean(value: object, label: str) -> bool:
     parsed = _BOOLEANS.get(value.strip().lower()) if isinstance(value, str) else value
     if not isinstance(parsed, bool):
-        raise invalid_value(label, value, "true or false")
+        raise invalid_value(label, value, "true or false", _DEFAULT_HINT)
     return parsed
 
 
 def _one_of(value: object, label: str, allowed: tuple[str, ...]) -> str:
     choice = value.strip().lower() if isinstance(value, str) else None
     if choice not in allowed:
-        raise invalid_value(label, value, " or ".join(f'"{each}"' for each in allowed))
+        raise invalid_value(
+            label, value, " or ".join(f'"{each}"' for each in allowed), _DEFAULT_HINT
+        )
     return str(choice)
 
 
+_DEFAULT_HINT: Final = "correct the value, or remove the setting to use its default"
 #: Boolean spellings accepted in environment variables.
 _BOOLEANS: Final = {"1": True, "true": True, "yes": True, "on": True} | {
     "0": False,

@@ -329,6 +329,7 @@ WORDS = {
     "body": "queue 'orders'",
     "bodies": "queue 'orders'",
     "headers": "headers?",
+    "key_header": "header",
 }
 
 #: Arguments that are internal or validated elsewhere.
