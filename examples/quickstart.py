@@ -2,6 +2,7 @@
 
     python examples/quickstart.py --crash    # kills itself halfway
     python examples/quickstart.py            # finishes the work; nothing is lost
+    python examples/quickstart.py --web      # keeps running and serves the dashboard
 
 Each file is one message. A file that cannot be parsed is attempted three times and then becomes a
 dead letter with its traceback. Pass a folder to parse other files. The queue and the results are
@@ -18,6 +19,7 @@ from pathlib import Path
 
 from quickstart_progress import Progress
 from quickstart_results import FOLDER, Results, make_folder, python_files, summary
+from quickstart_web import serve_dashboard
 
 from embedq import Broker, Delivery, RetryPolicy
 
@@ -52,7 +54,9 @@ def main() -> int:
     """Run the demo; return 1 if a message was lost."""
     parser = argparse.ArgumentParser()
     parser.add_argument("folder", nargs="?", default=sysconfig.get_path("stdlib"))
-    parser.add_argument("--crash", action="store_true", help="kill the program halfway")
+    mode = parser.add_mutually_exclusive_group()
+    mode.add_argument("--web", action="store_true", help="serve the dashboard until Ctrl-C")
+    mode.add_argument("--crash", action="store_true", help="kill the program halfway")
     options = parser.parse_args()
     files = python_files(options.folder)
     warnings.simplefilter("ignore")  # ignore syntax warnings from the parsed files
@@ -60,6 +64,8 @@ def main() -> int:
     make_folder()
     results.open()
     put(files)
+    if options.web:
+        return serve_dashboard(broker, files, results)
     if options.crash:
         results.crash_at = (len(results.rows()) + len(files)) / 2
     progress = Progress(results, queue, len(files))

@@ -32,7 +32,9 @@ class Command(NamedTuple):
 
 
 COMMANDS = {
-    "demo": Command("run examples/quickstart.py", (), ("examples/quickstart.py",)),
+    "demo": Command(
+        "run examples/quickstart.py (--web: with the dashboard)", (), ("examples/quickstart.py",)
+    ),
     "test": Command(
         "run the tests (--fast: the quick subset); other arguments go to pytest",
         program=("-m", "pytest"),
@@ -43,7 +45,9 @@ COMMANDS = {
         program=("tools/check.py",),
         extras=("spark",),
     ),
-    "bench": Command("run the benchmarks; see --help", ("bench",), ("tools/benchmarks",)),
+    "bench": Command(
+        "run the benchmarks; see --help", ("bench",), ("tools/benchmarks",), ("web",)
+    ),
     "lock": Command(
         "refresh constraints.txt; --upgrade takes the newest versions", program=("tools/lock.py",)
     ),
@@ -54,6 +58,8 @@ COMMANDS = {
     "env": Command("only prepare the environment; --extra NAME adds an extra to it"),
     "shell-env": Command('print what `eval "$(...)"` needs to enter the environment'),
 }
+#: Extras that a command needs only if it is given a certain argument.
+EXTRA_FOR = {("demo", "--web"): "web", ("bench", "spark"): "spark"}
 
 
 def log(text: str) -> None:
@@ -141,8 +147,7 @@ def run_command(name: str, arguments: Sequence[str]) -> int:
     if name == "test" and "--fast" in arguments:
         groups, extras = ("test",), ()
         arguments = [*FAST_TESTS, *(argument for argument in arguments if argument != "--fast")]
-    if name == "bench" and "spark" in arguments:
-        extras = ("spark",)
+    extras += tuple(EXTRA_FOR[name, each] for each in arguments if (name, each) in EXTRA_FOR)
     try:
         environment.prepare(Needs(groups, extras))
     except SetupError as error:

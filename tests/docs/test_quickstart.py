@@ -1,16 +1,22 @@
 """The demo loses nothing when it is killed, and detects a lost message."""
 
 import re
+import signal
 import sqlite3
+import subprocess
+import sys
 import sysconfig
 from contextlib import closing
 from pathlib import Path
 
+import httpx
 import pytest
 
 from tests.app.harness import LONG
 from tests.docs import transcript
 from tests.docs.markdown import ROOT
+from tests.processes import lines_until
+from tests.web.harness import wait_until
 
 EXAMPLES = ROOT / "examples"
 pytestmark = pytest.mark.reliability
@@ -53,3 +59,19 @@ def test_planted_fault_deleting_a_message_is_reported_as_lost(tmp_path: Path) ->
     printed = transcript.run("quickstart.py sample", EXAMPLES, tmp_path)
     assert re.search(r"\b1 lost, 0 counted and dead", printed), printed
     assert printed.endswith("exit code 1\n")
+
+
+def test_web_demo_serves_the_dashboard_until_interrupted(tmp_path: Path) -> None:
+    (tmp_path / "broken.py").write_text("print 'Python 2'")
+    command = [sys.executable, EXAMPLES / "quickstart.py", tmp_path, "--web"]
+    with (
+        subprocess.Popen(command, cwd=tmp_path, stdout=subprocess.PIPE, text=True) as demo,
+        httpx.Client(follow_redirects=True, trust_env=False, timeout=60) as http,
+    ):
+        try:
+            url = lines_until(demo, "dashboard:")[-1].split()[-1]
+            wait_until(lambda: "SyntaxError" in http.get(url.replace("/?", "/dead?")).text)
+            demo.send_signal(signal.SIGINT)
+            assert demo.wait(60) == 0
+        finally:
+            demo.kill()

@@ -1,0 +1,115 @@
+"""The `embedq web` command."""
+
+from __future__ import annotations
+
+import secrets
+from contextlib import closing
+from functools import partial
+from typing import Final
+from urllib.parse import urlencode
+
+import click
+
+from embedq.cli import database, output
+from embedq.cli.options import GlobalOptions, global_options, pass_global_options
+from embedq.errors import InvalidOption
+from embedq.web import require_extra
+
+_MIN_NETWORK_TOKEN: Final = 16
+
+
+@click.command()
+@click.option(
+    "--host", default="127.0.0.1", show_default=True, metavar="ADDRESS", help="Address to bind."
+)
+@click.option(
+    "--port",
+    type=click.IntRange(0, 65535),
+    default=8080,
+    show_default=True,
+    metavar="PORT",
+    help="Port to bind; 0 selects a free one.",
+)
+@click.option(
+    "--token",
+    envvar="EMBEDQ_WEB_TOKEN",
+    help="The access token. Default: EMBEDQ_WEB_TOKEN, or a random token.",
+)
+@click.option("--read-only", is_flag=True, help="Disable all actions.")
+@click.option(
+    "--allow-host",
+    "allowed_hosts",
+    multiple=True,
+    metavar="NAME",
+    help="Accept this host name in addition to localhost and IP addresses. Repeatable.",
+)
+@click.option(
+    "--redact",
+    "patterns",
+    multiple=True,
+    metavar="REGEX",
+    help="Hide matching text, in addition to the configured redact patterns. Repeatable.",
+)
+@global_options
+@pass_global_options
+def web(
+    common: GlobalOptions,
+    *,
+    host: str,
+    port: int,
+    token: str | None,
+    read_only: bool,
+    allowed_hosts: tuple[str, ...],
+    patterns: tuple[str, ...],
+) -> None:
+    """Serve the web dashboard, /metrics and /healthz until interrupted.
+
+    The application does not have to be running. Open the printed URL, or send the token in an
+    "Authorization: Bearer" header. Requires the web extra: pip install 'embedq[web]'.
+    """
+    require_extra("uvicorn")
+    from embedq.broker.redaction import Patterns  # noqa: PLC0415
+    from embedq.net.config import is_loopback  # noqa: PLC0415
+    from embedq.web import application, security, server, source  # noqa: PLC0415
+
+    if not host:  # an empty address would bind all interfaces
+        raise InvalidOption("--host must not be empty", hint="omit it to listen on 127.0.0.1")
+    secret = secrets.token_urlsafe(24) if token is None else token
+    policy = security.AccessPolicy(
+        token=secret, read_only=read_only, allowed_hosts=[host, *allowed_hosts]
+    )
+    if not is_loopback(host):
+        _check_network_access(host, secret)
+    configured = database.load_settings(common).redact or str
+    additional = Patterns(patterns, "--redact")
+    opened = source.FileSource(
+        database.existing_path(common),
+        partial(database.open_backend, common),
+        lambda text: additional(configured(text)),
+    )
+    with closing(opened), server.bind(host, port) as listener:
+        name = {"0.0.0.0": "127.0.0.1", "::": "::1"}.get(host, host)  # noqa: S104
+        url = f"http://{f'[{name}]' if ':' in name else name}:{listener.getsockname()[1]}/"
+        if token is None:  # a configured token is long-lived, so keep it out of service logs
+            url += f"?{urlencode({'token': secret})}"
+        dashboard = application.Dashboard(opened, policy)
+        server.serve(dashboard, listener, partial(_announce, common, url))
+
+
+def _check_network_access(host: str, token: str) -> None:
+    if len(token) < _MIN_NETWORK_TOKEN:
+        raise InvalidOption(
+            f"--host {host} is reachable from other machines, so the token must have at least "
+            f"{_MIN_NETWORK_TOKEN} characters, got {len(token)}",
+            hint="omit --token to generate one",
+            argument="token",
+        )
+    click.echo("warning: HTTP traffic is not encrypted; use a TLS proxy or SSH tunnel", err=True)
+
+
+def _announce(common: GlobalOptions, url: str) -> None:
+    if common.json:
+        output.print_json({"url": url})
+    else:
+        output.echo(f"dashboard: {url}\npress Ctrl-C to stop")
+    output.flush()

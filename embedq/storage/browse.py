@@ -1,0 +1,138 @@
+"""Read-only queries for browsing messages and dead letters. Each takes a connection last."""
+
+from __future__ import annotations
+
+from collections.abc import Sequence
+from sqlite3 import Connection
+from typing import NamedTuple
+
+from embedq.policy import QueuePolicy
+from embedq.storage import queries, statements as sql
+from embedq.storage.rows import DeadRow, DeliveryRow, GroupRow, QueueRow, Stored
+
+#: A (due, seq) pair that orders messages within a listing.
+Position = tuple[int, int]
+
+
+class MessageRecord(NamedTuple):
+    """A message, the full size of its body, its deliveries and the names of their sessions."""
+
+    row: Stored
+    size: int
+    deliveries: list[DeliveryRow]
+    sessions: dict[int, str]
+
+
+class DeadCause(NamedTuple):
+    """The columns of a dead letter that determine its fingerprint."""
+
+    number: int
+    reason: str
+    detail: str
+    attempts: bytes | None
+
+
+def queue_by_name(name: str, db: Connection) -> tuple[QueueRow, list[GroupRow]] | None:
+    """Return a queue and its groups, or None. The stored counts may be out of date."""
+    columns = "id,name,policy,paused,stored,dead,ifnull(last,0)"
+    row = db.execute(f"SELECT {columns} FROM queue WHERE name=?", (name,)).fetchone()
+    if row is None:
+        return None
+    groups = db.execute(f"SELECT * FROM ({sql.GROUPS}) WHERE queue=?", (row[0],))
+    queue = QueueRow(row[0], row[1], QueuePolicy.decode(row[2]), bool(row[3]), *row[4:])
+    return queue, [GroupRow(*group) for group in groups]
+
+
+def queue_name(queue: int, db: Connection) -> str:
+    """Return the name of a queue, or "" if it has been deleted."""
+    row = db.execute("SELECT name FROM queue WHERE id=?", (queue,)).fetchone()
+    return "" if row is None else str(row[0])
+
+
+def scan_seqs(
+    queue: int, after: int, upto: int, limit: int, db: Connection, *, unsettled: bool
+) -> tuple[list[int], int]:
+    """Scan part of the range (after, upto] for a queue's messages.
+
+    Returns their seqs and the last seq examined, which is `after` at the end of the table.
+    """
+    first = db.execute("SELECT min(seq) FROM msg WHERE seq>?", (after,)).fetchone()[0]
+    if first is None:
+        return [], after
+    last = db.execute("SELECT max(seq) FROM msg").fetchone()[0]
+    end = min(upto, last, first + queries.SPAN)
+    condition = f"AND {sql.UNSETTLED}" if unsettled else ""
+    rows = db.execute(
+        f"SELECT seq FROM msg NOT INDEXED WHERE seq>? AND seq<=? AND queue=? {condition} "
+        "ORDER BY seq LIMIT ?",
+        (after, end, queue, limit),
+    )
+    seqs = [seq for (seq,) in rows]
+    return seqs, seqs[-1] if len(seqs) == limit else end
+
+
+def delayed(queue: int, after: Position, limit: int, db: Connection) -> list[Position]:
+    """Return the delayed messages of a queue in the order in which they become due."""
+    return [(row[2], row[0]) for row in db.execute(sql.LOAD_DELAYED, (queue, *after, limit))]
+
+
+def retrying(groups: Sequence[int], after: Position, limit: int, db: Connection) -> list[Position]:
+    """Return the pending retries of some groups in the order in which they become due."""
+    rows = (row for id_ in groups for row in db.execute(sql.LOAD_RETRIES, (id_, *after, limit)))
+    return sorted({(row[2], row[0]) for row in rows})[:limit]
+
+
+def leased(queue: int, after: int, limit: int, db: Connection) -> list[Position]:
+    """Return the messages of a queue that have an open delivery, in put order."""
+    rows = db.execute(
+        "SELECT DISTINCT seq FROM delivery NOT INDEXED WHERE seq>? AND ended IS NULL "
+        "AND +grp IN (SELECT id FROM consumer_group WHERE queue=?) ORDER BY seq LIMIT ?",
+        (after, queue, limit),
+    )
+    return [(0, seq) for (seq,) in rows]
+
+
+def messages(seqs: Sequence[int], body_bytes: int | None, db: Connection) -> list[MessageRecord]:
+    """Return the messages that still exist, with their bodies truncated to `body_bytes`."""
+    records = []
+    for seq in seqs:
+        for row in queries.messages(db, [seq]):
+            deliveries = queries.deliveries(db, seq)
+            sessions = queries.session_names(db, {each.session or 0 for each in deliveries})
+            shortened = row._replace(body=row.body[:body_bytes])
+            records.append(MessageRecord(shortened, len(row.body), deliveries, sessions))
+    return records
+
+
+def dead_by_seq(seq: int, db: Connection) -> list[DeadRow]:
+    """Return the dead letters of a message, one for each group in which it failed."""
+    rows = db.execute(f"SELECT {sql.DEAD_COLUMNS} FROM dead WHERE seq=?", (seq,))
+    return [DeadRow._make(row) for row in rows]
+
+
+def dead_by_number(
+    queue: int, numbers: Sequence[int], body_bytes: int | None, db: Connection
+) -> list[DeadRow]:
+    """Return the dead letters that still exist, with their bodies truncated to `body_bytes`."""
+    rows = (DeadRow._make(row) for n in numbers for row in db.execute(sql.DEAD_BY_ID, (n, queue)))
+    return [row._replace(body=row.body[:body_bytes]) for row in rows]
+
+
+def dead_causes(queue: int, after: int, limit: int, db: Connection) -> list[DeadCause]:
+    """Return the causes of a queue's dead letters with numbers above `after`, oldest first."""
+    rows = db.execute(
+        "SELECT id,reason,detail,attempts FROM dead WHERE queue=? AND id>? ORDER BY id LIMIT ?",
+        (queue, after, limit),
+    )
+    return [DeadCause._make(row) for row in rows]
+
+
+def dead_count(queue: int, upto: int, db: Connection) -> int:
+    """Count a queue's dead letters with numbers up to `upto`, reading only the index."""
+    query = "SELECT count(*) FROM dead WHERE queue=? AND id<=?"
+    return int(db.execute(query, (queue, upto)).fetchone()[0])
+
+
+def dead_numbers(queue: int, db: Connection) -> set[int]:
+    """Return the numbers of all dead letters of a queue, reading only the index."""
+    return {number for (number,) in db.execute("SELECT id FROM dead WHERE queue=?", (queue,))}

@@ -1,0 +1,63 @@
+"""The web dashboard. Requires the `web` extra."""
+
+from __future__ import annotations
+
+from collections.abc import Iterable
+from importlib.util import find_spec
+from typing import TYPE_CHECKING, Literal
+
+from embedq.errors import MissingExtra
+
+if TYPE_CHECKING:
+    from starlette.types import ASGIApp
+
+    from embedq.app.broker import Broker
+    from embedq.web.security import Authenticator
+
+__all__ = ["app"]
+
+
+def app(
+    broker: Broker,
+    *,
+    token: str | None = None,
+    auth: Authenticator | Literal["none"] | None = None,
+    read_only: bool = False,
+    allowed_hosts: Iterable[str] = (),
+) -> ASGIApp:
+    """Return the dashboard as an ASGI application that can be mounted under any prefix.
+
+    `token`, `auth` or both must be given. The dashboard does not start or stop the broker.
+
+    Args:
+        broker: The broker to show. Its database must be on this machine or in memory.
+        token: A secret that is accepted in the sign-in form, as `?token=` and as a Bearer token.
+        auth: A function or coroutine function that takes the Starlette `Request`. It returns True
+            to allow the request, or a `Response` to send instead; any other value denies it.
+            Pass "none" if middleware or a proxy already authenticates every request.
+        read_only: Disable all actions.
+        allowed_hosts: Host names to accept in addition to localhost and IP addresses.
+            "*.example.org" matches subdomains, and "*" matches any name.
+
+    Raises:
+        InvalidOption: No authentication was chosen, or an argument is invalid.
+        MissingExtra: The `web` extra is not installed.
+    """
+    require_extra()
+    from embedq.web.application import Dashboard  # noqa: PLC0415
+    from embedq.web.security import AccessPolicy  # noqa: PLC0415
+    from embedq.web.source import BrokerSource  # noqa: PLC0415
+
+    policy = AccessPolicy(token=token, auth=auth, read_only=read_only, allowed_hosts=allowed_hosts)
+    return Dashboard(BrokerSource(broker), policy)
+
+
+def require_extra(*additional: str) -> None:
+    """Raise MissingExtra if a package that the dashboard needs is not installed."""
+    packages = ("starlette", "jinja2", "prometheus_client", *additional)
+    if missing := [name for name in packages if find_spec(name) is None]:
+        raise MissingExtra(
+            f"the dashboard needs packages that are not installed: {', '.join(missing)}",
+            hint="run pip install 'embedq[web]'",
+            packages=missing,
+        )

@@ -1,0 +1,187 @@
+"""The dashboard's ASGI application: routing, access checks and error pages."""
+
+from __future__ import annotations
+
+from collections.abc import Callable, Mapping
+from functools import cache
+from hashlib import sha256
+from http import HTTPStatus
+from importlib.resources import files
+from typing import Final
+
+from starlette.concurrency import run_in_threadpool
+from starlette.exceptions import HTTPException
+from starlette.requests import ClientDisconnect, Request
+from starlette.responses import PlainTextResponse, RedirectResponse, Response
+from starlette.routing import Route, Router
+from starlette.types import Receive, Scope, Send
+
+from embedq import errors
+from embedq.web import security
+from embedq.web.context import Context, SharedState
+from embedq.web.source import Source
+from embedq.web.views import dead_letters, jobs, monitoring, queues
+
+View = Callable[[Context], Response]
+
+PAGES: Final[Mapping[str, View]] = {
+    "/": queues.overview,
+    "/queue": queues.queue_detail,
+    "/message": queues.message_detail,
+    "/dead": dead_letters.group_list,
+    "/dead/group": dead_letters.group_detail,
+    "/dead/letter": dead_letters.letter_detail,
+    "/jobs": jobs.job_list,
+    "/job": jobs.job_detail,
+    "/schedules": jobs.schedule_list,
+    "/search": queues.search,
+    "/workers": monitoring.workers,
+}
+#: For each action, the view that asks for confirmation (GET) and the one that performs it (POST).
+ACTIONS: Final[Mapping[str, tuple[View | None, View]]] = {
+    "/queue/pause": (None, queues.pause),
+    "/queue/resume": (None, queues.resume),
+    "/queue/purge": (queues.confirm_purge, queues.purge),
+    "/message/cancel": (queues.confirm_cancel, queues.cancel),
+    "/dead/redrive": (dead_letters.confirm, dead_letters.redrive),
+    "/dead/purge": (dead_letters.confirm, dead_letters.purge),
+    "/dead/edit": (dead_letters.edit_form, dead_letters.redrive_edited),
+    "/job/cancel": (jobs.confirm_cancel, jobs.cancel),
+    "/schedule/run": (jobs.confirm_run, jobs.run_schedule),
+    "/schedule/pause": (None, jobs.set_schedule_paused),
+    "/schedule/resume": (None, jobs.set_schedule_paused),
+}
+_STATIC_TYPES: Final = {
+    "/static/dashboard.css": "text/css",
+    "/static/dashboard.js": "text/javascript",
+    "/static/icon.svg": "image/svg+xml",
+}
+
+
+class Dashboard:
+    """The ASGI application. Views are blocking functions that run in a thread pool."""
+
+    def __init__(self, source: Source, policy: security.AccessPolicy) -> None:
+        self.shared = SharedState(source, policy)
+        self._policy = policy
+        # A single route, so that no view can be reached without the access checks.
+        self._router = Router([Route("/{path:path}", self._handle, methods=["GET", "POST"])])
+
+    async def __call__(self, scope: Scope, receive: Receive, send: Send) -> None:
+        """Handle one ASGI connection."""
+        await self._router(scope, receive, send)
+
+    async def _handle(self, request: Request) -> Response:
+        context = Context(self.shared, request)
+        try:
+            self._policy.check_host(request)
+            response = await self._dispatch(context)
+        except HTTPException as error:
+            response = _error_page(context, error.status_code, error.detail)
+        except errors.EmbedqError as error:
+            message = context.redact(error.message)
+            response = _error_page(context, _status_of(error), message, error.hint)
+        except ClientDisconnect:
+            response = Response(status_code=HTTPStatus.BAD_REQUEST)
+        response.headers.update(security.SECURITY_HEADERS)
+        response.headers.setdefault("Cache-Control", "no-store")
+        has_cookie = request.cookies.get(security.CSRF_COOKIE) == context.csrf
+        if response.media_type == "text/html" and not has_cookie:
+            security.set_cookie(request, response, security.CSRF_COOKIE, context.csrf)
+        return response
+
+    async def _dispatch(self, context: Context) -> Response:
+        request, policy = context.request, self._policy
+        if context.path in _STATIC_TYPES:
+            return _static_file(context)
+        is_post = request.method == "POST"
+        if is_post:
+            context.params = await security.read_form(request)
+            policy.check_csrf(request, context.params)
+        is_api = context.path in {"/metrics", "/healthz"}
+        if policy.uses_token and "token" in context.params and not is_api:
+            return self._sign_in(context)
+        allowed = policy.is_token(context.params.get("token", "")) or await policy.authenticate(
+            request
+        )
+        context.authenticated = allowed is True
+        if context.path == "/healthz":
+            return await run_in_threadpool(monitoring.health, context)
+        if not context.authenticated:
+            return allowed if isinstance(allowed, Response) else self._deny(context)
+        return await run_in_threadpool(self._view(context.path, is_post=is_post), context)
+
+    def _view(self, path: str, *, is_post: bool) -> View:
+        if path in ACTIONS:
+            if self._policy.read_only:
+                raise HTTPException(HTTPStatus.FORBIDDEN, "This dashboard is read-only.")
+            view = ACTIONS[path][is_post]
+        elif path == "/logout":
+            view = _sign_out if is_post else None
+        elif path in PAGES:
+            view = None if is_post else PAGES[path]
+        else:
+            raise HTTPException(HTTPStatus.NOT_FOUND, "This page does not exist.")
+        if view is None:
+            text = f"This URL accepts only {'GET' if is_post else 'POST'} requests."
+            raise HTTPException(HTTPStatus.METHOD_NOT_ALLOWED, text)
+        return view
+
+    def _sign_in(self, context: Context) -> Response:
+        """Exchange the token for a cookie, and remove it from the address bar."""
+        if not self._policy.is_token(context.params["token"]):
+            return self._deny(context)
+        response = RedirectResponse(_url_after_sign_in(context), HTTPStatus.SEE_OTHER)
+        self._policy.start_session(context.request, response)
+        return response
+
+    def _deny(self, context: Context) -> Response:
+        if not self._policy.uses_token:
+            raise HTTPException(HTTPStatus.FORBIDDEN, "You do not have access to this dashboard.")
+        target = _url_after_sign_in(context)
+        response = context.render("login.html", HTTPStatus.UNAUTHORIZED, target=target)
+        response.headers["WWW-Authenticate"] = 'Bearer realm="embedq"'
+        return response
+
+
+def _url_after_sign_in(context: Context) -> str:
+    if context.path not in PAGES:  # an arbitrary path, such as //example.org, could be off-site
+        return context.url("/")
+    return context.url(context.path, **{**context.request.query_params, "token": None})
+
+
+def _sign_out(context: Context) -> Response:
+    response = context.redirect("/")
+    security.set_cookie(context.request, response, security.session_cookie(context.request), "")
+    return response
+
+
+def _status_of(error: errors.EmbedqError) -> int:
+    if isinstance(error, errors.UnknownMessage) or error.code.endswith("not_found"):
+        return HTTPStatus.NOT_FOUND
+    if isinstance(error, errors.StorageError | errors.NotRunning):
+        return HTTPStatus.SERVICE_UNAVAILABLE
+    return HTTPStatus.BAD_REQUEST
+
+
+def _error_page(context: Context, status: int, message: str, hint: str | None = None) -> Response:
+    if context.path in {"/metrics", "/healthz"}:
+        return PlainTextResponse(f"{message}\n", status)
+    title = HTTPStatus(status).phrase.capitalize()
+    return context.render(
+        "error.html", status, title=title, message=message, hint=hint, code=status
+    )
+
+
+@cache
+def _read_static(path: str) -> tuple[bytes, str]:
+    content = files("embedq.web").joinpath(path.lstrip("/")).read_bytes()
+    return content, f'"{sha256(content).hexdigest()[:16]}"'
+
+
+def _static_file(context: Context) -> Response:
+    content, etag = _read_static(context.path)
+    headers = {"ETag": etag, "Cache-Control": "no-cache"}
+    if context.request.headers.get("if-none-match") == etag:
+        return Response(status_code=HTTPStatus.NOT_MODIFIED, headers=headers)
+    return Response(content, headers=headers, media_type=_STATIC_TYPES[context.path])

@@ -1,0 +1,126 @@
+"""An in-memory index of dead letters by error fingerprint.
+
+Dead letters are immutable and their numbers only increase, so each one is read only once.
+"""
+
+from __future__ import annotations
+
+import threading
+from array import array
+from bisect import bisect_left, bisect_right
+from collections.abc import Sequence
+from functools import lru_cache, partial
+from typing import Final, NamedTuple
+
+import msgspec
+
+from embedq.message import AttemptRecord, ErrorInfo
+from embedq.spark.pipelines.fingerprints import error_location, fingerprint
+from embedq.storage import browse
+from embedq.storage.rows import DeadRow
+from embedq.web.source import Reader
+
+#: The number of new dead letters that one page request may index.
+INDEX_BUDGET: Final = 5000
+_READ_BATCH: Final = 500
+_error_location = lru_cache(maxsize=256)(error_location)
+_decode_attempts = msgspec.msgpack.Decoder(list[AttemptRecord]).decode
+
+
+def last_error(row: browse.DeadCause | DeadRow) -> ErrorInfo:
+    """Return the error of the last attempt or, if there is none, the reason and the detail."""
+    try:
+        error = _decode_attempts(row.attempts or b"")[-1].error
+    except (msgspec.MsgspecError, ValueError, IndexError):
+        error = None
+    return error or ErrorInfo(row.reason, row.detail)
+
+
+def fingerprint_of(row: browse.DeadCause | DeadRow) -> str:
+    """Return the same fingerprint that the Spark `triage` pipeline reports."""
+    error = last_error(row)
+    # The message is ignored if there are frames. Omitting it lets similar errors share the cache.
+    by_frames = _error_location(error.traceback)
+    return fingerprint(error.type, "" if by_frames else error.message, error.traceback)
+
+
+class ErrorGroup(NamedTuple):
+    """The dead letters of one queue with one fingerprint. `first` and `last` are numbers."""
+
+    size: int
+    last: int
+    first: int
+    fingerprint: str
+
+
+class ErrorIndex:
+    """The dead-letter numbers of one queue, by fingerprint. Thread-safe."""
+
+    def __init__(self, queue: int) -> None:
+        self._queue = queue
+        self._lock = threading.Lock()
+        self._numbers: dict[str, array[int]] = {}
+        self._ranked: list[ErrorGroup] | None = None
+        self._last = 0
+        #: The number of indexed dead letters.
+        self.size = 0
+
+    def refresh(self, reader: Reader, expected: int, budget: float = float("inf")) -> int:
+        """Index up to about `budget` new dead letters and return how many were read.
+
+        `expected` is the queue's dead-letter count. The check for dead letters that another
+        process has removed reads the whole SQL index, so it runs only if the counts differ.
+        """
+        with self._lock:
+            added = 0
+            while added < budget:
+                rows = reader.read(
+                    partial(browse.dead_causes, self._queue, self._last, _READ_BATCH)
+                )
+                for row in rows:
+                    self._numbers.setdefault(fingerprint_of(row), array("q")).append(row.number)
+                    self._last, self._ranked = row.number, None
+                self.size += len(rows)
+                added += len(rows)
+                if len(rows) < _READ_BATCH:
+                    if self.size != expected:
+                        self._drop_missing(reader)
+                    break
+            return added
+
+    def _drop_missing(self, reader: Reader) -> None:
+        if reader.read(partial(browse.dead_count, self._queue, self._last)) == self.size:
+            return
+        stored = reader.read(partial(browse.dead_numbers, self._queue))
+        self._numbers = {
+            key: remaining
+            for key, numbers in self._numbers.items()
+            if (remaining := array("q", filter(stored.__contains__, numbers)))
+        }
+        self.size, self._ranked = sum(map(len, self._numbers.values())), None
+
+    def discard(self, row: DeadRow) -> None:
+        """Remove a dead letter that was redriven or purged."""
+        key = fingerprint_of(row)
+        with self._lock:
+            numbers = self._numbers.get(key, array("q"))
+            index = bisect_left(numbers, row.id)
+            if index < len(numbers) and numbers[index] == row.id:
+                del numbers[index]
+                self.size, self._ranked = self.size - 1, None
+                if not numbers:
+                    del self._numbers[key]
+
+    def groups(self) -> list[ErrorGroup]:
+        """Return the groups, largest first."""
+        with self._lock:
+            if self._ranked is None:
+                groups = (ErrorGroup(len(n), n[-1], n[0], key) for key, n in self._numbers.items())
+                self._ranked = sorted(groups, reverse=True)
+            return self._ranked
+
+    def numbers(self, key: str, upto: int | None = None) -> Sequence[int]:
+        """Return the numbers in one group, oldest first, optionally only those up to `upto`."""
+        with self._lock:
+            numbers = self._numbers.get(key, array("q"))
+            return numbers[: None if upto is None else bisect_right(numbers, upto)]

@@ -1,0 +1,117 @@
+"""Paging through the messages of a queue, and their state in each group."""
+
+from __future__ import annotations
+
+import threading
+from bisect import bisect_left, bisect_right
+from functools import partial
+from operator import itemgetter
+from typing import Final, NamedTuple
+
+from embedq.ids import SEQ_MAX
+from embedq.lifecycle import FINAL, Outcome
+from embedq.message import AttemptRecord, ErrorInfo
+from embedq.storage import browse
+from embedq.storage.rows import DeliveryRow, GroupRow
+from embedq.web.source import Reader
+
+_MIN_GAP: Final = 64
+_MAX_GAPS: Final = 2000
+#: A seek or a new group can make settled messages unsettled, so those gaps must expire.
+_SETTLED_GAP_TTL_MS: Final = 60_000
+
+
+class MessageScanner:
+    """Finds the messages of one queue, or only its unsettled ones. Thread-safe.
+
+    All queues share one table without an index on the queue. Seqs are never reused, so a range in
+    which the queue has no messages stays empty. Such gaps are remembered and skipped.
+    """
+
+    def __init__(self, queue: int, *, unsettled: bool) -> None:
+        self._queue = queue
+        self._unsettled = unsettled
+        self._lock = threading.Lock()
+        #: Sorted, disjoint (after, upto] ranges.
+        self._gaps: list[tuple[int, int]] = []
+        self._expires_ms = 0
+
+    def scan(self, reader: Reader, after: int, limit: int) -> list[int]:
+        """Return up to `limit` seqs above `after`."""
+        found: list[int] = []
+        with self._lock:
+            if self._unsettled and reader.now_ms >= self._expires_ms:
+                self._gaps, self._expires_ms = [], reader.now_ms + _SETTLED_GAP_TTL_MS
+            while len(found) < limit:
+                after, upto = self._next_range(after)
+                window = self._queue, after, upto, limit - len(found)
+                seqs, end = reader.read(
+                    partial(browse.scan_seqs, *window, unsettled=self._unsettled)
+                )
+                if end == after:
+                    break
+                for start, stop in zip([after, *seqs], [*seqs, end + 1], strict=True):
+                    self._add_gap(start, stop - 1)
+                found += seqs
+                after = end
+        return found
+
+    def _next_range(self, after: int) -> tuple[int, int]:
+        gaps = self._gaps
+        index = bisect_right(gaps, after, key=itemgetter(0))
+        start = max(after, gaps[index - 1][1]) if index else after
+        return start, gaps[index][0] if index < len(gaps) else SEQ_MAX
+
+    def _add_gap(self, after: int, upto: int) -> None:
+        gaps = self._gaps
+        first = bisect_left(gaps, after, key=itemgetter(1))
+        stop = bisect_right(gaps, upto, key=itemgetter(0))
+        if first < stop:
+            after, upto = min(after, gaps[first][0]), max(upto, gaps[stop - 1][1])
+        if upto - after >= _MIN_GAP:
+            gaps[first:stop] = [(after, upto)]
+            del gaps[:-_MAX_GAPS]
+
+
+class GroupStatus(NamedTuple):
+    """The state of a message in one group. `due_ms` is the time of its next delivery."""
+
+    group: str
+    state: str
+    due_ms: int | None
+    attempts: list[AttemptRecord]
+
+
+def group_statuses(
+    record: browse.MessageRecord, groups: list[GroupRow], now_ms: int, *, online: bool
+) -> list[GroupStatus]:
+    """Return the state of a message in each group, or one unnamed state if there is no group."""
+    statuses = []
+    for group in groups or [GroupRow(0, record.row.queue, "", 0, 0)]:
+        rows = [each for each in record.deliveries if each.group == group.id]
+        attempts = [_attempt(each, record.sessions) for each in rows if each.attempt]
+        final = next((each.outcome for each in rows if (each.outcome or 0) >= FINAL), None)
+        due = None
+        if final is not None:
+            state = Outcome(final).name.lower()
+        elif record.row.seq <= group.floor:
+            state = "settled"
+        elif attempts and attempts[-1].ended_ms is None:
+            state = "running" if online else "interrupted"
+        else:
+            due = rows[-1].due if rows else record.row.due
+            due = due if due is not None and due > now_ms else None
+            state = "retrying" if attempts else "delayed" if due else "ready"
+        statuses.append(GroupStatus(group.name, state, due, attempts))
+    return statuses
+
+
+def _attempt(row: DeliveryRow, sessions: dict[int, str]) -> AttemptRecord:
+    return AttemptRecord(
+        row.attempt,
+        row.started,
+        row.ended,
+        sessions.get(row.session or 0, ""),
+        None if row.outcome is None else Outcome(row.outcome),
+        None if row.error is None else ErrorInfo.decode(row.error),
+    )

@@ -1,0 +1,262 @@
+"""Sampling of statistics, their recent history, and the warnings derived from them."""
+
+from __future__ import annotations
+
+import threading
+from collections import Counter, deque
+from collections.abc import Callable, Sequence
+from dataclasses import dataclass, field
+from itertools import pairwise
+from typing import Final, NamedTuple
+
+from embedq.broker.backend import Backend
+from embedq.broker.processes import ProcessInfo
+from embedq.broker.stats import BrokerStats, GroupStats, QueueStats
+from embedq.errors import HostGone, InvalidOption, NoHost, StoreClosed
+from embedq.storage.readonly import OfflineStats, QueueCount, ReadOnlyStore, collect_stats
+from embedq.web.source import Source
+
+HISTORY_S: Final = 300
+#: Live updates share a snapshot for this long, however many pages are open.
+SAMPLE_INTERVAL_S: Final = 1.5
+#: With very many queues, statistics are sampled less often to limit the load on the host.
+_INTERVAL_PER_QUEUE_S: Final = 0.005
+_RATE_WINDOW_S: Final = 10
+#: A group that made progress this recently has a consumer, such as a loop that calls `get`.
+_ACTIVE_S: Final = 30
+_TREND_WINDOW_S: Final = 60
+_TREND_MIN_S: Final = 15
+_TREND_MIN_MESSAGES: Final = 10
+
+
+class Sample(NamedTuple):
+    """The backlog at monotonic time `at`, and event counts for the preceding `seconds`."""
+
+    at: float
+    seconds: float
+    backlog: int
+    put: int = 0
+    acked: int = 0
+    failed: int = 0
+
+
+class Alert(NamedTuple):
+    """A queue's status. `level` is "danger", "warning", "ok" or "neutral"."""
+
+    level: str
+    label: str
+    explanation: str = ""
+
+
+@dataclass(slots=True)
+class Snapshot:
+    """The state of the broker at monotonic time `at`.
+
+    Without a `backend`, the statistics come from the file, and `host_error` says why a running
+    host could not be used. `processes` is None if the host cannot list them.
+    """
+
+    at: float
+    stats: BrokerStats
+    backend: Backend | None = None
+    processes: list[ProcessInfo] | None = None
+    host_error: str = ""
+    #: The total concurrency of the registered consumers, by (queue, group).
+    concurrency: Counter[tuple[str, str]] = field(default_factory=Counter)
+
+    @property
+    def has_old_host(self) -> bool:
+        """Whether the host runs release 0.1.0."""
+        return self.backend is not None and self.processes is None
+
+
+class Monitor:
+    """Takes snapshots on demand and keeps five minutes of history in memory. Thread-safe."""
+
+    def __init__(self, source: Source, monotonic: Callable[[], float]) -> None:
+        self._source = source
+        self._monotonic = monotonic
+        self._lock = threading.Lock()
+        self._latest: Snapshot | None = None
+        self._recorded: Snapshot | None = None
+        #: Samples by queue name. The key None has the totals.
+        self._history: dict[str | None, deque[Sample]] = {}
+        self._active_at: dict[tuple[str, str], float] = {}
+        self._file_stats: tuple[object, OfflineStats] | None = None
+
+    def snapshot(self, *, cached: bool = False) -> Snapshot:
+        """Return the current state or, if `cached` is true, a recent one."""
+        requested = self._monotonic()
+        with self._lock:
+            latest = self._latest
+            if latest is not None and (cached or latest.host_error):
+                interval = max(SAMPLE_INTERVAL_S, len(latest.stats.queues) * _INTERVAL_PER_QUEUE_S)
+                if requested - latest.at < interval:
+                    return latest
+            latest = self._latest = self._take()
+            if self._recorded is None or latest.at - self._recorded.at >= SAMPLE_INTERVAL_S:
+                self._record(latest, self._recorded or latest)
+                self._recorded = latest
+            return latest
+
+    def history(self, queue: str | None = None) -> list[Sample]:
+        """Return the samples of a queue or of the whole broker, oldest first."""
+        return list(self._history.get(queue, ()))
+
+    def _take(self) -> Snapshot:
+        host_error = ""
+        try:
+            backend = self._source.backend()
+            if backend is not None:
+                return self._ask_host(backend)
+        except (NoHost, HostGone, StoreClosed) as error:
+            host_error = error.message
+        stats = self._read_file()
+        return Snapshot(self._monotonic(), stats, host_error=host_error)
+
+    def _ask_host(self, backend: Backend) -> Snapshot:
+        stats = backend.admin.stats()
+        snapshot = Snapshot(self._monotonic(), stats, backend)
+        try:
+            snapshot.processes = backend.admin.processes()
+        except InvalidOption:  # a 0.1.0 host
+            return snapshot
+        for process in snapshot.processes:
+            for consumer in process.consumers:
+                snapshot.concurrency[consumer.queue, consumer.group] += consumer.concurrency
+        return snapshot
+
+    def _read_file(self) -> BrokerStats:
+        """Read statistics from the file. After a crash this counts all rows, so it is cached."""
+        store = ReadOnlyStore(self._source.path)
+        signature = store.signature()
+        if self._file_stats is None or self._file_stats[0] != signature:
+            self._file_stats = signature, collect_stats(store, alive=False)
+        counts = self._file_stats[1]
+        return BrokerStats(
+            path=store.path,
+            epoch=0,
+            uptime_s=0,
+            exact=counts.exact,
+            trouble=None,
+            commits=0,
+            running=0,
+            stuck=0,
+            queues=tuple(_queue_stats(queue, store.now_ms()) for queue in counts.queues),
+            events={},
+        )
+
+    def _record(self, current: Snapshot, previous: Snapshot) -> None:
+        now, seconds = current.at, current.at - previous.at
+        if seconds > HISTORY_S:
+            previous, seconds = current, 0
+        # Counters restart at zero with each host.
+        same_host = current.stats.epoch == previous.stats.epoch
+        before = {queue.name: queue for queue in previous.stats.queues if same_host}
+        samples: dict[str | None, Sample] = {}
+        for queue in current.stats.queues:
+            earlier = queue if previous.host_error else before.get(queue.name)
+            pairs = zip(_counters(queue), _counters(earlier), strict=True)
+            counts = (max(0, new - old) for new, old in pairs)
+            samples[queue.name] = Sample(now, seconds, queue.length, *counts)
+            for group in queue.groups:
+                old = None if earlier is None else earlier.group(group.name)
+                delivered, waiting = (old.delivered, old.waiting) if old else (0, 0)
+                if group.delivered > delivered or group.waiting < waiting:
+                    self._active_at[queue.name, group.name] = now
+        columns = zip((0, 0, 0, 0), *(each[2:] for each in samples.values()), strict=True)
+        samples[None] = Sample(now, seconds, *map(sum, columns))
+        self._history = {name: self._history.get(name, deque()) for name in samples}
+        for name, history in self._history.items():
+            history.append(samples[name])
+            while history[0].at < now - HISTORY_S:
+                history.popleft()
+        self._active_at = {key: at for key, at in self._active_at.items() if now - at < _ACTIVE_S}
+
+    def lacks_consumer(self, snapshot: Snapshot, queue: str, group: GroupStats) -> bool:
+        """Return whether a group has waiting messages and nothing is consuming them."""
+        key = queue, group.name
+        active = snapshot.backend is not None and key in self._active_at
+        consuming = snapshot.concurrency[key] or group.waiters or group.leased or active
+        return group.waiting > 0 and not consuming
+
+    def alerts(self, snapshot: Snapshot, queue: QueueStats) -> list[Alert]:
+        """Return a queue's problems, most severe first, or else one neutral or healthy status."""
+        history = self.history(queue.name)
+        alerts = []
+        groups = [g.name for g in queue.groups if self.lacks_consumer(snapshot, queue.name, g)]
+        if not queue.paused and (groups or (queue.length and not queue.groups)):
+            where = f" in group {', '.join(groups)}" if len(queue.groups) > 1 else ""
+            text = f"Messages are waiting{where}, but no consumer is running."
+            alerts.append(Alert("danger", "No consumer", text))
+        if queue.max_length is not None and queue.length >= queue.max_length:
+            text = f"The queue has reached its max_length of {queue.max_length:,}."
+            alerts.append(Alert("danger", "Full", text))
+        if rate(history, "failed") > rate(history, "acked"):
+            alerts.append(Alert("danger", "Failing", "Most recent attempts have failed."))
+        if queue.paused:
+            text = "Messages are accepted, but not delivered until the queue is resumed."
+            alerts.append(Alert("warning", "Paused", text))
+        if _is_growing(history):
+            text = "Messages are arriving faster than they are processed."
+            alerts.append(Alert("warning", "Growing", text))
+        busy = queue.length or rate(history, "acked")
+        return alerts or [Alert("ok", "Active") if busy else Alert("neutral", "Idle")]
+
+
+def rate(history: Sequence[Sample], counter: str) -> float:
+    """Return the recent average of "put", "acked" or "failed" per second."""
+    count, seconds = 0, 0.0
+    for sample in reversed(history):
+        count += getattr(sample, counter)
+        seconds += sample.seconds
+        if seconds >= _RATE_WINDOW_S:
+            break
+    return count / seconds if seconds else 0.0
+
+
+def _is_growing(history: Sequence[Sample]) -> bool:
+    """Return whether the backlog rose in each third of the last minute, unlike after one burst."""
+    recent = [each for each in history if each.at >= history[-1].at - _TREND_WINDOW_S]
+    if not recent or recent[-1].at - recent[0].at < _TREND_MIN_S:
+        return False
+    sizes = [recent[(len(recent) - 1) * third // 3].backlog for third in range(4)]
+    return sizes[-1] - sizes[0] >= _TREND_MIN_MESSAGES and all(a < b for a, b in pairwise(sizes))
+
+
+def _counters(queue: QueueStats | None) -> tuple[int, int, int]:
+    if queue is None:
+        return 0, 0, 0
+    failed = queue.events.get("retried", 0) + queue.events.get("dead", 0)
+    return queue.put, sum(group.acked for group in queue.groups), failed
+
+
+def _queue_stats(queue: QueueCount, now_ms: int) -> QueueStats:
+    def age(at: int | None) -> float | None:
+        return None if at is None else max(0, now_ms - at) / 1000
+
+    groups = tuple(
+        GroupStats(
+            name=group.name,
+            waiting=group.waiting,
+            delayed=group.delayed,
+            leased=group.leased,
+            delivered=0,
+            acked=0,
+            waiters=0,
+            oldest_s=age(group.oldest_at),
+        )
+        for group in queue.groups
+    )
+    return QueueStats(
+        name=queue.name,
+        paused=queue.paused,
+        length=queue.length,
+        stored=queue.stored,
+        dead=queue.dead,
+        max_length=queue.policy.max_length,
+        put=0,
+        oldest_s=age(queue.oldest_at),
+        groups=groups,
+        events={},
+    )

@@ -1,0 +1,214 @@
+"""Authentication, Host and Origin checks, CSRF protection and security headers."""
+
+from __future__ import annotations
+
+import hmac
+import inspect
+import ipaddress
+import re
+import secrets
+from collections.abc import Awaitable, Callable, Iterable, Mapping
+from fnmatch import fnmatchcase
+from http import HTTPStatus
+from typing import Final, Literal
+from urllib.parse import parse_qsl, quote
+
+from starlette.concurrency import run_in_threadpool
+from starlette.exceptions import HTTPException
+from starlette.requests import Request
+from starlette.responses import Response
+
+from embedq.errors import InvalidOption, short_repr
+
+Authenticator = Callable[[Request], bool | Response | Awaitable[bool | Response]]
+
+SECURITY_HEADERS: Final = {
+    "Content-Security-Policy": (
+        "default-src 'none'; script-src 'self'; style-src 'self'; img-src 'self'; "
+        "connect-src 'self'; form-action 'self'; base-uri 'none'; frame-ancestors 'none'"
+    ),
+    "Cross-Origin-Opener-Policy": "same-origin",
+    "Cross-Origin-Resource-Policy": "same-origin",
+    # With "no-referrer", browsers would submit forms with "Origin: null".
+    "Referrer-Policy": "same-origin",
+    "X-Content-Type-Options": "nosniff",
+    "X-Frame-Options": "DENY",
+}
+CSRF_COOKIE: Final = "embedq_csrf"
+_FORM_BYTES: Final = 1 << 20
+_HOST: Final = re.compile(r"(?:\[([0-9a-f:.]+)\]|([a-z0-9._-]+))(?::(\d{1,5}))?", re.ASCII)
+
+
+class AccessPolicy:
+    """Decides which requests are allowed. See `embedq.web.app` for the arguments.
+
+    It keeps no state, so sessions work across the worker processes of an application server.
+    """
+
+    def __init__(
+        self,
+        *,
+        token: str | None = None,
+        auth: Authenticator | Literal["none"] | None = None,
+        read_only: bool = False,
+        allowed_hosts: Iterable[str] = (),
+    ) -> None:
+        _check_authentication(token, auth)
+        self._token = token
+        self._auth = auth
+        self._hosts = ["localhost", *_host_patterns(allowed_hosts)]
+        self._session = hmac.new((token or "").encode(), b"embedq session", "sha256").hexdigest()
+        self.read_only = read_only
+        self.uses_token = token is not None
+
+    def check_host(self, request: Request) -> None:
+        """Reject unknown host names. This prevents DNS rebinding, which cannot use an address."""
+        match = _HOST.fullmatch(request.headers.get("host", "").lower())
+        name = "" if match is None else match[1] or match[2]
+        if not (name and (_is_ip(name) or any(fnmatchcase(name, each) for each in self._hosts))):
+            raise HTTPException(
+                HTTPStatus.BAD_REQUEST,
+                f"The host name {short_repr(name)} is not allowed. "
+                "Add it to allowed_hosts, or pass --allow-host to embedq web.",
+            )
+
+    def is_token(self, candidate: str) -> bool:
+        """Return whether `candidate` is the access token."""
+        return self._token is not None and _equal(candidate.strip(), self._token)
+
+    def _has_bearer_token(self, request: Request) -> bool:
+        scheme, _, value = request.headers.get("authorization", "").partition(" ")
+        return scheme.lower() == "bearer" and self.is_token(value)
+
+    def has_session(self, request: Request) -> bool:
+        """Return whether the browser has signed in with the current token."""
+        cookie = request.cookies.get(session_cookie(request), "")
+        return self.uses_token and _equal(cookie, self._session)
+
+    def start_session(self, request: Request, response: Response) -> None:
+        """Sign the browser in. The cookie is derived from the token but does not contain it."""
+        set_cookie(request, response, session_cookie(request), self._session)
+
+    async def authenticate(self, request: Request) -> bool | Response:
+        """Return whether the request is allowed, or the response of the `auth` function."""
+        if self._auth == "none" or self._has_bearer_token(request) or self.has_session(request):
+            return True
+        if self._auth is None:
+            return False
+        result: object = await run_in_threadpool(self._auth, request)
+        if inspect.isawaitable(result):
+            result = await result
+        return result if isinstance(result, Response) else result is True
+
+    def check_csrf(self, request: Request, form: Mapping[str, str]) -> None:
+        """Reject a POST request that did not come from a dashboard page or a Bearer client."""
+        host = request.headers["host"].lower()
+        origins = [None, f"https://{host}"]  # a proxy may terminate TLS
+        if request.scope["scheme"] == "http":
+            origins.append(f"http://{host}")
+        site = request.headers.get("sec-fetch-site", "none")
+        if request.headers.get("origin") not in origins or site not in {"same-origin", "none"}:
+            raise HTTPException(
+                HTTPStatus.FORBIDDEN,
+                "The request came from another origin. "
+                "If the dashboard is behind a proxy, configure it to forward the Host header.",
+            )
+        cookie = request.cookies.get(CSRF_COOKIE)
+        if not (
+            self._has_bearer_token(request) or (cookie and _equal(form.get("csrf", ""), cookie))
+        ):
+            raise HTTPException(
+                HTTPStatus.FORBIDDEN,
+                "The CSRF token is missing or incorrect. Reload the page and try again.",
+            )
+
+
+def csrf_token(request: Request) -> str:
+    """Return the browser's CSRF token, or a new one."""
+    cookie = request.cookies.get(CSRF_COOKIE, "")
+    return cookie if re.fullmatch("[0-9a-f]{32}", cookie) else secrets.token_hex(16)
+
+
+def url_prefix(request: Request) -> str:
+    """Return the path at which the dashboard is mounted, without a trailing slash."""
+    return quote(str(request.scope.get("root_path", "")).rstrip("/"))
+
+
+def session_cookie(request: Request) -> str:
+    """Return the cookie name. It includes the port, because all ports of a host share cookies."""
+    match = _HOST.fullmatch(request.headers.get("host", "").lower())
+    return f"embedq_session_{match[3]}" if match and match[3] else "embedq_session"
+
+
+def set_cookie(request: Request, response: Response, name: str, value: str) -> None:
+    """Set a cookie for the dashboard's path, or delete it if `value` is empty."""
+    response.set_cookie(
+        name,
+        value,
+        max_age=None if value else 0,
+        path=url_prefix(request) or "/",
+        secure=request.scope["scheme"] == "https",
+        httponly=True,
+        samesite="lax",
+    )
+
+
+async def read_form(request: Request) -> dict[str, str]:
+    """Parse a URL-encoded request body of limited size."""
+    body = bytearray()
+    async for chunk in request.stream():
+        body += chunk
+        if len(body) > _FORM_BYTES:
+            raise HTTPException(413, f"The form exceeds the limit of {_FORM_BYTES:,} bytes.")
+    try:
+        return dict(
+            parse_qsl(body.decode(), keep_blank_values=True, errors="strict", max_num_fields=20)
+        )
+    except ValueError as error:
+        text = "The request body must be a URL-encoded form in UTF-8."
+        raise HTTPException(HTTPStatus.BAD_REQUEST, text) from error
+
+
+def _equal(first: str, second: str) -> bool:
+    return hmac.compare_digest(first.encode(), second.encode())
+
+
+def _is_ip(name: str) -> bool:
+    try:
+        ipaddress.ip_address(name)
+    except ValueError:
+        return False
+    return True
+
+
+def _check_authentication(token: object, auth: object) -> None:
+    if token is None and auth is None:
+        raise InvalidOption(
+            "the dashboard requires authentication, but neither token nor auth was given",
+            hint='pass token="...", auth=function, or auth="none" if middleware protects it',
+            argument="auth",
+        )
+    if token is not None and not (isinstance(token, str) and re.fullmatch("[!-~]+", token)):
+        raise InvalidOption(
+            "token must be a non-empty string of ASCII characters without spaces",
+            hint="generate one with secrets.token_urlsafe()",
+            argument="token",
+        )
+    if not (auth is None or callable(auth) or (auth == "none" and token is None)):
+        raise InvalidOption(
+            f'auth must be a function, or "none" without a token, got {short_repr(auth)}',
+            hint="pass a shared secret as token=",
+            argument="auth",
+        )
+
+
+def _host_patterns(hosts: Iterable[str]) -> list[str]:
+    patterns = [str(each).lower() for each in ([hosts] if isinstance(hosts, str) else hosts)]
+    for pattern in patterns:
+        if not re.fullmatch(r"\*|(\*\.)?[a-z0-9_-][a-z0-9._-]*", pattern) and not _is_ip(pattern):
+            raise InvalidOption(
+                f"allowed host {short_repr(pattern)} is not a host name",
+                hint='omit the scheme and port, as in "queues.example.org" or "*.example.org"',
+                argument="allowed_hosts",
+            )
+    return patterns

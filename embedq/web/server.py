@@ -1,0 +1,81 @@
+"""The HTTP server of `embedq web`."""
+
+from __future__ import annotations
+
+import logging
+import signal
+import socket
+import threading
+from collections.abc import Callable
+from typing import Final
+
+import uvicorn
+
+from embedq.errors import EmbedqError, ListenFailed
+from embedq.web.application import Dashboard
+from embedq.web.monitor import Monitor
+
+_SAMPLE_EVERY_S: Final = 2.0
+_SHUTDOWN_TIMEOUT_S: Final = 5
+_log = logging.getLogger("embedq.web")
+
+
+def bind(host: str, port: int) -> socket.socket:
+    """Return a listening socket, or raise ListenFailed."""
+    family = socket.AF_INET6 if ":" in host else socket.AF_INET
+    try:
+        listener = socket.create_server((host, port), family=family)
+    except (OSError, TypeError) as error:  # TypeError: the host name cannot be encoded
+        reason = str(getattr(error, "strerror", error)).partition(" (while")[0]
+        raise ListenFailed(
+            f"cannot listen on {host}:{port}: {reason}",
+            hint="check --host, or choose another --port (0 selects a free one)",
+        ) from error
+    # Inherited by connections. asyncio sets it only on sockets created with IPPROTO_TCP.
+    listener.setsockopt(socket.IPPROTO_TCP, socket.TCP_NODELAY, 1)
+    return listener
+
+
+def serve(dashboard: Dashboard, listener: socket.socket, on_ready: Callable[[], object]) -> None:
+    """Serve until SIGINT or SIGTERM. Must be called from the main thread."""
+    config = uvicorn.Config(
+        dashboard,
+        access_log=False,  # a URL can contain the token
+        log_level="warning",
+        lifespan="off",
+        ws="none",
+        server_header=False,
+        timeout_graceful_shutdown=_SHUTDOWN_TIMEOUT_S,
+    )
+    server = uvicorn.Server(config)
+    stopping = threading.Event()
+    sampler = threading.Thread(
+        target=_sample, args=(dashboard.shared.monitor, stopping), name="embedq-web", daemon=True
+    )
+
+    def request_exit(*_: object) -> None:
+        server.should_exit = True
+
+    # uvicorn raises the signal again after its shutdown, which would skip the caller's cleanup.
+    previous = {
+        each: signal.signal(each, request_exit) for each in (signal.SIGINT, signal.SIGTERM)
+    }
+    try:
+        sampler.start()
+        on_ready()
+        server.run([listener])
+    finally:
+        stopping.set()
+        for number, handler in previous.items():
+            signal.signal(number, handler)
+        sampler.join(_SHUTDOWN_TIMEOUT_S)
+
+
+def _sample(monitor: Monitor, stopping: threading.Event) -> None:
+    """Record history for the charts even while no page is open."""
+    while not stopping.is_set():
+        try:
+            monitor.snapshot(cached=True)
+        except (EmbedqError, OSError) as error:  # pages report the same error
+            _log.debug("cannot sample statistics: %s", error)
+        stopping.wait(_SAMPLE_EVERY_S)

@@ -1,0 +1,259 @@
+"""The dead-letter pages, and the redrive, purge and edit actions."""
+
+from __future__ import annotations
+
+from bisect import bisect_left
+from collections import defaultdict
+from collections.abc import Callable, Sequence
+from functools import partial
+from http import HTTPStatus
+from typing import Final
+
+import msgspec
+from starlette.exceptions import HTTPException
+from starlette.responses import Response
+
+from embedq import payload
+from embedq.broker.admin import Admin
+from embedq.broker.dead_letters import DeadLetterFilter, DeadLetters, decode_attempts
+from embedq.errors import EmbedqError, InvalidPayload, UnknownMessage
+from embedq.humanize import pluralize
+from embedq.storage import browse
+from embedq.storage.rows import DeadRow
+from embedq.web import bodies
+from embedq.web.context import PAGE_SIZE, Context
+from embedq.web.error_groups import INDEX_BUDGET
+from embedq.web.source import StoredQueue
+
+_REQUESTED_BY: Final = "dashboard"
+_BATCH_SIZE: Final = 500
+
+
+def group_list(context: Context) -> Response:
+    """List the error groups of one queue or of all queues, largest first."""
+    name = context.params.get("queue")
+    selected = context.snapshot.stats.queues if name is None else (context.queue_stats(name),)
+    reader, offset = context.reader, context.integer("offset", 0)
+    end = offset + PAGE_SIZE
+    budget, indexed = INDEX_BUDGET, 0
+    groups = []
+    for stats in selected:
+        if stats.dead:
+            queue = reader.queue(stats.name)
+            index = context.error_index(queue)
+            budget -= index.refresh(reader, stats.dead, budget)
+            indexed += index.size
+            groups += [(group, queue) for group in index.groups()[: end + 1]]
+    groups.sort(key=lambda each: each[0], reverse=True)
+    rows = reader.read(
+        lambda db: [
+            (group, queue, letters[0], letters[-1])
+            for group, queue in groups[offset:end]
+            if (letters := browse.dead_by_number(queue.id, [group.first, group.last], 0, db))
+        ]
+    )
+    return context.render(
+        "dead_groups.html",
+        rows=rows,
+        total=sum(stats.dead for stats in selected),
+        indexed=indexed,
+        indexing=budget <= 0,
+        next_url=end < len(groups) and context.current_url(offset=end),
+    )
+
+
+def group_detail(context: Context) -> Response:
+    """Show the latest traceback of an error group and its dead letters, newest first."""
+    queue, key = context.reader.queue(context.text("queue")), context.text("fingerprint")
+    index, total = context.error_index(queue), context.queue_stats(queue.name).dead
+    indexing = index.refresh(context.reader, total, INDEX_BUDGET) >= INDEX_BUDGET
+    numbers = index.numbers(key)
+    before = context.integer("before", 0)
+    stop = bisect_left(numbers, before) if before else len(numbers)
+    shown = numbers[max(0, stop - PAGE_SIZE) : stop][::-1]
+    rows = _rows(context, queue, shown, bodies.PREVIEW_BYTES)
+    return context.render(
+        "dead_group.html",
+        queue=queue,
+        fingerprint=key,
+        size=len(numbers),
+        latest=next(iter(_rows(context, queue, numbers[-1:], 0)), None),
+        rows=rows,
+        total=total,
+        indexed=index.size,
+        indexing=indexing,
+        next_url=stop > PAGE_SIZE and context.current_url(before=shown[-1]),
+    )
+
+
+def letter_detail(context: Context) -> Response:
+    """Show one dead letter with its attempts."""
+    queue, row = _letter(context)
+    try:
+        headers = msgspec.msgpack.decode(row.headers or b"\x80", type=dict[str, str])
+    except (msgspec.MsgspecError, UnicodeDecodeError):
+        headers = {}  # corrupt headers must not hide the rest of the dead letter
+    return context.render(
+        "dead_letter.html",
+        queue=queue,
+        letter=row,
+        group=_group_name(queue, row.group),
+        headers=headers,
+        attempts=decode_attempts(row),
+        body=_body(context, queue, row),
+    )
+
+
+def confirm(context: Context) -> Response:
+    """Ask before redriving or purging. The form fixes the selection at what was counted."""
+    fields: dict[str, object]
+    if "number" in context.params:
+        queue, row = _letter(context)
+        count, fields = 1, {"queue": queue.name, "number": row.id}
+        back = context.url("/dead/letter", **fields)
+    else:
+        queue = context.reader.queue(context.text("queue"))
+        numbers = _group_numbers(context, queue, None)
+        if not numbers:
+            raise UnknownMessage(
+                "these dead letters have already been redriven or purged", hint=""
+            )
+        fields = {"queue": queue.name, "fingerprint": context.text("fingerprint")}
+        count, back = len(numbers), context.url("/dead/group", **fields)
+        fields["upto"] = numbers[-1]
+    subject = "It" if count == 1 else "They"
+    if destructive := context.path == "/dead/purge":
+        verb, text = "Purge", f"{subject} will be permanently deleted from {queue.name}."
+    else:
+        verb, text = "Redrive", f"{subject} will be put back on {queue.name} and delivered again"
+        text += f" to all {len(queue.groups)} groups." if len(queue.groups) > 1 else "."
+    return context.render(
+        "confirm.html",
+        title=f"{verb} {pluralize(count, 'dead letter')}?",
+        text=text,
+        button=verb,
+        destructive=destructive,
+        fields=fields,
+        back=back,
+    )
+
+
+def redrive(context: Context) -> Response:
+    """Redrive one dead letter or an error group."""
+    count = _apply(
+        context, lambda admin, queue, chosen: len(admin.redrive(queue, chosen, _REQUESTED_BY))
+    )
+    return context.redirect("/dead", done="redriven", count=count)
+
+
+def purge(context: Context) -> Response:
+    """Delete one dead letter or an error group."""
+    count = _apply(context, lambda admin, queue, chosen: admin.purge_dead(queue, chosen))
+    return context.redirect("/dead", done="dead-purged", count=count)
+
+
+def _apply(context: Context, operation: Callable[[Admin, str, DeadLetterFilter], int]) -> int:
+    """Apply an operation to the selected dead letters in batches, and return the total."""
+    queue = context.reader.queue(context.text("queue"))
+    single = _letter(context)[1] if "number" in context.params else None
+    numbers = [single.id] if single else _group_numbers(context, queue, context.integer("upto"))
+    count = 0
+    with context.source.writable() as backend:
+        for start in range(0, len(numbers), _BATCH_SIZE):
+            # A message can have a dead letter in several groups, each with a different error.
+            by_group = defaultdict(list)
+            for row in _rows(context, queue, numbers[start : start + _BATCH_SIZE], 0):
+                by_group[row.group].append(row)
+            for group, rows in by_group.items():
+                selection = DeadLetterFilter(
+                    ids=tuple(backend.ids.encode(row.seq) for row in rows),
+                    group=_group_name(queue, group),
+                    numbers=tuple(row.id for row in rows),
+                )
+                count += operation(backend.admin, queue.name, selection)
+    if single:
+        context.error_index(queue).discard(single)
+    return count
+
+
+def edit_form(context: Context) -> Response:
+    """Show the form for editing the body of a dead letter."""
+    queue, row = _letter(context)
+    text = _editable_text(context, queue, row)
+    return context.render("dead_edit.html", queue=queue, letter=row, text=text, error=None)
+
+
+def redrive_edited(context: Context) -> Response:
+    """Redrive a dead letter with a new body. On failure, show the form with the edits intact."""
+    queue, row = _letter(context)
+    _editable_text(context, queue, row)
+    text = context.text("body").replace("\r\n", "\n")  # browsers submit line breaks as CRLF
+    try:
+        body = _compact_json(text) if row.kind == payload.JSON else text.encode()
+        with context.source.writable() as backend:
+            DeadLetters(backend, backend.existing_queue(queue.name)).redrive_edited(
+                backend.ids.encode(row.seq),
+                body,
+                group=_group_name(queue, row.group),
+                by=_REQUESTED_BY,
+            )
+    except EmbedqError as error:
+        return context.render(
+            "dead_edit.html",
+            HTTPStatus.BAD_REQUEST,
+            queue=queue,
+            letter=row,
+            text=text,
+            error=error,
+        )
+    context.error_index(queue).discard(row)
+    return context.redirect("/dead", done="redriven", count=1)
+
+
+def _compact_json(text: str) -> bytes:
+    try:
+        return msgspec.json.format(text.encode(), indent=-1)
+    except (msgspec.DecodeError, RecursionError) as error:
+        raise InvalidPayload(f"the body must be valid JSON. {error}", hint="") from error
+
+
+def _body(context: Context, queue: StoredQueue, row: DeadRow) -> bodies.BodyView:
+    body = bodies.view(row.body, row.kind, context.redact)
+    if context.snapshot.has_old_host:
+        return body._replace(not_editable="the host runs an older version of embedq")
+    if all(group.id != row.group for group in queue.groups):
+        return body._replace(not_editable="its group no longer exists")
+    return body
+
+
+def _editable_text(context: Context, queue: StoredQueue, row: DeadRow) -> str:
+    body = _body(context, queue, row)
+    if body.not_editable:
+        raise HTTPException(
+            HTTPStatus.CONFLICT, f"This body cannot be edited because {body.not_editable}."
+        )
+    return body.text
+
+
+def _rows(
+    context: Context, queue: StoredQueue, numbers: Sequence[int], body_bytes: int | None
+) -> list[DeadRow]:
+    return context.reader.read(partial(browse.dead_by_number, queue.id, numbers, body_bytes))
+
+
+def _letter(context: Context) -> tuple[StoredQueue, DeadRow]:
+    queue = context.reader.queue(context.text("queue"))
+    for row in _rows(context, queue, [context.integer("number")], None):
+        return queue, row
+    raise UnknownMessage("this dead letter no longer exists", hint="it was redriven or purged")
+
+
+def _group_numbers(context: Context, queue: StoredQueue, upto: int | None) -> Sequence[int]:
+    index = context.error_index(queue)
+    index.refresh(context.reader, context.queue_stats(queue.name).dead)
+    return index.numbers(context.text("fingerprint"), upto)
+
+
+def _group_name(queue: StoredQueue, group: int) -> str:
+    names = (each.name for each in queue.groups if each.id == group)
+    return next(names, f"(removed group {group})")

@@ -1,0 +1,147 @@
+"""The job and schedule pages, and their actions."""
+
+from __future__ import annotations
+
+import secrets
+from functools import partial
+from typing import Final
+
+from starlette.responses import Response
+
+from embedq.jobs.handle import existing
+from embedq.jobs.host import require_job_support
+from embedq.jobs.status import job_status, schedule_status
+from embedq.storage import browse, job_queries
+from embedq.storage.job_queries import JobRecord
+from embedq.web.context import PAGE_SIZE, Context
+
+#: With more pending jobs than this, scanning the newest messages fills a page sooner.
+_MAX_CANDIDATES: Final = 2000
+
+
+def find_job(context: Context, job_id: str) -> JobRecord | None:
+    """Return the job with this id, or None."""
+    reader = context.reader
+    return reader.read(
+        partial(job_queries.get_job, seq=reader.ids.decode(job_id), now=reader.now_ms)
+    )
+
+
+def job_list(context: Context) -> Response:
+    """List jobs, newest first."""
+    reader, state = context.reader, context.choice("state", "all", *job_queries.STATES)
+    query = partial(
+        job_queries.list_jobs,
+        now=reader.now_ms,
+        state=None if state == "all" else state,
+        name=context.params.get("name") or None,
+        before=context.integer("before", 0) or None,
+        limit=PAGE_SIZE + 1,
+    )
+    records = reader.read(query)
+    shown = records[:PAGE_SIZE]
+    return context.render(
+        "jobs.html",
+        jobs=[job_status(record, reader.ids) for record in shown],
+        state=state,
+        states=job_queries.STATES,
+        next_url=len(records) > PAGE_SIZE and context.current_url(before=shown[-1].seq),
+    )
+
+
+def _pending_seqs(context: Context) -> list[int] | None:
+    """Return the messages in job queues if there are few, so that other queues are not scanned."""
+    reader = context.reader
+    names = set(reader.read(job_queries.job_queues))
+    queues = [queue for queue in context.snapshot.stats.queues if queue.name in names]
+    if sum(queue.stored for queue in queues) > _MAX_CANDIDATES:
+        return None
+    scanners = (context.scanner(reader.queue(each.name), unsettled=False) for each in queues)
+    return [seq for scanner in scanners for seq in scanner.scan(reader, 0, 2 * _MAX_CANDIDATES)]
+
+
+def job_detail(context: Context) -> Response:
+    """Show a job's arguments, progress, steps and result or error."""
+    reader, job_id = context.reader, context.text("id")
+    record = existing(find_job(context, job_id), job_id)
+    letters = reader.read(partial(browse.dead_by_seq, record.seq))
+    groups = reader.queue(record.queue).groups if letters else []
+    job_group = next((each.id for each in groups if each.name == job_queries.JOB_GROUP), None)
+    return context.render(
+        "job.html",
+        job=job_status(record, reader.ids),
+        has_result=record.result is not None,
+        letter=next((each for each in letters if each.group == job_group), None),
+    )
+
+
+def confirm_cancel(context: Context) -> Response:
+    """Ask before cancelling a job."""
+    job_id = context.text("id")
+    record = existing(find_job(context, job_id), job_id)
+    running = record.state == "running"
+    text = "The job will not run. This cannot be undone."
+    if running:
+        text = "The job is running. It will stop at its next step, and its result is discarded."
+    return context.render(
+        "confirm.html",
+        title=f"Cancel {record.name}?",
+        text=text,
+        button="Cancel job",
+        destructive=True,
+        fields={"id": job_id, "force": int(running)},
+        back=context.url("/job", id=job_id),
+    )
+
+
+def cancel(context: Context) -> Response:
+    """Cancel a job. A running job is cancelled only if that was confirmed."""
+    job_id, force = context.text("id"), bool(context.integer("force", 0))
+    with context.source.writable() as backend, require_job_support():
+        record = backend.admin.job_cancel(backend.ids.decode(job_id), force=force)
+    cancelled = existing(record, job_id).state == "cancelled"
+    return context.redirect("/job", id=job_id, done="cancelled" if cancelled else "not-cancelled")
+
+
+def schedule_list(context: Context) -> Response:
+    """List the schedules in name order."""
+    reader, offset = context.reader, context.integer("offset", 0)
+    records, end = reader.read(job_queries.schedules), offset + PAGE_SIZE
+    return context.render(
+        "schedules.html",
+        schedules=[
+            schedule_status(each, reader.ids, reader.now_ms) for each in records[offset:end]
+        ],
+        next_url=end < len(records) and context.current_url(offset=end),
+    )
+
+
+def confirm_run(context: Context) -> Response:
+    """Ask before running a schedule. The request id makes a repeated submission harmless."""
+    name = context.text("name")
+    return context.render(
+        "confirm.html",
+        title=f"Run {name} now?",
+        text="The job is enqueued once, even if it is already running. "
+        "The next scheduled run does not change.",
+        button="Run now",
+        destructive=False,
+        fields={"name": name, "request": secrets.randbits(48)},
+        back=context.url("/schedules"),
+    )
+
+
+def run_schedule(context: Context) -> Response:
+    """Enqueue a schedule's job."""
+    request_id = f"dashboard-{context.integer('request', secrets.randbits(48))}"
+    with context.source.writable() as backend, require_job_support():
+        job_id = backend.ids.encode(backend.admin.schedule_run(context.text("name"), request_id))
+    return context.redirect("/job", id=job_id, done="enqueued")
+
+
+def set_schedule_paused(context: Context) -> Response:
+    """Pause or resume a schedule."""
+    paused = context.path == "/schedule/pause"
+    with context.source.writable() as backend, require_job_support():
+        backend.admin.schedule_pause(context.text("name"), paused=paused)
+    return context.redirect("/schedules", done="paused" if paused else "resumed")

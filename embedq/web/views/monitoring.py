@@ -1,0 +1,30 @@
+"""The workers page, /metrics and /healthz."""
+
+from __future__ import annotations
+
+from http import HTTPStatus
+
+from starlette.responses import PlainTextResponse, Response
+
+from embedq.errors import EmbedqError
+from embedq.web.context import Context
+
+
+def workers(context: Context) -> Response:
+    """List the consumers and listeners of all processes."""
+    return context.render("workers.html", processes=context.snapshot.processes or [])
+
+
+def health(context: Context) -> Response:
+    """Respond with 200 or 503. Only authenticated clients are told the cause."""
+    try:
+        snapshot = context.monitor.snapshot(cached=not context.authenticated)
+        problem = snapshot.stats.trouble or snapshot.host_error
+        if snapshot.backend is None:
+            problem = problem or "no process is hosting the database"
+    except EmbedqError as error:
+        problem = error.message
+    if not problem:
+        return PlainTextResponse("ok\n")
+    details = f": {context.redact(problem)}" if context.authenticated else ""
+    return PlainTextResponse(f"unhealthy{details}\n", HTTPStatus.SERVICE_UNAVAILABLE)

@@ -1,0 +1,205 @@
+"""The overview, queue and message pages, and their actions."""
+
+from __future__ import annotations
+
+import re
+from functools import partial
+from typing import Final
+
+from starlette.responses import Response
+
+from embedq.app.queue import message_from_row
+from embedq.broker.stats import QueueStats
+from embedq.errors import UnknownMessage
+from embedq.humanize import pluralize
+from embedq.ids import SEQ_MAX
+from embedq.storage import browse
+from embedq.web import bodies
+from embedq.web.context import PAGE_SIZE, Context
+from embedq.web.messages import group_statuses
+from embedq.web.source import StoredQueue
+from embedq.web.views.jobs import find_job
+
+_SEVERITY: Final = {"danger": 0, "warning": 1, "ok": 2, "neutral": 2}
+
+
+def overview(context: Context) -> Response:
+    """List the queues, those with problems first."""
+    snapshot = context.snapshot
+    wanted = context.params.get("filter", "").casefold()
+    rows = [
+        (queue, context.monitor.alerts(snapshot, queue))
+        for queue in snapshot.stats.queues
+        if wanted in queue.name.casefold()
+    ]
+    rows.sort(key=lambda row: (_SEVERITY[row[1][0].level], row[0].name))
+    offset = context.integer("offset", 0)
+    end = offset + PAGE_SIZE
+    return context.render(
+        "overview.html",
+        rows=rows[offset:end],
+        next_url=end < len(rows) and context.current_url(offset=end),
+    )
+
+
+def search(context: Context) -> Response:
+    """Go to the job, message or queue with the given id or name, or else filter the queues."""
+    text = context.text("q").strip()
+    if context.snapshot.stats.queue(text):
+        return context.redirect("/queue", name=text)
+    if re.fullmatch("[0-9a-f]{32}", message_id := text.lower()):
+        is_job = find_job(context, message_id) is not None
+        return context.redirect("/job" if is_job else "/message", id=message_id)
+    return context.redirect("/", filter=text or None)
+
+
+def queue_detail(context: Context) -> Response:
+    """Show a queue's charts, groups and settings, and one page of its messages."""
+    stats = context.queue_stats(context.text("name"))
+    reader = context.reader
+    queue = reader.queue(stats.name)
+    tab = context.choice("tab", "backlog", "running", "retrying", "delayed", "all")
+    positions = _positions(context, queue, stats, tab) if stats.stored else []
+    next_url = None
+    if len(positions) > PAGE_SIZE:
+        due, seq = positions[PAGE_SIZE - 1]
+        next_url = context.current_url(due=due or None, after=seq)
+    seqs = list(dict.fromkeys(seq for _, seq in positions[:PAGE_SIZE]))
+    online = context.snapshot.backend is not None
+    rows = [
+        (record, group_statuses(record, queue.groups, reader.now_ms, online=online))
+        for record in reader.read(partial(browse.messages, seqs, bodies.PREVIEW_BYTES))
+    ]
+    return context.render(
+        "queue.html", queue=stats, policy=queue.policy, tab=tab, rows=rows, next_url=next_url
+    )
+
+
+def _positions(
+    context: Context, queue: StoredQueue, stats: QueueStats, tab: str
+) -> list[browse.Position]:
+    """Return one more than a page of messages, to show whether there is a next page."""
+    reader, limit = context.reader, PAGE_SIZE + 1
+    after = context.integer("after", 0)
+    cursor = context.integer("due", 0), after
+    if tab == "delayed":
+        cursor = max(cursor, (reader.now_ms, SEQ_MAX))
+        return reader.read(partial(browse.delayed, queue.id, cursor, limit))
+    if tab == "retrying":
+        return reader.read(partial(browse.retrying, [g.id for g in queue.groups], cursor, limit))
+    if tab == "running":
+        if context.snapshot.backend and not any(group.leased for group in stats.groups):
+            return []
+        after = max(after, _settled_upto(context, queue))
+        return reader.read(partial(browse.leased, queue.id, after, limit))
+    unsettled = tab == "backlog" and stats.length < stats.stored
+    if unsettled:
+        after = max(after, _settled_upto(context, queue))
+    seqs = context.scanner(queue, unsettled=unsettled).scan(reader, after, limit)
+    return [(0, seq) for seq in seqs]
+
+
+def _settled_upto(context: Context, queue: StoredQueue) -> int:
+    """Return a seq up to which all groups have settled the queue's messages."""
+    backend = context.snapshot.backend
+    floors = (
+        group.floor if backend is None else backend.admin.position(queue.name, group.name) - 1
+        for group in queue.groups
+    )
+    return min(floors, default=0)
+
+
+def message_detail(context: Context) -> Response:
+    """Show a stored message, or redirect to its dead letter."""
+    reader, message_id = context.reader, context.text("id")
+    seq = reader.ids.decode(message_id)
+    records = reader.read(partial(browse.messages, [seq], None))
+    letters = reader.read(partial(browse.dead_by_seq, seq))
+    if not records and not letters:
+        raise UnknownMessage(
+            f"message {message_id} is no longer stored",
+            hint="it was processed, cancelled, redriven or purged. "
+            "To keep processed messages, declare the queue with retain=",
+        )
+    name = reader.read(
+        partial(browse.queue_name, (records[0].row if records else letters[0]).queue)
+    )
+    if not records:
+        return context.redirect("/dead/letter", queue=name, number=letters[0].id)
+    queue, row = reader.queue(name), records[0].row
+    online = context.snapshot.backend is not None
+    names = {group.id: group.name for group in queue.groups}
+    return context.render(
+        "message.html",
+        message=message_from_row(reader.ids, name, row),
+        body=bodies.view(row.body, row.kind, context.redact),
+        statuses=group_statuses(records[0], queue.groups, reader.now_ms, online=online),
+        dead_letters={names.get(letter.group): letter.id for letter in letters},
+        job=find_job(context, message_id),
+    )
+
+
+def pause(context: Context) -> Response:
+    """Pause a queue."""
+    return _set_paused(context, paused=True)
+
+
+def resume(context: Context) -> Response:
+    """Resume a queue."""
+    return _set_paused(context, paused=False)
+
+
+def _set_paused(context: Context, *, paused: bool) -> Response:
+    name = context.text("queue")
+    with context.source.writable() as backend:
+        backend.admin.pause(name, paused=paused)
+    return context.redirect("/queue", name=name, done="paused" if paused else "resumed")
+
+
+def confirm_purge(context: Context) -> Response:
+    """Ask before purging a queue."""
+    queue = context.queue_stats(context.text("queue"))
+    return context.render(
+        "confirm.html",
+        title=f"Purge {queue.name}?",
+        text=f"This permanently deletes everything in the queue (now "
+        f"{pluralize(queue.stored, 'message')}), including messages that are being processed. "
+        "Dead letters are kept.",
+        button="Purge queue",
+        destructive=True,
+        fields={"queue": queue.name},
+        back=context.url("/queue", name=queue.name),
+    )
+
+
+def purge(context: Context) -> Response:
+    """Delete all messages of a queue."""
+    name = context.text("queue")
+    with context.source.writable() as backend:
+        count = backend.admin.purge(name)
+    return context.redirect("/queue", name=name, done="purged", count=count)
+
+
+def confirm_cancel(context: Context) -> Response:
+    """Ask before cancelling a message."""
+    message_id = context.text("id")
+    context.reader.ids.decode(message_id)
+    return context.render(
+        "confirm.html",
+        title="Cancel this message?",
+        text=f"Message {message_id} will be permanently deleted from all groups.",
+        button="Cancel message",
+        destructive=True,
+        fields={"queue": context.text("queue"), "id": message_id},
+        back=context.url("/message", id=message_id),
+    )
+
+
+def cancel(context: Context) -> Response:
+    """Delete a message that is not being processed."""
+    name = context.text("queue")
+    with context.source.writable() as backend:
+        cancelled = backend.admin.cancel(name, [backend.ids.decode(context.text("id"))])
+    return context.redirect(
+        "/queue", name=name, done="cancelled" if cancelled else "not-cancelled"
+    )

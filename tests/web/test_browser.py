@@ -1,0 +1,109 @@
+"""The dashboard in headless Chromium."""
+
+import shutil
+from contextlib import contextmanager
+
+import pytest
+from starlette.applications import Starlette
+from starlette.routing import Mount
+
+from tests.web.harness import TOKEN, crawl, dead_letter, fill_every_field, serve
+
+pytestmark = pytest.mark.slow
+
+FLAGS = [
+    "--disable-gpu",
+    "--disable-quic",
+    "--no-first-run",
+    "--disable-background-networking",
+    "--disable-component-update",
+    "--disable-sync",
+]
+MARKUP = "\"'></title></textarea></pre><img data-injected src=x onerror=alert(1)>{{7*7}}"
+
+
+@contextmanager
+def open_page(dashboard, **options):
+    """Sign in to a mounted dashboard. Script errors and CSP violations fail the test."""
+    from playwright.sync_api import sync_playwright
+
+    executable = shutil.which("chromium") or pytest.skip("chromium is not installed")
+    app = Starlette(routes=[Mount("/queues", dashboard)])
+    with serve(app) as url, sync_playwright() as playwright:
+        browser = playwright.chromium.launch(executable_path=executable, args=FLAGS)
+        page = browser.new_page(base_url=f"{url}/queues/", **options)
+        page.set_default_timeout(90_000)
+        problems = []
+        page.on("pageerror", lambda error: problems.append(str(error)))
+        page.on("console", lambda log: "Security Policy" in log.text and problems.append(log.text))
+        page.goto(f"?token={TOKEN}")
+        yield page
+        browser.close()
+    assert problems == []
+
+
+def test_find_a_failure_read_its_traceback_and_redrive_it(dashboard, orders):
+    for number in range(3):
+        dead_letter(orders, f"\norder\xa0{number}\n")
+    with open_page(dashboard) as page:
+        assert TOKEN not in page.url
+        page.get_by_label("3 dead letters in orders").click()
+        page.get_by_role("link", name="ValueError").click()
+        page.locator("tr", has_text="order 2").get_by_role("link").click()
+        traceback = page.locator(".attempt .traceback").inner_text()
+        assert "in charge_card\n    raise error\nValueError: card declined" in traceback
+
+        page.get_by_role("link", name="Purge").click()
+        page.get_by_role("dialog").wait_for()
+        page.keyboard.press("Enter")  # the focus starts on Back
+        page.get_by_role("dialog").wait_for(state="hidden")
+        assert len(orders.dead) == 3
+
+        page.get_by_role("link", name="Edit body").click()
+        page.locator("#body").fill(page.locator("#body").input_value() + "fixed")
+        page.get_by_role("button", name="Redrive with this body").click()
+        page.get_by_text("1 dead letter redriven").wait_for()
+        assert orders.get(timeout=0, auto_ack=True).body == "\norder\xa02\nfixed"
+
+        page.get_by_role("link", name="Redrive").click()
+        page.get_by_role("dialog", name="Redrive 2 dead letters?").get_by_role("button").click()
+        page.get_by_text("No dead letters").wait_for()
+    assert (orders.stats().length, len(orders.dead)) == (2, 0)
+
+
+def test_markup_stays_text_and_fits_a_phone_on_every_page(broker, dashboard, client):
+    fill_every_field(broker, MARKUP, MARKUP)
+    pages = crawl(client, "/") | {"/?filter=" + MARKUP: client.page("/", filter=MARKUP)}
+    assert [url for url, source in pages.items() if "<img data-injected" in source] == []
+    # For each kind of page, open the one that shows the most user-supplied fields.
+    ranked = sorted(pages, key=lambda url: pages[url].count("data-injected"))
+    urls = {url.partition("?")[0]: url for url in ranked}
+    with open_page(dashboard, viewport={"width": 375, "height": 700}) as page:
+        for kind, url in urls.items():
+            page.goto(f".{url}")
+            assert page.evaluate("refresh()") == ""
+            assert page.locator("[data-injected]").count() == 0, url
+            assert MARKUP in page.inner_text("main") or kind == "/message/cancel", url
+            assert page.evaluate("document.documentElement.scrollWidth") == 375, url
+
+
+def test_live_updates_keyboard_and_theme(broker, dashboard, orders):
+    broker.queue("audit")
+    background = "getComputedStyle(document.body).backgroundColor"
+    with open_page(dashboard, color_scheme="dark") as page:
+        page.keyboard.type("jj")
+        receipt = orders.put("hello")
+        page.locator("tr:first-child", has_text="No consumer").wait_for()
+        assert page.locator(":focus").inner_text() == "orders"  # although its row has moved
+
+        dark = page.evaluate(background)
+        page.get_by_label("Switch theme").click()
+        page.keyboard.type("gw")
+        page.wait_for_url("**/workers")
+        assert page.evaluate(background) != dark
+
+        page.keyboard.type(f"/{receipt.id}\n")
+        page.get_by_text("hello").wait_for()
+        orders.get().ack()
+        page.get_by_text("no longer stored").wait_for()
+        assert page.get_by_text("hello").is_visible()

@@ -1,0 +1,145 @@
+"""`embedq web` with a stopped, running, killed, failed or older application."""
+
+import signal
+import socket
+import subprocess
+import sys
+from contextlib import closing, contextmanager
+from functools import partial
+
+import httpx
+import pytest
+from click.testing import CliRunner
+
+import embedq.web
+from embedq import Broker
+from embedq.cli.commands.web import web
+from embedq.cli.database import open_backend
+from embedq.cli.options import GlobalOptions
+from embedq.errors import InvalidOption, ListenFailed
+from embedq.ipc.runtime_dir import find_host
+from embedq.web.application import Dashboard
+from embedq.web.security import AccessPolicy
+from embedq.web.source import FileSource
+from tests.processes import line_of
+from tests.web.harness import TOKEN, Client, crawl, dead_letter, text_of, wait_until
+
+HOST = """
+import sys
+from embedq import Broker
+
+with Broker(sys.argv[1], role="host") as broker:
+    broker.queue("orders").put("in progress")
+    delivery = broker.queue("orders").get()
+    print("ready", flush=True)
+    sys.stdin.read()
+"""
+
+
+@pytest.fixture
+def database(path):
+    with Broker(path) as broker:
+        dead_letter(broker.queue("orders"), "card 4242")
+    return str(path)
+
+
+@pytest.fixture
+def client(database):
+    source = FileSource(database, partial(open_backend, GlobalOptions(db=database)))
+    with closing(source):
+        yield Client(Dashboard(source, AccessPolicy(token=TOKEN)))
+
+
+@contextmanager
+def python(*arguments, **options):
+    pipes = dict.fromkeys(["stdin", "stdout", "stderr"], subprocess.PIPE)
+    with subprocess.Popen([sys.executable, *arguments], text=True, **pipes, **options) as process:
+        try:
+            yield process
+        finally:
+            process.kill()
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize("stop", [signal.SIGINT, signal.SIGTERM])
+def test_command_serves_the_printed_url_until_stopped(database, stop):
+    options = ["--port=0", "--redact=42+", "--read-only"]
+    with python("-m", "embedq", "--db", database, "web", *options) as process:
+        url = line_of(process).split()[-1]
+        assert url.startswith("http://127.0.0.1:")
+        with httpx.Client(
+            base_url=url.partition("?")[0], follow_redirects=True, trust_env=False, timeout=60
+        ) as http:
+            assert http.get("/").status_code == 401
+            assert "Read-only" in http.get(url).text
+            assert "card [hidden]" in http.get("/dead/letter?queue=orders&number=1").text
+        process.send_signal(stop)
+        assert (process.wait(60), process.stderr.read()) == (0, "")
+
+
+@pytest.mark.parametrize(
+    ("argument", "expected"),
+    [
+        ("--db=missing.db", InvalidOption),
+        ("--token=", InvalidOption),
+        ("--host=", InvalidOption),
+        ("--host=0.0.0.0", InvalidOption),  # the token is too short
+        ("--redact=(", InvalidOption),
+        ("--read-only", ListenFailed),
+    ],
+)
+def test_startup_errors(database, argument, expected):
+    with socket.create_server(("127.0.0.1", 0)) as used:
+        options = ["--db", database, "--token=short", f"--port={used.getsockname()[1]}"]
+        assert isinstance(CliRunner().invoke(web, [*options, argument]).exception, expected)
+
+
+@pytest.mark.reliability
+def test_dashboard_follows_the_application_and_never_keeps_the_database(client, database):
+    assert "not running" in crawl(client)["/"]
+    with python("-c", HOST, database) as host:
+        assert line_of(host) == "ready\n"
+        wait_until(lambda: find_host(database))
+        assert "Running in progress" in text_of(client.page("/queue", name="orders"))
+        assert client.get("/healthz").status_code == 200
+    assert "Interrupted in progress" in text_of(client.page("/queue", name="orders"))
+    assert client.get("/healthz").status_code == 503
+    assert "No dead letters" in client.post("/dead/redrive", queue="orders", number=1).text
+    with Broker(database, role="host") as broker:
+        broker.wait_until_served()
+        assert "not running" not in client.page("/")
+        assert [m.body for m in broker.queue("orders").peek()] == [b"in progress", b"card 4242"]
+
+
+@pytest.mark.slow
+def test_host_of_the_previous_release(client, database, released_env, tmp_path):
+    with python("-c", HOST, database, env=released_env, cwd=tmp_path) as host:
+        assert line_of(host) == "ready\n"
+        wait_until(lambda: find_host(database))
+        pages = crawl(client)
+        assert "older version" in pages["/workers"]
+        edit = client.post("/dead/edit", queue="orders", number=1, body="new")
+        assert (edit.status_code, "older version" in edit.text) == (409, True)
+        response = client.submit(client.follow(pages["/dead"], "/dead/redrive"))
+        assert "1 dead letter redriven" in response.text
+
+
+def test_recreated_database_discards_the_indexes(client, path):
+    assert "ValueError" in client.page("/dead")
+    path.unlink()
+    assert "does not exist" in client.get("/dead").text
+    with Broker(path) as broker:
+        dead_letter(broker.queue("orders"), "body", KeyError("sku"))
+    page = client.follow(client.page("/dead"), "/dead/group")
+    assert "KeyError" in client.follow(client.follow(page, "/dead/letter"), "/dead/group")
+
+
+def test_failed_store_is_shown_and_fails_the_health_check(path):
+    with Broker(path) as broker:
+        broker.queue("orders").put(1)
+        app = embedq.web.app(broker, token=TOKEN)
+        broker.backend.abort("test-thread", OSError("device removed"))
+        assert "device removed" in Client(app).page("/")
+        assert "device removed" in Client(app).get("/healthz").text
+        anonymous = Client(app, headers={}).get("/healthz")
+        assert (anonymous.status_code, anonymous.text) == (503, "unhealthy\n")
