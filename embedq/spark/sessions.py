@@ -328,7 +328,7 @@ def record_queries(spark: SparkSession, tag: str, run_ids: set[str]) -> Iterator
             implements = ("org.apache.spark.sql.streaming.PythonStreamingQueryListener",)
 
     with _SESSION_LOCK:
-        ensure_callback_server_started(context._gateway)
+        ensure_callback_server_started(context._gateway)  # type: ignore[no-untyped-call]
     name = "org.apache.spark.sql.streaming.PythonStreamingQueryListenerWrapper"
     listener = getattr(context._jvm, name)(Listener())
     streams = spark._jsparkSession.streams()

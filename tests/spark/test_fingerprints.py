@@ -6,7 +6,7 @@ import traceback
 
 import pytest
 
-from embedq.spark.pipelines.fingerprints import (
+from embedq.fingerprints import (
     LENGTH,
     error_location,
     fingerprint,

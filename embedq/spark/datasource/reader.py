@@ -223,7 +223,7 @@ class _PartitionReader:
         )
         with open_scanner(options) as scanner:
             # A batch DataFrame can outlive its database.
-            if scanner.info(options.feed).key != task.names.key:
+            if scanner.info("messages").key != task.names.key:
                 _report_loss(options, "the database was replaced after this read was planned")
                 return
             while request.after < request.through:

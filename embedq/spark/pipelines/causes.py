@@ -7,7 +7,7 @@ from datetime import UTC, datetime, timedelta
 from typing import TYPE_CHECKING, Final, NamedTuple, Protocol
 
 from embedq.errors import InvalidOption
-from embedq.spark.pipelines.fingerprints import error_location, fingerprint
+from embedq.fingerprints import error_location, fingerprint
 from embedq.spark.sessions import register
 
 if TYPE_CHECKING:
