@@ -15,8 +15,9 @@ from embedq.errors import QueueNotFound
 from embedq.policy import QueuePolicy
 from embedq.storage import reentry
 from embedq.storage.ops import PutPlain
+from embedq.storage.ranges import messages_between
 from embedq.storage.rows import GroupRow, QueueRow, Stored
-from embedq.storage.store import Store
+from embedq.storage.store import Store, Tally
 
 
 class Lease:
@@ -147,8 +148,6 @@ class Waiter:
         seconds = -1 if timeout is None else min(max(timeout, 0.0), 1e6)
         return self._signal.acquire(timeout=seconds)
 
-    handed = handed_leases  # TEMP-ALIAS handed -> handed_leases
-
 
 class Waiters:
     """A FIFO queue of waiters."""
@@ -226,6 +225,7 @@ class QueueState:
         "dead",
         "discard_put",
         "floor",
+        "gap",
         "groups",
         "has_large_bodies",
         "has_waiters",
@@ -252,6 +252,8 @@ class QueueState:
         #: The queue has no message at or below this seq. Messages are not indexed by queue, so
         #: a scan from 0 would read the messages of all other queues.
         self.floor = 0
+        #: The queue has no message in (low, high]. After a crash, `last` is far too high.
+        self.gap = (0, 0)
         #: If true, claims read bodies outside the writer lock so that other calls are not delayed.
         self.has_large_bodies = False
         self.groups: list[GroupState] = []
@@ -272,6 +274,25 @@ class QueueState:
         """Raise QueueNotFound if the queue was deleted."""
         if self.discard_put is not None:
             raise QueueNotFound(f"queue {self.name!r} was deleted", hint="declare it again")
+
+    def bounds(self) -> tuple[int, int]:
+        """Return (low, high] such that it contains all stored seqs. Does not require the lock."""
+        last, (low, high) = self.last, self.gap
+        return self.floor, min(last, low) if last <= high else last
+
+    def narrow_bounds(self, tally: Tally, last_seq: int) -> None:
+        """Apply a count of all messages that was taken when the store was at `last_seq`."""
+        self.gap = (tally.last.get(self.id, 0), last_seq)
+        if tally.first is not None:
+            self.floor = max(self.floor, tally.first.get(self.id, last_seq + 1) - 1)
+
+    def read(self, store: Store, after: int, limit: int) -> list[Stored]:
+        """Return the first messages with seqs above `after`. Does not require the lock."""
+        low, high = self.bounds()
+        rows = store.query(lambda db: messages_between(db, self.id, max(after, low), high, limit))
+        if after <= low < high and limit:
+            self.floor = rows[0].seq - 1 if rows else high  # stays valid, as seqs only increase
+        return rows
 
     def event_counts(self) -> dict[str, int]:
         """Return the counts of the per-message events, which bypass the event dispatcher."""
