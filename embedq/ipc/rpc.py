@@ -8,8 +8,9 @@ that do not use it.
 from __future__ import annotations
 
 import inspect
-from collections.abc import Callable, Mapping
+from collections.abc import Callable, Iterator, Mapping
 from concurrent.futures import Future
+from contextlib import contextmanager
 from functools import cache
 from typing import Any, NamedTuple, cast, get_type_hints
 
@@ -148,6 +149,17 @@ def unsupported_method(name: str) -> InvalidOption:
     )
 
 
+@contextmanager
+def explain_unsupported(name: str) -> Iterator[None]:
+    """Replace a 0.1.0 host's error for an unknown method with one that says what to do."""
+    try:
+        yield
+    except InvalidOption as error:
+        if error.message.startswith(_UNSUPPORTED_IN_0_1_0):
+            raise unsupported_method(name) from None
+        raise
+
+
 class _AdminProxy:
     def __init__(self, invoke: Invoke) -> None:
         self._invoke = invoke
@@ -160,13 +172,8 @@ class _AdminProxy:
         def call(*args: Any, **kwargs: Any) -> Any:  # noqa: ANN401
             progress = kwargs.pop("progress", None)
             data = _encode(spec.positional_arguments(args, kwargs))
-            try:
-                result = self._invoke(name, data, spec.idempotent, progress)
-            except InvalidOption as error:
-                if error.message.startswith(_UNSUPPORTED_IN_0_1_0):
-                    raise unsupported_method(name) from None
-                raise
-            return spec.decode_result(result)
+            with explain_unsupported(name):
+                return spec.decode_result(self._invoke(name, data, spec.idempotent, progress))
 
         return call
 
