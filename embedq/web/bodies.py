@@ -20,7 +20,7 @@ PREVIEW_BYTES: Final = 16 << 10
 #: The most text that is displayed or can be edited.
 TEXT_LIMIT: Final = 64 << 10
 _PREVIEW_CHARS: Final = 120
-_BINARY_BYTES: Final = 512
+_BINARY_BYTES: Final = 256
 _BINARY: Final = re.compile("[\x00\udc80-\udcff]")
 
 
@@ -36,6 +36,8 @@ class BodyView(NamedTuple):
 def preview(body: bytes, redact: Redact) -> str:
     """Return the start of a body on one line."""
     text = redact(body[:PREVIEW_BYTES].decode(errors="surrogateescape"))
+    with suppress(msgspec.DecodeError, UnicodeError, RecursionError):
+        text = redact(msgspec.json.format(text, indent=0))  # the same spacing as in `view`
     text = truncate(text, _PREVIEW_CHARS)
     return "(binary)" if _BINARY.search(text) else " ".join(text.split()) or "(empty)"
 

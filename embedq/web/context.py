@@ -22,9 +22,9 @@ from embedq.broker.redaction import Redact, safe_redactor
 from embedq.broker.stats import QueueStats
 from embedq.clock import SystemClock
 from embedq.errors import QueueNotFound, short_repr
+from embedq.fingerprints import error_location
 from embedq.payload import JSON, content_type
 from embedq.printable import escape_controls
-from embedq.spark.pipelines.fingerprints import error_location
 from embedq.version import __version__
 from embedq.web import bodies
 from embedq.web.charts import chart

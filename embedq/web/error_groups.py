@@ -14,8 +14,8 @@ from typing import Final, NamedTuple
 
 import msgspec
 
+from embedq.fingerprints import error_location, fingerprint
 from embedq.message import AttemptRecord, ErrorInfo
-from embedq.spark.pipelines.fingerprints import error_location, fingerprint
 from embedq.storage import browse
 from embedq.storage.rows import DeadRow
 from embedq.web.source import Reader

@@ -22,7 +22,7 @@ from embedq.storage import browse
 from embedq.storage.rows import DeadRow
 from embedq.web import bodies
 from embedq.web.context import PAGE_SIZE, Context
-from embedq.web.error_groups import INDEX_BUDGET
+from embedq.web.error_groups import INDEX_BUDGET, last_error
 from embedq.web.source import StoredQueue
 
 _REQUESTED_BY: Final = "dashboard"
@@ -114,13 +114,14 @@ def confirm(context: Context) -> Response:
     else:
         queue = context.reader.queue(context.text("queue"))
         numbers = _group_numbers(context, queue, None)
-        if not numbers:
+        latest = _rows(context, queue, numbers[-1:], 0)
+        if not latest:
             raise UnknownMessage(
                 "these dead letters have already been redriven or purged", hint=""
             )
         fields = {"queue": queue.name, "fingerprint": context.text("fingerprint")}
         count, back = len(numbers), context.url("/dead/group", **fields)
-        fields["upto"] = numbers[-1]
+        row, fields["upto"] = latest[0], numbers[-1]
     subject = "It" if count == 1 else "They"
     if destructive := context.path == "/dead/purge":
         verb, text = "Purge", f"{subject} will be permanently deleted from {queue.name}."
@@ -131,6 +132,7 @@ def confirm(context: Context) -> Response:
         "confirm.html",
         title=f"{verb} {pluralize(count, 'dead letter')}?",
         text=text,
+        error=last_error(row),
         button=verb,
         destructive=destructive,
         fields=fields,

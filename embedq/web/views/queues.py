@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import re
+from collections.abc import Sequence
 from functools import partial
 from typing import Final
 
@@ -71,8 +72,22 @@ def queue_detail(context: Context) -> Response:
         for record in reader.read(partial(browse.messages, seqs, bodies.PREVIEW_BYTES))
     ]
     return context.render(
-        "queue.html", queue=stats, policy=queue.policy, tab=tab, rows=rows, next_url=next_url
+        "queue.html",
+        queue=stats,
+        policy=queue.policy,
+        limits=_limits(context, stats),
+        tab=tab,
+        rows=rows,
+        next_url=next_url,
     )
+
+
+def _limits(context: Context, queue: QueueStats) -> dict[str, Sequence[object]]:
+    """Return the rate and concurrency limits of each group, which can explain a backlog."""
+    backend = context.snapshot.backend
+    if backend is None or context.snapshot.has_old_host:
+        return {}
+    return {group.name: backend.admin.limits(queue.name, group.name) for group in queue.groups}
 
 
 def _positions(
