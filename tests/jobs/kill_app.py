@@ -1,0 +1,88 @@
+"""The application of the kill test. It keeps its database and journal in the working directory."""
+
+import json
+import os
+import signal
+import sys
+import time
+from pathlib import Path
+
+from embedq import Broker, RetryPolicy, current_job, step
+
+RATE = 5
+PER_KEY = 2
+TICK_MS = 100
+RETRY = RetryPolicy(None, base=0.01, cap=0.01)
+
+broker = Broker("q.db", durability="normal")
+for name in ("square", "pipeline", "keyed", "rated", "tick"):
+    broker.queue(name, max_crashes=255)
+
+
+def record(event, *values):
+    line = json.dumps([event, current_job().id, current_job().attempt, *values])
+    with Path("journal").open("ab", buffering=0) as journal:
+        journal.write(f"\n{line}\n".encode())
+
+
+@broker.job(name="square", retry=RETRY, pool="process")
+def square(n: int, *, crash: bool) -> tuple[int, int]:
+    record("square")
+    if crash and current_job().attempt == 1:  # earlier results may not have been sent yet
+        os.kill(os.getpid(), signal.SIGKILL)
+    return n * n, current_job().attempt
+
+
+def stage(name):
+    record("step started", name)
+    time.sleep(0.01)
+    return os.urandom(8).hex()
+
+
+@broker.job(name="pipeline", retry=RETRY, concurrency=2)
+def pipeline(*, crash: bool):
+    for name in "abc":
+        record("step returned", name, step(name, stage, name))
+        if crash and not Path("crashed").exists():
+            Path("crashed").touch()
+            os.killpg(0, signal.SIGKILL)
+
+
+@broker.job(name="keyed", retry=RETRY, concurrency=8, concurrency_per_key=PER_KEY)
+def keyed():
+    started = time.monotonic()
+    time.sleep(0.05)
+    return started, time.monotonic()
+
+
+@broker.job(name="rated", retry=RETRY, rate=f"{RATE}/h")
+def rated():
+    record("rated")
+
+
+@broker.schedule(every=TICK_MS / 1000, catch_up="all")
+@broker.job(name="tick", retry=RETRY)
+def tick():
+    pass
+
+
+def plant_faults():
+    """Break each guarantee in the host, to show that the test detects it."""
+    from embedq.broker.admin import Admin
+    from embedq.storage.job_ops import SaveResults, SaveSchedule, SaveStep
+
+    save_results, save_schedule = SaveResults.execute, SaveSchedule.execute
+    SaveResults.execute = lambda op, db: op.values[1] == "square" or save_results(op, db)
+    SaveSchedule.execute = lambda op, db: op.enqueued or save_schedule(op, db)
+    SaveStep.execute = lambda op, db: None
+
+    def set_limits(self, queue: str, group: str, limits: list) -> None:
+        pass
+
+    Admin.set_limits = set_limits
+
+
+if __name__ == "__main__":
+    if "--faults" in sys.argv:
+        plant_faults()
+    broker.run()

@@ -1,0 +1,152 @@
+"""Results, ticks, limits and steps survive SIGKILL of hosts, clients and worker processes."""
+
+import json
+import os
+import random
+import subprocess
+import sys
+import threading
+import time
+from collections import defaultdict
+from contextlib import closing, suppress
+
+import pytest
+
+from embedq.ipc.client.engine import RemoteEngine
+from embedq.jobs.status import job_status
+from embedq.message import draft
+from tests import processes
+from tests.jobs import kill_app
+
+pytestmark = [pytest.mark.slow, pytest.mark.reliability]
+
+ROUNDS = 30 if os.environ.get("EMBEDQ_TEST_LONG") else 3
+
+
+class Cluster:
+    """Two application processes that are restarted when they die."""
+
+    def __init__(self, folder, arguments):
+        self.folder = folder
+        self.command = [sys.executable, kill_app.__file__, *arguments]
+        self.nodes = [self.spawn(), self.spawn()]
+        self.stopped = threading.Event()
+        self.supervisor = threading.Thread(target=self.supervise)
+        self.supervisor.start()
+
+    def spawn(self):
+        return subprocess.Popen(self.command, cwd=self.folder, start_new_session=True)
+
+    def supervise(self):
+        while not self.stopped.wait(0.05):
+            self.nodes = [node if node.poll() is None else self.spawn() for node in self.nodes]
+
+    def kill(self, host_pid, *, host):
+        processes.kill(max(self.nodes, key=lambda node: (node.pid == host_pid) == host))
+
+    def close(self):
+        self.stopped.set()
+        self.supervisor.join()
+        for node in self.nodes:
+            processes.kill(node)
+            node.wait()
+
+
+def wait_until(condition):
+    deadline = time.monotonic() + processes.TIMEOUT_S
+    while not condition():
+        assert time.monotonic() < deadline
+        time.sleep(0.05)
+
+
+def run(folder, rounds, *arguments):
+    """Run the workload. Return the final status of each job by name, and the journal."""
+    seqs = defaultdict(list)
+    client = RemoteEngine(folder / "q.db", host_timeout=processes.TIMEOUT_S)
+
+    def enqueue(name, calls):
+        drafts = [draft(json.dumps({"job": name, "kwargs": each}).encode()) for each in calls]
+        seqs[name] += [each.seq for each in client.put_drafts(client.declare(name, {}), drafts)]
+
+    def ticks():
+        found = []
+        while page := client.admin.job_list(
+            None, "tick", None, found[-1].seq if found else 0, 999
+        ):
+            found += page
+        return found
+
+    with closing(Cluster(folder, arguments)) as cluster, closing(client):
+        client.open(processes.TIMEOUT_S)
+        wait_until(ticks)
+        for number in range(rounds):
+            enqueue("square", [{"n": n, "crash": (number, n) == (0, 50)} for n in range(100)])
+            enqueue("keyed", [{}] * 12)
+            enqueue("rated", [{}] * (kill_app.RATE + 3))
+            enqueue("pipeline", [{"crash": (number, n) == (0, 0)} for n in range(10)])
+            time.sleep(random.uniform(0, 0.2))
+            cluster.kill(client.host_pid, host=number % 3 != 1)
+        for name in ("square", "keyed", "pipeline"):
+            wait_until(lambda name=name: client.admin.queue_stats(name).length == 0)
+        count = len(ticks())
+        wait_until(lambda: len(ticks()) > count)
+        records = {name: [*map(client.admin.job_get, each)] for name, each in seqs.items()}
+        records["tick"] = ticks()
+    journal = defaultdict(list)
+    for line in (folder / "journal").read_text().splitlines():
+        with suppress(ValueError):  # a kill can truncate a line
+            event, *values = json.loads(line)
+            journal[event].append(values)
+    jobs = {
+        name: [r and job_status(r, client.ids) for r in each] for name, each in records.items()
+    }
+    return jobs, journal
+
+
+def violations(jobs, journal):
+    """Yield the name of each guarantee that was broken, with the evidence."""
+    last_attempt = {id_: attempt for id_, attempt in sorted(journal["square"])}  # noqa: C416
+    for job in jobs["square"]:
+        # No attempt may start after the one whose result was stored.
+        if job is None or job.result != [job.kwargs["n"] ** 2, last_attempt[job.id]]:
+            yield "results", job
+
+    ticks = sorted(int(job.headers["embedq-tick"]) for job in jobs["tick"])
+    if ticks != list(range(ticks[0], ticks[-1] + 1, kill_app.TICK_MS)):
+        yield "ticks", ticks
+
+    stored = {}
+    for id_, attempt, name, value in sorted(journal["step returned"]):
+        if stored.setdefault((id_, name), (attempt, value))[1] != value:
+            yield "step changed", (id_, name)
+    for id_, attempt, name in journal["step started"]:
+        if attempt > stored[id_, name][0]:
+            yield "step repeated", (id_, name)
+    for job in jobs["pipeline"]:
+        if (job.state, [each.name for each in job.steps]) != ("succeeded", ["a", "b", "c"]):
+            yield "step lost", job
+
+    spans = [job.result for job in jobs["keyed"]]
+    for moment, _ in spans:
+        if sum(start <= moment < end for start, end in spans) > kill_app.PER_KEY:
+            yield "concurrency", moment
+    if len(journal["rated"]) > kill_app.RATE:
+        yield "rate", journal["rated"]
+
+
+def test_guarantees_hold_under_kills(tmp_path):
+    jobs, journal = run(tmp_path, ROUNDS)
+    assert list(violations(jobs, journal)) == []
+    assert jobs["pipeline"][0].attempts > 1
+
+
+def test_planted_faults_are_detected(tmp_path):
+    assert {name for name, _ in violations(*run(tmp_path, 1, "--faults"))} == {
+        "results",
+        "ticks",
+        "step changed",
+        "step repeated",
+        "step lost",
+        "concurrency",
+        "rate",
+    }
