@@ -6,6 +6,7 @@ Times are wall-clock milliseconds since the Unix epoch.
 from __future__ import annotations
 
 import sqlite3
+from collections.abc import Sequence
 from contextlib import suppress
 from typing import Any, Final, Literal, get_args
 from zlib import crc32
@@ -28,6 +29,7 @@ DETAIL_TABLES: Final = ("job_step", "job_progress", "job_key")
 PAGE_MAX: Final = 1_000
 #: Lists omit larger arguments and headers, which bounds the size of a page.
 _LISTED_BYTES: Final = 16 << 10
+_FEW_FAILED: Final = 2_000
 _UNLIMITED: Final = 1 << 62
 
 JOB_NAME: Final = (
@@ -172,8 +174,12 @@ def list_jobs(
     queue: str | None = None,
     before: int | None = None,
     limit: int = 50,
+    candidates: Sequence[int] | None = None,
 ) -> list[JobRecord]:
-    """Return jobs with seqs below `before`, newest first, without their steps and results."""
+    """Return jobs with seqs below `before`, newest first, without their steps and results.
+
+    `candidates` can list the seqs of all unfinished jobs, which avoids a scan of all messages.
+    """
     if state is not None and state not in STATES:
         message = f"state must be one of {', '.join(STATES)}, got {short_repr(state)}"
         raise InvalidOption(message, argument="state")
@@ -187,10 +193,29 @@ def list_jobs(
     values = {"now": now, "size": _LISTED_BYTES, "before": before or _UNLIMITED, **filters}
     rows = []
     for source in _SOURCES if state is None else (_SOURCE_BY_STATE.get(state, _PENDING),):
-        query = f"SELECT * FROM ({source}) WHERE seq<:before{where} ORDER BY seq DESC LIMIT :limit"
-        rows += db.execute(query, {**values, "limit": limit}).fetchall()
+        seqs = None
+        if source is not _FINISHED:
+            seqs = _few_failed_jobs(db) if source is _FAILED else candidates
+        among = "" if seqs is None else "AND m.seq IN (SELECT value FROM json_each(:seqs))"
+        rows += db.execute(
+            f"SELECT * FROM ({source} {among}) WHERE seq<:before{where} "
+            "ORDER BY seq DESC LIMIT :limit",
+            {**values, "limit": limit, "seqs": str(list(seqs or ()))},
+        ).fetchall()
     rows.sort(key=lambda row: row[0], reverse=True)
     return [_record(db, row) for row in rows[:limit]]
+
+
+def _few_failed_jobs(db: sqlite3.Connection) -> list[int] | None:
+    """Return the seqs of all failed jobs, or None if scanning the dead letters is cheaper."""
+    query = f"SELECT seq FROM queue q CROSS JOIN dead ON queue=q.id WHERE {IN_JOB_QUEUE} LIMIT ?"
+    seqs = [seq for (seq,) in db.execute(query, (_FEW_FAILED,))]
+    return seqs if len(seqs) < _FEW_FAILED else None
+
+
+def job_queues(db: sqlite3.Connection) -> list[str]:
+    """Return the names of the queues whose messages are jobs."""
+    return [name for (name,) in db.execute(f"SELECT name FROM queue q WHERE {IN_JOB_QUEUE}")]
 
 
 def _record(db: sqlite3.Connection, row: tuple[Any, ...]) -> JobRecord:

@@ -114,7 +114,11 @@ def violations(jobs, journal):
     ticks = sorted(int(job.headers["embedq-tick"]) for job in jobs["tick"])
     if ticks != list(range(ticks[0], ticks[-1] + 1, kill_app.TICK_MS)):
         yield "ticks", ticks
+    yield from step_violations(jobs, journal)
+    yield from limit_violations(jobs, journal)
 
+
+def step_violations(jobs, journal):
     stored = {}
     for id_, attempt, name, value in sorted(journal["step returned"]):
         if stored.setdefault((id_, name), (attempt, value))[1] != value:
@@ -126,6 +130,8 @@ def violations(jobs, journal):
         if (job.state, [each.name for each in job.steps]) != ("succeeded", ["a", "b", "c"]):
             yield "step lost", job
 
+
+def limit_violations(jobs, journal):
     spans = [job.result for job in jobs["keyed"]]
     for moment, _ in spans:
         if sum(start <= moment < end for start, end in spans) > kill_app.PER_KEY:

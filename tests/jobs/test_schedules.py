@@ -43,7 +43,7 @@ def start(clock):
     ],
 )
 @pytest.mark.parametrize("step_s", [600, 2700, 24 * HOUR])
-def test_daylight_saving_time_and_leap_day(idle, clock, cron, tz, day, expected, step_s):
+def test_daylight_saving_time_and_leap_day(idle, clock, *, cron, tz, day, expected, step_s):
     zone = ZoneInfo(tz)
     clock.jump(datetime.fromisoformat(day).replace(tzinfo=zone).timestamp() - clock.time())
     scheduler = declare(idle, cron, tz=tz)

@@ -1,0 +1,44 @@
+"""A scheduled Spark job that resumes after its last finished step."""
+
+import logging
+import tempfile
+from pathlib import Path
+
+from pyspark.sql import SparkSession
+
+from embedq import Broker, RetryPolicy, current_job, step
+from embedq.spark import session
+
+logging.getLogger("embedq").setLevel(logging.CRITICAL)
+home = Path(tempfile.mkdtemp())
+broker = Broker(home / "jobs.db")
+
+
+def extract(spark: SparkSession, path: str) -> str:
+    """Write the orders. An unfinished step runs again, so it overwrites its output."""
+    print("extracting")
+    orders = spark.range(99).selectExpr("id % 3 AS shop", "id AS amount")
+    orders.write.mode("overwrite").parquet(path)
+    return path
+
+
+def summarize(spark: SparkSession, path: str) -> dict[int, int]:
+    """Return the total of each shop. The first attempt fails to demonstrate resuming."""
+    print("summarizing, attempt", current_job().attempt)
+    if current_job().attempt == 1:
+        raise ConnectionError("the warehouse is unavailable")
+    totals = spark.read.parquet(path).groupBy("shop").sum("amount")
+    return dict(sorted(totals.collect()))
+
+
+@broker.schedule("0 3 * * *", tz="Europe/Paris", overlap="skip", name="nightly")
+@broker.job(spark=lambda: session("nightly"), timeout="4h", retry=RetryPolicy(base="100ms"))
+def nightly(spark: SparkSession) -> dict[int, int]:
+    """Build the daily report."""
+    folder = home / f"orders-{current_job().scheduled_at:%Y-%m-%d}"
+    path = step("extract", extract, spark, str(folder))
+    return step("summarize", summarize, spark, path)
+
+
+with broker:  # A real application calls broker.run() and waits for 03:00.
+    print("totals:", broker.jobs.run_schedule("nightly").result(timeout="5m"))

@@ -1,0 +1,124 @@
+"""The job tables in backups, checks and salvage, and next to processes of release 0.1.0."""
+
+import asyncio
+import sqlite3
+import subprocess
+import sys
+from contextlib import closing, contextmanager
+
+import pytest
+
+from embedq import Broker, InvalidPayload, UnsupportedOption, current_job, step
+from embedq.storage import schema
+from embedq.storage.inspect import check
+from embedq.storage.salvage import salvage
+from tests import processes
+from tests.processes import TIMEOUT_S
+
+
+def work(n: int) -> str:
+    current_job().progress(n)
+    return step("compute", str, f"value-{n}")
+
+
+def populate(path, backup=None):
+    with Broker(path, durability="normal") as broker:
+        job = broker.schedule("0 0 29 2 *", args=[0])(broker.job(work, name="work"))
+        handles = [job.using(unique_key=str(n)).enqueue(n) for n in range(3)]
+        broker.jobs.run_schedule("work").result(TIMEOUT_S)
+        if backup:
+            broker.backend.backup(backup)
+    return [handle.id for handle in handles]
+
+
+def job_rows(path):
+    with closing(sqlite3.connect(path)) as db:
+        return [db.execute(f"SELECT * FROM {table}").fetchall() for table in schema.JOB_TABLES]
+
+
+def test_tables_are_not_created_by_reads(idle):
+    assert idle.jobs.list() == idle.jobs.schedules() == []
+    with pytest.raises(sqlite3.OperationalError, match="no such table"):
+        job_rows(idle.settings.path)
+
+
+def test_backup_contains_jobs(path, tmp_path):
+    populate(path, tmp_path / "copy.db")
+    assert all(job_rows(path))
+    assert job_rows(tmp_path / "copy.db") == job_rows(path)
+    assert check(path).findings == []
+
+
+@pytest.mark.parametrize("erased", [0, 4096], ids=["intact", "schema lost"])
+def test_salvage_keeps_jobs(path, tmp_path, erased):
+    ids = populate(path)
+    expected = job_rows(path)
+    path.write_bytes(bytes(erased) + path.read_bytes()[erased:])
+    salvage(path, tmp_path / "new.db")
+    assert job_rows(tmp_path / "new.db") == expected
+    with Broker(tmp_path / "new.db") as broker:
+        assert broker.get_job(ids[1]).result(0) == "value-1"
+
+
+def test_damaged_result_is_reported_and_never_returned(path, tmp_path):
+    ids = populate(path)
+    path.write_bytes(path.read_bytes().replace(b"value-1", b"value-9"))
+    assert len(check(path).findings) == 2
+    with Broker(path) as broker, pytest.raises(InvalidPayload, match="damaged"):
+        broker.get_job(ids[1]).result(0)
+    assert salvage(path, tmp_path / "new.db").dropped == {"job": 1, "job_step": 1}
+    assert check(tmp_path / "new.db").sound
+
+
+@contextmanager
+def host(path, env=None):
+    """Run a host that puts one plain message and has no consumers."""
+    program = (
+        "import embedq, sys\n"
+        "with embedq.Broker(sys.argv[1]) as broker:\n"
+        "    broker.queue('plain').put(b'x')\n"
+        "    broker.wait_until_served()\n"
+        "    print('ready', flush=True)\n"
+        "    sys.stdin.read()"
+    )
+    pipes = {"stdin": subprocess.PIPE, "stdout": subprocess.PIPE, "text": True}
+    command = [sys.executable, "-c", program, path]
+    with subprocess.Popen(command, env=env, cwd=path.parent, **pipes) as process:
+        processes.lines_until(process, "ready")
+        yield process
+
+
+@pytest.mark.slow
+def test_file_of_the_release_is_upgraded_and_the_release_can_still_host_it(path, released_env):
+    with host(path, released_env):
+        pass
+    ids = populate(path)
+    with host(path, released_env), Broker(path, role="client") as client:
+        job = client.job(work)
+        for call in (lambda: job.enqueue(1), client.jobs.list, lambda: client.get_job(ids[0])):
+            with pytest.raises(UnsupportedOption):
+                call()
+    with Broker(path) as broker:
+        assert broker.get_job(ids[2]).result(0) == "value-2"
+        assert broker.queue("plain").stats().length == 2
+    assert check(path).findings == []
+
+
+@pytest.mark.slow
+def test_running_step_and_waiting_callers_survive_a_takeover(path):
+    with host(path) as process, Broker(path) as broker:
+
+        @broker.job
+        def survive() -> int:
+            return step("before", int, 1) + step("kill", lambda: process.kill() or 2)
+
+        async def main():
+            broker.queue(survive.queue).pause()
+            handle = await survive.aenqueue()
+            waits = asyncio.gather(*(handle.aresult(TIMEOUT_S) for _ in range(50)))
+            with pytest.raises(TimeoutError):
+                await handle.aresult(0.2)
+            broker.queue(survive.queue).resume()  # the waits must not occupy the host's threads
+            return await waits
+
+        assert asyncio.run(main()) == [3] * 50
