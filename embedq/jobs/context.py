@@ -13,7 +13,8 @@ from embedq.broker.async_variant import async_variant
 from embedq.broker.delivery import CancelToken, Delivery
 from embedq.broker.encoding import truncate_text
 from embedq.broker.job_admin import TICK_HEADER
-from embedq.errors import InvalidOption, StaleLease, UsageError, short_repr
+from embedq.decisions import Reject
+from embedq.errors import InvalidOption, InvalidPayload, StaleLease, UsageError, short_repr
 from embedq.jobs.codec import result_codec
 from embedq.jobs.host import require_job_support
 from embedq.jobs.status import to_datetime
@@ -141,7 +142,13 @@ class JobContext:
                 f"step {name!r} returned a coroutine", hint="use `await embedq.astep(...)`"
             )
         codec, what = result_codec(function), f"the result of step {name!r}"
-        data = codec.encode_result(value, what)
+        try:
+            data = codec.encode_result(value, what)
+        except InvalidPayload as error:
+            if self._delivery is None:
+                raise
+            # A retry would repeat the step and fail in the same way.
+            raise Reject(f"step {name!r} ran, but its result cannot be stored") from error
         if self._delivery is not None:
             _write(self._delivery, self._delivery.backend.admin.job_save_step, name, data)
         return codec.decode(data, what)  # every attempt must see the same value
@@ -196,7 +203,8 @@ def step(name: str, function: Callable[P, R], /, *args: P.args, **kwargs: P.kwar
         The stored result, decoded by the function's return annotation.
 
     Raises:
-        InvalidPayload: The result cannot be encoded as JSON or exceeds 1 MiB.
+        Reject: The result cannot be encoded as JSON or exceeds 1 MiB. This fails the job without a
+            retry. Outside a job, the error is `InvalidPayload`.
         StaleLease: This attempt was cancelled or has timed out.
         UsageError: The job has already used this name.
     """

@@ -36,13 +36,13 @@ def consumer_spec(
             reference_to(job.function, queue, JOB_GROUP, job.name)
     retry = members[0].retry if all(job.retry == members[0].retry for job in members) else None
     handler = _handler(jobs, is_async=all(job.is_async for job in members))
-    spec = make_spec(handler, queue=queue, group=JOB_GROUP, name=queue, retry=retry, **options)
+    name = queue if any(job.name == queue for job in members) else f"{queue} jobs"
+    spec = make_spec(handler, queue=queue, group=JOB_GROUP, name=name, retry=retry, **options)
     spec.modules = tuple(dict.fromkeys(job.__module__ for job in members))
     limits = [limit for job in members for limit in job.limits]
     if len(members) == 1:  # also limit calls without the job header, such as a network client's
         limits = [replace(limit, scope=None) for limit in limits]
-    if limits:
-        spec.limits = tuple(limits)
+    spec.limits = tuple(limits)
     return spec
 
 

@@ -60,7 +60,7 @@ class JobHandle(Serializable, Generic[R]):
 
     def status(self) -> JobStatus:
         """Return the job's state, timestamps, attempts, progress and steps."""
-        return job_status(self._record(), self._broker.backend.ids)
+        return job_status(self._record(), self._broker.holder.reader.ids)
 
     def result(self, timeout: Duration | None = None) -> R:
         """Wait for the job to finish and return its result.
@@ -125,7 +125,7 @@ class JobHandle(Serializable, Generic[R]):
     acancel = async_variant(cancel)
 
     def _record(self) -> JobRecord:
-        backend = self._broker.backend
+        backend = self._broker.holder.reader
         with require_job_support():
             return existing(backend.admin.job_get(job_seq(backend.ids, self.id)), self.id)
 

@@ -7,12 +7,13 @@ import inspect
 import os
 import threading
 from collections.abc import Callable, Mapping, Sequence
+from contextlib import suppress
 from typing import TYPE_CHECKING, Any
 
 import msgspec
 
 from embedq.broker.async_variant import async_variant
-from embedq.errors import InvalidOption, short_repr
+from embedq.errors import EmbedqError, InvalidOption, short_repr
 from embedq.jobs.codec import UNTYPED, ValueCodec
 from embedq.jobs.dispatch import consumer_spec
 from embedq.jobs.handle import JobHandle, job_seq
@@ -75,7 +76,7 @@ class Jobs:
             before: The id of the last job on the previous page.
             limit: The page size, at most 1,000.
         """
-        backend = self._broker.backend
+        backend = self._broker.holder.reader
         seq = None if before is None else job_seq(backend.ids, before)
         with require_job_support():
             records = backend.admin.job_list(state, name, queue, seq, limit)
@@ -137,6 +138,9 @@ class Jobs:
                 self._broker.add_service(self.scheduler)
             if previous is not None:
                 self.scheduler.discard(job.name)  # a redefinition declares its own schedules
+        if self._broker.holder.current is not None:
+            with suppress(EmbedqError):  # the scheduler retries and logs it
+                self._register(job.queue)
         return job
 
     def add_schedule(
@@ -192,7 +196,7 @@ class Jobs:
         self, queue: str, body: msgspec.Raw, options: Mapping[str, Any]
     ) -> JobHandle[Any]:
         """Async variant of `put`."""
-        if queue not in self._registered or self._registered[queue] != self._host():
+        if self._broker.holder.current is None or not self._is_registered(queue):
             import asyncio  # noqa: PLC0415  # lazy import
 
             await asyncio.to_thread(self._register, queue)
@@ -201,12 +205,16 @@ class Jobs:
 
     def _host(self) -> tuple[object, object]:
         backend = self._broker.backend
-        return backend, getattr(backend, "host_pid", None)
+        return backend, getattr(backend, "host_pid", 0)
+
+    def _is_registered(self, queue: str) -> bool:
+        host = self._host()  # the pid is None during a failover
+        return host[1] is not None and self._registered.get(queue) == host
 
     def _register(self, queue: str) -> None:
         """Register a queue once per host, which also detects a takeover by an older version."""
-        host = self._host()
-        if self._registered.get(queue) != host or not getattr(host[0], "host_pid", True):
+        if not self._is_registered(queue):
+            host = self._host()
             with require_job_support():
                 self._broker.backend.admin.job_register(queue)
             self._registered[queue] = host
@@ -226,7 +234,9 @@ class Jobs:
 def _origin(job: AnyJob) -> tuple[object, object]:
     """Identify a function across reloads, notebook cells, and a script that is also imported."""
     namespace = getattr(inspect.unwrap(job.function), "__globals__", {})
-    return namespace.get("__file__"), getattr(job.function, "__qualname__", job.function)
+    name = getattr(job.function, "__qualname__", "<unknown>")
+    # Different lambdas and nested functions can share a name.
+    return namespace.get("__file__"), job.function if "<" in name else name
 
 
 def _check_choice(argument: str, value: object, *choices: str) -> None:

@@ -9,6 +9,7 @@ from __future__ import annotations
 import logging
 import threading
 from collections.abc import Callable
+from contextlib import suppress
 from dataclasses import dataclass
 from typing import TYPE_CHECKING, Final
 
@@ -54,7 +55,9 @@ class Scheduler:
         self.schedules: dict[str, Schedule] = {}
 
     def start(self) -> None:
-        """Start the thread."""
+        """Enqueue missed ticks now, so that a burst run includes them, and start the thread."""
+        with suppress(EmbedqError):  # the thread retries and logs it
+            self.run_due()
         stopped = self._stopped = threading.Event()
         supervised_thread(lambda: self._run(stopped), "embedq-scheduler").start()
 

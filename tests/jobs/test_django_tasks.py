@@ -1,4 +1,4 @@
-"""The django.tasks backend in a real project: Django 6 where it is installed, else the backport."""
+"""The django.tasks backend in a real project: Django 6 if installed, or else the backport."""
 
 import os
 import sys
@@ -83,7 +83,8 @@ order = [r.return_value[0] for r in sorted(ranked, key=lambda r: r.return_value[
 assert order == [100, 1, 0, -1, -100], order
 assert now.get_result(ranked[1].id).task.priority == -1
 assert described.return_value == [1, described.id, "RUNNING", [1, 2]]
-assert (failed.status, failed.attempts, failed.errors[0].exception_class) == ("FAILED", 1, KeyError)
+assert (failed.status, failed.attempts) == ("FAILED", 1)
+assert failed.errors[0].exception_class is KeyError
 assert "raise KeyError" in failed.errors[0].traceback
 if not default_task_backend.options:
     assert [status for id, status in events if id == failed.id] == ["READY", "RUNNING", "FAILED"]

@@ -76,6 +76,13 @@ def test_missed_ticks_after_a_restart(idle, path, clock, start, policy, hours):
     assert ticks(idle) == [start + HOUR * n for n in [*hours, 4]]
 
 
+def test_burst_run_handles_missed_ticks(idle, clock):
+    declare(idle)
+    clock.advance(HOUR)
+    idle.run(burst=True)
+    assert [job.state for job in idle.jobs.list()] == ["succeeded"]
+
+
 def test_catch_up_after_years_is_bounded():
     years = 10**11
     assert Timetable(None, 1, "UTC").latest(0, years, 2) == [years - 1000, years]

@@ -44,6 +44,13 @@ def test_only_unfinished_steps_run_again(broker, resume_by):
     assert len(broker.jobs.list()) == 1
 
 
+def test_step_with_an_unstorable_result_is_not_retried(broker):
+    handle = broker.job(lambda: step("load", object), name="job").enqueue()
+    with pytest.raises(JobFailed, match="'load'"):
+        handle.result(TIMEOUT_S)
+    assert handle.status().attempts == 1
+
+
 @pytest.fixture
 def queue(idle):
     idle.job(lambda: None, name="q").enqueue()

@@ -77,7 +77,6 @@ def host(path, env=None):
         "import embedq, sys\n"
         "with embedq.Broker(sys.argv[1]) as broker:\n"
         "    broker.queue('plain').put(b'x')\n"
-        "    broker.wait_until_served()\n"
         "    print('ready', flush=True)\n"
         "    sys.stdin.read()"
     )
@@ -94,7 +93,10 @@ def test_file_of_the_release_is_upgraded_and_the_release_can_still_host_it(path,
         pass
     ids = populate(path)
     with host(path, released_env), Broker(path, role="client") as client:
-        job = client.job(work)
+        job = client.job(abs, name="abs")
+        client.queue("abs").put({"job": "abs", "args": [1]})
+        client.join(timeout=TIMEOUT_S)
+        assert len(client.queue("abs").dead) == 0
         for call in (lambda: job.enqueue(1), client.jobs.list, lambda: client.get_job(ids[0])):
             with pytest.raises(UnsupportedOption):
                 call()
@@ -105,12 +107,18 @@ def test_file_of_the_release_is_upgraded_and_the_release_can_still_host_it(path,
 
 
 @pytest.mark.slow
-def test_running_step_and_waiting_callers_survive_a_takeover(path):
+@pytest.mark.parametrize("killed", [True, False])
+def test_running_step_and_waiting_callers_survive_a_takeover(path, killed):
     with host(path) as process, Broker(path) as broker:
+
+        def stop_host():
+            (process.kill if killed else process.stdin.close)()
+            process.wait()
+            return 2
 
         @broker.job
         def survive() -> int:
-            return step("before", int, 1) + step("kill", lambda: process.kill() or 2)
+            return step("before", int, 1) + step("stop", stop_host)
 
         async def main():
             broker.queue(survive.queue).pause()
