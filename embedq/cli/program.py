@@ -253,6 +253,7 @@ COMMANDS: Final = {
     "run": _command("run", "Run an application's consumers."),
     "worker": _command("run.worker", "Run additional consumers for an application."),
     "dev": _command("dev", "Run an application and reload it when its code changes."),
+    "web": _command("web", "Serve the web dashboard."),
     "put": _command("put", "Put messages into a queue."),
     "get": _command("get", "Consume messages and print them."),
     "peek": _command("stats.peek", "Print messages without consuming them."),
