@@ -403,7 +403,7 @@ def oldest_unleased(engine: Core, queue: QueueState, count: int) -> list[int]:
     found: list[int] = []
     after = queue.floor
     while len(found) < count:
-        rows = engine.store.range(queue.id, after, count + len(leased))
+        rows = queue.read(engine.store, after, count + len(leased))
         if not rows:
             break
         after = rows[-1].seq

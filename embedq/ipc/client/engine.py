@@ -43,7 +43,13 @@ from embedq.ipc.protocol import (
     disposition_to_wire,
     error_from_wire,
 )
-from embedq.ipc.rpc import OnProgress, admin_proxy, encode_arguments, method_specs
+from embedq.ipc.rpc import (
+    OnProgress,
+    admin_proxy,
+    encode_arguments,
+    explain_unsupported,
+    method_specs,
+)
 from embedq.ipc.runtime_dir import HostInfo, create_runtime_dir, find_host, resolve_runtime_dir
 from embedq.limits import LIMITS, Limits
 from embedq.message import Draft, Receipt
@@ -361,7 +367,9 @@ class RemoteEngine:
 
     async def acall(self, method: str, *args: Any) -> Any:  # noqa: ANN401
         """Call an idempotent `Admin` method without blocking the event loop."""
-        response = await self._arequest(_call(method, encode_arguments(method, *args)), result_of)
+        build = _call(method, encode_arguments(method, *args))
+        with explain_unsupported(method):
+            response = await self._arequest(build, result_of)
         value = cast("protocol.CallResult", response).value
         return method_specs()[method].decode_result(bytes(value))
 
@@ -372,7 +380,8 @@ class RemoteEngine:
 
         def complete(pending: PendingRequest) -> None:
             try:
-                result_of(pending)
+                with explain_unsupported(method):
+                    result_of(pending)
             except Exception as error:  # noqa: BLE001  # raised by the future
                 future.set_exception(error)
             else:
