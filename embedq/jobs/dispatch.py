@@ -124,7 +124,7 @@ def _decode(
 
 def _disposition(job: AnyJob, value: object, started: int) -> AckWithResult:
     if value is Retry or value is Reject:
-        value = value()  # type: ignore[operator]
+        value = value()
     if isinstance(value, DeliveryOutcome):
         raise value
     result = b"null"

@@ -35,7 +35,7 @@ class JobDecorator(Protocol):
     """The decorator that `Broker.job` returns when it is called with options."""
 
     @overload
-    def __call__(  # type: ignore[overload-overlap]
+    def __call__(
         self, function: Callable[P, Coroutine[Any, Any, R]], /
     ) -> Job[P, Coroutine[Any, Any, R], R]: ...
     @overload
@@ -55,7 +55,7 @@ class JobsMixin:
         return cast("Jobs", self.__dict__["_jobs"])
 
     @overload
-    def job(  # type: ignore[overload-overlap]
+    def job(
         self, function: Callable[P, Coroutine[Any, Any, R]], /, **options: Unpack[JobOptions]
     ) -> Job[P, Coroutine[Any, Any, R], R]: ...
     @overload

@@ -116,7 +116,8 @@ def to_datetime(ms: int | None) -> datetime | None:
 
 def job_status(record: JobRecord, ids: MessageIds) -> JobStatus:
     """Convert a stored job."""
-    call, headers = _Arguments(), {}
+    call = _Arguments()
+    headers: dict[str, str] = {}
     with suppress(ValueError, RecursionError):  # any producer can put a malformed body
         headers = msgspec.msgpack.decode(record.headers) if record.headers else {}
         call = msgspec.json.decode(record.body or b"{}", type=_Arguments)

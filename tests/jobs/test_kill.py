@@ -9,6 +9,7 @@ import threading
 import time
 from collections import defaultdict
 from contextlib import closing, suppress
+from pathlib import Path
 
 import pytest
 
@@ -16,10 +17,12 @@ from embedq.ipc.client.engine import RemoteEngine
 from embedq.jobs.status import job_status
 from embedq.message import draft
 from tests import processes
-from tests.jobs import kill_app
 
 pytestmark = [pytest.mark.slow, pytest.mark.reliability]
 
+# The application is not imported, because its schedule would run in other tests' sandboxes.
+APP = Path(__file__).with_name("kill_app.py")
+RATE, PER_KEY, TICK_MS = 5, 2, 100
 ROUNDS = 30 if os.environ.get("EMBEDQ_TEST_LONG") else 3
 
 
@@ -28,7 +31,7 @@ class Cluster:
 
     def __init__(self, folder, arguments):
         self.folder = folder
-        self.command = [sys.executable, kill_app.__file__, *arguments]
+        self.command = [sys.executable, APP, *arguments]
         self.nodes = [self.spawn(), self.spawn()]
         self.stopped = threading.Event()
         self.supervisor = threading.Thread(target=self.supervise)
@@ -82,7 +85,7 @@ def run(folder, rounds, *arguments):
         for number in range(rounds):
             enqueue("square", [{"n": n, "crash": (number, n) == (0, 50)} for n in range(100)])
             enqueue("keyed", [{}] * 12)
-            enqueue("rated", [{}] * (kill_app.RATE + 3))
+            enqueue("rated", [{}] * (RATE + 3))
             enqueue("pipeline", [{"crash": (number, n) == (0, 0)} for n in range(10)])
             time.sleep(random.uniform(0, 0.2))
             cluster.kill(client.host_pid, host=number % 3 != 1)
@@ -112,7 +115,7 @@ def violations(jobs, journal):
             yield "results", job
 
     ticks = sorted(int(job.headers["embedq-tick"]) for job in jobs["tick"])
-    if ticks != list(range(ticks[0], ticks[-1] + 1, kill_app.TICK_MS)):
+    if ticks != list(range(ticks[0], ticks[-1] + 1, TICK_MS)):
         yield "ticks", ticks
     yield from step_violations(jobs, journal)
     yield from limit_violations(jobs, journal)
@@ -134,9 +137,9 @@ def step_violations(jobs, journal):
 def limit_violations(jobs, journal):
     spans = [job.result for job in jobs["keyed"]]
     for moment, _ in spans:
-        if sum(start <= moment < end for start, end in spans) > kill_app.PER_KEY:
+        if sum(start <= moment < end for start, end in spans) > PER_KEY:
             yield "concurrency", moment
-    if len(journal["rated"]) > kill_app.RATE:
+    if len(journal["rated"]) > RATE:
         yield "rate", journal["rated"]
 
 

@@ -13,6 +13,7 @@ from embedq.storage import schema
 from embedq.storage.inspect import check
 from embedq.storage.salvage import salvage
 from tests import processes
+from tests.jobs.test_kill import wait_until
 from tests.processes import TIMEOUT_S
 
 
@@ -95,7 +96,7 @@ def test_file_of_the_release_is_upgraded_and_the_release_can_still_host_it(path,
     with host(path, released_env), Broker(path, role="client") as client:
         job = client.job(abs, name="abs")
         client.queue("abs").put({"job": "abs", "args": [1]})
-        client.join(timeout=TIMEOUT_S)
+        wait_until(lambda: client.queue("abs").stats().length == 0)
         assert len(client.queue("abs").dead) == 0
         for call in (lambda: job.enqueue(1), client.jobs.list, lambda: client.get_job(ids[0])):
             with pytest.raises(UnsupportedOption):

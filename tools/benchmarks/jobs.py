@@ -27,7 +27,8 @@ def store_results(run: Run, total: int) -> None:
         broker.backend.admin.job_register("add")
     with closing(sqlite3.connect(run.path)) as db, db:
         db.execute(
-            "WITH RECURSIVE n(i) AS (SELECT 1 UNION ALL SELECT i+1 FROM n LIMIT ?) INSERT INTO job "
+            "WITH RECURSIVE n(i) AS (SELECT 1 UNION ALL SELECT i+1 FROM n LIMIT ?) "
+            "INSERT INTO job "
             "SELECT i,'succeeded','add','add',0,0,0,?+i,1,0,NULL,?,NULL,?,? FROM n",
             (total, int(1000 * (time() + 3600)), crc32(b"3"), CALL, b"3"),
         )
