@@ -83,7 +83,7 @@ class GroupStatus(NamedTuple):
 
 
 def group_statuses(
-    record: browse.MessageRecord, groups: list[GroupRow], now_ms: int, *, online: bool
+    record: browse.MessageRecord, groups: list[GroupRow], now_ms: int
 ) -> list[GroupStatus]:
     """Return the state of a message in each group, or one unnamed state if there is no group."""
     statuses = []
@@ -97,7 +97,7 @@ def group_statuses(
         elif record.row.seq <= group.floor:
             state = "settled"
         elif attempts and attempts[-1].ended_ms is None:
-            state = "running" if online else "interrupted"
+            state = "running"
         else:
             due = rows[-1].due if rows else record.row.due
             due = due if due is not None and due > now_ms else None

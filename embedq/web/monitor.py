@@ -52,15 +52,15 @@ class Alert(NamedTuple):
 class Snapshot:
     """The state of the broker at monotonic time `at`.
 
-    Without a `backend`, the statistics come from the file, and `host_error` says why a running
-    host could not be used. `processes` is None if the host cannot list them.
+    Without a `backend`, the statistics come from the file, and `unresponsive` says whether a
+    host failed to answer. `processes` is None if the host cannot list them.
     """
 
     at: float
     stats: BrokerStats
     backend: Backend | None = None
     processes: list[ProcessInfo] | None = None
-    host_error: str = ""
+    unresponsive: bool = False
     #: The total concurrency of the registered consumers, by (queue, group).
     concurrency: Counter[tuple[str, str]] = field(default_factory=Counter)
 
@@ -89,7 +89,7 @@ class Monitor:
         requested = self._monotonic()
         with self._lock:
             latest = self._latest
-            if latest is not None and (cached or latest.host_error):
+            if latest is not None and (cached or latest.unresponsive):
                 interval = max(SAMPLE_INTERVAL_S, len(latest.stats.queues) * _INTERVAL_PER_QUEUE_S)
                 if requested - latest.at < interval:
                     return latest
@@ -104,15 +104,15 @@ class Monitor:
         return list(self._history.get(queue, ()))
 
     def _take(self) -> Snapshot:
-        host_error = ""
+        unresponsive = False
         try:
             backend = self._source.backend()
             if backend is not None:
                 return self._ask_host(backend)
-        except (NoHost, HostGone, StoreClosed) as error:
-            host_error = error.message
+        except (NoHost, HostGone, StoreClosed):
+            unresponsive = True
         stats = self._read_file()
-        return Snapshot(self._monotonic(), stats, host_error=host_error)
+        return Snapshot(self._monotonic(), stats, unresponsive=unresponsive)
 
     def _ask_host(self, backend: Backend) -> Snapshot:
         stats = backend.admin.stats()
@@ -155,7 +155,7 @@ class Monitor:
         before = {queue.name: queue for queue in previous.stats.queues if same_host}
         samples: dict[str | None, Sample] = {}
         for queue in current.stats.queues:
-            earlier = queue if previous.host_error else before.get(queue.name)
+            earlier = queue if previous.unresponsive else before.get(queue.name)
             pairs = zip(_counters(queue), _counters(earlier), strict=True)
             counts = (max(0, new - old) for new, old in pairs)
             samples[queue.name] = Sample(now, seconds, queue.length, *counts)

@@ -37,6 +37,7 @@ def job_list(context: Context) -> Response:
         name=context.params.get("name") or None,
         before=context.integer("before", 0) or None,
         limit=PAGE_SIZE + 1,
+        candidates=_pending_seqs(context),
     )
     records = reader.read(query)
     shown = records[:PAGE_SIZE]

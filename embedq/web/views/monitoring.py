@@ -19,9 +19,9 @@ def health(context: Context) -> Response:
     """Respond with 200 or 503. Only authenticated clients are told the cause."""
     try:
         snapshot = context.monitor.snapshot(cached=not context.authenticated)
-        problem = snapshot.stats.trouble or snapshot.host_error
+        problem = snapshot.stats.trouble
         if snapshot.backend is None:
-            problem = problem or "no process is hosting the database"
+            problem = f"the host is not {'responding' if snapshot.unresponsive else 'running'}"
     except EmbedqError as error:
         problem = error.message
     if not problem:

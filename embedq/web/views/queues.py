@@ -66,9 +66,8 @@ def queue_detail(context: Context) -> Response:
         due, seq = positions[PAGE_SIZE - 1]
         next_url = context.current_url(due=due or None, after=seq)
     seqs = list(dict.fromkeys(seq for _, seq in positions[:PAGE_SIZE]))
-    online = context.snapshot.backend is not None
     rows = [
-        (record, group_statuses(record, queue.groups, reader.now_ms, online=online))
+        (record, group_statuses(record, queue.groups, reader.now_ms))
         for record in reader.read(partial(browse.messages, seqs, bodies.PREVIEW_BYTES))
     ]
     return context.render(
@@ -116,7 +115,7 @@ def _positions(
 
 def _settled_upto(context: Context, queue: StoredQueue) -> int:
     """Return a seq up to which all groups have settled the queue's messages."""
-    backend = context.snapshot.backend
+    backend = None if context.snapshot.has_old_host else context.snapshot.backend
     floors = (
         group.floor if backend is None else backend.admin.position(queue.name, group.name) - 1
         for group in queue.groups
@@ -142,13 +141,12 @@ def message_detail(context: Context) -> Response:
     if not records:
         return context.redirect("/dead/letter", queue=name, number=letters[0].id)
     queue, row = reader.queue(name), records[0].row
-    online = context.snapshot.backend is not None
     names = {group.id: group.name for group in queue.groups}
     return context.render(
         "message.html",
         message=message_from_row(reader.ids, name, row),
         body=bodies.view(row.body, row.kind, context.redact),
-        statuses=group_statuses(records[0], queue.groups, reader.now_ms, online=online),
+        statuses=group_statuses(records[0], queue.groups, reader.now_ms),
         dead_letters={names.get(letter.group): letter.id for letter in letters},
         job=find_job(context, message_id),
     )
