@@ -120,7 +120,9 @@ class ProgressTable:
 
     def start(self, slot: int, counter: int, *, for_listener: bool = False) -> None:
         """Record that a delivery has started. A negative slot is ignored."""
-        self._write(slot, counter | (LISTENER_BIT if for_listener else 0))
+        if 0 <= slot < self.slots:  # `_write`, inlined for the hot path
+            word = counter | LISTENER_BIT if for_listener else counter
+            self._words[slot + 1] = self._little_endian(word) if self._swap else word
 
     def end(self, slot: int, counter: int, progress: Progress) -> None:
         """Record the outcome of a delivery's handler."""
@@ -134,7 +136,8 @@ class ProgressTable:
         """Return whether the slot still belongs to this lease, and has not been reassigned."""
         if not 0 <= slot < self.slots:
             return False
-        return self._little_endian(self._words[slot + 1]) & ~_ALL_BITS == counter
+        word = self._words[slot + 1]
+        return (self._little_endian(word) if self._swap else word) & _COUNTER_MASK == counter
 
     def clear(self, slot: int) -> None:
         """Mark the slot's delivery as not started."""
@@ -192,7 +195,7 @@ _BITS: Final = {
     Progress.DONE: DONE_BIT,
     Progress.LISTENER: LISTENER_BIT,
 }
-_ALL_BITS: Final = DONE_BIT | FAILED_BIT | LISTENER_BIT
+_COUNTER_MASK: Final = ~(DONE_BIT | FAILED_BIT | LISTENER_BIT)
 
 
 def _lock(fd: int) -> None:

@@ -6,7 +6,7 @@ import math
 import threading
 import time
 from collections.abc import Callable, Sequence
-from typing import Any, Final
+from typing import TYPE_CHECKING, Any, Final
 
 from embedq.broker.dispositions import RELEASED
 from embedq.broker.state import Lease, Waiter
@@ -15,6 +15,11 @@ from embedq.workers.prefetch import PrefetchBuffer
 from embedq.workers.runner import Runner, Settlements, count_released
 from embedq.workers.supervision import MAX_BACKOFF_S, MIN_BACKOFF_S
 
+if TYPE_CHECKING:
+    from embedq.ipc.client.engine import Fetch
+
+#: From this claim size, a worker process claims again while it handles the messages.
+_PIPELINE_MIN: Final = 32
 #: The longest backoff while there is no host, so that consumers resume soon after a failover.
 _NO_HOST_BACKOFF_S: Final = 0.25
 #: How many times a settlement is retried after the consumer has been closed.
@@ -58,6 +63,7 @@ class Claimer:
         is_closed: Returns whether the consumer has stopped claiming.
         close: Closes the consumer after a permanent error.
         wait: Sleeps for the given seconds, or until the consumer is closed.
+        fetch: Starts a claim without waiting for it, which enables pipelining.
         options: Extra arguments for the backend's `settle_and_claim`.
     """
 
@@ -69,6 +75,7 @@ class Claimer:
         is_closed: Callable[[], bool],
         close: Callable[[], object],
         wait: Callable[[float], object],
+        fetch: Callable[[Settlements, int], Fetch] | None = None,
         **options: Any,  # noqa: ANN401
     ) -> None:
         self.waiter = waiter
@@ -76,6 +83,7 @@ class Claimer:
         self._is_closed = is_closed
         self._close = close
         self._wait = wait
+        self._fetch = fetch
         self._options: dict[str, Any] = {"waiter": waiter, "auto_renew": True, **options}
 
     def settle_and_claim(
@@ -123,8 +131,14 @@ class Claimer:
         if buffer.must_commit and buffer.waiting:
             self._commit(buffer, buffer.collect(keep_waiting=True))
         lease = buffer.take()
-        if lease is not None:
-            return (lease,)
+        return self._refill(buffer) if lease is None else (lease,)
+
+    def _refill(self, buffer: PrefetchBuffer) -> Sequence[Lease]:
+        alive = threading.current_thread().is_alive
+        if self._fetch is not None and (count := buffer.advance(alive)):
+            if count >= _PIPELINE_MIN and (plan := buffer.plan()) is not None:
+                buffer.pipeline(plan, self._fetch)
+            return ()
         settlements = buffer.collect_after_flush()
         if self._runner.spec.batch is not None:
             return self.claim_batch(settlements, self._runner.spec.batch)
@@ -138,7 +152,9 @@ class Claimer:
             timeout = 0.0 if len(settlements) > 1 else None
             return self._commit(buffer, settlements, 1, timeout)
         leases = self._commit(buffer, settlements, plan.limit, **buffer.tracker.claim_options)
-        buffer.fill(plan, leases, threading.current_thread().is_alive)
+        buffer.fill(plan, leases, alive)
+        if self._fetch is not None and len(leases) == plan.limit >= _PIPELINE_MIN:
+            buffer.pipeline(plan, self._fetch)
         return ()
 
     def flush(self, buffer: PrefetchBuffer) -> None:

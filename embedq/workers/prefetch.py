@@ -16,8 +16,9 @@ import threading
 import time
 from collections import deque
 from collections.abc import Callable, Sequence
+from contextlib import suppress
 from time import perf_counter
-from typing import Final, NamedTuple
+from typing import TYPE_CHECKING, Final, NamedTuple
 
 from embedq.broker.backend import Backend
 from embedq.broker.dispositions import ACK, RELEASED, Ack
@@ -29,10 +30,13 @@ from embedq.workers.runner import Runner, Settlements
 from embedq.workers.spec import PREFETCH_MAX
 from embedq.workers.supervision import MAX_BACKOFF_S, MIN_BACKOFF_S, supervised_thread
 
+if TYPE_CHECKING:
+    from embedq.ipc.client.engine import Fetch
+
 #: One claim covers about this many seconds of work.
 PREFETCH_S: Final = 0.02
 #: Seconds after a claim until its outcomes are committed and its unstarted messages released.
-HOLD_S: Final = 0.05
+HOLD_S: Final = 0.1
 #: Handler calls before the first prefetch, and after one that was mostly wasted.
 WARMUP_CALLS: Final = 16
 #: The target size of the bodies of one claim, estimated from the previous ones.
@@ -43,7 +47,7 @@ _IDLE_CALLS: Final = 2
 _GROWTH: Final = 4
 #: The weight of a new sample in the moving average of handler durations.
 _SMOOTHING: Final = 0.3
-_PRIORITIES: Final = range(PRIORITY_LEVELS)
+_PRIORITIES: Final = frozenset(range(PRIORITY_LEVELS))
 _TICK_S: Final = 0.02
 _CLOSE_TIMEOUT_S: Final = 2.0
 
@@ -139,6 +143,8 @@ class PrefetchBuffer:
         self._flush_lock = threading.Lock()
         self._flush_backoff_s = 0.0
         self._plan = PrefetchPlan(0, (), ())
+        #: A claim that is in flight while the waiting messages are handled.
+        self._pipelined: tuple[PrefetchPlan, Fetch] | None = None
         self._size = _GROWTH * concurrency
         self._warmup = WARMUP_CALLS
         self._duration_s = 0.0
@@ -210,29 +216,63 @@ class PrefetchBuffer:
             self.deadline = perf_counter() + HOLD_S
             self._prefetcher.watch(self)
 
+    def pipeline(self, plan: PrefetchPlan, fetch: Callable[[Settlements, int], Fetch]) -> None:
+        """Send the outcomes so far with the next claim, without waiting for the response."""
+        with self._flush_lock:
+            if not self.waiting or self.must_commit:
+                return
+            settlements = self.collect(keep_waiting=True)
+            try:
+                self._pipelined = (plan, fetch(settlements, plan.limit))
+            except Exception:  # noqa: BLE001 - the next blocking claim reports a lasting error
+                self.add(settlements)
+
+    def advance(self, alive: Callable[[], bool]) -> int:
+        """Refill from the pipelined claim, if it is still valid. Return the number of messages."""
+        with self._flush_lock:
+            if self._pipelined is None or self._wasted or self._is_overdue():
+                return 0
+            plan = self._pipelined[0]
+            self.fill(plan, self._receive_pipelined(), alive)
+            return len(self.waiting)
+
+    def _receive_pipelined(self) -> Sequence[Lease]:
+        if self._pipelined is None:
+            return ()
+        (_, fetch), self._pipelined = self._pipelined, None
+        try:
+            return fetch.result()
+        except Exception:  # noqa: BLE001 - the next blocking claim reports a lasting error
+            self.add(fetch.pairs)
+            return ()
+
     def take(self) -> Lease | None:
         """Return the next message to start, or None if the owner must collect and claim."""
-        with self._lock:
-            if not self.waiting:
-                return None
-            lease = self.waiting[0]
-            message, plan = lease.message, self._plan
-            # The checksum does not cover the priority, so a damaged row may have any value.
-            priority = message.priority if message.priority in _PRIORITIES else 0
-            if (
-                plan.counters[priority] == plan.expected[priority]
-                and perf_counter() < self.deadline
-                and lease.is_held
-                and (message.expires is None or message.expires > self._runner.backend.now_ms())
-            ):
-                return self.waiting.popleft()
-            self._release_waiting()
+        try:
+            lease = self.waiting.popleft()  # Atomic, so the usual case needs no lock.
+        except IndexError:
             return None
+        message, (_, counters, expected) = lease.message, self._plan
+        priority = message.priority
+        if priority not in _PRIORITIES:  # The checksum does not cover this column.
+            priority = 0
+        if (
+            counters[priority] == expected[priority]
+            and perf_counter() < self.deadline
+            and lease.group.leases.get(lease.seq) is lease  # `is_held`, inlined
+            and (message.expires is None or message.expires > self._runner.backend.now_ms())
+        ):
+            return lease
+        with self._lock:
+            self.waiting.appendleft(lease)
+            self._release_waiting()
+        return None
 
     def _release_waiting(self) -> None:
-        self._wasted += len(self.waiting)
-        self.finished += [(lease, RELEASED) for lease in self.waiting]
-        self.waiting.clear()
+        with suppress(IndexError):
+            while True:  # From the right, so that a concurrent `take` never skips a message.
+                self.finished.append((self.waiting.pop(), RELEASED))
+                self._wasted += 1
 
     def finish(self, leases: Sequence[Lease], settlements: Settlements, seconds: float) -> None:
         """Record the outcome of a handler call that took `seconds`."""
@@ -276,9 +316,14 @@ class PrefetchBuffer:
         return settlements
 
     def collect_after_flush(self) -> Settlements:
-        """Like `collect`, but first wait for a flush that is in progress."""
+        """Like `collect`, but first wait for a flush or pipelined claim that is in progress."""
         with self._flush_lock:
-            return self.collect()
+            return self._collect_all()
+
+    def _collect_all(self) -> Settlements:
+        if self._pipelined is not None:
+            self.add([(lease, RELEASED) for lease in self._receive_pipelined()])
+        return self.collect()
 
     def committed(self, settlements: Settlements) -> None:
         """Free the progress slots of collected settlements after their commit."""
@@ -291,7 +336,7 @@ class PrefetchBuffer:
         with self._flush_lock:
             if not self._is_overdue():
                 return
-            settlements = self.collect()
+            settlements = self._collect_all()
             try:
                 self._runner.backend.settle(settlements)
             except Exception as error:  # noqa: BLE001 - reported, then retried
@@ -303,7 +348,7 @@ class PrefetchBuffer:
                 self.committed(settlements)
 
     def _is_overdue(self) -> bool:
-        if self.waiting and self._plan.counters[SUSPENDED]:
+        if (self.waiting or self._pipelined) and self._plan.counters[SUSPENDED]:
             return True  # A cancel is waiting for the release.
         return 0.0 < self.deadline <= perf_counter()
 

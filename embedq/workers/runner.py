@@ -4,7 +4,6 @@ from __future__ import annotations
 
 import os
 import sys
-import threading
 from collections.abc import Callable, Sequence
 from contextlib import suppress
 from dataclasses import replace
@@ -73,16 +72,19 @@ class Invocation:
         self.on_cancel: Callable[[], object] | None = None
         #: Seconds allowed after cancellation, or None for the pool's default.
         self.cancel_grace_s: float | None = None
-        self._once = threading.Lock()
+        self._once = [True]  # `pop` is atomic, and a list is cheaper to create than a lock.
 
     def take(self) -> bool:
         """Acquire the right to settle. Only the first caller gets True."""
-        return self._once.acquire(blocking=False)
+        try:
+            return self._once.pop()
+        except IndexError:
+            return False
 
     @property
     def taken(self) -> bool:
         """Whether `take` has been called."""
-        return self._once.locked()
+        return not self._once
 
     def cancel(self, cancel_reason: CancelReason) -> None:
         """Ask the handler to stop. The reason determines how a later exception is settled."""

@@ -18,14 +18,15 @@ import threading
 import traceback
 from collections.abc import Callable, MutableSequence, Sequence
 from contextlib import ExitStack, suppress
+from functools import partial
 from multiprocessing.connection import Connection
 from types import FrameType
 from typing import TYPE_CHECKING, Final, NamedTuple
 
-from embedq.broker.dispositions import RELEASED
+from embedq.broker.dispositions import ACK, RELEASED
 from embedq.broker.state import Lease, Waiter
 from embedq.errors import EmbedqError
-from embedq.ipc.client.engine import RemoteEngine
+from embedq.ipc.client.engine import Fetch, RemoteEngine
 from embedq.workers.claims import Claimer
 from embedq.workers.prefetch import PrefetchBuffer, Prefetcher
 from embedq.workers.process_tree import SubprocessCleanup, descendants, resident_bytes, send_signal
@@ -42,6 +43,7 @@ from embedq.workers.worker_status import (
     SignalAction,
     WorkerEvents,
     WorkerStatus,
+    as_doubles,
 )
 
 if TYPE_CHECKING:
@@ -114,7 +116,7 @@ class Worker:
     ) -> None:
         self._config = config
         self._pipe = channels.pipe
-        self._status = WorkerStatus(channels.cells)
+        self._status = WorkerStatus(as_doubles(channels.cells))
         self._sender = sender
         self._recycle_requested = False
         self._timer = threading.Event()
@@ -154,7 +156,9 @@ class Worker:
         runner.failure_log.write = lambda text, fields: self._sender.send(
             Notification("log", text, fields=fields)
         )
-        return SerialExecutor(runner, self._status, after_chunk=self._check_recycling)
+        # Pipelining holds two claims, which would exceed an explicit `prefetch`.
+        fetch = partial(backend.fetch, group) if spec.prefetch is None else None
+        return SerialExecutor(runner, self._status, fetch=fetch, after_chunk=self._check_recycling)
 
     def run(self) -> None:
         """Handle messages until the worker is stopped or the application dies."""
@@ -263,6 +267,7 @@ class SerialExecutor:
         runner: Runner,
         status: WorkerStatus,
         *,
+        fetch: Callable[[Settlements, int], Fetch] | None = None,
         after_chunk: Callable[[], object] = lambda: None,
     ) -> None:
         self.runner = runner
@@ -280,6 +285,7 @@ class SerialExecutor:
             is_closed=lambda: self.closed,
             close=self.close,
             wait=self._waiter.wait,
+            fetch=fetch,
             ahead=True,
         )
         self._subprocesses = SubprocessCleanup()
@@ -306,10 +312,12 @@ class SerialExecutor:
             buffer.add([(lease, RELEASED) for lease in leases])
             return
         settlements = self._call(leases)
-        released = count_released(settlements)
+        acked = len(settlements) == 1 and settlements[0][1] is ACK  # The usual case.
+        released = 0 if acked else count_released(settlements)
         self._status.call_ended(len(settlements) - released, released)
         buffer.finish(leases, settlements, self.backend.monotonic() - self._started_at)
-        self.runner.failure_log.record(settlements)
+        if not acked:
+            self.runner.failure_log.record(settlements)
         if not buffer.waiting:
             self._after_chunk()
 

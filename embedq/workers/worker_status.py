@@ -7,7 +7,7 @@ import queue
 from collections.abc import Callable, Mapping, MutableSequence
 from enum import IntEnum
 from multiprocessing.connection import Connection
-from typing import Final
+from typing import Any, Final, cast
 
 import msgspec
 
@@ -35,6 +35,11 @@ class SignalAction(IntEnum):
 
     EXPIRE = 0
     INTERRUPT = 1
+
+
+def as_doubles(cells: Any) -> MutableSequence[float]:  # noqa: ANN401
+    """Return a view of a shared ctypes array, which is faster to index than the array."""
+    return cast("MutableSequence[float]", memoryview(cells).cast("B").cast("d"))
 
 
 class WorkerStatus:

@@ -35,11 +35,11 @@ def drain(broker: Broker, total: int) -> float:
         return drain_rate(lambda: queue.stats().length, total)
 
 
-def in_process(handler: Callable[[bytes], Any], run: Run) -> float:
-    """One consumer with default options."""
+def in_process(handler: Callable[[bytes], Any], run: Run, prefetch: int | None = None) -> float:
+    """One consumer with otherwise default options."""
     broker = Broker(run.path)
-    broker.queue("bench").consumer(handler)
-    return drain(broker, run.count(10_000))
+    broker.queue("bench").consumer(prefetch=prefetch)(handler)
+    return drain(broker, run.count(1000 if prefetch == 1 else 30_000))
 
 
 def worker_processes(run: Run) -> float:
@@ -97,6 +97,8 @@ CASES: dict[str, Case] = {
     "put": producers.CASES["put"],
     "thread consumer": partial(in_process, handle),
     "async consumer": partial(in_process, handle_async),
+    "thread consumer, prefetch=1": partial(in_process, handle, prefetch=1),
+    "async consumer, prefetch=1": partial(in_process, handle_async, prefetch=1),
     "2 worker processes": worker_processes,
     "huey, 2 processes": huey_processes,
     "get + ack": partial(get_and_ack, libraries.embedq, 1000),
@@ -106,6 +108,8 @@ CASES: dict[str, Case] = {
 RATIOS = [
     ("thread consumer", "put"),
     ("async consumer", "put"),
+    ("thread consumer, prefetch=1", "put"),
+    ("async consumer, prefetch=1", "put"),
     ("2 worker processes", "huey, 2 processes"),
     *(("get + ack", f"{name} get + ack") for name in PEERS),
     ("put to handler, p50 ms", "idle put, p50 ms"),

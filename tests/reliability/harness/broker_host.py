@@ -21,6 +21,7 @@ from embedq.app.options import QueueOptions
 from embedq.broker.acks import AckTask
 from embedq.broker.engine import Engine
 from embedq.storage.ops import Ack, Op
+from embedq.workers import prefetch
 from tests.reliability.harness.broker_workload import (
     DRAIN_OUTCOMES,
     OUTCOMES,
@@ -128,6 +129,8 @@ class BrokerHost:
     def run(self) -> None:
         """Run until killed or, for a drain job, until the queues are empty."""
         plant(self._job, self.handlers)
+        # The host is short-lived and its handlers sleep, so the defaults would rarely prefetch.
+        prefetch.WARMUP_CALLS, prefetch.PREFETCH_S, prefetch.HOLD_S = 1, 0.2, 0.04
         epoch = self._open()
         self.journal.log(Opened(epoch))
         self._log(Opened(epoch))

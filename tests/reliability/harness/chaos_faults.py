@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 from embedq.ipc import protocol, runtime_dir
+from embedq.ipc.host import progress_recovery
 from embedq.ipc.host.requests import RequestHandler
 from embedq.ipc.host.session import Session
 from embedq.ipc.progress import Progress, ProgressTable
@@ -23,6 +24,7 @@ def ignore_progress() -> None:
         snapshot(session)
 
     Session.snapshot_progress = empty_snapshot
+    progress_recovery.read_slots = lambda _: ()
 
 
 def early_ack() -> None:
