@@ -68,6 +68,10 @@ def test_poison_message_is_dead_lettered_after_three_worker_crashes(tmp_path: Pa
 
 
 QUICK = """
+if is_worker():  # Claim 1, 4 and 16 messages, regardless of machine speed.
+    from embedq.workers import prefetch
+    prefetch.WARMUP_CALLS, prefetch.PREFETCH_S, prefetch.HOLD_S = 1, 1e6, 1e6
+
 jobs = broker.queue("jobs", retry=AT_ONCE)
 
 @jobs.consumer(pool="process")
@@ -83,9 +87,7 @@ NO_PROGRESS_RECORD = (
 
 def starts_after_a_kill(app: App) -> dict[int, int]:
     """Kill a worker during a prefetched chunk and return the start count of each message."""
-    app.put("jobs", 0)  # The first duration sample enables prefetching.
-    app.wait("jobs")
-    app.put("jobs", *range(1, 21))
+    app.put("jobs", *range(21))
     until(lambda: any(words[1] == "6" for words in app.records()))
     os.kill(int(app.records()[-1][3]), signal.SIGKILL)
     app.wait("jobs")
@@ -102,15 +104,10 @@ def test_messages_finished_before_a_kill_are_not_redelivered(tmp_path: Path) -> 
 
 
 def test_planted_missing_progress_record_is_detected(tmp_path: Path) -> None:
-    for attempt in range(5):  # The fault has no effect on acks that were already sent.
-        folder = tmp_path / str(attempt)
-        folder.mkdir()
-        with App(folder, QUICK, NO_PROGRESS_RECORD) as app:
-            starts = starts_after_a_kill(app)
-        assert ProgressTable.end.__name__ == "end", "the fault is in this process, too"
-        if any(starts[number] == 2 for number in range(1, 6)):
-            return
-    pytest.fail("the planted fault did nothing")
+    with App(tmp_path, QUICK, NO_PROGRESS_RECORD) as app:
+        starts = starts_after_a_kill(app)
+    assert ProgressTable.end.__name__ == "end", "the fault is in this process, too"
+    assert starts[5] == 2
 
 
 TIMEOUTS = """
