@@ -27,6 +27,7 @@ from embedq.storage.ops import (
     RemoveSessions,
     SaveState,
 )
+from embedq.storage.ranges import SaveFloors
 from embedq.storage.staged import PruneSinks
 from embedq.storage.store import Tally
 from embedq.storage.verify import Verifier
@@ -334,7 +335,7 @@ class Maintenance:
             read_tally = engine.store.begin_tally()
             before = {queue.id: (queue.stored, queue.dead) for queue in engine.queues.values()}
             settled = {group.id: group.settled for group in engine.groups()}
-            interruptions = engine.interruptions
+            interruptions, last_seq = engine.interruptions, engine.store.last_seq
         try:
             tally: Tally = read_tally()
         except StorageError as error:
@@ -347,6 +348,7 @@ class Maintenance:
             if engine.counts_exact:
                 return  # another thread has already applied the correction
             for queue in engine.queues.values():
+                queue.narrow_bounds(tally, last_seq)
                 stored, dead = before.get(queue.id, (0, 0))
                 queue.stored += tally.stored.get(queue.id, 0) - stored
                 queue.dead += tally.dead.get(queue.id, 0) - dead
@@ -360,11 +362,6 @@ class Maintenance:
             engine.counts_exact = True
 
     round = run_once  # Compatibility alias (0.1.0).
-    count = recount  # TEMP-ALIAS count -> recount
-    # TEMP-ALIAS trouble -> last_error
-    trouble = property(
-        lambda s: s.last_error, lambda s, v: setattr(s, "last_error", v)
-    )  # TEMP-ALIAS
 
 
 class SaveCounts(Task):
@@ -391,9 +388,9 @@ class SaveCounts(Task):
                 floor = group.current_floor() if group.hold_ms is None else group.floor
                 groups.append((group.id, floor, group.settled))
         self._op = SaveState(queues, groups, self._exact)
-        return (
-            (CloseSession(self._engine.session), self._op) if self._close_session else (self._op,)
-        )
+        floors = SaveFloors({queue.id: queue.floor for queue in self._engine.queues.values()})
+        close = [CloseSession(self._engine.session)] if self._close_session else []
+        return [*close, floors, self._op]
 
     def apply(self) -> None:
         """Update the floors in memory."""

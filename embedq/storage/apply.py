@@ -52,6 +52,7 @@ from embedq.storage.ops import (
     ToTail,
     UnmarkOffsetGroup,
 )
+from embedq.storage.ranges import SaveFloors
 from embedq.storage.rows import REDRIVEN_FROM, DeadRow, DeliveryRow, GroupRow, QueueRow, Stored
 from embedq.storage.staged import Part, PruneSinks, Publish, Stage, Unstage
 
@@ -92,6 +93,7 @@ class Applier:
             DeclareGroup: self._declare_group,
             RemoveGroup: self._remove_group,
             DeleteQueue: lambda op: op.execute(connection, self.catalogue),
+            SaveFloors: lambda op: op.execute(connection),
             SaveLimits: lambda op: op.execute(connection),
             RecordUsage: lambda op: op.execute(connection),
             Rewind: self._rewind,
@@ -382,7 +384,7 @@ class Applier:
             return
         settled = 0
         if op.floor:
-            below = (0, op.floor, op.queue)
+            below = (op.bounds[0], min(op.floor, op.bounds[1]), op.queue)
             settled = self._execute(sql.TALLY_FLOOR, below).fetchone()[0]
         id_ = self._execute(sql.GROUP_ADD, (op.queue, op.name, op.floor, settled)).lastrowid
         assert id_ is not None  # noqa: S101  # an INSERT has a rowid
@@ -401,7 +403,8 @@ class Applier:
         if group is None:
             return
         after = max(op.seq - 1, 0)
-        (below,) = self._execute(sql.TALLY_FLOOR, (after, group.floor, group.queue)).fetchone()
+        bounds = (max(after, op.bounds[0]), min(group.floor, op.bounds[1]))
+        (below,) = self._execute(sql.TALLY_FLOOR, (*bounds, group.queue)).fetchone()
         window = (max(after, group.floor), group.id)
         op.restored = below + self._execute(sql.GROUP_SETTLED_ABOVE, window).fetchone()[0]
         self._execute(sql.GROUP_REWIND, {"seq": op.seq, "grp": group.id, "floor": group.floor})

@@ -242,6 +242,7 @@ class DeclareGroup(Op, msgspec.Struct):
     name: str
     floor: int
     row: GroupRow | None = None
+    bounds: tuple[int, int] = (0, 1 << 62)  # the queue's messages are in (low, high]
 
 
 class RemoveGroup(Op, msgspec.Struct):
@@ -263,6 +264,7 @@ class Rewind(Op, msgspec.Struct):
     group: int
     seq: int
     restored: int = 0
+    bounds: tuple[int, int] = (0, 1 << 62)  # the queue's messages are in (low, high]
 
 
 class Pause(Op, msgspec.Struct):

@@ -250,18 +250,18 @@ def tally(
         return Tally({}, {}, {}, after, {})
     stored: dict[int, int] = {}
     last: dict[int, int] = {}
-    for queue, count, highest in connection.execute(sql.TALLY_QUEUES, (after, upto)):
+    first: dict[int, int] = {}
+    for queue, count, lowest, highest in connection.execute(sql.TALLY_QUEUES, (after, upto)):
         stored[queue] = count
-        last[queue] = highest
+        first[queue], last[queue] = lowest, highest
     settled: dict[int, int] = dict(connection.execute(sql.TALLY_SETTLED, (after, upto)).fetchall())
     for group in groups:
         if group.floor > after and group.queue in stored:
-            below = connection.execute(
-                sql.TALLY_FLOOR, (after, min(upto, group.floor), group.queue)
-            ).fetchone()[0]
+            bounds = (first[group.queue] - 1, min(last[group.queue], group.floor))
+            below = connection.execute(sql.TALLY_FLOOR, (*bounds, group.queue)).fetchone()[0]
             if below:
                 settled[group.id] = settled.get(group.id, 0) + below
-    return Tally(stored, last, settled, upto, {})
+    return Tally(stored, last, settled, upto, {}, first)
 
 
 def tally_all(connection: sqlite3.Connection) -> Tally:

@@ -319,7 +319,8 @@ PRESENT = "SELECT seq FROM msg WHERE seq=? AND queue=?"
 
 RANGE_END = "SELECT max(seq) FROM (SELECT seq FROM msg WHERE seq>? ORDER BY seq LIMIT ?)"
 TALLY_QUEUES = (
-    "SELECT queue,count(*),max(seq) FROM msg NOT INDEXED WHERE seq>? AND seq<=? GROUP BY queue"
+    "SELECT queue,count(*),min(seq),max(seq) FROM msg NOT INDEXED "
+    "WHERE seq>? AND seq<=? GROUP BY queue"
 )
 TALLY_FLOOR = "SELECT count(*) FROM msg NOT INDEXED WHERE seq>? AND seq<=? AND queue=?"
 TALLY_SETTLED = (

@@ -68,6 +68,7 @@ class Tally(NamedTuple):
     settled: dict[int, int]
     upto: int
     dead: dict[int, int]  # empty for a partial count
+    first: dict[int, int] | None = None  # the lowest seq of each queue, if known
 
 
 @runtime_checkable

@@ -67,7 +67,7 @@ class Counts(Section):
         scene.commit(SaveState([], [(group, seqs[3], 4), (late, seqs[4], 5)], exact=False))
         scene.put(queue, 3)
         found = count()
-        assert found._replace(settled=without_zeros(found.settled)) == expected
+        assert found._replace(settled=without_zeros(found.settled), first=None) == expected
 
     def test_maintenance_does_not_change_visible_state(self, scene: Scenario) -> None:
         queue, group = scene.queue_and_group()

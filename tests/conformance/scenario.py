@@ -213,7 +213,7 @@ class Scenario:
 
     def tally(self) -> Tally:
         """Return the current counts, omitting zeros."""
-        found = self.store.begin_tally()()
+        found = self.store.begin_tally()()._replace(first=None)  # an optional hint
         settled = {group: count for group, count in found.settled.items() if count}
         return found._replace(settled=settled)
 

@@ -3,19 +3,6 @@
 import pytest
 
 from embedq import Broker
-from embedq.jobs.scheduler import Scheduler
-from embedq.workers.spec import Consumers
-
-
-@pytest.fixture(autouse=True)
-def _discard_schedules():
-    """Keep the schedules of brokers that await garbage collection out of later sandboxes."""
-    existing = set(Consumers.instances())
-    yield
-    for consumers in set(Consumers.instances()) - existing:
-        for service in consumers.services:
-            if isinstance(service, Scheduler):
-                service.schedules.clear()
 
 
 @pytest.fixture

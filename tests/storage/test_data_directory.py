@@ -193,7 +193,7 @@ from embedq.broker.host import open_engine
 with open_engine(sys.argv[1], upkeep=False) as engine:
     queue = engine.queue("q")
     engine.claim(engine.group(queue, "default"))
-    engine.upkeep.count()
+    engine.maintenance.recount()
     engine.put(queue, b"9")
     print(flush=True)
     sys.stdin.read()

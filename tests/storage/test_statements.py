@@ -70,7 +70,7 @@ def database() -> Iterator[sqlite3.Connection]:
 
 def plan(database: sqlite3.Connection, text: str) -> list[str]:
     """Return the query plan of a statement."""
-    values = dict.fromkeys(re.findall(r":(\w+)", text)) or [None] * text.count("?")
+    values = dict.fromkeys(re.findall(r"\B:(\w+)", text)) or [None] * text.count("?")
     steps = database.execute(f"EXPLAIN QUERY PLAN {text}", values)
     return [row[3].replace(" TABLE ", " ") for row in steps]  # older SQLite wording
 
