@@ -7,14 +7,20 @@ from collections import Counter, deque
 from collections.abc import Callable, Sequence
 from dataclasses import dataclass, field
 from itertools import pairwise
-from typing import Final, NamedTuple
+from typing import Final, NamedTuple, TypeVar
 
+from msgspec.structs import replace
+
+from embedq.app.offline import OfflineAdmin
 from embedq.broker.backend import Backend
 from embedq.broker.processes import ProcessInfo
 from embedq.broker.stats import BrokerStats, GroupStats, QueueStats
 from embedq.errors import HostGone, InvalidOption, NoHost, StoreClosed
-from embedq.storage.readonly import OfflineStats, QueueCount, ReadOnlyStore, collect_stats
+from embedq.ipc.runtime_dir import find_host
+from embedq.storage.readonly import ReadOnlyStore
 from embedq.web.source import Source
+
+StatsT = TypeVar("StatsT", QueueStats, GroupStats)
 
 HISTORY_S: Final = 300
 #: Live updates share a snapshot for this long, however many pages are open.
@@ -82,7 +88,7 @@ class Monitor:
         #: Samples by queue name. The key None has the totals.
         self._history: dict[str | None, deque[Sample]] = {}
         self._active_at: dict[tuple[str, str], float] = {}
-        self._file_stats: tuple[object, OfflineStats] | None = None
+        self._file_stats: tuple[object, int, BrokerStats] | None = None
 
     def snapshot(self, *, cached: bool = False) -> Snapshot:
         """Return the current state or, if `cached` is true, a recent one."""
@@ -129,22 +135,16 @@ class Monitor:
     def _read_file(self) -> BrokerStats:
         """Read statistics from the file. After a crash this counts all rows, so it is cached."""
         store = ReadOnlyStore(self._source.path)
-        signature = store.signature()
-        if self._file_stats is None or self._file_stats[0] != signature:
-            self._file_stats = signature, collect_stats(store, alive=False)
-        counts = self._file_stats[1]
-        return BrokerStats(
-            path=store.path,
-            epoch=0,
-            uptime_s=0,
-            exact=counts.exact,
-            trouble=None,
-            commits=0,
-            running=0,
-            stuck=0,
-            queues=tuple(_queue_stats(queue, store.now_ms()) for queue in counts.queues),
-            events={},
+        version = store.signature(), find_host(store.path)
+        if self._file_stats is None or self._file_stats[0] != version:
+            self._file_stats = version, store.now_ms(), OfflineAdmin(store).stats()
+        _, read_ms, stats = self._file_stats
+        seconds = (store.now_ms() - read_ms) / 1000
+        queues = tuple(
+            replace(_aged(queue, seconds), groups=tuple(_aged(g, seconds) for g in queue.groups))
+            for queue in stats.queues
         )
+        return replace(stats, queues=queues)
 
     def _record(self, current: Snapshot, previous: Snapshot) -> None:
         now, seconds = current.at, current.at - previous.at
@@ -231,32 +231,5 @@ def _counters(queue: QueueStats | None) -> tuple[int, int, int]:
     return queue.put, sum(group.acked for group in queue.groups), failed
 
 
-def _queue_stats(queue: QueueCount, now_ms: int) -> QueueStats:
-    def age(at: int | None) -> float | None:
-        return None if at is None else max(0, now_ms - at) / 1000
-
-    groups = tuple(
-        GroupStats(
-            name=group.name,
-            waiting=group.waiting,
-            delayed=group.delayed,
-            leased=group.leased,
-            delivered=0,
-            acked=0,
-            waiters=0,
-            oldest_s=age(group.oldest_at),
-        )
-        for group in queue.groups
-    )
-    return QueueStats(
-        name=queue.name,
-        paused=queue.paused,
-        length=queue.length,
-        stored=queue.stored,
-        dead=queue.dead,
-        max_length=queue.policy.max_length,
-        put=0,
-        oldest_s=age(queue.oldest_at),
-        groups=groups,
-        events={},
-    )
+def _aged(stats: StatsT, seconds: float) -> StatsT:
+    return stats if stats.oldest_s is None else replace(stats, oldest_s=stats.oldest_s + seconds)
