@@ -274,9 +274,9 @@ class RowsPut(PutTask):
         """Complete the handoffs, index the other messages and update the counts."""
         op, queue = self.op, self._queue
         now = self._engine.now_ms()
-        handed = {
-            group: frozenset(positions) for group, positions in self._deliver_handoffs().items()
-        }
+        handed: dict[GroupState, frozenset[int]] = {}
+        if self._handoffs:
+            handed = {group: frozenset(each) for group, each in self._deliver_handoffs().items()}
         if op.stored:
             queue.count_stored(len(op.stored), op.seqs[op.stored[0]], op.seqs[op.stored[-1]])
             if priority := max([row.priority for row in op.rows]):

@@ -14,10 +14,14 @@ from embedq.errors import UsageError
 class Guard(AbstractContextManager[object], Protocol):
     """A reentrant lock, acquired before a plain lock to record which thread holds that lock.
 
-    It is entered and exited in C, so an asynchronous exception cannot leave it held.
+    It is entered and exited in C, so an asynchronous exception cannot leave it held, except on
+    CPython 3.14; see `release_if_owned`.
     """
 
     def _is_owned(self) -> bool: ...
+
+    def release(self) -> None:
+        """Release the lock."""
 
 
 #: Threads that hold or await the writer lock without a `Guard`, as a backup does.
@@ -46,6 +50,15 @@ def check_guard(guard: Guard) -> None:
     """Raise UsageError if the current thread already holds `guard`."""
     if guard._is_owned():  # noqa: SLF001
         raise _reentry_error()
+
+
+def release_if_owned(guard: Guard) -> None:
+    """Release a guard that an interrupted `with` statement has left held.
+
+    CPython 3.14 can run a signal handler between `__enter__` and the start of the block.
+    """
+    if guard._is_owned():  # noqa: SLF001
+        guard.release()
 
 
 def _reentry_error() -> UsageError:
