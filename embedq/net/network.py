@@ -108,6 +108,9 @@ class Network:
                 f"cannot start the listener event loop for {backend.path}: {self._failure}",
                 hint="raise the open file limit (`ulimit -n`) and restart the process",
             ) from self._failure
+        self._unsubscribe = backend.events.on(
+            "queue_deleted", lambda event: self.post(lambda: self.names.forget_queue(event.queue))
+        )
 
     def _run(self) -> None:
         try:
@@ -186,6 +189,7 @@ class Network:
 
     def stop(self) -> None:
         """Stop the loop and join its thread. Drain the listeners first. Idempotent."""
+        self._unsubscribe()
         if self._thread.is_alive():
             with suppress(RuntimeError):  # the loop is closed
                 asyncio.run_coroutine_threadsafe(self._shut_down(), self.loop)

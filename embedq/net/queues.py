@@ -123,6 +123,11 @@ class QueueResolver:
         """Drop a removed group from the cache."""
         self._groups.pop((queue, group), None)
 
+    def forget_queue(self, queue: str | None) -> None:
+        """Drop a deleted queue and its groups from the cache."""
+        self._queues.pop(queue or "", None)
+        self._groups = {key: group for key, group in self._groups.items() if key[0] != queue}
+
     def _start_lookup(self, key: _Key, then: Callable[[Any], object]) -> None:
         waiting = self._waiting.get(key)
         if waiting is not None:

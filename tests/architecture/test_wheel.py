@@ -26,6 +26,7 @@ def test_the_wheel_holds_the_packages_and_no_tests_or_tools(wheel: Path) -> None
         "embedq",
         "embedq_transports",
         "pyspark_embedq",
+        "pytest_embedq",
     }
     typed = {f"{top}/py.typed" for top in ("embedq", "embedq_transports", "pyspark_embedq")}
     assert typed <= set(names)
@@ -36,7 +37,7 @@ def test_the_wheel_holds_the_packages_and_no_tests_or_tools(wheel: Path) -> None
 def test_every_module_of_the_product_is_in_the_wheel(wheel: Path) -> None:
     modules = {
         path.relative_to(checkout.ROOT).as_posix().removeprefix("transports/")
-        for folder in ("embedq", "pyspark_embedq", "transports")
+        for folder in ("embedq", "pyspark_embedq", "pytest_embedq", "transports")
         for path in (checkout.ROOT / folder).rglob("*.py")
     }
     packed = {name for name in zipfile.ZipFile(wheel).namelist() if name.endswith(".py")}

@@ -95,6 +95,17 @@ def test_removed_group_can_be_recreated_immediately(broker, probe):
         assert isinstance(found, GroupNotFound)
 
 
+def test_deleted_queue_can_be_recreated(broker, probe):
+    queue, deleted = broker.queue("q"), threading.Semaphore(0)
+    broker.on("queue_deleted", lambda _: deleted.release())
+    for _ in range(2):
+        queue.put(b"x")
+        taken = probe.run(lambda client, then: client.broker.take("q", 9, then))
+        assert [each.body for each in taken] == [b"x"]
+        queue.delete()
+        assert deleted.acquire(timeout=20)
+
+
 def test_removing_a_group_fails_its_subscriptions(broker, probe):
     queue = broker.queue("q")
     queue.group("g", start="auto")
