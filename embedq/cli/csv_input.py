@@ -199,11 +199,17 @@ class CsvReader:
             "json": msgspec.json.decode,
         }
         name, _, kind = option.rpartition("=")
-        if not name or name not in self._columns or kind.lower() not in converters:
+        if not name or kind.lower() not in converters:
             raise InvalidOption(
-                f"--type must be COLUMN=TYPE with a known column and type, got {option!r}",
-                hint=f"columns: {', '.join(filter(None, self._columns))}; "
-                f"types: {', '.join(converters)}",
+                f"--type must be COLUMN=TYPE, got {option!r}",
+                hint=f"valid types: {', '.join(converters)}",
+                argument="type",
+            )
+        if name not in self._columns:
+            known = ", ".join(map(short_repr, filter(None, self._columns)))
+            raise InvalidOption(
+                f"--type {option}: {self._name} has no column {name!r}; its columns are {known}",
+                hint="names are case-sensitive; to skip a title, pass --header-row N",
                 argument="type",
             )
         return name, converters[kind.lower()]

@@ -156,7 +156,7 @@ def put(
     and is otherwise unchanged.
 
     With --csv, the column names become the keys of each message. The whole input is validated
-    before the first message is stored.
+    before the first message is stored. BODY may also be the path of the CSV file.
 
     \b
     Examples:
@@ -169,7 +169,7 @@ def put(
     kind = _parse_content_type(content_type)
     put_options = _parse_options(options)
     _check_mode(options, kind, lines=lines, csv=csv)
-    if (lines or csv) and file is None and body is not None and os.path.isfile(body):  # noqa: PTH113
+    if (lines or csv) and file is None and body and body != _STDIN and os.path.isfile(body):  # noqa: PTH113
         if csv:
             file, body = Path(body), None
         else:

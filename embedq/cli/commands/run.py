@@ -121,13 +121,14 @@ def _run(common: GlobalOptions, broker: Broker, grace: str | None, *, burst: boo
     if common.json:
         output.print_json_line({"event": "ended", **json_report(report)})
     else:
-        output.echo(_shutdown_summary(report))
+        output.echo(_shutdown_summary(report, burst=burst))
 
 
-def _shutdown_summary(report: Report) -> str:
+def _shutdown_summary(report: Report, *, burst: bool) -> str:
     counts = {"finished": report.finished, "released": report.released, "stuck": report.stuck}
     summary = ", ".join(f"{number} {outcome}" for outcome, number in counts.items() if number)
-    return f"stopped   {summary or 'no handlers were running'}"
+    idle = "all handlers finished" if burst else "no handlers were running"
+    return f"stopped   {summary or idle}"
 
 
 def json_report(report: Report) -> dict[str, int]:
