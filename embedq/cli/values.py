@@ -21,6 +21,7 @@ _COMPACT_DATE: Final = re.compile(r"20[0-9]{6}")
 #: September 2001 onwards. A smaller number, such as 0300, was not meant as a timestamp.
 _TIMESTAMP: Final = re.compile(r"[1-9][0-9]{9}(\.[0-9]+)?")
 _MESSAGE_NUMBER: Final = re.compile("[1-9][0-9]{0,17}")
+_MAX_AGE: Final = timedelta(days=365_000)
 _TIME_FORMS: Final = (
     "2027-01-31, 2027-01-31T08:00 (local time), 2027-01-31T08:00Z or a Unix timestamp in seconds"
 )
@@ -57,6 +58,14 @@ def parse_time(text: str, name: str) -> datetime:
 
 
 def parse_past_time(text: str | None, name: str) -> datetime | None:
+    """Like `parse_time_or_age`, but convert an age to a time."""
+    value = parse_time_or_age(text, name)
+    if isinstance(value, timedelta):
+        return datetime.fromtimestamp(SystemClock().time(), UTC) - value
+    return value
+
+
+def parse_time_or_age(text: str | None, name: str) -> datetime | timedelta | None:
     """Parse a time as `parse_time` does, or a duration before now. None is returned unchanged."""
     if text is None:
         return None
@@ -65,8 +74,9 @@ def parse_past_time(text: str | None, name: str) -> datetime | None:
     # A mistyped date or a timestamp in milliseconds must not select everything.
     if not _COMPACT_DATE.fullmatch(text):
         with suppress(InvalidOption, OverflowError):
-            now = datetime.fromtimestamp(SystemClock().time(), UTC)
-            return now - timedelta(seconds=parse_seconds(text, name))
+            age = timedelta(seconds=parse_seconds(text, name))
+            if age <= _MAX_AGE:
+                return age
     raise InvalidOption(
         f"{name} must be a time or a duration, got {short_repr(text)}",
         hint=f"use 1h for an hour ago, or {_TIME_FORMS}",

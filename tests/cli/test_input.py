@@ -8,7 +8,7 @@ import pytest
 
 from embedq import Broker
 from embedq.cli.commands.serve_config import read_config
-from embedq.cli.values import parse_time
+from embedq.cli.values import parse_time, parse_time_or_age
 from embedq.errors import InvalidOption
 from embedq.net.auth import Credentials, TokenFile, UsersFile
 from embedq.textfile import iter_utf8
@@ -185,3 +185,7 @@ def test_since_accepts_durations_and_dates(embedq):
         assert not embedq.json("dead", "list", "--since", since)["letters"]
     for since in ("20261324", "1800000000000", "soon"):
         assert embedq("dead", "list", "--since", since).exit_code == 2
+
+
+def test_an_age_stays_relative():
+    assert parse_time_or_age("1h 30m", "--since") == timedelta(minutes=90)
