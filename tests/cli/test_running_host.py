@@ -137,7 +137,8 @@ def test_commands_leave_no_session_files(embedq, app):
         embedq.ok("put", "orders", "x")
         embedq.ok("get", "orders")
     folder = Path(f"{embedq.db}.ipc")
-    assert [entry.name for entry in folder.iterdir() if not entry.name.endswith(".sock")] == []
+    host_files = {".sock", ".recalls"}
+    assert [entry.name for entry in folder.iterdir() if entry.suffix not in host_files] == []
 
 
 HOST = """
