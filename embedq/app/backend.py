@@ -22,8 +22,9 @@ from embedq.events import Events, Listener, check_listener
 from embedq.limits import Limits
 
 if TYPE_CHECKING:
-    from embedq.app.offline import OfflineBackend, RetainedMemoryStore
+    from embedq.app.offline import OfflineBackend
     from embedq.broker.backend import Backend, QueueHandle
+    from embedq.storage.retained_memory import RetainedMemoryStore
     from embedq.workers.manager import ConsumerManager
 
 #: A backend and its handle for one queue. The pair is valid until the backend is closed.
@@ -163,8 +164,9 @@ class BackendHolder:
         memory = self._closed_memory
         if not self._stopped or (memory is None and not is_file(self.path)):
             return self.backend
-        from embedq.app.offline import MemoryReader, OfflineBackend  # noqa: PLC0415
+        from embedq.app.offline import OfflineBackend  # noqa: PLC0415
         from embedq.storage.readonly import ReadOnlyStore  # noqa: PLC0415
+        from embedq.storage.retained_memory import MemoryReader  # noqa: PLC0415
 
         if memory is None:
             return OfflineBackend(ReadOnlyStore(self.path, self.clock), self.settings.redact)

@@ -16,12 +16,12 @@ from embedq.limits import Limits
 # The engine and the server are imported on demand: clients need neither, and the server loads
 # asyncio and ZeroMQ.
 if TYPE_CHECKING:
-    from embedq.app.offline import RetainedMemoryStore
     from embedq.broker.engine import Engine
     from embedq.broker.state import Lease
     from embedq.ipc.host.router import TcpConfig
     from embedq.ipc.host.server import Server
     from embedq.ipc.protocol import WorkerExit
+    from embedq.storage.retained_memory import RetainedMemoryStore
 
 
 def open_server(
@@ -73,10 +73,10 @@ class Host:
         #: The store of an in-memory broker, which stays readable after `close`.
         self.memory: RetainedMemoryStore | None = None
         if settings.path == MEMORY:
-            from embedq.app import offline  # noqa: PLC0415
             from embedq.broker.engine import Engine  # noqa: PLC0415
+            from embedq.storage import retained_memory  # noqa: PLC0415
 
-            self.memory = offline.RetainedMemoryStore()
+            self.memory = retained_memory.RetainedMemoryStore()
             self.backend = Engine(self.memory, clock=clock, limits=limits)
             self.backend.maintenance.start()
         else:

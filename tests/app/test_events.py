@@ -275,6 +275,7 @@ SCENARIOS: dict[str, Callable[[Scenario], object]] = {
     "dropped": drop,
     "stage_swept": stage,
     "purged": lambda scenario: scenario.orders.group(start="beginning").purge(),
+    "queue_deleted": lambda scenario: scenario.orders.delete(),
     "let_go": exceed_max_hold,
     "consumer_registered": work,
     "consumer_error": busy,

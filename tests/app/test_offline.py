@@ -33,3 +33,16 @@ def test_reads_do_not_lock_the_database_and_see_the_next_host(path):
     with Broker(path, role="host") as successor:
         successor.queue("orders").put(1)
         assert orders.stats().length == 1
+
+
+def test_job_results_are_readable_after_a_burst(path):
+    broker = Broker(path)
+
+    @broker.job(name="double")
+    def double(number: int) -> int:
+        return 2 * number
+
+    handle = double.enqueue(21)
+    broker.run(burst=True)
+    assert (handle.result(), handle.status().state) == (42, "succeeded")
+    assert [job.id for job in broker.jobs.list()] == [handle.id]
