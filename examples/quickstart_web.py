@@ -21,7 +21,7 @@ def add_jobs(broker: embedq.Broker, files: list[str], results: Results) -> None:
     @broker.job(name="rescan", queue="scans")
     def rescan() -> int:
         job, queue = embedq.current_job(), broker.queue("files")
-        if queue.stats().length > len(files):  # for example, because the queue is paused
+        if queue.stats().length > len(files) / 2:  # the consumers are behind or paused
             return 0
         for start in range(0, len(files), BATCH_SIZE):
             batch = files[start : start + BATCH_SIZE]

@@ -6,10 +6,9 @@ import math
 from collections.abc import Sequence
 from typing import Final, NamedTuple
 
-from embedq.web.monitor import HISTORY_S, Sample
+from embedq.web.monitor import Sample
 
-#: The time axis uses the shortest of these spans that covers the history.
-_SPANS_S: Final = (30, 60, 120, HISTORY_S)
+_MIN_SPAN_S: Final = 30
 
 
 class Line(NamedTuple):
@@ -31,9 +30,9 @@ class Chart(NamedTuple):
 def chart(history: Sequence[Sample], *names: str, max_points: int = 200) -> Chart:
     """Plot "backlog", or the per-second rates of the other `Sample` fields."""
     if len(history) <= 1:
-        return Chart([], 2, _SPANS_S[0])
+        return Chart([], 2, _MIN_SPAN_S)
     now = history[-1].at
-    span = next((span for span in _SPANS_S if span >= now - history[0].at), HISTORY_S)
+    span = max(_MIN_SPAN_S, 5 * math.ceil((now - history[0].at) / 5))
     samples = history[:: -math.ceil(len(history) / max_points)][::-1]
     xs = [round(1000 - 1000 * (now - sample.at) / span) for sample in samples]
     series = {name: _values(samples, name) for name in names}
