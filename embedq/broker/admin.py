@@ -197,7 +197,7 @@ class Admin(JobAdmin):
 
     def peek(self, queue: str, limit: int, after: int) -> list[Stored]:
         """Return messages with seqs above `after`, in order, without leasing them."""
-        return self._engine.store.range(self._queue(queue).id, after, limit)
+        return self._queue(queue).read(self._engine.store, after, limit)
 
     def delivery_status(self, queue: str, seqs: list[int]) -> list[DeliveryStatus]:
         """Return the attempts and last error of messages, for each group that received them."""

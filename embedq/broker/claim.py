@@ -105,7 +105,7 @@ class ClaimTask(Task):
                 return ()
         plain = index.take_plain(now) if limit == 1 else None
         if plain is not None:
-            return self._start_deliveries([plain], [], now)
+            return self._start_plain(plain, now)
         self.needs_refill = index.needs_refill(limit, now)
         if self.needs_refill is not None:
             return ()
@@ -114,6 +114,18 @@ class ClaimTask(Task):
             others = self._drop_exhausted(others, now)
         self._index_was_empty = not index.has_ready
         return self._start_deliveries(fresh, others, now)
+
+    def _start_plain(self, seq: int, now: int) -> Sequence[Op]:
+        """Fast path of `_start_deliveries` for one plain, fresh message."""
+        group, engine = self._group, self._engine
+        counter = engine.next_counter(1)
+        self.should_retry = True
+        self._start = start = Start(group.id, now, self._session, counter, [seq], [])
+        start.reads = not group.queue.has_large_bodies
+        lease = Lease(group, seq, 1, counter, engine.monotonic() + self._lease_s)
+        self.leases = [lease]  # set first, so that an interrupted caller can release it
+        group.leases[seq] = lease
+        return (start,)
 
     def _prepare_limited(self, limiter: LimiterHooks, now: int) -> Sequence[Op]:
         fresh, others, self._order = limiter.take(self._limit, now)

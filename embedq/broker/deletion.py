@@ -27,7 +27,7 @@ class _DeleteQueueTask(Task):
         self._queue = queue
 
     def prepare(self) -> Sequence[Op]:
-        self.op = DeleteQueue(self._queue.id, self._queue.floor, self._queue.last)
+        self.op = DeleteQueue(self._queue.id, *self._queue.bounds())
         return (self.op,)
 
     def apply(self) -> None:

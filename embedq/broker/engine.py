@@ -9,7 +9,7 @@ from typing import TYPE_CHECKING, Any, Final, Self
 from zlib import crc32
 
 from embedq.broker import registry
-from embedq.broker.acks import ReleaseTask
+from embedq.broker.acks import AckTask, ReleaseTask
 from embedq.broker.admin import Admin
 from embedq.broker.claim import ClaimRequest, ClaimResult, abandon_claim, run_claim
 from embedq.broker.core import ExclusiveOpsTask
@@ -405,7 +405,13 @@ class Engine:
 
     def ack(self, *leases: Lease) -> None:
         """Acknowledge deliveries. Raises StaleLease if any is stale, after settling the others."""
-        self._settle_all(leases, ACK)
+        if len({lease.group for lease in leases}) != 1:
+            self._settle_all(leases, ACK)
+            return
+        task = AckTask(self, leases[0].group, leases)
+        self.writer.run(task)
+        if task.stale:
+            raise _stale_error(task.stale)
 
     def release(self, leases: Sequence[Lease]) -> None:
         """Requeue messages at their original positions without counting an attempt."""
@@ -494,7 +500,7 @@ class Engine:
 
     def peek(self, queue: QueueState, most: int = 10, after: int = 0) -> list[Stored]:
         """Return up to `most` messages with seqs above `after`, in order, without leasing them."""
-        return self.store.range(queue.id, after, most)
+        return queue.read(self.store, after, most)
 
     def seq_of(self, message_id: str) -> int:
         """Return the seq in a message id. Raises UnknownMessage for an id from another store."""

@@ -177,6 +177,3 @@ class RecoveredLeases:
         self.notify = callback
         buffered, self._buffered = self._buffered, []
         return buffered
-
-
-from embedq.broker.state import Lease as Lease  # noqa: E402, F811, PLC0414  # TEMP-ALIAS

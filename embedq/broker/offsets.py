@@ -131,7 +131,7 @@ def advance_offset(engine: Core, group: GroupState, seq: int) -> int:
 
 def _range_end(engine: Core, queue: QueueState, after: int) -> int:
     """Return the last seq of the next batch, skipping any gap that follows `after`."""
-    following = engine.store.range(queue.id, after, 1)
+    following = queue.read(engine.store, after, 1)
     return (following[0].seq if following else engine.store.last_seq) + SEQS_PER_COMMIT - 1
 
 
@@ -141,7 +141,9 @@ def enforce_max_hold(engine: Core) -> None:
         if not group.hold_ms:
             continue
         store, cutoff = engine.store, engine.now_ms() - group.hold_ms
-        upto = store.put_before(group.queue.id, group.floor, store.last_seq, cutoff)
+        upto = store.put_before(
+            group.queue.id, max(group.floor, group.queue.floor), store.last_seq, cutoff
+        )
         if upto is not None and (count := advance_offset(engine, group, upto)):
             queue, name = group.queue.name, group.name
             engine.events.emit("let_go", queue=queue, group=name, count=count, upto=upto)
@@ -183,6 +185,7 @@ class SeekTask(Task):
 
     def prepare(self) -> Sequence[Op]:
         """Return the operation."""
+        self._op.bounds = self._group.queue.bounds()
         return (self._op,)
 
     def apply(self) -> None:
@@ -221,7 +224,7 @@ def group_position(engine: Core, group: GroupState) -> int:
         if engine.counts_exact and group.settled >= queue.stored:
             return end
         after = max(group.current_floor(), queue.floor)
-    while rows := store.range(queue.id, after, 1):
+    while rows := queue.read(store, after, 1):
         after = rows[0].seq
         if group.id in store.unsettled(after):
             return after

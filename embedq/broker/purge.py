@@ -176,7 +176,7 @@ def purge_group(engine: Core, group: GroupState, progress: Progress | None = Non
 
 
 def _next_batch(engine: Core, queue: QueueState, after: int, upto: int) -> list[int]:
-    return [row.seq for row in engine.store.range(queue.id, after, PURGE_BATCH) if row.seq <= upto]
+    return [row.seq for row in queue.read(engine.store, after, PURGE_BATCH) if row.seq <= upto]
 
 
 class RemoveGroupTask(Task):
@@ -239,10 +239,10 @@ def collect_settled(engine: Core, queue: QueueState) -> None:
     with engine.writer.entry, engine.writer.lock:
         engine.writer.settle()
         queue.needs_collect = False
-        upto = queue.last
+        _, upto = queue.bounds()
     if queue.policy.retain_ms is not None or not queue.groups:
         return
-    first = engine.store.range(queue.id, 0, 1)
+    first = queue.read(engine.store, 0, 1)
     after = first[0].seq - 1 if first else upto
     while after < upto:
         until = min(after + COLLECT_RANGE, upto)

@@ -45,8 +45,11 @@ def _refill_stream(engine: Core, group: GroupState, level: int, limit: int) -> N
         generation = index.generation
         index.begin_load()
         last = group.queue.last
-        request = Load(group.id, level, stream.after, last, engine.load_chunk)
+        low, high = group.queue.bounds()
+        request = Load(group.id, level, max(stream.after, low), high, engine.load_chunk)
     chunk = engine.store.load(request)
+    if high <= chunk.after < last:
+        chunk = chunk._replace(after=last)
     with engine.writer.entry, engine.writer.lock:
         engine.writer.settle()
         if index.generation != generation:

@@ -149,10 +149,7 @@ def _group_age(engine: Core, group: GroupState) -> float | None:
 
 def _age_of_first(engine: Core, queue: QueueState, after: int) -> float | None:
     """Return the age in seconds of the queue's first message with a seq above `after`."""
-    floor = queue.floor
-    for row in engine.store.range(queue.id, max(after, floor), 1):
-        if after <= floor:
-            queue.floor = row.seq - 1  # needs no lock: a floor stays valid, as seqs only increase
+    for row in queue.read(engine.store, after, 1):
         return max(0, engine.now_ms() - row.put_at) / 1000
     return None
 
