@@ -253,8 +253,9 @@ class TaskPool:
             try:
                 self.backend.auto_renew(lease, alive)
                 invocation = Invocation((lease,))
-                self._tasks[invocation] = self._loop.create_task(
-                    self._handle(invocation), context=self._context.copy()
+                # Custom task factories may not accept a `context` argument.
+                self._tasks[invocation] = self._context.run(
+                    self._loop.create_task, self._handle(invocation)
                 )
             except Exception:
                 self._buffer.add([(unstarted, RELEASED) for unstarted in leases[index:]])
@@ -263,6 +264,8 @@ class TaskPool:
             self.notifier.wake_monitor()
 
     async def _handle(self, invocation: Invocation) -> None:
+        if invocation not in self._tasks:  # An eager task factory starts it before it is added.
+            await asyncio.sleep(0)
         began = perf_counter()
         try:
             self._buffer.tracker.started(invocation.leases[0])

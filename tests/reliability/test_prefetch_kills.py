@@ -14,7 +14,7 @@ from embedq.broker.dispositions import ACK, RELEASED, Ack, Nack
 from embedq.broker.host import open_engine
 from embedq.ipc.host.progress_recovery import recover_progress
 from embedq.ipc.progress_tracker import HostTracker
-from embedq.ipc.runtime_dir import previous_sessions, resolve_runtime_dir
+from embedq.ipc.runtime_dir import resolve_runtime_dir
 from tests.reliability.harness import prefetching_host
 
 pytestmark = pytest.mark.reliability
@@ -108,7 +108,7 @@ def test_only_a_plain_ack_is_recovered_as_an_ack(path):
         tracker.ended([(lease, disposition)])
     tracker.close()
     engine.close(release=False)
-    with open_engine(path, survivors=previous_sessions(path)) as engine:
+    with open_engine(path) as engine:
         recover_progress(engine)
         (group,) = engine.groups()
         assert group.waiting == 4

@@ -99,6 +99,11 @@ if HOW == "stack overflow":
 
 broker = Broker(PATH)
 orders = broker.queue("orders", str)
+orders.stats()
+# faulthandler can crash while it reads the stack of a running thread, so finish starting first.
+for thread in threading.enumerate():
+    if thread.name == "embedq-ipc-start":
+        thread.join()
 if VARIANT != "no consumers":
     orders.consumer(concurrency=4)(handlers[KIND])
 

@@ -143,7 +143,3 @@ class App:
 
     def dead_letters(self, queue: str) -> Sequence[Any]:
         return list(self.broker.queue(queue).dead.list())
-
-    said = records  # TEMP-ALIAS said -> records
-    letters = dead_letters  # TEMP-ALIAS letters -> dead_letters
-    told = events  # TEMP-ALIAS told -> events

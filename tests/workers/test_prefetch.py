@@ -269,10 +269,17 @@ def test_concurrent_consumers_handle_each_message_once(consumer):
     assert consumer.most_leased > 4
 
 
-def test_context_variables_do_not_reach_the_next_task(env):
+TASK_FACTORIES = {"default": None, "custom": lambda loop, coro, **_: asyncio.Task(coro, loop=loop)}
+if hasattr(asyncio, "eager_task_factory"):
+    TASK_FACTORIES["eager"] = asyncio.eager_task_factory
+
+
+@pytest.mark.parametrize("factory", TASK_FACTORIES)
+def test_context_variables_do_not_reach_the_next_task(env, factory):
     variable = contextvars.ContextVar("variable", default=None)
 
     async def handle(number: int):
+        asyncio.get_running_loop().set_task_factory(TASK_FACTORIES[factory])
         env.seen.append(variable.get())
         variable.set(number)
 

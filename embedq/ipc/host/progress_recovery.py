@@ -37,18 +37,21 @@ def recover_progress(engine: Engine) -> None:
     count as crashed when their message is loaded. Doing this at startup preserves the delivery
     order, and does not depend on whether this host ever consumes from those queues.
     """
-    recovered, store = engine.recovered_leases, engine.store
-    if recovered is None or not isinstance(store, SqliteStore):
+    store = engine.store
+    if not isinstance(store, SqliteStore):
         return
     try:
         folder = runtime_dir.resolve_runtime_dir(engine.path)
         progress = {}
-        for session, token in recovered.sessions.items():
+        tokens = runtime_dir.previous_sessions(engine.path)
+        sessions = store.find_sessions(tokens) if tokens else {}
+        hosts = {id_ for token, id_ in sessions.items() if token.startswith(HOST_TOKEN_PREFIX)}
+        for token, session in sessions.items():
             path = runtime_dir.progress_path(folder, token)
             if not is_alive(path) and (words := read_slots(path)):
                 progress[session] = decode_words(words)
         if progress:
-            engine.writer.run(_RecoverProgress(engine, store, progress, recovered.sessions))
+            engine.writer.run(_RecoverProgress(engine, store, progress, hosts))
     except (OSError, EmbedqError) as error:
         # The IPC server treats the sessions as crashed clients, and so tries again.
         _log.warning("cannot recover the prefetched messages of %s: %s", engine.path, error)
@@ -57,7 +60,7 @@ def recover_progress(engine: Engine) -> None:
 class _RecoverProgress(Task):
     """Settle the open deliveries of exited sessions that were not running."""
 
-    __slots__ = ("_acks", "_engine", "_expected", "_progress", "_rows", "_store")
+    __slots__ = ("_acks", "_engine", "_hosts", "_progress", "_rows", "_store")
 
     alone = True  # `prepare` reads the open deliveries from the store
 
@@ -66,13 +69,13 @@ class _RecoverProgress(Task):
         engine: Engine,
         store: SqliteStore,
         progress: Mapping[int, Mapping[int, Progress]],
-        expected: dict[int, bytes],
+        hosts: set[int],
     ) -> None:
         super().__init__(64)
         self._engine = engine
         self._store = store
         self._progress = progress
-        self._expected = expected
+        self._hosts = hosts
 
     def prepare(self) -> Sequence[Op]:
         now = self._engine.now_ms()
@@ -92,17 +95,16 @@ class _RecoverProgress(Task):
             elif progress is Progress.FAILED:
                 error = encode_error(_OUTCOME_LOST, None)
                 ops.append(Fail(group.id, row.seq, row.attempt, now, Outcome.FAILED, now, error))
-            elif not self._is_host(session):
+            elif session not in self._hosts:
                 continue  # the IPC server records the client's crash
             self._rows.append((group, row))
         return [*ops, *self._acks.values()]
 
-    def _is_host(self, session: int) -> bool:
-        return self._expected[session].startswith(HOST_TOKEN_PREFIX)
-
     def apply(self) -> None:
-        for session in filter(self._is_host, self._progress):
-            del self._expected[session]  # its running deliveries count as a crash of the host
+        recovered = self._engine.recovered_leases
+        if recovered is not None:
+            for session in self._hosts:  # their running deliveries count as a crash of the host
+                recovered.sessions.pop(session, None)
         for group, row in self._rows:
             group.leases.pop(row.seq, None)  # maintenance may have loaded the message already
         for group, ack in self._acks.items():
