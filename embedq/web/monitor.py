@@ -71,6 +71,11 @@ class Snapshot:
     concurrency: Counter[tuple[str, str]] = field(default_factory=Counter)
 
     @property
+    def failure(self) -> str:
+        """Why the store or an internal thread of the host or this client has failed, or ""."""
+        return str(self.stats.trouble or getattr(self.backend, "failure", None) or "")
+
+    @property
     def has_old_host(self) -> bool:
         """Whether the host runs release 0.1.0."""
         return self.backend is not None and self.processes is None

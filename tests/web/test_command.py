@@ -1,5 +1,6 @@
 """`embedq web` with a stopped, running, killed, failed or older application."""
 
+import os
 import signal
 import socket
 import subprocess
@@ -44,7 +45,8 @@ def database(path):
 
 
 @pytest.fixture
-def client(database):
+def client(database, monkeypatch):
+    monkeypatch.setattr("embedq.web.source._HOST_TIMEOUT_S", 60)
     source = FileSource(database, partial(open_backend, GlobalOptions(db=database)))
     with closing(source):
         yield Client(Dashboard(source, AccessPolicy(token=TOKEN)))
@@ -143,3 +145,26 @@ def test_failed_store_is_shown_and_fails_the_health_check(path):
         assert "device removed" in Client(app).get("/healthz").text
         anonymous = Client(app, headers={}).get("/healthz")
         assert (anonymous.status_code, anonymous.text) == (503, "unhealthy\n")
+
+
+@pytest.mark.slow
+def test_failed_thread_of_a_client_fails_its_health_check(path):
+    with Broker(path), Broker(path, role="client") as broker:
+        client = Client(embedq.web.app(broker, token=TOKEN))
+        assert client.get("/healthz").status_code == 200
+        broker.backend.abort("test-thread", RuntimeError("stopped"))
+        response = client.get("/healthz")
+        assert (response.status_code, "test-thread" in response.text) == (503, True)
+
+
+@pytest.mark.reliability
+def test_unresponsive_host_falls_back_to_the_file(client, database, monkeypatch):
+    monkeypatch.setattr("embedq.web.source._HOST_TIMEOUT_S", 0.1)
+    with python("-c", HOST, database) as host:
+        assert line_of(host) == "ready\n"
+        wait_until(lambda: find_host(database))
+        host.send_signal(signal.SIGSTOP)
+        os.waitpid(host.pid, os.WUNTRACED)
+        page = client.page("/dead")
+        assert ("not responding" in page, "card declined" in page) == (True, True)
+        assert client.get("/healthz").status_code == 503

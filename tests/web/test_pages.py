@@ -1,6 +1,7 @@
 """The queue, message, job, schedule and worker pages."""
 
 import random
+import re
 import threading
 
 import pytest
@@ -213,3 +214,8 @@ def test_process_that_stops_reporting_is_removed(engine, clock):
     assert engine.admin.processes() == [info]
     clock.advance(2)
     assert engine.admin.processes() == []
+
+
+def test_queue_page_shows_rate_limits(client, orders):
+    orders.consumer(rate="17/s")(lambda body: None)
+    assert re.search(r"Limit \D*17", text_of(client.page("/queue", name="orders")))

@@ -18,8 +18,8 @@ def workers(context: Context) -> Response:
 def health(context: Context) -> Response:
     """Respond with 200 or 503. Only authenticated clients are told the cause."""
     try:
-        snapshot = context.monitor.snapshot(cached=not context.authenticated)
-        problem = snapshot.stats.trouble
+        snapshot = context.snapshot
+        problem = snapshot.failure
         if snapshot.backend is None:
             problem = f"the host is not {'responding' if snapshot.unresponsive else 'running'}"
     except EmbedqError as error:
