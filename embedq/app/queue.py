@@ -10,6 +10,7 @@ from typing import TYPE_CHECKING, Any, Generic, ParamSpec, Protocol, TypeVar, Un
 
 import msgspec
 
+from embedq import tracing
 from embedq.app.backend import BackendHolder, OpenQueue
 from embedq.app.join import Join
 from embedq.app.options import (
@@ -137,7 +138,7 @@ class Queue(Generic[T]):
             QueueFull: The queue has reached its `max_length`.
             StoreFull: The disk is full.
         """
-        if options or timeout is not None:
+        if options or timeout is not None or tracing.tracer:
             return self.put_many([body], timeout=timeout, **options)[0]
         backend, state = self._state()
         kind, data = self._encode(body)
@@ -169,7 +170,7 @@ class Queue(Generic[T]):
             EmbedqError: Any error that `put` raises. No message is stored.
         """
         backend, state = self._state()
-        plain = not options and timeout is None
+        plain = not options and timeout is None and not tracing.tracer
         if plain and self._encode.is_bytes_batch(bodies, backend.limits):
             return self._put_plain(backend, state, bodies, BYTES)
         drafts = self._drafts(backend, state, bodies, options)
@@ -179,10 +180,12 @@ class Queue(Generic[T]):
         kind = drafts[0].kind
         if plain and all(draft.kind == kind for draft in drafts):
             return self._put_plain(backend, state, [draft.body for draft in drafts], kind)
-        try:
-            return backend.put_drafts(state, drafts, seconds)
-        except QueueNotFound:
-            return backend.put_drafts(self._recreate(), drafts, seconds)
+        with tracing.send_span(self.name, drafts, backend.limits) as receipts:
+            try:
+                receipts.extend(backend.put_drafts(state, drafts, seconds))
+            except QueueNotFound:
+                receipts.extend(backend.put_drafts(self._recreate(), drafts, seconds))
+        return receipts
 
     def _put_plain(
         self, backend: Backend, state: QueueHandle, bodies: list[bytes], kind: int
@@ -203,7 +206,7 @@ class Queue(Generic[T]):
         self, body: T, *, timeout: Duration | None = None, **options: Unpack[PutOptions]
     ) -> Receipt:
         """Async version of `put`."""
-        if options or timeout is not None:
+        if options or timeout is not None or tracing.tracer:
             return (await self.aput_many([body], timeout=timeout, **options))[0]
         backend, state = self._holder.cached_queue(self.name) or await self._astate()
         kind, data = self._encode(body)
@@ -223,10 +226,16 @@ class Queue(Generic[T]):
         backend, state = await self._astate()
         drafts = self._drafts(backend, state, bodies, options)
         seconds = timeout_seconds(timeout)
-        try:
-            return await backend.aput_drafts(state, drafts, seconds) if drafts else []
-        except QueueNotFound:
-            return await backend.aput_drafts(await self._arecreate(), drafts, seconds)
+        if not drafts:
+            return []
+        with tracing.send_span(self.name, drafts, backend.limits) as receipts:
+            try:
+                receipts.extend(await backend.aput_drafts(state, drafts, seconds))
+            except QueueNotFound:
+                receipts.extend(
+                    await backend.aput_drafts(await self._arecreate(), drafts, seconds)
+                )
+        return receipts
 
     # Consuming
 

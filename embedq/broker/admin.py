@@ -14,6 +14,7 @@ from typing import Any, Final, TypeVar, cast
 
 import msgspec
 
+from embedq.broker.consumer_metrics import ConsumerMetrics
 from embedq.broker.core import Core, Progress, StoreOnlyTask
 from embedq.broker.dead_letters import (
     DeadLetterFilter,
@@ -256,6 +257,14 @@ class Admin(JobAdmin):
     def processes(self) -> list[ProcessInfo]:
         """Return the running brokers with their consumers and listeners."""
         return self._engine.process_registry.processes()
+
+    def report_metrics(self, increments: list[ConsumerMetrics]) -> None:
+        """Add what a process's consumers have measured since their previous report."""
+        self._engine.metrics_registry.add(increments)
+
+    def consumer_metrics(self) -> list[ConsumerMetrics]:
+        """Return the handler timings and worker restarts of all processes, for each group."""
+        return self._engine.metrics_registry.totals()
 
     # Dead letters
 

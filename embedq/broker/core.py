@@ -5,6 +5,7 @@ from __future__ import annotations
 from collections.abc import Callable, Iterator, Sequence
 from typing import Protocol
 
+from embedq.broker.consumer_metrics import MetricsRegistry
 from embedq.broker.job_waiters import JobWaiters
 from embedq.broker.leases import Deadlines, PendingReleases, RecoveredLeases
 from embedq.broker.processes import ProcessRegistry
@@ -49,6 +50,7 @@ class Core(Protocol):
     recalls: Recalls
     job_waiters: JobWaiters
     process_registry: ProcessRegistry
+    metrics_registry: MetricsRegistry
     pending_releases: PendingReleases
     monotonic: Callable[[], float]
     opened_at: float

@@ -12,6 +12,7 @@ from embedq.broker import registry
 from embedq.broker.acks import AckTask, ReleaseTask
 from embedq.broker.admin import Admin
 from embedq.broker.claim import ClaimRequest, ClaimResult, abandon_claim, run_claim
+from embedq.broker.consumer_metrics import MetricsRegistry
 from embedq.broker.core import ExclusiveOpsTask
 from embedq.broker.crash_reports import host_crash_error, host_crash_summary
 from embedq.broker.dead_letters import record_dead_letter
@@ -78,6 +79,7 @@ class Engine:
         self.load_chunk = limits.load_chunk
         self.deadlines = Deadlines()
         self.job_waiters = JobWaiters()
+        self.metrics_registry = MetricsRegistry()
         self.process_registry = ProcessRegistry(self.monotonic)
         self.recalls = Recalls()
         self.ids = MessageIds(store.key)

@@ -123,7 +123,9 @@ class InlineConsumer(Runner):
         arguments = self.decode_arguments(invocation)
         if arguments is None:
             return invocation.undecoded
-        value, error = yield AsyncCall(partial(self.await_handler, arguments), self.broker.loop)
+        value, error = yield AsyncCall(
+            partial(self.await_handler, invocation, arguments), self.broker.loop
+        )
         return (
             self.returned(invocation, value) if error is None else self.raised(invocation, error)
         )

@@ -15,6 +15,7 @@ from embedq.errors import StorageError, UsageError
 from embedq.ipc.address import is_address
 from embedq.policy import Rng
 from embedq.workers.hooks import Hooks
+from embedq.workers.metrics_reporter import MetricsReporter
 from embedq.workers.prefetch import Prefetcher
 from embedq.workers.runner import Runner
 from embedq.workers.shutdown import Drain, Report
@@ -58,6 +59,7 @@ class ConsumerManager:
         self._application = application
         self._loop_thread: LoopThread | None = None
         self._notifier = Notifier()
+        self._metrics = MetricsReporter(backend)
         self._prefetcher = Prefetcher(backend)
         self.monitor = TimeoutMonitor(self._notifier, backend.monotonic)
         self.pools: list[ThreadPool | TaskPool | ProcessPool] = []
@@ -134,6 +136,7 @@ class ConsumerManager:
             if self._drain is not None:
                 return
             self.pools.append(pool)
+        self._metrics.add(runner.metrics)
         if isinstance(pool, TaskPool) or (
             isinstance(pool, ThreadPool) and runner.needs_monitoring
         ):
@@ -235,6 +238,7 @@ class ConsumerManager:
             self._ended.set()
             self._prefetcher.close()
             self.monitor.stop()
+            self._metrics.stop()
             if self._loop_thread is not None:
                 self._loop_thread.stop(_LOOP_STOP_TIMEOUT_S)
         emit(

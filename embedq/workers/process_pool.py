@@ -489,6 +489,8 @@ class ProcessPool:
         result = worker.reap()
         self._finished += worker.status.finished
         self._released += worker.status.released
+        if self._requested_stage == _RUN:
+            self.runner.metrics.restarts += 1
         self._schedule_restart(
             worker, failed=result.code != 0 and not self._was_healthy(worker, result)
         )

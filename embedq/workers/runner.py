@@ -5,13 +5,16 @@ from __future__ import annotations
 import os
 import sys
 from collections.abc import Callable, Sequence
-from contextlib import suppress
+from contextlib import AbstractContextManager, suppress
 from dataclasses import replace
 from functools import partial
+from time import perf_counter
 from types import AsyncGeneratorType, CoroutineType, GeneratorType, TracebackType
-from typing import Any, Final, Literal, NoReturn
+from typing import TYPE_CHECKING, Any, Final, Literal, NoReturn
 
+from embedq import tracing
 from embedq.broker.backend import Backend, GroupHandle
+from embedq.broker.consumer_metrics import ConsumerMetrics
 from embedq.broker.delivery import Delivery
 from embedq.broker.dispositions import ACK, RELEASED, AckWithResult, Disposition, Nack, Rejected
 from embedq.broker.redaction import safe_redactor
@@ -32,6 +35,9 @@ from embedq.workers.failure_log import FailureLog
 from embedq.workers.hooks import Hooks
 from embedq.workers.outcomes import AttemptInfo, OutcomePolicy, describe_error
 from embedq.workers.spec import SPARK_HARNESS_MODULE, ConsumerSpec
+
+if TYPE_CHECKING:
+    from embedq.tracing.spans import MessageTracer
 
 CancelReason = Literal["timeout", "drain"]
 Settlements = list[tuple[Lease, Disposition]]
@@ -112,6 +118,7 @@ class Runner:
         self.outcomes = OutcomePolicy(spec.retry or RetryPolicy(), rng)
         self.hooks = hooks or Hooks()
         self.failure_log = FailureLog(backend, spec)
+        self.metrics = ConsumerMetrics(spec.queue, spec.group)
         self._rng = rng
         self._type = spec.body_type
         self._call: Callable[..., Any] = spec.signature.call
@@ -124,24 +131,61 @@ class Runner:
         arguments = self.decode_arguments(invocation)
         if arguments is None:
             return invocation.undecoded
-        call = partial(self.hooks.call, self._call) if self.hooks.around else self._call
         if self._harness is not None:
-            return self._harness.call(self, invocation, lambda: call(*arguments))
+            return self._harness.call(
+                self, invocation, lambda: self._invoke(invocation, arguments)
+            )
         try:
-            value = call(*arguments)
+            value = self._invoke(invocation, arguments)
         except BaseException as error:  # noqa: BLE001 - any exception fails the attempt
             return self.raised(invocation, error)
         return self.returned(invocation, value)
 
-    async def await_handler(self, arguments: tuple[Any, Any]) -> tuple[Any, BaseException | None]:
+    def _invoke(self, invocation: Invocation, arguments: tuple[Any, Any]) -> object:
+        """Call a `def` handler with hooks, metrics and tracing."""
+        call = partial(self.hooks.call, self._call) if self.hooks.around else self._call
+        started = self._record_start(invocation)
+        try:
+            if (tracer := tracing.tracer) is None:
+                return call(*arguments)
+            with self._span(tracer, invocation) as record_result:
+                return record_result(call(*arguments))
+        finally:
+            self.metrics.run.observe(perf_counter() - started)
+
+    def _record_start(self, invocation: Invocation) -> float:
+        """Record how long new messages have waited, and return the start time."""
+        now_ms = self.backend.now_ms()
+        for lease in invocation.leases:
+            if lease.attempt == 1:
+                message = lease.message
+                due_ms = (
+                    message.put_at if message.due is None else max(message.due, message.put_at)
+                )
+                self.metrics.wait.observe((now_ms - due_ms) / 1000 if now_ms > due_ms else 0.0)
+        return perf_counter()
+
+    def _span(
+        self, tracer: MessageTracer, invocation: Invocation
+    ) -> AbstractContextManager[Callable[[object], object]]:
+        deliveries = [self._delivery(lease) for lease in invocation.leases]
+        redact = safe_redactor(self.backend.redact)
+        return tracer.process(self.spec.queue, self.spec.group, deliveries, redact)
+
+    async def await_handler(
+        self, invocation: Invocation, arguments: tuple[Any, Any]
+    ) -> tuple[Any, BaseException | None]:
         """Await an `async def` handler and return (result, exception).
 
         Exceptions are returned because SystemExit or KeyboardInterrupt would stop the event loop.
         """
+        call = partial(self.hooks.acall, self._call) if self.hooks.around else self._call
+        started = self._record_start(invocation)
         try:
-            if self.hooks.around:
-                return await self.hooks.acall(self._call, *arguments), None
-            return await self._call(*arguments), None
+            if (tracer := tracing.tracer) is None:
+                return await call(*arguments), None
+            with self._span(tracer, invocation) as record_result:
+                return record_result(await call(*arguments)), None
         except BaseException as error:
             import asyncio  # noqa: PLC0415 - only async consumers load it
 
@@ -151,6 +195,8 @@ class Runner:
             if task is not None and task.cancelling():
                 raise
             return None, RuntimeError("the handler awaited a cancelled task or future")
+        finally:
+            self.metrics.run.observe(perf_counter() - started)
 
     def decode_arguments(self, invocation: Invocation) -> tuple[Any, Any] | None:
         """Return (body or batch, delivery), or None if no message could be decoded."""

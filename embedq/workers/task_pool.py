@@ -300,7 +300,7 @@ class TaskPool:
             return invocation.undecoded
         timer = self._start_timer(invocation)
         try:
-            value, error = await runner.await_handler(arguments)
+            value, error = await runner.await_handler(invocation, arguments)
         except asyncio.CancelledError as cancelled:
             if invocation.cancel_reason == "timeout":
                 return runner.abandoned(invocation, "timeout")

@@ -210,7 +210,7 @@ class ThreadPool:
         assert self._loop is not None  # noqa: S101 - else run() is called
         try:
             future = asyncio.run_coroutine_threadsafe(
-                self.runner.await_handler(arguments), self._loop
+                self.runner.await_handler(invocation, arguments), self._loop
             )
             invocation.on_cancel = future.cancel
             if invocation.cancel_reason is not None:

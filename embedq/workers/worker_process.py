@@ -28,6 +28,7 @@ from embedq.broker.state import Lease, Waiter
 from embedq.errors import EmbedqError
 from embedq.ipc.client.engine import Fetch, RemoteEngine
 from embedq.workers.claims import Claimer
+from embedq.workers.metrics_reporter import MetricsReporter
 from embedq.workers.prefetch import PrefetchBuffer, Prefetcher
 from embedq.workers.process_tree import SubprocessCleanup, descendants, resident_bytes, send_signal
 from embedq.workers.runner import Invocation, Runner, Settlements, count_released
@@ -163,11 +164,14 @@ class Worker:
     def run(self) -> None:
         """Handle messages until the worker is stopped or the application dies."""
         supervised_thread(self._monitor_parent, "embedq-parent-monitor").start()
+        metrics = MetricsReporter(self._backend)
+        metrics.add(self._executor.runner.metrics)
         self._sender.send(Notification("ready"))
         try:
             self._executor.serve()
         finally:
             self._executor.runner.failure_log.flush()
+            metrics.stop()
             self._hooks.run_stop()
             self._backend.close()
             self._sender.close(_FLUSH_TIMEOUT_S)
@@ -363,7 +367,7 @@ class SerialExecutor:
         arguments = self.runner.decode_arguments(invocation)
         if arguments is None:
             return invocation.undecoded
-        task = loop.create_task(self.runner.await_handler(arguments))
+        task = loop.create_task(self.runner.await_handler(invocation, arguments))
         invocation.on_cancel = lambda: loop.call_soon_threadsafe(task.cancel)
         try:
             value, error = loop.run_until_complete(task)

@@ -1,0 +1,183 @@
+"""Prometheus metrics. Requires the `web` extra, or just prometheus-client."""
+
+from __future__ import annotations
+
+import shutil
+from collections.abc import Iterator, Sequence
+from contextlib import suppress
+from itertools import accumulate
+from pathlib import Path
+from typing import TYPE_CHECKING, Final, NamedTuple
+
+from embedq.broker.consumer_metrics import BUCKETS, ConsumerMetrics, Histogram
+from embedq.errors import EmbedqError, MissingExtra
+from embedq.ipc.address import is_address
+
+try:
+    from prometheus_client import generate_latest
+    from prometheus_client.core import (
+        CounterMetricFamily,
+        GaugeMetricFamily,
+        HistogramMetricFamily,
+        Metric,
+    )
+except ImportError as error:
+    raise MissingExtra(
+        "embedq.metrics requires prometheus-client", hint="pip install 'embedq[web]'"
+    ) from error
+
+if TYPE_CHECKING:
+    from embedq.app.broker import Broker
+    from embedq.broker.backend import Backend
+    from embedq.broker.stats import BrokerStats, QueueStats
+
+__all__ = ["Collector", "render"]
+
+_CONTENT_TYPE: Final = "text/plain; version=0.0.4; charset=utf-8"
+_GROUP_LABELS: Final = ("queue", "group")
+# (metric name, statistics attribute, help text)
+_QUEUE_GAUGES: Final = (
+    ("embedq_backlog_messages", "length", "Messages that at least one group has not settled."),
+    ("embedq_oldest_message_age_seconds", "oldest_s", "Age of the oldest unsettled message."),
+    ("embedq_dead_letters", "dead", "Stored dead letters."),
+    ("embedq_queue_paused", "paused", "1 if the queue is paused."),
+)
+_GROUP_GAUGES: Final = (
+    ("embedq_waiting_messages", "waiting", "Ready and delayed messages of a group."),
+    ("embedq_leased_messages", "leased", "Messages that the consumers of a group hold."),
+)
+#: The events that are exported as values of the `outcome` label.
+_OUTCOMES: Final = (
+    "acked",
+    "retried",
+    "dead",
+    "expired",
+    "released",
+    "lease_expired",
+    "crashed_delivery",
+)
+
+
+class Collector:
+    """Adds embedq's metrics, for all processes on the database, to a Prometheus registry.
+
+    Args:
+        broker: The application's broker. Registering the collector does not open it.
+    """
+
+    def __init__(self, broker: Broker) -> None:
+        self._broker = broker
+
+    def describe(self) -> list[Metric]:
+        """Return one metric name, so that the registry does not call `collect` to find them."""
+        return [_up(healthy=False)]
+
+    def collect(self) -> list[Metric]:
+        """Return the current metrics, or only `embedq_up 0` if the broker is unavailable."""
+        try:
+            backend = self._broker.backend
+            return list(_Scrape(backend, str(self._broker.settings.path), backend.admin.stats()).collect())
+        except EmbedqError:
+            return self.describe()
+
+
+def render(
+    backend: Backend | None, path: str, stats: BrokerStats | None = None
+) -> tuple[bytes, str]:
+    """Return the body and content type of a /metrics response.
+
+    Args:
+        backend: The connection to the host, or None if no host is running.
+        path: The database path.
+        stats: Statistics that the caller has already read, from the host or from the file.
+    """
+    if stats is None and backend is not None:
+        with suppress(EmbedqError):
+            stats = backend.admin.stats()
+    return generate_latest(_Scrape(backend, path, stats)), _CONTENT_TYPE
+
+
+class _Scrape(NamedTuple):
+    backend: Backend | None
+    path: str
+    stats: BrokerStats | None
+
+    def collect(self) -> Iterator[Metric]:
+        backend, path, stats = self
+        yield _up(healthy=backend is not None and stats is not None and not stats.trouble)
+        if stats is None:
+            return
+        yield from _gauges(stats.queues)
+        if stats.path is not None and not is_address(path):
+            yield from _disk(Path(path).resolve())
+        if backend is not None:
+            yield from _counters(stats)
+            with suppress(EmbedqError):  # A 0.1.0 host does not have them.
+                yield from _consumers(stats.queues, backend.admin.consumer_metrics())
+
+
+def _up(*, healthy: bool) -> Metric:
+    return GaugeMetricFamily("embedq_up", "1 if a host is running and healthy.", int(healthy))
+
+
+def _gauges(queues: Sequence[QueueStats]) -> Iterator[Metric]:
+    for name, attribute, text in _QUEUE_GAUGES:
+        family = GaugeMetricFamily(name, text, labels=["queue"])
+        for queue in queues:
+            family.add_metric([queue.name], float(getattr(queue, attribute) or 0))
+        yield family
+    for name, attribute, text in _GROUP_GAUGES:
+        family = GaugeMetricFamily(name, text, labels=_GROUP_LABELS)
+        for queue in queues:
+            for group in queue.groups:
+                family.add_metric([queue.name, group.name], getattr(group, attribute))
+        yield family
+
+
+def _disk(path: Path) -> Iterator[Metric]:
+    sizes = GaugeMetricFamily("embedq_disk_used_bytes", "Size of each file.", labels=["file"])
+    for label, suffix in (("database", ""), ("wal", "-wal")):
+        with suppress(OSError):
+            sizes.add_metric([label], Path(f"{path}{suffix}").stat().st_size)
+    yield sizes
+    with suppress(OSError):
+        free = shutil.disk_usage(path.parent).free
+        yield GaugeMetricFamily("embedq_disk_free_bytes", "Free space on the file system.", free)
+
+
+def _counters(stats: BrokerStats) -> Iterator[Metric]:
+    puts = CounterMetricFamily("embedq_messages_put", "Messages stored.", labels=["queue"])
+    outcomes = CounterMetricFamily(
+        "embedq_outcomes", "Delivery outcomes.", labels=["queue", "outcome"]
+    )
+    for queue in stats.queues:
+        puts.add_metric([queue.name], queue.put)
+        for outcome in _OUTCOMES:
+            outcomes.add_metric([queue.name, outcome], queue.events.get(outcome, 0))
+    yield puts
+    yield outcomes
+    yield CounterMetricFamily("embedq_host_starts", "Times a host opened the file.", stats.epoch)
+
+
+def _consumers(queues: Sequence[QueueStats], totals: list[ConsumerMetrics]) -> list[Metric]:
+    wait = HistogramMetricFamily(
+        "embedq_wait_seconds", "Time from due to the first attempt.", labels=_GROUP_LABELS
+    )
+    run = HistogramMetricFamily(
+        "embedq_run_seconds", "Duration of handler calls.", labels=_GROUP_LABELS
+    )
+    restarts = CounterMetricFamily(
+        "embedq_worker_restarts", "Worker processes replaced.", labels=_GROUP_LABELS
+    )
+    reported = {(metrics.queue, metrics.group): metrics for metrics in totals}
+    # Groups without reports are exported as zero, so that increase() sees their first event.
+    for labels in ((queue.name, group.name) for queue in queues for group in queue.groups):
+        metrics = reported.get(labels, ConsumerMetrics(*labels))
+        wait.add_metric(labels, _buckets(metrics.wait), metrics.wait.total)
+        run.add_metric(labels, _buckets(metrics.run), metrics.run.total)
+        restarts.add_metric(labels, metrics.restarts)
+    return [wait, run, restarts]
+
+
+def _buckets(histogram: Histogram) -> list[tuple[str, int]]:
+    return list(zip([*map(str, BUCKETS), "+Inf"], accumulate(histogram.counts), strict=True))

@@ -1,0 +1,65 @@
+"""Reporting of a process's consumer metrics to the host."""
+
+from __future__ import annotations
+
+import threading
+from contextlib import suppress
+from typing import Final
+
+from embedq.broker.backend import Backend
+from embedq.broker.consumer_metrics import ConsumerMetrics, MetricsRegistry
+from embedq.broker.processes import REPORT_INTERVAL_S
+from embedq.errors import EmbedqError
+from embedq.workers.supervision import supervised_thread
+
+#: Shutdown waits this long for the final report, which blocks while there is no host.
+_STOP_TIMEOUT_S: Final = 0.5
+
+
+class MetricsReporter:
+    """Reports on demand in the host, and periodically from a thread in a client."""
+
+    def __init__(self, backend: Backend) -> None:
+        self._backend = backend
+        self._registry: MetricsRegistry | None = getattr(backend, "metrics_registry", None)
+        self._lock = threading.Lock()
+        #: Each consumer's live metrics, and the part that has been reported.
+        self._consumers: list[tuple[ConsumerMetrics, ConsumerMetrics]] = []
+        self._stopping = threading.Event()
+        self._thread = supervised_thread(self._run, "embedq-metrics")
+
+    def add(self, metrics: ConsumerMetrics) -> None:
+        """Start reporting a consumer's metrics."""
+        with self._lock:
+            self._consumers.append((metrics, ConsumerMetrics(metrics.queue, metrics.group)))
+            if self._registry is not None:
+                self._registry.local_reporters.add(self._report)
+            elif len(self._consumers) == 1:
+                self._thread.start()
+
+    def stop(self) -> None:
+        """Send the final report."""
+        self._stopping.set()
+        if self._registry is not None:
+            self._report()
+            self._registry.local_reporters.discard(self._report)
+        elif self._thread.is_alive():
+            self._thread.join(_STOP_TIMEOUT_S)
+
+    def _run(self) -> None:
+        while not self._stopping.wait(REPORT_INTERVAL_S):
+            self._report()
+        self._report()
+
+    def _report(self) -> None:
+        increments = []
+        with self._lock:
+            for index, (live, reported) in enumerate(self._consumers):
+                increment = live.combine(reported, -1)
+                if increment.restarts or any(increment.wait.counts + increment.run.counts):
+                    increments.append(increment)
+                    self._consumers[index] = (live, reported.combine(increment))
+        if increments:
+            # The host is gone or is a 0.1.0 host. In both cases, the next one starts from zero.
+            with suppress(EmbedqError):
+                self._backend.admin.report_metrics(increments)

@@ -1,0 +1,128 @@
+"""Prometheus metrics."""
+
+import shutil
+import subprocess
+import sys
+
+import pytest
+from prometheus_client import CollectorRegistry
+from prometheus_client.parser import text_string_to_metric_families
+
+from embedq import Broker, RetryPolicy
+from embedq.metrics import Collector, render
+from tests import processes
+from tests.ipc.peer import eventually
+
+LABELS = {"queue": "q", "group": "default"}
+
+CLIENT = """
+import os, signal, sys
+from embedq import Broker, Delivery
+
+broker = Broker("q.db", role="client")
+queue = broker.queue("q")
+
+@queue.consumer(pool="process")
+def handle(body: int, delivery: Delivery) -> None:
+    if body == 0 and delivery.attempt == 1:
+        os.kill(os.getpid(), signal.SIGKILL)
+
+if __name__ == "__main__":
+    with broker:
+        queue.put_many(range(5))
+        queue.join(120)
+        print("done", flush=True)
+        sys.stdin.read()
+"""
+
+
+def sampler(broker):
+    registry = CollectorRegistry(auto_describe=True)
+    registry.register(Collector(broker))
+    return lambda name, **labels: registry.get_sample_value(f"embedq_{name}", labels)
+
+
+def test_registration_does_not_open_the_database(path):
+    sampler(Broker(path))
+    assert not path.exists()
+
+
+def test_backlog_age_and_wait_time(clock):
+    with Broker(":memory:", clock=clock) as broker:
+        queue, sample = broker.queue("q"), sampler(broker)
+        queue.put(1)
+        queue.put(2, delay="15s")
+        clock.advance(20)
+        assert sample("backlog_messages", queue="q") == 2
+        assert sample("oldest_message_age_seconds", queue="q") == 20
+        queue.consumer(lambda body: None)
+        queue.join(60)
+        assert sample("backlog_messages", queue="q") == 0
+        assert sample("wait_seconds_sum", **LABELS) == 20 + 5
+        buckets = [
+            sample("wait_seconds_bucket", le=le, **LABELS) for le in ("2.5", "10.0", "30.0")
+        ]
+        assert buckets == [0, 1, 2]
+
+
+def divide(body: int):
+    1 / body
+
+
+async def divide_async(body: int):
+    1 / body
+
+
+@pytest.mark.parametrize("handler", [divide, divide_async])
+def test_outcomes_and_run_count(broker, handler):
+    queue, sample = broker.queue("q", retry=RetryPolicy(3, base=0)), sampler(broker)
+    queue.consumer(handler)
+    queue.put_many(range(5))
+    queue.join(60)
+    outcomes = [
+        sample("outcomes_total", queue="q", outcome=o) for o in ("acked", "retried", "dead")
+    ]
+    assert outcomes == [4, 2, 1]
+    assert sample("run_seconds_count", **LABELS) == 7
+    assert sample("wait_seconds_count", **LABELS) == 5
+    assert sample("dead_letters", queue="q") == 1
+
+
+def test_up_is_zero_after_a_failure_and_after_a_stop(path):
+    with Broker(path) as broker:
+        sample = sampler(broker)
+        assert sample("up") == 1
+        assert sample("disk_used_bytes", file="database") > 0
+        broker.backend.abort("test thread", MemoryError())
+        assert sample("up") == 0
+    assert sample("up") == 0
+
+
+@pytest.mark.slow
+def test_host_includes_the_worker_processes_of_a_client(path):
+    (path.parent / "app.py").write_text(CLIENT)
+    with Broker(path) as broker:
+        sample = sampler(broker)
+        pipes = {"stdin": subprocess.PIPE, "stdout": subprocess.PIPE, "text": True}
+        with subprocess.Popen([sys.executable, "app.py"], cwd=path.parent, **pipes) as client:
+            processes.lines_until(client, "done", 120)
+            eventually(lambda: sample("run_seconds_count", **LABELS) == 5)
+            eventually(lambda: sample("worker_restarts_total", **LABELS) == 1)
+        assert sample("run_seconds_count", **LABELS) == 5
+        assert sample("worker_restarts_total", **LABELS) == 1
+
+
+@pytest.mark.skipif(not shutil.which("promtool"), reason="promtool is not installed")
+def test_promtool_accepts_the_metrics(path):
+    name = 'a"} 1 \\n é'
+    with Broker(path) as broker:
+        queue = broker.queue(name)
+        queue.consumer(divide)
+        queue.put(1)
+        queue.join(60)
+        body, _ = render(broker.backend, str(path))
+    checked = processes.run(["promtool", "check", "metrics"], input=body, capture_output=True)
+    assert (checked.returncode, checked.stderr) == (0, b"")
+    families = list(text_string_to_metric_families(body.decode()))
+    assert all(family.samples and family.name.startswith("embedq_") for family in families)
+    assert {s.labels.get("queue") for f in families for s in f.samples} == {None, name}
