@@ -54,10 +54,10 @@ class ValueCodec:
         try:
             return encode([value], None if untyped and not exact else self._list_type)[1][1:-1]
         except InvalidPayload as error:
-            raise InvalidPayload(
-                f"cannot encode {what}: {_reason(error)}",
-                hint="use JSON values, or annotate the exact type, such as a dataclass",
-            ) from None
+            hint = "use JSON values, or annotate the exact type, such as a dataclass"
+            if not untyped:
+                hint = f"the value must be a valid {inspect.formatannotation(self._annotation)}"
+            raise InvalidPayload(f"cannot encode {what}: {_reason(error)}", hint=hint) from None
 
     def encode_result(self, value: object, what: str) -> bytes:
         """Encode the return value of a job or step and check its size."""

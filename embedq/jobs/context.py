@@ -13,6 +13,7 @@ from embedq.broker.async_variant import async_variant
 from embedq.broker.delivery import CancelToken, Delivery
 from embedq.broker.encoding import truncate_text
 from embedq.broker.job_admin import TICK_HEADER
+from embedq.clock import SystemClock
 from embedq.decisions import Reject
 from embedq.errors import InvalidOption, InvalidPayload, StaleLease, UsageError, short_repr
 from embedq.jobs.codec import result_codec
@@ -24,6 +25,32 @@ from embedq.storage.job_queries import JobProgress
 P = ParamSpec("P")
 R = TypeVar("R")
 _MISSING: Final = object()
+_LEASE_CHECK_S: Final = 0.1
+
+
+class _LeaseCancelToken(CancelToken):
+    """A delivery's token that also checks the lease, which no thread does in a worker process."""
+
+    __slots__ = ("_delivery",)
+
+    def __init__(self, delivery: Delivery[Any]) -> None:
+        super().__init__()
+        self._delivery = delivery
+        self._refresh()
+
+    def _refresh(self) -> bool:
+        if not self._delivery.lease.is_held:
+            self._delivery.cancelled.set("lease_lost")
+        self.reason = self.reason or self._delivery.cancelled.reason
+        return self.reason is not None
+
+    __bool__ = _refresh
+
+    def wait(self, timeout: float | None = None) -> bool:
+        deadline = SystemClock.monotonic() + (math.inf if timeout is None else timeout)
+        while not self and (remaining := deadline - SystemClock.monotonic()) > 0:
+            self._delivery.cancelled.wait(min(remaining, _LEASE_CHECK_S))
+        return bool(self)
 
 
 class JobContext:
@@ -49,7 +76,7 @@ class JobContext:
     @property
     def cancelled(self) -> CancelToken:
         """Becomes true when the job should stop: on a timeout, a shutdown or a forced cancel."""
-        return CancelToken() if self._delivery is None else self._delivery.cancelled
+        return CancelToken() if self._delivery is None else _LeaseCancelToken(self._delivery)
 
     @property
     def scheduled_at(self) -> datetime | None:

@@ -75,6 +75,15 @@ def test_attempt_that_lost_its_lease_cannot_store_or_start_steps(queue):
     assert JobContext(second[0]).step("a", str, "current") == "current"
 
 
+def test_forced_cancel_reaches_the_running_job(idle, queue):
+    context = JobContext(queue.get(0))
+    token = context.cancelled
+    assert not token.wait(0.01)
+    assert idle.get_job(context.id).cancel(force=True)
+    assert token.wait(TIMEOUT_S)
+    assert token.reason == "lease_lost"
+
+
 def test_name_is_reusable_only_after_a_failure(queue):
     context = JobContext(queue.get(0))
     with pytest.raises(ValueError, match="x"):
