@@ -71,10 +71,13 @@ LEFT JOIN delivery d ON d.seq=m.seq AND d.grp=g.id
 WHERE {IN_JOB_QUEUE} AND {_UNSETTLED}
 """
 _SOURCES: Final = (_FINISHED, _FAILED, _PENDING)
+_CANCELLED: Final = _FINISHED.replace("NOT INDEXED", "INDEXED BY job_cancelled").replace(
+    "IN ('succeeded','cancelled')", "= 'cancelled'"
+)
 _DELIVERED: Final = f"{_PENDING} AND m.seq IN (SELECT seq FROM delivery)"
 _SOURCE_BY_STATE: Final = {
     "succeeded": _FINISHED,
-    "cancelled": _FINISHED,
+    "cancelled": _CANCELLED,
     "failed": _FAILED,
     "running": _DELIVERED,
     "retrying": _DELIVERED,
@@ -194,7 +197,7 @@ def list_jobs(
     rows = []
     for source in _SOURCES if state is None else (_SOURCE_BY_STATE.get(state, _PENDING),):
         seqs = None
-        if source is not _FINISHED:
+        if source not in (_FINISHED, _CANCELLED):
             seqs = _few_failed_jobs(db) if source is _FAILED else candidates
         among = "" if seqs is None else "AND m.seq IN (SELECT value FROM json_each(:seqs))"
         rows += db.execute(

@@ -176,6 +176,7 @@ CREATE TABLE job (
   result    BLOB NOT NULL                  -- JSON
 );
 CREATE INDEX job_expires ON job (expires);
+CREATE INDEX job_cancelled ON job (state) WHERE state = 'cancelled';
 
 CREATE TABLE job_step (
   id       INTEGER PRIMARY KEY,

@@ -256,6 +256,7 @@ def test_cancelled_job_does_not_run(idle):
     with pytest.raises(JobCancelled):
         first.result()
     assert (calls, first.status().name) == ([2], "record")
+    assert idle.jobs.list(state="cancelled") == [first.status()]
 
 
 def test_waiting_does_not_poll(idle, monkeypatch):

@@ -12,6 +12,7 @@ from embedq import Broker, InvalidPayload, UnsupportedOption, current_job, step
 from embedq.storage import schema
 from embedq.storage.inspect import check
 from embedq.storage.salvage import salvage
+from embedq.storage.verify import Verifier
 from tests import processes
 from tests.jobs.test_kill import wait_until
 from tests.processes import TIMEOUT_S
@@ -27,6 +28,7 @@ def populate(path, backup=None):
         job = broker.schedule("0 0 29 2 *", args=[0])(broker.job(work, name="work"))
         handles = [job.using(unique_key=str(n)).enqueue(n) for n in range(3)]
         broker.jobs.run_schedule("work").result(TIMEOUT_S)
+        job.using(delay="1h").enqueue(3).cancel()
         if backup:
             broker.backend.backup(backup)
     return [handle.id for handle in handles]
@@ -48,6 +50,14 @@ def test_backup_contains_jobs(path, tmp_path):
     assert all(job_rows(path))
     assert job_rows(tmp_path / "copy.db") == job_rows(path)
     assert check(path).findings == []
+
+
+def test_verification_after_a_reboot_reads_the_job_tables(path, idle):
+    populate(path)
+    verifier = Verifier(idle.backend.store.read)
+    while not verifier.step():
+        pass
+    assert {tree.table for tree in verifier._trees} >= set(schema.JOB_TABLES)
 
 
 @pytest.mark.parametrize("erased", [0, 4096], ids=["intact", "schema lost"])
