@@ -54,7 +54,7 @@ def test_backup_contains_jobs(path, tmp_path):
 
 def test_verification_after_a_reboot_reads_the_job_tables(path, idle):
     populate(path)
-    verifier = Verifier(idle.backend.store.read)
+    verifier = Verifier(idle.backend.store)
     while not verifier.step():
         pass
     assert {tree.table for tree in verifier._trees} >= set(schema.JOB_TABLES)
