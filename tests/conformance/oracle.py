@@ -899,6 +899,10 @@ class OracleStore:
         if group not in self._open_state().groups:
             raise GroupNotFound(f"the store in memory has no consumer group number {group}")
 
+    def query(self, query):
+        """The oracle has no SQL tables. tests/jobs covers the features that query them."""
+        raise NotImplementedError
+
     def load(self, request: Load) -> Chunk:
         state = self._open_state()
         group, priority, after, upto, limit = request
