@@ -28,9 +28,12 @@ _COMMON_OPTIONS: Final = re.compile(r"\n  (--db|--json|-h, --help) .*(\n {6,}\S.
 
 #: The classes and functions in the API reference.
 API: Final = """
-    embedq:Broker embedq:Queue embedq.app.queue:Group embedq.app.queue:DeadLetters
+    embedq:Broker embedq:Queue embedq.app.queue:Group embedq.broker.dead_letters:DeadLetters
     embedq:Delivery embedq:Batch embedq:RetryPolicy embedq:Retry embedq:Reject
     embedq:Receipt embedq:Message embedq:DeadLetter embedq:AttemptRecord embedq:WatchedFile
+    embedq.broker.stats:BrokerStats embedq.broker.stats:QueueStats embedq.broker.stats:GroupStats
+    embedq:Job embedq:JobHandle embedq:JobStatus embedq:step embedq:current_job
+    embedq.jobs.context:JobContext embedq.testing:Sandbox
 """.split()
 
 
@@ -303,7 +306,8 @@ def _api_entry(target: Callable[..., object]) -> Iterable[str]:
     if "Args:" in text or not inspect.isclass(target):
         yield f"`{name}{_signature(target)}`"
     yield text
-    if fields := getattr(target, "__struct_fields__", ()):
+    fields = getattr(target, "__struct_fields__", ())
+    if fields and not all(f"`{field}`" in text for field in fields):
         yield "Fields: " + ", ".join(f"`{field}`" for field in fields if field != "origin")
     members = dict(inspect.getmembers(target))
     for attribute, member in members.items():
