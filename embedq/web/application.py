@@ -36,6 +36,7 @@ PAGES: Final[Mapping[str, View]] = {
     "/schedules": jobs.schedule_list,
     "/search": queues.search,
     "/workers": monitoring.workers,
+    "/metrics": monitoring.metrics,
 }
 #: For each action, the view that asks for confirmation (GET) and the one that performs it (POST).
 ACTIONS: Final[Mapping[str, tuple[View | None, View]]] = {

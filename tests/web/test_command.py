@@ -104,6 +104,8 @@ def test_dashboard_follows_the_application_and_never_keeps_the_database(client, 
         wait_until(lambda: find_host(database))
         assert "Running in progress" in text_of(client.page("/queue", name="orders"))
         assert client.get("/healthz").status_code == 200
+        assert "embedq_up 1" in client.page("/metrics")
+    assert "embedq_up 0" in client.page("/metrics")
     assert "Interrupted in progress" in text_of(client.page("/queue", name="orders"))
     assert client.get("/healthz").status_code == 503
     assert "No dead letters" in client.post("/dead/redrive", queue="orders", number=1).text
@@ -120,6 +122,7 @@ def test_host_of_the_previous_release(client, database, released_env, tmp_path):
         wait_until(lambda: find_host(database))
         pages = crawl(client)
         assert "older version" in pages["/workers"]
+        assert 'queue="orders"' in client.page("/metrics")
         edit = client.post("/dead/edit", queue="orders", number=1, body="new")
         assert (edit.status_code, "older version" in edit.text) == (409, True)
         response = client.submit(client.follow(pages["/dead"], "/dead/redrive"))
@@ -143,6 +146,7 @@ def test_failed_store_is_shown_and_fails_the_health_check(path):
         broker.backend.abort("test-thread", OSError("device removed"))
         assert "device removed" in Client(app).page("/")
         assert "device removed" in Client(app).get("/healthz").text
+        assert 'queue="orders"' in Client(app).page("/metrics")
         anonymous = Client(app, headers={}).get("/healthz")
         assert (anonymous.status_code, anonymous.text) == (503, "unhealthy\n")
 

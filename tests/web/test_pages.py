@@ -219,3 +219,9 @@ def test_process_that_stops_reporting_is_removed(engine, clock):
 def test_queue_page_shows_rate_limits(client, orders):
     orders.consumer(rate="17/s")(lambda body: None)
     assert re.search(r"Limit \D*17", text_of(client.page("/queue", name="orders")))
+
+
+def test_metrics_of_an_in_memory_broker(client, orders):
+    response = client.get("/metrics")
+    assert response.headers["content-type"].startswith("text/plain")
+    assert 'queue="orders"' in response.text

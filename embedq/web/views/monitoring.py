@@ -7,12 +7,20 @@ from http import HTTPStatus
 from starlette.responses import PlainTextResponse, Response
 
 from embedq.errors import EmbedqError
+from embedq.metrics import render
 from embedq.web.context import Context
 
 
 def workers(context: Context) -> Response:
     """List the consumers and listeners of all processes."""
     return context.render("workers.html", processes=context.snapshot.processes or [])
+
+
+def metrics(context: Context) -> Response:
+    """Return the Prometheus metrics."""
+    snapshot = context.snapshot
+    body, content_type = render(snapshot.backend, context.source.path, snapshot.stats)
+    return Response(body, media_type=content_type)
 
 
 def health(context: Context) -> Response:
