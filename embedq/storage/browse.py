@@ -2,14 +2,16 @@
 
 from __future__ import annotations
 
-from collections.abc import Sequence
+from collections.abc import Callable, Sequence
 from sqlite3 import Connection
-from typing import NamedTuple
+from typing import NamedTuple, TypeVar
 
 from embedq.policy import QueuePolicy
 from embedq.storage import queries, statements as sql
 from embedq.storage.rows import DeadRow, DeliveryRow, GroupRow, QueueRow, Stored
 
+T = TypeVar("T")
+Query = Callable[[Connection], T]
 #: A (due, seq) pair that orders messages within a listing.
 Position = tuple[int, int]
 

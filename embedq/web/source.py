@@ -13,7 +13,7 @@ from collections.abc import Callable
 from contextlib import AbstractContextManager, nullcontext
 from functools import partial
 from pathlib import Path
-from typing import TYPE_CHECKING, Final, NamedTuple, TypeVar
+from typing import Final, NamedTuple, TypeVar
 
 from embedq.app.broker import Broker
 from embedq.broker.backend import Backend
@@ -27,9 +27,6 @@ from embedq.policy import QueuePolicy
 from embedq.storage import browse
 from embedq.storage.readonly import ReadOnlyStore
 from embedq.storage.rows import GroupRow
-
-if TYPE_CHECKING:
-    from sqlite3 import Connection
 
 T = TypeVar("T")
 _HOST_TIMEOUT_S: Final = 2.0
@@ -57,7 +54,7 @@ class Reader:
             store.opened_at if isinstance(store, Engine) else Path(store.path).stat().st_ino,
         )
 
-    def read(self, query: Callable[[Connection], T]) -> T:
+    def read(self, query: browse.Query[T]) -> T:
         """Run a query on one snapshot."""
         return self._read(query)
 
