@@ -36,6 +36,8 @@ class _WorkerContext:
 
     def __init__(self) -> None:
         self.backend: RemoteEngine | None = None
+        #: The queue that this worker consumes.
+        self.queue: str | None = None
 
 
 CURRENT_WORKER: Final = _WorkerContext()

@@ -130,6 +130,7 @@ class Worker:
         backend = self._backend = self._make_backend(consumers)
         backend.open(CONNECT_TIMEOUT_S)
         CURRENT_WORKER.backend = backend
+        CURRENT_WORKER.queue = spec.queue
         self._hooks.run_start()
         self._executor = self._make_executor(spec, backend)
         install_handler(signal.SIGTERM, self._on_sigterm)

@@ -170,12 +170,8 @@ def test_resident_bytes_excludes_the_parent() -> None:
 def test_status_is_shared_through_its_cells() -> None:
     cells = [0.0] * CELLS
     worker_view, parent_view = WorkerStatus(cells), WorkerStatus(cells)
-    worker_view.deadline, worker_view.busy, worker_view.finished, worker_view.released = (
-        1.5,
-        2,
-        3,
-        4,
-    )
+    worker_view.call_ended(finished=3, released=4)
+    worker_view.call_started(2, deadline=1.5)
     parent_view.action = SignalAction.INTERRUPT
     assert (
         parent_view.deadline,
