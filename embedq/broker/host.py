@@ -23,8 +23,9 @@ def open_engine(
     durability: Durability = "full",
     clock: Clock | None = None,
     limits: Limits = LIMITS,
-    upkeep: bool = True,
+    maintenance: bool = True,
     survivors: Collection[bytes] = (),
+    upkeep: bool = True,  # Compatibility alias (0.1.0).
 ) -> Engine:
     """Open a database as its host.
 
@@ -34,10 +35,11 @@ def open_engine(
             syncs only at checkpoints.
         clock: The time source; defaults to the system clock.
         limits: The size and time limits.
-        upkeep: Whether to start the maintenance thread. If false, the caller must call
+        maintenance: Whether to start the maintenance thread. If false, the caller must call
             `engine.maintenance.run_once()`.
         survivors: Tokens of client sessions that may have outlived the previous host. Their open
             deliveries stay leased until the IPC server resolves them.
+        upkeep: The former name of `maintenance`. The thread starts only if both are true.
 
     Returns:
         The engine, which the caller must close.
@@ -54,7 +56,7 @@ def open_engine(
         engine = _open_file(path, durability, clock, limits)
     if survivors:
         expect_sessions(engine, survivors)
-    if upkeep:
+    if maintenance and upkeep:
         engine.maintenance.start()
     return engine
 

@@ -170,3 +170,12 @@ def test_failed_start_releases_the_file(path: Path, monkeypatch: pytest.MonkeyPa
             opened(path)
     with opened(path) as engine:
         assert engine.store.epoch == 2
+
+
+@pytest.mark.parametrize("option", ["maintenance", "upkeep"])
+@pytest.mark.parametrize("enabled", [False, True])
+def test_maintenance_option_and_its_alias(monkeypatch, option, enabled):
+    started = []
+    monkeypatch.setattr("embedq.broker.maintenance.Maintenance.start", lambda _: started.append(1))
+    open_engine(":memory:", **{option: enabled}).close()
+    assert bool(started) is enabled
