@@ -25,6 +25,8 @@ class Catalogue:
         self.retained: set[int] = set()
         #: Groups that are alone in a queue without retention. Their acks delete the message.
         self.sole: set[int] = set()
+        #: By queue id, a group that recently had unsettled messages. Only a hint; see `fanout`.
+        self.lagging_group: dict[int, int] = {}
         for group in groups:
             self.members[group.queue][group.name] = group
         for queue in queues:
@@ -40,6 +42,7 @@ class Catalogue:
         """Remove a queue and its groups, if it exists."""
         if queue in self.queues:
             del self.queues_by_name[self.queues.pop(queue).name]
+            self.lagging_group.pop(queue, None)
             for group in self.members.pop(queue).values():
                 self._forget(group)
 
