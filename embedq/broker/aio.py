@@ -6,7 +6,6 @@ Tasks are always committed by the writer thread, because an fsync would block th
 from __future__ import annotations
 
 import asyncio
-import threading
 from collections import deque
 from collections.abc import Callable, Sequence
 from typing import TypeVar
@@ -31,6 +30,7 @@ from embedq.broker.refill import refill_index
 from embedq.broker.retries import CrashTask
 from embedq.broker.state import Lease, QueueState, Waiter, Waiters
 from embedq.errors import EmbedqError
+from embedq.locks import new_lock
 from embedq.message import Draft, ErrorInfo, Receipt
 from embedq.storage.ops import PutPlain, rows_put_result
 from embedq.storage.rows import Row
@@ -48,7 +48,7 @@ class LoopBridge:
     def __init__(self, loop: asyncio.AbstractEventLoop) -> None:
         # A strong reference would keep the loop's entry in `_bridges` alive.
         self._loop = ref(loop)
-        self._lock = threading.Lock()
+        self._lock = new_lock()
         self._pending: deque[asyncio.Future[None]] = deque()
         self._scheduled = False
 

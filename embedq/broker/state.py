@@ -12,6 +12,7 @@ from typing import NamedTuple
 
 from embedq.broker.ready import Entry, ReadyIndex
 from embedq.errors import QueueNotFound
+from embedq.locks import new_lock
 from embedq.policy import QueuePolicy
 from embedq.storage import reentry
 from embedq.storage.ops import PutPlain
@@ -384,7 +385,7 @@ class GroupState:
         #: After a seek, a key may have unsettled messages before the one that is leased.
         self.rescan_keys = False
         #: Held during a refill, so that only one thread reads each chunk.
-        self.loading = threading.Lock()
+        self.loading = new_lock()
         self.loading_guard = reentry.new_guard()
         self.index = ReadyIndex(
             row.floor,

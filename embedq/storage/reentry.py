@@ -9,19 +9,13 @@ from types import CodeType, FrameType
 from typing import Protocol, cast
 
 from embedq.errors import UsageError
+from embedq.locks import new_rlock
 
 
 class Guard(AbstractContextManager[object], Protocol):
-    """A reentrant lock, acquired before a plain lock to record which thread holds that lock.
-
-    It is entered and exited in C, so an asynchronous exception cannot leave it held, except on
-    CPython 3.14; see `release_if_owned`.
-    """
+    """A reentrant lock, acquired before a plain lock to record which thread holds that lock."""
 
     def _is_owned(self) -> bool: ...
-
-    def release(self) -> None:
-        """Release the lock."""
 
 
 #: Threads that hold or await the writer lock without a `Guard`, as a backup does.
@@ -30,7 +24,7 @@ unguarded_holders: set[int] = set()
 
 def new_guard() -> Guard:
     """Create a `Guard`."""
-    return cast("Guard", threading.RLock())
+    return cast("Guard", new_rlock())
 
 
 def check(guard: Guard, lock: threading.Lock, fast_path: CodeType | None = None) -> None:
@@ -50,15 +44,6 @@ def check_guard(guard: Guard) -> None:
     """Raise UsageError if the current thread already holds `guard`."""
     if guard._is_owned():  # noqa: SLF001
         raise _reentry_error()
-
-
-def release_if_owned(guard: Guard) -> None:
-    """Release a guard that an interrupted `with` statement has left held.
-
-    CPython 3.14 can run a signal handler between `__enter__` and the start of the block.
-    """
-    if guard._is_owned():  # noqa: SLF001
-        guard.release()
 
 
 def _reentry_error() -> UsageError:

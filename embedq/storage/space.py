@@ -7,11 +7,11 @@ preallocated ballast file is deleted if the disk fills up anyway.
 import errno
 import os
 import stat
-import threading
 from collections.abc import Callable
 from typing import Final
 
 from embedq.errors import InvalidOption, StoreFull
+from embedq.locks import new_lock
 from embedq.storage.files import PRIVATE_MODE, DatabaseFiles, translate_os_error
 
 _MIB: Final = 1024 * 1024
@@ -58,7 +58,7 @@ class DiskSpace:
         self._watermark = watermark_bytes
         self._ballast = ballast_bytes
         self._statvfs = statvfs or os.statvfs
-        self._lock = threading.Lock()
+        self._lock = new_lock()
         # Set after a write failed for lack of space. statvfs ignores quotas, so only recreating
         # the ballast proves that space is available again.
         self._exhausted = False

@@ -21,6 +21,7 @@ from typing import ClassVar, Protocol, TypeVar
 
 from embedq.clock import Clock, SystemClock
 from embedq.errors import EmbedqError, StoreClosed, StoreFailed
+from embedq.locks import new_lock
 from embedq.storage import reentry
 from embedq.storage.ops import Op, PutPlain
 from embedq.storage.store import Store
@@ -106,7 +107,7 @@ class Writer:
         self._max_bytes = max_bytes
         self._monotonic = (clock or SystemClock()).monotonic
         #: Guards commits and the in-memory state. Acquire it as `with writer.entry, writer.lock`.
-        self.lock = threading.Lock()
+        self.lock = new_lock()
         #: Acquired before `lock` to record which thread holds it.
         self._reentry_guard = reentry.new_guard()
         self._tasks: queue.SimpleQueue[Task | None] = queue.SimpleQueue()
@@ -424,7 +425,7 @@ class Writer:
     def forked(self, reason: EmbedqError) -> None:
         """Reject all tasks in a forked child, and replace the inherited locks."""
         self.refuse(reason)
-        self.lock = threading.Lock()
+        self.lock = new_lock()
         self._reentry_guard = reentry.new_guard()
         self._serving = threading.Lock()
         self._ended = True

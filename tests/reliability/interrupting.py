@@ -15,17 +15,23 @@ from _thread import interrupt_main
 from collections import defaultdict
 from collections.abc import Callable, Iterator
 from functools import lru_cache
+from itertools import pairwise
 from types import CodeType, FrameType
 from typing import Any
 
 
 @lru_cache(None)
 def _check_offsets(code: CodeType) -> frozenset[int]:
-    """Return the offsets of the instructions that check for signals."""
+    """Return the offsets of the instructions that check for signals.
+
+    On CPython 3.15, a signal during the `__enter__` call skips `__exit__` only under opcode
+    tracing, so that call is excluded. `test_interrupt_timer.py` covers it without tracing.
+    """
     return frozenset(
         instruction.offset
-        for instruction in dis.get_instructions(code)
+        for previous, instruction in pairwise(dis.get_instructions(code))
         if instruction.opname.startswith("CALL") or "JUMP_BACKWARD" in instruction.opname
+        if not (sys.version_info >= (3, 15) and previous.opname == "LOAD_SPECIAL")
     )
 
 

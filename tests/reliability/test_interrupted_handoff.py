@@ -39,7 +39,7 @@ class Harness:
 
     def __init__(self, path) -> None:
         self.clock = VirtualClock()
-        self.engine = open_engine(path, durability="normal", clock=self.clock, upkeep=False)
+        self.engine = open_engine(path, durability="normal", clock=self.clock, maintenance=False)
         self.queue = self.engine.queue("orders")
         self.other = self.engine.queue("others")
         self.group = self.engine.group(self.queue)

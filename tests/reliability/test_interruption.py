@@ -57,7 +57,7 @@ class Harness:
 
     def open(self) -> None:
         self.engine = open_engine(
-            self.path, durability="normal", clock=self.clock, limits=TIGHT, upkeep=False
+            self.path, durability="normal", clock=self.clock, limits=TIGHT, maintenance=False
         )
         self.queue = self.engine.queue("orders")
         self.group = self.engine.group(self.queue)

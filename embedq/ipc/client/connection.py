@@ -376,23 +376,19 @@ class Connection:
         The host must deduplicate the request, because an interruption can cause it to be resent.
         """
         self.check_caller()
-        try:
-            with self._lock:
-                self._check_open()
-                requests = self._requests
-                seen = requests.watermark
-                n = requests.next_number()
-                pending = PendingRequest(
-                    n, build(n, seen), on_response, idempotent=idempotent, progress=progress
-                )
-                on_created(pending)
-                requests.add(pending)
-            # Concurrent requests are left to the connection thread, which batches them.
-            if not (inline and seen == n - 1 and self._run_inline(pending)):
-                self._wakeup.notify()
-        except BaseException:
-            reentry.release_if_owned(self._lock)
-            raise
+        with self._lock:
+            self._check_open()
+            requests = self._requests
+            seen = requests.watermark
+            n = requests.next_number()
+            pending = PendingRequest(
+                n, build(n, seen), on_response, idempotent=idempotent, progress=progress
+            )
+            on_created(pending)
+            requests.add(pending)
+        # Concurrent requests are left to the connection thread, which batches them.
+        if not (inline and seen == n - 1 and self._run_inline(pending)):
+            self._wakeup.notify()
         return pending
 
     def check_caller(self) -> None:

@@ -52,6 +52,7 @@ from embedq.ipc.rpc import (
 )
 from embedq.ipc.runtime_dir import HostInfo, create_runtime_dir, find_host, resolve_runtime_dir
 from embedq.limits import LIMITS, Limits
+from embedq.locks import new_lock
 from embedq.message import Draft, Receipt
 from embedq.storage import descriptors
 
@@ -245,7 +246,7 @@ class RemoteEngine:
         self._clock_offset_ms = 0
         self._progress: ProgressTable | None = None
         #: Prevents a reconnect from changing lease counters during a progress table update.
-        self._progress_lock = threading.Lock()
+        self._progress_lock = new_lock()
         self._connection = Connection(
             self._find,
             self._hello,
@@ -261,7 +262,7 @@ class RemoteEngine:
         self.held_leases = HeldLeases()
         self._releases = PendingReleases(self._connection, self.held_leases)
         self._waits: dict[Waiter, int] = {}
-        self._waits_lock = threading.Lock()
+        self._waits_lock = new_lock()
         self.events = RemoteEvents(self.clock, self._subscribe)
         self.admin: Admin = admin_proxy(self._invoke)
         self.office = self.admin  # Compatibility alias (0.1.0).

@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import threading
 from collections.abc import Callable, Iterable
 from typing import TYPE_CHECKING, Final, cast
 
@@ -11,6 +10,7 @@ from embedq.broker.ready import Entry
 from embedq.broker.state import Lease
 from embedq.ipc.progress import Progress, encode_word
 from embedq.ipc.protocol import HeldLease, WireLease
+from embedq.locks import new_lock
 
 if TYPE_CHECKING:
     from embedq.broker.state import GroupState
@@ -98,7 +98,7 @@ class HeldLeases:
     """The leases that a client holds. Thread-safe."""
 
     def __init__(self) -> None:
-        self._lock = threading.Lock()
+        self._lock = new_lock()
         self._by_counter: dict[int, RemoteLease] = {}
         self._presented: list[RemoteLease] = []
         self._renewed: dict[Lease, Callable[[], bool]] = {}
