@@ -35,6 +35,11 @@ API: Final = """
     embedq:Job embedq:JobHandle embedq:JobStatus embedq:step embedq:current_job
     embedq.jobs.context:JobContext embedq.testing:Sandbox
 """.split()
+#: Members without a leading underscore that only embedq itself calls.
+_INTERNAL: Final = """
+    add_consumer bind_spark close_at_exit count dispositions index open_node override put_options
+    stored_max_attempts
+""".split()
 
 
 def comments_of(module: ModuleType, class_name: str) -> dict[str, str]:
@@ -295,7 +300,7 @@ def _markdown(member: object) -> str:
         rows = (re.sub(r"^([\w*, ]+):", r"`\1`:", item) for item in items)
         return f"{match[1]}:\n" + "".join(f"\n* {row}" for row in rows)
 
-    pattern = r"(?m)^(Args|Attributes|Returns|Yields|Raises):((?:\n {4}.*)+)"
+    pattern = r"(?m)^(Args|Keyword Args|Attributes|Returns|Yields|Raises):((?:\n {4}.*)+)"
     return re.sub(pattern, section, inspect.getdoc(member) or "")
 
 
@@ -313,8 +318,10 @@ def _api_entry(target: Callable[..., object]) -> Iterable[str]:
     for attribute, member in members.items():
         function = member.fget if isinstance(member, property) else member
         is_async_variant = attribute.startswith("a") and attribute[1:] in members
-        is_alias = getattr(function, "__name__", "") != attribute
-        if attribute.startswith("_") or is_async_variant or is_alias:
+        is_alias = getattr(function, "__name__", "") != attribute or re.match(
+            r"(Compatibility a|A)lias", function.__doc__ or ""
+        )
+        if attribute.startswith("_") or attribute in _INTERNAL or is_async_variant or is_alias:
             continue
         if inspect.isfunction(function) and function.__doc__:
             call = _signature(function) if function is member else ""
