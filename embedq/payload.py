@@ -4,21 +4,29 @@ Bodies are never pickled. pydantic is optional, so its models are recognized by 
 """
 
 import dataclasses
-import enum
 import inspect
 import math
 import re
+import sys
 import types
 import typing
 from collections.abc import Callable
 from contextlib import suppress
-from datetime import datetime
 from functools import lru_cache, partial
 from typing import Any, Final, TypeVar, overload
 
 import msgspec
 
 from embedq.errors import InvalidPayload
+from embedq.roundtrip import (
+    BINARY_TYPES,
+    RoundTripError,
+    children,
+    compare,
+    resolve_alias as resolve_alias,  # noqa: PLC0414 - re-exported
+    strip_metadata,
+    union_members,
+)
 
 BYTES: Final = 0
 TEXT: Final = 1
@@ -37,7 +45,6 @@ _NO_TYPE: Final = (None, object, Any)
 # The MessagePack prefixes of infinity and NaN.
 _NON_FINITE: Final = (b"\xcb\x7f\xf0", b"\xcb\xff\xf0", b"\xcb\x7f\xf8", b"\xcb\xff\xf8")
 _SHOWN: Final = 200
-_BINARY: Final = (bytes, bytearray, memoryview)
 #: Queue types that say nothing about the values inside a body.
 _UNVERIFIED: Final = (*_NO_TYPE, dict, list)
 #: Arguments for `model_dump_json`, tried in order until the model round-trips.
@@ -49,15 +56,7 @@ _DUMP_OPTIONS: Final[tuple[dict[str, bool], ...]] = (
 _ERROR_PATH: Final = re.compile(r" - at `\$([^`]*)`")
 
 
-class _RoundTripError(ValueError):
-    """A value changes when it is encoded and decoded. `path` is relative to that value."""
-
-    def __init__(self, path: str, reason: str) -> None:
-        super().__init__(reason)
-        self.path = path
-
-
-def encode(obj: object, type: object = None) -> tuple[int, bytes]:
+def encode(obj: object, type: object = None, *, exact: bool = True) -> tuple[int, bytes]:
     """Encode a message body.
 
     Bytes-like objects are stored unchanged, `str` as UTF-8 and everything else as JSON. A typed
@@ -67,6 +66,7 @@ def encode(obj: object, type: object = None) -> tuple[int, bytes]:
         obj: The body.
         type: The type that consumers decode to. For a dataclass, msgspec struct or pydantic model
             it defaults to the object's class.
+        exact: If False, values annotated `Any` may arrive in their JSON form.
 
     Returns:
         The content kind (`BYTES`, `TEXT` or `JSON`) and the encoded bytes.
@@ -75,7 +75,7 @@ def encode(obj: object, type: object = None) -> tuple[int, bytes]:
         InvalidPayload: The object has no JSON form or would arrive changed. `details["field"]`
             is the path of the offending value.
     """
-    if isinstance(obj, _BINARY):
+    if isinstance(obj, BINARY_TYPES):
         encoded = BYTES, bytes(obj)
         if type is None or type is bytes:
             return encoded
@@ -92,8 +92,8 @@ def encode(obj: object, type: object = None) -> tuple[int, bytes]:
         decoder = _verifier(cls, type)
     if decoder is not None:
         try:
-            _check_round_trip(obj, decoder, *encoded)
-        except _RoundTripError as error:
+            _check_round_trip(obj, decoder, *encoded, exact=exact)
+        except RoundTripError as error:
             raise _encode_error(obj, error, "") from None
     return encoded
 
@@ -129,15 +129,6 @@ def decode(kind: int, body: bytes, type: object = None) -> object:
     return decoder.decode(kind, body)
 
 
-def resolve_alias(annotation: Any) -> Any:  # noqa: ANN401
-    """Return the type behind a `type` statement or a `NewType`."""
-    if type(annotation).__name__ == "TypeAliasType":  # typing_extensions has its own class.
-        return resolve_alias(annotation.__value__)
-    if isinstance(annotation, typing.NewType):
-        return resolve_alias(annotation.__supertype__)
-    return annotation
-
-
 def unsupported_type(annotation: object) -> str | None:
     """Return the name of a type in `annotation` that cannot be decoded, or None."""
     try:
@@ -155,9 +146,8 @@ def _find_custom_type(info: object, seen: set[int]) -> str | None:
         return None
     seen.add(id(info))
     if isinstance(info, msgspec.inspect.CustomType):
-        return (
-            None if info.cls is object or hasattr(info.cls, "model_validate") else _name(info.cls)
-        )
+        supported = info.cls is object or hasattr(info.cls, "model_validate") or _is_path(info.cls)
+        return None if supported else _name(info.cls)
     if isinstance(info, list | tuple):
         parts = list(info)
     elif isinstance(info, msgspec.inspect.Type | msgspec.inspect.Field):
@@ -169,6 +159,11 @@ def _find_custom_type(info: object, seen: set[int]) -> str | None:
     else:
         return None
     return next((found for part in parts if (found := _find_custom_type(part, seen))), None)
+
+
+def _is_path(cls: object) -> bool:
+    pathlib = sys.modules.get("pathlib")  # Importing it here would slow down start-up.
+    return pathlib is not None and isinstance(cls, type) and issubclass(cls, pathlib.PurePath)
 
 
 def content_type(kind: int) -> str:
@@ -211,16 +206,18 @@ def _check_finite(obj: object) -> None:
         raise ValueError("JSON cannot represent a float that is infinite or not a number")
 
 
-def _encode_model(obj: Any) -> msgspec.Raw:  # noqa: ANN401
+def _encode_custom(obj: Any) -> msgspec.Raw | str:  # noqa: ANN401
     cls: Any = type(obj)
     if not hasattr(cls, "model_dump_json"):
+        if _is_path(cls):
+            return str(obj)
         raise TypeError(f"{_name(cls)} is not JSON serializable")
     failures = []
     for options in _DUMP_OPTIONS:
         body = obj.model_dump_json(**options).encode()
         try:
             _check_round_trip(obj, _cached_decoder(cls), JSON, body)
-        except _RoundTripError as error:
+        except RoundTripError as error:
             _check_finite(obj)
             failures.append(error)
         else:
@@ -228,17 +225,17 @@ def _encode_model(obj: Any) -> msgspec.Raw:  # noqa: ANN401
     raise failures[0]
 
 
-_ENCODER: Final = msgspec.json.Encoder(enc_hook=_encode_model)
+_ENCODER: Final = msgspec.json.Encoder(enc_hook=_encode_custom)
 
 
 def _unencodable_path(obj: object, error: Exception) -> str:
     """Return the path of the innermost value whose encoding raises `error`."""
-    for step, value in (_children(obj) or {}).items():
+    for step, value in (children(obj) or {}).items():
         try:
             _to_json(value)
         except _BAD_DATA as inner:
             if inner.args == error.args:
-                is_model = isinstance(error, _RoundTripError) and hasattr(obj, "model_dump_json")
+                is_model = isinstance(error, RoundTripError) and hasattr(obj, "model_dump_json")
                 with suppress(RecursionError):
                     return "" if is_model else step + _unencodable_path(value, error)
     return ""
@@ -246,11 +243,13 @@ def _unencodable_path(obj: object, error: Exception) -> str:
 
 def _encode_error(obj: object, error: Exception, path: str) -> InvalidPayload:
     hint = "convert the value to a type that JSON supports, or put bytes"
-    if isinstance(error, _RoundTripError):
+    if isinstance(error, RoundTripError):
         path += error.path
         hint = (
-            "make the value match its annotation exactly; secret fields need a serializer that "
-            "reveals the value (see docs/message-bodies.md)"
+            "add a field_serializer that returns get_secret_value() to store the secret"
+            if str(error).startswith("the Secret")
+            else "annotate the value with its actual type, or convert it before the put "
+            "(see docs/message-bodies.md)"
         )
     field = _shorten(f"${path}")
     where = f" at `{field}`" if path else ""
@@ -262,7 +261,7 @@ def _encode_error(obj: object, error: Exception, path: str) -> InvalidPayload:
 def _verifier(cls: type, declared: object) -> "_Decoder | None":
     """Return the decoder that instances of `cls` must round-trip through, if any."""
     if declared is cls and (cls in {int, float, bool} or hasattr(cls, "model_dump_json")):
-        return None  # Numbers always round-trip, and `_encode_model` verifies models.
+        return None  # Numbers always round-trip, and `_encode_custom` verifies models.
     if declared not in _UNVERIFIED and unsupported_type(declared) is None:
         return _Decoder(declared)
     is_record = dataclasses.is_dataclass(cls) or issubclass(cls, msgspec.Struct)
@@ -275,68 +274,19 @@ def _verifier(cls: type, declared: object) -> "_Decoder | None":
 _cached_verifier = lru_cache(maxsize=512)(_verifier)
 
 
-def _check_round_trip(obj: object, decoder: "_Decoder", kind: int, body: bytes) -> None:
+def _check_round_trip(
+    obj: object, decoder: "_Decoder", kind: int, body: bytes, *, exact: bool = True
+) -> None:
     try:
-        _compare(obj, decoder.decode(kind, body), "")
+        compare(obj, decoder.decode(kind, body), decoder.parsed_type, exact=exact)
     except InvalidPayload as error:
         cause = error.__cause__
         reason = _error_text(cause) if isinstance(cause, Exception) else error.message
         reason = reason.partition("; ")[0]
         path = "".join(reversed(_ERROR_PATH.findall(reason)))
-        raise _RoundTripError(path, _ERROR_PATH.sub("", reason)) from None
+        raise RoundTripError(path, _ERROR_PATH.sub("", reason)) from None
     except RecursionError:
-        raise _RoundTripError("", "the value is nested too deeply") from None
-
-
-def _compare(sent: Any, received: Any, path: str) -> None:  # noqa: ANN401
-    """Raise `_RoundTripError` at the first difference. Values may be secret and are not shown."""
-    try:
-        if sent == received:
-            return
-    except (ValueError, ArithmeticError):  # Arrays have no truth value, for example.
-        if repr(sent) == repr(received):
-            return
-    before, after = _children(sent), _children(received)
-    if before is not None and after is not None:
-        for step, value in before.items():
-            if step not in after:
-                raise _RoundTripError(path + step, "the field or key would be lost")
-            _compare(value, after[step], path + step)
-    if type(sent) is not type(received):
-        raise _RoundTripError(path, f"{_name(type(sent))} would arrive as {_name(type(received))}")
-    if not _is_equivalent(sent, received):
-        raise _RoundTripError(path, f"the {_name(type(sent))} would arrive with a different value")
-
-
-def _is_equivalent(sent: Any, received: Any) -> bool:  # noqa: ANN401
-    """Whether two unequal objects of one type, with matching children, carry the same data."""
-    children = _children(sent)
-    if children is not None:
-        return len(children) == len(_children(received) or ())
-    if isinstance(sent, datetime):
-        # During a DST transition, times in different tzinfo objects never compare equal.
-        return bool(sent.isoformat() == received.isoformat())
-    cls: Any = type(sent)
-    compares_by_identity = cls.__eq__ is object.__eq__
-    return compares_by_identity and not isinstance(sent, enum.Enum)
-
-
-def _children(obj: Any) -> dict[str, object] | None:  # noqa: ANN401
-    """Return the fields or items of `obj` by path step, or None for a scalar."""
-    cls = type(obj)
-    if isinstance(obj, dict):
-        return {f"[{key!r}]": value for key, value in obj.items()}
-    if isinstance(obj, list | tuple):
-        return {f"[{index}]": value for index, value in enumerate(obj)}
-    if dataclasses.is_dataclass(cls):
-        names = [field.name for field in dataclasses.fields(cls)]
-    elif isinstance(obj, msgspec.Struct):
-        names = list(obj.__struct_fields__)
-    elif hasattr(cls, "model_fields"):
-        names = [*cls.model_fields, *(obj.model_extra or ()), *(obj.__pydantic_private__ or ())]
-    else:
-        return None
-    return {f".{name}": getattr(obj, name, None) for name in names}
+        raise RoundTripError("", "the value is nested too deeply") from None
 
 
 def _to_probe(obj: object) -> object:
@@ -384,8 +334,8 @@ class _Decoder:
     """Decodes bodies to one annotation."""
 
     def __init__(self, annotation: object) -> None:
-        members = _union_members(annotation)
-        others = tuple(each for each in members if _strip_metadata(each) not in _BINARY)
+        members = union_members(annotation)
+        others = tuple(each for each in members if strip_metadata(each) not in BINARY_TYPES)
         #: The bytes-like member of the annotation. msgspec would expect base64 for it.
         self._binary = next((each for each in members if each not in others), None)
         self._accepts_text = str in others
@@ -425,7 +375,7 @@ class _Decoder:
             # The text form of an enum or a date is not JSON, so try a direct conversion first.
             with suppress(*_BAD_DATA):
                 return msgspec.convert(
-                    _decode_text(body), self.parsed_type, dec_hook=_decode_model
+                    _decode_text(body), self.parsed_type, dec_hook=_decode_custom
                 )
         elif kind == BYTES:
             if self._untyped:
@@ -444,26 +394,10 @@ class _Decoder:
 _cached_decoder = lru_cache(maxsize=512)(_Decoder)
 
 
-def _union_members(annotation: object) -> list[Any]:
-    annotation = resolve_alias(annotation)
-    origin, arguments = typing.get_origin(annotation), typing.get_args(annotation)
-    if origin in {typing.Union, types.UnionType}:
-        return [member for each in arguments for member in _union_members(each)]
-    if origin is typing.Annotated and not any(isinstance(a, msgspec.Meta) for a in arguments):
-        return _union_members(arguments[0])
-    return [annotation]
-
-
-def _strip_metadata(annotation: object) -> object:
-    if typing.get_origin(annotation) is typing.Annotated:
-        return resolve_alias(typing.get_args(annotation)[0])
-    return annotation
-
-
 def _json_parser(annotation: Any) -> Callable[[bytes], object]:  # noqa: ANN401
     if hasattr(annotation, "model_validate_json"):
         return _model_validator(annotation, "model_validate_json")
-    return msgspec.json.Decoder(annotation, dec_hook=_decode_model).decode
+    return msgspec.json.Decoder(annotation, dec_hook=_decode_custom).decode
 
 
 @lru_cache(maxsize=512)
@@ -475,10 +409,12 @@ def _model_validator(cls: type, method: str) -> Callable[[object], object]:
     return validate
 
 
-def _decode_model(cls: type, value: object) -> object:
+def _decode_custom(cls: type, value: object) -> object:
     if cls is object:
         return value
     if not hasattr(cls, "model_validate"):
+        if _is_path(cls):
+            return cls(value)
         raise TypeError(f"{_name(cls)} cannot be decoded from JSON")
     try:
         return _model_validator(cls, "model_validate")(value)

@@ -7,7 +7,7 @@ import math
 from collections.abc import Callable, Iterable, Iterator, Mapping
 from datetime import datetime
 from difflib import get_close_matches
-from typing import Any, Final, TypedDict, TypeGuard
+from typing import Any, Final, TypedDict, TypeGuard, get_args, get_origin
 
 import msgspec
 
@@ -207,7 +207,7 @@ def _is_value(body_type: object) -> bool:
 class Encoder:
     """Checks message bodies against the type of a queue and serializes them."""
 
-    __slots__ = ("_body_type", "_classes", "queue")
+    __slots__ = ("_body_type", "_classes", "_exact", "queue")
 
     def __init__(self, queue: str, body_type: object) -> None:
         if _is_value(body_type):
@@ -219,6 +219,7 @@ class Encoder:
         self.queue = queue
         self._body_type = body_type
         self._classes = _accepted_classes(body_type)
+        self._exact = not _is_untyped_container(body_type)
 
     def __call__(self, body: object) -> tuple[int, bytes]:
         """Return the content kind and the encoded body, or raise InvalidPayload."""
@@ -229,7 +230,7 @@ class Encoder:
                 hint="put an instance of the queue's type, or change the queue's type",
             )
         try:
-            return encode(body, self._body_type)
+            return encode(body, self._body_type, exact=self._exact)
         except InvalidPayload as error:
             text = f"queue {self.queue!r}: {error.message}"
             raise InvalidPayload(text, hint=error.hint, **error.details) from error
@@ -242,6 +243,14 @@ class Encoder:
             and len(bodies) <= limits.batch_messages
             and set(map(type, bodies)) == {bytes}
         )
+
+
+def _is_untyped_container(kind: object) -> bool:
+    """Return whether `kind` leaves the types of its values open, as `dict[str, Any]` does."""
+    if (get_origin(kind) or kind) not in (dict, list, Mapping):
+        return False
+    item = (get_args(kind) or (Any,))[-1]
+    return item in (Any, object) or _is_untyped_container(item)
 
 
 def _type_name(kind: object) -> str:

@@ -7,10 +7,12 @@ import json
 import math
 import re
 import uuid
+from collections.abc import Sequence
 from dataclasses import dataclass
 from datetime import UTC, datetime
 from decimal import Decimal
-from typing import Annotated, Any, NewType
+from pathlib import Path
+from typing import Annotated, Any, NewType, get_origin
 from zoneinfo import ZoneInfo
 
 import msgspec
@@ -353,8 +355,14 @@ def test_typed_body_round_trips_or_is_refused_with_its_field(factory, annotation
         encoded = encode(body, type_)
     except InvalidPayload as error:
         field = error.details["field"]
-    if field is None:
+    if field is None and (well_typed or annotation is Any):
         assert decode(*encoded, type_) == body
+    elif field is None:  # converted to the annotated type
+        decoded = decode(*encoded, type_)
+        value = (decoded[0] if in_list else decoded).value
+        assert isinstance(
+            value, annotation if annotation == str | None else get_origin(annotation) or annotation
+        )
     else:
         assert not well_typed
         assert "value" in field.lower()
@@ -434,3 +442,61 @@ def test_union_with_bytes_decodes_its_other_members():
         assert decode(*encode(body, type_), type_) == body
     assert decode(TEXT, b"abcd", bytes | None) == b"abcd"
     assert decode(BYTES, b"abcd", str | None) == "abcd"
+
+
+ID = uuid.UUID(int=1)
+
+
+@pytest.mark.filterwarnings("ignore:Pydantic serializer warnings")
+@pytest.mark.parametrize("factory", RECORD_FACTORIES[:3], ids=["dataclass", "struct", "model"])
+@pytest.mark.parametrize(
+    ("annotation", "sent", "received"),
+    [
+        (Sequence[int], (), []),
+        (list[int] | None, {1}, [1]),
+        (tuple[int, str], [1, ID], (1, str(ID))),
+        (set[str], ["a"], {"a"}),
+        (dict[str, uuid.UUID], {1: str(ID)}, {"1": ID}),
+        (Decimal, 9.99, Decimal("9.99")),
+        (datetime, "2026-01-02T00:00:00+00:00", datetime(2026, 1, 2, tzinfo=UTC)),
+        (Order, {"number": 1, "customer": "x"}, Order(1, "x")),
+        (Path, "a/b", Path("a/b")),
+        (Path, Path("a/b"), Path("a/b")),
+    ],
+)
+def test_lossless_conversion_to_the_annotation_is_accepted(factory, annotation, sent, received):
+    cls = factory(annotation)
+    record = getattr(cls, "model_construct", cls)(value=sent)
+    assert decode(*encode(record, cls), cls).value == received
+
+
+@pytest.mark.parametrize(
+    ("annotation", "sent"),
+    [
+        (set[int], [1, 1]),
+        (str, b"abc"),
+        (bytes, "YWJj"),
+        (float, 2**53 + 1),
+        (str | int, ID),
+        (list, (ID,)),
+        (dict, {1: 1}),
+        (dict[str, int], {1: 1, "1": 1}),
+        (Order, {"number": 1, "customer": "x", "extra": 1}),
+    ],
+)
+def test_lossy_or_unannotated_conversion_is_refused(annotation, sent):
+    with pytest.raises(InvalidPayload, match="value"):
+        encode(RECORD_FACTORIES[0](annotation)(sent))
+
+
+def test_private_attributes_are_not_part_of_the_body():
+    class Traced(Account):
+        _trace: uuid.UUID = pydantic.PrivateAttr(default_factory=uuid.uuid4)
+
+    assert decode(*encode(Traced(mail="a")), Traced).mail == "a"
+
+
+def test_inexact_encoding_checks_only_annotated_values():
+    assert decode(*encode({"a": (ID,)}, dict[str, Any], exact=False)) == {"a": [str(ID)]}
+    with pytest.raises(InvalidPayload):
+        encode([1], dict[str, Any], exact=False)

@@ -1,0 +1,198 @@
+"""Compare a message body with its decoded form, using its type annotations."""
+
+import dataclasses
+import enum
+import os
+import types
+import typing
+from collections.abc import Mapping
+from contextlib import suppress
+from datetime import datetime
+from functools import lru_cache
+from typing import Any, Final
+
+import msgspec
+
+BINARY_TYPES: Final = (bytes, bytearray, memoryview)
+_ARRAYS: Final = (list, tuple, set, frozenset)
+
+
+class RoundTripError(ValueError):
+    """A value changes when it is encoded and decoded. `path` is relative to that value."""
+
+    def __init__(self, path: str, reason: str) -> None:
+        super().__init__(reason)
+        self.path = path
+
+
+def compare(sent: Any, received: Any, annotation: object, *, exact: bool) -> None:  # noqa: ANN401
+    """Raise `RoundTripError` at the first difference. Values may be secret and are not shown.
+
+    A lossless conversion to the annotated type, such as a tuple in a `list[int]` field, is not a
+    difference. Values whose type the annotation leaves open are compared only if `exact` is set.
+    """
+    if _is_equal(sent, received):
+        return
+    annotation = _single_type(annotation)
+    if annotation is not Any:
+        sent = _convert(sent, received, annotation)
+    elif not exact:
+        return
+    if sent is not received:
+        _compare_structure(sent, received, annotation, exact=exact)
+
+
+def _is_equal(sent: object, received: object) -> bool:
+    try:
+        return bool(sent == received)
+    except (ValueError, ArithmeticError):  # Arrays have no truth value, for example.
+        return repr(sent) == repr(received)
+
+
+def _compare_structure(sent: Any, received: object, annotation: object, *, exact: bool) -> None:  # noqa: ANN401
+    before, after = children(sent), children(received)
+    fills_record = annotation is not Any and isinstance(sent, dict) and _is_record(received)
+    if fills_record:
+        before = {f".{key}": value for key, value in sent.items()}
+    if before is not None and after is not None:
+        for step, value in before.items():
+            if step not in after:
+                raise RoundTripError(step, "the field or key would be lost")
+            try:
+                compare(value, after[step], _child_type(received, annotation, step), exact=exact)
+            except RoundTripError as error:
+                error.path = step + error.path
+                raise
+    if fills_record:
+        return
+    name = type(sent).__qualname__
+    if type(sent) is not type(received):
+        raise RoundTripError("", f"{name} would arrive as {type(received).__qualname__}")
+    if not _is_equivalent(sent, received):
+        raise RoundTripError("", f"the {name} would arrive with a different value")
+
+
+def _convert(sent: Any, received: Any, annotation: object) -> object:  # noqa: ANN401
+    """Return `sent` as the type of `received`, or unchanged if that could lose data."""
+    cls = type(received)
+    with suppress(TypeError, ValueError, ArithmeticError, msgspec.MsgspecError):
+        if isinstance(sent, _ARRAYS) and cls in _ARRAYS:
+            if cls in {list, tuple}:
+                return cls(sent)
+            if len(sent) == len(received) and set(sent) == received:
+                return received
+        elif isinstance(sent, dict) and cls is dict:
+            key_type = next(iter(typing.get_args(annotation)), Any)
+            if _single_type(key_type) is not Any and _key_texts(sent) == _key_texts(received):
+                return dict(zip(received, sent.values(), strict=True))
+        elif _is_same_scalar(sent, received):
+            return received
+    return sent
+
+
+def _is_same_scalar(sent: object, received: object) -> bool:
+    # JSON stores binary values as base64, and a float that is not equal has been rounded.
+    if isinstance(sent, BINARY_TYPES) or isinstance(received, (*BINARY_TYPES, float)):
+        return False
+    if type(sent) is type(received) or children(sent) is not None:
+        return False
+    plain = msgspec.to_builtins(sent, enc_hook=os.fspath)
+    converted = msgspec.convert(plain, type(received), dec_hook=lambda cls, raw: cls(raw))
+    return _is_equal(converted, received)
+
+
+def _key_texts(mapping: Mapping[object, object]) -> list[str]:
+    return [str(msgspec.to_builtins(key)) for key in mapping]
+
+
+def _is_record(obj: object) -> bool:
+    return not isinstance(obj, dict | list | tuple) and children(obj) is not None
+
+
+def _single_type(annotation: object) -> object:
+    """Return the one type other than None that `annotation` allows, or Any."""
+    members = [each for each in union_members(annotation) if each is not types.NoneType]
+    member = strip_metadata(members[0]) if len(members) == 1 else Any
+    return Any if member is object or isinstance(member, typing.TypeVar) else member
+
+
+def _child_type(parent: object, annotation: object, step: str) -> object:
+    """Return the annotation of the field or item of `parent` at `step`, or Any."""
+    if step.startswith("."):
+        return _field_types(parent.__class__).get(step[1:], Any)
+    origin, arguments = typing.get_origin(annotation), typing.get_args(annotation)
+    if hasattr(origin or annotation, "__required_keys__"):  # a TypedDict
+        return _field_types(origin or annotation).get(step[2:-2], Any)
+    if not arguments or not isinstance(origin, type):
+        return Any
+    if origin is tuple and arguments[-1] is not ...:
+        return dict(enumerate(arguments)).get(int(step[1:-1]), Any)
+    return arguments[-1 if isinstance(parent, dict) else 0]
+
+
+@lru_cache(maxsize=512)
+def _field_types(cls: Any) -> dict[str, object]:  # noqa: ANN401
+    if hasattr(cls, "model_fields"):
+        return {name: field.annotation for name, field in cls.model_fields.items()}
+    try:
+        return typing.get_type_hints(cls)
+    except (NameError, TypeError):
+        return {}
+
+
+def _is_equivalent(sent: Any, received: Any) -> bool:  # noqa: ANN401
+    """Whether two unequal objects of one type, with matching children, carry the same data."""
+    items = children(sent)
+    if items is not None:
+        return len(items) == len(children(received) or ())
+    if isinstance(sent, datetime):
+        # During a DST transition, times in different tzinfo objects never compare equal.
+        return bool(sent.isoformat() == received.isoformat())
+    cls: Any = type(sent)
+    compares_by_identity = cls.__eq__ is object.__eq__
+    return compares_by_identity and not isinstance(sent, enum.Enum)
+
+
+def children(obj: Any) -> dict[str, object] | None:  # noqa: ANN401
+    """Return the fields or items of `obj` by path step, or None for a scalar."""
+    cls = type(obj)
+    if isinstance(obj, dict):
+        return {f"[{key!r}]": value for key, value in obj.items()}
+    if isinstance(obj, list | tuple):
+        return {f"[{index}]": value for index, value in enumerate(obj)}
+    if dataclasses.is_dataclass(cls):
+        names = [field.name for field in dataclasses.fields(cls)]
+    elif isinstance(obj, msgspec.Struct):
+        names = list(obj.__struct_fields__)
+    elif hasattr(cls, "model_fields"):
+        names = [*cls.model_fields, *(obj.model_extra or ())]
+    else:
+        return None
+    return {f".{name}": getattr(obj, name, None) for name in names}
+
+
+def resolve_alias(annotation: Any) -> Any:  # noqa: ANN401
+    """Return the type behind a `type` statement or a `NewType`."""
+    if type(annotation).__name__ == "TypeAliasType":  # typing_extensions has its own class.
+        return resolve_alias(annotation.__value__)
+    if isinstance(annotation, typing.NewType):
+        return resolve_alias(annotation.__supertype__)
+    return annotation
+
+
+def union_members(annotation: object) -> list[Any]:
+    """Return the members of a union with aliases resolved, or the annotation itself."""
+    annotation = resolve_alias(annotation)
+    origin, arguments = typing.get_origin(annotation), typing.get_args(annotation)
+    if origin in {typing.Union, types.UnionType}:
+        return [member for each in arguments for member in union_members(each)]
+    if origin is typing.Annotated and not any(isinstance(a, msgspec.Meta) for a in arguments):
+        return union_members(arguments[0])
+    return [annotation]
+
+
+def strip_metadata(annotation: object) -> object:
+    """Return the type inside `Annotated`, or the annotation itself."""
+    if typing.get_origin(annotation) is typing.Annotated:
+        return resolve_alias(typing.get_args(annotation)[0])
+    return annotation
