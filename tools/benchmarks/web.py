@@ -7,7 +7,7 @@ import subprocess
 import sys
 import threading
 from collections.abc import Callable, Iterator
-from contextlib import closing, contextmanager
+from contextlib import ExitStack, closing, contextmanager
 from functools import partial
 from http import HTTPStatus
 from http.client import HTTPConnection
@@ -45,7 +45,8 @@ def dashboard(run: Run) -> Iterator[tuple[subprocess.Popen[str], Callable[[str],
             (port,) = re.findall(r":(\d+)/", next(iter(web.stdout or ())))
             yield web, partial(fetch, int(port))
         finally:
-            web.kill()
+            web.send_signal(signal.SIGCONT)
+            web.terminate()
 
 
 def fetch(port: int, url: str) -> str:
@@ -74,17 +75,24 @@ def milliseconds(call: Callable[[str], object], url: str) -> float:
     return 1000 * (perf_counter() - started)
 
 
-def pages(size: str, run: Run) -> dict[str, float]:
-    """Time each page with one dead letter per ten messages, and the one-time indexing."""
+def pages(run: Run) -> dict[str, float]:
+    """Time the one-time indexing and each page, with one dead letter per ten messages.
+
+    Requests alternate between the two sizes, so that changes in machine load affect both alike.
+    """
     logging.getLogger("embedq").setLevel(logging.ERROR)
-    with Broker(run.path, durability="normal") as broker:
-        broker.job(name="noop")(lambda: None).using(delay="1d").enqueue()
-        broker.queue("small").put(BODY)
-        fill(broker.queue("bench"), run.count(SIZES[size]), run.count(SIZES[size] // 10))
-        message_id = broker.queue("small").put(BODY).id
-        with dashboard(run) as (_, get):
+    results, requests = {}, {}
+    with ExitStack() as stack:
+        for size, messages in SIZES.items():
+            sized = run._replace(folder=run.folder / size)
+            broker = stack.enter_context(Broker(sized.path, durability="normal"))
+            broker.job(name="noop")(lambda: None).using(delay="1d").enqueue()
+            broker.queue("small").put(BODY)
+            fill(broker.queue("bench"), run.count(messages), run.count(messages // 10))
+            message_id = broker.queue("small").put(BODY).id
+            _, get = stack.enter_context(dashboard(sized))
             get(PAGES["large queue"])
-            results = {f"first small queue ms, {size}": milliseconds(get, PAGES["small queue"])}
+            results[f"first small queue ms, {size}"] = milliseconds(get, PAGES["small queue"])
             started = perf_counter()
             while "Grouping" in (page := get("/dead")):
                 pass
@@ -92,8 +100,9 @@ def pages(size: str, run: Run) -> dict[str, float]:
             fingerprint = re.findall(r"fingerprint=(\w+)", page)[0]
             for name, template in PAGES.items():
                 url = template.format(id=message_id, fingerprint=fingerprint)
-                results[f"{name} ms, {size}"] = median(milliseconds(get, url) for _ in range(21))
-    return results
+                requests[f"{name} ms, {size}"] = partial(milliseconds, get, url)
+        rounds = [{name: requests[name]() for name in sorted(requests)} for _ in range(15)]
+    return results | {name: median(each[name] for each in rounds) for name in rounds[0]}
 
 
 def throughput(run: Run) -> dict[str, float]:
@@ -119,7 +128,7 @@ def throughput(run: Run) -> dict[str, float]:
         producer.start()
         refresh = partial(get, PAGES["large queue"])
         refresh()
-        for _ in range(4):
+        for _ in range(3):
             web.send_signal(signal.SIGSTOP)
             closed.append(interval(lambda: None))
             web.send_signal(signal.SIGCONT)
@@ -130,7 +139,6 @@ def throughput(run: Run) -> dict[str, float]:
     return {"no dashboard": median(closed), "open dashboard": median(opened)}
 
 
-CASES: dict[str, Case] = {f"pages, {size}": partial(pages, size) for size in SIZES}
-CASES["open dashboard"] = throughput
+CASES: dict[str, Case] = {"pages": pages, "open dashboard": throughput}
 RATIOS = [(f"{name} ms, 1M", f"{name} ms, 100k") for name in PAGES]
 RATIOS.append(("open dashboard", "no dashboard"))
