@@ -28,7 +28,7 @@ _COMMON_OPTIONS: Final = re.compile(r"\n  (--db|--json|-h, --help) .*(\n {6,}\S.
 
 #: The classes and functions in the API reference.
 API: Final = """
-    embedq:Broker embedq:Queue embedq.app.queue:Group embedq.broker.dead_letters:DeadLetters
+    embedq:Broker embedq:Queue embedq.app.group:Group embedq.broker.dead_letters:DeadLetters
     embedq:Delivery embedq:Batch embedq:RetryPolicy embedq:Retry embedq:Reject
     embedq:Receipt embedq:Message embedq:DeadLetter embedq:AttemptRecord embedq:WatchedFile
     embedq.broker.stats:BrokerStats embedq.broker.stats:QueueStats embedq.broker.stats:GroupStats
