@@ -13,6 +13,7 @@ from embedq.broker.backend import Backend
 from embedq.broker.idle import Target
 from embedq.broker.join import ajoin, join
 from embedq.errors import UsageError
+from embedq.workers.worker_context import CURRENT_WORKER
 
 _log = logging.getLogger("embedq")
 
@@ -37,6 +38,7 @@ class Join:
         """Block until the targets are idle, or raise TimeoutError."""
         self._check_caller(blocks=True)
         backend, sandbox = self._holder.backend, self._holder.sandbox
+        self._check_worker(backend)
         if sandbox is not None:
             sandbox.run_until(self._is_idle, timeout)
             timeout = 0
@@ -55,6 +57,7 @@ class Join:
         if self._holder.current is None:
             await asyncio.to_thread(self._holder.open)
         backend, sandbox = self._holder.backend, self._holder.sandbox
+        self._check_worker(backend)
         if sandbox is not None:
             await sandbox.arun_until(self._is_idle, timeout)
             timeout = 0
@@ -80,6 +83,16 @@ class Join:
                     f"join() would deadlock: the handlers of {pool.spec.name!r} run on this loop",
                     hint="use `await queue.ajoin()` or `await broker.ajoin()`",
                 )
+
+    def _check_worker(self, backend: Backend) -> None:
+        queue = CURRENT_WORKER.queue
+        if backend is CURRENT_WORKER.backend and any(
+            name == queue for name, _ in self._targets or ()
+        ):
+            raise UsageError(
+                f"join() in a worker process of queue {queue!r} would wait for its own handler",
+                hint="call join() where the broker was started",
+            )
 
     def _warn_if_unconsumed(self, backend: Backend) -> None:
         local = {(pool.spec.queue, pool.spec.group) for pool in self._pools}

@@ -1,6 +1,7 @@
 """Waiting for messages to finish, burst mode, and the log record for a backlog."""
 
 import asyncio
+import sys
 import threading
 from concurrent.futures import ThreadPoolExecutor
 from contextlib import ExitStack
@@ -9,7 +10,7 @@ import pytest
 
 from embedq import Broker, Delivery, EmbedqError, Retry, UsageError
 from tests.app.harness import wait_until
-from tests.processes import TIMEOUT_S
+from tests.processes import TIMEOUT_S, run
 
 
 @pytest.fixture(params=["host", "client"])
@@ -120,3 +121,26 @@ def test_stopping_with_a_backlog_logs_its_size(broker, caplog, monkeypatch):
         orders.put_many(range(100))
     (record,) = [record for record in caplog.records if "still queued" in record.message]
     assert record.embedq == {"queue": "orders", "group": "default", "waiting": 100}
+
+
+PROCESS_APP = """
+from embedq import Broker
+broker = Broker("join.db", durability="normal")
+work, other = broker.queue("work", max_attempts=1), broker.queue("other")
+
+@work.consumer(pool="process", concurrency=1)
+def handle(name):
+    broker.queue(name).join(0)
+
+if __name__ == "__main__":
+    work.put_many(["other", "work"])
+    broker.run(burst=True)
+    print(*[letter.attempts[0].error.type for letter in work.dead.list()])
+"""
+
+
+@pytest.mark.slow
+def test_process_handler_can_join_only_other_queues(tmp_path):
+    (tmp_path / "app.py").write_text(PROCESS_APP)
+    result = run([sys.executable, "app.py"], cwd=tmp_path, capture_output=True, text=True)
+    assert result.stdout.split() == ["embedq.errors.UsageError"], result.stderr
