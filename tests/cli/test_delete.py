@@ -67,3 +67,12 @@ def test_deleting_the_only_group_keeps_the_messages(embedq):
     embedq.ok("get", "q", "--group", "typo")
     embedq.ok("delete", "q", "--group", "typo", "--yes")
     assert embedq.ok("get", "q") == "b"
+
+
+def test_doctor_does_not_suggest_deleting_a_backlog_that_predates_a_mistyped_group(embedq):
+    embedq.ok("put", "q", "a\nb", "--lines")
+    embedq.ok("get", "q")
+    embedq("get", "q", "--group", "defalt")
+    (finding,) = [each for each in embedq.json("doctor")["findings"] if "'q'/" in each["what"]]
+    assert "--group default" not in finding["hint"]
+    assert "'defalt'" in finding["what"]

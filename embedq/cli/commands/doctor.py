@@ -436,14 +436,17 @@ def _check_unused_group(
     ready = group.waiting - group.delayed
     if ready <= 0 or group.leased or queue.paused:
         return
-    others = [each.waiting + each.leased for each in queue.groups if each is not group]
-    behind = ready > min(others, default=ready)
-    if behind or group.name != "default" or (others and alive):
+    ahead = [each for each in queue.groups if each.waiting + each.leased < ready]
+    behind = bool(ahead)
+    if behind or group.name != "default" or (len(queue.groups) > 1 and alive):
+        # A newer group can be ahead only because it started later, so either may be the mistake.
+        unclear = behind and queue.groups.index(ahead[0]) > queue.groups.index(group)
+        command = delete_group_command(queue.name, "NAME" if unclear else group.name)
         yield Finding(
             Severity.WARNING if behind and not (external or group.interrupted) else Severity.NOTE,
             f"group {queue.name!r}/{group.name!r} is idle with "
             f"{pluralize(ready, 'message')} waiting"
-            + (", and is behind another group" if behind else ""),
-            "messages are kept until every group has consumed them; start its consumer or, if the "
-            f"group is unused or mistyped, run {delete_group_command(queue.name, group.name)}",
+            + (f", and is behind group {ahead[0].name!r}" if behind else ""),
+            "messages are kept until every group has consumed them; start its consumer or, if a "
+            f"group is unused or mistyped, discard it and its backlog with {command}",
         )
