@@ -184,3 +184,12 @@ def test_sandbox_works_in_a_django_test_case(path):
 def test_configuration_errors(project, setting, arguments, expected):
     replace(project / "settings.py", "EMBEDQ = ", f"EMBEDQ = {setting} #")
     assert expected in python("manage.py", "runconsumers", *arguments, status=1)
+
+
+def test_test_runner_protects_the_real_queue(project):
+    runner = "TEST_RUNNER = 'embedq.contrib.django.test.DiscoverRunner'\n"
+    replace(project / "settings.py", "EMBEDQ = ", runner + "EMBEDQ = ")
+    with (project / "shop/tests.py").open("a") as tests:
+        tests.write("    def test_without_a_sandbox(self): work.put(1)\n")
+    assert "Ran 2 tests" in python("manage.py", "test")
+    assert not (project / "q.db").exists()
