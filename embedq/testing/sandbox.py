@@ -10,6 +10,8 @@ from contextlib import ExitStack, closing
 from datetime import UTC, datetime
 from typing import Any, Final, Self, TypeVar, cast
 
+import msgspec
+
 from embedq.app.backend import BackendHolder
 from embedq.app.broker import Broker, all_brokers
 from embedq.app.options import invalid_value
@@ -17,6 +19,8 @@ from embedq.app.queue import Queue, message_from_row
 from embedq.app.settings import MEMORY
 from embedq.clock import SystemClock, VirtualClock, parse_duration, to_ms
 from embedq.errors import Empty, QueueNotFound, UsageError
+from embedq.jobs.codec import parse_call
+from embedq.jobs.job import Job
 from embedq.jobs.scheduler import Scheduler
 from embedq.message import Message
 from embedq.payload import decode
@@ -121,9 +125,33 @@ class Sandbox:
             cast("T", decode(each.kind, each.body, body_type)) for each in self.messages(queue)
         ]
 
+    def calls(self, job: Job[..., Any, Any]) -> list[Any]:
+        """Return every enqueued call of a job, including those that have already run.
+
+        Args:
+            job: The decorated function.
+
+        Returns:
+            `unittest.mock.call` objects with the decoded `args` and `kwargs`.
+        """
+        from unittest.mock import call  # noqa: PLC0415  # slow to import
+
+        if not isinstance(job, Job):
+            raise invalid_value("job", job, "a function decorated with @broker.job")
+        calls = []
+        for message in self.messages(job.queue):
+            try:
+                stored = parse_call(message.body)
+            except msgspec.DecodeError:
+                continue
+            if stored.job == job.name:
+                args, kwargs = job.codec.decode(stored)
+                calls.append(call(*args, **kwargs))
+        return calls
+
     def _check_queue(self, name: object) -> str:
         if not isinstance(name, str):
-            raise invalid_value("queue", name, "a Queue or its name")
+            raise invalid_value("queue", name, "a Queue or its name (for a job, use calls())")
         known = {each for broker in all_brokers() for each in broker.backend.admin.queues()}
         if name not in known:
             hint = f"existing queues: {', '.join(sorted(known)) or 'none'}"

@@ -5,7 +5,7 @@ import threading
 import weakref
 from dataclasses import dataclass
 from datetime import UTC, datetime, timedelta
-from unittest.mock import Mock
+from unittest.mock import Mock, call
 
 import pytest
 
@@ -280,3 +280,22 @@ def test_invalid_arguments(sandbox, broker):
     for duration in (None, -1, START - timedelta(1), START.replace(tzinfo=None)):
         with pytest.raises(InvalidOption):
             sandbox.advance(duration)
+
+
+def test_calls_lists_the_decoded_arguments_of_one_job(sandbox):
+    broker = Broker("jobs.db")
+
+    @broker.job(name="ship", queue="shared")
+    def ship(order: Order, carrier: str = "post"): ...
+
+    @broker.job(name="bill", queue="shared")
+    def bill(number): ...
+
+    assert sandbox.calls(ship) == []
+    ship.enqueue(Order(1), carrier="bike")
+    bill.enqueue(1)
+    sandbox.run_until_idle()
+    broker.queue("shared").put("not a call")
+    assert sandbox.calls(ship) == [call(Order(1), carrier="bike")]
+    with pytest.raises(InvalidOption):
+        sandbox.calls("ship")
