@@ -137,7 +137,7 @@ def unsupported_type(annotation: object) -> str | None:
             return None
         info = msgspec.inspect.type_info(parsed)
     except (TypeError, NameError) as error:
-        return f"{_name(annotation)} ({error})"
+        return None if _pydantic_parser(annotation) else f"{_name(annotation)} ({error})"
     return _find_custom_type(info, set())
 
 
@@ -397,13 +397,36 @@ _cached_decoder = lru_cache(maxsize=512)(_Decoder)
 def _json_parser(annotation: Any) -> Callable[[bytes], object]:  # noqa: ANN401
     if hasattr(annotation, "model_validate_json"):
         return _model_validator(annotation, "model_validate_json")
-    return msgspec.json.Decoder(annotation, dec_hook=_decode_custom).decode
+    try:
+        return msgspec.json.Decoder(annotation, dec_hook=_decode_custom).decode
+    except TypeError:
+        if parser := _pydantic_parser(annotation):
+            return parser
+        raise
+
+
+def _pydantic_parser(annotation: object) -> Callable[[bytes], object] | None:
+    """Return a parser for a type that has pydantic models in a union, which msgspec rejects."""
+    with suppress(TypeError, NameError, RuntimeError):
+        if "pydantic" in sys.modules and _mentions_model(annotation):
+            return _accept_names(sys.modules["pydantic"].TypeAdapter(annotation).validate_json)
+    return None
+
+
+def _mentions_model(annotation: object) -> bool:
+    annotation = resolve_alias(annotation)
+    return hasattr(annotation, "model_validate") or any(
+        map(_mentions_model, typing.get_args(annotation))
+    )
 
 
 @lru_cache(maxsize=512)
 def _model_validator(cls: type, method: str) -> Callable[[object], object]:
+    return _accept_names(getattr(cls, method))
+
+
+def _accept_names(validate: Callable[..., object]) -> Callable[[object], object]:
     """Return a validator that accepts field names as well as aliases (pydantic 2.11 and later)."""
-    validate: Callable[..., object] = getattr(cls, method)
     if "by_name" in inspect.signature(validate).parameters:
         return partial(validate, by_name=True)
     return validate

@@ -54,7 +54,8 @@ def _compare_structure(sent: Any, received: object, annotation: object, *, exact
     fills_record = annotation is not Any and isinstance(sent, dict) and _is_record(received)
     if fills_record:
         before = {f".{key}": value for key, value in sent.items()}
-    if before is not None and after is not None:
+    is_same_kind = fills_record or _is_record(sent) == _is_record(received)
+    if before is not None and after is not None and is_same_kind:
         for step, value in before.items():
             if step not in after:
                 raise RoundTripError(step, "the field or key would be lost")

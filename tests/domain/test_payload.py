@@ -500,3 +500,13 @@ def test_inexact_encoding_checks_only_annotated_values():
     assert decode(*encode({"a": (ID,)}, dict[str, Any], exact=False)) == {"a": [str(ID)]}
     with pytest.raises(InvalidPayload):
         encode([1], dict[str, Any], exact=False)
+
+
+def test_union_of_pydantic_models_round_trips_unless_it_is_ambiguous():
+    first, second = model(int), model(int)
+    for body in (Account(mail="a"), first(value=1)):
+        assert decode(*encode(body, Account | first), Account | first) == body
+    with pytest.raises(InvalidPayload):
+        encode(second(value=1), first | second)
+    with pytest.raises(InvalidPayload):
+        decode(JSON, b"{}", Account | first)
