@@ -20,6 +20,7 @@ from embedq.clock import Clock
 from embedq.errors import ForkedBroker, NotRunning, UsageError
 from embedq.events import Events, Listener, check_listener
 from embedq.limits import Limits
+from embedq.locks import new_lock, new_rlock
 
 if TYPE_CHECKING:
     from embedq.app.offline import OfflineBackend
@@ -87,7 +88,7 @@ class BackendHolder:
         gevent may patch `threading` after the broker was created, and a native RLock does not
         exclude greenlets, so there is one lock per implementation.
         """
-        return self._locks.setdefault(threading.Lock, threading.RLock())
+        return self._locks.setdefault(threading.Lock, new_rlock())
 
     @property
     def label(self) -> str:
@@ -267,7 +268,7 @@ class EventSubscriptions:
     """Event subscriptions that are reattached each time the database is opened. Thread-safe."""
 
     def __init__(self) -> None:
-        self._lock = threading.Lock()
+        self._lock = new_lock()
         self._last_id = 0
         self._subscriptions: dict[int, tuple[str, Listener, str | None]] = {}
         self._detachers: dict[int, Callable[[], None]] = {}

@@ -13,6 +13,7 @@ from collections.abc import Callable
 from typing import Final, Protocol
 
 from embedq.errors import StoreInUse
+from embedq.locks import new_lock
 
 _log = logging.getLogger("embedq")
 
@@ -48,7 +49,7 @@ class Failover:
         self._start_host = start_host
         self._monotonic = monotonic
         self._on_error = on_error
-        self._lock = threading.Lock()
+        self._lock = new_lock()
         self._thread: threading.Thread | None = None
         self._not_before = 0.0
         self._closed = False

@@ -5,7 +5,6 @@ from __future__ import annotations
 import builtins
 import inspect
 import os
-import threading
 from collections.abc import Callable, Mapping, Sequence
 from contextlib import suppress
 from typing import TYPE_CHECKING, Any
@@ -21,6 +20,7 @@ from embedq.jobs.host import JobBroker, require_job_support
 from embedq.jobs.job import AnyJob, Job, JobOptions
 from embedq.jobs.scheduler import Schedule, Scheduler
 from embedq.jobs.status import JobStatus, ScheduleStatus, job_status, schedule_status
+from embedq.locks import new_rlock
 from embedq.message import draft
 from embedq.names import check_key
 from embedq.payload import JSON
@@ -39,7 +39,7 @@ class Jobs:
 
     def __init__(self, broker: JobBroker) -> None:
         self._broker = broker
-        self._lock = threading.RLock()
+        self._lock = new_rlock()
         self._jobs: dict[str, AnyJob] = {}
         self._members: dict[str, dict[str, AnyJob]] = {}  # by queue, then by name
         self._queues: dict[str, Any] = {}

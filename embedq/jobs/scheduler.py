@@ -17,6 +17,7 @@ from embedq.broker.backend import Backend
 from embedq.errors import EmbedqError, QueueFull, ScheduleNotFound
 from embedq.jobs.host import JobBroker, require_job_support
 from embedq.jobs.status import MISSED_AFTER_MS
+from embedq.locks import new_lock
 from embedq.storage.job_queries import ScheduleDefinition
 from embedq.workers.supervision import supervised_thread
 
@@ -50,7 +51,7 @@ class Scheduler:
     def __init__(self, broker: JobBroker, register_queues: Callable[[], object]) -> None:
         self._broker = broker
         self._register_queues = register_queues
-        self._lock = threading.Lock()
+        self._lock = new_lock()
         self._stopped = threading.Event()
         self.schedules: dict[str, Schedule] = {}
 
