@@ -46,13 +46,14 @@ class ValueCodec:
     def encode(self, value: object, what: str, *, exact: bool = True) -> bytes:
         """Return `value` as JSON, or raise InvalidPayload if it would be decoded differently.
 
-        Unless `exact` is set, an unannotated value may change, as from a tuple to a list.
+        Unless `exact` is set, a value of type `Any` may change, as from a tuple to a list.
         """
         untyped = self._annotation is Any
         if type(value) in _SCALARS and (untyped or type(value) is self._annotation):
             return msgspec.json.encode(value)
         try:
-            return encode([value], None if untyped and not exact else self._list_type)[1][1:-1]
+            list_type = None if untyped and not exact else self._list_type
+            return encode([value], list_type, exact=exact)[1][1:-1]
         except InvalidPayload as error:
             hint = "use JSON values, or annotate the exact type, such as a dataclass"
             if not untyped:
@@ -95,7 +96,9 @@ def _reason(error: Exception) -> str:
 UNTYPED: Final = ValueCodec()
 
 
-def _codec(annotation: object, function: Callable[..., object]) -> ValueCodec:
+def _codec(
+    annotation: object, function: Callable[..., object], *, optional: bool = False
+) -> ValueCodec:
     """Return the codec for one of a function's annotations, which may be a string."""
     if annotation is inspect.Parameter.empty:
         return UNTYPED
@@ -105,7 +108,8 @@ def _codec(annotation: object, function: Callable[..., object]) -> ValueCodec:
     holder = type("holder", (), {"__annotations__": {"value": annotation}})
     try:
         hints = typing.get_type_hints(holder, namespace, {}, include_extras=True)
-        return ValueCodec(resolve_alias(hints["value"]))
+        hint = resolve_alias(hints["value"])
+        return ValueCodec(hint | None if optional and hint not in (Any, object) else hint)
     except (NameError, AttributeError, TypeError, SyntaxError):  # such as TYPE_CHECKING imports
         return UNTYPED
 
@@ -155,7 +159,10 @@ class CallCodec:
             raise TypeError(f"invalid arguments for job {self._name!r}: {error}") from None
         plan = {}
         for name, keys in bound.arguments.items():
-            codec = _codec(self.signature.parameters[name].annotation, self._function)
+            parameter = self.signature.parameters[name]
+            codec = _codec(
+                parameter.annotation, self._function, optional=parameter.default is None
+            )
             for key in keys if isinstance(keys, tuple | dict) else (keys,):
                 plan[key] = (codec, f"argument {name!r} of job {self._name!r}")
         return plan

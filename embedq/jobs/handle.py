@@ -11,7 +11,14 @@ from typing import TYPE_CHECKING, Any, Final, Generic, TypeVar, cast
 from embedq.broker.async_variant import async_variant
 from embedq.broker.job_admin import WAIT_MAX_S
 from embedq.clock import SystemClock, parse_duration
-from embedq.errors import InvalidPayload, JobCancelled, JobFailed, JobNotFound, UnknownMessage
+from embedq.errors import (
+    InvalidPayload,
+    JobCancelled,
+    JobFailed,
+    JobNotFound,
+    UnknownMessage,
+    UsageError,
+)
 from embedq.ids import MessageIds
 from embedq.jobs.codec import ValueCodec
 from embedq.jobs.host import JobBroker, require_job_support
@@ -76,6 +83,7 @@ class JobHandle(Serializable, Generic[R]):
             JobFailed: The job has no attempts left. The error includes the worker's traceback.
             JobCancelled: The job was cancelled.
             TimeoutError: The job has not finished. It is not cancelled.
+            UsageError: The call would block the event loop that runs the job.
         """
         deadline = _deadline(timeout)
         if (sandbox := self._broker.holder.sandbox) is not None:  # embedq.testing runs the job
@@ -83,6 +91,7 @@ class JobHandle(Serializable, Generic[R]):
             deadline = -math.inf
         while (record := self._record()).state not in FINAL_STATES:
             seconds = self._remaining(record, deadline)
+            self._check_loop(record)
             with suppress(TimeoutError), require_job_support():
                 self._watch(record.seq, seconds).result(seconds)
         return self._outcome(record)
@@ -128,6 +137,15 @@ class JobHandle(Serializable, Generic[R]):
         backend = self._broker.holder.reader
         with require_job_support():
             return existing(backend.admin.job_get(job_seq(backend.ids, self.id)), self.id)
+
+    def _check_loop(self, record: JobRecord) -> None:
+        runner = self._broker.holder.runner
+        for pool in runner.pools if runner else ():
+            if pool.spec.queue == record.queue and pool.uses_current_loop():
+                raise UsageError(
+                    f"result() would block the event loop that runs job {record.name!r}",
+                    hint="use `await handle.aresult()`",
+                )
 
     def _is_finished(self) -> bool:
         return self._record().state in FINAL_STATES

@@ -338,3 +338,55 @@ def test_fastapi_can_return_handles_and_statuses(broker):
     assert jsonable_encoder(handle)["id"] == handle.id
     dumped = pydantic.TypeAdapter(embedq.JobStatus).dump_python(handle.status(), mode="json")
     assert dumped["error"]["type"] == "ZeroDivisionError"
+
+
+class Company(pydantic.BaseModel):
+    number: int
+
+
+def echo_party(party: Customer | Company) -> Customer | Company:
+    return party
+
+
+def summarize(_title: str) -> dict[str, object]:
+    return {"day": date(2026, 1, 2)}
+
+
+def greet(name: str = None):  # noqa: RUF013
+    return name
+
+
+@pytest.mark.parametrize(
+    ("function", "argument", "result"),
+    [
+        (echo_party, Company(number=1), Company(number=1)),
+        (summarize, "sales", {"day": "2026-01-02"}),
+        (greet, None, None),
+    ],
+)
+def test_common_annotations(idle, function, argument, result):
+    handle = idle.job(function).enqueue(argument)
+    with idle:
+        assert handle.result(TIMEOUT_S) == result
+
+
+def test_record_for_an_unannotated_parameter_is_refused_with_its_type(idle):
+    with pytest.raises(InvalidPayload, match=r"Customer .* dict"):
+        idle.job(lambda value: None, name="any").enqueue(Customer(name="ann"))
+
+
+def test_blocking_result_on_the_event_loop_of_the_job_is_refused(idle):
+    @idle.job
+    async def answer():
+        return 42
+
+    async def main():
+        async with idle:
+            handle = answer.enqueue()
+            with pytest.raises(TimeoutError):
+                handle.result(0)
+            with pytest.raises(embedq.UsageError):
+                handle.result(10)
+            assert await handle.aresult(TIMEOUT_S) == handle.result() == 42
+
+    asyncio.run(main())
