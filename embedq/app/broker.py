@@ -3,9 +3,7 @@
 from __future__ import annotations
 
 import atexit
-import logging
 import os
-import threading
 import weakref
 from collections.abc import Callable, Iterable, Mapping, Sequence
 from contextlib import AbstractAsyncContextManager, nullcontext
@@ -16,9 +14,9 @@ from embedq.app.backlog import log_backlog
 from embedq.app.join import Join, stop_after
 from embedq.app.options import QueueOptions, check_flag, policy_changes, timeout_seconds
 from embedq.app.queue import Queue
-from embedq.app.redefinition import interactive_variables, redefined_consumers
+from embedq.app.redefinition import Predecessors, warn_about_old_handlers
 from embedq.app.roles import Node
-from embedq.app.settings import MEMORY, Durability, Role, Settings
+from embedq.app.settings import Durability, Role, Settings
 from embedq.broker.async_variant import async_variant
 from embedq.broker.redaction import Redact
 from embedq.broker.stats import BrokerStats
@@ -45,7 +43,6 @@ if TYPE_CHECKING:
     from embedq.workers.manager import ConsumerManager
     from embedq.workers.shutdown import Drainable, Report, Signals
 
-_log = logging.getLogger("embedq")
 
 T = TypeVar("T")
 HookT = TypeVar("HookT", bound=Callable[[], Any])
@@ -113,7 +110,7 @@ class Broker(JobsMixin):
         self._listeners: ListenerService | None = None
         #: The event loop of `async with broker:` or the ASGI lifespan, while it is active.
         self.loop: asyncio.AbstractEventLoop | None = None
-        self._predecessors = weakref.WeakValueDictionary(interactive_variables(Broker))
+        self._predecessors = Predecessors(Broker)
         _brokers[self] = None
         for configure in _configurers:
             configure(self)
@@ -200,7 +197,7 @@ class Broker(JobsMixin):
         """
         check_queue_name(name)
         changes = policy_changes(retry, options)
-        self._stop_predecessors()
+        self._predecessors.stop_replaced_by(self)
         queue: Queue[Any] = Queue(self, name, type, retry)
         self.holder.declare(name, changes)
         return queue
@@ -377,7 +374,7 @@ class Broker(JobsMixin):
         from embedq.workers.manager import ConsumerManager  # noqa: PLC0415  # loads asyncio
 
         self.holder.check_fork()
-        self._stop_predecessors()
+        self._predecessors.stop_replaced_by(self)
         with self.holder.lock:
             if self._runner is not None:
                 raise UsageError(f"{self!r} is already running", hint="start the broker only once")
@@ -387,7 +384,7 @@ class Broker(JobsMixin):
             runner = ConsumerManager(node.backend, consumers, loop=loop, application=node)
             self._set_runner(runner, loop)
         try:
-            self._warn_about_old_handlers()
+            warn_about_old_handlers(self, list(_running))
             runner.start()
             runner.add_service(ProcessReporter(node.backend, runner, self._listener_stats))
         except BaseException:
@@ -407,37 +404,6 @@ class Broker(JobsMixin):
             _running.discard(self)
         else:
             _running.add(self)
-
-    def _shares_database(self, other: Broker) -> bool:
-        if other is self or other.holder.current is None or other.holder.is_forked:
-            return False
-        return os.path.realpath(other.holder.path) == os.path.realpath(self.holder.path)
-
-    def _stop_predecessors(self) -> None:
-        """Stop a broker on the same database whose notebook variable now refers to this one."""
-        for name, old in list(self._predecessors.items()):
-            if interactive_variables(Broker).get(name) is not self:
-                continue
-            del self._predecessors[name]
-            if not self._shares_database(old):
-                continue
-            if old.running:
-                _log.warning("%r was redefined: stopping the consumers of the old %r", name, old)
-            try:
-                old.stop()
-            except UsageError:  # Its handlers need this thread's event loop to finish.
-                threading.Thread(target=old.stop, name="embedq-drain").start()
-
-    def _warn_about_old_handlers(self) -> None:
-        for other in list(_running):
-            names = redefined_consumers(other.consumers, self.consumers)
-            if names and self.holder.path != MEMORY and self._shares_database(other):
-                _log.warning(
-                    "another %r in this process still runs an older definition of %s and will "
-                    "receive some of the messages; call its stop() method or restart Python",
-                    other,
-                    ", ".join(names),
-                )
 
     def stop(self, grace: Duration | None = None) -> Report | None:
         """Wait for running handlers to finish, then close the database.

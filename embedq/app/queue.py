@@ -1,4 +1,4 @@
-"""The public Queue and Group classes."""
+"""The public Queue class."""
 
 from __future__ import annotations
 
@@ -12,6 +12,7 @@ import msgspec
 
 from embedq import tracing
 from embedq.app.backend import BackendHolder, OpenQueue
+from embedq.app.group import Group
 from embedq.app.join import Join
 from embedq.app.options import (
     ConsumerOptions,
@@ -21,7 +22,6 @@ from embedq.app.options import (
     check_count,
     check_flag,
     check_known,
-    invalid_value,
     make_drafts,
     timeout_seconds,
 )
@@ -31,10 +31,10 @@ from embedq.broker.async_variant import async_variant
 from embedq.broker.core import Progress
 from embedq.broker.dead_letters import DeadLetters
 from embedq.broker.delivery import BatchSettlement, Delivery
-from embedq.broker.dispositions import ACK, parse_disposition
+from embedq.broker.dispositions import ACK
 from embedq.broker.registry import check_start
 from embedq.broker.state import Lease
-from embedq.broker.stats import GroupStats, QueueStats
+from embedq.broker.stats import QueueStats
 from embedq.errors import Empty, GroupNotFound, InvalidOption, QueueNotFound
 from embedq.ids import MessageIds
 from embedq.message import Draft, Message, Receipt
@@ -700,76 +700,6 @@ class Queue(Generic[T]):
 
     def __repr__(self) -> str:
         return f"<Queue {self.name!r} of {self.broker!r}>"
-
-
-class Group:
-    """A consumer group of a queue, returned by `Queue.group`.
-
-    The group does not have to exist, and these methods never create it.
-    """
-
-    def __init__(self, queue: Queue[Any], name: str, holder: BackendHolder) -> None:
-        self._holder = holder
-        self.queue = queue
-        self.name = name
-
-    @property
-    def _admin(self) -> Admin:
-        return self._holder.backend.admin
-
-    def stats(self) -> GroupStats:
-        """Return the statistics of the group.
-
-        Raises:
-            GroupNotFound: The group does not exist.
-        """
-        return self._holder.reader.admin.group_stats(self.queue.name, self.name)
-
-    def purge(self, progress: Progress | None = None) -> int:
-        """Discard the unsettled messages of this group. Other groups keep theirs.
-
-        Args:
-            progress: Called periodically with the numbers of completed and total messages.
-
-        Returns:
-            The number of messages discarded.
-        """
-        return self._admin.purge(self.queue.name, self.name, progress=progress)
-
-    def remove(self) -> None:
-        """Delete the group, and the messages that no other group still needs.
-
-        Its dead letters are kept. Consumers that are still using the group get GroupNotFound.
-
-        Raises:
-            GroupNotFound: The group does not exist.
-        """
-        self._admin.remove_group(self.queue.name, self.name)
-
-    def settle_by_id(self, message_id: str, how: str = "ack", reason: str = "") -> None:
-        """Settle a message by id, regardless of which consumer holds its lease.
-
-        Args:
-            message_id: The id of the message.
-            how: "ack", "nack", "reject" or "release".
-            reason: The text recorded with a rejection.
-
-        Raises:
-            UnknownMessage: The group has no unsettled message with this id.
-        """
-        if not isinstance(reason, str):
-            raise invalid_value("reason", reason, "str")
-        parse_disposition(how, reason)  # validate before sending the request to the host
-        seq = self._holder.backend.ids.decode(message_id)
-        self._admin.settle_by_id(self.queue.name, self.name, seq, how, reason)
-
-    astats = async_variant(stats)
-    apurge = async_variant(purge)
-    aremove = async_variant(remove)
-    asettle_by_id = async_variant(settle_by_id)
-
-    def __repr__(self) -> str:
-        return f"<Group {self.queue.name!r}/{self.name!r}>"
 
 
 def message_from_row(ids: MessageIds, queue: str, row: Stored) -> Message:

@@ -3,13 +3,70 @@
 from __future__ import annotations
 
 import inspect
+import logging
+import os
 import sys
+import threading
+import weakref
 from collections.abc import Iterable
-from typing import TypeVar
+from typing import Protocol, TypeVar
 
-from embedq.workers.spec import ConsumerSpec
+from embedq.app.backend import BackendHolder
+from embedq.app.settings import MEMORY
+from embedq.errors import UsageError
+from embedq.workers.spec import Consumers, ConsumerSpec
+
+_log = logging.getLogger("embedq")
 
 T = TypeVar("T")
+
+
+class _Broker(Protocol):
+    holder: BackendHolder
+    consumers: Consumers
+
+    def stop(self) -> object: ...
+
+
+class Predecessors:
+    """The brokers that notebook variables referred to when a new broker was created."""
+
+    def __init__(self, cls: type[_Broker]) -> None:
+        self._brokers = weakref.WeakValueDictionary(interactive_variables(cls))
+
+    def stop_replaced_by(self, new: _Broker) -> None:
+        """Stop each broker on the same database whose variable now refers to `new`."""
+        for name, old in list(self._brokers.items()):
+            if interactive_variables(type(new)).get(name) is not new:
+                continue
+            del self._brokers[name]
+            if not _shares_database(new, old):
+                continue
+            if old.holder.runner is not None:
+                _log.warning("%r was redefined: stopping the consumers of the old %r", name, old)
+            try:
+                old.stop()
+            except UsageError:  # Its handlers need this thread's event loop to finish.
+                threading.Thread(target=old.stop, name="embedq-drain").start()
+
+
+def warn_about_old_handlers(broker: _Broker, running: Iterable[_Broker]) -> None:
+    """Warn if a running broker on the same database has an older definition of a handler."""
+    for other in running:
+        names = redefined_consumers(other.consumers, broker.consumers)
+        if names and broker.holder.path != MEMORY and _shares_database(broker, other):
+            _log.warning(
+                "another %r in this process still runs an older definition of %s and will "
+                "receive some of the messages; call its stop() method or restart Python",
+                other,
+                ", ".join(names),
+            )
+
+
+def _shares_database(broker: _Broker, other: _Broker) -> bool:
+    if other is broker or other.holder.current is None or other.holder.is_forked:
+        return False
+    return os.path.realpath(other.holder.path) == os.path.realpath(broker.holder.path)
 
 
 def interactive_variables(cls: type[T]) -> dict[str, T]:

@@ -7,7 +7,7 @@ from typing import Any
 import pytest
 
 from embedq import Broker, Delivery, Queue
-from embedq.app.queue import Group
+from embedq.app.group import Group
 from embedq.broker.dead_letters import DeadLetters
 
 CLASSES: list[type] = [Broker, Queue, Group, DeadLetters, Delivery]

@@ -11,8 +11,8 @@ from typing import Any, get_type_hints
 import pytest
 
 from embedq import Broker, EmbedqError, Queue, UsageError
+from embedq.app.group import Group
 from embedq.app.options import ConsumerOptions, PutOptions, QueueOptions
-from embedq.app.queue import Group
 from embedq.broker.dead_letters import DeadLetters
 from embedq.broker.delivery import Delivery
 from embedq.clock import VirtualClock
