@@ -9,7 +9,6 @@ every process before the call that caused it returns.
 from __future__ import annotations
 
 import mmap
-import threading
 import time
 from collections.abc import Iterator, Sequence
 from contextlib import contextmanager
@@ -18,6 +17,7 @@ from typing import Final
 from embedq.broker.ready import PRIORITY_LEVELS
 from embedq.broker.state import QueueState
 from embedq.clock import SystemClock
+from embedq.locks import new_rlock
 
 #: Queues share a row if their ids are equal modulo this number, which only causes extra recalls.
 _ROWS: Final = 128
@@ -43,7 +43,7 @@ class Recalls:
 
     def __init__(self, memory: mmap.mmap | None = None) -> None:
         self._words = memoryview(memory or bytearray(TABLE_BYTES)).cast("Q")
-        self._lock = threading.RLock()  # a signal handler may call the broker
+        self._lock = new_rlock()  # a signal handler may call the broker
 
     def row(self, queue_id: int) -> memoryview:
         """Return a live view of a queue's row."""

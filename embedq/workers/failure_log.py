@@ -43,10 +43,15 @@ class FailureLog:
         self._suppressed = 0
 
     def record(self, settlements: Sequence[tuple[Lease, Disposition]]) -> None:
-        """Log the failures of one handler call. A batch prints each distinct traceback once."""
+        """Log the failures of one handler call, before they can be settled.
+
+        A batch prints each distinct traceback once.
+        """
         previous = None
         for lease, outcome in settlements:
             if outcome is ACK or not isinstance(outcome, Nack | Rejected):
+                continue
+            if not lease.is_held:  # Cancelled or purged, so this outcome will be ignored.
                 continue
             # A deliberate Reject without an exception is logged by the `dead` event only.
             if isinstance(outcome, Nack) or outcome.error is not None:

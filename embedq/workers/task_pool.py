@@ -279,6 +279,7 @@ class TaskPool:
         self._complete(invocation, settlements, perf_counter() - began)
 
     def _complete(self, invocation: Invocation, settlements: Settlements, seconds: float) -> None:
+        self.runner.failure_log.record(settlements)
         self._buffer.finish(invocation.leases, settlements, seconds)
         launched = False
         try:
@@ -287,7 +288,6 @@ class TaskPool:
         finally:
             if not launched:
                 self._wake()
-        self.runner.failure_log.record(settlements)
         released_count = count_released(settlements)
         self.released += released_count
         self.finished += len(settlements) - released_count

@@ -190,8 +190,8 @@ class ThreadPool:
             slot.invocation = None
             self._stuck_thread_returned()
             return False
-        slot.buffer.finish(leases, settlements, perf_counter() - began)
         self._record(settlements)
+        slot.buffer.finish(leases, settlements, perf_counter() - began)
         slot.invocation = None
         return True
 
@@ -261,8 +261,8 @@ class ThreadPool:
         slot.claimer.flush(slot.buffer)  # First, so that prefetched messages keep their order.
         if not self.closed:
             self._replace(stuck)
-        slot.buffer.finish(invocation.leases, settlements, 0.0)
         self._record(settlements)
+        slot.buffer.finish(invocation.leases, settlements, 0.0)
         slot.claimer.flush(slot.buffer)
         self.notifier.notify()
         return True

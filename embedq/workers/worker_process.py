@@ -320,9 +320,9 @@ class SerialExecutor:
         acked = len(settlements) == 1 and settlements[0][1] is ACK  # The usual case.
         released = 0 if acked else count_released(settlements)
         self._status.call_ended(len(settlements) - released, released)
-        buffer.finish(leases, settlements, self.backend.monotonic() - self._started_at)
         if not acked:
             self.runner.failure_log.record(settlements)
+        buffer.finish(leases, settlements, self.backend.monotonic() - self._started_at)
         if not buffer.waiting:
             self._after_chunk()
 

@@ -59,3 +59,18 @@ def test_rate_limit_counts_suppressed_failures(clock, caplog):
     fields = [record.embedq for record in attempt_records(caplog)]
     assert sum("id" in each for each in fields) == 2 * MAX_RECORDS
     assert [each["suppressed"] for each in fields if "suppressed" in each] == [7, 3]
+
+
+def test_failure_of_a_lost_lease_is_not_logged(env, caplog):
+    def handle(number: int, delivery):
+        if number == 1:
+            env.engine.settle_by_id(env.group, delivery.seq)
+            env.until(lambda: not delivery.lease.is_held)
+        if delivery.attempt == 1:
+            raise ValueError(f"failure {number}")
+
+    env.put(b"1", b"2")
+    env.consume(handle)
+    env.until(env.drained)
+    (record,) = [each for each in caplog.records if each.name == "embedq.attempts"]
+    assert "failure 2" in record.getMessage()
