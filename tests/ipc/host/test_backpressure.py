@@ -18,30 +18,34 @@ def low_threshold(without_heartbeats, monkeypatch):
 
 
 @pytest.mark.slow
-def test_claims_pause_under_backpressure(host: Host) -> None:
-    good, slow = host.peer(), host.peer(rcvhwm=1)
-    count = 100  # more than the socket buffers hold
-    for _ in range(count // 10):
-        good.put(host.queue_id, *[BODY] * 10)
-    for _ in range(count):
-        slow.send(protocol.SettleAndClaim(slow.n(), [], host.group_id, 1, 0))
+def test_claims_pause_under_backpressure(host: Host, monkeypatch) -> None:
+    good, slow = host.peer(), host.peer()
+    good.put(host.queue_id, *[BODY] * 20)
     slow_session = host.server._sessions.by_token[slow.token]
-    eventually(lambda: slow_session.is_backpressured, 20)
-    eventually(lambda: len(host.group.leases) == len(slow_session.leases), 20)
-    # libzmq buffers about 20 messages of up to 3 responses each, and the outbox holds 9 more.
-    assert 0 < len(slow_session.leases) < count * 4 // 5
+    # Simulate a full socket, because the capacity of a real one depends on timing.
+    send, full = host.server._send, {slow_session.address}
+    monkeypatch.setattr(host.server, "_send", lambda to, data: to not in full and send(to, data))
+
+    def claim() -> None:
+        slow.send(protocol.SettleAndClaim(slow.n(), [], host.group_id, 1, 0))
+
+    claim()
+    eventually(lambda: slow_session in host.server._blocked, 20)
+    for _ in range(14):
+        claim()
+    # One response waits for the socket, and eight more exceed the outbox's threshold.
+    eventually(lambda: len(slow_session.leases) == 9 and len(slow_session.tasks) == 6, 20)
+    eventually(lambda: len(host.group.leases) == 9, 20)
+    assert slow_session.is_backpressured
     # Undelivered messages are available to other clients.
-    assert len(good.settle_and_claim(group=host.group_id, most=1, wait_ms=20_000).leases) == 1
+    responses = [good.settle_and_claim(group=host.group_id, most=1) for _ in range(5)]
+    assert len(slow_session.leases) == 9
     # Once the client reads again, every request completes and no message is lost.
-    responses = [slow.response_to(n) for n in range(1, count + 1)]
-    got = sum(
-        len(each.leases) for each in responses if isinstance(each, protocol.SettleAndClaimResult)
-    )
-    left = 0
-    while got + left < count - 1:
-        left += len(good.settle_and_claim(group=host.group_id, most=4, wait_ms=20_000).leases)
-    assert got >= 10
-    assert got + left == count - 1
+    full.clear()
+    responses += [slow.response_to(n) for n in range(1, 16)]
+    leases = [lease for response in responses for lease in response.leases]
+    assert sorted(lease.message.seq for lease in leases) == list(range(1, 21))
+    assert {lease.attempt for lease in leases} == {1}
 
 
 @pytest.mark.slow
