@@ -9,6 +9,7 @@ only makes a signal pending, and the interpreter raises the exception at its nex
 from __future__ import annotations
 
 import dis
+import gc
 import signal
 import sys
 from _thread import interrupt_main
@@ -57,6 +58,7 @@ class Interruption:
         raise self._raised
 
     def _trace(self, frame: FrameType, event: str, argument: object) -> Any:
+        frame.f_trace = self._trace  # newer versions enable opcode events only if this is set
         frame.f_trace_lines = False
         frame.f_trace_opcodes = True
         if event == "call" or (
@@ -76,6 +78,7 @@ class Interruption:
         """
         before = sys.gettrace()
         handler = signal.signal(signal.SIGINT, self._raise)
+        gc.disable()  # finalizers of unrelated objects would add interruption points
         sys.settrace(self._trace)
         try:
             call()
@@ -84,6 +87,7 @@ class Interruption:
                 raise
         finally:
             sys.settrace(before)
+            gc.enable()
             signal.signal(signal.SIGINT, handler)
         return self.where is not None
 
@@ -96,6 +100,3 @@ def interruptions(
     while True:
         yield Interruption(number, kind)
         number += step
-
-
-Strike = Interruption  # TEMP-ALIAS
