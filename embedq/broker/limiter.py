@@ -301,7 +301,7 @@ class Limiter:
     def _scan(self, limit: int, now: int) -> bool:
         """Move the next ready messages to the backlogs. Return False if there were none."""
         index = self._index
-        places = {seq: tail.place_of(due) for due, seq in index.tail.heap}
+        places = {seq: tail.place_of(due) for seq, due in index.tail.due_times.items()}
         moved: dict[int, Entry] = {}
         leased, index.suspect_leased = index.suspect_leased, True  # suspects stay in the index
         while len(moved) <= self._scanned:  # doubles the batch while all keys are full

@@ -70,12 +70,16 @@ class Timeline:
 
     All pairs up to `after` have been loaded, and `complete` means that none are left in the store.
     The heap holds at most `2 * limit` pairs, or all of them if `limit` is None.
+
+    `due_times` maps the seqs in memory to their due times. The heap may also contain discarded
+    pairs, but never as its first item.
     """
 
-    __slots__ = ("_first_skipped", "_limit", "after", "complete", "heap")
+    __slots__ = ("_first_skipped", "_limit", "after", "complete", "due_times", "heap")
 
     def __init__(self, limit: int | None, after: Position = START) -> None:
         self.heap: list[Position] = []
+        self.due_times: dict[int, int] = {}
         self.after = after
         self.complete = limit is None
         self._limit = limit
@@ -92,15 +96,21 @@ class Timeline:
 
     def add(self, due: int, seq: int) -> list[int]:
         """Add a message and return the seqs evicted from memory to stay within the limit."""
+        self.due_times[seq] = due
         heapq.heappush(self.heap, (due, seq))
         if self._limit is None or len(self.heap) <= 2 * self._limit:
             return []
-        self.heap.sort()
-        evicted = self.heap[self._limit :]
-        del self.heap[self._limit :]
-        self.after = self.heap[-1]
-        self.complete = False
-        return [seq for _, seq in evicted]
+        self._compact()
+        evicted = [seq for _, seq in self.heap[self._limit :]]
+        if evicted:
+            del self.heap[self._limit :]
+            self.due_times = {seq: due for due, seq in self.heap}
+            self.after = self.heap[-1]
+            self.complete = False
+        return evicted
+
+    def _compact(self) -> None:
+        self.heap = sorted([(due, seq) for seq, due in self.due_times.items()])
 
     def request(self) -> Position:
         """Begin a read from the store and return its start position."""
@@ -119,15 +129,25 @@ class Timeline:
     def pop_due(self, now: int) -> int | None:
         """Pop a seq that is due, or return None if memory holds none."""
         if self.heap and self.heap[0][0] <= now:
-            return heapq.heappop(self.heap)[1]
+            return self.pop()
         return None
 
-    def discard(self, seq: int) -> None:
-        """Remove a message if it is present."""
-        kept = [position for position in self.heap if position[1] != seq]
-        if len(kept) != len(self.heap):
-            heapq.heapify(kept)
-            self.heap = kept
+    def pop(self) -> int:
+        """Pop the first seq."""
+        seq = self.heap[0][1]
+        self.discard(seq)
+        return seq
+
+    def discard(self, seq: int) -> bool:
+        """Remove a message, and return whether it was present."""
+        heap, due_times = self.heap, self.due_times
+        if due_times.pop(seq, None) is None:
+            return False
+        while heap and due_times.get(heap[0][1]) != heap[0][0]:
+            heapq.heappop(heap)
+        if len(heap) > 2 * len(due_times):
+            self._compact()
+        return True
 
     def needs_load(self, now: int) -> bool:
         """Return whether the store may hold due messages that are not in memory."""
@@ -165,10 +185,6 @@ class Tail(Timeline):
     def blocks(self, level: int) -> bool:
         """Return whether a message of priority `level` may be here, ahead of lower priorities."""
         return self.place(level) is not None if self.heap else not self.complete
-
-    def pop(self) -> int:
-        """Pop the first seq."""
-        return heapq.heappop(self.heap)[1]
 
 
 class Stream:
@@ -417,11 +433,14 @@ class ReadyIndex:
     def discard(self, seq: int) -> str | None:
         """Remove a message that was settled without a lease; return its ordering key, if any.
 
-        The cost is linear in the size of the index.
+        For a ready message, the cost is linear in the size of the index.
         """
         if self._discarded is not None:
             self._discarded.add(seq)
         entry = self.entries.pop(seq, None)
+        for timeline in (self.delayed, self.retries, self.keyed, self.tail):
+            if entry is not None and timeline.discard(seq):
+                return entry.key
         for stream in self.streams:
             if stream.head and stream.head[0] == seq:
                 stream.head.popleft()
@@ -433,8 +452,6 @@ class ReadyIndex:
             if seq in heap:
                 heap.remove(seq)
                 heapq.heapify(heap)
-        for timeline in (self.delayed, self.retries, self.keyed, self.tail):
-            timeline.discard(seq)
         return entry.key
 
     # Loading from the store
@@ -447,7 +464,7 @@ class ReadyIndex:
             if timeline.needs_load(now) and sum(map(len, self.requeued)) < self._head_max:
                 return timeline
         tail = self.tail
-        if not tail.complete and len(tail.heap) < min(limit, self._head_max):
+        if not tail.complete and len(tail.due_times) < min(limit, self._head_max):
             return tail
         found = 0  # ignores the tail, which at worst causes an unnecessary load
         for level in range(self.top, -1, -1):
@@ -581,9 +598,9 @@ class ReadyIndex:
         """Iterate over the ready messages in memory, and optionally the scheduled retries."""
         for seqs in (*[stream.head for stream in self.streams], *self.requeued, self.suspects):
             yield from seqs
-        yield from (seq for _, seq in self.tail.heap)
+        yield from self.tail.due_times
         if self.limiter is not None:
             yield from self.limiter.backlog()
         if retries:
-            yield from (seq for _, seq in self.retries.heap)
-            yield from (seq for _, seq in self.keyed.heap if self.entries[seq].attempt)
+            yield from self.retries.due_times
+            yield from (seq for seq in self.keyed.due_times if self.entries[seq].attempt)

@@ -122,7 +122,7 @@ def group_stats(engine: Core, group: GroupState) -> GroupStats:
     return GroupStats(
         name=group.name,
         waiting=group.waiting,
-        delayed=sum(len(line.heap) for line in (index.delayed, index.retries, index.keyed)),
+        delayed=sum(len(line.due_times) for line in (index.delayed, index.retries, index.keyed)),
         leased=len(group.leases),
         delivered=group.delivered,
         acked=group.acked,
