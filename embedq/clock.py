@@ -2,13 +2,13 @@
 
 import math
 import re
-import threading
 import time as os_time
 from datetime import timedelta
 from functools import lru_cache
 from typing import Final, Protocol
 
 from embedq.errors import InvalidOption, short_repr
+from embedq.locks import new_lock
 
 _UNIT_SECONDS: Final = {
     name: seconds
@@ -57,7 +57,7 @@ class VirtualClock:
 
     def __init__(self, start: float = 1_700_000_000.0) -> None:
         """Start the wall clock at `start` seconds; the monotonic clock starts at 1000."""
-        self._lock = threading.Lock()
+        self._lock = new_lock()
         self._wall = float(start)
         # Far from the wall time, so that code that confuses the two clocks fails its tests.
         self._monotonic = 1000.0

@@ -16,6 +16,7 @@ from typing import Final, NamedTuple
 from embedq.catalogue import CATALOGUE, COUNTED, REDACTED_FIELDS
 from embedq.clock import Clock, SystemClock
 from embedq.errors import InvalidOption, short_repr
+from embedq.locks import new_lock
 from embedq.names import check_queue_name
 from embedq.printable import escape_controls
 
@@ -56,7 +57,7 @@ class Events:
     def __init__(self, clock: Clock | None = None) -> None:
         self.clock: Clock = clock or SystemClock()
         # Looked up at call time, because gevent may patch these modules after the import.
-        self._lock = threading.Lock()
+        self._lock = new_lock()
         self._counts: dict[str | None, dict[str, int]] = {}  # by queue, then event
         self._sources: list[Callable[[], Counts]] = []
         self._listeners: dict[str, tuple[_Subscription, ...]] = {}

@@ -4,12 +4,12 @@ from __future__ import annotations
 
 import os
 import sqlite3
-import threading
 import weakref
 from collections.abc import Callable, Sequence
 from typing import TypeVar
 
 from embedq.errors import InvalidOption, StoreClosed
+from embedq.locks import new_rlock
 from embedq.storage import queries, schema
 from embedq.storage.backup import BackupReport, Lock
 from embedq.storage.connection import open_memory
@@ -28,7 +28,7 @@ class MemoryStore(SqlStore):
     """
 
     def __init__(self) -> None:
-        self._mutex = threading.RLock()
+        self._mutex = new_rlock()
         connection = open_memory()
         self._close_connection = weakref.finalize(self, connection.close)
         self._close_connection.atexit = False  # exit handlers may still use the store
@@ -100,7 +100,7 @@ class MemoryStore(SqlStore):
     def forked_in_child(self) -> None:
         """Disable the store in a forked child, where the mutex may be held by a lost thread."""
         super().forked_in_child()
-        self._mutex = threading.RLock()
+        self._mutex = new_rlock()
         self._close_connection.detach()
 
     def close(self, *, clean: bool) -> None:
