@@ -17,6 +17,7 @@ from embedq.policy import QueuePolicy
 from embedq.storage import job_ops, job_queries, queries, schema, statements as sql, tail
 from embedq.storage.catalogue import Catalogue as Catalogue  # noqa: PLC0414
 from embedq.storage.deletion import DeleteQueue
+from embedq.storage.fanout import deletion_candidates
 from embedq.storage.limit_state import RecordUsage, SaveLimits
 from embedq.storage.ops import (
     SESSION_TTL_MS,
@@ -256,7 +257,8 @@ class Applier:
         for size, part in sql.in_chunks(seqs):
             self._execute(sql.close_acked(size), [first.ended, closing, first.group, *part])
         if closing is None:
-            first.removed = self._delete_settled(seqs)
+            candidates = deletion_candidates(self._connection, self.catalogue, first.group, seqs)
+            first.removed = self._delete_settled(candidates)
 
     def _delete(self, seqs: list[int]) -> int:
         if sql.is_run(seqs):
