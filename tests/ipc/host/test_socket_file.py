@@ -100,7 +100,7 @@ def test_stale_sockets_do_not_block_the_next_host(tmp_path: Path) -> None:
         host.send_signal(signal.SIGKILL)
     folder = runtime_dir.resolve_runtime_dir(path)
     left = {each.name for each in folder.iterdir()}
-    assert left == {"1.sock"}
+    assert left == {"1.sock", "1.recalls"}
     assert (tmp_path / "app.db.lock").stat().st_size > 0
     assert runtime_dir.find_host(path) is None
     with socket.socket(socket.AF_UNIX) as plain:
