@@ -7,6 +7,7 @@ handoff saves one commit and one read of the body.
 
 from __future__ import annotations
 
+import sys
 from collections.abc import Callable, Sequence
 
 from embedq.broker.claim import LARGE_BODY_BYTES, abandon_wait, wait_until
@@ -17,6 +18,7 @@ from embedq.broker.ready import Entry
 from embedq.broker.state import GroupState, Lease, QueueState, Waiter
 from embedq.errors import QueueFull
 from embedq.message import Draft, Receipt
+from embedq.storage.deletion import DeleteQueue
 from embedq.storage.ops import Op, PutPlain, PutRows, Start
 from embedq.storage.rows import Row, Stored
 from embedq.storage.writer import Task
@@ -127,6 +129,10 @@ class PutTask(Task):
         """Return the put operation followed by the operations of its handoffs."""
         self._handoffs = []
         queue = self._queue
+        if queue.discard_put is not None:
+            # The put was queued behind the queue's deletion. Remove its rows in the same commit,
+            # because a crash would otherwise leave messages that belong to no queue.
+            return (put, DeleteQueue(queue.id, self._engine.store.last_seq, sys.maxsize))
         if not queue.has_waiters or queue.paused:
             return (put,)
         engine = self._engine

@@ -18,6 +18,7 @@ from typing import Final, Literal
 import msgspec
 
 from embedq.errors import MessagesGone, StoreCorrupt
+from embedq.storage import statements as sql
 from embedq.storage.statements import META_RANGE
 
 ScanSource = Literal["messages", "history", "dead"]
@@ -400,7 +401,7 @@ def extent(connection: sqlite3.Connection, feed: ScanSource) -> Extent:
 
 def scan_info(connection: sqlite3.Connection, feed: ScanSource) -> ScanInfo:
     """Return the metadata needed to plan a scan. Raises StoreCorrupt."""
-    queues = connection.execute("SELECT id, name, retained FROM queue").fetchall()
+    queues = connection.execute(sql.QUEUE_NAMES).fetchall()
     groups = connection.execute("SELECT id, queue, name, floor FROM consumer_group").fetchall()
     return ScanInfo(
         {number: name for number, name, _ in queues},

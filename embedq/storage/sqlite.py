@@ -44,6 +44,7 @@ from embedq.storage.connection import (
     translate_error,
 )
 from embedq.storage.crashlog import RECORDING, USED_BY_APPLICATION
+from embedq.storage.deletion import DeleteQueue
 from embedq.storage.files import (
     DatabaseFiles,
     check_files_unchanged,
@@ -220,12 +221,13 @@ class SqlStore(ABC):
                 acks.setdefault((op.group, op.ended), []).append(op)
                 pages += 1 + (len(op.seqs) >> 2)
             else:
+                if singles and isinstance(op, DeleteQueue):  # it must see the earlier puts
+                    self._insert_singles(singles)
                 applier.apply(op)
                 pages += getattr(op, "pages", 2)
                 exact |= isinstance(op, SaveState) and op.exact
         if singles:
-            for start, size in sql.split_rows(len(singles) // 6):
-                execute(sql.insert_singles(size), singles[6 * start : 6 * (start + size)])
+            self._insert_singles(singles)
         for same in acks.values():
             applier.ack(same)
         if exact:
@@ -237,6 +239,11 @@ class SqlStore(ABC):
         self._exact = exact
         self._ceiling = 0 if exact else self._reserved
         return pages
+
+    def _insert_singles(self, singles: list[object]) -> None:
+        for start, size in sql.split_rows(len(singles) // 6):
+            self._execute(sql.insert_singles(size), singles[6 * start : 6 * (start + size)])
+        singles.clear()
 
     def _put_plain(self, op: PutPlain, singles: list[object]) -> int:
         """Insert a put, or add a single message to `singles`. Return the estimated page count."""

@@ -10,6 +10,7 @@ from time import monotonic, sleep
 
 import pytest
 
+from embedq import Broker
 from tests.processes import TIMEOUT_S, kill, line_of
 from tests.released import ROOT
 
@@ -154,6 +155,26 @@ def test_cached_handle_does_not_reach_another_queue(start):
     assert stored == {"other": 0, "work": 1}
 
 
+def test_host_of_release_0_1_0_does_not_reuse_a_queue_id(start, released_env, tmp_path):
+    host, old = start(), start(released_env)
+    with Broker(tmp_path / "q.db", role="client") as client:
+        stale = client.queue("deleted")
+        stale.put(1)
+        assert host("broker.queue('deleted').delete()") == 1
+        kill(host)
+        assert old("broker.queue('other').stats().stored") == 0
+        stale.put(2)
+        assert {each.name: each.stored for each in client.stats().queues if each.stored} == {
+            "deleted": 1
+        }
+    kill(old)
+    assert start()("sorted(each.name for each in broker.stats().queues)") == [
+        "deleted",
+        "other",
+        "work",
+    ]
+
+
 def test_host_of_release_0_1_0(start, starts, released_env):
     host = start(rate="1/h")
     old = start(released_env)
@@ -163,7 +184,8 @@ def test_host_of_release_0_1_0(start, starts, released_env):
     host("broker.queue('other').put(1), broker.queue('other').delete()")
     host.stdin.close()
     assert host.wait(TIMEOUT_S) == 0
-    assert old("[(each.name, each.stored) for each in broker.stats().queues]") == [["work", 1]]
+    stored = old("{each.name: each.stored for each in broker.stats().queues}")
+    assert stored == {"work": 1, "embedq.reserved.3": 0}
     client = start()
     for call in ("queue.join()", "asyncio.run(queue.ajoin())", "queue.delete()"):
         assert client(call).startswith("InvalidOption: the host does not support")

@@ -9,9 +9,10 @@ from embedq.broker import deletion
 from embedq.broker.delivery_limits import parse_limits
 from embedq.broker.join import join
 from embedq.broker.registry import DeclareGroupTask
-from embedq.errors import GroupNotFound, QueueNotFound, StaleLease
+from embedq.errors import GroupNotFound, InvalidName, QueueNotFound, StaleLease
 from embedq.message import draft
 from embedq.policy import QueuePolicy
+from embedq.storage.ops import PutPlain
 from tests.broker.support import TIMEOUT_S, die, open_test_engine, plain, poll, rows
 
 
@@ -79,12 +80,19 @@ def test_waiting_calls_end(engine):
     assert count(engine, "msg") == count(engine, "delivery") == 0
 
 
-def test_puts_that_race_with_the_deletion_leave_no_rows(engine, queue):
+def test_inline_put_that_races_with_the_deletion_leaves_no_rows(engine, queue):
+    engine.admin.delete_queue("orders")
+    assert engine.writer.put(PutPlain(queue.id, 0, 0, [0, b""], 1), queue.put_applied)
+    poll(lambda: count(engine, "msg") == 0)
+
+
+def test_put_queued_behind_the_deletion_needs_no_second_commit(engine, queue, monkeypatch):
     late = [plain(engine, queue, b"x"), rows(engine, queue, draft(b"y", dedup_key="k"))]
     engine.admin.delete_queue("orders")
+    monkeypatch.setattr(queue, "discard_put", lambda _: None)  # as if the host were killed
     for task in late:
         engine.writer.run(task)
-    poll(lambda: count(engine, "msg") == count(engine, "dedup") == 0)
+        assert count(engine, "msg") == count(engine, "dedup") == 0
 
 
 def test_id_is_not_reused_after_a_crash(path, clock):
@@ -95,6 +103,15 @@ def test_id_is_not_reused_after_a_crash(path, clock):
     with open_test_engine(path, clock) as second:
         assert second.admin.queues() == []
         assert second.queue("other").id > deleted.id
+
+
+def test_deletions_leave_one_placeholder_with_an_unused_id(engine):
+    for _ in range(3):
+        deleted = engine.queue("temporary").id
+        engine.admin.delete_queue("temporary")
+        assert count(engine, "queue") == count(engine, f"queue WHERE id>{deleted}") == 1
+    with pytest.raises(InvalidName):
+        engine.queue(f"embedq.reserved.{deleted + 1}")
 
 
 def test_interruption_after_the_commit(engine, queue, group, monkeypatch):

@@ -44,6 +44,7 @@ USES = re.findall(r"^#: Uses (\w+)\.\n(\w+) = ", SOURCE, re.MULTILINE)
 #: Intended scans of small tables, or in rare operations.
 SCANS = {
     "QUEUES": "SCAN queue",
+    "QUEUE_NAMES": "SCAN queue",
     "GROUPS": "SCAN consumer_group",
     "DEAD_COUNTS": "SCAN dead USING COVERING INDEX dead_queue",
     "OPEN_DELIVERIES": "SCAN delivery",
