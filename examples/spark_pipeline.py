@@ -12,7 +12,6 @@ On a cluster, executors connect over TCP with a key (see "Clusters" in docs/spar
 import argparse
 import logging
 import sysconfig
-import time
 from pathlib import Path
 
 from pyspark.sql import functions as f
@@ -47,8 +46,7 @@ def main() -> int:
     names = sorted(map(str, folder.glob("**/*.py" if args.folder else "*.py")))
     with broker:
         files.put_many(names)
-        while files.stats().length:
-            time.sleep(0.1)
+        files.join()
         print(f"{len(names):,} files: {results.stats().stored:,} results,", end=" ")
         print(f"{files.stats().dead} dead letters")
 

@@ -17,6 +17,7 @@ ROOT = Path(__file__).parents[2]
 
 
 @pytest.mark.spark
+@pytest.mark.timeout(900)
 def test_executors_of_a_cluster_write_and_read_over_tcp_with_keys(
     spark_settings: dict[str, str], spark_java: str, spark_python: str, tmp_path: Path
 ) -> None:
