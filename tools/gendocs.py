@@ -33,7 +33,7 @@ API: Final = """
     embedq:Receipt embedq:Message embedq:DeadLetter embedq:AttemptRecord embedq:WatchedFile
     embedq.broker.stats:BrokerStats embedq.broker.stats:QueueStats embedq.broker.stats:GroupStats
     embedq:Job embedq:JobHandle embedq:JobStatus embedq:step embedq:current_job
-    embedq.jobs.context:JobContext embedq.testing:Sandbox
+    embedq.jobs.context:JobContext embedq.testing:Sandbox embedq.web:app
 """.split()
 #: Members without a leading underscore that only embedq itself calls.
 _INTERNAL: Final = """
@@ -306,6 +306,8 @@ def _markdown(member: object) -> str:
 
 def _api_entry(target: Callable[..., object]) -> Iterable[str]:
     name, text = target.__name__, _markdown(target)
+    if target.__module__ == "embedq.web":
+        name = f"web.{name}"
     yield f"## {name}"
     # Classes that users do not construct have no Args section.
     if "Args:" in text or not inspect.isclass(target):
