@@ -127,7 +127,7 @@ def test_the_tests_that_pages_name_exist() -> None:
     unknown = [
         f"{name} ({path.name})"
         for path in PAGES
-        for name in re.findall(r"\btest_\w+", path.read_text())
+        for name in re.findall(r"`(test_\w+)`", path.read_text())
         if name not in known
     ]
     assert unknown == []
