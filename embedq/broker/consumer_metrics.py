@@ -2,12 +2,13 @@
 
 from __future__ import annotations
 
-import threading
 from bisect import bisect_left
 from collections.abc import Callable, Iterable
 from typing import Annotated, Final
 
 import msgspec
+
+from embedq.locks import new_lock
 
 #: Upper bounds of the histogram buckets in seconds. They are part of the IPC format.
 BUCKETS: Final = (0.001, 0.005, 0.025, 0.1, 0.25, 0.5, 1.0, 2.5, 10.0, 30.0, 120.0, 600.0, 3600.0)
@@ -62,7 +63,7 @@ class MetricsRegistry:
     """The totals of all processes since the host started. Thread-safe."""
 
     def __init__(self) -> None:
-        self._lock = threading.Lock()
+        self._lock = new_lock()
         self._totals: dict[tuple[str, str], ConsumerMetrics] = {}
         #: Functions that make the host's own consumers report. They are called before each read.
         self.local_reporters: set[Callable[[], None]] = set()

@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import threading
 from collections.abc import Callable, Iterable
 
 
@@ -10,7 +9,7 @@ class JobWaiters:
     """One-shot callbacks by job seq. They may run under the writer lock, so must not block."""
 
     def __init__(self) -> None:
-        self._lock = threading.RLock()
+        self._lock = new_rlock()
         self._waiters: dict[int, dict[Callable[[], object], float]] = {}
 
     def add(self, seq: int, callback: Callable[[], object], deadline: float) -> None:

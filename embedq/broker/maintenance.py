@@ -17,6 +17,7 @@ from embedq.broker.staging import sweep_staged
 from embedq.broker.state import GroupState, QueueState
 from embedq.errors import EmbedqError, StorageError, StoreCorrupt, StoreFailed
 from embedq.lifecycle import Outcome, Reason
+from embedq.locks import new_lock
 from embedq.storage.ops import (
     Cancel,
     CloseSession,
@@ -68,7 +69,7 @@ class Maintenance:
         #: The latest error since the current pass began. Failed steps are retried on each pass.
         self.last_error: Exception | None = None
         self._reported: tuple[str | None, bool] = (None, False)  # error code, store stopped
-        self._report_lock = threading.Lock()
+        self._report_lock = new_lock()
         #: Verifies the database incrementally after a possible power loss.
         self.verifier: Verifier | None = None
 

@@ -2,11 +2,12 @@
 
 from __future__ import annotations
 
-import threading
 from collections.abc import Callable
 from typing import Final
 
 import msgspec
+
+from embedq.locks import new_lock
 
 #: Seconds between the reports of a client.
 REPORT_INTERVAL_S: Final = 2.0
@@ -55,7 +56,7 @@ class ProcessRegistry:
 
     def __init__(self, monotonic: Callable[[], float]) -> None:
         self._monotonic = monotonic
-        self._lock = threading.Lock()
+        self._lock = new_lock()
         self._reports: dict[str, tuple[float, ProcessInfo]] = {}
         #: Describes the host's own broker on demand, so that the host needs no reporting thread.
         self.describe_host: Callable[[], ProcessInfo] | None = None
