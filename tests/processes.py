@@ -88,7 +88,7 @@ def run(
         except BaseException as error:
             kill(process)
             out, err = process.communicate()
-            error.add_note(f"it printed {out!r} and {err!r}")
+            error.add_note(f"stdout: {out!r}, stderr: {err!r}")
             raise
     done = subprocess.CompletedProcess(process.args, process.returncode, out, err)
     if check:

@@ -29,7 +29,7 @@ class NetLimits:
     connections_per_peer: int = 1_024
     #: subscriptions: per connection.
     subscriptions: int = 1_024
-    #: queues: created by clients since the listener started. Queues cannot be deleted.
+    #: queues: created by clients since the listener started. Deleted queues still count.
     created_queues: int = 4_096
 
     # Input

@@ -113,10 +113,10 @@ class PutBatcher:
 
     async def _store(self, queue: QueueHandle, puts: Sequence[_Put]) -> None:
         """Commit without blocking. If the queue turns out to be full, use the backlogs."""
-        alone = len(puts) == 1 and queue.policy.max_length is not None
+        single_bounded = len(puts) == 1 and queue.policy.max_length is not None
         result = await self._commit(queue, puts, 0)
         if isinstance(result, QueueFull):
-            if alone:
+            if single_bounded:
                 self._report(puts, result)
             else:
                 for put in puts:

@@ -47,11 +47,11 @@ pytestmark = pytest.mark.skipif(sys.platform != "linux", reason="only on Linux t
 
 def test_timeout_kills_the_process_group_and_reports_its_output():
     with hanging(group=True) as process:
-        (said,) = lines_until(process, "started")
+        (line,) = lines_until(process, "started")
         with pytest.raises(AssertionError, match=r"took more than 0\.2 s; output: \['waiting'\]"):
             lines_until(process, "ended", SHORT_S)
     assert process.returncode == -9
-    assert ends(int(said.split()[1]))
+    assert ends(int(line.split()[1]))
 
 
 def test_line_of_raises_on_timeout():

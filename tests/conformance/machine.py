@@ -330,8 +330,8 @@ class StoresAgree(Harness):
         first, self.counter = self.counter + 1, self.counter + len(seqs)
 
         def make(side: Side) -> Start:
-            who = pick([None, *side.sessions], session)
-            op = Start(side.groups[number], self.now, who, first, fresh, again)
+            session_id = pick([None, *side.sessions], session)
+            op = Start(side.groups[number], self.now, session_id, first, fresh, again)
             op.reads = session % 2 == 0
             return op
 
@@ -510,8 +510,8 @@ class StoresAgree(Harness):
             return op
 
         def start(side: Side) -> Start:
-            who = pick([None, *side.sessions], session)
-            op = Start(side.groups[number], self.now, who, first, positions, [])
+            session_id = pick([None, *side.sessions], session)
+            op = Start(side.groups[number], self.now, session_id, first, positions, [])
             op.put = puts[side]
             return op
 

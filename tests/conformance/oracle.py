@@ -206,8 +206,14 @@ class State:
 
 def _last_delivery(row: DeliveryRow) -> LastDelivery:
     return LastDelivery(
-        *(row.seq, row.attempt, row.crashes, row.epoch, row.counter),
-        *(row.ended is None, row.due, row.outcome == Outcome.CRASHED),
+        row.seq,
+        row.attempt,
+        row.crashes,
+        row.epoch,
+        row.counter,
+        row.ended is None,
+        row.due,
+        row.outcome == Outcome.CRASHED,
     )
 
 
@@ -219,7 +225,7 @@ def is_final(row: DeliveryRow) -> bool:
 def apply(op: ops.Op, _state: State) -> None:
     """Apply one operation and set its result fields."""
     raise InvalidOption(
-        f"{type(op).__name__} is not an operation of the store port",
+        f"{type(op).__name__} is not a store operation",
         hint="use the operations of embedq.storage.ops",
     )
 
@@ -297,8 +303,8 @@ def _(op: ops.Start, state: State) -> None:
         where = (seq, op.group, attempt, state.epoch, counter, crashes, op.session, op.started)
         state.put_row(DeliveryRow(*where, *(None,) * 5))
     seqs = [each.seq for each in deliveries]
-    there = [state.messages[seq] for seq in seqs if seq in state.messages]
-    op.messages = there if op.reads else None
+    stored = [state.messages[seq] for seq in seqs if seq in state.messages]
+    op.messages = stored if op.reads else None
 
 
 def _superseded(
@@ -716,7 +722,7 @@ def _(op: staged.Publish, state: State) -> None:
         for number in range(part.chunks):
             found = state.stages.get((op.record.name, part.token, number))
             if found is None:
-                raise StageLost(f"chunk {number} that task {part.token} staged is gone")
+                raise StageLost(f"chunk {number} staged by task {part.token} is missing")
             put = op.to_put(found[1], crc32(found[1]), part.token)
             apply(put, state)
             op.add_result(put)

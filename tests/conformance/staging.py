@@ -35,10 +35,8 @@ def plain(*bodies: bytes) -> bytes:
 
 
 def wide(body: bytes, **columns: object) -> StagedRow:
-    said_nothing = dict.fromkeys(
-        ("due", "delay", "expires", "key", "max_attempts", "headers"), None
-    )
-    given = {"kind": 0, "crc": checksum(body), "priority": 0, **said_nothing, **columns}
+    defaults = dict.fromkeys(("due", "delay", "expires", "key", "max_attempts", "headers"), None)
+    given = {"kind": 0, "crc": checksum(body), "priority": 0, **defaults, **columns}
     return StagedRow(**given, body=body)
 
 

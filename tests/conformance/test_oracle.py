@@ -114,26 +114,26 @@ def test_sections_have_unique_test_names() -> None:
 
 
 def test_suite_detects_dropped_acks() -> None:
-    class Forgetful(OracleStore):
+    class LossyStore(OracleStore):
         def commit(self, batch: list[Op]) -> None:
             super().commit([op for op in batch if not isinstance(op, Ack)])
 
     class Planted(OracleStores):
         def make_store(self) -> OracleStore:
-            return Forgetful()
+            return LossyStore()
 
     with pytest.raises(AssertionError):
         StoreSuite().test_ack_deletes_the_message_and_its_deliveries(Scenario(Planted()))
 
 
 def test_suite_detects_dropped_starts() -> None:
-    class Forgetful(OracleStore):
+    class LossyStore(OracleStore):
         def commit(self, batch: list[Op]) -> None:
             super().commit([op for op in batch if not isinstance(op, Start)])
 
     class Planted(OracleStores):
         def make_store(self) -> OracleStore:
-            return Forgetful()
+            return LossyStore()
 
     with pytest.raises((AssertionError, ValueError)):
         StoreSuite().test_a_first_delivery_is_attempt_1_and_open(Scenario(Planted()))

@@ -81,7 +81,7 @@ def test_sqlite_store_matches_the_oracle(tmp_path: Path) -> None:
     run_state_machine_as_test(compared, settings=SETTINGS)
 
 
-class CountsTooFar(OracleStore):
+class OvercountsAttempts(OracleStore):
     """Numbers each retry one too high."""
 
     def commit(self, batch: Sequence[Op]) -> None:
@@ -153,7 +153,7 @@ def with_state(kind: type[State]) -> Callable[[], OracleStore]:
 
 
 MUTANTS: dict[str, Callable[[], OracleStore]] = {
-    "an attempt too many": CountsTooFar,
+    "an attempt too many": OvercountsAttempts,
     "the second group ignored": with_state(OneGroupState),
     "the retry time kept": with_state(KeepsRetryTimeState),
     "the floor ignored": with_state(FloorlessState),

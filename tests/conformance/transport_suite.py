@@ -14,9 +14,8 @@ from __future__ import annotations
 import os
 import socket
 import struct
-import time
 import weakref
-from collections.abc import Callable, Iterator
+from collections.abc import Iterator
 from contextlib import suppress
 from pathlib import Path
 from typing import Any, ClassVar, Protocol
@@ -26,6 +25,7 @@ import pytest
 from embedq import Broker, InvalidOption
 from embedq.app.listeners import BrokerListener
 from embedq.net import Connection, NetLimits, Session, Site
+from tests.polling import wait_until
 from tests.transports.wire_checks import no_collector
 
 TIMEOUT_S = 30.0
@@ -83,14 +83,6 @@ class Dialect:
     def connect(self, listener: BrokerListener) -> Caller:
         """Connect a client and complete its handshake."""
         raise NotImplementedError
-
-
-def eventually(condition: Callable[[], object], seconds: float = TIMEOUT_S) -> None:
-    """Poll until a condition is true."""
-    deadline = time.monotonic() + seconds
-    while not condition():
-        assert time.monotonic() < deadline, "timed out waiting for the condition"
-        time.sleep(0.003)
 
 
 def dial(listener: BrokerListener) -> socket.socket:
@@ -173,7 +165,7 @@ class TransportSuite:
             queue.put(body)
             assert caller.get() == body
             caller.settle()
-        eventually(lambda: queue.stats().stored == 0)
+        wait_until(lambda: queue.stats().stored == 0)
         caller.close()
 
     def test_waiting_client_receives_a_later_message(self, broker, listen, dialect):
@@ -195,7 +187,7 @@ class TransportSuite:
             caller.close()
             if not dialect.confirms:
                 queue = broker.queue(dialect.queue)
-                eventually(lambda: queue.stats().stored == 1)
+                wait_until(lambda: queue.stats().stored == 1)
         with Broker(path) as broker:
             assert broker.queue(dialect.queue).stats().stored == 1
 
@@ -218,18 +210,18 @@ class TransportSuite:
         first.close()
         second.close()
         queue = broker.queue(dialect.queue, bytes)
-        eventually(lambda: not listener.stats.connections and queue.stats().stored)
+        wait_until(lambda: not listener.stats.connections and queue.stats().stored)
         assert [len(message.body) for message in queue.peek(9)] == [_SHORT]
 
     # ------------------------------------------------------------------ connections
 
     def test_unauthenticated_client_cannot_put(self, broker, dialect, monkeypatch):
-        made: list[Any] = []
+        recorded: list[Any] = []
         connect = socket.create_connection
 
         def recording(*args: Any) -> socket.socket:
-            made.append(connect(*args))  # closed below, even if the handshake fails
-            return made[-1]
+            recorded.append(connect(*args))  # closed below, even if the handshake fails
+            return recorded[-1]
 
         monkeypatch.setattr(socket, "create_connection", recording)
         monkeypatch.setattr("embedq.net.server._TIMEOUT_CHECK_INTERVAL_S", 0.02)
@@ -242,12 +234,12 @@ class TransportSuite:
         except InvalidOption:
             pytest.skip("only on protocols with authentication")
         with suppress(Exception):  # the form of the rejection depends on the protocol
-            made.append(dialect.connect(listener))
-            made[-1].put(b"x")
+            recorded.append(dialect.connect(listener))
+            recorded[-1].put(b"x")
         assert queue.stats().stored == 0
-        eventually(lambda: listener.stats.closed and not listener.stats.connections)
+        wait_until(lambda: listener.stats.closed and not listener.stats.connections)
         assert queue.stats().stored == 0
-        for each in made:
+        for each in recorded:
             each.close()
 
     @pytest.mark.parametrize("end", ["close", "reset"])
@@ -261,7 +253,7 @@ class TransportSuite:
                 caller.socket.close()
             else:
                 reset(caller)
-        eventually(lambda: listener.stats.connections == 1)
+        wait_until(lambda: listener.stats.connections == 1)
         if end == "reset" or not dialect.end_completes:
             assert broker.queue(dialect.queue).stats().stored == 0
             healthy.put(b"x")
@@ -276,7 +268,7 @@ class TransportSuite:
         with suppress(OSError):  # already closed if the protocol uses one connection per request
             caller.socket.shutdown(socket.SHUT_WR)
         assert is_disconnected(caller.socket)
-        eventually(lambda: listener.stats.connections == 0)
+        wait_until(lambda: listener.stats.connections == 0)
         assert broker.queue(dialect.queue).stats().stored == 1
         caller.close()
 
@@ -290,8 +282,8 @@ class TransportSuite:
         caller.socket.setsockopt(socket.SOL_SOCKET, socket.SO_RCVBUF, 4_096)
         queue.put(b"b" * _HUGE)
         caller.ask()
-        eventually(lambda: listener.stats.counts.get("overdue stalled") == 1)
-        eventually(lambda: not any(group.leased for group in queue.stats().groups))
+        wait_until(lambda: listener.stats.counts.get("overdue stalled") == 1)
+        wait_until(lambda: not any(group.leased for group in queue.stats().groups))
         assert queue.stats().stored == 1
         caller.close()
 
@@ -315,12 +307,12 @@ class TransportSuite:
     def test_closed_connection_is_freed_without_the_garbage_collector(
         self, listen, dialect, monkeypatch
     ):
-        made: list[weakref.ref[object]] = []
+        recorded: list[weakref.ref[object]] = []
         make_session = Site.make_session
 
         def recording(site: Site, connection: Connection) -> Session:
             session = make_session(site, connection)
-            made.extend((weakref.ref(connection), weakref.ref(session)))
+            recorded.extend((weakref.ref(connection), weakref.ref(session)))
             return session
 
         monkeypatch.setattr(Site, "make_session", recording)
@@ -329,7 +321,7 @@ class TransportSuite:
         assert caller.get() == b"x"
         with no_collector():
             reset(caller)
-            eventually(lambda: made and not any(each() for each in made))
+            wait_until(lambda: recorded and not any(each() for each in recorded))
 
     def test_garbage_closes_only_its_own_connection(self, listen, dialect):
         listener = listen()
@@ -350,7 +342,7 @@ class TransportSuite:
         slow.socket.sendall(dialect.fragment)
         assert is_disconnected(slow.socket)
         slow.socket.close()
-        eventually(lambda: listener.stats.counts.get("overdue frame_timeout") == 1)
+        wait_until(lambda: listener.stats.counts.get("overdue frame_timeout") == 1)
 
     def test_connections_over_the_limit_are_closed(self, listen, dialect):
         listener = listen(connections=1)
@@ -364,7 +356,7 @@ class TransportSuite:
             assert is_disconnected(second)
         first.put(b"x")
         first.close()
-        eventually(lambda: listener.stats.connections == 0)
+        wait_until(lambda: listener.stats.connections == 0)
         dialect.connect(listener).close()
 
     def test_stop_with_connected_clients_loses_nothing(self, tmp_path, dialect):
@@ -393,8 +385,8 @@ class TransportSuite:
                 caller = dialect.connect(listener)
                 caller.put(b"x")
                 caller.close()
-            eventually(lambda: listener.stats.connections == 0)
+            wait_until(lambda: listener.stats.connections == 0)
             return len(list(Path("/dev/fd").iterdir())) <= before
 
         # Repeated, because the broker opens some files lazily. A real leak fails every round.
-        eventually(leaks_nothing)
+        wait_until(leaks_nothing)

@@ -61,21 +61,21 @@ def test_draft_defaults():
     ],
 )
 def test_draft_keeps_each_option(more):
-    made = draft(b"x", **more)
-    assert made != Draft(b"x")
+    message = draft(b"x", **more)
+    assert message != Draft(b"x")
     for name, value in more.items():
-        assert getattr(made, name) == value
+        assert getattr(message, name) == value
 
 
 def test_a_draft_cannot_be_changed_and_shares_nothing_with_the_caller():
     body, headers = bytearray(b"abc"), {"a": "b"}
-    made = draft(body, headers=headers)
+    message = draft(body, headers=headers)
     body[0] = 0
     headers["c"] = "d"
-    assert made.body == b"abc"
-    assert made.headers == {"a": "b"}
+    assert message.body == b"abc"
+    assert message.headers == {"a": "b"}
     with pytest.raises(AttributeError):
-        setattr(made, "body", b"")  # noqa: B010
+        setattr(message, "body", b"")  # noqa: B010
 
 
 def test_draft_normalizes_memoryview_and_empty_headers():
@@ -150,7 +150,8 @@ def test_oversized_draft_names_the_limit(options, limit):
 
 
 def test_draft_at_the_limit_is_accepted():
-    draft(b"x" * 10, headers={"a": "x" * 19, "b": "x" * 9}, limits=SMALL)
+    message = draft(b"x" * 10, headers={"a": "x" * 19, "b": "x" * 9}, limits=SMALL)
+    assert message.body == b"x" * 10
 
 
 def test_headers_that_miss_the_fast_path_are_validated_individually():

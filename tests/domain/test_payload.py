@@ -224,9 +224,9 @@ def nested(depth):
 
 @pytest.mark.slow
 def test_nesting_that_is_too_deep_is_refused_both_ways():
-    circle: list[object] = []
-    circle.append(circle)
-    for value in (nested(100_000), circle):
+    cyclic: list[object] = []
+    cyclic.append(cyclic)
+    for value in (nested(100_000), cyclic):
         with pytest.raises(InvalidPayload, match="nested too deeply"):
             encode(value)
     for body in (b"[" * 5_000_000, b'{"a":' * 1_000_000):
@@ -291,7 +291,7 @@ class Account(pydantic.BaseModel):
 
 
 @pytest.mark.parametrize(
-    ("wanted", "body", "said"),
+    ("wanted", "body", "expected"),
     [
         (Account, b'{"codes":["s3cret"]}', "Field required - at `$.mail`; .*at `$.codes[0]`"),
         (Account, b'"s3cret"', "at `$`"),
@@ -299,11 +299,11 @@ class Account(pydantic.BaseModel):
         (list[Account], b'[{"mail":"a","codes":"s3cret"}]', "at `$.codes` - at `$[0]`"),
     ],
 )
-def test_pydantic_errors_are_one_line_without_input_values(wanted, body, said):
+def test_pydantic_errors_are_one_line_without_input_values(wanted, body, expected):
     with pytest.raises(InvalidPayload) as caught:
         decode(JSON, body, wanted)
     message = caught.value.message
-    assert re.search(re.sub(r"([$\[\]])", r"\\\1", said), message), message
+    assert re.search(re.sub(r"([$\[\]])", r"\\\1", expected), message), message
     assert "s3cret" not in message
     assert "\n" not in message
     assert "http" not in message

@@ -93,11 +93,11 @@ def through_wires(dialect: Dialect, inputs: Sequence[bytes], seed: int, report: 
     rng = random.Random(seed)
     for data in inputs:
         try:
-            wrong = check_decoder(dialect, data, pieces(rng, data))
+            problem = check_decoder(dialect, data, pieces(rng, data))
         except Exception as error:  # noqa: BLE001  # any exception is a finding
-            wrong = f"raises {error!r}"
-        if wrong is not None:
-            report.problems.append(str(Problem(f"a wire {wrong}", data)))
+            problem = f"raises {error!r}"
+        if problem is not None:
+            report.problems.append(str(Problem(f"the parser {problem}", data)))
 
 
 def check_decoder(dialect: Dialect, data: bytes, cut: Sequence[bytes]) -> str | None:
@@ -115,7 +115,7 @@ def check_decoder(dialect: Dialect, data: bytes, cut: Sequence[bytes]) -> str | 
             found += other.feed(piece)
         found += other.end()
         if found != events:
-            return f"reads {found} of pieces instead of {events}"
+            return f"parses split input as {found}, expected {events}"
     return None
 
 

@@ -46,7 +46,7 @@ from tests.transports.mmqp import vectors as mmqp_vectors
 from tests.transports.phpmq import vectors as phpmq_vectors
 from tests.transports.sspq import vectors as sspq_vectors
 from tests.transports.tmq import vectors as tmq_vectors
-from tests.transports.zbus import frames_of as zbus_frames, vectors as zbus_vectors
+from tests.transports.zbus import vectors as zbus_vectors, websocket_frames as zbus_frames
 
 MARK: Final = b"m" * 32
 #: Small enough for inputs of a few hundred bytes to cross them.
@@ -183,7 +183,7 @@ class PhpmqDialect(Dialect):
         client.ack(b"q", MARK)
         client.publish(b"other", b"\0" * 300, 100)
         client.requeue(b"q", MARK, 5)
-        client.bury(b"q", MARK)
+        client.move_to_dead(b"q", MARK)
         client.consume(b"q", 65_535)
         client.consume(b"q", 0)
         return bytes(recorder.sent)
@@ -266,7 +266,7 @@ class TmqDialect(Dialect):
     def _session(client: tmq.ClientWire, id: str) -> bytes:
         lines = (("Client-Name", "bob"), ("Client-Type", "app"), *[("Client-Id", id)] * bool(id))
         options = QueueOptions(content_type=7, queue_status=QueueStatus.PULL, message_limit=2)
-        made = tmq_requests.queue_payload(options)
+        payload = tmq_requests.queue_payload(options)
         delivered = Frame(Kind.CHANNEL, 1, MARK, target=b"q")
         frames = [
             tmq_requests.hello(lines),
@@ -274,7 +274,7 @@ class TmqDialect(Dialect):
             tmq_requests.push(b"q", 1, b"hello", message_id=b"m", response=True, acknowledge=True),
             tmq_requests.delivery(delivered, b""),
             tmq_requests.response(delivered, 777, b"pong"),
-            tmq_requests.command(Content.CREATE_QUEUE, b"jobs", message_id=b"c", payload=made),
+            tmq_requests.command(Content.CREATE_QUEUE, b"jobs", message_id=b"c", payload=payload),
             tmq_requests.push(
                 b"jobs", 7, bytes(400), message_id=b"w", response=True, priority=True
             ),

@@ -239,7 +239,7 @@ class Round:
         for word in (cause, *codes):
             self.outcomes[word] = self.outcomes.get(word, 0) + 1
         if cause not in _CAUSES | dialect.causes:
-            self._problems.append(Problem(f"ends as {cause!r}", data))
+            self._problems.append(Problem(f"closes with unexpected cause {cause!r}", data))
         if unknown := [code for code in codes if code not in dialect.faults]:
             self._problems.append(Problem(f"has faults {unknown}", data))
         wire, transport = dialect.wire(), client.transport
@@ -276,7 +276,7 @@ class Round:
         for queue in queues:
             groups = queue.groups
             if any(group.leased for group in groups):
-                self._problems.append(Problem(f"queue {queue.name!r}: something is still held"))
+                self._problems.append(Problem(f"queue {queue.name!r}: a lease is still held"))
             acked = sum(group.acked for group in groups)
             if self._dialect.counts and queue.put != queue.stored + queue.dead + acked:
                 text = f"{queue.put} put, {queue.stored} stored, {queue.dead} dead, {acked} acked"
@@ -289,7 +289,7 @@ class Round:
             if wrong := expected.wrong or expected.mismatch(recorder.of(owner)):
                 self._problems.append(Problem(wrong, data))
         if recorder.unanswered:
-            self._problems.append(Problem(f"{recorder.unanswered} puts are not answered once"))
+            self._problems.append(Problem(f"{recorder.unanswered} puts lack exactly one response"))
         put = {queue.name: queue.put for queue in engine.admin.stats().queues}
         ids = {name: set[str]() for name in put}
         ids[self._dialect.queue].update(self._waiting)

@@ -9,10 +9,10 @@ from typing import Final
 
 #: Boundary values for lengths, counts and windows.
 NUMBERS: Final = (
-    *(0, 1, 2, 7, 8, 9, 127, 128, 252, 253, 254, 255, 256, 257),
-    *(300, 399, 400, 401, 4_096, 32_767, 65_534, 65_535, 65_536),
-    *(2**24 - 1, 2**24, 2**31 - 1, 2**31, 2**32 - 1, 2**32, 2**63 - 1, 2**63, 2**64 - 1),
-)
+    0, 1, 2, 7, 8, 9, 127, 128, 252, 253, 254, 255, 256, 257,
+    300, 399, 400, 401, 4_096, 32_767, 65_534, 65_535, 65_536,
+    2**24 - 1, 2**24, 2**31 - 1, 2**31, 2**32 - 1, 2**32, 2**63 - 1, 2**63, 2**64 - 1,
+)  # fmt: skip
 _DIGITS: Final = re.compile(rb"\d+")
 _MAX_BYTES: Final = 6_000
 
@@ -94,9 +94,9 @@ def digits(rng: random.Random, data: bytearray, _: Sequence[bytes]) -> None:
 
 
 MUTATIONS: Final[tuple[Mutation, ...]] = (
-    *(flip_bits, set_byte, delete, truncate, insert, repeat, fill),
-    *(splice, append, append, binary_number, binary_number, digits, digits),
-)
+    flip_bits, set_byte, delete, truncate, insert, repeat, fill,
+    splice, append, append, binary_number, binary_number, digits, digits,
+)  # fmt: skip
 
 
 def mutated(seeds: Sequence[bytes], seed: int, count: int) -> Iterator[bytes]:

@@ -66,7 +66,7 @@ class Expected:
                 bounds = f"{len(required)} to {len(allowed)}"
                 return f"{bounds} messages to {queue!r} were sent, {len(actual)} are stored"
             if actual[: len(required)] != required or allowed[: len(actual)] != actual:
-                return f"the messages in {queue!r} are not what was sent, in its order"
+                return f"the messages in {queue!r} differ from those sent in content or order"
         return None
 
 
@@ -141,7 +141,7 @@ def expected_for_mmqp(transcript: Transcript) -> Expected:
     count = len(transcript.events)
     ends = count == 1 or (count > 0 and isinstance(transcript.events[-1], Ping))
     if transcript.is_early and transcript.cause == "end" and (transcript.is_within or not ends):
-        expected.wrong = f"is closed after {count} requests, though it sends more"
+        expected.wrong = f"is closed after {count} requests, although more follow"
     return expected
 
 
@@ -170,7 +170,7 @@ def _expected_after_eof(transcript: Transcript) -> Expected:
     elif responses.is_refused and not (is_refused or may_be_refused):
         expected.wrong = "gets an error for a valid request"
     elif responses.lists:
-        expected.wrong = "is answered more often than it has asked"
+        expected.wrong = "gets more responses than it sent requests"
     return expected
 
 
@@ -202,9 +202,9 @@ class MmqpResponses:
 
     def next_list(self) -> bool:
         """Whether the next poll was answered with a list."""
-        is_there = self.lists > 0
-        self.lists -= is_there
-        return is_there
+        queue_exists = self.lists > 0
+        self.lists -= queue_exists
+        return queue_exists
 
 
 def message_of(request: MmqpSend) -> Message | None:

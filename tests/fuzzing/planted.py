@@ -80,20 +80,20 @@ FAULTS: Final = {
     "a session raises": Fault(
         "sspq", sspq_session.SspqSession, "_confirm", _cannot_confirm, "'defect'"
     ),
-    "a wire has no limit": Fault("sspq", ServerWire, "__init__", _unlimited, "a wire keeps"),
-    "an answer is cut short": Fault("sspq", sspq_session, "encode", _truncate, "is answered with"),
-    "a message is forgotten": Fault(
-        "phpmq", PhpmqSession, "_publish", _drop_publish, "are stored"
+    "a parser has no limit": Fault("sspq", ServerWire, "__init__", _unlimited, "the parser keeps"),
+    "a response is truncated": Fault(
+        "sspq", sspq_session, "encode", _truncate, "is answered with"
     ),
+    "a publish is dropped": Fault("phpmq", PhpmqSession, "_publish", _drop_publish, "are stored"),
     "a confirmed put is lost": Fault("mmqp", MmqpSession, "_put", _drop_put, "are stored"),
-    "a body is replaced": Fault("mmqp", MmqpSession, "_put", _swap_body, "are not what was sent"),
+    "a body is replaced": Fault("mmqp", MmqpSession, "_put", _swap_body, "differ from those sent"),
     "a session closes too early": Fault(
-        "mmqp", MmqpSession, "_idle", _close_early, "though it sends more"
+        "mmqp", MmqpSession, "_idle", _close_early, "although more follow"
     ),
     "a record is left out": Fault(
         "mmqp", mmqp_session, "encode_records", _omit_record, "neither stored nor delivered"
     ),
-    "a refusal is silent": Fault(
+    "an error is omitted": Fault(
         "mmqp", mmqp_session, "encode_error", _omit_error, "gets no error response"
     ),
     "EOF is ignored": Fault("mmqp", MmqpSession, "ended", _ignore_eof, "hangs"),

@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 import time
-from collections.abc import Callable
 from typing import Any, ClassVar, NamedTuple
 
 from embedq import Broker, Delivery
@@ -119,15 +118,15 @@ class PhpmqAdapter(Adapter):
     def __init__(self, _broker: Broker, address: Any) -> None:
         self.client = PhpmqClient(address, timeout=TIMEOUT_S)
         self.held: bytes | None = None
-        self.asks = False
+        self.requested = False
 
     def put(self, body: bytes) -> None:
         self.client.publish(QUEUE.encode(), body)
 
     def take(self) -> Received:
-        if not self.asks:
+        if not self.requested:
             self.client.consume(QUEUE.encode(), 1)
-        self.asks = True
+        self.requested = True
         message = self.client.receive()
         self.held = message.id
         return Received(message.content, message.id.decode())
@@ -158,8 +157,8 @@ class MmqpAdapter(Adapter):
             raise Refused(answer.decode().split("|", 3)[3])
 
     def take(self) -> Received:
-        until = time.monotonic() + TIMEOUT_S
-        while time.monotonic() < until:
+        wait_until = time.monotonic() + TIMEOUT_S
+        while time.monotonic() < wait_until:
             for found in self.poller.poll(QUEUE, 1):
                 id = found.id.rstrip(b"\0").decode()
                 return Received(found.body.encode(), id, found.group, before=found.receive_count)
@@ -235,11 +234,3 @@ ADAPTERS: dict[str, type[Adapter]] = {
     "TMQ": TmqAdapter,
     "zbus": ZbusAdapter,
 }
-
-
-def until(condition: Callable[[], object]) -> None:
-    """Poll until the condition is true."""
-    end = time.monotonic() + TIMEOUT_S
-    while not condition():
-        assert time.monotonic() < end, "timed out waiting for the condition"
-        time.sleep(0.005)

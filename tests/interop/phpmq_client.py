@@ -69,7 +69,7 @@ class PhpmqClient:
     def requeue(self, queue: bytes, id: bytes, ttl: int = 0) -> None:
         self.socket.sendall(self.message(5, (1, queue), (3, id), (5, b"%d" % ttl)))
 
-    def bury(self, queue: bytes, id: bytes) -> None:
+    def move_to_dead(self, queue: bytes, id: bytes) -> None:
         """Move a message to the dead letters."""
         self.socket.sendall(self.message(6, (1, queue), (3, id)))
 
@@ -78,12 +78,12 @@ class PhpmqClient:
         header = self.socket.recv(8)
         count = 4 if self.speaks_ttl else 3
         if header != b"H01003%02d" % count:
-            raise Died(f"a header is {header!r}")
+            raise Died(f"invalid message header {header!r}")
         self._separated()
         found = [self._package() for _ in range(count)]
         kinds = [kind for kind, _ in found]
         if kinds != [1, 2, 3, 5][:count]:
-            raise Died(f"the packages are {kinds}")
+            raise Died(f"unexpected package types {kinds}")
         queue, content, id, *rest = [content for _, content in found]
         return Message(queue, content, id, int(rest[0]) if rest else None)
 
@@ -94,7 +94,7 @@ class PhpmqClient:
         self._separated()
         return [self._package() for _ in range(2)][1][1]
 
-    def hears_nothing(self, seconds: float = 0.1) -> bool:
+    def receives_nothing(self, seconds: float = 0.1) -> bool:
         """Return whether neither data nor EOF arrives for a while."""
         return not select.select([self.socket], [], [], seconds)[0]
 
@@ -108,7 +108,7 @@ class PhpmqClient:
     def _package(self) -> tuple[int, bytes]:
         header = self._exactly(self.width)
         if not header.startswith(b"P"):
-            raise Died(f"a package header is {header!r}")
+            raise Died(f"invalid package header {header!r}")
         self._separated()
         content = self._exactly(int(header[3:]))
         self._separated()

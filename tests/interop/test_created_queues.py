@@ -4,10 +4,10 @@ from __future__ import annotations
 
 from embedq import Broker
 from embedq.net import NetLimits
-from tests.interop.adapters import until
 from tests.interop.mmqp_client import Mack
 from tests.interop.phpmq_client import PhpmqClient
 from tests.interop.tmq_client import TmqClient
+from tests.polling import wait_until
 
 LIMITS = NetLimits(created_queues=1)
 OK, LIMIT = 200, 482
@@ -22,7 +22,7 @@ def test_phpmq_closes_the_connection(broker: Broker) -> None:
     client = PhpmqClient(listener.address)
     client.publish(b"first", b"x")
     client.publish(b"first", b"y")
-    until(lambda: names(broker) == {"first"})
+    wait_until(lambda: names(broker) == {"first"})
     client.publish(b"second", b"z")
     assert client.is_closed()
     assert listener.stats.faults == {"limit_exceeded": 1}

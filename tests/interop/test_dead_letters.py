@@ -15,11 +15,12 @@ from embedq import Broker, DeadLetter, Empty, Queue
 from embedq.app.listeners import BrokerListener
 from embedq.clock import VirtualClock
 from embedq.net import NetLimits
-from tests.interop.adapters import ADAPTERS, CHANNEL, QUEUE, TIMEOUT_S, until
+from tests.interop.adapters import ADAPTERS, CHANNEL, QUEUE, TIMEOUT_S
 from tests.interop.mmqp_client import Poller
 from tests.interop.phpmq_client import PhpmqClient
 from tests.interop.sspq_client import SEND, Whole, packet
 from tests.interop.tmq_client import TmqClient
+from tests.polling import wait_until
 
 NAME = QUEUE.encode()
 
@@ -40,8 +41,8 @@ def queue(broker: Broker) -> Queue[bytes]:
 @pytest.fixture
 def listen(broker: Broker) -> Callable[..., BrokerListener]:
     def listen(name: str, options: str = "", **limits: float) -> BrokerListener:
-        made = NetLimits(**limits) if limits else None  # type: ignore[arg-type]
-        return broker.listen(f"{ADAPTERS[name].url}{options}", limits=made)
+        net_limits = NetLimits(**limits) if limits else None  # type: ignore[arg-type]
+        return broker.listen(f"{ADAPTERS[name].url}{options}", limits=net_limits)
 
     return listen
 
@@ -54,7 +55,7 @@ def wait_for_dead_letter(queue: Queue[bytes]) -> DeadLetter:
             queue.get(timeout=0).release()
         return queue.stats().dead == 1
 
-    until(is_dead)
+    wait_until(is_dead)
     return queue.dead.show(queue.dead.list()[0].id)
 
 
@@ -90,7 +91,7 @@ DISCONNECTS: dict[str, tuple[Callable[[Whole], object], str]] = {
 
 @pytest.mark.parametrize("end", DISCONNECTS)
 def test_dead_letter_records_each_disconnect_and_its_cause(queue, listen, clock, end):
-    ending, cause = DISCONNECTS[end]
+    disconnect, cause = DISCONNECTS[end]
     listener = listen("SSPQ", "&hold=5s" if cause == "held_too_long" else "", frame_s=7)
 
     def is_gone() -> bool:
@@ -104,8 +105,8 @@ def test_dead_letter_records_each_disconnect_and_its_cause(queue, listen, clock,
         client = Whole(listener.address, TIMEOUT_S)
         assert client.receive() == b"x"
         peers.append(address_of(client.socket))
-        ending(client)
-        until(is_gone)
+        disconnect(client)
+        wait_until(is_gone)
         client.close()
     letter = wait_for_dead_letter(queue)
     assert (letter.reason, letter.detail) == ("max_attempts", "attempt 2 of 2 failed")
@@ -116,7 +117,7 @@ def test_dead_letter_records_each_disconnect_and_its_cause(queue, listen, clock,
     ]
 
 
-# ----------------------------------------------------- disconnects that cost nothing elsewhere
+# ----------------------------------------------------- disconnects that do not use an attempt
 
 
 def test_phpmq_disconnect_costs_no_attempt(queue, listen):
@@ -127,7 +128,7 @@ def test_phpmq_disconnect_costs_no_attempt(queue, listen):
         client.consume(NAME, 1)
         assert client.receive().content == b"x"
         client.close()
-    until(lambda: not listener.stats.connections)
+    wait_until(lambda: not listener.stats.connections)
     with queue.get(timeout=TIMEOUT_S) as delivery:
         assert delivery.attempt == 1
     assert queue.dead.list() == []
@@ -141,7 +142,7 @@ def test_tmq_disconnect_before_the_ack_timeout_costs_no_attempt(queue, listen):
         assert client.join(CHANNEL) == 200
         assert client.message().body == b"x"
         client.close()
-    until(lambda: not listener.stats.connections)
+    wait_until(lambda: not listener.stats.connections)
     with queue.get(timeout=TIMEOUT_S) as delivery:
         assert delivery.attempt == 1
     assert queue.dead.list() == []
@@ -156,7 +157,7 @@ def test_unsent_mmqp_poll_response_costs_no_attempt(queue, listen):
         with socket.create_connection(listener.address, TIMEOUT_S) as sock:
             sock.sendall(poller.head(b"P", QUEUE) + bytes([9]))
             assert sock.recv(1) == b"M"  # The response has started.
-        until(lambda: not listener.stats.connections)
+        wait_until(lambda: not listener.stats.connections)
     with queue.get(timeout=TIMEOUT_S) as delivery:
         assert delivery.attempt == 1
         assert len(delivery.body) == len(body)
@@ -174,7 +175,7 @@ def test_phpmq_rejection_records_the_peer(queue, listen, held):
     if held:
         client.consume(NAME, 1)
         assert client.receive().id == id
-    client.bury(NAME, id)
+    client.move_to_dead(NAME, id)
     letter = wait_for_dead_letter(queue) if held else dead_letter(queue)
     assert letter.reason == "rejected"
     assert letter.detail == f"phpmq {address_of(client.socket)}: dead letter (006)"
@@ -202,7 +203,7 @@ def test_tmq_ack_timeout_records_all_holders(queue, listen, clock):
 
 
 def dead_letter(queue: Queue[bytes]) -> DeadLetter:
-    until(lambda: queue.stats().dead == 1)
+    wait_until(lambda: queue.stats().dead == 1)
     return queue.dead.list()[0]
 
 
@@ -233,7 +234,7 @@ def test_expired_message_is_dead_lettered_instead_of_delivered(queue, listen, cl
 def test_phpmq_ttl_expires_the_message(queue, listen, clock):
     client = PhpmqClient(listen("PHPMQ").address, speaks_ttl=True)
     client.publish(NAME, b"late", 10)
-    until(lambda: queue.stats().stored == 1)
+    wait_until(lambda: queue.stats().stored == 1)
     clock.advance(20)
     assert wait_for_dead_letter(queue).reason == "expired"
     client.close()
@@ -263,6 +264,6 @@ def test_held_message_can_be_acked_after_it_expires(queue, listen, clock, name):
     assert adapter.take().body == b"x"
     clock.advance(20)
     adapter.done()
-    until(lambda: queue.stats().stored == 0)
+    wait_until(lambda: queue.stats().stored == 0)
     assert queue.dead.list() == []
     adapter.close()

@@ -54,17 +54,17 @@ class Load:
         self.busy: dict[str, int] = {}
         self._changed = threading.Condition()
 
-    def count_operation(self, who: str) -> None:
+    def count_operation(self, client_name: str) -> None:
         """Count one operation of a client."""
         with self._changed:
-            self.busy[who] = self.busy.get(who, 0) + 1
+            self.busy[client_name] = self.busy.get(client_name, 0) + 1
             self._changed.notify()
 
     def wait(self, workers: Sequence[str]) -> bool:
         """Wait until every client has reached the minimum count."""
 
         def enough() -> bool:
-            return all(self.busy.get(who, 0) >= MIN_MESSAGES for who in workers)
+            return all(self.busy.get(client_name, 0) >= MIN_MESSAGES for client_name in workers)
 
         with self._changed:
             return self._changed.wait_for(enough, 60)
@@ -73,88 +73,88 @@ class Load:
 Worker = Callable[[Any, str, Load], None]
 
 
-def bodies(load: Load, who: str) -> Iterator[bytes]:
+def bodies(load: Load, client_name: str) -> Iterator[bytes]:
     """Yield a producer's bodies, recording each one before it is sent."""
-    sent = load.sent.setdefault(who, [])
+    sent = load.sent.setdefault(client_name, [])
     for number in range(MAX_MESSAGES):
         if load.over.is_set():
             return
-        body = b"%s-%d" % (who.encode(), number)
+        body = b"%s-%d" % (client_name.encode(), number)
         sent.append(body)
         yield body
-        load.count_operation(who)
+        load.count_operation(client_name)
 
 
-def put_sspq(address: Any, who: str, load: Load) -> None:
+def put_sspq(address: Any, client_name: str, load: Load) -> None:
     client = Sspq(address)
     with suppress(*DISCONNECT_ERRORS):
-        for body in bodies(load, who):
+        for body in bodies(load, client_name):
             client.send(body, 255)
             load.over.wait(0.002)  # There are no responses to pace this producer.
     client.close()
 
 
-def put_phpmq(address: Any, who: str, load: Load) -> None:
+def put_phpmq(address: Any, client_name: str, load: Load) -> None:
     client = PhpmqClient(address, timeout=TIMEOUT_S)
     with suppress(*DISCONNECT_ERRORS):
-        for body in bodies(load, who):
+        for body in bodies(load, client_name):
             client.publish(QUEUE.encode(), body)
             client.receipt()
             load.confirmed.add(body)
     client.close()
 
 
-def put_mmqp(address: Any, who: str, load: Load) -> None:
+def put_mmqp(address: Any, client_name: str, load: Load) -> None:
     with suppress(*DISCONNECT_ERRORS):
-        for body in bodies(load, who):
+        for body in bodies(load, client_name):
             assert Mack(address).send(QUEUE, body.decode(), "main") == ""
             load.confirmed.add(body)
 
 
-def put_tmq(address: Any, who: str, load: Load) -> None:
+def put_tmq(address: Any, client_name: str, load: Load) -> None:
     client = TmqClient(address, timeout=TIMEOUT_S)
     with suppress(*DISCONNECT_ERRORS):
         client.accepted()
-        for body in bodies(load, who):
+        for body in bodies(load, client_name):
             client.put(CHANNEL, CONTENT, body)
             load.confirmed.add(body)
     client.close()
 
 
-def get_sspq(address: Any, who: str, load: Load) -> None:
+def get_sspq(address: Any, client_name: str, load: Load) -> None:
     client = Sspq(address)
     with suppress(*DISCONNECT_ERRORS):
         body = client.receive()
         while True:
             load.consumed.add(body)
-            load.count_operation(who)
+            load.count_operation(client_name)
             body = client.confirm_and_receive()
     client.close()
 
 
-def get_phpmq(address: Any, who: str, load: Load) -> None:
+def get_phpmq(address: Any, client_name: str, load: Load) -> None:
     client = PhpmqClient(address, timeout=TIMEOUT_S)
     with suppress(*DISCONNECT_ERRORS):
         client.consume(QUEUE.encode(), 1)
         while True:
             message = client.receive()
             load.consumed.add(message.content)
-            load.count_operation(who)
+            load.count_operation(client_name)
             client.ack(QUEUE.encode(), message.id)
     client.close()
 
 
-def get_mmqp(address: Any, who: str, load: Load) -> None:
+def get_mmqp(address: Any, client_name: str, load: Load) -> None:
     poller = Poller(address)
     one = poller.head(b"P", QUEUE) + b"\x01\0"
     with suppress(*DISCONNECT_ERRORS):
         while not load.over.is_set():
             for found in messages(poller.ask(one)):
                 load.consumed.add(found.body.encode())
-                load.count_operation(who)
+                load.count_operation(client_name)
 
 
-def get_tmq(address: Any, who: str, load: Load) -> None:
+def get_tmq(address: Any, client_name: str, load: Load) -> None:
     client = TmqClient(address, timeout=TIMEOUT_S)
     with suppress(*DISCONNECT_ERRORS):
         client.accepted()
@@ -162,7 +162,7 @@ def get_tmq(address: Any, who: str, load: Load) -> None:
         while True:
             message = client.message()
             load.consumed.add(message.body)
-            load.count_operation(who)
+            load.count_operation(client_name)
             client.ack(message)
     client.close()
 

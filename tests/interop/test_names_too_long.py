@@ -9,9 +9,9 @@ import pytest
 
 from embedq import Broker
 from embedq.net import NetLimits
-from tests.conformance.transport_suite import eventually
 from tests.interop.mmqp_client import Mack
 from tests.interop.phpmq_client import Died, PhpmqClient
+from tests.polling import wait_until
 
 LIMIT = 10
 
@@ -44,5 +44,5 @@ def test_name_length_limit_is_inclusive(url: str, put: Callable[[Any, str], None
         listener = broker.listen(url, limits=NetLimits(name_bytes=LIMIT))
         put(listener.address, "n" * (LIMIT + 1))
         put(listener.address, "n" * LIMIT)
-        eventually(lambda: not listener.stats.connections)
+        wait_until(lambda: not listener.stats.connections)
         assert [queue.name for queue in broker.stats().queues] == ["n" * LIMIT]

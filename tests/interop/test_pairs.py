@@ -10,9 +10,10 @@ import pytest
 
 from embedq import Broker, Queue
 from embedq.app.listeners import BrokerListener
-from tests.interop.adapters import ADAPTERS, QUEUE, TIMEOUT_S, Adapter, Received, until
+from tests.interop.adapters import ADAPTERS, QUEUE, TIMEOUT_S, Adapter, Received
 from tests.interop.mmqp_client import Reader, Refused
 from tests.interop.phpmq_client import PhpmqClient
+from tests.polling import wait_until
 
 PAGE = Path(__file__).resolve().parents[2] / "docs" / "listeners.md"
 FIRST = "| put by, consumed by |"
@@ -65,7 +66,7 @@ def queue(broker: Broker, listeners: dict[str, BrokerListener]) -> Iterator[Queu
     queue = broker.queue(QUEUE, bytes)
     queue.stats()
     yield queue
-    until(lambda: not any(each.stats.connections for each in listeners.values()))
+    wait_until(lambda: not any(each.stats.connections for each in listeners.values()))
     queue.purge()
 
 
@@ -109,7 +110,7 @@ def test_body_is_unchanged_between_protocols(connect, queue, producer, consumer,
     if taking.acks:
         assert queue.stats().stored == 1
     taking.done()
-    until(lambda: queue.stats().stored == 0)
+    wait_until(lambda: queue.stats().stored == 0)
 
 
 def check_unsupported_body(
@@ -126,14 +127,14 @@ def check_unsupported_body(
         assert queue.stats().stored == 0
         return
     connect(producer).put(body)
-    until(lambda: queue.stats().stored == 1)
+    wait_until(lambda: queue.stats().stored == 1)
     connect("Python").put(b"behind it")
     assert connect(consumer).take().body == b"behind it"
     with queue.get(timeout=TIMEOUT_S) as delivery:
         assert (delivery.body, delivery.attempt) == (body, 1)
 
 
-# ------------------------------------------------------------------ what surrounds the body
+# ------------------------------------------------------------------ message metadata
 
 
 @pytest.mark.parametrize("consumer", ADAPTERS)

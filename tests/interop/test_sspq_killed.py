@@ -44,7 +44,7 @@ class Receiver:
         self.confirmed: list[bytes] = []
         self.held: bytes | None = None
         #: A message whose confirmation is in flight may or may not be redelivered.
-        self.unsure: bytes | None = None
+        self.in_doubt: bytes | None = None
 
     def hold(self, load: Load) -> None:
         """Receive one message and never confirm it."""
@@ -57,10 +57,10 @@ class Receiver:
             self.held = self.client.receive()
             while True:
                 confirmed, self.held = self.held, None
-                self.unsure = confirmed
+                self.in_doubt = confirmed
                 self.held = self.client.confirm_and_receive()
                 self.confirmed.append(confirmed)
-                self.unsure = None
+                self.in_doubt = None
                 load.capacity.release()
                 if len(self.confirmed) >= load.count:
                     load.enough.set()
@@ -119,23 +119,23 @@ def find_violations(folder: Path, count: int = 60, planted: str = "") -> list[st
     """Return the violations found after a kill."""
     receivers = killed_under_load(folder, count, planted)
     again = Counter(left_over(folder))
-    wrong = [f"{body!r} is there twice" for body, times in again.items() if times > 1]
+    violations = [f"{body!r} is duplicated" for body, times in again.items() if times > 1]
     seen = set(again)
     for receiver in receivers:
         if receiver.held is not None and receiver.held not in again:
-            wrong.append(f"{receiver.held!r} was not confirmed, and is lost")
+            violations.append(f"{receiver.held!r} was not confirmed, and is lost")
         safe = receiver.confirmed[:-LATE]
-        wrong += [f"{body!r} was confirmed, and comes again" for body in safe if body in again]
+        violations += [f"{body!r} was confirmed but redelivered" for body in safe if body in again]
         seen |= {*receiver.confirmed}
-        if receiver.unsure is not None:
-            seen.add(receiver.unsure)
+        if receiver.in_doubt is not None:
+            seen.add(receiver.in_doubt)
     for number in range(SENDERS):
         mine = sorted(
             int(body.split(b"-")[1]) for body in seen if body.startswith(b"%d-" % number)
         )
         if mine != list(range(len(mine))):
-            wrong.append(f"messages of sender {number} are missing")
-    return wrong
+            violations.append(f"messages of sender {number} are missing")
+    return violations
 
 
 def test_a_kill_loses_no_message_and_repeats_no_confirmed_one(tmp_path: Path) -> None:
@@ -163,9 +163,9 @@ def forget(delivery, then=None):
     delivery.settle(Released(tail=True), then)
 Delivery.ack = forget
 """,
-        "comes again",
+        "redelivered",
     ),
-    "what is delivered is done": (
+    "messages are acked on delivery": (
         """
 from embedq_transports.sspq.session import SspqSession
 def early(session, delivery, deliver=SspqSession._deliver):

@@ -29,7 +29,7 @@ class Load:
     """What the clients observed before the kill."""
 
     def __init__(self) -> None:
-        self.room = threading.Semaphore(20)
+        self.window = threading.Semaphore(20)
         self.confirmed: list[bytes] = []
         self.acknowledged: dict[bytes, list[bytes]] = {}
         self.held: dict[bytes, bytes] = {}
@@ -39,7 +39,7 @@ class Load:
     def produce(self, client: TmqClient) -> None:
         with suppress(Died, OSError):
             for number in range(100_000):
-                while not self.room.acquire(timeout=0.1):
+                while not self.window.acquire(timeout=0.1):
                     if self.over.is_set():
                         return
                 body = b"%s-%d" % (client.id, number)
@@ -54,7 +54,7 @@ class Load:
                 self.held[client.id] = message.body
                 client.ack(message)
                 mine.append(message.body)
-                self.room.release()
+                self.window.release()
                 if len(mine) >= COUNT:
                     self.enough.set()
 

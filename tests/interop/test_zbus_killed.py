@@ -81,7 +81,7 @@ def _use(client: ZbusClient, address: Any) -> list[str]:
     for tag in ("b", "a.x"):
         others[1].ask(tag, cmd="pub", mq="kept", tag=tag)
     if (pushed := client.next()["body"]) != "a.x":
-        violations.append(f"the filter of a channel lets {pushed} through")
+        violations.append(f"the channel filter accepted {pushed}")
     invoke(others[1], cmd="sub", mq="leaving", channel="c")
     for each in others:
         each.close()

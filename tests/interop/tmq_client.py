@@ -105,7 +105,7 @@ class TmqClient:
         self._ready()
         answer = self.socket.recv(8)
         if answer != PREAMBLE:
-            raise Died(f"the server answers {answer!r}")
+            raise Died(f"unexpected response {answer!r}")
 
     @property
     def source(self) -> bytes:
@@ -166,7 +166,7 @@ class TmqClient:
         """Pull one message and return the Response."""
         return self.answer(self.push(channel, queue, b"", wants_response=True))
 
-    def tell(self, client: str, content: int, body: bytes, **more: Any) -> bytes:
+    def send_direct(self, client: str, content: int, body: bytes, **more: Any) -> bytes:
         """Send a message to another client; return its id."""
         id = more.pop("id", None)
         id = self.new_id() if id is None else id
@@ -205,7 +205,7 @@ class TmqClient:
         """Wait for the response to the Hello, and return the assigned id."""
         frame = self._wait(lambda frame: frame.kind == SERVER)
         if frame.content != ACCEPTED:
-            raise Died(f"the server answers {frame.content}")
+            raise Died(f"unexpected response {frame.content}")
         self.id = frame.target
         return self.id
 

@@ -101,9 +101,9 @@ def fail(listener: Listener, **context: object) -> None:
     network.run(call())
 
 
-def fail_accept(listener: Listener, why: int = errno.EMFILE) -> None:
+def fail_accept(listener: Listener, error_number: int = errno.EMFILE) -> None:
     sock = listener._site._bound[0]
-    fail(listener, exception=OSError(why, os.strerror(why)), socket=sock)
+    fail(listener, exception=OSError(error_number, os.strerror(error_number)), socket=sock)
 
 
 def test_warning_is_repeated_after_the_log_interval(listener, clock, caplog):
@@ -118,12 +118,12 @@ def test_warning_is_repeated_after_the_log_interval(listener, clock, caplog):
 
 
 @pytest.mark.parametrize(
-    ("why", "hint"), [(errno.ENFILE, "fs.file-max"), (errno.ENOMEM, "memory")]
+    ("error_number", "hint"), [(errno.ENFILE, "fs.file-max"), (errno.ENOMEM, "memory")]
 )
-def test_warning_names_the_exhausted_resource(listener, caplog, why, hint):
-    fail_accept(listener, why)
+def test_warning_names_the_exhausted_resource(listener, caplog, error_number, hint):
+    fail_accept(listener, error_number)
     (record,) = caplog.records
-    assert os.strerror(why) in record.message
+    assert os.strerror(error_number) in record.message
     assert hint in record.message
 
 

@@ -133,12 +133,12 @@ def test_find_and_remove_require_rights(broker, probe):
 
 
 def test_listeners_of_a_protocol_share_state(broker):
-    made: list[object] = []
+    results: list[object] = []
     seen: list[object] = []
 
     def make() -> object:
-        made.append(object())
-        return made[-1]
+        results.append(object())
+        return results[-1]
 
     class Sharing(LinesTransport):
         def open(self, site):
@@ -147,8 +147,8 @@ def test_listeners_of_a_protocol_share_state(broker):
 
     for _ in range(2):
         broker.listen("lines://127.0.0.1:0", transport=Sharing())
-    assert len(made) == 1
-    assert seen == made * 2
+    assert len(results) == 1
+    assert seen == results * 2
 
 
 def test_take_right_after_a_nack_gets_the_message(broker, probe):

@@ -12,8 +12,9 @@ import pytest
 
 from embedq import InsecurePermissions, InvalidOption
 from embedq.net import Credentials, Identity, TokenFile, UsersFile, auth
-from tests.conformance.transport_suite import eventually, is_disconnected
+from tests.conformance.transport_suite import is_disconnected
 from tests.net.client import Client
+from tests.polling import wait_until
 
 
 @pytest.fixture
@@ -110,9 +111,9 @@ def test_every_login_compares_all_tokens(tmp_path, monkeypatch):
     compared: list[bytes] = []
     real = hmac.compare_digest
 
-    def recording(said: bytes, known: bytes) -> bool:
+    def recording(presented: bytes, known: bytes) -> bool:
         compared.append(known)
-        return real(said, known)
+        return real(presented, known)
 
     monkeypatch.setattr(hmac, "compare_digest", recording)
     for secret in (b"one", b"three", b"wrong"):
@@ -198,7 +199,7 @@ def test_auth_function_result_decides_the_login(listen, given, answer):
         assert client.request("PUT q x").startswith("STORED")
     else:
         assert is_disconnected(client.socket)
-        eventually(lambda: listener.stats.refused == {"login": 1})
+        wait_until(lambda: listener.stats.refused == {"login": 1})
     client.close()
 
 
@@ -218,7 +219,7 @@ def test_requests_after_an_invalid_one_are_discarded(listen, broker):
     client = Client(listen())
     client.socket.sendall(b"PUT q one\nnonsense\nPUT q two\n")
     assert is_disconnected(client.socket)
-    eventually(lambda: broker.queue("q").stats().stored == 1)
+    wait_until(lambda: broker.queue("q").stats().stored == 1)
     client.close()
 
 
@@ -241,10 +242,10 @@ class BlockingAuthenticator:
 
     def __init__(self) -> None:
         self.go = threading.Event()
-        self.asked: list[bytes] = []
+        self.checked: list[bytes] = []
 
     def identify(self, credentials: Credentials) -> Identity | None:
-        self.asked.append(credentials.secret)
+        self.checked.append(credentials.secret)
         if credentials.secret != b"free":
             self.go.wait(60)
         return Identity("somebody")
@@ -256,12 +257,12 @@ def test_blocked_authenticator_delays_neither_other_listeners_nor_shutdown(broke
     clients = [Client(listener) for _ in range(9)]
     for client in clients:
         client.socket.sendall(b"LOGIN never\n")
-    eventually(lambda: len(authenticator.asked) == 4)
+    wait_until(lambda: len(authenticator.checked) == 4)
     healthy = Client(other)
     assert healthy.request("LOGIN x") == "HELLO anna"
     assert healthy.request("PUT new x").startswith("STORED")  # looked up on another thread
     healthy.close()
-    eventually(lambda: listener.stats.connections == 9)
+    wait_until(lambda: listener.stats.connections == 9)
     clock.advance(11)
     listener.check_timeouts()
     for client in clients:
@@ -269,7 +270,7 @@ def test_blocked_authenticator_delays_neither_other_listeners_nor_shutdown(broke
         client.close()
     assert listener.stats.closed == {"login_timeout": 9}
     broker.stop()
-    assert len(authenticator.asked) == 4, "logins of disconnected clients must not be checked"
+    assert len(authenticator.checked) == 4, "logins of disconnected clients must not be checked"
     authenticator.go.set()
 
 
@@ -279,7 +280,7 @@ def test_login_slot_is_released_when_the_authenticator_returns(listen, clock):
     gone = [Client(listener) for _ in range(4)]
     for client in gone:
         client.socket.sendall(b"LOGIN slow\n")
-    eventually(lambda: len(authenticator.asked) == 4)
+    wait_until(lambda: len(authenticator.checked) == 4)
     for client in gone:
         client.close()
     late = Client(listener)
@@ -294,7 +295,7 @@ def test_reading_pauses_during_a_login(listen):
     listener = listen(auth=authenticator)
     client = Client(listener)
     client.socket.sendall(b"LOGIN slow\n")
-    eventually(lambda: authenticator.asked)
+    wait_until(lambda: authenticator.checked)
     read = listener.stats.bytes_in
     client.socket.sendall(b"LOGIN slow\n" * 1_000)
     other = Client(listener)

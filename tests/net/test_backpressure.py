@@ -8,9 +8,10 @@ from collections.abc import Callable
 import pytest
 
 from embedq.net import Connection, NetLimits, Session, Site
-from tests.conformance.transport_suite import dial, eventually, is_disconnected, reset
+from tests.conformance.transport_suite import dial, is_disconnected, reset
 from tests.net.client import Client
 from tests.net.lines import LinesSession, LinesTransport
+from tests.polling import wait_until
 
 
 class WritingSession(LinesSession):
@@ -67,7 +68,7 @@ def test_reading_pauses_at_the_pending_put_limit(broker, listen, limits):
     assert client.request("PUT q read").startswith("STORED")
     client.socket.sendall(b"PUT full 123456789b\n")
     read = len(b"PUT full 123456789a\n" * 3 + b"PUT q read\n")
-    eventually(lambda: listener.stats.bytes_in == read)
+    wait_until(lambda: listener.stats.bytes_in == read)
     client.socket.sendall(b"PUT q later\n")
     for number in range(1, 6):  # give the loop several chances to read
         assert other.request("PUT q x").startswith("STORED")
@@ -75,7 +76,7 @@ def test_reading_pauses_at_the_pending_put_limit(broker, listen, limits):
     with full.get(0):
         pass
     assert client.line().startswith("STORED")  # the first blocked put; reading resumes
-    eventually(lambda: broker.queue("q").stats().stored == 7)
+    wait_until(lambda: broker.queue("q").stats().stored == 7)
     reset(client)  # after a graceful close, its blocked puts would delay the shutdown
     other.close()
 
@@ -96,7 +97,7 @@ def test_unsent_limit_may_be_exceeded_by_one_write(listen_writing):
         got += client.socket.recv(2_000)
     other.socket.sendall(b"SEND 1000 1 1\n")
     assert is_disconnected(other.socket)
-    eventually(lambda: listener.stats.connections == 1)
+    wait_until(lambda: listener.stats.connections == 1)
     assert listener.stats.closed == {"too_slow": 1}
     assert listener.stats.counts["left False"] >= 1
     assert client.request("PUT q x").startswith("STORED")
@@ -125,19 +126,19 @@ def test_deliveries_pause_while_the_client_is_backpressured(broker, listen):
 
 def test_lingering_close_times_out(listen_writing, clock):
     listener = listen_writing(linger_s=2)
-    polite, silent = Client(listener), Client(listener)
-    for each in (polite, silent):
+    responsive, silent = Client(listener), Client(listener)
+    for each in (responsive, silent):
         assert each.request("BYE") == "BYE"
         assert is_disconnected(each.socket)  # half-closed: the server still reads
         each.socket.sendall(b"PUT q too late\n")
-    polite.close()
-    eventually(lambda: listener.stats.connections == 1)
+    responsive.close()
+    wait_until(lambda: listener.stats.connections == 1)
     clock.advance(1.9)
     listener.check_timeouts()
     assert listener.stats.connections == 1
     clock.advance(0.2)
     listener.check_timeouts()
-    eventually(lambda: listener.stats.connections == 0)
+    wait_until(lambda: listener.stats.connections == 0)
     assert listener.stats.closed == {"bye": 2}
     silent.close()
 
@@ -148,4 +149,4 @@ def test_no_linger_after_the_clients_eof(listen_writing):
         client.sendall(b"BYE\n")
         client.shutdown(socket.SHUT_WR)
         assert is_disconnected(client)
-    eventually(lambda: listener.stats.connections == 0)
+    wait_until(lambda: listener.stats.connections == 0)

@@ -9,9 +9,9 @@ import pytest
 
 from embedq.message import Draft
 from embedq.net import Connection, Delivery, Session, Site
-from tests.conformance.transport_suite import eventually
 from tests.net.client import Client
 from tests.net.lines import LinesSession, LinesTransport
+from tests.polling import wait_until
 
 
 def test_failing_settle_callback_does_not_affect_its_batch(
@@ -71,7 +71,7 @@ def test_message_is_redelivered_if_the_deliver_callback_raises(broker, caplog):
 
     transport = HookTransport(lambda site: site.broker.subscribe("q", deliver))
     listener = broker.listen("lines://127.0.0.1:0", transport=transport)
-    eventually(lambda: queue.stats().stored == 0)
+    wait_until(lambda: queue.stats().stored == 0)
     assert sorted(got) == [b"%d" % n for n in range(6)]
     (message,) = logged_errors(caplog)
     assert listener.url in message
@@ -87,7 +87,7 @@ def test_messages_are_released_if_the_take_callback_raises(broker, caplog):
 
     transport = HookTransport(lambda site: site.broker.take("q", 3, taken))
     listener = broker.listen("lines://127.0.0.1:0", transport=transport)
-    eventually(lambda: listener.stats.faults == {"defect": 1})
+    wait_until(lambda: listener.stats.faults == {"defect": 1})
     with queue.get(60) as first, queue.get(60) as second, queue.get(60) as third:
         assert [first.body, second.body, third.body] == [b"a", b"b", b"c"]
     assert len(logged_errors(caplog)) == 1
@@ -106,6 +106,6 @@ def test_failing_put_callback_does_not_affect_its_batch(broker, caplog):
             site.broker.put("q", Draft(b"x"), stored)
 
     listener = broker.listen("lines://127.0.0.1:0", transport=HookTransport(on_open))
-    eventually(lambda: len(results) == 3)
+    wait_until(lambda: len(results) == 3)
     assert listener.stats.faults == {"defect": 1}
     assert len(logged_errors(caplog)) == 1

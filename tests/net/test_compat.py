@@ -4,8 +4,8 @@ from contextlib import closing
 
 from embedq.net import TLS, Session, Site
 from embedq.net.timers import Timer
-from tests.conformance.transport_suite import eventually
 from tests.net.client import Client
+from tests.polling import wait_until
 
 
 class ReleasedSession(Session):
@@ -45,7 +45,7 @@ def test_transport_that_uses_released_names(broker):
     listener = broker.listen("released://127.0.0.1:0", transport=ReleasedTransport())
     with closing(Client(listener)) as client:
         assert client.request("") == "hello"
-    eventually(lambda: queue.stats().stored == 0 and listener.stats.faults == {"end": 1})
+    wait_until(lambda: queue.stats().stored == 0 and listener.stats.faults == {"end": 1})
 
 
 def test_overrides_of_released_names_are_called(listen):
@@ -62,7 +62,7 @@ def test_overrides_of_released_names_are_called(listen):
     listener.inner._site.__class__ = RecordingSite
     with closing(Client(listener)) as client:
         assert client.request("PUT q x") == "ERROR not_allowed"
-    eventually(lambda: causes == ["end"])
+    wait_until(lambda: causes == ["end"])
     assert listener.stats.connections == 0
 
 

@@ -18,7 +18,7 @@ from embedq.net.dead_letters import (
     dead_letter_dispatcher,
 )
 from embedq.net.network import Network
-from tests.conformance.transport_suite import eventually
+from tests.polling import wait_until
 
 T = TypeVar("T")
 TIMEOUT_S = 20.0
@@ -174,7 +174,7 @@ def test_cancelled_request_receives_nothing(engine, client):
 def test_event_subscription_ends_with_the_last_request(engine, client):
     one = client()
     one.request()
-    eventually(lambda: engine.events._listeners)
+    wait_until(lambda: engine.events._listeners)
     one.cancel()
     assert not engine.events._listeners
 

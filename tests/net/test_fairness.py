@@ -143,17 +143,17 @@ def test_tcp_ack_is_sent_immediately_if_no_reply_follows():
 
 def test_failing_callback_does_not_skip_the_others(listen, caplog):
     network = listen().inner._network
-    made: list[str] = []
+    created: list[str] = []
 
     async def call() -> None:
         for name in ("one", "two"):
             network.soon(lambda: 1 // 0)
-            network.soon(lambda name=name: made.append(name))
-        assert made == []
+            network.soon(lambda name=name: created.append(name))
+        assert created == []
         await asyncio.sleep(0)
 
     network.run(call())
-    assert made == ["one", "two"]
+    assert created == ["one", "two"]
     assert [record.exc_info[0] for record in caplog.records] == [ZeroDivisionError] * 2
 
 

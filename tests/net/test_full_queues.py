@@ -14,9 +14,10 @@ from embedq.net import NetLimits
 from embedq.net.network import Network
 from embedq.net.queues import QueueResolver
 from embedq.net.server import Connection
-from tests.conformance.transport_suite import dial, eventually, is_disconnected, reset
+from tests.conformance.transport_suite import dial, is_disconnected, reset
 from tests.net.client import Client
 from tests.net.lines import LINES, LinesSession
+from tests.polling import wait_until
 
 
 def take_all(queue, count: int) -> list[bytes]:
@@ -32,7 +33,7 @@ def network_of(listener) -> Network:
 
 
 def only_connection(listener) -> Connection:
-    eventually(lambda: listener.inner._site.connections)
+    wait_until(lambda: listener.inner._site.connections)
     (connection,) = listener.inner._site.connections
     return connection
 
@@ -71,7 +72,7 @@ def test_part_of_a_batch_is_stored_if_only_that_part_fits(broker, listen):
     client.socket.sendall(b"".join(b"PUT small %d\n" % n for n in range(12)))
     for _ in range(5):
         assert client.line().startswith("STORED")
-    eventually(lambda: small.stats().stored == 5)
+    wait_until(lambda: small.stats().stored == 5)
     assert take_all(small, 12) == [b"%d" % n for n in range(12)]
     assert all(client.line().startswith("STORED") for _ in range(7))
     client.close()
@@ -109,7 +110,7 @@ def test_batch_blocks_on_a_limit_that_the_host_added_later(broker, second):
     assert all(client.line().startswith("STORED") for _ in range(15))
     known = network_of(listener).names.known("q")
     assert known is not None
-    eventually(lambda: known.policy.max_length == 6)
+    wait_until(lambda: known.policy.max_length == 6)
     client.close()
 
 
@@ -136,7 +137,7 @@ def test_order_is_kept_when_the_limit_is_lifted(broker, listen, policy):
     client = Client(listener)
     client.socket.sendall(b"".join(b"PUT q %d\n" % n for n in range(200)))
     connection = only_connection(listener)
-    eventually(lambda: connection.broker.pending_puts == 200)
+    wait_until(lambda: connection.broker.pending_puts == 200)
     broker.queue("q", **policy)
     client.socket.sendall(b"".join(b"PUT q %d\n" % n for n in range(200, 400)))
     assert all(client.line().startswith("STORED") for _ in range(400))
@@ -158,13 +159,13 @@ def test_put_does_not_block_if_its_client_left_during_the_lookup(broker, listen,
     client = Client(listener)
     client.socket.sendall(b"".join(b"PUT full %d\n" % n for n in range(4)))
     connection = only_connection(listener)
-    eventually(lambda: connection.broker.pending_puts == 4)
+    wait_until(lambda: connection.broker.pending_puts == 4)
     reset(client)
-    eventually(lambda: not listener.stats.connections)
+    wait_until(lambda: not listener.stats.connections)
     proceed.set()
-    eventually(lambda: listener.stats.counts.get("put_failed gone") == 3)
+    wait_until(lambda: listener.stats.counts.get("put_failed gone") == 3)
     assert [each.body for each in broker.queue("full").peek(9)] == [b"x", b"0"]
-    eventually(lambda: not network_of(listener).puts.tasks)
+    wait_until(lambda: not network_of(listener).puts.tasks)
 
 
 def test_put_made_after_the_disconnect_does_not_block(broker, listen, monkeypatch):
@@ -177,8 +178,8 @@ def test_put_made_after_the_disconnect_does_not_block(broker, listen, monkeypatc
     client = Client(listener)
     assert client.request("PUT full x").startswith("STORED")
     reset(client)
-    eventually(lambda: listener.stats.counts.get("put_failed gone") == 1)
-    eventually(lambda: not network_of(listener).puts.tasks)
+    wait_until(lambda: listener.stats.counts.get("put_failed gone") == 1)
+    wait_until(lambda: not network_of(listener).puts.tasks)
     with full.get(0):
         pass
     assert full.stats().stored == 0
@@ -193,10 +194,10 @@ def test_put_being_committed_at_disconnect_is_not_counted_as_failed(broker, list
     connection = only_connection(listener)
     with broker.backend.writer.lock:
         client.socket.sendall(b"".join(b"PUT wide %d\n" % n for n in range(count)))
-        eventually(lambda: connection.broker.pending_puts == count)
+        wait_until(lambda: connection.broker.pending_puts == count)
         reset(client)
-        eventually(lambda: not listener.stats.connections)
-    eventually(lambda: wide.stats().stored == count + 1)
+        wait_until(lambda: not listener.stats.connections)
+    wait_until(lambda: wide.stats().stored == count + 1)
     assert "put_failed gone" not in listener.stats.counts
 
 
@@ -209,7 +210,7 @@ def test_half_closed_connection_is_excluded_from_the_per_peer_limit(broker, list
     assert producer.line().startswith("STORED")
     (connection,) = site.connections
     producer.socket.shutdown(socket.SHUT_WR)
-    eventually(lambda: connection.stream.has_ended)
+    wait_until(lambda: connection.stream.has_ended)
     consumer, other = Client(listener), dial(listener)
     assert is_disconnected(other)
     word, held, text = consumer.request("GET full").split()
@@ -217,10 +218,10 @@ def test_half_closed_connection_is_excluded_from_the_per_peer_limit(broker, list
     assert consumer.request(f"ACK {held}") == "OK"
     assert producer.line().startswith("STORED")
     assert is_disconnected(producer.socket)
-    eventually(lambda: len(site.connections) == 1)
+    wait_until(lambda: len(site.connections) == 1)
     assert list(site.per_host.values()) == [1]
     consumer.close()
-    eventually(lambda: not site.connections)
+    wait_until(lambda: not site.connections)
     assert not site.per_host
     producer.close()
     other.close()

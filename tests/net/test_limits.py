@@ -9,9 +9,10 @@ import pytest
 
 from embedq import InvalidOption
 from embedq.net import NetLimits, Session
-from tests.conformance.transport_suite import dial, eventually, is_disconnected, reset
+from tests.conformance.transport_suite import dial, is_disconnected, reset
 from tests.net.client import Client
 from tests.net.lines import LinesTransport
+from tests.polling import wait_until
 
 
 @pytest.mark.parametrize(
@@ -58,7 +59,7 @@ def test_per_peer_connection_limit(listen):
     assert is_disconnected(second)
     second.close()
     first.close()
-    eventually(lambda: not listener.stats.connections)
+    wait_until(lambda: not listener.stats.connections)
     third = Client(listener)
     assert alive(third)
     third.close()
@@ -123,14 +124,14 @@ def test_created_queues_limit_applies_per_listener(broker, listen):
 
 
 def test_created_queues_limit_excludes_the_listeners_own_queues(broker):
-    made: list[object] = []
+    results: list[object] = []
     listener = broker.listen(
         "lines://127.0.0.1:0",
-        transport=CreatingTransport(made),
+        transport=CreatingTransport(results),
         limits=NetLimits(created_queues=1),
     )
-    eventually(lambda: len(made) == 4)
-    codes = [getattr(each, "code", "made") for each in made]
+    wait_until(lambda: len(results) == 4)
+    codes = [getattr(each, "code", "made") for each in results]
     assert sorted(codes) == ["limit_exceeded", "made", "made", "made"]
     assert {"own", "again", "a"} <= {each.name for each in broker.stats().queues}
     listener.close()
@@ -141,8 +142,8 @@ class CreatingTransport:
 
     name, default_port, has_login = "maker", 7777, False
 
-    def __init__(self, made: list[object]) -> None:
-        self.made = made
+    def __init__(self, results: list[object]) -> None:
+        self.made = results
 
     def open(self, site):
         admin = site.broker.admin
@@ -187,7 +188,7 @@ def test_per_connection_limits_do_not_apply_to_the_listener(broker):
         broker.queue(queue).put_many(["x"] * 3)
     limits = NetLimits(subscriptions=1, unacked=1)
     broker.listen("lines://127.0.0.1:0", transport=shared, limits=limits)
-    eventually(lambda: len(shared.got) == 6)
+    wait_until(lambda: len(shared.got) == 6)
     assert sorted(shared.got) == ["a", "a", "b", "b", "c", "c"]  # each window still applies
     assert not shared.failed
 
@@ -197,7 +198,7 @@ def test_listener_subscription_window_defaults_to_unacked(broker):
     for queue in shared.queues:
         broker.queue(queue).put_many(["x"] * 3)
     broker.listen("lines://127.0.0.1:0", transport=shared, limits=NetLimits(unacked=2))
-    eventually(lambda: len(shared.got) == 4)
+    wait_until(lambda: len(shared.got) == 4)
     assert sorted(shared.got) == ["a", "a", "b", "b"]
     assert [broker.queue(queue).group("default").stats().leased for queue in "ab"] == [2, 2]
 
@@ -251,7 +252,7 @@ def test_login_timeout(listen, clock):
 
     listener = listen(auth=RejectAll(), login_s=10)
     client = Client(listener)
-    eventually(lambda: listener.stats.connections == 1)
+    wait_until(lambda: listener.stats.connections == 1)
     clock.advance(9.9)
     listener.check_timeouts()
     assert client.request("PUT q x") == "ERROR not_allowed"
@@ -268,7 +269,7 @@ def test_frame_timeout_is_suspended_while_reading_is_paused(broker, listen, cloc
     client = Client(listener)
     client.socket.sendall(b"PUT full a\nPUT full b\nPUT full c\nPUT fu")
     assert client.line().startswith("STORED")
-    eventually(lambda: listener.stats.bytes_in == 39)
+    wait_until(lambda: listener.stats.bytes_in == 39)
     clock.advance(11)
     listener.check_timeouts()
     client.socket.sendall(b"ll d\n")
@@ -294,7 +295,7 @@ def test_frame_timeout_restarts_with_each_frame(listen, clock):
         assert client.line().startswith("STORED")
     got = listener.stats.bytes_in
     client.socket.sendall(b"P")
-    eventually(lambda: listener.stats.bytes_in == got + 1)
+    wait_until(lambda: listener.stats.bytes_in == got + 1)
     for letter in (b"U", b"T"):  # single bytes do not extend the timeout
         clock.advance(6)
         client.socket.sendall(letter)
@@ -312,7 +313,7 @@ def test_idle_timeout_spares_waiting_consumers(listen, clock):
     assert alive(busy)
     clock.advance(9)
     assert alive(busy)
-    eventually(lambda: listener.stats.connections == 3)
+    wait_until(lambda: listener.stats.connections == 3)
     clock.advance(2)
     listener.check_timeouts()
     assert is_disconnected(idle.socket)
@@ -341,7 +342,7 @@ def test_stalled_reader_is_paused_then_disconnected(broker, listen, clock):
     assert listener.stats.connections == 2
     clock.advance(2)
     listener.check_timeouts()
-    eventually(lambda: listener.stats.connections == 1)
+    wait_until(lambda: listener.stats.connections == 1)
     assert listener.stats.closed == {"stalled": 1}
     assert alive(other)
     client.close()
@@ -354,9 +355,9 @@ def test_reset_discards_blocked_puts(broker, listen):
     client = Client(listener)
     assert client.request("PUT full x").startswith("STORED")
     client.socket.sendall(b"PUT full y\n" * 10)
-    eventually(lambda: listener.stats.bytes_in > 100)
+    wait_until(lambda: listener.stats.bytes_in > 100)
     reset(client)
-    eventually(lambda: not listener.stats.connections)
+    wait_until(lambda: not listener.stats.connections)
     broker.queue("full").purge()
     other = Client(listener)
     assert other.request("PUT full z").startswith("STORED")

@@ -12,9 +12,10 @@ from embedq.errors import NoHost
 from embedq.net import Connection, Subscription, puts, sockets
 from embedq.net.config import parse_url
 from embedq.net.dispatch import Dispatcher
-from tests.conformance.transport_suite import eventually, is_disconnected
+from tests.conformance.transport_suite import is_disconnected
 from tests.net.client import Client
 from tests.net.lines import LinesSession
+from tests.polling import wait_until
 
 
 @pytest.fixture
@@ -93,7 +94,7 @@ def test_timeouts_are_enforced_after_a_timer_raises(listen, clock, fail_once):
         errors = fail_once(Connection, "overdue")
         clock.advance(1)
         network.post(network.timers.run_due)
-        eventually(lambda: not errors)
+        wait_until(lambda: not errors)
         clock.advance(20)
         network.post(network.timers.run_due)
         assert is_disconnected(client.socket)

@@ -11,9 +11,10 @@ from embedq import Broker
 from embedq.app import listeners
 from embedq.app.listeners import BrokerListener
 from embedq.net.queues import QueueResolver
-from tests.conformance.transport_suite import dial, eventually, reset
+from tests.conformance.transport_suite import dial, reset
 from tests.net.client import Client
 from tests.net.lines import LINES
+from tests.polling import wait_until
 
 HOUR = 3_600
 
@@ -65,7 +66,7 @@ def test_ending_the_grace_period_aborts_remaining_clients(tmp_path):
     drained.start()
     inner = listener.inner
     assert inner is not None
-    eventually(lambda: inner._site.is_draining)
+    wait_until(lambda: inner._site.is_draining)
     assert listener.stats.connections == 1
     end_grace_period(broker)
     drained.join(60)
@@ -100,7 +101,7 @@ def test_stop_waits_for_a_put_whose_queue_is_being_created(tmp_path, monkeypatch
         client.socket.sendall(b"PUT new x\n")
         assert started.wait(60)
         reset(client)
-        eventually(lambda: not listener.stats.connections, 60)
+        wait_until(lambda: not listener.stats.connections, 60)
         # Let the stop begin first. The test also passes if the timer fires earlier.
         timer = threading.Timer(0.1, proceed.set)
         timer.start()

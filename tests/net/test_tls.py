@@ -20,16 +20,11 @@ from cryptography.hazmat.primitives.serialization import (
 from embedq import InvalidOption
 from embedq.net import TLS
 from embedq.net.tls import TLSLayer
-from tests.conformance.transport_suite import (
-    Dialect,
-    TransportSuite,
-    dial,
-    eventually,
-    is_disconnected,
-)
-from tests.interop.encrypting import Encrypting
+from tests.conformance.transport_suite import Dialect, TransportSuite, dial, is_disconnected
+from tests.interop.tls_client import TlsClient
 from tests.net.client import Client
 from tests.net.lines import LINES, LinesSession
+from tests.polling import wait_until
 
 
 @pytest.fixture(scope="session")
@@ -39,16 +34,16 @@ def certs(tmp_path_factory):
     for number in (1, 2):
         authority = trustme.CA(key_type=trustme.KeyType.ECDSA)
         authority.cert_pem.write_to_path(str(folder / f"ca-{number}.pem"))
-        made = authority.issue_cert("localhost", common_name=f"anna-{number}")
-        made.private_key_and_cert_chain_pem.write_to_path(str(folder / f"pair-{number}.pem"))
+        issued = authority.issue_cert("localhost", common_name=f"anna-{number}")
+        issued.private_key_and_cert_chain_pem.write_to_path(str(folder / f"pair-{number}.pem"))
     return folder
 
 
 def context(certs, authority: int = 1, own: int | None = None) -> ssl.SSLContext:
-    made = ssl.create_default_context(cafile=str(certs / f"ca-{authority}.pem"))
+    issued = ssl.create_default_context(cafile=str(certs / f"ca-{authority}.pem"))
     if own is not None:
-        made.load_cert_chain(certs / f"pair-{own}.pem")
-    return made
+        issued.load_cert_chain(certs / f"pair-{own}.pem")
+    return issued
 
 
 class Encrypted(Dialect):
@@ -93,13 +88,13 @@ def test_client_certificate_authenticates(listen, certs, monkeypatch, loopback_o
 def test_missing_or_untrusted_client_certificate_is_rejected(listen, certs, own):
     listener = listen(tls=TLS(certs / "pair-1.pem", ca=certs / "ca-2.pem"))
     with dial(listener) as plain:
-        made = context(certs, own=own)
+        issued = context(certs, own=own)
         with (
-            made.wrap_socket(plain, server_hostname="localhost") as wrapped,
+            issued.wrap_socket(plain, server_hostname="localhost") as wrapped,
             suppress(ssl.SSLError, ConnectionError),
         ):
             assert not wrapped.recv(1)
-    eventually(lambda: listener.stats.closed == {"tls": 1})
+    wait_until(lambda: listener.stats.closed == {"tls": 1})
     assert listener.stats.faults == {"tls": 1}
 
 
@@ -116,7 +111,7 @@ def test_plaintext_closes_only_its_own_connection(listen, certs):
 def test_login_timeout_covers_the_handshake(listen, certs, clock):
     listener = listen(tls=TLS(certs / "pair-1.pem"), login_s=10)
     with dial(listener) as silent:
-        eventually(lambda: listener.stats.connections == 1)
+        wait_until(lambda: listener.stats.connections == 1)
         clock.advance(11)
         listener.check_timeouts()
         assert is_disconnected(silent)
@@ -158,9 +153,9 @@ def test_unusable_file_is_named_in_the_error(listen, certs, wrong, expected):
 
 
 def test_encrypted_key_is_rejected_without_a_prompt(listen, certs, tmp_path):
-    made = load_pem_private_key((certs / "pair-1.pem").read_bytes(), None)
+    issued = load_pem_private_key((certs / "pair-1.pem").read_bytes(), None)
     locked = BestAvailableEncryption(b"secret")
-    key = made.private_bytes(Encoding.PEM, PrivateFormat.PKCS8, locked)
+    key = issued.private_bytes(Encoding.PEM, PrivateFormat.PKCS8, locked)
     (tmp_path / "key.pem").write_bytes(key)
     with pytest.raises(InvalidOption, match="password"):
         listen(tls=TLS(certs / "pair-1.pem", tmp_path / "key.pem"))
@@ -171,8 +166,8 @@ def test_puts_before_a_half_close_are_stored(broker, listen, certs):
     client = Client(listener, context(certs))
     client.socket.sendall(b"PUT q x\n" * 3)
     client.socket.shutdown(socket.SHUT_WR)
-    eventually(lambda: broker.queue("q").stats().stored == 3)
-    eventually(lambda: not listener.stats.connections)
+    wait_until(lambda: broker.queue("q").stats().stored == 3)
+    wait_until(lambda: not listener.stats.connections)
     client.close()
 
 
@@ -229,8 +224,8 @@ def test_frame_timeout_covers_a_partial_record(listen, certs, clock, cut):
     listener = listen(tls=TLS(certs / "pair-1.pem"), frame_s=10)
     site = listener.inner._site
     slow, stalls = (
-        Encrypting(listener.address, context(certs)),
-        Encrypting(listener.address, context(certs)),
+        TlsClient(listener.address, context(certs)),
+        TlsClient(listener.address, context(certs)),
     )
     for each in (slow, stalls):
         each.socket.sendall(each.record(b"PUT q x\n"))
@@ -239,7 +234,7 @@ def test_frame_timeout_covers_a_partial_record(listen, certs, clock, cut):
     before = [each.stream.bytes_in for each in site.connections]
     for each, record in zip((slow, stalls), rest, strict=True):
         each.socket.sendall(record[:cut])
-    eventually(lambda: [each.stream.bytes_in - cut for each in site.connections] == before)
+    wait_until(lambda: [each.stream.bytes_in - cut for each in site.connections] == before)
     clock.advance(9)
     listener.check_timeouts()
     slow.socket.sendall(rest[0][cut:])

@@ -9,10 +9,11 @@ import pytest
 
 from embedq import Broker
 from embedq.net import stream
-from tests.conformance.transport_suite import dial, eventually
+from tests.conformance.transport_suite import dial
 from tests.interop.mmqp_client import messages, string
 from tests.interop.phpmq_client import PhpmqClient
 from tests.interop.sspq_client import CONFIRM, DEAD_RECEIVE, NO_RECEIVE, RECEIVE, SEND, packet
+from tests.polling import wait_until
 
 pytestmark = pytest.mark.slow
 
@@ -149,4 +150,4 @@ def test_phpmq_settlements_all_apply(*, broker, queue, kind, extra, remaining, d
         with ThreadPoolExecutor(1) as pool:
             pool.submit(client.socket.sendall, b"".join(phpmq(kind, (3, i), *extra) for i in ids))
             assert [client.receive().id for _ in range(remaining)] == ids[:remaining]
-        eventually(lambda: (queue.stats().stored, queue.stats().dead) == (remaining, dead))
+        wait_until(lambda: (queue.stats().stored, queue.stats().dead) == (remaining, dead))

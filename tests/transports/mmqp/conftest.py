@@ -4,14 +4,7 @@ from __future__ import annotations
 
 import pytest
 
-from embedq import Broker
 from embedq_transports.mmqp import MMQP
-
-
-@pytest.fixture
-def broker():
-    with Broker(":memory:") as broker:
-        yield broker
 
 
 @pytest.fixture

@@ -51,11 +51,11 @@ def test_another_response_may_follow_a_record_list():
 
 
 def test_id_is_padded_or_truncated_and_count_saturates():
-    made = answers.Record(b"", "g", 0, 0, 1 << 40, b"short")
-    (found, _) = wire_checks.whole(ClientWire, answers.encode_records([made]))
+    record = answers.Record(b"", "g", 0, 0, 1 << 40, b"short")
+    (found, _) = wire_checks.whole(ClientWire, answers.encode_records([record]))
     assert found == answers.Record(b"", "g", 0, 0, (1 << 32) - 1, b"short".ljust(64, b"\0"))
     other = answers.Record(b"", "g", 0, 0, 0, b"i" * 99)
-    assert len(answers.encode_records([made])) == len(answers.encode_records([other]))
+    assert len(answers.encode_records([record])) == len(answers.encode_records([other]))
 
 
 @pytest.mark.parametrize("data", [

@@ -10,8 +10,9 @@ import pytest
 from embedq.net import NetLimits
 from embedq_transports.mmqp import MMQP
 from embedq_transports.mmqp.requests import Poll, Send, encode_request
-from tests.conformance.transport_suite import dial, eventually
+from tests.conformance.transport_suite import dial
 from tests.interop.mmqp_client import Mack, messages
+from tests.polling import wait_until
 
 #: The size of the first read from a connection.
 FIRST_READ = 4_096
@@ -51,9 +52,9 @@ def test_pipelining_client_may_send_more_within_the_quiet_time(orders, broker, u
     request = Mack(("", 0)).request("orders", "hello", "main")
     with dial(listener) as sock:
         sock.sendall(2 * request)
-        eventually(lambda: orders.stats().length == 2)
+        wait_until(lambda: orders.stats().length == 2)
         sock.sendall(request)
-        eventually(lambda: orders.stats().length == 3)
+        wait_until(lambda: orders.stats().length == 3)
         sock.sendall(encode_request(Poll("orders", 9)))
         sock.shutdown(socket.SHUT_WR)  # a half-close ends the quiet time
         answer = b""
@@ -85,9 +86,9 @@ def test_data_after_the_close_is_discarded_and_counted(orders, broker, url):
         sock.sendall(request)
         assert sock.recv(1) == b""
         sock.sendall(request)
-        eventually(lambda: listener.stats.counts.get("late") == 1)
+        wait_until(lambda: listener.stats.counts.get("late") == 1)
         sock.sendall(request)
-    eventually(lambda: listener.stats.connections == 0)
+    wait_until(lambda: listener.stats.connections == 0)
     assert listener.stats.counts["late"] == 1, "it is counted once for each connection"
     assert orders.stats().length == 1
 
@@ -98,7 +99,7 @@ def test_shutdown_during_the_quiet_time_closes_gracefully(orders, broker):
     )
     with dial(listener) as sock:
         sock.sendall(2 * Mack(("", 0)).request("orders", "hello"))
-        eventually(lambda: orders.stats().length == 2)
+        wait_until(lambda: orders.stats().length == 2)
         listener.close()
         assert sock.recv(1) == b""
 
@@ -106,7 +107,7 @@ def test_shutdown_during_the_quiet_time_closes_gracefully(orders, broker):
 def test_shutdown_before_any_request_resets(broker):
     listener = broker.listen("mmqp://127.0.0.1:0", transport=MMQP)
     with dial(listener) as sock:
-        eventually(lambda: listener.stats.connections == 1)
+        wait_until(lambda: listener.stats.connections == 1)
         listener.close()
         with pytest.raises(ConnectionResetError):
             sock.recv(1)
@@ -115,7 +116,7 @@ def test_shutdown_before_any_request_resets(broker):
 def send_after_refusal(listener, request):
     """Send only after being refused, so that unread data cannot be what causes the reset."""
     with socket.create_connection(listener.address, 30) as sock:
-        eventually(lambda: listener.stats.refused)
+        wait_until(lambda: listener.stats.refused)
         sock.sendall(request)
         return sock.recv(1)
 

@@ -8,10 +8,11 @@ from msgspec.structs import replace
 from embedq_transports.mmqp.protocol import MMQP_LIMITS, Fault, FaultCode, MmqpLimits
 from embedq_transports.mmqp.requests import GroupPoll, Ping, Poll, Send, encode_request
 from embedq_transports.mmqp.wire import ServerWire
-from tests.transports.mmqp.vectors import ANONYMOUS, QUEUE1, M, P, hexed
+from tests.transports.hex_bytes import from_hex
+from tests.transports.mmqp.vectors import ANONYMOUS, QUEUE1, M, P
 
-SEND = hexed(f"{M} {ANONYMOUS} {QUEUE1}")
-POLL = hexed(f"{P} {ANONYMOUS} {QUEUE1}")
+SEND = from_hex(f"{M} {ANONYMOUS} {QUEUE1}")
+POLL = from_hex(f"{P} {ANONYMOUS} {QUEUE1}")
 A = b"\x01\x01a"
 B = b"\x01\x01b"
 FOUR = Send("queue1", b"a")

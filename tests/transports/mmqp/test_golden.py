@@ -25,7 +25,7 @@ def listener(broker):
     return broker.listen("mmqp://127.0.0.1:0", transport=MMQP)
 
 
-def ask(address, data: bytes) -> bytes:
+def round_trip(address, data: bytes) -> bytes:
     """Send, half-close and read until EOF. A reset raises."""
     with socket.create_connection(address, 60) as sock:
         sock.sendall(data)
@@ -43,7 +43,7 @@ POLLED = {
 
 @pytest.mark.parametrize("vector", FROM_CLIENT, ids=lambda vector: vector.name)
 def test_golden_request_is_answered_and_closed_gracefully(broker, listener, vector: RequestVector):
-    answer = ask(listener.address, vector.data)
+    answer = round_trip(listener.address, vector.data)
     sent = [each for each in vector.requests if isinstance(each, Send) and each.queue in QUEUES]
     if vector.name in POLLED:
         assert [each.body for each in messages(answer)] == POLLED[vector.name]

@@ -14,9 +14,9 @@ from embedq.net import Connection
 from embedq_transports.mmqp import MMQP, polling
 from embedq_transports.mmqp.polling import Polling
 from embedq_transports.mmqp.requests import Poll, Send, encode_request
-from tests.conformance.transport_suite import eventually
 from tests.interop.host import hosting
 from tests.interop.mmqp_client import Mack, Poller, Reader, messages
+from tests.polling import wait_until
 
 URL = "mmqp://127.0.0.1:0"
 
@@ -59,7 +59,7 @@ def test_one_poll_returns_a_whole_group_in_order(orders, address):
     assert bodies(Poller(address).poll("orders", 15)) == [str(n) for n in range(15)]
     assert bodies(Poller(address).poll("orders", 255)) == [str(n) for n in range(15, 20)]
     assert Poller(address).poll("orders", 255) == []
-    eventually(lambda: orders.stats().length == 0)
+    wait_until(lambda: orders.stats().length == 0)
 
 
 def test_each_group_keeps_its_order(orders, address):
@@ -89,7 +89,7 @@ def test_disconnect_between_parts_keeps_the_unsent_messages(orders, address, no_
         sock.setsockopt(socket.SOL_SOCKET, socket.SO_RCVBUF, 4_096)
         sock.sendall(encode_request(Poll("orders", 3)))
         assert sock.recv(1) == b"M"
-        eventually(lambda: orders.stats().length == 2)
+        wait_until(lambda: orders.stats().length == 2)
     with orders.get(timeout=60) as delivery:
         assert (len(delivery.body), delivery.attempt) == (8_000_000, 1)
     with orders.get(timeout=60) as delivery:
@@ -113,7 +113,7 @@ def test_shutdown_between_parts_terminates_the_list(orders, broker, sends_more, 
             answer += sock.recv(1_000)
         stopping = threading.Thread(target=listener.close)
         stopping.start()
-        eventually(lambda: not is_open(listener.address))
+        wait_until(lambda: not is_open(listener.address))
         while part := sock.recv(1 << 20):
             answer += part
     stopping.join()
@@ -150,12 +150,12 @@ def test_pipelined_poll_waits_for_the_previous_response_to_drain(orders, address
     orders.put_many(["x" * 6_000_000] * 3)
     with socket.create_connection(address, 60) as sock:
         sock.sendall(encode_request(Poll("orders", 1), ending=b"\0") * 3)
-        eventually(lambda: orders.stats().length < 3 or sock.recv(1, socket.MSG_PEEK))
+        wait_until(lambda: orders.stats().length < 3 or sock.recv(1, socket.MSG_PEEK))
         answer = b""
         while part := sock.recv(1 << 20):
             answer += part
     assert answer.count(b"MMQP|0.1|M|") == 3
-    eventually(lambda: orders.stats().length == 0)
+    wait_until(lambda: orders.stats().length == 0)
 
 
 def is_open(address) -> bool:
@@ -194,7 +194,7 @@ def test_simultaneous_polls_of_one_group_get_one_message_each(orders, broker, mo
     with ThreadPoolExecutor(count) as pool:
         with broker.backend.writer.lock:  # no claim completes until all polls have arrived
             responses = pool.map(Poller(listener.address).ask, [request] * count)
-            eventually(lambda: listener.stats.bytes_in == count * len(request))
+            wait_until(lambda: listener.stats.bytes_in == count * len(request))
         received = sorted(bodies(messages(each)) for each in responses)
     assert received == [[str(number)] for number in range(count)]
 
@@ -218,7 +218,7 @@ def test_grouped_messages_are_polled_in_few_commits(path, role, groups):
         address = (host if role == "host" else client).listen(URL).address
         before = host.stats().commits
         found = Poller(address).poll("orders", 255)
-        eventually(lambda: orders.stats().stored == 0)
+        wait_until(lambda: orders.stats().stored == 0)
         assert host.stats().commits - before < 50
         assert orders.group().stats().acked == 255
     for group in range(groups):

@@ -14,13 +14,13 @@ from embedq.net import NetLimits
 from embedq.net.auth import Identity
 from embedq_transports.mmqp import MMQP
 from embedq_transports.mmqp.requests import GroupPoll, Ping, Poll, Send, encode_request
-from tests.conformance.transport_suite import eventually
 from tests.interop.mmqp_client import Mack, Poller, Reader, Refused, messages
+from tests.polling import wait_until
 
 URL = "mmqp://127.0.0.1:0"
 
 
-def ask(address, data: bytes, *, half_close: bool = False) -> bytes:
+def round_trip(address, data: bytes, *, half_close: bool = False) -> bytes:
     with socket.create_connection(address, 30) as sock:
         sock.sendall(data)
         if half_close:
@@ -40,14 +40,14 @@ def test_original_client_sends_with_a_group_and_gets_no_response(orders, address
 
 @pytest.mark.parametrize("group", [None, "", "main"])
 def test_default_group_has_no_ordering_key(orders, address, group):
-    assert ask(address, encode_request(Send("orders", b"text", group))) == b""
+    assert round_trip(address, encode_request(Send("orders", b"text", group))) == b""
     with orders.get(timeout=60) as delivery:
         assert delivery.ordering_key is None
 
 
 def test_unterminated_request_completes_after_a_pause(orders, address):
     data = encode_request(Send("orders", b"four fields"), ending=b"")
-    assert ask(address, data) == b""
+    assert round_trip(address, data) == b""
     assert orders.get(timeout=60).body == "four fields"
 
 
@@ -70,7 +70,7 @@ def test_truncated_request_is_counted_and_not_stored(orders, broker):
     request = Mack(listener.address).request("orders", "hello")
     whole = len(request) - 1  # the zero byte may be missing
     for cut in range(1, whole):
-        assert ask(listener.address, request[:cut], half_close=True) == b""
+        assert round_trip(listener.address, request[:cut], half_close=True) == b""
     # Where the group is complete and no bar follows, it is the body of the shorter form.
     (short,) = orders.get_many(100)
     assert short.body == "mg1"
@@ -81,33 +81,33 @@ def test_truncated_poll_takes_no_message(orders, address):
     orders.put_many(["a", "b"])
     head = Poller(address).head(b"P", "orders")
     for cut in range(1, len(head) + 1):
-        assert ask(address, head[:cut], half_close=True) == b""
+        assert round_trip(address, head[:cut], half_close=True) == b""
     for trailer in (b"\x01\x01g|", b"\x01\x01g|\x01", b"\x01\x01g|\x01\x02x"):
-        assert ask(address, head + trailer, half_close=True) == b""
+        assert round_trip(address, head + trailer, half_close=True) == b""
     assert orders.stats().length == 2
 
 
 def test_messages_before_a_truncated_one_are_stored(orders, address):
     request = Mack(address).request("orders", "hello")
-    assert ask(address, request + request[:-3], half_close=True) == b""
+    assert round_trip(address, request + request[:-3], half_close=True) == b""
     assert [each.body for each in orders.peek(9)] == [b"hello"]
 
 
 def test_response_survives_a_later_truncated_request(orders, address):
     orders.put("a")
     data = encode_request(Poll("orders", 1)) + Mack(address).request("orders", "hello")[:-3]
-    assert [each.body for each in messages(ask(address, data, half_close=True))] == ["a"]
+    assert [each.body for each in messages(round_trip(address, data, half_close=True))] == ["a"]
 
 
 def test_pipelined_sends_are_stored_in_order(orders, address):
     data = b"".join(encode_request(Send("orders", b"%d" % n)) for n in range(300))
-    assert ask(address, data) == b""
+    assert round_trip(address, data) == b""
     assert [each.body for each in orders.get_many(500)] == [str(n) for n in range(300)]
 
 
 def test_poll_sees_earlier_pipelined_sends(orders, address):
     data = encode_request(Send("orders", b"a")) + encode_request(Send("orders", b"b"))
-    got = messages(ask(address, data + encode_request(Poll("orders", 9))))
+    got = messages(round_trip(address, data + encode_request(Poll("orders", 9))))
     assert [each.body for each in got] == ["a", "b"]
 
 
@@ -120,7 +120,7 @@ def test_a_poll_gets_records_and_removes_them(orders, address):
     assert {each.group for each in got} == {"main"}
     assert all(before < each.received_ms == each.available_ms for each in got)
     assert [each.receive_count for each in got] == [0, 0]
-    eventually(lambda: orders.stats().length == 1)
+    wait_until(lambda: orders.stats().length == 1)
 
 
 @pytest.mark.parametrize("half_close", [False, True])
@@ -130,14 +130,14 @@ def test_a_poll_gets_records_and_removes_them(orders, address):
 def test_data_after_a_count_is_ignored(orders, address, trailer, half_close):
     orders.put_many(["a", "b", "c"])
     request = Poller(address).head(b"P", "orders") + trailer
-    got = messages(ask(address, request, half_close=half_close))
+    got = messages(round_trip(address, request, half_close=half_close))
     assert [each.body for each in got] == ["a", "b"]
 
 
 @pytest.mark.parametrize("trailer", [b"\x01\x03mg1\0", b"\x01\x03mg1"])
 def test_group_without_a_bar_is_read_as_a_count(orders, address, trailer):
     orders.put("a")
-    got = messages(ask(address, Poller(address).head(b"P", "orders") + trailer))
+    got = messages(round_trip(address, Poller(address).head(b"P", "orders") + trailer))
     assert [each.body for each in got] == ["a"]
 
 
@@ -146,7 +146,7 @@ def test_send_after_ignored_data_is_stored(orders, address, half_close):
     orders.put("a")
     request = Poller(address).head(b"P", "orders") + b"\x02\n"
     request += encode_request(Send("orders", b"b"), ending=b"")
-    got = messages(ask(address, request, half_close=half_close))
+    got = messages(round_trip(address, request, half_close=half_close))
     assert [each.body for each in got] == ["a"]
     assert orders.get(timeout=60).body == "b"
 
@@ -175,15 +175,15 @@ def test_second_group_is_counted_and_logged_once_per_connection(orders, broker, 
     orders.put("mine", ordering_key="x")
     orders.put("not mine", ordering_key="y")
     polls = encode_request(GroupPoll("orders", "x", "y\n")) * 2
-    answer = ask(listener.address, polls)
+    answer = round_trip(listener.address, polls)
     assert (answer.count(b"MMQP|0.1|M|"), answer.count(b"mine")) == (2, 1)
     assert listener.stats.counts["ignored second_group"] == 2
     (record,) = (each for each in caplog.records if each.name == "embedq.net")
     assert "'y\\n'" in record.getMessage()
     for second in ("x", "0", "", None):  # the same, or 0
-        ask(listener.address, encode_request(GroupPoll("orders", "x", second)))
+        round_trip(listener.address, encode_request(GroupPoll("orders", "x", second)))
     assert listener.stats.counts["ignored second_group"] == 2
-    ask(listener.address, encode_request(GroupPoll("orders", "", "y")))
+    round_trip(listener.address, encode_request(GroupPoll("orders", "", "y")))
     assert listener.stats.counts["ignored second_group"] == 3
     assert len(caplog.records) == 2, "it is another connection"
 
@@ -200,7 +200,7 @@ def test_non_utf8_bodies_stay_in_the_queue(orders, broker):
     listener = broker.listen(URL, transport=MMQP)
     orders.put_many([b"\xff", b"a", b"\xfe\xff", b"b"])
     assert [each.body for each in Poller(listener.address).poll("orders", 9)] == ["a", "b"]
-    eventually(lambda: orders.stats().length == 2)
+    wait_until(lambda: orders.stats().length == 2)
     assert {each.body for each in orders.get_many(9)} == {b"\xff", b"\xfe\xff"}
 
 
@@ -228,19 +228,21 @@ def test_unsent_message_is_released_without_an_attempt(orders, address):
     "request_", [Send("nö", b"x"), Poll("nö", 1), Poll("nö", 0), GroupPoll("nö", "g")]
 )
 def test_queue_not_found_echoes_the_name(address, request_):
-    assert ask(address, encode_request(request_)) == "MMQP|0.1|R|QUEUE_NOT_FOUND|nö|0".encode()
+    assert (
+        round_trip(address, encode_request(request_)) == "MMQP|0.1|R|QUEUE_NOT_FOUND|nö|0".encode()
+    )
 
 
 def test_requests_after_a_failed_poll_are_not_run(orders, address):
     data = encode_request(Poll("nosuch", 1)) + encode_request(Send("orders", b"late"))
-    assert ask(address, data) == b"MMQP|0.1|R|QUEUE_NOT_FOUND|nosuch|0"
+    assert round_trip(address, data) == b"MMQP|0.1|R|QUEUE_NOT_FOUND|nosuch|0"
     assert orders.stats().length == 0
 
 
 def test_only_sends_batched_with_a_failed_one_may_be_stored(orders, address):
     data = encode_request(Send("nosuch", b"refused")) + encode_request(Send("orders", b"with it"))
     data += encode_request(Poll("orders", 9)) + encode_request(Send("orders", b"late"))
-    assert ask(address, data) == b"MMQP|0.1|R|QUEUE_NOT_FOUND|nosuch|0"
+    assert round_trip(address, data) == b"MMQP|0.1|R|QUEUE_NOT_FOUND|nosuch|0"
     assert [each.body for each in orders.peek(9)] in ([], [b"with it"])
 
 
@@ -276,13 +278,13 @@ def test_oversized_message_is_rejected(orders, broker):
     ],
 )
 def test_invalid_request_gets_an_error_line(address, data, answer):
-    found = ask(address, data)
+    found = round_trip(address, data)
     assert found.startswith(answer)
     assert bool(found) is bool(answer)
 
 
 def test_health_check_returns_pong(address):
-    answer = ask(address, encode_request(Ping()))
+    answer = round_trip(address, encode_request(Ping()))
     assert answer.startswith(b"HTTP/1.1 200 OK\r\n")
     assert answer.endswith(b"\r\n\r\npong")
 
@@ -312,7 +314,7 @@ def test_every_request_is_authenticated(orders, broker):
     address = broker.listen(URL, transport=MMQP, auth=Bob()).address
     data = encode_request(Send("orders", b"a", None, "bob", "pw"))
     data += encode_request(Send("orders", b"b", None, "eve", "pw"))
-    assert ask(address, data) == b"MMQP|0.1|R|AUTH_FAILED||0"
+    assert round_trip(address, data) == b"MMQP|0.1|R|AUTH_FAILED||0"
     assert orders.stats().length == 1
 
 
@@ -331,7 +333,7 @@ def test_queue_config_file_is_read(broker, tmp_path):
 
 
 @pytest.mark.parametrize(
-    ("text", "why"),
+    ("text", "reason"),
     [
         ("", "malformed|truncated|data"),
         ("{}", "expected a list"),
@@ -342,10 +344,10 @@ def test_queue_config_file_is_read(broker, tmp_path):
         pytest.param("[" * 100_000, "queue_config", id="deep"),
     ],
 )
-def test_invalid_queue_config_is_rejected(broker, tmp_path, text, why):
+def test_invalid_queue_config_is_rejected(broker, tmp_path, text, reason):
     file = tmp_path / "queue_config.json"
     file.write_text(text)
-    with pytest.raises(InvalidOption, match=why):
+    with pytest.raises(InvalidOption, match=reason):
         broker.listen(URL, transport=MMQP, config=str(file))
 
 
@@ -358,7 +360,7 @@ def test_shutdown_during_a_request_sends_an_error(orders, broker):
     listener = broker.listen(URL, transport=MMQP, limits=NetLimits(linger_s=0.05))
     with socket.create_connection(listener.address, 30) as sock:
         sock.sendall(Mack(listener.address).request("orders", "hello")[:-3])
-        eventually(lambda: listener.stats.bytes_in)
+        wait_until(lambda: listener.stats.bytes_in)
         listener.close()
         assert sock.recv(100) == b"MMQP|0.1|R|SHUTTING_DOWN||0"
     assert orders.stats().length == 0
@@ -368,13 +370,13 @@ def test_shutdown_during_a_request_sends_an_error(orders, broker):
 def test_client_that_leaves_without_a_request_is_closed(broker, how):
     listener = broker.listen(URL, transport=MMQP)
     with socket.create_connection(listener.address, 30) as sock:
-        eventually(lambda: listener.stats.connections == 1)
+        wait_until(lambda: listener.stats.connections == 1)
         if how == "closes":
             sock.close()
         else:
             sock.shutdown(socket.SHUT_WR)
             assert sock.recv(1) == b""
-        eventually(lambda: listener.stats.connections == 0)
+        wait_until(lambda: listener.stats.connections == 0)
 
 
 @pytest.mark.parametrize("encoding", ["utf-8", "utf-8-sig", "utf-16"])

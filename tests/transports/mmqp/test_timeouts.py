@@ -9,8 +9,8 @@ import pytest
 from embedq import Broker
 from embedq.net import NetLimits
 from embedq_transports.mmqp import MMQP
-from tests.conformance.transport_suite import eventually
 from tests.interop.mmqp_client import Mack, Poller
+from tests.polling import wait_until
 
 LIMITS = NetLimits(login_s=10, frame_s=60)
 
@@ -31,7 +31,7 @@ def listener(broker):
 @pytest.fixture
 def client(listener):
     with socket.create_connection(listener.address, 60) as sock:
-        eventually(lambda: listener.stats.connections == 1)
+        wait_until(lambda: listener.stats.connections == 1)
         yield sock
 
 
@@ -39,7 +39,7 @@ def send(listener, client, data: bytes) -> None:
     """Send bytes, and wait until they are read."""
     read = listener.stats.bytes_in
     client.sendall(data)
-    eventually(lambda: listener.stats.bytes_in == read + len(data))
+    wait_until(lambda: listener.stats.bytes_in == read + len(data))
 
 
 def advance(listener, clock, seconds: float) -> None:
@@ -51,7 +51,7 @@ def is_disconnected(listener, client, cause: str) -> bool:
     """Check for a reset, since a graceful close would look like success."""
     with pytest.raises(ConnectionResetError):
         client.recv(1)
-    eventually(lambda: listener.stats.closed == {cause: 1})
+    wait_until(lambda: listener.stats.closed == {cause: 1})
     return True
 
 
@@ -75,7 +75,7 @@ def test_login_timeout_ends_with_the_first_request(listener, client, clock, brok
     request = Mack(listener.address).request("orders", "hello")
     send(listener, client, request * 2)
     for count in (2, 3):
-        eventually(lambda n=count: broker.queue("orders").stats().length == n)
+        wait_until(lambda n=count: broker.queue("orders").stats().length == n)
         advance(listener, clock, 100)
         assert listener.stats.connections == 1
         send(listener, client, request)

@@ -10,8 +10,8 @@ import trustme
 
 from embedq.net import TLS
 from embedq_transports.mmqp import MMQP
-from tests.interop.encrypting import Encrypting
 from tests.interop.mmqp_client import Mack
+from tests.interop.tls_client import TlsClient
 
 
 @pytest.fixture(scope="module")
@@ -19,8 +19,8 @@ def certs(tmp_path_factory):
     folder = tmp_path_factory.mktemp("papers")
     authority = trustme.CA(key_type=trustme.KeyType.ECDSA)
     authority.cert_pem.write_to_path(str(folder / "ca.pem"))
-    made = authority.issue_cert("localhost")
-    made.private_key_and_cert_chain_pem.write_to_path(str(folder / "pair.pem"))
+    issued = authority.issue_cert("localhost")
+    issued.private_key_and_cert_chain_pem.write_to_path(str(folder / "pair.pem"))
     return folder
 
 
@@ -29,7 +29,7 @@ def test_message_in_a_split_tls_record_is_stored(orders, broker, certs, cut):
     listener = broker.listen(
         "mmqp://127.0.0.1:0?quiet=1h", transport=MMQP, tls=TLS(certs / "pair.pem")
     )
-    client = Encrypting(listener.address, ssl.create_default_context(cafile=certs / "ca.pem"))
+    client = TlsClient(listener.address, ssl.create_default_context(cafile=certs / "ca.pem"))
     mack = Mack(("", 0))
     one = client.record(mack.request("orders", "one"))
     two = client.record(mack.request("orders", "two " * 500))

@@ -51,9 +51,9 @@ def test_response_vector_is_decoded(vector: AnswerVector):
 def test_an_answer_encodes_to_its_vector(vector: AnswerVector):
     match vector.name:
         case "M23":
-            made = answers.encode_error(Code.QUEUE_NOT_FOUND, "nosuch")
+            encoded = answers.encode_error(Code.QUEUE_NOT_FOUND, "nosuch")
         case "M24":
-            made = answers.PONG
+            encoded = answers.PONG
         case _:
-            made = answers.encode_records(vector.events[:-1])
-    assert made == vector.data
+            encoded = answers.encode_records(vector.events[:-1])
+    assert encoded == vector.data

@@ -1,6 +1,6 @@
 """Golden MMQP requests and responses, as bytes and as events.
 
-In `hexed()`, words are hexadecimal and `xx*n` repeats a byte. The numbering has gaps.
+In `from_hex()`, words are hexadecimal and `xx*n` repeats a byte. The numbering has gaps.
 """
 
 from typing import Any, Final, NamedTuple
@@ -9,15 +9,7 @@ from embedq_transports.mmqp.answers import Record
 from embedq_transports.mmqp.client import EndOfRecords, ErrorLine, Pong
 from embedq_transports.mmqp.protocol import FaultCode
 from embedq_transports.mmqp.requests import GroupPoll, Ping, Poll, Send
-
-
-def hexed(text: str) -> bytes:
-    parts = []
-    for word in text.split():
-        digits, star, count = word.partition("*")
-        parts.append(bytes.fromhex(digits) * (int(count) if star else 1))
-    return b"".join(parts)
-
+from tests.transports.hex_bytes import from_hex
 
 M: Final = "4d4d5150 7c 00 2e 01 7c 4d 7c"
 P: Final = "4d4d5150 7c 00 2e 01 7c 50 7c"
@@ -42,7 +34,7 @@ class RequestVector(NamedTuple):
 
     @property
     def data(self) -> bytes:
-        return hexed(self.text)
+        return from_hex(self.text)
 
 
 def send(body, group="mg1", queue="queue1", user="", password="") -> tuple[Send, ...]:
@@ -166,7 +158,7 @@ class AnswerVector(NamedTuple):
 
     @property
     def data(self) -> bytes:
-        return hexed(self.text)
+        return from_hex(self.text)
 
 
 FROM_SERVER: Final = [

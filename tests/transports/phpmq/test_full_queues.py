@@ -7,8 +7,8 @@ from contextlib import ExitStack
 import pytest
 
 from embedq_transports.phpmq import PHPMQ
-from tests.conformance.transport_suite import eventually
 from tests.interop.phpmq_client import PhpmqClient
+from tests.polling import wait_until
 
 URL = "phpmq://127.0.0.1:0"
 
@@ -27,9 +27,9 @@ def connect(broker):
     with ExitStack() as stack:
 
         def connect() -> PhpmqClient:
-            made = PhpmqClient(listener.address)
-            stack.callback(made.close)
-            return made
+            connection = PhpmqClient(listener.address)
+            stack.callback(connection.close)
+            return connection
 
         yield connect
 
@@ -68,7 +68,7 @@ def test_settlement_after_a_new_window_unblocks_the_publish(queue, connect):
         + client.message(4, (1, b"Q"), (3, second.id))
     )
     client.speaks_ttl = True
-    eventually(lambda: queue.stats().put == 3)
+    wait_until(lambda: queue.stats().put == 3)
     assert queue.stats().length == 2
 
 
@@ -82,12 +82,12 @@ def test_other_consumer_gets_a_requeued_message_and_unblocks_the_publish(queue, 
         + requeue(client, first.id)
         + client.message(2, (1, b"Q"), (4, b"0"))
     )
-    came = []
+    received = []
     for _ in range(3):
         message = other.receive()
-        came.append(message.content)
+        received.append(message.content)
         other.ack(b"Q", message.id)
-    assert sorted(came) == [b"1", b"2", b"3"]
+    assert sorted(received) == [b"1", b"2", b"3"]
 
 
 def test_publish_blocked_on_another_queue_does_not_delay_a_requeue(broker, queue, connect):
@@ -116,8 +116,8 @@ def test_requeue_waits_for_an_unblocked_publish(broker, connect):
             + client.publishing(b"Q", b"b%d" % number)
             + requeue(client, second.id)
         )
-        came = [client.receive() for _ in range(4)]
-        assert [each.content[:1] for each in came] == [b"a", b"1", b"b", b"2"]
-        first, second = came[1], came[3]
-        for each in (came[0], came[2]):
+        received = [client.receive() for _ in range(4)]
+        assert [each.content[:1] for each in received] == [b"a", b"1", b"b", b"2"]
+        first, second = received[1], received[3]
+        for each in (received[0], received[2]):
             client.ack(b"Q", each.id)

@@ -13,8 +13,8 @@ from embedq.broker.admin import Admin
 from embedq.errors import StoreFull
 from embedq.net import NetLimits
 from embedq_transports.phpmq import PHPMQ
-from tests.conformance.transport_suite import eventually
 from tests.interop.phpmq_client import PhpmqClient
+from tests.polling import wait_until
 
 URL = "phpmq://127.0.0.1:0"
 
@@ -30,9 +30,9 @@ def connect(broker):
 
         def connect(**options: object) -> PhpmqClient:
             listener = broker.listen(URL, transport=PHPMQ, **options)
-            made = PhpmqClient(listener.address)
-            stack.callback(made.close)
-            return made
+            connection = PhpmqClient(listener.address)
+            stack.callback(connection.close)
+            return connection
 
         yield connect
 
@@ -55,7 +55,7 @@ def slow_settlements(monkeypatch):
     may.set()
 
 
-@pytest.mark.parametrize("how", ["ack", "bury"])
+@pytest.mark.parametrize("how", ["ack", "move_to_dead"])
 def test_new_window_does_not_redeliver_settled_messages(queue, connect, slow_settlements, how):
     first = queue.put(b"a")
     queue.put(b"b")
@@ -63,7 +63,7 @@ def test_new_window_does_not_redeliver_settled_messages(queue, connect, slow_set
     getattr(client, how)(b"Q", first.id.encode())
     client.consume(b"Q", 2)
     client.publish(b"Q", b"c")
-    assert client.hears_nothing()
+    assert client.receives_nothing()
     slow_settlements.set()
     assert receive_bodies(client, 2) == [b"b", b"c"]
 
@@ -112,7 +112,7 @@ def test_publish_after_a_requeue_survives_a_disconnect(queue, connect, how):
         client.socket.setsockopt(socket.SOL_SOCKET, socket.SO_LINGER, struct.pack("ii", 1, 0))
         client.socket.close()
     client.close()
-    eventually(lambda: queue.stats().put == 101)
+    wait_until(lambda: queue.stats().put == 101)
     assert [each.body for each in queue.get_many(2)] == [b"a", b"b"]
 
 
@@ -126,7 +126,7 @@ def test_requests_after_a_waiting_window_survive_a_disconnect(queue, connect, sl
     )
     client.close()
     slow_settlements.set()
-    eventually(lambda: queue.stats().put == 2)
+    wait_until(lambda: queue.stats().put == 2)
     assert queue.get(timeout=60).body == b"b"
 
 
@@ -139,7 +139,7 @@ def test_old_window_is_not_refilled_while_a_new_one_waits(queue, connect):
         client.message(4, (1, b"Q"), (3, first.id)) + client.message(2, (1, b"Q"), (4, b"3"))
     )
     assert receive_bodies(client, 3) == [b"b", b"c", b"d"]
-    assert client.hears_nothing()
+    assert client.receives_nothing()
 
 
 def test_unknown_acks_before_a_new_window_are_ignored(queue, connect):
@@ -157,7 +157,7 @@ def test_publishes_before_a_fault_are_stored(broker, connect, bound):
     data = b"".join(client.publishing(b"bound", b"%d" % number) for number in range(300))
     client.socket.sendall(data + b"GET / HTTP/1.1\r\n\r\n")
     assert client.is_closed()
-    eventually(lambda: queue.stats().length == 300)
+    wait_until(lambda: queue.stats().length == 300)
     assert [each.body for each in queue.get_many(300)] == [b"%d" % n for n in range(300)]
 
 
@@ -180,7 +180,7 @@ def test_fault_is_reported_once_with_the_offending_bytes(broker, connect):
     client = connect()
     client.socket.sendall(client.publishing(b"Q", b"x") + b"H0100102GET / HTTP/1.1")
     assert client.is_closed()
-    eventually(lambda: faults)
+    wait_until(lambda: faults)
     (fields,) = faults
     assert fields["reason"] == "package"
     assert b"GET / HTTP/1.1".hex(" ") in fields["detail"]
@@ -193,11 +193,11 @@ def test_many_failed_publishes_report_one_fault(broker, connect):
     client = connect()
     client.socket.sendall(client.publishing(b"full", b"x") * 20)
     assert client.is_closed()
-    eventually(lambda: faults)
+    wait_until(lambda: faults)
     assert faults == ["queue_full"]
 
 
-@pytest.mark.parametrize("how", ["ack", "bury"])
+@pytest.mark.parametrize("how", ["ack", "move_to_dead"])
 def test_a_settlement_that_fails_ends_the_connection(queue, connect, monkeypatch, how):
     def fail(*_arguments) -> None:
         raise StoreFull("no room on the disk")

@@ -13,8 +13,8 @@ from embedq.errors import InvalidOption
 from embedq.net import NetLimits
 from embedq_transports.phpmq import FORMS, PHPMQ
 from embedq_transports.phpmq.wire import Form, Publish, encode
-from tests.conformance.transport_suite import eventually
 from tests.interop.phpmq_client import Message, PhpmqClient
+from tests.polling import wait_until
 
 URL = "phpmq://127.0.0.1:0"
 
@@ -34,9 +34,9 @@ def connect(broker):
             key = repr(sorted(options.items()))
             if key not in listeners:
                 listeners[key] = broker.listen(URL, transport=PHPMQ, **options)
-            made = PhpmqClient(listeners[key].address, **client or {})
-            stack.callback(made.close)
-            return made
+            connection = PhpmqClient(listeners[key].address, **client or {})
+            stack.callback(connection.close)
+            return connection
 
         yield connect
 
@@ -53,8 +53,8 @@ def test_publish_consume_and_ack(queue, connect):
     assert message == Message(b"Q", b"Hello World", message.id)
     assert len(message.id) == 32
     client.ack(b"Q", message.id)
-    eventually(lambda: queue.stats().stored == 0)
-    assert client.hears_nothing()
+    wait_until(lambda: queue.stats().stored == 0)
+    assert client.receives_nothing()
 
 
 @pytest.mark.parametrize("separator", [b"", b"\n", b"\r\n"])
@@ -90,13 +90,13 @@ def test_publishes_before_a_disconnect_are_stored(queue, connect):
     client.socket.sendall(data)
     client.socket.shutdown(socket.SHUT_WR)
     assert client.is_closed()
-    eventually(lambda: queue.stats().length == 300)
+    wait_until(lambda: queue.stats().length == 300)
     assert [each.body for each in queue.get_many(300)] == [b"%d" % n for n in range(300)]
 
 
 def test_attempts_are_unlimited_by_default(queue, connect):
     connect().publish(b"Q", b"a")
-    eventually(lambda: queue.stats().length == 1)
+    wait_until(lambda: queue.stats().length == 1)
     assert queue.get(timeout=60).max_attempts is None
     connect(attempts=7).publish(b"Q", b"b")
     assert queue.get(timeout=60).max_attempts == 7
@@ -108,7 +108,7 @@ def test_window_limits_unacked_messages(queue, connect):
     client.consume(b"Q", 3)
     first = [client.receive() for _ in range(3)]
     assert [each.content for each in first] == [b"m0", b"m1", b"m2"]
-    assert client.hears_nothing()
+    assert client.receives_nothing()
     client.ack(b"Q", first[1].id)
     assert receive_bodies(client, 1) == [b"m3"]
     # A new window releases the held messages, which are redelivered with the same ids.
@@ -121,13 +121,13 @@ def test_window_limits_unacked_messages(queue, connect):
     other = connect()
     other.consume(b"Q", 2)
     assert receive_bodies(other, 2) == [b"m0", b"m2"]
-    assert client.hears_nothing()
+    assert client.receives_nothing()
     # A late ack still counts, also from another connection.
     client.ack(b"Q", again[4].id)
-    eventually(lambda: queue.stats().length == 8)
+    wait_until(lambda: queue.stats().length == 8)
     # A disconnect releases messages to their original positions.
     other.close()
-    eventually(lambda: not queue.stats().groups[0].leased)
+    wait_until(lambda: not queue.stats().groups[0].leased)
     third = connect()
     third.consume(b"Q", 9)
     assert receive_bodies(third, 8) == [b"m0", b"m2", b"m3", b"m4", b"m6", b"m7", b"m8", b"m9"]
@@ -161,7 +161,7 @@ def test_consumers_are_served_round_robin(queue, connect):
     clients = [connect() for _ in range(3)]
     for client in clients:
         client.consume(b"Q", 4)
-        assert client.hears_nothing(0.05)
+        assert client.receives_nothing(0.05)
     bodies = [b"%d" % number for number in range(12)]
     queue.put_many(bodies)
     assert sorted(each for client in clients for each in receive_bodies(client, 4)) == sorted(
@@ -184,7 +184,7 @@ def test_unknown_ack_is_ignored(connect, id):
     client.publish(b"Q", b"x")
     client.ack(b"Q", id)
     client.ack(b"never", id)
-    client.bury(b"Q", id)
+    client.move_to_dead(b"Q", id)
     client.requeue(b"Q", id)
     client.consume(b"Q", 1)
     assert receive_bodies(client, 1) == [b"x"]
@@ -199,7 +199,7 @@ def test_disconnect_releases_in_order_without_an_attempt(queue, connect):
     other.consume(b"Q", 3)
     assert sorted(receive_bodies(other, 3)) == [b"a", b"b", b"c"]
     other.close()
-    eventually(lambda: queue.stats().length == 3)
+    wait_until(lambda: queue.stats().length == 3)
     got_ = queue.get_many(3, timeout=30)
     assert {each.attempt for each in got_} == {1}
 
@@ -239,8 +239,8 @@ def test_only_the_holder_can_requeue(queue, connect):
     message = holder.receive()
     other.requeue(b"Q", message.id)
     other.publish(b"Q", b"c")
-    eventually(lambda: queue.stats().length == 3)
-    assert holder.hears_nothing()
+    wait_until(lambda: queue.stats().length == 3)
+    assert holder.receives_nothing()
 
 
 @pytest.mark.parametrize("held", [True, False])
@@ -250,8 +250,8 @@ def test_dead_letter_names_the_client(queue, connect, held):
     if held:
         client.consume(b"Q", 1)
         client.receive()
-    client.bury(b"Q", receipt.id.encode())
-    eventually(lambda: queue.stats().dead == 1)
+    client.move_to_dead(b"Q", receipt.id.encode())
+    wait_until(lambda: queue.stats().dead == 1)
     (letter,) = queue.dead.list()
     port = client.socket.getsockname()[1]
     assert letter.detail == f"phpmq 127.0.0.1:{port}: dead letter (006)"
@@ -335,17 +335,17 @@ def test_client_that_stalls_in_its_first_message_is_closed():
         slow, silent, later = clients
         for client in clients:
             client.sendall(whole if client is later else b"H")
-        eventually(lambda: listener.stats.bytes_in == len(whole) + 2)
+        wait_until(lambda: listener.stats.bytes_in == len(whole) + 2)
         clock.advance(5)
         slow.sendall(b"0")
         later.sendall(b"H")  # later messages only have the frame timeout
-        eventually(lambda: listener.stats.bytes_in == len(whole) + 4)
+        wait_until(lambda: listener.stats.bytes_in == len(whole) + 4)
         clock.advance(6)
         listener.check_timeouts()
         assert silent.recv(1) == b""
         assert listener.stats.closed == {"frame_timeout": 1}
         slow.sendall(whole[2:])
-        eventually(lambda: broker.queue("Q").stats().length == 2)
+        wait_until(lambda: broker.queue("Q").stats().length == 2)
         clock.advance(11)
         listener.check_timeouts()
         assert listener.stats.connections == 2

@@ -129,11 +129,11 @@ def test_no_connection_of_any_form_is_misread():
 
 
 def test_a_detector_that_always_says_36_is_caught(monkeypatch):
-    def hasty(data, position, separator, message, limits):
+    def faulty_detector(data, position, separator, message, limits):
         form = detect_form(data, position, separator, message, limits)
         return Form(36, separator) if form and form.width == 35 else form
 
-    monkeypatch.setattr(codec, "detect_form", hasty)
+    monkeypatch.setattr(codec, "detect_form", faulty_detector)
     assert {form.width for form in +count_misread(300, seed=1)} == {35}
 
 
@@ -231,13 +231,13 @@ def test_a_wire_without_a_length_check_is_caught():
 
 
 def test_decoder_without_buffering_is_caught():
-    class Forgetful(ServerWire):
+    class UnbufferedWire(ServerWire):
         def feed(self, data):
             self._rest.clear()
             return super().feed(data)
 
     with pytest.raises(AssertionError):
-        feed_mutations(lambda: Forgetful(limits=SMALL), 1_000, seed=7)
+        feed_mutations(lambda: UnbufferedWire(limits=SMALL), 1_000, seed=7)
 
 
 def test_lengths_with_their_digits_reversed_are_caught(monkeypatch):

@@ -2,20 +2,11 @@
 
 from __future__ import annotations
 
-from collections.abc import Iterator
-
 import pytest
 
-from embedq import Broker
 from embedq.app.listeners import BrokerListener
 from tests.interop.sspq_client import Sspq
 from tests.transports.sspq.disconnects import URL
-
-
-@pytest.fixture
-def broker() -> Iterator[Broker]:
-    with Broker(":memory:") as broker:
-        yield broker
 
 
 @pytest.fixture

@@ -10,7 +10,6 @@ import pytest
 from embedq.errors import InvalidOption, StoreBusy
 from embedq.net import NetLimits
 from embedq.net.puts import PutBatcher
-from tests.conformance.transport_suite import eventually
 from tests.interop.sspq_client import (
     CONFIRM,
     DEAD_RECEIVE,
@@ -21,6 +20,7 @@ from tests.interop.sspq_client import (
     Sspq,
     packet,
 )
+from tests.polling import wait_until
 from tests.transports.sspq.disconnects import (
     URL,
     each_disconnect,
@@ -45,7 +45,7 @@ def test_dead_letters_are_delivered_singly_oldest_first(connect, orders):
     three.ask(dead=True)
     assert gets_nothing(three)
     one.confirm()
-    eventually(lambda: [letter.body for letter in orders.dead.list()] == [b"2"])
+    wait_until(lambda: [letter.body for letter in orders.dead.list()] == [b"2"])
 
 
 @each_disconnect
@@ -63,7 +63,7 @@ def test_unconfirmed_dead_letter_goes_to_the_tail(connect, orders, end):
     assert sorted(got) == [b"1", b"2", b"3"]
     assert got[0] == b"2"
     client.confirm()
-    eventually(lambda: orders.dead.list() == [])
+    wait_until(lambda: orders.dead.list() == [])
 
 
 def test_waiting_client_receives_a_new_dead_letter(connect, orders):
@@ -172,18 +172,18 @@ def test_failed_put_is_retried_even_after_eof(broker, orders, connect, monkeypat
     """SSPQ cannot report an error such as a full disk, so the server retries."""
     client = connect()
     client.send(b"first")
-    eventually(lambda: orders.stats().stored == 1)
+    wait_until(lambda: orders.stats().stored == 1)
     real, failures = PutBatcher._commit, iter(range(3))
 
-    async def fail_thrice(*asked):
+    async def fail_thrice(*args):
         if next(failures, None) is None:
-            return await real(*asked)
+            return await real(*args)
         return StoreBusy("not now")
 
     monkeypatch.setattr(PutBatcher, "_commit", fail_thrice)
     client.send(b"second")
     client.close()
-    eventually(lambda: [each.body for each in orders.peek(9)] == [b"first", b"second"])
+    wait_until(lambda: [each.body for each in orders.peek(9)] == [b"first", b"second"])
 
 
 def test_a_full_queue_slows_its_senders_and_loses_nothing(broker, connect):
@@ -236,12 +236,12 @@ def play(
             for part in cut(data):
                 sock.sendall(part)
         else:
-            came = b""
-            while len(came) < len(data):
-                part = sock.recv(len(data) - len(came))
+            received = b""
+            while len(received) < len(data):
+                part = sock.recv(len(data) - len(received))
                 assert part, "the connection ended"
-                came += part
-            assert came == data
+                received += part
+            assert received == data
     sock.close()
 
 
@@ -253,7 +253,7 @@ def test_captured_session_is_reproduced(listener, orders, name, pieces):
 
     play(listener.address, TRANSCRIPTS[name], cut)
     left = 1 if name.startswith("client") else 0
-    eventually(lambda: orders.stats().stored == left and not orders.dead.list())
+    wait_until(lambda: orders.stats().stored == left and not orders.dead.list())
 
 
 @pytest.mark.parametrize("end", [Sspq.close, reset], ids=["close", "reset"])
@@ -267,8 +267,8 @@ def test_session_truncated_at_any_byte_loses_nothing(listener, orders, end, conn
         client.socket.sendall(session[:cut])
         end(client)
     if end is Sspq.close:  # a reset connection may never be accepted
-        eventually(lambda: listener.stats.accepted == len(session) + 1)
-    eventually(lambda: listener.stats.connections == 0)
+        wait_until(lambda: listener.stats.accepted == len(session) + 1)
+    wait_until(lambda: listener.stats.connections == 0)
     bodies = [each.body for each in orders.peek(1_000)]
     assert set(bodies) <= {b"ab", b"c"}
     if end is Sspq.close:  # a reset may discard sent data

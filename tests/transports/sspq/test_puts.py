@@ -9,7 +9,6 @@ from embedq.net import server
 from embedq.net.auth import Identity
 from embedq.net.puts import PutBatcher
 from embedq_transports.sspq import session
-from tests.conformance.transport_suite import eventually
 from tests.interop.sspq_client import (
     DEAD_RECEIVE,
     NO_RECEIVE,
@@ -18,6 +17,7 @@ from tests.interop.sspq_client import (
     ServerState,
     packet,
 )
+from tests.polling import wait_until
 from tests.transports.sspq.disconnects import URL, reset
 
 
@@ -39,7 +39,7 @@ def test_rejected_message_is_not_overtaken(broker, connect, monkeypatch):
     client = connect(broker.listen(URL))
     client.socket.sendall(sends(9))
     client.close()
-    eventually(lambda: orders.stats().stored == 9)
+    wait_until(lambda: orders.stats().stored == 9)
     assert [each.body for each in orders.peek(9)] == [b"%d" % number for number in range(9)]
 
 
@@ -58,7 +58,7 @@ def test_rejected_messages_are_retried_after_a_reset(broker, connect):
     orders = broker.queue("orders", bytes, max_length=1, when_full="reject")
     client = connect(broker.listen(URL))
     client.socket.sendall(sends(9))
-    eventually(lambda: orders.stats().stored == 1)
+    wait_until(lambda: orders.stats().stored == 1)
     reset(client)
     got = []
     for _ in range(9):
@@ -73,10 +73,10 @@ def test_blocked_messages_of_a_reset_client_are_counted(broker, connect):
     client = connect(listener)
     client.socket.sendall(sends(9))
     (one,) = connections(listener)
-    eventually(lambda: orders.stats().stored == 1 and one.broker.pending_puts == 8)
+    wait_until(lambda: orders.stats().stored == 1 and one.broker.pending_puts == 8)
     reset(client)
-    eventually(lambda: listener.stats.connections == 0)
-    eventually(lambda: listener.stats.counts.get("put_failed gone") == 8)
+    wait_until(lambda: listener.stats.connections == 0)
+    wait_until(lambda: listener.stats.counts.get("put_failed gone") == 8)
     assert orders.stats().stored == 1
 
 
@@ -86,13 +86,13 @@ def test_messages_still_rejected_at_shutdown_are_counted(broker, connect, monkey
     listener = broker.listen(URL)
     connect(listener).socket.sendall(sends(9))
     counts = listener.inner._site.counts
-    eventually(lambda: counts["put_failed", "queue_full"] == 1)
+    wait_until(lambda: counts["put_failed", "queue_full"] == 1)
     listener.close()
     assert counts["put_failed", "gone"] == 8
 
 
 def connections(listener):
-    eventually(lambda: listener.inner._site.connections)
+    wait_until(lambda: listener.inner._site.connections)
     return listener.inner._site.connections
 
 
@@ -107,7 +107,7 @@ def test_rights_are_enforced(broker, connect, monkeypatch):
         with pytest.raises(ServerState, match=f"{NO_RECEIVE:02x}"):
             client.answer()
     client.send(b"y")
-    eventually(lambda: orders.stats().stored == 2)
+    wait_until(lambda: orders.stats().stored == 2)
     monkeypatch.setattr(server, "ANYBODY", Identity("", rights=frozenset({"consume"})))
     client = connect(listener)
     client.send(b"z")

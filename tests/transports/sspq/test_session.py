@@ -8,7 +8,6 @@ import socket
 import pytest
 
 from embedq import InvalidName
-from tests.conformance.transport_suite import eventually
 from tests.interop.sspq_client import (
     DEAD_RECEIVE,
     RECEIVE,
@@ -16,6 +15,7 @@ from tests.interop.sspq_client import (
     ServerState,
     packet,
 )
+from tests.polling import wait_until
 from tests.transports.sspq.disconnects import each_disconnect, gets_nothing
 from tests.transports.sspq.vectors import BY_NAME
 
@@ -60,7 +60,7 @@ def test_pipelined_confirm_and_receive(orders, connect):
     assert client.receive() == b"1"
     assert [client.confirm_and_receive() for _ in range(2)] == [b"2", b"3"]
     client.confirm()
-    eventually(lambda: orders.stats().stored == 0)
+    wait_until(lambda: orders.stats().stored == 0)
 
 
 def test_requests_are_served_in_arrival_order(connect):
@@ -89,7 +89,7 @@ def test_a_message_is_written_in_one_piece(connect):
     body = os.urandom(60_000)
     client.send(body)
     client.ask()
-    eventually(lambda: len(client.socket.recv(100_000, socket.MSG_PEEK)) > 0)
+    wait_until(lambda: len(client.socket.recv(100_000, socket.MSG_PEEK)) > 0)
     assert len(client.socket.recv(100_000, socket.MSG_PEEK)) == 8 + len(body)
 
 
@@ -98,7 +98,7 @@ def test_a_second_request_is_ignored_while_one_waits(connect, orders, listener, 
     client = connect()
     client.ask()
     client.socket.sendall(packet(second))
-    eventually(lambda: sum(v for k, v in listener.stats.counts.items() if k.startswith("ignored")))
+    wait_until(lambda: sum(v for k, v in listener.stats.counts.items() if k.startswith("ignored")))
     orders.put(b"one")
     orders.put(b"two")
     assert client.answer() == b"one"
@@ -122,7 +122,7 @@ def test_a_confirm_without_a_message_does_nothing(connect, orders):
     client.send(b"x")
     assert client.receive() == b"x"
     client.socket.sendall(BY_NAME["S32"].data)
-    eventually(lambda: orders.stats().stored == 0)
+    wait_until(lambda: orders.stats().stored == 0)
 
 
 def test_client_may_confirm_and_ask_again_after_a_timeout(connect, orders):
@@ -152,7 +152,7 @@ def test_unconfirmed_message_goes_to_the_tail_with_one_retry_less(connect, order
     sender, receiver, next_one = connect(), connect(), connect()
     for body in (b"a", b"b", b"c"):
         sender.send(body, 2)
-    eventually(lambda: orders.stats().stored == 3)
+    wait_until(lambda: orders.stats().stored == 3)
     assert receiver.receive() == b"a"
     end(receiver)
     got = []
@@ -172,7 +172,7 @@ def test_last_attempt_dead_letters_and_records_the_peers(connect, orders):
         host, port = receiver.socket.getsockname()
         peers.append(f"{host}:{port}")
         receiver.close()
-    eventually(lambda: len(orders.dead.list()) == 1)
+    wait_until(lambda: len(orders.dead.list()) == 1)
     (letter,) = orders.dead.list()
     assert letter.reason == "max_attempts"
     assert [each.error.type for each in letter.attempts] == ["sspq"] * 3
@@ -181,7 +181,7 @@ def test_last_attempt_dead_letters_and_records_the_peers(connect, orders):
     client = connect()
     assert (client.receive(dead=True), client.retries) == (b"rt", 0)
     client.confirm()
-    eventually(lambda: not orders.dead.list())
+    wait_until(lambda: not orders.dead.list())
 
 
 def test_unlimited_message_is_never_dead_lettered(connect, orders):
@@ -199,7 +199,7 @@ def test_a_confirm_that_was_sent_before_the_close_counts(connect, orders):
     assert receiver.receive() == b"x"
     receiver.confirm()
     receiver.close()
-    eventually(lambda: orders.stats().stored == 0)
+    wait_until(lambda: orders.stats().stored == 0)
 
 
 @each_disconnect
@@ -208,7 +208,7 @@ def test_request_of_a_disconnected_client_consumes_nothing(listener, connect, or
     waiting.ask()
     assert gets_nothing(waiting)
     end(waiting)
-    eventually(lambda: listener.stats.connections == 0)
+    wait_until(lambda: listener.stats.connections == 0)
     orders.put(b"x", max_attempts=3)
     client = connect()
     assert (client.receive(), client.retries) == (b"x", 2)
@@ -218,7 +218,7 @@ def test_complete_packets_before_eof_are_applied(connect, orders):
     client = connect()
     client.socket.sendall(packet(SEND, 3, b"whole") + packet(SEND, 3, b"part")[:-1])
     client.close()
-    eventually(lambda: orders.stats().stored == 1)
+    wait_until(lambda: orders.stats().stored == 1)
     assert [each.body for each in orders.peek(9)] == [b"whole"]
 
 

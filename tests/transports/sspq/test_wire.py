@@ -279,13 +279,13 @@ def test_a_wire_without_a_length_check_is_caught():
 
 
 def test_decoder_without_buffering_is_caught():
-    class Forgetful(ServerWire):
+    class UnbufferedWire(ServerWire):
         def feed(self, data):
             self._rest.clear()
             return super().feed(data)
 
     with pytest.raises(AssertionError):
-        feed_mutations(lambda: Forgetful(SMALL), 1_000, seed=5)
+        feed_mutations(lambda: UnbufferedWire(SMALL), 1_000, seed=5)
 
 
 def test_the_other_byte_order_is_caught(monkeypatch):

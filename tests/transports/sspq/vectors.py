@@ -16,6 +16,7 @@ from embedq_transports.sspq.wire import (
     Send,
     Unknown,
 )
+from tests.transports.hex_bytes import from_hex
 
 
 class Vector(NamedTuple):
@@ -27,19 +28,11 @@ class Vector(NamedTuple):
 
     @property
     def pieces(self) -> list[bytes]:
-        return [hexed(part) for part in self.text.split("/")]
+        return [from_hex(part) for part in self.text.split("/")]
 
     @property
     def data(self) -> bytes:
         return b"".join(self.pieces)
-
-
-def hexed(text: str) -> bytes:
-    parts = []
-    for word in text.split():
-        digits, star, count = word.partition("*")
-        parts.append(bytes.fromhex(digits) * (int(count) if star else 1))
-    return b"".join(parts)
 
 
 VECTORS: Final = [

@@ -45,9 +45,9 @@ def connect(listen):
     with ExitStack() as stack:
 
         def connect(id: str = "", client: dict | None = None, **options: object) -> TmqClient:
-            made = TmqClient(listen(**options).address, id, **(client or {}))
-            stack.callback(made.close)
-            made.accepted()
-            return made
+            connection = TmqClient(listen(**options).address, id, **(client or {}))
+            stack.callback(connection.close)
+            connection.accepted()
+            return connection
 
         yield connect

@@ -4,8 +4,8 @@ from __future__ import annotations
 
 import pytest
 
-from tests.interop.adapters import until
 from tests.interop.tmq_client import DELIVERY, RESPONSE, Frame, TmqClient
+from tests.polling import wait_until
 
 OK, NOT_FOUND, UNAUTHORIZED, BUSY = 200, 404, 401, 503
 
@@ -37,7 +37,7 @@ def test_first_consumer_ack_is_forwarded_to_the_producer(orders, connect):
     sync(first)
     sync(producer)
     assert not producer.inbox
-    until(lambda: orders.stats().stored == 0)
+    wait_until(lambda: orders.stats().stored == 0)
 
 
 @pytest.mark.parametrize("policy", ["never", "stored", "acknowledged"])
@@ -51,7 +51,7 @@ def test_deliveries_option_selects_the_producer_ack(orders, connect, policy):
     consumer.ack(consumer.message())
     if policy == "acknowledged":
         assert producer.delivery(id).source == b"c"
-    until(lambda: orders.stats().stored == 0)
+    wait_until(lambda: orders.stats().stored == 0)
     sync(producer)
     assert not producer.inbox
 
@@ -71,7 +71,7 @@ def test_ack_reaches_a_reconnected_producer(orders, connect, listen):
     id = producer.push("orders", 1, b"x")
     message = consumer.message()
     producer.close()
-    until(lambda: listen(acknowledge=True).stats.connections == 1)
+    wait_until(lambda: listen(acknowledge=True).stats.connections == 1)
     again = connect("p", acknowledge=True)
     consumer.ack(message)
     assert again.delivery(id).source == b"c"
@@ -91,7 +91,7 @@ def test_unacked_message_stays_leased(orders, connect):
     sync(consumer)
     assert orders.stats().stored == 1
     consumer.ack(message)
-    until(lambda: orders.stats().stored == 0)
+    wait_until(lambda: orders.stats().stored == 0)
 
 
 def test_messages_with_the_same_id_are_acknowledged_one_by_one(orders, connect):
@@ -101,10 +101,10 @@ def test_messages_with_the_same_id_are_acknowledged_one_by_one(orders, connect):
         consumer.push("orders", 1, body, id=b"same")
     messages = [consumer.message() for _ in range(2)]
     consumer.ack(messages[0])
-    until(lambda: orders.stats().stored == 1)
+    wait_until(lambda: orders.stats().stored == 1)
     assert [each.body for each in orders.peek(9)] == [b"b"]
     consumer.ack(messages[1])
-    until(lambda: orders.stats().stored == 0)
+    wait_until(lambda: orders.stats().stored == 0)
 
 
 def test_message_is_released_when_its_last_holder_disconnects(orders, connect):
@@ -130,7 +130,7 @@ def test_pulled_message_is_acked_with_the_pull_id(connect, broker):
     got = client.pull("jobs", 1)
     assert got.wants_delivery
     client.send(Frame(DELIVERY, 1, got.id, b"c", b"jobs"))
-    until(lambda: broker.queue("jobs/1").stats().stored == 0)
+    wait_until(lambda: broker.queue("jobs/1").stats().stored == 0)
 
 
 def test_ack_of_a_pulled_message_is_forwarded_with_the_producer_id(connect):
@@ -164,7 +164,7 @@ def test_ack_timeout_dead_letters_the_message(orders, connect, clock, listen):
     message = client.message()
     clock.advance(16)
     listen(acknowledge=True).check_timeouts()
-    until(lambda: orders.stats().dead == 1)
+    wait_until(lambda: orders.stats().dead == 1)
     (letter,) = orders.dead.list()
     port = client.socket.getsockname()[1]
     assert letter.detail == f"tmq 127.0.0.1:{port} (c7): no Delivery within 15 seconds"
@@ -185,7 +185,7 @@ def test_redeliveries_option_retries_after_an_ack_timeout(orders, connect, clock
     assert (again.body, again.first) == (b"x", False)
     clock.advance(4)
     listen(**options).check_timeouts()
-    until(lambda: orders.stats().dead == 1)
+    wait_until(lambda: orders.stats().dead == 1)
 
 
 def test_first_channel_response_is_forwarded_to_the_producer(orders, connect):
@@ -222,7 +222,7 @@ def test_late_response_is_dropped(orders, connect, clock, listen):
 
 def test_direct_messages_responses_and_acks_are_relayed(connect):
     one, other = connect("c1"), connect("c2", {"old": True})
-    id = one.tell("c2", 55, b"ask", wants_response=True, wants_delivery=True, urgent=True)
+    id = one.send_direct("c2", 55, b"ask", wants_response=True, wants_delivery=True, urgent=True)
     got = other.receive()
     assert got == Frame(0x12, 55, id, b"c1", b"c2", b"ask", False, True, True, True, ttl=15)
     other.ack(got)
@@ -241,18 +241,18 @@ def test_priority_flag_selects_client_or_channel_for_an_ambiguous_ack(orders, co
     assert orders_client.receive().kind == DELIVERY
     assert orders.stats().stored == 1
     consumer.ack(message)
-    until(lambda: orders.stats().stored == 0)
+    wait_until(lambda: orders.stats().stored == 0)
 
 
 def test_unknown_recipient_is_404(connect):
     client = connect("c")
-    answer = client.answer(client.tell("nobody", 5, b"x"))
+    answer = client.answer(client.send_direct("nobody", 5, b"x"))
     assert (answer.content, answer.target) == (NOT_FOUND, b"c")
-    client.tell("@name:nobody", 5, b"x")
-    client.tell("", 5, b"x")
+    client.send_direct("@name:nobody", 5, b"x")
+    client.send_direct("", 5, b"x")
     sync(client)
     assert not client.inbox
-    id = client.tell("@type:none", 5, b"x", wants_response=True)
+    id = client.send_direct("@type:none", 5, b"x", wants_response=True)
     assert client.answer(id).content == NOT_FOUND
 
 
@@ -261,9 +261,9 @@ def test_name_and_type_targets_select_all_matches_or_the_first(connect):
     app = {"hello": {"Client-Type": "app"}}
     clients = [connect("c1", bob), connect("c2", bob), connect("c3", app)]
     sender = connect("s")
-    sender.tell("@name:bob", 1, b"bobs")
-    sender.tell("@type:app", 2, b"apps")
-    sender.tell("@type:app", 3, b"one", first=True)
+    sender.send_direct("@name:bob", 1, b"bobs")
+    sender.send_direct("@type:app", 2, b"apps")
+    sender.send_direct("@type:app", 3, b"one", first=True)
     expected = [[1, 2, 3], [1, 2], [2]]
     for client, contents in zip(clients, expected, strict=True):
         assert [client.receive().content for _ in contents] == contents
@@ -274,7 +274,7 @@ def test_name_and_type_targets_select_all_matches_or_the_first(connect):
 
 def test_a_frame_on_its_last_hop_is_not_relayed(connect, listen):
     one, other = connect("c1"), connect("c2")
-    one.tell("c2", 5, b"x", ttl=1)
+    one.send_direct("c2", 5, b"x", ttl=1)
     sync(one)
     sync(other)
     assert not other.inbox
@@ -285,7 +285,7 @@ def test_slow_client_gets_no_more_direct_messages(connect, listen):
     sender, stalled = connect("s"), connect("deaf")
     answers = []
     for _ in range(400):  # 25 MB, more than any socket buffer.
-        id = sender.tell("deaf", 1, bytes(65_536), wants_response=True)
+        id = sender.send_direct("deaf", 1, bytes(65_536), wants_response=True)
         if sender.command(602, "x") and sender.inbox:
             answers.append(sender.answer(id).content)
             break

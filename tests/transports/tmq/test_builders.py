@@ -12,7 +12,7 @@ PUSH = BY_NAME["V23"].frame
 JOIN = BY_NAME["V14"].frame
 
 
-@pytest.mark.parametrize(("name", "made"), [
+@pytest.mark.parametrize(("name", "frame"), [
     ("V10", answers.accepted(b"c1", b"s1")),
     ("V11", answers.accepted(b"c1")),
     ("V12", answers.refused(Content.UNAUTHORIZED, b"s1")),
@@ -29,11 +29,11 @@ JOIN = BY_NAME["V14"].frame
         Frame(Kind.CHANNEL, 300, b"m9", b"c1", b"ch-1", b"one", first_acquirer=True),
     )),
 ])  # fmt: skip
-def test_server_frames_match_the_vectors(name, made):
-    assert encode_frame(made) == BY_NAME[name].data
+def test_server_frames_match_the_vectors(name, frame):
+    assert encode_frame(frame) == BY_NAME[name].data
 
 
-@pytest.mark.parametrize(("name", "made"), [
+@pytest.mark.parametrize(("name", "frame"), [
     ("V06", requests.hello((("Client-Id", "c1"),), message_id=b"m1", source=b"c1")),
     ("V08", requests.hello((("Client-Id", ""),), message_id=b"m1")),
     ("V14", requests.command(Content.JOIN, b"ch-1", message_id=b"m2", source=b"c1")),
@@ -47,13 +47,13 @@ def test_server_frames_match_the_vectors(name, made):
     ("V34", requests.response(BY_NAME["V33"].frame, 777, b"pong!", source=b"c2")),
     ("V46", requests.pull(b"ch-1", 300, message_id=b"g1", source=b"c1")),
 ])  # fmt: skip
-def test_client_frames_match_the_vectors(name, made):
-    assert encode_frame(made) == BY_NAME[name].data
+def test_client_frames_match_the_vectors(name, frame):
+    assert encode_frame(frame) == BY_NAME[name].data
 
 
 def test_hello_round_trips():
-    made = requests.hello((("Client-Token", "t"), ("Client-Id", "c1")))
-    assert read_hello(made.payload).properties == (("client-token", "t"), ("client-id", "c1"))
+    frame = requests.hello((("Client-Token", "t"), ("Client-Id", "c1")))
+    assert read_hello(frame.payload).properties == (("client-token", "t"), ("client-id", "c1"))
 
 
 def test_normalize_fills_the_source_and_clears_rs_without_an_id():
@@ -78,8 +78,8 @@ def test_ttl_1_stops_a_relay_but_not_a_stored_message():
 
 
 def test_delivery_id_can_be_overridden():
-    made = answers.delivered(PUSH, first_acquirer=False, acknowledge=False, message_id=b"own")
-    assert made.message_id == b"own"
+    frame = answers.delivered(PUSH, first_acquirer=False, acknowledge=False, message_id=b"own")
+    assert frame.message_id == b"own"
 
 
 def test_server_ack_matches_the_push():
@@ -89,10 +89,10 @@ def test_server_ack_matches_the_push():
 
 
 def test_direct_message_ack_targets_the_sender():
-    made = requests.delivery(BY_NAME["V33"].frame, b"c2")
-    assert (made.target, made.priority, made.source) == (b"c1", True, b"c2")
+    frame = requests.delivery(BY_NAME["V33"].frame, b"c2")
+    assert (frame.target, frame.priority, frame.source) == (b"c1", True, b"c2")
 
 
 def test_channel_message_response_targets_the_channel():
-    made = requests.response(BY_NAME["V24"].frame, 9, b"")
-    assert (made.kind, made.target, made.message_id) == (Kind.RESPONSE, b"ch-1", b"m6")
+    frame = requests.response(BY_NAME["V24"].frame, 9, b"")
+    assert (frame.kind, frame.target, frame.message_id) == (Kind.RESPONSE, b"ch-1", b"m6")

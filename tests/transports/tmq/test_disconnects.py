@@ -8,8 +8,8 @@ import struct
 
 import pytest
 
-from tests.interop.adapters import until
 from tests.interop.tmq_client import Died, Frame, TmqClient
+from tests.polling import wait_until
 
 NOT_FOUND = 404
 
@@ -40,7 +40,7 @@ def test_unacked_messages_are_redelivered_after_any_disconnect(orders, connect, 
     again = second.message()
     assert (again.body, again.first) == (b"x", False)  # A redelivery has no FA.
     second.ack(again)
-    until(lambda: orders.stats().stored == 0)
+    wait_until(lambda: orders.stats().stored == 0)
 
 
 def test_pushes_before_terminate_are_stored(orders, connect):
@@ -48,12 +48,12 @@ def test_pushes_before_terminate_are_stored(orders, connect):
     frames = [client.push_frame("orders", 1, b"%d" % number) for number in range(200)]
     client.socket.sendall(b"".join(frame.bytes() for frame in frames) + Frame(0x08).bytes())
     assert client.is_closed()
-    until(lambda: orders.stats().length == 200)
+    wait_until(lambda: orders.stats().length == 200)
     assert [each.body for each in orders.get_many(200)] == [b"%d" % n for n in range(200)]
 
 
 def is_offline(observer: TmqClient, name: str) -> bool:
-    id = observer.tell(name, 1, b"?")
+    id = observer.send_direct(name, 1, b"?")
     observer.leave("nowhere")
     return any((frame.id, frame.content) == (id, NOT_FOUND) for frame in observer.inbox)
 
@@ -66,13 +66,15 @@ def test_closing_client_receives_no_more_messages(broker, orders, connect, end):
     closing_client.join("orders")
     closing_client.push("full", 1, b"b")
     DISCONNECTS[end](closing_client)
-    until(lambda: is_offline(next_one, "c1"))
+    wait_until(lambda: is_offline(next_one, "c1"))
     orders.put(b"x")
     next_one.join("orders")
     assert next_one.message().body == b"x"
     with full.get(timeout=60):
         pass
-    until(lambda: not closing_client.socket.recv(65_536))  # EOF follows once the push is stored.
+    wait_until(
+        lambda: not closing_client.socket.recv(65_536)
+    )  # EOF follows once the push is stored.
     assert full.get(timeout=60).body == b"b"
 
 

@@ -20,15 +20,8 @@ from embedq_transports.tmq.frames import (
     encode_frame,
 )
 from embedq_transports.tmq.wire import ClientWire, Dropped, LoggedIn, Received, ServerWire
-from tests.transports.tmq.vectors import (
-    BY_NAME,
-    DIGESTS,
-    PREAMBLE_HEX,
-    READ_ONLY,
-    VECTORS,
-    Vector,
-    hexed,
-)
+from tests.transports.hex_bytes import from_hex
+from tests.transports.tmq.vectors import BY_NAME, DIGESTS, PREAMBLE_HEX, READ_ONLY, VECTORS, Vector
 
 HELLO = {"little": BY_NAME["V06"].data, "big": encode_frame(BY_NAME["V06"].frame, BIG_CLIENT)}
 LARGE = TmqLimits(payload_bytes=1 << 20)
@@ -53,10 +46,10 @@ def only_frame(events) -> Frame:
 
 
 def test_vectors_match_the_digests_in_the_specification():
-    found = {vector.name: vector.data for vector in VECTORS} | {"V01": hexed(PREAMBLE_HEX)}
+    found = {vector.name: vector.data for vector in VECTORS} | {"V01": from_hex(PREAMBLE_HEX)}
     assert len(found) == len(DIGESTS) == 38
     assert {name: hashlib.sha256(data).hexdigest()[:12] for name, data in found.items()} == DIGESTS
-    assert hexed(PREAMBLE_HEX) == PREAMBLE
+    assert from_hex(PREAMBLE_HEX) == PREAMBLE
 
 
 @pytest.mark.parametrize("vector", VECTORS, ids=lambda vector: vector.name)
@@ -86,8 +79,8 @@ def test_the_old_byte_order_swaps_the_content_type(vector: Vector):
 
 @pytest.mark.parametrize(("what", "text", "frame"), READ_ONLY, ids=[row[0] for row in READ_ONLY])
 def test_non_minimal_length_is_accepted(what, text, frame):
-    assert only_frame(logged_in().feed(hexed(text))) == frame
-    assert encode_frame(frame) != hexed(text)
+    assert only_frame(logged_in().feed(from_hex(text))) == frame
+    assert encode_frame(frame) != from_hex(text)
 
 
 @pytest.mark.parametrize(

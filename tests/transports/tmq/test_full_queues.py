@@ -8,8 +8,8 @@ import pytest
 
 from embedq import Broker
 from embedq_transports.tmq.frames import Content
-from tests.conformance.transport_suite import eventually
 from tests.interop.tmq_client import SERVER, Frame
+from tests.polling import wait_until
 from tests.transports.tmq.test_queues import OK
 
 
@@ -66,7 +66,7 @@ def test_pull_unblocks_an_earlier_push(queue, connect):
     assert client.join("mine") == OK
     client.push("mine", 1, b"b")
     assert client.pull("mine", 1).body == b"a"
-    eventually(lambda: client.pull("mine", 1).body == b"b")  # The push completes asynchronously.
+    wait_until(lambda: client.pull("mine", 1).body == b"b")  # The push completes asynchronously.
 
 
 def test_pull_waits_for_a_push_that_is_not_blocked(broker, connect):

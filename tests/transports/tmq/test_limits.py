@@ -5,8 +5,8 @@ from __future__ import annotations
 import pytest
 
 from embedq.net import NetLimits
-from tests.interop.adapters import until
 from tests.interop.tmq_client import CHANNEL, TmqClient
+from tests.polling import wait_until
 
 OK, NOT_FOUND, LIMIT = 200, 404, 482
 TWO = {"acknowledge": True, "create": True, "limits": NetLimits(unacked=2)}
@@ -67,9 +67,9 @@ def test_queue_pauses_while_all_members_are_at_the_limit(broker, connect, member
     for number in range(5):
         member_at_limit.push("mine", 2, b"%d" % number)
     queue = broker.queue("mine/2")
-    until(lambda: queue.stats().put == 5)
+    wait_until(lambda: queue.stats().put == 5)
     assert_no_more(member_at_limit)
-    until(lambda: queue.group("default").stats().leased == 0)
+    wait_until(lambda: queue.group("default").stats().leased == 0)
     seen: list[bytes] = []
     while len(seen) < 5:
         member_at_limit.ack(member_at_limit.held.pop(0))

@@ -9,8 +9,8 @@ import pytest
 
 from embedq.net import NetLimits
 from tests.interop import tmq_client as tmq
-from tests.interop.adapters import until
 from tests.interop.tmq_client import CHANNEL, CLIENT, DELIVERY, PING, PONG, RESPONSE, SERVER, Frame
+from tests.polling import wait_until
 
 pytestmark = pytest.mark.slow
 
@@ -95,7 +95,7 @@ def test_nacks_then_acks(orders, connect):
         ids = [client.message().id for _ in range(1_000)]
         frames = [Frame(DELIVERY, 1, id, b"c", b"orders", payload) for id in ids]
         client.socket.sendall(b"".join(frame.bytes() for frame in frames))
-    until(lambda: orders.stats().stored == 0)
+    wait_until(lambda: orders.stats().stored == 0)
     assert orders.stats().dead == 0
 
 

@@ -4,8 +4,8 @@ from __future__ import annotations
 
 import pytest
 
-from tests.interop.adapters import until
 from tests.interop.tmq_client import RESPONSE, Frame, TmqClient
+from tests.polling import wait_until
 
 NOT_FOUND = 404
 
@@ -133,10 +133,10 @@ def test_next_consumer_responds_after_a_disconnect(jobs, connect, member, listen
     push_request(jobs, b"mp")
     pull(first, b"g1")
     first.close()
-    until(lambda: listen().stats.connections == 2)
+    wait_until(lambda: listen().stats.connections == 2)
     again = member("c2")
     respond(again, b"g1", b"of another connection")
-    until(lambda: pull(second, b"g2").body == b"?")
+    wait_until(lambda: pull(second, b"g2").body == b"?")
     respond(second, b"g2", b"!")
     assert jobs.receive().body == b"!"
     assert dropped(listen) == 1
@@ -149,7 +149,7 @@ def test_response_reaches_a_reconnected_producer(jobs, connect, member, listen):
     pull(consumer, b"g1")
     pull(consumer, b"g2")
     jobs.close()
-    until(lambda: listen().stats.connections == 1)
+    wait_until(lambda: listen().stats.connections == 1)
     respond(consumer, b"g1", b"to nobody")
     again = connect("c1")
     respond(consumer, b"g2", b"!")

@@ -9,8 +9,8 @@ import threading
 import pytest
 
 from embedq.app.listeners import BrokerListener
-from tests.interop.adapters import until
 from tests.interop.tmq_client import JOIN, SERVER, Frame, TmqClient
+from tests.polling import wait_until
 
 OK, NOT_FOUND, UNAUTHORIZED, UNACCEPTABLE, DUPLICATE, LIMIT = 200, 404, 401, 406, 481, 482
 
@@ -36,7 +36,7 @@ def test_push_reaches_all_members_and_only_the_first_has_fa(orders, connect):
     expected = Frame(0x11, 1, id, b"p", b"orders", b"hello", ttl=15)
     assert second.message() == expected
     assert first.message() == Frame(**{**expected.__dict__, "first": True})
-    until(lambda: orders.stats().stored == 0)
+    wait_until(lambda: orders.stats().stored == 0)
 
 
 def test_backlog_is_delivered_on_join_in_priority_order(connect):
@@ -153,7 +153,7 @@ def test_route_queue_without_members_drops_and_counts(connect, listen, broker):
     consumer.join("news")
     producer.push("news", 7, b"heard")
     assert bodies(consumer, 1) == [b"heard"]
-    until(lambda: broker.queue("news/7").stats().stored == 0)
+    wait_until(lambda: broker.queue("news/7").stats().stored == 0)
 
 
 def test_round_robin_begins_with_the_first_member_and_gives_each_message_to_one(connect):
@@ -292,7 +292,7 @@ def test_disconnect_during_a_join_leaves_no_member(broker, connect, listen, monk
     assert asked.wait(60)
     gone.socket.setsockopt(socket.SOL_SOCKET, socket.SO_LINGER, struct.pack("ii", 1, 0))
     gone.socket.close()
-    until(lambda: listen().stats.connections == 1)
+    wait_until(lambda: listen().stats.connections == 1)
     go.set()
     assert here.join("late") == OK
     assert here.update("late", 1, only_first_acquirer=True) == OK

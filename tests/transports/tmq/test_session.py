@@ -9,8 +9,8 @@ import pytest
 from embedq import Broker
 from embedq.errors import InvalidOption
 from embedq.net import TokenFile
-from tests.interop.adapters import until
 from tests.interop.tmq_client import PREAMBLE, Died, Frame, TmqClient
+from tests.polling import wait_until
 
 OK, UNAUTHORIZED, NOT_FOUND, BUSY = 200, 401, 404, 503
 
@@ -109,7 +109,7 @@ def test_commands_can_be_pipelined_after_the_hello(orders, dial):
     accepted = Frame(0x10, 202, target=b"c1", first=True)
     joined = Frame(0x14, 200, b"j", target=b"c1", first=True)
     assert everything(sock)[: 8 + 10 + 11] == PREAMBLE + accepted.bytes() + joined.bytes()
-    until(lambda: orders.stats().put == 1)
+    wait_until(lambda: orders.stats().put == 1)
 
 
 def test_client_without_an_id_is_assigned_one(orders, connect):
@@ -138,7 +138,7 @@ def test_duplicate_client_id_is_rejected(connect, listen):
     second.close()
     assert first.command(602, "x") == NOT_FOUND
     first.close()
-    until(lambda: listen().stats.connections == 0)
+    wait_until(lambda: listen().stats.connections == 0)
     assert connect("same").id == b"same"
 
 
@@ -194,7 +194,7 @@ def test_token_determines_permissions(orders, tokens, connect):
     assert reader.command(604, "orders") == UNAUTHORIZED
     assert reader.command(603, "new") == UNAUTHORIZED
     assert reader.answer(reader.push("orders", 1, b"x")).content == UNAUTHORIZED
-    assert reader.answer(reader.tell("c1", 5, b"x")).content == UNAUTHORIZED
+    assert reader.answer(reader.send_direct("c1", 5, b"x")).content == UNAUTHORIZED
     writer.push("orders", 1, b"y")
     assert [full.message().body, reader.message().body] == [b"y", b"y"]
 
@@ -331,12 +331,12 @@ def test_metadata_log_is_compacted(connect, listen, broker):
     for limit in range(1, 6):
         assert client.update("ch", 1, message_size_limit=limit) == OK
     metadata = broker.queue("@tmq", bytes)
-    until(lambda: metadata.stats().stored == 1)
+    wait_until(lambda: metadata.stats().stored == 1)
     (kept,) = metadata.peek(9)
     metadata.put_many([kept.body] * 3)  # Simulate a crash before compaction.
     metadata.put(b"no entry")
     again = connect("d", ping=0)  # another listener
-    until(lambda: metadata.stats().stored == 2)
+    wait_until(lambda: metadata.stats().stored == 2)
     assert again.answer(again.push("ch", 1, b"123456")).content == 482
 
 

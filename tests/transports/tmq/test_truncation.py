@@ -7,8 +7,8 @@ import socket
 import pytest
 
 from embedq import Queue
-from tests.interop.adapters import until
 from tests.interop.tmq_client import PREAMBLE, Frame, TmqClient
+from tests.polling import wait_until
 
 NOT_FOUND = 404
 
@@ -26,7 +26,7 @@ def session(order: str) -> bytes:
 
 
 def holds(queue: Queue[bytes], count: int) -> None:
-    until(lambda: queue.stats().stored == count)
+    wait_until(lambda: queue.stats().stored == count)
 
 
 @pytest.mark.parametrize("order", ["little", "big"])
@@ -47,8 +47,8 @@ def test_only_complete_pushes_are_stored(orders, listen, order):
             while sock.recv(65_536):
                 pass
         expected += sum(end <= cut for end in ends)
-    until(lambda: orders.stats().put == expected)
-    until(lambda: listener.stats.connections == 0)
+    wait_until(lambda: orders.stats().put == expected)
+    wait_until(lambda: listener.stats.connections == 0)
     client = TmqClient(listener.address, "healthy")
     assert client.command(602, "nothing") == NOT_FOUND
     client.close()
@@ -69,6 +69,6 @@ def test_truncated_ack_has_no_effect(orders, connect, listen):
         assert len(done) == size
         client.socket.sendall(done[:cut])
         client.socket.close()
-        until(lambda: listener.stats.connections == 0)
+        wait_until(lambda: listener.stats.connections == 0)
         # If a truncated ack took effect, the next client would time out.
         holds(orders, 1 if cut < size else 0)

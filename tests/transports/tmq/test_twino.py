@@ -2,8 +2,8 @@
 
 import pytest
 
-from tests.interop.adapters import until
 from tests.interop.tmq_client import CHANNEL, DELIVERY, Frame
+from tests.polling import wait_until
 
 # The producer is c1, the consumer c2, and the queue is 300 (2c 01) in channel ch-1.
 PUSH = ("1150 020204 2c01 03", b"m1 c1 ch-1 one")
@@ -52,7 +52,7 @@ def test_2_1_2_pull_receives_a_channel_frame_with_the_message_id(start, queue):
     _, consumer = start(status="pull", pull="channel")
     send(consumer, *PULL)
     expect(consumer, "910f 020204 2c01 03", b"m1 c1 ch-1 one")
-    until(lambda: queue.stats().stored == 0)
+    wait_until(lambda: queue.stats().stored == 0)
 
 
 def test_2_1_2_pull_from_an_empty_queue_gets_no_frame(start, queue):
@@ -114,7 +114,7 @@ def test_pulled_message_is_settled_without_a_reachable_target(start, queue, prod
         queue.put(b"one")
     pulled = consumer.pull("ch-1", 300)
     consumer.send(Frame(DELIVERY, 300, pulled.id, b"c2", pulled.source, urgent=True))
-    until(lambda: queue.stats().stored == 0)
+    wait_until(lambda: queue.stats().stored == 0)
     assert queue.stats().dead == 0
 
 
@@ -133,7 +133,7 @@ def test_2_8_5_nack_retries_then_dead_letters(start, queue, status, reason):
     producer, consumer = start(status=status, acknowledge=True)
     for attempt in range(3):
         if status == "pull":
-            until(lambda: not any(group.leased for group in queue.stats().groups))
+            wait_until(lambda: not any(group.leased for group in queue.stats().groups))
             send(consumer, *PULL)
         frame = consumer.receive()
         assert (frame.body, frame.first) == (b"one", attempt == 0)
@@ -141,7 +141,7 @@ def test_2_8_5_nack_retries_then_dead_letters(start, queue, status, reason):
             send(consumer, f"d310 020202 2c01 {len(reason):02x}", b"g1 c2 c1" + reason)
         else:
             send(consumer, f"9310 020204 2c01 {len(reason):02x}", b"m1 c2 ch-1" + reason)
-    until(lambda: queue.stats().dead == 1)
+    wait_until(lambda: queue.stats().dead == 1)
     letter = queue.dead.show(queue.dead.list()[0].id)
     assert (letter.body, letter.reason) == (b"one", "max_attempts")
     assert [reason.decode() in each.error.message for each in letter.attempts] == [True] * 3
@@ -165,7 +165,7 @@ def test_nack_of_one_copy_waits_for_the_other_members(connect, listen, queue, cl
     copy = other.message()
     if other_member == "acks":
         other.ack(copy)
-        until(lambda: queue.stats().stored == 0)
+        wait_until(lambda: queue.stats().stored == 0)
         return
     if other_member == "nacks":
         other.ack(copy, body=b"FAILED")
@@ -178,7 +178,7 @@ def test_nack_of_one_copy_waits_for_the_other_members(connect, listen, queue, cl
     one.close()
     other.close()
     held = []
-    until(lambda: held.extend(queue.get_many(1)) or held)
+    wait_until(lambda: held.extend(queue.get_many(1)) or held)
     assert held[0].attempt == 2
 
 

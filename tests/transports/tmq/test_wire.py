@@ -267,7 +267,7 @@ def test_mutated_streams_have_only_documented_outcomes():
     assert seen["Received"] > 100
 
 
-class Forgetful(ServerWire):
+class UnbufferedWire(ServerWire):
     """Planted fault: discards a partial frame after each read."""
 
     def feed(self, data):
@@ -292,7 +292,7 @@ def test_a_reader_without_a_length_check_is_caught():
 
 def test_a_reader_that_needs_whole_frames_is_caught():
     with pytest.raises(AssertionError):
-        check_splits(Forgetful)
+        check_splits(UnbufferedWire)
 
 
 def bytes_allocated_per_read(make) -> float:

@@ -1,12 +1,13 @@
 """Golden TMQ frames in little-endian form, numbered as in the specification.
 
-In `hexed()`, `xx*n` repeats a byte. For payloads of up to 252 bytes, swapping bytes 5 and 6 gives
+In vectors, `xx*n` repeats a byte. For payloads of up to 252 bytes, swapping bytes 5 and 6 gives
 the big-endian form.
 """
 
 from typing import Final, NamedTuple
 
 from embedq_transports.tmq.frames import PING, PONG, Content, Frame, Kind
+from tests.transports.hex_bytes import from_hex
 
 
 class Vector(NamedTuple):
@@ -16,15 +17,7 @@ class Vector(NamedTuple):
 
     @property
     def data(self) -> bytes:
-        return hexed(self.text)
-
-
-def hexed(text: str) -> bytes:
-    parts = []
-    for word in text.split():
-        digits, star, count = word.partition("*")
-        parts.append(bytes.fromhex(digits) * (int(count) if star else 1))
-    return b"".join(parts)
+        return from_hex(self.text)
 
 
 PREAMBLE_HEX: Final = "544d512f312e3031"
@@ -48,7 +41,7 @@ def status(content, message_id, target) -> Frame:
     return Frame(Kind.RESPONSE, content, message_id, b"", target, first_acquirer=True)
 
 
-def ask(content, message_id, payload=b"", *, response=True) -> Frame:
+def request_frame(content, message_id, payload=b"", *, response=True) -> Frame:
     return Frame(
         Kind.SERVER, content, message_id, b"c1", b"ch-1", payload, response_required=response
     )
@@ -89,10 +82,10 @@ VECTORS: Final = [
     Vector("V10", "9010020002ca000073316331", server(Content.ACCEPTED, b"s1", b"c1")),
     Vector("V11", "9010000002ca00006331", server(Content.ACCEPTED, b"", b"c1")),
     Vector("V12", "90100200009101007331", server(Content.UNAUTHORIZED, b"s1")),
-    Vector("V14", "10900202045902006d32633163682d31", ask(Content.JOIN, b"m2")),
-    Vector("V15", "10100202045902006d32633163682d31", ask(601, b"m2", response=False)),
-    Vector("V16", "10900202045a02006d33633163682d31", ask(Content.LEAVE, b"m3")),
-    Vector("V17", "10900202046202026d34633163682d310101", ask(610, b"m4", b"\x01\x01")),
+    Vector("V14", "10900202045902006d32633163682d31", request_frame(Content.JOIN, b"m2")),
+    Vector("V15", "10100202045902006d32633163682d31", request_frame(601, b"m2", response=False)),
+    Vector("V16", "10900202045a02006d33633163682d31", request_frame(Content.LEAVE, b"m3")),
+    Vector("V17", "10900202046202026d34633163682d310101", request_frame(610, b"m4", b"\x01\x01")),
     Vector("V19", "9410020002c800006d326331", status(Content.OK, b"m2", b"c1")),
     Vector("V20", "94100200029401006d326331", status(Content.NOT_FOUND, b"m2", b"c1")),
     Vector("V21", "9410020002e101006d346331", status(Content.DUPLICATE, b"m4", b"c1")),

@@ -10,7 +10,7 @@ from websockets.frames import Frame, Opcode
 from websockets.protocol import CLIENT, Protocol
 
 from tests.conformance.transport_suite import dial
-from tests.transports.zbus.frames_of import UPGRADE, frame
+from tests.transports.zbus.websocket_frames import UPGRADE, frame
 
 
 class Response(NamedTuple):

@@ -8,7 +8,8 @@ import threading
 import pytest
 
 from embedq.broker.engine import Engine
-from tests.conformance.transport_suite import eventually, reset
+from tests.conformance.transport_suite import reset
+from tests.polling import wait_until
 
 
 @pytest.fixture
@@ -52,7 +53,7 @@ def test_resubscribing_can_toggle_acknowledgements(queue, ws):
         if kept:
             assert stored() == 1
             settle(client, "ack", push)
-        eventually(lambda: stored() == 0)
+        wait_until(lambda: stored() == 0)
 
 
 def test_disconnect_releases_messages_without_an_attempt(queue, ws):
@@ -75,7 +76,7 @@ def test_nack_retries_then_dead_letters(broker, queue, ws):
     client.send_command(
         cmd="nack", mq="q", channel="c", offset=offset, reason="it is broken", ack=False
     )
-    eventually(lambda: queue.stats().dead == 1)
+    wait_until(lambda: queue.stats().dead == 1)
     (letter,) = queue.dead.list()
     errors = [each.error.message for each in queue.dead.show(letter.id).attempts]
     assert [each.split(": ", 1)[1] for each in errors] == ["nack by the client", "it is broken"]
@@ -147,7 +148,7 @@ def test_disconnect_during_an_ack_does_not_affect_other_clients(
     first.send_command(cmd="ack", mq="q", channel="c", offset=offset)
     assert committed.wait(60)
     reset(first)
-    eventually(lambda: listener.stats.closed)
+    wait_until(lambda: listener.stats.closed)
     gone.set()
     assert settle(second, "ack", push)["status"] == 200
     subscribed(second, window=1)

@@ -40,12 +40,12 @@ def signed(message, key: str = API_KEY, secret: str = SECRET):
     """Sign the whole message as compact JSON with sorted keys, like the 2018 clients."""
     message["headers"]["apiKey"] = key
     text = json.dumps(message, sort_keys=True, separators=(",", ":"), ensure_ascii=False)
-    made = hmac.new(secret.encode(), text.encode(), hashlib.sha256)
-    message["headers"]["signature"] = made.hexdigest()
+    mac = hmac.new(secret.encode(), text.encode(), hashlib.sha256)
+    message["headers"]["signature"] = mac.hexdigest()
     return message
 
 
-def ask(client: Ws, message) -> int:
+def response_status(client: Ws, message) -> int:
     client.send_json(message)
     return client.next()["status"]
 
@@ -68,17 +68,17 @@ def test_missing_credentials_are_reported_like_the_original_server(guarded):
 def test_valid_signature_is_accepted_and_forgery_is_rejected(broker, guarded):
     client = guarded()
     create = {"headers": {"cmd": "create", "mq": "q", "channel": "c", "id": "1"}}
-    assert ask(client, signed(create)) == 200
+    assert response_status(client, signed(create)) == 200
     pub = signed({"headers": {"cmd": "pub", "mq": "q", "id": "2"}, "body": "hé😀"})
-    assert ask(client, pub) == 200
-    assert ask(client, {**pub, "body": "other"}) == 403
+    assert response_status(client, pub) == 200
+    assert response_status(client, {**pub, "body": "other"}) == 403
     assert [each.body.decode() for each in broker.queue("q").peek(9)] == ["hé😀"]
 
 
 def test_every_message_needs_a_signature(guarded):
     client = guarded()
-    assert ask(client, signed({"headers": {"cmd": "create", "mq": "q"}})) == 200
-    assert ask(client, {"headers": {"cmd": "query", "mq": "q"}}) == 403
+    assert response_status(client, signed({"headers": {"cmd": "create", "mq": "q"}})) == 200
+    assert response_status(client, {"headers": {"cmd": "query", "mq": "q"}}) == 403
 
 
 def test_ping_and_favicon_need_no_signature(guarded):
@@ -93,12 +93,14 @@ def test_api_key_determines_permissions(guarded):
     client = guarded()
     reader = ("reader", "reading")
     create = {"cmd": "create", "mq": "q", "channel": "c"}
-    assert ask(client, signed({"headers": dict(create)}, *reader)) == 403
-    assert ask(client, signed({"headers": dict(create)})) == 200
+    assert response_status(client, signed({"headers": dict(create)}, *reader)) == 403
+    assert response_status(client, signed({"headers": dict(create)})) == 200
     take = {"cmd": "take", "mq": "q", "channel": "c"}
-    assert ask(client, signed({"headers": dict(take)}, *reader)) == 604
-    assert ask(client, signed({"headers": {"cmd": "pub", "mq": "q"}}, *reader)) == 403
-    assert ask(client, signed({"headers": {"cmd": "remove", "mq": "q"}}, *reader)) == 403
+    assert response_status(client, signed({"headers": dict(take)}, *reader)) == 604
+    assert response_status(client, signed({"headers": {"cmd": "pub", "mq": "q"}}, *reader)) == 403
+    assert (
+        response_status(client, signed({"headers": {"cmd": "remove", "mq": "q"}}, *reader)) == 403
+    )
 
 
 def test_constant_signature_requires_the_option(guarded):
@@ -109,8 +111,8 @@ def test_constant_signature_requires_the_option(guarded):
         "signFields": "",
         "signature": "2f6dc4f4f289b6cb92aef5b776f8d77f49720ca4aa89a588dde6a2c190208c2d",
     }
-    assert ask(guarded(), {"headers": headers}) == 403
-    assert ask(guarded(constant=True), {"headers": headers}) == 200
+    assert response_status(guarded(), {"headers": headers}) == 403
+    assert response_status(guarded(constant=True), {"headers": headers}) == 200
 
 
 def test_pipelined_signed_messages_run_in_order(broker, guarded):
@@ -134,13 +136,13 @@ def test_hashed_passwords_cannot_check_signatures(tmp_path, open_clients):
 
 
 @pytest.mark.parametrize(
-    ("there", "reported"),
+    ("installed", "reported"),
     [
         ({"httptools"}, "websockets, which is not installed"),
         (set(), "httptools and websockets, which are not installed"),
     ],
 )
-def test_missing_dependency_is_named(broker, monkeypatch, there, reported):
-    monkeypatch.setattr(zbus, "find_spec", lambda name: name if name in there else None)
+def test_missing_dependency_is_named(broker, monkeypatch, installed, reported):
+    monkeypatch.setattr(zbus, "find_spec", lambda name: name if name in installed else None)
     with pytest.raises(TransportNotFound, match=reported):
         broker.listen(URL, transport=ZBUS)

@@ -7,8 +7,8 @@ import pytest
 from embedq.net import Identity
 from tests.transports.zbus.clients import Ws
 from tests.transports.zbus.conftest import URL
-from tests.transports.zbus.frames_of import frame
-from tests.transports.zbus.test_auth import ask, signed
+from tests.transports.zbus.test_auth import response_status, signed
+from tests.transports.zbus.websocket_frames import frame
 
 #: What RpcServer in zbus.js 1.0.5 sends after it connects, without waiting for responses.
 JS_STARTUP = (
@@ -124,4 +124,4 @@ def test_bind_requires_manage_on_every_affected_queue(broker, service, mq, url, 
     bind(service, "a", "/x")
     request = {"headers": {"cmd": "bind", "mq": mq}, "body": [{"url": url, "mq": mq}]}
     with closing(Ws(broker.listen(URL, auth=OnlyQueueB()))) as client:
-        assert ask(client, signed(request, "key", "secret")) == status
+        assert response_status(client, signed(request, "key", "secret")) == status

@@ -11,7 +11,7 @@ from embedq.app.listeners import BrokerListener
 from embedq_transports.zbus import ZBUS
 from tests.conformance.transport_suite import Dialect, TransportSuite
 from tests.transports.zbus.clients import Http, Ws
-from tests.transports.zbus.frames_of import frame
+from tests.transports.zbus.websocket_frames import frame
 
 BYTES = "application/octet-stream"
 

@@ -8,7 +8,7 @@ import socket
 import pytest
 from websockets.frames import Opcode
 
-from tests.transports.zbus.frames_of import frame
+from tests.transports.zbus.websocket_frames import frame
 
 
 @pytest.fixture

@@ -9,8 +9,8 @@ from typing import Any
 from websockets.frames import Opcode
 
 from tests.transports.zbus.clients import Ws
-from tests.transports.zbus.frames_of import frame
 from tests.transports.zbus.vectors import HTTP, WEBSOCKET, Vector, unescaped
+from tests.transports.zbus.websocket_frames import frame
 
 #: Vectors for authentication, CORS, malformed requests and queries, which other tests cover.
 COVERED_ELSEWHERE = {"H40", "H41", "H48", "H49", "H50", "H25", "H26", "W06", "W24", "W25", "W26"}

@@ -10,10 +10,10 @@ from embedq.errors import StoreBusy
 from embedq.net import TokenFile
 from embedq_transports.metadata_log import MetadataLog
 from embedq_transports.zbus.metadata import METADATA_QUEUE
-from tests.interop.adapters import until
+from tests.polling import wait_until
 from tests.transports.zbus.clients import Ws
 from tests.transports.zbus.conftest import URL
-from tests.transports.zbus.test_auth import ask, signed
+from tests.transports.zbus.test_auth import response_status, signed
 
 
 def restarted(path, *commands):
@@ -35,8 +35,8 @@ def entries(broker) -> int:
 
 
 def test_type_mask_filter_and_creator_are_restored(path):
-    made = create(mqType="db", mqMask=5, channel="c", channelMask=6, filter="a.*")
-    *_, before = restarted(path, made, {"cmd": "pub", "mq": "q"}, query())
+    created = create(mqType="db", mqMask=5, channel="c", channelMask=6, filter="a.*")
+    *_, before = restarted(path, created, {"cmd": "pub", "mq": "q"}, query())
     (after,) = restarted(path, query())
     assert after["body"] == before["body"] | {"lastPubTime": None}
     found = after["body"]
@@ -85,12 +85,12 @@ def test_obsolete_entries_are_deleted(broker, listener, ws):
     client = ws()
     for mask in range(9):
         client.invoke(**create(mqMask=mask, channel="c", channelMask=mask + 1))
-    until(lambda: entries(broker) == 2)
+    wait_until(lambda: entries(broker) == 2)
     client.invoke(cmd="remove", mq="q", channel="c")
-    until(lambda: entries(broker) == 1)
+    wait_until(lambda: entries(broker) == 1)
     client.invoke(**create(channel="c", channelMask=1))
     client.invoke(cmd="remove", mq="q")
-    until(lambda: entries(broker) == 1)
+    wait_until(lambda: entries(broker) == 1)
 
 
 def test_unchanged_settings_are_not_rewritten(broker, ws):
@@ -119,9 +119,11 @@ def test_forbidden_removal_changes_nothing(broker, tmp_path, open_clients):
     listener = broker.listen(URL, auth=TokenFile(tokens))
     client = Ws(listener)
     open_clients.append(client)
-    assert ask(client, signed({"headers": create(channel="c", channelMask=2)}, "admin", "one"))
+    assert response_status(
+        client, signed({"headers": create(channel="c", channelMask=2)}, "admin", "one")
+    )
     remove = {"headers": {"cmd": "remove", "mq": "q", "channel": "c"}}
-    assert ask(client, signed(remove, "reader", "two")) == 403
+    assert response_status(client, signed(remove, "reader", "two")) == 403
     client.send_json(signed({"headers": query(channel="c")}, "admin", "one"))
     assert client.next()["body"]["mask"] == 2
 

@@ -7,7 +7,7 @@ import pytest
 from embedq import Broker
 from tests.transports.zbus.clients import Ws
 from tests.transports.zbus.conftest import URL
-from tests.transports.zbus.frames_of import message
+from tests.transports.zbus.websocket_frames import message
 
 
 class Client(Ws):

@@ -11,7 +11,7 @@ from embedq_transports.zbus import ZBUS
 from embedq_transports.zbus.codec.origins import OriginPolicy
 from tests.transports.zbus.clients import Http, Ws
 from tests.transports.zbus.conftest import URL
-from tests.transports.zbus.frames_of import UPGRADE
+from tests.transports.zbus.websocket_frames import UPGRADE
 
 EVIL = {"Origin": "http://evil.com"}
 #: An image or link on another site sends no Origin.
@@ -33,7 +33,7 @@ def connect(broker, open_clients):
     return connect
 
 
-def ask(client: Http, headers: dict[str, str], host: str = "localhost") -> int:
+def response_status(client: Http, headers: dict[str, str], host: str = "localhost") -> int:
     lines = [f"{name}: {value}" for name, value in {"Host": host, **headers}.items()]
     client.send(("\r\n".join(["GET /?cmd=create&mq=made HTTP/1.1", *lines]) + "\r\n\r\n").encode())
     return client.response().status
@@ -44,9 +44,9 @@ def ask(client: Http, headers: dict[str, str], host: str = "localhost") -> int:
 )
 def test_cross_origin_http_request_is_forbidden(broker, connect, headers):
     client = connect()
-    assert ask(client, headers) == 403
+    assert response_status(client, headers) == 403
     assert broker.stats().queues == ()
-    assert ask(client, {}) == 200  # The connection stays open.
+    assert response_status(client, {}) == 200  # The connection stays open.
 
 
 @pytest.mark.parametrize("name", ["Origin", "Sec-Fetch-Site"])
@@ -67,7 +67,7 @@ def test_repeated_origin_headers_are_forbidden(connect, name):
     ],
 )
 def test_same_origin_and_user_initiated_requests_are_allowed(connect, headers):
-    assert ask(connect(), headers) == 200
+    assert response_status(connect(), headers) == 200
 
 
 def test_unlisted_host_is_forbidden(connect):
@@ -81,16 +81,16 @@ def test_unlisted_host_is_forbidden(connect):
         "[::1",
         "a:b:c",
     ):
-        assert ask(client, {}, host) == 403
+        assert response_status(client, {}, host) == 403
     for host in ("MQ.example.:15555", "other", "127.0.0.1:1", "[::1]:1", "[::1]", "10.0.0.1"):
-        assert ask(client, {}, host) == 200
-    assert ask(client, {"Origin": "http://evil.com:1"}, "evil.com:1") == 403
+        assert response_status(client, {}, host) == 200
+    assert response_status(client, {"Origin": "http://evil.com:1"}, "evil.com:1") == 403
     client.send(b"GET /?cmd=create&mq=x HTTP/1.1\r\nHost: localhost\r\nHost: evil.com\r\n\r\n")
     assert client.response().status == 403
 
 
 def test_any_host_is_allowed_with_a_wildcard_or_authentication(connect, tmp_path):
-    assert ask(connect(hosts="*"), {}, "evil.com") == 200
+    assert response_status(connect(hosts="*"), {}, "evil.com") == 200
     tokens = tmp_path / "tokens"
     tokens.touch(0o600)
     tokens.write_text("key secret\n")
@@ -133,7 +133,7 @@ def test_cors_and_origins_options_are_independent(broker):
     listener = broker.listen(URL, transport=ZBUS, origins="http://e.com")
     Ws(listener, upgrade).close()
     client = Http(listener)
-    assert ask(client, {"Origin": "http://e.com"}) == 403
+    assert response_status(client, {"Origin": "http://e.com"}) == 403
     assert listener.stats.refused == {"page": 1}
     client.close()
 

@@ -8,7 +8,7 @@ import pytest
 from embedq.net import NetLimits
 from tests.transports.zbus.clients import Ws
 from tests.transports.zbus.conftest import URL
-from tests.transports.zbus.frames_of import message
+from tests.transports.zbus.websocket_frames import message
 
 pytestmark = pytest.mark.slow
 

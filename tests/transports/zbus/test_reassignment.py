@@ -9,7 +9,8 @@ import pytest
 
 from embedq.net import NetLimits
 from embedq_transports.zbus import ZBUS
-from tests.conformance.transport_suite import eventually, reset
+from tests.conformance.transport_suite import reset
+from tests.polling import wait_until
 from tests.transports.zbus.clients import Ws
 from tests.transports.zbus.conftest import URL
 
@@ -65,7 +66,7 @@ def both(queue, ws, *, parked: bool) -> tuple[Ws, Ws, list[dict]]:
     claims, gets = sub(ws(), "a"), sub(ws(), "b", window=0 if parked else COUNT)
     fill(queue)
     if parked:
-        eventually(lambda: queue.group("c").stats().leased == COUNT)
+        wait_until(lambda: queue.group("c").stats().leased == COUNT)
         gets.send_command(cmd="sub", mq="q", channel="c", window=COUNT, ack=False)
     pushes = pushed(gets)
     assert numbers(pushes) == list(range(COUNT))
@@ -89,7 +90,7 @@ def test_claimer_disconnect_does_not_release_the_messages(listener, queue, ws, l
     claims, gets, pushes = both(queue, ws, parked=parked)
     gone = listener.stats.closed.copy()
     leave(claims)
-    eventually(lambda: listener.stats.closed != gone)
+    wait_until(lambda: listener.stats.closed != gone)
     gets.send_command(cmd="sub", mq="q", channel="c", ack=False)  # Remove the window limit.
     assert {settle(gets, each)["status"] for each in pushes} == {200}
     assert_no_more(gets)
@@ -100,9 +101,9 @@ def test_parked_message_survives_a_claimer_disconnect(queue, ws, leave):
     claims, gets = sub(ws(), "a;b", window=0), sub(ws(), "b", window=0)
     claims.send_command(cmd="sub", mq="q", channel="c", filter="a", ack=False)
     fill(queue)
-    eventually(lambda: queue.group("c").stats().leased == COUNT)
+    wait_until(lambda: queue.group("c").stats().leased == COUNT)
     leave(claims)
-    eventually(lambda: queue.group("c").stats().leased == 0)
+    wait_until(lambda: queue.group("c").stats().leased == 0)
     gets.send_command(cmd="sub", mq="q", channel="c", ack=False)
     assert numbers(pushed(gets)) == list(range(COUNT))
     assert_no_more(gets)
@@ -126,7 +127,7 @@ def test_reassignment_respects_the_unacked_limit(broker, open_clients):
     sub(gets, "b")
     fill(queue, 8)
     held = pushed(gets, 2)
-    eventually(lambda: queue.group("c").stats().leased == 4)
+    wait_until(lambda: queue.group("c").stats().leased == 4)
     assert_no_more(gets)
     seen = numbers(held)
     for _ in range(6):

@@ -17,8 +17,8 @@ from embedq_transports.zbus.codec.responses import (
     message_list,
     text_response,
 )
-from tests.transports.zbus.frames_of import Reader
 from tests.transports.zbus.vectors import HTTP, WEBSOCKET, unescaped
+from tests.transports.zbus.websocket_frames import Reader
 
 PLAIN = ("text/html; charset=utf8", "text/plain; charset=utf8")
 

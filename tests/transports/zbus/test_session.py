@@ -12,10 +12,10 @@ from embedq.errors import InvalidOption
 from embedq.net import NetLimits
 from embedq_transports.zbus import ZBUS
 from embedq_transports.zbus.session import ZbusSession
-from tests.conformance.transport_suite import eventually
+from tests.polling import wait_until
 from tests.transports.zbus.clients import Http, Response, Ws
 from tests.transports.zbus.conftest import URL
-from tests.transports.zbus.frames_of import UPGRADE, message
+from tests.transports.zbus.websocket_frames import UPGRADE, message
 
 
 @pytest.fixture
@@ -424,7 +424,7 @@ def test_response_is_announced_only_for_a_complete_http_pub(created, http, monke
         for piece in pieces:
             before = len(recorded)
             client.send(piece)
-            eventually(partial(has_grown, before))
+            wait_until(partial(has_grown, before))
         client.response()
         return list(recorded)
 

@@ -9,7 +9,8 @@ import pytest
 from embedq.net import NetLimits
 from embedq_transports.zbus import ZBUS, commands
 from embedq_transports.zbus.subscriptions import notify_removed
-from tests.conformance.transport_suite import TIMEOUT_S, eventually
+from tests.conformance.transport_suite import TIMEOUT_S
+from tests.polling import wait_until
 from tests.transports.zbus.clients import Ws
 from tests.transports.zbus.conftest import URL
 
@@ -59,7 +60,7 @@ def test_window_counts_down_and_can_be_renewed(queue, ws):
     assert_no_more(client)
     client.send_command(cmd="sub", mq="q", channel="c", ack=False)
     assert bodies(client, 4) == [5, 6, 7, 8]
-    eventually(lambda: queue.stats().stored == 0)
+    wait_until(lambda: queue.stats().stored == 0)
 
 
 def test_new_window_replaces_the_remaining_credit(queue, ws):
@@ -99,7 +100,7 @@ def test_messages_that_match_no_filter_are_dropped(queue, ws):
         queue.put(str(tag), headers={} if tag is None else {"tag": tag})
     assert bodies(client, 2) == ["a.b", "z"]
     assert_no_more(client)
-    eventually(lambda: queue.stats().stored == 0)
+    wait_until(lambda: queue.stats().stored == 0)
 
 
 def test_window_renewal_keeps_the_filter(queue, ws):
@@ -131,7 +132,7 @@ def test_parked_message_waits_for_the_matching_subscriber(queue, ws):
     assert_no_more(slow)
     slow.send_command(cmd="sub", mq="q", channel="c", filter="s", ack=False)
     assert sorted(bodies(slow, 5)) == [1, 2, 3, 4, 5]
-    eventually(lambda: queue.stats().stored == 0)
+    wait_until(lambda: queue.stats().stored == 0)
 
 
 def test_parked_message_moves_to_a_newly_matching_subscriber(queue, ws):
@@ -148,7 +149,7 @@ def test_parked_messages_are_bounded(queue, ws):
     slow, other = subscribe(ws(), filter="s", window=0), subscribe(ws(), filter="o")
     queue.put_many([b"%d" % n for n in range(600)], headers={"tag": "s"})
     queue.put("for the other", headers={"tag": "o"})
-    eventually(lambda: queue.group("c").stats().leased >= 256)
+    wait_until(lambda: queue.group("c").stats().leased >= 256)
     assert_no_more(slow)
     assert_no_more(other)
     assert queue.group("c").stats().leased < 600
@@ -164,7 +165,7 @@ def test_parked_message_is_dropped_when_its_subscriber_leaves(queue, ws):
     queue.put("last", headers={"tag": "o"})
     assert bodies(other, 1) == ["last"]
     slow.close()
-    eventually(lambda: queue.stats().stored == 0)
+    wait_until(lambda: queue.stats().stored == 0)
 
 
 def test_channel_filter_applies_to_all_subscribers(queue, ws):
@@ -174,7 +175,7 @@ def test_channel_filter_applies_to_all_subscribers(queue, ws):
     queue.put(1, headers={"tag": "b"})
     queue.put(2, headers={"Tag": "a.x.y"})
     assert bodies(client, 1) == [2]
-    eventually(lambda: queue.stats().stored == 0)
+    wait_until(lambda: queue.stats().stored == 0)
 
 
 def test_oversized_filter_is_rejected(queue, ws):
@@ -191,7 +192,7 @@ def test_an_exclusive_channel_has_one_subscriber(queue, ws, mask):
     assert second.invoke(cmd="sub", mq="q", channel="c")["status"] == 409
     subscribe(first, window=7)  # The existing subscriber may renew its window.
     first.close()
-    eventually(lambda: second.invoke(cmd="sub", mq="q", channel="c")["status"] == 200)
+    wait_until(lambda: second.invoke(cmd="sub", mq="q", channel="c")["status"] == 200)
 
 
 def test_a_queue_is_deleted_with_its_last_subscriber(broker, ws):
@@ -204,8 +205,8 @@ def test_a_queue_is_deleted_with_its_last_subscriber(broker, ws):
     assert_no_more(admin)
     assert admin.invoke(cmd="query", mq="q")["status"] == 200
     second.close()
-    eventually(lambda: admin.invoke(cmd="query", mq="q")["status"] == 404)
-    eventually(lambda: broker.queue("q").groups == ())
+    wait_until(lambda: admin.invoke(cmd="query", mq="q")["status"] == 404)
+    wait_until(lambda: broker.queue("q").groups == ())
 
 
 def test_a_channel_is_deleted_with_its_last_subscriber(queue, ws):
@@ -213,7 +214,7 @@ def test_a_channel_is_deleted_with_its_last_subscriber(queue, ws):
     admin.invoke(cmd="create", mq="q", channel="d", channelMask=1)
     subscribe(client, channel="d")
     client.close()
-    eventually(lambda: admin.invoke(cmd="query", mq="q", channel="d")["status"] == 404)
+    wait_until(lambda: admin.invoke(cmd="query", mq="q", channel="d")["status"] == 404)
     assert admin.invoke(cmd="query", mq="q", channel="c")["status"] == 200
 
 
@@ -257,7 +258,7 @@ def test_unsent_messages_survive_a_disconnect(broker, open_clients):
         queue.put(f"{n:06}" * 20_000)
     got = {slow.next()["body"][:6]}
     slow.close()
-    eventually(lambda: listener.stats.connections == 0)
+    wait_until(lambda: listener.stats.connections == 0)
     with queue.get(timeout=TIMEOUT_S, group="c") as delivery:
         got.add(delivery.body[:6])
     assert len(got) == 2

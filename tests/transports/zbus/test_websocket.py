@@ -21,8 +21,8 @@ from embedq_transports.zbus.codec.message import (
 )
 from embedq_transports.zbus.codec.origins import OriginPolicy
 from embedq_transports.zbus.wire import ServerWire
-from tests.transports.zbus.frames_of import UPGRADE, frame, message
 from tests.transports.zbus.vectors import WEBSOCKET
+from tests.transports.zbus.websocket_frames import UPGRADE, frame, message
 
 SMALL = ZbusLimits(frame_bytes=300, fragments=5)
 CREATE = (

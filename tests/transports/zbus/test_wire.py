@@ -23,8 +23,8 @@ from embedq_transports.zbus.codec.message import (
 )
 from embedq_transports.zbus.wire import ServerWire
 from tests.transports import wire_checks
-from tests.transports.zbus.frames_of import UPGRADE, frame, message
 from tests.transports.zbus.vectors import HTTP, unescaped
+from tests.transports.zbus.websocket_frames import UPGRADE, frame, message
 
 SMALL = ZbusLimits(head_bytes=400, headers=8, body_bytes=100, frame_bytes=300, fragments=5)
 CREATE = (

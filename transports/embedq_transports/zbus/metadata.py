@@ -71,7 +71,7 @@ class ZbusMetadata(MetadataLog[Entry]):
     def _index(self, seq: int, entry: Entry) -> list[int]:
         obsolete = super()._index(seq, entry)
         if entry.removed and seq not in obsolete:
-            # Only a queue needs a tombstone, because the broker never deletes queues.
+            # Only a queue needs a tombstone, because a removed queue stays in the broker.
             channels = self._current[entry.queue]
             for name in list(channels) if entry.channel is None else [entry.channel]:
                 if name is not None and channels[name][0] <= seq:

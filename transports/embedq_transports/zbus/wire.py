@@ -228,10 +228,10 @@ def parse_http_message(
     if query and path == b"/" and "cmd" not in fields:
         parameters = _command_parameters(query, limits)
         query_body = parameters.pop(_BODY, None)
-        spelled = {name.lower(): name for name in headers}
+        original_names = {name.lower(): name for name in headers}
         for name, value in parameters.items():
             lower = name.lower()
-            headers[spelled.setdefault(lower, name)] = fields[lower] = value
+            headers[original_names.setdefault(lower, name)] = fields[lower] = value
     if query_body is not None:
         kind, data = (TEXT, query_body.encode("utf-8", "surrogatepass"))
     else:

@@ -7,7 +7,7 @@ import ssl
 from contextlib import suppress
 
 
-class Encrypting:
+class TlsClient:
     """A connection that has completed its handshake."""
 
     def __init__(self, address: tuple[str, int], context: ssl.SSLContext) -> None:
