@@ -20,7 +20,7 @@ from tests import processes
 PROJECT = """
 [project]
 name = "toy"
-optional-dependencies = { spark = ["pyspark"] }
+optional-dependencies = { spark = ["pyspark"], web = ["starlette"] }
 [dependency-groups]
 test = ["pytest", "hypothesis"]
 lint = ["ruff", { include-group = "test" }]
@@ -297,7 +297,7 @@ def toy_tree(tmp_path: Path) -> Path:
     env.create()
     env.python.unlink()
     env.python.symlink_to(sys.executable)
-    env.write_stamp(project, Needs(("bench", "dev")))
+    env.write_stamp(project, Needs(("bench", "dev"), ("web",)))
     return tree
 
 
