@@ -176,7 +176,7 @@ def test_event_subscription_ends_with_the_last_request(engine, client):
     one.request()
     wait_until(lambda: engine.events._listeners)
     one.cancel()
-    assert not engine.events._listeners
+    assert set(engine.events._listeners) == {"queue_deleted"}
 
 
 def test_letters_removed_elsewhere_are_skipped(engine, client):
