@@ -76,7 +76,9 @@ class Collector:
         """Return the current metrics, or only `embedq_up 0` if the broker is unavailable."""
         try:
             backend = self._broker.backend
-            return list(_Scrape(backend, str(self._broker.settings.path), backend.admin.stats()).collect())
+            return list(
+                _Scrape(backend, str(self._broker.settings.path), backend.admin.stats()).collect()
+            )
         except EmbedqError:
             return self.describe()
 

@@ -4,6 +4,8 @@ from __future__ import annotations
 
 from collections.abc import Callable, Iterable
 
+from embedq.locks import new_rlock
+
 
 class JobWaiters:
     """One-shot callbacks by job seq. They may run under the writer lock, so must not block."""

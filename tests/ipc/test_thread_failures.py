@@ -84,7 +84,9 @@ def test_server_error_in_one_request_fails_only_that_request(host, fail_once):
     assert peer.put(host.queue_id, b"y") == 1
 
 
-def test_unencodable_response_fails_only_its_request(unstarted):
+def test_unencodable_response_fails_only_its_request(unstarted, caplog):
+    caplog.set_level("CRITICAL", "embedq.ipc")  # xdist cannot transfer a log with a surrogate.
+
     def broken(*_):
         raise ValueError("\udc80")
 
