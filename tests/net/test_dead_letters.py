@@ -174,7 +174,7 @@ def test_cancelled_request_receives_nothing(engine, client):
 def test_event_subscription_ends_with_the_last_request(engine, client):
     one = client()
     one.request()
-    wait_until(lambda: engine.events._listeners)
+    wait_until(lambda: set(engine.events._listeners) > {"queue_deleted"})
     one.cancel()
     assert set(engine.events._listeners) == {"queue_deleted"}
 
