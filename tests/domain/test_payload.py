@@ -360,9 +360,11 @@ def test_typed_body_round_trips_or_is_refused_with_its_field(factory, annotation
     elif field is None:  # converted to the annotated type
         decoded = decode(*encoded, type_)
         value = (decoded[0] if in_list else decoded).value
-        assert isinstance(
-            value, annotation if annotation == str | None else get_origin(annotation) or annotation
-        )
+        if value != record.value:
+            assert type(value) is (
+                str if annotation == str | None else get_origin(annotation) or annotation
+            )
+            assert value == msgspec.json.decode(msgspec.json.encode(record.value), type=annotation)
     else:
         assert not well_typed
         assert "value" in field.lower()
