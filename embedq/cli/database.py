@@ -160,8 +160,6 @@ def _try_connect(path: str) -> RemoteEngine | None:
 
 
 def _open(path: str, settings: Settings, clock: Clock) -> Engine | RemoteEngine:
-    from embedq.broker.host import open_engine  # noqa: PLC0415
-
     if path == MEMORY:
         raise InvalidOption(_IN_MEMORY, hint="use a file path", argument="path")
     if is_address(path):
@@ -170,7 +168,7 @@ def _open(path: str, settings: Settings, clock: Clock) -> Engine | RemoteEngine:
     deadline = 0.0
     while True:
         try:
-            return open_engine(path, durability=settings.durability, upkeep=False)
+            return _open_offline(path, settings)
         except StoreInUse as error:
             connected = _try_connect(path)
             if connected is not None:
@@ -184,6 +182,19 @@ def _open(path: str, settings: Settings, clock: Clock) -> Engine | RemoteEngine:
                     error.message, hint=_IN_USE_HINT, pid=error.pid, started_ms=started
                 ) from error
         time.sleep(_RETRY_S)
+
+
+def _open_offline(path: str, settings: Settings) -> Engine:
+    from embedq.broker.host import open_engine  # noqa: PLC0415
+    from embedq.ipc.host.progress_recovery import recover_progress  # noqa: PLC0415
+
+    engine = open_engine(path, durability=settings.durability, upkeep=False)
+    try:
+        recover_progress(engine)
+    except BaseException:
+        engine.close()
+        raise
+    return engine
 
 
 def _connect_remote(address: str, settings: Settings) -> RemoteEngine:
