@@ -1,7 +1,6 @@
 """Consumer option validation and registration."""
 
 from datetime import timedelta
-from pathlib import Path
 
 import pytest
 
@@ -46,10 +45,10 @@ def test_queue_type_applies_to_an_unannotated_handler():
 
 
 def test_unsupported_queue_type_is_refused():
-    with pytest.raises(InvalidOption, match=r"'orders'.*Path") as caught:
-        spec_for(lambda order: order, type=Path)
+    with pytest.raises(InvalidOption, match=r"'orders'.*complex") as caught:
+        spec_for(lambda order: order, type=complex)
     assert caught.value.details == {"argument": "type"}
-    assert spec_for(type=Path).body_type is int
+    assert spec_for(type=complex).body_type is int
 
 
 @pytest.mark.parametrize(
