@@ -15,7 +15,8 @@ class Serializable:
     @classmethod
     def _json_types(cls) -> Mapping[str, Any]:
         """Return the keys of `to_dict` and their types."""
-        return _field_types(cls)
+        struct: Any = cls  # mypy does not always treat a class as hashable
+        return _field_types(struct)
 
     def _json_value(self, name: str) -> object:
         return getattr(self, name)
