@@ -120,7 +120,8 @@ def _single_type(annotation: object) -> object:
 def _child_type(parent: object, annotation: object, step: str) -> object:
     """Return the annotation of the field or item of `parent` at `step`, or Any."""
     if step.startswith("."):
-        return _field_types(parent.__class__).get(step[1:], Any)
+        cls: Any = type(parent)
+        return _field_types(cls).get(step[1:], Any)
     origin, arguments = typing.get_origin(annotation), typing.get_args(annotation)
     if hasattr(origin or annotation, "__required_keys__"):  # a TypedDict
         return _field_types(origin or annotation).get(step[2:-2], Any)
