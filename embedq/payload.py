@@ -176,7 +176,7 @@ def _encode_text(text: str) -> bytes:
         return text.encode()
     except UnicodeEncodeError as error:
         raise InvalidPayload(
-            f"the str has a lone surrogate at position {error.start}, which UTF-8 cannot carry",
+            f"the str has a lone surrogate at position {error.start}, which UTF-8 cannot encode",
             hint='put bytes instead, for instance text.encode("utf-8", "surrogateescape")',
         ) from None
 

@@ -70,7 +70,7 @@ def broker():
 @pytest.fixture
 def engine(clock):
     """An in-memory engine on the virtual clock, without its maintenance thread."""
-    with open_engine(":memory:", clock=clock, upkeep=False) as opened:
+    with open_engine(":memory:", clock=clock, maintenance=False) as opened:
         yield opened
 
 

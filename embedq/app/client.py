@@ -74,9 +74,9 @@ class Client:
     def wait_until_served(self) -> None:
         """Return immediately, because the host has already accepted this connection."""
 
-    def report_death(self, death: WorkerExit) -> None:
+    def report_worker_exit(self, worker_exit: WorkerExit) -> None:
         """Report the exit of one of this process's workers to the host."""
-        self.backend.report_death(death)
+        self.backend.report_worker_exit(worker_exit)
 
     def check_caller(self) -> None:
         """Raise UsageError in a signal handler that interrupted a request on the same thread."""

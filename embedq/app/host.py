@@ -119,10 +119,10 @@ class Host:
         if self._startup is not None:
             self._startup.join()
 
-    def report_death(self, death: WorkerExit) -> None:
+    def report_worker_exit(self, worker_exit: WorkerExit) -> None:
         """Report the exit of one of this process's workers."""
         if self._server is not None:
-            self._server.report(death)
+            self._server.report(worker_exit)
 
     def check_caller(self) -> None:
         """Raise UsageError in a signal handler that interrupted a commit on the same thread."""

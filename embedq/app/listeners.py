@@ -144,7 +144,7 @@ class ListenerService:
             if listener.inner is not None:
                 listener.inner.end_grace_period()
 
-    hurry = end_grace_period  # TEMP-ALIAS hurry -> end_grace_period
+    hurry = end_grace_period  # Compatibility alias (0.1.0).
 
 
 class CombinedDrain:

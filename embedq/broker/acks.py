@@ -33,7 +33,7 @@ class SettleTask(Task):
         self.stale: list[Lease] = []
 
     def prepare(self) -> Sequence[Op]:
-        """Remove the valid leases from the group and ignore the stale ones (P6).
+        """Remove the valid leases from the group and ignore the stale ones (guarantee P6).
 
         If two tasks in one commit settle the same lease, the second finds it stale.
         """

@@ -93,7 +93,7 @@ def current_bridge() -> tuple[asyncio.AbstractEventLoop, LoopBridge]:
 async def commit(writer: Writer, task: Task) -> None:
     """Commit a task on the writer thread and raise its error, if any.
 
-    If the caller is cancelled, the task is still committed but its outcome is not reported (P10).
+    If the caller is cancelled, the task is still committed but its outcome is not reported.
     """
     loop, bridge = current_bridge()
     future: asyncio.Future[None] = loop.create_future()
@@ -272,7 +272,7 @@ async def aput_idempotent(
     """
 
     def wrap(put: BoundedPut) -> Task:
-        task_type = ExclusiveIdempotentRowsPut if put.alone else IdempotentRowsPut
+        task_type = ExclusiveIdempotentRowsPut if put.exclusive else IdempotentRowsPut
         return task_type(put, numbers, n)
 
     check_batch(queue, [len(row.body) for row in rows], engine.limits)

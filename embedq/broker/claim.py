@@ -166,7 +166,7 @@ class ClaimTask(Task):
     def _drop_exhausted(
         self, others: list[tuple[int, Entry]], now: int
     ) -> list[tuple[int, Entry]]:
-        """Dead-letter messages at their attempt or crash limit and return the others (P5)."""
+        """Dead-letter messages at their attempt or crash limit and return the others."""
         group = self._group
         policy = group.queue.policy
         rest = []

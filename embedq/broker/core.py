@@ -111,7 +111,7 @@ class ExclusiveOpsTask(Task):
 
     __slots__ = ("_on_commit", "_ops")
 
-    alone = True  # the operations may change how other tasks must be applied
+    exclusive = True  # the operations may change how other tasks must be applied
 
     def __init__(self, ops: Sequence[Op], on_commit: Callable[[], object] | None = None) -> None:
         super().__init__(64 * len(ops))
@@ -160,7 +160,7 @@ class ExclusiveCompositeTask(CompositeTask):
 
     __slots__ = ()
 
-    alone = True
+    exclusive = True
 
 
 class RemoveSettledTask(Task):

@@ -19,7 +19,7 @@ from embedq.storage.writer import Task
 class _DeleteQueueTask(Task):
     __slots__ = ("_engine", "_queue", "op")
 
-    alone = True  # earlier puts must have updated the queue's seq range
+    exclusive = True  # earlier puts must have updated the queue's seq range
 
     def __init__(self, engine: Core, queue: QueueState) -> None:
         super().__init__(64)

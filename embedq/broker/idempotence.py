@@ -1,4 +1,4 @@
-"""Idempotent puts for IPC clients (P10).
+"""Idempotent puts for IPC clients (guarantee P10).
 
 Each put carries a per-session request number. Its result is stored in the same commit as its
 messages, so a client that repeats the request after a failover receives the original result.
@@ -182,4 +182,4 @@ class ExclusiveIdempotentRowsPut(IdempotentRowsPut):
 
     __slots__ = ()
 
-    alone = True
+    exclusive = True

@@ -253,7 +253,7 @@ class ScheduleTask(Task):
     is enqueued for the time `tick`.
     """
 
-    alone = True  # `prepare` reads the schedule from the store
+    exclusive = True  # `prepare` reads the schedule from the store
 
     def __init__(
         self,

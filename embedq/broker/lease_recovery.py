@@ -83,7 +83,7 @@ class ReissueTask(Task):
 
     __slots__ = ("_engine", "_epoch", "_open", "_presented", "_recovered", "_session", "leases")
 
-    alone = True  # `prepare` reads the open deliveries from the store
+    exclusive = True  # `prepare` reads the open deliveries from the store
 
     def __init__(
         self,
@@ -148,7 +148,7 @@ class ReissueTask(Task):
 def open_delivery_outcome(engine: Core, row: DeliveryRow) -> Outcome:
     """Return the outcome to record for a delivery that an earlier host left open.
 
-    A handler may have crashed the host, so its message becomes a suspect (P5). A listener client
+    A handler may have crashed the host, so its message becomes a suspect. A listener client
     runs no code in the host, so its delivery counts as a timeout. It still costs an attempt,
     because recording whether the message was sent would take one more commit per delivery.
     """

@@ -370,7 +370,7 @@ def load_limits(engine: Core) -> None:
 class _SetLimitsTask(Task):
     __slots__ = ("_engine", "_group", "_limits")
 
-    alone = True  # a claim must be prepared and applied under the same limits
+    exclusive = True  # a claim must be prepared and applied under the same limits
 
     def __init__(self, engine: Core, group: GroupState, limits: Sequence[DeliveryLimit]) -> None:
         super().__init__(64)

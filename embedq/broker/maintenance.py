@@ -370,7 +370,7 @@ class SaveCounts(Task):
 
     __slots__ = ("_close_session", "_engine", "_exact", "_op")
 
-    alone = True  # floors must reflect all earlier tasks
+    exclusive = True  # floors must reflect all earlier tasks
 
     def __init__(self, engine: Core, *, exact: bool, close_session: bool = False) -> None:
         super().__init__(64)
@@ -405,7 +405,7 @@ class ExpireMessagesTask(Task):
 
     __slots__ = ("_cancels", "_dead_letters", "_engine", "_expired")
 
-    alone = True  # `prepare` reads the settlements from the store
+    exclusive = True  # `prepare` reads the settlements from the store
 
     def __init__(self, engine: Core, expired: Sequence[tuple[QueueState, int]]) -> None:
         super().__init__(64 * len(expired))

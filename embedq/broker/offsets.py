@@ -55,7 +55,7 @@ class AdvanceOffsetTask(Task):
 
     __slots__ = ("_group", "op")
 
-    alone = True  # messages settled in the same commit would be counted twice
+    exclusive = True  # messages settled in the same commit would be counted twice
 
     def __init__(self, group: GroupState, floor: int) -> None:
         super().__init__(64)
@@ -175,7 +175,7 @@ class SeekTask(Task):
 
     __slots__ = ("_engine", "_group", "_op")
 
-    alone = True  # `apply` rebuilds the ready index
+    exclusive = True  # `apply` rebuilds the ready index
 
     def __init__(self, engine: Core, group: GroupState, seq: int) -> None:
         super().__init__(64)

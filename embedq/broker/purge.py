@@ -37,7 +37,7 @@ class CancelTask(Task):
 
     __slots__ = ("_engine", "_op", "_queue", "_seqs", "_settled", "leased", "removed")
 
-    alone = True  # `prepare` reads the settlements from the store
+    exclusive = True  # `prepare` reads the settlements from the store
 
     def __init__(self, engine: Core, queue: QueueState, seqs: Sequence[int]) -> None:
         super().__init__(16 * len(seqs))
@@ -184,7 +184,7 @@ class RemoveGroupTask(Task):
 
     __slots__ = ("_group",)
 
-    alone = True  # the number of groups decides whether an ack deletes its message
+    exclusive = True  # the number of groups decides whether an ack deletes its message
 
     def __init__(self, group: GroupState) -> None:
         super().__init__(64)

@@ -380,7 +380,7 @@ class DropOldestPut(BoundedPut):
 
     _drop: CancelTask | None
 
-    alone = True  # `prepare` reads the oldest messages from the store
+    exclusive = True  # `prepare` reads the oldest messages from the store
 
     def prepare(self) -> Sequence[Op]:
         """Return the drops and the put."""

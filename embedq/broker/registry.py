@@ -23,7 +23,7 @@ class DeclareQueueTask(Task):
 
     __slots__ = ("_engine", "_name", "_op", "_policy")
 
-    alone = True  # the retention setting decides whether an ack deletes its message
+    exclusive = True  # the retention setting decides whether an ack deletes its message
 
     def __init__(self, engine: Core, name: str, policy: QueuePolicy | None) -> None:
         super().__init__(64)
@@ -49,7 +49,7 @@ class DeclareGroupTask(Task):
 
     __slots__ = ("_engine", "_op", "_queue", "_start")
 
-    alone = True  # the number of groups decides whether an ack deletes its message
+    exclusive = True  # the number of groups decides whether an ack deletes its message
 
     def __init__(self, engine: Core, queue: QueueState, name: str, start: str) -> None:
         super().__init__(64)

@@ -145,7 +145,7 @@ def expire_leases(engine: Core) -> int:
 
 
 class CrashTask(SettleTask):
-    """Fail attempts whose worker died. Each message becomes a suspect or a dead letter (P5)."""
+    """Fail attempts whose worker died. Each message becomes a suspect or a dead letter."""
 
     __slots__ = ("_cause", "_error", "_planned")
 

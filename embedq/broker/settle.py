@@ -120,7 +120,7 @@ class SettleByIdTask(Task):
         "missing",
     )
 
-    alone = True  # `prepare` reads the message's state from the store
+    exclusive = True  # `prepare` reads the message's state from the store
 
     def __init__(
         self, engine: Core, group: GroupState, seq: int, disposition: Disposition

@@ -189,7 +189,7 @@ class PublishTask(Task):
 
     __slots__ = ("_drop", "_engine", "_parts", "_queue", "_record", "_stage_ops", "full", "op")
 
-    alone = True  # `prepare` reads the sink's record and the oldest messages from the store
+    exclusive = True  # `prepare` reads the sink's record and the oldest messages from the store
 
     def __init__(
         self,

@@ -465,7 +465,7 @@ class GroupState:
             self.waiters.wake()
 
     def limit_for_suspects(self, limit: int) -> int:
-        """Reduce a claim's `limit` so that a suspect's final attempt runs alone (P5).
+        """Reduce a claim's `limit` so that a suspect's final attempt runs alone (guarantee P5).
 
         As a result, a message is not dead-lettered for a crash that another message of the group
         caused.

@@ -35,7 +35,7 @@ class KeyHead(msgspec.Struct, frozen=True, array_like=True):
 class _ClaimSuccessorsTask(Task):
     __slots__ = ("_engine", "_group", "_heads", "_limit", "counters")
 
-    alone = True  # `prepare` reads the store
+    exclusive = True  # `prepare` reads the store
 
     def __init__(self, engine: Core, group: GroupState, heads: list[KeyHead], limit: int) -> None:
         super().__init__(64 * limit)
@@ -75,7 +75,7 @@ class _ClaimSuccessorsTask(Task):
 class _SettleSuccessorsTask(Task):
     __slots__ = ("_ack", "_acked", "_engine", "_group", "_released")
 
-    alone = True  # `prepare` reads the store
+    exclusive = True  # `prepare` reads the store
 
     def __init__(
         self, engine: Core, group: GroupState, acked: dict[int, int], released: dict[int, int]

@@ -188,7 +188,7 @@ def _open_offline(path: str, settings: Settings) -> Engine:
     from embedq.broker.host import open_engine  # noqa: PLC0415
     from embedq.ipc.host.progress_recovery import recover_progress  # noqa: PLC0415
 
-    engine = open_engine(path, durability=settings.durability, upkeep=False)
+    engine = open_engine(path, durability=settings.durability, maintenance=False)
     try:
         recover_progress(engine)
     except BaseException:

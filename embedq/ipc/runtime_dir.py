@@ -62,14 +62,14 @@ def resolve_runtime_dir(
             hint="specify the path of a file",
             argument="path",
         )
-    beside = real.with_name(real.name + _FOLDER)
-    if _fits(beside):
-        return beside
+    sibling = real.with_name(real.name + _FOLDER)
+    if _fits(sibling):
+        return sibling
     digest = hashlib.blake2b(os.fsencode(real), digest_size=10).hexdigest()
     for parent in _candidate_roots(env):
         if _fits(candidate := Path(parent) / f"embedq-{os.getuid()}" / digest):
             try:
-                return _agree_on(candidate, real, beside / _POINTER)
+                return _agree_on(candidate, real, sibling / _POINTER)
             except (OSError, StoreFailed, InsecurePermissions):
                 return candidate  # the data folder is missing, full or not writable
     raise StoreFailed(

@@ -460,12 +460,12 @@ class WalFile:
     """A parsed WAL. Only undamaged frames up to the last commit are applied."""
 
     page_size: int
-    sound_header: bool
+    valid_header: bool
     frames: list[Frame] = field(default_factory=list)
 
     @property
     def committed(self) -> int:
-        """The number of frames up to the last good one that ends a transaction."""
+        """The number of frames up to and including the last valid commit frame."""
         ends = (n for n in range(len(self.frames), 0, -1) if self._ends(self.frames[n - 1]))
         return next(ends, 0)
 
@@ -494,7 +494,7 @@ class WalFile:
     @property
     def usable_frames(self) -> int:
         """The number of frames that SQLite itself would use."""
-        if not self.sound_header:
+        if not self.valid_header:
             return 0
         bad = next((n for n, frame in enumerate(self.frames) if not frame.good), len(self.frames))
         return next((n for n in range(bad, 0, -1) if self.frames[n - 1].commit), 0)
@@ -530,17 +530,17 @@ def read_wal(data: bytes | memoryview, page_size: int = 0) -> WalFile | None:
     magic, version, size = struct.unpack_from(">III", log)
     stored: Checksum = struct.unpack_from(">II", log, 24)
     order = "big" if magic & 1 else "little"
-    sound = magic | 1 == _WAL_MAGIC | 1 and version == _WAL_VERSION
-    sound = sound and checksum(log[:24], (0, 0), order) == stored
-    if not sound:
+    valid_header = magic | 1 == _WAL_MAGIC | 1 and version == _WAL_VERSION
+    valid_header = valid_header and checksum(log[:24], (0, 0), order) == stored
+    if not valid_header:
         size = page_size
         order = _order_of(log, size)
     if not size:
         return None
-    found = WalFile(size, sound)
+    found = WalFile(size, valid_header)
     starts = range(HEADER_BYTES, len(log) - FRAME_BYTES - size + 1, FRAME_BYTES + size)
-    salts = bytes(log[16:24]) if sound else _salts_of(log, starts)
-    before = _ChecksumSeeds({stored}, certain=sound)
+    salts = bytes(log[16:24]) if valid_header else _salts_of(log, starts)
+    before = _ChecksumSeeds({stored}, certain=valid_header)
     for start in starts:
         frame, before = _frame(
             log[start : start + FRAME_BYTES + size], start, salts, before, order

@@ -169,9 +169,9 @@ def _check_same(path: Path, identity: tuple[int, int], subject: str) -> None:
     now = _identity(path)
     if now == identity:
         return
-    happened = "was deleted or moved" if now is None else "was replaced by another file"
+    change = "was deleted or moved" if now is None else "was replaced by another file"
     raise StoreFailed(
-        f"{subject} {happened} while it was in use",
+        f"{subject} {change} while it was in use",
         hint="restore the original file together with its -wal file, then restart",
     )
 

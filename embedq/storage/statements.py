@@ -36,7 +36,7 @@ def insert_plain(rows: int) -> str:
 
 @cache
 def insert_singles(rows: int) -> str:
-    """Insert plain messages of different puts: seq, queue, time, kind, crc, body of each."""
+    """Insert plain messages from several puts. Each row is (seq, queue, time, kind, crc, body)."""
     values = ",".join(["(?,?,?,?,?,?)"] * rows)
     return f"INSERT INTO msg(seq,queue,put_at,kind,crc,body) VALUES {values}"
 

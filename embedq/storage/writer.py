@@ -36,7 +36,7 @@ class Task:
     size: int
 
     #: Whether the task needs its own commit, after all earlier tasks have been applied.
-    alone: ClassVar[bool] = False
+    exclusive: ClassVar[bool] = False
 
     def __init__(self, size: int = 0) -> None:
         self.size = size
@@ -65,12 +65,12 @@ class RecoveryListener(Protocol):
 
 
 def split_batch(batch: list[Task]) -> list[list[Task]]:
-    """Split a batch so that each task with `alone` set gets its own commit."""
-    if len(batch) == 1 or not any(task.alone for task in batch):
+    """Split a batch so that each task with `exclusive` set gets its own commit."""
+    if len(batch) == 1 or not any(task.exclusive for task in batch):
         return [batch]
     found: list[list[Task]] = []
     for task in batch:
-        if not found or task.alone or found[-1][-1].alone:
+        if not found or task.exclusive or found[-1][-1].exclusive:
             found.append([])
         found[-1].append(task)
     return found
@@ -111,7 +111,7 @@ class Writer:
         #: Acquired before `lock` to record which thread holds it.
         self._reentry_guard = reentry.new_guard()
         self._tasks: queue.SimpleQueue[Task | None] = queue.SimpleQueue()
-        self._crowded = False
+        self._contended = False
         #: Threads that are committing inline or about to. `lock.locked()` stays false until the
         #: acquirer regains the GIL, so callers would otherwise queue on the lock and commit one by
         #: one.
@@ -135,7 +135,7 @@ class Writer:
 
         Return False without committing if the writer is contended; the caller must then use `run`.
         """
-        if self._crowded or self.lock.locked() or self._refusal is not None:
+        if self._contended or self.lock.locked() or self._refusal is not None:
             if self._refusal is not None:
                 raise self._refusal
             return False
@@ -164,7 +164,7 @@ class Writer:
         """
         if self._refusal is not None:
             raise self._refusal
-        if self._crowded or self._inline_callers or self.lock.locked():
+        if self._contended or self._inline_callers or self.lock.locked():
             self.check_caller()
             gate = threading.Lock()
             gate.acquire()
@@ -190,7 +190,7 @@ class Writer:
         Return False without committing if the writer is contended or the batch is too large.
         This is for internal threads, which receive no asynchronous exceptions.
         """
-        if self._crowded or self._inline_callers or self.lock.locked() or self._tasks.qsize():
+        if self._contended or self._inline_callers or self.lock.locked() or self._tasks.qsize():
             return False
         if len(batch) > self._max_tasks or sum([task.size for task in batch]) > self._max_bytes:
             return False
@@ -262,8 +262,8 @@ class Writer:
                     self._recent_batch_size = max(
                         len(batch), (self._recent_batch_size + len(batch)) // 2
                     )
-                    self._crowded = len(batch) > 1
-                    if not self._crowded:
+                    self._contended = len(batch) > 1
+                    if not self._contended:
                         self._inline_callers.clear()  # entries of interrupted callers
                     finished, batch = batch, []
                     self._notify(finished)

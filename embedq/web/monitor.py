@@ -119,13 +119,13 @@ class Monitor:
         try:
             backend = self._source.backend()
             if backend is not None:
-                return self._ask_host(backend)
+                return self._query_host(backend)
         except (NoHost, HostGone, StoreClosed):
             unresponsive = True
         stats = self._read_file()
         return Snapshot(self._monotonic(), stats, unresponsive=unresponsive)
 
-    def _ask_host(self, backend: Backend) -> Snapshot:
+    def _query_host(self, backend: Backend) -> Snapshot:
         stats = backend.admin.stats()
         snapshot = Snapshot(self._monotonic(), stats, backend)
         try:

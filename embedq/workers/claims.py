@@ -143,7 +143,7 @@ class Claimer:
         if self._runner.spec.batch is not None:
             return self.claim_batch(settlements, self._runner.spec.batch)
         if count_released(settlements):
-            # A claim in the same commit would skip the released messages (P9).
+            # A claim in the same commit would skip the released messages (guarantee P9).
             self._commit(buffer, settlements)
             settlements = []
         plan = buffer.plan()
@@ -172,7 +172,7 @@ class Claimer:
         try:
             leases = self.settle_and_claim(settlements, limit, timeout, **options)
         except BaseException:
-            buffer.add(settlements)  # Settling twice is harmless (P6).
+            buffer.add(settlements)  # Settling twice is harmless (guarantee P6).
             raise
         buffer.committed(settlements)
         return leases

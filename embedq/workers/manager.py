@@ -173,7 +173,7 @@ class ConsumerManager:
             # every prefetched message.
             raise UsageError(
                 f"{spec!r} uses worker processes, which need a host on their own machine",
-                hint="leave out pool= and start the application several times (`embedq run`), or "
+                hint="remove pool= and start the application several times (`embedq run`), or "
                 "run the pool on the host's machine",
             )
         return ProcessPool(runner, self._application, self._notifier)

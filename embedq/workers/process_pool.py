@@ -82,7 +82,7 @@ class Application(Protocol):
         """The session token of this process."""
         ...
 
-    def report_death(self, death: WorkerExit) -> None:
+    def report_worker_exit(self, worker_exit: WorkerExit) -> None:
         """Report a worker's exit to the host."""
         ...
 
@@ -93,7 +93,7 @@ class ReapedWorker(NamedTuple):
     `was_ready` is true if it finished starting, and `graceful` if it exited on request.
     """
 
-    death: WorkerExit
+    worker_exit: WorkerExit
     uptime_s: float
     was_ready: bool
     graceful: bool
@@ -101,7 +101,7 @@ class ReapedWorker(NamedTuple):
     @property
     def code(self) -> int:
         """The exit code, or the negated signal number."""
-        return self.death.code or 0
+        return self.worker_exit.code or 0
 
 
 class WorkerHandle:
@@ -227,13 +227,13 @@ class WorkerHandle:
         self.read_crash_log()
         fatal, frames = parse_fatal_error(self._crash_log.decode("utf-8", "replace"))
         code = process.exitcode
-        death = WorkerExit(self._session, code, self._rss, fatal, frames)
+        worker_exit = WorkerExit(self._session, code, self._rss, fatal, frames)
         if code == -signal.SIGKILL and self._killed_for:
-            death = self._with_kill_reason(death)
+            worker_exit = self._with_kill_reason(worker_exit)
         uptime_s = self._monotonic() - self.started_at
         graceful = self.stopping and (code is None or code in _GRACEFUL_EXIT_CODES)
         if code is not None:
-            death = msgspec.structs.replace(death, in_order=graceful)
+            worker_exit = msgspec.structs.replace(worker_exit, in_order=graceful)
             process.close()
         self._process = self.pid = None
         for pipe in (self._pipe, self._crash_pipe):
@@ -242,14 +242,14 @@ class WorkerHandle:
         if self._pidfd is not None:
             os.close(self._pidfd)
         self._pipe = self._crash_pipe = self._pidfd = None
-        return ReapedWorker(death, uptime_s, self.is_ready, graceful)
+        return ReapedWorker(worker_exit, uptime_s, self.is_ready, graceful)
 
-    def _with_kill_reason(self, death: WorkerExit) -> WorkerExit:
+    def _with_kill_reason(self, worker_exit: WorkerExit) -> WorkerExit:
         """Record that the pool killed the worker, so that the host does not count a crash."""
         if self._killed_for == KILLED_FOR_DRAIN:
-            return msgspec.structs.replace(death, killed_for=KILLED_FOR_DRAIN)
+            return msgspec.structs.replace(worker_exit, killed_for=KILLED_FOR_DRAIN)
         return msgspec.structs.replace(
-            death,
+            worker_exit,
             killed_for=KILLED_FOR_TIMEOUT,
             timeout_s=self._spec.timeout or 0.0,
             delays_s=self._spec.delays(),
@@ -499,7 +499,7 @@ class ProcessPool:
             successor.replaces = None
         if len(self._workers) > self.spec.concurrency:
             self._workers.remove(worker)
-        self._application.report_death(result.death)
+        self._application.report_worker_exit(result.worker_exit)
         if not result.graceful:
             self._report_failed_start(worker, result)
 

@@ -59,7 +59,7 @@ def read_signature(function: Callable[..., object], *, batch: bool = False) -> S
     except (TypeError, ValueError) as error:
         raise InvalidOption(
             f"the parameters of {handler_name} cannot be read: {error}",
-            hint="wrap it in a function of your own: def handle(body): ...",
+            hint="wrap it in a plain function: def handle(body): ...",
         ) from error
     if parameters and _is_unbound(function, parameters[0].name):
         raise InvalidOption(

@@ -368,7 +368,7 @@ class Consumers:
                 for spec in members:
                     if spec.harness is not None:
                         raise InvalidOption(
-                            f"{spec!r} starts Spark jobs, on threads of the driver: it cannot be "
+                            f"{spec!r} runs Spark jobs on driver threads, so it cannot be "
                             "moved to worker processes",
                             hint="use `embedq run`, or `embedq worker` without --processes",
                             argument="processes",
@@ -454,7 +454,7 @@ def reference_to(
         raise _not_importable(f"{what} is a nested function", hint)
     if module == "__main__" and not _main_is_importable():
         raise _not_importable(
-            f"{what} was typed into an interactive session", "put it into a file"
+            f"{what} was typed into an interactive session", "define it in a module"
         )
     return HandlerReference(
         "__main__" if module == "__mp_main__" else module, qualname, queue, group, name
@@ -519,7 +519,7 @@ def spark_harness(factory: object, function: object, pool: object) -> Harness | 
         )
     if callable(function) and is_async(function):
         raise InvalidOption(
-            "consumer(spark=…): a handler that waits for Spark would block its event loop",
+            "spark= cannot be used with an async handler: it would block the event loop",
             hint="declare the handler with def",
             argument="spark",
         )

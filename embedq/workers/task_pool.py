@@ -140,7 +140,7 @@ class TaskPool:
             buffer.add(settlements)
             await asyncio.sleep(_FLUSH_POLL_S)
         elif settlements:
-            # A claim in the same commit would skip released messages (P9).
+            # A claim in the same commit would skip released messages (guarantee P9).
             await self._settle_finished(settlements, 0 if count_released(settlements) else free)
         elif free:
             self._claiming = self._loop.create_task(self._claim(free))
@@ -182,7 +182,7 @@ class TaskPool:
         try:
             leases = await self._settle_and_claim(settlements, limit, 0.0, **options)
         except BaseException:
-            self._buffer.add(settlements)  # Settling twice is harmless (P6).
+            self._buffer.add(settlements)  # Settling twice is harmless (guarantee P6).
             raise
         finally:
             self._committing = False

@@ -23,8 +23,8 @@ from embedq import (
 from embedq.broker.engine import Engine
 from embedq.events import Notice
 from tests.app.harness import async_wait_until, wait_until
+from tests.attribute_race import with_attribute_race
 from tests.processes import TIMEOUT_S, line_of
-from tests.vanishing import vanishing
 
 
 @pytest.fixture
@@ -203,7 +203,7 @@ def test_stop_tolerates_another_thread_clearing_its_state(path, attribute, reads
     broker, other = Broker(path), Broker(path)
     other.queue("orders").consumer(print)
     target, source = (broker, other) if attribute == "_runner" else (broker.holder, other.holder)
-    target.__class__ = vanishing(type(target), attribute, reads)
+    target.__class__ = with_attribute_race(type(target), attribute, reads)
     with other:
         setattr(target, attribute, getattr(source, attribute))
         asyncio.run(broker.astop())

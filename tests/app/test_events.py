@@ -79,9 +79,9 @@ class Scenario:
 
 @pytest.fixture
 def scenario(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> Iterator[Scenario]:
-    made = Scenario(tmp_path, monkeypatch)
-    yield made
-    made.broker.stop()
+    instance = Scenario(tmp_path, monkeypatch)
+    yield instance
+    instance.broker.stop()
 
 
 def crash_with_lease(scenario: Scenario) -> None:

@@ -51,8 +51,8 @@ def test_killing_the_host_neither_loses_nor_duplicates_concurrent_puts(
             thread.start()
 
         def wait_for_progress() -> None:
-            least = min(map(len, confirmed)) + 20
-            wait_until(lambda: min(map(len, confirmed)) >= least, 60)
+            minimum = min(map(len, confirmed)) + 20
+            wait_until(lambda: min(map(len, confirmed)) >= minimum, 60)
 
         wait_for_progress()
         hosts.end(host)

@@ -50,9 +50,9 @@ class Sample:
 
 @pytest.fixture
 def sample() -> Iterator[Sample]:
-    made = Sample()
-    yield made
-    made.broker.stop()
+    instance = Sample()
+    yield instance
+    instance.broker.stop()
 
 
 Call = Callable[..., object]
@@ -373,7 +373,9 @@ def arguments_of(method: Callable[..., Any]) -> set[str]:
     for name, parameter in inspect.signature(method).parameters.items():
         own = method in (Broker.override, Broker.listen, Queue.spark_options)
         if parameter.kind is parameter.VAR_KEYWORD and not own:
-            (kind,) = [made for key, made in options.items() if key in str(parameter.annotation)]
+            (kind,) = [
+                instance for key, instance in options.items() if key in str(parameter.annotation)
+            ]
             found |= set(get_type_hints(kind))
         elif name != "self":
             found.add(name)

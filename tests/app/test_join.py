@@ -18,9 +18,9 @@ def broker(request, path):
     with ExitStack() as stack:
         if request.param == "client":
             stack.enter_context(Broker(path, durability="normal")).wait_until_served()
-        made = Broker(path, durability="normal")
-        stack.callback(made.stop)
-        yield made
+        instance = Broker(path, durability="normal")
+        stack.callback(instance.stop)
+        yield instance
 
 
 @pytest.mark.parametrize("how", ["join", "ajoin", "burst"])

@@ -180,8 +180,8 @@ def test_killing_the_host_neither_loses_nor_duplicates_puts(remote: RemoteSetup)
             thread.start()
 
         def wait_for_progress() -> None:
-            least = min(map(len, confirmed)) + 10
-            wait_until(lambda: min(map(len, confirmed)) >= least, 90)
+            minimum = min(map(len, confirmed)) + 10
+            wait_until(lambda: min(map(len, confirmed)) >= minimum, 90)
 
         wait_for_progress()
         for _ in range(2):

@@ -27,9 +27,9 @@ def broker(host: Broker, clock: VirtualClock, tmp_path, request: pytest.FixtureR
 
 @pytest.fixture
 def orders(broker: Broker) -> Queue[Any]:
-    made = broker.queue("orders", retry=RetryPolicy(base="10s", jitter="none"))
-    made.put_many(range(20))
-    return made
+    queue = broker.queue("orders", retry=RetryPolicy(base="10s", jitter="none"))
+    queue.put_many(range(20))
+    return queue
 
 
 def bodies(orders: Queue[Any]) -> list[Any]:

@@ -184,14 +184,14 @@ def test_existing_host_is_used_instead_of_a_sidecar(
         assert plain.queue("orders").get(60).body == "x"
 
 
-@pytest.mark.parametrize("made", ["foreign", "folder", "open to others"])
+@pytest.mark.parametrize("file_kind", ["foreign", "folder", "open to others"])
 @pytest.mark.slow
-def test_open_errors_are_the_same_with_and_without_a_sidecar(path: Path, made: str) -> None:
-    if made == "folder":
+def test_open_errors_are_the_same_with_and_without_a_sidecar(path: Path, file_kind: str) -> None:
+    if file_kind == "folder":
         path.mkdir()
     else:
         path.write_bytes(b"not a database, and longer than the header of one" * 100)
-        path.chmod(0o666 if made == "open to others" else 0o600)
+        path.chmod(0o666 if file_kind == "open to others" else 0o600)
     errors = []
     for sidecar in (False, True):
         with pytest.raises(EmbedqError) as caught:

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import dataclasses
 import threading
-from collections.abc import Callable, Sequence
+from collections.abc import Sequence
 
 from embedq.broker.claim import ClaimTask
 from embedq.broker.encoding import checksum, row_from_draft
@@ -34,15 +34,6 @@ def seqs(leases: Sequence[Lease]) -> list[int]:
     return [lease.seq for lease in leases]
 
 
-def poll(condition: Callable[[], object]) -> None:
-    pause = threading.Event()
-    for _ in range(2_000):
-        if condition():
-            return
-        pause.wait(0.005)
-    raise AssertionError("it did not happen")
-
-
 def plain(engine: Engine, queue: QueueState, body: bytes) -> PlainPut:
     op = PutPlain(queue.id, engine.now_ms(), 0, [checksum(None, body), body], 1)
     return PlainPut(engine, queue, op, len(body))
@@ -68,7 +59,7 @@ def commit_together(engine: Engine, *tasks: Task) -> None:
 def open_test_engine(path, clock):
     """Open an engine without syncs, reserved disk space or a maintenance thread."""
     limits = dataclasses.replace(LIMITS, disk_watermark_bytes=0, ballast_bytes=0)
-    return open_engine(path, durability="normal", clock=clock, limits=limits, upkeep=False)
+    return open_engine(path, durability="normal", clock=clock, limits=limits, maintenance=False)
 
 
 def die(engine):

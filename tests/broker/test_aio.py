@@ -20,7 +20,7 @@ from embedq.policy import QueuePolicy
 @pytest.fixture
 def engine(tmp_path):
     limits = dataclasses.replace(LIMITS, batch_messages=40, body_bytes=100)
-    with open_engine(tmp_path / "q.db", limits=limits, upkeep=False) as opened:
+    with open_engine(tmp_path / "q.db", limits=limits, maintenance=False) as opened:
         yield opened
 
 

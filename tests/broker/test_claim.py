@@ -267,12 +267,12 @@ def test_corrupt_message_is_dead_lettered_and_the_next_is_delivered(
     tmp_path: Path, column: str
 ) -> None:
     path = tmp_path / "q.db"
-    with open_engine(path, upkeep=False) as engine:
+    with open_engine(path, maintenance=False) as engine:
         queue = engine.queue("q")
         group = engine.group(queue)
         engine.put_drafts(queue, [draft(b"%d" % n, headers={"n": str(n)}) for n in (1, 2, 3)])
     flip_bit(path, column)
-    with open_engine(path, upkeep=False) as engine:
+    with open_engine(path, maintenance=False) as engine:
         queue = engine.queue("q")
         group = engine.group(queue)
         assert [lease.message.body for lease in engine.claim(group, 10)] == [b"1", b"3"]

@@ -24,7 +24,8 @@ from embedq.errors import GroupNotFound, StoreClosed
 from embedq.message import draft
 from embedq.storage.ops import PutPlain
 from embedq.storage.writer import Task
-from tests.broker.support import TIMEOUT_S, poll
+from tests.broker.support import TIMEOUT_S
+from tests.polling import wait_until
 
 
 class Waiting:
@@ -37,7 +38,7 @@ class Waiting:
         before = len(group.waiters)
         self._thread = threading.Thread(target=self._run, args=(engine, group, limit), daemon=True)
         self._thread.start()
-        poll(lambda: len(group.waiters) > before or not self._thread.is_alive())
+        wait_until(lambda: len(group.waiters) > before or not self._thread.is_alive())
 
     def _run(self, engine: Engine, group: GroupState, limit: int) -> None:
         try:
@@ -155,7 +156,7 @@ def test_resume_wakes_a_waiter(engine: Engine, queue: QueueState, group: GroupSt
     engine.pause(queue)
     waiting = Waiting(engine, group)
     seq = engine.put(queue, b"body")
-    poll(lambda: len(group.waiters) == 1)
+    wait_until(lambda: len(group.waiters) == 1)
     assert waiting.is_waiting
     engine.pause(queue, paused=False)
     assert waiting.result() == [seq]
@@ -216,7 +217,7 @@ def test_interrupted_waiter_passes_its_wakeup_on(
 
     thread = threading.Thread(target=run)
     thread.start()
-    poll(lambda: len(group.waiters) == 1)
+    wait_until(lambda: len(group.waiters) == 1)
     waiting = Waiting(engine, group)
     seq = engine.put(queue, b"body")
     thread.join(TIMEOUT_S)
@@ -258,7 +259,7 @@ def test_threads_that_wait_and_threads_that_put_lose_no_message() -> None:
             thread.start()
         for thread in puts:
             thread.join(TIMEOUT_S)
-        poll(lambda: len(seen) >= 1000)
+        wait_until(lambda: len(seen) >= 1000)
         engine.cancel_wait(*waiters)
         for thread in threads:
             thread.join(TIMEOUT_S)
@@ -300,7 +301,7 @@ def served(engine: Engine, count: int, timeout: float) -> int:
     thread.start()
     found = 0
     for _ in range(count):
-        poll(lambda: group.waiters)
+        wait_until(lambda: group.waiters)
         engine.put(queue, b"x")
         if not delivered.acquire(timeout=timeout):
             break
@@ -318,7 +319,7 @@ def test_maintenance_recovers_a_lost_wakeup(monkeypatch) -> None:
 
 @pytest.mark.slow
 def test_lost_wakeup_is_detected_without_maintenance() -> None:
-    with open_engine(":memory:", upkeep=False) as engine:
+    with open_engine(":memory:", maintenance=False) as engine:
         assert served(engine, 6, timeout=0.3) < 6
 
 

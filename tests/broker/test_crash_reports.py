@@ -25,7 +25,7 @@ from embedq.storage.crashlog import (
     USED_BY_OTHER_STORE,
 )
 from embedq.storage.rows import CrashReport
-from tests.storage.killed import CRASH, FRAMES, leave
+from tests.storage.crash_files import CRASH, FRAMES, simulate_kill
 
 DAY = 86_400_000
 
@@ -40,7 +40,7 @@ class Hosts:
         self.open()
 
     def open(self) -> None:
-        self.engine: Engine = open_engine(self.path, upkeep=False)
+        self.engine: Engine = open_engine(self.path, maintenance=False)
         self.engine.events.on("*", self.reported.append)
         self.engine.announce()
         self.group: GroupState = self.engine.group(self.engine.queue("q", self.policy))
@@ -50,7 +50,7 @@ class Hosts:
         self.engine.events.close()
         self.engine.writer.close()
         self.engine.store.close(clean=False)
-        leave(self.path, **left)
+        simulate_kill(self.path, **left)
         self.open()
 
     def put(self, count: int) -> None:

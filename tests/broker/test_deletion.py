@@ -13,7 +13,8 @@ from embedq.errors import GroupNotFound, InvalidName, QueueNotFound, StaleLease
 from embedq.message import draft
 from embedq.policy import QueuePolicy
 from embedq.storage.ops import PutPlain
-from tests.broker.support import TIMEOUT_S, die, open_test_engine, plain, poll, rows
+from tests.broker.support import TIMEOUT_S, die, open_test_engine, plain, rows
+from tests.polling import wait_until
 
 
 def count(engine, table):
@@ -72,7 +73,7 @@ def test_waiting_calls_end(engine):
         claim = pool.submit(engine.wait_claim, group, 1, TIMEOUT_S)
         put = pool.submit(engine.put_drafts, queue, [draft(b"y")], TIMEOUT_S)
         joined = pool.submit(join, engine, None, TIMEOUT_S)
-        poll(lambda: group.waiters and queue.blocked_puts and queue.joiners)
+        wait_until(lambda: group.waiters and queue.blocked_puts and queue.joiners)
         engine.writer.run(deletion._DeleteQueueTask(engine, queue))
         assert isinstance(claim.exception(), GroupNotFound)
         assert isinstance(put.exception(), QueueNotFound)
@@ -83,7 +84,7 @@ def test_waiting_calls_end(engine):
 def test_inline_put_that_races_with_the_deletion_leaves_no_rows(engine, queue):
     engine.admin.delete_queue("orders")
     assert engine.writer.put(PutPlain(queue.id, 0, 0, [0, b""], 1), queue.put_applied)
-    poll(lambda: count(engine, "msg") == 0)
+    wait_until(lambda: count(engine, "msg") == 0)
 
 
 def test_put_queued_behind_the_deletion_needs_no_second_commit(engine, queue, monkeypatch):

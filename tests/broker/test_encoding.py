@@ -21,7 +21,7 @@ SMALL = replace(LIMITS, batch_messages=3, batch_bytes=100, body_bytes=60)
 
 @pytest.fixture
 def engine(tmp_path: Path):
-    with open_engine(tmp_path / "q.db", limits=SMALL, upkeep=False) as engine:
+    with open_engine(tmp_path / "q.db", limits=SMALL, maintenance=False) as engine:
         yield engine
 
 

@@ -32,7 +32,7 @@ pytestmark = pytest.mark.usefixtures("path")  # run `engine` on a file
 
 
 def opened(path: Path | str, clock: VirtualClock) -> Engine:
-    return open_engine(path, durability="normal", clock=clock, upkeep=False)
+    return open_engine(path, durability="normal", clock=clock, maintenance=False)
 
 
 def test_message_round_trip(
@@ -69,8 +69,8 @@ def test_ids_decode_to_seqs(engine: Engine, queue: QueueState) -> None:
     ident = engine.ids.encode(seq)
     assert (len(ident), engine.seq_of(ident)) == (32, seq)
     assert engine.seq_of(receipt.id) == receipt.seq
-    with opened(":memory:", VirtualClock()) as stranger, pytest.raises(UnknownMessage):
-        stranger.seq_of(ident)
+    with opened(":memory:", VirtualClock()) as other_engine, pytest.raises(UnknownMessage):
+        other_engine.seq_of(ident)
 
 
 def test_ids_stay_the_same_from_host_to_host(path: Path, clock: VirtualClock) -> None:
@@ -180,7 +180,7 @@ def test_lease_stays_valid_after_a_failed_settlement(
         engine.store.refused += 1
         raise StoreBusy("database is locked")
 
-    ways: list[Callable[[], None]] = [
+    actions: list[Callable[[], None]] = [
         lambda: engine.ack(lease),
         lambda: engine.fail(lease),
         lambda: engine.reject(lease),
@@ -188,9 +188,9 @@ def test_lease_stays_valid_after_a_failed_settlement(
     ]
     with monkeypatch.context() as patched:
         patched.setattr(engine.store, "commit", busy)
-        for way in ways:
+        for action in actions:
             with pytest.raises(StoreBusy):
-                way()
+                action()
             assert lease.is_held
     assert engine.claim(group) == []  # its key is still blocked
     engine.ack(lease)

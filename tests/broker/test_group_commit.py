@@ -159,7 +159,7 @@ def test_comparison_detects_a_wrong_count(tmp_path) -> None:
 
 @pytest.mark.slow
 def test_fast_consumers_share_commits(tmp_path: Path) -> None:
-    with open_engine(tmp_path / "q.db", upkeep=False) as engine:
+    with open_engine(tmp_path / "q.db", maintenance=False) as engine:
         queue = engine.queue("q")
         group = engine.group(queue)
         count, slots = 800, 4

@@ -11,7 +11,8 @@ from embedq.broker.join import ajoin, join
 from embedq.broker.state import Waiter
 from embedq.errors import StoreClosed
 from embedq.message import draft
-from tests.broker.support import TIMEOUT_S, die, open_test_engine, poll
+from tests.broker.support import TIMEOUT_S, die, open_test_engine
+from tests.polling import wait_until
 
 
 def is_idle(engine, targets=None, *, retries=True):
@@ -133,7 +134,7 @@ def test_closing_the_engine_ends_the_wait(engine, queue, group):
     engine.put(queue, b"x")
     with ThreadPoolExecutor(1) as pool:
         waiting = pool.submit(join, engine, None, TIMEOUT_S)
-        poll(lambda: queue.joiners)
+        wait_until(lambda: queue.joiners)
         engine.close()
         assert isinstance(waiting.exception(), StoreClosed)
 
@@ -141,7 +142,7 @@ def test_closing_the_engine_ends_the_wait(engine, queue, group):
 def test_async_join_can_be_cancelled(engine, queue, group):
     async def main():
         cancelled, kept = (asyncio.create_task(ajoin(engine, None, TIMEOUT_S)) for _ in "ab")
-        await asyncio.to_thread(poll, lambda: len(queue.joiners) == 2)
+        await asyncio.to_thread(wait_until, lambda: len(queue.joiners) == 2)
         cancelled.cancel()
         await asyncio.wait([cancelled])
         assert len(queue.joiners) == 1

@@ -32,7 +32,7 @@ def reopen(tmp_path: Path) -> Iterator[Reopen]:
             engine.writer.close()
             engine.store.close(clean=False)
         last.clear()
-        engine = open_engine(tmp_path / "q.db", upkeep=False, survivors=survivors)
+        engine = open_engine(tmp_path / "q.db", maintenance=False, survivors=survivors)
         last.append(engine)
         return engine, engine.group(engine.queue("q", QueuePolicy(max_attempts=9)))
 
@@ -58,8 +58,8 @@ def held_by_a_client(reopen: Reopen, count: int = 1) -> tuple[int, list[Presente
 def reissue(
     engine: Engine, session: int, presented: list[PresentedLease], epoch: int = 1
 ) -> ReissueTask:
-    heirs = engine.recovered_leases or RecoveredLeases({})
-    task = ReissueTask(engine, heirs, session, epoch, presented)
+    recovered_leases = engine.recovered_leases or RecoveredLeases({})
+    task = ReissueTask(engine, recovered_leases, session, epoch, presented)
     engine.writer.run(task)
     return task
 
@@ -154,7 +154,7 @@ def test_close_releases_unclaimed_recovered_leases(reopen: Reopen, tmp_path: Pat
     engine, group = reopen(TOKEN)
     engine.claim(group, 9)
     engine.close()
-    with open_engine(tmp_path / "q.db", upkeep=False) as later:
+    with open_engine(tmp_path / "q.db", maintenance=False) as later:
         leases = later.claim(later.group(later.queue("q")), 9)
         assert [(each.seq, each.attempt) for each in leases] == [
             (presented[0].seq, 1),
@@ -174,7 +174,7 @@ class Hosts:
         self.open()
 
     def open(self) -> None:
-        self.engine: Engine = open_engine(self.path, upkeep=False)
+        self.engine: Engine = open_engine(self.path, maintenance=False)
         self.engine.events.on("*", self.reported.append)
         self.group: GroupState = self.engine.group(self.engine.queue("q", POLICY))
 

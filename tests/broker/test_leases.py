@@ -20,8 +20,8 @@ from embedq.broker.state import GroupState, Lease, QueueState
 from embedq.clock import VirtualClock
 from embedq.errors import EmbedqError, StoreBusy, StoreCorrupt, StoreFull
 from embedq.storage.ops import Op
+from tests.attribute_race import with_attribute_race
 from tests.broker.support import LEASE_S, TIMEOUT_S, commit_together, wait
-from tests.vanishing import vanishing
 
 
 def test_repeatedly_extended_lease_expires_once(
@@ -176,7 +176,7 @@ def test_requeue_entry_keeps_the_message_options() -> None:
 def test_liveness_check_may_be_cleared_during_expiry(
     engine: Engine, group: GroupState, reads: int
 ) -> None:
-    lease = vanishing(Lease, "liveness_check", reads)(group, 1, 1, 1, 0.0)
+    lease = with_attribute_race(Lease, "liveness_check", reads)(group, 1, 1, 1, 0.0)
     lease.liveness_check = lambda: True
     group.add_lease(lease)
     engine.deadlines.add(0.0, [lease])
@@ -254,7 +254,7 @@ def test_pending_release_costs_no_attempt_after_close(
     leaves()
     commit_together(engine, ExclusiveOpsTask([]))
     engine.close()
-    with open_engine(tmp_path / "q.db", upkeep=False) as after:
+    with open_engine(tmp_path / "q.db", maintenance=False) as after:
         assert [each.attempt for each in after.claim(after.group(after.queue("orders")))] == [1]
 
 

@@ -223,7 +223,7 @@ def test_random_operations_match_a_model(clock, seed):
         ]
         return min(allowed)[1] if allowed else None
 
-    with open_engine(":memory:", clock=clock, limits=small, upkeep=False) as engine:
+    with open_engine(":memory:", clock=clock, limits=small, maintenance=False) as engine:
         group = engine.group(engine.queue("orders", QueuePolicy(max_attempts=0)))
         limit(engine, rate="7/3s", rate_per_key="3/3s", concurrency_per_key=2)
         for action in rng.choices("pcsti", (5, 6, 7, 2, 0.3), k=400):

@@ -529,14 +529,14 @@ def test_changes_during_a_recount_are_counted_once(
         begin = engine.store.begin_tally
 
         def slow():
-            ask = begin()
+            query = begin()
 
             def count():
                 engine.put_many(queue, [b"more"] * 2)
                 engine.ack(*engine.claim(group))
                 engine.reject(engine.claim(group)[0])
                 engine.queue("new")
-                return ask()
+                return query()
 
             return count
 

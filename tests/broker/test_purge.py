@@ -122,7 +122,7 @@ def settle_all(engine: Engine, name: str = "orders") -> None:
 
 
 def test_retained_messages_are_deleted_when_retention_is_turned_off(tmp_path: Path) -> None:
-    with open_engine(tmp_path / "q.db", clock=VirtualClock(), upkeep=False) as engine:
+    with open_engine(tmp_path / "q.db", clock=VirtualClock(), maintenance=False) as engine:
         queue = engine.queue("orders", RETAINING)
         engine.put_many(queue, [b"a", b"b", b"c"])
         settle_all(engine)
@@ -136,14 +136,14 @@ def test_retained_messages_are_deleted_when_retention_is_turned_off(tmp_path: Pa
 
 def test_next_host_finishes_an_interrupted_collection(tmp_path: Path) -> None:
     path = tmp_path / "q.db"
-    first = open_engine(path, clock=VirtualClock(), upkeep=False)
+    first = open_engine(path, clock=VirtualClock(), maintenance=False)
     queue = first.queue("orders", RETAINING)
     first.put_many(queue, [b"a", b"b"])
     settle_all(first)
     first.queue("orders", QueuePolicy())  # the host dies before it can collect
     first.writer.close()
     first.store.close(clean=False)
-    with open_engine(path, clock=VirtualClock(), upkeep=False) as engine:
+    with open_engine(path, clock=VirtualClock(), maintenance=False) as engine:
         engine.maintenance.recount()
         engine.maintenance.run_once()
         queue = engine.queue("orders")
@@ -153,12 +153,12 @@ def test_next_host_finishes_an_interrupted_collection(tmp_path: Path) -> None:
 
 def test_crash_alone_does_not_trigger_collection(tmp_path: Path) -> None:
     path = tmp_path / "q.db"
-    first = open_engine(path, upkeep=False)
+    first = open_engine(path, maintenance=False)
     first.group(first.queue("orders"))
     first.put_many(first.queue("orders"), [b"a", b"b"])
     first.writer.close()
     first.store.close(clean=False)
-    with open_engine(path, upkeep=False) as engine:
+    with open_engine(path, maintenance=False) as engine:
         engine.maintenance.recount()
         assert not engine.queue("orders").needs_collect
         assert engine.queue("orders").stored == 2
@@ -166,7 +166,7 @@ def test_crash_alone_does_not_trigger_collection(tmp_path: Path) -> None:
 
 def test_a_clean_start_collects_nothing(tmp_path: Path) -> None:
     path = tmp_path / "q.db"
-    with open_engine(path, upkeep=False) as engine:
+    with open_engine(path, maintenance=False) as engine:
         engine.put(engine.queue("orders"), b"a")
-    with open_engine(path, upkeep=False) as engine:
+    with open_engine(path, maintenance=False) as engine:
         assert not engine.queue("orders").needs_collect

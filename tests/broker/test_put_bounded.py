@@ -20,8 +20,8 @@ from embedq.errors import QueueFull
 from embedq.message import draft
 from embedq.policy import QueuePolicy
 from embedq.storage.ops import OpenSession
+from tests.attribute_race import with_attribute_race
 from tests.broker.support import TIMEOUT_S, commit_together, plain
-from tests.vanishing import vanishing
 
 
 def bounded(engine: Engine, when_full: str, limit: int = 3, **more: object) -> QueueState:
@@ -194,7 +194,7 @@ def test_put_cancelled_during_its_commit_is_not_enqueued(
 def test_abandoning_a_put_while_it_is_applied_causes_no_error(engine: Engine, reads: int) -> None:
     queue, other = bounded(engine, "block", 1), engine.queue("other")
     engine.put(queue, b"x")
-    kind = vanishing(BoundedPut, "waiter", reads)
+    kind = with_attribute_race(BoundedPut, "waiter", reads)
     waiter = Waiter()
     late = kind(engine, queue, [plain_row(0, b"late")], engine.now_ms(), waiter)
     beside = plain(engine, other, b"beside")
@@ -230,16 +230,16 @@ def test_max_length_holds_under_concurrent_puts(tmp_path) -> None:
 
 def crashed(path: Path, when_full: str) -> Engine:
     """Return an engine after a crash, with one message but a saved count of three."""
-    with open_engine(path, upkeep=False) as engine:
+    with open_engine(path, maintenance=False) as engine:
         queue = bounded(engine, when_full)
         engine.group(queue)
         engine.put_many(queue, [b"1", b"2", b"3"])
-    engine = open_engine(path, upkeep=False)
+    engine = open_engine(path, maintenance=False)
     queue = engine.existing_queue("orders")
     engine.ack(*engine.claim(engine.group(queue), 3))
     engine.put(queue, b"4")
     engine.store.close(clean=False)
-    return open_engine(path, upkeep=False)
+    return open_engine(path, maintenance=False)
 
 
 @pytest.mark.parametrize("when_full", ["reject", "drop_oldest"])

@@ -21,8 +21,9 @@ from embedq.errors import StoreFull
 from embedq.message import draft
 from embedq.policy import QueuePolicy
 from embedq.storage.ops import Op
-from tests.broker.support import LEASE_S, TIMEOUT_S, commit_together, plain, poll, rows, seqs, wait
-from tests.vanishing import vanishing
+from tests.attribute_race import with_attribute_race
+from tests.broker.support import LEASE_S, TIMEOUT_S, commit_together, plain, rows, seqs, wait
+from tests.polling import wait_until
 
 pytestmark = pytest.mark.usefixtures("path")  # run `engine` on a file
 
@@ -63,7 +64,7 @@ def test_a_put_with_a_waiting_thread_is_one_commit_and_no_read(
     got: list[Lease] = []
     thread = threading.Thread(target=lambda: got.extend(engine.wait_claim(group, 1, TIMEOUT_S)))
     thread.start()
-    poll(lambda: group.waiters)
+    wait_until(lambda: group.waiters)
     with Trace(engine) as seen:
         seq = engine.put(queue, b"body")
         thread.join(TIMEOUT_S)
@@ -281,12 +282,12 @@ def test_a_duplicate_leaves_the_waiter_waiting(
 
 def test_handoff_does_not_overtake_a_suspect(tmp_path) -> None:
     path = tmp_path / "crashed.db"
-    engine = open_engine(path, upkeep=False)
+    engine = open_engine(path, maintenance=False)
     queue = engine.queue("orders")
     engine.put(queue, b"killer")
     engine.claim(engine.group(queue))
     engine.store.close(clean=False)
-    with open_engine(path, upkeep=False) as engine:
+    with open_engine(path, maintenance=False) as engine:
         queue = engine.queue("orders", QueuePolicy(max_crashes=2))
         group = engine.group(queue)
         (suspect,) = engine.claim(group, 9)  # its final attempt runs alone
@@ -427,7 +428,7 @@ def test_abandoning_a_claim_while_it_is_applied_causes_no_error(
 ) -> None:
     engine.claim(group)
     waiter = Waiter()
-    leaving = vanishing(ClaimTask, "waiter", reads)(
+    leaving = with_attribute_race(ClaimTask, "waiter", reads)(
         engine, group, 1, LEASE_S, engine.session, waiter=waiter
     )
     beside = plain(engine, engine.queue("other"), b"beside")

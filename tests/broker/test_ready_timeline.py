@@ -153,7 +153,7 @@ def test_nothing_is_lost_between_memory_and_store(stored, added, limit: int, chu
     simulate(Timeline, stored, added, limit, chunk)
 
 
-class Forgetful(Timeline):
+class LossyTimeline(Timeline):
     """Ignores messages that are skipped during a read."""
 
     def note_skipped(self, due: int, seq: int) -> None:
@@ -164,7 +164,7 @@ def test_simulation_detects_a_lost_message() -> None:
     @settings(database=None, derandomize=True, phases=[Phase.generate])
     @drawn
     def forgotten(stored, added, limit: int, chunk: int) -> None:
-        simulate(Forgetful, stored, added, limit, chunk)
+        simulate(LossyTimeline, stored, added, limit, chunk)
 
     with pytest.raises(AssertionError):
         forgotten()

@@ -106,11 +106,11 @@ def test_delayed_message_put_during_a_timeline_read_is_not_lost(
     late(4)
     while_reading(engine, monkeypatch, "load_due", lambda: (late(2), late(6)))
     assert engine.claim(group) == []
-    comes = []
+    delivered = []
     for _ in range(7):
         clock.advance(1)
-        comes.append(drain(engine, group))
-    assert comes == [[], [2], [], [1], [], [3], []]
+        delivered.append(drain(engine, group))
+    assert delivered == [[], [2], [], [1], [], [3], []]
 
 
 def test_retry_scheduled_during_a_timeline_read_is_not_lost(
@@ -127,7 +127,10 @@ def test_retry_scheduled_during_a_timeline_read_is_not_lost(
         rebuild_index(engine, group)
 
     while_reading(
-        *(engine, monkeypatch, "load_due", lambda: engine.fail(second, delay_s=3)),
+        engine,
+        monkeypatch,
+        "load_due",
+        lambda: engine.fail(second, delay_s=3),
         when=lambda request: request.retries,
     )
     assert engine.claim(group) == []
@@ -158,7 +161,10 @@ def test_message_settled_by_id_during_a_read_is_not_delivered(
     engine.put_many(queue, [b"body"] * 2)
     engine.put_drafts(queue, [draft(b"", priority=3, ordering_key="k")])
     while_reading(
-        *(engine, monkeypatch, "load", lambda: engine.settle_by_id(group, 1)),
+        engine,
+        monkeypatch,
+        "load",
+        lambda: engine.settle_by_id(group, 1),
         when=lambda request: request.priority == 0,
     )
     assert drain(engine, group) == [3, 2]
@@ -197,14 +203,14 @@ def test_acked_message_is_not_redelivered_after_a_failed_claim(
 def test_due_messages_are_delivered_despite_many_future_ones(
     tmp_path: Path, clock: VirtualClock
 ) -> None:
-    with open_engine(tmp_path / "q.db", clock=clock, limits=SMALL, upkeep=False) as engine:
+    with open_engine(tmp_path / "q.db", clock=clock, limits=SMALL, maintenance=False) as engine:
         queue = engine.queue("orders")
         engine.group(queue)
         now = engine.now_ms()
         late = [draft(b"", available_at_ms=now + 1000 * seconds) for seconds in range(1, 6)]
         engine.put_drafts(queue, late)
         engine.put_many(queue, [b"body"] * 5)
-    with open_engine(tmp_path / "q.db", clock=clock, limits=SMALL, upkeep=False) as engine:
+    with open_engine(tmp_path / "q.db", clock=clock, limits=SMALL, maintenance=False) as engine:
         group = engine.group(engine.queue("orders"))
         while leases := engine.claim(group, 10):
             for lease in leases:

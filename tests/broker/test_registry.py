@@ -29,11 +29,11 @@ def test_redeclaring_a_queue_commits_nothing(engine: Engine) -> None:
 
 
 def test_the_last_policy_that_is_given_wins_and_is_kept(path: Path) -> None:
-    with open_engine(path, upkeep=False) as engine:
+    with open_engine(path, maintenance=False) as engine:
         queue = engine.queue("orders", FEW)
         assert engine.queue("orders", QueuePolicy(retain_ms=5)) is queue
         assert engine.queue("orders").policy == QueuePolicy(retain_ms=5)
-    with open_engine(path, upkeep=False) as engine:
+    with open_engine(path, maintenance=False) as engine:
         assert engine.queue("orders").policy == QueuePolicy(retain_ms=5)
 
 
@@ -123,12 +123,12 @@ def test_group_start_position(
 
 
 def test_group_at_the_end_has_settled_earlier_messages(path: Path) -> None:
-    with open_engine(path, upkeep=False) as engine:
+    with open_engine(path, maintenance=False) as engine:
         queue = engine.queue("orders")
         engine.put_many(queue, [b"body"] * 3)
         group = engine.group(queue, "late", "end")
         assert (group.settled, group.waiting, group.floor) == (3, 0, 3)
-    with open_engine(path, upkeep=False) as engine:
+    with open_engine(path, maintenance=False) as engine:
         group = engine.group(engine.queue("orders"), "late")
         assert (group.settled, group.waiting, group.floor) == (3, 0, 3)
 
@@ -177,7 +177,7 @@ def test_groups_can_be_iterated_while_queues_are_declared(engine: Engine) -> Non
 
 
 def test_paused_queue_only_stops_deliveries(path: Path) -> None:
-    with open_engine(path, upkeep=False) as engine:
+    with open_engine(path, maintenance=False) as engine:
         queue = engine.queue("orders")
         group = engine.group(queue)
         engine.put_many(queue, [b"body"] * 2)
@@ -186,14 +186,14 @@ def test_paused_queue_only_stops_deliveries(path: Path) -> None:
         engine.put(queue, b"body")
         assert engine.claim(group, 9) == []
         engine.ack(lease)
-    with open_engine(path, upkeep=False) as engine:
+    with open_engine(path, maintenance=False) as engine:
         queue = engine.queue("orders")
         group = engine.group(queue)
         assert queue.paused
         assert engine.claim(group, 9) == []
         engine.pause(queue, paused=False)
         assert [lease.seq for lease in engine.claim(group, 9)] == [2, 3]
-    with open_engine(path, upkeep=False) as engine:
+    with open_engine(path, maintenance=False) as engine:
         assert not engine.queue("orders").paused
 
 

@@ -21,7 +21,7 @@ from embedq.message import Draft
 from tests.broker.support import die
 
 CAUSE = ErrorInfo("SIGSEGV", "the worker (process 7) crashed; details")
-Made = Callable[..., GroupState]
+GroupFactory = Callable[..., GroupState]
 
 
 def group_of(engine: Engine, count: int, **policy: object) -> GroupState:
@@ -151,7 +151,7 @@ LATE: dict[str, Callable[[Engine, Lease], None]] = {
 
 def test_expired_lease_is_redelivered_after_the_next_maintenance_pass() -> None:
     clock = VirtualClock()
-    with open_engine(":memory:", clock=clock, upkeep=False) as engine:
+    with open_engine(":memory:", clock=clock, maintenance=False) as engine:
         queue = engine.queue("q")
         group = engine.group(queue)
         engine.put(queue, b"1")
@@ -173,7 +173,7 @@ def test_expired_lease_is_redelivered_after_the_next_maintenance_pass() -> None:
 @pytest.mark.parametrize("late", LATE)
 def test_expired_lease_changes_nothing(late: str) -> None:
     clock = VirtualClock()
-    with open_engine(":memory:", clock=clock, upkeep=False) as engine:
+    with open_engine(":memory:", clock=clock, maintenance=False) as engine:
         queue = engine.queue("q")
         group = engine.group(queue)
         engine.put(queue, b"1")
@@ -191,12 +191,12 @@ def test_expired_lease_changes_nothing(late: str) -> None:
 
 
 def test_messages_leased_at_a_crash_are_redelivered_one_at_a_time(tmp_path: Path) -> None:
-    engine = open_engine(tmp_path / "q.db", upkeep=False)
+    engine = open_engine(tmp_path / "q.db", maintenance=False)
     queue = engine.queue("q")
     engine.put_many(queue, [b"1", b"2", b"3"])
     engine.claim(engine.group(queue), 2)
     die(engine)
-    with open_engine(tmp_path / "q.db", upkeep=False) as engine:
+    with open_engine(tmp_path / "q.db", maintenance=False) as engine:
         group = engine.group(engine.queue("q"))
         found = [(lease.seq, lease.attempt) for lease in engine.claim(group, 10)]
         assert found == [(1, 2), (3, 1)]  # the second suspect waits for the first
@@ -209,7 +209,7 @@ def test_repeated_host_crashes_dead_letter_the_message(
     tmp_path: Path,
 ) -> None:
     for attempt in (1, 2, 3):
-        engine = open_engine(tmp_path / "q.db", upkeep=False)
+        engine = open_engine(tmp_path / "q.db", maintenance=False)
         queue = engine.queue("q", QueuePolicy(max_attempts=0, max_crashes=3))
         group = engine.group(queue)
         if attempt == 1:
@@ -217,7 +217,7 @@ def test_repeated_host_crashes_dead_letter_the_message(
         (lease,) = engine.claim(group)
         assert lease.attempt == attempt
         die(engine)
-    with open_engine(tmp_path / "q.db", upkeep=False) as engine:
+    with open_engine(tmp_path / "q.db", maintenance=False) as engine:
         queue = engine.queue("q")
         assert engine.claim(engine.group(queue)) == []
         (letter,) = engine.store.dead(queue.id, 0, 10)
@@ -230,7 +230,7 @@ Opened = Callable[[], tuple[Engine, GroupState]]
 @pytest.fixture
 def opened(tmp_path: Path) -> Opened:
     def reopen() -> tuple[Engine, GroupState]:
-        engine = open_engine(tmp_path / "q.db", upkeep=False)
+        engine = open_engine(tmp_path / "q.db", maintenance=False)
         queue = engine.queue("q", QueuePolicy(max_attempts=9, max_crashes=3))
         engine.maintenance.recount()
         return engine, engine.group(queue)

@@ -27,13 +27,13 @@ def test_all_dispositions_share_one_commit(
     a, b, c, d = engine.claim(group, 4)
     commits = engine.writer.groups
     error = ErrorInfo("ValueError", "no")
-    endings: list[tuple[Lease, Disposition]] = [
+    settlements: list[tuple[Lease, Disposition]] = [
         (a, ACK),
         (b, Nack(error, 5, Outcome.TIMED_OUT)),
         (c, Rejected(Reason.AGE, "too old", error)),
         (d, RELEASED),
     ]
-    assert engine.settle(endings) == []
+    assert engine.settle(settlements) == []
     assert engine.writer.groups == commits + 1
     assert [(lease.seq, lease.attempt) for lease in engine.claim(group, 9)] == [(d.seq, 1)]
     clock.advance(5)
@@ -230,7 +230,7 @@ def release(engine: Engine, leases: Sequence[Lease]) -> None:
 
 @pytest.mark.parametrize(("settle", "again"), [(ack, 0), (release, 1)])
 def test_duplicate_lease_is_settled_once(settle: Settle, again: int) -> None:
-    with open_engine(":memory:", upkeep=False) as engine:
+    with open_engine(":memory:", maintenance=False) as engine:
         queue = engine.queue("orders")
         group, other = engine.group(queue), engine.group(queue, "audit", "beginning")
         engine.put_many(queue, [b"one", b"two"])
@@ -267,13 +267,13 @@ def test_lease_of_a_deleted_message_is_dropped(engine: Engine) -> None:
     assert [again.seq for again in engine.claim(group, 9)] == [2]  # the next message of its key
 
 
-@pytest.mark.parametrize("way", ["reject", "last failure"])
-def test_dead_letter_unblocks_its_ordering_key(engine: Engine, way: str) -> None:
+@pytest.mark.parametrize("cause", ["reject", "last failure"])
+def test_dead_letter_unblocks_its_ordering_key(engine: Engine, cause: str) -> None:
     queue = engine.queue("orders", QueuePolicy(max_attempts=1))
     group = engine.group(queue)
     engine.put_drafts(queue, [draft(b"", ordering_key="k")] * 2)
     (lease,) = engine.claim(group, 9)
-    if way == "reject":
+    if cause == "reject":
         engine.reject(lease)
     else:
         engine.fail(lease)

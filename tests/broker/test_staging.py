@@ -146,11 +146,15 @@ def test_batch_numbers_are_per_sink_and_queue(engine: Engine, queue: QueueState)
 
 
 def test_newest_batch(engine: Engine, queue: QueueState) -> None:
-    ask = engine.admin.newest_batch
-    assert ask("orders", "s") is None
+    newest_batch = engine.admin.newest_batch
+    assert newest_batch("orders", "s") is None
     publish(engine, stage(engine, b"a"), batch=7)
     engine.queue("other")
-    assert (ask("orders", "s"), ask("orders", "another"), ask("other", "s")) == (7, None, None)
+    assert (
+        newest_batch("orders", "s"),
+        newest_batch("orders", "another"),
+        newest_batch("other", "s"),
+    ) == (7, None, None)
 
 
 def test_chunk_staged_for_another_queue_is_not_published(
@@ -402,7 +406,7 @@ def test_single_use_sinks_expire_after_a_day(
 
 
 def test_failed_publish_keeps_the_staged_chunks(tmp_path: Path) -> None:
-    with open_engine(tmp_path / "q.db", clock=VirtualClock(), upkeep=False) as engine:
+    with open_engine(tmp_path / "q.db", clock=VirtualClock(), maintenance=False) as engine:
         queue = engine.queue("orders")
         part = stage(engine, b"a")
         raw = engine.store.connection

@@ -20,14 +20,14 @@ from tests.broker.support import die, open_test_engine
 @pytest.fixture
 def killed(tmp_path: Path) -> Iterator[Engine]:
     """The engine after a crash with five messages, one of which was leased."""
-    engine = open_engine(tmp_path / "q.db", upkeep=False)
+    engine = open_engine(tmp_path / "q.db", maintenance=False)
     queue = engine.queue("q")
     engine.group(queue)
     engine.put_many(queue, [b"%d" % n for n in range(5)])
     engine.claim(queue.groups[0])
     engine.writer.close()
     engine.store.close(clean=False)
-    engine = open_engine(tmp_path / "q.db", upkeep=False)
+    engine = open_engine(tmp_path / "q.db", maintenance=False)
     yield engine
     engine.close()
 
@@ -47,14 +47,14 @@ def test_stats_are_exact_after_a_crash(killed: Engine, what: str) -> None:
 
 
 def test_concurrent_recounts_apply_one_correction(killed: Engine) -> None:
-    begin, met = killed.store.begin_tally, threading.Barrier(2)
+    begin, barrier = killed.store.begin_tally, threading.Barrier(2)
 
     def both() -> Callable[[], object]:
-        ask = begin()
+        query = begin()
 
         def counted() -> object:
-            met.wait(20)
-            return ask()
+            barrier.wait(20)
+            return query()
 
         return counted
 
@@ -106,7 +106,7 @@ def purge_delayed(engine, size):
 @pytest.mark.parametrize("prepare", [many_queues, purge_delayed])
 def test_cost_is_linear(clock, prepare):
     def cost(size):
-        with open_engine(":memory:", clock=clock, upkeep=False) as engine:
+        with open_engine(":memory:", clock=clock, maintenance=False) as engine:
             return count_steps(engine, prepare(engine, size))
 
     small, large = cost(10), cost(100)

@@ -25,7 +25,7 @@ BOTH = pytest.mark.parametrize(
 
 
 def opened(path: Path | str) -> Engine:
-    return open_engine(path, durability="normal", clock=VirtualClock(), upkeep=False)
+    return open_engine(path, durability="normal", clock=VirtualClock(), maintenance=False)
 
 
 def end(engine: Engine, leases: Sequence[Lease], disposition: Disposition) -> None:
@@ -146,8 +146,8 @@ def test_other_groups_see_the_old_order(
 def test_tail_message_can_expire_or_be_settled_by_id(
     engine: Engine, queue: QueueState, group: GroupState
 ) -> None:
-    made = [draft(b"", expires_at_ms=engine.now_ms() + 1_000), draft(b"")]
-    short, long = [receipt.seq for receipt in engine.put_drafts(queue, made)]
+    drafts = [draft(b"", expires_at_ms=engine.now_ms() + 1_000), draft(b"")]
+    short, long = [receipt.seq for receipt in engine.put_drafts(queue, drafts)]
     end(engine, engine.claim(group, 2), RELEASED_TO_TAIL)
     engine.settle_by_id(group, long)
     engine.clock.advance(2)

@@ -54,7 +54,7 @@ class Command:
 
     def dead_letter(self, queue: str, *bodies: bytes, text: str = "it broke") -> None:
         """Put messages and reject them."""
-        with open_engine(self.db, upkeep=False) as engine:
+        with open_engine(self.db, maintenance=False) as engine:
             state = engine.queue(queue)
             group = engine.group(state)
             engine.put_many(state, bodies)

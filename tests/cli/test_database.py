@@ -48,7 +48,7 @@ def test_corruption_found_after_power_loss_exits_5(after_power_loss):
 
 def test_counts_are_recomputed_after_an_unclean_shutdown(embedq):
     embedq.ok("put", "q", "a\nb\nc", "--lines")
-    with open_engine(embedq.db, upkeep=False) as engine:
+    with open_engine(embedq.db, maintenance=False) as engine:
         embedq.sql(engine, "UPDATE queue SET stored=99")
         engine.counts_exact = False
     assert embedq.json("queues")["queues"][0]["stored"] == 3

@@ -26,7 +26,7 @@ def test_list_is_ordered_oldest_first(cli):
     assert letters[2]["id"] in text
 
 
-def test_letters_are_listed_in_pages_and_by_filters(cli):
+def test_dead_letters_are_listed_in_pages_and_by_filters(cli):
     cli.dead_letter("other", b"four", text="something else")
     assert len(ids(cli)) == 4
     first = cli.json("dead", "list", "q", "--limit", "2")["letters"]
@@ -52,7 +52,7 @@ def test_show_prints_everything_with_control_characters_escaped(cli):
     assert cli("dead", "show", "q", one, "--raw").stdout_bytes == b"two\x1b\xff"
 
 
-def test_a_letter_is_shown_by_its_number_in_the_list(cli):
+def test_dead_letter_is_shown_by_its_number_in_the_list(cli):
     cli.dead_letter("other", b"four")
     for queue in ("q", "other"):
         for letter in cli.json("dead", "list", queue)["letters"]:
@@ -69,13 +69,13 @@ def test_a_letter_is_shown_by_its_number_in_the_list(cli):
     assert cli.error("dead", "show", "q", first, "--group", "nobody")[0] == 1
 
 
-def test_an_unknown_letter_is_exit_code_one(cli):
+def test_unknown_dead_letter_exits_with_code_1(cli):
     assert cli.error("dead", "show", "q", "0" * 32)[0] == 1
     alive = cli.json("put", "q", "alive")["id"]
     assert cli.error("dead", "show", "q", alive)[1]["code"] == "unknown_message"
 
 
-def test_letters_are_redriven_by_id_filter_or_all(cli):
+def test_dead_letters_are_redriven_by_id_filter_or_all(cli):
     first = ids(cli)[0]
     report = cli.json("dead", "redrive", "q", first)
     assert report["redriven"] == 1
@@ -170,7 +170,7 @@ def test_redrive_and_purge_report_progress(embedq, monkeypatch, args, seen):
 
 @pytest.mark.parametrize("command", [("redrive",), ("purge", "--yes")])
 def test_a_number_selects_one_group_and_an_id_selects_all(embedq, command):
-    with open_engine(embedq.db, upkeep=False) as engine:
+    with open_engine(embedq.db, maintenance=False) as engine:
         queue = engine.queue("q")
         groups = [engine.group(queue, name) for name in "ab"]
         engine.put_many(queue, [b"x", b"y"])

@@ -121,10 +121,10 @@ class Project:
 
 @pytest.fixture
 def project(tmp_path: Path) -> Iterator[Project]:
-    made = Project(tmp_path)
-    made.write("v1")
-    yield made
-    made.end()
+    instance = Project(tmp_path)
+    instance.write("v1")
+    yield instance
+    instance.end()
 
 
 def test_edit_reloads_consumers_and_keeps_the_host(project):

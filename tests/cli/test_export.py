@@ -53,7 +53,7 @@ def test_messages_are_exported_unchanged_and_not_consumed(embedq, file_format):
 @pytest.mark.parametrize("file_format", FORMATS)
 def test_dead_letters_and_history_are_redacted(embedq, file_format, monkeypatch):
     monkeypatch.setenv("EMBEDQ_REDACT", "secret")
-    with open_engine(embedq.db, upkeep=False) as engine:
+    with open_engine(embedq.db, maintenance=False) as engine:
         queue = engine.queue("q", QueuePolicy(retain_ms=3_600_000))
         group = engine.group(queue)
         engine.put_many(queue, [b"body"])
@@ -81,7 +81,7 @@ def test_csv_escapes_formulas_in_every_column(embedq):
 
 
 def test_listing_ends_while_a_producer_keeps_putting(embedq):
-    with open_engine(embedq.db, upkeep=False) as engine:
+    with open_engine(embedq.db, maintenance=False) as engine:
         queue = engine.queue("q")
         engine.put_many(queue, [b"a", b"b"])
         messages = listing.iter_messages(ReadOnlyStore(embedq.db), queue.id)

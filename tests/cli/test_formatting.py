@@ -41,7 +41,7 @@ def test_a_body_of_any_bytes_is_harmless(body):
     assert len(preview(body, 20)) <= 20
 
 
-def test_the_check_of_harmlessness_finds_a_planted_escape():
+def test_unescaped_control_sequence_is_detected():
     assert not is_harmless("a\x1b[2Jb")
     assert not is_harmless("\u202egpj.exe")
 

@@ -4,27 +4,27 @@ import pytest
 
 from embedq.broker.host import open_engine
 from embedq.policy import QueuePolicy
-from tests.storage.killed import CRASH, leave
+from tests.storage.crash_files import CRASH, simulate_kill
 
 
 @pytest.fixture
 def killed(embedq):
     """A database whose host crashed while handling its only message."""
-    with open_engine(embedq.db, upkeep=False) as engine:
+    with open_engine(embedq.db, maintenance=False) as engine:
         queue = engine.queue("orders", QueuePolicy(max_crashes=1))
         engine.group(queue)
         engine.put_many(queue, [b"deadly"])
-    engine = open_engine(embedq.db, upkeep=False)
+    engine = open_engine(embedq.db, maintenance=False)
     assert len(engine.claim(engine.queues["orders"].groups[0])) == 1
     engine.writer.close()
     engine.store.close(clean=False)
-    leave(embedq.db, crash=CRASH)
+    simulate_kill(embedq.db, crash=CRASH)
     return embedq
 
 
 def recover(killed):
     """Open the database so that the message is dead-lettered."""
-    with open_engine(killed.db, upkeep=False) as engine:
+    with open_engine(killed.db, maintenance=False) as engine:
         assert engine.claim(engine.queues["orders"].groups[0]) == []
 
 

@@ -27,9 +27,9 @@ def test_three_commands_set_up_two_machines(embedq, tmp_path):
 
 
 def test_commands_work_with_a_remote_host(embedq, tmp_path, monkeypatch):
-    made = keys.new_pair(tmp_path / "keys", "host")
+    key_pair = keys.new_pair(tmp_path / "keys", "host")
     keys.allow(tmp_path / "keys", "ada", keys.new_pair(tmp_path / "keys", "ada").public)
-    assert made.secret
+    assert key_pair.secret
     endpoint = f"tcp://127.0.0.1:{free_port()}"
     monkeypatch.setenv("EMBEDQ_KEYS", "keys")
     with Broker(tmp_path / "q.db", endpoint=endpoint) as broker:

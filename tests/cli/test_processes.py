@@ -74,7 +74,7 @@ def owner(tmp_path):
 
 
 def stored(tmp_path):
-    with open_engine(tmp_path / "q.db", upkeep=False) as engine:
+    with open_engine(tmp_path / "q.db", maintenance=False) as engine:
         leases = engine.claim(engine.group(engine.queue("q")), 10)
         return [(lease.message.body, lease.attempt) for lease in leases]
 

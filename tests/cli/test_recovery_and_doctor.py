@@ -172,7 +172,7 @@ def test_doctor_reports_dead_letters_and_full_paused_or_unconsumed_queues(embedq
 
 
 def test_doctor_reports_a_stuck_delivery_and_an_idle_group(embedq):
-    with open_engine(embedq.db, upkeep=False) as engine:
+    with open_engine(embedq.db, maintenance=False) as engine:
         queue = engine.queue("q")
         group = engine.group(queue)
         engine.group(queue, "idle", start="beginning")

@@ -21,7 +21,7 @@ from embedq.cli.program import program
 from embedq.net import Credentials, Identity, UsersFile
 from tests.app.harness import wait_until
 from tests.cli.harness import EMBEDQ, started
-from tests.interop.phpmq_client import Died, PhpmqClient
+from tests.interop.phpmq_client import ClientError, PhpmqClient
 from tests.interop.sspq_client import RECEIVE, SEND, packet
 from tests.processes import TIMEOUT_S, lines_until
 
@@ -124,8 +124,8 @@ def test_sighup_reloads_certificates_and_keeps_them_if_the_new_ones_are_invalid(
     (tmp_path / "serve.toml").write_text(ENCRYPTED)
 
     def renew() -> None:
-        made = authority.issue_cert("localhost")
-        made.private_key_and_cert_chain_pem.write_to_path(str(now))
+        issued = authority.issue_cert("localhost")
+        issued.private_key_and_cert_chain_pem.write_to_path(str(now))
 
     def connect(address: tuple[str, int]) -> ssl.SSLSocket:
         plain = socket.create_connection(address, TIMEOUT_S)
@@ -325,7 +325,7 @@ MESSAGES = 10_000 // PRODUCERS
 def put_until_the_end(address: tuple[str, int], number: int, confirmed: list[bytes]) -> None:
     """Put and await confirmation repeatedly, until the server stops."""
     client = PhpmqClient(address, timeout=TIMEOUT_S)
-    with suppress(OSError, EOFError, Died):
+    with suppress(OSError, EOFError, ClientError):
         for turn in range(MESSAGES):
             body = b"%d-%d" % (number, turn)
             client.publish(b"q", body)

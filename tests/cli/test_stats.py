@@ -64,7 +64,7 @@ def test_counts_after_a_clean_shutdown(embedq):
 
 
 def test_counts_with_a_running_host(embedq):
-    with open_engine(embedq.db, upkeep=False) as engine:
+    with open_engine(embedq.db, maintenance=False) as engine:
         queue = engine.queue("q")
         group = engine.group(queue)
         engine.put_many(queue, [b"x"] * 10)
@@ -134,7 +134,7 @@ def test_stranded_messages_are_reported(embedq):
 
 def test_peek_shows_attempts_and_the_redacted_last_error(embedq, monkeypatch):
     embedq.ok("put", "q", "fails")
-    with open_engine(embedq.db, upkeep=False) as engine:
+    with open_engine(embedq.db, maintenance=False) as engine:
         group = engine.group(engine.queue("q"))
         for text in ("older", "bad token=abc"):
             (lease,) = engine.claim(group, 1)

@@ -91,9 +91,9 @@ def commit_and_fail(store: Store, ops: Sequence[Op], error: type[BaseException])
 
 
 class Atomicity(Section):
-    def snapshot(self, scene: Scenario, queue: int) -> list[object]:
+    def snapshot(self, scenario: Scenario, queue: int) -> list[object]:
         """Return the complete observable state of the store."""
-        store = scene.store
+        store = scenario.store
         queues, groups = store.catalogue()
         seqs = [message.seq for message in store.range(queue, 0, EVERYTHING)]
         return [
@@ -102,31 +102,31 @@ class Atomicity(Section):
             store.range(queue, 0, EVERYTHING),
             [store.deliveries(seq) for seq in seqs],
             [store.unsettled(seq) for seq in seqs],
-            [scene.waiting(group.id) for group in groups],
-            [scene.timed(group.id, retries=r) for group in groups for r in (False, True)],
-            [scene.at_tail(group.id) for group in groups],
-            [scene.open_deliveries(group.id) for group in groups],
-            scene.letters(queue),
-            scene.tally(),
+            [scenario.waiting(group.id) for group in groups],
+            [scenario.timed(group.id, retries=r) for group in groups for r in (False, True)],
+            [scenario.at_tail(group.id) for group in groups],
+            [scenario.open_deliveries(group.id) for group in groups],
+            scenario.letters(queue),
+            scenario.tally(),
             store.session_names(range(1, 20)),
         ]
 
-    def fail_after(self, scene: Scenario, *ops: Op) -> None:
-        commit_and_fail(scene.store, ops, Planted)
+    def fail_after(self, scenario: Scenario, *ops: Op) -> None:
+        commit_and_fail(scenario.store, ops, Planted)
 
     @pytest.mark.parametrize("error", [Planted, Interrupt])
     def test_failed_commit_has_no_effect_for_any_operation(
-        self, scene: Scenario, error: type[BaseException]
+        self, scenario: Scenario, error: type[BaseException]
     ) -> None:
-        queue, group, audit = scene.queue_and_groups(retain_ms=1_000)
-        seqs = scene.put(queue, 8)
-        scene.put_row(queue, dedup_key="ended", dedup_until=PUT_AT + 1)
-        scene.start(group, *seqs[:5])
-        scene.fail(group, seqs[3])
-        scene.start_and_ack(audit, *seqs[:2])
-        scene.move_to_dead(group, seqs[4])
-        (letter,) = scene.letters(queue)
-        scene.ack(group, seqs[1])
+        queue, group, audit = scenario.queue_and_groups(retain_ms=1_000)
+        seqs = scenario.put(queue, 8)
+        scenario.put_row(queue, dedup_key="ended", dedup_until=PUT_AT + 1)
+        scenario.start(group, *seqs[:5])
+        scenario.fail(group, seqs[3])
+        scenario.start_and_ack(audit, *seqs[:2])
+        scenario.move_to_dead(group, seqs[4])
+        (letter,) = scenario.letters(queue)
+        scenario.ack(group, seqs[1])
         operations: list[Op] = [
             plain(queue, b"alone"),
             plain(queue, *[b"many"] * 5),
@@ -152,62 +152,62 @@ class Atomicity(Section):
             PruneDedup(EVERYTHING, 100),
             SaveState([(queue, 77, 7, 777)], [(group, seqs[1], 5)], exact=True),
         ]
-        before = self.snapshot(scene, queue)
+        before = self.snapshot(scenario, queue)
         for op in operations:
-            commit_and_fail(scene.store, [op], error)
-            assert self.snapshot(scene, queue) == before, op
-        commit_and_fail(scene.store, operations, error)
-        assert self.snapshot(scene, queue) == before
+            commit_and_fail(scenario.store, [op], error)
+            assert self.snapshot(scenario, queue) == before, op
+        commit_and_fail(scenario.store, operations, error)
+        assert self.snapshot(scenario, queue) == before
 
-    def test_failed_commit_has_no_effect_after_reopening(self, scene: Scenario) -> None:
-        queue, group = scene.queue_and_group()
-        seqs = scene.put(queue, 2)
-        scene.start(group, *seqs)
-        before = [scene.store.range(queue, 0, 100), scene.store.deliveries(seqs[1])]
-        self.fail_after(scene, plain(queue, b"x"), Ack(group, ENDED, seqs))
-        scene.reopen()
-        assert [scene.store.range(queue, 0, 100), scene.store.deliveries(seqs[1])] == before
+    def test_failed_commit_has_no_effect_after_reopening(self, scenario: Scenario) -> None:
+        queue, group = scenario.queue_and_group()
+        seqs = scenario.put(queue, 2)
+        scenario.start(group, *seqs)
+        before = [scenario.store.range(queue, 0, 100), scenario.store.deliveries(seqs[1])]
+        self.fail_after(scenario, plain(queue, b"x"), Ack(group, ENDED, seqs))
+        scenario.reopen()
+        assert [scenario.store.range(queue, 0, 100), scenario.store.deliveries(seqs[1])] == before
 
-    def test_store_is_usable_after_a_failed_commit(self, scene: Scenario) -> None:
-        queue, group = scene.queue_and_group()
-        (first,) = scene.put(queue)
-        self.fail_after(scene, DeclareQueue("mail", QueuePolicy()))
-        (second,) = scene.put(queue)
+    def test_store_is_usable_after_a_failed_commit(self, scenario: Scenario) -> None:
+        queue, group = scenario.queue_and_group()
+        (first,) = scenario.put(queue)
+        self.fail_after(scenario, DeclareQueue("mail", QueuePolicy()))
+        (second,) = scenario.put(queue)
         assert second > first
-        assert scene.queue("mail") != queue
-        scene.start(group, first, second)
-        assert scene.ack(group, first, second) == 2
+        assert scenario.queue("mail") != queue
+        scenario.start(group, first, second)
+        assert scenario.ack(group, first, second) == 2
 
-    def test_the_same_batch_may_be_committed_again(self, scene: Scenario) -> None:
-        queue, group = scene.queue_and_group()
-        seqs = scene.put(queue, 3)
-        scene.start(group, *seqs)
-        scene.move_to_dead(group, seqs[2])
-        (letter,) = scene.letters(queue)
+    def test_the_same_batch_may_be_committed_again(self, scenario: Scenario) -> None:
+        queue, group = scenario.queue_and_group()
+        seqs = scenario.put(queue, 3)
+        scenario.start(group, *seqs)
+        scenario.move_to_dead(group, seqs[2])
+        (letter,) = scenario.letters(queue)
         rows = PutRows(queue, PUT_AT, [row(dedup_key="a", dedup_until=9_999)])
         cancel, redrive = Cancel(queue, seqs[1:2]), Redrive(queue, [letter.id], ["o"], PUT_AT)
         ack, put = Ack(group, ENDED, seqs[:1]), plain(queue, b"again")
         batch = (rows, cancel, redrive, ack, put)
-        self.fail_after(scene, *batch)
-        scene.commit(*batch)
+        self.fail_after(scenario, *batch)
+        scenario.commit(*batch)
         assert (rows.stored, cancel.removed, ack.removed) == ([0], seqs[1:2], 1)
-        assert scene.seqs(queue) == [rows.seqs[0], redrive.seqs[0], put.first]
+        assert scenario.seqs(queue) == [rows.seqs[0], redrive.seqs[0], put.first]
 
-    def test_failed_put_does_not_reserve_its_dedup_key(self, scene: Scenario) -> None:
-        queue = scene.queue()
-        self.fail_after(scene)
-        put = scene.do(PutRows(queue, PUT_AT, [row(dedup_key="explosive", dedup_until=9_999)]))
+    def test_failed_put_does_not_reserve_its_dedup_key(self, scenario: Scenario) -> None:
+        queue = scenario.queue()
+        self.fail_after(scenario)
+        put = scenario.do(PutRows(queue, PUT_AT, [row(dedup_key="explosive", dedup_until=9_999)]))
         assert put.stored == [0]
 
-    def test_unknown_operation_fails_the_commit(self, scene: Scenario) -> None:
+    def test_unknown_operation_fails_the_commit(self, scenario: Scenario) -> None:
         class UnknownOp(Op):
             """An unsupported operation."""
 
-        queue = scene.queue()
+        queue = scenario.queue()
         with pytest.raises((LookupError, TypeError, ValueError, EmbedqError), match="UnknownOp"):
-            scene.store.commit([plain(queue, b"x"), UnknownOp()])
-        assert scene.seqs(queue) == []
+            scenario.store.commit([plain(queue, b"x"), UnknownOp()])
+        assert scenario.seqs(queue) == []
 
-    def test_an_empty_commit_is_allowed(self, scene: Scenario) -> None:
-        scene.commit()
-        assert scene.put(scene.queue()) == [1]
+    def test_an_empty_commit_is_allowed(self, scenario: Scenario) -> None:
+        scenario.commit()
+        assert scenario.put(scenario.queue()) == [1]

@@ -25,24 +25,24 @@ REDRIVEN_AT = 9_000
 
 
 class DeadLetters(Section):
-    def die(self, scene: Scenario, group: int, *seqs: int) -> list[int]:
-        dead = [scene.move_to_dead(group, seq).dead_id for seq in seqs]
+    def die(self, scenario: Scenario, group: int, *seqs: int) -> list[int]:
+        dead = [scenario.move_to_dead(group, seq).dead_id for seq in seqs]
         assert None not in dead
         return [number or 0 for number in dead]
 
-    def redrive(self, scene: Scenario, queue: int, *dead: int) -> list[int | None]:
+    def redrive(self, scenario: Scenario, queue: int, *dead: int) -> list[int | None]:
         origins = [f"id-of-{number}" for number in dead]
-        return scene.do(Redrive(queue, list(dead), origins, REDRIVEN_AT)).seqs
+        return scenario.do(Redrive(queue, list(dead), origins, REDRIVEN_AT)).seqs
 
-    def test_dead_letter_contains_the_message_and_reason(self, scene: Scenario) -> None:
-        queue, group = scene.queue_and_group()
+    def test_dead_letter_contains_the_message_and_reason(self, scenario: Scenario) -> None:
+        queue, group = scenario.queue_and_group()
         headers = msgspec.msgpack.encode({"a": "b"})
         columns = {"kind": 2, "priority": 5, "key": "c-3", "max_attempts": 7, "headers": headers}
-        seq = scene.put_row(queue, b"hello", **columns, due=PUT_AT + 1, expires=PUT_AT + 2)
-        move_to_dead = scene.do(
+        seq = scenario.put_row(queue, b"hello", **columns, due=PUT_AT + 1, expires=PUT_AT + 2)
+        move_to_dead = scenario.do(
             MoveToDead(group, seq, ENDED, Reason.EXPIRED, "too late", "upkeep")
         )
-        letter = scene.store.dead_letter(seq, group)
+        letter = scenario.store.dead_letter(seq, group)
         assert letter is not None
         assert letter._asdict() == {
             "id": move_to_dead.dead_id,
@@ -61,146 +61,154 @@ class DeadLetters(Section):
         }
         assert attempts_of(letter) == []
 
-    def test_dead_lettering_by_the_only_group_deletes_the_message(self, scene: Scenario) -> None:
-        queue, group = scene.queue_and_group()
-        (seq,) = scene.put(queue)
-        scene.start(group, seq)
-        assert scene.move_to_dead(group, seq).removed == 1
-        assert (scene.message(seq), scene.store.deliveries(seq)) == (None, [])
-        assert scene.open_deliveries(group) == {}
+    def test_dead_lettering_by_the_only_group_deletes_the_message(
+        self, scenario: Scenario
+    ) -> None:
+        queue, group = scenario.queue_and_group()
+        (seq,) = scenario.put(queue)
+        scenario.start(group, seq)
+        assert scenario.move_to_dead(group, seq).removed == 1
+        assert (scenario.message(seq), scenario.store.deliveries(seq)) == (None, [])
+        assert scenario.open_deliveries(group) == {}
 
-    def test_open_delivery_becomes_the_last_attempt(self, scene: Scenario) -> None:
-        queue, group = scene.queue_and_group()
-        session = scene.session("worker-1")
-        (seq,) = scene.put(queue)
+    def test_open_delivery_becomes_the_last_attempt(self, scenario: Scenario) -> None:
+        queue, group = scenario.queue_and_group()
+        session = scenario.session("worker-1")
+        (seq,) = scenario.put(queue)
         first, second = ErrorInfo("ValueError", "once"), ErrorInfo("KeyError", "twice")
-        scene.start(group, seq, session=session)
-        scene.commit(Fail(group, seq, 1, 2_100, Outcome.TIMED_OUT, 2_200, first.encode()))
-        scene.again(group, seq, 2, now=2_300)
+        scenario.start(group, seq, session=session)
+        scenario.commit(Fail(group, seq, 1, 2_100, Outcome.TIMED_OUT, 2_200, first.encode()))
+        scenario.again(group, seq, 2, now=2_300)
         move_to_dead = MoveToDead(group, seq, 2_400, Reason.MAX_ATTEMPTS, error=second.encode())
-        scene.commit(move_to_dead)
-        (letter,) = scene.letters(queue)
+        scenario.commit(move_to_dead)
+        (letter,) = scenario.letters(queue)
         assert attempts_of(letter) == [
             AttemptRecord(1, STARTED, 2_100, "worker-1", Outcome.TIMED_OUT, first),
             AttemptRecord(2, 2_300, 2_400, "", Outcome.FAILED, second),
         ]
 
-    def test_dead_letter_records_a_crash_of_the_last_attempt(self, scene: Scenario) -> None:
-        queue, group = scene.queue_and_group()
-        (seq,) = scene.put(queue)
-        scene.start(group, seq)
-        scene.again(group, seq, 2, crashes=1, now=2_300)
-        scene.commit(MoveToDead(group, seq, ENDED, Reason.CRASHED, outcome=Outcome.CRASHED))
-        (letter,) = scene.letters(queue)
+    def test_dead_letter_records_a_crash_of_the_last_attempt(self, scenario: Scenario) -> None:
+        queue, group = scenario.queue_and_group()
+        (seq,) = scenario.put(queue)
+        scenario.start(group, seq)
+        scenario.again(group, seq, 2, crashes=1, now=2_300)
+        scenario.commit(MoveToDead(group, seq, ENDED, Reason.CRASHED, outcome=Outcome.CRASHED))
+        (letter,) = scenario.letters(queue)
         outcomes = [(record.ended_ms, record.outcome) for record in attempts_of(letter)]
         assert outcomes == [(2_300, Outcome.CRASHED), (ENDED, Outcome.CRASHED)]
 
-    def test_only_the_newest_attempts_are_kept(self, scene: Scenario) -> None:
-        queue, group = scene.queue_and_group()
-        (seq,) = scene.put(queue)
-        scene.start(group, seq)
+    def test_only_the_newest_attempts_are_kept(self, scenario: Scenario) -> None:
+        queue, group = scenario.queue_and_group()
+        (seq,) = scenario.put(queue)
+        scenario.start(group, seq)
         last = LIMITS.attempts_kept + 20
         for attempt in range(2, last + 1):
-            scene.again(group, seq, attempt)
-        scene.move_to_dead(group, seq)
-        kept = [record.attempt for record in attempts_of(scene.letters(queue)[0])]
+            scenario.again(group, seq, attempt)
+        scenario.move_to_dead(group, seq)
+        kept = [record.attempt for record in attempts_of(scenario.letters(queue)[0])]
         assert kept == list(range(last - LIMITS.attempts_kept + 1, last + 1))
 
     def test_delivery_is_closed_as_dead_if_other_groups_need_the_message(
-        self, scene: Scenario
+        self, scenario: Scenario
     ) -> None:
-        queue, group, audit = scene.queue_and_groups()
-        (seq,) = scene.put(queue)
-        scene.start(group, seq)
-        move_to_dead = scene.do(MoveToDead(group, seq, ENDED, Reason.REJECTED, error=b"why"))
+        queue, group, audit = scenario.queue_and_groups()
+        (seq,) = scenario.put(queue)
+        scenario.start(group, seq)
+        move_to_dead = scenario.do(MoveToDead(group, seq, ENDED, Reason.REJECTED, error=b"why"))
         assert move_to_dead.removed == 0
-        (found,) = scene.store.deliveries(seq)
+        (found,) = scenario.store.deliveries(seq)
         assert (found.attempt, found[-5:]) == (1, (ENDED, Outcome.DEAD, None, None, b"why"))
-        assert scene.store.unsettled(seq) == [audit]
-        assert scene.open_deliveries(group) == {}
+        assert scenario.store.unsettled(seq) == [audit]
+        assert scenario.open_deliveries(group) == {}
 
-    def test_undelivered_dead_letter_is_recorded_as_attempt_0(self, scene: Scenario) -> None:
-        queue, group, audit = scene.queue_and_groups()
-        (seq,) = scene.put(queue)
-        scene.move_to_dead(group, seq)
-        (found,) = scene.store.deliveries(seq)
-        assert (found.attempt, found.epoch, found.outcome) == (0, scene.store.epoch, Outcome.DEAD)
+    def test_undelivered_dead_letter_is_recorded_as_attempt_0(self, scenario: Scenario) -> None:
+        queue, group, audit = scenario.queue_and_groups()
+        (seq,) = scenario.put(queue)
+        scenario.move_to_dead(group, seq)
+        (found,) = scenario.store.deliveries(seq)
+        assert (found.attempt, found.epoch, found.outcome) == (
+            0,
+            scenario.store.epoch,
+            Outcome.DEAD,
+        )
         assert (found.counter, found.crashes, found.session) == (0, 0, None)
         assert (found.started, found.ended, found.due) == (ENDED, ENDED, None)
-        assert scene.store.unsettled(seq) == [audit]
-        assert attempts_of(scene.letters(queue)[0]) == []
+        assert scenario.store.unsettled(seq) == [audit]
+        assert attempts_of(scenario.letters(queue)[0]) == []
 
-    def test_message_awaiting_retry_can_be_dead_lettered(self, scene: Scenario) -> None:
-        queue, group, _ = scene.queue_and_groups()
-        (seq,) = scene.put(queue)
-        scene.start(group, seq)
-        scene.fail(group, seq, due=RETRY_AT)
-        scene.move_to_dead(group, seq)
-        (letter,) = scene.letters(queue)
+    def test_message_awaiting_retry_can_be_dead_lettered(self, scenario: Scenario) -> None:
+        queue, group, _ = scenario.queue_and_groups()
+        (seq,) = scenario.put(queue)
+        scenario.start(group, seq)
+        scenario.fail(group, seq, due=RETRY_AT)
+        scenario.move_to_dead(group, seq)
+        (letter,) = scenario.letters(queue)
         assert [record.attempt for record in attempts_of(letter)] == [1]
-        settled, failed = scene.store.deliveries(seq)
+        settled, failed = scenario.store.deliveries(seq)
         assert (settled.attempt, settled.outcome) == (0, Outcome.DEAD)
         assert (failed.attempt, failed.outcome, failed.due) == (1, Outcome.FAILED, None)
-        assert scene.retries(group) == []
+        assert scenario.retries(group) == []
 
-    def test_dead_lettering_by_the_last_group_deletes_the_message(self, scene: Scenario) -> None:
-        queue, group, audit = scene.queue_and_groups()
-        first, second = scene.put(queue, 2)
-        scene.start_and_ack(group, first)
-        assert scene.move_to_dead(audit, first).removed == 1
+    def test_dead_lettering_by_the_last_group_deletes_the_message(
+        self, scenario: Scenario
+    ) -> None:
+        queue, group, audit = scenario.queue_and_groups()
+        first, second = scenario.put(queue, 2)
+        scenario.start_and_ack(group, first)
+        assert scenario.move_to_dead(audit, first).removed == 1
         assert (
-            scene.move_to_dead(audit, second).removed,
-            scene.move_to_dead(group, second).removed,
+            scenario.move_to_dead(audit, second).removed,
+            scenario.move_to_dead(group, second).removed,
         ) == (0, 1)
-        assert scene.seqs(queue) == []
-        assert len(scene.letters(queue)) == 3
+        assert scenario.seqs(queue) == []
+        assert len(scenario.letters(queue)) == 3
 
-    def test_missing_or_settled_message_is_not_dead_lettered(self, scene: Scenario) -> None:
-        queue, group, audit = scene.queue_and_groups()
-        acked, dead, below = scene.put(queue, 3)
-        late = scene.group(queue, "late", floor=below)
-        scene.start_and_ack(group, acked)
-        scene.move_to_dead(group, dead)
+    def test_missing_or_settled_message_is_not_dead_lettered(self, scenario: Scenario) -> None:
+        queue, group, audit = scenario.queue_and_groups()
+        acked, dead, below = scenario.put(queue, 3)
+        late = scenario.group(queue, "late", floor=below)
+        scenario.start_and_ack(group, acked)
+        scenario.move_to_dead(group, dead)
         for where, seq in ((group, acked), (group, dead), (late, below), (audit, 12_345)):
-            move_to_dead = scene.move_to_dead(where, seq)
+            move_to_dead = scenario.move_to_dead(where, seq)
             assert (move_to_dead.dead_id, move_to_dead.removed) == (None, 0)
-        assert len(scene.letters(queue)) == 1
+        assert len(scenario.letters(queue)) == 1
 
-    def test_message_is_dead_lettered_once_per_group(self, scene: Scenario) -> None:
-        queue, group, audit = scene.queue_and_groups()
-        (seq,) = scene.put(queue)
-        self.die(scene, audit, seq)
-        self.die(scene, group, seq)
-        assert [letter.group for letter in scene.letters(queue)] == [audit, group]
+    def test_message_is_dead_lettered_once_per_group(self, scenario: Scenario) -> None:
+        queue, group, audit = scenario.queue_and_groups()
+        (seq,) = scenario.put(queue)
+        self.die(scenario, audit, seq)
+        self.die(scenario, group, seq)
+        assert [letter.group for letter in scenario.letters(queue)] == [audit, group]
         for where in (group, audit):
-            letter = scene.store.dead_letter(seq, where)
+            letter = scenario.store.dead_letter(seq, where)
             assert letter is not None
             assert letter.group == where
-        assert scene.store.dead_letter(seq, 12_345) is None
+        assert scenario.store.dead_letter(seq, 12_345) is None
 
-    def test_dead_letters_are_listed_oldest_first(self, scene: Scenario) -> None:
-        queue, group = scene.queue_and_group()
-        other = scene.queue("mail")
-        elsewhere = scene.group(other)
-        seqs = scene.put(queue, 4)
-        (foreign,) = scene.put(other)
+    def test_dead_letters_are_listed_oldest_first(self, scenario: Scenario) -> None:
+        queue, group = scenario.queue_and_group()
+        other = scenario.queue("mail")
+        elsewhere = scenario.group(other)
+        seqs = scenario.put(queue, 4)
+        (foreign,) = scenario.put(other)
         order = [seqs[2], seqs[0], seqs[3], seqs[1]]
-        self.die(scene, group, *order[:2])
-        self.die(scene, elsewhere, foreign)
-        self.die(scene, group, *order[2:])
-        listed = scene.letters(queue)
+        self.die(scenario, group, *order[:2])
+        self.die(scenario, elsewhere, foreign)
+        self.die(scenario, group, *order[2:])
+        listed = scenario.letters(queue)
         assert [letter.seq for letter in listed] == order
-        assert scene.store.dead(queue, listed[0].id, 2) == listed[1:3]
-        assert scene.store.dead(queue, listed[3].id, 2) == []
+        assert scenario.store.dead(queue, listed[0].id, 2) == listed[1:3]
+        assert scenario.store.dead(queue, listed[3].id, 2) == []
 
-    def test_redrive_creates_a_message_with_an_origin_header(self, scene: Scenario) -> None:
-        queue, group = scene.queue_and_group()
+    def test_redrive_creates_a_message_with_an_origin_header(self, scenario: Scenario) -> None:
+        queue, group = scenario.queue_and_group()
         headers = msgspec.msgpack.encode({"a": "b"})
         columns = {"kind": 2, "priority": 5, "key": "c-3", "max_attempts": 7}
-        seq = scene.put_row(queue, b"hello", **columns, headers=headers, due=1, expires=2)
-        (dead,) = self.die(scene, group, seq)
-        assert self.redrive(scene, queue, dead) == [seq + 1]
-        message = scene.message(seq + 1)
+        seq = scenario.put_row(queue, b"hello", **columns, headers=headers, due=1, expires=2)
+        (dead,) = self.die(scenario, group, seq)
+        assert self.redrive(scenario, queue, dead) == [seq + 1]
+        message = scenario.message(seq + 1)
         assert message is not None
         assert message.headers is not None
         found = message._asdict()
@@ -218,76 +226,76 @@ class DeadLetters(Section):
             "body": b"hello",
             **columns,
         }
-        assert scene.letters(queue) == []
+        assert scenario.letters(queue) == []
 
-    def test_a_redriven_message_is_delivered_like_a_new_one(self, scene: Scenario) -> None:
-        queue, group = scene.queue_and_group()
-        (seq,) = scene.put(queue)
-        scene.start(group, seq)
-        (dead,) = self.die(scene, group, seq)
-        (new,) = self.redrive(scene, queue, dead)
-        assert scene.fresh(group) == [new]
-        assert scene.store.deliveries(new or 0) == []
+    def test_a_redriven_message_is_delivered_like_a_new_one(self, scenario: Scenario) -> None:
+        queue, group = scenario.queue_and_group()
+        (seq,) = scenario.put(queue)
+        scenario.start(group, seq)
+        (dead,) = self.die(scenario, group, seq)
+        (new,) = self.redrive(scenario, queue, dead)
+        assert scenario.fresh(group) == [new]
+        assert scenario.store.deliveries(new or 0) == []
 
-    def test_a_message_may_be_redriven_more_than_once(self, scene: Scenario) -> None:
-        queue, group = scene.queue_and_group()
-        (seq,) = scene.put(queue)
-        (dead,) = self.die(scene, group, seq)
-        (second,) = self.redrive(scene, queue, dead)
-        (dead,) = self.die(scene, group, second or 0)
-        (third,) = self.redrive(scene, queue, dead)
-        message = scene.message(third or 0)
+    def test_a_message_may_be_redriven_more_than_once(self, scenario: Scenario) -> None:
+        queue, group = scenario.queue_and_group()
+        (seq,) = scenario.put(queue)
+        (dead,) = self.die(scenario, group, seq)
+        (second,) = self.redrive(scenario, queue, dead)
+        (dead,) = self.die(scenario, group, second or 0)
+        (third,) = self.redrive(scenario, queue, dead)
+        message = scenario.message(third or 0)
         assert message is not None
         assert msgspec.msgpack.decode(message.headers or b"") == {REDRIVEN_FROM: f"id-of-{dead}"}
 
-    def test_redrive_returns_a_result_per_dead_letter(self, scene: Scenario) -> None:
-        queue, group = scene.queue_and_group()
-        other = scene.queue("mail")
-        elsewhere = scene.group(other)
-        seqs = scene.put(queue, 3)
-        (foreign,) = self.die(scene, elsewhere, *scene.put(other))
-        first, second, third = self.die(scene, group, *seqs)
-        found = self.redrive(scene, queue, third, 12_345, foreign, first, first)
+    def test_redrive_returns_a_result_per_dead_letter(self, scenario: Scenario) -> None:
+        queue, group = scenario.queue_and_group()
+        other = scenario.queue("mail")
+        elsewhere = scenario.group(other)
+        seqs = scenario.put(queue, 3)
+        (foreign,) = self.die(scenario, elsewhere, *scenario.put(other))
+        first, second, third = self.die(scenario, group, *seqs)
+        found = self.redrive(scenario, queue, third, 12_345, foreign, first, first)
         assert found == [5, None, None, 6, None]
-        assert [letter.id for letter in scene.letters(queue)] == [second]
-        assert len(scene.letters(other)) == 1
+        assert [letter.id for letter in scenario.letters(queue)] == [second]
+        assert len(scenario.letters(other)) == 1
 
-    def test_purge_affects_only_one_queue(self, scene: Scenario) -> None:
-        queue, group = scene.queue_and_group()
-        other = scene.queue("mail")
-        elsewhere = scene.group(other)
-        seqs = scene.put(queue, 3)
-        (foreign,) = self.die(scene, elsewhere, *scene.put(other))
-        first, second, third = self.die(scene, group, *seqs)
-        purge = scene.do(PurgeDead(queue, [first, third, foreign, 12_345]))
+    def test_purge_affects_only_one_queue(self, scenario: Scenario) -> None:
+        queue, group = scenario.queue_and_group()
+        other = scenario.queue("mail")
+        elsewhere = scenario.group(other)
+        seqs = scenario.put(queue, 3)
+        (foreign,) = self.die(scenario, elsewhere, *scenario.put(other))
+        first, second, third = self.die(scenario, group, *seqs)
+        purge = scenario.do(PurgeDead(queue, [first, third, foreign, 12_345]))
         assert purge.removed == 2
-        assert [letter.id for letter in scene.letters(queue)] == [second]
-        assert [letter.id for letter in scene.letters(other)] == [foreign]
+        assert [letter.id for letter in scenario.letters(queue)] == [second]
+        assert [letter.id for letter in scenario.letters(other)] == [foreign]
 
-    def test_dead_letter_ids_are_not_reused(self, scene: Scenario) -> None:
-        queue, group = scene.queue_and_group()
-        seqs = scene.put(queue, 4)
-        first, second = self.die(scene, group, *seqs[:2])
-        scene.commit(PurgeDead(queue, [first]))
-        third, fourth = self.die(scene, group, *seqs[2:])
-        assert [letter.id for letter in scene.letters(queue)] == [second, third, fourth]
+    def test_dead_letter_ids_are_not_reused(self, scenario: Scenario) -> None:
+        queue, group = scenario.queue_and_group()
+        seqs = scenario.put(queue, 4)
+        first, second = self.die(scenario, group, *seqs[:2])
+        scenario.commit(PurgeDead(queue, [first]))
+        third, fourth = self.die(scenario, group, *seqs[2:])
+        assert [letter.id for letter in scenario.letters(queue)] == [second, third, fourth]
 
-    def test_dead_letters_survive_reopening(self, scene: Scenario) -> None:
-        queue, group = scene.queue_and_group()
-        (seq,) = scene.put(queue)
-        scene.start(group, seq)
-        self.die(scene, group, seq)
-        before = scene.letters(queue)
-        scene.reopen()
-        assert scene.letters(queue) == before
+    def test_dead_letters_survive_reopening(self, scenario: Scenario) -> None:
+        queue, group = scenario.queue_and_group()
+        (seq,) = scenario.put(queue)
+        scenario.start(group, seq)
+        self.die(scenario, group, seq)
+        before = scenario.letters(queue)
+        scenario.reopen()
+        assert scenario.letters(queue) == before
 
     @pytest.mark.parametrize("reason", list(Reason))
-    def test_every_reason_can_be_stored(self, scene: Scenario, reason: Reason) -> None:
-        queue, group = scene.queue_and_group()
-        (seq,) = scene.put(queue)
-        scene.commit(
+    def test_every_reason_can_be_stored(self, scenario: Scenario, reason: Reason) -> None:
+        queue, group = scenario.queue_and_group()
+        (seq,) = scenario.put(queue)
+        scenario.commit(
             Start(group, STARTED, None, 1, [seq], []),
             MoveToDead(group, seq, ENDED, reason, "dětail"),
         )
-        (letter,) = scene.letters(queue)
+        (letter,) = scenario.letters(queue)
         assert (letter.reason, letter.detail) == (reason.value, "dětail")

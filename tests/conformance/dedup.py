@@ -9,23 +9,23 @@ UNTIL = PUT_AT + 600
 
 
 class Dedup(Section):
-    def test_duplicate_put_returns_the_original_seq(self, scene: Scenario) -> None:
-        queue = scene.queue()
-        first = scene.put_row(queue, b"first", dedup_key="o-17", dedup_until=UNTIL)
-        again = scene.do(PutRows(queue, PUT_AT + 599, [row(b"second", dedup_key="o-17")]))
+    def test_duplicate_put_returns_the_original_seq(self, scenario: Scenario) -> None:
+        queue = scenario.queue()
+        first = scenario.put_row(queue, b"first", dedup_key="o-17", dedup_until=UNTIL)
+        again = scenario.do(PutRows(queue, PUT_AT + 599, [row(b"second", dedup_key="o-17")]))
         assert (again.seqs, again.stored) == ([first], [])
-        assert [m.body for m in scene.store.range(queue, 0, 9)] == [b"first"]
+        assert [m.body for m in scenario.store.range(queue, 0, 9)] == [b"first"]
 
-    def test_a_duplicate_takes_no_seq(self, scene: Scenario) -> None:
-        queue = scene.queue()
-        scene.put_row(queue, dedup_key="o-17", dedup_until=UNTIL)
-        scene.put_row(queue, dedup_key="o-17", dedup_until=UNTIL)
-        assert scene.store.last_seq == 1
-        assert scene.put(queue) == [2]
+    def test_a_duplicate_takes_no_seq(self, scenario: Scenario) -> None:
+        queue = scenario.queue()
+        scenario.put_row(queue, dedup_key="o-17", dedup_until=UNTIL)
+        scenario.put_row(queue, dedup_key="o-17", dedup_until=UNTIL)
+        assert scenario.store.last_seq == 1
+        assert scenario.put(queue) == [2]
 
-    def test_only_the_rows_that_are_new_are_stored(self, scene: Scenario) -> None:
-        queue = scene.queue()
-        scene.put_row(queue, b"known", dedup_key="a", dedup_until=UNTIL)
+    def test_only_the_rows_that_are_new_are_stored(self, scenario: Scenario) -> None:
+        queue = scenario.queue()
+        scenario.put_row(queue, b"known", dedup_key="a", dedup_until=UNTIL)
         rows = [
             row(b"0"),
             row(b"1", dedup_key="a", dedup_until=UNTIL),
@@ -33,71 +33,71 @@ class Dedup(Section):
             row(b"3", dedup_key="b", dedup_until=UNTIL),
             row(b"4"),
         ]
-        put = scene.do(PutRows(queue, PUT_AT, rows))
+        put = scenario.do(PutRows(queue, PUT_AT, rows))
         assert (put.seqs, put.stored) == ([2, 1, 3, 3, 4], [0, 2, 4])
-        bodies = [m.body for m in scene.store.range(queue, 1, 9)]
+        bodies = [m.body for m in scenario.store.range(queue, 1, 9)]
         assert bodies == [b"0", b"2", b"4"]
 
-    def test_duplicates_are_detected_within_one_commit(self, scene: Scenario) -> None:
-        queue = scene.queue()
+    def test_duplicates_are_detected_within_one_commit(self, scenario: Scenario) -> None:
+        queue = scenario.queue()
         puts = [PutRows(queue, PUT_AT, [row(dedup_key="a", dedup_until=UNTIL)]) for _ in range(2)]
-        scene.commit(*puts)
+        scenario.commit(*puts)
         assert [(put.seqs, put.stored) for put in puts] == [([1], [0]), ([1], [])]
 
-    def test_dedup_key_expires(self, scene: Scenario) -> None:
-        queue = scene.queue()
+    def test_dedup_key_expires(self, scenario: Scenario) -> None:
+        queue = scenario.queue()
         rows = [row(dedup_key="a", dedup_until=UNTIL)]
-        assert scene.put_rows(queue, *rows, now=PUT_AT) == [1]
-        assert scene.put_rows(queue, *rows, now=UNTIL - 1) == [1]
-        assert scene.put_rows(queue, *rows, now=UNTIL) == [2]
+        assert scenario.put_rows(queue, *rows, now=PUT_AT) == [1]
+        assert scenario.put_rows(queue, *rows, now=UNTIL - 1) == [1]
+        assert scenario.put_rows(queue, *rows, now=UNTIL) == [2]
 
-    def test_expired_dedup_key_can_be_reused(self, scene: Scenario) -> None:
-        queue = scene.queue()
-        scene.put_row(queue, dedup_key="a", dedup_until=UNTIL)
+    def test_expired_dedup_key_can_be_reused(self, scenario: Scenario) -> None:
+        queue = scenario.queue()
+        scenario.put_row(queue, dedup_key="a", dedup_until=UNTIL)
         new = row(dedup_key="a", dedup_until=2 * UNTIL)
-        assert scene.put_rows(queue, new, now=UNTIL) == [2]
-        assert scene.put_rows(queue, new, now=2 * UNTIL - 1) == [2]
+        assert scenario.put_rows(queue, new, now=UNTIL) == [2]
+        assert scenario.put_rows(queue, new, now=2 * UNTIL - 1) == [2]
 
-    def test_duplicate_does_not_extend_the_dedup_window(self, scene: Scenario) -> None:
-        queue = scene.queue()
-        scene.put_row(queue, dedup_key="a", dedup_until=UNTIL)
+    def test_duplicate_does_not_extend_the_dedup_window(self, scenario: Scenario) -> None:
+        queue = scenario.queue()
+        scenario.put_row(queue, dedup_key="a", dedup_until=UNTIL)
         later = row(dedup_key="a", dedup_until=10 * UNTIL)
-        assert scene.put_rows(queue, later, now=UNTIL - 1) == [1]
-        assert scene.put_rows(queue, later, now=UNTIL) == [2]
+        assert scenario.put_rows(queue, later, now=UNTIL - 1) == [1]
+        assert scenario.put_rows(queue, later, now=UNTIL) == [2]
 
-    def test_each_queue_has_its_own_keys(self, scene: Scenario) -> None:
-        queue, other = scene.queue(), scene.queue("mail")
-        scene.put_row(queue, dedup_key="a", dedup_until=UNTIL)
-        assert scene.put_row(other, dedup_key="a", dedup_until=UNTIL) == 2
+    def test_each_queue_has_its_own_keys(self, scenario: Scenario) -> None:
+        queue, other = scenario.queue(), scenario.queue("mail")
+        scenario.put_row(queue, dedup_key="a", dedup_until=UNTIL)
+        assert scenario.put_row(other, dedup_key="a", dedup_until=UNTIL) == 2
 
-    def test_a_key_outlives_its_message(self, scene: Scenario) -> None:
-        queue, group = scene.queue_and_group()
-        acked = scene.put_row(queue, dedup_key="a", dedup_until=UNTIL)
-        cancelled = scene.put_row(queue, dedup_key="b", dedup_until=UNTIL)
-        scene.start_and_ack(group, acked)
-        scene.commit(Cancel(queue, [cancelled]))
+    def test_a_key_outlives_its_message(self, scenario: Scenario) -> None:
+        queue, group = scenario.queue_and_group()
+        acked = scenario.put_row(queue, dedup_key="a", dedup_until=UNTIL)
+        cancelled = scenario.put_row(queue, dedup_key="b", dedup_until=UNTIL)
+        scenario.start_and_ack(group, acked)
+        scenario.commit(Cancel(queue, [cancelled]))
         rows = row(dedup_key="a"), row(dedup_key="b")
-        assert scene.put_rows(queue, *rows) == [acked, cancelled]
-        assert scene.seqs(queue) == []
+        assert scenario.put_rows(queue, *rows) == [acked, cancelled]
+        assert scenario.seqs(queue) == []
 
-    def test_prune_removes_only_expired_dedup_keys(self, scene: Scenario) -> None:
-        queue = scene.queue()
+    def test_prune_removes_only_expired_dedup_keys(self, scenario: Scenario) -> None:
+        queue = scenario.queue()
         for number, until in enumerate((UNTIL, UNTIL + 2, UNTIL + 4)):
-            scene.put_row(queue, dedup_key=f"k{number}", dedup_until=until)
-        assert scene.do(PruneDedup(UNTIL + 3, 100)).removed == 2
-        assert scene.do(PruneDedup(UNTIL + 3, 100)).removed == 0
+            scenario.put_row(queue, dedup_key=f"k{number}", dedup_until=until)
+        assert scenario.do(PruneDedup(UNTIL + 3, 100)).removed == 2
+        assert scenario.do(PruneDedup(UNTIL + 3, 100)).removed == 0
         # At an earlier timestamp, only the pruned keys are accepted again.
         rows = [row(dedup_key=f"k{number}", dedup_until=UNTIL) for number in range(3)]
-        assert scene.put_rows(queue, *rows) == [4, 5, 3]
+        assert scenario.put_rows(queue, *rows) == [4, 5, 3]
 
-    def test_dedup_pruning_respects_the_limit(self, scene: Scenario) -> None:
-        queue = scene.queue()
+    def test_dedup_pruning_respects_the_limit(self, scenario: Scenario) -> None:
+        queue = scenario.queue()
         for number in range(5):
-            scene.put_row(queue, dedup_key=f"k{number}", dedup_until=UNTIL)
-        assert [scene.do(PruneDedup(UNTIL, 2)).removed for _ in range(4)] == [2, 2, 1, 0]
+            scenario.put_row(queue, dedup_key=f"k{number}", dedup_until=UNTIL)
+        assert [scenario.do(PruneDedup(UNTIL, 2)).removed for _ in range(4)] == [2, 2, 1, 0]
 
-    def test_dedup_keys_survive_reopening(self, scene: Scenario) -> None:
-        queue = scene.queue()
-        seq = scene.put_row(queue, dedup_key="a", dedup_until=UNTIL)
-        scene.reopen()
-        assert scene.put_row(queue, dedup_key="a", dedup_until=UNTIL) == seq
+    def test_dedup_keys_survive_reopening(self, scenario: Scenario) -> None:
+        queue = scenario.queue()
+        seq = scenario.put_row(queue, dedup_key="a", dedup_until=UNTIL)
+        scenario.reopen()
+        assert scenario.put_row(queue, dedup_key="a", dedup_until=UNTIL) == seq

@@ -20,134 +20,140 @@ def without_counts(store: Store) -> list[object]:
 
 
 class Reopening(Section):
-    def test_implements_the_store_protocol(self, scene: Scenario) -> None:
-        assert isinstance(scene.store, Store)
+    def test_implements_the_store_protocol(self, scenario: Scenario) -> None:
+        assert isinstance(scenario.store, Store)
 
     @pytest.mark.parametrize("clean", [True, False])
     def test_reopening_keeps_the_key_and_increments_the_epoch(
-        self, scene: Scenario, *, clean: bool
+        self, scenario: Scenario, *, clean: bool
     ) -> None:
-        key, epoch = scene.store.key, scene.store.epoch
+        key, epoch = scenario.store.key, scenario.store.epoch
         assert len(key) == 16
-        scene.reopen(clean=clean)
-        assert (scene.store.key, scene.store.epoch) == (key, epoch + 1)
-        scene.reopen(clean=clean)
-        assert (scene.store.key, scene.store.epoch) == (key, epoch + 2)
+        scenario.reopen(clean=clean)
+        assert (scenario.store.key, scenario.store.epoch) == (key, epoch + 1)
+        scenario.reopen(clean=clean)
+        assert (scenario.store.key, scenario.store.epoch) == (key, epoch + 2)
 
     @pytest.mark.parametrize("clean", [True, False])
-    def test_committed_data_survives_reopening(self, scene: Scenario, *, clean: bool) -> None:
-        queue, group, audit = scene.queue_and_groups()
-        session = scene.session("worker-1")
-        seqs = scene.put_rows(queue, row(), row(key="k"), row(due=5_000), row(priority=1), row())
-        scene.start(group, *seqs, session=session)
-        scene.fail(group, seqs[0])
-        scene.ack(group, seqs[1])
-        scene.move_to_dead(group, seqs[4])
+    def test_committed_data_survives_reopening(self, scenario: Scenario, *, clean: bool) -> None:
+        queue, group, audit = scenario.queue_and_groups()
+        session = scenario.session("worker-1")
+        seqs = scenario.put_rows(
+            queue, row(), row(key="k"), row(due=5_000), row(priority=1), row()
+        )
+        scenario.start(group, *seqs, session=session)
+        scenario.fail(group, seqs[0])
+        scenario.ack(group, seqs[1])
+        scenario.move_to_dead(group, seqs[4])
 
         def everything() -> list[object]:
-            store = scene.store
+            store = scenario.store
             return [
                 store.range(queue, 0, 100),
                 [store.deliveries(seq) for seq in seqs],
-                [scene.waiting(where, p) for where in (group, audit) for p in (0, 1)],
-                [scene.timed(where, retries=r) for where in (group, audit) for r in (False, True)],
-                scene.letters(queue),
+                [scenario.waiting(where, p) for where in (group, audit) for p in (0, 1)],
+                [
+                    scenario.timed(where, retries=r)
+                    for where in (group, audit)
+                    for r in (False, True)
+                ],
+                scenario.letters(queue),
                 without_counts(store),
-                scene.tally(),
+                scenario.tally(),
                 store.session_names([session]),
             ]
 
         before = everything()
-        scene.reopen(clean=clean)
+        scenario.reopen(clean=clean)
         assert everything() == before
 
     @pytest.mark.parametrize("clean", [True, False])
-    def test_no_seq_is_used_twice(self, scene: Scenario, *, clean: bool) -> None:
-        queue, group = scene.queue_and_group()
-        seqs = scene.put(queue, 3)
-        scene.start_and_ack(group, *seqs)
-        scene.reopen(clean=clean)
-        assert scene.store.last_seq >= seqs[-1]
-        bound = scene.store.last_seq
-        assert scene.put(queue) == [bound + 1]
-        assert scene.store.last_seq == bound + 1
+    def test_no_seq_is_used_twice(self, scenario: Scenario, *, clean: bool) -> None:
+        queue, group = scenario.queue_and_group()
+        seqs = scenario.put(queue, 3)
+        scenario.start_and_ack(group, *seqs)
+        scenario.reopen(clean=clean)
+        assert scenario.store.last_seq >= seqs[-1]
+        bound = scenario.store.last_seq
+        assert scenario.put(queue) == [bound + 1]
+        assert scenario.store.last_seq == bound + 1
 
-    def test_no_seq_is_reused_after_epochs_without_puts(self, scene: Scenario) -> None:
-        queue, group = scene.queue_and_group()
-        seen = scene.put(queue)
+    def test_no_seq_is_reused_after_epochs_without_puts(self, scenario: Scenario) -> None:
+        queue, group = scenario.queue_and_group()
+        seen = scenario.put(queue)
         for number in range(6):
-            scene.reopen(clean=number % 2 == 0)
+            scenario.reopen(clean=number % 2 == 0)
             if number % 3 == 2:
-                seen += scene.put(queue)
-                scene.start_and_ack(group, seen[-1])
+                seen += scenario.put(queue)
+                scenario.start_and_ack(group, seen[-1])
         assert seen == sorted(set(seen))
 
-    def test_counts_that_were_saved_last_are_trusted(self, scene: Scenario) -> None:
-        queue, group = scene.queue_and_group()
-        seqs = scene.put(queue, 3)
-        scene.commit(SaveState([(queue, 3, 0, seqs[-1])], [(group, seqs[0], 1)], exact=True))
-        scene.reopen(clean=True)
-        assert scene.store.clean
-        ((found,), (member,)) = scene.store.catalogue()
+    def test_counts_that_were_saved_last_are_trusted(self, scenario: Scenario) -> None:
+        queue, group = scenario.queue_and_group()
+        seqs = scenario.put(queue, 3)
+        scenario.commit(SaveState([(queue, 3, 0, seqs[-1])], [(group, seqs[0], 1)], exact=True))
+        scenario.reopen(clean=True)
+        assert scenario.store.clean
+        ((found,), (member,)) = scenario.store.catalogue()
         assert (found.stored, found.dead, found.last) == (3, 0, seqs[-1])
         assert (member.floor, member.settled) == (seqs[0], 1)
 
     @pytest.mark.parametrize("exact", [True, False])
     def test_counts_from_before_a_crash_are_not_trusted(
-        self, scene: Scenario, *, exact: bool
+        self, scenario: Scenario, *, exact: bool
     ) -> None:
-        queue, group = scene.queue_and_group()
-        (seq,) = scene.put(queue)
-        scene.commit(SaveState([(queue, 1, 0, seq)], [(group, 0, 0)], exact=exact))
-        scene.put(queue)
-        scene.reopen(clean=False)
-        assert not scene.store.clean
-        scene.reopen(clean=False)
-        assert not scene.store.clean
+        queue, group = scenario.queue_and_group()
+        (seq,) = scenario.put(queue)
+        scenario.commit(SaveState([(queue, 1, 0, seq)], [(group, 0, 0)], exact=exact))
+        scenario.put(queue)
+        scenario.reopen(clean=False)
+        assert not scenario.store.clean
+        scenario.reopen(clean=False)
+        assert not scenario.store.clean
 
-    def test_fast_path_put_invalidates_saved_counts(self, scene: Scenario) -> None:
-        queue, group = scene.queue_and_group()
-        (seq,) = scene.put(queue)
-        scene.commit(SaveState([(queue, 1, 0, seq)], [(group, 0, 0)], exact=True))
-        late = scene.put_fast_path(plain(queue, b"late")).first
-        scene.reopen(clean=False)
-        assert not scene.store.clean
-        assert scene.put_fast_path(plain(queue, b"later")).first > late
-        assert len(scene.seqs(queue)) == 3
+    def test_fast_path_put_invalidates_saved_counts(self, scenario: Scenario) -> None:
+        queue, group = scenario.queue_and_group()
+        (seq,) = scenario.put(queue)
+        scenario.commit(SaveState([(queue, 1, 0, seq)], [(group, 0, 0)], exact=True))
+        late = scenario.put_fast_path(plain(queue, b"late")).first
+        scenario.reopen(clean=False)
+        assert not scenario.store.clean
+        assert scenario.put_fast_path(plain(queue, b"later")).first > late
+        assert len(scenario.seqs(queue)) == 3
 
-    def test_counts_that_were_not_exact_are_not_trusted(self, scene: Scenario) -> None:
-        queue, group = scene.queue_and_group()
-        (seq,) = scene.put(queue)
-        scene.commit(SaveState([(queue, 1, 0, seq)], [(group, 0, 0)], exact=False))
-        scene.reopen(clean=False)
-        assert not scene.store.clean
+    def test_counts_that_were_not_exact_are_not_trusted(self, scenario: Scenario) -> None:
+        queue, group = scenario.queue_and_group()
+        (seq,) = scenario.put(queue)
+        scenario.commit(SaveState([(queue, 1, 0, seq)], [(group, 0, 0)], exact=False))
+        scenario.reopen(clean=False)
+        assert not scenario.store.clean
 
     def test_counts_saved_in_an_earlier_epoch_are_not_trusted_after_a_put(
-        self, scene: Scenario
+        self, scenario: Scenario
     ) -> None:
-        queue, group = scene.queue_and_group()
-        (seq,) = scene.put(queue)
-        scene.commit(SaveState([(queue, 1, 0, seq)], [(group, 0, 0)], exact=True))
-        scene.reopen(clean=True)
-        scene.put(queue)
-        scene.reopen(clean=False)
-        assert not scene.store.clean
+        queue, group = scenario.queue_and_group()
+        (seq,) = scenario.put(queue)
+        scenario.commit(SaveState([(queue, 1, 0, seq)], [(group, 0, 0)], exact=True))
+        scenario.reopen(clean=True)
+        scenario.put(queue)
+        scenario.reopen(clean=False)
+        assert not scenario.store.clean
 
-    def test_ids_remain_valid_after_reopening(self, scene: Scenario) -> None:
-        queue, group, audit = scene.queue_and_groups()
-        seqs = scene.put(queue, 2)
-        scene.start(group, seqs[0])
-        scene.reopen()
-        assert scene.queue() == queue
-        assert (scene.group(queue), scene.group(queue, "audit")) == (group, audit)
-        scene.again(group, seqs[0], 2, crashes=1)
-        assert scene.ack(group, seqs[0]) == 0
-        assert scene.start_and_ack(audit, seqs[0]) == 1
+    def test_ids_remain_valid_after_reopening(self, scenario: Scenario) -> None:
+        queue, group, audit = scenario.queue_and_groups()
+        seqs = scenario.put(queue, 2)
+        scenario.start(group, seqs[0])
+        scenario.reopen()
+        assert scenario.queue() == queue
+        assert (scenario.group(queue), scenario.group(queue, "audit")) == (group, audit)
+        scenario.again(group, seqs[0], 2, crashes=1)
+        assert scenario.ack(group, seqs[0]) == 0
+        assert scenario.start_and_ack(audit, seqs[0]) == 1
 
-    def test_closed_store_raises_store_closed(self, scene: Scenario) -> None:
-        queue, group = scene.queue_and_group()
-        scene.put(queue)
-        store = scene.store
+    def test_closed_store_raises_store_closed(self, scenario: Scenario) -> None:
+        queue, group = scenario.queue_and_group()
+        scenario.put(queue)
+        store = scenario.store
         store.close(clean=True)
         store.close(clean=True)
         calls = (

@@ -271,10 +271,10 @@ class Scenario:
 
 
 class Section:
-    """Base class that provides the `scene` fixture."""
+    """Base class that provides the `scenario` fixture."""
 
     @pytest.fixture
-    def scene(self, stores: Stores) -> Iterator[Scenario]:
+    def scenario(self, stores: Stores) -> Iterator[Scenario]:
         scenario = Scenario(stores)
         yield scenario
         scenario.store.close(clean=False)

@@ -30,35 +30,35 @@ from tests.conformance.scenario import (
 TOKEN = bytes(range(16))
 
 
-def again(scene: Scenario, token: bytes = TOKEN, *, now: int = STARTED) -> tuple[int, dict]:
-    op = scene.do(OpenSession("again", now, token))
+def again(scenario: Scenario, token: bytes = TOKEN, *, now: int = STARTED) -> tuple[int, dict]:
+    op = scenario.do(OpenSession("again", now, token))
     return op.id, ops.decode_put_results(op.requests)
 
 
 class Sessions(Section):
-    def test_token_resumes_a_session_on_the_next_host(self, scene: Scenario) -> None:
-        first = scene.do(OpenSession("client-1", STARTED, TOKEN))
-        other = scene.do(OpenSession("client-2", STARTED, bytes(16)))
-        nameless = [scene.session("host"), scene.session("host")]
+    def test_token_resumes_a_session_on_the_next_host(self, scenario: Scenario) -> None:
+        first = scenario.do(OpenSession("client-1", STARTED, TOKEN))
+        other = scenario.do(OpenSession("client-2", STARTED, bytes(16)))
+        nameless = [scenario.session("host"), scenario.session("host")]
         assert len({first.id, other.id, *nameless}) == 4
         assert first.requests == b""
-        scene.reopen()
-        assert again(scene) == (first.id, {})
-        assert scene.store.session_names([first.id, other.id]) == {
+        scenario.reopen()
+        assert again(scenario) == (first.id, {})
+        assert scenario.store.session_names([first.id, other.id]) == {
             first.id: "again",
             other.id: "client-2",
         }
 
-    def test_put_and_its_result_are_committed_together(self, scene: Scenario) -> None:
-        queue = scene.queue()
-        session = scene.do(OpenSession("client", STARTED, TOKEN)).id
+    def test_put_and_its_result_are_committed_together(self, scenario: Scenario) -> None:
+        queue = scenario.queue()
+        session = scenario.do(OpenSession("client", STARTED, TOKEN)).id
         put, more = plain(queue, b"a", b"b", b"c"), plain(queue, b"d")
         rows = PutRows(queue, PUT_AT, [row(dedup_key="k", dedup_until=1 << 40)] * 2)
         known: dict[int, PutResult] = {3: (17, 2), 4: ([1, 2], [1])}
         fresh = [(5, put, 0, 1), (6, put, 1, 2), (7, more, 0, 1), (8, put, 3, 0)]
-        scene.commit(put, more, rows, SavePutResults(session, known, fresh, [(9, rows)]))
-        scene.reopen()
-        number, kept = again(scene)
+        scenario.commit(put, more, rows, SavePutResults(session, known, fresh, [(9, rows)]))
+        scenario.reopen()
+        number, kept = again(scenario)
         assert number == session
         assert kept == {
             3: (17, 2),
@@ -70,122 +70,124 @@ class Sessions(Section):
             9: (rows.seqs, [1]),
         }
 
-    def test_result_is_not_saved_if_the_put_fails(self, scene: Scenario) -> None:
-        queue = scene.queue()
-        session = scene.do(OpenSession("client", STARTED, TOKEN)).id
+    def test_result_is_not_saved_if_the_put_fails(self, scenario: Scenario) -> None:
+        queue = scenario.queue()
+        session = scenario.do(OpenSession("client", STARTED, TOKEN)).id
         put = plain(queue, b"a")
-        scene.commit(put, SavePutResults(session, {}, [(1, put, 0, 1)]))
+        scenario.commit(put, SavePutResults(session, {}, [(1, put, 0, 1)]))
         lost = plain(queue, b"b")
         commit_and_fail(
-            scene.store, [lost, SavePutResults(session, {}, [(2, lost, 0, 1)])], ValueError
+            scenario.store, [lost, SavePutResults(session, {}, [(2, lost, 0, 1)])], ValueError
         )
-        assert again(scene)[1] == {1: (put.first, 1)}
+        assert again(scenario)[1] == {1: (put.first, 1)}
 
-    def test_saved_results_replace_earlier_ones(self, scene: Scenario) -> None:
-        session = scene.do(OpenSession("client", STARTED, TOKEN)).id
-        scene.do(SavePutResults(session, {1: (1, 1), 2: (2, 1)}))
-        scene.do(SavePutResults(session, {2: (2, 1)}))
-        assert again(scene)[1] == {2: (2, 1)}
+    def test_saved_results_replace_earlier_ones(self, scenario: Scenario) -> None:
+        session = scenario.do(OpenSession("client", STARTED, TOKEN)).id
+        scenario.do(SavePutResults(session, {1: (1, 1), 2: (2, 1)}))
+        scenario.do(SavePutResults(session, {2: (2, 1)}))
+        assert again(scenario)[1] == {2: (2, 1)}
 
-    def test_closed_session_keeps_its_name_but_cannot_be_resumed(self, scene: Scenario) -> None:
-        queue, group = scene.queue_and_group()
-        session = scene.do(OpenSession("client", STARTED, TOKEN)).id
-        scene.start(group, *scene.put(queue), session=session)
-        scene.do(SavePutResults(session, {1: (1, 1)}))
-        scene.do(CloseSession(session))
-        scene.do(SavePutResults(session, {2: (2, 1)}))  # too late
-        scene.do(CloseSession(12_345))
-        number, kept = again(scene)
+    def test_closed_session_keeps_its_name_but_cannot_be_resumed(self, scenario: Scenario) -> None:
+        queue, group = scenario.queue_and_group()
+        session = scenario.do(OpenSession("client", STARTED, TOKEN)).id
+        scenario.start(group, *scenario.put(queue), session=session)
+        scenario.do(SavePutResults(session, {1: (1, 1)}))
+        scenario.do(CloseSession(session))
+        scenario.do(SavePutResults(session, {2: (2, 1)}))  # too late
+        scenario.do(CloseSession(12_345))
+        number, kept = again(scenario)
         assert number != session
         assert kept == {}
-        assert scene.store.session_names([session]) == {session: "client"}
+        assert scenario.store.session_names([session]) == {session: "client"}
 
-    def test_session_without_deliveries_is_deleted_on_close(self, scene: Scenario) -> None:
-        host, sessions = scene.session("host"), []
+    def test_session_without_deliveries_is_deleted_on_close(self, scenario: Scenario) -> None:
+        host, sessions = scenario.session("host"), []
         for number in range(3):
-            session = scene.do(OpenSession("task", STARTED, bytes([number]))).id
-            scene.do(OpenSession("task", STARTED, bytes([number])))  # it reconnects
-            scene.do(CloseSession(session))
-            scene.do(SavePutResults(session, {1: (1, 1)}))  # too late
+            session = scenario.do(OpenSession("task", STARTED, bytes([number]))).id
+            scenario.do(OpenSession("task", STARTED, bytes([number])))  # it reconnects
+            scenario.do(CloseSession(session))
+            scenario.do(SavePutResults(session, {1: (1, 1)}))  # too late
             sessions.append(session)
         assert len({host, *sessions}) == 4  # ids are not reused
-        assert scene.store.session_names([host, *sessions]) == {host: "host"}
+        assert scenario.store.session_names([host, *sessions]) == {host: "host"}
 
-    def test_unreferenced_closed_sessions_can_be_removed(self, scene: Scenario) -> None:
-        queue, group = scene.queue_and_group()
-        first, second = scene.put(queue, 2)
-        host = scene.session("host")
-        scene.start(group, first, session=host)
-        scene.reopen()
+    def test_unreferenced_closed_sessions_can_be_removed(self, scenario: Scenario) -> None:
+        queue, group = scenario.queue_and_group()
+        first, second = scenario.put(queue, 2)
+        host = scenario.session("host")
+        scenario.start(group, first, session=host)
+        scenario.reopen()
         names, sessions = ["acked", "open", "here", "back"], []
         for number, name in enumerate(names):
-            sessions.append(scene.do(OpenSession(name, STARTED, bytes([number]))).id)
+            sessions.append(scenario.do(OpenSession(name, STARTED, bytes([number]))).id)
         acked, opened, here, back = sessions
-        third = scene.put(queue)[0]
-        scene.start(group, second, session=acked)
-        scene.start(group, third, session=opened)
-        scene.do(CloseSession(acked))
-        scene.do(CloseSession(opened))
-        assert scene.store.closed_sessions() == {host, acked, opened}
-        assert scene.store.named_sessions() == {host, acked, opened}
-        scene.ack(group, second)
-        assert scene.store.named_sessions() == {host, opened}
-        assert scene.do(RemoveSessions([acked, here, back, 12_345])).removed == 1
-        scene.reopen()
-        assert scene.store.closed_sessions() == {host, opened}
-        assert set(scene.store.session_names([host, *sessions])) == {host, opened, here, back}
+        third = scenario.put(queue)[0]
+        scenario.start(group, second, session=acked)
+        scenario.start(group, third, session=opened)
+        scenario.do(CloseSession(acked))
+        scenario.do(CloseSession(opened))
+        assert scenario.store.closed_sessions() == {host, acked, opened}
+        assert scenario.store.named_sessions() == {host, acked, opened}
+        scenario.ack(group, second)
+        assert scenario.store.named_sessions() == {host, opened}
+        assert scenario.do(RemoveSessions([acked, here, back, 12_345])).removed == 1
+        scenario.reopen()
+        assert scenario.store.closed_sessions() == {host, opened}
+        assert set(scenario.store.session_names([host, *sessions])) == {host, opened, here, back}
 
-    def test_session_from_an_earlier_epoch_is_kept_on_close(self, scene: Scenario) -> None:
-        session = scene.do(OpenSession("client", STARTED, TOKEN)).id
-        scene.reopen()
-        assert again(scene)[0] == session
-        scene.do(CloseSession(session))
-        assert scene.store.session_names([session]) == {session: "again"}
-        assert scene.store.find_sessions([TOKEN]) == {}
+    def test_session_from_an_earlier_epoch_is_kept_on_close(self, scenario: Scenario) -> None:
+        session = scenario.do(OpenSession("client", STARTED, TOKEN)).id
+        scenario.reopen()
+        assert again(scenario)[0] == session
+        scenario.do(CloseSession(session))
+        assert scenario.store.session_names([session]) == {session: "again"}
+        assert scenario.store.find_sessions([TOKEN]) == {}
 
-    def test_old_tokens_expire(self, scene: Scenario) -> None:
-        old = scene.do(OpenSession("old", STARTED, TOKEN)).id
+    def test_old_tokens_expire(self, scenario: Scenario) -> None:
+        old = scenario.do(OpenSession("old", STARTED, TOKEN)).id
         later = STARTED + SESSION_TTL_MS
         for epoch in range(3):
-            scene.do(OpenSession("new", later + 1, bytes([epoch])))
+            scenario.do(OpenSession("new", later + 1, bytes([epoch])))
             if epoch < 2:
-                scene.reopen()
-        assert again(scene, now=later)[0] != old
+                scenario.reopen()
+        assert again(scenario, now=later)[0] != old
 
-    def test_tokens_of_the_last_host_are_kept_however_old(self, scene: Scenario) -> None:
-        old = scene.do(OpenSession("old", STARTED, TOKEN)).id
-        scene.reopen()
-        scene.do(OpenSession("new", STARTED + 2 * SESSION_TTL_MS, bytes(16)))
-        assert again(scene)[0] == old
+    def test_tokens_of_the_last_host_are_kept_however_old(self, scenario: Scenario) -> None:
+        old = scenario.do(OpenSession("old", STARTED, TOKEN)).id
+        scenario.reopen()
+        scenario.do(OpenSession("new", STARTED + 2 * SESSION_TTL_MS, bytes(16)))
+        assert again(scenario)[0] == old
 
-    def test_recent_tokens_survive_many_epochs(self, scene: Scenario) -> None:
-        old = scene.do(OpenSession("old", STARTED, TOKEN)).id
+    def test_recent_tokens_survive_many_epochs(self, scenario: Scenario) -> None:
+        old = scenario.do(OpenSession("old", STARTED, TOKEN)).id
         for epoch in range(4):
-            scene.reopen()
-            scene.do(OpenSession("new", STARTED + SESSION_TTL_MS, bytes([epoch])))
-        assert again(scene)[0] == old
+            scenario.reopen()
+            scenario.do(OpenSession("new", STARTED + SESSION_TTL_MS, bytes([epoch])))
+        assert again(scenario)[0] == old
 
-    def test_sessions_are_found_by_their_tokens(self, scene: Scenario) -> None:
-        first = scene.do(OpenSession("a", STARTED, TOKEN)).id
-        second = scene.do(OpenSession("b", STARTED, bytes(16))).id
-        scene.session("host")
-        scene.do(CloseSession(second))
-        scene.reopen()
-        assert scene.store.find_sessions([TOKEN, bytes(16), b"x"]) == {TOKEN: first}
+    def test_sessions_are_found_by_their_tokens(self, scenario: Scenario) -> None:
+        first = scenario.do(OpenSession("a", STARTED, TOKEN)).id
+        second = scenario.do(OpenSession("b", STARTED, bytes(16))).id
+        scenario.session("host")
+        scenario.do(CloseSession(second))
+        scenario.reopen()
+        assert scenario.store.find_sessions([TOKEN, bytes(16), b"x"]) == {TOKEN: first}
 
-    def test_reissue_assigns_new_counters(self, scene: Scenario) -> None:
-        queue, group = scene.queue_and_group()
-        first, second, third = scene.put(queue, 3)
-        scene.start(group, first, second, third)
-        scene.do(Fail(group, third, 1, ENDED, Outcome.FAILED, RETRY_AT))
-        scene.reopen()
-        epoch = scene.store.epoch
-        scene.do(Reissue([(first, group, 1, 71), (second, group, 2, 72), (third, group, 1, 73)]))
+    def test_reissue_assigns_new_counters(self, scenario: Scenario) -> None:
+        queue, group = scenario.queue_and_group()
+        first, second, third = scenario.put(queue, 3)
+        scenario.start(group, first, second, third)
+        scenario.do(Fail(group, third, 1, ENDED, Outcome.FAILED, RETRY_AT))
+        scenario.reopen()
+        epoch = scenario.store.epoch
+        scenario.do(
+            Reissue([(first, group, 1, 71), (second, group, 2, 72), (third, group, 1, 73)])
+        )
         seqs = [first, second, third]
-        assert scene.store.open_deliveries(group, seqs) == {first: 71}
-        latest = scene.store.latest(group, first)
+        assert scenario.store.open_deliveries(group, seqs) == {first: 71}
+        latest = scenario.store.latest(group, first)
         assert latest is not None
         assert (latest.epoch, latest.attempt, latest.ended) == (epoch, 1, None)
-        other = scene.store.latest(group, second)
+        other = scenario.store.latest(group, second)
         assert other is not None
         assert other.epoch == epoch - 1

@@ -33,64 +33,64 @@ class TestOracleFeatures(Section):
     def stores(self) -> OracleStores:
         return OracleStores()
 
-    def test_injected_failure_occurs_once_without_effect(self, scene: Scenario) -> None:
-        queue = scene.queue()
-        store = scene.store
+    def test_injected_failure_occurs_once_without_effect(self, scenario: Scenario) -> None:
+        queue = scenario.queue()
+        store = scenario.store
         assert isinstance(store, OracleStore)
         store.fail_next(StoreFull("the disk is full"))
         put = plain(queue, b"x")
         with pytest.raises(StoreFull):
             store.commit([put])
-        assert (scene.seqs(queue), store.last_seq) == ([], 0)
+        assert (scenario.seqs(queue), store.last_seq) == ([], 0)
         store.commit([put])
-        assert scene.seqs(queue) == [1]
+        assert scenario.seqs(queue) == [1]
 
-    def test_injected_failure_can_be_an_interrupt(self, scene: Scenario) -> None:
-        store = scene.store
+    def test_injected_failure_can_be_an_interrupt(self, scenario: Scenario) -> None:
+        store = scenario.store
         assert isinstance(store, OracleStore)
         store.fail_next(KeyboardInterrupt())
         with pytest.raises(KeyboardInterrupt):
             store.commit([])
         store.settle_interrupted()
-        assert scene.put(scene.queue()) == [1]
+        assert scenario.put(scenario.queue()) == [1]
 
-    def test_a_clean_close_saves_exact_counts(self, scene: Scenario) -> None:
-        queue, group, audit = scene.queue_and_groups()
-        seqs = scene.put(queue, 3)
-        scene.start_and_ack(group, seqs[0])
-        scene.move_to_dead(audit, seqs[0])
-        scene.start_and_ack(group, seqs[1])
-        scene.reopen(clean=True)
-        assert scene.store.clean
-        ((found,), members) = scene.store.catalogue()
+    def test_a_clean_close_saves_exact_counts(self, scenario: Scenario) -> None:
+        queue, group, audit = scenario.queue_and_groups()
+        seqs = scenario.put(queue, 3)
+        scenario.start_and_ack(group, seqs[0])
+        scenario.move_to_dead(audit, seqs[0])
+        scenario.start_and_ack(group, seqs[1])
+        scenario.reopen(clean=True)
+        assert scenario.store.clean
+        ((found,), members) = scenario.store.catalogue()
         assert (found.stored, found.dead, found.last) == (2, 1, seqs[-1])
         assert {member.id: member.settled for member in members} == {group: 1, audit: 0}
 
-    def test_a_store_that_crashed_is_closed(self, scene: Scenario) -> None:
-        before = scene.store
-        scene.reopen(clean=False)
-        assert not scene.store.clean
+    def test_a_store_that_crashed_is_closed(self, scenario: Scenario) -> None:
+        before = scenario.store
+        scenario.reopen(clean=False)
+        assert not scenario.store.clean
         with pytest.raises(StoreClosed):
             before.commit([])
 
-    def test_a_start_of_a_message_that_is_gone_opens_nothing(self, scene: Scenario) -> None:
-        queue, group = scene.queue_and_group()
-        (seq,) = scene.put(queue)
-        scene.start_and_ack(group, seq)
-        scene.start(group, seq)
-        assert scene.store.deliveries(seq) == []
-        assert scene.open_deliveries(group) == {}
+    def test_a_start_of_a_message_that_is_gone_opens_nothing(self, scenario: Scenario) -> None:
+        queue, group = scenario.queue_and_group()
+        (seq,) = scenario.put(queue)
+        scenario.start_and_ack(group, seq)
+        scenario.start(group, seq)
+        assert scenario.store.deliveries(seq) == []
+        assert scenario.open_deliveries(group) == {}
 
-    def test_results_are_unaffected_by_later_commits(self, scene: Scenario) -> None:
-        queue, group = scene.queue_and_group()
-        seqs = scene.put(queue, 2)
-        scene.start(group, *seqs)
-        found = scene.store.deliveries(seqs[0]), scene.store.range(queue, 0, 9)
-        queues, groups = scene.store.catalogue()
-        scene.commit(Ack(group, 9, seqs))
+    def test_results_are_unaffected_by_later_commits(self, scenario: Scenario) -> None:
+        queue, group = scenario.queue_and_group()
+        seqs = scenario.put(queue, 2)
+        scenario.start(group, *seqs)
+        found = scenario.store.deliveries(seqs[0]), scenario.store.range(queue, 0, 9)
+        queues, groups = scenario.store.catalogue()
+        scenario.commit(Ack(group, 9, seqs))
         groups[0].floor = queues[0].stored = 99
         assert (len(found[0]), len(found[1])) == (1, 2)
-        assert scene.store.catalogue()[1][0].floor == 0
+        assert scenario.store.catalogue()[1][0].floor == 0
 
 
 def test_the_key_of_a_store_can_be_chosen() -> None:

@@ -36,7 +36,7 @@ class Ran(NamedTuple):
     code: int | None
 
     @property
-    def is_as_told(self) -> bool:
+    def matches_expected(self) -> bool:
         """Whether the command succeeded and printed the expected output."""
         return self.code == 0 and transcript.fits(self.typed.output, self.printed)
 
@@ -60,7 +60,7 @@ def typed(found: list[Block]) -> list[Typed]:
 
 
 def run(steps: list[Typed], folder: Path) -> list[Ran]:
-    """Type the commands into one shell in `folder`."""
+    """Run the commands in one shell in `folder`."""
     programs = folder.with_name(f"{folder.name}-programs")
     programs.mkdir()
     for program, arguments in {"embedq": "-m embedq", "python": ""}.items():

@@ -43,7 +43,7 @@ def blocks(page: str) -> Iterator[Block]:
 
 
 def prose(page: str) -> str:
-    """Take a page without its code blocks and code spans."""
+    """Return a page without its code blocks and code spans."""
     outside: list[str] = []
     inside = False
     for line in page.split("\n"):

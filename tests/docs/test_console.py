@@ -18,7 +18,7 @@ def test_console_blocks_print_the_documented_output(name: str, tmp_path: Path) -
     folder = tmp_path / "empty"
     folder.mkdir()
     for step in console.run(PAGES[name], folder):
-        assert step.is_as_told, f"{name}, line {step.typed.line}: {step}"
+        assert step.matches_expected, f"{name}, line {step.typed.line}: {step}"
 
 
 # Self-tests of the runner
@@ -26,7 +26,9 @@ def test_console_blocks_print_the_documented_output(name: str, tmp_path: Path) -
 
 def run_page(page: str, folder: Path) -> list[bool]:
     folder.mkdir()
-    return [step.is_as_told for step in console.run(console.typed(list(blocks(page))), folder)]
+    return [
+        step.matches_expected for step in console.run(console.typed(list(blocks(page))), folder)
+    ]
 
 
 def test_blocks_share_a_shell_and_its_folder(tmp_path: Path) -> None:

@@ -50,7 +50,7 @@ def run_page(text: str, folder: Path) -> tuple[int, str, str]:
 
 
 def broken_links(path: Path, text: str) -> list[str]:
-    """List the links of a page that lead nowhere in this work tree."""
+    """List the broken relative links of a page."""
     broken = []
     for link in links(text):
         if re.match(r"[a-z]+:", link):
@@ -60,8 +60,8 @@ def broken_links(path: Path, text: str) -> list[str]:
         if not target.exists():
             broken.append(link)
         elif anchor and target.suffix == ".md":
-            there = text if target == path else target.read_text()
-            if anchor not in anchors(there):
+            target_text = text if target == path else target.read_text()
+            if anchor not in anchors(target_text):
                 broken.append(link)
     return broken
 

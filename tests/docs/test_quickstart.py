@@ -15,8 +15,8 @@ import pytest
 from tests.app.harness import LONG
 from tests.docs import transcript
 from tests.docs.markdown import ROOT
+from tests.polling import wait_until
 from tests.processes import lines_until
-from tests.web.harness import wait_until
 
 EXAMPLES = ROOT / "examples"
 pytestmark = pytest.mark.reliability

@@ -91,7 +91,7 @@ class Watched:
     def __init__(self, path: Path) -> None:
         self.clock = VirtualClock()
         self.path = path
-        self.engine: Engine = open_engine(path, clock=self.clock, upkeep=False)
+        self.engine: Engine = open_engine(path, clock=self.clock, maintenance=False)
 
     def content(self) -> dict[str, Rows]:
         with closing(sqlite3.connect(f"file:{self.path}?mode=ro", uri=True)) as database:

@@ -54,7 +54,7 @@ def run(command: str, examples: Path, folder: Path) -> str:
 
 
 def fits(expected: str, printed: str) -> bool:
-    """Tell whether the output is the expected one."""
+    """Return whether the output matches the expected text."""
     return doctest.OutputChecker().check_output(expected, printed, doctest.ELLIPSIS)
 
 

@@ -135,7 +135,7 @@ class Round:
             # The clock stands still while input is fed, so polls must not wait for stalled ones.
             with (
                 patch("embedq_transports.mmqp.polling._STALL_S", 0),
-                open_engine(":memory:", clock=self._clock, upkeep=False) as engine,
+                open_engine(":memory:", clock=self._clock, maintenance=False) as engine,
             ):
                 network = Network(engine)
                 try:

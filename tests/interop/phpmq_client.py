@@ -23,7 +23,7 @@ class Message:
     ttl: int | None = None
 
 
-class Died(Exception):
+class ClientError(Exception):
     """An error that would terminate the original client."""
 
 
@@ -78,19 +78,19 @@ class PhpmqClient:
         header = self.socket.recv(8)
         count = 4 if self.speaks_ttl else 3
         if header != b"H01003%02d" % count:
-            raise Died(f"invalid message header {header!r}")
+            raise ClientError(f"invalid message header {header!r}")
         self._separated()
         found = [self._package() for _ in range(count)]
         kinds = [kind for kind, _ in found]
         if kinds != [1, 2, 3, 5][:count]:
-            raise Died(f"unexpected package types {kinds}")
+            raise ClientError(f"unexpected package types {kinds}")
         queue, content, id, *rest = [content for _, content in found]
         return Message(queue, content, id, int(rest[0]) if rest else None)
 
     def receipt(self) -> bytes:
         """Wait for a receipt and return its message id."""
         if self._exactly(8) != b"H0100502":
-            raise Died("expected a receipt")
+            raise ClientError("expected a receipt")
         self._separated()
         return [self._package() for _ in range(2)][1][1]
 
@@ -108,7 +108,7 @@ class PhpmqClient:
     def _package(self) -> tuple[int, bytes]:
         header = self._exactly(self.width)
         if not header.startswith(b"P"):
-            raise Died(f"invalid package header {header!r}")
+            raise ClientError(f"invalid package header {header!r}")
         self._separated()
         content = self._exactly(int(header[3:]))
         self._separated()
@@ -116,16 +116,16 @@ class PhpmqClient:
 
     def _separated(self) -> None:
         if self._exactly(len(self.separator)) != self.separator:
-            raise Died("the form of the connection has changed")
+            raise ClientError("the form of the connection has changed")
 
     def _exactly(self, count: int) -> bytes:
         parts = []
         while count:
             if not select.select([self.socket], [], [], self.timeout)[0]:
-                raise Died("timed out")
+                raise ClientError("timed out")
             part = self.socket.recv(count)
             if not part:
-                raise Died("disconnected")
+                raise ClientError("disconnected")
             parts.append(part)
             count -= len(part)
         return b"".join(parts)

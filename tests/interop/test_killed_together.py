@@ -21,9 +21,9 @@ from embedq import Broker
 from tests.interop.adapters import CHANNEL, CONTENT, QUEUE, TIMEOUT_S
 from tests.interop.host import hosting
 from tests.interop.mmqp_client import Mack, Poller, messages
-from tests.interop.phpmq_client import Died, PhpmqClient
+from tests.interop.phpmq_client import ClientError, PhpmqClient
 from tests.interop.sspq_client import Sspq
-from tests.interop.tmq_client import Died as TmqDied, TmqClient
+from tests.interop.tmq_client import ClientError as TmqDied, TmqClient
 
 KILLS = 20 if os.environ.get("EMBEDQ_TEST_LONG") else 1
 #: Minimum number of messages per client before the kill.
@@ -38,7 +38,7 @@ URLS = (
     "mmqp://127.0.0.1:0?create=1",
     "tmq://127.0.0.1:0?acknowledge=1&deliveries=stored&window=1",
 )
-DISCONNECT_ERRORS = (OSError, EOFError, Died, TmqDied, AssertionError)
+DISCONNECT_ERRORS = (OSError, EOFError, ClientError, TmqDied, AssertionError)
 
 
 class Load:

@@ -10,7 +10,7 @@ import pytest
 from embedq import Broker
 from embedq.net import NetLimits
 from tests.interop.mmqp_client import Mack
-from tests.interop.phpmq_client import Died, PhpmqClient
+from tests.interop.phpmq_client import ClientError, PhpmqClient
 from tests.polling import wait_until
 
 LIMIT = 10
@@ -21,7 +21,7 @@ def put_phpmq(address: Any, queue: str) -> None:
     try:
         client.publish(queue.encode(), b"x")
         client.receipt()
-    except (OSError, EOFError, Died):
+    except (OSError, EOFError, ClientError):
         return  # Rejected; the test checks what was stored.
     finally:
         client.close()

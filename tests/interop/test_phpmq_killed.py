@@ -8,7 +8,7 @@ from pathlib import Path
 import pytest
 
 from tests.interop.host import hosting
-from tests.interop.phpmq_client import Died, PhpmqClient
+from tests.interop.phpmq_client import ClientError, PhpmqClient
 
 pytestmark = pytest.mark.slow
 
@@ -51,7 +51,7 @@ def test_confirmed_messages_survive_a_kill(tmp_path: Path) -> None:
                     confirmed.append(content)
                     if len(confirmed) >= 400:
                         enough.set()
-            except (Died, OSError):
+            except (ClientError, OSError):
                 pass  # the host was killed
             finally:
                 client.close()

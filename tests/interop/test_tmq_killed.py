@@ -14,7 +14,7 @@ import pytest
 
 from embedq import Broker
 from tests.interop.host import hosting
-from tests.interop.tmq_client import Died, TmqClient
+from tests.interop.tmq_client import ClientError, TmqClient
 
 # With one message in flight, the next delivery shows that the previous ack was stored.
 pytestmark = pytest.mark.slow
@@ -37,7 +37,7 @@ class Load:
         self.over = threading.Event()
 
     def produce(self, client: TmqClient) -> None:
-        with suppress(Died, OSError):
+        with suppress(ClientError, OSError):
             for number in range(100_000):
                 while not self.window.acquire(timeout=0.1):
                     if self.over.is_set():
@@ -48,7 +48,7 @@ class Load:
 
     def consume(self, client: TmqClient) -> None:
         mine = self.acknowledged.setdefault(client.id, [])
-        with suppress(Died, OSError):
+        with suppress(ClientError, OSError):
             while True:
                 message = client.message()
                 self.held[client.id] = message.body

@@ -63,7 +63,7 @@ def _length(size: int, order: Any) -> bytes:
     raise ValueError(size)
 
 
-class Died(Exception):
+class ClientError(Exception):
     """A condition that would disconnect a Twino client."""
 
 
@@ -105,7 +105,7 @@ class TmqClient:
         self._ready()
         answer = self.socket.recv(8)
         if answer != PREAMBLE:
-            raise Died(f"unexpected response {answer!r}")
+            raise ClientError(f"unexpected response {answer!r}")
 
     @property
     def source(self) -> bytes:
@@ -186,7 +186,7 @@ class TmqClient:
         self.send(Frame(RESPONSE, content, got.id, self.source, target, body, first=got.first))
 
     def receive(self) -> Frame:
-        """Return the next frame other than Ping or Pong. Raises Died."""
+        """Return the next frame other than Ping or Pong. Raises ClientError."""
         return self.inbox.popleft() if self.inbox else self._read()
 
     def message(self) -> Frame:
@@ -205,7 +205,7 @@ class TmqClient:
         """Wait for the response to the Hello, and return the assigned id."""
         frame = self._wait(lambda frame: frame.kind == SERVER)
         if frame.content != ACCEPTED:
-            raise Died(f"unexpected response {frame.content}")
+            raise ClientError(f"unexpected response {frame.content}")
         self.id = frame.target
         return self.id
 
@@ -226,7 +226,7 @@ class TmqClient:
             if not frame.ttl:
                 continue
             if frame.kind == TERMINATE:
-                raise Died("terminated")
+                raise ClientError("terminated")
             if frame.kind == PING:
                 self.socket.sendall(b"\x8a\xff" + bytes(6))
             elif frame.kind != PONG:
@@ -258,14 +258,14 @@ class TmqClient:
             self._ready()
             part = self.socket.recv(count)
             if not part:
-                raise Died("disconnected")
+                raise ClientError("disconnected")
             parts.append(part)
             count -= len(part)
         return b"".join(parts)
 
     def _ready(self) -> None:
         if not select.select([self.socket], [], [], self.timeout)[0]:
-            raise Died("timed out")
+            raise ClientError("timed out")
 
     def is_silent(self, seconds: float = 0.2) -> bool:
         """Return whether neither data nor EOF arrives for a while."""

@@ -5,7 +5,6 @@ from __future__ import annotations
 import itertools
 import os
 import secrets
-import threading
 import time
 from collections import deque
 from collections.abc import Callable
@@ -132,12 +131,3 @@ def done(lease: protocol.WireLease, group: int) -> protocol.WireDisposition:
 
 def released(lease: protocol.WireLease, group: int) -> protocol.WireDisposition:
     return protocol.WireDisposition(group, lease.message.seq, lease.counter, 3)
-
-
-def eventually(check: Callable[[], object], timeout: float = 20.0) -> None:
-    """Poll until `check()` is true."""
-    gate = threading.Event()
-    until = time.monotonic() + timeout
-    while not check():
-        assert time.monotonic() < until, "timed out waiting for the condition"
-        gate.wait(0.005)

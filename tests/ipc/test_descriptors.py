@@ -11,12 +11,12 @@ from pathlib import Path
 import pytest
 
 from embedq import Broker
-from tests.brim import BRIM
-from tests.ipc.peer import eventually
+from tests.descriptor_limit import DESCRIPTOR_PRELUDE
+from tests.polling import wait_until
 from tests.processes import kill, line_of
 
 PROGRAM = (
-    BRIM
+    DESCRIPTOR_PRELUDE
     + """
 import sys
 from embedq import Broker, EmbedqError
@@ -39,9 +39,9 @@ broker = Broker(sys.argv[1])
 queue = broker.queue("q")
 queue.put(b"1")
 broker.wait_until_served()
-taken = brim()
+taken = exhaust_descriptors()
 broker.backend.store._readers.drop_idle()
-taken += brim()
+taken += exhaust_descriptors()
 say("full")
 say(outcome(lambda: len(queue.peek(10))))
 say(outcome(lambda: queue.put(b"2").seq))
@@ -58,7 +58,7 @@ OPENING = (
     PROGRAM
     + """
 for spare in range(30):
-    taken = brim()
+    taken = exhaust_descriptors()
     for each in taken[:spare]:
         os.close(each)
     broker = Broker(sys.argv[1], role=sys.argv[2])
@@ -93,11 +93,11 @@ def test_host_survives_descriptor_exhaustion_and_accepts_clients_again(tmp_path:
         assert line_of(host).startswith("StoreBusy: ")
         assert line_of(host) == "2\n"
         sockets = tmp_path / "q.db.ipc"
-        eventually(lambda: not list(sockets.glob("*.sock")))
+        wait_until(lambda: not list(sockets.glob("*.sock")))
         host.stdin.write("go on\n")
         host.stdin.flush()
         assert line_of(host) == "2\n", "the store has stopped"
-        eventually(lambda: list(sockets.glob("*.sock")))
+        wait_until(lambda: list(sockets.glob("*.sock")))
         client = Broker(path, role="client")
         assert client.queue("q").put(b"3").seq == 3
         client.stop()

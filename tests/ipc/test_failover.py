@@ -17,7 +17,8 @@ from embedq.ipc.runtime_dir import previous_sessions
 from embedq.lifecycle import Outcome
 from embedq.message import Draft
 from tests.ipc.hosts import Client, Hosts, presented, put
-from tests.ipc.peer import Peer, done, eventually
+from tests.ipc.peer import Peer, done
+from tests.polling import wait_until
 
 
 @pytest.fixture
@@ -56,11 +57,11 @@ def test_client_keeps_the_leases_that_it_presents_to_the_next_host(hosts: Hosts,
         seqs[3]: (1, False),
         seqs[4]: (1, False),
     }
-    endings = [
+    dispositions = [
         protocol.WireDisposition(group.id, lease.message.seq, counters[position])
         for position, lease in enumerate(leases[:3], 1)
     ]
-    assert client.peer.settle_and_claim(*endings).stale == []
+    assert client.peer.settle_and_claim(*dispositions).stale == []
     assert group.acked == 3
 
 
@@ -97,8 +98,8 @@ def test_client_keeps_its_leases_after_lost_welcome_frames(
     group = hosts.open()
     client.reconnect([presented(group, each, started=each is leases[0]) for each in leases])
     assert hosts.engine.claim(group, 9) == []
-    endings = [done(each, group.id) for each in leases]
-    assert client.peer.settle_and_claim(*endings).stale == []
+    dispositions = [done(each, group.id) for each in leases]
+    assert client.peer.settle_and_claim(*dispositions).stale == []
     assert group.acked == 3
 
 
@@ -148,7 +149,7 @@ def test_exited_client_gets_no_grace_period(hosts: Hosts) -> None:
         for lease in hosts.engine.wait_claim(group, 9, 20):
             leases[lease.seq] = (lease.attempt, lease.is_suspect)
     assert leases == {first: (2, True), second: (1, False)}
-    eventually(lambda: not client.table.path.exists())
+    wait_until(lambda: not client.table.path.exists())
 
 
 def test_leases_of_the_crashed_host_itself_are_redelivered(hosts: Hosts) -> None:
@@ -174,10 +175,10 @@ def test_recovered_lease_keeps_its_ordering_key_blocked(hosts: Hosts) -> None:
 
 def test_token_of_another_session_is_not_reissued(hosts: Hosts) -> None:
     put(hosts, 1)
-    owner, thief = Client(hosts), Client(hosts)
+    owner, other_client = Client(hosts), Client(hosts)
     (lease,) = owner.claim(1, 1)
     group = hosts.open()
-    assert thief.reconnect([presented(group, lease)]).tokens == []
+    assert other_client.reconnect([presented(group, lease)]).tokens == []
     assert [position for position, _ in owner.reconnect([presented(group, lease)]).tokens] == [0]
 
 
@@ -217,20 +218,20 @@ def test_settlement_resent_to_the_next_host_gets_its_original_result(hosts, kind
     put(hosts, 2)
     client = Client(hosts)
     leases = client.claim(2, 2)
-    endings = [
+    dispositions = [
         protocol.WireDisposition(
             group.id, each.message.seq, each.counter, kind, outcome=2, reason="rejected"
         )
         for each in leases
     ]
     hosts.engine.settle_by_id(group, leases[1].message.seq)  # the second lease is really stale
-    request = protocol.SettleAndClaim(client.peer.n(), endings)
+    request = protocol.SettleAndClaim(client.peer.n(), dispositions)
     for _ in range(3):
         client.peer.send(request)
         assert client.peer.response_to(request.n).stale == [1]
         hosts.open()
         assert client.reconnect([presented(group, each) for each in leases]).tokens == []
-    assert client.peer.settle_and_claim(*endings).stale == [0, 1]
+    assert client.peer.settle_and_claim(*dispositions).stale == [0, 1]
 
 
 class InterruptedWrites:
@@ -280,8 +281,8 @@ def redelivered(hosts: Hosts, group: GroupState, count: int) -> dict[int, tuple[
 
 
 def expected(leases: dict[str, protocol.WireLease]) -> dict[int, tuple[int, bool]]:
-    as_noted = {"failed": (2, False), "runs": (2, True), "waits": (1, False)}
-    return {leases[what].message.seq: how for what, how in as_noted.items()}
+    recorded = {"failed": (2, False), "runs": (2, True), "waits": (1, False)}
+    return {leases[what].message.seq: how for what, how in recorded.items()}
 
 
 def still_stored(hosts: Hosts, leases: dict[str, protocol.WireLease]) -> list[int]:

@@ -35,7 +35,9 @@ INTS = st.integers(-(1 << 63), (1 << 63) - 1)
 ROW = Row(0, 1 << 31, 9, 1, None, "key", None, b"\x80", b"body", "dedup", 1 << 50)
 STORED = Stored(1, 2, 3, 4, 5, 6, None, 8, "key", None, None, bytes(range(256)))
 LEASE = protocol.WireLease(1, 2, -1, 30_000, 0, suspect=True, message=STORED)
-ENDING = protocol.WireDisposition(1, 2, 3, 2, b"\x90", 5, 3, "rejected", "why \U0001f980", "ann")
+DISPOSITION = protocol.WireDisposition(
+    1, 2, 3, 2, b"\x90", 5, 3, "rejected", "why \U0001f980", "ann"
+)
 TOKEN = protocol.LeaseToken(1, 2, 1 << 62)
 
 REQUESTS: list[protocol.AnyRequest] = [
@@ -46,7 +48,7 @@ REQUESTS: list[protocol.AnyRequest] = [
     protocol.Put(1, 2, 3, [b"", b"x" * 1000], 4),
     protocol.PutRows(1, 2, [ROW, ROW], None, 5),
     protocol.SettleAndClaim(1, []),
-    protocol.SettleAndClaim(1, [ENDING, ENDING], 2, 3, None, 4, keep=True, seen=5),
+    protocol.SettleAndClaim(1, [DISPOSITION, DISPOSITION], 2, 3, None, 4, keep=True, seen=5),
     protocol.Cancel(1),
     protocol.Extend(1, TOKEN, 2),
     protocol.AutoRenew(TOKEN, on=False),

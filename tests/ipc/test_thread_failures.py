@@ -15,7 +15,7 @@ from embedq.ipc.host.session import Session
 from embedq.ipc.host.session_manager import SessionManager
 from embedq.ipc.runtime_dir import find_host
 from embedq.storage import descriptors
-from tests.ipc.peer import eventually
+from tests.polling import wait_until
 
 
 @pytest.fixture(autouse=True)
@@ -69,7 +69,7 @@ def test_server_error_that_loses_work_fails_the_broker(host, fail_once, fault):
     peer = host.peer()
     fail_once(*fault)
     peer.send(protocol.Put(1, host.queue_id, 0, [b"x"]))
-    eventually(lambda: events and find_host(host.path) is None)
+    wait_until(lambda: events and find_host(host.path) is None)
     with pytest.raises(StoreFailed) as caught:
         host.engine.put(host.queue, b"y")
     assert isinstance(caught.value.__cause__, MemoryError | SystemExit)
@@ -125,7 +125,7 @@ def test_persistent_client_error_fails_the_client(client, monkeypatch):
     with pytest.raises(StoreFailed) as caught:
         client.admin.queues()
     assert caught.value is client.failure
-    eventually(lambda: events)
+    wait_until(lambda: events)
 
 
 def test_abort_fails_later_calls_with_the_first_error(client):

@@ -16,7 +16,7 @@ from embedq.ipc.client.engine import RemoteEngine
 from embedq.policy import QueuePolicy
 from tests.ipc import golden
 from tests.ipc.conftest import Host
-from tests.ipc.peer import eventually
+from tests.polling import wait_until
 
 NOW, BEFORE = protocol.VERSIONS
 
@@ -93,7 +93,7 @@ def test_blocked_version_1_put_can_be_cancelled(host: Host) -> None:
     peer.socket.send(bytes.fromhex(golden.HELLO))
     peer.get(protocol.Welcome)
     peer.socket.send(bytes.fromhex(golden.PUT))
-    eventually(lambda: host.queue.blocked_puts)
+    wait_until(lambda: host.queue.blocked_puts)
     peer.socket.send(msgspec.msgpack.encode([[5, 99], [5, 1]]))
     refused = peer.response_to(1)
     assert isinstance(refused, protocol.ErrorResponse)

@@ -17,6 +17,7 @@ from embedq.ipc.client.engine import RemoteEngine
 from embedq.jobs.status import job_status
 from embedq.message import draft
 from tests import processes
+from tests.polling import wait_until
 
 pytestmark = [pytest.mark.slow, pytest.mark.reliability]
 
@@ -53,13 +54,6 @@ class Cluster:
         for node in self.nodes:
             processes.kill(node)
             node.wait()
-
-
-def wait_until(condition):
-    deadline = time.monotonic() + processes.TIMEOUT_S
-    while not condition():
-        assert time.monotonic() < deadline
-        time.sleep(0.05)
 
 
 def run(folder, rounds, *arguments):

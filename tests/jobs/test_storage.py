@@ -14,7 +14,7 @@ from embedq.storage.inspect import check
 from embedq.storage.salvage import salvage
 from embedq.storage.verify import Verifier
 from tests import processes
-from tests.jobs.test_kill import wait_until
+from tests.polling import wait_until
 from tests.processes import TIMEOUT_S
 
 

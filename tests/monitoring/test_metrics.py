@@ -11,7 +11,7 @@ from prometheus_client.parser import text_string_to_metric_families
 from embedq import Broker, RetryPolicy
 from embedq.metrics import Collector, render
 from tests import processes
-from tests.ipc.peer import eventually
+from tests.polling import wait_until
 
 LABELS = {"queue": "q", "group": "default"}
 
@@ -106,8 +106,8 @@ def test_host_includes_the_worker_processes_of_a_client(path):
         pipes = {"stdin": subprocess.PIPE, "stdout": subprocess.PIPE, "text": True}
         with subprocess.Popen([sys.executable, "app.py"], cwd=path.parent, **pipes) as client:
             processes.lines_until(client, "done", 120)
-            eventually(lambda: sample("run_seconds_count", **LABELS) == 5)
-            eventually(lambda: sample("worker_restarts_total", **LABELS) == 1)
+            wait_until(lambda: sample("run_seconds_count", **LABELS) == 5)
+            wait_until(lambda: sample("worker_restarts_total", **LABELS) == 1)
         assert sample("run_seconds_count", **LABELS) == 5
         assert sample("worker_restarts_total", **LABELS) == 1
 

@@ -14,11 +14,11 @@ import pytest
 
 from embedq.net.listener import Listener
 from embedq.net.network import LOG_INTERVAL_S
-from tests.brim import BRIM
+from tests.descriptor_limit import DESCRIPTOR_PRELUDE
 from tests.processes import kill, line_of
 
 PROGRAM = (
-    BRIM
+    DESCRIPTOR_PRELUDE
     + """
 import asyncio, sys, time
 from collections import Counter
@@ -43,7 +43,7 @@ def count(loop, context):
     before(loop, context)
 
 loop.set_exception_handler(count)
-taken = brim()
+taken = exhaust_descriptors()
 print(*(each.url for each in listeners), flush=True)
 until(lambda: len(tried) == 2 and min(tried.values()) > 5)
 if sys.argv[1] == "resumes":

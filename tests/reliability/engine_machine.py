@@ -112,7 +112,11 @@ class EngineMachine(RuleBasedStateMachine):
 
     def open(self) -> None:
         self.engine: Engine = open_engine(
-            self.path(), durability="normal", clock=self.clock, limits=self.limits, upkeep=False
+            self.path(),
+            durability="normal",
+            clock=self.clock,
+            limits=self.limits,
+            maintenance=False,
         )
         for name, setting in SETTINGS.items():
             self.engine.queue(name, QueuePolicy(**setting))

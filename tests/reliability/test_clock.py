@@ -33,7 +33,7 @@ class Host:
         self.open()
 
     def open(self) -> None:
-        self.engine = open_engine(self.path, clock=self.clock, upkeep=False)
+        self.engine = open_engine(self.path, clock=self.clock, maintenance=False)
         self.queue = self.engine.queue("orders")
         self.group = self.engine.group(self.queue)
 

@@ -61,10 +61,10 @@ class Harness:
 
 @pytest.fixture
 def harness(tmp_path):
-    made = Harness(tmp_path / "q.db")
-    yield made
-    made.unblock.set()
-    made.broker.stop()
+    instance = Harness(tmp_path / "q.db")
+    yield instance
+    instance.unblock.set()
+    instance.broker.stop()
 
 
 def check_a_running_handler(harness: Harness, jump: float) -> None:

@@ -34,7 +34,7 @@ def bodies(count: int) -> list[bytes]:
 
 def make(path: Any, *, crashed: bool = False) -> dict[int, bytes]:
     """Fill a database with messages in every state; return the bodies by seq."""
-    engine = open_engine(path, clock=VirtualClock(), durability="normal", upkeep=False)
+    engine = open_engine(path, clock=VirtualClock(), durability="normal", maintenance=False)
     queue = engine.queue("orders")
     group = engine.group(queue)
     engine.group(queue, "audit")
@@ -78,14 +78,14 @@ def flip(path: Any, rng: random.Random) -> None:
     path.write_bytes(data)
 
 
-def outcome(path: Any, put: dict[int, bytes], came: set[int] | None = None) -> str:
+def outcome(path: Any, put: dict[int, bytes], received: set[int] | None = None) -> str:
     """Consume from a damaged file, assert that all bodies are correct, and return the outcome."""
     try:
-        engine = open_engine(path, clock=VirtualClock(), durability="normal", upkeep=False)
+        engine = open_engine(path, clock=VirtualClock(), durability="normal", maintenance=False)
     except EmbedqError as error:
         return named(error)
     try:
-        return served(engine, put, set() if came is None else came)
+        return served(engine, put, set() if received is None else received)
     except EmbedqError as error:
         return named(error)
     finally:
@@ -95,7 +95,7 @@ def outcome(path: Any, put: dict[int, bytes], came: set[int] | None = None) -> s
             named(error)
 
 
-def served(engine: Engine, put: dict[int, bytes], came: set[int]) -> str:
+def served(engine: Engine, put: dict[int, bytes], received: set[int]) -> str:
     queue = engine.queue("orders")
     group = engine.group(queue)
     for _ in range(1000):
@@ -104,7 +104,7 @@ def served(engine: Engine, put: dict[int, bytes], came: set[int]) -> str:
             break
         for lease in leases:
             assert lease.message.body == put[lease.seq], f"message {lease.seq} is wrong"
-            came.add(lease.seq)
+            received.add(lease.seq)
         engine.ack(*leases)
     dead = engine.store.dead(queue.id, 0, 1000)
     corrupt = [letter for letter in dead if letter.reason == Reason.CORRUPT]
@@ -134,36 +134,36 @@ def crashed(tmp_path_factory):
 @pytest.mark.parametrize("part", range(4))
 def test_a_byte_flipped_anywhere_in_the_database(original, tmp_path, part):
     source, put = original
-    happened: Counter[str] = Counter()
+    outcomes: Counter[str] = Counter()
     for number in range(30):
         rng = random.Random(1000 * part + number)
         path = tmp_path / f"{number}.db"
         shutil.copyfile(source, path)
         flip(path, rng)
         try:
-            happened[outcome(path, put)] += 1
+            outcomes[outcome(path, put)] += 1
         except BaseException as error:
             error.add_note(f"seed {1000 * part + number}")
             raise
-    assert happened["served"] > 0
-    assert happened["corrupt letters"] > 0
+    assert outcomes["served"] > 0
+    assert outcomes["corrupt letters"] > 0
 
 
 @pytest.mark.parametrize("suffix", ["", "-wal"])
 def test_a_byte_flipped_anywhere_after_a_crash(crashed, tmp_path, suffix):
     source, put = crashed
-    happened: Counter[str] = Counter()
+    outcomes: Counter[str] = Counter()
     for number in range(30):
         path = tmp_path / f"{number}.db"
         for part in ("", "-wal"):
             shutil.copyfile(f"{source}{part}", f"{path}{part}")
         flip(path.with_name(path.name + suffix), random.Random(number))
         try:
-            happened[outcome(path, put)] += 1
+            outcomes[outcome(path, put)] += 1
         except BaseException as error:
             error.add_note(f"seed {number}")
             raise
-    assert happened["served"] > 0
+    assert outcomes["served"] > 0
 
 
 def test_destroyed_page_is_reported_and_other_pages_are_salvaged(original, tmp_path):
@@ -172,17 +172,17 @@ def test_destroyed_page_is_reported_and_other_pages_are_salvaged(original, tmp_p
     whole: set[int] = set()
     shutil.copyfile(source, tmp_path / "whole.db")
     assert outcome(tmp_path / "whole.db", put, whole) == "served"
-    happened: Counter[str] = Counter()
+    outcomes: Counter[str] = Counter()
     for page in range(4096, len(data), 7 * 4096):
         damaged = tmp_path / f"{page}.db"
         damaged.write_bytes(data[:page] + bytes(4096) + data[page + 4096 :])
         saved = tmp_path / f"{page}.saved.db"
         salvage(damaged, saved)
-        happened[outcome(damaged, put)] += 1
-        came: set[int] = set()
-        assert outcome(saved, put, came) in {"served", "corrupt letters"}
-        assert len(whole - came) < 40, "more is lost than fits on a page"
-    assert happened["store_corrupt"] > 0
+        outcomes[outcome(damaged, put)] += 1
+        received: set[int] = set()
+        assert outcome(saved, put, received) in {"served", "corrupt letters"}
+        assert len(whole - received) < 40, "more is lost than fits on a page"
+    assert outcomes["store_corrupt"] > 0
 
 
 #: Values that a flipped bit in a record header can produce.
@@ -208,11 +208,11 @@ def test_value_of_the_wrong_type_does_not_block_other_messages(original, tmp_pat
                 else f"UPDATE {table} SET {column}={value} WHERE seq IN (6,7) RETURNING 1"
             ).fetchall()
         try:
-            happened = outcome(path, put)
+            outcomes = outcome(path, put)
         except BaseException as error:
             error.add_note(f"{table}.{column}={value}, {len(damaged)} rows")
             raise
-        assert happened in {"served", "corrupt letters", "store_corrupt"}, column
+        assert outcomes in {"served", "corrupt letters", "store_corrupt"}, column
 
 
 def test_harness_detects_skipped_checksum_verification(original, tmp_path, monkeypatch):

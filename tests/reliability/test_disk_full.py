@@ -40,7 +40,7 @@ class Disk:
         self.clock = VirtualClock()
 
     def open(self, limits: Any = SMALL) -> None:
-        self.engine = open_engine(self.path, clock=self.clock, limits=limits, upkeep=False)
+        self.engine = open_engine(self.path, clock=self.clock, limits=limits, maintenance=False)
         self.queue = self.engine.queue("orders")
         self.group = self.engine.group(self.queue)
         self.engine.maintenance.run_once()

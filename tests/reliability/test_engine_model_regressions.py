@@ -33,7 +33,7 @@ class Host:
         self.clock = VirtualClock()
 
     def open(self, limits=SMALL):
-        self.engine = open_engine(self.path, clock=self.clock, limits=limits, upkeep=False)
+        self.engine = open_engine(self.path, clock=self.clock, limits=limits, maintenance=False)
         self.queue = self.engine.queue("orders")
         self.group = self.engine.group(self.queue)
         return self.engine

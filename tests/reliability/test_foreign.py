@@ -23,7 +23,7 @@ from embedq.limits import LIMITS
 from embedq.storage import files
 from embedq.storage.files import Mount
 from embedq.storage.schema import VERSION
-from tests.storage.rivals import program, read_json, run
+from tests.storage.lock_contenders import program, read_json, run
 from tests.storage.writer_fakes import queue_together
 
 pytestmark = pytest.mark.reliability
@@ -42,7 +42,7 @@ class Host:
         self.open()
 
     def open(self) -> None:
-        self.engine = open_engine(self.path, clock=VirtualClock(), limits=QUICK, upkeep=False)
+        self.engine = open_engine(self.path, clock=VirtualClock(), limits=QUICK, maintenance=False)
         self.queue = self.engine.queue("orders")
         self.group = self.engine.group(self.queue)
 
@@ -157,7 +157,7 @@ def test_readers_are_served_while_a_foreign_writer_holds_the_lock(host):
         assert host.group.waiting == 3
 
 
-_RIVAL = """
+_CONTENDER = """
 import json, sys
 from embedq.broker.host import open_engine
 from embedq.errors import EmbedqError
@@ -175,7 +175,7 @@ def test_a_second_owner_is_refused_in_this_process_and_in_another(host, tmp_path
     for path in (host.path, link):
         with pytest.raises(StoreInUse):
             open_engine(path)
-        reported, _ = run(_RIVAL, path)
+        reported, _ = run(_CONTENDER, path)
         assert reported["code"] == "store_in_use"
     assert host.settle_everything() == 1
 
@@ -241,7 +241,7 @@ def test_moved_database_stops_the_store_and_stays_intact(host, tmp_path):
 def test_replaced_database_stops_the_store(host, tmp_path):
     host.put()
     other = tmp_path / "other.db"
-    open_engine(other, upkeep=False).close()
+    open_engine(other, maintenance=False).close()
     other.rename(host.path)
     assert_store_stops(host)
 

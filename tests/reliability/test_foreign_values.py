@@ -19,7 +19,7 @@ HUGE = "x" * 50_000_000
 @pytest.fixture
 def engine(tmp_path):
     with open_engine(
-        tmp_path / "q.db", clock=VirtualClock(), durability="normal", upkeep=False
+        tmp_path / "q.db", clock=VirtualClock(), durability="normal", maintenance=False
     ) as one:
         yield one
 

@@ -10,7 +10,7 @@ import pytest
 
 from embedq.broker.host import open_engine
 from tests.processes import line_of
-from tests.storage.rivals import program, read_json, run
+from tests.storage.lock_contenders import program, read_json, run
 
 pytestmark = [pytest.mark.reliability, pytest.mark.slow]
 
@@ -23,7 +23,7 @@ from embedq.message import draft
 def line(**facts):
     print(json.dumps(facts), flush=True)
 
-engine = open_engine(sys.argv[1], upkeep=len(sys.argv) > 2)
+engine = open_engine(sys.argv[1], maintenance=len(sys.argv) > 2)
 queue = engine.queue("orders")
 group = engine.group(queue)
 engine.put_many(queue, [b"x"] * 20)
@@ -76,7 +76,7 @@ def test_child_calls_are_refused_and_the_parent_continues(tmp_path, upkeep):
         assert codes == dict.fromkeys(codes, "forked_broker")
         assert read_json(host) == {"status": 0}
         assert read_json(host) == {"stored": 18}
-    with open_engine(path, upkeep=False) as engine:
+    with open_engine(path, maintenance=False) as engine:
         queue = engine.queue("orders")
         bodies = [lease.message.body for lease in engine.claim(engine.group(queue), 100)]
         assert bodies == [b"x"] * 17 + [b"parent"]
@@ -100,7 +100,7 @@ def test_child_that_outlives_its_host_does_not_block_the_next_host(tmp_path):
     with program(_HOST + _OUTLIVES, path) as host:
         assert read_json(host)["child"]
         os.waitid(os.P_PID, host.pid, os.WEXITED | os.WNOWAIT)
-        with open_engine(path, upkeep=False) as engine:
+        with open_engine(path, maintenance=False) as engine:
             queue = engine.queue("orders")
             group = engine.group(queue)
             engine.put(queue, b"new host")
@@ -123,7 +123,7 @@ _OWN = """
 from pathlib import Path
 child = os.fork()
 if child == 0:
-    own = open_engine(Path(sys.argv[1]).with_name("own.db"), upkeep=False)
+    own = open_engine(Path(sys.argv[1]).with_name("own.db"), maintenance=False)
     mine = own.queue("mine")
     own.put(mine, b"child")
     line(stored=mine.stored)

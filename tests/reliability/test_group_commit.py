@@ -43,7 +43,7 @@ class Scenario:
     def __init__(self, path, kind):
         self.path = path
         self.clock = VirtualClock()
-        self.engine = open_engine(path, clock=self.clock, upkeep=False)
+        self.engine = open_engine(path, clock=self.clock, maintenance=False)
         self.history: list[Event] = []
         self.calls = RecordedCalls(self.engine, self.history.append)
         policy, groups = QUEUES[kind]
@@ -138,7 +138,7 @@ def test_first_of_two_settlements_wins(scenario, names):
 @pytest.mark.parametrize("expire_first", [True, False])
 def test_message_that_expires_during_a_claim_is_dead_lettered_once(tmp_path, expire_first):
     clock = VirtualClock()
-    with open_engine(tmp_path / "q.db", clock=clock, upkeep=False) as engine:
+    with open_engine(tmp_path / "q.db", clock=clock, maintenance=False) as engine:
         queue = engine.queue("orders")
         group = engine.group(queue)
         engine.claim(group)  # so that later puts go straight to the ready index
@@ -159,7 +159,7 @@ def test_floor_saved_with_a_settlement_skips_no_message(scenario, end):
     save = SaveCounts(engine, exact=False)
     together(engine, getattr(scenario, end), lambda: engine.writer.run(save))
     engine.store.close(clean=False)
-    with open_engine(path, clock=scenario.clock, upkeep=False) as after:
+    with open_engine(path, clock=scenario.clock, maintenance=False) as after:
         queue = after.queue(scenario.queue.name)
         delivered = after.claim(after.group(queue, scenario.group.name), 5)
         assert [lease.seq for lease in delivered] == sorted(
@@ -169,10 +169,10 @@ def test_floor_saved_with_a_settlement_skips_no_message(scenario, end):
 
 def test_exclusive_task_splits_a_batch(tmp_path):
     class Exclusive(ExclusiveOpsTask):
-        alone = True
+        exclusive = True
 
     class Shared(ExclusiveOpsTask):
-        alone = False
+        exclusive = False
 
     tasks: list[Task] = [
         kind([])

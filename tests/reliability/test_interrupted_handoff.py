@@ -18,7 +18,7 @@ from embedq.broker.state import Waiter, Waiters
 from embedq.clock import VirtualClock
 from embedq.errors import EmbedqError
 from embedq.message import draft
-from tests.reliability.interrupting import interruptions
+from tests.reliability.interrupt_injection import interruptions
 
 pytestmark = [
     pytest.mark.reliability,
@@ -122,15 +122,15 @@ NEXT: tuple[Callable[[Harness], object], ...] = (
 )
 
 
-def interrupt_everywhere(harness: Harness, name: str, *, crowded: bool, step: int) -> int:
+def interrupt_everywhere(harness: Harness, name: str, *, contended: bool, step: int) -> int:
     """Interrupt a put at each point in turn and return the number of points."""
     followers = itertools.cycle(NEXT)
-    for interruption in interruptions(1 + crowded % step, step):
+    for interruption in interruptions(1 + contended % step, step):
         harness.wait(1, 9)
         if "wakes" in name:
             for waiter in harness.waiters:
                 waiter.claim_options = None
-        harness.engine.writer._crowded = crowded
+        harness.engine.writer._contended = contended
         try:
             interrupted = interruption.during(lambda: PUTS[name](harness))
             harness.wait_idle()
@@ -158,11 +158,11 @@ def harness(tmp_path):
     one.engine.close()
 
 
-@pytest.mark.parametrize("crowded", [False, True], ids=["inline", "writer thread"])
+@pytest.mark.parametrize("contended", [False, True], ids=["inline", "writer thread"])
 @pytest.mark.parametrize("name", PUTS)
-def test_interrupted_put_leaves_no_consumer_waiting(harness, name, crowded):
+def test_interrupted_put_leaves_no_consumer_waiting(harness, name, contended):
     step = 1 if EVERY_POINT else 3 if name == "put" else 7
-    assert interrupt_everywhere(harness, name, crowded=crowded, step=step) > 10
+    assert interrupt_everywhere(harness, name, contended=contended, step=step) > 10
 
 
 class PuttingWaiter(Waiter):
@@ -228,6 +228,6 @@ def test_harness_detects_planted_fault(tmp_path, monkeypatch, fault):
     monkeypatch.setattr(where, name, wrong)
     harness = Harness(tmp_path / "q.db")
     with pytest.raises((AssertionError, EmbedqError)):
-        interrupt_everywhere(harness, put, crowded=False, step=1)
+        interrupt_everywhere(harness, put, contended=False, step=1)
     harness.engine.writer.close()
     harness.engine.store.close(clean=False)

@@ -25,7 +25,7 @@ from embedq.errors import EmbedqError, StaleLease, StoreBusy, StoreFailed
 from embedq.limits import LIMITS
 from embedq.message import draft
 from embedq.storage.writer import Writer
-from tests.reliability.interrupting import Interruption, interruptions
+from tests.reliability.interrupt_injection import Interruption, interruptions
 
 pytestmark = [
     pytest.mark.reliability,
@@ -220,7 +220,7 @@ def interrupt_everywhere(
     harness: Harness,
     operation: Operation,
     *,
-    crowded: bool = False,
+    contended: bool = False,
     first: int = 1,
     step: int = 1,
     kind: type[BaseException] = KeyboardInterrupt,
@@ -231,7 +231,7 @@ def interrupt_everywhere(
         harness.fill()
         call = operation(harness)
         # Simulate contention, so that the writer thread commits the operation.
-        harness.engine.writer._crowded = crowded
+        harness.engine.writer._contended = contended
         try:
             if not interruption.during(call):
                 harness.check()
@@ -279,12 +279,12 @@ STEPS = {
 }
 
 
-@pytest.mark.parametrize("crowded", [False, True], ids=["inline", "writer thread"])
+@pytest.mark.parametrize("contended", [False, True], ids=["inline", "writer thread"])
 @pytest.mark.parametrize("name", OPERATIONS)
-def test_an_interrupt_anywhere_leaves_nothing_stuck(harness, name, crowded):
+def test_an_interrupt_anywhere_leaves_nothing_stuck(harness, name, contended):
     step = 1 if EVERY_POINT else STEPS.get(name, 1)
     points = interrupt_everywhere(
-        harness, OPERATIONS[name], crowded=crowded, first=1 + crowded % step, step=step
+        harness, OPERATIONS[name], contended=contended, first=1 + contended % step, step=step
     )
     assert points > 10
 
@@ -367,7 +367,7 @@ def test_interrupt_while_waiting_for_the_writer_leaves_nothing_stuck(
 
     monkeypatch.setattr(store, "commit", commit_after_ctrl_c)
     always = property(lambda writer: True, lambda writer, value: None)
-    monkeypatch.setattr(Writer, "_crowded", always, raising=False)
+    monkeypatch.setattr(Writer, "_contended", always, raising=False)
     with pytest.raises(KeyboardInterrupt):
         call()
     harness.check()
@@ -377,7 +377,7 @@ def test_all_calls_fail_after_the_writer_thread_dies(harness, monkeypatch):
     engine, queue = harness.engine, harness.queue
     engine.put(queue, b"before")
     monkeypatch.setattr(engine.store, "commit", Mock(side_effect=SystemExit("killed")))
-    engine.writer._crowded = True
+    engine.writer._contended = True
     with pytest.raises(StoreFailed, match="killed"):
         engine.put_many(queue, [b"x"] * 5)
     with pytest.raises(StoreFailed, match="killed"):

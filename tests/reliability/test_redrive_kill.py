@@ -17,7 +17,7 @@ from embedq.broker.host import open_engine
 from embedq.storage.ops import Op, PutRows
 from tests.conformance.scenario import row
 from tests.processes import kill_after, line_of
-from tests.reliability import redriving
+from tests.reliability import redrive_workload
 
 pytestmark = pytest.mark.reliability
 
@@ -28,7 +28,9 @@ ROOT = Path(__file__).resolve().parents[2]
 
 def killed_at(path: Path, progress: int) -> int:
     """Kill a redriving process once it reports `progress`; return its last report."""
-    code = "import sys; from tests.reliability.redriving import redrive; redrive(sys.argv[1])"
+    code = (
+        "import sys; from tests.reliability.redrive_workload import redrive; redrive(sys.argv[1])"
+    )
     with subprocess.Popen(
         [sys.executable, "-c", code, str(path)], cwd=ROOT, stdout=subprocess.PIPE, text=True
     ) as process:
@@ -51,12 +53,12 @@ def test_killed_redrive_resumes_without_loss_or_duplicates(
     tmp_path: Path,
 ) -> None:
     path = tmp_path / "q.db"
-    redriving.create_dead_letters(path, COUNT)
+    redrive_workload.create_dead_letters(path, COUNT)
     for progress in (COUNT // 5, COUNT // 7):
         reported = killed_at(path, progress)
-        with open_engine(path, upkeep=False) as engine:
+        with open_engine(path, maintenance=False) as engine:
             engine.maintenance.recount()
-            assert redriving.problems(engine, COUNT) == []
+            assert redrive_workload.problems(engine, COUNT) == []
             moved = engine.queues["orders"].stored
             assert moved == COUNT - engine.queues["orders"].dead
             assert moved >= reported
@@ -67,7 +69,7 @@ def test_killed_redrive_resumes_without_loss_or_duplicates(
     assert 0 < COUNT - left < MATCHING
     assert len(orders.dead.redrive(reason="rejected")) == MATCHING - (COUNT - left)
     assert isinstance(broker.backend, Engine)
-    assert redriving.problems(broker.backend, COUNT) == []
+    assert redrive_workload.problems(broker.backend, COUNT) == []
     assert (orders.stats().dead, orders.stats().stored) == (COUNT - MATCHING, MATCHING)
     broker.stop()
 
@@ -89,14 +91,14 @@ def test_check_detects_duplicated_lost_and_mislabelled_messages(
     tmp_path: Path,
 ) -> None:
     path = tmp_path / "q.db"
-    redriving.create_dead_letters(path, 10)
-    with open_engine(path, upkeep=False) as engine:
+    redrive_workload.create_dead_letters(path, 10)
+    with open_engine(path, maintenance=False) as engine:
         queue = engine.queue("orders")
-        assert redriving.problems(engine, 10) == []
+        assert redrive_workload.problems(engine, 10) == []
         letters = engine.store.dead(queue.id, 0, 10)
         engine.writer.run(DuplicatingRedrive(engine, queue, letters[:1]))
-        found = redriving.problems(engine, 10)
+        found = redrive_workload.problems(engine, 10)
         assert found == ["0 has the wrong origin header", "0 exists 2 times"]
         engine.writer.run(RedriveTask(engine, queue, letters[7:8]))
-        assert "7 was moved but does not match" in redriving.problems(engine, 10)
-        assert "10 is lost" in redriving.problems(engine, 11)
+        assert "7 was moved but does not match" in redrive_workload.problems(engine, 10)
+        assert "10 is lost" in redrive_workload.problems(engine, 11)

@@ -15,7 +15,7 @@ import pytest
 
 from embedq import Broker, Empty, Message, Queue, StaleLease
 from embedq.errors import HostGone, NoHost
-from tests.ipc.peer import eventually
+from tests.polling import wait_until
 
 pytestmark = pytest.mark.reliability
 
@@ -75,8 +75,8 @@ class Load:
 
     def wait_for_progress(self) -> None:
         """Wait until every thread has made progress."""
-        least, acked = min(map(len, self.put)) + 10, len(self.acked) + 10
-        eventually(lambda: min(map(len, self.put)) >= least and len(self.acked) >= acked, 60)
+        minimum, acked = min(map(len, self.put)) + 10, len(self.acked) + 10
+        wait_until(lambda: min(map(len, self.put)) >= minimum and len(self.acked) >= acked, 60)
 
     def end(self) -> None:
         self._stop.set()

@@ -48,11 +48,11 @@ def run(engine, seed, calls=CALLS):
     steps = iter(range(calls))
     lock = threading.Lock()
 
-    def going():
+    def keep_running():
         with lock:
             return next(steps, None) is not None
 
-    mix(RecordedCalls(engine, journal.log), seed, THREADS, going)
+    mix(RecordedCalls(engine, journal.log), seed, THREADS, keep_running)
     return journal.events
 
 
@@ -79,7 +79,7 @@ def test_many_threads_conserve_every_message(tmp_path, fast_switching, durabilit
 
 def test_wrong_counter_is_detected(tmp_path, fast_switching):
     path = tmp_path / "q.db"
-    with open_engine(path, upkeep=False) as engine:
+    with open_engine(path, maintenance=False) as engine:
         queue = engine.queue("sole")
         forgotten = iter(range(10))
         applied = type(queue).put_applied

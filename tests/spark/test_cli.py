@@ -28,7 +28,7 @@ def pipeline(spark, tmp_path, monkeypatch):
     """Run a pipeline on a file with two queues: three messages acked, two dead, one waiting."""
     monkeypatch.chdir(tmp_path)
     monkeypatch.setenv("EMBEDQ_PATH", "q.db")
-    with open_engine(tmp_path / "q.db", upkeep=False) as engine:
+    with open_engine(tmp_path / "q.db", maintenance=False) as engine:
         engine.queue("a, b", QueuePolicy(retain_ms=86_400_000))
         queue = engine.queue("orders", QueuePolicy(retain_ms=86_400_000))
         engine.put_many(queue, [b"%d" % n for n in range(6)])
@@ -59,7 +59,7 @@ def test_archive_is_incremental_and_can_be_reported_on(pipeline):
 def test_archive_of_a_replaced_database_needs_allow_data_loss(pipeline, monkeypatch):
     command = ("archive", "--to", "archive", "--include", "messages")
     pipeline(*command)
-    with open_engine("new.db", upkeep=False) as engine:
+    with open_engine("new.db", maintenance=False) as engine:
         engine.put_many(engine.queue("orders", QueuePolicy(retain_ms=86_400_000)), [b"x"] * 8)
     monkeypatch.setenv("EMBEDQ_PATH", "new.db")
     pipeline(*command, code=4)
@@ -82,7 +82,7 @@ def test_triage_replay_and_redrive(pipeline):
 @pytest.mark.parametrize(("number", "code"), [(signal.SIGINT, 130), (signal.SIGTERM, 143)])
 def test_signal_during_spark_startup_stops_the_command_and_its_children(tmp_path, number, code):
     """The fake spark-submit never gets ready and, like the real one, exits at end of input."""
-    with open_engine(tmp_path / "q.db", upkeep=False) as engine:
+    with open_engine(tmp_path / "q.db", maintenance=False) as engine:
         engine.queue("orders")
     program = tmp_path / "home" / "bin" / "spark-submit"
     program.parent.mkdir(parents=True)

@@ -59,7 +59,7 @@ def broker(path):
 
 @pytest.fixture
 def engine(path, clock):
-    with open_engine(path, clock=clock, upkeep=False) as opened:
+    with open_engine(path, clock=clock, maintenance=False) as opened:
         for name in ("orders", "other"):
             opened.group(opened.queue(name, QueuePolicy(retain_ms=1000)))
         yield opened

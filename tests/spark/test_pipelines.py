@@ -18,7 +18,7 @@ FRAME = 'File "/srv/app.py", line {n}, in {name}\n'
 def path(tmp_path):
     """A closed database with five acked messages and six dead letters of two causes."""
     path = tmp_path / "q.db"
-    with open_engine(path, upkeep=False) as engine:
+    with open_engine(path, maintenance=False) as engine:
         queue = engine.queue("orders", QueuePolicy(retain_ms=86_400_000))
         engine.put_many(queue, [b"%d" % n for n in range(11)])
         for n, lease in enumerate(engine.claim(engine.group(queue), 11)):
@@ -100,7 +100,7 @@ def test_triage_breaks_timestamp_ties_by_id(spark, tmp_path):
     from embedq.spark.pipelines import triage
 
     path = tmp_path / "once.db"
-    with open_engine(path, clock=VirtualClock(), upkeep=False) as engine:
+    with open_engine(path, clock=VirtualClock(), maintenance=False) as engine:
         queue = engine.queue("orders")
         engine.put_many(queue, [b""] * 40)
         for n, lease in enumerate(engine.claim(engine.group(queue), 40)):

@@ -20,7 +20,7 @@ BODIES = [b"", b"\0\xff", b"a\0b,\n", "Grüße".encode(), b"x" * 5000]
 def path(tmp_path_factory):
     """A hosted database with varied messages and outcomes in interleaved queues."""
     path = tmp_path_factory.mktemp("source") / "q.db"
-    with open_engine(path, upkeep=False) as engine:
+    with open_engine(path, maintenance=False) as engine:
         first, second = engine.queue("first", RETAINED), engine.queue("second", RETAINED)
         engine.queue("empty", RETAINED)
         group = engine.group(first)
@@ -181,7 +181,7 @@ def test_missing_queue_and_invalid_offset(path, options, code):
 
 
 def test_dataframe_is_a_snapshot_and_a_new_load_sees_new_rows(spark, tmp_path):
-    with open_engine(tmp_path / "q.db", upkeep=False) as engine:
+    with open_engine(tmp_path / "q.db", maintenance=False) as engine:
         engine.put(engine.queue("first"), b"a")
         frame = read(spark, tmp_path / "q.db", schema="seq long")
         assert frame.count() == 1

@@ -28,7 +28,7 @@ def path(tmp_path):
         queue.put(BODIES[2], headers={"trace": "t1", "replayed-from": "elsewhere/1"})
         queue.put(BODIES[3], priority=7, delay="1h", headers={"a": "ä"})
         queue.put(BODIES[4], ordering_key="k", headers={"b": ""})
-    with open_engine(path, upkeep=False) as engine:
+    with open_engine(path, maintenance=False) as engine:
         state = engine.existing_queue("orders")
         group = engine.group(state)
         acked, raw, failed, dying = engine.claim(group, 4)

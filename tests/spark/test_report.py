@@ -150,7 +150,7 @@ def test_live_report_uses_the_same_fingerprints_as_triage(spark, tmp_path):
     from embedq.spark.pipelines import report
 
     path = tmp_path / "shop.db"
-    with open_engine(path, upkeep=False) as engine:
+    with open_engine(path, maintenance=False) as engine:
         queue = engine.queue("orders", QueuePolicy(retain_ms=86_400_000))
         engine.queue("idle")
         engine.put_many(queue, [b"%d" % n for n in range(9)])

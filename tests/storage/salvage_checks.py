@@ -44,17 +44,17 @@ class Salvage:
         missing = there.keys() - self.messages.keys()
         for seq in missing:
             assert places[seq] & hit, f"message {seq} is lost, though its pages are good"
-        unsaid = [seq for seq in missing if not self.is_reported_lost(seq)]
+        unreported = [seq for seq in missing if not self.is_reported_lost(seq)]
         output = len(self.letters) + 100 * self.result.lost_frames
-        assert len(unsaid) <= output, f"nothing is said about {unsaid}"
+        assert len(unreported) <= output, f"the report does not mention {unreported}"
         report = check(self.target)
         assert report.sound, report.findings
 
     def examine_swap(self, seq, row, hit):
         """Check that a content mismatch is a seq collision, with the other row dead-lettered."""
         owner = [one for one, content in self.base.ever.items() if content == row[10:]]
-        assert owner, f"message {seq} has another content"
-        assert self.base.places["msg"].get(owner[0], hit) & hit, f"message {seq} took a number"
+        assert owner, f"message {seq} has different content"
+        assert self.base.places["msg"].get(owner[0], hit) & hit, f"message {seq} reused a seq"
         if seq in self.base.messages():
             assert self.base.ever[seq][1] in [letter[16] for letter in self.letters]
 

@@ -70,7 +70,7 @@ class Harness:
         self.apply(op)
         return op.seqs
 
-    def ask(self, query: str) -> list[tuple]:
+    def fetch_all(self, query: str) -> list[tuple]:
         return self.connection.execute(query).fetchall()
 
 
@@ -119,7 +119,7 @@ def test_many_rows_need_few_statements(harness: Harness) -> None:
     harness.queue()
     statements = harness.apply(PutRows(1, 0, [row() for _ in range(250)]))
     assert len(statements) == 5  # 100 + 100 + 32 + 16 + 2
-    assert harness.ask("SELECT count(*), min(seq), max(seq) FROM msg") == [(250, 1, 250)]
+    assert harness.fetch_all("SELECT count(*), min(seq), max(seq) FROM msg") == [(250, 1, 250)]
 
 
 def test_dedup_keys_are_per_queue(harness: Harness) -> None:
@@ -136,7 +136,7 @@ def test_counters_continue_from_first_deliveries_to_redeliveries(harness: Harnes
     harness.queue("a")
     seqs = harness.put(7)
     harness.apply(Start(1, 5, None, 100, seqs[:5], [Redelivery(6, 2, 1), Redelivery(7, 3, 0)]))
-    assert harness.ask(
+    assert harness.fetch_all(
         "SELECT seq, attempt, counter, epoch, crashes FROM delivery ORDER BY seq"
     ) == [
         *[(seq, 1, 99 + seq, 3, 0) for seq in seqs[:5]],
@@ -162,7 +162,7 @@ def test_only_the_attempt_that_is_named_is_closed(harness: Harness) -> None:
     harness.put(1)
     harness.apply(Start(1, 5, None, 1, [1], []))
     harness.apply(Fail(1, 1, 2, 9, Outcome.FAILED, 20), ops.Release(1, [(1, 2)]))
-    assert harness.ask("SELECT attempt, ended, due FROM delivery") == [(1, None, None)]
+    assert harness.fetch_all("SELECT attempt, ended, due FROM delivery") == [(1, None, None)]
 
 
 def test_simultaneous_acks_are_batched_and_counted_once(harness: Harness) -> None:
@@ -175,7 +175,7 @@ def test_simultaneous_acks_are_batched_and_counted_once(harness: Harness) -> Non
     harness.applier.ack(acks)
     assert len(statements) == 2  # a run without a gap: deliveries, then messages
     assert [ack.removed for ack in acks] == [300, 0, 0]
-    assert harness.ask("SELECT count(*) FROM delivery") == [(0,)]
+    assert harness.fetch_all("SELECT count(*) FROM delivery") == [(0,)]
 
 
 @pytest.mark.parametrize("seqs", [[1, 3, 5], [5, 4, 3], [2], [2, 2], [9, 1]])
@@ -187,8 +187,10 @@ def test_acks_with_gaps_delete_only_their_seqs(harness: Harness, seqs: list[int]
     harness.apply(ack)
     gone = set(seqs) & set(range(1, 7))
     assert ack.removed == len(gone)
-    assert {seq for (seq,) in harness.ask("SELECT seq FROM msg")} == set(range(1, 7)) - gone
-    assert {seq for (seq,) in harness.ask("SELECT seq FROM delivery")} == set(range(1, 7)) - gone
+    assert {seq for (seq,) in harness.fetch_all("SELECT seq FROM msg")} == set(range(1, 7)) - gone
+    assert {seq for (seq,) in harness.fetch_all("SELECT seq FROM delivery")} == set(
+        range(1, 7)
+    ) - gone
 
 
 def test_ack_handles_more_seqs_than_one_in_list(harness: Harness) -> None:
@@ -200,7 +202,7 @@ def test_ack_handles_more_seqs_than_one_in_list(harness: Harness) -> None:
     first, second = Ack(1, 9, odd), Ack(2, 9, odd)
     harness.apply(first, second)
     assert (first.removed, second.removed) == (0, 125)
-    assert harness.ask("SELECT count(*) FROM delivery") == [(0,)]
+    assert harness.fetch_all("SELECT count(*) FROM delivery") == [(0,)]
 
 
 def test_closing_numbers_require_retention(harness: Harness) -> None:
@@ -211,7 +213,7 @@ def test_closing_numbers_require_retention(harness: Harness) -> None:
     harness.apply(Ack(1, 9, [1]))
     harness.apply(Fail(1, 2, 1, 9, Outcome.FAILED, 20), MoveToDead(1, 3, 9, Reason.REJECTED))
     harness.apply(MoveToDead(1, 4, 9, Reason.EXPIRED))
-    assert harness.ask("SELECT seq, closed FROM delivery ORDER BY seq") == [
+    assert harness.fetch_all("SELECT seq, closed FROM delivery ORDER BY seq") == [
         (1, closing + 1),
         (2, closing + 2),
         (3, closing + 2),
@@ -233,7 +235,7 @@ def test_move_to_dead_ignores_missing_or_settled_messages_and_unknown_groups(
     below = MoveToDead(1, 2, 9, Reason.REJECTED)
     harness.apply(below)
     assert below.dead_id is None
-    assert harness.ask("SELECT count(*) FROM dead") == [(0,)]
+    assert harness.fetch_all("SELECT count(*) FROM dead") == [(0,)]
 
 
 def test_cancel_is_limited_to_its_queue(harness: Harness) -> None:
@@ -244,7 +246,7 @@ def test_cancel_is_limited_to_its_queue(harness: Harness) -> None:
     cancel = Cancel(1, [1, 2, 3])
     harness.apply(cancel)
     assert cancel.removed == [1]
-    assert [seq for (seq,) in harness.ask("SELECT seq FROM msg")] == [2]
+    assert [seq for (seq,) in harness.fetch_all("SELECT seq FROM msg")] == [2]
 
 
 def test_raising_the_floor_deletes_deliveries_below_it(harness: Harness) -> None:
@@ -253,9 +255,9 @@ def test_raising_the_floor_deletes_deliveries_below_it(harness: Harness) -> None
     harness.apply(Start(1, 5, None, 1, [1, 2, 3], []), Ack(1, 9, [1, 2, 3]))
     harness.apply(Start(2, 5, None, 9, [1], []))
     harness.apply(SaveState([], [(1, 2, 2)], exact=False))
-    assert harness.ask("SELECT seq, grp FROM delivery ORDER BY seq, grp") == [(1, 2), (3, 1)]
+    assert harness.fetch_all("SELECT seq, grp FROM delivery ORDER BY seq, grp") == [(1, 2), (3, 1)]
     harness.apply(SaveState([], [(1, 1, 3)], exact=False))
-    assert harness.ask("SELECT floor, settled FROM consumer_group WHERE id=1") == [(2, 3)]
+    assert harness.fetch_all("SELECT floor, settled FROM consumer_group WHERE id=1") == [(2, 3)]
     assert harness.applier.catalogue.groups[1].floor == 2
 
 
@@ -264,7 +266,7 @@ def test_raising_the_floor_keeps_retained_deliveries(harness: Harness) -> None:
     harness.put(2)
     harness.apply(Start(1, 5, None, 1, [1, 2], []), Ack(1, 9, [1, 2]))
     harness.apply(SaveState([], [(1, 2, 2)], exact=False))
-    assert harness.ask("SELECT count(*) FROM delivery") == [(2,)]
+    assert harness.fetch_all("SELECT count(*) FROM delivery") == [(2,)]
 
 
 def test_prune_retained_respects_the_limit(harness: Harness) -> None:
@@ -278,7 +280,7 @@ def test_prune_retained_respects_the_limit(harness: Harness) -> None:
     assert "LIMIT 4" in next(text for text in statements if "closed>" in text)
     second = PruneRetained(1, 10, first.reached or 0, 4)
     harness.apply(second)
-    assert (second.removed, len(harness.ask("SELECT seq FROM msg"))) == (4, 1)
+    assert (second.removed, len(harness.fetch_all("SELECT seq FROM msg"))) == (4, 1)
 
 
 def test_queries_see_applied_operations(harness: Harness) -> None:

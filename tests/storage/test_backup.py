@@ -172,10 +172,10 @@ def puts_during(source, target, lock):
 def test_puts_continue_during_backup_and_earlier_ones_are_included(source, tmp_path):
     target = tmp_path / "copy.db"
     before, after = puts_during(source, target, source.lock)
-    assert after - before > 10, "hardly a put got in between the steps"
+    assert after - before > 10, "too few puts ran between backup steps"
     found = seqs(target)
     assert found >= set(range(1, before + 1))
-    assert found == set(range(1, max(found) + 1)), "the copy is not one moment of the store"
+    assert found == set(range(1, max(found) + 1)), "the backup is not a consistent snapshot"
 
 
 def test_harness_detects_a_backup_that_never_releases_the_lock(source, tmp_path):
@@ -339,7 +339,7 @@ def test_progress_exception_aborts_the_backup_cleanly(source, tmp_path, error):
     with pytest.raises(error):
         backup(source.connection, source.lock, tmp_path / "copy.db", pages=20, progress=between)
     assert auxiliary_files(tmp_path / "copy.db") == set()
-    assert source.lock.acquire(blocking=False), "the lock was not given back"
+    assert source.lock.acquire(blocking=False), "the lock was not released"
     source.put()
 
 

@@ -25,9 +25,9 @@ def writer(path: Path) -> Iterator[sqlite3.Connection]:
 
 @pytest.fixture
 def readers(writer: sqlite3.Connection, path: Path) -> Iterator[ReaderPool]:
-    lent = ReaderPool(str(path))
-    yield lent
-    lent.close()
+    reader_pool = ReaderPool(str(path))
+    yield reader_pool
+    reader_pool.close()
 
 
 def count(connection: sqlite3.Connection) -> int:
@@ -54,12 +54,12 @@ def test_reused_connection_sees_new_data(readers: ReaderPool, writer: sqlite3.Co
 
 
 def test_query_sees_one_snapshot(readers: ReaderPool, writer: sqlite3.Connection) -> None:
-    def ask(connection: sqlite3.Connection) -> tuple[int, int]:
+    def query(connection: sqlite3.Connection) -> tuple[int, int]:
         before = count(connection)
         add(writer, "a")
         return before, count(connection)
 
-    assert readers.run(ask) == (0, 0)
+    assert readers.run(query) == (0, 0)
     add(writer, "b")
     assert not pinned(writer)
 
@@ -70,13 +70,13 @@ def test_failed_query_closes_its_snapshot(
 ) -> None:
     failed: list[sqlite3.Connection] = []
 
-    def ask(connection: sqlite3.Connection) -> None:
+    def query(connection: sqlite3.Connection) -> None:
         failed.append(connection)
         count(connection)
         raise error
 
     with pytest.raises(error):
-        readers.run(ask)
+        readers.run(query)
     add(writer, "a")
     assert not pinned(writer)
     assert readers.run(lambda connection: connection) is not failed[0]
@@ -90,11 +90,11 @@ def test_concurrent_queries_get_separate_connections_and_the_pool_is_bounded(
     together = threading.Barrier(6)
     used: list[sqlite3.Connection] = []
 
-    def ask(connection: sqlite3.Connection) -> None:
+    def query(connection: sqlite3.Connection) -> None:
         together.wait(20)
         used.append(connection)
 
-    threads = [threading.Thread(target=readers.run, args=(ask,)) for _ in range(6)]
+    threads = [threading.Thread(target=readers.run, args=(query,)) for _ in range(6)]
     for thread in threads:
         thread.start()
     for thread in threads:

@@ -12,8 +12,8 @@ from embedq.storage.crashlog import RECORDING, CrashLog, CrashRecord, crash_repo
 from embedq.storage.files import DatabaseFiles, prepare
 from embedq.storage.lockfile import UNKNOWN, PreviousOwner
 from embedq.storage.rows import CrashReport
-from tests.storage.rivals import program, read_json, run
-from tests.vanishing import vanishing
+from tests.attribute_race import with_attribute_race
+from tests.storage.lock_contenders import program, read_json, run
 
 HEAD = b"embedq last words, epoch 7, process 42\n"
 CRASH = b"""\
@@ -252,7 +252,7 @@ def fork(dropped=False):
     return os.waitstatus_to_exitcode(os.waitpid(pid, 0)[1])
 codes = [fork(), fork()]
 line(codes=codes, on=faulthandler.is_enabled(), lines=content().count("\\n"))
-crash_log = None  # dropped without an end: faulthandler still writes to its file
+crash_log = None  # dropped without closing: faulthandler still writes to its file
 line(codes=[fork()], on=faulthandler.is_enabled(), lines=content().count("\\n"))
 ctypes.string_at(0)
 """
@@ -266,8 +266,8 @@ ctypes.string_at(0)
     assert (found.pid, found.fatal) == (parent.pid, "Segmentation fault")
 
 
-@pytest.mark.parametrize("looks", range(2))
-def test_is_attached_tolerates_a_concurrent_end(db_files: DatabaseFiles, looks: int) -> None:
-    crash_log = vanishing(CrashLog, "_output", looks)(db_files, 7)
+@pytest.mark.parametrize("reads", range(2))
+def test_is_attached_tolerates_a_concurrent_end(db_files: DatabaseFiles, reads: int) -> None:
+    crash_log = with_attribute_race(CrashLog, "_output", reads)(db_files, 7)
     crash_log._output = lambda: "an output"
-    assert crash_log.is_attached == (looks > 0)
+    assert crash_log.is_attached == (reads > 0)

@@ -19,7 +19,7 @@ from embedq.storage.files import sync_folder
 from embedq.storage.inspect import check
 from embedq.storage.salvage import salvage
 from embedq.storage.sqlite import open_store
-from tests.storage.rivals import OWNER, program, read_json, try_lock_in_subprocess
+from tests.storage.lock_contenders import OWNER, program, read_json, try_lock_in_subprocess
 
 requires_ofd = pytest.mark.skipif(
     not hasattr(fcntl, "F_OFD_SETLK"), reason="only on systems with OFD locks"
@@ -41,7 +41,7 @@ def path(tmp_path):
 
 @pytest.fixture
 def engine(path):
-    with open_engine(path, upkeep=False) as opened:
+    with open_engine(path, maintenance=False) as opened:
         yield opened
 
 
@@ -155,7 +155,7 @@ def test_takeover_succeeds_while_a_forked_child_outlives_the_host(path, fork):
             open_store(path)
         host.kill()
         host.wait()
-        with open_engine(path, upkeep=False) as engine:
+        with open_engine(path, maintenance=False) as engine:
             engine.put(engine.queue("q"), b"1")
             os.kill(child, 0)
             assert try_lock_in_subprocess(path)["pid"] == os.getpid()
@@ -183,14 +183,14 @@ def test_store_stops_when_its_directory_disappears(engine, path, tmp_path, actio
 TWO_HOSTS = """
 import os, subprocess, sys
 from embedq.broker.host import open_engine
-first = open_engine(sys.argv[1], upkeep=False)
+first = open_engine(sys.argv[1], maintenance=False)
 queue = first.queue("q")
 first.group(queue, "default")
 open(sys.argv[1] + ".lock").close()
 second = subprocess.Popen([sys.executable, "-c", '''
 import sys
 from embedq.broker.host import open_engine
-with open_engine(sys.argv[1], upkeep=False) as engine:
+with open_engine(sys.argv[1], maintenance=False) as engine:
     queue = engine.queue("q")
     engine.claim(engine.group(queue, "default"))
     engine.maintenance.recount()

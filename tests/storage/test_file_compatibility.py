@@ -64,7 +64,7 @@ def test_format_1_is_migrated_once_with_every_row(old: Path) -> None:
 
 
 def test_format_1_messages_are_delivered(old: Path) -> None:
-    with open_engine(old, clock=VirtualClock(), upkeep=False) as engine:
+    with open_engine(old, clock=VirtualClock(), maintenance=False) as engine:
         queue = engine.queues["orders"]
         bodies = [lease.message.body for lease in engine.claim(queue.groups[0], 99)]
     assert {f"plain {n}".encode() for n in range(2, 12)} <= set(bodies)
@@ -111,7 +111,7 @@ sqlite.open_store(sys.argv[1])
 @pytest.mark.slow
 def test_concurrent_opens_of_format_1_lose_nothing(old: Path) -> None:
     start, go = os.pipe()
-    command = [sys.executable, "-c", RIVAL, str(old)]
+    command = [sys.executable, "-c", CONTENDER, str(old)]
     with ExitStack() as stack:
         programs = []
         for _ in range(4):
@@ -131,7 +131,7 @@ def test_concurrent_opens_of_format_1_lose_nothing(old: Path) -> None:
 
 
 #: The first process becomes the host and migrates; the others become clients.
-RIVAL = """
+CONTENDER = """
 import sys
 from embedq import Broker
 
@@ -161,7 +161,7 @@ from embedq.clock import VirtualClock
 from embedq.message import draft
 from embedq.storage.staged import Part
 
-engine = open_engine(sys.argv[1], clock=VirtualClock(), upkeep=False)
+engine = open_engine(sys.argv[1], clock=VirtualClock(), maintenance=False)
 queue = engine.queue("q", QueuePolicy(retain_ms=3_600_000))
 group = engine.group(queue)
 engine.put_many(queue, [b"acked", b"dead", b"retry", b"leased"])
@@ -198,7 +198,7 @@ def test_file_written_by_the_release_opens_complete(path, clock, released_env, e
     assert check(path).findings == []
 
     clock.advance(60)
-    with open_engine(path, clock=clock, upkeep=False) as engine:
+    with open_engine(path, clock=clock, maintenance=False) as engine:
         queue, received = engine.queue("q"), []
         assert engine.store.sink(queue.id, "sink").batch == 0
         engine.admin.stage_publish("q", "sink", 1, [Part("two", 1, 1)])

@@ -45,7 +45,7 @@ def seen_by_sqlite(tmp_path, wal):
 def test_intact_wal_matches_sqlite(tmp_path):
     base = sample(log=True)
     log = log_of(base.wal)
-    assert log.sound_header
+    assert log.valid_header
     assert log.page_size == 4096
     assert log.committed == log.usable_frames == len(log.frames) > 100
     assert log.damaged == 0
@@ -75,7 +75,7 @@ def test_all_frames_are_found_with_a_damaged_wal_header():
     count = len(log_of(wal).frames)
     for at in range(HEADER_BYTES):
         log = log_of(flip(wal, at, 0x80), 4096)
-        assert not log.sound_header
+        assert not log.valid_header
         assert log.usable_frames == 0
         assert log.committed == count
         assert log.damaged <= (at >= 24)

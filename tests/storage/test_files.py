@@ -291,7 +291,7 @@ except sqlite3.OperationalError as error:
 """
 
 
-def rival_writes(path):
+def other_process_can_write(path):
     """True when another process can write although this one holds a write lock."""
     done = subprocess.run(
         [sys.executable, "-c", _WRITE, path],
@@ -315,12 +315,12 @@ def test_prepare_does_not_drop_sqlite_locks(locked):
     locked.path.chmod(0o644)
     prepare(locked.path)
     check_files_unchanged(locked)
-    assert not rival_writes(locked.path)
+    assert not other_process_can_write(locked.path)
 
 
 def test_harness_detects_dropped_sqlite_locks(locked):
     os.close(os.open(locked.path, os.O_RDONLY))  # the planted bug
-    assert rival_writes(locked.path)
+    assert other_process_can_write(locked.path)
 
 
 def delete(path):

@@ -7,8 +7,8 @@ from contextlib import closing
 import pytest
 
 from embedq.storage import fork
-from tests.storage import rivals
-from tests.storage.rivals import OWNER, program, read_json, try_lock_in_subprocess
+from tests.storage import lock_contenders
+from tests.storage.lock_contenders import OWNER, program, read_json, try_lock_in_subprocess
 
 _AWARE = """
 import gc, sqlite3, threading, warnings, weakref
@@ -26,7 +26,7 @@ class Aware:
 
 
 def run(body, *arguments):
-    return rivals.run(OWNER + _AWARE + body, *arguments)
+    return lock_contenders.run(OWNER + _AWARE + body, *arguments)
 
 
 def test_hook_runs_once_in_the_child_only():
@@ -93,7 +93,7 @@ def test_stale_reference_does_not_unregister_a_reused_id():
 
 def test_a_fork_while_another_thread_registers_does_not_hang_the_child():
     output, _ = run("""
-warnings.simplefilter("ignore")  # Python 3.12 warns of forks with threads: they are the point
+warnings.simplefilter("ignore")  # Python 3.12 warns about forking with threads
 fork.on_fork(Aware())
 fork._installing.acquire()
 code = in_child(lambda: fork.on_fork(Aware()))
@@ -156,7 +156,7 @@ pid = os.fork()
 if pid == 0:
     os.close(tell)
     os.read(end, 1)
-    sys.exit(0)  # the whole end of the interpreter, which destroys what it can
+    sys.exit(0)  # normal interpreter shutdown, which runs finalizers
 execute("COMMIT")
 write("b")
 os.write(tell, b"x")

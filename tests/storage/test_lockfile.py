@@ -15,7 +15,7 @@ from embedq.errors import InvalidOption, StoreClosed, StoreFailed, StoreFull, St
 from embedq.storage import lockfile, locks
 from embedq.storage.files import prepare
 from embedq.storage.lockfile import UNKNOWN, OwnerLock, PreviousOwner, exclude_owners, owner_of
-from tests.storage.rivals import OWNER, program, read_json, run, try_lock_in_subprocess
+from tests.storage.lock_contenders import OWNER, program, read_json, run, try_lock_in_subprocess
 
 
 @pytest.fixture

@@ -30,7 +30,7 @@ class TestMemoryStore(StoreSuite):
 
 
 @pytest.fixture
-def scene():
+def scenario():
     return Scenario(MemoryStores())
 
 
@@ -50,9 +50,9 @@ def test_work_per_put_does_not_depend_on_the_backlog(engine):
     assert instructions_per_put() == empty > 0
 
 
-def test_reader_thread_does_not_see_an_uncommitted_put(scene):
-    queue, store, seen = scene.queue(), scene.store, []
-    reader = threading.Thread(target=lambda: seen.append(scene.seqs(queue)))
+def test_reader_thread_does_not_see_an_uncommitted_put(scenario):
+    queue, store, seen = scenario.queue(), scenario.store, []
+    reader = threading.Thread(target=lambda: seen.append(scenario.seqs(queue)))
 
     def execute(text, *values):
         if text == "COMMIT":
@@ -68,19 +68,19 @@ def test_reader_thread_does_not_see_an_uncommitted_put(scene):
     assert seen == [[]]
 
 
-def test_keyboard_interrupt_leaves_no_partial_transaction(scene):
-    queue = scene.queue()
-    fail_at(scene.store, "COMMIT", KeyboardInterrupt())
+def test_keyboard_interrupt_leaves_no_partial_transaction(scenario):
+    queue = scenario.queue()
+    fail_at(scenario.store, "COMMIT", KeyboardInterrupt())
     with pytest.raises(KeyboardInterrupt):
-        scene.put(queue)
-    assert scene.seqs(queue) == []
+        scenario.put(queue)
+    assert scenario.seqs(queue) == []
 
 
-def test_acks_release_memory(scene):
-    queue, group = scene.queue_and_group()
-    execute = scene.store.connection.execute
+def test_acks_release_memory(scenario):
+    queue, group = scenario.queue_and_group()
+    execute = scenario.store.connection.execute
     before = execute("PRAGMA page_count").fetchone()
-    scene.start_and_ack(group, scene.put_row(queue, bytes(1 << 20)))
+    scenario.start_and_ack(group, scenario.put_row(queue, bytes(1 << 20)))
     assert execute("PRAGMA page_count").fetchone() == before
 
 

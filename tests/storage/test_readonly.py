@@ -13,7 +13,7 @@ from embedq.storage.readonly import ReadOnlyStore, collect_stats
 @pytest.fixture
 def path(tmp_path):
     path = tmp_path / "q.db"
-    with open_engine(path, upkeep=False) as engine:
+    with open_engine(path, maintenance=False) as engine:
         queue = engine.queue("q")
         engine.group(queue)
         engine.put_many(queue, [b"%d" % n for n in range(5)])
@@ -34,7 +34,7 @@ def test_reading_a_closed_database_creates_no_files(path):
 
 def test_commits_are_visible_immediately(path):
     view = ReadOnlyStore(path)
-    with open_engine(path, upkeep=False) as engine:
+    with open_engine(path, maintenance=False) as engine:
         engine.put(engine.queue("q"), b"new")
         assert len(view.range(1, 0, 9)) == 6
     assert len(view.range(1, 0, 9)) == 6
@@ -47,7 +47,7 @@ def test_a_file_that_changes_while_it_is_read_is_read_again(path):
     def query(db):
         seen.append(db.execute("SELECT count(*) FROM msg").fetchone()[0])
         if len(seen) == 1:  # a host writes during the first read
-            with open_engine(path, upkeep=False) as engine:
+            with open_engine(path, maintenance=False) as engine:
                 engine.put(engine.queue("q"), b"new")
         return seen[-1]
 
@@ -59,7 +59,7 @@ def test_write_changes_the_signature(path):
     view = ReadOnlyStore(path)
     before = view.signature()
     assert view.signature() == before
-    with open_engine(path, upkeep=False):
+    with open_engine(path, maintenance=False):
         assert view.signature() != before
     assert view.signature() != before
 
@@ -68,7 +68,7 @@ def test_nothing_can_be_written(path):
     view = ReadOnlyStore(path)
     with pytest.raises(Exception, match=r"readonly|read-only|written"):
         view.read(lambda db: db.execute("DELETE FROM msg"))
-    with open_engine(path, upkeep=False) as engine:
+    with open_engine(path, maintenance=False) as engine:
         engine.put(engine.queue("q"), b"x")
         with pytest.raises(Exception, match=r"readonly|read-only|written"):
             view.read(lambda db: db.execute("DELETE FROM msg"))
@@ -100,7 +100,7 @@ def test_damage_raises_store_corrupt(path):
 
 
 def test_backup_is_a_snapshot_while_the_host_writes(path, tmp_path):
-    with open_engine(path, upkeep=False) as engine:
+    with open_engine(path, maintenance=False) as engine:
         queue = engine.queue("q")
         engine.put_many(queue, [b"x" * 4000] * 500)
         steps = []

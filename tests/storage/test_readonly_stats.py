@@ -62,7 +62,7 @@ def test_offline_stats_match_the_engine(tmp_path, monkeypatch, seed, span):
     monkeypatch.setattr(readonly, "SPAN", span)
     rng, clock, path = random.Random(seed), VirtualClock(), tmp_path / "q.db"
     limits = replace(LIMITS, ballast_bytes=0)
-    with open_engine(path, upkeep=False, clock=clock, limits=limits) as engine:
+    with open_engine(path, maintenance=False, clock=clock, limits=limits) as engine:
         engine.group(engine.queue("a"))
         retained = engine.queue("b", QueuePolicy(retain_ms=10**9, max_attempts=3))
         for name in ("x", "y"):
@@ -81,7 +81,7 @@ def test_offline_stats_match_the_engine(tmp_path, monkeypatch, seed, span):
 
 def test_comparison_detects_a_wrong_count(tmp_path):
     clock, path = VirtualClock(), tmp_path / "q.db"
-    with open_engine(path, upkeep=False, clock=clock) as engine:
+    with open_engine(path, maintenance=False, clock=clock) as engine:
         queue = engine.queue("a")
         engine.group(queue)
         engine.put(queue, b"x")
@@ -93,7 +93,7 @@ def test_comparison_detects_a_wrong_count(tmp_path):
 def test_stats_are_inexact_if_the_host_writes_between_steps(tmp_path, monkeypatch):
     monkeypatch.setattr(readonly, "SPAN", 3)
     path = tmp_path / "q.db"
-    with open_engine(path, upkeep=False) as engine:
+    with open_engine(path, maintenance=False) as engine:
         queue = engine.queue("a")
         engine.put_many(queue, [b"x"] * 10)
         view = ReadOnlyStore(path)
@@ -112,7 +112,7 @@ def test_stats_are_inexact_if_the_host_writes_between_steps(tmp_path, monkeypatc
 def test_age_is_that_of_the_oldest_unsettled_message(tmp_path, monkeypatch):
     monkeypatch.setattr(readonly, "SPAN", 3)
     clock, path = VirtualClock(), tmp_path / "q.db"
-    with open_engine(path, upkeep=False, clock=clock) as engine:
+    with open_engine(path, maintenance=False, clock=clock) as engine:
         queue, other = engine.queue("a"), engine.queue("b")
         groups = [engine.group(queue, name, start="beginning") for name in ("x", "y")]
         first = engine.now_ms()
@@ -129,7 +129,7 @@ def test_age_is_that_of_the_oldest_unsettled_message(tmp_path, monkeypatch):
 
 def test_delayed_and_retried_messages_are_counted_until_they_are_due(tmp_path):
     clock, path = VirtualClock(), tmp_path / "q.db"
-    with open_engine(path, upkeep=False, clock=clock) as engine:
+    with open_engine(path, maintenance=False, clock=clock) as engine:
         queue = engine.queue("a")
         group = engine.group(queue)
         engine.put(queue, b"retried")
@@ -155,7 +155,7 @@ def test_only_messages_skipped_by_all_groups_are_stranded(tmp_path, retain):
     def stranded(alive):
         return [queue.stranded for queue in collect_stats(ReadOnlyStore(path), alive=alive).queues]
 
-    with open_engine(path, upkeep=False) as engine:
+    with open_engine(path, maintenance=False) as engine:
         queue, other = engine.queue("q", QueuePolicy(retain_ms=retain)), engine.queue("other")
         engine.put_many(queue, [b"lost"] * 5)
         engine.group(other)
@@ -166,7 +166,7 @@ def test_only_messages_skipped_by_all_groups_are_stranded(tmp_path, retain):
         engine.ack(*engine.claim(group, 2))
         assert stranded(alive=True) == [5, 0]
     assert stranded(alive=False) == [5, 0]
-    with open_engine(path, upkeep=False) as engine:
+    with open_engine(path, maintenance=False) as engine:
         queue = engine.queue("q")
         everything = engine.group(queue, "everything", start="beginning")
         assert stranded(alive=True) == [0, 0]
@@ -176,7 +176,7 @@ def test_only_messages_skipped_by_all_groups_are_stranded(tmp_path, retain):
 
 def test_stranded_messages_are_counted_up_to_a_bound(tmp_path, monkeypatch):
     monkeypatch.setattr(readonly, "STRANDED_MAX", 3)
-    with open_engine(tmp_path / "q.db", upkeep=False) as engine:
+    with open_engine(tmp_path / "q.db", maintenance=False) as engine:
         queue = engine.queue("q")
         engine.put_many(queue, [b"lost"] * 5)
         engine.group(queue, "late", start="end")

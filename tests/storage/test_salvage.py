@@ -134,7 +134,7 @@ def test_lost_store_key_is_replaced_and_seqs_are_not_reused(tmp_path):
     assert meta["epoch"] > 3
 
 
-def test_the_last_ids_of_groups_and_letters_are_kept(tmp_path):
+def test_the_last_ids_of_groups_and_dead_letters_are_kept(tmp_path):
     def last_ids(path):
         with closing(sqlite3.connect(path)) as connection:
             return dict(connection.execute("SELECT name, seq FROM sqlite_sequence"))
@@ -276,7 +276,7 @@ def test_salvaged_store_continues_the_seqs(tmp_path):
 def test_progress_is_reported(tmp_path):
     reported = []
     source = sample().write(tmp_path / "old.db")
-    salvage(source, tmp_path / "new.db", progress=lambda doing, rows: reported.append(doing))
+    salvage(source, tmp_path / "new.db", progress=lambda phase, rows: reported.append(phase))
     assert reported[0] == "copying"
     assert reported[-1] == "syncing"
 

@@ -81,9 +81,9 @@ def test_harness_detects_stopping_at_the_first_damaged_page():
 
 
 def test_harness_detects_skipped_checksums(monkeypatch):
-    monkeypatch.setattr(Rebuilder, "_is_sound", lambda self, row: True)
+    monkeypatch.setattr(Rebuilder, "_is_intact", lambda self, row: True)
     leaves = sample().pages.walk(page_of(sample(), "msg")).leaves
-    with pytest.raises(AssertionError, match="another content"):
+    with pytest.raises(AssertionError, match="different content"):
         salvage_damaged(4096, [(leaf.page, "bits") for leaf in leaves[:10]], 1)
 
 

@@ -84,7 +84,7 @@ def test_duplicate_message_is_stored_once(new, rebuild):
     rebuild.add(message(9))
     rebuild.add(message(9))
     rebuild.add(message(9, body=b"bodX", crc=zlib.crc32(b"body")))
-    rebuild.add(message(9, doubt="it is out of order on its page"))
+    rebuild.add(message(9, rowid_problem="it is out of order on its page"))
     rebuild.finish()
     assert bodies(new) == {9: b"body"}
     assert letters(new) == []

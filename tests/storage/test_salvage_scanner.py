@@ -29,7 +29,7 @@ def test_intact_file_yields_exactly_its_rows(shapes, size):
     for row in scanner.rows():
         assert row.whole
         assert row.used
-        assert not row.doubt
+        assert not row.rowid_problem
         assert not row.outside
         if row.table in found:
             found[row.table].append(row.values)

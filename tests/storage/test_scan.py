@@ -28,7 +28,7 @@ BODIES = [b"", b"\0", b"a\0b", b"line\n1,2", "Grüße".encode(), b"\xff\xfe", b"
 def path(tmp_path):
     """Two interleaved queues. The first has one message with each kind of body."""
     path = tmp_path / "q.db"
-    with open_engine(path, upkeep=False) as engine:
+    with open_engine(path, maintenance=False) as engine:
         first, second = engine.queue("first", KEPT), engine.queue("second", KEPT)
         for n, body in enumerate(BODIES):
             headers = {"n": str(n), "ü": "\n,"} if n % 2 else None
@@ -190,7 +190,7 @@ def test_damaged_value_affects_only_its_row(path):
 def worked(tmp_path):
     """A retained queue: one acked at the second attempt, two dead, one open."""
     path = tmp_path / "worked.db"
-    with open_engine(path, upkeep=False) as engine:
+    with open_engine(path, maintenance=False) as engine:
         queue = engine.queue("q", KEPT)
         group = engine.group(queue)
         engine.put_many(queue, [b"acked", b"failed", b"rejected", b"open"])
@@ -228,7 +228,7 @@ def test_history_is_in_closing_order(worked, rows):
 
 def test_deliveries_of_one_commit_are_not_split(tmp_path):
     path = tmp_path / "q.db"
-    with open_engine(path, upkeep=False) as engine:
+    with open_engine(path, maintenance=False) as engine:
         queue = engine.queue("q", KEPT)
         group = engine.group(queue)
         engine.put_many(queue, [b"x"] * 20)
@@ -266,7 +266,7 @@ def test_dead_letters_are_scanned_oldest_first(worked):
 
 def test_empty_source_has_zero_extent_and_a_ceiling(tmp_path):
     path = tmp_path / "q.db"
-    with open_engine(path, upkeep=False) as engine:
+    with open_engine(path, maintenance=False) as engine:
         group = engine.group(engine.queue("q"))
         engine.put_many(engine.queue("q"), [b"x"] * 3)
         engine.ack(*engine.claim(group, 3))

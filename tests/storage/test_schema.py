@@ -39,7 +39,7 @@ def add_origin(database: sqlite_utils.Database) -> None:
 
 def add_and_fail(database: sqlite_utils.Database) -> None:
     add_origin(database)
-    raise RuntimeError("the power failed, so to speak")
+    raise RuntimeError("the power failed")
 
 
 NEXT: tuple[schema.Migration, ...] = (*schema.MIGRATIONS, add_origin)
@@ -166,7 +166,7 @@ def test_new_file_does_not_import_sqlite_utils(tmp_path: Path) -> None:
 def test_each_step_is_a_transaction_of_its_own(empty: sqlite3.Connection) -> None:
     def fail(database: sqlite_utils.Database) -> None:
         database["unwanted"].create({"seq": int})
-        raise RuntimeError("the power failed, so to speak")
+        raise RuntimeError("the power failed")
 
     with pytest.raises(RuntimeError):
         schema.migrate(empty, 0, (*NEXT, fail))
@@ -190,12 +190,12 @@ def test_a_new_file_whose_creation_fails_stays_empty(empty: sqlite3.Connection) 
 def test_migration_error_is_preserved_if_the_transaction_already_ended(
     empty: sqlite3.Connection,
 ) -> None:
-    def careless(database: sqlite_utils.Database) -> None:
+    def faulty_migration(database: sqlite_utils.Database) -> None:
         database.conn.execute("ROLLBACK")
         raise RuntimeError("the first error")
 
     with pytest.raises(RuntimeError, match="the first error"):
-        schema.migrate(empty, 0, (careless,))
+        schema.migrate(empty, 0, (faulty_migration,))
 
 
 def test_additive_migration_keeps_every_message(

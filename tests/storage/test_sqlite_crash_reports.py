@@ -14,9 +14,9 @@ from embedq.storage.files import prepare
 from embedq.storage.lockfile import OwnerLock
 from embedq.storage.rows import CrashReport
 from embedq.storage.sqlite import CRASH_REPORTS_KEPT
+from tests.storage.crash_files import CRASH, FRAMES, simulate_kill
 from tests.storage.faults import opened
-from tests.storage.killed import CRASH, FRAMES, leave
-from tests.storage.rivals import run
+from tests.storage.lock_contenders import run
 
 HERE = CrashReport(pid=os.getpid(), same_boot=True, record=RECORDING)
 
@@ -24,7 +24,7 @@ HERE = CrashReport(pid=os.getpid(), same_boot=True, record=RECORDING)
 def die(path: Path, **left: str) -> None:
     """Open the store and simulate a crash."""
     opened(path).close(clean=False)
-    leave(path, **left)
+    simulate_kill(path, **left)
 
 
 def test_clean_shutdown_leaves_no_report_or_crash_log(path: Path) -> None:
@@ -100,7 +100,7 @@ def test_crash_log_is_not_attributed_to_the_next_host(path: Path) -> None:
     store = opened(path)
     assert json.loads(path.with_name("q.db.lock").read_text())["words"] == ""
     store.close(clean=False)
-    leave(path, words="")
+    simulate_kill(path, words="")
     store = opened(path)
     assert store.deaths[2] == HERE._replace(record="")
     store.close(clean=True)

@@ -82,7 +82,7 @@ def test_first_stop_reason_is_kept(store: SqliteStore) -> None:
 
 
 @pytest.mark.parametrize(
-    ("error", "expected", "says"),
+    ("error", "expected", "message"),
     [
         (error_of(sqlite3.SQLITE_BUSY), StoreBusy, "another program"),
         (error_of(sqlite3.SQLITE_LOCKED), StoreBusy, "another program"),
@@ -93,10 +93,10 @@ def test_first_stop_reason_is_kept(store: SqliteStore) -> None:
     ],
 )
 def test_transient_error_does_not_stop_the_store(
-    store: SqliteStore, error: Exception, expected: type[EmbedqError], says: str
+    store: SqliteStore, error: Exception, expected: type[EmbedqError], message: str
 ) -> None:
     fail_at(store, "COMMIT", error)
-    with pytest.raises(expected, match=says) as caught:
+    with pytest.raises(expected, match=message) as caught:
         store.commit([plain(1, b"a")])
     assert type(caught.value) is expected
     assert store.stopped is None
@@ -264,7 +264,7 @@ def test_checkpoint_runs_after_enough_writes(store: SqliteStore) -> None:
 @pytest.mark.parametrize("statement", ["ROLLBACK", "SELECT value FROM meta"])
 @pytest.mark.parametrize("kind", [TimeoutError, ValueError, KeyboardInterrupt])
 def test_second_signal_exception_during_rollback_does_not_stop_the_store(path, statement, kind):
-    with open_engine(path, upkeep=False) as engine:
+    with open_engine(path, maintenance=False) as engine:
         store, queue = engine.store, engine.queue("q")
         execute = store._execute
 

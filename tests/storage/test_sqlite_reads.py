@@ -82,7 +82,7 @@ def test_reads_fail_after_close(path: Path, name: str) -> None:
 
 
 @pytest.mark.parametrize(
-    "ask",
+    "query",
     [
         pytest.param(lambda store: store.load(Load(7, 0, 0, 9, 9)), id="load"),
         pytest.param(lambda store: store.load_due(LoadDue(7, True, (0, 0), 9)), id="load_due"),
@@ -90,9 +90,9 @@ def test_reads_fail_after_close(path: Path, name: str) -> None:
         pytest.param(lambda store: store.latest(7, 1), id="latest"),
     ],
 )
-def test_unknown_group_raises(store: SqliteStore, ask: Callable[[SqliteStore], object]) -> None:
+def test_unknown_group_raises(store: SqliteStore, query: Callable[[SqliteStore], object]) -> None:
     with pytest.raises(GroupNotFound, match="id 7"):
-        ask(store)
+        query(store)
 
 
 def test_long_load_is_split_into_snapshots(
@@ -102,17 +102,17 @@ def test_long_load_is_split_into_snapshots(
     store.commit([DeclareQueue("mail", QueuePolicy())])
     store.commit([PutRows(2, 0, [row() for _ in range(35)])])
     put(store, 3)
-    looks: list[int] = []
+    reads: list[int] = []
     read = store.read
 
     def watched(query):
-        looks.append(1)
+        reads.append(1)
         return read(query)
 
     monkeypatch.setattr(store, "read", watched)
     chunk = store.load(Load(1, 0, 0, 38, 9))
-    assert (chunk.fresh, chunk.after, len(looks)) == ([36, 37, 38], 38, 4)
-    looks.clear()
+    assert (chunk.fresh, chunk.after, len(reads)) == ([36, 37, 38], 38, 4)
+    reads.clear()
     chunk = store.load(Load(1, 0, 0, 38, 2))
     assert (chunk.fresh, chunk.after) == ([36, 37], 37)
     assert store.load(Load(1, 0, 37, 38, 2)).fresh == [38]
@@ -136,9 +136,9 @@ def test_io_error_during_a_read_stops_the_store(store: SqliteStore) -> None:
 
 
 def test_invalid_query_does_not_stop_the_store(store: SqliteStore) -> None:
-    for ask in (store.read, store._query_writer):
+    for query in (store.read, store._query_writer):
         with pytest.raises(StorageError, match="no such table"):
-            ask(lambda connection: connection.execute("SELECT * FROM lost"))
+            query(lambda connection: connection.execute("SELECT * FROM lost"))
     assert put(store) > 0
 
 

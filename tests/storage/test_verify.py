@@ -85,7 +85,7 @@ def flipped(seq, by):
     return data[:at] + bytes([data[at] ^ 4]) + data[at + 1 :]
 
 
-def test_messages_and_letters_with_a_damaged_body_are_listed(tmp_path):
+def test_messages_and_dead_letters_with_a_damaged_body_are_listed(tmp_path):
     chosen = [seq for seq, row in sample().messages().items() if len(row[11]) > 300][:3]
     path = write(tmp_path)
     with closing(sqlite3.connect(path, isolation_level=None)) as connection:

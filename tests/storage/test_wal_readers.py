@@ -44,7 +44,7 @@ def test_blocking_reader_is_reported_and_the_wal_recovers(
 ) -> None:
     path = tmp_path / "q.db"
     limits = replace(LIMITS, checkpoint_pages=10, wal_limit_bytes=100_000)
-    with open_engine(path, limits=limits, upkeep=False) as engine:
+    with open_engine(path, limits=limits, maintenance=False) as engine:
         queue = engine.queue("orders")
         with reader(path) as pid:
             for _ in range(60):
@@ -55,7 +55,7 @@ def test_blocking_reader_is_reported_and_the_wal_recovers(
             health = engine.store.wal
             assert health.oversize
             assert readers_of(str(path)) == [pid] == health.readers
-            assert len(caplog.records) == 1, "said once, not every second"
+            assert len(caplog.records) == 1, "expected a single warning"
             assert str(pid) in caplog.text
         with engine.writer.lock:
             assert engine.store.checkpoint()
@@ -66,7 +66,7 @@ def test_blocking_reader_is_reported_and_the_wal_recovers(
 
 def test_own_process_is_not_reported(tmp_path: Path) -> None:
     path = tmp_path / "q.db"
-    with open_engine(path, upkeep=False):
+    with open_engine(path, maintenance=False):
         own = sqlite3.connect(path)
         own.execute("BEGIN")
         own.execute("SELECT count(*) FROM msg").fetchone()

@@ -20,10 +20,11 @@ from embedq.errors import (
 )
 from embedq.storage.ops import Op
 from embedq.storage.writer import Writer
+from tests.polling import wait_until
 from tests.storage.writer_fakes import (
     TIMEOUT_S,
-    Alone,
     Caller,
+    ExclusiveStep,
     FakeListener,
     FakeStore,
     Interrupt,
@@ -32,7 +33,6 @@ from tests.storage.writer_fakes import (
     make,
     put,
     queue_together,
-    wait_until,
 )
 
 
@@ -138,10 +138,10 @@ def test_exclusive_task_runs_after_earlier_tasks_are_applied(
         def apply(self) -> None:
             order.append(f"apply {self.number}")
 
-    class WatchedAlone(Watched):
-        alone = True
+    class WatchedExclusive(Watched):
+        exclusive = True
 
-    Sent(writer, Watched(1), Watched(2), WatchedAlone(3), WatchedAlone(4), Watched(5))
+    Sent(writer, Watched(1), Watched(2), WatchedExclusive(3), WatchedExclusive(4), Watched(5))
     assert store.commits == [[1, 2], [3], [4], [5]]
     together = ["prepare 1", "prepare 2", "apply 1", "apply 2"]
     assert order == together + [f"{what} {n}" for n in (3, 4, 5) for what in ("prepare", "apply")]
@@ -255,7 +255,7 @@ def test_store_wide_error_fails_the_whole_batch(
 
 def test_split_batches_do_not_share_errors(writer: Writer, store: FakeStore) -> None:
     store.fail = lambda numbers: StoreBusy("planted") if 1 in numbers else None
-    sent = Sent(writer, Step(1), Step(2), Alone(3))
+    sent = Sent(writer, Step(1), Step(2), ExclusiveStep(3))
     assert sent.errors == ["store_busy", "store_busy", None]
 
 

@@ -12,6 +12,7 @@ from embedq.errors import EmbedqError
 from embedq.storage.ops import Op, Pause, PutPlain
 from embedq.storage.store import Store
 from embedq.storage.writer import Task, Writer
+from tests.polling import wait_until
 
 TIMEOUT_S = 20.0
 
@@ -89,8 +90,8 @@ class Step(Task):
         self.log.append("undo")
 
 
-class Alone(Step):
-    alone = True
+class ExclusiveStep(Step):
+    exclusive = True
 
 
 def make(
@@ -161,12 +162,3 @@ def queue_together(writer: Writer, *calls: Callable[[], object]) -> list[Caller]
             callers.append(Caller(call))
             wait_until(lambda number=number: len(handed) == number)
     return callers
-
-
-def wait_until(fact: Callable[[], bool]) -> None:
-    pause = threading.Event()
-    for _ in range(4000):
-        if fact():
-            return
-        pause.wait(0.005)
-    raise AssertionError("it did not happen")

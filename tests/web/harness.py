@@ -98,14 +98,6 @@ def serve(app):
             thread.join()
 
 
-def wait_until(condition):
-    for _ in range(3000):
-        if result := condition():
-            return result
-        threading.Event().wait(0.02)
-    raise TimeoutError("the condition did not become true")
-
-
 def fill_every_field(broker, name, value):
     """Store `name` in every kind of name and `value` in every kind of content."""
     import embedq

@@ -22,8 +22,9 @@ from embedq.ipc.runtime_dir import find_host
 from embedq.web.application import Dashboard
 from embedq.web.security import AccessPolicy
 from embedq.web.source import FileSource
+from tests.polling import wait_until
 from tests.processes import line_of
-from tests.web.harness import TOKEN, Client, crawl, dead_letter, text_of, wait_until
+from tests.web.harness import TOKEN, Client, crawl, dead_letter, text_of
 
 HOST = """
 import sys

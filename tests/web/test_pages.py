@@ -13,7 +13,8 @@ from embedq.broker.processes import REPORT_TTL_S, ProcessInfo
 from embedq.storage import browse, queries
 from embedq.web.messages import MessageScanner
 from embedq.web.source import BrokerSource
-from tests.web.harness import TOKEN, Client, dead_letter, fail_next, text_of, wait_until
+from tests.polling import wait_until
+from tests.web.harness import TOKEN, Client, dead_letter, fail_next, text_of
 
 
 @pytest.mark.parametrize("url", ["/", "/dead", "/jobs", "/schedules", "/workers"])

@@ -22,7 +22,7 @@ class Scenario:
     def __init__(self, folder: Path, *bodies: str) -> None:
         self.path = folder / "orders.db"
         self.crash_log = folder / "orders.db.fatal"
-        with open_engine(self.path, upkeep=False) as engine:
+        with open_engine(self.path, maintenance=False) as engine:
             queue = engine.queue("orders")
             engine.group(queue)
             engine.put_many(queue, [body.encode() for body in bodies], 1)
@@ -41,7 +41,7 @@ class Scenario:
 
     def causes(self) -> dict[str, ErrorInfo | None]:
         """Return the first attempt's error for each interrupted message."""
-        with open_engine(self.path, upkeep=False) as engine:
+        with open_engine(self.path, maintenance=False) as engine:
             queue = engine.existing_queue("orders")
             (group,) = queue.groups
             found: dict[str, ErrorInfo | None] = {}

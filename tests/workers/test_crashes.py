@@ -52,7 +52,7 @@ class Scenario:
             assert "Traceback" not in ended.stderr, ended.stderr
             if ended.returncode == 0:
                 return
-        pytest.fail(f"it never ended by itself: {self.codes}")
+        pytest.fail(f"the program did not exit: {self.codes}")
 
     def count(self, what: str) -> Counter[str]:
         lines = [line.split() for line in self.log.read_text().splitlines()]

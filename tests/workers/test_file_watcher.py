@@ -55,14 +55,14 @@ def emitter_of(observer: BaseObserver) -> EventEmitter:
 @pytest.fixture
 def observers(monkeypatch) -> list[BaseObserver]:
     """Collect the observers that FileWatcher creates."""
-    made: list[BaseObserver] = []
+    created: list[BaseObserver] = []
 
     def make() -> BaseObserver:
-        made.append(Observer())
-        return made[-1]
+        created.append(Observer())
+        return created[-1]
 
     monkeypatch.setattr(module, "Observer", make)
-    return made
+    return created
 
 
 def hold(observer: BaseObserver, folder: Path) -> PausedEmitter:

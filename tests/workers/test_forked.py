@@ -14,7 +14,7 @@ PROGRAM = """
 import os, signal, sys, threading, warnings
 from embedq import Broker, EmbedqError, RetryPolicy
 
-warnings.simplefilter("ignore")  # newer Pythons warn of every fork beside threads
+warnings.simplefilter("ignore")  # newer Pythons warn about forking with threads
 broker = Broker(sys.argv[1], grace="10s")
 orders = broker.queue("orders", str, retry=RetryPolicy(max_attempts=1))
 reader, writer = os.pipe()

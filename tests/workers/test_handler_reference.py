@@ -67,7 +67,7 @@ def test_importable_handler_is_accepted(function: Callable[..., object]) -> None
 
 
 @pytest.mark.parametrize(
-    ("function", "why", "hint"),
+    ("function", "reason", "hint"),
     [
         (lambda body: None, "is a lambda", "write a def"),
         (unnamed(ship), "nested function", "functools.wraps"),
@@ -77,9 +77,9 @@ def test_importable_handler_is_accepted(function: Callable[..., object]) -> None
     ids=["lambda", "closure", "partial", "object"],
 )
 def test_unimportable_handler_is_refused_at_registration(
-    function: Callable[..., object], why: str, hint: str
+    function: Callable[..., object], reason: str, hint: str
 ) -> None:
-    with pytest.raises(InvalidOption, match=why) as caught:
+    with pytest.raises(InvalidOption, match=reason) as caught:
         consumer(function)
     assert "by name" in str(caught.value)
     assert hint in (caught.value.hint or "")
@@ -110,7 +110,7 @@ def test_program_without_a_file_is_refused(how: list[str]) -> None:
     )
     assert done.returncode == 1
     assert "typed into an interactive session" in done.stderr
-    assert "put it into a file" in done.stderr
+    assert "define it in a module" in done.stderr
 
 
 def test_every_field_of_a_reference_must_match() -> None:

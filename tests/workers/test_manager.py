@@ -83,7 +83,7 @@ def test_monitor_uses_the_broker_clock():
         started.set()
         release.wait(20)
 
-    with open_engine(":memory:", clock=clock, upkeep=False) as engine:
+    with open_engine(":memory:", clock=clock, maintenance=False) as engine:
         queue = engine.queue("orders")
         group = engine.group(queue)
         spec = make_spec(handle, queue="orders", timeout="1h", retry=RetryPolicy(base=60, cap=60))

@@ -327,7 +327,7 @@ def without_sigchld() -> Iterator[None]:
     signal.signal(signal.SIGCHLD, before)
 
 
-@pytest.mark.skipif(sys.platform != "linux", reason="only on Linux are there pidfds")
+@pytest.mark.skipif(sys.platform != "linux", reason="only on Linux: requires pidfds")
 @pytest.mark.usefixtures("without_sigchld")
 def test_pool_works_when_sigchld_is_ignored(
     tmp_path: Path,

@@ -126,7 +126,7 @@ def remaining_attempts(folder: Path) -> dict[str, int]:
     return found
 
 
-linux = pytest.mark.skipif(sys.platform != "linux", reason="only on Linux is there a /proc")
+linux = pytest.mark.skipif(sys.platform != "linux", reason="only on Linux: requires /proc")
 
 
 @linux

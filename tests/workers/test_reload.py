@@ -46,9 +46,9 @@ class Project:
 
 @pytest.fixture
 def project(tmp_path: Path) -> Iterator[Project]:
-    made = Project(tmp_path)
-    yield made
-    made.watcher.close()
+    instance = Project(tmp_path)
+    yield instance
+    instance.watcher.close()
 
 
 def test_change_reports_the_file(project):

@@ -24,7 +24,7 @@ class Storm:
         self.start = self.clock.monotonic()
         self.tried: list[tuple[int, float]] = []
         self.is_down = True
-        self.engine = open_engine(":memory:", clock=self.clock, upkeep=False)
+        self.engine = open_engine(":memory:", clock=self.clock, maintenance=False)
         self.queue = self.engine.queue("orders")
         self.group = self.engine.group(self.queue)
         spec = make_spec(

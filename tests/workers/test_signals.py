@@ -188,7 +188,7 @@ def test_a_signal_that_was_ignored_stays_ignored(start):
 class Recorder:
     def __init__(self) -> None:
         self.calls: list[object] = []
-        self.hurried = threading.Event()
+        self.grace_ended = threading.Event()
 
     def drain(self, grace_s: float, *, reason: str = "stop"):
         self.calls.append((grace_s, reason))

@@ -28,7 +28,7 @@ class FakeApplication:
     path = "x.db"
     token = b"parent"
 
-    def report_death(self, death: WorkerExit) -> None:
+    def report_worker_exit(self, worker_exit: WorkerExit) -> None:
         """Do nothing."""
 
 
@@ -136,12 +136,12 @@ def test_exit_report_includes_the_kill_reason(
 ) -> None:
     act(fake)
     fake.process.exitcode = code
-    death = fake.worker.reap().death
-    assert (death.code, death.killed_for) == (code, killed_for)
+    worker_exit = fake.worker.reap().worker_exit
+    assert (worker_exit.code, worker_exit.killed_for) == (code, killed_for)
     if killed_for == "timeout":
-        assert death.timeout_s == 2.0
-        assert 0 <= max(death.delays_s) <= 7
-        assert len(death.delays_s) > 4
+        assert worker_exit.timeout_s == 2.0
+        assert 0 <= max(worker_exit.delays_s) <= 7
+        assert len(worker_exit.delays_s) > 4
     assert not fake.worker.is_alive
 
 
@@ -151,7 +151,7 @@ def test_resident_bytes_of_this_process() -> None:
     assert 5 << 20 < own < 4 << 30
 
 
-@pytest.mark.skipif(sys.platform != "linux", reason="only on Linux can others be looked at")
+@pytest.mark.skipif(sys.platform != "linux", reason="only on Linux: requires /proc")
 @pytest.mark.slow
 def test_resident_bytes_excludes_the_parent() -> None:
     ballast = bytearray(200 << 20)

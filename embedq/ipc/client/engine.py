@@ -188,7 +188,7 @@ class Fetch:
         self._done = threading.Lock()
         self._done.acquire()
 
-    def on_response(self, _asked: PendingRequest) -> None:
+    def on_response(self, _request: PendingRequest) -> None:
         """Unblock `result`."""
         self._done.release()
 
@@ -392,7 +392,7 @@ class RemoteEngine:
         return future
 
     def started(self, *leases: Lease) -> None:
-        """Record that handlers are starting. Only started deliveries count as attempts (P5)."""
+        """Record that handlers are starting. Only started deliveries count as attempts."""
         table = self._progress
         for lease in leases:
             if isinstance(lease, RemoteLease) and table is not None:
@@ -473,7 +473,7 @@ class RemoteEngine:
                 return known
         raise GroupNotFound(f"queue {queue.name!r} has no group {name!r}")
 
-    def report_death(self, report: WorkerExit) -> None:
+    def report_worker_exit(self, report: WorkerExit) -> None:
         """Report the exit of a worker process to the host, without waiting."""
         self._connection.send(_call(WORKER_DIED, msgspec.msgpack.encode(report)), _ignore_response)
 
@@ -830,7 +830,7 @@ def _call(method: str, args: bytes) -> BuildRequest:
     return lambda n, _: protocol.Call(n, method, msgspec.Raw(args))
 
 
-def _ignore_response(_asked: PendingRequest) -> None:
+def _ignore_response(_request: PendingRequest) -> None:
     pass
 
 

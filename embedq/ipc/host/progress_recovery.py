@@ -62,7 +62,7 @@ class _RecoverProgress(Task):
 
     __slots__ = ("_acks", "_engine", "_hosts", "_progress", "_rows", "_store")
 
-    alone = True  # `prepare` reads the open deliveries from the store
+    exclusive = True  # `prepare` reads the open deliveries from the store
 
     def __init__(
         self,

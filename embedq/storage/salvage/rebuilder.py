@@ -87,16 +87,20 @@ class Rebuilder:
                     self._numbers[name] = max(number, self._numbers.get(name, 0))
             case Row("consumer_group" | "queue" | "session", (int(id_), *_)) if id_ > _ID_MAX:
                 self._drop_one(row.table)
-            case Row(table) if table in schema.JOB_TABLES and not self._is_sound_job_row(row):
+            case Row(table) if table in schema.JOB_TABLES and not self._is_intact_job_row(row):
                 self._drop_one(table)
             case _:
                 self._execute(self._insert[row.table], row.values)
 
-    def _is_sound_job_row(self, row: Row) -> bool:
+    def _is_intact_job_row(self, row: Row) -> bool:
         values = dict(zip(self._columns[row.table], row.values, strict=True))
         if "crc" in values and not job_queries.is_intact(values["crc"], values["result"]):
             return False
-        return row.whole and not row.doubt and 0 < int(str(values.get("seq", 1))) <= self._limit
+        return (
+            row.whole
+            and not row.rowid_problem
+            and 0 < int(str(values.get("seq", 1))) <= self._limit
+        )
 
     def _drop_one(self, table: str) -> None:
         self.dropped[table] = self.dropped.get(table, 0) + 1
@@ -108,8 +112,8 @@ class Rebuilder:
 
     def _add_message(self, row: Row) -> None:
         seq = int(str(row.values[0]))
-        number_fits = 0 < seq <= self._limit and not row.doubt
-        if not self._is_sound(row):
+        number_fits = 0 < seq <= self._limit and not row.rowid_problem
+        if not self._is_intact(row):
             trusted = number_fits and not row.outside
             if row.used:
                 reason = _BAD_CHECKSUM if row.whole else _TRUNCATED
@@ -124,14 +128,14 @@ class Rebuilder:
         if number_fits and self._execute(self._insert["msg"], row.values).rowcount:
             return
         if not self._is_stored(row):
-            reason = row.doubt or f"seq {seq} is invalid or already used"
+            reason = row.rowid_problem or f"seq {seq} is invalid or already used"
             self._suspect(row, f"its seq is unreliable: {reason}", _NEW_NUMBER)
 
     def _suspect(self, row: Row, reason: str, action: int) -> None:
         marks = ",".join("?" * (len(row.values) + 2))
         self._execute(f"INSERT INTO suspect VALUES ({marks})", (reason, action, *row.values))
 
-    def _is_sound(self, row: Row) -> bool:
+    def _is_intact(self, row: Row) -> bool:
         columns = self._columns[row.table]
         headers, body = row.values[columns["headers"]], row.values[columns["body"]]
         if not row.whole or not isinstance(body, bytes):
@@ -150,7 +154,7 @@ class Rebuilder:
     def _add_dead_letter(self, row: Row) -> None:
         columns = self._columns["dead"]
         values = list(row.values)
-        if not self._is_sound(row):
+        if not self._is_intact(row):
             if not row.used:
                 return
             reason, detail = values[columns["reason"]], values[columns["detail"]]
@@ -158,7 +162,7 @@ class Rebuilder:
                 self.damaged += 1
                 values[columns["reason"]] = Reason.CORRUPT
                 values[columns["detail"]] = f"{_BAD_CHECKSUM} ({reason!s}: {detail!s})"
-        if row.doubt or row.outside or not 0 < int(str(values[0])) <= SEQ_MAX:
+        if row.rowid_problem or row.outside or not 0 < int(str(values[0])) <= SEQ_MAX:
             values[0] = None
         if not self._execute(self._insert["dead"], values).rowcount:
             # Retry with a new id. A true duplicate is ignored again.

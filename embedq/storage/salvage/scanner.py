@@ -42,7 +42,7 @@ class Row(NamedTuple):
     Attributes:
         whole: False if the last value is truncated.
         used: The page is known to be in use rather than free.
-        doubt: Why the rowid is unreliable, or "".
+        rowid_problem: Why the rowid is unreliable, or "".
         outside: The rowid is outside the range that the parent page assigns to this page.
     """
 
@@ -50,7 +50,7 @@ class Row(NamedTuple):
     values: tuple[Value, ...]
     whole: bool = True
     used: bool = True
-    doubt: str = ""
+    rowid_problem: str = ""
     outside: bool = False
 
 
@@ -221,8 +221,10 @@ class RowScanner:
         else:
             self.spans.setdefault(table, []).append(Range(numbers[0], numbers[-1]))
         for row, ordered in zip(numbered, chosen, strict=True):
-            doubt = "" if ordered else "it is out of order on its page"
-            yield row._replace(doubt=doubt, outside=not _in_range(subtree, _number(row)))
+            rowid_problem = "" if ordered else "it is out of order on its page"
+            yield row._replace(
+                rowid_problem=rowid_problem, outside=not _in_range(subtree, _number(row))
+            )
 
     def _row(self, cell: Cell, name: str, *, used: bool) -> Row | None:
         values = _decode(cell)

@@ -28,8 +28,8 @@ from embedq.ipc.client.connection import Connection
 from embedq.ipc.host.router import TcpConfig
 from embedq.storage.staged import Part
 from tests.ipc.conftest import Host
-from tests.ipc.peer import eventually
 from tests.ipc.tcp import free_port, make_keys
+from tests.polling import wait_until
 from tests.processes import line_of
 
 ROOT = Path(__file__).parents[3]
@@ -87,12 +87,12 @@ def test_session_rows_are_kept_only_for_clients_that_claimed_messages(
     for _ in range(3):
         with connect_admin(host.path, name="admin") as admin:
             admin.info("orders")
-    eventually(lambda: named() == before)
+    wait_until(lambda: named() == before)
     worker = host.peer()
     worker.put(host.queue_id, b"a")
     worker.settle_and_claim(group=host.group_id, most=1)
     worker.request(protocol.Bye)
-    eventually(lambda: named() == [*before, "peer"])
+    wait_until(lambda: named() == [*before, "peer"])
 
 
 def test_tcp_connection_requires_an_allowed_key(unstarted: Host, tmp_path: Path) -> None:

@@ -24,10 +24,10 @@ from embedq.ipc.client.connection import (
 from embedq.ipc.client.dealer import DealerSocket
 from embedq.ipc.client.wakeup import WakeupSocket
 from embedq.ipc.protocol import ProtocolError
-from tests.ipc.peer import eventually
+from tests.attribute_race import with_attribute_race
 from tests.ipc.scripted import TIMEOUT_S, ScriptedHost, ScriptedHosts, hello
+from tests.polling import wait_until
 from tests.processes import line_of
-from tests.vanishing import vanishing
 
 
 def put(connection: Connection, body: bytes = b"x", *, repeat: bool = True) -> PendingRequest:
@@ -44,7 +44,7 @@ def connected(scripted: ScriptedHosts, **options: object) -> tuple[ScriptedHost,
     host = scripted.host()
     connection = scripted.connection(**options)
     host.welcome()
-    eventually(lambda: connection.welcome is not None)
+    wait_until(lambda: connection.welcome is not None)
     return host, connection
 
 
@@ -53,16 +53,16 @@ def test_request_gets_its_response(scripted: ScriptedHosts) -> None:
     pending = put(connection)
     assert host.get(protocol.Put) == protocol.Put(1, 1, 0, [b"x"], 0)
     host.send(protocol.PutResult(1, 5))
-    eventually(lambda: pending.response == protocol.PutResult(1, 5))
+    wait_until(lambda: pending.response == protocol.PutResult(1, 5))
 
 
-@pytest.mark.parametrize("looks", range(2))
-def test_start_handles_a_disconnect_right_after_welcome(looks: int) -> None:
-    connection = vanishing(Connection, "welcome", looks)(lambda: None, hello)
+@pytest.mark.parametrize("reads", range(2))
+def test_start_handles_a_disconnect_right_after_welcome(reads: int) -> None:
+    connection = with_attribute_race(Connection, "welcome", reads)(lambda: None, hello)
     connection.welcome = welcome = protocol.Welcome(1, 1, 7, 1, bytes(16), 0)
     connection._connected.set()
     connection.start_background = lambda: None
-    if looks:
+    if reads:
         assert connection.start(0) is welcome
     else:
         with pytest.raises(NoHost):
@@ -80,11 +80,11 @@ def test_tick_callback_sets_the_next_interval(scripted: ScriptedHosts, monkeypat
         return ticks[-1]
 
     host, connection = connected(scripted, on_tick=tick)
-    eventually(lambda: ticks == pauses)
+    wait_until(lambda: ticks == pauses)
     pending = put(connection)  # must interrupt the long interval
     host.get(protocol.Put)
     host.send(protocol.PutResult(1, 5))
-    eventually(lambda: completed(pending))
+    wait_until(lambda: completed(pending))
 
 
 def test_responses_may_arrive_out_of_order(scripted: ScriptedHosts) -> None:
@@ -94,7 +94,7 @@ def test_responses_may_arrive_out_of_order(scripted: ScriptedHosts) -> None:
         host.get(protocol.Put)
     host.send(protocol.PutResult(3, 3), protocol.PutResult(1, 1), protocol.PutResult(99, 99))
     host.send(protocol.PutResult(2, 2))
-    eventually(lambda: all(map(completed, pending)))
+    wait_until(lambda: all(map(completed, pending)))
     assert [each.response.first for each in pending] == [1, 2, 3]
 
 
@@ -107,7 +107,7 @@ def test_pending_put_is_resent_with_the_same_number(scripted: ScriptedHosts) -> 
     following.welcome()
     assert following.get(protocol.Put) == first
     following.send(protocol.PutResult(1, 5))
-    eventually(lambda: completed(pending))
+    wait_until(lambda: completed(pending))
     assert pending.error is None
 
 
@@ -116,7 +116,7 @@ def test_non_idempotent_request_fails_on_disconnect(scripted: ScriptedHosts) -> 
     pending = put(connection, repeat=False)
     host.get(protocol.Put)
     host.end()
-    eventually(lambda: completed(pending))
+    wait_until(lambda: completed(pending))
     assert isinstance(pending.error, HostGone)
 
 
@@ -129,13 +129,13 @@ def test_request_waits_for_a_host(scripted: ScriptedHosts) -> None:
     host.welcome()
     host.get(protocol.Put)
     host.send(protocol.PutResult(1, 1))
-    eventually(lambda: completed(pending))
+    wait_until(lambda: completed(pending))
 
 
 def test_request_fails_after_the_host_timeout(scripted: ScriptedHosts) -> None:
     connection = scripted.connection(host_timeout=0.2)
     pending = put(connection)
-    eventually(lambda: completed(pending))
+    wait_until(lambda: completed(pending))
     assert isinstance(pending.error, NoHost)
 
 
@@ -165,7 +165,7 @@ def test_cancellation_during_an_outage_reaches_the_next_host(scripted: ScriptedH
     pending = put(connection)
     host.get(protocol.Put)
     host.end()
-    eventually(lambda: connection.welcome is None)
+    wait_until(lambda: connection.welcome is None)
     connection.cancel(pending.n)
     following = scripted.host()
     following.welcome()
@@ -257,7 +257,7 @@ def test_progress_callback_error_does_not_close_the_connection(scripted: Scripte
     pending = put(connection)
     host.get(protocol.Put)
     host.send(protocol.PutResult(pending.n, 1))
-    eventually(lambda: completed(pending))
+    wait_until(lambda: completed(pending))
 
 
 @pytest.mark.parametrize("data", [b"", b"\xc1garbage", b"\x91\x92\xcc\xff\x00", b"\x80"])
@@ -269,13 +269,13 @@ def test_malformed_response_fails_sent_requests_and_reconnects(
     host.get(protocol.Put)
     with caplog.at_level(logging.CRITICAL):
         host.raw(data)
-        eventually(lambda: completed(pending))
+        wait_until(lambda: completed(pending))
     assert isinstance(pending.error, ProtocolError)
     host.welcome()
     again = put(connection)
     host.get(protocol.Put)
     host.send(protocol.PutResult(again.n, 1))
-    eventually(lambda: completed(again))
+    wait_until(lambda: completed(again))
     assert again.error is None
 
 
@@ -284,7 +284,7 @@ def test_version_refusal_is_permanent(scripted: ScriptedHosts) -> None:
     connection = scripted.connection()
     host.get(protocol.Hello)
     host.send(protocol.Refused("wrong_version", "the host speaks 9", [9]))
-    eventually(lambda: connection.closed)
+    wait_until(lambda: connection.closed)
     with pytest.raises(WrongVersion, match="the host speaks 9") as reported:
         put(connection)
     assert "[9]" in str(getattr(reported.value, "hint", ""))
@@ -298,7 +298,7 @@ def test_close_sends_bye_and_fails_pending_requests(scripted: ScriptedHosts) -> 
     bye = host.get(protocol.Bye)
     host.send(protocol.Ok(bye.n))
     closer.join(TIMEOUT_S)
-    eventually(lambda: completed(pending))
+    wait_until(lambda: completed(pending))
     assert isinstance(pending.error, StoreClosed)
     with pytest.raises(StoreClosed):
         put(connection)
@@ -400,9 +400,9 @@ def test_request_completes_after_a_suspended_host_resumes(tmp_path, monkeypatch)
         connection.start(TIMEOUT_S)
         os.kill(process.pid, signal.SIGSTOP)
         pending = put(connection)
-        eventually(lambda: connection.welcome is None)
+        wait_until(lambda: connection.welcome is None)
         os.kill(process.pid, signal.SIGCONT)
-        eventually(lambda: completed(pending))
+        wait_until(lambda: completed(pending))
         assert pending.error is None
     finally:
         connection.close()

@@ -10,8 +10,8 @@ import pytest
 
 from embedq.ipc import protocol
 from embedq.ipc.client.dealer import DealerSocket
-from tests.ipc.peer import eventually
 from tests.ipc.scripted import ScriptedHost, hello
+from tests.polling import wait_until
 
 SocketPair = tuple[socket.socket, socket.socket]
 
@@ -53,12 +53,12 @@ def test_host_exit_is_detected(tmp_path: Path, wakeup: SocketPair) -> None:
         host.welcome()
         assert not disconnected(dealer)
         host.end()
-        eventually(lambda: disconnected(dealer))
+        wait_until(lambda: disconnected(dealer))
 
 
 def test_missing_socket_is_detected(tmp_path: Path, wakeup: SocketPair) -> None:
     with DealerSocket(f"ipc://{tmp_path}/nobody", 1 << 20, wakeup[1]) as dealer:
-        eventually(lambda: disconnected(dealer))
+        wait_until(lambda: disconnected(dealer))
 
 
 def test_oversized_message_closes_the_connection(tmp_path: Path, wakeup: SocketPair) -> None:
@@ -66,7 +66,7 @@ def test_oversized_message_closes_the_connection(tmp_path: Path, wakeup: SocketP
         dealer.send(protocol.encode([hello()]))
         host.get(protocol.Hello)
         host.raw(bytes(2_000))
-        eventually(lambda: disconnected(dealer))
+        wait_until(lambda: disconnected(dealer))
         assert dealer.receive_all() == []
 
 
@@ -81,11 +81,11 @@ def test_send_detects_a_disconnect_without_blocking(tmp_path: Path, wakeup: Sock
             dealer.send(b"lost with the host")
             return dealer.disconnected
 
-        eventually(sent)
+        wait_until(sent)
 
 
 def test_send_to_a_missing_host_does_not_block(tmp_path: Path, wakeup: SocketPair) -> None:
     with DealerSocket(f"ipc://{tmp_path}/nobody", 1 << 20, wakeup[1]) as dealer:
-        eventually(lambda: dealer._monitor.poll(0))
+        wait_until(lambda: dealer._monitor.poll(0))
         dealer.send(protocol.encode([hello()]))
-        eventually(lambda: disconnected(dealer))
+        wait_until(lambda: disconnected(dealer))

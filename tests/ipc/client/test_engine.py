@@ -26,10 +26,10 @@ from embedq.message import Draft, draft
 from embedq.policy import QueuePolicy
 from embedq.storage.rows import Stored
 from tests.ipc.conftest import Host
-from tests.ipc.peer import eventually
 from tests.ipc.scripted import ScriptedHost, ScriptedHosts
+from tests.polling import wait_until
 from tests.processes import line_of
-from tests.reliability.interrupting import Interruption
+from tests.reliability.interrupt_injection import Interruption
 
 
 class Client:
@@ -58,7 +58,7 @@ def interrupt_when(condition) -> threading.Thread:
     """Send SIGINT to the main thread once a condition is true."""
 
     def press() -> None:
-        eventually(condition)
+        wait_until(condition)
         signal.pthread_kill(threading.main_thread().ident or 0, signal.SIGINT)
 
     thread = threading.Thread(target=press)
@@ -71,7 +71,7 @@ def test_sigint_cancels_a_blocked_claim(client: Client) -> None:
     with pytest.raises(KeyboardInterrupt):
         client.engine.wait_claim(client.group)
     interrupter.join()
-    eventually(lambda: not client.host.group.waiters)
+    wait_until(lambda: not client.host.group.waiters)
     client.engine.put(client.queue, b"x")
     (lease,) = client.engine.wait_claim(client.group, timeout=20)
     assert lease.attempt == 1
@@ -86,19 +86,19 @@ def test_claim_interrupted_at_any_point_releases_its_leases(client: Client) -> N
     def claim() -> None:
         leases[:] = client.engine.settle_and_claim(client.group, (), 2).leases
 
-    struck = 0
+    interrupted = 0
     for number in range(1, 500):
         leases: list = []
-        strike = Interruption(number)
-        strike.during(claim)
+        interruption = Interruption(number)
+        interruption.during(claim)
         if leases:
             client.engine.settle([(lease, RELEASED) for lease in leases])
         client.engine._connection._wakeup.send()  # avoids waiting for the next tick
-        eventually(client.nothing_is_held)
-        struck += strike.where is not None
-        if strike.where is None:
+        wait_until(client.nothing_is_held)
+        interrupted += interruption.where is not None
+        if interruption.where is None:
             break
-    assert struck > 30
+    assert interrupted > 30
     found = client.engine.wait_claim(client.group, 5, 5)
     assert [lease.attempt for lease in found] == [1, 1, 1]
 
@@ -120,8 +120,8 @@ def test_cancelled_coroutine_releases_its_leases(client: Client) -> None:
                     await client.engine.asettle([(lease, RELEASED) for lease in leases])
 
     asyncio.run(main())
-    eventually(client.nothing_is_held)
-    eventually(lambda: not client.host.group.waiters)
+    wait_until(client.nothing_is_held)
+    wait_until(lambda: not client.host.group.waiters)
     left = client.engine.wait_claim(client.group, 100, 5)
     assert [lease.attempt for lease in left] == [1] * 20
 
@@ -137,7 +137,7 @@ def test_cancelled_settlement_still_takes_effect(client: Client) -> None:
         await asyncio.gather(task, return_exceptions=True)
 
     asyncio.run(main())
-    eventually(client.nothing_is_held)
+    wait_until(client.nothing_is_held)
     assert client.host.engine.admin.queue_stats("orders").stored == 0
 
 
@@ -150,7 +150,7 @@ def test_cancelled_waiter_returns_immediately(client: Client) -> None:
         )
     )
     thread.start()
-    eventually(lambda: client.host.group.waiters)
+    wait_until(lambda: client.host.group.waiters)
     client.engine.cancel_wait(waiter)
     thread.join(20)
     assert found == [[]]
@@ -181,11 +181,11 @@ def test_cancelled_aput_stops_waiting_on_the_host(
         puts = []
         for number in range(3):
             puts.append(asyncio.ensure_future(put(b"%d" % number)))
-            await asyncio.to_thread(eventually, lambda: len(space) == len(puts))
+            await asyncio.to_thread(wait_until, lambda: len(space) == len(puts))
         for cancelled in puts[:2]:
             cancelled.cancel()
         await asyncio.wait(puts[:2])
-        await asyncio.to_thread(eventually, lambda: len(space) == 1)
+        await asyncio.to_thread(wait_until, lambda: len(space) == 1)
         client.host.engine.cancel(client.host.queue, first)
         await asyncio.wait_for(puts[2], 20)
 
@@ -209,7 +209,7 @@ def test_sigint_cancels_a_blocked_put(
     with pytest.raises(KeyboardInterrupt):
         put()
     interrupter.join()
-    eventually(lambda: not client.host.queue.blocked_puts)
+    wait_until(lambda: not client.host.queue.blocked_puts)
     client.host.engine.cancel(client.host.queue, first)
     client.engine.put(client.queue, b"last")
     assert [message.body for message in client.host.engine.peek(client.host.queue)] == [b"last"]
@@ -285,7 +285,7 @@ def test_close_wakes_blocked_callers(client: Client) -> None:
     threads = [threading.Thread(target=wait) for _ in range(4)]
     for thread in threads:
         thread.start()
-    eventually(lambda: len(client.host.group.waiters) == 4)
+    wait_until(lambda: len(client.host.group.waiters) == 4)
     client.engine.close()
     for thread in threads:
         thread.join(20)
@@ -326,7 +326,7 @@ def test_leases_of_an_interrupted_process_are_redelivered(client: Client) -> Non
         assert line_of(process) == "3\n"
         process.send_signal(signal.SIGINT)
         process.wait(20)
-        eventually(client.nothing_is_held)
+        wait_until(client.nothing_is_held)
         assert len(client.engine.wait_claim(client.group, 5, 5)) == 3
     finally:
         process.kill()
@@ -344,7 +344,7 @@ def abandon_claim(scripted: ScriptedHosts) -> tuple[ScriptedHost, PendingRelease
     """Abandon a claim, then let the host respond with a lease."""
     host, connection = scripted.host(), scripted.connection()
     host.welcome()
-    eventually(lambda: connection.welcome is not None)
+    wait_until(lambda: connection.welcome is not None)
     releases = PendingReleases(connection, HeldLeases())
     pending = connection.send(
         lambda n, seen: SettleAndClaim(n, [], 2, 1, None, seen=seen), lambda _: None
@@ -362,7 +362,7 @@ def test_release_is_retried_after_a_retryable_error(scripted: ScriptedHosts) -> 
         release = host.get(SettleAndClaim)
         assert (release.endings, release.most) == (RELEASES, 0)
         host.send(protocol.ErrorResponse(release.n, code, "not now", None, {}))
-        eventually(lambda: releases.has_failed)
+        wait_until(lambda: releases.has_failed)
         releases.retry()
     release = host.get(SettleAndClaim)
     assert release.endings == RELEASES
@@ -376,7 +376,7 @@ def test_release_is_not_retried_after_a_permanent_error(scripted: ScriptedHosts)
     host.send(protocol.ErrorResponse(release.n, "store_failed", "never", None, {}))
     pending = scripted.connections[0].send(lambda n, _: protocol.Bye(n), lambda _: None)
     host.send(protocol.Ok(pending.n))
-    eventually(lambda: pending.response is not None)
+    wait_until(lambda: pending.response is not None)
     assert not releases.has_failed
 
 

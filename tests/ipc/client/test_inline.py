@@ -12,8 +12,8 @@ from embedq.ipc.client.connection import Connection
 from embedq.ipc.client.dealer import DealerSocket
 from embedq.message import Draft
 from tests.ipc.client.test_engine import Client
-from tests.ipc.peer import eventually
-from tests.reliability.interrupting import interruptions
+from tests.polling import wait_until
+from tests.reliability.interrupt_injection import interruptions
 
 pytestmark = pytest.mark.skipif(not hasattr(select, "epoll"), reason="only on systems with epoll")
 
@@ -38,7 +38,7 @@ def pool(client):
 
 def wait_until_idle(client):
     connection = client.engine._connection
-    eventually(lambda: connection._idle_dealer and not connection._wakeup.signalled)
+    wait_until(lambda: connection._idle_dealer and not connection._wakeup.signalled)
 
 
 def stored_bodies(client):
@@ -75,7 +75,7 @@ def test_uncontended_requests_bypass_the_connection_thread(client, monkeypatch):
 def test_response_for_another_thread_is_forwarded(client, pool):
     for number in range(10):
         claim = pool.submit(client.engine.wait_claim, client.group)
-        eventually(lambda: client.host.group.waiters)
+        wait_until(lambda: client.host.group.waiters)
         client.engine.put(client.queue, b"%d" % number)
         assert claim.result(20)[0].message.body == b"%d" % number
 
@@ -92,7 +92,7 @@ def blocked_put(client, pool):
     client.engine.put(client.queue, b"first")
     wait_until_idle(client)
     future = pool.submit(client.engine.put, client.queue, b"second")
-    eventually(lambda: client.host.queue.blocked_puts)
+    wait_until(lambda: client.host.queue.blocked_puts)
     return future
 
 
@@ -119,7 +119,7 @@ def test_interruption_inside_zmq_stores_the_put_once(
     engine, sent = client.engine, []
     if with_claim:
         claim = pool.submit(engine.wait_claim, client.group)
-        eventually(lambda: client.host.group.waiters)
+        wait_until(lambda: client.host.group.waiters)
     inject(monkeypatch, method, interrupt)
     with pytest.raises(KeyboardInterrupt):  # noqa: PT012
         for number in range(100):
@@ -127,7 +127,7 @@ def test_interruption_inside_zmq_stores_the_put_once(
             engine.put(client.queue, sent[-1])
     if with_claim:
         assert claim.result(20)[0].attempt == 1
-    eventually(lambda: not engine._connection._requests)
+    wait_until(lambda: not engine._connection._requests)
     assert stored_bodies(client) == sent
 
 
@@ -150,7 +150,7 @@ def test_put_interrupted_at_any_point_is_stored_at_most_once(client):
             functions.add(interruption.where.partition(":")[0])
         elif interruption.number > 200:  # the number of points depends on the timing
             break
-        eventually(lambda: not connection._requests)
+        wait_until(lambda: not connection._requests)
         assert connection._inline is None
     bodies = stored_bodies(client)
     assert len(bodies) == len(set(bodies))

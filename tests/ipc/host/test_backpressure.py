@@ -7,7 +7,7 @@ import pytest
 from embedq.ipc import protocol
 from embedq.ipc.host import session
 from tests.ipc.conftest import Host
-from tests.ipc.peer import eventually
+from tests.polling import wait_until
 
 BODY = bytes(256 << 10)
 
@@ -30,12 +30,12 @@ def test_claims_pause_under_backpressure(host: Host, monkeypatch) -> None:
         slow.send(protocol.SettleAndClaim(slow.n(), [], host.group_id, 1, 0))
 
     claim()
-    eventually(lambda: slow_session in host.server._blocked, 20)
+    wait_until(lambda: slow_session in host.server._blocked, 20)
     for _ in range(14):
         claim()
     # One response waits for the socket, and eight more exceed the outbox's threshold.
-    eventually(lambda: len(slow_session.leases) == 9 and len(slow_session.tasks) == 6, 20)
-    eventually(lambda: len(host.group.leases) == 9, 20)
+    wait_until(lambda: len(slow_session.leases) == 9 and len(slow_session.tasks) == 6, 20)
+    wait_until(lambda: len(host.group.leases) == 9, 20)
     assert slow_session.is_backpressured
     # Undelivered messages are available to other clients.
     responses = [good.settle_and_claim(group=host.group_id, most=1) for _ in range(5)]
@@ -57,7 +57,7 @@ def test_claim_respects_the_batch_size_limit(host: Host) -> None:
         peer.put(host.queue_id, body)
     response = peer.settle_and_claim(group=host.group_id, most=10)
     assert 1 <= len(response.leases) <= limit // len(body)
-    eventually(lambda: len(host.group.leases) == len(response.leases))
+    wait_until(lambda: len(host.group.leases) == len(response.leases))
     assert host.group.queue.has_large_bodies
     again = peer.settle_and_claim(group=host.group_id, most=10)
     assert [lease.attempt for lease in again.leases] == [1] * len(again.leases)
@@ -71,5 +71,5 @@ def test_client_is_dropped_above_the_unsent_limit(host: Host) -> None:
         good.put(host.queue_id, *[BODY] * 10)
     for _ in range(60):
         slow.send(protocol.SettleAndClaim(slow.n(), [], host.group_id, 1, 0))
-    eventually(lambda: host.server.stats.sessions == 1, 20)
+    wait_until(lambda: host.server.stats.sessions == 1, 20)
     assert good.settle_and_claim(group=host.group_id, most=1, wait_ms=20_000).leases

@@ -13,7 +13,8 @@ from embedq.ipc import protocol
 from embedq.ipc.host.session import BACKPRESSURE_FRAMES
 from embedq.ipc.rpc import OnProgress
 from tests.ipc.conftest import Host
-from tests.ipc.peer import Peer, eventually
+from tests.ipc.peer import Peer
+from tests.polling import wait_until
 
 GATE = threading.Event()
 
@@ -187,7 +188,7 @@ def test_events_are_dropped_under_backpressure(without_heartbeats: None, rpc_hos
         assert rpc_host.engine.events.flush()
         return session.dropped_events > 0
 
-    eventually(flood, 30)
+    wait_until(flood, 30)
     assert session.unsent_frames <= BACKPRESSURE_FRAMES + 1
     other = rpc_host.peer()
     assert isinstance(call(other, "echo"), protocol.CallResult)

@@ -22,7 +22,8 @@ from embedq.ipc.runtime_dir import resolve_runtime_dir
 from embedq.lifecycle import Outcome, Reason
 from embedq.message import ErrorInfo
 from tests.ipc.conftest import Host
-from tests.ipc.peer import done, eventually
+from tests.ipc.peer import done
+from tests.polling import wait_until
 from tests.processes import line_of
 
 pytestmark = pytest.mark.slow
@@ -117,7 +118,7 @@ def test_killed_client_counts_an_attempt_only_for_started_deliveries(
     peer = host.peer()
     holder.end()
     leases = peer.settle_and_claim(group=host.group_id, most=4, wait_ms=20_000).leases
-    eventually(lambda: not host.server.stats.sessions > 1)
+    wait_until(lambda: not host.server.stats.sessions > 1)
     while len(leases) < 4:
         leases += peer.settle_and_claim(group=host.group_id, most=4, wait_ms=20_000).leases
     attempts = {lease.message.seq: (lease.attempt, lease.suspect) for lease in leases}
@@ -130,11 +131,11 @@ def test_killed_client_counts_an_attempt_only_for_started_deliveries(
     assert [row.crashes for row in rows] == [1, 1]
     assert rows[0].error is not None
     assert ErrorInfo.decode(rows[0].error).type == "WorkerDied"
-    eventually(lambda: events)
+    wait_until(lambda: events)
     fields = events[0].fields
     assert (fields["worker"], fields["pid"]) == ("holder", holder.process.pid)
     assert (fields["started"], fields["released"], fields["rss"]) == (1, 3, 0)
-    eventually(lambda: not holder.table.exists())
+    wait_until(lambda: not holder.table.exists())
 
 
 def test_prefetched_messages_do_not_count_an_attempt_after_a_kill(host: Host, hold: Hold) -> None:
@@ -196,9 +197,9 @@ def test_requested_exit_of_an_idle_worker_is_not_reported_as_a_death(
     for holder in (idle, busy):  # neither sends Bye
         holder.end()
         host.server.report(WorkerExit(holder.token, 0, in_order=True))
-    eventually(lambda: events and not host.server.stats.sessions)
+    wait_until(lambda: events and not host.server.stats.sessions)
     assert [notice.fields["pid"] for notice in events] == [busy.process.pid]
-    eventually(lambda: not idle.table.exists())
+    wait_until(lambda: not idle.table.exists())
 
 
 def test_missing_supervisor_report_times_out(host: Host, hold: Hold) -> None:
@@ -215,7 +216,7 @@ def test_message_that_repeatedly_kills_its_worker_is_dead_lettered(host: Host, h
     (seq,) = put(host, 1)
     for _ in range(2):
         hold(1, 1).end()
-    eventually(lambda: host.queue.dead == 1)
+    wait_until(lambda: host.queue.dead == 1)
     letter = host.engine.store.dead_letter(seq, host.group_id)
     assert letter is not None
     assert letter.reason == Reason.CRASHED
@@ -226,7 +227,7 @@ def test_message_that_repeatedly_kills_its_worker_is_dead_lettered(host: Host, h
 def test_worker_crash_count_survives_a_host_restart(host: Host, hold: Hold) -> None:
     put(host, 1)
     hold(1, 1).end()
-    eventually(lambda: host.group.index.suspects)
+    wait_until(lambda: host.group.index.suspects)
     host.server.stop()
     host.engine.close()
     with open_engine(host.path) as engine:
@@ -253,7 +254,7 @@ def test_suspended_client_loses_its_leases(frequent_heartbeats, host, hold):
         assert isinstance(response, protocol.SettleAndClaimResult)
         leases += response.leases
     assert {lease.message.seq: lease.attempt for lease in leases} == {first: 2, second: 1}
-    eventually(lambda: events)
+    wait_until(lambda: events)
     os.kill(holder.process.pid, signal.SIGCONT)
     assert peer.settle_and_claim(*[done(lease, host.group_id) for lease in leases]).stale == []
 
@@ -274,7 +275,7 @@ def test_acks_sent_before_a_kill_take_effect(host: Host, hold: Hold) -> None:
     holder = hold(3, 3)
     assert holder.send("answer") == "answered\n"
     holder.end()
-    eventually(lambda: host.server.stats.sessions == 0)
+    wait_until(lambda: host.server.stats.sessions == 0)
     assert host.group.acked == 3
     assert host.queue.stored == 0
 

@@ -19,7 +19,8 @@ import zmq
 from embedq.ipc import protocol
 from embedq.storage.rows import Row
 from tests.ipc.conftest import Host
-from tests.ipc.peer import Peer, eventually
+from tests.ipc.peer import Peer
+from tests.polling import wait_until
 
 MESSAGES = 1_000_000 if os.environ.get("EMBEDQ_TEST_LONG") else 3_000
 #: Messages per session. Opening a session needs a commit, so it is comparatively slow.
@@ -140,4 +141,4 @@ def test_fuzzer_detects_an_unguarded_decoder(
     peer = fuzz_host.peer()
     for message in itertools.islice(messages(fuzz_host, random.Random(1)), 20):
         peer.socket.send_multipart(message if isinstance(message, list) else [message])
-    eventually(lambda: logged_errors(caplog))
+    wait_until(lambda: logged_errors(caplog))

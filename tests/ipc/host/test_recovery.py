@@ -65,12 +65,12 @@ def client(tmp_path: Path) -> Client:
 def test_only_the_running_delivery_counts_as_a_crash(client: Client) -> None:
     orphans = client.classify()
     assert [lease.seq for lease in orphans.crashed] == [2]
-    endings = {lease.seq: disposition for lease, disposition in orphans.pairs}
-    assert (endings[1], endings[4], endings[5]) == (RELEASED, ACK, RELEASED)
-    assert isinstance(endings[3], Nack)
-    assert endings[3].error is not None
-    assert CAUSE.message in endings[3].error.message
-    assert endings[3].outcome is Outcome.FAILED
+    dispositions = {lease.seq: disposition for lease, disposition in orphans.pairs}
+    assert (dispositions[1], dispositions[4], dispositions[5]) == (RELEASED, ACK, RELEASED)
+    assert isinstance(dispositions[3], Nack)
+    assert dispositions[3].error is not None
+    assert CAUSE.message in dispositions[3].error.message
+    assert dispositions[3].outcome is Outcome.FAILED
     assert orphans.released == 2
     client.table.close()
 

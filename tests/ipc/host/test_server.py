@@ -13,7 +13,8 @@ from embedq.ipc.host.server import Server
 from embedq.ipc.runtime_dir import find_host
 from embedq.storage.rows import Row
 from tests.ipc.conftest import Host
-from tests.ipc.peer import Peer, done, eventually, released
+from tests.ipc.peer import Peer, done, released
+from tests.polling import wait_until
 
 
 def test_welcome_identifies_the_host(host: Host) -> None:
@@ -155,12 +156,12 @@ def test_lease_check_stops_when_no_leases_are_held(host: Host) -> None:
     peer, sessions = host.peer(), host.server._sessions
     peer.put(host.queue_id, b"x")
     (lease,) = peer.settle_and_claim(group=host.group_id, most=1).leases
-    eventually(lambda: sessions._check_scheduled)
+    wait_until(lambda: sessions._check_scheduled)
     # Like an idle worker, settle the last message and wait for the next.
     peer.send(
         protocol.SettleAndClaim(peer.n(), [done(lease, host.group_id)], host.group_id, 1, None)
     )
-    eventually(lambda: host.group.acked == 1 and not sessions._check_scheduled)
+    wait_until(lambda: host.group.acked == 1 and not sessions._check_scheduled)
 
 
 def test_bye_releases_leases_without_an_attempt(host: Host) -> None:
@@ -280,7 +281,7 @@ def test_oversized_message_closes_only_its_connection(host: Host) -> None:
     good, bad = host.peer(), host.peer(hello=False)
     bad.hello()
     bad.socket.send(bytes(host.engine.limits.batch_bytes + protocol.OVERHEAD + 1))
-    eventually(lambda: host.server.stats.sessions == 1)
+    wait_until(lambda: host.server.stats.sessions == 1)
     good.put(host.queue_id, b"still served")
 
 
@@ -342,8 +343,8 @@ def test_server_survives_an_exception_in_a_request_task(host: Host) -> None:
 def test_stats_count_open_connections(host: Host) -> None:
     with Peer(host.server.endpoint) as peer:
         peer.hello()
-        eventually(lambda: host.server.stats.connections == 1)
-    eventually(lambda: host.server.stats.connections == 0)
+        wait_until(lambda: host.server.stats.connections == 1)
+    wait_until(lambda: host.server.stats.connections == 0)
 
 
 def test_put_resent_to_the_next_host_is_stored_once(host: Host) -> None:
@@ -353,7 +354,7 @@ def test_put_resent_to_the_next_host_is_stored_once(host: Host) -> None:
     row = Row(0, 0, 5, None, None, None, None, None, b"row", "key", 1 << 50)
     rows = protocol.PutRows(peer.n(), host.queue_id, [row, row])
     peer.send(put, rows)
-    eventually(lambda: host.queue.stored == 3)
+    wait_until(lambda: host.queue.stored == 3)
     peer.close()
     host.server.stop()
     host.engine.close()

@@ -15,7 +15,8 @@ import pytest
 from embedq import Broker
 from embedq.ipc import runtime_dir
 from tests.ipc.conftest import Host
-from tests.ipc.peer import Peer, eventually
+from tests.ipc.peer import Peer
+from tests.polling import wait_until
 
 NOBODY = 65534
 
@@ -119,7 +120,7 @@ def test_deleted_runtime_directory_is_recreated(host: Host) -> None:
     folder = runtime_dir.resolve_runtime_dir(host.path)
     shutil.rmtree(folder)
     peer.put(host.queue_id, b"the connection that is there stays")
-    eventually(lambda: folder.is_dir() and any(folder.glob("*.sock")))
+    wait_until(lambda: folder.is_dir() and any(folder.glob("*.sock")))
     with Peer(host.server.endpoint) as other:
         other.hello()
         other.put(host.queue_id, b"so do new ones")

@@ -20,8 +20,9 @@ from embedq.ipc import keys, protocol
 from embedq.ipc.client.dealer import DealerSocket
 from embedq.ipc.host.router import TcpConfig
 from tests.ipc.conftest import Host
-from tests.ipc.peer import Peer, done, eventually
+from tests.ipc.peer import Peer, done
 from tests.ipc.tcp import free_port, make_keys
+from tests.polling import wait_until
 
 
 class TcpHost(Host):
@@ -120,7 +121,7 @@ def test_remote_client_leases_are_redelivered_after_a_disconnect(tcp_host: TcpHo
     )
     # Without a progress table, the delivery counts as started.
     assert (again.message.seq, again.attempt) == (lease.message.seq, 2)
-    eventually(lambda: tcp_host.events("client_lost"))
+    wait_until(lambda: tcp_host.events("client_lost"))
     assert tcp_host.events("client_lost")[0].fields["started"] == 1
 
 
@@ -159,7 +160,7 @@ def assert_refused(tcp_host: TcpHost, connect: Callable[[], Peer]) -> None:
     peer = connect()
     with contextlib.suppress(zmq.Again):
         peer.socket.send(protocol.encode([hello(peer)]), zmq.NOBLOCK)
-    eventually(
+    wait_until(
         lambda: tcp_host.server.stats.refused > before and tcp_host.events("client_refused")
     )
     assert not peer.receive(0.05)
@@ -205,7 +206,7 @@ def test_handshake_failure_is_diagnosed_when_send_detects_the_disconnect(
     wrong = replace(ada, host=ada.pair.public)
     ours, theirs = socket.socketpair()
     with ours, theirs, DealerSocket(tcp_host.endpoint, 1_000, ours, wrong) as dealer:
-        eventually(lambda: not dealer.can_send)  # disconnected, but the monitor has not been read
+        wait_until(lambda: not dealer.can_send)  # disconnected, but the monitor has not been read
         dealer.send(b"hello")
         assert dealer.disconnected
         assert "host.public" in dealer.diagnosis
@@ -242,11 +243,11 @@ def test_bind_is_retried_until_the_port_is_free(unstarted_tcp: TcpHost, monkeypa
         other.listen()
         unstarted_tcp.serve()
         unstarted_tcp.peer().put(unstarted_tcp.queue_id, b"local clients are served")
-        eventually(lambda: unstarted_tcp.events("not_served"))
+        wait_until(lambda: unstarted_tcp.events("not_served"))
         assert unstarted_tcp.endpoint in str(
             unstarted_tcp.events("not_served")[0].fields["detail"]
         )
-    eventually(lambda: unstarted_tcp.events("reachable"))
+    wait_until(lambda: unstarted_tcp.events("reachable"))
     unstarted_tcp.remote().put(unstarted_tcp.queue_id, b"x")
 
 
@@ -295,5 +296,5 @@ def test_forked_child_does_not_keep_the_port(unstarted_tcp: TcpHost) -> None:
         assert parent.stdout.readline() == "child\n"
         parent.kill()
         unstarted_tcp.serve()  # the child is still running
-        eventually(lambda: unstarted_tcp.events("reachable"))
+        wait_until(lambda: unstarted_tcp.events("reachable"))
         unstarted_tcp.remote("bob").put(unstarted_tcp.queue_id, b"x")

@@ -26,7 +26,7 @@ from typing import Final, NamedTuple
 from embedq import Broker
 from embedq.errors import EmbedqError
 from embedq.ipc.runtime_dir import find_host, previous_sessions
-from tests.ipc.peer import eventually
+from tests.polling import wait_until
 
 #: Log entries that show that a handler finished its work.
 DONE: Final = frozenset({"end", "acking"})
@@ -134,13 +134,13 @@ def _file(folder: Path) -> Iterator[str]:
     path = folder / "app.db"
     connection = sqlite3.connect(path)
     try:
-        (fine,) = connection.execute("PRAGMA integrity_check").fetchone()
+        (integrity,) = connection.execute("PRAGMA integrity_check").fetchone()
         (messages,) = connection.execute("SELECT count(*) FROM msg").fetchone()
         (letters,) = connection.execute("SELECT count(*) FROM dead").fetchone()
     finally:
         connection.close()
-    if fine != "ok":
-        yield f"the file is damaged: {fine}"
+    if integrity != "ok":
+        yield f"the file is damaged: {integrity}"
     if messages or letters:
         yield f"{messages} messages and {letters} dead letters are left"
     yield from leftover_tables(path)
@@ -153,7 +153,7 @@ def leftover_tables(path: Path) -> Iterator[str]:
     """
     if previous_sessions(path):
         with Broker(path, role="host"), suppress(AssertionError):
-            eventually(lambda: not previous_sessions(path))
+            wait_until(lambda: not previous_sessions(path))
     if left := previous_sessions(path):
         yield f"{len(left)} progress tables were not removed"
 
@@ -246,7 +246,7 @@ class Chaos:
 
     def produce(self, count: int) -> None:
         """Start producers that put `count` numbers in total."""
-        eventually(lambda: self.host is not None, 60)
+        wait_until(lambda: self.host is not None, 60)
         for number in range(PRODUCERS):
             log = self.folder / f"put{number}"
             arguments = [str(self.path), str(log), str(number * RANGE), str(count // PRODUCERS)]
@@ -304,7 +304,7 @@ class Chaos:
     def _now(self) -> tuple[float, int]:
         return time.monotonic(), len(self.done)
 
-    def _kill_who_is_due(self) -> None:
+    def _kill_due_processes(self) -> None:
         schedule = self.schedule
         if self._is_due(self._worker_died, schedule.worker_s, schedule.worker_numbers):
             self.kill_a_worker()
@@ -332,7 +332,7 @@ class Chaos:
                 return
             if len(self.done) < count and time.monotonic() < self._over_at:
                 self.found.done_before_last_kill = len(self.done)
-                self._kill_who_is_due()
+                self._kill_due_processes()
             sleep.wait(_POLL_S)
         self._drain()
 

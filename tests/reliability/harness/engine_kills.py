@@ -199,7 +199,7 @@ class DatabaseHistory:
     def check(self, *, drain: bool = False, clean: bool = True) -> list[str]:
         """Open the database as the next host, optionally drain it, and return the problems."""
         clock = VirtualClock(time.time() + _LATER_S)
-        engine = open_engine(self.path, clock=clock, upkeep=False)
+        engine = open_engine(self.path, clock=clock, maintenance=False)
         try:
             engine.maintenance.recount()
             snapshot = read(self.path)

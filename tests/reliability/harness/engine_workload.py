@@ -202,7 +202,7 @@ def count_problems(engine: Engine, snapshot: Snapshot) -> Iterator[str]:
 _MANY = 300
 _HELD = 30
 
-Going = Callable[[], bool]
+KeepRunning = Callable[[], bool]
 
 #: Queue limits that differ from the default, for the checkers.
 MAX_ATTEMPTS = {"pair": 3}
@@ -292,14 +292,14 @@ class Mix:
         return [lease, *taken]
 
 
-def mix(calls: RecordedCalls, seed: str, threads: int, going: Going) -> None:
+def mix(calls: RecordedCalls, seed: str, threads: int, keep_running: KeepRunning) -> None:
     """Make random calls in threads while `going()` is true, and re-raise their first error."""
     failures: list[BaseException] = []
 
     def run(number: int) -> None:
         try:
             mine = Mix(calls, f"{seed}/{number}")
-            while going() and not failures:
+            while keep_running() and not failures:
                 mine.step()
         except BaseException as error:  # noqa: BLE001 - raised again below
             failures.append(error)

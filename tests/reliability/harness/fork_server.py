@@ -144,7 +144,7 @@ class ContendedCalls(RecordedCalls):
     """Forces every commit through the writer thread."""
 
     def _make(self, call: Call, act: Callable[[], Result]) -> Result | None:
-        self.engine.writer._crowded = True
+        self.engine.writer._contended = True
         return super()._make(call, act)
 
 
@@ -154,7 +154,7 @@ def engine_of(job: Job) -> Engine:
         limits = replace(LIMITS, checkpoint_pages=20, load_chunk=5, head_max=8)
     if job.planted == "no-ballast":
         limits = replace(limits, ballast_bytes=0)
-    engine = open_engine(job.path, durability=job.durability, limits=limits, upkeep=False)
+    engine = open_engine(job.path, durability=job.durability, limits=limits, maintenance=False)
     store = engine.store
     assert isinstance(store, SqliteStore)
     if job.planted == "sync-off":
@@ -186,15 +186,15 @@ def work(job: Job, log: Callable[[Event], object]) -> None:
     engine = engine_of(job)
     calls = calls_of(job, engine, log)
     if job.contended:
-        engine.writer._crowded = True
+        engine.writer._contended = True
         engine.writer.run(Padding(job, job.pad))
     if job.kind == "script":
         script(calls)
     else:
         engine.maintenance.start()
         steps = iter(range(job.steps))
-        going = (lambda: next(steps, None) is not None) if job.steps else (lambda: True)
-        mix(calls, job.seed, job.threads, going)
+        keep_running = (lambda: next(steps, None) is not None) if job.steps else (lambda: True)
+        mix(calls, job.seed, job.threads, keep_running)
     if job.close:
         log(Elapsed())  # closing releases the leases
         engine.close()

@@ -699,12 +699,12 @@ class FinalStateChecker:
         if len(numbers) < started - released:
             what = f"is dead with attempts {numbers}, but {started} were started"
             yield Violation("P5", tag, what, lines)
-        hows = {each.how for each in track.deliveries}
+        outcomes = {each.how for each in track.deliveries}
         fit = {
             "max_attempts": bool(limit) and len(numbers) >= limit,
             "crashed": kills >= self.rules.max_crashes
             or (bool(limit) and kills > 0 and len(numbers) >= limit),
-            "rejected": "rejected" in hows or self.state.settled_by_id(seq, group),
+            "rejected": "rejected" in outcomes or self.state.settled_by_id(seq, group),
             "expired": bool(message.put.ttl_ms),
         }
         if not fit.get(letter.reason, False):
@@ -758,18 +758,20 @@ class FinalStateChecker:
                     run = (one.host, one.start.slot, one.start.run)
                     runs.setdefault(run, []).append((track, one))
         for found in runs.values():
-            again = [self._came_again(track, one) for track, one in found]
+            again = [self._was_redelivered(track, one) for track, one in found]
             if any(again) and not all(again):
                 settled = next(
                     one for (_, one), more in zip(found, again, strict=True) if not more
                 )
-                came = next(one for (_, one), more in zip(found, again, strict=True) if more)
+                redelivered = next(
+                    one for (_, one), more in zip(found, again, strict=True) if more
+                )
                 if not self._may_vanish(settled):
                     what = "was settled, but another message of its batch was redelivered"
-                    lines = (*settled.lines, *came.lines)
+                    lines = (*settled.lines, *redelivered.lines)
                     yield Violation("P7", settled.start.tag, what, lines)
 
-    def _came_again(self, track: Track, one: Delivered) -> bool:
+    def _was_redelivered(self, track: Track, one: Delivered) -> bool:
         place = (one.start.seq, one.start.group)
         return (
             track.last is not one or place in self.snapshot.dead or self.copies[one.start.seq] > 0

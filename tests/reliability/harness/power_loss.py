@@ -448,7 +448,7 @@ def _gaps(checker: HistoryChecker, snapshot: Snapshot) -> Iterator[str]:
 def _deliver(path: Path, checker: HistoryChecker) -> Iterator[str]:
     """Open an image as the next host and drain it."""
     try:
-        engine = open_engine(path, clock=VirtualClock(time.time() + _LATER_S), upkeep=False)
+        engine = open_engine(path, clock=VirtualClock(time.time() + _LATER_S), maintenance=False)
     except EmbedqError as error:
         yield f"the engine cannot open the image: {error}"
         return

@@ -80,7 +80,7 @@ class _Single:
         if not self.job.contended:
             return pad(self.job, calls)
         padding = Padding(self.job, calls)
-        self.engine.writer._crowded = True
+        self.engine.writer._contended = True
         self.engine.writer.run(padding)
         return padding.made
 

@@ -96,7 +96,7 @@ class Cases:
 
     def _make_template(self) -> None:
         self._template.mkdir(mode=0o700)
-        with open_engine(self._template / "q.db", upkeep=False) as engine:
+        with open_engine(self._template / "q.db", maintenance=False) as engine:
             prepare(RecordedCalls(engine, self._history.append))
 
     def every(self, kind: str, **options: object) -> Outcome:

@@ -8,7 +8,7 @@ import struct
 
 import pytest
 
-from tests.interop.tmq_client import Died, Frame, TmqClient
+from tests.interop.tmq_client import ClientError, Frame, TmqClient
 from tests.polling import wait_until
 
 NOT_FOUND = 404
@@ -100,7 +100,7 @@ def test_listener_shutdown_sends_terminate(orders, connect, listen):
     orders.put(b"x")
     client.message()
     listen(acknowledge=True).close()
-    with pytest.raises(Died, match="terminated"):
+    with pytest.raises(ClientError, match="terminated"):
         client.receive()
     assert orders.stats().length == 1
     assert orders.get(timeout=60).attempt == 1

@@ -9,7 +9,7 @@ import pytest
 from embedq import Broker
 from embedq.errors import InvalidOption
 from embedq.net import TokenFile
-from tests.interop.tmq_client import PREAMBLE, Died, Frame, TmqClient
+from tests.interop.tmq_client import PREAMBLE, ClientError, Frame, TmqClient
 from tests.polling import wait_until
 
 OK, UNAUTHORIZED, NOT_FOUND, BUSY = 200, 401, 404, 503
@@ -132,7 +132,7 @@ def test_foreign_source_closes_the_connection_silently(orders, connect, listen):
 def test_duplicate_client_id_is_rejected(connect, listen):
     first = connect("same")
     second = TmqClient(listen().address, "same")
-    with pytest.raises(Died, match=str(BUSY)):
+    with pytest.raises(ClientError, match=str(BUSY)):
         second.accepted()
     assert second.is_closed()
     second.close()
@@ -146,7 +146,7 @@ def test_duplicate_replace_evicts_the_older_client(orders, connect):
     first = connect("same", duplicate="replace")
     first.join("orders")
     second = connect("same", duplicate="replace")
-    with pytest.raises(Died, match="terminated"):
+    with pytest.raises(ClientError, match="terminated"):
         first.receive()
     assert first.is_closed()
     second.join("orders")
@@ -178,7 +178,7 @@ def tokens(tmp_path):
 
 def test_a_wrong_token_is_refused(tokens, listen):
     client = TmqClient(listen(auth=tokens).address, "c", hello={"Client-Token": "wrong"})
-    with pytest.raises(Died, match=str(UNAUTHORIZED)):
+    with pytest.raises(ClientError, match=str(UNAUTHORIZED)):
         client.accepted()
     assert client.is_closed()
     client.close()
@@ -360,6 +360,6 @@ def test_options_are_checked(listen, wrong):
 def test_order_option_rejects_the_other_byte_order(connect, listen):
     assert connect("c", {"old": True}, order="big").command(602, "x") == NOT_FOUND
     client = TmqClient(listen(order="big").address, "d")
-    with pytest.raises(Died):
+    with pytest.raises(ClientError):
         client.accepted()
     client.close()

@@ -32,7 +32,7 @@ def create_dead_letters(path: Path, count: int) -> None:
 
     Every tenth has a different reason and must not be redriven.
     """
-    with open_engine(path, durability="normal", upkeep=False) as engine:
+    with open_engine(path, durability="normal", maintenance=False) as engine:
         queue = engine.queue(QUEUE)
         group = engine.group(queue)
         for first in range(0, count, _BATCH):

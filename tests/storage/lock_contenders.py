@@ -38,7 +38,7 @@ def in_child(work=lambda: None):
     pid = os.fork()
     if pid == 0:
         work()
-        sys.exit(0)  # through the whole end of the interpreter, not os._exit
+        sys.exit(0)  # normal interpreter shutdown, not os._exit
     return os.waitstatus_to_exitcode(os.waitpid(pid, 0)[1])
 """
 

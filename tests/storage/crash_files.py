@@ -15,7 +15,9 @@ Current thread 0x00007f126dab76c0 (most recent call first):
 FRAMES = '  File "/a/shop.py", line 20 in run\n  File "/a/shop.py", line 14 in token_4711\n'
 
 
-def leave(path: Path, *, words: str = RECORDING, crash: str = "", boot: str | None = None) -> None:
+def simulate_kill(
+    path: Path, *, words: str = RECORDING, crash: str = "", boot: str | None = None
+) -> None:
     """Make a store that was closed uncleanly look as if its host was killed."""
     lock = path.with_name(f"{path.name}.lock")
     record = json.loads(lock.read_text())

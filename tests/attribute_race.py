@@ -7,8 +7,8 @@ from typing import Any, TypeVar
 T = TypeVar("T")
 
 
-def vanishing(kind: type[T], name: str, looks: int) -> type[T]:
-    """Return a subclass whose attribute `name` becomes None `looks` reads after each write."""
+def with_attribute_race(kind: type[T], name: str, reads: int) -> type[T]:
+    """Return a subclass whose attribute `name` becomes None `reads` reads after each write."""
     values: dict[int, Any] = {}
     left: dict[int, int] = {}
 
@@ -19,6 +19,6 @@ def vanishing(kind: type[T], name: str, looks: int) -> type[T]:
         return values[id(self)]
 
     def write(self: T, value: object) -> None:
-        values[id(self)], left[id(self)] = value, 0 if value is None else looks
+        values[id(self)], left[id(self)] = value, 0 if value is None else reads
 
     return type(kind.__name__, (kind,), {"__slots__": (), name: property(read, write)})

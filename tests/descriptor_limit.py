@@ -4,11 +4,11 @@ from __future__ import annotations
 
 from typing import Final
 
-#: Lowers the limit to 128. `brim()` opens all remaining descriptors and returns them.
-BRIM: Final = """
+#: Lowers the limit to 128. `exhaust_descriptors()` opens and returns all remaining descriptors.
+DESCRIPTOR_PRELUDE: Final = """
 import os, resource
 
-def brim():
+def exhaust_descriptors():
     taken = []
     try:
         while True:
