@@ -94,7 +94,10 @@ def encode(obj: object, type: object = None, *, exact: bool = True) -> tuple[int
         try:
             _check_round_trip(obj, decoder, *encoded, exact=exact)
         except RoundTripError as error:
-            raise _encode_error(obj, error, "") from None
+            # Without a declared type, consumers may read a record as a dict, so it need not match
+            # its annotations. A typed consumer dead-letters it instead of receiving other values.
+            if type not in _UNVERIFIED or not isinstance(error.__context__, InvalidPayload):
+                raise _encode_error(obj, error, "") from None
     return encoded
 
 

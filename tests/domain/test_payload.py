@@ -398,7 +398,7 @@ SECRET = model(pydantic.SecretStr)(value="s3cret")
             "$.value",
         ),
         (model(float)(value=math.nan), None, "$.value"),
-        (Order("s3cret", "x"), None, "$.number"),
+        (Order("s3cret", "x"), Order, "$.number"),
         (Order(1, object()), None, "$.customer"),
         (RushOrder(1, "x"), Order, "$.courier"),
         ({"a": (1, 2)}, dict[str, Any], "$['a']"),
@@ -512,3 +512,15 @@ def test_union_of_pydantic_models_round_trips_unless_it_is_ambiguous():
         encode(second(value=1), first | second)
     with pytest.raises(InvalidPayload):
         decode(JSON, b"{}", Account | first)
+
+
+def test_record_that_violates_its_annotations_is_refused_only_by_a_typed_queue(broker):
+    @dataclass
+    class Note:
+        text: str = None
+
+    untyped = broker.queue("untyped")
+    untyped.put(Note())
+    assert untyped.get().body == {"text": None}
+    with pytest.raises(InvalidPayload):
+        broker.queue("typed", Note).put(Note())

@@ -68,10 +68,10 @@ engine.close()
 """
 
 
-@pytest.mark.parametrize("upkeep", [(), ("on",)], ids=["no maintenance", "maintenance"])
-def test_child_calls_are_refused_and_the_parent_continues(tmp_path, upkeep):
+@pytest.mark.parametrize("flags", [(), ("on",)], ids=["no maintenance", "maintenance"])
+def test_child_calls_are_refused_and_the_parent_continues(tmp_path, flags):
     path = tmp_path / "q.db"
-    with program(_HOST + _CALLS_IN_CHILD, path, *upkeep) as host:
+    with program(_HOST + _CALLS_IN_CHILD, path, *flags) as host:
         codes = read_json(host)["codes"]
         assert codes == dict.fromkeys(codes, "forked_broker")
         assert read_json(host) == {"status": 0}

@@ -161,7 +161,7 @@ from embedq.clock import VirtualClock
 from embedq.message import draft
 from embedq.storage.staged import Part
 
-engine = open_engine(sys.argv[1], clock=VirtualClock(), maintenance=False)
+engine = open_engine(sys.argv[1], clock=VirtualClock(), upkeep=False)
 queue = engine.queue("q", QueuePolicy(retain_ms=3_600_000))
 group = engine.group(queue)
 engine.put_many(queue, [b"acked", b"dead", b"retry", b"leased"])

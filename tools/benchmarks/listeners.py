@@ -31,7 +31,7 @@ def consume(protocol: Protocol, port: int, max_connects: int) -> None:
             with socket.create_connection(("127.0.0.1", port), TIMEOUT_S) as connection:
                 connection.setsockopt(socket.IPPROTO_TCP, socket.TCP_NODELAY, 1)
                 connection.sendall(protocol.handshake)
-                for data in protocol.consume(connection.makefile("rb", 1 << 16)):
+                for data in protocol.consume(connection.makefile("rb")):
                     connection.sendall(data)
 
     with ThreadPoolExecutor(4) as pool:
@@ -46,7 +46,7 @@ def throughput(name: str, run: Run, *, grouped: bool = False) -> dict[str, float
         queue = broker.queue(protocol.queue)
         queue.put(BODY)
         queue.get().ack()  # Creates the default group.
-        port = broker.listen(protocol.url).address[1]
+        port = int(broker.listen(protocol.url).address[1])
         if grouped:
             name += " grouped"
             queue.put_many([BODY] * total, ordering_key="main")
