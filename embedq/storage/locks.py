@@ -213,13 +213,14 @@ def _marker_owner(fd: int) -> int | None:
         namespace, pid = divmod(found.start - _MARKERS_START, _PID_LIMIT)
         if not namespace or namespace != _pid_namespace():
             return 0
-        if _process_exists(pid):
+        if process_exists(pid):
             return pid
         ranges += [(start, found.start), (found.start + 1, end)]
     return None
 
 
-def _process_exists(pid: int) -> bool:
+def process_exists(pid: int) -> bool:
+    """Return whether a process with this pid exists. A zombie counts."""
     try:
         os.kill(pid, 0)
     except OSError as error:

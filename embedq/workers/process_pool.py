@@ -28,6 +28,7 @@ import msgspec
 from embedq.ipc.liveness import has_ended, watch_process
 from embedq.ipc.protocol import KILLED_FOR_DRAIN, KILLED_FOR_TIMEOUT, WorkerExit
 from embedq.storage.crashlog import parse_fatal_error
+from embedq.storage.locks import process_exists
 from embedq.workers import worker_process
 from embedq.workers.failure_log import write_record
 from embedq.workers.process_tree import descendants, resident_bytes, send_signal
@@ -195,7 +196,9 @@ class WorkerHandle:
         if process is None or process.exitcode is not None:
             return process is not None
         # There is no exit code if the application ignores SIGCHLD or reaps all children itself.
-        return self._pidfd is not None and has_ended(self._pidfd) and process.exitcode is None
+        if self._pidfd is None:
+            return not process_exists(process.pid)
+        return has_ended(self._pidfd) and process.exitcode is None
 
     @property
     def status(self) -> WorkerStatus:

@@ -327,11 +327,11 @@ def without_sigchld() -> Iterator[None]:
     signal.signal(signal.SIGCHLD, before)
 
 
-@pytest.mark.skipif(sys.platform != "linux", reason="only on Linux: requires pidfds")
+@pytest.mark.parametrize("pidfds", [True, False])
 @pytest.mark.usefixtures("without_sigchld")
-def test_pool_works_when_sigchld_is_ignored(
-    tmp_path: Path,
-) -> None:
+def test_pool_works_when_sigchld_is_ignored(tmp_path, monkeypatch, pidfds):
+    if not pidfds:
+        monkeypatch.delattr(os, "pidfd_open", raising=False)
     with App(tmp_path, CRASHING) as app:
         app.put("jobs", 1, 13, 2)
         app.wait("jobs")
