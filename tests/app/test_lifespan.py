@@ -228,9 +228,10 @@ def test_cancelled_lifespan_skips_the_grace_period(
     with socket.create_connection(("127.0.0.1", server.port), timeout=30) as connection:
         connection.sendall(b"GET /x HTTP/1.1\r\nHost: x\r\n\r\n")
         server.wait_for_output("request")
-        server.process.send_signal(signal.SIGINT)
-        server.wait_for_output("Waiting for connections")  # the request never completes
-        server.end(signal.SIGINT)
+    # From Python 3.12, even a forced exit of uvicorn waits for open connections.
+    server.process.send_signal(signal.SIGINT)
+    server.wait_for_output("force quit")  # the request never completes
+    server.end(signal.SIGINT)
     assert "drains" in server.lines
     assert next_attempts(server.path) == [1]
 

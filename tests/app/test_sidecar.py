@@ -120,6 +120,7 @@ def test_sidecar_ignores_signals_while_a_client_is_connected(path: Path) -> None
 
 
 @pytest.mark.slow
+@pytest.mark.skipif(not hasattr(os, "pidfd_open"), reason="only on builds with pidfd_open")
 def test_ctrl_c_drains_the_application_before_the_sidecar_exits(
     application: subprocess.Popen[str], path: Path
 ) -> None:

@@ -27,7 +27,7 @@ def breaking_changes(released, current):
                     yield f"{name}: {key} became required"
 
 
-@pytest.mark.slow
+@pytest.mark.spark
 def test_released_api_is_intact(tmp_path, released_env):
     released, current = describe(tmp_path, released_env), describe(tmp_path)
     assert released["file"] != current["file"]

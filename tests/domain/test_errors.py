@@ -79,7 +79,7 @@ def test_every_error_is_exported():
         assert kind.__name__ in embedq.__all__
 
 
-@pytest.mark.slow
+@pytest.mark.spark
 def test_public_exceptions_are_defined_in_the_errors_module():
     for module in pkgutil.walk_packages(embedq.__path__, "embedq."):
         if not module.name.endswith("__main__"):

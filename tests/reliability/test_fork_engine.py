@@ -15,10 +15,12 @@ from tests.storage.lock_contenders import program, read_json, run
 pytestmark = [pytest.mark.reliability, pytest.mark.slow]
 
 _HOST = """
-import json, os, sys
+import json, os, sys, warnings
 from embedq.broker.host import open_engine
 from embedq.errors import EmbedqError, ForkedBroker
 from embedq.message import draft
+
+warnings.filterwarnings("ignore", ".* is multi-threaded", DeprecationWarning)
 
 def line(**facts):
     print(json.dumps(facts), flush=True)

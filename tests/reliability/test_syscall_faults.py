@@ -5,7 +5,13 @@ import os
 import pytest
 
 from tests.reliability.harness.engine_kills import memory_folder
-from tests.reliability.harness.syscall_faults import CALLS, FAULTS, cases, needs_strace
+from tests.reliability.harness.syscall_faults import (
+    CALLS,
+    FAULTS,
+    cases,
+    needs_strace,
+    sqlite_sync_call,
+)
 
 #: Test the first system calls and a sample of the rest; all of them with EMBEDQ_TEST_LONG=1.
 STRIDE = 1 if os.environ.get("EMBEDQ_TEST_LONG") else 9
@@ -33,6 +39,7 @@ def test_operation_is_atomic_when_a_system_call_fails(folder, call, error, half)
 
 @pytest.mark.parametrize(("call", "error"), FAULTS[:3])
 def test_operation_is_atomic_in_the_writer_thread(folder, call, error):
+    call = sqlite_sync_call() if "sync" in call else call
     with cases(folder, call, error) as every:
         every.stride = STRIDE
         for kind in ("put", "put_many", "put_drafts", "claim", "ack", "fail", "pair_reject"):
@@ -51,7 +58,7 @@ def test_operation_is_atomic_with_normal_durability(folder):
 
 
 def test_store_that_continues_after_a_failed_sync_is_detected(folder):
-    with cases(folder, "fdatasync", "EIO") as every:
+    with cases(folder, sqlite_sync_call(), "EIO") as every:
         outcome = every.every("put", planted="no-stop")
     assert any("kept running" in problem for problem in outcome.problems)
 

@@ -8,7 +8,7 @@ import pytest
 
 from tests.reliability.harness.engine_kills import DatabaseHistory, fork_server, memory_folder
 from tests.reliability.harness.fork_server import Job
-from tests.reliability.harness.syscall_faults import at_call, needs_strace
+from tests.reliability.harness.syscall_faults import at_call, needs_strace, sqlite_sync_call
 
 pytestmark = [pytest.mark.reliability, needs_strace]
 
@@ -68,7 +68,9 @@ def test_kill_in_the_writer_thread_loses_nothing(folder, start):
 def test_kill_at_any_sync_loses_nothing(folder, contended):
     # Both variants make the same syncs, so each covers half of them.
     stride, start = (1, 1) if LONG else (2, 1 + contended)
-    kills = kill_at_each_call(folder, "fdatasync", contended=contended, stride=stride, start=start)
+    kills = kill_at_each_call(
+        folder, sqlite_sync_call(), contended=contended, stride=stride, start=start
+    )
     assert kills > 15 // stride - 1
 
 

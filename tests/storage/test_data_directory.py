@@ -183,17 +183,17 @@ def test_store_stops_when_its_directory_disappears(engine, path, tmp_path, actio
 TWO_HOSTS = """
 import os, subprocess, sys
 from embedq.broker.host import open_engine
-first = open_engine(sys.argv[1], maintenance=False)
+first = open_engine(sys.argv[1], upkeep=False)
 queue = first.queue("q")
 first.group(queue, "default")
 open(sys.argv[1] + ".lock").close()
 second = subprocess.Popen([sys.executable, "-c", '''
 import sys
 from embedq.broker.host import open_engine
-with open_engine(sys.argv[1], maintenance=False) as engine:
+with open_engine(sys.argv[1], upkeep=False) as engine:
     queue = engine.queue("q")
     engine.claim(engine.group(queue, "default"))
-    engine.maintenance.recount()
+    engine.upkeep.count()
     engine.put(queue, b"9")
     print(flush=True)
     sys.stdin.read()

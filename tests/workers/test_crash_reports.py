@@ -90,7 +90,14 @@ def test_crash_records_the_signal_and_traceback(tmp_path, kind, how, code, name,
         ("exit", 7),
         ("SIGTERM", -15),
         ("unhandled", -10),
-        ("stack overflow", -11),
+        pytest.param(
+            "stack overflow",
+            -11,
+            marks=pytest.mark.skipif(
+                sys.version_info >= (3, 14),
+                reason="only on Python before 3.14, which lets a thread overflow its stack",
+            ),
+        ),
         ("fatal error", -6),
     ],
 )

@@ -4,10 +4,14 @@ from __future__ import annotations
 
 import os
 import shutil
+import subprocess
+import sys
 from collections.abc import Iterator, Sequence
 from contextlib import contextmanager
 from dataclasses import dataclass, field
+from functools import cache
 from pathlib import Path
+from tempfile import TemporaryDirectory
 
 import msgspec
 import pytest
@@ -24,6 +28,16 @@ needs_strace = pytest.mark.skipif(
     shutil.which("strace") is None,
     reason="strace is not installed" if os.uname().sysname == "Linux" else "only on Linux",
 )
+
+
+@cache
+def sqlite_sync_call() -> str:
+    """Return the system call that SQLite syncs with, which depends on how it was built."""
+    code = "import sqlite3; sqlite3.connect('probe.db').execute('CREATE TABLE t (a)')"
+    command = ["strace", "-e", "trace=fdatasync", sys.executable, "-c", code]
+    with TemporaryDirectory() as folder:
+        traced = subprocess.run(command, cwd=folder, capture_output=True, check=True, timeout=60)
+    return "fdatasync" if b"fdatasync(" in traced.stderr else "fsync"
 
 
 def at_call(call: str, effect: str, number: int, paths: Sequence[str] = ()) -> list[str]:
