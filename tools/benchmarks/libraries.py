@@ -113,8 +113,11 @@ def simplebroker(run: Run) -> Iterator[Operations]:
     Its at-least-once generator is not comparable: that commits once per batch and keeps a
     transaction open while messages are processed.
     """
+    library = import_module("simplebroker")
+    # The automatic vacuum check scans the backlog after every 100 messages.
+    config = library.resolve_config(override={"BROKER_AUTO_VACUUM": 0})
     queue, in_progress = (
-        import_module("simplebroker").Queue(name, db_path=str(run.path), persistent=True)
+        library.Queue(name, db_path=str(run.path), persistent=True, config=config)
         for name in ("bench", "in_progress")
     )
     text, ids = BODY.decode(), count(queue.generate_timestamp())
