@@ -109,10 +109,13 @@ def test_deleted_queue_can_be_recreated(broker, probe):
 def test_removing_a_group_fails_its_subscriptions(broker, probe):
     queue = broker.queue("q")
     queue.group("g", start="auto")
+    queue.put(b"x")
 
     def subscribe(client, then) -> None:
-        client.broker.subscribe("q", lambda _delivery: None, group="g", failed=then)
-        client.broker.remove_group("q", "g")
+        # A delivery proves that the subscription exists. An earlier removal could precede it.
+        client.broker.subscribe(
+            "q", lambda _: client.broker.remove_group("q", "g"), group="g", failed=then
+        )
 
     assert isinstance(probe.run(subscribe), GroupNotFound)
 
