@@ -17,6 +17,7 @@ from embedq import Broker
 from embedq.cli.commands.web import web
 from embedq.cli.database import open_backend
 from embedq.cli.options import GlobalOptions
+from embedq.cli.program import program
 from embedq.errors import InvalidOption, ListenFailed
 from embedq.ipc.runtime_dir import find_host
 from embedq.web.application import Dashboard
@@ -94,7 +95,9 @@ def test_command_serves_the_printed_url_until_stopped(database, stop):
 def test_startup_errors(database, argument, expected):
     with socket.create_server(("127.0.0.1", 0)) as used:
         options = ["--db", database, "--token=short", f"--port={used.getsockname()[1]}"]
-        assert isinstance(CliRunner().invoke(web, [*options, argument]).exception, expected)
+        # click caches the command's help option, so use the same settings as the root command.
+        result = CliRunner().invoke(web, [*options, argument], **program.context_settings)
+        assert isinstance(result.exception, expected)
 
 
 @pytest.mark.reliability
