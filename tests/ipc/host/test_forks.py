@@ -17,7 +17,7 @@ import os, sys
 from pathlib import Path
 from embedq.broker.host import open_engine
 from embedq.ipc.host.server import Server
-from tests.ipc.peer import Peer, eventually
+from tests.ipc.peer import Peer
 
 path = Path(sys.argv[1])
 engine = open_engine(path)
