@@ -12,6 +12,7 @@ import tempfile
 import threading
 from importlib.metadata import EntryPoint
 from pathlib import Path
+from types import SimpleNamespace
 
 import pytest
 
@@ -262,7 +263,9 @@ def test_overlong_socket_path_is_rejected(listen, tmp_path):
 
 def test_longest_socket_path_works(listen, monkeypatch, tmp_path):
     short = Path(tempfile.mkdtemp(dir="/tmp"))
-    monkeypatch.setattr(os, "getpid", lambda: 4_194_303)  # the largest pid on Linux
+    # Use the largest Linux pid in this module only: pyzmq takes a changed pid for a fork.
+    patched_os = SimpleNamespace(**vars(os) | {"getpid": lambda: 4_194_303})
+    monkeypatch.setattr("embedq.net.sockets.os", patched_os)
     try:
         path = str(short / "s").ljust(98, "s")
         with dial(listen(f"lines+unix://{path}")) as sock:
