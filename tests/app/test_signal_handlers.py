@@ -13,6 +13,9 @@ from typing import Any
 import pytest
 
 from embedq import Broker, Queue
+from embedq.app.host import Host
+from embedq.broker.maintenance import Maintenance
+from embedq.broker.state import Waiter
 from embedq.errors import EmbedqError, Empty, QueueFull, UsageError
 
 OUTER: dict[str, Callable[[Broker], object]] = {
@@ -28,7 +31,10 @@ INNER: dict[str, Callable[[Broker], object]] = {
 
 
 @pytest.fixture
-def broker(tmp_path: Path) -> Iterator[Broker]:
+def broker(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> Iterator[Broker]:
+    # While another thread holds the writer lock, commits would move to the writer thread.
+    monkeypatch.setattr(Maintenance, "start", lambda _: None)
+    monkeypatch.setattr(Host, "serve", lambda _: None)
     broker = Broker(tmp_path / "q.db", durability="normal")
     broker.queue("q").put(b"first")
     yield broker
@@ -195,12 +201,18 @@ def test_get_from_a_signal_handler_during_an_index_load_is_refused(broker, on_si
     assert not group.loading.locked()
 
 
-def test_signal_handler_can_put_while_its_thread_waits_for_a_message(broker):
+def test_signal_handler_can_put_while_its_thread_waits_for_a_message(broker, monkeypatch):
     queue = broker.queue("q")
     queue.get(timeout=0).ack()
+    wait = Waiter.wait
+
+    def wait_with_alarm(waiter, timeout):
+        signal.setitimer(signal.ITIMER_REAL, 0.05)
+        return wait(waiter, timeout)
+
+    monkeypatch.setattr(Waiter, "wait", wait_with_alarm)
     before = signal.signal(signal.SIGALRM, lambda *_: queue.put(b"from a handler"))
     try:
-        signal.setitimer(signal.ITIMER_REAL, 0.05)
         assert queue.get(timeout=60).body == b"from a handler"
     finally:
         signal.signal(signal.SIGALRM, before)
