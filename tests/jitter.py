@@ -3,6 +3,7 @@
 Enable it with `python3 tools/dev.py test -p tests.jitter`. Subprocesses are not affected.
 """
 
+import os
 import random
 import sys
 import threading
@@ -10,17 +11,19 @@ import time
 
 import pytest
 
-MAX_DELAY_S = 0.01
+MAX_DELAY_S = float(os.environ.get("EMBEDQ_JITTER_S", "0.01"))
 
 # Bound now, because tests seed or patch these modules.
 _random = random.Random().random
 _sleep = time.sleep
 
 
-def _profiler():
-    """Return a profile function that sleeps at growing intervals, so long tests stay fast."""
-    # Some threads are delayed mostly just before they release a lock.
-    interval, lock_weight = (20.0, 0) if _random() < 0.3 else (500.0, 5000)
+def _profiler(*, at_locks):
+    """Return a profile function that sleeps at growing intervals, so long tests stay fast.
+
+    With `at_locks`, it sleeps mostly just before the thread releases a lock.
+    """
+    interval, lock_weight = (500.0, 5000) if at_locks else (20.0, 0)
     remaining = interval * _random()
 
     def profile(frame, event, arg):
@@ -40,12 +43,13 @@ def _profiler():
 
 
 def pytest_configure():
-    threading.setprofile(lambda *_: sys.setprofile(_profiler()))
+    threading.setprofile(lambda *_: sys.setprofile(_profiler(at_locks=_random() < 0.7)))
 
 
 @pytest.hookimpl(wrapper=True)
 def pytest_pyfunc_call():
-    sys.setprofile(_profiler())
+    # A signal that interrupts a sleep at a lock would prevent the release.
+    sys.setprofile(_profiler(at_locks=False))
     try:
         return (yield)
     finally:

@@ -63,7 +63,9 @@ class RemoteSetup:
         return process
 
     def broker(self) -> Broker:
-        return Broker(self.endpoint, keys=self.keys)
+        broker = Broker(self.endpoint, keys=self.keys)
+        self._stack.callback(broker.stop)
+        return broker
 
 
 @pytest.fixture

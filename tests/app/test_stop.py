@@ -146,7 +146,7 @@ def test_cancelling_async_exit_ends_the_grace_period(path: Path) -> None:
 
     asyncio.run(asyncio.wait_for(cancelled(), 60))
     go.set()
-    with Broker(path).queue("orders").get(0) as delivery:
+    with Broker(path) as reopened, reopened.queue("orders").get(0) as delivery:
         assert delivery.attempt == 1
 
 

@@ -4,6 +4,7 @@ import asyncio
 import ctypes
 import functools
 import gc
+import sys
 import threading
 import time
 from pathlib import Path
@@ -286,6 +287,8 @@ def test_message_is_settled_when_the_replacement_thread_cannot_start(env, monkey
 
 
 def test_thread_is_replaced_after_an_injected_exception(env):
+    sys.setprofile(None)  # CPython 3.11 spins in a profiled thread while the exception is pending.
+
     def handle(order: int):
         env.seen.append((order, threading.get_ident()))
 
