@@ -16,7 +16,7 @@ from embedq.locks import new_lock
 from embedq.policy import QueuePolicy
 from embedq.storage import reentry
 from embedq.storage.ops import PutPlain
-from embedq.storage.ranges import messages_between
+from embedq.storage.ranges import first_between, messages_between
 from embedq.storage.rows import GroupRow, QueueRow, Stored
 from embedq.storage.store import Store, Tally
 
@@ -294,6 +294,14 @@ class QueueState:
         if after <= low < high and limit:
             self.floor = rows[0].seq - 1 if rows else high  # stays valid, as seqs only increase
         return rows
+
+    def first_put_at(self, store: Store, after: int) -> int | None:
+        """Return the put time of the message that `read` returns first, without its body."""
+        low, high = self.bounds()
+        row = store.query(lambda db: first_between(db, self.id, max(after, low), high))
+        if after <= low < high:
+            self.floor = row[0] - 1 if row else high
+        return row[1] if row else None
 
     def event_counts(self) -> dict[str, int]:
         """Return the counts of the per-message events, which bypass the event dispatcher."""

@@ -149,9 +149,8 @@ def _group_age(engine: Core, group: GroupState) -> float | None:
 
 def _age_of_first(engine: Core, queue: QueueState, after: int) -> float | None:
     """Return the age in seconds of the queue's first message with a seq above `after`."""
-    for row in queue.read(engine.store, after, 1):
-        return max(0, engine.now_ms() - row.put_at) / 1000
-    return None
+    put_at = queue.first_put_at(engine.store, after)
+    return None if put_at is None else max(0, engine.now_ms() - put_at) / 1000
 
 
 def queue_stats(engine: Core, queue: QueueState) -> QueueStats:

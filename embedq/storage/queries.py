@@ -68,33 +68,43 @@ def load(connection: sqlite3.Connection, request: Load, queue: int, floor: int) 
     after = max(after, floor)
     end = min(upto, after + SPAN)
     if priority == 0:
-        window = (after, end, queue, limit)
-        found = connection.execute(sql.LOAD_PLAIN, window).fetchall()
+        found, keyed = _load_seqs(connection, sql.LOAD_PLAIN, after, end, queue, limit)
     else:
         end = upto  # the priority index avoids a scan
-        found = connection.execute(
-            sql.LOAD_PRIORITY, (after, end, queue, priority, limit)
-        ).fetchall()
+        found, keyed = _load_seqs(
+            connection, sql.LOAD_PRIORITY, after, end, queue, priority, limit
+        )
     if len(found) == limit:
-        end = found[-1][0]
+        end = found[-1]
     if not found:
         return Chunk([], [], end)
     if priority == 0:
-        rows = connection.execute(sql.TOUCHED_BETWEEN, (found[0][0], found[-1][0], group))
+        rows = connection.execute(sql.TOUCHED_BETWEEN, (found[0], found[-1], group))
         latest, settled = _latest(rows)
     else:
-        latest, settled = _latest_deliveries(connection, group, [seq for seq, _ in found])
+        latest, settled = _latest_deliveries(connection, group, found)
+    if not latest and not keyed:
+        return Chunk(found, [], end)
     fresh: list[int] = []
     others: list[Waiting] = []
-    for seq, key in found:
+    for seq in found:
         previous = latest.get(seq)
-        if previous is None and key is None:
+        if previous is None and seq not in keyed:
             fresh.append(seq)
         elif seq in settled:
             continue
-        elif previous is None or previous.open or previous.due is None or key is not None:
+        elif previous is None or previous.open or previous.due is None or seq in keyed:
             others.append(_waiting(connection, seq, previous))
     return Chunk(fresh, others, end)
+
+
+def _load_seqs(
+    connection: sqlite3.Connection, statement: str, *values: int
+) -> tuple[list[int], set[int]]:
+    """Return the selected seqs in order, and the subset that has an ordering key."""
+    (row,) = connection.execute(statement, values)
+    found, keyed = (map(int, text.split(",") if text else ()) for text in row)
+    return sorted(found), set(keyed)
 
 
 def _waiting(connection: sqlite3.Connection, seq: int, previous: LastDelivery | None) -> Waiting:

@@ -16,6 +16,7 @@ from embedq.storage.rows import Stored
 
 _FLOORS_KEY = "queue_floors"
 _BETWEEN = sql.RANGE.replace("ORDER", "AND seq<=? ORDER")
+_FIRST = sql.FIRST_IN_RANGE.replace("SELECT seq", "SELECT seq,put_at")
 
 
 class SaveFloors(Op, msgspec.Struct):
@@ -45,3 +46,10 @@ def messages_between(
 ) -> list[Stored]:
     """Return a queue's first messages in (after, upto]."""
     return list(map(Stored._make, connection.execute(_BETWEEN, (queue, after, upto, limit))))
+
+
+def first_between(
+    connection: sqlite3.Connection, queue: int, after: int, upto: int
+) -> tuple[int, int] | None:
+    """Return the seq and put time of a queue's first message in (after, upto]."""
+    return next(iter(connection.execute(_FIRST, (queue, after, upto)).fetchall()), None)

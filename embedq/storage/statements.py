@@ -241,13 +241,16 @@ SELECT_MESSAGES_BETWEEN = f"SELECT {_COLUMNS} FROM msg WHERE seq BETWEEN ? AND ?
 
 RANGE = f"SELECT {_COLUMNS} FROM msg NOT INDEXED WHERE queue=? AND seq>? ORDER BY seq LIMIT ?"
 
+#: Returns one row with two comma-separated lists: all seqs, and those with an ordering key.
+#: sqlite3 releases the GIL for each row, and can wait 5 ms each time to get it back.
+_JOINED = "SELECT group_concat(seq),group_concat(seq) FILTER (WHERE okey IS NOT NULL) FROM ({})"
 #: Scans the table, so that plain puts have no index to maintain.
-LOAD_PLAIN = (
+LOAD_PLAIN = _JOINED.format(
     "SELECT seq,okey FROM msg NOT INDEXED WHERE seq>? AND seq<=? AND queue=? AND priority=0 "
     "AND (due IS NULL OR okey IS NOT NULL) ORDER BY seq LIMIT ?"
 )
 #: Uses msg_priority.
-LOAD_PRIORITY = (
+LOAD_PRIORITY = _JOINED.format(
     "SELECT seq,okey FROM msg WHERE priority<>0 AND seq>? AND seq<=? AND queue=? AND priority=? "
     "AND (due IS NULL OR okey IS NOT NULL) ORDER BY seq LIMIT ?"
 )

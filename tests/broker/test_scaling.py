@@ -1,4 +1,6 @@
-"""The work per operation does not grow with the number of groups or delayed messages."""
+"""The work per operation does not grow with the size of a queue or its messages."""
+
+import tracemalloc
 
 import pytest
 
@@ -49,3 +51,29 @@ def test_discard_does_not_visit_every_scheduled_message():
     assert len(index.retries.heap) <= 4
     assert sorted(index.pending(retries=True)) == [1, 500]
     assert [index.retries.pop_due(500) for _ in range(3)] == [1, 500, None]
+
+
+@pytest.mark.parametrize("has_group", [False, True])
+def test_stats_do_not_load_message_bodies(engine, clock, has_group):
+    queue = engine.queue("large")
+    if has_group:
+        engine.group(queue)
+    engine.put(queue, bytes(8 << 20))
+    clock.advance(5)
+    tracemalloc.start()
+    try:
+        assert engine.admin.queue_stats("large").oldest_s == 5
+        assert tracemalloc.get_traced_memory()[1] < 4 << 20
+    finally:
+        tracemalloc.stop()
+
+
+def test_refill_does_not_fetch_a_row_per_message(engine):
+    """Each row releases the GIL, which is slow beside a CPU-bound thread."""
+    queue = engine.queue("backlog")
+    seqs = engine.put_many(queue, [b"x"] * 1000)
+    group = engine.group(queue)
+    rows = []
+    engine.store.connection.row_factory = lambda _, row: rows.append(row) or row
+    assert [lease.seq for lease in engine.claim(group)] == [seqs[0]]
+    assert 0 < len(rows) < 20  # one for each priority, and the message

@@ -117,7 +117,7 @@ def test_every_index_is_used(database: sqlite3.Connection) -> None:
 @pytest.mark.parametrize("name", ["LOAD_PLAIN", "RANGE", "TALLY_QUEUES", "TALLY_FLOOR"])
 def test_message_scans_start_at_a_seq(database: sqlite3.Connection, name: str) -> None:
     assert "NOT INDEXED" in STATEMENTS[name]
-    first = plan(database, STATEMENTS[name])[0]
+    first = next(step for step in plan(database, STATEMENTS[name]) if " msg" in step)
     assert first.startswith("SEARCH msg USING INTEGER PRIMARY KEY (rowid>?")
 
 
