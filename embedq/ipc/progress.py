@@ -51,6 +51,11 @@ class Progress(IntEnum):
     LISTENER = 3
 
 
+#: For per-message code, because looking up an enum member is slow on Python 3.11.
+STARTED: Final = Progress.STARTED
+DONE: Final = Progress.DONE
+
+
 class _OwnedTables:
     """The tables of this process. Reopening and closing one would drop its POSIX record lock."""
 
@@ -127,6 +132,13 @@ class ProgressTable:
     def end(self, slot: int, counter: int, progress: Progress) -> None:
         """Record the outcome of a delivery's handler."""
         self._write(slot, counter | _BITS[progress])
+
+    def ack(self, slot: int, counter: int) -> None:
+        """Mark a started delivery as done, unless its slot has been reassigned."""
+        if not self._swap and 0 <= slot < self.slots and self._words[slot + 1] == counter:
+            self._words[slot + 1] = counter | DONE_BIT
+        elif self.belongs_to(slot, counter):
+            self.end(slot, counter, DONE)
 
     def _write(self, slot: int, word: int) -> None:
         if 0 <= slot < self.slots:

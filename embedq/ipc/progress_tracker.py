@@ -92,7 +92,7 @@ class HostTracker:
             self._slots.update(zip(leases, self._free[:count], strict=False))
             del self._free[:count]
         for lease in leases:
-            self._engine.auto_renew(lease, alive)
+            lease.liveness_check = alive
         return count
 
     def started(self, lease: Lease, /) -> None:
@@ -108,7 +108,7 @@ class HostTracker:
         for lease, disposition in pairs:
             slot = self._slots.get(lease, -1)
             if disposition is ACK:
-                table.end(slot, lease.counter, Progress.DONE)
+                table.ack(slot, lease.counter)
             elif isinstance(disposition, Released):
                 table.clear(slot)
             else:  # includes an ack with a result, which cannot be recovered from a status bit

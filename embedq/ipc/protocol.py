@@ -441,6 +441,8 @@ def disposition_to_wire(
 ) -> WireDisposition:
     """Convert a disposition, redacting its error before it leaves this process."""
     token = (lease.group.id, lease.seq, lease.counter)
+    if disposition is ACK:  # several times faster than a class pattern
+        return WireDisposition(*token)
     match disposition:
         case AckWithResult():
             return WireDisposition(*token, result=disposition.result)

@@ -252,12 +252,12 @@ class PrefetchBuffer:
             lease = self.waiting.popleft()  # Atomic, so the usual case needs no lock.
         except IndexError:
             return None
-        message, (_, counters, expected) = lease.message, self._plan
+        message, plan = lease.message, self._plan
         priority = message.priority
         if priority not in _PRIORITIES:  # The checksum does not cover this column.
             priority = 0
         if (
-            counters[priority] == expected[priority]
+            plan.counters[priority] == plan.expected[priority]
             and perf_counter() < self.deadline
             and lease.group.leases.get(lease.seq) is lease  # `is_held`, inlined
             and (message.expires is None or message.expires > self._runner.backend.now_ms())

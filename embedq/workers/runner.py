@@ -133,7 +133,7 @@ class Runner:
             return invocation.undecoded
         if self._harness is not None:
             return self._harness.call(
-                self, invocation, lambda: self._invoke(invocation, arguments)
+                self, invocation, partial(self._invoke, invocation, arguments)
             )
         try:
             value = self._invoke(invocation, arguments)
@@ -255,6 +255,10 @@ class Runner:
         if type(value) is AckWithResult:
             self._check_fork()
             return [(invocation.leases[0], value)]
+        return self._interpret(invocation, value)
+
+    def _interpret(self, invocation: Invocation, value: object) -> Settlements:
+        """Handle the less common return values. Its closures would slow down `returned`."""
         if value is None:
             return self._settlements(invocation, lambda _: ACK)
         unfinished = _unfinished(value)

@@ -33,7 +33,7 @@ from embedq.ipc.client.connection import (
 )
 from embedq.ipc.client.handles import HeldLeases, RemoteGroup, RemoteLease, RemoteQueue
 from embedq.ipc.keys import ClientKeys
-from embedq.ipc.progress import Progress, ProgressTable
+from embedq.ipc.progress import DONE, STARTED, Progress, ProgressTable
 from embedq.ipc.protocol import (
     REQUIRED_DESCRIPTORS,
     WORKER_DIED,
@@ -397,7 +397,7 @@ class RemoteEngine:
         for lease in leases:
             if isinstance(lease, RemoteLease) and table is not None:
                 with self._progress_lock:
-                    lease.progress = Progress.LISTENER if lease.for_listener else Progress.STARTED
+                    lease.progress = Progress.LISTENER if lease.for_listener else STARTED
                     table.start(lease.slot, lease.counter, for_listener=lease.for_listener)
 
     def ended(self, pairs: SettlePairs) -> None:
@@ -407,16 +407,19 @@ class RemoteEngine:
             if not isinstance(lease, RemoteLease) or table is None:
                 continue
             with self._progress_lock:
+                if disposition is ACK:
+                    lease.progress = DONE
+                    table.ack(lease.slot, lease.counter)
+                    continue
                 owns_slot = table.belongs_to(lease.slot, lease.counter)
                 if isinstance(disposition, Released):
                     lease.progress = None
                     if owns_slot:
                         table.clear(lease.slot)
                     continue
-                progress = Progress.DONE if disposition is ACK else Progress.FAILED
-                lease.progress = progress
+                lease.progress = Progress.FAILED
                 if owns_slot:
-                    table.end(lease.slot, lease.counter, progress)
+                    table.end(lease.slot, lease.counter, Progress.FAILED)
 
     def now_ms(self) -> int:
         """Return the host's wall clock time in milliseconds."""
@@ -699,7 +702,7 @@ class RemoteEngine:
         pairs = list(pairs)
         size = 0
         for index, (_, disposition) in enumerate(pairs):
-            if isinstance(disposition, AckWithResult):
+            if disposition is not ACK and isinstance(disposition, AckWithResult):
                 size += protocol.result_size(disposition.result)
                 if index and size > self.limits.batch_bytes:
                     return pairs[:index], pairs[index:]

@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 from collections.abc import Callable, Iterable
-from typing import TYPE_CHECKING, Final, cast
+from typing import Final
 
 from embedq.broker.admin import GroupInfo, QueueInfo
 from embedq.broker.ready import Entry
@@ -11,9 +11,6 @@ from embedq.broker.state import Lease
 from embedq.ipc.progress import Progress, encode_word
 from embedq.ipc.protocol import HeldLease, WireLease
 from embedq.locks import new_lock
-
-if TYPE_CHECKING:
-    from embedq.broker.state import GroupState
 
 
 class RemoteQueue:
@@ -79,11 +76,9 @@ class RemoteLease(Lease):
     __slots__ = ("for_listener", "progress", "slot")
 
     def __init__(self, group: RemoteGroup, wire: WireLease, now: float) -> None:
-        message = wire.message
+        message, deadline = wire.message, now + wire.lease_ms / 1000
         # Consumers use only the attributes that GroupState and RemoteGroup have in common.
-        state = cast("GroupState", group)
-        deadline = now + wire.lease_ms / 1000
-        super().__init__(state, message.seq, wire.attempt, wire.counter, deadline)
+        Lease.__init__(self, group, message.seq, wire.attempt, wire.counter, deadline)  # type: ignore[arg-type]
         self.message = message
         self.slot = wire.mark
         self.progress: Progress | None = None
@@ -196,8 +191,7 @@ class HeldLeases:
     def mark_auto_renewed(self, leases: Iterable[Lease]) -> None:
         """Record that the host already renews these leases."""
         with self._lock:
-            for lease in leases:
-                self._renewed[lease] = _always
+            self._renewed.update(dict.fromkeys(leases, _always))
 
     def auto_renew(self, lease: Lease, alive: Callable[[], bool]) -> bool:
         """Set a lease's liveness check, and return whether the host must start renewing it."""

@@ -9,18 +9,19 @@ from functools import partial
 from typing import Any, Final, NamedTuple
 
 from embedq.broker.aio import LoopWaiter, aput_idempotent, current_bridge
+from embedq.broker.claim import ClaimResult
 from embedq.broker.core import CompositeTask
 from embedq.broker.dispositions import RELEASED, Disposition
 from embedq.broker.encoding import check_batch, plain_row
 from embedq.broker.engine import Engine
 from embedq.broker.idempotence import IdempotentPuts, IdempotentRowsPut
 from embedq.broker.put import RowsPut
-from embedq.broker.settle import Settlement
+from embedq.broker.settle import Settlement, SettlePairs
 from embedq.broker.state import GroupState, Lease, QueueState
 from embedq.errors import EmbedqError, GroupNotFound, InvalidOption, QueueNotFound, StaleLease
 from embedq.ipc import protocol
 from embedq.ipc.host.calls import CallHandler, OnWorkerExit
-from embedq.ipc.host.session import Session
+from embedq.ipc.host.session import Session, SessionLease
 from embedq.ipc.protocol import check_put, check_row, disposition_from_wire, error_to_wire
 from embedq.ipc.rpc import Handler
 from embedq.storage.ops import Op, PutResult
@@ -50,13 +51,12 @@ class _SettleRequest(NamedTuple):
 
     session: Session
     n: int
-    leases: list[Lease | None]
+    leases: list[SessionLease | None]
     counters: list[int]
     task: Settlement
 
     def stale_positions(self) -> list[int]:
-        stale = {None, *self.task.stale}
-        return [position for position, lease in enumerate(self.leases) if lease in stale]
+        return _stale_positions(self.leases, self.task.stale)
 
 
 class _RecordedSettlements(CompositeTask):
@@ -380,15 +380,11 @@ class RequestHandler:
             return
         found, counters = session.begin_settle(request.endings)
         try:
-            pairs = self._pairs(request.endings, found, [])
-            task = Settlement(
-                self._engine, [(lease, disposition) for _, lease, disposition in pairs]
-            )
+            task = Settlement(self._engine, _pairs(request.endings, found))
         except BaseException:
             session.abort_settle(counters)
             raise
-        leases = [None if held is None else held.lease for held in found]
-        self._settlements.append(_SettleRequest(session, n, leases, counters, task))
+        self._settlements.append(_SettleRequest(session, n, found, counters, task))
         session.committing.add(n)
 
     def _settlements_done(self, batch: _RecordedSettlements, error: BaseException | None) -> None:
@@ -410,70 +406,45 @@ class RequestHandler:
         session.advance_watermark(request.seen)
         cached = session.cached_result(n)
         found, taken = session.begin_settle(() if cached is not None else request.endings)
-        stale: list[int] = list(cached) if isinstance(cached, list) else []
+        expired: list[Lease] = []
         try:
-            pairs = self._pairs(request.endings, found, stale)
+            pairs = _pairs(request.endings, found)
             if session.is_backpressured:
-                await self._settle_now(pairs, stale)
+                expired = await self._engine.asettle(pairs)
                 pairs = []
                 await session.wait_writable()
-            leases = await self._claim(session, request, pairs, stale)
+            result = await self._claim(session, request, pairs)
         except BaseException:
             session.abort_settle(taken)
             raise
         session.remove_leases(taken)
+        leases, expired = result.leases, expired + result.stale
+        stale = cached if isinstance(cached, list) else _stale_positions(found, expired)
         session.cache_result(n, stale)
         wire_leases, size = await self._deliver(session, leases, request)
         while leases and not wire_leases and session.address is not None:
             # The leases were released because the client was not reading. Claim again later.
             await session.wait_writable()
-            leases = await self._claim(session, request, (), stale)
+            leases, _ = await self._claim(session, request, ())
             wire_leases, size = await self._deliver(session, leases, request)
-        self.respond(session, protocol.SettleAndClaimResult(n, wire_leases, sorted(stale)), size)
-
-    @staticmethod
-    def _pairs(
-        dispositions: Sequence[protocol.WireDisposition], found: Sequence[Any], stale: list[int]
-    ) -> list[tuple[int, Lease, Disposition]]:
-        pairs = []
-        for position, held in enumerate(found):
-            if held is None:
-                stale.append(position)
-            else:
-                pairs.append((position, held.lease, disposition_from_wire(dispositions[position])))
-        return pairs
-
-    async def _settle_now(
-        self, pairs: Sequence[tuple[int, Lease, Disposition]], stale: list[int]
-    ) -> None:
-        stale_leases = await self._engine.asettle(
-            [(lease, disposition) for _, lease, disposition in pairs]
-        )
-        stale += [position for position, lease, _ in pairs if lease in stale_leases]
+        self.respond(session, protocol.SettleAndClaimResult(n, wire_leases, stale), size)
 
     async def _claim(
-        self,
-        session: Session,
-        request: protocol.SettleAndClaim,
-        pairs: Sequence[tuple[int, Lease, Disposition]],
-        stale: list[int],
-    ) -> list[Lease]:
+        self, session: Session, request: protocol.SettleAndClaim, pairs: SettlePairs
+    ) -> ClaimResult:
         engine, group = self._engine, self.group(request.group)
         limit = min(request.most, engine.limits.batch_messages)
         if group.queue.has_large_bodies:
             limit = min(limit, _MAX_LARGE_CLAIM)
-        result = await engine.asettle_and_claim(
+        return await engine.asettle_and_claim(
             group,
-            [(lease, disposition) for _, lease, disposition in pairs],
+            pairs,
             limit,
             lease_s=None if request.lease_ms is None else request.lease_ms / 1000,
             timeout=None if request.wait_ms is None else request.wait_ms / 1000,
             session=session.id,
             waiter=session.waiters.get(request.n),
         )
-        if result.stale:
-            stale += [position for position, lease, _ in pairs if lease in result.stale]
-        return result.leases
 
     async def _deliver(
         self, session: Session, leases: list[Lease], request: protocol.SettleAndClaim
@@ -489,6 +460,7 @@ class RequestHandler:
         now, limit = engine.monotonic(), engine.limits.batch_bytes
         can_receive = session.address is not None and not session.is_backpressured
         deadline, remaining_ms = 0.0, 0
+        group_attempts = leases[0].group.max_attempts if leases else 0
         for lease in leases:
             message = lease.message
             size += len(message.body) + len(message.headers or b"") + _ENVELOPE
@@ -496,11 +468,12 @@ class RequestHandler:
                 undelivered.append(lease)
                 continue
             if request.keep:
-                engine.auto_renew(lease, alive)
+                lease.liveness_check = alive
             if lease.deadline != deadline:  # the leases of one claim share a deadline
                 deadline = lease.deadline
                 remaining_ms = max(0, round((deadline - now) * 1000))
-            max_attempts, suspect = lease.max_attempts, lease.is_suspect
+            max_attempts = group_attempts if message.max_attempts is None else message.max_attempts
+            suspect = lease.entry is not None and lease.is_suspect
             slot = session.add(lease, for_listener=request.outside)
             wire_leases.append(
                 protocol.WireLease(
@@ -550,6 +523,23 @@ class RequestHandler:
         await self._close_session(session)
         session.enqueue(protocol.Ok(request.n))
         self._flush(session)
+
+
+def _pairs(
+    dispositions: Sequence[protocol.WireDisposition], found: Sequence[SessionLease | None]
+) -> list[tuple[Lease, Disposition]]:
+    """Pair the leases that were found with their dispositions."""
+    return [
+        (held.lease, disposition_from_wire(dispositions[position]))
+        for position, held in enumerate(found)
+        if held is not None
+    ]
+
+
+def _stale_positions(found: Sequence[SessionLease | None], stale: Sequence[Lease]) -> list[int]:
+    """Return the positions of the leases that are unknown or stale."""
+    leases = set(stale)
+    return [index for index, held in enumerate(found) if held is None or held.lease in leases]
 
 
 def _recorded_put_result(n: int, recorded: PutResult) -> protocol.PutResult:

@@ -6,7 +6,9 @@ import asyncio
 import logging
 from collections import OrderedDict, deque
 from collections.abc import Callable, Iterable, Mapping, Sequence
-from typing import Final, NamedTuple
+from typing import Final
+
+import msgspec
 
 from embedq.broker.aio import LoopWaiter
 from embedq.broker.idempotence import RequestLog
@@ -33,7 +35,7 @@ _MESSAGE_BYTES: Final = 1 << 20
 _MESSAGE_FRAMES: Final = 1_000
 
 
-class SessionLease(NamedTuple):
+class SessionLease(msgspec.Struct, frozen=True):
     """A lease and its slot in the client's progress table, or -1 if it has none."""
 
     lease: Lease
@@ -149,21 +151,23 @@ class Session:
         taken = []
         for disposition in dispositions:
             held = self.find(disposition)
-            if held is None or held.lease.counter in self.settling:
+            if held is None or (counter := held.lease.counter) in self.settling:
                 found.append(None)
                 continue
-            self.settling.add(held.lease.counter)
-            taken.append(held.lease.counter)
+            self.settling.add(counter)
+            taken.append(counter)
             found.append(held)
         return found, taken
 
-    def remove_leases(self, counters: Iterable[int]) -> None:
+    def remove_leases(self, counters: Sequence[int]) -> None:
         """Remove leases and free their slots."""
+        self.settling.difference_update(counters)
+        if self.known_started or self.recovered or self._old_counters:  # only after a failover
+            for counter in counters:
+                self.known_started.discard(counter)
+                self.recovered.pop(counter, None)
+                self._old_counters.pop(counter, None)
         for counter in counters:
-            self.settling.discard(counter)
-            self.known_started.discard(counter)
-            self.recovered.pop(counter, None)
-            self._old_counters.pop(counter, None)
             held = self.leases.pop(counter, None)
             if held is not None and held.slot >= 0:
                 self._free_slots.append(held.slot)

@@ -7,6 +7,7 @@ from pathlib import Path
 from typing import cast
 
 import pytest
+from msgspec.structs import replace
 
 from embedq.broker.dispositions import ACK, RELEASED, Nack
 from embedq.broker.idempotence import RequestLog
@@ -121,7 +122,7 @@ def test_listener_deliveries_count_an_attempt_but_no_crash(
 ) -> None:
     client = Client(tmp_path, marked=False)
     leases = client.session.leases
-    leases.update({counter: held._replace(for_listener=True) for counter, held in leases.items()})
+    leases.update({counter: replace(held, for_listener=True) for counter, held in leases.items()})
     orphans = client.classify()
     assert orphans.crashed == []
     assert len(orphans.timed_out) == 5
