@@ -57,10 +57,13 @@ def huey_processes(run: Run) -> float:
 
 
 def get_and_ack(library: libraries.Library, backlog: int, run: Run) -> float:
-    """Get and acknowledge one message at a time."""
+    """Get and acknowledge one message at a time. The first pass grows the WAL to its full size."""
+    count = run.count(backlog // 2)
     with library(run) as operations:
-        operations.put_many(2 * run.count(backlog // 2))
-        return rate(operations.get_and_ack, run.count(500))
+        for _ in range(2):
+            operations.put_many(2 * count)
+            result = rate(operations.get_and_ack, count)
+    return result
 
 
 def latency(run: Run) -> dict[str, float]:

@@ -3,6 +3,7 @@
 import multiprocessing
 import threading
 from functools import partial
+from queue import SimpleQueue
 from tempfile import TemporaryDirectory
 
 import zmq
@@ -38,6 +39,29 @@ def put_with_busy_thread(library: Library, run: Run) -> float:
             return rate(operations.put, run.count(40))
         finally:
             stop.set()
+
+
+def ideal_group_commit(threads: int, run: Run) -> float:
+    """Insert one row for every thread in each commit, which bounds the rate of concurrent puts."""
+    waiting: SimpleQueue[threading.Lock] = SimpleQueue()
+    count = run.count(400)
+
+    def write() -> None:
+        with libraries.raw_sqlite(run) as operations:
+            for _ in range(2 * count):  # includes the warm-up
+                batch = [waiting.get() for _ in range(threads)]
+                operations.put_many(threads)
+                for committed in batch:
+                    committed.release()
+
+    def submit() -> None:
+        committed = threading.Lock()
+        committed.acquire()
+        waiting.put(committed)
+        committed.acquire()
+
+    threading.Thread(target=write).start()
+    return rate(submit, count, threads)
 
 
 def serve_inserts(endpoint: str, run: Run) -> None:
@@ -78,6 +102,7 @@ CASES: dict[str, Case] = {
     "put over IPC": partial(put, partial(libraries.embedq, sidecar=True)),
     "sqlite3 put over ZeroMQ": insert_over_zeromq,
     "put, 16 threads": partial(put, libraries.embedq, threads=16),
+    "sqlite3 put, 16 threads": partial(ideal_group_commit, 16),
     "put, busy thread": partial(put_with_busy_thread, libraries.embedq),
     "sqlite3 put, busy thread": partial(put_with_busy_thread, libraries.raw_sqlite),
     "put_many(100)": partial(put_many, libraries.embedq, 100),
@@ -91,6 +116,7 @@ RATIOS = [
     ("put over IPC", "sqlite3 put over ZeroMQ"),
     ("sqlite3 put over ZeroMQ", "sqlite3 put"),
     ("put, 16 threads", "sqlite3 put"),
+    ("sqlite3 put, 16 threads", "sqlite3 put"),
     ("put, busy thread", "sqlite3 put, busy thread"),
     *(("put_many(100)", f"{name} bulk(100)") for name in BULK_PEERS),
     ("put_many(500)", "localqueue bulk(500)"),

@@ -25,7 +25,7 @@ def stats_ms(queues: int, run: Run) -> float:
     with Broker(run.path, durability="normal") as broker:
         for number in range(run.count(queues)):
             broker.queue(f"queue-{number}").put(BODY)
-        return 1000 / rate(broker.stats, 3)
+        return 1000 / rate(broker.stats, 30_000 // queues)
 
 
 def _elapsed_ms(operation: Callable[[], object]) -> float:
