@@ -141,8 +141,8 @@ def test_exited_client_gets_no_grace_period(hosts: Hosts) -> None:
     first, second = put(hosts, 2)
     client = Client(hosts)
     client.claim(2, 1)
-    client.peer.close()
     client.table.close(remove=False)
+    client.peer.close()
     group = hosts.open(grace_s=3_600)
     leases: dict[int, tuple[int, bool]] = {}
     while len(leases) < 2:
@@ -298,8 +298,8 @@ def test_progress_of_a_killed_client_is_applied_by_a_later_host(
     put(hosts, 4)
     client = Client(hosts)
     leases = claim_mixed(client)
-    client.peer.close()
     client.table.close(remove=False)  # simulates a kill
+    client.peer.close()
     for _ in range(between):
         hosts.open(serve=False)  # crashes before recovering any session
     group = hosts.open(grace_s=60)
@@ -323,8 +323,8 @@ def test_progress_is_applied_after_a_lost_welcome_frame(
     welcome = client.peer.hello(epoch=client.epoch, marks=str(client.table.path), held=held)
     assert len(welcome.tokens) == 4  # reissued, but the table still has the first epoch
     hosts.open(serve=False)
-    client.peer.close()
     client.table.close(remove=False)
+    client.peer.close()
     group = hosts.open(grace_s=60)
     assert redelivered(hosts, group, 3) == expected(leases)
     assert not still_stored(hosts, leases)
@@ -336,8 +336,8 @@ def test_host_that_ignores_progress_tables_is_detected(
     put(hosts, 4)
     client = Client(hosts)
     leases = claim_mixed(client)
-    client.peer.close()
     client.table.close(remove=False)
+    client.peer.close()
     monkeypatch.setattr("embedq.ipc.host.session.read_words", lambda _: [])
     group = hosts.open(grace_s=60)
     assert redelivered(hosts, group, 4) != expected(leases)
@@ -360,8 +360,8 @@ def test_progress_survives_a_kill_during_rewrite(hosts: Hosts, renamed: int) -> 
     how = [Progress.DONE, Progress.FAILED, Progress.STARTED]
     words = [(held[at].mark, encode_word(counters[at], how[at])) for at in range(3)]
     InterruptedWrites.writes(client.table, renamed, welcome.epoch, words)
-    client.peer.close()
     client.table.close(remove=False)
+    client.peer.close()
     assert redelivered(hosts, group, 3) == expected(leases)
     assert not still_stored(hosts, leases)
 
