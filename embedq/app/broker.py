@@ -105,7 +105,11 @@ class Broker(JobsMixin):
         }
         self.holder = BackendHolder(arguments, clock, limits)
         #: The registered consumers and background services.
-        self.consumers = Consumers(lambda: self.settings.redact)
+        self.consumers = Consumers(
+            redact=lambda: self.settings.redact,
+            get_path=lambda: self.holder.pinned_settings.path,
+            set_path=lambda path: self.override(path=path),
+        )
         self._signals: Signals | None = None
         self._listeners: ListenerService | None = None
         #: The event loop of `async with broker:` or the ASGI lifespan, while it is active.

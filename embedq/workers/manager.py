@@ -85,7 +85,7 @@ class ConsumerManager:
         if is_worker():
             raise UsageError(
                 "cannot start consumers inside a worker process",
-                hint="start the broker in the application",
+                hint="start the broker in the application; a handler can put without starting it",
             )
         if not self._started:
             self._hooks.run_start()

@@ -319,9 +319,17 @@ class Consumers:
         """Return the registries of all brokers in this process."""
         return list(cls._all)
 
-    def __init__(self, redact: Callable[[], Redact | None] = lambda: None) -> None:
+    def __init__(
+        self,
+        redact: Callable[[], Redact | None] = lambda: None,
+        get_path: Callable[[], str] = str,
+        set_path: Callable[[str], object] = lambda _: None,
+    ) -> None:
         #: Returns the broker's `redact` setting.
         self.redact = redact
+        #: Return and replace the broker's database path.
+        self.get_path = get_path
+        self.set_path = set_path
         self.services: list[Service] = []
         self.hooks = Hooks()
         self._all.add(self)

@@ -125,7 +125,7 @@ class Worker:
             pkgutil.resolve_name(name)()
         for name in config.modules:
             importlib.import_module(name)
-        spec, consumers = load_consumer(config.reference)
+        spec, consumers = load_consumer(config.reference, config.path)
         self._hooks = consumers.hooks
         backend = self._backend = self._make_backend(consumers)
         backend.open(CONNECT_TIMEOUT_S)
@@ -237,13 +237,24 @@ class LoadedConsumer(NamedTuple):
     consumers: Consumers
 
 
-def load_consumer(reference: HandlerReference) -> LoadedConsumer:
-    """Import a handler's module and return its consumer, or raise NoHandler."""
+def load_consumer(reference: HandlerReference, path: str) -> LoadedConsumer:
+    """Import a handler's module and return its consumer for a database, or raise NoHandler."""
     importlib.import_module(reference.module)
-    for consumers in Consumers.instances():
-        for spec in consumers:
-            if _matches(spec, reference):
-                return LoadedConsumer(spec, consumers)
+    found = [
+        LoadedConsumer(spec, consumers)
+        for consumers in Consumers.instances()
+        for spec in consumers
+        if _matches(spec, reference)
+    ]
+    if len(found) == 1:
+        # The imported broker could resolve another path, for example after a chdir().
+        found[0].consumers.set_path(path)
+        return found[0]
+    if found:  # Several brokers share the handler.
+        real_path = os.path.realpath(path)
+        return max(
+            found, key=lambda each: os.path.realpath(each.consumers.get_path()) == real_path
+        )
     raise NoHandler(
         f"{reference}: importing the module registers no consumer {reference.name!r} of queue "
         f"{reference.queue!r}, group {reference.group!r}",

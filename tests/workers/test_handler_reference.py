@@ -117,7 +117,7 @@ def test_every_field_of_a_reference_must_match() -> None:
     broker = Broker(":memory:")
     broker.queue("found-here").consumer(pool="process", group="a", compete=True)(ship)
     where = HandlerReference(__name__, "ship", "found-here", "a", "ship")
-    spec, consumers = load_consumer(where)
+    spec, consumers = load_consumer(where, ":memory:")
     assert (spec.queue, spec.group) == ("found-here", "a")
     assert list(consumers) == [spec]
     for other in (
@@ -127,4 +127,4 @@ def test_every_field_of_a_reference_must_match() -> None:
         where._replace(qualname="handle"),
     ):
         with pytest.raises(NoHandler, match="registers no consumer"):
-            load_consumer(other)
+            load_consumer(other, ":memory:")

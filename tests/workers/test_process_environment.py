@@ -137,3 +137,62 @@ for mailer in (first, Mailer("b"), first):
         assert sorted(app.records()) == [["a"], ["b"]]
         with pytest.raises(DuplicateConsumer):
             app.module.jobs.consumer(app.module.Mailer("c").send)
+
+
+@pytest.mark.parametrize(
+    ("in_application", "in_handler"),
+    [
+        ("pass", "os.chdir('other')"),
+        ("broker.stats(); os.chdir('other')", "pass"),
+        ("broker.override(path='other/q.db')", "pass"),
+    ],
+)
+def test_handler_puts_into_the_database_of_its_application(tmp_path, in_application, in_handler):
+    source = f"""
+import os
+from embedq import Broker
+
+broker = Broker("q.db")
+jobs, results = broker.queue("jobs", max_attempts=1), broker.queue("results")
+
+@jobs.consumer(pool="process")
+def work():
+    {in_handler}
+    results.put("done")
+
+if __name__ == "__main__":
+    {in_application}
+    with broker:
+        jobs.put(1)
+        jobs.join()
+        assert results.get(0).body == "done"
+"""
+    (tmp_path / "other").mkdir()
+    (tmp_path / "app.py").write_text(source)
+    processes.run([sys.executable, str(tmp_path / "app.py")], cwd=tmp_path, timeout=60, check=True)
+
+
+def test_handler_shared_by_two_brokers_uses_the_hooks_and_database_of_each(tmp_path):
+    source = """
+from embedq import Broker
+
+brokers = {name: Broker(f"{name}.db") for name in "ab"}
+started = []
+
+def work():
+    for broker in brokers.values():
+        broker.queue("results").put(started[0])
+
+for name, broker in brokers.items():
+    broker.on_worker_start(lambda name=name: started.append(name))
+    broker.queue("jobs", max_attempts=1).consumer(pool="process")(work)
+
+if __name__ == "__main__":
+    with brokers["a"], brokers["b"]:
+        for name, broker in brokers.items():
+            broker.queue("jobs").put(1)
+            broker.queue("jobs").join()
+            assert [each.queue("results").get(0).body for each in brokers.values()] == [name] * 2
+"""
+    (tmp_path / "app.py").write_text(source)
+    processes.run([sys.executable, str(tmp_path / "app.py")], cwd=tmp_path, timeout=60, check=True)
