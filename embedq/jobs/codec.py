@@ -156,7 +156,13 @@ class CallCodec:
         try:
             bound = self.signature.bind(*range(count), **{key: key for key in keywords})
         except TypeError as error:
-            raise TypeError(f"invalid arguments for job {self._name!r}: {error}") from None
+            text = f"invalid arguments for job {self._name!r}: {error}"
+            if hasattr(self._function, "__wrapped__"):
+                text += (
+                    "; if a decorator changes the arguments, declare the job on a plain function "
+                    "that calls the decorated one"
+                )
+            raise TypeError(text) from None
         plan = {}
         for name, keys in bound.arguments.items():
             parameter = self.signature.parameters[name]

@@ -122,7 +122,9 @@ class JobContext:
         try:
             value = await asyncio.to_thread(self._load, name, function)
             if value is _MISSING:
-                value = await function(*args, **kwargs)
+                value = function(*args, **kwargs)
+                if inspect.isawaitable(value):  # A plain function has already done its work.
+                    value = await value
                 value = await asyncio.to_thread(self._save, name, function, value)
         except BaseException:
             self._used.discard(name)

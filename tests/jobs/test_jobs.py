@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import asyncio
+import functools
 import threading
 from concurrent.futures import ThreadPoolExecutor
 from dataclasses import dataclass
@@ -390,3 +391,24 @@ def test_blocking_result_on_the_event_loop_of_the_job_is_refused(idle):
             assert await handle.aresult(TIMEOUT_S) == handle.result() == 42
 
     asyncio.run(main())
+
+
+def test_decorator_that_supplies_an_argument_gets_a_hint(broker):
+    @functools.wraps(add)
+    def add_to_ten(b: int) -> int:
+        return add(10, b)
+
+    with pytest.raises(TypeError, match="plain function"):
+        broker.job(add_to_ten).enqueue(b=1)
+
+
+def test_async_step_stores_the_result_of_a_plain_function(broker):
+    calls = []
+
+    @broker.job(retry=RetryPolicy(max_attempts=2, base="1ms"))
+    async def charge() -> None:
+        await embedq.astep("charge", calls.append, 1)
+        assert embedq.current_job().attempt == 2
+
+    charge.enqueue().result(TIMEOUT_S)
+    assert calls == [1]
