@@ -23,7 +23,7 @@ _ERROR_FLOOR: Final = 64
 # MessagePack needs one byte for the array and at most five for each string header.
 _ERROR_OVERHEAD: Final = 16
 _ELLIPSIS: Final = "…".encode()
-_FRAMES, _CAUSES = 20, 3
+_FRAMES, _CAUSES, _MEMBERS = 20, 3, 5
 
 
 class Draft(msgspec.Struct, frozen=True, gc=False):
@@ -259,7 +259,7 @@ class ErrorInfo(Serializable, msgspec.Struct, frozen=True, array_like=True, gc=F
     @classmethod
     def from_exception(cls, error: BaseException, *, limit: int = LIMITS.error_bytes) -> Self:
         """Create an ErrorInfo from an exception, its innermost frames and its causes."""
-        frames = _format_chain(error, limit)
+        frames = _format_chain(error, limit, [])
         return cls.capped(_type_name(error), _safe_str(error), frames, limit=limit)
 
     def encode(self) -> bytes:
@@ -314,21 +314,49 @@ def _safe_str(error: BaseException) -> str:
         return f"<str() raised {_type_name(broken)}>"
 
 
-def _format_chain(error: BaseException, limit: int) -> str:
-    """Format the tracebacks of an exception and its causes, oldest first."""
+def _format_chain(error: BaseException, limit: int, members: list[BaseException]) -> str:
+    """Format the tracebacks of an exception, its causes and its sub-exceptions, oldest first.
+
+    `members` collects the sub-exceptions of all exception groups, to limit their total number.
+    """
     parts: list[str] = []
     current: BaseException | None = error
     for _ in range(_CAUSES + 1):
         if current is None:
             break
-        frames = _format_frames(current.__traceback__)
-        summary = (
-            "" if current is error else f"{_type_name(current)}: {_safe_str(current)[:200]}\n"
-        )
-        parts.append(f"{frames[-limit:]}{summary}")
+        frames = _format_frames(current.__traceback__) + _format_notes(current)
+        parts.append(frames[-limit:] + ("" if current is error else _summary(current)))
+        if isinstance(current, BaseExceptionGroup) and (
+            text := _format_members(current, limit, members)
+        ):
+            parts.append(text)
         explicit = current.__cause__ is not None or current.__suppress_context__
         current = current.__cause__ if explicit else current.__context__
-    return "then\n".join(reversed(parts))
+    return "The above led to the following exception:\n".join(reversed(parts))
+
+
+def _format_members(
+    group: BaseExceptionGroup[BaseException], limit: int, members: list[BaseException]
+) -> str:
+    text = ""
+    for number, member in enumerate(group.exceptions, 1):
+        if len(members) == _MEMBERS:
+            break
+        members.append(member)
+        text += f"Sub-exception {number} of {len(group.exceptions)}:\n"
+        text += _format_chain(member, limit, members) + _summary(member)
+    return text
+
+
+def _format_notes(error: BaseException) -> str:
+    notes = vars(error).get("__notes__")
+    if not isinstance(notes, list):
+        return ""
+    return "".join(f"Note: {note}\n" for note in notes if isinstance(note, str))
+
+
+def _summary(error: BaseException) -> str:
+    return f"{_type_name(error)}: {_safe_str(error)[:200]}\n"
 
 
 def _format_frames(traceback: TracebackType | None) -> str:

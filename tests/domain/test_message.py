@@ -271,7 +271,32 @@ def test_causes_are_listed_oldest_first():
     with pytest.raises(ValueError, match="outer") as caught:
         fail(ValueError("outer"), cause=KeyError("inner"))
     traceback = ErrorInfo.from_exception(caught.value).traceback
-    assert traceback.index("KeyError: 'inner'") < traceback.index("then") < len(traceback)
+    assert traceback.index("KeyError: 'inner'") < traceback.index("led to") < len(traceback)
+
+
+def test_members_of_nested_exception_groups_are_described():
+    with pytest.raises(ValueError, match="first") as caught:
+        fail(ValueError("first"), cause=OSError("cause"))
+    group = ExceptionGroup("outer", [caught.value, ExceptionGroup("inner", [KeyError("second")])])
+    traceback = ErrorInfo.from_exception(group).traceback
+    for part in ("in fail", "OSError: cause", "ValueError: first", "KeyError: 'second'"):
+        assert part in traceback
+
+
+def test_only_the_first_members_of_a_large_exception_group_are_described():
+    group = ExceptionGroup("many", [ValueError(number) for number in range(10_000)])
+    for member in group.exceptions:
+        member.__context__ = group
+    traceback = ErrorInfo.from_exception(group).traceback
+    assert "ValueError: 0\n" in traceback
+    assert traceback.count("ValueError") < 20
+
+
+def test_exception_notes_are_part_of_the_traceback():
+    error = ValueError("invalid")
+    error.add_note("in row 7")
+    info = ErrorInfo.from_exception(error)
+    assert (info.message, info.traceback) == ("invalid", "Note: in row 7\n")
 
 
 def test_suppressed_context_is_omitted():
@@ -285,7 +310,7 @@ def test_suppressed_context_is_omitted():
 def test_cyclic_cause_chain_terminates():
     one, other = ValueError("one"), KeyError("other")
     one.__cause__, other.__cause__ = other, one
-    assert ErrorInfo.from_exception(one).traceback.count("then") == 3
+    assert ErrorInfo.from_exception(one).traceback.count("led to") == 3
 
 
 def test_an_endless_recursion_is_described():
