@@ -70,5 +70,5 @@ def redact_error(error: ErrorInfo | None, redact: Redact | None) -> ErrorInfo | 
 
 def encode_error(error: ErrorInfo | None, redact: Redact | None) -> bytes | None:
     """Redact an error and encode it for storage."""
-    short_repr = redact_error(error, redact)
-    return None if short_repr is None else short_repr.encode()
+    redacted = redact_error(error, redact)
+    return None if redacted is None else redacted.encode()

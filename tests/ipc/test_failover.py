@@ -237,9 +237,9 @@ def test_settlement_resent_to_the_next_host_gets_its_original_result(hosts, kind
 class InterruptedWrites:
     """Discards writes after a limit, simulating a kill during `ProgressTable.rewrite`."""
 
-    def __init__(self, words: memoryview, still_stored: int) -> None:
+    def __init__(self, words: memoryview, limit: int) -> None:
         self.words = words
-        self.left = still_stored
+        self.left = limit
 
     def __getitem__(self, place: int) -> int:
         return self.words[place]
