@@ -223,6 +223,7 @@ def take(name: str, address: Any) -> str:
 
 @pytest.mark.parametrize("name", ["SSPQ", "PHPMQ", "MMQP", "TMQ"])
 def test_expired_message_is_dead_lettered_instead_of_delivered(queue, listen, clock, name):
+    queue.group("default")  # Without a group, maintenance would delete the expired message.
     queue.put(b"late", ttl="10s")
     queue.put(b"in time")
     clock.advance(20)
@@ -232,6 +233,7 @@ def test_expired_message_is_dead_lettered_instead_of_delivered(queue, listen, cl
 
 
 def test_phpmq_ttl_expires_the_message(queue, listen, clock):
+    queue.group("default")
     client = PhpmqClient(listen("PHPMQ").address, speaks_ttl=True)
     client.publish(NAME, b"late", 10)
     wait_until(lambda: queue.stats().stored == 1)
@@ -246,7 +248,7 @@ def test_held_message_expires_only_after_the_client_disconnects(queue, listen, c
     queue.put(b"x", ttl="10s")
     adapter = ADAPTERS[name](None, listener.address)  # type: ignore[arg-type]
     assert adapter.take().body == b"x"
-    clock.advance(20)
+    clock.advance(12)  # less than the ack timeout of TMQ
     assert queue.dead.list() == []
     peer = address_of(adapter.client.socket)  # type: ignore[attr-defined]
     adapter.close()
@@ -262,7 +264,7 @@ def test_held_message_can_be_acked_after_it_expires(queue, listen, clock, name):
     queue.put(b"x", ttl="10s")
     adapter = ADAPTERS[name](None, listen(name).address)  # type: ignore[arg-type]
     assert adapter.take().body == b"x"
-    clock.advance(20)
+    clock.advance(12)  # less than the ack timeout of TMQ
     adapter.done()
     wait_until(lambda: queue.stats().stored == 0)
     assert queue.dead.list() == []
