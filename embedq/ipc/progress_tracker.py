@@ -92,7 +92,7 @@ class HostTracker:
             self._slots.update(zip(leases, self._free[:count], strict=False))
             del self._free[:count]
         for lease in leases:
-            lease.liveness_check = alive
+            self._engine.auto_renew(lease, alive)
         return count
 
     def started(self, lease: Lease, /) -> None:

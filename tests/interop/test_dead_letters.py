@@ -223,7 +223,7 @@ def take(name: str, address: Any) -> str:
 
 @pytest.mark.parametrize("name", ["SSPQ", "PHPMQ", "MMQP", "TMQ"])
 def test_expired_message_is_dead_lettered_instead_of_delivered(queue, listen, clock, name):
-    queue.group("default")  # Without a group, maintenance would delete the expired message.
+    queue.group(start="beginning")  # Otherwise maintenance could delete the expired message.
     queue.put(b"late", ttl="10s")
     queue.put(b"in time")
     clock.advance(20)
@@ -233,7 +233,7 @@ def test_expired_message_is_dead_lettered_instead_of_delivered(queue, listen, cl
 
 
 def test_phpmq_ttl_expires_the_message(queue, listen, clock):
-    queue.group("default")
+    queue.group(start="beginning")
     client = PhpmqClient(listen("PHPMQ").address, speaks_ttl=True)
     client.publish(NAME, b"late", 10)
     wait_until(lambda: queue.stats().stored == 1)

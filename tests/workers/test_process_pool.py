@@ -81,7 +81,7 @@ def work(n: int, delivery: Delivery) -> None:
         time.sleep(60)
 """
 NO_PROGRESS_RECORD = (
-    "from embedq.ipc.progress import ProgressTable as T\nT.end = lambda *_: None\n"
+    "from embedq.ipc.progress import ProgressTable as T\nT.end = T.ack = lambda *_: None\n"
 )
 
 

@@ -468,7 +468,7 @@ class RequestHandler:
                 undelivered.append(lease)
                 continue
             if request.keep:
-                lease.liveness_check = alive
+                engine.auto_renew(lease, alive)
             if lease.deadline != deadline:  # the leases of one claim share a deadline
                 deadline = lease.deadline
                 remaining_ms = max(0, round((deadline - now) * 1000))

@@ -40,7 +40,7 @@ def early_ack() -> None:
 
 def skip_outcomes() -> None:
     """Do not record handler outcomes, so that finished deliveries run again."""
-    ProgressTable.end = lambda *_: None
+    ProgressTable.end = ProgressTable.ack = lambda *_: None
 
 
 def finish_early() -> None:
