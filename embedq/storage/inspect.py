@@ -205,7 +205,10 @@ _INVARIANTS: Final[tuple[tuple[Severity, str, str, str], ...]] = (
     (
         Severity.WARNING,
         "dedup keys belong to no queue",
-        "SELECT count(*), min(seq) FROM dedup WHERE queue NOT IN (SELECT id FROM queue)",
+        (
+            "SELECT count(*), min(seq) FROM dedup WHERE queue NOT IN (SELECT id FROM queue) "
+            "AND queue >= 0"
+        ),  # negative ids hold rate usage; see `limit_state`
         _BUG,
     ),
     (

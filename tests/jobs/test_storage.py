@@ -11,6 +11,7 @@ import pytest
 from embedq import Broker, InvalidPayload, UnsupportedOption, current_job, step
 from embedq.storage import schema
 from embedq.storage.inspect import check
+from embedq.storage.limit_state import stored_usage
 from embedq.storage.salvage import salvage
 from embedq.storage.verify import Verifier
 from tests import processes
@@ -141,3 +142,13 @@ def test_running_step_and_waiting_callers_survive_a_takeover(path, killed):
             return await waits
 
         assert asyncio.run(main()) == [3] * 50
+
+
+def test_rate_usage_passes_the_check_and_survives_salvage(path, tmp_path):
+    with Broker(path) as broker:
+        broker.job(work, name="work", rate="1/h").enqueue(1).result(TIMEOUT_S)
+    salvage(path, tmp_path / "new.db")
+    with closing(sqlite3.connect(tmp_path / "new.db")) as db:
+        assert db.execute("SELECT name FROM queue").fetchall() == [("work",)]
+        assert [usage.deliveries for usage in stored_usage(db, group=1, now=0)] == [1]
+    assert check(path).findings == check(tmp_path / "new.db").findings == []

@@ -226,7 +226,8 @@ class Rebuilder:
     def _complete_queues(self) -> None:
         """Recreate queues that are known only from the name index or from other rows."""
         wanted = self._execute(
-            "SELECT queue FROM msg UNION SELECT queue FROM dead UNION SELECT queue FROM dedup "
+            "SELECT queue FROM msg UNION SELECT queue FROM dead "
+            "UNION SELECT queue FROM dedup WHERE queue >= 0 "  # negative ids hold rate usage
             "UNION SELECT queue FROM consumer_group UNION "
             "SELECT queue FROM suspect WHERE NOT EXISTS (SELECT 1 FROM queue)"
         )
