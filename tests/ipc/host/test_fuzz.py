@@ -99,7 +99,7 @@ def fuzz(host: Host, count: int, seed: int) -> None:
         protocol.WireDisposition(host.group_id, held.message.seq, held.counter)
     )
     assert settled.stale == []
-    found = {message.body for message in host.engine.peek(host.queue, 100)}
+    found = {message.body for message in host.engine.peek(host.queue, count)}
     assert found >= set(bodies)
 
 
@@ -125,6 +125,7 @@ def fuzz_host(unstarted: Host) -> Host:
 
 
 @pytest.mark.slow
+@pytest.mark.timeout(max(280, MESSAGES // 500))
 def test_malformed_input_affects_only_its_sender(
     fuzz_host: Host, caplog: pytest.LogCaptureFixture
 ) -> None:
