@@ -36,8 +36,8 @@ _LONG_LIVED_S: Final = 3.0
 _RETRY_S: Final = 0.02
 
 _IN_USE_HINT: Final = (
-    "that process does not accept connections: stop it first; peek, queues, stats, dead list, "
-    "dead show, doctor, check and backup also work while it runs"
+    "that process is busy or does not accept connections: try again, or stop it first; peek, "
+    "queues, stats, dead list, dead show, doctor, check and backup also work while it runs"
 )
 _IN_MEMORY: Final = "commands cannot use an in-memory database"
 
