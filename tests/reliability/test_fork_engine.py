@@ -87,12 +87,12 @@ def test_child_calls_are_refused_and_the_parent_continues(tmp_path, flags):
 _OUTLIVES = """
 child = os.fork()
 if child == 0:
+    line(child=os.getpid())  # the fork hooks have closed the inherited locks by now
     sys.stdin.readline()
     codes = error_codes()
     engine.close()
     line(codes=codes)
     sys.exit(0)
-line(child=child)
 os.kill(os.getpid(), 9)
 """
 
