@@ -11,6 +11,7 @@ from http.client import HTTPConnection
 import pytest
 
 from embedq import Broker
+from tests.polling import wait_until
 from tests.processes import run
 
 pytestmark = pytest.mark.slow
@@ -96,11 +97,16 @@ def application(environ, start_response):
     start_response("200 OK", [])
     return []
 """
+GUNICORN_CONFIG = """
+def post_worker_init(worker):
+    open(f"{worker.pid}.ready", "w").close()
+"""
 
 
 @pytest.mark.parametrize("options", [[], ["--preload"]], ids=["default", "preload"])
 def test_producers_under_gunicorn_with_gevent_workers(tmp_path, options):
     (tmp_path / "shop.py").write_text(WSGI)
+    (tmp_path / "gunicorn.conf.py").write_text(GUNICORN_CONFIG)
     paths = [f"/{number}" for number in range(60)]
 
     def request(target):
@@ -124,6 +130,8 @@ def test_producers_under_gunicorn_with_gevent_workers(tmp_path, options):
             text=True,
         )
         try:
+            # A worker that is still booting serves no requests and misses SIGTERM.
+            wait_until(lambda: len(list(tmp_path.glob("*.ready"))) == 2)
             with ThreadPoolExecutor(10) as pool:
                 assert set(pool.map(request, paths)) == {200}
             with Broker(tmp_path / "q.db", role="client") as broker:
