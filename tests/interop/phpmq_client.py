@@ -12,9 +12,6 @@ from contextlib import suppress
 from dataclasses import dataclass
 from typing import Any
 
-#: After this many bytes, TCP flow control can split a header that the server wrote at once.
-SMALLEST_WINDOW = 16_384
-
 
 @dataclass(frozen=True)
 class Message:
@@ -46,7 +43,6 @@ class PhpmqClient:
         self.separator = separator
         self.speaks_ttl = speaks_ttl
         self.timeout = timeout
-        self.received = 0
         self.socket = socket.create_connection(address, timeout)
 
     def message(self, kind: int, *packages: tuple[int, bytes]) -> bytes:
@@ -77,11 +73,9 @@ class PhpmqClient:
         """Move a message to the dead letters."""
         self.socket.sendall(self.message(6, (1, queue), (3, id)))
 
-    def receive(self) -> Message:
-        """Wait for a dispatch."""
-        header = self.socket.recv(8)
-        if header and self.received > SMALLEST_WINDOW:
-            header += self._exactly(8 - len(header))
+    def receive(self, *, allow_split: bool = False) -> Message:
+        """Wait for a dispatch. Use `allow_split` where TCP flow control can split its header."""
+        header = self._exactly(8) if allow_split else self.socket.recv(8)
         count = 4 if self.speaks_ttl else 3
         if header != b"H01003%02d" % count:
             raise ClientError(f"invalid message header {header!r}")
@@ -125,7 +119,6 @@ class PhpmqClient:
             raise ClientError("the form of the connection has changed")
 
     def _exactly(self, count: int) -> bytes:
-        self.received += count
         parts = []
         while count:
             if not select.select([self.socket], [], [], self.timeout)[0]:

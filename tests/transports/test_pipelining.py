@@ -146,8 +146,9 @@ def test_phpmq_settlements_all_apply(*, broker, queue, kind, extra, remaining, d
     queue.put_many(BODIES)
     with closing(PhpmqClient(broker.listen(PHPMQ, ttl="never").address)) as client:
         client.consume(b"q", COUNT)
-        ids = [client.receive().id for _ in BODIES]
+        ids = [client.receive(allow_split=True).id for _ in BODIES]
         with ThreadPoolExecutor(1) as pool:
             pool.submit(client.socket.sendall, b"".join(phpmq(kind, (3, i), *extra) for i in ids))
-            assert [client.receive().id for _ in range(remaining)] == ids[:remaining]
+            requeued = [client.receive(allow_split=True).id for _ in range(remaining)]
+            assert requeued == ids[:remaining]
         wait_until(lambda: (queue.stats().stored, queue.stats().dead) == (remaining, dead))
