@@ -402,12 +402,13 @@ def test_decorator_that_supplies_an_argument_gets_a_hint(broker):
         broker.job(add_to_ten).enqueue(b=1)
 
 
-def test_async_step_stores_the_result_of_a_plain_function(broker):
+@pytest.mark.parametrize("wrapper", [(), (asyncio.to_thread,)], ids=["direct", "in a thread"])
+def test_async_step_stores_the_result_of_a_plain_function(broker, wrapper):
     calls = []
 
     @broker.job(retry=RetryPolicy(max_attempts=2, base="1ms"))
     async def charge() -> None:
-        await embedq.astep("charge", calls.append, 1)
+        await embedq.astep("charge", *wrapper, calls.append, 1)
         assert embedq.current_job().attempt == 2
 
     charge.enqueue().result(TIMEOUT_S)
