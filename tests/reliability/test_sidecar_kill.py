@@ -22,13 +22,16 @@ pytestmark = pytest.mark.reliability
 THREADS = 6
 KILLS = 8 if os.environ.get("EMBEDQ_TEST_LONG") else 2
 
-#: A sitecustomize module that discards the last commits whenever a sidecar starts.
+#: A sitecustomize module that deletes the oldest confirmed put when a sidecar restarts.
 FAULT = """
-import os, sys
+import os, sqlite3, sys
 
 log = sys.orig_argv[-1] + "-wal"
 if "embedq.app.sidecar" in sys.orig_argv and os.path.exists(log):
-    os.truncate(log, os.path.getsize(log) * 4 // 5)
+    db = sqlite3.connect(sys.orig_argv[-1], isolation_level=None)
+    orders = "SELECT id FROM queue WHERE name='orders'"
+    db.execute(f"DELETE FROM msg WHERE seq=(SELECT min(seq) FROM msg WHERE queue=({orders}))")
+    db.close()
 """
 
 
@@ -130,9 +133,4 @@ def test_sidecar_that_loses_commits_is_detected(
     planted.mkdir()
     (planted / "sitecustomize.py").write_text(FAULT)
     monkeypatch.syspath_prepend(planted)
-    # Not every kill leaves a confirmed put in the truncated part of the WAL.
-    assert any(
-        "lost" in fault
-        for attempt in range(5)
-        for fault in faults_of_kills(tmp_path / f"{attempt}.db", 1)
-    )
+    assert any("lost" in fault for fault in faults_of_kills(tmp_path / "app.db", 1))
