@@ -61,10 +61,10 @@ from embedq.errors import (
     UsageError,
     WrongVersion,
 )
-from embedq.lazy import lazy_getattr
 from embedq.limits import LIMITS, Limits
 from embedq.message import AttemptRecord, DeadLetter, ErrorInfo, Message, Receipt
 from embedq.policy import QueuePolicy, RetryPolicy
+from embedq.support.lazy import lazy_getattr
 from embedq.version import __version__
 
 if TYPE_CHECKING:

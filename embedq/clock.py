@@ -8,7 +8,7 @@ from functools import lru_cache
 from typing import Final, Protocol
 
 from embedq.errors import InvalidOption, short_repr
-from embedq.locks import new_lock
+from embedq.support.locks import new_lock
 
 _UNIT_SECONDS: Final = {
     name: seconds

@@ -16,9 +16,9 @@ from typing import Final, NamedTuple
 from embedq.catalogue import CATALOGUE, COUNTED, REDACTED_FIELDS
 from embedq.clock import Clock, SystemClock
 from embedq.errors import InvalidOption, short_repr
-from embedq.locks import new_lock
 from embedq.names import check_queue_name
-from embedq.printable import escape_controls
+from embedq.support.locks import new_lock
+from embedq.support.printable import escape_controls
 
 #: Maximum number of undispatched events. Further events are dropped and counted.
 BACKLOG: Final = 10_000

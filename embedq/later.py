@@ -1,5 +1,5 @@
-"""Compatibility alias (0.1.0) for `embedq.lazy`."""
+"""Compatibility alias (0.1.0) for `embedq.support.lazy`."""
 
-from embedq.lazy import lazy_getattr as later
+from embedq.support.lazy import lazy_getattr as later
 
 __all__ = ["later"]

@@ -13,7 +13,7 @@ from embedq.ids import MessageIds
 from embedq.lifecycle import Outcome
 from embedq.limits import LIMITS, Limits
 from embedq.names import check_key
-from embedq.serializable import Serializable
+from embedq.support.serializable import Serializable
 
 _DEDUP_WINDOW_MS: Final = round(LIMITS.dedup_window_s * 1000)
 _TIME_MAX: Final = 1 << 53

@@ -9,7 +9,7 @@ from itertools import accumulate
 from pathlib import Path
 from typing import TYPE_CHECKING, Final, NamedTuple
 
-from embedq.broker.consumer_metrics import BUCKETS, ConsumerMetrics, Histogram
+from embedq.broker.monitoring.consumer_metrics import BUCKETS, ConsumerMetrics, Histogram
 from embedq.errors import EmbedqError, MissingExtra
 from embedq.ipc.address import is_address
 
@@ -29,7 +29,7 @@ except ImportError as error:
 if TYPE_CHECKING:
     from embedq.app.broker import Broker
     from embedq.broker.backend import Backend
-    from embedq.broker.stats import BrokerStats, QueueStats
+    from embedq.broker.monitoring.stats import BrokerStats, QueueStats
 
 __all__ = ["Collector", "render"]
 

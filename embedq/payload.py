@@ -18,7 +18,7 @@ from typing import Any, Final, TypeVar, overload
 import msgspec
 
 from embedq.errors import InvalidPayload
-from embedq.roundtrip import (
+from embedq.support.roundtrip import (
     BINARY_TYPES,
     RoundTripError,
     children,

@@ -9,7 +9,7 @@ import msgspec
 from embedq.clock import parse_duration
 from embedq.errors import InvalidOption, StoreCorrupt, short_repr
 from embedq.limits import LIMITS
-from embedq.serializable import Serializable
+from embedq.support.serializable import Serializable
 
 Duration = str | float | timedelta
 Jitter = Literal["full", "equal", "none"]

@@ -31,7 +31,8 @@ API: Final = """
     embedq:Broker embedq:Queue embedq.app.group:Group embedq.broker.dead_letters:DeadLetters
     embedq:Delivery embedq:Batch embedq:RetryPolicy embedq:Retry embedq:Reject
     embedq:Receipt embedq:Message embedq:DeadLetter embedq:AttemptRecord embedq:WatchedFile
-    embedq.broker.stats:BrokerStats embedq.broker.stats:QueueStats embedq.broker.stats:GroupStats
+    embedq.broker.monitoring.stats:BrokerStats embedq.broker.monitoring.stats:QueueStats
+    embedq.broker.monitoring.stats:GroupStats
     embedq:Job embedq:JobHandle embedq:JobStatus embedq:step embedq:current_job
     embedq.jobs.context:JobContext embedq.testing:Sandbox embedq.web:app
 """.split()

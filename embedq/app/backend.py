@@ -20,7 +20,7 @@ from embedq.clock import Clock
 from embedq.errors import ForkedBroker, NotRunning, UsageError
 from embedq.events import Events, Listener, check_listener
 from embedq.limits import Limits
-from embedq.locks import new_lock, new_rlock
+from embedq.support.locks import new_lock, new_rlock
 
 if TYPE_CHECKING:
     from embedq.app.offline import OfflineBackend
@@ -166,7 +166,7 @@ class BackendHolder:
         if not self._stopped or (memory is None and not is_file(self.path)):
             return self.backend
         from embedq.app.offline import OfflineBackend  # noqa: PLC0415
-        from embedq.storage.readonly import ReadOnlyStore  # noqa: PLC0415
+        from embedq.storage.read.readonly import ReadOnlyStore  # noqa: PLC0415
         from embedq.storage.retained_memory import MemoryReader  # noqa: PLC0415
 
         if memory is None:

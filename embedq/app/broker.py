@@ -18,8 +18,8 @@ from embedq.app.redefinition import Predecessors, warn_about_old_handlers
 from embedq.app.roles import Node
 from embedq.app.settings import Durability, Role, Settings
 from embedq.broker.async_variant import async_variant
+from embedq.broker.monitoring.stats import BrokerStats
 from embedq.broker.redaction import Redact
-from embedq.broker.stats import BrokerStats
 from embedq.clock import Clock
 from embedq.errors import UsageError
 from embedq.events import Listener, check_listener
@@ -27,7 +27,7 @@ from embedq.jobs.mixin import JobsMixin
 from embedq.limits import LIMITS, Limits
 from embedq.names import check_queue_name
 from embedq.policy import Duration, RetryPolicy
-from embedq.storage.files import check_platform
+from embedq.storage.disk.files import check_platform
 from embedq.workers.spec import Consumers, ConsumerSpec, Service
 from embedq.workers.worker_context import is_worker
 

@@ -13,7 +13,7 @@ from collections.abc import Callable
 from typing import Final, Protocol
 
 from embedq.errors import StoreInUse
-from embedq.locks import new_lock
+from embedq.support.locks import new_lock
 
 _log = logging.getLogger("embedq")
 

@@ -12,7 +12,7 @@ from embedq.broker.admin import Admin
 from embedq.broker.async_variant import async_variant
 from embedq.broker.core import Progress
 from embedq.broker.dispositions import parse_disposition
-from embedq.broker.stats import GroupStats
+from embedq.broker.monitoring.stats import GroupStats
 
 
 class _Named(Protocol):

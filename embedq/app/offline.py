@@ -5,12 +5,12 @@ from __future__ import annotations
 from typing import NoReturn
 
 from embedq.broker.admin import GroupInfo, QueueInfo
+from embedq.broker.monitoring.stats import BrokerStats, GroupStats, QueueStats
 from embedq.broker.redaction import Redact
-from embedq.broker.stats import BrokerStats, GroupStats, QueueStats
 from embedq.errors import GroupNotFound, NotRunning, QueueNotFound
-from embedq.storage import job_queries
-from embedq.storage.job_queries import JobRecord
-from embedq.storage.readonly import QueueCount, ReadOnlyStore, collect_stats
+from embedq.storage.read import jobs as job_queries
+from embedq.storage.read.jobs import JobRecord
+from embedq.storage.read.readonly import QueueCount, ReadOnlyStore, collect_stats
 from embedq.storage.retained_memory import MemoryReader
 from embedq.storage.rows import Stored
 

@@ -10,7 +10,7 @@ from contextlib import suppress
 from pathlib import PurePath
 from typing import TYPE_CHECKING
 
-from embedq.broker.processes import (
+from embedq.broker.monitoring.processes import (
     REPORT_INTERVAL_S,
     ConsumerInfo,
     ListenerInfo,

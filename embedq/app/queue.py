@@ -32,9 +32,9 @@ from embedq.broker.core import Progress
 from embedq.broker.dead_letters import DeadLetters
 from embedq.broker.delivery import BatchSettlement, Delivery
 from embedq.broker.dispositions import ACK
+from embedq.broker.monitoring.stats import QueueStats
 from embedq.broker.registry import check_start
 from embedq.broker.state import Lease
-from embedq.broker.stats import QueueStats
 from embedq.errors import Empty, GroupNotFound, InvalidOption, QueueNotFound
 from embedq.ids import MessageIds
 from embedq.message import Draft, Message, Receipt

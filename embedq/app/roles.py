@@ -16,7 +16,7 @@ from embedq.clock import Clock, SystemClock
 from embedq.errors import EmbedqError, InvalidOption, StoreInUse
 from embedq.ipc.address import is_address
 from embedq.limits import Limits
-from embedq.storage.files import check_platform, translate_os_error
+from embedq.storage.disk.files import check_platform, translate_os_error
 from embedq.workers.worker_context import CURRENT_WORKER, exit_if_importing, is_worker
 
 #: How long a client waits for a host.

@@ -21,7 +21,7 @@ from embedq.errors import InsecureListener, InvalidOption
 from embedq.ipc.address import is_address, is_endpoint
 from embedq.limits import Limits
 from embedq.policy import Duration
-from embedq.textfile import expand_path, parse_file, read_text
+from embedq.support.textfile import expand_path, parse_file, read_text
 
 Durability = Literal["full", "normal"]
 Role = Literal["auto", "host", "client"]

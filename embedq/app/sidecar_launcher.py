@@ -28,8 +28,8 @@ from embedq.events import Notice
 from embedq.ipc.protocol import ErrorResponse, error_from_wire
 from embedq.ipc.runtime_dir import create_runtime_dir, resolve_runtime_dir
 from embedq.limits import Limits
-from embedq.storage import locks
-from embedq.storage.lockfile import owner_of
+from embedq.storage.disk import locks
+from embedq.storage.disk.lockfile import owner_of
 
 #: How long the last client waits for the sidecar to close the database.
 _EXIT_TIMEOUT_S: Final = 10.0

@@ -14,7 +14,6 @@ from typing import Any, Final, TypeVar, cast
 
 import msgspec
 
-from embedq.broker.consumer_metrics import ConsumerMetrics
 from embedq.broker.core import Core, Progress, StoreOnlyTask
 from embedq.broker.dead_letters import (
     DeadLetterFilter,
@@ -23,14 +22,24 @@ from embedq.broker.dead_letters import (
     redrive_edited,
 )
 from embedq.broker.deletion import delete_queue
-from embedq.broker.delivery_limits import DeliveryLimit
-from embedq.broker.delivery_status import DeliveryStatus, summarize_deliveries
 from embedq.broker.dispositions import BY_ID, parse_disposition
 from embedq.broker.idle import IdleState, IdleWait, Target
-from embedq.broker.job_admin import JobAdmin
-from embedq.broker.limiter import limits_of, set_limits
+from embedq.broker.jobs.tasks import JobAdmin
+from embedq.broker.limits.limiter import limits_of, set_limits
+from embedq.broker.limits.options import DeliveryLimit
+from embedq.broker.monitoring.consumer_metrics import ConsumerMetrics
+from embedq.broker.monitoring.delivery_status import DeliveryStatus, summarize_deliveries
+from embedq.broker.monitoring.processes import ProcessInfo
+from embedq.broker.monitoring.stats import (
+    BrokerStats,
+    GroupStats,
+    QueueStats,
+    broker_stats,
+    ensure_exact_counts,
+    group_stats,
+    queue_stats,
+)
 from embedq.broker.offsets import commit_offset, group_position, register_offset_group, seek_group
-from embedq.broker.processes import ProcessInfo
 from embedq.broker.purge import cancel_messages, purge_group, purge_queue, remove_group
 from embedq.broker.registry import declare_queue, ensure_group, get_group, get_queue, pause_queue
 from embedq.broker.settle import settle_by_seq
@@ -43,20 +52,11 @@ from embedq.broker.staging import (
     stage_put,
 )
 from embedq.broker.state import GroupState, QueueState, Waiter
-from embedq.broker.stats import (
-    BrokerStats,
-    GroupStats,
-    QueueStats,
-    broker_stats,
-    ensure_exact_counts,
-    group_stats,
-    queue_stats,
-)
 from embedq.broker.successors import KeyHead, claim_successors, settle_successors
 from embedq.errors import InvalidOption
 from embedq.policy import QueuePolicy
-from embedq.storage import scan
 from embedq.storage.ops import SetExpiry
+from embedq.storage.read import scan
 from embedq.storage.rows import DeadRow, Stored
 from embedq.storage.staged import Part
 

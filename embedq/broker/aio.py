@@ -30,11 +30,11 @@ from embedq.broker.refill import refill_index
 from embedq.broker.retries import CrashTask
 from embedq.broker.state import Lease, QueueState, Waiter, Waiters
 from embedq.errors import EmbedqError
-from embedq.locks import new_lock
 from embedq.message import Draft, ErrorInfo, Receipt
 from embedq.storage.ops import PutPlain, rows_put_result
 from embedq.storage.rows import Row
 from embedq.storage.writer import Task, Writer
+from embedq.support.locks import new_lock
 
 T = TypeVar("T")
 _PendingPut = tuple[bytes, "asyncio.Future[int]"]

@@ -5,10 +5,10 @@ from __future__ import annotations
 from collections.abc import Callable, Iterator, Sequence
 from typing import Protocol
 
-from embedq.broker.consumer_metrics import MetricsRegistry
-from embedq.broker.job_waiters import JobWaiters
+from embedq.broker.jobs.waiters import JobWaiters
 from embedq.broker.leases import Deadlines, PendingReleases, RecoveredLeases
-from embedq.broker.processes import ProcessRegistry
+from embedq.broker.monitoring.consumer_metrics import MetricsRegistry
+from embedq.broker.monitoring.processes import ProcessRegistry
 from embedq.broker.recalls import Recalls
 from embedq.broker.redaction import Redact
 from embedq.broker.state import GroupState, QueueState

@@ -8,7 +8,7 @@ from typing import Final
 from embedq.broker.core import Core
 from embedq.broker.redaction import encode_error
 from embedq.message import ErrorInfo
-from embedq.storage.crashlog import (
+from embedq.storage.disk.crashlog import (
     RECORDING,
     UNAVAILABLE,
     USED_BY_APPLICATION,

@@ -12,18 +12,18 @@ from embedq.broker import registry
 from embedq.broker.acks import AckTask, ReleaseTask
 from embedq.broker.admin import Admin
 from embedq.broker.claim import ClaimRequest, ClaimResult, abandon_claim, run_claim
-from embedq.broker.consumer_metrics import MetricsRegistry
 from embedq.broker.core import ExclusiveOpsTask
 from embedq.broker.crash_reports import host_crash_error, host_crash_summary
 from embedq.broker.dead_letters import record_dead_letter
 from embedq.broker.deletion import drop_deleted
 from embedq.broker.dispositions import ACK, RELEASED, Disposition, Nack, Rejected
 from embedq.broker.encoding import body_too_large, check_batch, row_from_draft
-from embedq.broker.job_waiters import JobWaiters
+from embedq.broker.jobs.waiters import JobWaiters
 from embedq.broker.leases import Deadlines, PendingReleases, RecoveredLeases, counter_before
-from embedq.broker.limiter import load_limits
+from embedq.broker.limits.limiter import load_limits
 from embedq.broker.maintenance import Maintenance, SaveCounts
-from embedq.broker.processes import ProcessRegistry
+from embedq.broker.monitoring.consumer_metrics import MetricsRegistry
+from embedq.broker.monitoring.processes import ProcessRegistry
 from embedq.broker.purge import cancel_messages
 from embedq.broker.put import PlainPut, RowsPut, put_bounded
 from embedq.broker.recalls import Recalls

@@ -9,10 +9,10 @@ from typing import NamedTuple
 import msgspec
 
 from embedq.broker.core import Core
+from embedq.broker.monitoring.stats import ensure_exact_counts
 from embedq.broker.ready import Timeline
 from embedq.broker.refill import rebuild_index, recover_leases, refill_index
 from embedq.broker.state import GroupState, QueueState, Waiter
-from embedq.broker.stats import ensure_exact_counts
 from embedq.clock import SystemClock
 from embedq.errors import GroupNotFound
 

@@ -9,7 +9,7 @@ from typing import Final
 
 from embedq.broker.core import Core, ExclusiveOpsTask, emit_message_event
 from embedq.broker.dead_letters import record_dead_letter
-from embedq.broker.job_cleanup import JobCleanup
+from embedq.broker.jobs.cleanup import JobCleanup
 from embedq.broker.offsets import enforce_max_hold, expire_read_messages
 from embedq.broker.purge import collect_settled
 from embedq.broker.retries import expire_leases
@@ -17,7 +17,6 @@ from embedq.broker.staging import sweep_staged
 from embedq.broker.state import GroupState, QueueState
 from embedq.errors import EmbedqError, StorageError, StoreCorrupt, StoreFailed
 from embedq.lifecycle import Outcome, Reason
-from embedq.locks import new_lock
 from embedq.storage.ops import (
     Cancel,
     CloseSession,
@@ -28,11 +27,12 @@ from embedq.storage.ops import (
     RemoveSessions,
     SaveState,
 )
-from embedq.storage.ranges import SaveFloors
+from embedq.storage.read.ranges import SaveFloors
 from embedq.storage.staged import PruneSinks
 from embedq.storage.store import Tally
 from embedq.storage.verify import Verifier
 from embedq.storage.writer import Task
+from embedq.support.locks import new_lock
 
 _log = logging.getLogger("embedq.maintenance")
 INTERVAL_S = 1.0

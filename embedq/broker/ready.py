@@ -16,7 +16,7 @@ from collections.abc import Callable, Iterator, Sequence
 from itertools import islice
 from typing import Protocol
 
-from embedq.broker.delivery_limits import DeliveryLimit
+from embedq.broker.limits.options import DeliveryLimit
 from embedq.lifecycle import Outcome
 from embedq.limits import LIMITS
 from embedq.storage import tail

@@ -17,7 +17,7 @@ from typing import Final
 from embedq.broker.ready import PRIORITY_LEVELS
 from embedq.broker.state import QueueState
 from embedq.clock import SystemClock
-from embedq.locks import new_rlock
+from embedq.support.locks import new_rlock
 
 #: Queues share a row if their ids are equal modulo this number, which only causes extra recalls.
 _ROWS: Final = 128

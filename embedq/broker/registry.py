@@ -11,7 +11,7 @@ from embedq.limits import Limits
 from embedq.names import check_group_name, check_queue_name
 from embedq.policy import QueuePolicy
 from embedq.storage.ops import DeclareGroup, DeclareQueue, Op, Pause
-from embedq.storage.ranges import stored_floors
+from embedq.storage.read.ranges import stored_floors
 from embedq.storage.rows import QueueRow
 from embedq.storage.statements import RESERVED_PREFIX
 from embedq.storage.store import Store

@@ -12,13 +12,13 @@ from typing import NamedTuple
 
 from embedq.broker.ready import Entry, ReadyIndex
 from embedq.errors import QueueNotFound
-from embedq.locks import new_lock
 from embedq.policy import QueuePolicy
 from embedq.storage import reentry
 from embedq.storage.ops import PutPlain
-from embedq.storage.ranges import first_between, messages_between
+from embedq.storage.read.ranges import first_between, messages_between
 from embedq.storage.rows import GroupRow, QueueRow, Stored
 from embedq.storage.store import Store, Tally
+from embedq.support.locks import new_lock
 
 
 class Lease:

@@ -24,7 +24,7 @@ if TYPE_CHECKING:
     from embedq.broker.backend import Backend, QueueHandle
     from embedq.broker.engine import Engine
     from embedq.ipc.client.engine import RemoteEngine
-    from embedq.storage.readonly import ReadOnlyStore
+    from embedq.storage.read.readonly import ReadOnlyStore
     from embedq.storage.rows import QueueRow
 
 MEMORY: Final = ":memory:"
@@ -110,7 +110,7 @@ def _path_problem(path: str) -> tuple[str, str] | None:
 
 def open_readonly(common: GlobalOptions) -> ReadOnlyStore:
     """Open a read-only view of the database, which does not block its host."""
-    from embedq.storage.readonly import ReadOnlyStore  # noqa: PLC0415
+    from embedq.storage.read.readonly import ReadOnlyStore  # noqa: PLC0415
 
     return ReadOnlyStore(existing_path(common))
 

@@ -9,11 +9,11 @@ from typing import TYPE_CHECKING, Final
 import msgspec
 
 from embedq.cli.output import json_body
-from embedq.humanize import ABSENT, age, iso, number, pluralize, size, truncate
 from embedq.ids import MessageIds
 from embedq.payload import content_type
-from embedq.printable import escape_controls
 from embedq.storage.rows import Stored
+from embedq.support.humanize import ABSENT, age, iso, number, pluralize, size, truncate
+from embedq.support.printable import escape_controls
 
 if TYPE_CHECKING:
     from embedq.message import ErrorInfo

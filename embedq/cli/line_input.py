@@ -10,7 +10,7 @@ from typing import BinaryIO, Final, NamedTuple
 
 from embedq.errors import InvalidOption, LimitExceeded
 from embedq.limits import LIMITS
-from embedq.textfile import iter_utf8
+from embedq.support.textfile import iter_utf8
 
 #: The maximum number of lines and bytes per batch.
 BATCH_LINES: Final = 1000

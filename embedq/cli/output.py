@@ -17,7 +17,7 @@ import click
 
 from embedq.clock import Clock, SystemClock
 from embedq.errors import EmbedqError
-from embedq.printable import escape_controls
+from embedq.support.printable import escape_controls
 
 _BAR_WIDTH: Final = 30
 _REDRAW_S: Final = 0.1

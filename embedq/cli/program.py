@@ -62,7 +62,7 @@ class LazyGroup(click.Group):
     ) -> tuple[str | None, click.Command | None, list[str]]:
         """Resolve the command name, suggesting a similar one if it is unknown."""
         if os.name != "posix" or importlib.util.find_spec("fcntl") is None:
-            from embedq.storage.files import check_platform  # noqa: PLC0415
+            from embedq.storage.disk.files import check_platform  # noqa: PLC0415
 
             check_platform()
         try:

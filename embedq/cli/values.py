@@ -14,7 +14,7 @@ from embedq.cli.options import parse_seconds
 from embedq.clock import SystemClock
 from embedq.errors import InvalidOption, short_repr
 from embedq.limits import LIMITS
-from embedq.textfile import expand_path
+from embedq.support.textfile import expand_path
 
 _NUMBER: Final = re.compile(r"[0-9]+(\.[0-9]+)?")
 _COMPACT_DATE: Final = re.compile(r"20[0-9]{6}")

@@ -15,7 +15,7 @@ from pathlib import Path
 from typing import Final
 
 from embedq.errors import InsecurePermissions, InvalidOption, UnsupportedPlatform
-from embedq.textfile import decode_text
+from embedq.support.textfile import decode_text
 
 SECRET: Final = ".secret"  # noqa: S105  # a file suffix
 PUBLIC: Final = ".public"

@@ -16,9 +16,9 @@ from typing import Final, NamedTuple
 
 from embedq.errors import InsecurePermissions, InvalidOption, StoreFailed
 from embedq.ipc.keys import ClientKeys
-from embedq.ipc.progress import SUFFIX as MARKS, is_alive
-from embedq.storage.files import translate_os_error
-from embedq.storage.lockfile import owner_of
+from embedq.ipc.progress.table import SUFFIX as MARKS, is_alive
+from embedq.storage.disk.files import translate_os_error
+from embedq.storage.disk.lockfile import owner_of
 
 #: The size of `sun_path`, minus the terminating null byte.
 MAX_SOCKET_PATH: Final = 103 if sys.platform == "darwin" else 107

@@ -12,7 +12,7 @@ from typing import Any, Final, ParamSpec, TypeVar, cast
 from embedq.broker.async_variant import async_variant
 from embedq.broker.delivery import CancelToken, Delivery
 from embedq.broker.encoding import truncate_text
-from embedq.broker.job_admin import TICK_HEADER
+from embedq.broker.jobs.tasks import TICK_HEADER
 from embedq.clock import SystemClock
 from embedq.decisions import Reject
 from embedq.errors import InvalidOption, InvalidPayload, StaleLease, UsageError, short_repr
@@ -20,7 +20,7 @@ from embedq.jobs.codec import result_codec
 from embedq.jobs.host import require_job_support
 from embedq.jobs.status import to_datetime
 from embedq.names import check_key
-from embedq.storage.job_queries import JobProgress
+from embedq.storage.read.jobs import JobProgress
 
 P = ParamSpec("P")
 R = TypeVar("R")

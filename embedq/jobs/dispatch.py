@@ -16,7 +16,7 @@ from embedq.errors import InvalidOption, InvalidPayload, UnknownJob, short_repr
 from embedq.jobs.codec import parse_call
 from embedq.jobs.context import CURRENT_JOB, JobContext
 from embedq.jobs.job import AnyJob
-from embedq.storage.job_queries import JOB_GROUP
+from embedq.storage.read.jobs import JOB_GROUP
 from embedq.workers.spec import ConsumerSpec, make_spec, reference_to
 
 #: The delay before an unknown job is tried again, which gives a deploy time to finish.

@@ -9,7 +9,7 @@ from contextlib import suppress
 from typing import TYPE_CHECKING, Any, Final, Generic, TypeVar, cast
 
 from embedq.broker.async_variant import async_variant
-from embedq.broker.job_admin import WAIT_MAX_S
+from embedq.broker.jobs.tasks import WAIT_MAX_S
 from embedq.clock import SystemClock, parse_duration
 from embedq.errors import (
     InvalidPayload,
@@ -24,8 +24,8 @@ from embedq.jobs.codec import ValueCodec
 from embedq.jobs.host import JobBroker, require_job_support
 from embedq.jobs.status import JobStatus, job_status
 from embedq.policy import Duration
-from embedq.serializable import Serializable
-from embedq.storage.job_queries import FINAL_STATES, JobRecord
+from embedq.storage.read.jobs import FINAL_STATES, JobRecord
+from embedq.support.serializable import Serializable
 
 if TYPE_CHECKING:
     import asyncio

@@ -15,7 +15,7 @@ from typing import Any, Final, Generic, ParamSpec, Protocol, Self, TypedDict, Ty
 
 import msgspec
 
-from embedq.broker.delivery_limits import KEY_HEADER, parse_limits
+from embedq.broker.limits.options import KEY_HEADER, parse_limits
 from embedq.clock import parse_duration, to_ms
 from embedq.errors import InvalidOption, short_repr
 from embedq.jobs.codec import CallCodec

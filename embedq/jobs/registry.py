@@ -20,11 +20,11 @@ from embedq.jobs.host import JobBroker, require_job_support
 from embedq.jobs.job import AnyJob, Job, JobOptions
 from embedq.jobs.scheduler import Schedule, Scheduler
 from embedq.jobs.status import JobStatus, ScheduleStatus, job_status, schedule_status
-from embedq.locks import new_rlock
 from embedq.message import draft
 from embedq.names import check_key
 from embedq.payload import JSON
-from embedq.storage.job_queries import JobState, ScheduleDefinition
+from embedq.storage.read.jobs import JobState, ScheduleDefinition
+from embedq.support.locks import new_rlock
 from embedq.workers.signature import describe_handler
 
 if TYPE_CHECKING:

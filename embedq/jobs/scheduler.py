@@ -17,8 +17,8 @@ from embedq.broker.backend import Backend
 from embedq.errors import EmbedqError, QueueFull, ScheduleNotFound
 from embedq.jobs.host import JobBroker, require_job_support
 from embedq.jobs.status import MISSED_AFTER_MS
-from embedq.locks import new_lock
-from embedq.storage.job_queries import ScheduleDefinition
+from embedq.storage.read.jobs import ScheduleDefinition
+from embedq.support.locks import new_lock
 from embedq.workers.supervision import supervised_thread
 
 if TYPE_CHECKING:

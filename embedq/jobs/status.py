@@ -10,14 +10,14 @@ import msgspec
 
 from embedq.ids import MessageIds
 from embedq.message import ErrorInfo
-from embedq.serializable import Serializable
-from embedq.storage.job_queries import (
+from embedq.storage.read.jobs import (
     FINAL_STATES,
     JobProgress,
     JobRecord,
     JobState,
     ScheduleRecord,
 )
+from embedq.support.serializable import Serializable
 
 #: A tick that is later than this counts as missed.
 MISSED_AFTER_MS: Final = 60_000

@@ -5,7 +5,7 @@ See docs/listeners.md and docs/internals/transports.md.
 
 from embedq.broker.admin import Admin
 from embedq.broker.dispositions import ACK, RELEASED, Ack, Disposition, Nack, Rejected, Released
-from embedq.broker.stats import QueueStats
+from embedq.broker.monitoring.stats import QueueStats
 from embedq.net.access import Access
 from embedq.net.auth import ANYBODY, Authenticator, Credentials, Identity, TokenFile, UsersFile
 from embedq.net.config import Options

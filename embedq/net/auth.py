@@ -28,7 +28,7 @@ from pathlib import Path
 from typing import Final, Protocol
 
 from embedq.errors import InsecurePermissions, InvalidOption, short_repr
-from embedq.textfile import expand_path, read_text
+from embedq.support.textfile import expand_path, read_text
 
 _log = logging.getLogger("embedq.net")
 

@@ -6,13 +6,13 @@ missing, the first use raises MissingExtra.
 
 from typing import TYPE_CHECKING
 
-from embedq.lazy import lazy_getattr
+from embedq.support.lazy import lazy_getattr
 
 if TYPE_CHECKING:
+    from embedq.spark.consumers.monitor import RunningJob, cancel_job, running_jobs
     from embedq.spark.dataframes import read, read_stream, write, write_stream
     from embedq.spark.datasource.provider import EmbedqDataSource
     from embedq.spark.java import java_home
-    from embedq.spark.jobs.monitor import RunningJob, cancel_job, running_jobs
     from embedq.spark.sessions import register, run_query, session
 
 __all__ = [
@@ -32,9 +32,9 @@ __all__ = [
 
 _LAZY_EXPORTS = {
     "EmbedqDataSource": "embedq.spark.datasource.provider",
-    "RunningJob": "embedq.spark.jobs.monitor",
-    "cancel_job": "embedq.spark.jobs.monitor",
-    "running_jobs": "embedq.spark.jobs.monitor",
+    "RunningJob": "embedq.spark.consumers.monitor",
+    "cancel_job": "embedq.spark.consumers.monitor",
+    "running_jobs": "embedq.spark.consumers.monitor",
     "java_home": "embedq.spark.java",
     "register": "embedq.spark.sessions",
     "read": "embedq.spark.dataframes",

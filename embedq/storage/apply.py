@@ -14,7 +14,7 @@ from embedq.lifecycle import FINAL, Outcome
 from embedq.limits import LIMITS
 from embedq.message import AttemptRecord, ErrorInfo
 from embedq.policy import QueuePolicy
-from embedq.storage import job_ops, job_queries, queries, schema, statements as sql, tail
+from embedq.storage import job_ops, schema, statements as sql, tail
 from embedq.storage.catalogue import Catalogue as Catalogue  # noqa: PLC0414
 from embedq.storage.deletion import DeleteQueue
 from embedq.storage.fanout import deletion_candidates
@@ -53,7 +53,8 @@ from embedq.storage.ops import (
     ToTail,
     UnmarkOffsetGroup,
 )
-from embedq.storage.ranges import SaveFloors
+from embedq.storage.read import jobs as job_queries, queries
+from embedq.storage.read.ranges import SaveFloors
 from embedq.storage.rows import REDRIVEN_FROM, DeadRow, DeliveryRow, GroupRow, QueueRow, Stored
 from embedq.storage.staged import Part, PruneSinks, Publish, Stage, Unstage
 

@@ -30,7 +30,7 @@ from embedq.errors import (
     StoreFull,
 )
 from embedq.storage.connection import translate_error
-from embedq.storage.files import (
+from embedq.storage.disk.files import (
     PRIVATE_MODE,
     check_platform,
     is_same_file,

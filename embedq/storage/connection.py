@@ -22,7 +22,7 @@ from embedq.errors import (
     StoreFull,
     UnsupportedPlatform,
 )
-from embedq.storage import descriptors
+from embedq.storage.disk import descriptors
 from embedq.storage.fork import immortalise
 
 Durability = Literal["full", "normal"]

@@ -20,9 +20,10 @@ from embedq.errors import InvalidOption, NotAnEmbedqFile, StoreCorrupt
 from embedq.ids import KEY_BYTES, SEQ_MAX
 from embedq.lifecycle import Outcome
 from embedq.policy import QueuePolicy
-from embedq.storage import job_queries, schema, statements
+from embedq.storage import schema, statements
 from embedq.storage.connection import open_immutable
 from embedq.storage.fileformat import read_wal
+from embedq.storage.read import jobs as job_queries
 from embedq.storage.verify import CHECKSUM_COLUMNS, is_intact
 
 _MAX_INTEGRITY_ERRORS: Final = 100

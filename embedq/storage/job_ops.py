@@ -13,9 +13,10 @@ from zlib import crc32
 
 import msgspec
 
-from embedq.storage import job_queries, statements as sql
-from embedq.storage.job_queries import DETAIL_TABLES, JOB_NAME, QUEUE_MARKER
+from embedq.storage import statements as sql
 from embedq.storage.ops import Op, PutRows
+from embedq.storage.read import jobs as job_queries
+from embedq.storage.read.jobs import DETAIL_TABLES, JOB_NAME, QUEUE_MARKER
 
 #: A dedup key with this prefix holds until its message is settled, instead of for a fixed window.
 UNIQUE_PREFIX: Final = "embedq-unique:"

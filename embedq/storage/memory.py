@@ -9,14 +9,15 @@ from collections.abc import Callable, Sequence
 from typing import TypeVar
 
 from embedq.errors import InvalidOption, StoreClosed
-from embedq.locks import new_rlock
-from embedq.storage import queries, schema
+from embedq.storage import schema
 from embedq.storage.backup import BackupReport, Lock
 from embedq.storage.connection import open_memory
 from embedq.storage.fork import on_fork
 from embedq.storage.ops import Op, PutPlain
+from embedq.storage.read import queries
 from embedq.storage.sqlite import SqlStore
 from embedq.storage.store import Tally
+from embedq.support.locks import new_rlock
 
 T = TypeVar("T")
 

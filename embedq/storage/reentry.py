@@ -9,7 +9,7 @@ from types import CodeType, FrameType
 from typing import Protocol, cast
 
 from embedq.errors import UsageError
-from embedq.locks import new_rlock
+from embedq.support.locks import new_rlock
 
 
 class Guard(AbstractContextManager[object], Protocol):

@@ -10,7 +10,7 @@ from embedq.clock import Clock, SystemClock
 from embedq.errors import StoreClosed
 from embedq.ids import MessageIds
 from embedq.storage.memory import MemoryStore
-from embedq.storage.readonly import ReadOnlyStore
+from embedq.storage.read.readonly import ReadOnlyStore
 
 T = TypeVar("T")
 

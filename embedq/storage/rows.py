@@ -140,7 +140,7 @@ class CrashReport(NamedTuple):
     Attributes:
         pid: Its process id.
         same_boot: False if the machine has restarted since; None if unknown.
-        record: Its crash log status (see `embedq.storage.crashlog`), or "".
+        record: Its crash log status (see `embedq.storage.disk.crashlog`), or "".
         fatal: The fatal error from its crash log.
         frames: The stack from its crash log.
         stopped: The error code, if it closed a store that had failed.

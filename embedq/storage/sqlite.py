@@ -32,7 +32,7 @@ from embedq.errors import (
 from embedq.ids import new_store_key
 from embedq.limits import LIMITS, Limits
 from embedq.policy import QueuePolicy
-from embedq.storage import crashlog, queries, schema, statements as sql
+from embedq.storage import schema, statements as sql
 from embedq.storage.apply import Applier, Catalogue
 from embedq.storage.backup import BackupReport, Lock, backup
 from embedq.storage.connection import (
@@ -43,18 +43,22 @@ from embedq.storage.connection import (
     open_writer,
     translate_error,
 )
-from embedq.storage.crashlog import RECORDING, USED_BY_APPLICATION
 from embedq.storage.deletion import DeleteQueue
-from embedq.storage.files import (
+from embedq.storage.disk import crashlog
+from embedq.storage.disk.crashlog import RECORDING, USED_BY_APPLICATION
+from embedq.storage.disk.files import (
     DatabaseFiles,
     check_files_unchanged,
     filesystem_warning,
     prepare,
     wal_file_ids,
 )
+from embedq.storage.disk.lockfile import OwnerLock, PreviousOwner
+from embedq.storage.disk.space import DiskSpace, free_space_for_open
+from embedq.storage.disk.wal import WalHealth, WriteAheadLog, checkpoint_pages, readers_of
 from embedq.storage.fork import immortalise, on_fork
-from embedq.storage.lockfile import OwnerLock, PreviousOwner
 from embedq.storage.ops import Ack, Op, PutPlain, SaveState
+from embedq.storage.read import queries
 from embedq.storage.rows import (
     Chunk,
     CrashReport,
@@ -66,10 +70,8 @@ from embedq.storage.rows import (
     Stored,
     Waiting,
 )
-from embedq.storage.space import DiskSpace, free_space_for_open
 from embedq.storage.staged import PUT_OPS, SinkRow, StageRow
 from embedq.storage.store import Load, LoadDue, Tally
-from embedq.storage.wal import WalHealth, WriteAheadLog, checkpoint_pages, readers_of
 
 T = TypeVar("T")
 

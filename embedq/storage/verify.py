@@ -18,7 +18,8 @@ from typing import Final, Protocol, TypeVar
 
 from embedq.clock import Clock, SystemClock
 from embedq.errors import StoreCorrupt
-from embedq.storage import job_queries, schema
+from embedq.storage import schema
+from embedq.storage.read import jobs as job_queries
 
 T = TypeVar("T")
 Key = tuple[object, ...]

@@ -21,10 +21,10 @@ from typing import ClassVar, Protocol, TypeVar
 
 from embedq.clock import Clock, SystemClock
 from embedq.errors import EmbedqError, StoreClosed, StoreFailed
-from embedq.locks import new_lock
 from embedq.storage import reentry
 from embedq.storage.ops import Op, PutPlain
 from embedq.storage.store import Store
+from embedq.support.locks import new_lock
 
 
 class Task:

@@ -12,9 +12,9 @@ from functools import partial
 from typing import Any, Literal, NamedTuple, TypeVar
 
 from embedq.app.broker import Broker
-from embedq.broker.delivery_limits import apply_limits
 from embedq.broker.dispositions import RELEASED, Disposition, Nack, Rejected, Released
 from embedq.broker.engine import Engine
+from embedq.broker.limits.options import apply_limits
 from embedq.broker.retries import CrashTask
 from embedq.broker.state import Lease
 from embedq.decisions import DeliveryOutcome

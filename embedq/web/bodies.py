@@ -12,8 +12,8 @@ from typing import Final, NamedTuple
 import msgspec
 
 from embedq.broker.redaction import Redact
-from embedq.humanize import truncate
 from embedq.payload import JSON
+from embedq.support.humanize import truncate
 
 #: The prefix of a body that is read and redacted for a one-line preview.
 PREVIEW_BYTES: Final = 16 << 10

@@ -17,14 +17,14 @@ from starlette.exceptions import HTTPException
 from starlette.requests import Request
 from starlette.responses import HTMLResponse, RedirectResponse, Response
 
-from embedq import humanize
+from embedq.broker.monitoring.stats import QueueStats
 from embedq.broker.redaction import Redact, safe_redactor
-from embedq.broker.stats import QueueStats
 from embedq.clock import SystemClock
 from embedq.errors import QueueNotFound, short_repr
-from embedq.fingerprints import error_location
 from embedq.payload import JSON, content_type
-from embedq.printable import escape_controls
+from embedq.support import humanize
+from embedq.support.fingerprints import error_location
+from embedq.support.printable import escape_controls
 from embedq.version import __version__
 from embedq.web import bodies
 from embedq.web.charts import chart

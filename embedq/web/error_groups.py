@@ -14,10 +14,10 @@ from typing import Final, NamedTuple
 
 import msgspec
 
-from embedq.fingerprints import error_location, fingerprint
 from embedq.message import AttemptRecord, ErrorInfo
-from embedq.storage import browse
+from embedq.storage.read import browse
 from embedq.storage.rows import DeadRow
+from embedq.support.fingerprints import error_location, fingerprint
 from embedq.web.source import Reader
 
 #: The number of new dead letters that one page request may index.

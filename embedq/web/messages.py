@@ -11,7 +11,7 @@ from typing import Final, NamedTuple
 from embedq.ids import SEQ_MAX
 from embedq.lifecycle import FINAL, Outcome
 from embedq.message import AttemptRecord, ErrorInfo
-from embedq.storage import browse
+from embedq.storage.read import browse
 from embedq.storage.rows import DeliveryRow, GroupRow
 from embedq.web.source import Reader
 

@@ -13,11 +13,11 @@ from msgspec.structs import replace
 
 from embedq.app.offline import OfflineAdmin
 from embedq.broker.backend import Backend
-from embedq.broker.processes import ProcessInfo
-from embedq.broker.stats import BrokerStats, GroupStats, QueueStats
+from embedq.broker.monitoring.processes import ProcessInfo
+from embedq.broker.monitoring.stats import BrokerStats, GroupStats, QueueStats
 from embedq.errors import HostGone, InvalidOption, NoHost, StoreClosed
 from embedq.ipc.runtime_dir import find_host
-from embedq.storage.readonly import ReadOnlyStore
+from embedq.storage.read.readonly import ReadOnlyStore
 from embedq.web.source import Source
 
 StatsT = TypeVar("StatsT", QueueStats, GroupStats)

@@ -24,8 +24,8 @@ from embedq.ipc.address import is_address
 from embedq.ipc.client.engine import RemoteEngine
 from embedq.ipc.runtime_dir import HostInfo, find_host
 from embedq.policy import QueuePolicy
-from embedq.storage import browse
-from embedq.storage.readonly import ReadOnlyStore
+from embedq.storage.read import browse
+from embedq.storage.read.readonly import ReadOnlyStore
 from embedq.storage.rows import GroupRow
 
 T = TypeVar("T")

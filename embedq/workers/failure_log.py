@@ -14,7 +14,7 @@ from embedq.broker.dispositions import ACK, Disposition, Nack, Rejected
 from embedq.broker.redaction import safe_redactor
 from embedq.broker.state import Lease
 from embedq.message import ErrorInfo
-from embedq.printable import escape_controls
+from embedq.support.printable import escape_controls
 from embedq.workers.spec import ConsumerSpec
 
 _log = logging.getLogger("embedq.attempts")

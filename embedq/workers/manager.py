@@ -9,8 +9,8 @@ from contextlib import suppress
 from typing import TYPE_CHECKING
 
 from embedq.broker.backend import Backend
-from embedq.broker.delivery_limits import apply_limits
 from embedq.broker.host import MEMORY
+from embedq.broker.limits.options import apply_limits
 from embedq.errors import StorageError, UsageError
 from embedq.ipc.address import is_address
 from embedq.policy import Rng

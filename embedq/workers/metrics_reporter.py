@@ -7,8 +7,8 @@ from contextlib import suppress
 from typing import Final
 
 from embedq.broker.backend import Backend
-from embedq.broker.consumer_metrics import ConsumerMetrics, MetricsRegistry
-from embedq.broker.processes import REPORT_INTERVAL_S
+from embedq.broker.monitoring.consumer_metrics import ConsumerMetrics, MetricsRegistry
+from embedq.broker.monitoring.processes import REPORT_INTERVAL_S
 from embedq.errors import EmbedqError
 from embedq.workers.supervision import supervised_thread
 

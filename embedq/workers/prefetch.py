@@ -25,7 +25,7 @@ from embedq.broker.dispositions import ACK, RELEASED, Ack
 from embedq.broker.ready import PRIORITY_LEVELS
 from embedq.broker.recalls import PREFETCHED_AT, SUSPENDED, Recalls, unix_seconds
 from embedq.broker.state import Lease
-from embedq.ipc.progress_tracker import make_tracker
+from embedq.ipc.progress.tracker import make_tracker
 from embedq.workers.runner import Runner, Settlements
 from embedq.workers.spec import PREFETCH_MAX
 from embedq.workers.supervision import MAX_BACKOFF_S, MIN_BACKOFF_S, supervised_thread

@@ -27,8 +27,8 @@ import msgspec
 
 from embedq.ipc.liveness import has_ended, watch_process
 from embedq.ipc.protocol import KILLED_FOR_DRAIN, KILLED_FOR_TIMEOUT, WorkerExit
-from embedq.storage.crashlog import parse_fatal_error
-from embedq.storage.locks import process_exists
+from embedq.storage.disk.crashlog import parse_fatal_error
+from embedq.storage.disk.locks import process_exists
 from embedq.workers import worker_process
 from embedq.workers.failure_log import write_record
 from embedq.workers.process_tree import descendants, resident_bytes, send_signal

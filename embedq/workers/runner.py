@@ -14,9 +14,9 @@ from typing import TYPE_CHECKING, Any, Final, Literal, NoReturn
 
 from embedq import tracing
 from embedq.broker.backend import Backend, GroupHandle
-from embedq.broker.consumer_metrics import ConsumerMetrics
 from embedq.broker.delivery import Delivery
 from embedq.broker.dispositions import ACK, RELEASED, AckWithResult, Disposition, Nack, Rejected
+from embedq.broker.monitoring.consumer_metrics import ConsumerMetrics
 from embedq.broker.redaction import safe_redactor
 from embedq.broker.state import Lease
 from embedq.errors import (

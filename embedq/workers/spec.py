@@ -14,7 +14,7 @@ from datetime import timedelta
 from importlib import import_module
 from typing import Any, ClassVar, Final, NamedTuple, Protocol, cast
 
-from embedq.broker.delivery_limits import KEY_HEADER, DeliveryLimit, parse_limits
+from embedq.broker.limits.options import KEY_HEADER, DeliveryLimit, parse_limits
 from embedq.broker.redaction import Redact
 from embedq.clock import parse_duration
 from embedq.errors import DuplicateConsumer, InvalidOption, short_repr
@@ -22,7 +22,7 @@ from embedq.limits import LIMITS
 from embedq.names import check_group_name, check_queue_name
 from embedq.payload import unsupported_type
 from embedq.policy import RetryPolicy
-from embedq.sizes import parse_size
+from embedq.support.sizes import parse_size
 from embedq.workers.hooks import Hooks
 from embedq.workers.signature import Signature, describe_handler, is_async, read_signature
 
@@ -48,7 +48,7 @@ _MOVE_HINT = "move it to the top level of a module, where another process can im
 
 
 #: Imported by name, because `embedq.spark` is optional and in a higher layer.
-SPARK_HARNESS_MODULE: Final = "embedq.spark.jobs.harness"
+SPARK_HARNESS_MODULE: Final = "embedq.spark.consumers.harness"
 
 
 @dataclass(eq=False, slots=True, kw_only=True)

@@ -14,7 +14,7 @@ from pathlib import Path
 
 import pytest
 
-from embedq.storage.lockfile import owner_of
+from embedq.storage.disk.lockfile import owner_of
 from tests.app.harness import wait_until
 from tests.app.web_server import ROOT
 

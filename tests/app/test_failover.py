@@ -15,7 +15,7 @@ import pytest
 from embedq import Broker, StoreFailed, StoreInUse
 from embedq.app.failover import Failover
 from embedq.ipc.host.server import Server
-from embedq.storage.lockfile import owner_of
+from embedq.storage.disk.lockfile import owner_of
 from tests.processes import line_of
 
 HOST = """

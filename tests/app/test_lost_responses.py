@@ -14,7 +14,7 @@ import pytest
 
 from embedq import Broker, Delivery, Empty, Queue, StaleLease
 from embedq.ipc.client.engine import RemoteEngine
-from embedq.storage.readonly import ReadOnlyStore
+from embedq.storage.read.readonly import ReadOnlyStore
 from tests.app.harness import spawn, wait_until
 
 pytestmark = pytest.mark.reliability

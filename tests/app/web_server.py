@@ -16,7 +16,7 @@ from pathlib import Path
 from typing import Any
 
 from embedq import Broker
-from embedq.storage.lockfile import owner_of
+from embedq.storage.disk.lockfile import owner_of
 from tests.app.harness import all_messages, wait_until
 from tests.processes import TIMEOUT_S
 

@@ -18,7 +18,7 @@ from embedq.events import Notice
 from embedq.lifecycle import Outcome, Reason
 from embedq.limits import LIMITS
 from embedq.message import DeadLetter, ErrorInfo
-from embedq.storage.crashlog import (
+from embedq.storage.disk.crashlog import (
     RECORDING,
     UNAVAILABLE,
     USED_BY_APPLICATION,

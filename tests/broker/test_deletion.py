@@ -6,8 +6,8 @@ from concurrent.futures import ThreadPoolExecutor
 import pytest
 
 from embedq.broker import deletion
-from embedq.broker.delivery_limits import parse_limits
 from embedq.broker.join import join
+from embedq.broker.limits.options import parse_limits
 from embedq.broker.registry import DeclareGroupTask
 from embedq.errors import GroupNotFound, InvalidName, QueueNotFound, StaleLease
 from embedq.message import draft

@@ -2,7 +2,7 @@
 
 import pytest
 
-from embedq.broker.delivery_limits import Rate, parse_limits, parse_rate
+from embedq.broker.limits.options import Rate, parse_limits, parse_rate
 from embedq.errors import InvalidOption
 
 

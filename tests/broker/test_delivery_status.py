@@ -1,6 +1,6 @@
 """The attempts and last error that `peek` shows."""
 
-from embedq.broker.delivery_status import DeliveryStatus
+from embedq.broker.monitoring.delivery_status import DeliveryStatus
 from embedq.message import ErrorInfo
 
 

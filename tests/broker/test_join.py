@@ -5,9 +5,9 @@ from concurrent.futures import ThreadPoolExecutor
 
 import pytest
 
-from embedq.broker.delivery_limits import parse_limits
 from embedq.broker.idle import IdleWait
 from embedq.broker.join import ajoin, join
+from embedq.broker.limits.options import parse_limits
 from embedq.broker.state import Waiter
 from embedq.errors import StoreClosed
 from embedq.message import draft

@@ -14,7 +14,7 @@ from embedq.errors import GroupNotFound, InvalidName, InvalidOption, MessagesGon
 from embedq.events import Notice
 from embedq.message import Draft
 from embedq.policy import QueuePolicy
-from embedq.storage.scan import ScanRequest
+from embedq.storage.read.scan import ScanRequest
 from tests.broker.support import open_test_engine
 
 pytestmark = pytest.mark.usefixtures("path", "queue")

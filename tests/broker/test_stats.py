@@ -12,7 +12,7 @@ import pytest
 
 from embedq.broker.engine import Engine
 from embedq.broker.host import open_engine
-from embedq.broker.stats import broker_stats, group_stats, queue_stats
+from embedq.broker.monitoring.stats import broker_stats, group_stats, queue_stats
 from embedq.message import draft
 from tests.broker.support import die, open_test_engine
 

@@ -9,7 +9,7 @@ from embedq.cli import database
 from embedq.cli.options import GlobalOptions
 from embedq.clock import VirtualClock
 from embedq.errors import StoreInUse
-from embedq.storage.lockfile import owner_of
+from embedq.storage.disk.lockfile import owner_of
 
 
 @pytest.fixture

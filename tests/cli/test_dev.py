@@ -16,7 +16,7 @@ from embedq import Broker
 from embedq.broker.engine import Engine
 from embedq.cli.commands.dev import Child, Supervisor
 from embedq.errors import StoreFailed
-from embedq.storage.lockfile import owner_of
+from embedq.storage.disk.lockfile import owner_of
 from embedq.storage.sqlite import SqliteStore
 from embedq.workers.reload import SourceTree
 from tests.app.harness import ROOT, wait_until

@@ -11,8 +11,8 @@ import pytest
 from embedq.broker.host import open_engine
 from embedq.message import ErrorInfo
 from embedq.policy import QueuePolicy
-from embedq.storage import listing
-from embedq.storage.readonly import ReadOnlyStore
+from embedq.storage.read import listing
+from embedq.storage.read.readonly import ReadOnlyStore
 
 FORMATS = ["jsonl", "csv", "sqlite"]
 

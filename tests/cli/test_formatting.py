@@ -18,7 +18,7 @@ from embedq.cli.formatting import (
     truncate,
     width,
 )
-from embedq.printable import escape_controls
+from embedq.support.printable import escape_controls
 
 HARMFUL = {"Cc", "Cf", "Cs", "Co", "Cn", "Zl", "Zp"}
 

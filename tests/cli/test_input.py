@@ -11,7 +11,7 @@ from embedq.cli.commands.serve_config import read_config
 from embedq.cli.values import parse_time, parse_time_or_age
 from embedq.errors import InvalidOption
 from embedq.net.auth import Credentials, TokenFile, UsersFile
-from embedq.textfile import iter_utf8
+from embedq.support.textfile import iter_utf8
 
 LISTEN = '[[listen]]\nurl = "sspq://127.0.0.1:0?queue=q"\n'
 JSON = ("--content-type", "json")

@@ -13,7 +13,7 @@ from pathlib import Path
 import pytest
 
 from embedq.broker.host import open_engine
-from embedq.storage.lockfile import owner_of
+from embedq.storage.disk.lockfile import owner_of
 from tests import processes
 from tests.app.harness import ROOT, wait_until
 from tests.cli.harness import EMBEDQ

@@ -14,7 +14,7 @@ import pytest
 
 from embedq import Broker
 from embedq.app.host import Host
-from embedq.storage.lockfile import owner_of
+from embedq.storage.disk.lockfile import owner_of
 from tests.app.harness import ROOT, wait_until
 from tests.cli.harness import EMBEDQ
 from tests.processes import line_of

@@ -9,7 +9,7 @@ import pytest
 from fastapi import FastAPI
 
 from embedq import Broker, DeadLetter, Message, QueuePolicy, Receipt
-from embedq.broker.stats import BrokerStats, GroupStats, QueueStats
+from embedq.broker.monitoring.stats import BrokerStats, GroupStats, QueueStats
 from embedq.testing import Sandbox
 
 with warnings.catch_warnings(action="ignore"):  # Starlette deprecates its use of httpx.

@@ -14,8 +14,8 @@ from embedq import Broker, errors
 from embedq.catalogue import CATALOGUE
 from embedq.cli.program import program
 from embedq.limits import LIMITS, MIB
-from embedq.storage.files import prepare
-from embedq.storage.space import DiskSpace
+from embedq.storage.disk.files import prepare
+from embedq.storage.disk.space import DiskSpace
 from tests.docs.markdown import ROOT, blocks
 from tests.processes import lines_until
 

@@ -3,7 +3,7 @@
 import pytest
 
 from embedq.errors import InvalidOption
-from embedq.sizes import parse_size
+from embedq.support.sizes import parse_size
 
 
 @pytest.mark.parametrize(

@@ -7,7 +7,7 @@ import msgspec
 import pytest
 
 from embedq import InvalidOption
-from embedq.textfile import MAX_BYTES, decode_text, expand_path, parse_file, read_text
+from embedq.support.textfile import MAX_BYTES, decode_text, expand_path, parse_file, read_text
 
 
 @pytest.mark.parametrize("newline", ["\n", "\r\n", "\r"])

@@ -10,7 +10,7 @@ import sys
 from pathlib import Path
 
 from embedq.ipc import protocol
-from embedq.ipc.progress import Progress, ProgressTable
+from embedq.ipc.progress.table import Progress, ProgressTable
 from tests.ipc.peer import Peer
 
 

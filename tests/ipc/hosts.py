@@ -12,7 +12,7 @@ from embedq.broker.host import open_engine
 from embedq.broker.state import GroupState
 from embedq.ipc import protocol
 from embedq.ipc.host.server import Server
-from embedq.ipc.progress import ProgressTable
+from embedq.ipc.progress.table import ProgressTable
 from embedq.ipc.runtime_dir import create_runtime_dir, previous_sessions, resolve_runtime_dir
 from tests.ipc.peer import Peer
 

@@ -12,7 +12,7 @@ from embedq.broker.dispositions import ACK
 from embedq.broker.host import open_engine
 from embedq.broker.state import GroupState
 from embedq.ipc import protocol
-from embedq.ipc.progress import Progress, ProgressTable, encode_word
+from embedq.ipc.progress.table import Progress, ProgressTable, encode_word
 from embedq.ipc.runtime_dir import previous_sessions
 from embedq.lifecycle import Outcome
 from embedq.message import Draft

@@ -9,7 +9,7 @@ from pathlib import Path
 
 import pytest
 
-from embedq.ipc.progress import (
+from embedq.ipc.progress.table import (
     SLOTS,
     Progress,
     ProgressTable,
@@ -27,7 +27,7 @@ SESSION = bytes(range(16))
 CHILD = """
 import sys
 from pathlib import Path
-from embedq.ipc.progress import ProgressTable
+from embedq.ipc.progress.table import ProgressTable
 marks = ProgressTable.create(Path(sys.argv[1]), bytes(range(16)), 4)
 marks.start(1, 4711)
 print("ready", flush=True)
@@ -119,7 +119,7 @@ def test_reading_the_file_in_its_owner_keeps_the_lock(tmp_path: Path) -> None:
     read_slots(table.path)
     if sys.platform == "linux":
         table.path.read_bytes()  # as a backup of the data folder would
-    code = f"from embedq.ipc.progress import is_alive; print(is_alive({str(table.path)!r}))"
+    code = f"from embedq.ipc.progress.table import is_alive; print(is_alive({str(table.path)!r}))"
     seen = subprocess.run([sys.executable, "-c", code], capture_output=True, check=True, text=True)
     assert seen.stdout == "True\n"
     table.close()
@@ -139,7 +139,7 @@ def test_close_in_a_forked_child_keeps_the_parent_table(tmp_path: Path) -> None:
         table.close()
         os._exit(0 if table.path.exists() else 1)
     assert os.waitstatus_to_exitcode(os.waitpid(pid, 0)[1]) == 0
-    code = f"from embedq.ipc.progress import is_alive; print(is_alive({str(table.path)!r}))"
+    code = f"from embedq.ipc.progress.table import is_alive; print(is_alive({str(table.path)!r}))"
     seen = subprocess.run([sys.executable, "-c", code], capture_output=True, check=True, text=True)
     assert seen.stdout == "True\n"
     table.close()

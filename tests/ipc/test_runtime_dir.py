@@ -15,7 +15,7 @@ import pytest
 from embedq.broker.host import open_engine
 from embedq.errors import InsecurePermissions, InvalidOption, StoreFailed
 from embedq.ipc import runtime_dir
-from embedq.ipc.progress import ProgressTable
+from embedq.ipc.progress.table import ProgressTable
 
 
 def test_short_path_uses_a_directory_next_to_the_database() -> None:

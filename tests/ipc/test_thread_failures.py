@@ -14,7 +14,7 @@ from embedq.ipc.host.router import RouterSocket
 from embedq.ipc.host.session import Session
 from embedq.ipc.host.session_manager import SessionManager
 from embedq.ipc.runtime_dir import find_host
-from embedq.storage import descriptors
+from embedq.storage.disk import descriptors
 from tests.polling import wait_until
 
 

@@ -12,7 +12,7 @@ from pathlib import Path
 import pytest
 
 from embedq import Broker
-from embedq.ipc.progress import ProgressTable
+from embedq.ipc.progress.table import ProgressTable
 from embedq.ipc.runtime_dir import create_runtime_dir, previous_sessions, resolve_runtime_dir
 from tests.reliability.harness.chaos import Schedule, kill_workers, leftover_tables, run_chaos
 

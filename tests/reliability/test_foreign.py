@@ -20,8 +20,8 @@ from embedq.errors import (
     StoreInUse,
 )
 from embedq.limits import LIMITS
-from embedq.storage import files
-from embedq.storage.files import Mount
+from embedq.storage.disk import files
+from embedq.storage.disk.files import Mount
 from embedq.storage.schema import VERSION
 from tests.storage.lock_contenders import program, read_json, run
 from tests.storage.writer_fakes import queue_together

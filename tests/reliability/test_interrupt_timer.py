@@ -36,7 +36,7 @@ signal.signal(signal.SIGALRM, on_alarm)
 """
 
 LOCKS = """
-from embedq.locks import new_lock, new_rlock
+from embedq.support.locks import new_lock, new_rlock
 
 guard, lock = new_rlock(), new_lock()
 

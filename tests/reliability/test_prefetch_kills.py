@@ -13,7 +13,7 @@ from embedq import Broker
 from embedq.broker.dispositions import ACK, RELEASED, Ack, Nack
 from embedq.broker.host import open_engine
 from embedq.ipc.host.progress_recovery import recover_progress
-from embedq.ipc.progress_tracker import HostTracker
+from embedq.ipc.progress.tracker import HostTracker
 from embedq.ipc.runtime_dir import resolve_runtime_dir
 from tests.reliability.harness import prefetching_host
 

@@ -8,7 +8,7 @@ import pytest
 from embedq.errors import InvalidOption, StoreCorrupt
 from embedq.ids import MessageIds
 from embedq.message import AttemptRecord, ErrorInfo
-from embedq.storage.scan import ScanResult
+from embedq.storage.read.scan import ScanResult
 
 pytestmark = pytest.mark.spark  # PySpark's types are needed, but no JVM
 

@@ -6,7 +6,7 @@ import traceback
 
 import pytest
 
-from embedq.fingerprints import (
+from embedq.support.fingerprints import (
     LENGTH,
     error_location,
     fingerprint,

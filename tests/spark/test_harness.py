@@ -35,7 +35,7 @@ def test_async_handlers_and_process_pools_are_rejected(orders):
 
 @pytest.mark.parametrize("place", ["last", "middle", "only", "named", "default"])
 def test_session_is_passed_to_the_spark_parameter_in_any_position(place):
-    from embedq.spark.jobs.harness import SparkHarness
+    from embedq.spark.consumers.harness import SparkHarness
     from embedq.workers.signature import read_signature
 
     def last(body: int, delivery: Delivery[int], spark) -> object:
@@ -63,7 +63,7 @@ def test_session_is_passed_to_the_spark_parameter_in_any_position(place):
 
 
 def test_limiter_blocks_until_a_slot_is_free_or_the_run_is_cancelled():
-    from embedq.spark.jobs.harness import ConcurrencyLimiter
+    from embedq.spark.consumers.harness import ConcurrencyLimiter
 
     limiter = ConcurrencyLimiter()
     assert limiter.enter(2, lambda: False)
@@ -86,7 +86,7 @@ def test_error_classification():
     from py4j.protocol import Py4JNetworkError
     from pyspark.errors import AnalysisException, PySparkTypeError, PythonException
 
-    from embedq.spark.jobs.harness import is_permanent, is_session_lost
+    from embedq.spark.consumers.harness import is_permanent, is_session_lost
 
     network = Py4JNetworkError("Answer from Java side is empty")
     wrapped = RuntimeError("clean-up failed")
@@ -106,7 +106,7 @@ def test_third_jvm_death_counts_as_a_failed_attempt(orders):
     from py4j.protocol import Py4JNetworkError
 
     from embedq.broker.dispositions import RELEASED, Nack
-    from embedq.spark.jobs.harness import SparkHarness
+    from embedq.spark.consumers.harness import SparkHarness
     from embedq.workers.runner import Invocation, Runner
     from embedq.workers.spec import make_spec
 

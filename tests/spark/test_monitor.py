@@ -5,7 +5,7 @@ from types import SimpleNamespace
 
 import pytest
 
-from embedq.spark.jobs import monitor
+from embedq.spark.consumers import monitor
 
 
 @pytest.mark.parametrize(

@@ -59,7 +59,7 @@ def read(spark, path, queue="first", schema=None, **options):
 
 
 def test_all_message_columns(spark, path):
-    from embedq.storage.readonly import ReadOnlyStore
+    from embedq.storage.read.readonly import ReadOnlyStore
 
     rows = read(spark, path).collect()
     assert [bytes(row.body) for row in rows] == BODIES

@@ -9,7 +9,7 @@ import pytest
 
 from embedq import Broker, EmbedqError
 from embedq.spark import run_query
-from embedq.storage.readonly import ReadOnlyStore
+from embedq.storage.read.readonly import ReadOnlyStore
 from tests.spark import direct
 
 

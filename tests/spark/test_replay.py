@@ -9,9 +9,9 @@ import pytest
 from embedq import Broker
 from embedq.broker.host import open_engine
 from embedq.errors import InvalidOption, NotRetained, QueueNotFound
-from embedq.fingerprints import fingerprint
 from embedq.message import ErrorInfo
 from embedq.spark.pipelines import replaying
+from embedq.support.fingerprints import fingerprint
 
 FRAME = 'File "/srv/app.py", line 7, in ship\n'
 BODIES = [b"acked", b"\xff\x00\xfe", b"failed once", b"", "dead ü".encode(), b"waits"]

@@ -146,8 +146,8 @@ def test_archive_statistics_match_python(spark, tmp_path):
 
 
 def test_live_report_uses_the_same_fingerprints_as_triage(spark, tmp_path):
-    from embedq.fingerprints import fingerprint
     from embedq.spark.pipelines import report
+    from embedq.support.fingerprints import fingerprint
 
     path = tmp_path / "shop.db"
     with open_engine(path, maintenance=False) as engine:

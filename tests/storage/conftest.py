@@ -2,7 +2,7 @@
 
 import pytest
 
-from embedq.storage.files import prepare
+from embedq.storage.disk.files import prepare
 
 
 @pytest.fixture

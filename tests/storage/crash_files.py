@@ -3,7 +3,7 @@
 import json
 from pathlib import Path
 
-from embedq.storage.crashlog import RECORDING
+from embedq.storage.disk.crashlog import RECORDING
 
 CRASH = """\
 Fatal Python error: Segmentation fault

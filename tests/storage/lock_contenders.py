@@ -18,8 +18,8 @@ OWNER = """
 import json, os, sys
 from embedq.clock import SystemClock
 from embedq.errors import EmbedqError, ForkedBroker
-from embedq.storage.lockfile import OwnerLock
-from embedq.storage.files import prepare
+from embedq.storage.disk.lockfile import OwnerLock
+from embedq.storage.disk.files import prepare
 
 def line(**facts):
     print(json.dumps(facts), flush=True)

@@ -10,7 +10,7 @@ import pytest
 
 from embedq.lifecycle import Outcome, Reason
 from embedq.policy import QueuePolicy
-from embedq.storage import ops, queries, schema, staged
+from embedq.storage import ops, schema, staged
 from embedq.storage.apply import Applier, Catalogue
 from embedq.storage.ops import (
     Ack,
@@ -26,6 +26,7 @@ from embedq.storage.ops import (
     SaveState,
     Start,
 )
+from embedq.storage.read import queries
 from embedq.storage.rows import GroupRow, QueueRow
 from tests.conformance.scenario import row
 

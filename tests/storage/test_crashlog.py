@@ -7,10 +7,17 @@ from pathlib import Path
 import pytest
 
 from embedq.limits import LIMITS
-from embedq.storage import crashlog
-from embedq.storage.crashlog import RECORDING, CrashLog, CrashRecord, crash_report, parse, read
-from embedq.storage.files import DatabaseFiles, prepare
-from embedq.storage.lockfile import UNKNOWN, PreviousOwner
+from embedq.storage.disk import crashlog
+from embedq.storage.disk.crashlog import (
+    RECORDING,
+    CrashLog,
+    CrashRecord,
+    crash_report,
+    parse,
+    read,
+)
+from embedq.storage.disk.files import DatabaseFiles, prepare
+from embedq.storage.disk.lockfile import UNKNOWN, PreviousOwner
 from embedq.storage.rows import CrashReport
 from tests.attribute_race import with_attribute_race
 from tests.storage.lock_contenders import program, read_json, run
@@ -36,9 +43,9 @@ FRAMES = '  ...\n  File "/a/b.py", line 20 in run\n  File "/a/b.py", line 14 in 
 
 PROGRAM = """
 import ctypes, faulthandler, json, os, sys, threading
-from embedq.storage import crashlog
-from embedq.storage.crashlog import CrashLog
-from embedq.storage.files import prepare
+from embedq.storage.disk import crashlog
+from embedq.storage.disk.crashlog import CrashLog
+from embedq.storage.disk.files import prepare
 
 def line(**facts):
     print(json.dumps(facts), flush=True)

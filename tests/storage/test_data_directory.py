@@ -14,8 +14,8 @@ import pytest
 from embedq import Broker, QueuePolicy
 from embedq.broker.host import open_engine
 from embedq.errors import StoreFailed, StoreInUse, UnsupportedPlatform
-from embedq.storage import files
-from embedq.storage.files import sync_folder
+from embedq.storage.disk import files
+from embedq.storage.disk.files import sync_folder
 from embedq.storage.inspect import check
 from embedq.storage.salvage import salvage
 from embedq.storage.sqlite import open_store

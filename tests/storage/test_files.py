@@ -21,8 +21,8 @@ from embedq.errors import (
     StoreFull,
     UnsupportedPlatform,
 )
-from embedq.storage import files
-from embedq.storage.files import (
+from embedq.storage.disk import files
+from embedq.storage.disk.files import (
     Mount,
     check_files_unchanged,
     check_platform,

@@ -12,9 +12,15 @@ import pytest
 import embedq
 from embedq.clock import SystemClock, VirtualClock
 from embedq.errors import InvalidOption, StoreClosed, StoreFailed, StoreFull, StoreInUse
-from embedq.storage import lockfile, locks
-from embedq.storage.files import prepare
-from embedq.storage.lockfile import UNKNOWN, OwnerLock, PreviousOwner, exclude_owners, owner_of
+from embedq.storage.disk import lockfile, locks
+from embedq.storage.disk.files import prepare
+from embedq.storage.disk.lockfile import (
+    UNKNOWN,
+    OwnerLock,
+    PreviousOwner,
+    exclude_owners,
+    owner_of,
+)
 from tests.storage.lock_contenders import OWNER, program, read_json, run, try_lock_in_subprocess
 
 
@@ -590,7 +596,7 @@ def test_a_forked_child_can_become_the_owner_after_its_parent(db_files):
 
 _LOCKED_WHILE_FORKING = """
 import threading
-from embedq.storage import lockfile
+from embedq.storage.disk import lockfile
 entered, leave = threading.Event(), threading.Event()
 def hold():
     with lockfile._owned.lock:

@@ -9,7 +9,8 @@ from contextlib import closing
 import pytest
 
 from embedq.policy import QueuePolicy
-from embedq.storage import queries, schema
+from embedq.storage import schema
+from embedq.storage.read import queries
 from embedq.storage.rows import GroupRow, LastDelivery, Stored
 from embedq.storage.store import Load, LoadDue
 

@@ -7,7 +7,7 @@ import pytest
 
 from embedq.broker.host import open_engine
 from embedq.errors import InvalidOption, NotAnEmbedqFile, SchemaTooNew, StoreCorrupt
-from embedq.storage.readonly import ReadOnlyStore, collect_stats
+from embedq.storage.read.readonly import ReadOnlyStore, collect_stats
 
 
 @pytest.fixture

@@ -10,8 +10,8 @@ from embedq.clock import VirtualClock
 from embedq.limits import LIMITS
 from embedq.message import draft
 from embedq.policy import QueuePolicy
-from embedq.storage import readonly
-from embedq.storage.readonly import ReadOnlyStore, collect_stats
+from embedq.storage.read import readonly
+from embedq.storage.read.readonly import ReadOnlyStore, collect_stats
 
 
 def differences(engine, path, clock):

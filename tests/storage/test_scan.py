@@ -15,9 +15,9 @@ from embedq.broker.host import open_engine
 from embedq.lifecycle import Outcome
 from embedq.message import ErrorInfo, draft
 from embedq.policy import QueuePolicy
-from embedq.storage import scan
 from embedq.storage.connection import open_reader
-from embedq.storage.scan import ScanRequest
+from embedq.storage.read import scan
+from embedq.storage.read.scan import ScanRequest
 from tests import processes
 
 KEPT = QueuePolicy(retain_ms=86_400_000, max_attempts=2)

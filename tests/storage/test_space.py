@@ -10,9 +10,9 @@ from contextlib import closing
 import pytest
 
 from embedq.errors import InvalidOption, StoreFailed, StoreFull
-from embedq.storage import space
-from embedq.storage.files import prepare
-from embedq.storage.space import DiskSpace
+from embedq.storage.disk import space
+from embedq.storage.disk.files import prepare
+from embedq.storage.disk.space import DiskSpace
 from tests.storage.mounts import tmpfs
 
 KIB = 1024

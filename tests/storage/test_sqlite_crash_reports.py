@@ -9,9 +9,9 @@ import pytest
 
 from embedq.clock import VirtualClock
 from embedq.errors import StoreFailed
-from embedq.storage.crashlog import RECORDING, USED_BY_APPLICATION
-from embedq.storage.files import prepare
-from embedq.storage.lockfile import OwnerLock
+from embedq.storage.disk.crashlog import RECORDING, USED_BY_APPLICATION
+from embedq.storage.disk.files import prepare
+from embedq.storage.disk.lockfile import OwnerLock
 from embedq.storage.rows import CrashReport
 from embedq.storage.sqlite import CRASH_REPORTS_KEPT
 from tests.storage.crash_files import CRASH, FRAMES, simulate_kill

@@ -11,8 +11,8 @@ import pytest
 
 from embedq.errors import GroupNotFound, StorageError, StoreClosed, StoreFailed
 from embedq.policy import QueuePolicy
-from embedq.storage import queries
 from embedq.storage.ops import Ack, DeclareGroup, DeclareQueue, PutRows, SaveState, Start
+from embedq.storage.read import queries
 from embedq.storage.sqlite import SqliteStore
 from embedq.storage.store import Load, LoadDue
 from tests.conformance.scenario import row

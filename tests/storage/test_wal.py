@@ -11,7 +11,7 @@ import pytest
 
 from embedq.clock import VirtualClock
 from embedq.storage.connection import open_reader, open_writer
-from embedq.storage.wal import WriteAheadLog
+from embedq.storage.disk.wal import WriteAheadLog
 
 EACH = 100
 SMALL, LARGE = 10, 1  # commit counts: many small commits, or one large one

@@ -3,7 +3,7 @@
 import pytest
 
 from embedq.errors import InvalidPayload, UnknownMessage
-from embedq.fingerprints import fingerprint
+from embedq.support.fingerprints import fingerprint
 from embedq.web import error_groups
 from embedq.web.views import dead_letters
 from tests.web.harness import dead_letter, fail_next, links, text_of

@@ -9,8 +9,8 @@ import pytest
 import embedq
 import embedq.web
 from embedq import Broker, RetryPolicy
-from embedq.broker.processes import REPORT_TTL_S, ProcessInfo
-from embedq.storage import browse, queries
+from embedq.broker.monitoring.processes import REPORT_TTL_S, ProcessInfo
+from embedq.storage.read import browse, queries
 from embedq.web.messages import MessageScanner
 from embedq.web.source import BrokerSource
 from tests.polling import wait_until

@@ -15,7 +15,7 @@ import threading
 from collections.abc import Callable
 
 from embedq import Broker
-from embedq.storage.crashlog import CrashLog
+from embedq.storage.disk.crashlog import CrashLog
 
 PATH, KIND, HOW, VARIANT = sys.argv[1:5]
 SMALL_STACK = 512 * 1024

@@ -13,7 +13,7 @@ import pytest
 from embedq import Delivery, RetryPolicy
 from embedq.broker.purge import purge_group, purge_queue
 from embedq.errors import InvalidOption, StoreBusy
-from embedq.ipc.progress import SLOTS, ProgressTable
+from embedq.ipc.progress.table import SLOTS, ProgressTable
 from embedq.message import Draft
 from embedq.workers import prefetch
 from embedq.workers.spec import make_spec
@@ -244,7 +244,7 @@ def test_slow_handlers_and_large_bodies_are_not_prefetched(consumer, monkeypatch
 
 @pytest.mark.parametrize("env", ["client"], indirect=True)
 def test_client_does_not_prefetch_without_recall_counters(consumer, monkeypatch):
-    monkeypatch.setattr("embedq.ipc.progress_tracker.open_recalls", lambda *_: None)
+    monkeypatch.setattr("embedq.ipc.progress.tracker.open_recalls", lambda *_: None)
     consumer.start()
     assert consumer.most_leased == 1
 

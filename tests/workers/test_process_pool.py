@@ -15,7 +15,7 @@ import pytest
 from embedq import Broker
 from embedq.errors import UsageError
 from embedq.events import Notice
-from embedq.ipc.progress import ProgressTable
+from embedq.ipc.progress.table import ProgressTable
 from embedq.lifecycle import Outcome
 from tests.workers.process_app import App, until
 
@@ -81,7 +81,7 @@ def work(n: int, delivery: Delivery) -> None:
         time.sleep(60)
 """
 NO_PROGRESS_RECORD = (
-    "from embedq.ipc.progress import ProgressTable as T\nT.end = T.ack = lambda *_: None\n"
+    "from embedq.ipc.progress.table import ProgressTable as T\nT.end = T.ack = lambda *_: None\n"
 )
 
 

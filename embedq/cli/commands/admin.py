@@ -10,7 +10,7 @@ from embedq.cli import database, output
 from embedq.cli.formatting import pluralize
 from embedq.cli.options import GlobalOptions, global_options, pass_global_options
 from embedq.errors import GroupNotFound
-from embedq.printable import escape_controls
+from embedq.support.printable import escape_controls
 
 
 @click.command()

@@ -28,13 +28,13 @@ from embedq.cli.values import parse_identifier, parse_past_time
 from embedq.errors import InvalidOption, UnknownMessage
 from embedq.lifecycle import Reason
 from embedq.payload import content_type
-from embedq.printable import escape_controls
+from embedq.support.printable import escape_controls
 
 if TYPE_CHECKING:
     from embedq.broker.dead_letters import DeadLetterReader
     from embedq.broker.redaction import Redact
     from embedq.message import AttemptRecord, DeadLetter, Receipt
-    from embedq.storage.readonly import ReadOnlyStore
+    from embedq.storage.read.readonly import ReadOnlyStore
     from embedq.storage.rows import GroupRow
 
 F = TypeVar("F", bound=Callable[..., Any])

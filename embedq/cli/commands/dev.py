@@ -35,7 +35,7 @@ from embedq.clock import SystemClock
 from embedq.errors import EmbedqError, InvalidOption
 from embedq.events import Notice
 from embedq.net.shared_sockets import SocketHolder
-from embedq.printable import escape_controls
+from embedq.support.printable import escape_controls
 from embedq.workers.reload import SourceTree, SourceWatcher
 
 #: Python runs signal handlers only when the main thread wakes up.

@@ -28,12 +28,12 @@ from embedq.errors import (
     StoreCorrupt,
 )
 from embedq.limits import LIMITS
-from embedq.printable import escape_controls
-from embedq.storage.crashlog import read
-from embedq.storage.files import PRIVATE_MODE, filesystem_of, filesystem_warning
+from embedq.storage.disk.crashlog import read
+from embedq.storage.disk.files import PRIVATE_MODE, filesystem_of, filesystem_warning
+from embedq.storage.disk.lockfile import Owner, owner_of
+from embedq.storage.disk.wal import readers_of
 from embedq.storage.inspect import Finding, Severity
-from embedq.storage.lockfile import Owner, owner_of
-from embedq.storage.readonly import (
+from embedq.storage.read.readonly import (
     STRANDED_MAX,
     GroupCount,
     OfflineStats,
@@ -42,7 +42,7 @@ from embedq.storage.readonly import (
     collect_stats,
     sqlite_version,
 )
-from embedq.storage.wal import readers_of
+from embedq.support.printable import escape_controls
 
 #: Name and value pairs for the summary. The names also determine the keys in --json output.
 Facts = list[tuple[str, str]]

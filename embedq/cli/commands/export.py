@@ -28,11 +28,11 @@ from embedq.errors import InvalidOption
 from embedq.lifecycle import Outcome
 from embedq.message import ErrorInfo
 from embedq.payload import content_type
-from embedq.printable import escape_controls
-from embedq.storage import listing
-from embedq.storage.readonly import ReadOnlyStore
+from embedq.storage.read import listing
+from embedq.storage.read.readonly import ReadOnlyStore
 from embedq.storage.rows import QueueRow
 from embedq.storage.schema import APPLICATION_ID
+from embedq.support.printable import escape_controls
 
 Record = dict[str, Any]
 

@@ -16,9 +16,9 @@ from embedq.jobs.handle import existing, job_seq
 from embedq.jobs.host import require_job_support
 from embedq.jobs.status import job_status
 from embedq.message import ErrorInfo
-from embedq.printable import escape_controls
-from embedq.storage import job_queries
-from embedq.storage.job_queries import JobProgress, JobRecord
+from embedq.storage.read import jobs as job_queries
+from embedq.storage.read.jobs import JobProgress, JobRecord
+from embedq.support.printable import escape_controls
 
 
 @click.command("list")

@@ -12,8 +12,8 @@ from embedq.cli import output
 from embedq.cli.formatting import table
 from embedq.cli.options import GlobalOptions, global_options, pass_global_options
 from embedq.errors import EmbedqError, StoreFailed
-from embedq.printable import escape_controls
-from embedq.textfile import expand_path, read_text
+from embedq.support.printable import escape_controls
+from embedq.support.textfile import expand_path, read_text
 
 if TYPE_CHECKING:
     from collections.abc import Callable, Iterator

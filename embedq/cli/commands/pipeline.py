@@ -26,7 +26,7 @@ from embedq.errors import InvalidOption
 from embedq.ipc.address import is_address
 from embedq.lifecycle import Outcome, Reason
 from embedq.names import check_queue_name
-from embedq.printable import escape_controls
+from embedq.support.printable import escape_controls
 
 if TYPE_CHECKING:
     from embedq.message import Receipt

@@ -22,7 +22,7 @@ from embedq.errors import EmbedqError, InvalidOption, InvalidPayload
 from embedq.limits import LIMITS
 from embedq.names import check_queue_name
 from embedq.payload import decode
-from embedq.textfile import decode_text, detect_encoding
+from embedq.support.textfile import decode_text, detect_encoding
 
 if TYPE_CHECKING:
     from embedq.app.options import PutOptions

@@ -13,7 +13,7 @@ from embedq.cli.exits import Exit
 from embedq.cli.formatting import number, pluralize
 from embedq.cli.options import GlobalOptions, global_options, json_option, pass_global_options
 from embedq.cli.values import UserPath
-from embedq.printable import escape_controls
+from embedq.support.printable import escape_controls
 
 if TYPE_CHECKING:
     from embedq.storage.inspect import Finding
@@ -114,7 +114,7 @@ def salvage(common: GlobalOptions, source: str, target: str) -> int:
     SOURCE is not modified. Messages that fail their checksum become dead letters with the reason
     "corrupt". Needs free space of twice the size of SOURCE. Exits with code 5 if data was lost.
     """
-    from embedq.storage.lockfile import exclude_owners  # noqa: PLC0415
+    from embedq.storage.disk.lockfile import exclude_owners  # noqa: PLC0415
     from embedq.storage.salvage import salvage as salvage_file  # noqa: PLC0415
 
     with (

@@ -13,7 +13,7 @@ from embedq.cli.exits import restore_sigterm
 from embedq.cli.options import GlobalOptions, global_options, parse_seconds, pass_global_options
 from embedq.cli.output import restore_logging
 from embedq.errors import QueueNotFound
-from embedq.printable import escape_controls
+from embedq.support.printable import escape_controls
 from embedq.workers.spec import PROCESSES_MAX
 
 if TYPE_CHECKING:

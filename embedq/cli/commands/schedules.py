@@ -11,8 +11,8 @@ from embedq.cli.formatting import table, timestamp
 from embedq.cli.options import GlobalOptions, global_options, pass_global_options
 from embedq.jobs.host import require_job_support
 from embedq.jobs.status import schedule_status
-from embedq.printable import escape_controls
-from embedq.storage import job_queries
+from embedq.storage.read import jobs as job_queries
+from embedq.support.printable import escape_controls
 
 
 @click.command("list")

@@ -19,8 +19,8 @@ from embedq.cli.exits import restore_sigterm
 from embedq.cli.options import GlobalOptions, global_options, parse_seconds, pass_global_options
 from embedq.cli.output import restore_logging
 from embedq.errors import EmbedqError, InsecureListener, InvalidOption
-from embedq.printable import escape_controls
-from embedq.textfile import expand_path
+from embedq.support.printable import escape_controls
+from embedq.support.textfile import expand_path
 
 if TYPE_CHECKING:
     from embedq.app.broker import Broker

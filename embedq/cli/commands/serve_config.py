@@ -17,8 +17,8 @@ from embedq.errors import EmbedqError, InvalidOption
 from embedq.net.auth import TokenFile, UsersFile
 from embedq.net.limits import NetLimits
 from embedq.net.tls import TLS
-from embedq.sizes import parse_size
-from embedq.textfile import expand_path, parse_file
+from embedq.support.sizes import parse_size
+from embedq.support.textfile import expand_path, parse_file
 
 _TOP_LEVEL_KEYS: Final = {"path", "durability", "queues", "listen"}
 _TLS_KEYS: Final = ("cert", "key", "ca")

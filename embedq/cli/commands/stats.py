@@ -24,12 +24,12 @@ from embedq.cli.formatting import (
 from embedq.cli.options import GlobalOptions, global_options, pass_global_options
 from embedq.cli.values import parse_identifier
 from embedq.message import ErrorInfo
-from embedq.storage import listing
+from embedq.storage.read import listing
 
 if TYPE_CHECKING:
     from embedq.broker.redaction import Redact
-    from embedq.storage.lockfile import Owner
-    from embedq.storage.readonly import OfflineStats, QueueCount
+    from embedq.storage.disk.lockfile import Owner
+    from embedq.storage.read.readonly import OfflineStats, QueueCount
     from embedq.storage.rows import DeliveryRow
 
 _PEEK_LIMIT: Final = 1000
@@ -190,8 +190,8 @@ def _dead_letter_counts(common: GlobalOptions, snapshot: OfflineStats) -> _DeadC
 
 
 def _read_counts(common: GlobalOptions) -> tuple[OfflineStats, Owner | None]:
-    from embedq.storage.lockfile import owner_of  # noqa: PLC0415
-    from embedq.storage.readonly import collect_stats  # noqa: PLC0415
+    from embedq.storage.disk.lockfile import owner_of  # noqa: PLC0415
+    from embedq.storage.read.readonly import collect_stats  # noqa: PLC0415
 
     view = database.open_readonly(common)
     owner = owner_of(view.path)

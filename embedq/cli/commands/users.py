@@ -11,7 +11,7 @@ from embedq.cli import output
 from embedq.cli.options import GlobalOptions, global_options, pass_global_options
 from embedq.cli.values import UserPath
 from embedq.errors import InvalidOption, UsageError
-from embedq.textfile import decode_text
+from embedq.support.textfile import decode_text
 
 
 @click.command()

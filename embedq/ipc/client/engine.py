@@ -33,7 +33,7 @@ from embedq.ipc.client.connection import (
 )
 from embedq.ipc.client.handles import HeldLeases, RemoteGroup, RemoteLease, RemoteQueue
 from embedq.ipc.keys import ClientKeys
-from embedq.ipc.progress import DONE, STARTED, Progress, ProgressTable
+from embedq.ipc.progress.table import DONE, STARTED, Progress, ProgressTable
 from embedq.ipc.protocol import (
     REQUIRED_DESCRIPTORS,
     WORKER_DIED,
@@ -52,9 +52,9 @@ from embedq.ipc.rpc import (
 )
 from embedq.ipc.runtime_dir import HostInfo, create_runtime_dir, find_host, resolve_runtime_dir
 from embedq.limits import LIMITS, Limits
-from embedq.locks import new_lock
 from embedq.message import Draft, Receipt
-from embedq.storage import descriptors
+from embedq.storage.disk import descriptors
+from embedq.support.locks import new_lock
 
 if TYPE_CHECKING:
     import asyncio

@@ -8,9 +8,9 @@ from typing import Final
 from embedq.broker.admin import GroupInfo, QueueInfo
 from embedq.broker.ready import Entry
 from embedq.broker.state import Lease
-from embedq.ipc.progress import Progress, encode_word
+from embedq.ipc.progress.table import Progress, encode_word
 from embedq.ipc.protocol import HeldLease, WireLease
-from embedq.locks import new_lock
+from embedq.support.locks import new_lock
 
 
 class RemoteQueue:

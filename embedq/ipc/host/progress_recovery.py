@@ -13,12 +13,12 @@ from embedq.broker.refill import rebuild_index
 from embedq.broker.state import GroupState
 from embedq.errors import EmbedqError
 from embedq.ipc import runtime_dir
-from embedq.ipc.progress import Progress, decode_words, is_alive, read_slots
-from embedq.ipc.progress_tracker import HOST_TOKEN_PREFIX
+from embedq.ipc.progress.table import Progress, decode_words, is_alive, read_slots
+from embedq.ipc.progress.tracker import HOST_TOKEN_PREFIX
 from embedq.lifecycle import Outcome
 from embedq.message import ErrorInfo
-from embedq.storage.open_deliveries import open_deliveries_of
 from embedq.storage.ops import Ack, Fail, Op, Release
+from embedq.storage.read.open_deliveries import open_deliveries_of
 from embedq.storage.rows import DeliveryRow
 from embedq.storage.sqlite import SqliteStore
 from embedq.storage.writer import Task

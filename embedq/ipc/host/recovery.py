@@ -20,9 +20,9 @@ from embedq.broker.state import Lease
 from embedq.errors import StoreFailed
 from embedq.ipc import protocol, runtime_dir
 from embedq.ipc.host.session import Session, SessionLease
-from embedq.ipc.progress import SUFFIX, Progress, owner_pid
+from embedq.ipc.progress.shared_recalls import create_recalls, remove_recalls
+from embedq.ipc.progress.table import SUFFIX, Progress, owner_pid
 from embedq.ipc.protocol import KILLED_FOR_TIMEOUT, WorkerExit
-from embedq.ipc.shared_recalls import create_recalls, remove_recalls
 from embedq.lifecycle import Outcome
 from embedq.message import ErrorInfo
 from embedq.storage.ops import CloseSession

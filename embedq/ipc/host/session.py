@@ -15,7 +15,7 @@ from embedq.broker.idempotence import RequestLog
 from embedq.broker.leases import is_unique_counter
 from embedq.broker.state import Lease
 from embedq.ipc import protocol
-from embedq.ipc.progress import Progress, decode_words, read_words
+from embedq.ipc.progress.table import Progress, decode_words, read_words
 from embedq.ipc.protocol import Hello, LeaseToken, Response, WireDisposition
 from embedq.message import ErrorInfo
 

@@ -24,7 +24,7 @@ from embedq.ipc.liveness import (
     peer_pid,
     watch_process,
 )
-from embedq.ipc.progress import is_alive, owner_pid, read_slots
+from embedq.ipc.progress.table import is_alive, owner_pid, read_slots
 from embedq.ipc.protocol import WorkerExit
 from embedq.storage.ops import CloseSession, OpenSession, decode_put_results
 

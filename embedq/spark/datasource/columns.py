@@ -31,8 +31,8 @@ from embedq.ids import MessageIds
 from embedq.lifecycle import Outcome
 from embedq.message import ErrorInfo
 from embedq.payload import content_type
-from embedq.storage import scan
-from embedq.storage.scan import ScanResult, ScanSource
+from embedq.storage.read import scan
+from embedq.storage.read.scan import ScanResult, ScanSource
 
 _HEADERS: Final = msgspec.msgpack.Decoder(dict[str, str])
 _ATTEMPTS: Final = msgspec.msgpack.Decoder(list[msgspec.Raw])

@@ -12,7 +12,7 @@ from embedq.clock import parse_duration
 from embedq.errors import InvalidName, InvalidOption, short_repr
 from embedq.lifecycle import Outcome, Reason
 from embedq.names import check_group_name, check_queue_name
-from embedq.storage.scan import ScanSource
+from embedq.storage.read.scan import ScanSource
 
 T = TypeVar("T")
 Start = Literal["earliest", "latest", "committed"]

@@ -32,7 +32,7 @@ from embedq.spark.datasource.columns import BatchBuilder, Names, raw_columns
 from embedq.spark.datasource.options import Offset, ReadOptions
 from embedq.spark.datasource.scanner import HostScanner, Scanner, open_host, open_scanner
 from embedq.spark.dependencies import spark_version
-from embedq.storage.scan import ScanRequest
+from embedq.storage.read.scan import ScanRequest
 
 _log = logging.getLogger("embedq.spark")
 

@@ -10,7 +10,7 @@ from typing import TYPE_CHECKING, Final, Protocol, TypeVar
 
 from embedq.errors import InvalidOption, NotAnEmbedqFile, StorageError
 from embedq.spark.datasource.options import ReadOptions
-from embedq.storage import scan, schema
+from embedq.storage import schema
 from embedq.storage.connection import (
     DECODE_ERRORS,
     ERRORS,
@@ -19,7 +19,8 @@ from embedq.storage.connection import (
     open_reader,
     translate_error,
 )
-from embedq.storage.scan import ScanInfo, ScanRequest, ScanResult, ScanSource
+from embedq.storage.read import scan
+from embedq.storage.read.scan import ScanInfo, ScanRequest, ScanResult, ScanSource
 
 if TYPE_CHECKING:
     from embedq.broker.admin import Admin

@@ -7,8 +7,8 @@ from datetime import UTC, datetime, timedelta
 from typing import TYPE_CHECKING, Final, NamedTuple, Protocol
 
 from embedq.errors import InvalidOption
-from embedq.fingerprints import error_location, fingerprint
 from embedq.spark.sessions import register
+from embedq.support.fingerprints import error_location, fingerprint
 
 if TYPE_CHECKING:
     from pyspark.sql import Column, DataFrame, SparkSession

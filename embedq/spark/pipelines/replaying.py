@@ -17,7 +17,7 @@ from embedq.spark.datasource.options import invalid_option, parse_read_options
 from embedq.spark.datasource.scanner import open_scanner
 from embedq.spark.pipelines.causes import with_fingerprints
 from embedq.spark.sessions import register
-from embedq.storage.scan import ScanSource
+from embedq.storage.read.scan import ScanSource
 
 if TYPE_CHECKING:
     from pyspark.sql import DataFrame, SparkSession

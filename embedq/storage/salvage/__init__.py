@@ -19,14 +19,14 @@ from embedq.clock import Clock, SystemClock, to_ms
 from embedq.errors import InvalidOption, NotAnEmbedqFile, SchemaTooNew, StoreCorrupt
 from embedq.storage import schema
 from embedq.storage.connection import open_immutable, translate_error
-from embedq.storage.fileformat import BadText, Pages, Value
-from embedq.storage.files import (
+from embedq.storage.disk.files import (
     PRIVATE_MODE,
     check_platform,
     sync_file,
     sync_folder,
     translate_os_error,
 )
+from embedq.storage.fileformat import BadText, Pages, Value
 from embedq.storage.salvage.image import Image, make_image
 from embedq.storage.salvage.rebuilder import Rebuilder
 from embedq.storage.salvage.scanner import (

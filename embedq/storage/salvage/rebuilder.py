@@ -15,8 +15,9 @@ from embedq.errors import StoreCorrupt
 from embedq.ids import KEY_BYTES, SEQ_MAX, new_store_key
 from embedq.lifecycle import Outcome, Reason
 from embedq.policy import QueuePolicy
-from embedq.storage import job_queries, schema, statements
+from embedq.storage import schema, statements
 from embedq.storage.fileformat import Value
+from embedq.storage.read import jobs as job_queries
 from embedq.storage.salvage.scanner import GROUP_NAMES, NUMBERS, QUEUE_NAMES, Row, Shape
 
 #: How far a seq may exceed `seq_reserved`, which may have been read from an outdated page.

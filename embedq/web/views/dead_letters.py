@@ -17,9 +17,9 @@ from embedq import payload
 from embedq.broker.admin import Admin
 from embedq.broker.dead_letters import DeadLetterFilter, DeadLetters, decode_attempts
 from embedq.errors import EmbedqError, InvalidPayload, UnknownMessage
-from embedq.humanize import pluralize
-from embedq.storage import browse
+from embedq.storage.read import browse
 from embedq.storage.rows import DeadRow
+from embedq.support.humanize import pluralize
 from embedq.web import bodies
 from embedq.web.context import PAGE_SIZE, Context
 from embedq.web.error_groups import INDEX_BUDGET, last_error

@@ -11,8 +11,8 @@ from starlette.responses import Response
 from embedq.jobs.handle import existing
 from embedq.jobs.host import require_job_support
 from embedq.jobs.status import job_status, schedule_status
-from embedq.storage import browse, job_queries
-from embedq.storage.job_queries import JobRecord
+from embedq.storage.read import browse, jobs as job_queries
+from embedq.storage.read.jobs import JobRecord
 from embedq.web.context import PAGE_SIZE, Context
 
 #: With more pending jobs than this, scanning the newest messages fills a page sooner.

@@ -10,11 +10,11 @@ from typing import Final
 from starlette.responses import Response
 
 from embedq.app.queue import message_from_row
-from embedq.broker.stats import QueueStats
+from embedq.broker.monitoring.stats import QueueStats
 from embedq.errors import UnknownMessage
-from embedq.humanize import pluralize
 from embedq.ids import SEQ_MAX
-from embedq.storage import browse
+from embedq.storage.read import browse
+from embedq.support.humanize import pluralize
 from embedq.web import bodies
 from embedq.web.context import PAGE_SIZE, Context
 from embedq.web.messages import group_statuses

@@ -14,7 +14,7 @@ from embedq.broker.dispositions import ACK, RELEASED, Disposition
 from embedq.ipc import protocol
 from embedq.ipc.client.engine import RemoteEngine
 from embedq.ipc.client.handles import HeldLeases
-from embedq.ipc.progress import Progress, ProgressTable, decode_words, read_slots
+from embedq.ipc.progress.table import Progress, ProgressTable, decode_words, read_slots
 from tests.ipc.samples import info, queue, wire_lease
 
 

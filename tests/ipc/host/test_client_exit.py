@@ -16,7 +16,7 @@ from embedq import QueuePolicy
 from embedq.broker.host import open_engine
 from embedq.events import Notice
 from embedq.ipc import protocol
-from embedq.ipc.progress import read_slots
+from embedq.ipc.progress.table import read_slots
 from embedq.ipc.protocol import WORKER_DIED, WorkerExit
 from embedq.ipc.runtime_dir import resolve_runtime_dir
 from embedq.lifecycle import Outcome, Reason

@@ -15,7 +15,7 @@ from embedq.broker.state import GroupState, Lease
 from embedq.ipc import protocol
 from embedq.ipc.host.recovery import OrphanedDeliveries, classify_deliveries
 from embedq.ipc.host.session import Session
-from embedq.ipc.progress import Progress, ProgressTable
+from embedq.ipc.progress.table import Progress, ProgressTable
 from embedq.ipc.protocol import WorkerExit
 from embedq.lifecycle import Outcome
 from embedq.message import ErrorInfo

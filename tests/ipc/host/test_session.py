@@ -14,7 +14,7 @@ from embedq.broker.state import Lease
 from embedq.ipc import protocol
 from embedq.ipc.host import session as module
 from embedq.ipc.host.session import Session
-from embedq.ipc.progress import Progress, ProgressTable, encode_word
+from embedq.ipc.progress.table import Progress, ProgressTable, encode_word
 from embedq.storage.memory import MemoryStore
 
 EPOCH = 7

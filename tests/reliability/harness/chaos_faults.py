@@ -6,7 +6,7 @@ from embedq.ipc import protocol, runtime_dir
 from embedq.ipc.host import progress_recovery
 from embedq.ipc.host.requests import RequestHandler
 from embedq.ipc.host.session import Session
-from embedq.ipc.progress import Progress, ProgressTable
+from embedq.ipc.progress.table import Progress, ProgressTable
 
 
 def ignore_sessions() -> None:

@@ -9,7 +9,7 @@ import msgspec
 
 from embedq.errors import EmbedqError, InvalidOption, short_repr
 from embedq.names import check_queue_name, from_wire
-from embedq.textfile import read_text
+from embedq.support.textfile import read_text
 
 #: The mode concerns delayed messages, which no request can create. As in the original, it has no
 #: effect.

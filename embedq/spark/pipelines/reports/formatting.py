@@ -5,7 +5,7 @@ from __future__ import annotations
 from datetime import datetime
 from typing import Final
 
-from embedq.printable import escape_controls
+from embedq.support.printable import escape_controls
 
 #: Placeholder for a missing value.
 ABSENT: Final = "–"

@@ -11,7 +11,6 @@ from typing import Any, Final
 import pyarrow as pa
 from pyarrow import parquet
 
-from embedq.printable import escape_controls
 from embedq.spark.pipelines.reports.model import (
     Attempt,
     DeadLetterStats,
@@ -20,6 +19,7 @@ from embedq.spark.pipelines.reports.model import (
     ReportData,
     SlowDelivery,
 )
+from embedq.support.printable import escape_controls
 
 #: A spreadsheet treats a cell with one of these prefixes as a formula.
 _FORMULA_PREFIXES: Final = ("=", "+", "-", "@", "\t", "\r", "\n")

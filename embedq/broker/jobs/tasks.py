@@ -13,7 +13,6 @@ from embedq.broker.put import BoundedPut, PutRequest, queue_full
 from embedq.broker.registry import declare_queue, get_group, get_queue
 from embedq.broker.state import GroupState, QueueState
 from embedq.errors import ScheduleNotFound, StaleLease
-from embedq.storage import job_queries
 from embedq.storage.job_ops import (
     DeleteSchedule,
     MarkJobQueue,
@@ -22,7 +21,9 @@ from embedq.storage.job_ops import (
     SaveSchedule,
     SaveStep,
 )
-from embedq.storage.job_queries import (
+from embedq.storage.ops import Op
+from embedq.storage.read import jobs as job_queries
+from embedq.storage.read.jobs import (
     FINAL_STATES,
     JOB_GROUP,
     JobProgress,
@@ -30,7 +31,6 @@ from embedq.storage.job_queries import (
     ScheduleDefinition,
     ScheduleRecord,
 )
-from embedq.storage.ops import Op
 from embedq.storage.writer import Task
 
 #: Headers of a scheduled job: the schedule's name, and the tick in Unix milliseconds.

@@ -7,7 +7,7 @@ from typing import Final
 
 import msgspec
 
-from embedq.locks import new_lock
+from embedq.support.locks import new_lock
 
 #: Seconds between the reports of a client.
 REPORT_INTERVAL_S: Final = 2.0

@@ -17,8 +17,8 @@ from embedq.broker.settle import SettlePairs
 from embedq.broker.state import Lease
 from embedq.errors import EmbedqError, StoreClosed
 from embedq.ipc import runtime_dir
-from embedq.ipc.progress import SLOTS, Progress, ProgressTable
-from embedq.ipc.shared_recalls import open_recalls
+from embedq.ipc.progress.shared_recalls import open_recalls
+from embedq.ipc.progress.table import SLOTS, Progress, ProgressTable
 from embedq.storage.ops import CloseSession, OpenSession
 
 if TYPE_CHECKING:

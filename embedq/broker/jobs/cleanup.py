@@ -6,8 +6,8 @@ from functools import partial
 from typing import Final
 
 from embedq.broker.core import Core, StoreOnlyTask
-from embedq.storage import job_queries
 from embedq.storage.job_ops import DeleteJobs
+from embedq.storage.read import jobs as job_queries
 
 _BATCH_SIZE: Final = 1_000
 _BATCHES_PER_PASS: Final = 50

@@ -8,7 +8,7 @@ from embedq.broker.core import Core
 from embedq.broker.put import queue_length
 from embedq.broker.state import GroupState, QueueState
 from embedq.errors import StoreCorrupt, StoreFailed
-from embedq.serializable import Serializable
+from embedq.support.serializable import Serializable
 
 
 class GroupStats(Serializable, msgspec.Struct, frozen=True, kw_only=True):

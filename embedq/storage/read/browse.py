@@ -7,7 +7,8 @@ from sqlite3 import Connection
 from typing import NamedTuple, TypeVar
 
 from embedq.policy import QueuePolicy
-from embedq.storage import queries, statements as sql
+from embedq.storage import statements as sql
+from embedq.storage.read import queries
 from embedq.storage.rows import DeadRow, DeliveryRow, GroupRow, QueueRow, Stored
 
 T = TypeVar("T")

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from collections.abc import Callable, Iterable
 
-from embedq.locks import new_rlock
+from embedq.support.locks import new_rlock
 
 
 class JobWaiters:

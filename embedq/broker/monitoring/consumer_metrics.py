@@ -8,7 +8,7 @@ from typing import Annotated, Final
 
 import msgspec
 
-from embedq.locks import new_lock
+from embedq.support.locks import new_lock
 
 #: Upper bounds of the histogram buckets in seconds. They are part of the IPC format.
 BUCKETS: Final = (0.001, 0.005, 0.025, 0.1, 0.25, 0.5, 1.0, 2.5, 10.0, 30.0, 120.0, 600.0, 3600.0)

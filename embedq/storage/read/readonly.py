@@ -18,9 +18,10 @@ from embedq.clock import Clock, SystemClock
 from embedq.errors import InvalidOption, NotAnEmbedqFile, StoreCorrupt
 from embedq.ids import MessageIds
 from embedq.policy import QueuePolicy
-from embedq.storage import queries, schema, statements as sql
+from embedq.storage import schema, statements as sql
 from embedq.storage.backup import BackupReport, backup
 from embedq.storage.connection import open_immutable, open_reader, translate_error
+from embedq.storage.read import queries
 from embedq.storage.rows import DeadRow, GroupRow, QueueRow, Stored
 
 T = TypeVar("T")

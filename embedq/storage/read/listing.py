@@ -13,8 +13,9 @@ from functools import partial
 from typing import Any, Final, NamedTuple
 
 from embedq.limits import MIB
-from embedq.storage import queries, statements as sql
-from embedq.storage.readonly import ReadOnlyStore
+from embedq.storage import statements as sql
+from embedq.storage.read import queries
+from embedq.storage.read.readonly import ReadOnlyStore
 from embedq.storage.rows import DeadRow, DeliveryRow, Stored
 
 PAGE_ROWS: Final = 2_000

@@ -16,8 +16,8 @@ from typing import Final, NamedTuple
 
 from embedq.limits import LIMITS
 from embedq.storage import fork
-from embedq.storage.files import PRIVATE_MODE, DatabaseFiles
-from embedq.storage.lockfile import PreviousOwner
+from embedq.storage.disk.files import PRIVATE_MODE, DatabaseFiles
+from embedq.storage.disk.lockfile import PreviousOwner
 from embedq.storage.rows import CrashReport
 
 #: Results of `CrashLog.listen`. These values are stored in the lock file.

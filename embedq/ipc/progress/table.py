@@ -19,7 +19,7 @@ from enum import IntEnum
 from pathlib import Path
 from typing import Final
 
-from embedq.storage import locks
+from embedq.storage.disk import locks
 from embedq.storage.fork import on_fork
 
 #: The file name is the session token in hexadecimal, followed by this suffix.

@@ -11,8 +11,8 @@ from collections.abc import Callable
 from typing import Final
 
 from embedq.errors import InvalidOption, StoreFull
-from embedq.locks import new_lock
-from embedq.storage.files import PRIVATE_MODE, DatabaseFiles, translate_os_error
+from embedq.storage.disk.files import PRIVATE_MODE, DatabaseFiles, translate_os_error
+from embedq.support.locks import new_lock
 
 _MIB: Final = 1024 * 1024
 _CHUNK: Final = 64 * 1024

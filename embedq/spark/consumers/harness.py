@@ -13,8 +13,7 @@ from typing import TYPE_CHECKING, Any, Final
 from embedq.broker.dispositions import Disposition, Nack, Rejected
 from embedq.errors import SparkFailed
 from embedq.lifecycle import Reason
-from embedq.spark.dependencies import require
-from embedq.spark.jobs.monitor import (
+from embedq.spark.consumers.monitor import (
     MONITOR,
     STOP_TIMEOUT_S,
     ConnectJob,
@@ -22,6 +21,7 @@ from embedq.spark.jobs.monitor import (
     Progress,
     labels_for,
 )
+from embedq.spark.dependencies import require
 from embedq.spark.sessions import (
     SessionProvider,
     SessionUnavailable,

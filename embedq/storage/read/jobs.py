@@ -15,7 +15,7 @@ import msgspec
 
 from embedq.errors import InvalidOption, InvalidPayload, short_repr
 from embedq.message import AttemptRecord, Draft, ErrorInfo
-from embedq.serializable import Serializable
+from embedq.support.serializable import Serializable
 
 JobState = Literal["delayed", "queued", "running", "retrying", "succeeded", "failed", "cancelled"]
 STATES: Final[tuple[str, ...]] = get_args(JobState)

@@ -19,7 +19,7 @@ from typing import Final
 import msgspec
 
 from embedq.broker.core import Core
-from embedq.broker.delivery_limits import DeliveryLimit, Rate
+from embedq.broker.limits.options import DeliveryLimit, Rate
 from embedq.broker.ready import PRIORITY_LEVELS, Entry, Timeline
 from embedq.broker.refill import recover_leases
 from embedq.broker.state import GroupState

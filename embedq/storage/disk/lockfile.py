@@ -2,7 +2,7 @@
 
 It also records the host's pid, epoch and socket, and whether it shut down cleanly. A registry
 tracks the locks of this process, because classic POSIX locks do not exclude their own process and
-are dropped if it reopens and closes the file. See `embedq.storage.locks`.
+are dropped if it reopens and closes the file. See `embedq.storage.disk.locks`.
 """
 
 from __future__ import annotations
@@ -21,8 +21,9 @@ import msgspec
 
 from embedq.clock import Clock, to_ms
 from embedq.errors import ForkedBroker, InvalidOption, StoreClosed, StoreFailed, StoreInUse
-from embedq.storage import fork, locks
-from embedq.storage.files import (
+from embedq.storage import fork
+from embedq.storage.disk import locks
+from embedq.storage.disk.files import (
     PRIVATE_MODE,
     DatabaseFiles,
     check_files_unchanged,
@@ -62,7 +63,7 @@ class PreviousOwner(NamedTuple):
         same_boot: False if the machine has restarted since; None if unknown, as on macOS.
         epoch: Its epoch, if known.
         pid: Its process id, if known.
-        crash_log: Its crash log status; see `embedq.storage.crashlog`.
+        crash_log: Its crash log status; see `embedq.storage.disk.crashlog`.
     """
 
     clean: bool

@@ -1,0 +1,1 @@
+"""Statistics and status of queues, deliveries, consumers and processes."""

@@ -1,0 +1,1 @@
+"""The shared-memory record of which prefetched deliveries have started and finished."""

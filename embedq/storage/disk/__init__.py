@@ -1,0 +1,1 @@
+"""The files of a database: paths, locks, free space, the WAL and the crash log."""

@@ -1,0 +1,1 @@
+"""Read-only queries, which work with or without a running host."""
