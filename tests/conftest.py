@@ -75,12 +75,21 @@ def engine(clock):
 
 
 @pytest.fixture(scope="session")
-def released_env(tmp_path_factory):
-    """Environment variables that make a subprocess import release 0.1.0 instead of this tree.
+def release_envs(tmp_path_factory):
+    """For each released version, the environment in which a subprocess imports that release.
 
     Start the subprocess outside the checkout, because its working directory is searched first.
     """
-    return released.environment(tmp_path_factory.mktemp("released"))
+    return {
+        version: released.environment(tmp_path_factory.mktemp("released"), version)
+        for version in released.COMMITS
+    }
+
+
+@pytest.fixture(scope="session")
+def released_env(release_envs):
+    """The environment of release 0.1.0."""
+    return release_envs["0.1.0"]
 
 
 @pytest.hookimpl(trylast=True)

@@ -1,4 +1,4 @@
-"""Extract release 0.1.0 from the git history, for compatibility tests."""
+"""Extract earlier releases from the git history, for compatibility tests."""
 
 import io
 import os
@@ -10,21 +10,24 @@ from pathlib import Path
 import pytest
 
 ROOT = Path(__file__).resolve().parent.parent
-COMMIT = "64d084c91ede97d9bf6ac35e361dbdb3c1ed4eca"
+COMMITS = {
+    "0.1.0": "64d084c91ede97d9bf6ac35e361dbdb3c1ed4eca",
+    "0.2.0": "30eeb01aa6bcf2bc7243bf4bb0430fbf1f767430",
+}
 
 
-def environment(folder: Path) -> dict[str, str]:
-    """Unpack the release into `folder` and return an environment that imports it."""
+def environment(folder: Path, version: str) -> dict[str, str]:
+    """Unpack a release into `folder` and return an environment that imports it."""
     if shutil.which("git") is None:
         pytest.skip("git is not installed")
     packages = ["embedq", "pyspark_embedq", "transports"]
     archive = subprocess.run(
-        ["git", "archive", "--format=zip", COMMIT, *packages],
+        ["git", "archive", "--format=zip", COMMITS[version], *packages],
         cwd=ROOT,
         capture_output=True,
         check=False,
     )
     if archive.returncode:
-        pytest.skip(f"only on a clone whose history contains commit {COMMIT[:7]}")
+        pytest.skip(f"only on a clone whose history contains commit {COMMITS[version][:7]}")
     zipfile.ZipFile(io.BytesIO(archive.stdout)).extractall(folder)
     return {**os.environ, "PYTHONPATH": f"{folder}{os.pathsep}{folder / 'transports'}"}
