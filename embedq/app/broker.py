@@ -5,9 +5,9 @@ from __future__ import annotations
 import atexit
 import os
 import weakref
-from collections.abc import Callable, Iterable, Mapping, Sequence
+from collections.abc import Callable, Coroutine, Iterable, Mapping, Sequence
 from contextlib import AbstractAsyncContextManager, nullcontext
-from typing import TYPE_CHECKING, Any, Self, TypeVar, Unpack, overload
+from typing import TYPE_CHECKING, Any, Literal, ParamSpec, Self, TypeVar, Unpack, overload
 
 from embedq.app.backend import BackendHolder, OpenQueue
 from embedq.app.backlog import log_backlog
@@ -23,7 +23,6 @@ from embedq.broker.redaction import Redact
 from embedq.clock import Clock
 from embedq.errors import UsageError
 from embedq.events import Listener, check_listener
-from embedq.jobs.mixin import JobsMixin
 from embedq.limits import LIMITS, Limits
 from embedq.names import check_queue_name
 from embedq.policy import Duration, RetryPolicy
@@ -33,9 +32,13 @@ from embedq.workers.worker_context import is_worker
 
 if TYPE_CHECKING:
     import asyncio
+    from zoneinfo import ZoneInfo
 
     from embedq.app.listeners import BrokerListener, ListenerService
     from embedq.broker.backend import Backend
+    from embedq.jobs.handle import JobHandle
+    from embedq.jobs.job import AnyJob, Job, JobDecorator, JobOptions
+    from embedq.jobs.registry import Jobs
     from embedq.net.auth import Authenticator, Credentials
     from embedq.net.limits import NetLimits
     from embedq.net.server import Transport
@@ -45,10 +48,13 @@ if TYPE_CHECKING:
 
 
 T = TypeVar("T")
+P = ParamSpec("P")
+R = TypeVar("R")
+J = TypeVar("J", bound="AnyJob")
 HookT = TypeVar("HookT", bound=Callable[[], Any])
 
 
-class Broker(JobsMixin):
+class Broker:
     """A durable message queue stored in a SQLite database file.
 
     Creating a broker opens nothing, so it is safe at module level. The first call that needs the
@@ -110,6 +116,7 @@ class Broker(JobsMixin):
             get_path=lambda: self.holder.pinned_settings.path,
             set_path=lambda path: self.override(path=path),
         )
+        self._jobs: Jobs | None = None
         self._signals: Signals | None = None
         self._listeners: ListenerService | None = None
         #: The event loop of `async with broker:` or the ASGI lifespan, while it is active.
@@ -352,6 +359,118 @@ class Broker(JobsMixin):
         """
         return self.consumers.hooks.around_handler(hook)
 
+    # Jobs and schedules
+
+    @property
+    def jobs(self) -> Jobs:
+        """Lists the stored jobs, and lists, runs and pauses schedules."""
+        if self._jobs is None:
+            from embedq.jobs.registry import Jobs  # noqa: PLC0415  # lazy import
+
+            with self.holder.lock:
+                self._jobs = self._jobs or Jobs(self)
+        return self._jobs
+
+    @overload
+    def job(
+        self, function: Callable[P, Coroutine[Any, Any, R]], /, **options: Unpack[JobOptions]
+    ) -> Job[P, Coroutine[Any, Any, R], R]: ...
+    @overload
+    def job(self, function: Callable[P, R], /, **options: Unpack[JobOptions]) -> Job[P, R, R]: ...
+    @overload
+    def job(self, /, **options: Unpack[JobOptions]) -> JobDecorator: ...
+    def job(
+        self, function: Callable[..., Any] | None = None, /, **options: Unpack[JobOptions]
+    ) -> Any:
+        """Declare a function as a background job. Use it as a decorator, with or without options.
+
+        Args:
+            function: A `def` or `async def` function.
+            **options: See Keyword Args. The options `concurrency`, `pool`, `timeout`, `prefetch`,
+                `max_messages`, `max_rss`, `max_age` and `spark` of
+                `Queue.consumer` are also accepted, and apply to the job's whole queue.
+
+        Keyword Args:
+            name: The name stored in messages. The default is "module.function".
+            queue: The queue name. By default, each job has a queue with its own name.
+            retry: The `RetryPolicy` for failed attempts.
+            priority: The default priority, from 0 to 9.
+            result_ttl: How long a successful job and its result are kept (default 1 day).
+            store_result: If false, the return value is discarded and the result is None.
+            rate: The maximum rate of starts across all processes, such as "10/s".
+            rate_per_key: The maximum rate of starts for each limit key.
+            concurrency_per_key: The maximum number of running calls for each limit key.
+            limit_key: A function that receives the job's arguments and returns its limit key.
+
+        Returns:
+            The `Job`, or a decorator if `function` is omitted.
+
+        Raises:
+            InvalidOption: An option is invalid or conflicts with another job in the queue.
+        """
+        if function is None:
+            return lambda function: self.jobs.add(function, options)
+        return self.jobs.add(function, options)
+
+    def schedule(
+        self,
+        cron: str | None = None,
+        *,
+        every: Duration | None = None,
+        tz: str | ZoneInfo = "UTC",
+        catch_up: Literal["latest", "all", "skip"] = "latest",
+        overlap: Literal["allow", "skip"] = "allow",
+        name: str | None = None,
+        args: Sequence[object] = (),
+        kwargs: Mapping[str, object] | None = None,
+    ) -> Callable[[J], J]:
+        """Return a decorator that enqueues a job periodically while the broker is running.
+
+        Each tick is enqueued once, however many processes declare the schedule.
+
+        Args:
+            cron: A cron expression such as "0 3 * * *".
+            every: A fixed interval, instead of `cron`.
+            tz: The IANA time zone of `cron`.
+            catch_up: Which missed ticks to enqueue after downtime: the "latest", "all" (the last
+                1,000 at most), or with "skip" only one that is less than a minute late.
+            overlap: With "skip", a tick is dropped while the previous run is unfinished.
+            name: The schedule's name. The default is the job's name.
+            args: The positional arguments of the job.
+            kwargs: The keyword arguments of the job.
+
+        Raises:
+            InvalidOption: The expression, the time zone or another option is invalid.
+            TypeError: The arguments do not match the job's parameters.
+        """
+        from embedq.jobs.timetable import Timetable  # noqa: PLC0415  # lazy import
+
+        timetable = Timetable(cron, every, tz)
+
+        def decorate(job: J) -> J:
+            self.jobs.add_schedule(
+                job,
+                timetable,
+                name=name,
+                args=args,
+                kwargs=kwargs or {},
+                catch_up=catch_up,
+                overlap=overlap,
+            )
+            return job
+
+        return decorate
+
+    def get_job(self, id: str) -> JobHandle[Any]:
+        """Return the `JobHandle` for a job id, in any process and after any restart.
+
+        Raises:
+            JobNotFound: The id is invalid, the result has expired, or the job was purged.
+        """
+        return self.jobs.get(id)
+
+    aget_job = async_variant(get_job)
+
     # Starting and stopping
 
     @property
@@ -474,8 +593,8 @@ class Broker(JobsMixin):
         return Join(self.holder, list(targets) or None)
 
     def _finish_burst(self) -> None:
-        if "_jobs" in vars(self):
-            self.jobs.scheduler.run_due()  # Missed ticks are part of the backlog.
+        if self._jobs is not None:
+            self._jobs.scheduler.run_due()  # Missed ticks are part of the backlog.
         if len(self.consumers):
             self.join()
 

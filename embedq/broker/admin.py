@@ -23,8 +23,10 @@ from embedq.broker.dead_letters import (
 )
 from embedq.broker.deletion import delete_queue
 from embedq.broker.dispositions import BY_ID, parse_disposition
+from embedq.broker.features import Feature
 from embedq.broker.idle import IdleState, IdleWait, Target
-from embedq.broker.jobs.tasks import JobAdmin
+from embedq.broker.jobs import schedules, tasks as job_tasks
+from embedq.broker.jobs.waiting import await_job, wait_for_job
 from embedq.broker.limits.limiter import limits_of, set_limits
 from embedq.broker.limits.options import DeliveryLimit
 from embedq.broker.monitoring.consumer_metrics import ConsumerMetrics
@@ -55,8 +57,19 @@ from embedq.broker.state import GroupState, QueueState, Waiter
 from embedq.broker.successors import KeyHead, claim_successors, settle_successors
 from embedq.errors import InvalidOption
 from embedq.policy import QueuePolicy
+from embedq.storage.job_ops import (
+    MarkJobQueue,
+    SaveProgress,
+    SaveStep,
+)
 from embedq.storage.ops import SetExpiry
-from embedq.storage.read import scan
+from embedq.storage.read import jobs as job_queries, scan
+from embedq.storage.read.jobs import (
+    JobProgress,
+    JobRecord,
+    ScheduleDefinition,
+    ScheduleRecord,
+)
 from embedq.storage.rows import DeadRow, Stored
 from embedq.storage.staged import Part
 
@@ -85,6 +98,16 @@ class QueueInfo(msgspec.Struct, frozen=True):
     groups: tuple[GroupInfo, ...]
 
 
+def requires(feature: Feature) -> Callable[[F], F]:
+    """Mark an RPC method that raises UnsupportedOption if the host lacks `feature`."""
+
+    def mark(method: F) -> F:
+        method.__dict__["feature"] = feature
+        return method
+
+    return mark
+
+
 def non_idempotent(method: F) -> F:
     """Mark an RPC method that clients must not retry if its response is lost in a failover."""
     method.__dict__["non_idempotent"] = True
@@ -101,7 +124,7 @@ def serialized(method: F) -> F:
     return method
 
 
-class Admin(JobAdmin):
+class Admin:
     """Administrative operations. Unknown names raise QueueNotFound or GroupNotFound."""
 
     def __init__(self, engine: Core) -> None:
@@ -136,19 +159,23 @@ class Admin(JobAdmin):
         """Override the queue's default `max_attempts` for one group; 0 means unlimited."""
         self._group(queue, group).max_attempts_override = limit
 
+    @requires(Feature.LIMITS)
     def set_limits(self, queue: str, group: str, limits: list[DeliveryLimit]) -> None:
         """Replace a group's rate and concurrency limits. They survive restarts."""
         set_limits(self._engine, self._group(queue, group), limits)
 
+    @requires(Feature.LIMITS)
     def limits(self, queue: str, group: str) -> list[DeliveryLimit]:
         """Return a group's rate and concurrency limits."""
         return list(limits_of(self._group(queue, group)))
 
     @non_idempotent
+    @requires(Feature.QUEUE_DELETION)
     def delete_queue(self, queue: str, progress: Progress | None = None) -> int:
         """Delete a queue with its groups, messages and dead letters; return the message count."""
         return delete_queue(self._engine, self._queue(queue), progress)
 
+    @requires(Feature.JOIN)
     def wait_idle(self, targets: list[Target] | None, timeout: float, retries: bool) -> IdleState:  # noqa: FBT001
         """Wait up to `timeout` seconds until the targets have no work. See `join.join`."""
         return IdleWait(self._engine, targets, timeout, Waiter(), retries=retries).run()
@@ -171,6 +198,7 @@ class Admin(JobAdmin):
         """Remove a group and delete the messages that only this group had not settled."""
         remove_group(self._engine, self._group(queue, group))
 
+    @requires(Feature.SEEK)
     def seek(self, queue: str, group: str, seq: int) -> None:
         """Move a consumer group back, so that it receives the stored messages from `seq` again.
 
@@ -179,6 +207,7 @@ class Admin(JobAdmin):
         """
         seek_group(self._engine, self._group(queue, group), seq)
 
+    @requires(Feature.SEEK)
     def position(self, queue: str, group: str) -> int:
         """Return the seq of a group's oldest unsettled message, or else the store's next seq."""
         return group_position(self._engine, self._group(queue, group))
@@ -200,6 +229,7 @@ class Admin(JobAdmin):
         """Return messages with seqs above `after`, in order, without leasing them."""
         return self._queue(queue).read(self._engine.store, after, limit)
 
+    @requires(Feature.MONITORING)
     def delivery_status(self, queue: str, seqs: list[int]) -> list[DeliveryStatus]:
         """Return the attempts and last error of messages, for each group that received them."""
         groups = {group.id: group.name for group in list(self._queue(queue).groups)}
@@ -218,12 +248,14 @@ class Admin(JobAdmin):
             self._engine, self._group(queue, group), seq, parse_disposition(how, reason, by)
         )
 
+    @requires(Feature.SUCCESSORS)
     def claim_successors(
         self, queue: str, group: str, heads: list[KeyHead], limit: int
     ) -> list[tuple[int, Stored]]:
         """Claim messages that follow leased ones in their ordering key. See `successors`."""
         return claim_successors(self._engine, self._group(queue, group), heads, limit)
 
+    @requires(Feature.SUCCESSORS)
     def settle_successors(
         self, queue: str, group: str, acked: dict[int, int], released: dict[int, int]
     ) -> list[int]:
@@ -250,18 +282,22 @@ class Admin(JobAdmin):
         """Return the host's statistics with the caller's `running` and `stuck` counts."""
         return broker_stats(self._engine, running=running, stuck=stuck)
 
+    @requires(Feature.MONITORING)
     def report_process(self, key: str, info: ProcessInfo | None) -> None:
         """Record a client's consumers and listeners, or remove them if `info` is None."""
         self._engine.process_registry.report(key, info)
 
+    @requires(Feature.MONITORING)
     def processes(self) -> list[ProcessInfo]:
         """Return the running brokers with their consumers and listeners."""
         return self._engine.process_registry.processes()
 
+    @requires(Feature.MONITORING)
     def report_metrics(self, increments: list[ConsumerMetrics]) -> None:
         """Add what a process's consumers have measured since their previous report."""
         self._engine.metrics_registry.add(increments)
 
+    @requires(Feature.MONITORING)
     def consumer_metrics(self) -> list[ConsumerMetrics]:
         """Return the handler timings and worker restarts of all processes, for each group."""
         return self._engine.metrics_registry.totals()
@@ -289,6 +325,7 @@ class Admin(JobAdmin):
         return redrive_dead_letters(self._engine, self._queue(queue), selection, by, progress)
 
     @non_idempotent
+    @requires(Feature.DEAD_LETTER_EDITING)
     def redrive_edited(
         self, queue: str, message_id: str, group: str | None, body: bytes, by: str
     ) -> int:
@@ -301,6 +338,106 @@ class Admin(JobAdmin):
     ) -> int:
         """Delete dead letters and return their number. See `DeadLetters.purge`."""
         return purge_dead_letters(self._engine, self._queue(queue), selection, progress)
+
+    # Jobs and schedules
+
+    @requires(Feature.JOBS)
+    def job_register(self, queue: str) -> None:
+        """Mark a queue as a job queue, creating the job tables if necessary."""
+        self._engine.writer.run(StoreOnlyTask(MarkJobQueue(queue)))
+
+    @requires(Feature.JOBS)
+    def job_get(self, seq: int) -> JobRecord | None:
+        """Return a job, or None if it does not exist or has expired."""
+        return job_tasks.get_job(self._engine, seq)
+
+    @requires(Feature.JOBS)
+    def job_list(
+        self,
+        state: str | None,
+        name: str | None,
+        queue: str | None,
+        before: int | None,
+        limit: int,
+    ) -> list[JobRecord]:
+        """Return a page of jobs, newest first."""
+        now = self._engine.now_ms()
+        return self._engine.store.query(
+            lambda db: job_queries.list_jobs(
+                db, now, state=state, name=name, queue=queue, before=before, limit=limit
+            )
+        )
+
+    @requires(Feature.JOBS)
+    def job_wait(self, seq: int, timeout: float) -> None:
+        """Wait until a job finishes, for at most `timeout` seconds or one minute."""
+        wait_for_job(self._engine, seq, timeout)
+
+    async def _async_job_wait(self, seq: int, timeout: float) -> None:
+        await await_job(self._engine, seq, timeout)
+
+    @requires(Feature.JOBS)
+    def job_cancel(self, seq: int, *, force: bool) -> JobRecord | None:
+        """Cancel a waiting job, or with `force` a running one, and return its record."""
+        return job_tasks.cancel_job(self._engine, seq, force=force)
+
+    @requires(Feature.JOBS)
+    def job_steps(self, seq: int) -> list[str]:
+        """Return the names of a job's finished steps."""
+        return [
+            name for name, _ in self._engine.store.query(lambda db: job_queries.steps(db, seq))
+        ]
+
+    @requires(Feature.JOBS)
+    def job_step_result(self, seq: int, name: str) -> bytes:
+        """Return the result of a finished step."""
+        return self._engine.store.query(lambda db: job_queries.step_result(db, seq, name))
+
+    @requires(Feature.JOBS)
+    def job_save_step(self, queue: str, seq: int, token: int, name: str, result: bytes) -> None:
+        """Store a step's result. Raises StaleLease unless `token` is the job's current lease."""
+        op = SaveStep(seq, name, self._engine.now_ms(), result)
+        job_tasks.commit_fenced(self._engine, queue, seq, token, op)
+
+    @requires(Feature.JOBS)
+    def job_save_progress(self, queue: str, seq: int, token: int, report: JobProgress) -> None:
+        """Store a job's progress. Raises StaleLease unless `token` is its current lease."""
+        job_tasks.commit_fenced(self._engine, queue, seq, token, SaveProgress(seq, report))
+
+    @requires(Feature.JOBS)
+    def schedule_list(self) -> list[ScheduleRecord]:
+        """Return all schedules in name order."""
+        return self._engine.store.query(job_queries.schedules)
+
+    @requires(Feature.JOBS)
+    def schedule_declare(
+        self, name: str, definition: ScheduleDefinition, now: int, next_tick: int | None
+    ) -> int:
+        """Store a schedule and return the time up to which its ticks have been handled.
+
+        A new schedule, or one whose timing has changed, starts at `now`.
+        """
+        return schedules.declare_schedule(self._engine, name, definition, now, next_tick)
+
+    @requires(Feature.JOBS)
+    def schedule_tick(self, name: str, tick: int, next_tick: int | None, *, skip: bool) -> bool:
+        """Enqueue or skip a tick unless it was already handled. Return whether it was enqueued."""
+        return schedules.handle_tick(self._engine, name, tick, next_tick, skip=skip)
+
+    @requires(Feature.JOBS)
+    def schedule_run(self, name: str, request_id: str) -> int:
+        """Enqueue a schedule's job now and return its seq. `request_id` makes a retry safe."""
+        return schedules.run_schedule(self._engine, name, request_id)
+
+    @requires(Feature.JOBS)
+    def schedule_pause(self, name: str, *, paused: bool) -> None:
+        """Pause or resume a schedule. Ticks are skipped while it is paused."""
+        schedules.pause_schedule(self._engine, name, paused=paused)
+
+    @requires(Feature.JOBS)
+    def schedule_remove(self, name: str) -> None:
+        """Delete a schedule."""
+        schedules.remove_schedule(self._engine, name)
 
     # Two-phase writes; see the `staging` module
 

@@ -10,6 +10,8 @@ from typing import Any, Protocol
 
 from embedq.broker.admin import Admin
 from embedq.broker.claim import ClaimResult
+from embedq.broker.core import Core
+from embedq.broker.features import Feature
 from embedq.broker.settle import SettlePairs
 from embedq.broker.state import Lease, Waiter
 from embedq.events import Events
@@ -90,6 +92,27 @@ class Backend(Protocol):
     @property
     def admin(self) -> Admin:
         """The administrative operations."""
+
+    @property
+    def local_engine(self) -> Core | None:
+        """The engine if this backend calls it directly, or None if it uses a connection."""
+
+    @property
+    def host_pid(self) -> int | None:
+        """The host's process id, or None while a client is disconnected."""
+
+    @property
+    def failure(self) -> Exception | None:
+        """The error that has permanently stopped this backend, if any."""
+
+    def supports(self, feature: Feature) -> bool:
+        """Return whether the host has a feature. Never blocks; a failover can change it."""
+
+    def require(self, feature: Feature) -> None:
+        """Raise UnsupportedOption if the host lacks a feature. Blocks only to confirm that."""
+
+    def wait_for_job(self, seq: int, timeout: float) -> None:
+        """Wait until a job finishes, for at most `timeout` seconds or one minute."""
 
     def now_ms(self) -> int:
         """Return the host's wall-clock time in milliseconds."""

@@ -18,6 +18,7 @@ from embedq.broker.dead_letters import record_dead_letter
 from embedq.broker.deletion import drop_deleted
 from embedq.broker.dispositions import ACK, RELEASED, Disposition, Nack, Rejected
 from embedq.broker.encoding import body_too_large, check_batch, row_from_draft
+from embedq.broker.features import Feature
 from embedq.broker.jobs.waiters import JobWaiters
 from embedq.broker.leases import Deadlines, PendingReleases, RecoveredLeases, counter_before
 from embedq.broker.limits.limiter import load_limits
@@ -33,7 +34,7 @@ from embedq.broker.retries import expire_leases
 from embedq.broker.settle import Settlement, SettlePairs, settle_by_seq
 from embedq.broker.state import GroupState, Lease, QueueState, Waiter
 from embedq.clock import Clock, SystemClock, parse_duration
-from embedq.errors import ForkedBroker, GroupNotFound, StaleLease
+from embedq.errors import ForkedBroker, GroupNotFound, StaleLease, StoreClosed
 from embedq.events import Counts, Events
 from embedq.ids import MessageIds
 from embedq.lifecycle import Outcome
@@ -126,6 +127,32 @@ class Engine:
     def redact(self, redact: Redact | None) -> None:
         self._redact = redact
         self.events.hide = None if redact is None else safe_redactor(redact)
+
+    @property
+    def local_engine(self) -> Engine:
+        """This engine."""
+        return self
+
+    @property
+    def host_pid(self) -> int:
+        """The id of this process."""
+        return os.getpid()
+
+    @property
+    def failure(self) -> Exception | None:
+        """The error that has stopped the store, unless it was closed normally."""
+        return None if isinstance(self.store.stopped, StoreClosed) else self.store.stopped
+
+    def supports(self, feature: Feature) -> bool:
+        """Return True, because a local engine has every feature."""
+        return feature in Feature
+
+    def require(self, feature: Feature) -> None:
+        """Do nothing, because a local engine has every feature."""
+
+    def wait_for_job(self, seq: int, timeout: float) -> None:
+        """Call `Admin.job_wait`."""
+        self.admin.job_wait(seq, timeout)
 
     def now_ms(self) -> int:
         """Return the wall-clock time in milliseconds."""

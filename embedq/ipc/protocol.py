@@ -275,6 +275,7 @@ class Welcome(Response, frozen=True, tag=1):
         now_ms: The host's wall clock time.
         tokens: (index in `Hello.held`, current counter) for each lease that is still valid.
         marks: The number of progress table slots that the session may use.
+        features: The names of the host's features. Releases before 0.3.0 omit the field.
     """
 
     version: int
@@ -285,6 +286,7 @@ class Welcome(Response, frozen=True, tag=1):
     now_ms: int
     tokens: list[tuple[int, int]] = []
     marks: int = 0
+    features: list[str] | None = None
 
 
 class PutResult(Response, frozen=True, tag=2):

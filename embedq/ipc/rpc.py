@@ -8,29 +8,26 @@ that do not use it.
 from __future__ import annotations
 
 import inspect
-from collections.abc import Callable, Iterator, Mapping
-from concurrent.futures import Future
-from contextlib import contextmanager
+from collections.abc import Callable, Mapping
 from functools import cache
 from typing import Any, NamedTuple, cast, get_type_hints
 
 import msgspec
 
 from embedq.broker.admin import Admin
+from embedq.broker.features import Feature
 from embedq.errors import InvalidOption, InvalidPayload
 
 #: Called with (done, total).
 OnProgress = Callable[[int, int], object]
-#: Executes a call on the host. The arguments and the result are MessagePack. If the result is a
-#: future, the host responds with nil when it completes.
-Handler = Callable[[bytes, OnProgress], bytes | Future[None]]
+#: Executes a call on the host. The arguments and the result are MessagePack.
+Handler = Callable[[bytes, OnProgress], bytes]
 #: Sends a call to the host: (method, arguments, idempotent, progress) -> result.
 Invoke = Callable[[str, bytes, bool, OnProgress | None], bytes]
 
 _encode = msgspec.msgpack.Encoder(enc_hook=str).encode
 _split = msgspec.msgpack.Decoder(list[msgspec.Raw]).decode
 _NOT_SENT = frozenset({"self", "progress"})
-_UNSUPPORTED_IN_0_1_0 = "this host knows no call"
 
 
 class MethodSpec(NamedTuple):
@@ -41,6 +38,7 @@ class MethodSpec(NamedTuple):
     decode_result: Callable[[bytes], Any]
     has_progress: bool
     idempotent: bool
+    feature: Feature | None
 
     def positional_arguments(
         self, args: tuple[Any, ...], kwargs: dict[str, Any]
@@ -84,6 +82,7 @@ def _method_spec(method: Callable[..., Any]) -> MethodSpec:
         msgspec.msgpack.Decoder(result).decode,
         has_progress,
         not hasattr(method, "non_idempotent"),
+        getattr(method, "feature", None),
     )
 
 
@@ -120,9 +119,8 @@ def _handler(admin: Admin, name: str, spec: MethodSpec) -> Handler:
             arguments["progress"] = progress
         return arguments
 
-    def call(data: bytes, progress: OnProgress) -> bytes | Future[None]:
-        result = method(**decode(data, progress))
-        return result if isinstance(result, Future) else _encode(result)
+    def call(data: bytes, progress: OnProgress) -> bytes:
+        return _encode(method(**decode(data, progress)))
 
     if variant is not None:
 
@@ -149,17 +147,6 @@ def unsupported_method(name: str) -> InvalidOption:
     )
 
 
-@contextmanager
-def explain_unsupported(name: str) -> Iterator[None]:
-    """Replace a 0.1.0 host's error for an unknown method with one that says what to do."""
-    try:
-        yield
-    except InvalidOption as error:
-        if error.message.startswith(_UNSUPPORTED_IN_0_1_0):
-            raise unsupported_method(name) from None
-        raise
-
-
 class _AdminProxy:
     def __init__(self, invoke: Invoke) -> None:
         self._invoke = invoke
@@ -172,8 +159,7 @@ class _AdminProxy:
         def call(*args: Any, **kwargs: Any) -> Any:  # noqa: ANN401
             progress = kwargs.pop("progress", None)
             data = _encode(spec.positional_arguments(args, kwargs))
-            with explain_unsupported(name):
-                return spec.decode_result(self._invoke(name, data, spec.idempotent, progress))
+            return spec.decode_result(self._invoke(name, data, spec.idempotent, progress))
 
         return call
 

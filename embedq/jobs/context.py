@@ -12,12 +12,11 @@ from typing import Any, Final, ParamSpec, TypeVar, cast
 from embedq.broker.async_variant import async_variant
 from embedq.broker.delivery import CancelToken, Delivery
 from embedq.broker.encoding import truncate_text
-from embedq.broker.jobs.tasks import TICK_HEADER
+from embedq.broker.jobs.schedules import TICK_HEADER
 from embedq.clock import SystemClock
 from embedq.decisions import Reject
 from embedq.errors import InvalidOption, InvalidPayload, StaleLease, UsageError, short_repr
 from embedq.jobs.codec import result_codec
-from embedq.jobs.host import require_job_support
 from embedq.jobs.status import to_datetime
 from embedq.names import check_key
 from embedq.storage.read.jobs import JobProgress
@@ -156,12 +155,11 @@ class JobContext:
                 hint="let the exception end this attempt",
             )
         admin = delivery.backend.admin
-        with require_job_support():
-            if self._stored is None:
-                self._stored = set(admin.job_steps(delivery.seq))
-            if name not in self._stored:
-                return _MISSING
-            data = admin.job_step_result(delivery.seq, name)
+        if self._stored is None:
+            self._stored = set(admin.job_steps(delivery.seq))
+        if name not in self._stored:
+            return _MISSING
+        data = admin.job_step_result(delivery.seq, name)
         return result_codec(function).decode(data, f"the result of step {name!r}")
 
     def _save(self, name: str, function: Callable[..., object], value: object) -> object:
@@ -189,8 +187,7 @@ def _write(delivery: Delivery[Any], method: Callable[..., None], *args: object) 
     while True:
         token = lease.counter
         try:
-            with require_job_support():
-                return method(delivery.queue, lease.seq, token, *args)
+            return method(delivery.queue, lease.seq, token, *args)
         except StaleLease:
             if lease.counter == token:  # otherwise a new host has reissued the lease
                 raise

@@ -9,7 +9,7 @@ from contextlib import suppress
 from typing import TYPE_CHECKING, Any, Final, Generic, TypeVar, cast
 
 from embedq.broker.async_variant import async_variant
-from embedq.broker.jobs.tasks import WAIT_MAX_S
+from embedq.broker.jobs.waiting import WAIT_MAX_S
 from embedq.clock import SystemClock, parse_duration
 from embedq.errors import (
     InvalidPayload,
@@ -21,7 +21,7 @@ from embedq.errors import (
 )
 from embedq.ids import MessageIds
 from embedq.jobs.codec import ValueCodec
-from embedq.jobs.host import JobBroker, require_job_support
+from embedq.jobs.host import JobBroker
 from embedq.jobs.status import JobStatus, job_status
 from embedq.policy import Duration
 from embedq.storage.read.jobs import FINAL_STATES, JobRecord
@@ -29,7 +29,6 @@ from embedq.support.serializable import Serializable
 
 if TYPE_CHECKING:
     import asyncio
-    from concurrent.futures import Future
 
 R = TypeVar("R")
 
@@ -92,8 +91,7 @@ class JobHandle(Serializable, Generic[R]):
         while (record := self._record()).state not in FINAL_STATES:
             seconds = self._remaining(record, deadline)
             self._check_loop(record)
-            with suppress(TimeoutError), require_job_support():
-                self._watch(record.seq, seconds).result(seconds)
+            self._broker.backend.wait_for_job(record.seq, seconds)
         return self._outcome(record)
 
     async def aresult(self, timeout: Duration | None = None) -> R:
@@ -108,10 +106,9 @@ class JobHandle(Serializable, Generic[R]):
         slots = _wait_slots.setdefault(loop_id, asyncio.Semaphore(_ASYNC_WAITS_MAX))
         while (record := await asyncio.to_thread(self._record)).state not in FINAL_STATES:
             seconds = self._remaining(record, deadline)
-            with suppress(TimeoutError), require_job_support():
+            with suppress(TimeoutError):
                 async with asyncio.timeout(seconds), slots:
-                    future = await asyncio.to_thread(self._watch, record.seq, seconds)
-                    await asyncio.wrap_future(future)
+                    await self._broker.backend.acall("job_wait", record.seq, seconds)
         return self._outcome(record)
 
     def cancel(self, *, force: bool = False) -> bool:
@@ -126,8 +123,7 @@ class JobHandle(Serializable, Generic[R]):
             Whether the job is now cancelled.
         """
         backend = self._broker.backend
-        with require_job_support():
-            record = backend.admin.job_cancel(job_seq(backend.ids, self.id), force=force)
+        record = backend.admin.job_cancel(job_seq(backend.ids, self.id), force=force)
         return existing(record, self.id).state == "cancelled"
 
     astatus = async_variant(status)
@@ -135,8 +131,7 @@ class JobHandle(Serializable, Generic[R]):
 
     def _record(self) -> JobRecord:
         backend = self._broker.holder.reader
-        with require_job_support():
-            return existing(backend.admin.job_get(job_seq(backend.ids, self.id)), self.id)
+        return existing(backend.admin.job_get(job_seq(backend.ids, self.id)), self.id)
 
     def _check_loop(self, record: JobRecord) -> None:
         runner = self._broker.holder.runner
@@ -149,12 +144,6 @@ class JobHandle(Serializable, Generic[R]):
 
     def _is_finished(self) -> bool:
         return self._record().state in FINAL_STATES
-
-    def _watch(self, seq: int, seconds: float) -> Future[None]:
-        backend: Any = self._broker.backend
-        if hasattr(backend, "submit_call"):
-            return cast("Future[None]", backend.submit_call("job_wait", seq, seconds))
-        return cast("Future[None]", backend.admin.job_wait(seq, seconds))
 
     def _remaining(self, record: JobRecord, deadline: float) -> float:
         seconds = deadline - _monotonic()

@@ -16,7 +16,7 @@ from embedq.errors import EmbedqError, InvalidOption, short_repr
 from embedq.jobs.codec import UNTYPED, ValueCodec
 from embedq.jobs.dispatch import consumer_spec
 from embedq.jobs.handle import JobHandle, job_seq
-from embedq.jobs.host import JobBroker, require_job_support
+from embedq.jobs.host import JobBroker
 from embedq.jobs.job import AnyJob, Job, JobOptions
 from embedq.jobs.scheduler import Schedule, Scheduler
 from embedq.jobs.status import JobStatus, ScheduleStatus, job_status, schedule_status
@@ -78,38 +78,32 @@ class Jobs:
         """
         backend = self._broker.holder.reader
         seq = None if before is None else job_seq(backend.ids, before)
-        with require_job_support():
-            records = backend.admin.job_list(state, name, queue, seq, limit)
+        records = backend.admin.job_list(state, name, queue, seq, limit)
         return [job_status(record, backend.ids) for record in records]
 
     def schedules(self) -> builtins.list[ScheduleStatus]:
         """Return the stored schedules in name order."""
         backend = self.scheduler.declare_all()
-        with require_job_support():
-            records = backend.admin.schedule_list()
+        records = backend.admin.schedule_list()
         return [schedule_status(record, backend.ids, backend.now_ms()) for record in records]
 
     def run_schedule(self, name: str) -> JobHandle[Any]:
         """Enqueue a schedule's job now, even if it is paused or running. Ticks are unaffected."""
         backend = self.scheduler.declare_all()
-        with require_job_support():
-            seq = backend.admin.schedule_run(name, os.urandom(16).hex())
+        seq = backend.admin.schedule_run(name, os.urandom(16).hex())
         return self._handle(backend.ids.encode(seq))
 
     def pause_schedule(self, name: str) -> None:
         """Skip a schedule's ticks until it is resumed. The state survives restarts."""
-        with require_job_support():
-            self.scheduler.declare_all().admin.schedule_pause(name, paused=True)
+        self.scheduler.declare_all().admin.schedule_pause(name, paused=True)
 
     def resume_schedule(self, name: str) -> None:
         """Resume a paused schedule."""
-        with require_job_support():
-            self.scheduler.declare_all().admin.schedule_pause(name, paused=False)
+        self.scheduler.declare_all().admin.schedule_pause(name, paused=False)
 
     def remove_schedule(self, name: str) -> None:
         """Delete a stored schedule. A process that still declares it will create it again."""
-        with require_job_support():
-            self._broker.backend.admin.schedule_remove(name)
+        self._broker.backend.admin.schedule_remove(name)
 
     aget = async_variant(get)
     alist = async_variant(list)  # noqa: A003
@@ -205,7 +199,7 @@ class Jobs:
 
     def _host(self) -> tuple[object, object]:
         backend = self._broker.backend
-        return backend, getattr(backend, "host_pid", 0)
+        return backend, backend.host_pid
 
     def _is_registered(self, queue: str) -> bool:
         host = self._host()  # the pid is None during a failover
@@ -215,8 +209,7 @@ class Jobs:
         """Register a queue once per host, which also detects a takeover by an older version."""
         if not self._is_registered(queue):
             host = self._host()
-            with require_job_support():
-                self._broker.backend.admin.job_register(queue)
+            self._broker.backend.admin.job_register(queue)
             self._registered[queue] = host
 
     def _register_queues(self) -> None:

@@ -15,7 +15,7 @@ from typing import TYPE_CHECKING, Final
 
 from embedq.broker.backend import Backend
 from embedq.errors import EmbedqError, QueueFull, ScheduleNotFound
-from embedq.jobs.host import JobBroker, require_job_support
+from embedq.jobs.host import JobBroker
 from embedq.jobs.status import MISSED_AFTER_MS
 from embedq.storage.read.jobs import ScheduleDefinition
 from embedq.support.locks import new_lock
@@ -94,7 +94,7 @@ class Scheduler:
     def declare_all(self) -> Backend:
         """Store the job queues and schedules that are new to the backend, and return it."""
         backend = self._broker.backend
-        with self._lock, require_job_support():
+        with self._lock:
             self._register_queues()
             for schedule in list(self.schedules.values()):
                 if schedule.backend is not backend:
@@ -105,7 +105,7 @@ class Scheduler:
         """Store new schedules, enqueue the ticks that are due, and return their number."""
         enqueued = 0
         backend = self.declare_all()
-        with self._lock, require_job_support():
+        with self._lock:
             now = backend.now_ms()
             for schedule in list(self.schedules.values()):
                 if schedule.next_tick is not None and schedule.next_tick <= now:

@@ -188,5 +188,5 @@ def test_host_of_release_0_1_0(start, starts, released_env):
     assert stored == {"work": 1, "embedq.reserved.3": 0}
     client = start()
     for call in ("queue.join()", "asyncio.run(queue.ajoin())", "queue.delete()"):
-        assert client(call).startswith("InvalidOption: the host does not support")
-    assert client("queue.consumer(rate='1/s')(handle)").startswith("InvalidOption")
+        assert client(call).startswith("UnsupportedOption: the host does not support")
+    assert client("queue.consumer(rate='1/s')(handle)").startswith("UnsupportedOption")

@@ -73,6 +73,7 @@ class ScriptedHost:
             "pid": 1,
             "key": bytes(16),
             "now_ms": 0,
+            "features": [],
         }
         self.send(protocol.Welcome(**(known | fields)))
         return hello

@@ -224,18 +224,19 @@ def test_unique_key_and_waiters_are_released_however_the_job_ends(idle, clock, e
     delivery = queue.get(0)
     again = job.enqueue(2)
     assert (again.id, again.duplicate) == (first.id, True)
-    waiter = idle.backend.admin.job_wait(delivery.seq, 60)
-    assert not waiter.done()
-    if ending == "ack":
-        idle.backend.settle([(delivery.lease, AckWithResult(("add", b"2", 0, 1000)))])
-    elif ending == "reject":
-        delivery.reject()
-    elif ending == "cancel":
-        assert first.cancel(force=True)
-    else:
-        queue.purge()
-        idle.backend.maintenance.run_once()
-    waiter.result(TIMEOUT_S if ending == "purge" else 0)
+    finished = threading.Event()
+    with idle.backend.job_waiters.watch(delivery.seq, finished.set):
+        assert not finished.is_set()
+        if ending == "ack":
+            idle.backend.settle([(delivery.lease, AckWithResult(("add", b"2", 0, 1000)))])
+        elif ending == "reject":
+            delivery.reject()
+        elif ending == "cancel":
+            assert first.cancel(force=True)
+        else:
+            queue.purge()
+            idle.backend.maintenance.run_once()
+        assert finished.wait(TIMEOUT_S if ending == "purge" else 0)
     assert not job.enqueue(3).duplicate
 
 

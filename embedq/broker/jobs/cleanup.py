@@ -23,9 +23,8 @@ class JobCleanup:
         self._scanned = dict.fromkeys(job_queries.DETAIL_TABLES, 0)
 
     def wake_waiters(self) -> None:
-        """Wake the waiters that timed out or whose job was purged."""
+        """Wake the waiters whose job was purged."""
         engine, waiters = self._engine, self._engine.job_waiters
-        waiters.expire(engine.monotonic())
         seqs = waiters.seqs()
         if not seqs:
             return

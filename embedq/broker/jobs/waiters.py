@@ -2,7 +2,8 @@
 
 from __future__ import annotations
 
-from collections.abc import Callable, Iterable
+from collections.abc import Callable, Iterable, Iterator
+from contextlib import contextmanager
 
 from embedq.support.locks import new_rlock
 
@@ -12,12 +13,21 @@ class JobWaiters:
 
     def __init__(self) -> None:
         self._lock = new_rlock()
-        self._waiters: dict[int, dict[Callable[[], object], float]] = {}
+        self._waiters: dict[int, set[Callable[[], object]]] = {}
 
-    def add(self, seq: int, callback: Callable[[], object], deadline: float) -> None:
-        """Call `callback` when the job finishes, or after the monotonic time `deadline`."""
-        with self._lock:
-            self._waiters.setdefault(seq, {})[callback] = deadline
+    @contextmanager
+    def watch(self, seq: int, callback: Callable[[], object]) -> Iterator[None]:
+        """Call `callback` if the job finishes before the block exits."""
+        try:
+            with self._lock:
+                self._waiters.setdefault(seq, set()).add(callback)
+            yield
+        finally:
+            with self._lock:
+                callbacks = self._waiters.get(seq, set())
+                callbacks.discard(callback)
+                if not callbacks:
+                    self._waiters.pop(seq, None)
 
     def seqs(self) -> list[int]:
         """Return the jobs that have waiters."""
@@ -30,16 +40,3 @@ class JobWaiters:
                 callbacks = [each for seq in seqs for each in self._waiters.pop(seq, ())]
             for callback in callbacks:
                 callback()
-
-    def expire(self, now: float) -> None:
-        """Call and remove the waiters whose deadline has passed."""
-        expired = []
-        with self._lock:
-            for seq, waiters in list(self._waiters.items()):
-                for callback in [each for each, deadline in waiters.items() if deadline <= now]:
-                    expired.append(callback)
-                    del waiters[callback]
-                if not waiters:
-                    del self._waiters[seq]
-        for callback in expired:
-            callback()

@@ -13,7 +13,6 @@ from embedq.cli.formatting import ABSENT, age, fields, table, timestamp, truncat
 from embedq.cli.options import GlobalOptions, global_options, pass_global_options
 from embedq.errors import JobError
 from embedq.jobs.handle import existing, job_seq
-from embedq.jobs.host import require_job_support
 from embedq.jobs.status import job_status
 from embedq.message import ErrorInfo
 from embedq.storage.read import jobs as job_queries
@@ -102,7 +101,7 @@ def show(common: GlobalOptions, job_id: str) -> None:
 @pass_global_options
 def cancel(common: GlobalOptions, job_id: str, *, force: bool) -> None:
     """Cancel a job that has not finished."""
-    with database.open_backend(common) as backend, require_job_support():
+    with database.open_backend(common) as backend:
         record = backend.admin.job_cancel(job_seq(backend.ids, job_id), force=force)
     state = existing(record, job_id).state
     if state != "cancelled":

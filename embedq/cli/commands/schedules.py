@@ -9,7 +9,6 @@ import click
 from embedq.cli import database, output
 from embedq.cli.formatting import table, timestamp
 from embedq.cli.options import GlobalOptions, global_options, pass_global_options
-from embedq.jobs.host import require_job_support
 from embedq.jobs.status import schedule_status
 from embedq.storage.read import jobs as job_queries
 from embedq.support.printable import escape_controls
@@ -50,7 +49,7 @@ def list_schedules(common: GlobalOptions) -> None:
 @pass_global_options
 def run(common: GlobalOptions, name: str) -> None:
     """Enqueue the job of schedule NAME now, and print its id. The next run is not affected."""
-    with database.open_backend(common) as backend, require_job_support():
+    with database.open_backend(common) as backend:
         job_id = backend.ids.encode(backend.admin.schedule_run(name, os.urandom(16).hex()))
     if common.json:
         output.print_json({"schedule": name, "id": job_id})
@@ -64,7 +63,7 @@ def run(common: GlobalOptions, name: str) -> None:
 @pass_global_options
 def pause(common: GlobalOptions, name: str) -> None:
     """Skip the runs of schedule NAME until it is resumed."""
-    with database.open_backend(common) as backend, require_job_support():
+    with database.open_backend(common) as backend:
         backend.admin.schedule_pause(name, paused=True)
     _report(common, name, "paused")
 
@@ -75,7 +74,7 @@ def pause(common: GlobalOptions, name: str) -> None:
 @pass_global_options
 def resume(common: GlobalOptions, name: str) -> None:
     """Resume the paused schedule NAME."""
-    with database.open_backend(common) as backend, require_job_support():
+    with database.open_backend(common) as backend:
         backend.admin.schedule_pause(name, paused=False)
     _report(common, name, "active")
 
@@ -86,7 +85,7 @@ def resume(common: GlobalOptions, name: str) -> None:
 @pass_global_options
 def remove(common: GlobalOptions, name: str) -> None:
     """Delete schedule NAME. An application that still declares it will create it again."""
-    with database.open_backend(common) as backend, require_job_support():
+    with database.open_backend(common) as backend:
         backend.admin.schedule_remove(name)
     _report(common, name, "removed")
 

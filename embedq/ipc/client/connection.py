@@ -16,12 +16,14 @@ import queue
 import threading
 import time
 from collections import deque
-from collections.abc import Callable
+from collections.abc import Callable, Iterator
 from typing import TYPE_CHECKING, Final
 
+from embedq.broker.features import Feature
 from embedq.clock import Clock, SystemClock
 from embedq.errors import EmbedqError, ForkedBroker, HostGone, StoreClosed, StoreFailed
 from embedq.ipc import protocol
+from embedq.ipc.client.negotiation import PROBE, feature_error, host_features
 from embedq.ipc.client.wakeup import WakeupSocket
 from embedq.ipc.protocol import (
     VERSIONS,
@@ -306,6 +308,8 @@ class Connection:
         self._pid = os.getpid()
         self._wakeup = WakeupSocket()
         self.welcome: protocol.Welcome | None = None
+        #: The features of the most recent host.
+        self.features: frozenset[Feature] = frozenset()
         self._connected = threading.Event()
         self._thread = threading.Thread(target=self._run, name="embedq-link", daemon=True)
         on_fork(self)
@@ -594,24 +598,38 @@ class Connection:
     def _handshake(self, dealer: DealerSocket) -> bool:
         """Send Hello and return whether the host accepted it in time."""
         dealer.send(protocol.encode([self._hello()]))
+        welcome: protocol.Welcome | None = None
+        later: list[Response] = []
+        for frames in self._handshake_frames(dealer):
+            for frame in frames:
+                if welcome is not None:
+                    later.append(frame)
+                elif isinstance(frame, protocol.Refused):
+                    self._handle_refusal(frame)
+                    return False
+                elif isinstance(frame, protocol.Welcome):
+                    welcome = frame
+                    if welcome.features is None:
+                        dealer.send(protocol.encode([PROBE]))
+            if welcome is not None and (features := host_features(welcome, later)) is not None:
+                self.features = features
+                self._handle_welcome(welcome)
+                for response in later:
+                    self._dispatch(response)
+                return True
+        return False
+
+    def _handshake_frames(self, dealer: DealerSocket) -> Iterator[list[protocol.AnyResponse]]:
+        """Yield the frames of each read until the handshake times out or the connection ends."""
         deadline = self._monotonic() + _HANDSHAKE_TIMEOUT_S
         while not self._closing and not dealer.disconnected:
             remaining = deadline - self._monotonic()
             if remaining <= 0:
-                return False
+                return
             if dealer.poll(min(remaining, 0.1)):
                 self._wakeup.clear()
-            for data in dealer.receive_all():
-                first, *rest = protocol.decode_responses(data)
-                if isinstance(first, protocol.Refused):
-                    self._handle_refusal(first)
-                    return False
-                if isinstance(first, protocol.Welcome):
-                    self._handle_welcome(first)
-                    for response in rest:
-                        self._dispatch(response)
-                    return True
-        return False
+            messages = map(protocol.decode_responses, dealer.receive_all())
+            yield [frame for message in messages for frame in message]
 
     def _handle_refusal(self, response: protocol.Refused) -> None:
         versions = f"this process supports {list(VERSIONS)}, the host {response.versions}; "
@@ -701,6 +719,8 @@ class Connection:
             if pending is None:
                 return
             pending.response = response
+            if isinstance(response, protocol.ErrorResponse):
+                pending.error = feature_error(pending.frame, self.features)
             on_response = pending.on_response
         on_response(pending)
 

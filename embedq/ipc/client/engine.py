@@ -7,7 +7,6 @@ import socket
 import threading
 from collections import deque
 from collections.abc import Callable, Mapping, Sequence
-from concurrent.futures import Future
 from functools import partial
 from typing import TYPE_CHECKING, Any, Final, TypeVar, cast
 
@@ -16,6 +15,7 @@ import msgspec
 from embedq.broker.claim import ClaimResult
 from embedq.broker.dispositions import ACK, AckWithResult, Disposition, Released
 from embedq.broker.encoding import body_too_large, check_batch, row_from_draft
+from embedq.broker.features import Feature, unsupported
 from embedq.broker.settle import SettlePairs
 from embedq.broker.state import Lease, Waiter
 from embedq.catalogue import CATALOGUE
@@ -47,7 +47,6 @@ from embedq.ipc.rpc import (
     OnProgress,
     admin_proxy,
     encode_arguments,
-    explain_unsupported,
     method_specs,
 )
 from embedq.ipc.runtime_dir import HostInfo, create_runtime_dir, find_host, resolve_runtime_dir
@@ -234,6 +233,7 @@ class RemoteEngine:
         self.queues: dict[str, RemoteQueue] = {}
         self.redact: Redact | None = None
         self.token = session or os.urandom(16)
+        self.local_engine = None
         self.session = 0
         self.listener_session = 0
         #: Set when an internal thread of this process has failed; see `abort`.
@@ -369,27 +369,28 @@ class RemoteEngine:
     async def acall(self, method: str, *args: Any) -> Any:  # noqa: ANN401
         """Call an idempotent `Admin` method without blocking the event loop."""
         build = _call(method, encode_arguments(method, *args))
-        with explain_unsupported(method):
-            response = await self._arequest(build, result_of)
+        response = await self._arequest(build, result_of)
         value = cast("protocol.CallResult", response).value
         return method_specs()[method].decode_result(bytes(value))
 
-    def submit_call(self, method: str, *args: Any) -> Future[None]:  # noqa: ANN401
-        """Start an idempotent `Admin` method, and return a future for its completion."""
-        future: Future[None] = Future()
-        future.set_running_or_notify_cancel()
+    def supports(self, feature: Feature) -> bool:
+        """Return whether the most recent host has a feature."""
+        return feature in self._connection.features
 
-        def complete(pending: PendingRequest) -> None:
-            try:
-                with explain_unsupported(method):
-                    result_of(pending)
-            except Exception as error:  # noqa: BLE001  # raised by the future
-                future.set_exception(error)
-            else:
-                future.set_result(None)
+    def require(self, feature: Feature) -> None:
+        """Raise UnsupportedOption unless the current host has a feature."""
+        if not self.supports(feature):
+            self.admin.queues()  # waits for a failover, which may bring a newer host
+            if not self.supports(feature):
+                raise unsupported(feature)
 
-        self._connection.send(_call(method, encode_arguments(method, *args)), complete)
-        return future
+    def wait_for_job(self, seq: int, timeout: float) -> None:
+        """Call `Admin.job_wait` with a local timeout, because a failover restarts the host's."""
+        done = threading.Event()
+        build = _call("job_wait", encode_arguments("job_wait", seq, timeout))
+        pending = self._connection.send(build, lambda _: done.set())
+        if done.wait(timeout):
+            result_of(pending)
 
     def started(self, *leases: Lease) -> None:
         """Record that handlers are starting. Only started deliveries count as attempts."""

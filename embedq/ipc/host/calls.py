@@ -86,11 +86,7 @@ class CallHandler:
         if hasattr(handler, "acall"):
             return cast("bytes", await handler.acall(args, progress))
         executor = self._executor_for(handler)
-        result = await self._loop.run_in_executor(executor, handler, args, progress)
-        if isinstance(result, bytes):
-            return result
-        await asyncio.wrap_future(result)
-        return _NIL
+        return await self._loop.run_in_executor(executor, handler, args, progress)
 
     def _handler(self, request: protocol.Call) -> Handler:
         if request.verb == WORKER_DIED:

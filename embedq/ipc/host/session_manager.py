@@ -11,6 +11,7 @@ from typing import Final
 
 from embedq.broker.core import ExclusiveOpsTask
 from embedq.broker.engine import Engine
+from embedq.broker.features import Feature
 from embedq.broker.idempotence import RequestLog
 from embedq.broker.state import Lease
 from embedq.errors import EmbedqError
@@ -203,6 +204,7 @@ class SessionManager:
             now_ms=engine.now_ms(),
             tokens=tokens,
             marks=session.slots,
+            features=[feature.name for feature in Feature],
         )
 
     def _stop_timer(self, session: Session) -> None:

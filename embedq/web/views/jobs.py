@@ -9,7 +9,6 @@ from typing import Final
 from starlette.responses import Response
 
 from embedq.jobs.handle import existing
-from embedq.jobs.host import require_job_support
 from embedq.jobs.status import job_status, schedule_status
 from embedq.storage.read import browse, jobs as job_queries
 from embedq.storage.read.jobs import JobRecord
@@ -98,7 +97,7 @@ def confirm_cancel(context: Context) -> Response:
 def cancel(context: Context) -> Response:
     """Cancel a job. A running job is cancelled only if that was confirmed."""
     job_id, force = context.text("id"), bool(context.integer("force", 0))
-    with context.source.writable() as backend, require_job_support():
+    with context.source.writable() as backend:
         record = backend.admin.job_cancel(backend.ids.decode(job_id), force=force)
     cancelled = existing(record, job_id).state == "cancelled"
     return context.redirect("/job", id=job_id, done="cancelled" if cancelled else "not-cancelled")
@@ -135,7 +134,7 @@ def confirm_run(context: Context) -> Response:
 def run_schedule(context: Context) -> Response:
     """Enqueue a schedule's job."""
     request_id = f"dashboard-{context.integer('request', secrets.randbits(48))}"
-    with context.source.writable() as backend, require_job_support():
+    with context.source.writable() as backend:
         job_id = backend.ids.encode(backend.admin.schedule_run(context.text("name"), request_id))
     return context.redirect("/job", id=job_id, done="enqueued")
 
@@ -143,6 +142,6 @@ def run_schedule(context: Context) -> Response:
 def set_schedule_paused(context: Context) -> Response:
     """Pause or resume a schedule."""
     paused = context.path == "/schedule/pause"
-    with context.source.writable() as backend, require_job_support():
+    with context.source.writable() as backend:
         backend.admin.schedule_pause(context.text("name"), paused=paused)
     return context.redirect("/schedules", done="paused" if paused else "resumed")

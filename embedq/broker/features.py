@@ -1,0 +1,46 @@
+"""Optional features, which a host of an earlier release may lack."""
+
+from __future__ import annotations
+
+from enum import Enum, unique
+from typing import Final
+
+from embedq.errors import UnsupportedOption
+
+
+@unique
+class Feature(Enum):
+    """A capability of the host. The handshake carries the name, and errors show the value."""
+
+    DEAD_LETTER_EDITING = "editing dead letters"
+    JOBS = "jobs and schedules"
+    JOIN = "join()"
+    LIMITS = "rate and concurrency limits"
+    MONITORING = "process, consumer and delivery monitoring"
+    QUEUE_DELETION = "deleting queues"
+    SEEK = "reading or moving a group's position"
+    SUCCESSORS = "claiming several messages of an ordering key"
+
+
+#: Release 0.2.0 has these features but does not announce them. Release 0.1.0 has none.
+FEATURES_OF_0_2_0: Final = frozenset(
+    {
+        Feature.DEAD_LETTER_EDITING,
+        Feature.JOBS,
+        Feature.JOIN,
+        Feature.LIMITS,
+        Feature.MONITORING,
+        Feature.QUEUE_DELETION,
+        Feature.SEEK,
+        Feature.SUCCESSORS,
+    }
+)
+
+
+def unsupported(feature: Feature) -> UnsupportedOption:
+    """Return the error for a feature that the host lacks."""
+    return UnsupportedOption(
+        f"the host does not support {feature.value}, because it runs an older version of embedq",
+        hint="upgrade embedq in the process that hosts the database, and restart that process",
+        feature=feature.name.lower(),
+    )

@@ -1,0 +1,175 @@
+"""Stored schedules, and the enqueueing of their ticks."""
+
+from __future__ import annotations
+
+from collections.abc import Callable, Sequence
+from typing import Final
+
+from msgspec.structs import replace
+
+from embedq.broker.core import Core, StoreOnlyTask
+from embedq.broker.jobs.tasks import get_job
+from embedq.broker.put import BoundedPut, PutRequest, queue_full
+from embedq.broker.registry import declare_queue
+from embedq.errors import ScheduleNotFound
+from embedq.storage.job_ops import (
+    DeleteSchedule,
+    SaveSchedule,
+)
+from embedq.storage.ops import Op
+from embedq.storage.read import jobs as job_queries
+from embedq.storage.read.jobs import (
+    FINAL_STATES,
+    ScheduleDefinition,
+    ScheduleRecord,
+)
+from embedq.storage.writer import Task
+
+#: Headers of a scheduled job: the schedule's name, and the tick in Unix milliseconds.
+SCHEDULE_HEADER: Final = "embedq-schedule"
+TICK_HEADER: Final = "embedq-tick"
+
+
+def declare_schedule(
+    engine: Core, name: str, definition: ScheduleDefinition, now: int, next_tick: int | None
+) -> int:
+    """Implement `Admin.schedule_declare`."""
+
+    def declare(record: ScheduleRecord) -> None:
+        old, record.definition = record.definition, definition
+        if (old.expression, old.tz) != (definition.expression, definition.tz):
+            record.last_tick, record.next_tick = max(record.last_tick, now), next_tick
+
+    record = _get_schedule(engine, name)
+    if record is None or record.definition != definition:
+        new = ScheduleRecord(name, definition, now, next_tick)
+        record = ScheduleTask(engine, name, declare, default=new).run()
+    return record.last_tick
+
+
+def handle_tick(engine: Core, name: str, tick: int, next_tick: int | None, *, skip: bool) -> bool:
+    """Implement `Admin.schedule_tick`."""
+
+    def advance(record: ScheduleRecord) -> bool:
+        if tick <= record.last_tick:
+            return False
+        record.last_tick, record.next_tick = tick, next_tick
+        return not (skip or record.paused or _overlaps(engine, record))
+
+    task = ScheduleTask(engine, name, advance, tick=tick)
+    task.run()
+    return task.put is not None
+
+
+def run_schedule(engine: Core, name: str, request_id: str) -> int:
+    """Implement `Admin.schedule_run`."""
+    now = engine.now_ms()
+    task = ScheduleTask(engine, name, lambda _: True, tick=now, dedup_key=request_id)
+    return task.run().last_seq or 0
+
+
+def pause_schedule(engine: Core, name: str, *, paused: bool) -> None:
+    """Implement `Admin.schedule_pause`."""
+    ScheduleTask(engine, name, lambda record: setattr(record, "paused", paused)).run()
+
+
+def remove_schedule(engine: Core, name: str) -> None:
+    """Implement `Admin.schedule_remove`."""
+    if _get_schedule(engine, name) is None:
+        raise _schedule_not_found(name)
+    engine.writer.run(StoreOnlyTask(DeleteSchedule(name)))
+
+
+def _get_schedule(engine: Core, name: str) -> ScheduleRecord | None:
+    return next(iter(engine.store.query(lambda db: job_queries.schedules(db, name))), None)
+
+
+def _overlaps(engine: Core, record: ScheduleRecord) -> bool:
+    if record.definition.overlap != "skip" or record.last_seq is None:
+        return False
+    previous = get_job(engine, record.last_seq)
+    return previous is not None and previous.state not in FINAL_STATES
+
+
+def _schedule_not_found(name: str) -> ScheduleNotFound:
+    return ScheduleNotFound(
+        f"schedule {name!r} does not exist",
+        hint="`embedq schedules list` shows the schedules that applications have declared",
+    )
+
+
+class ScheduleTask(Task):
+    """Update a schedule and optionally enqueue its job in one commit.
+
+    `update` modifies the stored record, or `default` if there is none. If it returns true, the job
+    is enqueued for the time `tick`.
+    """
+
+    exclusive = True  # `prepare` reads the schedule from the store
+
+    def __init__(
+        self,
+        engine: Core,
+        name: str,
+        update: Callable[[ScheduleRecord], bool | None],
+        *,
+        default: ScheduleRecord | None = None,
+        tick: int | None = None,
+        dedup_key: str | None = None,
+    ) -> None:
+        super().__init__(256)
+        self._engine = engine
+        self._name = name
+        self._update = update
+        self._default = default
+        self._tick = tick
+        self._dedup_key = dedup_key
+        self._request: PutRequest | None = None
+        self._record: ScheduleRecord | None = None
+        self.put: BoundedPut | None = None
+
+    def run(self) -> ScheduleRecord:
+        """Commit the task and return the new record. Raises ScheduleNotFound or QueueFull."""
+        if self._tick is not None:
+            self._request = self._put_request()
+        self._engine.writer.run(self)
+        if self._record is None:
+            raise _schedule_not_found(self._name)
+        if self._request is not None and self.put is not None and self.put.full:
+            raise queue_full(self._request.queue)
+        return self._record
+
+    def _put_request(self) -> PutRequest:
+        record = _get_schedule(self._engine, self._name)
+        if record is None:
+            raise _schedule_not_found(self._name)
+        draft = record.definition.message
+        headers = {SCHEDULE_HEADER: self._name, TICK_HEADER: str(self._tick)}
+        draft = replace(
+            draft, headers={**(draft.headers or {}), **headers}, dedup_key=self._dedup_key
+        )
+        queue = declare_queue(self._engine, record.definition.queue, {})
+        return PutRequest.from_drafts(self._engine, queue, [draft], 0)
+
+    def prepare(self) -> Sequence[Op]:
+        """Return the put, if any, and the update. A full queue leaves the schedule unchanged."""
+        self.put = None
+        stored = _get_schedule(self._engine, self._name)
+        record = self._record = self._default if stored is None else replace(stored)
+        if record is None:
+            return ()
+        if not self._update(record) or self._request is None:
+            return () if record == stored else (SaveSchedule(record),)
+        self.put = self._request.next_task(None)
+        ops = self.put.prepare()
+        return () if self.put.full else (*ops, SaveSchedule(record, self.put.op))
+
+    def apply(self) -> None:
+        """Apply the put."""
+        if self.put is not None:
+            self.put.apply()
+
+    def undo(self) -> None:
+        """Undo the put."""
+        if self.put is not None:
+            self.put.undo()

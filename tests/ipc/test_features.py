@@ -1,0 +1,80 @@
+"""Feature negotiation with hosts of every release."""
+
+import asyncio
+import subprocess
+import sys
+from contextlib import contextmanager
+
+import pytest
+
+from embedq import Broker
+from embedq.broker.features import FEATURES_OF_0_2_0, Feature
+from embedq.errors import UnsupportedOption
+from embedq.ipc import protocol
+from embedq.ipc.client.admin import connect_admin
+from embedq.ipc.client.negotiation import host_features
+from embedq.ipc.rpc import method_specs
+from embedq.ipc.runtime_dir import find_host
+from tests.polling import wait_until
+from tests.processes import line_of
+
+HOST = """
+import sys, embedq
+with embedq.Broker(sys.argv[1], role="host") as broker:
+    print(*[name for name in dir(broker.desk.office) if name[0] != "_"], flush=True)
+    sys.stdin.read()
+"""
+
+
+@contextmanager
+def host(path, env=None):
+    """Run a host, and yield the names of its RPC methods."""
+    command, pipe = [sys.executable, "-c", HOST, path], subprocess.PIPE
+    with subprocess.Popen(
+        command, cwd=path.parent, env=env, stdin=pipe, stdout=pipe, text=True
+    ) as process:
+        methods = set(line_of(process).split())
+        wait_until(lambda: find_host(path))
+        yield methods
+
+
+@pytest.mark.slow
+def test_features_follow_failovers_and_match_the_methods_of_each_host(tmp_path, release_envs):
+    path = tmp_path / "q.db"
+    client = Broker(path, role="client")
+    hosts = [("0.2.0", FEATURES_OF_0_2_0), ("0.1.0", set()), ("current", set(Feature))]
+    try:
+        for release, expected in hosts:
+            with host(path, release_envs.get(release)) as methods:
+                wait_until(lambda: client.backend.epoch == find_host(path).epoch)
+                assert set(filter(client.backend.supports, Feature)) == expected
+                for name, spec in method_specs().items():
+                    assert (spec.feature in {None, *expected}) == (name in methods), name
+    finally:
+        client.stop()
+
+
+@pytest.mark.slow
+def test_missing_feature_gives_the_same_error_in_every_kind_of_call(tmp_path, released_env):
+    path = tmp_path / "q.db"
+    with (
+        host(path, released_env),
+        Broker(path, role="client") as client,
+        connect_admin(path) as admin,
+    ):
+        backend = client.backend
+        for call in (
+            client.jobs.list,
+            admin.schedule_list,
+            lambda: backend.require(Feature.JOBS),
+            lambda: backend.wait_for_job(1, 60),
+            lambda: asyncio.run(backend.acall("job_wait", 1, 60)),
+        ):
+            with pytest.raises(UnsupportedOption) as raised:
+                call()
+            assert raised.value.details == {"feature": "jobs"}
+
+
+def test_features_of_a_newer_host_are_ignored():
+    welcome = protocol.Welcome(2, 1, 1, 1, bytes(16), 0, features=["JOBS", "UNKNOWN"])
+    assert host_features(welcome, []) == {Feature.JOBS}
