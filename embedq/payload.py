@@ -10,7 +10,7 @@ import re
 import sys
 import types
 import typing
-from collections.abc import Callable
+from collections.abc import Callable, Iterator
 from contextlib import suppress
 from functools import lru_cache, partial
 from typing import Any, Final, TypeVar, overload
@@ -18,11 +18,14 @@ from typing import Any, Final, TypeVar, overload
 import msgspec
 
 from embedq.errors import InvalidPayload
+from embedq.support.pydantic_dump import DUMP_OPTIONS, check_secrets, dump_model
 from embedq.support.roundtrip import (
     BINARY_TYPES,
+    MaskedSecretError,
     RoundTripError,
+    UndecodableError,
     children,
-    compare,
+    differences,
     resolve_alias as resolve_alias,  # noqa: PLC0414 - re-exported
     strip_metadata,
     union_members,
@@ -47,58 +50,53 @@ _NON_FINITE: Final = (b"\xcb\x7f\xf0", b"\xcb\xff\xf0", b"\xcb\x7f\xf8", b"\xcb\
 _SHOWN: Final = 200
 #: Queue types that say nothing about the values inside a body.
 _UNVERIFIED: Final = (*_NO_TYPE, dict, list)
-#: Arguments for `model_dump_json`, tried in order until the model round-trips.
-_DUMP_OPTIONS: Final[tuple[dict[str, bool], ...]] = (
-    {},
-    {"round_trip": True, "by_alias": False},
-    {"round_trip": True, "by_alias": True},
-)
 _ERROR_PATH: Final = re.compile(r" - at `\$([^`]*)`")
 
 
 def encode(obj: object, type: object = None, *, exact: bool = True) -> tuple[int, bytes]:
     """Encode a message body.
 
-    Bytes-like objects are stored unchanged, `str` as UTF-8 and everything else as JSON. A typed
-    body is decoded again and compared with the original.
+    Bytes-like objects are stored unchanged, `str` as UTF-8 and everything else as JSON.
 
     Args:
         obj: The body.
-        type: The type that consumers decode to. For a dataclass, msgspec struct or pydantic model
-            it defaults to the object's class.
+        type: If given, the body is decoded to this type and compared with the original. With
+            `Any`, a dataclass, msgspec struct or pydantic model is decoded to its own class.
         exact: If False, values annotated `Any` may arrive in their JSON form.
 
     Returns:
         The content kind (`BYTES`, `TEXT` or `JSON`) and the encoded bytes.
 
     Raises:
-        InvalidPayload: The object has no JSON form or would arrive changed. `details["field"]`
-            is the path of the offending value.
+        InvalidPayload: The object has no JSON form, has a secret that would arrive masked, or
+            would arrive changed as `type`. `details["field"]` is the path of the offending value.
     """
     if isinstance(obj, BINARY_TYPES):
         encoded = BYTES, bytes(obj)
-        if type is None or type is bytes:
-            return encoded
     elif isinstance(obj, str):
         encoded = TEXT, _encode_text(obj)
-        if type is None or type is str:
-            return encoded
     else:
-        encoded = JSON, _encode_json(obj)
+        encoded = JSON, _encode_json(obj, _ENCODER if type is None else _VERIFYING_ENCODER)
+    if type is None or (type is obj.__class__ and hasattr(type, "model_dump_json")):
+        return encoded  # `_VERIFYING_ENCODER` has already compared a model.
+    for error in find_changes(obj, type, *encoded, exact=exact):
+        # Without a declared type, consumers may read a record as a dict, so it need not match
+        # its annotations. A typed consumer dead-letters it instead of receiving other values.
+        if type not in _UNVERIFIED or not isinstance(error, UndecodableError):
+            raise _encode_error(obj, error, "")
+    return encoded
+
+
+def find_changes(
+    obj: object, type: object, kind: int, body: bytes, *, exact: bool = True
+) -> Iterator[RoundTripError]:
+    """Decode the encoded form of `obj` to `type`, and yield an error for each changed value."""
     cls: Any = obj.__class__
     try:
         decoder = _cached_verifier(cls, type)
     except TypeError:  # The annotation is not hashable.
         decoder = _verifier(cls, type)
-    if decoder is not None:
-        try:
-            _check_round_trip(obj, decoder, *encoded, exact=exact)
-        except RoundTripError as error:
-            # Without a declared type, consumers may read a record as a dict, so it need not match
-            # its annotations. A typed consumer dead-letters it instead of receiving other values.
-            if type not in _UNVERIFIED or not isinstance(error.__context__, InvalidPayload):
-                raise _encode_error(obj, error, "") from None
-    return encoded
+    return iter(()) if decoder is None else _changes(obj, decoder, kind, body, exact=exact)
 
 
 @overload
@@ -184,20 +182,20 @@ def _encode_text(text: str) -> bytes:
         ) from None
 
 
-def _encode_json(obj: object) -> bytes:
+def _encode_json(obj: object, encoder: msgspec.json.Encoder) -> bytes:
     try:
-        return _to_json(obj)
+        return _to_json(obj, encoder)
     except RecursionError as error:
         raise InvalidPayload(
             f"{_name(type(obj))} is nested too deeply or contains itself",
             hint="flatten the object, or put bytes",
         ) from error
     except _BAD_DATA as error:
-        raise _encode_error(obj, error, _unencodable_path(obj, error)) from error
+        raise _encode_error(obj, error, _unencodable_path(obj, error, encoder)) from error
 
 
-def _to_json(obj: object) -> bytes:
-    body = _ENCODER.encode(obj)
+def _to_json(obj: object, encoder: msgspec.json.Encoder) -> bytes:
+    body = encoder.encode(obj)
     if b"null" in body:
         _check_finite(obj)
     return body
@@ -209,38 +207,61 @@ def _check_finite(obj: object) -> None:
         raise ValueError("JSON cannot represent a float that is infinite or not a number")
 
 
-def _encode_custom(obj: Any) -> msgspec.Raw | str:  # noqa: ANN401
+def _encode_custom(obj: Any) -> object:  # noqa: ANN401
+    cls = type(obj)
+    if hasattr(cls, "model_dump_json"):
+        return msgspec.Raw(dump_model(obj))
+    if hasattr(cls, "model_dump"):
+        return obj.model_dump(mode="json")
+    if (scalar := _builtin_scalar(obj)) is not None:
+        return scalar
+    if _is_path(cls):
+        return str(obj)
+    raise TypeError(f"{_name(cls)} is not JSON serializable")
+
+
+def _builtin_scalar(obj: Any) -> object:  # noqa: ANN401
+    """Return the built-in value of a str, int or float subclass or a NumPy number, or None."""
+    for base, method in ((str, "__str__"), (int, "__int__"), (float, "__float__")):
+        if isinstance(obj, base):
+            return getattr(base, method)(obj)  # A subclass can override the conversion.
+    numpy = sys.modules.get("numpy")
+    if numpy is not None and isinstance(obj, numpy.generic) and obj.dtype.kind in "biuf":
+        return float(obj) if obj.dtype.kind == "f" else obj.item()
+    return None
+
+
+def _encode_verified(obj: Any) -> object:  # noqa: ANN401
+    """Like `_encode_custom`, but raise RoundTripError unless a model decodes to an equal one."""
     cls: Any = type(obj)
     if not hasattr(cls, "model_dump_json"):
-        if _is_path(cls):
-            return str(obj)
-        raise TypeError(f"{_name(cls)} is not JSON serializable")
+        return _encode_custom(obj)
     failures = []
-    for options in _DUMP_OPTIONS:
+    for options in DUMP_OPTIONS:
         body = obj.model_dump_json(**options).encode()
-        try:
-            _check_round_trip(obj, _cached_decoder(cls), JSON, body)
-        except RoundTripError as error:
-            _check_finite(obj)
-            failures.append(error)
-        else:
+        check_secrets(obj, body)
+        error = next(_changes(obj, _cached_decoder(cls), JSON, body), None)
+        if error is None:
             return msgspec.Raw(body)
+        _check_finite(obj)
+        failures.append(error)
     raise failures[0]
 
 
 _ENCODER: Final = msgspec.json.Encoder(enc_hook=_encode_custom)
+_VERIFYING_ENCODER: Final = msgspec.json.Encoder(enc_hook=_encode_verified)
 
 
-def _unencodable_path(obj: object, error: Exception) -> str:
+def _unencodable_path(obj: object, error: Exception, encoder: msgspec.json.Encoder) -> str:
     """Return the path of the innermost value whose encoding raises `error`."""
     for step, value in (children(obj) or {}).items():
         try:
-            _to_json(value)
+            _to_json(value, encoder)
         except _BAD_DATA as inner:
             if inner.args == error.args:
                 is_model = isinstance(error, RoundTripError) and hasattr(obj, "model_dump_json")
                 with suppress(RecursionError):
-                    return "" if is_model else step + _unencodable_path(value, error)
+                    return "" if is_model else step + _unencodable_path(value, error, encoder)
     return ""
 
 
@@ -249,8 +270,9 @@ def _encode_error(obj: object, error: Exception, path: str) -> InvalidPayload:
     if isinstance(error, RoundTripError):
         path += error.path
         hint = (
-            "add a field_serializer that returns get_secret_value() to store the secret"
-            if str(error).startswith("the Secret")
+            "omit the field with Field(exclude=True) on a queue without strict=True, or store it "
+            "in plain text with a field_serializer that returns get_secret_value()"
+            if isinstance(error, MaskedSecretError)
             else "annotate the value with its actual type, or convert it before the put "
             "(see docs/message-bodies.md)"
         )
@@ -263,8 +285,8 @@ def _encode_error(obj: object, error: Exception, path: str) -> InvalidPayload:
 
 def _verifier(cls: type, declared: object) -> "_Decoder | None":
     """Return the decoder that instances of `cls` must round-trip through, if any."""
-    if declared is cls and (cls in {int, float, bool} or hasattr(cls, "model_dump_json")):
-        return None  # Numbers always round-trip, and `_encode_custom` verifies models.
+    if declared is cls and cls in {int, float, bool, str, bytes}:
+        return None  # These always round-trip.
     if declared not in _UNVERIFIED and unsupported_type(declared) is None:
         return _Decoder(declared)
     is_record = dataclasses.is_dataclass(cls) or issubclass(cls, msgspec.Struct)
@@ -277,25 +299,25 @@ def _verifier(cls: type, declared: object) -> "_Decoder | None":
 _cached_verifier = lru_cache(maxsize=512)(_verifier)
 
 
-def _check_round_trip(
+def _changes(
     obj: object, decoder: "_Decoder", kind: int, body: bytes, *, exact: bool = True
-) -> None:
+) -> Iterator[RoundTripError]:
     try:
-        compare(obj, decoder.decode(kind, body), decoder.parsed_type, exact=exact)
+        yield from differences(obj, decoder.decode(kind, body), decoder.parsed_type, exact=exact)
     except InvalidPayload as error:
         cause = error.__cause__
         reason = _error_text(cause) if isinstance(cause, Exception) else error.message
         reason = reason.partition("; ")[0]
         path = "".join(reversed(_ERROR_PATH.findall(reason)))
-        raise RoundTripError(path, _ERROR_PATH.sub("", reason)) from None
+        yield UndecodableError(path, _ERROR_PATH.sub("", reason))
     except RecursionError:
-        raise RoundTripError("", "the value is nested too deeply") from None
+        yield RoundTripError("", "the value is nested too deeply")
 
 
 def _to_probe(obj: object) -> object:
     # Mode "python" preserves NaN and infinity. Other unknown types contain no floats.
     dump = getattr(type(obj), "model_dump", None)
-    plain: object = None if dump is None else dump(obj, mode="python")
+    plain: object = _builtin_scalar(obj) if dump is None else dump(obj, mode="python")
     return plain
 
 

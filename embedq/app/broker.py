@@ -11,8 +11,9 @@ from typing import TYPE_CHECKING, Any, Literal, ParamSpec, Self, TypeVar, Unpack
 
 from embedq.app.backend import BackendHolder, OpenQueue
 from embedq.app.backlog import log_backlog
+from embedq.app.body_sampler import BodySamplers
 from embedq.app.join import Join, stop_after
-from embedq.app.options import QueueOptions, check_flag, policy_changes, timeout_seconds
+from embedq.app.options import Encoder, QueueOptions, check_flag, policy_changes, timeout_seconds
 from embedq.app.queue import Queue
 from embedq.app.redefinition import Predecessors, warn_about_old_handlers
 from embedq.app.roles import Node
@@ -121,6 +122,7 @@ class Broker:
         self._listeners: ListenerService | None = None
         #: The event loop of `async with broker:` or the ASGI lifespan, while it is active.
         self.loop: asyncio.AbstractEventLoop | None = None
+        self._samplers = BodySamplers(self.consumers.redact)
         self._predecessors = Predecessors(Broker)
         _brokers[self] = None
         for configure in _configurers:
@@ -160,6 +162,7 @@ class Broker:
         type: type[T],
         *,
         retry: RetryPolicy | None = None,
+        strict: bool = False,
         **options: Unpack[QueueOptions],
     ) -> Queue[T]: ...
     @overload
@@ -169,6 +172,7 @@ class Broker:
         type: object = None,
         *,
         retry: RetryPolicy | None = None,
+        strict: bool = False,
         **options: Unpack[QueueOptions],
     ) -> Queue[Any]: ...
     def queue(
@@ -177,6 +181,7 @@ class Broker:
         type: object = None,
         *,
         retry: RetryPolicy | None = None,
+        strict: bool = False,
         **options: Unpack[QueueOptions],
     ) -> Queue[Any]:
         """Declare a queue. It is created now if the database is open, otherwise when it opens.
@@ -188,6 +193,8 @@ class Broker:
             name: The queue name: 1 to 255 bytes of UTF-8 without control characters.
             type: The type that bodies are checked against and decoded to.
             retry: The `RetryPolicy` for failed attempts.
+            strict: Make `put` decode every body and refuse one that would arrive changed. Like
+                `type`, it applies to the returned object and is not stored.
             **options: See Keyword Args.
 
         Keyword Args:
@@ -209,7 +216,8 @@ class Broker:
         check_queue_name(name)
         changes = policy_changes(retry, options)
         self._predecessors.stop_replaced_by(self)
-        queue: Queue[Any] = Queue(self, name, type, retry)
+        encoder = Encoder(name, type, strict=strict, sampler=self._samplers.get(type))
+        queue: Queue[Any] = Queue(self, name, type, retry, encoder=encoder)
         self.holder.declare(name, changes)
         return queue
 

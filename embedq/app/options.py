@@ -11,6 +11,7 @@ from typing import Any, Final, TypedDict, TypeGuard, get_args, get_origin
 
 import msgspec
 
+from embedq.app.body_sampler import BodySampler
 from embedq.clock import parse_duration
 from embedq.errors import InvalidOption, InvalidPayload, LimitExceeded, short_repr
 from embedq.ids import SEQ_MAX
@@ -207,9 +208,17 @@ def _is_value(body_type: object) -> bool:
 class Encoder:
     """Checks message bodies against the type of a queue and serializes them."""
 
-    __slots__ = ("_body_type", "_classes", "_exact", "queue")
+    __slots__ = ("_body_type", "_classes", "_exact", "_sampler", "_strict_type", "queue")
 
-    def __init__(self, queue: str, body_type: object) -> None:
+    def __init__(
+        self,
+        queue: str,
+        body_type: object,
+        *,
+        strict: bool = False,
+        sampler: BodySampler | None = None,
+    ) -> None:
+        check_flag(strict, "strict")
         if _is_value(body_type):
             raise InvalidOption(
                 f"queue {queue!r}: expected a body type, got {short_repr(body_type)}",
@@ -220,6 +229,8 @@ class Encoder:
         self._body_type = body_type
         self._classes = _accepted_classes(body_type)
         self._exact = not _is_untyped_container(body_type)
+        self._sampler = None if strict else sampler
+        self._strict_type = (Any if body_type is None else body_type) if strict else None
 
     def __call__(self, body: object) -> tuple[int, bytes]:
         """Return the content kind and the encoded body, or raise InvalidPayload."""
@@ -230,7 +241,9 @@ class Encoder:
                 hint="put an instance of the queue's type, or change the queue's type",
             )
         try:
-            return encode(body, self._body_type, exact=self._exact)
+            if self._sampler is not None:
+                return self._sampler.encode(self.queue, body, exact=self._exact)
+            return encode(body, self._strict_type, exact=self._exact)
         except InvalidPayload as error:
             text = f"queue {self.queue!r}: {error.message}"
             raise InvalidPayload(text, hint=error.hint, **error.details) from error

@@ -82,14 +82,20 @@ class Queue(Generic[T]):
     """
 
     def __init__(
-        self, broker: QueueOwner, name: str, type: object = None, retry: RetryPolicy | None = None
+        self,
+        broker: QueueOwner,
+        name: str,
+        type: object = None,
+        retry: RetryPolicy | None = None,
+        *,
+        encoder: Encoder | None = None,
     ) -> None:
         self.broker: Any = broker  # Any, so that callers can use the whole Broker API
         self._holder = broker.holder
         self.name = name
         self.type = type
         self.retry = retry
-        self._encode = Encoder(name, type)
+        self._encode = encoder or Encoder(name, type)
 
     def _state(self) -> OpenQueue:
         return self._holder.open_queue(self.name)
@@ -132,7 +138,8 @@ class Queue(Generic[T]):
             A `Receipt` with the message id.
 
         Raises:
-            InvalidPayload: The body has the wrong type or cannot be serialized without loss.
+            InvalidPayload: The body has the wrong type, cannot be serialized, or would arrive
+                changed on a queue with `strict=True`.
             InvalidOption: An option is invalid.
             LimitExceeded: The body or the headers are too large.
             QueueFull: The queue has reached its `max_length`.

@@ -5,7 +5,7 @@ import enum
 import os
 import types
 import typing
-from collections.abc import Mapping
+from collections.abc import Iterator, Mapping
 from contextlib import suppress
 from datetime import datetime
 from functools import lru_cache
@@ -25,8 +25,18 @@ class RoundTripError(ValueError):
         self.path = path
 
 
-def compare(sent: Any, received: Any, annotation: object, *, exact: bool) -> None:  # noqa: ANN401
-    """Raise `RoundTripError` at the first difference. Values may be secret and are not shown.
+class UndecodableError(RoundTripError):
+    """An encoded value does not match its annotation."""
+
+
+class MaskedSecretError(RoundTripError):
+    """The encoded form of a secret is its mask."""
+
+
+def differences(
+    sent: object, received: object, annotation: object, *, exact: bool
+) -> Iterator[RoundTripError]:
+    """Yield an error for each value that differs. Values may be secret and are not shown.
 
     A lossless conversion to the annotated type, such as a tuple in a `list[int]` field, is not a
     difference. Values whose type the annotation leaves open are compared only if `exact` is set.
@@ -39,7 +49,7 @@ def compare(sent: Any, received: Any, annotation: object, *, exact: bool) -> Non
     elif not exact:
         return
     if sent is not received:
-        _compare_structure(sent, received, annotation, exact=exact)
+        yield from _structure_differences(sent, received, annotation, exact=exact)
 
 
 def _is_equal(sent: object, received: object) -> bool:
@@ -49,28 +59,33 @@ def _is_equal(sent: object, received: object) -> bool:
         return repr(sent) == repr(received)
 
 
-def _compare_structure(sent: Any, received: object, annotation: object, *, exact: bool) -> None:  # noqa: ANN401
+def _structure_differences(
+    sent: object, received: object, annotation: object, *, exact: bool
+) -> Iterator[RoundTripError]:
     before, after = children(sent), children(received)
-    fills_record = annotation is not Any and isinstance(sent, dict) and _is_record(received)
-    if fills_record:
+    fills_record = reported = False
+    if annotation is not Any and isinstance(sent, dict) and _is_record(received):
+        fills_record = True
         before = {f".{key}": value for key, value in sent.items()}
     is_same_kind = fills_record or _is_record(sent) == _is_record(received)
     if before is not None and after is not None and is_same_kind:
         for step, value in before.items():
-            if step not in after:
-                raise RoundTripError(step, "the field or key would be lost")
-            try:
-                compare(value, after[step], _child_type(received, annotation, step), exact=exact)
-            except RoundTripError as error:
+            if step in after:
+                child_type = _child_type(received, annotation, step)
+                errors = differences(value, after[step], child_type, exact=exact)
+            else:
+                errors = iter([RoundTripError("", "the field or key would be lost")])
+            for error in errors:
+                reported = True
                 error.path = step + error.path
-                raise
-    if fills_record:
+                yield error
+    if fills_record or reported:
         return
     name = type(sent).__qualname__
     if type(sent) is not type(received):
-        raise RoundTripError("", f"{name} would arrive as {type(received).__qualname__}")
-    if not _is_equivalent(sent, received):
-        raise RoundTripError("", f"the {name} would arrive with a different value")
+        yield RoundTripError("", f"{name} would arrive as {type(received).__qualname__}")
+    elif not _is_equivalent(sent, received):
+        yield RoundTripError("", f"the {name} would arrive with a different value")
 
 
 def _convert(sent: Any, received: Any, annotation: object) -> object:  # noqa: ANN401

@@ -112,4 +112,4 @@ def test_encoder_supports_types_without_isinstance(body_type):
 
 def test_encoder_refuses_a_body_that_would_not_decode_and_names_the_field():
     with pytest.raises(InvalidPayload, match="number"):
-        Encoder("q", OrderDict)({"number": "one"})
+        Encoder("q", OrderDict, strict=True)({"number": "one"})

@@ -391,10 +391,10 @@ SECRET = model(pydantic.SecretStr)(value="s3cret")
         (SECRET, None, "$.value"),
         ({"a": [SECRET]}, None, "$['a'][0].value"),
         (model(type(SECRET))(value=SECRET), None, "$.value.value"),
-        (model(str, pydantic.Field("", exclude=True))(value="s3cret"), None, "$.value"),
+        (model(str, pydantic.Field("", exclude=True))(value="s3cret"), Any, "$.value"),
         (
             model(Annotated[int, pydantic.AfterValidator(lambda n: n * 2)])(value=1),
-            None,
+            Any,
             "$.value",
         ),
         (model(float)(value=math.nan), None, "$.value"),
@@ -415,7 +415,7 @@ def test_body_that_would_change_is_refused(body, type_, field):
 def test_equivalent_values_that_compare_unequal_are_accepted():
     cls = dataclasses.make_dataclass("Event", [("at", datetime)], eq=False)
     ambiguous = datetime(2025, 10, 26, 2, 30, fold=1, tzinfo=ZoneInfo("Europe/Paris"))
-    assert decode(*encode(cls(ambiguous)), cls).at.timestamp() == ambiguous.timestamp()
+    assert decode(*encode(cls(ambiguous), cls), cls).at.timestamp() == ambiguous.timestamp()
 
 
 Blob = TypeAliasType("Blob", bytes)
@@ -488,14 +488,14 @@ def test_lossless_conversion_to_the_annotation_is_accepted(factory, annotation, 
 )
 def test_lossy_or_unannotated_conversion_is_refused(annotation, sent):
     with pytest.raises(InvalidPayload, match="value"):
-        encode(RECORD_FACTORIES[0](annotation)(sent))
+        encode(RECORD_FACTORIES[0](annotation)(sent), Any)
 
 
 def test_private_attributes_are_not_part_of_the_body():
     class Traced(Account):
         _trace: uuid.UUID = pydantic.PrivateAttr(default_factory=uuid.uuid4)
 
-    assert decode(*encode(Traced(mail="a")), Traced).mail == "a"
+    assert decode(*encode(Traced(mail="a"), Traced), Traced).mail == "a"
 
 
 def test_inexact_encoding_checks_only_annotated_values():
@@ -519,8 +519,8 @@ def test_record_that_violates_its_annotations_is_refused_only_by_a_typed_queue(b
     class Note:
         text: str = None
 
-    untyped = broker.queue("untyped")
+    untyped = broker.queue("untyped", strict=True)
     untyped.put(Note())
     assert untyped.get().body == {"text": None}
     with pytest.raises(InvalidPayload):
-        broker.queue("typed", Note).put(Note())
+        broker.queue("typed", Note, strict=True).put(Note())
