@@ -94,7 +94,8 @@ class InlineConsumer(Runner):
         leases = engine.claim(self._group, self.spec.batch or 1)
         if not leases:
             return []
-        invocation = Invocation(leases)
+        invocation = self.new_invocation(leases)
+        invocation.deadline = None
         for lease in leases:
             engine.auto_renew(lease, lambda: True)
         try:
@@ -118,7 +119,7 @@ class InlineConsumer(Runner):
         return [self._attempt(lease, dispositions.get(lease), error) for lease in leases]
 
     def _call_handler(self, invocation: Invocation) -> Steps[Settlements]:
-        if not self.spec.signature.is_async:
+        if not invocation.route.is_async:
             return contextvars.copy_context().run(self.run, invocation)
         arguments = self.decode_arguments(invocation)
         if arguments is None:

@@ -154,11 +154,9 @@ class ConsumerManager:
     ) -> ThreadPool | TaskPool | ProcessPool:
         if spec.uses_processes:
             return self._make_process_pool(spec, runner)
-        if not spec.signature.is_async:
-            return ThreadPool(runner, self._notifier, self._prefetcher)
-        if spec.batch is None:
+        if spec.signature.is_async and spec.batch is None:
             return TaskPool(runner, self._notifier, self._prefetcher, self._event_loop())
-        return ThreadPool(runner, self._notifier, self._prefetcher, self._event_loop())
+        return ThreadPool(runner, self._notifier, self._prefetcher, self._event_loop)
 
     def _make_process_pool(self, spec: ConsumerSpec, runner: Runner) -> ProcessPool:
         from embedq.workers.process_pool import ProcessPool  # noqa: PLC0415  # loads multiprocessing

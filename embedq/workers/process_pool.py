@@ -251,11 +251,9 @@ class WorkerHandle:
         """Record that the pool killed the worker, so that the host does not count a crash."""
         if self._killed_for == KILLED_FOR_DRAIN:
             return msgspec.structs.replace(worker_exit, killed_for=KILLED_FOR_DRAIN)
+        timeout_s, delay_s = self._status.timeout
         return msgspec.structs.replace(
-            worker_exit,
-            killed_for=KILLED_FOR_TIMEOUT,
-            timeout_s=self._spec.timeout or 0.0,
-            delays_s=self._spec.delays(),
+            worker_exit, killed_for=KILLED_FOR_TIMEOUT, timeout_s=timeout_s, delays_s=(delay_s,)
         )
 
     def read_crash_log(self) -> None:

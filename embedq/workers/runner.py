@@ -24,6 +24,7 @@ from embedq.errors import (
     ForkedBroker,
     GroupNotFound,
     InvalidPayload,
+    StaleLease,
     StorageError,
     StoreClosed,
 )
@@ -34,7 +35,7 @@ from embedq.workers.batches import Batch
 from embedq.workers.failure_log import FailureLog
 from embedq.workers.hooks import Hooks
 from embedq.workers.outcomes import AttemptInfo, OutcomePolicy, describe_error
-from embedq.workers.spec import SPARK_HARNESS_MODULE, ConsumerSpec
+from embedq.workers.spec import SPARK_HARNESS_MODULE, ConsumerSpec, Route
 
 if TYPE_CHECKING:
     from embedq.tracing.spans import MessageTracer
@@ -62,13 +63,18 @@ class Invocation:
         "deliveries",
         "leases",
         "on_cancel",
+        "route",
+        "task",
         "undecoded",
     )
 
-    def __init__(self, leases: Sequence[Lease], deadline: float | None = None) -> None:
+    def __init__(self, leases: Sequence[Lease], route: Route) -> None:
         self.leases = leases
+        self.route = route
+        #: The asyncio task of a handler that another thread or a signal handler can cancel.
+        self.task: object = None
         #: The monotonic time at which the handler times out.
-        self.deadline = deadline
+        self.deadline: float | None = None
         self.cancel_reason: CancelReason | None = None
         #: Settlements of the messages that could not be decoded.
         self.undecoded: Settlements = []
@@ -121,10 +127,21 @@ class Runner:
         self.metrics = ConsumerMetrics(spec.queue, spec.group)
         self._rng = rng
         self._type = spec.body_type
-        self._call: Callable[..., Any] = spec.signature.call
+        self._route = Route(
+            spec.signature.call, spec.signature.is_async, spec.timeout, self.outcomes.policy
+        )
         self._harness = spec.harness
         self._wants_delivery = spec.signature.wants_delivery
         self._pid = os.getpid()
+
+    def new_invocation(self, leases: Sequence[Lease]) -> Invocation:
+        """Select the route for a handler call that is about to start, and set its deadline."""
+        router = self.spec.router
+        route = (router and router.route(leases[0].message.body)) or self._route
+        invocation = Invocation(leases, route)
+        if route.timeout is not None:
+            invocation.deadline = self.backend.monotonic() + route.timeout
+        return invocation
 
     def run(self, invocation: Invocation) -> Settlements:
         """Call a `def` handler and return the settlements."""
@@ -143,7 +160,9 @@ class Runner:
 
     def _invoke(self, invocation: Invocation, arguments: tuple[Any, Any]) -> object:
         """Call a `def` handler with hooks, metrics and tracing."""
-        call = partial(self.hooks.call, self._call) if self.hooks.around else self._call
+        call = invocation.route.call
+        if self.hooks.around:
+            call = partial(self.hooks.call, call)
         started = self._record_start(invocation)
         try:
             if (tracer := tracing.tracer) is None:
@@ -179,7 +198,9 @@ class Runner:
 
         Exceptions are returned because SystemExit or KeyboardInterrupt would stop the event loop.
         """
-        call = partial(self.hooks.acall, self._call) if self.hooks.around else self._call
+        call = invocation.route.call
+        if self.hooks.around:
+            call = partial(self.hooks.acall, call)
         started = self._record_start(invocation)
         try:
             if (tracer := tracing.tracer) is None:
@@ -198,6 +219,38 @@ class Runner:
         finally:
             self.metrics.run.observe(perf_counter() - started)
 
+    async def run_async(self, invocation: Invocation, arguments: tuple[Any, Any]) -> Settlements:
+        """Await a handler as a task that `invocation.cancel` cancels from any thread.
+
+        Raises:
+            CancelledError: Something else has cancelled the task.
+        """
+        import asyncio  # noqa: PLC0415 - only async consumers load it
+
+        task = invocation.task = asyncio.current_task()
+        assert task is not None  # noqa: S101 - a coroutine always runs in a task
+
+        def cancel() -> None:
+            with suppress(RuntimeError):  # The loop is closed.
+                task.get_loop().call_soon_threadsafe(task.cancel)
+
+        invocation.on_cancel = cancel
+        try:
+            if invocation.cancel_reason is None:
+                value, error = await self.await_handler(invocation, arguments)
+                if error is not None:
+                    return self.raised(invocation, error)
+                return self.returned(invocation, value)
+        except asyncio.CancelledError:
+            if invocation.cancel_reason is None:
+                raise
+        return self.abandoned(invocation, invocation.cancel_reason)
+
+    def task_cancelled(self, invocation: Invocation) -> Settlements:
+        """Return the settlements after the application has cancelled a handler's task."""
+        # Count the attempt: a release would redeliver the message in an endless loop.
+        return self.raised(invocation, RuntimeError("the handler's task was cancelled"))
+
     def decode_arguments(self, invocation: Invocation) -> tuple[Any, Any] | None:
         """Return (body or batch, delivery), or None if no message could be decoded."""
         if self.spec.batch is not None:
@@ -213,6 +266,7 @@ class Runner:
             invocation.undecoded = [(lease, self._decode_failure(lease, error))]
             return None
         if delivery is not None:
+            delivery.retry = invocation.route.retry
             invocation.deliveries = (delivery,)
         return body, delivery
 
@@ -249,6 +303,8 @@ class Runner:
 
     def returned(self, invocation: Invocation, value: object) -> Settlements:
         """Return the settlements after the handler returned `value`."""
+        if invocation.deadline is not None and self._result_is_late(invocation):
+            return self.abandoned(invocation, "timeout")
         if value is None and invocation.batch is None and not invocation.deliveries:
             self._check_fork()
             return [(invocation.leases[0], ACK)]
@@ -256,6 +312,15 @@ class Runner:
             self._check_fork()
             return [(invocation.leases[0], value)]
         return self._interpret(invocation, value)
+
+    def _result_is_late(self, invocation: Invocation) -> bool:
+        """Whether a strict timeout has passed, even if the pool has not noticed it yet."""
+        if not invocation.route.strict_timeout or invocation.deadline is None:
+            return False
+        if invocation.cancel_reason is None and self.backend.monotonic() > invocation.deadline:
+            invocation.cancel_reason = "timeout"
+            self.report_timeout(invocation)
+        return invocation.cancel_reason == "timeout"
 
     def _interpret(self, invocation: Invocation, value: object) -> Settlements:
         """Handle the less common return values. Its closures would slow down `returned`."""
@@ -274,6 +339,8 @@ class Runner:
         self._check_fork(error)
         if invocation.cancel_reason == "drain":
             return self._settlements(invocation, lambda _: RELEASED)
+        if self._result_is_late(invocation) and isinstance(error, StaleLease):
+            return self.abandoned(invocation, "timeout")  # The timeout is the actual cause.
         info = describe_error(error)
         # Redact first: a truncated secret might not match its pattern.
         text = f"{info.type}: {safe_redactor(self.backend.redact)(info.message)[:_TEXT_CHARS]}"
@@ -294,14 +361,14 @@ class Runner:
         """Return the settlements for a handler that timed out or was stopped by a drain."""
         if cancel_reason == "drain":
             return self._settlements(invocation, lambda _: RELEASED)
-        seconds = self.spec.timeout or 0.0
+        seconds = invocation.route.timeout or 0.0
         outcomes = self._outcomes_for(invocation)
         return self._settlements(
             invocation, lambda lease: outcomes.timed_out(seconds, self.attempt_info(lease))
         )
 
     def _outcomes_for(self, invocation: Invocation) -> OutcomePolicy:
-        """Use `delivery.retry` if the handler has replaced it, as jobs that share a queue do."""
+        """Use `delivery.retry` if the route or the handler has replaced it."""
         if invocation.batch is None and invocation.deliveries:
             policy = invocation.deliveries[0].retry
             if policy is not None and policy is not self.outcomes.policy:
@@ -328,7 +395,7 @@ class Runner:
 
     def report_timeout(self, invocation: Invocation) -> None:
         """Emit `handler_timeout`."""
-        timeout_s = self.spec.timeout
+        timeout_s = invocation.route.timeout
         self._emit_for_message(
             invocation, "handler_timeout", attempt=_attempt(invocation), timeout_s=timeout_s
         )

@@ -4,7 +4,6 @@ from __future__ import annotations
 
 import inspect
 import os
-import random
 import sys
 import threading
 import weakref
@@ -39,8 +38,6 @@ _AGE_MIN_S: Final = 1.0
 _RSS_MIN: Final = 32 << 20
 #: The maximum number of worker processes per consumer.
 PROCESSES_MAX: Final = 256
-#: Attempts beyond this number reuse the last precomputed delay.
-_PRECOMPUTED_DELAYS: Final = 16
 _UNTYPED: Final = (None, object, Any)
 
 
@@ -49,6 +46,30 @@ _MOVE_HINT = "move it to the top level of a module, where another process can im
 
 #: Imported by name, because `embedq.spark` is optional and in a higher layer.
 SPARK_HARNESS_MODULE: Final = "embedq.spark.consumers.harness"
+
+
+@dataclass(frozen=True, slots=True)
+class Route:
+    """The function and the options with which one message is handled."""
+
+    #: Receives the body and the delivery.
+    call: Callable[..., Any]
+    is_async: bool
+    timeout: float | None
+    retry: RetryPolicy
+    #: Whether the attempt also fails if the function returns normally after its timeout.
+    strict_timeout: bool = False
+
+
+class Router(Protocol):
+    """Selects a route for each message of a consumer; implemented for jobs. Thread-safe."""
+
+    #: Whether any of the consumer's own routes is async.
+    uses_loop: bool
+
+    def route(self, body: bytes) -> Route | None:
+        """Return a message's route, or None to use the consumer's handler. Must not raise."""
+        ...
 
 
 @dataclass(eq=False, slots=True, kw_only=True)
@@ -78,6 +99,8 @@ class ConsumerSpec:
     max_rss: int | None = None
     max_age: float | None = None
     harness: Harness | None = None
+    #: With a router, `timeout` is the shortest timeout of the routes.
+    router: Router | None = None
     #: Further modules that a worker process must import to register this consumer.
     modules: tuple[str, ...] = ()
     #: Set on registration. Distinguishes handlers that share a name, such as one method of two
@@ -89,11 +112,10 @@ class ConsumerSpec:
         """The handler's body annotation, or the queue's type if there is none."""
         return self.type if self.signature.type is None else self.signature.type
 
-    def delays(self) -> tuple[float, ...]:
-        """Return retry delays by attempt, for the host to use if a timed-out worker is killed."""
-        policy = self.retry or RetryPolicy()
-        rng = random.SystemRandom()
-        return tuple(policy.delay(attempt, rng) for attempt in range(1, _PRECOMPUTED_DELAYS + 1))
+    @property
+    def uses_loop(self) -> bool:
+        """Whether any handler needs an event loop."""
+        return self.signature.is_async if self.router is None else self.router.uses_loop
 
     def __repr__(self) -> str:
         return f"<Consumer {self.name!r} of {self.queue!r}/{self.group!r}>"
@@ -161,7 +183,7 @@ def make_spec(
         signature=signature,
         type=type,
         concurrency=concurrency,
-        timeout=_timeout(timeout),
+        timeout=parse_timeout(timeout),
         batch=batch,
         linger=_linger(linger, batch),
         prefetch=_prefetch(prefetch, batch, limited=bool(limits)),
@@ -226,7 +248,8 @@ def _parse_size(argument: str, value: object) -> int:
     return size
 
 
-def _timeout(value: Duration | None) -> float | None:
+def parse_timeout(value: Duration | None) -> float | None:
+    """Return a handler timeout in seconds. Raises InvalidOption."""
     if value is None:
         return None
     seconds = parse_duration(value, "timeout")

@@ -252,7 +252,7 @@ class TaskPool:
         for index, lease in enumerate(leases):
             try:
                 self.backend.auto_renew(lease, alive)
-                invocation = Invocation((lease,))
+                invocation = self.runner.new_invocation((lease,))
                 # Custom task factories may not accept a `context` argument.
                 self._tasks[invocation] = self._context.run(
                     self._loop.create_task, self._handle(invocation)
@@ -305,8 +305,7 @@ class TaskPool:
             if invocation.cancel_reason == "timeout":
                 return runner.abandoned(invocation, "timeout")
             if invocation.cancel_reason is None and not self._is_torn_down():
-                # Count the attempt: a release would redeliver the message in an endless loop.
-                return runner.raised(invocation, RuntimeError("the handler's task was cancelled"))
+                return runner.task_cancelled(invocation)
             # A drain or loop shutdown does not count as an attempt.
             invocation.cancel_reason = "drain"
             return runner.raised(invocation, cancelled)
@@ -323,10 +322,11 @@ class TaskPool:
         return dispatcher is None or dispatcher.done() or dispatcher.cancelling() > 0
 
     def _start_timer(self, invocation: Invocation) -> asyncio.TimerHandle | None:
-        timeout = self.spec.timeout
-        return (
-            None if timeout is None else self._loop.call_later(timeout, self._time_out, invocation)
-        )
+        timeout = invocation.route.timeout
+        if timeout is None:
+            return None
+        invocation.deadline = self.backend.monotonic() + timeout  # The task may have waited.
+        return self._loop.call_later(timeout, self._time_out, invocation)
 
     def _time_out(self, invocation: Invocation) -> None:
         task = self._tasks.get(invocation)

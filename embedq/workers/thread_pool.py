@@ -6,6 +6,7 @@ import asyncio
 import contextvars
 import threading
 from collections.abc import Callable, Sequence
+from concurrent.futures import CancelledError
 from contextlib import suppress
 from time import perf_counter
 from typing import Final
@@ -46,14 +47,18 @@ class Slot:
 
 
 class ThreadPool:
-    """The threads of one consumer. For an async batch handler, they run coroutines on `loop`."""
+    """The threads of one consumer.
+
+    Async batch handlers, and async jobs that share a queue with `def` jobs, run on the loop that
+    `get_loop` returns while their thread waits.
+    """
 
     def __init__(
         self,
         runner: Runner,
         notifier: Notifier,
         prefetcher: Prefetcher,
-        loop: asyncio.AbstractEventLoop | None = None,
+        get_loop: Callable[[], asyncio.AbstractEventLoop],
     ) -> None:
         self.runner = runner
         self.spec = runner.spec
@@ -64,7 +69,8 @@ class ThreadPool:
         self.stuck = 0
         harness = runner.spec.harness
         self.cancel_grace_s = 0.0 if harness is None else harness.cancel_grace_s
-        self._loop = loop
+        self._get_loop = get_loop
+        self._loop = get_loop() if self.spec.uses_loop else None
         self._prefetcher = prefetcher
         self._needs_monitoring = runner.needs_monitoring
         self._slots: list[Slot] = []
@@ -116,9 +122,12 @@ class ThreadPool:
 
     def is_current_handler(self) -> bool:
         """Whether the caller is one of this pool's handlers."""
-        current = threading.current_thread()
+        thread = threading.current_thread()
+        task = asyncio.current_task() if self.uses_current_loop() else None
         return any(
-            slot.thread is current and slot.invocation is not None for slot in list(self._slots)
+            slot.thread is thread or (task is not None and invocation.task is task)
+            for slot in list(self._slots)
+            if (invocation := slot.invocation) is not None
         )
 
     def uses_current_loop(self) -> bool:
@@ -170,9 +179,7 @@ class ThreadPool:
     def _handle(self, slot: Slot, leases: Sequence[Lease]) -> bool:
         """Run the handler. Return False if the call was abandoned meanwhile."""
         began = perf_counter()
-        timeout = self.spec.timeout
-        deadline = None if timeout is None else self.backend.monotonic() + timeout
-        invocation = Invocation(leases, deadline)
+        invocation = self.runner.new_invocation(leases)
         for lease in leases:
             self.backend.auto_renew(lease, slot.thread.is_alive)
             slot.buffer.tracker.started(lease)
@@ -181,7 +188,7 @@ class ThreadPool:
             self.notifier.wake_monitor()
         context = contextvars.copy_context()
         # The copied context keeps one message's context variables from reaching the next.
-        work = self.runner.run if self._loop is None else self._run_on_loop
+        work = self._run_on_loop if invocation.route.is_async else self.runner.run
         try:
             settlements = context.run(work, invocation)
         except BaseException as error:  # noqa: BLE001 - the thread must survive
@@ -203,24 +210,25 @@ class ThreadPool:
             self.finished += len(settlements) - released_count
 
     def _run_on_loop(self, invocation: Invocation) -> Settlements:
-        """Run the coroutine of an async batch handler, and wait for it here."""
+        """Run an async handler on the event loop, and wait for it here."""
         arguments = self.runner.decode_arguments(invocation)
         if arguments is None:
             return invocation.undecoded
-        assert self._loop is not None  # noqa: S101 - else run() is called
-        try:
-            future = asyncio.run_coroutine_threadsafe(
-                self.runner.await_handler(invocation, arguments), self._loop
-            )
-            invocation.on_cancel = future.cancel
+        loop = self._loop = self._loop or self._get_loop()
+        if not loop.is_closed():
+            call = self.runner.run_async(invocation, arguments)
+            with suppress(CancelledError):
+                return asyncio.run_coroutine_threadsafe(call, loop).result()
             if invocation.cancel_reason is not None:
-                future.cancel()
-            value, error = future.result()
-        except BaseException as cancelled:  # noqa: BLE001 - cancelled, or the loop is gone
-            return self.runner.raised(invocation, cancelled)
-        if error is not None:
-            return self.runner.raised(invocation, error)
-        return self.runner.returned(invocation, value)
+                return self.runner.abandoned(invocation, invocation.cancel_reason)
+            invocation.deadline = None
+            self._closing.wait(CANCEL_GRACE_S)  # A loop cancels its tasks before it closes.
+        if not loop.is_closed():
+            return self.runner.task_cancelled(invocation)
+        if not self.closed:
+            self.runner.emit("consumer_error", error="the application closed the event loop")
+            self.close()
+        return self.runner.abandoned(invocation, "drain")
 
     def check(self, now: float) -> None:
         """Detect lost leases, and cancel and later abandon handlers that have timed out."""

@@ -12,6 +12,7 @@ import faulthandler
 import importlib
 import os
 import pkgutil
+import random
 import signal
 import sys
 import threading
@@ -307,16 +308,15 @@ class SerialExecutor:
         self._subprocesses = SubprocessCleanup()
         self._started_at = 0.0
         self._invocation: Invocation | None = None
-        self._is_async = self.spec.signature.is_async
+        self._rng = random.Random()  # noqa: S311 - retry jitter
+        self._cleanup = ExitStack()
         self._loop: asyncio.AbstractEventLoop | None = None
 
     def serve(self) -> None:
         """Handle messages until `close`."""
-        with ExitStack() as stack:
-            if self._is_async:
-                import asyncio  # noqa: PLC0415 - only async consumers load it
-
-                self._loop = stack.enter_context(asyncio.Runner()).get_loop()
+        with self._cleanup as stack:
+            if self.spec.uses_loop:
+                self._event_loop()
             stack.callback(self._prefetcher.close)
             while not self.closed:
                 self._handle(self._claimer.next_leases(self._buffer))
@@ -338,13 +338,15 @@ class SerialExecutor:
             self._after_chunk()
 
     def _call(self, leases: Sequence[Lease]) -> Settlements:
-        timeout = self.spec.timeout
         self._started_at = self.backend.monotonic()
-        deadline = None if timeout is None else self._started_at + timeout
+        invocation = self.runner.new_invocation(leases)
+        route = invocation.route
+        if route.timeout is not None:
+            attempt = max(lease.attempt for lease in leases)
+            self._status.timeout = route.timeout, route.retry.delay(attempt, self._rng)
         for lease in leases:
             self._buffer.tracker.started(lease)
-        self._status.call_started(len(leases), deadline)
-        invocation = Invocation(leases, deadline)
+        self._status.call_started(len(leases), invocation.deadline)
         try:
             return self._interruptible(invocation)
         except (HandlerTimeout, WorkerStopped):  # Raised just after the handler returned.
@@ -361,9 +363,10 @@ class SerialExecutor:
     def _interruptible(self, invocation: Invocation) -> Settlements:
         """Call the handler. Signal handlers can raise anywhere while `_invocation` is set."""
         context = contextvars.copy_context()
+        work = self._run_async if invocation.route.is_async else self.runner.run
         self._invocation = invocation
         try:
-            return context.run(self._run_async if self._is_async else self.runner.run, invocation)
+            return context.run(work, invocation)
         except (HandlerTimeout, WorkerStopped):
             raise
         except BaseException as error:  # noqa: BLE001 - the worker must survive
@@ -371,26 +374,27 @@ class SerialExecutor:
         finally:
             self._invocation = None
 
-    def _run_async(self, invocation: Invocation) -> Settlements:
-        from asyncio import CancelledError  # noqa: PLC0415  # loaded by serve
+    def _event_loop(self) -> asyncio.AbstractEventLoop:
+        if self._loop is None:
+            import asyncio  # noqa: PLC0415 - only async consumers load it
 
-        loop = self._loop
-        assert loop is not None  # noqa: S101 - set by serve
-        arguments = self.runner.decode_arguments(invocation)
+            # With a factory, `get_event_loop()` does not expose the loop to `def` jobs.
+            factory = None if self.spec.signature.is_async else asyncio.new_event_loop
+            runner = self._cleanup.enter_context(asyncio.Runner(loop_factory=factory))
+            self._loop = runner.get_loop()
+        return self._loop
+
+    def _run_async(self, invocation: Invocation) -> Settlements:
+        from asyncio import CancelledError  # noqa: PLC0415 - only async consumers load it
+
+        runner = self.runner
+        arguments = runner.decode_arguments(invocation)
         if arguments is None:
             return invocation.undecoded
-        task = loop.create_task(self.runner.await_handler(invocation, arguments))
-        invocation.on_cancel = lambda: loop.call_soon_threadsafe(task.cancel)
         try:
-            value, error = loop.run_until_complete(task)
-        except CancelledError as cancelled:
-            if invocation.cancel_reason == "timeout":
-                return self.runner.abandoned(invocation, "timeout")
-            invocation.cancel_reason = "drain"
-            return self.runner.raised(invocation, cancelled)
-        if error is not None:
-            return self.runner.raised(invocation, error)
-        return self.runner.returned(invocation, value)
+            return self._event_loop().run_until_complete(runner.run_async(invocation, arguments))
+        except CancelledError:
+            return runner.task_cancelled(invocation)
 
     def expire(self) -> None:
         """Time out the running handler. Called from a signal handler, so it can raise in it."""
@@ -406,8 +410,8 @@ class SerialExecutor:
         self.runner.report_timeout(invocation)
         invocation.cancel("timeout")
         self._terminate_subprocesses()
-        if not self._is_async:
-            seconds = self.spec.timeout or 0.0
+        if not invocation.route.is_async:
+            seconds = invocation.route.timeout or 0.0
             raise HandlerTimeout(f"the handler ran for longer than {seconds:g} seconds")
 
     def interrupt(self) -> None:
@@ -418,12 +422,12 @@ class SerialExecutor:
             return
         if invocation.cancel_reason is None:
             invocation.cancel("drain")
-        elif self._is_async:
+        elif invocation.route.is_async:
             invocation.cancel(invocation.cancel_reason)
         self._terminate_subprocesses()
-        if not self._is_async:
+        if not invocation.route.is_async:
             if self.timed_out:
-                seconds = self.spec.timeout or 0.0
+                seconds = invocation.route.timeout or 0.0
                 raise RepeatedTimeout(
                     f"the handler ran for longer than {seconds:g} seconds and ignored the timeout"
                 )

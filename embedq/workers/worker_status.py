@@ -20,8 +20,8 @@ from embedq.workers.supervision import (
 )
 
 #: The number of values in `WorkerStatus`.
-CELLS: Final = 5
-_DEADLINE, _BUSY, _FINISHED, _RELEASED, _ACTION = range(CELLS)
+CELLS: Final = 7
+_DEADLINE, _BUSY, _FINISHED, _RELEASED, _ACTION, _TIMEOUT, _RETRY_DELAY = range(CELLS)
 
 
 _log = logging.getLogger("embedq.workers")
@@ -70,6 +70,15 @@ class WorkerStatus:
     @deadline.setter
     def deadline(self, deadline: float) -> None:
         self.cells[_DEADLINE] = deadline
+
+    @property
+    def timeout(self) -> tuple[float, float]:
+        """The running handler's timeout, and its retry delay if it is killed, in seconds."""
+        return self.cells[_TIMEOUT], self.cells[_RETRY_DELAY]
+
+    @timeout.setter
+    def timeout(self, seconds: tuple[float, float]) -> None:
+        self.cells[_TIMEOUT], self.cells[_RETRY_DELAY] = seconds
 
     @property
     def busy(self) -> int:

@@ -107,7 +107,7 @@ def test_third_jvm_death_counts_as_a_failed_attempt(orders):
 
     from embedq.broker.dispositions import RELEASED, Nack
     from embedq.spark.consumers.harness import SparkHarness
-    from embedq.workers.runner import Invocation, Runner
+    from embedq.workers.runner import Runner
     from embedq.workers.spec import make_spec
 
     errors: list[str] = []
@@ -120,7 +120,9 @@ def test_third_jvm_death_counts_as_a_failed_attempt(orders):
     error = Py4JNetworkError("Answer from Java side is empty")
 
     def end(delivery: Delivery[int]) -> object:
-        ((_, disposition),) = harness._on_jvm_death(runner, Invocation([delivery.lease]), error)
+        ((_, disposition),) = harness._on_jvm_death(
+            runner, runner.new_invocation([delivery.lease]), error
+        )
         return disposition
 
     assert end(killer) is RELEASED

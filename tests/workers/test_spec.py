@@ -115,13 +115,6 @@ def test_recycling_options_are_parsed():
     assert (spec.max_messages, spec.max_rss, spec.max_age) == (9, 3 << 29, 3600.0)
 
 
-def test_retry_delays_are_precomputed():
-    policy = RetryPolicy(base=1, cap=5, jitter="none")
-    delays = spec_for(pool="process", retry=policy).delays()
-    assert delays[:4] == (1.0, 2.0, 4.0, 5.0)
-    assert set(delays[3:]) == {5.0}
-
-
 def test_async_consumers_allow_higher_concurrency():
     assert spec_for(async_handler, concurrency=5000).concurrency == 5000
 

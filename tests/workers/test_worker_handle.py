@@ -134,14 +134,14 @@ def time_out(fake: FakeWorker) -> None:
 def test_exit_report_includes_the_kill_reason(
     fake: FakeWorker, act: Callable[[FakeWorker], Any], code: int, killed_for: str
 ) -> None:
+    fake.worker._status.timeout = 2.0, 7.0
     act(fake)
     fake.process.exitcode = code
     worker_exit = fake.worker.reap().worker_exit
     assert (worker_exit.code, worker_exit.killed_for) == (code, killed_for)
     if killed_for == "timeout":
         assert worker_exit.timeout_s == 2.0
-        assert 0 <= max(worker_exit.delays_s) <= 7
-        assert len(worker_exit.delays_s) > 4
+        assert worker_exit.delays_s == (7.0,)
     assert not fake.worker.is_alive
 
 

@@ -122,7 +122,7 @@ class SparkHarness:
     def call(self, runner: Runner, run: Invocation, handler: Callable[[], object]) -> Settlements:
         """Call the handler and return the disposition of each message."""
         # Waiting for a session or a slot does not count toward the handler's timeout.
-        timeout, run.deadline = runner.spec.timeout, None
+        timeout, run.deadline = run.route.timeout, None
         try:
             session = self.sessions.get()
             cores = 2 if is_connect(session) else session.sparkContext.defaultParallelism
@@ -191,7 +191,7 @@ class SparkHarness:
         if job.cancelled == "timeout" and run.batch is None and not _settled(run):
             return runner.abandoned(run, "timeout")
         pairs = runner.raised(run, error)
-        if is_permanent(error) and not _is_retried(runner, error):
+        if is_permanent(error) and not _is_retried(run, error):
             return [(lease, _rejected(disposition, error)) for lease, disposition in pairs]
         return pairs
 
@@ -252,9 +252,9 @@ def _settled(run: Invocation) -> bool:
     return any(delivery.settled for delivery in run.deliveries)
 
 
-def _is_retried(runner: Runner, error: BaseException) -> bool:
+def _is_retried(run: Invocation, error: BaseException) -> bool:
     """Return whether the retry policy lists the error in `retry_on`."""
-    retry_on = runner.outcomes.policy.retry_on
+    retry_on = run.route.retry.retry_on
     return bool(retry_on) and isinstance(error, retry_on)
 
 
