@@ -15,7 +15,7 @@ from embedq.broker.core import (
 from embedq.broker.dispositions import ACK
 from embedq.broker.offsets import advance_offset
 from embedq.broker.ready import ReadyIndex
-from embedq.broker.refill import advance_key, rebuild_index
+from embedq.broker.refill import advance_key, discard_messages, rebuild_index
 from embedq.broker.settle import SettleByIdTask
 from embedq.broker.state import GroupState, Lease, QueueState
 from embedq.storage.limit_state import SaveLimits
@@ -74,9 +74,7 @@ class CancelTask(Task):
             for seq in self.removed:
                 if group.id in self._settled.get(seq, ()):
                     group.settled -= 1
-                entry = group.index.entries.get(seq)
-                if entry is not None and entry.key is not None:
-                    advance_key(self._engine, group, entry.key, seq)
+            discard_messages(self._engine, group, self.removed)
 
 
 def cancel_messages(engine: Core, queue: QueueState, seqs: Sequence[int]) -> list[int]:

@@ -11,9 +11,10 @@ limiter or a lease. All access requires the writer lock.
 from __future__ import annotations
 
 import heapq
+from bisect import bisect_left, bisect_right
 from collections import deque
 from collections.abc import Callable, Iterator, Sequence
-from itertools import islice
+from itertools import filterfalse, islice
 from typing import Protocol
 
 from embedq.broker.limits.options import DeliveryLimit
@@ -200,6 +201,15 @@ class Stream:
         self.head: deque[int] = deque()
         self.after = after
         self.live = False
+
+    def discard(self, seqs: set[int]) -> None:
+        """Remove messages from `head`, visiting only the part between the lowest and highest."""
+        head = self.head
+        start, end = bisect_left(head, min(seqs)), bisect_right(head, max(seqs))
+        head.rotate(-start)
+        part = [head.popleft() for _ in range(end - start)]
+        head.extendleft(filterfalse(seqs.__contains__, reversed(part)))
+        head.rotate(start)
 
 
 class LimiterHooks(Protocol):
@@ -431,28 +441,33 @@ class ReadyIndex:
         return promoted
 
     def discard(self, seq: int) -> str | None:
-        """Remove a message that was settled without a lease; return its ordering key, if any.
+        """Remove a message that was settled without a lease; return its ordering key, if any."""
+        return self.discard_many([seq]).get(seq)
 
-        For a ready message, the cost is linear in the size of the index.
-        """
+    def discard_many(self, seqs: Sequence[int]) -> dict[int, str]:
+        """Remove messages that will not be delivered; return their ordering keys by seq."""
         if self._discarded is not None:
-            self._discarded.add(seq)
-        entry = self.entries.pop(seq, None)
-        for timeline in (self.delayed, self.retries, self.keyed, self.tail):
-            if entry is not None and timeline.discard(seq):
-                return entry.key
+            self._discarded.update(seqs)
+        removed = set(seqs)
+        keys = {}
+        ready = set()
+        timelines = (self.delayed, self.retries, self.keyed, self.tail)
+        for seq in sorted(self.entries.keys() & removed):
+            entry = self.entries.pop(seq)
+            if entry.key is not None:
+                keys[seq] = entry.key
+            if not any(timeline.discard(seq) for timeline in timelines):
+                ready.add(seq)
         for stream in self.streams:
-            if stream.head and stream.head[0] == seq:
-                stream.head.popleft()
-            elif seq in stream.head:
-                stream.head.remove(seq)
-        if entry is None:  # only streams hold messages without an entry
-            return None
+            if stream.head and removed:
+                stream.discard(removed)
         for heap in (*self.requeued, self.suspects):
-            if seq in heap:
-                heap.remove(seq)
+            while heap and heap[0] in ready:
+                ready.remove(heapq.heappop(heap))
+            if ready and not ready.isdisjoint(heap):
+                heap[:] = filterfalse(ready.__contains__, heap)
                 heapq.heapify(heap)
-        return entry.key
+        return keys
 
     # Loading from the store
 

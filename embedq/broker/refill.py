@@ -7,6 +7,7 @@ times, messages settled by id) or checked again under the lock (ordering keys, o
 
 from __future__ import annotations
 
+from collections.abc import Sequence
 from functools import partial
 
 from embedq.broker.core import Core, emit_message_event
@@ -178,6 +179,14 @@ def advance_key(engine: Core, group: GroupState, key: str, seq: int) -> None:
     if group.waiters:
         group.waiters.wake()
         engine.maintenance.wake_at(group.index.next_due())
+
+
+def discard_messages(engine: Core, group: GroupState, seqs: Sequence[int]) -> None:
+    """Drop removed messages from the index and unblock their keys. Requires the writer lock."""
+    if group.index.suspects:
+        group.waiters.wake_all()  # claims may be waiting for a suspect to run alone
+    for seq, key in group.index.discard_many(seqs).items():
+        advance_key(engine, group, key, seq)
 
 
 def rebuild_index(engine: Core, group: GroupState) -> None:
