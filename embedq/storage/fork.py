@@ -1,8 +1,11 @@
 """Notify objects when they are inherited by a forked child.
 
 embedq spawns its workers. These hooks are for applications that fork after starting a broker, such
-as daemons, `multiprocessing` and preloading web servers.
+as daemons, `multiprocessing` and preloading web servers. A program that forks from C may skip
+Python's fork hooks, so entry points also call `detect_fork`.
 """
+
+from __future__ import annotations
 
 import ctypes
 import os
@@ -15,7 +18,7 @@ class ForkAware(Protocol):
     """An object that can be passed to `on_fork`. It must support weak references."""
 
     def forked_in_child(self) -> None:
-        """Disable the object. Runs in the child before `os.fork` returns.
+        """Disable or reset the object. Runs in the child, in `os.fork` or `detect_fork`.
 
         It must not wait for an inherited lock, because the thread that held it no longer exists.
         """
@@ -27,6 +30,12 @@ class ForkAware(Protocol):
 _registered: dict[int, weakref.ref[ForkAware]] = {}
 _installing = threading.Lock()
 _installed = False
+#: The process that owns the registered objects.
+_pid = _notifying_pid = os.getpid()
+#: By pid, because an inherited lock may be held.
+_detecting: dict[int, threading.RLock] = {}
+_importing: list[threading.Thread] = []
+_IMPORT_TIMEOUT_S = 30.0
 
 
 def on_fork(obj: ForkAware) -> None:
@@ -35,14 +44,40 @@ def on_fork(obj: ForkAware) -> None:
     Only a weak reference is kept. Registering an object twice has no effect.
     """
     global _installed  # noqa: PLW0603 - fork hooks are process-wide and permanent
+    detect_fork()
     key = id(obj)
     # The callback compares references, because the id may have been reused.
     reference = weakref.ref(obj, lambda dead: _unregister(key, dead))
     _registered[key] = reference
     with _installing:
         if not _installed and hasattr(os, "register_at_fork"):  # Windows has no fork
-            os.register_at_fork(after_in_child=_in_child)
+            os.register_at_fork(before=_wait_for_imports, after_in_child=detect_fork)
             _installed = True
+
+
+def detect_fork() -> None:
+    """Notify the registered objects once if this process is a new forked child."""
+    global _notifying_pid  # noqa: PLW0603
+    if os.getpid() != _pid:
+        with _detecting.setdefault(os.getpid(), threading.RLock()):
+            if os.getpid() != _notifying_pid:  # a hook may call this again
+                _notifying_pid = os.getpid()
+                _in_child()
+
+
+def finish_before_fork(thread: threading.Thread) -> None:
+    """Make `os.fork` wait for a running, short-lived thread that imports modules.
+
+    A child deadlocks if it imports a module that another thread was importing during the fork.
+    """
+    _importing[:] = [*filter(threading.Thread.is_alive, _importing), thread]
+
+
+def _wait_for_imports() -> None:
+    detect_fork()
+    for thread in _importing:
+        if thread is not threading.current_thread():
+            thread.join(_IMPORT_TIMEOUT_S)
 
 
 def immortalise(obj: object) -> None:
@@ -61,8 +96,9 @@ def _unregister(key: int, dead: weakref.ref[ForkAware]) -> None:
 
 
 def _in_child() -> None:
-    global _installing  # noqa: PLW0603 - the inherited lock may be held
+    global _installing, _pid  # noqa: PLW0603 - the inherited lock may be held
     _installing = threading.Lock()
+    _importing.clear()
     failures: list[Exception] = []
     for reference in list(_registered.values()):
         obj = reference()
@@ -72,6 +108,7 @@ def _in_child() -> None:
             obj.forked_in_child()
         except Exception as failure:  # noqa: BLE001 - the remaining hooks must still run
             failures.append(failure)
+    _pid = os.getpid()
     if failures:
         # The interpreter prints only the group's message and then continues.
         details = "; ".join(map(repr, failures))

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import os
 import sqlite3
+import sys
 from contextlib import closing
 
 import pytest
@@ -87,12 +88,12 @@ def test_child_calls_are_refused_and_the_parent_continues(tmp_path, flags):
 _OUTLIVES = """
 child = os.fork()
 if child == 0:
-    line(child=os.getpid())  # the fork hooks have closed the inherited locks by now
     sys.stdin.readline()
     codes = error_codes()
     engine.close()
     line(codes=codes)
     sys.exit(0)
+line(child=child)
 os.kill(os.getpid(), 9)
 """
 
@@ -119,6 +120,29 @@ def test_child_that_outlives_its_host_does_not_block_the_next_host(tmp_path):
     with closing(sqlite3.connect(path)) as database:
         assert database.execute("PRAGMA integrity_check").fetchone() == ("ok",)
         assert database.execute("SELECT body FROM msg").fetchall() == [(b"after the child",)]
+
+
+_KEEPS_LOCKS = """
+import ctypes
+libc = ctypes.PyDLL(None)
+sys.setswitchinterval(1000)
+if libc.fork() == 0:  # skips the hooks that close the inherited locks
+    libc.getchar()
+    os._exit(0)
+os.kill(os.getpid(), 9)
+"""
+
+
+@pytest.mark.skipif(sys.platform != "linux", reason="only on Linux")
+def test_inherited_locks_of_an_unreaped_host_do_not_block_the_next_host(tmp_path):
+    path = tmp_path / "q.db"
+    with program(_HOST + _KEEPS_LOCKS, path) as host:
+        assert os.waitid(os.P_PID, host.pid, os.WEXITED | os.WNOWAIT).si_status == 9
+        try:
+            with open_engine(path, maintenance=False) as engine:
+                assert engine.admin.queues() == ["orders"]
+        finally:
+            print(file=host.stdin, flush=True)
 
 
 _OWN = """

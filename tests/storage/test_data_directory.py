@@ -74,6 +74,21 @@ def test_external_reader_keeps_the_wal_after_the_host_read_its_files(engine, pat
     assert receive_all(crash_image / "q.db") == [b"1", b"2"]
 
 
+def test_wal_is_protected_if_python_lacks_the_lock_constants(path, tmp_path, monkeypatch, caplog):
+    for command in ("F_OFD_SETLK", "F_OFD_GETLK"):
+        monkeypatch.delattr(fcntl, command, raising=False)
+    with open_engine(path, maintenance=False) as engine:
+        test_external_reader_keeps_the_wal_after_the_host_read_its_files(engine, path, tmp_path)
+    assert "open file description" not in caplog.text
+
+
+@pytest.mark.parametrize("number", [9999, fcntl.F_GETFD], ids=["refused", "no effect"])
+def test_host_warns_if_ofd_locks_do_not_work(path, monkeypatch, caplog, number):
+    monkeypatch.setattr(fcntl, "F_OFD_SETLK", number, raising=False)
+    open_store(path).close(clean=True)
+    assert caplog.text.count("open file description") == 1
+
+
 def test_clean_close_removes_the_wal(engine, path):
     engine.close()
     assert list(path.parent.glob("q.db-*")) == []

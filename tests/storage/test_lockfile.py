@@ -26,8 +26,8 @@ from tests.storage.lock_contenders import OWNER, program, read_json, run, try_lo
 
 @pytest.fixture
 def without_ofd_locks(monkeypatch):
-    monkeypatch.delattr(fcntl, "F_OFD_SETLK", raising=False)
-    monkeypatch.delattr(fcntl, "F_OFD_GETLK", raising=False)
+    for command in ("F_OFD_SETLK", "F_OFD_GETLK"):
+        monkeypatch.setattr(fcntl, command, 9999, raising=False)  # the kernel returns EINVAL
 
 
 @pytest.fixture

@@ -32,6 +32,7 @@ from embedq.storage.disk.files import (
     sync_descriptor,
     translate_os_error,
 )
+from embedq.support.processes import inner_pid
 from embedq.version import __version__
 
 _BOOT_ID: Final = Path("/proc/sys/kernel/random/boot_id")
@@ -318,8 +319,7 @@ class OwnerLock:
             holder = "a process in another container"
         elif pid == os.getpid():
             holder, hint = "this process", "share one Broker, or close the first one"
-        # A different pid means that the new owner has not written its record yet.
-        current = record if record is not None and pid in {0, record.pid} else None
+        current = _written_by(pid, record)
         when = ""
         if current is not None:
             started = datetime.fromtimestamp(current.started_ms / 1000, UTC)
@@ -394,6 +394,7 @@ def owner_of(path: str | os.PathLike[str]) -> Owner | None:
     Raises StoreFailed if the lock file cannot be read.
     """
     check_platform()
+    fork.detect_fork()
     lock = _lock_path(path)
     try:
         with _owned.lock:
@@ -440,9 +441,15 @@ def _lock_path(path: str | os.PathLike[str]) -> Path:
     return real.with_name(f"{real.name}.lock")
 
 
+def _written_by(holder: int | None, record: _Record | None) -> _Record | None:
+    """Return `record`, or None if the holder of the lock has not written its own yet."""
+    if record is None or not holder or record.pid == holder:
+        return record
+    return record if record.pid == inner_pid(holder) else None
+
+
 def _describe_owner(record: _Record | None, holder: int | None) -> Owner:
-    # A different pid means that the new owner has not written its record yet.
-    known = record if record is not None and holder in {None, 0, record.pid} else None
+    known = _written_by(holder, record)
     boot = _boot_id()
     same = None
     if known is not None and known.boot_id is not None and boot is not None:

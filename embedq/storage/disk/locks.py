@@ -7,7 +7,7 @@ no pid for them, so a process lock combines both kinds:
 
 * A classic lock on byte 0, for which the kernel reports the pid across pid namespaces.
 * An OFD lock on a marker byte whose offset encodes the owner's pid namespace and pid. The marker
-  of a process that no longer exists was inherited by a forked child and is ignored.
+  of a process that has exited was inherited by a forked child and is ignored.
 
 Each conflicts with the whole-file lock of release 0.1.0. Only the classic lock is used on systems
 without OFD locks.
@@ -16,6 +16,7 @@ without OFD locks.
 from __future__ import annotations
 
 import errno
+import logging
 import os
 import struct
 import sys
@@ -24,6 +25,7 @@ from pathlib import Path
 from typing import Final, NamedTuple
 
 from embedq.storage import fork
+from embedq.support.processes import has_exited, process_exists as process_exists  # noqa: PLC0414
 
 with suppress(ImportError):  # check_platform() raises before any lock is used
     import fcntl
@@ -32,6 +34,14 @@ _MACOS: Final = sys.platform == "darwin"
 _FLOCK: Final = struct.Struct("qqihh" if _MACOS else "hhqqi4x")
 _CONFLICT: Final = frozenset({errno.EACCES, errno.EAGAIN})
 _UNSUPPORTED: Final = frozenset({errno.EINVAL, errno.ENOSYS, errno.ENOTSUP})
+
+#: The kernel's numbers, for Python builds whose `fcntl` module does not define the commands.
+_OFD_COMMANDS: Final = {
+    "darwin": {"F_OFD_SETLK": 90, "F_OFD_GETLK": 92},
+    "linux": {"F_OFD_SETLK": 37, "F_OFD_GETLK": 36},
+}.get(sys.platform, {})
+
+_log = logging.getLogger("embedq.storage")
 
 # Markers lie above every byte that SQLite locks, so they also work on a database file.
 _MARKERS_START: Final = 1 << 60
@@ -94,6 +104,11 @@ def holder(fd: int) -> int | None:
     return owner if found.type == fcntl.F_UNLCK else max(0, found.pid)
 
 
+def prevent_wal_removal(fd: int) -> bool:
+    """Keep SQLite from deleting the WAL of the database `fd`. Return False if not supported."""
+    return _ofd("F_OFD_SETLK", fd, _Lock(fcntl.F_RDLCK, *_DATABASE_SHARED)) is not None
+
+
 class DatabaseGuard:
     """The host's OFD locks on the database and its -shm file.
 
@@ -113,11 +128,21 @@ class DatabaseGuard:
         This excludes a second host even after the lock file has been deleted.
         """
         fd = self._open(self._path)
-        return _marker_owner(fd) if _set_marker(fd) else None
+        marked = _set_marker(fd)
+        # A classic query ignores this process's classic locks, but reports a working OFD lock.
+        probe = _Lock(fcntl.F_WRLCK, _marker_offset(), 1)
+        if not marked or _fcntl(fcntl.F_GETLK, fd, probe).type == fcntl.F_UNLCK:
+            _log.warning(
+                "database %s: this system does not support open file description locks, so "
+                "confirmed messages can be lost if this process opens or copies the database's "
+                "files; use `embedq backup` for copies, or set sidecar=True",
+                self._path,
+            )
+        return _marker_owner(fd) if marked else None
 
     def protect_wal(self) -> None:
         """Duplicate the locks of a connection that has the database open in WAL mode."""
-        _ofd("F_OFD_SETLK", self._fds[0], _Lock(fcntl.F_RDLCK, *_DATABASE_SHARED))
+        prevent_wal_removal(self._fds[0])
         shm = self._open(Path(f"{self._path}-shm"))
         _ofd("F_OFD_SETLK", shm, _Lock(fcntl.F_RDLCK, *_SHM_IN_USE))
 
@@ -176,10 +201,11 @@ def _fcntl(command: int, fd: int, lock: _Lock) -> _Lock:
 
 def _ofd(command: str, fd: int, lock: _Lock) -> _Lock | None:
     """Run an OFD lock command; return None if the system does not support it."""
-    if not hasattr(fcntl, command):
+    number = getattr(fcntl, command, _OFD_COMMANDS.get(command))
+    if number is None:
         return None
     try:
-        return _fcntl(getattr(fcntl, command), fd, lock)
+        return _fcntl(number, fd, lock)
     except OSError as error:
         if error.errno in _UNSUPPORTED:
             return None
@@ -194,10 +220,13 @@ def _pid_namespace() -> int:
         return int(_MACOS)  # macOS has a single namespace
 
 
+def _marker_offset() -> int:
+    return _MARKERS_START + _pid_namespace() * _PID_LIMIT + os.getpid()
+
+
 def _set_marker(fd: int) -> bool:
     """Lock this process's marker byte; return False if OFD locks are not supported."""
-    offset = _MARKERS_START + _pid_namespace() * _PID_LIMIT + os.getpid()
-    return _ofd("F_OFD_SETLK", fd, _Lock(fcntl.F_RDLCK, offset, 1)) is not None
+    return _ofd("F_OFD_SETLK", fd, _Lock(fcntl.F_RDLCK, _marker_offset(), 1)) is not None
 
 
 def _marker_owner(fd: int) -> int | None:
@@ -213,16 +242,7 @@ def _marker_owner(fd: int) -> int | None:
         namespace, pid = divmod(found.start - _MARKERS_START, _PID_LIMIT)
         if not namespace or namespace != _pid_namespace():
             return 0
-        if process_exists(pid):
+        if not has_exited(pid):
             return pid
         ranges += [(start, found.start), (found.start + 1, end)]
     return None
-
-
-def process_exists(pid: int) -> bool:
-    """Return whether a process with this pid exists. A zombie counts."""
-    try:
-        os.kill(pid, 0)
-    except OSError as error:
-        return error.errno != errno.ESRCH
-    return True
