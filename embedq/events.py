@@ -18,11 +18,13 @@ from embedq.clock import Clock, SystemClock
 from embedq.errors import InvalidOption, short_repr
 from embedq.names import check_queue_name
 from embedq.support.locks import new_lock
+from embedq.support.log_records import install_record_defaults
 from embedq.support.printable import escape_controls
 
 #: Maximum number of undispatched events. Further events are dropped and counted.
 BACKLOG: Final = 10_000
 
+install_record_defaults()
 _log = logging.getLogger("embedq")
 
 

@@ -213,7 +213,9 @@ def render_events() -> str:
         "dedicated thread. The name `*` selects all events. A notice has `name`, `at` (Unix "
         "time), `fields` and `text`.",
         "Events are also logged to the `embedq` logger, with the name in `record.event` and "
-        "the fields in `record.embedq`. *Counted* events are neither logged nor dispatched. "
+        "the fields in `record.embedq`. All other records of that logger and its children have "
+        "both attributes too, and their `event` is the empty string. "
+        "*Counted* events are neither logged nor dispatched. "
         "`stats().events` counts all events since the host started.",
         "Events never contain message bodies. Names and fields are stable; fields may be added.",
         _table(("event", "level", "fields", "meaning"), rows),

@@ -14,6 +14,7 @@ from embedq.net.limits import NET_LIMITS, NetLimits
 from embedq.net.server import Connection, Session, Site, Transport
 from embedq.net.timers import Timer
 from embedq.net.tls import TLS
+from embedq.support.log_records import install_record_defaults as _install_record_defaults
 
 DONE = ACK  # Compatibility alias (0.1.0).
 Done = Ack  # Compatibility alias (0.1.0).
@@ -53,3 +54,5 @@ __all__ = [
     "Transport",
     "UsersFile",
 ]
+
+_install_record_defaults()

@@ -1,12 +1,13 @@
 """Spark integration: queues as DataFrames, Spark jobs as consumers, and pipelines.
 
-Requires the `embedq[spark]` extra. Importing this package does not load PySpark; if PySpark is
+Requires the `spark` extra. Importing this package does not load PySpark; if PySpark is
 missing, the first use raises MissingExtra.
 """
 
 from typing import TYPE_CHECKING
 
 from embedq.support.lazy import lazy_getattr
+from embedq.support.log_records import install_record_defaults as _install_record_defaults
 
 if TYPE_CHECKING:
     from embedq.spark.consumers.monitor import RunningJob, cancel_job, running_jobs
@@ -51,3 +52,6 @@ __getattr__ = lazy_getattr(__name__, _LAZY_EXPORTS)
 def __dir__() -> list[str]:
     """List the public names, including those that are not loaded yet."""
     return sorted(__all__)
+
+
+_install_record_defaults()

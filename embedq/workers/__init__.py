@@ -2,3 +2,7 @@
 
 `spec` validates a consumer, `manager` starts a pool for it, and `runner` calls its handler.
 """
+
+from embedq.support.log_records import install_record_defaults as _install_record_defaults
+
+_install_record_defaults()
