@@ -12,6 +12,7 @@ from typing import TYPE_CHECKING, Final, NamedTuple
 from embedq.broker.monitoring.consumer_metrics import BUCKETS, ConsumerMetrics, Histogram
 from embedq.errors import EmbedqError, MissingExtra
 from embedq.ipc.address import is_address
+from embedq.support.extras import install_hint
 
 try:
     from prometheus_client import generate_latest
@@ -23,7 +24,7 @@ try:
     )
 except ImportError as error:
     raise MissingExtra(
-        "embedq.metrics requires prometheus-client", hint="pip install 'embedq[web]'"
+        "embedq.metrics requires prometheus-client", hint=install_hint(["prometheus_client"])
     ) from error
 
 if TYPE_CHECKING:

@@ -1,16 +1,12 @@
-"""Checks for the optional packages of `embedq[spark]` and for the PySpark version."""
+"""Checks for the optional packages of the `spark` extra and for the PySpark version."""
 
 from __future__ import annotations
 
 import sys
 from importlib.util import find_spec
-from typing import Final
 
 from embedq.errors import MissingExtra
-
-_INSTALL_HINT: Final = (
-    "run pip install 'embedq[spark]' (downloads about 500 MB and takes several minutes)"
-)
+from embedq.support.extras import install_hint
 
 
 def require(*packages: str) -> None:
@@ -20,7 +16,8 @@ def require(*packages: str) -> None:
         are = "is" if len(missing) == 1 else "are"
         raise MissingExtra(
             f"embedq.spark needs {' and '.join(missing)}, which {are} not installed",
-            hint=_INSTALL_HINT,
+            hint=f"{install_hint(missing)}, or pip install '.[spark]' in a clone of embedq for "
+            "all Spark dependencies and Java (about 500 MB)",
             packages=missing,
         )
 

@@ -8,6 +8,7 @@ from typing import TYPE_CHECKING
 from embedq.errors import MissingExtra
 from embedq.limits import Limits
 from embedq.message import Draft, Receipt
+from embedq.support.extras import install_hint
 
 if TYPE_CHECKING:
     from opentelemetry.trace import TracerProvider
@@ -36,7 +37,7 @@ def enable(tracer_provider: TracerProvider | None = None) -> None:
         from embedq.tracing.spans import MessageTracer  # noqa: PLC0415
     except ImportError as error:
         raise MissingExtra(
-            "tracing requires opentelemetry-api", hint="pip install 'embedq[otel]'"
+            "tracing requires opentelemetry-api", hint=install_hint(["opentelemetry"])
         ) from error
     tracer = MessageTracer(tracer_provider)
 

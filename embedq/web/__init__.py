@@ -7,6 +7,7 @@ from importlib.util import find_spec
 from typing import TYPE_CHECKING, Literal
 
 from embedq.errors import MissingExtra
+from embedq.support.extras import install_hint
 
 if TYPE_CHECKING:
     from starlette.types import ASGIApp
@@ -58,6 +59,6 @@ def require_extra(*additional: str) -> None:
     if missing := [name for name in packages if find_spec(name) is None]:
         raise MissingExtra(
             f"the dashboard needs packages that are not installed: {', '.join(missing)}",
-            hint="run pip install 'embedq[web]'",
+            hint=install_hint(missing),
             packages=missing,
         )

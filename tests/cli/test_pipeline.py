@@ -29,7 +29,7 @@ def test_missing_pyspark_gives_an_install_hint(embedq, command):
         check=False,
     )
     assert done.returncode == 2
-    assert "pip install 'embedq[spark]'" in done.stderr
+    assert "pip install 'pyspark>=4.0,<5'" in done.stderr
     assert done.stderr.startswith("error: ")
     assert done.stdout == ""
 

@@ -31,7 +31,7 @@ def test_the_first_use_names_the_packages_and_the_extra(use):
     code, message, hint = run(BLOCKED.format(use=use)).splitlines()
     assert code == "missing_extra"
     assert "pyspark and pyarrow" in message
-    assert "pip install 'embedq[spark]'" in hint
+    assert "pip install 'pyspark>=4.0,<5'" in hint
 
 
 def test_report_names_its_additional_packages():

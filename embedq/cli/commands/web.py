@@ -65,7 +65,7 @@ def web(
     """Serve the web dashboard, /metrics and /healthz until interrupted.
 
     The application does not have to be running. Open the printed URL, or send the token in an
-    "Authorization: Bearer" header. Requires the web extra: pip install 'embedq[web]'.
+    "Authorization: Bearer" header. Requires starlette, uvicorn, jinja2 and prometheus-client.
     """
     require_extra("uvicorn")
     from embedq.broker.redaction import Patterns  # noqa: PLC0415

@@ -8,8 +8,9 @@ from typing import Final
 
 from embedq.errors import TransportNotFound
 from embedq.net import Connection, Session, Site
+from embedq.support.extras import install_hint
 
-#: Dependencies from the embedq[zbus] extra.
+#: Dependencies from the `zbus` extra.
 _NEEDED: Final = ("httptools", "websockets")
 
 
@@ -27,7 +28,7 @@ class ZbusTransport:
             are = "is" if len(missing) == 1 else "are"
             raise TransportNotFound(
                 f"zbus needs {' and '.join(missing)}, which {are} not installed",
-                hint="pip install 'embedq[zbus]'",
+                hint=install_hint(missing),
             )
         # Imported lazily: httptools and websockets take longer to import than embedq.
         from embedq_transports.zbus.options import parse_config  # noqa: PLC0415

@@ -1,0 +1,22 @@
+"""Installation instructions work although embedq is not on PyPI."""
+
+import re
+import tomllib
+
+from embedq.support.extras import REQUIREMENTS
+from tests.docs.markdown import ROOT
+
+BY_NAME = re.compile(r"embedq\[[a-z,]+\](?! @)|(pipx? install|uv add) ['\"]?embedq(?!\S* @)")
+
+
+def test_nothing_installs_embedq_by_name():
+    patterns = ["*.md", "docs/**/*.md", "embedq/**/*.py", "transports/**/*.py", "examples/**/*.py"]
+    paths = [path for pattern in patterns for path in ROOT.glob(pattern)]
+    generated = ROOT / "docs" / "reference"
+    assert [p for p in paths if p.parent != generated and BY_NAME.search(p.read_text())] == []
+
+
+def test_hints_have_the_requirements_of_the_extras():
+    project = tomllib.loads((ROOT / "pyproject.toml").read_text())["project"]
+    declared = {each for extra in project["optional-dependencies"].values() for each in extra}
+    assert set(REQUIREMENTS.values()) == declared
