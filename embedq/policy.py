@@ -32,7 +32,8 @@ class Rng(Protocol):
 class RetryPolicy:
     """When and how often a failed message is retried.
 
-    The backoff is `min(cap, base * factor ** (attempt - 1))`.
+    The backoff is `min(cap, base * factor ** (attempt - 1))`. By default, the four retries wait
+    for at most 15 seconds in total. Use `for_duration` to outlast a longer outage.
 
     Args:
         max_attempts: Total number of attempts, from 1 to 255, or None for unlimited.
@@ -100,6 +101,35 @@ class RetryPolicy:
         }
         for name, value in values.items():
             object.__setattr__(self, name, value)
+
+    @classmethod
+    def for_duration(
+        cls, duration: Duration, *, retry_on: Exceptions = (), give_up_on: Exceptions = ()
+    ) -> Self:
+        """Return a policy whose retry delays add up to about `duration`, such as "1d".
+
+        The period starts with the first failure, however long the message has waited before.
+
+        Args:
+            duration: From 1 second to 365 days.
+            retry_on: If given, retry only these exception types.
+            give_up_on: Never retry these exception types.
+
+        Raises:
+            InvalidOption: An argument is invalid.
+        """
+        remaining = _seconds("duration", duration, LIMITS.delay_max_s)
+        if remaining < 1:
+            raise _invalid("duration", duration, "at least 1 second")
+        # Keep the default cap unless it gives too few attempts, or more than can be stored.
+        cap = max(remaining / 150, min(remaining / 10, 600))
+        base, attempts = min(1, cap), 1
+        while remaining > 0:
+            remaining -= 0.75 * min(cap, base * 2 ** (attempts - 1))  # the mean of equal jitter
+            attempts += 1
+        return cls(
+            attempts, base=base, cap=cap, jitter="equal", retry_on=retry_on, give_up_on=give_up_on
+        )
 
     @property
     def stored_max_attempts(self) -> int:

@@ -224,3 +224,18 @@ def test_changed_returns_a_new_policy():
     assert policy.max_length is None
     with pytest.raises(InvalidOption, match="maxlength"):
         policy.changed(maxlength=7)
+
+
+@pytest.mark.parametrize("seconds", [1, 60, 3600, 86_400, 7 * 86_400, 365 * 86_400])
+def test_retries_for_a_duration(seconds):
+    policy, rng = RetryPolicy.for_duration(seconds, give_up_on=KeyError), random.Random(1)
+    delays = [policy.delay(attempt, rng) for attempt in range(1, policy.max_attempts)]
+    assert sum(delays) == pytest.approx(seconds, rel=0.15)
+    assert delays[0] <= 1
+    assert policy.gives_up(KeyError())
+
+
+@pytest.mark.parametrize("duration", [0, "366d", "soon", None])
+def test_invalid_retry_duration(duration):
+    with pytest.raises(InvalidOption):
+        RetryPolicy.for_duration(duration)
