@@ -439,6 +439,11 @@ class Access(AliasOverrides):
 
         self.call(make, then, right="manage", queue=queue)
 
+    def queues(self, then: Callable[[list[str] | EmbedqError], object]) -> None:
+        """Pass the names of all queues to `then`, without waiting for earlier operations."""
+        self._begin()
+        self._network.call(self.admin.queues, partial(self._complete, then))
+
     def call(
         self,
         function: Callable[[], T],
@@ -448,6 +453,8 @@ class Access(AliasOverrides):
         queue: str | None = None,
     ) -> None:
         """Run a blocking function, such as an `admin` method, in a worker thread.
+
+        The function sees the effect of earlier settlements, including automatic acks.
 
         Args:
             function: The function to run.
@@ -464,7 +471,7 @@ class Access(AliasOverrides):
         if refusal is not None:
             self._network.soon(partial(done, refusal))
         else:
-            self._network.call(function, done)
+            self._network.after_settlements(partial(self._network.call, function, done))
 
     @property
     def is_busy(self) -> bool:

@@ -310,7 +310,12 @@ class Subscription(AliasOverrides):
     @property
     def free(self) -> int:
         """The number of deliveries that the subscription can accept now."""
-        if not self.is_open or self.access.is_backpressured:
+        return 0 if self.access.is_backpressured else self.demand
+
+    @property
+    def demand(self) -> int:
+        """Like `free`, but regardless of whether the client has read the earlier deliveries."""
+        if not self.is_open:
             return 0
         limit = self.access.capacity
         if self._window is not None:
@@ -397,12 +402,19 @@ class Dispatcher:
         self._subscriptions: deque[Subscription] = deque()
         self._takes: deque[TakeRequest] = deque()
         self._settlements: list[_Settlement] = []
+        #: Completes when the settlements that were queued so far have been committed or failed.
+        self.settled: asyncio.Future[None] | None = None
         self._successors: set[Lease] = set()
         self._has_new_subscription = False
         self._claim_limit = _INITIAL_CLAIM
         self._changed = asyncio.Event()
         self._claiming: asyncio.Task[None] | None = None
         self._task: asyncio.Task[None] | None = None
+
+    @property
+    def has_demand(self) -> bool:
+        """Whether a subscription has room in its window."""
+        return any(each.demand for each in self._subscriptions)
 
     def subscribe(self, subscription: Subscription) -> None:
         """Add a subscription to the rotation."""
@@ -472,7 +484,12 @@ class Dispatcher:
         delivery.is_settled = True
         self.held.pop(delivery.seq, None)
         delivery.detach()
-        self._settlements.append(_Settlement(delivery.lease, disposition, then))
+        self._enqueue(_Settlement(delivery.lease, disposition, then))
+
+    def _enqueue(self, settlement: _Settlement) -> None:
+        if not self._settlements:
+            self.settled = asyncio.get_running_loop().create_future()
+        self._settlements.append(settlement)
         self.wake()
 
     def wake(self) -> None:
@@ -493,7 +510,12 @@ class Dispatcher:
                 # and an empty take proves that nothing was ready for the subscription either.
                 is_new, self._has_new_subscription = self._has_new_subscription, False
                 if self._settlements or self._takes or (is_new and free and not self._claiming):
-                    await self._step(0 if self._claiming else free)
+                    settled = self.settled
+                    try:
+                        await self._step(0 if self._claiming else free)
+                    finally:
+                        if settled is not None and not settled.done():
+                            settled.set_result(None)
                 elif free and self._claiming is None:
                     self._claiming = self._network.start(self._claim(free))
                 elif self._claiming is not None and not free:
@@ -623,8 +645,7 @@ class Dispatcher:
             for lease in rest:
                 unused = self.held.get(lease.seq)
                 if unused is None or unused.lease is not lease:
-                    self._settlements.append(_Settlement(lease, RELEASED, None))
-                    self.wake()
+                    self._enqueue(_Settlement(lease, RELEASED, None))
                 else:
                     unused.release()
 

@@ -72,6 +72,8 @@ class AcceptErrorHandler:
 T = TypeVar("T")
 #: Time allowed for pending operations after the last connection has closed.
 _SHUTDOWN_TIMEOUT_S: Final = 10.0
+#: How long a command waits for earlier settlements, which are retried while there is no host.
+_SETTLE_TIMEOUT_S: Final = 10.0
 _FINAL_ITERATIONS: Final = 10
 _MIN_RESTART_DELAY_S: Final = 0.01
 _MAX_RESTART_DELAY_S: Final = 1.0
@@ -141,7 +143,7 @@ class Network:
         self.loop.set_exception_handler(self.accept_errors.handle)
         self._stopped = self.loop.create_future()
         self.names = QueueResolver(self.backend, self.loop)
-        self.puts = PutBatcher(self.backend, self.loop)
+        self.puts = PutBatcher(self.backend, self.loop, self._ready_groups)
         self.timers = Timers(self.loop, self.monotonic)
         self._ready.set()
 
@@ -233,6 +235,25 @@ class Network:
         """Drop the dispatcher and cached handle of a removed group."""
         self._dispatchers.pop(dispatcher.group, None)
         self.names.forget(dispatcher.group.queue.name, dispatcher.group.name)
+
+    def _ready_groups(self, queue: str) -> set[str]:
+        return {
+            group.name
+            for group, dispatcher in self._dispatchers.items()
+            if group.queue.name == queue and dispatcher.has_demand
+        }
+
+    def after_settlements(self, call: Callable[[], object]) -> None:
+        """Run a callback once the settlements so far, including automatic acks, are committed."""
+
+        async def wait() -> None:
+            # The task starts after the scheduled writes, which queue their automatic acks.
+            futures = (each.settled for each in self._dispatchers.values())
+            if pending := [each for each in futures if each is not None and not each.done()]:
+                await asyncio.wait(pending, timeout=_SETTLE_TIMEOUT_S)
+            call()
+
+        self.start(wait())
 
     def call(self, function: Callable[[], T], then: Callable[[T | EmbedqError], object]) -> None:
         """Run a blocking function in the executor and pass its result or error to `then`."""

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import asyncio
+from collections import defaultdict
 from collections.abc import Callable, Coroutine, Sequence
 from contextlib import suppress
 from typing import Any, Protocol
@@ -11,6 +12,7 @@ from embedq.broker.backend import Backend, QueueHandle
 from embedq.errors import EmbedqError, QueueFull
 from embedq.message import Draft, Receipt
 from embedq.net.errors import as_error, log_callback_error
+from embedq.net.pacing import Pacer, ReadyGroups
 
 PutCallback = Callable[[Receipt | EmbedqError], object]
 
@@ -30,7 +32,9 @@ _Put = tuple[Draft, PutCallback, Producer]
 class PutBatcher:
     """Commits the puts of one loop iteration together. Use it only on the listener thread."""
 
-    def __init__(self, backend: Backend, loop: asyncio.AbstractEventLoop) -> None:
+    def __init__(
+        self, backend: Backend, loop: asyncio.AbstractEventLoop, ready_groups: ReadyGroups
+    ) -> None:
         self._backend = backend
         self._loop = loop
         self._max_messages = backend.limits.batch_messages
@@ -39,6 +43,9 @@ class PutBatcher:
         self._tasks: set[asyncio.Future[Any]] = set()
         self._backlogs: dict[Producer, dict[QueueHandle, _Backlog]] = {}
         self._refreshing: set[QueueHandle] = set()
+        self._ready_groups = ready_groups
+        self._pacers: dict[str, Pacer] = defaultdict(lambda: Pacer(backend, ready_groups))
+        self._paced: dict[QueueHandle, list[_Put]] = {}
 
     def add(
         self, queue: QueueHandle, draft: Draft, callback: PutCallback, owner: Producer
@@ -85,25 +92,48 @@ class PutBatcher:
     def _flush(self) -> None:
         buffered, self._buffered = self._buffered, {}
         for queue, puts in buffered.items():
-            policy, limit = queue.policy, self._max_messages
-            rest: Sequence[_Put] = puts
-            if policy.max_length is not None:
-                if policy.when_full == "block":
-                    for put in puts:
-                        self._add_to_backlog(queue, put)
-                    continue
-                # With "reject", commit singly so that only the excess puts fail.
-                limit = min(limit, policy.max_length) if policy.when_full == "drop_oldest" else 1
-            if self._backlogs:
-                rest = self._divert_to_backlogs(queue, puts)
-            while rest:
-                try:
-                    batch = _next_batch(rest, limit, self._max_bytes)
-                    self._start(self._store(queue, batch))
-                except Exception as error:  # noqa: BLE001  # no put may stay unanswered
-                    self._report(rest, as_error(error))
-                    break
-                rest = rest[len(batch) :]
+            if queue in self._paced:
+                self._paced[queue] += puts
+            elif _drops(queue) and self._ready_groups(queue.name):
+                self._paced[queue] = puts
+                self._start(self._store_paced(queue))
+            else:
+                self._submit(queue, puts)
+
+    def _submit(self, queue: QueueHandle, puts: Sequence[_Put]) -> None:
+        policy, limit = queue.policy, self._max_messages
+        if policy.max_length is not None:
+            if policy.when_full == "block":
+                for put in puts:
+                    self._add_to_backlog(queue, put)
+                return
+            # With "reject", commit singly so that only the excess puts fail.
+            limit = min(limit, policy.max_length) if policy.when_full == "drop_oldest" else 1
+        if self._backlogs:
+            puts = self._divert_to_backlogs(queue, puts)
+        while puts:
+            try:
+                batch = _next_batch(puts, limit, self._max_bytes)
+                self._start(self._store(queue, batch))
+            except Exception as error:  # noqa: BLE001  # no put may stay unanswered
+                self._report(puts, as_error(error))
+                break
+            puts = puts[len(batch) :]
+
+    async def _store_paced(self, queue: QueueHandle) -> None:
+        """Store the puts of all producers in order, as fast as the subscribers take them."""
+        puts, pacer = self._paced[queue], self._pacers[queue.name]
+        try:
+            while puts and _drops(queue):
+                limit = min(len(puts), self._max_messages, queue.policy.max_length or 1)
+                batch = _next_batch(puts, await pacer.admit(queue, limit), self._max_bytes)
+                del puts[: len(batch)]
+                if batch := self._divert_to_backlogs(queue, batch):
+                    await self._store(queue, batch)
+        except Exception as error:  # noqa: BLE001  # no put may stay unanswered
+            self._report(self._paced.pop(queue), as_error(error))
+        else:
+            self._submit(queue, self._paced.pop(queue))
 
     def _start(self, coroutine: Coroutine[Any, Any, None]) -> asyncio.Task[None]:
         task = self._loop.create_task(coroutine)
@@ -181,10 +211,13 @@ class PutBatcher:
         """
         puts, step = backlog.puts, self._max_messages
         while puts:
-            limit = min(step, queue.policy.max_length or step)
+            policy = queue.policy
+            limit = min(step, policy.max_length or step)
             batch = _next_batch(puts, limit, self._max_bytes)
             result = await self._commit(queue, batch, None if backlog.is_blocked else 0)
             is_full = isinstance(result, QueueFull)
+            if is_full and queue.policy != policy:
+                continue
             if is_full and not backlog.is_blocked and (len(batch) > 1 or _blocks(queue)):
                 step, backlog.is_blocked = 1, not backlog.owner.is_closed
                 if backlog.is_blocked or len(batch) > 1:
@@ -231,6 +264,10 @@ class _Backlog:
 
 def _blocks(queue: QueueHandle) -> bool:
     return queue.policy.when_full == "block"
+
+
+def _drops(queue: QueueHandle) -> bool:
+    return queue.policy.max_length is not None and queue.policy.when_full == "drop_oldest"
 
 
 def _next_batch(puts: Sequence[_Put], limit: int, max_bytes: int) -> Sequence[_Put]:

@@ -12,6 +12,7 @@ from embedq import Broker
 from embedq.message import Draft
 from embedq.net import NetLimits
 from embedq.net.network import Network
+from embedq.net.puts import PutBatcher
 from embedq.net.queues import QueueResolver
 from embedq.net.server import Connection
 from tests.conformance.transport_suite import dial, is_disconnected, reset
@@ -225,3 +226,22 @@ def test_half_closed_connection_is_excluded_from_the_per_peer_limit(broker, list
     assert not site.per_host
     producer.close()
     other.close()
+
+
+@pytest.mark.parametrize("policy", [{"max_length": None}, {"when_full": "drop_oldest"}], ids=str)
+def test_put_is_retried_if_the_limit_is_lifted_after_its_refusal(
+    broker, listen, policy, monkeypatch
+):
+    broker.queue("q", max_length=1).put(b"x")
+    commit = PutBatcher._commit
+
+    async def commit_then_lift(*args):
+        result = await commit(*args)
+        broker.queue("q", **policy)
+        return result
+
+    monkeypatch.setattr(PutBatcher, "_commit", commit_then_lift)
+    client = Client(listen())
+    response = client.request("PUT q y")
+    client.close()
+    assert response.startswith("STORED")
