@@ -111,7 +111,10 @@ def test_constant_signature_requires_the_option(guarded):
         "signFields": "",
         "signature": "2f6dc4f4f289b6cb92aef5b776f8d77f49720ca4aa89a588dde6a2c190208c2d",
     }
-    assert response_status(guarded(), {"headers": headers}) == 403
+    refusal = guarded().invoke(**headers)
+    assert refusal["status"] == 403
+    assert "constant=1" in refusal["body"]
+    assert guarded().invoke(**headers | {"signature": "00"})["body"] == "signature mismatched"
     assert response_status(guarded(constant=True), {"headers": headers}) == 200
 
 

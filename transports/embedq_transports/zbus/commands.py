@@ -52,8 +52,8 @@ class CommandHandler:
         self._session = session
         self._registry = registry
         self._subscriptions = Subscriptions(session, registry)
-        self._rpc = RpcHandler(session, registry)
-        registry.reply_targets[session.source] = self._rpc.deliver_reply
+        self.rpc = RpcHandler(session, registry)
+        registry.reply_targets[session.source] = self.rpc.deliver_reply
 
     def close(self) -> None:
         """Unregister the connection and end its subscriptions."""
@@ -78,8 +78,9 @@ class CommandHandler:
             if self._session.config.monitor and not self._session.is_websocket:
                 self._monitor(request)
             else:
-                self._rpc.call(request)
+                self.rpc.call(request)
             return
+        self.rpc.forget_queues()
         handler = self._HANDLERS.get(command.lower())
         if handler is None:
             request.reply(404, f"Command({command}) Not Found")
@@ -102,10 +103,10 @@ class CommandHandler:
     def _bind(self, request: RequestContext) -> None:
         mq = self._mq(request, "bind")
         if mq is not None:
-            self._rpc.bind(request, mq)
+            self.rpc.bind(request, mq)
 
     def _route(self, request: RequestContext) -> None:
-        self._rpc.route(request)
+        self.rpc.route(request)
 
     def _settle(self, request: RequestContext) -> None:
         self._subscriptions.settle(request)

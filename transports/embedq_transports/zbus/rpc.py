@@ -47,6 +47,8 @@ class RpcHandler:
         self._session = session
         self._registry = registry
         self._waiting: dict[str, list[tuple[RequestContext, Timer]]] = {}
+        #: The visible queues. Consecutive calls that arrive together share one lookup.
+        self._queues: set[str] | None = None
 
     def call(self, request: RequestContext) -> None:
         """Publish a message without `cmd` to the queue that its URL selects."""
@@ -55,22 +57,32 @@ class RpcHandler:
         if url is None:
             request.reply(400, "cmd key required")
             return
-        broker = session.connection.broker
+        if self._queues is not None:
+            self._dispatch(request, url, self._queues)
+            return
         request.block()
 
         def on_queues(queues: list[str] | EmbedqError) -> None:
             if isinstance(queues, EmbedqError):
                 request.complete(error_response(queues, request))
-                return
-            queue = self._resolve(url, set(queues) - self._registry.removed)
-            if queue is None:
-                request.reply(404, f"{url.partition('?')[0]} Not Found")
-            elif not self._registry.has_subscribers(queue):
-                request.reply(502, f"MQ({client_name(queue)}) has no subscriber")
             else:
-                self._publish(request, queue)
+                self._queues = set(queues) - self._registry.removed
+                self._dispatch(request, url, self._queues)
 
-        broker.call(broker.admin.queues, on_queues)
+        session.connection.broker.queues(on_queues)
+
+    def forget_queues(self) -> None:
+        """Make the next call list the queues again."""
+        self._queues = None
+
+    def _dispatch(self, request: RequestContext, url: str, queues: set[str]) -> None:
+        queue = self._resolve(url, queues)
+        if queue is None:
+            request.reply(404, f"{url.partition('?')[0]} Not Found")
+        elif not self._registry.has_subscribers(queue):
+            request.reply(502, f"MQ({client_name(queue)}) has no subscriber")
+        else:
+            self._publish(request, queue)
 
     def _resolve(self, url: str, queues: set[str]) -> str | None:
         """Return the queue whose binding or name is the URL's longest prefix."""
@@ -79,8 +91,7 @@ class RpcHandler:
             for queue in (bindings.get(prefix.strip("/")), from_wire(prefix.encode())):
                 if queue in queues:
                     return queue
-        root = bindings.get("")
-        return root if root in queues else None
+        return next((root for root in (bindings.get(""), "/") if root in queues), None)
 
     def bind(self, request: RequestContext, mq: str) -> None:
         """Execute `bind`: send calls for the URLs in the body to a queue. Raises InvalidName."""

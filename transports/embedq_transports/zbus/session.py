@@ -86,6 +86,7 @@ class ZbusSession(Session):
     def received(self, data: bytes) -> None:
         """Decode the data and process its requests in order."""
         self.answers = False
+        self.commands.rpc.forget_queues()
         events = self._wire.feed(data)
         self.frames += len(events)
         self.pending = self._wire.pending
@@ -130,7 +131,7 @@ class ZbusSession(Session):
                 and len(outstanding) < _MAX_OUTSTANDING
             ):
                 event = events[0]
-                if self.pending_puts and not (_is_put(event) or self._may_overtake(event)):
+                if self.pending_puts and not (self._is_put(event) or self._may_overtake(event)):
                     break
                 events.popleft()
                 if isinstance(event, Received):
@@ -146,6 +147,15 @@ class ZbusSession(Session):
                 self.connection.pause_reading()
             else:
                 self.connection.resume_reading()
+
+    def _is_put(self, event: Event) -> bool:
+        """Return whether the event is a `pub` or an RPC call."""
+        if not isinstance(event, Received):
+            return False
+        command = event.message.text("cmd")
+        if command is None:
+            return self.is_websocket or not self.config.monitor
+        return command == "pub"
 
     def _may_overtake(self, event: Event) -> bool:
         """Return whether the event may overtake pending puts, to free space in a full queue."""
@@ -256,6 +266,11 @@ class ZbusSession(Session):
                 self._run(request)
             else:
                 text = "signature mismatched" if tried else "apiKey not exists"
+                if not self.config.constant and any(map(verifier(message, constant=True), tried)):
+                    text += (
+                        ": it covers only the API key; set signFields in the client, or add "
+                        "constant=1 to the listener URL"
+                    )
                 request.complete(text_response(403, text, message.text("id")))
             self.advance()
 
@@ -304,10 +319,6 @@ class ZbusSession(Session):
     def push(self, response: Response, on_flushed: FlushCallback | None = None) -> None:
         """Send an unsolicited message."""
         self.connection.write(self.encode(response, as_frame=self._sends_frames), on_flushed)
-
-
-def _is_put(event: Event) -> bool:
-    return isinstance(event, Received) and event.message.text("cmd") == "pub"
 
 
 def _settles(event: Event) -> bool:
