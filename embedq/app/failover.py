@@ -13,6 +13,7 @@ from collections.abc import Callable
 from typing import Final, Protocol
 
 from embedq.errors import StoreInUse
+from embedq.storage.fork import finish_before_fork
 from embedq.support.locks import new_lock
 
 _log = logging.getLogger("embedq")
@@ -68,6 +69,7 @@ class Failover:
                 self._failed(error)
             else:
                 self._thread = thread
+                finish_before_fork(thread)
 
     def _failed(self, error: Exception) -> None:
         self._not_before = self._monotonic() + _RETRY_S

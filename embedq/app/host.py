@@ -12,6 +12,7 @@ from embedq.app.settings import MEMORY, Durability, Settings
 from embedq.clock import Clock
 from embedq.errors import EmbedqError, StoreClosed
 from embedq.limits import Limits
+from embedq.storage.fork import finish_before_fork
 
 # The engine and the server are imported on demand: clients need neither, and the server loads
 # asyncio and ZeroMQ.
@@ -103,6 +104,7 @@ class Host:
                 daemon=True,
             )
             thread.start()
+            finish_before_fork(thread)
             self._startup = thread
 
     def _start_server(self, server: Server) -> None:

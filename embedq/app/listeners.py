@@ -15,6 +15,7 @@ from embedq.net.listener import GRACE_S, Listener, ListenerStats, not_listening
 from embedq.net.network import Network
 from embedq.net.server import Site, Transport
 from embedq.net.tls import TLS
+from embedq.storage.fork import immortalise, on_fork
 
 if TYPE_CHECKING:
     from embedq.broker.backend import Backend
@@ -93,6 +94,14 @@ class ListenerService:
         self._get_backend = get_backend
         self._network: Network | None = None
         self._listeners: list[BrokerListener] = []
+        on_fork(self)
+
+    def forked_in_child(self) -> None:
+        """Forget the bound listeners, which keep running in the parent."""
+        immortalise(self._network)
+        self._network = None
+        for listener in self._listeners:
+            listener.inner = None
 
     def add(self, listener: BrokerListener) -> None:
         """Add a listener, and bind it immediately if the service is running."""

@@ -10,10 +10,11 @@ from pathlib import Path
 from typing import Final
 
 from embedq.app.client import Client
+from embedq.app.failover import HostHandle
 from embedq.app.host import Host
 from embedq.app.settings import MEMORY, Settings
 from embedq.clock import Clock, SystemClock
-from embedq.errors import EmbedqError, InvalidOption, StoreInUse
+from embedq.errors import EmbedqError, ForkedBroker, InvalidOption, StoreInUse
 from embedq.ipc.address import is_address
 from embedq.limits import Limits
 from embedq.storage.disk.files import check_platform, translate_os_error
@@ -71,7 +72,7 @@ def _connect(settings: Settings, clock: Clock | None, limits: Limits) -> Client:
 def _connect_from_worker(settings: Settings, limits: Limits) -> Client:
     """Reuse the worker process's connection if it leads to the same database."""
     exit_if_importing()
-    backend = CURRENT_WORKER.backend
+    backend = CURRENT_WORKER.backend if CURRENT_WORKER.pid == os.getpid() else None
     if backend is not None and _identity(settings.path) == _identity(backend.path):
         return Client(backend, shared=True)
     return _connect(settings, None, limits)
@@ -86,8 +87,14 @@ def _host_or_connect(settings: Settings, clock: Clock | None, limits: Limits) ->
 
     start_host = partial(_start_host, settings, clock, limits)
     for delay in _backoff():
+        if _needs_sidecar(settings) and find_host(settings.path) is None:
+            return _connect_to_sidecar(settings, None, limits)
         try:
             return Host(settings, clock, limits)
+        except ForkedBroker:
+            if settings.role == "host":
+                raise
+            return _connect_to_sidecar(settings, None, limits)
         except StoreInUse as error:
             if settings.role == "host":
                 raise
@@ -104,8 +111,19 @@ def _host_or_connect(settings: Settings, clock: Clock | None, limits: Limits) ->
     raise in_use
 
 
-def _start_host(settings: Settings, clock: Clock | None, limits: Limits) -> Host:
+def _needs_sidecar(settings: Settings) -> bool:
+    """Return whether this is a forked child that can only host through another process."""
+    from embedq.storage.inherited import INHERITED  # noqa: PLC0415
+
+    return settings.role == "auto" and INHERITED.prevents_hosting(settings.path)
+
+
+def _start_host(settings: Settings, clock: Clock | None, limits: Limits) -> HostHandle:
     """Become the host during failover, and return once clients can connect."""
+    if _needs_sidecar(settings):
+        from embedq.app.sidecar_launcher import make_config, start_sidecar  # noqa: PLC0415
+
+        return start_sidecar(make_config(settings, limits))
     host = Host(settings, clock, limits)
     try:
         host.serve()

@@ -13,7 +13,6 @@ import threading
 import time
 from collections.abc import Callable, Iterator, Mapping
 from contextlib import contextmanager, suppress
-from multiprocessing import spawn
 from typing import Any, Final
 
 import msgspec
@@ -30,6 +29,7 @@ from embedq.ipc.runtime_dir import create_runtime_dir, resolve_runtime_dir
 from embedq.limits import Limits
 from embedq.storage.disk import locks
 from embedq.storage.disk.lockfile import owner_of
+from embedq.support.processes import python_executable
 
 #: How long the last client waits for the sidecar to close the database.
 _EXIT_TIMEOUT_S: Final = 10.0
@@ -114,7 +114,7 @@ def _spawn(config: SidecarConfig) -> subprocess.Popen[bytes]:
     # A new session shields the sidecar from Ctrl-C, so that the application can still drain.
     try:
         process = subprocess.Popen(  # noqa: S603
-            [_interpreter(), "-P", "-m", _MODULE, config.path],
+            [python_executable(), "-P", "-m", _MODULE, config.path],
             stdin=subprocess.PIPE,
             stdout=subprocess.PIPE,
             stderr=None if _is_open(2) else subprocess.DEVNULL,
@@ -149,10 +149,6 @@ def _read_startup_error(process: subprocess.Popen[bytes], config: SidecarConfig)
             hint="see this process's standard error for the sidecar's output",
         )
     return None if line == b"null" else line
-
-
-def _interpreter() -> str:
-    return os.fsdecode(spawn.get_executable() or sys.executable)
 
 
 def _environment(environment: Mapping[str, str]) -> dict[str, str]:

@@ -24,6 +24,7 @@ from embedq.errors import (
 )
 from embedq.storage.disk import descriptors
 from embedq.storage.fork import immortalise
+from embedq.storage.inherited import INHERITED
 
 Durability = Literal["full", "normal"]
 #: For annotations in packages that must not import sqlite3.
@@ -63,6 +64,7 @@ def open_writer(
         raise UnsupportedPlatform(
             f"embedq requires SQLite 3.34 or later; this Python uses {sqlite3.sqlite_version}"
         )
+    INHERITED.close(path, to_write=True)
     try:
         connection = sqlite3.connect(
             path,
@@ -133,6 +135,7 @@ def open_memory() -> sqlite3.Connection:
 
 def open_reader(path: str, *, busy_timeout_s: float = 1.0) -> sqlite3.Connection:
     """Open a read-only connection, for use by one thread at a time."""
+    INHERITED.close(path, to_write=False)
     connection = sqlite3.connect(
         f"file:{quote(os.fsencode(path))}?mode=ro",
         uri=True,
@@ -237,6 +240,7 @@ class ReaderPool:
         self._path = path
         # deque.append and deque.pop are atomic, so no lock is needed.
         self._idle: deque[sqlite3.Connection] = deque()
+        self._busy: set[sqlite3.Connection] = set()
         self._closed = False
 
     def run(self, query: Callable[[sqlite3.Connection], T]) -> T:
@@ -246,6 +250,7 @@ class ReaderPool:
         except IndexError:
             connection = open_reader(self._path)
         try:
+            self._busy.add(connection)
             connection.execute("BEGIN")
             result = query(connection)
             connection.execute("COMMIT")
@@ -253,6 +258,8 @@ class ReaderPool:
             # An open read transaction would block checkpoints, so close it on any exception.
             connection.close()
             raise
+        finally:
+            self._busy.discard(connection)
         if self._closed or len(self._idle) >= _MAX_IDLE_READERS:
             connection.close()
         else:
@@ -281,9 +288,13 @@ class ReaderPool:
             while True:
                 self._idle.pop().close()
 
-    def forked_in_child(self) -> None:
-        """Abandon the parent's connections without closing them."""
-        for connection in self._idle:
+    def forked_in_child(self) -> list[sqlite3.Connection]:
+        """Abandon the parent's connections without closing them, and return them."""
+        connections = [*self._idle, *self._busy]
+        for connection in connections:
             immortalise(connection)
+        if self._busy:
+            INHERITED.closable = False
         self._idle = deque()
         self._closed = True
+        return connections

@@ -14,6 +14,7 @@ from collections.abc import Callable, Iterable, Sequence
 from contextlib import closing, suppress
 from functools import partial
 from itertools import takewhile
+from pathlib import Path
 from typing import Any, TypeVar
 
 import msgspec
@@ -57,6 +58,7 @@ from embedq.storage.disk.lockfile import OwnerLock, PreviousOwner
 from embedq.storage.disk.space import DiskSpace, free_space_for_open
 from embedq.storage.disk.wal import WalHealth, WriteAheadLog, checkpoint_pages, readers_of
 from embedq.storage.fork import immortalise, on_fork
+from embedq.storage.inherited import INHERITED
 from embedq.storage.ops import Ack, Op, PutPlain, SaveState
 from embedq.storage.read import queries
 from embedq.storage.rows import (
@@ -498,6 +500,7 @@ class SqliteStore(SqlStore):
         self._clock = clock
         self._owner = owner
         self._readers = ReaderPool(self.path)
+        self._disconnected = False
         self._wal = WriteAheadLog(connection, checkpoint_pages(connection, limits), clock)
         self._wal_limit = limits.wal_limit_bytes
         self._page_bytes: int = connection.execute("PRAGMA page_size").fetchone()[0]
@@ -718,8 +721,12 @@ class SqliteStore(SqlStore):
 
     def forked_in_child(self) -> None:
         """Disable the store and its read connections in a forked child."""
+        was_open = not (self._disconnected or isinstance(self._stopped, ForkedBroker))
         super().forked_in_child()
-        self._readers.forked_in_child()
+        connections = [*self._readers.forked_in_child(), self.connection]
+        if was_open:
+            wal_index = self._wal_files.get(Path(f"{self.path}-shm"))
+            INHERITED.add((self.files.device, self.files.inode), wal_index, connections)
 
     def close(self, *, clean: bool) -> None:
         """Close the connections, then release the owner lock."""
@@ -732,6 +739,7 @@ class SqliteStore(SqlStore):
         self._readers.close()
         self._owner.guard.allow_wal_removal()
         self.connection.close()
+        self._disconnected = True
         if not clean:
             code = "" if self._stopped is None else self._stopped.code
             with suppress(StorageError):  # the disk may have failed

@@ -22,6 +22,8 @@ from typing import ClassVar, Protocol, TypeVar
 from embedq.clock import Clock, SystemClock
 from embedq.errors import EmbedqError, StoreClosed, StoreFailed
 from embedq.storage import reentry
+from embedq.storage.fork import detect_fork
+from embedq.storage.inherited import INHERITED
 from embedq.storage.ops import Op, PutPlain
 from embedq.storage.store import Store
 from embedq.support.locks import new_lock
@@ -135,6 +137,7 @@ class Writer:
 
         Return False without committing if the writer is contended; the caller must then use `run`.
         """
+        detect_fork()
         if self._contended or self.lock.locked() or self._refusal is not None:
             if self._refusal is not None:
                 raise self._refusal
@@ -162,6 +165,7 @@ class Writer:
 
         A queued task is committed even if the caller is interrupted while waiting.
         """
+        detect_fork()
         if self._refusal is not None:
             raise self._refusal
         if self._contended or self._inline_callers or self.lock.locked():
@@ -203,6 +207,7 @@ class Writer:
 
     def check_caller(self) -> None:
         """Raise UsageError in a signal handler that has interrupted the holder of the lock."""
+        detect_fork()
         reentry.check(self._reentry_guard, self.lock, _PUT)
 
     @property
@@ -213,6 +218,7 @@ class Writer:
 
     def send(self, task: Task, done: Callable[[], object] | None = None) -> None:
         """Queue a task without waiting. The writer thread calls `done` when it has finished."""
+        detect_fork()
         if self._refusal is not None:
             raise self._refusal
         task.done = done
@@ -425,6 +431,8 @@ class Writer:
     def forked(self, reason: EmbedqError) -> None:
         """Reject all tasks in a forked child, and replace the inherited locks."""
         self.refuse(reason)
+        if self.lock.locked():
+            INHERITED.closable = False
         self.lock = new_lock()
         self._reentry_guard = reentry.new_guard()
         self._serving = threading.Lock()

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import os
 import sys
 from typing import TYPE_CHECKING, Final
 
@@ -36,6 +37,8 @@ class _WorkerContext:
 
     def __init__(self) -> None:
         self.backend: RemoteEngine | None = None
+        #: A child that a handler forks has another pid and needs its own connection.
+        self.pid = os.getpid()
         #: The queue that this worker consumes.
         self.queue: str | None = None
 
