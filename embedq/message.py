@@ -30,7 +30,8 @@ class Draft(msgspec.Struct, frozen=True, gc=False):
     """A message that is not stored yet. Use `draft()` to create a validated one.
 
     Times are Unix milliseconds. For `max_attempts`, None means the queue's default and 0 means
-    unlimited.
+    unlimited. A job call with a `unique_key` is not stored while an unfinished call holds that
+    key. With `unique_until_start`, the call does not hold its key while it runs.
     """
 
     # Every put creates a Draft, and a frozen dataclass takes five times as long to create.
@@ -44,6 +45,15 @@ class Draft(msgspec.Struct, frozen=True, gc=False):
     dedup_window_ms: int = _DEDUP_WINDOW_MS
     ordering_key: str | None = None
     max_attempts: int | None = None
+    unique_key: str | None = None
+    unique_until_start: bool = False
+
+
+class UniqueKey(msgspec.Struct, frozen=True):
+    """The value of the internal put option `unique_key`, which only jobs set."""
+
+    key: str
+    until_start: bool = False
 
 
 def draft(

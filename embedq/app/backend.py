@@ -16,6 +16,7 @@ from embedq.app.settings import (
     is_file,
     resolve,
 )
+from embedq.broker.features import Feature
 from embedq.clock import Clock
 from embedq.errors import ForkedBroker, NotRunning, UsageError
 from embedq.events import Events, Listener, check_listener
@@ -76,6 +77,8 @@ class BackendHolder:
         self._declarations: dict[str, dict[str, object]] = {}
         self._queues: dict[str, OpenQueue] = {}
         #: Declared queues that this broker has deleted and not used since.
+        #: The queues that this broker marks as job queues again if it recreates them.
+        self.job_queues: set[str] = set()
         self._deleted: set[str] = set()
         self._stopped = False
         self._closed_memory: RetainedMemoryStore | None = None
@@ -229,7 +232,13 @@ class BackendHolder:
             self._declarations.setdefault(name, {}).update(changes)
             if self.current is not None:
                 backend = self.backend
-                self._queues[name] = backend, backend.declare(name, changes)
+                self._queues[name] = backend, self._declare(backend, name, changes)
+
+    def _declare(self, backend: Backend, name: str, changes: dict[str, object]) -> QueueHandle:
+        handle: QueueHandle = backend.declare(name, changes)
+        if name in self.job_queues and backend.supports(Feature.JOBS):
+            backend.admin.job_register(name)
+        return handle
 
     def forget_queue(self, name: str, *, deleted: bool = False) -> None:
         """Drop the handle of a queue, so that the next `open_queue` declares the queue again."""
@@ -249,7 +258,7 @@ class BackendHolder:
                 backend = self.backend
                 found = self._queues.get(name)
                 if found is None:
-                    handle = backend.declare(name, self._declarations.get(name, {}))
+                    handle = self._declare(backend, name, self._declarations.get(name, {}))
                     found = self._queues[name] = backend, handle
                     self._deleted.discard(name)
         return found

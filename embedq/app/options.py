@@ -7,16 +7,17 @@ import math
 from collections.abc import Callable, Iterable, Iterator, Mapping
 from datetime import datetime
 from difflib import get_close_matches
-from typing import Any, Final, TypedDict, TypeGuard, get_args, get_origin
+from typing import Any, Final, TypedDict, TypeGuard, cast, get_args, get_origin
 
 import msgspec
+from msgspec.structs import replace
 
 from embedq.app.body_sampler import BodySampler
 from embedq.clock import parse_duration
 from embedq.errors import InvalidOption, InvalidPayload, LimitExceeded, short_repr
 from embedq.ids import SEQ_MAX
 from embedq.limits import LIMITS, Limits
-from embedq.message import Draft, draft
+from embedq.message import Draft, UniqueKey, draft
 from embedq.payload import encode
 from embedq.policy import Duration, QueuePolicy, RetryPolicy, WhenFull
 
@@ -292,6 +293,10 @@ def make_draft(kind: int, body: bytes, now_ms: int, window_ms: int, options: Put
 
     `now_ms` is the time of the put, and `window_ms` is the queue's deduplication window.
     """
+    if isinstance(unique := options.get("unique_key"), UniqueKey):
+        public = {name: value for name, value in options.items() if name != "unique_key"}
+        message = make_draft(kind, body, now_ms, window_ms, cast("PutOptions", public))
+        return replace(message, unique_key=unique.key, unique_until_start=unique.until_start)
     check_known("put", options, PutOptions)
     ttl = options.get("ttl")
     available = _available_at_ms(options.get("delay"), options.get("at"), now_ms)

@@ -343,7 +343,7 @@ class Admin:
 
     @requires(Feature.JOBS)
     def job_register(self, queue: str) -> None:
-        """Mark a queue as a job queue, creating the job tables if necessary."""
+        """Mark a queue as a job queue, if it exists. Deleting it removes the mark."""
         self._engine.writer.run(StoreOnlyTask(MarkJobQueue(queue)))
 
     @requires(Feature.JOBS)

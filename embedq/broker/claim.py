@@ -136,7 +136,7 @@ class ClaimTask(Task):
         if self._start is None:
             return ops
         self._group.waiters.wake()  # the limits may allow more than this claim has taken
-        return [*ops, *limiter.usage_ops(self._start.counter, now)]
+        return [*ops, *limiter.usage_ops(now)]
 
     def _start_deliveries(
         self, fresh: list[int], others: list[tuple[int, Entry]], now: int

@@ -47,6 +47,8 @@ def row_from_draft(draft: Draft, now: int) -> Row:
         body=draft.body,
         dedup_key=draft.dedup_key,
         dedup_until=until,
+        unique_key=draft.unique_key,
+        unique_until_start=draft.unique_until_start,
     )
 
 

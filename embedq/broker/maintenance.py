@@ -17,6 +17,7 @@ from embedq.broker.staging import sweep_staged
 from embedq.broker.state import GroupState, QueueState
 from embedq.errors import EmbedqError, StorageError, StoreCorrupt, StoreFailed
 from embedq.lifecycle import Outcome, Reason
+from embedq.storage.limit_state import PruneUsage
 from embedq.storage.ops import (
     Cancel,
     CloseSession,
@@ -285,12 +286,13 @@ class Maintenance:
         self._last_activity = (engine.writer.groups, engine.store.last_seq)
 
     def _prune_dedup_keys(self) -> None:
-        """Delete expired dedup keys and sink records, continuing in the next pass if needed."""
+        """Delete expired dedup keys, rate usage and sink records. The next pass may continue."""
         engine = self._engine
         for _ in range(_BATCHES_PER_PASS):
             forget = PruneDedup(engine.now_ms(), _BATCH_SIZE)
-            engine.writer.run(ExclusiveOpsTask([forget, PruneSinks(forget.now)]))
-            self._pruning = forget.removed == _BATCH_SIZE
+            usage = PruneUsage(forget.now, _BATCH_SIZE)
+            engine.writer.run(ExclusiveOpsTask([forget, usage, PruneSinks(forget.now)]))
+            self._pruning = _BATCH_SIZE in {forget.removed, usage.removed}
             if not self._pruning:
                 break
 

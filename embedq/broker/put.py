@@ -249,7 +249,7 @@ class RowsPut(PutTask):
 
     def _deliverable(self, group: GroupState, now: int) -> Sequence[int]:
         rows, index = self.op.rows, group.index
-        if len(rows) > 1 and any(row.dedup_key is not None for row in rows):
+        if len(rows) > 1 and any(row.dedup_key is not None or row.unique_key for row in rows):
             return ()  # the order depends on which rows turn out to be duplicates
         if not all(stream.live for stream in index.streams):
             return ()  # a message that is not loaded yet may be ahead

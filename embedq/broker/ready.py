@@ -227,7 +227,7 @@ class LimiterHooks(Protocol):
     def can_deliver(self, now: int) -> bool:
         """Return whether `take(1)` would find a message."""
 
-    def usage_ops(self, token: int, now: int) -> Sequence[Op]:
+    def usage_ops(self, now: int) -> Sequence[Op]:
         """Return the operations that store the rate usage of the latest `take`."""
 
     def next_due(self) -> int | None:

@@ -6,14 +6,13 @@ from collections.abc import Mapping, Sequence
 
 from embedq.broker.core import Core, ExclusiveOpsTask
 from embedq.broker.state import GroupState, QueueState
-from embedq.errors import GroupNotFound, InvalidName, InvalidOption, QueueNotFound, short_repr
+from embedq.errors import GroupNotFound, InvalidOption, QueueNotFound, short_repr
 from embedq.limits import Limits
 from embedq.names import check_group_name, check_queue_name
 from embedq.policy import QueuePolicy
 from embedq.storage.ops import DeclareGroup, DeclareQueue, Op, Pause
 from embedq.storage.read.ranges import stored_floors
 from embedq.storage.rows import QueueRow
-from embedq.storage.statements import RESERVED_PREFIX
 from embedq.storage.store import Store
 from embedq.storage.writer import Task
 
@@ -110,12 +109,6 @@ def ensure_queue(engine: Core, name: str, policy: QueuePolicy | None) -> QueueSt
     if queue is not None and (policy is None or policy == queue.policy):
         return queue
     check_queue_name(name)
-    if queue is None and name.startswith(RESERVED_PREFIX):
-        raise InvalidName(
-            f"queue name {name!r} starts with the reserved prefix {RESERVED_PREFIX!r}",
-            hint="choose another name",
-            what="queue name",
-        )
     engine.writer.run(DeclareQueueTask(engine, name, policy))
     return get_queue(engine, name)
 

@@ -32,6 +32,7 @@ from embedq.broker.dispositions import (
 from embedq.broker.redaction import Redact
 from embedq.broker.state import Lease
 from embedq.errors import EmbedqError, InvalidOption, LimitExceeded, NoHost
+from embedq.ipc.rows import Row as WireRow, UniqueKeys
 from embedq.lifecycle import Outcome, Reason
 from embedq.limits import Limits
 from embedq.message import ErrorInfo
@@ -189,9 +190,10 @@ class PutRows(Request, frozen=True, tag=3):
 
     n: int
     queue: int
-    rows: list[Row]
+    rows: list[WireRow]
     wait_ms: int | None = 0
     seen: int = 0
+    unique: UniqueKeys | None = None
 
 
 class SettleAndClaim(Request, frozen=True, tag=4):
@@ -550,7 +552,11 @@ def check_row(row: Row, limits: Limits) -> None:
     _check_range("expires", row.expires, 0, _MAX_TIME_MS)
     _check_range("dedup_until", row.dedup_until, 0, _MAX_TIME_MS)
     _check_range("max_attempts", row.max_attempts, 0, limits.attempts_max)
-    for name, key in (("ordering_key", row.key), ("dedup_key", row.dedup_key)):
+    for name, key in (
+        ("ordering_key", row.key),
+        ("dedup_key", row.dedup_key),
+        ("unique_key", row.unique_key),
+    ):
         if key is not None and not 0 < len(key.encode()) <= limits.key_bytes:
             raise LimitExceeded(
                 f"{name} must be 1 to {limits.key_bytes} bytes long, got {len(key.encode())}",

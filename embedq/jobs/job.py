@@ -31,10 +31,9 @@ from embedq.clock import parse_duration, to_ms
 from embedq.errors import InvalidOption, short_repr
 from embedq.jobs.codec import CallCodec
 from embedq.jobs.handle import JobHandle
-from embedq.message import draft
+from embedq.message import UniqueKey, draft
 from embedq.names import check_key
 from embedq.policy import Duration, RetryPolicy
-from embedq.storage.job_ops import UNIQUE_PREFIX
 from embedq.workers.signature import inspect_signature, is_async
 
 P = ParamSpec("P")
@@ -175,17 +174,21 @@ class Job(Generic[P, C, R]):
         """
         _check_known("job.using", options, EnqueueOptions)
         key = options.pop("unique_key", None)
+        inherited = dict(self._options)
+        if key is not None or "dedup_key" in options:  # either key replaces the other
+            inherited.pop("unique_key", None)
+            inherited.pop("dedup_key", None)
         if key is not None:
             check_key(key, "unique_key")
             if options.get("dedup_key") is not None:
                 message = "unique_key and dedup_key cannot be used together"
                 raise InvalidOption(message, hint="pass only one", argument="unique_key")
             digest = blake2b(f"{self.name}\0{key}".encode(), digest_size=16).hexdigest()
-            options["dedup_key"] = UNIQUE_PREFIX + digest
+            inherited["unique_key"] = UniqueKey(digest)
         changed = copy.copy(self)
         if (limit_key := options.pop("limit_key", None)) is not None:
             changed._limit_key = lambda *_, **__: limit_key  # noqa: SLF001
-        changed._options = {**self._options, **options}  # noqa: SLF001
+        changed._options = {**inherited, **options}  # noqa: SLF001
         return changed
 
     def put_options(

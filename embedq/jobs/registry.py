@@ -164,7 +164,7 @@ class Jobs:
             raise InvalidOption(f"schedule {name!r} already exists", hint=hint, argument="name")
         body = job.codec.encode(args, kwargs)
         options = dict(job.put_options(args, kwargs))
-        if options.keys() & {"delay", "at", "ttl", "dedup_key"}:
+        if options.keys() & {"delay", "at", "ttl", "dedup_key", "unique_key"}:
             raise InvalidOption(
                 "a scheduled job cannot use delay, at, ttl, unique_key or dedup_key",
                 hint='use overlap="skip" to prevent concurrent runs',
@@ -209,6 +209,7 @@ class Jobs:
         """Register a queue once per host, which also detects a takeover by an older version."""
         if not self._is_registered(queue):
             host = self._host()
+            self._broker.holder.job_queues.add(queue)
             self._broker.backend.admin.job_register(queue)
             self._registered[queue] = host
 

@@ -14,11 +14,11 @@ from embedq.lifecycle import FINAL, Outcome
 from embedq.limits import LIMITS
 from embedq.message import AttemptRecord, ErrorInfo
 from embedq.policy import QueuePolicy
-from embedq.storage import job_ops, schema, statements as sql, tail
+from embedq.storage import job_ops, statements as sql, tail
 from embedq.storage.catalogue import Catalogue as Catalogue  # noqa: PLC0414
 from embedq.storage.deletion import DeleteQueue
 from embedq.storage.fanout import deletion_candidates
-from embedq.storage.limit_state import RecordUsage, SaveLimits
+from embedq.storage.limit_state import PruneUsage, RecordUsage, SaveLimits
 from embedq.storage.ops import (
     SESSION_TTL_MS,
     Ack,
@@ -98,6 +98,7 @@ class Applier:
             SaveFloors: lambda op: op.execute(connection),
             SaveLimits: lambda op: op.execute(connection),
             RecordUsage: lambda op: op.execute(connection),
+            PruneUsage: lambda op: op.execute(connection),
             Rewind: self._rewind,
             Pause: self._pause,
             PruneSettled: self._prune_settled,
@@ -119,51 +120,46 @@ class Applier:
             PruneSinks: self._prune_sinks,
             **dict.fromkeys(job_ops.JobOp.__subclasses__(), self._job_op),
         }
-        #: The catalogue at the time the job tables were last seen. A rollback replaces it.
-        self._job_tables_seen: Catalogue | None = None
 
     def apply(self, op: Op) -> None:
         """Execute one operation other than PutPlain and Ack, which the store batches itself."""
         self._handlers[type(op)](op)
 
     def _job_op(self, op: job_ops.JobOp) -> None:
-        self._ensure_job_tables()
         op.execute(self._connection)
-
-    def _ensure_job_tables(self) -> None:
-        if self._job_tables_seen is not self.catalogue:
-            if not job_queries.has_tables(self._connection):
-                schema.JOB_SCHEMA.run(self._connection)
-            self._job_tables_seen = self.catalogue
 
     # ------------------------------------------------------------------------- puts
 
     def _put_rows(self, op: PutRows) -> None:
         op.seqs, op.stored = [], []
         flat: list[object] = []
+        unique: dict[str, int] = {}  # the keys of earlier rows, which are not inserted yet
         for position, row in enumerate(op.rows):
-            key = row.dedup_key
-            if key is not None and (known := self._key_holder(op, key)) is not None:
+            known = None
+            if row.dedup_key is not None:
+                found = self._execute(sql.DEDUP_FIND, (op.queue, row.dedup_key, op.put_at))
+                (known,) = found.fetchone() or (None,)
+            if known is None and (key := row.unique_key) is not None:
+                known = unique.get(key) or job_queries.unique_holder(
+                    self._connection, op.queue, key
+                )
+            if known is not None:
                 op.seqs.append(known)
                 continue
             seq = self._take_seqs(1)
-            if key is not None and key.startswith(job_ops.UNIQUE_PREFIX):
-                job_ops.take_unique_key(self._connection, op.queue, key, seq)
-            elif key is not None:
-                self._execute(sql.DEDUP_SET, (op.queue, key, seq, row.dedup_until))
+            if row.dedup_key is not None:
+                self._execute(sql.DEDUP_SET, (op.queue, row.dedup_key, seq, row.dedup_until))
+            if row.unique_key is not None:
+                unique[row.unique_key] = seq
+                self._execute(
+                    "INSERT INTO job_key(seq,queue,key,until_start) VALUES (?,?,?,?)",
+                    (seq, op.queue, row.unique_key, row.unique_until_start),
+                )
             op.seqs.append(seq)
             op.stored.append(position)
             flat += (seq, op.queue, op.put_at, *row[:9])
         for start, size in sql.split_rows(len(op.stored)):
             self._execute(sql.insert_rows(size), flat[12 * start : 12 * (start + size)])
-
-    def _key_holder(self, op: PutRows, key: str) -> int | None:
-        """Return the seq of the message that holds a dedup key or a job's unique key."""
-        if key.startswith(job_ops.UNIQUE_PREFIX):
-            self._ensure_job_tables()
-            return job_ops.unique_holder(self._connection, op, key)
-        row = self._execute(sql.DEDUP_FIND, (op.queue, key, op.put_at)).fetchone()
-        return None if row is None else int(row[0])
 
     # ------------------------------------------------------------------- deliveries
 
@@ -324,7 +320,6 @@ class Applier:
 
     def _redrive(self, op: Redrive) -> None:
         op.seqs = []
-        has_jobs = job_queries.has_tables(self._connection)
         for dead_id, origin in zip(op.dead_ids, op.origins, strict=True):
             row = self._execute(sql.DEAD_BY_ID, (dead_id, op.queue)).fetchone()
             if row is None:
@@ -353,9 +348,8 @@ class Applier:
             )
             self._execute(sql.insert_rows(1), message)
             self._execute(sql.DEAD_DELETE, (dead_id, op.queue))
-            if has_jobs:
-                resume = op.body is None  # step results are not valid for edited arguments
-                job_ops.record_redrive(self._connection, letter.seq, seq, op.put_at, resume=resume)
+            resume = op.body is None  # step results are not valid for edited arguments
+            job_ops.record_redrive(self._connection, letter.seq, seq, op.put_at, resume=resume)
             op.seqs.append(seq)
 
     def _purge_dead(self, op: PurgeDead) -> None:
@@ -398,6 +392,7 @@ class Applier:
     def _remove_group(self, op: RemoveGroup) -> None:
         self._execute(sql.GROUP_REMOVE, (op.group,))
         self._execute(sql.GROUP_DELIVERIES_REMOVE, (op.group,))
+        self._execute("DELETE FROM rate_usage WHERE grp=?", (op.group,))
         self.catalogue.remove_group(op.group)
 
     def _rewind(self, op: Rewind) -> None:

@@ -6,14 +6,13 @@ import sqlite3
 
 import msgspec
 
-from embedq.policy import QueuePolicy
 from embedq.storage import statements as sql
 from embedq.storage.catalogue import Catalogue
 from embedq.storage.ops import Op
 
 _MESSAGES = "FROM msg WHERE queue=? AND seq>? AND seq<=?"
 #: Prefixes of the meta keys that end with a group id.
-_GROUP_KEYS = (sql.HELD, "deleted:history:", "limits:")
+_GROUP_KEYS = (sql.HELD, "deleted:history:")
 
 
 class DeleteQueue(Op, msgspec.Struct):
@@ -36,22 +35,10 @@ class DeleteQueue(Op, msgspec.Struct):
         for table in ("consumer_group", "dead", "dedup", "stage", "sink"):
             execute(f"DELETE FROM {table} WHERE queue=?", (self.queue,))
         for group in catalogue.members.get(self.queue, {}).values():
+            execute("DELETE FROM rate_usage WHERE grp=?", (group.id,))
             for prefix in _GROUP_KEYS:
                 execute(sql.META_DELETE, (f"{prefix}{group.id}",))
         execute(sql.META_DELETE, (f"deleted:messages:{self.queue}",))
         execute("DELETE FROM queue WHERE id=?", (self.queue,))
         execute(sql.META_RAISE, ("deleted:queue", self.queue))
-        _reserve_deleted_ids(connection)
         catalogue.remove_queue(self.queue)
-
-
-def _reserve_deleted_ids(connection: sqlite3.Connection) -> None:
-    """Keep a row above all deleted ids, because release 0.1.0 assigns the highest id plus one.
-
-    The placeholder has an id that no queue has had, so that a stale handle cannot put into it.
-    """
-    connection.execute(sql.PLACEHOLDER_DELETE)
-    deleted = int(connection.execute(sql.META_GET, ("deleted:queue",)).fetchone()[0])
-    if not connection.execute("SELECT 1 FROM queue WHERE id>? LIMIT 1", (deleted,)).fetchall():
-        name = f"{sql.RESERVED_PREFIX}{deleted + 1}"
-        connection.execute(sql.QUEUE_ADD, (name, QueuePolicy().encode().decode(), 0, 0))

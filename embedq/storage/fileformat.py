@@ -352,7 +352,10 @@ class Pages:
     def _is_valid_entry(self, kind: int, parent: int) -> bool:
         if kind in {_ROOT, _FREE}:
             return parent == 0
-        return _FREE < kind <= _CHILD and 0 < parent <= self.count
+        # In a truncated file, a parent can be beyond the end. The header has the original size.
+        return _FREE < kind <= _CHILD and (
+            0 < parent <= self.count or 0 < parent <= int.from_bytes(self.page(1)[28:32], "big")
+        )
 
 
 class _Header(NamedTuple):

@@ -209,7 +209,7 @@ _INVARIANTS: Final[tuple[tuple[Severity, str, str, str], ...]] = (
         (
             "SELECT count(*), min(seq) FROM dedup WHERE queue NOT IN (SELECT id FROM queue) "
             "AND queue >= 0"
-        ),  # negative ids hold rate usage; see `limit_state`
+        ),  # negative ids hold rate usage; see `format2`
         _BUG,
     ),
     (
@@ -315,10 +315,8 @@ class _Check:
         version = int(str(self._one("PRAGMA user_version")[0]))
         listing = "SELECT type || ' ' || name, sql FROM sqlite_schema"
         actual = dict(self._connection.execute(listing))
-        with closing(sqlite3.connect(":memory:", isolation_level=None)) as fresh:
-            schema.migrate(fresh, 0, schema.MIGRATIONS[:version] or schema.MIGRATIONS)
-            if "table job_step" in actual or "index job_expires" in actual:
-                schema.JOB_SCHEMA.run(fresh)
+        jobs = "table job_step" in actual or "index job_expires" in actual
+        with schema.empty_database(version or schema.VERSION, jobs=jobs) as fresh:
             expected = dict(fresh.execute(listing))
         for name in sorted(expected.keys() - actual.keys()):
             self._report(Severity.DAMAGE, f"{name} is missing", _SALVAGE)
@@ -385,7 +383,7 @@ class _Check:
         if known:
             text = f"{known} dead letters have the reason 'corrupt'"
             self._report(Severity.NOTE, text)
-        for table in schema.RESULT_TABLES if job_queries.has_tables(self._connection) else ():
+        for table in sorted(schema.definitions(self._connection).keys() & schema.RESULT_TABLES):
             rows = self._connection.execute(f"SELECT seq, crc, result FROM {table}")
             damaged = [seq for seq, crc, result in rows if not job_queries.is_intact(crc, result)]
             self._report_bodies(f"{table.replace('_', ' ')} results", damaged, _SALVAGE)

@@ -16,10 +16,8 @@ import msgspec
 from embedq.storage import statements as sql
 from embedq.storage.ops import Op, PutRows
 from embedq.storage.read import jobs as job_queries
-from embedq.storage.read.jobs import DETAIL_TABLES, JOB_NAME, QUEUE_MARKER
+from embedq.storage.read.jobs import DETAIL_TABLES, JOB_NAME
 
-#: A dedup key with this prefix holds until its message is settled, instead of for a fixed window.
-UNIQUE_PREFIX: Final = "embedq-unique:"
 #: How long the id of a cancelled or redriven job remains valid: one week.
 RECORD_TTL_MS: Final = 7 * 24 * 3600 * 1000
 
@@ -42,13 +40,13 @@ class JobOp(Op):
 
 
 class MarkJobQueue(JobOp, msgspec.Struct):
-    """Record that the messages of a queue are jobs."""
+    """Record that the messages of a queue are jobs, if the queue exists."""
 
     queue: str
 
     def execute(self, db: sqlite3.Connection) -> None:
-        """Write the marker."""
-        db.execute(sql.META_SET, (QUEUE_MARKER + self.queue, 1))
+        """Set the flag."""
+        db.execute("UPDATE queue SET is_job=1 WHERE name=? AND NOT is_job", (self.queue,))
 
 
 @cache
@@ -174,29 +172,11 @@ class DeleteSchedule(JobOp, msgspec.Struct):
         db.execute("DELETE FROM schedule WHERE name=?", (self.name,))
 
 
-def unique_holder(db: sqlite3.Connection, put: PutRows, key: str) -> int | None:
-    """Return the unfinished job that holds a unique key.
-
-    The message decides whether the key is held, so no way of settling it can leak the key.
-    """
-    row = db.execute(
-        "SELECT seq FROM job_key WHERE queue=? AND key=?", (put.queue, key)
-    ).fetchone()
-    # The earlier rows of this put have seqs, but are not inserted yet.
-    held = row is not None and (row[0] in put.seqs or job_queries.is_pending(db, row[0]))
-    return row[0] if held else None
-
-
-def take_unique_key(db: sqlite3.Connection, queue: int, key: str, seq: int) -> None:
-    """Assign a unique key to a new job."""
-    db.execute("INSERT OR REPLACE INTO job_key VALUES (?,?,?)", (seq, queue, key))
-
-
 def record_redrive(db: sqlite3.Connection, old: int, new: int, now: int, *, resume: bool) -> None:
     """Point a redriven job's id at its new message. With `resume`, it keeps its steps and key."""
     is_job = db.execute(
         f"{_INSERT} 'redriven',?,?,'',NULL,?,0,0,x'',m.seq,q.name,m.put_at,0,NULL,x'' "
-        f"FROM msg m JOIN queue q ON q.id=m.queue WHERE m.seq=? AND {job_queries.IN_JOB_QUEUE} "
+        f"FROM msg m JOIN queue q ON q.id=m.queue WHERE m.seq=? AND q.is_job "
         "AND NOT EXISTS (SELECT 1 FROM job WHERE seq=?)",
         (now, old, now + RECORD_TTL_MS, new, old),
     ).rowcount

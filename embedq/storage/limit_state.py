@@ -1,8 +1,4 @@
-"""Storage of a group's delivery limits and of its recent usage of rate limits.
-
-Limits are stored in `meta` under "limits:<group id>". Usage is stored in `dedup`, with the negated
-group id in place of a queue id, so that hosts of every version prune the rows when they expire.
-"""
+"""Storage of a group's delivery limits and of its recent usage of rate limits."""
 
 from __future__ import annotations
 
@@ -31,39 +27,63 @@ class SaveLimits(Op, msgspec.Struct):
 
     def execute(self, connection: sqlite3.Connection) -> None:
         """Run the operation in the current transaction."""
-        if self.limits is None:
-            connection.execute(sql.META_DELETE, (f"limits:{self.group}",))
-        else:
-            connection.execute(sql.META_SET, (f"limits:{self.group}", self.limits))
+        connection.execute(
+            "UPDATE consumer_group SET limits=? WHERE id=?", (self.limits, self.group)
+        )
 
 
 class RecordUsage(Op, msgspec.Struct):
-    """Store the usage of one claim. `token` is unique among the group's claims."""
+    """Add to the rate usage of a group."""
 
     group: int
-    token: int
     usage: list[Usage]
 
     def execute(self, connection: sqlite3.Connection) -> None:
         """Run the operation in the current transaction."""
-        for window, deliveries, expires in self.usage:
-            key = f"{self.token}:{window}"
-            connection.execute(sql.DEDUP_SET, (-self.group, key, deliveries, expires))
+        for usage in self.usage:
+            connection.execute(
+                "INSERT INTO rate_usage(grp,window,deliveries,expires) VALUES (?,?,?,?) "
+                "ON CONFLICT(grp,expires,window) "
+                "DO UPDATE SET deliveries=deliveries+excluded.deliveries",
+                (self.group, *usage),
+            )
 
 
-def stored_limits(connection: sqlite3.Connection) -> dict[str, str]:
-    """Return the encoded limits of all groups, by group id as text."""
-    rows = connection.execute(sql.META_RANGE, ("limits:", "limits;"))
-    return {key.removeprefix("limits:"): value for key, value in rows}
+class PruneUsage(Op, msgspec.Struct):
+    """Delete up to `limit` rows of rate usage that expired by `now`. Result: `removed`."""
+
+    now: int
+    limit: int
+    removed: int = 0
+
+    def execute(self, connection: sqlite3.Connection) -> None:
+        """Run the operation in the current transaction."""
+        expired = connection.execute(
+            "SELECT grp,expires,window FROM consumer_group g "
+            "CROSS JOIN rate_usage ON grp=g.id AND expires<=? LIMIT ?",
+            (self.now, self.limit),
+        ).fetchall()
+        connection.executemany(
+            "DELETE FROM rate_usage WHERE grp=? AND expires=? AND window=?", expired
+        )
+        self.removed = len(expired)
+
+
+def stored_limits(connection: sqlite3.Connection) -> dict[int, str]:
+    """Return the encoded limits of the groups that have any, by group id."""
+    return dict(
+        connection.execute("SELECT id,limits FROM consumer_group WHERE limits IS NOT NULL")
+    )
 
 
 def stored_usage(connection: sqlite3.Connection, group: int, now: int) -> list[Usage]:
     """Return a group's unexpired usage in order of expiry."""
     rows = connection.execute(
-        "SELECT key,seq,expires FROM dedup WHERE queue=? AND +expires>? ORDER BY +expires",
-        (-group, now),
+        "SELECT window,deliveries,expires FROM rate_usage WHERE grp=? AND expires>? "
+        "ORDER BY expires",
+        (group, now),
     )
-    return [Usage(key.partition(":")[2], count, expires) for key, count, expires in rows]
+    return list(map(Usage._make, rows))
 
 
 def headers_of(connection: sqlite3.Connection, seqs: list[int]) -> dict[int, bytes | None]:

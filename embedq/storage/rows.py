@@ -42,6 +42,8 @@ class Row(NamedTuple):
     body: bytes
     dedup_key: str | None = None
     dedup_until: int = 0
+    unique_key: str | None = None
+    unique_until_start: bool = False
 
 
 class DeliveryRow(NamedTuple):

@@ -7,10 +7,12 @@ released DDL must not be edited. See "Changing the format" in docs/internals/sto
 from __future__ import annotations
 
 import sqlite3
-from collections.abc import Callable
-from typing import TYPE_CHECKING
+from collections.abc import Callable, Iterator
+from contextlib import closing, contextmanager
+from typing import TYPE_CHECKING, NamedTuple
 
 from embedq.errors import NotAnEmbedqFile, SchemaTooNew
+from embedq.storage import format2
 
 if TYPE_CHECKING:
     import sqlite_utils
@@ -156,6 +158,7 @@ CREATE TABLE sink (
 ) WITHOUT ROWID;
 """
 
+#: Release 0.2.0 added these tables to a file of version 2 when jobs were first used.
 _JOBS = """
 -- Jobs that succeeded, were cancelled or were redriven. Other jobs are rows of msg or dead.
 CREATE TABLE job (
@@ -193,14 +196,6 @@ CREATE TABLE job_progress (
   report BLOB NOT NULL                     -- JSON
 );
 
--- The latest job with each unique key. The key is held while that job's message is unsettled.
-CREATE TABLE job_key (
-  seq   INTEGER PRIMARY KEY,
-  queue INTEGER NOT NULL,
-  key   TEXT NOT NULL,
-  UNIQUE (queue, key)
-);
-
 CREATE TABLE schedule (
   id         INTEGER PRIMARY KEY,
   name       TEXT NOT NULL UNIQUE,
@@ -213,6 +208,55 @@ CREATE TABLE schedule (
 );
 """
 
+#: The `job_key` table of release 0.2.0, which kept only the latest job with each key.
+_LATEST_JOB_KEYS = """
+CREATE TABLE job_key (
+  seq   INTEGER PRIMARY KEY,
+  queue INTEGER NOT NULL,
+  key   TEXT NOT NULL,
+  UNIQUE (queue, key)
+);
+"""
+
+#: Unreleased. Append CREATE TABLE, CREATE INDEX or ADD COLUMN statements: a file that already has
+#: version 3 gains them when it is opened.
+_VERSION_3 = """
+-- 1: the messages are job calls.
+ALTER TABLE queue ADD COLUMN is_job INTEGER NOT NULL DEFAULT 0;
+-- Ranges of seqs in which the queue has no messages, with a checksum.
+ALTER TABLE queue ADD COLUMN gaps BLOB;
+-- JSON list of DeliveryLimit.
+ALTER TABLE consumer_group ADD COLUMN limits TEXT;
+-- The id of the Spark query that published the batch.
+ALTER TABLE sink ADD COLUMN query TEXT;
+-- How long the step ran, in microseconds, and in which attempt.
+ALTER TABLE job_step ADD COLUMN duration INTEGER;
+ALTER TABLE job_step ADD COLUMN attempt INTEGER;
+-- 1: created at run time instead of being declared in code.
+ALTER TABLE schedule ADD COLUMN dynamic INTEGER NOT NULL DEFAULT 0;
+-- 1: removed, although an application may still declare it.
+ALTER TABLE schedule ADD COLUMN removed INTEGER NOT NULL DEFAULT 0;
+CREATE INDEX schedule_due ON schedule (next_tick) WHERE dynamic AND next_tick IS NOT NULL;
+
+-- The unique key of each job. Of the jobs with the same key, only the newest can hold it.
+CREATE TABLE job_key (
+  seq         INTEGER PRIMARY KEY,
+  queue       INTEGER NOT NULL,
+  key         TEXT NOT NULL,
+  until_start INTEGER NOT NULL DEFAULT 0   -- 1: a running job does not hold the key
+);
+CREATE INDEX job_key_lookup ON job_key (queue, key);
+
+-- Recent deliveries that count against the rate limits of a group.
+CREATE TABLE rate_usage (
+  grp        INTEGER NOT NULL,
+  expires    INTEGER NOT NULL,             -- ms
+  window     TEXT NOT NULL,                -- JSON: the scope of the limit, and the limit key
+  deliveries INTEGER NOT NULL,
+  PRIMARY KEY (grp, expires, window)
+) WITHOUT ROWID;
+"""
+
 
 class Script:
     """A migration in plain SQL.
@@ -223,22 +267,66 @@ class Script:
     def __init__(self, text: str) -> None:
         self._text = text
 
+    def statements(self) -> Iterator[str]:
+        """Yield the statements, without the comments that precede them."""
+        statement = ""
+        for line in self._text.splitlines(keepends=True):
+            if statement or not line.startswith(("--", "\n")):
+                statement += line
+            if ";" in line and sqlite3.complete_statement(statement):
+                yield statement.rstrip(";\n")
+                statement = ""
+
     def run(self, connection: sqlite3.Connection) -> None:
         """Execute the script in the current transaction."""
         # Statement by statement: `executescript` would commit the migration's own transaction.
-        statement = ""
-        for line in self._text.splitlines(keepends=True):
-            statement += line
-            if sqlite3.complete_statement(statement):
-                connection.execute(statement)
-                statement = ""
+        for statement in self.statements():
+            connection.execute(statement)
+
+
+class Addition(NamedTuple):
+    """A statement that creates the table or index `name`, or appends `column` to `table`."""
+
+    statement: str
+    name: str
+    table: str
+    column: str = ""  # the whole definition
+
+    @classmethod
+    def parse(cls, statement: str) -> Addition:
+        """Describe a CREATE TABLE, CREATE INDEX or ADD COLUMN statement."""
+        head, _, column = statement.partition(" ADD COLUMN ")
+        words = head.replace(" UNIQUE INDEX ", " INDEX ", 1).split(maxsplit=5)
+        return cls(statement, words[2], words[4 if words[1] == "INDEX" else 2], column)
+
+
+class _Version3(Script):
+    """Adds the objects that a file lacks. Messages, results and steps are not rewritten."""
+
+    def run(self, connection: sqlite3.Connection) -> None:
+        has_keys = "job_key" in definitions(connection)
+        if has_keys:  # SQLite cannot drop a UNIQUE constraint
+            connection.execute("ALTER TABLE job_key RENAME TO latest_job_key")
+        for addition in missing_additions(connection):
+            connection.execute(addition.statement)
+        if has_keys:
+            connection.execute(
+                "INSERT INTO job_key(seq,queue,key) "
+                f"SELECT seq,queue,{format2.UNIQUE_KEY} FROM latest_job_key "
+                "WHERE +seq IN (SELECT seq FROM msg) OR +seq IN (SELECT seq FROM dead)"
+            )
+            connection.execute("DROP TABLE latest_job_key")
+        format2.convert_rows(connection)
 
 
 #: An SQL script, or a function that rebuilds tables with sqlite-utils.
 Migration = Script | Callable[["sqlite_utils.Database"], None]
 
+_LATEST = _Version3(_JOBS + _VERSION_3)
+_ADDITIONS = tuple(map(Addition.parse, _LATEST.statements()))
+
 #: Entry n migrates from version n to n + 1. Never edit a released migration.
-MIGRATIONS: tuple[Migration, ...] = (Script(_VERSION_1), Script(_VERSION_2))
+MIGRATIONS: tuple[Migration, ...] = (Script(_VERSION_1), Script(_VERSION_2), _LATEST)
 
 #: The current format version.
 VERSION = len(MIGRATIONS)
@@ -246,20 +334,46 @@ VERSION = len(MIGRATIONS)
 #: The tables of version 1, which every embedq database has.
 FIRST_TABLES = ("meta", "queue", "consumer_group", "msg", "delivery", "dead", "dedup", "session")
 
-TABLES = (*FIRST_TABLES, "stage", "sink")
-
-#: Creates the job tables when jobs are first used. They do not raise the format version, so
-#: release 0.1.0 can still open the file.
-JOB_SCHEMA = Script(_JOBS)
+_SECOND_TABLES = (*FIRST_TABLES, "stage", "sink")
+TABLES = tuple(dict.fromkeys([*_SECOND_TABLES, *(each.table for each in _ADDITIONS)]))
 JOB_TABLES = ("job", "job_step", "job_progress", "job_key", "schedule")
 #: The job tables that have a result and its checksum.
 RESULT_TABLES = JOB_TABLES[:2]
-ALL_TABLES = (*TABLES, *JOB_TABLES)
 
 
 def tables_of(version: int) -> tuple[str, ...]:
-    """Return the tables of a version of the schema."""
-    return FIRST_TABLES if version == 1 else TABLES
+    """Return the tables that every file of a version has."""
+    return {1: FIRST_TABLES, 2: _SECOND_TABLES}.get(version, TABLES)
+
+
+def definitions(connection: sqlite3.Connection) -> dict[str, str]:
+    """Return the CREATE statement of each table and index, by name."""
+    return dict(connection.execute("SELECT name,ifnull(sql,'') FROM main.sqlite_schema"))
+
+
+def missing_additions(connection: sqlite3.Connection) -> list[Addition]:
+    """Return the tables, indexes and columns of the latest version that a database lacks."""
+    found = definitions(connection)
+    return [
+        each
+        for each in _ADDITIONS
+        if each.name not in found or (each.column and f", {each.column}" not in found[each.name])
+    ]
+
+
+def optional_columns(table: str) -> int:
+    """Return how many trailing columns are absent from the rows that older versions stored."""
+    return (table == "job_key") + sum(1 for a in _ADDITIONS if a.column and a.table == table)
+
+
+@contextmanager
+def empty_database(version: int = VERSION, *, jobs: bool = False) -> Iterator[sqlite3.Connection]:
+    """Yield an in-memory database of a version. `jobs` adds the optional tables of version 2."""
+    with closing(sqlite3.connect(":memory:", isolation_level=None)) as connection:
+        migrate(connection, 0, MIGRATIONS[:version])
+        if jobs and version == format2.VERSION:
+            Script(_JOBS + _LATEST_JOB_KEYS).run(connection)
+        yield connection
 
 
 def version_of(connection: sqlite3.Connection, path: str) -> int:
@@ -295,21 +409,31 @@ def migrate(
 
     If the process is killed, the next open resumes after the last completed step.
     """
+    if version == VERSION and (missing := missing_additions(connection)):
+        with _transaction(connection):
+            for addition in missing:
+                connection.execute(addition.statement)
     for number in range(version, len(migrations)):
         step = migrations[number]
-        connection.execute("BEGIN IMMEDIATE")
-        try:
+        with _transaction(connection):
             if isinstance(step, Script):
                 step.run(connection)
             else:
                 _run_with_sqlite_utils(connection, step)
             connection.execute(f"PRAGMA application_id={APPLICATION_ID}")
             connection.execute(f"PRAGMA user_version={number + 1}")
-            connection.execute("COMMIT")
-        except BaseException:
-            if connection.in_transaction:
-                connection.execute("ROLLBACK")
-            raise
+
+
+@contextmanager
+def _transaction(connection: sqlite3.Connection) -> Iterator[None]:
+    connection.execute("BEGIN IMMEDIATE")
+    try:
+        yield
+        connection.execute("COMMIT")
+    except BaseException:
+        if connection.in_transaction:
+            connection.execute("ROLLBACK")
+        raise
 
 
 def _run_with_sqlite_utils(

@@ -334,19 +334,8 @@ TALLY_SETTLED = (
 
 # -------------------------------------------------------------------------- catalogue
 
-#: Name prefix of the placeholder row that reserves the ids of deleted queues. Its id follows.
-RESERVED_PREFIX = "embedq.reserved."
-#: True for that row, unless a 0.1.0 host has used it as a queue.
-_PLACEHOLDER = (
-    f"name='{RESERVED_PREFIX}'||id AND stored=0 AND dead=0 "
-    "AND NOT EXISTS (SELECT 1 FROM consumer_group g WHERE g.queue=queue.id)"
-)
-PLACEHOLDER_DELETE = f"DELETE FROM queue WHERE name GLOB '{RESERVED_PREFIX}*' AND {_PLACEHOLDER}"
-QUEUES = (
-    "SELECT id,name,policy,paused,stored,dead,last FROM queue "
-    f"WHERE NOT ({_PLACEHOLDER}) ORDER BY id"
-)
-QUEUE_NAMES = f"SELECT id,name,retained FROM queue WHERE NOT ({_PLACEHOLDER})"
+QUEUES = "SELECT id,name,policy,paused,stored,dead,last FROM queue ORDER BY id"
+QUEUE_NAMES = "SELECT id,name,retained FROM queue"
 #: Prefix of the meta key that marks an offset group. The group id follows.
 HELD = "held:"
 _HOLD = f"(SELECT CAST(value AS INTEGER) FROM meta WHERE key='{HELD}'||consumer_group.id)"

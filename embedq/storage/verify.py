@@ -19,7 +19,6 @@ from typing import Final, Protocol, TypeVar
 from embedq.clock import Clock, SystemClock
 from embedq.errors import StoreCorrupt
 from embedq.storage import schema
-from embedq.storage.read import jobs as job_queries
 
 T = TypeVar("T")
 Key = tuple[object, ...]
@@ -192,7 +191,7 @@ class Verifier:
     def _plan(self, connection: sqlite3.Connection) -> None:
         files = connection.execute("PRAGMA database_list").fetchall()
         self._path = next((file for _, name, file in files if name == "main"), "") or self._path
-        for table in schema.ALL_TABLES if job_queries.has_tables(connection) else schema.TABLES:
+        for table in schema.TABLES:
             primary, *indexes = _trees_of(connection, table)
             self._trees += [primary, *indexes]
             self._indexes[table] = indexes

@@ -10,7 +10,6 @@ from time import monotonic, sleep
 
 import pytest
 
-from embedq import Broker
 from tests.processes import TIMEOUT_S, kill, line_of
 from tests.released import ROOT
 
@@ -155,37 +154,16 @@ def test_cached_handle_does_not_reach_another_queue(start):
     assert stored == {"other": 0, "work": 1}
 
 
-def test_host_of_release_0_1_0_does_not_reuse_a_queue_id(start, released_env, tmp_path):
-    host, old = start(), start(released_env)
-    with Broker(tmp_path / "q.db", role="client") as client:
-        stale = client.queue("deleted")
-        stale.put(1)
-        assert host("broker.queue('deleted').delete()") == 1
-        kill(host)
-        assert old("broker.queue('other').stats().stored") == 0
-        stale.put(2)
-        assert {each.name: each.stored for each in client.stats().queues if each.stored} == {
-            "deleted": 1
-        }
-    kill(old)
-    assert start()("sorted(each.name for each in broker.stats().queues)") == [
-        "deleted",
-        "other",
-        "work",
-    ]
-
-
-def test_host_of_release_0_1_0(start, starts, released_env):
-    host = start(rate="1/h")
+def test_limits_apply_to_a_client_of_release_0_1_0(start, starts, released_env):
+    start(rate="1/h")
     old = start(released_env)
     old("put('b c')")
     starts(1)
     assert old("queue.get(timeout=0)").startswith("Empty")
-    host("broker.queue('other').put(1), broker.queue('other').delete()")
-    host.stdin.close()
-    assert host.wait(TIMEOUT_S) == 0
-    stored = old("{each.name: each.stored for each in broker.stats().queues}")
-    assert stored == {"work": 1, "embedq.reserved.3": 0}
+
+
+def test_host_of_release_0_1_0(start, released_env):
+    start(released_env)
     client = start()
     for call in ("queue.join()", "asyncio.run(queue.ajoin())", "queue.delete()"):
         assert client(call).startswith("UnsupportedOption: the host does not support")

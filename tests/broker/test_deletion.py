@@ -9,7 +9,7 @@ from embedq.broker import deletion
 from embedq.broker.join import join
 from embedq.broker.limits.options import parse_limits
 from embedq.broker.registry import DeclareGroupTask
-from embedq.errors import GroupNotFound, InvalidName, QueueNotFound, StaleLease
+from embedq.errors import GroupNotFound, QueueNotFound, StaleLease
 from embedq.message import draft
 from embedq.policy import QueuePolicy
 from embedq.storage.ops import PutPlain
@@ -106,13 +106,11 @@ def test_id_is_not_reused_after_a_crash(path, clock):
         assert second.queue("other").id > deleted.id
 
 
-def test_deletions_leave_one_placeholder_with_an_unused_id(engine):
-    for _ in range(3):
-        deleted = engine.queue("temporary").id
+def test_ids_are_reserved_without_a_placeholder(engine):
+    for expected in (1, 2, 3):
+        assert engine.queue("temporary").id == expected
         engine.admin.delete_queue("temporary")
-        assert count(engine, "queue") == count(engine, f"queue WHERE id>{deleted}") == 1
-    with pytest.raises(InvalidName):
-        engine.queue(f"embedq.reserved.{deleted + 1}")
+        assert count(engine, "queue") == 0
 
 
 def test_interruption_after_the_commit(engine, queue, group, monkeypatch):

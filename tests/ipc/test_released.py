@@ -1,4 +1,4 @@
-"""Processes of release 0.1.0 and of this tree share a database, in every role."""
+"""Processes of each release and of this tree share a database, in every role."""
 
 import json
 import os
@@ -9,7 +9,7 @@ from contextlib import ExitStack
 import pytest
 
 from tests.processes import line_of
-from tests.released import ROOT
+from tests.released import COMMITS, ROOT
 
 pytestmark = pytest.mark.slow
 
@@ -32,8 +32,9 @@ class Process(subprocess.Popen):
         return json.loads(line_of(self))
 
 
-@pytest.fixture
-def start(tmp_path, released_env):
+@pytest.fixture(params=COMMITS)
+def start(tmp_path, release_envs, request):
+    released_env = release_envs[request.param]
     environments = {"old": released_env, "new": {**os.environ, "PYTHONPATH": str(ROOT)}}
     with ExitStack() as stack:
 
@@ -65,11 +66,10 @@ def test_client_works_with_a_host_of_the_other_version(start, first, second):
     assert client("jobs.purge()") == 2
 
 
-@BOTH_WAYS
 @pytest.mark.parametrize("path", ["q.db", "d" * 110 + "/q.db"], ids=["short path", "long path"])
-def test_leases_survive_a_failover_to_the_other_version(start, first, second, path):
-    host = start(first, "host", path)
-    clients = [start(first, "client", path), start(second, "auto", path)]
+def test_leases_survive_a_failover_that_migrates_the_file(start, path):
+    host = start("old", "host", path)
+    clients = [start("old", "client", path), start("new", "auto", path)]
     host("jobs.put_many(['acked', 'held'] * 2)")
     for client in clients:
         client("jobs.get(20).ack(), (d := jobs.get(20)).body")

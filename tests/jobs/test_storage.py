@@ -40,12 +40,6 @@ def job_rows(path):
         return [db.execute(f"SELECT * FROM {table}").fetchall() for table in schema.JOB_TABLES]
 
 
-def test_tables_are_not_created_by_reads(idle):
-    assert idle.jobs.list() == idle.jobs.schedules() == []
-    with pytest.raises(sqlite3.OperationalError, match="no such table"):
-        job_rows(idle.settings.path)
-
-
 def test_backup_contains_jobs(path, tmp_path):
     populate(path, tmp_path / "copy.db")
     assert all(job_rows(path))
@@ -100,21 +94,19 @@ def host(path, env=None):
 
 
 @pytest.mark.slow
-def test_file_of_the_release_is_upgraded_and_the_release_can_still_host_it(path, released_env):
-    with host(path, released_env):
-        pass
-    ids = populate(path)
+def test_host_without_jobs_runs_stored_calls_and_its_file_is_upgraded(path, released_env):
     with host(path, released_env), Broker(path, role="client") as client:
         job = client.job(abs, name="abs")
-        client.queue("abs").put({"job": "abs", "args": [1]})
+        receipt = client.queue("abs").put({"job": "abs", "args": [1]})
         wait_until(lambda: client.queue("abs").stats().length == 0)
         assert len(client.queue("abs").dead) == 0
-        for call in (lambda: job.enqueue(1), client.jobs.list, lambda: client.get_job(ids[0])):
+        for call in (lambda: job.enqueue(1), client.jobs.list, lambda: client.get_job(receipt.id)):
             with pytest.raises(UnsupportedOption):
                 call()
+    ids = populate(path)
     with Broker(path) as broker:
         assert broker.get_job(ids[2]).result(0) == "value-2"
-        assert broker.queue("plain").stats().length == 2
+        assert broker.queue("plain").stats().length == 1
     assert check(path).findings == []
 
 

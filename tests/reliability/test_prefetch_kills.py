@@ -72,9 +72,12 @@ def test_crash_is_recorded_as_a_crash_of_the_host(path):
     assert letter.attempts[0].error.type == "HostDied"
 
 
-def test_released_host_recovers_prefetched_messages(path, released_env):
+def test_recovery_survives_the_refused_takeover_of_a_release(path, released_env):
     crash(path)
-    assert sorted(run_host(path, "thread", env=released_env)) == AFTER_KILL
+    command = [sys.executable, "-P", prefetching_host.__file__, path, "thread"]
+    done = subprocess.run(command, env=released_env, capture_output=True, timeout=100, check=False)
+    assert b"SchemaTooNew" in done.stderr
+    assert run_host(path, "thread") == AFTER_KILL
 
 
 def test_power_loss_charges_no_unstarted_message(path):

@@ -40,12 +40,16 @@ def old(tmp_path: Path) -> Path:
 
 
 def contents(path: Path) -> dict[str, list[tuple]]:
-    with closing(sqlite3.connect(f"file:{path}?mode=ro", uri=True)) as connection:
-        return {
-            table: connection.execute(f"SELECT * FROM {table}").fetchall()
-            for table in schema.FIRST_TABLES
-            if table != "meta"
-        }
+    """Return the tables and columns of format 1."""
+    found = {}
+    with (
+        schema.empty_database(1) as first,
+        closing(sqlite3.connect(f"file:{path}?mode=ro", uri=True)) as connection,
+    ):
+        for table in set(schema.FIRST_TABLES) - {"meta"}:
+            columns = ",".join(row[1] for row in first.execute(f"PRAGMA table_info({table})"))
+            found[table] = connection.execute(f"SELECT {columns} FROM {table}").fetchall()
+    return found
 
 
 def version_of(path: Path) -> int:
@@ -148,7 +152,7 @@ def test_format_1_reader_rejects_a_migrated_file(
 ) -> None:
     open_store(old).close(clean=True)
     monkeypatch.setattr(schema, "VERSION", 1)
-    with pytest.raises(SchemaTooNew, match="schema version 2; this embedq reads versions up to 1"):
+    with pytest.raises(SchemaTooNew, match="schema version 3; this embedq reads versions up to 1"):
         open_store(old)
 
 
@@ -208,22 +212,3 @@ def test_file_written_by_the_release_opens_complete(path, clock, released_env, e
     assert sorted(received) == b"delayed leased options published retry staged".split()
     with Broker(path) as broker:
         assert [letter.reason for letter in broker.queue("q").dead.list()] == ["rejected"]
-
-
-READ_WITH_THE_RELEASE = """
-import sys
-from embedq import Broker
-from embedq.storage.inspect import check
-
-assert check(sys.argv[1]).findings == []
-with Broker(sys.argv[1]) as broker:
-    assert broker.queue("q").get(30).body == {"n": 1}
-"""
-
-
-@pytest.mark.slow
-def test_release_reads_a_file_written_by_this_version(path, released_env):
-    with Broker(path) as broker:
-        broker.queue("q").put({"n": 1}, priority=3, headers={"a": "b"})
-    command = [sys.executable, "-c", READ_WITH_THE_RELEASE, path]
-    subprocess.run(command, cwd=path.parent, env=released_env, check=True, timeout=120)

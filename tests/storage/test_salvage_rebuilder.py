@@ -30,8 +30,10 @@ def rebuild(new):
     rebuild.add(Row("meta", ("store_key", b"k" * 16)))
     rebuild.add(Row("meta", ("epoch", 4)))
     rebuild.add(Row("meta", ("seq_reserved", RESERVED)))
-    rebuild.add(Row("queue", (1, "orders", QueuePolicy().encode().decode(), 0, 0, 0, 0, None)))
-    rebuild.add(Row("consumer_group", (2, 1, "default", 0, 0)))
+    rebuild.add(
+        Row("queue", (1, "orders", QueuePolicy().encode().decode(), 0, 0, 0, 0, None, 0, None))
+    )
+    rebuild.add(Row("consumer_group", (2, 1, "default", 0, 0, None)))
     return rebuild
 
 

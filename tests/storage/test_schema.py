@@ -96,7 +96,7 @@ def test_migrating_the_latest_version_does_nothing(empty: sqlite3.Connection) ->
     statements: list[str] = []
     empty.set_trace_callback(statements.append)
     schema.migrate(empty, schema.VERSION)
-    assert statements == []
+    assert [each for each in statements if not each.startswith("SELECT")] == []
 
 
 @pytest.mark.parametrize("version", [schema.VERSION + 1, 99])

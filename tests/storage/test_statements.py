@@ -108,7 +108,8 @@ def test_every_index_is_used(database: sqlite3.Connection) -> None:
     indexes = [
         name
         for (name,) in database.execute(
-            "SELECT name FROM sqlite_schema WHERE sql LIKE 'CREATE INDEX%'"
+            "SELECT name FROM sqlite_schema WHERE sql LIKE 'CREATE INDEX%' "
+            f"AND tbl_name NOT IN {schema.JOB_TABLES}"
         )
     ]
     assert [name for name in indexes if name not in steps] == []

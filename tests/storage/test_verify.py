@@ -275,7 +275,7 @@ def test_batch_size_is_bounded_within_one_priority(tmp_path):
             most = max(most, verifier.checked - before)
         assert most <= 1_000
         assert verifier.checked >= 40_000
-        assert file.reads < 70
+        assert file.reads <= 45 + len(verifier._trees)
 
 
 def test_slow_step_shrinks_the_batch(tmp_path):

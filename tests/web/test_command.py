@@ -7,6 +7,7 @@ import subprocess
 import sys
 from contextlib import closing, contextmanager
 from functools import partial
+from pathlib import Path
 
 import httpx
 import pytest
@@ -121,7 +122,10 @@ def test_dashboard_follows_the_application_and_never_keeps_the_database(client, 
 
 @pytest.mark.slow
 def test_host_of_the_previous_release(client, database, released_env, tmp_path):
-    with python("-c", HOST, database, env=released_env, cwd=tmp_path) as host:
+    Path(database).unlink()  # the release cannot host a file of the current format
+    dead = 'q = broker.queue("orders"); q.put("card"); q.get().reject("no"); q.put('
+    program = HOST.replace('broker.queue("orders").put(', dead)
+    with python("-c", program, database, env=released_env, cwd=tmp_path) as host:
         assert line_of(host) == "ready\n"
         wait_until(lambda: find_host(database))
         pages = crawl(client)

@@ -14,6 +14,7 @@ from embedq.broker.registry import declare_queue
 from embedq.errors import ScheduleNotFound
 from embedq.storage.job_ops import (
     DeleteSchedule,
+    MarkJobQueue,
     SaveSchedule,
 )
 from embedq.storage.ops import Op
@@ -162,7 +163,8 @@ class ScheduleTask(Task):
             return () if record == stored else (SaveSchedule(record),)
         self.put = self._request.next_task(None)
         ops = self.put.prepare()
-        return () if self.put.full else (*ops, SaveSchedule(record, self.put.op))
+        mark = MarkJobQueue(record.definition.queue)  # the queue may have been recreated
+        return () if self.put.full else (*ops, mark, SaveSchedule(record, self.put.op))
 
     def apply(self) -> None:
         """Apply the put."""

@@ -184,13 +184,13 @@ class Limiter:
         self._group.waiters.wake()  # `_begin` may have removed the expiry that a claim waits for
         return True
 
-    def usage_ops(self, token: int, now: int) -> Sequence[Op]:
+    def usage_ops(self, now: int) -> Sequence[Op]:
         """Return the operations that store the rate usage of the latest `take`."""
         usage = [
             Usage(msgspec.json.encode((scope.limit.scope, key)).decode(), count, now + period)
             for (scope, key, period), count in self._usage.items()
         ]
-        return [RecordUsage(self._group.id, token, usage)] if usage else ()
+        return [RecordUsage(self._group.id, usage)] if usage else ()
 
     def next_due(self) -> int | None:
         """Return the time (ms) at which a rate may allow a waiting message, or None."""
@@ -358,7 +358,7 @@ def load_limits(engine: Core) -> None:
     stored = engine.store.query(limit_state.stored_limits)
     for group in engine.groups():
         try:
-            encoded = stored.get(str(group.id), "[]")
+            encoded = stored.get(group.id, "[]")
             limits = msgspec.json.decode(encoded, type=tuple[DeliveryLimit, ...])
         except (msgspec.MsgspecError, TypeError) as error:
             _log.warning("ignoring the damaged limits of %r: %s", group, error)

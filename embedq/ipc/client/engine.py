@@ -43,6 +43,7 @@ from embedq.ipc.protocol import (
     disposition_to_wire,
     error_from_wire,
 )
+from embedq.ipc.rows import rows_to_wire
 from embedq.ipc.rpc import (
     OnProgress,
     admin_proxy,
@@ -527,8 +528,8 @@ class RemoteEngine:
     ) -> BuildRequest:
         check_batch(queue, [len(draft.body) for draft in drafts], self.limits)
         now = self.now_ms()
-        rows = [row_from_draft(draft, now) for draft in drafts]
-        return lambda n, seen: protocol.PutRows(n, queue.id, rows, _to_ms(timeout), seen)
+        rows, unique = rows_to_wire([row_from_draft(draft, now) for draft in drafts])
+        return lambda n, seen: protocol.PutRows(n, queue.id, rows, _to_ms(timeout), seen, unique)
 
     def _request(
         self,

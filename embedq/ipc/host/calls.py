@@ -78,9 +78,21 @@ class CallHandler:
                 _call_soon(loop, self._respond, session, frame)
 
             response = await self._run(handler, bytes(request.args), progress)
+            if request.verb in {"job_register", "declare"}:
+                await self._keep_job_queue(session, request)
             if len(response) <= _MAX_CACHED_BYTES or not is_idempotent(handler):
                 session.cache_result(n, response)
         self._respond(session, protocol.CallResult(n, msgspec.Raw(response)), 64 + len(response))
+
+    async def _keep_job_queue(self, session: Session, request: protocol.Call) -> None:
+        """Mark a job queue again when a client recreates it. Release 0.2.0 registers only once."""
+        queue = msgspec.msgpack.decode(request.args)[0]
+        if request.verb == "job_register":
+            session.job_queues.add(queue)
+        elif queue in session.job_queues:
+            await self._loop.run_in_executor(
+                self._executor, self._engine.admin.job_register, queue
+            )
 
     async def _run(self, handler: Handler, args: bytes, progress: OnProgress) -> bytes:
         if hasattr(handler, "acall"):

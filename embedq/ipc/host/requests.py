@@ -23,6 +23,7 @@ from embedq.ipc import protocol
 from embedq.ipc.host.calls import CallHandler, OnWorkerExit
 from embedq.ipc.host.session import Session, SessionLease
 from embedq.ipc.protocol import check_put, check_row, disposition_from_wire, error_to_wire
+from embedq.ipc.rows import rows_from_wire, rows_to_wire
 from embedq.ipc.rpc import Handler
 from embedq.storage.ops import Op, PutResult
 from embedq.storage.writer import Task
@@ -229,7 +230,7 @@ class RequestHandler:
         queue = self.queue(request.queue)
         check_put(request)
         if queue.policy.max_length is not None:
-            rows = [plain_row(request.kind, body) for body in request.bodies]
+            rows, _ = rows_to_wire([plain_row(request.kind, body) for body in request.bodies])
             as_rows = protocol.PutRows(n, request.queue, rows, None, request.seen)
             self._as_task(self._put_bounded)(session, as_rows)
             return
@@ -320,14 +321,15 @@ class RequestHandler:
         if recorded is not None:
             self.respond(session, _recorded_rows_result(n, recorded))
             return
-        for row in request.rows:
+        rows = rows_from_wire(request.rows, request.unique)
+        for row in rows:
             check_row(row, engine.limits)
         queue = self.queue(request.queue)
         if queue.policy.max_length is not None:
             self._as_task(self._put_rows_bounded)(session, request)
             return
         check_batch(queue, [len(row.body) for row in request.rows], engine.limits)
-        put = RowsPut(engine, queue, request.rows, engine.now_ms())
+        put = RowsPut(engine, queue, rows, engine.now_ms())
         task = IdempotentRowsPut(put, session.request_log, n)
         self._close_plain_puts()
         self._commits.append((task, partial(self._put_rows_done, session, n, task)))
@@ -355,7 +357,7 @@ class RequestHandler:
         return await aput_idempotent(
             self._engine,
             self.queue(request.queue),
-            request.rows,
+            rows_from_wire(request.rows, request.unique),
             numbers=session.request_log,
             n=request.n,
             timeout=None if request.wait_ms is None else request.wait_ms / 1000,

@@ -80,6 +80,8 @@ class Session:
         #: Request numbers of the latest settlements recorded in `request_log`.
         self.recorded: deque[int] = deque()
         self.subscriptions: dict[str, Callable[[], None]] = {}
+        #: The queues that the client has registered as job queues.
+        self.job_queues: set[str] = set()
         self._outbox: deque[tuple[Response, int]] = deque()
         self.unsent_bytes = 0
         self._writable: asyncio.Event | None = None

@@ -20,6 +20,7 @@ from embedq.storage.connection import (
     translate_error,
 )
 from embedq.storage.read import scan
+from embedq.storage.read.legacy import emulate_current_format
 from embedq.storage.read.scan import ScanInfo, ScanRequest, ScanResult, ScanSource
 
 if TYPE_CHECKING:
@@ -68,6 +69,7 @@ class _FileScanner(Scanner):
             self._connection = connection
             connection.execute("BEGIN")
             try:
+                emulate_current_format(connection)
                 return query(connection)
             finally:
                 connection.execute("ROLLBACK")

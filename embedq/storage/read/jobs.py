@@ -22,8 +22,6 @@ STATES: Final[tuple[str, ...]] = get_args(JobState)
 FINAL_STATES: Final = frozenset({"succeeded", "failed", "cancelled"})
 #: The consumer group that runs jobs.
 JOB_GROUP: Final = "default"
-#: Prefix of the meta key that marks a job queue. The queue name follows.
-QUEUE_MARKER: Final = "jobs:"
 #: Tables whose rows belong to the job in their `seq` column.
 DETAIL_TABLES: Final = ("job_step", "job_progress", "job_key")
 PAGE_MAX: Final = 1_000
@@ -36,7 +34,6 @@ JOB_NAME: Final = (
     "ifnull(CASE WHEN json_valid(CAST(m.body AS TEXT)) "
     "THEN CAST(json_extract(CAST(m.body AS TEXT),'$.job') AS TEXT) END,'')"
 )
-IN_JOB_QUEUE: Final = f"EXISTS (SELECT 1 FROM meta WHERE key='{QUEUE_MARKER}'||q.name)"
 _JOIN_GROUP: Final = f"LEFT JOIN consumer_group g ON g.queue=m.queue AND g.name='{JOB_GROUP}'"
 _UNSETTLED: Final = (
     "m.seq>ifnull(g.floor,0) AND NOT EXISTS "
@@ -55,7 +52,7 @@ _FAILED: Final = f"""
 SELECT m.seq AS seq, {JOB_NAME} AS name, q.name AS queue, 'failed' AS state, {_CALL},
   0, m.put_at, NULL, NULL, m.died, m.reason||': '||m.detail, m.attempts
 FROM dead m CROSS JOIN queue q ON q.id=m.queue {_JOIN_GROUP}
-WHERE {IN_JOB_QUEUE} AND m.grp=ifnull(g.id,m.grp)
+WHERE q.is_job AND m.grp=ifnull(g.id,m.grp)
 """
 _PENDING: Final = f"""
 SELECT m.seq AS seq, {JOB_NAME} AS name, q.name AS queue,
@@ -68,7 +65,7 @@ SELECT m.seq AS seq, {JOB_NAME} AS name, q.name AS queue,
 FROM msg m CROSS JOIN queue q ON q.id=m.queue {_JOIN_GROUP}
 LEFT JOIN delivery d ON d.seq=m.seq AND d.grp=g.id
   AND d.attempt=(SELECT max(attempt) FROM delivery WHERE seq=m.seq AND grp=g.id)
-WHERE {IN_JOB_QUEUE} AND {_UNSETTLED}
+WHERE q.is_job AND {_UNSETTLED}
 """
 _SOURCES: Final = (_FINISHED, _FAILED, _PENDING)
 _CANCELLED: Final = _FINISHED.replace("NOT INDEXED", "INDEXED BY job_cancelled").replace(
@@ -138,21 +135,29 @@ class ScheduleRecord(msgspec.Struct):
     paused: bool = False
 
 
-def has_tables(db: sqlite3.Connection) -> bool:
-    """Return whether the job tables exist. They are created when jobs are first used."""
-    return db.execute("SELECT 1 FROM sqlite_schema WHERE name='job_step'").fetchone() is not None
-
-
 def is_pending(db: sqlite3.Connection, seq: int) -> bool:
     """Return whether a job is waiting or running."""
     query = f"SELECT 1 FROM msg m {_JOIN_GROUP} WHERE m.seq=? AND {_UNSETTLED}"
     return db.execute(query, (seq,)).fetchone() is not None
 
 
+def unique_holder(db: sqlite3.Connection, queue: int, key: str) -> int | None:
+    """Return the unfinished job that holds a unique key.
+
+    The message decides whether the key is held, so no way of settling it can leak the key.
+    """
+    row = db.execute(
+        "SELECT m.seq FROM (SELECT seq,until_start FROM job_key WHERE queue=? AND key=? "
+        f"ORDER BY seq DESC LIMIT 1) k CROSS JOIN msg m ON m.seq=k.seq {_JOIN_GROUP} "
+        f"WHERE {_UNSETTLED} AND NOT (k.until_start AND EXISTS "
+        "(SELECT 1 FROM delivery WHERE seq=m.seq AND grp=g.id AND ended IS NULL))",
+        (queue, key),
+    ).fetchone()
+    return None if row is None else int(row[0])
+
+
 def get_job(db: sqlite3.Connection, seq: int, now: int) -> JobRecord | None:
     """Return a job with its steps and result. A redriven job resolves to its new message."""
-    if not has_tables(db):
-        return None
     find = "SELECT successor,crc,result FROM job WHERE seq=?"
     while (stored := db.execute(find, (seq,)).fetchone()) and (stored[0] or 0) > seq:
         seq = stored[0]
@@ -189,8 +194,6 @@ def list_jobs(
     if type(limit) is not int or not 1 <= limit <= PAGE_MAX:
         message = f"limit must be an integer from 1 to {PAGE_MAX}, got {short_repr(limit)}"
         raise InvalidOption(message, argument="limit")
-    if not has_tables(db):
-        return []
     filters = {"state": state, "name": name, "queue": queue}
     where = "".join(f" AND {key}=:{key}" for key, value in filters.items() if value is not None)
     values = {"now": now, "size": _LISTED_BYTES, "before": before or _UNLIMITED, **filters}
@@ -211,14 +214,14 @@ def list_jobs(
 
 def _few_failed_jobs(db: sqlite3.Connection) -> list[int] | None:
     """Return the seqs of all failed jobs, or None if scanning the dead letters is cheaper."""
-    query = f"SELECT seq FROM queue q CROSS JOIN dead ON queue=q.id WHERE {IN_JOB_QUEUE} LIMIT ?"
+    query = "SELECT seq FROM queue q CROSS JOIN dead ON queue=q.id WHERE q.is_job LIMIT ?"
     seqs = [seq for (seq,) in db.execute(query, (_FEW_FAILED,))]
     return seqs if len(seqs) < _FEW_FAILED else None
 
 
 def job_queues(db: sqlite3.Connection) -> list[str]:
     """Return the names of the queues whose messages are jobs."""
-    return [name for (name,) in db.execute(f"SELECT name FROM queue q WHERE {IN_JOB_QUEUE}")]
+    return [name for (name,) in db.execute("SELECT name FROM queue q WHERE q.is_job")]
 
 
 def _record(db: sqlite3.Connection, row: tuple[Any, ...]) -> JobRecord:
@@ -244,7 +247,7 @@ def is_intact(crc: object, result: object) -> bool:
 def steps(db: sqlite3.Connection, seq: int) -> list[tuple[str, int]]:
     """Return the name and finish time of each stored step of a job, oldest first."""
     query = "SELECT name,finished FROM job_step WHERE seq=? ORDER BY id"
-    return db.execute(query, (seq,)).fetchall() if has_tables(db) else []
+    return db.execute(query, (seq,)).fetchall()
 
 
 def step_result(db: sqlite3.Connection, seq: int, name: str) -> bytes:
@@ -262,7 +265,7 @@ def step_result(db: sqlite3.Connection, seq: int, name: str) -> bytes:
 def expired_jobs(db: sqlite3.Connection, now: int, limit: int) -> list[int]:
     """Return finished jobs whose records have expired."""
     query = "SELECT seq FROM job WHERE expires<=? ORDER BY expires LIMIT ?"
-    return [seq for (seq,) in db.execute(query, (now, limit))] if has_tables(db) else []
+    return [seq for (seq,) in db.execute(query, (now, limit))]
 
 
 def detail_owners(
@@ -271,13 +274,11 @@ def detail_owners(
     """Return the next seqs in one of `DETAIL_TABLES`, and whether each job still exists."""
     exists = " OR ".join(f"seq IN (SELECT seq FROM {each})" for each in ("job", "msg", "dead"))
     query = f"SELECT seq,{exists} FROM {table} WHERE seq>? GROUP BY seq ORDER BY seq LIMIT ?"
-    return db.execute(query, (after, limit)).fetchall() if has_tables(db) else []
+    return db.execute(query, (after, limit)).fetchall()
 
 
 def schedules(db: sqlite3.Connection, name: str | None = None) -> list[ScheduleRecord]:
     """Return all schedules in name order, or only the named one."""
-    if not has_tables(db):
-        return []
     select = "SELECT name,definition,last_tick,next_tick,last_run,last_seq,paused FROM schedule"
     if name is None:
         rows = db.execute(f"{select} ORDER BY name")

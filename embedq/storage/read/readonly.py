@@ -22,6 +22,7 @@ from embedq.storage import schema, statements as sql
 from embedq.storage.backup import BackupReport, backup
 from embedq.storage.connection import open_immutable, open_reader, translate_error
 from embedq.storage.read import queries
+from embedq.storage.read.legacy import emulate_current_format
 from embedq.storage.rows import DeadRow, GroupRow, QueueRow, Stored
 
 T = TypeVar("T")
@@ -84,6 +85,7 @@ class ReadOnlyStore:
             if before[0]:
                 break
             with closing(open_immutable(self._file)) as connection:
+                emulate_current_format(connection)
                 result = query(connection)
             # Every write goes through the WAL, so an unchanged signature rules out a write.
             if self._signature() == before:
@@ -93,6 +95,7 @@ class ReadOnlyStore:
     def _read_with_wal(self, query: Callable[[sqlite3.Connection], T]) -> T:
         with closing(open_reader(self.path)) as connection:
             connection.execute("BEGIN")
+            emulate_current_format(connection)
             return query(connection)
 
     def _signature(self) -> _Signature:

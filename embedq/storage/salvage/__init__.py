@@ -11,13 +11,14 @@ import sqlite3
 from collections.abc import Callable, Iterator
 from contextlib import ExitStack, closing, contextmanager
 from dataclasses import dataclass, field
+from itertools import product
 from mmap import ACCESS_READ, mmap
 from pathlib import Path
 from typing import Final, NamedTuple
 
 from embedq.clock import Clock, SystemClock, to_ms
 from embedq.errors import InvalidOption, NotAnEmbedqFile, SchemaTooNew, StoreCorrupt
-from embedq.storage import schema
+from embedq.storage import format2, schema
 from embedq.storage.connection import open_immutable, translate_error
 from embedq.storage.disk.files import (
     PRIVATE_MODE,
@@ -54,6 +55,7 @@ _CONSEQUENCES: Final = {
     "job": "some job results are lost",
     "job_step": "some finished steps will run again",
     "job_key": "a unique job may be enqueued twice",
+    "rate_usage": "a rate limit may be exceeded for one period",
     "schedule": "some schedules will not catch up on missed ticks",
 }
 
@@ -199,11 +201,11 @@ def _rebuild(image: Image, part: Path, new: Path, now: int, report: Progress) ->
         # The temporary file need not survive a crash.
         connection.execute("PRAGMA journal_mode=OFF")
         connection.execute("PRAGMA synchronous=OFF")
-        schema.migrate(connection, 0, schema.MIGRATIONS[:version])
-        # Read the roots first: the job tables are created later and have no fixed root pages.
+        # Only the objects of the first two versions have the same root pages in every file.
+        fixed = min(version, format2.VERSION)
+        schema.migrate(connection, 0, schema.MIGRATIONS[:fixed])
         roots = dict(connection.execute("SELECT name, rootpage FROM sqlite_schema"))
-        if version > 1 and (not tables or tables >= set(schema.JOB_TABLES)):
-            schema.JOB_SCHEMA.run(connection)
+        schema.migrate(connection, fixed)
         shapes = shapes_of(connection)
         connection.execute("BEGIN")
         rebuilder = Rebuilder(connection, shapes, now)
@@ -213,8 +215,8 @@ def _rebuild(image: Image, part: Path, new: Path, now: int, report: Progress) ->
         if salvaged.whole:
             rebuilder.recover_stranded()
         rebuilder.finish()
+        format2.convert_rows(connection)  # a damaged header does not show the true version
         connection.execute("COMMIT")
-        schema.migrate(connection, version)
         connection.execute("PRAGMA journal_mode=WAL")
         report("checking", 0)
         _complete_report(connection, rebuilder, missing, salvaged)
@@ -271,13 +273,12 @@ def _version_of(image: Image, tables: set[str]) -> int:
 
 
 def _known_names() -> list[set[str]]:
-    """Return the table and index names of the current schema, without and with jobs."""
-    listing = "SELECT name FROM sqlite_schema"
-    with closing(sqlite3.connect(":memory:", isolation_level=None)) as connection:
-        schema.migrate(connection, 0)
-        required = {name for (name,) in connection.execute(listing)}
-        schema.JOB_SCHEMA.run(connection)
-        return [required, {name for (name,) in connection.execute(listing)}]
+    """Return the table and index names of each schema that this release can read."""
+    names = []
+    for version, jobs in product(range(1, schema.VERSION + 1), (False, True)):
+        with schema.empty_database(version, jobs=jobs) as connection:
+            names.append(set(schema.definitions(connection)))
+    return names
 
 
 def _read_intact(
@@ -288,8 +289,9 @@ def _read_intact(
     missing = Missing({}, {})
     with closing(open_immutable(image.path)) as connection:
         connection.text_factory = _text
+        stored = schema.definitions(connection)
         for table, shape in shapes.items():
-            for values in connection.execute(f"SELECT * FROM {table}"):
+            for values in connection.execute(f"SELECT * FROM {table}") if table in stored else ():
                 fitted = shape.fit(list(values))
                 if fitted is not None:
                     add(Row(table, fitted))
@@ -310,7 +312,7 @@ def _text(data: bytes) -> Value:
 def _read_damaged(
     image: Image, shapes: dict[str, Shape], roots: dict[str, int], add: Callable[[Row], None]
 ) -> Missing:
-    """Parse the pages directly. Root page numbers are the same in all files of one version."""
+    """Parse the pages directly. `roots` is used where the schema is unreadable."""
     if not image.path.stat().st_size:
         return Missing({}, {})
     with image.path.open("rb") as file, mmap(file.fileno(), 0, access=ACCESS_READ) as data:
@@ -342,7 +344,7 @@ def _complete_report(
     salvaged.notes = rebuilder.notes
     salvaged.notes += [
         f"a part of table {table} could not be read: {_CONSEQUENCES[table]}"
-        for table in schema.ALL_TABLES
+        for table in schema.TABLES
         if table in missing.holes and table in _CONSEQUENCES
     ]
     for table, end in (("msg", rebuilder.last_seq), ("dead", rebuilder.last_letter)):

@@ -191,20 +191,11 @@ class Rebuilder:
         self._renumber_letters()
         self._store_suspects()
         self._drop_deliveries()
+        self._drop("rate_usage", "grp NOT IN (SELECT id FROM consumer_group)")
         self._drop("dedup", f"seq NOT BETWEEN 1 AND {self._limit}")
         self._write_meta()
+        self._execute("UPDATE queue SET gaps=NULL")  # recovered messages may be inside them
         self._count()
-        self._drop_unused_job_tables()
-
-    def _drop_unused_job_tables(self) -> None:
-        """Remove the job tables, which every damaged source gets, if it did not use jobs."""
-        if "job" not in self._insert:
-            return
-        has_queues = any(key.startswith(job_queries.QUEUE_MARKER) for key in self._meta)
-        rows = [self._execute(f"SELECT 1 FROM {t} LIMIT 1").fetchall() for t in schema.JOB_TABLES]
-        if not has_queues and not any(rows):
-            for table in schema.JOB_TABLES:
-                self._execute(f"DROP TABLE {table}")
 
     def _complete_groups(self) -> None:
         """Recreate groups that are known only from the name index or from deliveries."""
@@ -228,7 +219,7 @@ class Rebuilder:
         """Recreate queues that are known only from the name index or from other rows."""
         wanted = self._execute(
             "SELECT queue FROM msg UNION SELECT queue FROM dead "
-            "UNION SELECT queue FROM dedup WHERE queue >= 0 "  # negative ids hold rate usage
+            "UNION SELECT queue FROM dedup WHERE queue >= 0 "  # see `format2` for negative ids
             "UNION SELECT queue FROM consumer_group UNION "
             "SELECT queue FROM suspect WHERE NOT EXISTS (SELECT 1 FROM queue)"
         )
@@ -292,11 +283,7 @@ class Rebuilder:
             ("seq", "delivery"),
             ("seq", "dedup"),
             ("floor", "consumer_group"),
-            *[
-                ("seq", each)
-                for each in ("job", *job_queries.DETAIL_TABLES)
-                if each in self._insert
-            ],
+            *[("seq", each) for each in ("job", *job_queries.DETAIL_TABLES)],
         ):
             query = f"SELECT max({column}) FROM {table} WHERE {column} <= {self._limit}"
             known.append(self._execute(query).fetchone()[0] or 0)

@@ -70,11 +70,16 @@ class Shape:
     types: tuple[type | None, ...]
     required: tuple[bool, ...]
     numbered: bool
+    #: The values of the trailing columns that the rows of older versions lack.
+    defaults: tuple[Value, ...] = ()
 
     def fit(self, values: list[Value]) -> tuple[Value, ...] | None:
         """Return the values if they are valid for this table, otherwise None."""
-        if len(values) != len(self.columns):
+        absent = len(self.columns) - len(values)
+        if not 0 <= absent <= len(self.defaults):
             return None
+        if absent:
+            values = [*values, *self.defaults[-absent:]]
         fitted: list[Value] = []
         for value, kind, required in zip(values, self.types, self.required, strict=True):
             if kind is bytes and isinstance(value, str | BadText):
@@ -93,10 +98,9 @@ class Shape:
 def shapes_of(connection: sqlite3.Connection) -> dict[str, Shape]:
     """Return the shapes of the embedq tables in an intact database."""
     shapes: dict[str, Shape] = {}
-    for table in schema.ALL_TABLES:
+    for table in schema.TABLES:
         info = connection.execute(f"PRAGMA table_info({table})").fetchall()
-        if not info:
-            continue  # optional, or added in a later schema version
+        optional = info[len(info) - schema.optional_columns(table) :]
         indexes = connection.execute(f"PRAGMA index_list({table})").fetchall()
         shapes[table] = Shape(
             table,
@@ -104,6 +108,9 @@ def shapes_of(connection: sqlite3.Connection) -> dict[str, Shape]:
             tuple(_TYPES.get(row[2]) for row in info),
             tuple(bool(row[3] or row[5]) for row in info),
             numbered=all(row[3] != "pk" for row in indexes),
+            defaults=tuple(
+                connection.execute(f"SELECT {row[4] or 'NULL'}").fetchone()[0] for row in optional
+            ),
         )
     return shapes
 
@@ -152,14 +159,14 @@ class RowScanner:
         """Yield the rows reachable from each table's root, then those on orphaned pages."""
         pages = self._pages
         reached: set[int] = set()
-        for name in (*schema.ALL_TABLES, *_SMALL):
+        for name in (*schema.TABLES, *_SMALL):
             if name not in self._roots:
                 continue
             walk = pages.walk(self._roots[name])
             self._note_holes(name, walk)
             reached |= walk.pages
             yield from self._of_tree(name, walk)
-        for name in self._roots.keys() - set(schema.ALL_TABLES) - set(_SMALL):
+        for name in self._roots.keys() - set(schema.TABLES) - set(_SMALL):
             reached |= pages.walk(self._roots[name]).pages
         mapped, known = pages.mapped_free()
         listed, whole = pages.free()
