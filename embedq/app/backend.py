@@ -5,11 +5,13 @@ from __future__ import annotations
 import os
 import threading
 from collections.abc import Callable, Mapping
+from dataclasses import replace
 from typing import TYPE_CHECKING, ClassVar, Protocol, TypeAlias
 
 from embedq.app.host import Host
 from embedq.app.roles import Node, open_node
 from embedq.app.settings import (
+    MEMORY,
     Settings,
     check_arguments,
     check_clock_and_limits,
@@ -21,6 +23,7 @@ from embedq.clock import Clock
 from embedq.errors import ForkedBroker, NotRunning, UsageError
 from embedq.events import Events, Listener, check_listener
 from embedq.limits import Limits
+from embedq.storage.fork import detect_fork, immortalise, on_fork
 from embedq.support.locks import new_lock, new_rlock
 
 if TYPE_CHECKING:
@@ -83,6 +86,7 @@ class BackendHolder:
         self._stopped = False
         self._closed_memory: RetainedMemoryStore | None = None
         self._pid = os.getpid()
+        on_fork(self)
 
     @property
     def lock(self) -> threading.RLock:
@@ -91,6 +95,7 @@ class BackendHolder:
         gevent may patch `threading` after the broker was created, and a native RLock does not
         exclude greenlets, so there is one lock per implementation.
         """
+        detect_fork()
         return self._locks.setdefault(threading.Lock, new_rlock())
 
     @property
@@ -138,23 +143,40 @@ class BackendHolder:
 
     @property
     def is_forked(self) -> bool:
-        """Whether the caller is a forked child of the process that owns the broker."""
+        """Whether the caller is a forked child that has not opened the broker itself."""
+        detect_fork()
         return os.getpid() != self._pid
 
     def check_fork(self) -> None:
-        """Raise ForkedBroker in a child process that was forked while the database was open.
-
-        A child adopts a broker that is not open, which supports servers that import the
-        application before they fork.
-        """
+        """Adopt the broker in a forked child. Raises ForkedBroker if its data is in memory."""
         if self.is_forked:
             if self.current is not None:
-                raise ForkedBroker(f"{self.label} was opened by the parent process before fork()")
+                raise ForkedBroker(
+                    f"{self.label} keeps its messages in the memory of the parent process",
+                    hint="use a database file, or create a new Broker in the child",
+                )
             self._pid = os.getpid()
+
+    def forked_in_child(self) -> None:
+        """Abandon the parent's backend and consumers, so that the next call opens the database."""
+        self._locks = {}
+        self._queues = {}
+        self.subscriptions.forked_in_child()
+        if self.current is not None and self.current.path != MEMORY and self.sandbox is None:
+            immortalise((self.current, self.runner))  # finalizers would act on shared resources
+            self.current = self.runner = None
+            self.share_with_children()
+
+    def share_with_children(self) -> None:
+        """Let each forked child open the database on first use, whichever process is the host."""
+        self._stopped = False
+        if self.pinned_settings.role == "host":
+            self._pinned = replace(self.pinned_settings, role="auto")
 
     @property
     def node(self) -> Node:
         """The host or client, opened if necessary."""
+        detect_fork()
         return self.current or self.open()
 
     @property
@@ -248,10 +270,12 @@ class BackendHolder:
 
     def cached_queue(self, name: str) -> OpenQueue | None:
         """Return the result of `open_queue` if it is available without blocking."""
+        detect_fork()
         return self._queues.get(name)
 
     def open_queue(self, name: str) -> OpenQueue:
         """Return the backend and a queue handle, opening the database if necessary."""
+        detect_fork()
         found = self._queues.get(name)
         if found is None:
             with self.lock:
@@ -265,7 +289,7 @@ class BackendHolder:
 
     async def aopen_queue(self, name: str) -> OpenQueue:
         """Async version of `open_queue`."""
-        found = self._queues.get(name)
+        found = self.cached_queue(name)
         if found is not None:
             return found
         import asyncio  # noqa: PLC0415
@@ -301,6 +325,11 @@ class EventSubscriptions:
                 detach()
 
         return unsubscribe
+
+    def forked_in_child(self) -> None:
+        """Detach from the parent's backend, and keep the subscriptions for the child's."""
+        self._lock = new_lock()
+        self.detach()
 
     def attach(self, events: Events) -> None:
         """Attach all subscriptions to a newly opened backend."""

@@ -9,6 +9,7 @@ from collections.abc import Callable, Coroutine, Iterable, Mapping, Sequence
 from contextlib import AbstractAsyncContextManager, nullcontext
 from typing import TYPE_CHECKING, Any, Literal, ParamSpec, Self, TypeVar, Unpack, overload
 
+from embedq.app import uwsgi
 from embedq.app.backend import BackendHolder, OpenQueue
 from embedq.app.backlog import log_backlog
 from embedq.app.body_sampler import BodySamplers
@@ -28,6 +29,7 @@ from embedq.limits import LIMITS, Limits
 from embedq.names import check_queue_name
 from embedq.policy import Duration, RetryPolicy
 from embedq.storage.disk.files import check_platform
+from embedq.storage.fork import detect_fork, on_fork
 from embedq.workers.spec import Consumers, ConsumerSpec, Service
 from embedq.workers.worker_context import is_worker
 
@@ -127,6 +129,13 @@ class Broker:
         _brokers[self] = None
         for configure in _configurers:
             configure(self)
+        on_fork(self)
+        uwsgi.install_hooks(all_brokers)
+
+    def forked_in_child(self) -> None:
+        """Mark the broker as not running in a forked child. embedq calls this after a fork."""
+        self._signals = self.loop = None
+        _running.discard(self)
 
     @property
     def settings(self) -> Settings:
@@ -483,6 +492,7 @@ class Broker:
 
     @property
     def _runner(self) -> ConsumerManager | None:
+        detect_fork()
         return self.holder.runner
 
     @property
@@ -553,8 +563,8 @@ class Broker:
             UsageError: The call would deadlock. It was made from a message handler, from the
                 handlers' event loop, or from a signal handler that interrupted a broker call.
         """
-        node, signals = self.holder.current, self._signals  # another thread may be stopping too
         self.holder.check_fork()
+        node, signals = self.holder.current, self._signals  # another thread may be stopping too
         if signals is not None:
             signals.stop()
             return None

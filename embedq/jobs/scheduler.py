@@ -17,6 +17,7 @@ from embedq.broker.backend import Backend
 from embedq.errors import EmbedqError, QueueFull, ScheduleNotFound
 from embedq.jobs.host import JobBroker
 from embedq.jobs.status import MISSED_AFTER_MS
+from embedq.storage.fork import on_fork
 from embedq.storage.read.jobs import ScheduleDefinition
 from embedq.support.locks import new_lock
 from embedq.workers.supervision import supervised_thread
@@ -54,6 +55,11 @@ class Scheduler:
         self._lock = new_lock()
         self._stopped = threading.Event()
         self.schedules: dict[str, Schedule] = {}
+        on_fork(self)
+
+    def forked_in_child(self) -> None:
+        """Replace the lock, which the parent's thread may have held."""
+        self._lock = new_lock()
 
     def start(self) -> None:
         """Enqueue missed ticks now, so that a burst run includes them, and start the thread."""

@@ -25,10 +25,13 @@ from typing import Any, Final, NamedTuple, Protocol
 
 import msgspec
 
+from embedq.errors import EmbedqError
 from embedq.ipc.liveness import has_ended, watch_process
 from embedq.ipc.protocol import KILLED_FOR_DRAIN, KILLED_FOR_TIMEOUT, WorkerExit
+from embedq.ipc.runtime_dir import find_host
 from embedq.storage.disk.crashlog import parse_fatal_error
-from embedq.storage.disk.locks import process_exists
+from embedq.storage.fork import on_fork
+from embedq.support.processes import process_exists, python_executable
 from embedq.workers import worker_process
 from embedq.workers.failure_log import write_record
 from embedq.workers.process_tree import descendants, resident_bytes, send_signal
@@ -56,6 +59,7 @@ _spawn_lock = threading.Lock()
 
 #: The longest interval between checks of the workers.
 _POLL_S: Final = 5.0
+_SHUTDOWN_POLL_S: Final = 0.25
 _RESTART_BACKOFF_S: Final = (0.1, 10.0)
 #: Uptime after which a crash no longer increases the restart backoff.
 _STABLE_UPTIME_S: Final = 10.0
@@ -247,6 +251,12 @@ class WorkerHandle:
         self._pipe = self._crash_pipe = self._pidfd = None
         return ReapedWorker(worker_exit, uptime_s, self.is_ready, graceful)
 
+    def forked_in_child(self) -> None:
+        """Let the worker notice its parent's exit, and do not join it when this child exits."""
+        getattr(multiprocessing.process, "_children", set()).discard(self._process)
+        if self._pipe is not None:
+            self._pipe.close()
+
     def _with_kill_reason(self, worker_exit: WorkerExit) -> WorkerExit:
         """Record that the pool killed the worker, so that the host does not count a crash."""
         if self._killed_for == KILLED_FOR_DRAIN:
@@ -369,11 +379,20 @@ class ProcessPool:
     def start(self) -> None:
         """Start the workers, in the background."""
         _pools.add(self)
+        on_fork(self)
         # A multiprocessing child joins its own children before, or without, running atexit hooks.
         multiprocessing.util.Finalize(
             self._thread, _stop_at_exit, (weakref.ref(self),), exitpriority=0
         )
         self._thread.start()
+
+    def forked_in_child(self) -> None:
+        """Leave the workers to the parent."""
+        global _spawn_lock  # noqa: PLW0603 - the inherited lock may be held
+        _spawn_lock = threading.Lock()
+        self.ended = True
+        for worker in self._workers:
+            worker.forked_in_child()
 
     def _run(self) -> None:
         try:
@@ -396,14 +415,24 @@ class ProcessPool:
 
     def _apply_stage(self) -> None:
         stage = self._requested_stage
+        # Without a host, a worker waits indefinitely for its last request. The next host reads
+        # the outcomes of its messages from the progress table.
+        disconnected = stage >= _STOP and self._server_has_failed()
         for worker in self._workers:
             if stage >= _STOP:
                 worker.stop()
             if stage >= _INTERRUPT > self._applied_stage:
                 worker.interrupt()
-            if stage >= _KILL:
+            if stage >= _KILL or (disconnected and not worker.status.busy):
                 worker.kill()
         self._applied_stage = stage
+
+    def _server_has_failed(self) -> bool:
+        """Return whether this process holds the database but can no longer serve its workers."""
+        with suppress(EmbedqError):
+            if self.runner.backend.failure is not None:
+                return find_host(self._application.path) is None
+        return False
 
     def _spawn_missing(self) -> None:
         now = self._monotonic()
@@ -416,6 +445,7 @@ class ProcessPool:
     def _start(self, worker: WorkerHandle) -> None:
         try:
             with _spawn_lock, _allow_children(), _valid_working_directory(self._directories):
+                multiprocessing.set_executable(python_executable())
                 _block_sigint()
                 worker.start(self.runner.hooks.worker_setup)
         except Exception as error:  # noqa: BLE001 - reported, then retried with backoff
@@ -428,6 +458,8 @@ class ProcessPool:
         waitables: list[Any] = [self._wake_reader]
         now = self._monotonic()
         delay = _POLL_S if self.spec.timeout is None else min(_POLL_S, self.spec.timeout)
+        if self._requested_stage:
+            delay = min(delay, _SHUTDOWN_POLL_S)
         for worker in self._workers:
             waitables += worker.waitables
             next_at = worker.next_signal_at if worker.is_alive else worker.start_at

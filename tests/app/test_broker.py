@@ -340,14 +340,16 @@ broker.stop()
 
 
 @pytest.mark.slow
-def test_open_broker_raises_in_a_forked_child_and_keeps_working_in_the_parent(path: Path) -> None:
+def test_memory_broker_raises_in_a_forked_child_and_keeps_working_in_the_parent(
+    path: Path,
+) -> None:
     broker = Broker(path)
     orders = broker.queue("orders")
     orders.put("x")
-    program = f"""
+    program = """
 import os
 from embedq import Broker, ForkedBroker
-broker = Broker({str(path)!r} + "2")
+broker = Broker(":memory:")
 orders = broker.queue("orders")
 orders.put("x")
 child = os.fork()

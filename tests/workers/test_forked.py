@@ -27,10 +27,11 @@ def in_child(what, delivery):
     if what == "says why":
         sys.exit("why")
     if what == "uses":
-        uses = [lambda: orders.put("x"), delivery.ack, orders.stats, broker.start, broker.stop]
+        uses = [lambda: broker.queue("other").put("x"), delivery.ack, orders.stats, broker.stop]
         for use in uses:
             try:
                 use()
+                print("works", flush=True)
             except EmbedqError as error:
                 print(type(error).__name__, flush=True)
     if what == "terminated":
@@ -75,9 +76,9 @@ print(orders.stats().stored, orders.stats().dead)
         ("exits", 5, ""),
         ("says why", 1, "why"),
         ("raises", 1, "LookupError: in the child"),
-        ("uses", 0, "ForkedBroker\n" * 5),
+        ("uses", 0, "works\nForkedBroker\nworks\nworks\n"),
         ("terminated", -signal.SIGTERM, ""),
-        ("leaves", 1, "ForkedBroker"),
+        ("leaves", 0, ""),
     ],
 )
 def test_forked_child_exits_like_a_program_without_affecting_the_parent(

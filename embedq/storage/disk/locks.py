@@ -25,7 +25,7 @@ from pathlib import Path
 from typing import Final, NamedTuple
 
 from embedq.storage import fork
-from embedq.support.processes import has_exited, process_exists as process_exists  # noqa: PLC0414
+from embedq.support.processes import has_exited
 
 with suppress(ImportError):  # check_platform() raises before any lock is used
     import fcntl

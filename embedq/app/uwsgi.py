@@ -1,0 +1,107 @@
+"""Keeps brokers out of the uWSGI master process.
+
+uWSGI imports the application in its master and forks from C without holding the GIL, so a worker
+deadlocks if any Python thread was running. The master also exits and reloads without running exit
+handlers. Brokers that were used at import time are therefore closed before the first fork, and
+those that were started are started again in the workers.
+"""
+
+from __future__ import annotations
+
+import atexit
+import ctypes
+import logging
+import os
+import sys
+import threading
+from collections.abc import Callable, Iterable
+from functools import cache
+from typing import Any, Final, Protocol
+
+from embedq.app.backend import BackendHolder
+from embedq.app.settings import MEMORY
+from embedq.storage.fork import immortalise
+
+_log = logging.getLogger("embedq")
+
+_THREAD_EXIT_S: Final = 2.0
+
+
+class _Broker(Protocol):
+    holder: BackendHolder
+
+    @property
+    def running(self) -> bool: ...
+    @property
+    def _listeners(self) -> object: ...
+    def start(self) -> None: ...
+    def stop(self) -> object: ...
+
+
+@cache
+def install_hooks(brokers: Callable[[], Iterable[_Broker]]) -> None:
+    """Register the fork hooks if this process is a uWSGI master."""
+    uwsgi: Any = sys.modules.get("uwsgi")
+    if not hasattr(uwsgi, "worker_id"):
+        return
+    if not getattr(uwsgi, "has_threads", True):
+        _log.warning(
+            "uWSGI runs without thread support, so an idle worker blocks embedq's threads and "
+            "every process that depends on them; pass --enable-threads"
+        )
+    if uwsgi.worker_id() == 0:
+        hook = _MasterHooks(uwsgi, brokers).before_fork
+        _register_with_libc(hook)
+        # With --py-call-uwsgi-fork-hooks, the C hook runs too late: imports are already blocked.
+        os.register_at_fork(before=hook)
+
+
+class _MasterHooks:
+    def __init__(self, uwsgi: Any, brokers: Callable[[], Iterable[_Broker]]) -> None:  # noqa: ANN401
+        self._uwsgi = uwsgi
+        self._brokers = brokers
+        self._master_pid = os.getpid()
+        self._started: list[_Broker] = []
+        self._previous_hook: Callable[[], object] | None = None
+        self._done = False
+
+    def before_fork(self) -> None:
+        # A calling frame means that the application forks, not uWSGI.
+        if self._done or os.getpid() != self._master_pid or sys._getframe().f_back:  # noqa: SLF001
+            return
+        self._done = True
+        self._previous_hook = getattr(self._uwsgi, "post_fork_hook", None)
+        self._uwsgi.post_fork_hook = self._after_fork
+        opened = [b for b in self._brokers() if b.holder.current and b.holder.path != MEMORY]
+        self._started = [broker for broker in opened if broker.running]
+        # Handlers may use any broker, so the running ones stop first.
+        for broker in sorted(opened, key=lambda each: not each.running):
+            broker.stop()
+        for broker in opened:
+            broker.holder.share_with_children()
+        for thread in threading.enumerate():
+            if thread.name.startswith("embedq"):
+                thread.join(_THREAD_EXIT_S)
+
+    def _after_fork(self) -> None:
+        if self._previous_hook is not None:
+            self._previous_hook()
+        worker = self._uwsgi.worker_id()  # 0 in mules and spoolers
+        for broker in self._started:
+            # Only one process can bind a listener's address.
+            starts_here = worker == 1 if broker._listeners else worker > 0  # noqa: SLF001
+            if starts_here and not broker.running:
+                broker.start()
+                # Unlike atexit, this runs while handlers can still use concurrent.futures.
+                getattr(threading, "_register_atexit", atexit.register)(broker.stop)
+
+
+def _register_with_libc(before_fork: Callable[[], None]) -> None:
+    """Call a function before every fork(). uWSGI has no such hook for Python code."""
+    callback = ctypes.CFUNCTYPE(None)(before_fork)
+    immortalise(callback)
+    libc = ctypes.CDLL(None)
+    if hasattr(libc, "pthread_atfork"):
+        libc.pthread_atfork(callback, None, None)
+    else:  # glibc links that name statically
+        libc["__register_atfork"](callback, None, None, None)
