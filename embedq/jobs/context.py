@@ -150,10 +150,8 @@ class JobContext:
         if delivery is None:
             return _MISSING
         if not delivery.lease.is_held:
-            raise StaleLease(
-                f"step {name!r} was not started: job {self.id} was cancelled or has timed out",
-                hint="let the exception end this attempt",
-            )
+            raise _attempt_ended(delivery)
+        _check_timeout(delivery)
         admin = delivery.backend.admin
         if self._stored is None:
             self._stored = set(admin.job_steps(delivery.seq))
@@ -168,6 +166,8 @@ class JobContext:
             raise UsageError(
                 f"step {name!r} returned a coroutine", hint="use `await embedq.astep(...)`"
             )
+        if self._delivery is not None:
+            _check_timeout(self._delivery)  # the function may have caught it and given a fallback
         codec, what = result_codec(function), f"the result of step {name!r}"
         try:
             data = codec.encode_result(value, what)
@@ -179,6 +179,18 @@ class JobContext:
         if self._delivery is not None:
             _write(self._delivery, self._delivery.backend.admin.job_save_step, name, data)
         return codec.decode(data, what)  # every attempt must see the same value
+
+
+def _attempt_ended(delivery: Delivery[Any]) -> StaleLease:
+    return StaleLease(
+        f"job {delivery.id} was cancelled or has timed out, so it cannot run or store a step",
+        hint="let the exception end this attempt",
+    )
+
+
+def _check_timeout(delivery: Delivery[Any]) -> None:
+    if delivery.cancelled.reason == "timeout":
+        raise _attempt_ended(delivery)
 
 
 def _write(delivery: Delivery[Any], method: Callable[..., None], *args: object) -> None:

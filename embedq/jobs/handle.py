@@ -137,6 +137,9 @@ class JobHandle(Serializable, Generic[R]):
         runner = self._broker.holder.runner
         for pool in runner.pools if runner else ():
             if pool.spec.queue == record.queue and pool.uses_current_loop():
+                route = pool.spec.router and pool.spec.router.route_of(record.name)
+                if route and not route.is_async:
+                    continue
                 raise UsageError(
                     f"result() would block the event loop that runs job {record.name!r}",
                     hint="use `await handle.aresult()`",

@@ -35,6 +35,7 @@ from embedq.message import UniqueKey, draft
 from embedq.names import check_key
 from embedq.policy import Duration, RetryPolicy
 from embedq.workers.signature import inspect_signature, is_async
+from embedq.workers.spec import parse_timeout
 
 P = ParamSpec("P")
 #: What a direct call returns. For an `async def`, this is a coroutine that produces R.
@@ -52,7 +53,6 @@ class QueueWideOptions(TypedDict, total=False):
 
     concurrency: int
     pool: str | None
-    timeout: Duration | None
     prefetch: int | None
     max_messages: int | None
     max_rss: int | str | None
@@ -66,6 +66,7 @@ class JobOptions(QueueWideOptions, total=False):
     name: str
     queue: str
     retry: RetryPolicy | None
+    timeout: Duration | None
     priority: int
     result_ttl: Duration
     store_result: bool
@@ -125,6 +126,7 @@ class Job(Generic[P, C, R]):
         self.queue = options.get("queue", self.name)
         self.is_async = is_async(function)
         self.retry = options.get("retry")
+        self.timeout = parse_timeout(options.get("timeout"))
         self.store_result = options.get("store_result", True)
         self.result_ttl_ms = _result_ttl_ms(options.get("result_ttl", "1d"))
         self.consumer_options: dict[str, Any] = {

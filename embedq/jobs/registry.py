@@ -14,7 +14,7 @@ import msgspec
 from embedq.broker.async_variant import async_variant
 from embedq.errors import EmbedqError, InvalidOption, short_repr
 from embedq.jobs.codec import UNTYPED, ValueCodec
-from embedq.jobs.dispatch import consumer_spec
+from embedq.jobs.consumer import consumer_spec
 from embedq.jobs.handle import JobHandle, job_seq
 from embedq.jobs.host import JobBroker
 from embedq.jobs.job import AnyJob, Job, JobOptions

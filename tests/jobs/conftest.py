@@ -3,6 +3,7 @@
 import pytest
 
 from embedq import Broker
+from tests.jobs import deploy
 
 
 @pytest.fixture
@@ -11,3 +12,10 @@ def idle(path, clock):
     broker = Broker(path, clock=clock, durability="normal")
     yield broker
     broker.stop()
+
+
+@pytest.fixture
+def job_folder(tmp_path, monkeypatch):
+    """The directory of the database that `deploy.deploy` uses."""
+    monkeypatch.setenv(deploy.VARIABLE, str(tmp_path))
+    return tmp_path

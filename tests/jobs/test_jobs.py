@@ -97,6 +97,7 @@ def test_unannotated_argument_that_would_change_is_rejected(broker, value):
         {"rate": "fast"},
         {"limit_key": "a"},
         {"concurrency": 0},
+        {"timeout": 0},
     ],
 )
 def test_invalid_option_fails_at_declaration(idle, options):
@@ -108,7 +109,7 @@ def test_invalid_option_fails_at_declaration(idle, options):
 
 def test_conflicting_declarations_are_rejected(idle):
     idle.job(add, name="a", queue="q", concurrency=2)
-    for options in ({"name": "a"}, {"concurrency": 3}, {"timeout": 1}):
+    for options in ({"name": "a"}, {"concurrency": 3}):
         with pytest.raises(InvalidOption) as caught:
             idle.job(lambda: None, **{"name": "b", "queue": "q", **options})
         assert caught.value.details["argument"] in options

@@ -1,0 +1,93 @@
+"""The consumer of a job queue. Its jobs share a pool, and each has its own route."""
+
+from __future__ import annotations
+
+from collections.abc import Mapping, Sequence
+from typing import Any
+
+from msgspec.structs import replace
+
+from embedq.broker.jobs.calls import job_name
+from embedq.errors import InvalidOption, short_repr
+from embedq.jobs.dispatch import make_handler
+from embedq.jobs.job import AnyJob
+from embedq.policy import RetryPolicy
+from embedq.storage.read.jobs import JOB_GROUP
+from embedq.workers.spec import ConsumerSpec, Route, make_spec, reference_to
+
+
+class JobRouter:
+    """Gives each call the timeout, retry policy and kind of handler that its job declares."""
+
+    def __init__(
+        self, spec: ConsumerSpec, members: Sequence[AnyJob], jobs: Mapping[str, AnyJob]
+    ) -> None:
+        self.uses_loop = any(map(_runs_on_loop, members))
+        self._signature = spec.signature
+        self._jobs = jobs
+        self._routes: dict[AnyJob, Route] = {}
+
+    def route(self, body: bytes) -> Route | None:
+        """Return the route of a call, or None if it names no known job."""
+        return self.route_of(job_name(body))
+
+    def route_of(self, name: str) -> Route | None:
+        """Return the route of a job, or None if the job is unknown."""
+        job = self._jobs.get(name)
+        if job is None:
+            return None
+        return self._routes.get(job) or self._routes.setdefault(job, self._make_route(job))
+
+    def _make_route(self, job: AnyJob) -> Route:
+        is_async = self._signature.is_async or _runs_on_loop(job)
+        call = make_handler(self._jobs, is_async=True) if is_async else self._signature.call
+        return Route(call, is_async, job.timeout, job.retry or RetryPolicy(), strict_timeout=True)
+
+
+def _runs_on_loop(job: AnyJob) -> bool:
+    return job.is_async and "spark" not in job.consumer_options  # Spark calls would block it
+
+
+def consumer_spec(
+    queue: str, members: Sequence[AnyJob], jobs: Mapping[str, AnyJob]
+) -> ConsumerSpec:
+    """Return the consumer for a queue with the jobs `members`.
+
+    It can run all `jobs`, so calls that were enqueued before a job changed queues still run.
+    """
+    options = _pool_options(queue, members)
+    if options.get("pool") == "process":
+        for job in members:
+            reference_to(job.function, queue, JOB_GROUP, job.name)
+    spec = make_spec(
+        make_handler(jobs, is_async=all(job.is_async for job in members)),
+        queue=queue,
+        group=JOB_GROUP,
+        name=queue if any(job.name == queue for job in members) else f"{queue} jobs",
+        retry=members[0].retry if all(job.retry == members[0].retry for job in members) else None,
+        timeout=min((job.timeout for job in members if job.timeout), default=None),
+        **options,
+    )
+    spec.router = JobRouter(spec, members, jobs)
+    spec.modules = tuple(dict.fromkeys(job.__module__ for job in members))
+    limits = [limit for job in members for limit in job.limits]
+    if len(members) == 1:  # also limit calls without the job header, such as a network client's
+        limits = [replace(limit, scope=None) for limit in limits]
+    spec.limits = tuple(limits)
+    return spec
+
+
+def _pool_options(queue: str, members: Sequence[AnyJob]) -> dict[str, Any]:
+    merged: dict[str, Any] = {}
+    owners: dict[str, str] = {}
+    for job in members:
+        for key, value in job.consumer_options.items():
+            owner = owners.setdefault(key, job.name)
+            if merged.setdefault(key, value) != value:
+                raise InvalidOption(
+                    f"jobs {owner!r} and {job.name!r} share queue {queue!r} but have different "
+                    f"values for {key}: {short_repr(merged[key])} and {short_repr(value)}",
+                    hint="use the same value, or give each job its own queue",
+                    argument=key,
+                )
+    return merged
