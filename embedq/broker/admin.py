@@ -57,12 +57,7 @@ from embedq.broker.state import GroupState, QueueState, Waiter
 from embedq.broker.successors import KeyHead, claim_successors, settle_successors
 from embedq.errors import InvalidOption
 from embedq.policy import QueuePolicy
-from embedq.storage.job_ops import (
-    MarkJobQueue,
-    SaveProgress,
-    SaveStep,
-)
-from embedq.storage.ops import SetExpiry
+from embedq.storage.ops import MarkJobQueue, SaveProgress, SaveStep, SetExpiry
 from embedq.storage.read import jobs as job_queries, scan
 from embedq.storage.read.jobs import (
     JobProgress,

@@ -11,8 +11,7 @@ from embedq.broker.purge import detach_group, purge_queue
 from embedq.broker.state import QueueState
 from embedq.errors import EmbedqError
 from embedq.policy import QueuePolicy
-from embedq.storage.deletion import DeleteQueue
-from embedq.storage.ops import Op
+from embedq.storage.ops import DeleteQueue, Op
 from embedq.storage.writer import Task
 
 

@@ -17,7 +17,6 @@ from embedq.broker.staging import sweep_staged
 from embedq.broker.state import GroupState, QueueState
 from embedq.errors import EmbedqError, StorageError, StoreCorrupt, StoreFailed
 from embedq.lifecycle import Outcome, Reason
-from embedq.storage.limit_state import PruneUsage
 from embedq.storage.ops import (
     Cancel,
     CloseSession,
@@ -25,12 +24,13 @@ from embedq.storage.ops import (
     Op,
     PruneDedup,
     PruneRetained,
+    PruneSinks,
+    PruneUsage,
     RemoveSessions,
+    SaveFloors,
     SaveState,
 )
-from embedq.storage.read.ranges import SaveFloors
-from embedq.storage.staged import PruneSinks
-from embedq.storage.store import Tally
+from embedq.storage.rows import Tally
 from embedq.storage.verify import Verifier
 from embedq.storage.writer import Task
 from embedq.support.locks import new_lock

@@ -18,8 +18,7 @@ from embedq.broker.ready import ReadyIndex
 from embedq.broker.refill import advance_key, discard_messages, rebuild_index
 from embedq.broker.settle import SettleByIdTask
 from embedq.broker.state import GroupState, Lease, QueueState
-from embedq.storage.limit_state import SaveLimits
-from embedq.storage.ops import Cancel, Op, PruneSettled, RemoveGroup, UnmarkOffsetGroup
+from embedq.storage.ops import Cancel, Op, PruneSettled, RemoveGroup
 from embedq.storage.writer import Task
 
 #: Messages purged per commit, so that other calls can run in between.
@@ -193,8 +192,7 @@ class RemoveGroupTask(Task):
         group = self._group
         if group not in group.queue.groups:
             return ()
-        unhold = () if group.hold_ms is None else (UnmarkOffsetGroup(group.id),)
-        return (RemoveGroup(group.id), SaveLimits(group.id, None), *unhold)
+        return (RemoveGroup(group.id),)
 
     def apply(self) -> None:
         """Detach the group."""

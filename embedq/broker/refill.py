@@ -17,9 +17,8 @@ from embedq.broker.ready import Entry, Timeline
 from embedq.broker.state import GroupState
 from embedq.lifecycle import Outcome
 from embedq.storage import reentry
-from embedq.storage.limit_state import left_open
-from embedq.storage.rows import LastDelivery, Waiting
-from embedq.storage.store import Load, LoadDue
+from embedq.storage.read.limits import left_open
+from embedq.storage.rows import LastDelivery, Load, LoadDue, Waiting
 
 
 def refill_index(engine: Core, group: GroupState, source: int | Timeline, limit: int) -> None:

@@ -30,19 +30,15 @@ from embedq.errors import (
 from embedq.limits import LIMITS, Limits
 from embedq.message import draft
 from embedq.names import check_key
-from embedq.storage.ops import Op
+from embedq.storage.ops import Op, Publish, Published as PublishedRow, Stage, Unstage
 from embedq.storage.staged import (
     Chunk,
     Part,
     PlainChunk,
-    Publish,
-    Published as PublishedRow,
     RowChunk,
     SinkRow,
-    Stage,
     StagedRow,
     StageRow,
-    Unstage,
     encode_chunk,
 )
 from embedq.storage.writer import Task

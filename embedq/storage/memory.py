@@ -15,8 +15,8 @@ from embedq.storage.connection import open_memory
 from embedq.storage.fork import on_fork
 from embedq.storage.ops import Op, PutPlain
 from embedq.storage.read import queries
+from embedq.storage.rows import Tally
 from embedq.storage.sqlite import SqlStore
-from embedq.storage.store import Tally
 from embedq.support.locks import new_rlock
 
 T = TypeVar("T")

@@ -184,3 +184,44 @@ class QueueRow:
     stored: int
     dead: int
     last: int
+
+
+class Load(NamedTuple):
+    """A request for up to `limit` waiting messages of one group and priority in (after, upto].
+
+    The store may return a shorter range. Delayed messages without an ordering key are loaded with
+    `LoadDue` instead.
+    """
+
+    group: int
+    priority: int
+    after: int
+    upto: int
+    limit: int
+
+
+class LoadDue(NamedTuple):
+    """A request for delayed messages, or retries if `retries` is set, after a position.
+
+    With `tails`, it requests messages that were requeued at the tail.
+    """
+
+    group: int
+    retries: bool
+    after: tuple[int, int]  # (due, seq)
+    limit: int
+    tails: bool = False
+
+
+class Tally(NamedTuple):
+    """Message counts up to seq `upto`.
+
+    `stored`, `last` (highest seq) and `dead` are keyed by queue id, and `settled` by group id.
+    """
+
+    stored: dict[int, int]
+    last: dict[int, int]
+    settled: dict[int, int]
+    upto: int
+    dead: dict[int, int]  # empty for a partial count
+    first: dict[int, int] | None = None  # the lowest seq of each queue, if known

@@ -34,8 +34,8 @@ from embedq.ids import new_store_key
 from embedq.limits import LIMITS, Limits
 from embedq.policy import QueuePolicy
 from embedq.storage import schema, statements as sql
-from embedq.storage.apply import Applier, Catalogue
 from embedq.storage.backup import BackupReport, Lock, backup
+from embedq.storage.catalogue import Catalogue
 from embedq.storage.connection import (
     DECODE_ERRORS,
     ERRORS,
@@ -44,7 +44,6 @@ from embedq.storage.connection import (
     open_writer,
     translate_error,
 )
-from embedq.storage.deletion import DeleteQueue
 from embedq.storage.disk import crashlog
 from embedq.storage.disk.crashlog import RECORDING, USED_BY_APPLICATION
 from embedq.storage.disk.files import (
@@ -59,7 +58,16 @@ from embedq.storage.disk.space import DiskSpace, free_space_for_open
 from embedq.storage.disk.wal import WalHealth, WriteAheadLog, checkpoint_pages, readers_of
 from embedq.storage.fork import immortalise, on_fork
 from embedq.storage.inherited import INHERITED
-from embedq.storage.ops import Ack, Op, PutPlain, SaveState
+from embedq.storage.ops import (
+    PUT_OPS,
+    Ack,
+    DeleteQueue,
+    Op,
+    PutPlain,
+    SaveState,
+    Transaction,
+    execute_acks,
+)
 from embedq.storage.read import queries
 from embedq.storage.rows import (
     Chunk,
@@ -68,12 +76,14 @@ from embedq.storage.rows import (
     DeliveryRow,
     DueChunk,
     GroupRow,
+    Load,
+    LoadDue,
     QueueRow,
     Stored,
+    Tally,
     Waiting,
 )
-from embedq.storage.staged import PUT_OPS, SinkRow, StageRow
-from embedq.storage.store import Load, LoadDue, Tally
+from embedq.storage.staged import SinkRow, StageRow
 
 T = TypeVar("T")
 
@@ -194,7 +204,7 @@ class SqlStore(ABC):
         self._execute(sql.COMMIT)
         self._reserved = self._ceiling = self.last_seq + SEQ_BLOCK
         self._exact = False
-        self._applier = Applier(
+        self._tx = Transaction(
             self.connection, Catalogue(*self.catalogue()), self.epoch, self._take_seqs
         )
 
@@ -210,8 +220,8 @@ class SqlStore(ABC):
         execute = self._execute
         execute(sql.BEGIN)
         self._commits += 1
-        applier = self._applier
-        applier.closing = (self.epoch << _CLOSING_SHIFT) | self._commits
+        tx = self._tx
+        tx.closing = (self.epoch << _CLOSING_SHIFT) | self._commits
         if self._exact:
             self._set_meta("clean", 0)
         singles: list[object] = []
@@ -227,13 +237,13 @@ class SqlStore(ABC):
             else:
                 if singles and isinstance(op, DeleteQueue):  # it must see the earlier puts
                     self._insert_singles(singles)
-                applier.apply(op)
+                op.execute(tx)
                 pages += getattr(op, "pages", 2)
                 exact |= isinstance(op, SaveState) and op.exact
         if singles:
             self._insert_singles(singles)
         for same in acks.values():
-            applier.ack(same)
+            execute_acks(tx, same)
         if exact:
             self._set_meta("clean", 1)
             self._set_meta("seq_reserved", self.last_seq)
@@ -256,7 +266,7 @@ class SqlStore(ABC):
             op.first = self._take_seqs(1)
             singles += (op.first, op.queue, op.put_at, op.kind, *items)
         else:
-            self._applier.put_plain(op)
+            op.execute(self._tx)
         return 1 + (len(items[1]) * op.count >> _PAGE_SHIFT)  # type: ignore[arg-type]
 
     def _take_seqs(self, count: int) -> int:
@@ -307,7 +317,7 @@ class SqlStore(ABC):
         self._reserved = self._meta("seq_reserved") or 0
         self._exact = bool(self._meta("clean"))
         self._ceiling = 0 if self._exact else self._reserved
-        self._applier.catalogue = Catalogue(*self.catalogue())
+        self._tx.catalogue = Catalogue(*self.catalogue())
 
     @property
     def stopped(self) -> EmbedqError | None:
@@ -352,7 +362,7 @@ class SqlStore(ABC):
 
     def _group(self, group: int) -> GroupRow:
         try:
-            return self._applier.catalogue.groups[group]
+            return self._tx.catalogue.groups[group]
         except KeyError:
             raise GroupNotFound(f"{self._name} has no consumer group with id {group}") from None
 

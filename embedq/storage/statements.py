@@ -1,4 +1,4 @@
-"""The SQL statements of the store.
+"""SQL statements for reading, and those that several modules of `ops` share.
 
 Multi-row statements come in a few fixed sizes. One statement for 100 rows uses 10-30% less CPU
 than 100 statements and releases the GIL only once. Do not use numbered placeholders: Python 3.12.0
@@ -51,90 +51,18 @@ def insert_rows(rows: int) -> str:
     return f"INSERT INTO msg({_COLUMNS}) VALUES {values}"
 
 
-DEDUP_FIND = "SELECT seq FROM dedup WHERE queue=? AND key=? AND expires>?"
-DEDUP_SET = (
-    "INSERT INTO dedup(queue,key,seq,expires) VALUES (?,?,?,?) "
-    "ON CONFLICT(queue,key) DO UPDATE SET seq=excluded.seq, expires=excluded.expires"
-)
-#: Uses dedup_expires.
-DEDUP_EXPIRED = "SELECT queue,key FROM dedup WHERE expires<=? ORDER BY expires LIMIT ?"
-#: Executed per key, because a subquery would scan all keys of the queue.
-DEDUP_DELETE = "DELETE FROM dedup WHERE queue=? AND key=?"
-
 # ------------------------------------------------------------------------- deliveries
 
 
-@cache
-def start_fresh(rows: int) -> str:
-    """Open first deliveries. Parameters: group, epoch, counter, session, time, then the seqs."""
-    insert = "INSERT INTO delivery(grp,attempt,epoch,counter,session,started,seq)"
-    if rows == 1:
-        return f"{insert} VALUES (?,1,?,?,?,?,?)"
-    values = ",".join(f"({n},?)" for n in range(rows))
-    return f"{insert} SELECT ?,1,?,?+column1,?,?,column2 FROM (VALUES {values})"
-
-
-#: Clear the retry times of earlier attempts, and close the one that is still open.
-CLOSE_EARLIER = (
-    "UPDATE delivery SET due=NULL, closed=CASE WHEN ended IS NULL THEN :closed ELSE closed END, "
-    "outcome=CASE WHEN ended IS NULL THEN :outcome ELSE outcome END, "
-    "error=CASE WHEN ended IS NULL THEN :error ELSE error END, "
-    "crashes=crashes+(ended IS NULL AND :outcome=3), ended=coalesce(ended,:now) "
-    "WHERE seq=:seq AND grp=:grp AND attempt<:attempt AND (ended IS NULL OR due IS NOT NULL)"
-)
-START_AGAIN = (
-    "INSERT OR REPLACE INTO delivery(seq,grp,attempt,epoch,counter,crashes,session,started) "
-    "VALUES (?,?,?,?,?,?,?,?)"
-)
-FAIL = (
-    "UPDATE delivery SET ended=?,outcome=?,due=?,error=?,closed=?,crashes=crashes+(?=3) "
-    "WHERE seq=? AND grp=? AND attempt=? AND ended IS NULL"
-)
 RELEASE = "DELETE FROM delivery WHERE seq=? AND grp=? AND attempt=? AND ended IS NULL"
-SET_EXPIRY = "UPDATE msg SET expires=? WHERE seq=? AND queue=?"
-IS_OPEN = "SELECT 1 FROM delivery WHERE seq=? AND grp=? AND attempt=? AND ended IS NULL"
-#: Store a tail position in the message's latest remaining delivery.
-SET_TAIL_POSITION = (
-    "UPDATE delivery SET due=:due WHERE seq=:seq AND grp=:grp AND attempt=("
-    "SELECT max(attempt) FROM delivery WHERE seq=:seq AND grp=:grp)"
-)
-#: Store the tail position of a message that has no delivery row.
-ADD_TAIL_POSITION = (
-    "INSERT INTO delivery(seq,grp,attempt,epoch,counter,started,ended,due) "
-    "VALUES (?,?,0,?,0,?,?,?)"
-)
 
 # ------------------------------------------------------------------------- settlement
 
 
-def _in(size: int) -> str:
+def placeholders(size: int) -> str:
+    """Return the parameters of an IN list."""
     return ",".join("?" * size)
 
-
-@cache
-def delete_messages(size: int) -> str:
-    """Delete messages by seq."""
-    return f"DELETE FROM msg WHERE seq IN ({_in(size)})"
-
-
-@cache
-def delete_deliveries(size: int) -> str:
-    """Delete all deliveries of the given messages."""
-    return f"DELETE FROM delivery WHERE seq IN ({_in(size)})"
-
-
-@cache
-def close_acked(size: int) -> str:
-    """Mark open deliveries as acked. Parameters: time, closing number, group, then seqs."""
-    return (
-        "UPDATE delivery SET ended=?,outcome=10,closed=? "
-        f"WHERE grp=? AND ended IS NULL AND seq IN ({_in(size)})"
-    )
-
-
-#: Deleting consecutive seqs by range uses 10-15% less CPU than an IN list.
-DELETE_MESSAGES_BETWEEN = "DELETE FROM msg WHERE seq BETWEEN ? AND ?"
-DELETE_DELIVERIES_BETWEEN = "DELETE FROM delivery WHERE seq BETWEEN ? AND ?"
 
 #: True for a row of msg that some group has not settled.
 UNSETTLED = (
@@ -145,34 +73,12 @@ UNSETTLED = (
 
 
 @cache
-def delete_settled(size: int) -> str:
-    """Delete the given messages if every group has settled them."""
-    return f"DELETE FROM msg WHERE seq IN ({_in(size)}) AND NOT {UNSETTLED}"
-
-
-@cache
-def delete_retired(size: int) -> str:
-    """Delete messages that every group settled before a time. Parameters: seqs, then the time."""
-    return (
-        f"DELETE FROM msg WHERE seq IN ({_in(size)}) AND NOT {UNSETTLED} "
-        "AND NOT EXISTS (SELECT 1 FROM delivery d WHERE d.seq=msg.seq AND d.outcome>=10 "
-        "AND d.closed IS NOT NULL AND d.ended>=?)"
-    )
-
-
-@cache
 def delete_orphaned_deliveries(size: int) -> str:
     """Delete the deliveries of the given seqs whose message no longer exists."""
     return (
-        f"DELETE FROM delivery WHERE seq IN ({_in(size)}) "
+        f"DELETE FROM delivery WHERE seq IN ({placeholders(size)}) "
         "AND NOT EXISTS (SELECT 1 FROM msg WHERE msg.seq=delivery.seq)"
     )
-
-
-@cache
-def select_orphaned_deliveries(size: int) -> str:
-    """Read the seq, group and closing number of deliveries whose message was deleted."""
-    return delete_orphaned_deliveries(size).replace("DELETE", "SELECT seq,grp,closed")
 
 
 COLLECT_MESSAGES = (
@@ -183,23 +89,10 @@ COLLECT_DELIVERIES = (
     "DELETE FROM delivery WHERE seq>? AND seq<=? "
     "AND NOT EXISTS (SELECT 1 FROM msg WHERE msg.seq=delivery.seq)"
 )
-SET_FLOOR = "UPDATE consumer_group SET floor=? WHERE id=?"
-PRUNE_SCANNED = (
-    "DELETE FROM msg WHERE queue=? AND seq>? AND seq<=? AND put_at<? "
-    "AND NOT EXISTS (SELECT 1 FROM delivery d WHERE d.seq=msg.seq) "
-    f"AND EXISTS (SELECT 1 FROM consumer_group g WHERE g.queue=msg.queue) AND NOT {UNSETTLED}"
-)
-LAST_SCANNED = PRUNE_SCANNED.replace("DELETE", "SELECT max(seq)")
 FIRST_IN_RANGE = (
     "SELECT seq FROM msg NOT INDEXED WHERE queue=? AND seq>? AND seq<=? ORDER BY seq LIMIT 1"
 )
 FIRST_IN_RANGE_SINCE = FIRST_IN_RANGE.replace("ORDER", "AND put_at>=? ORDER")
-#: Uses delivery_closed.
-RETIRABLE = (
-    "SELECT closed,seq,ended,outcome FROM delivery "
-    "WHERE grp=? AND closed IS NOT NULL AND closed>? ORDER BY closed LIMIT ?"
-)
-RETIRABLE_AT = "SELECT closed,seq,ended,outcome FROM delivery WHERE grp=? AND closed=?"
 
 # ------------------------------------------------------------------------ dead letters
 
@@ -207,25 +100,9 @@ DEAD_COLUMNS = (
     "id,seq,grp,queue,died,reason,detail,moved_by,attempts,"
     "put_at,kind,crc,priority,okey,max_attempts,headers,body"
 )
-DEAD_ADD = (
-    "INSERT INTO dead(seq,grp,queue,died,reason,detail,moved_by,attempts,"
-    "put_at,kind,crc,priority,okey,max_attempts,headers,body) "
-    "VALUES (?,?,?,?,?,?,?,?,?,?,?,?,?,?,?,?)"
-)
-CLOSE_DEAD = (
-    "UPDATE delivery SET ended=?,outcome=11,error=?,closed=? WHERE seq=? AND grp=? AND attempt=?"
-)
-SETTLED_UNDELIVERED = (
-    "INSERT OR REPLACE INTO delivery(seq,grp,attempt,epoch,counter,started,ended,outcome,closed) "
-    "VALUES (?,?,0,?,0,?,?,11,?)"
-)
-#: The unary plus stops SQLite from scanning all retries of the group through delivery_due.
-CLEAR_DUE = "UPDATE delivery SET due=NULL WHERE seq=? AND grp=? AND +due IS NOT NULL"
 DEAD_BY_ID = f"SELECT {DEAD_COLUMNS} FROM dead WHERE id=? AND queue=?"
 DEAD_LIST = f"SELECT {DEAD_COLUMNS} FROM dead WHERE queue=? AND id>? ORDER BY id LIMIT ?"
 DEAD_ONE = f"SELECT {DEAD_COLUMNS} FROM dead WHERE seq=? AND grp=?"
-DEAD_DELETE = "DELETE FROM dead WHERE id=? AND queue=?"
-DEAD_DELETE_ONE = "DELETE FROM dead WHERE seq=? AND grp=?"
 DEAD_COUNTS = "SELECT queue,count(*) FROM dead GROUP BY queue"
 
 # --------------------------------------------------------------------- reading messages
@@ -234,7 +111,7 @@ DEAD_COUNTS = "SELECT queue,count(*) FROM dead GROUP BY queue"
 @cache
 def select_messages(size: int) -> str:
     """Read whole messages by seq."""
-    return f"SELECT {_COLUMNS} FROM msg WHERE seq IN ({_in(size)})"
+    return f"SELECT {_COLUMNS} FROM msg WHERE seq IN ({placeholders(size)})"
 
 
 SELECT_MESSAGES_BETWEEN = f"SELECT {_COLUMNS} FROM msg WHERE seq BETWEEN ? AND ?"
@@ -293,7 +170,7 @@ TOUCHED_BETWEEN = (
 def touched_in(size: int) -> str:
     """Read a group's deliveries of the given messages. Parameters: group, then seqs."""
     return (
-        f"SELECT {_TOUCHED} FROM delivery WHERE grp=? AND seq IN ({_in(size)}) "
+        f"SELECT {_TOUCHED} FROM delivery WHERE grp=? AND seq IN ({placeholders(size)}) "
         "ORDER BY seq,attempt"
     )
 
@@ -340,43 +217,9 @@ QUEUE_NAMES = "SELECT id,name,retained FROM queue"
 HELD = "held:"
 _HOLD = f"(SELECT CAST(value AS INTEGER) FROM meta WHERE key='{HELD}'||consumer_group.id)"
 GROUPS = f"SELECT id,queue,name,floor,settled,{_HOLD} FROM consumer_group ORDER BY id"
-#: Does not reuse the id of a deleted queue.
-QUEUE_ADD = (
-    "INSERT INTO queue(id,name,policy,retained,last) VALUES (1+max("
-    "ifnull((SELECT max(id) FROM queue),0),"
-    "ifnull((SELECT CAST(value AS INTEGER) FROM meta WHERE key='deleted:queue'),0)),?,?,?,?)"
-)
-QUEUE_SET = "UPDATE queue SET policy=?,retained=? WHERE id=?"
-QUEUE_PAUSE = "UPDATE queue SET paused=? WHERE id=?"
-QUEUE_SAVE = "UPDATE queue SET stored=?,dead=?,last=? WHERE id=?"
-GROUP_ADD = "INSERT INTO consumer_group(queue,name,floor,settled) VALUES (?,?,?,?)"
-GROUP_SAVE = "UPDATE consumer_group SET floor=max(floor,?),settled=? WHERE id=?"
-GROUP_REMOVE = "DELETE FROM consumer_group WHERE id=?"
-GROUP_DELIVERIES_REMOVE = "DELETE FROM delivery WHERE grp=?"
-GROUP_DELIVERIES_BELOW = "DELETE FROM delivery WHERE seq>? AND seq<=? AND grp=?"
-GROUP_SETTLED_ABOVE = "SELECT count(*) FROM delivery WHERE seq>? AND grp=? AND outcome>=10"
-GROUP_REWIND = (
-    "DELETE FROM delivery WHERE seq>=:seq AND grp=:grp AND (seq<=:floor OR seq IN "
-    "(SELECT seq FROM delivery WHERE seq>=:seq AND grp=:grp AND outcome>=10))"
-)
-SESSION_ADD = (
-    "INSERT INTO session(id,name,epoch,opened,token) "
-    "VALUES (max(?,(SELECT ifnull(max(id),0) FROM session))+1,?,?,?,?)"
-)
 SESSION_FIND = "SELECT id,requests FROM session WHERE token=?"
-SESSION_RESUME = "UPDATE session SET name=?,epoch=?,opened=? WHERE id=?"
-SESSION_SAVE_RESULTS = "UPDATE session SET requests=? WHERE id=? AND token IS NOT NULL"
-SESSION_CLOSE = "UPDATE session SET token=NULL,requests=NULL,epoch=0 WHERE id=?"
 SESSIONS_CLOSED = "SELECT id FROM session WHERE token IS NULL AND epoch<?"
 SESSIONS_NAMED = "SELECT DISTINCT session FROM delivery WHERE session IS NOT NULL"
-SESSION_REMOVE = "DELETE FROM session WHERE id=?"
-SESSION_REMOVE_ENDED = "DELETE FROM session WHERE id=? AND token IS NULL AND epoch<?"
-SESSION_EXPIRE_TOKENS = (
-    "UPDATE session SET token=NULL,requests=NULL WHERE token IS NOT NULL AND epoch<? AND opened<?"
-)
-REISSUE = (
-    "UPDATE delivery SET epoch=?,counter=? WHERE seq=? AND grp=? AND attempt=? AND ended IS NULL"
-)
 SESSION_NAME = "SELECT id,name FROM session WHERE id=?"
 #: Crash reports of earlier hosts. ";" is the character after ":".
 META_CRASH_REPORTS = "SELECT key,value FROM meta WHERE key>='death:' AND key<'death;'"
@@ -394,25 +237,9 @@ META_SET = (
 # ----------------------------------------------------------------- stages and sinks
 
 _STAGED = "sink,token,number,queue,messages,size,at"
-STAGE_ADD = (
-    "INSERT INTO stage(queue,sink,token,number,messages,size,at,crc,chunk) "
-    "VALUES (?,?,?,?,?,?,?,?,?)"
-)
-#: These use stage_sink.
-STAGED_ONE = "SELECT 1 FROM stage WHERE sink=? AND token=? AND number=?"
-STAGED_CHUNK = "SELECT id,crc,chunk FROM stage WHERE sink=? AND token=? AND number=?"
 STAGED_BY = f"SELECT {_STAGED} FROM stage WHERE sink=? ORDER BY sink,token,number"
 STAGED_ALL = f"SELECT {_STAGED} FROM stage ORDER BY sink,token,number"
-UNSTAGE = "DELETE FROM stage WHERE sink=?"
-UNSTAGE_TOKEN = "DELETE FROM stage WHERE sink=? AND token=?"  # noqa: S105
-UNSTAGE_ONE = "DELETE FROM stage WHERE id=?"
 SINK_NEWEST = "SELECT queue,name,batch,messages,at,expires FROM sink WHERE queue=? AND name=?"
-SINK_SET = (
-    "INSERT INTO sink(queue,name,batch,messages,at,expires) VALUES (?,?,?,?,?,?) "
-    "ON CONFLICT(queue,name) DO UPDATE SET batch=excluded.batch, messages=excluded.messages, "
-    "at=excluded.at, expires=excluded.expires"
-)
-SINK_FORGET = "DELETE FROM sink WHERE expires<=?"
 
 
 _SETTLED_BY_GROUP = (

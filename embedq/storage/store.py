@@ -9,7 +9,7 @@ from __future__ import annotations
 import os
 import sqlite3
 from collections.abc import Callable, Iterable, Mapping, Sequence
-from typing import NamedTuple, Protocol, TypeVar, runtime_checkable
+from typing import Protocol, TypeVar, runtime_checkable
 
 from embedq.errors import EmbedqError, StorageError
 from embedq.storage.backup import BackupReport, Lock
@@ -21,54 +21,16 @@ from embedq.storage.rows import (
     DeliveryRow,
     DueChunk,
     GroupRow,
+    Load,
+    LoadDue,
     QueueRow,
     Stored,
+    Tally,
     Waiting,
 )
 from embedq.storage.staged import SinkRow, StageRow
 
 T = TypeVar("T")
-
-
-class Load(NamedTuple):
-    """A request for up to `limit` waiting messages of one group and priority in (after, upto].
-
-    The store may return a shorter range. Delayed messages without an ordering key are loaded with
-    `LoadDue` instead.
-    """
-
-    group: int
-    priority: int
-    after: int
-    upto: int
-    limit: int
-
-
-class LoadDue(NamedTuple):
-    """A request for delayed messages, or retries if `retries` is set, after a position.
-
-    With `tails`, it requests messages that were requeued at the tail.
-    """
-
-    group: int
-    retries: bool
-    after: tuple[int, int]  # (due, seq)
-    limit: int
-    tails: bool = False
-
-
-class Tally(NamedTuple):
-    """Message counts up to seq `upto`.
-
-    `stored`, `last` (highest seq) and `dead` are keyed by queue id, and `settled` by group id.
-    """
-
-    stored: dict[int, int]
-    last: dict[int, int]
-    settled: dict[int, int]
-    upto: int
-    dead: dict[int, int]  # empty for a partial count
-    first: dict[int, int] | None = None  # the lowest seq of each queue, if known
 
 
 @runtime_checkable

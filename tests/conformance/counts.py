@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 from embedq.storage.ops import SaveState
-from embedq.storage.store import Tally
+from embedq.storage.rows import Tally
 from tests.conformance.scenario import EVERYTHING, Scenario, Section, row
 
 

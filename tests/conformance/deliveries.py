@@ -7,8 +7,7 @@ import pytest
 from embedq.errors import GroupNotFound
 from embedq.lifecycle import Outcome
 from embedq.storage.ops import Fail, PutRows, Redelivery, Release, Start
-from embedq.storage.rows import DeliveryRow
-from embedq.storage.store import Load, LoadDue
+from embedq.storage.rows import DeliveryRow, Load, LoadDue
 from tests.conformance.scenario import (
     ENDED,
     PUT_AT,

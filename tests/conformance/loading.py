@@ -4,8 +4,7 @@ from __future__ import annotations
 
 import pytest
 
-from embedq.storage.rows import LastDelivery, Waiting
-from embedq.storage.store import Load
+from embedq.storage.rows import LastDelivery, Load, Waiting
 from tests.conformance.scenario import RETRY_AT, Scenario, Section, row
 
 

@@ -12,7 +12,6 @@ from embedq.storage.ops import (
     PruneScanned,
     PutRows,
     RemoveGroup,
-    UnmarkOffsetGroup,
 )
 from tests.conformance.scenario import EVERYTHING, PUT_AT, Scenario, Section, plain, row
 
@@ -41,7 +40,7 @@ class Offsets(Section):
     def test_removing_an_offset_group_deletes_its_marker(self, scenario: Scenario) -> None:
         queue = scenario.queue()
         position = self.position(scenario, queue)
-        scenario.commit(RemoveGroup(position), UnmarkOffsetGroup(position))
+        scenario.commit(RemoveGroup(position))
         assert scenario.do(AdvanceOffset(position, EVERYTHING)).passed == 0
         scenario.reopen()
         scenario.group(queue, "spark")

@@ -37,12 +37,14 @@ from embedq.storage.rows import (
     DueChunk,
     GroupRow,
     LastDelivery,
+    Load,
+    LoadDue,
     QueueRow,
     Stored,
+    Tally,
     Waiting,
 )
 from embedq.storage.staged import SinkRow, StageRow
-from embedq.storage.store import Load, LoadDue, Tally
 
 
 class SessionRow(NamedTuple):
@@ -602,11 +604,6 @@ def _(op: ops.MarkOffsetGroup, state: State) -> None:
 
 
 @apply.register
-def _(op: ops.UnmarkOffsetGroup, state: State) -> None:
-    """The marker is stored in the group row, which is already deleted."""
-
-
-@apply.register
 def _(op: ops.AdvanceOffset, state: State) -> None:
     op.passed = op.removed = 0
     group = state.groups.get(op.group)
@@ -708,7 +705,7 @@ def _(op: ops.Reissue, state: State) -> None:
 
 
 @apply.register
-def _(op: staged.Stage, state: State) -> None:
+def _(op: ops.Stage, state: State) -> None:
     key = (op.sink, op.token, op.number)
     if key not in state.stages:
         row = staged.StageRow(*key, op.queue, op.messages, len(op.chunk), op.at)
@@ -716,7 +713,7 @@ def _(op: staged.Stage, state: State) -> None:
 
 
 @apply.register
-def _(op: staged.Publish, state: State) -> None:
+def _(op: ops.Publish, state: State) -> None:
     op.reset()
     for part in op.parts:
         for number in range(part.chunks):
@@ -726,12 +723,12 @@ def _(op: staged.Publish, state: State) -> None:
             put = op.to_put(found[1], crc32(found[1]), part.token)
             apply(put, state)
             op.add_result(put)
-    apply(staged.Unstage(op.record.name), state)
+    apply(ops.Unstage(op.record.name), state)
     state.sinks[op.record.queue, op.record.name] = op.record
 
 
 @apply.register
-def _(op: staged.Unstage, state: State) -> None:
+def _(op: ops.Unstage, state: State) -> None:
     gone = [
         key
         for key in state.stages
@@ -743,7 +740,7 @@ def _(op: staged.Unstage, state: State) -> None:
 
 
 @apply.register
-def _(op: staged.PruneSinks, state: State) -> None:
+def _(op: ops.PruneSinks, state: State) -> None:
     over = [key for key, row in state.sinks.items() if row.expires <= op.now]
     for key in over:
         del state.sinks[key]

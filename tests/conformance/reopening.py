@@ -6,7 +6,8 @@ import pytest
 
 from embedq.errors import StoreClosed
 from embedq.storage.ops import SaveState
-from embedq.storage.store import Load, LoadDue, Store
+from embedq.storage.rows import Load, LoadDue
+from embedq.storage.store import Store
 from tests.conformance.scenario import Scenario, Section, plain, row
 
 

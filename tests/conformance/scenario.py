@@ -28,8 +28,8 @@ from embedq.storage.ops import (
     Start,
     ToTail,
 )
-from embedq.storage.rows import DeadRow, Row, Stored, Waiting
-from embedq.storage.store import Load, LoadDue, Store, Tally
+from embedq.storage.rows import DeadRow, Load, LoadDue, Row, Stored, Tally, Waiting
+from embedq.storage.store import Store
 
 O = TypeVar("O", bound=Op)  # noqa: E741  # an operation
 

@@ -6,19 +6,23 @@ import pytest
 
 from embedq.errors import StageLost
 from embedq.policy import QueuePolicy
-from embedq.storage.ops import DeclareGroup, DeclareQueue, PutPlain
-from embedq.storage.staged import (
-    Part,
-    PlainChunk,
+from embedq.storage.ops import (
+    DeclareGroup,
+    DeclareQueue,
     PruneSinks,
     Publish,
     Published,
+    PutPlain,
+    Stage,
+    Unstage,
+)
+from embedq.storage.staged import (
+    Part,
+    PlainChunk,
     RowChunk,
     SinkRow,
-    Stage,
     StagedRow,
     StageRow,
-    Unstage,
     encode_chunk,
 )
 from tests.conformance.scenario import PUT_AT, Scenario, Section, checksum

@@ -69,7 +69,7 @@ def tick():
 def plant_faults():
     """Break each guarantee in the host, to show that the test detects it."""
     from embedq.broker.admin import Admin
-    from embedq.storage.job_ops import SaveResults, SaveSchedule, SaveStep
+    from embedq.storage.ops import SaveResults, SaveSchedule, SaveStep
 
     save_results, save_schedule = SaveResults.execute, SaveSchedule.execute
     SaveResults.execute = lambda op, db: op.values[1] == "square" or save_results(op, db)

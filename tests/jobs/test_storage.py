@@ -11,7 +11,7 @@ import pytest
 from embedq import Broker, InvalidPayload, UnsupportedOption, current_job, step
 from embedq.storage import schema
 from embedq.storage.inspect import check
-from embedq.storage.limit_state import stored_usage
+from embedq.storage.read.limits import stored_usage
 from embedq.storage.salvage import salvage
 from embedq.storage.verify import Verifier
 from tests import processes

@@ -1,4 +1,4 @@
-"""SQL-specific behavior of the applier."""
+"""SQL-specific behavior of the operations."""
 
 from __future__ import annotations
 
@@ -10,8 +10,8 @@ import pytest
 
 from embedq.lifecycle import Outcome, Reason
 from embedq.policy import QueuePolicy
-from embedq.storage import ops, schema, staged
-from embedq.storage.apply import Applier, Catalogue
+from embedq.storage import ops, schema
+from embedq.storage.catalogue import Catalogue
 from embedq.storage.ops import (
     Ack,
     Cancel,
@@ -34,13 +34,13 @@ RETAINED = QueuePolicy(retain_ms=1000)
 
 
 class Harness:
-    """An applier on a database in memory, one commit at a time."""
+    """Runs operations on a database in memory, one commit at a time."""
 
     def __init__(self, connection: sqlite3.Connection) -> None:
         self.connection = connection
         self.last_seq = 0
         schema.migrate(connection, 0)
-        self.applier = Applier(connection, Catalogue([], []), 3, self.take)
+        self.tx = ops.Transaction(connection, Catalogue([], []), 3, self.take)
         self.statements: list[str] = []
 
     def take(self, count: int) -> int:
@@ -52,12 +52,9 @@ class Harness:
         """Apply operations; return the statements that ran."""
         statements: list[str] = []
         self.connection.set_trace_callback(statements.append)
-        self.applier.closing += 1
+        self.tx.closing += 1
         for op in batch:
-            if isinstance(op, Ack):
-                self.applier.ack([op])
-            else:
-                self.applier.apply(op)
+            op.execute(self.tx)
         self.connection.set_trace_callback(None)
         return statements
 
@@ -100,20 +97,13 @@ def test_sole_group_deletes_on_ack_unless_retained() -> None:
 
 def test_the_catalogue_follows_declarations_and_removals(harness: Harness) -> None:
     harness.queue("a")
-    assert harness.applier.catalogue.sole == {1}
+    assert harness.tx.catalogue.sole == {1}
     harness.apply(DeclareGroup(1, "b", 0))
-    assert harness.applier.catalogue.sole == set()
+    assert harness.tx.catalogue.sole == set()
     harness.apply(ops.RemoveGroup(1))
-    assert harness.applier.catalogue.sole == {2}
+    assert harness.tx.catalogue.sole == {2}
     harness.apply(DeclareQueue("orders", RETAINED))
-    assert (harness.applier.catalogue.sole, harness.applier.catalogue.retained) == (set(), {2})
-
-
-def test_every_operation_has_a_handler(harness: Harness) -> None:
-    members = {**vars(ops), **vars(staged)}
-    kinds = {kind for kind in members.values() if isinstance(kind, type) and issubclass(kind, Op)}
-    merged = {Op, ops.PutPlain, Ack}  # the store merges these
-    assert set(harness.applier._handlers) >= kinds - merged
+    assert (harness.tx.catalogue.sole, harness.tx.catalogue.retained) == (set(), {2})
 
 
 def test_many_rows_need_few_statements(harness: Harness) -> None:
@@ -173,7 +163,7 @@ def test_simultaneous_acks_are_batched_and_counted_once(harness: Harness) -> Non
     acks = [Ack(1, 9, seqs[:100]), Ack(1, 9, seqs[100:200]), Ack(1, 9, seqs[200:])]
     statements: list[str] = []
     harness.connection.set_trace_callback(statements.append)
-    harness.applier.ack(acks)
+    ops.execute_acks(harness.tx, acks)
     assert len(statements) == 2  # a run without a gap: deliveries, then messages
     assert [ack.removed for ack in acks] == [300, 0, 0]
     assert harness.fetch_all("SELECT count(*) FROM delivery") == [(0,)]
@@ -210,7 +200,7 @@ def test_closing_numbers_require_retention(harness: Harness) -> None:
     harness.queue("a", policy=RETAINED)
     harness.put(4)
     harness.apply(Start(1, 5, None, 1, [1, 2, 3], []))
-    closing = harness.applier.closing
+    closing = harness.tx.closing
     harness.apply(Ack(1, 9, [1]))
     harness.apply(Fail(1, 2, 1, 9, Outcome.FAILED, 20), MoveToDead(1, 3, 9, Reason.REJECTED))
     harness.apply(MoveToDead(1, 4, 9, Reason.EXPIRED))
@@ -259,7 +249,7 @@ def test_raising_the_floor_deletes_deliveries_below_it(harness: Harness) -> None
     assert harness.fetch_all("SELECT seq, grp FROM delivery ORDER BY seq, grp") == [(1, 2), (3, 1)]
     harness.apply(SaveState([], [(1, 1, 3)], exact=False))
     assert harness.fetch_all("SELECT floor, settled FROM consumer_group WHERE id=1") == [(2, 3)]
-    assert harness.applier.catalogue.groups[1].floor == 2
+    assert harness.tx.catalogue.groups[1].floor == 2
 
 
 def test_raising_the_floor_keeps_retained_deliveries(harness: Harness) -> None:

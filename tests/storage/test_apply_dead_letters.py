@@ -14,8 +14,8 @@ from embedq.lifecycle import Outcome, Reason
 from embedq.limits import LIMITS
 from embedq.message import AttemptRecord, ErrorInfo
 from embedq.storage import schema
-from embedq.storage.apply import _dead_letter_values
 from embedq.storage.ops import MoveToDead
+from embedq.storage.ops.dead_letters import _dead_letter_values
 from embedq.storage.rows import DeadRow, DeliveryRow, Stored
 
 MESSAGE = Stored(7, 3, 100, 2, 99, 4, 200, 300, "key", 5, b"headers", b"body")

@@ -14,6 +14,13 @@ KINDS = [
     for kind in vars(ops).values()
     if isinstance(kind, type) and issubclass(kind, Op) and kind is not Op
 ]
+#: The state of the other operations is read with SQL, so it is modelled through a broker.
+ORACLE_KINDS = [
+    kind
+    for kind in KINDS
+    if kind.__module__.rpartition(".")[2] not in {"jobs", "limits", "schedules"}
+    and kind.__name__ not in {"DeleteQueue", "SaveFloors"}
+]
 
 
 @pytest.mark.parametrize("kind", KINDS)
@@ -22,7 +29,7 @@ def test_operation_has_no_instance_dict(kind: type[Op]) -> None:
     assert "__dict__" not in dir(kind)
 
 
-@pytest.mark.parametrize("kind", KINDS)
+@pytest.mark.parametrize("kind", ORACLE_KINDS)
 def test_oracle_implements_every_operation(kind: type[Op]) -> None:
     assert oracle.apply.dispatch(kind) is not oracle.apply.dispatch(Op)
 
@@ -53,3 +60,8 @@ def test_damaged_put_results_do_not_raise(data: bytes) -> None:
 def test_empty_or_inconsistent_put_results_are_ignored() -> None:
     assert ops.decode_put_results(None) == ops.decode_put_results(b"") == {}
     assert ops.decode_put_results(b"\x91\x93\x01\x02\x90") == {}  # half plain, half rows
+
+
+@pytest.mark.parametrize("kind", KINDS)
+def test_operation_implements_execute(kind: type[Op]) -> None:
+    assert kind.execute is not Op.execute

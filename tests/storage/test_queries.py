@@ -11,8 +11,7 @@ import pytest
 from embedq.policy import QueuePolicy
 from embedq.storage import schema
 from embedq.storage.read import queries
-from embedq.storage.rows import GroupRow, LastDelivery, Stored
-from embedq.storage.store import Load, LoadDue
+from embedq.storage.rows import GroupRow, LastDelivery, Load, LoadDue, Stored
 
 QUEUE, GROUP = 1, 1
 

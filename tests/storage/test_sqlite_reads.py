@@ -13,8 +13,8 @@ from embedq.errors import GroupNotFound, StorageError, StoreClosed, StoreFailed
 from embedq.policy import QueuePolicy
 from embedq.storage.ops import Ack, DeclareGroup, DeclareQueue, PutRows, SaveState, Start
 from embedq.storage.read import queries
+from embedq.storage.rows import Load, LoadDue
 from embedq.storage.sqlite import SqliteStore
-from embedq.storage.store import Load, LoadDue
 from tests.conformance.scenario import row
 from tests.storage.faults import error_of, opened, put
 

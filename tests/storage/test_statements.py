@@ -13,12 +13,14 @@ import pytest
 from hypothesis import given, strategies as st
 
 from embedq.lifecycle import FINAL, Outcome
-from embedq.storage import schema, statements as sql
+from embedq.storage import ops, schema, statements as sql
 from embedq.storage.rows import DeadRow, DeliveryRow, Row, Stored
 
+MODULES = [sql, *filter(inspect.ismodule, vars(ops).values())]
+MEMBERS = {name: found for each in MODULES for name, found in vars(each).items() if name[0] != "_"}
 #: Functions that build a statement for a given size.
-BUILDERS = {name: found for name, found in vars(sql).items() if hasattr(found, "cache_info")}
-SOURCE = inspect.getsource(sql)
+BUILDERS = {name: found for name, found in MEMBERS.items() if hasattr(found, "cache_info")}
+SOURCE = "".join(map(inspect.getsource, MODULES))
 
 #: The sizes that each builder is called with.
 SIZES = {
@@ -28,10 +30,9 @@ SIZES = {
 
 NAMED = {
     name: text
-    for name, text in vars(sql).items()
+    for name, text in MEMBERS.items()
     if isinstance(text, str)
     and re.match(r"(SELECT|INSERT|UPDATE|DELETE) ", text)
-    and not name.startswith("_")
     and name != "RECOUNT_SETTLED"  # runs offline
 }
 STATEMENTS = NAMED | {
@@ -165,10 +166,10 @@ def test_row_fields_match_stored_fields() -> None:
 
 def test_outcome_literals_match_the_enum() -> None:
     assert {int(number) for number in re.findall(r"outcome>=(\d+)", SOURCE)} == {FINAL}
-    assert f"outcome={Outcome.ACKED}," in sql.close_acked(1)
-    assert f"outcome={Outcome.DEAD}," in sql.CLOSE_DEAD
-    assert f":outcome={Outcome.CRASHED}" in sql.CLOSE_EARLIER
-    assert f"?={Outcome.CRASHED}" in sql.FAIL
+    assert f"outcome={Outcome.ACKED}," in STATEMENTS["close_acked(1)"]
+    assert f"outcome={Outcome.DEAD}," in NAMED["CLOSE_DEAD"]
+    assert f":outcome={Outcome.CRASHED}" in NAMED["CLOSE_EARLIER"]
+    assert f"?={Outcome.CRASHED}" in NAMED["FAIL"]
 
 
 @given(count=st.integers(0, 1000))

@@ -6,7 +6,7 @@ from functools import partial
 from typing import Final
 
 from embedq.broker.core import Core, StoreOnlyTask
-from embedq.storage.job_ops import DeleteJobs
+from embedq.storage.ops import DeleteJobs
 from embedq.storage.read import jobs as job_queries
 
 _BATCH_SIZE: Final = 1_000

@@ -12,12 +12,7 @@ from embedq.broker.jobs.tasks import get_job
 from embedq.broker.put import BoundedPut, PutRequest, queue_full
 from embedq.broker.registry import declare_queue
 from embedq.errors import ScheduleNotFound
-from embedq.storage.job_ops import (
-    DeleteSchedule,
-    MarkJobQueue,
-    SaveSchedule,
-)
-from embedq.storage.ops import Op
+from embedq.storage.ops import DeleteSchedule, MarkJobQueue, Op, SaveSchedule
 from embedq.storage.read import jobs as job_queries
 from embedq.storage.read.jobs import (
     FINAL_STATES,

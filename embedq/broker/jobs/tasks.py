@@ -9,10 +9,7 @@ from embedq.broker.purge import PurgeTask
 from embedq.broker.registry import get_group, get_queue
 from embedq.broker.state import GroupState, QueueState
 from embedq.errors import StaleLease
-from embedq.storage.job_ops import (
-    SaveCancellation,
-)
-from embedq.storage.ops import Op
+from embedq.storage.ops import Op, SaveCancellation
 from embedq.storage.read import jobs as job_queries
 from embedq.storage.read.jobs import (
     FINAL_STATES,

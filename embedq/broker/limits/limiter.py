@@ -25,9 +25,10 @@ from embedq.broker.refill import recover_leases
 from embedq.broker.state import GroupState
 from embedq.clock import to_ms
 from embedq.errors import InvalidOption
-from embedq.storage import limit_state, tail
-from embedq.storage.limit_state import RecordUsage, SaveLimits, Usage
-from embedq.storage.ops import Op
+from embedq.storage import tail
+from embedq.storage.ops import Op, RecordUsage, SaveLimits
+from embedq.storage.read import limits as limit_queries
+from embedq.storage.read.limits import Usage
 from embedq.storage.writer import Task
 
 _log = logging.getLogger("embedq")
@@ -238,7 +239,7 @@ class Limiter:
         self._scopes = {limit.scope: _Scope(limit) for limit in (DeliveryLimit(), *self.limits)}
         self._running = {}
         stored = self._engine.store.query(
-            lambda db: limit_state.stored_usage(db, self._group.id, now)
+            lambda db: limit_queries.stored_usage(db, self._group.id, now)
         )
         for name, deliveries, expires in stored:
             try:
@@ -258,7 +259,7 @@ class Limiter:
         default = self._scopes[None]
         stored: dict[int, bytes | None] = {}
         if self._scope_headers or default.is_keyed:
-            stored = self._engine.store.query(lambda db: limit_state.headers_of(db, seqs))
+            stored = self._engine.store.query(lambda db: limit_queries.headers_of(db, seqs))
         for seq in seqs:
             try:
                 headers = _decode_headers(encoded) if (encoded := stored.get(seq)) else {}
@@ -330,7 +331,7 @@ class Limiter:
         if scope.total.rate is None and scope.per_key.rate is None:
             return
         # The index keeps cancelled and expired messages until a claim drops them.
-        if self._engine.store.query(lambda db: limit_state.is_deliverable(db, seq, now)):
+        if self._engine.store.query(lambda db: limit_queries.is_deliverable(db, seq, now)):
             for window, name in ((scope.total, None), (scope.per_key, key)):
                 if window.rate is not None:
                     window.add(self._now + window.rate.period_ms, name or "", 1)
@@ -355,7 +356,7 @@ def _install(engine: Core, group: GroupState, limits: Sequence[DeliveryLimit]) -
 
 def load_limits(engine: Core) -> None:
     """Apply the stored limits. Requires the writer lock once the engine is open."""
-    stored = engine.store.query(limit_state.stored_limits)
+    stored = engine.store.query(limit_queries.stored_limits)
     for group in engine.groups():
         try:
             encoded = stored.get(group.id, "[]")

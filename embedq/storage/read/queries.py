@@ -15,12 +15,14 @@ from embedq.storage.rows import (
     DueChunk,
     GroupRow,
     LastDelivery,
+    Load,
+    LoadDue,
     QueueRow,
     Stored,
+    Tally,
     Waiting,
 )
 from embedq.storage.staged import SinkRow, StageRow
-from embedq.storage.store import Load, LoadDue, Tally
 
 #: The maximum range of seqs scanned in one snapshot, which takes about 50 ms.
 SPAN = 200_000

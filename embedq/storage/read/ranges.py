@@ -11,31 +11,16 @@ from zlib import crc32
 import msgspec
 
 from embedq.storage import statements as sql
-from embedq.storage.ops import Op
 from embedq.storage.rows import Stored
 
-_FLOORS_KEY = "queue_floors"
+FLOORS_KEY = "queue_floors"
 _BETWEEN = sql.RANGE.replace("ORDER", "AND seq<=? ORDER")
 _FIRST = sql.FIRST_IN_RANGE.replace("SELECT seq", "SELECT seq,put_at")
 
 
-class SaveFloors(Op, msgspec.Struct):
-    """Store, by queue id, a seq at or below which the queue has no messages.
-
-    Seqs only increase, so the values stay valid under hosts that do not update them.
-    """
-
-    floors: dict[int, int]
-
-    def execute(self, connection: sqlite3.Connection) -> None:
-        """Run the operation in the current transaction."""
-        data = msgspec.msgpack.encode(self.floors)
-        connection.execute(sql.META_SET, (_FLOORS_KEY, crc32(data).to_bytes(4) + data))
-
-
 def stored_floors(connection: sqlite3.Connection) -> dict[int, int]:
     """Return the saved floors, or none if they are damaged: a wrong floor would hide messages."""
-    (value,) = connection.execute(sql.META_GET, (_FLOORS_KEY,)).fetchone() or (None,)
+    (value,) = connection.execute(sql.META_GET, (FLOORS_KEY,)).fetchone() or (None,)
     if isinstance(value, bytes) and value[4:] and value[:4] == crc32(value[4:]).to_bytes(4):
         return msgspec.msgpack.decode(value[4:], type=dict[int, int])
     return {}

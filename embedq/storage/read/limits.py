@@ -1,14 +1,11 @@
-"""Storage of a group's delivery limits and of its recent usage of rate limits."""
+"""Queries for enforcing rate and concurrency limits."""
 
 from __future__ import annotations
 
 import sqlite3
 from typing import NamedTuple
 
-import msgspec
-
 from embedq.storage import statements as sql
-from embedq.storage.ops import Op
 
 
 class Usage(NamedTuple):
@@ -17,56 +14,6 @@ class Usage(NamedTuple):
     window: str
     deliveries: int
     expires: int
-
-
-class SaveLimits(Op, msgspec.Struct):
-    """Store a group's encoded limits, or delete them if `limits` is None."""
-
-    group: int
-    limits: str | None
-
-    def execute(self, connection: sqlite3.Connection) -> None:
-        """Run the operation in the current transaction."""
-        connection.execute(
-            "UPDATE consumer_group SET limits=? WHERE id=?", (self.limits, self.group)
-        )
-
-
-class RecordUsage(Op, msgspec.Struct):
-    """Add to the rate usage of a group."""
-
-    group: int
-    usage: list[Usage]
-
-    def execute(self, connection: sqlite3.Connection) -> None:
-        """Run the operation in the current transaction."""
-        for usage in self.usage:
-            connection.execute(
-                "INSERT INTO rate_usage(grp,window,deliveries,expires) VALUES (?,?,?,?) "
-                "ON CONFLICT(grp,expires,window) "
-                "DO UPDATE SET deliveries=deliveries+excluded.deliveries",
-                (self.group, *usage),
-            )
-
-
-class PruneUsage(Op, msgspec.Struct):
-    """Delete up to `limit` rows of rate usage that expired by `now`. Result: `removed`."""
-
-    now: int
-    limit: int
-    removed: int = 0
-
-    def execute(self, connection: sqlite3.Connection) -> None:
-        """Run the operation in the current transaction."""
-        expired = connection.execute(
-            "SELECT grp,expires,window FROM consumer_group g "
-            "CROSS JOIN rate_usage ON grp=g.id AND expires<=? LIMIT ?",
-            (self.now, self.limit),
-        ).fetchall()
-        connection.executemany(
-            "DELETE FROM rate_usage WHERE grp=? AND expires=? AND window=?", expired
-        )
-        self.removed = len(expired)
 
 
 def stored_limits(connection: sqlite3.Connection) -> dict[int, str]:

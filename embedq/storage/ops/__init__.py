@@ -1,0 +1,113 @@
+"""The operations that a store commits. Each is defined beside its SQL, grouped by subject.
+
+A batch of operations is atomic. All times are wall-clock milliseconds since the Unix epoch.
+"""
+
+from embedq.storage.ops.base import Op, Transaction
+from embedq.storage.ops.dead_letters import MoveToDead, PurgeDead, Redrive
+from embedq.storage.ops.deliveries import (
+    Ack,
+    Fail,
+    Redelivery,
+    Reissue,
+    Release,
+    Start,
+    ToTail,
+    execute_acks,
+)
+from embedq.storage.ops.groups import (
+    AdvanceOffset,
+    DeclareGroup,
+    MarkOffsetGroup,
+    RemoveGroup,
+    Rewind,
+)
+from embedq.storage.ops.jobs import (
+    RECORD_TTL_MS,
+    DeleteJobs,
+    MarkJobQueue,
+    SaveCancellation,
+    SaveProgress,
+    SaveResults,
+    SaveStep,
+)
+from embedq.storage.ops.limits import PruneUsage, RecordUsage, SaveLimits
+from embedq.storage.ops.messages import Cancel, PruneDedup, PutPlain, PutRows, SetExpiry
+from embedq.storage.ops.queues import DeclareQueue, DeleteQueue, Pause, SaveFloors, SaveState
+from embedq.storage.ops.retention import PruneRetained, PruneScanned, PruneSettled
+from embedq.storage.ops.schedules import DeleteSchedule, SaveSchedule
+from embedq.storage.ops.sessions import (
+    SESSION_TTL_MS,
+    CloseSession,
+    OpenSession,
+    PutResult,
+    RemoveSessions,
+    SavePutResults,
+    decode_put_results,
+    encode_put_results,
+    plain_put_result,
+    rows_put_result,
+)
+from embedq.storage.ops.staging import PUT_OPS, PruneSinks, Publish, Published, Stage, Unstage
+
+__all__ = [
+    "PUT_OPS",
+    "RECORD_TTL_MS",
+    "SESSION_TTL_MS",
+    "Ack",
+    "AdvanceOffset",
+    "Cancel",
+    "CloseSession",
+    "DeclareGroup",
+    "DeclareQueue",
+    "DeleteJobs",
+    "DeleteQueue",
+    "DeleteSchedule",
+    "Fail",
+    "MarkJobQueue",
+    "MarkOffsetGroup",
+    "MoveToDead",
+    "Op",
+    "OpenSession",
+    "Pause",
+    "PruneDedup",
+    "PruneRetained",
+    "PruneScanned",
+    "PruneSettled",
+    "PruneSinks",
+    "PruneUsage",
+    "Publish",
+    "Published",
+    "PurgeDead",
+    "PutPlain",
+    "PutResult",
+    "PutRows",
+    "RecordUsage",
+    "Redelivery",
+    "Redrive",
+    "Reissue",
+    "Release",
+    "RemoveGroup",
+    "RemoveSessions",
+    "Rewind",
+    "SaveCancellation",
+    "SaveFloors",
+    "SaveLimits",
+    "SaveProgress",
+    "SavePutResults",
+    "SaveResults",
+    "SaveSchedule",
+    "SaveState",
+    "SaveStep",
+    "SetExpiry",
+    "Stage",
+    "Start",
+    "ToTail",
+    "Transaction",
+    "Unstage",
+    "decode_put_results",
+    "encode_put_results",
+    "execute_acks",
+    "plain_put_result",
+    "rows_put_result",
+]

@@ -1,0 +1,50 @@
+"""The base class of operations, and the transaction that they run in."""
+
+from __future__ import annotations
+
+import sqlite3
+from collections.abc import Callable
+
+from embedq.storage.catalogue import Catalogue
+
+
+class Transaction:
+    """What an operation can use. One instance serves all commits, under the writer lock."""
+
+    def __init__(
+        self,
+        connection: sqlite3.Connection,
+        catalogue: Catalogue,
+        epoch: int,
+        take_seqs: Callable[[int], int],
+    ) -> None:
+        self.connection = connection
+        self.execute = connection.execute
+        #: Operations keep this cache up to date. The store reloads it after a rollback.
+        self.catalogue = catalogue
+        self.epoch = epoch
+        #: Reserves a number of consecutive seqs and returns the first.
+        self.take_seqs = take_seqs
+        #: The value of `delivery.closed` for the current commit.
+        self.closing = 0
+        #: The highest session id assigned. The ids of removed sessions are not reused.
+        self.last_session = 0
+        #: Sessions of this epoch that have had no delivery, and can be deleted when they close.
+        self.unused_sessions: set[int | None] = set()
+
+    def closing_of(self, group: int) -> int | None:
+        """Return `closing` if the group's queue keeps its delivery history."""
+        return self.closing if group in self.catalogue.retained else None
+
+
+class Op:
+    """Base class of operations. Fields described under "Result" are set by `Store.commit`.
+
+    Most are msgspec structs, which are ten times faster to define at import than dataclasses.
+    """
+
+    __slots__ = ()
+
+    def execute(self, tx: Transaction) -> None:  # noqa: ARG002
+        """Run the operation's SQL and set its results. It may be repeated after a rollback."""
+        raise TypeError(f"{type(self).__name__} does not implement execute()")

@@ -1,0 +1,200 @@
+"""Operations on dead letters."""
+
+from __future__ import annotations
+
+import sqlite3
+from zlib import crc32
+
+import msgspec
+
+from embedq.lifecycle import FINAL, Outcome, Reason
+from embedq.limits import LIMITS
+from embedq.message import AttemptRecord, ErrorInfo
+from embedq.storage import statements as sql
+from embedq.storage.ops.base import Op, Transaction
+from embedq.storage.ops.jobs import record_redrive
+from embedq.storage.ops.messages import delete_messages, delete_settled
+from embedq.storage.read import queries
+from embedq.storage.rows import REDRIVEN_FROM, DeadRow, DeliveryRow, Stored
+
+_decode_headers = msgspec.msgpack.Decoder(dict[str, str]).decode
+DEAD_ADD = (
+    "INSERT INTO dead(seq,grp,queue,died,reason,detail,moved_by,attempts,"
+    "put_at,kind,crc,priority,okey,max_attempts,headers,body) "
+    "VALUES (?,?,?,?,?,?,?,?,?,?,?,?,?,?,?,?)"
+)
+CLOSE_DEAD = (
+    "UPDATE delivery SET ended=?,outcome=11,error=?,closed=? WHERE seq=? AND grp=? AND attempt=?"
+)
+SETTLED_UNDELIVERED = (
+    "INSERT OR REPLACE INTO delivery(seq,grp,attempt,epoch,counter,started,ended,outcome,closed) "
+    "VALUES (?,?,0,?,0,?,?,11,?)"
+)
+#: The unary plus stops SQLite from scanning all retries of the group through delivery_due.
+CLEAR_DUE = "UPDATE delivery SET due=NULL WHERE seq=? AND grp=? AND +due IS NOT NULL"
+DEAD_DELETE_ONE = "DELETE FROM dead WHERE seq=? AND grp=?"
+
+
+class MoveToDead(Op, msgspec.Struct):
+    """Copy a message and its latest attempts to the group's dead letters, and settle it.
+
+    An open delivery, if any, is recorded as the last attempt with `outcome` and `error`. If the
+    message remains stored, its delivery row (or a new row with attempt 0) gets outcome DEAD.
+
+    Result: `dead_id`, or None if the message is missing or already settled; `removed`, 1 if the
+    message was deleted.
+    """
+
+    group: int
+    seq: int
+    ended: int
+    reason: Reason
+    detail: str = ""
+    moved_by: str = ""
+    outcome: Outcome = Outcome.FAILED
+    error: bytes | None = None
+    dead_id: int | None = None
+    removed: int = 0
+    replaced: int = 0  # 1 if a dead letter from before a `Rewind` was replaced
+
+    def execute(self, tx: Transaction) -> None:
+        group = tx.catalogue.groups.get(self.group)
+        self.dead_id, self.removed, self.replaced = None, 0, 0
+        if group is None or self.seq <= group.floor:
+            return
+        found = queries.messages(tx.connection, [self.seq])
+        rows = [
+            DeliveryRow._make(row) for row in tx.execute(sql.DELIVERIES_OF, (self.seq, self.group))
+        ]
+        if not found or any((row.outcome or 0) >= FINAL for row in rows):
+            return
+        message = found[0]
+        open_row = rows[-1] if rows and rows[-1].ended is None else None
+        values = _dead_letter_values(tx.connection, self, message, rows)
+        self.replaced = tx.execute(DEAD_DELETE_ONE, (self.seq, self.group)).rowcount
+        self.dead_id = tx.execute(DEAD_ADD, values).lastrowid
+        if self.group in tx.catalogue.sole:
+            self.removed = delete_messages(tx, [self.seq])
+            return
+        closing = tx.closing_of(self.group)
+        if open_row is None:
+            undelivered = (self.seq, self.group, tx.epoch, self.ended, self.ended, closing)
+            tx.execute(SETTLED_UNDELIVERED, undelivered)
+        else:
+            tx.execute(
+                CLOSE_DEAD,
+                (self.ended, self.error, closing, self.seq, self.group, open_row.attempt),
+            )
+        tx.execute(CLEAR_DUE, (self.seq, self.group))
+        if closing is None:
+            self.removed = delete_settled(tx, [self.seq])
+
+
+def _dead_letter_values(
+    connection: sqlite3.Connection, op: MoveToDead, message: Stored, rows: list[DeliveryRow]
+) -> tuple[object, ...]:
+    """Return the parameters of `DEAD_ADD`, given the message's deliveries to the group."""
+    return (
+        message.seq,
+        op.group,
+        message.queue,
+        op.ended,
+        op.reason,
+        op.detail,
+        op.moved_by,
+        _attempts(connection, op, [row for row in rows if row.attempt][-LIMITS.attempts_kept :]),
+        message.put_at,
+        message.kind,
+        message.crc,
+        message.priority,
+        message.key,
+        message.max_attempts,
+        message.headers,
+        message.body,
+    )
+
+
+def _attempts(connection: sqlite3.Connection, op: MoveToDead, rows: list[DeliveryRow]) -> bytes:
+    sessions = {row.session for row in rows if row.session is not None}
+    names = queries.session_names(connection, sessions)
+    records = []
+    for row in rows:
+        ended, outcome, error = row.ended, row.outcome, row.error
+        if ended is None:  # the final attempt is still open
+            ended, outcome, error = op.ended, op.outcome, op.error
+        records.append(
+            AttemptRecord(
+                row.attempt,
+                row.started,
+                ended,
+                names.get(row.session or 0, ""),
+                None if outcome is None else Outcome(outcome),
+                None if error is None else ErrorInfo.decode(error),
+            )
+        )
+    return msgspec.msgpack.encode(records)
+
+
+DEAD_DELETE = "DELETE FROM dead WHERE id=? AND queue=?"
+
+
+class Redrive(Op, msgspec.Struct):
+    """Replace dead letters with new messages that have the header `redriven-from`.
+
+    `origins` has the header value for each of `dead_ids`. Result: `seqs`, the new seqs in the same
+    order, with None for a missing dead letter.
+    """
+
+    queue: int
+    dead_ids: list[int]
+    origins: list[str]
+    put_at: int
+    seqs: list[int | None] = msgspec.field(default_factory=list)
+    body: bytes | None = None  # replaces the stored body
+
+    def execute(self, tx: Transaction) -> None:
+        self.seqs = []
+        for dead_id, origin in zip(self.dead_ids, self.origins, strict=True):
+            row = tx.execute(sql.DEAD_BY_ID, (dead_id, self.queue)).fetchone()
+            if row is None:
+                self.seqs.append(None)
+                continue
+            letter = DeadRow._make(row)
+            if self.body is not None:
+                letter = letter._replace(body=self.body)
+            headers = {} if letter.headers is None else _decode_headers(letter.headers)
+            encoded = msgspec.msgpack.encode(headers | {REDRIVEN_FROM: origin})
+            crc = crc32(letter.body, crc32(encoded))
+            seq = tx.take_seqs(1)
+            message = Stored(
+                seq=seq,
+                queue=self.queue,
+                put_at=self.put_at,
+                kind=letter.kind,
+                crc=crc,
+                priority=letter.priority,
+                due=None,
+                expires=None,
+                key=letter.key,
+                max_attempts=letter.max_attempts,
+                headers=encoded,
+                body=letter.body,
+            )
+            tx.execute(sql.insert_rows(1), message)
+            tx.execute(DEAD_DELETE, (dead_id, self.queue))
+            resume = self.body is None  # step results are not valid for edited arguments
+            record_redrive(tx.connection, letter.seq, seq, self.put_at, resume=resume)
+            self.seqs.append(seq)
+
+
+class PurgeDead(Op, msgspec.Struct):
+    """Delete dead letters. Result: `removed`, their number."""
+
+    queue: int
+    dead_ids: list[int]
+    removed: int = 0
+
+    def execute(self, tx: Transaction) -> None:
+        self.removed = 0
+        for dead_id in self.dead_ids:
+            self.removed += tx.execute(DEAD_DELETE, (dead_id, self.queue)).rowcount

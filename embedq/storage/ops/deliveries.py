@@ -1,0 +1,305 @@
+"""Operations that open and close deliveries."""
+
+from __future__ import annotations
+
+from functools import cache
+from typing import NamedTuple
+
+import msgspec
+
+from embedq.lifecycle import Outcome
+from embedq.storage import statements as sql, tail
+from embedq.storage.fanout import deletion_candidates
+from embedq.storage.ops.base import Op, Transaction
+from embedq.storage.ops.messages import PutPlain, PutRows, delete_messages, delete_settled
+from embedq.storage.read import queries
+from embedq.storage.rows import Stored
+from embedq.storage.statements import placeholders
+
+
+class Redelivery(NamedTuple):
+    """A new attempt for a message that was delivered before.
+
+    If the previous delivery is still open, it is closed with `outcome` and `error`.
+    """
+
+    seq: int
+    attempt: int
+    crashes: int
+    error: bytes | None = None
+    outcome: Outcome = Outcome.CRASHED
+
+
+@cache
+def start_fresh(rows: int) -> str:
+    """Open first deliveries. Parameters: group, epoch, counter, session, time, then the seqs."""
+    insert = "INSERT INTO delivery(grp,attempt,epoch,counter,session,started,seq)"
+    if rows == 1:
+        return f"{insert} VALUES (?,1,?,?,?,?,?)"
+    values = ",".join(f"({n},?)" for n in range(rows))
+    return f"{insert} SELECT ?,1,?,?+column1,?,?,column2 FROM (VALUES {values})"
+
+
+#: Clear the retry times of earlier attempts, and close the one that is still open.
+CLOSE_EARLIER = (
+    "UPDATE delivery SET due=NULL, closed=CASE WHEN ended IS NULL THEN :closed ELSE closed END, "
+    "outcome=CASE WHEN ended IS NULL THEN :outcome ELSE outcome END, "
+    "error=CASE WHEN ended IS NULL THEN :error ELSE error END, "
+    "crashes=crashes+(ended IS NULL AND :outcome=3), ended=coalesce(ended,:now) "
+    "WHERE seq=:seq AND grp=:grp AND attempt<:attempt AND (ended IS NULL OR due IS NOT NULL)"
+)
+START_AGAIN = (
+    "INSERT OR REPLACE INTO delivery(seq,grp,attempt,epoch,counter,crashes,session,started) "
+    "VALUES (?,?,?,?,?,?,?,?)"
+)
+
+
+class Start(Op):
+    """Open deliveries: first attempts for the seqs in `fresh`, and the redeliveries in `again`.
+
+    They get consecutive fencing counters from `counter`, `fresh` first. The messages must exist
+    and be unsettled. A redelivery clears earlier retry times, closes an earlier open delivery
+    (counting a crash if that is the outcome), and replaces any row with the same attempt number.
+
+    If `put` is set to an earlier operation of the batch, `fresh` contains indexes into it instead
+    of seqs. Duplicates get no delivery and no counter.
+
+    Result: if `reads` is set, the store may return the `messages`. If that field is None, the
+    caller reads them with `Store.messages`.
+    """
+
+    __slots__ = (
+        "again",
+        "counter",
+        "fresh",
+        "group",
+        "messages",
+        "put",
+        "reads",
+        "session",
+        "started",
+    )
+
+    def __init__(
+        self,
+        group: int,
+        started: int,
+        session: int | None,
+        counter: int,
+        fresh: list[int],
+        again: list[Redelivery],
+    ) -> None:
+        self.group = group
+        self.started = started
+        self.session = session
+        self.counter = counter
+        self.fresh = fresh
+        self.again = again
+        self.reads = False
+        self.put: PutPlain | PutRows | None = None
+        self.messages: list[Stored] | None = None
+
+    def fresh_seqs(self) -> list[int]:
+        """Return `fresh` as seqs. The store calls this after applying `put`."""
+        put = self.put
+        if put is None:
+            return self.fresh
+        if isinstance(put, PutPlain):
+            return [put.first + position for position in self.fresh]
+        stored = set(put.stored)
+        return [put.seqs[position] for position in self.fresh if position in stored]
+
+    def execute(self, tx: Transaction) -> None:
+        tx.unused_sessions.discard(self.session)
+        head, fresh = (self.group, tx.epoch), self.fresh_seqs()
+        for start, size in sql.split_rows(len(fresh)):
+            counter = self.counter + start
+            seqs = fresh[start : start + size]
+            values = [*head, counter, self.session, self.started, *seqs]
+            tx.execute(start_fresh(size), values)
+        counter, closing = self.counter + len(fresh), tx.closing_of(self.group)
+        for number, again in enumerate(self.again, counter):
+            seq, attempt, crashes, error, outcome = again
+            tx.execute(
+                CLOSE_EARLIER,
+                {
+                    "now": self.started,
+                    "closed": closing,
+                    "seq": seq,
+                    "grp": self.group,
+                    "attempt": attempt,
+                    "error": error,
+                    "outcome": outcome,
+                },
+            )
+            tx.execute(
+                START_AGAIN,
+                (seq, self.group, attempt, tx.epoch, number, crashes, self.session, self.started),
+            )
+        if self.reads:
+            # Reading here loads the pages into the writer's cache, where the ack will need them.
+            seqs = [*fresh, *[again.seq for again in self.again]] if self.again else fresh
+            self.messages = queries.messages(tx.connection, seqs)
+
+
+class Ack(Op):
+    """Settle open deliveries, ignoring messages that no longer exist.
+
+    A message is deleted once every group has settled it, unless its queue has retention. Result:
+    `removed`, the number of deleted messages.
+    """
+
+    __slots__ = ("ended", "group", "removed", "seqs")
+
+    def __init__(self, group: int, ended: int, seqs: list[int]) -> None:
+        self.group = group
+        self.ended = ended
+        self.seqs = seqs
+        self.removed = 0
+
+    def execute(self, tx: Transaction) -> None:
+        execute_acks(tx, [self])
+
+
+@cache
+def close_acked(size: int) -> str:
+    """Mark open deliveries as acked. Parameters: time, closing number, group, then seqs."""
+    return (
+        "UPDATE delivery SET ended=?,outcome=10,closed=? "
+        f"WHERE grp=? AND ended IS NULL AND seq IN ({placeholders(size)})"
+    )
+
+
+def execute_acks(tx: Transaction, ops: list[Ack]) -> None:
+    """Apply acks that have the same group and timestamp."""
+    first = ops[0]
+    seqs = first.seqs if len(ops) == 1 else [seq for op in ops for seq in op.seqs]
+    if first.group in tx.catalogue.sole:
+        first.removed = delete_messages(tx, seqs)
+        return
+    closing = tx.closing_of(first.group)
+    for size, part in sql.in_chunks(seqs):
+        tx.execute(close_acked(size), [first.ended, closing, first.group, *part])
+    if closing is None:
+        candidates = deletion_candidates(tx.connection, tx.catalogue, first.group, seqs)
+        first.removed = delete_settled(tx, candidates)
+
+
+FAIL = (
+    "UPDATE delivery SET ended=?,outcome=?,due=?,error=?,closed=?,crashes=crashes+(?=3) "
+    "WHERE seq=? AND grp=? AND attempt=? AND ended IS NULL"
+)
+
+
+class Fail(Op, msgspec.Struct):
+    """Close an open delivery and schedule a retry at `due`.
+
+    Outcome CRASHED increments the crash count. Does nothing if the attempt is not open.
+    """
+
+    group: int
+    seq: int
+    attempt: int
+    ended: int
+    outcome: Outcome
+    due: int
+    error: bytes | None = None
+
+    def execute(self, tx: Transaction) -> None:
+        closing = tx.closing_of(self.group)
+        tx.execute(
+            FAIL,
+            (
+                self.ended,
+                self.outcome,
+                self.due,
+                self.error,
+                closing,
+                self.outcome,
+                self.seq,
+                self.group,
+                self.attempt,
+            ),
+        )
+
+
+class Release(Op, msgspec.Struct):
+    """Delete open deliveries, given as (seq, attempt), so that they do not count as attempts.
+
+    Each message becomes ready at its original position. See also `ToTail`.
+    """
+
+    group: int
+    deliveries: list[tuple[int, int]]
+
+    def execute(self, tx: Transaction) -> None:
+        for seq, attempt in self.deliveries:
+            tx.execute(sql.RELEASE, (seq, self.group, attempt))
+
+
+IS_OPEN = "SELECT 1 FROM delivery WHERE seq=? AND grp=? AND attempt=? AND ended IS NULL"
+#: Store a tail position in the message's latest remaining delivery.
+SET_TAIL_POSITION = (
+    "UPDATE delivery SET due=:due WHERE seq=:seq AND grp=:grp AND attempt=("
+    "SELECT max(attempt) FROM delivery WHERE seq=:seq AND grp=:grp)"
+)
+#: Store the tail position of a message that has no delivery row.
+ADD_TAIL_POSITION = (
+    "INSERT INTO delivery(seq,grp,attempt,epoch,counter,started,ended,due) "
+    "VALUES (?,?,0,?,0,?,?,?)"
+)
+
+
+class ToTail(Op, msgspec.Struct):
+    """Close an open delivery and requeue its message behind all messages that are waiting.
+
+    With an `outcome` the attempt counts, as in `Fail`; with None it does not, as in `Release`.
+    Operations in one commit keep their order. The message must not have an ordering key. Result:
+    `due`, the encoded tail position, or None if the attempt was not open.
+    """
+
+    group: int
+    seq: int
+    attempt: int
+    priority: int
+    ended: int
+    outcome: Outcome | None = None
+    error: bytes | None = None
+    due: int | None = None
+
+    def execute(self, tx: Transaction) -> None:
+        key = (self.seq, self.group, self.attempt)
+        self.due = None
+        if tx.execute(IS_OPEN, key).fetchone() is None:
+            return
+        self.due = due = tail.due_of(self.priority, tx.take_seqs(1))
+        if self.outcome is not None:
+            closing = tx.closing_of(self.group)
+            tx.execute(
+                FAIL, (self.ended, self.outcome, due, self.error, closing, self.outcome, *key)
+            )
+            return
+        tx.execute(sql.RELEASE, key)
+        if not tx.execute(
+            SET_TAIL_POSITION, {"due": due, "seq": self.seq, "grp": self.group}
+        ).rowcount:
+            undelivered = (self.seq, self.group, tx.epoch, self.ended, self.ended, due)
+            tx.execute(ADD_TAIL_POSITION, undelivered)
+
+
+REISSUE = (
+    "UPDATE delivery SET epoch=?,counter=? WHERE seq=? AND grp=? AND attempt=? AND ended IS NULL"
+)
+
+
+class Reissue(Op, msgspec.Struct):
+    """Move open deliveries of an earlier epoch to the current one, with new counters.
+
+    Each entry is (seq, group, attempt, counter). Closed deliveries are not changed.
+    """
+
+    deliveries: list[tuple[int, int, int, int]]
+
+    def execute(self, tx: Transaction) -> None:
+        for seq, group, attempt, counter in self.deliveries:
+            tx.execute(REISSUE, (tx.epoch, counter, seq, group, attempt))

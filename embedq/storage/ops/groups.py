@@ -1,0 +1,149 @@
+"""Operations on consumer groups and offset groups."""
+
+from __future__ import annotations
+
+from dataclasses import replace
+
+import msgspec
+
+from embedq.storage import statements as sql
+from embedq.storage.ops.base import Op, Transaction
+from embedq.storage.rows import GroupRow
+
+GROUP_ADD = "INSERT INTO consumer_group(queue,name,floor,settled) VALUES (?,?,?,?)"
+
+
+class DeclareGroup(Op, msgspec.Struct):
+    """Create a group that starts after seq `floor`, unless it exists. Result: `row`."""
+
+    queue: int
+    name: str
+    floor: int
+    row: GroupRow | None = None
+    bounds: tuple[int, int] = (0, 1 << 62)  # the queue's messages are in (low, high]
+
+    def execute(self, tx: Transaction) -> None:
+        row = tx.catalogue.find_group(self.queue, self.name)
+        if row is not None:
+            self.row = replace(row)
+            return
+        settled = 0
+        if self.floor:
+            below = (self.bounds[0], min(self.floor, self.bounds[1]), self.queue)
+            settled = tx.execute(sql.TALLY_FLOOR, below).fetchone()[0]
+        id_ = tx.execute(GROUP_ADD, (self.queue, self.name, self.floor, settled)).lastrowid
+        assert id_ is not None  # noqa: S101  # an INSERT has a rowid
+        row = GroupRow(id_, self.queue, self.name, self.floor, settled)
+        self.row = replace(row)
+        tx.catalogue.add_group(row)
+
+
+GROUP_DELIVERIES_REMOVE = "DELETE FROM delivery WHERE grp=?"
+
+
+class RemoveGroup(Op, msgspec.Struct):
+    """Delete a group with its deliveries and limits. Its dead letters remain.
+
+    Its id is never reused. Use `PruneSettled` afterwards to delete the messages that only this
+    group needed.
+    """
+
+    group: int
+
+    def execute(self, tx: Transaction) -> None:
+        delete_group(tx, self.group)
+        tx.execute(GROUP_DELIVERIES_REMOVE, (self.group,))
+        tx.catalogue.remove_group(self.group)
+
+
+GROUP_REMOVE = "DELETE FROM consumer_group WHERE id=?"
+
+
+def delete_group(tx: Transaction, group: int) -> None:
+    """Delete all rows of a group except its deliveries and dead letters."""
+    tx.execute(GROUP_REMOVE, (group,))
+    tx.execute("DELETE FROM rate_usage WHERE grp=?", (group,))
+    for prefix in (sql.HELD, "deleted:history:"):
+        tx.execute(sql.META_DELETE, (f"{prefix}{group}",))
+
+
+SET_FLOOR = "UPDATE consumer_group SET floor=? WHERE id=?"
+GROUP_SETTLED_ABOVE = "SELECT count(*) FROM delivery WHERE seq>? AND grp=? AND outcome>=10"
+GROUP_REWIND = (
+    "DELETE FROM delivery WHERE seq>=:seq AND grp=:grp AND (seq<=:floor OR seq IN "
+    "(SELECT seq FROM delivery WHERE seq>=:seq AND grp=:grp AND outcome>=10))"
+)
+
+
+class Rewind(Op, msgspec.Struct):
+    """Make the stored messages from `seq` on that a group has settled deliverable again.
+
+    Their delivery rows are deleted, so attempts restart at 1. Open deliveries, pending retries and
+    dead letters are kept. Result: `restored`, the number of messages that are no longer settled.
+    """
+
+    group: int
+    seq: int
+    restored: int = 0
+    bounds: tuple[int, int] = (0, 1 << 62)  # the queue's messages are in (low, high]
+
+    def execute(self, tx: Transaction) -> None:
+        self.restored = 0
+        group = tx.catalogue.groups.get(self.group)
+        if group is None:
+            return
+        after = max(self.seq - 1, 0)
+        bounds = (max(after, self.bounds[0]), min(group.floor, self.bounds[1]))
+        (below,) = tx.execute(sql.TALLY_FLOOR, (*bounds, group.queue)).fetchone()
+        window = (max(after, group.floor), group.id)
+        self.restored = below + tx.execute(GROUP_SETTLED_ABOVE, window).fetchone()[0]
+        tx.execute(GROUP_REWIND, {"seq": self.seq, "grp": group.id, "floor": group.floor})
+        group.floor = min(group.floor, after)
+        tx.execute(SET_FLOOR, (group.floor, group.id))
+
+
+class MarkOffsetGroup(Op, msgspec.Struct):
+    """Turn the group declared earlier in the batch into an offset group.
+
+    An offset group has no deliveries. Its floor is the committed offset of a reader such as Spark,
+    and later messages are kept for up to `hold_ms` (0: indefinitely).
+    """
+
+    declared: DeclareGroup
+    hold_ms: int
+
+    def execute(self, tx: Transaction) -> None:
+        row = self.declared.row
+        if row is None:
+            return
+        tx.execute(sql.META_SET, (f"{sql.HELD}{row.id}", self.hold_ms))
+        known = tx.catalogue.groups[row.id]
+        known.hold_ms = self.hold_ms
+        self.declared.row = replace(known)
+
+
+class AdvanceOffset(Op, msgspec.Struct):
+    """Advance an offset group to `floor`. A lower value is ignored.
+
+    Without retention, messages that every group has settled are deleted. Result: `passed`, the
+    number of messages in the range; `removed`, the number deleted.
+    """
+
+    group: int
+    floor: int
+    passed: int = 0
+    removed: int = 0
+
+    def execute(self, tx: Transaction) -> None:
+        self.passed = self.removed = 0
+        group = tx.catalogue.groups.get(self.group)
+        if group is None or self.floor <= group.floor:
+            return
+        window = (group.floor, self.floor)
+        (self.passed,) = tx.execute(sql.TALLY_FLOOR, (*window, group.queue)).fetchone()
+        tx.execute(SET_FLOOR, (self.floor, self.group))
+        if tx.catalogue.queues[group.queue].policy.retain_ms is None:
+            self.removed = tx.execute(sql.COLLECT_MESSAGES, (group.queue, *window)).rowcount
+            if self.removed:
+                tx.execute(sql.COLLECT_DELIVERIES, window)
+        group.floor = self.floor

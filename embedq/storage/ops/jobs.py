@@ -1,0 +1,141 @@
+"""Operations on the results, steps and progress of jobs.
+
+An unfinished job is an ordinary message, and a failed job is an ordinary dead letter.
+"""
+
+from __future__ import annotations
+
+import sqlite3
+from functools import cache
+from typing import Final
+from zlib import crc32
+
+import msgspec
+
+from embedq.storage import statements as sql
+from embedq.storage.ops.base import Op, Transaction
+from embedq.storage.read import jobs as job_queries
+from embedq.storage.read.jobs import DETAIL_TABLES, JOB_NAME
+
+#: How long the id of a cancelled or redriven job remains valid: one week.
+RECORD_TTL_MS: Final = 7 * 24 * 3600 * 1000
+_INSERT: Final = (
+    "INSERT OR REPLACE INTO job(state,finished,seq,name,started,expires,attempts,crc,result,"
+    "successor,queue,enqueued,priority,headers,body) SELECT"
+)
+_MESSAGE_COLUMNS: Final = "q.name,m.put_at,m.priority,m.headers,m.body"
+_RESULT_VALUES: Final = 7
+
+
+class MarkJobQueue(Op, msgspec.Struct):
+    """Record that the messages of a queue are jobs, if the queue exists."""
+
+    queue: str
+
+    def execute(self, tx: Transaction) -> None:
+        tx.execute("UPDATE queue SET is_job=1 WHERE name=? AND NOT is_job", (self.queue,))
+
+
+@cache
+def _insert_results(rows: int) -> str:
+    values = ",".join(["(?,?,?,?,?,?,?)"] * rows)
+    return (
+        f"{_INSERT} 'succeeded',?,v.*,NULL,{_MESSAGE_COLUMNS} FROM (VALUES {values}) v "
+        "CROSS JOIN msg m ON m.seq=v.column1 CROSS JOIN queue q ON q.id=m.queue"
+    )
+
+
+class SaveResults(Op, msgspec.Struct):
+    """Store the results of jobs that are acknowledged later in the same commit.
+
+    `values` repeats seq, name, start time, expiry time, attempt, CRC-32 and result. `pages`
+    estimates the number of pages written.
+    """
+
+    finished: int
+    values: list[object]
+    pages: int
+
+    def execute(self, tx: Transaction) -> None:
+        """Copy each call from its message and add the result."""
+        for start, size in sql.split_rows(len(self.values) // _RESULT_VALUES):
+            values = self.values[_RESULT_VALUES * start : _RESULT_VALUES * (start + size)]
+            tx.execute(_insert_results(size), (self.finished, *values))
+
+
+class SaveCancellation(Op, msgspec.Struct):
+    """Record the cancellation of a job whose message is deleted later in the same commit."""
+
+    seq: int
+    now: int
+    started: int | None
+    attempts: int
+
+    def execute(self, tx: Transaction) -> None:
+        """Copy the call from its message."""
+        tx.execute(
+            f"{_INSERT} 'cancelled',?,m.seq,{JOB_NAME},?,?,?,0,x'',NULL,{_MESSAGE_COLUMNS} "
+            "FROM msg m JOIN queue q ON q.id=m.queue WHERE m.seq=?",
+            (self.now, self.started, self.now + RECORD_TTL_MS, self.attempts, self.seq),
+        )
+
+
+class SaveStep(Op, msgspec.Struct):
+    """Store the result of a step. An existing result is kept."""
+
+    seq: int
+    name: str
+    finished: int
+    result: bytes
+
+    def execute(self, tx: Transaction) -> None:
+        tx.execute(
+            "INSERT OR IGNORE INTO job_step(seq,name,finished,crc,result) VALUES (?,?,?,?,?)",
+            (self.seq, self.name, self.finished, crc32(self.result), self.result),
+        )
+
+
+class SaveProgress(Op, msgspec.Struct):
+    """Replace the progress report of a job."""
+
+    seq: int
+    progress: job_queries.JobProgress
+
+    def execute(self, tx: Transaction) -> None:
+        report = msgspec.json.encode(self.progress)
+        tx.execute("INSERT OR REPLACE INTO job_progress VALUES (?,?)", (self.seq, report))
+
+
+class DeleteJobs(Op, msgspec.Struct):
+    """Delete the results, steps, progress and unique keys of jobs."""
+
+    seqs: list[int]
+
+    def execute(self, tx: Transaction) -> None:
+        for size, part in sql.in_chunks(self.seqs):
+            for table in ("job", *DETAIL_TABLES):
+                tx.execute(f"DELETE FROM {table} WHERE seq IN ({','.join('?' * size)})", part)
+
+
+def delete_jobs_of_queue(tx: Transaction, queue: int) -> None:
+    """Delete the results, steps and progress of a queue that has no messages or dead letters."""
+    name = tx.execute("SELECT name FROM queue WHERE id=? AND is_job", (queue,)).fetchone()
+    if name is not None:
+        tx.execute("DELETE FROM job WHERE queue=?", name)
+        # These rows do not name their queue, and their jobs may have been purged earlier.
+        gone = " AND ".join(f"seq NOT IN (SELECT seq FROM {t})" for t in ("job", "msg", "dead"))
+        for table in DETAIL_TABLES:
+            tx.execute(f"DELETE FROM {table} WHERE {gone}")
+
+
+def record_redrive(db: sqlite3.Connection, old: int, new: int, now: int, *, resume: bool) -> None:
+    """Point a redriven job's id at its new message. With `resume`, it keeps its steps and key."""
+    is_job = db.execute(
+        f"{_INSERT} 'redriven',?,?,'',NULL,?,0,0,x'',m.seq,q.name,m.put_at,0,NULL,x'' "
+        f"FROM msg m JOIN queue q ON q.id=m.queue WHERE m.seq=? AND q.is_job "
+        "AND NOT EXISTS (SELECT 1 FROM job WHERE seq=?)",
+        (now, old, now + RECORD_TTL_MS, new, old),
+    ).rowcount
+    if is_job and resume:
+        for table in DETAIL_TABLES:
+            db.execute(f"UPDATE {table} SET seq=? WHERE seq=?", (new, old))

@@ -1,0 +1,197 @@
+"""Operations that store and delete messages."""
+
+from __future__ import annotations
+
+from collections.abc import Sequence
+from functools import cache
+
+import msgspec
+
+from embedq.storage import statements as sql
+from embedq.storage.ops.base import Op, Transaction
+from embedq.storage.read import jobs as job_queries
+from embedq.storage.rows import Row
+from embedq.storage.statements import UNSETTLED, placeholders
+
+
+class PutPlain(Op):
+    """Store plain messages, which have only a body and a kind, in order.
+
+    `items` alternates crc and body. Result: `first`, the first of their consecutive seqs.
+    """
+
+    __slots__ = ("count", "first", "items", "kind", "put_at", "queue")
+
+    def __init__(
+        self, queue: int, put_at: int, kind: int, items: list[int | bytes], count: int
+    ) -> None:
+        self.queue = queue
+        self.put_at = put_at
+        self.kind = kind
+        self.items = items
+        self.count = count
+        self.first = 0
+
+    def execute(self, tx: Transaction) -> None:
+        """Insert plain messages with multi-row statements."""
+        self.first = first = tx.take_seqs(self.count)
+        head = (self.queue, self.put_at, self.kind)
+        for start, size in sql.split_rows(self.count):
+            items = self.items[2 * start : 2 * (start + size)]
+            tx.execute(sql.insert_plain(size), (first + start, *head, *items))
+
+
+DEDUP_FIND = "SELECT seq FROM dedup WHERE queue=? AND key=? AND expires>?"
+DEDUP_SET = (
+    "INSERT INTO dedup(queue,key,seq,expires) VALUES (?,?,?,?) "
+    "ON CONFLICT(queue,key) DO UPDATE SET seq=excluded.seq, expires=excluded.expires"
+)
+
+
+class PutRows(Op):
+    """Store messages with options in order, skipping those whose dedup or unique key is held.
+
+    Result: `seqs` has one seq per row (the original's for a duplicate), and `stored` has the
+    indexes of the inserted rows.
+    """
+
+    __slots__ = ("put_at", "queue", "rows", "seqs", "stored")
+
+    def __init__(self, queue: int, put_at: int, rows: Sequence[Row]) -> None:
+        self.queue = queue
+        self.put_at = put_at
+        self.rows = rows
+        self.seqs: list[int] = []
+        self.stored: list[int] = []
+
+    def execute(self, tx: Transaction) -> None:
+        self.seqs, self.stored = [], []
+        flat: list[object] = []
+        unique: dict[str, int] = {}  # the keys of earlier rows, which are not inserted yet
+        for position, row in enumerate(self.rows):
+            known = None
+            if row.dedup_key is not None:
+                found = tx.execute(DEDUP_FIND, (self.queue, row.dedup_key, self.put_at))
+                (known,) = found.fetchone() or (None,)
+            if known is None and (key := row.unique_key) is not None:
+                known = unique.get(key) or job_queries.unique_holder(
+                    tx.connection, self.queue, key
+                )
+            if known is not None:
+                self.seqs.append(known)
+                continue
+            seq = tx.take_seqs(1)
+            if row.dedup_key is not None:
+                tx.execute(DEDUP_SET, (self.queue, row.dedup_key, seq, row.dedup_until))
+            if row.unique_key is not None:
+                unique[row.unique_key] = seq
+                tx.execute(
+                    "INSERT INTO job_key(seq,queue,key,until_start) VALUES (?,?,?,?)",
+                    (seq, self.queue, row.unique_key, row.unique_until_start),
+                )
+            self.seqs.append(seq)
+            self.stored.append(position)
+            flat += (seq, self.queue, self.put_at, *row[:9])
+        for start, size in sql.split_rows(len(self.stored)):
+            tx.execute(sql.insert_rows(size), flat[12 * start : 12 * (start + size)])
+
+
+SET_EXPIRY = "UPDATE msg SET expires=? WHERE seq=? AND queue=?"
+
+
+class SetExpiry(Op, msgspec.Struct):
+    """Change a message's expiry time for all groups. None means that it never expires.
+
+    This is the only update of a message row; protocols use it to requeue with a new TTL. Result:
+    `found`, whether the message exists.
+    """
+
+    queue: int
+    seq: int
+    expires: int | None
+    found: bool = False
+
+    def execute(self, tx: Transaction) -> None:
+        self.found = tx.execute(SET_EXPIRY, (self.expires, self.seq, self.queue)).rowcount > 0
+
+
+class Cancel(Op, msgspec.Struct):
+    """Delete messages in any state for all groups. Result: `removed`, the deleted seqs."""
+
+    queue: int
+    seqs: list[int]
+    removed: list[int] = msgspec.field(default_factory=list)
+
+    def execute(self, tx: Transaction) -> None:
+        self.removed = []
+        for seq in self.seqs:
+            if tx.execute(sql.PRESENT, (seq, self.queue)).fetchone() is not None:
+                self.removed.append(seq)
+        if self.removed:
+            delete_messages(tx, self.removed)
+
+
+#: Uses dedup_expires.
+DEDUP_EXPIRED = "SELECT queue,key FROM dedup WHERE expires<=? ORDER BY expires LIMIT ?"
+#: Executed per key, because a subquery would scan all keys of the queue.
+DEDUP_DELETE = "DELETE FROM dedup WHERE queue=? AND key=?"
+
+
+class PruneDedup(Op, msgspec.Struct):
+    """Delete up to `limit` dedup keys that expired by `now`. Result: `removed`."""
+
+    now: int
+    limit: int
+    removed: int = 0
+
+    def execute(self, tx: Transaction) -> None:
+        expired = tx.execute(DEDUP_EXPIRED, (self.now, self.limit)).fetchall()
+        tx.connection.executemany(DEDUP_DELETE, expired)
+        self.removed = len(expired)
+
+
+@cache
+def delete_messages_in(size: int) -> str:
+    """Delete messages by seq."""
+    return f"DELETE FROM msg WHERE seq IN ({placeholders(size)})"
+
+
+@cache
+def delete_deliveries_in(size: int) -> str:
+    """Delete all deliveries of the given messages."""
+    return f"DELETE FROM delivery WHERE seq IN ({placeholders(size)})"
+
+
+#: Deleting consecutive seqs by range uses 10-15% less CPU than an IN list.
+DELETE_MESSAGES_BETWEEN = "DELETE FROM msg WHERE seq BETWEEN ? AND ?"
+DELETE_DELIVERIES_BETWEEN = "DELETE FROM delivery WHERE seq BETWEEN ? AND ?"
+
+
+def delete_messages(tx: Transaction, seqs: list[int]) -> int:
+    """Delete messages and their deliveries. Return the number of messages deleted."""
+    if sql.is_run(seqs):
+        ends = (seqs[0], seqs[-1])
+        tx.execute(DELETE_DELIVERIES_BETWEEN, ends)
+        return tx.execute(DELETE_MESSAGES_BETWEEN, ends).rowcount
+    removed = 0
+    for size, part in sql.in_chunks(seqs):
+        removed += tx.execute(delete_messages_in(size), part).rowcount
+        tx.execute(delete_deliveries_in(size), part)
+    return removed
+
+
+@cache
+def delete_settled_in(size: int) -> str:
+    """Delete the given messages if every group has settled them."""
+    return f"DELETE FROM msg WHERE seq IN ({placeholders(size)}) AND NOT {UNSETTLED}"
+
+
+def delete_settled(tx: Transaction, seqs: list[int]) -> int:
+    """Delete those of the messages that every group has settled, and return their number."""
+    removed = 0
+    for size, part in sql.in_chunks(seqs):
+        deleted = tx.execute(delete_settled_in(size), part).rowcount
+        if deleted:
+            tx.execute(sql.delete_orphaned_deliveries(size), part)
+        removed += deleted
+    return removed

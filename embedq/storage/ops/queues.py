@@ -1,0 +1,135 @@
+"""Operations that create, change and delete queues."""
+
+from __future__ import annotations
+
+from dataclasses import replace
+from zlib import crc32
+
+import msgspec
+
+from embedq.policy import QueuePolicy
+from embedq.storage import statements as sql
+from embedq.storage.ops.base import Op, Transaction
+from embedq.storage.ops.groups import delete_group
+from embedq.storage.ops.jobs import delete_jobs_of_queue
+from embedq.storage.read.ranges import FLOORS_KEY
+from embedq.storage.rows import QueueRow
+
+#: Does not reuse the id of a deleted queue.
+QUEUE_ADD = (
+    "INSERT INTO queue(id,name,policy,retained,last) VALUES (1+max("
+    "ifnull((SELECT max(id) FROM queue),0),"
+    "ifnull((SELECT CAST(value AS INTEGER) FROM meta WHERE key='deleted:queue'),0)),?,?,?,?)"
+)
+QUEUE_SET = "UPDATE queue SET policy=?,retained=? WHERE id=?"
+
+
+class DeclareQueue(Op, msgspec.Struct):
+    """Create a queue or update its settings. Result: `row`."""
+
+    name: str
+    policy: QueuePolicy
+    row: QueueRow | None = None
+
+    def execute(self, tx: Transaction) -> None:
+        policy: QueuePolicy = self.policy
+        text = policy.encode().decode()
+        retained = int(policy.retain_ms is not None)
+        row = tx.catalogue.queues_by_name.get(self.name)
+        if row is not None:
+            tx.execute(QUEUE_SET, (text, retained, row.id))
+            row.policy = policy
+        else:
+            id_ = tx.execute(QUEUE_ADD, (self.name, text, retained, 0)).lastrowid
+            assert id_ is not None  # noqa: S101  # an INSERT has a rowid
+            row = QueueRow(id_, self.name, policy, False, 0, 0, 0)
+        self.row = replace(row)  # a copy, so that the caller cannot modify the cache
+        tx.catalogue.set_queue(row)
+
+
+QUEUE_PAUSE = "UPDATE queue SET paused=? WHERE id=?"
+
+
+class Pause(Op, msgspec.Struct):
+    """Set or clear the paused flag of a queue."""
+
+    queue: int
+    paused: bool
+
+    def execute(self, tx: Transaction) -> None:
+        tx.execute(QUEUE_PAUSE, (int(self.paused), self.queue))
+        tx.catalogue.queues[self.queue].paused = self.paused
+
+
+_MESSAGES = "FROM msg WHERE queue=? AND seq>? AND seq<=?"
+
+
+class DeleteQueue(Op, msgspec.Struct):
+    """Delete a queue with its groups, jobs, dead letters and the messages in (after, upto].
+
+    The queue's id is not reused, because other processes may have cached it. The operation can be
+    repeated. Result: `removed`, the number of deleted messages.
+    """
+
+    queue: int
+    after: int
+    upto: int
+    removed: int = 0
+
+    def execute(self, tx: Transaction) -> None:
+        window = (self.queue, self.after, self.upto)
+        tx.execute(f"DELETE FROM delivery WHERE seq IN (SELECT seq {_MESSAGES})", window)
+        self.removed = tx.execute(f"DELETE {_MESSAGES}", window).rowcount
+        for table in ("dead", "dedup", "stage", "sink", "job_key"):
+            tx.execute(f"DELETE FROM {table} WHERE queue=?", (self.queue,))
+        for group in tx.catalogue.members.get(self.queue, {}).values():
+            delete_group(tx, group.id)
+        delete_jobs_of_queue(tx, self.queue)
+        tx.execute(sql.META_DELETE, (f"deleted:messages:{self.queue}",))
+        tx.execute("DELETE FROM queue WHERE id=?", (self.queue,))
+        tx.execute(sql.META_RAISE, ("deleted:queue", self.queue))
+        tx.catalogue.remove_queue(self.queue)
+
+
+QUEUE_SAVE = "UPDATE queue SET stored=?,dead=?,last=? WHERE id=?"
+GROUP_SAVE = "UPDATE consumer_group SET floor=max(floor,?),settled=? WHERE id=?"
+GROUP_DELIVERIES_BELOW = "DELETE FROM delivery WHERE seq>? AND seq<=? AND grp=?"
+
+
+class SaveState(Op, msgspec.Struct):
+    """Save counts, floors and highest seqs, so that the next host need not recompute them.
+
+    `queues` has (id, stored, dead, last) and `groups` has (id, floor, settled). Floors are never
+    lowered. `exact` marks the counts as valid until the next commit. Without retention, a group's
+    delivery rows up to its new floor are deleted.
+    """
+
+    queues: list[tuple[int, int, int, int]]
+    groups: list[tuple[int, int, int]]
+    exact: bool
+
+    def execute(self, tx: Transaction) -> None:
+        for id_, stored, dead, last in self.queues:
+            tx.execute(QUEUE_SAVE, (stored, dead, last, id_))
+        for id_, floor, settled in self.groups:
+            group = tx.catalogue.groups[id_]
+            tx.execute(GROUP_SAVE, (floor, settled, id_))
+            if floor > group.floor:
+                if id_ not in tx.catalogue.retained:
+                    below = (group.floor, floor, id_)
+                    tx.execute(GROUP_DELIVERIES_BELOW, below)
+                group.floor = floor
+            group.settled = settled
+
+
+class SaveFloors(Op, msgspec.Struct):
+    """Store, by queue id, a seq at or below which the queue has no messages.
+
+    Seqs only increase, so the values stay valid under hosts that do not update them.
+    """
+
+    floors: dict[int, int]
+
+    def execute(self, tx: Transaction) -> None:
+        data = msgspec.msgpack.encode(self.floors)
+        tx.execute(sql.META_SET, (FLOORS_KEY, crc32(data).to_bytes(4) + data))

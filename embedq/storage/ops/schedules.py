@@ -1,0 +1,46 @@
+"""Operations on schedules."""
+
+from __future__ import annotations
+
+import msgspec
+
+from embedq.storage.ops.base import Op, Transaction
+from embedq.storage.ops.messages import PutRows
+from embedq.storage.read import jobs as job_queries
+
+
+class SaveSchedule(Op, msgspec.Struct):
+    """Create or replace a schedule.
+
+    If `enqueued` is set, the message that this earlier operation stored becomes its latest run.
+    """
+
+    record: job_queries.ScheduleRecord
+    enqueued: PutRows | None = None
+
+    def execute(self, tx: Transaction) -> None:
+        record = self.record
+        if self.enqueued is not None:
+            record.last_run, record.last_seq = self.enqueued.put_at, self.enqueued.seqs[0]
+        tx.execute(
+            "INSERT OR REPLACE INTO schedule(name,last_tick,next_tick,last_run,last_seq,paused,"
+            "definition) VALUES (?,?,?,?,?,?,?)",
+            (
+                record.name,
+                record.last_tick,
+                record.next_tick,
+                record.last_run,
+                record.last_seq,
+                record.paused,
+                msgspec.msgpack.encode(record.definition),
+            ),
+        )
+
+
+class DeleteSchedule(Op, msgspec.Struct):
+    """Delete a schedule."""
+
+    name: str
+
+    def execute(self, tx: Transaction) -> None:
+        tx.execute("DELETE FROM schedule WHERE name=?", (self.name,))
