@@ -99,17 +99,23 @@ class AckWithResultsTask(AckTask):
 
     def ops(self) -> Sequence[Op]:
         """Return the results, followed by the ack that deletes their messages."""
-        now = self._engine.now_ms()
-        values: list[object] = []
-        for lease in self._valid:
-            name, value, started, ttl_ms = self._results[lease]
-            values += (lease.seq, name, started, now + ttl_ms, lease.attempt, crc32(value), value)
-        return (SaveResults(now, values, pages=2 + (self.size >> 12)), *super().ops())
+        results = [(lease.seq, lease.attempt, self._results[lease]) for lease in self._valid]
+        return (save_results_op(results, self._engine.now_ms()), *super().ops())
 
     def apply(self) -> None:
         """Apply the ack and wake the callers that wait for these jobs."""
         super().apply()
         self._engine.job_waiters.wake(lease.seq for lease in self._valid)
+
+
+def save_results_op(results: Sequence[tuple[int, int, JobResult]], now: int) -> SaveResults:
+    """Return the operation that stores (seq, attempt, result) triples. It must precede the ack."""
+    values: list[object] = []
+    size = 144 * len(results)
+    for seq, attempt, (name, value, started, ttl_ms) in results:
+        values += (seq, name, started, now + ttl_ms, attempt, crc32(value), value)
+        size += len(value)
+    return SaveResults(now, values, pages=2 + (size >> 12))
 
 
 class RejectTask(SettleTask):
@@ -183,6 +189,14 @@ class ReleaseTask(SettleTask):
         count = len(self._valid)
         if group.waiters:
             group.waiters.wake(count)
+        self._report(count)
+
+    def _report(self, count: int) -> None:
+        group = self._group
+        # The message precedes those that were prefetched after it. A 0.2.0 consumer responds to a
+        # recall with a larger release, which must not cause another recall.
+        if count == 1:
+            self._engine.recalls.recall(group.queue.id)
         self._engine.events.emit(
             "released", times=count, queue=group.queue.name, group=group.name, count=count
         )
@@ -193,6 +207,15 @@ class ReleaseTask(SettleTask):
             self._group.index.suspect(lease.seq, entry)
         else:
             self._group.index.requeue(lease.seq, entry)
+
+
+class ReleaseUnstartedTask(ReleaseTask):
+    """Requeue prefetched messages as if they had never been claimed."""
+
+    __slots__ = ()
+
+    def _report(self, count: int) -> None:
+        self._group.delivered -= count
 
 
 class ReleaseToTailTask(ReleaseTask):

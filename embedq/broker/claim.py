@@ -14,7 +14,7 @@ from embedq.broker.encoding import checksum
 from embedq.broker.ready import Entry, LimiterHooks, Timeline
 from embedq.broker.refill import rebuild_index, refill_index
 from embedq.broker.settle import Settlement, SettlePairs
-from embedq.broker.state import ClaimOptions, GroupState, Lease, Waiter, Waiters
+from embedq.broker.state import ClaimOptions, GroupState, Lease, ProgressSource, Waiter, Waiters
 from embedq.errors import GroupNotFound
 from embedq.lifecycle import Outcome, Reason
 from embedq.storage.ops import MoveToDead, Op, Redelivery, Start
@@ -45,6 +45,8 @@ class ClaimTask(Task):
         "_limit",
         "_order",
         "_others",
+        "_prefetch",
+        "_refused",
         "_session",
         "_start",
         "enqueued",
@@ -65,8 +67,10 @@ class ClaimTask(Task):
         session: int | None,
         *,
         waiter: Waiter | None = None,
+        prefetch: ProgressSource | None = None,
     ) -> None:
         super().__init__(limit * 64)
+        self._prefetch = prefetch
         self._engine = engine
         self._group = group
         self._limit = limit
@@ -92,7 +96,8 @@ class ClaimTask(Task):
         self.should_retry = False
         self._start = self.needs_refill = None
         self._index_was_empty = False
-        if group.queue.paused:
+        self._refused = self._prefetch is not None and not engine.prefetched.admit(group.queue)
+        if group.queue.paused or self._refused:
             return ()
         now = engine.now_ms()
         limit = self._limit
@@ -123,6 +128,7 @@ class ClaimTask(Task):
         self._start = start = Start(group.id, now, self._session, counter, [seq], [])
         start.reads = not group.queue.has_large_bodies
         lease = Lease(group, seq, 1, counter, engine.monotonic() + self._lease_s)
+        lease.prefetched_by = self._prefetch
         self.leases = [lease]  # set first, so that an interrupted caller can release it
         group.leases[seq] = lease
         return (start,)
@@ -210,6 +216,7 @@ class ClaimTask(Task):
         self.leases = leases  # set first, so that an interrupted caller can release them
         table = group.leases
         for lease in leases:
+            lease.prefetched_by = self._prefetch
             table[lease.seq] = lease
 
     def apply(self) -> None:
@@ -250,7 +257,7 @@ class ClaimTask(Task):
         That task could not wake this claim, because its waiter was not enqueued yet.
         """
         group = self._group
-        if self.should_retry or group.queue.paused:
+        if self.should_retry or group.queue.paused or self._refused:
             return False
         if group.index.limiter is not None:
             return self._index_state != _index_state(group)
@@ -286,6 +293,7 @@ class ClaimRequest:
         "group",
         "lease_s",
         "limit",
+        "prefetch",
         "session",
         "settlement",
         "stale",
@@ -311,6 +319,8 @@ class ClaimRequest:
         #: Enqueued if the next claim finds nothing. None if the call must not wait.
         self.waiter: Waiter | None = None
         self.deadline: float | None = None
+        #: Set if the claim prefetches. Such a claim must not wait.
+        self.prefetch: ProgressSource | None = None
 
     def allow_wait(self, waiter: Waiter, timeout: float | None) -> None:
         """Let the call wait up to `timeout` seconds for a message."""
@@ -323,7 +333,13 @@ class ClaimRequest:
         if group not in group.queue.groups:
             raise GroupNotFound(f"group {group.name!r} of queue {group.queue.name!r} was removed")
         claim = ClaimTask(
-            self.engine, group, self.limit, self.lease_s, self.session, waiter=self.waiter
+            self.engine,
+            group,
+            self.limit,
+            self.lease_s,
+            self.session,
+            waiter=self.waiter,
+            prefetch=self.prefetch,
         )
         self.claim = claim
         return claim if self.settlement is None else CompositeTask([*self.settlement.tasks, claim])

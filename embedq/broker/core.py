@@ -9,6 +9,7 @@ from embedq.broker.jobs.waiters import JobWaiters
 from embedq.broker.leases import Deadlines, PendingReleases, RecoveredLeases
 from embedq.broker.monitoring.consumer_metrics import MetricsRegistry
 from embedq.broker.monitoring.processes import ProcessRegistry
+from embedq.broker.prefetched import Prefetched
 from embedq.broker.recalls import Recalls
 from embedq.broker.redaction import Redact
 from embedq.broker.state import GroupState, QueueState
@@ -48,6 +49,7 @@ class Core(Protocol):
     deadlines: Deadlines
     #: Replaced by the IPC server, so it must not be cached.
     recalls: Recalls
+    prefetched: Prefetched
     job_waiters: JobWaiters
     process_registry: ProcessRegistry
     metrics_registry: MetricsRegistry

@@ -76,15 +76,19 @@ class Released:
     Attributes:
         tail: Requeue behind all waiting messages of the same priority instead of at the original
             position. A message with an ordering key keeps its position.
+        unstarted: No handler received the message. If it was prefetched, statistics and events
+            omit the delivery.
     """
 
     tail: bool = False
+    unstarted: bool = False
 
 
 Disposition = Ack | Nack | Rejected | Released
 ACK: Final = Ack()
 RELEASED: Final = Released()
 RELEASED_TO_TAIL: Final = Released(tail=True)
+UNSTARTED: Final = Released(unstarted=True)
 
 
 def parse_disposition(how: object, reason: str = "", by: str = BY_ID) -> Disposition:

@@ -25,6 +25,7 @@ from embedq.broker.limits.limiter import load_limits
 from embedq.broker.maintenance import Maintenance, SaveCounts
 from embedq.broker.monitoring.consumer_metrics import MetricsRegistry
 from embedq.broker.monitoring.processes import ProcessRegistry
+from embedq.broker.prefetched import Prefetched
 from embedq.broker.purge import cancel_messages
 from embedq.broker.put import PlainPut, RowsPut, put_bounded
 from embedq.broker.recalls import Recalls
@@ -32,7 +33,7 @@ from embedq.broker.redaction import Redact, safe_redactor
 from embedq.broker.refill import advance_key, rebuild_index
 from embedq.broker.retries import expire_leases
 from embedq.broker.settle import Settlement, SettlePairs, settle_by_seq
-from embedq.broker.state import GroupState, Lease, QueueState, Waiter
+from embedq.broker.state import GroupState, Lease, ProgressSource, QueueState, Waiter
 from embedq.clock import Clock, SystemClock, parse_duration
 from embedq.errors import ForkedBroker, GroupNotFound, StaleLease, StoreClosed
 from embedq.events import Counts, Events
@@ -102,6 +103,7 @@ class Engine:
             clock=self.clock,
         )
         self.pending_releases = PendingReleases(self.writer)
+        self.prefetched = Prefetched(self.writer, self.settle, lambda: self.recalls)
         own = OpenSession(session or f"host-{os.getpid()}", self.now_ms())
         listeners = OpenSession("listeners", self.now_ms(), _LISTENER_TOKEN)
         self.writer.run(ExclusiveOpsTask([own, listeners]))
@@ -353,6 +355,7 @@ class Engine:
         waiter: Waiter | None = None,
         session: int | None = None,
         auto_renew: bool = False,  # noqa: ARG002  # part of the Backend protocol
+        prefetch: ProgressSource | None = None,
     ) -> ClaimResult:
         """Settle deliveries and claim the next messages in one commit.
 
@@ -367,6 +370,8 @@ class Engine:
             session: The session that owns the new leases; defaults to the host's.
             auto_renew: Announces that the caller will call `auto_renew` on the new leases. It
                 saves a remote backend one request and has no effect here.
+            prefetch: The progress record of a consumer that starts the messages later. The claim
+                then never waits, and is empty if the queue does not allow prefetching now.
 
         Returns:
             The new leases, and the leases in `pairs` that were stale.
@@ -375,7 +380,8 @@ class Engine:
             GroupNotFound: The group was removed.
         """
         request = ClaimRequest(self, group, pairs, limit, lease_s, session)
-        if timeout is None or timeout > 0:
+        request.prefetch = prefetch
+        if prefetch is None and (timeout is None or timeout > 0):
             waiter = waiter or Waiter()
             request.allow_wait(waiter, timeout)
         return ClaimResult(run_claim(request, waiter), request.stale)
@@ -391,12 +397,14 @@ class Engine:
         waiter: LoopWaiter | None = None,
         session: int | None = None,
         auto_renew: bool = False,  # noqa: ARG002  # part of the Backend protocol
+        prefetch: ProgressSource | None = None,
     ) -> ClaimResult:
         """Async variant of `settle_and_claim`. Cancellation releases any claimed messages."""
         from embedq.broker import aio  # noqa: PLC0415  # loads asyncio
 
         request = ClaimRequest(self, group, pairs, limit, lease_s, session)
-        if timeout is None or timeout > 0:
+        request.prefetch = prefetch
+        if prefetch is None and (timeout is None or timeout > 0):
             waiter = waiter or aio.LoopWaiter()
             request.allow_wait(waiter, timeout)
         else:
@@ -529,6 +537,7 @@ class Engine:
 
     def peek(self, queue: QueueState, most: int = 10, after: int = 0) -> list[Stored]:
         """Return up to `most` messages with seqs above `after`, in order, without leasing them."""
+        self.prefetched.settle_finished(queue)
         return queue.read(self.store, after, most)
 
     def seq_of(self, message_id: str) -> int:
@@ -634,6 +643,7 @@ class Engine:
         clean = False
         try:
             if self.store.stopped is None:
+                self.prefetched.settle_finished()  # the final tasks would release them
                 self.writer.close(final_tasks)
                 clean = True
         finally:

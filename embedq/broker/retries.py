@@ -86,6 +86,8 @@ class NackTask(SettleTask):
                 self._emit_retried(lease)
             else:
                 group.index.retry_at(op.due, lease.seq, lease.requeue_entry(lease.attempt))
+                if not self._delay_ms:  # the retry precedes prefetched messages
+                    self._engine.recalls.recall(group.queue.id)
                 self._emit_retried(lease)
         if group.waiters:
             if self._delay_ms:
@@ -207,6 +209,7 @@ class CrashTask(SettleTask):
             entry = lease.requeue_entry(lease.attempt)
             entry.crashes = crashes
             group.index.suspect(lease.seq, entry)
+            engine.recalls.recall(group.queue.id)
             emit_message_event(engine, "suspect", group, lease.seq, crashes=crashes)
         if group.waiters:
             group.waiters.wake(len(self._planned))

@@ -10,6 +10,7 @@ from embedq.broker.acks import (
     RejectTask,
     ReleaseTask,
     ReleaseToTailTask,
+    ReleaseUnstartedTask,
     SettleTask,
 )
 from embedq.broker.core import CompositeTask, Core
@@ -70,7 +71,7 @@ def _settle_tasks(engine: Core, pairs: SettlePairs) -> list[SettleTask]:
         dispositions.setdefault(lease, disposition)
     acked: dict[GroupState, list[Lease]] = {}
     results: dict[GroupState, dict[Lease, JobResult]] = {}
-    released: dict[tuple[GroupState, bool], list[Lease]] = {}
+    released: dict[tuple[GroupState, type[ReleaseTask]], list[Lease]] = {}
     tasks: list[SettleTask] = []
     for lease, disposition in dispositions.items():
         group = lease.group
@@ -79,8 +80,8 @@ def _settle_tasks(engine: Core, pairs: SettlePairs) -> list[SettleTask]:
                 results.setdefault(group, {})[lease] = disposition.result
             case Ack():
                 acked.setdefault(group, []).append(lease)
-            case Released(tail):
-                released.setdefault((group, tail), []).append(lease)
+            case Released():
+                released.setdefault((group, _release_type(lease, disposition)), []).append(lease)
             case Nack(error, delay_s, outcome, tail):
                 encoded = encode_error(error, engine.redact)
                 delay_ms = round(delay_s * 1000)
@@ -91,9 +92,14 @@ def _settle_tasks(engine: Core, pairs: SettlePairs) -> list[SettleTask]:
                 tasks.append(_reject_task(engine, lease, disposition))
     tasks += [AckTask(engine, group, leases) for group, leases in acked.items()]
     tasks += [AckWithResultsTask(engine, group, each) for group, each in results.items()]
-    for (group, tail), leases in released.items():
-        tasks.append((ReleaseToTailTask if tail else ReleaseTask)(engine, group, leases))
+    tasks += [task_type(engine, group, each) for (group, task_type), each in released.items()]
     return tasks
+
+
+def _release_type(lease: Lease, disposition: Released) -> type[ReleaseTask]:
+    if disposition.unstarted and lease.prefetched_by is not None:
+        return ReleaseUnstartedTask
+    return ReleaseToTailTask if disposition.tail else ReleaseTask
 
 
 def _reject_task(engine: Core, lease: Lease, disposition: Rejected) -> RejectTask:
@@ -211,7 +217,8 @@ class SettleByIdTask(Task):
 def settle_by_seq(engine: Core, group: GroupState, seq: int, disposition: Disposition) -> None:
     """Settle a message without its lease. See `Engine.settle_by_id`."""
     task = SettleByIdTask(engine, group, seq, disposition)
-    engine.writer.run(task)
+    with engine.prefetched.recalled(group.queue, [seq]):
+        engine.writer.run(task)
     if task.missing:
         raise UnknownMessage(
             f"group {group.name!r} of queue {group.queue.name!r} has no unsettled message "

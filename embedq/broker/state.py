@@ -8,8 +8,9 @@ from __future__ import annotations
 import threading
 from collections import deque
 from collections.abc import Callable, Sequence
-from typing import NamedTuple
+from typing import NamedTuple, Protocol
 
+from embedq.broker.dispositions import Disposition
 from embedq.broker.ready import Entry, ReadyIndex
 from embedq.errors import QueueNotFound
 from embedq.policy import QueuePolicy
@@ -19,6 +20,16 @@ from embedq.storage.read.ranges import first_between, messages_between
 from embedq.storage.rows import GroupRow, QueueRow, Stored
 from embedq.storage.store import Store, Tally
 from embedq.support.locks import new_lock
+
+
+class ProgressSource(Protocol):
+    """A consumer's record of which prefetched deliveries have started and finished."""
+
+    def outcomes(self, leases: Sequence[Lease]) -> list[tuple[Lease, Disposition]]:
+        """Return an ack or `UNSTARTED` for each lease, omitting running and failed ones.
+
+        It is called on any thread, and may be called under the writer lock.
+        """
 
 
 class Lease:
@@ -36,6 +47,7 @@ class Lease:
         "group",
         "liveness_check",
         "message",
+        "prefetched_by",
         "seq",
     )
 
@@ -54,6 +66,8 @@ class Lease:
         self.entry: Entry | None = None
         #: The lease is renewed at each deadline while this returns true.
         self.liveness_check: Callable[[], bool] | None = None
+        #: Set in the host if the message was prefetched.
+        self.prefetched_by: ProgressSource | None = None
 
     @property
     def key(self) -> str | None:

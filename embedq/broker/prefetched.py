@@ -1,0 +1,112 @@
+"""The host's view of prefetched deliveries, which hides prefetching from other operations.
+
+A prefetched message is leased before its handler starts and stays leased after it returns. The
+host reads the real state from the consumer's progress record and settles the lease itself, so it
+never waits for a consumer. The consumer's own settlement is then stale and has no effect.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Callable, Iterable, Iterator, Sequence
+from contextlib import contextmanager, suppress
+from typing import TYPE_CHECKING
+
+from embedq.broker.dispositions import Ack, Disposition, Released
+from embedq.broker.state import GroupState, Lease, ProgressSource, QueueState
+from embedq.errors import StorageError
+
+if TYPE_CHECKING:
+    from embedq.broker.recalls import Recalls
+    from embedq.storage.writer import Writer
+
+_Pairs = list[tuple[Lease, Disposition]]
+
+
+class Prefetched:
+    """The prefetched deliveries of all queues. Thread-safe. A queue of None means all queues."""
+
+    def __init__(
+        self, writer: Writer, settle: Callable[[_Pairs], object], recalls: Callable[[], Recalls]
+    ) -> None:
+        self._writer = writer
+        self._settle = settle
+        self._recalls = recalls
+        #: The queues that may have prefetched deliveries. Modified under the writer lock.
+        self._active: set[QueueState] = set()
+        self._suspended: list[QueueState | None] = []
+
+    def admit(self, queue: QueueState) -> bool:
+        """Return whether a claim may prefetch from a queue. Requires the writer lock."""
+        self._active.add(queue)  # first, because `recalled` suspends before it reads this set
+        suspended = queue in self._suspended or None in self._suspended
+        # In a bounded queue, finished messages would occupy capacity until their commit.
+        return not suspended and queue.policy.max_length is None
+
+    def not_running(self, group: GroupState) -> int:
+        """Count the leases whose handler has not started or has finished. Requires the lock."""
+        if group.queue not in self._active:
+            return 0
+        return len(_outcomes(group.leases.values()))
+
+    def settle_finished(self, queue: QueueState | None = None) -> None:
+        """Commit the acks and job results of handlers that have returned."""
+        self._commit(_acks(_outcomes(self._leases(queue))))
+
+    @contextmanager
+    def recalled(
+        self, queue: QueueState | None, seqs: Iterable[int] | None = None
+    ) -> Iterator[None]:
+        """Ensure that, in the block, a message is leased only if its handler is running.
+
+        With `seqs`, this holds only for those messages. Call it without the writer lock.
+        """
+        self._suspended.append(queue)
+        try:
+            self._recall(self._leases(queue), None if seqs is None else set(seqs))
+            yield
+        finally:
+            self._suspended.remove(queue)
+
+    def _recall(self, leases: Sequence[Lease], seqs: set[int] | None) -> None:
+        if seqs is not None:
+            wanted = _outcomes(lease for lease in leases if lease.seq in seqs)
+            if not wanted:
+                return
+            if not any(isinstance(outcome, Released) for _, outcome in wanted):
+                self._commit(_acks(_outcomes(leases)))
+                return
+        # A consumer records a start and then checks the counters. The opposite order here ensures
+        # that a message which appears as unstarted never starts.
+        for queue_id in {lease.group.queue.id for lease in leases}:
+            self._recalls().recall(queue_id)
+        self._commit(_outcomes(leases))
+
+    def _leases(self, queue: QueueState | None) -> list[Lease]:
+        leases: list[Lease] = []
+        for each in self._active.copy() if queue is None else self._active & {queue}:
+            with self._writer.entry, self._writer.lock:
+                self._writer.settle()
+                held = (lease for group in each.groups for lease in group.leases.values())
+                found = [lease for lease in held if lease.prefetched_by is not None]
+                if not found:
+                    self._active.discard(each)
+            leases += found
+        return leases
+
+    def _commit(self, pairs: _Pairs) -> None:
+        # Statistics and purges must work on a full disk. The consumer reports the error.
+        if pairs:
+            with suppress(StorageError):
+                self._settle(pairs)
+
+
+def _outcomes(leases: Iterable[Lease]) -> _Pairs:
+    by_source: dict[ProgressSource, list[Lease]] = {}
+    for lease in leases:
+        if lease.prefetched_by is not None:
+            by_source.setdefault(lease.prefetched_by, []).append(lease)
+    return [pair for source, own in by_source.items() for pair in source.outcomes(own)]
+
+
+def _acks(pairs: _Pairs) -> _Pairs:
+    return [pair for pair in pairs if isinstance(pair[1], Ack)]
