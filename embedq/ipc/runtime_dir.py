@@ -9,13 +9,14 @@ import re
 import stat
 import sys
 import tempfile
-from collections.abc import Iterator, Mapping
+from collections.abc import Iterator, Mapping, Sequence
 from contextlib import suppress
 from pathlib import Path
 from typing import Final, NamedTuple
 
 from embedq.errors import InsecurePermissions, InvalidOption, StoreFailed
 from embedq.ipc.keys import ClientKeys
+from embedq.ipc.progress.results import SUFFIX as RESULTS
 from embedq.ipc.progress.table import SUFFIX as MARKS, is_alive
 from embedq.storage.disk.files import translate_os_error
 from embedq.storage.disk.lockfile import owner_of
@@ -81,8 +82,8 @@ def resolve_runtime_dir(
 def _agree_on(candidate: Path, database: Path, pointer: Path) -> Path:
     """Return the directory recorded in `pointer`, recording `candidate` if there is none.
 
-    Processes can have different environments, but the next host must find the progress tables of
-    all clients. A record is replaced if it was copied from another database, or if its root has
+    Processes can have different environments, but they must all find the same shared files and
+    locks. A record is replaced if it was copied from another database, or if its root has
     disappeared (after a logout, for example) and no host is using it.
     """
     import fcntl  # noqa: PLC0415  # this module must import on unsupported platforms
@@ -176,25 +177,44 @@ def find_host(path: str | os.PathLike[str]) -> HostInfo | None:
     return HostInfo(owner.pid, owner.epoch, owner.socket)
 
 
+def progress_dirs(path: str | os.PathLike[str]) -> list[Path]:
+    """Return the directories that can contain progress tables, the preferred one first.
+
+    Tables belong beside the database, because a restart may empty the runtime directory. Releases
+    before 0.3.0 always use the runtime directory.
+    """
+    return list(dict.fromkeys([Path(os.path.realpath(path) + _FOLDER), resolve_runtime_dir(path)]))
+
+
+def create_progress_dir(path: str | os.PathLike[str]) -> Path:
+    """Create and return the directory for a new progress table. See `create_runtime_dir`."""
+    folders = progress_dirs(path)
+    try:
+        return create_runtime_dir(folders[0])
+    except (StoreFailed, InsecurePermissions):  # for example, the data folder is not writable
+        return create_runtime_dir(folders[-1])
+
+
 def previous_sessions(path: str | os.PathLike[str]) -> set[bytes]:
     """Return the tokens of all sessions that have a progress table, whether running or not.
 
     A new host recovers their leases, and must call this before `remove_stale_files`. Raises
     StoreFailed if the directory cannot be read.
     """
-    folder = resolve_runtime_dir(path)
+    names: list[str] = []
     try:
-        names = [entry.stem for entry in folder.iterdir() if entry.name.endswith(MARKS)]
-    except (FileNotFoundError, NotADirectoryError):
-        names = []
+        for folder in progress_dirs(path):
+            with suppress(FileNotFoundError, NotADirectoryError):
+                names += [entry.stem for entry in folder.iterdir() if entry.name.endswith(MARKS)]
     except OSError as error:
         raise translate_os_error(Path(path), "list the previous host's sessions", error) from error
     return {bytes.fromhex(name) for name in names if _TOKEN.fullmatch(name)}
 
 
-def progress_path(folder: Path, token: bytes) -> Path:
-    """Return the path of a session's progress table."""
-    return folder / f"{token.hex()}{MARKS}"
+def progress_path(folders: Sequence[Path], token: bytes) -> Path:
+    """Return the path of a session's progress table in one of the `progress_dirs`."""
+    paths = [folder / f"{token.hex()}{MARKS}" for folder in folders]
+    return next(filter(os.path.exists, paths), paths[0])
 
 
 def remove_stale_files(folder: Path, epoch: int) -> list[Path]:
@@ -206,7 +226,7 @@ def remove_stale_files(folder: Path, epoch: int) -> list[Path]:
     for entry in sorted(folder.iterdir()):
         name = entry.name
         stale = name.endswith(_SOCKET) and name != f"{epoch}{_SOCKET}"
-        if stale or (name.endswith(MARKS) and not is_alive(entry)):
+        if stale or (entry.suffix in {MARKS, RESULTS} and not is_alive(entry.with_suffix(MARKS))):
             remove(entry)
             removed.append(entry)
     return removed

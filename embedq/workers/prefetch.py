@@ -276,15 +276,14 @@ class PrefetchBuffer:
 
     def finish(self, leases: Sequence[Lease], settlements: Settlements, seconds: float) -> None:
         """Record the outcome of a handler call that took `seconds`."""
-        self.tracker.ended(settlements)
+        recoverable = self.tracker.ended(settlements)
         if not settlements:  # The handler has settled its message.
             self.tracker.forget(leases)
         with self._lock:
             self.finished += settlements
             for lease, disposition in settlements:
-                # The progress table cannot restore an error, a retry delay or a result.
                 if disposition is not ACK and (
-                    _is_at_risk(lease) if isinstance(disposition, Ack) else self._strict
+                    not recoverable or not isinstance(disposition, Ack) or _is_at_risk(lease)
                 ):
                     self.must_commit = True
         self._calls += 1

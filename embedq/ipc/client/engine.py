@@ -50,7 +50,11 @@ from embedq.ipc.rpc import (
     encode_arguments,
     method_specs,
 )
-from embedq.ipc.runtime_dir import HostInfo, create_runtime_dir, find_host, resolve_runtime_dir
+from embedq.ipc.runtime_dir import (
+    HostInfo,
+    create_progress_dir,
+    find_host,
+)
 from embedq.limits import LIMITS, Limits
 from embedq.message import Draft, Receipt
 from embedq.storage.disk import descriptors
@@ -274,9 +278,7 @@ class RemoteEngine:
         A TCP client has no progress table, so the host counts all its deliveries as started.
         """
         if self.keys is None:
-            self._progress = ProgressTable.create(
-                create_runtime_dir(resolve_runtime_dir(self.path)), self.token
-            )
+            self._progress = ProgressTable.create(create_progress_dir(self.path), self.token)
         try:
             self._check_descriptors()
             welcome = self._connection.start(timeout)
@@ -402,9 +404,9 @@ class RemoteEngine:
                     lease.progress = Progress.LISTENER if lease.for_listener else STARTED
                     table.start(lease.slot, lease.counter, for_listener=lease.for_listener)
 
-    def ended(self, pairs: SettlePairs) -> None:
-        """Record handler outcomes, so that they survive a kill before they are sent."""
-        table = self._progress
+    def ended(self, pairs: SettlePairs) -> bool:
+        """Record outcomes that are not sent yet, and return whether all would survive a kill."""
+        table, recoverable = self._progress, True
         for lease, disposition in pairs:
             if not isinstance(lease, RemoteLease) or table is None:
                 continue
@@ -412,16 +414,14 @@ class RemoteEngine:
                 if disposition is ACK:
                     lease.progress = DONE
                     table.ack(lease.slot, lease.counter)
-                    continue
-                owns_slot = table.belongs_to(lease.slot, lease.counter)
-                if isinstance(disposition, Released):
+                elif isinstance(disposition, Released):
                     lease.progress = None
-                    if owns_slot:
+                    if table.belongs_to(lease.slot, lease.counter):
                         table.clear(lease.slot)
-                    continue
-                lease.progress = Progress.FAILED
-                if owns_slot:
-                    table.end(lease.slot, lease.counter, Progress.FAILED)
+                else:
+                    lease.progress = Progress.FAILED
+                    recoverable &= table.finish(lease.slot, lease.counter, disposition)
+        return recoverable and table is not None
 
     def now_ms(self) -> int:
         """Return the host's wall clock time in milliseconds."""
@@ -828,7 +828,8 @@ class RemoteEngine:
         self._connection.close()
         self.events.close()
         if self._progress is not None:
-            self._progress.close(remove=not unreported)
+            with self._progress_lock:
+                self._progress.close(remove=not unreported)
 
 
 def _call(method: str, args: bytes) -> BuildRequest:

@@ -6,6 +6,8 @@ import logging
 from collections.abc import Mapping, Sequence
 from typing import Final
 
+from embedq.broker.acks import save_results_op
+from embedq.broker.dispositions import AckWithResult, JobResult
 from embedq.broker.engine import Engine
 from embedq.broker.leases import is_unique_counter
 from embedq.broker.redaction import encode_error
@@ -13,7 +15,7 @@ from embedq.broker.refill import rebuild_index
 from embedq.broker.state import GroupState
 from embedq.errors import EmbedqError
 from embedq.ipc import runtime_dir
-from embedq.ipc.progress.table import Progress, decode_words, is_alive, read_slots
+from embedq.ipc.progress.table import Progress, decode_words, is_alive, read_slots, saved_results
 from embedq.ipc.progress.tracker import HOST_TOKEN_PREFIX
 from embedq.lifecycle import Outcome
 from embedq.message import ErrorInfo
@@ -41,17 +43,19 @@ def recover_progress(engine: Engine) -> None:
     if not isinstance(store, SqliteStore):
         return
     try:
-        folder = runtime_dir.resolve_runtime_dir(engine.path)
+        folders = runtime_dir.progress_dirs(engine.path)
+        results: dict[int, AckWithResult] = {}
         progress = {}
         tokens = runtime_dir.previous_sessions(engine.path)
         sessions = store.find_sessions(tokens) if tokens else {}
         hosts = {id_ for token, id_ in sessions.items() if token.startswith(HOST_TOKEN_PREFIX)}
         for token, session in sessions.items():
-            path = runtime_dir.progress_path(folder, token)
+            path = runtime_dir.progress_path(folders, token)
             if not is_alive(path) and (words := read_slots(path)):
                 progress[session] = decode_words(words)
+                results |= saved_results(path, words)
         if progress:
-            engine.writer.run(_RecoverProgress(engine, store, progress, hosts))
+            engine.writer.run(_RecoverProgress(engine, store, progress, results, hosts))
     except (OSError, EmbedqError) as error:
         # The IPC server treats the sessions as crashed clients, and so tries again.
         _log.warning("cannot recover the prefetched messages of %s: %s", engine.path, error)
@@ -60,7 +64,7 @@ def recover_progress(engine: Engine) -> None:
 class _RecoverProgress(Task):
     """Settle the open deliveries of exited sessions that were not running."""
 
-    __slots__ = ("_acks", "_engine", "_hosts", "_progress", "_rows", "_store")
+    __slots__ = ("_acks", "_engine", "_hosts", "_progress", "_results", "_rows", "_store")
 
     exclusive = True  # `prepare` reads the open deliveries from the store
 
@@ -69,12 +73,14 @@ class _RecoverProgress(Task):
         engine: Engine,
         store: SqliteStore,
         progress: Mapping[int, Mapping[int, Progress]],
+        results: Mapping[int, AckWithResult],
         hosts: set[int],
     ) -> None:
         super().__init__(64)
         self._engine = engine
         self._store = store
         self._progress = progress
+        self._results = results
         self._hosts = hosts
 
     def prepare(self) -> Sequence[Op]:
@@ -83,11 +89,15 @@ class _RecoverProgress(Task):
         self._rows: list[tuple[GroupState, DeliveryRow]] = []
         self._acks: dict[GroupState, Ack] = {}
         ops: list[Op] = []
+        results: list[tuple[int, int, JobResult]] = []
         for row in self._store.read(lambda db: open_deliveries_of(db, self._progress)):
             group, session = groups.get(row.group), row.session or 0
             if group is None or not is_unique_counter(row.counter):
                 continue
             progress = self._progress[session].get(row.counter)
+            if (ack := self._results.get(row.counter)) is not None:
+                results.append((row.seq, row.attempt, ack.result))
+                progress = Progress.DONE
             if progress is None:
                 ops.append(Release(group.id, [(row.seq, row.attempt)]))
             elif progress is Progress.DONE:
@@ -98,6 +108,8 @@ class _RecoverProgress(Task):
             elif session not in self._hosts:
                 continue  # the IPC server records the client's crash
             self._rows.append((group, row))
+        if results:
+            ops.append(save_results_op(results, now))
         return [*ops, *self._acks.values()]
 
     def apply(self) -> None:

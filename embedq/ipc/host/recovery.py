@@ -20,6 +20,7 @@ from embedq.broker.state import Lease
 from embedq.errors import StoreFailed
 from embedq.ipc import protocol, runtime_dir
 from embedq.ipc.host.session import Session, SessionLease
+from embedq.ipc.progress.results import SUFFIX as RESULTS
 from embedq.ipc.progress.shared_recalls import create_recalls, remove_recalls
 from embedq.ipc.progress.table import SUFFIX, Progress, owner_pid
 from embedq.ipc.protocol import KILLED_FOR_TIMEOUT, WorkerExit
@@ -70,7 +71,8 @@ def classify_deliveries(
     timed_out: list[Lease] = []
     released = 0
     for counter, held in session.leases.items():
-        disposition = _disposition(held, progress.get(counter), cause, report)
+        result = session.results.get(counter)
+        disposition = result or _disposition(held, progress.get(counter), cause, report)
         if disposition is not None:
             pairs.append((held.lease, disposition))
             released += disposition is RELEASED
@@ -129,6 +131,7 @@ class SessionCleanup:
     def __init__(self, engine: Engine, folder: Path) -> None:
         self._engine = engine
         self._folder = folder
+        self.progress_dirs = [folder, *runtime_dir.progress_dirs(engine.path)]
         self._loop = asyncio.get_running_loop()
         self._reports: dict[bytes, asyncio.Future[WorkerExit]] = {}
         self._tasks: set[asyncio.Task[Any]] = set()
@@ -248,11 +251,12 @@ class SessionCleanup:
         table_path = session.table_path
         if (
             table_path is None
-            or Path(table_path).parent != self._folder
+            or Path(table_path).parent not in self.progress_dirs
             or not table_path.endswith(SUFFIX)
         ):
             return
         try:
+            runtime_dir.remove(Path(table_path).with_suffix(RESULTS))
             runtime_dir.remove(Path(table_path))
         except StoreFailed as error:
             _log.warning("%s", error.message)
@@ -282,14 +286,14 @@ class RecoveredSessions:
         self._loop = asyncio.get_running_loop()
         self._by_id: dict[int, Session] = {}
 
-    def load(self, folder: Path) -> list[Session]:
+    def load(self) -> list[Session]:
         """Return a disconnected session for each client of a previous host."""
         recovered = self._engine.recovered_leases
         if recovered is None:
             return []
         names = self._engine.store.session_names(recovered.sessions)
         for id_, token in recovered.sessions.items():
-            table_path = str(runtime_dir.progress_path(folder, token))
+            table_path = str(runtime_dir.progress_path(self._cleanup.progress_dirs, token))
             pid = owner_pid(table_path) or 0
             hello = protocol.Hello([], token, names.get(id_, ""), pid, marks=table_path)
             self._by_id[id_] = Session(hello, RequestLog(id_), 0, recovering=True)

@@ -132,6 +132,7 @@ class Server:
     ) -> None:
         self._engine = engine
         self._folder = runtime_dir.resolve_runtime_dir(path)
+        self._progress_dirs = runtime_dir.progress_dirs(path)
         self._handlers = rpc_handlers(engine.admin) if handlers is None else handlers
         self._grace_s = grace_s
         self._socket_path = runtime_dir.socket_path(self._folder, engine.store.epoch)
@@ -174,10 +175,11 @@ class Server:
             ) from self._failure
         self._announce(self.endpoint)
         on_fork(self)
-        try:
-            runtime_dir.remove_stale_files(self._folder, self._engine.store.epoch)
-        except (OSError, StoreFailed) as error:
-            _log.warning("cannot remove stale files from %s: %s", self._folder, error)
+        for folder in filter(os.path.isdir, self._progress_dirs):
+            try:
+                runtime_dir.remove_stale_files(folder, self._engine.store.epoch)
+            except (OSError, StoreFailed) as error:
+                _log.warning("cannot remove stale files from %s: %s", folder, error)
 
     def stop(self, reason: str = "") -> None:
         """Notify the clients and stop. Idempotent; does nothing in a forked child."""

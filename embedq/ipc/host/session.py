@@ -11,11 +11,12 @@ from typing import Final
 import msgspec
 
 from embedq.broker.aio import LoopWaiter
+from embedq.broker.dispositions import AckWithResult
 from embedq.broker.idempotence import RequestLog
 from embedq.broker.leases import is_unique_counter
 from embedq.broker.state import Lease
 from embedq.ipc import protocol
-from embedq.ipc.progress.table import Progress, decode_words, read_words
+from embedq.ipc.progress.table import Progress, decode_words, read_words, saved_results
 from embedq.ipc.protocol import Hello, LeaseToken, Response, WireDisposition
 from embedq.message import ErrorInfo
 
@@ -71,6 +72,8 @@ class Session:
         self._new_counters: dict[int, int] = {}
         self._old_counters: dict[int, int] = {}
         self._words: list[int] | None = None
+        #: The uncommitted job results by lease counter, as of `snapshot_progress`.
+        self.results: dict[int, AckWithResult] = {}
         self.allocate_slots(slots)
         self.tasks: dict[int, asyncio.Task[None]] = {}
         self.waiters: dict[int, LoopWaiter] = {}
@@ -240,6 +243,7 @@ class Session:
             return
         try:
             self._words = list(read_words(self.table_path))
+            self.results = saved_results(self.table_path, self._words[1:])
         except OSError as error:
             _log.warning("cannot read progress table %s: %s", self.table_path, error)
             self._words = []

@@ -64,7 +64,6 @@ class SessionManager:
         self._engine = engine
         self._send = send
         self._flush = flush
-        self._folder = folder
         self.cleanup = SessionCleanup(engine, folder)
         self._recovered = RecoveredSessions(engine, self.cleanup)
         self._grace_s = grace_s
@@ -214,7 +213,7 @@ class SessionManager:
 
     def recover(self) -> None:
         """Clean up the previous host's exited clients, and give the others time to reconnect."""
-        for session in self._recovered.load(self._folder):
+        for session in self._recovered.load():
             self.by_token[session.token] = session
             if self._is_dead(session):
                 session.snapshot_progress()

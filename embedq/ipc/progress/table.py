@@ -19,6 +19,8 @@ from enum import IntEnum
 from pathlib import Path
 from typing import Final
 
+from embedq.broker.dispositions import AckWithResult, Disposition
+from embedq.ipc.progress.results import ResultFile, read_results
 from embedq.storage.disk import locks
 from embedq.storage.fork import on_fork
 
@@ -43,6 +45,8 @@ class Progress(IntEnum):
     """The state of a started delivery.
 
     LISTENER means that it was sent to a network client, so it cannot have crashed this process.
+    A job that succeeded is FAILED and has a record in the result file, so that a host which cannot
+    read the record never acknowledges the job without its result.
     """
 
     STARTED = 0
@@ -85,6 +89,7 @@ class ProgressTable:
         self._map = mmap.mmap(fd, _WORD_BYTES * (slots + 1))
         self._words = memoryview(self._map).cast("Q")
         self._swap = sys.byteorder != "little"
+        self._results = ResultFile(path)
 
     @classmethod
     def create(cls, folder: Path, session: bytes, slots: int = SLOTS) -> ProgressTable:
@@ -115,6 +120,10 @@ class ProgressTable:
         data = epoch.to_bytes(_WORD_BYTES, "little") + bytes(_WORD_BYTES * self.slots)
         if os.pwrite(self._fd, data, 0) < len(data):
             raise OSError(errno.ENOSPC, os.strerror(errno.ENOSPC))
+        self.sync()
+
+    def sync(self) -> None:
+        """Write the file and its directory entry to disk. Raises OSError."""
         os.fsync(self._fd)
         for folder in self.path.parents[:2]:
             fd = os.open(folder, os.O_RDONLY | os.O_CLOEXEC)
@@ -139,6 +148,19 @@ class ProgressTable:
             self._words[slot + 1] = counter | DONE_BIT
         elif self.belongs_to(slot, counter):
             self.end(slot, counter, DONE)
+
+    def finish(self, slot: int, counter: int, disposition: Disposition) -> bool:
+        """Record a result or failure, and return whether a host can recover it completely.
+
+        The caller must prevent concurrent calls of this method and `close`.
+        """
+        if not self.belongs_to(slot, counter):
+            return False
+        saved = type(disposition) is AckWithResult and self._results.write(
+            slot, counter, disposition.result
+        )
+        self._write(slot, counter | FAILED_BIT)
+        return saved
 
     def _write(self, slot: int, word: int) -> None:
         if 0 <= slot < self.slots:
@@ -174,18 +196,21 @@ class ProgressTable:
             return
         fd, self._fd = self._fd, -1
         self.slots = 0  # abandoned handlers may still try to write
-        self._words.release()
-        self._map.close()
+        self._results.close()
         if remove:
+            self._results.path.unlink(missing_ok=True)
             self.path.unlink(missing_ok=True)
         with _owned.lock:
             _owned.held.pop(str(self.path), None)
+            self._words.release()  # under the lock, because `read_words` may be using the mapping
+            self._map.close()
             locks.unlock(fd)
             os.close(fd)
 
     def words(self) -> Sequence[int]:
         """Return the epoch followed by the slots."""
-        return [self._little_endian(word) for word in self._words]
+        words = self._words.tolist()
+        return list(map(self._little_endian, words)) if self._swap else words
 
     def forked_in_child(self) -> None:
         """Close the inherited file without releasing the parent's lock."""
@@ -196,6 +221,7 @@ class ProgressTable:
             self._words.release()
             self._map.close()
             os.close(fd)
+            self._results.close()
 
     def _little_endian(self, word: int) -> int:
         return int.from_bytes(word.to_bytes(_WORD_BYTES, "little"), "big") if self._swap else word
@@ -233,6 +259,12 @@ def decode_words(words: Iterable[int]) -> Mapping[int, Progress]:
         elif word:
             states[word] = Progress.STARTED
     return states
+
+
+def saved_results(path: str | Path, words: Iterable[int]) -> dict[int, AckWithResult]:
+    """Return the job results by lease counter, given the slot values of a table."""
+    slots = {word & ~FAILED_BIT: slot for slot, word in enumerate(words) if word & FAILED_BIT}
+    return read_results(path, slots)
 
 
 def read_slots(path: str | os.PathLike[str]) -> Sequence[int]:

@@ -18,7 +18,7 @@ from embedq.broker.state import Lease
 from embedq.errors import EmbedqError, StoreClosed
 from embedq.ipc import runtime_dir
 from embedq.ipc.progress.shared_recalls import open_recalls
-from embedq.ipc.progress.table import SLOTS, Progress, ProgressTable
+from embedq.ipc.progress.table import SLOTS, ProgressTable
 from embedq.storage.ops import CloseSession, OpenSession
 
 if TYPE_CHECKING:
@@ -65,8 +65,7 @@ class HostTracker:
 
     def _open_session(self) -> int:
         engine, token = self._engine, HOST_TOKEN_PREFIX + os.urandom(8)
-        folder = runtime_dir.create_runtime_dir(runtime_dir.resolve_runtime_dir(engine.path))
-        table = ProgressTable.create(folder, token)
+        table = ProgressTable.create(runtime_dir.create_progress_dir(engine.path), token)
         opened = OpenSession(f"host-{os.getpid()}", engine.now_ms(), token)
         try:
             table.persist(engine.store.epoch)
@@ -100,19 +99,21 @@ class HostTracker:
         if self._table is not None:
             self._table.start(self._slots.get(lease, -1), lease.counter)
 
-    def ended(self, pairs: SettlePairs) -> None:
-        """Record outcomes that are not committed yet."""
-        table = self._table
+    def ended(self, pairs: SettlePairs) -> bool:
+        """Record outcomes that are not committed yet, and return whether all are recoverable."""
+        table, recoverable = self._table, True
         if table is None:
-            return
+            return True
         for lease, disposition in pairs:
             slot = self._slots.get(lease, -1)
             if disposition is ACK:
                 table.ack(slot, lease.counter)
             elif isinstance(disposition, Released):
                 table.clear(slot)
-            else:  # includes an ack with a result, which cannot be recovered from a status bit
-                table.end(slot, lease.counter, Progress.FAILED)
+            else:
+                with self._lock:
+                    recoverable &= table.finish(slot, lease.counter, disposition)
+        return recoverable
 
     def forget(self, leases: Iterable[Lease]) -> None:
         """Free the slots of leases whose settlement has been committed."""
@@ -120,7 +121,8 @@ class HostTracker:
         if not slots:
             return
         with self._lock:
-            self._free += [
+            # Reusing the same slots keeps the result file small.
+            self._free[:0] = [
                 slots.pop(lease) for lease in leases if lease in slots and not lease.is_held
             ]
 
@@ -136,7 +138,7 @@ class HostTracker:
                 self._engine.writer.run(ExclusiveOpsTask([closed]))
             except EmbedqError:
                 settled = False  # the last settlement may have failed too
-        with suppress(OSError):  # the next host removes the file
+        with self._lock, suppress(OSError):  # the next host removes the file
             self._table.close(remove=settled)
 
 
@@ -151,13 +153,17 @@ class ClientTracker:
         self._recalls: tuple[int, Recalls | None] = (0, None)
 
     def open(self) -> None:
-        """Do nothing: the backend has created the table."""
+        """Sync the table. Without it, every delivery counts as started after a power loss."""
+        if (table := self._backend.progress_table) is not None:
+            with suppress(OSError, ValueError):  # ValueError: the backend has closed the table
+                table.sync()
 
     def recalls(self) -> Recalls | None:
         """Return the current host's recall counters, or None if it does not share any."""
         epoch, table = self._backend.epoch, self._backend.progress_table
         if table is not None and epoch != self._recalls[0]:
-            self._recalls = (epoch, open_recalls(table.path.parent, epoch))
+            folder = runtime_dir.resolve_runtime_dir(self._backend.path)
+            self._recalls = (epoch, open_recalls(folder, epoch))
         return self._recalls[1]
 
     def free_slots(self) -> int:

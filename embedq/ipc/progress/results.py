@@ -1,0 +1,81 @@
+"""The file in which a consumer keeps job results until they are committed.
+
+It is beside the progress table and has one record per slot. Like the table, it needs no sync to
+survive a kill. A checksum rejects a record that a power loss has left incomplete.
+"""
+
+from __future__ import annotations
+
+import os
+import struct
+from collections.abc import Mapping
+from contextlib import suppress
+from pathlib import Path
+from typing import Final
+from zlib import crc32
+
+import msgspec
+
+from embedq.broker.dispositions import AckWithResult, JobResult
+
+SUFFIX: Final = ".results"
+#: The distance between records in the sparse file. A larger result is committed immediately.
+RECORD_BYTES: Final = 16 << 10
+
+#: The lease counter, and the length and checksum of the encoded result that follows.
+_HEADER: Final = struct.Struct("<QII")
+_FLAGS: Final = os.O_NOFOLLOW | os.O_NONBLOCK | os.O_CLOEXEC
+_encode = msgspec.msgpack.Encoder().encode
+_decode = msgspec.msgpack.Decoder(JobResult).decode
+
+
+class ResultFile:
+    """The writable result file of a progress table, created on first use. Not thread-safe."""
+
+    def __init__(self, table_path: Path) -> None:
+        self.path = table_path.with_suffix(SUFFIX)
+        self._fd = -1
+
+    def write(self, slot: int, counter: int, result: JobResult) -> bool:
+        """Store a result. Return False if it is too large or the write fails."""
+        data = _encode(result)
+        size = _HEADER.size + len(data)
+        if size > RECORD_BYTES:
+            return False
+        record = _HEADER.pack(counter, len(data), crc32(data)) + data
+        try:
+            if self._fd < 0:
+                self._fd = os.open(self.path, os.O_WRONLY | os.O_CREAT | _FLAGS, 0o600)
+            return os.pwrite(self._fd, record, slot * RECORD_BYTES) == size
+        except OSError:
+            return False
+
+    def close(self) -> None:
+        """Close the file. Idempotent."""
+        fd, self._fd = self._fd, -1
+        if fd >= 0:
+            os.close(fd)
+
+
+def read_results(table_path: str | Path, slots: Mapping[int, int]) -> dict[int, AckWithResult]:
+    """Return the intact results by lease counter. `slots` maps the counters to their slots."""
+    results: dict[int, AckWithResult] = {}
+    with suppress(OSError):  # a job without a readable result runs again
+        fd = os.open(Path(table_path).with_suffix(SUFFIX), os.O_RDONLY | _FLAGS)
+        try:
+            for counter, slot in slots.items():
+                result = _parse(os.pread(fd, RECORD_BYTES, slot * RECORD_BYTES), counter)
+                if result is not None:
+                    results[counter] = AckWithResult(result)
+        finally:
+            os.close(fd)
+    return results
+
+
+def _parse(record: bytes, expected_counter: int) -> JobResult | None:
+    try:
+        counter, length, checksum = _HEADER.unpack_from(record)
+        data = record[_HEADER.size : _HEADER.size + length]
+        return _decode(data) if counter == expected_counter and crc32(data) == checksum else None
+    except (struct.error, msgspec.DecodeError):
+        return None
