@@ -173,6 +173,8 @@ class QueuePolicy(Serializable, msgspec.Struct, frozen=True, kw_only=True):
         dedup_window_ms: How long a dedup key is remembered.
         max_length: Maximum number of messages, or None for unlimited.
         when_full: What a put does at `max_length`: "block", "reject" or "drop_oldest".
+        protocol_defaults: Whether these are the defaults of the network protocol that created
+            the queue. Any other declaration discards them.
     """
 
     max_attempts: int = 5
@@ -182,6 +184,7 @@ class QueuePolicy(Serializable, msgspec.Struct, frozen=True, kw_only=True):
     dedup_window_ms: int = round(LIMITS.dedup_window_s * 1000)
     max_length: int | None = None
     when_full: WhenFull = "block"
+    protocol_defaults: bool = False
 
     def __post_init__(self) -> None:
         longest = round(LIMITS.delay_max_s * 1000)

@@ -220,7 +220,7 @@ class BackendHolder:
                 self.subscriptions.attach(backend.events)  # first, to receive startup events
                 backend.announce()
                 queues = {
-                    name: (backend, backend.declare(name, changes))
+                    name: (backend, self._declare(backend, name, changes))
                     for name, changes in self._declarations.items()
                     if name not in self._deleted
                 }
@@ -258,6 +258,8 @@ class BackendHolder:
 
     def _declare(self, backend: Backend, name: str, changes: dict[str, object]) -> QueueHandle:
         handle: QueueHandle = backend.declare(name, changes)
+        if handle.policy.protocol_defaults:
+            handle = backend.declare(name, {"protocol_defaults": False})
         if name in self.job_queues and backend.supports(Feature.JOBS):
             backend.admin.job_register(name)
         return handle

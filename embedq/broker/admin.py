@@ -60,6 +60,7 @@ from embedq.policy import QueuePolicy
 from embedq.storage.ops import MarkJobQueue, SaveProgress, SaveStep, SetExpiry
 from embedq.storage.read import jobs as job_queries, scan
 from embedq.storage.read.jobs import (
+    JOB_GROUP,
     JobProgress,
     JobRecord,
     ScheduleDefinition,
@@ -340,6 +341,9 @@ class Admin:
     def job_register(self, queue: str) -> None:
         """Mark a queue as a job queue, if it exists. Deleting it removes the mark."""
         self._engine.writer.run(StoreOnlyTask(MarkJobQueue(queue)))
+        if (state := self._engine.queues.get(queue)) is not None:
+            # If another group came first, a group that a worker creates would skip earlier calls.
+            ensure_group(self._engine, state, JOB_GROUP, "auto")
 
     @requires(Feature.JOBS)
     def job_get(self, seq: int) -> JobRecord | None:

@@ -17,6 +17,7 @@ class Feature(Enum):
     JOIN = "join()"
     LIMITS = "rate and concurrency limits"
     MONITORING = "process, consumer and delivery monitoring"
+    PROTOCOL_DEFAULTS = "replaceable queue defaults of network protocols"
     QUEUE_DELETION = "deleting queues"
     SEEK = "reading or moving a group's position"
     SUCCESSORS = "claiming several messages of an ordering key"

@@ -398,7 +398,10 @@ class DropOldestPut(BoundedPut):
         if self._drop is not None:
             self._drop.apply()
             count, name = len(self._drop.removed), self._queue.name
-            self._engine.events.emit("dropped", times=count, queue=name, count=count)
+            events, policy = self._engine.events, self._queue.policy
+            if count and policy.protocol_defaults and not events.queue_counts(name).get("dropped"):
+                events.emit("default_bound_reached", queue=name, max_length=policy.max_length)
+            events.emit("dropped", times=count, queue=name, count=count)
         super().apply()
 
 

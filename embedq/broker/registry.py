@@ -117,6 +117,12 @@ def declare_queue(engine: Core, name: str, changes: Mapping[str, object]) -> Que
     """Return a queue, creating it if necessary, and update the given policy fields."""
     queue = engine.queues.get(name)
     policy = QueuePolicy() if queue is None else queue.policy
+    if changes.get("protocol_defaults"):
+        if queue is not None and not policy.protocol_defaults:
+            return queue
+        policy = QueuePolicy()
+    elif policy.protocol_defaults:
+        policy = QueuePolicy()
     return ensure_queue(engine, name, policy.changed(**changes) if changes else None)
 
 

@@ -9,6 +9,7 @@ from typing import Any, cast
 
 from embedq.broker.admin import Admin
 from embedq.broker.backend import Backend, GroupHandle, QueueHandle
+from embedq.broker.features import Feature
 from embedq.errors import EmbedqError, LimitExceeded, QueueNotFound
 from embedq.net.errors import as_error, log_callback_error
 
@@ -27,6 +28,12 @@ class QueueCreator:
         """Create a queue or change its settings. Raises LimitExceeded."""
         self.count(name)
         return cast("QueueHandle", self._backend.declare(name, changes))
+
+    def declare_defaults(self, name: str, defaults: Mapping[str, object]) -> QueueHandle:
+        """Like `declare`, for settings that apply only until the queue is declared otherwise."""
+        if self._backend.supports(Feature.PROTOCOL_DEFAULTS):
+            defaults = {**defaults, "protocol_defaults": True}
+        return self.declare(name, defaults)
 
     def count(self, name: str) -> None:
         """Count a queue against the limit if it does not exist yet. Raises LimitExceeded.

@@ -145,6 +145,7 @@ def test_queue_policy_defaults():
         "dedup_window_ms": 600_000,
         "max_length": None,
         "when_full": "block",
+        "protocol_defaults": False,
     }
 
 

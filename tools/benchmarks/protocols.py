@@ -76,8 +76,9 @@ def _consume_tmq(stream: BinaryIO) -> Iterator[bytes]:
             yield _tmq(TMQ_ACK, 1, QUEUE, id=rest[: header[2]])
 
 
-def _zbus(body: str | None = None, **headers: object) -> bytes:
-    payload = json.dumps({"headers": {"mq": QUEUE.decode(), **headers}, "body": body}).encode()
+def _zbus(body: str | None = None, url: str | None = None, **headers: object) -> bytes:
+    message = {"headers": {"mq": QUEUE.decode(), **headers}, "body": body}
+    payload = json.dumps({**message, "url": url} if url else message).encode()
     # Padded, so that every frame has a 16-bit length. A zero mask leaves the payload unchanged.
     payload = payload.ljust(WEBSOCKET_LONG)
     return b"\x81\xfe" + len(payload).to_bytes(2) + bytes(4) + payload
@@ -118,3 +119,8 @@ PROTOCOLS = {
         b"Sec-WebSocket-Version: 13\r\n\r\n",
     ),
 }
+#: RPC calls. They need a subscriber, whose empty window leaves them in the queue.
+ZBUS_CALLS = PROTOCOLS["zbus"]._replace(
+    put=_zbus(BODY.decode(), "/bench/function", id="1"),
+    handshake=PROTOCOLS["zbus"].handshake + _zbus(cmd="sub", channel="default", window=0),
+)

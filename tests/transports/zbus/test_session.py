@@ -308,7 +308,7 @@ def test_monitor_describes_queues(broker, created, open_clients):
 
 
 def test_memory_queue_drops_the_oldest_messages(broker, created):
-    assert broker.queue("q").policy.max_length == 1000
+    assert broker.stats().queue("q").max_length == 1000
     created.invoke(cmd="create", mq="disk", mqType="disk")
     created.invoke(cmd="create", mq="db", mqType="db")
     assert broker.queue("disk").policy.max_length is None

@@ -394,6 +394,7 @@ class CreateCommand:
         self._session = session
         self._registry = registry
         self._request = request
+        self._creator = session.connection.queue_creator
         self._mq = mq
         self._channel = message.text("channel")
         self._type = message.text("mqtype")
@@ -430,9 +431,9 @@ class CreateCommand:
         is_new = was_removed or self._queue not in admin.queues()
         if is_new:
             settings = self._settings()
-            policy = admin.declare(self._queue, settings).policy
+            policy = self._creator.declare_defaults(self._queue, settings).policy
             if not settings and policy.when_full == "drop_oldest":
-                # The broker kept the bound of a removed `memory` queue with this name.
+                # A `memory` queue of an earlier release was removed, and its bound remains.
                 admin.declare(self._queue, {"max_length": None})
         if self._offset is not None and self._offset >= 0 and self._checksum is not None:
             found = admin.peek(self._queue, 1, self._offset - 1)

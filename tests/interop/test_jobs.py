@@ -1,0 +1,61 @@
+"""Jobs and declared queues beside clients of the network protocols."""
+
+import json
+from contextlib import closing
+
+import pytest
+
+from embedq import Broker
+from tests.interop.adapters import ADAPTERS, QUEUE, TIMEOUT_S
+from tests.polling import wait_until
+from tests.transports.zbus.clients import Http
+
+
+def double(number: int) -> int:
+    return 2 * number
+
+
+def zbus(broker, *commands, **headers):
+    with closing(Http(broker.listen("zbus://127.0.0.1:0?memory=5"))) as client:
+        for command in commands:
+            assert client.query(cmd=command, mq="q", **headers).status == 200
+
+
+@pytest.mark.parametrize("producer", ADAPTERS)
+def test_every_protocol_enqueues_a_job(broker, producer):
+    broker.job(double, name="double", queue=QUEUE)
+    adapter = ADAPTERS[producer]
+    with closing(adapter(broker, adapter.url and broker.listen(adapter.url).address)) as client:
+        client.put(json.dumps({"job": "double", "args": [21]}).encode())
+        wait_until(broker.jobs.list)
+    assert broker.get_job(broker.jobs.list()[0].id).result(TIMEOUT_S) == 42
+
+
+@pytest.mark.parametrize("channel", [{}, {"channel": "c"}], ids=str)
+def test_job_queue_created_by_a_client_loses_no_call(path, channel):
+    with Broker(path) as server:
+        zbus(server, "create", **channel)
+    broker = Broker(path, durability="normal")
+    job = broker.job(double, queue="q")
+    handles = [job.enqueue(n) for n in range(20)]
+    with broker:
+        assert [each.result(TIMEOUT_S) for each in handles] == list(range(0, 40, 2))
+
+
+@pytest.mark.parametrize("options", [{}, {"retain": "1h"}, {"max_length": 50}], ids=str)
+@pytest.mark.parametrize("role", ["host", "client"])
+def test_declaration_replaces_the_protocol_defaults_permanently(path, role, options):
+    with Broker(path) as host, Broker(path, role="client") as client:
+        zbus(host, "create")
+        assert host.stats().queue("q").max_length == 5
+        (host if role == "host" else client).queue("q", **options)
+        zbus(host, "remove", "create")
+        policy = host.backend.admin.info("q").policy
+        assert (policy.max_length, policy.when_full) == (options.get("max_length"), "block")
+
+
+def test_first_drop_at_a_protocol_default_is_a_warning(broker, caplog):
+    zbus(broker, "create", *["pub"] * 8)
+    broker.backend.events.flush()
+    assert [each.event for each in caplog.records] == ["default_bound_reached"]
+    assert broker.stats().events["dropped"] == 3
