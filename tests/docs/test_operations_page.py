@@ -20,6 +20,7 @@ from tests.docs.markdown import ROOT, blocks
 from tests.processes import lines_until
 
 PAGE = (ROOT / "docs" / "operations.md").read_text(encoding="utf-8")
+PAGE += (ROOT / "docs" / "monitoring.md").read_text(encoding="utf-8")
 
 
 def section(heading):
@@ -92,7 +93,7 @@ def test_sizes_match_the_limits(path):
 
 
 def test_events_to_alert_on_exist():
-    names = set(re.findall(r"`(\w+)`", section("Monitoring").split("Alert on")[1]))
+    names = set(re.findall(r"`(\w+)`", section("Events").split("Alert on")[1]))
     assert names
     assert names <= CATALOGUE.keys()
 
@@ -102,4 +103,4 @@ def test_monitored_fields_are_in_the_stats_json(path):
         broker.queue("orders").group(start="beginning")
     stats = json.loads(CliRunner().invoke(program, ["--db", str(path), "stats", "--json"]).stdout)
     (queue,) = stats["queues"]
-    assert set() < first_column("Monitoring") <= {*stats, *queue, *queue["groups"][0]}
+    assert set() < first_column("Command line") <= {*stats, *queue, *queue["groups"][0]}
