@@ -6,10 +6,11 @@ import os
 import threading
 from collections.abc import Callable, Mapping
 from dataclasses import replace
-from typing import TYPE_CHECKING, ClassVar, Protocol, TypeAlias
+from typing import TYPE_CHECKING, ClassVar, TypeAlias
 
 from embedq.app.host import Host
-from embedq.app.roles import Node, open_node
+from embedq.app.roles import Node
+from embedq.app.runtime import Runtime
 from embedq.app.settings import (
     MEMORY,
     Settings,
@@ -36,21 +37,6 @@ if TYPE_CHECKING:
 OpenQueue: TypeAlias = "tuple[Backend, QueueHandle]"
 
 
-class SandboxHooks(Protocol):
-    """The part of `embedq.testing.Sandbox` that brokers call."""
-
-    def open_node(self, holder: BackendHolder) -> Node:
-        """Return the sandbox's replacement for a broker's database."""
-
-    def run_until(self, condition: Callable[[], object], timeout: float | None = None) -> bool:
-        """Run handlers and advance the virtual time until `condition()` is true."""
-
-    async def arun_until(
-        self, condition: Callable[[], object], timeout: float | None = None
-    ) -> bool:
-        """Async version of `run_until`."""
-
-
 class BackendHolder:
     """Owns a broker's settings and its backend, which it opens on first use.
 
@@ -59,8 +45,8 @@ class BackendHolder:
     at another database and reopened without invalidating the application's module-level objects.
     """
 
-    #: The active `embedq.testing.Sandbox`, which applies to all brokers.
-    sandbox: ClassVar[SandboxHooks | None] = None
+    #: Shared by all brokers of the process.
+    runtime: ClassVar[Runtime] = Runtime()
 
     def __init__(
         self, arguments: Mapping[str, object], clock: Clock | None, limits: Limits
@@ -162,7 +148,11 @@ class BackendHolder:
         self._locks = {}
         self._queues = {}
         self.subscriptions.forked_in_child()
-        if self.current is not None and self.current.path != MEMORY and self.sandbox is None:
+        if (
+            self.current is not None
+            and self.current.path != MEMORY
+            and self.runtime.closes_backends
+        ):
             immortalise((self.current, self.runner))  # finalizers would act on shared resources
             self.current = self.runner = None
             self.share_with_children()
@@ -210,10 +200,7 @@ class BackendHolder:
                 return self.current
             if self._stopped and not reopen:
                 raise NotRunning(f"{self.label} was stopped")
-            if self.sandbox is None:
-                node = open_node(self.pinned_settings, self.clock, self.limits)
-            else:
-                node = self.sandbox.open_node(self)
+            node = self.runtime.open_node(self, self.pinned_settings, self.clock, self.limits)
             backend: Backend = node.backend
             try:
                 backend.redact = self.settings.redact
@@ -240,8 +227,8 @@ class BackendHolder:
         with self.lock:
             self._queues = {}
             node, self.current = self.current, None
-            self.subscriptions.detach(unsubscribe=self.sandbox is not None)
-            self._stopped = self.sandbox is None
+            self.subscriptions.detach(unsubscribe=not self.runtime.closes_backends)
+            self._stopped = self.runtime.closes_backends
             if isinstance(node, Host):
                 self._closed_memory = node.memory
         if node is not None:

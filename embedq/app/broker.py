@@ -46,6 +46,7 @@ if TYPE_CHECKING:
     from embedq.net.limits import NetLimits
     from embedq.net.server import Transport
     from embedq.net.tls import TLS
+    from embedq.storage.backup import BackupReport
     from embedq.workers.manager import ConsumerManager
     from embedq.workers.shutdown import Drainable, Report, Signals
 
@@ -238,7 +239,7 @@ class Broker:
         with self.holder.lock:
             replaced = self.consumers.add(spec)
             runner = self._runner
-        if runner is not None and self.holder.sandbox is None:
+        if runner is not None:
             runner.add(spec, replaced)
 
     def add_service(self, service: Service) -> None:
@@ -251,7 +252,7 @@ class Broker:
         with self.holder.lock:
             self.consumers.services.append(service)
             runner = self._runner
-        if runner is not None and self.holder.sandbox is None:
+        if runner is not None:
             runner.add_service(service)
 
     def listen(
@@ -512,7 +513,6 @@ class Broker:
 
     def _start(self, loop: asyncio.AbstractEventLoop | None) -> ConsumerManager:
         from embedq.app.process_reporter import ProcessReporter  # noqa: PLC0415
-        from embedq.workers.manager import ConsumerManager  # noqa: PLC0415  # loads asyncio
 
         self.holder.check_fork()
         self._predecessors.stop_replaced_by(self)
@@ -520,9 +520,7 @@ class Broker:
             if self._runner is not None:
                 raise UsageError(f"{self!r} is already running", hint="start the broker only once")
             node = self.holder.open(reopen=True)
-            # A sandbox calls the handlers itself.
-            consumers = self.consumers if self.holder.sandbox is None else ()
-            runner = ConsumerManager(node.backend, consumers, loop=loop, application=node)
+            runner = self.holder.runtime.consumer_manager(node, self.consumers, loop)
             self._set_runner(runner, loop)
         try:
             warn_about_old_handlers(self, list(_running))
@@ -606,7 +604,7 @@ class Broker:
                 hint="call join() where the broker was started",
             )
         # Until the consumers start, their groups may not exist.
-        started = self.running or self.holder.sandbox is not None
+        started = self.running or not self.holder.runtime.requires_start
         targets = {(spec.queue, spec.group if started else None) for spec in self.consumers}
         return Join(self.holder, list(targets) or None)
 
@@ -641,9 +639,7 @@ class Broker:
         check_flag(burst, "burst")
         seconds = self.settings.grace_or(grace)
         self._set_listener_grace(grace)
-        if self.holder.sandbox is not None:
-            self._finish_burst()  # Sandbox handlers must run on the test's thread.
-            burst = True
+        burst = self.holder.runtime.prepare_run(self._finish_burst, burst=burst)
         with Signals() as signals:
             runner = self._start(None)
             self._signals = signals
@@ -743,6 +739,29 @@ class Broker:
         return self.holder.reader.admin.stats(running=running, stuck=stuck)
 
     astats = async_variant(stats)
+
+    def backup(self, path: str | os.PathLike[str], *, overwrite: bool = False) -> BackupReport:
+        """Write a consistent copy of the database to a file, while other calls continue.
+
+        This works in the host, in a client on its machine, and while the broker is not open.
+
+        Args:
+            path: The file to create.
+            overwrite: Replace the file if it exists.
+
+        Returns:
+            A report with the `path`, `pages`, `messages` and `seconds` of the backup.
+
+        Raises:
+            InvalidOption: `path` exists or is unusable, or the database is not a local file.
+            StoreFull: The target disk is full.
+            StoreCorrupt: The database is damaged.
+        """
+        from embedq.app.backup import backup  # noqa: PLC0415  # lazy import
+
+        return backup(self.holder, path, overwrite=overwrite)
+
+    abackup = async_variant(backup)
 
     async def astop(self, grace: Duration | None = None) -> Report | None:
         """Async version of `stop`."""

@@ -37,12 +37,10 @@ class Join:
     def wait(self, timeout: float | None) -> None:
         """Block until the targets are idle, or raise TimeoutError."""
         self._check_caller(blocks=True)
-        backend, sandbox = self._holder.backend, self._holder.sandbox
+        backend = self._holder.backend
         self._check_worker(backend)
-        if sandbox is not None:
-            sandbox.run_until(self._is_idle, timeout)
-            timeout = 0
-        elif timeout is None:
+        timeout = self._holder.runtime.prepare_wait(self._is_idle, timeout)
+        if timeout is None:
             with suppress(TimeoutError):
                 join(backend, self._targets, WARN_AFTER_S)
                 return
@@ -56,12 +54,10 @@ class Join:
         self._check_caller(blocks=False)
         if self._holder.current is None:
             await asyncio.to_thread(self._holder.open)
-        backend, sandbox = self._holder.backend, self._holder.sandbox
+        backend = self._holder.backend
         self._check_worker(backend)
-        if sandbox is not None:
-            await sandbox.arun_until(self._is_idle, timeout)
-            timeout = 0
-        elif timeout is None:
+        timeout = await self._holder.runtime.aprepare_wait(self._is_idle, timeout)
+        if timeout is None:
             with suppress(TimeoutError):
                 await ajoin(backend, self._targets, WARN_AFTER_S)
                 return

@@ -10,14 +10,14 @@ from contextlib import suppress
 from pathlib import PurePath
 from typing import TYPE_CHECKING
 
+from embedq.broker.features import Feature
 from embedq.broker.monitoring.processes import (
     REPORT_INTERVAL_S,
     ConsumerInfo,
     ListenerInfo,
     ProcessInfo,
-    ProcessRegistry,
 )
-from embedq.errors import EmbedqError, InvalidOption
+from embedq.errors import EmbedqError
 from embedq.version import __version__
 
 if TYPE_CHECKING:
@@ -43,7 +43,8 @@ class ProcessReporter:
         self._manager = manager
         self._listeners = listeners
         self._started_ms = backend.now_ms()
-        self._registry: ProcessRegistry | None = getattr(backend, "process_registry", None)
+        engine = backend.local_engine
+        self._registry = None if engine is None else engine.process_registry
         self._stopping = threading.Event()
         self._thread = threading.Thread(target=self._run, name="embedq-report", daemon=True)
 
@@ -67,16 +68,11 @@ class ProcessReporter:
         reported = False
         while not self._stopping.is_set():
             info = self._describe()
-            interval = REPORT_INTERVAL_S
-            try:
-                if info.consumers or info.listeners:
+            if (info.consumers or info.listeners) and self._backend.supports(Feature.MONITORING):
+                with suppress(EmbedqError):  # a failover is in progress
                     self._backend.admin.report_process(key, info)
                     reported = True
-            except InvalidOption:  # a 0.1.0 host; a newer one may take over later
-                interval *= 10
-            except EmbedqError:  # a failover is in progress
-                pass
-            self._stopping.wait(interval)
+            self._stopping.wait(REPORT_INTERVAL_S)
         if reported:
             with suppress(EmbedqError):
                 self._backend.admin.report_process(key, None)

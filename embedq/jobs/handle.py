@@ -84,10 +84,8 @@ class JobHandle(Serializable, Generic[R]):
             TimeoutError: The job has not finished. It is not cancelled.
             UsageError: The call would block the event loop that runs the job.
         """
-        deadline = _deadline(timeout)
-        if (sandbox := self._broker.holder.sandbox) is not None:  # embedq.testing runs the job
-            sandbox.run_until(self._is_finished, _seconds(timeout))
-            deadline = -math.inf
+        runtime = self._broker.holder.runtime
+        deadline = _deadline(runtime.prepare_wait(self._is_finished, _seconds(timeout)))
         while (record := self._record()).state not in FINAL_STATES:
             seconds = self._remaining(record, deadline)
             self._check_loop(record)
@@ -98,10 +96,8 @@ class JobHandle(Serializable, Generic[R]):
         """Async variant of `result`. It does not occupy a thread while it waits."""
         import asyncio  # noqa: PLC0415  # lazy import
 
-        deadline = _deadline(timeout)
-        if (sandbox := self._broker.holder.sandbox) is not None:
-            await sandbox.arun_until(self._is_finished, _seconds(timeout))
-            deadline = -math.inf
+        runtime = self._broker.holder.runtime
+        deadline = _deadline(await runtime.aprepare_wait(self._is_finished, _seconds(timeout)))
         loop_id = id(asyncio.get_running_loop())
         slots = _wait_slots.setdefault(loop_id, asyncio.Semaphore(_ASYNC_WAITS_MAX))
         while (record := await asyncio.to_thread(self._record)).state not in FINAL_STATES:
@@ -212,5 +208,5 @@ def _seconds(timeout: Duration | None) -> float | None:
     return None if timeout is None else parse_duration(timeout, "timeout")
 
 
-def _deadline(timeout: Duration | None) -> float:
-    return math.inf if timeout is None else _monotonic() + parse_duration(timeout, "timeout")
+def _deadline(seconds: float | None) -> float:
+    return math.inf if seconds is None else _monotonic() + seconds

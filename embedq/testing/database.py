@@ -2,10 +2,10 @@
 
 from __future__ import annotations
 
-from collections.abc import Sequence
+from collections.abc import Callable, Sequence
 from functools import partial
+from typing import Protocol
 
-from embedq.app.backend import SandboxHooks
 from embedq.app.host import Host
 from embedq.broker.engine import Engine
 from embedq.broker.state import GroupState, Lease, QueueState, Waiter
@@ -15,6 +15,18 @@ from embedq.message import Draft, Receipt
 from embedq.storage.memory import MemoryStore
 from embedq.storage.ops import Op
 from embedq.storage.rows import Stored
+
+
+class SandboxHooks(Protocol):
+    """The part of `embedq.testing.Sandbox` that blocking calls use."""
+
+    def run_until(self, condition: Callable[[], object], timeout: float | None = None) -> bool:
+        """Run handlers and advance the virtual time until `condition()` is true."""
+
+    async def arun_until(
+        self, condition: Callable[[], object], timeout: float | None = None
+    ) -> bool:
+        """Async version of `run_until`."""
 
 
 class RecordingStore(MemoryStore):

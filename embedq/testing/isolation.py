@@ -6,8 +6,9 @@ from collections.abc import Iterator
 from contextlib import ExitStack, contextmanager
 from pathlib import Path
 
-from embedq.app.backend import BackendHolder, SandboxHooks
+from embedq.app.backend import BackendHolder
 from embedq.app.broker import all_brokers
+from embedq.app.runtime import Runtime
 from embedq.app.settings import TEST_DIRECTORY
 
 
@@ -22,26 +23,26 @@ def temporary_databases() -> Iterator[Path]:
     Yields:
         The directory that contains the files. It is deleted on exit.
     """
-    with redirect(None) as directory:
+    with redirect(Runtime()) as directory:
         yield directory
 
 
 @contextmanager
-def redirect(sandbox: SandboxHooks | None) -> Iterator[Path]:
+def redirect(runtime: Runtime) -> Iterator[Path]:
     """Redirect all brokers, and restore the enclosing redirection, if any, on exit."""
     _reset_brokers()
     with ExitStack() as stack:
         directory = stack.enter_context(
             tempfile.TemporaryDirectory(prefix="embedq-test-", ignore_cleanup_errors=True)
         )
-        stack.callback(_activate, os.environ.get(TEST_DIRECTORY), BackendHolder.sandbox)
+        stack.callback(_activate, os.environ.get(TEST_DIRECTORY), BackendHolder.runtime)
         stack.callback(_reset_brokers)
-        _activate(directory, sandbox)
+        _activate(directory, runtime)
         yield Path(directory)
 
 
-def _activate(directory: str | None, sandbox: SandboxHooks | None) -> None:
-    BackendHolder.sandbox = sandbox
+def _activate(directory: str | None, runtime: Runtime) -> None:
+    BackendHolder.runtime = runtime
     if directory is None:
         os.environ.pop(TEST_DIRECTORY, None)
     else:

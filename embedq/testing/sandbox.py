@@ -16,7 +16,6 @@ from embedq.app.backend import BackendHolder
 from embedq.app.broker import Broker, all_brokers
 from embedq.app.options import invalid_value
 from embedq.app.queue import Queue, message_from_row
-from embedq.app.settings import MEMORY
 from embedq.clock import SystemClock, VirtualClock, parse_duration, to_ms
 from embedq.errors import Empty, QueueNotFound, UsageError
 from embedq.jobs.codec import parse_call
@@ -26,8 +25,9 @@ from embedq.message import Message
 from embedq.payload import decode
 from embedq.policy import Duration
 from embedq.testing.consumer import AsyncCall, Attempt, HandlerResult, InlineConsumer, Steps
-from embedq.testing.database import SandboxEngine, SandboxHost
+from embedq.testing.database import SandboxEngine
 from embedq.testing.isolation import redirect
+from embedq.testing.runtime import SandboxRuntime
 from embedq.workers.spec import ConsumerSpec
 from embedq.workers.thread_pool import running_loop
 
@@ -60,7 +60,8 @@ class Sandbox:
         self.attempts: list[Attempt] = []
         self.max_steps = max_steps
         self._clock = VirtualClock(start_ms / 1000 + _OFFSET_S)
-        self._engines: dict[object, SandboxEngine] = {}
+        self._runtime = SandboxRuntime(self, self._clock)
+        self._engines = self._runtime.engines
         self._consumers: dict[ConsumerSpec, InlineConsumer] = {}
         self._started: set[Broker] = set()
         self._loop = asyncio.Runner(loop_factory=asyncio.new_event_loop)
@@ -73,7 +74,7 @@ class Sandbox:
             raise UsageError("a Sandbox can be entered only once", hint="create one for each test")
         self._entered = True
         self._cleanup.callback(self._close_engines)
-        self._cleanup.enter_context(redirect(self))
+        self._cleanup.enter_context(redirect(self._runtime))
         self._cleanup.callback(self._loop.close)
         if any(len(broker.consumers) and broker not in _long_lived for broker in all_brokers()):
             gc.collect()  # The consumers of a broker that an earlier test discarded must not run.
@@ -328,14 +329,6 @@ class Sandbox:
 
     # Brokers and consumers
 
-    def open_node(self, holder: BackendHolder) -> SandboxHost:
-        """Return the database of a broker. Brokers call this when they open."""
-        path = holder.pinned_settings.path
-        key = holder if path == MEMORY else path
-        if key not in self._engines:
-            self._engines[key] = SandboxEngine(self, self._clock, holder.limits)
-        return SandboxHost(self._engines[key])
-
     def _current_consumers(self) -> list[InlineConsumer]:
         """Return the registered consumers. If brokers share a group, the newest one consumes."""
         owners: dict[object, Broker] = {}
@@ -351,7 +344,7 @@ class Sandbox:
         return list(current.values())
 
     def _check_active(self) -> None:
-        if BackendHolder.sandbox is not self:
+        if BackendHolder.runtime is not self._runtime:
             raise UsageError("this sandbox is not active", hint="use `with Sandbox() as sandbox:`")
 
     # Event loops

@@ -7,7 +7,8 @@ from contextlib import suppress
 from typing import Final
 
 from embedq.broker.backend import Backend
-from embedq.broker.monitoring.consumer_metrics import ConsumerMetrics, MetricsRegistry
+from embedq.broker.features import Feature
+from embedq.broker.monitoring.consumer_metrics import ConsumerMetrics
 from embedq.broker.monitoring.processes import REPORT_INTERVAL_S
 from embedq.errors import EmbedqError
 from embedq.workers.supervision import supervised_thread
@@ -21,7 +22,8 @@ class MetricsReporter:
 
     def __init__(self, backend: Backend) -> None:
         self._backend = backend
-        self._registry: MetricsRegistry | None = getattr(backend, "metrics_registry", None)
+        engine = backend.local_engine
+        self._registry = None if engine is None else engine.metrics_registry
         self._lock = threading.Lock()
         #: Each consumer's live metrics, and the part that has been reported.
         self._consumers: list[tuple[ConsumerMetrics, ConsumerMetrics]] = []
@@ -59,7 +61,7 @@ class MetricsReporter:
                 if increment.restarts or any(increment.wait.counts + increment.run.counts):
                     increments.append(increment)
                     self._consumers[index] = (live, reported.combine(increment))
-        if increments:
-            # The host is gone or is a 0.1.0 host. In both cases, the next one starts from zero.
+        if increments and self._backend.supports(Feature.MONITORING):
+            # If the host is gone, the next one starts from zero.
             with suppress(EmbedqError):
                 self._backend.admin.report_metrics(increments)

@@ -10,7 +10,7 @@ from typing import Annotated, Final, Protocol
 import msgspec
 
 from embedq.clock import parse_duration, to_ms
-from embedq.errors import InvalidOption, short_repr
+from embedq.errors import InvalidOption, UnsupportedOption, short_repr
 from embedq.names import check_header_name
 
 #: The header that holds a message's limit key by default.
@@ -115,9 +115,9 @@ class _Admin(Protocol):
 
 
 def apply_limits(admin: _Admin, queue: str, group: str, limits: Sequence[DeliveryLimit]) -> None:
-    """Replace a group's limits. Raises InvalidOption if the host is too old to enforce them."""
+    """Replace a group's limits. Raises UnsupportedOption if the host cannot enforce them."""
     try:
         admin.set_limits(queue, group, list(limits))
-    except InvalidOption:
+    except UnsupportedOption:
         if limits:
             raise

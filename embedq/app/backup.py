@@ -1,0 +1,30 @@
+"""The implementation of `Broker.backup`."""
+
+from __future__ import annotations
+
+import os
+
+from embedq.app.backend import BackendHolder
+from embedq.app.host import Host
+from embedq.app.options import check_flag, invalid_value
+from embedq.app.settings import is_file
+from embedq.errors import InvalidOption
+from embedq.storage.backup import BackupReport
+from embedq.storage.read.readonly import ReadOnlyStore
+
+
+def backup(holder: BackendHolder, path: object, *, overwrite: bool) -> BackupReport:
+    """Copy a broker's database. The caller never becomes the host."""
+    target = os.fspath(path) if isinstance(path, os.PathLike) else path
+    if not isinstance(target, str) or not target or "\0" in target:
+        raise invalid_value("path", path, "a file path")
+    check_flag(overwrite, "overwrite")
+    holder.check_fork()
+    if not is_file(holder.path):
+        raise InvalidOption(
+            f"cannot back up {holder.path}: a backup needs a local database file",
+            hint="open the Broker with a file path, on the host's machine",
+        )
+    node = holder.current
+    source = node.backend if isinstance(node, Host) else ReadOnlyStore(holder.path, holder.clock)
+    return source.backup(target, overwrite=overwrite)

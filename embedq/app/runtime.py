@@ -1,0 +1,57 @@
+"""`Runtime`: how brokers open databases, run handlers and wait for them."""
+
+from __future__ import annotations
+
+from collections.abc import Callable
+from typing import TYPE_CHECKING
+
+from embedq.app.roles import Node, open_node
+from embedq.app.settings import Settings
+from embedq.clock import Clock
+from embedq.limits import Limits
+
+if TYPE_CHECKING:
+    import asyncio
+
+    from embedq.workers.manager import ConsumerManager
+    from embedq.workers.spec import Consumers
+
+
+class Runtime:
+    """Real databases, and handlers that run in the background.
+
+    `embedq.testing` substitutes a subclass in which the caller that waits runs the handlers.
+    """
+
+    #: Whether a stopped broker's backend is closed, so that only a restart can use it again.
+    closes_backends = True
+    #: Whether handlers run only while their broker is started.
+    requires_start = True
+
+    def open_node(
+        self, _owner: object, settings: Settings, clock: Clock | None, limits: Limits, /
+    ) -> Node:
+        """Open a database. The first argument identifies the broker."""
+        return open_node(settings, clock, limits)
+
+    def consumer_manager(
+        self, node: Node, consumers: Consumers, loop: asyncio.AbstractEventLoop | None, /
+    ) -> ConsumerManager:
+        """Return the manager that starts and stops a broker's consumers and services."""
+        from embedq.workers.manager import ConsumerManager  # noqa: PLC0415  # loads asyncio
+
+        return ConsumerManager(node.backend, consumers, loop=loop, application=node)
+
+    def prepare_run(self, _join: Callable[[], object], /, *, burst: bool) -> bool:
+        """Prepare `Broker.run`, and return whether it ends once no messages are left."""
+        return burst
+
+    def prepare_wait(self, _done: Callable[[], object], timeout: float | None, /) -> float | None:
+        """Prepare a wait for handlers, and return how long the caller may block in real time."""
+        return timeout
+
+    async def aprepare_wait(
+        self, _done: Callable[[], object], timeout: float | None, /
+    ) -> float | None:
+        """Async variant of `prepare_wait`."""
+        return timeout

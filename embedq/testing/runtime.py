@@ -1,0 +1,69 @@
+"""The runtime that a sandbox gives to all brokers."""
+
+from __future__ import annotations
+
+import asyncio
+from collections.abc import Callable, Sequence
+
+from embedq.app.process_reporter import ProcessReporter
+from embedq.app.roles import Node
+from embedq.app.runtime import Runtime
+from embedq.app.settings import MEMORY, Settings
+from embedq.clock import Clock
+from embedq.limits import Limits
+from embedq.testing.database import SandboxEngine, SandboxHooks, SandboxHost
+from embedq.workers.manager import ConsumerManager
+from embedq.workers.spec import Consumers, ConsumerSpec, Service
+
+
+class SandboxRuntime(Runtime):
+    """In-memory databases, and handlers that run on the thread of the caller that waits."""
+
+    closes_backends = False
+    requires_start = False
+
+    def __init__(self, sandbox: SandboxHooks, clock: Clock) -> None:
+        self._sandbox = sandbox
+        self._clock = clock
+        self.engines: dict[object, SandboxEngine] = {}
+
+    def open_node(
+        self, owner: object, settings: Settings, _clock: Clock | None, limits: Limits, /
+    ) -> SandboxHost:
+        """Return a broker's database. Brokers with the same file path share one."""
+        key = owner if settings.path == MEMORY else settings.path
+        if key not in self.engines:
+            self.engines[key] = SandboxEngine(self._sandbox, self._clock, limits)
+        return SandboxHost(self.engines[key])
+
+    def consumer_manager(
+        self, node: Node, _consumers: Consumers, loop: asyncio.AbstractEventLoop | None, /
+    ) -> ConsumerManager:
+        """Return a manager that starts no threads."""
+        return _IdleManager(node.backend, loop=loop, application=node)
+
+    def prepare_run(self, join: Callable[[], object], /, *, burst: bool) -> bool:
+        """Handle all messages now, so that `Broker.run` returns immediately."""
+        del burst
+        join()
+        return True
+
+    def prepare_wait(self, done: Callable[[], object], timeout: float | None, /) -> float:
+        """Complete the wait in virtual time."""
+        self._sandbox.run_until(done, timeout)
+        return 0
+
+    async def aprepare_wait(self, done: Callable[[], object], timeout: float | None, /) -> float:
+        """Async variant of `prepare_wait`."""
+        await self._sandbox.arun_until(done, timeout)
+        return 0
+
+
+class _IdleManager(ConsumerManager):
+    def add(self, spec: ConsumerSpec, replaces: Sequence[ConsumerSpec] = ()) -> None:
+        """Do nothing, because the sandbox calls the handlers."""
+
+    def add_service(self, service: Service) -> None:
+        """Start only the process reporter, which needs no thread in a host."""
+        if isinstance(service, ProcessReporter):
+            super().add_service(service)
