@@ -182,11 +182,10 @@ class BackendHolder:
             return self.backend
         from embedq.app.offline import OfflineBackend  # noqa: PLC0415
         from embedq.storage.read.readonly import ReadOnlyStore  # noqa: PLC0415
-        from embedq.storage.retained_memory import MemoryReader  # noqa: PLC0415
 
         if memory is None:
             return OfflineBackend(ReadOnlyStore(self.path, self.clock), self.settings.redact)
-        return OfflineBackend(MemoryReader(memory, self.clock), self.settings.redact)
+        return OfflineBackend(memory.reader(self.clock), self.settings.redact)
 
     def queue_reader(self, name: str) -> Backend | OfflineBackend:
         """Return `reader`, creating the queue first unless it is deleted or the broker stopped."""

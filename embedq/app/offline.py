@@ -8,17 +8,17 @@ from embedq.broker.admin import GroupInfo, QueueInfo
 from embedq.broker.monitoring.stats import BrokerStats, GroupStats, QueueStats
 from embedq.broker.redaction import Redact
 from embedq.errors import GroupNotFound, NotRunning, QueueNotFound
-from embedq.storage.read import jobs as job_queries
-from embedq.storage.read.jobs import JobRecord
-from embedq.storage.read.readonly import QueueCount, ReadOnlyStore, collect_stats
-from embedq.storage.retained_memory import MemoryReader
+from embedq.storage.read import browse
+from embedq.storage.read.counts import QueueCount, collect_stats
+from embedq.storage.read.reader import DatabaseReader
+from embedq.storage.read.readonly import ReadOnlyStore
 from embedq.storage.rows import Stored
 
 
 class OfflineBackend:
     """The read-only subset of `Backend`."""
 
-    def __init__(self, store: ReadOnlyStore, redact: Redact | None) -> None:
+    def __init__(self, store: DatabaseReader, redact: Redact | None) -> None:
         self.admin = OfflineAdmin(store)
         self.existing_queue = self.admin.info
         self.ids = store.ids
@@ -29,10 +29,13 @@ class OfflineBackend:
 class OfflineAdmin:
     """The read-only subset of `Admin`. Counters that only a host keeps are zero."""
 
-    def __init__(self, store: ReadOnlyStore) -> None:
+    def __init__(self, store: DatabaseReader) -> None:
         self._store = store
         self.dead_rows = store.dead
         self.dead_letter = store.dead_letter
+        self.job_get = store.job_get
+        self.job_list = store.job_list
+        self.schedule_list = store.schedule_list
 
     def queues(self) -> list[str]:
         """Return the names of all queues."""
@@ -56,11 +59,13 @@ class OfflineAdmin:
         from embedq.ipc.runtime_dir import find_host  # noqa: PLC0415  # needs fcntl
 
         store = self._store
-        path = None if isinstance(store, MemoryReader) else store.path
-        counts = collect_stats(store, alive=path is not None and find_host(path) is not None)
+        if isinstance(store, ReadOnlyStore):
+            path, counts = store.path, store.counts(alive=find_host(store.path) is not None)
+        else:
+            path, counts = None, collect_stats(store, alive=False)
         return BrokerStats(
             path=path,
-            epoch=store.meta["epoch"],
+            epoch=store.read(browse.epoch),
             uptime_s=0.0,
             exact=counts.exact,
             trouble=None,
@@ -88,26 +93,6 @@ class OfflineAdmin:
     def dead_count(self, queue: str) -> int:
         """Return the number of dead letters in a queue."""
         return self.queue_stats(queue).dead
-
-    def job_get(self, seq: int) -> JobRecord | None:
-        """Return a job, or None if it does not exist or has expired."""
-        return self._store.read(lambda db: job_queries.get_job(db, seq, self._store.now_ms()))
-
-    def job_list(
-        self,
-        state: str | None,
-        name: str | None,
-        queue: str | None,
-        before: int | None,
-        limit: int,
-    ) -> list[JobRecord]:
-        """Return a page of jobs, newest first."""
-        now = self._store.now_ms()
-        return self._store.read(
-            lambda db: job_queries.list_jobs(
-                db, now, state=state, name=name, queue=queue, before=before, limit=limit
-            )
-        )
 
     def redrive(self, *_args: object, **_kwargs: object) -> NoReturn:
         """Raise NotRunning."""

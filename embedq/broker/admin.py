@@ -229,7 +229,7 @@ class Admin:
     def delivery_status(self, queue: str, seqs: list[int]) -> list[DeliveryStatus]:
         """Return the attempts and last error of messages, for each group that received them."""
         groups = {group.id: group.name for group in list(self._queue(queue).groups)}
-        rows = (row for seq in seqs for row in self._engine.store.deliveries(seq))
+        rows = self._engine.reader.deliveries(seqs)
         return list(summarize_deliveries(rows, groups))
 
     @non_idempotent
@@ -348,7 +348,7 @@ class Admin:
     @requires(Feature.JOBS)
     def job_get(self, seq: int) -> JobRecord | None:
         """Return a job, or None if it does not exist or has expired."""
-        return job_tasks.get_job(self._engine, seq)
+        return self._engine.reader.job_get(seq)
 
     @requires(Feature.JOBS)
     def job_list(
@@ -360,12 +360,7 @@ class Admin:
         limit: int,
     ) -> list[JobRecord]:
         """Return a page of jobs, newest first."""
-        now = self._engine.now_ms()
-        return self._engine.store.query(
-            lambda db: job_queries.list_jobs(
-                db, now, state=state, name=name, queue=queue, before=before, limit=limit
-            )
-        )
+        return self._engine.reader.job_list(state, name, queue, before, limit)
 
     @requires(Feature.JOBS)
     def job_wait(self, seq: int, timeout: float) -> None:
@@ -406,7 +401,7 @@ class Admin:
     @requires(Feature.JOBS)
     def schedule_list(self) -> list[ScheduleRecord]:
         """Return all schedules in name order."""
-        return self._engine.store.query(job_queries.schedules)
+        return self._engine.reader.schedule_list()
 
     @requires(Feature.JOBS)
     def schedule_declare(

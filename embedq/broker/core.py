@@ -18,6 +18,7 @@ from embedq.events import Events
 from embedq.ids import MessageIds
 from embedq.limits import Limits
 from embedq.storage.ops import Op, PruneScanned, PruneSettled
+from embedq.storage.read.reader import DatabaseReader
 from embedq.storage.store import Store
 from embedq.storage.writer import Task, Writer
 
@@ -51,6 +52,7 @@ class Core(Protocol):
     recalls: Recalls
     prefetched: Prefetched
     job_waiters: JobWaiters
+    reader: DatabaseReader
     process_registry: ProcessRegistry
     metrics_registry: MetricsRegistry
     pending_releases: PendingReleases

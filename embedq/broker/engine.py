@@ -45,6 +45,7 @@ from embedq.policy import QueuePolicy
 from embedq.storage.backup import BackupReport
 from embedq.storage.fork import on_fork
 from embedq.storage.ops import OpenSession, PutPlain
+from embedq.storage.read.reader import DatabaseReader
 from embedq.storage.rows import Stored
 from embedq.storage.store import Store
 from embedq.storage.writer import Task, Writer
@@ -110,6 +111,7 @@ class Engine:
         self.session = own.id
         self.listener_session = listeners.id
         self.opened_at = self.monotonic()
+        self.reader = DatabaseReader(store.query, self.ids, self.clock, self.opened_at)
         self.maintenance: Maintenance = Maintenance(self)
         self.admin = Admin(self)
         load_limits(self)

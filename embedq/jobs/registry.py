@@ -83,7 +83,9 @@ class Jobs:
 
     def schedules(self) -> builtins.list[ScheduleStatus]:
         """Return the stored schedules in name order."""
-        backend = self.scheduler.declare_all()
+        backend = self._broker.holder.reader
+        if self._broker.holder.current is not None:
+            self.scheduler.declare_all()
         records = backend.admin.schedule_list()
         return [schedule_status(record, backend.ids, backend.now_ms()) for record in records]
 

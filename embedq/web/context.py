@@ -22,6 +22,7 @@ from embedq.broker.redaction import Redact, safe_redactor
 from embedq.clock import SystemClock
 from embedq.errors import QueueNotFound, short_repr
 from embedq.payload import JSON, content_type
+from embedq.storage.read.reader import DatabaseReader, StoredQueue
 from embedq.support import humanize
 from embedq.support.fingerprints import error_location
 from embedq.support.printable import escape_controls
@@ -32,7 +33,7 @@ from embedq.web.error_groups import ErrorIndex, fingerprint_of, last_error
 from embedq.web.messages import MessageScanner
 from embedq.web.monitor import Monitor, Snapshot, rate
 from embedq.web.security import AccessPolicy, csrf_token, url_prefix
-from embedq.web.source import Reader, Source, StoredQueue
+from embedq.web.source import Source
 
 PAGE_SIZE: Final = 25
 _MAX_DIGITS: Final = 15
@@ -109,7 +110,7 @@ class Context:
         return self.monitor.snapshot(cached="x-embedq-refresh" in self.request.headers)
 
     @cached_property
-    def reader(self) -> Reader:
+    def reader(self) -> DatabaseReader:
         """Read access to the stored data."""
         reader, shared = self.source.reader(), self._shared
         if reader.identity != shared.identity:
@@ -154,7 +155,7 @@ class Context:
 
     def relative_time(self, time: int | datetime) -> str:
         """Format a time as "5m 3s ago" or "in 2h 10m"."""
-        seconds = (self.reader.now_ms - _milliseconds(time)) / 1000
+        seconds = (self.reader.now_ms() - _milliseconds(time)) / 1000
         return f"{duration(max(0, seconds))} ago" if seconds > -1 else f"in {duration(-seconds)}"
 
     def render(self, template: str, status: int = HTTPStatus.OK, /, **values: object) -> Response:

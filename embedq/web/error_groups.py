@@ -9,16 +9,16 @@ import threading
 from array import array
 from bisect import bisect_left, bisect_right
 from collections.abc import Sequence
-from functools import lru_cache, partial
+from functools import lru_cache
 from typing import Final, NamedTuple
 
 import msgspec
 
 from embedq.message import AttemptRecord, ErrorInfo
 from embedq.storage.read import browse
+from embedq.storage.read.reader import DatabaseReader
 from embedq.storage.rows import DeadRow
 from embedq.support.fingerprints import error_location, fingerprint
-from embedq.web.source import Reader
 
 #: The number of new dead letters that one page request may index.
 INDEX_BUDGET: Final = 5000
@@ -65,7 +65,7 @@ class ErrorIndex:
         #: The number of indexed dead letters.
         self.size = 0
 
-    def refresh(self, reader: Reader, expected: int, budget: float = float("inf")) -> int:
+    def refresh(self, reader: DatabaseReader, expected: int, budget: float = float("inf")) -> int:
         """Index up to about `budget` new dead letters and return how many were read.
 
         `expected` is the queue's dead-letter count. The check for dead letters that another
@@ -74,9 +74,7 @@ class ErrorIndex:
         with self._lock:
             added = 0
             while added < budget:
-                rows = reader.read(
-                    partial(browse.dead_causes, self._queue, self._last, _READ_BATCH)
-                )
+                rows = reader.read(browse.dead_causes, self._queue, self._last, _READ_BATCH)
                 for row in rows:
                     self._numbers.setdefault(fingerprint_of(row), array("q")).append(row.number)
                     self._last, self._ranked = row.number, None
@@ -88,10 +86,10 @@ class ErrorIndex:
                     break
             return added
 
-    def _drop_missing(self, reader: Reader) -> None:
-        if reader.read(partial(browse.dead_count, self._queue, self._last)) == self.size:
+    def _drop_missing(self, reader: DatabaseReader) -> None:
+        if reader.read(browse.dead_count, self._queue, self._last) == self.size:
             return
-        stored = reader.read(partial(browse.dead_numbers, self._queue))
+        stored = reader.read(browse.dead_numbers, self._queue)
         self._numbers = {
             key: remaining
             for key, numbers in self._numbers.items()

@@ -4,7 +4,6 @@ from __future__ import annotations
 
 import threading
 from bisect import bisect_left, bisect_right
-from functools import partial
 from operator import itemgetter
 from typing import Final, NamedTuple
 
@@ -12,8 +11,8 @@ from embedq.ids import SEQ_MAX
 from embedq.lifecycle import FINAL, Outcome
 from embedq.message import AttemptRecord, ErrorInfo
 from embedq.storage.read import browse
+from embedq.storage.read.reader import DatabaseReader
 from embedq.storage.rows import DeliveryRow, GroupRow
-from embedq.web.source import Reader
 
 _MIN_GAP: Final = 64
 _MAX_GAPS: Final = 2000
@@ -36,18 +35,16 @@ class MessageScanner:
         self._gaps: list[tuple[int, int]] = []
         self._expires_ms = 0
 
-    def scan(self, reader: Reader, after: int, limit: int) -> list[int]:
+    def scan(self, reader: DatabaseReader, after: int, limit: int) -> list[int]:
         """Return up to `limit` seqs above `after`."""
         found: list[int] = []
         with self._lock:
-            if self._unsettled and reader.now_ms >= self._expires_ms:
-                self._gaps, self._expires_ms = [], reader.now_ms + _SETTLED_GAP_TTL_MS
+            if self._unsettled and reader.now_ms() >= self._expires_ms:
+                self._gaps, self._expires_ms = [], reader.now_ms() + _SETTLED_GAP_TTL_MS
             while len(found) < limit:
                 after, upto = self._next_range(after)
                 window = self._queue, after, upto, limit - len(found)
-                seqs, end = reader.read(
-                    partial(browse.scan_seqs, *window, unsettled=self._unsettled)
-                )
+                seqs, end = reader.read(browse.scan_seqs, *window, unsettled=self._unsettled)
                 if end == after:
                     break
                 for start, stop in zip([after, *seqs], [*seqs, end + 1], strict=True):

@@ -13,9 +13,10 @@ from msgspec.structs import replace
 
 from embedq.app.offline import OfflineAdmin
 from embedq.broker.backend import Backend
+from embedq.broker.features import Feature
 from embedq.broker.monitoring.processes import ProcessInfo
 from embedq.broker.monitoring.stats import BrokerStats, GroupStats, QueueStats
-from embedq.errors import HostGone, InvalidOption, NoHost, StoreClosed
+from embedq.errors import HostGone, NoHost, StoreClosed, UnsupportedOption
 from embedq.ipc.runtime_dir import find_host
 from embedq.storage.read.readonly import ReadOnlyStore
 from embedq.web.source import Source
@@ -73,12 +74,11 @@ class Snapshot:
     @property
     def failure(self) -> str:
         """Why the store or an internal thread of the host or this client has failed, or ""."""
-        return str(self.stats.trouble or getattr(self.backend, "failure", None) or "")
+        return str(self.stats.trouble or (self.backend and self.backend.failure) or "")
 
-    @property
-    def has_old_host(self) -> bool:
-        """Whether the host runs release 0.1.0."""
-        return self.backend is not None and self.processes is None
+    def host_lacks(self, feature: Feature) -> bool:
+        """Return whether a host is running that does not support a feature."""
+        return self.backend is not None and not self.backend.supports(feature)
 
 
 class Monitor:
@@ -130,7 +130,7 @@ class Monitor:
         snapshot = Snapshot(self._monotonic(), stats, backend)
         try:
             snapshot.processes = backend.admin.processes()
-        except InvalidOption:  # a 0.1.0 host
+        except UnsupportedOption:
             return snapshot
         for process in snapshot.processes:
             for consumer in process.consumers:

@@ -11,60 +11,19 @@ import threading
 from abc import ABC, abstractmethod
 from collections.abc import Callable
 from contextlib import AbstractContextManager, nullcontext
-from functools import partial
-from pathlib import Path
-from typing import Final, NamedTuple, TypeVar
+from typing import Final
 
 from embedq.app.broker import Broker
 from embedq.broker.backend import Backend
-from embedq.broker.engine import Engine
 from embedq.broker.redaction import Redact
-from embedq.errors import InvalidOption, QueueNotFound, short_repr
+from embedq.errors import InvalidOption, short_repr
 from embedq.ipc.address import is_address
 from embedq.ipc.client.engine import RemoteEngine
 from embedq.ipc.runtime_dir import HostInfo, find_host
-from embedq.policy import QueuePolicy
-from embedq.storage.read import browse
+from embedq.storage.read.reader import DatabaseReader
 from embedq.storage.read.readonly import ReadOnlyStore
-from embedq.storage.rows import GroupRow
 
-T = TypeVar("T")
 _HOST_TIMEOUT_S: Final = 2.0
-
-
-class StoredQueue(NamedTuple):
-    """A queue and its groups, as stored."""
-
-    id: int
-    name: str
-    policy: QueuePolicy
-    groups: list[GroupRow]
-
-
-class Reader:
-    """Read access to a database for the duration of one request."""
-
-    def __init__(self, store: Engine | ReadOnlyStore) -> None:
-        self._read = store.store.query if isinstance(store, Engine) else store.read
-        self.ids = store.ids
-        self.now_ms = store.now_ms()
-        #: Changes if the database is recreated or restored, which invalidates cached indexes.
-        self.identity = (
-            store.ids,
-            store.opened_at if isinstance(store, Engine) else Path(store.path).stat().st_ino,
-        )
-
-    def read(self, query: browse.Query[T]) -> T:
-        """Run a query on one snapshot."""
-        return self._read(query)
-
-    def queue(self, name: str) -> StoredQueue:
-        """Return a queue, or raise QueueNotFound."""
-        found = self.read(partial(browse.queue_by_name, name))
-        if found is None:
-            raise QueueNotFound(f"queue {short_repr(name)} does not exist", hint="")
-        row, groups = found
-        return StoredQueue(row.id, row.name, row.policy, groups)
 
 
 class Source(ABC):
@@ -88,9 +47,9 @@ class Source(ABC):
     def writable(self) -> AbstractContextManager[Backend]:
         """Return a backend for the duration of one action."""
 
-    def reader(self) -> Reader:
+    def reader(self) -> DatabaseReader:
         """Return read access to the stored data."""
-        return Reader(ReadOnlyStore(self.path))
+        return ReadOnlyStore(self.path)
 
 
 class BrokerSource(Source):
@@ -124,16 +83,17 @@ class BrokerSource(Source):
                 argument="broker",
             )
         backend = self._broker.backend
-        return backend if isinstance(backend, Engine) or find_host(self.path) else None
+        return backend if backend.local_engine or find_host(self.path) else None
 
     def writable(self) -> AbstractContextManager[Backend]:
         """Return the broker's backend."""
         return nullcontext(self._broker.backend)
 
-    def reader(self) -> Reader:
+    def reader(self) -> DatabaseReader:
         """Use the engine's connections in a host, and separate ones in a client."""
         backend = self.backend()
-        return Reader(backend) if isinstance(backend, Engine) else super().reader()
+        engine = None if backend is None else backend.local_engine
+        return super().reader() if engine is None else engine.reader
 
 
 class FileSource(Source):

@@ -11,7 +11,7 @@ import pytest
 from embedq.broker.host import open_engine
 from embedq.message import ErrorInfo
 from embedq.policy import QueuePolicy
-from embedq.storage.read import listing
+from embedq.storage.read import browse
 from embedq.storage.read.readonly import ReadOnlyStore
 
 FORMATS = ["jsonl", "csv", "sqlite"]
@@ -32,7 +32,7 @@ def exported(embedq, file_format, *args):
 
 @pytest.fixture(autouse=True)
 def small_pages(monkeypatch):
-    monkeypatch.setattr(listing, "PAGE_ROWS", 1)
+    monkeypatch.setattr(browse, "PAGE_ROWS", 1)
 
 
 @pytest.mark.parametrize("file_format", FORMATS)
@@ -84,7 +84,7 @@ def test_listing_ends_while_a_producer_keeps_putting(embedq):
     with open_engine(embedq.db, maintenance=False) as engine:
         queue = engine.queue("q")
         engine.put_many(queue, [b"a", b"b"])
-        messages = listing.iter_messages(ReadOnlyStore(embedq.db), queue.id)
+        messages = ReadOnlyStore(embedq.db).iter_messages(queue.id)
         next(messages)
         engine.put_many(queue, [b"later"])
         assert [message.body for message in messages] == [b"b"]
@@ -124,6 +124,6 @@ def test_ctrl_c_keeps_the_previous_file(embedq, file_format, monkeypatch):
 
     embedq.ok("put", "q", "x")
     Path("out").write_text("old")
-    monkeypatch.setattr(listing, "iter_messages", interrupted)
+    monkeypatch.setattr(ReadOnlyStore, "iter_messages", interrupted)
     assert embedq("export", "-o", "out", "--format", file_format, "--overwrite").exit_code == 130
     assert [path.read_text() for path in Path().glob("out*")] == ["old"]

@@ -10,13 +10,13 @@ from embedq.clock import VirtualClock
 from embedq.limits import LIMITS
 from embedq.message import draft
 from embedq.policy import QueuePolicy
-from embedq.storage.read import readonly
-from embedq.storage.read.readonly import ReadOnlyStore, collect_stats
+from embedq.storage.read import counts as counting
+from embedq.storage.read.readonly import ReadOnlyStore
 
 
 def differences(engine, path, clock):
     """List the differences between the offline statistics and the engine."""
-    counted = collect_stats(ReadOnlyStore(path, clock), alive=True)
+    counted = ReadOnlyStore(path, clock).counts(alive=True)
     found = []
     for queue in counted.queues:
         state = engine.queues[queue.name]
@@ -56,10 +56,10 @@ def end(engine, lease, how):
         engine.release([lease])
 
 
-@pytest.mark.parametrize("span", [7, readonly.SPAN])
+@pytest.mark.parametrize("span", [7, counting.SPAN])
 @pytest.mark.parametrize("seed", range(3))
 def test_offline_stats_match_the_engine(tmp_path, monkeypatch, seed, span):
-    monkeypatch.setattr(readonly, "SPAN", span)
+    monkeypatch.setattr(counting, "SPAN", span)
     rng, clock, path = random.Random(seed), VirtualClock(), tmp_path / "q.db"
     limits = replace(LIMITS, ballast_bytes=0)
     with open_engine(path, maintenance=False, clock=clock, limits=limits) as engine:
@@ -73,7 +73,7 @@ def test_offline_stats_match_the_engine(tmp_path, monkeypatch, seed, span):
         assert found == []
         assert counted.exact  # nothing was written meanwhile
         stored = {queue.name: queue.stored for queue in counted.queues}
-    closed = collect_stats(ReadOnlyStore(path, clock), alive=False)
+    closed = ReadOnlyStore(path, clock).counts(alive=False)
     assert closed.saved
     assert {queue.name: queue.stored for queue in closed.queues} == stored
     assert all(group.leased == 0 for queue in closed.queues for group in queue.groups)
@@ -91,7 +91,7 @@ def test_comparison_detects_a_wrong_count(tmp_path):
 
 
 def test_stats_are_inexact_if_the_host_writes_between_steps(tmp_path, monkeypatch):
-    monkeypatch.setattr(readonly, "SPAN", 3)
+    monkeypatch.setattr(counting, "SPAN", 3)
     path = tmp_path / "q.db"
     with open_engine(path, maintenance=False) as engine:
         queue = engine.queue("a")
@@ -104,13 +104,13 @@ def test_stats_are_inexact_if_the_host_writes_between_steps(tmp_path, monkeypatc
             return read(query)
 
         monkeypatch.setattr(view, "read", busy)
-        counted = collect_stats(view, alive=True)
+        counted = view.counts(alive=True)
     assert not counted.exact
     assert counted.queues[0].stored >= 10
 
 
 def test_age_is_that_of_the_oldest_unsettled_message(tmp_path, monkeypatch):
-    monkeypatch.setattr(readonly, "SPAN", 3)
+    monkeypatch.setattr(counting, "SPAN", 3)
     clock, path = VirtualClock(), tmp_path / "q.db"
     with open_engine(path, maintenance=False, clock=clock) as engine:
         queue, other = engine.queue("a"), engine.queue("b")
@@ -121,7 +121,7 @@ def test_age_is_that_of_the_oldest_unsettled_message(tmp_path, monkeypatch):
         clock.advance(10)
         engine.put(queue, b"2")
         engine.ack(*engine.claim(groups[0], 1))
-        (a, b) = collect_stats(ReadOnlyStore(path, clock), alive=True).queues
+        (a, b) = ReadOnlyStore(path, clock).counts(alive=True).queues
     assert [group.oldest_at for group in a.groups] == [first + 10_000, first]
     assert a.oldest_at == first
     assert b.oldest_at == first
@@ -137,9 +137,7 @@ def test_delayed_and_retried_messages_are_counted_until_they_are_due(tmp_path):
         engine.put_drafts(queue, [draft(b"delayed", available_at_ms=engine.now_ms() + 9000)])
 
         def delayed():
-            return (
-                collect_stats(ReadOnlyStore(path, clock), alive=True).queues[0].groups[0].delayed
-            )
+            return ReadOnlyStore(path, clock).counts(alive=True).queues[0].groups[0].delayed
 
         counts = [delayed()]
         for _ in range(2):
@@ -153,7 +151,7 @@ def test_only_messages_skipped_by_all_groups_are_stranded(tmp_path, retain):
     path = tmp_path / "q.db"
 
     def stranded(alive):
-        return [queue.stranded for queue in collect_stats(ReadOnlyStore(path), alive=alive).queues]
+        return [queue.stranded for queue in ReadOnlyStore(path).counts(alive=alive).queues]
 
     with open_engine(path, maintenance=False) as engine:
         queue, other = engine.queue("q", QueuePolicy(retain_ms=retain)), engine.queue("other")
@@ -175,9 +173,9 @@ def test_only_messages_skipped_by_all_groups_are_stranded(tmp_path, retain):
 
 
 def test_stranded_messages_are_counted_up_to_a_bound(tmp_path, monkeypatch):
-    monkeypatch.setattr(readonly, "STRANDED_MAX", 3)
+    monkeypatch.setattr(counting, "STRANDED_MAX", 3)
     with open_engine(tmp_path / "q.db", maintenance=False) as engine:
         queue = engine.queue("q")
         engine.put_many(queue, [b"lost"] * 5)
         engine.group(queue, "late", start="end")
-        assert collect_stats(ReadOnlyStore(tmp_path / "q.db"), alive=True).queues[0].stranded == 3
+        assert ReadOnlyStore(tmp_path / "q.db").counts(alive=True).queues[0].stranded == 3

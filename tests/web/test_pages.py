@@ -68,8 +68,8 @@ def test_messages_of_other_queues_are_scanned_only_once(broker, client, orders, 
     first = client.all_rows("/queue?name=orders")
     scanned, original = [], browse.scan_seqs
 
-    def scan(queue, after, *args, **options):
-        seqs, end = original(queue, after, *args, **options)
+    def scan(db, queue, after, *args, **options):
+        seqs, end = original(db, queue, after, *args, **options)
         scanned.append(end - after)
         return seqs, end
 

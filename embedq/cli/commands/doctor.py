@@ -33,15 +33,13 @@ from embedq.storage.disk.files import PRIVATE_MODE, filesystem_of, filesystem_wa
 from embedq.storage.disk.lockfile import Owner, owner_of
 from embedq.storage.disk.wal import readers_of
 from embedq.storage.inspect import Finding, Severity
-from embedq.storage.read.readonly import (
+from embedq.storage.read.counts import (
     STRANDED_MAX,
     GroupCount,
     OfflineStats,
     QueueCount,
-    ReadOnlyStore,
-    collect_stats,
-    sqlite_version,
 )
+from embedq.storage.read.readonly import ReadOnlyStore, sqlite_version
 from embedq.support.printable import escape_controls
 
 #: Name and value pairs for the summary. The names also determine the keys in --json output.
@@ -117,7 +115,7 @@ def _check_database(
             found = view.quick_check()
             findings += _structure_findings(found)
             facts.append(("quick check", "ok" if not found else "damage found"))
-        snapshot = collect_stats(view, alive=alive)
+        snapshot = view.counts(alive=alive)
         findings += _check_contents(view, owner, snapshot, facts)
     except (NotAnEmbedqFile, SchemaTooNew):
         raise

@@ -28,7 +28,6 @@ from embedq.errors import InvalidOption
 from embedq.lifecycle import Outcome
 from embedq.message import ErrorInfo
 from embedq.payload import content_type
-from embedq.storage.read import listing
 from embedq.storage.read.readonly import ReadOnlyStore
 from embedq.storage.rows import QueueRow
 from embedq.storage.schema import APPLICATION_ID
@@ -168,7 +167,7 @@ class _Dataset(NamedTuple):
 
 
 def _messages(view: ReadOnlyStore, queue: QueueRow, since_ms: int, _: Redact) -> Iterator[Record]:
-    for message in listing.iter_messages(view, queue.id):
+    for message in view.iter_messages(queue.id):
         if message.put_at >= since_ms:
             yield json_message(view.ids, queue.name, message)
 
@@ -177,7 +176,7 @@ def _dead_letters(
     view: ReadOnlyStore, queue: QueueRow, since_ms: int, redact: Redact
 ) -> Iterator[Record]:
     groups = {group.id: group.name for group in view.catalogue()[1]}
-    for row in listing.iter_dead_letters(view, queue.id):
+    for row in view.iter_dead_letters(queue.id):
         if row.died < since_ms:
             continue
         attempts = decode_attempts(row)
@@ -206,7 +205,7 @@ def _dead_letters(
 def _history(
     view: ReadOnlyStore, queue: QueueRow, since_ms: int, redact: Redact
 ) -> Iterator[Record]:
-    for row in listing.iter_history(view, queue.id):
+    for row in view.iter_history(queue.id):
         if row.ended >= since_ms:
             yield {
                 "id": view.ids.encode(row.seq),

@@ -38,7 +38,7 @@ def list_jobs(common: GlobalOptions, /, before: str | None, **filters: Any) -> N
     """List jobs, newest first."""
     view = database.open_readonly(common)
     now, seq = view.now_ms(), None if before is None else job_seq(view.ids, before)
-    records = view.read(lambda db: job_queries.list_jobs(db, now, before=seq, **filters))
+    records = view.job_list(before=seq, **filters)
     _redact(common, records)
     if common.json:
         output.print_json({"jobs": [job_status(each, view.ids).to_dict() for each in records]})
@@ -66,7 +66,7 @@ def show(common: GlobalOptions, job_id: str) -> None:
     """Show a job's arguments, progress, steps, and result or error."""
     view = database.open_readonly(common)
     seq = job_seq(view.ids, job_id)
-    record = existing(view.read(lambda db: job_queries.get_job(db, seq, view.now_ms())), job_id)
+    record = existing(view.job_get(seq), job_id)
     _redact(common, [record])
     status = job_status(record, view.ids)
     if common.json:

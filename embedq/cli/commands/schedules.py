@@ -10,7 +10,6 @@ from embedq.cli import database, output
 from embedq.cli.formatting import table, timestamp
 from embedq.cli.options import GlobalOptions, global_options, pass_global_options
 from embedq.jobs.status import schedule_status
-from embedq.storage.read import jobs as job_queries
 from embedq.support.printable import escape_controls
 
 
@@ -23,7 +22,7 @@ def list_schedules(common: GlobalOptions) -> None:
     A schedule becomes overdue when no running process declares it.
     """
     view = database.open_readonly(common)
-    records = view.read(job_queries.schedules)
+    records = view.schedule_list()
     statuses = [schedule_status(record, view.ids, view.now_ms()) for record in records]
     if common.json:
         output.print_json({"schedules": [status.to_dict() for status in statuses]})

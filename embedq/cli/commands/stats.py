@@ -24,12 +24,12 @@ from embedq.cli.formatting import (
 from embedq.cli.options import GlobalOptions, global_options, pass_global_options
 from embedq.cli.values import parse_identifier
 from embedq.message import ErrorInfo
-from embedq.storage.read import listing
+from embedq.storage.read import browse
 
 if TYPE_CHECKING:
     from embedq.broker.redaction import Redact
     from embedq.storage.disk.lockfile import Owner
-    from embedq.storage.read.readonly import OfflineStats, QueueCount
+    from embedq.storage.read.counts import OfflineStats, QueueCount
     from embedq.storage.rows import DeliveryRow
 
 _PEEK_LIMIT: Final = 1000
@@ -62,7 +62,9 @@ def peek(common: GlobalOptions, queue: str, count: int, after: str | None, *, fu
     messages = view.range(
         row.id, view.ids.decode(start) if isinstance(start, str) else start, count
     )
-    deliveries = listing.deliveries(view, (message.seq for message in messages))
+    deliveries: dict[int, list[DeliveryRow]] = {message.seq: [] for message in messages}
+    for delivery in view.deliveries(list(deliveries)):
+        deliveries[delivery.seq].append(delivery)
     redact = database.load_settings(common).redact
     found = [(message, *_attempts(deliveries[message.seq], redact)) for message in messages]
     if common.json:
@@ -186,17 +188,16 @@ def _group_rows(
 def _dead_letter_counts(common: GlobalOptions, snapshot: OfflineStats) -> _DeadCounts:
     if not any(queue.dead for queue in snapshot.queues):
         return {}
-    return listing.dead_letter_counts(database.open_readonly(common))
+    return database.open_readonly(common).read(browse.dead_letter_counts)
 
 
 def _read_counts(common: GlobalOptions) -> tuple[OfflineStats, Owner | None]:
     from embedq.storage.disk.lockfile import owner_of  # noqa: PLC0415
-    from embedq.storage.read.readonly import collect_stats  # noqa: PLC0415
 
     view = database.open_readonly(common)
     owner = owner_of(view.path)
     alive = owner is not None and owner.alive
-    return collect_stats(view, alive=alive), owner
+    return view.counts(alive=alive), owner
 
 
 def _age(at: int | None, snapshot: OfflineStats) -> float | None:

@@ -1,20 +1,53 @@
-"""Read-only queries for browsing messages and dead letters. Each takes a connection last."""
+"""Read-only queries for browsing messages and dead letters."""
 
 from __future__ import annotations
 
-from collections.abc import Callable, Sequence
+from collections.abc import Sequence
+from contextlib import closing
 from sqlite3 import Connection
-from typing import NamedTuple, TypeVar
+from typing import Any, Final, NamedTuple
 
+from embedq.limits import MIB
 from embedq.policy import QueuePolicy
 from embedq.storage import statements as sql
 from embedq.storage.read import queries
 from embedq.storage.rows import DeadRow, DeliveryRow, GroupRow, QueueRow, Stored
 
-T = TypeVar("T")
-Query = Callable[[Connection], T]
 #: A (due, seq) pair that orders messages within a listing.
 Position = tuple[int, int]
+
+
+PAGE_ROWS: Final = 2_000
+PAGE_BYTES: Final = 4 * MIB
+
+HISTORY: Final = (
+    "SELECT d.seq,d.grp,d.attempt,g.name,m.put_at,d.started,d.ended,d.outcome,s.name,d.error "
+    "FROM delivery d CROSS JOIN consumer_group g ON g.id=d.grp "
+    "LEFT JOIN msg m ON m.seq=d.seq LEFT JOIN session s ON s.id=d.session "
+    "WHERE g.queue=? AND (d.seq,d.grp,d.attempt)>(?,?,?) AND d.outcome IS NOT NULL "
+    "ORDER BY d.seq,d.grp,d.attempt LIMIT ?"
+)
+LAST_SEQ: Final = "SELECT max(seq) FROM msg"
+LAST_DEAD: Final = "SELECT max(id) FROM dead"
+_DEAD_BY_GROUP: Final = (
+    "SELECT q.name,g.name,d.count FROM (SELECT grp,count(*) AS count FROM dead GROUP BY grp) d "
+    "JOIN consumer_group g ON g.id=d.grp JOIN queue q ON q.id=g.queue"
+)
+
+
+class HistoryRow(NamedTuple):
+    """A finished delivery. Times are Unix milliseconds."""
+
+    seq: int
+    group_id: int
+    attempt: int
+    group: str
+    put_at: int | None
+    started: int
+    ended: int
+    outcome: int
+    worker: str | None
+    error: bytes | None
 
 
 class MessageRecord(NamedTuple):
@@ -35,7 +68,7 @@ class DeadCause(NamedTuple):
     attempts: bytes | None
 
 
-def queue_by_name(name: str, db: Connection) -> tuple[QueueRow, list[GroupRow]] | None:
+def queue_by_name(db: Connection, name: str) -> tuple[QueueRow, list[GroupRow]] | None:
     """Return a queue and its groups, or None. The stored counts may be out of date."""
     columns = "id,name,policy,paused,stored,dead,ifnull(last,0)"
     row = db.execute(f"SELECT {columns} FROM queue WHERE name=?", (name,)).fetchone()
@@ -46,14 +79,19 @@ def queue_by_name(name: str, db: Connection) -> tuple[QueueRow, list[GroupRow]] 
     return queue, [GroupRow(*group) for group in groups]
 
 
-def queue_name(queue: int, db: Connection) -> str:
+def epoch(db: Connection) -> int:
+    """Return the epoch of the most recent host."""
+    return int(db.execute("SELECT value FROM meta WHERE key='epoch'").fetchone()[0])
+
+
+def queue_name(db: Connection, queue: int) -> str:
     """Return the name of a queue, or "" if it has been deleted."""
     row = db.execute("SELECT name FROM queue WHERE id=?", (queue,)).fetchone()
     return "" if row is None else str(row[0])
 
 
 def scan_seqs(
-    queue: int, after: int, upto: int, limit: int, db: Connection, *, unsettled: bool
+    db: Connection, queue: int, after: int, upto: int, limit: int, *, unsettled: bool
 ) -> tuple[list[int], int]:
     """Scan part of the range (after, upto] for a queue's messages.
 
@@ -74,18 +112,18 @@ def scan_seqs(
     return seqs, seqs[-1] if len(seqs) == limit else end
 
 
-def delayed(queue: int, after: Position, limit: int, db: Connection) -> list[Position]:
+def delayed(db: Connection, queue: int, after: Position, limit: int) -> list[Position]:
     """Return the delayed messages of a queue in the order in which they become due."""
     return [(row[2], row[0]) for row in db.execute(sql.LOAD_DELAYED, (queue, *after, limit))]
 
 
-def retrying(groups: Sequence[int], after: Position, limit: int, db: Connection) -> list[Position]:
+def retrying(db: Connection, groups: Sequence[int], after: Position, limit: int) -> list[Position]:
     """Return the pending retries of some groups in the order in which they become due."""
     rows = (row for id_ in groups for row in db.execute(sql.LOAD_RETRIES, (id_, *after, limit)))
     return sorted({(row[2], row[0]) for row in rows})[:limit]
 
 
-def leased(queue: int, after: int, limit: int, db: Connection) -> list[Position]:
+def leased(db: Connection, queue: int, after: int, limit: int) -> list[Position]:
     """Return the messages of a queue that have an open delivery, in put order."""
     rows = db.execute(
         "SELECT DISTINCT seq FROM delivery NOT INDEXED WHERE seq>? AND ended IS NULL "
@@ -95,7 +133,7 @@ def leased(queue: int, after: int, limit: int, db: Connection) -> list[Position]
     return [(0, seq) for (seq,) in rows]
 
 
-def messages(seqs: Sequence[int], body_bytes: int | None, db: Connection) -> list[MessageRecord]:
+def messages(db: Connection, seqs: Sequence[int], body_bytes: int | None) -> list[MessageRecord]:
     """Return the messages that still exist, with their bodies truncated to `body_bytes`."""
     records = []
     for seq in seqs:
@@ -107,21 +145,21 @@ def messages(seqs: Sequence[int], body_bytes: int | None, db: Connection) -> lis
     return records
 
 
-def dead_by_seq(seq: int, db: Connection) -> list[DeadRow]:
+def dead_by_seq(db: Connection, seq: int) -> list[DeadRow]:
     """Return the dead letters of a message, one for each group in which it failed."""
     rows = db.execute(f"SELECT {sql.DEAD_COLUMNS} FROM dead WHERE seq=?", (seq,))
     return [DeadRow._make(row) for row in rows]
 
 
 def dead_by_number(
-    queue: int, numbers: Sequence[int], body_bytes: int | None, db: Connection
+    db: Connection, queue: int, numbers: Sequence[int], body_bytes: int | None
 ) -> list[DeadRow]:
     """Return the dead letters that still exist, with their bodies truncated to `body_bytes`."""
     rows = (DeadRow._make(row) for n in numbers for row in db.execute(sql.DEAD_BY_ID, (n, queue)))
     return [row._replace(body=row.body[:body_bytes]) for row in rows]
 
 
-def dead_causes(queue: int, after: int, limit: int, db: Connection) -> list[DeadCause]:
+def dead_causes(db: Connection, queue: int, after: int, limit: int) -> list[DeadCause]:
     """Return the causes of a queue's dead letters with numbers above `after`, oldest first."""
     rows = db.execute(
         "SELECT id,reason,detail,attempts FROM dead WHERE queue=? AND id>? ORDER BY id LIMIT ?",
@@ -130,12 +168,30 @@ def dead_causes(queue: int, after: int, limit: int, db: Connection) -> list[Dead
     return [DeadCause._make(row) for row in rows]
 
 
-def dead_count(queue: int, upto: int, db: Connection) -> int:
+def dead_count(db: Connection, queue: int, upto: int) -> int:
     """Count a queue's dead letters with numbers up to `upto`, reading only the index."""
     query = "SELECT count(*) FROM dead WHERE queue=? AND id<=?"
     return int(db.execute(query, (queue, upto)).fetchone()[0])
 
 
-def dead_numbers(queue: int, db: Connection) -> set[int]:
+def dead_numbers(db: Connection, queue: int) -> set[int]:
     """Return the numbers of all dead letters of a queue, reading only the index."""
     return {number for (number,) in db.execute("SELECT id FROM dead WHERE queue=?", (queue,))}
+
+
+def dead_letter_counts(db: Connection) -> dict[tuple[str, str], int]:
+    """Return the number of dead letters by queue name and group name."""
+    return {(queue, group): count for queue, group, count in db.execute(_DEAD_BY_GROUP)}
+
+
+def read_page(db: Connection, statement: str, *parameters: int) -> list[tuple[Any, ...]]:
+    """Return the first rows of a statement whose last parameter is its LIMIT."""
+    page = []
+    size = 0
+    with closing(db.execute(statement, (*parameters, PAGE_ROWS))) as cursor:
+        for row in cursor:
+            page.append(row)
+            size += sum(len(value) for value in row if type(value) is bytes)
+            if size >= PAGE_BYTES:
+                break
+    return page

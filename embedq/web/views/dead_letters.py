@@ -5,7 +5,6 @@ from __future__ import annotations
 from bisect import bisect_left
 from collections import defaultdict
 from collections.abc import Callable, Sequence
-from functools import partial
 from http import HTTPStatus
 from typing import Final
 
@@ -16,14 +15,15 @@ from starlette.responses import Response
 from embedq import payload
 from embedq.broker.admin import Admin
 from embedq.broker.dead_letters import DeadLetterFilter, DeadLetters, decode_attempts
+from embedq.broker.features import Feature
 from embedq.errors import EmbedqError, InvalidPayload, UnknownMessage
 from embedq.storage.read import browse
+from embedq.storage.read.reader import StoredQueue
 from embedq.storage.rows import DeadRow
 from embedq.support.humanize import pluralize
 from embedq.web import bodies
 from embedq.web.context import PAGE_SIZE, Context
 from embedq.web.error_groups import INDEX_BUDGET, last_error
-from embedq.web.source import StoredQueue
 
 _REQUESTED_BY: Final = "dashboard"
 _BATCH_SIZE: Final = 500
@@ -49,7 +49,7 @@ def group_list(context: Context) -> Response:
         lambda db: [
             (group, queue, letters[0], letters[-1])
             for group, queue in groups[offset:end]
-            if (letters := browse.dead_by_number(queue.id, [group.first, group.last], 0, db))
+            if (letters := browse.dead_by_number(db, queue.id, [group.first, group.last], 0))
         ]
     )
     return context.render(
@@ -221,7 +221,7 @@ def _compact_json(text: str) -> bytes:
 
 def _body(context: Context, queue: StoredQueue, row: DeadRow) -> bodies.BodyView:
     body = bodies.view(row.body, row.kind, context.redact)
-    if context.snapshot.has_old_host:
+    if context.snapshot.host_lacks(Feature.DEAD_LETTER_EDITING):
         return body._replace(not_editable="the host runs an older version of embedq")
     if all(group.id != row.group for group in queue.groups):
         return body._replace(not_editable="its group no longer exists")
@@ -240,7 +240,7 @@ def _editable_text(context: Context, queue: StoredQueue, row: DeadRow) -> str:
 def _rows(
     context: Context, queue: StoredQueue, numbers: Sequence[int], body_bytes: int | None
 ) -> list[DeadRow]:
-    return context.reader.read(partial(browse.dead_by_number, queue.id, numbers, body_bytes))
+    return context.reader.read(browse.dead_by_number, queue.id, numbers, body_bytes)
 
 
 def _letter(context: Context) -> tuple[StoredQueue, DeadRow]:

@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 import secrets
-from functools import partial
 from typing import Final
 
 from starlette.responses import Response
@@ -21,24 +20,20 @@ _MAX_CANDIDATES: Final = 2000
 def find_job(context: Context, job_id: str) -> JobRecord | None:
     """Return the job with this id, or None."""
     reader = context.reader
-    return reader.read(
-        partial(job_queries.get_job, seq=reader.ids.decode(job_id), now=reader.now_ms)
-    )
+    return reader.job_get(reader.ids.decode(job_id))
 
 
 def job_list(context: Context) -> Response:
     """List jobs, newest first."""
     reader, state = context.reader, context.choice("state", "all", *job_queries.STATES)
-    query = partial(
-        job_queries.list_jobs,
-        now=reader.now_ms,
+    records = reader.job_list(
         state=None if state == "all" else state,
         name=context.params.get("name") or None,
+        queue=None,
         before=context.integer("before", 0) or None,
         limit=PAGE_SIZE + 1,
         candidates=_pending_seqs(context),
     )
-    records = reader.read(query)
     shown = records[:PAGE_SIZE]
     return context.render(
         "jobs.html",
@@ -64,7 +59,7 @@ def job_detail(context: Context) -> Response:
     """Show a job's arguments, progress, steps and result or error."""
     reader, job_id = context.reader, context.text("id")
     record = existing(find_job(context, job_id), job_id)
-    letters = reader.read(partial(browse.dead_by_seq, record.seq))
+    letters = reader.read(browse.dead_by_seq, record.seq)
     groups = reader.queue(record.queue).groups if letters else []
     job_group = next((each.id for each in groups if each.name == job_queries.JOB_GROUP), None)
     return context.render(
@@ -106,11 +101,11 @@ def cancel(context: Context) -> Response:
 def schedule_list(context: Context) -> Response:
     """List the schedules in name order."""
     reader, offset = context.reader, context.integer("offset", 0)
-    records, end = reader.read(job_queries.schedules), offset + PAGE_SIZE
+    records, end = reader.schedule_list(), offset + PAGE_SIZE
     return context.render(
         "schedules.html",
         schedules=[
-            schedule_status(each, reader.ids, reader.now_ms) for each in records[offset:end]
+            schedule_status(each, reader.ids, reader.now_ms()) for each in records[offset:end]
         ],
         next_url=end < len(records) and context.current_url(offset=end),
     )

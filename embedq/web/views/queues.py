@@ -4,21 +4,21 @@ from __future__ import annotations
 
 import re
 from collections.abc import Sequence
-from functools import partial
 from typing import Final
 
 from starlette.responses import Response
 
 from embedq.app.queue import message_from_row
+from embedq.broker.features import Feature
 from embedq.broker.monitoring.stats import QueueStats
 from embedq.errors import UnknownMessage
 from embedq.ids import SEQ_MAX
 from embedq.storage.read import browse
+from embedq.storage.read.reader import StoredQueue
 from embedq.support.humanize import pluralize
 from embedq.web import bodies
 from embedq.web.context import PAGE_SIZE, Context
 from embedq.web.messages import group_statuses
-from embedq.web.source import StoredQueue
 from embedq.web.views.jobs import find_job
 
 _SEVERITY: Final = {"danger": 0, "warning": 1, "ok": 2, "neutral": 2}
@@ -67,8 +67,8 @@ def queue_detail(context: Context) -> Response:
         next_url = context.current_url(due=due or None, after=seq)
     seqs = list(dict.fromkeys(seq for _, seq in positions[:PAGE_SIZE]))
     rows = [
-        (record, group_statuses(record, queue.groups, reader.now_ms))
-        for record in reader.read(partial(browse.messages, seqs, bodies.PREVIEW_BYTES))
+        (record, group_statuses(record, queue.groups, reader.now_ms()))
+        for record in reader.read(browse.messages, seqs, bodies.PREVIEW_BYTES)
     ]
     return context.render(
         "queue.html",
@@ -84,7 +84,7 @@ def queue_detail(context: Context) -> Response:
 def _limits(context: Context, queue: QueueStats) -> dict[str, Sequence[object]]:
     """Return the rate and concurrency limits of each group, which can explain a backlog."""
     backend = context.snapshot.backend
-    if backend is None or context.snapshot.has_old_host:
+    if backend is None or not backend.supports(Feature.LIMITS):
         return {}
     return {group.name: backend.admin.limits(queue.name, group.name) for group in queue.groups}
 
@@ -97,15 +97,15 @@ def _positions(
     after = context.integer("after", 0)
     cursor = context.integer("due", 0), after
     if tab == "delayed":
-        cursor = max(cursor, (reader.now_ms, SEQ_MAX))
-        return reader.read(partial(browse.delayed, queue.id, cursor, limit))
+        cursor = max(cursor, (reader.now_ms(), SEQ_MAX))
+        return reader.read(browse.delayed, queue.id, cursor, limit)
     if tab == "retrying":
-        return reader.read(partial(browse.retrying, [g.id for g in queue.groups], cursor, limit))
+        return reader.read(browse.retrying, [g.id for g in queue.groups], cursor, limit)
     if tab == "running":
         if context.snapshot.backend and not any(group.leased for group in stats.groups):
             return []
         after = max(after, _settled_upto(context, queue))
-        return reader.read(partial(browse.leased, queue.id, after, limit))
+        return reader.read(browse.leased, queue.id, after, limit)
     unsettled = tab == "backlog" and stats.length < stats.stored
     if unsettled:
         after = max(after, _settled_upto(context, queue))
@@ -115,7 +115,7 @@ def _positions(
 
 def _settled_upto(context: Context, queue: StoredQueue) -> int:
     """Return a seq up to which all groups have settled the queue's messages."""
-    backend = None if context.snapshot.has_old_host else context.snapshot.backend
+    backend = None if context.snapshot.host_lacks(Feature.SEEK) else context.snapshot.backend
     floors = (
         group.floor if backend is None else backend.admin.position(queue.name, group.name) - 1
         for group in queue.groups
@@ -127,17 +127,15 @@ def message_detail(context: Context) -> Response:
     """Show a stored message, or redirect to its dead letter."""
     reader, message_id = context.reader, context.text("id")
     seq = reader.ids.decode(message_id)
-    records = reader.read(partial(browse.messages, [seq], None))
-    letters = reader.read(partial(browse.dead_by_seq, seq))
+    records = reader.read(browse.messages, [seq], None)
+    letters = reader.read(browse.dead_by_seq, seq)
     if not records and not letters:
         raise UnknownMessage(
             f"message {message_id} is no longer stored",
             hint="it was processed, cancelled, redriven or purged. "
             "To keep processed messages, declare the queue with retain=",
         )
-    name = reader.read(
-        partial(browse.queue_name, (records[0].row if records else letters[0]).queue)
-    )
+    name = reader.read(browse.queue_name, (records[0].row if records else letters[0]).queue)
     if not records:
         return context.redirect("/dead/letter", queue=name, number=letters[0].id)
     queue, row = reader.queue(name), records[0].row
@@ -146,7 +144,7 @@ def message_detail(context: Context) -> Response:
         "message.html",
         message=message_from_row(reader.ids, name, row),
         body=bodies.view(row.body, row.kind, context.redact),
-        statuses=group_statuses(records[0], queue.groups, reader.now_ms),
+        statuses=group_statuses(records[0], queue.groups, reader.now_ms()),
         dead_letters={names.get(letter.group): letter.id for letter in letters},
         job=find_job(context, message_id),
     )

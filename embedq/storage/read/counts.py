@@ -1,0 +1,254 @@
+"""Queue statistics that are counted in the database, without the host's counters."""
+
+from __future__ import annotations
+
+import sqlite3
+from collections.abc import Callable
+from dataclasses import dataclass, field
+from typing import Final, NamedTuple
+
+from embedq.policy import QueuePolicy
+from embedq.storage import statements as sql
+from embedq.storage.read import queries
+from embedq.storage.read.reader import DatabaseReader
+from embedq.storage.rows import GroupRow, QueueRow
+
+#: Messages counted per snapshot. This limits the delay of checkpoints to about 0.25 s.
+SPAN: Final = 200_000
+
+_OPEN: Final = (
+    "SELECT grp,epoch=?,count(*),min(started) FROM delivery WHERE ended IS NULL GROUP BY 1,2"
+)
+#: Uses msg_due and delivery_due.
+_DELAYED: Final = (
+    "SELECT g.id,count(*) FROM consumer_group g JOIN msg ON msg.queue=g.queue "
+    "WHERE msg.due IS NOT NULL AND msg.due>? AND msg.seq>g.floor "
+    "AND NOT EXISTS (SELECT 1 FROM delivery d WHERE d.seq=msg.seq AND d.grp=g.id) GROUP BY g.id"
+)
+_RETRIES: Final = (
+    "SELECT g.id,count(*) FROM consumer_group g JOIN delivery d ON d.grp=g.id "
+    "WHERE d.due IS NOT NULL AND d.due>? GROUP BY g.id"
+)
+_OLDEST: Final = (
+    "SELECT put_at FROM msg NOT INDEXED WHERE queue=? AND seq>? AND seq<=? "
+    "AND NOT EXISTS (SELECT 1 FROM delivery d "
+    "WHERE d.seq=msg.seq AND d.grp=? AND d.outcome>=10) ORDER BY seq LIMIT 1"
+)
+_OLDEST_STORED: Final = "SELECT put_at FROM msg NOT INDEXED WHERE queue=? ORDER BY seq LIMIT 1"
+#: Whether each of the first messages of a queue has a delivery.
+_FIRST: Final = (
+    "SELECT EXISTS (SELECT 1 FROM delivery d WHERE d.seq=msg.seq) FROM msg NOT INDEXED "
+    "WHERE queue=? AND seq<=? ORDER BY seq LIMIT ?"
+)
+#: Counting of stranded messages stops at this number.
+STRANDED_MAX: Final = 10_000
+_LAST: Final = "SELECT max(seq) FROM msg"
+
+
+@dataclass(slots=True)
+class GroupCount:
+    """Statistics of one group. Times are wall-clock milliseconds, or None if not applicable.
+
+    `waiting` includes `delayed` and `interrupted` (left open by a dead host). `leased` counts the
+    open deliveries of a live host, the oldest of which started at `leased_at`.
+    """
+
+    name: str
+    waiting: int = 0
+    delayed: int = 0
+    leased: int = 0
+    interrupted: int = 0
+    leased_at: int | None = None
+    oldest_at: int | None = None
+
+
+@dataclass(slots=True)
+class QueueCount:
+    """Statistics of one queue.
+
+    `stored` counts all messages, and `length` those that some group has not settled. `stranded`
+    counts, up to STRANDED_MAX, messages that no group will receive because the first group started
+    after them.
+    """
+
+    name: str
+    paused: bool
+    policy: QueuePolicy
+    stored: int
+    length: int
+    dead: int
+    oldest_at: int | None = None
+    stranded: int = 0
+    groups: list[GroupCount] = field(default_factory=list)
+
+
+@dataclass(slots=True)
+class OfflineStats:
+    """Statistics of all queues at time `at_ms`.
+
+    `exact` is false if the host wrote between counting steps. `saved` is true if the counts were
+    saved by a clean shutdown instead of being recomputed.
+    """
+
+    at_ms: int
+    exact: bool
+    saved: bool
+    queues: list[QueueCount]
+
+
+class _Snapshot(NamedTuple):
+    """The values read in the first snapshot."""
+
+    queues: list[QueueRow]
+    groups: list[GroupRow]
+    saved: bool
+    dead: dict[int, int]
+    open: dict[tuple[int, bool], tuple[int, int]]
+    delayed: dict[int, int]
+    last: int
+    stored: dict[int, int]
+    settled: dict[int, int]
+    upto: int
+
+
+def collect_stats(
+    store: DatabaseReader, *, alive: bool, signature: Callable[[], object] = tuple
+) -> OfflineStats:
+    """Collect statistics. If a host is `alive`, its open deliveries count as leases.
+
+    `signature` must return a new value after each write, unless the database cannot change.
+    """
+    now = store.now_ms()
+    before = signature()
+    snapshot = store.read(lambda db: _first_snapshot(db, now))
+    complete = snapshot.saved or _add_rest(store, snapshot)
+    queues = []
+    for row in snapshot.queues:
+        groups = [group for group in snapshot.groups if group.queue == row.id]
+        queues.append(_queue(store, snapshot, row, groups, alive=alive))
+    exact = complete or signature() == before
+    return OfflineStats(now, exact, snapshot.saved, queues)
+
+
+def _first_snapshot(db: sqlite3.Connection, now: int) -> _Snapshot:
+    meta = dict(db.execute("SELECT key, value FROM meta WHERE typeof(value)='integer'").fetchall())
+    queues, groups = queries.catalogue(db, 0, QueuePolicy.decode)
+    saved = bool(meta.get("clean"))
+    last = db.execute(_LAST).fetchone()[0] or 0
+    if saved:
+        stored = {row.id: row.stored for row in queues}
+        settled = {row.id: row.settled for row in groups}
+        dead = {row.id: row.dead for row in queues}
+        upto = last
+    else:
+        tally = queries.tally(db, groups, 0, SPAN)
+        stored, settled, upto = dict(tally.stored), dict(tally.settled), tally.upto
+        dead = dict(db.execute(sql.DEAD_COUNTS).fetchall())
+    opened = db.execute(_OPEN, (meta.get("epoch"),)).fetchall()
+    delayed: dict[int, int] = {}
+    for statement in (_DELAYED, _RETRIES):
+        for group, count in db.execute(statement, (now,)):
+            delayed[group] = delayed.get(group, 0) + count
+    return _Snapshot(
+        queues,
+        groups,
+        saved,
+        dead,
+        {
+            (group, bool(current_epoch)): (count, first)
+            for group, current_epoch, count, first in opened
+        },
+        delayed,
+        last,
+        stored,
+        settled,
+        upto,
+    )
+
+
+def _add_rest(store: DatabaseReader, snapshot: _Snapshot) -> bool:
+    """Add the messages that the first snapshot did not count. Return True if there were none."""
+    after, complete = snapshot.upto, True
+    while after < snapshot.last:
+        complete = False
+        tally = store.read(
+            lambda db, after=after: queries.tally(db, snapshot.groups, after, SPAN)  # type: ignore[misc]
+        )
+        if tally.upto == after:
+            break
+        after = tally.upto
+        for total, part in ((snapshot.stored, tally.stored), (snapshot.settled, tally.settled)):
+            for number, count in part.items():
+                total[number] = total.get(number, 0) + count
+    return complete
+
+
+def _queue(
+    store: DatabaseReader,
+    snapshot: _Snapshot,
+    row: QueueRow,
+    groups: list[GroupRow],
+    *,
+    alive: bool,
+) -> QueueCount:
+    stored = snapshot.stored.get(row.id, 0)
+    settled = [snapshot.settled.get(group.id, 0) for group in groups]
+    retained = row.policy.retain_ms is not None and bool(groups)
+    found = QueueCount(
+        row.name,
+        row.paused,
+        row.policy,
+        stored,
+        stored - min(settled) if retained else stored,
+        snapshot.dead.get(row.id, 0),
+    )
+    for group, done in zip(groups, settled, strict=True):
+        leased, since = snapshot.open.get((group.id, True), (0, None)) if alive else (0, None)
+        left = sum(
+            count
+            for (number, current_epoch), (count, _) in snapshot.open.items()
+            if number == group.id and not (alive and current_epoch)
+        )
+        count = GroupCount(
+            group.name,
+            max(0, stored - done - leased),
+            snapshot.delayed.get(group.id, 0),
+            leased,
+            left,
+            since,
+        )
+        if stored > done:
+            count.oldest_at = _oldest(store, group, snapshot.last)
+        found.groups.append(count)
+    if groups and min(settled) > 0:
+        lowest: int = min(each.floor for each in groups)
+        found.stranded = _stranded(store, row.id, lowest)
+    if groups:
+        ages = [group.oldest_at for group in found.groups if group.oldest_at is not None]
+        found.oldest_at = min(ages, default=None)
+    elif stored:
+        first = store.read(lambda db: db.execute(_OLDEST_STORED, (row.id,)).fetchone())
+        found.oldest_at = first[0] if first else None
+    return found
+
+
+def _stranded(store: DatabaseReader, queue: int, floor: int) -> int:
+    """Count the leading messages that are below every group's floor and have no delivery."""
+    if not floor:
+        return 0
+    window = (queue, floor, STRANDED_MAX)
+    rows = store.read(lambda db: db.execute(_FIRST, window).fetchall())
+    delivered_at = [number for number, (delivered,) in enumerate(rows) if delivered]
+    return delivered_at[0] if delivered_at else len(rows)
+
+
+def _oldest(store: DatabaseReader, group: GroupRow, last: int) -> int | None:
+    after = group.floor
+    while after < last:
+        window = (group.queue, after, after + SPAN, group.id)
+        row = store.read(lambda db, window=window: db.execute(_OLDEST, window).fetchone())  # type: ignore[misc]
+        if row is not None:
+            oldest: int = row[0]
+            return oldest
+        after += SPAN
+    return None

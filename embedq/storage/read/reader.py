@@ -1,0 +1,146 @@
+"""`DatabaseReader`: reads for the host, a stopped broker, the command line and the dashboard."""
+
+from __future__ import annotations
+
+from collections.abc import Callable, Iterator
+from sqlite3 import Connection
+from typing import Any, Concatenate, NamedTuple, ParamSpec, Protocol, TypeVar
+
+from embedq.clock import Clock
+from embedq.errors import QueueNotFound, short_repr
+from embedq.ids import MessageIds
+from embedq.policy import QueuePolicy
+from embedq.storage import statements as sql
+from embedq.storage.read import browse, jobs, queries
+from embedq.storage.rows import DeadRow, DeliveryRow, GroupRow, QueueRow, Stored
+
+P = ParamSpec("P")
+T = TypeVar("T")
+
+
+class RunQuery(Protocol):
+    """The source of a reader's snapshots."""
+
+    def __call__(self, query: Callable[[Connection], T], /) -> T:
+        """Run `query` on one snapshot, possibly more than once, and return its result."""
+
+
+class StoredQueue(NamedTuple):
+    """A queue and its groups, as stored."""
+
+    id: int
+    name: str
+    policy: QueuePolicy
+    groups: list[GroupRow]
+
+
+class DatabaseReader:
+    """Read-only queries on a database. Each call sees one snapshot.
+
+    The `iter_` methods read one page per snapshot, so a slow caller does not block the host's
+    checkpoints. They stop at the last row that existed when they started.
+
+    `origin` distinguishes a database from a restored copy of it, which has the same ids.
+    """
+
+    def __init__(
+        self, run: RunQuery, ids: MessageIds, clock: Clock, origin: object = None
+    ) -> None:
+        self._run = run
+        self._clock = clock
+        self.ids = ids
+        #: Changes if the database is recreated or restored, which invalidates cached results.
+        self.identity = (ids, origin)
+
+    def read(
+        self, query: Callable[Concatenate[Connection, P], T], /, *args: P.args, **kwargs: P.kwargs
+    ) -> T:
+        """Return `query(connection, *args, **kwargs)`. A long query delays checkpoints."""
+        return self._run(lambda db: query(db, *args, **kwargs))
+
+    def now_ms(self) -> int:
+        """Return the wall clock in milliseconds."""
+        return int(self._clock.time() * 1000)
+
+    def queue(self, name: str) -> StoredQueue:
+        """Return a queue, or raise QueueNotFound."""
+        found = self.read(browse.queue_by_name, name)
+        if found is None:
+            raise QueueNotFound(f"queue {short_repr(name)} does not exist", hint="")
+        row, groups = found
+        return StoredQueue(row.id, row.name, row.policy, groups)
+
+    def catalogue(self) -> tuple[list[QueueRow], list[GroupRow]]:
+        """Return the queues and groups with their last saved counts."""
+        return self.read(queries.catalogue, 0, QueuePolicy.decode)
+
+    def range(self, queue: int, after: int, limit: int) -> list[Stored]:
+        """Return messages of a queue in seq order, whatever their state."""
+        return self.read(queries.message_range, queue, after, limit)
+
+    def dead(self, queue: int, after: int, limit: int) -> list[DeadRow]:
+        """Return a queue's dead letters with an id above `after`, oldest first."""
+        return self.read(queries.dead, queue, after, limit)
+
+    def dead_letter(self, seq: int, group: int) -> DeadRow | None:
+        """Return one dead letter."""
+        return self.read(queries.dead_letter, seq, group)
+
+    def deliveries(self, seqs: list[int]) -> list[DeliveryRow]:
+        """Return the deliveries of some messages."""
+        return self.read(lambda db: [row for seq in seqs for row in queries.deliveries(db, seq)])
+
+    def job_get(self, seq: int) -> jobs.JobRecord | None:
+        """Return a job, or None if it does not exist or has expired."""
+        return self.read(jobs.get_job, seq, self.now_ms())
+
+    def job_list(
+        self,
+        state: str | None,
+        name: str | None,
+        queue: str | None,
+        before: int | None,
+        limit: int,
+        *,
+        candidates: list[int] | None = None,
+    ) -> list[jobs.JobRecord]:
+        """Return a page of jobs, newest first. See `jobs.list_jobs`."""
+        return self.read(
+            jobs.list_jobs,
+            self.now_ms(),
+            state=state,
+            name=name,
+            queue=queue,
+            before=before,
+            limit=limit,
+            candidates=candidates,
+        )
+
+    def schedule_list(self) -> list[jobs.ScheduleRecord]:
+        """Return all schedules in name order."""
+        return self.read(jobs.schedules)
+
+    def iter_messages(self, queue: int) -> Iterator[Stored]:
+        """Yield the stored messages of a queue in put order."""
+        return map(Stored._make, self._paginate(sql.RANGE, queue, (0,), browse.LAST_SEQ))
+
+    def iter_dead_letters(self, queue: int) -> Iterator[DeadRow]:
+        """Yield the dead letters of a queue, oldest first."""
+        return map(DeadRow._make, self._paginate(sql.DEAD_LIST, queue, (0,), browse.LAST_DEAD))
+
+    def iter_history(self, queue: int) -> Iterator[browse.HistoryRow]:
+        """Yield the finished deliveries of a queue's stored messages."""
+        rows = self._paginate(browse.HISTORY, queue, (0, 0, 0), browse.LAST_SEQ)
+        return map(browse.HistoryRow._make, rows)
+
+    def _paginate(
+        self, statement: str, queue: int, after: tuple[int, ...], last_query: str
+    ) -> Iterator[tuple[Any, ...]]:
+        """Yield the rows of a statement whose leading columns are its sort key."""
+        last = self.read(lambda db: db.execute(last_query).fetchone()[0]) or 0
+        while page := self.read(browse.read_page, statement, queue, *after):
+            for row in page:
+                if row[0] > last:
+                    return
+                yield row
+            after = page[-1][: len(after)]
