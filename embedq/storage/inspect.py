@@ -28,6 +28,7 @@ from embedq.storage.verify import CHECKSUM_COLUMNS, is_intact
 
 _MAX_INTEGRITY_ERRORS: Final = 100
 _MAX_LISTED: Final = 5
+_LITESTREAM_TABLES: Final = frozenset({"table _litestream_lock", "table _litestream_seq"})
 
 _SALVAGE: Final = "stop the host and run `embedq salvage`, or restore a backup"
 _DEAD_LETTERED: Final = (
@@ -320,7 +321,13 @@ class _Check:
             expected = dict(fresh.execute(listing))
         for name in sorted(expected.keys() - actual.keys()):
             self._report(Severity.DAMAGE, f"{name} is missing", _SALVAGE)
-        for name in sorted(actual.keys() - expected.keys()):
+        if actual.keys() & _LITESTREAM_TABLES:
+            hint = (
+                "Python and Litestream both need SQLite 3.51.3 or later to share a file safely; "
+                f"this Python has {sqlite3.sqlite_version}"
+            )
+            self._report(Severity.NOTE, "the file is or was replicated with Litestream", hint)
+        for name in sorted(actual.keys() - expected.keys() - _LITESTREAM_TABLES):
             hint = "drop it: additional schema objects can make the store fail"
             self._report(Severity.WARNING, f"{name} is not part of the embedq schema", hint)
         for name in sorted(expected.keys() & actual.keys()):

@@ -174,7 +174,8 @@ def _check_sqlite(facts: Facts) -> Iterator[Finding]:
             Severity.NOTE,
             f"SQLite {text} can corrupt the WAL if two connections write and checkpoint "
             "concurrently (fixed in 3.51.3)",
-            "embedq uses a single writer and is not affected; do not write with other programs",
+            "embedq uses a single writer and is not affected; upgrade SQLite before you use "
+            "Litestream or another program that writes",
         )
 
 
