@@ -304,6 +304,12 @@ class WorkerHandle:
             self.stopping = True
             self._send(signal.SIGTERM)
 
+    def on_ready(self) -> None:
+        """Record that the worker has started and installed its signal handlers."""
+        self.is_ready = True
+        if self.stopping:  # The first signal was lost if the application ignores SIGTERM.
+            self._send(signal.SIGTERM)
+
     def interrupt(self) -> None:
         """Ask the worker to interrupt its handler and exit."""
         self.stopping = True
@@ -494,7 +500,7 @@ class ProcessPool:
         elif notification.kind == "refused":
             worker.startup_error = notification.text
         elif notification.kind == "ready":
-            worker.is_ready = True
+            worker.on_ready()
             previous, worker.replaces = worker.replaces, None
             if previous is not None:
                 previous.stop()

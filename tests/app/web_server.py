@@ -208,7 +208,7 @@ def run_server(
     given = [argument.replace("PORT", str(port)) for argument in command]
     with (folder / "log.txt").open("wb") as log:
         process = subprocess.Popen(
-            [sys.executable, "-m", *given],
+            given if Path(given[0]).is_absolute() else [sys.executable, "-m", *given],
             env=environment(folder),
             cwd=folder,
             stdout=log,
