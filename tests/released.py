@@ -18,11 +18,22 @@ COMMITS = {
 
 def environment(folder: Path, version: str) -> dict[str, str]:
     """Unpack a release into `folder` and return an environment that imports it."""
+    extract(folder, version, "embedq", "pyspark_embedq", "transports")
+    return {**os.environ, "PYTHONPATH": f"{folder}{os.pathsep}{folder / 'transports'}"}
+
+
+def examples(folder: Path, version: str) -> Path:
+    """Unpack the examples of a release into `folder` and return their directory."""
+    extract(folder, version, "examples")
+    return folder / "examples"
+
+
+def extract(folder: Path, version: str, *paths: str) -> None:
+    """Unpack some directories of a release into `folder`."""
     if shutil.which("git") is None:
         pytest.skip("git is not installed")
-    packages = ["embedq", "pyspark_embedq", "transports"]
     archive = subprocess.run(
-        ["git", "archive", "--format=zip", COMMITS[version], *packages],
+        ["git", "archive", "--format=zip", COMMITS[version], *paths],
         cwd=ROOT,
         capture_output=True,
         check=False,
@@ -30,4 +41,3 @@ def environment(folder: Path, version: str) -> dict[str, str]:
     if archive.returncode:
         pytest.skip(f"only on a clone whose history contains commit {COMMITS[version][:7]}")
     zipfile.ZipFile(io.BytesIO(archive.stdout)).extractall(folder)
-    return {**os.environ, "PYTHONPATH": f"{folder}{os.pathsep}{folder / 'transports'}"}

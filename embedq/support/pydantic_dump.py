@@ -31,7 +31,8 @@ def dump_model(model: Any) -> bytes:  # noqa: ANN401
     options, _ = _inspect_model(model.__class__)
     try:
         body: bytes = model.model_dump_json(**options).encode()
-    except TypeError:  # The model can override the method and set these options itself.
+    except (TypeError, KeyError):  # Python 3.11 raises either for a repeated keyword argument.
+        # The model can override the method and set these options itself.
         if not options:
             raise
         body = model.model_dump_json().encode()

@@ -15,6 +15,7 @@ import pytest
 from embedq.app.settings import DEFAULT_GRACE_S, PREFIX
 from embedq.clock import parse_duration
 from embedq.workers.shutdown import CANCEL_GRACE_S, SETTLE_TIMEOUT_S
+from tests import released
 from tests.app.harness import wait_until
 from tests.app.web_server import run_server
 from tests.docs.markdown import ROOT, blocks
@@ -103,7 +104,7 @@ def put(port: int, path: str) -> bytes:
         return bytes(response.read())
 
 
-@pytest.mark.parametrize("name", ["fastapi", "wsgi"])
+@pytest.mark.parametrize("name", ["fastapi", "wsgi", *released.COMMITS])
 @pytest.mark.slow
 def test_example_applications_handle_messages(tmp_path: Path, name: str) -> None:
     if name == "fastapi":
@@ -111,14 +112,15 @@ def test_example_applications_handle_messages(tmp_path: Path, name: str) -> None
         command = ["uvicorn", "shop:app", "--port", "PORT"]
         paths = ["users/ann"]
     else:
-        shutil.copytree(WSGI, tmp_path, dirs_exist_ok=True)
+        folder = WSGI if name == "wsgi" else released.examples(tmp_path, name) / "wsgi"
+        shutil.copytree(folder, tmp_path, dirs_exist_ok=True)
         command = ["gunicorn", "--bind", "127.0.0.1:PORT", "shop:app"]
         paths = ["mails/ann", "pictures/ann.png"]
     with run_server(tmp_path, command) as (process, port):
         for path in paths:
             assert b"queued" in put(port, path)
         log = tmp_path / "log.txt"
-        done = {"mail to ann", "resized ann.png"}
+        done = {"mail to ann", "ann.png is smaller" if name == "0.1.0" else "resized ann.png"}
         wait_until(lambda: all(text in log.read_text() for text in done))
         process.send_signal(signal.SIGTERM)
         assert process.wait(60) in {0, -signal.SIGTERM}  # uvicorn re-raises the signal

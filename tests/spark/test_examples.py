@@ -1,4 +1,4 @@
-"""The Spark examples print their expected output."""
+"""The current and the released Spark examples print their expected output."""
 
 from __future__ import annotations
 
@@ -10,26 +10,35 @@ from pathlib import Path
 
 import pytest
 
+from tests import released
 from tests.docs import transcript
 from tests.docs.markdown import ROOT
 
 FOLDER = ROOT / "examples"
-EXAMPLES = [path.with_suffix(".py") for path in sorted(FOLDER.glob("spark_*.txt"))]
+EXAMPLES = [
+    *(("current", path.stem) for path in sorted(FOLDER.glob("spark_*.txt"))),
+    *((version, name) for version in released.COMMITS for name in ("spark_job", "spark_pipeline")),
+    ("0.2.0", "spark_nightly"),
+]
 
 
-@pytest.mark.parametrize("path", EXAMPLES, ids=lambda path: path.stem)
-def test_example_output(path, spark, tmp_path, monkeypatch, capsys):
+@pytest.mark.parametrize(("version", "name"), EXAMPLES)
+def test_example_output(version, name, spark, tmp_path, monkeypatch, capsys):
+    folder = FOLDER if version == "current" else released.examples(tmp_path, version)
+    path = folder / f"{name}.py"
     (step,) = transcript.steps(path.with_suffix(".txt"))
     monkeypatch.chdir(tmp_path)
     monkeypatch.setattr(tempfile, "tempdir", str(tmp_path))
     monkeypatch.setattr(sys, "argv", step.command.split())
     monkeypatch.setenv("EMBEDQ_PATH", str(tmp_path / "app.db"))
-    monkeypatch.syspath_prepend(FOLDER)
+    monkeypatch.syspath_prepend(folder)
     if "sample" in step.command:
         transcript.make_sample(tmp_path / "sample")
     run(path)
     printed = capsys.readouterr().out
-    assert transcript.fits(step.output, printed), printed
+    # 0.2.0 reworded this error message.
+    expected = step.output.replace("would fail the same way again", "is not retryable")
+    assert transcript.fits(expected, printed), printed
 
 
 def run(path: Path) -> None:

@@ -22,7 +22,7 @@ from tempfile import TemporaryDirectory
 from benchmarks.measure import TIMEOUT_S, Run
 
 PACKAGE = Path(__file__).resolve().parent
-DEFAULT_SUITES = ("producers", "consumers", "scaling", "listeners", "jobs", "web")
+DEFAULT_SUITES = ("producers", "bodies", "consumers", "scaling", "listeners", "jobs", "web")
 SUITES = (*DEFAULT_SUITES, "spark")
 BASELINE = " [baseline]"
 
