@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import inspect
+import logging
 import os
 import sys
 import threading
@@ -38,6 +39,7 @@ _AGE_MIN_S: Final = 1.0
 _RSS_MIN: Final = 32 << 20
 #: The maximum number of worker processes per consumer.
 PROCESSES_MAX: Final = 256
+_log = logging.getLogger("embedq.workers")
 _UNTYPED: Final = (None, object, Any)
 
 
@@ -367,19 +369,23 @@ class Consumers:
         """
         with self._lock:
             members = self._by_group.setdefault((spec.queue, spec.group), [])
-            others = [
-                known for known in members if not _is_same_handler(known.function, spec.function)
-            ]
+            previous = [known for known in members if _replaces(spec, known)]
+            others = [known for known in members if not _replaces(spec, known)]
             for other in others:
                 if not (spec.compete and other.compete):
                     raise _duplicate(spec, other)
-            previous = [
-                known for known in members if _is_same_handler(known.function, spec.function)
-            ]
             used = {other.ordinal for other in others if _identity(other) == _identity(spec)}
             spec.ordinal = min(set(range(len(used) + 1)) - used)
             members[:] = [*others, spec]
-            return previous
+        if any(not _is_same_handler(known.function, spec.function) for known in previous):
+            _log.warning(
+                "queue %r, group %r: %s replaces the consumer for another object or wrapper of "
+                "the same function; set compete=True on both to run both",
+                spec.queue,
+                spec.group,
+                describe_handler(spec.function),
+            )
+        return previous
 
     def keep(self, queues: Collection[str]) -> None:
         """Remove the consumers of all queues except `queues`."""
@@ -427,13 +433,24 @@ def _identity(spec: ConsumerSpec) -> tuple[object, ...]:
     return spec.name, _qualified_name(spec.function)
 
 
+def _replaces(new: ConsumerSpec, old: ConsumerSpec) -> bool:
+    """Whether `new` replaces `old`. An application factory registers a new object's method."""
+    if _is_same_handler(old.function, new.function):
+        return True
+    return not (new.compete or old.compete) and _has_same_name(old.function, new.function)
+
+
+def _has_same_name(one: object, other: object) -> bool:
+    name = _qualified_name(one)
+    # Different lambdas and nested functions can share a name.
+    return name == _qualified_name(other) and None not in name and "<" not in str(name[1])
+
+
 def _is_same_handler(one: Callable[..., object], other: Callable[..., object]) -> bool:
     """Whether `other` is `one`, or its redefinition by a module reload or a notebook cell."""
     if one is other or (inspect.ismethod(one) and one == other):
         return True
-    name = _qualified_name(one)
-    # Different lambdas and nested functions can share a name.
-    if name != _qualified_name(other) or None in name or "<" in str(name[1]):
+    if not _has_same_name(one, other):
         return False
     # One definition that is bound to two objects, or wrapped twice, makes two handlers.
     first, second = inspect.unwrap(one), inspect.unwrap(other)

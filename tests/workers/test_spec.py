@@ -172,3 +172,16 @@ def test_functions_made_in_a_loop_are_different_ones():
 def test_the_policy_of_the_consumer_is_kept():
     policy = RetryPolicy(max_attempts=2)
     assert spec_for(retry=policy).retry is policy
+
+
+class Service:
+    def handle(self, order): ...
+
+
+def test_method_of_a_new_object_replaces_the_consumer_with_a_warning(caplog):
+    consumers = Consumers()
+    first, second = spec_for(Service().handle), spec_for(Service().handle)
+    consumers.add(first)
+    assert consumers.add(second) == [first]
+    assert list(consumers) == [second]
+    assert "compete=True" in caplog.text
