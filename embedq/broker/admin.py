@@ -223,13 +223,15 @@ class Admin:
 
     def peek(self, queue: str, limit: int, after: int) -> list[Stored]:
         """Return messages with seqs above `after`, in order, without leasing them."""
+        self._engine.prefetched.settle_finished(self._queue(queue))
         return self._queue(queue).read(self._engine.store, after, limit)
 
     @requires(Feature.MONITORING)
     def delivery_status(self, queue: str, seqs: list[int]) -> list[DeliveryStatus]:
         """Return the attempts and last error of messages, for each group that received them."""
         groups = {group.id: group.name for group in list(self._queue(queue).groups)}
-        rows = self._engine.reader.deliveries(seqs)
+        with self._engine.prefetched.recalled(self._queue(queue), seqs):
+            rows = self._engine.reader.deliveries(seqs)
         return list(summarize_deliveries(rows, groups))
 
     @non_idempotent
@@ -261,7 +263,8 @@ class Admin:
     def set_expiry(self, queue: str, seq: int, expires_at_ms: int | None) -> bool:
         """Set a message's expiry time, or clear it with None. Returns whether it exists."""
         op = SetExpiry(self._queue(queue).id, seq, expires_at_ms)
-        self._engine.writer.run(StoreOnlyTask(op))
+        with self._engine.prefetched.recalled(self._queue(queue), [seq]):
+            self._engine.writer.run(StoreOnlyTask(op))
         return op.found
 
     # Statistics
@@ -348,7 +351,7 @@ class Admin:
     @requires(Feature.JOBS)
     def job_get(self, seq: int) -> JobRecord | None:
         """Return a job, or None if it does not exist or has expired."""
-        return self._engine.reader.job_get(seq)
+        return job_tasks.observe_job(self._engine, seq)
 
     @requires(Feature.JOBS)
     def job_list(
@@ -360,7 +363,8 @@ class Admin:
         limit: int,
     ) -> list[JobRecord]:
         """Return a page of jobs, newest first."""
-        return self._engine.reader.job_list(state, name, queue, before, limit)
+        with self._engine.prefetched.recalled(self._engine.queues.get(queue or "")):
+            return self._engine.reader.job_list(state, name, queue, before, limit)
 
     @requires(Feature.JOBS)
     def job_wait(self, seq: int, timeout: float) -> None:

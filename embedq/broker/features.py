@@ -18,6 +18,7 @@ class Feature(Enum):
     LIMITS = "rate and concurrency limits"
     MONITORING = "process, consumer and delivery monitoring"
     PROTOCOL_DEFAULTS = "replaceable queue defaults of network protocols"
+    PREFETCH = "prefetching"
     QUEUE_DELETION = "deleting queues"
     SEEK = "reading or moving a group's position"
     SUCCESSORS = "claiming several messages of an ordering key"

@@ -212,11 +212,13 @@ def seek_group(engine: Core, group: GroupState, seq: int) -> None:
             argument="group",
         )
     if seq <= engine.store.last_seq:
-        engine.writer.run(SeekTask(engine, group, seq))
+        with engine.prefetched.recalled(group.queue):
+            engine.writer.run(SeekTask(engine, group, seq))
 
 
 def group_position(engine: Core, group: GroupState) -> int:
     """Return the seq of the group's oldest unsettled message. See `Admin.position`."""
+    engine.prefetched.settle_finished(group.queue)
     store, queue = engine.store, group.queue
     with engine.writer.entry, engine.writer.lock:
         engine.writer.settle()

@@ -9,7 +9,7 @@ from __future__ import annotations
 
 from collections.abc import Callable, Iterable, Iterator, Sequence
 from contextlib import contextmanager, suppress
-from typing import TYPE_CHECKING
+from typing import TYPE_CHECKING, NamedTuple
 
 from embedq.broker.dispositions import Ack, Disposition, Released
 from embedq.broker.state import GroupState, Lease, ProgressSource, QueueState
@@ -20,6 +20,14 @@ if TYPE_CHECKING:
     from embedq.storage.writer import Writer
 
 _Pairs = list[tuple[Lease, Disposition]]
+
+
+class GroupCounts(NamedTuple):
+    """The counts of a group that prefetching affects. See `GroupStats`."""
+
+    waiting: int
+    leased: int
+    delivered: int
 
 
 class Prefetched:
@@ -42,11 +50,18 @@ class Prefetched:
         # In a bounded queue, finished messages would occupy capacity until their commit.
         return not suspended and queue.policy.max_length is None
 
-    def not_running(self, group: GroupState) -> int:
-        """Count the leases whose handler has not started or has finished. Requires the lock."""
+    def counts(self, group: GroupState) -> GroupCounts:
+        """Return a group's counts, with prefetched messages as waiting unless they are running."""
+        counts = GroupCounts(group.waiting, len(group.leases), group.delivered)
         if group.queue not in self._active:
-            return 0
-        return len(_outcomes(group.leases.values()))
+            return counts
+        with self._writer.entry, self._writer.lock:
+            self._writer.settle()
+            outcomes = _outcomes(group.leases.values())
+            idle, unstarted = len(outcomes), len(outcomes) - len(_acks(outcomes))
+            return GroupCounts(
+                group.waiting + idle, len(group.leases) - idle, group.delivered - unstarted
+            )
 
     def settle_finished(self, queue: QueueState | None = None) -> None:
         """Commit the acks and job results of handlers that have returned."""

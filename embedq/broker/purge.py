@@ -79,10 +79,11 @@ class CancelTask(Task):
 def cancel_messages(engine: Core, queue: QueueState, seqs: Sequence[int]) -> list[int]:
     """Remove messages that are not leased from all groups; return the removed seqs."""
     task = CancelTask(engine, queue, seqs)
-    engine.writer.run(task)
+    with engine.prefetched.recalled(queue, seqs):
+        engine.writer.run(task)
     if not task.leased:
         return task.removed
-    with engine.recalls.released(queue, task.leased):  # some may be prefetched but not started
+    with engine.recalls.released(queue, task.leased):  # a 0.2.0 consumer may have prefetched them
         again = CancelTask(engine, queue, task.leased)
         engine.writer.run(again)
     return [*task.removed, *again.removed]
@@ -126,6 +127,11 @@ def purge_queue(engine: Core, queue: QueueState, progress: Progress | None = Non
     If the call is interrupted, repeat it to delete the rest.
     """
     check_progress(progress)
+    with engine.prefetched.recalled(queue):
+        return _purge_queue(engine, queue, progress)
+
+
+def _purge_queue(engine: Core, queue: QueueState, progress: Progress | None) -> int:
     with engine.writer.entry, engine.writer.lock:
         engine.writer.settle()
         upto, total = queue.last, queue.stored
@@ -150,6 +156,11 @@ def purge_queue(engine: Core, queue: QueueState, progress: Progress | None = Non
 def purge_group(engine: Core, group: GroupState, progress: Progress | None = None) -> int:
     """Acknowledge all current messages for one group, leased or not, and return their number."""
     check_progress(progress)
+    with engine.prefetched.recalled(group.queue):
+        return _purge_group(engine, group, progress)
+
+
+def _purge_group(engine: Core, group: GroupState, progress: Progress | None) -> int:
     queue = group.queue
     with engine.writer.entry, engine.writer.lock:
         engine.writer.settle()
@@ -221,7 +232,8 @@ def _empty_index(index: ReadyIndex, last: int) -> None:
 
 def remove_group(engine: Core, group: GroupState) -> None:
     """Remove a group, then delete the messages that only this group had not settled."""
-    engine.writer.run(RemoveGroupTask(group))
+    with engine.prefetched.recalled(group.queue):
+        engine.writer.run(RemoveGroupTask(group))
     engine.recalls.recall(group.queue.id)
     collect_settled(engine, group.queue)
 

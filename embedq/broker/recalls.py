@@ -22,7 +22,7 @@ from embedq.support.locks import new_rlock
 #: Queues share a row if their ids are equal modulo this number, which only causes extra recalls.
 _ROWS: Final = 128
 #: A row has one counter per priority, the number of callers that have suspended prefetching, and
-#: the Unix time of the latest prefetch. Consumers write only the last one.
+#: the Unix time of the latest prefetch by a 0.2.0 consumer, which that consumer writes.
 SUSPENDED: Final = PRIORITY_LEVELS
 PREFETCHED_AT: Final = PRIORITY_LEVELS + 1
 _ROW_WORDS: Final = PRIORITY_LEVELS + 2
@@ -66,10 +66,9 @@ class Recalls:
 
     @contextmanager
     def released(self, queue: QueueState, seqs: Sequence[int]) -> Iterator[None]:
-        """Recall these messages if they are unstarted, and suspend prefetching in the block.
+        """Like `Prefetched.recalled` for 0.2.0 consumers, which must release messages themselves.
 
-        Waits up to half a second, and only if a message is leased and may have been prefetched.
-        Call it without the writer lock.
+        Waits up to half a second, and only if such a consumer has prefetched recently.
         """
         row = self.row(queue.id)
         if abs(unix_seconds() - row[PREFETCHED_AT]) > _RECENT_S:

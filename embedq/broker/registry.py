@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 from collections.abc import Mapping, Sequence
+from contextlib import nullcontext
 
 from embedq.broker.core import Core, ExclusiveOpsTask
 from embedq.broker.state import GroupState, QueueState
@@ -109,7 +110,9 @@ def ensure_queue(engine: Core, name: str, policy: QueuePolicy | None) -> QueueSt
     if queue is not None and (policy is None or policy == queue.policy):
         return queue
     check_queue_name(name)
-    engine.writer.run(DeclareQueueTask(engine, name, policy))
+    # The new policy must apply to unstarted messages, and not to finished ones.
+    with nullcontext() if queue is None else engine.prefetched.recalled(queue):
+        engine.writer.run(DeclareQueueTask(engine, name, policy))
     return get_queue(engine, name)
 
 
@@ -188,6 +191,7 @@ def ensure_group(engine: Core, queue: QueueState, name: str, start: str) -> Grou
         queue.check_exists()
         check_group_name(name)
         check_start(start)
+        engine.prefetched.settle_finished(queue)
         engine.writer.run(DeclareGroupTask(engine, queue, name, start))
         group = get_group(queue, name)
     if group.hold_ms is not None:

@@ -21,6 +21,7 @@ from embedq.broker.dispositions import (
     ACK,
     RELEASED,
     RELEASED_TO_TAIL,
+    UNSTARTED,
     Ack,
     AckWithResult,
     Disposition,
@@ -112,6 +113,7 @@ class WireDisposition(msgspec.Struct, frozen=True, array_like=True, gc=False):
     by: str = ""
     tail: bool = False
     result: JobResult | None = None
+    unstarted: bool = False
 
 
 class WireLease(msgspec.Struct, frozen=True, array_like=True, gc=False):
@@ -206,6 +208,7 @@ class SettleAndClaim(Request, frozen=True, tag=4):
         lease_ms: The lease duration; None uses the queue's setting.
         keep: Renew the new leases automatically while the session exists.
         outside: The messages are for a listener's network clients.
+        prefetch: The client checks the recall counters before it starts each message.
     """
 
     n: int
@@ -217,6 +220,7 @@ class SettleAndClaim(Request, frozen=True, tag=4):
     keep: bool = False
     seen: int = 0
     outside: bool = False
+    prefetch: bool = False
 
 
 class Cancel(Request, frozen=True, tag=5):
@@ -453,7 +457,9 @@ def disposition_to_wire(
         case Ack():
             return WireDisposition(*token)
         case Released():
-            return WireDisposition(*token, RELEASE_CODE, tail=disposition.tail)
+            return WireDisposition(
+                *token, RELEASE_CODE, tail=disposition.tail, unstarted=disposition.unstarted
+            )
         case Nack():
             return WireDisposition(
                 *token,
@@ -482,7 +488,7 @@ def disposition_from_wire(wire: WireDisposition) -> Disposition:
     if wire.what == ACK_CODE:
         return ACK if wire.result is None else AckWithResult(wire.result)
     if wire.what == RELEASE_CODE:
-        return RELEASED_TO_TAIL if wire.tail else RELEASED
+        return UNSTARTED if wire.unstarted else RELEASED_TO_TAIL if wire.tail else RELEASED
     try:
         error = None if wire.error is None else ErrorInfo.decode(wire.error)
         outcome = Outcome(wire.outcome)

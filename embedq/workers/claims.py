@@ -11,8 +11,8 @@ from typing import TYPE_CHECKING, Any, Final
 from embedq.broker.dispositions import RELEASED
 from embedq.broker.state import Lease, Waiter
 from embedq.errors import NoHost
-from embedq.workers.prefetch import PrefetchBuffer
-from embedq.workers.runner import Runner, Settlements, count_released
+from embedq.workers.prefetch import PrefetchBuffer, split_releases
+from embedq.workers.runner import Runner, Settlements
 from embedq.workers.supervision import MAX_BACKOFF_S, MIN_BACKOFF_S
 
 if TYPE_CHECKING:
@@ -126,12 +126,18 @@ class Claimer:
     def next_leases(self, buffer: PrefetchBuffer) -> Sequence[Lease]:
         """Return the messages for the next handler call, committing and claiming as necessary.
 
-        The result may be empty, in which case the caller should try again unless it is closed.
+        Their start is recorded. If the result is empty, the caller should try again unless it is
+        closed.
         """
         if buffer.must_commit and buffer.waiting:
             self._commit(buffer, buffer.collect(keep_waiting=True))
         lease = buffer.take()
-        return self._refill(buffer) if lease is None else (lease,)
+        if lease is not None:
+            return (lease,)
+        leases = self._refill(buffer)
+        for lease in leases:
+            buffer.tracker.started(lease)
+        return leases
 
     def _refill(self, buffer: PrefetchBuffer) -> Sequence[Lease]:
         alive = threading.current_thread().is_alive
@@ -142,10 +148,11 @@ class Claimer:
         settlements = buffer.collect_after_flush()
         if self._runner.spec.batch is not None:
             return self.claim_batch(settlements, self._runner.spec.batch)
-        if count_released(settlements):
-            # A claim in the same commit would skip the released messages (guarantee P9).
-            self._commit(buffer, settlements)
-            settlements = []
+        releases, settlements = split_releases(settlements)
+        if releases:
+            buffer.add(settlements)
+            self._commit(buffer, releases)
+            return ()
         plan = buffer.plan()
         if plan is None:
             # Progress slots must not stay occupied during a long wait.

@@ -3,7 +3,8 @@
 A consumer with a fast handler claims several messages in one commit and acknowledges them with its
 next claim. Three mechanisms keep that from changing the delivery semantics:
 
-- A progress table records each start and outcome, so a crash counts only against running messages.
+- A progress table records each start and outcome. The host reads it after a crash, and before an
+  operation that depends on which messages are running (see `broker.prefetched`).
 - Recall counters stop a prefetched message from starting after a pause, purge, cancel or more
   urgent put.
 - A background thread commits the outcomes and releases the unstarted messages after `HOLD_S`, so a
@@ -21,9 +22,9 @@ from time import perf_counter
 from typing import TYPE_CHECKING, Final, NamedTuple
 
 from embedq.broker.backend import Backend
-from embedq.broker.dispositions import ACK, RELEASED, Ack
+from embedq.broker.dispositions import ACK, UNSTARTED, Ack, Nack, Released
 from embedq.broker.ready import PRIORITY_LEVELS
-from embedq.broker.recalls import PREFETCHED_AT, SUSPENDED, Recalls, unix_seconds
+from embedq.broker.recalls import SUSPENDED, Recalls
 from embedq.broker.state import Lease
 from embedq.ipc.progress.tracker import make_tracker
 from embedq.workers.runner import Runner, Settlements
@@ -47,6 +48,8 @@ _IDLE_CALLS: Final = 2
 _GROWTH: Final = 4
 #: The weight of a new sample in the moving average of handler durations.
 _SMOOTHING: Final = 0.3
+#: A retry with a shorter delay is due by the next claim.
+_IMMEDIATE_RETRY_S: Final = 0.001
 _PRIORITIES: Final = frozenset(range(PRIORITY_LEVELS))
 _TICK_S: Final = 0.02
 _CLOSE_TIMEOUT_S: Final = 2.0
@@ -113,13 +116,14 @@ class PrefetchPlan(NamedTuple):
     limit: int
     counters: Sequence[int]
     expected: Sequence[int]
+    recalls: Recalls | None = None
 
 
 class PrefetchBuffer:
     """The unstarted messages and uncommitted outcomes of one thread, task pool or worker process.
 
-    The owner calls `plan`, claims and calls `fill`; then `take`, `tracker.started` and `finish`
-    for each message; then `collect`, commits and calls `committed`. Other threads may collect too.
+    The owner calls `plan`, claims and calls `fill`; then `take` and `finish` for each message;
+    then `collect`, commits and calls `committed`. Other threads may collect too.
     """
 
     def __init__(self, runner: Runner, prefetcher: Prefetcher, concurrency: int = 1) -> None:
@@ -136,8 +140,8 @@ class PrefetchBuffer:
         self._concurrency = concurrency
         disabled = spec.batch is not None or spec.harness is not None
         self._maximum = 1 if disabled else spec.prefetch or PREFETCH_MAX
-        #: By default, threads and tasks do not prefetch where that could change an outcome.
-        self._strict = spec.prefetch is None and not spec.uses_processes
+        #: By default, the loss of the progress table must not dead-letter an unstarted message.
+        self._strict = spec.prefetch is None
         self._lock = threading.Lock()
         #: Held during a flush, so that the next claim cannot overtake the released messages.
         self._flush_lock = threading.Lock()
@@ -158,16 +162,15 @@ class PrefetchBuffer:
         if self._maximum <= needed or not self._calls or self._runner.spec.limits:
             return None
         limit = self._next_size()
-        if limit <= needed or (self._strict and not self._policy_allows_prefetch()):
+        if limit <= needed or not self._policy_allows_prefetch():
             return None
         limit = min(limit, self._prefetcher.capacity())
         recalls = self.tracker.recalls()
-        if limit <= needed or (recalls is None and self._strict):
+        if limit <= needed or recalls is None:
             return None
-        counters = (recalls or Recalls()).row(self._runner.group.queue.id)
-        counters[PREFETCHED_AT] = unix_seconds()
+        counters = recalls.row(self._runner.group.queue.id)
         expected = counters.tolist()
-        return None if expected[SUSPENDED] else PrefetchPlan(limit, counters, expected)
+        return None if expected[SUSPENDED] else PrefetchPlan(limit, counters, expected, recalls)
 
     def _next_size(self) -> int:
         """Update the estimates from the calls since the last claim, and return the claim size."""
@@ -191,9 +194,8 @@ class PrefetchBuffer:
 
     def _policy_allows_prefetch(self) -> bool:
         policy = self._runner.group.queue.policy
-        # Leased messages are not dropped, so newer ones would be dropped in their place.
-        drops = policy.max_length is not None and policy.when_full == "drop_oldest"
-        return not drops and policy.max_crashes != 1
+        # The host would refuse to prefetch from a bounded queue.
+        return policy.max_length is None and not (self._strict and policy.max_crashes == 1)
 
     def fill(self, plan: PrefetchPlan, leases: Sequence[Lease], alive: Callable[[], bool]) -> None:
         """Add the result of a planned claim. The leases are renewed while `alive()` is true."""
@@ -201,6 +203,8 @@ class PrefetchBuffer:
             self._warmup = _IDLE_CALLS
             return
         usable = self.tracker.track(leases, alive)
+        if plan.recalls is not self.tracker.recalls():
+            usable = 0  # The host has changed, and does not update the plan's counters.
         if self._strict:
             # If the progress table were lost, a crash would dead-letter such a message unstarted.
             # Release it now, so that it is claimed on its own.
@@ -209,7 +213,7 @@ class PrefetchBuffer:
             self._plan = plan
             self.waiting.extend(leases[:usable])
             if usable < len(leases):
-                self.finished += [(lease, RELEASED) for lease in leases[usable:]]
+                self.finished += [(lease, UNSTARTED) for lease in leases[usable:]]
                 self.must_commit = True
                 self._wasted += len(leases) - usable
                 self._warmup = usable + 1
@@ -230,7 +234,7 @@ class PrefetchBuffer:
     def advance(self, alive: Callable[[], bool]) -> int:
         """Refill from the pipelined claim, if it is still valid. Return the number of messages."""
         with self._flush_lock:
-            if self._pipelined is None or self._wasted or self._is_overdue():
+            if self._pipelined is None or self._wasted or self.must_commit or self._is_overdue():
                 return 0
             plan = self._pipelined[0]
             self.fill(plan, self._receive_pipelined(), alive)
@@ -247,7 +251,7 @@ class PrefetchBuffer:
             return ()
 
     def take(self) -> Lease | None:
-        """Return the next message to start, or None if the owner must collect and claim."""
+        """Record the start of the next message and return it, or None if the owner must claim."""
         try:
             lease = self.waiting.popleft()  # Atomic, so the usual case needs no lock.
         except IndexError:
@@ -262,7 +266,11 @@ class PrefetchBuffer:
             and lease.group.leases.get(lease.seq) is lease  # `is_held`, inlined
             and (message.expires is None or message.expires > self._runner.backend.now_ms())
         ):
-            return lease
+            self.tracker.started(lease)
+            # Check again: the host releases recalled messages whose start it has not seen.
+            if plan.counters[priority] == plan.expected[priority]:
+                return lease
+            self.tracker.ended([(lease, UNSTARTED)])
         with self._lock:
             self.waiting.appendleft(lease)
             self._release_waiting()
@@ -271,7 +279,7 @@ class PrefetchBuffer:
     def _release_waiting(self) -> None:
         with suppress(IndexError):
             while True:  # From the right, so that a concurrent `take` never skips a message.
-                self.finished.append((self.waiting.pop(), RELEASED))
+                self.finished.append((self.waiting.pop(), UNSTARTED))
                 self._wasted += 1
 
     def finish(self, leases: Sequence[Lease], settlements: Settlements, seconds: float) -> None:
@@ -286,6 +294,11 @@ class PrefetchBuffer:
                     not recoverable or not isinstance(disposition, Ack) or _is_at_risk(lease)
                 ):
                     self.must_commit = True
+                    if isinstance(disposition, Nack) and disposition.delay_s < _IMMEDIATE_RETRY_S:
+                        # The retry precedes the waiting messages. The claim that commits the
+                        # failure cannot return it yet, so that claim must not prefetch.
+                        self._release_waiting()
+                        self._warmup = max(self._warmup, self._calls + 2)
         self._calls += 1
         self._busy_s += seconds
         for lease in leases:
@@ -321,7 +334,7 @@ class PrefetchBuffer:
 
     def _collect_all(self) -> Settlements:
         if self._pipelined is not None:
-            self.add([(lease, RELEASED) for lease in self._receive_pipelined()])
+            self.add([(lease, UNSTARTED) for lease in self._receive_pipelined()])
         return self.collect()
 
     def committed(self, settlements: Settlements) -> None:
@@ -348,7 +361,7 @@ class PrefetchBuffer:
 
     def _is_overdue(self) -> bool:
         if (self.waiting or self._pipelined) and self._plan.counters[SUSPENDED]:
-            return True  # A cancel is waiting for the release.
+            return True  # The counters are retired, so the host cannot recall these messages.
         return 0.0 < self.deadline <= perf_counter()
 
     def _retry_flush(self) -> None:
@@ -356,6 +369,18 @@ class PrefetchBuffer:
         with self._lock:
             self.deadline = perf_counter() + self._flush_backoff_s
             self._prefetcher.watch(self)
+
+
+def split_releases(settlements: Settlements) -> tuple[Settlements, Settlements]:
+    """Return the releases and the other settlements.
+
+    The releases need their own commit, because a claim in the same commit would skip the released
+    messages (guarantee P9).
+    """
+    releases: Settlements = [pair for pair in settlements if type(pair[1]) is Released]
+    if not releases:
+        return releases, settlements
+    return releases, [pair for pair in settlements if type(pair[1]) is not Released]
 
 
 def _is_at_risk(lease: Lease) -> bool:

@@ -20,7 +20,7 @@ from embedq.broker.backend import Backend
 from embedq.broker.dispositions import RELEASED
 from embedq.broker.state import Lease
 from embedq.workers.claims import Backoff
-from embedq.workers.prefetch import PrefetchBuffer, Prefetcher
+from embedq.workers.prefetch import PrefetchBuffer, Prefetcher, split_releases
 from embedq.workers.runner import CancelReason, Invocation, Runner, Settlements, count_released
 from embedq.workers.supervision import (
     run_with_restart,
@@ -140,8 +140,7 @@ class TaskPool:
             buffer.add(settlements)
             await asyncio.sleep(_FLUSH_POLL_S)
         elif settlements:
-            # A claim in the same commit would skip released messages (guarantee P9).
-            await self._settle_finished(settlements, 0 if count_released(settlements) else free)
+            await self._settle_finished(settlements, free)
         elif free:
             self._claiming = self._loop.create_task(self._claim(free))
         else:
@@ -165,6 +164,11 @@ class TaskPool:
 
     async def _settle_finished(self, settlements: Settlements, free: int) -> None:
         buffer = self._buffer
+        releases, others = split_releases(settlements)
+        if releases and free:
+            buffer.add(others)
+            await self._commit(releases)
+            return
         plan = buffer.plan(free) if free else None
         if plan is None:
             self._launch(await self._commit(settlements, free))

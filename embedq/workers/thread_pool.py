@@ -182,7 +182,6 @@ class ThreadPool:
         invocation = self.runner.new_invocation(leases)
         for lease in leases:
             self.backend.auto_renew(lease, slot.thread.is_alive)
-            slot.buffer.tracker.started(lease)
         slot.invocation = invocation
         if self._needs_monitoring:
             self.notifier.wake_monitor()

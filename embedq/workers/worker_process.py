@@ -344,8 +344,6 @@ class SerialExecutor:
         if route.timeout is not None:
             attempt = max(lease.attempt for lease in leases)
             self._status.timeout = route.timeout, route.retry.delay(attempt, self._rng)
-        for lease in leases:
-            self._buffer.tracker.started(lease)
         self._status.call_started(len(leases), invocation.deadline)
         try:
             return self._interruptible(invocation)

@@ -11,6 +11,7 @@ from collections import Counter
 import pytest
 
 from embedq import Delivery, RetryPolicy
+from embedq.broker.dispositions import RELEASED, Nack
 from embedq.broker.purge import purge_group, purge_queue
 from embedq.errors import InvalidOption, StoreBusy
 from embedq.ipc.progress.table import SLOTS, ProgressTable
@@ -120,6 +121,7 @@ def test_put_with_the_same_priority_recalls_nothing(env, consumer):
     consumer.put([TOTAL], lambda _: {"priority": 5})
     assert consumer.finish() == list(range(TOTAL + 1))
     assert env.count("released") == 0
+    assert BLOCKED in consumer.leased[BLOCKED + 1]  # still the same claim
 
 
 def test_pause_stops_prefetched_messages(env, consumer):
@@ -135,18 +137,66 @@ def test_pause_stops_prefetched_messages(env, consumer):
 @pytest.mark.parametrize(("purge", "target"), [(purge_queue, "queue"), (purge_group, "group")])
 def test_purge_stops_prefetched_messages(env, consumer, purge, target):
     consumer.start_prefetched()
-    purge(env.engine, getattr(env, target))
+    assert purge(env.engine, getattr(env, target)) == TOTAL - BLOCKED
     consumer.put([99])
     assert consumer.finish() == [*range(BLOCKED + 1), 99]
 
 
-def test_prefetched_message_can_be_cancelled(env, consumer, monkeypatch):
-    monkeypatch.setattr("embedq.broker.recalls._POLLS", 10_000)
-    monkeypatch.setattr("embedq.broker.recalls._RECENT_S", 1000)
+def test_prefetched_message_can_be_cancelled(env, consumer):
     consumer.start_prefetched()
     seq = consumer.first + BLOCKED + 1
     assert env.engine.cancel(env.queue, seq) == [seq]
     assert consumer.finish() == [n for n in range(TOTAL) if n != BLOCKED + 1]
+
+
+def test_cancel_between_the_check_and_the_start_prevents_the_start(env, consumer, monkeypatch):
+    consumer.start_prefetched()
+    tracker, seq = consumer.manager._prefetcher.tracker, consumer.first + BLOCKED + 1
+    started, cancelled = tracker.started, []
+
+    def cancel_first(lease):
+        if lease.seq == seq:
+            cancelled.extend(env.engine.cancel(env.queue, seq))
+        started(lease)
+
+    monkeypatch.setattr(tracker, "started", cancel_first)
+    assert consumer.finish() == [n for n in range(TOTAL) if n != BLOCKED + 1]
+    assert cancelled == [seq]
+
+
+def test_stats_count_only_the_running_message_and_recall_nothing(env, consumer):
+    consumer.start_prefetched()
+    stats = env.backend.admin.stats()
+    (group,) = stats.queues[0].groups
+    assert (group.acked, group.leased, group.waiting) == (BLOCKED, 1, TOTAL - BLOCKED - 1)
+    assert stats.queues[0].length == TOTAL - BLOCKED
+    assert stats.events["delivered"] == group.delivered == BLOCKED + 1
+    assert len(env.group.leases) > 1
+    assert consumer.finish() == list(range(TOTAL))
+    assert env.group.acked == env.group.delivered == TOTAL
+
+
+def test_bound_that_is_declared_during_a_run_ends_prefetching(env, consumer):
+    consumer.start_prefetched()
+    env.engine.declare("orders", {"max_length": TOTAL - BLOCKED + 1, "when_full": "reject"})
+    consumer.put([TOTAL])
+    assert consumer.finish() == list(range(TOTAL + 1))
+    assert all(consumer.leased[n] == [n] for n in range(BLOCKED + 1, TOTAL))
+
+
+@pytest.mark.parametrize("disposition", [Nack(), RELEASED])
+def test_message_that_another_consumer_returns_is_next(env, consumer, disposition):
+    consumer.put([99])
+    (lease,) = env.engine.claim(env.group)
+    consumer.start_prefetched()
+    env.engine.settle([(lease, disposition)])
+    assert consumer.finish() == [*range(BLOCKED + 1), 99, *range(BLOCKED + 1, TOTAL)]
+
+
+def test_close_without_a_drain_acknowledges_finished_messages(env, consumer):
+    consumer.start_prefetched()
+    env.backend.close()
+    env.until(lambda: env.group.acked == BLOCKED)
 
 
 def test_prefetched_message_can_be_settled_by_id(env, consumer):
@@ -223,6 +273,8 @@ def test_final_attempt_is_claimed_on_its_own(consumer):
         ({"prefetch": 7, "retry": RetryPolicy(max_attempts=1)}, {}, 7),
         ({"rate": "10000/s"}, {}, 1),
         ({}, {"max_crashes": 1}, 1),
+        ({}, {"max_length": 100, "when_full": "reject"}, 1),
+        ({"prefetch": 7}, {"max_length": 100, "when_full": "block"}, 1),
         ({}, {"max_length": 100, "when_full": "drop_oldest"}, 1),
     ],
 )

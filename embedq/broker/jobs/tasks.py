@@ -23,13 +23,23 @@ def get_job(engine: Core, seq: int) -> JobRecord | None:
     return engine.store.query(lambda db: job_queries.get_job(db, seq, engine.now_ms()))
 
 
+def observe_job(engine: Core, seq: int) -> JobRecord | None:
+    """Like `get_job`, with the real state of a prefetched job. Call it without the writer lock."""
+    record = get_job(engine, seq)
+    if record is None or record.state != "running":
+        return record
+    with engine.prefetched.recalled(engine.queues.get(record.queue), [record.seq]):
+        return get_job(engine, seq)
+
+
 def cancel_job(engine: Core, seq: int, *, force: bool) -> JobRecord | None:
     """Implement `Admin.job_cancel`."""
     record = get_job(engine, seq)
     if record is None or record.state in FINAL_STATES:
         return record
     queue = get_queue(engine, record.queue)
-    engine.writer.run(CancelJobTask(engine, queue, record.seq, force=force))
+    with engine.prefetched.recalled(queue, [record.seq]):
+        engine.writer.run(CancelJobTask(engine, queue, record.seq, force=force))
     return get_job(engine, seq)
 
 

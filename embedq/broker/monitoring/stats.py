@@ -118,13 +118,19 @@ def ensure_exact_counts(engine: Core) -> None:
 def group_stats(engine: Core, group: GroupState) -> GroupStats:
     """Return the statistics for one group."""
     ensure_exact_counts(engine)
+    engine.prefetched.settle_finished(group.queue)
+    return _group_stats(engine, group)
+
+
+def _group_stats(engine: Core, group: GroupState) -> GroupStats:
     index = group.index
+    counts = engine.prefetched.counts(group)
     return GroupStats(
         name=group.name,
-        waiting=group.waiting,
+        waiting=counts.waiting,
         delayed=sum(len(line.due_times) for line in (index.delayed, index.retries, index.keyed)),
-        leased=len(group.leases),
-        delivered=group.delivered,
+        leased=counts.leased,
+        delivered=counts.delivered,
         acked=group.acked,
         waiters=len(group.waiters),
         oldest_s=_group_age(engine, group),
@@ -156,8 +162,10 @@ def _age_of_first(engine: Core, queue: QueueState, after: int) -> float | None:
 def queue_stats(engine: Core, queue: QueueState) -> QueueStats:
     """Return the statistics for one queue and its groups."""
     ensure_exact_counts(engine)
+    engine.prefetched.settle_finished(queue)
     events = engine.events.queue_counts(queue.name) | queue.event_counts()
-    groups = tuple(group_stats(engine, group) for group in list(queue.groups))
+    groups = tuple(_group_stats(engine, group) for group in list(queue.groups))
+    events["delivered"] = sum(group.delivered for group in groups)
     if groups or not queue.stored or _has_failed(engine):
         oldest = max((g.oldest_s for g in groups if g.oldest_s is not None), default=None)
     else:
@@ -179,9 +187,11 @@ def queue_stats(engine: Core, queue: QueueState) -> QueueStats:
 def broker_stats(engine: Core, *, running: int = 0, stuck: int = 0) -> BrokerStats:
     """Return the host's statistics. The caller supplies its own `running` and `stuck` counts."""
     ensure_exact_counts(engine)
-    queues = list(engine.queues.values())
+    queues = tuple(queue_stats(engine, queue) for queue in list(engine.queues.values()))
+    counts = engine.events.counts()
+    counts.update({("delivered", queue.name): queue.events["delivered"] for queue in queues})
     events: dict[str, int] = {}
-    for (name, _), count in engine.events.counts().items():
+    for (name, _), count in counts.items():
         events[name] = events.get(name, 0) + count
     trouble = engine.store.stopped or engine.maintenance.last_error
     path = getattr(engine.store, "path", None)
@@ -194,6 +204,6 @@ def broker_stats(engine: Core, *, running: int = 0, stuck: int = 0) -> BrokerSta
         commits=engine.writer.groups,
         running=running,
         stuck=stuck,
-        queues=tuple(queue_stats(engine, queue) for queue in queues),
+        queues=queues,
         events=events,
     )

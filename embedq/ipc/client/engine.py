@@ -596,17 +596,21 @@ class RemoteEngine:
         waiter: Waiter | None = None,
         auto_renew: bool = False,
         ahead: bool = False,
+        prefetch: bool = False,
     ) -> ClaimResult:
         """Settle deliveries and claim messages in one request; see `Engine.settle_and_claim`.
 
         With `auto_renew`, the host renews the leases while this process is connected. With
-        `ahead`, they are prefetched and do not count as started until `started` is called.
+        `ahead`, they do not count as started until `started` is called. With `prefetch`, the host
+        may recall them until then.
         """
         pairs, excess = self._split(pairs)
         stale = self.settle(excess) if excess else []
         if waiter is not None and waiter.cancelled:
             limit = 0
-        build = self._build_claim(group, pairs, limit, lease_s, timeout, auto_renew=auto_renew)
+        build = self._build_claim(
+            group, pairs, limit, lease_s, timeout, auto_renew=auto_renew, prefetch=prefetch
+        )
         finish = partial(self._finish_claim, group, pairs, ahead=ahead, stale=stale)
         return self._request(build, finish, pairs, waiter)
 
@@ -624,7 +628,7 @@ class RemoteEngine:
             limit,
             lambda: self._finish_claim(group, pairs, submitted[0], ahead=True),
         )
-        build = self._build_claim(group, pairs, limit, None, 0.0, auto_renew=True)
+        build = self._build_claim(group, pairs, limit, None, 0.0, auto_renew=True, prefetch=True)
         self._connection.wait_until_sent(
             self._connection.send(build, fetch.on_response, on_created=submitted.append)
         )
@@ -641,13 +645,21 @@ class RemoteEngine:
         session: int | None = None,
         auto_renew: bool = False,
         ahead: bool = False,
+        prefetch: bool = False,
     ) -> ClaimResult:
         """Async variant of `settle_and_claim`. Cancellation releases any claimed messages."""
         pairs, excess = self._split(pairs)
         stale = await self.asettle(excess) if excess else []
         for_listener = session == self.listener_session
         build = self._build_claim(
-            group, pairs, limit, lease_s, timeout, auto_renew=auto_renew, for_listener=for_listener
+            group,
+            pairs,
+            limit,
+            lease_s,
+            timeout,
+            auto_renew=auto_renew,
+            prefetch=prefetch,
+            for_listener=for_listener,
         )
         finish = partial(self._finish_claim, group, pairs, ahead=ahead, stale=stale)
         return await self._arequest(build, finish, pairs)
@@ -723,12 +735,22 @@ class RemoteEngine:
         timeout: float | None,
         *,
         auto_renew: bool,
+        prefetch: bool,
         for_listener: bool = False,
     ) -> BuildRequest:
         dispositions = self._encode_dispositions(pairs)
         wait_ms, lease_ms = _to_ms(timeout), _to_ms(lease_s)
         return lambda n, seen: SettleAndClaim(
-            n, dispositions, group.id, limit, wait_ms, lease_ms, auto_renew, seen, for_listener
+            n,
+            dispositions,
+            group.id,
+            limit,
+            wait_ms,
+            lease_ms,
+            auto_renew,
+            seen,
+            for_listener,
+            prefetch,
         )
 
     def _encode_dispositions(self, pairs: SettlePairs) -> list[protocol.WireDisposition]:

@@ -112,7 +112,9 @@ class HeldLeases:
             for lease in leases:
                 lease.for_listener = for_listener
                 self._by_counter[lease.counter] = lease
-                group.leases[lease.seq] = lease
+                # A recalled lease can arrive after the one that has replaced it.
+                if group.leases.setdefault(lease.seq, lease).counter <= lease.counter:
+                    group.leases[lease.seq] = lease
         return leases
 
     def drop(self, leases: Iterable[Lease]) -> None:

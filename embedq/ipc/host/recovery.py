@@ -11,7 +11,7 @@ from typing import TYPE_CHECKING, Any, Final, NamedTuple
 from embedq.broker.aio import settle_crashed
 from embedq.broker.core import ExclusiveOpsTask
 from embedq.broker.crash_reports import crash_summary, describe_crash
-from embedq.broker.dispositions import ACK, RELEASED, Disposition, Nack
+from embedq.broker.dispositions import ACK, RELEASED, UNSTARTED, Disposition, Nack, Released
 from embedq.broker.engine import Engine
 from embedq.broker.idempotence import RequestLog
 from embedq.broker.lease_recovery import PresentedLease, ReissueTask
@@ -75,7 +75,7 @@ def classify_deliveries(
         disposition = result or _disposition(held, progress.get(counter), cause, report)
         if disposition is not None:
             pairs.append((held.lease, disposition))
-            released += disposition is RELEASED
+            released += isinstance(disposition, Released)
             if isinstance(disposition, Nack) and disposition.outcome is Outcome.TIMED_OUT:
                 timed_out.append(held.lease)
         elif held.lease.is_held:
@@ -88,7 +88,7 @@ def _disposition(
 ) -> Disposition | None:
     """Return a delivery's disposition, or None if it counts as a crash."""
     if progress is None:
-        return RELEASED
+        return RELEASED if held.lease.prefetched_by is None else UNSTARTED
     if progress is Progress.DONE:
         return ACK
     if progress is Progress.FAILED:
@@ -239,11 +239,12 @@ class SessionCleanup:
         return orphans
 
     async def release(self, session: Session, counters: list[int]) -> None:
-        """Release leases without counting an attempt."""
-        held = [session.leases[counter] for counter in counters if counter in session.leases]
+        """Release leases without counting an attempt, but acknowledge those that finished."""
+        held = [session.leases[counter].lease for counter in counters if counter in session.leases]
+        known = dict(session.outcomes([lease for lease in held if lease.prefetched_by]))
         session.settling.update(counters)
         try:
-            await self._engine.asettle([(each.lease, RELEASED) for each in held])
+            await self._engine.asettle([(lease, known.get(lease, RELEASED)) for lease in held])
         finally:
             session.remove_leases(counters)
 

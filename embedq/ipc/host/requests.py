@@ -11,7 +11,7 @@ from typing import Any, Final, NamedTuple
 from embedq.broker.aio import LoopWaiter, aput_idempotent, current_bridge
 from embedq.broker.claim import ClaimResult
 from embedq.broker.core import CompositeTask
-from embedq.broker.dispositions import RELEASED, Disposition
+from embedq.broker.dispositions import UNSTARTED, Disposition
 from embedq.broker.encoding import check_batch, plain_row
 from embedq.broker.engine import Engine
 from embedq.broker.idempotence import IdempotentPuts, IdempotentRowsPut
@@ -445,6 +445,7 @@ class RequestHandler:
             lease_s=None if request.lease_ms is None else request.lease_ms / 1000,
             timeout=None if request.wait_ms is None else request.wait_ms / 1000,
             session=session.id,
+            prefetch=session if request.prefetch and session.slots else None,
             waiter=session.waiters.get(request.n),
         )
 
@@ -489,7 +490,7 @@ class RequestHandler:
                 )
             )
         if undelivered:
-            await self._engine.asettle([(lease, RELEASED) for lease in undelivered])
+            await self._engine.asettle([(lease, UNSTARTED) for lease in undelivered])
         return wire_leases, size
 
     def _cancel(self, session: Session, request: protocol.Cancel) -> None:

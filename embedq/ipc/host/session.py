@@ -11,12 +11,18 @@ from typing import Final
 import msgspec
 
 from embedq.broker.aio import LoopWaiter
-from embedq.broker.dispositions import AckWithResult
+from embedq.broker.dispositions import AckWithResult, Disposition
 from embedq.broker.idempotence import RequestLog
 from embedq.broker.leases import is_unique_counter
 from embedq.broker.state import Lease
 from embedq.ipc import protocol
-from embedq.ipc.progress.table import Progress, decode_words, read_words, saved_results
+from embedq.ipc.progress.table import (
+    Progress,
+    decode_words,
+    read_outcomes,
+    read_words,
+    saved_results,
+)
 from embedq.ipc.protocol import Hello, LeaseToken, Response, WireDisposition
 from embedq.message import ErrorInfo
 
@@ -45,7 +51,7 @@ class SessionLease(msgspec.Struct, frozen=True):
 
 
 class Session:
-    """One client, across reconnects. Only `is_alive` may be called from other threads."""
+    """One client, across reconnects. Only `is_alive` and `outcomes` are thread-safe."""
 
     def __init__(
         self, hello: Hello, request_log: RequestLog, slots: int, *, recovering: bool = False
@@ -195,6 +201,10 @@ class Session:
         ]
         self.remove_leases(lost)
         return lost
+
+    def outcomes(self, leases: Sequence[Lease]) -> list[tuple[Lease, Disposition]]:
+        """Read the current state of prefetched deliveries. See `ProgressSource`."""
+        return [] if self.table_path is None else read_outcomes(self.table_path, leases)
 
     def progress(self, epoch: int) -> Mapping[int, Progress]:
         """Return the progress of each started delivery, by lease counter.

@@ -38,6 +38,8 @@ def open_recalls(folder: Path, epoch: int) -> Recalls | None:
 
 
 def remove_recalls(folder: Path) -> None:
-    """Remove all counter files. Only the host may call this. Raises OSError."""
+    """Retire and remove all counter files. Only the host may call this. Raises OSError."""
     for path in folder.glob(f"*{_SUFFIX}"):
+        if path.stem.isdecimal() and (recalls := open_recalls(folder, int(path.stem))):
+            recalls.retire()  # clients may still hold messages that they prefetched with it
         path.unlink(missing_ok=True)

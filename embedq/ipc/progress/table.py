@@ -19,7 +19,8 @@ from enum import IntEnum
 from pathlib import Path
 from typing import Final
 
-from embedq.broker.dispositions import AckWithResult, Disposition
+from embedq.broker.dispositions import ACK, UNSTARTED, AckWithResult, Disposition
+from embedq.broker.state import Lease
 from embedq.ipc.progress.results import ResultFile, read_results
 from embedq.storage.disk import locks
 from embedq.storage.fork import on_fork
@@ -265,6 +266,28 @@ def saved_results(path: str | Path, words: Iterable[int]) -> dict[int, AckWithRe
     """Return the job results by lease counter, given the slot values of a table."""
     slots = {word & ~FAILED_BIT: slot for slot, word in enumerate(words) if word & FAILED_BIT}
     return read_results(path, slots)
+
+
+def read_outcomes(path: str, leases: Sequence[Lease]) -> list[tuple[Lease, Disposition]]:
+    """Implement `ProgressSource.outcomes`. If the table is unreadable, all count as running."""
+    try:
+        words = read_slots(path) if leases else ()
+    except OSError:
+        return []
+    slots = {word: slot for slot, word in enumerate(words) if word}
+    outcomes: dict[int, Disposition] = {}
+    ended: dict[int, int] = {}
+    for lease in leases if words else ():
+        counter = lease.counter
+        if counter | DONE_BIT in slots:
+            outcomes[counter] = ACK
+        elif counter | FAILED_BIT in slots:
+            ended[counter] = slots[counter | FAILED_BIT]
+        elif counter not in slots:
+            outcomes[counter] = UNSTARTED
+    if ended:
+        outcomes.update(read_results(path, ended))
+    return [(lease, outcomes[lease.counter]) for lease in leases if lease.counter in outcomes]
 
 
 def read_slots(path: str | os.PathLike[str]) -> Sequence[int]:

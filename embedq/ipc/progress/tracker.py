@@ -11,7 +11,8 @@ from typing import TYPE_CHECKING, Any, Final, cast
 
 from embedq.broker.backend import Backend
 from embedq.broker.core import ExclusiveOpsTask
-from embedq.broker.dispositions import ACK, Released
+from embedq.broker.dispositions import ACK, UNSTARTED, Ack, Disposition, Released
+from embedq.broker.features import Feature
 from embedq.broker.recalls import Recalls
 from embedq.broker.settle import SettlePairs
 from embedq.broker.state import Lease
@@ -35,8 +36,7 @@ HOST_TOKEN_PREFIX: Final = b"prefetch"
 class HostTracker:
     """Records the progress of a host's prefetched deliveries and ignores others. Thread-safe.
 
-    The host prefetches under a separate session that has a progress table, as a client does. A
-    0.1.0 host that takes over therefore recovers the messages as those of a crashed client.
+    The host prefetches under a separate session that has a progress table, as a client does.
     """
 
     def __init__(self, engine: Engine) -> None:
@@ -45,6 +45,8 @@ class HostTracker:
         self._engine = engine
         self._table: ProgressTable | None = None
         self._slots: dict[Lease, int] = {}
+        #: The ack of each tracked delivery that has started, or None unless it has succeeded.
+        self._started: dict[Lease, Ack | None] = {}
         self._free: list[int] = []
         self._lock = threading.Lock()
 
@@ -60,7 +62,7 @@ class HostTracker:
         except (OSError, EmbedqError) as error:
             _log.warning("consumers will not prefetch: cannot create a progress table: %s", error)
             return
-        self.claim_options = {"session": session}
+        self.claim_options = {"session": session, "prefetch": self}
         self._free = list(range(SLOTS))
 
     def _open_session(self) -> int:
@@ -96,16 +98,25 @@ class HostTracker:
 
     def started(self, lease: Lease, /) -> None:
         """Record that a handler is about to receive a delivery."""
-        if self._table is not None:
-            self._table.start(self._slots.get(lease, -1), lease.counter)
+        slot = self._slots.get(lease)
+        if slot is not None:
+            self._started[lease] = None
+            if self._table is not None:
+                self._table.start(slot, lease.counter)
 
     def ended(self, pairs: SettlePairs) -> bool:
         """Record outcomes that are not committed yet, and return whether all are recoverable."""
         table, recoverable = self._table, True
-        if table is None:
-            return True
         for lease, disposition in pairs:
-            slot = self._slots.get(lease, -1)
+            slot = self._slots.get(lease)
+            if slot is None:
+                continue
+            if isinstance(disposition, Ack):
+                self._started[lease] = disposition
+            elif disposition is UNSTARTED:
+                self._started.pop(lease, None)
+            if table is None:
+                continue
             if disposition is ACK:
                 table.ack(slot, lease.counter)
             elif isinstance(disposition, Released):
@@ -115,16 +126,23 @@ class HostTracker:
                     recoverable &= table.finish(slot, lease.counter, disposition)
         return recoverable
 
+    def outcomes(self, leases: Sequence[Lease]) -> list[tuple[Lease, Disposition]]:
+        """Return the current state of prefetched deliveries. See `ProgressSource`."""
+        started = self._started.copy()
+        return [(lease, how) for lease in leases if (how := started.get(lease, UNSTARTED))]
+
     def forget(self, leases: Iterable[Lease]) -> None:
         """Free the slots of leases whose settlement has been committed."""
         slots = self._slots
         if not slots:
             return
         with self._lock:
-            # Reusing the same slots keeps the result file small.
-            self._free[:0] = [
-                slots.pop(lease) for lease in leases if lease in slots and not lease.is_held
-            ]
+            freed = []
+            for lease in leases:
+                if lease in slots and not lease.is_held:
+                    freed.append(slots.pop(lease))
+                    self._started.pop(lease, None)
+            self._free[:0] = freed  # reusing the same slots keeps the result file small
 
     def close(self) -> None:
         """Close the table. If deliveries are still open, keep the file for the next host."""
@@ -146,7 +164,7 @@ class ClientTracker:
     """The `HostTracker` interface for a client, whose session already has a progress table."""
 
     def __init__(self, backend: RemoteEngine) -> None:
-        self.claim_options: dict[str, Any] = {"ahead": True}
+        self.claim_options: dict[str, Any] = {"ahead": True, "prefetch": True}
         self.started = backend.started
         self.ended = backend.ended
         self._backend = backend
@@ -159,7 +177,9 @@ class ClientTracker:
                 table.sync()
 
     def recalls(self) -> Recalls | None:
-        """Return the current host's recall counters, or None if it does not share any."""
+        """Return the current host's recall counters, or None if it cannot recall messages."""
+        if not self._backend.supports(Feature.PREFETCH):
+            return None
         epoch, table = self._backend.epoch, self._backend.progress_table
         if table is not None and epoch != self._recalls[0]:
             folder = runtime_dir.resolve_runtime_dir(self._backend.path)
