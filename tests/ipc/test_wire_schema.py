@@ -1,8 +1,10 @@
 """Pin the wire schema of IPC version 2, which released processes depend on.
 
-`wire_v2.txt` was generated from release 0.1.0. It records what is transmitted: frame tags, the
+`wire_v2.txt` covers every frame and RPC method. It records what is transmitted: frame tags, the
 order, types and defaults of positional fields and arguments, the keys of maps, and RPC method
 names. Python names that are not transmitted are absent from it, so they can be renamed.
+
+Run `python -m tests.ipc.test_wire_schema` to append new lines. Never change a released line.
 """
 
 import inspect
@@ -68,7 +70,8 @@ def owner(line):
     return line.split()[0].split("[")[0].split("->")[0]
 
 
-RELEASED = set(Path(__file__).with_name("wire_v2.txt").read_text().splitlines())
+PINS = Path(__file__).with_name("wire_v2.txt")
+RELEASED = set(PINS.read_text().splitlines())
 
 
 def test_released_schema_is_unchanged():
@@ -79,3 +82,10 @@ def test_additions_to_released_frames_and_methods_are_optional():
     owners = set(map(owner, RELEASED))
     added = set(current_schema()) - RELEASED
     assert [line for line in added if line.endswith(" required") and owner(line) in owners] == []
+
+
+if __name__ == "__main__":
+    test_released_schema_is_unchanged()
+    test_additions_to_released_frames_and_methods_are_optional()
+    with PINS.open("a") as pins:
+        pins.writelines(f"{line}\n" for line in current_schema() if line not in RELEASED)

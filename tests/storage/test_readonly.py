@@ -7,7 +7,7 @@ import pytest
 
 from embedq.broker.host import open_engine
 from embedq.errors import InvalidOption, NotAnEmbedqFile, SchemaTooNew, StoreCorrupt
-from embedq.storage.read.readonly import ReadOnlyStore, collect_stats
+from embedq.storage.read.readonly import ReadOnlyStore
 
 
 @pytest.fixture
@@ -28,7 +28,7 @@ def test_reading_a_closed_database_creates_no_files(path):
     before = names(path)
     view = ReadOnlyStore(path)
     assert [stored.body for stored in view.range(1, 0, 9)] == [b"0", b"1", b"2", b"3", b"4"]
-    assert collect_stats(view, alive=False).queues[0].stored == 5
+    assert view.counts(alive=False).queues[0].stored == 5
     assert names(path) == before
 
 

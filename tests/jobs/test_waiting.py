@@ -1,0 +1,46 @@
+"""Waits for a job in the host and in a client, and reads after `stop`."""
+
+import asyncio
+
+import pytest
+
+from embedq import Broker
+from tests.app.harness import wait_until
+from tests.processes import TIMEOUT_S
+
+
+@pytest.mark.parametrize("role", ["host", "client"])
+def test_waits_end_with_their_timeout_or_the_job_and_leave_no_waiter(tmp_path, role):
+    with Broker(tmp_path / "q.db") as host, Broker(tmp_path / "q.db") as client:
+        broker = host if role == "host" else client
+        waiters = host.backend.job_waiters
+        handle = broker.job(abs, name="abs").using(delay="1h").enqueue(1)
+        seq = broker.backend.ids.decode(handle.id)
+        with pytest.raises(TimeoutError):
+            handle.result(0.02)
+        with pytest.raises(TimeoutError):
+            asyncio.run(handle.aresult(0.02))
+        wait_until(lambda: not waiters.seqs())
+
+        async def cancel_one_wait_and_then_the_job():
+            first, *others = [
+                asyncio.create_task(broker.backend.acall("job_wait", seq, 60)) for _ in range(50)
+            ]
+            await asyncio.to_thread(wait_until, waiters.seqs)
+            first.cancel()
+            assert not any(each.done() for each in others)
+            await handle.acancel()
+            await asyncio.gather(*others)
+
+        asyncio.run(asyncio.wait_for(cancel_one_wait_and_then_the_job(), TIMEOUT_S / 2))
+        wait_until(lambda: not waiters.seqs())
+
+
+@pytest.mark.parametrize("in_memory", [False, True])
+def test_stopped_broker_lists_jobs_and_schedules(tmp_path, in_memory):
+    with Broker(":memory:" if in_memory else tmp_path / "q.db") as broker:
+        job = broker.schedule(every="365d", args=[1])(broker.job(abs, name="abs"))
+        job.enqueue(-1).result(TIMEOUT_S)
+        jobs, schedules = broker.jobs.list(), broker.jobs.schedules()
+    assert len(jobs) == len(schedules) == 1
+    assert (broker.jobs.list(), broker.jobs.schedules()) == (jobs, schedules)
