@@ -31,15 +31,12 @@ class OfflineAdmin:
 
     def __init__(self, store: DatabaseReader) -> None:
         self._store = store
+        self.queues = store.queues
         self.dead_rows = store.dead
         self.dead_letter = store.dead_letter
         self.job_get = store.job_get
         self.job_list = store.job_list
         self.schedule_list = store.schedule_list
-
-    def queues(self) -> list[str]:
-        """Return the names of all queues."""
-        return [row.name for row in self._store.catalogue()[0]]
 
     def info(self, queue: str) -> QueueInfo:
         """Return the settings and groups of a queue."""

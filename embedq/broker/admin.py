@@ -30,6 +30,7 @@ from embedq.broker.jobs.waiting import await_job, wait_for_job
 from embedq.broker.limits.limiter import limits_of, set_limits
 from embedq.broker.limits.options import DeliveryLimit
 from embedq.broker.monitoring.consumer_metrics import ConsumerMetrics
+from embedq.broker.monitoring.counts_report import CountsReport, host_counts
 from embedq.broker.monitoring.delivery_status import DeliveryStatus, summarize_deliveries
 from embedq.broker.monitoring.processes import ProcessInfo
 from embedq.broker.monitoring.stats import (
@@ -58,7 +59,7 @@ from embedq.broker.successors import KeyHead, claim_successors, settle_successor
 from embedq.errors import InvalidOption
 from embedq.policy import QueuePolicy
 from embedq.storage.ops import MarkJobQueue, SaveProgress, SaveStep, SetExpiry
-from embedq.storage.read import jobs as job_queries, scan
+from embedq.storage.read import browse, jobs as job_queries, scan
 from embedq.storage.read.jobs import (
     JOB_GROUP,
     JobProgress,
@@ -66,7 +67,7 @@ from embedq.storage.read.jobs import (
     ScheduleDefinition,
     ScheduleRecord,
 )
-from embedq.storage.rows import DeadRow, Stored
+from embedq.storage.rows import DeadRow, DeliveryRow, Stored
 from embedq.storage.staged import Part
 
 F = TypeVar("F", bound=Callable[..., Any])
@@ -436,6 +437,28 @@ class Admin:
     def schedule_remove(self, name: str) -> None:
         """Delete a schedule."""
         schedules.remove_schedule(self._engine, name)
+
+    # Stored data, for commands that cannot read the file
+
+    @requires(Feature.REMOTE_LISTING)
+    def stored_counts(self) -> CountsReport:
+        """Count the stored messages and dead letters of all queues."""
+        return host_counts(self._engine)
+
+    @requires(Feature.REMOTE_LISTING)
+    def message_page(self, queue: int, after: int, limit: int) -> list[Stored]:
+        """Return the next messages of the queue with this id, as far as they fit in a response."""
+        return self._engine.reader.read(browse.message_page, queue, after, limit)
+
+    @requires(Feature.REMOTE_LISTING)
+    def dead_page(self, queue: int, after: int, limit: int) -> list[DeadRow]:
+        """Like `dead_rows`, but return only as many dead letters as fit in a response."""
+        return self._engine.reader.read(browse.dead_page, queue, after, limit)
+
+    @requires(Feature.REMOTE_LISTING)
+    def deliveries(self, seqs: list[int]) -> list[DeliveryRow]:
+        """Return the deliveries of some messages."""
+        return self._engine.reader.deliveries(seqs)
 
     # Two-phase writes; see the `staging` module
 

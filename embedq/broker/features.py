@@ -20,6 +20,7 @@ class Feature(Enum):
     PROTOCOL_DEFAULTS = "replaceable queue defaults of network protocols"
     PREFETCH = "prefetching"
     QUEUE_DELETION = "deleting queues"
+    REMOTE_LISTING = "listing queues and messages over TCP"
     SEEK = "reading or moving a group's position"
     SUCCESSORS = "claiming several messages of an ordering key"
 

@@ -13,6 +13,8 @@ from contextlib import closing, contextmanager
 from pathlib import Path
 from typing import TYPE_CHECKING, Final, TypeGuard
 
+import click
+
 from embedq.cli.options import GlobalOptions
 from embedq.cli.output import Progress
 from embedq.clock import Clock, SystemClock
@@ -21,11 +23,13 @@ from embedq.ipc.address import is_address
 
 if TYPE_CHECKING:
     from embedq.app.settings import Settings
+    from embedq.broker.admin import QueueInfo
     from embedq.broker.backend import Backend, QueueHandle
     from embedq.broker.engine import Engine
+    from embedq.cli.remote_reader import RemoteReader
     from embedq.ipc.client.engine import RemoteEngine
+    from embedq.storage.read.reader import StoredQueue
     from embedq.storage.read.readonly import ReadOnlyStore
-    from embedq.storage.rows import QueueRow
 
 MEMORY: Final = ":memory:"
 
@@ -115,6 +119,15 @@ def open_readonly(common: GlobalOptions) -> ReadOnlyStore:
     return ReadOnlyStore(existing_path(common))
 
 
+def open_reader(common: GlobalOptions) -> ReadOnlyStore | RemoteReader:
+    """Like `open_readonly`, but connect to a remote host until the command ends."""
+    from embedq.cli.remote_reader import RemoteReader  # noqa: PLC0415
+
+    if not is_address(load_settings(common).path):
+        return open_readonly(common)
+    return RemoteReader(click.get_current_context().with_resource(open_backend(common)))
+
+
 @contextmanager
 def open_backend(
     common: GlobalOptions, *, create: bool = False, clock: Clock | None = None
@@ -136,9 +149,7 @@ def open_backend(
 
 def is_local(backend: Backend) -> TypeGuard[Engine]:
     """Return True if this process is the host."""
-    from embedq.broker.engine import Engine  # noqa: PLC0415
-
-    return isinstance(backend, Engine)
+    return backend.local_engine is not None
 
 
 def _try_connect(path: str) -> RemoteEngine | None:
@@ -236,10 +247,9 @@ def queue_not_found(name: str, names: list[str]) -> QueueNotFound:
     return QueueNotFound(f"queue {name!r} does not exist", hint=hint)
 
 
-def find_queue(view: ReadOnlyStore, name: str) -> QueueRow:
-    """Return a queue's stored row, or raise QueueNotFound."""
-    rows, _ = view.catalogue()
-    for row in rows:
-        if row.name == name:
-            return row
-    raise queue_not_found(name, [row.name for row in rows])
+def find_queue(view: ReadOnlyStore | RemoteReader, name: str) -> StoredQueue | QueueInfo:
+    """Return a queue, or raise QueueNotFound with the existing names as a hint."""
+    names = view.queues()
+    if name not in names:
+        raise queue_not_found(name, names)
+    return view.queue(name)

@@ -36,7 +36,7 @@ def test_commands_work_with_a_remote_host(embedq, tmp_path, monkeypatch):
         broker.wait_until_served()
         embedq.ok("put", "orders", "one", "--db", endpoint)
         assert embedq.ok("get", "orders", "--db", endpoint) == "one"
-        code, error = embedq.error("peek", "orders", "--db", endpoint)
+        code, error = embedq.error("check", "--db", endpoint)
     assert (code, error["code"]) == (2, "invalid_option")
     assert "the host's machine" in error["hint"]
 

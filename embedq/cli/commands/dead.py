@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from collections.abc import Callable
 from contextlib import suppress
-from typing import TYPE_CHECKING, Any, Final, NamedTuple, TypeVar
+from typing import TYPE_CHECKING, Any, Final, TypeVar
 
 import click
 
@@ -33,9 +33,9 @@ from embedq.support.printable import escape_controls
 if TYPE_CHECKING:
     from embedq.broker.dead_letters import DeadLetterReader
     from embedq.broker.redaction import Redact
+    from embedq.cli.remote_reader import RemoteReader
     from embedq.message import AttemptRecord, DeadLetter, Receipt
     from embedq.storage.read.readonly import ReadOnlyStore
-    from embedq.storage.rows import GroupRow
 
 F = TypeVar("F", bound=Callable[..., Any])
 
@@ -67,21 +67,12 @@ def _parse_filters(filters: dict[str, str | None]) -> dict[str, Any]:
     return {**filters, "since": parse_past_time(filters["since"], "--since")}
 
 
-class _QueueInfo(NamedTuple):
-    """A queue handle built from a read-only view."""
-
-    id: int
-    name: str
-    groups: list[GroupRow]
-
-
-def _reader(view: ReadOnlyStore, queue: str, redact: Redact | None) -> DeadLetterReader:
+def _reader(
+    view: ReadOnlyStore | RemoteReader, queue: str, redact: Redact | None
+) -> DeadLetterReader:
     from embedq.broker.dead_letters import DeadLetterReader  # noqa: PLC0415
 
-    row = find_queue(view, queue)
-    groups = [group for group in view.catalogue()[1] if group.queue == row.id]
-    info = _QueueInfo(row.id, row.name, groups)
-    return DeadLetterReader(info, view, view.ids, view.now_ms, lambda: redact)
+    return DeadLetterReader(find_queue(view, queue), view, view.ids, view.now_ms, lambda: redact)
 
 
 @click.command("list")
@@ -101,8 +92,8 @@ def list_letters(
     common: GlobalOptions, /, queue: str | None, limit: int, after: str, **filters: str | None
 ) -> None:
     """List the dead letters of QUEUE, or of all queues, oldest first."""
-    view = database.open_readonly(common)
-    names = [queue] if queue is not None else [row.name for row in view.catalogue()[0]]
+    view = database.open_reader(common)
+    names = [queue] if queue is not None else view.queues()
     criteria = _parse_filters(filters)
     redact = database.load_settings(common).redact
     readers = [_reader(view, name, redact) for name in names]
@@ -173,7 +164,7 @@ def show(common: GlobalOptions, queue: str, id: str, group: str | None, *, raw: 
     setting is applied to error texts and headers, but not to the body.
     """
     redact = database.load_settings(common).redact
-    letter = _find(_reader(database.open_readonly(common), queue, redact), queue, id, group)
+    letter = _find(_reader(database.open_reader(common), queue, redact), queue, id, group)
     if raw:
         output.write_bytes(letter.body)
     elif common.json:

@@ -18,6 +18,7 @@ from typing import Any, Final, NamedTuple
 import click
 import msgspec
 
+from embedq.broker.admin import QueueInfo
 from embedq.broker.dead_letters import decode_attempts
 from embedq.broker.redaction import Redact, safe_redactor
 from embedq.cli import database, output
@@ -28,8 +29,8 @@ from embedq.errors import InvalidOption
 from embedq.lifecycle import Outcome
 from embedq.message import ErrorInfo
 from embedq.payload import content_type
+from embedq.storage.read.reader import StoredQueue
 from embedq.storage.read.readonly import ReadOnlyStore
-from embedq.storage.rows import QueueRow
 from embedq.storage.schema import APPLICATION_ID
 from embedq.support.printable import escape_controls
 
@@ -163,17 +164,19 @@ class _Dataset(NamedTuple):
     table: str
     noun: str
     columns: list[str]
-    read: Callable[[ReadOnlyStore, QueueRow, int, Redact], Iterator[Record]]
+    read: Callable[[ReadOnlyStore, StoredQueue | QueueInfo, int, Redact], Iterator[Record]]
 
 
-def _messages(view: ReadOnlyStore, queue: QueueRow, since_ms: int, _: Redact) -> Iterator[Record]:
+def _messages(
+    view: ReadOnlyStore, queue: StoredQueue | QueueInfo, since_ms: int, _: Redact
+) -> Iterator[Record]:
     for message in view.iter_messages(queue.id):
         if message.put_at >= since_ms:
             yield json_message(view.ids, queue.name, message)
 
 
 def _dead_letters(
-    view: ReadOnlyStore, queue: QueueRow, since_ms: int, redact: Redact
+    view: ReadOnlyStore, queue: StoredQueue | QueueInfo, since_ms: int, redact: Redact
 ) -> Iterator[Record]:
     groups = {group.id: group.name for group in view.catalogue()[1]}
     for row in view.iter_dead_letters(queue.id):
@@ -203,7 +206,7 @@ def _dead_letters(
 
 
 def _history(
-    view: ReadOnlyStore, queue: QueueRow, since_ms: int, redact: Redact
+    view: ReadOnlyStore, queue: StoredQueue | QueueInfo, since_ms: int, redact: Redact
 ) -> Iterator[Record]:
     for row in view.iter_history(queue.id):
         if row.ended >= since_ms:

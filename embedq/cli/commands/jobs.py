@@ -36,7 +36,7 @@ from embedq.support.printable import escape_controls
 @pass_global_options
 def list_jobs(common: GlobalOptions, /, before: str | None, **filters: Any) -> None:  # noqa: ANN401
     """List jobs, newest first."""
-    view = database.open_readonly(common)
+    view = database.open_reader(common)
     now, seq = view.now_ms(), None if before is None else job_seq(view.ids, before)
     records = view.job_list(before=seq, **filters)
     _redact(common, records)
@@ -64,7 +64,7 @@ def list_jobs(common: GlobalOptions, /, before: str | None, **filters: Any) -> N
 @pass_global_options
 def show(common: GlobalOptions, job_id: str) -> None:
     """Show a job's arguments, progress, steps, and result or error."""
-    view = database.open_readonly(common)
+    view = database.open_reader(common)
     seq = job_seq(view.ids, job_id)
     record = existing(view.job_get(seq), job_id)
     _redact(common, [record])

@@ -21,7 +21,7 @@ def list_schedules(common: GlobalOptions) -> None:
 
     A schedule becomes overdue when no running process declares it.
     """
-    view = database.open_readonly(common)
+    view = database.open_reader(common)
     records = view.schedule_list()
     statuses = [schedule_status(record, view.ids, view.now_ms()) for record in records]
     if common.json:

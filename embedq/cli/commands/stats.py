@@ -22,9 +22,9 @@ from embedq.cli.formatting import (
     truncate,
 )
 from embedq.cli.options import GlobalOptions, global_options, pass_global_options
+from embedq.cli.remote_reader import RemoteReader
 from embedq.cli.values import parse_identifier
 from embedq.message import ErrorInfo
-from embedq.storage.read import browse
 
 if TYPE_CHECKING:
     from embedq.broker.redaction import Redact
@@ -56,7 +56,7 @@ def peek(common: GlobalOptions, queue: str, count: int, after: str | None, *, fu
     This includes leased, delayed and retained messages. If there are several consumer groups,
     ATTEMPTS is the highest count and LAST ERROR is the most recent error of any group.
     """
-    view = database.open_readonly(common)
+    view = database.open_reader(common)
     row = find_queue(view, queue)
     start = parse_identifier(after) if after not in (None, "0") else 0
     messages = view.range(
@@ -115,9 +115,8 @@ def queues(common: GlobalOptions) -> None:
 
     MESSAGES counts the messages that at least one group has not settled.
     """
-    snapshot, owner = _read_counts(common)
+    snapshot, dead, owner = _read_counts(common)
     if common.json:
-        dead = _dead_letter_counts(common, snapshot)
         data = [_json_queue(queue, snapshot, dead) for queue in snapshot.queues]
         output.print_json({**_json_head(snapshot, owner), "queues": data})
         return
@@ -154,11 +153,10 @@ def stats(common: GlobalOptions, queue: str | None) -> None:
     leased when a host crashed and will be redelivered. LEASED messages are being handled now.
     DEAD counts dead letters; list them with `embedq dead list`.
     """
-    snapshot, owner = _read_counts(common)
+    snapshot, dead, owner = _read_counts(common)
     chosen = [each for each in snapshot.queues if queue in {None, each.name}]
     if queue is not None and not chosen:
         raise database.queue_not_found(queue, [each.name for each in snapshot.queues])
-    dead = _dead_letter_counts(common, snapshot)
     if common.json:
         data = [_json_queue(each, snapshot, dead) for each in chosen]
         output.print_json({**_json_head(snapshot, owner), "queues": data})
@@ -185,19 +183,15 @@ def _group_rows(
         yield (queue.name, ABSENT, "", "", "", "", number(other_dead), "")
 
 
-def _dead_letter_counts(common: GlobalOptions, snapshot: OfflineStats) -> _DeadCounts:
-    if not any(queue.dead for queue in snapshot.queues):
-        return {}
-    return database.open_readonly(common).read(browse.dead_letter_counts)
+def _read_counts(common: GlobalOptions) -> tuple[OfflineStats, _DeadCounts, Owner | None]:
+    from embedq.broker.monitoring.counts_report import counts_report  # noqa: PLC0415
 
-
-def _read_counts(common: GlobalOptions) -> tuple[OfflineStats, Owner | None]:
-    from embedq.storage.disk.lockfile import owner_of  # noqa: PLC0415
-
-    view = database.open_readonly(common)
-    owner = owner_of(view.path)
-    alive = owner is not None and owner.alive
-    return view.counts(alive=alive), owner
+    view = database.open_reader(common)
+    if isinstance(view, RemoteReader):
+        report = view.stored_counts()
+    else:
+        report = counts_report(view, view.path, view.signature)
+    return report.counts, report.dead, report.owner
 
 
 def _age(at: int | None, snapshot: OfflineStats) -> float | None:

@@ -184,11 +184,21 @@ def dead_letter_counts(db: Connection) -> dict[tuple[str, str], int]:
     return {(queue, group): count for queue, group, count in db.execute(_DEAD_BY_GROUP)}
 
 
+def message_page(db: Connection, queue: int, after: int, limit: int) -> list[Stored]:
+    """Return one page of a queue's messages, in put order."""
+    return list(map(Stored._make, read_page(db, sql.RANGE, queue, after, limit)))
+
+
+def dead_page(db: Connection, queue: int, after: int, limit: int) -> list[DeadRow]:
+    """Return one page of a queue's dead letters, oldest first."""
+    return list(map(DeadRow._make, read_page(db, sql.DEAD_LIST, queue, after, limit)))
+
+
 def read_page(db: Connection, statement: str, *parameters: int) -> list[tuple[Any, ...]]:
-    """Return the first rows of a statement whose last parameter is its LIMIT."""
+    """Return the first rows of a statement, until they reach `PAGE_BYTES`."""
     page = []
     size = 0
-    with closing(db.execute(statement, (*parameters, PAGE_ROWS))) as cursor:
+    with closing(db.execute(statement, parameters)) as cursor:
         for row in cursor:
             page.append(row)
             size += sum(len(value) for value in row if type(value) is bytes)

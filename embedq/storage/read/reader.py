@@ -62,6 +62,10 @@ class DatabaseReader:
         """Return the wall clock in milliseconds."""
         return int(self._clock.time() * 1000)
 
+    def queues(self) -> list[str]:
+        """Return the names of all queues."""
+        return [row.name for row in self.catalogue()[0]]
+
     def queue(self, name: str) -> StoredQueue:
         """Return a queue, or raise QueueNotFound."""
         found = self.read(browse.queue_by_name, name)
@@ -138,7 +142,7 @@ class DatabaseReader:
     ) -> Iterator[tuple[Any, ...]]:
         """Yield the rows of a statement whose leading columns are its sort key."""
         last = self.read(lambda db: db.execute(last_query).fetchone()[0]) or 0
-        while page := self.read(browse.read_page, statement, queue, *after):
+        while page := self.read(browse.read_page, statement, queue, *after, browse.PAGE_ROWS):
             for row in page:
                 if row[0] > last:
                     return
