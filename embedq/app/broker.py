@@ -135,7 +135,7 @@ class Broker:
 
     def forked_in_child(self) -> None:
         """Mark the broker as not running in a forked child. embedq calls this after a fork."""
-        self._signals = self.loop = None
+        self._signals = self.loop = self.consumers.stop_application = None
         _running.discard(self)
 
     @property
@@ -511,7 +511,9 @@ class Broker:
         """
         self._start(None)
 
-    def _start(self, loop: asyncio.AbstractEventLoop | None) -> ConsumerManager:
+    def _start(
+        self, loop: asyncio.AbstractEventLoop | None, signals: Signals | None = None
+    ) -> ConsumerManager:
         from embedq.app.process_reporter import ProcessReporter  # noqa: PLC0415
 
         self.holder.check_fork()
@@ -521,12 +523,15 @@ class Broker:
                 raise UsageError(f"{self!r} is already running", hint="start the broker only once")
             node = self.holder.open(reopen=True)
             runner = self.holder.runtime.consumer_manager(node, self.consumers, loop)
+            if signals is not None:  # before the first handler, which may call `stop`
+                self._signals, runner.request_stop = signals, self._request_stop
             self._set_runner(runner, loop)
         try:
             warn_about_old_handlers(self, list(_running))
             runner.start()
             runner.add_service(ProcessReporter(node.backend, runner, self._listener_stats))
         except BaseException:
+            self._signals = None
             self._set_runner(None)
             runner.stop()
             raise
@@ -548,7 +553,7 @@ class Broker:
         """Wait for running handlers to finish, then close the database.
 
         While `run` is active, this only asks it to shut down and returns immediately, which is
-        safe from any thread, message handler or signal handler.
+        safe from any thread, message handler or signal handler. No further handler starts.
 
         Args:
             grace: How long handlers and listener clients may take to finish. The default is the
@@ -562,9 +567,8 @@ class Broker:
                 handlers' event loop, or from a signal handler that interrupted a broker call.
         """
         self.holder.check_fork()
-        node, signals = self.holder.current, self._signals  # another thread may be stopping too
-        if signals is not None:
-            signals.stop()
+        node = self.holder.current  # another thread may be stopping too
+        if self._request_stop():
             return None
         if node is not None:
             node.check_caller()
@@ -576,6 +580,20 @@ class Broker:
             return None if runner is None else runner.drain(seconds)
         finally:
             self._close()
+
+    def _request_stop(self) -> bool:
+        """Ask `run` to shut down. Return False if it is not active in this process."""
+        if self.consumers.stop_application is not None:
+            self.consumers.stop_application()
+        signals = self._signals
+        if signals is not None:
+            self._halt()
+            signals.stop()
+        return signals is not None
+
+    def _halt(self) -> None:
+        if (runner := self._runner) is not None:
+            runner.halt()
 
     def join(self, timeout: Duration | None = None) -> None:
         """Wait until this broker's consumers have no ready, running or retrying messages.
@@ -640,9 +658,8 @@ class Broker:
         seconds = self.settings.grace_or(grace)
         self._set_listener_grace(grace)
         burst = self.holder.runtime.prepare_run(self._finish_burst, burst=burst)
-        with Signals() as signals:
-            runner = self._start(None)
-            self._signals = signals
+        with Signals(self._halt) as signals:
+            runner = self._start(None, signals)
             try:
                 with (
                     self.holder.node.stop_on_failure(signals.stop),
@@ -668,6 +685,7 @@ class Broker:
 
     def _close(self) -> None:
         runner, node = self._runner, self.holder.current
+        self._halt()  # at interpreter exit, there has been no drain
         self._set_runner(None)
         try:
             if self._listeners is not None:
@@ -765,9 +783,13 @@ class Broker:
 
     async def astop(self, grace: Duration | None = None) -> Report | None:
         """Async version of `stop`."""
-        runner = self._runner
-        if runner is not None and self._signals is None:
+        self.holder.check_fork()
+        if self._request_stop():
+            return None
+        if (runner := self._runner) is not None:
             runner.check_caller(blocks=False)
+            self.settings.grace_or(grace)  # an invalid value must not halt the consumers
+            runner.halt()
         return await self._astop(grace)
 
     _astop = async_variant(stop)

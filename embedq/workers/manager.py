@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import asyncio
 import threading
-from collections.abc import Iterable, Sequence
+from collections.abc import Callable, Iterable, Sequence
 from contextlib import suppress
 from typing import TYPE_CHECKING
 
@@ -57,6 +57,9 @@ class ConsumerManager:
         self._loop = loop
         self._rng = rng
         self._application = application
+        #: Called when a handler in a worker process stops the broker. Set it before `start`.
+        self.request_stop: Callable[[], object] | None = None
+        self._halted = False
         self._loop_thread: LoopThread | None = None
         self._notifier = Notifier()
         self._metrics = MetricsReporter(backend)
@@ -141,6 +144,8 @@ class ConsumerManager:
             isinstance(pool, ThreadPool) and runner.needs_monitoring
         ):
             self.monitor.add(pool, spec.timeout)
+        if self._halted:
+            pool.halt()
         pool.start()
         kind = "async" if spec.signature.is_async else "thread"
         runner.emit(
@@ -174,7 +179,7 @@ class ConsumerManager:
                 hint="remove pool= and start the application several times (`embedq run`), or "
                 "run the pool on the host's machine",
             )
-        return ProcessPool(runner, self._application, self._notifier)
+        return ProcessPool(runner, self._application, self._notifier, self.request_stop)
 
     def _event_loop(self) -> asyncio.AbstractEventLoop:
         if self._loop is not None:
@@ -204,6 +209,16 @@ class ConsumerManager:
                     hint="use `await broker.astop()`",
                 )
 
+    def halt(self) -> None:
+        """Prevent further handlers from starting, before a drain. Safe in a signal handler.
+
+        A drain reaches the pools only after milliseconds, in which hundreds of prefetched messages
+        could start.
+        """
+        self._halted = True
+        for pool in self.pools:
+            pool.halt()
+
     def drain(self, grace_s: float = GRACE_S, *, reason: str = "stop") -> Report:
         """Stop claiming, wait up to `grace_s` for handlers, and release unfinished messages.
 
@@ -218,6 +233,7 @@ class ConsumerManager:
             self._ended.wait()
             assert self._report is not None  # noqa: S101 - set before `ended`
             return self._report
+        self.halt()
         if self._grace_ended:
             drain.end_grace_period()
         for service in self._services:
@@ -253,6 +269,7 @@ class ConsumerManager:
 
         Cancellation ends the grace period, and propagates once the drain has finished.
         """
+        self.halt()
         work = asyncio.get_running_loop().run_in_executor(
             None, lambda: self.drain(grace_s, reason=reason)
         )

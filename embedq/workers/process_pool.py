@@ -42,7 +42,7 @@ from embedq.workers.supervision import (
 )
 from embedq.workers.timeout_monitor import Notifier
 from embedq.workers.worker_context import EXIT_UNGUARDED, WORKER_NAME_PREFIX
-from embedq.workers.worker_status import CELLS, Notification, SignalAction, WorkerStatus
+from embedq.workers.worker_status import CELLS, HaltFlag, Notification, SignalAction, WorkerStatus
 
 #: Seconds between the signals sent to a handler that has timed out.
 ESCALATION_S: Final = 0.75
@@ -145,7 +145,7 @@ class WorkerHandle:
         self._crash_log = b""
         self._status = WorkerStatus([0.0] * CELLS)
 
-    def start(self, setup: Sequence[str] = ()) -> None:
+    def start(self, halt_flag: HaltFlag, setup: Sequence[str] = ()) -> None:
         """Spawn the process. It calls the `setup` functions before it imports the handler."""
         spec, application = self._spec, self._application
         self._session = secrets.token_bytes(16)
@@ -167,7 +167,7 @@ class WorkerHandle:
         self._status = WorkerStatus(context.RawArray("d", CELLS))
         self._pipe, pipe = context.Pipe()
         self._crash_pipe, fatal = context.Pipe(duplex=False)
-        channels = worker_process.WorkerChannels(pipe, fatal, self._status.cells)
+        channels = worker_process.WorkerChannels(pipe, fatal, self._status.cells, halt_flag)
         process = context.Process(target=worker_process.main, args=(config, channels), name=name)
         # Handlers may start processes, which multiprocessing forbids in a daemon.
         process.daemon = False
@@ -331,9 +331,15 @@ class WorkerHandle:
 
 
 class ProcessPool:
-    """The worker processes of one consumer."""
+    """The worker processes of one consumer. See `ConsumerManager` for `request_stop`."""
 
-    def __init__(self, runner: Runner, application: Application, notifier: Notifier) -> None:
+    def __init__(
+        self,
+        runner: Runner,
+        application: Application,
+        notifier: Notifier,
+        request_stop: Callable[[], object] | None = None,
+    ) -> None:
         self.runner = runner
         self.spec = runner.spec
         self.stuck = 0
@@ -341,6 +347,9 @@ class ProcessPool:
         self.ended = False
         self._application = application
         self._notifier = notifier
+        self._request_stop = request_stop
+        cell = multiprocessing.get_context("spawn").RawArray("d", 1)
+        self._halt_flag = HaltFlag(cell, handlers_may_set=request_stop is not None)
         self._emit = runner.emit
         self._forward_event = runner.backend.events.emit
         self._monotonic = runner.backend.monotonic
@@ -420,6 +429,10 @@ class ProcessPool:
             self._recycle_one()
 
     def _apply_stage(self) -> None:
+        if self._halt_flag.cell[0] and not self._requested_stage:  # A handler has called stop().
+            self.close()
+            if self._request_stop is not None:
+                self._request_stop()
         stage = self._requested_stage
         # Without a host, a worker waits indefinitely for its last request. The next host reads
         # the outcomes of its messages from the progress table.
@@ -453,7 +466,7 @@ class ProcessPool:
             with _spawn_lock, _allow_children(), _valid_working_directory(self._directories):
                 multiprocessing.set_executable(python_executable())
                 _block_sigint()
-                worker.start(self.runner.hooks.worker_setup)
+                worker.start(self._halt_flag, self.runner.hooks.worker_setup)
         except Exception as error:  # noqa: BLE001 - reported, then retried with backoff
             self._report_startup_error(
                 worker, f"cannot spawn the process: {type(error).__name__}: {error}"
@@ -525,6 +538,7 @@ class ProcessPool:
                 return
 
     def _reap(self, worker: WorkerHandle) -> None:
+        self._apply_stage()  # A worker that has seen the halt flag has exited on request.
         result = worker.reap()
         self._finished += worker.status.finished
         self._released += worker.status.released
@@ -578,6 +592,11 @@ class ProcessPool:
     def uses_current_loop(self) -> bool:
         """Return False, because handlers run in other processes."""
         return False
+
+    def halt(self) -> None:
+        """See `ConsumerManager.halt`."""
+        self.close()
+        self._halt_flag.cell[0] = 1
 
     def close(self) -> None:
         """Stop spawning, and let each worker exit after its current message."""

@@ -357,6 +357,8 @@ class Consumers:
         self.set_path = set_path
         self.services: list[Service] = []
         self.hooks = Hooks()
+        #: In a worker process under `Broker.run`, asks the application to stop.
+        self.stop_application: Callable[[], None] | None = None
         self._all.add(self)
         self._lock = threading.Lock()
         self._by_group: dict[tuple[str, str], list[ConsumerSpec]] = {}

@@ -17,7 +17,7 @@ from time import perf_counter
 from typing import Any, Final
 
 from embedq.broker.backend import Backend
-from embedq.broker.dispositions import RELEASED
+from embedq.broker.dispositions import RELEASED, UNSTARTED
 from embedq.broker.state import Lease
 from embedq.workers.claims import Backoff
 from embedq.workers.prefetch import PrefetchBuffer, Prefetcher, split_releases
@@ -63,6 +63,7 @@ class TaskPool:
         #: The context that handler tasks copy. One task starts the next, but must not affect it.
         self._context = contextvars.Context()
         self._committing = False
+        self._halted = False
         self._claiming: asyncio.Task[None] | None = None
         self._dispatcher: asyncio.Task[None] | None = None
         self._wakeup: asyncio.Event | None = None
@@ -270,6 +271,11 @@ class TaskPool:
     async def _handle(self, invocation: Invocation) -> None:
         if invocation not in self._tasks:  # An eager task factory starts it before it is added.
             await asyncio.sleep(0)
+        if self._halted and invocation.take():
+            del self._tasks[invocation]
+            self._buffer.add([(invocation.leases[0], UNSTARTED)])
+            self._close()
+            return
         began = perf_counter()
         try:
             self._buffer.tracker.started(invocation.leases[0])
@@ -366,6 +372,10 @@ class TaskPool:
         if task is None or task in list(self._tasks.values()):
             return False
         return getattr(task.get_coro(), "cr_code", None) is TaskPool._handle.__code__
+
+    def halt(self) -> None:
+        """See `ConsumerManager.halt`."""
+        self._halted = True
 
     def close(self) -> None:
         """Stop claiming. The dispatcher exits once all tasks have finished and are settled."""

@@ -12,7 +12,7 @@ from time import perf_counter
 from typing import Final
 
 from embedq.broker.backend import Backend
-from embedq.broker.dispositions import RELEASED
+from embedq.broker.dispositions import RELEASED, UNSTARTED
 from embedq.broker.state import Lease, Waiter
 from embedq.workers.claims import Claimer
 from embedq.workers.prefetch import PrefetchBuffer, Prefetcher
@@ -76,6 +76,7 @@ class ThreadPool:
         self._slots: list[Slot] = []
         self._lock = threading.Lock()
         self._closing = threading.Event()
+        self._halted = False
         self._number = 0
 
     def start(self) -> None:
@@ -137,12 +138,14 @@ class ThreadPool:
     def _work(self, slot: Slot) -> None:
         is_closed = self._closing.is_set
         try:
-            while not is_closed():
+            while not (self._halted or is_closed()):
                 leases = slot.claimer.next_leases(slot.buffer)
                 if is_closed():
                     settlements: Settlements = [(lease, RELEASED) for lease in leases]
                     slot.buffer.add(settlements)
                     self._record(settlements)
+                elif self._halted:
+                    slot.buffer.add([(lease, UNSTARTED) for lease in leases])
                 elif leases and not self._handle(slot, leases):
                     return  # This thread was abandoned and has been replaced.
         except BaseException as error:  # noqa: BLE001 - the thread is replaced
@@ -291,6 +294,10 @@ class ThreadPool:
     def _stuck_thread_returned(self) -> None:
         with self._lock:
             self.stuck -= 1
+
+    def halt(self) -> None:
+        """See `ConsumerManager.halt`."""
+        self._halted = True
 
     def close(self) -> None:
         """Stop claiming. Each thread exits when its handler returns."""

@@ -40,6 +40,7 @@ from embedq.workers.supervision import (
 )
 from embedq.workers.worker_context import CURRENT_WORKER, EXIT_UNGUARDED
 from embedq.workers.worker_status import (
+    HaltFlag,
     Notification,
     NotificationSender,
     SignalAction,
@@ -83,6 +84,7 @@ class WorkerChannels(NamedTuple):
     pipe: Connection
     crash_log: Connection
     cells: MutableSequence[float]
+    halt_flag: HaltFlag
 
 
 class WorkerBackend(RemoteEngine):
@@ -120,6 +122,7 @@ class Worker:
         self._pipe = channels.pipe
         self._status = WorkerStatus(as_doubles(channels.cells))
         self._sender = sender
+        self._halted = as_doubles(channels.halt_flag.cell)
         self._recycle_requested = False
         self._timer = threading.Event()
         for name in config.setup:
@@ -134,6 +137,8 @@ class Worker:
         CURRENT_WORKER.queue = spec.queue
         self._hooks.run_start()
         self._executor = self._make_executor(spec, backend)
+        if channels.halt_flag.handlers_may_set:
+            consumers.stop_application = self._stop_application
         install_handler(signal.SIGTERM, self._on_sigterm)
         install_handler(signal.SIGUSR2, self._on_sigusr2)
 
@@ -161,7 +166,9 @@ class Worker:
         )
         # Pipelining holds two claims, which would exceed an explicit `prefetch`.
         fetch = partial(backend.fetch, group) if spec.prefetch is None else None
-        return SerialExecutor(runner, self._status, fetch=fetch, after_chunk=self._check_recycling)
+        return SerialExecutor(
+            runner, self._status, self._halted, fetch=fetch, after_chunk=self._check_recycling
+        )
 
     def run(self) -> None:
         """Handle messages until the worker is stopped or the application dies."""
@@ -177,6 +184,11 @@ class Worker:
             self._hooks.run_stop()
             self._backend.close()
             self._sender.close(_FLUSH_TIMEOUT_S)
+
+    def _stop_application(self) -> None:
+        if self._status.busy:  # A stop hook that closes the broker must not stop other workers.
+            self._halted[0] = 1
+            self._sender.send(Notification("halt"))
 
     def _on_sigterm(self, _signal: int, _frame: FrameType | None) -> None:
         if self._executor.timed_out:  # The handler has suppressed HandlerTimeout.
@@ -283,6 +295,7 @@ class SerialExecutor:
         self,
         runner: Runner,
         status: WorkerStatus,
+        halted: Sequence[float],
         *,
         fetch: Callable[[Settlements, int], Fetch] | None = None,
         after_chunk: Callable[[], object] = lambda: None,
@@ -292,6 +305,7 @@ class SerialExecutor:
         self.backend = runner.backend
         self.closed = False
         self._status = status
+        self._halted = halted
         self._prefetcher = Prefetcher(runner.backend)
         self._buffer = PrefetchBuffer(runner, self._prefetcher)
         self._after_chunk = after_chunk
@@ -318,13 +332,13 @@ class SerialExecutor:
             if self.spec.uses_loop:
                 self._event_loop()
             stack.callback(self._prefetcher.close)
-            while not self.closed:
+            while not (self.closed or self._halted[0]):
                 self._handle(self._claimer.next_leases(self._buffer))
             self._claimer.flush(self._buffer)
 
     def _handle(self, leases: Sequence[Lease]) -> None:
         buffer = self._buffer
-        if self.closed or not leases:
+        if self.closed or self._halted[0] or not leases:
             buffer.add([(lease, RELEASED) for lease in leases])
             return
         settlements = self._call(leases)

@@ -7,7 +7,7 @@ import queue
 from collections.abc import Callable, Mapping, MutableSequence
 from enum import IntEnum
 from multiprocessing.connection import Connection
-from typing import Any, Final, cast
+from typing import Any, Final, NamedTuple, cast
 
 import msgspec
 
@@ -40,6 +40,15 @@ class SignalAction(IntEnum):
 def as_doubles(cells: Any) -> MutableSequence[float]:  # noqa: ANN401
     """Return a view of a shared ctypes array, which is faster to index than the array."""
     return cast("MutableSequence[float]", memoryview(cells).cast("B").cast("d"))
+
+
+class HaltFlag(NamedTuple):
+    """A flag that a pool shares with all its workers. Once it is set, no handler starts."""
+
+    #: A shared array with one element.
+    cell: Any
+    #: Whether `broker.stop()` in a handler sets the flag and stops the application.
+    handlers_may_set: bool
 
 
 class WorkerStatus:
@@ -108,8 +117,8 @@ class WorkerStatus:
 class Notification(msgspec.Struct, frozen=True, array_like=True):
     """A message from a worker to its pool.
 
-    `kind` is "ready", "event", "log", "recycle" or "refused" (startup failed). `text` is the event
-    name, the log message or the reason.
+    `kind` is "ready", "event", "log", "recycle", "halt" or "refused" (startup failed). `text` is
+    the event name, the log message or the reason.
     """
 
     kind: str
