@@ -63,6 +63,11 @@ class Prefetched:
                 group.waiting + idle, len(group.leases) - idle, group.delivered - unstarted
             )
 
+    def has_finished(self, queue: QueueState) -> dict[int, bool]:
+        """Map each leased seq that is not running to whether it finished. Requires the lock."""
+        leases = (lease for group in queue.groups for lease in group.leases.values())
+        return {lease.seq: isinstance(outcome, Ack) for lease, outcome in _outcomes(leases)}
+
     def settle_finished(self, queue: QueueState | None = None) -> None:
         """Commit the acks and job results of handlers that have returned."""
         self._commit(_acks(_outcomes(self._leases(queue))))

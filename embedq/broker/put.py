@@ -236,6 +236,8 @@ class RowsPut(PutTask):
 
     def prepare(self) -> Sequence[Op]:
         """Return the put and its handoffs."""
+        if any(row.unique_key is not None for row in self.op.rows):
+            self.op.prefetched = self._engine.prefetched.has_finished(self._queue)
         ops = self._with_handoffs(self.op)
         number = self._engine.writer.groups
         for group in self._queue.groups:

@@ -45,6 +45,7 @@ def declare_schedule(
 
 def handle_tick(engine: Core, name: str, tick: int, next_tick: int | None, *, skip: bool) -> bool:
     """Implement `Admin.schedule_tick`."""
+    engine.prefetched.settle_finished()  # a finished run does not overlap
 
     def advance(record: ScheduleRecord) -> bool:
         if tick <= record.last_tick:

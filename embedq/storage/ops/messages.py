@@ -55,12 +55,14 @@ class PutRows(Op):
     indexes of the inserted rows.
     """
 
-    __slots__ = ("put_at", "queue", "rows", "seqs", "stored")
+    __slots__ = ("prefetched", "put_at", "queue", "rows", "seqs", "stored")
 
     def __init__(self, queue: int, put_at: int, rows: Sequence[Row]) -> None:
         self.queue = queue
         self.put_at = put_at
         self.rows = rows
+        #: See `unique_holder`.
+        self.prefetched: dict[int, bool] = {}
         self.seqs: list[int] = []
         self.stored: list[int] = []
 
@@ -75,7 +77,7 @@ class PutRows(Op):
                 (known,) = found.fetchone() or (None,)
             if known is None and (key := row.unique_key) is not None:
                 known = unique.get(key) or job_queries.unique_holder(
-                    tx.connection, self.queue, key
+                    tx.connection, self.queue, key, self.prefetched
                 )
             if known is not None:
                 self.seqs.append(known)

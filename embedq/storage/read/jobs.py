@@ -141,19 +141,26 @@ def is_pending(db: sqlite3.Connection, seq: int) -> bool:
     return db.execute(query, (seq,)).fetchone() is not None
 
 
-def unique_holder(db: sqlite3.Connection, queue: int, key: str) -> int | None:
+def unique_holder(
+    db: sqlite3.Connection, queue: int, key: str, prefetched: dict[int, bool] | None = None
+) -> int | None:
     """Return the unfinished job that holds a unique key.
 
     The message decides whether the key is held, so no way of settling it can leak the key.
+    `prefetched` maps the seqs of leased jobs that are not running to whether they have finished.
     """
     row = db.execute(
-        "SELECT m.seq FROM (SELECT seq,until_start FROM job_key WHERE queue=? AND key=? "
+        "SELECT m.seq,k.until_start AND EXISTS "
+        "(SELECT 1 FROM delivery WHERE seq=m.seq AND grp=g.id AND ended IS NULL) "
+        "FROM (SELECT seq,until_start FROM job_key WHERE queue=? AND key=? "
         f"ORDER BY seq DESC LIMIT 1) k CROSS JOIN msg m ON m.seq=k.seq {_JOIN_GROUP} "
-        f"WHERE {_UNSETTLED} AND NOT (k.until_start AND EXISTS "
-        "(SELECT 1 FROM delivery WHERE seq=m.seq AND grp=g.id AND ended IS NULL))",
+        f"WHERE {_UNSETTLED}",
         (queue, key),
     ).fetchone()
-    return None if row is None else int(row[0])
+    if row is None:
+        return None
+    seq, is_free = row
+    return None if (prefetched or {}).get(seq, is_free) else int(seq)
 
 
 def get_job(db: sqlite3.Connection, seq: int, now: int) -> JobRecord | None:
