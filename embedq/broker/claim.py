@@ -451,6 +451,12 @@ class ReleaseAbandonedTask(ReleaseTask):
         self._leases: Sequence[Lease] = self._claim.leases
         return super().prepare()
 
+    def _report(self, count: int) -> None:
+        if self._leases[0].prefetched_by is None:
+            super()._report(count)
+        else:
+            self._group.delivered -= count
+
 
 def deliverable_leases(engine: Core, claim: ClaimTask) -> list[Lease]:
     """Return the claim's deliverable leases and settle the others."""
