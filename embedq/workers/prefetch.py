@@ -140,7 +140,7 @@ class PrefetchBuffer:
         self._concurrency = concurrency
         disabled = spec.batch is not None or spec.harness is not None
         self._maximum = 1 if disabled else spec.prefetch or PREFETCH_MAX
-        #: By default, the loss of the progress table must not dead-letter an unstarted message.
+        #: By default, a consumer does not prefetch where that could change what is stored.
         self._strict = spec.prefetch is None
         self._lock = threading.Lock()
         #: Held during a flush, so that the next claim cannot overtake the released messages.
@@ -194,8 +194,10 @@ class PrefetchBuffer:
 
     def _policy_allows_prefetch(self) -> bool:
         policy = self._runner.group.queue.policy
-        # The host would refuse to prefetch from a bounded queue.
-        return policy.max_length is None and not (self._strict and policy.max_crashes == 1)
+        if policy.max_length is not None:
+            return False  # The host would refuse.
+        # The history of a retained message would show the times of its claim, not of its handler.
+        return not self._strict or (policy.max_crashes != 1 and policy.retain_ms is None)
 
     def fill(self, plan: PrefetchPlan, leases: Sequence[Lease], alive: Callable[[], bool]) -> None:
         """Add the result of a planned claim. The leases are renewed while `alive()` is true."""
@@ -206,9 +208,7 @@ class PrefetchBuffer:
         if plan.recalls is not self.tracker.recalls():
             usable = 0  # The host has changed, and does not update the plan's counters.
         if self._strict:
-            # If the progress table were lost, a crash would dead-letter such a message unstarted.
-            # Release it now, so that it is claimed on its own.
-            usable = next((n for n in range(usable) if _is_at_risk(leases[n])), usable)
+            usable = self._count_prefetchable(leases[:usable])
         with self._lock:
             self._plan = plan
             self.waiting.extend(leases[:usable])
@@ -219,6 +219,16 @@ class PrefetchBuffer:
                 self._warmup = usable + 1
             self.deadline = perf_counter() + HOLD_S
             self._prefetcher.watch(self)
+
+    def _count_prefetchable(self, leases: Sequence[Lease]) -> int:
+        """Count the messages before the first one that must be claimed on its own."""
+        is_serial = self._runner.spec.concurrency == 1
+        for count, lease in enumerate(leases):
+            # If the progress table were lost, a crash would dead-letter an at-risk message
+            # unstarted. The next message of an ordering key may precede the prefetched ones.
+            if _is_at_risk(lease) or (is_serial and lease.message.key is not None):
+                return count
+        return len(leases)
 
     def pipeline(self, plan: PrefetchPlan, fetch: Callable[[Settlements, int], Fetch]) -> None:
         """Send the outcomes so far with the next claim, without waiting for the response."""
@@ -303,8 +313,8 @@ class PrefetchBuffer:
         self._busy_s += seconds
         for lease in leases:
             self._bytes += len(lease.message.body)
-            if self._strict and not self.deadline and _is_at_risk(lease):
-                self._warmup = WARMUP_CALLS  # The following messages are probably similar.
+        if not self.deadline and self._strict and not self._count_prefetchable(leases):
+            self._warmup = WARMUP_CALLS  # The following messages are probably similar.
 
     def add(self, settlements: Settlements) -> None:
         """Add settlements to be returned by the next `collect`."""

@@ -125,6 +125,8 @@ class TaskPool:
 
     async def _step(self) -> bool:
         """Start, settle or claim messages. Return False if there is nothing to do."""
+        if self._halted and not self.closed:
+            self._close()
         buffer = self._buffer
         self._launch_prefetched()
         if buffer.waiting and not self.closed:

@@ -2,9 +2,11 @@
 
 import os
 import random
+import shutil
 import signal
 import subprocess
 import sys
+import tempfile
 from pathlib import Path
 
 import pytest
@@ -45,7 +47,7 @@ def crash(path, kind="thread", single_attempt=None):
             numbers.put_many(range(single_attempt, TOTAL), max_attempts=1)
     handled = run_host(path, kind, FATAL, status=-signal.SIGKILL)
     assert handled == [(number, 1) for number in range(FATAL + 1)]
-    (table,) = resolve_runtime_dir(path).glob("*.marks")
+    (table,) = Path(f"{path}.ipc").glob("*.marks")
     return table
 
 
@@ -54,6 +56,20 @@ def test_kill_counts_only_against_the_running_message(path, kind):
     crash(path, kind)
     assert run_host(path, kind) == AFTER_KILL
     assert not list(resolve_runtime_dir(path).iterdir())
+
+
+@pytest.mark.parametrize("layout", ["current", "0.2.0"])
+def test_recovery_with_a_long_database_path(tmp_path, monkeypatch, layout):
+    path = tmp_path / ("long" * 30) / "q.db"
+    with tempfile.TemporaryDirectory() as runtime_root:
+        monkeypatch.setenv("XDG_RUNTIME_DIR", runtime_root)
+        table, folder = crash(path), resolve_runtime_dir(path)
+        if layout == "current":
+            shutil.rmtree(folder)  # as in a restarted container
+        else:
+            shutil.move(table, folder)
+        assert run_host(path, "thread") == AFTER_KILL
+        assert not [*table.parent.glob("*.marks"), *folder.glob("*.marks")]
 
 
 def test_recovery_survives_a_host_that_does_not_consume(path):
@@ -97,14 +113,15 @@ def test_single_attempt_messages_survive_the_loss_of_the_progress_table(path):
 
 def test_only_a_plain_ack_is_recovered_as_an_ack(path):
     class AckWithData(Ack):
-        """Like a job's ack, it has content that the progress table cannot hold."""
+        """An ack whose content neither the progress table nor the result file holds."""
 
     engine = open_engine(path)
     group = engine.group(engine.queue("numbers"))
     engine.put_many(group.queue, [b"ack", b"result", b"nack", b"released", b"unstarted"])
     tracker = HostTracker(engine)
     tracker.open()
-    leases = engine.claim(group, 5, **tracker.claim_options)
+    # Without `prefetch`, closing the engine commits nothing, like a kill.
+    leases = engine.claim(group, 5, session=tracker.claim_options["session"])
     tracker.track(leases, lambda: True)
     for lease, disposition in zip(leases, [ACK, AckWithData(), Nack(), RELEASED], strict=False):
         tracker.started(lease)

@@ -14,7 +14,9 @@ from embedq import Delivery, RetryPolicy
 from embedq.broker.dispositions import RELEASED, Nack
 from embedq.broker.purge import purge_group, purge_queue
 from embedq.errors import InvalidOption, StoreBusy
+from embedq.ipc.progress.shared_recalls import create_recalls
 from embedq.ipc.progress.table import SLOTS, ProgressTable
+from embedq.ipc.runtime_dir import resolve_runtime_dir
 from embedq.message import Draft
 from embedq.workers import prefetch
 from embedq.workers.spec import make_spec
@@ -214,7 +216,7 @@ def test_prefetched_message_expires(env, consumer, monkeypatch):
 
 
 def test_ordering_keys_keep_their_order(consumer):
-    consumer.start(lambda n: {"ordering_key": str(n % 7)})
+    consumer.start(lambda n: {"ordering_key": str(n % 7)}, prefetch=512)
     seen = consumer.finish()
     assert consumer.most_leased > 1
     for key in range(7):
@@ -251,6 +253,33 @@ def test_drain_releases_prefetched_messages(env, consumer):
     assert [lease.attempt for lease in rest] == [1] * (TOTAL - BLOCKED - 1)
 
 
+def test_no_handler_starts_after_a_halt(env, consumer):
+    consumer.start_prefetched()
+    consumer.manager.halt()
+    consumer.resume.set()
+    env.until(lambda: consumer.manager.pools[0].ended)
+    assert consumer.seen[-1] == BLOCKED
+    assert (env.group.acked, env.group.leases) == (BLOCKED + 1, {})
+
+
+@pytest.mark.parametrize(("until_start", "running"), [(False, True), (True, False)])
+def test_unique_key_follows_the_handler_and_not_the_lease(env, consumer, until_start, running):
+    def options(number):
+        return {"unique_key": str(number), "unique_until_start": until_start}
+
+    consumer.start_prefetched(options)
+    drafts = [Draft(b"99", JSON, **options(BLOCKED + offset)) for offset in (-1, 0, 1)]
+    receipts = env.engine.put_drafts(env.queue, drafts)
+    assert [receipt.duplicate for receipt in receipts] == [False, running, True]
+
+
+@pytest.mark.parametrize("env", ["client"], indirect=True)
+def test_new_host_recalls_messages_of_the_previous_one(env, consumer):
+    consumer.start_prefetched()
+    create_recalls(resolve_runtime_dir(env.engine.path), env.engine.store.epoch + 1)
+    env.until(lambda: len(env.group.leases) == 1)
+
+
 def test_failure_is_committed_before_the_next_call(consumer):
     consumer.fails = BLOCKED - 1
     consumer.start_prefetched(retry=RetryPolicy(give_up_on=ValueError))
@@ -273,6 +302,8 @@ def test_final_attempt_is_claimed_on_its_own(consumer):
         ({"prefetch": 7, "retry": RetryPolicy(max_attempts=1)}, {}, 7),
         ({"rate": "10000/s"}, {}, 1),
         ({}, {"max_crashes": 1}, 1),
+        ({}, {"retain_ms": 60_000}, 1),
+        ({"prefetch": 7}, {"retain_ms": 60_000}, 7),
         ({}, {"max_length": 100, "when_full": "reject"}, 1),
         ({"prefetch": 7}, {"max_length": 100, "when_full": "block"}, 1),
         ({}, {"max_length": 100, "when_full": "drop_oldest"}, 1),
@@ -398,3 +429,27 @@ def test_slow_call_in_a_worker_process_holds_only_its_own_message(tmp_path):
         (group,) = app.broker.backend.groups()
         until(lambda: group.acked == 50 and len(group.leases) == 1)
         (tmp_path / "resume").touch()
+
+
+JOBS = """
+@broker.job(name="text", pool="process")
+def text(n: int) -> str:
+    note(n)
+    if n == 50 and not (FOLDER / "leased").exists():
+        (FOLDER / "leased").write_text(str(len(broker.backend.held_leases)))
+        os.kill(os.getpid(), signal.SIGKILL)
+    return str(n) * (20_000 if n == 45 else 1)  # too large for the result file
+"""
+
+
+@pytest.mark.slow
+def test_killed_worker_repeats_only_the_interrupted_job(tmp_path):
+    app = App(tmp_path, JOBS, FAST)
+    handles = [app.module.text.enqueue(n) for n in range(80)]
+    with app:
+        app.broker.join(60)
+        results = [handle.result(0) for handle in handles]
+    assert results == [str(n) * (20_000 if n == 45 else 1) for n in range(80)]
+    assert Counter(int(n) for (n,) in app.records()) == Counter([*range(80), 50])
+    assert int((tmp_path / "leased").read_text()) > 10
+    assert not list(tmp_path.glob("*.ipc/*.results"))

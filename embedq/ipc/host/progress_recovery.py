@@ -120,7 +120,6 @@ class _RecoverProgress(Task):
         for group, row in self._rows:
             group.leases.pop(row.seq, None)  # maintenance may have loaded the message already
         for group, ack in self._acks.items():
-            group.acked += len(ack.seqs)
             group.count_settled(len(ack.seqs), ack.removed)
         for group in {group for group, _ in self._rows}:
             rebuild_index(self._engine, group)

@@ -1,0 +1,124 @@
+"""Random programs have the same observable outcome by default as with `prefetch=1`."""
+
+import itertools
+import json
+import os
+import random
+import signal
+import subprocess
+import sys
+from contextlib import ExitStack
+from pathlib import Path
+
+import pytest
+
+from embedq import Broker
+from embedq.errors import JobNotFound
+from tests.workers.process_app import until
+
+pytestmark = pytest.mark.reliability
+
+SCRIPT = Path(__file__).parent / "harness" / "scripted_consumer.py"
+POOLS, KINDS, ROLES = ("thread", "task", "process"), ("consumer", "job"), ("host", "client")
+#: These actions end the process, which is then started again.
+EXITS = ("stop", "pause", "kill")
+CASES = [
+    (pool, kind, ROLES[(p + k) % 2], 0)
+    for (p, pool), (k, kind) in itertools.product(enumerate(POOLS), enumerate(KINDS))
+]
+if os.environ.get("EMBEDQ_TEST_LONG"):
+    CASES = list(itertools.product(POOLS, KINDS, ROLES, range(5)))
+
+
+def random_actions(rng, kind):
+    """Return the action for each message number that has one. The last action is an exit."""
+    names = ["stats", "peek", "cancel", "urgent", "ordered", "fail", "reject", "bound"]
+    if kind == "job":
+        names += ["status", "running", "unique"]
+    last, other = rng.sample(["stop", "pause"], 2)
+    names += [*rng.choices(names, k=6), other, "kill"]
+    rng.shuffle(names)
+    actions, number = {}, 0
+    for name in [*names, rng.choice([last, last, "purge"])]:
+        for action in (name, "fill") if name == "bound" else (name,):
+            number += rng.randrange(6, 24)
+            actions[number] = action
+    return actions
+
+
+def run(folder, role, **program):
+    """Run a program to its last action, and return its trace and the final state."""
+    folder.mkdir()
+    actions = program["actions"]
+    (folder / "program.json").write_text(json.dumps({"total": max(actions) + 20, **program}))
+    exits = [name for name in list(actions.values())[:-1] if name in EXITS]
+    with ExitStack() as stack:
+        broker = Broker(folder / "q.db", durability="normal")
+        if role == "client":
+            stack.enter_context(broker)
+        for name in [*exits, None]:
+            done = subprocess.run(
+                [sys.executable, "-P", SCRIPT],
+                cwd=folder,
+                start_new_session=True,
+                timeout=100,
+                check=False,
+            )
+            assert done.returncode == (-signal.SIGKILL if name == "kill" else 0)
+            if role == "client":
+                until(lambda: not any(group.leases for group in broker.backend.groups()))
+        if role == "host":
+            stack.enter_context(broker)
+        return [*read_log(folder / "trace"), *final_state(broker, folder, program["kind"])]
+
+
+def read_log(path):
+    return [json.loads(line) for line in path.read_text().splitlines()]
+
+
+def final_state(broker, folder, kind):
+    queue = broker.queue("work")
+    yield from (message.body for message in queue.peek(1000))
+    yield from ((each.reason, each.detail, len(each.attempts)) for each in queue.dead.list())
+    for id_ in json.loads((folder / "ids.json").read_text()) if kind == "job" else ():
+        try:
+            handle = broker.get_job(id_)
+        except JobNotFound:
+            yield "purged"
+        else:
+            status = handle.status()
+            yield status.state, status.attempts, status.state == "succeeded" and handle.result(0)
+
+
+def outcomes(folder, role, fault="", **program):
+    """Return the outcome with default settings and with `prefetch=1`."""
+    return [
+        run(folder / name, role, options=options, fault=fault, **program)
+        for name, options in {"default": {}, "single": {"prefetch": 1}}.items()
+    ]
+
+
+@pytest.mark.parametrize(("pool", "kind", "role", "seed"), CASES)
+def test_prefetching_changes_only_the_speed(tmp_path, pool, kind, role, seed):
+    actions = random_actions(random.Random(f"{pool} {kind} {role} {seed}"), kind)
+    default, single = outcomes(tmp_path, role, pool=pool, kind=kind, actions=actions)
+    assert default == single
+    leased = read_log(tmp_path / "default" / "leased")
+    assert [name for name, _ in leased] == list(actions.values())
+    assert sum(count > 1 for _, count in leased) > len(actions) / 2, "too little was prefetched"
+
+
+#: The action that exposes each fault, and a method that the fault replaces with a no-op.
+FAULTS = {
+    "kill": "embedq.ipc.progress.results.ResultFile.write",
+    "stats": "embedq.broker.prefetched.Prefetched.settle_finished",
+    "cancel": "embedq.broker.prefetched.Prefetched._recall",
+}
+
+
+@pytest.mark.parametrize("action", FAULTS)
+def test_planted_fault_is_detected(tmp_path, action):
+    fault = f"from unittest import mock; mock.patch({FAULTS[action]!r}, lambda *_: True).start()"
+    actions = {12: action, 30: "stop"}
+    default, single = outcomes(tmp_path, "host", fault, pool="thread", kind="job", actions=actions)
+    assert default != single
