@@ -472,6 +472,14 @@ class Admin:
         """Publish a staged batch exactly once."""
         return stage_publish(self._engine, self._queue(queue), sink, batch, parts, older)
 
+    @requires(Feature.SPARK_QUERIES)
+    def stage_publish_query(
+        self, queue: str, sink: str, batch: int, parts: list[Part], older: str, query: str
+    ) -> Published:
+        """Like `stage_publish`, but only the same streaming query can repeat a batch."""
+        state = self._queue(queue)
+        return stage_publish(self._engine, state, sink, batch, parts, older, query=query)
+
     def put_through(self, queue: str, token: str, number: int, chunk: bytes) -> Published:
         """Publish a chunk immediately, exactly once per token and number."""
         return put_through(self._engine, self._queue(queue), token, number, chunk)
@@ -537,6 +545,13 @@ class Admin:
             InvalidOption: The name belongs to a consumer group.
         """
         return register_offset_group(self._engine, queue, group, start, max_hold_s)
+
+    @requires(Feature.SPARK_QUERIES)
+    def feed_register_after(
+        self, queue: str, group: str, seq: int, max_hold_s: float | None
+    ) -> int:
+        """Like `feed_register`, but a new group neither holds nor deletes messages up to `seq`."""
+        return register_offset_group(self._engine, queue, group, "beginning", max_hold_s, seq)
 
     def feed_commit(self, queue: str, group: str, seq: int) -> None:
         """Commit that a reader has processed all messages up to `seq`. Offsets never decrease.

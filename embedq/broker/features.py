@@ -22,6 +22,8 @@ class Feature(Enum):
     QUEUE_DELETION = "deleting queues"
     REMOTE_LISTING = "listing queues and messages over TCP"
     SEEK = "reading or moving a group's position"
+    SPARK_QUERIES = "start offsets and query ids of Spark streams"
+    STEP_HISTORY = "recording the history of steps"
     SUCCESSORS = "claiming several messages of an ordering key"
 
 

@@ -26,17 +26,19 @@ _COMMITS_PER_PASS: Final = 20
 class DeclareOffsetGroupTask(DeclareGroupTask):
     """Create an offset group or change its maximum hold time."""
 
-    __slots__ = ("_hold_ms",)
+    __slots__ = ("_after", "_hold_ms")
 
     def __init__(
-        self, engine: Core, queue: QueueState, name: str, start: str, hold_ms: int
+        self, engine: Core, queue: QueueState, name: str, start: str, hold_ms: int, after: int = 0
     ) -> None:
         super().__init__(engine, queue, name, start)
         self._hold_ms = hold_ms
+        self._after = after
 
     def prepare(self) -> Sequence[Op]:
         """Return the operations, unless a consumer group has just taken the name."""
         ops = super().prepare()
+        self._op.floor = max(self._op.floor, min(self._after, self._engine.store.last_seq))
         existing = find_group(self._queue, self._op.name)
         if existing is not None and existing.hold_ms is None:
             return ()
@@ -82,7 +84,7 @@ class AdvanceOffsetTask(Task):
 
 
 def register_offset_group(
-    engine: Core, queue: str, group: str, start: str, max_hold_s: float | None
+    engine: Core, queue: str, group: str, start: str, max_hold_s: float | None, after: int = 0
 ) -> int:
     """Create or update an offset group and return its id. See `Admin.feed_register`."""
     state = get_queue(engine, queue)
@@ -91,7 +93,7 @@ def register_offset_group(
     hold_ms = 0 if max_hold_s is None else max(1, round(max_hold_s * 1000))
     existing = find_group(state, group)
     if existing is None or existing.hold_ms not in {None, hold_ms}:
-        engine.writer.run(DeclareOffsetGroupTask(engine, state, group, start, hold_ms))
+        engine.writer.run(DeclareOffsetGroupTask(engine, state, group, start, hold_ms, after))
         existing = get_group(state, group)
     if existing.hold_ms is None:
         raise InvalidOption(

@@ -337,17 +337,21 @@ def stage_publish(
     batch: int,
     parts: Sequence[Part],
     older: str = "error",
+    *,
+    query: str | None = None,
 ) -> Published:
     """Publish the staged `parts` in order, in one transaction. A repeated batch adds nothing.
 
     Raises:
         InvalidOption: The batch is older than the sink's latest, or repeats it with a different
-            message count. With older="skip", such a batch is ignored instead.
+            message count or from another `query`. With older="skip", it is ignored instead.
         StageLost: A staged chunk is missing.
         QueueFull: The batch does not fit in the queue.
         LimitExceeded: The batch exceeds `publish_bytes`.
     """
     check_key(sink, "sink")
+    if query is not None:
+        check_key(query, "query")
     if older not in {"error", "skip"}:
         raise InvalidOption(
             f"older must be 'error' or 'skip', got {short_repr(older)}", argument="older"
@@ -362,7 +366,7 @@ def stage_publish(
     retention_ms = (
         SINK_RETENTION_MS if not sink.startswith(SINGLE_USE_PREFIX) else SINGLE_USE_RETENTION_MS
     )
-    record = SinkRow(queue.id, sink, batch, count, now, now + retention_ms)
+    record = SinkRow(queue.id, sink, batch, count, now, now + retention_ms, query)
     earlier = _sink_record(engine, queue, sink)
     if earlier is None or batch > earlier.batch:
         check_fits(queue, count)
@@ -418,6 +422,11 @@ def _check_replay(queue: QueueState, earlier: SinkRow, record: SinkRow, older: s
         raise _batch_conflict(
             f"{name} has already published batch {record.batch} with {earlier.messages} messages, "
             f"got the same batch with {record.messages}"
+        )
+    if record.messages and record.query and earlier.query not in {None, record.query}:
+        raise _batch_conflict(
+            f"{name} has already published batch {record.batch} for query {earlier.query}, got "
+            f"the same sinkId and batch from query {record.query}, which has another checkpoint"
         )
 
 

@@ -103,6 +103,7 @@ class SinkRow(NamedTuple):
     messages: int
     at: int
     expires: int
+    query: str | None = None
 
 
 class Part(NamedTuple):

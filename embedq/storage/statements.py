@@ -239,7 +239,9 @@ META_SET = (
 _STAGED = "sink,token,number,queue,messages,size,at"
 STAGED_BY = f"SELECT {_STAGED} FROM stage WHERE sink=? ORDER BY sink,token,number"
 STAGED_ALL = f"SELECT {_STAGED} FROM stage ORDER BY sink,token,number"
-SINK_NEWEST = "SELECT queue,name,batch,messages,at,expires FROM sink WHERE queue=? AND name=?"
+SINK_NEWEST = (
+    "SELECT queue,name,batch,messages,at,expires,query FROM sink WHERE queue=? AND name=?"
+)
 
 
 _SETTLED_BY_GROUP = (

@@ -66,9 +66,9 @@ STAGED_CHUNK = "SELECT id,crc,chunk FROM stage WHERE sink=? AND token=? AND numb
 UNSTAGE = "DELETE FROM stage WHERE sink=?"
 UNSTAGE_ONE = "DELETE FROM stage WHERE id=?"
 SINK_SET = (
-    "INSERT INTO sink(queue,name,batch,messages,at,expires) VALUES (?,?,?,?,?,?) "
+    "INSERT INTO sink(queue,name,batch,messages,at,expires,query) VALUES (?,?,?,?,?,?,?) "
     "ON CONFLICT(queue,name) DO UPDATE SET batch=excluded.batch, messages=excluded.messages, "
-    "at=excluded.at, expires=excluded.expires"
+    "at=excluded.at, expires=excluded.expires, query=excluded.query"
 )
 
 
