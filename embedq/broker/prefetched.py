@@ -9,9 +9,11 @@ from __future__ import annotations
 
 from collections.abc import Callable, Iterable, Iterator, Sequence
 from contextlib import contextmanager, suppress
+from itertools import groupby
+from operator import attrgetter
 from typing import TYPE_CHECKING, NamedTuple
 
-from embedq.broker.dispositions import Ack, Disposition, Released
+from embedq.broker.dispositions import UNSTARTED, Ack, Disposition
 from embedq.broker.state import GroupState, Lease, ProgressSource, QueueState
 from embedq.errors import StorageError
 
@@ -92,7 +94,7 @@ class Prefetched:
             wanted = _outcomes(lease for lease in leases if lease.seq in seqs)
             if not wanted:
                 return
-            if not any(isinstance(outcome, Released) for _, outcome in wanted):
+            if not any(outcome is UNSTARTED for _, outcome in wanted):
                 self._commit(_acks(_outcomes(leases)))
                 return
         # A consumer records a start and then checks the counters. The opposite order here ensures
@@ -122,11 +124,11 @@ class Prefetched:
 
 def _outcomes(leases: Iterable[Lease]) -> _Pairs:
     by_source: dict[ProgressSource, list[Lease]] = {}
-    for lease in leases:
-        if lease.prefetched_by is not None:
-            by_source.setdefault(lease.prefetched_by, []).append(lease)
+    for source, claimed in groupby(leases, attrgetter("prefetched_by")):
+        if source is not None:
+            by_source.setdefault(source, []).extend(claimed)
     return [pair for source, own in by_source.items() for pair in source.outcomes(own)]
 
 
 def _acks(pairs: _Pairs) -> _Pairs:
-    return [pair for pair in pairs if isinstance(pair[1], Ack)]
+    return [pair for pair in pairs if pair[1] is not UNSTARTED]

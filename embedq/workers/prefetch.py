@@ -223,7 +223,11 @@ class PrefetchBuffer:
     def _count_prefetchable(self, leases: Sequence[Lease]) -> int:
         """Count the messages before the first one that must be claimed on its own."""
         is_serial = self._runner.spec.concurrency == 1
+        default_attempts = self._runner.group.max_attempts
         for count, lease in enumerate(leases):
+            is_plain = lease.entry is None and lease.message.max_attempts is None
+            if is_plain and lease.attempt < default_attempts:  # A fast path for the usual case.
+                continue
             # If the progress table were lost, a crash would dead-letter an at-risk message
             # unstarted. The next message of an ordering key may precede the prefetched ones.
             if _is_at_risk(lease) or (is_serial and lease.message.key is not None):

@@ -12,7 +12,7 @@ from time import perf_counter
 from typing import Final
 
 from embedq.broker.backend import Backend
-from embedq.broker.dispositions import RELEASED, UNSTARTED
+from embedq.broker.dispositions import RELEASED, UNSTARTED, Ack
 from embedq.broker.state import Lease, Waiter
 from embedq.workers.claims import Claimer
 from embedq.workers.prefetch import PrefetchBuffer, Prefetcher
@@ -199,7 +199,11 @@ class ThreadPool:
             slot.invocation = None
             self._stuck_thread_returned()
             return False
-        self._record(settlements)
+        if len(settlements) == 1 and isinstance(settlements[0][1], Ack):  # The usual case.
+            with self._lock:
+                self.finished += 1
+        else:
+            self._record(settlements)
         slot.buffer.finish(leases, settlements, perf_counter() - began)
         slot.invocation = None
         return True

@@ -93,7 +93,7 @@ class HostTracker:
             self._slots.update(zip(leases, self._free[:count], strict=False))
             del self._free[:count]
         for lease in leases:
-            self._engine.auto_renew(lease, alive)
+            lease.liveness_check = alive  # `Engine.auto_renew`, inlined
         return count
 
     def started(self, lease: Lease, /) -> None:
@@ -139,7 +139,7 @@ class HostTracker:
         with self._lock:
             freed = []
             for lease in leases:
-                if lease in slots and not lease.is_held:
+                if lease in slots and lease.group.leases.get(lease.seq) is not lease:  # not held
                     freed.append(slots.pop(lease))
                     self._started.pop(lease, None)
             self._free[:0] = freed  # reusing the same slots keeps the result file small
