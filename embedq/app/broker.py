@@ -118,7 +118,7 @@ class Broker:
         self.consumers = Consumers(
             redact=lambda: self.settings.redact,
             get_path=lambda: self.holder.pinned_settings.path,
-            set_path=lambda path: self.override(path=path),
+            set_path=lambda path, keys: self.override(path=path, keys=keys),
         )
         self._jobs: Jobs | None = None
         self._signals: Signals | None = None
@@ -382,12 +382,14 @@ class Broker:
     @property
     def jobs(self) -> Jobs:
         """Lists the stored jobs, and lists, runs and pauses schedules."""
-        if self._jobs is None:
-            from embedq.jobs.registry import Jobs  # noqa: PLC0415  # lazy import
+        return self._jobs or self._create_jobs()
 
-            with self.holder.lock:
-                self._jobs = self._jobs or Jobs(self)
-        return self._jobs
+    def _create_jobs(self) -> Jobs:
+        from embedq.jobs.registry import Jobs  # noqa: PLC0415  # lazy import
+
+        with self.holder.lock:
+            self._jobs = self._jobs or Jobs(self)
+            return self._jobs
 
     @overload
     def job(

@@ -10,7 +10,6 @@ import os
 import re
 import sys
 from collections.abc import Mapping
-from importlib import import_module
 from typing import Any, Final
 
 from embedq.app.backend import BackendHolder
@@ -48,7 +47,9 @@ def build_spark_options(
         options["subscribe"] = queue
     if "pyspark.sql" in sys.modules:
         # In an unactivated virtual environment, Spark's workers would not find embedq.
-        import_module("embedq.spark.sessions").register_if_undiscoverable()
+        from embedq.spark.sessions import register_if_undiscoverable  # noqa: PLC0415  # optional
+
+        register_if_undiscoverable()
     return {name: value for name, value in (options | converted).items() if value is not None}
 
 

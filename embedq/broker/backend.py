@@ -98,6 +98,10 @@ class Backend(Protocol):
         """The engine if this backend calls it directly, or None if it uses a connection."""
 
     @property
+    def key_file(self) -> str | None:
+        """The absolute path of a TCP client's secret key, which its worker processes also use."""
+
+    @property
     def host_pid(self) -> int | None:
         """The host's process id, or None while a client is disconnected."""
 

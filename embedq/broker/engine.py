@@ -76,6 +76,7 @@ class Engine:
     ) -> None:
         self.store = store
         self.limits = limits
+        self.key_file = None
         self.clock = clock or SystemClock()
         self.monotonic = self.clock.monotonic
         self._time = self.clock.time

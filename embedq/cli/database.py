@@ -249,7 +249,7 @@ def queue_not_found(name: str, names: list[str]) -> QueueNotFound:
 
 def find_queue(view: ReadOnlyStore | RemoteReader, name: str) -> StoredQueue | QueueInfo:
     """Return a queue, or raise QueueNotFound with the existing names as a hint."""
-    names = view.queues()
-    if name not in names:
-        raise queue_not_found(name, names)
-    return view.queue(name)
+    try:
+        return view.queue(name)
+    except (QueueNotFound, UnicodeEncodeError):  # an argument can contain undecodable bytes
+        raise queue_not_found(name, view.queues()) from None

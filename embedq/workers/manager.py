@@ -12,7 +12,6 @@ from embedq.broker.backend import Backend
 from embedq.broker.host import MEMORY
 from embedq.broker.limits.options import apply_limits
 from embedq.errors import StorageError, UsageError
-from embedq.ipc.address import is_address
 from embedq.policy import Rng
 from embedq.workers.hooks import Hooks
 from embedq.workers.metrics_reporter import MetricsReporter
@@ -170,14 +169,6 @@ class ConsumerManager:
             raise UsageError(
                 f"{spec!r} uses worker processes, which cannot connect to a broker in memory",
                 hint="give the broker a file path, or remove pool=",
-            )
-        if is_address(self._application.path):
-            # The progress table is a shared local file. Without it, a crash would count against
-            # every prefetched message.
-            raise UsageError(
-                f"{spec!r} uses worker processes, which need a host on their own machine",
-                hint="remove pool= and start the application several times (`embedq run`), or "
-                "run the pool on the host's machine",
             )
         return ProcessPool(runner, self._application, self._notifier, self.request_stop)
 

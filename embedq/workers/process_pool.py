@@ -79,7 +79,7 @@ class Application(Protocol):
 
     @property
     def path(self) -> str:
-        """The database path."""
+        """The database path or TCP address."""
         ...
 
     @property
@@ -118,7 +118,9 @@ class WorkerHandle:
         spec: ConsumerSpec,
         application: Application,
         monotonic: Callable[[], float],
+        key_file: str | None = None,
     ) -> None:
+        self._key_file = key_file
         self.number = number
         self.start_at = 0.0
         #: Consecutive early exits, which determine the restart backoff.
@@ -151,7 +153,8 @@ class WorkerHandle:
         self._session = secrets.token_bytes(16)
         name = f"{WORKER_NAME_PREFIX}{spec.name}-{self.number}"
         config = worker_process.WorkerConfig(
-            path=str(Path(application.path).absolute()),
+            path=application.path if self._key_file else str(Path(application.path).absolute()),
+            key_file=self._key_file,
             reference=reference_to(spec.function, spec.queue, spec.group, spec.name)._replace(
                 ordinal=spec.ordinal
             ),
@@ -356,7 +359,7 @@ class ProcessPool:
         self._requested_stage = self._applied_stage = _RUN
         self._spawning_disabled = False
         #: Where workers start if the application's working directory has been removed.
-        self._directories = [Path(application.path).parent]
+        self._directories = [Path(runner.backend.key_file or application.path).parent]
         with suppress(FileNotFoundError):
             self._directories.insert(0, Path.cwd())
         #: Totals of the workers that have been reaped.
@@ -367,7 +370,9 @@ class ProcessPool:
         self._thread = threading.Thread(target=self._run, name=name, daemon=True)
 
     def _new_worker(self, number: int) -> WorkerHandle:
-        return WorkerHandle(number, self.spec, self._application, self._monotonic)
+        return WorkerHandle(
+            number, self.spec, self._application, self._monotonic, self.runner.backend.key_file
+        )
 
     @property
     def running(self) -> int:

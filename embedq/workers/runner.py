@@ -35,7 +35,7 @@ from embedq.workers.batches import Batch
 from embedq.workers.failure_log import FailureLog
 from embedq.workers.hooks import Hooks
 from embedq.workers.outcomes import AttemptInfo, OutcomePolicy, describe_error
-from embedq.workers.spec import SPARK_HARNESS_MODULE, ConsumerSpec, Route
+from embedq.workers.spec import ConsumerSpec, Route
 
 if TYPE_CHECKING:
     from embedq.tracing.spans import MessageTracer
@@ -518,7 +518,7 @@ def _strip_internal_frames(error: BaseException) -> None:
 
 def _is_internal_frame(frames: TracebackType) -> bool:
     module = str(frames.tb_frame.f_globals.get("__name__", ""))
-    return module.startswith(("embedq.workers.", "embedq.jobs.", SPARK_HARNESS_MODULE))
+    return module.startswith(("embedq.workers.", "embedq.jobs.", "embedq.spark.consumers.harness"))
 
 
 def exit_forked_child(error: BaseException | None) -> NoReturn:

@@ -11,8 +11,7 @@ import weakref
 from collections.abc import Callable, Collection, Iterator, Mapping
 from dataclasses import dataclass, replace
 from datetime import timedelta
-from importlib import import_module
-from typing import Any, ClassVar, Final, NamedTuple, Protocol, cast
+from typing import Any, ClassVar, Final, NamedTuple, Protocol
 
 from embedq.broker.limits.options import KEY_HEADER, DeliveryLimit, parse_limits
 from embedq.broker.redaction import Redact
@@ -44,10 +43,6 @@ _UNTYPED: Final = (None, object, Any)
 
 
 _MOVE_HINT = "move it to the top level of a module, where another process can import it"
-
-
-#: Imported by name, because `embedq.spark` is optional and in a higher layer.
-SPARK_HARNESS_MODULE: Final = "embedq.spark.consumers.harness"
 
 
 @dataclass(frozen=True, slots=True)
@@ -348,7 +343,7 @@ class Consumers:
         self,
         redact: Callable[[], Redact | None] = lambda: None,
         get_path: Callable[[], str] = str,
-        set_path: Callable[[str], object] = lambda _: None,
+        set_path: Callable[[str, str | None], object] = lambda _path, _keys: None,
     ) -> None:
         #: Returns the broker's `redact` setting.
         self.redact = redact
@@ -573,4 +568,6 @@ def spark_harness(factory: object, function: object, pool: object) -> Harness | 
             hint="declare the handler with def",
             argument="spark",
         )
-    return cast("Harness", import_module(SPARK_HARNESS_MODULE).SparkHarness(factory))
+    from embedq.spark.consumers.harness import SparkHarness  # noqa: PLC0415  # optional
+
+    return SparkHarness(factory)

@@ -28,6 +28,7 @@ from embedq.broker.dispositions import ACK, RELEASED
 from embedq.broker.state import Lease, Waiter
 from embedq.errors import EmbedqError
 from embedq.ipc.client.engine import Fetch, RemoteEngine
+from embedq.ipc.keys import client_keys
 from embedq.workers.claims import Claimer
 from embedq.workers.metrics_reporter import MetricsReporter
 from embedq.workers.prefetch import PrefetchBuffer, Prefetcher
@@ -72,6 +73,7 @@ class WorkerConfig(NamedTuple):
     max_rss: int | None = None  # bytes
     setup: tuple[str, ...] = ()
     modules: tuple[str, ...] = ()
+    key_file: str | None = None  # set if `path` is a TCP address
 
 
 class WorkerChannels(NamedTuple):
@@ -129,7 +131,7 @@ class Worker:
             pkgutil.resolve_name(name)()
         for name in config.modules:
             importlib.import_module(name)
-        spec, consumers = load_consumer(config.reference, config.path)
+        spec, consumers = load_consumer(config.reference, config.path, config.key_file)
         self._hooks = consumers.hooks
         backend = self._backend = self._make_backend(consumers)
         backend.open(CONNECT_TIMEOUT_S)
@@ -146,6 +148,7 @@ class Worker:
         config = self._config
         backend = WorkerBackend(
             config.path,
+            keys=None if config.key_file is None else client_keys(config.key_file),
             name=config.name,
             session=config.session,
             supervisor=config.parent_session,
@@ -250,7 +253,9 @@ class LoadedConsumer(NamedTuple):
     consumers: Consumers
 
 
-def load_consumer(reference: HandlerReference, path: str) -> LoadedConsumer:
+def load_consumer(
+    reference: HandlerReference, path: str, key_file: str | None = None
+) -> LoadedConsumer:
     """Import a handler's module and return its consumer for a database, or raise NoHandler."""
     importlib.import_module(reference.module)
     found = [
@@ -261,7 +266,7 @@ def load_consumer(reference: HandlerReference, path: str) -> LoadedConsumer:
     ]
     if len(found) == 1:
         # The imported broker could resolve another path, for example after a chdir().
-        found[0].consumers.set_path(path)
+        found[0].consumers.set_path(path, key_file)
         return found[0]
     if found:  # Several brokers share the handler.
         real_path = os.path.realpath(path)

@@ -14,7 +14,7 @@ from typing import Any
 
 import pytest
 
-from embedq import Broker, Empty, InvalidOption, Queue, UsageError
+from embedq import Broker, Empty, InvalidOption, Queue
 from embedq.errors import EmbedqError, KeyRefused, NoHost
 from embedq.ipc import keys
 from tests.app.harness import Hosts, all_messages, spawn, wait_until
@@ -281,17 +281,6 @@ def test_unreachable_host_error_names_the_address(
     remote: RemoteSetup, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     assert_no_host(remote.broker(), monkeypatch, remote.endpoint)
-
-
-def take(number: int) -> None: ...
-
-
-def test_process_pool_is_refused_over_tcp(remote: RemoteSetup, local_host: Broker) -> None:
-    broker = remote.broker()
-    broker.queue("orders", int).consumer(pool="process")(take)
-    with pytest.raises(UsageError, match="machine") as caught:
-        broker.start()
-    assert "pool" in str(caught.value)
 
 
 def test_conflicting_tcp_settings_are_refused(remote: RemoteSetup) -> None:

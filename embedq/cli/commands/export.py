@@ -110,8 +110,7 @@ def export(
     start = parse_past_time(since, "--since")
     since_ms = 0 if start is None else round(start.timestamp() * 1000)
     view = database.open_readonly(common)
-    selected = [database.find_queue(view, name) for name in dict.fromkeys(queues)]
-    selected = selected or view.catalogue()[0]
+    selected = [database.find_queue(view, name) for name in dict.fromkeys(queues or view.queues())]
     if history and (names := [repr(q.name) for q in selected if q.policy.retain_ms is None]):
         output.note(
             f"note: retain is not set for {', '.join(names)}, so settled messages have no history",
