@@ -352,6 +352,20 @@ def test_concurrent_consumers_handle_each_message_once(consumer):
     assert consumer.most_leased > 4
 
 
+@pytest.mark.slow
+def test_concurrent_recalls_neither_repeat_nor_lose_messages(env, consumer):
+    consumer.start(concurrency=4)
+    consumer.resume.set()
+    first = consumer.put(range(TOTAL, 2000)) - TOTAL
+    cancelled = []
+    for _ in range(100):
+        seqs = env.engine.cancel(env.queue, first + max(consumer.seen) + 2)
+        cancelled += [seq - first for seq in seqs]
+        env.engine.admin.stats()
+    assert sorted(consumer.finish() + cancelled) == list(range(2000))
+    assert consumer.attempts == {1}
+
+
 TASK_FACTORIES = {"default": None, "custom": lambda loop, coro, **_: asyncio.Task(coro, loop=loop)}
 if hasattr(asyncio, "eager_task_factory"):
     TASK_FACTORIES["eager"] = asyncio.eager_task_factory
