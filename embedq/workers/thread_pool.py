@@ -144,8 +144,8 @@ class ThreadPool:
                     settlements: Settlements = [(lease, RELEASED) for lease in leases]
                     slot.buffer.add(settlements)
                     self._record(settlements)
-                elif self._halted:
-                    slot.buffer.add([(lease, UNSTARTED) for lease in leases])
+                elif self._halted:  # Another thread may have set it during the claim.
+                    slot.buffer.add([(lease, UNSTARTED) for lease in leases])  # type: ignore[unreachable]
                 elif leases and not self._handle(slot, leases):
                     return  # This thread was abandoned and has been replaced.
         except BaseException as error:  # noqa: BLE001 - the thread is replaced

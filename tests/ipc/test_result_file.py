@@ -34,6 +34,12 @@ def test_result_does_not_apply_to_the_next_lease_in_its_slot(table):
     assert saved(table) == {}
 
 
+def test_large_result_is_read_completely(table):
+    large = AckWithResult(("add", b"3" * (RECORD_BYTES - 100), 1, 2))
+    assert finish(table, 7, large)
+    assert saved(table) == {7: large}
+
+
 def test_damaged_or_incomplete_record_is_ignored(table):
     finish(table, 7)
     path = table.path.with_suffix(SUFFIX)

@@ -24,6 +24,8 @@ RECORD_BYTES: Final = 16 << 10
 
 #: The lease counter, and the length and checksum of the encoded result that follows.
 _HEADER: Final = struct.Struct("<QII")
+#: The size of the first read of a record, which is enough for most results.
+_READ_BYTES: Final = 256
 _FLAGS: Final = os.O_NOFOLLOW | os.O_NONBLOCK | os.O_CLOEXEC
 _encode = msgspec.msgpack.Encoder().encode
 _decode = msgspec.msgpack.Decoder(JobResult).decode
@@ -64,7 +66,7 @@ def read_results(table_path: str | Path, slots: Mapping[int, int]) -> dict[int, 
         fd = os.open(Path(table_path).with_suffix(SUFFIX), os.O_RDONLY | _FLAGS)
         try:
             for counter, slot in slots.items():
-                result = _parse(os.pread(fd, RECORD_BYTES, slot * RECORD_BYTES), counter)
+                result = _read_record(fd, slot * RECORD_BYTES, counter)
                 if result is not None:
                     results[counter] = AckWithResult(result)
         finally:
@@ -72,9 +74,12 @@ def read_results(table_path: str | Path, slots: Mapping[int, int]) -> dict[int, 
     return results
 
 
-def _parse(record: bytes, expected_counter: int) -> JobResult | None:
+def _read_record(fd: int, offset: int, expected_counter: int) -> JobResult | None:
+    record = os.pread(fd, _READ_BYTES, offset)
     try:
         counter, length, checksum = _HEADER.unpack_from(record)
+        if _HEADER.size + length > len(record):
+            record = os.pread(fd, RECORD_BYTES, offset)
         data = record[_HEADER.size : _HEADER.size + length]
         return _decode(data) if counter == expected_counter and crc32(data) == checksum else None
     except (struct.error, msgspec.DecodeError):
