@@ -659,8 +659,14 @@ class Engine:
         A claim committed after the releases would count as a crashed attempt, and any commit after
         the counts would make the shutdown look unclean.
         """
+        # The handler of a recovered lease may be running, so its attempt must stay counted.
+        recovered = () if self.recovered_leases is None else self.recovered_leases.counters
         for group in self.groups() if release else ():
-            held = [lease for lease in group.leases.values() if lease not in keep]
+            held = [
+                lease
+                for lease in group.leases.values()
+                if lease not in keep and lease.counter not in recovered
+            ]
             yield ReleaseTask(self, group, held)
         yield SaveCounts(self, exact=self.counts_exact, close_session=True)
 

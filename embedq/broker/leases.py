@@ -167,13 +167,20 @@ class RecoveredLeases:
         #: Maps session ids to their tokens.
         self.sessions = dict(sessions)
         self._buffered: list[RecoveredLease] = []
-        self.notify: Callable[[RecoveredLease], object] = self._buffered.append
+        self._callback: Callable[[RecoveredLease], object] = self._buffered.append
+        #: The fencing tokens of all leases recovered so far.
+        self.counters: set[int] = set()
+
+    def notify(self, recovered: RecoveredLease) -> None:
+        """Record a recovered lease and pass it to the subscriber."""
+        self.counters.add(recovered.lease.counter)
+        self._callback(recovered)
 
     def subscribe(self, callback: Callable[[RecoveredLease], object]) -> list[RecoveredLease]:
         """Return the leases recovered so far and pass later ones to `callback`.
 
         The callback runs under the writer lock, so it must not block or call the engine.
         """
-        self.notify = callback
+        self._callback = callback
         buffered, self._buffered = self._buffered, []
         return buffered

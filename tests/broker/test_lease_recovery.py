@@ -149,7 +149,7 @@ def test_message_requeued_as_a_suspect_is_not_reissued(reopen: Reopen) -> None:
     assert (again.attempt, again.is_suspect) == (2, True)
 
 
-def test_close_releases_unclaimed_recovered_leases(reopen: Reopen, tmp_path: Path) -> None:
+def test_close_keeps_the_attempt_of_a_recovered_lease(reopen: Reopen, tmp_path: Path) -> None:
     _, presented = held_by_a_client(reopen)
     engine, group = reopen(TOKEN)
     engine.claim(group, 9)
@@ -157,7 +157,7 @@ def test_close_releases_unclaimed_recovered_leases(reopen: Reopen, tmp_path: Pat
     with open_engine(tmp_path / "q.db", maintenance=False) as later:
         leases = later.claim(later.group(later.queue("q")), 9)
         assert [(each.seq, each.attempt) for each in leases] == [
-            (presented[0].seq, 1),
+            (presented[0].seq, 2),
             (presented[0].seq + 1, 1),
         ]
 

@@ -205,6 +205,6 @@ class ClientTracker:
 
 def make_tracker(backend: Backend) -> HostTracker | ClientTracker:
     """Return the tracker for a backend, without importing the other kind of backend."""
-    if hasattr(backend, "held_leases"):
+    if backend.local_engine is None:
         return ClientTracker(cast("RemoteEngine", backend))
     return HostTracker(cast("Engine", backend))
