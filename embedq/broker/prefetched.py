@@ -30,6 +30,11 @@ class GroupCounts(NamedTuple):
     waiting: int
     leased: int
     delivered: int
+    acked: int
+    #: How many of the acks are not committed yet.
+    uncommitted: int = 0
+    #: The floor that the group will have after their commit, if it is known.
+    floor: int | None = None
 
 
 class Prefetched:
@@ -53,22 +58,43 @@ class Prefetched:
         return not suspended and queue.policy.max_length is None
 
     def counts(self, group: GroupState) -> GroupCounts:
-        """Return a group's counts, with prefetched messages as waiting unless they are running."""
-        counts = GroupCounts(group.waiting, len(group.leases), group.delivered)
+        """Return the counts that a group would have without prefetching.
+
+        Acks remain uncommitted only if each will delete its message and more messages are waiting.
+        That is the usual case, in which polling the statistics should not cause commits.
+        """
+        counts = self._counts(group)
+        if counts.uncommitted and not (group.ack_deletes and counts.waiting and counts.floor):
+            self.settle_finished(group.queue)
+            return self._counts(group)
+        return counts
+
+    def _counts(self, group: GroupState) -> GroupCounts:
+        counts = GroupCounts(group.waiting, len(group.leases), group.delivered, group.acked)
         if group.queue not in self._active:
             return counts
         with self._writer.entry, self._writer.lock:
             self._writer.settle()
-            outcomes = _outcomes(group.leases.values())
-            idle, unstarted = len(outcomes), len(outcomes) - len(_acks(outcomes))
+            outcomes = _outcomes(group.leases.values(), results=False)
+            finished = {lease.seq for lease, _ in _acks(outcomes)}
+            unstarted = len(outcomes) - len(finished)
+            oldest_leased = min(group.leases.keys() - finished, default=None)
             return GroupCounts(
-                group.waiting + idle, len(group.leases) - idle, group.delivered - unstarted
+                waiting=group.waiting + unstarted,
+                leased=len(group.leases) - len(outcomes),
+                delivered=group.delivered - unstarted,
+                acked=group.acked + len(finished),
+                uncommitted=len(finished),
+                floor=group.index.floor(group.queue.last, oldest_leased),
             )
 
     def has_finished(self, queue: QueueState) -> dict[int, bool]:
         """Map each leased seq that is not running to whether it finished. Requires the lock."""
         leases = (lease for group in queue.groups for lease in group.leases.values())
-        return {lease.seq: isinstance(outcome, Ack) for lease, outcome in _outcomes(leases)}
+        return {
+            lease.seq: isinstance(outcome, Ack)
+            for lease, outcome in _outcomes(leases, results=False)
+        }
 
     def settle_finished(self, queue: QueueState | None = None) -> None:
         """Commit the acks and job results of handlers that have returned."""
@@ -122,12 +148,14 @@ class Prefetched:
                 self._settle(pairs)
 
 
-def _outcomes(leases: Iterable[Lease]) -> _Pairs:
+def _outcomes(leases: Iterable[Lease], *, results: bool = True) -> _Pairs:
     by_source: dict[ProgressSource, list[Lease]] = {}
     for source, claimed in groupby(leases, attrgetter("prefetched_by")):
         if source is not None:
             by_source.setdefault(source, []).extend(claimed)
-    return [pair for source, own in by_source.items() for pair in source.outcomes(own)]
+    return [
+        pair for source, own in by_source.items() for pair in source.outcomes(own, results=results)
+    ]
 
 
 def _acks(pairs: _Pairs) -> _Pairs:

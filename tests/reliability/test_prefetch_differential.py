@@ -111,7 +111,7 @@ def test_prefetching_changes_only_the_speed(tmp_path, pool, kind, role, seed):
 #: The action that exposes each fault, and a method that the fault replaces with a no-op.
 FAULTS = {
     "kill": "embedq.ipc.progress.results.ResultFile.write",
-    "stats": "embedq.broker.prefetched.Prefetched.settle_finished",
+    "peek": "embedq.broker.prefetched.Prefetched.settle_finished",
     "cancel": "embedq.broker.prefetched.Prefetched._recall",
 }
 

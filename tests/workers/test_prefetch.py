@@ -174,8 +174,16 @@ def test_stats_count_only_the_running_message_and_recall_nothing(env, consumer):
     assert stats.queues[0].length == TOTAL - BLOCKED
     assert stats.events["delivered"] == group.delivered == BLOCKED + 1
     assert len(env.group.leases) > 1
+    assert env.group.acked < stats.events["acked"] == BLOCKED  # polling causes no commit
     assert consumer.finish() == list(range(TOTAL))
     assert env.group.acked == env.group.delivered == TOTAL
+
+
+def test_stats_count_finished_messages_that_are_retained(env, consumer):
+    env.engine.declare("orders", {"retain_ms": 60_000})
+    consumer.start_prefetched(prefetch=16)
+    stats = env.backend.admin.queue_stats("orders")
+    assert (stats.length, stats.stored) == (TOTAL - BLOCKED, TOTAL)
 
 
 def test_bound_that_is_declared_during_a_run_ends_prefetching(env, consumer):

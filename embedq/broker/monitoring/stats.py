@@ -5,6 +5,7 @@ from __future__ import annotations
 import msgspec
 
 from embedq.broker.core import Core
+from embedq.broker.prefetched import GroupCounts
 from embedq.broker.put import queue_length
 from embedq.broker.state import GroupState, QueueState
 from embedq.errors import StoreCorrupt, StoreFailed
@@ -118,22 +119,20 @@ def ensure_exact_counts(engine: Core) -> None:
 def group_stats(engine: Core, group: GroupState) -> GroupStats:
     """Return the statistics for one group."""
     ensure_exact_counts(engine)
-    engine.prefetched.settle_finished(group.queue)
-    return _group_stats(engine, group)
+    return _group_stats(engine, group, engine.prefetched.counts(group))
 
 
-def _group_stats(engine: Core, group: GroupState) -> GroupStats:
+def _group_stats(engine: Core, group: GroupState, counts: GroupCounts) -> GroupStats:
     index = group.index
-    counts = engine.prefetched.counts(group)
     return GroupStats(
         name=group.name,
         waiting=counts.waiting,
         delayed=sum(len(line.due_times) for line in (index.delayed, index.retries, index.keyed)),
         leased=counts.leased,
         delivered=counts.delivered,
-        acked=group.acked,
+        acked=counts.acked,
         waiters=len(group.waiters),
-        oldest_s=_group_age(engine, group),
+        oldest_s=_group_age(engine, group, counts.floor or 0),
     )
 
 
@@ -142,14 +141,14 @@ def _has_failed(engine: Core) -> bool:
     return isinstance(engine.store.stopped, StoreFailed | StoreCorrupt)
 
 
-def _group_age(engine: Core, group: GroupState) -> float | None:
+def _group_age(engine: Core, group: GroupState, floor: int) -> float | None:
     if _has_failed(engine):
         return None
     with engine.writer.entry, engine.writer.lock:
         engine.writer.settle()
         if group.waiting + len(group.leases) <= 0:
             return None
-        after = group.current_floor()
+        after = max(floor, group.current_floor())
     return _age_of_first(engine, group.queue, after)
 
 
@@ -162,9 +161,14 @@ def _age_of_first(engine: Core, queue: QueueState, after: int) -> float | None:
 def queue_stats(engine: Core, queue: QueueState) -> QueueStats:
     """Return the statistics for one queue and its groups."""
     ensure_exact_counts(engine)
-    engine.prefetched.settle_finished(queue)
+    counts = {group: engine.prefetched.counts(group) for group in list(queue.groups)}
+    length, stored = queue_length(queue), queue.stored
+    for group, each in counts.items():
+        if each.uncommitted and group.ack_deletes:
+            length = stored = each.waiting + each.leased + group.settled
     events = engine.events.queue_counts(queue.name) | queue.event_counts()
-    groups = tuple(_group_stats(engine, group) for group in list(queue.groups))
+    groups = tuple(_group_stats(engine, group, each) for group, each in counts.items())
+    events["acked"] = sum(group.acked for group in groups)
     events["delivered"] = sum(group.delivered for group in groups)
     if groups or not queue.stored or _has_failed(engine):
         oldest = max((g.oldest_s for g in groups if g.oldest_s is not None), default=None)
@@ -173,8 +177,8 @@ def queue_stats(engine: Core, queue: QueueState) -> QueueStats:
     return QueueStats(
         name=queue.name,
         paused=queue.paused,
-        length=queue_length(queue),
-        stored=queue.stored,
+        length=length,
+        stored=stored,
         dead=queue.dead,
         max_length=queue.policy.max_length,
         put=queue.puts,
@@ -189,7 +193,8 @@ def broker_stats(engine: Core, *, running: int = 0, stuck: int = 0) -> BrokerSta
     ensure_exact_counts(engine)
     queues = tuple(queue_stats(engine, queue) for queue in list(engine.queues.values()))
     counts = engine.events.counts()
-    counts.update({("delivered", queue.name): queue.events["delivered"] for queue in queues})
+    for name in ("delivered", "acked"):
+        counts.update({(name, queue.name): queue.events[name] for queue in queues})
     events: dict[str, int] = {}
     for (name, _), count in counts.items():
         events[name] = events.get(name, 0) + count

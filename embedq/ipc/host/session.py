@@ -202,9 +202,15 @@ class Session:
         self.remove_leases(lost)
         return lost
 
-    def outcomes(self, leases: Sequence[Lease]) -> list[tuple[Lease, Disposition]]:
+    def outcomes(
+        self, leases: Sequence[Lease], *, results: bool = True
+    ) -> list[tuple[Lease, Disposition]]:
         """Read the current state of prefetched deliveries. See `ProgressSource`."""
-        return [] if self.table_path is None else read_outcomes(self.table_path, leases)
+        return (
+            []
+            if self.table_path is None
+            else read_outcomes(self.table_path, leases, results=results)
+        )
 
     def progress(self, epoch: int) -> Mapping[int, Progress]:
         """Return the progress of each started delivery, by lease counter.

@@ -35,6 +35,8 @@ SLOTS: Final = 4096
 DONE_BIT: Final = 1 << 63
 FAILED_BIT: Final = 1 << 62
 LISTENER_BIT: Final = 1 << 61
+#: A job has succeeded and its record is written. A reconnect reduces this to `FAILED_BIT`.
+RESULT_BITS: Final = FAILED_BIT | 1 << 60
 
 _TEMP_SUFFIX: Final = ".making"
 _PRIVATE: Final = 0o600
@@ -160,7 +162,7 @@ class ProgressTable:
         saved = type(disposition) is AckWithResult and self._results.write(
             slot, counter, disposition.result
         )
-        self._write(slot, counter | FAILED_BIT)
+        self._write(slot, counter | (RESULT_BITS if saved else FAILED_BIT))
         return saved
 
     def _write(self, slot: int, word: int) -> None:
@@ -234,7 +236,7 @@ _BITS: Final = {
     Progress.DONE: DONE_BIT,
     Progress.LISTENER: LISTENER_BIT,
 }
-_COUNTER_MASK: Final = ~(DONE_BIT | FAILED_BIT | LISTENER_BIT)
+_COUNTER_MASK: Final = ~(DONE_BIT | RESULT_BITS | LISTENER_BIT)
 
 
 def _lock(fd: int) -> None:
@@ -254,7 +256,7 @@ def decode_words(words: Iterable[int]) -> Mapping[int, Progress]:
         if word & DONE_BIT:
             states[word & ~DONE_BIT] = Progress.DONE
         elif word & FAILED_BIT:
-            states[word & ~FAILED_BIT] = Progress.FAILED
+            states[word & _COUNTER_MASK] = Progress.FAILED
         elif word & LISTENER_BIT:
             states[word & ~LISTENER_BIT] = Progress.LISTENER
         elif word:
@@ -264,11 +266,13 @@ def decode_words(words: Iterable[int]) -> Mapping[int, Progress]:
 
 def saved_results(path: str | Path, words: Iterable[int]) -> dict[int, AckWithResult]:
     """Return the job results by lease counter, given the slot values of a table."""
-    slots = {word & ~FAILED_BIT: slot for slot, word in enumerate(words) if word & FAILED_BIT}
+    slots = {word & _COUNTER_MASK: slot for slot, word in enumerate(words) if word & FAILED_BIT}
     return read_results(path, slots)
 
 
-def read_outcomes(path: str, leases: Sequence[Lease]) -> list[tuple[Lease, Disposition]]:
+def read_outcomes(
+    path: str, leases: Sequence[Lease], *, results: bool
+) -> list[tuple[Lease, Disposition]]:
     """Implement `ProgressSource.outcomes`. If the table is unreadable, all count as running."""
     try:
         words = read_slots(path) if leases else ()
@@ -279,7 +283,10 @@ def read_outcomes(path: str, leases: Sequence[Lease]) -> list[tuple[Lease, Dispo
     ended: dict[int, int] = {}
     for lease in leases if words else ():
         counter = lease.counter
-        if counter | DONE_BIT in slots:
+        slot = slots.get(counter | RESULT_BITS)
+        if slot is not None and results:
+            ended[counter] = slot
+        elif slot is not None or counter | DONE_BIT in slots:
             outcomes[counter] = ACK
         elif counter | FAILED_BIT in slots:
             ended[counter] = slots[counter | FAILED_BIT]

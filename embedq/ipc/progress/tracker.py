@@ -126,7 +126,12 @@ class HostTracker:
                     recoverable &= table.finish(slot, lease.counter, disposition)
         return recoverable
 
-    def outcomes(self, leases: Sequence[Lease]) -> list[tuple[Lease, Disposition]]:
+    def outcomes(
+        self,
+        leases: Sequence[Lease],
+        *,
+        results: bool = True,  # noqa: ARG002  # they are in memory
+    ) -> list[tuple[Lease, Disposition]]:
         """Return the current state of prefetched deliveries. See `ProgressSource`."""
         started = self._started.copy()
         return [(lease, how) for lease in leases if (how := started.get(lease, UNSTARTED))]
