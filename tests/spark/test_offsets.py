@@ -9,11 +9,15 @@ import pytest
 
 from embedq import Broker, InvalidOption
 from embedq.broker.host import open_engine
-from embedq.errors import MessagesGone
+from embedq.errors import MessagesGone, NotRetained
 from embedq.policy import QueuePolicy
+from embedq.spark.dependencies import spark_version
 from tests.spark import direct
 
 pytestmark = pytest.mark.spark
+
+
+admission_control = pytest.mark.parametrize("api", [(4, 2)], ids=["api-4.2"], indirect=True)
 
 
 class Query:
@@ -48,6 +52,8 @@ class Query:
 
 @pytest.fixture(params=[(4, 0), (4, 2)], ids=["api-4.0", "api-4.2"])
 def api(request, monkeypatch):
+    if spark_version() < request.param:
+        pytest.skip("only on PySpark 4.2 and later")
     monkeypatch.setattr("embedq.spark.datasource.reader.spark_version", lambda: request.param)
 
 
@@ -137,7 +143,8 @@ def test_retention_between_planning_and_reading_fails_the_task(engine, clock, pa
         direct.seqs(reader, planned)
 
 
-def test_new_query_reads_rows_below_ones_that_retention_deleted(engine, clock, path):
+@admission_control
+def test_new_query_reads_rows_below_ones_that_retention_deleted(api, engine, clock, path):
     queue = engine.existing_queue("orders")
     engine.put_many(queue, [b"x"] * 5)
     engine.ack(engine.claim(engine.group(queue), 4)[3])
@@ -216,7 +223,8 @@ def test_deleting_the_newest_rows_of_another_queue_is_not_data_loss(api, broker)
     assert query.run() == [[3]]
 
 
-def test_limit_ignores_rows_of_other_queues(engine, path):
+@admission_control
+def test_limit_ignores_rows_of_other_queues(api, engine, path):
     for _ in range(4):
         put_and_ack(engine, 1)
         put_and_ack(engine, 99, "other")
@@ -225,7 +233,8 @@ def test_limit_ignores_rows_of_other_queues(engine, path):
         assert query.run(maxOffsetsPerTrigger=2) == [[1, 101], [201, 301]]
 
 
-def test_limit_ignores_the_seq_gap_after_a_kill(path):
+@admission_control
+def test_limit_ignores_the_seq_gap_after_a_kill(api, path):
     program = (
         "import embedq, os, sys; broker = embedq.Broker(sys.argv[1]);"
         "broker.queue('orders', retain='1d').put(b'x'); os.kill(os.getpid(), 9)"
@@ -250,3 +259,84 @@ def test_range_is_split_evenly_and_an_empty_range_has_one_partition(engine, path
     ranges = [(part.after, part.through) for part in direct.batch_of(options).partitions()]
     assert ranges == [(0, 20), (20, 40), (40, 60)]
     assert len(direct.batch_of(options | {"startingOffsets": "latest"}).partitions()) == 1
+
+
+@pytest.mark.parametrize(
+    "start",
+    [{"startingOffsets": "latest"}, {"startingOffsets": {"seq": 3}}, {"startingTimestamp": 2**50}],
+)
+def test_group_keeps_the_backlog_that_it_skips(api, broker, start):
+    queue = broker.queue("orders")
+    queue.put_many([b"backlog"] * 3)
+    query = Query(**queue.spark_options(group="lake", **start))
+    assert query.run() == [[]]
+    for seq in (4, 5):
+        queue.put(b"x")
+        assert query.run() == [[seq]]
+    assert [delivery.seq for delivery in queue.get_many(9, 0)] == [1, 2, 3, 5]
+
+
+@pytest.mark.parametrize("api", [(4, 0)], indirect=True)
+def test_put_between_the_latest_and_the_initial_offset_is_read(api, broker):
+    queue = broker.queue("orders")
+    queue.put(b"backlog")
+    query = Query(**queue.spark_options(group="lake", startingOffsets="latest"))
+    reader = direct.stream_of(query.options)
+    query.offset = reader.latestOffset()
+    queue.put(b"x")
+    assert direct.seqs(reader, reader.partitions(reader.initialOffset(), query.offset)) == []
+    assert query.run() == [[2]]
+
+
+@pytest.mark.parametrize("group", [None, "lake"])
+def test_history_requires_retention(api, broker, group):
+    queue = broker.queue("orders")
+    query = Query(**queue.spark_options(include="history", group=group))
+    with pytest.raises(NotRetained) as caught:
+        query.run()
+    assert "retain=" in caught.value.hint
+    assert "group" not in caught.value.hint
+    queue.put(b"x")
+    queue.get(60).ack()
+    assert queue.stats().stored == 0
+    broker.queue("orders", retain="1d").put(b"y")
+    queue.get(60).ack()
+    assert query.run(startingOffsets="earliest") == [[2]]
+
+
+def test_history_pattern_with_a_group_warns_about_unretained_queues(api, broker, path, caplog):
+    for queue in (broker.queue("kept", retain="1d"), broker.queue("plain")):
+        queue.put(b"x")
+        queue.get(60).ack()
+    query = Query(endpoint=path, subscribePattern=".*", include="history", group="lake")
+    assert query.run() == [[1]]
+    assert "'plain'" in caplog.text
+
+
+def test_dead_letter_stream_ignores_the_message_offset_of_its_group(api, broker):
+    queue = broker.queue("orders")
+    queue.put(b"x")
+    queue.get(60).reject("no")
+    messages = Query(**queue.spark_options(group="lake"))
+    for _ in range(2):
+        queue.put(b"y")
+        messages.run()
+    assert Query(**queue.spark_options(group="lake", include="dead")).run() == [[1]]
+
+
+@pytest.mark.parametrize("transport", ["path", "endpoint"])
+@pytest.mark.parametrize("include", ["messages", "history", "dead"])
+def test_other_queues_cause_no_batch(api, broker, path, include, transport):
+    def reject(name):
+        queue = broker.queue(name, retain="1d")
+        queue.put(b"x")
+        queue.get(60).reject("no")
+
+    query = Query(subscribe="quiet", include=include, startingOffsets="earliest")
+    query.options[transport] = path
+    for seq in (1, 4):
+        reject("quiet")
+        reject("busy")
+        assert query.run() == [[seq]]
+        reject("busy")
+        assert query.run() == []

@@ -21,18 +21,27 @@ from collections.abc import Iterator, Mapping
 from dataclasses import dataclass
 from hashlib import sha256
 from itertools import pairwise
-from typing import Any, Final, cast
+from typing import TYPE_CHECKING, Any, Final, cast
 
 import pyarrow as pa
 from pyspark.sql.datasource import DataSourceReader, DataSourceStreamReader, InputPartition
 from pyspark.sql.types import StructType
 
-from embedq.errors import InvalidOption, MessagesGone, NotRetained, QueueNotFound
+from embedq.errors import (
+    InvalidOption,
+    MessagesGone,
+    NotRetained,
+    QueueNotFound,
+    UnsupportedOption,
+)
 from embedq.spark.datasource.columns import BatchBuilder, Names, raw_columns
 from embedq.spark.datasource.options import Offset, ReadOptions
 from embedq.spark.datasource.scanner import HostScanner, Scanner, open_host, open_scanner
 from embedq.spark.dependencies import spark_version
 from embedq.storage.read.scan import ScanRequest
+
+if TYPE_CHECKING:
+    from embedq.broker.admin import Admin
 
 _log = logging.getLogger("embedq.spark")
 
@@ -40,6 +49,10 @@ OffsetJson = dict[str, Any]
 _OFFSET_VERSION: Final = 1
 #: Columns that are rarely constant, so a scan does not test whether they are.
 _VARYING: Final = ("put_at", "body")
+#: Rows per scan when testing whether a range is empty.
+_PROBE_ROWS: Final = 256
+#: A range of more tasks than this may begin with a long run of other queues' messages.
+_LONG_RANGE_TASKS: Final = 64
 
 
 @dataclass
@@ -85,7 +98,9 @@ class Subscription:
         self._marks = {owner: info.deleted.get(owner, 0) for owner in self._owners}
         for group in self._holding.values():
             self._marks[group.queue] = max(self._marks[group.queue], group.floor)
-        self.head = max([info.extent.head, *self._marks.values()])
+        #: The highest position of a subscribed row that was deleted or released.
+        self.deleted = max(self._marks.values(), default=0)
+        self.head = max(info.extent.head, self.deleted)
         # Hashed, because the key authenticates message ids and Spark logs offsets.
         self.database = sha256(info.key).hexdigest()[:16]
 
@@ -103,7 +118,7 @@ class Subscription:
         elif isinstance(start, Offset):
             return {"v": _OFFSET_VERSION, "seq": start.seq, "db": start.database or self.database}
         elif start == "committed":
-            position = min((group.floor for group in self._own_groups.values()), default=0)
+            position = min((group.floor for group in self._holding.values()), default=0)
         else:
             position = self.head if start == "latest" else 0
         return self.offset(position) | {"new": True}
@@ -121,6 +136,29 @@ class Subscription:
         if last is None or nth_after(feed, self._owners, last, 1) is None:
             return self.head
         return min(last, self.head)
+
+    def has_rows(self, after: int, through: int) -> bool:
+        """Return whether a subscribed row has a position in (after, through]."""
+        feed, states = self._options.feed, self._options.states
+        for owners in self._scans():
+            request = ScanRequest(feed, owners, after, through, (), _PROBE_ROWS, states)
+            while request.after < through:
+                part = self._scanner.read(request, ())
+                if part.rows:
+                    return True
+                request = request.remaining_after(part)
+        return False
+
+    def last_position(self, after: int) -> int | None:
+        """Find the last subscribed row above a position, by bisection."""
+        low, high = after, self.head
+        if not self.has_rows(low, high):
+            return None
+        middle = high - 1  # usually it is the newest row
+        while middle > low:
+            low, high = (middle, high) if self.has_rows(middle, high) else (low, middle)
+            middle = (low + high) // 2
+        return high
 
     def mismatch(self, offset: OffsetJson) -> str | None:
         """Explain why an offset cannot belong to this database, or return None."""
@@ -180,9 +218,12 @@ class Subscription:
         options = self._options
         if options.feed == "messages":  # seqs are dense enough to split evenly
             low = max(after, self.info.extent.first - 1)
-            span = max(through - low, 0)
+            first = low
+            if through - low > _LONG_RANGE_TASKS * options.per_partition:
+                first = min(self._scanner.nth_after("messages", owners, low, 1) or low, through)
+            span = max(through - first, 0)
             count = max(-(-span // options.per_partition), options.min_partitions)
-            return [low + span * n // count for n in range(count + 1)]
+            return [low, *(first + span * n // count for n in range(1, count + 1))]
         edges = [after]
         while edges[-1] < through:
             edge = self._scanner.nth_after(options.feed, owners, edges[-1], options.per_partition)
@@ -257,6 +298,10 @@ class _StreamReader(_PartitionReader, DataSourceStreamReader):
         super().__init__(options, schema)
         self._registered: set[str] = set()
         self._initial: OffsetJson | None = None
+        #: The last end offset, on Spark versions that request it before the initial offset.
+        self._latest: OffsetJson | None = None
+        #: A database, and a range of its positions that is known to have no subscribed rows.
+        self._empty = ("", 0, 0)
 
     def initialOffset(self) -> OffsetJson:  # noqa: N802
         """Return the offset at which a new query starts. Raises NotRetained."""
@@ -264,11 +309,17 @@ class _StreamReader(_PartitionReader, DataSourceStreamReader):
         if self._initial is None:
             with open_scanner(options) as scanner:
                 subscription = Subscription(scanner, options)
-                at_end = options.start == "latest" and not subscription.registered
-                subscription = self._hold(scanner, subscription, at_end=at_end)
-                self._initial = subscription.starting_offset(
-                    "committed" if options.group else "latest"
-                )
+                at_end = options.start == "latest" and options.since_ms is None
+                if at_end and self._latest is None and not subscription.registered:
+                    self._hold(subscription, "end")
+                    subscription = Subscription(scanner, options)
+                initial = subscription.starting_offset("committed" if options.group else "latest")
+                # A new group starts with the query. Otherwise, its first commit would delete the
+                # messages that the query skipped.
+                skipped = min(initial["seq"], (self._latest or initial)["seq"])
+                is_seq = options.feed == "messages" and not subscription.mismatch(initial)
+                self._hold(subscription, skipped if skipped and is_seq else "beginning")
+                self._initial = initial
         return self._initial
 
     def partitions(self, start: OffsetJson, end: OffsetJson) -> list[InputPartition]:
@@ -300,31 +351,44 @@ class _StreamReader(_PartitionReader, DataSourceStreamReader):
                 "messages may have been deleted",
             )
             self._registered -= removed
-        # Keep the snapshot that was checked: a newer one could hide a deletion.
-        self._hold(scanner, subscription)
+        self._hold(subscription)
         return subscription, after
 
-    def _hold(
-        self, scanner: Scanner, subscription: Subscription, *, at_end: bool = False
-    ) -> Subscription:
-        """Ensure that every queue keeps unread messages, by a group or by retention."""
+    def _unscanned(self, subscription: Subscription, after: int) -> int:
+        """Return the position from which to look for rows that follow `after`."""
+        database, low, high = self._empty
+        known = database == subscription.database and low <= after <= high
+        return max(after, min(high, subscription.head)) if known else after
+
+    def _hold(self, subscription: Subscription, start: int | str = "beginning") -> None:
+        """Ensure that every queue keeps unread rows. `start` applies to new groups."""
         options = self._options
-        if options.group is None:
-            if subscription.unretained and options.feed != "dead":
-                raise NotRetained(
-                    f"cannot stream queue {_quoted(subscription.unretained)}: it deletes acked "
-                    "messages before the stream can read them"
-                )
-            return subscription
         names = set(subscription.queues.values()) - self._registered
-        if not names:
-            return subscription
+        if options.feed == "history":
+            self._check_history(subscription, names & subscription.unretained)
+        elif options.feed == "messages" and options.group is None and subscription.unretained:
+            raise NotRetained(
+                f"cannot stream queue {_quoted(subscription.unretained)}: it deletes acked "
+                "messages before the stream can read them"
+            )
+        if options.group is None or not names:
+            return
         with open_host(options) as admin:
             for name in sorted(names):
-                start = "end" if at_end else "beginning"
-                admin.feed_register(name, options.group, start, options.max_hold_s)
+                _register_group(admin, name, options, start)
         self._registered |= names
-        return Subscription(scanner, options)
+
+    def _check_history(self, subscription: Subscription, unretained: set[str]) -> None:
+        if not unretained:
+            return
+        options = self._options
+        message = f"queue {_quoted(unretained)} records no history, because it has no retain="
+        some_retained = len(subscription.unretained) < len(subscription.queues)
+        if not (options.group and options.pattern and some_retained):
+            raise NotRetained(
+                message, hint='set retain= on the queue or the job, for example retain="7d"'
+            )
+        _log.warning("%s; reading the other matching queues", message)
 
 
 class UnlimitedStreamReader(_StreamReader):
@@ -334,25 +398,19 @@ class UnlimitedStreamReader(_StreamReader):
     current offset, so a batch cannot be limited.
     """
 
-    _latest: OffsetJson | None = None
-
     def latestOffset(self) -> OffsetJson:  # type: ignore[override]  # noqa: N802
-        """Return the head. It does not move back when the newest rows are deleted."""
+        """Return the last subscribed position. It does not move back when rows are deleted."""
         with open_scanner(self._options) as scanner:
             subscription = Subscription(scanner, self._options)
             if subscription.registered:  # otherwise partitions() checks for a removed group first
-                self._hold(scanner, subscription)
-        head = subscription.head
-        if self._latest is not None and not subscription.mismatch(self._latest):
-            head = max(head, self._latest["seq"])
-        self._latest = subscription.offset(max(head, self._explicit_start()))
+                self._hold(subscription)
+            end = max(subscription.deleted, self._explicit_start())
+            if self._latest is not None and not subscription.mismatch(self._latest):
+                end = max(end, self._latest["seq"])
+            end = subscription.last_position(self._unscanned(subscription, end)) or end
+        self._empty = (subscription.database, end, subscription.head)
+        self._latest = subscription.offset(end)
         return self._latest
-
-    def initialOffset(self) -> OffsetJson:  # noqa: N802
-        """Return the starting offset, without moving the group past the first batch's end."""
-        with open_scanner(self._options) as scanner:
-            self._hold(scanner, Subscription(scanner, self._options))
-        return super().initialOffset()
 
     def commit(self, end: OffsetJson) -> None:
         """Commit at most the head, which after a restart can be below the checkpoint's offset."""
@@ -380,11 +438,15 @@ if spark_version() >= (4, 2):
             """Return the end of the next batch. Raises MessagesGone."""
             with open_scanner(self._options) as scanner:
                 subscription, after = self._resume(scanner, start)
-                end = subscription.head
-                if isinstance(limit, ReadMaxRows):
-                    end = subscription.position_after(after, limit.max_rows)
-            if self._available is not None:
-                end = min(end, self._available)
+                end, unscanned = subscription.head, self._unscanned(subscription, after)
+                if self._available is not None:
+                    end = min(end, self._available)
+                if not subscription.has_rows(unscanned, end):
+                    # Spark runs a batch whenever the offset changes.
+                    self._empty = (subscription.database, after, end)
+                    end = min(end, subscription.deleted)
+                elif isinstance(limit, ReadMaxRows):
+                    end = min(end, subscription.position_after(unscanned, limit.max_rows))
             return subscription.offset(max(after, end))
 
         def getDefaultReadLimit(self) -> ReadLimit:  # noqa: N802
@@ -414,6 +476,24 @@ def create_stream_reader(options: ReadOptions, schema: StructType) -> DataSource
             argument="maxOffsetsPerTrigger",
         )
     return UnlimitedStreamReader(options, schema)
+
+
+def _register_group(admin: Admin, queue: str, options: ReadOptions, start: int | str) -> None:
+    """Create the query's group at the "beginning", at the "end" or after a seq."""
+    group = cast("str", options.group)
+    if isinstance(start, str):
+        admin.feed_register(queue, group, start, options.max_hold_s)
+        return
+    try:
+        admin.feed_register_after(queue, group, start, options.max_hold_s)
+    except UnsupportedOption:
+        _log.warning(
+            "queue %r: this host will delete the skipped messages up to seq %d unless a consumer "
+            "group or retain= needs them; upgrade embedq in the host to keep them",
+            queue,
+            start,
+        )
+        admin.feed_register(queue, group, "beginning", options.max_hold_s)
 
 
 def commit_offset(options: ReadOptions, offset: OffsetJson) -> None:
