@@ -2,6 +2,8 @@
 
 from __future__ import annotations
 
+import shutil
+
 import pytest
 
 from embedq import Broker
@@ -134,3 +136,53 @@ def test_archive_commits_its_group_and_detects_a_recreated_database(spark, tmp_p
         queue.put_many([b"x"] * 8)
         with pytest.raises(Exception, match="MessagesGone"):
             archive(spark, queue.spark_options(include="messages"), tmp_path / "archive")
+        shutil.rmtree(tmp_path / "archive/_checkpoint")  # as the error suggests
+        for rows in (8, 1):
+            done = archive(spark, queue.spark_options(include="messages"), tmp_path / "archive")
+            assert done.rows == rows
+            queue.put(b"y")
+    assert archived(tmp_path / "archive/messages", "body") == [b"a", b"b", b"c", *[b"x"] * 8, b"y"]
+
+
+def archived(folder, column):
+    from pyarrow import parquet
+
+    return sorted(parquet.read_table(folder)[column].to_pylist())
+
+
+def test_archive_contains_each_row_once_after_restoring_a_checkpoint(spark, path, tmp_path):
+    from embedq.spark.pipelines import archive
+
+    folder = tmp_path / "archive"
+    archive(spark, options(path), folder)
+    shutil.copytree(folder / "_checkpoint", tmp_path / "backup")
+    with Broker(path) as broker:
+        queue = broker.queue("orders")
+        for restore in (False, True):
+            queue.put(b"later")
+            queue.get(60).ack()
+            if restore:
+                shutil.rmtree(folder / "_checkpoint")
+                shutil.copytree(tmp_path / "backup", folder / "_checkpoint")
+            files = set(folder.rglob("*.parquet"))
+            assert archive(spark, options(path), folder).rows == 1
+            assert files < set(folder.rglob("*.parquet"))
+    ids = archived(folder / "history", "id")
+    assert len(ids) == len(set(ids)) == 13
+
+
+@pytest.mark.parametrize("finished", [True, False])
+def test_repeated_batch_is_rewritten_only_if_it_was_unfinished(spark, path, tmp_path, finished):
+    from embedq.spark.pipelines import archive
+
+    folder = tmp_path / "archive"
+    archive(spark, options(path, include="dead"), folder)
+    shutil.rmtree(folder / "_checkpoint/dead/commits")
+    if finished:
+        with Broker(path) as broker:
+            broker.queue("orders").dead.redrive()
+    else:
+        shutil.rmtree(folder / "dead")
+        (folder / "dead/batch=00000000/_temporary").mkdir(parents=True)
+    archive(spark, options(path, include="dead"), folder)
+    assert archived(folder / "dead", "number") == [1, 2, 3, 4, 5, 6]

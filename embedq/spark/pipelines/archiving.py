@@ -20,6 +20,12 @@ if TYPE_CHECKING:
 BATCH_ROWS: Final = 500_000
 #: Options that must stay the same for the lifetime of an archive.
 _SUBSCRIPTION_OPTIONS: Final = ("subscribe", "subscribepattern", "states")
+#: The columns that identify a row, also across databases and restored backups.
+_ROW_KEYS: Final = {
+    "messages": ["id", "put_at"],
+    "history": ["id", "group", "attempt", "closed", "ended_at"],
+    "dead": ["id", "number", "died_at"],
+}
 
 Progress = Callable[[int, int], None]
 
@@ -49,7 +55,8 @@ def archive(
 
     Each batch goes to `<folder>/<include>/batch=<number>`. The next run overwrites an interrupted
     batch, so readers other than Spark also see each row once. Progress is stored in
-    `<folder>/_checkpoint`. Do not run two archives on one folder concurrently.
+    `<folder>/_checkpoint`. If that is removed or outdated, the rows that the archive lacks are
+    appended. Do not run two archives on one folder concurrently.
 
     Args:
         spark: The session.
@@ -76,12 +83,16 @@ def archive(
     if spark_version() >= (4, 2):
         settings.setdefault("maxoffsetspertrigger", str(BATCH_ROWS))
     checkpoint = target / "_checkpoint" / settings["include"]
-    _check_subscription(target / "_checkpoint" / f"{settings['include']}.json", settings)
-    destination = target / settings["include"]
+    keys = _ROW_KEYS.get(settings["include"].lower(), [])  # the source validates the option
+    batches = _Batches(target / settings["include"], checkpoint, keys)
+    subscription = target / "_checkpoint" / f"{settings['include']}.json"
+    if _last_logged(checkpoint / "offsets") < 0:
+        subscription.unlink(missing_ok=True)  # no offset depends on it
+    _check_subscription(subscription, settings)
     written: list[int] = []
 
     def write(batch: DataFrame, number: int) -> None:
-        rows = _write(batch, destination / f"batch={number:08}")
+        rows = batches.write(batch, number)
         written.append(rows)
         if progress is not None:
             progress(len(written), rows)
@@ -100,10 +111,77 @@ def archive(
     if spark_version() < (4, 2) and _has_unfinished_batch(checkpoint):
         run_query(start)  # these versions run only one batch per query
     offset = _end_offset(run_query(start))
+    batches.mark_caught_up()
     if offset:
         # Spark commits a batch to the source only when the next one begins.
         commit_offset(parse_read_options(settings), offset)
     return Archived(len(written), sum(written), offset.get("seq", 0))
+
+
+class _Batches:
+    """The batch directories of an archive. A finished directory is never overwritten.
+
+    A directory's number is Spark's batch number plus a shift. The shift grows when the checkpoint
+    is behind the archive, and until it has caught up, rows that are already archived are skipped.
+    """
+
+    def __init__(self, folder: Path, checkpoint: Path, keys: list[str]) -> None:
+        self._folder = folder
+        self._keys = keys
+        self._file = checkpoint / "numbering.json"
+        self._state = {"shift": 0, "behind": False}
+        if self._file.exists():
+            self._state = json.loads(self._file.read_text("utf-8"))
+        last = max(
+            (int(path.name.removeprefix("batch=")) for path in self._finished()), default=-1
+        )
+        if last > self._state["shift"] + _last_logged(checkpoint / "offsets"):
+            self._save(shift=last - _last_logged(checkpoint / "commits"), behind=True)
+
+    def write(self, batch: DataFrame, number: int) -> int:
+        """Write one batch and return its row count."""
+        destination = self._folder / f"batch={number + self._state['shift']:08}"
+        if not _is_finished(destination):
+            if self._state["behind"]:
+                reader = batch.sparkSession.read.schema(batch.schema)
+                archived = reader.parquet(*map(str, self._finished()))
+                batch = batch.join(archived, self._keys, "anti").select(batch.columns)
+            # Delete the files before `_temporary`, so that a part never counts as finished.
+            for file in destination.glob("*.parquet"):
+                file.unlink()
+            batch.write.mode("overwrite").parquet(str(destination))
+        return _count_rows(destination)
+
+    def mark_caught_up(self) -> None:
+        """Record that later batches contain only new rows."""
+        if self._state["behind"]:
+            self._save(behind=False)
+
+    def _finished(self) -> list[Path]:
+        paths = self._folder.glob("batch=*")
+        return [p for p in paths if p.name.removeprefix("batch=").isdecimal() and _is_finished(p)]
+
+    def _save(self, **changes: int) -> None:
+        self._state |= changes
+        _write_json(self._file, self._state)
+
+
+def _is_finished(batch: Path) -> bool:
+    """Return whether Spark has committed a directory."""
+    return not (batch / "_temporary").exists() and any(batch.glob("*.parquet"))
+
+
+def _count_rows(batch: Path) -> int:
+    from pyarrow import parquet  # noqa: PLC0415
+
+    return sum(parquet.read_metadata(file).num_rows for file in batch.glob("*.parquet"))
+
+
+def _write_json(path: Path, value: object) -> None:
+    path.parent.mkdir(parents=True, exist_ok=True)
+    temporary = path.with_suffix(".part")
+    temporary.write_text(json.dumps(value), "utf-8")
+    temporary.replace(path)
 
 
 def _check_subscription(path: Path, settings: Mapping[str, str]) -> None:
@@ -115,10 +193,7 @@ def _check_subscription(path: Path, settings: Mapping[str, str]) -> None:
     try:
         stored = json.loads(path.read_text("utf-8"))
     except FileNotFoundError:
-        path.parent.mkdir(parents=True, exist_ok=True)
-        temporary = path.with_suffix(".part")
-        temporary.write_text(json.dumps(requested), "utf-8")
-        temporary.replace(path)
+        _write_json(path, requested)
         return
     if stored != requested:
         raise InvalidOption(
@@ -134,18 +209,12 @@ def _format_options(requested: Mapping[str, str]) -> str:
 
 
 def _has_unfinished_batch(checkpoint: Path) -> bool:
-    last = max((int(file.name) for file in checkpoint.glob("offsets/[0-9]*")), default=None)
-    return last is not None and not (checkpoint / "commits" / str(last)).exists()
+    return _last_logged(checkpoint / "offsets") > _last_logged(checkpoint / "commits")
 
 
-def _write(batch: DataFrame, destination: Path) -> int:
-    """Write one batch, replacing partial output, and return its row count."""
-    from pyspark.sql import Observation, functions  # noqa: PLC0415
-
-    observation = Observation()
-    counted = batch.observe(observation, functions.count(functions.lit(1)).alias("rows"))
-    counted.write.mode("overwrite").parquet(str(destination))
-    return int(observation.get["rows"])
+def _last_logged(log: Path) -> int:
+    """Return the last batch number in one of a checkpoint's logs, or -1."""
+    return max((int(file.name) for file in log.glob("*") if file.name.isdecimal()), default=-1)
 
 
 def _end_offset(query: StreamingQuery) -> dict[str, Any]:
