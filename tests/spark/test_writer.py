@@ -220,3 +220,44 @@ def test_stream_deduplicates_batches_by_query_id(spark, broker, tmp_path):
     assert (tmp_path / "checkpoint" / "commits" / "2").exists()
     assert len(stored(broker)) == 6
     assert engine.store.sink(queue, f"query:{query.id}") == newest
+
+
+@pytest.mark.parametrize("foreach", [False, True], ids=["sink", "foreachBatch"])
+def test_sink_id_cannot_repeat_a_batch_from_a_new_checkpoint(spark, broker, tmp_path, foreach):
+    def run(folder, sink):
+        (tmp_path / folder).mkdir(exist_ok=True)
+        writer = writer_of(spark, tmp_path / folder, 1)
+        if foreach:
+            writer.foreachBatch(lambda rows, n: write(rows, broker, sinkId=sink, batchId=n))
+        else:
+            writer.format("embedq").options(**broker.queue("orders").spark_options(sinkId=sink))
+        run_query(writer.start)
+
+    run("first", "etl")
+    with pytest.raises(Exception, match="use a new sinkId"):
+        run("second", "etl")
+    run("second", "etl-2")
+    assert len(stored(broker)) == 4
+
+
+@pytest.mark.spark
+def test_rows_with_one_kind_and_no_options_are_encoded_as_plain_bodies():
+    import msgspec
+    import pyarrow as pa
+
+    from embedq.broker.staging import MessageSpec, MessageSpecs, PlainBodies
+    from embedq.spark.datasource.writer import encode_chunks
+
+    def batch(kinds, priority=0):
+        kinds = pa.array(kinds, pa.string())
+        return pa.record_batch({"body": ["1", "2"], "kind": kinds, "priority": [None, priority]})
+
+    json = "application/json"
+    batches = [batch([json] * 2), batch([None] * 2), batch([json, None]), batch([json] * 2, 3)]
+    chunks = encode_chunks(batches, "body", ["body", "kind", "priority"])
+    rows = [(b"1", 2), (b"2", 1), (b"1", 2), (b"2", 2, None, 3)]
+    assert [msgspec.msgpack.decode(c.data, type=PlainBodies | MessageSpecs) for c in chunks] == [
+        PlainBodies(2, [b"1", b"2"]),
+        PlainBodies(1, [b"1", b"2"]),
+        MessageSpecs([MessageSpec(*row) for row in rows]),
+    ]

@@ -8,7 +8,7 @@ from __future__ import annotations
 
 import time
 from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
-from contextlib import AbstractContextManager
+from contextlib import AbstractContextManager, suppress
 from dataclasses import dataclass
 from difflib import get_close_matches
 from itertools import chain
@@ -48,7 +48,7 @@ from embedq.broker.staging import (
     encode_messages,
 )
 from embedq.clock import SystemClock, parse_duration
-from embedq.errors import InvalidOption, InvalidPayload, QueueFull
+from embedq.errors import InvalidOption, InvalidPayload, QueueFull, UnsupportedOption
 from embedq.limits import LIMITS
 from embedq.names import check_key, check_queue_name
 from embedq.payload import BYTES, CONTENT_TYPES, TEXT
@@ -245,8 +245,7 @@ def encode_chunks(
     batches: Iterable[pa.RecordBatch], body: str, columns: Sequence[str]
 ) -> Iterator[_Chunk]:
     """Encode rows into chunks, in order. Raises InvalidPayload for a NULL body."""
-    plain = tuple(columns) == (body,)
-    kind = BYTES
+    plain: int | None = None
     pending: list[Any] = []
     size = 0
     for batch in batches:
@@ -259,7 +258,11 @@ def encode_chunks(
             else TEXT
         )
         rows, sizes = _bodies(column, body)
-        messages = rows if plain else _messages(batch, columns, rows, kind)
+        previous, plain = plain, _plain_kind(batch, columns, body, kind)
+        if pending and plain != previous:
+            yield _encode_chunk(pending, previous)
+            pending, size = [], 0
+        messages = _messages(batch, columns, rows, kind) if plain is None else rows
         total = sum(sizes)
         if size + total <= CHUNK_BYTES and len(pending) + len(rows) <= LIMITS.batch_messages:
             pending += messages
@@ -267,18 +270,31 @@ def encode_chunks(
             continue
         for row, length in zip(messages, sizes, strict=True):
             if pending and (size + length > CHUNK_BYTES or len(pending) == LIMITS.batch_messages):
-                yield _encode_chunk(pending, kind, plain=plain)
+                yield _encode_chunk(pending, plain)
                 pending, size = [], 0
             pending.append(row)
             size += length
     if pending:
-        yield _encode_chunk(pending, kind, plain=plain)
+        yield _encode_chunk(pending, plain)
 
 
-def _encode_chunk(rows: list[Any], kind: int, *, plain: bool) -> _Chunk:
-    return _Chunk(
-        encode_messages(PlainBodies(kind, rows) if plain else MessageSpecs(rows)), len(rows)
-    )
+def _plain_kind(batch: pa.RecordBatch, columns: Sequence[str], body: str, kind: int) -> int | None:
+    """Return the kind that all rows share, or None if they differ or a row has an option."""
+    kinds = {kind}
+    for name, column in zip(columns, batch.columns, strict=True):
+        if name == "kind":
+            kinds = set(_kinds(pc.unique(column), kind, 0))
+        elif name == "priority":
+            if pc.any(pc.not_equal(column, 0)).as_py():
+                return None
+        elif name != body and column.null_count < len(column):
+            return None
+    return kinds.pop() if len(kinds) == 1 else None
+
+
+def _encode_chunk(rows: list[Any], plain_kind: int | None) -> _Chunk:
+    messages = MessageSpecs(rows) if plain_kind is None else PlainBodies(plain_kind, rows)
+    return _Chunk(encode_messages(messages), len(rows))
 
 
 def _bodies(column: pa.Array, name: str) -> tuple[list[bytes], list[int]]:
@@ -361,10 +377,11 @@ def _kinds(column: pa.Array | None, kind: int, count: int) -> list[int]:
 
 @dataclass(frozen=True)
 class TaskResult(WriterCommitMessage):
-    """A task's result. `part` is None if the task staged no rows."""
+    """A task's result. `part` is None if the task staged no rows, and `query` outside streams."""
 
     sink: str | None
     part: Part | None
+    query: str | None = None
 
 
 class Sink:
@@ -382,12 +399,14 @@ class Sink:
     def write(self, iterator: Iterator[pa.RecordBatch]) -> WriterCommitMessage:
         """Stage the rows of one task attempt, or put them immediately if mode=direct."""
         options = self._options
-        sink = options.sink or _query_sink_id()
+        context = TaskContext.get()
+        query = None if context is None else context.getLocalProperty(_QUERY_ID_PROPERTY)
+        sink = options.sink or _query_sink_id(query)
         token = uuid4().hex
         chunks = encode_chunks(iterator, options.body, options.columns)
         first = next(chunks, None)
         if first is None:
-            return TaskResult(sink, None)
+            return TaskResult(sink, None, query)
         count = number = 0
         with self._connect("task") as admin:
             for number, chunk in enumerate(chain([first], chunks)):
@@ -396,7 +415,7 @@ class Sink:
                 else:
                     admin.stage_put(options.queue, sink, token, number, chunk.data)
                 count += chunk.messages
-        return TaskResult(sink, None if options.direct else Part(token, number + 1, count))
+        return TaskResult(sink, None if options.direct else Part(token, number + 1, count), query)
 
     def _put(self, admin: Admin, token: str, number: int, data: bytes) -> Published:
         queue = self._options.queue
@@ -427,11 +446,17 @@ class Sink:
         if options.direct or sink is None:
             return None
         parts = [result.part for result in written if result.part is not None]
+        query = next((result.query for result in written if result.query), None)
+        arguments = (options.queue, sink, batch, parts, options.older)
+
+        def publish() -> Published:
+            if query is not None:
+                with suppress(UnsupportedOption):  # an older host compares only the row counts
+                    return admin.stage_publish_query(*arguments, query)
+            return admin.stage_publish(*arguments)
+
         with self._connect("commit") as admin:
-            return self._retry_while_full(
-                admin,
-                lambda: admin.stage_publish(options.queue, sink, batch, parts, options.older),
-            )
+            return self._retry_while_full(admin, publish)
 
     def _abort(self, messages: Sequence[WriterCommitMessage | None]) -> None:
         """Discard everything staged for the sink, including the rows of failed tasks."""
@@ -480,10 +505,8 @@ class StreamWriter(Sink, DataSourceStreamWriter, DataSourceArrowWriter):
         self._abort(messages)
 
 
-def _query_sink_id() -> str:
+def _query_sink_id(query: str | None) -> str:
     """Return the default sink id of a stream, which is derived from its query id."""
-    context = TaskContext.get()
-    query = None if context is None else context.getLocalProperty(_QUERY_ID_PROPERTY)
     if not query:
         raise InvalidOption(
             "Spark did not provide the streaming query id, which is needed to deduplicate batches",
