@@ -5,9 +5,7 @@ from __future__ import annotations
 import json
 import os
 from collections.abc import Mapping, Sequence
-from functools import reduce
-from operator import and_
-from typing import TYPE_CHECKING, Any, Final, cast, get_origin
+from typing import TYPE_CHECKING, Any, Final, get_origin
 
 from embedq.errors import InvalidOption, short_repr
 from embedq.payload import CONTENT_TYPES, JSON
@@ -18,8 +16,11 @@ from embedq.spark.sessions import register
 try:
     from pyspark.sql import Column, DataFrame, SparkSession, functions as f, types as t
 
-    from embedq.spark import json_schema
     from embedq.spark.datasource.columns import schema_of
+    from embedq.spark.datasource.documents import IS_DOCUMENT
+    from embedq.spark.typed import scalars, shapes
+    from embedq.spark.typed.decoding import decode_bodies
+    from embedq.spark.typed.encoding import encode_body
 except ImportError:
     require_data_source()  # names the missing packages
     raise
@@ -31,7 +32,7 @@ if TYPE_CHECKING:
 
 #: The struct column that holds message metadata.
 METADATA: Final = "_message"
-_CORRUPT: Final = "_embedq_corrupt_record"
+_ROW: Final = "_embedq_row"
 
 
 def read(
@@ -177,7 +178,7 @@ def _options(
     }
 
 
-def _shape(queue: object, schema: object) -> json_schema.Shape | None:
+def _shape(queue: object, schema: object) -> shapes.Shape | None:
     """Describe the message body, or return None for an untyped queue."""
     if not isinstance(queue, Mapping) and not hasattr(queue, "spark_options"):
         raise InvalidOption(
@@ -191,9 +192,9 @@ def _shape(queue: object, schema: object) -> json_schema.Shape | None:
     if isinstance(source, str):
         source = t.DataType.fromDDL(source)
     if isinstance(source, t.DataType):
-        shape = json_schema.from_spark_type(source, nullable=False)
+        shape = shapes.from_spark_type(source, nullable=False)
     else:
-        shape = json_schema.from_python_type(source)
+        shape = shapes.from_python_type(source)
     if not shape.fields:
         raise InvalidOption(
             f"typed columns require a message type with fields, got {shape.type.simpleString()}",
@@ -206,7 +207,7 @@ def _shape(queue: object, schema: object) -> json_schema.Shape | None:
 def _load(
     reader: Any,  # noqa: ANN401 - the batch and streaming readers have no common base class
     options: dict[str, str],
-    shape: json_schema.Shape | None,
+    shape: shapes.Shape | None,
     metadata: bool | Sequence[str],  # noqa: FBT001
     malformed: str | None,
 ) -> DataFrame:
@@ -229,25 +230,15 @@ def _load(
     if malformed in {METADATA, *(field.name for field in shape.fields)}:
         raise invalid_option("malformed", malformed, "must differ from the other column names")
     needed = t.StructType([field for field in source if field.name in {"seq", "body", *names}])
+    needed.add(IS_DOCUMENT, t.BooleanType(), nullable=False)
     messages: DataFrame = reader.format("embedq").schema(needed).options(**options).load()
     return _parse(messages, shape, names, malformed)
 
 
 def _parse(
-    messages: DataFrame, shape: json_schema.Shape, metadata: list[str], malformed: str | None
+    messages: DataFrame, shape: shapes.Shape, metadata: list[str], malformed: str | None
 ) -> DataFrame:
-    text, value = f.col("body").cast("string"), f.col("value")
-    keys = f.json_object_keys(text)  # parses again, so it is evaluated only for NULL fields
-    schema = cast("t.StructType", json_schema.json_type(shape))
-    invalid = value[_CORRUPT].isNotNull() | json_schema.is_incomplete(value, shape)
-    if not any(field.required and not field.shape.nullable for field in shape.fields):
-        # No field has to be present, so an unrelated object would become a row of NULLs.
-        all_null = reduce(and_, [value.getField(key).isNull() for key in schema.names])
-        unrelated = ~f.arrays_overlap(keys, f.lit(schema.names))
-        if not any(field.required for field in shape.fields):
-            unrelated &= f.size(keys) > 0  # {} is valid if every field has a default
-        invalid |= all_null & unrelated
-    columns = json_schema.decode_fields(value, shape, keys)
+    frame, columns, invalid = decode_bodies(messages, shape)
     if metadata:
         columns.append(f.struct(*metadata).alias(METADATA))
     if malformed is None:
@@ -260,24 +251,24 @@ def _parse(
         row = f.when(invalid, f.raise_error(message)).otherwise(f.struct(*columns))
     else:
         row = f.struct(*columns, f.when(invalid, f.col("body")).alias(malformed))
-    parsed = f.from_json(
-        text,
-        t.StructType([*schema, t.StructField(_CORRUPT, t.StringType())]),
-        {**json_schema.READ_OPTIONS, "columnNameOfCorruptRecord": _CORRUPT},
-    )
     # A generator keeps Spark from pushing the caller's filters below the check, which would parse
     # each body several times and could drop malformed rows silently.
-    return messages.withColumn("value", parsed).select(f.inline(f.array(row)))
+    return frame.select(row.alias("row")).select(f.inline(f.array("row")))
 
 
 def _to_messages(
-    df: DataFrame, shape: json_schema.Shape | None, metadata: Mapping[str, Column | str] | None
+    df: DataFrame, shape: shapes.Shape | None, metadata: Mapping[str, Column | str] | None
 ) -> DataFrame:
     schema = t.StructType([field for field in df.schema if field.name != METADATA])
-    row = f.struct(*(f"`{name.replace('`', '``')}`" for name in schema.names))
-    body = json_schema.encode_value(row, schema, shape or json_schema.from_spark_type(schema))
+    columns = {name: f.col(f"`{name.replace('`', '``')}`") for name in df.columns}
+    if len({name.lower() for name in columns}) < len(columns):
+        df, columns = (
+            df.select("*", f.struct("*").alias(_ROW)),
+            scalars.members(f.col(_ROW), df.schema),
+        )
+    columns.pop(METADATA, None)
     return df.select(
-        f.to_json(body, json_schema.WRITE_OPTIONS).alias("body"),
+        encode_body(columns, schema, shape or shapes.from_spark_type(schema)).alias("body"),
         f.lit(CONTENT_TYPES[JSON]).alias("kind"),
         *(
             (f.col(column) if isinstance(column, str) else column).alias(name)

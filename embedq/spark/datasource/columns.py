@@ -16,6 +16,7 @@ import pyarrow.compute as pc
 from pyarrow import csv
 from pyspark.sql.types import (
     BinaryType,
+    BooleanType,
     DataType,
     IntegerType,
     LongType,
@@ -31,6 +32,7 @@ from embedq.ids import MessageIds
 from embedq.lifecycle import Outcome
 from embedq.message import ErrorInfo
 from embedq.payload import content_type
+from embedq.spark.datasource.documents import IS_DOCUMENT, is_document
 from embedq.storage.read import scan
 from embedq.storage.read.scan import ScanResult, ScanSource
 
@@ -255,6 +257,7 @@ _MESSAGE: Final = {
     "headers": Column(_MAP_TYPE, ("headers",), _headers, True),
     "priority": Column(_INT, ("priority",), _int32("priority")),
     "put_at": _PUT_AT,
+    IS_DOCUMENT: Column(BooleanType(), ("body",), lambda raw: is_document(raw.binary("body"))),
 }
 
 COLUMNS: Final[dict[ScanSource, dict[str, Column]]] = {
@@ -304,7 +307,7 @@ COLUMNS: Final[dict[ScanSource, dict[str, Column]]] = {
 
 def schema_of(kind: ScanSource) -> StructType:
     """Return the full schema for a value of the `include` option."""
-    fields = COLUMNS[kind].items()
+    fields = [(name, column) for name, column in COLUMNS[kind].items() if name != IS_DOCUMENT]
     return StructType([StructField(name, column.type, column.nullable) for name, column in fields])
 
 
@@ -351,6 +354,7 @@ _ARROW_TYPES: Final = {
     "bigint": pa.int64(),
     "int": pa.int32(),
     "string": pa.string(),
+    "boolean": pa.bool_(),
     "binary": pa.binary(),
     "timestamp": pa.timestamp("us", tz="UTC"),
 }

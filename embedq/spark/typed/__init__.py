@@ -1,0 +1,1 @@
+"""Conversion between JSON bodies and typed columns, using only Spark's built-in functions."""
