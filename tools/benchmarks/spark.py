@@ -3,6 +3,7 @@
 import logging
 import os
 from collections.abc import Callable
+from concurrent.futures import ThreadPoolExecutor, wait
 from dataclasses import dataclass
 from itertools import count
 from queue import SimpleQueue
@@ -108,6 +109,31 @@ def write(run: Run) -> dict[str, float]:
         )
 
 
+def write_stall(run: Run) -> dict[str, float]:
+    """Measure the longest put of another producer during one large atomic write."""
+    rows = _session().range(0, run.count(1_000_000), 1, 4)
+    orders = rows.selectExpr("id", "concat('c', id) customer", "id / 4 total", "'gift' note")
+    raw = orders.selectExpr("to_json(struct(*)) AS body").write.format("embedq").mode("append")
+
+    def longest_put(name: str, save: Callable[[dict[str, str]], None]) -> float:
+        with Broker(run.folder / f"{name}.db") as broker, ThreadPoolExecutor(1) as pool:
+            other, longest = broker.queue("other"), 0.0
+            writing = pool.submit(save, broker.queue("orders").spark_options())
+            while wait([writing], 0.01).not_done:
+                started = perf_counter()
+                other.put(b"x")
+                longest = max(longest, perf_counter() - started)
+            writing.result()
+        return longest
+
+    return {
+        "raw write stall s": longest_put("raw", lambda options: raw.options(**options).save()),
+        "typed write stall s": longest_put(
+            "typed", lambda options: embedq.spark.write(orders, options, schema=Order)
+        ),
+    }
+
+
 def pipelines(run: Run) -> dict[str, float]:
     """Archive and report on a history in which 5% of the deliveries fail, on a cold JVM."""
     spark, rows = _session(), run.count(200_000)
@@ -155,6 +181,7 @@ CASES: dict[str, Case] = {
     "raw read": raw_read,
     "typed read": typed_read,
     "write": write,
+    "write stall": write_stall,
     "pipelines": pipelines,
     "cancel ms": cancel,
 }
@@ -163,4 +190,5 @@ RATIOS = [
     ("read by endpoint", "read by path"),
     ("typed read", "from_json"),
     ("atomic write", "direct write"),
+    ("typed write stall s", "raw write stall s"),
 ]

@@ -153,12 +153,15 @@ def _is_absent(text: Column, field: Field) -> Column:
 
 def _has_other_type(text: Column, keys: list[str]) -> Column:
     """Return whether one of these top-level keys has a value other than a string or null."""
-    members = f.try_parse_json(text).try_cast(t.MapType(t.StringType(), _VARIANT))
-    others = f.map_filter(
-        members,
-        lambda key, value: key.isin(keys) & ~f.schema_of_variant(value).isin("STRING", "VOID"),
+    body = f.try_parse_json(text)
+    strings, binaries = (
+        t.StructType([t.StructField(key, type) for key in keys])
+        for type in (t.StringType(), t.BinaryType())
     )
-    found = ~f.size(others).eqNullSafe(0)
+    # Every value can be cast to string, but only a string to binary.
+    found = f.coalesce(
+        body.try_cast(binaries).cast(strings) != body.try_cast(strings), f.lit(True)
+    )
     if not all(map(_PLAIN_KEY.fullmatch, keys)):
         return found
     return text.rlike(rf'"(?:{"|".join(keys)})"\s*+:\s*+[^"n]') & found
