@@ -63,8 +63,15 @@ class RowChunk(msgspec.Struct, frozen=True, array_like=True, tag=1, gc=False):
 
 Chunk = PlainChunk | RowChunk
 
+
+class _BindableChunk(PlainChunk, frozen=True, tag=0):
+    """Decodes bodies as bytearray, which sqlite3 binds without looking for an adapter."""
+
+    items: list[int | bytearray]  # type: ignore[assignment]
+
+
 encode_chunk = msgspec.msgpack.Encoder().encode
-_decode_chunk = msgspec.msgpack.Decoder(Chunk).decode
+_decode_chunk = msgspec.msgpack.Decoder(_BindableChunk | RowChunk).decode
 
 
 def decode_chunk(data: bytes, crc: int, token: str) -> Chunk:
