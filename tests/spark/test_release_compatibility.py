@@ -1,7 +1,8 @@
-"""Checkpoints, archives and replay progress written by release 0.1.0 remain usable."""
+"""Checkpoints, archives and replay progress written by each release remain usable."""
 
 import json
 import sys
+from unittest.mock import ANY
 
 import pytest
 
@@ -27,14 +28,17 @@ spark.stop()
 
 
 @pytest.mark.timeout(900)
-def test_released_archive_resumes_and_replays(
-    spark, spark_settings, spark_java, spark_python, released_env, tmp_path
+@pytest.mark.parametrize("release", ["0.1.0", "0.2.0"])
+def test_released_archive_resumes_and_replays(  # noqa: PLR0917
+    spark, spark_settings, spark_java, spark_python, release_envs, release, tmp_path
 ):
+    from pyarrow import parquet
+
     from embedq.spark.pipelines import archive, replay, report
 
     done = processes.run(
         [sys.executable, "-c", RELEASED, json.dumps(spark_settings)],
-        env={**released_env, "JAVA_HOME": spark_java, "PYSPARK_PYTHON": spark_python},
+        env={**release_envs[release], "JAVA_HOME": spark_java, "PYSPARK_PYTHON": spark_python},
         cwd=tmp_path,
         capture_output=True,
         text=True,
@@ -43,7 +47,7 @@ def test_released_archive_resumes_and_replays(
     assert done.returncode == 0, done.stderr[-3000:]
     folder = tmp_path / "archive"
     offset = (folder / "_checkpoint/messages/offsets/0").read_text().splitlines()[-1]
-    assert json.loads(offset) == {"v": 1, "seq": 2}
+    assert json.loads(offset) == {"v": 1, "seq": 2, **({"db": ANY} if release > "0.1.0" else {})}
     with Broker(tmp_path / "q.db") as broker:
         orders, copies = broker.queue("orders", bytes), broker.queue("copies")
         orders.put(b"3")
@@ -55,4 +59,6 @@ def test_released_archive_resumes_and_replays(
         )
         replay(spark, folder, copies.spark_options())
         assert [message.body for message in copies.peek(9)] == [b"1", b"2", b"3"]
+    files = (folder / "history").rglob("*.parquet")
+    assert len({tuple(parquet.read_schema(file).names) for file in files}) == 1
     assert report(spark, folder, tmp_path / "report").deliveries == 2
