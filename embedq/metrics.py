@@ -2,16 +2,19 @@
 
 from __future__ import annotations
 
+import os
 import shutil
 from collections.abc import Iterator, Sequence
-from contextlib import suppress
+from contextlib import closing, contextmanager, suppress
 from itertools import accumulate
 from pathlib import Path
 from typing import TYPE_CHECKING, Final, NamedTuple
 
 from embedq.broker.monitoring.consumer_metrics import BUCKETS, ConsumerMetrics, Histogram
-from embedq.errors import EmbedqError, MissingExtra
+from embedq.errors import EmbedqError, MissingExtra, NoHost
 from embedq.ipc.address import is_address
+from embedq.ipc.client.engine import RemoteEngine
+from embedq.ipc.runtime_dir import find_host
 from embedq.support.extras import install_hint
 
 try:
@@ -35,6 +38,7 @@ if TYPE_CHECKING:
 __all__ = ["Collector", "render"]
 
 _CONTENT_TYPE: Final = "text/plain; version=0.0.4; charset=utf-8"
+_HOST_TIMEOUT_S: Final = 5.0
 _GROUP_LABELS: Final = ("queue", "group")
 # (metric name, statistics attribute, help text)
 _QUEUE_GAUGES: Final = (
@@ -63,7 +67,8 @@ class Collector:
     """Adds embedq's metrics, for all processes on the database, to a Prometheus registry.
 
     Args:
-        broker: The application's broker. Registering the collector does not open it.
+        broker: The application's broker. The collector never makes it the host: if it is not
+            open, each scrape connects to the running host.
     """
 
     def __init__(self, broker: Broker) -> None:
@@ -76,12 +81,24 @@ class Collector:
     def collect(self) -> list[Metric]:
         """Return the current metrics, or only `embedq_up 0` if the broker is unavailable."""
         try:
-            backend = self._broker.backend
-            return list(
-                _Scrape(backend, str(self._broker.settings.path), backend.admin.stats()).collect()
-            )
+            with self._connect() as backend:
+                scrape = _Scrape(backend, self._broker.holder.path, backend.admin.stats())
+                return list(scrape.collect())
         except EmbedqError:
             return self.describe()
+
+    @contextmanager
+    def _connect(self) -> Iterator[Backend]:
+        holder = self._broker.holder
+        if not holder.may_become_host:
+            yield holder.backend
+            return
+        if find_host(holder.path) is None:
+            raise NoHost(f"no process is hosting {holder.path}")
+        # A permanent connection would keep a sidecar running after its application has stopped.
+        with closing(RemoteEngine(holder.path, name=f"metrics-{os.getpid()}")) as client:
+            client.open(_HOST_TIMEOUT_S)
+            yield client
 
 
 def render(

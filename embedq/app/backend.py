@@ -164,6 +164,13 @@ class BackendHolder:
             self._pinned = replace(self.pinned_settings, role="auto")
 
     @property
+    def may_become_host(self) -> bool:
+        """Whether accessing `backend` would open a database file, which an observer must avoid."""
+        detect_fork()
+        is_unopened = self.current is None and not self._stopped
+        return is_unopened and is_file(self.path) and self.runtime.closes_backends
+
+    @property
     def node(self) -> Node:
         """The host or client, opened if necessary."""
         detect_fork()

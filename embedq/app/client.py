@@ -12,9 +12,50 @@ from embedq.errors import EmbedqError
 from embedq.limits import Limits
 
 if TYPE_CHECKING:
+    from embedq.events import Events
     from embedq.ipc.client.engine import RemoteEngine
     from embedq.ipc.keys import ClientKeys
     from embedq.ipc.protocol import WorkerExit
+    from embedq.ipc.runtime_dir import HostInfo
+
+
+class _EndpointCheck:
+    """Emits `not_served` once for each host that was not configured with the expected endpoint."""
+
+    def __init__(self, path: str, endpoint: str | None) -> None:
+        self._path = path
+        self._endpoint = endpoint
+        self._events: Events | None = None
+        self._reported_epoch: int | None = None
+
+    def start(self, events: Events) -> None:
+        self._events = events
+        self._check()
+
+    def find_host(self) -> HostInfo | None:
+        from embedq.ipc.runtime_dir import find_host  # noqa: PLC0415
+
+        host = find_host(self._path)
+        self._check()
+        return host
+
+    def _check(self) -> None:
+        from embedq.storage.disk.lockfile import owner_of  # noqa: PLC0415
+
+        if self._endpoint is None or self._events is None:
+            return
+        owner = owner_of(self._path)
+        if owner is None or not owner.socket or owner.epoch == self._reported_epoch:
+            return
+        if owner.tcp not in {None, self._endpoint}:
+            self._reported_epoch = owner.epoch
+            host = "in another container" if owner.pid is None else f"process {owner.pid}"
+            self._events.emit(
+                "not_served",
+                path=self._path,
+                detail=f"the host ({host}) was not started with endpoint={self._endpoint!r}; "
+                "stop it so that this process takes over, or give it the same setting",
+            )
 
 
 class Client:
@@ -31,6 +72,7 @@ class Client:
         self.token = backend.token
         self._failover = failover
         self._shared = shared
+        self._endpoint_check: _EndpointCheck | None = None
 
     @classmethod
     def connect(
@@ -43,10 +85,12 @@ class Client:
         keys: ClientKeys | None = None,
         start_host: Callable[[], HostHandle] | None = None,
         host: HostHandle | None = None,
+        endpoint: str | None = None,
     ) -> Self:
         """Connect to the host of `path`, or raise NoHost after `timeout` seconds.
 
         Passing `start_host` enables failover. See `Failover` for it and for `host`.
+        `endpoint` is the TCP address that this process expects the host to serve.
         """
         from embedq.ipc.client.engine import RemoteEngine  # noqa: PLC0415  # loads asyncio
 
@@ -60,16 +104,23 @@ class Client:
             backend.events.emit("not_hosted", path=path, detail=detail)
 
         failover = Failover(start_host, SystemClock().monotonic, report, host)
-        backend = RemoteEngine(path, clock=clock, limits=limits, on_missing=failover.trigger)
+        check = _EndpointCheck(path, endpoint)
+        backend = RemoteEngine(
+            path, find=check.find_host, clock=clock, limits=limits, on_missing=failover.trigger
+        )
         try:
             backend.open(timeout)
         except BaseException:
             failover.close()
             raise
-        return cls(backend, failover)
+        client = cls(backend, failover)
+        client._endpoint_check = check
+        return client
 
     def serve(self) -> None:
-        """Do nothing, because a client has no server."""
+        """Start reporting hosts that do not serve this process's `endpoint`."""
+        if self._endpoint_check is not None:
+            self._endpoint_check.start(self.backend.events)
 
     def wait_until_served(self) -> None:
         """Return immediately, because the host has already accepted this connection."""

@@ -7,23 +7,27 @@ import time
 from collections.abc import Iterator
 from functools import partial
 from pathlib import Path
-from typing import Final
+from typing import Final, cast
 
 from embedq.app.client import Client
 from embedq.app.failover import HostHandle
 from embedq.app.host import Host
 from embedq.app.settings import MEMORY, Settings
 from embedq.clock import Clock, SystemClock
-from embedq.errors import EmbedqError, ForkedBroker, InvalidOption, StoreInUse
+from embedq.errors import EmbedqError, ForkedBroker, InvalidOption, NoHost, StoreInUse
 from embedq.ipc.address import is_address
 from embedq.limits import Limits
 from embedq.storage.disk.files import check_platform, translate_os_error
+from embedq.support.processes import is_suspended
 from embedq.workers.worker_context import CURRENT_WORKER, exit_if_importing, is_worker
 
 #: How long a client waits for a host.
 CONNECT_TIMEOUT_S: Final = 5.0
 #: Attempts to open a locked database whose host does not accept connections (about 20 seconds).
 OPEN_ATTEMPTS: Final = 100
+#: How long to wait for a host that is suspended, or that listens but does not respond.
+SUSPENDED_TIMEOUT_S: Final = 2.0
+UNRESPONSIVE_TIMEOUT_S: Final = 20.0
 _BACKOFF_STEP_S: Final = 0.05
 _BACKOFF_MAX_S: Final = 0.2
 
@@ -59,6 +63,28 @@ def _backoff() -> Iterator[float]:
     return (min(attempt * _BACKOFF_STEP_S, _BACKOFF_MAX_S) for attempt in range(OPEN_ATTEMPTS))
 
 
+class _HostDeadline:
+    """Ends the attempts to open a database whose host does not make progress."""
+
+    def __init__(self) -> None:
+        self._monotonic = SystemClock().monotonic
+        self._since = self._monotonic()
+
+    def check(self, error: BaseException) -> None:
+        """Raise StoreInUse if the failed attempt should be the last."""
+        if not isinstance(error, NoHost | StoreInUse) or "pid" not in error.details:
+            return
+        pid = cast("int | None", error.details["pid"])
+        if pid is not None and is_suspended(pid):
+            limit = SUSPENDED_TIMEOUT_S
+        elif isinstance(error, NoHost):
+            limit = UNRESPONSIVE_TIMEOUT_S
+        else:
+            return
+        if self._monotonic() - self._since >= limit:
+            raise StoreInUse(error.message, pid=pid, hint=error.hint) from None
+
+
 def _connect(settings: Settings, clock: Clock | None, limits: Limits) -> Client:
     """Connect to a local or remote host, without failover."""
     keys = None
@@ -86,27 +112,31 @@ def _host_or_connect(settings: Settings, clock: Clock | None, limits: Limits) ->
     from embedq.ipc.runtime_dir import find_host  # noqa: PLC0415
 
     start_host = partial(_start_host, settings, clock, limits)
+    deadline = _HostDeadline()
     for delay in _backoff():
         if _needs_sidecar(settings) and find_host(settings.path) is None:
             return _connect_to_sidecar(settings, None, limits)
         try:
             return Host(settings, clock, limits)
-        except ForkedBroker:
+        except (StoreInUse, ForkedBroker) as error:
             if settings.role == "host":
                 raise
-            return _connect_to_sidecar(settings, None, limits)
-        except StoreInUse as error:
-            if settings.role == "host":
-                raise
+            deadline.check(error)
             in_use = error
         if find_host(settings.path) is not None:
             try:
                 return Client.connect(
-                    settings.path, limits, timeout=1.0, clock=clock, start_host=start_host
+                    settings.path,
+                    limits,
+                    timeout=1.0,
+                    clock=clock,
+                    start_host=start_host,
+                    endpoint=settings.endpoint,
                 )
             except EmbedqError as error:
                 if not error.retryable:
                     raise
+                deadline.check(error)
         time.sleep(delay)
     raise in_use
 
@@ -147,6 +177,7 @@ def _connect_to_sidecar(settings: Settings, clock: Clock | None, limits: Limits)
         )
     start = partial(sidecar_launcher.start_sidecar, sidecar_launcher.make_config(settings, limits))
     in_use = StoreInUse(f"cannot connect to database {settings.path}: its host keeps changing")
+    deadline = _HostDeadline()
     for delay in _backoff():
         started = None
         try:
@@ -159,14 +190,17 @@ def _connect_to_sidecar(settings: Settings, clock: Clock | None, limits: Limits)
                 clock=clock,
                 start_host=start,
                 host=started,
+                endpoint=settings.endpoint,
             )
         except StoreInUse as error:
+            deadline.check(error)
             in_use = error  # the host is starting, stopping, or does not accept connections
         except BaseException as error:
             if started is not None:
                 started.close()
             if started is not None or not getattr(error, "retryable", False):
                 raise
+            deadline.check(error)
         time.sleep(delay)
     raise in_use
 

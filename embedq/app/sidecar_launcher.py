@@ -25,7 +25,7 @@ from embedq.clock import SystemClock
 from embedq.errors import EmbedqError, StoreFailed, StoreInUse
 from embedq.events import Notice
 from embedq.ipc.protocol import ErrorResponse, error_from_wire
-from embedq.ipc.runtime_dir import create_runtime_dir, resolve_runtime_dir
+from embedq.ipc.runtime_dir import check_user, create_runtime_dir, resolve_runtime_dir
 from embedq.limits import Limits
 from embedq.storage.disk import locks
 from embedq.storage.disk.lockfile import owner_of
@@ -74,6 +74,7 @@ def start_sidecar(config: SidecarConfig) -> SidecarProcess:
         StoreInUse: The database has a host, or another process is starting a sidecar.
         StoreFailed: The process could not be started.
     """
+    check_user(config.path)
     with _launch_lock(config.path):
         owner = owner_of(config.path)
         if owner is not None and owner.alive:

@@ -26,6 +26,8 @@ MAX_SOCKET_PATH: Final = 103 if sys.platform == "darwin" else 107
 
 _FOLDER: Final = ".ipc"
 _POINTER: Final = "runtime-dir"
+#: Exists if processes reach the database by both a short and a long path.
+_SHARED: Final = "shared"
 _SOCKET: Final = ".sock"
 _SCHEME: Final = "ipc://"
 _PRIVATE: Final = 0o700
@@ -52,6 +54,7 @@ def resolve_runtime_dir(
 
     This is `<database>.ipc` if a socket path fits there. Otherwise it is a directory under
     `$XDG_RUNTIME_DIR` or the temporary directory, and is recorded in `<database>.ipc/runtime-dir`.
+    If another process has a short path to the same volume, it is a link to `<database>.ipc`.
 
     Raises InvalidOption if `path` is the root directory, or StoreFailed if no location fits.
     """
@@ -65,18 +68,42 @@ def resolve_runtime_dir(
         )
     sibling = real.with_name(real.name + _FOLDER)
     if _fits(sibling):
+        with suppress(OSError):
+            if (sibling / _POINTER).exists():
+                (sibling / _SHARED).touch(0o600)
         return sibling
     digest = hashlib.blake2b(os.fsencode(real), digest_size=10).hexdigest()
     for parent in _candidate_roots(env):
         if _fits(candidate := Path(parent) / f"embedq-{os.getuid()}" / digest):
             try:
-                return _agree_on(candidate, real, sibling / _POINTER)
+                return _short_link(candidate, real, sibling) or _agree_on(
+                    candidate, real, sibling / _POINTER
+                )
             except (OSError, StoreFailed, InsecurePermissions):
                 return candidate  # the data folder is missing, full or not writable
     raise StoreFailed(
         f"database {real}: every possible socket path exceeds {MAX_SOCKET_PATH} bytes",
         hint="set XDG_RUNTIME_DIR or TMPDIR to a folder with a short path",
     )
+
+
+def _short_link(candidate: Path, database: Path, sibling: Path) -> Path | None:
+    """Return a short path to `sibling` if a process that mounts it elsewhere uses it."""
+    host = _published_host(database)
+    if host is not None:
+        if not _listens_beside(host, database):
+            return None
+        with suppress(OSError):
+            (sibling / _SHARED).touch(0o600)
+    elif not (sibling / _SHARED).exists():
+        return None
+    link = candidate.with_suffix(".link")
+    if not _fits(link / sibling.name):
+        return None
+    _make_private(link.parent)
+    with suppress(FileExistsError):
+        link.symlink_to(sibling.parent)
+    return link / sibling.name
 
 
 def _agree_on(candidate: Path, database: Path, pointer: Path) -> Path:
@@ -94,7 +121,7 @@ def _agree_on(candidate: Path, database: Path, pointer: Path) -> Path:
         fcntl.flock(fd, fcntl.LOCK_EX)
         recorded = Path(os.fsdecode(os.read(fd, MAX_SOCKET_PATH)))
         if recorded.parts[-2:] == candidate.parts[-2:] and (
-            os.access(recorded.parent.parent, os.W_OK) or find_host(database) is not None
+            os.access(recorded.parent.parent, os.W_OK) or _published_host(database) is not None
         ):
             return recorded
         os.ftruncate(fd, 0)
@@ -119,6 +146,25 @@ def _fits(folder: Path) -> bool:
     return longest <= MAX_SOCKET_PATH
 
 
+def check_user(path: str | os.PathLike[str]) -> None:
+    """Raise InsecurePermissions if the database is another user's. Call this before connecting."""
+    try:
+        owner = Path(path).stat().st_uid
+    except PermissionError as error:
+        raise InsecurePermissions(
+            f"user {os.geteuid()} cannot access the database {os.fspath(path)}",
+            hint="run as the user that owns it, or connect to the host's tcp:// endpoint",
+        ) from error
+    except OSError:
+        return  # the host may create it later
+    if owner != os.geteuid():
+        raise InsecurePermissions(
+            f"database {os.fspath(path)} belongs to user {owner}, but this process runs as user "
+            f"{os.geteuid()}",
+            hint=f"run as user {owner}, or connect to the host's tcp:// endpoint",
+        )
+
+
 def create_runtime_dir(folder: Path) -> Path:
     """Create `folder` with mode 0700, or check and restrict an existing one, and return it.
 
@@ -139,7 +185,10 @@ def _make_private(folder: Path) -> None:
         if not stat.S_ISDIR(status.st_mode):
             raise _insecure(folder, "is a symlink or not a directory")
         if status.st_uid != os.geteuid():
-            raise _insecure(folder, f"is owned by another user ({status.st_uid})")
+            raise InsecurePermissions(
+                f"the runtime directory {folder} is owned by another user ({status.st_uid})",
+                hint=f"run as user {status.st_uid}, or chown it while the database is closed",
+            )
         if stat.S_IMODE(status.st_mode) != _PRIVATE:
             folder.chmod(_PRIVATE)
     except OSError as error:
@@ -166,11 +215,29 @@ def endpoint_of(path: Path) -> str:
     return f"{_SCHEME}{path}"
 
 
+def socket_of(endpoint: str) -> Path:
+    """Return the socket file of a ZeroMQ address."""
+    return Path(endpoint.removeprefix(_SCHEME))
+
+
 def find_host(path: str | os.PathLike[str]) -> HostInfo | None:
     """Return the running host according to the lock file, or None if none is listening.
 
     Raises StoreFailed if the lock file cannot be read.
     """
+    host = _published_host(path)
+    if host is None or not _listens_beside(host, Path(os.path.realpath(path))):
+        return host
+    # The host may have mounted the volume at another path.
+    socket = resolve_runtime_dir(path) / socket_of(host.endpoint).name
+    return host._replace(endpoint=endpoint_of(socket))
+
+
+def _listens_beside(host: HostInfo, database: Path) -> bool:
+    return socket_of(host.endpoint).parent.name == database.name + _FOLDER
+
+
+def _published_host(path: str | os.PathLike[str]) -> HostInfo | None:
     owner = owner_of(path)
     if owner is None or not owner.alive or not owner.socket or owner.epoch is None:
         return None

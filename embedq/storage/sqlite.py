@@ -539,9 +539,9 @@ class SqliteStore(SqlStore):
         """Implement `Store.record_crashes`."""
         self._owner.mark(crash_log=self._crash_log.listen())
 
-    def announce(self, endpoint: str) -> None:
-        """Write the host's IPC endpoint to the lock file. An empty string clears it."""
-        self._owner.mark(socket=endpoint)
+    def announce(self, endpoint: str, tcp: str | None = None) -> None:
+        """Write the host's local and TCP endpoints to the lock file. Empty strings clear them."""
+        self._owner.mark(socket=endpoint, tcp=tcp)
 
     def put(self, op: PutPlain) -> bool:
         """Implement `Store.put` as one autocommit statement where possible.

@@ -8,18 +8,22 @@ from __future__ import annotations
 
 import os
 import threading
+import weakref
 from abc import ABC, abstractmethod
-from collections.abc import Callable
-from contextlib import AbstractContextManager, nullcontext
+from collections.abc import Callable, Iterator
+from contextlib import AbstractContextManager, closing, contextmanager, nullcontext
+from pathlib import Path
 from typing import Final
 
 from embedq.app.broker import Broker
+from embedq.app.roles import open_node
 from embedq.broker.backend import Backend
 from embedq.broker.redaction import Redact
 from embedq.errors import InvalidOption, short_repr
 from embedq.ipc.address import is_address
 from embedq.ipc.client.engine import RemoteEngine
 from embedq.ipc.runtime_dir import HostInfo, find_host
+from embedq.storage.fork import detect_fork, immortalise, on_fork
 from embedq.storage.read.reader import DatabaseReader
 from embedq.storage.read.readonly import ReadOnlyStore
 
@@ -53,7 +57,10 @@ class Source(ABC):
 
 
 class BrokerSource(Source):
-    """The database of a `Broker` in this process."""
+    """The database of a `Broker` in this process.
+
+    Until the application opens the broker, this behaves like a `FileSource`.
+    """
 
     def __init__(self, broker: Broker) -> None:
         if not isinstance(broker, Broker):
@@ -63,6 +70,8 @@ class BrokerSource(Source):
                 argument="broker",
             )
         self._broker = broker
+        self._observer = _ObserverConnection()
+        weakref.finalize(self, self._observer.close)
 
     @property
     def path(self) -> str:
@@ -82,15 +91,29 @@ class BrokerSource(Source):
                 hint="run it on the host's machine",
                 argument="broker",
             )
+        if self._broker.holder.may_become_host:
+            return self._observer.connect(self.path)
+        self._observer.close()
         backend = self._broker.backend
         return backend if backend.local_engine or find_host(self.path) else None
 
     def writable(self) -> AbstractContextManager[Backend]:
-        """Return the broker's backend."""
-        return nullcontext(self._broker.backend)
+        """Return the broker's backend, or open the database for one action."""
+        holder = self._broker.holder
+        return self._open_temporarily() if holder.may_become_host else nullcontext(holder.backend)
+
+    @contextmanager
+    def _open_temporarily(self) -> Iterator[Backend]:
+        holder = self._broker.holder
+        with closing(open_node(holder.pinned_settings, holder.clock, holder.limits)) as node:
+            node.backend.redact = self.redact
+            yield node.backend
 
     def reader(self) -> DatabaseReader:
         """Use the engine's connections in a host, and separate ones in a client."""
+        if self._broker.holder.may_become_host and not Path(self.path).exists():
+            with self._open_temporarily():
+                pass  # creates the database
         backend = self.backend()
         engine = None if backend is None else backend.local_engine
         return super().reader() if engine is None else engine.reader
@@ -113,9 +136,7 @@ class FileSource(Source):
         self._path = ReadOnlyStore(path).path  # also validates the file
         self._open_backend = open_backend
         self._redact = redact
-        self._lock = threading.Lock()
-        self._host: HostInfo | None = None
-        self._client: RemoteEngine | None = None
+        self._observer = _ObserverConnection()
 
     @property
     def path(self) -> str:
@@ -129,16 +150,7 @@ class FileSource(Source):
 
     def backend(self) -> Backend | None:
         """Return a connection to the current host, reconnecting if the host has changed."""
-        with self._lock:
-            host = find_host(self._path)
-            if host != self._host:
-                self._disconnect()
-            if host is not None and self._client is None:
-                name = f"dashboard-{os.getpid()}"
-                client = RemoteEngine(self._path, name=name, host_timeout=_HOST_TIMEOUT_S)
-                client.open(_HOST_TIMEOUT_S)
-                self._host, self._client = host, client
-            return self._client
+        return self._observer.connect(self._path)
 
     def writable(self) -> AbstractContextManager[Backend]:
         """Return the running host, or act as the host for one action."""
@@ -147,6 +159,36 @@ class FileSource(Source):
 
     def close(self) -> None:
         """Disconnect from the host."""
+        self._observer.close()
+
+
+class _ObserverConnection:
+    """A connection to the current host that takes no part in failover. Thread-safe."""
+
+    def __init__(self) -> None:
+        self._lock = threading.Lock()
+        self._host: HostInfo | None = None
+        self._client: RemoteEngine | None = None
+        on_fork(self)
+
+    def forked_in_child(self) -> None:
+        immortalise(self._client)
+        self._lock, self._host, self._client = threading.Lock(), None, None
+
+    def connect(self, path: str) -> RemoteEngine | None:
+        detect_fork()
+        with self._lock:
+            host = find_host(path)
+            if host != self._host:
+                self._disconnect()
+            if host is not None and self._client is None:
+                name = f"dashboard-{os.getpid()}"
+                client = RemoteEngine(path, name=name, host_timeout=_HOST_TIMEOUT_S)
+                client.open(_HOST_TIMEOUT_S)
+                self._host, self._client = host, client
+            return self._client
+
+    def close(self) -> None:
         with self._lock:
             self._disconnect()
 

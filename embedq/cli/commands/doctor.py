@@ -27,10 +27,12 @@ from embedq.errors import (
     SchemaTooNew,
     StoreCorrupt,
 )
+from embedq.ipc.diagnosis import responds, unresponsive_host
+from embedq.ipc.runtime_dir import find_host
 from embedq.limits import LIMITS
 from embedq.storage.disk.crashlog import read
 from embedq.storage.disk.files import PRIVATE_MODE, filesystem_of, filesystem_warning
-from embedq.storage.disk.lockfile import Owner, owner_of
+from embedq.storage.disk.lockfile import Owner, owner_of, resume_hint
 from embedq.storage.disk.wal import readers_of
 from embedq.storage.inspect import Finding, Severity
 from embedq.storage.read.counts import (
@@ -41,6 +43,7 @@ from embedq.storage.read.counts import (
 )
 from embedq.storage.read.readonly import ReadOnlyStore, sqlite_version
 from embedq.support.printable import escape_controls
+from embedq.support.processes import is_suspended
 
 #: Name and value pairs for the summary. The names also determine the keys in --json output.
 Facts = list[tuple[str, str]]
@@ -161,6 +164,7 @@ def _check_environment(path: str, owner: Owner | None, facts: Facts) -> Iterator
     yield from _check_permissions(real, facts)
     yield from _check_filesystem(real, facts)
     yield from _check_disk(real, facts)
+    yield from _check_live_host(real, owner)
     yield from _check_last_host(real, owner, facts)
     yield from _check_wal(real, owner, facts)
 
@@ -257,6 +261,15 @@ def _check_disk(path: Path, facts: Facts) -> Iterator[Finding]:
             f"the disk has {size(free)} free; below {size(watermark)} puts are refused",
             "free disk space soon",
         )
+
+
+def _check_live_host(path: Path, owner: Owner | None) -> Iterator[Finding]:
+    if owner is not None and owner.alive and owner.pid is not None and is_suspended(owner.pid):
+        text = f"the host (process {owner.pid}) is suspended, so no process can put or consume"
+        yield Finding(Severity.WARNING, text, resume_hint(owner.pid))
+    elif (host := find_host(path)) is not None and not responds(host) and find_host(path) == host:
+        error = unresponsive_host(host)
+        yield Finding(Severity.WARNING, error.message, error.hint or "")
 
 
 def _check_last_host(path: Path, owner: Owner | None, facts: Facts) -> Iterator[Finding]:

@@ -21,7 +21,7 @@ from embedq.ipc.address import is_address, is_endpoint
 from embedq.ipc.client.connection import Connection
 from embedq.ipc.keys import ClientKeys, client_keys
 from embedq.ipc.rpc import OnProgress, admin_proxy
-from embedq.ipc.runtime_dir import HostInfo, find_host
+from embedq.ipc.runtime_dir import HostInfo, check_user, find_host
 from embedq.limits import LIMITS, Limits
 
 HOST_TIMEOUT_S: Final = 30.0
@@ -57,6 +57,8 @@ def connect_admin(
     """
     endpoint = os.fspath(address)
     remote = _remote_host(endpoint, keys)
+    if remote is None:
+        check_user(endpoint)
     token = os.urandom(16)
     client_name = name or f"admin-{os.getpid()}@{socket.gethostname()}"
     hello = protocol.Hello(list(protocol.VERSIONS), token, client_name, os.getpid())
@@ -129,6 +131,8 @@ def _no_host(endpoint: str, error: NoHost) -> NoHost:
     """Add the endpoint and the name of the option to a NoHost error."""
     if is_address(endpoint):
         return NoHost(error.message, hint=f"{error.hint}; the `endpoint` option sets the address")
+    if "pid" in error.details:  # there is a host, but it does not respond
+        return error
     suffix = "" if Path(endpoint).exists() else ", and the file does not exist"
     details: dict[str, Any] = {"path": endpoint}
     return NoHost(

@@ -21,10 +21,11 @@ from typing import TYPE_CHECKING, Final
 
 from embedq.broker.features import Feature
 from embedq.clock import Clock, SystemClock
-from embedq.errors import EmbedqError, ForkedBroker, HostGone, StoreClosed, StoreFailed
+from embedq.errors import EmbedqError, ForkedBroker, HostGone, NoHost, StoreClosed, StoreFailed
 from embedq.ipc import protocol
 from embedq.ipc.client.negotiation import PROBE, feature_error, host_features
 from embedq.ipc.client.wakeup import WakeupSocket
+from embedq.ipc.diagnosis import unresponsive_host
 from embedq.ipc.protocol import (
     VERSIONS,
     Hello,
@@ -37,7 +38,7 @@ from embedq.ipc.protocol import (
 from embedq.ipc.rpc import OnProgress
 from embedq.ipc.runtime_dir import HostInfo
 from embedq.storage import reentry
-from embedq.storage.fork import on_fork
+from embedq.storage.fork import detect_fork, on_fork
 
 if TYPE_CHECKING:
     from embedq.ipc.client.dealer import Borrowing, DealerSocket
@@ -321,7 +322,7 @@ class Connection:
         if self._fatal_error is not None:
             raise self._fatal_error
         if (welcome := self.welcome) is None:  # read once; a disconnect resets it
-            raise no_host(self._diagnosis, ", or the host did not respond in time")
+            raise self._no_host(", or the host did not respond in time")
         return welcome
 
     def start_background(self) -> None:
@@ -397,6 +398,7 @@ class Connection:
 
     def check_caller(self) -> None:
         """Raise UsageError in a signal handler that has interrupted the holder of the lock."""
+        detect_fork()
         reentry.check_guard(self._lock)
 
     def _run_inline(self, pending: PendingRequest) -> bool:
@@ -586,13 +588,19 @@ class Connection:
             _log.debug("host discovery failed", exc_info=True)
             return None
 
+    def _no_host(self, suffix: str = "") -> NoHost:
+        host = self._find_host()
+        if host is not None and host.keys is None:
+            return unresponsive_host(host)
+        return no_host(self._diagnosis, suffix)
+
     def _wait_before_reconnect(self, connected_at: float) -> None:
         """Pause between attempts, and fail all requests once `host_timeout` has passed."""
         if self._closing:
             return
         timeout = self._host_timeout
         if timeout is not None and self._monotonic() - connected_at > timeout:
-            self._fail_all(no_host(self._diagnosis))
+            self._fail_all(self._no_host())
         self._wakeup.wait(_RECONNECT_INTERVAL_S)
 
     def _handshake(self, dealer: DealerSocket) -> bool:

@@ -207,7 +207,7 @@ class Server:
     def _announce(self, endpoint: str) -> None:
         announce = getattr(self._engine.store, "announce", None)
         if announce is not None:  # an in-memory store has no lock file
-            announce(endpoint)
+            announce(endpoint, "" if self._tcp_config is None else self._tcp_config.endpoint)
 
     def report(self, report: WorkerExit) -> None:
         """Report the exit of one of this process's workers. Thread-safe."""
@@ -380,8 +380,11 @@ class Server:
         if self._tcp is not None and router is self._tcp.router:
             # Never open a local path supplied by a remote client.
             hello = msgspec.structs.replace(hello, marks=None, name=f"{key_name(part)}/{name}")
-        elif name != hello.name:
-            hello = msgspec.structs.replace(hello, name=name)
+        else:
+            # A client in another container may know the runtime directory by another path.
+            table = str(runtime_dir.progress_path(self._progress_dirs, hello.session))
+            marks = table if hello.marks and os.path.exists(table) else hello.marks  # noqa: PTH110
+            hello = msgspec.structs.replace(hello, marks=marks, name=name)
         self._sessions.on_hello(
             address, source_fd(part), hello, lambda s: self._on_session_open(address, s)
         )

@@ -32,7 +32,7 @@ from embedq.storage.disk.files import (
     sync_descriptor,
     translate_os_error,
 )
-from embedq.support.processes import inner_pid
+from embedq.support.processes import inner_pid, is_suspended
 from embedq.version import __version__
 
 _BOOT_ID: Final = Path("/proc/sys/kernel/random/boot_id")
@@ -54,6 +54,7 @@ class _Record(msgspec.Struct, frozen=True):
     version: str = ""
     socket: str | None = None
     crash_log: str = msgspec.field(default="", name="words")
+    tcp: str | None = None
 
 
 class PreviousOwner(NamedTuple):
@@ -148,7 +149,12 @@ class OwnerLock:
         return self.previous
 
     def mark(
-        self, *, epoch: int | None = None, socket: str | None = None, crash_log: str | None = None
+        self,
+        *,
+        epoch: int | None = None,
+        socket: str | None = None,
+        crash_log: str | None = None,
+        tcp: str | None = None,
     ) -> None:
         """Write the given fields to the lock file, where other processes read them.
 
@@ -159,7 +165,7 @@ class OwnerLock:
         """
         with _owned.lock, self._translate_errors("write the lock file"):
             self._require_held()
-            changes = {"epoch": epoch, "socket": socket, "crash_log": crash_log}
+            changes = {"epoch": epoch, "socket": socket, "crash_log": crash_log, "tcp": tcp}
             self._rewrite({name: value for name, value in changes.items() if value is not None})
 
     def protect_wal(self) -> None:
@@ -319,6 +325,8 @@ class OwnerLock:
             holder = "a process in another container"
         elif pid == os.getpid():
             holder, hint = "this process", "share one Broker, or close the first one"
+        elif is_suspended(pid):
+            holder, hint = f"suspended process {pid}", resume_hint(pid)
         current = _written_by(pid, record)
         when = ""
         if current is not None:
@@ -332,6 +340,11 @@ class OwnerLock:
             epoch=current.epoch if current else None,
             socket=current.socket if current else None,
         )
+
+
+def resume_hint(pid: int) -> str:
+    """Return the advice for a suspended host."""
+    return f"resume it with `fg` or `kill -CONT {pid}`, or end it so that another process can host"
 
 
 def _identity(found: os.stat_result) -> _Identity:
@@ -386,6 +399,8 @@ class Owner(NamedTuple):
     clean: bool
     same_boot: bool | None
     socket: str | None = None
+    #: The host's `endpoint` setting, or an empty string if it has none.
+    tcp: str | None = None
 
 
 def owner_of(path: str | os.PathLike[str]) -> Owner | None:
@@ -464,6 +479,7 @@ def _describe_owner(record: _Record | None, holder: int | None) -> Owner:
         clean=known is not None and known.clean,
         same_boot=same,
         socket=known.socket if known is not None and holder is not None else None,
+        tcp=known.tcp if known is not None else None,
     )
 
 
