@@ -83,10 +83,10 @@ def test_rewrite_replaces_the_epoch_and_slots(tmp_path: Path) -> None:
     table.close()
 
 
-def test_the_file_is_sparse(tmp_path: Path) -> None:
+def test_the_file_is_fully_allocated(tmp_path: Path) -> None:
     table = ProgressTable.create(tmp_path, SESSION)
     assert table.path.stat().st_size == 8 * (SLOTS + 1)
-    assert table.path.stat().st_blocks * 512 <= 8192
+    assert table.path.stat().st_blocks * 512 >= table.path.stat().st_size
     table.close()
 
 

@@ -2,12 +2,14 @@
 
 from __future__ import annotations
 
+import errno
 import os
 import socket
 import threading
 from collections import deque
 from collections.abc import Callable, Mapping, Sequence
 from functools import partial
+from pathlib import Path
 from typing import TYPE_CHECKING, Any, Final, TypeVar, cast
 
 import msgspec
@@ -52,12 +54,14 @@ from embedq.ipc.rpc import (
 )
 from embedq.ipc.runtime_dir import (
     HostInfo,
+    check_user,
     create_progress_dir,
     find_host,
 )
 from embedq.limits import LIMITS, Limits
 from embedq.message import Draft, Receipt
 from embedq.storage.disk import descriptors
+from embedq.storage.disk.files import translate_os_error
 from embedq.support.locks import new_lock
 
 if TYPE_CHECKING:
@@ -279,7 +283,14 @@ class RemoteEngine:
         A TCP client has no progress table, so the host counts all its deliveries as started.
         """
         if self.keys is None:
-            self._progress = ProgressTable.create(create_progress_dir(self.path), self.token)
+            check_user(self.path)
+            try:
+                self._progress = ProgressTable.create(create_progress_dir(self.path), self.token)
+            except OSError as error:
+                # On a full disk, connect without a table, so that acks and purges can free space.
+                if error.errno not in {errno.ENOSPC, errno.EDQUOT}:
+                    action = "create a progress table"
+                    raise translate_os_error(Path(self.path), action, error) from error
         try:
             self._check_descriptors()
             welcome = self._connection.start(timeout)

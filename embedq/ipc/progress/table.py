@@ -104,7 +104,9 @@ class ProgressTable:
         fd = os.open(temporary, flags, _PRIVATE)
         try:
             _lock(fd)
-            os.ftruncate(fd, _WORD_BYTES * (slots + 1))
+            # Allocate the blocks: on a full disk, access to a sparse mapping raises SIGBUS.
+            with open(fd, "wb", closefd=False) as file:
+                file.write(bytes(_WORD_BYTES * (slots + 1)))
             path.hardlink_to(temporary)
             table = cls(path, fd, slots)
         except BaseException:
