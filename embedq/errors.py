@@ -100,10 +100,10 @@ class NotRunning(UsageError):
 
 
 class ForkedBroker(UsageError):
-    """A forked child process used a broker that its parent had opened."""
+    """A forked child process used its parent's delivery, connection or in-memory broker."""
 
     code = "forked_broker"
-    hint = "open the broker after the fork, create a new Broker in the child, or use spawn"
+    hint = "use it in the parent; after a fork, call the Broker or Queue, which reconnects"
 
 
 class UnsupportedPlatform(UsageError):

@@ -92,6 +92,9 @@ class BrokerSource(Source):
                 argument="broker",
             )
         if self._broker.holder.may_become_host:
+            if not Path(self.path).exists():
+                with self._open_temporarily():
+                    pass  # creates the database
             return self._observer.connect(self.path)
         self._observer.close()
         backend = self._broker.backend
@@ -111,9 +114,6 @@ class BrokerSource(Source):
 
     def reader(self) -> DatabaseReader:
         """Use the engine's connections in a host, and separate ones in a client."""
-        if self._broker.holder.may_become_host and not Path(self.path).exists():
-            with self._open_temporarily():
-                pass  # creates the database
         backend = self.backend()
         engine = None if backend is None else backend.local_engine
         return super().reader() if engine is None else engine.reader

@@ -14,9 +14,11 @@ from pathlib import Path
 
 import pytest
 
+from embedq import Broker
 from embedq.storage.disk.lockfile import owner_of
 from tests.app.harness import wait_until
 from tests.app.web_server import ROOT
+from tests.storage.mounts import mounted
 
 #: Separate pid, network, IPC and mount namespaces. The started program has pid 1.
 CONTAINER = ["--fork", "--kill-child", "--pid", "--mount-proc", "--net", "--ipc", "--mount"]
@@ -137,3 +139,25 @@ def test_containers_share_a_database_and_fail_over(
     owner = owner_of(volume.path)
     assert owner is not None
     assert owner.clean
+
+
+@pytest.mark.parametrize("name", ["short", "long" * 30], ids=["short", "long"])
+def test_outside_process_connects_and_takes_over_at_another_mount_path(
+    volume: Volume, name: str
+) -> None:
+    with tempfile.TemporaryDirectory(dir="/tmp") as outside, volume.container("first") as first:
+        (point := Path(outside, name)).mkdir()
+        wait_until(lambda: (owner := owner_of(volume.path)) is not None and owner.socket)
+        with (
+            mounted(point, "--bind", "--make-private", volume.folder),
+            mounted(volume.folder, "-t", "tmpfs", "none"),  # hides the container's path
+            Broker(point / "shop.db") as broker,
+        ):
+            queue = broker.queue("other", str)
+            queue.put("held")
+            delivery = queue.get()
+            assert broker.backend.host_pid == 1
+            assert delivery.lease.slot >= 0, "the host has found the progress table"
+            first.kill()
+            wait_until(lambda: broker.backend.host_pid == os.getpid())
+            delivery.ack()

@@ -23,7 +23,8 @@ def mounted(point, *arguments):
     try:
         yield point
     finally:
-        subprocess.run(["umount", point], timeout=60, check=True)
+        # A closed broker keeps its memory maps until it is garbage collected.
+        subprocess.run(["umount", "--lazy", point], timeout=60, check=True)
 
 
 @contextmanager
