@@ -67,7 +67,7 @@ def emits(broker: Broker, event: str) -> bool:
 def test_server_startup_events_reach_subscribers(
     path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    monkeypatch.setattr("embedq.app.backend.open_node", open_and_stall)
+    monkeypatch.setattr("embedq.app.runtime.open_node", open_and_stall)
     endpoint, keys = f"tcp://127.0.0.1:{free_port()}", make_keys(path.with_name("keys"), "ada")
     assert emits(Broker(path, endpoint=endpoint, keys=keys), "reachable")
     blocked = path.with_name("blocked.db")
