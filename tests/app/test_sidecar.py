@@ -206,7 +206,7 @@ def test_sidecar_launch_failure_raises_store_failed(
     path: Path, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     broken = tmp_path / "python"
-    monkeypatch.setattr("embedq.app.sidecar_launcher._interpreter", lambda: str(broken))
+    monkeypatch.setattr("embedq.app.sidecar_launcher.python_executable", lambda: str(broken))
     with pytest.raises(StoreFailed, match="No such file"):
         Broker(path, sidecar=True).queue("orders").put("x")
     broken.write_text("#!/bin/sh\nexit 3\n")
