@@ -246,6 +246,7 @@ NOVEMBER = datetime(2023, 11, 14, 22, 13, 20, tzinfo=UTC)
         (record("dataclass", {"x": (set[int],)}), [1, 1], [1], [1, "1"]),
         ("x timestamp", 1700000000, NOVEMBER, 1700000000000),
         ("x decimal(9,2)", "1,000.50", Decimal("1000.50"), "1,50"),
+        ("x map<binary,int>", {"a": 1}, [(b"a", 1)], {"a": "b"}),
         ("x map<int,string>", {"1": [2]}, [(1, "[2]")], {"1": "a", "01": "b"}),
     ],
 )

@@ -100,7 +100,7 @@ def from_text(text: Column, shape: Shape) -> Column:  # noqa: PLR0911
         midnight = rf"(?:[T ]00:00(?::00(?:\.0+)?)?{_ZONE}?)?" if shape.coerces else ""
         suffix = "(?:[T ].*)?" if shape.unchecked else midnight
         return f.when(_matches(text, _DATE + suffix), text.try_cast(type))
-    if isinstance(type, t.BinaryType):
+    if isinstance(type, t.BinaryType) and shape.decoder != "spark":
         return _binary(text, shape.encoding)
     if isinstance(type, t.DecimalType) and shape.unchecked:
         grouped = _matches(text, r"-?[1-9]\d{0,2}(?:,\d{3}){1,12}(?:\.\d+)?")
