@@ -6,11 +6,11 @@ from typing import Any
 
 
 def schema_of(feed: str, columns: str) -> Any:
-    from pyspark.sql.types import StructType
+    from pyspark.sql.types import StructField, StructType
 
-    from embedq.spark.datasource.columns import schema_of as full_schema
+    from embedq.spark.datasource.columns import COLUMNS
 
-    every = full_schema(feed)
+    every = {name: StructField(name, c.type, c.nullable) for name, c in COLUMNS[feed].items()}
     return StructType([every[name] for name in columns.split()])
 
 
