@@ -152,7 +152,9 @@ def plain(value):
     """Convert records to dicts, naive timestamps to UTC, and NaN to something equal to itself."""
     if isinstance(value, msgspec.Struct):
         value = msgspec.structs.asdict(value)
-    elif isinstance(value, pydantic.BaseModel) or dataclasses.is_dataclass(value):
+    elif dataclasses.is_dataclass(value):
+        value = dataclasses.asdict(value)
+    elif isinstance(value, pydantic.BaseModel):
         value = vars(value)
     if isinstance(value, dict):
         return {plain(key): plain(item) for key, item in value.items()}
@@ -168,6 +170,8 @@ def agrees(column, expected):
     if column is None or expected is None:
         return column is expected
     if isinstance(expected, dict):
+        if isinstance(column, dict):  # a struct, whose field order does not matter
+            column, expected = sorted(column.items()), dict(sorted(expected.items()))
         column = dict(column)
         column, expected = [*column, *column.values()], [*expected, *expected.values()]
     if isinstance(expected, list):

@@ -118,6 +118,7 @@ def write_stall(run: Run) -> dict[str, float]:
     def longest_put(name: str, save: Callable[[dict[str, str]], None]) -> float:
         with Broker(run.folder / f"{name}.db") as broker, ThreadPoolExecutor(1) as pool:
             other, longest = broker.queue("other"), 0.0
+            pool.submit(embedq.spark.register, rows.sparkSession).result()
             writing = pool.submit(save, broker.queue("orders").spark_options())
             while wait([writing], 0.01).not_done:
                 started = perf_counter()

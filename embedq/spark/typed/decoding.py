@@ -187,6 +187,8 @@ def _json_type(shape: Shape, field: Field | None = None) -> t.DataType:
     """Return the type as which `from_json` parses a value."""
     if shape.closed or isinstance(shape.type, t.DecimalType):
         return _VARIANT
+    if isinstance(shape.type, t.DoubleType) and shape.decoder == "strict pydantic":
+        return _VARIANT  # it accepts NaN, but not "NaN"
     if field is not None and _null_differs(field):
         return _VARIANT
     if isinstance(shape.type, t.StructType | t.ArrayType | t.MapType):
